@@ -34,7 +34,7 @@ fn check_accessibility(browser: &Browser, url: &str, paths: &[&str]) {
 }
 
 /// The web console's pages that an administrator can open.
-const PAGES: [&str; 24] = [
+const PAGES: [&str; 26] = [
     "/",
     "/alerts",
     "/pools",
@@ -48,6 +48,8 @@ const PAGES: [&str; 24] = [
     "/clients/sdc1",
     "/mappings",
     "/schedules",
+    "/backups",
+    "/replications",
     "/cluster",
     "/rebuilds",
     "/events",

@@ -23,7 +23,7 @@ use crate::{
     notify::Notifier,
     powerflex_api::Gateway,
     store::{Store, StoreError},
-    web::{App, Connections, MAX_STREAMS, TcpPeer, health, router},
+    web::{App, Catalog, Connections, MAX_STREAMS, TcpPeer, health, router},
 };
 
 /// Why the console failed to start or stopped.
@@ -115,7 +115,9 @@ async fn serve(config: MgmtConfig, cluster_tls: TlsContext, shutdown: Shutdown) 
     });
     let tls_proxy = config.tls_proxy;
     let gateway = Gateway::new(config.powerflex_version);
-    let app = App { gateway, monitor, sessions, store, mdm, notifier, cookie, tls_proxy, telemetry, live_streams };
+    let backups = Catalog::default();
+    let app =
+        App { gateway, backups, monitor, sessions, store, mdm, notifier, cookie, tls_proxy, telemetry, live_streams };
     let pages = router(Arc::new(app)).into_make_service_with_connect_info::<TcpPeer>();
     // The HTTP server is not shut down gracefully: the pages' open live-update streams would block that, and dropping
     // them loses nothing.

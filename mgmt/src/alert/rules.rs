@@ -460,6 +460,19 @@ mod tests {
     }
 
     #[test]
+    fn backup_and_replication_problems_are_alerts_while_they_last() {
+        let mut poll = ClusterPoll::default();
+        let reason = |object: &str| Reason { object: object.into(), severity: "warning".into(), why: "x".into() };
+        poll.status.reasons =
+            ["replication db", "peer west", "backup target s3", "backup schedule s"].map(reason).into();
+        let mut tracker = AlertTracker::new(Vec::new(), 1);
+        let raised = tracker.apply_findings(findings(&poll, |_, _| false), 1);
+        assert!(raised.len() == 4 && raised.iter().all(|change| matches!(change, AlertChange::Raised(_))));
+        let resolved = tracker.apply_findings(findings(&ClusterPoll::default(), |_, _| true), 2);
+        assert!(resolved.len() == 4 && resolved.iter().all(|change| matches!(change, AlertChange::Resolved(_))));
+    }
+
+    #[test]
     fn clock_skew_has_its_own_alert() {
         let mut poll = ClusterPoll { servers: vec![sds(false)], ..ClusterPoll::default() };
         let reason = |why: &str| Reason { object: "sds s1".into(), severity: "warning".into(), why: why.into() };

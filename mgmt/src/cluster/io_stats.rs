@@ -3,6 +3,7 @@
 use std::{collections::HashMap, sync::Arc};
 
 use pflex_common::net::TlsContext;
+use pflex_proto::internal_volume;
 use pflex_proto::pb::{Attachment, SdcRow, SdcStats, SdcStatsRequest, sdc_management_client::SdcManagementClient};
 
 use super::{
@@ -91,7 +92,10 @@ impl IoReader {
             io.read_bytes_per_second += volume.read_bytes_per_second;
             io.written_bytes_per_second += volume.written_bytes_per_second;
             io.busiest.push(VolumeIo {
-                volume: volume.name.clone(),
+                // An internal volume has no page, so a worker's IO counts for the volume that it transfers.
+                volume: internal_volume::split(&volume.name)
+                    .map_or(volume.name.as_str(), |(owner, _)| owner)
+                    .to_owned(),
                 sdc: name.clone(),
                 reads_per_second: volume.reads_per_second,
                 writes_per_second: volume.writes_per_second,

@@ -7,6 +7,7 @@ mod io_load;
 mod io_stats;
 mod mdm_calls_as_user;
 mod object_stats;
+mod offsite;
 mod polling_loop;
 mod query_management_ports;
 mod state_snapshot;
@@ -18,6 +19,7 @@ pub(crate) use certificate_expiry::{Certificate, CertificateReader, Certificates
 pub(crate) use device_usage::DeviceUsage;
 pub(crate) use io_stats::{Attachments, IoTotals, Rate, Traffic, VolumeIo};
 pub(crate) use mdm_calls_as_user::{Caller, MAX_RESPONSE_BYTES, explain, is_logged_out, mdm_read, mdm_write};
+pub(crate) use offsite::{Offsite, is_unfinished};
 pub(crate) use polling_loop::{ClusterView, MAX_QUEUED_NOTIFICATIONS, Monitor, POLL_CALL_TIMEOUT};
 pub(crate) use state_snapshot::ClusterPoll;
 pub(crate) use stats_collector::ComponentStats;

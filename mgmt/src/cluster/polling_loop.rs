@@ -142,6 +142,7 @@ impl Monitor {
                 poll.count_from_map(map);
             }
             poll.fetch_moves(&caller, self.view().poll.clone()).await;
+            poll.fetch_offsite(&caller, self.view().poll.clone()).await;
             if audited.is_none_or(|(at, _)| at.elapsed() >= AUDIT_PERIOD)
                 && let Ok(audit) = mdm_read!(caller, TokensClient.audit(AuditTokensRequest::default()))
             {

@@ -3,13 +3,14 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use pflex_common::{map::ClusterMap, mdm::MdmError};
+use pflex_proto::internal_volume;
 use pflex_proto::pb::{
     ClusterStatus, ClusterStatusRequest, Domain, Event, FaultSetRow, ListEventsRequest, ListRebuildsRequest,
     ListRequest, PoolRow, RebuildRow, SdcRow, SdsRow, admin_client::AdminClient, cluster_client::ClusterClient,
     insight_client::InsightClient, topology_client::TopologyClient, work_client::WorkClient,
 };
 
-use super::{Caller, Certificates, VolumeMove, mdm_read, volume_moves};
+use super::{Caller, Certificates, Offsite, VolumeMove, mdm_read, volume_moves};
 use crate::formatting;
 
 /// Number of recent cluster events shown on the console's overview page.
@@ -28,6 +29,7 @@ pub(crate) struct ClusterPoll {
     pub(crate) clients: Vec<SdcRow>,
     pub(crate) rebuilds: Vec<RebuildRow>,
     pub(crate) moves: Vec<VolumeMove>,
+    pub(crate) offsite: Arc<Offsite>,
     /// The most recent cluster events, oldest first.
     pub(crate) events: Vec<Event>,
     /// The most recent warning and critical events, oldest first. The routine events that follow a failure soon push
@@ -90,10 +92,17 @@ impl ClusterPoll {
         self.moves = volume_moves::fetch(caller, previous, self.taken_at_ms).await;
     }
 
+    /// Adds the state of backups and replications, or keeps that of the `previous` poll if it cannot be read.
+    pub(crate) async fn fetch_offsite(&mut self, caller: &Caller, previous: Option<Arc<Self>>) {
+        let previous = previous.map(|poll| Arc::clone(&poll.offsite));
+        self.offsite = Offsite::fetch(caller).await.map(Arc::new).or(previous).unwrap_or_default();
+    }
+
     /// Counts what only the cluster map shows: volumes, snapshots, and placement groups with one in-sync replica.
     pub(crate) fn count_from_map(&mut self, map: &ClusterMap) {
-        self.snapshots = map.volumes.values().filter(|volume| volume.layers.snapshot_of.is_some()).count();
-        self.volumes = map.volumes.len() - self.snapshots;
+        let visible = || map.volumes.values().filter(|volume| !internal_volume::is_internal(&volume.name));
+        self.snapshots = visible().filter(|volume| volume.layers.snapshot_of.is_some()).count();
+        self.volumes = visible().count() - self.snapshots;
         self.has_map = true;
         self.map = map.clone();
         self.single_replica_pgs.clear();

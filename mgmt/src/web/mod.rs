@@ -41,6 +41,7 @@ use crate::{
 pub(crate) use headers_and_conn_limits::{Connections, RemoteClient, TcpPeer};
 pub(crate) use health_and_metrics::health;
 use lists::List;
+pub(crate) use lists::offsite::Catalog;
 pub(crate) use live_updates::MAX_STREAMS;
 
 /// Maximum size of the form or JSON body of a request to the web console.
@@ -54,6 +55,7 @@ pub(crate) struct App {
     pub(crate) mdm: MdmClient,
     pub(crate) notifier: Notifier,
     pub(crate) gateway: Gateway,
+    pub(crate) backups: Catalog,
     /// The name of the session cookie. It includes the console's port, because browsers send a host's cookies to all of
     /// its ports, and a host may run the consoles of several clusters.
     pub(crate) cookie: String,

@@ -36,7 +36,7 @@ const TIMEOUT: Duration = Duration::from_secs(45);
 /// How far the metrics go back; the command line's default.
 const HISTORY_S: u64 = 6 * 3_600;
 /// The lists in a bundle. Users, keys and tokens are left out, as on the command line.
-const LISTS: [List; 14] = [
+const LISTS: [List; 19] = [
     List::Members,
     List::Events,
     List::DOMAINS,
@@ -49,6 +49,11 @@ const LISTS: [List; 14] = [
     List::SETTINGS,
     List::Limits,
     List::Schedules,
+    List::BACKUP_TARGETS,
+    List::BACKUP_JOBS,
+    List::BACKUP_SCHEDULES,
+    List::PEERS,
+    List::REPLICATIONS,
     List::PlacementGroups,
     List::Volumes,
 ];

@@ -34,7 +34,7 @@ impl RequestContext {
     pub(super) async fn resize(&self, id: Id, params: &Params) -> Result<()> {
         let size_bytes = round_up_size(params.require("sizeInGB")?, GIB)?;
         let volume = self.volume(id).await?;
-        if volume.frozen && size_bytes > volume.size_bytes {
+        if volume.frozen && volume.snapshot_of != 0 && size_bytes > volume.size_bytes {
             // Only a writable snapshot can grow, so this one is made writable. The access limit keeps it read-only for
             // clients.
             self.limit_access(id, true).await?;
@@ -49,6 +49,9 @@ impl RequestContext {
         let read_only = params.read_only("accessModeLimit")?.ok_or_else(|| missing("accessModeLimit"))?;
         if !read_only {
             let volume = self.volume(id).await?;
+            if volume.frozen && volume.snapshot_of == 0 {
+                return Err(Error::refused("A standby volume is read-only until a switchover or failover"));
+            }
             self.release_secure_copy(&volume).await?;
             if volume.frozen {
                 self.make_writable(id).await?;

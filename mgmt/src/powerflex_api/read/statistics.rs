@@ -161,7 +161,8 @@ impl StatisticsSource {
         let pools: Vec<&PoolRow> = self.pools.iter().filter(|row| row.pool.as_ref().is_some_and(is_inside)).collect();
         let kib = |bytes: fn(&PoolRow) -> u64| pools.iter().map(|row| bytes(row) / 1_024).sum::<u64>();
         // Only read-only snapshots count as snapshot capacity; writable ones count as provisioned, like any volume.
-        let frozen_kib: u64 = volumes.iter().filter(|it| it.frozen).map(|it| it.size_bytes / 1_024).sum();
+        let frozen_kib: u64 =
+            volumes.iter().filter(|it| it.frozen && it.snapshot_of != 0).map(|it| it.size_bytes / 1_024).sum();
         json!({
             "numOfStoragePools": pools.len(),
             "numOfSnapshots": volumes.iter().filter(|volume| volume.snapshot_of != 0).count(),

@@ -77,13 +77,19 @@ impl Done {
     pub(super) fn command(self, command: impl Into<String>) -> Self {
         self.value(COMMAND, command)
     }
+
+    /// Adds a secret for the user to copy, which the next page shows once and the HTTP API returns as `token`.
+    pub(super) fn token(self, token: impl Into<String>) -> Self {
+        self.value(TOKEN, token)
+    }
 }
 
 const COMMAND: &str = "command";
+const TOKEN: &str = "token";
 
 impl From<Done> for Notice {
     fn from(done: Done) -> Self {
-        let command = done.values.into_iter().find(|(key, _)| *key == COMMAND).map(|(_, command)| command);
+        let command = done.values.into_iter().find(|(key, _)| [COMMAND, TOKEN].contains(key)).map(|(_, text)| text);
         Self { text: done.text, warnings: done.warnings, command }
     }
 }

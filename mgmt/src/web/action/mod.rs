@@ -11,6 +11,7 @@ mod labels;
 mod mappings;
 mod moves;
 mod notification_channels;
+mod offsite;
 mod operations;
 mod params;
 mod prefill;
@@ -50,7 +51,7 @@ const TABLES: &[&[Action]] = &[
 
 /// Returns all actions, in display order.
 pub(crate) fn actions() -> impl Iterator<Item = &'static Action> {
-    [TABLES, admin::TABLES, &[labels::ACTIONS]].into_iter().flatten().copied().flatten()
+    [TABLES, offsite::TABLES, admin::TABLES, &[labels::ACTIONS]].into_iter().flatten().copied().flatten()
 }
 
 /// Returns the action with this path, like `volumes/create`.

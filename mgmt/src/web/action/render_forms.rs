@@ -20,7 +20,11 @@ const DESTRUCTIVE_GROUP: &str = "Destructive";
 pub(crate) async fn forms(location: FormLocation, name: &str, row: &[Cell], app: &App, viewer: &Viewer) -> Markup {
     let subject = Subject::new(location.list(), name, row, app, viewer);
     let mut allowed: Vec<&Action> = Vec::new();
-    allowed.extend(actions().filter(|action| action.location == location && viewer.has_role(action.role)));
+    let is_here = |action: &Action| match (location, action.location) {
+        (FormLocation::List(page), FormLocation::List(own)) => own == page || page.sections().contains(&own),
+        (page, own) => own == page,
+    };
+    allowed.extend(actions().filter(|action| is_here(action) && viewer.has_role(action.role)));
     // A list's page leads with the actions that create something, and among those with a new, empty volume.
     let creates = |action: &Action| action.creates.is_some() && name.is_empty();
     allowed.sort_by_key(|action| {

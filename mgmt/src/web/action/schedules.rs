@@ -226,7 +226,7 @@ fn request(name: &str, old: Schedule, params: &ActionParams) -> Result<SetSchedu
     })
 }
 
-fn minutes(params: &ActionParams, name: &str) -> Result<u32, ActionError> {
+pub(super) fn minutes(params: &ActionParams, name: &str) -> Result<u32, ActionError> {
     let ms = params.duration_ms(name)?;
     let minutes = u32::try_from(ms / 60_000).ok().filter(|_| ms.is_multiple_of(60_000));
     minutes.ok_or_else(|| ActionError::field(name, "must be whole minutes, like 15m, 1h or 1d"))

@@ -115,7 +115,7 @@ fn choose_among<'a>(snapshots: impl Iterator<Item = &'a Volume>) -> Prefill {
 /// A snapshot's own page offers that snapshot.
 async fn protectable(subject: &Subject<'_>) -> Result<Prefill, ActionError> {
     let (volume, snapshots) = (subject.volume().await?, subject.snapshots().await?);
-    Ok(choose_among([volume].into_iter().chain(snapshots).filter(|snapshot| snapshot.frozen)))
+    Ok(choose_among([volume].into_iter().chain(snapshots).filter(|it| it.frozen && it.snapshot_of != 0)))
 }
 
 async fn restorable(subject: &Subject<'_>) -> Result<Prefill, ActionError> {

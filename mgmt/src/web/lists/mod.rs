@@ -4,6 +4,7 @@
 pub(super) mod admin;
 pub(super) mod attachments;
 mod labels;
+pub(super) mod offsite;
 pub(super) mod page_columns;
 pub(super) mod rows;
 pub(super) mod snapshot_schedules;
@@ -56,10 +57,11 @@ pub(crate) enum List {
     Schedules,
     Attachments,
     Admin(admin::AdminList),
+    Offsite(offsite::OffsiteList),
 }
 
 impl List {
-    pub(crate) const ALL: [Self; 22] = [
+    pub(crate) const ALL: [Self; 29] = [
         Self::Alerts,
         Self::Volumes,
         Self::Pools,
@@ -82,6 +84,13 @@ impl List {
         Self::FAULT_SETS,
         Self::JOIN_TOKENS,
         Self::SETTINGS,
+        Self::BACKUPS,
+        Self::BACKUP_TARGETS,
+        Self::BACKUP_JOBS,
+        Self::BACKUP_SCHEDULES,
+        Self::NEWEST_BACKUPS,
+        Self::REPLICATIONS,
+        Self::PEERS,
     ];
 
     pub(crate) const fn path(self) -> &'static str {
@@ -105,6 +114,7 @@ impl List {
             Self::Schedules => "/schedules",
             Self::Attachments => "/attachments",
             Self::Admin(list) => list.path(),
+            Self::Offsite(list) => list.path(),
         }
     }
 
@@ -129,6 +139,7 @@ impl List {
             Self::Schedules => "Schedules",
             Self::Attachments => "Attachments",
             Self::Admin(list) => list.title(),
+            Self::Offsite(list) => list.title(),
         }
     }
 
@@ -141,6 +152,7 @@ impl List {
             Self::Devices => Some("device"),
             Self::Clients => Some("sdc"),
             Self::Schedules => Some("schedule"),
+            Self::Offsite(list) => list.noun(),
             Self::Members
             | Self::Rebuilds
             | Self::Alerts
@@ -172,6 +184,11 @@ impl List {
                 | Self::DOMAINS
                 | Self::FAULT_SETS
                 | Self::JOIN_TOKENS
+                | Self::BACKUP_TARGETS
+                | Self::BACKUP_JOBS
+                | Self::BACKUP_SCHEDULES
+                | Self::NEWEST_BACKUPS
+                | Self::PEERS
         )
     }
 
@@ -188,10 +205,11 @@ impl List {
             Self::Keys => &[Self::Users],
             Self::Volumes => &[Self::Mappings, Self::Attachments, Self::Schedules],
             Self::Clients => &[Self::Mappings, Self::Attachments],
-            Self::Schedules => &[Self::Volumes],
+            Self::Schedules => &[Self::Volumes, Self::BACKUP_SCHEDULES],
             Self::Mappings | Self::Attachments => &[Self::Volumes, Self::Clients],
             Self::Servers => &[Self::DOMAINS, Self::FAULT_SETS, Self::JOIN_TOKENS],
             Self::Admin(list) => list.related(),
+            Self::Offsite(list) => list.related(),
             Self::Devices | Self::Alerts | Self::Events => &[],
         }
     }
@@ -216,6 +234,7 @@ impl List {
             | Self::Tokens
             | Self::Schedules
             | Self::Attachments
+            | Self::Offsite(_)
             | Self::RefusedTokens => UserRole::Monitor,
         }
     }
@@ -286,6 +305,7 @@ impl List {
             Self::Schedules => snapshot_schedules::COLUMNS,
             Self::Attachments => attachments::COLUMNS,
             Self::Admin(list) => list.columns(),
+            Self::Offsite(list) => list.columns(),
             Self::Limits => {
                 &[("name", "Resource"), ("used", "Used"), ("limit", "Limit"), ("object", "Closest to the limit")]
             }
@@ -331,6 +351,7 @@ impl List {
         let builder = |labels| RowBuilder::new(&poll, &view.stats, labels);
         let rows = match self {
             Self::Admin(list) => return list.table(caller).await,
+            Self::Offsite(list) => return list.table(app, viewer, name).await,
             Self::Volumes => {
                 let mut volumes = mdm_read!(caller, AdminClient.list_volumes(list))?.volumes;
                 // The volume list omits snapshots whose source volume still exists, because that volume's page lists

@@ -15,6 +15,12 @@ const fn keys(list: List) -> &'static str {
         List::Clients => "name state approved volumes iops bytes_per_second address version labels",
         List::Schedules => "name state secure every_minutes at on time_zone keep next_at volumes failure labels",
         List::Alerts => "id state severity object text raised_at resolved_at acknowledged_by",
+        List::BACKUP_TARGETS => "name state url workers encrypted newest_metadata_at problem",
+        List::BACKUP_JOBS => "id kind state target volumes done_bytes bytes_per_second created_at problem",
+        List::REPLICATIONS => {
+            "name role state lag_ms rpo_ms peer volumes done_bytes local_written_bytes peer_written_bytes problem"
+        }
+        List::PEERS => "name state replications workers addresses pool problem",
         _ => "",
     }
 }

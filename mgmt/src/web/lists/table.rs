@@ -22,6 +22,8 @@ pub(crate) const LABELS: &str = "labels";
 #[derive(Clone, PartialEq, Debug)]
 pub(crate) enum Cell {
     Text(String),
+    /// A generated identifier, which is never wrapped.
+    Id(String),
     /// A table cell with an object's name and the URL of its console page.
     Link(String, String),
     /// A table cell with an object's state, and the severity that colors it.
@@ -38,6 +40,8 @@ pub(crate) enum Cell {
     PoolUsage(u64, u64, [u64; 2]),
     /// A volume's allocated bytes and its size. A fully written volume is normal, so the bar never warns.
     Allocated(u64, u64),
+    /// The bytes that a transfer has done, and its total if that is known.
+    Progress(u64, Option<u64>),
     Percent(u64),
     /// Current requests per second.
     Iops(u64),
@@ -130,7 +134,7 @@ impl Table {
     pub(crate) fn filter_and_sort_by_first(mut self, searched: usize, query: &Query) -> Self {
         let wanted = query.q.to_lowercase();
         let columns = self.columns;
-        if wanted.contains('=') && columns.iter().any(|(key, _)| *key == LABELS) {
+        if wanted.contains('=') && columns.iter().any(|(key, _)| [LABELS, "target", "peer"].contains(key)) {
             self.rows.retain(|row| meets_conditions(columns, row, query.q.trim()));
         } else if !wanted.is_empty() {
             self.rows.retain(|row| row.iter().take(searched).any(|cell| cell.contains(&wanted)));
@@ -195,11 +199,12 @@ impl Cell {
 
     pub(crate) fn text(&self) -> String {
         match self {
-            Self::Text(text) | Self::Link(text, _) | Self::State(text, _) => text.clone(),
+            Self::Text(text) | Self::Id(text) | Self::Link(text, _) | Self::State(text, _) => text.clone(),
             Self::Names(names) => names.join(", "),
             Self::Number(number) | Self::Bytes(number) | Self::Limit(number, _) => number.to_string(),
             Self::Percent(number) | Self::Iops(number) | Self::Bandwidth(number) => number.to_string(),
             Self::Usage(part, _) | Self::PoolUsage(part, ..) | Self::Allocated(part, _) => part.to_string(),
+            Self::Progress(done, _) => done.to_string(),
             Self::Time(0) => String::new(),
             Self::Time(ms) => formatting::time(*ms),
             Self::Duration(ms) => ms.map(|ms| ms.to_string()).unwrap_or_default(),
@@ -208,12 +213,12 @@ impl Cell {
 
     fn json(&self) -> Value {
         match self {
-            Self::Text(_) | Self::Link(..) | Self::State(..) | Self::Names(_) => json!(self.text()),
+            Self::Text(_) | Self::Id(_) | Self::Link(..) | Self::State(..) | Self::Names(_) => json!(self.text()),
             Self::Number(number) | Self::Bytes(number) | Self::Usage(number, _) | Self::Limit(number, _) => {
                 json!(number)
             }
             Self::Percent(number) | Self::Iops(number) | Self::Bandwidth(number) => json!(number),
-            Self::PoolUsage(part, ..) | Self::Allocated(part, _) => json!(part),
+            Self::PoolUsage(part, ..) | Self::Allocated(part, _) | Self::Progress(part, _) => json!(part),
             Self::Time(0) => Value::Null,
             Self::Time(_) => json!(self.text()),
             Self::Duration(ms) => json!(ms),
@@ -224,12 +229,12 @@ impl Cell {
         let number = |cell: &Self| match cell {
             Self::Number(number) | Self::Bytes(number) | Self::Time(number) => Some(*number),
             Self::Percent(number) | Self::Iops(number) | Self::Bandwidth(number) => Some(*number),
-            Self::Allocated(bytes, _) => Some(*bytes),
+            Self::Allocated(bytes, _) | Self::Progress(bytes, _) => Some(*bytes),
             Self::Usage(part, whole) | Self::PoolUsage(part, whole, _) => Some(formatting::percent(*part, *whole)),
             Self::Duration(ms) => Some(ms.unwrap_or(u64::MAX)),
             Self::Limit(0, _) => Some(u64::MAX),
             Self::Limit(most, _) => Some(*most),
-            Self::Text(_) | Self::Link(..) | Self::State(..) | Self::Names(_) => None,
+            Self::Text(_) | Self::Id(_) | Self::Link(..) | Self::State(..) | Self::Names(_) => None,
         };
         match (number(self), number(other)) {
             (Some(a), Some(b)) => a.cmp(&b),
@@ -242,8 +247,8 @@ impl Cell {
         match self {
             Self::Number(_) | Self::Bytes(_) | Self::Limit(..) => Some("number"),
             Self::Percent(_) | Self::Iops(_) | Self::Bandwidth(_) => Some("number"),
-            Self::Usage(..) | Self::PoolUsage(..) | Self::Allocated(..) => Some("fill"),
-            Self::Link(..) => Some("name"),
+            Self::Usage(..) | Self::PoolUsage(..) | Self::Allocated(..) | Self::Progress(..) => Some("fill"),
+            Self::Link(..) | Self::Id(_) => Some("name"),
             Self::Text(_) | Self::State(..) | Self::Names(_) | Self::Time(_) | Self::Duration(_) => None,
         }
     }
@@ -253,6 +258,7 @@ impl Cell {
         html! {
             @match self {
                 Self::Text(text) => (crate::web::page::prose::prose(text)),
+                Self::Id(id) => (id),
                 Self::Link(text, href) => a href=(href) { (text) },
                 Self::State(word, tone) => span class={ "state " (tone.class()) } { (formatting::state(word)) },
                 Self::Names(names) => {
@@ -268,6 +274,11 @@ impl Cell {
                     (meter(*part, *whole, Some(*thresholds))) " " (share(*part, *whole))
                 },
                 Self::Allocated(part, whole) => { (meter(*part, *whole, None)) " " (formatting::size(*part)) },
+                Self::Progress(done, total) => {
+                    @let total = total.filter(|total| *total > 0);
+                    progress max=[total] value=[total.map(|_| done)] aria-label="transferred" {}
+                    " " (total.map_or_else(|| formatting::size(*done), |total| share(*done, total)))
+                },
                 Self::Percent(percent) => { (percent) " %" },
                 Self::Iops(0) | Self::Bandwidth(0) => span.idle { "0" },
                 Self::Iops(iops) => (iops),

@@ -177,7 +177,7 @@ fn get_operation(collection: Collection) -> Value {
     let mut get = operation(&format!("get{}", pascal_case(&noun)), &format!("One {noun}"), content);
     get["parameters"] = json!([{
         "name": "name", "in": "path", "required": true,
-        "description": "The object's name, or a device's id", "schema": {"type": "string", "minLength": 1},
+        "description": "The object's name, or the id of a device, backup or job", "schema": {"type": "string", "minLength": 1},
     }]);
     get
 }

@@ -108,6 +108,7 @@ pub(super) fn integer() -> Value {
 fn column(collection: Collection, key: &str) -> Value {
     let is_in = |keys: &str| keys.split(' ').any(|known| known == key);
     match (collection, key) {
+        (Collection::List(list @ List::Offsite(_)), _) => offsite_column(list, key),
         (Collection::List(List::Alerts | List::Tokens | List::JOIN_TOKENS), "id")
         | (Collection::List(List::SETTINGS), "value" | "default" | "min" | "max") => integer(),
         (Collection::List(List::Admin(_)), _) if !matches!(key, "valid_for" | "created_at") => text(),
@@ -118,14 +119,29 @@ fn column(collection: Collection, key: &str) -> Value {
         (_, "health" | "fullness" | "paused" | "secure") => text(),
         (_, "allocated_bytes" | "reclaimable_bytes" | "writable_bytes" | "bytes_per_second")
         | (_, "iops" | "filling_percent" | "nearly_full_percent")
-        | (Collection::List(List::Servers | List::Devices), "used_bytes") => {
-            json!({"anyOf": [integer(), {"type": "string", "maxLength": 0}], "description": "empty while unknown"})
-        }
+        | (Collection::List(List::Servers | List::Devices), "used_bytes") => integer_if_known(),
         _ if key.ends_with("_at") => nullable(time()),
         _ if key.ends_with("_bytes") || key.ends_with("_ms") || is_in(INTEGER_KEYS) => integer(),
         _ if is_in(TEXT_KEYS) => text(),
         _ => json!({}),
     }
+}
+
+fn offsite_column(list: List, key: &str) -> Value {
+    match (list, key) {
+        (List::BACKUP_JOBS, "id") | (List::BACKUPS, "data_bytes" | "stored_bytes") => integer(),
+        (_, "age_ms" | "every_ms" | "rpo_ms" | "bandwidth_limit" | "metadata_keep") => integer(),
+        (_, "last_transfer_bytes" | "replications") => integer(),
+        _ if key.starts_with("keep_") => integer(),
+        _ if key.ends_with("_at") => nullable(time()),
+        _ if key.ends_with("_ms") => described(nullable(integer()), "null if there is none"),
+        _ if key.contains("bytes") => integer_if_known(),
+        _ => text(),
+    }
+}
+
+fn integer_if_known() -> Value {
+    json!({"anyOf": [integer(), {"type": "string", "maxLength": 0}], "description": "empty while unknown"})
 }
 
 /// Returns the schema of an object that has all of these properties.

@@ -1,14 +1,15 @@
-//! The section of an object's page that lists what it contains: a server's devices, or a pool's volumes.
+//! The section of an object's page that lists what it contains: a server's devices, a pool's volumes, a
+//! target's backups, or a peer's replications.
 
 use maud::{Markup, html};
 use pflex_common::mdm::MdmError;
 
-use super::{list_table::ListTable, row_menu::RowMenu};
+use super::{list_table::ListTable, prose::prose, row_menu::RowMenu};
 use crate::{
     login::Viewer,
     web::{
         App,
-        lists::{List, table::Cell},
+        lists::{List, offsite, table::Cell},
         percent_encode,
     },
 };
@@ -21,11 +22,23 @@ pub(crate) async fn section(list: List, name: &str, app: &App, viewer: &Viewer) 
     let (list, without) = match list {
         List::Servers => (List::Devices, "server"),
         List::Pools => (List::Volumes, "pool"),
+        List::BACKUP_TARGETS => (List::BACKUPS, "target"),
+        List::PEERS => (List::REPLICATIONS, "peer"),
         _ => return None,
     };
-    Some(list.table(app, viewer, "").await.map(|table| {
+    let table = match list {
+        List::BACKUPS => offsite::backups(app, viewer, name).await,
+        _ => list.table(app, viewer, "").await,
+    };
+    Some(table.map(|table| {
         let menu = |row: &[Cell]| RowMenu::of_row(list, row, app, viewer);
-        render(&ListTable { list, without, is_selectable: false, menu: &menu }, table.rows, name)
+        let problem = table.warning.filter(|_| list == List::BACKUPS);
+        html! {
+            @if problem.is_none() || !table.rows.is_empty() {
+                (render(&ListTable { list, without, is_selectable: false, menu: &menu }, table.rows, name))
+            }
+            @if let Some(problem) = problem { p.notice.bad { "Warning: " (prose(&problem)) } }
+        }
     }))
 }
 

@@ -13,6 +13,7 @@ use super::{
     form_submission::unreadable_page,
     layout::{self, Page},
     list_table::ListTable,
+    offsite_sections,
     overview::{alert_cards, list_picture, page_without_leader},
     prose::prose,
     row_menu::RowMenu,
@@ -75,7 +76,9 @@ pub(crate) async fn list(
         @if let Some(told) = &told { p.hint {
             @if told.is_empty() { "No notification channel is configured; alerts appear only here." } @else { "Alerts go to " (told.join(" and ")) "." }
         } }
-        @if let Some(warning) = &table.warning { p.notice.bad { "Warning: " (prose(warning)) } }
+        div #warning data-live {
+            @if let Some(warning) = &table.warning { p.notice.bad { "Warning: " (prose(warning)) } }
+        }
         @if list == List::Tokens && !viewer.is_live { (audit(&viewer).await) }
         @if list == List::Members && viewer.has_role(UserRole::Admin) {
             (crate::web::backup_download::download_link())
@@ -85,6 +88,10 @@ pub(crate) async fn list(
         @if list == List::Alerts {
             section #open-alerts data-live aria-label="Open alerts" { (alert_cards(&view.alerts, &viewer)) }
             h2 { "History" }
+        }
+        @if !list.sections().is_empty() {
+            (offsite_sections::sections(list, &app, &viewer).await)
+            h2 { "All " (list.title().to_lowercase()) }
         }
         form.filter method="get" role="search" {
             input type="hidden" name="sort" value=(query.sort);

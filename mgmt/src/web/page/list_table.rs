@@ -16,7 +16,18 @@ pub(crate) const ROWS_PER_PAGE: usize = 100;
 /// Maximum labels in a row; the object's page has them all.
 const MAX_LABELS: usize = 3;
 /// Columns that are left out while no row has a value.
-const OPTIONAL: [&str; 6] = [LABELS, "remark", "failure", "at", "on", "time_zone"];
+const OPTIONAL: [&str; 10] = [
+    LABELS,
+    "remark",
+    "failure",
+    "problem",
+    "at",
+    "on",
+    "time_zone",
+    "schedule",
+    "local_written_bytes",
+    "peer_written_bytes",
+];
 
 /// How the rows of a list are shown.
 pub(crate) struct ListTable<'a> {
@@ -56,7 +67,8 @@ impl ListTable<'_> {
         let mut shown = page_columns::in_list(list);
         shown.retain(|at| {
             let key = columns[*at].0;
-            key != self.without && (!OPTIONAL.contains(&key) || rows.iter().any(|row| !row[*at].text().is_empty()))
+            key != self.without
+                && (*at == 0 || !OPTIONAL.contains(&key) || rows.iter().any(|row| !row[*at].text().is_empty()))
         });
         let menus: Vec<_> = rows.iter().map(|row| (self.menu)(row)).collect();
         let has_menus = menus.iter().any(|menu| !menu.is_empty());
@@ -112,6 +124,7 @@ pub(crate) fn labels(list: List, labels: &[String], max: usize) -> Markup {
 fn row_name(list: List, row: &[Cell]) -> String {
     match (list, row) {
         (List::Mappings, [volume, client, ..]) => format!("{} on {}", volume.text(), client.text()),
+        (List::BACKUP_SCHEDULES, [schedule, _, target, ..]) => format!("{} to {}", schedule.text(), target.text()),
         _ => row[0].text(),
     }
 }

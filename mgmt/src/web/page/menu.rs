@@ -8,7 +8,7 @@ use crate::web::lists::List;
 type Entry = (&'static str, &'static str);
 
 /// The menu's groups, in order. Lists that belong in the menu but are not named here follow the last group.
-const GROUPS: [(&str, &[Entry]); 4] = [
+const GROUPS: [(&str, &[Entry]); 5] = [
     (
         "",
         &[
@@ -24,6 +24,13 @@ const GROUPS: [(&str, &[Entry]); 4] = [
             ("/volumes", "M2.5 4a5.5 2.2 0 0 0 11 0 5.5 2.2 0 0 0-11 0v8a5.5 2.2 0 0 0 11 0V4"),
             ("/pools", "M8 2l6.5 3L8 8 1.5 5zM1.5 8L8 11l6.5-3M1.5 11L8 14l6.5-3"),
             ("/clients", "M2 3h12v8H2zM5.5 14h5M8 11v3"),
+        ],
+    ),
+    (
+        "Off-site",
+        &[
+            ("/backups", "M1.5 2.5h13v3h-13zM2.5 5.5v8h11v-8M6.5 8.5h3"),
+            ("/replications", "M2 5h11.5M10.5 2l3 3-3 3M14 11H2.5M5.5 8l-3 3 3 3"),
         ],
     ),
     (

@@ -12,6 +12,7 @@ pub(super) mod mappings_section;
 mod menu;
 pub(super) mod move_section;
 pub(super) mod object_detail;
+mod offsite_sections;
 pub(super) mod overview;
 pub(crate) mod prose;
 mod quorum_diagram;

@@ -18,7 +18,7 @@ use super::{
     connect_section, contents_section,
     form_submission::unreadable_page,
     layout::{self, Page},
-    list_table, mappings_section, move_section,
+    list_table, mappings_section, move_section, offsite_sections,
     overview::event_list,
     snapshots_section,
     why::render_explanation,
@@ -67,6 +67,10 @@ pub(crate) async fn object(
         _ => None,
     };
     let contents = contents_section::section(list, &name, &app, &viewer).await;
+    let explanation = match list {
+        List::Offsite(_) => Ok(offsite_sections::reasons(&object, &known.status.reasons)),
+        _ => render_explanation(&viewer, &object).await,
+    };
     // A device's name is a bare number.
     let title = if list == List::Devices { format!("Device {name}") } else { name.clone() };
     let body = html! {
@@ -86,7 +90,7 @@ pub(crate) async fn object(
         @if let Some(mappings) = mappings { section #mappings data-live { (or_error(mappings)) } }
         @if let Some(volume) = &volume { section #snapshots data-live { (volume.tree) } }
         h2 { "Health details" }
-        section #why data-live { (or_error(render_explanation(&viewer, &object).await)) }
+        section #why data-live { (or_error(explanation)) }
         h2 { "Recent events" }
         section #events data-live { (or_error(events)) }
     };
@@ -110,6 +114,7 @@ async fn volume_sections(name: &str, viewer: &Viewer, poll: &ClusterPoll) -> Res
         Ok(tree) => (tree.facts, tree.section),
         Err(error) => (html! {}, or_error(Err(error))),
     };
+    let facts = html! { (facts) (offsite_sections::volume_facts(&volume, &poll.offsite, viewer.role)) };
     let moving = move_section::section(name, viewer).await.unwrap_or_default();
     let connect = connect_section::section(&volume, poll, viewer.has_role(UserRole::Operator));
     Ok(Some(VolumeSections { facts, moving, connect, tree }))
@@ -123,7 +128,7 @@ pub(super) fn facts(list: List, row: &[Cell]) -> Markup {
 /// Renders one property, unless it has no value. Labels are shown in full, because a list cuts them off.
 fn fact(list: List, (key, title): Column, cell: &Cell) -> Markup {
     let value = match cell {
-        Cell::Text(text) if text.is_empty() => return html! {},
+        Cell::Text(text) | Cell::Id(text) if text.is_empty() => return html! {},
         Cell::Names(names) if names.is_empty() => html! { "none" },
         Cell::Names(labels) if key == LABELS => list_table::labels(list, labels, usize::MAX),
         _ => cell.content(),

@@ -13,6 +13,7 @@ use pflex_proto::pb::{Event, UserRole};
 use super::{
     charts::{self, RangeQuery, points},
     layout::{self, Page},
+    offsite_sections,
     prose::prose,
     quorum_diagram::{self, CHECK, CROSS, EXCLAMATION},
     running_jobs, topology_diagram, why,
@@ -188,6 +189,7 @@ fn summary_cards(reading: &ClusterPoll, view: &ClusterView, trend: &[Point]) -> 
                 dd.hint { a href="/mappings" { (mappings) @if mappings == 1 { " mapping" } @else { " mappings" } } }
             }
         }
+        (offsite_sections::cards(&reading.offsite))
         @if view.stats.io.unanswered > 0 {
             p.hint { (view.stats.io.unanswered) " clients did not report IO statistics; the charts omit them." }
         }

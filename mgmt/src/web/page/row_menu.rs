@@ -23,7 +23,12 @@ impl RowMenu {
             return Self::of_mapping(&name, &client.text(), viewer);
         }
         let actions = action::actions_for(list, row, app, viewer).into_iter();
-        Self(actions.map(|action| (action, action.form_url(&name))).collect())
+        // A snapshot schedule may back up to several targets.
+        let choice = match (list, row) {
+            (List::BACKUP_SCHEDULES, [_, _, target, ..]) => format!("&target={}", percent_encode(&target.text())),
+            _ => String::new(),
+        };
+        Self(actions.map(|action| (action, action.form_url(&name) + &choice)).collect())
     }
 
     pub(crate) fn of_mapping(volume: &str, client: &str, viewer: &Viewer) -> Self {

@@ -1,8 +1,12 @@
-//! Progress bars of the running jobs: rebuilds, drains, rebalances, scrubs, and volume moves and flattens. Pure.
+//! Progress bars of the running jobs: rebuilds, drains, rebalances, scrubs, volume moves and flattens, backup jobs and
+//! initial syncs. Pure.
 
 use maud::{Markup, html};
 use pflex_proto::{
-    pb::{PoolRow, RebuildRow, Sds, SdsRow},
+    pb::{
+        BackupJob, BackupJobKind, BackupJobState, PoolRow, RebuildRow, Replication, ReplicationState, Sds, SdsRow,
+        TransferProgress,
+    },
     sizes_and_chunk_to_pg::CHUNK_SIZE,
 };
 
@@ -43,7 +47,7 @@ pub(super) fn list(poll: &ClusterPoll, limit: usize) -> Markup {
     html! {
         @if jobs.is_empty() {
             p.idle {
-                strong { "No jobs are running." } "Rebuilds, drains, rebalances, scrubs and volume moves appear here."
+                strong { "No jobs are running." } "Rebuilds, drains, rebalances, scrubs, volume moves and backups appear here."
             }
         } @else {
             ul.jobs { @for job in jobs.iter().take(limit) { (job.markup()) } }
@@ -57,6 +61,10 @@ fn jobs(poll: &ClusterPoll) -> Vec<Job> {
     let mut jobs: Vec<Job> = rebuilds.into_iter().chain(planned).map(|row| resync(row, poll)).collect();
     jobs.extend(poll.servers.iter().filter_map(|row| maintenance_without_drain(row, poll)));
     jobs.extend(poll.moves.iter().map(volume_move));
+    jobs.extend(poll.offsite.jobs.iter().filter(|job| job.state() == BackupJobState::Running).map(backup_job));
+    jobs.extend(
+        poll.offsite.replications.iter().filter(|it| it.state() == ReplicationState::InitialSync).map(initial_sync),
+    );
     jobs.extend(poll.pools.iter().filter_map(|row| scrub(row, poll.taken_at_ms)));
     jobs
 }
@@ -134,6 +142,25 @@ fn volume_move(moving: &VolumeMove) -> Job {
     job
 }
 
+fn backup_job(job: &BackupJob) -> Job {
+    let title = match job.kind() {
+        BackupJobKind::Backup => "Backup to target",
+        BackupJobKind::Metadata => "Metadata backup to target",
+        BackupJobKind::Restore => "Restore from target",
+        BackupJobKind::Verify => "Verification in target",
+        BackupJobKind::Delete | BackupJobKind::Prune => "Deletion of backups in target",
+        BackupJobKind::Unspecified => "Job in target",
+    };
+    let mut shown = Job::new(title.to_owned(), List::BACKUP_TARGETS, &job.target);
+    shown.amounts.extend((1..=MAX_NAMES).contains(&job.volumes.len()).then(|| job.volumes.join(", ")));
+    shown.transfer(job.progress, &job.problem)
+}
+
+fn initial_sync(replication: &Replication) -> Job {
+    Job::new("Initial sync of replication".to_owned(), List::REPLICATIONS, &replication.name)
+        .transfer(replication.progress, &replication.problem)
+}
+
 fn scrub(row: &PoolRow, now_ms: u64) -> Option<Job> {
     let scrub = row.scrub.as_ref().filter(|scrub| scrub.ended_at_ms.is_none())?;
     let done = scrub.chunks.saturating_mul(CHUNK_SIZE.into());
@@ -159,6 +186,17 @@ impl Job {
         self.eta_ms = total
             .zip(bytes_per_second)
             .and_then(|(total, rate)| (total - done).saturating_mul(1_000).checked_div(rate));
+    }
+
+    /// Sets the progress that a worker has reported, and the problem that it waits for.
+    fn transfer(mut self, progress: Option<TransferProgress>, problem: &str) -> Self {
+        if let Some(progress) = progress {
+            self.count_bytes(progress.done_bytes, progress.total_bytes, Some(progress.bytes_per_second), "done");
+        }
+        match problem {
+            "" => self,
+            _ => Self { state: "waiting".to_owned(), waits_for: vec![problem.to_owned()], ..self },
+        }
     }
 
     fn markup(&self) -> Markup {
@@ -245,6 +283,28 @@ mod tests {
         poll.rebuilds.push(row("drain", "running"));
         let page = assert_shows(&poll, &["Entering maintenance: drain of s1 in pool p", "value=\"25\""]);
         assert_eq!(page.matches("<progress").count(), 1);
+    }
+
+    #[test]
+    fn running_backups_and_initial_syncs_are_jobs() {
+        let progress = Some(TransferProgress { done_bytes: MIB, total_bytes: Some(4 * MIB), bytes_per_second: MIB });
+        let job = |state: BackupJobState| BackupJob {
+            kind: BackupJobKind::Backup.into(),
+            state: state.into(),
+            target: "s3".into(),
+            progress,
+            ..Default::default()
+        };
+        let sync = Replication {
+            state: ReplicationState::InitialSync.into(),
+            problem: "no worker".into(),
+            ..Default::default()
+        };
+        let jobs = vec![job(BackupJobState::Running), job(BackupJobState::Queued)];
+        let offsite = crate::cluster::Offsite { jobs, replications: vec![sync], ..Default::default() }.into();
+        let poll = ClusterPoll { offsite, ..Default::default() };
+        let page = assert_shows(&poll, &["Backup to target s3", "value=\"25\"", "done in 3 s", "Waiting: no worker."]);
+        assert_eq!(page.matches("<progress").count(), 2);
     }
 
     #[test]

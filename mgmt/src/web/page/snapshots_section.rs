@@ -6,6 +6,7 @@ use maud::{Markup, html};
 use pflex_common::mdm::MdmError;
 use pflex_proto::{
     ids::VtreeId,
+    internal_volume::is_internal,
     layer_tree::Tree,
     pb::{ListRequest, Schedule, SnapshotsRequest, Volume, snapshots_client::SnapshotsClient},
 };
@@ -94,7 +95,8 @@ async fn members(volume: &Volume, viewer: &Viewer, poll: &ClusterPoll) -> Result
     members.push(volume.clone());
     let fresh: HashSet<_> = members.iter().map(|member| member.id).collect();
     let records = poll.map.volumes.values().filter_map(|info| info.layers.record.as_deref());
-    let others = records.filter(|it| it.vtree_id == volume.vtree_id && it.snapshot_of != volume.id);
+    let others =
+        records.filter(|it| it.vtree_id == volume.vtree_id && it.snapshot_of != volume.id && !is_internal(&it.name));
     // Only the MDM's lists tell whether a snapshot still belongs to the schedule that took it.
     members.extend(others.filter(|it| !fresh.contains(&it.id)).map(|it| Volume { policy_id: 0, ..it.clone() }));
     Ok(members)
@@ -104,8 +106,9 @@ const fn kind(volume: &Volume, has_parent: bool) -> &'static str {
     match (volume.snapshot_of != 0, volume.frozen) {
         (true, true) => "snapshot",
         (true, false) => "writable snapshot",
-        (false, _) if has_parent => "clone",
-        (false, _) => "volume",
+        (false, true) => "standby volume",
+        (false, false) if has_parent => "clone",
+        (false, false) => "volume",
     }
 }
 

@@ -21,7 +21,10 @@ use crate::{
     login::Viewer,
     web::{
         App,
-        lists::table::{self, Tone},
+        lists::{
+            List,
+            table::{self, Tone},
+        },
         percent_encode,
     },
 };
@@ -32,8 +35,17 @@ const MAX_CAUSES: usize = 500;
 /// The object kinds whose state the MDM can explain on the "Why" page.
 const KINDS: [&str; 10] = ["volume", "pool", "sds", "sdc", "domain", "fault-set", "device", "pg", "mdm", "mgmt"];
 
-/// Returns the URL of the "Why" page that explains an object's state; `None` for kinds without one, such as a user.
+/// Returns the URL of the page that explains an object's state; `None` for kinds without one, such as a user.
 pub(crate) fn explanation_url(object: &str) -> Option<String> {
+    let name_of = |noun: &str| object.strip_prefix(noun)?.strip_prefix(' ').map(percent_encode);
+    for list in [List::BACKUP_TARGETS, List::REPLICATIONS, List::PEERS] {
+        if let Some(name) = list.noun().and_then(name_of) {
+            return Some(format!("{}/{name}", list.path()));
+        }
+    }
+    if let Some(name) = name_of("backup schedule") {
+        return Some(format!("{}?q={name}", List::BACKUP_SCHEDULES.path()));
+    }
     let (kind, name) = object.split_once(' ').unwrap_or((object, ""));
     let query = match kind {
         "cluster" if name.is_empty() => object,
@@ -101,6 +113,9 @@ mod tests {
         assert_eq!(explanation_url("device 3 of sds sds1").unwrap(), "/why?object=device%203");
         assert_eq!(explanation_url("volume a b&c").unwrap(), "/why?object=volume%20a%20b%26c");
         assert_eq!(explanation_url("cluster").unwrap(), "/why?object=cluster");
+        let pages = ["backup target s3", "backup schedule daily", "replication db", "peer west"].map(explanation_url);
+        let expected = ["/backup-targets/s3", "/backup-schedules?q=daily", "/replications/db", "/peers/west"];
+        assert_eq!(pages.map(Option::unwrap), expected);
         for without in ["user alice", "mdm 1", "mdm", "token audit", "", "console mgmt1"] {
             assert_eq!(explanation_url(without), None, "{without}");
         }
