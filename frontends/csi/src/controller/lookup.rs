@@ -11,7 +11,8 @@ use uuid::Uuid;
 use super::{connection::Cluster, error::if_found};
 use crate::{cluster::mdm_read, handle::Handle};
 
-/// What an id must refer to. The cluster has one kind of id for both; a writable snapshot counts as a volume.
+/// What an id must refer to. The cluster has one kind of id for both; a writable snapshot counts as a volume, and
+/// so does a read-only standby volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     Volume,
@@ -20,7 +21,7 @@ pub(super) enum Kind {
 
 impl Kind {
     pub(super) const fn of(volume: &Volume) -> Self {
-        if volume.frozen { Self::Snapshot } else { Self::Volume }
+        if volume.frozen && volume.snapshot_of != 0 { Self::Snapshot } else { Self::Volume }
     }
 
     /// Parses the id in a request.
