@@ -36,6 +36,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             "pflex.mdm.log.v1.MakeAuthority",
             "pflex.mdm.log.v1.CreateUser",
             "pflex.mdm.log.v1.ChangeUser",
+            "pflex.mdm.log.v1.BackupSecrets",
             "pflex.mdm.log.v1.Pairing",
             "pflex.mdm.rows.v1.PeerKeys",
             "pflex.mdm.rows.v1.Secret",

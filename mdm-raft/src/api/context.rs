@@ -31,6 +31,7 @@ use super::{
     tls::migration_state::TlsMigration,
     transfer_workers::Workers,
     volume::temporary_mappings::TemporaryMappings,
+    volume_backup::BackupState,
 };
 use crate::{
     command::{Answer, Body, Command, FIRST_VERSION, Request},
@@ -89,6 +90,7 @@ struct Inner {
     server_streams: ServerStreams,
     temporary_mappings: TemporaryMappings,
     schedules: Schedules,
+    backups: BackupState,
     workers: Workers,
     /// Users' commands share it, and the start of an internal snapshot barrier has it alone.
     barrier_turns: tokio::sync::RwLock<()>,
@@ -129,6 +131,7 @@ impl Api {
             server_streams: ServerStreams::default(),
             temporary_mappings: TemporaryMappings::default(),
             schedules: Schedules::default(),
+            backups: BackupState::default(),
             workers: Workers::default(),
             barrier_turns: tokio::sync::RwLock::default(),
             login_throttle: Mutex::default(),
@@ -198,6 +201,10 @@ impl Api {
 
     pub(super) fn schedules(&self) -> &Schedules {
         &self.0.schedules
+    }
+
+    pub(super) fn backups(&self) -> &BackupState {
+        &self.0.backups
     }
 
     pub(super) fn workers(&self) -> &Workers {

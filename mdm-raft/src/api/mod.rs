@@ -27,6 +27,7 @@ pub(crate) mod state_to_protobuf;
 mod tls;
 mod transfer_workers;
 mod volume;
+mod volume_backup;
 
 use auth_deadline_middleware::RequestMiddleware;
 pub use context::{Api, Limits};
@@ -37,13 +38,14 @@ use map_watch::MapService;
 use pflex_proto::{
     auth::roles,
     pb::{
-        admin_server::AdminServer, cluster_server::ClusterServer, cuts_server::CutsServer,
-        discovery_server::DiscoveryServer, insight_server::InsightServer, joining_server::JoiningServer,
-        lists_server::ListsServer, liveness_server::LivenessServer, log_filters_server::LogFiltersServer,
-        placement_server::PlacementServer, process_server::ProcessServer, properties_server::PropertiesServer,
-        recovery_server::RecoveryServer, refused_tokens_server::RefusedTokensServer,
-        relocation_server::RelocationServer, replication_workers_server::ReplicationWorkersServer,
-        replications_server::ReplicationsServer, sessions_server::SessionsServer, snapshots_server::SnapshotsServer,
+        admin_server::AdminServer, backup_workers_server::BackupWorkersServer, backups_server::BackupsServer,
+        cluster_server::ClusterServer, cuts_server::CutsServer, discovery_server::DiscoveryServer,
+        insight_server::InsightServer, joining_server::JoiningServer, lists_server::ListsServer,
+        liveness_server::LivenessServer, log_filters_server::LogFiltersServer, placement_server::PlacementServer,
+        process_server::ProcessServer, properties_server::PropertiesServer, recovery_server::RecoveryServer,
+        refused_tokens_server::RefusedTokensServer, relocation_server::RelocationServer,
+        replication_workers_server::ReplicationWorkersServer, replications_server::ReplicationsServer,
+        sessions_server::SessionsServer, snapshots_server::SnapshotsServer,
         temporary_mappings_server::TemporaryMappingsServer, tokens_server::TokensServer,
         topology_server::TopologyServer, transfer_workers_server::TransferWorkersServer, users_server::UsersServer,
         vitals_server::VitalsServer, volume_keys_server::VolumeKeysServer, work_server::WorkServer,
@@ -77,6 +79,7 @@ pub async fn routes(api: &Api) -> Result<Routes, tonic_reflection::server::Error
     tokio::spawn(snapshot::schedules::run(api.clone()));
     tokio::spawn(health::stalls::run(api.clone()));
     tokio::spawn(volume::temporary_mappings::run(api.clone()));
+    tokio::spawn(volume_backup::run(api.clone()));
     tokio::spawn(replication::assign_workers(api.clone()));
     let (reporter, health) = tonic_health::server::health_reporter();
     let reflection = tonic_reflection::server::Builder::configure()
@@ -112,6 +115,8 @@ pub async fn routes(api: &Api) -> Result<Routes, tonic_reflection::server::Error
         InsightServer: MAX_SMALL_REQUEST_BYTES,
         WorkServer: MAX_SMALL_REQUEST_BYTES,
         SnapshotsServer: MAX_LIST_REQUEST_BYTES,
+        BackupsServer: MAX_LIST_REQUEST_BYTES,
+        BackupWorkersServer: MAX_LIST_REQUEST_BYTES,
         ReplicationsServer: MAX_SMALL_REQUEST_BYTES,
         ReplicationWorkersServer: MAX_SMALL_REQUEST_BYTES,
         TransferWorkersServer: MAX_LIST_REQUEST_BYTES,

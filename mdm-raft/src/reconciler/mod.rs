@@ -16,6 +16,7 @@
 //! - `fullness_and_placement_alerts`: changes of a pool's fullness level
 //! - `snapshot::barrier`: snapshot barriers, driven by `api::snapshot::barrier`
 //! - `snapshot::schedules`: scheduled snapshots and their retention
+//! - `volume_backup`: scheduled backups, and the workers of backup jobs
 //!
 //! Only the leader decides. Each verdict takes effect as a logged command that names the process concerned, so a late
 //! verdict cannot affect that process's successor.
@@ -32,5 +33,6 @@ mod renew_leadership_mark;
 pub(crate) mod run_scrubs_log_disk_faults;
 pub mod snapshot;
 mod track_client_reachability;
+pub mod volume_backup;
 
 pub use main_loop::run;

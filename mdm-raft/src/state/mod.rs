@@ -33,6 +33,7 @@ pub mod table_names_and_row_changes;
 mod tests;
 mod tracked_table;
 mod unreachable_server_queries;
+mod volume_backup;
 mod why;
 
 use pflex_proto::ids::{LogTime, Revision};
@@ -54,6 +55,7 @@ pub use rebuild::{
 pub use recovery::restore_backup::{RestoreError, RestoredState};
 pub use table_names_and_row_changes::{RowChange, Table};
 pub use tracked_table::Tracked;
+pub use volume_backup::JobWait;
 pub use why::{Cause, Explanation};
 
 use self::{
@@ -142,6 +144,7 @@ pub struct State {
     authorities: Tracked<TrustedCa>,
     authority_keys: Tracked<CaKey>,
     join_tokens: Tracked<JoinToken>,
+    backups: volume_backup::BackupTables,
     peers: Tracked<model::Peer>,
     peer_keys: Tracked<model::PeerKeys>,
     replications: Tracked<model::Replication>,
@@ -157,7 +160,7 @@ macro_rules! each_table {
         each_table!(@ $state, $table => $code; config secrets sessions outcomes domains pools fault_sets sds devices
             sdcs nodes history metadata health heartbeats metrics pgs volumes trees barriers policies reported_trees catalog_parts jobs
             mappings properties tokens bad_tokens events pg_reports users passwords credentials authorities authority_keys join_tokens
-            peers peer_keys replications);
+            backups peers peer_keys replications);
     }};
     (@ $state:expr, $table:ident => $code:expr; $($field:ident)*) => {
         $({ let $table = &mut $state.$field; $code; })*
@@ -182,6 +185,7 @@ impl State {
 
     fn load_row(&mut self, table: Table, key: &[u8], value: &[u8]) -> Result<(), RowError> {
         match table {
+            _ if rows::volume_backup::is_key(table, key) => self.backups.load(table, key, value),
             Table::Config if rows::labels_and_read_only_limit::is_key(key) => self.properties.load(key, value),
             Table::Config => self.config.load(key, value),
             Table::Secrets => self.secrets.load(key, value),

@@ -36,6 +36,18 @@ pub const MAX_BARRIERS: usize = 256;
 pub const MAX_SNAPSHOT_NAME_BYTES: usize = 255;
 /// The longest deletion protection that one command can give a snapshot: ten years. A protection cannot be shortened.
 pub const MAX_PROTECTED_MS: u64 = 3_653 * 86_400_000;
+/// Backup targets. Each keeps one internal snapshot of every volume that was backed up to it.
+pub const MAX_BACKUP_TARGETS: usize = 16;
+/// Workers of one backup target.
+pub const MAX_BACKUP_WORKERS: usize = 64;
+/// Backup schedules: one for each snapshot schedule.
+pub const MAX_BACKUP_SCHEDULES: usize = 256;
+/// Unfinished backup jobs: one for each backup schedule, and as many again.
+pub const MAX_BACKUP_JOBS: usize = 512;
+/// Unfinished backups of one volume. Each holds an internal snapshot, which adds a layer to the volume.
+pub const MAX_BACKUP_JOBS_PER_VOLUME: usize = 16;
+/// Finished backup jobs that stay in the job list. The events have a longer record.
+pub const MAX_BACKUP_JOBS_KEPT: usize = 256;
 /// Finished rebuild, drain and rebalance jobs kept per pool, so that a flapping disk cannot evict other pools' history.
 pub const MAX_JOBS_KEPT: usize = 8;
 /// Maximum length of the stored reason for a rebuild job.

@@ -12,7 +12,7 @@ use tonic::{Request, Response, Status};
 
 use super::client_limits;
 use crate::{
-    api::{Api, snapshot::schedules},
+    api::{Api, snapshot::schedules, volume_backup},
     command::{Body, proto},
     state::{
         State,
@@ -83,6 +83,7 @@ impl Insight for Api {
                     .into_iter()
                     .map(explain)
                     .chain(schedules::explain(state, &request.object))
+                    .chain(volume_backup::explain(state, &request.object))
                     .collect::<Vec<_>>()
             })
             .await?;
@@ -199,6 +200,7 @@ fn limits_of(state: &State) -> Vec<pb::Limit> {
         cluster_limit("sources of refused tokens", usage.bad_sources, max::MAX_REJECTION_SOURCES),
         cluster_limit("events recorded", usage.events, max::MAX_EVENTS),
     ];
+    limits.extend(volume_backup::limits(state));
     // For per-object limits, report the object with the highest usage.
     let fullest = |name: &str, limit: u64, found: Option<(String, u64)>| {
         let (object, used) = found.unwrap_or_default();

@@ -64,7 +64,7 @@ impl TransferWorkers for Api {
 }
 
 impl Api {
-    /// Adds the reasons of backups and replication to the cluster's status.
+    /// Adds the reasons of replication to the cluster's status.
     pub(in crate::api) fn add_transfer_reasons(&self, reasons: &mut Vec<pb::Reason>) {
         self.read_local(|state| reasons.extend(self.replication_reasons(state)));
     }
@@ -92,18 +92,4 @@ fn with_digest(assignments: pb::WorkerAssignments) -> pb::WorkerAssignments {
     let mut hasher = DefaultHasher::new();
     ageless.encode_to_vec().hash(&mut hasher);
     pb::WorkerAssignments { digest: hasher.finish().max(1), ..assignments }
-}
-
-impl Api {
-    /// Placeholder until the backup service exists.
-    fn backup_assignments(&self, _: &State, _: SdcId) -> (Vec<pb::BackupAssignment>, Vec<pb::TargetQuery>) {
-        Default::default()
-    }
-}
-
-impl State {
-    /// Placeholder until the backup state exists.
-    fn is_backup_worker(&self, _: SdcId) -> bool {
-        false
-    }
 }

@@ -2,7 +2,6 @@
 
 mod audit;
 mod auth;
-mod backup_hooks;
 mod cluster;
 mod health;
 mod internal_volumes;
@@ -14,6 +13,7 @@ mod snapshot;
 mod topology;
 mod validate;
 mod volume;
+mod volume_backup;
 
 use pflex_proto::ids::{LogTime, Revision};
 
@@ -119,6 +119,7 @@ impl State {
         self.refresh_names();
         self.repair_replications_after_recovery();
         self.advance_standbys();
+        self.follow_backups();
         self.sync_internal_volumes();
         self.update_barriers(revision);
         self.refresh_totals();
@@ -272,6 +273,7 @@ impl State {
             Body::CreateJoinToken(create) => self.create_join_token(context, create),
             Body::DeleteJoinToken(delete) => self.delete_join_token(delete),
             Body::Join(join) => self.join(context, join),
+            Body::Backup(command) => self.apply_backup(context, command),
             Body::Replication(command) => self.apply_replication(context, command),
         }
     }

@@ -28,6 +28,7 @@ macro_rules! hold {
 }
 
 // These invariant checks are declared after the `hold!` macro, which they use.
+mod backup_invariants;
 mod replication_invariants;
 mod snapshot_invariants;
 mod transition_invariants;
@@ -49,6 +50,7 @@ impl State {
         self.check_tokens()?;
         self.check_credentials()?;
         self.check_properties()?;
+        self.check_backups()?;
         self.check_replications()?;
         let sums = PoolTotals::compute(self);
         hold!(self.totals.missing == sums.missing, "the missing replica counts differ from the PGs");
@@ -462,6 +464,7 @@ impl State {
             || self.barriers.changes().next().is_some()
             || self.policies.changes().next().is_some()
             || self.reported_trees.changes().next().is_some()
+            || self.backups.has_changes()
             || self.has_changed_replications()
             || self.catalog_parts.changes().next().is_some()
             || self.mappings.changes().next().is_some()

@@ -10,6 +10,7 @@ mod recovery;
 mod snapshot;
 mod topology;
 mod volume;
+mod volume_backup;
 
 pub use crate::pb::pflex::mdm::rows::v1::{
     Incoming, IncomingVolume, Peer, PeerKeys, PeerWorker, Point, Replication, ReplicationMember,
@@ -50,3 +51,7 @@ pub use topology::{
     OutOfSpaceBackoff, PlacementProblem, Pool, Registration, Sdc, Sds, Thresholds, WritePolicy,
 };
 pub use volume::{Access, Mapping, Protection, TokenMode, Volume, VolumeData};
+pub use volume_backup::{
+    BackupBase, BackupJob, BackupJobKind, BackupJobResult, BackupJobVolume, BackupRuns, BackupSchedule, BackupTarget,
+    FinishedBackupJob, METADATA_SCHEDULE, NewestBackup, TargetId, TargetSecrets, VolumeBackups,
+};

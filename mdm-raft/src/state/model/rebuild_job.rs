@@ -4,7 +4,7 @@ use std::fmt;
 
 use pflex_proto::ids::{LogTime, PoolId, Revision};
 
-/// Id of a rebuild, drain or rebalance job. Never reused.
+/// Id of a rebuild, drain, rebalance or backup job. Never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct JobId(pub u64);
 

@@ -163,6 +163,7 @@ impl State {
             who: "cluster restore".to_owned(),
             parts: Vec::new(),
         });
+        state.reset_backups_after_restore(wall_seconds.saturating_mul(1_000));
         state.refresh_names();
         state.release_unreferenced_layers(position.revision);
         state.refresh_totals();

@@ -20,6 +20,7 @@ mod topology;
 pub mod trees_barriers_schedules;
 mod user;
 mod volume;
+pub(super) mod volume_backup;
 
 use prost::Message;
 

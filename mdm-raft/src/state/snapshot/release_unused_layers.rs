@@ -34,7 +34,11 @@ impl State {
     /// If so, all MDMs support layers.
     pub fn has_layers(&self) -> bool {
         // Snapshot barriers need no check: an open one implies a stored volume tree.
-        !self.trees.is_empty() || !self.policies.is_empty() || !self.reported_trees.is_empty() || !self.peers.is_empty()
+        !self.trees.is_empty()
+            || !self.policies.is_empty()
+            || !self.reported_trees.is_empty()
+            || !self.peers.is_empty()
+            || !self.backups.is_empty()
     }
 
     /// Returns whether a pool has a volume with layers or is the target of a volume move.

@@ -14,6 +14,7 @@ mod snapshot;
 mod testing;
 mod topology;
 mod volume;
+mod volume_backup;
 mod why_command_explanations;
 
 use testing::state_machine_fixture::{World, code};

@@ -90,7 +90,7 @@ impl Api {
     fn findings(&self) -> Vec<Stall> {
         let sampled =
             self.reports().stalls().into_iter().filter(|stall| stall.kind != client_keys_and_rewrap::FINDING_KIND);
-        sampled.chain(self.missing_keys()).chain(self.failing_schedules()).collect()
+        sampled.chain(self.missing_keys()).chain(self.failing_schedules()).chain(self.backup_findings()).collect()
     }
 
     fn sample(&self, state: &State) -> Sample {

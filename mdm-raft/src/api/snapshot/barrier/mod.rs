@@ -145,7 +145,12 @@ impl Api {
     pub(in crate::api) fn unrecorded_layer_support(&self, body: &Body) -> Option<Body> {
         if !matches!(
             body,
-            Body::BeginCut(_) | Body::BeginMove(_) | Body::AdvanceMove(_) | Body::RunTick(_) | Body::Replication(_)
+            Body::BeginCut(_)
+                | Body::BeginMove(_)
+                | Body::AdvanceMove(_)
+                | Body::RunTick(_)
+                | Body::Backup(_)
+                | Body::Replication(_)
         ) {
             return None;
         }

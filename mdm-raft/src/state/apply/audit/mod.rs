@@ -245,6 +245,7 @@ impl State {
             Body::CreateJoinToken(create) => Self::create_join_token_event(create),
             Body::DeleteJoinToken(_) => Self::delete_join_token_event(),
             Body::Join(join) => self.join_event(join),
+            Body::Backup(command) => self.backup_event(command)?,
             Body::Replication(command) => self.replication_event(command)?,
         })
     }

@@ -57,7 +57,7 @@ impl State {
         self.policies.values().find(|policy| policy.name == name)
     }
 
-    pub(super) fn named_policy(&self, name: &str) -> Result<&Policy, CommandRejection> {
+    pub(in crate::state::apply) fn named_policy(&self, name: &str) -> Result<&Policy, CommandRejection> {
         self.policy_by_name(name).ok_or_else(|| validate::not_found("schedule", name))
     }
 

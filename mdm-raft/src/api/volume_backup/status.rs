@@ -1,0 +1,165 @@
+//! Volume backups in `pflex status`, `pflex why` and `pflex limits`.
+
+use std::time::Duration;
+
+use pflex_common::{display::format_ms, monotonic_and_log_time::wall_ms};
+use pflex_proto::pb;
+
+use super::messages::worker_names;
+use crate::{
+    api::Api,
+    liveness::Stall,
+    reconciler::volume_backup::due,
+    state::{
+        State,
+        model::{BackupRuns, BackupSchedule, BackupTarget, PolicyId},
+        object_limit_constants::{MAX_BACKUP_JOBS, MAX_BACKUP_SCHEDULES, MAX_BACKUP_TARGETS},
+    },
+};
+
+/// How long a new leader waits for the workers before it reports them as not running.
+const WORKER_GRACE: Duration = Duration::from_secs(10);
+const KIND: &str = "backup";
+
+impl Api {
+    /// Returns the warnings about backups, for `pflex status` and `pflex why`.
+    pub(in crate::api) fn backup_findings(&self) -> Vec<Stall> {
+        let now_ms = wall_ms();
+        self.read_local(|state| {
+            let targets = state.all_backup_targets().flat_map(|target| self.target_findings(state, target, now_ms));
+            let schedules = state.all_backup_schedules().filter_map(|it| self.schedule_finding(state, it, now_ms));
+            targets.chain(schedules).collect()
+        })
+    }
+
+    /// Returns why a target cannot be used now. Only the leader knows whether its workers run.
+    pub(super) fn why_unusable(&self, state: &State, target: &BackupTarget) -> Option<String> {
+        state.backup_target_problem(target).or_else(|| {
+            let has_waited = self.backups().leader_since().is_some_and(|since| since.elapsed() >= WORKER_GRACE);
+            let is_down = has_waited && !target.workers.iter().any(|sdc| self.workers().is_alive(*sdc));
+            is_down.then(|| no_worker_running(state, target))
+        })
+    }
+
+    fn target_findings(&self, state: &State, target: &BackupTarget, now_ms: u64) -> Vec<Stall> {
+        let warning = |why| Stall::warning(KIND, target.object(), why);
+        let mut findings: Vec<Stall> = self.why_unusable(state, target).map(warning).into_iter().collect();
+        if target.metadata_every_minutes != 0 {
+            let overdue = due::is_metadata_overdue(target, now_ms).then(|| self.cause_of_delay(state, None, target));
+            let why = describe_runs(&target.metadata, target.metadata_every_minutes, overdue, now_ms);
+            findings.extend(why.map(|why| warning(format!("metadata backups {why}"))));
+        }
+        let failed = state.all_volume_backups().filter(|row| row.target == target.id && !row.failure.is_empty());
+        let failed: Vec<_> = failed.filter_map(|row| Some((&state.volume(row.volume)?.name, &row.failure))).collect();
+        if let Some((name, failure)) = failed.first() {
+            let others = if failed.len() > 1 { format!(" (one of {} volumes)", failed.len()) } else { String::new() };
+            let why = format!(
+                "the last backup of volume {name}{others} did not succeed: {failure}; run `pflex backup create {name}` again"
+            );
+            let related = failed.iter().map(|(name, _)| format!("volume {name}")).collect();
+            findings.push(Stall { related, ..warning(why) });
+        }
+        findings
+    }
+
+    fn schedule_finding(&self, state: &State, schedule: &BackupSchedule, now_ms: u64) -> Option<Stall> {
+        let policy = state.policy(schedule.policy).filter(|policy| !policy.paused)?;
+        let target = state.backup_target(schedule.target)?;
+        let overdue = due::is_overdue(state, schedule, policy, now_ms)
+            .then(|| self.cause_of_delay(state, Some(policy.id), target));
+        let why = describe_runs(&schedule.runs, schedule.interval_minutes(policy), overdue, now_ms)?;
+        let warning = Stall::warning(
+            KIND,
+            format!("backup schedule {}", policy.name),
+            format!("backups to {} {why}", target.name),
+        );
+        Some(Stall { related: vec![format!("schedule {}", policy.name), target.object()], ..warning })
+    }
+
+    /// Returns why scheduled backups are late if none has failed. Without `policy` they are those of the metadata.
+    fn cause_of_delay(&self, state: &State, policy: Option<PolicyId>, target: &BackupTarget) -> String {
+        if self.why_unusable(state, target).is_some() {
+            format!("{} cannot be used", target.object())
+        } else if state.has_scheduled_backup(policy, target.id) {
+            "a backup has not finished yet; see `pflex backup job list`".to_owned()
+        } else if policy.is_some() {
+            "no newer snapshots of all its volumes exist, or their backup was cancelled; see `pflex schedule list`"
+                .to_owned()
+        } else {
+            "the last one was cancelled; run `pflex backup create --metadata`".to_owned()
+        }
+    }
+}
+
+/// Returns the `pflex why` explanation for `backup target NAME` or `backup schedule NAME`, before warnings are added.
+pub(in crate::api) fn explain(state: &State, object: &str) -> Option<pb::Explanation> {
+    let object = object.trim();
+    let causes: Vec<String> = match object.strip_prefix("backup schedule ") {
+        Some(name) => {
+            let policy = state.policy_by_name(name)?;
+            let describe = |schedule: &BackupSchedule| {
+                let every = format_ms(u64::from(schedule.interval_minutes(policy)) * 60_000);
+                Some(format!("backs up to {} every {every}", state.backup_target(schedule.target)?.name))
+            };
+            state.all_backup_schedules().filter(|schedule| schedule.policy == policy.id).filter_map(describe).collect()
+        }
+        None => {
+            let target = state.all_backup_targets().find(|target| target.object() == object)?;
+            let (workers, jobs) = (worker_names(state, target).join(", "), state.backup_jobs_of(target.id).count());
+            vec![format!("it is at {}; workers: {workers}; unfinished jobs: {jobs}", target.location.url)]
+        }
+    };
+    let causes: Vec<_> = causes.into_iter().map(|what| pb::Cause { what, ..pb::Cause::default() }).collect();
+    (!causes.is_empty()).then(|| pb::Explanation { object: object.to_owned(), state: "ok".to_owned(), causes })
+}
+
+/// Returns the rows of `pflex limits`.
+pub(in crate::api) fn limits(state: &State) -> [pb::Limit; 3] {
+    [
+        ("backup targets", state.all_backup_targets().len(), MAX_BACKUP_TARGETS),
+        ("backup schedules", state.all_backup_schedules().len(), MAX_BACKUP_SCHEDULES),
+        ("unfinished backup jobs", state.all_backup_jobs().len(), MAX_BACKUP_JOBS),
+    ]
+    .map(|(name, used, limit)| pb::Limit {
+        name: name.to_owned(),
+        used: used as u64,
+        limit: limit as u64,
+        object: String::new(),
+    })
+}
+
+pub(super) fn no_worker_running(state: &State, target: &BackupTarget) -> String {
+    format!(
+        "none of its workers is running ({}); start or upgrade one of these clients, or name another with --worker",
+        worker_names(state, target).join(", ")
+    )
+}
+
+/// Describes scheduled backups that fail or are overdue. `overdue` is the cause to give if none has failed.
+fn describe_runs(runs: &BackupRuns, every_minutes: u32, overdue: Option<String>, now_ms: u64) -> Option<String> {
+    let failure = Some(runs.failure.clone()).filter(|failure| !failure.is_empty());
+    let Some(cause) = overdue else { return failure.map(|failure| format!("are failing: {failure}")) };
+    let newest = match runs.newest_wall_ms {
+        0 => "there is none yet".to_owned(),
+        taken_ms => format!("the newest is {} old", format_ms(now_ms.saturating_sub(taken_ms))),
+    };
+    let every = format_ms(u64::from(every_minutes) * 60_000);
+    Some(format!("are overdue ({newest}, and one is due every {every}): {}", failure.unwrap_or(cause)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failure_is_reported_at_once_and_explains_a_later_delay() {
+        let mut runs = BackupRuns { newest_wall_ms: 1, ..BackupRuns::default() };
+        let describe =
+            |runs: &BackupRuns, overdue: bool| describe_runs(runs, 60, overdue.then(|| "slow".into()), 10_800_001);
+        assert_eq!(describe(&runs, false), None);
+        assert_eq!(describe(&runs, true).unwrap(), "are overdue (the newest is 3h old, and one is due every 1h): slow");
+        runs.failure = "access denied".into();
+        assert_eq!(describe(&runs, false).unwrap(), "are failing: access denied");
+        assert!(describe(&runs, true).unwrap().ends_with("1h): access denied"));
+    }
+}

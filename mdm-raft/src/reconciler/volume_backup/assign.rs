@@ -1,0 +1,57 @@
+//! Gives queued backup jobs to workers, moves the jobs of a worker that is gone, and fails jobs that can never run.
+
+use pflex_proto::ids::SdcId;
+
+use crate::{
+    command::proto::{self, backup_command::Action},
+    state::{JobWait, State, model::BackupJob},
+};
+
+/// The jobs that one worker runs at once. More would only share its network and disks; two let a small job pass a
+/// large one.
+pub const MAX_JOBS_PER_WORKER: usize = 2;
+
+/// What the leader knows of a worker.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Presence {
+    /// The worker polls.
+    Alive,
+    /// The worker has not polled lately. It keeps its jobs and gets no new ones.
+    Unknown,
+    /// The worker has been silent for so long that its jobs are moved.
+    Gone,
+}
+
+/// Returns the next change to the jobs, oldest job first. The caller applies it before it asks again.
+pub fn next_action(state: &State, presence: impl Fn(SdcId) -> Presence) -> Option<Action> {
+    if state.is_recovering() {
+        return None;
+    }
+    state.all_backup_jobs().find_map(|job| {
+        let needs_worker = match job.worker {
+            None => match state.backup_job_wait(job) {
+                Some(JobWait::Impossible(why)) => return Some(fail(job, why)),
+                Some(JobWait::Snapshots | JobWait::Job(_)) => false,
+                None => true,
+            },
+            Some(worker) => match state.why_impossible(job) {
+                Some(why) => return Some(fail(job, why)),
+                None => presence(worker) == Presence::Gone,
+            },
+        };
+        let sdc_id = needs_worker.then(|| least_busy_worker(state, job, &presence)).flatten()?.get();
+        let previous_sdc_id = job.worker.map_or(0, SdcId::get);
+        Some(Action::AssignJob(proto::AssignBackupJob { job_id: job.id.0, sdc_id, previous_sdc_id }))
+    })
+}
+
+fn least_busy_worker(state: &State, job: &BackupJob, presence: impl Fn(SdcId) -> Presence) -> Option<SdcId> {
+    let target = state.backup_target(job.target).filter(|target| state.backup_target_problem(target).is_none())?;
+    let load = |sdc: SdcId| (sdc, state.all_backup_jobs().filter(|job| job.worker == Some(sdc)).count());
+    let alive = target.workers.iter().copied().filter(|sdc| presence(*sdc) == Presence::Alive);
+    alive.map(load).filter(|(_, jobs)| *jobs < MAX_JOBS_PER_WORKER).min_by_key(|(_, jobs)| *jobs).map(|(sdc, _)| sdc)
+}
+
+fn fail(job: &BackupJob, failure: String) -> Action {
+    Action::FinishJob(proto::FinishBackupJob { job_id: job.id.0, failure, ..Default::default() })
+}

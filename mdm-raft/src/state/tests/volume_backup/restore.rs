@@ -1,0 +1,68 @@
+//! Tests of restores, which create all their volumes at once or none.
+
+use super::*;
+use crate::{command::ErrorCode, state::model::TokenMode};
+
+pub(super) fn restore(manifest: Option<proto::BackupManifest>, names: &[(&str, &str)]) -> Body {
+    let names = names.iter().map(|(old, new)| ((*old).to_owned(), (*new).to_owned())).collect();
+    Action::StartRestore(proto::StartRestore { manifest, names, ..Default::default() }).into()
+}
+
+#[test]
+fn restored_volumes_appear_together_with_their_keys() {
+    let mut world = cluster();
+    let made = back_up(&mut world, &["v", "w"]);
+    let id = start(&mut world, restore(manifest(&made), &[("v", "x"), ("w", "y")]));
+    assert_eq!(world.refused(create_volume("x", GIB)), ErrorCode::AlreadyExists, "the name is reserved");
+    assign(&mut world);
+    assert!(world.state.volume_by_name("x").is_none() && world.state.all_mappings().len() == 2);
+    succeed(&mut world, id);
+    for name in ["x", "y"] {
+        let volume = world.state.volume_by_name(name).unwrap();
+        assert_eq!((volume.size.get(), volume.token_mode, volume.wrapped_key.len()), (GIB, TokenMode::PerIo, 92));
+    }
+    assert_eq!(world.state.finished_backup_job(id).unwrap().volumes, ["x", "y"]);
+    assert_eq!(world.state.all_mappings().len(), 0);
+}
+
+#[test]
+fn a_failed_or_cancelled_restore_frees_its_names() {
+    let mut world = cluster();
+    let made = back_up(&mut world, &["v", "w"]);
+    let before = internal_volumes(&world);
+    let id = start(&mut world, restore(manifest(&made), &[("v", "x")]));
+    assert_eq!(internal_volumes(&world).len(), before.len() + 1, "only the named volume is restored");
+    assign(&mut world);
+    fail(&mut world, id);
+    let id = start(&mut world, restore(manifest(&made), &[("v", "x")]));
+    world.ok(cancel(id));
+    assert_eq!(internal_volumes(&world), before);
+    world.ok(create_volume("x", GIB));
+}
+
+#[test]
+fn impossible_restores_are_refused() {
+    let mut world = cluster();
+    let made = back_up(&mut world, &["v", "w"]);
+    for (names, code) in [
+        (&[][..], ErrorCode::AlreadyExists),
+        (&[("u", "x")], ErrorCode::NotFound),
+        (&[("v", "x"), ("w", "x")], ErrorCode::Invalid),
+        (&[("v", "x@.y")], ErrorCode::Invalid),
+    ] {
+        assert_eq!(world.refused(restore(manifest(&made), names)), code, "{names:?}");
+    }
+    type Change = fn(&mut proto::BackupManifest);
+    let changes: [(Change, _); 4] = [
+        (|it| it.volumes.clear(), ErrorCode::Invalid),
+        (|it| it.volumes[1].size_bytes = 1, ErrorCode::Invalid),
+        (|it| it.id = "../x".into(), ErrorCode::Invalid),
+        // Each volume alone is within the over-commit limit.
+        (|it| it.volumes.iter_mut().for_each(|volume| volume.size_bytes = 30 * GIB), ErrorCode::NoCapacity),
+    ];
+    for (change, code) in changes {
+        let mut changed = manifest(&made);
+        changed.iter_mut().for_each(change);
+        assert_eq!(world.refused(restore(changed, &[("v", "x"), ("w", "y")])), code);
+    }
+}
