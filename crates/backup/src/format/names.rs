@@ -14,6 +14,15 @@ pub(crate) fn is_valid_backup_id(id: &str) -> bool {
     (1..=64).contains(&id.len()) && id.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'))
 }
 
+/// The random part of a name.
+pub(crate) fn random_number() -> u64 {
+    #[cfg(test)]
+    if let Some(number) = crate::testing::seeded_number() {
+        return number;
+    }
+    rand::random()
+}
+
 /// A backup id and a random number. Two workers that make the same backup thus never write the same record.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct RecordName {
@@ -44,7 +53,7 @@ impl RecordKind {
 
 impl RecordName {
     pub(crate) fn random(backup: &str) -> Self {
-        Self { backup: backup.to_owned(), number: rand::random() }
+        Self { backup: backup.to_owned(), number: random_number() }
     }
 
     pub(crate) fn key(&self, kind: RecordKind) -> String {

@@ -1,5 +1,14 @@
 //! Tests of the whole repository.
 
+mod chains;
+mod damage;
+mod deletion;
+mod directory;
+mod listing;
+mod resume;
+mod s3;
+mod simulation;
+
 use std::sync::Arc;
 
 use futures::{StreamExt as _, stream};

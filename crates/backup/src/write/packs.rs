@@ -7,7 +7,7 @@ use crate::{
     format::{
         encryption::TAG_BYTES,
         frame::{self, EncodedFrame},
-        names::PackId,
+        names::{PackId, random_number},
         records::FrameRef,
     },
     tasks::TaskWindow,
@@ -54,7 +54,7 @@ impl PackWriter {
         Self {
             repository: repository.clone(),
             backup: backup.to_owned(),
-            next: PackId { series: rand::random(), number: 0 },
+            next: PackId { series: random_number(), number: 0 },
             pack_bytes: (volume_bytes >> 20).clamp(least.into(), (least * MAX_PACK_GROWTH).into()) as u32,
             open: [None, None],
             uploads: TaskWindow::new(CONCURRENT_UPLOADS),

@@ -14,7 +14,7 @@ use super::{
 use crate::{
     Error, Repository, Result, Source,
     format::{
-        BLOCK_BYTES, FRAME_BLOCKS, PAGE_BYTES,
+        BLOCK_BYTES, FRAME_BLOCKS, FRAME_BYTES, PAGE_BYTES,
         frame::{self, EncodedFrame},
         records::{Page, PageRef, VolumeIndex},
     },
@@ -169,7 +169,7 @@ fn encode_without_zeros(pieces: Vec<(u32, Bytes)>) -> Option<(EncodedFrame, Vec<
     }
     let total = parts.iter().map(Bytes::len).sum();
     // A slice is not copied, unless it would keep a much larger buffer alive while its pack fills.
-    let raw = if parts.len() == 1 && total as u64 * 2 > crate::format::FRAME_BYTES {
+    let raw = if parts.len() == 1 && total as u64 * 2 > FRAME_BYTES {
         parts.pop()?
     } else {
         let mut raw = BytesMut::with_capacity(total);
