@@ -70,8 +70,6 @@ fn caller() -> String {
 pub(crate) struct Session {
     mdm: MdmClient,
     timeout: Duration,
-    /// The timeout of one attempt, if it differs from the usual one.
-    attempt_timeout: Option<Duration>,
     trace: Trace,
     login: Arc<Mutex<Login>>,
     is_dry_run: bool,
@@ -87,14 +85,7 @@ struct Login {
 
 impl Session {
     pub(crate) fn new(members: Vec<Endpoint>, timeout: Duration, trace: Trace, tls: &TlsContext) -> Self {
-        Self {
-            mdm: MdmClient::new(caller(), members, tls),
-            timeout,
-            attempt_timeout: None,
-            trace,
-            login: Arc::default(),
-            is_dry_run: false,
-        }
+        Self { mdm: MdmClient::new(caller(), members, tls), timeout, trace, login: Arc::default(), is_dry_run: false }
     }
 
     /// Creates a client for the MDMs in `members`. If their cluster id is known, MDMs of other clusters reject it.
@@ -123,12 +114,6 @@ impl Session {
     #[must_use]
     pub(crate) fn with_timeout(&self, timeout: Duration) -> Self {
         Self { timeout, ..self.clone() }
-    }
-
-    /// Returns a copy of this MDM client for calls that take the leader long, which must not be retried meanwhile.
-    #[must_use]
-    pub(crate) fn with_attempt_timeout(&self, timeout: Duration) -> Self {
-        Self { attempt_timeout: Some(timeout), ..self.clone() }
     }
 
     /// Returns an MDM client whose requests the leader checks but does not execute. Their replies are empty.
@@ -230,11 +215,7 @@ impl Session {
 
     pub(crate) const fn call_timeouts(&self) -> CallTimeouts {
         let usual = CallTimeouts::within(self.timeout);
-        match (self.attempt_timeout, self.is_dry_run) {
-            (Some(attempt), _) => CallTimeouts { attempt, ..usual },
-            (None, true) => CallTimeouts { attempt: DRY_RUN_ATTEMPT_TIMEOUT, ..usual },
-            (None, false) => usual,
-        }
+        if self.is_dry_run { CallTimeouts { attempt: DRY_RUN_ATTEMPT_TIMEOUT, ..usual } } else { usual }
     }
 
     /// Converts an MDM error. `assurance` is appended when the request was certainly not executed.

@@ -14,3 +14,5 @@ mod testing;
 mod volume_encryption;
 
 mod socket_read_and_writev;
+
+pub use volume_encryption::VolumeCipher;

@@ -479,6 +479,8 @@ mod tests {
             "pflex backup create db --metadata",
             "pflex backup restore latest --as db=",
             "pflex backup job show 0",
+            "pflex backup list --endpoint http://s3:9000",
+            "pflex backup list --url /backups --target nas",
             "pflex peer invite b --worker sdc1=no-port",
             "pflex peer set b",
             "pflex replication set shop",

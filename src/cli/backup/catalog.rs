@@ -1,11 +1,13 @@
 //! Lists and finds the backups in a target, and describes them for output.
 
+use pflex_backup::{BackupReader, ErrorKind, Repository};
 use pflex_common::monotonic_and_log_time::wall_ms;
 use pflex_proto::pb::{
-    Backup, BackupVolume, ListBackupsReply, ListBackupsRequest, TokenMode, backups_client::BackupsClient,
+    Backup, BackupLocation, BackupVolume, ListBackupsReply, ListBackupsRequest, TokenMode,
+    backups_client::BackupsClient,
 };
 
-use super::{TargetChoice, target_session};
+use super::{TargetChoice, location::AccessArgs, target_session};
 use crate::{
     cli::{
         CommandEnv,
@@ -24,12 +26,25 @@ pub(in crate::cli) struct BackupChoice {
     /// The backup's id, or `latest` for the newest backup of volumes.
     #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
     id: String,
-    /// `latest` is the newest backup that contains this volume.
+    /// `latest` is the newest backup that contains this volume. Also the volume that `restore --file` writes.
     #[arg(long, add = NameKind::Volumes.candidates(), value_parser = clap::builder::NonEmptyStringValueParser::new())]
     pub(super) volume: Option<String>,
     /// `latest` is the newest backup of the MDMs' metadata.
     #[arg(long, conflicts_with = "volume")]
     metadata: bool,
+}
+
+/// The arguments that name a target of the cluster, or a location to read without a cluster.
+#[derive(clap::Args, Debug)]
+#[command(mut_group("AccessArgs", |group| group.requires("url")))]
+pub(in crate::cli) struct CatalogChoice {
+    #[command(flatten)]
+    pub(super) target: TargetChoice,
+    /// Read this bucket or directory from this host, without a cluster: s3://BUCKET/PREFIX or /DIRECTORY.
+    #[arg(long, conflicts_with = "target", value_parser = super::location::parse_url)]
+    pub(super) url: Option<String>,
+    #[command(flatten)]
+    access: AccessArgs,
 }
 
 impl BackupChoice {
@@ -42,11 +57,30 @@ impl BackupChoice {
 pub(super) enum Catalog {
     /// A target of the cluster, which one of its workers reads.
     Cluster { session: Session, target: String },
+    /// A location that this process reads itself.
+    Direct(Repository),
 }
 
 impl Catalog {
     pub(super) fn of_cluster(env: &CommandEnv, choice: &TargetChoice) -> Result<Self, Failure> {
         Ok(Self::Cluster { session: target_session(env)?, target: choice.target.clone() })
+    }
+
+    pub(super) fn open(env: &CommandEnv, choice: &CatalogChoice) -> Result<Self, Failure> {
+        let Some(url) = &choice.url else { return Self::of_cluster(env, &choice.target) };
+        let location = choice.access.apply_to(BackupLocation { url: url.clone(), ..Default::default() })?;
+        let repository = Repository::open(&location, &choice.access.secrets()?, Default::default());
+        repository.map(Self::Direct).map_err(|error| Failure::new(Exit::Usage, error.to_string()).cause(error))
+    }
+
+    /// Opens the chosen backup's data; `None` if only a worker of the cluster can read it.
+    pub(super) async fn reader(&self, id: &str) -> Result<Option<BackupReader>, Failure> {
+        let Self::Direct(repository) = self else { return Ok(None) };
+        repository
+            .open_backup(id)
+            .await
+            .map(Some)
+            .map_err(|error| repository_failure(&format!("read backup {id}"), error))
     }
 
     /// Returns all backups, or those that contain `volume` if it is not empty, newest first.
@@ -109,8 +143,20 @@ impl Catalog {
                 let request = ListBackupsRequest { target: target.clone(), ..request };
                 mdm_read!(session, what, Freshness::Linearizable, BackupsClient.list(request))
             }
+            Self::Direct(repository) => {
+                repository.list(&request).await.map_err(|error| repository_failure(what, error))
+            }
         }
     }
+}
+
+pub(super) fn repository_failure(what: &str, error: pflex_backup::Error) -> Failure {
+    let exit = match error.kind() {
+        ErrorKind::NotFound => Exit::NotFound,
+        ErrorKind::Transient => Exit::Unreachable,
+        ErrorKind::Permanent | ErrorKind::Damaged => Exit::Failed,
+    };
+    Failure::new(exit, format!("{what}: {error}")).cause(error)
 }
 
 fn is_candidate(backup: &Backup, choice: &BackupChoice) -> bool {
@@ -164,7 +210,8 @@ fn volume_fields(volume: &BackupVolume) -> Value {
     ])
 }
 
-fn content(backup: &Backup) -> String {
+/// Names the volumes of a backup, or what it holds in their place.
+pub(super) fn content(backup: &Backup) -> String {
     match (backup.damage.is_empty(), backup.metadata) {
         (false, _) => "DAMAGED".to_owned(),
         (true, true) => "MDM metadata".to_owned(),

@@ -1,14 +1,16 @@
 //! `pflex backup`: backups of volumes and of the MDMs' metadata, in S3 buckets and directories.
 //!
-//! The cluster runs each backup, restore, verification and deletion as a job.
+//! The cluster runs each backup, restore, verification and deletion as a job. With `--url`, this process reads the
+//! target itself, so that backups can be listed, verified and restored to a file without any cluster.
 
 mod catalog;
 pub(super) mod job;
 mod location;
+mod restore_to_file;
 mod schedule;
 mod target;
 
-use std::{collections::HashMap, time::Duration};
+use std::{collections::HashMap, path::PathBuf, time::Duration};
 
 use clap::Subcommand;
 use pflex_proto::pb::{BackupReference, CreateBackupRequest, RestoreBackupRequest, backups_client::BackupsClient};
@@ -20,11 +22,9 @@ use crate::{
     mdm_client::{Session, mdm_write},
     output::Document,
 };
-use catalog::{BackupChoice, Catalog};
+use catalog::{BackupChoice, Catalog, CatalogChoice};
 
-/// Timeout of one attempt of a call for which the MDM leader has a worker read the target.
-const TARGET_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
-/// Default timeout of such a call: a second attempt may follow a change of the MDM leader.
+/// Default timeout of a call for which the MDM leader has a worker read the target: it gives each of two workers 25 s.
 const TARGET_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(clap::Args, Debug)]
@@ -66,13 +66,14 @@ pub(super) enum Verb {
         wait: bool,
     },
     /// List the backups in a target, newest first.
-    #[command(after_help = "Examples:\n  pflex backup list\n  pflex backup list db --target offsite")]
+    #[command(after_help = "Examples:\n  pflex backup list\n  pflex backup list db --target offsite\n  \
+                            pflex backup list --url /mnt/backups")]
     List {
         /// Only backups that contain this volume.
         #[arg(add = NameKind::Volumes.candidates())]
         volume: Option<String>,
         #[command(flatten)]
-        target: TargetChoice,
+        catalog: CatalogChoice,
         #[command(flatten)]
         watch: WatchArgs,
     },
@@ -82,7 +83,7 @@ pub(super) enum Verb {
         #[command(flatten)]
         backup: BackupChoice,
         #[command(flatten)]
-        target: TargetChoice,
+        catalog: CatalogChoice,
         #[command(flatten)]
         watch: WatchArgs,
     },
@@ -92,14 +93,15 @@ pub(super) enum Verb {
         #[command(flatten)]
         backup: BackupChoice,
         #[command(flatten)]
-        target: TargetChoice,
+        catalog: CatalogChoice,
         /// Wait until the job ends. Interrupting the wait does not cancel it.
         #[arg(long)]
         wait: bool,
     },
-    /// Restore a backup as new volumes, which appear when they are complete. Nothing is overwritten.
+    /// Restore a backup as new volumes, or to a file. They appear only when complete. Nothing is overwritten.
     #[command(after_help = "Examples:\n  pflex backup restore latest --wait\n  \
-                            pflex backup restore 20261227-120000-9f3a1c2e --as db=db-old --as wal=wal-old")]
+                            pflex backup restore 20261227-120000-9f3a1c2e --as db=db-old --as wal=wal-old\n  \
+                            pflex backup restore latest --volume db --file db.img --url /mnt/backups")]
     Restore(RestoreArgs),
     /// Delete a backup, and the data that no other backup needs.
     #[command(after_help = "Example:\n  pflex backup delete 20261227-120000-9f3a1c2e --yes")]
@@ -135,8 +137,14 @@ pub(super) struct RestoreArgs {
     /// The pool of the new volumes [default: the only one].
     #[arg(long, add = NameKind::Pools.candidates())]
     pool: Option<String>,
+    /// With --url: write one volume to this file as a sparse raw image, or the metadata for `pflex cluster restore`.
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["names", "pool"])]
+    file: Option<PathBuf>,
+    /// With --file: the key file that decrypts an encrypted volume.
+    #[arg(long, value_name = "FILE", requires = "file")]
+    volume_key_file: Option<PathBuf>,
     #[command(flatten)]
-    target: TargetChoice,
+    catalog: CatalogChoice,
     /// Wait until the job ends. Interrupting the wait does not cancel it.
     #[arg(long)]
     wait: bool,
@@ -150,22 +158,30 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             let request = CreateBackupRequest { request: None, target, sources, metadata, full };
             job::report(env, mdm_write!(session, &what, BackupsClient.create(request))?, wait).await
         }
-        Verb::List { volume, target, watch } => {
-            let catalog = Catalog::of_cluster(env, &target)?;
+        Verb::List { volume, catalog, watch } => {
+            let catalog = Catalog::open(env, &catalog)?;
             let list = async || {
                 let backups = catalog.list(volume.as_deref().unwrap_or_default()).await?;
                 env.print(&Document::List("backups", backups.iter().map(catalog::record).collect()))
             };
             watch.repeat(list).await
         }
-        Verb::Show { backup, target, watch } => {
-            let catalog = Catalog::of_cluster(env, &target)?;
+        Verb::Show { backup, catalog, watch } => {
+            let catalog = Catalog::open(env, &catalog)?;
             watch.repeat(async || env.print(&Document::One(catalog::record(&catalog.find(&backup).await?)))).await
         }
-        Verb::Verify { backup, target, wait } => {
-            let (session, id) = (target_session(env)?, Catalog::of_cluster(env, &target)?.resolve(&backup).await?);
+        Verb::Verify { backup, catalog: choice, wait } => {
+            let catalog = Catalog::open(env, &choice)?;
+            let id = catalog.resolve(&backup).await?;
             let what = format!("verify backup {id}");
-            let request = BackupReference { request: None, target: target.target, backup: id };
+            if let Some(reader) = catalog.reader(&id).await? {
+                let verified = reader.verify(Default::default(), None, &restore_to_file::progress_bar("verify")).await;
+                verified.map_err(|error| catalog::repository_failure(&what, error))?;
+                eprintln!("backup {id} is intact");
+                return env.print(&Document::One(catalog::record(reader.backup())));
+            }
+            let session = target_session(env)?;
+            let request = BackupReference { request: None, target: choice.target.target, backup: id };
             job::report(env, mdm_write!(session, &what, BackupsClient.verify(request))?, wait).await
         }
         Verb::Restore(args) => restore(env, args).await,
@@ -187,7 +203,27 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
 }
 
 async fn restore(env: &CommandEnv, args: RestoreArgs) -> Result<(), Failure> {
-    let RestoreArgs { backup, names: renamings, pool, target, wait, .. } = args;
+    let RestoreArgs { backup, names: renamings, pool, file, volume_key_file, catalog: choice, wait } = args;
+    match (&file, &choice.url) {
+        (Some(_), None) => {
+            return Err(Failure::new(
+                Exit::Usage,
+                "--file reads the backup from this host, and the cluster does not reveal a target's secrets",
+            )
+            .remedy("give --url and the target's other flags; `pflex backup target show NAME` has its location"));
+        }
+        (None, Some(_)) => {
+            return Err(Failure::new(Exit::Usage, "--url works without a cluster, so it can restore only to a file")
+                .remedy("give --file, or restore to volumes after `pflex backup target add`"));
+        }
+        (Some(_), Some(_)) | (None, None) => {}
+    }
+    let catalog = Catalog::open(env, &choice)?;
+    let id = catalog.resolve(&backup).await?;
+    if let Some((reader, file)) = catalog.reader(&id).await?.zip(file) {
+        return restore_to_file::restore(env, &reader, &file, backup.volume.as_deref(), volume_key_file.as_deref())
+            .await;
+    }
     if let Some(volume) = backup.volume.as_ref().filter(|_| !backup.is_latest() && renamings.is_empty()) {
         return Err(Failure::new(Exit::Usage, "--volume selects a backup, not the volumes to restore")
             .remedy(format!("to restore only that volume, give --as {volume}")));
@@ -198,8 +234,7 @@ async fn restore(env: &CommandEnv, args: RestoreArgs) -> Result<(), Failure> {
             return Err(Failure::new(Exit::Usage, format!("--as names volume {old} twice")));
         }
     }
-    let (session, id) = (target_session(env)?, Catalog::of_cluster(env, &target)?.resolve(&backup).await?);
-    let what = format!("restore backup {id}");
+    let (session, target, what) = (target_session(env)?, choice.target, format!("restore backup {id}"));
     let request = RestoreBackupRequest {
         request: None,
         target: target.target,
@@ -212,8 +247,7 @@ async fn restore(env: &CommandEnv, args: RestoreArgs) -> Result<(), Failure> {
 
 /// Returns an MDM client for calls that may wait for a worker to read a target.
 fn target_session(env: &CommandEnv) -> Result<Session, Failure> {
-    let session = env.session()?.with_timeout(env.options.timeout.unwrap_or(TARGET_TIMEOUT));
-    Ok(session.with_attempt_timeout(TARGET_ATTEMPT_TIMEOUT))
+    Ok(env.session()?.with_timeout(env.options.timeout.unwrap_or(TARGET_TIMEOUT)))
 }
 
 fn parse_renaming(text: &str) -> Result<(String, String), String> {

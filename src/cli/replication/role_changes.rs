@@ -20,7 +20,7 @@ use crate::{
             wait_for_transfer::Wait,
         },
     },
-    confirm::{ConfirmArgs, run_confirmed},
+    confirm::{ConfirmArgs, dry_run, run_confirmed},
     error::{Exit, Failure},
     mdm_client::{Session, mdm_write},
     output::Document,
@@ -80,8 +80,8 @@ pub(super) async fn failover(
         );
     }
     let request = ReplicationReference { request: None, name: name.to_owned() };
-    let promote = async |session: &Session| mdm_write!(session, &what, ReplicationsClient.failover(request));
-    let Some(reply) = run_confirmed(session, confirm, &action, name, promote).await? else { return Ok(()) };
+    let promote = async |session: &Session| mdm_write!(session, &what, ReplicationsClient.failover(request.clone()));
+    let Some(reply) = check_and_confirm(session, confirm, &action, name, promote).await? else { return Ok(()) };
     if is_standby {
         eprintln!(
             "this cluster is now the primary of replication {name}; its data is {} old, and writes on peer {} after {} are \
@@ -115,12 +115,26 @@ pub(super) async fn demote(
         before.peer
     );
     let request = DemoteRequest { request: None, name: name.to_owned(), discard_changes };
-    let demote = async |session: &Session| mdm_write!(session, &what, ReplicationsClient.demote(request));
-    let Some(reply) = run_confirmed(session, confirm, &action, name, demote).await? else { return Ok(()) };
+    let demote = async |session: &Session| mdm_write!(session, &what, ReplicationsClient.demote(request.clone()));
+    let Some(reply) = check_and_confirm(session, confirm, &action, name, demote).await? else { return Ok(()) };
     eprintln!("this cluster is now the standby of replication {name}");
     if !reply.safety_snapshots.is_empty() {
         eprintln!("its previous data stays in {} until you delete that", reply.safety_snapshots.join(", "));
     }
     let record = record(&reply.replication.unwrap_or_default());
     env.print(&Document::One(record.detail("safety_snapshots", "SAFETY SNAPSHOTS", reply.safety_snapshots)))
+}
+
+/// Like [`run_confirmed`], but a request that would be refused, as on the wrong cluster, fails before the prompt.
+async fn check_and_confirm<T>(
+    session: &Session,
+    confirm: ConfirmArgs,
+    action: &str,
+    name: &str,
+    change: impl AsyncFn(&Session) -> Result<T, Failure>,
+) -> Result<Option<T>, Failure> {
+    if !confirm.yes && !confirm.dry_run {
+        dry_run(session, &change).await?;
+    }
+    run_confirmed(session, confirm, action, name, change).await
 }

@@ -17,6 +17,7 @@ use super::{
     extent_reader::ExtentReader,
     find_base_snapshot,
     nbd_client::Disk,
+    partial_file::PartialFile,
     raw_export::{self, Zeros},
     read_only_snapshot,
 };
@@ -103,14 +104,9 @@ pub(in crate::cli) async fn run(args: Args, session: &Session) -> Result<(), Fai
             let bytes = write(&device, Zeros::Written).await?;
             return sync(device).await.map(|()| bytes).map_err(failed);
         }
-        // The new file is owner-only, and gets its name once it is complete and durable.
-        let dir = args.file.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        let (file, partial) =
-            tempfile::Builder::new().prefix("pflex-export.").tempfile_in(dir).map_err(failed)?.into_parts();
-        let bytes = write(&file, Zeros::Holes).await?;
-        sync(file).await.map_err(failed)?;
-        partial.persist_noclobber(&args.file).map_err(|error| failed(error.error))?;
-        File::open(dir).and_then(|dir| dir.sync_all()).map(|()| bytes).map_err(failed)
+        let partial = PartialFile::create("pflex-export.", &args.file).map_err(failed)?;
+        let bytes = write(partial.file(), Zeros::Holes).await?;
+        partial.finish().await.map(|()| bytes).map_err(failed)
     };
     let exported = client.with_snapshot(&snapshot, base.as_ref(), export).await;
     let incomplete = to_device.then(|| format!("{} may hold an incomplete image", args.file.display()));

@@ -13,6 +13,7 @@ mod file_signature;
 pub(super) mod import;
 mod import_input_files;
 pub(crate) mod nbd_client;
+pub(super) mod partial_file;
 mod raw_export;
 mod raw_image;
 mod raw_import;
