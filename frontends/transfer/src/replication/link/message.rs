@@ -146,6 +146,9 @@ pub(crate) struct PeerSide {
     /// The point that it is receiving; 0 if none.
     #[prost(fixed64, tag = "5")]
     pub(crate) incoming_point_id: u64,
+    /// A standby's newest content. 0 after a demotion, when its points can only serve as a base.
+    #[prost(fixed64, tag = "6")]
+    pub(crate) confirmed_point_id: u64,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -166,6 +169,7 @@ impl PeerSide {
             exists: true,
             is_primary: side.role() == pb::ReplicationRole::Primary,
             switching_over: side.switching_over,
+            confirmed_point_id: side.confirmed_point_id,
             points: side.points.iter().map(summary).collect(),
             incoming_point_id: side.incoming.as_ref().and_then(|incoming| incoming.point.as_ref()).map_or(0, |p| p.id),
         }

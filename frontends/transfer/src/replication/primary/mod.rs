@@ -79,8 +79,16 @@ pub(super) async fn drive(peer: Arc<Peer>, assigned: ReplicationSide, settings: 
     let ReplicationSide { id, uuid, name, .. } = assigned;
     let status = peer.context.status.register(Subject::Replication(id));
     // Starting at the replication's id spreads the replications over the peer's workers.
-    let mut driver =
-        Driver { peer, uuid, status, settings, connection: None, next_address: id as usize, count_due: None };
+    let mut driver = Driver {
+        peer,
+        uuid,
+        status,
+        settings,
+        connection: None,
+        next_address: id as usize,
+        newest_point: None,
+        count_due: None,
+    };
     let (mut retry, mut logged) = (MIN_RETRY, None);
     loop {
         driver.settings.mark_unchanged();
@@ -122,6 +130,8 @@ struct Driver {
     /// Kept between rounds that leave it idle.
     connection: Option<Connection>,
     next_address: usize,
+    /// The id of the newest point, and when this driver first saw it.
+    newest_point: Option<(u64, Instant)>,
     /// When the changes of a split brain are counted again; `None` without a split brain.
     count_due: Option<Instant>,
 }
@@ -142,7 +152,7 @@ impl Driver {
         };
         let reply = within(REQUEST_TIMEOUT, connection.call(Message::Show(self.uuid.clone()))).await?;
         let Message::Side(remote) = reply else { return Err(reply.unexpected("Side")) };
-        let local = self.peer.mdm.show(&self.uuid).await?;
+        let local = self.read_local().await?;
         let step = next_step(&local, &remote);
         if step != Step::MeasureDivergence {
             self.forget_divergence();
@@ -175,6 +185,17 @@ impl Driver {
         };
         self.connection = keep_connection.then_some(connection);
         Ok(pause)
+    }
+
+    /// Reads this side. The ages of its points are by the MDM's wall clock; setting that back must not stop the cycles.
+    async fn read_local(&mut self) -> Result<ReplicationSide, Error> {
+        let mut local = self.peer.mdm.show(&self.uuid).await?;
+        if let Some(newest) = local.points.last_mut() {
+            let seen = self.newest_point.filter(|(id, _)| *id == newest.id).unwrap_or((newest.id, Instant::now()));
+            newest.age_ms = newest.age_ms.max(seen.1.elapsed().as_millis() as u64);
+            self.newest_point = Some(seen);
+        }
+        Ok(local)
     }
 
     /// Sends the given point, or else a new one, and confirms it. Returns `false` if a pause stopped the transfer.

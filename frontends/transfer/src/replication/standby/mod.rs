@@ -81,7 +81,10 @@ impl Session<'_> {
                 Err(error) => Err(error.into()),
             },
             Message::SplitBrain(uuid) => {
-                mdm.record_peer_role(&uuid, ReplicationRole::Primary).await?;
+                // The request repeats each second, and recording is a Raft command.
+                if !mdm.show(&uuid).await?.split_brain {
+                    mdm.record_peer_role(&uuid, ReplicationRole::Primary).await?;
+                }
                 Ok(Message::Divergence(Divergence { changed_bytes: self.peer.changed_bytes().get(&uuid).copied() }))
             }
             Message::Begin(begin) => self.receive(&begin).await.map(Message::Done),

@@ -53,7 +53,8 @@ pub(super) fn next_step(local: &ReplicationSide, peer: &PeerSide) -> Step {
     let index = |id| local.points.iter().position(|point| point.id == id);
     let common = common_point(local, peer).map(|point| point.id);
     let common_index = common.and_then(index);
-    if let Some(id) = common.filter(|_| common_index > index(local.confirmed_point_id)) {
+    let committed = common.filter(|id| *id == peer.confirmed_point_id);
+    if let Some(id) = committed.filter(|_| common_index > index(local.confirmed_point_id)) {
         return Step::Confirm(id);
     }
     if local.paused && !local.switching_over {
@@ -68,7 +69,7 @@ pub(super) fn next_step(local: &ReplicationSide, peer: &PeerSide) -> Step {
         let is_current = newest.is_final == local.switching_over && newest.age_ms < interval_ms.min(MAX_UNSENT_AGE_MS);
         return if is_current { Step::Send(newest.id) } else { Step::TakePointAndSend };
     }
-    if local.switching_over || newest.age_ms >= interval_ms {
+    if committed.is_none() || local.switching_over || newest.age_ms >= interval_ms {
         return Step::TakePointAndSend;
     }
     Step::Wait(Duration::from_millis(interval_ms - newest.age_ms).min(IDLE_CHECK))

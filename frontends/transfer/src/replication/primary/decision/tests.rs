@@ -12,8 +12,9 @@ fn primary(points: &[(u64, u64)], confirmed_point_id: u64) -> ReplicationSide {
 }
 
 fn standby(points: &[u64], incoming_point_id: u64) -> PeerSide {
+    let confirmed_point_id = points.last().copied().unwrap_or(0);
     let points = points.iter().map(|&id| PeerPoint { id, members: vec![1, 2] }).collect();
-    PeerSide { exists: true, points, incoming_point_id, ..PeerSide::default() }
+    PeerSide { exists: true, points, incoming_point_id, confirmed_point_id, ..PeerSide::default() }
 }
 
 #[test]
@@ -54,6 +55,14 @@ fn a_split_brain_is_recorded_while_paused_and_ends_when_the_peer_is_demoted() {
     local.split_brain = true;
     assert_eq!(next_step(&local, &promoted), Step::MeasureDivergence);
     assert_eq!(next_step(&local, &standby(&[1], 0)), Step::RecordPeerRole(Standby));
+}
+
+#[test]
+fn a_demoted_peer_gets_a_new_point_at_once_although_it_has_the_newest() {
+    let demoted = PeerSide { confirmed_point_id: 0, ..standby(&[1], 0) };
+    for confirmed in [0, 1] {
+        assert_eq!(next_step(&primary(&[(1, 0)], confirmed), &demoted), Step::TakePointAndSend);
+    }
 }
 
 #[test]
