@@ -104,6 +104,11 @@ fn assignment(state: &State, job: &BackupJob) -> Option<pb::BackupAssignment> {
         backup.metadata = job.kind != BackupJobKind::Backup && job.policy.is_none();
         (backup.taken_at_ms, backup.encrypted) = (job.taken_wall_ms, target.encrypted);
     }
+    if job.kind == BackupJobKind::Verify {
+        // The worker reports these names as damaged if it cannot read the manifest.
+        let names = job.volumes.iter().map(|volume| volume.name.clone());
+        backup.volumes = names.map(|name| pb::BackupVolume { name, ..Default::default() }).collect();
+    }
     let mut volumes = Vec::new();
     for volume in job.volumes.iter().filter(|volume| volume.internal.is_some()) {
         let internal = state.job_volume(job, volume)?;
