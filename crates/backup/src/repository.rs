@@ -48,11 +48,18 @@ pub(crate) struct Tuning {
     pub(crate) pack_bytes: u32,
     pub(crate) first_checkpoint: Duration,
     pub(crate) first_retry: Duration,
+    /// Short, because every operation starts with the descriptor: no work is lost, and a user may be waiting.
+    pub(crate) descriptor_deadline: Duration,
 }
 
 impl Default for Tuning {
     fn default() -> Self {
-        Self { pack_bytes: 8 << 20, first_checkpoint: Duration::from_secs(2), first_retry: Duration::from_millis(100) }
+        Self {
+            pack_bytes: 8 << 20,
+            first_checkpoint: Duration::from_secs(2),
+            first_retry: Duration::from_millis(100),
+            descriptor_deadline: Duration::from_secs(4),
+        }
     }
 }
 
@@ -215,7 +222,9 @@ impl Repository {
     }
 
     async fn descriptor(&self) -> Result<Option<Descriptor>> {
-        self.get(DESCRIPTOR, None).await?.map(|content| Descriptor::parse(&content, &self.0.url)).transpose()
+        let read = || self.0.store.get(DESCRIPTOR, None);
+        let content = store::retry_until(self.0.tuning.descriptor_deadline, self.0.tuning.first_retry, read).await?;
+        content.map(|content| Descriptor::parse(&content, &self.0.url)).transpose()
     }
 
     async fn can_read_any(&self, summaries: &[RecordName]) -> Result<bool> {

@@ -80,12 +80,21 @@ pub(crate) fn open(location: &pb::BackupLocation, secrets: &pb::BackupSecrets) -
 /// Repeats `attempt` after transient errors, with exponential backoff and jitter.
 pub(crate) async fn retry<T, F: Future<Output = Result<T>>>(
     first_delay: Duration,
+    attempt: impl FnMut() -> F,
+) -> Result<T> {
+    retry_until(RETRY_DEADLINE, first_delay, attempt).await
+}
+
+/// Like [`retry`], but an attempt that fails after `deadline` is the last.
+pub(crate) async fn retry_until<T, F: Future<Output = Result<T>>>(
+    deadline: Duration,
+    first_delay: Duration,
     mut attempt: impl FnMut() -> F,
 ) -> Result<T> {
     let started = Instant::now();
     for failures in 0..MAX_ATTEMPTS - 1 {
         match attempt().await {
-            Err(error) if error.is_retryable() && started.elapsed() < RETRY_DEADLINE => {
+            Err(error) if error.is_retryable() && started.elapsed() < deadline => {
                 tracing::debug!(%error, "retrying a request to the backup target");
                 tokio::time::sleep((first_delay * (1 << failures)).mul_f64(rand::random_range(0.5..1.0))).await;
             }

@@ -36,7 +36,12 @@ pub(crate) fn seeded_number() -> Option<u64> {
 
 /// Small packs, no checkpoints and no delays.
 pub(crate) fn tuning() -> Tuning {
-    Tuning { pack_bytes: 64 << 10, first_checkpoint: Duration::from_secs(1 << 30), first_retry: Duration::ZERO }
+    Tuning {
+        pack_bytes: 64 << 10,
+        first_checkpoint: Duration::from_secs(1 << 30),
+        first_retry: Duration::ZERO,
+        descriptor_deadline: Duration::MAX,
+    }
 }
 
 /// Like [`tuning`], with a checkpoint after every frame.

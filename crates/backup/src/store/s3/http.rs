@@ -29,7 +29,7 @@ use tokio_rustls::TlsConnector;
 
 use crate::{Error, Result, tasks::Task};
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(8);
 /// For the response's header, and for each further piece of its body.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// An upload gets extra time for its body at this rate.
