@@ -18,5 +18,5 @@ pub(crate) const FRAME_BYTES: u64 = FRAME_BLOCKS as u64 * BLOCK_BYTES;
 /// The range of a volume that one page of its index covers.
 pub(crate) const PAGE_BLOCKS: u32 = 1 << 18;
 pub(crate) const PAGE_BYTES: u64 = PAGE_BLOCKS as u64 * BLOCK_BYTES;
-/// Bounds the memory for any frame. The largest is a volume index, which has about 1 MiB per TiB.
+/// Bounds the memory for any frame. The largest is a volume index, with up to 4 MiB per TiB.
 pub(crate) const MAX_FRAME_BYTES: u32 = 1 << 30;
