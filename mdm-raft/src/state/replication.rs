@@ -16,6 +16,11 @@ impl Point {
     pub fn suffix(&self) -> String {
         format!("point-{:016x}", self.id)
     }
+
+    /// Returns the id of the point that has this suffix.
+    pub fn id_in(suffix: &str) -> Option<u64> {
+        u64::from_str_radix(suffix.strip_prefix("point-")?, 16).ok()
+    }
 }
 
 impl Replication {

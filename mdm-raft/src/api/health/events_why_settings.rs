@@ -84,6 +84,7 @@ impl Insight for Api {
                     .map(explain)
                     .chain(schedules::explain(state, &request.object))
                     .chain(volume_backup::explain(state, &request.object))
+                    .chain(self.explain_replication(state, &request.object))
                     .collect::<Vec<_>>()
             })
             .await?;

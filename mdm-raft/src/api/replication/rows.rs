@@ -112,6 +112,30 @@ impl Api {
         });
         peers.chain(self.replication_rows(state).iter().filter_map(reason)).collect()
     }
+
+    /// Returns the `pflex why` explanation for `replication NAME` or `peer NAME`.
+    pub(in crate::api) fn explain_replication(&self, state: &State, object: &str) -> Option<pb::Explanation> {
+        let (kind, name) = object.trim().split_once(' ')?;
+        let summary = match kind {
+            "replication" => {
+                let row = self.replication_row(state, state.replication_by_name(name)?);
+                let role = if row.role() == pb::ReplicationRole::Standby { "standby" } else { "primary" };
+                format!("this side is the {role}, with peer {} and an objective of {}", row.peer, format_ms(row.rpo_ms))
+            }
+            "peer" => {
+                let row = self.peer_row(state, state.peer_by_name(name)?);
+                let workers: Vec<_> = row.workers.into_iter().map(|worker| worker.client).collect();
+                format!("workers: {}; replications: {}", workers.join(", "), row.replications)
+            }
+            _ => return None,
+        };
+        let object = format!("{kind} {name}");
+        let found = self.replication_reasons(state).into_iter().find(|reason| reason.object == object);
+        let state = if found.as_ref().is_some_and(|reason| reason.severity != "info") { "degraded" } else { "ok" };
+        let causes = found.map(|reason| reason.why).into_iter().chain([summary]);
+        let causes = causes.map(|what| pb::Cause { what, ..pb::Cause::default() }).collect();
+        Some(pb::Explanation { object, state: state.to_owned(), causes })
+    }
 }
 
 fn state_of(replication: &Replication, lag_ms: Option<u64>) -> ReplicationState {

@@ -1,6 +1,7 @@
 //! Commands for peers and replications. The state machine is passive: operators change roles, and the workers of both
 //! clusters drive each transfer step by step.
 
+mod after_recovery;
 mod events;
 mod guards;
 mod peers;

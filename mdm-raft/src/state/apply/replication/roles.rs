@@ -3,17 +3,14 @@
 //! **Invariant:** only an operator's failover makes two primaries, and only an operator's demotion lets a transfer
 //! replace what was written on this side.
 
-use pflex_proto::ids::VolumeId;
-
 use super::{refusal, refuse};
 use crate::{
     command::{Answer, ErrorCode, proto},
     state::{
         State,
         apply::{CommandRejection, Context, Effect, done, snapshot::barrier::StagedTrees, validate},
-        model::{Access, Replication, ReplicationMember, Volume},
+        model::{Access, Replication, Volume},
         object_limit_constants::MAX_SNAPSHOTS_PER_VOLUME,
-        rows::identity_secrets_and_nodes::ConfigRow,
     },
 };
 
@@ -202,36 +199,6 @@ impl State {
         trees.commit(self);
         let volume_ids = clones.into_iter().map(|clone| self.add_volume(clone).get()).collect();
         Ok(Answer::CutEnded(proto::CutEnded { volume_ids }))
-    }
-
-    /// After a restore of the MDMs, makes the replications, which are as old as the backup, agree with the volumes,
-    /// which are current. Standby volumes without a replication become ordinary volumes.
-    pub(in crate::state::apply) fn repair_replications_after_recovery(&mut self) {
-        let was_recovering = |(_, before, _): (_, Option<&ConfigRow>, _)| matches!(before, Some(ConfigRow::Cluster(it)) if it.recovering);
-        if self.is_recovering() || !self.config.changes().any(was_recovering) {
-            return;
-        }
-        for mut replication in self.replications.values().cloned().collect::<Vec<_>>() {
-            // Volumes that have become writable must never be overwritten by a transfer.
-            let is_standby = self.members_of(&replication).all(|(_, volume)| volume.frozen);
-            let fits = |id| self.volumes.get(VolumeId(id)).is_some_and(|volume| volume.frozen == is_standby);
-            replication.members.retain(|member| fits(member.volume_id));
-            end_switchover(&mut replication);
-            (replication.is_standby, replication.incoming) = (is_standby, None);
-            // The volumes may show a newer point than any that the backup knows.
-            (replication.confirmed, replication.shown) = (None, None);
-            match replication.members.is_empty() {
-                true => drop(self.replications.remove(replication.id)),
-                false => self.replications.put(replication),
-            }
-        }
-        let orphans =
-            self.volumes.values().filter(|volume| volume.is_standby() && self.replication_of(volume.id).is_none());
-        for volume_id in orphans.map(|volume| volume.id.get()).collect::<Vec<_>>() {
-            let members = vec![ReplicationMember { volume_id, ..ReplicationMember::default() }];
-            // In a pool that is not served yet the volume stays read-only, and can be cloned later.
-            drop(self.make_writable(&Replication { members, ..Replication::default() }));
-        }
     }
 }
 

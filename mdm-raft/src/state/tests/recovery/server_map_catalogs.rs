@@ -71,14 +71,14 @@ fn reports(world: &mut World, n: u8, known: &State) -> Body {
     register_sds(n, 100 + n, incarnation)
 }
 
-fn returns(world: &mut World, servers: impl IntoIterator<Item = u8>, known: &State) {
+pub(crate) fn returns(world: &mut World, servers: impl IntoIterator<Item = u8>, known: &State) {
     for n in servers {
         let registration = reports(world, n, known);
         world.ok(registration);
     }
 }
 
-fn without_backup(lost: &World) -> World {
+pub(crate) fn without_backup(lost: &World) -> World {
     let cluster = lost.state.cluster().unwrap().id;
     begun(&State::without_backup(cluster, false, Vec::new(), 1_800_000_000, [1; 32]).unwrap())
 }

@@ -1,5 +1,6 @@
 //! Tests of replication between two state machines.
 
+mod after_recovery;
 mod commands;
 mod simulation;
 mod site;
