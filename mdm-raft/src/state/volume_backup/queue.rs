@@ -14,7 +14,7 @@ use pflex_proto::{ids::VolumeId, internal_volume};
 
 use crate::state::{
     State,
-    model::{BackupBase, BackupJob, BackupJobKind, BackupJobVolume, JobId, TargetId, Volume, VolumeData},
+    model::{BackupBase, BackupJob, BackupJobKind, BackupJobVolume, JobId, TargetId, Volume},
 };
 
 /// Why a queued job cannot be given to a worker.
@@ -87,10 +87,9 @@ impl State {
         }
     }
 
-    /// Returns whether the changes between a base and `snapshot` can be listed. After a volume move they cannot.
+    /// Returns whether the changes between a base and `snapshot` can be listed, which needs both in one volume tree.
     pub fn is_usable_base(&self, base: &BackupBase, snapshot: &Volume) -> bool {
-        let kept = self.volumes.get(base.snapshot);
-        kept.is_some_and(|kept| kept.vtree == snapshot.vtree && kept.data == VolumeData::Presumed)
+        self.volumes.get(base.snapshot).is_some_and(|kept| kept.vtree == snapshot.vtree)
     }
 
     /// Returns what a backup builds on for this volume, or would build on if it started now.

@@ -13,7 +13,7 @@ use crate::{
     state::{
         State,
         apply::{CommandRejection, Context, Effect, created, validate},
-        model::{BackupJob, BackupJobKind, BackupJobVolume, JobId, TargetId, TokenMode, Volume, VolumeData},
+        model::{BackupJob, BackupJobKind, BackupJobVolume, JobId, TargetId, TokenMode, Volume},
         object_limit_constants::{
             MAX_BACKUP_JOBS, MAX_BACKUP_JOBS_PER_VOLUME, MAX_BARRIER_VOLUMES, MAX_NAME_BYTES, MAX_SNAPSHOT_NAME_BYTES,
             MAX_VOLUMES,
@@ -154,10 +154,6 @@ impl State {
     /// Checks that `source` can be backed up. A snapshot is stored under the name of its volume.
     fn backed_up_volume(&self, source: &Volume) -> Result<BackupJobVolume, CommandRejection> {
         let object = format!("volume {}", source.name);
-        if source.data == VolumeData::Missing {
-            let what = "no device had data for it after the restore of the metadata; map it once if it is really empty";
-            return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
-        }
         if source.frozen {
             self.check_can_alias(source)?;
         }

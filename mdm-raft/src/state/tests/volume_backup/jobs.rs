@@ -7,9 +7,13 @@ use crate::{
         JobWait,
         object_limit_constants::{MAX_BACKUP_JOBS_KEPT, MAX_BACKUP_JOBS_PER_VOLUME},
         tests::{
-            snapshot::barrier::{abandon, take_snapshots},
+            snapshot::{
+                barrier::{abandon, take_snapshots},
+                clone_protect_delete::clone,
+            },
             testing::state_machine_fixture::delete,
             topology::rename,
+            volume::move_and_flatten,
         },
     },
 };
@@ -53,6 +57,18 @@ fn a_snapshot_may_be_deleted_during_its_backup_which_becomes_the_base_of_its_vol
     take_snapshots(&mut world, &[("w", "a")]);
     world.ok(delete(proto::Object::Volume, "w"));
     assert_eq!(back_up(&mut world, &["w@a"]).volumes[0].name, "w");
+}
+
+#[test]
+fn a_base_follows_its_volume_into_a_new_tree() {
+    let mut world = cluster();
+    take_snapshots(&mut world, &[("v", "a")]);
+    world.ok(clone("v@a", "c"));
+    let first = back_up(&mut world, &["c"]);
+    world.ok(move_and_flatten::begin_move("c", ""));
+    assert_eq!(world.refused(backup(&["c"])), ErrorCode::Precondition);
+    move_and_flatten::finish(&mut world);
+    assert_eq!(base(&back_up(&mut world, &["c"])), Some(&first.backup));
 }
 
 #[test]
