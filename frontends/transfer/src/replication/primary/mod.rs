@@ -86,6 +86,7 @@ pub(super) async fn drive(peer: Arc<Peer>, assigned: ReplicationSide, settings: 
         settings,
         connection: None,
         next_address: id as usize,
+        had_standby: false,
         newest_point: None,
         count_due: None,
     };
@@ -130,6 +131,8 @@ struct Driver {
     /// Kept between rounds that leave it idle.
     connection: Option<Connection>,
     next_address: usize,
+    /// Whether the peer was seen to have a point. The MDM forgets that once the peer has none.
+    had_standby: bool,
     /// The id of the newest point, and when this driver first saw it.
     newest_point: Option<(u64, Instant)>,
     /// When the changes of a split brain are counted again; `None` without a split brain.
@@ -190,6 +193,7 @@ impl Driver {
     /// Reads this side. The ages of its points are by the MDM's wall clock; setting that back must not stop the cycles.
     async fn read_local(&mut self) -> Result<ReplicationSide, Error> {
         let mut local = self.peer.mdm.show(&self.uuid).await?;
+        self.had_standby |= local.confirmed_point_id != 0;
         if let Some(newest) = local.points.last_mut() {
             let seen = self.newest_point.filter(|(id, _)| *id == newest.id).unwrap_or((newest.id, Instant::now()));
             newest.age_ms = newest.age_ms.max(seen.1.elapsed().as_millis() as u64);
@@ -224,7 +228,7 @@ impl Driver {
         match transfer.run(connection, &mut self.settings).await {
             Ok(Some(sent)) => Ok(self.peer.mdm.confirm_point(&self.uuid, point.id, sent).await.map(|()| true)?),
             Ok(None) => Ok(false),
-            Err(Error::Refused(why)) if !remote.exists && local.confirmed_point_id != 0 => Err(Error::Other(format!(
+            Err(Error::Refused(why)) if !remote.exists && self.had_standby => Err(Error::Other(format!(
                 "the replication was deleted on the peer, which refuses to create it again ({why}); delete it here too, \
                  or rename the peer's volumes"
             ))),
