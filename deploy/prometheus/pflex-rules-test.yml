@@ -25,6 +25,14 @@ tests:
       - { series: 'pflex_sdc_io_failed_total{pflex_volume_id="1"}', values: "7x60" }
       - { series: 'pflex_sdc_io_duration_seconds_bucket{pflex_operation="write", le="0.5"}', values: "0+100x60" }
       - { series: 'pflex_sdc_io_duration_seconds_bucket{pflex_operation="write", le="+Inf"}', values: "0+100x60" }
+      # The link to the peer is down for three minutes.
+      - { series: 'pflex_peer_reachable{pflex_peer_name="p"}', values: "1x25 0x2 1x31" }
+      - { series: 'pflex_replication_lag_seconds{pflex_replication_name="r"}', values: "10x25 70+60x2 10x31" }
+      - { series: 'pflex_replication_objective_seconds{pflex_replication_name="r"}', values: "15x60" }
+      - { series: 'pflex_replication_state{pflex_replication_name="r", pflex_state="split_brain"}', values: "0x60" }
+      - { series: 'pflex_backup_schedule_overdue{pflex_backup_target="t", pflex_schedule_name="s"}', values: "0x60" }
+      - { series: 'pflex_backup_metadata_overdue{pflex_backup_target="t"}', values: "0x60" }
+      - { series: 'pflex_backup_job_failed{pflex_backup_target="t", pflex_operation="backup"}', values: "0x60" }
     promql_expr_test:
       - { expr: "count(ALERTS)", eval_time: 9m, exp_samples: [] }
       - { expr: 'count(ALERTS{alertstate="firing"})', eval_time: 28m, exp_samples: [] }
@@ -73,10 +81,19 @@ tests:
       - { series: 'pflex_sdc_io_duration_seconds_bucket{pflex_operation="write", le="0.5"}', values: "0+98x60" }
       - { series: 'pflex_sdc_io_duration_seconds_bucket{pflex_operation="write", le="1"}', values: "0+100x60" }
       - { series: 'pflex_sdc_io_duration_seconds_bucket{pflex_operation="write", le="+Inf"}', values: "0+100x60" }
+      - { series: 'pflex_peer_reachable{pflex_peer_name="p"}', values: "0x60" }
+      - { series: 'pflex_replication_lag_seconds{pflex_replication_name="r"}', values: "16x60" }
+      - { series: 'pflex_replication_objective_seconds{pflex_replication_name="r"}', values: "15x60" }
+      - { series: 'pflex_replication_state{pflex_replication_name="r", pflex_state="split_brain"}', values: "1x60" }
+      - { series: 'pflex_backup_schedule_overdue{pflex_backup_target="t", pflex_schedule_name="s"}', values: "1x60" }
+      - { series: 'pflex_backup_metadata_overdue{pflex_backup_target="t"}', values: "1x60" }
+      - { series: 'pflex_backup_job_failed{pflex_backup_target="t", pflex_operation="backup"}', values: "1x60" }
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 60m
         exp_samples:
+          - { labels: '{alertname="PflexBackupFailed"}', value: 1 }
+          - { labels: '{alertname="PflexBackupOverdue"}', value: 2 }
           - { labels: '{alertname="PflexClusterCritical"}', value: 1 }
           - { labels: '{alertname="PflexClusterStalled"}', value: 1 }
           - { labels: '{alertname="PflexCopiesDiffer"}', value: 1 }
@@ -87,9 +104,12 @@ tests:
           - { labels: '{alertname="PflexGroupsStuck"}', value: 1 }
           - { labels: '{alertname="PflexGroupsUnavailable"}', value: 1 }
           - { labels: '{alertname="PflexNoLeader"}', value: 1 }
+          - { labels: '{alertname="PflexPeerUnreachable"}', value: 1 }
           - { labels: '{alertname="PflexPoolFilling"}', value: 1 }
           - { labels: '{alertname="PflexProcessDown"}', value: 1 }
+          - { labels: '{alertname="PflexReplicationBehind"}', value: 1 }
           - { labels: '{alertname="PflexRequestsFail"}', value: 1 }
           - { labels: '{alertname="PflexScheduleFailing"}', value: 1 }
           - { labels: '{alertname="PflexServerUnreached"}', value: 1 }
+          - { labels: '{alertname="PflexSplitBrain"}', value: 1 }
           - { labels: '{alertname="PflexWritesSlow"}', value: 1 }

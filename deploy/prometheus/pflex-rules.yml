@@ -106,6 +106,52 @@ groups:
           summary: "p99 write latency is {{ $value | humanizeDuration }} at client {{ $labels.instance }}"
           runbook: docs/runbooks/PflexWritesSlow.md
 
+  - name: pflex-offsite
+    rules:
+      # A paused replication misses its objective too.
+      - alert: PflexReplicationBehind
+        expr: max by (pflex_replication_name) (pflex_replication_lag_seconds / pflex_replication_objective_seconds) > 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The lag of replication {{ $labels.pflex_replication_name }} is {{ $value | humanize }} times its objective"
+          runbook: docs/runbooks/PflexReplicationBehind.md
+
+      - alert: PflexSplitBrain
+        expr: max by (pflex_replication_name) (pflex_replication_state{pflex_state="split_brain"}) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "Both clusters are primaries of replication {{ $labels.pflex_replication_name }}; nothing is replicated"
+          runbook: docs/runbooks/PflexSplitBrain.md
+
+      - alert: PflexPeerUnreachable
+        expr: max by (pflex_peer_name) (pflex_peer_reachable) == 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Peer cluster {{ $labels.pflex_peer_name }} has been unreachable for 5 minutes"
+          runbook: docs/runbooks/PflexPeerUnreachable.md
+
+      # The series of a metadata backup has no schedule name.
+      - alert: PflexBackupOverdue
+        expr: >
+          max by (pflex_backup_target, pflex_schedule_name)
+          (pflex_backup_schedule_overdue or pflex_backup_metadata_overdue) > 0
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: >-
+            The backup of {{ with $labels.pflex_schedule_name }}schedule {{ . }}{{ else }}the metadata{{ end }}
+            to target {{ $labels.pflex_backup_target }} is overdue
+          runbook: docs/runbooks/PflexBackupOverdue.md
+
+      - alert: PflexBackupFailed
+        expr: max by (pflex_backup_target, pflex_operation) (pflex_backup_job_failed) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} {{ $labels.pflex_operation }} jobs of target {{ $labels.pflex_backup_target }} failed in the last hour"
+          runbook: docs/runbooks/PflexBackupFailed.md
+
   - name: pflex-parts
     rules:
       - alert: PflexProcessDown

@@ -219,12 +219,50 @@ TOKENS = [
           (per_second("pflex_sds_io_refused_total", "pflex_device_id"), "device {{pflex_device_id}}")),
 ]
 
+REPLICATION = "pflex_replication_name"
+TARGET = "pflex_backup_target"
+SCHEDULE = f"{TARGET}, pflex_schedule_name"
+
+OFFSITE = [
+    number("Objectives missed", "Replications whose lag exceeds their objective. No data: nothing is replicated.",
+           f"sum(max by ({REPLICATION}) (pflex_replication_lag_seconds > bool pflex_replication_objective_seconds))",
+           levels=((1, "orange"),)),
+    number("Split brain", "Replications with a primary on both sides. Nothing is sent until one side is demoted.",
+           f'sum(max by ({REPLICATION}) (pflex_replication_state{{pflex_state="split_brain"}}))'),
+    number("Peers unreachable", "`pflex peer list` shows the cause.",
+           "sum(1 - min by (pflex_peer_name) (pflex_peer_reachable))", levels=((1, "orange"),)),
+    number("Backups overdue", "Schedules, also of the metadata, without a backup for two intervals. No data: there is no target.",
+           f"sum(max by ({SCHEDULE}) (pflex_backup_schedule_overdue or pflex_backup_metadata_overdue))",
+           levels=((1, "orange"),)),
+    number("Failed jobs", "Backup jobs that failed in the last hour. `pflex backup job list` shows the cause.",
+           f"sum(max by ({TARGET}, pflex_operation) (pflex_backup_job_failed))", levels=((1, "orange"),)),
+    number("Targets unusable", "`pflex backup target list` shows the cause.",
+           f"sum(1 - min by ({TARGET}) (pflex_backup_target_usable))", levels=((1, "orange"),)),
+    graph("Replication lag", "s", "The age of the standby's data, which a failover would start from. It drops with each transfer.",
+          (f"max by ({REPLICATION}) (pflex_replication_lag_seconds)", "{{pflex_replication_name}}"),
+          (f"max by ({REPLICATION}) (pflex_replication_objective_seconds)", "{{pflex_replication_name}} objective")),
+    graph("Replications by state", "short", "`pflex replication list` names them.",
+          (f"sum by (pflex_state) (max by ({REPLICATION}, pflex_state) (pflex_replication_state))", "{{pflex_state}}")),
+    graph("Last transfer: size", "bytes", "Volume data changed between two recovery points.",
+          (f"max by ({REPLICATION}) (pflex_replication_transfer_size_bytes)", "{{pflex_replication_name}}")),
+    graph("Last transfer: duration", "s", "If this nears half of the objective, the link or the bandwidth limit is too slow.",
+          (f"max by ({REPLICATION}) (pflex_replication_transfer_duration_seconds)", "{{pflex_replication_name}}")),
+    graph("Age of the newest backup, by schedule", "s", "A line that keeps rising is a schedule that makes no backups.",
+          (f"max by ({SCHEDULE}) (pflex_backup_schedule_age_seconds)", "{{pflex_schedule_name}} in {{pflex_backup_target}}"),
+          (f"max by ({TARGET}) (pflex_backup_metadata_age_seconds)", "metadata in {{pflex_backup_target}}")),
+    graph("Age of the newest backup, by volume", "s", "The ten volumes, among those with backups, that would lose the most.",
+          ("topk(10, min by (pflex_volume_id) (pflex_backup_volume_age_seconds))", "volume {{pflex_volume_id}}")),
+    graph("Backup jobs", "short", "A job stays queued while it waits for an earlier job or for a worker.",
+          (f"max by ({TARGET}, pflex_state) (pflex_backup_job_count)", "{{pflex_backup_target}} {{pflex_state}}"), width=24),
+]
+
 DASHBOARDS = {
     "overview": ("pflex: cluster", "Health, redundancy, client IO and capacity.", OVERVIEW),
     "quorum": ("pflex: quorum", "MDM leadership, replication and latency.", QUORUM),
     "io": ("pflex: IO", "IO latency by layer, retries and errors.", IO),
     "servers": ("pflex: servers and devices", "State, usage and journals of servers and devices.", SERVERS),
     "rebuild": ("pflex: rebuild and health", "Rebuild progress and scrub results.", REBUILD),
+    "offsite": ("pflex: backups and replication", "Replication lag, backup age and failed jobs.", OFFSITE),
     "tokens": ("pflex: tokens", "IO tokens issued, denied and rejected.", TOKENS),
     "volume": ("pflex: one volume", "Latency, throughput and errors of one volume.", ONE_VOLUME),
 }

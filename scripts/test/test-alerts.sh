@@ -10,12 +10,14 @@ set -euo pipefail
 . "$(dirname "$0")/../lib/small-disk.sh"
 . "$(dirname "$0")/../lib/telemetry-tools.sh"
 . "$(dirname "$0")/../lib/scrape.sh"
+. "$(dirname "$0")/../lib/offsite.sh"
 
 offset=15000
 
 end() {
   local status=$1
   started_end
+  peer_end
   small_disk_end || true
   cluster_end "$status"
 }
@@ -149,6 +151,32 @@ for n in $(seq 126); do "$pflex" snapshot create "crowded@n$n" >/dev/null; done
 wait_for 90 "the first tick" schedule_fails often
 raises
 "$pflex" schedule delete often --yes
+mended
+
+offsite_start
+fault "the peer's worker hangs" PflexPeerUnreachable PflexReplicationBehind
+"$pflex" replication set remote --rpo 15s >/dev/null
+hangs=$(cat "$cluster_dir/peer/sdc1/pid")
+kill -STOP "$hangs"
+raises
+kill -CONT "$hangs"
+"$pflex" replication set remote --rpo 5m >/dev/null
+mended
+
+fault "the standby fails over while the primary runs" PflexSplitBrain
+peer replication failover remote --yes >/dev/null
+raises
+peer replication demote remote --discard-changes --yes >/dev/null
+mended
+
+fault "a backup's files are emptied and it is verified, and then its schedule is paused" PflexBackupFailed PflexBackupOverdue
+"$pflex" schedule pause minutely >/dev/null
+backup=$("$pflex" backup create remote --wait -o json | jq -er .backup)
+find "$cluster_dir/backups" -type f -size +64k -exec truncate --size 0 {} +
+if "$pflex" backup verify "$backup" --wait >/dev/null 2>&1; then die "the damaged backup was verified"; fi
+wait_for 180 "two intervals" answers "$scraped" 'pflex_backup_schedule_overdue > 0'
+raises
+offsite_end
 mended
 
 fault "two of three MDMs are killed" PflexNoLeader

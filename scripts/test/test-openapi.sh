@@ -35,16 +35,18 @@ check() {
   echo "PASS $1"
 }
 
-# fuzz DOCUMENT ARGUMENTS...: runs schemathesis, except on the actions that contact an address from a request.
+# fuzz DOCUMENT ARGUMENTS...: runs schemathesis, except on the actions that use an address or a path from a request.
 # These of its checks are left out:
 # - negative_data_rejection: a field accepts a string, a number or a boolean, whichever type the document gives it;
 # - positive_data_acceptance: a schema cannot express which names and sizes are valid;
 # - unsupported_method, allow_header_conformance: LIST/NAME and LIST/VERB share a route, which takes GET and POST.
 fuzz() {
+  local excluded='alerts/(webhook|test|email|test-email)|cluster/(add|replace)'
+  excluded+='|backup-targets/(create|change)|peers/(invite|add|change)'
   local checks=not_a_server_error,ignored_auth,status_code_conformance
   checks+=,content_type_conformance,response_schema_conformance
   (cd "$cluster_dir" && schemathesis run "$1" --url "$url" --header "Authorization: Bearer $ADMIN_KEY" \
-    --exclude-path-regex '^/api/v1/(alerts/(webhook|test|email|test-email)|cluster/(add|replace))$' \
+    --exclude-path-regex "^/api/v1/($excluded)$" \
     --checks "$checks" --max-examples "${EXAMPLES:-10}" --seed "$seed" --max-redirects 0 --request-timeout 60 \
     --generation-database none --suppress-health-check all --no-shrink --no-color "${@:2}")
 }

@@ -11,6 +11,7 @@ set -euo pipefail
 . "$(dirname "$0")/../lib/failing-disk.sh"
 . "$(dirname "$0")/../lib/telemetry-tools.sh"
 . "$(dirname "$0")/../lib/scrape.sh"
+. "$(dirname "$0")/../lib/offsite.sh"
 
 picture=${1:-$target_dir/telemetry.svg}
 offset=14000 dashboards=$root/deploy/grafana rules=$root/deploy/prometheus
@@ -21,6 +22,7 @@ moments=() failed=0
 end() {
   local status=$1
   started_end
+  peer_end
   failing_disk_end || true
   cluster_end "$status"
 }
@@ -112,6 +114,7 @@ scrape_start 127.0.0.1:$((9090 + offset))
 volume_ready measured 256MiB || die "the volume cannot be opened"
 start_load
 load=$!
+offsite_start
 expect_data "VictoriaMetrics, by gRPC through a collector" "$victoria"
 
 # Prometheus takes only metrics, so traces and logs go to the collector's HTTP port.
@@ -130,6 +133,7 @@ expect_data "Prometheus, by http/protobuf" "$pushed"
 expect_data "Prometheus, by scraping" "$scraped"
 answers "$pushed" 'count(sum by (pflex_signal) (pflex_telemetry_sent_total) > 0) == 3' || die "a signal was not sent by HTTP"
 if answers "$pushed" 'pflex_telemetry_lost_total > 0'; then die "telemetry was lost by HTTP"; fi
+offsite_end
 
 # The scenario shown in the picture. The cluster is healthy again at its end.
 if raised PflexProcessDown; then die "an alert is firing although nothing was killed"; fi

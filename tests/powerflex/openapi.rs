@@ -10,8 +10,8 @@ use crate::{
     kit::io::{disk, eventually, expect_block},
 };
 
-/// Lists whose rows need forged tokens or sustained IO.
-const MAY_BE_EMPTY: [&str; 2] = ["/api/v1/refused-tokens", "/api/v1/volumes/busiest"];
+/// Lists whose rows need forged tokens, sustained IO or a second cluster.
+const MAY_BE_EMPTY: [&str; 3] = ["/api/v1/refused-tokens", "/api/v1/volumes/busiest", "/api/v1/replications"];
 
 struct Api {
     agent: ureq::Agent,
@@ -130,6 +130,12 @@ fn responses_match_the_openapi_document() {
     cluster.expect(0, "cluster authority rotate");
     assert_eq!(api.post("clients/join", json!({})).0, 200);
     assert_eq!(api.post("fault-sets/create", json!({"name": "rack"})).0, 200);
+    let target = json!({"name": "near", "workers": "sdc1", "url": cluster.dir().join("backups")});
+    assert_eq!(api.post("backup-targets/create", target).0, 200);
+    assert_eq!(api.post("backup-schedules/set", json!({"schedule": "daily", "keep_last": 1})).0, 200);
+    assert_eq!(api.post("backups/create", json!({"volumes": "demo"})).0, 200);
+    eventually("the backup", || (api.get("newest-backups").1 != json!([])).then_some(()));
+    assert_eq!(api.post("peers/invite", json!({"name": "west", "workers": "sdc1"})).0, 200);
     cluster.kill("sds2");
     check_every_get(&api);
 
@@ -200,10 +206,12 @@ fn check_every_get(api: &Api) {
     for (template, methods) in gets {
         let path = template.strip_prefix("/api/v1/").unwrap();
         if let Some(list) = path.strip_suffix("/{name}") {
-            let key = if list == "devices" { "id" } else { "name" };
-            let name = text(&api.get(list).1.as_array().unwrap().last().unwrap()[key]);
-            assert_eq!(api.object(list, &name).1[key], name, "{template}");
             assert_eq!(api.object(list, "absent").0, 404, "{template}");
+            let key = if ["devices", "backups", "backup-jobs"].contains(&list) { "id" } else { "name" };
+            if list != "replications" {
+                let name = api.get(list).1.as_array().unwrap().last().unwrap()[key].clone();
+                assert_eq!(api.object(list, name.to_string().trim_matches('"')).1[key], name, "{template}");
+            }
             continue;
         }
         let query = match path {

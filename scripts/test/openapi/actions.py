@@ -6,12 +6,16 @@ usage: actions.py DOCUMENT URL, with API keys in ADMIN_KEY, OPERATOR_KEY and MON
 import os
 import re
 import sys
+import time
 from typing import Any
 
 import schemathesis
 from schemathesis.specs.openapi.checks import content_type_conformance, response_schema_conformance
 
-ADMIN_ONLY = re.compile(r"(users|keys|settings|join-tokens)/.*|.*/join|alerts/(?!acknowledge).*|cluster/(?!transfer).*")
+ADMIN_ONLY = re.compile(
+    r"(users|keys|settings|join-tokens|backup-targets|peers)/.*|.*/join|alerts/(?!acknowledge).*|cluster/(?!transfer).*"
+    r"|backups/(create-metadata|delete)|backup-schedules/set|replications/(failover|demote)"
+)
 # These contact an address from a request, or need several MDMs or an open alert. Only their roles are checked.
 NOT_PERFORMED = re.compile(r"alerts/.*|cluster/(add|replace|remove)")
 
@@ -38,6 +42,16 @@ class Console:
         role = "admin" if ADMIN_ONLY.fullmatch(action) else "operator"
         return self.call(role, "POST", action, {status}, body=body, media_type="application/json")
 
+    def run_job(self, action: str, /, **body: object) -> Any:
+        """Performs an action that starts a backup job, and returns the job once it has succeeded."""
+        job = self.post(action, **body)["object"]
+        deadline = time.monotonic() + 120
+        while job["state"] in ("queued", "running") and time.monotonic() < deadline:
+            time.sleep(0.2)
+            job = self.call("monitor", "GET", "backup-jobs/{name}", {200}, path_parameters={"name": str(job["id"])})
+        assert job["state"] == "succeeded", job
+        return job
+
     def check_roles(self) -> None:
         for action in sorted(self.actions):
             for role in ["monitor", "operator"] if ADMIN_ONLY.fullmatch(action) else ["monitor"]:
@@ -50,8 +64,8 @@ class Console:
             if any(parameter["name"] == "sort" for parameter in item.get("get", {}).get("parameters", [])):
                 segment = path.removeprefix("/api/v1/")
                 rows = self.call("admin", "GET", segment, {200})
-                if f"{path}/{{name}}" in paths:
-                    name = str(rows[0]["id" if segment == "devices" else "name"])
+                if f"{path}/{{name}}" in paths and segment != "replications":
+                    name = str(rows[0].get("name") or rows[0]["id"])
                     self.call("admin", "GET", f"{segment}/{{name}}", {200}, path_parameters={"name": name})
 
 
@@ -86,6 +100,35 @@ def create(console: Console) -> None:
     post("domains/label", domain="d", set="b=2")
     post("fault-sets/label", fault_set="f", set="b=2")
     post("devices/label", device="1", labels="b=2")
+
+
+def back_up(console: Console) -> None:
+    post, run_job = console.post, console.run_job
+    post("backup-targets/create", name="t", url=os.path.abspath("backups"), workers="sdc1", encryption_key="5a" * 32)
+    post("backup-targets/change", target="t", bandwidth="1GiB/s", metadata_keep=3)
+    post("backup-schedules/set", schedule="h", target="t", every="1d", keep_last=2, keep_daily=7)
+    job = run_job("backups/create", volumes="v,demo", target="t")
+    post("backup-jobs/cancel", 409, job=str(job["id"]))  # The job has finished.
+    run_job("volumes/back-up", volume="v", full=True)
+    run_job("backups/create-metadata")
+    run_job("backups/verify", backup=job["backup"])
+    run_job("backups/restore", backup=job["backup"], names="v=restored", pool="default")
+    run_job("backups/delete", backup=job["backup"], again=job["backup"])
+
+
+def replicate(console: Console) -> None:
+    """There is no second cluster, so most requests are refused; tests/console_backups.rs has one."""
+    post = console.post
+    post("peers/invite", name="west", workers="sdc1", pool="default", valid_for="10m")
+    post("peers/change", peer="west", workers="sdc1=127.0.0.1:1")
+    post("peers/add", 400, name="east", token="not a token", workers="sdc1", pool="default")
+    post("replications/create", 404, name="r", volumes="v", peer="absent", rpo="15s")
+    post("volumes/replicate", 404, volume="v", name="r", peer="absent")
+    post("replications/change", 404, replication="r", rpo="1m")
+    for verb in ["pause", "resume", "test"]:
+        post(f"replications/{verb}", 404, replication="r")
+    for verb in ["switchover", "failover", "demote", "delete"]:
+        post(f"replications/{verb}", 404, replication="r", again="r")
 
 
 def change(console: Console) -> None:
@@ -139,6 +182,9 @@ def delete(console: Console) -> None:
     post("volumes/snapshot", volume="gone", name="last")
     post("volumes/delete", volume="gone", again="gone")
     post("volumes/undelete", snapshot="gone@last")
+    post("peers/remove", peer="west", again="west")
+    post("backup-schedules/remove", schedule="h", target="t")
+    post("backup-targets/remove", target="t", again="t")
     post("schedules/delete", schedule="h", again="h")
     post("clients/remove", client="c", again="c")
     post("servers/remove", server="s", again="s")
@@ -153,6 +199,8 @@ def main() -> None:
     console = Console(*sys.argv[1:])
     console.check_roles()
     create(console)
+    back_up(console)
+    replicate(console)
     console.read_everything()
     change(console)
     delete(console)

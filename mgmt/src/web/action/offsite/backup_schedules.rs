@@ -29,6 +29,7 @@ pub(super) const ACTIONS: &[Action] = &[
         "Schedule backups",
         "Backs up a schedule's snapshots. A backup stays if any rule keeps it. Empty fields are left unchanged.",
     )
+    .admin()
     .fields(&[
         SCHEDULE,
         TARGET,

@@ -11,7 +11,7 @@ use super::{
     with_worker_timeout,
 };
 use crate::{
-    cluster::{mdm_read, mdm_write},
+    cluster::{explain, mdm_read, mdm_write},
     formatting,
     web::{
         action::{
@@ -145,12 +145,12 @@ async fn demote(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErr
     let request = DemoteRequest { request: None, name: name.clone(), discard_changes };
     let reply = mdm_write!(with_worker_timeout(caller), ReplicationsClient.demote(request)).map_err(|error| {
         // The MDM's remedy names the command line's flag.
-        let why = crate::cluster::explain(&error);
-        if !why.contains("--discard-changes") {
+        let (why, flag) = (explain(&error), "give --discard-changes");
+        if !why.contains(flag) {
             return ActionError::or_upgrade(error);
         }
-        let why = why.replace('`', "").replace("--discard-changes", "`discard_changes`");
-        ActionError::Precondition(why.clone()).advise("discard_changes", why.replace("`discard_changes`", "this box"))
+        ActionError::Precondition(why.replace(flag, "set `discard_changes`"))
+            .advise("discard_changes", why.replace(flag, "tick this box"))
     })?;
     let kept = match reply.safety_snapshots.as_slice() {
         [] => String::new(),

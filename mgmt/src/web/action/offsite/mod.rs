@@ -114,6 +114,7 @@ mod tests {
         for action in all() {
             let is_admin = action.path.starts_with("backup-targets/")
                 || action.path.starts_with("peers/")
+                || action.path == "backup-schedules/set"
                 || ["backups/delete", "backups/create-metadata", "replications/failover", "replications/demote"]
                     .contains(&action.path);
             assert_eq!(action.role, if is_admin { UserRole::Admin } else { UserRole::Operator }, "{}", action.path);

@@ -59,8 +59,9 @@ pub(super) const ACTIONS: &[Action] = &[
         .run(|call| Box::pin(remove(call))),
 ];
 
+/// The workers are listed with their effective addresses. Submitting these would fix an address that is now derived.
 async fn present(subject: &Subject<'_>) -> Result<Prefill, ActionError> {
-    Ok(Prefill::default().value("workers", subject.cell("workers")).value("pool", subject.cell("pool")))
+    Ok(Prefill::default().value("pool", subject.cell("pool")))
 }
 
 async fn removable(subject: &Subject<'_>) -> Result<Prefill, ActionError> {

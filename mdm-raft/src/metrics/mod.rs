@@ -3,6 +3,8 @@
 //!
 //! Only the leader exports cluster metrics, so that sums over all MDMs are correct.
 
+mod offsite;
+
 use pflex_common::telemetry::metrics::{Observer, Readings, observe};
 use pflex_proto::pb::{ClusterStatus, ComponentKind};
 
@@ -79,6 +81,43 @@ pflex_common::instruments! {
     /// Total size of the pool's volumes.
     POOL_PROVISIONED: UpDownCounter = "pflex.pool.provisioned", "By", ["pflex.pool.name"];
 
+    /// 1 if a backup target can be used, 0 while `pflex backup target list` shows a problem. Only the leader exports
+    /// the metrics of backups, peers and replications.
+    BACKUP_TARGET_USABLE: UpDownCounter = "pflex.backup.target.usable", "{target}", ["pflex.backup.target"];
+    /// Unfinished backup jobs by state: `queued` or `running`.
+    BACKUP_JOBS: UpDownCounter = "pflex.backup.job.count", "{job}", ["pflex.backup.target", "pflex.state"];
+    /// Jobs that failed in the last hour, by kind: `backup`, `metadata`, `restore`, `verify`, `delete` or `prune`.
+    BACKUP_FAILED: UpDownCounter = "pflex.backup.job.failed", "{job}", ["pflex.backup.target", "pflex.operation"];
+    /// Age of the data in a backup schedule's newest backup. Absent before the first.
+    BACKUP_SCHEDULE_AGE: Gauge = "pflex.backup.schedule.age", "s", ["pflex.backup.target", "pflex.schedule.name"];
+    /// A backup schedule's interval.
+    BACKUP_SCHEDULE_INTERVAL: Gauge = "pflex.backup.schedule.interval", "s", ["pflex.backup.target", "pflex.schedule.name"];
+    /// 1 if a backup schedule has made no backup for two intervals, otherwise 0.
+    BACKUP_SCHEDULE_OVERDUE: UpDownCounter = "pflex.backup.schedule.overdue", "{schedule}", ["pflex.backup.target", "pflex.schedule.name"];
+    /// Age of the newest metadata backup in a target. Absent before the first.
+    BACKUP_METADATA_AGE: Gauge = "pflex.backup.metadata.age", "s", ["pflex.backup.target"];
+    /// 1 if a target's scheduled metadata backup is overdue, otherwise 0.
+    BACKUP_METADATA_OVERDUE: UpDownCounter = "pflex.backup.metadata.overdue", "{target}", ["pflex.backup.target"];
+    /// Age of the data in a volume's newest backup. Absent if more than 1,000 volumes have backups, unless
+    /// `PFLEX_METRICS_EVERY_VOLUME` is set.
+    BACKUP_VOLUME_AGE: Gauge = "pflex.backup.volume.age", "s", ["pflex.backup.target", "pflex.volume.id"];
+
+    /// 1 if a peer cluster is connected, otherwise 0. Absent while an invitation waits to be used.
+    PEER_REACHABLE: UpDownCounter = "pflex.peer.reachable", "{peer}", ["pflex.peer.name"];
+    /// 1 for a replication's present state and 0 for the others: `initial_sync`, `replicating`, `behind`, `paused`,
+    /// `switching_over`, `split_brain` or `failed_over`.
+    REPLICATION_STATE: UpDownCounter = "pflex.replication.state", "{replication}", ["pflex.replication.name", "pflex.state"];
+    /// 1 if this cluster is the replication's primary, 0 if it is the standby.
+    REPLICATION_PRIMARY: UpDownCounter = "pflex.replication.primary", "{replication}", ["pflex.replication.name"];
+    /// Age of the newest data that the standby has completely. Absent before the first recovery point.
+    REPLICATION_LAG: Gauge = "pflex.replication.lag", "s", ["pflex.replication.name"];
+    /// The recovery point objective: the longest lag that is intended.
+    REPLICATION_OBJECTIVE: Gauge = "pflex.replication.objective", "s", ["pflex.replication.name"];
+    /// Volume data in the last completed transfer, before compression.
+    REPLICATION_TRANSFER_SIZE: Gauge = "pflex.replication.transfer.size", "By", ["pflex.replication.name"];
+    /// Duration of the last completed transfer.
+    REPLICATION_TRANSFER_DURATION: Gauge = "pflex.replication.transfer.duration", "s", ["pflex.replication.name"];
+
     /// IO tokens that this MDM signed as leader, by scope: `volume` (all IO of a mapping until expiry) or `operation`
     /// (one request).
     TOKENS_ISSUED: Counter = "pflex.mdm.token.issued", "{token}", ["pflex.token.scope"];
@@ -111,6 +150,7 @@ pub(crate) fn publish(api: Api) -> Observer {
             readings.put(&SCHEDULES, [&"failing"], to_gauge_value(failing));
             let device_reports = api.device_reports();
             api.read_local(|state| rows(readings, state, &device_reports));
+            api.read_local(|state| offsite::read(readings, &api, state));
         }
     })
 }
