@@ -365,7 +365,9 @@ pub(super) fn check_own_health(
     let excused = |object: &str| {
         let pool =
             object.strip_prefix("pool ").is_some_and(|pool| has_foreign_fault || undersized_pools.contains(pool));
-        pool || others(object)
+        // These depend on another site, or on the operator's decision.
+        let is_off_site = ["peer ", "replication ", "backup "].iter().any(|kind| object.starts_with(kind));
+        pool || is_off_site || others(object)
     };
     match faults().find(|reason| !excused(&reason.object)) {
         Some(reason) => Err(format!("{}: {}: {}", status.health, reason.object, reason.why)),
@@ -411,6 +413,8 @@ mod tests {
         assert_eq!(check(&[("sds sds9", "warning"), ("pool a", "warning")], &[]), Ok(()), "somebody else's server");
         assert_eq!(check(&[("device 3 of sds sds9", "warning"), ("sdc c9", "warning")], &[]), Ok(()));
         assert_eq!(check(&[("pool empty", "warning"), ("pool a", "info")], &["empty"]), Ok(()), "without devices");
+        let off_site = [("peer b", "warning"), ("replication shop", "critical"), ("backup target nas", "warning")];
+        assert_eq!(check(&off_site, &[]), Ok(()));
         assert!(check(&[("pool a", "warning")], &["empty"]).is_err(), "a resync is waited for");
         assert!(check(&[("sdc c9", "warning"), ("pool a", "warning")], &[]).is_err());
         assert!(check(&[("sds sds9", "warning"), ("device 1 of sds sds1", "warning")], &[]).is_err());

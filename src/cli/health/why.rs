@@ -12,12 +12,13 @@ use crate::{
 };
 
 #[derive(clap::Args, Debug)]
-#[command(after_help = "Examples:\n  pflex why cluster\n  pflex why volume demo\n  pflex why pg 1.17")]
+#[command(after_help = "Examples:\n  pflex why cluster\n  pflex why volume demo\n  pflex why pg 1.17\n  \
+                        pflex why backup target nas")]
 pub(crate) struct Args {
     #[command(flatten)]
     pub(crate) target: Target,
     /// The object to explain: `cluster`, a kind and a name (`sds sds1`, `device 3`, `pg 1.17`), or just a name.
-    #[arg(required = true, num_args = 1..=2, value_name = "OBJECT")]
+    #[arg(required = true, num_args = 1..=3, value_name = "OBJECT")]
     object: Vec<String>,
     #[command(flatten)]
     view: ViewArgs,

@@ -119,7 +119,10 @@ pub(super) async fn demote(
     let Some(reply) = check_and_confirm(session, confirm, &action, name, demote).await? else { return Ok(()) };
     eprintln!("this cluster is now the standby of replication {name}");
     if !reply.safety_snapshots.is_empty() {
-        eprintln!("its previous data stays in {} until you delete that", reply.safety_snapshots.join(", "));
+        eprintln!(
+            "its previous data stays in {} until you run `pflex snapshot delete`",
+            reply.safety_snapshots.join(", ")
+        );
     }
     let record = record(&reply.replication.unwrap_or_default());
     env.print(&Document::One(record.detail("safety_snapshots", "SAFETY SNAPSHOTS", reply.safety_snapshots)))
