@@ -75,7 +75,7 @@ struct Shared {
 impl Repository {
     /// Validates the location and the secrets, without contacting the store.
     pub fn open(location: &pb::BackupLocation, secrets: &pb::BackupSecrets, options: Options) -> Result<Self> {
-        let store = store::open(location, secrets)?;
+        let store = store::open(location, secrets, options.spawner.clone())?;
         Self::with_store(&location.url, store, &secrets.encryption_key, options, Tuning::default())
     }
 

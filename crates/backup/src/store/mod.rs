@@ -14,7 +14,7 @@ use pflex_proto::pb;
 use tokio::time::Instant;
 
 pub(crate) use self::directory::{DirectoryStore, TEMPORARY_FILES};
-use crate::{Error, Result};
+use crate::{Error, Result, Spawner};
 
 /// Bounds the memory for an object that is read whole. The largest are manifests, with some bytes per earlier backup.
 const MAX_RECORD_BYTES: u64 = 64 << 20;
@@ -66,10 +66,14 @@ pub(crate) struct ListedObject {
 }
 
 /// Validates a location, without any IO to it.
-pub(crate) fn open(location: &pb::BackupLocation, secrets: &pb::BackupSecrets) -> Result<Arc<dyn Store>> {
+pub(crate) fn open(
+    location: &pb::BackupLocation,
+    secrets: &pb::BackupSecrets,
+    spawner: Option<Spawner>,
+) -> Result<Arc<dyn Store>> {
     let url = location.url.as_str();
     if let Some(bucket_and_prefix) = url.strip_prefix("s3://") {
-        return Ok(Arc::new(s3::S3Store::new(bucket_and_prefix, location, secrets)?));
+        return Ok(Arc::new(s3::S3Store::new(bucket_and_prefix, location, secrets, spawner)?));
     }
     match url.strip_prefix("file://").unwrap_or(url) {
         path if path.starts_with('/') => Ok(Arc::new(DirectoryStore::new(path.into()))),

@@ -7,6 +7,7 @@ use std::{
 };
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use md5::{Digest as _, Md5};
 use pflex_proto::pb;
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader},
@@ -41,6 +42,7 @@ pub(crate) struct State {
     /// Applied to requests in rotation.
     pub(crate) faults: VecDeque<S3Fault>,
     pub(crate) read_only: bool,
+    tls: bool,
     pub(crate) requests: usize,
     pub(crate) connections: usize,
 }
@@ -50,7 +52,7 @@ impl FakeS3 {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoint = format!("http{}://{}", if tls.is_some() { "s" } else { "" }, listener.local_addr().unwrap());
         let location = pb::BackupLocation { url: "s3://bucket/some/prefix".into(), endpoint, ..Default::default() };
-        let state = Arc::new(Mutex::new(State::default()));
+        let state = Arc::new(Mutex::new(State { tls: tls.is_some(), ..State::default() }));
         let shared = state.clone();
         let accept = async move {
             loop {
@@ -141,6 +143,7 @@ impl State {
                 {
                     return error(400, "BadDigest", head);
                 }
+                assert_eq!(header(head, "content-md5"), (!self.tls).then_some(&*STANDARD.encode(Md5::digest(&body))));
                 self.objects.insert(key.to_owned(), body);
                 (200, Vec::new())
             }

@@ -130,7 +130,6 @@ async fn frame_count(repository: &Repository, id: &str) -> usize {
     reader.page(index.pages[0]).await.unwrap().frames.len()
 }
 
-/// Without compaction, 300 backups leave about five times the volume's data, in about 250 frames.
 #[tokio::test]
 async fn garbage_and_fragmentation_stay_bounded_under_random_writes() {
     let (store, repository) = new_repository(&[]).await;

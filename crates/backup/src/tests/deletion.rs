@@ -59,6 +59,33 @@ async fn a_manifest_without_a_summary_protects_its_packs_until_it_is_old() {
     }
 }
 
+#[tokio::test]
+async fn a_base_that_is_deleted_before_the_marker_is_not_used_although_its_packs_still_exist() {
+    let (store, repository) = new_repository(&[]).await;
+    let volume = ModelVolume::new(GIB).with(0..20, 2);
+    back_up(&repository, "a", &volume, None).await.unwrap();
+    let (client, writer_gate) = store.with_gate(|request, key| request == Request::Put && key.ends_with(".marker"));
+    let writer = handle(client, &[], tuning());
+    let (client, deleter_gate) = store.with_gate(|request, key| request == Request::Get && key == "generation");
+    let deleter = handle(client, &[], tuning());
+    join!(
+        async {
+            let made = back_up(&writer, "b", &volume, Some(("a", &volume))).await.unwrap();
+            assert!(!made.volumes[0].incremental);
+            deleter_gate.open.notify_one();
+        },
+        async {
+            writer_gate.reached.notified().await;
+            deleter.delete("a", &Cleanup::default()).await.unwrap();
+        },
+        async {
+            deleter_gate.reached.notified().await;
+            writer_gate.open.notify_one();
+        },
+    );
+    check_restore(&repository, "b", "v", &volume).await.unwrap();
+}
+
 /// A collector lists the markers; a backup starts; another deleter removes its base; the collector lists the manifests.
 async fn base_survives_two_deleters(generation_works: bool) -> bool {
     let (store, repository) = new_repository(&[]).await;

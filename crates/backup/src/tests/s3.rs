@@ -16,7 +16,7 @@ fn open(location: &pb::BackupLocation) -> Result<Repository> {
         session_token: "SECRET-TOKEN".into(),
         encryption_key: Vec::new(),
     };
-    Repository::with_store(&location.url, store::open(location, &secrets)?, &[], Options::default(), tuning())
+    Repository::with_store(&location.url, store::open(location, &secrets, None)?, &[], Options::default(), tuning())
 }
 
 async fn round_trip(repository: &Repository) {

@@ -53,7 +53,7 @@ pub(super) struct HttpClient {
 pub(super) struct HttpRequest<'a> {
     pub(super) method: Method,
     pub(super) url: &'a str,
-    pub(super) header: Option<(&'static str, String)>,
+    pub(super) headers: Vec<(&'static str, String)>,
     pub(super) body: &'a [Bytes],
     /// A larger response is reported as damage.
     pub(super) max_response_bytes: u64,
@@ -61,7 +61,7 @@ pub(super) struct HttpRequest<'a> {
 
 impl<'a> HttpRequest<'a> {
     pub(super) fn new(method: Method, url: &'a str, max_response_bytes: u64) -> Self {
-        Self { method, url, header: None, body: &[], max_response_bytes }
+        Self { method, url, headers: Vec::new(), body: &[], max_response_bytes }
     }
 }
 
@@ -83,6 +83,10 @@ impl HttpClient {
         &self.authority
     }
 
+    pub(super) fn uses_tls(&self) -> bool {
+        self.tls.is_some()
+    }
+
     pub(super) async fn send(&self, request: HttpRequest<'_>) -> Result<Response<BytesMut>> {
         let invalid = || Error::permanent("the request's URL is not valid");
         let uri: Uri = request.url.parse().map_err(|_| invalid())?;
@@ -93,7 +97,7 @@ impl HttpClient {
         if request.method == Method::PUT {
             builder = builder.header(CONTENT_LENGTH, length);
         }
-        if let Some((name, value)) = request.header {
+        for (name, value) in request.headers {
             builder = builder.header(name, value);
         }
         let message = builder.body(body).map_err(|_| invalid())?;

@@ -11,18 +11,18 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::BytesMut;
 use futures::future::BoxFuture;
 use hyper::{Method, Response, StatusCode, Uri};
+use md5::{Digest as _, Md5};
 use pflex_proto::pb;
 use rusty_s3::{Bucket, Credentials, S3Action as _, UrlStyle, actions::ListObjectsV2};
 
 use self::http::{HttpClient, HttpRequest};
 use super::{Content, ListPage, ListedObject, MAX_RECORD_BYTES, Store, too_large};
-use crate::{Error, Result};
+use crate::{Error, Result, Spawner, tasks};
 
 /// The lifetime of a signature, which equals the clock skew that S3 tolerates.
 const SIGNATURE_LIFETIME: Duration = Duration::from_secs(15 * 60);
 /// A page of 1,000 keys has about 400 KiB.
 const MAX_LISTING_BYTES: u64 = 16 << 20;
-const CHECKSUM_HEADER: &str = "x-amz-checksum-crc32c";
 
 pub(super) struct S3Store {
     bucket: Bucket,
@@ -31,10 +31,16 @@ pub(super) struct S3Store {
     /// `None` for anonymous access.
     credentials: Option<Credentials>,
     client: HttpClient,
+    spawner: Option<Spawner>,
 }
 
 impl S3Store {
-    pub(super) fn new(path: &str, location: &pb::BackupLocation, secrets: &pb::BackupSecrets) -> Result<Self> {
+    pub(super) fn new(
+        path: &str,
+        location: &pb::BackupLocation,
+        secrets: &pb::BackupSecrets,
+        spawner: Option<Spawner>,
+    ) -> Result<Self> {
         let (name, prefix) = parse_bucket_and_prefix(path)?;
         let bucket = parse_endpoint(name, location)?;
         let (id, secret) = (&secrets.access_key_id, &secrets.secret_access_key);
@@ -45,7 +51,7 @@ impl S3Store {
             _ => return Err(Error::permanent("S3 credentials need both an access key id and a secret access key")),
         };
         let client = HttpClient::new(bucket.base_url().as_str(), &location.ca_pem)?;
-        Ok(Self { bucket, prefix, credentials, client })
+        Ok(Self { bucket, prefix, credentials, client, spawner })
     }
 
     async fn send(&self, action: &str, key: &str, request: HttpRequest<'_>) -> Result<Option<Response<BytesMut>>> {
@@ -69,6 +75,17 @@ impl S3Store {
         }
     }
 
+    async fn checksum_headers(&self, content: &Content) -> Result<Vec<(&'static str, String)>> {
+        let mut headers = vec![("x-amz-checksum-crc32c", STANDARD.encode(content.crc32c.to_be_bytes()))];
+        // SeaweedFS verifies only MD5. That is slower than the compression, so it is left out where TLS protects the data.
+        if !self.client.uses_tls() {
+            let pieces = content.pieces.clone();
+            let hash = move || Ok(pieces.iter().fold(Md5::new(), |hash, piece| hash.chain_update(piece)).finalize());
+            headers.push(("content-md5", STANDARD.encode(tasks::compute(self.spawner.as_ref(), hash).await?)));
+        }
+        Ok(headers)
+    }
+
     fn parse_listing(&self, body: &[u8]) -> Option<ListPage> {
         let listing = ListObjectsV2::parse_response(str::from_utf8(body).ok()?).ok()?;
         let objects = listing.contents.into_iter().map(|object| {
@@ -87,7 +104,10 @@ impl Store for S3Store {
             let url = self.bucket.get_object(self.credentials.as_ref(), &path).sign(SIGNATURE_LIFETIME);
             let length = range.as_ref().map_or(0, |range| range.end - range.start);
             let request = HttpRequest {
-                header: range.as_ref().map(|range| ("range", format!("bytes={}-{}", range.start, range.end - 1))),
+                headers: range
+                    .iter()
+                    .map(|range| ("range", format!("bytes={}-{}", range.start, range.end - 1)))
+                    .collect(),
                 ..HttpRequest::new(Method::GET, url.as_str(), length.max(MAX_RECORD_BYTES))
             };
             let Some(response) = self.send("read", key, request).await? else { return Ok(None) };
@@ -105,12 +125,12 @@ impl Store for S3Store {
     fn put<'a>(&'a self, key: &'a str, content: &'a Content) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let path = format!("{}{key}", self.prefix);
-            let checksum = STANDARD.encode(content.crc32c.to_be_bytes());
+            let headers = self.checksum_headers(content).await?;
             let mut action = self.bucket.put_object(self.credentials.as_ref(), &path);
-            action.headers_mut().insert(CHECKSUM_HEADER, checksum.clone());
+            headers.iter().for_each(|(name, value)| action.headers_mut().insert(*name, value.clone()));
             let url = action.sign(SIGNATURE_LIFETIME);
             let request = HttpRequest {
-                header: Some((CHECKSUM_HEADER, checksum)),
+                headers,
                 body: &content.pieces,
                 ..HttpRequest::new(Method::PUT, url.as_str(), MAX_LISTING_BYTES)
             };
