@@ -113,6 +113,7 @@ fn run_on(
         gate: MetadataGate::default(),
         seed: options.seed,
         dir: dir.to_owned(),
+        pflex: std::path::absolute(&options.pflex)?,
     };
     let leader_watch = LeaderWatch::start(&context.access, &journal);
     let mut verdict = Verdict::default();

@@ -2,13 +2,16 @@
 
 use std::{
     io,
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr, UdpSocket},
     path::{Path, PathBuf},
     sync::{Arc, Mutex},
 };
 
 use super::{Admin, Cluster, Process, Role, default_ports, find_free_port_offset};
-use crate::{nbd::Address, network};
+use crate::{
+    nbd::Address,
+    network::{self, NetworkError, PacketAction},
+};
 
 /// Each MDM with the address of its client API. Shared, because membership changes replace them.
 pub(super) type Mdms = Arc<Mutex<Vec<(Process, SocketAddr)>>>;
@@ -59,6 +62,31 @@ impl Access {
     /// If the network namespace cannot be entered.
     pub fn enter_network(&self) -> io::Result<()> {
         self.namespace.as_deref().map_or(Ok(()), network::enter)
+    }
+
+    /// Returns the address at which the cluster reaches the calling thread's host. See [`Self::enter_network`].
+    ///
+    /// # Errors
+    /// If that host has no route to the MDMs.
+    pub fn local_address(&self) -> io::Result<IpAddr> {
+        // Connecting a UDP socket sends nothing, but selects the local address.
+        let route = UdpSocket::bind("0.0.0.0:0")?;
+        route.connect(self.mdms().first().ok_or(io::ErrorKind::NotFound)?.1)?;
+        Ok(route.local_addr()?.ip())
+    }
+
+    /// Whether processes have their own hosts.
+    pub const fn has_hosts(&self) -> bool {
+        self.namespace.is_some()
+    }
+
+    /// Filters the packets that reach the admin host from or for these ports, and no others. Does nothing on a single
+    /// host.
+    ///
+    /// # Errors
+    /// If the firewall rules cannot be applied.
+    pub fn filter_ports(&self, ports: &[u16], action: PacketAction) -> Result<(), NetworkError> {
+        self.namespace.as_deref().map_or(Ok(()), |file| network::filter_ports(file, ports, action))
     }
 }
 

@@ -16,3 +16,5 @@ pub const SDC_CONTROL: u16 = 8003;
 pub const SDC_MANAGEMENT: u16 = 8004;
 /// The SDC's NBD port, for applications.
 pub const NBD: u16 = 8005;
+/// The port of an SDC that is a worker of replication, for the other cluster's workers.
+pub const PEER: u16 = 8006;

@@ -45,7 +45,9 @@ fn ports_of(process: Process) -> Vec<u16> {
     let (bases, step): (&[u16], u16) = match process.role {
         Role::Mdm => (&[default_ports::API, default_ports::RAFT], 10),
         Role::Sds => (&[default_ports::DATA, default_ports::SDS_CONTROL, default_ports::SDS_MANAGEMENT], 1),
-        Role::Sdc => (&[default_ports::SDC_CONTROL, default_ports::SDC_MANAGEMENT, default_ports::NBD], 10),
+        Role::Sdc => {
+            (&[default_ports::SDC_CONTROL, default_ports::SDC_MANAGEMENT, default_ports::NBD, default_ports::PEER], 10)
+        }
     };
     bases.iter().map(|base| base + step * process.index as u16).collect()
 }

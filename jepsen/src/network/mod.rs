@@ -178,6 +178,17 @@ pub fn enter(namespace_file: &Path) -> io::Result<()> {
     Ok(move_into_link_name_space(File::open(namespace_file)?.as_fd(), Some(LinkNameSpaceType::Network))?)
 }
 
+/// Replaces the firewall of the host with this [`Network::namespace_file`]: `action` applies to the incoming TCP packets
+/// with one of these source or destination ports.
+///
+/// # Errors
+/// If the kernel rejects the rules.
+pub fn filter_ports(namespace_file: &Path, ports: &[u16], action: PacketAction) -> Result<(), NetworkError> {
+    let mut nft = tool("nsenter");
+    nft.arg(format!("--net={}", namespace_file.display())).args(["--", "nft", "-f", "-"]);
+    run_with_input(&mut nft, &nftables_rules::host_table(ports, action))
+}
+
 /// Returns a command for a system administration tool, adding the `sbin` directories that `PATH` may lack.
 fn tool(program: &str) -> Command {
     let mut command = Command::new(program);

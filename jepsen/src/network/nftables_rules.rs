@@ -54,30 +54,44 @@ pub struct Rule {
     pub action: PacketAction,
 }
 
-/// Returns the `nft` script that replaces all rules with these. The first matching rule decides.
+/// Returns the `nft` script that replaces all rules of the router with these. The first matching rule decides.
 pub(super) fn table(rules: &[Rule]) -> String {
+    let lines = |rule: &Rule| {
+        let link = format!("ip saddr {} ip daddr {}", rule.from.address(), rule.to.address());
+        let services = rule.port.map_or_else(|| vec![String::new()], |port| port_matches(port).into());
+        let action = statement(rule.action);
+        services.into_iter().map(move |service| format!("{link} {service}{action}"))
+    };
+    script("forward", rules.iter().flat_map(lines))
+}
+
+/// Returns the `nft` script that replaces all rules of a host with these for its incoming packets.
+pub(super) fn host_table(ports: &[u16], action: PacketAction) -> String {
+    script("input", ports.iter().flat_map(|port| port_matches(*port)).map(|service| service + &statement(action)))
+}
+
+fn script(hook: &str, rules: impl Iterator<Item = String>) -> String {
     // Declare the nftables table first, because deleting a missing table fails.
     let mut text = format!("table {TABLE}\ndelete table {TABLE}\ntable {TABLE} {{\n  chain links {{\n");
-    text += "    type filter hook forward priority 0; policy accept;\n";
+    text += &format!("    type filter hook {hook} priority 0; policy accept;\n");
     for rule in rules {
-        let (from, to) = (rule.from.address(), rule.to.address());
-        let action = match rule.action {
-            PacketAction::Dropped => "drop".to_owned(),
-            PacketAction::Refused => "reject".to_owned(),
-            PacketAction::Reset => "meta l4proto tcp reject with tcp reset".to_owned(),
-            PacketAction::Lost { percent } => format!("numgen random mod 100 < {percent} drop"),
-            PacketAction::LargeDropped => format!("meta length > {BLACK_HOLE_MTU} drop"),
-        };
-        let services = match rule.port {
-            None => vec![String::new()],
-            Some(port) => vec![format!("tcp dport {port} "), format!("tcp sport {port} ")],
-        };
-        for service in services {
-            writeln!(text, "    ip saddr {from} ip daddr {to} {service}{action}")
-                .expect("writing to a string does not fail");
-        }
+        writeln!(text, "    {rule}").expect("writing to a string does not fail");
     }
     text + "  }\n}\n"
+}
+
+fn port_matches(port: u16) -> [String; 2] {
+    [format!("tcp dport {port} "), format!("tcp sport {port} ")]
+}
+
+fn statement(action: PacketAction) -> String {
+    match action {
+        PacketAction::Dropped => "drop".to_owned(),
+        PacketAction::Refused => "reject".to_owned(),
+        PacketAction::Reset => "meta l4proto tcp reject with tcp reset".to_owned(),
+        PacketAction::Lost { percent } => format!("numgen random mod 100 < {percent} drop"),
+        PacketAction::LargeDropped => format!("meta length > {BLACK_HOLE_MTU} drop"),
+    }
 }
 
 #[cfg(test)]

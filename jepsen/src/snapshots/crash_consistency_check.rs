@@ -8,7 +8,7 @@ use std::ops::RangeInclusive;
 
 /// A way in which a snapshot is not crash-consistent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-pub(super) enum Violation {
+pub(crate) enum Violation {
     #[error("write {0} was acknowledged before the snapshot was requested, but is missing from it")]
     Missing(u64),
     #[error("write {0} was issued after the snapshot command had returned, but is in the snapshot")]
@@ -19,7 +19,7 @@ pub(super) enum Violation {
 
 /// Checks that `cells` are the state after a write in `allowed`. Write *n* goes to cell *n* % len; an unwritten cell is
 /// 0.
-pub(super) fn check(cells: &[u64], allowed: &RangeInclusive<u64>) -> Result<(), Violation> {
+pub(crate) fn check(cells: &[u64], allowed: &RangeInclusive<u64>) -> Result<(), Violation> {
     let newest = cells.iter().copied().max().unwrap_or(0);
     if newest < *allowed.start() {
         return Err(Violation::Missing(*allowed.start()));

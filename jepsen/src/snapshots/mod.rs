@@ -5,7 +5,7 @@
 //! and must be unchanged, although neighbouring snapshots have been deleted and merged. A failed command must create
 //! either all snapshots of the group or none.
 
-mod crash_consistency_check;
+pub(crate) mod crash_consistency_check;
 mod dependent_writes;
 
 use std::{

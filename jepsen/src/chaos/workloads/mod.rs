@@ -2,10 +2,12 @@
 //!
 //! A workload names its volumes with its own name as a prefix, and leaves other volumes alone.
 
+mod backup;
 mod filesystem;
 mod lifecycle;
 mod metadata;
 mod registers;
+mod replication;
 mod revocation;
 mod support;
 
@@ -17,8 +19,15 @@ use super::{MetadataGate, journal::Journal};
 use crate::cluster::Access;
 
 /// All workloads.
-pub const ALL: [WorkloadKind; 5] =
-    [metadata::KIND, registers::KIND, lifecycle::KIND, revocation::KIND, filesystem::KIND];
+pub const ALL: [WorkloadKind; 7] = [
+    metadata::KIND,
+    registers::KIND,
+    lifecycle::KIND,
+    revocation::KIND,
+    filesystem::KIND,
+    backup::KIND,
+    replication::KIND,
+];
 
 /// A workload that a run can select.
 #[derive(Clone, Copy, Debug)]
@@ -46,6 +55,8 @@ pub struct Context {
     pub seed: u64,
     /// The run's directory, for the workload's own files.
     pub dir: PathBuf,
+    /// The binary under test.
+    pub pflex: PathBuf,
 }
 
 /// A workload whose clients are running.

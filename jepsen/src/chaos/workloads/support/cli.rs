@@ -10,7 +10,7 @@ use std::{
 };
 
 use rustix::process::{Pid, Signal, kill_process};
-use serde::Deserialize;
+use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 
 use super::{Client, Halt};
@@ -97,13 +97,17 @@ impl Client {
         }
     }
 
+    /// Repeats a command that only reads until it succeeds, and parses its JSON output.
+    pub(crate) fn query<T: DeserializeOwned>(&self, words: &str) -> Result<T, Halt> {
+        let text = self.phase.retry(|| self.run("list", &format!("{words} -o json")))?;
+        serde_json::from_str(&text).map_err(|error| Halt::GaveUp(format!("pflex {words}: {error}")))
+    }
+
     /// Lists the snapshots and volumes whose names begin with `prefix`. The two lists are not read atomically.
     pub(crate) fn list(&self, prefix: &str) -> Result<Vec<ListedVolume>, Halt> {
         let mut listed = Vec::new();
-        for words in ["snapshot list -o json", "volume list -o json"] {
-            let text = self.phase.retry(|| self.run("list", words))?;
-            let rows: Vec<ListedVolume> =
-                serde_json::from_str(&text).map_err(|error| Halt::GaveUp(format!("pflex {words}: {error}")))?;
+        for words in ["snapshot list", "volume list"] {
+            let rows: Vec<ListedVolume> = self.query(words)?;
             listed.extend(rows.into_iter().filter(|row| row.name.starts_with(prefix)));
         }
         Ok(listed)

@@ -5,7 +5,7 @@
 use std::{
     fs::{self, File},
     io,
-    net::{SocketAddr, TcpListener, UdpSocket},
+    net::{SocketAddr, TcpListener},
     path::{Path, PathBuf},
     process::Child,
     sync::{Mutex, MutexGuard},
@@ -120,10 +120,7 @@ fn spawn(access: &Access, role: Role, name: &str, dir: &Path, extra_config: &str
 fn free_addresses(access: &Access) -> io::Result<[SocketAddr; 3]> {
     let on_admin_host = || {
         access.enter_network()?;
-        // Connecting a UDP socket sends nothing, but selects the local address.
-        let route = UdpSocket::bind("0.0.0.0:0")?;
-        route.connect(access.mdms().first().ok_or(io::ErrorKind::NotFound)?.1)?;
-        let any_port = (route.local_addr()?.ip(), 0);
+        let any_port = (access.local_address()?, 0);
         let [a, b, c] = [TcpListener::bind(any_port)?, TcpListener::bind(any_port)?, TcpListener::bind(any_port)?];
         Ok([a.local_addr()?, b.local_addr()?, c.local_addr()?])
     };

@@ -1,22 +1,29 @@
-//! What the workloads `lifecycle`, `revocation` and `filesystem` share.
+//! What the workloads that run `pflex` commands share.
 
+mod chain;
 mod cli;
 mod disk;
 mod extra_daemon;
 mod phase;
+mod threaded;
 
 use std::sync::{
     Arc,
     atomic::{AtomicU64, Ordering},
 };
 
+pub(crate) use chain::{Chain, Image};
 pub(crate) use cli::{CliError, ListedVolume};
 pub(crate) use disk::{BLOCK, Disk, decode, encode};
 pub(crate) use extra_daemon::ExtraDaemon;
 pub(crate) use phase::{Halt, Phase};
 use serde_json::Value;
+pub(crate) use threaded::Threaded;
 
-use crate::chaos::{journal::Outcome, workloads::Context};
+use crate::{
+    chaos::{MetadataGate, journal::Outcome, workloads::Context},
+    cluster::Access,
+};
 
 /// One client of a workload, whose commands and IO are recorded in the journal.
 #[derive(Clone, Debug)]
@@ -37,6 +44,11 @@ impl Client {
     /// Returns another client of the same workload, for operations that overlap this one's.
     pub(crate) fn numbered(&self, number: u32) -> Self {
         Self { number, last_completion: Arc::default(), ..self.clone() }
+    }
+
+    /// Directs this client to another cluster, whose metadata no nemesis suspends.
+    pub(crate) fn on_cluster(self, access: Access) -> Self {
+        Self { context: Context { access, gate: MetadataGate::default(), ..self.context }, ..self }
     }
 
     /// Records an invocation and returns its index.
