@@ -139,8 +139,7 @@ class Bench:
         self.world.link.start()
         self.world.west.create("480GiB")
         self.site.pair(self.world.west)
-        self.site.pflex("replication", "create", "bench", "application", "--rpo", f"{OBJECTIVE_SECONDS}s")
-        self.site.wait_for_replication("bench", state="replicating")
+        self.site.replicate("bench", OBJECTIVE_SECONDS, "application")
         return "bench"
 
     def _new_name(self) -> str:

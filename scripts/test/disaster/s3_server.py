@@ -5,14 +5,14 @@ import os
 import secrets
 from pathlib import Path
 
+from client import best_effort
 from network import Host
 from process import Daemon, attempt, require, wait_for
 
 BUCKET = "backups"
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "pflex"
-# SeaweedFS names sockets in /tmp after its ports, where those of two servers would collide. The directory ($0) and the
-# program ($1) may be under /tmp, so they are opened first.
-WITH_PRIVATE_TMP = 'exec 3<"$1" && cd "$0" && shift && mount -t tmpfs tmp /tmp && exec /proc/self/fd/3 "$@"'
+SERVICES = ("s3", "master", "volume", "filer")
+GRPC_PORT_OFFSET = 10_000
 
 
 class S3Server:
@@ -28,16 +28,18 @@ class S3Server:
         self.credentials.write_text(f"aws_access_key_id = {key_id}\naws_secret_access_key = {secret}\n")
         identity = {"name": key_id, "credentials": [{"accessKey": key_id, "secretKey": secret}], "actions": ["Admin"]}
         (directory / "s3.json").write_text(json.dumps({"identities": [identity]}))
-        self.endpoint = f"http://{host.address}:8333"
+        # SeaweedFS names sockets in /tmp after its ports, so concurrent runs need different ones even in namespaces.
+        self._ports = {service: 2000 + os.getpid() % 2000 * 4 + index for index, service in enumerate(SERVICES)}
+        self.endpoint = f"http://{host.address}:{self._ports['s3']}"
         self.bucket_url = f"{self.endpoint}/{BUCKET}"
         signature = ("--aws-sigv4", "aws:amz:us-east-1:s3", "--user", f"{key_id}:{secret}")
         unsigned_body = ("--header", "x-amz-content-sha256: UNSIGNED-PAYLOAD")
         self.curl = ("curl", "--silent", "--show-error", "--fail", "--noproxy", "*", *signature, *unsigned_body)
-        private_tmp = ("unshare", "--mount", "sh", "-c", WITH_PRIVATE_TMP, directory, program)
-        options = (f"-ip={host.address}", "-dir=/proc/self/cwd", "-master.peers=none", "-master.telemetry=false")
-        gateway = ("-s3", "-s3.config=s3.json", "-s3.port.iceberg=0")
+        options = (f"-ip={host.address}", f"-dir={directory}", "-master.peers=none", "-master.telemetry=false")
+        gateway = ("-s3", f"-s3.config={directory}/s3.json", "-s3.port.iceberg=0")
         limits = ("-master.volumeSizeLimitMB=1024", "-volume.max=100", "-volume.minFreeSpace=0")
-        self.daemon = Daemon("s3", logs, *host.prefix, *private_tmp, "server", *options, *gateway, *limits)
+        ports = (f"-{service}.port={port}" for service, port in self._ports.items())
+        self.daemon = Daemon("s3", logs, *host.prefix, program, "server", *options, *gateway, *limits, *ports)
 
     def wait_until_ready(self) -> None:
         """Creates the bucket, and waits until it stores objects."""
@@ -48,6 +50,12 @@ class S3Server:
             return attempt(*self.host.prefix, *self.curl, "--upload-file", __file__, f"{self.bucket_url}/probe")[0] == 0
 
         wait_for("the S3 server to store an object", stores, 0.5)
+
+    def close(self) -> None:
+        best_effort(self.daemon.stop)
+        for service, port in self._ports.items():
+            for name in (f"{service}-{port}", f"{service}-grpc-{port + GRPC_PORT_OFFSET}"):
+                Path(f"/tmp/seaweedfs-{name}.sock").unlink(missing_ok=True)
 
     def location(self, prefix: str) -> tuple[object, ...]:
         """Returns the URL and the options that name a prefix of the bucket."""

@@ -88,6 +88,12 @@ class Site:
         require(job["state"] == "succeeded", f"`backup {arguments[0]} --wait` has status 0, but its job is {job}")
         return job
 
+    def replicate(self, name: str, objective_seconds: int, *volumes: str) -> None:
+        """Creates a replication, and waits until its lag is within the objective."""
+        create = ("replication", "create", name, *volumes, "--rpo", f"{objective_seconds}s", "--wait")
+        run(*self.command, *create, timeout=JOB_SECONDS)
+        self.wait_for_replication(name, role="primary", state="replicating")
+
     def wait_for_replication(self, name: str, **expected: str) -> Any:
         """Returns the replication once it has these fields."""
         shown: dict[str, Any] = {}

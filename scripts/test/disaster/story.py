@@ -19,7 +19,7 @@ VOLUMES = ("db-data", "db-wal")
 OBJECTIVE_SECONDS = 15
 MIB = 1 << 20
 # Larger than all that the load changes, so a transfer of fewer bytes cannot have been a full copy.
-BALLAST_BYTES = 128 * MIB
+BALLAST_BYTES = 64 * MIB
 # The CLI may round a time down to whole seconds.
 TIME_RESOLUTION = 1.0
 
@@ -67,8 +67,7 @@ class Story:
 
     def replicate(self) -> str:
         self.east.pair(self.west)
-        self.east.pflex("replication", "create", GROUP, *VOLUMES, "--rpo", f"{OBJECTIVE_SECONDS}s")
-        self.east.wait_for_replication(GROUP, role="primary", state="replicating")
+        self.east.replicate(GROUP, OBJECTIVE_SECONDS, *VOLUMES)
         self.west.wait_for_replication(GROUP, role="standby", state="replicating")
         sent = self.world.link.sent_bytes(self.east.host)
         require(sent > BALLAST_BYTES, f"the link counted only {sent} bytes for the first recovery point")

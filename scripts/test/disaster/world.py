@@ -49,8 +49,8 @@ class World:
     def close(self) -> None:
         for site in self.sites:
             site.close()
-        for daemon in (self.s3.daemon, self.link.daemon):
-            best_effort(daemon.stop)
+        self.s3.close()
+        best_effort(self.link.daemon.stop)
 
 
 @contextlib.contextmanager
