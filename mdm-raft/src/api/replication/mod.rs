@@ -37,6 +37,12 @@ pub(super) async fn assign_workers(api: Api) {
     }
 }
 
+/// Returns the age of a recovery point. One from the future, taken before a clock was set back, must not count as new:
+/// no further point would be due until that time, while the lag showed 0.
+const fn age_ms(taken_at_ms: u64, now_ms: u64) -> u64 {
+    now_ms.abs_diff(taken_at_ms)
+}
+
 /// Finds a replication without a usable worker, and the live worker of its peer that has the fewest replications.
 fn next_assignment(api: &Api, state: &State) -> Option<proto::AssignReplicationWorker> {
     let load = |sdc_id: &u32| state.all_replications().filter(|it| it.worker == *sdc_id).count();
@@ -52,4 +58,13 @@ fn next_assignment(api: &Api, state: &State) -> Option<proto::AssignReplicationW
 
 fn body(action: Action) -> Body {
     Body::Replication(proto::ReplicationCommand { action: Some(action) })
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_point_from_the_future_is_not_new() {
+        assert_eq!(super::age_ms(1_000, 4_000), 3_000);
+        assert_eq!(super::age_ms(86_404_000, 4_000), 86_400_000);
+    }
 }

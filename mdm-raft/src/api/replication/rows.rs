@@ -82,7 +82,7 @@ impl Api {
             Some(_) | None => report.problem,
         };
         let recovery_point_at_ms = replication.confirmed.map(|point| point.taken_at_ms);
-        let lag_ms = recovery_point_at_ms.map(|at| wall_ms().saturating_sub(at));
+        let lag_ms = recovery_point_at_ms.map(|at| super::age_ms(at, wall_ms()));
         let role = if replication.is_standby { pb::ReplicationRole::Standby } else { pb::ReplicationRole::Primary };
         pb::Replication {
             id: replication.id,

@@ -129,7 +129,7 @@ impl Replications for Api {
         let pb::ReplicationReference { request, name } = request.into_inner();
         let replication = self.change_replication(request, &name, Action::Failover(name.clone())).await?;
         let recovery_point_at_ms = replication.recovery_point_at_ms;
-        let age_ms = if recovery_point_at_ms == 0 { 0 } else { wall_ms().saturating_sub(recovery_point_at_ms) };
+        let age_ms = if recovery_point_at_ms == 0 { 0 } else { super::age_ms(recovery_point_at_ms, wall_ms()) };
         Ok(Response::new(pb::FailoverReply { replication: Some(replication), recovery_point_at_ms, age_ms }))
     }
 

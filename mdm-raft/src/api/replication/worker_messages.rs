@@ -84,7 +84,7 @@ fn incoming_point(state: &State, incoming: &Incoming, now_ms: u64) -> Option<pb:
 fn recovery_point(point: &Point, volumes: Vec<pb::PointVolume>, now_ms: u64) -> pb::RecoveryPoint {
     pb::RecoveryPoint {
         id: point.id,
-        age_ms: now_ms.saturating_sub(point.taken_at_ms),
+        age_ms: super::age_ms(point.taken_at_ms, now_ms),
         volumes,
         is_final: point.is_final,
     }
