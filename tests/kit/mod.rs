@@ -8,6 +8,7 @@ pub(crate) mod byte_search;
 pub(crate) mod forger;
 pub(crate) mod io;
 pub(crate) mod relay;
+pub(crate) mod s3;
 pub(crate) mod second_pool;
 pub(crate) mod secrets;
 

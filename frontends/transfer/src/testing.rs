@@ -108,6 +108,10 @@ impl Device for MemoryDevice {
         self.size
     }
 
+    fn pool_devices(&self) -> usize {
+        1
+    }
+
     fn read(&self, range: ByteRange) -> Io<'_, Payload> {
         self.with(|content| Bytes::from(content.read(range)).into())
     }

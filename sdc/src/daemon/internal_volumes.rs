@@ -27,6 +27,8 @@ pub struct InternalVolume {
     pub backend: VolumeBackend,
     /// The volume's size when it was opened.
     pub size: ByteCount,
+    /// The number of devices in the volume's pool that were up when it was mapped.
+    pub pool_devices: usize,
     /// Cancelled when unflushed writes may have been lost, or when the volume is unmapped.
     pub session: CancellationToken,
     /// Cancelled when the volume is unmapped.
@@ -46,6 +48,7 @@ pub struct InternalVolumes {
 struct Mapped {
     volume: Arc<Volume>,
     terms: TokenTerms,
+    pool_devices: usize,
     unmapped: CancellationToken,
 }
 
@@ -66,10 +69,10 @@ impl InternalVolumes {
     pub async fn open(&self, id: VolumeId) -> InternalVolume {
         let mut changes = self.mapped.subscribe();
         let all = changes.wait_for(|mapped| mapped.contains_key(&id)).await.expect("`self` holds the sender");
-        let Mapped { volume, terms, unmapped } = &all[&id];
+        let Mapped { volume, terms, pool_devices, unmapped } = &all[&id];
         let session = volume.session(unmapped);
         let backend = VolumeBackend::new(Arc::clone(volume), session.clone(), AdmitAll);
-        InternalVolume { backend, size: terms.size, session, unmapped: unmapped.clone() }
+        InternalVolume { backend, size: terms.size, pool_devices: *pool_devices, session, unmapped: unmapped.clone() }
     }
 
     /// Returns a number that changes whenever an application on this client completes a read or write.
@@ -112,7 +115,8 @@ impl InternalVolumes {
                 let volume = self.engine.volume(volume_spec(info, pool), &auth);
                 let known = mapped.entry(info.id).or_insert_with(|| {
                     debug!(volume = info.name, "internal volume mapped");
-                    Mapped { volume, terms, unmapped: CancellationToken::new() }
+                    let devices = map.devices.values().filter(|device| device.alive && device.pool == Some(pool.id));
+                    Mapped { volume, terms, pool_devices: devices.count(), unmapped: CancellationToken::new() }
                 });
                 if std::mem::replace(&mut known.terms, terms) != terms {
                     drop(auth.request_newer(auth.version()));

@@ -1,6 +1,6 @@
 //! Detects whether applications have IO, so that transfers should yield.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -10,6 +10,10 @@ use tokio::time::Instant;
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(20);
 /// This client's applications count as busy for this long after their last request.
 const QUIET_AFTER: Duration = Duration::from_secs(1);
+/// A yielding worker has one lane for this many devices of a pool, so that their load does not depend on its size.
+const DEVICES_PER_LANE: usize = 3;
+/// Bounds the load that a yielding worker puts on its own host and network link.
+const MAX_LANES: usize = 16;
 
 /// Combines the leader's view of the cluster, which is seconds old, with this client's own counters. The default has
 /// no counters. Clones share the state.
@@ -20,8 +24,9 @@ struct Shared {
     is_cluster_busy: AtomicBool,
     local_requests: Box<dyn Fn() -> u64 + Send + Sync>,
     local: Mutex<Samples>,
-    /// When the next yielding request may start. All transfers of the worker share one duty cycle.
-    next_turn: tokio::sync::Mutex<Instant>,
+    /// When each lane's next yielding request may start. All transfers of the worker share these duty cycles.
+    lanes: [tokio::sync::Mutex<Instant>; MAX_LANES],
+    next_lane: AtomicUsize,
 }
 
 #[derive(Default)]
@@ -43,7 +48,8 @@ impl ApplicationLoad {
             is_cluster_busy: AtomicBool::new(false),
             local_requests: Box::new(local_requests),
             local: Mutex::default(),
-            next_turn: tokio::sync::Mutex::new(Instant::now()),
+            lanes: std::array::from_fn(|_| tokio::sync::Mutex::new(Instant::now())),
+            next_lane: AtomicUsize::new(0),
         }))
     }
 
@@ -57,8 +63,10 @@ impl ApplicationLoad {
         self.0.is_cluster_busy.load(Ordering::Relaxed) || self.is_locally_busy()
     }
 
-    pub(super) fn next_turn(&self) -> &tokio::sync::Mutex<Instant> {
-        &self.0.next_turn
+    /// Picks a lane, in rotation, for a request to a pool of `devices`.
+    pub(super) fn lane(&self, devices: usize) -> &tokio::sync::Mutex<Instant> {
+        let lanes = (devices / DEVICES_PER_LANE).clamp(1, MAX_LANES);
+        &self.0.lanes[self.0.next_lane.fetch_add(1, Ordering::Relaxed) % lanes]
     }
 
     fn is_locally_busy(&self) -> bool {

@@ -1,8 +1,9 @@
 //! Keeps transfers out of the applications' way, and within their bandwidth limits.
 //!
 //! On an idle cluster a transfer has many large requests in flight. While applications are busy it *yields*: the
-//! worker sends one small request at a time and rests after each, so that an application's request rarely queues behind
-//! one, and never for long. The rest is bounded, so a transfer always makes progress.
+//! worker has one *lane* for every few devices of the pool, and each lane sends one small request at a time and rests
+//! after it. So an application's request rarely queues behind one, and never for long. The rest is bounded, so a
+//! transfer always makes progress.
 
 mod application_load;
 mod background_threads;
@@ -22,7 +23,7 @@ pub use application_load::ApplicationLoad;
 const MAX_IN_FLIGHT: usize = 64;
 /// The size of a yielding request. A device serves it in about the time of a few 4 KiB requests.
 const YIELDING_REQUEST_BYTES: u64 = 64 << 10;
-/// After a yielding request, the worker rests for this many times its latency.
+/// After a yielding request, its lane rests for this many times its latency.
 const REST_FACTOR: u32 = 9;
 /// The longest rest, which sets the minimum rate of a yielding worker.
 const MAX_REST: Duration = Duration::from_millis(50);
@@ -107,6 +108,7 @@ impl Pacer {
     pub(crate) async fn run<T, F: Future<Output = Result<T, IoError>>>(
         &self,
         range: ByteRange,
+        pool_devices: usize,
         request: impl Fn(ByteRange) -> F,
     ) -> Result<Vec<T>, IoError> {
         let _permit = self.0.in_flight.acquire().await.expect("the semaphore is never closed");
@@ -114,7 +116,7 @@ impl Pacer {
         let (mut offset, end) = (range.offset.0, range.end().0);
         let (mut results, mut turn) = (Vec::new(), None);
         while offset < end {
-            turn = self.wait_for_turn(turn).await;
+            turn = self.wait_for_turn(turn, pool_devices).await;
             let length = if turn.is_some() { YIELDING_REQUEST_BYTES.min(end - offset) } else { end - offset };
             let started = Instant::now();
             let mut request = std::pin::pin!(request(ByteRange::new(offset, length)));
@@ -134,12 +136,16 @@ impl Pacer {
         Ok(results)
     }
 
-    /// Returns the worker's turn once its rest is over, or `None` as soon as the transfer need not yield.
-    async fn wait_for_turn<'a>(&'a self, held: Option<MutexGuard<'a, Instant>>) -> Option<MutexGuard<'a, Instant>> {
+    /// Returns a lane's turn once its rest is over, or `None` as soon as the transfer need not yield.
+    async fn wait_for_turn<'a>(
+        &'a self,
+        held: Option<MutexGuard<'a, Instant>>,
+        pool_devices: usize,
+    ) -> Option<MutexGuard<'a, Instant>> {
         let mut turn = std::pin::pin!(async {
             let turn = match held {
                 Some(turn) => turn,
-                None => self.0.load.next_turn().lock().await,
+                None => self.0.load.lane(pool_devices).lock().await,
             };
             sleep_until(*turn).await;
             turn
@@ -173,12 +179,16 @@ mod tests {
 
     /// Moves 8 MiB concurrently, and returns the time taken and the size of the largest request.
     async fn transfer(pacer: &Pacer) -> (Duration, u64) {
+        transfer_on(pacer, 3).await
+    }
+
+    async fn transfer_on(pacer: &Pacer, devices: usize) -> (Duration, u64) {
         let started = Instant::now();
         let request = |range: ByteRange| async move {
             sleep(LATENCY).await;
             Ok(range.length.0)
         };
-        let results = join_all((0..8).map(|nth| pacer.run(ByteRange::new(nth * MIB, MIB), request))).await;
+        let results = join_all((0..8).map(|nth| pacer.run(ByteRange::new(nth * MIB, MIB), devices, request))).await;
         let sizes: Vec<u64> = results.into_iter().flat_map(Result::unwrap).collect();
         assert_eq!(sizes.iter().sum::<u64>(), 8 * MIB);
         (started.elapsed(), sizes.into_iter().max().unwrap())
@@ -195,6 +205,7 @@ mod tests {
         let requests = (8 * MIB / YIELDING_REQUEST_BYTES) as u32;
         assert_eq!(largest, YIELDING_REQUEST_BYTES);
         assert_eq!(took, LATENCY * (requests + (requests - 1) * REST_FACTOR));
+        assert!(transfer_on(&pacer, 12).await.0 < took / 3, "a larger pool has more lanes");
 
         let become_urgent = async {
             sleep(LATENCY * 5).await;
@@ -219,7 +230,7 @@ mod tests {
         let (stuck, other) = (Pacer::new(load.clone(), 0), Pacer::new(load, 0));
         tokio::select! {
             biased;
-            _ = stuck.run(ByteRange::new(0, MIB), |_| std::future::pending::<Result<(), IoError>>()) => unreachable!(),
+            _ = stuck.run(ByteRange::new(0, MIB), 3, |_| std::future::pending::<Result<(), IoError>>()) => unreachable!(),
             (took, _) = transfer(&other) => assert!(took > STUCK_AFTER),
         }
     }

@@ -25,6 +25,8 @@ pub(crate) trait Devices: Send + Sync {
 /// An object-safe subset of [`pflex_sdc::block::BlockBackend`]. Ranges are not empty, and lie within the device.
 pub(crate) trait Device: Send + Sync {
     fn size(&self) -> u64;
+    /// The number of disks that the volume is spread over.
+    fn pool_devices(&self) -> usize;
     fn read(&self, range: ByteRange) -> Io<'_, Payload>;
     fn write(&self, offset: u64, data: Bytes) -> Io<'_, ()>;
     fn zero(&self, range: ByteRange) -> Io<'_, ()>;
@@ -46,6 +48,10 @@ impl Devices for InternalVolumes {
 impl Device for InternalVolume {
     fn size(&self) -> u64 {
         self.size.0
+    }
+
+    fn pool_devices(&self) -> usize {
+        self.pool_devices
     }
 
     fn read(&self, range: ByteRange) -> Io<'_, Payload> {

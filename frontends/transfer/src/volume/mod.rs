@@ -149,7 +149,10 @@ impl Volume {
             let from = start.max(chunk * CHUNK);
             let part = ByteRange::new(from, end.min((chunk + 1) * CHUNK) - from);
             let (Self { device, pacer }, request) = (volume.clone(), request.clone());
-            let task = tokio::spawn(async move { pacer.run(part, |part| request(&*device, part)).await });
+            let task =
+                tokio::spawn(
+                    async move { pacer.run(part, device.pool_devices(), |part| request(&*device, part)).await },
+                );
             let task = AbortOnDropHandle::new(task);
             async move { joined(task.await).await }
         });
