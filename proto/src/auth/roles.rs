@@ -263,7 +263,6 @@ const TABLE: &[(RequiredAccess, &[&str])] = &[
             "Backups/Restore",
             "Backups/Verify",
             "Backups/CancelJob",
-            "Backups/SetSchedule",
             "Backups/RemoveSchedule",
             "Replications/Create",
             "Replications/Change",
@@ -290,6 +289,8 @@ const TABLE: &[(RequiredAccess, &[&str])] = &[
             "Backups/SetTarget",
             "Backups/RemoveTarget",
             "Backups/Delete",
+            // Its retention deletes backups.
+            "Backups/SetSchedule",
             "Replications/InvitePeer",
             "Replications/AddPeer",
             "Replications/ChangePeer",
