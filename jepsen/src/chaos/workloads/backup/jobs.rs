@@ -7,6 +7,8 @@ use serde::Deserialize;
 use crate::chaos::workloads::support::{Client, Halt};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
+/// Part of the problem of a job whose snapshot barrier was abandoned.
+const NO_SNAPSHOT: &str = "could not be taken";
 
 #[derive(Debug, Deserialize)]
 pub(super) struct Job {
@@ -42,8 +44,8 @@ pub(super) fn start(client: &Client, words: &str) -> Result<Option<Started>, Hal
     }
 }
 
-/// Waits for the end of a job, which must succeed whatever the faults. Only a restore of the MDMs may fail it, because
-/// that takes its state back; then the result is `None`.
+/// Waits for the end of a job, which must succeed whatever the faults. The result is `None` in the two cases in which it
+/// may fail: a fault prevented its snapshots, as it would `snapshot create`, or a restore of the MDMs took it back.
 pub(super) fn finish(client: &Client, started: Started) -> Result<Option<Job>, Halt> {
     let Started { id, words, generation: generation_before } = started;
     loop {
@@ -53,6 +55,8 @@ pub(super) fn finish(client: &Client, started: Started) -> Result<Option<Job>, H
         }
         if job.is_unfinished() {
             wait(client, &job)?;
+        } else if job.problem.as_ref().is_some_and(|problem| problem.contains(NO_SNAPSHOT)) {
+            return client.phase.back_off(job.describe()).map(|()| None);
         } else if generation(client)? != generation_before {
             return Ok(None);
         } else {
