@@ -42,7 +42,7 @@ fn back_up_through_a_leader_change(cluster: &Cluster) -> Value {
     disk(cluster).write(16 << 20, &vec![1; 16 << 20], false).unwrap();
     cluster.expect(0, "backup target set vault --bandwidth 64KiB");
     let job = cluster.json("backup create demo -o json")["id"].clone();
-    wait_for_json(cluster, &format!("backup job show {job} -o json"), |job| job["state"] == "running");
+    wait_for_json(cluster, &format!("backup job show {job}"), |job| job["state"] == "running");
     cluster.kill(&format!("mdm{}", cluster.json("cluster status -o json")["leader"]));
     cluster.expect(0, "backup target set vault --bandwidth 0");
     run_job(cluster, &format!("job show {job}"))
@@ -93,7 +93,7 @@ fn scheduled_backups_are_pruned_and_restore_the_metadata_and_the_volumes() {
     cluster.expect(0, "schedule pause often");
     cluster.expect(0, "backup target set vault --metadata-every 0");
     let is_finished = |job: &Value| job["state"] != "queued" && job["state"] != "running";
-    wait_for_json(&cluster, "backup job list -o json", |jobs| jobs.as_array().unwrap().iter().all(is_finished));
+    wait_for_json(&cluster, "backup job list", |jobs| jobs.as_array().unwrap().iter().all(is_finished));
     let metadata = cluster.dir().join("metadata").display().to_string();
     cluster.expect(0, &format!("backup restore latest --metadata --file {metadata} --url {url} {key}"));
     let _mdm = lose_and_restore_mdms(&cluster, &metadata);
@@ -101,7 +101,7 @@ fn scheduled_backups_are_pruned_and_restore_the_metadata_and_the_volumes() {
     let remedy = "pflex backup target set vault --key-file FILE";
     assert!(stderr(&cluster.run("backup create demo", &[])).contains(remedy));
     assert!(String::from_utf8_lossy(&cluster.run("status", &[]).stdout).contains(remedy));
-    cluster.expect(0, "backup schedule remove often");
+    cluster.expect(0, "backup schedule remove often --yes");
     cluster.expect(0, &format!("backup target set vault {key}"));
     run_job(&cluster, "restore latest --as demo=restored");
     cluster.expect(0, "volume map restored sdc1");
