@@ -156,6 +156,7 @@ fn the_console_backs_up_restores_and_reports_a_lost_worker() {
     let site = Site::start();
     site.create_written_volume("db");
     let dir = site.cluster.dir().join("backups").display().to_string();
+    std::fs::create_dir(&dir).unwrap();
     let form = |url| [("name", "near"), ("url", url), ("encryption_key", KEY)];
     let refused = site.submit("backup-targets/create", &form("ftp://nowhere"));
     assert!(refused.contains("value=\"ftp://nowhere\"") && !refused.contains(KEY), "{refused}");

@@ -15,6 +15,7 @@ offsite_start() {
     >>"$cluster_dir/up.log" 2>&1 || die "the peer cluster did not start"
   volume_ready remote 8MiB || die "the volume cannot be opened"
   head -c 1M /dev/urandom | nbdcopy - "$(nbd_uri remote)"
+  mkdir "$cluster_dir/backups"
   "$pflex" backup target add near "$cluster_dir/backups" >/dev/null
   "$pflex" backup create --metadata --wait >/dev/null
   "$pflex" schedule create minutely --every 1m --keep 2 >/dev/null

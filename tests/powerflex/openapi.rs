@@ -130,6 +130,7 @@ fn responses_match_the_openapi_document() {
     cluster.expect(0, "cluster authority rotate");
     assert_eq!(api.post("clients/join", json!({})).0, 200);
     assert_eq!(api.post("fault-sets/create", json!({"name": "rack"})).0, 200);
+    std::fs::create_dir(cluster.dir().join("backups")).unwrap();
     let target = json!({"name": "near", "workers": "sdc1", "url": cluster.dir().join("backups")});
     assert_eq!(api.post("backup-targets/create", target).0, 200);
     assert_eq!(api.post("backup-schedules/set", json!({"schedule": "daily", "keep_last": 1})).0, 200);

@@ -104,6 +104,7 @@ def create(console: Console) -> None:
 
 def back_up(console: Console) -> None:
     post, run_job = console.post, console.run_job
+    os.mkdir("backups")
     post("backup-targets/create", name="t", url=os.path.abspath("backups"), workers="sdc1", encryption_key="5a" * 32)
     post("backup-targets/change", target="t", bandwidth="1GiB/s", metadata_keep=3)
     post("backup-schedules/set", schedule="h", target="t", every="1d", keep_last=2, keep_daily=7)
