@@ -196,7 +196,9 @@ impl State {
         };
         self.update_volume_backups(job, volume.origin, |row| {
             row.failure.clear();
-            if job.barrier.is_some() || row.newest.as_ref().is_none_or(|it| it.taken_wall_ms <= job.taken_wall_ms) {
+            // A base from after the job's creation was recorded while the leader's clock ran ahead.
+            let is_newer = |ms: u64| job.taken_wall_ms < ms && ms <= job.created_wall_ms;
+            if job.barrier.is_some() || !row.newest.as_ref().is_some_and(|it| is_newer(it.taken_wall_ms)) {
                 row.newest = Some(NewestBackup { base, taken_wall_ms: job.taken_wall_ms });
             }
         });

@@ -71,8 +71,9 @@ impl BackupRuns {
         self.failure = failure;
     }
 
-    /// Returns whether there has been no backup for more than `allowed_ms`.
+    /// Returns whether there has been no backup for more than `allowed_ms`. A time far in the future, recorded while
+    /// the leader's clock ran ahead, does not count as recent.
     pub fn is_overdue(&self, wall_ms: u64, allowed_ms: u64) -> bool {
-        wall_ms.saturating_sub(self.newest_wall_ms.max(self.since_wall_ms)) > allowed_ms
+        wall_ms.abs_diff(self.newest_wall_ms).min(wall_ms.abs_diff(self.since_wall_ms)) > allowed_ms
     }
 }
