@@ -313,6 +313,11 @@ impl State {
         self.user_volumes().filter(|volume| volume.snapshot_of.is_some())
     }
 
+    /// Every mapping except those of internal volumes to their workers.
+    pub fn user_mappings(&self) -> impl Iterator<Item = &Mapping> {
+        self.mappings.values().filter(|mapping| !self.volumes.get(mapping.volume).is_some_and(Volume::is_internal))
+    }
+
     /// The mappings of a volume.
     pub fn mappings_of(&self, volume: VolumeId) -> impl Iterator<Item = &Mapping> {
         self.mappings.range((volume, SdcId(0))..=(volume, SdcId(u32::MAX)))

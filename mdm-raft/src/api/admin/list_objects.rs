@@ -103,7 +103,7 @@ impl Api {
                 )?;
                 // Count the mapped volumes of all clients in one pass, because there may be millions of mappings.
                 let mut volumes: BTreeMap<SdcId, u32> = BTreeMap::new();
-                state.all_mappings().for_each(|mapping| *volumes.entry(mapping.sdc).or_default() += 1);
+                state.user_mappings().for_each(|mapping| *volumes.entry(mapping.sdc).or_default() += 1);
                 let row = |sdc: &crate::state::model::Sdc| pb::SdcRow {
                     sdc: Some(state_to_protobuf::sdc(sdc)),
                     status: state_to_protobuf::status_of(

@@ -210,7 +210,7 @@ fn limits_of(state: &State) -> Vec<pb::Limit> {
     let devices = state.all_sds().map(|sds| (format!("sds {}", sds.name), state.devices_of(sds.id).count() as u64));
     limits.push(fullest("devices of one sds", max::MAX_DEVICES_PER_SDS as u64, devices.max_by_key(|(_, n)| *n)));
     let mut mapped = std::collections::BTreeMap::new();
-    for mapping in state.all_mappings() {
+    for mapping in state.user_mappings() {
         *mapped.entry(mapping.volume).or_insert(0_u64) += 1;
     }
     let mapped = mapped.into_iter().max_by_key(|(_, n)| *n);

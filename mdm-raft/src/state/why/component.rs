@@ -78,7 +78,7 @@ impl State {
         explanation
             .causes
             .extend(unreachable.map(|(_, one)| cause(format!("it {}", self.describe_unreachable(one, now)))));
-        let volumes = self.mappings.values().filter(|mapping| mapping.sdc == sdc.id).count();
+        let volumes = self.user_mappings().filter(|mapping| mapping.sdc == sdc.id).count();
         explanation.causes.push(cause(format!("{volumes} volumes are mapped to it")));
         explanation
     }
