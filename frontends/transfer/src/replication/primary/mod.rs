@@ -86,6 +86,7 @@ pub(super) async fn drive(peer: Arc<Peer>, assigned: ReplicationSide, settings: 
         settings,
         connection: None,
         next_address: id as usize,
+        last_duration: Duration::ZERO,
         had_standby: false,
         newest_point: None,
         count_due: None,
@@ -131,6 +132,8 @@ struct Driver {
     /// Kept between rounds that leave it idle.
     connection: Option<Connection>,
     next_address: usize,
+    /// The duration of the last incremental transfer.
+    last_duration: Duration,
     /// Whether the peer was seen to have a point. The MDM forgets that once the peer has none.
     had_standby: bool,
     /// The id of the newest point, and when this driver first saw it.
@@ -211,9 +214,8 @@ impl Driver {
         point_id: Option<u64>,
     ) -> Result<bool, Error> {
         let mut read_at = Instant::now();
-        let slots = &self.peer.slots;
-        let _slot =
-            if common_point(&local, remote).is_some() { &slots.incremental } else { &slots.initial }.acquire().await;
+        let (slots, is_incremental) = (&self.peer.slots, common_point(&local, remote).is_some());
+        let _slot = if is_incremental { &slots.incremental } else { &slots.initial }.acquire().await;
         let point = match local.points.iter().find(|point| Some(point.id) == point_id) {
             Some(point) => point.clone(),
             None => {
@@ -224,9 +226,21 @@ impl Driver {
             }
         };
         let (context, status) = (&self.peer.context, &self.status);
-        let transfer = Transfer { context, status, local: &local, read_at, peer: remote, point: &point };
+        let transfer = Transfer {
+            context,
+            status,
+            local: &local,
+            read_at,
+            peer: remote,
+            point: &point,
+            expected: self.last_duration,
+        };
         match transfer.run(connection, &mut self.settings).await {
-            Ok(Some(sent)) => Ok(self.peer.mdm.confirm_point(&self.uuid, point.id, sent).await.map(|()| true)?),
+            Ok(Some(sent)) => {
+                self.last_duration = Duration::from_millis(if is_incremental { sent.duration_ms } else { 0 });
+                self.peer.mdm.confirm_point(&self.uuid, point.id, sent).await?;
+                Ok(true)
+            }
             Ok(None) => Ok(false),
             Err(Error::Refused(why)) if !remote.exists && self.had_standby => Err(Error::Other(format!(
                 "the replication was deleted on the peer, which refuses to create it again ({why}); delete it here too, \

@@ -52,6 +52,8 @@ pub(in crate::replication) struct Transfer<'a> {
     pub(in crate::replication) read_at: Instant,
     pub(in crate::replication) peer: &'a PeerSide,
     pub(in crate::replication) point: &'a RecoveryPoint,
+    /// How long the previous transfer took. It counts as lag, so that a busy replication does not start by yielding.
+    pub(in crate::replication) expected: Duration,
 }
 
 impl Transfer<'_> {
@@ -139,7 +141,7 @@ impl Transfer<'_> {
         let lag = common_point(self.local, self.peer).map(|point| Duration::from_millis(point.age_ms));
         while !settings.paused || settings.switching_over {
             outbox.set_bandwidth(settings.bandwidth_limit);
-            let lag = lag.map(|lag| lag + self.read_at.elapsed());
+            let lag = lag.map(|lag| lag + self.read_at.elapsed() + self.expected);
             pacer.set_urgent(is_urgent(lag, settings.rpo_ms, settings.switching_over));
             tokio::time::sleep(URGENCY_INTERVAL).await;
             if changes.has_changed().unwrap_or(false) {

@@ -40,7 +40,15 @@ async fn send(standby: &Standby, connection: &mut Connection, memory: &MemoryVol
     let (point, peer) = (points.last().unwrap(), PeerSide::of(&standby.mdm.side.lock().unwrap()));
     let context = Context { volumes: memory.volumes(), ..standby.peer.context.clone() };
     let status = &Default::default();
-    let transfer = Transfer { context: &context, status, local: &local, read_at: Instant::now(), peer: &peer, point };
+    let transfer = Transfer {
+        context: &context,
+        status,
+        local: &local,
+        read_at: Instant::now(),
+        peer: &peer,
+        point,
+        expected: Default::default(),
+    };
     let sent = transfer.run(connection, &mut watch::channel(Settings::of(&local)).1).await.unwrap().unwrap();
     assert_eq!(standby.mdm.side.lock().unwrap().points[0].id, point.id);
     for id in point.volumes.iter().map(|volume| VolumeId(volume.volume_id)) {
