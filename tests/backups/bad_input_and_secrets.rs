@@ -87,7 +87,7 @@ fn encrypted_data_is_not_readable_in_the_bucket(s3: &S3Server, cluster: &Cluster
     let backup = back_up(cluster, "db payroll", "sealed");
     assert!(!is_in_bucket("sealed/", &public[..64]) && !is_in_bucket("sealed/", b"payroll"));
     assert!(failure(cluster, &format!("backup list --url {sealed}")).contains("key"));
-    assert!(failure(cluster, &format!("backup target add other {sealed} --key-file {volume_key}")).contains("key"));
+    assert!(failure(cluster, &format!("backup list --url {sealed} --key-file {volume_key}")).contains("key"));
     let dir = tempfile::tempdir().unwrap();
     let (id, image) = (text(&backup, "id"), dir.path().join("payroll.img"));
     let keys = format!("--key-file {target_key} --volume-key-file {volume_key}");

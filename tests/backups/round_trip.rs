@@ -31,7 +31,7 @@ fn a_group_restores_from_the_bucket_alone_after_its_base_and_its_cluster_are_gon
     assert!(number(&full, "stored_bytes") < 22 * MIB && !is_incremental(&full), "{full}");
     run_job(&cluster, &format!("restore {} --as db=db-copy", text(&full, "id")));
     db.assert_is(&cluster, "db-copy");
-    assert!(failure(&cluster, "backup restore latest --wait").contains("exists"), "a restore overwrites nothing");
+    assert!(failure(&cluster, "backup restore latest --wait").contains("in use"), "nothing is overwritten");
 
     db.write(&cluster, 5 * MIB, &noise(3, 2 * BLOCK));
     db.write(&cluster, 30 * MIB + 100, b"less than a block");
