@@ -63,7 +63,8 @@ fn the_standby_is_a_prefix_of_dependent_writes_while_workers_and_leaders_are_kil
     let kill_and_check = || {
         let mut previous = (0, clone_standby(&b));
         for (cluster, victim) in [(&a, worker as fn(&Cluster) -> String), (&b, worker), (&a, leader), (&b, leader)] {
-            wait_for(&a, |row| !row["progress"].is_null());
+            // Aims at the transfer, which starts at a lag of 5 s and may be too short to show its progress.
+            wait_for(&a, |row| number(row, "lag_ms") >= 4_700);
             let victim = victim(cluster);
             println!("killing {victim}");
             cluster.kill(&victim);
