@@ -130,7 +130,7 @@ deny: ## check the licenses, sources and advisories of all dependencies
 
 ##@ Test
 .PHONY: test test-stalls test-lint test-fio test-ublk test-telemetry test-powerflex test-deploy acceptance errands
-.PHONY: test-attach test-kernel test-disaster test-kubernetes test-libvirt test-openapi chaos partitions fuzz
+.PHONY: test-attach test-kernel test-offsite test-disaster test-kubernetes test-libvirt test-openapi chaos partitions fuzz
 
 test: setup check ## run what CI runs: `make check` and all tests
 	@echo "test: all crates"
@@ -163,6 +163,10 @@ test-attach: $(BUILD_UNLESS_GIVEN) ## test mounted volumes through kills, an out
 test-kernel: $(BUILD_UNLESS_GIVEN) $(CSI_UNLESS_GIVEN) ## the same in virtual machines: nbd on Linux 6.1, ublk on Linux 6.12 (root)
 	@scripts/build/setup.sh $(if $(KERNEL),kernel,kernel-images)
 	@scripts/test/test-kernel.sh $(ARGS)
+
+test-offsite: setup rocksdb ## run the slow tests of backups and replication: kills, outages, schedules, chaos
+	@cargo test --locked --workspace --test backups --test backup_schedules --test replication --test chaos --no-fail-fast \
+	  -- --ignored --test-threads 1 $(ARGS)
 
 # Also takes PFLEX=BINARY.
 test-disaster: $(BUILD_UNLESS_GIVEN) ## PostgreSQL loses its cluster, and returns from the standby and from S3 (root)

@@ -64,6 +64,7 @@ fn lose_and_restore_mdms(cluster: &Cluster, metadata: &str) -> Daemon {
 }
 
 #[test]
+#[ignore = "slow; run by `make test-offsite`"]
 fn scheduled_backups_are_pruned_and_restore_the_metadata_and_the_volumes() {
     let cluster = Cluster::start_with("--mdm 3 --sds 2 --sdc 1");
     let mut key_file = tempfile::NamedTempFile::new().unwrap();

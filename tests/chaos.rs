@@ -36,14 +36,29 @@ thread_local! {
     static STOP: Cell<bool> = const { Cell::new(false) };
 }
 
+/// With a second cluster, these would overload a small machine that runs other tests too.
+const OFFSITE_WORKLOADS: [&str; 2] = ["backup", "replication"];
+
 #[test]
-fn a_short_run_of_all_workloads_passes() {
+fn a_short_run_of_all_local_workloads_passes() {
+    short_run(|workload| !OFFSITE_WORKLOADS.contains(&workload));
+}
+
+#[test]
+#[ignore = "slow; run by `make test-offsite`"]
+fn a_short_run_of_backups_and_replication_passes() {
+    short_run(|workload| OFFSITE_WORKLOADS.contains(&workload));
+}
+
+fn short_run(is_selected: impl Fn(&str) -> bool) {
     let scratch = scratch();
     let mut nemeses = nemeses::all();
     nemeses.retain(|kind| SHORT_RUN_NEMESES.contains(&kind.name));
     assert_eq!(nemeses.len(), SHORT_RUN_NEMESES.len(), "a nemesis was renamed");
     nemeses.retain(|kind| (kind.unavailable)().is_none());
-    let workloads = workloads::ALL.into_iter().filter(|kind| (kind.unavailable)().is_none()).collect();
+    let workloads = workloads::ALL.into_iter().filter(|kind| is_selected(kind.name) && (kind.unavailable)().is_none());
+    let workloads: Vec<_> = workloads.collect();
+    assert!(!workloads.is_empty(), "a workload was renamed");
     let options = Options { workloads, nemeses, ..options(&scratch) };
     let dir = scratch.keep();
     let verdict = run(&options);

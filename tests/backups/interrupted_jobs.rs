@@ -67,6 +67,7 @@ fn assert_internal_volumes_are_invisible(cluster: &Cluster) {
 }
 
 #[test]
+#[ignore = "slow; run by `make test-offsite`"]
 fn jobs_continue_after_their_worker_the_leader_and_the_s3_server_are_killed() {
     let (mut s3, cluster) = (S3Server::start(), Cluster::start_with("--mdm 3 --sds 2 --sdc 2"));
     let location = s3.location("site");

@@ -47,6 +47,7 @@ fn worker(cluster: &Cluster) -> String {
 }
 
 #[test]
+#[ignore = "slow; run by `make test-offsite`"]
 fn the_standby_is_a_prefix_of_dependent_writes_while_workers_and_leaders_are_killed() {
     let (a, b) = start("--mdm 3 --sds 2 --sdc 3", "--worker sdc2,sdc3");
     VOLUMES.iter().for_each(|volume| create_mapped(&a, volume, SIZE_MIB));

@@ -8,6 +8,7 @@ use crate::{
 };
 
 #[test]
+#[ignore = "slow; run by `make test-offsite`"]
 fn an_interrupted_transfer_resumes_and_stays_invisible_until_it_is_complete() {
     const SIZE: u64 = 64 * MIB;
     let (a, b) = start("--mdm 1 --sds 2 --sdc 2", "--worker sdc2");
@@ -40,6 +41,7 @@ fn an_interrupted_transfer_resumes_and_stays_invisible_until_it_is_complete() {
 }
 
 #[test]
+#[ignore = "slow; run by `make test-offsite`"]
 fn a_full_standby_pool_is_reported_on_both_sides_and_keeps_the_last_point() {
     let (a, b) = start_small();
     create_mapped(&a, "db", 96);

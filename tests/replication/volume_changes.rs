@@ -9,6 +9,7 @@ use crate::{
 };
 
 #[test]
+#[ignore = "slow; run by `make test-offsite`"]
 fn the_standby_follows_trims_resizes_restores_and_changes_of_the_group() {
     let (a, b) = start_small();
     create_mapped(&a, "db", 16);
@@ -52,6 +53,7 @@ fn the_standby_follows_trims_resizes_restores_and_changes_of_the_group() {
 }
 
 #[test]
+#[ignore = "slow; run by `make test-offsite`"]
 fn a_volume_with_126_snapshots_is_replicated() {
     let (a, b) = start_small();
     create_mapped(&a, "db", 4);
@@ -68,6 +70,7 @@ fn a_volume_with_126_snapshots_is_replicated() {
 }
 
 #[test]
+#[ignore = "slow; run by `make test-offsite`"]
 fn an_encrypted_volume_is_replicated_by_workers_without_its_key() {
     const SECRET: &[u8; 32] = b"everybody's salary, in plaintext";
     let (a, b) = start("--mdm 1 --sds 2 --sdc 2", "--worker sdc2");
