@@ -191,7 +191,9 @@ impl State {
             let (Some(before), Some(now)) = (before, now) else { continue };
             hold!(now.head >= before.head, "volume {id} went back to snapshot layer {}", now.head);
             let moved = now.frozen && (!before.frozen || now.head != before.head);
-            hold!(!moved || now.is_standby(), "read-only snapshot {id} has changed");
+            // During a recovery, the volumes may be newer than the replications.
+            let may_move = now.is_standby() && (self.replication_of(id).is_some() || self.is_recovering());
+            hold!(!moved || may_move, "read-only snapshot {id} has changed");
         }
         self.check_attempts()
     }

@@ -107,7 +107,7 @@ fn random_change(rng: &mut ChaCha8Rng, world: &World) -> Body {
 #[test]
 fn after_any_sequence_all_jobs_finish_and_no_internal_volume_leaks() {
     let mut kinds = Vec::new();
-    for seed in Seeds::half_fixed(16) {
+    for seed in Seeds::half_fixed(48) {
         let (mut rng, mut world) = (rng(seed), cluster());
         for _ in 0..400 {
             world.now += rng.random_range(0..10_000_u64);
@@ -118,8 +118,6 @@ fn after_any_sequence_all_jobs_finish_and_no_internal_volume_leaks() {
             };
             world.apply(body);
         }
-        let succeeded = world.state.finished_backup_jobs().filter(|job| job.result == BackupJobResult::Succeeded);
-        kinds.extend(succeeded.map(|job| format!("{:?}", job.kind)));
 
         for barrier in world.state.barriers.keys().collect::<Vec<_>>() {
             world.ok(end(barrier.0, 1));
@@ -131,6 +129,9 @@ fn after_any_sequence_all_jobs_finish_and_no_internal_volume_leaks() {
             succeed(&mut world, id);
         }
         assert_eq!(world.state.all_backup_jobs().next(), None, "seed {seed}: a job waits for ever");
+        // Only the fixed seeds count, so that the coverage does not depend on luck.
+        let succeeded = world.state.finished_backup_jobs().filter(|job| job.result == BackupJobResult::Succeeded);
+        kinds.extend(succeeded.filter(|_| crate::test_seeds::is_fixed(seed)).map(|job| format!("{:?}", job.kind)));
         world.apply(remove_schedule("s"));
         world.ok(remove_target("t"));
         assert_eq!(internal_volumes(&world), [""; 0], "seed {seed}");
