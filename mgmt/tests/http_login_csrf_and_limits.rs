@@ -164,7 +164,14 @@ async fn the_openapi_document_and_the_routes_are_the_same() {
                 console.request(&method.to_uppercase(), path, &json, if method == "post" { "{}" } else { "" }).await;
             // The handler rejects a POST without a CSRF token; the router would reject a wrong method or path.
             let expected: &[u16] = if method == "post" { &[403] } else { &[200, 400, 501, 502, 503, 409] };
-            assert!(expected.contains(&answer.status), "{method} {path}: {} {}", answer.status, answer.body);
+            // Only a handler names the missing object.
+            let is_missing = method == "get" && answer.status == 404 && answer.body.contains("“{name}” does not exist");
+            assert!(
+                expected.contains(&answer.status) || is_missing,
+                "{method} {path}: {} {}",
+                answer.status,
+                answer.body
+            );
         }
     }
     let json = [("cookie", alice.as_str()), ("content-type", "application/json")];
