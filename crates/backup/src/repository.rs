@@ -201,7 +201,7 @@ impl Repository {
         self.put(key, &self.seal(key, record)).await
     }
 
-    /// Puts a record that `make` creates anew for each attempt, and returns the value of the one that succeeded.
+    /// Puts a record that `make` creates again for each attempt, and returns the value of the one that succeeded.
     ///
     /// An attempt may take effect although it fails. Repeating it could then undo another's later change.
     pub(crate) async fn put_fresh_record<T, M: Message>(&self, make: impl Fn() -> (T, String, M)) -> Result<T> {

@@ -1,7 +1,7 @@
 //! Relays the requests that need a backup target to one of its workers, because MDMs never contact a target.
 //!
 //! A query can take longer than a client waits for one attempt. So each call waits briefly and then asks for a retry,
-//! which joins the running query. The callers drive the queries; one that nobody waits for expires.
+//! which joins the running query. The callers drive the queries; one without a caller expires.
 
 use std::{
     collections::BTreeMap,
