@@ -19,7 +19,7 @@ fn place(n: u64) -> (usize, u64) {
     ((n % 2) as usize, n / 2 * 1_031 % BLOCKS * BLOCK)
 }
 
-/// Returns how many writes the volumes contain, if they contain exactly the first so many.
+/// Returns `n` if the volumes contain exactly the first `n` writes.
 fn prefix_length(volumes: &[Vec<u8>; 2]) -> Option<u64> {
     let stamp = |block: &[u8]| u64::from_le_bytes(block[..8].try_into().unwrap());
     let newest = volumes.iter().flat_map(|volume| volume.chunks(BLOCK as usize).map(stamp)).max()?;

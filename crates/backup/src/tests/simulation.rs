@@ -2,7 +2,7 @@
 //!
 //! Requests take random and sometimes very long times, fail before or after their effect, and listings have two keys
 //! per page. Workers crash and run twice, and markers expire under them. The oracle: every listed backup restores its
-//! point in time, and every successful one that nobody deleted is listed.
+//! point in time, and every successful one that was not deleted is listed.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
