@@ -1,17 +1,13 @@
 //! Outbound HTTP for webhooks and the command line, with this host's trusted CAs, a timeout, and no redirects.
 
-use std::{path::PathBuf, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
-use pflex_common::{input::text_file::read_pem, net::Endpoint};
+use pflex_common::{net::Endpoint, tls_pem_files};
 use ureq::{
     Agent, Proxy,
     http::Uri,
     tls::{Certificate, PemItem, RootCerts, TlsConfig, TlsProvider, parse_pem},
 };
-
-/// The system CA bundles of Debian, Red Hat and Alpine.
-const CA_BUNDLES: [&str; 3] =
-    ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem"];
 
 /// Builds an HTTP client whose timeout covers the whole response, and which returns 4xx and 5xx responses as ordinary
 /// results. Choose `proxy` with [`proxy_to`].
@@ -52,9 +48,7 @@ pub(crate) type CaCertificate = Certificate<'static>;
 /// Loads this host's trusted CAs, including private ones. Without a CA bundle the list is empty and only plain HTTP
 /// works.
 pub(crate) fn system_cas() -> Vec<CaCertificate> {
-    let named = std::env::var_os("SSL_CERT_FILE").map(PathBuf::from);
-    let pem = named.into_iter().chain(CA_BUNDLES.map(PathBuf::from)).find_map(|path| read_pem(&path).ok());
-    parse_cas(&pem.unwrap_or_default())
+    parse_cas(&tls_pem_files::system_cas())
 }
 
 /// The usable CA certificates of a PEM file.

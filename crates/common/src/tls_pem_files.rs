@@ -24,6 +24,16 @@ pub const CA_CERTIFICATE: &str = "ca-cert.pem";
 pub const SERVER_CERTIFICATE: &str = "server-cert.pem";
 /// The name of the server's private key file in a TLS certificate directory.
 pub const SERVER_KEY: &str = "server-key.pem";
+/// The system CA bundles of Debian, Red Hat and Alpine.
+pub const SYSTEM_CA_BUNDLES: [&str; 3] =
+    ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem"];
+
+/// Reads the PEM bundle of the CAs that this host trusts; `$SSL_CERT_FILE` comes first. Empty if there is none.
+pub fn system_cas() -> zeroize::Zeroizing<Vec<u8>> {
+    let named = std::env::var_os("SSL_CERT_FILE").map(PathBuf::from);
+    let mut paths = named.into_iter().chain(SYSTEM_CA_BUNDLES.map(PathBuf::from));
+    paths.find_map(|path| text_file::read_pem(&path).ok()).unwrap_or_default()
+}
 
 /// Failure to load a TLS configuration.
 #[derive(Debug, thiserror::Error)]

@@ -2,7 +2,6 @@
 
 use std::{
     convert::Infallible,
-    path::PathBuf,
     pin::Pin,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     task::{Context, Poll},
@@ -18,7 +17,7 @@ use hyper::{
     header::{CONTENT_LENGTH, HOST},
 };
 use hyper_util::rt::TokioIo;
-use pflex_common::{display::format_duration, input::text_file::read_pem};
+use pflex_common::{display::format_duration, tls_pem_files};
 use rustls::pki_types::{CertificateDer, ServerName, pem::PemObject as _};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
@@ -38,9 +37,6 @@ const MIN_UPLOAD_BYTES_PER_SECOND: u64 = 64 << 10;
 const MAX_IDLE_TIME: Duration = Duration::from_secs(15);
 /// As many as one operation uses.
 const MAX_IDLE_CONNECTIONS: usize = 32;
-/// The system CA bundles of Debian, Red Hat and Alpine.
-const CA_BUNDLES: [&str; 3] =
-    ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem"];
 
 pub(super) struct HttpClient {
     authority: String,
@@ -214,9 +210,7 @@ fn tls_connector(ca_pem: &str) -> Result<TlsConnector> {
     let mut roots = rustls::RootCertStore::empty();
     let mut trust = |pem: &[u8]| roots.add_parsable_certificates(CertificateDer::pem_slice_iter(pem).flatten()).0;
     if ca_pem.is_empty() {
-        let named = std::env::var_os("SSL_CERT_FILE").map(PathBuf::from);
-        let bundle = named.into_iter().chain(CA_BUNDLES.map(PathBuf::from)).find_map(|path| read_pem(&path).ok());
-        if trust(&bundle.unwrap_or_default()) == 0 {
+        if trust(&tls_pem_files::system_cas()) == 0 {
             return Err(Error::permanent("this host has no trusted CAs; install them, or give the target a CA file"));
         }
     } else if trust(ca_pem.as_bytes()) == 0 {

@@ -11,10 +11,7 @@ use rustls::{
 };
 use tonic::transport::{Certificate, ClientTlsConfig, Identity};
 
-use crate::telemetry::env_settings::Collector;
-
-/// The system CA bundle on Debian, then on Red Hat.
-const SYSTEM_CA_BUNDLES: [&str; 2] = ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt"];
+use crate::{telemetry::env_settings::Collector, tls_pem_files::SYSTEM_CA_BUNDLES};
 
 /// A configuration error that makes TLS with the OpenTelemetry collector impossible.
 #[derive(Debug, thiserror::Error)]
