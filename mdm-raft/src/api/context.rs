@@ -237,6 +237,21 @@ impl Api {
         &self.0.shutdown
     }
 
+    /// Runs `task` once for each term in which this MDM is the leader, and `step_down` after each. Returns at shutdown.
+    pub(super) async fn while_leader<F: Future<Output = ()>>(&self, task: impl Fn() -> F, step_down: impl Fn()) {
+        let mut leader = self.group().leader();
+        let terms = async {
+            while let Ok(term) = leader.wait_for(|view| view.is_leader).await.map(|view| view.term) {
+                tokio::select! {
+                    _ = leader.wait_for(|view| !view.is_leader || view.term != term) => {}
+                    () = task() => {}
+                }
+                step_down();
+            }
+        };
+        self.shutdown().run_until_cancelled(terms).await;
+    }
+
     /// Returns this MDM's current log time, the cluster clock that advances with the Raft log.
     pub(crate) fn log_time(&self) -> LogTime {
         self.0.group.log_time()

@@ -24,24 +24,16 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs until this MDM shuts down.
 pub(in crate::api) async fn run(api: Api) {
-    let mut leader = api.group().leader();
-    let leaderships = async {
-        loop {
-            let Ok(term) = leader.wait_for(|view| view.is_leader).await.map(|view| view.term) else { return };
-            *api.backups().leader_since() = Some(Instant::now());
-            tokio::select! {
-                _ = leader.wait_for(|view| !view.is_leader || view.term != term) => {}
-                () = run_as_leader(&api) => {}
-            }
-            *api.backups().leader_since() = None;
-            *api.backups().queries() = Queries::default();
-        }
+    let step_down = || {
+        *api.backups().leader_since() = None;
+        *api.backups().queries() = Queries::default();
     };
-    api.shutdown().run_until_cancelled(leaderships).await;
+    api.while_leader(|| run_as_leader(&api), step_down).await;
 }
 
 /// Every command here is guarded in the state machine, so a decision from an outdated state is merely refused.
 async fn run_as_leader(api: &Api) {
+    *api.backups().leader_since() = Some(Instant::now());
     let mut schedules_checked = Instant::now();
     loop {
         if schedules_checked.elapsed() >= IDLE_INTERVAL {

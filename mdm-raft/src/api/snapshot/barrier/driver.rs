@@ -40,18 +40,8 @@ enum CommandTarget {
 
 /// Runs the driver of snapshot barriers and volume moves whenever this MDM is the leader, until shutdown.
 pub(in crate::api) async fn run(api: Api) {
-    let mut leader = api.group().leader();
-    let leaderships = async {
-        loop {
-            let Ok(term) = leader.wait_for(|view| view.is_leader).await.map(|view| view.term) else { return };
-            tokio::select! {
-                _ = leader.wait_for(|view| !view.is_leader || view.term != term) => {}
-                () = run_as_leader(&api) => {}
-            }
-            api.server_streams().lock_state().barriers = BarrierCoordinator::default();
-        }
-    };
-    api.shutdown().run_until_cancelled(leaderships).await;
+    let step_down = || api.server_streams().lock_state().barriers = BarrierCoordinator::default();
+    api.while_leader(|| run_as_leader(&api), step_down).await;
 }
 
 async fn run_as_leader(api: &Api) {

@@ -18,18 +18,7 @@ const MAX_STEPS: usize = 8;
 
 /// Runs the snapshot schedules until this MDM shuts down.
 pub(in crate::api) async fn run(api: Api) {
-    let mut leader = api.group().leader();
-    let leaderships = async {
-        loop {
-            let Ok(term) = leader.wait_for(|view| view.is_leader).await.map(|view| view.term) else { return };
-            tokio::select! {
-                _ = leader.wait_for(|view| !view.is_leader || view.term != term) => {}
-                () = run_as_leader(&api) => {}
-            }
-            api.schedules().failures().clear();
-        }
-    };
-    api.shutdown().run_until_cancelled(leaderships).await;
+    api.while_leader(|| run_as_leader(&api), || api.schedules().failures().clear()).await;
 }
 
 async fn run_as_leader(api: &Api) {
