@@ -8,7 +8,7 @@
 
 use pflex_common::map::MappingIdentity;
 use pflex_proto::{
-    ids::{ByteCount, LayerId, SdcId, VolumeEpoch, VolumeId, VtreeId},
+    ids::{ByteCount, LayerId, SdcId, VolumeId},
     internal_volume,
 };
 
@@ -17,7 +17,7 @@ use crate::{
     command::ErrorCode,
     state::{
         State,
-        model::{Access, Mapping, Pool, TokenMode, Volume, VolumeData},
+        model::{Access, Mapping, Pool, TokenMode, Volume},
         object_limit_constants::{MAX_VOLUMES, MAX_WRAPPED_KEY_BYTES},
         rows::identity_secrets_and_nodes::ConfigKey,
     },
@@ -92,7 +92,7 @@ impl State {
         self.add_volume(Volume { name, snapshot_of, frozen: true, ..alias })
     }
 
-    /// Checks that [`Self::add_empty_staging`] is possible, and returns the size. The caller checks the name with
+    /// Checks that an empty staging volume can be added, and returns its size. The caller checks the name with
     /// [`Self::new_volume_name`], and the over-commit limit for all its volumes together.
     pub(super) fn check_new_staging(
         &self,
@@ -116,41 +116,6 @@ impl State {
         volume_size(&object, size_bytes)
     }
 
-    /// Adds an empty, writable internal volume in a tree of its own. It reserves `name`.
-    pub(super) fn add_empty_staging(
-        &mut self,
-        context: Context,
-        name: &str,
-        suffix: &str,
-        pool: pflex_proto::ids::PoolId,
-        size: ByteCount,
-        wrapped_key: Vec<u8>,
-    ) -> VolumeId {
-        self.pools.update(pool, |pool| pool.used = true);
-        let id = self.counters().volume.next();
-        self.add_volume(Volume {
-            id,
-            name: internal_volume::name(name, suffix),
-            pool,
-            size,
-            vtree: VtreeId(id.get()),
-            layer: LayerId(0),
-            head: LayerId(0),
-            epoch: VolumeEpoch(1),
-            token_mode: TokenMode::Lease,
-            created_wall_ms: context.wall_time_ms,
-            data: VolumeData::Presumed,
-            wrapped_key,
-            frozen: false,
-            snapshot_of: None,
-            barrier: None,
-            created_by_barrier: None,
-            policy: None,
-            tick: None,
-            protected: None,
-        })
-    }
-
     /// Turns a staging volume into the ordinary volume whose name it reserves, and revokes its worker's access.
     pub(super) fn publish_staging(&mut self, id: VolumeId, token_mode: TokenMode) {
         self.map_only_to(id, None);
@@ -160,16 +125,6 @@ impl State {
             }
             volume.token_mode = token_mode;
         });
-    }
-
-    /// Adds a volume under the next id, which it returns.
-    pub(super) fn add_volume(&mut self, volume: Volume) -> VolumeId {
-        let id = self.allocate_id(|counters| {
-            counters.volume = counters.volume.next();
-            counters.volume
-        });
-        self.volumes.put(Volume { id, ..volume });
-        id
     }
 
     /// Establishes the module's invariant. It waits during a recovery, when the rows may be older than the volumes.

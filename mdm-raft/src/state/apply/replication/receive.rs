@@ -137,14 +137,8 @@ impl State {
             let id = match staging {
                 Staging::Layer(volume) => self.add_volume(*volume),
                 Staging::Tree(pool, size) => {
-                    let id = self.add_empty_staging(
-                        context,
-                        &offered.name,
-                        &suffix,
-                        pool,
-                        size,
-                        offered.wrapped_key.clone(),
-                    );
+                    let name = internal_volume::name(&offered.name, &suffix);
+                    let id = self.add_empty_volume(context, name, pool, size, offered.wrapped_key.clone());
                     // The tree keeps servers without snapshot support out of the pool until the commit.
                     let tree = self.volumes.get(id).map(|volume| self.working_tree(volume, None));
                     tree.into_iter().for_each(|tree| self.trees.put(tree));

@@ -71,12 +71,7 @@ impl State {
         let mut staged_trees = StagedTrees::default();
         let head = staged_trees.add_layer(self, snapshot, snapshot.head, None)?;
         staged_trees.commit(self);
-        let id = self.allocate_id(|counters| {
-            counters.volume = counters.volume.next();
-            counters.volume
-        });
-        self.volumes.put(Volume { id, name, ..snapshot.derive_volume(head, context.wall_time_ms) });
-        Ok(id)
+        Ok(self.add_volume(Volume { name, ..snapshot.derive_volume(head, context.wall_time_ms) }))
     }
 
     pub(in crate::state::apply) fn clone_snapshot_event(clone: &proto::CloneSnapshot) -> AuditEvent {

@@ -5,7 +5,7 @@ pub(super) mod volume_move;
 
 use pflex_common::display::size::format_size;
 use pflex_proto::{
-    ids::{ByteCount, LayerId, SdcId, VolumeEpoch, VolumeId, VtreeId},
+    ids::{ByteCount, LayerId, PoolId, SdcId, VolumeEpoch, VolumeId, VtreeId},
     sizes_and_chunk_to_pg::BLOCK_SIZE,
 };
 
@@ -14,7 +14,7 @@ use crate::{
     command::{Answer, ErrorCode, proto},
     state::{
         State,
-        model::{Access, Mapping, Pool, Volume, VolumeData},
+        model::{Access, Mapping, Pool, TokenMode, Volume, VolumeData},
         object_limit_constants::{
             MAX_MAPPINGS_PER_VOLUME, MAX_VOLUME_BYTES, MAX_VOLUMES, MAX_WRAPPED_KEY_BYTES, OVERCOMMIT_RATIO,
             REVOKED_WITHIN_MS,
@@ -49,25 +49,36 @@ impl State {
         if self.volumes.len() >= MAX_VOLUMES {
             return Err(validate::limit(object, MAX_VOLUMES, "volumes"));
         }
-        let id = self.allocate_id(|counters| {
-            counters.volume = counters.volume.next();
-            counters.volume
-        });
+        let id = self.add_empty_volume(context, name, pool_id, size, create.wrapped_key.clone());
+        self.volumes.update(id, |volume| volume.token_mode = token_mode);
+        created(id.get(), false)
+    }
+
+    /// Adds an empty, writable volume in a tree of its own.
+    pub(super) fn add_empty_volume(
+        &mut self,
+        context: Context,
+        name: String,
+        pool: PoolId,
+        size: ByteCount,
+        wrapped_key: Vec<u8>,
+    ) -> VolumeId {
         // From now on the pool may hold data, so its placement groups are never placed from scratch again.
-        self.pools.update(pool_id, |pool| pool.used = true);
-        self.volumes.put(Volume {
+        self.pools.update(pool, |pool| pool.used = true);
+        let id = self.counters().volume.next();
+        self.add_volume(Volume {
             id,
             name,
-            pool: pool_id,
+            pool,
             size,
             vtree: VtreeId(id.get()),
             layer: LayerId(0),
             head: LayerId(0),
             epoch: VolumeEpoch(1),
-            token_mode,
+            token_mode: TokenMode::Lease,
             created_wall_ms: context.wall_time_ms,
             data: VolumeData::Presumed,
-            wrapped_key: create.wrapped_key.clone(),
+            wrapped_key,
             frozen: false,
             snapshot_of: None,
             barrier: None,
@@ -75,8 +86,17 @@ impl State {
             policy: None,
             tick: None,
             protected: None,
+        })
+    }
+
+    /// Adds a volume under the next id, which it returns.
+    pub(super) fn add_volume(&mut self, volume: Volume) -> VolumeId {
+        let id = self.allocate_id(|counters| {
+            counters.volume = counters.volume.next();
+            counters.volume
         });
-        created(id.get(), false)
+        self.volumes.put(Volume { id, ..volume });
+        id
     }
 
     pub(super) fn create_volume_event(create: &proto::CreateVolume) -> AuditEvent {

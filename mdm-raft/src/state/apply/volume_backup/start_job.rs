@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use pflex_common::registration::quoted;
 use pflex_proto::{
     ids::{ByteCount, VolumeId},
+    internal_volume,
     pb::EntityKind,
 };
 
@@ -101,7 +102,8 @@ impl State {
         }
         let (pool, suffix) = (pool.id, job.suffix());
         for (volume, name, size, wrapped_key) in staging {
-            let internal = Some(self.add_empty_staging(context, &name, &suffix, pool, size, wrapped_key));
+            let name = internal_volume::name(&name, &suffix);
+            let internal = Some(self.add_empty_volume(context, name, pool, size, wrapped_key));
             job.volumes.push(BackupJobVolume { internal, ..volume });
         }
         created(self.enqueue(job).0, false)
