@@ -397,6 +397,7 @@ impl State {
         let what = format!("nothing was changed: {}", abandon.why);
         let refusal = CommandRejection::new(ErrorCode::Precondition, format!("volume {volume}"), what);
         self.close_barrier(context, &barrier, refusal.into_answer());
+        self.fail_backup_of_barrier(context, barrier.id, &abandon.why);
         done(barrier.id.0)
     }
 

@@ -14,8 +14,8 @@ use crate::{
         State,
         apply::{CommandRejection, Context, Effect, done},
         model::{
-            BackupBase, BackupJob, BackupJobKind, BackupJobResult, BackupJobVolume, BackupRuns, FinishedBackupJob,
-            JobId, NewestBackup, VolumeBackups,
+            BackupBase, BackupJob, BackupJobKind, BackupJobResult, BackupJobVolume, BackupRuns, BarrierId,
+            FinishedBackupJob, JobId, NewestBackup, VolumeBackups,
         },
         object_limit_constants::{MAX_BACKUP_JOBS_KEPT, MAX_TEXT_BYTES},
     },
@@ -93,6 +93,14 @@ impl State {
             self.stop_building_on_damage(context, &job, &finish.damaged_volumes);
         }
         done(finish.job_id)
+    }
+
+    /// Fails the backup job, if any, whose snapshots the abandoned `barrier` should have taken.
+    pub(in crate::state::apply) fn fail_backup_of_barrier(&mut self, context: Context, barrier: BarrierId, why: &str) {
+        let waiting = self.all_backup_jobs().find(|job| job.barrier == Some(barrier)).cloned();
+        if let Some(job) = waiting {
+            self.fail_job(context, &job, bounded(&format!("its snapshot could not be taken: {why}")));
+        }
     }
 
     /// Ends a job without any other effect.

@@ -88,7 +88,7 @@ impl State {
     }
 
     /// A verification that finds damage ends other jobs too. A prune that deletes nothing is routine.
-    fn job_end_event(&self, deleted: usize) -> Option<AuditEvent> {
+    pub(in crate::state::apply) fn job_end_event(&self, deleted: usize) -> Option<AuditEvent> {
         let event = |job: &FinishedBackupJob| {
             let (id, work) = (job.id.0, describe(job.kind, &job.backup, &job.schedule, &job.volumes));
             let object = format!("backup target {}", job.target);

@@ -83,7 +83,7 @@ fn a_job_without_its_snapshots_fails_and_the_next_success_clears_the_failure() {
     assert!(assign(&mut world).is_empty());
     assert_eq!(result(&world, deleted), BackupJobResult::Failed("volume w was deleted".into()));
     let failures = |world: &World| world.state.all_volume_backups().map(|row| row.failure.clone()).collect::<String>();
-    assert!(failures(&world).contains("the snapshot of volume v could not be taken"));
+    assert!(failures(&world).ends_with("its snapshot could not be taken: a group is not served"));
     back_up(&mut world, &["v"]);
     assert_eq!(failures(&world), "");
 }
