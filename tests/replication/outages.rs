@@ -16,6 +16,7 @@ fn an_interrupted_transfer_resumes_and_stays_invisible_until_it_is_complete() {
     a.expect(0, "replication create shop db --rpo 15s --bandwidth 512KiB --wait");
     a.expect(0, "replication pause shop");
     wait_for(&a, |row| row["state"] == "paused");
+    wait_for(&b, |row| has_problem(row, "the primary has paused"));
     write(&a, "db", 0, SIZE, 1);
     a.expect(0, "replication resume shop");
     wait_for(&a, |row| number(&row["progress"], "done_bytes") >= 3 * MIB);
@@ -46,7 +47,9 @@ fn a_full_standby_pool_is_reported_on_both_sides_and_keeps_the_last_point() {
     let (a, b) = start_small();
     create_mapped(&a, "db", 96);
     write(&a, "db", 0, MIB, 1);
-    a.expect(0, "replication create shop db --rpo 15s --wait");
+    let created = a.json("replication create shop db --rpo 1h --wait -o json");
+    assert!(created["progress"].is_null(), "a finished transfer has no progress");
+    a.expect(0, "replication set shop --rpo 15s");
     let first = read(&a, "db");
     a.expect(0, "replication pause shop");
     create_mapped(&b, "filler", 1_024);

@@ -11,7 +11,7 @@ use crate::{
     api::Api,
     state::{
         State,
-        model::{Peer, Replication},
+        model::{Peer, Point, Replication},
     },
 };
 
@@ -75,7 +75,11 @@ impl Api {
 
     pub(super) fn replication_row(&self, state: &State, replication: &Replication) -> pb::Replication {
         let (peer, worker) = (state.peer(replication.peer_id), SdcId(replication.worker));
-        let report = self.workers().replication_status(worker, replication.id).unwrap_or_default();
+        // A paused primary may be connected to another worker than the one that received its last transfer.
+        let others = peer.iter().filter(|_| replication.is_standby).flat_map(|peer| &peer.workers);
+        let mut reporters = [worker].into_iter().chain(others.map(|other| SdcId(other.sdc_id)));
+        let report = reporters.find_map(|sdc| self.workers().replication_status(sdc, replication.id));
+        let report = report.unwrap_or_default();
         let peer_problem = peer.map(|peer| (peer, self.peer_state(state, peer).1)).filter(|(_, why)| !why.is_empty());
         let problem = match peer_problem {
             Some((peer, why)) if report.problem.is_empty() => format!("peer {}: {why}", peer.name),
@@ -95,7 +99,8 @@ impl Api {
             bandwidth_limit: replication.bandwidth_limit,
             recovery_point_at_ms: recovery_point_at_ms.unwrap_or(0),
             lag_ms,
-            progress: report.progress,
+            // The report can be older than the end of its transfer.
+            progress: report.progress.filter(|_| has_open_transfer(replication)),
             worker: state.sdc(worker).map(|sdc| sdc.name.clone()).unwrap_or_default(),
             problem,
             divergence: replication.split_brain.then(|| report.divergence.unwrap_or_default()),
@@ -148,6 +153,12 @@ fn state_of(replication: &Replication, lag_ms: Option<u64>) -> ReplicationState 
         Some(lag_ms) if lag_ms > replication.rpo_ms => ReplicationState::Behind,
         Some(_) => ReplicationState::Replicating,
     }
+}
+
+fn has_open_transfer(replication: &Replication) -> bool {
+    let id = |point: &Point| point.id;
+    let has_unconfirmed_point = replication.points.last().map(id) != replication.confirmed.as_ref().map(id);
+    if replication.is_standby { replication.incoming.is_some() } else { has_unconfirmed_point }
 }
 
 fn volume_rows(state: &State, replication: &Replication) -> Vec<pb::ReplicatedVolume> {

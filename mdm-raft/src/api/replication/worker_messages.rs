@@ -65,6 +65,7 @@ pub(super) fn side(state: &State, replication: &Replication, now_ms: u64) -> pb:
         confirmed_point_id: replication.confirmed.map_or(0, |point| point.id),
         incoming: replication.incoming.as_ref().and_then(|incoming| incoming_point(state, incoming, now_ms)),
         failed_over: replication.failed_over,
+        member_count: replication.members.len() as u32,
     }
 }
 

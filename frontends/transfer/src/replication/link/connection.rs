@@ -128,7 +128,7 @@ async fn write_all(
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::{super::message::Show, *};
 
     fn pair() -> (Connection, Connection) {
         let (near, far) = tokio::io::duplex(1_024);
@@ -136,7 +136,7 @@ mod tests {
     }
 
     fn large() -> Message {
-        Message::Show(vec![7; 100_000])
+        Show::message(vec![7; 100_000], false)
     }
 
     #[tokio::test(start_paused = true)]

@@ -38,9 +38,8 @@ pub(crate) enum Message {
     Hello(Hello),
     #[prost(string, tag = "2")]
     Refusal(String),
-    /// Carries the replication's UUID.
-    #[prost(bytes = "vec", tag = "3")]
-    Show(Vec<u8>),
+    #[prost(message, tag = "3")]
+    Show(Show),
     #[prost(message, tag = "4")]
     Side(PeerSide),
     /// The sender is a primary of the replication with this UUID, and has found that the receiver is one too.
@@ -129,6 +128,22 @@ impl Hello {
 impl fmt::Debug for Hello {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Hello").field("release", &self.release).finish_non_exhaustive()
+    }
+}
+
+/// Asks for the receiver's side of a replication.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct Show {
+    #[prost(bytes = "vec", tag = "1")]
+    pub(crate) uuid: Vec<u8>,
+    /// Whether the sender has paused the replication. The standby gives that as the reason for its lag.
+    #[prost(bool, tag = "2")]
+    pub(crate) is_paused: bool,
+}
+
+impl Show {
+    pub(in crate::replication) fn message(uuid: Vec<u8>, is_paused: bool) -> Message {
+        Message::Show(Self { uuid, is_paused })
     }
 }
 

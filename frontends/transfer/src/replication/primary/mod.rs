@@ -24,7 +24,7 @@ use super::{
     error::Error,
     link::{
         connection::Connection,
-        message::{Handover, Message, PeerSide, Position},
+        message::{Handover, Message, PeerSide, Position, Show},
     },
     mdm::Transferred,
     peer::{Peer, within},
@@ -156,7 +156,8 @@ impl Driver {
             Some(connection) => connection,
             None => self.peer.dial(&mut self.next_address).await?,
         };
-        let reply = within(REQUEST_TIMEOUT, connection.call(Message::Show(self.uuid.clone()))).await?;
+        let show = Show::message(self.uuid.clone(), self.settings.borrow().paused);
+        let reply = within(REQUEST_TIMEOUT, connection.call(show)).await?;
         let Message::Side(remote) = reply else { return Err(reply.unexpected("Side")) };
         let local = self.read_local().await?;
         let step = next_step(&local, &remote);

@@ -15,7 +15,7 @@ use super::{
     error::Error,
     link::{
         connection::Connection,
-        message::{Begin, Divergence, Message, PeerSide},
+        message::{Begin, Divergence, Message, PeerSide, Show},
     },
     peer::Peer,
 };
@@ -63,7 +63,7 @@ struct Session<'a> {
     connection: Connection,
     /// The UUID and id of the standby that the peer last asked for, on which a refused `Begin` is reported.
     shown: Option<(Vec<u8>, u64)>,
-    /// Present during a transfer, and after it has failed.
+    /// Present during a transfer, after it has failed, and while the primary is paused.
     status: Option<Status>,
 }
 
@@ -72,9 +72,10 @@ impl Session<'_> {
         let mdm = &self.peer.mdm;
         match request {
             Message::Hello(hello) => self.peer.answer_hello(self.fingerprint, hello).await,
-            Message::Show(uuid) => match mdm.show(&uuid).await {
+            Message::Show(Show { uuid, is_paused }) => match mdm.show(&uuid).await {
                 Ok(side) => {
                     self.shown = (side.role() == ReplicationRole::Standby).then_some((uuid, side.id));
+                    self.report_pause(is_paused);
                     Ok(Message::Side(PeerSide::of(&side)))
                 }
                 Err(error) if error.code() == Some(tonic::Code::NotFound) => Ok(Message::Side(PeerSide::default())),
@@ -103,9 +104,21 @@ impl Session<'_> {
         }
     }
 
+    fn report_pause(&mut self, is_paused: bool) {
+        let standby = self.shown.as_ref().filter(|_| is_paused);
+        if let Some((_, id)) = standby {
+            let status = self.peer.context.status.register(Subject::Replication(*id));
+            status.set_problem("the primary has paused the replication");
+            self.status = Some(status);
+        } else if let Some(status) = self.status.take() {
+            status.clear_problem();
+        }
+    }
+
     async fn receive(&mut self, begin: &Begin) -> Result<(), Error> {
         let register = |id| self.peer.context.status.register(Subject::Replication(id));
         let turn = self.peer.receivers.take_over(&begin.uuid).await?;
+        self.report_pause(false);
         self.status = self.shown.take().filter(|(uuid, _)| *uuid == begin.uuid).map(|(_, id)| register(id));
         let side = self.peer.mdm.begin_receive(begin).await?;
         let status = self.status.get_or_insert_with(|| register(side.id));

@@ -1,8 +1,9 @@
-//! Who is admitted to the link.
+//! Which clusters are admitted to the link.
 
 use tokio::io::AsyncWriteExt as _;
 
 use super::*;
+use crate::replication::link::message::Show;
 
 #[tokio::test]
 async fn a_token_admits_one_cluster() {
@@ -72,7 +73,7 @@ async fn another_protocol_version_is_refused_by_release_and_keeps_the_token_vali
 async fn only_a_small_hello_is_accepted_first_and_later_frames_are_bounded() {
     let standby = Standby::start().await;
     let client = standby.invited();
-    expect_error(standby.open_with(&client, Message::Show(vec![1; 16])).await, "expected Hello");
+    expect_error(standby.open_with(&client, Show::message(vec![1; 16], false)).await, "expected Hello");
 
     let mut stream = standby.connect(&client).await.unwrap();
     stream.write_u32(frame::MAX_HELLO_FRAME as u32 + 1).await.unwrap();
@@ -80,8 +81,8 @@ async fn only_a_small_hello_is_accepted_first_and_later_frames_are_bounded() {
     assert!(matches!(&reply, Message::Refusal(why) if why.contains("the limit is 32768")), "{reply:?}");
 
     let mut connection = standby.open(&client).await.unwrap();
-    assert!(matches!(connection.call(Message::Show(vec![1; 16])).await, Ok(Message::Side(_))));
-    assert!(matches!(connection.call(Message::Show(vec![1; frame::MAX_FRAME])).await, Err(Error::Link(_))));
+    assert!(matches!(connection.call(Show::message(vec![1; 16], false)).await, Ok(Message::Side(_))));
+    assert!(matches!(connection.call(Show::message(vec![1; frame::MAX_FRAME], false)).await, Err(Error::Link(_))));
 }
 
 #[tokio::test]

@@ -69,7 +69,8 @@ pub(super) fn next_step(local: &ReplicationSide, peer: &PeerSide) -> Step {
         let is_current = newest.is_final == local.switching_over && newest.age_ms < interval_ms.min(MAX_UNSENT_AGE_MS);
         return if is_current { Step::Send(newest.id) } else { Step::TakePointAndSend };
     }
-    if committed.is_none() || local.switching_over || newest.age_ms >= interval_ms {
+    let has_new_member = newest.volumes.len() < local.member_count as usize;
+    if committed.is_none() || local.switching_over || has_new_member || newest.age_ms >= interval_ms {
         return Step::TakePointAndSend;
     }
     Step::Wait(Duration::from_millis(interval_ms - newest.age_ms).min(IDLE_CHECK))

@@ -25,6 +25,15 @@ fn a_cycle_starts_a_third_of_the_objective_after_the_previous_point() {
 }
 
 #[test]
+fn an_added_volume_does_not_wait_for_the_next_cycle() {
+    let mut local = ReplicationSide { member_count: 2, ..primary(&[(1, 2)], 1) };
+    local.points[0].volumes = vec![PointVolume::default()];
+    assert_eq!(next_step(&local, &standby(&[1], 0)), Step::TakePointAndSend);
+    local.points[0].volumes.push(PointVolume::default());
+    assert_eq!(next_step(&local, &standby(&[1], 0)), Step::Wait(Duration::from_secs(3)));
+}
+
+#[test]
 fn an_interrupted_cycle_continues_where_it_stopped() {
     let old = primary(&[(1, 900), (2, 800)], 1);
     assert_eq!(next_step(&old, &standby(&[1], 2)), Step::Send(2));
