@@ -579,3 +579,6 @@ pub(super) fn has_moved(submission: &Submission, device: DeviceId, routes: &Rout
         route.epoch > submission.request.epoch && route.primary.is_some_and(|primary| primary != device)
     })
 }
+
+#[cfg(test)]
+mod tests;
