@@ -4,13 +4,14 @@
 
 mod kit;
 
-use std::{fs, os::unix::fs::MetadataExt as _};
+use std::{fs, os::unix::fs::MetadataExt as _, time::Duration};
 
 use kit::{
     Cluster,
     io::{disk, write_static_data},
     stderr,
 };
+use rustix::process::Signal;
 
 /// Runs a command that must exit with `status`, and returns its messages.
 fn messages(cluster: &Cluster, status: i32, words: &str) -> String {
@@ -73,4 +74,21 @@ fn backups_are_managed_with_a_cluster_and_restored_without_one() {
         fs::read_to_string(config).unwrap().replace(&cluster.dir().join("mdm1").display().to_string(), &path("mdm1"));
     fs::write(path("mdm.toml"), moved).unwrap();
     cluster.expect(0, &format!("cluster restore {} --config {} --dry-run", path("mdm.backup"), path("mdm.toml")));
+}
+
+#[test]
+fn a_snapshot_waits_for_the_barrier_of_a_backup_instead_of_failing() {
+    let (cluster, dir) = (Cluster::start_with("--mdm 1 --sds 2 --sdc 1"), tempfile::tempdir().unwrap());
+    cluster.expect(0, &format!("backup target add nas {}", dir.path().display()));
+    // The backup's barrier stays open while the servers are stopped.
+    let signal_servers = |signal| ["sds1", "sds2"].map(|server| cluster.signal(server, signal));
+    signal_servers(Signal::STOP);
+    let job = cluster.expect(0, "backup create demo -o name");
+    std::thread::scope(|scope| {
+        scope.spawn(|| cluster.expect(0, "snapshot create demo@user"));
+        // Lets the command reach the MDM. If it takes longer, the test only proves less.
+        std::thread::sleep(Duration::from_millis(500));
+        signal_servers(Signal::CONT);
+    });
+    cluster.expect(0, &format!("backup job show {job} --wait"));
 }
