@@ -11,7 +11,8 @@ peer() {
 
 # Replicates the new volume `remote` to a new cluster, and backs it and the metadata up to a directory.
 offsite_start() {
-  peer up --dir "$cluster_dir/peer" --port-offset $((port_offset + 500)) --mdm 1 --sds 2 --device-size 1GiB --no-mgmt \
+  # The servers' ports are 100 apart, so the peer's lie between them.
+  peer up --dir "$cluster_dir/peer" --port-offset $((port_offset + 50)) --mdm 1 --sds 2 --device-size 1GiB --no-mgmt \
     >>"$cluster_dir/up.log" 2>&1 || die "the peer cluster did not start"
   volume_ready remote 8MiB || die "the volume cannot be opened"
   head -c 1M /dev/urandom | nbdcopy - "$(nbd_uri remote)"
