@@ -8,7 +8,7 @@ use std::{fs, os::unix::fs::MetadataExt as _, time::Duration};
 
 use kit::{
     Cluster,
-    io::{disk, write_static_data},
+    io::{disk, eventually, write_static_data},
     stderr,
 };
 use rustix::process::Signal;
@@ -83,12 +83,12 @@ fn a_snapshot_waits_for_the_barrier_of_a_backup_instead_of_failing() {
     // The backup's barrier stays open while the servers are stopped.
     let signal_servers = |signal| ["sds1", "sds2"].map(|server| cluster.signal(server, signal));
     signal_servers(Signal::STOP);
-    let job = cluster.expect(0, "backup create demo -o name");
     std::thread::scope(|scope| {
+        scope.spawn(|| cluster.expect(0, "backup create demo --wait"));
+        eventually("the job is queued", || cluster.expect(0, "backup job list -o name").lines().next().map(drop));
         scope.spawn(|| cluster.expect(0, "snapshot create demo@user"));
         // Lets the command reach the MDM. If it takes longer, the test only proves less.
         std::thread::sleep(Duration::from_millis(500));
         signal_servers(Signal::CONT);
     });
-    cluster.expect(0, &format!("backup job show {job} --wait"));
 }
