@@ -71,9 +71,15 @@ impl TaskWindow {
         self.drain_to(0).await
     }
 
+    /// Waits for the oldest task. Returns whether there was one.
+    pub(crate) async fn finish_oldest(&mut self) -> Result<bool> {
+        let Some(task) = self.tasks.pop_front() else { return Ok(false) };
+        task.await.map(|()| true)
+    }
+
     async fn drain_to(&mut self, length: usize) -> Result<()> {
         while self.tasks.len() > length {
-            self.tasks.pop_front().expect("the length is not 0").await?;
+            self.finish_oldest().await?;
         }
         Ok(())
     }

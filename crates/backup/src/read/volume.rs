@@ -1,6 +1,9 @@
 //! Streams the data of one volume from the store into a sink.
 
-use std::sync::Arc;
+use std::sync::{
+    Arc,
+    atomic::{AtomicU64, Ordering},
+};
 
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
@@ -31,7 +34,7 @@ struct Batch {
 }
 
 /// Copies the pages from the one that contains `from` on. The sink is flushed before the first write to each further
-/// page, and at the end. `report` gets the bytes done and the offset before which everything is flushed.
+/// page, and at the end. `report` gets the bytes written and the offset before which everything is flushed.
 pub(super) async fn copy(
     repository: &Repository,
     (volume, root): (&pb::BackupVolume, &Root),
@@ -46,36 +49,41 @@ pub(super) async fn copy(
         return Err(Error::damaged("the index does not match the manifest"));
     }
     let skipped = pages.partition_point(|page| u64::from(page.number) < from / PAGE_BYTES);
-    let mut done: u64 = pages.drain(..skipped).map(|page| page.data_bytes()).sum();
+    let written = Arc::new(AtomicU64::new(pages.drain(..skipped).map(|page| page.data_bytes()).sum()));
+    let report = |flushed| report(written.load(Ordering::Relaxed), flushed);
     let mut flushed = from - from % PAGE_BYTES;
-    report(done, flushed);
+    report(flushed);
 
     let mut batches = read_pages(reader, pages);
     let mut writes = TaskWindow::new(MAX_VOLUME_REQUESTS);
     let mut current_page = None;
     while let Some(batch) = batches.try_next().await? {
         if current_page.replace(batch.page).is_some_and(|previous| previous != batch.page) {
-            flush(&mut writes, sink).await?;
+            flush(&mut writes, sink, || report(flushed)).await?;
             flushed = u64::from(batch.page) * PAGE_BYTES;
         }
         for (offset, data) in batch.pieces {
             if offset + data.len() as u64 > volume.size_bytes {
                 return Err(Error::damaged("the index has data beyond the end of the volume"));
             }
-            done += data.len() as u64;
-            if let Some(sink) = sink.cloned() {
-                writes.push(async move { sink.write(offset, data).await }).await?;
+            let (length, written) = (data.len() as u64, Arc::clone(&written));
+            let count = move |()| _ = written.fetch_add(length, Ordering::Relaxed);
+            match sink.cloned() {
+                Some(sink) => writes.push(async move { sink.write(offset, data).await.map(count) }).await?,
+                None => count(()),
             }
-            report(done, flushed);
+            report(flushed);
         }
     }
-    flush(&mut writes, sink).await?;
-    report(done, volume.size_bytes);
+    flush(&mut writes, sink, || report(flushed)).await?;
+    report(volume.size_bytes);
     Ok(())
 }
 
-async fn flush(writes: &mut TaskWindow, sink: Option<&Arc<dyn Sink>>) -> Result<()> {
-    writes.drain().await?;
+async fn flush(writes: &mut TaskWindow, sink: Option<&Arc<dyn Sink>>, report: impl Fn()) -> Result<()> {
+    while writes.finish_oldest().await? {
+        report();
+    }
     match sink {
         Some(sink) => sink.flush().await,
         None => Ok(()),

@@ -90,6 +90,19 @@ async fn a_restore_resumes_at_any_offset_that_it_has_written() {
 }
 
 #[tokio::test]
+async fn the_progress_of_a_restore_counts_only_finished_writes() {
+    let (_, repository) = new_repository(&[]).await;
+    back_up(&repository, "a", &ModelVolume::new(GIB).with((0..).step_by(2).take(10), 2), None).await.unwrap();
+    let (reader, sink) = (repository.open_backup("a").await.unwrap(), Arc::new(MemorySink::default()));
+    let report = |progress: Progress| {
+        let written = sink.unflushed.lock().unwrap().len() + sink.flushed.lock().unwrap().len();
+        assert!(progress.done_bytes <= written as u64 * BLOCK_BYTES);
+    };
+    reader.restore("v", sink.clone(), 0, &report).await.unwrap();
+    assert_eq!(sink.flushed.lock().unwrap().len(), 10);
+}
+
+#[tokio::test]
 async fn a_verification_finds_damage_from_every_position_that_it_reports() {
     let (store, repository) = new_repository(&[]).await;
     let volume = |version| ModelVolume::new(2 * GIB).with(0..20, 2).with(GIB..GIB + 30, version);
