@@ -59,6 +59,7 @@ fn a_split_brain_overwrites_nothing_until_a_demotion_and_failback_sends_only_dif
     }
     assert!(read(&a, "db") == on_a && read(&b, "db") == on_b);
 
+    expect_refusal(&a, "replication demote shop --yes", "mapped");
     expect_refusal(&a, "replication demote shop --discard-changes --yes", "mapped");
     unmap(&a, "db");
     expect_refusal(&a, "replication demote shop --yes", "--discard-changes");

@@ -155,8 +155,10 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         Verb::Create { sources, metadata, full, target: TargetChoice { target }, wait } => {
             let session = target_session(env)?;
             let what = format!("back up {}", if metadata { "the metadata".to_owned() } else { sources.join(", ") });
-            let request = CreateBackupRequest { request: None, target, sources, metadata, full };
-            job::report(env, mdm_write!(session, &what, BackupsClient.create(request))?, wait).await
+            let request = CreateBackupRequest { request: None, target, sources: sources.clone(), metadata, full };
+            let job = mdm_write!(session, &what, BackupsClient.create(request))?;
+            super::volume::protection_columns::warn_if_pinned(&session, &sources).await;
+            job::report(env, job, wait).await
         }
         Verb::List { volume, catalog, watch } => {
             let catalog = Catalog::open(env, &catalog)?;

@@ -79,6 +79,13 @@ pub(super) async fn failover(
             before.peer
         );
     }
+    if let Some(pinned) = before.volumes.iter().find(|volume| volume.pinned_at_ms != 0) {
+        eprintln!(
+            "warning: the volumes are held at {} because some are mapped; the failover changes their data, so stop \
+             their readers and unmap them first",
+            format_time(pinned.pinned_at_ms)
+        );
+    }
     let request = ReplicationReference { request: None, name: name.to_owned() };
     let promote = async |session: &Session| mdm_write!(session, &what, ReplicationsClient.failover(request.clone()));
     let Some(reply) = check_and_confirm(session, confirm, &action, name, promote).await? else { return Ok(()) };

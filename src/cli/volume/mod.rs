@@ -6,7 +6,7 @@ mod map_and_access_limit;
 pub(super) mod move_and_flatten;
 mod output_record;
 pub(super) mod overcommit_and_sharing_warnings;
-mod protection_columns;
+pub(super) mod protection_columns;
 mod rotate_key;
 pub(super) mod space_usage_columns;
 mod unmap;
@@ -295,8 +295,9 @@ async fn run_on_cluster(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         Verb::Clone { source, name } => {
             let (session, what) =
                 (snapshot::with_barrier_timeout(env, &session), format!("clone {source} as volume {name}"));
-            let request = CloneVolumeRequest { request: None, source, name };
+            let request = CloneVolumeRequest { request: None, source: source.clone(), name };
             let volume = mdm_write!(session, &what, SnapshotsClient.clone_volume(request))?;
+            protection_columns::warn_if_pinned(&session, &[source]).await;
             overcommit_and_sharing_warnings::warn_if_overcommitted(&session, &volume).await;
             print(env, &session, &volume).await
         }

@@ -13,6 +13,7 @@ use crate::{
     error::Failure,
     mdm_client::{Freshness, Session, mdm_read},
     output::{Record, Value},
+    units::format_time,
 };
 
 /// Whether a replication writes this volume. All other read-only volumes are snapshots.
@@ -31,6 +32,21 @@ pub(super) fn note_if_standby(volume: &Volume) {
         eprintln!(
             "note: {} is a standby volume: it is read-only, and stays at its recovery point until it is unmapped",
             volume.name
+        );
+    }
+}
+
+/// Warns if a copy of one of `sources` lacks the newest recovery point. A failed lookup does not stop the copy.
+pub(in crate::cli) async fn warn_if_pinned(session: &Session, sources: &[String]) {
+    let fresh = Freshness::Linearizable;
+    let reply = mdm_read!(session, "list replications", fresh, ReplicationsClient.list(list_all(fresh)));
+    let volumes = reply.unwrap_or_default().replications.into_iter().flat_map(|replication| replication.volumes);
+    for volume in volumes.filter(|volume| volume.pinned_at_ms != 0 && sources.contains(&volume.name)) {
+        eprintln!(
+            "warning: standby volume {} is held at {} while a volume of its replication is mapped, so this copy lacks \
+             newer data",
+            volume.name,
+            format_time(volume.pinned_at_ms)
         );
     }
 }

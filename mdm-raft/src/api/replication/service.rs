@@ -139,6 +139,10 @@ impl Replications for Api {
         let before = self.current_replication(&name)?;
         let written = before.divergence.and_then(|it| it.local_bytes);
         if before.state() == pb::ReplicationState::SplitBrain && written != Some(0) && !discard_changes {
+            // Reported first, because the amount is still growing while a volume is mapped.
+            if let Some(refusal) = self.read_local(|state| state.writer_refusal(&name)) {
+                return Err(error::from_rejection(&refusal));
+            }
             let written = written.map_or_else(|| "an amount that is not known yet".to_owned(), format_size);
             let what = format!(
                 "replication {name}: this side has changes that the peer lacks ({written}); give --discard-changes to \

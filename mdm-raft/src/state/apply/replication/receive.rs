@@ -187,7 +187,8 @@ impl State {
         let is_reserved = self.staging_named(&name).any(|other| !replaced.iter().any(|own| own.id == other.id));
         if is_reserved || self.check_name_unused(&name, None).is_err() {
             let what = format!(
-                "the standby cluster already has this name; rename or delete that volume, or replicate as {name}=OTHER-NAME"
+                "the standby cluster already has this name; rename or delete that volume, or remove this one from the \
+                 replication and add it as {name}=OTHER-NAME"
             );
             return Err(refusal("volume", &name, what));
         }

@@ -150,6 +150,11 @@ impl State {
         Ok(())
     }
 
+    /// Returns the refusal that a change of role would get because a volume is mapped read-write.
+    pub fn writer_refusal(&self, name: &str) -> Option<proto::Error> {
+        self.check_no_writers(self.replication_by_name(name)?).err().map(CommandRejection::into_error)
+    }
+
     fn check_no_writers(&self, replication: &Replication) -> Result<(), CommandRejection> {
         for (_, volume) in self.members_of(replication) {
             if let Some(mapping) = self.mappings_of(volume.id).find(|mapping| mapping.access == Access::ReadWrite) {
@@ -190,7 +195,12 @@ impl State {
         let (mut trees, mut clones) = (StagedTrees::default(), Vec::new());
         for (_, volume) in self.members_of(&replication) {
             self.check_not_dormant(volume.pool)?;
-            let name = self.new_volume_name(&format!("{}{}", volume.name, clone.suffix))?;
+            let name = format!("{}{}", volume.name, clone.suffix);
+            if self.volume_by_name(&name).is_some() {
+                let what = "it already exists; delete the clones of the last test, or choose another suffix";
+                return Err(CommandRejection::new(ErrorCode::AlreadyExists, format!("volume {name}"), what));
+            }
+            let name = self.new_volume_name(&name)?;
             let source = volume.with_content_of(self.newest_content(&replication, volume));
             let head = trees.add_layer(self, volume, source.head, None)?;
             clones.push(Volume { name, ..source.derive_volume(head, context.wall_time_ms) });

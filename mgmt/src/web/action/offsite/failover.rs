@@ -86,7 +86,9 @@ pub(super) async fn find(Call { caller, params, .. }: Call<'_>) -> Option<Replic
 
 fn failover_loss(replication: &Replication) -> String {
     let peer = &replication.peer;
-    match replication.lag_ms {
+    let is_pinned = replication.volumes.iter().any(|volume| volume.pinned_at_ms != 0);
+    let readers = if is_pinned { ". The data of the mapped volumes will change, so unmap them first" } else { "" };
+    let loss = match replication.lag_ms {
         _ if replication.role() == ReplicationRole::Primary => {
             format!("this cancels the switchover to peer {peer}, and this cluster stays the primary")
         }
@@ -96,7 +98,8 @@ fn failover_loss(replication: &Replication) -> String {
             formatting::duration(lag_ms)
         ),
         None => format!("the age of the data here is unknown, and later writes on peer {peer} will be missing"),
-    }
+    };
+    loss + readers
 }
 
 fn demotion_loss(replication: &Replication) -> String {
