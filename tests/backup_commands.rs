@@ -50,6 +50,14 @@ fn backups_are_managed_with_a_cluster_and_restored_without_one() {
     cluster.expect(0, "backup restore latest --volume demo --as demo=old --wait");
     assert_eq!(cluster.expect(0, "volume list -o name"), "demo\nwal\nold\n");
 
+    let problem = || cluster.json("backup target show nas -o json")["problem"].clone();
+    fs::rename(&nas, path("unmounted")).unwrap();
+    fs::create_dir(&nas).unwrap();
+    eventually("the outage is reported", || problem().as_str()?.contains("cannot be reached").then_some(()));
+    assert!(String::from_utf8(cluster.run("status", &[]).stdout).unwrap().contains("cannot be reached"));
+    fs::rename(path("unmounted"), &nas).expect("a probe writes nothing");
+    eventually("the outage ends", || problem().is_null().then_some(()));
+
     cluster.expect(0, "schedule create hourly --every 1h --keep 24");
     cluster.expect(0, "backup schedule set hourly --every 6h --keep-daily 7");
     let schedule = cluster.json("backup schedule set hourly --keep-monthly 12 -o json");

@@ -40,6 +40,7 @@ fn damage_is_found_and_not_built_on(s3: &S3Server, cluster: &Cluster) {
     cluster.expect(0, &format!("backup target add plain {}", s3.location("plain")));
     let mut db = Model::create(cluster, "db", 8 * MIB, "");
     db.write(cluster, 0, &noise(1, 4 * MIB));
+    let mut damaged = Vec::new();
     for is_missing in [false, true] {
         let backup = back_up(cluster, "db", "plain");
         let id = text(&backup, "id");
@@ -57,9 +58,20 @@ fn damage_is_found_and_not_built_on(s3: &S3Server, cluster: &Cluster) {
         assert!(is_damage(failure(cluster, &format!("backup verify {id} --wait"))));
         assert!(is_damage(failure(cluster, &format!("backup restore {id} --as db=broken --wait"))));
         assert!(!cluster.expect(0, "volume list").contains("broken"));
+        assert!(is_damage(text(&cluster.json(&format!("backup show {id} -o json")), "damage").to_owned()));
+        assert!(cluster.expect(0, "backup list").contains("DAMAGED db"));
+        damaged.push(id.to_owned());
     }
     run_job(cluster, &format!("restore {} --as db=healed", text(&back_up(cluster, "db", "plain"), "id")));
     db.assert_is(cluster, "healed");
+    // The warning can be ended even if the backup was removed by other means.
+    s3.list(&format!("plain/backups/{}", damaged[0])).iter().for_each(|(key, _)| s3.delete(key));
+    let is_reported = || String::from_utf8(cluster.run("status", &[]).stdout).unwrap().contains("is damaged");
+    for id in damaged {
+        assert!(is_reported());
+        run_job(cluster, &format!("delete {id} --yes"));
+    }
+    assert!(!is_reported());
     wait_for_cleanup(cluster, 1);
 }
 

@@ -116,7 +116,7 @@ impl Repository {
     }
 
     /// Requires a descriptor that matches this release and the key.
-    pub(crate) async fn check_writable(&self) -> Result<()> {
+    pub async fn check_writable(&self) -> Result<()> {
         self.descriptor().await?.ok_or_else(|| self.no_repository())?.check_key(self.key(), &self.0.url)
     }
 

@@ -48,6 +48,8 @@ pub const MAX_BACKUP_JOBS: usize = 512;
 pub const MAX_BACKUP_JOBS_PER_VOLUME: usize = 16;
 /// Finished backup jobs that stay in the job list. The events have a longer record.
 pub const MAX_BACKUP_JOBS_KEPT: usize = 256;
+/// Backups of one target that are remembered as damaged. The oldest are forgotten first.
+pub const MAX_DAMAGED_BACKUPS: usize = 128;
 /// Finished rebuild, drain and rebalance jobs kept per pool, so that a flapping disk cannot evict other pools' history.
 pub const MAX_JOBS_KEPT: usize = 8;
 /// Maximum length of the stored reason for a rebuild job.

@@ -117,9 +117,12 @@ impl Catalog {
         loop {
             let page = self.page("find the newest backup", request.clone()).await?;
             for backup in page.backups {
-                if !backup.damage.is_empty() {
+                if !is_readable(&backup) {
                     eprintln!("warning: skipping backup {}, which cannot be read: {}", backup.id, backup.damage);
                 } else if is_candidate(&backup, choice) {
+                    if !backup.damage.is_empty() {
+                        eprintln!("warning: the newest backup, {}, is damaged; see `pflex backup list`", backup.id);
+                    }
                     return Ok(backup);
                 }
             }
@@ -157,6 +160,11 @@ pub(super) fn repository_failure(what: &str, error: pflex_backup::Error) -> Fail
         ErrorKind::Permanent | ErrorKind::Damaged => Exit::Failed,
     };
     Failure::new(exit, format!("{what}: {error}")).cause(error)
+}
+
+/// Whether the manifest could be read. The data may still be damaged.
+fn is_readable(backup: &Backup) -> bool {
+    backup.metadata || !backup.volumes.is_empty()
 }
 
 fn is_candidate(backup: &Backup, choice: &BackupChoice) -> bool {
@@ -212,11 +220,9 @@ fn volume_fields(volume: &BackupVolume) -> Value {
 
 /// Names the volumes of a backup, or what it holds in their place.
 pub(super) fn content(backup: &Backup) -> String {
-    match (backup.damage.is_empty(), backup.metadata) {
-        (false, _) => "DAMAGED".to_owned(),
-        (true, true) => "MDM metadata".to_owned(),
-        (true, false) => backup.volumes.iter().map(|volume| volume.name.as_str()).collect::<Vec<_>>().join(","),
-    }
+    let names: Vec<_> = backup.volumes.iter().map(|volume| volume.name.as_str()).collect();
+    let content = if backup.metadata { "MDM metadata".to_owned() } else { names.join(",") };
+    if backup.damage.is_empty() { content } else { format!("DAMAGED {content}").trim_end().to_owned() }
 }
 
 /// By this host's clock, because the cluster that made the backup may be gone.

@@ -85,6 +85,7 @@ impl Job {
                 warn!(job, ?kind, backup, %error, "backup job failed");
                 self.repositories.forget(self.assignment.target.as_ref());
                 request.failure = shortened(error.to_string());
+                request.damaged = error.is_damage();
                 request.damaged_volumes = self.damaged_volumes(&error);
             }
         }

@@ -1,11 +1,14 @@
-//! The task that starts scheduled backups and assigns backup jobs while this MDM is the leader.
+//! The task that starts scheduled backups, assigns backup jobs and probes the targets while this MDM is the leader.
 
 use std::time::{Duration, Instant};
 
 use pflex_common::monotonic_and_log_time::wall_ms;
 use pflex_proto::ids::SdcId;
 
-use super::queries::Queries;
+use super::{
+    probe::{self, Probes},
+    queries::Queries,
+};
 use crate::{
     api::Api,
     command::proto::backup_command::Action,
@@ -27,8 +30,12 @@ pub(in crate::api) async fn run(api: Api) {
     let step_down = || {
         *api.backups().leader_since() = None;
         *api.backups().queries() = Queries::default();
+        *api.backups().probes() = Probes::default();
     };
-    api.while_leader(|| run_as_leader(&api), step_down).await;
+    let lead = || async {
+        tokio::join!(run_as_leader(&api), probe::run_as_leader(&api));
+    };
+    api.while_leader(lead, step_down).await;
 }
 
 /// Every command here is guarded in the state machine, so a decision from an outdated state is merely refused.

@@ -61,7 +61,7 @@ impl Api {
             metadata_every_minutes: target.metadata_every_minutes,
             metadata_keep: target.metadata_keep,
             newest_metadata_at_ms: target.metadata.newest_wall_ms,
-            problem: self.why_unusable(state, target).unwrap_or_default(),
+            problem: self.target_problem(state, target).unwrap_or_default(),
             metadata_overdue: due::is_metadata_overdue(target, wall_ms()),
         }
     }
@@ -97,6 +97,14 @@ impl Api {
             problem: target.and_then(|target| self.why_unusable(state, target)).unwrap_or(problem),
             stored_bytes: 0,
         }
+    }
+}
+
+/// Adds the damage that this cluster's jobs have found, which the target does not record.
+pub(super) fn mark_damaged(state: &State, reply: &mut pb::ListBackupsReply) {
+    let Some(target) = state.all_backup_targets().find(|target| target.name == reply.target) else { return };
+    for backup in reply.backups.iter_mut().filter(|backup| backup.damage.is_empty()) {
+        backup.damage = target.damaged.get(&backup.id).cloned().unwrap_or_default();
     }
 }
 

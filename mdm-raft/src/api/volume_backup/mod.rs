@@ -1,10 +1,12 @@
 //! Volume backups in the API: the services `Backups` and `BackupWorkers`, and the leader's task.
 //!
 //! `service` handles users' requests, `queries` relays those that need the target to a worker, `workers` is the workers'
-//! side, and `driver` proposes what `reconciler::volume_backup` decides. `messages` and `status` describe the state.
+//! side, and `driver` proposes what `reconciler::volume_backup` decides. `probe` checks the targets. `messages` and
+//! `status` describe the state.
 
 mod driver;
 mod messages;
+mod probe;
 mod queries;
 mod service;
 mod status;
@@ -17,11 +19,11 @@ use std::{
 
 use tokio::sync::Notify;
 
-use self::queries::Queries;
 pub(in crate::api) use self::{
     driver::run,
     status::{explain, limits},
 };
+use self::{probe::Probes, queries::Queries};
 use crate::command::{
     Body,
     proto::{BackupCommand, backup_command::Action},
@@ -32,6 +34,7 @@ use crate::command::{
 pub(crate) struct BackupState {
     queries: Mutex<Queries>,
     query_answered: Notify,
+    probes: Mutex<Probes>,
     job_queued: Notify,
     /// When this MDM became the leader; `None` on a follower.
     leader_since: Mutex<Option<Instant>>,
@@ -40,6 +43,10 @@ pub(crate) struct BackupState {
 impl BackupState {
     fn queries(&self) -> MutexGuard<'_, Queries> {
         self.queries.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn probes(&self) -> MutexGuard<'_, Probes> {
+        self.probes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn leader_since(&self) -> MutexGuard<'_, Option<Instant>> {

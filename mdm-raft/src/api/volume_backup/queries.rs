@@ -31,11 +31,21 @@ const ABANDONED_AFTER: Duration = Duration::from_secs(5);
 const RECHECK: Duration = Duration::from_millis(100);
 const RETRY_MS: u64 = 10;
 
+/// What a worker does with the target.
+#[derive(Clone, PartialEq)]
+pub(super) enum Request {
+    /// Checks the location and the secrets, and creates the repository if there is none.
+    Check,
+    /// Checks that the repository is there.
+    Probe,
+    List(pb::ListBackupsRequest),
+}
+
 /// What a query asks. Calls with equal questions share one query.
 #[derive(Clone, PartialEq)]
 struct Question {
     target: pb::TargetAccess,
-    list: Option<pb::ListBackupsRequest>,
+    request: Request,
     workers: Vec<SdcId>,
     /// When the last job ended. A call must not join a query that may have missed that job's result.
     last_job: Revision,
@@ -43,7 +53,7 @@ struct Question {
 
 /// Why a query has no answer.
 #[derive(Clone, PartialEq, Eq, Debug)]
-enum Failure {
+pub(super) enum Failure {
     NoWorker,
     NotFound(String),
     Worker(SdcId, String),
@@ -84,7 +94,8 @@ impl Queries {
         let message = |(id, Query { question, .. }): (&u64, &Query)| pb::TargetQuery {
             id: *id,
             target: Some(question.target.clone()),
-            list: question.list.clone(),
+            list: if let Request::List(list) = &question.request { Some(list.clone()) } else { None },
+            probe: question.request == Request::Probe,
         };
         assigned.map(message).collect()
     }
@@ -177,16 +188,33 @@ impl Drop for Waiting<'_> {
 }
 
 impl Api {
-    /// Has a worker list the backups in a target, or without `list` check that it can use the target.
+    /// Has a worker run a user's request.
     pub(super) async fn query_target(
         &self,
         target: &BackupTarget,
         access: pb::TargetAccess,
-        list: Option<pb::ListBackupsRequest>,
+        request: Request,
     ) -> Result<pb::ListBackupsReply, Status> {
+        self.ask_worker(target, access, request).await?.map_err(|failure| {
+            let (reason, why) = self.describe_failure(target, failure);
+            grpc_error_status::status(reason, format!("{}: {why}", target.object()))
+        })
+    }
+
+    /// Fails with a retryable status while there is no answer.
+    pub(super) async fn ask_worker(
+        &self,
+        target: &BackupTarget,
+        access: pb::TargetAccess,
+        request: Request,
+    ) -> Result<Answer, Status> {
         let last_job = self.read_local(|state| state.finished_backup_jobs().map(|job| job.revision).max());
-        let question =
-            Question { target: access, list, workers: target.workers.clone(), last_job: last_job.unwrap_or_default() };
+        let question = Question {
+            target: access,
+            request,
+            workers: target.workers.clone(),
+            last_job: last_job.unwrap_or_default(),
+        };
         let retry =
             |what: &str| grpc_error_status::overloaded(format!("{}: {what}; try again", target.object()), RETRY_MS);
         let id = self.backups().queries().join(question, Instant::now());
@@ -199,22 +227,21 @@ impl Api {
             let answer = self.backups().queries().poll(id, is_alive, Instant::now(), wake);
             if let Some(answer) = answer {
                 waiting.has_answer = true;
-                return answer.map_err(|failure| self.query_error(target, failure));
+                return Ok(answer);
             }
             drop(tokio::time::timeout(RECHECK, answered).await);
         }
         Err(retry("its worker has not answered yet"))
     }
 
-    fn query_error(&self, target: &BackupTarget, failure: Failure) -> Status {
-        let (reason, why) = self.read_local(|state| match failure {
+    pub(super) fn describe_failure(&self, target: &BackupTarget, failure: Failure) -> (Reason, String) {
+        self.read_local(|state| match failure {
             Failure::NoWorker => (Reason::Precondition, super::status::no_worker_running(state, target)),
             Failure::NotFound(why) => (Reason::NotFound, why),
             Failure::Worker(sdc, why) => {
                 (Reason::Precondition, format!("{why} (worker {})", state.sdc(sdc).map_or("", |sdc| &sdc.name)))
             }
-        });
-        grpc_error_status::status(reason, format!("{}: {why}", target.object()))
+        })
     }
 }
 
@@ -224,7 +251,7 @@ mod tests {
 
     fn question(last_job: u64) -> Question {
         let workers = vec![SdcId(1), SdcId(2), SdcId(3)];
-        Question { target: pb::TargetAccess::default(), list: None, workers, last_job: Revision(last_job) }
+        Question { target: pb::TargetAccess::default(), request: Request::Check, workers, last_job: Revision(last_job) }
     }
 
     fn answer(sdc_id: u32, query_id: u64, failure: &str) -> pb::TargetAnswer {

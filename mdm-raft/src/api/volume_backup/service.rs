@@ -10,9 +10,9 @@ use pflex_proto::{
     pb::{self, EntityKind, RequestId, backups_server::Backups},
 };
 use tokio::time::Instant;
-use tonic::{Request, Response, Status};
+use tonic::{Code, Request, Response, Status};
 
-use super::messages;
+use super::{messages, queries};
 use crate::{
     api::{Api, auth::access_control::Caller, dry_run, error},
     command::{
@@ -46,7 +46,8 @@ impl Backups for Api {
                 let stored =
                     |state: &State| state.backup_target(target.id).map(|old| messages::stored_access(state, old));
                 if self.read_local(stored).as_ref() != Some(&access) {
-                    self.query_target(&target, access, None).await?;
+                    self.query_target(&target, access, queries::Request::Check).await?;
+                    self.backups().probes().record(target.id, None, std::time::Instant::now());
                 }
                 self.propose_backup(request, Action::SetTarget(set)).await?
             }
@@ -124,7 +125,9 @@ impl Backups for Api {
     }
 
     async fn list(&self, request: Request<pb::ListBackupsRequest>) -> Reply<pb::ListBackupsReply> {
-        self.list_backups(request.into_inner()).await.map(Response::new)
+        let mut reply = self.list_backups(request.into_inner()).await?;
+        self.read_local(|state| messages::mark_damaged(state, &mut reply));
+        Ok(Response::new(reply))
     }
 
     async fn list_jobs(&self, request: Request<pb::ListBackupJobsRequest>) -> Reply<pb::ListBackupJobsReply> {
@@ -244,7 +247,15 @@ impl Api {
         };
         let (target, access, volume) = self.read(false, find).await?.1?;
         (list.target, list.volume) = (target.name.clone(), volume);
-        let reply = self.query_target(&target, access, Some(list)).await?;
+        let known_damage = target.damaged.get(&list.backup).map(|why| (list.backup.clone(), why));
+        let reply = match (self.query_target(&target, access, queries::Request::List(list)).await, known_damage) {
+            // Deleting the backup ends its warning, so that must work even if its objects are gone.
+            (Err(error), Some((id, why))) if error.code() == Code::NotFound => {
+                let backups = vec![pb::Backup { id, damage: why.clone(), ..Default::default() }];
+                pb::ListBackupsReply { backups, ..Default::default() }
+            }
+            (reply, _) => reply?,
+        };
         Ok(pb::ListBackupsReply { target: target.name, ..reply })
     }
 

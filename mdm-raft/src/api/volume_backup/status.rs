@@ -41,9 +41,16 @@ impl Api {
         })
     }
 
+    /// Like [`Self::why_unusable`], but includes an outage, during which jobs are still assigned and retried.
+    pub(super) fn target_problem(&self, state: &State, target: &BackupTarget) -> Option<String> {
+        let outage = || self.backups().probes().failure(target.id).map(|why| format!("it cannot be reached: {why}"));
+        self.why_unusable(state, target).or_else(outage)
+    }
+
     fn target_findings(&self, state: &State, target: &BackupTarget, now_ms: u64) -> Vec<Stall> {
         let warning = |why| Stall::warning(KIND, target.object(), why);
-        let mut findings: Vec<Stall> = self.why_unusable(state, target).map(warning).into_iter().collect();
+        let mut findings: Vec<Stall> = self.target_problem(state, target).map(warning).into_iter().collect();
+        findings.extend(describe_damage(target).map(warning));
         if target.metadata_every_minutes != 0 {
             let overdue = due::is_metadata_overdue(target, now_ms).then(|| self.cause_of_delay(state, None, target));
             let why = describe_runs(&target.metadata, target.metadata_every_minutes, overdue, now_ms);
@@ -78,7 +85,7 @@ impl Api {
 
     /// Returns why scheduled backups are late if none has failed. Without `policy` they are those of the metadata.
     fn cause_of_delay(&self, state: &State, policy: Option<PolicyId>, target: &BackupTarget) -> String {
-        if self.why_unusable(state, target).is_some() {
+        if self.target_problem(state, target).is_some() {
             format!("{} cannot be used", target.object())
         } else if state.has_scheduled_backup(policy, target.id) {
             "a backup has not finished yet; see `pflex backup job list`".to_owned()
@@ -133,6 +140,16 @@ pub(super) fn no_worker_running(state: &State, target: &BackupTarget) -> String 
         "none of its workers is running ({}); start or upgrade one of these clients, or name another with --worker",
         worker_names(state, target).join(", ")
     )
+}
+
+fn describe_damage(target: &BackupTarget) -> Option<String> {
+    let (id, _) = target.damaged.last_key_value()?;
+    let count = target.damaged.len();
+    let others = if count > 1 { format!(" (one of {count})") } else { String::new() };
+    Some(format!(
+        "backup {id} is damaged{others}; make a new backup, verify the others of the same volumes, and run \
+         `pflex backup delete {id}`"
+    ))
 }
 
 /// Describes scheduled backups that fail or are overdue. `overdue` is the cause to give if none has failed.

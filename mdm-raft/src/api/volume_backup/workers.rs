@@ -43,6 +43,7 @@ impl BackupWorkers for Api {
             stored_bytes,
             deleted_backups,
             damaged_volumes,
+            damaged,
         } = request.into_inner();
         self.check_caller_identity(ProcessRole::Sdc, sdc_id)?;
         let (id, sdc) = (JobId(job_id), SdcId(sdc_id));
@@ -60,6 +61,7 @@ impl BackupWorkers for Api {
                     stored_bytes,
                     deleted_backups,
                     damaged_volumes,
+                    damaged,
                 };
                 self.propose(None, Action::FinishJob(finish).into()).await?;
             }

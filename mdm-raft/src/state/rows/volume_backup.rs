@@ -76,6 +76,11 @@ impl Row for BackupTarget {
             metadata_every_minutes: self.metadata_every_minutes,
             metadata_keep: self.metadata_keep,
             metadata: Some(runs_row(&self.metadata)),
+            damaged: self
+                .damaged
+                .iter()
+                .map(|(backup, why)| proto::DamagedBackup { backup: backup.clone(), why: why.clone() })
+                .collect(),
         })
     }
 
@@ -92,6 +97,7 @@ impl Row for BackupTarget {
             metadata_every_minutes: row.metadata_every_minutes,
             metadata_keep: row.metadata_keep,
             metadata: runs_of(row.metadata.unwrap_or_default()),
+            damaged: row.damaged.into_iter().map(|it| (it.backup, it.why)).collect(),
         })
     }
 }

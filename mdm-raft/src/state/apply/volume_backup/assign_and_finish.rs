@@ -17,7 +17,7 @@ use crate::{
             BackupBase, BackupJob, BackupJobKind, BackupJobResult, BackupJobVolume, BackupRuns, BarrierId,
             FinishedBackupJob, JobId, NewestBackup, VolumeBackups,
         },
-        object_limit_constants::{MAX_BACKUP_JOBS_KEPT, MAX_TEXT_BYTES},
+        object_limit_constants::{MAX_BACKUP_JOBS_KEPT, MAX_DAMAGED_BACKUPS, MAX_TEXT_BYTES},
     },
 };
 
@@ -85,6 +85,7 @@ impl State {
         self.backups.history.update(job.id, |finished| {
             (finished.done_bytes, finished.stored_bytes) = (finish.done_bytes, finish.stored_bytes);
         });
+        self.update_known_damage(&job, finish);
         if job.kind.removes() {
             let deleted: BTreeSet<&str> = finish.deleted_backups.iter().map(String::as_str).collect();
             self.forget_newest_backups(job.target, |_, backup| deleted.contains(backup));
@@ -226,6 +227,26 @@ impl State {
     fn forget_possibly_deleted(&mut self, job: &BackupJob) {
         if job.kind == BackupJobKind::Delete && job.worker.is_some() {
             self.forget_newest_backups(job.target, |_, backup| backup == job.backup);
+        }
+    }
+
+    /// A backup counts as damaged until it is deleted or passes a verification.
+    fn update_known_damage(&mut self, job: &BackupJob, finish: &proto::FinishBackupJob) {
+        let has_succeeded = self.finished_backup_job(job.id).is_some_and(|it| it.result == BackupJobResult::Succeeded);
+        let Some(target) = self.backup_target(job.target) else { return };
+        let mut damaged = target.damaged.clone();
+        match job.kind {
+            BackupJobKind::Verify | BackupJobKind::Restore if finish.damaged => {
+                damaged.insert(job.backup.clone(), bounded(&finish.failure));
+            }
+            BackupJobKind::Verify | BackupJobKind::Delete if has_succeeded => drop(damaged.remove(&job.backup)),
+            _ => damaged.retain(|backup, _| !finish.deleted_backups.contains(backup)),
+        }
+        if damaged.len() > MAX_DAMAGED_BACKUPS {
+            damaged.pop_first();
+        }
+        if damaged != target.damaged {
+            self.backups.targets.update(job.target, |target| target.damaged = damaged);
         }
     }
 

@@ -1,6 +1,6 @@
 //! Backup targets: an S3 bucket or a directory, the clients that may use it, and its secrets.
 
-use std::fmt;
+use std::{collections::BTreeMap, fmt};
 
 use pflex_proto::ids::SdcId;
 
@@ -34,6 +34,8 @@ pub struct BackupTarget {
     pub metadata_keep: u32,
     /// The results of the metadata backups.
     pub metadata: BackupRuns,
+    /// The damage that verifications and restores have found, by backup id.
+    pub damaged: BTreeMap<String, String>,
 }
 
 impl BackupTarget {

@@ -161,6 +161,24 @@ fn nothing_builds_on_a_volume_whose_older_backup_is_damaged() {
 }
 
 #[test]
+fn a_backup_counts_as_damaged_until_it_passes_a_verification_or_is_deleted() {
+    let mut world = cluster();
+    let made = back_up(&mut world, &["v"]);
+    let mut is_damaged_after = |delete, failure: &str, damaged| {
+        let job = start(&mut world, verify_or_delete(&made, delete));
+        assign(&mut world);
+        finish(&mut world, job, proto::FinishBackupJob { failure: failure.into(), damaged, ..Default::default() });
+        world.state.backup_target(made.target).unwrap().damaged.contains_key(&made.backup)
+    };
+    assert!(!is_damaged_after(false, "access denied", false));
+    for delete in [false, true] {
+        assert!(is_damaged_after(false, "bad checksum", true));
+        assert!(is_damaged_after(delete, "access denied", false));
+        assert!(!is_damaged_after(delete, "", false));
+    }
+}
+
+#[test]
 fn the_queue_and_the_history_are_bounded_and_a_long_job_stays_in_the_history() {
     let mut world = cluster();
     let made = back_up(&mut world, &["w"]);

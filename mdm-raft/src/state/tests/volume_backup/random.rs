@@ -75,6 +75,7 @@ pub(in crate::state::tests) fn random_backup_command(rng: &mut ChaCha8Rng, world
             failure: if rng.random_bool(0.2) { "failed".into() } else { String::new() },
             deleted_backups: made.into_iter().filter(|_| rng.random()).map(|it| it.id).collect(),
             damaged_volumes: vec![volume],
+            damaged: true,
             ..Default::default()
         })
         .into(),

@@ -64,7 +64,7 @@ pub(super) const ACTIONS: &[Action] = &[
                 .hint("Like db=db-restored,wal=wal-restored. If empty, all are restored under their own names"),
             optional("pool", "Pool", FieldKind::Pool),
         ])
-        .when(|subject| !matches!(subject.cell("kind").as_str(), "metadata" | "damaged"))
+        .when(|subject| !subject.cell("volumes").is_empty())
         .in_rows()
         .prefill(|subject| Box::pin(restore_defaults(subject)))
         .creates(List::BACKUP_JOBS)
