@@ -169,11 +169,13 @@ raises
 peer replication demote remote --discard-changes --yes >/dev/null
 mended
 
-fault "a backup's files are emptied and it is verified, and then its schedule is paused" PflexBackupFailed PflexBackupOverdue
+fault "a backup's files are emptied and it is verified, and then its target disappears" PflexBackupFailed PflexBackupOverdue
 "$pflex" schedule pause minutely >/dev/null
 backup=$("$pflex" backup create remote --wait -o json | jq -er .backup)
 find "$cluster_dir/backups" -type f -size +64k -exec truncate --size 0 {} +
 if "$pflex" backup verify "$backup" --wait >/dev/null 2>&1; then die "the damaged backup was verified"; fi
+mv "$cluster_dir/backups" "$cluster_dir/backups.unmounted"
+"$pflex" schedule resume minutely >/dev/null
 wait_for 180 "two intervals" answers "$scraped" 'pflex_backup_schedule_overdue > 0'
 raises
 offsite_end
