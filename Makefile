@@ -160,7 +160,7 @@ test-attach: $(BUILD_UNLESS_GIVEN) ## test mounted volumes through kills, an out
 	@scripts/test/attach/run.py $(ARGS)
 
 # Also takes PFLEX_CSI=BINARY.
-test-kernel: $(BUILD_UNLESS_GIVEN) $(CSI_UNLESS_GIVEN) ## the same in virtual machines: nbd on Linux 6.1, ublk and NVMe/TCP on Linux 6.12 (root)
+test-kernel: $(BUILD_UNLESS_GIVEN) $(CSI_UNLESS_GIVEN) ## the same in virtual machines: nbd on Linux 6.1, ublk on Linux 6.12 (root)
 	@scripts/build/setup.sh $(if $(KERNEL),kernel,kernel-images)
 	@scripts/test/test-kernel.sh $(ARGS)
 

@@ -55,7 +55,6 @@ const METHODS: &[&str] = &[
     "Cluster/EndRecovery",
     "Cluster/RemoveNode",
     "Cluster/ReplaceNode",
-    "Hosts/DisableGateway",
     "Joining/DeleteToken",
     "Joining/DropAuthority",
     "Recovery/FreezePg",

@@ -291,12 +291,8 @@ impl MappedVolumes {
         }
     }
 
-    /// Returns what `find` finds within `limit`.
-    pub(super) async fn wait_for(
-        &self,
-        limit: Duration,
-        find: impl Fn() -> Option<MappedVolume>,
-    ) -> Option<MappedVolume> {
+    /// Returns what `find` finds within [`NAME_GRACE`].
+    async fn wait_for(&self, find: impl Fn() -> Option<MappedVolume>) -> Option<MappedVolume> {
         let mut changes = self.subscribe();
         let found = async {
             loop {
@@ -306,7 +302,7 @@ impl MappedVolumes {
                 changes.changed().await.ok()?;
             }
         };
-        tokio::time::timeout(limit, found).await.ok().flatten()
+        tokio::time::timeout(NAME_GRACE, found).await.ok().flatten()
     }
 
     /// Opens a handle on a volume, and returns it with its token from `Volume::session`. `None` if the volume has just
@@ -414,8 +410,7 @@ impl Exports for MappedVolumes {
     }
 
     async fn open(&self, name: &str) -> Result<Export<MeteredBackend>, OpenError> {
-        let mapped =
-            self.wait_for(NAME_GRACE, || self.find(name)).await.ok_or_else(|| self.unknown_export_error(name))?;
+        let mapped = self.wait_for(|| self.find(name)).await.ok_or_else(|| self.unknown_export_error(name))?;
         let refused = |reason| OpenError::Refused { name: mapped.info.name.clone(), reason };
         let cipher = self.cipher_with_reload(&mapped).await.map_err(refused)?;
         let unmapped = || OpenError::Unknown { name: name.to_owned() };

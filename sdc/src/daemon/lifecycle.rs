@@ -22,12 +22,12 @@ use tokio_rustls::rustls::ServerConfig;
 use tracing::{info, warn};
 
 use super::{
-    Embedding, HostClients, MappedVolumes, NbdTls, SdcConfig, SdcError, Worker, WorkerInputs,
+    Embedding, MappedVolumes, NbdTls, SdcConfig, SdcError, Worker, WorkerInputs,
     cluster_id_and_boot_count::State,
     detect_unreachable_sds, exports, health_and_stats_services, io_rates,
     io_runtime_and_ports::DataPlane,
     mdm_requests::{self, Addresses},
-    nvme_gateway, offline_cache,
+    offline_cache,
     wrapping_key_reload::WrappingKeys,
 };
 use crate::{
@@ -117,15 +117,6 @@ pub(super) async fn serve(
     }
 
     let server = nbd_server(&config, &tls, certificates, Arc::clone(&volumes));
-    let hosts = HostClients {
-        mdm: client.clone(),
-        cluster: identity.cluster,
-        gateway: identity.sdc,
-        map: watcher.clone(),
-        tls: tls.clone(),
-        keys: keys.clone(),
-        timeouts: io_timeouts(&config),
-    };
     let takeover = Takeover::default();
     let resumed = Arc::new(AtomicBool::new(cache.is_some()));
     let follower = TaskInputs {
@@ -175,9 +166,6 @@ pub(super) async fn serve(
     }
     if let Some(unix) = unix {
         serving.push(data.runtime().spawn(server.serve_unix(unix, shutdown.clone())));
-    }
-    if embedding.is_none() {
-        serving.push(data.runtime().spawn(nvme_gateway::run(hosts, config.busy_poll, shutdown.clone())));
     }
     health_and_stats_services::set_serving(&health).await;
     if let Some(worker) = worker {
@@ -301,12 +289,8 @@ async fn cache_if_no_mdm_answers(
     }
 }
 
-fn io_timeouts(config: &SdcConfig) -> IoTimeouts {
-    IoTimeouts { io_deadline: config.io_deadline, full_wait: config.full_wait, ..IoTimeouts::default() }
-}
-
 fn engine(config: &SdcConfig, tls: &TlsContext, identity: Identity, data: &DataPlane) -> Arc<Engine> {
-    let timeouts = io_timeouts(config);
+    let timeouts = IoTimeouts { io_deadline: config.io_deadline, full_wait: config.full_wait, ..IoTimeouts::default() };
     data.enter(|| {
         Engine::new(identity, timeouts, Arc::new(Routes::new(tls)), UnflushedMarks::in_dir(config.data_dir.clone()))
     })

@@ -230,10 +230,9 @@ pub(super) struct LeaderTokens {
     client: MdmClient,
     identity: Identity,
     takeover: Takeover,
+    cache_writer: Arc<CacheWriter>,
     volumes: Arc<MappedVolumes>,
-    /// Both are `None` for an NVMe host, which has no offline start and no attached devices.
-    cache_writer: Option<Arc<CacheWriter>>,
-    attachments: Option<Arc<Attachments>>,
+    attachments: Arc<Attachments>,
 }
 
 impl LeaderTokens {
@@ -247,25 +246,11 @@ impl LeaderTokens {
         volumes: Arc<MappedVolumes>,
         attachments: Arc<Attachments>,
     ) -> Self {
-        Self { client, identity, takeover, volumes, cache_writer: Some(cache_writer), attachments: Some(attachments) }
+        Self { client, identity, takeover, cache_writer, volumes, attachments }
     }
+}
 
-    /// Creates the IO token source of an NVMe host. It signals `takeover` if the host's claim has ended.
-    pub(super) const fn for_host(
-        client: MdmClient,
-        identity: Identity,
-        takeover: Takeover,
-        volumes: Arc<MappedVolumes>,
-    ) -> Self {
-        Self { client, identity, takeover, volumes, cache_writer: None, attachments: None }
-    }
-
-    async fn prepare_for_token(&self, volume: VolumeId, mapping: map::MappingIdentity) {
-        if let Some(attachments) = &self.attachments {
-            attachments.prepare_for_token(volume, mapping).await;
-        }
-    }
-
+impl LeaderTokens {
     async fn request_tokens(&self, volume_ids: Vec<u64>, plans: Vec<IoPlan>) -> anyhow::Result<IssueTokensReply> {
         let call = |connection, id| {
             let (volume_ids, plans) = (volume_ids.clone(), plans.clone());
@@ -301,7 +286,7 @@ impl TokenSource for LeaderTokens {
         }
         for token in &reply.tokens {
             let mapping = map::MappingIdentity::new(token.mapped_epoch, token.writable_epoch);
-            self.prepare_for_token(VolumeId(token.volume_id), mapping).await;
+            self.attachments.prepare_for_token(VolumeId(token.volume_id), mapping).await;
         }
         let issued = reply.tokens.into_iter().map(|token| {
             let key = <[u8; KEY_SIZE]>::try_from(&token.token_key[..])
@@ -309,9 +294,7 @@ impl TokenSource for LeaderTokens {
             Ok(VolumeToken { volume: VolumeId(token.volume_id), signed: token.token, key: TokenKey::from_bytes(key) })
         });
         let issued = issued.collect::<anyhow::Result<Vec<_>>>()?;
-        if let Some(cache_writer) = &self.cache_writer {
-            cache_writer.record_tokens(&issued, requested_at);
-        }
+        self.cache_writer.record_tokens(&issued, requested_at);
         Ok(issued)
     }
 
@@ -332,7 +315,7 @@ impl TokenSource for LeaderTokens {
         );
         for (plan, token) in plans.iter().zip(&reply.planned) {
             let mapping = map::MappingIdentity::new(token.mapped_epoch, token.writable_epoch);
-            self.prepare_for_token(plan.volume, mapping).await;
+            self.attachments.prepare_for_token(plan.volume, mapping).await;
         }
         let planned = reply.planned.into_iter().map(|planned| match planned {
             PlannedToken { token, why, .. } if token.is_empty() => Err(why),

@@ -6,7 +6,6 @@ mod backup;
 mod filesystem;
 mod lifecycle;
 mod metadata;
-mod nvme;
 mod registers;
 mod replication;
 mod revocation;
@@ -20,13 +19,12 @@ use super::{MetadataGate, journal::Journal};
 use crate::cluster::Access;
 
 /// All workloads.
-pub const ALL: [WorkloadKind; 8] = [
+pub const ALL: [WorkloadKind; 7] = [
     metadata::KIND,
     registers::KIND,
     lifecycle::KIND,
     revocation::KIND,
     filesystem::KIND,
-    nvme::KIND,
     backup::KIND,
     replication::KIND,
 ];

@@ -11,7 +11,6 @@ mod labels;
 mod mappings;
 mod moves;
 mod notification_channels;
-mod nvme;
 mod offsite;
 mod operations;
 mod params;
@@ -46,7 +45,6 @@ const TABLES: &[&[Action]] = &[
     moves::ACTIONS,
     schedules::ACTIONS,
     operations::ACTIONS,
-    nvme::ACTIONS,
     notification_channels::ACTIONS,
     users_and_keys::ACTIONS,
 ];
