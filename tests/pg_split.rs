@@ -22,6 +22,8 @@ const INITIAL_PGS: usize = 64;
 #[test]
 fn pgs_split_under_io_and_while_a_server_is_down() {
     let cluster = Cluster::start_with("--mdm 3 --sds 3 --sdc 1 --devices 2");
+    // An automatic rebalance would be listed as soon as the devices have been up for long enough.
+    cluster.expect(0, "settings set rebalance.auto=0");
     let mut reader = disk(&cluster);
     write_static_data(&mut reader, STATIC_CHUNKS);
     let _again = under_io(&cluster, || {
@@ -31,6 +33,7 @@ fn pgs_split_under_io_and_while_a_server_is_down() {
         wait_for_json(&cluster, "pg list", all_pgs_active);
         // A PG split copies no data, so no rebuild is listed.
         assert_eq!(cluster.json("rebuild list -o json").as_array().map(Vec::len), Some(0));
+        cluster.expect(0, "settings set rebalance.auto=1");
         // A server misses the next PG split, and returns with its chunks still in the old PGs.
         cluster.kill("sds2");
         wait_for_json(&cluster, "sds show sds2", |row| row["alive"] == false);
