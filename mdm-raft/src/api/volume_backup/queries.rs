@@ -209,6 +209,8 @@ impl Api {
         request: Request,
     ) -> Result<Answer, Status> {
         let last_job = self.read_local(|state| state.finished_backup_jobs().map(|job| job.revision).max());
+        // A probe does not depend on jobs, and must find its query again to see it time out.
+        let last_job = last_job.filter(|_| request != Request::Probe);
         let question = Question {
             target: access,
             request,
