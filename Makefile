@@ -27,7 +27,7 @@ ARGS ?=
 PEER ?=
 
 # These targets build separate programs, which have no profile-guided build.
-WITHOUT_PGO := $(filter ublk test-ublk bench-nbd bench-auth,$(MAKECMDGOALS))
+WITHOUT_PGO := $(filter ublk test-ublk bench-nbd bench-nvme bench-auth,$(MAKECMDGOALS))
 $(if $(and $(USE_PGO),$(WITHOUT_PGO)),$(error $(WITHOUT_PGO) does not take PGO=1))
 
 ##@ General
@@ -160,7 +160,7 @@ test-attach: $(BUILD_UNLESS_GIVEN) ## test mounted volumes through kills, an out
 	@scripts/test/attach/run.py $(ARGS)
 
 # Also takes PFLEX_CSI=BINARY.
-test-kernel: $(BUILD_UNLESS_GIVEN) $(CSI_UNLESS_GIVEN) ## the same in virtual machines: nbd on Linux 6.1, ublk on Linux 6.12 (root)
+test-kernel: $(BUILD_UNLESS_GIVEN) $(CSI_UNLESS_GIVEN) ## the same in virtual machines: nbd on Linux 6.1, ublk and NVMe/TCP on Linux 6.12 (root)
 	@scripts/build/setup.sh $(if $(KERNEL),kernel,kernel-images)
 	@scripts/test/test-kernel.sh $(ARGS)
 
@@ -225,7 +225,7 @@ fuzz: rocksdb ## fuzz the network parsers for an hour; ARGS="--minutes 5 nbd" fo
 
 ##@ Benchmark
 .PHONY: bench bench-cores bench-rebuild bench-snapshots bench-store bench-fair bench-nbd bench-tls bench-auth
-.PHONY: bench-telemetry bench-mdm bench-console bench-powerflex bench-backup
+.PHONY: bench-telemetry bench-mdm bench-console bench-powerflex bench-backup bench-nvme
 
 bench: setup fio-engine ## six fio jobs; VITASTOR=BUILD-DIRECTORY and PEER="fio arguments" add other systems
 	@$(if $(VITASTOR),scripts/build/setup.sh peers)
@@ -254,6 +254,10 @@ bench-fair: setup build ## fairness among 64 busy volumes on one client: minimum
 bench-nbd: setup rocksdb ## the NBD server alone, backed by memory, compared with nbdkit
 	@cargo build --locked --profile $(PROFILE) --package pflex-sdc --example nbd_memory
 	@scripts/bench/bench-nbd.sh $(ARGS)
+
+bench-nvme: setup build ## NVMe/TCP compared with NBD, and the pause when a gateway is killed
+	@cargo build --locked --profile $(PROFILE) --package pflex --package pflex-jepsen --bin bench-nvme
+	@scripts/bench/bench-nvme.sh $(ARGS)
 
 bench-tls: setup build ## cost of encrypting data between hosts (root)
 	@scripts/bench/bench-tls.sh $(ARGS)

@@ -38,6 +38,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             "pflex.mdm.log.v1.ChangeUser",
             "pflex.mdm.log.v1.BackupSecrets",
             "pflex.mdm.log.v1.Pairing",
+            "pflex.mdm.log.v1.HostKeys",
             "pflex.mdm.rows.v1.PeerKeys",
             "pflex.mdm.rows.v1.Secret",
             "pflex.mdm.rows.v1.Password",

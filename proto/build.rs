@@ -16,6 +16,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             "pflex/backups.proto",
             "pflex/replication.proto",
             "pflex/transfer_workers.proto",
+            "pflex/nvme.proto",
             "pflex/insight.proto",
             "pflex/lists.proto",
             "pflex/joining.proto",
@@ -59,6 +60,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             "pflex.v1.AddPeerRequest",
             "pflex.v1.PeerAssignment",
             "pflex.v1.ConfirmPeerRequest",
+            "pflex.v1.HostSecrets",
+            "pflex.v1.HostConnection",
         ])
         .compile_fds(descriptors)?;
     Ok(())

@@ -4,12 +4,14 @@
 
 use std::{fs, path::Path, process::Command};
 
+use pflex_jepsen::nvme;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
 
-/// The start of each test script, which runs in a private network namespace. `$1` is pflex, `$2` the directory.
+/// The start of each test script, which runs in a private network namespace. `$1` is pflex, `$2` the directory, and
+/// `$3` this test program.
 const PROLOGUE: &str = r#"
 set -euo pipefail
-pflex=$1 dir=$2
+pflex=$1 dir=$2 tests=$3
 cd "$dir"
 ip link set lo up
 for host in 1 2 3; do ip address add "10.99.0.$host/32" dev lo; done
@@ -149,6 +151,13 @@ until_so cloned
 "$pflex" volume flatten copy --wait --timeout 3m >/dev/null
 "$pflex" volume map copy sdc1 --wait --timeout 60s >/dev/null
 qemu-io -f raw -c 'read -P 0x5a 0 8M' nbd://127.0.0.1:8005/copy
+# Servers and MDMs accept a gateway's certificate for its NVMe host.
+"$pflex" gateway enable sdc1 --address 127.0.0.1 >/dev/null
+"$pflex" host create web --nqn nqn.2014-08.com.example:web --no-auth >/dev/null
+"$pflex" volume map copy web >/dev/null
+has_namespace() { "$tests" --ignored --exact an_nvme_host_reads_in_the_scripts_namespace >said && grep -q '1 passed' said; }
+until_so has_namespace
+"$pflex" gateway disable sdc1 --yes >/dev/null
 
 # Each refusal says what to do, and is an event.
 refused_and_noted "already used by sdc sdc1" "$pflex" sdc --join "$used" --data-dir thief
@@ -506,6 +515,7 @@ fn run_script(script: &str, dir: &Path, logs: &[&str]) -> Option<String> {
     let output = Command::new("timeout")
         .args(["--kill-after=10", "240", "unshare", "--net", "bash", "-c", &format!("{PROLOGUE}{script}"), "story"])
         .args([env!("CARGO_BIN_EXE_pflex"), dir.to_str().unwrap()])
+        .arg(std::env::current_exe().unwrap())
         .env_clear()
         .env("PATH", std::env::var_os("PATH").unwrap())
         .output()
@@ -534,6 +544,15 @@ fn three_hosts_join_with_tokens_and_unauthorized_peers_are_refused() {
     let logs = ["mdm1", "mdm2", "sds1", "sds2", "sdc1", "mgmt1", "health", "thief"];
     let Some(printed) = run_script(JOINING, dir.path(), &logs) else { return };
     assert!(printed.contains("joined and well"), "{printed}");
+}
+
+#[test]
+#[ignore = "a step of the script `JOINING`"]
+fn an_nvme_host_reads_in_the_scripts_namespace() {
+    let host = nvme::Host { nqn: "nqn.2014-08.com.example:web".into(), ..Default::default() };
+    let (subsystem, address) = nvme::discover(([127, 0, 0, 1], 8009).into(), &host).unwrap().remove(0);
+    let mut controller = nvme::Controller::connect(address, &host, &subsystem).unwrap();
+    assert!(controller.io.read(1, 0, 1 << 20).unwrap() == [0x5a; 1 << 20]);
 }
 
 #[test]

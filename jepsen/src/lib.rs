@@ -2,7 +2,7 @@
 //! the results.
 //!
 //! This crate shares no code with the product and drives the cluster only through its command line, its gRPC API and
-//! its NBD port, so no shared bug can mask itself. It has two commands:
+//! its block protocols, so no shared bug can mask itself. It has two commands:
 //!
 //! - `chaos` runs all workloads under all kinds of fault; start at [`chaos`].
 //! - `jepsen` runs the block workload under chosen faults or [`partitions`], optionally with [`snapshots`]; start at
@@ -24,6 +24,7 @@ pub mod history;
 pub mod nbd;
 pub mod nemesis;
 pub mod network;
+pub mod nvme;
 pub mod partitions;
 pub mod run;
 pub mod snapshots;

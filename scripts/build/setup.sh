@@ -102,6 +102,7 @@ if [[ ${1:-all} =~ ^kernel(-images)?$ ]]; then
     tool qemu-system-x86_64 qemu-system-x86
   fi
   tool depmod kmod
+  tool nvme nvme-cli
 fi
 if [[ ${1:-all} =~ ^(kernel|kernel-images|kubernetes)$ ]]; then
   if ! has busybox || ldd "$(command -v busybox)" &>/dev/null; then missing+=(busybox-static); fi

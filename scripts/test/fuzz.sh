@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Runs coverage-guided fuzzing (libFuzzer) on the network parsers. The corpus is kept in `target/fuzz/corpus`. An input
 # that causes a panic is saved in `target/fuzz/found`, and the command to reproduce it is printed.
-# usage: fuzz.sh [--minutes 60] [TARGET...]   targets: nbd data messages; they share the time
+# usage: fuzz.sh [--minutes 60] [TARGET...]   targets: nbd nvme data messages; they share the time
 set -euo pipefail
 . "$(dirname "$0")/../lib/lib.sh"
 
@@ -12,7 +12,7 @@ while [ $# -gt 0 ]; do
     *) targets+=("$1"); shift ;;
   esac
 done
-[ ${#targets[@]} -gt 0 ] || targets=(nbd data messages)
+[ ${#targets[@]} -gt 0 ] || targets=(nbd nvme data messages)
 
 cd "$(dirname "$0")/../.."
 # The same versions as the product's.

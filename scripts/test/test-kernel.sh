@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # Runs the scenario of attach/run.py in virtual machines: the nbd driver on Linux 6.1, and ublk on Linux 6.12.
+# The driver `nvme` runs attach/nvme.py on Linux 6.12.
 # usage: test-kernel.sh [DRIVER...] [ARGUMENTS OF run.py...]      KERNEL=LINUX-IMAGE.deb replaces both kernels
 set -euo pipefail
 . "$(dirname "$0")/../lib/lib.sh"
@@ -7,12 +8,12 @@ set -euo pipefail
 drivers=() arguments=()
 for argument; do
   case $argument in
-    nbd | ublk | fuse) drivers+=("$argument") ;;
+    nbd | ublk | fuse | nvme) drivers+=("$argument") ;;
     -h | --help) exec "$root/scripts/test/attach/run.py" --help ;;
     *) arguments+=("$argument") ;;
   esac
 done
-[ ${#drivers[@]} -gt 0 ] || drivers=(nbd ublk)
+[ ${#drivers[@]} -gt 0 ] || drivers=(nbd ublk nvme)
 [ "$(id -u)" = 0 ] || die "this test needs root"
 
 failed=()
@@ -20,9 +21,10 @@ for driver in "${drivers[@]}"; do
   series=6.12
   [ "$driver" != nbd ] || series=6.1
   kernel=${KERNEL:-${XDG_CACHE_HOME:-$HOME/.cache}/pflex/kernels/linux-$series.deb}
-  status=0
+  status=0 test=(run.py "$driver" "${arguments[@]}")
+  [ "$driver" != nvme ] || test=(nvme.py)
   # The namespace has only a loopback, so the guest can reach the test's cluster and nothing else.
-  unshare --net "$root/scripts/test/attach/run.py" --kernel "$kernel" "$driver" "${arguments[@]}" || status=$?
+  unshare --net "$root/scripts/test/attach/${test[0]}" --kernel "$kernel" "${test[@]:1}" || status=$?
   case $status in 0) ;; 1) failed+=("$driver") ;; *) exit "$status" ;; esac
 done
 [ ${#failed[@]} = 0 ] || die "the test failed with: ${failed[*]}"

@@ -42,7 +42,7 @@ check() {
 # - unsupported_method, allow_header_conformance: LIST/NAME and LIST/VERB share a route, which takes GET and POST.
 fuzz() {
   local excluded='alerts/(webhook|test|email|test-email)|cluster/(add|replace)'
-  excluded+='|backup-targets/(create|change)|peers/(invite|add|change)'
+  excluded+='|backup-targets/(create|change)|peers/(invite|add|change)|gateways/enable'
   local checks=not_a_server_error,ignored_auth,status_code_conformance
   checks+=,content_type_conformance,response_schema_conformance
   (cd "$cluster_dir" && schemathesis run "$1" --url "$url" --header "Authorization: Bearer $ADMIN_KEY" \

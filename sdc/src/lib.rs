@@ -1,7 +1,7 @@
-//! The storage data client: exposes the cluster's volumes as NBD exports.
+//! The storage data client: exposes the cluster's volumes as NBD exports and NVMe namespaces.
 //!
-//! Reading order: [`block`] (the interface between front end and engine), [`nbd`] (the front end: sockets and
-//! protocol), [`engine`] (splitting, routing, sessions, retries), `socket_read_and_writev` (used by both),
+//! Reading order: [`block`] (the interface between front end and engine), [`nbd`] and [`nvme`] (the front
+//! ends), [`engine`] (splitting, routing, sessions, retries), `socket_read_and_writev` (used by all three),
 //! `volume_encryption` (volume encryption), `attach` (attached block devices), [`daemon`] (the process), [`metrics`].
 
 mod attach;
@@ -10,6 +10,7 @@ pub mod daemon;
 pub mod engine;
 pub mod metrics;
 pub mod nbd;
+pub mod nvme;
 mod testing;
 mod volume_encryption;
 

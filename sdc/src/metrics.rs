@@ -3,8 +3,10 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
 
+use pflex_common::telemetry::latency_histogram::{Histogram, Snapshot};
 use pflex_common::telemetry::metrics::{Readings, VOLUME};
 use pflex_proto::ids::VolumeId;
 
@@ -41,32 +43,30 @@ pflex_common::instruments! {
     SERVERS_UNREACHED: UpDownCounter = "pflex.sdc.server.unreached", "{server}", [];
 }
 
-/// Publishes a volume's IO counters, whether or not it is still mapped.
-pub(crate) fn publish_volume(
-    readings: &mut Readings<'_>,
-    volume: VolumeId,
-    statistics: &Statistics,
-    writes_in_flight: usize,
-) {
+/// Publishes a volume's IO counters, whether or not it is still mapped. Each user comes with its writes in flight.
+pub(crate) fn publish_volume(readings: &mut Readings<'_>, volume: VolumeId, users: &[(&Statistics, usize)]) {
     let id: &dyn fmt::Display = &volume;
-    let [_, _, read_bytes, written_bytes] = statistics.counters();
-    readings.put(&IO_TRANSFERRED, [id, &"read"], read_bytes);
-    readings.put(&IO_TRANSFERRED, [id, &"write"], written_bytes);
-    readings.put(&IO_FAILED, [id], statistics.errors.load(Relaxed));
-    readings.put(&IO_RETRIED, [id], statistics.retries.load(Relaxed));
-    readings.put(&IO_LONGEST_STALL, [id], statistics.longest_stall().as_secs_f64());
-    readings.put(&WRITES_ACTIVE, [id], to_i64(writes_in_flight));
+    let sum = |of: fn(&Statistics) -> &AtomicU64| users.iter().map(|(it, _)| of(it).load(Relaxed)).sum::<u64>();
+    readings.put(&IO_TRANSFERRED, [id, &"read"], sum(|it| &it.read_bytes));
+    readings.put(&IO_TRANSFERRED, [id, &"write"], sum(|it| &it.written_bytes));
+    readings.put(&IO_FAILED, [id], sum(|it| &it.errors));
+    readings.put(&IO_RETRIED, [id], sum(|it| &it.retries));
+    let longest_stall = users.iter().map(|(it, _)| it.longest_stall()).max().unwrap_or_default();
+    readings.put(&IO_LONGEST_STALL, [id], longest_stall.as_secs_f64());
+    readings.put(&WRITES_ACTIVE, [id], to_i64(users.iter().map(|(_, writes)| writes).sum()));
 }
 
-/// Publishes a mapped volume's latency and QoS throttling metrics.
-pub(crate) fn publish_mapping(readings: &mut Readings<'_>, volume: VolumeId, usage: &Arc<Usage>) {
+/// Publishes the latency and QoS throttling metrics of a volume's mappings.
+pub(crate) fn publish_mappings(readings: &mut Readings<'_>, volume: VolumeId, usages: &[Arc<Usage>]) {
     let id: &dyn fmt::Display = &volume;
-    readings.put(&IO_DURATION, [id, &"read"], usage.reads.snapshot());
-    readings.put(&IO_DURATION, [id, &"write"], usage.writes.snapshot());
-    readings.put(&IO_DURATION, [id, &"flush"], usage.flushes.snapshot());
-    readings.put(&THROTTLED, [id], usage.throttle.delayed());
-    readings.put(&THROTTLED_TIME, [id], usage.throttle.total_delay());
-    readings.put(&THROTTLED_WAITING, [id], to_i64(usage.throttle.waiting()));
+    let merged = |of: fn(&Usage) -> &Histogram| Snapshot::merge(usages.iter().map(|usage| of(usage).snapshot()));
+    readings.put(&IO_DURATION, [id, &"read"], merged(|usage| &usage.reads));
+    readings.put(&IO_DURATION, [id, &"write"], merged(|usage| &usage.writes));
+    readings.put(&IO_DURATION, [id, &"flush"], merged(|usage| &usage.flushes));
+    let throttles = || usages.iter().map(|usage| &usage.throttle);
+    readings.put(&THROTTLED, [id], throttles().map(|it| it.delayed()).sum::<u64>());
+    readings.put(&THROTTLED_TIME, [id], throttles().map(|it| it.total_delay()).sum::<Duration>());
+    readings.put(&THROTTLED_WAITING, [id], to_i64(throttles().map(|it| it.waiting()).sum()));
 }
 
 /// Publishes the SDC's metrics that belong to no single volume.
@@ -81,8 +81,6 @@ fn to_i64(value: usize) -> i64 {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use pflex_common::telemetry::metrics::{REGISTRY, observe};
 
     use super::*;
@@ -93,9 +91,10 @@ mod tests {
         let id = VolumeId(4_711);
         let _observer = observe({
             let (statistics, usage) = (Arc::clone(&statistics), Arc::clone(&usage));
+            let idle = Usage::new();
             move |readings| {
-                publish_volume(readings, id, &statistics, 3);
-                publish_mapping(readings, id, &usage);
+                publish_volume(readings, id, &[(&statistics, 2), (&Statistics::default(), 1)]);
+                publish_mappings(readings, id, &[Arc::clone(&usage), Arc::clone(&idle)]);
                 publish_process(readings, 2, 1);
             }
         });

@@ -14,6 +14,7 @@ mod health;
 mod help;
 mod label;
 mod log_level;
+mod nvme;
 mod pool;
 mod replication;
 mod settings;
@@ -99,6 +100,12 @@ enum Command {
     Device(topology::device::Args),
     /// Manage storage clients; with --config, run one.
     Sdc(topology::sdc::Args),
+    /// Manage the hosts that attach volumes over NVMe/TCP.
+    #[command(after_help = "Example:\n  pflex host list")]
+    Host(nvme::host::Args),
+    /// Let clients serve volumes to NVMe/TCP hosts.
+    #[command(after_help = "Example:\n  pflex gateway enable sdc1")]
+    Gateway(nvme::gateway::Args),
     /// Manage volumes.
     #[command(
         after_help = "Examples:\n  pflex volume list\n  pflex volume create db --size 10GiB\n  pflex volume map db sdc1"
@@ -272,6 +279,8 @@ fn run(cli: Cli, trace: Trace) -> Result<Exit, Failure> {
             done(env(args.target).block_on(async |env| snapshot::schedule::run(args.verb, env).await))
         }
         Command::Backup(args) => done(env(args.cluster).block_on(async |env| backup::run(args.verb, env).await)),
+        Command::Host(args) => done(env(args.target).block_on(async |env| nvme::host::run(args.verb, env).await)),
+        Command::Gateway(args) => done(env(args.target).block_on(async |env| nvme::gateway::run(args.verb, env).await)),
         Command::Peer(args) => {
             done(env(args.target).block_on(async |env| replication::peer::run(args.verb, env).await))
         }

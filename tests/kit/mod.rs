@@ -162,11 +162,15 @@ impl Cluster {
 
     /// Starts one daemon of the test cluster directly, as an operator would, instead of through `pflex up`.
     pub(crate) fn start_daemon(&self, process: &str) -> Daemon {
+        self.start_daemon_with(process, &[])
+    }
+
+    pub(crate) fn start_daemon_with(&self, process: &str, environment: &[(&str, &str)]) -> Daemon {
         let config = self.dir().join(process).join("config.toml");
         let kind = process.trim_end_matches(|c: char| c.is_ascii_digit());
         let mut command = Command::new(env!("CARGO_BIN_EXE_pflex"));
         command.arg(kind).arg("--config").arg(config).env_clear().stdin(Stdio::null()).stderr(Stdio::null());
-        Daemon(command.spawn().expect("the binary runs"))
+        Daemon(command.envs(environment.iter().copied()).spawn().expect("the binary runs"))
     }
 
     pub(crate) fn kill(&self, process: &str) {

@@ -7,6 +7,7 @@ mod cluster_and_client_fixture;
 #[path = "../kit/mod.rs"]
 mod kit;
 mod migration;
+mod nvme;
 mod openapi;
 mod schedules;
 

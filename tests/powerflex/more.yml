@@ -1,10 +1,11 @@
-# What play.yml leaves out: types that pflex lacks, a new domain and pool, settings of a pool, and a mapped snapshot.
+# What play.yml leaves out: an NVMe host, types that pflex lacks, a new domain and pool, settings of a pool, and a mapped snapshot.
 - hosts: localhost
   connection: local
   gather_facts: false
   vars:
     gateway: &c {hostname: 127.0.0.1, username: admin, password: secret, validate_certs: false, port: "{{ gw_port }}"}
   tasks:
+    - dellemc.powerflex.nvme_host: {<<: *c, nqn: "nqn.2014-08.com.example:{{ run }}", nvme_host_name: "h-{{ run }}"}
     - dellemc.powerflex.info: {<<: *c, gather_subset: [rcg, replication_pair, sdt, nvme_host]}
     - dellemc.powerflex.protection_domain: {<<: *c, protection_domain_name: "d-{{ run }}", state: present}
     - dellemc.powerflex.storagepool:

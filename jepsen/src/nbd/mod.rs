@@ -1,4 +1,4 @@
-//! A small synchronous NBD client: one connection, one request at a time. Fixed newstyle, `NBD_OPT_GO`, simple replies,
+//! A small synchronous NBD client: one connection, usually with one request at a time. Fixed newstyle, `NBD_OPT_GO`, simple replies,
 //! READ, WRITE, FLUSH and TRIM (NBD protocol document, "Newstyle negotiation" and "Transmission phase").
 //!
 //! The caller decides whether a failed request may have executed; [`NbdError`] says at which stage it failed.
@@ -139,8 +139,32 @@ impl NbdClient {
         self.request(COMMAND_TRIM, 0, offset, length, &[])
     }
 
+    /// Sends a write of `data`, or else a read of `length` bytes, without waiting for its reply.
+    ///
+    /// # Errors
+    /// If the connection fails.
+    pub fn submit(&mut self, offset: u64, length: u32, data: &[u8]) -> Result<(), NbdError> {
+        self.send(if data.is_empty() { COMMAND_READ } else { COMMAND_WRITE }, 0, offset, length, data).map(drop)
+    }
+
+    /// Receives the next reply. All submitted requests must return `length` bytes.
+    ///
+    /// # Errors
+    /// If the connection or that request fails.
+    pub fn complete(&mut self, length: usize) -> Result<Vec<u8>, NbdError> {
+        self.next_reply()?;
+        let mut data = vec![0; length];
+        self.stream.read_exact(&mut data)?;
+        Ok(data)
+    }
+
     /// Sends an NBD request and reads the header of its reply.
     fn request(&mut self, command: u16, flags: u16, offset: u64, length: u32, data: &[u8]) -> Result<(), NbdError> {
+        let cookie = self.send(command, flags, offset, length, data)?;
+        if self.next_reply()? == cookie { Ok(()) } else { Err(NbdError::Protocol("a reply to another request")) }
+    }
+
+    fn send(&mut self, command: u16, flags: u16, offset: u64, length: u32, data: &[u8]) -> Result<u64, NbdError> {
         self.cookie += 1;
         let mut request = Vec::with_capacity(28 + data.len());
         request.extend(REQUEST_MAGIC.to_be_bytes());
@@ -151,15 +175,17 @@ impl NbdClient {
         request.extend(length.to_be_bytes());
         request.extend(data);
         self.stream.write_all(&request)?;
+        Ok(self.cookie)
+    }
+
+    /// Reads the header of a reply, and returns its cookie.
+    fn next_reply(&mut self) -> Result<u64, NbdError> {
         let reply: [u8; 16] = read_array(&mut self.stream)?;
         if u32_at(&reply, 0) != SIMPLE_REPLY_MAGIC {
             return Err(NbdError::Protocol("not a simple reply"));
         }
-        if u64_at(&reply, 8) != self.cookie {
-            return Err(NbdError::Protocol("a reply to another request"));
-        }
         match u32_at(&reply, 4) {
-            0 => Ok(()),
+            0 => Ok(u64_at(&reply, 8)),
             error => Err(NbdError::Request(error)),
         }
     }

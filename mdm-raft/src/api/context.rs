@@ -25,6 +25,7 @@ use super::{
     auth::{denied_request_audit::DeniedRequests, login_throttle::LoginThrottle},
     auth_deadline_middleware, dry_run, error,
     map_watch::MapFeed,
+    nvme::GatewayReports,
     recovery::{forced_promotion_safety_check::Freezes, rollback_detection::RollbackDetector},
     snapshot::{barrier::ServerStreams, schedules::Schedules},
     state_to_protobuf::SoftState,
@@ -92,6 +93,7 @@ struct Inner {
     schedules: Schedules,
     backups: BackupState,
     workers: Workers,
+    gateway_reports: GatewayReports,
     /// Users' commands share it, and the start of an internal snapshot barrier has it alone.
     barrier_turns: tokio::sync::RwLock<()>,
     login_throttle: Mutex<LoginThrottle>,
@@ -133,6 +135,7 @@ impl Api {
             schedules: Schedules::default(),
             backups: BackupState::default(),
             workers: Workers::default(),
+            gateway_reports: GatewayReports::default(),
             barrier_turns: tokio::sync::RwLock::default(),
             login_throttle: Mutex::default(),
             tls_migration: Mutex::default(),
@@ -209,6 +212,10 @@ impl Api {
 
     pub(super) fn workers(&self) -> &Workers {
         &self.0.workers
+    }
+
+    pub(super) fn gateway_reports(&self) -> &GatewayReports {
+        &self.0.gateway_reports
     }
 
     pub(super) fn barrier_turns(&self) -> &tokio::sync::RwLock<()> {

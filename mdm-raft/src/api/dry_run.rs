@@ -55,6 +55,7 @@ const METHODS: &[&str] = &[
     "Cluster/EndRecovery",
     "Cluster/RemoveNode",
     "Cluster/ReplaceNode",
+    "Hosts/DisableGateway",
     "Joining/DeleteToken",
     "Joining/DropAuthority",
     "Recovery/FreezePg",

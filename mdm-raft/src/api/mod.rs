@@ -17,6 +17,7 @@ mod error;
 mod exactly_once_sessions;
 mod health;
 mod map_watch;
+mod nvme;
 mod pagination;
 mod pg_reconfiguration;
 mod rebuild_rpcs_and_snapshot_list;
@@ -40,9 +41,10 @@ use pflex_proto::{
     pb::{
         admin_server::AdminServer, backup_workers_server::BackupWorkersServer, backups_server::BackupsServer,
         cluster_server::ClusterServer, cuts_server::CutsServer, discovery_server::DiscoveryServer,
-        insight_server::InsightServer, joining_server::JoiningServer, lists_server::ListsServer,
-        liveness_server::LivenessServer, log_filters_server::LogFiltersServer, placement_server::PlacementServer,
-        process_server::ProcessServer, properties_server::PropertiesServer, recovery_server::RecoveryServer,
+        gateways_server::GatewaysServer, hosts_server::HostsServer, insight_server::InsightServer,
+        joining_server::JoiningServer, lists_server::ListsServer, liveness_server::LivenessServer,
+        log_filters_server::LogFiltersServer, placement_server::PlacementServer, process_server::ProcessServer,
+        properties_server::PropertiesServer, recovery_server::RecoveryServer,
         refused_tokens_server::RefusedTokensServer, relocation_server::RelocationServer,
         replication_workers_server::ReplicationWorkersServer, replications_server::ReplicationsServer,
         sessions_server::SessionsServer, snapshots_server::SnapshotsServer,
@@ -120,6 +122,8 @@ pub async fn routes(api: &Api) -> Result<Routes, tonic_reflection::server::Error
         ReplicationsServer: MAX_SMALL_REQUEST_BYTES,
         ReplicationWorkersServer: MAX_SMALL_REQUEST_BYTES,
         TransferWorkersServer: MAX_LIST_REQUEST_BYTES,
+        HostsServer: MAX_SMALL_REQUEST_BYTES,
+        GatewaysServer: MAX_SMALL_REQUEST_BYTES,
         RecoveryServer: MAX_LIST_REQUEST_BYTES,
         ClusterServer: MAX_SMALL_REQUEST_BYTES,
         UsersServer: MAX_SMALL_REQUEST_BYTES,

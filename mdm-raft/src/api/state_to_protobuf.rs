@@ -90,7 +90,14 @@ pub(crate) fn device(device: &Device) -> pb::Device {
 
 pub(crate) fn sdc(sdc: &Sdc) -> pb::Sdc {
     let addresses = sdc.registration.as_ref().map(|registration| addresses(&registration.addresses));
-    pb::Sdc { id: sdc.id.get(), name: sdc.name.clone(), addresses, approved: sdc.approved }
+    let host = sdc.nvme_host.as_ref().map(|host| pb::NvmeRole {
+        is_gateway: false,
+        is_host: true,
+        gateway_id: host.claim.as_ref().map_or(0, |claim| claim.gateway_id),
+        claims: host.claims,
+    });
+    let nvme = host.or(sdc.nvme_gateway.as_ref().map(|_| pb::NvmeRole { is_gateway: true, ..Default::default() }));
+    pb::Sdc { id: sdc.id.get(), name: sdc.name.clone(), addresses, approved: sdc.approved, nvme }
 }
 
 pub(crate) fn pg(pg: &Pg) -> pb::Pg {
@@ -292,7 +299,7 @@ impl SoftState<'_> {
 /// Lists all components in the discovery registry.
 pub(crate) fn components(state: &State, soft_state: &SoftState<'_>) -> Vec<pb::Component> {
     let sds = state.all_sds().map(|sds| sds_component(state, soft_state, sds));
-    let sdcs = state.all_sdcs().map(|sdc| sdc_component(state, soft_state, sdc));
+    let sdcs = state.all_client_daemons().map(|sdc| sdc_component(state, soft_state, sdc));
     let nodes = state
         .all_nodes()
         .map(|node| component_row(state, soft_state, node.component, &node.name, Some(&node.registration)));
@@ -310,7 +317,8 @@ pub(crate) fn sds_component(state: &State, soft_state: &SoftState<'_>, sds: &Sds
 
 pub(crate) fn sdc_component(state: &State, soft_state: &SoftState<'_>, sdc: &Sdc) -> pb::Component {
     let component = Component { kind: Kind::Sdc, id: sdc.id.get() };
-    component_row(state, soft_state, component, &sdc.name, sdc.registration.as_ref())
+    let row = component_row(state, soft_state, component, &sdc.name, sdc.registration.as_ref());
+    if sdc.nvme_host.is_some() { pb::Component { status: "NVME-HOST".to_owned(), ..row } } else { row }
 }
 
 fn component_row(

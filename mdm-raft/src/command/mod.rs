@@ -46,7 +46,7 @@ impl Body {
         match self {
             Self::ReportCatalog(_) => CATALOG_VERSION,
             Self::RewrapKeys(_) | Self::ChangePolicy(_) | Self::SetPoolThresholds(_) | Self::SetClusterName(_) => 9,
-            Self::Backup(_) | Self::Replication(_) => 9,
+            Self::Backup(_) | Self::Replication(_) | Self::Nvme(_) => 9,
             Self::UndeleteVolume(_) => CALENDAR_VERSION,
             Self::SetPolicy(set) if set.calendar.is_some() || set.remove_calendar => CALENDAR_VERSION,
             Self::MapVolume(map) if map.records_identity => MAPPING_IDENTITY_VERSION,

@@ -18,6 +18,7 @@ mod check;
 mod map_events;
 pub mod model;
 mod name_index;
+mod nvme;
 pub mod object_limit_constants;
 mod object_lookup;
 mod pg_activation;
@@ -148,6 +149,7 @@ pub struct State {
     peers: Tracked<model::Peer>,
     peer_keys: Tracked<model::PeerKeys>,
     replications: Tracked<model::Replication>,
+    host_secrets: Tracked<model::HostSecrets>,
     /// Indexes from object names to ids, derived from the tables after each apply and at load.
     names: NameIndex,
     /// Per-pool totals such as capacity, derived from the tables and never stored.
@@ -160,7 +162,7 @@ macro_rules! each_table {
         each_table!(@ $state, $table => $code; config secrets sessions outcomes domains pools fault_sets sds devices
             sdcs nodes history metadata health heartbeats metrics pgs volumes trees barriers policies reported_trees catalog_parts jobs
             mappings properties tokens bad_tokens events pg_reports users passwords credentials authorities authority_keys join_tokens
-            backups peers peer_keys replications);
+            backups peers peer_keys replications host_secrets);
     }};
     (@ $state:expr, $table:ident => $code:expr; $($field:ident)*) => {
         $({ let $table = &mut $state.$field; $code; })*
@@ -226,6 +228,7 @@ impl State {
             Table::Authorities => self.authorities.load(key, value),
             Table::AuthorityKeys => self.authority_keys.load(key, value),
             Table::JoinTokens if rows::replication::is_peer_keys(key) => self.peer_keys.load(key, value),
+            Table::JoinTokens if rows::replication::is_host_secrets(key) => self.host_secrets.load(key, value),
             Table::JoinTokens => self.join_tokens.load(key, value),
         }
     }

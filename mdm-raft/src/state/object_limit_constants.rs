@@ -14,6 +14,14 @@ pub const MAX_SDS: usize = 2_048;
 pub const MAX_DEVICES: usize = 16_384;
 /// Maximum number of clients (SDCs).
 pub const MAX_SDCS: usize = 8_192;
+/// NVMe hosts, which also count as clients. Every gateway knows all of them.
+pub const MAX_HOSTS: usize = 1_024;
+/// NVMe gateways. Each has 1,000 of a host's 65,520 controller ids.
+pub const MAX_GATEWAYS: usize = 64;
+/// Volumes of one NVMe host, and the highest NSID.
+pub const MAX_NAMESPACES: u32 = 1_024;
+/// Claims of one NVMe host. The count has 24 bits in the ids of writes.
+pub const MAX_CLAIMS: u32 = (1 << 24) - 2;
 /// Maximum number of registered MDMs and web consoles.
 pub const MAX_NODES: usize = 1_024;
 /// MDM ids ever used; each replaced MDM adds one.

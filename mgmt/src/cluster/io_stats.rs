@@ -73,7 +73,15 @@ impl IoReader {
         let fetch_stats = async |channel| {
             SdcManagementClient::new(channel).max_decoding_message_size(MAX_STATS_BYTES).stats(SdcStatsRequest {}).await
         };
-        let answers = self.ports.query(components, tls, fetch_stats).await;
+        let mut answers = self.ports.query(components, tls, fetch_stats).await;
+        // A gateway answers for its NVMe hosts, which are clients too.
+        let hosts: Vec<_> =
+            answers.replies.iter_mut().flat_map(|(_, stats)| std::mem::take(&mut stats.hosts)).collect();
+        answers.replies.extend(
+            hosts.into_iter().map(|host| {
+                (host.name, SdcStats { sdc_id: host.host_id, volumes: host.volumes, ..SdcStats::default() })
+            }),
+        );
         self.aggregate(&answers)
     }
 

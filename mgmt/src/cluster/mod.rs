@@ -21,6 +21,6 @@ pub(crate) use io_stats::{Attachments, IoTotals, Rate, Traffic, VolumeIo};
 pub(crate) use mdm_calls_as_user::{Caller, MAX_RESPONSE_BYTES, explain, is_logged_out, mdm_read, mdm_write};
 pub(crate) use offsite::{Offsite, is_unfinished};
 pub(crate) use polling_loop::{ClusterView, MAX_QUEUED_NOTIFICATIONS, Monitor, POLL_CALL_TIMEOUT};
-pub(crate) use state_snapshot::ClusterPoll;
+pub(crate) use state_snapshot::{ClusterPoll, is_serving};
 pub(crate) use stats_collector::ComponentStats;
 pub(crate) use volume_moves::VolumeMove;

@@ -124,6 +124,11 @@ impl ClusterPoll {
     }
 }
 
+/// Whether a client's volumes can be used. An NVMe host has no daemon that could be down.
+pub(crate) fn is_serving(client: &SdcRow) -> bool {
+    client.status == "ACTIVE" || client.sdc.as_ref().and_then(|sdc| sdc.nvme).is_some_and(|role| role.is_host)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -29,11 +29,12 @@ pub(super) enum Kind {
     SnapshotPolicy = 0xf9,
     SnapshotGroup = 0xfa,
     Mdm = 0xfb,
+    Sdt = 0xfc,
 }
 
 impl Kind {
     /// The PowerFlex object kinds whose instances can be listed under `/api`.
-    const LISTED: [Self; 10] = [
+    const LISTED: [Self; 11] = [
         Self::System,
         Self::ProtectionDomain,
         Self::StoragePool,
@@ -44,6 +45,7 @@ impl Kind {
         Self::Volume,
         Self::VTree,
         Self::SnapshotPolicy,
+        Self::Sdt,
     ];
 
     /// Parses a PowerFlex object type from a URL path, including the short forms that OpenStack uses.
@@ -51,7 +53,7 @@ impl Kind {
         match word {
             "Domain" => Some(Self::ProtectionDomain),
             "Pool" => Some(Self::StoragePool),
-            "Client" => Some(Self::Sdc),
+            "Client" | "Host" => Some(Self::Sdc),
             _ => Self::LISTED.into_iter().find(|kind| kind.to_string() == word),
         }
     }
@@ -93,7 +95,7 @@ impl Kind {
             Self::FaultSet => EntityKind::FaultSet,
             Self::Sds => EntityKind::Sds,
             Self::Device => EntityKind::Device,
-            Self::Sdc => EntityKind::Sdc,
+            Self::Sdc | Self::Sdt => EntityKind::Sdc,
             Self::Volume => EntityKind::Volume,
             Self::SnapshotPolicy => EntityKind::Schedule,
             Self::System | Self::VTree | Self::SnapshotGroup | Self::Mdm => EntityKind::Unspecified,

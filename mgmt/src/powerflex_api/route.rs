@@ -10,8 +10,8 @@ use super::{
 };
 
 /// PowerFlex types that pflex does not have. Their lists are empty, so that a full inventory succeeds.
-const ABSENT_TYPES: [&str; 8] =
-    ["AccelerationPool", "Sdt", "Sdr", "Host", "ReplicationConsistencyGroup", "ReplicationPair", "PeerMdm", "User"];
+const ABSENT_TYPES: [&str; 7] =
+    ["AccelerationPool", "Sdr", "NvmeController", "ReplicationConsistencyGroup", "ReplicationPair", "PeerMdm", "User"];
 
 #[derive(Debug, PartialEq)]
 pub(super) enum Route {
@@ -29,6 +29,7 @@ pub(super) enum Route {
 pub(super) enum Query {
     List(Kind),
     EmptyList,
+    NvmeHosts,
     One(Id),
     Related(Id, String),
     IdByName(Kind, String),
@@ -46,6 +47,7 @@ pub(super) enum Query {
 #[derive(Debug, PartialEq)]
 pub(super) enum Change {
     Create(Kind),
+    CreateHost,
     /// A PowerFlex action on an object, or on the System (the cluster) if there is no id.
     Action(Option<Id>, String),
 }
@@ -85,6 +87,7 @@ fn parse_get(parts: &[&str]) -> Result<Option<Query>> {
         ["types", word, "instances"] | ["instances", _, "relationships", word] if ABSENT_TYPES.contains(word) => {
             Query::EmptyList
         }
+        ["types", "Host", "instances"] => Query::NvmeHosts,
         ["types", word, "instances"] => Query::List(kind(word)?),
         ["types", word, "instances", key] => match (kind(word)?, key.split_once("::")) {
             // OpenStack's os-brick percent-encodes names twice. No name has a percent sign, so decoding twice is always
@@ -101,6 +104,7 @@ fn parse_get(parts: &[&str]) -> Result<Option<Query>> {
 
 fn parse_post(parts: &[&str]) -> Result<Option<Route>> {
     Ok(Some(match parts {
+        ["types", "Host", "instances"] => Route::Change(Change::CreateHost),
         ["types", word, "instances"] => Route::Change(Change::Create(kind(word)?)),
         ["types", word, "instances", "action", action] => Route::Read(match *action {
             "queryIdByKey" => Query::IdByKey(kind(word)?),

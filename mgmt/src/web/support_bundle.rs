@@ -36,7 +36,7 @@ const TIMEOUT: Duration = Duration::from_secs(45);
 /// How far the metrics go back; the command line's default.
 const HISTORY_S: u64 = 6 * 3_600;
 /// The lists in a bundle. Users, keys and tokens are left out, as on the command line.
-const LISTS: [List; 19] = [
+const LISTS: [List; 21] = [
     List::Members,
     List::Events,
     List::DOMAINS,
@@ -45,6 +45,8 @@ const LISTS: [List; 19] = [
     List::Servers,
     List::Devices,
     List::Clients,
+    List::Hosts,
+    List::Gateways,
     List::Rebuilds,
     List::SETTINGS,
     List::Limits,

@@ -15,11 +15,11 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 
-use super::{InternalVolumes, wrapping_key_reload::WrappingKeys};
+use super::{InternalVolumes, nvme_gateway::ActiveHosts, wrapping_key_reload::WrappingKeys};
 use crate::{
     block::{Export, ExportInfo, ExportSummary, Exports, MINIMUM_BLOCK_SIZE, OpenError},
     engine::{
-        Engine, TokenKeeper, VolumeSpec,
+        Engine, TokenKeeper, Volume, VolumeSpec,
         qos_and_stats_backend::{MeteredBackend, Usage},
         split_into_chunks::Layout,
     },
@@ -75,6 +75,7 @@ pub struct MappedVolumes {
     /// Unwraps the keys of encrypted volumes.
     keys: WrappingKeys,
     internal: Arc<InternalVolumes>,
+    hosts: ActiveHosts,
 }
 
 /// Returns what the IO engine needs to know about a volume.
@@ -100,8 +101,10 @@ pub(super) async fn follow(volumes: Arc<MappedVolumes>, mut watcher: Watcher, sh
 
 impl MappedVolumes {
     pub(super) fn new(engine: Arc<Engine>, keeper: Arc<TokenKeeper>, sdc: SdcId, keys: WrappingKeys) -> Self {
+        let hosts = ActiveHosts::default();
         Self {
-            internal: Arc::new(InternalVolumes::new(Arc::clone(&engine), Arc::clone(&keeper), sdc)),
+            internal: Arc::new(InternalVolumes::new(Arc::clone(&engine), Arc::clone(&keeper), sdc, hosts.clone())),
+            hosts,
             engine,
             keeper,
             sdc,
@@ -121,6 +124,23 @@ impl MappedVolumes {
 
     pub(super) const fn internal(&self) -> &Arc<InternalVolumes> {
         &self.internal
+    }
+
+    pub(super) const fn client_id(&self) -> SdcId {
+        self.sdc
+    }
+
+    pub(super) fn client_name(&self) -> String {
+        self.map().sdcs.get(&self.sdc).map(|sdc| sdc.name.clone()).unwrap_or_default()
+    }
+
+    pub(super) const fn hosts(&self) -> &ActiveHosts {
+        &self.hosts
+    }
+
+    /// Returns the volumes of this client's applications, and those of its NVMe hosts.
+    pub(super) fn application_volumes(&self) -> Vec<Arc<Volume>> {
+        [self.engine.volumes(), self.hosts.volumes()].concat()
     }
 
     /// Applies a cluster map. Routes to the primaries are updated first, so that a new volume is usable at once.
@@ -291,8 +311,12 @@ impl MappedVolumes {
         }
     }
 
-    /// Returns what `find` finds within [`NAME_GRACE`].
-    async fn wait_for(&self, find: impl Fn() -> Option<MappedVolume>) -> Option<MappedVolume> {
+    /// Returns what `find` finds within `limit`.
+    pub(super) async fn wait_for(
+        &self,
+        limit: Duration,
+        find: impl Fn() -> Option<MappedVolume>,
+    ) -> Option<MappedVolume> {
         let mut changes = self.subscribe();
         let found = async {
             loop {
@@ -302,7 +326,7 @@ impl MappedVolumes {
                 changes.changed().await.ok()?;
             }
         };
-        tokio::time::timeout(NAME_GRACE, found).await.ok().flatten()
+        tokio::time::timeout(limit, found).await.ok().flatten()
     }
 
     /// Opens a handle on a volume, and returns it with its token from `Volume::session`. `None` if the volume has just
@@ -410,7 +434,8 @@ impl Exports for MappedVolumes {
     }
 
     async fn open(&self, name: &str) -> Result<Export<MeteredBackend>, OpenError> {
-        let mapped = self.wait_for(|| self.find(name)).await.ok_or_else(|| self.unknown_export_error(name))?;
+        let mapped =
+            self.wait_for(NAME_GRACE, || self.find(name)).await.ok_or_else(|| self.unknown_export_error(name))?;
         let refused = |reason| OpenError::Refused { name: mapped.info.name.clone(), reason };
         let cipher = self.cipher_with_reload(&mapped).await.map_err(refused)?;
         let unmapped = || OpenError::Unknown { name: name.to_owned() };

@@ -1,5 +1,6 @@
 //! The control and management planes: health on both, counters on the second. Read only.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
@@ -13,7 +14,7 @@ use pflex_common::telemetry::metrics::{Observer, observe};
 use pflex_common::telemetry::rpc::ServerLayer;
 use pflex_proto::ids::SdcId;
 use pflex_proto::pb::sdc_management_server::{SdcManagement, SdcManagementServer};
-use pflex_proto::pb::{DESCRIPTORS, Latency, LatencyBucket, SdcStats, SdcStatsRequest, VolumeStats};
+use pflex_proto::pb::{DESCRIPTORS, HostStats, Latency, LatencyBucket, SdcStats, SdcStatsRequest, VolumeStats};
 use tokio::sync::watch;
 use tonic::transport::Server;
 use tonic::{Request, Response, Status};
@@ -116,22 +117,38 @@ impl Management {
     pub(super) fn publish(&self) -> Observer {
         let (volumes, nbd, unreachable) = (Arc::clone(&self.volumes), self.nbd.clone(), self.unreachable.clone());
         observe(move |readings| {
-            for volume in volumes.engine().volumes() {
-                metrics::publish_volume(readings, volume.id(), volume.statistics(), volume.writes_in_flight());
+            // A gateway can have a volume for several hosts, but has one series for it.
+            let all = volumes.application_volumes();
+            let mut by_id = BTreeMap::<_, Vec<_>>::new();
+            for volume in &all {
+                by_id.entry(volume.id()).or_default().push((volume.statistics(), volume.writes_in_flight()));
             }
-            for (volume, (usage, _)) in volumes.usage() {
-                metrics::publish_mapping(readings, volume, &usage);
+            by_id.iter().for_each(|(id, users)| metrics::publish_volume(readings, *id, users));
+            let mut mappings = BTreeMap::<_, Vec<_>>::new();
+            for (id, (usage, _)) in volumes.hosts().all().iter().chain([&volumes]).flat_map(|client| client.usage()) {
+                mappings.entry(id).or_default().push(usage);
             }
+            mappings.iter().for_each(|(id, usages)| metrics::publish_mappings(readings, *id, usages));
             let unreachable_count = unreachable.borrow().len();
             metrics::publish_process(readings, nbd.connections(), unreachable_count);
         })
     }
 
-    fn volume_stats(&self, volume: &Volume, (usage, read_only): &(Arc<Usage>, bool)) -> VolumeStats {
+    /// Reports only exported volumes: the IO engine knows a new volume earlier, before its encryption key is checked.
+    fn volumes_of(&self, client: &MappedVolumes) -> Vec<VolumeStats> {
+        let (usage, mut locked) = (client.usage(), client.locked());
+        let exported = |volume: &Arc<Volume>| {
+            let stats = self.volume_stats(client.client_id(), volume, usage.get(&volume.id())?);
+            Some(VolumeStats { key_error: locked.remove(&volume.id()).unwrap_or_default(), ..stats })
+        };
+        client.engine().volumes().iter().filter_map(exported).collect()
+    }
+
+    fn volume_stats(&self, client: SdcId, volume: &Volume, (usage, read_only): &(Arc<Usage>, bool)) -> VolumeStats {
         let (spec, statistics) = (volume.spec(), volume.statistics());
         let counters @ [reads, writes, read_bytes, written_bytes] = statistics.counters();
         let [reads_per_second, writes_per_second, read_bytes_per_second, written_bytes_per_second] =
-            self.rates.per_second(spec.id, counters, tokio::time::Instant::now());
+            self.rates.per_second((client, spec.id), counters, tokio::time::Instant::now());
         let stats = VolumeStats {
             volume_id: spec.id.0,
             name: spec.name.clone(),
@@ -163,7 +180,7 @@ impl Management {
             bandwidth_limit: limits.bandwidth,
             read_only: *read_only,
             connections: usage.connections.load(Ordering::Relaxed),
-            attachment: self.attachments.report(volume),
+            attachment: self.attachments.report(volume).filter(|_| client == self.sdc),
             ..stats
         }
     }
@@ -183,17 +200,25 @@ impl SdcManagement for Management {
             // count.
             self.volumes.keys().reload().await;
         }
-        let (usage, mut locked) = (self.volumes.usage(), self.volumes.locked());
-        // Report only exported volumes: the IO engine knows a new volume earlier, before its encryption key is checked.
-        let exported = |volume: &Arc<Volume>| {
-            let key_error = locked.remove(&volume.id()).unwrap_or_default();
-            Some(VolumeStats { key_error, ..self.volume_stats(volume, usage.get(&volume.id())?) })
+        let volumes = self.volumes_of(&self.volumes);
+        let host = |host: &Arc<MappedVolumes>| HostStats {
+            host_id: host.client_id().0,
+            name: host.client_name(),
+            volumes: self.volumes_of(host),
         };
-        let volumes = self.volumes.engine().volumes().iter().filter_map(exported).collect();
+        let hosts = self.volumes.hosts().all().iter().map(host).collect();
         let uptime_ms = self.started.elapsed().as_millis() as u64;
         let connections = self.nbd.connections() as u64;
         let resumed = self.resumed.load(Ordering::Relaxed);
         let max_connections = self.nbd.limits().max_connections as u64;
-        Ok(Response::new(SdcStats { sdc_id: self.sdc.0, volumes, uptime_ms, connections, resumed, max_connections }))
+        Ok(Response::new(SdcStats {
+            sdc_id: self.sdc.0,
+            volumes,
+            uptime_ms,
+            connections,
+            resumed,
+            max_connections,
+            hosts,
+        }))
     }
 }

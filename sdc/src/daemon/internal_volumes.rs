@@ -15,6 +15,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
 use super::exports::volume_spec;
+use super::nvme_gateway::ActiveHosts;
 use crate::engine::{
     Engine, TokenKeeper, Volume,
     volume::{AdmitAll, VolumeBackend},
@@ -41,6 +42,7 @@ pub struct InternalVolumes {
     engine: Arc<Engine>,
     keeper: Arc<TokenKeeper>,
     sdc: SdcId,
+    hosts: ActiveHosts,
     mapped: watch::Sender<HashMap<VolumeId, Mapped>>,
 }
 
@@ -61,8 +63,8 @@ struct TokenTerms {
 }
 
 impl InternalVolumes {
-    pub(super) fn new(engine: Arc<Engine>, keeper: Arc<TokenKeeper>, sdc: SdcId) -> Self {
-        Self { engine, keeper, sdc, mapped: watch::Sender::default() }
+    pub(super) fn new(engine: Arc<Engine>, keeper: Arc<TokenKeeper>, sdc: SdcId, hosts: ActiveHosts) -> Self {
+        Self { engine, keeper, sdc, hosts, mapped: watch::Sender::default() }
     }
 
     /// Waits until the cluster map shows the volume as mapped to this client, and opens it. Cancel-safe.
@@ -75,13 +77,13 @@ impl InternalVolumes {
         InternalVolume { backend, size: terms.size, pool_devices: *pool_devices, session, unmapped: unmapped.clone() }
     }
 
-    /// Returns a number that changes whenever an application on this client completes a read or write.
+    /// Returns a number that changes whenever an application on this client, or an NVMe host, completes a read or write.
     pub fn application_requests(&self) -> u64 {
         let requests = |volume: &Arc<Volume>| {
             let statistics = volume.statistics();
             statistics.reads.load(Ordering::Relaxed) + statistics.writes.load(Ordering::Relaxed)
         };
-        self.engine.volumes().iter().map(requests).sum()
+        self.engine.volumes().iter().chain(&self.hosts.volumes()).map(requests).sum()
     }
 
     /// Closes the volumes that `map` no longer has as internal volumes of this client.

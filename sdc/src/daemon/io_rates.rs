@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use pflex_common::shutdown::Shutdown;
-use pflex_proto::ids::VolumeId;
+use pflex_proto::ids::{SdcId, VolumeId};
 use tokio::time::Instant;
 
 use super::MappedVolumes;
@@ -17,8 +17,11 @@ const MAX_SAMPLES: usize = 10;
 /// Counters of a volume: reads, writes, bytes read, bytes written.
 pub(super) type Counters = [u64; 4];
 
+/// A volume, and the client or NVMe host that uses it.
+type Key = (SdcId, VolumeId);
+
 /// The IO counters of all mapped volumes at one instant, from which IO rates are computed.
-type Sample = (Instant, HashMap<VolumeId, Counters>);
+type Sample = (Instant, HashMap<Key, Counters>);
 
 /// The recent samples of the volumes' IO counters, from which rates are computed. Clones share them.
 #[derive(Clone, Debug, Default)]
@@ -33,13 +36,17 @@ impl Rates {
                 () = shutdown.cancelled() => return,
                 _now = period.tick() => {}
             }
-            let volumes = volumes.engine().volumes();
-            let seen = volumes.iter().map(|volume| (volume.id(), volume.statistics().counters()));
-            self.record_sample(Instant::now(), seen.collect());
+            let mut seen = HashMap::new();
+            for client in volumes.hosts().all().iter().chain([&volumes]) {
+                for volume in client.engine().volumes() {
+                    seen.insert((client.client_id(), volume.id()), volume.statistics().counters());
+                }
+            }
+            self.record_sample(Instant::now(), seen);
         }
     }
 
-    fn record_sample(&self, now: Instant, seen: HashMap<VolumeId, Counters>) {
+    fn record_sample(&self, now: Instant, seen: HashMap<Key, Counters>) {
         let mut samples = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if samples.len() >= MAX_SAMPLES {
             samples.pop_front();
@@ -49,7 +56,7 @@ impl Rates {
 
     /// Returns a volume's per-second rates given its current counters. A volume absent from the oldest sample starts at
     /// zero.
-    pub(super) fn per_second(&self, volume: VolumeId, counters: Counters, now: Instant) -> [f64; 4] {
+    pub(super) fn per_second(&self, volume: Key, counters: Counters, now: Instant) -> [f64; 4] {
         let samples = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let Some((began, seen)) = samples.front() else { return [0.0; 4] };
         let before = seen.get(&volume).copied().unwrap_or_default();
@@ -64,7 +71,7 @@ mod tests {
 
     #[test]
     fn rates_cover_the_last_ten_samples() {
-        let (rates, start, volume) = (Rates::default(), Instant::now(), VolumeId(1));
+        let (rates, start, volume) = (Rates::default(), Instant::now(), (SdcId(1), VolumeId(1)));
         assert_eq!(rates.per_second(volume, [5; 4], start), [0.0; 4]);
         for second in 0..30_u64 {
             // The counter rises by 100 a second, and by 200 from the 20th second on.
@@ -73,6 +80,10 @@ mod tests {
         }
         let now = start + Duration::from_secs(30);
         assert_eq!(rates.per_second(volume, [4_000, 0, 4_000, 1], now), [200.0, 0.0, 200.0, 0.0]);
-        assert_eq!(rates.per_second(VolumeId(2), [100, 0, 0, 0], now)[0], 10.0, "a new volume starts at zero");
+        assert_eq!(
+            rates.per_second((SdcId(1), VolumeId(2)), [100, 0, 0, 0], now)[0],
+            10.0,
+            "a new volume starts at zero"
+        );
     }
 }

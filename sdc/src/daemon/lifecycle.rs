@@ -22,12 +22,12 @@ use tokio_rustls::rustls::ServerConfig;
 use tracing::{info, warn};
 
 use super::{
-    Embedding, MappedVolumes, NbdTls, SdcConfig, SdcError, Worker, WorkerInputs,
+    Embedding, HostClients, MappedVolumes, NbdTls, SdcConfig, SdcError, Worker, WorkerInputs,
     cluster_id_and_boot_count::State,
     detect_unreachable_sds, exports, health_and_stats_services, io_rates,
     io_runtime_and_ports::DataPlane,
     mdm_requests::{self, Addresses},
-    offline_cache,
+    nvme_gateway, offline_cache,
     wrapping_key_reload::WrappingKeys,
 };
 use crate::{
@@ -117,6 +117,13 @@ pub(super) async fn serve(
     }
 
     let server = nbd_server(&config, &tls, certificates, Arc::clone(&volumes));
+    let hosts = HostClients {
+        mdm: client.clone(),
+        cluster: identity.cluster,
+        gateway: Arc::clone(&volumes),
+        map: watcher.clone(),
+        tls: tls.clone(),
+    };
     let takeover = Takeover::default();
     let resumed = Arc::new(AtomicBool::new(cache.is_some()));
     let follower = TaskInputs {
@@ -166,6 +173,9 @@ pub(super) async fn serve(
     }
     if let Some(unix) = unix {
         serving.push(data.runtime().spawn(server.serve_unix(unix, shutdown.clone())));
+    }
+    if embedding.is_none() {
+        serving.push(data.runtime().spawn(nvme_gateway::run(hosts, config.busy_poll, shutdown.clone())));
     }
     health_and_stats_services::set_serving(&health).await;
     if let Some(worker) = worker {

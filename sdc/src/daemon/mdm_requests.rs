@@ -230,9 +230,10 @@ pub(super) struct LeaderTokens {
     client: MdmClient,
     identity: Identity,
     takeover: Takeover,
-    cache_writer: Arc<CacheWriter>,
     volumes: Arc<MappedVolumes>,
-    attachments: Arc<Attachments>,
+    /// Both are `None` for an NVMe host, which has no offline start and no attached devices.
+    cache_writer: Option<Arc<CacheWriter>>,
+    attachments: Option<Arc<Attachments>>,
 }
 
 impl LeaderTokens {
@@ -246,11 +247,25 @@ impl LeaderTokens {
         volumes: Arc<MappedVolumes>,
         attachments: Arc<Attachments>,
     ) -> Self {
-        Self { client, identity, takeover, cache_writer, volumes, attachments }
+        Self { client, identity, takeover, volumes, cache_writer: Some(cache_writer), attachments: Some(attachments) }
     }
-}
 
-impl LeaderTokens {
+    /// Creates the IO token source of an NVMe host. It signals `takeover` if the host's claim has ended.
+    pub(super) const fn for_host(
+        client: MdmClient,
+        identity: Identity,
+        takeover: Takeover,
+        volumes: Arc<MappedVolumes>,
+    ) -> Self {
+        Self { client, identity, takeover, volumes, cache_writer: None, attachments: None }
+    }
+
+    async fn prepare_for_token(&self, volume: VolumeId, mapping: map::MappingIdentity) {
+        if let Some(attachments) = &self.attachments {
+            attachments.prepare_for_token(volume, mapping).await;
+        }
+    }
+
     async fn request_tokens(&self, volume_ids: Vec<u64>, plans: Vec<IoPlan>) -> anyhow::Result<IssueTokensReply> {
         let call = |connection, id| {
             let (volume_ids, plans) = (volume_ids.clone(), plans.clone());
@@ -286,7 +301,7 @@ impl TokenSource for LeaderTokens {
         }
         for token in &reply.tokens {
             let mapping = map::MappingIdentity::new(token.mapped_epoch, token.writable_epoch);
-            self.attachments.prepare_for_token(VolumeId(token.volume_id), mapping).await;
+            self.prepare_for_token(VolumeId(token.volume_id), mapping).await;
         }
         let issued = reply.tokens.into_iter().map(|token| {
             let key = <[u8; KEY_SIZE]>::try_from(&token.token_key[..])
@@ -294,7 +309,9 @@ impl TokenSource for LeaderTokens {
             Ok(VolumeToken { volume: VolumeId(token.volume_id), signed: token.token, key: TokenKey::from_bytes(key) })
         });
         let issued = issued.collect::<anyhow::Result<Vec<_>>>()?;
-        self.cache_writer.record_tokens(&issued, requested_at);
+        if let Some(cache_writer) = &self.cache_writer {
+            cache_writer.record_tokens(&issued, requested_at);
+        }
         Ok(issued)
     }
 
@@ -315,7 +332,7 @@ impl TokenSource for LeaderTokens {
         );
         for (plan, token) in plans.iter().zip(&reply.planned) {
             let mapping = map::MappingIdentity::new(token.mapped_epoch, token.writable_epoch);
-            self.attachments.prepare_for_token(plan.volume, mapping).await;
+            self.prepare_for_token(plan.volume, mapping).await;
         }
         let planned = reply.planned.into_iter().map(|planned| match planned {
             PlannedToken { token, why, .. } if token.is_empty() => Err(why),
@@ -415,7 +432,7 @@ fn next_report_delay(outcome: Result<pb::HealthReportReply, MdmError>) -> Durati
 
 /// Returns the volumes whose IO has waited longest, for the SDC's health report to the MDM.
 fn waiting_io(volumes: &MappedVolumes, attachments: &Attachments) -> Vec<pb::WaitingIo> {
-    let volumes = volumes.engine().volumes();
+    let volumes = volumes.application_volumes();
     let waiting = volumes.iter().filter_map(|volume| {
         let (waited, why) = attachments.long_disconnection(volume.id()).or_else(|| volume.statistics().long_wait())?;
         Some(pb::WaitingIo { volume_id: volume.id().0, for_ms: waited.as_millis() as u64, why })
@@ -428,7 +445,7 @@ fn waiting_io(volumes: &MappedVolumes, attachments: &Attachments) -> Vec<pb::Wai
 
 fn metrics(HealthReportTask { volumes, attachments, nbd, .. }: &HealthReportTask) -> Vec<Metric> {
     let (mut reads, mut writes, mut retries, mut errors) = (0, 0, 0, 0);
-    for volume in volumes.engine().volumes() {
+    for volume in volumes.application_volumes() {
         let statistics = volume.statistics();
         reads += statistics.reads.load(Ordering::Relaxed);
         writes += statistics.writes.load(Ordering::Relaxed);

@@ -18,6 +18,7 @@ mod io_rates;
 mod io_runtime_and_ports;
 mod lifecycle;
 mod mdm_requests;
+mod nvme_gateway;
 mod offline_cache;
 mod wrapping_key_reload;
 
@@ -37,6 +38,7 @@ pub use config::{ConfigError, ConfigFile, NbdTls, SdcConfig};
 pub(crate) use exports::MappedVolume;
 pub use exports::MappedVolumes;
 pub use internal_volumes::{InternalVolume, InternalVolumes};
+pub(crate) use nvme_gateway::{HostClient, HostClients};
 
 /// Why the SDC process cannot start or must exit.
 #[derive(Debug, thiserror::Error)]

@@ -120,6 +120,21 @@ impl Engine {
     /// Creates an engine whose tasks run on the current tokio runtime. `marks` persists which PGs have unflushed
     /// writes.
     pub fn new(identity: Identity, timeouts: IoTimeouts, routes: Arc<Routes>, marks: UnflushedMarks) -> Arc<Self> {
+        Self::with_stalls(identity, timeouts, routes, marks, Arc::default())
+    }
+
+    /// Creates the engine of an NVMe host. Its stalls count as those of this engine, because they share the network.
+    pub(crate) fn for_host(&self, identity: Identity, routes: Arc<Routes>) -> Arc<Self> {
+        Self::with_stalls(identity, self.timeouts, routes, UnflushedMarks::disabled(), Arc::clone(&self.stalls))
+    }
+
+    fn with_stalls(
+        identity: Identity,
+        timeouts: IoTimeouts,
+        routes: Arc<Routes>,
+        marks: UnflushedMarks,
+        stalls: Arc<io_stall_reports::IoStalls>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             identity,
             timeouts,
@@ -128,7 +143,7 @@ impl Engine {
             operations: write_order_and_op_ids::OperationIds::new(identity.boot),
             marks,
             links: RwLock::default(),
-            stalls: Arc::default(),
+            stalls,
             volumes: Mutex::default(),
             runtime: tokio::runtime::Handle::current(),
         })

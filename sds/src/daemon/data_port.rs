@@ -7,6 +7,7 @@ use bytes::Bytes;
 use pflex_common::{
     certificate::{ProcessIdentity, ProcessRole},
     frame_io::{FrameQueue, FrameReader},
+    map,
     net::{
         ConnectionSlots,
         data_connection::{DetachedStream, accept_data, peer_identity},
@@ -31,16 +32,16 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Accepts connections on the server's data port until the task is aborted.
-pub(super) async fn run(server: Arc<Server>, listener: TcpListener) {
+pub(super) async fn run(server: Arc<Server>, listener: TcpListener, map: map::Watcher) {
     let slots = ConnectionSlots::new(MAX_PENDING_HANDSHAKES);
     loop {
         match listener.accept().await {
             Ok((stream, peer)) => {
                 let Some(slot) = slots.acquire(peer.ip().to_canonical()) else { continue };
-                let server = Arc::clone(&server);
+                let (server, map) = (Arc::clone(&server), map.clone());
                 tokio::spawn(async move {
                     let claimed = tokio::select! {
-                        claimed = handshake(&server, stream) => claimed,
+                        claimed = handshake(&server, &map, stream) => claimed,
                         () = slot.ended() => Err(anyhow::anyhow!("dropped: too many connections await a handshake")),
                     };
                     match claimed {
@@ -80,7 +81,18 @@ fn identity_matches(member: &ProcessIdentity, claimed: &Peer) -> bool {
     (member.role, member.id) == (part, id.into())
 }
 
-async fn handshake(server: &Server, stream: TcpStream) -> anyhow::Result<()> {
+/// Returns the peer whose certificate a connection must have. For an NVMe host that is its present gateway.
+fn certified_peer(claimed: &Peer, map: Option<&map::ClusterMap>) -> Peer {
+    let mut peer = *claimed;
+    if let Peer::Sdc { sdc, .. } = &mut peer
+        && let Some(role) = map.and_then(|map| map.sdcs.get(sdc)?.nvme).filter(|role| role.is_host)
+    {
+        *sdc = role.gateway_id.into();
+    }
+    peer
+}
+
+async fn handshake(server: &Server, map: &map::Watcher, stream: TcpStream) -> anyhow::Result<()> {
     let greeting = async {
         let mut reader = FrameReader::new(accept_data(stream, server.client.tls()).await?);
         let frame = reader.next().await?;
@@ -92,7 +104,8 @@ async fn handshake(server: &Server, stream: TcpStream) -> anyhow::Result<()> {
     let hello: Hello = frame.message()?;
     let request_id = frame.header.request_id;
     let (mut stream, leftover) = reader.into_parts();
-    if let Some(member) = peer_identity(&stream).filter(|member| !identity_matches(member, &hello.peer)) {
+    let expected = certified_peer(&hello.peer, map.borrow().as_deref());
+    if let Some(member) = peer_identity(&stream).filter(|member| !identity_matches(member, &expected)) {
         let why = format!("the peer presented the certificate of {member} but claims to be {:?}", hello.peer);
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, why).into());
     }

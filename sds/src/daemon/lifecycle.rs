@@ -258,7 +258,7 @@ fn start_tasks(
     tasks.spawn(hung_data_thread_watchdog::run(Arc::clone(server)));
     tasks.spawn(health_report_and_stats::sample_rates(Arc::clone(server)));
     tasks.spawn(memory::redistribute(Arc::clone(server)));
-    tasks.spawn(data_port::run(Arc::clone(server), data));
+    tasks.spawn(data_port::run(Arc::clone(server), data, watcher.clone()));
     tasks.spawn(heartbeat::run(Arc::clone(server)));
     tasks.spawn(snapshot_barrier_relay::run(Arc::clone(server)));
     tasks.spawn(health_report_and_stats::report(Arc::clone(server)));

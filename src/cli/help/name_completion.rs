@@ -6,8 +6,8 @@ use std::time::Duration;
 use clap_complete::engine::{ArgValueCandidates, CompletionCandidate};
 use pflex_common::net::TlsContext;
 use pflex_proto::pb::{
-    admin_client::AdminClient, backups_client::BackupsClient, replications_client::ReplicationsClient,
-    snapshots_client::SnapshotsClient, topology_client::TopologyClient,
+    admin_client::AdminClient, backups_client::BackupsClient, hosts_client::HostsClient,
+    replications_client::ReplicationsClient, snapshots_client::SnapshotsClient, topology_client::TopologyClient,
 };
 
 use crate::{
@@ -29,6 +29,7 @@ pub(crate) enum NameKind {
     FaultSets,
     Servers,
     Clients,
+    Hosts,
     Volumes,
     Snapshots,
     Schedules,
@@ -78,6 +79,10 @@ async fn names(session: &Session, kind: NameKind) -> Result<Vec<String>, Failure
         NameKind::Clients => {
             let rows = mdm_read!(session, what, STALE, AdminClient.list_sdcs(request))?.sdcs;
             rows.into_iter().filter_map(|row| row.sdc).map(|sdc| sdc.name).collect()
+        }
+        NameKind::Hosts => {
+            let rows = mdm_read!(session, what, STALE, HostsClient.list(request))?.hosts;
+            rows.into_iter().map(|row| row.name).collect()
         }
         NameKind::Snapshots => {
             crate::cli::snapshot::list(session, STALE, "", None).await?.into_iter().map(|row| row.name).collect()

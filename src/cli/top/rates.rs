@@ -76,16 +76,20 @@ impl Flow {
 #[derive(Debug)]
 pub(super) struct Sample {
     uptime_ms: u64,
-    /// Keyed by the id of the volume or device, so that a rename does not interrupt its rates.
-    parts: BTreeMap<u64, Part>,
+    /// Keyed by the id of the volume or device, so that a rename does not interrupt its rates. The first part of
+    /// the key is the id of the NVMe host that uses the volume, or 0.
+    parts: BTreeMap<(u32, u64), Part>,
 }
 
 impl Sample {
     pub(super) fn of_client(stats: SdcStats) -> Self {
-        let parts = stats.volumes.into_iter().map(|volume| {
+        let own = stats.volumes.into_iter().map(|volume| (0, volume));
+        let of_hosts =
+            stats.hosts.into_iter().flat_map(|host| host.volumes.into_iter().map(move |it| (host.host_id, it)));
+        let parts = own.chain(of_hosts).map(|(host, volume)| {
             let read = Counters::new(volume.reads, volume.read_bytes, &volume.latencies, "read");
             let write = Counters::new(volume.writes, volume.written_bytes, &volume.latencies, "write");
-            (volume.volume_id, Part { name: volume.name, read, write })
+            ((host, volume.volume_id), Part { name: volume.name, read, write })
         });
         Self { uptime_ms: stats.uptime_ms, parts: parts.collect() }
     }
@@ -94,7 +98,7 @@ impl Sample {
         let parts = stats.devices.into_iter().map(|device| {
             let read = Counters::new(device.reads, device.read_bytes, &device.latencies, "client.read");
             let write = Counters::new(device.writes, device.written_bytes, &device.latencies, "client.write");
-            (u64::from(device.device_id), Part { name: format!("{server}/{}", device.device_id), read, write })
+            ((0, u64::from(device.device_id)), Part { name: format!("{server}/{}", device.device_id), read, write })
         });
         Self { uptime_ms: stats.uptime_ms, parts: parts.collect() }
     }

@@ -9,6 +9,7 @@ use super::device_stats::quantile;
 use crate::{
     cli::{
         CommandEnv,
+        nvme::is_host,
         shared::{
             id_to_name_lookup::{list_all, list_named},
             watch_and_stale_flags::ViewArgs,
@@ -33,7 +34,18 @@ pub(crate) async fn show(
         let fresh = view.freshness();
         let request = sdc.as_ref().map_or_else(|| list_all(fresh), |name| list_named(fresh, name));
         let rows = mdm_read!(session, "list clients", fresh, AdminClient.list_sdcs(request))?.sdcs;
-        let answers = futures::future::join_all(rows.iter().map(|row| client_records(row, session.tls()))).await;
+        // The statistics of an NVMe host are at its gateway.
+        let host = rows.first().and_then(|row| row.sdc.as_ref()).filter(|row| sdc.is_some() && is_host(row)).cloned();
+        let rows = match host.as_ref().and_then(|host| host.nvme) {
+            Some(role) => {
+                let mut all = mdm_read!(session, "list clients", fresh, AdminClient.list_sdcs(list_all(fresh)))?.sdcs;
+                all.retain(|row| row.sdc.as_ref().is_some_and(|sdc| sdc.id == role.gateway_id));
+                all
+            }
+            None => rows,
+        };
+        let only = host.map(|host| host.id);
+        let answers = futures::future::join_all(rows.iter().map(|row| client_records(row, only, session.tls()))).await;
         Ok(Document::List("mappings", answers.into_iter().flatten().collect()))
     })
     .await
@@ -53,8 +65,9 @@ pub(crate) async fn volume_stats(session: &Session, volume: &str, sdc: &str) -> 
     stats.volumes.into_iter().find(|row| row.name == volume || Some(row.volume_id) == id)
 }
 
-async fn client_records(row: &SdcRow, tls: &TlsContext) -> Vec<Record> {
-    let Some(sdc) = &row.sdc else { return Vec::new() };
+/// Returns the rows of a client and of the NVMe hosts whose IO it does, or those of `only_host`.
+async fn client_records(row: &SdcRow, only_host: Option<u32>, tls: &TlsContext) -> Vec<Record> {
+    let Some(sdc) = row.sdc.as_ref().filter(|sdc| !is_host(sdc)) else { return Vec::new() };
     let who = format!("client {}", sdc.name);
     let Some(stats) =
         sds_sdc_liveness_probe::for_table(&who, sdc.addresses.as_ref(), tls, sds_sdc_liveness_probe::client).await
@@ -64,7 +77,9 @@ async fn client_records(row: &SdcRow, tls: &TlsContext) -> Vec<Record> {
     if stats.resumed {
         eprintln!("{who}: serving from its saved cluster map and IO tokens; no MDM has answered it yet");
     }
-    stats.volumes.iter().map(|volume| record(&sdc.name, volume)).collect()
+    let own = stats.volumes.iter().filter(|_| only_host.is_none()).map(|volume| record(&sdc.name, volume));
+    let hosts = stats.hosts.iter().filter(|host| only_host.is_none_or(|id| id == host.host_id));
+    own.chain(hosts.flat_map(|host| host.volumes.iter().map(|volume| record(&host.name, volume)))).collect()
 }
 
 fn record(sdc: &str, volume: &VolumeStats) -> Record {

@@ -59,7 +59,7 @@ impl<'a> Client<'a> {
         let mut rows = mdm_read!(session, "find a storage client", FRESH, AdminClient.list_sdcs(named))?.sdcs;
         let is_in_application =
             |row: &SdcRow| row.sdc.iter().flat_map(|sdc| &sdc.addresses).any(|at| at.nbd.is_empty());
-        rows.retain(|row| !is_in_application(row));
+        rows.retain(|row| !is_in_application(row) && !row.sdc.as_ref().is_some_and(crate::cli::nvme::is_host));
         if rows.len() > 1 {
             let here = pflex_common::host_and_process_info::name();
             let is_here =

@@ -12,6 +12,7 @@ use pflex_proto::pb::{Addresses, Volume, admin_client::AdminClient};
 
 use crate::{
     cli::{
+        nvme::is_host,
         shared::id_to_name_lookup::{expect_one, list_named},
         transfer::nbd_client,
     },
@@ -55,6 +56,10 @@ async fn not_served_reason(
     let fresh = Freshness::Linearizable;
     let row =
         expect_one(mdm_read!(session, what, fresh, AdminClient.list_sdcs(list_named(fresh, sdc)))?.sdcs, "sdc", sdc)?;
+    // An NVMe host finds the volume by itself, whenever it is connected.
+    if row.sdc.as_ref().is_some_and(is_host) {
+        return Ok(None);
+    }
     let Addresses { nbd, management, .. } = row.sdc.and_then(|sdc| sdc.addresses).unwrap_or_default();
     if nbd.is_empty() && management.is_empty() {
         return Ok(Some(format!("{sdc} has not registered with the MDMs")));

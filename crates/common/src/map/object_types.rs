@@ -89,6 +89,8 @@ pub struct SdcInfo {
     pub name: String,
     /// Whether the client host is approved, and so may obtain the tokens that authorize volume IO.
     pub approved: bool,
+    /// Set if the client is an NVMe host or gateway.
+    pub nvme: Option<pb::NvmeRole>,
 }
 
 /// What a volume's mapping allows its client to do.
@@ -243,7 +245,7 @@ impl TryFrom<pb::Sdc> for SdcInfo {
     type Error = MalformedMessage;
 
     fn try_from(sdc: pb::Sdc) -> Result<Self, MalformedMessage> {
-        Ok(Self { id: SdcId(sdc.id), name: sdc.name, approved: sdc.approved })
+        Ok(Self { id: SdcId(sdc.id), name: sdc.name, approved: sdc.approved, nvme: sdc.nvme })
     }
 }
 

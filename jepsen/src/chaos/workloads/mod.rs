@@ -6,6 +6,7 @@ mod backup;
 mod filesystem;
 mod lifecycle;
 mod metadata;
+mod nvme;
 mod registers;
 mod replication;
 mod revocation;
@@ -19,12 +20,13 @@ use super::{MetadataGate, journal::Journal};
 use crate::cluster::Access;
 
 /// All workloads.
-pub const ALL: [WorkloadKind; 7] = [
+pub const ALL: [WorkloadKind; 8] = [
     metadata::KIND,
     registers::KIND,
     lifecycle::KIND,
     revocation::KIND,
     filesystem::KIND,
+    nvme::KIND,
     backup::KIND,
     replication::KIND,
 ];

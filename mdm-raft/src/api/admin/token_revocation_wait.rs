@@ -16,7 +16,7 @@ const REVOCATION_TIMEOUT: Duration = Duration::from_millis(1_200);
 impl Api {
     /// Waits up to `REVOCATION_TIMEOUT` for every SDS that may serve the volume to apply `revision`. Returns the names
     /// of those that have not.
-    pub(super) async fn await_revocation(&self, revision: Revision, volume: VolumeId) -> Vec<String> {
+    pub(in crate::api) async fn await_revocation(&self, revision: Revision, volume: VolumeId) -> Vec<String> {
         // Wait for the last revision that changed the cluster map: servers receive no others, and a repeated command
         // changes nothing.
         let revision = revision.min(self.group().map_revision());

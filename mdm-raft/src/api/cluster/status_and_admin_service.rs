@@ -95,6 +95,7 @@ impl Cluster for Api {
             ));
         }
         answer.reasons.extend(self.missing_history().map(|why| critical("cluster".to_owned(), why)));
+        self.add_nvme_reasons(&mut answer.reasons);
         self.add_stalls(&mut answer.reasons);
         answer.health = overall_health(&answer.reasons).to_owned();
         Ok(Response::new(answer))
@@ -232,6 +233,7 @@ impl Api {
         }
         answer.reasons.extend(self.missing_history().map(|why| critical("cluster".to_owned(), why)));
         self.add_transfer_reasons(&mut answer.reasons);
+        self.add_nvme_reasons(&mut answer.reasons);
         self.add_stalls(&mut answer.reasons);
         answer.health = overall_health(&answer.reasons).to_owned();
         answer

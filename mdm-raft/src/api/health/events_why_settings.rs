@@ -190,6 +190,8 @@ fn limits_of(state: &State) -> Vec<pb::Limit> {
         cluster_limit("sds", usage.sds, max::MAX_SDS),
         cluster_limit("devices", usage.devices, max::MAX_DEVICES),
         cluster_limit("sdc", usage.sdcs, max::MAX_SDCS),
+        cluster_limit("nvme hosts", state.all_hosts().count(), max::MAX_HOSTS),
+        cluster_limit("nvme gateways", state.all_gateways().count(), max::MAX_GATEWAYS),
         cluster_limit("mdm and mgmt", usage.nodes, max::MAX_NODES),
         cluster_limit("volumes", usage.volumes, max::MAX_VOLUMES),
         cluster_limit("snapshots that are being taken", state.all_barriers().len(), max::MAX_BARRIERS),

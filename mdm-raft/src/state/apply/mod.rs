@@ -5,6 +5,7 @@ mod auth;
 mod cluster;
 mod health;
 mod internal_volumes;
+mod nvme;
 mod pg;
 mod rebuild;
 mod recovery;
@@ -121,6 +122,7 @@ impl State {
         self.advance_standbys();
         self.follow_backups();
         self.sync_internal_volumes();
+        self.follow_nvme();
         self.update_barriers(revision);
         self.refresh_totals();
         self.update_jobs(Moment { revision, at: log_time, wall_ms: wall_time_ms });
@@ -275,6 +277,7 @@ impl State {
             Body::Join(join) => self.join(context, join),
             Body::Backup(command) => self.apply_backup(context, command),
             Body::Replication(command) => self.apply_replication(context, command),
+            Body::Nvme(command) => self.apply_nvme(context, command),
         }
     }
 

@@ -466,6 +466,7 @@ impl State {
             || self.reported_trees.changes().next().is_some()
             || self.backups.has_changes()
             || self.has_changed_replications()
+            || self.host_secrets.changes().next().is_some()
             || self.catalog_parts.changes().next().is_some()
             || self.mappings.changes().next().is_some()
             || self.properties.changes().next().is_some()

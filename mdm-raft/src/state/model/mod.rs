@@ -13,7 +13,8 @@ mod volume;
 mod volume_backup;
 
 pub use crate::pb::pflex::mdm::rows::v1::{
-    Incoming, IncomingVolume, Peer, PeerKeys, PeerWorker, Point, Replication, ReplicationMember,
+    HostClaim, HostSecrets, Incoming, IncomingVolume, NvmeGateway, NvmeHost, Peer, PeerKeys, PeerWorker, Point,
+    Replication, ReplicationMember,
 };
 pub use audit_event::{Event, EventPart, ObjectEvent, Severity};
 pub use auth::{

@@ -393,7 +393,7 @@ impl Device {
 }
 
 /// A storage data client.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Sdc {
     /// The client's id.
     pub id: SdcId,
@@ -405,4 +405,8 @@ pub struct Sdc {
     pub approved: bool,
     /// The client's name from before a rename, which stays reserved; see [`Sds::former_name`].
     pub former_name: Option<String>,
+    /// Set if the client is an NVMe host. It then has no process, and a gateway does its IO.
+    pub nvme_host: Option<super::NvmeHost>,
+    /// Set if the client is an NVMe gateway.
+    pub nvme_gateway: Option<super::NvmeGateway>,
 }

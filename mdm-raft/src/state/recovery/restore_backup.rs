@@ -63,6 +63,9 @@ pub struct RestoredState {
     pub generation: ClusterGeneration,
 }
 
+/// Covers the claims of an NVMe host since the backup, in case no server's catalog arrives.
+const CLAIMS_SKIPPED_BY_RESTORE: u32 = 1 << 16;
+
 impl State {
     /// How far a restore advances 64-bit counters. The caller advances the Raft term and index by the same amount.
     pub const RESTORE_SKIP: u64 = SKIP;
@@ -247,6 +250,9 @@ impl State {
         for id in sdcs {
             self.sdcs.update(id, |sdc| {
                 sdc.registration.iter_mut().for_each(|registration| registration.process = ProcessId::default());
+                if let Some(host) = &mut sdc.nvme_host {
+                    (host.claim, host.claims) = (None, host.claims + CLAIMS_SKIPPED_BY_RESTORE);
+                }
             });
         }
     }

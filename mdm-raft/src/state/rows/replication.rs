@@ -1,19 +1,25 @@
-//! The row formats of peers and replications. They share existing tables, for the reason given in
-//! `trees_barriers_schedules`.
+//! The row formats of peers, replications and the secrets of NVMe hosts. They share existing tables, for the reason
+//! given in `trees_barriers_schedules`.
 
 use super::{Row, RowError, decode_value, encode_value, key_encoding::KeyWriter};
 use crate::state::{
-    model::{Peer, PeerKeys, Replication},
+    model::{HostSecrets, Peer, PeerKeys, Replication},
     table_names_and_row_changes::Table,
 };
 
 /// The first bytes of the keys.
 pub(in crate::state) const PEER: u8 = 16;
 pub(in crate::state) const REPLICATION: u8 = 17;
+const HOST: u8 = 18;
 
 /// Returns whether a key of the table `join_tokens` is that of a peer's keys. A join token's key has 8 bytes.
 pub(in crate::state) fn is_peer_keys(key: &[u8]) -> bool {
     matches!(key, [PEER, id @ ..] if id.len() == 8)
+}
+
+/// Like [`is_peer_keys`], for the secrets of an NVMe host.
+pub(in crate::state) fn is_host_secrets(key: &[u8]) -> bool {
+    matches!(key, [HOST, id @ ..] if id.len() == 8)
 }
 
 macro_rules! rows {
@@ -46,4 +52,5 @@ rows! {
     Peer by id in Snapshots as PEER;
     PeerKeys by peer_id in JoinTokens as PEER;
     Replication by id in Snapshots as REPLICATION;
+    HostSecrets by host_id in JoinTokens as HOST;
 }

@@ -362,6 +362,8 @@ impl Row for Sdc {
             name: self.name.clone(),
             registration: self.registration.as_ref().map(Into::into),
             approved: self.approved,
+            nvme_host: self.nvme_host.clone(),
+            nvme_gateway: self.nvme_gateway.clone(),
             former_name: self.former_name.clone().unwrap_or_default(),
         })
     }
@@ -373,6 +375,8 @@ impl Row for Sdc {
             name: row.name,
             registration: registration(row.registration)?,
             approved: row.approved,
+            nvme_host: row.nvme_host,
+            nvme_gateway: row.nvme_gateway,
             former_name: Some(row.former_name).filter(|name| !name.is_empty()),
         })
     }

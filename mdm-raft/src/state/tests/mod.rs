@@ -5,6 +5,7 @@ mod capacity;
 mod cluster;
 mod health;
 mod invariant_checks;
+mod nvme;
 mod pg;
 mod random_commands;
 mod rebuild;

@@ -65,7 +65,7 @@ impl RequestContext {
     /// mappings.
     pub(super) async fn unmap(&self, id: Id, params: &Params) -> Result<()> {
         // A client named in the request takes precedence over `allSdcs`, whose empty value would mean all clients.
-        let is_named = params.get::<String>("sdcId")?.or(params.get("guid")?).is_some();
+        let is_named = params.get::<String>("sdcId")?.or(params.get("hostId")?).or(params.get("guid")?).is_some();
         let only = if params.is_set("allSdcs") && !is_named { None } else { Some(self.requested_sdc(params).await?) };
         let is_meant = |mapping: &pb::Mapping| only.is_none_or(|sdc| sdc.has_number(mapping.sdc_id));
         let revocations = &self.app.gateway.revocations;
@@ -108,7 +108,8 @@ impl RequestContext {
     }
 
     async fn requested_sdc(&self, params: &Params) -> Result<Id> {
-        match (params.optional_id("sdcId", Kind::Sdc)?, params.get::<String>("guid")?) {
+        let id = params.optional_id("sdcId", Kind::Sdc)?.or(params.optional_id("hostId", Kind::Sdc)?);
+        match (id, params.get::<String>("guid")?) {
             (Some(id), _) => self.object(id).await.map(|_| id),
             (None, Some(guid)) => self.sdc_by("sdcGuid", &guid).await,
             (None, None) => Err(missing("sdcId or guid")),

@@ -10,7 +10,7 @@ mod topology;
 mod volumes;
 
 use axum::http::StatusCode;
-use pflex_proto::pb::UserRole;
+use pflex_proto::pb::{CreateHostRequest, UserRole, hosts_client::HostsClient};
 use serde_json::{Value, json};
 
 use super::{
@@ -20,6 +20,7 @@ use super::{
     params::{Params, missing},
     route::Change,
 };
+use crate::cluster::mdm_write;
 
 impl RequestContext {
     pub(super) async fn change(&self, change: Change, params: &Params) -> Result<Value> {
@@ -29,6 +30,7 @@ impl RequestContext {
         }
         match change {
             Change::Create(kind) => Ok(json!({ "id": Box::pin(self.create(kind, params)).await? })),
+            Change::CreateHost => Ok(json!({ "id": Box::pin(self.create_host(params)).await? })),
             Change::Action(id, action) => {
                 let id = id.unwrap_or(self.system_id().await?);
                 Box::pin(self.run_action(id, &action, params)).await
@@ -52,12 +54,26 @@ impl RequestContext {
             Kind::FaultSet => self.create_fault_set(name, params).await,
             Kind::Volume => self.create_volume(name, params).await,
             Kind::SnapshotPolicy => self.create_policy(name, params).await,
-            Kind::System | Kind::Sdc | Kind::Device | Kind::VTree | Kind::SnapshotGroup | Kind::Mdm => {
+            Kind::System | Kind::Sdc | Kind::Sdt | Kind::Device | Kind::VTree | Kind::SnapshotGroup | Kind::Mdm => {
                 Err(Error::unsupported(format_args!("creating a {kind}")))
             }
         };
         let id = created.map_err(|error| error.map_name_conflict(kind))?;
         if given.is_none() && kind != Kind::SnapshotPolicy {
+            self.name_after_id(id).await?;
+        }
+        Ok(id)
+    }
+
+    async fn create_host(&self, params: &Params) -> Result<Id> {
+        if params.get::<u32>("maxNumPaths")?.or(params.get("maxNumSysPorts")?).is_some() {
+            return Err(Error::unsupported("limits on the paths of a host"));
+        }
+        let (given, nqn) = (params.name("name")?, params.require("nqn")?);
+        let name = given.clone().unwrap_or_else(base64_names::provisional);
+        let request = CreateHostRequest { request: None, name, nqn, without_authentication: false };
+        let id = Kind::Sdc.id(mdm_write!(self.caller, HostsClient.create(request))?.id);
+        if given.is_none() {
             self.name_after_id(id).await?;
         }
         Ok(id)
@@ -88,10 +104,10 @@ impl RequestContext {
             (Volume, "setVolumeSize") => self.resize(id, params).await,
             (Volume, "setVolumeAccessModeLimit") => self.set_access_limit(id, params).await,
             (Volume, "removeVolume") => self.remove_volumes(id, params).await,
-            (Volume, "addMappedSdc") => self.map(id, &object, params).await,
+            (Volume, "addMappedSdc" | "addMappedHost") => self.map(id, &object, params).await,
             (Volume, "setVolumeMappingAccessMode") => self.set_access_mode(id, &object, params).await,
             (Volume, "setMappedSdcLimits") => self.set_limits(id, params).await,
-            (Volume, "removeMappedSdc") => self.unmap(id, params).await,
+            (Volume, "removeMappedSdc" | "removeMappedHost") => self.unmap(id, params).await,
             (Volume, "overwriteVolumeContent") => self.overwrite(id, params).await,
             (Volume, "setSnapshotSecurity") => self.protect(id, params).await,
             (SnapshotPolicy, "modifySnapshotPolicy") => self.modify_policy(id, params).await,

@@ -171,7 +171,13 @@ impl RequestContext {
                 let request = pb::RenameRequest { request: None, name, new_name };
                 return mdm_write!(self.caller, AdminClient.rename_volume(request)).map(drop).map_err(taken);
             }
-            Kind::System | Kind::Device | Kind::VTree | Kind::SnapshotPolicy | Kind::SnapshotGroup | Kind::Mdm => {
+            Kind::System
+            | Kind::Device
+            | Kind::VTree
+            | Kind::SnapshotPolicy
+            | Kind::SnapshotGroup
+            | Kind::Mdm
+            | Kind::Sdt => {
                 return Err(Error::unsupported(format_args!("renaming a {}", id.kind)));
             }
         };
@@ -197,7 +203,7 @@ impl RequestContext {
                 let request = pb::DeleteScheduleRequest { request: None, schedule: id.reference() };
                 mdm_write!(self.caller, SnapshotsClient.delete_schedule(request)).map(drop)
             }
-            Kind::System | Kind::VTree | Kind::SnapshotGroup | Kind::Mdm => {
+            Kind::System | Kind::VTree | Kind::SnapshotGroup | Kind::Mdm | Kind::Sdt => {
                 return Err(Error::unsupported(format_args!("removing a {}", id.kind)));
             }
         }?)

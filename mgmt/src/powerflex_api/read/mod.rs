@@ -2,6 +2,7 @@
 //! [`volumes_and_snapshot_policies`]; lookups and relationships work on their JSON, so they agree with the lists.
 //! [`object_relationships`] defines the relationships, and [`statistics`] computes capacity and IO rates.
 
+mod nvme;
 mod object_relationships;
 mod statistics;
 mod system_and_mdms;
@@ -28,6 +29,7 @@ impl RequestContext {
         Ok(match query {
             Query::List(kind) => self.objects(kind).await?.into(),
             Query::EmptyList => json!([]),
+            Query::NvmeHosts => self.objects(Kind::Sdc).await?.into_iter().filter(|it| it["nqn"].is_string()).collect(),
             Query::One(id) => self.object(id).await?,
             Query::Related(id, name) if name == "Statistics" => self.statistics(id).await?,
             Query::Related(id, name) => self.related(id, &name).await?.into(),
@@ -55,6 +57,7 @@ impl RequestContext {
             Kind::Sds => self.sds_objects().await?,
             Kind::Device => self.device_objects().await?,
             Kind::Sdc => self.sdc_objects().await?,
+            Kind::Sdt => self.sdt_objects().await?,
             Kind::Volume => self.volume_objects(None).await?,
             Kind::VTree => self.tree_objects(None).await?,
             Kind::SnapshotPolicy => self.policy_objects().await?,

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use super::text;
 use crate::powerflex_api::object_id::Kind::{
-    self, Device, FaultSet, ProtectionDomain, Sdc, Sds, SnapshotPolicy, StoragePool, System, VTree, Volume,
+    self, Device, FaultSet, ProtectionDomain, Sdc, Sds, Sdt, SnapshotPolicy, StoragePool, System, VTree, Volume,
 };
 
 /// How the members of a PowerFlex relationship, such as a pool's volumes, are selected for its owner.
@@ -25,6 +25,8 @@ pub(super) enum Membership {
 const RELATIONSHIPS: &[(Kind, &str, Kind, Membership)] = &[
     (System, "ProtectionDomain", ProtectionDomain, Membership::All),
     (System, "Sdc", Sdc, Membership::All),
+    (System, "Sdt", Sdt, Membership::All),
+    (ProtectionDomain, "Sdt", Sdt, Membership::All),
     (System, "SnapshotPolicy", SnapshotPolicy, Membership::All),
     (ProtectionDomain, "StoragePool", StoragePool, Membership::Field("protectionDomainId")),
     (ProtectionDomain, "Sds", Sds, Membership::Field("protectionDomainId")),

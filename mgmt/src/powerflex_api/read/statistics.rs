@@ -142,7 +142,9 @@ impl StatisticsSource {
                 json!({ "numOfMappedSdcs": clients.len(), "mappedSdcIds": clients, "netCapacityInUseInKb": kib })
             }
             Kind::SnapshotPolicy => return json!({ "numOfAutoSnapshots": ids.len(), "autoSnapshotVolIds": ids }),
-            Kind::FaultSet | Kind::Sds | Kind::Device | Kind::SnapshotGroup | Kind::Mdm => return self.devices(id),
+            Kind::FaultSet | Kind::Sds | Kind::Device | Kind::SnapshotGroup | Kind::Mdm | Kind::Sdt => {
+                return self.devices(id);
+            }
         };
         [statistics["userDataReadBwc"], statistics["userDataWriteBwc"]] = self.counters(id, &volumes);
         statistics["userDataTrimBwc"] = unmeasured("userDataTrimBwc");

@@ -44,7 +44,17 @@ impl RequestContext {
 
     pub(super) async fn sdc_objects(&self) -> Result<Vec<Value>> {
         let system = self.system_id().await?;
-        Ok(self.clients().await?.iter().filter_map(|row| sdc(row, system)).collect())
+        let rows = self.clients().await?;
+        let has_hosts = rows.iter().filter_map(|row| row.sdc.as_ref()?.nvme).any(|role| role.is_host);
+        let hosts = if has_hosts { self.nvme_hosts().await? } else { Vec::new() };
+        let object = |row: &pb::SdcRow| {
+            let (id, object) = (row.sdc.as_ref()?.id, sdc(row, system)?);
+            Some(match hosts.iter().find(|host| host.id == id) {
+                Some(host) => super::nvme::as_host(object, host),
+                None => object,
+            })
+        };
+        Ok(rows.iter().filter_map(object).collect())
     }
 }
 

@@ -11,6 +11,7 @@ mod labels;
 mod mappings;
 mod moves;
 mod notification_channels;
+mod nvme;
 mod offsite;
 mod operations;
 mod params;
@@ -45,6 +46,7 @@ const TABLES: &[&[Action]] = &[
     moves::ACTIONS,
     schedules::ACTIONS,
     operations::ACTIONS,
+    nvme::ACTIONS,
     notification_channels::ACTIONS,
     users_and_keys::ACTIONS,
 ];

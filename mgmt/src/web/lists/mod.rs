@@ -4,6 +4,7 @@
 pub(super) mod admin;
 pub(super) mod attachments;
 mod labels;
+mod nvme;
 pub(super) mod offsite;
 pub(super) mod page_columns;
 pub(super) mod rows;
@@ -56,12 +57,14 @@ pub(crate) enum List {
     RefusedTokens,
     Schedules,
     Attachments,
+    Hosts,
+    Gateways,
     Admin(admin::AdminList),
     Offsite(offsite::OffsiteList),
 }
 
 impl List {
-    pub(crate) const ALL: [Self; 29] = [
+    pub(crate) const ALL: [Self; 31] = [
         Self::Alerts,
         Self::Volumes,
         Self::Pools,
@@ -80,6 +83,8 @@ impl List {
         Self::RefusedTokens,
         Self::Schedules,
         Self::Attachments,
+        Self::Hosts,
+        Self::Gateways,
         Self::DOMAINS,
         Self::FAULT_SETS,
         Self::JOIN_TOKENS,
@@ -113,6 +118,8 @@ impl List {
             Self::RefusedTokens => "/refused-tokens",
             Self::Schedules => "/schedules",
             Self::Attachments => "/attachments",
+            Self::Hosts => "/hosts",
+            Self::Gateways => "/gateways",
             Self::Admin(list) => list.path(),
             Self::Offsite(list) => list.path(),
         }
@@ -138,6 +145,8 @@ impl List {
             Self::RefusedTokens => "Refused tokens",
             Self::Schedules => "Schedules",
             Self::Attachments => "Attachments",
+            Self::Hosts => "NVMe hosts",
+            Self::Gateways => "NVMe gateways",
             Self::Admin(list) => list.title(),
             Self::Offsite(list) => list.title(),
         }
@@ -164,6 +173,8 @@ impl List {
             | Self::Limits
             | Self::Tokens
             | Self::Attachments
+            | Self::Hosts
+            | Self::Gateways
             | Self::Admin(_)
             | Self::RefusedTokens => None,
         }
@@ -181,6 +192,8 @@ impl List {
                 | Self::RefusedTokens
                 | Self::Schedules
                 | Self::Attachments
+                | Self::Hosts
+                | Self::Gateways
                 | Self::DOMAINS
                 | Self::FAULT_SETS
                 | Self::JOIN_TOKENS
@@ -204,7 +217,9 @@ impl List {
             Self::Users => &[Self::Keys],
             Self::Keys => &[Self::Users],
             Self::Volumes => &[Self::Mappings, Self::Attachments, Self::Schedules],
-            Self::Clients => &[Self::Mappings, Self::Attachments],
+            Self::Clients => &[Self::Mappings, Self::Attachments, Self::Hosts, Self::Gateways],
+            Self::Hosts => &[Self::Gateways, Self::Clients],
+            Self::Gateways => &[Self::Hosts, Self::Clients],
             Self::Schedules => &[Self::Volumes, Self::BACKUP_SCHEDULES],
             Self::Mappings | Self::Attachments => &[Self::Volumes, Self::Clients],
             Self::Servers => &[Self::DOMAINS, Self::FAULT_SETS, Self::JOIN_TOKENS],
@@ -234,6 +249,8 @@ impl List {
             | Self::Tokens
             | Self::Schedules
             | Self::Attachments
+            | Self::Hosts
+            | Self::Gateways
             | Self::Offsite(_)
             | Self::RefusedTokens => UserRole::Monitor,
         }
@@ -306,6 +323,8 @@ impl List {
             Self::Attachments => attachments::COLUMNS,
             Self::Admin(list) => list.columns(),
             Self::Offsite(list) => list.columns(),
+            Self::Hosts => nvme::HOST_COLUMNS,
+            Self::Gateways => nvme::GATEWAY_COLUMNS,
             Self::Limits => {
                 &[("name", "Resource"), ("used", "Used"), ("limit", "Limit"), ("object", "Closest to the limit")]
             }
@@ -352,6 +371,7 @@ impl List {
         let rows = match self {
             Self::Admin(list) => return list.table(caller).await,
             Self::Offsite(list) => return list.table(app, viewer, name).await,
+            Self::Hosts | Self::Gateways => return nvme::table(self, viewer).await,
             Self::Volumes => {
                 let mut volumes = mdm_read!(caller, AdminClient.list_volumes(list))?.volumes;
                 // The volume list omits snapshots whose source volume still exists, because that volume's page lists

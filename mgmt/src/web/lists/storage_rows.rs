@@ -14,7 +14,7 @@ use super::{
     table::{Cell, Column, DEFAULT_THRESHOLDS, LABELS, Tone},
 };
 use crate::{
-    cluster::{ClusterPoll, ComponentStats, Object},
+    cluster::{ClusterPoll, ComponentStats, Object, is_serving},
     formatting,
 };
 
@@ -103,7 +103,7 @@ pub(super) struct RowBuilder<'a> {
 impl<'a> RowBuilder<'a> {
     pub(super) fn new(poll: &'a ClusterPoll, stats: &'a ComponentStats, labels: Labels) -> Self {
         let fault = |row: &'a SdcRow| match row.sdc.as_ref()? {
-            sdc if row.status != "ACTIVE" => Some((sdc.id, formatting::state(&row.status))),
+            sdc if !is_serving(row) => Some((sdc.id, formatting::state(&row.status))),
             sdc => (!sdc.approved).then_some((sdc.id, "not approved")),
         };
         let client_faults = poll.clients.iter().filter_map(fault).collect();

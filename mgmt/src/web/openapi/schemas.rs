@@ -109,6 +109,8 @@ fn column(collection: Collection, key: &str) -> Value {
     let is_in = |keys: &str| keys.split(' ').any(|known| known == key);
     match (collection, key) {
         (Collection::List(list @ List::Offsite(_)), _) => offsite_column(list, key),
+        (Collection::List(List::Gateways), "discovery_port" | "hosts") => integer(),
+        (Collection::List(List::Hosts | List::Gateways), _) => text(),
         (Collection::List(List::Alerts | List::Tokens | List::JOIN_TOKENS), "id")
         | (Collection::List(List::SETTINGS), "value" | "default" | "min" | "max") => integer(),
         (Collection::List(List::Admin(_)), _) if !matches!(key, "valid_for" | "created_at") => text(),

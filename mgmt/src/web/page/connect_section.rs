@@ -32,6 +32,12 @@ pub(crate) fn section(volume: &Volume, poll: &ClusterPoll, can_map: bool) -> Mar
             dl.commands { (attach(name, volume.frozen)) }
         };
     };
+    if sdc.nvme.is_some_and(|role| role.is_host) {
+        return html! {
+            h2 { "Connect" }
+            p { "Run the connect command of NVMe host " (link(List::Hosts, &sdc.name)) " on that host." }
+        };
+    }
     let address = sdc.addresses.as_ref().map_or("", |addresses| &addresses.nbd);
     html! {
         h2 { "Connect" }

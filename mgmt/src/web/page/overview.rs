@@ -20,7 +20,7 @@ use super::{
 };
 use crate::{
     alert::{Alert, Rule},
-    cluster::{ClusterPoll, ClusterView},
+    cluster::{ClusterPoll, ClusterView, is_serving},
     formatting,
     login::Viewer,
     metric_downsampling::{Metric, Point, seconds_until_full},
@@ -146,7 +146,7 @@ fn summary_cards(reading: &ClusterPoll, view: &ClusterView, trend: &[Point]) -> 
     let servers = reading.servers.iter().filter(|row| server_state(row) == "ACTIVE").count();
     let devices = || reading.servers.iter().flat_map(|row| &row.devices);
     let in_service = devices().filter(|device| device.alive).count();
-    let clients = reading.clients.iter().filter(|row| row.status == "ACTIVE").count();
+    let clients = reading.clients.iter().filter(|row| is_serving(row)).count();
     let full_at = status.writable_bytes.map_or(status.capacity_bytes, |left| status.used_bytes.saturating_add(left));
     let full_in = seconds_until_full(trend, full_at as f64);
     html! {

@@ -248,6 +248,7 @@ impl State {
             Body::Join(join) => self.join_event(join),
             Body::Backup(command) => self.backup_event(command)?,
             Body::Replication(command) => self.replication_event(command)?,
+            Body::Nvme(command) => self.nvme_event(command)?,
         })
     }
 }

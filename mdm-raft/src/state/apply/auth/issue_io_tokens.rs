@@ -30,12 +30,19 @@ impl State {
         let process = validate::process(&object, &issue.process_id)?;
         // Only the client's most recently registered process gets IO tokens, or two processes with one client id would
         // share their rights (safety rule S9).
-        if sdc.registration.as_ref().map_or(self.catalog_recovery().is_some(), Registration::is_void) {
+        if let Some(host) = &sdc.nvme_host {
+            if host.claim.as_ref().is_none_or(|claim| claim.process != issue.process_id) {
+                return Err(CommandRejection::new(
+                    ErrorCode::Stale,
+                    object,
+                    "the host now does its IO on another path",
+                ));
+            }
+        } else if sdc.registration.as_ref().map_or(self.catalog_recovery().is_some(), Registration::is_void) {
             let what =
                 "the cluster was restored from a backup, so the client gets no IO tokens until it registers again";
             return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
-        }
-        if sdc.registration.as_ref().is_none_or(|registration| registration.process != process) {
+        } else if sdc.registration.as_ref().is_none_or(|registration| registration.process != process) {
             let what = format!(
                 "client process {process} is not the one that registered last, so it gets no IO tokens; register \
                  first"

@@ -90,7 +90,7 @@ impl State {
             workers.push(PeerWorker { sdc_id, address: address.clone() });
         }
         if workers.is_empty() {
-            let (Some(only), 1) = (self.sdcs.values().next(), self.sdcs.len()) else {
+            let (Some(only), 1) = (self.all_client_daemons().next(), self.all_client_daemons().count()) else {
                 let what = "name the clients that transfer its data with --worker; see `pflex sdc list`";
                 return Err(validate::invalid(object, what));
             };

@@ -8,7 +8,7 @@ pub(super) mod refuse_or_reset_device;
 pub(super) mod registration;
 
 use pflex_proto::{
-    ids::{DeviceId, PgId},
+    ids::{DeviceId, PgId, SdcId},
     rebuild_policy::RebuildPolicy,
 };
 
@@ -176,12 +176,15 @@ impl State {
 
     pub(super) fn create_sdc(&mut self, create: &proto::CreateSdc) -> Effect {
         let name = validate::name("sdc", &create.name)?;
-        if let Some(sdc) = self.sdc_by_name(&name) {
-            return if create.if_not_exists {
-                created(sdc.id.get(), true)
-            } else {
-                Err(validate::exists("sdc", &name))
-            };
+        match self.sdc_by_name(&name) {
+            Some(sdc) if create.if_not_exists => created(sdc.id.get(), true),
+            _ => created(self.add_sdc(name)?.get(), false),
+        }
+    }
+
+    pub(super) fn add_sdc(&mut self, name: String) -> Result<SdcId, CommandRejection> {
+        if self.sdc_by_name(&name).is_some() {
+            return Err(validate::exists("sdc", &name));
         }
         if let Some(sdc) = self.sdc_formerly(&name) {
             return Err(rename::reserved("sdc", &name, &sdc.name));
@@ -194,8 +197,8 @@ impl State {
             counters.sdc
         });
         let approved = self.settings().get(Setting::SdcApproval) == 0;
-        self.sdcs.put(Sdc { id, name, registration: None, approved, former_name: None });
-        created(id.get(), false)
+        self.sdcs.put(Sdc { id, name, approved, ..Sdc::default() });
+        Ok(id)
     }
 
     pub(super) fn create_sdc_event(create: &proto::CreateSdc) -> AuditEvent {

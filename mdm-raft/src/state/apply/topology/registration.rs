@@ -194,6 +194,9 @@ impl State {
     /// Registers an SDC process. Only the most recently registered process receives IO tokens (safety rule S9).
     fn register_sdc(&mut self, context: Context, name: &str, registration: Registration) -> Effect {
         let sdc = self.sdc_registering_as(name).ok_or_else(|| not_found("sdc", name))?;
+        if sdc.nvme_host.is_some() {
+            return Err(validate::invalid(format!("sdc {name}"), "this name is that of an NVMe host; choose another"));
+        }
         let (id, previous) = (sdc.id, sdc.registration.clone());
         if !registration.supports_pg_split
             && let Some(pool) = self.split_pool_used_by(id)

@@ -192,6 +192,9 @@ impl State {
         if before.is_none() && self.mappings_of(volume).count() >= MAX_MAPPINGS_PER_VOLUME {
             return Err(validate::limit(format!("volume {}", map.volume), MAX_MAPPINGS_PER_VOLUME, "mappings"));
         }
+        if before.is_none() {
+            self.check_namespace_limit(sdc)?;
+        }
         let mut identity = before.as_ref().map(|before| before.identity).unwrap_or_default();
         if map.records_identity {
             match (before.as_ref().map(|before| before.access), access) {

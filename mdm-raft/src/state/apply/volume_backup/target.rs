@@ -193,7 +193,7 @@ impl State {
             return Err(validate::invalid(target.object(), "no URL was given"));
         }
         if set.workers.is_none() {
-            target.workers = self.all_sdcs().map(|sdc| sdc.id).take(2).collect();
+            target.workers = self.all_client_daemons().map(|sdc| sdc.id).take(2).collect();
             let what = match target.workers.len() {
                 0 => "a client must run its jobs, and the cluster has none; add one with `pflex sdc add`",
                 1 => return Ok(target),

@@ -308,6 +308,9 @@ pub(super) fn next(rng: &mut ChaCha8Rng, world: &World, generator: &mut Generato
     if generator.snapshots && rng.random_bool(0.15) {
         return crate::state::tests::volume_backup::random::random_backup_command(rng, world);
     }
+    if generator.snapshots && rng.random_bool(0.1) {
+        return crate::state::tests::nvme::random_command(rng);
+    }
     match rng.random_range(0..40_u32) {
         0..=4 => start_sds(rng, generator),
         5..=6 => {

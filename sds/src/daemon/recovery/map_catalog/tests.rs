@@ -34,7 +34,7 @@ fn first_map() -> Arc<ClusterMap> {
         pools: vec![pb::Pool { id: 1, name: "fast".into(), copies: 1, pg_count: 1, ..Default::default() }],
         sds: vec![pb::Sds { id: 1, name: "s".into(), ..Default::default() }],
         devices: vec![device(true)],
-        sdcs: vec![pb::Sdc { id: 1, name: "c".into(), approved: true, addresses: None }],
+        sdcs: vec![pb::Sdc { id: 1, name: "c".into(), approved: true, ..Default::default() }],
         volumes: vec![volume(1, 4096), volume(2, 4096)],
         last_volume_id: Some(2),
         ..Default::default()

@@ -275,11 +275,14 @@ impl State {
         let mut rows = Vec::new();
         for (id, sdc) in clients {
             let name = claim_name(&mut taken, checked_name(&sdc.name)?, id.get());
-            let (registration, former_name) = match self.sdcs.get(id).cloned() {
-                Some(row) => (row.registration, row.former_name.or(Some(row.name))),
-                None => (None, None),
-            };
-            rows.push(Sdc { id, name, registration, approved: sdc.approved, former_name });
+            let known = self.sdcs.get(id).cloned();
+            let former_name = known.as_ref().map(|row| row.former_name.clone().unwrap_or_else(|| row.name.clone()));
+            let mut row = Sdc { id, name, approved: sdc.approved, former_name, ..known.unwrap_or_default() };
+            // A repeated count would repeat the ids of writes, which the servers would take for retries (S7).
+            if let Some((host, role)) = row.nvme_host.as_mut().zip(sdc.nvme) {
+                host.claims = host.claims.max(role.claims);
+            }
+            rows.push(row);
         }
         for row in rows {
             self.sdcs.put(Sdc { former_name: row.former_name.filter(|name| taken.insert(name.clone())), ..row });

@@ -1,0 +1,29 @@
+//! Fuzzes the parser of NVMe/TCP PDUs.
+
+#![no_main]
+
+use bytes::BytesMut;
+use libfuzzer_sys::fuzz_target;
+use pflex_sdc::nvme::protocol::{
+    MAX_IN_CAPSULE, MAX_TRANSFER,
+    pdu::{Parsed, Pdu, parse},
+};
+
+/// The longest header with its padding, and a data digest.
+const OVERHEAD: usize = 255 + 4;
+
+fuzz_target!(|bytes: &[u8]| {
+    let Some((&first, rest)) = bytes.split_first() else { return };
+    let (mut input, mut framing, expects_data) = (BytesMut::from(rest), None, first & 1 != 0);
+    let limit = if expects_data { MAX_TRANSFER } else { MAX_IN_CAPSULE };
+    loop {
+        let before = input.len();
+        match parse(&mut input, framing, expects_data) {
+            Err(_) | Ok(Parsed::Pdu(Pdu::Termination)) => return,
+            Ok(Parsed::Incomplete(needed)) => return assert!(needed > before && needed <= limit + OVERHEAD),
+            Ok(Parsed::Pdu(Pdu::Initialize(chosen))) => assert!(framing.replace(chosen).is_none()),
+            Ok(Parsed::Pdu(Pdu::Command(_, data) | Pdu::Data(_, data))) => assert!(data.bytes.len() <= limit),
+        }
+        assert!(input.len() < before, "each PDU consumes input");
+    }
+});

@@ -1,0 +1,124 @@
+//! Describes hosts and gateways for the API and for the cluster's status.
+
+use std::{
+    collections::BTreeSet,
+    time::{Duration, Instant},
+};
+
+use pflex_proto::{
+    ids::{SdcId, VolumeId},
+    pb,
+};
+
+use super::GatewayReport;
+use crate::{
+    api::Api,
+    state::{
+        State,
+        model::{Access, NvmeGateway, NvmeHost, Sdc},
+    },
+};
+
+/// A gateway polls every second. A new leader waits this long for its first poll.
+const SILENCE: Duration = Duration::from_secs(5);
+
+/// A gateway's row, and the ids of its connected hosts.
+type GatewayView = (pb::NvmeGateway, BTreeSet<u32>);
+
+impl Api {
+    pub(in crate::api) fn add_nvme_reasons(&self, reasons: &mut Vec<pb::Reason>) {
+        let warning = |name: &str, why| pb::Reason { object: name.to_owned(), severity: "warning".to_owned(), why };
+        self.read_local(|state| {
+            let failing = self.gateway_rows(state).into_iter().filter(|row| !row.problem.is_empty());
+            reasons.extend(failing.map(|row| warning(&format!("gateway {}", row.client), row.problem)));
+            let problems = state.all_hosts().filter_map(|(sdc, host)| Some((sdc, host_problem(state, sdc, host)?)));
+            reasons.extend(problems.map(|(sdc, why)| warning(&format!("host {}", sdc.name), why)));
+        });
+    }
+
+    pub(super) fn gateway_rows(&self, state: &State) -> Vec<pb::NvmeGateway> {
+        self.gateway_views(state).into_iter().map(|(row, _)| row).collect()
+    }
+
+    /// Returns the host with this name, or all hosts if it is empty.
+    pub(super) fn host_rows(&self, state: &State, name: &str) -> Vec<pb::NvmeHost> {
+        let gateways = self.gateway_views(state);
+        let row = |(sdc, host): (&Sdc, &NvmeHost)| {
+            let connected = gateways.iter().filter(|(_, hosts)| hosts.contains(&sdc.id.get())).map(|(row, _)| row);
+            let claimant = host.claim.as_ref().map(|claim| claim.gateway_id);
+            let active = connected.clone().find(|row| Some(row.sdc_id) == claimant);
+            let with_name = |namespace: pb::HostNamespace| pb::HostNamespace {
+                volume: state.volume(VolumeId(namespace.volume_id)).map(|it| it.name.clone()).unwrap_or_default(),
+                ..namespace
+            };
+            pb::NvmeHost {
+                id: sdc.id.get(),
+                name: sdc.name.clone(),
+                nqn: host.nqn.clone(),
+                requires_authentication: host.requires_authentication,
+                namespaces: namespaces(state, sdc.id, host).map(with_name).collect(),
+                connected_gateways: connected.map(|row| row.client.clone()).collect(),
+                active_gateway: active.map(|row| row.client.clone()).unwrap_or_default(),
+                problem: host_problem(state, sdc, host).unwrap_or_default(),
+            }
+        };
+        state.all_hosts().filter(|(sdc, _)| name.is_empty() || sdc.name == name).map(row).collect()
+    }
+
+    fn gateway_views(&self, state: &State) -> Vec<GatewayView> {
+        let leader = self.group().leader().get();
+        let mut reports = self.gateway_reports().lock();
+        reports.retain(|id, report| leader.is_leader && report.term == leader.term && state.is_approved_gateway(*id));
+        let view = |(sdc, gateway): (&Sdc, &NvmeGateway)| {
+            let (connected_hosts, problem) = (BTreeSet::new(), String::new());
+            let awaited = GatewayReport { term: leader.term, at: Instant::now(), connected_hosts, problem };
+            let report = reports.entry(sdc.id).or_insert(awaited);
+            let (hosts, problem) = if !sdc.approved {
+                (BTreeSet::new(), format!("its client is not approved; run `pflex sdc approve {}`", sdc.name))
+            } else if report.at.elapsed() >= SILENCE {
+                (BTreeSet::new(), "it does not report to the MDMs; start or upgrade its client".to_owned())
+            } else {
+                (report.connected_hosts.clone(), report.problem.clone())
+            };
+            (pb::NvmeGateway { connected_hosts: hosts.len() as u32, problem, ..gateway_row(sdc, gateway) }, hosts)
+        };
+        state.all_gateways().map(view).collect()
+    }
+}
+
+pub(super) fn gateway_row(sdc: &Sdc, gateway: &NvmeGateway) -> pb::NvmeGateway {
+    pb::NvmeGateway {
+        sdc_id: sdc.id.get(),
+        client: sdc.name.clone(),
+        address: gateway.address.clone(),
+        discovery_port: gateway.discovery_port,
+        index: gateway.index,
+        ..Default::default()
+    }
+}
+
+/// Returns a host's namespaces without the names of their volumes.
+pub(super) fn namespaces(state: &State, id: SdcId, host: &NvmeHost) -> impl Iterator<Item = pb::HostNamespace> {
+    host.namespaces.iter().filter_map(move |(namespace, volume)| {
+        let (volume, mapping) = (state.volume(VolumeId(*volume))?, state.mapping(VolumeId(*volume), id)?);
+        Some(pb::HostNamespace {
+            id: *namespace,
+            volume_id: volume.id.get(),
+            volume: String::new(),
+            size_bytes: volume.size.get(),
+            read_only: mapping.access == Access::ReadOnly,
+        })
+    })
+}
+
+pub(super) fn secrets(state: &State, id: SdcId) -> Option<pb::HostSecrets> {
+    let keys = state.host_keys(id)?.clone();
+    Some(pb::HostSecrets { host_key: keys.host_key, controller_key: keys.controller_key })
+}
+
+/// Returns why a host cannot connect.
+pub(super) fn host_problem(state: &State, sdc: &Sdc, host: &NvmeHost) -> Option<String> {
+    let remedy = format!("run `pflex host set {} --new-secrets`", sdc.name);
+    (host.requires_authentication && state.host_keys(sdc.id).is_none())
+        .then(|| format!("its secrets were not restored with the metadata; {remedy}"))
+}

@@ -1,0 +1,65 @@
+//! Queries on NVMe hosts and gateways. Both are clients, with an additional part in their row.
+
+use std::{collections::BTreeSet, fmt};
+
+use pflex_proto::ids::{SdcId, SdsId, VolumeId};
+
+use super::{
+    State,
+    model::{NvmeGateway, NvmeHost, Sdc},
+};
+use crate::command::proto::HostKeys;
+
+impl State {
+    /// Returns the NVMe hosts, oldest first.
+    pub fn all_hosts(&self) -> impl Iterator<Item = (&Sdc, &NvmeHost)> {
+        self.sdcs.values().filter_map(|sdc| Some((sdc, sdc.nvme_host.as_ref()?)))
+    }
+
+    /// Returns the NVMe gateways, oldest client first.
+    pub fn all_gateways(&self) -> impl Iterator<Item = (&Sdc, &NvmeGateway)> {
+        self.sdcs.values().filter_map(|sdc| Some((sdc, sdc.nvme_gateway.as_ref()?)))
+    }
+
+    /// Returns the clients that are not NVMe hosts, and so can have a process.
+    pub fn all_client_daemons(&self) -> impl Iterator<Item = &Sdc> {
+        self.sdcs.values().filter(|sdc| sdc.nvme_host.is_none())
+    }
+
+    /// Returns the NVMe host with this client id.
+    pub fn host(&self, id: SdcId) -> Option<&NvmeHost> {
+        self.sdcs.get(id)?.nvme_host.as_ref()
+    }
+
+    /// Returns a host's secrets. A restore of the MDMs loses them.
+    pub fn host_keys(&self, id: SdcId) -> Option<&HostKeys> {
+        self.host_secrets.get(id.get().into())?.keys.as_ref()
+    }
+
+    /// Returns whether a client may do the IO of hosts.
+    pub fn is_approved_gateway(&self, id: SdcId) -> bool {
+        self.sdcs.get(id).is_some_and(|sdc| sdc.approved && sdc.nvme_gateway.is_some())
+    }
+
+    /// Returns the servers that may be ordering a host's requests: the primaries in its pools, and the in-sync replicas
+    /// of PGs without one. Any other server becomes a primary only through a newer map (safety rule S28).
+    pub fn possible_primaries(&self, host: &NvmeHost) -> BTreeSet<SdsId> {
+        let pool_of = |volume: &u64| Some(self.volume(VolumeId(*volume))?.pool);
+        let pools: BTreeSet<_> = host.namespaces.values().filter_map(pool_of).collect();
+        let configs = pools.into_iter().flat_map(|pool| self.pgs_of(pool)).map(|pg| &pg.config);
+        let members = configs.flat_map(|config| {
+            config.in_sync.iter().filter(|member| config.primary.is_none_or(|primary| primary == member.device))
+        });
+        members.map(|member| member.sds).collect()
+    }
+}
+
+/// Omits the keys, which must never be logged.
+impl fmt::Debug for HostKeys {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("HostKeys { .. }")
+    }
+}
+
+/// prost derives `Eq` only for messages without maps.
+impl Eq for NvmeHost {}

@@ -1,0 +1,53 @@
+//! NVMe hosts and gateways as PowerFlex objects: a host is an Sdc, and a gateway is an Sdt.
+
+use pflex_proto::pb::{self, hosts_client::HostsClient};
+use serde_json::{Value, json};
+
+use super::topology::host_and_port;
+use crate::{
+    cluster::mdm_read,
+    powerflex_api::{Result, base64_names::to_api_name, context_and_mdm_queries::RequestContext, object_id::Kind},
+};
+
+impl RequestContext {
+    pub(super) async fn nvme_hosts(&self) -> Result<Vec<pb::NvmeHost>> {
+        Ok(mdm_read!(self.caller, HostsClient.list(pb::ListRequest::default()))?.hosts)
+    }
+
+    pub(super) async fn sdt_objects(&self) -> Result<Vec<Value>> {
+        let gateways = match mdm_read!(self.caller, HostsClient.list_gateways(pb::ListRequest::default())) {
+            // An MDM of release 0.3.0 has no gateways.
+            Err(error) if error.code() == Some(tonic::Code::Unimplemented) => Vec::new(),
+            listed => listed?.gateways,
+        };
+        let system = self.system_id().await?;
+        let sdt = |gateway: &pb::NvmeGateway| {
+            let (ip, port) = host_and_port(&gateway.address);
+            json!({
+                "id": Kind::Sdt.id(gateway.sdc_id),
+                "name": to_api_name(&gateway.client),
+                "systemId": system,
+                "protectionDomainId": null,
+                "ipList": [{ "ip": ip, "role": "StorageAndHost" }],
+                "nvmePort": port,
+                "discoveryPort": gateway.discovery_port,
+                "sdtState": "Normal",
+                "maintenanceState": "NoMaintenance",
+                "mdmConnectionState": if gateway.problem.is_empty() { "Connected" } else { "Disconnected" },
+            })
+        };
+        Ok(gateways.iter().map(sdt).collect())
+    }
+}
+
+pub(super) fn as_host(mut sdc: Value, host: &pb::NvmeHost) -> Value {
+    sdc["hostType"] = json!("NVMeHost");
+    sdc["nqn"] = json!(host.nqn);
+    if !host.connected_gateways.is_empty() {
+        sdc["mdmConnectionState"] = json!("Connected");
+    }
+    for absent in ["maxNumPaths", "maxNumSysPorts"] {
+        sdc[absent] = Value::Null;
+    }
+    sdc
+}

@@ -1,0 +1,104 @@
+//! The actions of NVMe hosts and gateways. Those of clients map volumes to a host, rename it and remove it.
+
+use pflex_proto::pb::{
+    CreateHostRequest, DisableGatewayRequest, EnableGatewayRequest, GetHostConnectionRequest,
+    SetHostAuthenticationRequest, hosts_client::HostsClient,
+};
+
+use super::{Action, ActionError, ActionParams, Call, Done, Field, FieldKind, FormLocation, field, optional};
+use crate::{
+    cluster::{mdm_read, mdm_write},
+    web::lists::List,
+};
+
+const HOST_ROW: FormLocation = FormLocation::Object(List::Hosts);
+const HOST: Field = field("host", "Host", FieldKind::Object);
+const NO_AUTHENTICATION: Field = field("no_authentication", "Require no secret", FieldKind::Flag)
+    .hint("Anyone who reaches a gateway and knows the NQN can then use the host's volumes");
+
+pub(super) const ACTIONS: &[Action] = &[
+    Action::new("hosts/create", FormLocation::List(List::Hosts), "Add a host", "Map volumes to it as to any client.")
+        .admin()
+        .fields(&[
+            field("name", "Name", FieldKind::NewName),
+            field("nqn", "NQN", FieldKind::Text).hint("From /etc/nvme/hostnqn on the host"),
+            NO_AUTHENTICATION,
+        ])
+        .run(|call| Box::pin(create(call))),
+    Action::new("hosts/connect-command", HOST_ROW, "Connect command", "Shows the command to run on the host.")
+        .admin()
+        .fields(&[HOST])
+        .in_rows()
+        .returns(&[("command", "The command of nvme-cli, with the host's secrets")])
+        .run(|call| Box::pin(connect_command(call))),
+    Action::new(
+        "hosts/authentication",
+        HOST_ROW,
+        "Replace the secrets",
+        "The host's connections stay, but new ones need the new connect command.",
+    )
+    .admin()
+    .fields(&[HOST, NO_AUTHENTICATION])
+    .in_rows()
+    .run(|call| Box::pin(set_authentication(call))),
+    Action::new("gateways/enable", FormLocation::List(List::Gateways), "Enable a gateway", "A client serves NVMe/TCP.")
+        .admin()
+        .fields(&[
+            field("client", "Client", FieldKind::Client),
+            optional("address", "Address", FieldKind::Text)
+                .hint("IP or IP:PORT; if empty, its control address and 4420"),
+            optional("discovery_port", "Discovery port", FieldKind::Number).hint("8009 if empty"),
+        ])
+        .run(|call| Box::pin(enable_gateway(call))),
+    Action::new(
+        "gateways/disable",
+        FormLocation::Object(List::Gateways),
+        "Disable",
+        "Its hosts use their other paths.",
+    )
+    .admin()
+    .fields(&[field("client", "Client", FieldKind::Object), field("again", "Type its name", FieldKind::ConfirmName)])
+    .in_rows()
+    .run(|call| Box::pin(disable_gateway(call))),
+];
+
+async fn create(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
+    let (name, nqn) = (params.text("name")?, params.text("nqn")?.trim().to_owned());
+    let request =
+        CreateHostRequest { request: None, name, nqn, without_authentication: params.flag("no_authentication")? };
+    let host = mdm_write!(caller, HostsClient.create(request)).map_err(ActionError::or_upgrade)?;
+    Ok(Done::new(format!("Host {} was added. Map volumes to it, and run its connect command there.", host.name)))
+}
+
+async fn connect_command(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
+    let request = GetHostConnectionRequest { name: params.text("host")? };
+    let done = Done::new(format!("Run this as root on host {}. Keep it secret.", request.name));
+    Ok(done.command(mdm_read!(caller, HostsClient.get_connection(request)).map_err(ActionError::or_upgrade)?.command))
+}
+
+async fn set_authentication(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
+    let (name, required) = (params.text("host")?, !params.flag("no_authentication")?);
+    let request = SetHostAuthenticationRequest { request: None, name, required };
+    let host = mdm_write!(caller, HostsClient.set_authentication(request)).map_err(ActionError::or_upgrade)?;
+    Ok(Done::new(format!("Host {} has a new connect command.", host.name)))
+}
+
+async fn enable_gateway(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
+    let request = EnableGatewayRequest {
+        request: None,
+        client: params.text("client")?,
+        address: params.optional("address", ActionParams::text)?.unwrap_or_default(),
+        discovery_port: params.optional("discovery_port", ActionParams::number)?.unwrap_or_default(),
+    };
+    let gateway = mdm_write!(caller, HostsClient.enable_gateway(request)).map_err(ActionError::or_upgrade)?;
+    Ok(Done::new(format!("Client {} is a gateway at {}.", gateway.client, gateway.address)))
+}
+
+async fn disable_gateway(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
+    let client = params.text("client")?;
+    params.confirm(&client)?;
+    let done = Done::new(format!("Client {client} is no longer a gateway."));
+    mdm_write!(caller, HostsClient.disable_gateway(DisableGatewayRequest { request: None, client }))
+        .map_err(ActionError::or_upgrade)?;
+    Ok(done)
+}

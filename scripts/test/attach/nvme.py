@@ -1,0 +1,230 @@
+#!/usr/bin/env -S python3 -B
+"""The acceptance test of NVMe/TCP: Linux in a guest, with ext4 under a verifying load on two paths.
+
+test-kernel.sh runs it. Times are reported, but never decide the result.
+"""
+
+import argparse
+import json
+import os
+import random
+import shutil
+import signal
+import sys
+import tempfile
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import cast
+
+from guest import RemoteServers, run_in_guest
+from kernel_log import IO_ERROR, KernelLog
+from load import Load, read_direct
+from process import Daemon, Failure, attempt, require, run, wait_for
+from run import TARGET_DIR
+from servers import SDC_PORTS, Servers
+
+# Each gateway's port, and that of its discovery controller.
+GATEWAYS = {"gateway1": (4420, 8009), "gateway2": (4421, 8010)}
+PORT_OFFSET = 1000
+NQN = "nqn.2014-08.com.example:guest"
+# Longer than the host's IO timeout of 30 s.
+FREEZE_SECONDS = 40
+# A link to the first namespace, because the guest has no udev.
+DEVICE = Path("/run/namespace")
+MOUNT = Path("/run/volume")
+LOGS = Path("/run/output")
+
+
+class Cluster(Servers):
+    """The servers, and two clients that are gateways."""
+
+    def create(self) -> None:
+        super().create()
+        for number, (name, (port, discovery)) in enumerate(GATEWAYS.items()):
+            config = self._directory / f"{name}.toml"
+            lines = [f'name = "{name}"', f'data_dir = "{self._directory / name}"', f"mdm = {self.mdm_addresses()}"]
+            lines += [f'{key} = "127.0.0.1:{base + PORT_OFFSET + 10 * number}"' for key, base in SDC_PORTS.items()]
+            config.write_text("\n".join(lines))
+            self.pflex("sdc", "add", name)
+            self.pflex("gateway", "enable", name, f"--address=127.0.0.1:{port}", f"--discovery-port={discovery}")
+            self._daemons[name] = Daemon(name, self._logs, self._installed, "sdc", "--config", config)
+        self.start()
+
+    def ports(self) -> list[int]:
+        return [port for ports in GATEWAYS.values() for port in ports]
+
+    def freeze(self, name: str, frozen: bool) -> None:
+        os.kill(self._daemons[name].pid, signal.SIGSTOP if frozen else signal.SIGCONT)
+
+    def restart(self, name: str) -> None:
+        self._daemons[name].start()
+
+
+class Guest:
+    def __init__(self, cluster: Cluster, seed: int) -> None:
+        self.cluster = cluster
+        self.log = KernelLog(LOGS / "kernel.log")
+        self.load = Load(0.01, seed)
+
+    def run(self) -> None:
+        since = self.log.mark("start")
+        steps = [self.connect, self.discard, self.mount, self.kill, self.kill, self.freeze, self.freeze]
+        for step in [*steps, self.upgrade, self.resize, self.second_volume, self.finish]:
+            self.log.mark(step.__name__)
+            print(f"{step.__name__}: {step()}", flush=True)
+            self.log.require_no_bug(since)
+            errors = [line for line in (LOGS / "kernel.log").read_text().splitlines() if IO_ERROR.search(line)]
+            require(not errors, f"the kernel logged {len(errors)} errors: {errors[:3]}")
+
+    def connect(self) -> str:
+        run("modprobe", "--all", "nvme-tcp", "crc32c", "hmac", "sha256")
+        self.cluster.pflex("host", "create", "guest", "--nqn", NQN)
+        self.cluster.pflex("volume", "create", "db", "--size=256MiB")
+        self.cluster.pflex("volume", "map", "db", "guest")
+        command = self.cluster.pflex("host", "connect-command", "guest").split()
+        attempt(*(word for word in command if "secret" not in word))
+        require(not list(Path("/sys/class/nvme").iterdir()), "the host has connected without its secret")
+        run(*command)
+        self.wait_for_both_paths()
+        self.verify_controller_secret()
+        run(*command, "--hdr-digest", "--data-digest")
+        self.wait_for_both_paths()
+        wait_for("the device", lambda: any(Path("/dev").glob("nvme*n1")))
+        DEVICE.symlink_to(next(Path("/dev").glob("nvme*n1")))
+        run("nvme", "smart-log", DEVICE)
+        return run("nvme", "list-subsys", DEVICE.resolve())
+
+    def verify_controller_secret(self) -> None:
+        subsystem = next(Path("/sys/class/nvme").glob("*/subsysnqn")).read_text().strip()
+        secrets = json.loads(self.cluster.pflex("host", "connect-command", "guest", "-o", "json"))
+        words = ["nvme", "connect", "--transport=tcp", "--traddr=127.0.0.1", f"--nqn={subsystem}", f"--hostnqn={NQN}"]
+        words.append(f"--dhchap-secret={secrets['host_secret']}")
+        run("nvme", "disconnect-all")
+        attempt(*words, f"--dhchap-ctrl-secret={secrets['host_secret']}")
+        require(not list(Path("/sys/class/nvme").iterdir()), "the host has accepted a controller with a wrong secret")
+        run(*words, f"--dhchap-ctrl-secret={secrets['controller_secret']}")
+        run("nvme", "disconnect-all")
+
+    def discard(self) -> str:
+        for option in ([], ["--zeroout"]):
+            run("dd", "if=/dev/urandom", f"of={DEVICE}", "bs=1M", "count=2", "oflag=direct")
+            require(any(read_direct(DEVICE, 0, 2 << 20)), "the write has not arrived")
+            run("blkdiscard", "--force", *option, DEVICE)
+            require(not any(read_direct(DEVICE, 0, 2 << 20)), f"data is left after blkdiscard {option}")
+        return "deallocated and zeroed blocks read as zeros"
+
+    def mount(self) -> str:
+        run("mkfs.ext4", "-q", DEVICE)
+        MOUNT.mkdir()
+        run("mount", "-o", "discard", DEVICE, MOUNT)
+        self.load.add(MOUNT)
+        self.load.make_progress()
+        return "the load runs"
+
+    def kill(self) -> str:
+        gateway = self.active_gateway()
+        pause = self.longest_pause(lambda: self.cluster.kill(gateway))
+        self.cluster.restart(gateway)
+        self.wait_for_both_paths()
+        return f"{gateway}; IO continued after {pause:.1f} s"
+
+    def freeze(self) -> str:
+        gateway, since = self.active_gateway(), time.monotonic()
+        pause = self.longest_pause(lambda: self.cluster.freeze(gateway, True))
+        time.sleep(max(0, since + FREEZE_SECONDS - time.monotonic()))
+        self.load.make_progress()
+        self.cluster.freeze(gateway, False)
+        self.wait_for_both_paths()
+        self.load.make_progress()
+        return f"{gateway}; IO continued after {pause:.1f} s"
+
+    def upgrade(self) -> str:
+        self.cluster.install_upgrade()
+        pauses = []
+        for _ in GATEWAYS:
+            pauses.append(self.longest_pause(lambda: self.cluster.upgrade(self.active_gateway())))
+            self.wait_for_both_paths()
+        return f"the active gateway, twice; IO continued after {max(pauses):.1f} s"
+
+    def resize(self) -> str:
+        self.cluster.pflex("volume", "resize", "db", "--size=512MiB")
+        wait_for("the new size", lambda: int(run("blockdev", "--getsize64", DEVICE)) == 512 << 20, 0.2)
+        run("resize2fs", DEVICE)
+        require(shutil.disk_usage(MOUNT).total > 400 << 20, "the file system has not grown")
+        self.load.make_progress()
+        return "ext4 has grown to 512 MiB"
+
+    def second_volume(self) -> str:
+        device = Path(f"{DEVICE.resolve()}".removesuffix("1") + "2")
+        self.cluster.pflex("snapshot", "create", "db@now")
+        self.cluster.pflex("volume", "map", "db@now", "guest")
+        wait_for("the snapshot's device", device.exists)
+        require(run("blockdev", "--getro", device).strip() == "1", "the snapshot is writable")
+        require(any(read_direct(device, 0, 4096)), "the snapshot has no superblock")
+        self.cluster.pflex("volume", "unmap", "db@now", "guest")
+        wait_for("the device to go", lambda: not device.exists())
+        return "a snapshot came and went without a reconnect"
+
+    def finish(self) -> str:
+        self.load.finish()
+        run("umount", MOUNT)
+        run("e2fsck", "-fn", DEVICE)
+        run("mount", DEVICE, MOUNT)
+        self.load.verify()
+        run("umount", MOUNT)
+        run("nvme", "disconnect-all")
+        return "e2fsck and all data are correct"
+
+    def longest_pause(self, fault: Callable[[], None]) -> float:
+        for writer in self.load.writers:
+            writer.longest_pause = 0
+        fault()
+        self.load.make_progress()
+        return max(writer.longest_pause for writer in self.load.writers)
+
+    def host(self) -> dict[str, object]:
+        return cast(dict[str, object], json.loads(self.cluster.pflex("host", "show", "guest", "-o", "json")))
+
+    def active_gateway(self) -> str:
+        wait_for("an active gateway", lambda: self.host()["active_gateway"], 0.5)
+        return str(self.host()["active_gateway"])
+
+    def wait_for_both_paths(self) -> None:
+        def states() -> list[str]:
+            return [file.read_text().strip() for file in Path("/sys/class/nvme").glob("*/state")]
+
+        wait_for("both gateways to see the host", lambda: self.host()["connected_gateways"] == list(GATEWAYS), 0.5)
+        wait_for("two live paths", lambda: states() == ["live", "live"], 0.2)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--pflex", type=Path, default=os.environ.get("PFLEX") or TARGET_DIR / "release" / "pflex")
+    parser.add_argument("--seed", type=int, default=random.randrange(1 << 32))
+    parser.add_argument("--kernel", type=Path)
+    parser.add_argument("--control-port", type=int, help=argparse.SUPPRESS)
+    arguments = parser.parse_args()
+    if arguments.control_port:
+        Guest(cast(Cluster, RemoteServers(arguments.control_port)), arguments.seed).run()
+        return 0
+
+    run("ip", "link", "set", "lo", "up")
+    work = Path(tempfile.mkdtemp(prefix="nvme.", dir=TARGET_DIR))
+    (work / "logs").mkdir()
+    cluster = Cluster(work, arguments.pflex, arguments.pflex, PORT_OFFSET, mdms=1, sdss=3)
+    try:
+        cluster.create()
+        command = [str(Path(__file__).resolve()), f"--seed={arguments.seed}"]
+        require(run_in_guest(cluster, arguments.kernel, 512, 1, work / "logs", command), "the guest's test failed")
+    except Failure as failure:
+        print(f"{failure}; seed {arguments.seed}, logs in {work / 'logs'}")
+        return 1
+    finally:
+        cluster.close()
+    shutil.rmtree(work)
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,64 @@
+//! The state that the queues of one controller share.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicU32, AtomicU64, Ordering},
+};
+
+use pflex_proto::pb::GatewayHost;
+use tokio::sync::{Semaphore, watch};
+use tokio_util::sync::CancellationToken;
+
+use super::path::Path;
+use crate::daemon::HostClient;
+
+/// The memory for a controller's commands that are too large for a capsule. Smaller ones are bounded by its queues.
+const BUFFER_BYTES: usize = 64 << 20;
+
+/// One association of a host with this gateway. It ends with any of its queues.
+pub(super) struct Controller {
+    pub(super) id: u16,
+    /// The host as the MDMs last described it. The sender is dropped when the host is removed.
+    pub(super) host: watch::Receiver<Arc<GatewayHost>>,
+    pub(super) path: Path<HostClient>,
+    pub(super) buffers: Arc<Semaphore>,
+    /// The configuration register, CC.
+    pub(super) configuration: AtomicU32,
+    /// A bit for each IO queue that has connected.
+    queues: AtomicU64,
+    pub(super) ended: CancellationToken,
+    /// Cancelled when the host disables the controller or shuts it down, and with `ended`.
+    pub(super) io_ended: CancellationToken,
+}
+
+impl Controller {
+    pub(super) fn new(id: u16, host: watch::Receiver<Arc<GatewayHost>>, ended: CancellationToken) -> Self {
+        Self {
+            id,
+            host,
+            path: Path::new(),
+            buffers: Arc::new(Semaphore::new(BUFFER_BYTES)),
+            configuration: AtomicU32::new(0),
+            queues: AtomicU64::new(0),
+            io_ended: ended.child_token(),
+            ended,
+        }
+    }
+
+    pub(super) fn host(&self) -> Arc<GatewayHost> {
+        Arc::clone(&self.host.borrow())
+    }
+
+    pub(super) fn is_enabled(&self) -> bool {
+        self.configuration.load(Ordering::Relaxed) & 1 != 0 && !self.io_ended.is_cancelled()
+    }
+
+    pub(super) fn has_queue(&self, queue: u16) -> bool {
+        self.queues.load(Ordering::Relaxed) & 1 << queue != 0
+    }
+
+    /// Returns `false` if the controller already has this queue.
+    pub(super) fn add_queue(&self, queue: u16) -> bool {
+        self.queues.fetch_or(1 << queue, Ordering::Relaxed) & 1 << queue == 0
+    }
+}

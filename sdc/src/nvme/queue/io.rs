@@ -1,0 +1,257 @@
+//! An IO queue: a single task that reads commands, runs them concurrently and sends their completions in batches.
+//!
+//! The queue's size bounds the commands, and with them the data in capsules. A larger command first waits for its share
+//! of the controller's memory. Reading stops only while the host does not take its output.
+
+use std::{
+    collections::{HashMap, VecDeque},
+    future::poll_fn,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use bytes::{Bytes, BytesMut};
+use futures::{Stream as _, stream::FuturesUnordered};
+use pflex_common::{busy_poll::BusyPoll, monotonic_and_log_time::MonotonicTime};
+use pflex_proto::ids::VolumeId;
+use tokio::sync::OwnedSemaphorePermit;
+
+use super::{Error, Wire, execute};
+use crate::{
+    block::Payload,
+    nvme::{
+        controller::Controller,
+        protocol::{
+            MAX_IN_CAPSULE,
+            command::{Command, Status},
+            io_command::Operation,
+            pdu::{self, Data, DataHeader, Parsed, Pdu, Violation},
+        },
+    },
+    socket_read_and_writev::poll_fill,
+};
+
+/// No more commands are read while this much output is unsent.
+const MAX_OUTPUT: usize = 4 << 20;
+/// How many times longer to poll for a server's reply than for the host's next command, as for NBD.
+const REPLY_POLL_FACTOR: u32 = 3;
+
+/// A valid command, from its arrival until its completion.
+struct Request {
+    id: u16,
+    volume: VolumeId,
+    operation: Operation,
+    /// `None` while the host has yet to send it.
+    data: Option<Bytes>,
+    memory: Option<OwnedSemaphorePermit>,
+}
+
+/// A command whose data is arriving after an R2T.
+struct Transfer {
+    request: Request,
+    received: BytesMut,
+    is_intact: bool,
+}
+
+struct IoQueue<'a> {
+    wire: &'a mut Wire,
+    controller: &'a Controller,
+    /// The bytes that the input must hold for the next PDU.
+    needed: usize,
+    outstanding: u16,
+    transfers: HashMap<u16, Transfer>,
+    /// The memory of the reads in the output, each with the value of `sent` at which it is free.
+    unsent: VecDeque<(u64, OwnedSemaphorePermit)>,
+    sent: u64,
+    /// For the next command, and for the reply to the only running one.
+    busy_polls: [BusyPoll; 2],
+}
+
+pub(super) async fn run(wire: &mut Wire, controller: &Controller, busy_poll: Duration) -> Result<(), Error> {
+    let busy_polls = [busy_poll, busy_poll.saturating_mul(REPLY_POLL_FACTOR)].map(BusyPoll::new);
+    let (transfers, unsent) = Default::default();
+    let mut queue = IoQueue { wire, controller, needed: 0, outstanding: 0, transfers, unsent, sent: 0, busy_polls };
+    let mut running = FuturesUnordered::new();
+    poll_fn(|context| {
+        loop {
+            let mut progress = queue.poll_fill(context)?;
+            while let Some(request) = queue.next_request()? {
+                running.push(advance(controller, request));
+            }
+            while let Poll::Ready(Some((request, outcome))) = Pin::new(&mut running).poll_next(context) {
+                progress = true;
+                match outcome {
+                    None => queue.ask_for_data(request)?,
+                    Some(outcome) => queue.finish(request, outcome),
+                }
+            }
+            progress |= queue.poll_send(context)?;
+            queue.busy_poll(context, progress);
+            if !progress {
+                return Poll::Pending;
+            }
+        }
+    })
+    .await
+}
+
+/// Reserves a request's memory and runs it. The outcome is `None` if the request lacks its data.
+async fn advance(controller: &Controller, mut request: Request) -> (Request, Option<Result<Payload, Status>>) {
+    let bytes = request.operation.bytes_from_host().max(request.operation.bytes_to_host());
+    if bytes > MAX_IN_CAPSULE && request.memory.is_none() {
+        request.memory = Arc::clone(&controller.buffers).acquire_many_owned(bytes as u32).await.ok();
+    }
+    let Some(data) = request.data.take() else { return (request, None) };
+    #[cfg(feature = "planted-bugs")]
+    if crate::nvme::planted_bugs::has_no_fencing() {
+        let attempt = || execute::run(&controller.path, request.volume, request.operation, data.clone());
+        let outcome = Box::pin(crate::nvme::planted_bugs::retry_path_errors(attempt)).await;
+        return (request, Some(outcome));
+    }
+    let outcome = execute::run(&controller.path, request.volume, request.operation, data).await;
+    (request, Some(outcome))
+}
+
+impl IoQueue<'_> {
+    /// Reads once. Returns whether any bytes arrived.
+    fn poll_fill(&mut self, context: &mut Context<'_>) -> Result<bool, Error> {
+        let Wire { stream, input, output, .. } = &mut *self.wire;
+        if output.len() > MAX_OUTPUT {
+            return Ok(false);
+        }
+        match poll_fill(Pin::new(stream), context, input, self.needed)? {
+            Poll::Ready(0) => Err(Error::Socket(std::io::ErrorKind::UnexpectedEof.into())),
+            read => Ok(read.is_ready()),
+        }
+    }
+
+    /// Returns the next request that can advance. Invalid commands are completed here.
+    fn next_request(&mut self) -> Result<Option<Request>, Error> {
+        loop {
+            let request = match pdu::parse(&mut self.wire.input, Some(self.wire.framing), !self.transfers.is_empty())? {
+                Parsed::Incomplete(needed) => {
+                    self.needed = needed;
+                    return Ok(None);
+                }
+                Parsed::Pdu(Pdu::Command(command, data)) => self.accept(&command, &data)?,
+                Parsed::Pdu(Pdu::Data(header, data)) => self.receive(header, data)?,
+                Parsed::Pdu(Pdu::Termination) => return Err(Error::Terminated),
+                Parsed::Pdu(Pdu::Initialize(_)) => return Err(Violation::Sequence.into()),
+            };
+            if request.is_some() {
+                return Ok(request);
+            }
+        }
+    }
+
+    fn accept(&mut self, command: &Command, capsule: &Data) -> Result<Option<Request>, Violation> {
+        if self.outstanding >= self.wire.entries {
+            return Err(Violation::Sequence);
+        }
+        self.outstanding += 1;
+        self.wire.advance_head();
+        let status = match self.validate(command, capsule) {
+            Ok(request) if request.operation == Operation::Nothing => Status::SUCCESS,
+            Ok(request) => return Ok(Some(request)),
+            Err(status) => status,
+        };
+        self.complete(command.id(), status);
+        Ok(None)
+    }
+
+    fn validate(&self, command: &Command, capsule: &Data) -> Result<Request, Status> {
+        let (operation, volume) = Operation::parse(command, &self.controller.host.borrow().namespaces)?;
+        let data = match (operation.bytes_from_host(), operation.bytes_to_host()) {
+            (0, 0) => Some(Bytes::new()),
+            (0, length) => command.check_buffer(length).map(|()| Some(Bytes::new()))?,
+            (length, _) if !command.has_data_in_capsule() => command.check_buffer(length).map(|()| None)?,
+            (length, _) if command.data_length() != length => return Err(Status::SGL_LENGTH),
+            _ => Some(command.data_in_capsule(capsule)?),
+        };
+        Ok(Request { id: command.id(), volume: VolumeId(volume), operation, data, memory: None })
+    }
+
+    fn ask_for_data(&mut self, request: Request) -> Result<(), Violation> {
+        self.wire.framing.put_ready_to_transfer(&mut self.wire.output, request.id, request.operation.bytes_from_host());
+        match self.transfers.insert(request.id, Transfer { request, received: BytesMut::new(), is_intact: true }) {
+            Some(_same_id) => Err(Violation::Sequence),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the request once it has all its data.
+    fn receive(&mut self, header: DataHeader, data: Data) -> Result<Option<Request>, Violation> {
+        let mut transfer = self.transfers.remove(&header.tag).ok_or(Violation::HeaderField(10))?;
+        let (length, end) = (transfer.request.operation.bytes_from_host(), transfer.received.len() + data.bytes.len());
+        if header.command != transfer.request.id {
+            return Err(Violation::HeaderField(8));
+        }
+        if header.offset as usize != transfer.received.len() || end > length {
+            return Err(Violation::OutOfRange);
+        }
+        transfer.is_intact &= data.is_intact;
+        let whole = if data.bytes.len() == length {
+            data.bytes
+        } else {
+            transfer.received.reserve(length - transfer.received.len());
+            transfer.received.extend_from_slice(&data.bytes);
+            if end < length {
+                self.transfers.insert(header.tag, transfer);
+                return Ok(None);
+            }
+            transfer.received.freeze()
+        };
+        if !transfer.is_intact {
+            self.complete(header.command, Status::TRANSIENT_TRANSPORT_ERROR);
+            return Ok(None);
+        }
+        Ok(Some(Request { data: Some(whole), ..transfer.request }))
+    }
+
+    fn finish(&mut self, request: Request, outcome: Result<Payload, Status>) {
+        let status = match (outcome, request.operation.bytes_to_host()) {
+            (Err(status), _) => status,
+            (Ok(payload), length) if payload.len() != length => Status::INTERNAL_ERROR,
+            (Ok(_), 0) => Status::SUCCESS,
+            (Ok(payload), length) => {
+                self.wire.framing.put_data(&mut self.wire.output, request.id, length, payload.pieces());
+                self.unsent.extend(request.memory.map(|memory| (self.sent + self.wire.output.len() as u64, memory)));
+                Status::SUCCESS
+            }
+        };
+        self.complete(request.id, status);
+    }
+
+    fn complete(&mut self, command: u16, status: Status) {
+        self.outstanding -= 1;
+        self.wire.complete(command, status, 0);
+    }
+
+    /// Returns whether any bytes were sent.
+    fn poll_send(&mut self, context: &mut Context<'_>) -> Result<bool, Error> {
+        let Wire { stream, output, .. } = &mut *self.wire;
+        let before = output.len();
+        let _ = output.poll_send(Pin::new(stream), context)?;
+        self.sent += (before - output.len()) as u64;
+        while self.unsent.pop_front_if(|(free_at, _)| *free_at <= self.sent).is_some() {}
+        Ok(output.len() < before)
+    }
+
+    /// Polls instead of sleeping while at most one command runs. With more, that would take the CPU from other threads.
+    fn busy_poll(&mut self, context: &mut Context<'_>, has_progressed: bool) {
+        if !self.busy_polls[0].is_enabled() {
+            return;
+        }
+        let now = MonotonicTime::now();
+        if has_progressed {
+            self.busy_polls.iter_mut().for_each(|poll| poll.record_work(now));
+        } else if let Some(poll) = self.busy_polls.get_mut(usize::from(self.outstanding))
+            && self.wire.output.len() == 0
+            && poll.should_poll(now)
+        {
+            poll.poll_again(context);
+        }
+    }
+}

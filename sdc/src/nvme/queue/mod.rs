@@ -1,0 +1,169 @@
+//! One TCP connection, which is one queue: `connect` sets it up, and then `admin` or `io` serves it.
+
+mod admin;
+mod connect;
+mod execute;
+mod io;
+
+use std::{future::poll_fn, pin::Pin, sync::Arc, time::Duration};
+
+use bytes::BytesMut;
+use pflex_common::net::{self, ConnectionSlot};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpStream,
+    time::timeout,
+};
+
+use super::{
+    Target,
+    protocol::{
+        chap,
+        command::{Command, Completion, Status},
+        pdu::{self, Data, Framing, Parsed, Pdu, Violation},
+    },
+};
+use crate::socket_read_and_writev::Output;
+
+/// How long a connection may take to connect its queue and to authenticate.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the last PDUs may take to reach the host.
+const LINGER: Duration = Duration::from_secs(1);
+
+/// Why a queue ended other than in order.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Error {
+    #[error(transparent)]
+    Socket(#[from] std::io::Error),
+    #[error("the host violated the protocol: {0}")]
+    Protocol(#[from] Violation),
+    #[error("the host reported a protocol error")]
+    Terminated,
+    #[error("the host {0:?} was refused: {1}")]
+    Refused(String, &'static str),
+    #[error("the authentication of host {0:?} failed: {1}")]
+    Authentication(String, chap::Failure),
+    #[error("the queue did not connect in time, or had to make room for another")]
+    NotConnected,
+    #[error("the host's keep-alive timer has expired")]
+    KeepAlive,
+}
+
+/// The socket of a queue, with its buffers.
+struct Wire {
+    stream: TcpStream,
+    input: BytesMut,
+    output: Output,
+    framing: Framing,
+    queue: u16,
+    entries: u16,
+    /// The position after the last command that was received.
+    head: u16,
+}
+
+pub(super) async fn serve(target: Arc<Target>, stream: TcpStream, slot: ConnectionSlot) -> Result<(), Error> {
+    net::set_data_socket_options(&stream)?;
+    let (input, output, framing) = Default::default();
+    let mut wire = Wire { stream, input, output, framing, queue: 0, entries: 2, head: 0 };
+    let outcome = run(&target, &mut wire, slot).await;
+    if let Err(Error::Protocol(violation)) = &outcome {
+        violation.put(&mut wire.output);
+    }
+    let _ = timeout(LINGER, wire.close()).await;
+    outcome
+}
+
+async fn run(target: &Target, wire: &mut Wire, slot: ConnectionSlot) -> Result<(), Error> {
+    let connected = tokio::select! {
+        connected = timeout(CONNECT_TIMEOUT, connect::run(target, wire)) => connected.map_err(|_| Error::NotConnected)??,
+        () = slot.ended() => return Err(Error::NotConnected),
+        () = target.draining.cancelled() => return Ok(()),
+    };
+    let connect::Connected { controller, subsystem_nqn, keep_alive, is_discovery } = connected;
+    if wire.queue > 0 {
+        drop(slot);
+        let outcome = controller.io_ended.run_until_cancelled(io::run(wire, &controller, target.busy_poll)).await;
+        // A host closes its IO queues before it shuts the controller down through the admin queue.
+        controller.io_ended.cancel();
+        return outcome.unwrap_or(Ok(()));
+    }
+    let _ends = controller.ended.clone().drop_guard();
+    let admin = admin::run(wire, target, &controller, &subsystem_nqn, keep_alive);
+    if is_discovery {
+        return tokio::select! {
+            outcome = admin => outcome,
+            () = slot.ended() => Ok(()),
+            () = target.draining.cancelled() => Ok(()),
+        };
+    }
+    drop(slot);
+    target.add_controller(&controller);
+    let path = async {
+        let host = controller.host().id.into();
+        let serving = controller.path.run(host, || target.clients.claim(host));
+        target.draining.run_until_cancelled(serving).await;
+        controller.path.drain().await;
+    };
+    let outcome = tokio::select! {
+        outcome = admin => outcome,
+        () = path => Ok(()),
+        () = controller.ended.cancelled() => Ok(()),
+    };
+    target.remove_controller(&controller);
+    outcome
+}
+
+impl Wire {
+    /// Sends the pending output, and returns the next PDU. Cancel-safe.
+    async fn next_pdu(&mut self, framing: Option<Framing>) -> Result<Pdu, Error> {
+        self.flush().await?;
+        loop {
+            match pdu::parse(&mut self.input, framing, false)? {
+                Parsed::Pdu(Pdu::Termination) => return Err(Error::Terminated),
+                Parsed::Pdu(pdu) => return Ok(pdu),
+                Parsed::Incomplete(needed) => self.input.reserve(needed.max(4096)),
+            }
+            if self.stream.read_buf(&mut self.input).await? == 0 {
+                return Err(Error::Socket(std::io::ErrorKind::UnexpectedEof.into()));
+            }
+        }
+    }
+
+    /// Like [`Self::next_pdu`], for the queues on which all data comes in capsules.
+    async fn next_command(&mut self) -> Result<(Command, Data), Error> {
+        let Pdu::Command(command, data) = self.next_pdu(Some(self.framing)).await? else {
+            return Err(Violation::Sequence.into());
+        };
+        self.advance_head();
+        Ok((command, data))
+    }
+
+    const fn advance_head(&mut self) {
+        self.head = (self.head + 1) % self.entries;
+    }
+
+    fn complete(&mut self, command: u16, status: Status, result: u64) {
+        let completion = Completion { result, queue_head: self.head, queue: self.queue, command, status };
+        self.framing.put_completion(&mut self.output, completion);
+    }
+
+    /// Completes a command that returns `data`, which must fill the host's buffer.
+    fn complete_with_data(&mut self, command: &Command, data: Vec<u8>) {
+        let checked = command.check_buffer(data.len());
+        if checked.is_ok() {
+            self.framing.put_data(&mut self.output, command.id(), data.len(), [data.into()]);
+        }
+        self.complete(command.id(), checked.err().unwrap_or(Status::SUCCESS), 0);
+    }
+
+    async fn flush(&mut self) -> std::io::Result<()> {
+        poll_fn(|context| self.output.poll_send(Pin::new(&mut self.stream), context)).await
+    }
+
+    /// Closing a socket with unread input would make TCP discard the last output.
+    async fn close(&mut self) -> std::io::Result<()> {
+        self.flush().await?;
+        self.stream.shutdown().await?;
+        tokio::io::copy(&mut self.stream, &mut tokio::io::sink()).await.map(drop)
+    }
+}

@@ -1,0 +1,155 @@
+//! The hosts and controllers of a gateway, and its listeners.
+
+use std::{
+    collections::HashMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use pflex_common::net::ConnectionSlots;
+use pflex_proto::pb::{GatewayAssignment, GatewayHost};
+use tokio::{net::TcpListener, sync::watch};
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tracing::{debug, warn};
+
+use super::{controller::Controller, queue};
+use crate::daemon::HostClients;
+
+/// Connections that are not authenticated, including those of discovery. One more evicts an older one.
+const MAX_UNAUTHENTICATED: usize = 1_024;
+/// Controllers of one host. One more ends the oldest, which the host has probably abandoned.
+const MAX_CONTROLLERS: usize = 4;
+/// Each gateway has its own range of this many controller ids.
+const CONTROLLER_IDS: u16 = 1_000;
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// An NVMe target, from when a client becomes a gateway until its address changes or it stops.
+pub(crate) struct Target {
+    pub(super) clients: HostClients,
+    pub(super) busy_poll: Duration,
+    /// Cancelled to move all hosts to other gateways.
+    pub(super) draining: CancellationToken,
+    ended: CancellationToken,
+    connections: TaskTracker,
+    index: u16,
+    directory: Mutex<Directory>,
+}
+
+#[derive(Default)]
+struct Directory {
+    assignment: Arc<GatewayAssignment>,
+    /// By NQN.
+    hosts: HashMap<String, Host>,
+    last_controller: u16,
+}
+
+struct Host {
+    description: watch::Sender<Arc<GatewayHost>>,
+    /// The authenticated controllers, oldest first.
+    controllers: Vec<Arc<Controller>>,
+}
+
+impl Target {
+    pub(crate) fn new(clients: HostClients, index: u16, busy_poll: Duration) -> Arc<Self> {
+        let (draining, ended) = Default::default();
+        // A restarted gateway should not repeat ids that a host still knows.
+        let directory =
+            Mutex::new(Directory { last_controller: rand::random_range(0..CONTROLLER_IDS), ..Default::default() });
+        Arc::new(Self { clients, busy_poll, draining, ended, connections: TaskTracker::new(), index, directory })
+    }
+
+    /// Accepts connections until the target stops. Every listener serves both discovery and IO.
+    pub(crate) fn listen(self: &Arc<Self>, listener: TcpListener) {
+        let (target, slots) = (Arc::clone(self), ConnectionSlots::new(MAX_UNAUTHENTICATED));
+        self.connections.spawn(async move {
+            while let Some(accepted) = target.draining.run_until_cancelled(listener.accept()).await {
+                let Ok((stream, peer)) = accepted.inspect_err(|error| warn!(%error, "cannot accept NVMe connections"))
+                else {
+                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+                    continue;
+                };
+                let Some(slot) = slots.acquire(peer.ip().to_canonical()) else { continue };
+                let served = queue::serve(Arc::clone(&target), stream, slot);
+                target.connections.spawn(async move {
+                    match served.await {
+                        Ok(()) => {}
+                        Err(queue::Error::Socket(error)) => debug!(%peer, %error, "an NVMe connection ended"),
+                        Err(error) => warn!(%peer, %error, "closing an NVMe connection"),
+                    }
+                });
+            }
+        });
+    }
+
+    /// Moves the hosts to other gateways, and closes all connections.
+    pub(crate) async fn stop(&self) {
+        self.draining.cancel();
+        let controllers: Vec<_> = self.directory().hosts.values().flat_map(|host| host.controllers.clone()).collect();
+        futures::future::join_all(controllers.iter().map(|controller| controller.ended.cancelled())).await;
+        self.ended.cancel();
+        self.connections.close();
+        self.connections.wait().await;
+    }
+
+    /// Applies the MDMs' list of hosts. The controllers of a removed host end.
+    pub(crate) fn update(&self, assignment: Arc<GatewayAssignment>) {
+        let mut directory = self.directory();
+        let mut known = std::mem::take(&mut directory.hosts);
+        for new in &assignment.hosts {
+            let host = known.remove(&new.nqn).filter(|host| host.description.borrow().id == new.id);
+            let host = host.unwrap_or_else(|| Host { description: watch::Sender::default(), controllers: Vec::new() });
+            if **host.description.borrow() != *new {
+                host.description.send_replace(Arc::new(new.clone()));
+            }
+            directory.hosts.insert(new.nqn.clone(), host);
+        }
+        directory.assignment = assignment;
+    }
+
+    /// Returns the ids of the hosts that have a controller.
+    pub(crate) fn connected_hosts(&self) -> Vec<u32> {
+        let directory = self.directory();
+        let connected = directory.hosts.values().filter(|host| !host.controllers.is_empty());
+        connected.map(|host| host.description.borrow().id).collect()
+    }
+
+    pub(super) fn assignment(&self) -> Arc<GatewayAssignment> {
+        Arc::clone(&self.directory().assignment)
+    }
+
+    /// Creates a controller that IO queues cannot find yet. `None` if there is no such host.
+    pub(super) fn new_controller(&self, host_nqn: &str) -> Option<Arc<Controller>> {
+        let Directory { hosts, last_controller, .. } = &mut *self.directory();
+        let host = hosts.get(host_nqn)?;
+        let mut ids = std::iter::repeat_with(|| {
+            *last_controller = *last_controller % CONTROLLER_IDS + 1;
+            self.index * CONTROLLER_IDS + *last_controller
+        });
+        let id = ids.find(|id| host.controllers.iter().all(|other| other.id != *id))?;
+        Some(Arc::new(Controller::new(id, host.description.subscribe(), self.ended.child_token())))
+    }
+
+    pub(super) fn add_controller(&self, controller: &Arc<Controller>) {
+        let mut directory = self.directory();
+        let Some(Host { controllers, .. }) = directory.hosts.get_mut(&controller.host().nqn) else { return };
+        let is_full = controllers.len() >= MAX_CONTROLLERS;
+        if let Some(old) = controllers.iter().position(|other| other.id == controller.id).or(is_full.then_some(0)) {
+            controllers.remove(old).ended.cancel();
+        }
+        controllers.push(Arc::clone(controller));
+    }
+
+    pub(super) fn remove_controller(&self, controller: &Arc<Controller>) {
+        if let Some(host) = self.directory().hosts.get_mut(&controller.host().nqn) {
+            host.controllers.retain(|other| !Arc::ptr_eq(other, controller));
+        }
+    }
+
+    pub(super) fn find_controller(&self, host_nqn: &str, id: u16) -> Option<Arc<Controller>> {
+        self.directory().hosts.get(host_nqn)?.controllers.iter().find(|controller| controller.id == id).cloned()
+    }
+
+    fn directory(&self) -> MutexGuard<'_, Directory> {
+        self.directory.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

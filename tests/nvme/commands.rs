@@ -1,0 +1,123 @@
+//! The commands that Linux uses, and changes of a host's volumes while it is connected.
+
+use pflex_jepsen::nvme::{Command, Controller};
+
+use crate::{
+    fabric::{Fabric, ana_state, namespaces, status},
+    kit::io::{MIB, TIMEOUT, disk_of, eventually, wait_for_json},
+};
+
+#[test]
+fn a_host_uses_its_volumes_and_follows_their_changes() {
+    let fabric = Fabric::start();
+    let mut controller = fabric.connect(1);
+    data_arrives_as_it_was_written(&fabric, &mut controller);
+    invalid_commands_get_their_status(&mut controller);
+    changes_arrive_by_events(&fabric, &mut controller);
+    hosts_and_gateways_are_managed(&fabric, &controller);
+}
+
+fn data_arrives_as_it_was_written(fabric: &Fabric, controller: &mut Controller) {
+    assert_eq!(ana_state(controller), 2);
+    let mut model = vec![0_u8; 4 * MIB as usize];
+    // In a capsule, in one data PDU, in several, and across two chunks.
+    for (seed, (offset, length)) in
+        [(512, 512), (8192, 8192), (65536, 65536), (1 << 20, 1 << 20), (0x2f_f000, 1 << 19)].into_iter().enumerate()
+    {
+        let data: Vec<u8> = (0..length).map(|at| (at % 251 + seed) as u8).collect();
+        controller.io.write(1, offset as u64, &data).unwrap();
+        model[offset..offset + length].copy_from_slice(&data);
+    }
+    assert_eq!(ana_state(controller), 1);
+    let ranges = [(0x10_0000_u64, 8192_u32), (0x10_4200, 1024)];
+    let entry = |(offset, length): (u64, u32)| {
+        [&[0; 4], &(length / 512).to_le_bytes(), &(offset / 512).to_le_bytes()[..]].concat()
+    };
+    controller.io.run(Command::new(0x09, 1).dword(10, 1).dword(11, 4), &ranges.map(entry).concat()).unwrap();
+    controller.io.run(Command::for_range(0x08, 1, 0x11_0200, 9216), &[]).unwrap();
+    for (offset, length) in ranges.into_iter().chain([(0x11_0200, 9216)]) {
+        model[offset as usize..][..length as usize].fill(0);
+    }
+    controller.io.run(Command::new(0x00, 1), &[]).unwrap();
+
+    // A full queue of large reads needs twice the controller's memory.
+    let read = |n: u64| Command::for_range(0x02, 1, n % 4 * MIB, MIB as usize).returning(MIB as usize);
+    let ids: Vec<u16> = (0..127).map(|n| controller.io.submit(read(n), &[]).unwrap()).collect();
+    for _ in &ids {
+        let done = controller.io.complete().unwrap().checked().unwrap();
+        let n = ids.iter().position(|id| *id == done.command).unwrap();
+        assert!(done.data == model[(n % 4) << 20..][..1 << 20], "read {n}");
+    }
+    fabric.cluster.expect(0, "volume map db sdc1 --access ro --wait");
+    let mut over_nbd = vec![0; model.len()];
+    disk_of(&fabric.cluster, "db").read(0, &mut over_nbd).unwrap();
+    assert!(over_nbd == model);
+}
+
+fn invalid_commands_get_their_status(controller: &mut Controller) {
+    let io = &mut controller.io;
+    assert_eq!(status(io.read(1, 64 * MIB - 512, 1024)), 0x80);
+    assert_eq!(status(io.read(1, u64::MAX - 511, 1024)), 0x80);
+    assert_eq!(status(io.read(2, 0, 512)), 0x0b);
+    assert_eq!(status(io.read(1, 0, 2 * MIB as usize)), 0x02);
+    assert_eq!(status(io.run(Command::for_range(0x01, 1, 0, 1024), &[1; 512])), 0x0f);
+    assert_eq!(status(io.run(Command::new(0x0d, 1), &[])), 0x01, "reservations are not supported");
+    for length in [512, 1 << 19] {
+        io.corrupt_next_data = true;
+        assert_eq!(status(io.write(1, 32 * MIB, &vec![1; length])), 0x22);
+    }
+    assert_eq!(io.read(1, 32 * MIB, 512).unwrap(), [0; 512]);
+    assert_eq!(status(controller.admin(Command::get_log(0x55, 512))), 0x109);
+    assert_eq!(controller.admin(Command::new(0x08, 0)).unwrap().result, 1);
+}
+
+fn changes_arrive_by_events(fabric: &Fabric, controller: &mut Controller) {
+    let change = |controller: &Controller, words: &str, namespace: u32| {
+        fabric.cluster.expect(0, words);
+        while controller.events.recv_timeout(TIMEOUT).unwrap() != 0x04_0002 {}
+        assert_eq!(controller.admin(Command::get_log(0x04, 8)).unwrap().data, u64::from(namespace).to_le_bytes());
+        controller.admin(Command::identify(0, namespace)).unwrap().data
+    };
+    let identifier = controller.admin(Command::identify(3, 1)).unwrap().data;
+    let resized = change(controller, "volume resize db --size 128MiB", 1);
+    assert_eq!(resized[..8], (128 * MIB / 512).to_le_bytes());
+    controller.io.write(1, 127 * MIB, &[9; 512]).unwrap();
+
+    fabric.cluster.expect(0, "snapshot create db@now");
+    assert_eq!(change(controller, "volume map db@now web", 2)[99], 1, "write-protected");
+    assert_eq!(controller.io.read(2, 127 * MIB, 512).unwrap(), [9; 512]);
+    assert_eq!(status(controller.io.write(2, 0, &[1; 512])), 0x20);
+
+    assert_eq!(change(controller, "volume unmap db web", 1), [0; 4096]);
+    assert_eq!(status(controller.io.write(1, 0, &[1; 512])), 0x0b);
+    change(controller, "volume map db web", 3);
+    assert_eq!(namespaces(controller), [2, 3], "an NSID is not reused at once");
+    assert_eq!(controller.io.read(3, 127 * MIB, 512).unwrap(), [9; 512]);
+    let other_path = fabric.connect(2);
+    eventually("the other path has the namespace", || namespaces(&other_path).contains(&3).then_some(()));
+    assert_eq!(other_path.admin(Command::identify(3, 3)).unwrap().data, identifier);
+    assert_ne!(other_path.admin(Command::identify(3, 2)).unwrap().data, identifier);
+    assert_ne!(other_path.id, controller.id);
+}
+
+fn hosts_and_gateways_are_managed(fabric: &Fabric, controller: &Controller) {
+    let cluster = &fabric.cluster;
+    wait_for_json(cluster, "host show web", |host| {
+        host["active_gateway"] == "sdc1" && host["namespaces"][1]["volume"] == "db"
+    });
+    cluster.expect(0, "status --check");
+    assert!(cluster.expect(0, "host connect-command web").starts_with("nvme connect-all "));
+    cluster.expect(4, &format!("host create other --nqn {}", fabric.host.nqn));
+    cluster.expect(0, &format!("host create web --nqn {} --if-not-exists", fabric.host.nqn));
+    cluster.expect(2, "host create other --nqn iqn.1993-08.org.debian:01");
+    cluster.expect(2, "gateway enable web");
+    cluster.expect(4, &format!("gateway enable sdc2 --address {}", fabric.address(1)));
+    cluster.expect(3, "host remove sdc2 --yes");
+    cluster.expect(0, "gateway disable sdc1 --dry-run");
+    cluster.expect(0, "host rename web shop");
+    cluster.expect(4, "host remove shop --yes");
+    cluster.expect(0, "volume unmap db shop");
+    cluster.expect(0, "volume unmap db@now shop");
+    cluster.expect(0, "host remove shop --yes");
+    eventually("a removed host is disconnected", || controller.admin(Command::new(0x18, 0)).err());
+}

@@ -1,0 +1,117 @@
+//! Changes of path, and the fencing between paths (safety rule S28).
+
+use std::time::Instant;
+
+use pflex_jepsen::nvme::{Command, Controller, Queue};
+use rustix::process::{Pid, Signal, kill_process};
+
+use crate::{
+    fabric::{Fabric, ana_state, retrying},
+    kit::io::{TIMEOUT, block, eventually, wait_for_json},
+};
+
+const OLD: u64 = 1;
+const NEW: u64 = 2;
+
+/// Submits a write, and gives up on its path without closing it.
+fn abandon_write(controller: Controller, offset: u64) -> (Queue, Queue) {
+    let (admin, mut io) = controller.abandon();
+    io.submit(Command::for_range(0x01, 1, offset, 4096), &block(OLD)).unwrap();
+    (admin, io)
+}
+
+fn holds(controller: &mut Controller, offset: u64, stamp: u64) -> bool {
+    retrying(|| controller.io.read(1, offset, 4096)) == block(stamp)
+}
+
+/// Freezes the active gateway, which has valid tokens, with a write. Returns that write's status, and whether it has
+/// landed over the newer one.
+fn freeze_active_gateway(fabric: &Fabric, second: &mut Controller, signal: impl Fn(Signal)) -> (u16, bool) {
+    let mut first = fabric.connect(1);
+    first.io.write(1, 0, &block(0)).unwrap();
+    signal(Signal::STOP);
+    let (_admin, mut io) = abandon_write(first, 0);
+    retrying(|| second.io.write(1, 0, &block(NEW)));
+    signal(Signal::CONT);
+    (io.complete().unwrap().status, !holds(second, 0, NEW))
+}
+
+#[test]
+fn a_gateway_without_fencing_between_paths_is_caught() {
+    let fabric = Fabric::start();
+    fabric.cluster.kill("sdc1");
+    fabric.cluster.wait_until_dead("sdc1");
+    let gateway = fabric.cluster.start_daemon_with("sdc1", &[("PLANTED_SDC_BUG", "no-fencing-between-paths")]);
+    let pid = Pid::from_raw(gateway.pid().cast_signed()).unwrap();
+    let signal = |signal| kill_process(pid, signal).unwrap();
+    assert_eq!(freeze_active_gateway(&fabric, &mut fabric.connect(2), signal), (0, true));
+}
+
+#[test]
+fn a_write_that_a_frozen_gateway_still_holds_never_lands() {
+    let fabric = Fabric::start();
+    let mut second = fabric.connect(2);
+
+    let signal = |signal| fabric.cluster.signal("sdc1", signal);
+    assert_eq!(freeze_active_gateway(&fabric, &mut second, signal), (0x303, false));
+
+    // The frozen gateway is a standby, which could claim the host for the write.
+    let first = fabric.connect(1);
+    fabric.cluster.signal("sdc1", Signal::STOP);
+    let (mut admin, mut io) = abandon_write(first, 4096);
+    retrying(|| second.io.write(1, 4096, &block(NEW)));
+    fabric.cluster.signal("sdc1", Signal::CONT);
+    assert_eq!(admin.complete().unwrap().result, 0x0c_0302, "the gateway asks whether the host is still there");
+    assert_eq!(ana_state(&second), 1);
+
+    // The host was still there before the claim, but not after it.
+    admin.request_event().unwrap();
+    admin.complete().unwrap();
+    assert!(!io.has_input().unwrap());
+    retrying(|| second.io.write(1, 4096, &block(NEW)));
+    admin.request_event().unwrap();
+    io.complete().unwrap();
+    assert!(holds(&mut second, 4096, NEW));
+
+    // Without the rule that a host answers only on paths that it uses, the write does land.
+    let mut first = fabric.connect(1);
+    fabric.cluster.signal("sdc1", Signal::STOP);
+    first.io.submit(Command::for_range(0x01, 1, 8192, 4096), &block(OLD)).unwrap();
+    retrying(|| second.io.write(1, 8192, &block(NEW)));
+    fabric.cluster.signal("sdc1", Signal::CONT);
+    first.io.complete().unwrap().checked().unwrap();
+    assert!(holds(&mut second, 8192, OLD));
+}
+
+#[test]
+fn io_continues_on_the_other_path_when_a_gateway_is_killed_stopped_or_disabled() {
+    let fabric = Fabric::start();
+    let cluster = &fabric.cluster;
+    let (mut first, mut second) = (fabric.connect(1), fabric.connect(2));
+    first.io.write(1, 0, &block(1)).unwrap();
+
+    let killed = Instant::now();
+    cluster.kill("sdc1");
+    assert!(holds(&mut second, 0, 1));
+    println!("the pause after the kill was {:?}", killed.elapsed());
+    second.io.write(1, 0, &block(2)).unwrap();
+    wait_for_json(cluster, "gateway list", |rows| !rows[0]["problem"].is_null());
+    assert!(cluster.expect(8, "status --check").contains("gateway sdc1"));
+
+    let _restarted = cluster.start_daemon("sdc1");
+    first = fabric.connect(1);
+    eventually("the notices of the claim have arrived", || (ana_state(&second) == 1).then_some(()));
+    second.events.try_iter().for_each(drop);
+    cluster.signal("sdc2", Signal::TERM);
+    assert_eq!(second.events.recv_timeout(TIMEOUT), Ok(0x0c_0302), "a stopping gateway tells its hosts");
+    assert!(holds(&mut first, 0, 2));
+
+    cluster.wait_until_dead("sdc2");
+    let _restarted = cluster.start_daemon("sdc2");
+    second = fabric.connect(2);
+    first.io.write(1, 0, &block(3)).unwrap();
+    cluster.expect(0, "gateway disable sdc1 --yes");
+    eventually("its connections end", || first.admin(Command::new(0x18, 0)).err());
+    assert!(holds(&mut second, 0, 3));
+    wait_for_json(cluster, "status", |status| status["health"] == "ok");
+}
