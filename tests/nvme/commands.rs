@@ -33,7 +33,10 @@ fn data_arrives_as_it_was_written(fabric: &Fabric, controller: &mut Controller) 
     let entry = |(offset, length): (u64, u32)| {
         [&[0; 4], &(length / 512).to_le_bytes(), &(offset / 512).to_le_bytes()[..]].concat()
     };
-    controller.io.run(Command::new(0x09, 1).dword(10, 1).dword(11, 4), &ranges.map(entry).concat()).unwrap();
+    // Linux sends a whole page, of which only the announced ranges count.
+    let mut list = [ranges[0], ranges[1], (8192, 8192)].map(entry).concat();
+    list.resize(4096, 0);
+    controller.io.run(Command::new(0x09, 1).dword(10, 1).dword(11, 4), &list).unwrap();
     controller.io.run(Command::for_range(0x08, 1, 0x11_0200, 9216), &[]).unwrap();
     for (offset, length) in ranges.into_iter().chain([(0x11_0200, 9216)]) {
         model[offset as usize..][..length as usize].fill(0);

@@ -19,6 +19,8 @@ const ANA_NOTICES: u32 = 1 << 11;
 /// All namespaces of a host change their path together.
 pub(super) const ANA_GROUP: u32 = 1;
 const LENGTH: usize = 4096;
+/// A host is asked to deallocate at most 1 GiB at once, so that the command ends within its timeout.
+const DEALLOCATE_BLOCKS: u32 = 1 << 21;
 
 /// The controller that answers.
 pub(in crate::nvme) struct Identity<'a> {
@@ -57,8 +59,11 @@ impl Identity<'_> {
                 let uuid = self.uuid(namespace.ok_or(Status::INVALID_NAMESPACE)?);
                 put(&mut data, 0, [&[2, 16, 0, 0], &uuid[..], &[3, 16, 0, 0], &uuid[..]].concat()); // NGUID, UUID
             }
-            // The limits of the NVM command set: none.
-            0x06 if command.dword(11) >> 24 == 0 => {}
+            0x06 if command.dword(11) >> 24 == 0 => {
+                data[3] = u8::MAX; // DMRL
+                put(&mut data, 4, DEALLOCATE_BLOCKS.to_le_bytes()); // DMRSL
+                put(&mut data, 8, u64::from(DEALLOCATE_BLOCKS).to_le_bytes()); // DMSL
+            }
             _ => return Err(Status::INVALID_FIELD),
         }
         Ok(data)

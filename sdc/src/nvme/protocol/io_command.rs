@@ -31,7 +31,9 @@ pub(in crate::nvme) enum Operation {
     },
     /// Its data lists ranges, which must be within a namespace of `size` bytes.
     Deallocate {
-        ranges: usize,
+        list_bytes: usize,
+        /// Linux always sends room for the most ranges.
+        buffer_bytes: usize,
         size: u64,
     },
 }
@@ -59,7 +61,14 @@ impl Operation {
             WRITE => Self::Write(range()?),
             WRITE_ZEROES => Self::WriteZeroes { range: range()?, deallocate: command.dword(12) & 1 << 25 != 0 },
             _ if command.dword(11) & 4 == 0 => Self::Nothing,
-            _ => Self::Deallocate { ranges: usize::from(command.dword(10) as u8) + 1, size },
+            _ => {
+                let list_bytes = (usize::from(command.dword(10) as u8) + 1) * RANGE_BYTES;
+                Self::Deallocate {
+                    list_bytes,
+                    buffer_bytes: command.data_length().clamp(list_bytes, 256 * RANGE_BYTES),
+                    size,
+                }
+            }
         };
         if operation.bytes_from_host().max(operation.bytes_to_host()) > MAX_TRANSFER {
             return Err(Status::INVALID_FIELD);
@@ -70,7 +79,7 @@ impl Operation {
     pub(in crate::nvme) const fn bytes_from_host(&self) -> usize {
         match self {
             Self::Write(range) => range.length.0 as usize,
-            Self::Deallocate { ranges, .. } => *ranges * RANGE_BYTES,
+            Self::Deallocate { buffer_bytes, .. } => *buffer_bytes,
             Self::Nothing | Self::Read(_) | Self::WriteZeroes { .. } => 0,
         }
     }

@@ -26,7 +26,7 @@ pub(super) async fn run(
     data: Bytes,
 ) -> Result<Payload, Status> {
     let ranges = match operation {
-        Operation::Deallocate { size, .. } => io_command::deallocated_ranges(&data, size)?,
+        Operation::Deallocate { list_bytes, size, .. } => io_command::deallocated_ranges(&data[..list_bytes], size)?,
         _ => Vec::new(),
     };
     let client = path.client().await?;
