@@ -5,6 +5,7 @@
 use std::{
     error::Error,
     net::SocketAddr,
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -50,12 +51,12 @@ struct Args {
 
 trait Initiator {
     /// Sends a write of `data`, or a read if that is empty.
-    fn send(&mut self, offset: u64, length: usize, data: &[u8]) -> Result<()>;
+    fn send(&mut self, offset: u64, length: usize, data: &Arc<[u8]>) -> Result<()>;
     fn receive(&mut self, length: usize) -> Result<Vec<u8>>;
 }
 
 impl Initiator for NbdClient {
-    fn send(&mut self, offset: u64, length: usize, data: &[u8]) -> Result<()> {
+    fn send(&mut self, offset: u64, length: usize, data: &Arc<[u8]>) -> Result<()> {
         Ok(self.submit(offset, length as u32, data)?)
     }
 
@@ -65,9 +66,9 @@ impl Initiator for NbdClient {
 }
 
 impl Initiator for Controller {
-    fn send(&mut self, offset: u64, length: usize, data: &[u8]) -> Result<()> {
+    fn send(&mut self, offset: u64, length: usize, data: &Arc<[u8]>) -> Result<()> {
         let opcode = if data.is_empty() { 0x02 } else { 0x01 };
-        Ok(self.io.submit(Command::for_range(opcode, 1, offset, length).returning(length), data).map(drop)?)
+        Ok(self.io.submit_shared(Command::for_range(opcode, 1, offset, length).returning(length), data).map(drop)?)
     }
 
     fn receive(&mut self, _: usize) -> Result<Vec<u8>> {
@@ -89,7 +90,8 @@ fn main() -> Result<()> {
 
     println!("| job | NVMe/TCP | NBD | ratio | range of the rounds' ratios |\n|---|---|---|---|---|");
     for (writes, length, depth) in JOBS {
-        let job = Job { size, length, depth, data: &data[..if writes { length } else { 0 }], seconds: args.seconds };
+        let job =
+            Job { size, length, depth, data: data[..if writes { length } else { 0 }].into(), seconds: args.seconds };
         let mut rounds = Vec::new();
         for round in 0..args.rounds {
             let (first, second): (&mut dyn Initiator, &mut dyn Initiator) =
@@ -124,22 +126,22 @@ fn main() -> Result<()> {
 }
 
 /// Requests at random offsets.
-struct Job<'a> {
+struct Job {
     size: u64,
     length: usize,
     depth: usize,
-    data: &'a [u8],
+    data: Arc<[u8]>,
     seconds: f64,
 }
 
-impl Job<'_> {
+impl Job {
     /// Returns the requests per second.
     fn run(&self, initiator: &mut dyn Initiator) -> Result<f64> {
         let (started, block) = (Instant::now(), self.length as u64);
         let (mut running, mut done) = (0, 0_u32);
         loop {
             while running < self.depth && started.elapsed().as_secs_f64() < self.seconds {
-                initiator.send(rand::random_range(0..self.size / block) * block, self.length, self.data)?;
+                initiator.send(rand::random_range(0..self.size / block) * block, self.length, &self.data)?;
                 running += 1;
             }
             if running == 0 {

@@ -6,7 +6,7 @@
 mod stream;
 
 use std::{
-    io::{self, Read as _, Write as _},
+    io::{self, BufReader, Read as _, Write as _},
     time::Duration,
 };
 
@@ -60,7 +60,7 @@ pub enum NbdError {
 /// The test harness's connection to an NBD server, past the handshake and ready for IO.
 #[derive(Debug)]
 pub struct NbdClient {
-    stream: Stream,
+    stream: BufReader<Stream>,
     cookie: u64,
     size: u64,
 }
@@ -98,7 +98,7 @@ impl NbdClient {
             }
         }
         stream.set_timeouts(timeout)?;
-        Ok(Self { stream, cookie: 0, size })
+        Ok(Self { stream: BufReader::new(stream), cookie: 0, size })
     }
 
     /// Returns the size that the NBD export had when it was opened.
@@ -174,7 +174,7 @@ impl NbdClient {
         request.extend(offset.to_be_bytes());
         request.extend(length.to_be_bytes());
         request.extend(data);
-        self.stream.write_all(&request)?;
+        self.stream.get_mut().write_all(&request)?;
         Ok(self.cookie)
     }
 

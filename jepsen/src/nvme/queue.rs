@@ -2,8 +2,9 @@
 
 use std::{
     collections::HashMap,
-    io::{self, Read as _, Write as _},
+    io::{self, BufReader, Read as _, Write as _},
     net::{SocketAddr, TcpStream},
+    sync::Arc,
     time::Duration,
 };
 
@@ -86,14 +87,16 @@ impl Completion {
 /// A connection to a controller. All methods fail with the first error of the socket or the protocol.
 #[derive(Debug)]
 pub struct Queue {
-    stream: TcpStream,
+    stream: BufReader<TcpStream>,
     digests: bool,
     /// Makes the next data digest wrong.
     pub corrupt_next_data: bool,
     /// The most data in a PDU.
     pub data_pdu: usize,
     next_id: u16,
-    /// By command: the data that an R2T will ask for, or that the controller has sent.
+    /// By command: the data that an R2T will ask for.
+    unsent: HashMap<u16, Arc<[u8]>>,
+    /// By command: the data that the controller has sent.
     data: HashMap<u16, Vec<u8>>,
 }
 
@@ -105,12 +108,14 @@ impl Queue {
         let stream = TcpStream::connect_timeout(&address, timeout)?;
         stream.set_nodelay(true)?;
         stream.set_read_timeout(Some(timeout))?;
+        let stream = BufReader::new(stream);
         let mut queue = Self {
             stream,
             digests: false,
             corrupt_next_data: false,
             data_pdu: 192 << 10,
             next_id: 0,
+            unsent: HashMap::new(),
             data: HashMap::new(),
         };
         let mut fields = [0; 120];
@@ -168,15 +173,20 @@ impl Queue {
 
     /// Sends a command, and returns its id.
     pub fn submit(&mut self, command: Command, data: &[u8]) -> Result<u16, NvmeError> {
+        self.submit_shared(command, &data.into())
+    }
+
+    /// Like [`Self::submit`], but keeps no copy of the data for the R2T.
+    pub fn submit_shared(&mut self, command: Command, data: &Arc<[u8]>) -> Result<u16, NvmeError> {
         self.next_id = (self.next_id + 1) % EVENT_REQUEST_ID;
         let in_capsule = (1..=IN_CAPSULE).contains(&data.len());
         let command = command.dword(8, data.len().max(command.returns) as u32);
         let mut entry = command.dword(9, if in_capsule { 0x01 << 24 } else { 0x5a << 24 }).entry;
         entry[2..4].copy_from_slice(&self.next_id.to_le_bytes());
         if data.len() > IN_CAPSULE {
-            self.data.insert(self.next_id, data.to_vec());
+            self.unsent.insert(self.next_id, Arc::clone(data));
         }
-        self.send(4, 0, &entry, if in_capsule { data } else { &[] })?;
+        self.send(4, 0, &entry, if in_capsule { &data[..] } else { &[] })?;
         Ok(self.next_id)
     }
 
@@ -198,12 +208,13 @@ impl Queue {
                 3 => return Err(NvmeError::Terminated(number(8, 2) as u16)),
                 5 => {
                     let (command, status) = (number(20, 2) as u16, (number(22, 2) >> 1 & 0x7ff) as u16);
+                    self.unsent.remove(&command);
                     let data = self.data.remove(&command).unwrap_or_default();
                     return Ok(Completion { command, status, result: number(8, 8), data });
                 }
                 7 => drop(self.data.entry(number(8, 2) as u16).and_modify(|first| first.extend(&data)).or_insert(data)),
                 9 => {
-                    let data = self.data.remove(&(number(8, 2) as u16));
+                    let data = self.unsent.remove(&(number(8, 2) as u16));
                     let data = data.filter(|data| (number(12, 4), number(16, 4)) == (0, data.len() as u64));
                     self.send_data(&header[8..12], &data.ok_or(NvmeError::Protocol("unexpected R2T"))?)?;
                 }
@@ -214,15 +225,16 @@ impl Queue {
 
     /// Returns whether [`Self::complete`] has something to read, which may be the end of the connection.
     pub fn has_input(&mut self) -> Result<bool, NvmeError> {
-        self.stream.set_nonblocking(true)?;
-        let peeked = self.stream.peek(&mut [0]);
-        self.stream.set_nonblocking(false)?;
-        Ok(!peeked.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock))
+        let socket = self.stream.get_ref();
+        socket.set_nonblocking(true)?;
+        let peeked = socket.peek(&mut [0]);
+        socket.set_nonblocking(false)?;
+        Ok(!self.stream.buffer().is_empty() || !peeked.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock))
     }
 
     /// Sends any bytes.
     pub fn send_raw(&mut self, bytes: &[u8]) -> Result<(), NvmeError> {
-        Ok(self.stream.write_all(bytes)?)
+        Ok(self.stream.get_mut().write_all(bytes)?)
     }
 
     fn send_data(&mut self, ids: &[u8], data: &[u8]) -> Result<(), NvmeError> {
@@ -237,7 +249,8 @@ impl Queue {
         let (header, has_data_digest) = (8 + fields.len(), self.digests && !data.is_empty());
         let offset = header + 4 * usize::from(self.digests);
         let flags = flags | u8::from(self.digests) | u8::from(has_data_digest) << 1;
-        let mut pdu = vec![kind, flags, header as u8, if data.is_empty() { 0 } else { offset as u8 }];
+        let mut pdu = Vec::with_capacity(offset + data.len() + 4);
+        pdu.extend([kind, flags, header as u8, if data.is_empty() { 0 } else { offset as u8 }]);
         pdu.extend(((offset + data.len() + 4 * usize::from(has_data_digest)) as u32).to_le_bytes());
         pdu.extend(fields);
         if self.digests {

@@ -140,7 +140,7 @@ impl MultipathHost {
     fn on_any_path<T>(&mut self, command: impl Fn(&mut Queue) -> Result<T, NvmeError>) -> Result<T, Halt> {
         Arc::clone(&self.client.phase).retry(|| {
             let outcome = self.connected().and_then(|controller| command(&mut controller.io));
-            outcome.inspect_err(|_| drop(self.switch_path()))
+            outcome.inspect_err(|_| _ = self.switch_path())
         })
     }
 
