@@ -34,9 +34,9 @@ enum Bug {
     /// The server accepts the writes of any claim.
     NoFencing,
     /// A claim does not wait for the server.
-    NoWaitForServer,
+    EarlyClaim,
     /// A controller does not wait for the host's next event request.
-    NoConfirmation,
+    SkippedConfirmation,
 }
 
 struct ModelClaim {
@@ -108,7 +108,7 @@ async fn an_abandoned_write_never_lands_over_a_newer_one() {
 
 #[tokio::test(start_paused = true)]
 async fn each_step_of_the_rule_is_needed() {
-    'bugs: for bug in [Bug::NoFencing, Bug::NoWaitForServer, Bug::NoConfirmation] {
+    'bugs: for bug in [Bug::NoFencing, Bug::EarlyClaim, Bug::SkippedConfirmation] {
         for seed in 0..10 * SEEDS {
             if run(seed, Some(bug)).await.is_err() {
                 continue 'bugs;
@@ -210,7 +210,7 @@ impl Simulation {
     }
 
     fn move_event_request(&mut self, controller: usize) {
-        let is_answered = self.is_in_use(controller) || self.bug == Some(Bug::NoConfirmation);
+        let is_answered = self.is_in_use(controller) || self.bug == Some(Bug::SkippedConfirmation);
         let Controller { path, event, .. } = &mut self.controllers[controller];
         *event = match *event {
             Event::ToGateway => {
@@ -256,7 +256,7 @@ async fn claim(cluster: &RefCell<Cluster>, bug: Option<Bug>) -> Result<Arc<Model
     let number = cluster.borrow().claims.len() as u64 + 1;
     let claim = Arc::new(ModelClaim { number, lost: CancellationToken::new() });
     cluster.borrow_mut().claims.push(Arc::clone(&claim));
-    until(|| (cluster.borrow().fence >= number || bug == Some(Bug::NoWaitForServer)).then_some(())).await;
+    until(|| (cluster.borrow().fence >= number || bug == Some(Bug::EarlyClaim)).then_some(())).await;
     Ok(claim)
 }
 
