@@ -157,6 +157,7 @@ qemu-io -f raw -c 'read -P 0x5a 0 8M' nbd://127.0.0.1:8005/copy
 "$pflex" volume map copy web >/dev/null
 has_namespace() { "$tests" --ignored --exact an_nvme_host_reads_in_the_scripts_namespace >said && grep -q '1 passed' said; }
 until_so has_namespace
+"$pflex" volume unmap copy web >/dev/null
 "$pflex" gateway disable sdc1 --yes >/dev/null
 
 # Each refusal says what to do, and is an event.

@@ -1,10 +1,14 @@
 //! The commands that Linux uses, and changes of a host's volumes while it is connected.
 
 use pflex_jepsen::nvme::{Command, Controller};
+use serde_json::json;
 
 use crate::{
     fabric::{Fabric, ana_state, namespaces, status},
-    kit::io::{MIB, TIMEOUT, disk_of, eventually, wait_for_json},
+    kit::{
+        io::{MIB, TIMEOUT, disk_of, eventually, wait_for_json},
+        stderr,
+    },
 };
 
 #[test]
@@ -109,6 +113,22 @@ fn hosts_and_gateways_are_managed(fabric: &Fabric, controller: &Controller) {
         host["active_gateway"] == "sdc1" && host["namespaces"][1]["volume"] == "db"
     });
     cluster.expect(0, "status --check");
+    for (words, expected) in [
+        ("sdc list -o table", "NVMe host"),
+        ("why web -o table", "NVMe host"),
+        ("topology -o table", "web"),
+        ("status -o table", "web: "),
+    ] {
+        assert!(cluster.expect(0, words).contains(expected), "{words}");
+    }
+    let warning = |words: &str| stderr(&cluster.run(words, &[]));
+    wait_for_json(cluster, "host show web", |host| host["connected_gateways"] == json!(["sdc1"]));
+    assert!(warning("cluster upgrade-check").contains("only one path: web"));
+    assert!(warning("gateway disable sdc1 --dry-run").contains("the only path of host web"));
+    assert!(warning("host set web --new-secrets").contains("dhchap_secret"));
+    assert!(warning("volume unmap db web").contains("an NVMe device"));
+    cluster.expect(0, "volume map db web --access ro");
+    assert!(warning("snapshot restore db@now --yes").contains("an NVMe device on web"));
     assert!(cluster.expect(0, "host connect-command web").starts_with("nvme connect-all "));
     cluster.expect(4, &format!("host create other --nqn {}", fabric.host.nqn));
     cluster.expect(0, &format!("host create web --nqn {} --if-not-exists", fabric.host.nqn));
@@ -116,7 +136,6 @@ fn hosts_and_gateways_are_managed(fabric: &Fabric, controller: &Controller) {
     cluster.expect(2, "gateway enable web");
     cluster.expect(4, &format!("gateway enable sdc2 --address {}", fabric.address(1)));
     cluster.expect(3, "host remove sdc2 --yes");
-    cluster.expect(0, "gateway disable sdc1 --dry-run");
     cluster.expect(0, "host rename web shop");
     cluster.expect(4, "host remove shop --yes");
     cluster.expect(0, "volume unmap db shop");

@@ -114,4 +114,6 @@ fn io_continues_on_the_other_path_when_a_gateway_is_killed_stopped_or_disabled()
     eventually("its connections end", || first.admin(Command::new(0x18, 0)).err());
     assert!(holds(&mut second, 0, 3));
     wait_for_json(cluster, "status", |status| status["health"] == "ok");
+    cluster.expect(0, "gateway disable sdc2 --yes");
+    assert!(cluster.expect(8, "status --check").contains("the cluster has no gateway"));
 }

@@ -267,10 +267,12 @@ fn removed(object: ObjectRef) -> Option<pb::Removed> {
     Some(pb::Removed { kind: kind.into(), id })
 }
 
-/// Returns a component's status: ACTIVE, STALE, DOWN, or NEVER-SEEN before its first registration.
+/// Returns a component's status: ACTIVE, STALE, DOWN, or NEVER-SEEN before its first registration. An NVMe host
+/// has no process, and is always NVME-HOST.
 pub(crate) fn status_of(state: &State, component: Component, registered: bool) -> String {
     match state.health_of(component) {
         Some(health) => health.status.to_string(),
+        None if component.kind == Kind::Sdc && state.host(component.id.into()).is_some() => "NVME-HOST".to_owned(),
         None if registered => Status::Active.to_string(),
         None => "NEVER-SEEN".to_owned(),
     }
@@ -317,8 +319,7 @@ pub(crate) fn sds_component(state: &State, soft_state: &SoftState<'_>, sds: &Sds
 
 pub(crate) fn sdc_component(state: &State, soft_state: &SoftState<'_>, sdc: &Sdc) -> pb::Component {
     let component = Component { kind: Kind::Sdc, id: sdc.id.get() };
-    let row = component_row(state, soft_state, component, &sdc.name, sdc.registration.as_ref());
-    if sdc.nvme_host.is_some() { pb::Component { status: "NVME-HOST".to_owned(), ..row } } else { row }
+    component_row(state, soft_state, component, &sdc.name, sdc.registration.as_ref())
 }
 
 fn component_row(

@@ -53,6 +53,10 @@ fn conflict(volume: &str, read_only: bool, other: &ClientUsage) -> Option<(Strin
             format!("run `pflex volume detach {volume}` on that host, or {SHARED}"),
         ));
     }
+    if usage.is_nvme_host && usage.connections > 0 {
+        let remedy = format!("run `pflex volume unmap {volume} {client}`, or {SHARED}");
+        return Some((format!("NVMe host {client} is connected to it"), remedy));
+    }
     (usage.connections > 0).then(|| {
         (format!("client {client} has it open for an application"), format!("stop that application, or {SHARED}"))
     })
@@ -66,7 +70,7 @@ mod tests {
 
     fn attached(read_only: bool, state: AttachmentState) -> Option<Usage> {
         let attachment = Attachment { read_only, state: state.into(), ..Attachment::default() };
-        Some(Usage { attachment: Some(attachment), connections: 0 })
+        Some(Usage { attachment: Some(attachment), connections: 0, is_nvme_host: false })
     }
 
     /// Whether the other client conflicts with a read-write and with a read-only attachment.
@@ -82,7 +86,7 @@ mod tests {
             assert_eq!(conflicts(true, attached(true, state)), [true, false]);
             assert_eq!(conflicts(false, attached(true, state)), [true, false]);
         }
-        let open = || Some(Usage { attachment: None, connections: 1 });
+        let open = || Some(Usage { attachment: None, connections: 1, is_nvme_host: false });
         assert_eq!(conflicts(true, open()), [true, true]);
         assert_eq!(conflicts(false, open()), [true, false]);
     }

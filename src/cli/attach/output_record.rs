@@ -67,7 +67,7 @@ mod tests {
         let usage = answers.map(|(client, answer)| ClientUsage {
             client: client.into(),
             may_write: true,
-            answer: answer.map(|attachment| Usage { attachment, connections: 0 }),
+            answer: answer.map(|attachment| Usage { attachment, connections: 0, is_nvme_host: false }),
         });
         let json = render(&Document::One(with_attachments(Record::new("db"), &usage)), Format::Json);
         let json: serde_json::Value = serde_json::from_str(&json).unwrap();

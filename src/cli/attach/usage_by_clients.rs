@@ -7,7 +7,7 @@ use pflex_proto::pb::{Access, Attachment, AttachmentState, Mapping, SdcRow, Volu
 use tokio::time::Instant;
 
 use crate::{
-    cli::shared::id_to_name_lookup::list_all,
+    cli::{nvme, shared::id_to_name_lookup::list_all},
     error::Failure,
     mdm_client::{Freshness, Session, mdm_read},
     sds_sdc_liveness_probe::{self, ProbeResult},
@@ -31,8 +31,9 @@ pub(in crate::cli) struct ClientUsage {
 #[derive(Default, Debug)]
 pub(super) struct Usage {
     pub(super) attachment: Option<Attachment>,
-    /// Open NBD connections.
+    /// Open NBD connections, or the paths of an NVMe host.
     pub(super) connections: u32,
+    pub(super) is_nvme_host: bool,
 }
 
 impl ClientUsage {
@@ -57,7 +58,10 @@ pub(in crate::cli) async fn for_display(session: &Session, volume: &Volume) -> V
 /// Says where the volume is attached, like "/dev/pflex/db on sdc1"; `None` if no client reports an attachment.
 pub(in crate::cli) async fn attached_at(session: &Session, volume: &Volume) -> Option<String> {
     let usage = for_display(session, volume).await;
-    let place = |usage: &ClientUsage| Some(format!("{} on {}", usage.live_attachment()?.path, usage.client));
+    let place = |usage: &ClientUsage| match usage.answer.as_ref()? {
+        Usage { is_nvme_host: true, connections: 1.., .. } => Some(format!("an NVMe device on {}", usage.client)),
+        _ => Some(format!("{} on {}", usage.live_attachment()?.path, usage.client)),
+    };
     Some(usage.iter().filter_map(place).collect::<Vec<_>>().join(", ")).filter(|places| !places.is_empty())
 }
 
@@ -73,10 +77,17 @@ pub(super) async fn ask(
     rows: &[SdcRow],
     timeout: Duration,
 ) -> Vec<ClientUsage> {
+    let has_hosts = rows.iter().filter_map(|row| row.sdc.as_ref()).any(nvme::is_host);
+    let hosts = if has_hosts { nvme::paths::connected_hosts(session).await } else { Vec::new() };
     let deadline = Instant::now() + timeout;
     let ask_one = async |mapping: &Mapping| {
         let sdc = rows.iter().filter_map(|row| row.sdc.as_ref()).find(|sdc| sdc.id == mapping.sdc_id);
         let probe = async {
+            if nvme::is_host(sdc?) {
+                let paths =
+                    hosts.iter().find(|host| host.id == mapping.sdc_id).map_or(0, |it| it.connected_gateways.len());
+                return Some(Usage { attachment: None, connections: paths as u32, is_nvme_host: true });
+            }
             let endpoint = sdc?.addresses.as_ref()?.management.parse().ok()?;
             let ProbeResult::Serving(stats) = sds_sdc_liveness_probe::client(endpoint, timeout, session.tls()).await
             else {
@@ -85,7 +96,7 @@ pub(super) async fn ask(
             // The loopback address of a remote client can lead to another client on this host.
             (stats.sdc_id == mapping.sdc_id).then(|| {
                 let served = stats.volumes.into_iter().find(|it| it.volume_id == volume_id).unwrap_or_default();
-                Usage { attachment: served.attachment, connections: served.connections }
+                Usage { attachment: served.attachment, connections: served.connections, is_nvme_host: false }
             })
         };
         ClientUsage {

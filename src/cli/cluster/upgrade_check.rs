@@ -8,7 +8,9 @@ use std::{
 };
 
 use pflex_mdm::command::version_by_release::{LAST_UNRECORDED_VERSION, command_version_of};
-use pflex_proto::pb::{ClusterStatus, ComponentKind, Pool, admin_client::AdminClient};
+use pflex_proto::pb::{
+    ClusterStatus, ComponentKind, NvmeGateway, NvmeHost, Pool, admin_client::AdminClient, hosts_client::HostsClient,
+};
 
 use super::{CommandEnv, LONG_TIMEOUT, fetch_status};
 use crate::{
@@ -68,7 +70,14 @@ pub(super) async fn run(args: Args, env: &CommandEnv) -> Result<(), Failure> {
         let status = fetch_status(&session, fresh).await?;
         let pools = mdm_read!(session, "list pools", fresh, AdminClient.list_pools(list_all(fresh)))?.pools;
         let pools: Vec<_> = pools.into_iter().filter_map(|row| row.pool).collect();
-        let findings = run_checks(&status, &pools, &to);
+        let mut findings = run_checks(&status, &pools, &to);
+        // An MDM of release 0.3.0 has no gateways, and cannot list them.
+        let gateways = mdm_read!(session, "list gateways", fresh, HostsClient.list_gateways(list_all(fresh)));
+        if let Some(gateways) = gateways.ok().map(|reply| reply.gateways).filter(|all| !all.is_empty()) {
+            let (outcome, detail) =
+                check_gateways(&gateways, &crate::cli::nvme::paths::connected_hosts(&session).await);
+            findings.push(Finding { check: "gateways", outcome, detail });
+        }
         let first = |verdict| findings.iter().find(|finding| finding.outcome == verdict);
         let blocker = first(CheckOutcome::Incompatible).or_else(|| first(CheckOutcome::Wait));
         let waits = args.wait && blocker.is_some_and(|finding| finding.outcome == CheckOutcome::Wait);
@@ -174,6 +183,20 @@ fn check_pgs(status: &ClusterStatus, pools: &[Pool]) -> (CheckOutcome, String) {
         (CheckOutcome::Ok, format!("all {pgs} placement groups are active"))
     } else {
         (CheckOutcome::Note, format!("IO waits during each restart in pools with one copy: {}", format_names(&single)))
+    }
+}
+
+/// A restarted gateway helps only once its hosts have connected again.
+fn check_gateways(gateways: &[NvmeGateway], hosts: &[NvmeHost]) -> (CheckOutcome, String) {
+    let exposed: Vec<_> =
+        hosts.iter().filter(|it| it.connected_gateways.len() == 1).map(|it| it.name.as_str()).collect();
+    match gateways.iter().find(|gateway| !gateway.problem.is_empty()) {
+        _ if gateways.len() == 1 => {
+            (CheckOutcome::Note, "the IO of NVMe hosts waits while the only gateway restarts".into())
+        }
+        Some(gateway) => (CheckOutcome::Wait, format!("gateway {}: {}", gateway.client, gateway.problem)),
+        None if exposed.is_empty() => (CheckOutcome::Ok, "each connected NVMe host has several paths".into()),
+        None => (CheckOutcome::Wait, format!("NVMe hosts with only one path: {}", format_names(&exposed))),
     }
 }
 

@@ -152,7 +152,11 @@ async fn client_stats(status: &ClusterStatus, tls: &TlsContext) -> Vec<ClientIo>
     let mut answers = Vec::new();
     // Spawn the statistics requests to all storage clients before awaiting any, so that their timeouts overlap.
     for task in probes.collect::<Vec<_>>() {
-        answers.extend(task.await.ok().flatten());
+        let Some(mut client) = task.await.ok().flatten() else { continue };
+        let hosts = std::mem::take(&mut client.stats.hosts)
+            .into_iter()
+            .map(|host| ClientIo { name: host.name, stats: SdcStats { volumes: host.volumes, ..SdcStats::default() } });
+        answers.extend([client].into_iter().chain(hosts));
     }
     answers
 }

@@ -1,6 +1,7 @@
 //! `pflex host`: manages the hosts that attach volumes over NVMe/TCP.
 
 use clap::Subcommand;
+use pflex_common::display::safety_warnings;
 use pflex_proto::pb::{
     CreateHostRequest, DeleteRequest, EntityKind, GetHostConnectionRequest, HostConnection, HostNamespace, ListRequest,
     NvmeHost, RenameKind, SetHostAuthenticationRequest, admin_client::AdminClient, hosts_client::HostsClient,
@@ -124,7 +125,11 @@ pub(in crate::cli) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Fail
         Verb::Set { name, new_secrets, no_auth: _ } => {
             let what = format!("change host {name}");
             let request = SetHostAuthenticationRequest { request: None, name, required: new_secrets };
-            env.print(&Document::One(record(&mdm_write!(session, &what, HostsClient.set_authentication(request))?)))
+            let host = mdm_write!(session, &what, HostsClient.set_authentication(request))?;
+            if new_secrets {
+                eprintln!("warning: {}", safety_warnings::new_host_secrets(&host.name));
+            }
+            env.print(&Document::One(record(&host)))
         }
         Verb::List(view) => generic_subcommands::list::<Hosts>(env, &session, &view).await,
         Verb::Show { name, view } => generic_subcommands::show::<Hosts>(env, &session, &name, &view).await,
@@ -168,7 +173,7 @@ fn record(host: &NvmeHost) -> Record {
     Record::new(&host.name)
         .column("name", "NAME", &host.name)
         .wide("id", "ID", host.id)
-        .wide("nqn", "NQN", &host.nqn)
+        .column("nqn", "NQN", &host.nqn)
         .column("requires_authentication", "AUTHENTICATES", host.requires_authentication)
         .column("namespaces", "NAMESPACES", Value::List(host.namespaces.iter().map(namespace).collect()))
         .column("connected_gateways", "PATHS", host.connected_gateways.clone())

@@ -2,6 +2,7 @@
 
 pub(super) mod gateway;
 pub(super) mod host;
+pub(super) mod paths;
 
 /// Whether a client is an NVMe host, which has no daemon to ask.
 pub(super) fn is_host(sdc: &pflex_proto::pb::Sdc) -> bool {

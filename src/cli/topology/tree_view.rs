@@ -120,6 +120,9 @@ async fn tree(session: &Session, fresh: Freshness) -> Result<Node, Failure> {
     let sets = mdm_read!(session, what, fresh, TopologyClient.list_fault_sets(request.clone()))?.fault_sets;
     let pools = mdm_read!(session, what, fresh, AdminClient.list_pools(request.clone()))?.pools;
     let servers = mdm_read!(session, what, fresh, AdminClient.list_sds(request.clone()))?.sds;
+    // Unlike the registry, this list has the NVMe hosts too.
+    let clients = mdm_read!(session, what, fresh, AdminClient.list_sdcs(request.clone()))?.sdcs;
+    let clients: Vec<Component> = clients.into_iter().filter_map(|row| row.component).collect();
     let volumes = mdm_read!(session, what, fresh, AdminClient.list_volumes(request))?.volumes;
 
     let id = pflex_proto::ids::ClusterId::from_slice(&registry.cluster_id).map(|id| id.to_string()).unwrap_or_default();
@@ -137,7 +140,7 @@ async fn tree(session: &Session, fresh: Freshness) -> Result<Node, Failure> {
             let inside: Vec<_> =
                 volumes.iter().filter(|volume| volume.pool_id == pool.id && volume.snapshot_of == 0).collect();
             for volume in inside.iter().take(MAX_LISTED_VOLUMES) {
-                let name = |id| of_kind(ComponentKind::Sdc).find(|row| row.id == id).map(|row| row.name.clone());
+                let name = |id| clients.iter().find(|row| row.id == id).map(|row| row.name.clone());
                 let mapped: Vec<String> = volume.mappings.iter().filter_map(|m| name(m.sdc_id)).collect();
                 let mapped =
                     if mapped.is_empty() { String::new() } else { format!(", mapped to {}", mapped.join(", ")) };
@@ -181,7 +184,7 @@ async fn tree(session: &Session, fresh: Freshness) -> Result<Node, Failure> {
         node.children.extend(without_fault_set);
         root.children.push(node);
     }
-    root.children.extend(of_kind(ComponentKind::Sdc).map(|row| Node::component("sdc", row)));
+    root.children.extend(clients.iter().map(|row| Node::component("sdc", row)));
     Ok(root)
 }
 

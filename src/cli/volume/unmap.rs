@@ -16,7 +16,7 @@ use pflex_proto::pb::{
 
 use super::{CommandEnv, print};
 use crate::{
-    cli::topology::sdc_stats::volume_stats,
+    cli::{nvme, topology::sdc_stats::volume_stats},
     confirm::ask_yes_no,
     error::{Exit, Failure},
     mdm_client::{Session, mdm_write},
@@ -47,9 +47,13 @@ pub(super) async fn run(
 /// Whether to unmap although the volume is attached or open, which fails its IO. Asks at a terminal; for
 /// compatibility, a script only gets a warning.
 async fn confirm_if_open(session: &Session, volume: &str, sdc: &str) -> Result<bool, Failure> {
-    let stats = volume_stats(session, volume, sdc).await.unwrap_or_default();
-    let attached = live_attachment(&stats)
-        .map(|attachment| format!("{sdc} has volume {volume} attached at {}, whose IO will fail", attachment.path));
+    let stats = volume_stats(session, volume, sdc).await;
+    let path = match &stats {
+        Some(stats) => live_attachment(stats).map(|attachment| attachment.path.as_str()),
+        None => nvme::paths::is_using(session, sdc, volume).await.then_some("an NVMe device"),
+    };
+    let attached = path.map(|path| format!("{sdc} has volume {volume} attached at {path}, whose IO will fail"));
+    let stats = stats.unwrap_or_default();
     let Some(what) = attached.or_else(|| safety_warnings::open_connections(volume, sdc, stats.connections)) else {
         return Ok(true);
     };

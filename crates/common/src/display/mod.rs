@@ -38,6 +38,7 @@ pub fn state_label(api_value: &str) -> &str {
         "STALE" => "stale",
         "DOWN" | "lost" | "out of service" => "down",
         "NEVER-SEEN" => "never seen",
+        "NVME-HOST" => "NVMe host",
         "being drained" => "draining",
         other => other,
     }

@@ -64,6 +64,14 @@ pub fn without_data(names: &[&str]) -> Option<String> {
     })
 }
 
+/// Linux deletes a controller whose authentication fails, and `nvme connect-all` leaves existing controllers as they are.
+pub fn new_host_secrets(host: &str) -> String {
+    format!(
+        "host {host} loses each path that reconnects with its old secret, even after `nvme connect-all`. Write the new \
+         secret to /sys/class/nvme/CONTROLLER/dhchap_secret there now; see docs/nvme.md"
+    )
+}
+
 #[cfg(test)]
 mod tests {
     use pflex_proto::pb::{Mapping, Pool};

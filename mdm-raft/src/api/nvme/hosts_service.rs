@@ -62,7 +62,9 @@ impl Hosts for Api {
         let enable = proto::EnableGateway { client: client.clone(), address, discovery_port };
         self.propose_once(request, body(Action::EnableGateway(enable))).await?;
         let row = self.read_local(|state| self.gateway_rows(state).into_iter().find(|row| row.client == client));
-        row.map(Response::new).ok_or_else(|| error::not_found("gateway", &client))
+        // A reported problem is that of the previous address.
+        row.map(|row| Response::new(pb::NvmeGateway { problem: String::new(), ..row }))
+            .ok_or_else(|| error::not_found("gateway", &client))
     }
 
     async fn disable_gateway(&self, request: Request<pb::DisableGatewayRequest>) -> Reply<pb::DeleteReply> {

@@ -51,6 +51,7 @@ impl Api {
                 volume: state.volume(VolumeId(namespace.volume_id)).map(|it| it.name.clone()).unwrap_or_default(),
                 ..namespace
             };
+            let revoked = (!sdc.approved).then(|| format!("it is revoked; run `pflex sdc approve {}`", sdc.name));
             pb::NvmeHost {
                 id: sdc.id.get(),
                 name: sdc.name.clone(),
@@ -59,7 +60,7 @@ impl Api {
                 namespaces: namespaces(state, sdc.id, host).map(with_name).collect(),
                 connected_gateways: connected.map(|row| row.client.clone()).collect(),
                 active_gateway: active.map(|row| row.client.clone()).unwrap_or_default(),
-                problem: host_problem(state, sdc, host).unwrap_or_default(),
+                problem: revoked.or_else(|| host_problem(state, sdc, host)).unwrap_or_default(),
             }
         };
         state.all_hosts().filter(|(sdc, _)| name.is_empty() || sdc.name == name).map(row).collect()
@@ -118,6 +119,9 @@ pub(super) fn secrets(state: &State, id: SdcId) -> Option<pb::HostSecrets> {
 
 /// Returns why a host cannot connect.
 pub(super) fn host_problem(state: &State, sdc: &Sdc, host: &NvmeHost) -> Option<String> {
+    if !host.namespaces.is_empty() && state.all_gateways().next().is_none() {
+        return Some("it has volumes, but the cluster has no gateway; run `pflex gateway enable CLIENT`".to_owned());
+    }
     let remedy = format!("run `pflex host set {} --new-secrets`", sdc.name);
     (host.requires_authentication && state.host_keys(sdc.id).is_none())
         .then(|| format!("its secrets were not restored with the metadata; {remedy}"))

@@ -99,7 +99,7 @@ fn a_gateway_needs_an_ip_address_of_its_own() {
     for address in ["", "0.0.0.0", "gateway.example.com", "192.0.2.2:0"] {
         assert_eq!(world.refused(enable("b", address)), ErrorCode::Invalid, "{address}");
     }
-    assert_eq!(world.refused(enable("b", "192.0.2.1:4421")), ErrorCode::AlreadyExists, "the discovery port is taken");
+    assert_eq!(world.refused(enable("b", "192.0.2.1:4421")), ErrorCode::Precondition, "the discovery port is taken");
     world.ok(enable("b", "192.0.2.2"));
     assert_eq!(world.state.all_gateways().map(|(_, gateway)| gateway.index).collect::<Vec<_>>(), [0, 1]);
 }

@@ -70,7 +70,10 @@ impl State {
     pub(super) fn why_sdc(&self, sdc: &Sdc, now: LogTime) -> Explanation {
         let component = Component { kind: Kind::Sdc, id: sdc.id.get() };
         let mut explanation = self.why_component(component, &sdc.name);
-        if sdc.registration.is_none() {
+        if sdc.nvme_host.is_some() {
+            explanation.state = "NVMe host".to_owned();
+            explanation.causes.insert(0, cause(format!("`pflex host show {}` has its paths", sdc.name)));
+        } else if sdc.registration.is_none() {
             explanation.state = "never seen".to_owned();
             explanation.causes.insert(0, cause("it has never registered; check that it is running under this name"));
         }

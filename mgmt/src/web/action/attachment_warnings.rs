@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use pflex_common::{display::safety_warnings, net::Endpoint};
 use pflex_proto::pb::{
-    AttachmentState, ListRequest, Sdc, SdcStatsRequest, VolumeStats, admin_client::AdminClient,
-    sdc_management_client::SdcManagementClient,
+    Attachment, AttachmentState, ListRequest, Sdc, SdcStatsRequest, VolumeStats, admin_client::AdminClient,
+    hosts_client::HostsClient, sdc_management_client::SdcManagementClient,
 };
 
 use super::{Call, mappings::find_client, volumes::find_volume};
@@ -30,10 +30,22 @@ pub(super) async fn in_use(call: Call<'_>, revoked: Revoked) -> Option<String> {
 
 /// Asks a client how it uses a volume; `None` if it does not answer or does not serve the volume.
 async fn volume_stats(caller: &Caller, sdc: &Sdc, volume_id: u64) -> Option<VolumeStats> {
+    if sdc.nvme.is_some_and(|role| role.is_host) {
+        return host_stats(caller, sdc, volume_id).await;
+    }
     let endpoint: Endpoint = sdc.addresses.as_ref()?.management.parse().ok()?;
     let mut client = SdcManagementClient::new(endpoint.channel(caller.tls()));
     let stats = tokio::time::timeout(PROBE_TIMEOUT, client.stats(SdcStatsRequest {})).await.ok()?.ok()?.into_inner();
     stats.volumes.into_iter().find(|served| served.volume_id == volume_id)
+}
+
+/// A connected NVMe host has a device for each of its volumes.
+async fn host_stats(caller: &Caller, sdc: &Sdc, volume_id: u64) -> Option<VolumeStats> {
+    let request = ListRequest { stale: false, name: sdc.name.clone() };
+    let host = mdm_read!(caller, HostsClient.list(request)).ok()?.hosts.pop()?;
+    let read_only = host.namespaces.iter().find(|namespace| namespace.volume_id == volume_id)?.read_only;
+    let attachment = Attachment { path: "an NVMe device".to_owned(), read_only, ..Default::default() };
+    (!host.connected_gateways.is_empty()).then(|| VolumeStats { attachment: Some(attachment), ..Default::default() })
 }
 
 /// Says where the action's volume is attached, like `volume db is attached at /dev/pflex/db on sdc1`.
@@ -72,8 +84,6 @@ fn describe_use(revoked: Revoked, volume: &str, sdc: &str, served: &VolumeStats)
 
 #[cfg(test)]
 mod tests {
-    use pflex_proto::pb::Attachment;
-
     use super::*;
 
     #[test]

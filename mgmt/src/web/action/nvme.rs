@@ -1,5 +1,6 @@
 //! The actions of NVMe hosts and gateways. Those of clients map volumes to a host, rename it and remove it.
 
+use pflex_common::display::safety_warnings;
 use pflex_proto::pb::{
     CreateHostRequest, DisableGatewayRequest, EnableGatewayRequest, GetHostConnectionRequest,
     SetHostAuthenticationRequest, hosts_client::HostsClient,
@@ -35,7 +36,7 @@ pub(super) const ACTIONS: &[Action] = &[
         "hosts/authentication",
         HOST_ROW,
         "Replace the secrets",
-        "The host's connections stay, but new ones need the new connect command.",
+        "The host's connections stay, but it loses each path that reconnects with the old secret.",
     )
     .admin()
     .fields(&[HOST, NO_AUTHENTICATION])
@@ -80,7 +81,8 @@ async fn set_authentication(Call { caller, params, .. }: Call<'_>) -> Result<Don
     let (name, required) = (params.text("host")?, !params.flag("no_authentication")?);
     let request = SetHostAuthenticationRequest { request: None, name, required };
     let host = mdm_write!(caller, HostsClient.set_authentication(request)).map_err(ActionError::or_upgrade)?;
-    Ok(Done::new(format!("Host {} has a new connect command.", host.name)))
+    let warning = required.then(|| format!(" Warning: {}.", safety_warnings::new_host_secrets(&host.name)));
+    Ok(Done::new(format!("Host {} has a new connect command.{}", host.name, warning.unwrap_or_default())))
 }
 
 async fn enable_gateway(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {

@@ -81,7 +81,7 @@ impl Tone {
             | "in service" => Self::Good,
             "running" | "maintenance" | "in maintenance" | "draining" | "being drained" | "acknowledged" => Self::Busy,
             "critical" | "DOWN" | "unreachable" | "unavailable" | "lost" | "out of service" => Self::Bad,
-            "info" | "learner" | "none" | "" | "NEVER-SEEN" => Self::Quiet,
+            "info" | "learner" | "none" | "" | "NEVER-SEEN" | "NVME-HOST" => Self::Quiet,
             _ => Self::Warning,
         }
     }

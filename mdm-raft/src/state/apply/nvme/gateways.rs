@@ -41,8 +41,11 @@ impl State {
             })
         };
         if let Some((other, _)) = others.iter().find(|(_, gateway)| collides(gateway)) {
-            let what = format!("gateway {} has this address and one of its ports; give another --address", other.name);
-            return Err(CommandRejection::new(ErrorCode::AlreadyExists, object, what));
+            let what = format!(
+                "gateway {} has this address and one of its ports; give another --address or --discovery-port",
+                other.name
+            );
+            return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
         }
         let unused = (0..MAX_GATEWAYS as u32).find(|index| others.iter().all(|(_, other)| other.index != *index));
         let index = sdc.nvme_gateway.as_ref().map(|gateway| gateway.index).or(unused);

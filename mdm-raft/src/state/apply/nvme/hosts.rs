@@ -29,7 +29,7 @@ impl State {
         }
         if let Some((other, _)) = self.all_hosts().find(|(_, host)| host.nqn == *nqn) {
             let what = format!("host {} already has this NQN", other.name);
-            return Err(CommandRejection::new(ErrorCode::AlreadyExists, object, what));
+            return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
         }
         if self.all_hosts().count() >= MAX_HOSTS {
             return Err(validate::limit(object, MAX_HOSTS, "NVMe hosts"));
