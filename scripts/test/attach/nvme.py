@@ -30,6 +30,8 @@ PORT_OFFSET = 1000
 NQN = "nqn.2014-08.com.example:guest"
 # Longer than the host's IO timeout of 30 s.
 FREEZE_SECONDS = 40
+# The delay in the connect command.
+RECONNECT_SECONDS = 2
 # A link to the first namespace, because the guest has no udev.
 DEVICE = Path("/run/namespace")
 MOUNT = Path("/run/volume")
@@ -70,7 +72,7 @@ class Guest:
     def run(self) -> None:
         since = self.log.mark("start")
         steps = [self.connect, self.discard, self.mount, self.kill, self.kill, self.freeze, self.freeze]
-        for step in [*steps, self.upgrade, self.resize, self.second_volume, self.finish]:
+        for step in [*steps, self.new_secrets, self.revoke, self.upgrade, self.resize, self.second_volume, self.finish]:
             self.log.mark(step.__name__)
             print(f"{step.__name__}: {step()}", flush=True)
             self.log.require_no_bug(since)
@@ -138,6 +140,24 @@ class Guest:
         self.wait_for_both_paths()
         self.load.make_progress()
         return f"{gateway}; IO continued after {pause:.1f} s"
+
+    def new_secrets(self) -> str:
+        """Follows the manual. The next steps reconnect both paths."""
+        self.cluster.pflex("host", "set", "guest", "--new-secrets")
+        secret = json.loads(self.cluster.pflex("host", "connect-command", "guest", "-o", "json"))["host_secret"]
+        for file in Path("/sys/class/nvme").glob("*/dhchap_secret"):
+            file.write_text(secret)
+        self.load.make_progress()
+        return "both paths have the new secret"
+
+    def revoke(self) -> str:
+        self.cluster.pflex("sdc", "revoke", "guest")
+        wait_for("the paths to end", lambda: not self.host()["connected_gateways"], 0.5)
+        time.sleep(2 * RECONNECT_SECONDS)
+        self.cluster.pflex("sdc", "approve", "guest")
+        self.wait_for_both_paths()
+        self.load.make_progress()
+        return "IO waited, and continued after the approval"
 
     def upgrade(self) -> str:
         self.cluster.install_upgrade()
@@ -216,7 +236,7 @@ def main() -> int:
     try:
         cluster.create()
         command = [str(Path(__file__).resolve()), f"--seed={arguments.seed}"]
-        require(run_in_guest(cluster, arguments.kernel, 512, 1, work / "logs", command), "the guest's test failed")
+        require(run_in_guest(cluster, arguments.kernel, 512, 2, work / "logs", command), "the guest's test failed")
     except Failure as failure:
         print(f"{failure}; seed {arguments.seed}, logs in {work / 'logs'}")
         return 1
