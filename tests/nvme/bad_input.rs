@@ -38,6 +38,12 @@ fn an_nqn_alone_proves_nothing(fabric: &Fabric, controller: u16) {
     }
     assert_eq!(status(connect(&fabric.host, (controller, 1))), 0x0c, "that queue exists");
     assert_eq!(status(connect(&fabric.host, (controller, 33))), 0x182);
+    let (mut late, mut data) = (Queue::open(fabric.address(1), &fabric.host).unwrap(), [0; 1024]);
+    data[512..][..fabric.host.nqn.len()].copy_from_slice(fabric.host.nqn.as_bytes());
+    data[256..][..fabric.subsystem_nqn.len()].copy_from_slice(fabric.subsystem_nqn.as_bytes());
+    late.submit(Command::fabrics(1).dword(10, 1 << 16).dword(11, 127), &data).unwrap();
+    let refusal = late.complete().unwrap();
+    assert_eq!((refusal.status, refusal.may_retry), (0x182, true), "a controller that has ended");
     let unknown = Host { nqn: "nqn.2014-08.com.example:unknown".into(), ..fabric.host.clone() };
     assert_eq!(status(connect(&unknown, (0xffff, 0))), 0x184);
     assert_eq!(status(nvme::discover(fabric.address(1), &unknown)), 0x184);

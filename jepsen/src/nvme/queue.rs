@@ -68,6 +68,8 @@ pub struct Completion {
     pub command: u16,
     /// The status type in the high byte, and the code.
     pub status: u16,
+    /// Whether the bit "do not retry" is clear.
+    pub may_retry: bool,
     /// Dwords 0 and 1.
     pub result: u64,
     /// What the controller has sent.
@@ -210,7 +212,13 @@ impl Queue {
                     let (command, status) = (number(20, 2) as u16, (number(22, 2) >> 1 & 0x7ff) as u16);
                     self.unsent.remove(&command);
                     let data = self.data.remove(&command).unwrap_or_default();
-                    return Ok(Completion { command, status, result: number(8, 8), data });
+                    return Ok(Completion {
+                        command,
+                        status,
+                        may_retry: number(22, 2) >> 15 == 0,
+                        result: number(8, 8),
+                        data,
+                    });
                 }
                 7 => drop(self.data.entry(number(8, 2) as u16).and_modify(|first| first.extend(&data)).or_insert(data)),
                 9 => {

@@ -159,6 +159,8 @@ impl Status {
     pub const INVALID_LOG_PAGE: Self = Self(DO_NOT_RETRY | 0x109);
     pub const INCOMPATIBLE_FORMAT: Self = Self(DO_NOT_RETRY | 0x180);
     pub const INVALID_CONNECT_PARAMETER: Self = Self(DO_NOT_RETRY | 0x182);
+    /// May be retried: a controller can end while its host connects the IO queues, and Linux would give up the path.
+    pub const UNKNOWN_CONTROLLER: Self = Self(0x182);
     /// The host may retry, so that a gateway with an outdated list of hosts does not cost it the path.
     pub const INVALID_HOST: Self = Self(0x184);
     pub const AUTHENTICATION_REQUIRED: Self = Self(DO_NOT_RETRY | 0x191);

@@ -88,9 +88,11 @@ fn admit(target: &Target, connect: &Connect) -> Result<Arc<Controller>, Refusal>
             "no host has this NQN; add it with `pflex host create`",
         ))?,
         (0, _) => return Err(invalid(Connect::CONTROLLER, "controllers are dynamic")),
-        (_, id) => {
-            target.find_controller(&connect.host_nqn, id).ok_or(invalid(Connect::CONTROLLER, "no such controller"))?
-        }
+        (_, id) => target.find_controller(&connect.host_nqn, id).ok_or((
+            Status::UNKNOWN_CONTROLLER,
+            Connect::CONTROLLER,
+            "no such controller",
+        ))?,
     };
     if !is_discovery && connect.subsystem_nqn != identify::subsystem_nqn(target.clients.cluster(), controller.host().id)
     {
