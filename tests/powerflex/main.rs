@@ -84,7 +84,7 @@ fn bad_input_is_named(api: &Gateway) {
     refused(api.post_action("Volume", &api.ids("StoragePool")[0], "removeVolume", json!({})), 1, "id of a StoragePool");
     assert_eq!([get("").0, get("types/Nothing/instances").0, get("%ff").0], [404; 3]);
     assert_eq!([api.get("types/Sdt/instances"), api.get("V1/Deployment")], [json!([]), json!([])]);
-    refused(api.post("types/Host/instances", json!({})), 1, "does not support");
+    refused(api.post("types/Sdr/instances", json!({})), 1, "does not support");
     for body in ["{", "[]", "{}"] {
         assert_eq!(api.send(&api.operator, "/api/types/Volume/instances", Some(body)).0, 400, "{body}");
     }

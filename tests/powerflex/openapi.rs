@@ -137,6 +137,13 @@ fn responses_match_the_openapi_document() {
     assert_eq!(api.post("backups/create", json!({"volumes": "demo"})).0, 200);
     eventually("the backup", || (api.get("newest-backups").1 != json!([])).then_some(()));
     assert_eq!(api.post("peers/invite", json!({"name": "west", "workers": "sdc1"})).0, 200);
+    let port = cluster.at(8005).port();
+    let gateway = json!({"client": "sdc1", "address": format!("127.0.44.1:{port}"), "discovery_port": port});
+    assert_eq!(api.post("gateways/enable", gateway).0, 200);
+    assert_eq!(api.post("hosts/create", json!({"name": "web", "nqn": "nqn.2014-08.com.example:web"})).0, 200);
+    assert_eq!(api.post("volumes/map", json!({"volume": "demo", "client": "web", "access": "default"})).0, 200);
+    assert!(api.post("hosts/authentication", json!({"host": "web"})).1.to_string().contains("dhchap_secret"));
+    assert!(text(&api.post("hosts/connect-command", json!({"host": "web"})).1["command"]).starts_with("nvme "));
     cluster.kill("sds2");
     check_every_get(&api);
 
