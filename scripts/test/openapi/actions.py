@@ -13,8 +13,8 @@ import schemathesis
 from schemathesis.specs.openapi.checks import content_type_conformance, response_schema_conformance
 
 ADMIN_ONLY = re.compile(
-    r"(users|keys|settings|join-tokens|backup-targets|peers)/.*|.*/join|alerts/(?!acknowledge).*|cluster/(?!transfer).*"
-    r"|backups/(create-metadata|delete)|backup-schedules/set|replications/(failover|demote)"
+    r"(users|keys|settings|join-tokens|backup-targets|peers|hosts|gateways)/.*|.*/join|alerts/(?!acknowledge).*"
+    r"|cluster/(?!transfer).*|backups/(create-metadata|delete)|backup-schedules/set|replications/(failover|demote)"
 )
 # These contact an address from a request, or need several MDMs or an open alert. Only their roles are checked.
 NOT_PERFORMED = re.compile(r"alerts/.*|cluster/(add|replace|remove)")
@@ -132,6 +132,14 @@ def replicate(console: Console) -> None:
         post(f"replications/{verb}", 404, replication="r", again="r")
 
 
+def serve_nvme(console: Console) -> None:
+    post = console.post
+    post("gateways/enable", client="sdc1", address="127.0.0.1:4420", discovery_port=4421)
+    post("hosts/create", name="web", nqn="nqn.2014-08.com.example:web")
+    post("hosts/authentication", host="web")
+    post("hosts/connect-command", host="web")
+
+
 def change(console: Console) -> None:
     post = console.post
     post("volumes/limit", volume="v", client="sdc1", iops=1000, bandwidth="100MiB")
@@ -171,6 +179,7 @@ def change(console: Console) -> None:
         post(f"users/{verb}", name="u")
     post("settings/change", setting="rebuild.delay_ms", value="30min")
     post("settings/reset", setting="rebuild.delay_ms")
+    post("gateways/disable", client="sdc1", again="sdc1")
     post("cluster/rename", name="lab")
     post("cluster/transfer", to=1)  # To the leader itself, which must keep accepting the changes that follow.
 
@@ -202,6 +211,7 @@ def main() -> None:
     create(console)
     back_up(console)
     replicate(console)
+    serve_nvme(console)
     console.read_everything()
     change(console)
     delete(console)
