@@ -91,6 +91,8 @@ prepare() {
   "$pflex" up --dir "$cluster_dir"
   "$pflex" settings set password.min_length=6
   echo secret | "$pflex" user create admin --role operator --password-stdin
+  # Only an admin can create an NVMe host.
+  echo secret | "$pflex" user create host-admin --role admin --password-stdin
   "$pflex" domain rename default ad1
   "$pflex" pool rename default ap1
   "$pflex" sds rename sds1 sds0

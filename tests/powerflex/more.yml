@@ -5,7 +5,11 @@
   vars:
     gateway: &c {hostname: 127.0.0.1, username: admin, password: secret, validate_certs: false, port: "{{ gw_port }}"}
   tasks:
-    - dellemc.powerflex.nvme_host: {<<: *c, nqn: "nqn.2014-08.com.example:{{ run }}", nvme_host_name: "h-{{ run }}"}
+    - dellemc.powerflex.nvme_host:
+        <<: *c
+        username: host-admin
+        nqn: "nqn.2014-08.com.example:{{ run }}"
+        nvme_host_name: "h-{{ run }}"
     - dellemc.powerflex.info: {<<: *c, gather_subset: [rcg, replication_pair, sdt, nvme_host]}
     - dellemc.powerflex.protection_domain: {<<: *c, protection_domain_name: "d-{{ run }}", state: present}
     - dellemc.powerflex.storagepool:
