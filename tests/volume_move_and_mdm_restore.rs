@@ -3,11 +3,12 @@
 mod kit;
 
 use kit::{
-    Cluster, Daemon,
+    Cluster,
     io::{
         MIB, TIMEOUT, WRITER_RANGE, block, disk, eventually, expect_block, expect_static_data, number, under_io,
         wait_for_json, write_static_data,
     },
+    mdm_restore::{back_up, end_recovery, restore},
     second_pool::add_pool,
 };
 use pflex_jepsen::nbd::NbdClient;
@@ -120,28 +121,6 @@ fn a_move_into_a_full_pool_is_cancelled_and_frees_its_space() {
     write_static_data(&mut small, 32);
     eventually("the space is freed", || (moved("small") == Some(0)).then_some(()));
     expect_static_data(&mut small, 32);
-}
-
-fn back_up(cluster: &Cluster) -> String {
-    let backup = cluster.dir().join("backup").display().to_string();
-    cluster.expect(0, &format!("cluster backup {backup}"));
-    backup
-}
-
-/// Removes the only MDM's Raft store, and restores it from a metadata backup.
-fn restore(cluster: &Cluster, backup: &str) -> Daemon {
-    cluster.kill("mdm1");
-    std::fs::rename(cluster.dir().join("mdm1/data"), cluster.dir().join("mdm1/lost")).expect("the store is not in use");
-    let config = cluster.dir().join("mdm1/config.toml").display().to_string();
-    cluster.expect(0, &format!("cluster restore {backup} --config {config} --yes"));
-    let mdm = cluster.start_daemon("mdm1");
-    wait_for_json(cluster, "cluster status", |status| status["recovering"] == true);
-    mdm
-}
-
-fn end_recovery(cluster: &Cluster) {
-    wait_for_json(cluster, "cluster status", |status| status["awaited_sds"].as_array().is_some_and(Vec::is_empty));
-    cluster.expect(0, "cluster end-recovery");
 }
 
 #[test]

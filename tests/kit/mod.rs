@@ -7,6 +7,7 @@ pub(crate) mod browser;
 pub(crate) mod byte_search;
 pub(crate) mod forger;
 pub(crate) mod io;
+pub(crate) mod mdm_restore;
 pub(crate) mod relay;
 pub(crate) mod s3;
 pub(crate) mod second_pool;

@@ -1,6 +1,6 @@
 //! The commands that Linux uses, and changes of a host's volumes while it is connected.
 
-use pflex_jepsen::nvme::{Command, Controller};
+use pflex_jepsen::nvme::{Command, Controller, DISCOVERY_NQN, Host, Queue};
 use serde_json::json;
 
 use crate::{
@@ -16,6 +16,8 @@ fn a_host_uses_its_volumes_and_follows_their_changes() {
     let fabric = Fabric::start();
     let mut controller = fabric.connect(1);
     data_arrives_as_it_was_written(&fabric, &mut controller);
+    // Closing this queue would end the controller's others.
+    let _queue = only_a_host_with_flow_control_gets_a_completion_after_its_data(&fabric, &mut controller);
     invalid_commands_get_their_status(&mut controller);
     changes_arrive_by_events(&fabric, &mut controller);
     hosts_and_gateways_are_managed(&fabric, &controller);
@@ -59,6 +61,25 @@ fn data_arrives_as_it_was_written(fabric: &Fabric, controller: &mut Controller) 
     let mut over_nbd = vec![0; model.len()];
     disk_of(&fabric.cluster, "db").read(0, &mut over_nbd).unwrap();
     assert!(over_nbd == model);
+}
+
+fn only_a_host_with_flow_control_gets_a_completion_after_its_data(
+    fabric: &Fabric,
+    controller: &mut Controller,
+) -> Queue {
+    let (read, flush) = (Command::for_range(0x02, 1, 512, 512).returning(512), Command::new(0x00, 1));
+    let without = controller.io.run(read, &[]).unwrap();
+    assert_eq!(without.queue_head, None);
+    assert_eq!(controller.io.run(flush, &[]).unwrap().queue_head, Some(u16::MAX));
+
+    let host = Host { flow_control: true, ..fabric.host.clone() };
+    let (mut io, _) = Queue::connect(fabric.address(1), &host, &fabric.subsystem_nqn, (controller.id, 2)).unwrap();
+    let first = io.run(flush, &[]).unwrap().queue_head.unwrap();
+    for sent in 1..=200 {
+        let with = io.run(read, &[]).unwrap();
+        assert_eq!((with.queue_head, &with.data), (Some((first + sent) % 128), &without.data));
+    }
+    io
 }
 
 fn invalid_commands_get_their_status(controller: &mut Controller) {
@@ -125,6 +146,7 @@ fn hosts_and_gateways_are_managed(fabric: &Fabric, controller: &Controller) {
     wait_for_json(cluster, "host show web", |host| host["connected_gateways"] == json!(["sdc1"]));
     assert!(warning("cluster upgrade-check").contains("only one path: web"));
     assert!(warning("gateway disable sdc1 --dry-run").contains("the only path of host web"));
+    assert!(warning("sdc remove sdc1 --dry-run").contains("sdc1 is a gateway"));
     assert!(warning("host set web --new-secrets").contains("dhchap_secret"));
     assert!(warning("volume unmap db web").contains("an NVMe device"));
     cluster.expect(0, "volume map db web --access ro");
@@ -133,9 +155,13 @@ fn hosts_and_gateways_are_managed(fabric: &Fabric, controller: &Controller) {
     cluster.expect(4, &format!("host create other --nqn {}", fabric.host.nqn));
     cluster.expect(0, &format!("host create web --nqn {} --if-not-exists", fabric.host.nqn));
     cluster.expect(2, "host create other --nqn iqn.1993-08.org.debian:01");
+    cluster.expect(2, &format!("host create other --nqn {DISCOVERY_NQN}"));
     cluster.expect(2, "gateway enable web");
     cluster.expect(4, &format!("gateway enable sdc2 --address {}", fabric.address(1)));
     cluster.expect(3, "host remove sdc2 --yes");
+    cluster.expect(0, "sdc revoke sdc2");
+    assert!(cluster.expect(0, "gateway list").contains("not approved"));
+    cluster.expect(0, "gateway disable sdc2 --yes");
     cluster.expect(0, "host rename web shop");
     cluster.expect(4, "host remove shop --yes");
     cluster.expect(0, "volume unmap db shop");

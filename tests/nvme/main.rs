@@ -10,3 +10,4 @@ mod commands;
 mod fabric;
 mod other_features;
 mod paths;
+mod restore;

@@ -2,14 +2,16 @@
 
 use std::{fs, io::Write as _};
 
-use pflex_jepsen::nvme::Controller;
+use pflex_jepsen::nvme::{Controller, Queue};
+use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::{
-    fabric::{Fabric, namespaces, retrying},
+    fabric::{Fabric, namespaces, retrying, status},
     kit::{
         Cluster,
-        io::{block, eventually, number, wait_for_json},
+        io::{MIB, block, eventually, number, wait_for_json},
+        second_pool::add_pool,
     },
 };
 
@@ -39,6 +41,57 @@ fn a_host_has_the_features_of_a_client_and_outlives_faults_of_the_cluster() {
     write_on_one_and_read_on_the_other(&mut paths, 1, 5);
 }
 
+#[test]
+fn a_new_leader_waits_for_the_gateways_and_only_the_active_path_works_without_a_quorum() {
+    let fabric = Fabric::on(Cluster::start_with("--mdm 3 --sds 3 --sdc 2"));
+    let (cluster, mut paths) = (&fabric.cluster, [fabric.connect(1), fabric.connect(2)]);
+    let kill_leader = || cluster.kill(&format!("mdm{}", number(&cluster.json("cluster status -o json"), "leader")));
+
+    // A leader that answered at once would list the frozen gateway as healthy and without hosts.
+    cluster.signal("sdc2", Signal::STOP);
+    kill_leader();
+    let gateways = cluster.json("gateway list --timeout 2m -o json");
+    assert!(gateways[1]["problem"].as_str().is_some_and(|it| it.contains("does not report")), "{gateways}");
+    cluster.signal("sdc2", Signal::CONT);
+
+    retrying(|| paths[0].io.write(1, 0, &block(1)));
+    kill_leader();
+    assert_eq!(status(paths[1].io.write(1, 0, &block(2))), 0x302, "the standby cannot take over");
+    paths[0].io.write(1, 4096, &block(3)).unwrap();
+    assert!(paths[0].io.read(1, 0, 4096).unwrap() == block(1));
+    eventually("a gateway without MDMs refuses new paths", || {
+        let connected = Queue::connect_admin(fabric.address(2), &fabric.host, &fabric.subsystem_nqn);
+        (status(connected) == 0x184).then_some(())
+    });
+    cluster.up(0);
+    paths[1] = fabric.connect(2);
+    assert!(retrying(|| paths[1].io.read(1, 4096, 4096)) == block(3));
+}
+
+#[test]
+fn a_full_pool_fails_a_write_however_long_the_gateways_own_clients_wait() {
+    let fabric = Fabric::on(Cluster::start_with("--mdm 1 --sds 2 --sdc 2"));
+    let cluster = &fabric.cluster;
+    let _server = add_pool(cluster, "sync", 256 * MIB);
+    cluster.expect(0, "volume create large --size 512MiB --pool other");
+    cluster.expect(0, "volume map large web");
+    reconfigure(cluster, "sdc1", "full_wait_s = 3600\nio_deadline_s = 3600");
+    cluster.up(0);
+
+    let (mut path, data) = (fabric.connect(1), vec![1; MIB as usize]);
+    retrying(|| path.io.write(2, 0, &data));
+    let mut statuses = (1..512).map(|chunk| status(path.io.write(2, chunk * MIB, &data)));
+    assert_eq!(statuses.find(|status| *status != 0), Some(0x81));
+    assert!(path.io.read(2, 0, data.len()).unwrap() == data);
+}
+
+/// Kills a client, and adds `settings` for its next start.
+fn reconfigure(cluster: &Cluster, client: &str, settings: &str) {
+    let config = cluster.dir().join(client).join("config.toml");
+    fs::write(&config, format!("{settings}\n{}", fs::read_to_string(&config).unwrap())).unwrap();
+    cluster.kill(client);
+}
+
 fn an_encrypted_volume_needs_its_key_at_every_gateway(fabric: &Fabric, paths: &mut [Controller; 2]) {
     let cluster = &fabric.cluster;
     let mut key = tempfile::NamedTempFile::new_in(cluster.dir()).unwrap();
@@ -49,10 +102,12 @@ fn an_encrypted_volume_needs_its_key_at_every_gateway(fabric: &Fabric, paths: &m
     let is_named = |status: &Value| status.to_string().contains("cannot open volume payroll for its hosts");
     wait_for_json(cluster, "status", is_named);
 
+    eventually("the path has the namespace", || namespaces(&paths[0]).contains(&3).then_some(()));
+    retrying(|| paths[0].io.read(1, 0, 4096));
+    assert_eq!(status(paths[0].io.read(3, 0, 4096)), 0x303, "the host must try another gateway");
+
     for gateway in ["sdc1", "sdc2"] {
-        let config = cluster.dir().join(gateway).join("config.toml");
-        fs::write(&config, format!("volume_key_file = {key:?}\n{}", fs::read_to_string(&config).unwrap())).unwrap();
-        cluster.kill(gateway);
+        reconfigure(cluster, gateway, &format!("volume_key_file = {key:?}"));
     }
     cluster.up(0);
     wait_for_json(cluster, "status", |status| !is_named(status));

@@ -1,13 +1,17 @@
 //! Changes of path, and the fencing between paths (safety rule S28).
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use pflex_jepsen::nvme::{Command, Controller, Queue};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::{
     fabric::{Fabric, ana_state, retrying},
-    kit::io::{TIMEOUT, block, eventually, wait_for_json},
+    kit::{
+        Cluster,
+        io::{MIB, TIMEOUT, block, eventually, wait_for_json},
+        second_pool::add_pool,
+    },
 };
 
 const OLD: u64 = 1;
@@ -84,6 +88,20 @@ fn a_write_that_a_frozen_gateway_still_holds_never_lands() {
 }
 
 #[test]
+fn the_wait_for_a_frozen_server_ends_although_the_host_keeps_replacing_its_controller() {
+    let mut fabric = Fabric::on(Cluster::start_with("--mdm 1 --sds 2 --sdc 2"));
+    let server = add_pool(&fabric.cluster, "sync", 256 * MIB);
+    fabric.cluster.expect(0, "volume create single --size 4MiB --pool other");
+    fabric.cluster.expect(0, "volume map single web");
+    kill_process(Pid::from_raw(server.pid().cast_signed()).unwrap(), Signal::STOP).unwrap();
+
+    // Each attempt is shorter than the 70 s for which the server may accept the tokens of an earlier path.
+    fabric.host.timeout = Some(Duration::from_secs(25));
+    let failed_attempts = (0..8).position(|attempt| fabric.connect(1 + attempt % 2).io.write(1, 0, &block(1)).is_ok());
+    assert!(failed_attempts.is_some_and(|count| count > 0), "{failed_attempts:?}");
+}
+
+#[test]
 fn io_continues_on_the_other_path_when_a_gateway_is_killed_stopped_or_disabled() {
     let fabric = Fabric::start();
     let cluster = &fabric.cluster;
@@ -97,6 +115,10 @@ fn io_continues_on_the_other_path_when_a_gateway_is_killed_stopped_or_disabled()
     second.io.write(1, 0, &block(2)).unwrap();
     wait_for_json(cluster, "gateway list", |rows| !rows[0]["problem"].is_null());
     assert!(cluster.expect(8, "status --check").contains("gateway sdc1"));
+    for (object, is_named) in [("cluster", true), ("sdc1", true), ("sdc2", false)] {
+        let explanation = cluster.expect(0, &format!("why {object} -o table"));
+        assert_eq!(explanation.contains("gateway sdc1: it does not report"), is_named, "{explanation}");
+    }
 
     let _restarted = cluster.start_daemon("sdc1");
     first = fabric.connect(1);

@@ -53,6 +53,8 @@ pub struct Host {
     pub controller_secret: Option<String>,
     /// Whether headers and data have digests.
     pub digests: bool,
+    /// Whether completions must give the queue's head. nvme-cli turns that off if the discovery log allows it.
+    pub flow_control: bool,
     /// The keep-alive timeout; 0 for none. The initiator sends no keep-alive commands by itself.
     pub keep_alive_ms: u32,
     /// How long to wait for the controller; two minutes by default.

@@ -14,6 +14,10 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 /// Larger data goes by R2T, in PDUs of [`Queue::data_pdu`] bytes.
 const IN_CAPSULE: usize = 8 << 10;
 const MAX_PDU: usize = 2 << 20;
+const MAX_HEADER: usize = 128;
+/// The flags of a data PDU.
+const LAST: u8 = 4;
+const SUCCESS: u8 = 8;
 
 /// A submission queue entry. [`Queue::submit`] fills in its id and the description of its data.
 #[derive(Clone, Copy, Debug)]
@@ -72,6 +76,8 @@ pub struct Completion {
     pub may_retry: bool,
     /// Dwords 0 and 1.
     pub result: u64,
+    /// `None` if a data PDU has completed the command.
+    pub queue_head: Option<u16>,
     /// What the controller has sent.
     pub data: Vec<u8>,
 }
@@ -91,6 +97,7 @@ impl Completion {
 pub struct Queue {
     stream: BufReader<TcpStream>,
     digests: bool,
+    flow_control: bool,
     /// Makes the next data digest wrong.
     pub corrupt_next_data: bool,
     /// The most data in a PDU.
@@ -114,6 +121,7 @@ impl Queue {
         let mut queue = Self {
             stream,
             digests: false,
+            flow_control: host.flow_control,
             corrupt_next_data: false,
             data_pdu: 192 << 10,
             next_id: 0,
@@ -142,7 +150,8 @@ impl Queue {
         data[16..18].copy_from_slice(&controller.to_le_bytes());
         data[256..][..subsystem_nqn.len()].copy_from_slice(subsystem_nqn.as_bytes());
         data[512..][..host.nqn.len()].copy_from_slice(host.nqn.as_bytes());
-        let connect = Command::fabrics(1).dword(10, u32::from(queue_id) << 16).dword(11, 127);
+        let attributes = if host.flow_control { 0 } else { 4 << 16 };
+        let connect = Command::fabrics(1).dword(10, u32::from(queue_id) << 16).dword(11, attributes | 127);
         let result = queue.run(connect.dword(12, host.keep_alive_ms), &data)?.result;
         if result & 1 << 17 != 0 && host.secret.is_some() {
             authentication::run(&mut queue, host, subsystem_nqn)?;
@@ -217,8 +226,16 @@ impl Queue {
                         status,
                         may_retry: number(22, 2) >> 15 == 0,
                         result: number(8, 8),
+                        queue_head: Some(number(16, 2) as u16),
                         data,
                     });
+                }
+                7 if header[1] & SUCCESS != 0 => {
+                    if self.flow_control || header[1] & LAST == 0 || number(12, 4) != 0 {
+                        return Err(NvmeError::Protocol("unexpected success in a data PDU"));
+                    }
+                    let command = number(8, 2) as u16;
+                    return Ok(Completion { command, status: 0, may_retry: true, result: 0, queue_head: None, data });
                 }
                 7 => drop(self.data.entry(number(8, 2) as u16).and_modify(|first| first.extend(&data)).or_insert(data)),
                 9 => {
@@ -248,7 +265,7 @@ impl Queue {
     fn send_data(&mut self, ids: &[u8], data: &[u8]) -> Result<(), NvmeError> {
         for (offset, part) in (0..).step_by(self.data_pdu).zip(data.chunks(self.data_pdu)) {
             let fields = [ids, &(offset as u32).to_le_bytes(), &(part.len() as u32).to_le_bytes(), &[0; 4]].concat();
-            self.send(6, if offset + part.len() == data.len() { 4 } else { 0 }, &fields, part)?;
+            self.send(6, if offset + part.len() == data.len() { LAST } else { 0 }, &fields, part)?;
         }
         Ok(())
     }
@@ -271,10 +288,10 @@ impl Queue {
         self.send_raw(&pdu)
     }
 
-    /// Returns the header and the data of a PDU.
-    fn receive(&mut self) -> Result<(Vec<u8>, Vec<u8>), NvmeError> {
-        let mut header = vec![0; 24];
-        self.stream.read_exact(&mut header)?;
+    /// Returns the header of a PDU, padded with zeros, and its data.
+    fn receive(&mut self) -> Result<([u8; MAX_HEADER], Vec<u8>), NvmeError> {
+        let mut header = [0; MAX_HEADER];
+        self.stream.read_exact(&mut header[..24])?;
         let (flags, header_length, offset) = (header[1], usize::from(header[2]), usize::from(header[3]));
         let length = u32::from_le_bytes([header[4], header[5], header[6], header[7]]) as usize;
         let (start, digest) = (if offset == 0 { length } else { offset }, 2 * usize::from(flags & 2));
@@ -282,11 +299,11 @@ impl Queue {
             || header_length + 4 * usize::from(flags & 1) > start
             || start + digest > length
             || length > MAX_PDU
+            || start > MAX_HEADER
         {
             return Err(NvmeError::Protocol("invalid PDU length"));
         }
-        header.resize(start, 0);
-        self.stream.read_exact(&mut header[24..])?;
+        self.stream.read_exact(&mut header[24..start])?;
         let mut data = vec![0; length - start];
         self.stream.read_exact(&mut data)?;
         let data_digest = data.split_off(data.len() - digest);

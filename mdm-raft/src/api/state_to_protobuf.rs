@@ -95,9 +95,12 @@ pub(crate) fn sdc(sdc: &Sdc) -> pb::Sdc {
         is_host: true,
         gateway_id: host.claim.as_ref().map_or(0, |claim| claim.gateway_id),
         claims: host.claims,
+        last_namespace: host.last_namespace,
     });
     let nvme = host.or(sdc.nvme_gateway.as_ref().map(|_| pb::NvmeRole { is_gateway: true, ..Default::default() }));
-    pb::Sdc { id: sdc.id.get(), name: sdc.name.clone(), addresses, approved: sdc.approved, nvme }
+    let namespaces = sdc.nvme_host.iter().flat_map(|host| &host.namespaces);
+    let namespaces = namespaces.map(|(&id, &volume_id)| pb::NamespaceId { id, volume_id }).collect();
+    pb::Sdc { id: sdc.id.get(), name: sdc.name.clone(), addresses, approved: sdc.approved, nvme, namespaces }
 }
 
 pub(crate) fn pg(pg: &Pg) -> pb::Pg {

@@ -1,4 +1,4 @@
-//! The interface between the front end (NBD) and the back end (the cluster): a block device addressed by byte ranges.
+//! The interface between the front ends (NBD, NVMe) and the back end (the cluster): a block device addressed by byte ranges.
 //!
 //! Before it calls a backend, the front end checks each request against the export's size and read-only flag. Ranges
 //! need not be block-aligned: the primary merges partial blocks (safety rule S15).
@@ -17,6 +17,10 @@ use tokio_util::sync::CancellationToken;
 pub use super::testing::memory_backend::{MemoryBackend, MemoryExports};
 pub use extents::{Extent, ExtentState, Extents};
 pub use sparse_read_result::{Payload, Piece};
+
+/// How many times longer a front end polls for a server's reply than for the next request: a read from disk takes that
+/// long.
+pub(crate) const REPLY_POLL_FACTOR: u32 = 3;
 
 /// Consecutive bytes of a device. Never reaches past 2^64.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -81,6 +81,9 @@ impl Default for IoTimeouts {
     }
 }
 
+/// The longest `full_wait` for an NVMe host. Linux sends a command again after 30 s, and would never get ENOSPC.
+const HOST_FULL_WAIT: Duration = Duration::from_secs(10);
+
 /// Allocates the generation numbers of IO sessions: each new session gets a higher one, and so fences older ones
 /// (safety rule S9). All volumes share the counter, so generations also increase across an unmap and remap of a volume.
 #[derive(Debug)]
@@ -125,7 +128,8 @@ impl Engine {
 
     /// Creates the engine of an NVMe host. Its stalls count as those of this engine, because they share the network.
     pub(crate) fn for_host(&self, identity: Identity, routes: Arc<Routes>) -> Arc<Self> {
-        Self::with_stalls(identity, self.timeouts, routes, UnflushedMarks::disabled(), Arc::clone(&self.stalls))
+        let timeouts = IoTimeouts { full_wait: self.timeouts.full_wait.min(HOST_FULL_WAIT), ..self.timeouts };
+        Self::with_stalls(identity, timeouts, routes, UnflushedMarks::disabled(), Arc::clone(&self.stalls))
     }
 
     fn with_stalls(

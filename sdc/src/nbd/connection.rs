@@ -39,7 +39,7 @@ use super::{
     request::{self, Command, Parsed, ReplyKind, Request},
 };
 use crate::{
-    block::{BlockBackend, ByteRange, Export, Exports, Extent, ExtentState, IoError, Payload},
+    block::{BlockBackend, ByteRange, Export, Exports, Extent, ExtentState, IoError, Payload, REPLY_POLL_FACTOR},
     socket_read_and_writev::{Output, poll_fill},
 };
 
@@ -58,8 +58,6 @@ const LINGER: Duration = Duration::from_millis(250);
 /// Minimum bytes that a client must transfer per stall timeout while other connections wait for its buffer memory, or
 /// it is disconnected.
 const MIN_PROGRESS: u64 = 1 << 20;
-/// How many times longer to poll for a server's reply than for a client's request: a read from disk takes that long.
-const REPLY_POLL_FACTOR: u32 = 3;
 
 /// Why an NBD connection ended other than by an orderly client disconnect.
 #[derive(Debug, thiserror::Error)]

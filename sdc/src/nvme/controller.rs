@@ -6,14 +6,11 @@ use std::sync::{
 };
 
 use pflex_proto::pb::GatewayHost;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::path::Path;
+use super::{buffers::Buffers, path::Path};
 use crate::daemon::HostClient;
-
-/// The memory for a controller's commands that are too large for a capsule. Smaller ones are bounded by its queues.
-const BUFFER_BYTES: usize = 64 << 20;
 
 /// One association of a host with this gateway. It ends with any of its queues.
 pub(super) struct Controller {
@@ -21,7 +18,7 @@ pub(super) struct Controller {
     /// The host as the MDMs last described it. The sender is dropped when the host is removed.
     pub(super) host: watch::Receiver<Arc<GatewayHost>>,
     pub(super) path: Path<HostClient>,
-    pub(super) buffers: Arc<Semaphore>,
+    pub(super) buffers: Buffers,
     /// The configuration register, CC.
     pub(super) configuration: AtomicU32,
     /// A bit for each IO queue that has connected.
@@ -37,7 +34,7 @@ impl Controller {
             id,
             host,
             path: Path::new(),
-            buffers: Arc::new(Semaphore::new(BUFFER_BYTES)),
+            buffers: Buffers::new(),
             configuration: AtomicU32::new(0),
             queues: AtomicU64::new(0),
             io_ended: ended.child_token(),
@@ -50,7 +47,7 @@ impl Controller {
     }
 
     pub(super) fn is_enabled(&self) -> bool {
-        self.configuration.load(Ordering::Relaxed) & 1 != 0 && !self.io_ended.is_cancelled()
+        self.configuration.load(Ordering::Relaxed) & 1 != 0
     }
 
     pub(super) fn has_queue(&self, queue: u16) -> bool {

@@ -3,7 +3,7 @@
 use std::{
     collections::HashMap,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use pflex_common::net::ConnectionSlots;
@@ -21,6 +21,8 @@ const MAX_UNAUTHENTICATED: usize = 1_024;
 const MAX_CONTROLLERS: usize = 4;
 /// Each gateway has its own range of this many controller ids.
 const CONTROLLER_IDS: u16 = 1_000;
+/// How long after the last poll the assignment counts as current. Outlasts an election.
+const MAX_ASSIGNMENT_AGE: Duration = Duration::from_secs(10);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// An NVMe target, from when a client becomes a gateway until its address changes or it stops.
@@ -38,6 +40,8 @@ pub(crate) struct Target {
 #[derive(Default)]
 struct Directory {
     assignment: Arc<GatewayAssignment>,
+    /// When the gateway sent the last poll that the MDMs answered.
+    polled_at: Option<Instant>,
     /// By NQN.
     hosts: HashMap<String, Host>,
     last_controller: u16,
@@ -92,7 +96,7 @@ impl Target {
     }
 
     /// Applies the MDMs' list of hosts. The controllers of a removed host end.
-    pub(crate) fn update(&self, assignment: Arc<GatewayAssignment>) {
+    pub(crate) fn update(&self, assignment: Arc<GatewayAssignment>, polled_at: Option<Instant>) {
         let mut directory = self.directory();
         let mut known = std::mem::take(&mut directory.hosts);
         for new in &assignment.hosts {
@@ -103,7 +107,11 @@ impl Target {
             }
             directory.hosts.insert(new.nqn.clone(), host);
         }
-        directory.assignment = assignment;
+        (directory.assignment, directory.polled_at) = (assignment, polled_at);
+    }
+
+    pub(super) fn is_up_to_date(&self) -> bool {
+        self.directory().polled_at.is_some_and(|at| at.elapsed() < MAX_ASSIGNMENT_AGE)
     }
 
     /// Returns the ids of the hosts that have a controller.

@@ -7,7 +7,7 @@ use pflex_proto::pb::{Access, Volume};
 use super::usage_by_clients::{self, ClientUsage};
 use crate::{
     error::{Exit, Failure},
-    mdm_client::{Freshness, Session},
+    mdm_client::Session,
 };
 
 /// How long other clients have to answer. Silence refuses the attachment, so a busy client gets enough time.
@@ -26,8 +26,7 @@ pub(super) async fn check(
     if others.is_empty() {
         return Ok(());
     }
-    let rows = usage_by_clients::clients(session, Freshness::Linearizable).await?;
-    let usage = usage_by_clients::ask(session, volume.id, &others, &rows, PROBE_TIMEOUT).await;
+    let usage = usage_by_clients::of_mappings(session, volume.id, &others, PROBE_TIMEOUT).await?;
     match usage.iter().find_map(|other| conflict(&volume.name, read_only, other)) {
         Some((why, remedy)) => Err(Failure::new(Exit::Conflict, format!("{what}: {why}")).remedy(remedy)),
         None => Ok(()),

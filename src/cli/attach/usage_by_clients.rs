@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use pflex_proto::pb::{Access, Attachment, AttachmentState, Mapping, SdcRow, Volume, admin_client::AdminClient};
+use pflex_proto::pb::{
+    Access, Attachment, AttachmentState, Mapping, NvmeHost, SdcRow, Volume, admin_client::AdminClient,
+};
 use tokio::time::Instant;
 
 use crate::{
@@ -48,44 +50,79 @@ pub(in crate::cli) async fn for_display(session: &Session, volume: &Volume) -> V
     if volume.mappings.is_empty() {
         return Vec::new();
     }
-    let mut rows = clients(session, Freshness::Stale).await.unwrap_or_default();
-    for row in rows.iter_mut().filter(|row| row.status == "DOWN") {
-        row.sdc.iter_mut().for_each(|sdc| sdc.addresses = None);
-    }
-    ask(session, volume.id, &volume.mappings, &rows, DISPLAY_TIMEOUT).await
+    let rows = clients(session, Freshness::Stale).await.unwrap_or_default();
+    let hosts = tokio::time::timeout(DISPLAY_TIMEOUT, connected_hosts(session, &volume.mappings, &rows)).await;
+    ask_briefly(session, volume, rows, hosts.ok().and_then(Result::ok)).await
 }
 
 /// Says where the volume is attached, like "/dev/pflex/db on sdc1"; `None` if no client reports an attachment.
-pub(in crate::cli) async fn attached_at(session: &Session, volume: &Volume) -> Option<String> {
-    let usage = for_display(session, volume).await;
+/// Fails if the MDMs cannot say which clients to ask, or which NVMe hosts are connected.
+pub(in crate::cli) async fn attached_at(session: &Session, volume: &Volume) -> Result<Option<String>, Failure> {
+    if volume.mappings.is_empty() {
+        return Ok(None);
+    }
+    let rows = clients(session, Freshness::Linearizable).await?;
+    let hosts = connected_hosts(session, &volume.mappings, &rows).await?;
+    let usage = ask_briefly(session, volume, rows, Some(hosts)).await;
     let place = |usage: &ClientUsage| match usage.answer.as_ref()? {
         Usage { is_nvme_host: true, connections: 1.., .. } => Some(format!("an NVMe device on {}", usage.client)),
         _ => Some(format!("{} on {}", usage.live_attachment()?.path, usage.client)),
     };
-    Some(usage.iter().filter_map(place).collect::<Vec<_>>().join(", ")).filter(|places| !places.is_empty())
+    Ok(Some(usage.iter().filter_map(place).collect::<Vec<_>>().join(", ")).filter(|places| !places.is_empty()))
 }
 
-pub(super) async fn clients(session: &Session, fresh: Freshness) -> Result<Vec<SdcRow>, Failure> {
+/// Asks the clients of `mappings`, including those that the MDMs take for down, for at most `timeout`.
+pub(super) async fn of_mappings(
+    session: &Session,
+    volume_id: u64,
+    mappings: &[Mapping],
+    timeout: Duration,
+) -> Result<Vec<ClientUsage>, Failure> {
+    let rows = clients(session, Freshness::Linearizable).await?;
+    let hosts = connected_hosts(session, mappings, &rows).await?;
+    Ok(ask(session, volume_id, mappings, &rows, Some(&hosts), timeout).await)
+}
+
+async fn clients(session: &Session, fresh: Freshness) -> Result<Vec<SdcRow>, Failure> {
     Ok(mdm_read!(session, "list clients", fresh, AdminClient.list_sdcs(list_all(fresh)))?.sdcs)
 }
 
-/// Asks the clients of `mappings` in parallel, for at most `timeout` in all.
-pub(super) async fn ask(
+/// Returns the connected NVMe hosts, without a request if `mappings` has no host.
+async fn connected_hosts(session: &Session, mappings: &[Mapping], rows: &[SdcRow]) -> Result<Vec<NvmeHost>, Failure> {
+    let mut hosts = rows.iter().filter_map(|row| row.sdc.as_ref()).filter(|sdc| nvme::is_host(sdc));
+    let has_host = hosts.any(|host| mappings.iter().any(|mapping| mapping.sdc_id == host.id));
+    if has_host { nvme::paths::connected_hosts(session).await } else { Ok(Vec::new()) }
+}
+
+async fn ask_briefly(
+    session: &Session,
+    volume: &Volume,
+    mut rows: Vec<SdcRow>,
+    hosts: Option<Vec<NvmeHost>>,
+) -> Vec<ClientUsage> {
+    for row in rows.iter_mut().filter(|row| row.status == "DOWN") {
+        row.sdc.iter_mut().for_each(|sdc| sdc.addresses = None);
+    }
+    ask(session, volume.id, &volume.mappings, &rows, hosts.as_deref(), DISPLAY_TIMEOUT).await
+}
+
+/// Asks the clients of `mappings` in parallel, for at most `timeout` in all. `hosts` is `None` if it is not known which
+/// NVMe hosts are connected.
+async fn ask(
     session: &Session,
     volume_id: u64,
     mappings: &[Mapping],
     rows: &[SdcRow],
+    hosts: Option<&[NvmeHost]>,
     timeout: Duration,
 ) -> Vec<ClientUsage> {
-    let has_hosts = rows.iter().filter_map(|row| row.sdc.as_ref()).any(nvme::is_host);
-    let hosts = if has_hosts { nvme::paths::connected_hosts(session).await } else { Vec::new() };
     let deadline = Instant::now() + timeout;
     let ask_one = async |mapping: &Mapping| {
         let sdc = rows.iter().filter_map(|row| row.sdc.as_ref()).find(|sdc| sdc.id == mapping.sdc_id);
         let probe = async {
             if nvme::is_host(sdc?) {
                 let paths =
-                    hosts.iter().find(|host| host.id == mapping.sdc_id).map_or(0, |it| it.connected_gateways.len());
+                    hosts?.iter().find(|host| host.id == mapping.sdc_id).map_or(0, |it| it.connected_gateways.len());
                 return Some(Usage { attachment: None, connections: paths as u32, is_nvme_host: true });
             }
             let endpoint = sdc?.addresses.as_ref()?.management.parse().ok()?;

@@ -8,13 +8,11 @@ use std::{
 };
 
 use pflex_mdm::command::version_by_release::{LAST_UNRECORDED_VERSION, command_version_of};
-use pflex_proto::pb::{
-    ClusterStatus, ComponentKind, NvmeGateway, NvmeHost, Pool, admin_client::AdminClient, hosts_client::HostsClient,
-};
+use pflex_proto::pb::{ClusterStatus, ComponentKind, NvmeGateway, NvmeHost, Pool, admin_client::AdminClient};
 
 use super::{CommandEnv, LONG_TIMEOUT, fetch_status};
 use crate::{
-    cli::shared::id_to_name_lookup::list_all,
+    cli::{nvme::paths, shared::id_to_name_lookup::list_all},
     error::{Exit, Failure},
     mdm_client::{Freshness, mdm_read},
     output::{Document, Record},
@@ -71,11 +69,9 @@ pub(super) async fn run(args: Args, env: &CommandEnv) -> Result<(), Failure> {
         let pools = mdm_read!(session, "list pools", fresh, AdminClient.list_pools(list_all(fresh)))?.pools;
         let pools: Vec<_> = pools.into_iter().filter_map(|row| row.pool).collect();
         let mut findings = run_checks(&status, &pools, &to);
-        // An MDM of release 0.3.0 has no gateways, and cannot list them.
-        let gateways = mdm_read!(session, "list gateways", fresh, HostsClient.list_gateways(list_all(fresh)));
-        if let Some(gateways) = gateways.ok().map(|reply| reply.gateways).filter(|all| !all.is_empty()) {
-            let (outcome, detail) =
-                check_gateways(&gateways, &crate::cli::nvme::paths::connected_hosts(&session).await);
+        let gateways = paths::gateways(&session, fresh).await?;
+        if !gateways.is_empty() {
+            let (outcome, detail) = check_gateways(&gateways, &paths::connected_hosts(&session).await?);
             findings.push(Finding { check: "gateways", outcome, detail });
         }
         let first = |verdict| findings.iter().find(|finding| finding.outcome == verdict);

@@ -62,11 +62,7 @@ pub(in crate::cli) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Fail
         }
         Verb::Disable { client, confirm } => {
             let what = format!("disable gateway {client}");
-            for host in super::paths::connected_hosts(&session).await {
-                if host.connected_gateways == [client.as_str()] {
-                    eprintln!("warning: {client} is the only path of host {}, whose IO will wait", host.name);
-                }
-            }
+            super::paths::warn_about_hosts_of(&session, &client).await?;
             let request = DisableGatewayRequest { request: None, client: client.clone() };
             let disable = async |session: &Session| mdm_write!(session, &what, HostsClient.disable_gateway(request));
             if run_confirmed(&session, confirm, &what, &client, disable).await?.is_some() {

@@ -2,27 +2,69 @@
 
 use pflex_proto::{
     id_in_place_of_name::id_of,
-    pb::{NvmeHost, hosts_client::HostsClient},
+    pb::{NvmeGateway, NvmeHost, hosts_client::HostsClient},
 };
 
 use crate::{
     cli::shared::id_to_name_lookup::list_all,
+    error::Failure,
     mdm_client::{Freshness, Session, mdm_read},
 };
 
 const FRESH: Freshness = Freshness::Linearizable;
 
-/// Returns the hosts that have a path; none if the MDMs cannot tell.
-pub(in crate::cli) async fn connected_hosts(session: &Session) -> Vec<NvmeHost> {
+/// Returns the hosts that have a path.
+pub(in crate::cli) async fn connected_hosts(session: &Session) -> Result<Vec<NvmeHost>, Failure> {
     let reply = mdm_read!(session, "list hosts", FRESH, HostsClient.list(list_all(FRESH)));
-    let mut hosts = reply.map(|reply| reply.hosts).unwrap_or_default();
+    let mut hosts = empty_if_unimplemented(reply)?.hosts;
     hosts.retain(|host| !host.connected_gateways.is_empty());
-    hosts
+    Ok(hosts)
+}
+
+pub(in crate::cli) async fn gateways(session: &Session, fresh: Freshness) -> Result<Vec<NvmeGateway>, Failure> {
+    let reply = mdm_read!(session, "list gateways", fresh, HostsClient.list_gateways(list_all(fresh)));
+    Ok(empty_if_unimplemented(reply)?.gateways)
 }
 
 /// Whether the host `client` is connected and has `volume`. Both are names or `id:N`.
-pub(in crate::cli) async fn is_using(session: &Session, client: &str, volume: &str) -> bool {
-    let hosts = connected_hosts(session).await;
+pub(in crate::cli) async fn is_using(session: &Session, client: &str, volume: &str) -> Result<bool, Failure> {
+    let hosts = connected_hosts(session).await?;
     let host = hosts.iter().find(|host| host.name == client || id_of(client) == Some(host.id.into()));
-    host.is_some_and(|host| host.namespaces.iter().any(|it| it.volume == volume || id_of(volume) == Some(it.volume_id)))
+    let mut namespaces = host.into_iter().flat_map(|host| &host.namespaces);
+    Ok(namespaces.any(|it| it.volume == volume || id_of(volume) == Some(it.volume_id)))
+}
+
+/// Warns about the hosts that lose a path when `client`, a name or `id:N`, stops being a gateway.
+pub(in crate::cli) async fn warn_about_hosts_of(session: &Session, client: &str) -> Result<(), Failure> {
+    let mut gateways = gateways(session, FRESH).await?.into_iter();
+    let Some(NvmeGateway { client, connected_hosts: count @ 1.., .. }) =
+        gateways.find(|gateway| gateway.client == client || id_of(client) == Some(gateway.sdc_id.into()))
+    else {
+        return Ok(());
+    };
+    eprintln!("warning: {client} is a gateway; NVMe hosts that lose a path: {count}");
+    for host in connected_hosts(session).await? {
+        if host.connected_gateways == [client.as_str()] {
+            eprintln!("warning: {client} is the only path of host {}, whose IO will wait", host.name);
+        }
+    }
+    Ok(())
+}
+
+fn empty_if_unimplemented<T: Default>(reply: Result<T, Failure>) -> Result<T, Failure> {
+    reply.or_else(|failure| if failure.is_unimplemented() { Ok(T::default()) } else { Err(failure) })
+}
+
+#[cfg(test)]
+mod tests {
+    use tonic::Status;
+
+    use super::*;
+
+    #[test]
+    fn only_an_mdm_without_the_service_counts_as_having_no_hosts() {
+        let hosts = |status| empty_if_unimplemented::<Vec<NvmeHost>>(Err(Failure::status("list hosts", status)));
+        assert_eq!(hosts(Status::unimplemented("")).ok(), Some(Vec::new()));
+        assert!(hosts(Status::unavailable("")).is_err());
+    }
 }

@@ -262,7 +262,7 @@ async fn restore(args: RestoreArgs, env: &CommandEnv, session: &Session) -> Resu
     }
     let target = to.clone().unwrap_or_else(|| volume_of(&found));
     let what = format!("restore snapshot {snapshot}");
-    let attached = attached_at(session, &target).await;
+    let attached = attached_at(session, &target).await?;
     if let Some(places) = &attached {
         // Even a read-only device keeps serving the previous content from the host's page cache.
         let why = format!("volume {target} is attached at {places}, where cached data would not match the snapshot");
@@ -284,10 +284,14 @@ async fn restore(args: RestoreArgs, env: &CommandEnv, session: &Session) -> Resu
     print_restored(env, &reply.volume.unwrap_or_default(), found, reply.safety_snapshot)
 }
 
-/// Says where a volume is attached. If the volume cannot be read, the request that follows reports why.
-async fn attached_at(session: &Session, name: &str) -> Option<String> {
-    let reply = mdm_read!(session, "find the volume", FRESH, AdminClient.list_volumes(list_named(FRESH, name))).ok()?;
-    usage_by_clients::attached_at(session, reply.volumes.first()?).await
+/// Says where a volume is attached. If there is no such volume, the request that follows reports that.
+async fn attached_at(session: &Session, name: &str) -> Result<Option<String>, Failure> {
+    let reply = mdm_read!(session, "find the volume", FRESH, AdminClient.list_volumes(list_named(FRESH, name)));
+    match reply.map(|mut reply| reply.volumes.pop()) {
+        Ok(Some(volume)) => usage_by_clients::attached_at(session, &volume).await,
+        Err(failure) if failure.exit() != Exit::NotFound => Err(failure),
+        _ => Ok(None),
+    }
 }
 
 fn print_restored(

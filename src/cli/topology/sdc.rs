@@ -14,6 +14,7 @@ use crate::{
         CommandEnv, Target,
         health::component_columns,
         help::name_completion::NameKind,
+        nvme,
         shared::{
             generic_subcommands::{self, ObjectKind},
             id_to_name_lookup::freshness,
@@ -138,7 +139,10 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         Verb::Rename { name, new_name } => {
             generic_subcommands::rename::<Clients>(env, &session, RenameKind::Sdc, &name, &new_name).await
         }
-        Verb::Remove { name, confirm } => generic_subcommands::remove::<Clients>(&session, &name, confirm).await,
+        Verb::Remove { name, confirm } => {
+            nvme::paths::warn_about_hosts_of(&session, &name).await?;
+            generic_subcommands::remove::<Clients>(&session, &name, confirm).await
+        }
     }
 }
 

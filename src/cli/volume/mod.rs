@@ -400,7 +400,7 @@ async fn resize(
     let (old, new) = (format_size(before), format_size(size));
     let what = format!("resize volume {name}");
     let volume = if size < before {
-        let attached = usage_by_clients::attached_at(session, &current).await;
+        let attached = usage_by_clients::attached_at(session, &current).await?;
         let attached = attached.map(|places| format!(" (attached at {places})")).unwrap_or_default();
         let shrink = format!("shrink volume {name}{attached} from {old} to {new}");
         let action = match discard_data {
@@ -419,7 +419,7 @@ async fn resize(
     let Some(volume) = volume else { return Ok(()) };
     if size > before {
         overcommit_and_sharing_warnings::warn_if_overcommitted(session, &volume).await;
-        if let Some(places) = usage_by_clients::attached_at(session, &volume).await {
+        if let Ok(Some(places)) = usage_by_clients::attached_at(session, &volume).await {
             eprintln!("note: it is attached at {places}; grow its file system there with resize2fs or xfs_growfs");
         }
     }

@@ -50,7 +50,7 @@ async fn confirm_if_open(session: &Session, volume: &str, sdc: &str) -> Result<b
     let stats = volume_stats(session, volume, sdc).await;
     let path = match &stats {
         Some(stats) => live_attachment(stats).map(|attachment| attachment.path.as_str()),
-        None => nvme::paths::is_using(session, sdc, volume).await.then_some("an NVMe device"),
+        None => nvme::paths::is_using(session, sdc, volume).await?.then_some("an NVMe device"),
     };
     let attached = path.map(|path| format!("{sdc} has volume {volume} attached at {path}, whose IO will fail"));
     let stats = stats.unwrap_or_default();

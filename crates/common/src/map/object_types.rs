@@ -91,6 +91,8 @@ pub struct SdcInfo {
     pub approved: bool,
     /// Set if the client is an NVMe host or gateway.
     pub nvme: Option<pb::NvmeRole>,
+    /// The NSIDs of an NVMe host's volumes.
+    pub namespaces: Vec<pb::NamespaceId>,
 }
 
 /// What a volume's mapping allows its client to do.
@@ -245,7 +247,13 @@ impl TryFrom<pb::Sdc> for SdcInfo {
     type Error = MalformedMessage;
 
     fn try_from(sdc: pb::Sdc) -> Result<Self, MalformedMessage> {
-        Ok(Self { id: SdcId(sdc.id), name: sdc.name, approved: sdc.approved, nvme: sdc.nvme })
+        Ok(Self {
+            id: SdcId(sdc.id),
+            name: sdc.name,
+            approved: sdc.approved,
+            nvme: sdc.nvme,
+            namespaces: sdc.namespaces,
+        })
     }
 }
 

@@ -125,7 +125,14 @@ impl From<&DeviceInfo> for pb::Device {
 
 impl From<&SdcInfo> for pb::Sdc {
     fn from(sdc: &SdcInfo) -> Self {
-        Self { id: sdc.id.0, name: sdc.name.clone(), approved: sdc.approved, addresses: None, nvme: sdc.nvme }
+        Self {
+            id: sdc.id.0,
+            name: sdc.name.clone(),
+            approved: sdc.approved,
+            addresses: None,
+            nvme: sdc.nvme,
+            namespaces: sdc.namespaces.clone(),
+        }
     }
 }
 

@@ -95,7 +95,10 @@ impl Insight for Api {
                 format!("{shown}: no such object; examples are `volume db`, `sds sds1`, `device 3`, `pg 1.17`"),
             ));
         }
-        explanations.iter_mut().for_each(|explanation| self.explain_stalls(explanation));
+        for explanation in &mut explanations {
+            self.explain_stalls(explanation);
+            self.explain_nvme(explanation);
+        }
         Ok(Response::new(WhyReply { explanations }))
     }
 

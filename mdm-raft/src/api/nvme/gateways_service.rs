@@ -21,7 +21,7 @@ use crate::{
     state::{
         State,
         model::{HostClaim, NvmeHost, Sdc},
-        object_limit_constants::{MAX_HOSTS, MAX_TEXT_BYTES, REVOKED_WITHIN_MS},
+        object_limit_constants::{MAX_HOSTS, MAX_TEXT_BYTES},
     },
 };
 
@@ -41,12 +41,14 @@ impl Gateways for Api {
         if self.read_local(|state| state.is_approved_gateway(sdc)) {
             let connected_hosts = connected_hosts.into_iter().take(MAX_HOSTS).collect();
             let problem = escape::line(&problem).chars().take(MAX_TEXT_BYTES).collect();
-            self.gateway_reports().lock().insert(sdc, GatewayReport { term, at, connected_hosts, problem });
+            let report = GatewayReport { term, at, is_awaited: false, connected_hosts, problem };
+            self.gateway_reports().lock().insert(sdc, report);
         }
         loop {
             let revision = self.group().map_revision();
-            let assignment = self.read_local(|state| assignment(state, sdc));
-            if assignment.digest != digest {
+            // A recovering cluster may lack volumes and sizes that a connected host uses.
+            let assignment = self.read_local(|state| (!state.is_recovering()).then(|| assignment(state, sdc)));
+            if let Some(assignment) = assignment.filter(|assignment| assignment.digest != digest) {
                 return Ok(Response::new(assignment));
             }
             while self.group().map_revision() == revision {
@@ -71,25 +73,44 @@ impl Gateways for Api {
             let claim = proto::ClaimHost { gateway_id: sdc_id, host_id, process_id: process_id.clone() };
             self.propose(None, body(Action::ClaimHost(claim))).await?;
         }
-        let (claims, revision) = self.read_local(own_claim).ok_or_else(superseded)?;
+        let term = self.require_leader()?;
+        let (claims, revision, time_left) = self.read_local(|state| {
+            let (claims, revision) = own_claim(state).ok_or_else(superseded)?;
+            let mut timers = self.gateway_reports().fence_timers();
+            timers.retain(|host| state.host(host).is_some());
+            Ok::<_, Status>((claims, revision, timers.time_left(term, SdcId(host_id), claims, Instant::now())))
+        })?;
         let unconfirmed = self.await_revocation(revision, VolumeId(0)).await;
         let waiting_for = self.read_local(|state| {
             let servers = state.host(SdcId(host_id)).map(|host| state.possible_primaries(host)).unwrap_or_default();
             let running = servers.into_iter().filter_map(|id| state.sds(id)).filter(|sds| !sds.proven_dead);
             running.map(|sds| sds.name.clone()).filter(|name| unconfirmed.contains(name)).collect()
         });
-        Ok(Response::new(pb::ClaimHostReply { claims, waiting_for, tokens_expire_ms: REVOKED_WITHIN_MS }))
+        Ok(Response::new(pb::ClaimHostReply {
+            claims,
+            waiting_for,
+            tokens_expire_ms: time_left.as_nanos().div_ceil(1_000_000) as u64,
+        }))
     }
 }
 
 impl Api {
     /// Returns the client whose certificate must come with a request for the IO tokens of `sdc`.
     pub(in crate::api) fn token_holder(&self, sdc: u32, process: &[u8]) -> Result<u32, Status> {
-        match self.read_local(|state| state.host(SdcId(sdc)).map(|host| host.claim.clone())) {
+        let claimant = self.read_local(|state| {
+            let host = state.host(SdcId(sdc))?;
+            let claim = host.claim.as_ref().filter(|claim| claim.process == process);
+            // Under the state's lock, so that a later claim finds the record.
+            Some(claim.map(|claim| {
+                self.gateway_reports().fence_timers().record_token_request(SdcId(sdc), host.claims);
+                claim.gateway_id
+            }))
+        });
+        match claimant {
             None => Ok(sdc),
-            Some(Some(claim)) if claim.process == process => Ok(claim.gateway_id),
+            Some(Some(gateway)) => Ok(gateway),
             // Only a leader with all committed claims may say that this one has ended.
-            Some(_) => self.require_caught_up_leader().and_then(|_| Err(superseded())),
+            Some(None) => self.require_caught_up_leader().and_then(|_| Err(superseded())),
         }
     }
 }

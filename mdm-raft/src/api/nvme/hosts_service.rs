@@ -33,8 +33,8 @@ impl Hosts for Api {
 
     async fn list(&self, request: Request<pb::ListRequest>) -> Reply<pb::ListHostsReply> {
         let pb::ListRequest { stale, name } = request.into_inner();
-        let (_, hosts) =
-            self.read(stale, |state| self.host_rows(state, &state.resolve(EntityKind::Sdc, &name))).await?;
+        let hosts =
+            self.read_reported(stale, |state| self.host_rows(state, &state.resolve(EntityKind::Sdc, &name))).await?;
         if hosts.is_empty() && !name.is_empty() {
             return Err(error::not_found("host", &name));
         }
@@ -75,7 +75,7 @@ impl Hosts for Api {
 
     async fn list_gateways(&self, request: Request<pb::ListRequest>) -> Reply<pb::ListGatewaysReply> {
         let pb::ListRequest { stale, name } = request.into_inner();
-        let (_, mut gateways) = self.read(stale, |state| self.gateway_rows(state)).await?;
+        let mut gateways = self.read_reported(stale, |state| self.gateway_rows(state)).await?;
         let name = self.client_name(&name);
         gateways.retain(|row| name.is_empty() || row.client == name);
         if gateways.is_empty() && !name.is_empty() {

@@ -2,6 +2,7 @@
 //! describes the state together with what the gateways report.
 
 mod connect_command;
+mod fence_timers;
 mod gateways_service;
 mod hosts_service;
 mod rows;
@@ -14,26 +15,37 @@ use std::{
 
 use pflex_proto::ids::SdcId;
 
+use self::fence_timers::FenceTimers;
 use crate::command::{
     Body,
     proto::{NvmeCommand, nvme_command::Action},
 };
 
-/// The last poll of each gateway. Lock order: the replicated state first.
+/// What the leader knows of the gateways. Lock order: the replicated state first.
 #[derive(Default)]
-pub(crate) struct GatewayReports(Mutex<BTreeMap<SdcId, GatewayReport>>);
+pub(crate) struct GatewayReports {
+    /// The last poll of each gateway.
+    polls: Mutex<BTreeMap<SdcId, GatewayReport>>,
+    fence_timers: Mutex<FenceTimers>,
+}
 
 struct GatewayReport {
     /// The term in which this MDM, as the leader, got the report or began to wait for one.
     term: u64,
     at: Instant,
+    /// Whether this is only a placeholder for the first report.
+    is_awaited: bool,
     connected_hosts: BTreeSet<u32>,
     problem: String,
 }
 
 impl GatewayReports {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<SdcId, GatewayReport>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.polls.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn fence_timers(&self) -> MutexGuard<'_, FenceTimers> {
+        self.fence_timers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -9,6 +9,7 @@ use pflex_proto::{
     ids::{SdcId, VolumeId},
     pb,
 };
+use tonic::Status;
 
 use super::GatewayReport;
 use crate::{
@@ -21,6 +22,7 @@ use crate::{
 
 /// A gateway polls every second. A new leader waits this long for its first poll.
 const SILENCE: Duration = Duration::from_secs(5);
+const RECHECK: Duration = Duration::from_millis(50);
 
 /// A gateway's row, and the ids of its connected hosts.
 type GatewayView = (pb::NvmeGateway, BTreeSet<u32>);
@@ -34,6 +36,34 @@ impl Api {
             let problems = state.all_hosts().filter_map(|(sdc, host)| Some((sdc, host_problem(state, sdc, host)?)));
             reasons.extend(problems.map(|(sdc, why)| warning(&format!("host {}", sdc.name), why)));
         });
+    }
+
+    /// Adds the problem of a client that is a gateway or a host, or those of all to the cluster's explanation.
+    pub(in crate::api) fn explain_nvme(&self, explanation: &mut pb::Explanation) {
+        let (mut reasons, client) = (Vec::new(), explanation.object.strip_prefix("sdc "));
+        if client.is_some() || explanation.object == "cluster" {
+            self.add_nvme_reasons(&mut reasons);
+        }
+        reasons.retain(|reason| client.is_none() || reason.object.split_once(' ').map(|(_, name)| name) == client);
+        let cause = |it: pb::Reason| pb::Cause { what: format!("{}: {}", it.object, it.why), ..Default::default() };
+        explanation.causes.extend(reasons.into_iter().map(cause));
+    }
+
+    /// Reads the state once each gateway has reported to this leader or counts as silent. Until then every host would
+    /// look disconnected, and the commands that protect its volumes would pass. A stale read does not wait.
+    pub(super) async fn read_reported<T>(&self, stale: bool, read: impl Fn(&State) -> T) -> Result<T, Status> {
+        let read_if_reported = |state: &State| {
+            // Reading adds the placeholders.
+            let value = read(state);
+            let is_due = |report: &GatewayReport| report.is_awaited && report.at.elapsed() < SILENCE;
+            (stale || !self.gateway_reports().lock().values().any(is_due)).then_some(value)
+        };
+        loop {
+            match self.read(stale, read_if_reported).await?.1 {
+                Some(value) => return Ok(value),
+                None => tokio::time::sleep(RECHECK).await,
+            }
+        }
     }
 
     pub(super) fn gateway_rows(&self, state: &State) -> Vec<pb::NvmeGateway> {
@@ -72,7 +102,13 @@ impl Api {
         reports.retain(|id, report| leader.is_leader && report.term == leader.term && state.is_approved_gateway(*id));
         let view = |(sdc, gateway): (&Sdc, &NvmeGateway)| {
             let (connected_hosts, problem) = (BTreeSet::new(), String::new());
-            let awaited = GatewayReport { term: leader.term, at: Instant::now(), connected_hosts, problem };
+            let awaited = GatewayReport {
+                term: leader.term,
+                at: Instant::now(),
+                is_awaited: sdc.approved,
+                connected_hosts,
+                problem,
+            };
             let report = reports.entry(sdc.id).or_insert(awaited);
             let (hosts, problem) = if !sdc.approved {
                 (BTreeSet::new(), format!("its client is not approved; run `pflex sdc approve {}`", sdc.name))

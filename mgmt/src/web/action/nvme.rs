@@ -6,7 +6,9 @@ use pflex_proto::pb::{
     SetHostAuthenticationRequest, hosts_client::HostsClient,
 };
 
-use super::{Action, ActionError, ActionParams, Call, Done, Field, FieldKind, FormLocation, field, optional};
+use super::{
+    Action, ActionError, ActionParams, Call, Done, Field, FieldKind, FormLocation, Prefill, Subject, field, optional,
+};
 use crate::{
     cluster::{mdm_read, mdm_write},
     web::lists::List,
@@ -50,6 +52,7 @@ pub(super) const ACTIONS: &[Action] = &[
                 .hint("IP or IP:PORT; if empty, its control address and 4420"),
             optional("discovery_port", "Discovery port", FieldKind::Number).hint("8009 if empty"),
         ])
+        .prefill(|subject| Box::pin(client_daemons(subject)))
         .run(|call| Box::pin(enable_gateway(call))),
     Action::new(
         "gateways/disable",
@@ -83,6 +86,12 @@ async fn set_authentication(Call { caller, params, .. }: Call<'_>) -> Result<Don
     let host = mdm_write!(caller, HostsClient.set_authentication(request)).map_err(ActionError::or_upgrade)?;
     let warning = required.then(|| format!(" Warning: {}.", safety_warnings::new_host_secrets(&host.name)));
     Ok(Done::new(format!("Host {} has a new connect command.{}", host.name, warning.unwrap_or_default())))
+}
+
+async fn client_daemons(subject: &Subject<'_>) -> Result<Prefill, ActionError> {
+    let clients = subject.poll.clients.iter().filter_map(|row| row.sdc.as_ref());
+    let daemons = clients.filter(|sdc| !sdc.nvme.is_some_and(|role| role.is_host));
+    Ok(Prefill::default().choices("client", daemons.map(|sdc| &sdc.name)))
 }
 
 async fn enable_gateway(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {

@@ -19,7 +19,7 @@ use pflex_proto::{
     ids::{ClusterId, ProcessId, SdcId, VolumeId},
     pb::{ClaimHostRequest, gateways_client::GatewaysClient},
 };
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
@@ -68,13 +68,9 @@ impl HostClients {
             let request = ClaimHostRequest { sdc_id: self.gateway.client_id().0, host_id: host.0, process_id };
             async move { GatewaysClient::new(connection).claim(request).await }
         };
-        let mut first_reply = None;
         loop {
             let reply = self.mdm.read(CLAIM_TIMEOUTS, call).await?;
-            // If another claim came between two calls, the second has claimed again.
-            first_reply.take_if(|(claims, _)| *claims != reply.claims);
-            let (_, since) = first_reply.get_or_insert((reply.claims, Instant::now()));
-            if reply.waiting_for.is_empty() || since.elapsed() >= Duration::from_millis(reply.tokens_expire_ms) {
+            if reply.waiting_for.is_empty() || reply.tokens_expire_ms == 0 {
                 return Ok(self.start(Identity {
                     cluster: self.cluster,
                     sdc: host,

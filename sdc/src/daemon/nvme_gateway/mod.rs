@@ -3,7 +3,10 @@
 mod active_hosts;
 mod host_client;
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use pflex_common::{
     map::ClusterMap,
@@ -12,7 +15,7 @@ use pflex_common::{
     shutdown::Shutdown,
 };
 use pflex_proto::{
-    ids::VolumeId,
+    ids::{Revision, VolumeId},
     pb::{GatewayAssignment, GatewayPoll, NvmeGateway, gateways_client::GatewaysClient},
 };
 use tracing::{debug, info, warn};
@@ -31,15 +34,20 @@ struct Gateway {
     clients: HostClients,
     busy_poll: Duration,
     assignment: Arc<GatewayAssignment>,
+    /// When the last poll was sent that the MDMs answered.
+    polled_at: Option<Instant>,
     /// The target, and the settings with which it was started.
     running: Option<(NvmeGateway, Arc<Target>)>,
     /// Why the target is not running.
     problem: String,
+    /// The assignment's digest, the map's revision and the keys with which all volumes could last be opened.
+    keys_checked: Option<(u64, Revision, Vec<u64>)>,
 }
 
 /// Must run on the runtime of block IO. At the shutdown, the hosts are first moved to other gateways.
 pub(super) async fn run(clients: HostClients, busy_poll: Duration, shutdown: Shutdown) {
-    let mut gateway = Gateway { clients, busy_poll, assignment: Arc::default(), running: None, problem: String::new() };
+    let (assignment, polled_at, problem) = Default::default();
+    let mut gateway = Gateway { clients, busy_poll, assignment, polled_at, running: None, problem, keys_checked: None };
     while shutdown.run_until_cancelled(gateway.poll()).await.is_some() {
         gateway.apply().await;
     }
@@ -69,9 +77,10 @@ impl Gateway {
             let poll = poll.clone();
             async move { GatewaysClient::new(connection).max_decoding_message_size(MAX_ASSIGNMENT_BYTES).poll(poll).await }
         };
+        let sent = Some(Instant::now());
         match self.clients.mdm.read(POLL_TIMEOUTS, call).await {
-            Ok(assignment) if assignment.digest == poll.digest => {}
-            Ok(assignment) => self.assignment = Arc::new(assignment),
+            Ok(assignment) if assignment.digest == poll.digest => self.polled_at = sent,
+            Ok(assignment) => (self.assignment, self.polled_at) = (Arc::new(assignment), sent),
             Err(error) => {
                 debug!(%error, "cannot get the NVMe hosts from the MDM");
                 tokio::time::sleep(RETRY_DELAY).await;
@@ -80,14 +89,20 @@ impl Gateway {
     }
 
     /// Describes a host's encrypted volume that this gateway cannot open. A standby must report it before it is needed.
-    fn missing_key(&self) -> Option<String> {
+    fn missing_key(&mut self) -> Option<String> {
         let map = self.clients.map.borrow().clone()?;
+        let inputs = Some((self.assignment.digest, map.revision, self.clients.gateway.keys().fingerprints()));
+        if self.keys_checked == inputs {
+            return None;
+        }
         let mut namespaces = self.assignment.hosts.iter().flat_map(|host| &host.namespaces);
-        namespaces.find_map(|namespace| {
+        let problem = namespaces.find_map(|namespace| {
             let volume = map.volumes.get(&VolumeId(namespace.volume_id)).filter(|it| !it.wrapped_key.is_empty())?;
             let why = self.clients.gateway.keys().unwrap(&volume.wrapped_key).err()?;
             Some(format!("it cannot open volume {} for its hosts: {why}", volume.name))
-        })
+        });
+        self.keys_checked = inputs.filter(|_| problem.is_none());
+        problem
     }
 
     async fn apply(&mut self) {
@@ -105,7 +120,7 @@ impl Gateway {
             }
             self.problem = problem;
         } else if let Some((_, target)) = &self.running {
-            target.update(Arc::clone(&self.assignment));
+            target.update(Arc::clone(&self.assignment), self.polled_at);
         }
     }
 
@@ -117,7 +132,7 @@ impl Gateway {
             listeners.push(net::listen("NVMe discovery", &discovery).await?);
         }
         let target = Target::new(self.clients.clone(), settings.index.try_into()?, self.busy_poll);
-        target.update(Arc::clone(&self.assignment));
+        target.update(Arc::clone(&self.assignment), self.polled_at);
         listeners.into_iter().for_each(|listener| target.listen(listener));
         info!(%address, %discovery, "NVMe gateway started");
         self.running = Some((settings, target));

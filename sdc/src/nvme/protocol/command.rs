@@ -98,6 +98,8 @@ impl Command {
 pub(in crate::nvme) struct Connect {
     pub(in crate::nvme) queue: u16,
     pub(in crate::nvme) entries: u16,
+    /// False if the host does not need the queue's head in completions.
+    pub(in crate::nvme) has_flow_control: bool,
     pub(in crate::nvme) keep_alive_ms: u32,
     pub(in crate::nvme) controller: u16,
     pub(in crate::nvme) subsystem_nqn: String,
@@ -126,6 +128,7 @@ impl Connect {
         Ok(Self {
             queue: u16_at(&command.0, 42),
             entries: u16_at(&command.0, 44).saturating_add(1),
+            has_flow_control: command.0[46] & 4 == 0,
             keep_alive_ms: command.dword(12),
             controller: u16_at(&data, 16),
             subsystem_nqn: nqn(256),

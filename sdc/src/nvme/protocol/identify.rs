@@ -5,7 +5,7 @@ use ring::digest::{SHA256, digest};
 use uuid::Uuid;
 
 use super::{
-    BLOCK, DISCOVERY_NQN, MAX_IN_CAPSULE, MAX_NAMESPACES, MAX_TRANSFER, QUEUE_ENTRIES,
+    BLOCK, DISCOVERY_NQN, MAX_IN_CAPSULE, MAX_NAMESPACES, MAX_NSID, MAX_TRANSFER, QUEUE_ENTRIES,
     command::{Command, Status},
     io_command::find,
     put, put_text,
@@ -48,7 +48,7 @@ impl Identity<'_> {
         match command.dword(10) as u8 {
             0x01 => self.controller(&mut data),
             _ if self.subsystem_nqn == DISCOVERY_NQN => return Err(Status::INVALID_FIELD),
-            0x00 if !(1..=MAX_NAMESPACES).contains(&id) => return Err(Status::INVALID_NAMESPACE),
+            0x00 if !(1..=MAX_NSID).contains(&id) => return Err(Status::INVALID_NAMESPACE),
             // An inactive namespace is all zeros.
             0x00 => namespace.into_iter().for_each(|namespace| self.namespace(&mut data, namespace)),
             0x02 => {
@@ -96,7 +96,7 @@ impl Identity<'_> {
         put(data, 344, ANA_GROUP.to_le_bytes()); // ANAGRPMAX
         put(data, 348, 1_u32.to_le_bytes()); // NANAGRPID
         put(data, 512, [0x66, 0x44]); // SQES, CQES
-        put(data, 516, MAX_NAMESPACES.to_le_bytes()); // NN
+        put(data, 516, MAX_NSID.to_le_bytes()); // NN
         data[520] = 0b1100; // ONCS: Dataset Management, Write Zeroes
         data[525] = 0b110; // VWC: no volatile cache, and a flush may name all namespaces
         put(data, 540, MAX_NAMESPACES.to_le_bytes()); // MNAN

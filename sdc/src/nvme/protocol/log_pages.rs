@@ -62,6 +62,10 @@ pub(in crate::nvme) fn constant(id: u8, admin_opcodes: &[u8]) -> Result<Vec<u8>,
 }
 
 pub(in crate::nvme) fn changed_namespaces(ids: &BTreeSet<u32>) -> Vec<u8> {
+    // The page has room for 1,024; this entry stands for more.
+    if ids.len() > 1_024 {
+        return u32::MAX.to_le_bytes().to_vec();
+    }
     ids.iter().flat_map(|id| id.to_le_bytes()).collect()
 }
 
@@ -88,9 +92,9 @@ pub(in crate::nvme) fn discovery(assignment: &GatewayAssignment, host: u32, subs
     put(&mut page, 0, assignment.digest.to_le_bytes());
     put(&mut page, 8, (addresses.len() as u64).to_le_bytes());
     for (entry, (index, address)) in page.chunks_mut(1024).skip(1).zip(addresses) {
-        // TCP, the address family, and an NVM subsystem. TREQ stays unspecified: nvme-cli 2.3 tries TLS if it says that
-        // a secure channel is not required.
-        put(entry, 0, [3, if address.is_ipv4() { 1 } else { 2 }, 2]);
+        // TCP, the address family, an NVM subsystem, and optional flow control. TREQ leaves the secure channel
+        // unspecified: nvme-cli 2.3 tries TLS if it says that none is required.
+        put(entry, 0, [3, if address.is_ipv4() { 1 } else { 2 }, 2, 4]);
         put(entry, 4, (index as u16 + 1).to_le_bytes());
         put(entry, 6, u16::MAX.to_le_bytes());
         put(entry, 8, QUEUE_ENTRIES.to_le_bytes());

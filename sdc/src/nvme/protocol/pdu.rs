@@ -22,6 +22,7 @@ const READY_TO_TRANSFER: u8 = 9;
 const HAS_HEADER_DIGEST: u8 = 1;
 const HAS_DATA_DIGEST: u8 = 2;
 const LAST: u8 = 4;
+const SUCCESS: u8 = 8;
 
 const COMMON_HEADER: usize = 8;
 const IC_LENGTH: usize = 128;
@@ -193,15 +194,18 @@ impl Framing {
         self.put_header(output, [READY_TO_TRANSFER, 0], transfer_fields(command, command, length), 0);
     }
 
-    /// Sends all data of a command. The pieces must have `length` bytes, which must not be 0.
+    /// Sends all data of a command. The pieces must have `length` bytes, which must not be 0. With `completes`, the
+    /// PDU also stands for the command's successful completion.
     pub(in crate::nvme) fn put_data(
         self,
         output: &mut Output,
         command: u16,
+        completes: bool,
         length: usize,
         pieces: impl IntoIterator<Item = Bytes>,
     ) {
-        self.put_header(output, [CONTROLLER_DATA, LAST], transfer_fields(command, 0, length), length);
+        let flags = if completes { LAST | SUCCESS } else { LAST };
+        self.put_header(output, [CONTROLLER_DATA, flags], transfer_fields(command, 0, length), length);
         let mut digest = 0;
         for piece in pieces {
             if self.data_digest {

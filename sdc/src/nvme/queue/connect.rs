@@ -4,6 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use pflex_proto::pb::HostSecrets;
+use tracing::debug;
 
 use super::{Error, Wire};
 use crate::nvme::{
@@ -56,7 +57,7 @@ pub(super) async fn run(target: &Target, wire: &mut Wire) -> Result<Connected, E
         }
         Some(secrets) => Some(secrets),
     };
-    (wire.queue, wire.entries, wire.head) = (connect.queue, connect.entries, 1);
+    (wire.queue, wire.entries, wire.head) = (connect.queue, connect.entries, connect.has_flow_control.then_some(1));
     wire.complete(command.id(), Status::SUCCESS, u64::from(controller.id) | secrets.map_or(0, |_| AUTHENTICATE));
     if let Some(secrets) = secrets {
         authenticate(wire, &connect, secrets).await?;
@@ -65,6 +66,7 @@ pub(super) async fn run(target: &Target, wire: &mut Wire) -> Result<Connected, E
     if connect.queue > 0 && !controller.add_queue(connect.queue) {
         return Err(Error::Refused(connect.host_nqn, "it connected a queue twice"));
     }
+    debug!(host = host.nqn, connect.queue, connect.has_flow_control, "an NVMe queue has connected");
     let keep_alive = match connect.keep_alive_ms {
         0 if is_discovery => DISCOVERY_TIMEOUT,
         ms => Duration::from_millis(ms.into()),
@@ -81,6 +83,10 @@ fn admit(target: &Target, connect: &Connect) -> Result<Arc<Controller>, Refusal>
     if connect.queue > if is_discovery { 0 } else { MAX_IO_QUEUES } {
         return Err(invalid(Connect::QUEUE, "invalid queue id"));
     }
+    // Linux would shrink a device to the outdated size that a new path reports.
+    if connect.queue == 0 && !is_discovery && !target.is_up_to_date() {
+        return Err((Status::INVALID_HOST, 0, "this gateway has no contact with the MDMs"));
+    }
     let controller = match (connect.queue, connect.controller) {
         (0, u16::MAX) => target.new_controller(&connect.host_nqn).ok_or((
             Status::INVALID_HOST,
@@ -88,7 +94,7 @@ fn admit(target: &Target, connect: &Connect) -> Result<Arc<Controller>, Refusal>
             "no host has this NQN; add it with `pflex host create`",
         ))?,
         (0, _) => return Err(invalid(Connect::CONTROLLER, "controllers are dynamic")),
-        (_, id) => target.find_controller(&connect.host_nqn, id).ok_or((
+        (_, id) => target.find_controller(&connect.host_nqn, id).filter(|it| !it.io_ended.is_cancelled()).ok_or((
             Status::UNKNOWN_CONTROLLER,
             Connect::CONTROLLER,
             "no such controller",

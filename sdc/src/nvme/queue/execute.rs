@@ -1,5 +1,7 @@
 //! Runs one IO command on its volume.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use pflex_proto::ids::VolumeId;
 use tracing::warn;
@@ -18,6 +20,8 @@ use crate::{
 
 /// A flush on one path cannot know the writes of another, so no write stays in a cache (safety rule S28).
 const DURABILITY: Durability = Durability::Stable;
+/// A host without another path sends a failed command again at once.
+const OPEN_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 pub(super) async fn run(
     path: &Path<HostClient>,
@@ -30,8 +34,11 @@ pub(super) async fn run(
         _ => Vec::new(),
     };
     let client = path.client().await?;
+    let backend = match client.backend(volume).await {
+        Ok(backend) => backend,
+        Err(error) => return Err(Box::pin(send_to_another_path(&client, volume, error)).await),
+    };
     let outcome = async {
-        let backend = client.backend(volume).await?;
         match operation {
             Operation::Read(range) => return backend.read(range).await,
             Operation::Write(range) => backend.write(range.offset, data, DURABILITY).await?,
@@ -43,6 +50,15 @@ pub(super) async fn run(
         Ok(Payload::default())
     };
     outcome.await.map_err(|error| status_of(&client, volume, &error))
+}
+
+/// A gateway that lacks a volume's key, or has an outdated map, must not fail IO that another one can do.
+async fn send_to_another_path(client: &HostClient, volume: VolumeId, error: IoError) -> Status {
+    if !client.is_lost() {
+        warn!(%volume, %error, "cannot open a volume for an NVMe host");
+        tokio::time::sleep(OPEN_RETRY_DELAY).await;
+    }
+    Status::PATH_IN_TRANSITION
 }
 
 async fn zero(backend: &impl BlockBackend, range: ByteRange, deallocate: bool) -> Result<(), IoError> {

@@ -7,7 +7,6 @@ use std::{
     collections::{HashMap, VecDeque},
     future::poll_fn,
     pin::Pin,
-    sync::Arc,
     task::{Context, Poll},
     time::Duration,
 };
@@ -16,12 +15,12 @@ use bytes::{Bytes, BytesMut};
 use futures::{Stream as _, stream::FuturesUnordered};
 use pflex_common::{busy_poll::BusyPoll, monotonic_and_log_time::MonotonicTime};
 use pflex_proto::ids::VolumeId;
-use tokio::sync::OwnedSemaphorePermit;
 
 use super::{Error, Wire, execute};
 use crate::{
-    block::Payload,
+    block::{Payload, REPLY_POLL_FACTOR},
     nvme::{
+        buffers::Reservation,
         controller::Controller,
         protocol::{
             MAX_IN_CAPSULE,
@@ -35,8 +34,6 @@ use crate::{
 
 /// No more commands are read while this much output is unsent.
 const MAX_OUTPUT: usize = 4 << 20;
-/// How many times longer to poll for a server's reply than for the host's next command, as for NBD.
-const REPLY_POLL_FACTOR: u32 = 3;
 
 /// A valid command, from its arrival until its completion.
 struct Request {
@@ -45,7 +42,7 @@ struct Request {
     operation: Operation,
     /// `None` while the host has yet to send it.
     data: Option<Bytes>,
-    memory: Option<OwnedSemaphorePermit>,
+    memory: Option<Reservation>,
 }
 
 /// A command whose data is arriving after an R2T.
@@ -63,7 +60,7 @@ struct IoQueue<'a> {
     outstanding: u16,
     transfers: HashMap<u16, Transfer>,
     /// The memory of the reads in the output, each with the value of `sent` at which it is free.
-    unsent: VecDeque<(u64, OwnedSemaphorePermit)>,
+    unsent: VecDeque<(u64, Reservation)>,
     sent: u64,
     /// For the next command, and for the reply to the only running one.
     busy_polls: [BusyPoll; 2],
@@ -101,7 +98,8 @@ pub(super) async fn run(wire: &mut Wire, controller: &Controller, busy_poll: Dur
 async fn advance(controller: &Controller, mut request: Request) -> (Request, Option<Result<Payload, Status>>) {
     let bytes = request.operation.bytes_from_host().max(request.operation.bytes_to_host());
     if bytes > MAX_IN_CAPSULE && request.memory.is_none() {
-        request.memory = Arc::clone(&controller.buffers).acquire_many_owned(bytes as u32).await.ok();
+        let writes = request.operation.bytes_to_host() == 0;
+        request.memory = Some(controller.buffers.reserve(request.volume, writes, bytes as u32).await);
     }
     let Some(data) = request.data.take() else { return (request, None) };
     #[cfg(feature = "planted-bugs")]
@@ -216,9 +214,10 @@ impl IoQueue<'_> {
             (Ok(payload), length) if payload.len() != length => Status::INTERNAL_ERROR,
             (Ok(_), 0) => Status::SUCCESS,
             (Ok(payload), length) => {
-                self.wire.framing.put_data(&mut self.wire.output, request.id, length, payload.pieces());
+                self.outstanding -= 1;
+                self.wire.succeed_with(request.id, length, payload.pieces());
                 self.unsent.extend(request.memory.map(|memory| (self.sent + self.wire.output.len() as u64, memory)));
-                Status::SUCCESS
+                return;
             }
         };
         self.complete(request.id, status);

@@ -7,7 +7,7 @@ mod io;
 
 use std::{future::poll_fn, pin::Pin, sync::Arc, time::Duration};
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use pflex_common::net::{self, ConnectionSlot};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -57,14 +57,14 @@ struct Wire {
     framing: Framing,
     queue: u16,
     entries: u16,
-    /// The position after the last command that was received.
-    head: u16,
+    /// The position after the last command that was received; `None` if the host has turned flow control off.
+    head: Option<u16>,
 }
 
 pub(super) async fn serve(target: Arc<Target>, stream: TcpStream, slot: ConnectionSlot) -> Result<(), Error> {
     net::set_data_socket_options(&stream)?;
     let (input, output, framing) = Default::default();
-    let mut wire = Wire { stream, input, output, framing, queue: 0, entries: 2, head: 0 };
+    let mut wire = Wire { stream, input, output, framing, queue: 0, entries: 2, head: Some(0) };
     let outcome = run(&target, &mut wire, slot).await;
     if let Err(Error::Protocol(violation)) = &outcome {
         violation.put(&mut wire.output);
@@ -138,22 +138,30 @@ impl Wire {
         Ok((command, data))
     }
 
-    const fn advance_head(&mut self) {
-        self.head = (self.head + 1) % self.entries;
+    fn advance_head(&mut self) {
+        self.head = self.head.map(|head| (head + 1) % self.entries);
     }
 
     fn complete(&mut self, command: u16, status: Status, result: u64) {
-        let completion = Completion { result, queue_head: self.head, queue: self.queue, command, status };
+        let queue_head = self.head.unwrap_or(u16::MAX);
+        let completion = Completion { result, queue_head, queue: self.queue, command, status };
         self.framing.put_completion(&mut self.output, completion);
     }
 
     /// Completes a command that returns `data`, which must fill the host's buffer.
     fn complete_with_data(&mut self, command: &Command, data: Vec<u8>) {
-        let checked = command.check_buffer(data.len());
-        if checked.is_ok() {
-            self.framing.put_data(&mut self.output, command.id(), data.len(), [data.into()]);
+        match command.check_buffer(data.len()) {
+            Ok(()) => self.succeed_with(command.id(), data.len(), [data.into()]),
+            Err(status) => self.complete(command.id(), status, 0),
         }
-        self.complete(command.id(), checked.err().unwrap_or(Status::SUCCESS), 0);
+    }
+
+    /// Sends a command's data, and completes it. Without flow control, that takes only one PDU.
+    fn succeed_with(&mut self, command: u16, length: usize, pieces: impl IntoIterator<Item = Bytes>) {
+        self.framing.put_data(&mut self.output, command, self.head.is_none(), length, pieces);
+        if self.head.is_some() {
+            self.complete(command, Status::SUCCESS, 0);
+        }
     }
 
     async fn flush(&mut self) -> std::io::Result<()> {

@@ -1,6 +1,11 @@
 //! Creates hosts, and numbers their namespaces.
 
-use pflex_proto::ids::{SdcId, VolumeId};
+use std::collections::{BTreeMap, BTreeSet};
+
+use pflex_proto::{
+    ids::{SdcId, VolumeId},
+    pb,
+};
 
 use crate::{
     command::{ErrorCode, proto},
@@ -8,12 +13,13 @@ use crate::{
         State,
         apply::{CommandRejection, Effect, done, validate},
         model::{HostSecrets, NvmeHost},
-        object_limit_constants::{MAX_HOSTS, MAX_NAMESPACES},
+        object_limit_constants::{MAX_HOSTS, MAX_NAMESPACES, MAX_NSID},
     },
 };
 
 /// The limit of the NVMe base specification.
 const MAX_NQN_BYTES: usize = 223;
+const DISCOVERY_NQN: &str = "nqn.2014-08.org.nvmexpress.discovery";
 
 impl State {
     pub(super) fn create_host(&mut self, create: &proto::CreateHost) -> Effect {
@@ -26,6 +32,9 @@ impl State {
                  /etc/nvme/hostnqn on the host"
             );
             return Err(validate::invalid(object, what));
+        }
+        if nqn == DISCOVERY_NQN {
+            return Err(validate::invalid(object, "this is the NQN of discovery; see /etc/nvme/hostnqn on the host"));
         }
         if let Some((other, _)) = self.all_hosts().find(|(_, host)| host.nqn == *nqn) {
             let what = format!("host {} already has this NQN", other.name);
@@ -64,12 +73,33 @@ impl State {
         changed.sort_unstable();
         for (is_mapped, sdc, volume) in changed {
             self.update_host(sdc, |host| {
-                host.namespaces.retain(|_, other| *other != volume.get());
-                if is_mapped {
+                if !is_mapped {
+                    host.namespaces.retain(|_, other| *other != volume.get());
+                } else if !host.namespaces.values().any(|other| *other == volume.get()) {
                     add_namespace(host, volume);
                 }
             });
         }
+    }
+
+    /// Takes the NSIDs of a host's mapped volumes from a server's catalog. The host may have queued IO under them, which
+    /// must not reach another volume. After the recovery, the NSIDs that gateways have announced take precedence.
+    pub(in crate::state::apply) fn adopt_namespaces(&mut self, sdc: &pb::Sdc, recovering: bool) {
+        let id = SdcId(sdc.id);
+        let listed = sdc.namespaces.iter().filter(|it| (1..=MAX_NSID).contains(&it.id));
+        let listed = listed.filter(|it| self.mapping(VolumeId(it.volume_id), id).is_some());
+        let listed: BTreeMap<_, _> = listed.map(|it| (it.id, it.volume_id)).collect();
+        self.update_host(id, |host| {
+            let known = std::mem::take(&mut host.namespaces);
+            let sources = if recovering { [listed, known] } else { [known, listed] };
+            host.last_namespace = host.last_namespace.max(sdc.nvme.map_or(0, |it| it.last_namespace.min(MAX_NSID)));
+            let mut placed = BTreeSet::new();
+            for (nsid, volume) in sources.into_iter().flatten().filter(|(_, volume)| placed.insert(*volume)) {
+                if *host.namespaces.entry(nsid).or_insert(volume) != volume {
+                    add_namespace(host, VolumeId(volume));
+                }
+            }
+        });
     }
 
     pub(in crate::state) fn update_host(&mut self, id: SdcId, change: impl FnOnce(&mut NvmeHost)) {
@@ -90,7 +120,7 @@ impl State {
 }
 
 fn add_namespace(host: &mut NvmeHost, volume: VolumeId) {
-    let mut candidates = (host.last_namespace + 1..=MAX_NAMESPACES).chain(1..=host.last_namespace);
+    let mut candidates = (host.last_namespace + 1..=MAX_NSID).chain(1..=host.last_namespace);
     if let Some(id) = candidates.find(|id| !host.namespaces.contains_key(id)) {
         host.namespaces.insert(id, volume.get());
         host.last_namespace = id;

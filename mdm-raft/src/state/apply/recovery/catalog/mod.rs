@@ -191,6 +191,7 @@ impl State {
         self.raise_counters(adoption.restores);
         self.adopt_topology(context, &adoption)?;
         let too_late = self.adopt_volumes(context, &adoption)?;
+        catalog.sdcs.iter().for_each(|sdc| self.adopt_namespaces(sdc, recovering));
         let last_device = catalog.devices.iter().map(|device| DeviceId(device.id)).max().filter(|_| recovering);
         if let Some(cluster) = self.cluster().cloned() {
             let devices_of_backup = cluster.devices_of_backup.max(last_device);
