@@ -8,11 +8,13 @@ import argparse
 import json
 import os
 import random
+import re
 import shutil
 import signal
 import sys
 import tempfile
 import time
+import uuid
 from collections.abc import Callable
 from pathlib import Path
 from typing import cast
@@ -30,6 +32,8 @@ PORT_OFFSET = 1000
 NQN = "nqn.2014-08.com.example:guest"
 # Longer than the host's IO timeout of 30 s.
 FREEZE_SECONDS = 40
+# Longer than a gateway tries to take over a host's IO, so that the host sees the path fail.
+OUTAGE_SECONDS = 15
 # The delay in the connect command.
 RECONNECT_SECONDS = 2
 # A link to the first namespace, because the guest has no udev.
@@ -72,7 +76,8 @@ class Guest:
     def run(self) -> None:
         since = self.log.mark("start")
         steps = [self.connect, self.discard, self.mount, self.kill, self.kill, self.freeze, self.freeze]
-        for step in [*steps, self.new_secrets, self.revoke, self.upgrade, self.resize, self.second_volume, self.finish]:
+        steps += [self.lose_quorum, self.new_secrets, self.upgrade, self.revoke, self.resize, self.second_volume]
+        for step in [*steps, self.finish, self.connect_as_at_boot]:
             self.log.mark(step.__name__)
             print(f"{step.__name__}: {step()}", flush=True)
             self.log.require_no_bug(since)
@@ -141,23 +146,39 @@ class Guest:
         self.load.make_progress()
         return f"{gateway}; IO continued after {pause:.1f} s"
 
+    def lose_quorum(self) -> str:
+        """The active path continues. After its gateway is killed too, IO waits for the quorum."""
+        gateway = self.active_gateway()
+        self.cluster.kill("mdm")
+        self.load.make_progress()
+        self.cluster.kill(gateway)
+        time.sleep(OUTAGE_SECONDS)
+        self.cluster.start()
+        self.load.make_progress()
+        self.wait_for_both_paths()
+        return "IO continued on the active path, and changed paths when the quorum was back"
+
     def new_secrets(self) -> str:
-        """Follows the manual. The next steps reconnect both paths."""
+        """Follows the manual. The next step reconnects both paths."""
+        self.replace_secret()
+        self.load.make_progress()
+        return "both paths have the new secret"
+
+    def replace_secret(self) -> None:
         self.cluster.pflex("host", "set", "guest", "--new-secrets")
         secret = json.loads(self.cluster.pflex("host", "connect-command", "guest", "-o", "json"))["host_secret"]
         for file in Path("/sys/class/nvme").glob("*/dhchap_secret"):
             file.write_text(secret)
-        self.load.make_progress()
-        return "both paths have the new secret"
 
     def revoke(self) -> str:
         self.cluster.pflex("sdc", "revoke", "guest")
         wait_for("the paths to end", lambda: not self.host()["connected_gateways"], 0.5)
+        self.replace_secret()
         time.sleep(2 * RECONNECT_SECONDS)
         self.cluster.pflex("sdc", "approve", "guest")
         self.wait_for_both_paths()
         self.load.make_progress()
-        return "IO waited, and continued after the approval"
+        return "IO waited, and continued with new secrets after the approval"
 
     def upgrade(self) -> str:
         self.cluster.install_upgrade()
@@ -193,8 +214,37 @@ class Guest:
         run("mount", DEVICE, MOUNT)
         self.load.verify()
         run("umount", MOUNT)
-        run("nvme", "disconnect-all")
         return "e2fsck and all data are correct"
+
+    def connect_as_at_boot(self) -> str:
+        """Follows the manual, and runs the command of nvmf-autoconnect.service while the first gateway is down."""
+        before = self.identifiers()
+        require(len(before) == 1 and before[0].startswith("uuid."), f"udev would link these identifiers: {before}")
+        run("nvme", "disconnect-all")
+        wait_for("the device to go", lambda: not self.identifiers())
+        connection = json.loads(self.cluster.pflex("host", "connect-command", "guest", "-o", "json"))
+        options = " ".join(word for word in connection["command"].split()[2:] if "secret" not in word)
+        lines = [re.sub(r"--trsvcid=\d+", f"--trsvcid={port}", options) + "\n" for _, port in GATEWAYS.values()]
+        run("mount", "-t", "tmpfs", "tmpfs", "/etc/nvme")
+        host = {"hostnqn": NQN, "hostid": str(uuid.uuid4()), "dhchap_key": connection["host_secret"]}
+        for name in ("hostnqn", "hostid"):
+            Path("/etc/nvme", name).write_text(host[name])
+        Path("/etc/nvme/config.json").write_text(json.dumps([host]))
+        Path("/etc/nvme/discovery.conf").write_text("".join(lines))
+        self.cluster.kill("gateway1")
+        attempt("nvme", "connect-all")
+        wait_for("the same namespace", lambda: self.identifiers() == before)
+        self.cluster.start()
+        attempt("nvme", "connect-all")
+        self.wait_for_both_paths()
+        timeouts = [file.read_text().strip() for file in Path("/sys/class/nvme").glob("*/ctrl_loss_tmo")]
+        require(timeouts == ["off", "off"], f"the host would give up its paths: {timeouts}")
+        run("nvme", "disconnect-all")
+        return f"the namespace is {before[0]} again"
+
+    def identifiers(self) -> list[str]:
+        """Returns the names from which udev makes the links in /dev/disk/by-id."""
+        return [(Path("/sys/block") / it.name / "wwid").read_text().strip() for it in Path("/dev").glob("nvme*n*")]
 
     def longest_pause(self, fault: Callable[[], None]) -> float:
         for writer in self.load.writers:
