@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Compares the NVMe/TCP front end with NBD on the same client and volume, and then kills that client.
-# usage: bench-nvme.sh [--seconds 2] [--rounds 7]
+# usage: bench-nvme.sh [--seconds 0.25] [--rounds 101] [--job TEXT] [--no-kill]      BENCH_NVME: the load generator
 set -euo pipefail
 . "$(dirname "$0")/../lib/lib.sh"
 . "$(dirname "$0")/../lib/cluster.sh"
@@ -17,5 +17,5 @@ done
 "$pflex" volume create bench --size 256MiB >/dev/null
 "$pflex" volume map bench bench >/dev/null
 "$pflex" volume map bench sdc1 --wait >/dev/null
-"$(dirname "$pflex")/bench-nvme" --nbd "127.0.0.1:$((8005 + port_offset))" --volume bench --nqn $nqn \
+"${BENCH_NVME:-$(dirname "$pflex")/bench-nvme}" --nbd "127.0.0.1:$((8005 + port_offset))" --volume bench --nqn $nqn \
   --gateways "${gateways[@]}" --kill "$(process_pid sdc1)" "$@"

@@ -28,6 +28,7 @@ nbd_jobs() {
 }
 
 "$root/scripts/bench/bench-rebuild.sh" --size 256MiB --before 2 unlimited
+"$root/scripts/bench/bench-nvme.sh" --seconds 1 --rounds 3 --no-kill
 
 as_root=()
 [ "$(id -u)" = 0 ] || as_root=(unshare --map-root-user)

@@ -36,11 +36,14 @@ if ! is_trained; then
   rm -rf "$counts"
   export PFLEX=$instrumented/pflex
   scripts/build/fio-engine.sh
+  # Built apart, because another package in `build` could change the features of the product's dependencies.
+  cargo build --locked --release --package pflex-jepsen --bin bench-nvme --target-dir "$training"
+  export BENCH_NVME=$training/release/bench-nvme
   env -u LLVM_PROFILE_FILE scripts/build/pgo-train.sh >/dev/null
   "$profdata" merge --output "$profile.new" "$counts"
   # A component without profile data would be slower than in the regular build.
   ran=$("$profdata" show --all-functions --value-cutoff=1000 "$profile.new")
-  for part in pflex_sds pflex_sdc3nbd openraft pflex_submit; do
+  for part in pflex_sds pflex_sdc3nbd pflex_sdc4nvme openraft pflex_submit; do
     grep -q "$part" <<<"$ran" || die "the training produced no profile data for $part"
   done
   # Cargo does not rebuild dependencies when the profile changes but keeps its name.

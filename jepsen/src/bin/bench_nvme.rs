@@ -41,12 +41,18 @@ struct Args {
     /// The process id of the first gateway.
     #[arg(long)]
     kill: i32,
+    /// Do not kill it.
+    #[arg(long)]
+    no_kill: bool,
     /// The length of a round.
-    #[arg(long, default_value_t = 2.0)]
+    #[arg(long, default_value_t = 0.25)]
     seconds: f64,
     /// The rounds of each job.
-    #[arg(long, default_value_t = 7, value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long, default_value_t = 101, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: u32,
+    /// Run only the jobs whose name contains this, such as `1024 KiB read`.
+    #[arg(long, default_value = "")]
+    job: String,
 }
 
 trait Initiator {
@@ -88,8 +94,12 @@ fn main() -> Result<()> {
     let (size, data) = (nbd.size(), Vec::from_iter(std::iter::repeat_with(rand::random::<u8>).take(MIB)));
     (0..size).step_by(MIB).try_for_each(|offset| nvme.io.write(1, offset, &data))?;
 
-    println!("| job | NVMe/TCP | NBD | ratio | range of the rounds' ratios |\n|---|---|---|---|---|");
+    println!("| job | NVMe/TCP | NBD | ratio | its 95 % confidence interval |\n|---|---|---|---|---|");
     for (writes, length, depth) in JOBS {
+        let name = format!("{} KiB {}, depth {depth}", length >> 10, if writes { "write" } else { "read" });
+        if !name.contains(&args.job) {
+            continue;
+        }
         let job =
             Job { size, length, depth, data: data[..if writes { length } else { 0 }].into(), seconds: args.seconds };
         let mut rounds = Vec::new();
@@ -105,18 +115,21 @@ fn main() -> Result<()> {
             figures
         };
         let (ratios, middle) = (sorted(|(nvme, nbd)| nvme / nbd), rounds.len() / 2);
+        // The median's rank among the rounds has a standard deviation of half their number's square root.
+        let margin = ((0.98 * f64::from(args.rounds).sqrt()).ceil() as usize).min(middle);
         println!(
-            "| {} KiB {}, depth {depth} | {:.0}/s | {:.0}/s | {:.2} | {:.2} to {:.2} |",
-            length >> 10,
-            if writes { "write" } else { "read" },
+            "| {name} | {:.0}/s | {:.0}/s | {:.2} | {:.2} to {:.2} |",
             sorted(|round| round.0)[middle],
             sorted(|round| round.1)[middle],
             ratios[middle],
-            ratios[0],
-            ratios[ratios.len() - 1],
+            ratios[middle - margin],
+            ratios[(middle + margin).min(ratios.len() - 1)],
         );
     }
 
+    if args.no_kill {
+        return Ok(());
+    }
     let killed = Instant::now();
     kill_process(Pid::from_raw(args.kill).ok_or("invalid process id")?, Signal::KILL)?;
     while nvme.io.write(1, 0, &data[..4096]).is_ok() {}
