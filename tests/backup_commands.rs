@@ -53,8 +53,8 @@ fn backups_are_managed_with_a_cluster_and_restored_without_one() {
     let problem = || cluster.json("backup target show nas -o json")["problem"].clone();
     fs::rename(&nas, path("unmounted")).unwrap();
     fs::create_dir(&nas).unwrap();
-    eventually("the outage is reported", || problem().as_str()?.contains("cannot be reached").then_some(()));
-    assert!(String::from_utf8(cluster.run("status", &[]).stdout).unwrap().contains("cannot be reached"));
+    eventually("the outage is reported", || problem().as_str()?.contains("cannot be used").then_some(()));
+    assert!(String::from_utf8(cluster.run("status", &[]).stdout).unwrap().contains("cannot be used"));
     fs::rename(path("unmounted"), &nas).expect("a probe writes nothing");
     eventually("the outage ends", || problem().is_null().then_some(()));
 

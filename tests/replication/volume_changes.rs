@@ -25,10 +25,12 @@ fn the_standby_follows_trims_resizes_restores_and_changes_of_the_group() {
     sync(&a);
     assert!(read(&b, "db") == first, "a mapped standby stays at its point");
     assert!(!show(&b)["volumes"][0]["pinned_at"].is_null());
-    for words in ["volume clone db held", "replication failover shop --dry-run"] {
+    let by_id = format!("volume clone id:{} by-id", b.json("volume show db -o json")["id"]);
+    for words in ["volume clone db held", &by_id, "replication failover shop --dry-run"] {
         assert!(crate::kit::stderr(&b.run(words, &[])).contains("held at"), "{words}");
     }
     b.expect(0, "volume delete held --yes");
+    b.expect(0, "volume delete by-id --yes");
     a.expect(0, "replication pause shop");
     unmap(&b, "db");
     wait_for(&b, |row| row["volumes"][0]["pinned_at"].is_null());

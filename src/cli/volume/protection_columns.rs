@@ -1,6 +1,9 @@
 //! Output about a volume's replication and backups.
 
-use pflex_proto::pb::{Volume, backups_client::BackupsClient, replications_client::ReplicationsClient};
+use pflex_proto::{
+    id_in_place_of_name::id_of,
+    pb::{Volume, backups_client::BackupsClient, replications_client::ReplicationsClient},
+};
 
 use crate::{
     cli::{
@@ -41,7 +44,8 @@ pub(in crate::cli) async fn warn_if_pinned(session: &Session, sources: &[String]
     let fresh = Freshness::Linearizable;
     let reply = mdm_read!(session, "list replications", fresh, ReplicationsClient.list(list_all(fresh)));
     let volumes = reply.unwrap_or_default().replications.into_iter().flat_map(|replication| replication.volumes);
-    for volume in volumes.filter(|volume| volume.pinned_at_ms != 0 && sources.contains(&volume.name)) {
+    let is_source = |name: &str, id| sources.iter().any(|source| source == name || id_of(source) == Some(id));
+    for volume in volumes.filter(|volume| volume.pinned_at_ms != 0 && is_source(&volume.name, volume.volume_id)) {
         eprintln!(
             "warning: standby volume {} is held at {} while a volume of its replication is mapped, so this copy lacks \
              newer data",

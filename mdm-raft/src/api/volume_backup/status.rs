@@ -43,7 +43,7 @@ impl Api {
 
     /// Like [`Self::why_unusable`], but includes an outage, during which jobs are still assigned and retried.
     pub(super) fn target_problem(&self, state: &State, target: &BackupTarget) -> Option<String> {
-        let outage = || self.backups().probes().failure(target.id).map(|why| format!("it cannot be reached: {why}"));
+        let outage = || self.backups().probes().failure(target.id).map(|why| format!("it cannot be used: {why}"));
         self.why_unusable(state, target).or_else(outage)
     }
 
