@@ -235,7 +235,7 @@ class Guest:
         attempt("nvme", "connect-all")
         wait_for("the same namespace", lambda: self.identifiers() == before)
         self.cluster.start()
-        attempt("nvme", "connect-all")
+        attempt(*connection["command"].split())
         self.wait_for_both_paths()
         timeouts = [file.read_text().strip() for file in Path("/sys/class/nvme").glob("*/ctrl_loss_tmo")]
         require(timeouts == ["off", "off"], f"the host would give up its paths: {timeouts}")
