@@ -256,7 +256,8 @@ bench-nbd: setup rocksdb ## the NBD server alone, backed by memory, compared wit
 	@scripts/bench/bench-nbd.sh $(ARGS)
 
 bench-nvme: setup build ## NVMe/TCP compared with NBD, and the pause when a gateway is killed
-	@cargo build --locked --profile $(PROFILE) --package pflex --package pflex-jepsen --bin bench-nvme
+	@cargo build --locked --profile $(PROFILE) --package pflex --package pflex-jepsen --bin bench-nvme \
+	  --config profile.$(PROFILE).package.pflex-jepsen.opt-level=3
 	@scripts/bench/bench-nvme.sh $(ARGS)
 
 bench-tls: setup build ## cost of encrypting data between hosts (root)

@@ -61,6 +61,11 @@ impl<C: Claim> Path<C> {
         Self { state: watch::Sender::new(State::Standby), io_waits: Notify::new(), notices: watch::Sender::default() }
     }
 
+    /// Returns the client through which a command may run now.
+    pub(super) fn active_client(&self) -> Option<Arc<C>> {
+        if let State::Active(client) = &*self.state.borrow() { Some(Arc::clone(client)) } else { None }
+    }
+
     /// Returns the client through which a command may run, or the status with which the host tries another path.
     pub(super) async fn client(&self) -> Result<Arc<C>, Status> {
         let mut changes = None;

@@ -123,15 +123,13 @@ impl HostClient {
         self.lost.is_cancelled()
     }
 
-    pub(crate) async fn backend(&self, volume: VolumeId) -> Result<Arc<MeteredBackend>, IoError> {
-        match self.backends.read().unwrap_or_else(PoisonError::into_inner).get(&volume) {
-            Some((backend, unmapped)) if !unmapped.is_cancelled() => return Ok(Arc::clone(backend)),
-            _ => {}
-        }
-        Box::pin(self.open(volume)).await
+    /// Returns the backend of a volume that is open.
+    pub(crate) fn backend(&self, volume: VolumeId) -> Option<Arc<MeteredBackend>> {
+        let backends = self.backends.read().unwrap_or_else(PoisonError::into_inner);
+        backends.get(&volume).filter(|(_, unmapped)| !unmapped.is_cancelled()).map(|(backend, _)| Arc::clone(backend))
     }
 
-    async fn open(&self, id: VolumeId) -> Result<Arc<MeteredBackend>, IoError> {
+    pub(crate) async fn open(&self, id: VolumeId) -> Result<Arc<MeteredBackend>, IoError> {
         let unmapped = || IoError::Unmapped(format!("volume {id}"));
         let mapped = self.volumes.wait_for(MAP_TIMEOUT, || self.volumes.get(id).0).await.ok_or_else(unmapped)?;
         let cipher = self.volumes.cipher_with_reload(&mapped).await.map_err(IoError::Failed)?;

@@ -1,6 +1,6 @@
 //! Runs one IO command on its volume.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use pflex_proto::ids::VolumeId;
@@ -9,6 +9,7 @@ use tracing::warn;
 use crate::{
     block::{BlockBackend, ByteRange, Durability, IoError, Payload, ZeroOptions},
     daemon::HostClient,
+    engine::qos_and_stats_backend::MeteredBackend,
     nvme::{
         path::Path,
         protocol::{
@@ -23,42 +24,56 @@ const DURABILITY: Durability = Durability::Stable;
 /// A host without another path sends a failed command again at once.
 const OPEN_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-pub(super) async fn run(
-    path: &Path<HostClient>,
-    volume: VolumeId,
-    operation: Operation,
-    data: Bytes,
-) -> Result<Payload, Status> {
-    let ranges = match operation {
-        Operation::Deallocate { list_bytes, size, .. } => io_command::deallocated_ranges(&data[..list_bytes], size)?,
-        _ => Vec::new(),
-    };
-    let client = path.client().await?;
-    let backend = match client.backend(volume).await {
-        Ok(backend) => backend,
-        Err(error) => return Err(Box::pin(send_to_another_path(&client, volume, error)).await),
-    };
-    let outcome = async {
-        match operation {
-            Operation::Read(range) => return backend.read(range).await,
-            Operation::Write(range) => backend.write(range.offset, data, DURABILITY).await?,
-            // Boxed, so that these large futures do not enlarge that of every read and write.
-            Operation::WriteZeroes { range, deallocate } => Box::pin(zero(&*backend, range, deallocate)).await?,
-            Operation::Deallocate { .. } => Box::pin(deallocate(&*backend, ranges)).await?,
-            Operation::Nothing => {}
-        }
-        Ok(Payload::default())
-    };
-    outcome.await.map_err(|error| status_of(&client, volume, &error))
+/// A volume under the controller's claim. Commands that arrive together share it, which saves several locks for each.
+pub(super) struct OpenVolume {
+    pub(super) id: VolumeId,
+    client: Arc<HostClient>,
+    backend: Arc<MeteredBackend>,
 }
 
-/// A gateway that lacks a volume's key, or has an outdated map, must not fail IO that another one can do.
-async fn send_to_another_path(client: &HostClient, volume: VolumeId, error: IoError) -> Status {
-    if !client.is_lost() {
-        warn!(%volume, %error, "cannot open a volume for an NVMe host");
-        tokio::time::sleep(OPEN_RETRY_DELAY).await;
+impl OpenVolume {
+    /// Returns the volume if the path is active, and has opened it.
+    pub(super) fn find(path: &Path<HostClient>, id: VolumeId) -> Option<Arc<Self>> {
+        let client = path.active_client()?;
+        Some(Arc::new(Self { id, backend: client.backend(id)?, client }))
     }
-    Status::PATH_IN_TRANSITION
+
+    /// Waits until the path is active, and opens the volume.
+    pub(super) async fn open(path: &Path<HostClient>, id: VolumeId) -> Result<Arc<Self>, Status> {
+        let client = path.client().await?;
+        let opened = match client.backend(id) {
+            Some(backend) => Ok(backend),
+            None => client.open(id).await,
+        };
+        match opened {
+            Ok(backend) => return Ok(Arc::new(Self { id, client, backend })),
+            Err(_) if client.is_lost() => {}
+            Err(error) => {
+                warn!(volume = %id, %error, "cannot open a volume for an NVMe host");
+                tokio::time::sleep(OPEN_RETRY_DELAY).await;
+            }
+        }
+        // Another gateway may have the volume's key, or a newer map.
+        Err(Status::PATH_IN_TRANSITION)
+    }
+
+    pub(super) async fn run(&self, operation: Operation, data: Bytes) -> Result<Payload, Status> {
+        let (backend, nothing) = (&*self.backend, |()| Payload::default());
+        let outcome = match operation {
+            Operation::Read(range) => backend.read(range).await,
+            Operation::Write(range) => backend.write(range.offset, data, DURABILITY).await.map(nothing),
+            // Boxed, so that these large futures do not enlarge that of every read and write.
+            Operation::WriteZeroes { range, deallocate } => {
+                Box::pin(zero(backend, range, deallocate)).await.map(nothing)
+            }
+            Operation::Deallocate { list_bytes, size, .. } => {
+                let ranges = io_command::deallocated_ranges(&data[..list_bytes], size)?;
+                Box::pin(deallocate(backend, ranges)).await.map(nothing)
+            }
+            Operation::Nothing => Ok(Payload::default()),
+        };
+        outcome.map_err(|error| status_of(&self.client, self.id, &error))
+    }
 }
 
 async fn zero(backend: &impl BlockBackend, range: ByteRange, deallocate: bool) -> Result<(), IoError> {

@@ -7,6 +7,7 @@ use std::{
     collections::{HashMap, VecDeque},
     future::poll_fn,
     pin::Pin,
+    sync::Arc,
     task::{Context, Poll},
     time::Duration,
 };
@@ -14,9 +15,9 @@ use std::{
 use bytes::{Bytes, BytesMut};
 use futures::{Stream as _, stream::FuturesUnordered};
 use pflex_common::{busy_poll::BusyPoll, monotonic_and_log_time::MonotonicTime};
-use pflex_proto::ids::VolumeId;
+use pflex_proto::{ids::VolumeId, pb::GatewayHost};
 
-use super::{Error, Wire, execute};
+use super::{Error, Wire, execute::OpenVolume};
 use crate::{
     block::{Payload, REPLY_POLL_FACTOR},
     nvme::{
@@ -54,7 +55,8 @@ struct Transfer {
 
 struct IoQueue<'a> {
     wire: &'a mut Wire,
-    controller: &'a Controller,
+    /// The host as it was after the last read from the socket.
+    host: Arc<GatewayHost>,
     /// The bytes that the input must hold for the next PDU.
     needed: usize,
     outstanding: u16,
@@ -69,13 +71,21 @@ struct IoQueue<'a> {
 pub(super) async fn run(wire: &mut Wire, controller: &Controller, busy_poll: Duration) -> Result<(), Error> {
     let busy_polls = [busy_poll, busy_poll.saturating_mul(REPLY_POLL_FACTOR)].map(BusyPoll::new);
     let (transfers, unsent) = Default::default();
-    let mut queue = IoQueue { wire, controller, needed: 0, outstanding: 0, transfers, unsent, sent: 0, busy_polls };
+    let host = controller.host();
+    let mut queue = IoQueue { wire, host, needed: 0, outstanding: 0, transfers, unsent, sent: 0, busy_polls };
     let mut running = FuturesUnordered::new();
     poll_fn(|context| {
         loop {
             let mut progress = queue.poll_fill(context)?;
-            while let Some(request) = queue.next_request()? {
-                running.push(advance(controller, request));
+            if !queue.wire.input.is_empty() {
+                queue.host = controller.host();
+                let mut volume: Option<Arc<OpenVolume>> = None;
+                while let Some(request) = queue.next_request()? {
+                    if volume.as_ref().is_none_or(|volume| volume.id != request.volume) {
+                        volume = OpenVolume::find(&controller.path, request.volume);
+                    }
+                    running.push(advance(controller, request, volume.clone()));
+                }
             }
             while let Poll::Ready(Some((request, outcome))) = Pin::new(&mut running).poll_next(context) {
                 progress = true;
@@ -95,7 +105,11 @@ pub(super) async fn run(wire: &mut Wire, controller: &Controller, busy_poll: Dur
 }
 
 /// Reserves a request's memory and runs it. The outcome is `None` if the request lacks its data.
-async fn advance(controller: &Controller, mut request: Request) -> (Request, Option<Result<Payload, Status>>) {
+async fn advance(
+    controller: &Controller,
+    mut request: Request,
+    volume: Option<Arc<OpenVolume>>,
+) -> (Request, Option<Result<Payload, Status>>) {
     let bytes = request.operation.bytes_from_host().max(request.operation.bytes_to_host());
     if bytes > MAX_IN_CAPSULE && request.memory.is_none() {
         let writes = request.operation.bytes_to_host() == 0;
@@ -104,11 +118,20 @@ async fn advance(controller: &Controller, mut request: Request) -> (Request, Opt
     let Some(data) = request.data.take() else { return (request, None) };
     #[cfg(feature = "planted-bugs")]
     if crate::nvme::planted_bugs::has_no_fencing() {
-        let attempt = || execute::run(&controller.path, request.volume, request.operation, data.clone());
+        let (id, operation, data) = (request.volume, request.operation, &data);
+        let attempt =
+            || async move { OpenVolume::open(&controller.path, id).await?.run(operation, data.clone()).await };
         let outcome = Box::pin(crate::nvme::planted_bugs::retry_path_errors(attempt)).await;
         return (request, Some(outcome));
     }
-    let outcome = execute::run(&controller.path, request.volume, request.operation, data).await;
+    let volume = match volume {
+        Some(volume) => volume,
+        None => match Box::pin(OpenVolume::open(&controller.path, request.volume)).await {
+            Ok(volume) => volume,
+            Err(status) => return (request, Some(Err(status))),
+        },
+    };
+    let outcome = volume.run(request.operation, data).await;
     (request, Some(outcome))
 }
 
@@ -160,7 +183,7 @@ impl IoQueue<'_> {
     }
 
     fn validate(&self, command: &Command, capsule: &Data) -> Result<Request, Status> {
-        let (operation, volume) = Operation::parse(command, &self.controller.host.borrow().namespaces)?;
+        let (operation, volume) = Operation::parse(command, &self.host.namespaces)?;
         let data = match (operation.bytes_from_host(), operation.bytes_to_host()) {
             (0, 0) => Some(Bytes::new()),
             (0, length) => command.check_buffer(length).map(|()| Some(Bytes::new()))?,
