@@ -234,8 +234,13 @@ class Guest:
         self.cluster.kill("gateway1")
         attempt("nvme", "connect-all")
         wait_for("the same namespace", lambda: self.identifiers() == before)
-        self.cluster.start()
-        attempt(*connection["command"].split())
+        self.cluster.restart("gateway1")
+
+        def add_path() -> bool:
+            attempt(*connection["command"].split())
+            return len(list(Path("/sys/class/nvme").iterdir())) == len(GATEWAYS)
+
+        wait_for("the missed gateway", add_path, 1)
         self.wait_for_both_paths()
         timeouts = [file.read_text().strip() for file in Path("/sys/class/nvme").glob("*/ctrl_loss_tmo")]
         require(timeouts == ["off", "off"], f"the host would give up its paths: {timeouts}")
