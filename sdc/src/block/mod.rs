@@ -1,4 +1,5 @@
-//! The interface between the front ends (NBD, NVMe) and the back end (the cluster): a block device addressed by byte ranges.
+//! The interface between the front ends (NBD, NVMe) and the back end (the cluster): a block device addressed by byte
+//! ranges.
 //!
 //! Before it calls a backend, the front end checks each request against the export's size and read-only flag. Ranges
 //! need not be block-aligned: the primary merges partial blocks (safety rule S15).
