@@ -18,10 +18,6 @@ pub const MAX_SDCS: usize = 8_192;
 pub const MAX_HOSTS: usize = 1_024;
 /// NVMe gateways. Each has 1,000 of a host's 65,520 controller ids.
 pub const MAX_GATEWAYS: usize = 64;
-/// Volumes of one NVMe host.
-pub const MAX_NAMESPACES: u32 = 1_024;
-/// The highest NSID. Far above the number of volumes, because a host's queued IO would reach the next user of an NSID.
-pub const MAX_NSID: u32 = 16_384;
 /// Claims of one NVMe host. The count has 24 bits in the ids of writes.
 pub const MAX_CLAIMS: u32 = (1 << 24) - 2;
 /// Maximum number of registered MDMs and web consoles.

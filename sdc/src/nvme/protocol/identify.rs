@@ -1,11 +1,15 @@
 //! The data structures of the Identify command, and the identifiers in them. Comments have the fields' mnemonics.
 
-use pflex_proto::{ids::ClusterId, pb::HostNamespace};
+use pflex_proto::{
+    ids::ClusterId,
+    nvme::{DISCOVERY_NQN, MAX_NAMESPACES, MAX_NSID},
+    pb::HostNamespace,
+};
 use ring::digest::{SHA256, digest};
 use uuid::Uuid;
 
 use super::{
-    BLOCK, DISCOVERY_NQN, MAX_IN_CAPSULE, MAX_NAMESPACES, MAX_NSID, MAX_TRANSFER, QUEUE_ENTRIES,
+    BLOCK, MAX_IN_CAPSULE, MAX_TRANSFER, QUEUE_ENTRIES,
     command::{Command, Status},
     io_command::find,
     put, put_text,

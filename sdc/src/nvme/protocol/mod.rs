@@ -20,10 +20,6 @@ pub const MAX_TRANSFER: usize = 1 << 20;
 pub const MAX_IN_CAPSULE: usize = 16 << 10;
 /// The size of a logical block. It matches NBD's default, so that a partition table works with both.
 pub(super) const BLOCK: u64 = 512;
-/// The most namespaces of a host, and the highest NSID, as in the MDM.
-const MAX_NAMESPACES: u32 = 1_024;
-const MAX_NSID: u32 = 16_384;
-pub(super) const DISCOVERY_NQN: &str = "nqn.2014-08.org.nvmexpress.discovery";
 
 /// Reads a field of a structure whose length the caller has checked.
 fn field<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {

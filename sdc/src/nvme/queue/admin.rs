@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use pflex_proto::pb::GatewayHost;
+use pflex_proto::{nvme::DISCOVERY_NQN, pb::GatewayHost};
 use tokio::time::{Instant, sleep_until};
 
 use super::{Error, Wire};
@@ -14,7 +14,7 @@ use crate::nvme::{
     Target,
     controller::Controller,
     protocol::{
-        DISCOVERY_NQN, MAX_IO_QUEUES, QUEUE_ENTRIES,
+        MAX_IO_QUEUES, QUEUE_ENTRIES,
         command::{Command, Fabrics, Status},
         identify::{self, Identity, NAMESPACE_NOTICES},
         io_command::find,

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use pflex_proto::pb::HostSecrets;
+use pflex_proto::{nvme::DISCOVERY_NQN, pb::HostSecrets};
 use tracing::debug;
 
 use super::{Error, Wire};
@@ -11,7 +11,7 @@ use crate::nvme::{
     Target,
     controller::Controller,
     protocol::{
-        DISCOVERY_NQN, MAX_IN_CAPSULE, MAX_IO_QUEUES, QUEUE_ENTRIES,
+        MAX_IN_CAPSULE, MAX_IO_QUEUES, QUEUE_ENTRIES,
         chap::{Exchange, Failure},
         command::{Command, Connect, Fabrics, Status},
         identify,

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pflex_proto::{
     ids::{SdcId, VolumeId},
+    nvme::{DISCOVERY_NQN, MAX_NAMESPACES, MAX_NSID},
     pb,
 };
 
@@ -13,13 +14,12 @@ use crate::{
         State,
         apply::{CommandRejection, Effect, done, validate},
         model::{HostSecrets, NvmeHost},
-        object_limit_constants::{MAX_HOSTS, MAX_NAMESPACES, MAX_NSID},
+        object_limit_constants::MAX_HOSTS,
     },
 };
 
 /// The limit of the NVMe base specification.
 const MAX_NQN_BYTES: usize = 223;
-const DISCOVERY_NQN: &str = "nqn.2014-08.org.nvmexpress.discovery";
 
 impl State {
     pub(super) fn create_host(&mut self, create: &proto::CreateHost) -> Effect {
