@@ -118,7 +118,7 @@ fn main() -> Result<()> {
         // The median's rank among the rounds has a standard deviation of half their number's square root.
         let margin = ((0.98 * f64::from(args.rounds).sqrt()).ceil() as usize).min(middle);
         println!(
-            "| {name} | {:.0}/s | {:.0}/s | {:.3} | {:.3} to {:.3} |",
+            "| {name} | {:.0}/s | {:.0}/s | {:.2} | {:.2} to {:.2} |",
             sorted(|round| round.0)[middle],
             sorted(|round| round.1)[middle],
             ratios[middle],

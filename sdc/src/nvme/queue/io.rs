@@ -6,7 +6,7 @@
 use std::{
     collections::{HashMap, VecDeque},
     future::poll_fn,
-    pin::{Pin, pin},
+    pin::Pin,
     sync::Arc,
     task::{Context, Poll},
     time::Duration,
@@ -24,19 +24,17 @@ use crate::{
         buffers::Reservation,
         controller::Controller,
         protocol::{
+            MAX_IN_CAPSULE,
             command::{Command, Status},
             io_command::Operation,
             pdu::{self, Data, DataHeader, Parsed, Pdu, Violation},
         },
     },
-    socket_read_and_writev::{READ_SIZE, poll_fill, poll_fill_before_large},
+    socket_read_and_writev::poll_fill,
 };
 
 /// No more commands are read while this much output is unsent.
 const MAX_OUTPUT: usize = 4 << 20;
-/// Output is batched up to this size, and only while this many other commands keep the storage servers busy.
-const MAX_BATCH_BYTES: usize = 64 << 10;
-const MIN_BATCH_DEPTH: u16 = 8;
 
 /// A valid command, from its arrival until its completion.
 struct Request {
@@ -45,8 +43,6 @@ struct Request {
     operation: Operation,
     /// `None` while the host has yet to send it.
     data: Option<Bytes>,
-    /// Whether it has waited for its volume's limits and for its memory.
-    is_admitted: bool,
     memory: Option<Reservation>,
 }
 
@@ -68,8 +64,6 @@ struct IoQueue<'a> {
     /// The memory of the reads in the output, each with the value of `sent` at which it is free.
     unsent: VecDeque<(u64, Reservation)>,
     sent: u64,
-    /// Where the output ended, counted like `sent`, at the last decision whether to send.
-    deferred_until: u64,
     /// For the next command, and for the reply to the only running one.
     busy_polls: [BusyPoll; 2],
 }
@@ -78,8 +72,7 @@ pub(super) async fn run(wire: &mut Wire, controller: &Controller, busy_poll: Dur
     let busy_polls = [busy_poll, busy_poll.saturating_mul(REPLY_POLL_FACTOR)].map(BusyPoll::new);
     let (transfers, unsent) = Default::default();
     let host = controller.host();
-    let mut queue =
-        IoQueue { wire, host, needed: 0, outstanding: 0, transfers, unsent, sent: 0, deferred_until: 0, busy_polls };
+    let mut queue = IoQueue { wire, host, needed: 0, outstanding: 0, transfers, unsent, sent: 0, busy_polls };
     let mut running = FuturesUnordered::new();
     poll_fn(|context| {
         loop {
@@ -101,9 +94,6 @@ pub(super) async fn run(wire: &mut Wire, controller: &Controller, busy_poll: Dur
                     Some(outcome) => queue.finish(request, outcome),
                 }
             }
-            if queue.defer_send(context) {
-                return Poll::Pending;
-            }
             progress |= queue.poll_send(context)?;
             queue.busy_poll(context, progress);
             if !progress {
@@ -114,15 +104,21 @@ pub(super) async fn run(wire: &mut Wire, controller: &Controller, busy_poll: Dur
     .await
 }
 
-/// Admits a request and runs it. The outcome is `None` if the request lacks its data.
+/// Reserves a request's memory and runs it. The outcome is `None` if the request lacks its data.
 async fn advance(
     controller: &Controller,
     mut request: Request,
     volume: Option<Arc<OpenVolume>>,
 ) -> (Request, Option<Result<Payload, Status>>) {
+    let bytes = request.operation.bytes_from_host().max(request.operation.bytes_to_host());
+    if bytes > MAX_IN_CAPSULE && request.memory.is_none() {
+        let writes = request.operation.bytes_to_host() == 0;
+        request.memory = Some(controller.buffers.reserve(request.volume, writes, bytes as u32).await);
+    }
+    let Some(data) = request.data.take() else { return (request, None) };
     #[cfg(feature = "planted-bugs")]
-    if let Some(data) = request.data.as_ref().filter(|_| crate::nvme::planted_bugs::has_no_fencing()) {
-        let (id, operation) = (request.volume, request.operation);
+    if crate::nvme::planted_bugs::has_no_fencing() {
+        let (id, operation, data) = (request.volume, request.operation, &data);
         let attempt =
             || async move { OpenVolume::open(&controller.path, id).await?.run(operation, data.clone()).await };
         let outcome = Box::pin(crate::nvme::planted_bugs::retry_path_errors(attempt)).await;
@@ -135,13 +131,6 @@ async fn advance(
             Err(status) => return (request, Some(Err(status))),
         },
     };
-    if !request.is_admitted && volume.needs_admission(request.operation) {
-        match Box::pin(controller.backlog.wait(volume.admit(request.operation, &controller.buffers))).await {
-            Ok(memory) => (request.is_admitted, request.memory) = (true, memory),
-            Err(status) => return (request, Some(Err(status))),
-        }
-    }
-    let Some(data) = request.data.take() else { return (request, None) };
     let outcome = volume.run(request.operation, data).await;
     (request, Some(outcome))
 }
@@ -153,9 +142,7 @@ impl IoQueue<'_> {
         if output.len() > MAX_OUTPUT {
             return Ok(false);
         }
-        let expects_large = self.transfers.values().any(|it| it.request.operation.bytes_from_host() >= READ_SIZE);
-        let fill = if expects_large { poll_fill_before_large } else { poll_fill };
-        match fill(Pin::new(stream), context, input, self.needed)? {
+        match poll_fill(Pin::new(stream), context, input, self.needed)? {
             Poll::Ready(0) => Err(Error::Socket(std::io::ErrorKind::UnexpectedEof.into())),
             read => Ok(read.is_ready()),
         }
@@ -204,7 +191,7 @@ impl IoQueue<'_> {
             (length, _) if command.data_length() != length => return Err(Status::SGL_LENGTH),
             _ => Some(command.data_in_capsule(capsule)?),
         };
-        Ok(Request { id: command.id(), volume: VolumeId(volume), operation, data, is_admitted: false, memory: None })
+        Ok(Request { id: command.id(), volume: VolumeId(volume), operation, data, memory: None })
     }
 
     fn ask_for_data(&mut self, request: Request) -> Result<(), Violation> {
@@ -262,21 +249,6 @@ impl IoQueue<'_> {
     fn complete(&mut self, command: u16, status: Status) {
         self.outstanding -= 1;
         self.wire.complete(command, status, 0);
-    }
-
-    /// Yields before a small send while many commands run, and again if that brought more completions. The replies
-    /// that have already arrived from the storage servers then share one system call. Nothing waits for a timer.
-    fn defer_send(&mut self, context: &mut Context<'_>) -> bool {
-        let unsent = self.wire.output.len();
-        let end = self.sent + unsent as u64;
-        let has_grown = std::mem::replace(&mut self.deferred_until, end) < end;
-        let defers =
-            has_grown && unsent < MAX_BATCH_BYTES && self.outstanding >= MIN_BATCH_DEPTH && self.transfers.is_empty();
-        if defers {
-            // The first poll of `yield_now` defers the task until the runtime has polled its sockets.
-            let _pending = pin!(tokio::task::yield_now()).poll(context);
-        }
-        defers
     }
 
     /// Returns whether any bytes were sent.
