@@ -29,7 +29,7 @@ pub(crate) async fn show(
         let request = sds.as_ref().map_or_else(|| list_all(fresh), |name| list_named(fresh, name));
         let rows = mdm_read!(session, "list devices", fresh, AdminClient.list_sds(request))?.sds;
         let answers = futures::future::join_all(rows.iter().map(|row| server_records(row, session.tls()))).await;
-        Ok(Document::List("devices", answers.into_iter().flatten().collect()))
+        Ok(Document::List("statistics", answers.into_iter().flatten().collect()))
     })
     .await
 }
@@ -110,7 +110,7 @@ mod tests {
             why: "it is full".into(),
             ..Default::default()
         };
-        let list = Document::List("devices", vec![record("sds1", &device)]);
+        let list = Document::List("statistics", vec![record("sds1", &device)]);
         let json = render(&list, Format::Json);
         for part in
             ["\"writes_per_second\": 1234", "\"write_p99_us\": 511", "\"read_p99_us\": null", "\"journal_percent\": 37"]

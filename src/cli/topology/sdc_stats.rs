@@ -46,7 +46,7 @@ pub(crate) async fn show(
         };
         let only = host.map(|host| host.id);
         let answers = futures::future::join_all(rows.iter().map(|row| client_records(row, only, session.tls()))).await;
-        Ok(Document::List("mappings", answers.into_iter().flatten().collect()))
+        Ok(Document::List("statistics", answers.into_iter().flatten().collect()))
     })
     .await
 }
@@ -139,7 +139,7 @@ mod tests {
             throttled: 7,
             ..Default::default()
         };
-        let list = Document::List("mappings", vec![record("sdc1", &volume)]);
+        let list = Document::List("statistics", vec![record("sdc1", &volume)]);
         let json = render(&list, Format::Json);
         for part in [
             "\"writes_per_second\": 500",
