@@ -92,7 +92,11 @@ fn main() -> Result<()> {
     // As Linux does.
     nvme.io.data_pdu = MIB;
     let (size, data) = (nbd.size(), Vec::from_iter(std::iter::repeat_with(rand::random::<u8>).take(MIB)));
-    (0..size).step_by(MIB).try_for_each(|offset| nvme.io.write(1, offset, &data))?;
+    // Through both, because large writes change a connection's buffers and its congestion control.
+    for offset in (0..size).step_by(MIB) {
+        nvme.io.write(1, offset, &data)?;
+        nbd.write(offset, &data, false)?;
+    }
 
     println!("| job | NVMe/TCP | NBD | ratio | its 95 % confidence interval |\n|---|---|---|---|---|");
     for (writes, length, depth) in JOBS {
@@ -118,7 +122,7 @@ fn main() -> Result<()> {
         // The median's rank among the rounds has a standard deviation of half their number's square root.
         let margin = ((0.98 * f64::from(args.rounds).sqrt()).ceil() as usize).min(middle);
         println!(
-            "| {name} | {:.0}/s | {:.0}/s | {:.2} | {:.2} to {:.2} |",
+            "| {name} | {:.0}/s | {:.0}/s | {:.3} | {:.3} to {:.3} |",
             sorted(|round| round.0)[middle],
             sorted(|round| round.1)[middle],
             ratios[middle],
