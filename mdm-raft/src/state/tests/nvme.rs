@@ -1,6 +1,6 @@
 //! Tests of NVMe hosts, gateways and claims.
 
-use pflex_proto::ids::SdcId;
+use pflex_proto::{ids::SdcId, nvme::MAX_NSID, pb};
 use rand::RngExt as _;
 use rand_chacha::ChaCha8Rng;
 
@@ -91,6 +91,33 @@ fn namespaces_follow_the_mappings_and_secrets_go_with_their_host() {
         world.ok(body);
     }
     assert!(world.state.host_keys(HOST).is_none());
+}
+
+#[test]
+fn nsids_wrap_around_and_skip_those_in_use() {
+    let mut world = cluster();
+    world.state.update_host(HOST, |host| host.last_namespace = MAX_NSID - 1);
+    for body in [create_volume("w", GIB), map("w", "h"), create_volume("x", GIB), map("x", "h")] {
+        world.ok(body);
+    }
+    assert_eq!(world.state.host(HOST).unwrap().namespaces, [(1, 1), (MAX_NSID, 2), (2, 3)].into());
+}
+
+#[test]
+fn the_nsids_of_a_catalog_win_during_a_recovery_but_not_after_it() {
+    for (recovering, expected) in [(true, [(1, 2), (8, 1)]), (false, [(1, 1), (2, 2)])] {
+        let mut world = cluster();
+        world.ok(create_volume("w", GIB));
+        world.ok(map("w", "h"));
+        let mut catalog = pb::Sdc { id: HOST.get(), ..Default::default() };
+        catalog.nvme.get_or_insert_default().last_namespace = 7;
+        // Only the first is valid: volume 9 is not mapped, and 0 is no NSID.
+        for (id, volume_id) in [(1, 2), (5, 9), (0, 1)] {
+            catalog.namespaces.push(pb::NamespaceId { id, volume_id });
+        }
+        world.state.adopt_namespaces(&catalog, recovering);
+        assert_eq!(world.state.host(HOST).unwrap().namespaces, expected.into(), "recovering: {recovering}");
+    }
 }
 
 #[test]

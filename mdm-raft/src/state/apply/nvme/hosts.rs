@@ -84,7 +84,7 @@ impl State {
 
     /// Takes the NSIDs of a host's mapped volumes from a server's catalog. The host may have queued IO under them,
     /// which must not reach another volume. After the recovery, the NSIDs that gateways have announced take precedence.
-    pub(in crate::state::apply) fn adopt_namespaces(&mut self, sdc: &pb::Sdc, recovering: bool) {
+    pub(in crate::state) fn adopt_namespaces(&mut self, sdc: &pb::Sdc, recovering: bool) {
         let id = SdcId(sdc.id);
         let listed = sdc.namespaces.iter().filter(|it| (1..=MAX_NSID).contains(&it.id));
         let listed = listed.filter(|it| self.mapping(VolumeId(it.volume_id), id).is_some());
