@@ -9,7 +9,7 @@ use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Buf, BufMut as _, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixStream;
 use tokio_util::io::poll_read_buf;
@@ -20,9 +20,11 @@ const COPY_LIMIT: usize = 16 << 10;
 const MAX_SLICES: usize = 32;
 
 /// Buffer space per socket read: more than 32 writes of 4 KiB.
-const READ_SIZE: usize = 256 << 10;
+pub(crate) const READ_SIZE: usize = 256 << 10;
 /// The buffer grows when less than this is free, since a smaller read wastes a system call.
 const MIN_READ_SIZE: usize = 32 << 10;
+/// How far to read ahead before a large message: enough for its header and a few small messages.
+const LOOKAHEAD: usize = 16 << 10;
 
 /// The send buffer to request for a unix socket. The kernel doubles it, after capping it at `net.core.wmem_max`.
 const UNIX_SEND_BUFFER: usize = 1 << 20;
@@ -43,10 +45,27 @@ pub(crate) fn poll_fill<R: AsyncRead>(
 ) -> Poll<io::Result<usize>> {
     let missing = needed.saturating_sub(input.len());
     let spare = input.capacity() - input.len();
-    if spare < missing.max(MIN_READ_SIZE) {
+    // Growing copies the input, so a large message is completed in its buffer, however little of it is missing.
+    let wanted = if missing > 0 && input.len() > MIN_READ_SIZE { missing } else { missing.max(MIN_READ_SIZE) };
+    if spare < wanted {
         input.reserve(missing.max(READ_SIZE));
     }
     poll_read_buf(io, context, input)
+}
+
+/// Like [`poll_fill`], for a caller that knows that a large message is coming. Reads little beyond `needed`, because
+/// that message's first bytes must be copied to a buffer of its size.
+pub(crate) fn poll_fill_before_large<R: AsyncRead>(
+    io: Pin<&mut R>,
+    context: &mut Context<'_>,
+    input: &mut BytesMut,
+    needed: usize,
+) -> Poll<io::Result<usize>> {
+    let limit = needed.saturating_sub(input.len()) + LOOKAHEAD;
+    if input.capacity() < needed.max(input.len() + 1) {
+        input.reserve(limit);
+    }
+    poll_read_buf(io, context, &mut input.limit(limit))
 }
 
 /// The bytes queued for sending on a socket, in order.
@@ -115,5 +134,34 @@ impl Output {
             self.pieces.pop_front();
         }
         self.tail.advance(sent);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::Waker;
+
+    use super::*;
+
+    const LARGE: usize = 1 << 20;
+
+    #[test]
+    fn the_last_bytes_of_a_large_message_do_not_grow_its_buffer() {
+        let (context, mut input) = (&mut Context::from_waker(Waker::noop()), BytesMut::new());
+        let capacities = [LARGE - 100, 100].map(|length| {
+            assert!(poll_fill(Pin::new(&mut &vec![1; length][..]), context, &mut input, LARGE).is_ready());
+            input.capacity()
+        });
+        assert_eq!((input.len(), capacities), (LARGE, [LARGE; 2]));
+    }
+
+    #[test]
+    fn little_of_an_expected_large_message_is_read_before_its_size_is_known() {
+        let (context, mut input) = (&mut Context::from_waker(Waker::noop()), BytesMut::with_capacity(READ_SIZE));
+        let mut stream = &vec![1; 3 * LARGE][..];
+        for needed in [8, LARGE] {
+            assert!(poll_fill_before_large(Pin::new(&mut stream), context, &mut input, needed).is_ready());
+            assert_eq!(input.len(), needed + LOOKAHEAD);
+        }
     }
 }

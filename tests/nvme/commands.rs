@@ -121,8 +121,7 @@ fn changes_arrive_by_events(fabric: &Fabric, controller: &mut Controller) {
     change(controller, "volume map db web", 3);
     assert_eq!(namespaces(controller), [2, 3], "an NSID is not reused at once");
     assert_eq!(controller.io.read(3, 127 * MIB, 512).unwrap(), [9; 512]);
-    let other_path = fabric.connect(2);
-    eventually("the other path has the namespace", || namespaces(&other_path).contains(&3).then_some(()));
+    let other_path = fabric.connect_with_namespace(2, 3);
     assert_eq!(other_path.admin(Command::identify(3, 3)).unwrap().data, identifier);
     assert_ne!(other_path.admin(Command::identify(3, 2)).unwrap().data, identifier);
     assert_ne!(other_path.id, controller.id);

@@ -45,6 +45,12 @@ impl Fabric {
         let connect = || Controller::connect(self.address(gateway), &self.host, &self.subsystem_nqn).ok();
         eventually("the host connects", || connect().filter(|controller| !namespaces(controller).is_empty()))
     }
+
+    pub(crate) fn connect_with_namespace(&self, gateway: u8, namespace: u32) -> Controller {
+        let controller = self.connect(gateway);
+        eventually("the path has the namespace", || namespaces(&controller).contains(&namespace).then_some(()));
+        controller
+    }
 }
 
 /// The port is the cluster's own, so that tests do not collide, on an address that no daemon uses.

@@ -8,6 +8,7 @@ mod kit;
 mod bad_input;
 mod commands;
 mod fabric;
+mod limits;
 mod other_features;
 mod paths;
 mod restore;

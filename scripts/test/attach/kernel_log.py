@@ -40,12 +40,12 @@ class KernelLog:
 
     def require_no_io_error(self, since: int, devices: Iterable[Device]) -> None:
         names = re.compile(rf"\b({'|'.join(device.disk.name for device in devices)})(p\d+)?\b")
-        errors = [line for line in self._since(since) if names.search(line) and IO_ERROR.search(line)]
+        errors = [line for line in self.since(since) if names.search(line) and IO_ERROR.search(line)]
         require(not errors, f"the kernel logged {len(errors)} errors: {errors[:3]}")
 
     def require_no_bug(self, since: int) -> None:
-        bugs = [line for line in self._since(since) if KERNEL_BUG.search(line)]
+        bugs = [line for line in self.since(since) if KERNEL_BUG.search(line)]
         require(not bugs, f"the kernel logged: {bugs[:3]}")
 
-    def _since(self, position: int) -> list[str]:
+    def since(self, position: int) -> list[str]:
         return self._lines[position : self.mark("checking the log")]

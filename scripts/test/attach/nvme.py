@@ -21,7 +21,7 @@ from typing import cast
 
 from guest import RemoteServers, run_in_guest
 from kernel_log import IO_ERROR, KernelLog
-from load import Load, read_direct
+from load import Load, read_direct, write
 from process import Daemon, Failure, attempt, require, run, wait_for
 from run import TARGET_DIR
 from servers import SDC_PORTS, Servers
@@ -32,6 +32,7 @@ PORT_OFFSET = 1000
 NQN = "nqn.2014-08.com.example:guest"
 # Longer than the host's IO timeout of 30 s.
 FREEZE_SECONDS = 40
+BACKLOG_SECONDS = 45
 # Longer than a gateway tries to take over a host's IO, so that the host sees the path fail.
 OUTAGE_SECONDS = 15
 # The delay in the connect command.
@@ -77,7 +78,7 @@ class Guest:
         since = self.log.mark("start")
         steps = [self.connect, self.discard, self.mount, self.kill, self.kill, self.freeze, self.freeze]
         steps += [self.lose_quorum, self.new_secrets, self.upgrade, self.revoke, self.resize, self.second_volume]
-        for step in [*steps, self.finish, self.connect_as_at_boot]:
+        for step in [*steps, self.limit, self.finish, self.connect_as_at_boot]:
             self.log.mark(step.__name__)
             print(f"{step.__name__}: {step()}", flush=True)
             self.log.require_no_bug(since)
@@ -207,6 +208,24 @@ class Guest:
         wait_for("the device to go", lambda: not device.exists())
         return "a snapshot came and went without a reconnect"
 
+    def limit(self) -> str:
+        """Queues more writes than a volume's limit admits within the host's IO timeout."""
+        self.cluster.pflex("volume", "create", "slow", "--size=64MiB")
+        self.cluster.pflex("volume", "map", "slow", "guest", "--bandwidth=1MiB")
+        wait_for("the limited volume's device", lambda: len(list(Path("/dev").glob("nvme*n*"))) == 2)
+        (device,) = set(Path("/dev").glob("nvme*n*")) - {DEVICE.resolve()}
+        data = random.randbytes(1 << 20) * BACKLOG_SECONDS
+        since, started = self.log.mark("throttled"), time.monotonic()
+        pause = self.longest_pause(lambda: write(device, 0, data))
+        seconds = time.monotonic() - started
+        timeouts = [line for line in self.log.since(since) if "timeout" in line]
+        require(not timeouts, f"throttled commands have timed out: {timeouts[:3]}")
+        self.cluster.pflex("volume", "limits", "slow", "guest", "--bandwidth=0")
+        require(read_direct(device, 0, len(data)) == data, "the limited volume has wrong data")
+        self.cluster.pflex("volume", "unmap", "slow", "guest")
+        wait_for("the device to go", lambda: not device.exists())
+        return f"{BACKLOG_SECONDS} MiB at 1 MiB/s took {seconds:.0f} s; the other volume paused for {pause:.1f} s"
+
     def finish(self) -> str:
         self.load.finish()
         run("umount", MOUNT)
@@ -276,6 +295,8 @@ class Guest:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--pflex", type=Path, default=os.environ.get("PFLEX") or TARGET_DIR / "release" / "pflex")
+    # Not from $PREVIOUS, which may name a release without NVMe/TCP.
+    parser.add_argument("--previous", type=Path, help="the daemons' binary before the upgrade; 0.4.0 or newer")
     parser.add_argument("--seed", type=int, default=random.randrange(1 << 32))
     parser.add_argument("--kernel", type=Path)
     parser.add_argument("--control-port", type=int, help=argparse.SUPPRESS)
@@ -287,7 +308,7 @@ def main() -> int:
     run("ip", "link", "set", "lo", "up")
     work = Path(tempfile.mkdtemp(prefix="nvme.", dir=TARGET_DIR))
     (work / "logs").mkdir()
-    cluster = Cluster(work, arguments.pflex, arguments.pflex, PORT_OFFSET, mdms=1, sdss=3)
+    cluster = Cluster(work, arguments.pflex, arguments.previous or arguments.pflex, PORT_OFFSET, mdms=1, sdss=3)
     try:
         cluster.create()
         command = [str(Path(__file__).resolve()), f"--seed={arguments.seed}"]

@@ -4,6 +4,7 @@
 //! operation without bytes; FLUSH, CACHE and BLOCK_STATUS are free. Recorded latency is what the client sees, including
 //! throttling delay, but the IO deadline starts only after the throttle. A throttled write already holds its position
 //! among overlapping writes. Requests that are still throttled when their client disconnects are never started.
+//! [`MeteredBackend::with_explicit_admission`] moves the throttle ahead of both the timing and the ordering.
 //!
 //! If a trace collector is configured, each request is also the root span of a trace.
 
@@ -63,10 +64,18 @@ struct ThrottleLane {
     throttle: Arc<Throttle>,
     lane: Lane,
     disconnected: CancellationToken,
+    /// Whether the front end calls [`MeteredBackend::admit`] for each request.
+    is_explicit: bool,
 }
 
 impl AdmissionControl for ThrottleLane {
     async fn admit(&self, bytes: u64) -> Result<(), IoError> {
+        if self.is_explicit { Ok(()) } else { self.wait(bytes).await }
+    }
+}
+
+impl ThrottleLane {
+    async fn wait(&self, bytes: u64) -> Result<(), IoError> {
         let pass = self.throttle.admit(self.lane, Cost { operations: 1, bytes });
         self.disconnected.run_until_cancelled(pass).await.ok_or(IoError::ShuttingDown)
     }
@@ -106,7 +115,7 @@ impl MeteredBackend {
         cipher: Option<VolumeCipher>,
     ) -> Self {
         let (throttle, lane) = (Arc::clone(&usage.throttle), usage.throttle.open_lane());
-        let admission = ThrottleLane { throttle, lane, disconnected: CancellationToken::new() };
+        let admission = ThrottleLane { throttle, lane, disconnected: CancellationToken::new(), is_explicit: false };
         usage.connections.fetch_add(1, Ordering::Relaxed);
         Self { volume: VolumeBackend::new(volume, session, admission), usage, cipher }
     }
@@ -114,6 +123,23 @@ impl MeteredBackend {
     /// See [`VolumeBackend::set_deadline`].
     pub fn set_deadline(&mut self, deadline: Duration) {
         self.volume.set_deadline(deadline);
+    }
+
+    /// For a front end that must be able to withdraw throttled requests: it calls [`Self::admit`] before each request,
+    /// and the requests themselves skip the limits. Their recorded latency then excludes the throttling delay.
+    pub(crate) fn with_explicit_admission(mut self) -> Self {
+        self.volume.admission_mut().is_explicit = true;
+        self
+    }
+
+    /// Waits until the mapping's limits admit a request that transfers `bytes`. Cancel-safe.
+    pub(crate) async fn admit(&self, bytes: u64) -> Result<(), IoError> {
+        self.volume.admission().wait(bytes).await
+    }
+
+    /// Whether the mapping has an IOPS or bandwidth limit.
+    pub(crate) fn is_limited(&self) -> bool {
+        self.usage.throttle.is_limited()
     }
 
     /// Rejects a range that is not sector-aligned, if the volume is encrypted.
@@ -155,7 +181,7 @@ impl BlockBackend for MeteredBackend {
     }
 
     fn max_bytes_in_flight(&self) -> usize {
-        if self.usage.throttle.is_limited() { THROTTLED_MAX_BYTES } else { usize::MAX }
+        if self.is_limited() { THROTTLED_MAX_BYTES } else { usize::MAX }
     }
 
     fn waiting_for_space(&self) -> usize {

@@ -9,7 +9,7 @@ use pflex_proto::ids::VolumeId;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 const TOTAL_BYTES: usize = 64 << 20;
-/// The share of one volume's reads, or of its writes. Commands that wait for a limit or for space in a full pool must
+/// The share of one volume's reads, or of its writes. Commands that wait for a server or for space in a full pool must
 /// leave memory for the others.
 const SHARE_BYTES: usize = 16 << 20;
 

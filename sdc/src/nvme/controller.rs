@@ -9,7 +9,7 @@ use pflex_proto::pb::GatewayHost;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::{buffers::Buffers, path::Path};
+use super::{backlog::Backlog, buffers::Buffers, path::Path};
 use crate::daemon::HostClient;
 
 /// One association of a host with this gateway. It ends with any of its queues.
@@ -19,6 +19,7 @@ pub(super) struct Controller {
     pub(super) host: watch::Receiver<Arc<GatewayHost>>,
     pub(super) path: Path<HostClient>,
     pub(super) buffers: Buffers,
+    pub(super) backlog: Backlog,
     /// The configuration register, CC.
     pub(super) configuration: AtomicU32,
     /// A bit for each IO queue that has connected.
@@ -35,6 +36,7 @@ impl Controller {
             host,
             path: Path::new(),
             buffers: Buffers::new(),
+            backlog: Backlog::default(),
             configuration: AtomicU32::new(0),
             queues: AtomicU64::new(0),
             io_ended: ended.child_token(),

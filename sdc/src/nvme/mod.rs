@@ -3,6 +3,7 @@
 //! [`protocol`] has the formats, and does no IO. `target` accepts connections, each of which is one `queue` of a
 //! `controller`. `path` decides which controller may do a host's IO (safety rule S28).
 
+mod backlog;
 mod buffers;
 mod controller;
 mod path;

@@ -1,4 +1,4 @@
-//! Fuzzes the parser of NVMe/TCP PDUs.
+//! Fuzzes the parsers of NVMe/TCP: PDUs, commands and authentication messages.
 
 #![no_main]
 
@@ -7,6 +7,7 @@ use libfuzzer_sys::fuzz_target;
 use pflex_sdc::nvme::protocol::{
     MAX_IN_CAPSULE, MAX_TRANSFER,
     pdu::{Parsed, Pdu, parse},
+    testing::check_command,
 };
 
 /// The longest header with its padding, and a data digest.
@@ -14,6 +15,9 @@ const OVERHEAD: usize = 255 + 4;
 
 fuzz_target!(|bytes: &[u8]| {
     let Some((&first, rest)) = bytes.split_first() else { return };
+    if first & 2 != 0 {
+        return rest.split_first_chunk().map_or((), |(entry, data)| check_command(*entry, data));
+    }
     let (mut input, mut framing, expects_data) = (BytesMut::from(rest), None, first & 1 != 0);
     let limit = if expects_data { MAX_TRANSFER } else { MAX_IN_CAPSULE };
     loop {

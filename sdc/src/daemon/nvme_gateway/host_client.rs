@@ -141,7 +141,7 @@ impl HostClient {
         }
         let mut backends = self.backends.write().unwrap_or_else(PoisonError::into_inner);
         backends.retain(|_, (_, unmapped)| !unmapped.is_cancelled());
-        Ok(Arc::clone(&backends.entry(id).or_insert((Arc::new(backend), ended)).0))
+        Ok(Arc::clone(&backends.entry(id).or_insert((Arc::new(backend.with_explicit_admission()), ended)).0))
     }
 }
 

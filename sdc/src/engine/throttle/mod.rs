@@ -37,15 +37,17 @@ struct State {
     pumping: bool,
 }
 
-/// Removes a throttled IO request from the QoS queue on drop, in case its future is cancelled.
+/// On drop, records a request's delay, and removes it from the QoS queue in case its future was cancelled.
 struct QueueGuard<'a> {
     throttle: &'a Throttle,
     position: QueuePosition,
+    began: Instant,
 }
 
 impl Drop for QueueGuard<'_> {
     fn drop(&mut self) {
         self.throttle.state().queue.cancel(self.position);
+        self.throttle.delayed_us.fetch_add(self.began.elapsed().as_micros() as u64, Ordering::Relaxed);
     }
 }
 
@@ -113,14 +115,12 @@ impl Throttle {
                 state.pumping = true;
                 self.runtime.spawn(Arc::clone(self).pump());
             }
-            (QueueGuard { throttle: self, position }, passed)
+            (QueueGuard { throttle: self, position, began: Instant::now() }, passed)
         };
-        let began = Instant::now();
         self.delayed.fetch_add(1, Ordering::Relaxed);
         // The throttle drops the wake-up sender unused only with the `QueueGuard`, so this wait cannot fail.
         let _ = passed.await;
         drop(queue_guard);
-        self.delayed_us.fetch_add(began.elapsed().as_micros() as u64, Ordering::Relaxed);
     }
 
     /// Returns the total number of IO requests that the IOPS or bandwidth limit has delayed.
@@ -128,7 +128,7 @@ impl Throttle {
         self.delayed.load(Ordering::Relaxed)
     }
 
-    /// Returns the total delay of all requests. A queued request is added when it is admitted.
+    /// Returns the total delay of all requests. A queued request is added when it is admitted or cancelled.
     pub fn total_delay(&self) -> Duration {
         Duration::from_micros(self.delayed_us.load(Ordering::Relaxed))
     }

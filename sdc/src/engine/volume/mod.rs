@@ -486,6 +486,10 @@ impl<G> VolumeBackend<G> {
     pub const fn admission(&self) -> &G {
         &self.admission
     }
+
+    pub(super) const fn admission_mut(&mut self) -> &mut G {
+        &mut self.admission
+    }
 }
 
 impl<G: AdmissionControl> VolumeBackend<G> {

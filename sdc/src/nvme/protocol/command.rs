@@ -167,6 +167,7 @@ impl Status {
     /// The host may retry, so that a gateway with an outdated list of hosts does not cost it the path.
     pub const INVALID_HOST: Self = Self(0x184);
     pub const AUTHENTICATION_REQUIRED: Self = Self(DO_NOT_RETRY | 0x191);
+    pub const INTERNAL_PATH_ERROR: Self = Self(0x300);
     pub const PATH_INACCESSIBLE: Self = Self(0x302);
     pub const PATH_IN_TRANSITION: Self = Self(0x303);
 }

@@ -70,10 +70,15 @@ impl Operation {
                 }
             }
         };
-        if operation.bytes_from_host().max(operation.bytes_to_host()) > MAX_TRANSFER {
+        if operation.block_bytes() > MAX_TRANSFER {
             return Err(Status::INVALID_FIELD);
         }
         Ok((operation, namespace.volume_id))
+    }
+
+    /// Returns how much of the volume's data the command transfers, in either direction.
+    pub(in crate::nvme) const fn block_bytes(&self) -> usize {
+        if let Self::Read(range) | Self::Write(range) = self { range.length.0 as usize } else { 0 }
     }
 
     pub(in crate::nvme) const fn bytes_from_host(&self) -> usize {

@@ -7,6 +7,8 @@ pub(super) mod identify;
 pub(super) mod io_command;
 pub(super) mod log_pages;
 pub mod pdu;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
 #[cfg(test)]
 mod tests;
 

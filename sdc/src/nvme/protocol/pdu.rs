@@ -1,6 +1,6 @@
 //! The PDUs of the TCP transport: a parser for those of the host, and an encoder for those of the controller.
 
-use bytes::{Bytes, BytesMut};
+use bytes::{Buf as _, Bytes, BytesMut};
 
 use super::{
     MAX_IN_CAPSULE, MAX_TRANSFER,
@@ -149,6 +149,12 @@ pub fn parse(input: &mut BytesMut, framing: Option<Framing>, expects_data: bool)
     }
     if input.len() < length {
         return Ok(Parsed::Incomplete(length));
+    }
+    if kind == COMMAND && data.is_empty() {
+        // Most commands have no data, and need no reference to the input.
+        let command = Command(field(input, COMMON_HEADER));
+        input.advance(length);
+        return Ok(Parsed::Pdu(Pdu::Command(command, Data { bytes: Bytes::new(), is_intact: true })));
     }
     let pdu = input.split_to(length).freeze();
     let is_intact = data.end == length || u32_at(&pdu, data.end) == crc32c::crc32c(&pdu[data.clone()]);

@@ -1,20 +1,12 @@
 use bytes::BytesMut;
-use pflex_proto::{
-    ids::ClusterId,
-    pb::{HostNamespace, HostSecrets},
-};
+use pflex_proto::ids::ClusterId;
 use proptest::{collection::vec, prelude::*};
 
 use super::{
-    chap::Exchange,
-    command::{Command, Connect},
-    identify::{self, Identity},
-    io_command::{self, Operation},
+    command::Command,
     pdu::{Data, Framing, Parsed, Pdu, Violation, parse},
     *,
 };
-
-const SIZE: u64 = 4 << 20;
 
 fn capsule(framing: Framing, command: [u8; 64], data: &[u8]) -> Vec<u8> {
     let digest = |bytes: &[u8], is_on: bool| crc32c::crc32c(bytes).to_le_bytes()[..4 * usize::from(is_on)].to_vec();
@@ -34,10 +26,6 @@ fn framings() -> impl Strategy<Value = Framing> {
 /// Mostly small bytes, so that opcodes, lengths and ids are often valid.
 fn bytes(length: impl Into<proptest::collection::SizeRange>) -> impl Strategy<Value = Vec<u8>> {
     vec(prop_oneof![12 => Just(0), 3 => 0..10_u8, 1 => any::<u8>()], length)
-}
-
-fn namespaces() -> [HostNamespace; 1] {
-    [HostNamespace { id: 1, volume_id: 7, size_bytes: SIZE, ..Default::default() }]
 }
 
 proptest! {
@@ -82,29 +70,20 @@ proptest! {
     #[test]
     fn a_valid_operation_stays_inside_its_namespace(mut entry in bytes(64), ranges in bytes(0..64)) {
         put(&mut entry, 4, 1_u32.to_le_bytes());
-        let mut used = io_command::deallocated_ranges(&ranges, SIZE).unwrap_or_default();
-        if let Ok((Operation::Read(range) | Operation::Write(range) | Operation::WriteZeroes { range, .. }, _)) =
-            Operation::parse(&Command(field(&entry, 0)), &namespaces())
-        {
-            used.push(range);
-        }
-        prop_assert!(used.iter().all(|range| range.length.0 > 0 && range.end().0 <= SIZE));
+        testing::check_command(field(&entry, 0), &ranges);
     }
 
     #[test]
     fn arbitrary_admin_commands_and_messages_get_bounded_answers(entry in bytes(64), data in bytes(0..1100)) {
-        let (command, namespaces) = (Command(field(&entry, 0)), namespaces());
-        let identity = Identity { cluster: ClusterId::default(), controller: 1, subsystem_nqn: "s", namespaces: &namespaces };
-        prop_assert!(identity.identify(&command).map_or(true, |data| data.len() == 4096));
-        prop_assert!(log_pages::requested_part(&command, data.clone()).map_or(true, |part| part.len() <= MAX_TRANSFER));
-        let secrets = &HostSecrets::default();
-        let mut exchange =
-            Exchange { secrets, host_nqn: "h", subsystem_nqn: "s", challenge: [1; 32], sequence: 1, transaction: 0 };
-        prop_assert!(exchange.verify(&[&[1, 2], &data[..]].concat()).is_err());
-        prop_assert!(exchange.challenge(&data).map_or(true, |challenge| challenge.len() == 48));
-        let connect = Connect::parse(&command, &Data { bytes: data.into(), is_intact: true });
-        prop_assert!(connect.map_or(true, |connect| connect.entries > 0));
+        testing::check_command(field(&entry, 0), &data);
     }
+}
+
+#[test]
+fn more_changed_namespaces_than_the_page_holds_are_reported_as_all() {
+    let page = |count| log_pages::changed_namespaces(&(1..=count).collect());
+    assert_eq!((page(1_024).len(), u32_at(&page(1_024), 4092)), (4096, 1_024));
+    assert_eq!(page(1_025), [0xff; 4]);
 }
 
 #[test]

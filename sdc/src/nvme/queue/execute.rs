@@ -11,8 +11,10 @@ use crate::{
     daemon::HostClient,
     engine::qos_and_stats_backend::MeteredBackend,
     nvme::{
+        buffers::{Buffers, Reservation},
         path::Path,
         protocol::{
+            MAX_IN_CAPSULE,
             command::Status,
             io_command::{self, Operation},
         },
@@ -55,6 +57,22 @@ impl OpenVolume {
         }
         // Another gateway may have the volume's key, or a newer map.
         Err(Status::PATH_IN_TRANSITION)
+    }
+
+    /// Whether the operation must pass [`Self::admit`] before it runs.
+    pub(super) fn needs_admission(&self, operation: Operation) -> bool {
+        operation.block_bytes() > MAX_IN_CAPSULE || self.backend.is_limited()
+    }
+
+    /// Waits for the mapping's limits, and only then for memory, so that throttled commands hold none. Cancel-safe.
+    pub(super) async fn admit(&self, operation: Operation, buffers: &Buffers) -> Result<Option<Reservation>, Status> {
+        let (bytes, writes) = (operation.block_bytes(), matches!(operation, Operation::Write(_)));
+        self.backend.admit(bytes as u64).await.map_err(|error| status_of(&self.client, self.id, &error))?;
+        // Unmapping lifts the limits. The released writes must not transfer their data only to fail.
+        if self.client.backend(self.id).is_none() {
+            return Err(Status::INTERNAL_PATH_ERROR);
+        }
+        Ok(if bytes > MAX_IN_CAPSULE { Some(buffers.reserve(self.id, writes, bytes as u32).await) } else { None })
     }
 
     pub(super) async fn run(&self, operation: Operation, data: Bytes) -> Result<Payload, Status> {

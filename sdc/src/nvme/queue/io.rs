@@ -1,7 +1,8 @@
 //! An IO queue: a single task that reads commands, runs them concurrently and sends their completions in batches.
 //!
-//! The queue's size bounds the commands, and with them the data in capsules. A larger command first waits for its share
-//! of the controller's memory. Reading stops only while the host does not take its output.
+//! The queue's size bounds the commands, and with them the data in capsules. A command first waits for its volume's
+//! limits, and a larger one for its share of the controller's memory. Reading stops only while the host does not take
+//! its output.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -24,13 +25,12 @@ use crate::{
         buffers::Reservation,
         controller::Controller,
         protocol::{
-            MAX_IN_CAPSULE,
             command::{Command, Status},
             io_command::Operation,
             pdu::{self, Data, DataHeader, Parsed, Pdu, Violation},
         },
     },
-    socket_read_and_writev::poll_fill,
+    socket_read_and_writev::{READ_SIZE, poll_fill, poll_fill_before_large},
 };
 
 /// No more commands are read while this much output is unsent.
@@ -43,6 +43,8 @@ struct Request {
     operation: Operation,
     /// `None` while the host has yet to send it.
     data: Option<Bytes>,
+    /// Whether it has waited for its volume's limits and for its memory.
+    is_admitted: bool,
     memory: Option<Reservation>,
 }
 
@@ -104,21 +106,15 @@ pub(super) async fn run(wire: &mut Wire, controller: &Controller, busy_poll: Dur
     .await
 }
 
-/// Reserves a request's memory and runs it. The outcome is `None` if the request lacks its data.
+/// Admits a request and runs it. The outcome is `None` if the request lacks its data.
 async fn advance(
     controller: &Controller,
     mut request: Request,
     volume: Option<Arc<OpenVolume>>,
 ) -> (Request, Option<Result<Payload, Status>>) {
-    let bytes = request.operation.bytes_from_host().max(request.operation.bytes_to_host());
-    if bytes > MAX_IN_CAPSULE && request.memory.is_none() {
-        let writes = request.operation.bytes_to_host() == 0;
-        request.memory = Some(controller.buffers.reserve(request.volume, writes, bytes as u32).await);
-    }
-    let Some(data) = request.data.take() else { return (request, None) };
     #[cfg(feature = "planted-bugs")]
-    if crate::nvme::planted_bugs::has_no_fencing() {
-        let (id, operation, data) = (request.volume, request.operation, &data);
+    if let Some(data) = request.data.as_ref().filter(|_| crate::nvme::planted_bugs::has_no_fencing()) {
+        let (id, operation) = (request.volume, request.operation);
         let attempt =
             || async move { OpenVolume::open(&controller.path, id).await?.run(operation, data.clone()).await };
         let outcome = Box::pin(crate::nvme::planted_bugs::retry_path_errors(attempt)).await;
@@ -131,6 +127,13 @@ async fn advance(
             Err(status) => return (request, Some(Err(status))),
         },
     };
+    if !request.is_admitted && volume.needs_admission(request.operation) {
+        match Box::pin(controller.backlog.wait(volume.admit(request.operation, &controller.buffers))).await {
+            Ok(memory) => (request.is_admitted, request.memory) = (true, memory),
+            Err(status) => return (request, Some(Err(status))),
+        }
+    }
+    let Some(data) = request.data.take() else { return (request, None) };
     let outcome = volume.run(request.operation, data).await;
     (request, Some(outcome))
 }
@@ -142,7 +145,9 @@ impl IoQueue<'_> {
         if output.len() > MAX_OUTPUT {
             return Ok(false);
         }
-        match poll_fill(Pin::new(stream), context, input, self.needed)? {
+        let expects_large = self.transfers.values().any(|it| it.request.operation.bytes_from_host() >= READ_SIZE);
+        let fill = if expects_large { poll_fill_before_large } else { poll_fill };
+        match fill(Pin::new(stream), context, input, self.needed)? {
             Poll::Ready(0) => Err(Error::Socket(std::io::ErrorKind::UnexpectedEof.into())),
             read => Ok(read.is_ready()),
         }
@@ -191,7 +196,7 @@ impl IoQueue<'_> {
             (length, _) if command.data_length() != length => return Err(Status::SGL_LENGTH),
             _ => Some(command.data_in_capsule(capsule)?),
         };
-        Ok(Request { id: command.id(), volume: VolumeId(volume), operation, data, memory: None })
+        Ok(Request { id: command.id(), volume: VolumeId(volume), operation, data, is_admitted: false, memory: None })
     }
 
     fn ask_for_data(&mut self, request: Request) -> Result<(), Violation> {

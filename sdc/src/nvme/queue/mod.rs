@@ -102,6 +102,7 @@ async fn run(target: &Target, wire: &mut Wire, slot: ConnectionSlot) -> Result<(
         let host = controller.host().id.into();
         let serving = controller.path.run(host, || target.clients.claim(host));
         target.draining.run_until_cancelled(serving).await;
+        controller.backlog.return_all();
         controller.path.drain().await;
     };
     let outcome = tokio::select! {
