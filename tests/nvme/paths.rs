@@ -11,6 +11,7 @@ use crate::{
         Cluster,
         io::{MIB, TIMEOUT, block, eventually, wait_for_json},
         second_pool::add_pool,
+        stderr,
     },
 };
 
@@ -114,14 +115,22 @@ fn io_continues_on_the_other_path_when_a_gateway_is_killed_stopped_or_disabled()
     println!("the pause after the kill was {:?}", killed.elapsed());
     second.io.write(1, 0, &block(2)).unwrap();
     wait_for_json(cluster, "gateway list", |rows| !rows[0]["problem"].is_null());
-    assert!(cluster.expect(8, "status --check").contains("gateway sdc1"));
+    let status = cluster.expect(8, "status --check");
+    assert!(status.contains("gateway sdc1") && !status.contains("only path"), "{status}");
+    assert!(stderr(&cluster.run("sdc stats sdc1 -o table", &[])).contains("no statistics"));
     for (object, is_named) in [("cluster", true), ("sdc1", true), ("sdc2", false)] {
         let explanation = cluster.expect(0, &format!("why {object} -o table"));
         assert_eq!(explanation.contains("gateway sdc1: it does not report"), is_named, "{explanation}");
     }
 
     let _restarted = cluster.start_daemon("sdc1");
+    let only_path = "its only path is gateway sdc2";
+    wait_for_json(cluster, "status", |status| status["health"] == "ok" && status.to_string().contains(only_path));
+    for words in ["status", "why web", "host list"] {
+        assert!(cluster.expect(0, &format!("{words} -o table")).contains(only_path), "{words}");
+    }
     first = fabric.connect(1);
+    wait_for_json(cluster, "host show web", |host| host["problem"].is_null());
     eventually("the notices of the claim have arrived", || (ana_state(&second) == 1).then_some(()));
     second.events.try_iter().for_each(drop);
     cluster.signal("sdc2", Signal::TERM);

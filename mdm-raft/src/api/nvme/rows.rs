@@ -24,17 +24,32 @@ use crate::{
 const SILENCE: Duration = Duration::from_secs(5);
 const RECHECK: Duration = Duration::from_millis(50);
 
-/// A gateway's row, and the ids of its connected hosts.
-type GatewayView = (pb::NvmeGateway, BTreeSet<u32>);
+/// A gateway as the leader sees it.
+struct GatewayView {
+    row: pb::NvmeGateway,
+    /// The ids of its connected hosts.
+    hosts: BTreeSet<u32>,
+    /// Whether it has reported to this leader, and without a problem.
+    is_working: bool,
+}
 
 impl Api {
     pub(in crate::api) fn add_nvme_reasons(&self, reasons: &mut Vec<pb::Reason>) {
-        let warning = |name: &str, why| pb::Reason { object: name.to_owned(), severity: "warning".to_owned(), why };
+        let mut add =
+            |severity: &str, object, why| reasons.push(pb::Reason { object, severity: severity.to_owned(), why });
         self.read_local(|state| {
-            let failing = self.gateway_rows(state).into_iter().filter(|row| !row.problem.is_empty());
-            reasons.extend(failing.map(|row| warning(&format!("gateway {}", row.client), row.problem)));
-            let problems = state.all_hosts().filter_map(|(sdc, host)| Some((sdc, host_problem(state, sdc, host)?)));
-            reasons.extend(problems.map(|(sdc, why)| warning(&format!("host {}", sdc.name), why)));
+            let gateways = self.gateway_views(state);
+            for GatewayView { row, .. } in gateways.iter().filter(|gateway| !gateway.row.problem.is_empty()) {
+                add("warning", format!("gateway {}", row.client), row.problem.clone());
+            }
+            for (sdc, host) in state.all_hosts() {
+                if let Some(why) = host_problem(state, sdc, host) {
+                    add("warning", format!("host {}", sdc.name), why);
+                } else if let Some(why) = missing_path(&gateways, sdc, host) {
+                    // The cluster itself is healthy, and a single path may be the choice of the host's owner.
+                    add("info", format!("host {}", sdc.name), why);
+                }
+            }
         });
     }
 
@@ -67,14 +82,14 @@ impl Api {
     }
 
     pub(super) fn gateway_rows(&self, state: &State) -> Vec<pb::NvmeGateway> {
-        self.gateway_views(state).into_iter().map(|(row, _)| row).collect()
+        self.gateway_views(state).into_iter().map(|gateway| gateway.row).collect()
     }
 
     /// Returns the host with this name, or all hosts if it is empty.
     pub(super) fn host_rows(&self, state: &State, name: &str) -> Vec<pb::NvmeHost> {
         let gateways = self.gateway_views(state);
         let row = |(sdc, host): (&Sdc, &NvmeHost)| {
-            let connected = gateways.iter().filter(|(_, hosts)| hosts.contains(&sdc.id.get())).map(|(row, _)| row);
+            let connected = gateways.iter().filter(|it| it.hosts.contains(&sdc.id.get())).map(|it| &it.row);
             let claimant = host.claim.as_ref().map(|claim| claim.gateway_id);
             let active = connected.clone().find(|row| Some(row.sdc_id) == claimant);
             let with_name = |namespace: pb::HostNamespace| pb::HostNamespace {
@@ -82,6 +97,7 @@ impl Api {
                 ..namespace
             };
             let revoked = (!sdc.approved).then(|| format!("it is revoked; run `pflex sdc approve {}`", sdc.name));
+            let problem = revoked.or_else(|| host_problem(state, sdc, host));
             pb::NvmeHost {
                 id: sdc.id.get(),
                 name: sdc.name.clone(),
@@ -90,7 +106,7 @@ impl Api {
                 namespaces: namespaces(state, sdc.id, host).map(with_name).collect(),
                 connected_gateways: connected.map(|row| row.client.clone()).collect(),
                 active_gateway: active.map(|row| row.client.clone()).unwrap_or_default(),
-                problem: revoked.or_else(|| host_problem(state, sdc, host)).unwrap_or_default(),
+                problem: problem.or_else(|| missing_path(&gateways, sdc, host)).unwrap_or_default(),
             }
         };
         state.all_hosts().filter(|(sdc, _)| name.is_empty() || sdc.name == name).map(row).collect()
@@ -117,7 +133,9 @@ impl Api {
             } else {
                 (report.connected_hosts.clone(), report.problem.clone())
             };
-            (pb::NvmeGateway { connected_hosts: hosts.len() as u32, problem, ..gateway_row(sdc, gateway) }, hosts)
+            let is_working = !report.is_awaited && problem.is_empty();
+            let row = pb::NvmeGateway { connected_hosts: hosts.len() as u32, problem, ..gateway_row(sdc, gateway) };
+            GatewayView { row, hosts, is_working }
         };
         state.all_gateways().map(view).collect()
     }
@@ -161,4 +179,16 @@ pub(super) fn host_problem(state: &State, sdc: &Sdc, host: &NvmeHost) -> Option<
     let remedy = format!("run `pflex host set {} --new-secrets`", sdc.name);
     (host.requires_authentication && state.host_keys(sdc.id).is_none())
         .then(|| format!("its secrets were not restored with the metadata; {remedy}"))
+}
+
+/// Describes a host with volumes that has one path, although another gateway works.
+fn missing_path(gateways: &[GatewayView], sdc: &Sdc, host: &NvmeHost) -> Option<String> {
+    let (connected, others): (Vec<_>, Vec<_>) = gateways.iter().partition(|it| it.hosts.contains(&sdc.id.get()));
+    let [only] = connected[..] else { return None };
+    (!host.namespaces.is_empty() && others.iter().any(|gateway| gateway.is_working)).then(|| {
+        format!(
+            "its only path is gateway {}; run the output of `pflex host connect-command {}` on the host",
+            only.row.client, sdc.name
+        )
+    })
 }
