@@ -1,6 +1,7 @@
 //! A host whose queues hold far more than its limits admit within its timeout.
 
 use pflex_jepsen::nvme::Command;
+use rustix::process::Signal;
 
 use crate::{
     fabric::{Fabric, retrying},
@@ -46,4 +47,9 @@ fn throttled_commands_return_to_the_host_unexecuted_and_do_not_delay_other_volum
     path.io.read(1, 0, 4096).unwrap();
     cluster.expect(0, "volume unmap b web");
     assert_eq!(path.io.complete().unwrap().status, 0x300, "a write to an unmapped volume has started");
+
+    path.io.submit(write(4, 0), &data).unwrap();
+    path.io.read(1, 0, 4096).unwrap();
+    cluster.signal("sdc1", Signal::TERM);
+    assert_eq!(path.io.complete().unwrap().status, 0x300, "a stopping gateway returns its throttled commands");
 }
