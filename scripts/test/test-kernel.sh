@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Runs the scenario of attach/run.py in virtual machines: the nbd driver on Linux 6.1, and ublk on Linux 6.12.
-# The driver `nvme` runs attach/nvme.py on Linux 6.12.
+# The driver `nvme` runs attach/nvme.py on Linux 6.12. If it is the only driver, that script gets the arguments.
 # usage: test-kernel.sh [DRIVER...] [ARGUMENTS OF run.py...]      KERNEL=LINUX-IMAGE.deb replaces both kernels
 set -euo pipefail
 . "$(dirname "$0")/../lib/lib.sh"
@@ -23,6 +23,7 @@ for driver in "${drivers[@]}"; do
   kernel=${KERNEL:-${XDG_CACHE_HOME:-$HOME/.cache}/pflex/kernels/linux-$series.deb}
   status=0 test=(run.py "$driver" "${arguments[@]}")
   [ "$driver" != nvme ] || test=(nvme.py)
+  [ "${drivers[*]}" != nvme ] || test+=("${arguments[@]}")
   # The namespace has only a loopback, so the guest can reach the test's cluster and nothing else.
   unshare --net "$root/scripts/test/attach/${test[0]}" --kernel "$kernel" "${test[@]:1}" || status=$?
   case $status in 0) ;; 1) failed+=("$driver") ;; *) exit "$status" ;; esac
