@@ -257,7 +257,8 @@ bench-nbd: setup rocksdb ## the NBD server alone, backed by memory, compared wit
 
 bench-nvme: setup build ## NVMe/TCP compared with NBD, and the pause when a gateway is killed
 	@cargo build --locked --profile $(PROFILE) --package pflex --package pflex-jepsen --bin bench-nvme \
-	  --config profile.$(PROFILE).package.pflex-jepsen.opt-level=3
+	  --config profile.$(PROFILE).package.pflex-jepsen.opt-level=3 \
+	  --config profile.$(PROFILE).package.pflex-jepsen.codegen-units=1
 	@scripts/bench/bench-nvme.sh $(ARGS)
 
 bench-tls: setup build ## cost of encrypting data between hosts (root)

@@ -19,6 +19,7 @@ use rustix::process::{Pid, Signal, kill_process};
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
 const MIB: usize = 1 << 20;
+const TIMEOUT: Duration = Duration::from_secs(120);
 /// Whether a job writes, its block size and its queue depth.
 const JOBS: [(bool, usize, usize); 6] =
     [(true, 4096, 1), (true, 4096, 32), (false, 4096, 1), (false, 4096, 32), (true, MIB, 4), (false, MIB, 4)];
@@ -84,11 +85,13 @@ impl Initiator for Controller {
 
 fn main() -> Result<()> {
     let args = Args::parse();
-    let mut nbd = NbdClient::open(args.nbd, &args.volume, Duration::from_secs(120))?;
+    let mut nbd = NbdClient::open(args.nbd, &args.volume, TIMEOUT)?;
     let host = Host { nqn: args.nqn, ..Host::default() };
     let (subsystem, _) = nvme::discover(args.gateways[0], &host)?.pop().ok_or("the discovery log is empty")?;
     let mut nvme = Controller::connect(args.gateways[0], &host, &subsystem)?;
     let mut standby = Controller::connect(args.gateways[1], &host, &subsystem)?;
+    wait_for_namespace(&nvme)?;
+    wait_for_namespace(&standby)?;
     // As Linux does.
     nvme.io.data_pdu = MIB;
     let (size, data) = (nbd.size(), Vec::from_iter(std::iter::repeat_with(rand::random::<u8>).take(MIB)));
@@ -139,6 +142,18 @@ fn main() -> Result<()> {
     while nvme.io.write(1, 0, &data[..4096]).is_ok() {}
     standby.io.write(1, 0, &data[..4096])?;
     println!("\nThe pause after the gateway was killed: {} ms", killed.elapsed().as_millis());
+    Ok(())
+}
+
+/// A gateway learns of a mapping shortly after `volume map` has returned.
+fn wait_for_namespace(controller: &Controller) -> Result<()> {
+    let deadline = Instant::now() + TIMEOUT;
+    while controller.admin(Command::identify(2, 0))?.data[..4] == [0; 4] {
+        if Instant::now() > deadline {
+            return Err("the host has no namespace".into());
+        }
+        std::thread::sleep(Duration::from_millis(10));
+    }
     Ok(())
 }
 
