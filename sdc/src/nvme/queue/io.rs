@@ -66,15 +66,18 @@ struct IoQueue<'a> {
     /// The memory of the reads in the output, each with the value of `sent` at which it is free.
     unsent: VecDeque<(u64, Reservation)>,
     sent: u64,
-    /// For the next command, and for the reply to the only running one.
+    /// For the next command, and for an awaited reply: that of the only running command, or the data after an R2T.
     busy_polls: [BusyPoll; 2],
+    /// Whether one of `busy_polls` is timing a wait. Otherwise the clock is not read.
+    is_waiting: bool,
 }
 
 pub(super) async fn run(wire: &mut Wire, controller: &Controller, busy_poll: Duration) -> Result<(), Error> {
     let busy_polls = [busy_poll, busy_poll.saturating_mul(REPLY_POLL_FACTOR)].map(BusyPoll::new);
-    let (transfers, unsent) = Default::default();
+    let (transfers, unsent, is_waiting) = Default::default();
     let host = controller.host();
-    let mut queue = IoQueue { wire, host, needed: 0, outstanding: 0, transfers, unsent, sent: 0, busy_polls };
+    let mut queue =
+        IoQueue { wire, host, needed: 0, outstanding: 0, transfers, unsent, sent: 0, busy_polls, is_waiting };
     let mut running = FuturesUnordered::new();
     poll_fn(|context| {
         loop {
@@ -86,7 +89,9 @@ pub(super) async fn run(wire: &mut Wire, controller: &Controller, busy_poll: Dur
                     if volume.as_ref().is_none_or(|volume| volume.id != request.volume) {
                         volume = OpenVolume::find(&controller.path, request.volume);
                     }
-                    running.push(advance(controller, request, volume.clone()));
+                    // Built in its box, because `push` would copy the future's kilobytes several times.
+                    let future = Box::write(Box::new_uninit(), advance(controller, request, volume.clone()));
+                    running.push(Box::into_pin(future));
                 }
             }
             while let Poll::Ready(Some((request, outcome))) = Pin::new(&mut running).poll_next(context) {
@@ -266,19 +271,23 @@ impl IoQueue<'_> {
         Ok(output.len() < before)
     }
 
-    /// Polls instead of sleeping while at most one command runs. With more, that would take the CPU from other threads.
+    /// Polls instead of sleeping while at most one command runs, or while a write waits for its data. Otherwise that
+    /// would only take the CPU from other threads.
     fn busy_poll(&mut self, context: &mut Context<'_>, has_progressed: bool) {
-        if !self.busy_polls[0].is_enabled() {
+        if has_progressed {
+            if std::mem::take(&mut self.is_waiting) {
+                let now = MonotonicTime::now();
+                self.busy_polls.iter_mut().for_each(|poll| poll.record_work(now));
+            }
             return;
         }
-        let now = MonotonicTime::now();
-        if has_progressed {
-            self.busy_polls.iter_mut().for_each(|poll| poll.record_work(now));
-        } else if let Some(poll) = self.busy_polls.get_mut(usize::from(self.outstanding))
-            && self.wire.output.len() == 0
-            && poll.should_poll(now)
-        {
-            poll.poll_again(context);
+        let is_reply_near = self.outstanding == 1 || !self.transfers.is_empty();
+        let poll = &mut self.busy_polls[usize::from(is_reply_near)];
+        if (is_reply_near || self.outstanding == 0) && poll.is_enabled() && self.wire.output.len() == 0 {
+            self.is_waiting = true;
+            if poll.should_poll(MonotonicTime::now()) {
+                poll.poll_again(context);
+            }
         }
     }
 }
