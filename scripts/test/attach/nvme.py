@@ -254,6 +254,7 @@ class Guest:
         attempt("nvme", "connect-all")
         wait_for("the same namespace", lambda: self.identifiers() == before)
         self.cluster.restart("gateway1")
+        wait_for("the status to name the host", lambda: "only path is gateway" in self.cluster.pflex("status"), 0.5)
 
         def add_path() -> bool:
             attempt(*connection["command"].split())
@@ -261,6 +262,7 @@ class Guest:
 
         wait_for("the missed gateway", add_path, 1)
         self.wait_for_both_paths()
+        require(not self.host()["problem"], "the host has both paths, but still a problem")
         timeouts = [file.read_text().strip() for file in Path("/sys/class/nvme").glob("*/ctrl_loss_tmo")]
         require(timeouts == ["off", "off"], f"the host would give up its paths: {timeouts}")
         run("nvme", "disconnect-all")
