@@ -118,15 +118,19 @@ fn io_continues_on_the_other_path_when_a_gateway_is_killed_stopped_or_disabled()
     let status = cluster.expect(8, "status --check");
     assert!(status.contains("gateway sdc1") && !status.contains("only path"), "{status}");
     assert!(stderr(&cluster.run("sdc stats sdc1 -o table", &[])).contains("no statistics"));
-    for (object, is_named) in [("cluster", true), ("sdc1", true), ("sdc2", false)] {
+    for (object, is_named) in [("cluster", true), ("sdc1", true), ("gateway sdc1", true), ("sdc2", false)] {
         let explanation = cluster.expect(0, &format!("why {object} -o table"));
         assert_eq!(explanation.contains("gateway sdc1: it does not report"), is_named, "{explanation}");
+    }
+
+    for object in ["host sdc1", "gateway web"] {
+        cluster.expect(3, &format!("why {object}"));
     }
 
     let _restarted = cluster.start_daemon("sdc1");
     let only_path = "its only path is gateway sdc2";
     wait_for_json(cluster, "status", |status| status["health"] == "ok" && status.to_string().contains(only_path));
-    for words in ["status", "why web", "host list"] {
+    for words in ["status", "why host web", "host list"] {
         assert!(cluster.expect(0, &format!("{words} -o table")).contains(only_path), "{words}");
     }
     first = fabric.connect(1);

@@ -187,7 +187,8 @@ fn missing_path(gateways: &[GatewayView], sdc: &Sdc, host: &NvmeHost) -> Option<
     let [only] = connected[..] else { return None };
     (!host.namespaces.is_empty() && others.iter().any(|gateway| gateway.is_working)).then(|| {
         format!(
-            "its only path is gateway {}; run the output of `pflex host connect-command {}` on the host",
+            "its only path is gateway {}; if it does not reconnect, run the output of `pflex host connect-command {}` \
+             on it",
             only.row.client, sdc.name
         )
     })

@@ -82,7 +82,7 @@ impl State {
             .causes
             .extend(unreachable.map(|(_, one)| cause(format!("it {}", self.describe_unreachable(one, now)))));
         let volumes = self.user_mappings().filter(|mapping| mapping.sdc == sdc.id).count();
-        explanation.causes.push(cause(format!("{volumes} volumes are mapped to it")));
+        explanation.causes.push(cause(format!("mapped volumes: {volumes}")));
         explanation
     }
 

@@ -71,8 +71,13 @@ impl State {
         if asks("sds") {
             found.extend(self.sds_by_name(name).map(|sds| self.why_sds(sds, now)));
         }
-        if asks("sdc") {
-            found.extend(self.sdc_by_name(name).map(|sdc| self.why_sdc(sdc, now)));
+        // The status names a client by its NVMe role.
+        if let Some(sdc) = self.sdc_by_name(name)
+            && (asks("sdc")
+                || (asks("host") && sdc.nvme_host.is_some())
+                || (asks("gateway") && sdc.nvme_gateway.is_some()))
+        {
+            found.push(self.why_sdc(sdc, now));
         }
         if asks("domain") {
             found.extend(self.domain_by_name(name).map(|domain| Explanation {
