@@ -104,6 +104,9 @@ impl State {
             found.push(self.why_pg(pg, now));
         }
         if asks("mdm") || asks("mgmt") {
+            // The status names an MDM by its member number.
+            let is_number = noun == Some("mdm") && name.parse::<u64>().is_ok();
+            let name = if is_number { format!("mdm{name}") } else { name.to_owned() };
             let named = self.all_nodes().filter(|node| node.name == name && asks(&node.component.kind.to_string()));
             found.extend(named.map(|node| self.why_component(node.component, &node.name)));
         }
