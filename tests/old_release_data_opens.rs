@@ -51,8 +51,13 @@ fn upgrades_from_the_first_release_with_snapshots() {
 }
 
 #[test]
-fn upgrades_from_the_last_release() {
+fn upgrades_from_the_last_release_without_a_chunk_index() {
     check_upgrade("3dc1708", 4_261, "ada\n", "0.3.0");
+}
+
+#[test]
+fn upgrades_from_the_last_release() {
+    check_upgrade("b1f8cd7", 4_231, "ada\n", "0.4.0");
 }
 
 struct Sample {

@@ -16,7 +16,7 @@ from process import attempt, require, run
 from release import IMAGE, ROOT, SMALL, Release
 from workload import Pod, claim
 
-PREVIOUS_COMMIT = "3dc1708"
+PREVIOUS_COMMIT = "b1f8cd7"
 # How long to watch for something that must not happen. The operator acts within a few seconds.
 WATCH_SECONDS = 20
 
@@ -167,7 +167,8 @@ def old_chart(main: Release) -> str:
     with tempfile.TemporaryDirectory() as directory:
         run("git", "-C", ROOT, "archive", f"--output={directory}/chart.tar", f"{PREVIOUS_COMMIT}:deploy/helm/pflex")
         run("tar", "-xf", f"{directory}/chart.tar", "-C", directory)
-        release.helm("install", values, chart=Path(directory))
+        by_hand: Object = {"operator": {"enabled": False}, "csi": {"enabled": False}}
+        release.helm("install", values | by_hand, chart=Path(directory))
     kube.wait_ready("Pod", "old-mdm-0")
     members = ["mdm:old-mdm-1", "mdm:old-mdm-2", "sdc:old-sdc-0", *(f"sds:old-sds-{index}" for index in range(3))]
     script = 'kubectl exec old-mdm-0 -- pflex-container secret old-join "$@" | kubectl apply -f -'
