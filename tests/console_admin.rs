@@ -231,6 +231,8 @@ fn pools(site: &Site) {
     assert_eq!(site.filled_in("pools/set-rebuild-policy", "mode"), "limit");
     assert_eq!(site.filled_in("pools/set-rebuild-policy", "rate"), "64MiB");
     site.check_page("pool");
+    site.submit(page, "pools/set-min-in-sync", &[("min_in_sync", "3")], "from 1 to the number of copies");
+    site.submit(page, "pools/set-min-in-sync", &[("min_in_sync", "1")], "replicas of pool fast is 1.");
     site.submit(page, "pools/set-copies", &[("copies", "1")], "discards replicas");
     assert_eq!(site.json("pool show fast")["copies"], 2);
     site.submit(page, "pools/set-copies", &[("copies", "1"), ("again", "fast")], "Pool fast keeps 1 copy.");

@@ -80,6 +80,46 @@ fn failed_disks_and_servers_are_rebuilt_on_the_remaining_ones() {
     expect_static_data(&mut reader, STATIC_CHUNKS);
 }
 
+#[test]
+fn writes_wait_below_the_minimum_until_a_replica_returns_or_the_minimum_is_lowered() {
+    let cluster = Cluster::start_with("--mdm 1 --sds 3 --sdc 1");
+    cluster.expect(0, "settings set readmission.most_ms=0");
+    let advice = stderr(&cluster.run("pool set-copies default 3 --wait", &[]));
+    assert!(advice.contains("`pflex pool set-min-in-sync default 2`"), "{advice}");
+    assert_eq!(cluster.json("pool set-min-in-sync default 2 -o json")["min_in_sync"], 2);
+    cluster.kill("sds3");
+    let mut reader = disk(&cluster);
+    reader.write(0, &block(1), false).expect("two replicas are enough");
+    cluster.expect(0, "settings set health.stale_ms=10000");
+
+    // Returns once the client reports that the write waits.
+    let start_waiting_write = |stamp| {
+        wait_for_json(&cluster, "pool show default", |pool| pool["pgs_below_min_in_sync"] == pool["pgs"]);
+        let mut disk = disk(&cluster);
+        let writer = std::thread::spawn(move || disk.write(0, &block(stamp), false).expect("the write only waits"));
+        wait_for_json(&cluster, "status", |status| {
+            assert!(!writer.is_finished(), "a write was acknowledged with one replica");
+            let reasons = status["reasons"].to_string();
+            reasons.contains("has waited") && reasons.contains("`pflex pool set-min-in-sync default 1`")
+        });
+        writer
+    };
+    cluster.kill("sds2");
+    let writer = start_waiting_write(2);
+    expect_block(&mut reader, 0, 1);
+    cluster.expect(0, "snapshot create demo@waiting");
+    let returned = cluster.start_daemon("sds3");
+    writer.join().expect("the resync releases the write");
+    wait_for_json(&cluster, "status", |status| !status["reasons"].to_string().contains("has waited"));
+
+    drop(returned);
+    let writer = start_waiting_write(3);
+    expect_block(&mut reader, 0, 2);
+    cluster.expect(0, "pool set-min-in-sync default 1");
+    writer.join().expect("the override releases the write");
+    expect_block(&mut reader, 0, 3);
+}
+
 /// Adds a device to the configuration of a running server, and sends SIGHUP.
 fn add_device(cluster: &Cluster, process: &str, path: &std::path::Path) {
     let file = cluster.dir().join(process).join("config.toml");

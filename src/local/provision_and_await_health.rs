@@ -72,6 +72,7 @@ pub(super) async fn create_pool(session: &Session, servers: u32) -> Result<(), F
         name: POOL.to_owned(),
         domain: DOMAIN.to_owned(),
         copies: COPIES.min(servers),
+        min_in_sync: 1,
         pg_count: 0,
         write_policy: WritePolicy::Sync.into(),
         if_not_exists: true,

@@ -30,6 +30,7 @@ pub(crate) fn pool(pool: &Pool) -> pb::Pool {
         name: pool.name.clone(),
         domain_id: pool.domain.get(),
         copies: pool.copies,
+        min_in_sync: pool.min_in_sync,
         pg_count: pool.pg_count,
         write_policy: write_policy.into(),
         frozen: pool

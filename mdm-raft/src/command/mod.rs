@@ -16,7 +16,7 @@ pub use proto::{Command, ErrorCode, Outcome, command::Body, outcome::Result as A
 pub use resolve_id_references::PROPERTIES_VERSION;
 
 /// The newest version of the Raft command set that this MDM binary can apply.
-pub const COMMAND_VERSION: u32 = 9;
+pub const COMMAND_VERSION: u32 = 10;
 /// The command version that introduced volumes with several snapshot layers.
 pub const LAYERS_VERSION: u32 = 7;
 /// The command version that introduced user requests for snapshots, restores and shrinking.
@@ -27,6 +27,8 @@ pub const CATALOG_VERSION: u32 = 9;
 const CALENDAR_VERSION: u32 = 9;
 /// The Raft command version that gives volume mappings an identity.
 pub const MAPPING_IDENTITY_VERSION: u32 = 9;
+/// The Raft command version that introduced a pool's minimum of in-sync replicas.
+pub const MIN_IN_SYNC_VERSION: u32 = 10;
 /// The Raft command version assumed for an MDM that reports none.
 pub const FIRST_VERSION: u32 = 2;
 
@@ -44,6 +46,8 @@ impl Body {
     /// The match has no catch-all arm, so a new command does not compile until it has a version here.
     pub fn since(&self) -> u32 {
         match self {
+            Self::SetMinInSync(_) => MIN_IN_SYNC_VERSION,
+            Self::CreatePool(create) if create.min_in_sync > 1 => MIN_IN_SYNC_VERSION,
             Self::ReportCatalog(_) => CATALOG_VERSION,
             Self::RewrapKeys(_) | Self::ChangePolicy(_) | Self::SetPoolThresholds(_) | Self::SetClusterName(_) => 9,
             Self::Backup(_) | Self::Replication(_) | Self::Nvme(_) => 9,

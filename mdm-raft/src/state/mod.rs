@@ -16,6 +16,7 @@ mod auth;
 mod capacity;
 mod check;
 mod map_events;
+mod min_in_sync;
 pub mod model;
 mod name_index;
 mod nvme;

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use pflex_common::display::state_label;
+use pflex_common::display::{safety_warnings::writes_wait, state_label};
 use pflex_proto::pb::{PoolFullness, PoolRow, Reason, SdcRow, SdsRow};
 
 use super::{Finding, Severity};
@@ -222,6 +222,10 @@ fn check_redundancy(poll: &ClusterPoll, row: &PoolRow) -> Option<Finding> {
             row.pgs_unavailable
         );
         Some(finding(Rule::Unavailable, object, Severity::Critical, text))
+    } else if row.pgs_below_min_in_sync > 0 {
+        let fewest = if single > 0 { 1 } else { pool.min_in_sync.saturating_sub(1) };
+        let text = writes_wait(&pool.name, row.pgs_below_min_in_sync, pool.min_in_sync, fewest);
+        Some(finding(Rule::Unavailable, object, Severity::Critical, text))
     } else if single > 0 && pool.copies > 1 {
         let text = format!(
             "{single} of {all} placement groups have only one in-sync replica: another disk failure would lose \
@@ -374,6 +378,8 @@ mod tests {
         assert_eq!(found(&with_pool(degraded.clone())), [(Rule::Degraded, Severity::Warning)]);
         let single = ClusterPoll { single_replica_pgs: [(1, 2)].into(), ..with_pool(degraded.clone()) };
         assert_eq!(found(&single), [(Rule::Redundancy, Severity::Critical)]);
+        let waiting = PoolRow { pgs_below_min_in_sync: 1, ..degraded.clone() };
+        assert_eq!(found(&with_pool(waiting)), [(Rule::Unavailable, Severity::Critical)]);
         let gone = PoolRow { pgs_unavailable: 1, ..degraded };
         assert_eq!(found(&with_pool(gone)), [(Rule::Unavailable, Severity::Critical)]);
     }

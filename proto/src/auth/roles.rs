@@ -218,6 +218,7 @@ const TABLE: &[(RequiredAccess, &[&str])] = &[
             "Admin/DeletePool",
             "Admin/SetPgCount",
             "Admin/SetCopies",
+            "Admin/SetMinInSync",
             "Admin/SetPoolThresholds",
             "Admin/CreateSds",
             "Admin/DeleteSds",

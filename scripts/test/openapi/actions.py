@@ -158,6 +158,7 @@ def change(console: Console) -> None:
         post(f"schedules/{verb}", schedule="h")
     post("schedules/secure", schedule="h", again="h")
     post("pools/set-copies", pool="p", copies=3)
+    post("pools/set-min-in-sync", pool="p", min_in_sync=1)
     post("pools/set-pgs", pool="p", placement_groups=16)
     post("pools/set-thresholds", pool="p", filling_percent=70, nearly_full_percent=85)
     post("pools/set-rebuild-policy", pool="p", mode="limit", rate="50MiB", concurrency=2)

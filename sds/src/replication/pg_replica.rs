@@ -367,7 +367,8 @@ impl<D: Clone> Pg<D> {
         if config.epoch < base.epoch() {
             return;
         }
-        if base.config.as_ref().is_some_and(|known| known.epoch == config.epoch) {
+        if let Some(known) = base.config.as_mut().filter(|known| known.epoch == config.epoch) {
+            known.min_in_sync = config.min_in_sync;
             if let Role::Primary(primary) = &mut self.role {
                 primary.on_joiners(base, cx, joiners);
             }

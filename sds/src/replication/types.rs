@@ -57,6 +57,8 @@ pub struct CoreConfig {
     pub primary: Option<DeviceId>,
     /// The replicas that hold every acknowledged write.
     pub in_sync: Vec<Member>,
+    /// With fewer in-sync replicas no write is acknowledged (safety rule S29). May change within an epoch.
+    pub min_in_sync: u32,
     /// Changes when acknowledged but unflushed writes may have been lost; sent with each acknowledgement (safety rule
     /// S14).
     pub volatility: VolatilityId,
@@ -335,6 +337,12 @@ pub enum PgRejection {
     Opening {
         /// The new PG epoch, which the primary is not ready to serve yet.
         epoch: Epoch,
+    },
+    /// The PG has too few in-sync replicas to acknowledge a write or a FLUSH (safety rule S29).
+    #[error("the placement group has fewer than {minimum} in-sync replicas, its pool's minimum; see `pflex status`")]
+    BelowMinInSync {
+        /// The pool's minimum of in-sync replicas.
+        minimum: u32,
     },
     /// A read needs leases from all in-sync replicas, and one is missing or has expired (safety rule S5).
     #[error("the primary lacks a read lease from an in-sync replica in epoch {epoch}")]

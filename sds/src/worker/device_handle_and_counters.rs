@@ -359,6 +359,7 @@ mod stuck_tests {
             epoch: Epoch(1),
             primary: Some(own.device),
             in_sync: [&[own], others].concat(),
+            min_in_sync: 1,
             volatility: VolatilityId(1),
             writeback: false,
             forced: false,

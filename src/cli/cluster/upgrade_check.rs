@@ -170,15 +170,23 @@ fn check_processes(status: &ClusterStatus) -> (CheckOutcome, String) {
 
 fn check_pgs(status: &ClusterStatus, pools: &[Pool]) -> (CheckOutcome, String) {
     let ClusterStatus { pgs, pgs_degraded, pgs_unavailable, .. } = status;
-    let single: Vec<_> = pools.iter().filter(|pool| pool.copies == 1).map(|pool| pool.name.as_str()).collect();
+    let note = |what: &str, applies: fn(&Pool) -> bool| {
+        let names: Vec<_> = pools.iter().filter(|pool| applies(pool)).map(|pool| pool.name.as_str()).collect();
+        (!names.is_empty()).then(|| format!("{what}: {}", format_names(&names)))
+    };
+    let single = note("IO waits during each restart in pools with one copy", |pool| pool.copies == 1);
+    let strict = note("writes wait during each restart in pools that need all replicas in sync", |pool| {
+        pool.copies > 1 && pool.min_in_sync == pool.copies
+    });
+    let notes: Vec<_> = single.into_iter().chain(strict).collect();
     if pgs_degraded + pgs_unavailable > 0 {
         let counts =
             format!("of {pgs} placement groups {pgs_degraded} are degraded and {pgs_unavailable} are unavailable");
         (CheckOutcome::Wait, format!("{counts}; see `pflex pg list --unhealthy`"))
-    } else if single.is_empty() {
+    } else if notes.is_empty() {
         (CheckOutcome::Ok, format!("all {pgs} placement groups are active"))
     } else {
-        (CheckOutcome::Note, format!("IO waits during each restart in pools with one copy: {}", format_names(&single)))
+        (CheckOutcome::Note, notes.join("; "))
     }
 }
 
@@ -234,6 +242,15 @@ mod tests {
         change(&mut status);
         let findings = run_checks(&status, &[], &parse_release("0.1.0").unwrap());
         findings.iter().filter(|one| one.outcome != CheckOutcome::Ok).map(|one| (one.check, one.outcome)).collect()
+    }
+
+    #[test]
+    fn a_pool_without_a_replica_to_spare_is_noted() {
+        let outcome = |(copies, min_in_sync)| {
+            check_pgs(&ClusterStatus::default(), &[Pool { copies, min_in_sync, ..Pool::default() }]).0
+        };
+        assert_eq!([(2, 0), (2, 1), (3, 2)].map(outcome), [CheckOutcome::Ok; 3]);
+        assert_eq!([(1, 1), (2, 2), (3, 3)].map(outcome), [CheckOutcome::Note; 3]);
     }
 
     #[test]

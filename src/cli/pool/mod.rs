@@ -10,9 +10,10 @@ pub(super) mod set_copies;
 mod thresholds;
 
 use clap::{Subcommand, ValueEnum};
+use pflex_common::display::safety_warnings;
 use pflex_proto::pb::{
-    CreatePoolRequest, DeleteRequest, EntityKind, ListRequest, Pool, PoolRow, RenameKind, WritePolicy,
-    admin_client::AdminClient,
+    CreatePoolRequest, DeleteRequest, EntityKind, ListRequest, Pool, PoolRow, RenameKind, SetMinInSyncRequest,
+    WritePolicy, admin_client::AdminClient,
 };
 
 use super::{
@@ -27,7 +28,7 @@ use super::{
 };
 use crate::{
     confirm::ConfirmArgs,
-    error::Failure,
+    error::{Exit, Failure},
     mdm_client::{Session, mdm_read, mdm_write},
     output::{Record, Value},
 };
@@ -53,7 +54,8 @@ pub(super) enum Policy {
 #[derive(Subcommand, Debug)]
 pub(super) enum Verb {
     /// Create a pool.
-    #[command(after_help = "Example:\n  pflex pool create fast --domain default --copies 2")]
+    #[command(after_help = "Examples:\n  pflex pool create fast --domain default --copies 2\n  \
+                            pflex pool create safe --domain default --copies 3 --min-in-sync 2")]
     Create {
         name: String,
         /// The protection domain whose servers provide the capacity.
@@ -62,6 +64,9 @@ pub(super) enum Verb {
         /// Number of copies of the data.
         #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..=3))]
         copies: u32,
+        /// Writes wait while fewer replicas are in sync; 2 is recommended for 3 copies.
+        #[arg(long, default_value_t = 1, value_name = "REPLICAS", value_parser = clap::value_parser!(u32).range(1..))]
+        min_in_sync: u32,
         /// Number of placement groups, a power of two [default: chosen by the MDM].
         #[arg(long, value_parser = parse_power_of_two)]
         pgs: Option<u32>,
@@ -114,6 +119,15 @@ pub(super) enum Verb {
         name: String,
         #[command(flatten)]
         how: set_copies::Args,
+    },
+    /// Set how many replicas must be in sync for a write. With fewer, writes wait and reads continue.
+    #[command(after_help = "Example:\n  pflex pool set-min-in-sync default 2")]
+    SetMinInSync {
+        #[arg(add = NameKind::Pools.candidates())]
+        name: String,
+        /// From 1 to the pool's number of copies; 2 is recommended for 3 copies.
+        #[arg(value_parser = clap::value_parser!(u32).range(1..))]
+        replicas: u32,
     },
     /// Set the fill levels at which a pool is reported. `pflex pool show` shows those in effect.
     #[command(after_help = "Examples:\n  pflex pool set-thresholds fast --filling 60 --nearly-full 75\n  \
@@ -168,7 +182,7 @@ pub(super) fn parse_power_of_two(text: &str) -> Result<u32, String> {
 pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
     let session = env.session()?;
     match verb {
-        Verb::Create { name, domain, copies, pgs, write_policy, if_not_exists } => {
+        Verb::Create { name, domain, copies, min_in_sync, pgs, write_policy, if_not_exists } => {
             let what = format!("create pool {name}");
             let write_policy = match write_policy {
                 Policy::Sync => WritePolicy::Sync,
@@ -179,11 +193,16 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
                 name: name.clone(),
                 domain,
                 copies,
+                min_in_sync,
                 pg_count: pgs.unwrap_or(0),
                 write_policy: write_policy.into(),
                 if_not_exists,
             };
-            mdm_write!(session, &what, AdminClient.create_pool(request))?;
+            let pool = mdm_write!(session, &what, AdminClient.create_pool(request))?;
+            if let Some(why) = safety_warnings::min_in_sync_ignored(&pool, min_in_sync) {
+                return Err(Failure::new(Exit::Conflict, why));
+            }
+            warn_of_min_in_sync(&pool);
             generic_subcommands::print::<Pools>(env, &session, &name).await
         }
         Verb::List { view } => generic_subcommands::list::<Pools>(env, &session, &view).await,
@@ -199,6 +218,12 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             set_copies::run(env, &session, &name, how).await?;
             generic_subcommands::print::<Pools>(env, &session, &name).await
         }
+        Verb::SetMinInSync { name, replicas } => {
+            let what = format!("set the minimum of in-sync replicas of pool {name}");
+            let request = SetMinInSyncRequest { request: None, pool: name.clone(), min_in_sync: replicas };
+            warn_of_min_in_sync(&mdm_write!(session, &what, AdminClient.set_min_in_sync(request))?);
+            generic_subcommands::print::<Pools>(env, &session, &name).await
+        }
         Verb::SetThresholds { name, levels } => {
             thresholds::run(&session, &name, levels).await?;
             generic_subcommands::print::<Pools>(env, &session, &name).await
@@ -209,6 +234,12 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             generic_subcommands::print::<Pools>(env, &session, &name).await
         }
         Verb::Delete { name, confirm } => generic_subcommands::remove::<Pools>(&session, &name, confirm).await,
+    }
+}
+
+fn warn_of_min_in_sync(pool: &Pool) {
+    if let Some(warning) = safety_warnings::min_in_sync(pool) {
+        eprintln!("warning: {warning}");
     }
 }
 
@@ -260,6 +291,8 @@ fn record(row: &PoolRow, domains: &Names) -> Record {
     scrub::columns(record, row.scrub.as_ref())
         .detail("filling_percent", "FILLING AT %", threshold(row.filling_percent))
         .detail("nearly_full_percent", "NEARLY FULL AT %", threshold(row.nearly_full_percent))
+        .detail("min_in_sync", "MIN IN SYNC", pool.min_in_sync.max(1))
+        .detail("pgs_below_min_in_sync", "PGS BELOW MIN", row.pgs_below_min_in_sync)
 }
 
 #[cfg(test)]

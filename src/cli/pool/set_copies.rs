@@ -35,9 +35,8 @@ pub(crate) async fn run(env: &CommandEnv, session: &Session, name: &str, args: A
     let action = format!("change the copies of pool {name} from {before} to {copies}");
     let request = SetCopiesRequest { request: None, pool: name.to_owned(), copies };
     let set = async |session: &Session| mdm_write!(session, &what, AdminClient.set_copies(request));
-    if run_confirmed(session, confirm, &action, name, set).await?.is_none() {
-        return Ok(());
-    }
+    let Some(pool) = run_confirmed(session, confirm, &action, name, set).await? else { return Ok(()) };
+    super::warn_of_min_in_sync(&pool);
     if copies > before {
         eprintln!("the new replicas are resyncing; follow the progress with `pflex rebuild list`");
     }

@@ -1,7 +1,7 @@
 //! Defaults and warnings for changes that are allowed but easily regretted. The command line, the console and its HTTP
 //! API all take them from here, so that none of them is less careful than another. Pure.
 
-use pflex_proto::pb::{Access, PoolRow, Volume};
+use pflex_proto::pb::{Access, Pool, PoolRow, Volume};
 
 use crate::display::size::format_size;
 
@@ -52,6 +52,43 @@ pub fn overcommitted(row: &PoolRow) -> Option<String> {
     })
 }
 
+/// Warns if a pool's minimum of in-sync replicas wastes its third copy, or leaves no replica to spare.
+pub fn min_in_sync(pool: &Pool) -> Option<String> {
+    let name = &pool.name;
+    match (pool.min_in_sync, pool.copies) {
+        (1, copies @ 3..) => Some(format!(
+            "pool {name} keeps {copies} copies, but acknowledges writes with only 1 in sync; a minimum of 2 is \
+             recommended: `pflex pool set-min-in-sync {name} 2`"
+        )),
+        (minimum @ 2.., copies) if minimum == copies => Some(format!(
+            "pool {name} needs all {copies} replicas in sync, so writes wait whenever one of its servers is down or \
+             restarts"
+        )),
+        _ => None,
+    }
+}
+
+/// Reports a pool that was created by an MDM that ignored the `requested` minimum of in-sync replicas.
+pub fn min_in_sync_ignored(pool: &Pool, requested: u32) -> Option<String> {
+    let name = &pool.name;
+    (requested > 1 && pool.min_in_sync == 0).then(|| {
+        format!(
+            "pool {name} exists, but without a minimum of in-sync replicas: the MDM runs an older release; upgrade \
+             the cluster, then run `pflex pool set-min-in-sync {name} {requested}`"
+        )
+    })
+}
+
+/// Explains why writes wait in `pgs` placement groups of a pool. A minimum of `fewest` would release them all.
+pub fn writes_wait(pool: &str, pgs: u32, minimum: u32, fewest: u32) -> String {
+    let noun = if pgs == 1 { "placement group" } else { "placement groups" };
+    format!(
+        "writes wait in {pgs} {noun} with fewer than {minimum} in-sync replicas, the pool's minimum; they resume when \
+         replicas have returned or are rebuilt; to write with less redundancy, run `pflex pool set-min-in-sync {pool} \
+         {fewest}`"
+    )
+}
+
 /// Warns of volumes for which a restore of the cluster found no data.
 pub fn without_data(names: &[&str]) -> Option<String> {
     let more = if names.len() > MAX_NAMES { format!(" and {} more", names.len() - MAX_NAMES) } else { String::new() };
@@ -74,7 +111,7 @@ pub fn new_host_secrets(host: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use pflex_proto::pb::{Mapping, Pool};
+    use pflex_proto::pb::Mapping;
 
     use super::*;
 

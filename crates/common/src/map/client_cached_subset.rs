@@ -15,6 +15,7 @@ impl ClusterMap {
             name: pool.name.clone(),
             domain_id: pool.domain.0,
             copies: pool.copies,
+            min_in_sync: pool.min_in_sync,
             pg_count: pool.pg_count,
             write_policy: if pool.writeback { pb::WritePolicy::Writeback } else { pb::WritePolicy::Sync }.into(),
             ..Default::default()

@@ -25,6 +25,8 @@ pub struct PoolInfo {
     pub domain: DomainId,
     /// How many replicas each chunk in the pool has.
     pub copies: u32,
+    /// Writes wait in a PG with fewer in-sync replicas (safety rule S29). At least 1.
+    pub min_in_sync: u32,
     /// The number of the pool's placement groups; a power of two.
     pub pg_count: u32,
     /// The number of placement groups that the pool was created with, before any PG split.
@@ -198,6 +200,7 @@ impl TryFrom<pb::Pool> for PoolInfo {
             name: pool.name,
             domain: DomainId(pool.domain_id),
             copies: pool.copies,
+            min_in_sync: pool.min_in_sync.max(1),
             pg_count: pool.pg_count,
             first_pg_count: first,
             frozen: pool.frozen.iter().map(|one| (PgIndex(one.index), DeviceId(one.device_id))).collect(),

@@ -82,6 +82,7 @@ impl From<&PoolInfo> for pb::Pool {
             name: pool.name.clone(),
             domain_id: pool.domain.0,
             copies: pool.copies,
+            min_in_sync: pool.min_in_sync,
             pg_count: pool.pg_count,
             write_policy: if pool.writeback { pb::WritePolicy::Writeback } else { pb::WritePolicy::Sync }.into(),
             frozen: frozen.map(|(index, device_id)| pb::Frozen { index, device_id, revision: 0 }).collect(),

@@ -1,4 +1,4 @@
-//! Changing a pool's number of copies and its capacity thresholds.
+//! Changing a pool's number of copies, its minimum of in-sync replicas and its capacity thresholds.
 
 use pflex_proto::pb;
 use tonic::Status;
@@ -15,6 +15,12 @@ impl Api {
         self.check_fit(Operation::SetCopies { pool: &name, copies }).await?;
         let body = Body::SetCopies(proto::SetCopies { pool: name.clone(), copies });
         self.change_pool(request, body, pb::Pool { name, copies, ..pb::Pool::default() }).await
+    }
+
+    pub(super) async fn change_min_in_sync(&self, request: pb::SetMinInSyncRequest) -> Result<pb::Pool, Status> {
+        let pb::SetMinInSyncRequest { request, pool: name, min_in_sync } = request;
+        let body = Body::SetMinInSync(proto::SetMinInSync { pool: name.clone(), min_in_sync });
+        self.change_pool(request, body, pb::Pool { name, min_in_sync, ..pb::Pool::default() }).await
     }
 
     pub(super) async fn change_thresholds(&self, request: pb::SetPoolThresholdsRequest) -> Result<pb::Pool, Status> {

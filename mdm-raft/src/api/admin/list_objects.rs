@@ -174,6 +174,7 @@ fn pool_row(state: &State, pool: &Pool, device_reports: &DeviceReports, disks: &
         allocated_bytes: space.is_measured.then_some(space.used.get()),
         pgs_active: usage.active,
         pgs_degraded: usage.degraded,
+        pgs_below_min_in_sync: state.pgs_of(pool.id).filter(|pg| state.is_below_min_in_sync(pg)).count() as u32,
         pgs_unavailable: usage.unavailable,
         pgs_unassigned: usage.unassigned,
         scrub: pool.scrub.map(|scrub| scrub_status(state, pool, scrub, disks)),

@@ -69,6 +69,7 @@ impl Admin for Api {
             name: request.name,
             domain: request.domain,
             copies: or_default(request.copies, DEFAULT_COPIES),
+            min_in_sync: request.min_in_sync,
             pg_count: or_default(request.pg_count, DEFAULT_PGS),
             write_policy: request.write_policy,
             if_not_exists: request.if_not_exists,
@@ -98,6 +99,10 @@ impl Admin for Api {
 
     async fn set_copies(&self, request: Request<pb::SetCopiesRequest>) -> Result<Response<pb::Pool>, Status> {
         self.change_copies(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn set_min_in_sync(&self, request: Request<pb::SetMinInSyncRequest>) -> Result<Response<pb::Pool>, Status> {
+        self.change_min_in_sync(request.into_inner()).await.map(Response::new)
     }
 
     async fn set_pool_thresholds(

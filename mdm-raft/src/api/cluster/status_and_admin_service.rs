@@ -479,6 +479,8 @@ fn status_from_state(
             );
             answer.reasons.push(critical(object.clone(), why));
         }
+        answer.reasons.extend(state.describe_waiting_writes(pool).map(|why| critical(object.clone(), why)));
+        answer.reasons.extend(state.describe_unenforced_minimum(pool).map(|why| warning(object.clone(), why)));
         if usage.degraded > 0 {
             let why = format!(
                 "{} of {} placement groups are degraded (serving with fewer replicas)",

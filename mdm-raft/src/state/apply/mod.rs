@@ -242,6 +242,7 @@ impl State {
             Body::DeleteSnapshots(delete) => self.delete_snapshots(context, delete),
             Body::SetPoolThresholds(set) => self.set_pool_thresholds(set),
             Body::SetClusterName(set) => self.set_cluster_name(set),
+            Body::SetMinInSync(set) => self.set_min_in_sync(set),
             Body::SetCopies(set) => self.set_copies(set),
             Body::RetryCut(retry) => self.retry_barrier(context, retry),
             Body::EndCut(end) => self.end_barrier(context, end),

@@ -132,6 +132,7 @@ impl State {
     fn check_topology(&self) -> Result<(), String> {
         for pool in self.pools.values() {
             hold!(self.domains.contains(pool.domain), "pool {} is in no domain", pool.name);
+            hold!((1..=pool.copies).contains(&pool.min_in_sync), "pool {} has an impossible minimum", pool.name);
             // A pool's placement group (PG) count can only double (safety rule S25).
             let (first, now) = (pool.first_pg_count, pool.pg_count);
             let is_valid_count =

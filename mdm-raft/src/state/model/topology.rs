@@ -53,6 +53,8 @@ pub struct Pool {
     pub name: String,
     /// Number of replicas that the pool keeps of each chunk.
     pub copies: u32,
+    /// Writes wait in a PG with fewer in-sync replicas (safety rule S29). From 1 to `copies`.
+    pub min_in_sync: u32,
     /// Number of placement groups (PGs): a power of two that can only double (safety rule S25).
     pub pg_count: u32,
     /// The pool's PG count at creation, which a device's store without PG split support uses.

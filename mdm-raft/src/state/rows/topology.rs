@@ -74,6 +74,8 @@ impl Row for Pool {
             domain: self.domain.get(),
             name: self.name.clone(),
             copies: self.copies,
+            // The default is not stored, so that the row equals that of an older MDM.
+            min_in_sync: if self.min_in_sync > 1 { self.min_in_sync } else { 0 },
             pg_count: self.pg_count,
             write_policy: match self.write_policy {
                 WritePolicy::Sync => 1,
@@ -117,6 +119,7 @@ impl Row for Pool {
             domain: DomainId(row.domain),
             name: row.name,
             copies: row.copies,
+            min_in_sync: row.min_in_sync.max(1),
             pg_count: row.pg_count,
             first_pg_count,
             write_policy,

@@ -19,6 +19,9 @@ impl State {
             format!("it has been in epoch {} since revision {}{event}", config.epoch, pg.since),
             pg.since,
         )];
+        if let Some(pool) = self.pool(pg.id.pool).filter(|_| self.is_below_min_in_sync(pg)) {
+            causes.extend(self.describe_waiting_writes(pool).map(|why| cause(format!("it serves only reads: {why}"))));
+        }
         if let Some(freeze) = self.freeze_of(pg.id) {
             let what = format!("it is frozen for a forced promotion of its replica on device {}", freeze.device);
             causes.push(cause_at(what, freeze.at));

@@ -18,6 +18,8 @@ use crate::{
 impl State {
     pub(super) fn why_pool(&self, pool: &Pool, now: LogTime) -> Explanation {
         let mut causes: Vec<Cause> = capacity_causes(pool).chain([self.pool_cause(pool)]).collect();
+        causes.splice(0..0, self.describe_waiting_writes(pool).map(cause));
+        causes.extend(self.describe_unenforced_minimum(pool).map(cause));
         for job in JobKind::ALL.into_iter().filter_map(|kind| self.open_job(pool.id, kind)) {
             let waits = self.job_waits_for(job, now).into_iter().map(|wait| format!(": {wait}"));
             let what = format!("its {} {} is {}{}", job.kind, job.id, job.state, waits.collect::<String>());

@@ -16,6 +16,7 @@ impl State {
         match self.pool(volume.pool) {
             Some(pool) => {
                 state = self.pool_state(pool);
+                causes.extend(self.describe_waiting_writes(pool).map(cause));
                 causes.push(self.pool_cause(pool));
                 causes.extend(self.unhealthy_pg_causes(pool));
             }

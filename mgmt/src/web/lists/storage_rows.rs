@@ -49,6 +49,7 @@ pub(super) const POOL_COLUMNS: &[Column] = &[
     IOPS,
     BANDWIDTH,
     (LABELS, "Labels"),
+    ("min_in_sync", "Minimum in sync"),
 ];
 pub(super) const SERVER_COLUMNS: &[Column] = &[
     ("name", "Name"),
@@ -141,6 +142,7 @@ impl<'a> RowBuilder<'a> {
         let client_fault = volume.mappings.iter().find_map(|mapping| self.client_faults.get(&mapping.sdc_id));
         match (pool_state(pool), client_fault) {
             (word @ ("unavailable" | "unassigned"), _) => state(word),
+            _ if pool.pgs_below_min_in_sync > 0 => Cell::State("writes wait".to_owned(), Tone::Bad),
             _ if pool.fullness() == PoolFullness::Full => Cell::State("pool full".to_owned(), Tone::Bad),
             (_, Some(fault)) => Cell::State(format!("client {fault}"), Tone::Warning),
             (word, None) => state(word),
@@ -175,6 +177,7 @@ impl<'a> RowBuilder<'a> {
             iops,
             bandwidth,
             self.labels.cell(pool.id),
+            Cell::Number(pool.min_in_sync.max(1).into()),
         ])
     }
 

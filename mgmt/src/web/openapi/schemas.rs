@@ -18,8 +18,8 @@ const TEXT_KEYS: &str = "access acknowledged_by address approved at client devic
     user version volume what who";
 /// The keys of columns that hold a count or an id. Keys that end in `_bytes` or `_ms` need no entry.
 const INTEGER_KEYS: &str = "bandwidth_limit copies devices every_minutes expired foreign forged groups_done \
-    groups_left in_sync iops_limit joining keys lag leads limit mdm placement_groups reads replayed revision revoked \
-    sessions used volume_id volumes writes";
+    groups_left in_sync iops_limit joining keys lag leads limit mdm min_in_sync placement_groups reads replayed \
+    revision revoked sessions used volume_id volumes writes";
 
 /// Returns the document's named schemas.
 pub(super) fn components() -> Map<String, Value> {

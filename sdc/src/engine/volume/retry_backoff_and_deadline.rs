@@ -4,6 +4,7 @@ use std::fmt::Display;
 use std::time::Duration;
 
 use pflex_common::display::format_duration;
+use pflex_proto::data::RefusalCode;
 use pflex_proto::ids::{DeviceId, Epoch, PgId};
 use rand::RngExt;
 use tokio::sync::watch;
@@ -11,7 +12,10 @@ use tokio::time::Instant;
 
 use crate::{
     block::IoError,
-    engine::pg_routing_table::{Route, Routes},
+    engine::{
+        link::AttemptError,
+        pg_routing_table::{Route, Routes},
+    },
 };
 
 /// Initial backoff between the attempts of an IO.
@@ -20,6 +24,11 @@ const INITIAL_BACKOFF: Duration = Duration::from_millis(1);
 const MAX_BACKOFF: Duration = Duration::from_millis(100);
 /// Retry interval while the pool is full: each attempt may carry 1 MiB, and space is not freed within milliseconds.
 const FULL_POOL_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// A primary that is not ready for this long in one epoch is not failing over. It may lack in-sync replicas (safety
+/// rule S29), and frequent resends would take the bandwidth of the resync.
+const LONG_NOT_READY: Duration = Duration::from_secs(5);
+/// Retry interval after `LONG_NOT_READY`. A new epoch ends the wait at once.
+const NOT_READY_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Maximum retries without backoff. Any more suggest that client and server disagree persistently.
 const MAX_IMMEDIATE_RETRIES: u32 = 3;
 
@@ -34,6 +43,8 @@ pub(super) struct Backoff {
     grace_start: Option<(u64, Option<Instant>)>,
     /// When this write was first refused because the pool is full.
     full_since: Option<Instant>,
+    /// The last epoch in which the primary was not ready, and when it first said so.
+    not_ready: Option<(Epoch, Instant)>,
     immediate_retries: u32,
     pause: Duration,
 }
@@ -45,6 +56,7 @@ impl Backoff {
             started: None,
             grace_start: None,
             full_since: None,
+            not_ready: None,
             immediate_retries: 0,
             pause: INITIAL_BACKOFF,
         }
@@ -121,9 +133,10 @@ impl Backoff {
         device: DeviceId,
         pg: PgId,
         routes: &Routes,
-        why: &impl Display,
+        why: &AttemptError,
     ) -> Result<(), IoError> {
-        let pause = self.next_pause();
+        let is_not_ready = matches!(why, AttemptError::Refused(refusal) if refusal.code == RefusalCode::NotReady);
+        let pause = if is_not_ready { self.not_ready_pause(epoch) } else { self.next_pause() };
         let tried = Some((epoch, Some(device)));
         let present = |route: Route| (route.epoch, route.primary);
         let changed = async {
@@ -150,6 +163,15 @@ impl Backoff {
         let pause = rand::rng().random_range(FULL_POOL_RETRY_DELAY / 2..=FULL_POOL_RETRY_DELAY);
         tokio::time::sleep(left.min(pause)).await;
         Ok(())
+    }
+
+    fn not_ready_pause(&mut self, epoch: Epoch) -> Duration {
+        self.not_ready.take_if(|(known, _)| *known != epoch);
+        let (_, since) = self.not_ready.get_or_insert_with(|| (epoch, Instant::now()));
+        if since.elapsed() < LONG_NOT_READY {
+            return self.next_pause();
+        }
+        rand::rng().random_range(NOT_READY_RETRY_DELAY / 2..=NOT_READY_RETRY_DELAY)
     }
 
     fn next_pause(&mut self) -> Duration {
@@ -180,6 +202,15 @@ impl Backoff {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_primary_that_stays_not_ready_is_retried_rarely_until_its_next_epoch() {
+        let mut backoff = Backoff::new(Duration::from_secs(120));
+        assert!(backoff.not_ready_pause(Epoch(1)) <= MAX_BACKOFF);
+        tokio::time::advance(LONG_NOT_READY).await;
+        assert!(backoff.not_ready_pause(Epoch(1)) > MAX_BACKOFF);
+        assert!(backoff.not_ready_pause(Epoch(2)) <= MAX_BACKOFF);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn an_outage_does_not_use_up_the_grace_period() {

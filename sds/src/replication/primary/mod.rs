@@ -6,6 +6,7 @@
 
 pub(super) mod chunk_locks;
 pub(super) mod in_flight_writes;
+mod min_in_sync;
 pub(super) mod pg_config_proposals;
 pub(super) mod read_path;
 pub(super) mod reconcile_replicas;

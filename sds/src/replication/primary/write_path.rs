@@ -24,7 +24,7 @@ use crate::replication::{
 
 impl<D: Clone> Primary<D> {
     pub(crate) fn on_write(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, write: ClientWrite<D>) {
-        if let Some(refusal) = self.not_ready(base) {
+        if let Some(refusal) = self.not_ready(base).or_else(|| base.below_min_in_sync()) {
             return cx.refuse(write.request, refusal);
         }
         // A resent write gets the reply of the original, and is never executed again (safety rule S7).
@@ -125,6 +125,9 @@ impl<D: Clone> Primary<D> {
         let present = base.config.as_ref().map(|config| config.volatility).unwrap_or_default();
         if flush.volatility != present && !base.injected.is(Bug::FlushWithOldVolatility) {
             return cx.refuse(flush.request, PgRejection::LostMemory { named: flush.volatility, present });
+        }
+        if let Some(refusal) = base.below_min_in_sync() {
+            return cx.refuse(flush.request, refusal);
         }
         if !self.durability.wait(base.last, flush.request, Waiter::Flush) {
             return cx.refuse(flush.request, PgRejection::Busy);
@@ -404,5 +407,5 @@ pub(crate) fn reply_written<D: Clone>(
     request: RequestId,
     version: Version,
 ) {
-    cx.emit(Effect::Reply { request, outcome: Outcome::Written { volatility: base.volatility(), version } });
+    cx.emit(Effect::Reply { request, outcome: base.write_outcome(version) });
 }

@@ -12,6 +12,7 @@ use super::{
 
 mod block_repair;
 mod large_resync;
+mod min_in_sync;
 mod proposal_backoff;
 mod read_lease_requests;
 mod snapshot_layers;
@@ -140,7 +141,17 @@ fn delta(data: u64) -> ChunkDelta<u64> {
 fn config(epoch: u64, in_sync: Vec<Member>) -> CoreConfig {
     let (pg, epoch, primary) = (PgId::default(), Epoch(epoch), Some(DeviceId(1)));
     let (writeback, forced, needs_activation) = (false, false, false);
-    CoreConfig { pg, epoch, primary, in_sync, volatility: VolatilityId(9), writeback, forced, needs_activation }
+    CoreConfig {
+        pg,
+        epoch,
+        primary,
+        in_sync,
+        min_in_sync: 1,
+        volatility: VolatilityId(9),
+        writeback,
+        forced,
+        needs_activation,
+    }
 }
 
 fn applied(out: &Out) -> Vec<(u64, Extent)> {

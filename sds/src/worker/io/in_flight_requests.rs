@@ -379,6 +379,7 @@ const fn refusal_code(refusal: replication::PgRejection) -> RefusalCode {
     match refusal {
         R::NotPrimary { .. } => RefusalCode::NotPrimary,
         R::WrongEpoch { .. } => RefusalCode::WrongEpoch,
+        R::BelowMinInSync { .. } => RefusalCode::NotReady,
         R::Opening { .. } | R::NoLease { .. } | R::ReplicaFailed | R::Unrepaired => RefusalCode::NotReady,
         R::Busy | R::OperationsFull => RefusalCode::Busy,
         R::NoSpace { .. } => RefusalCode::NoSpace,

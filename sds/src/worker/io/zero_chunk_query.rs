@@ -115,6 +115,7 @@ pub(super) mod tests {
             epoch: Epoch(1),
             primary: Some(worker.env.own.device),
             in_sync: vec![worker.env.own],
+            min_in_sync: 1,
             volatility: VolatilityId(1),
             writeback: false,
             forced: false,

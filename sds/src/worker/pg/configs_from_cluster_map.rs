@@ -68,12 +68,15 @@ impl ConfigStager<'_> {
         }
         let replica = self.pgs.get_or_create(self.links, pg);
         let known = replica.config.as_ref().map(|known| known.epoch);
+        let min_in_sync = self.env.map.pools.get(&pg.pool).map_or(1, |pool| pool.min_in_sync);
+        let is_unchanged = replica.joiners == joiners && replica.min_in_sync == min_in_sync;
         // The map's epoch can be older if the MDM's reply to a proposal arrived first.
-        if known > Some(config.epoch) || (known == Some(config.epoch) && replica.joiners == joiners) {
+        if known > Some(config.epoch) || (known == Some(config.epoch) && is_unchanged) {
             return;
         }
         replica.config = Some(Arc::clone(config));
         replica.joiners.clone_from(&joiners);
+        replica.min_in_sync = min_in_sync;
         if config.primary != Some(self.env.own.device) {
             self.moves.on_primary_lost(pg);
         }
@@ -83,6 +86,7 @@ impl ConfigStager<'_> {
             epoch: config.epoch,
             primary: config.primary,
             in_sync: config.in_sync.clone(),
+            min_in_sync,
             volatility: config.volatility,
             writeback,
             forced: config.forced,

@@ -18,6 +18,8 @@ pub(crate) struct LocalReplica {
     /// The PG configuration last passed to this replica's replication state machine.
     pub(crate) config: Option<Arc<PgConfig>>,
     pub(crate) joiners: Vec<pflex_proto::ids::Member>,
+    /// The pool's minimum of in-sync replicas that was last sent to the core.
+    pub(crate) min_in_sync: u32,
     /// The replica's in-flight store changes, each with the store's serial number and the state machine's.
     pub(crate) tickets: VecDeque<(store::Ticket, EffectTicket)>,
     pub(crate) last_submitted: store::Ticket,
@@ -35,6 +37,7 @@ impl LocalReplica {
             core,
             config: None,
             joiners: Vec::new(),
+            min_in_sync: 1,
             tickets: VecDeque::new(),
             last_submitted: store::Ticket::default(),
             durable: store::Ticket::default(),

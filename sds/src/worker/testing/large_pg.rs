@@ -43,6 +43,7 @@ impl Node {
             epoch: Epoch(1),
             primary: Some(primary.device),
             in_sync: vec![primary],
+            min_in_sync: 1,
             volatility: VolatilityId(1),
             writeback: false,
             forced: false,

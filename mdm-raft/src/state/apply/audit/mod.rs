@@ -118,17 +118,21 @@ impl State {
         }
         let count = |state| changed.iter().filter(|(_, now)| self.pg_state(now) == state).count();
         let (degraded, unavailable) = (count(PgState::Degraded), count(PgState::Unavailable));
+        let waiting = changed.iter().filter(|(_, now)| self.is_below_min_in_sync(now)).count();
         let moved =
             changed.iter().filter(|(before, now)| before.is_some_and(|b| b.config.primary != now.config.primary));
         let mut parts = vec![format!("{} reconfigured", counted(changed.len(), "placement group"))];
-        for (count, what) in
-            [(moved.count(), "with a new primary"), (degraded, "degraded"), (unavailable, "unavailable")]
-        {
+        for (count, what) in [
+            (moved.count(), "with a new primary"),
+            (degraded, "degraded"),
+            (waiting, "with too few in-sync replicas for writes"),
+            (unavailable, "unavailable"),
+        ] {
             if count > 0 {
                 parts.push(format!("{count} {what}"));
             }
         }
-        let severity = if unavailable > 0 { Severity::Critical } else { Severity::Info };
+        let severity = if unavailable + waiting > 0 { Severity::Critical } else { Severity::Info };
         Some((parts.join(", "), severity))
     }
 
@@ -183,6 +187,7 @@ impl State {
             Body::DeleteSnapshots(_) => self.delete_snapshots_event(),
             Body::SetPoolThresholds(set) => Self::set_pool_thresholds_event(set),
             Body::SetClusterName(set) => Self::set_cluster_name_event(set),
+            Body::SetMinInSync(set) => self.set_min_in_sync_event(set),
             Body::SetCopies(set) => Self::set_copies_event(set),
             Body::EndCut(_) | Body::AbandonCut(_) if self.has_ended_move_barrier() => return None,
             Body::EndCut(_) if self.has_ended_internal_barrier() => return None,

@@ -5,6 +5,7 @@
 //! (`place_pool`), or replicas move (`rebuild::replica_moves`).
 
 pub(super) mod forced_promotion;
+pub(super) mod min_in_sync;
 pub(super) mod primary_transfer;
 pub(super) mod replica_count;
 pub(super) mod rolled_back_replica_exclusion;

@@ -32,6 +32,13 @@ impl State {
         if set.copies == before.copies {
             return done(id.get());
         }
+        if set.copies < before.min_in_sync {
+            let what = format!(
+                "its writes need {} in-sync replicas; run `pflex pool set-min-in-sync {} {}` first",
+                before.min_in_sync, before.name, set.copies
+            );
+            return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
+        }
         self.check_not_recovering(&object)?;
         let pool = Pool { copies: set.copies, ..before.clone() };
         let assignments = self

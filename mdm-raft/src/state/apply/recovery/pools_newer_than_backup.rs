@@ -44,6 +44,7 @@ impl State {
             domain,
             name,
             copies: 1,
+            min_in_sync: 1,
             pg_count,
             first_pg_count: pg_count,
             write_policy: WritePolicy::Sync,
@@ -96,7 +97,10 @@ impl State {
         if copies == 0 {
             return;
         }
-        self.pools.update(pool.id, |pool| (pool.copies, pool.used) = (copies as u32, true));
+        self.pools.update(pool.id, |pool| {
+            (pool.copies, pool.used) = (copies as u32, true);
+            pool.min_in_sync = pool.min_in_sync.min(pool.copies);
+        });
         for id in groups {
             let known =
                 newest.get(&id).into_iter().flat_map(|known| in_sync_devices_first(&known.in_sync, &known.replicas));

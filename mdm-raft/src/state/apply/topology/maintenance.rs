@@ -1,7 +1,7 @@
 //! SDS maintenance mode: an operator stops a server temporarily without triggering a rebuild.
 //!
 //! The safety condition is checked here, in log order, so no other command can intervene: every placement group (PG)
-//! with an in-sync replica on the SDS has another live in-sync replica on an SDS that is not in maintenance. The same
+//! with an in-sync replica on the SDS keeps its pool's minimum of them on live SDSs not in maintenance. The same
 //! command moves the SDS's primary roles away; the SDS returns its leases itself. During maintenance its replicas stay
 //! assigned however long it is down (`state::rebuild::lost_replica_replacement`), it receives no new replicas, and its
 //! outages do not count as flapping (safety rule S23).
@@ -63,6 +63,9 @@ impl State {
         if !alone.is_empty() {
             return Err(CommandRejection::new(ErrorCode::Precondition, object, describe_dependent_pgs(&alone)));
         }
+        if let Some(why) = here.iter().find_map(|pg| self.describe_shortage_without(pg, id)) {
+            return Err(CommandRejection::new(ErrorCode::Precondition, object, why));
+        }
         let primary_pgs =
             here.iter().filter(|pg| pg.config.primary.is_some_and(|device| self.sds_of(device) == Some(id)));
         let primary_pgs: Vec<PgId> = primary_pgs.map(|pg| pg.id).collect();
@@ -91,6 +94,22 @@ impl State {
             }
         };
         AuditEvent::new("sds.maintenance", format!("sds {}", enter.name), what)
+    }
+
+    /// Explains why a PG's writes would wait if SDS `id` stopped (safety rule S29); `None` if they would not.
+    fn describe_shortage_without(&self, pg: &Pg, id: SdsId) -> Option<String> {
+        let (pool, left) = (self.pool(pg.id.pool)?, self.replicas_serving_without(pg, id).len());
+        let remedy = match pool.min_in_sync < pool.copies {
+            true => "wait until the other servers are active and in sync",
+            false => "use protected maintenance",
+        };
+        (left < pool.min_in_sync as usize).then(|| {
+            format!(
+                "placement group {} would have fewer than {} in-sync replicas on active servers, so its writes would \
+                 wait; {remedy}, or run `pflex pool set-min-in-sync {} {left}`",
+                pg.id, pool.min_in_sync, pool.name
+            )
+        })
     }
 
     /// Starts the temporary drain for a protected maintenance. Fails if the other devices cannot take the replicas.

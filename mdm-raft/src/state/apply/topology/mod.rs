@@ -77,6 +77,11 @@ impl State {
             return Err(validate::invalid(object, what));
         }
         let write_policy = validate::write_policy(create.write_policy)?;
+        let min_in_sync = create.min_in_sync.max(1);
+        if min_in_sync > 1 {
+            super::pg::min_in_sync::check_range(&object, min_in_sync, create.copies)?;
+            self.check_servers_enforce_minimum(&object, domain)?;
+        }
         if self.pools.len() >= MAX_POOLS {
             return Err(validate::limit(object, MAX_POOLS, "pools"));
         }
@@ -89,6 +94,7 @@ impl State {
             domain,
             name,
             copies: create.copies,
+            min_in_sync,
             pg_count: create.pg_count,
             first_pg_count: create.pg_count,
             write_policy,
@@ -115,7 +121,10 @@ impl State {
     }
 
     pub(super) fn create_pool_event(create: &proto::CreatePool) -> AuditEvent {
-        let what = format!("created with {} copies", create.copies);
+        let what = match create.min_in_sync {
+            0 | 1 => format!("created with {} copies", create.copies),
+            minimum => format!("created with {} copies, of which writes need {minimum} in sync", create.copies),
+        };
         AuditEvent::new("pool.create", format!("pool {}", create.name), what)
     }
 

@@ -2,6 +2,7 @@
 
 pub(super) mod activation;
 pub(super) mod forced_promotion;
+pub(super) mod min_in_sync;
 pub(super) mod primary_transfer;
 pub(super) mod replica_count;
 pub(super) mod rolled_back_replica;

@@ -266,6 +266,7 @@ fn random_snapshot_command(rng: &mut ChaCha8Rng, world: &World) -> Body {
             &one(rng, &free),
             rng.random_range(0..9_u64) * GIB,
         ),
+        28 if rng.random_bool(0.3) => crate::state::tests::pg::min_in_sync::set_minimum(rng.random_range(0..=3)),
         28 => crate::state::tests::pg::replica_count::set_copies(rng.random_range(1..=3)),
         20 if rng.random_bool(0.2) => rename_policy(&name(rng, "p", 2), &name(rng, "p", 2)),
         20 => set_policy(&name(rng, "p", 2), rng.random_range(1..=3), &[rng.random_range(1..=2), 1]),

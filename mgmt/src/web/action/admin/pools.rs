@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use pflex_common::display::safety_warnings;
 use pflex_proto::{
     pb::{
-        CreatePoolRequest, DeleteRequest, ListRequest, PoolRow, RenameKind, SetCopiesRequest, SetPgCountRequest,
-        SetPoolThresholdsRequest, SetRebuildPolicyRequest, WritePolicy, admin_client::AdminClient,
+        CreatePoolRequest, DeleteRequest, ListRequest, PoolRow, RenameKind, SetCopiesRequest, SetMinInSyncRequest,
+        SetPgCountRequest, SetPoolThresholdsRequest, SetRebuildPolicyRequest, WritePolicy, admin_client::AdminClient,
         work_client::WorkClient,
     },
     rebuild_policy::{RebuildMode, RebuildPolicy},
@@ -53,6 +54,8 @@ pub(super) const ACTIONS: &[Action] = &[
         NAME,
         field("domain", "Protection domain", FieldKind::Existing),
         optional("copies", "Copies", FieldKind::Number).hint("1 to 3; 2 by default"),
+        optional("min_in_sync", "Minimum of in-sync replicas", FieldKind::Number)
+            .hint("Writes wait below it. 1 by default; 2 is recommended for 3 copies"),
         optional("placement_groups", "Placement groups", FieldKind::Number)
             .hint("A power of two; chosen by the cluster if empty"),
         optional("write_policy", "Acknowledge a write", WRITE_POLICY),
@@ -77,6 +80,15 @@ pub(super) const ACTIONS: &[Action] = &[
     ])
     .prefill(|subject| Box::pin(async { Ok(Prefill::default().value("copies", subject.cell("copies"))) }))
     .run(|call| Box::pin(set_copies(call))),
+    Action::new(
+        "pools/set-min-in-sync",
+        HERE,
+        "Minimum of in-sync replicas",
+        "While a placement group has fewer replicas in sync, its writes wait and its reads continue.",
+    )
+    .fields(&[POOL, field("min_in_sync", "Replicas", FieldKind::Number).hint("2 is recommended for 3 copies")])
+    .prefill(|subject| Box::pin(async { Ok(Prefill::default().value("min_in_sync", subject.cell("min_in_sync"))) }))
+    .run(|call| Box::pin(set_min_in_sync(call))),
     Action::new(
         "pools/set-pgs",
         HERE,
@@ -138,6 +150,13 @@ fn pg_count(params: &ActionParams, name: &str) -> Result<u32, ActionError> {
     }
 }
 
+fn minimum(params: &ActionParams, name: &str, copies: u32) -> Result<u32, ActionError> {
+    match params.number::<u32>(name)? {
+        minimum if (1..=copies).contains(&minimum) => Ok(minimum),
+        _ => Err(ActionError::field(name, format!("must be from 1 to the number of copies ({copies})"))),
+    }
+}
+
 async fn defaults(subject: &Subject<'_>) -> Result<Prefill, ActionError> {
     Ok(placement_choices(subject).await?.value("copies", 2).value("write_policy", "sync"))
 }
@@ -148,17 +167,22 @@ async fn create(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErr
     if !(1..=3).contains(&copies) {
         return Err(ActionError::field("copies", "must be 1, 2 or 3"));
     }
+    let min_in_sync = params.optional("min_in_sync", |params, name| minimum(params, name, copies))?.unwrap_or(1);
     let is_writeback = params.optional("write_policy", |params, name| params.choice(name, "writeback", "sync"))?;
     let request = CreatePoolRequest {
         name: name.clone(),
         domain: params.text("domain")?,
         copies,
+        min_in_sync,
         pg_count: params.optional("placement_groups", pg_count)?.unwrap_or(0),
         write_policy: if is_writeback == Some(true) { WritePolicy::Writeback } else { WritePolicy::Sync }.into(),
         ..Default::default()
     };
-    mdm_write!(caller, AdminClient.create_pool(request))?;
-    Ok(Done::new(format!("Pool {name} was created.")).object(name))
+    let pool = mdm_write!(caller, AdminClient.create_pool(request))?;
+    if let Some(why) = safety_warnings::min_in_sync_ignored(&pool, min_in_sync) {
+        return Err(ActionError::Precondition(why));
+    }
+    Ok(Done::new(format!("Pool {name} was created.")).object(name).warning(safety_warnings::min_in_sync(&pool)))
 }
 
 async fn set_copies(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
@@ -171,10 +195,21 @@ async fn set_copies(Call { caller, params, .. }: Call<'_>) -> Result<Done, Actio
         let why = format!("must be “{pool}”: going from {before} copies to {copies} discards replicas");
         return Err(ActionError::field("again", why));
     }
-    mdm_write!(caller, AdminClient.set_copies(SetCopiesRequest { request: None, pool: pool.clone(), copies }))?;
+    let request = SetCopiesRequest { request: None, pool: pool.clone(), copies };
+    let changed = mdm_write!(caller, AdminClient.set_copies(request))?;
     let noun = if copies == 1 { "copy" } else { "copies" };
     let resync = if copies > before { " The new replicas are resyncing; see Rebuilds." } else { "" };
-    Ok(Done::new(format!("Pool {pool} keeps {copies} {noun}.{resync}")))
+    Ok(Done::new(format!("Pool {pool} keeps {copies} {noun}.{resync}")).warning(safety_warnings::min_in_sync(&changed)))
+}
+
+async fn set_min_in_sync(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
+    let pool = params.text("pool")?;
+    let copies = fetch(caller, &pool).await?.pool.unwrap_or_default().copies;
+    let min_in_sync = minimum(params, "min_in_sync", copies)?;
+    let request = SetMinInSyncRequest { request: None, pool: pool.clone(), min_in_sync };
+    let changed = mdm_write!(caller, AdminClient.set_min_in_sync(request)).map_err(ActionError::or_upgrade)?;
+    let done = Done::new(format!("The minimum of in-sync replicas of pool {pool} is {min_in_sync}."));
+    Ok(done.warning(safety_warnings::min_in_sync(&changed)))
 }
 
 /// Doubles the PG count until it reaches the target. As on the command line, each step waits until every device has

@@ -85,6 +85,7 @@ impl Mdm {
             epoch: Epoch(1),
             primary,
             in_sync,
+            min_in_sync: 1,
             volatility: VolatilityId(1),
             writeback: self.writeback,
             forced: false,

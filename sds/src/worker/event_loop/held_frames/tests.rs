@@ -107,6 +107,7 @@ impl Fixture {
             epoch: EPOCH,
             primary: Some(in_sync[0].device),
             in_sync,
+            min_in_sync: 1,
             volatility: VolatilityId(1),
             writeback: false,
             forced: false,

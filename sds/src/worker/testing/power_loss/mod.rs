@@ -182,8 +182,17 @@ impl Pair {
                 let primary = Some(members[self.primary(pg_id)].device);
                 let (epoch, in_sync, volatility) = (self.epoch, members.to_vec(), self.volatility());
                 let (writeback, forced, needs_activation) = (self.writeback, false, false);
-                let config =
-                    CoreConfig { pg: pg_id, epoch, primary, in_sync, volatility, writeback, forced, needs_activation };
+                let config = CoreConfig {
+                    pg: pg_id,
+                    epoch,
+                    primary,
+                    in_sync,
+                    min_in_sync: 1,
+                    volatility,
+                    writeback,
+                    forced,
+                    needs_activation,
+                };
                 let worker = &mut self.replicas[replica].worker;
                 worker.pgs.get_or_create(&worker.links, pg_id);
                 worker.pgs.push(pg_id, Event::PeerConnected(peer));

@@ -66,6 +66,7 @@ impl State {
                 domain: pool.domain,
                 name: claim_name(&mut taken, checked_name(&pool.name)?, id.get()),
                 copies: pool.copies,
+                min_in_sync: pool.min_in_sync.min(pool.copies),
                 // Never lower the PG count: a device may have reported a PG split that is newer than this catalog.
                 pg_count: before.map_or(0, |it| it.pg_count).max(pool.pg_count),
                 first_pg_count: pool.first_pg_count,
@@ -79,6 +80,9 @@ impl State {
                 rebuild: pool.rebuild,
                 scrub: before.and_then(|it| it.scrub),
             };
+            if row.min_in_sync > 1 {
+                self.record_min_in_sync_version();
+            }
             self.pools.put(row);
         }
         Ok(())
