@@ -155,7 +155,7 @@ impl Topology for Api {
         }
         let device_reports = self.device_reports();
         let used = self.read_local(|state| pool_usage(state, &device_reports));
-        let body = Body::Drain(proto::Drain { sds: sds.clone(), device_id, cancel, used });
+        let body = Body::Drain(proto::Drain { sds: sds.clone(), device_id, cancel, used, slow: false });
         self.propose_measured(request, body).await?;
         self.show_drain(Request::new(pb::ShowDrainRequest { stale: false, sds, device_id })).await
     }

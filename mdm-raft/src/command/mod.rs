@@ -29,6 +29,8 @@ const CALENDAR_VERSION: u32 = 9;
 pub const MAPPING_IDENTITY_VERSION: u32 = 9;
 /// The Raft command version that introduced a pool's minimum of in-sync replicas.
 pub const MIN_IN_SYNC_VERSION: u32 = 10;
+/// The Raft command version that introduced the settings `slow_disk.*` and the drains that they start.
+const SLOW_DISK_VERSION: u32 = 10;
 /// The Raft command version assumed for an MDM that reports none.
 pub const FIRST_VERSION: u32 = 2;
 
@@ -48,6 +50,10 @@ impl Body {
         match self {
             Self::SetMinInSync(_) => MIN_IN_SYNC_VERSION,
             Self::CreatePool(create) if create.min_in_sync > 1 => MIN_IN_SYNC_VERSION,
+            Self::Drain(drain) if drain.slow => SLOW_DISK_VERSION,
+            Self::ChangeSettings(change) if change.entries.iter().any(|entry| entry.key.starts_with("slow_disk.")) => {
+                SLOW_DISK_VERSION
+            }
             Self::ReportCatalog(_) => CATALOG_VERSION,
             Self::RewrapKeys(_) | Self::ChangePolicy(_) | Self::SetPoolThresholds(_) | Self::SetClusterName(_) => 9,
             Self::Backup(_) | Self::Replication(_) | Self::Nvme(_) => 9,

@@ -2,18 +2,30 @@
 //!
 //! A dying disk often keeps responding for weeks, ever more slowly, and each write waits for its slowest replica.
 //! Slowness is relative, so a pool of spinning disks raises no alarm. Heartbeats carry each disk's operation count and
-//! total latency, so a window's mean costs two numbers per heartbeat. It takes three consecutive windows to raise or
-//! clear a finding, because a checkpoint can slow down a single one.
+//! total latency, so a window's mean costs two numbers per heartbeat. It takes three consecutive windows to mark a
+//! disk, because a checkpoint can slow down a single one.
+//!
+//! A marked disk loses its primaries, and may then look well only because it has less to do. So the mark is hard to
+//! lose: recovery takes long, longer under a light load, and longer again after each relapse.
 
 use std::collections::BTreeMap;
 
 use pflex_proto::ids::{DeviceId, Incarnation, PoolId};
 
-/// Consecutive ten-second windows needed to mark a disk slow, or to clear that mark.
-const CONSECUTIVE_WINDOWS: i8 = 3;
-/// A disk's slow mark expires after this many consecutive windows in which the disk or its peers were too idle to
-/// compare.
-const EXPIRY_WINDOWS: u16 = 60;
+/// The length of a measurement window.
+pub(crate) const WINDOW_MS: u64 = 10_000;
+/// Consecutive slow windows that mark a disk, or restart its recovery.
+const CONSECUTIVE_WINDOWS: u32 = 3;
+/// Consecutive slow windows after which losing its primaries has evidently not helped a disk.
+const LASTING_WINDOWS: u32 = 30;
+/// Recovery takes this many times longer in windows that prove little. They must count, or a disk that only served
+/// reads would stay marked for ever.
+const UNPROVEN_FACTOR: u64 = 5;
+/// Each relapse multiplies the recovery time by this, up to `MAX_RELAPSES` times.
+const RELAPSE_FACTOR: u64 = 4;
+const MAX_RELAPSES: u32 = 3;
+/// Relapses are forgotten after a day without the mark.
+const FORGET_MS: u64 = 86_400_000;
 /// Minimum number of operations in a ten-second window for a disk's latency to be judged.
 const MIN_IOS: u64 = 20;
 /// The minimum number of other disks that a disk's latency is compared with before it is marked slow.
@@ -44,71 +56,129 @@ pub(crate) struct RecordedDisk {
 /// A change for one disk: the reason why it is slow, or `None` if it has recovered.
 pub(crate) type SlowDiskChange = (DeviceId, Option<String>);
 
-#[derive(Debug)]
-struct DiskHistory {
-    counters: DiskLatency,
-    /// A disk's consecutive ten-second windows with slow (if positive) or normal (if negative) latency.
-    streak: i8,
-    /// Ten-second windows since the disk's latency was last compared with its peers'.
-    idle_windows: u16,
+/// The operations that a disk completed in one window, and their mean latency.
+#[derive(Clone, Copy, Debug)]
+struct Load {
+    ios: u64,
+    mean_us: u64,
 }
 
-/// The leader's recent latency history of each disk. A new leader starts from scratch.
+impl Load {
+    /// A disk that does more than its peers may queue in proportion: moving a hot spot would not cure it.
+    fn is_slow(self, peers: Self) -> bool {
+        let expected = peers.mean_us.saturating_mul(self.ios.max(peers.ios)) / peers.ios.max(1);
+        self.mean_us >= MIN_SLOW_US && self.mean_us >= expected.saturating_mul(FACTOR)
+    }
+
+    /// Whether the disk is well clear of the threshold, under at least half of its peers' load.
+    fn proves_health(self, peers: Self) -> bool {
+        self.ios >= peers.ios / 2 && !Self { mean_us: self.mean_us.saturating_mul(2), ..self }.is_slow(peers)
+    }
+}
+
+#[derive(Debug, Default)]
+struct DiskHistory {
+    counters: Option<DiskLatency>,
+    /// Consecutive slow windows, of those in which the disk could be compared.
+    streak: u32,
+    /// Whether the disk was slow in the last window.
+    is_slow_now: bool,
+    /// The time that counts towards the recovery of a marked disk.
+    recovered_ms: u64,
+    /// How often the disk has lost its mark recently.
+    recoveries: u32,
+    was_marked: bool,
+    unmarked_ms: u64,
+}
+
+impl DiskHistory {
+    /// Returns the disk's load since the last call, if it is enough to judge by.
+    fn measure(&mut self, now: DiskLatency) -> Option<Load> {
+        let before = self.counters.replace(now).filter(|before| before.incarnation == now.incarnation)?;
+        let ios = now.ios.checked_sub(before.ios).filter(|ios| *ios >= MIN_IOS)?;
+        Some(Load { ios, mean_us: now.us.saturating_sub(before.us) / ios })
+    }
+
+    /// Accounts for one window, with the loads of the disk and of its peers if they can be compared.
+    fn record(&mut self, loads: Option<(Load, Load)>, is_marked: bool) {
+        if std::mem::replace(&mut self.was_marked, is_marked) && !is_marked {
+            (self.recoveries, self.streak) = ((self.recoveries + 1).min(MAX_RELAPSES), 0);
+        }
+        self.is_slow_now = loads.is_some_and(|(own, peers)| own.is_slow(peers));
+        if loads.is_some() {
+            self.streak = if self.is_slow_now { self.streak.saturating_add(1) } else { 0 };
+        }
+        if !is_marked || self.is_slow_for(CONSECUTIVE_WINDOWS) {
+            self.recovered_ms = 0;
+        } else if loads.is_some_and(|(own, peers)| own.proves_health(peers)) {
+            self.recovered_ms += WINDOW_MS;
+        } else if !self.is_slow_now {
+            self.recovered_ms += WINDOW_MS / UNPROVEN_FACTOR;
+        }
+        self.unmarked_ms = if is_marked { 0 } else { self.unmarked_ms + WINDOW_MS };
+        if self.unmarked_ms >= FORGET_MS {
+            self.recoveries = 0;
+        }
+    }
+
+    const fn is_slow_for(&self, windows: u32) -> bool {
+        self.is_slow_now && self.streak >= windows
+    }
+}
+
+/// The leader's latency history of each disk in service. A new leader keeps the marks, which are replicated, and starts
+/// their recovery again.
 #[derive(Debug, Default)]
 pub(crate) struct SlowDiskDetector {
     history: BTreeMap<DeviceId, DiskHistory>,
 }
 
 impl SlowDiskDetector {
-    /// Ends a ten-second measurement window and returns the disks that became slow or recovered.
+    /// Ends a measurement window and returns the disks that became slow or recovered.
     pub(crate) fn close_window(
         &mut self,
         disks: &BTreeMap<DeviceId, DiskLatency>,
         recorded: &BTreeMap<DeviceId, RecordedDisk>,
+        recovery_ms: u64,
     ) -> Vec<SlowDiskChange> {
-        self.history.retain(|id, _| disks.contains_key(id));
-        let mut means: BTreeMap<PoolId, Vec<(DeviceId, u64)>> = BTreeMap::new();
-        for (id, disk) in disks {
-            let Some(RecordedDisk { pool, .. }) = recorded.get(id) else { continue };
-            let history =
-                self.history.entry(*id).or_insert(DiskHistory { counters: *disk, streak: 0, idle_windows: 0 });
-            let same_incarnation = history.counters.incarnation == disk.incarnation && disk.ios >= history.counters.ios;
-            let ios = disk.ios.saturating_sub(history.counters.ios);
-            if same_incarnation && ios >= MIN_IOS {
-                means.entry(*pool).or_default().push((*id, disk.us.saturating_sub(history.counters.us) / ios));
+        self.history.retain(|id, _| recorded.contains_key(id));
+        let mut pools: BTreeMap<PoolId, BTreeMap<DeviceId, Load>> = BTreeMap::new();
+        for (id, RecordedDisk { pool, .. }) in recorded {
+            if let Some(load) = disks.get(id).and_then(|disk| self.history.entry(*id).or_default().measure(*disk)) {
+                pools.entry(*pool).or_default().insert(*id, load);
             }
-            history.counters = *disk;
-            history.idle_windows = history.idle_windows.saturating_add(1);
         }
         let mut findings = Vec::new();
-        for of_pool in means.values().filter(|of_pool| of_pool.len() > MIN_PEERS) {
-            for (id, mean) in of_pool {
-                let peers = median(of_pool.iter().filter(|(peer, _)| peer != id).map(|(_, mean)| *mean));
-                let slow = *mean >= MIN_SLOW_US && *mean >= peers.saturating_mul(FACTOR);
-                let is_marked_slow = recorded.get(id).is_some_and(|recorded| recorded.slow);
-                let Some(history) = self.history.get_mut(id) else { continue };
-                history.idle_windows = 0;
-                history.streak = match (slow, history.streak) {
-                    (true, streak) => streak.max(0).saturating_add(1),
-                    (false, streak) => streak.min(0).saturating_sub(1),
-                };
-                if history.streak >= CONSECUTIVE_WINDOWS && !is_marked_slow {
-                    let why = format!("its average disk latency is {}, against {} for its peers", ms(*mean), ms(peers));
-                    findings.push((*id, Some(why)));
-                } else if history.streak <= -CONSECUTIVE_WINDOWS && is_marked_slow {
-                    findings.push((*id, None));
-                }
-            }
-        }
-        // Expire the slow mark of idle disks: they delay no IO, and their old latency is outdated.
-        for (id, history) in &mut self.history {
-            if history.idle_windows >= EXPIRY_WINDOWS && recorded.get(id).is_some_and(|recorded| recorded.slow) {
-                (history.streak, history.idle_windows) = (0, 0);
+        for (id, &RecordedDisk { pool, slow: is_marked }) in recorded {
+            let history = self.history.entry(*id).or_default();
+            let loads = pools.get(&pool).and_then(|loads| own_and_peers(loads, *id));
+            history.record(loads, is_marked);
+            if let Some((own, peers)) = loads.filter(|_| !is_marked && history.is_slow_for(CONSECUTIVE_WINDOWS)) {
+                let (own, peers) = (ms(own.mean_us), ms(peers.mean_us));
+                findings
+                    .push((*id, Some(format!("its average disk latency was {own}, against {peers} for its peers"))));
+            } else if is_marked
+                && history.recovered_ms >= recovery_ms.saturating_mul(RELAPSE_FACTOR.pow(history.recoveries))
+            {
                 findings.push((*id, None));
             }
         }
         findings
     }
+
+    /// Returns the disks that are slow now, and have been for minutes or are so again after a recovery.
+    pub(crate) fn lasting(&self) -> impl Iterator<Item = DeviceId> {
+        let lasts =
+            |it: &DiskHistory| it.is_slow_for(if it.recoveries > 0 { CONSECUTIVE_WINDOWS } else { LASTING_WINDOWS });
+        self.history.iter().filter(move |(_, history)| lasts(history)).map(|(id, _)| *id)
+    }
+}
+
+/// Returns a disk's load and the median of its peers', if there are enough to compare.
+fn own_and_peers(pool: &BTreeMap<DeviceId, Load>, id: DeviceId) -> Option<(Load, Load)> {
+    let own = *pool.get(&id).filter(|_| pool.len() > MIN_PEERS)?;
+    let peers = || pool.iter().filter(|(peer, _)| **peer != id).map(|(_, load)| load);
+    Some((own, Load { ios: median(peers().map(|it| it.ios)), mean_us: median(peers().map(|it| it.mean_us)) }))
 }
 
 fn median(values: impl Iterator<Item = u64>) -> u64 {
@@ -124,6 +194,9 @@ fn ms(us: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const SLOW: [(u64, u64); 4] = [(100, 800), (100, 900), (30, 25_000), (100, 700)];
+    const NORMAL: [(u64, u64); 4] = [(100, 900); 4];
 
     /// A pool with disks 1 to n, for tests of slow disk detection.
     struct Pool {
@@ -145,12 +218,21 @@ mod tests {
             pool
         }
 
+        /// Returns the number of such windows until a mark changes.
+        fn until_change(&mut self, means: &[(u64, u64)]) -> Option<u32> {
+            (1..10_000).find(|_| !self.window(means).is_empty())
+        }
+
+        fn unchanged_for(&mut self, windows: u32, means: &[(u64, u64)]) {
+            assert!((0..windows).all(|_| self.window(means).is_empty()));
+        }
+
         /// Runs one window in which each disk has the given operation count and mean latency in microseconds.
         fn window(&mut self, means: &[(u64, u64)]) -> Vec<SlowDiskChange> {
             for (disk, (ios, us)) in self.disks.values_mut().zip(means) {
                 (disk.ios, disk.us) = (disk.ios + ios, disk.us + ios * us);
             }
-            let findings = self.detector.close_window(&self.disks, &self.placed);
+            let findings = self.detector.close_window(&self.disks, &self.placed, 60 * WINDOW_MS);
             for (id, why) in &findings {
                 self.placed.get_mut(id).unwrap().slow = why.is_some();
             }
@@ -159,36 +241,59 @@ mod tests {
     }
 
     #[test]
-    fn three_windows_mark_a_disk_slow_and_three_clear_it() {
+    fn three_consecutive_windows_mark_a_disk_and_restart_its_recovery() {
         let mut pool = Pool::with_disks(4);
-        let (slow, normal) = ([(100, 800), (100, 900), (30, 25_000), (100, 700)], [(100, 900); 4]);
-        for _ in 0..2 {
-            assert_eq!(pool.window(&slow), []);
-            assert_eq!(pool.window(&slow), []);
-            assert_eq!(pool.window(&normal), [], "two slow windows are not enough");
-        }
-        assert_eq!((pool.window(&slow), pool.window(&slow)), (vec![], vec![]));
-        let why = "its average disk latency is 25.0 ms, against 0.8 ms for its peers";
-        assert_eq!(pool.window(&slow), [(DeviceId(3), Some(why.to_owned()))]);
-        assert_eq!(pool.window(&slow), [], "reported only once");
-        assert_eq!((pool.window(&normal), pool.window(&slow)), (vec![], vec![]));
-        assert_eq!((pool.window(&normal), pool.window(&normal)), (vec![], vec![]));
-        assert_eq!(pool.window(&normal), [(DeviceId(3), None)]);
+        pool.unchanged_for(2, &SLOW);
+        pool.unchanged_for(1, &NORMAL);
+        pool.unchanged_for(2, &SLOW);
+        let why = "its average disk latency was 25.0 ms, against 0.8 ms for its peers";
+        assert_eq!(pool.window(&SLOW), [(DeviceId(3), Some(why.to_owned()))]);
+        pool.unchanged_for(59, &NORMAL);
+        pool.unchanged_for(3, &SLOW);
+        assert_eq!(pool.until_change(&NORMAL), Some(60));
     }
 
     #[test]
-    fn the_finding_of_an_idle_slow_disk_expires() {
+    fn a_disk_whose_load_has_left_or_that_is_nearly_slow_recovers_late() {
+        for third in [(0, 0), (30, 900), (100, 4_000)] {
+            let mut pool = Pool::with_disks(4);
+            pool.until_change(&SLOW);
+            assert_eq!(pool.until_change(&[NORMAL[0], NORMAL[1], third, NORMAL[3]]), Some(300), "{third:?}");
+        }
+    }
+
+    #[test]
+    fn each_relapse_lengthens_the_recovery_until_a_day_has_passed() {
         let mut pool = Pool::with_disks(4);
-        let slow = [(100, 800), (100, 900), (30, 25_000), (100, 700)];
-        let found: Vec<_> = (0..3).flat_map(|_| pool.window(&slow)).collect();
-        assert_eq!(found.len(), 1);
-        let idle = [(100, 800), (100, 900), (2, 25_000), (100, 700)];
-        assert!((1..EXPIRY_WINDOWS).all(|_| pool.window(&idle).is_empty()));
-        assert_eq!(pool.window(&idle), [(DeviceId(3), None)], "the finding expires after ten idle minutes");
-        // A disk's slow mark also expires when its whole pool is idle.
-        let found: Vec<_> = (0..3).flat_map(|_| pool.window(&slow)).collect();
-        assert_eq!(found.len(), 1, "detected again");
-        assert_eq!((0..EXPIRY_WINDOWS).flat_map(|_| pool.window(&[])).collect::<Vec<_>>(), [(DeviceId(3), None)]);
+        for windows in [60, 240, 960, 3_840, 3_840] {
+            assert_eq!((pool.until_change(&SLOW), pool.until_change(&NORMAL)), (Some(3), Some(windows)));
+        }
+        pool.unchanged_for(8_640, &NORMAL);
+        assert_eq!((pool.until_change(&SLOW), pool.until_change(&NORMAL)), (Some(3), Some(60)));
+    }
+
+    #[test]
+    fn a_new_leader_starts_the_recovery_again() {
+        let mut pool = Pool::with_disks(4);
+        pool.until_change(&SLOW);
+        pool.unchanged_for(59, &NORMAL);
+        pool.detector = SlowDiskDetector::default();
+        assert_eq!(pool.until_change(&NORMAL), Some(61));
+    }
+
+    #[test]
+    fn slowness_is_lasting_after_minutes_or_a_relapse() {
+        let mut pool = Pool::with_disks(4);
+        pool.until_change(&SLOW);
+        pool.unchanged_for(LASTING_WINDOWS - 4, &SLOW);
+        assert_eq!(pool.detector.lasting().next(), None);
+        pool.window(&SLOW);
+        assert!(pool.detector.lasting().eq([DeviceId(3)]));
+        pool.window(&[]);
+        assert_eq!(pool.detector.lasting().next(), None, "an idle disk is not drained on old evidence");
+        pool.until_change(&NORMAL);
+        pool.until_change(&SLOW);
+        assert!(pool.detector.lasting().eq([DeviceId(3)]));
     }
 
     #[test]
@@ -196,7 +301,8 @@ mod tests {
         let alike = [(100, 25_000); 4];
         let fast = [(100, 100), (100, 110), (100, 4_000), (100, 90)];
         let idle = [(100, 800), (100, 900), (19, 90_000), (100, 700)];
-        for means in [alike, fast, idle] {
+        let hot_spot = [(100, 800), (100, 900), (1_000, 9_000), (100, 700)];
+        for means in [alike, fast, idle, hot_spot] {
             let mut pool = Pool::with_disks(4);
             assert!((0..9).all(|_| pool.window(&means).is_empty()), "{means:?}");
         }

@@ -25,7 +25,7 @@ use std::collections::BTreeMap;
 
 use pflex_proto::ids::{ByteCount, DeviceId, FaultSetId, PoolId, SdsId};
 
-pub use primary_balance::balance_primaries;
+pub use primary_balance::{balance_primaries, evacuate_primaries};
 pub use primary_reachability::{UnreachableCount, UnreachableCounts, reachable_primaries};
 pub use rebalance::{Move, rebalance};
 pub use rebalance_preview::{Plan, plan};

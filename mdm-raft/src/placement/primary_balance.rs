@@ -39,6 +39,24 @@ pub fn balance_primaries(replica_sets: &[ReplicaSet], max_moves: usize) -> Vec<(
     changed.into_iter().filter_map(moved).collect()
 }
 
+/// Plans up to `max_moves` primary changes off the devices `from`, each to the eligible replica with the fewest primary
+/// roles. The other arguments and the result are those of [`balance_primaries`].
+pub fn evacuate_primaries(
+    replica_sets: &[ReplicaSet],
+    from: &BTreeSet<DeviceId>,
+    max_moves: usize,
+) -> Vec<(usize, DeviceId)> {
+    let mut primaries: BTreeMap<DeviceId, u32> = BTreeMap::new();
+    replica_sets.iter().filter_map(|pg| pg.first()).for_each(|device| *primaries.entry(*device).or_default() += 1);
+    let step = |(at, pg): (usize, &ReplicaSet)| {
+        let (_, others) = pg.split_first().filter(|(primary, _)| from.contains(primary))?;
+        let to = others.iter().copied().min_by_key(|device| count(&primaries, *device))?;
+        *primaries.entry(to).or_default() += 1;
+        Some((at, to))
+    };
+    replica_sets.iter().enumerate().filter_map(step).take(max_moves).collect()
+}
+
 /// Reorders each PG's replicas so that the primary comes first and every device gets its share of primary roles.
 pub(super) fn spread_primaries(replica_sets: &mut [ReplicaSet]) {
     let mut shares = PrimaryShares::new(replica_sets);

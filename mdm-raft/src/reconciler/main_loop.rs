@@ -28,11 +28,14 @@ use crate::{
     liveness::{
         Liveness, Reports,
         mass_failure_guard::MassFailure,
-        slow_disks::{RecordedDisk, SlowDiskDetector},
+        slow_disks::{RecordedDisk, SlowDiskDetector, WINDOW_MS},
         tracker::{RegisteredSds, Thresholds},
     },
     raft::RaftGroup,
-    state::{State, model::Device},
+    state::{
+        State,
+        model::{Device, Setting},
+    },
 };
 
 /// The leader's failure detection interval: well below `Thresholds::refused_delay`, to fail over promptly.
@@ -40,7 +43,7 @@ const TICK: Duration = Duration::from_millis(50);
 /// Health reports arrive every 10 s, so checking them once a second is enough.
 const REPORT_TICKS: u32 = 20;
 /// The length, in reconciler ticks, of the window over which disk latencies are compared.
-const DISK_TICKS: u32 = 200;
+const DISK_TICKS: u32 = WINDOW_MS as u32 / TICK.as_millis() as u32;
 /// The connect timeout when the leader probes a server's control port; ample on a LAN.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -126,12 +129,7 @@ impl Reconciler {
                 self.propose_all(scrubs).await;
             }
             if tick % DISK_TICKS == 0 {
-                let findings = slow_disks.close_window(&self.liveness.disks(), &self.recorded_disks());
-                let judge = |(device, why): (DeviceId, Option<String>)| {
-                    let why = why.unwrap_or_default();
-                    Body::JudgeDisk(proto::JudgeDisk { device_id: device.get(), why })
-                };
-                self.propose_all(findings.into_iter().map(judge).collect()).await;
+                self.handle_slow_disks(&mut slow_disks, settings.get(Setting::SlowDiskRecovery)).await;
             }
         }
     }
@@ -156,6 +154,22 @@ impl Reconciler {
                 self.propose_all(drain_and_rebalance::commands(&self.group, &mut balancer).await).await;
                 self.propose_all(self.group.read_stale(finish_maintenance_entry::commands).1).await;
             }
+        }
+    }
+
+    /// Records the disks that became slow or recovered, and starts a drain if one is due.
+    async fn handle_slow_disks(&self, detector: &mut SlowDiskDetector, recovery_ms: u64) {
+        let findings = detector.close_window(&self.liveness.disks(), &self.recorded_disks(), recovery_ms);
+        let judge = |(device, why): (DeviceId, Option<String>)| {
+            Body::JudgeDisk(proto::JudgeDisk { device_id: device.get(), why: why.unwrap_or_default() })
+        };
+        self.propose_all(findings.into_iter().map(judge).collect()).await;
+        let reports = self.liveness.device_reports();
+        if let (_, Some(device)) =
+            self.group.read_stale(|state| state.slow_device_to_drain(detector.lasting(), &reports))
+        {
+            let drain = proto::Drain { device_id: device.get(), slow: true, ..proto::Drain::default() };
+            self.propose_all(vec![Body::Drain(drain)]).await;
         }
     }
 
@@ -319,6 +333,7 @@ fn describe(body: &Body) -> String {
             )
         }
         Body::MoveLeads(moves) => format!("rebalancing {} primaries of pool #{}", moves.moves.len(), moves.pool_id),
+        Body::Drain(drain) => format!("draining slow device {}", drain.device_id),
         Body::NoteDevice(note) => format!("recording disk faults of device {}", note.device_id),
         Body::StartScrub(start) => format!("starting a scrub of pool {}", start.pool),
         Body::EndScrub(end) => format!("scrub {} of pool #{} finished", end.pass, end.pool_id),

@@ -3,8 +3,8 @@
 //! Each poll plans from the state, plus how long this leader has seen each device up. A device gets primaries only
 //! after a waiting time that grows with its server's failures in the last hour. An imbalance of one is tolerated and
 //! plans converge, so primaries never oscillate. Moving primaries off servers that clients cannot reach takes priority
-//! (`track_client_reachability`). Each move pauses its placement group (PG) while leases are handed back, so only a few
-//! move at a time.
+//! (`track_client_reachability`), and moving them off slow disks comes next. Each move pauses its placement group (PG)
+//! while leases are handed back, so only a few move at a time.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,6 +32,8 @@ pub(crate) struct BalancerState {
     up_since: BTreeMap<DeviceId, (Incarnation, LogTime)>,
     /// The devices that were eligible for new primaries at the last poll.
     eligible: BTreeSet<DeviceId>,
+    /// The slow devices that primaries avoided at the last poll.
+    slow: BTreeSet<DeviceId>,
     /// The pools whose primaries are balanced, with the revision of their last PG change.
     primaries_balanced: BTreeMap<PoolId, Revision>,
     /// The pools whose replicas are balanced, with their shape at that time.
@@ -74,9 +76,10 @@ impl BalancerState {
     /// Refreshes device eligibility and reachability. A change to either invalidates the cached primary balance.
     pub(crate) fn refresh(&mut self, state: &State, now: LogTime) {
         let eligible = self.stable_devices(state, now);
-        if eligible != self.eligible {
+        let slow = state.avoided_slow_devices();
+        if eligible != self.eligible || slow != self.slow {
             self.primaries_balanced.clear();
-            self.eligible = eligible;
+            (self.eligible, self.slow) = (eligible, slow);
         }
         if self.reachability.refresh(state, now) {
             self.primaries_balanced.clear();
@@ -100,7 +103,7 @@ impl BalancerState {
             }
             let unreachable = self.reachability.unreachable_counts(state, pool.id);
             let (moves, into_reach) = match reachability_moves(state, pool, &unreachable) {
-                moves if moves.is_empty() => (balancing_moves(state, pool, &self.eligible, &unreachable), false),
+                moves if moves.is_empty() => (balancing_moves(state, pool, self, &unreachable), false),
                 moves => (moves, true),
             };
             if moves.is_empty() {
@@ -113,16 +116,23 @@ impl BalancerState {
     }
 }
 
+/// Plans moves of primaries off slow devices or, if none can move, towards equal shares.
 fn balancing_moves(
     state: &State,
     pool: &Pool,
-    eligible: &BTreeSet<DeviceId>,
+    balancer: &BalancerState,
     unreachable: &UnreachableCounts,
 ) -> Vec<proto::LeadMove> {
     let unreachable_count = |device: &DeviceId| unreachable.get(device).copied().unwrap_or_default();
-    plan(state, pool, placement::balance_primaries, |pg| {
-        let mut copies = primary_candidates(state, pg, eligible);
-        // Never move a primary, just for balance, to a device that fewer clients can reach.
+    let eligible = &balancer.eligible - &balancer.slow;
+    let choose =
+        |replica_sets: &[ReplicaSet], limit| match placement::evacuate_primaries(replica_sets, &balancer.slow, limit) {
+            moves if moves.is_empty() => placement::balance_primaries(replica_sets, limit),
+            moves => moves,
+        };
+    plan(state, pool, choose, |pg| {
+        let mut copies = primary_candidates(state, pg, &eligible);
+        // Never move a primary, just for balance or speed, to a device that fewer clients can reach.
         let limit = copies.first().map_or_else(Default::default, unreachable_count);
         copies.retain(|device| unreachable_count(device) <= limit);
         copies

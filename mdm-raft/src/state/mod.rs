@@ -29,6 +29,7 @@ mod rebuild;
 pub mod recovery;
 mod replication;
 pub mod rows;
+mod slow_disks;
 mod snapshot;
 pub mod table_names_and_row_changes;
 #[cfg(test)]

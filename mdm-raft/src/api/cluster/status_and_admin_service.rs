@@ -407,7 +407,11 @@ fn status_from_state(
                 for (device, why) in state.devices_of(sds.id).filter_map(|device| Some((device, device.slow.as_ref()?)))
                 {
                     let object = format!("device {} of sds {}", device.id, sds.name);
-                    answer.reasons.push(warning(object, format!("{} is slow: {why}", device.path)));
+                    let mut why = format!("{} is slow: {why}; {}", device.path, state.describe_slow_device(device));
+                    if let Some(obstacle) = state.slow_drain_obstacle(device, device_reports) {
+                        why = format!("{why}; it is not drained automatically: {obstacle}");
+                    }
+                    answer.reasons.push(warning(object, why));
                 }
             }
         }

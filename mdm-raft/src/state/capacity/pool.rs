@@ -113,7 +113,7 @@ impl State {
     }
 
     /// What the pool would hold on some of its devices; 0 if they are in fewer fault domains than it has copies.
-    pub(super) fn capacity_on(&self, pool: &Pool, counts: impl Fn(&Device) -> bool) -> ByteCount {
+    pub(in crate::state) fn capacity_on(&self, pool: &Pool, counts: impl Fn(&Device) -> bool) -> ByteCount {
         let mut domains: BTreeMap<FaultDomain, u64> = BTreeMap::new();
         for device in self.all_devices().filter(|device| device.pool == Some(pool.id) && counts(device)) {
             let bytes = domains.entry(self.fault_domain_of(device)).or_default();

@@ -25,6 +25,7 @@ impl State {
             )));
         }
         causes.extend(device.slow.as_ref().map(|why| cause(format!("it is slow: {why}"))));
+        causes.extend(device.slow.is_some().then(|| cause(self.describe_slow_device(device))));
         if let Some(faults) = &device.faults {
             causes.push(cause(format!("disk faults in incarnation {}: {}", faults.incarnation, faults.describe())));
         }

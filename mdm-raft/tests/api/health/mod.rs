@@ -5,3 +5,4 @@ pub(super) mod failure_detection;
 pub(super) mod health_reports;
 pub(super) mod metrics;
 pub(super) mod partitioned_leader;
+pub(super) mod slow_disk;

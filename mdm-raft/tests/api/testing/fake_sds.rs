@@ -52,6 +52,8 @@ pub(crate) struct Behavior {
     pub(crate) log_time_ms: u64,
     /// The resync bytes remaining and sent that the fake server reports in its heartbeats.
     pub(crate) resync: (u64, u64),
+    /// The latency of the disk operations that the fake server reports; `None` for an idle disk.
+    pub(crate) disk_latency_us: Option<u64>,
 }
 
 impl FakeSds {
@@ -100,7 +102,8 @@ impl FakeSds {
             });
             reported.await.unwrap();
         }
-        let control = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        // Reserved, because the port must refuse connections after a kill.
+        let control = TcpListener::bind(("127.0.0.1", super::ports::claim())).await.unwrap();
         let addresses = Addresses { control: control.local_addr().unwrap().to_string(), ..Default::default() };
         let registered = loop {
             let registered = client.read(TIMEOUT, |connection| {
@@ -204,6 +207,7 @@ struct HeartbeatTask {
 
 /// Sends heartbeats to the current leader until aborted.
 async fn send_heartbeats(task: HeartbeatTask) {
+    let (mut disk_ios, mut disk_us) = (0, 0);
     loop {
         let (endpoint, connection) = task.client.leader_guess();
         let (sender, receiver) = tokio::sync::mpsc::channel(1);
@@ -241,12 +245,17 @@ async fn send_heartbeats(task: HeartbeatTask) {
                     if behavior.silent {
                         continue;
                     }
+                    if let Some(latency_us) = behavior.disk_latency_us {
+                        (disk_ios, disk_us) = (disk_ios + 100, disk_us + 100 * latency_us);
+                    }
                     let device = DeviceBeat {
                         device_id: task.device,
                         incarnation: task.incarnation,
                         failed: behavior.device_failed,
                         resync_left_bytes: behavior.resync.0,
                         resync_sent_bytes: behavior.resync.1,
+                        disk_ios,
+                        disk_us,
                         ..Default::default()
                     };
                     let heartbeat = Beat {

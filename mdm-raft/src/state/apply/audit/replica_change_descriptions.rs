@@ -161,8 +161,11 @@ impl State {
         let moved =
             if primaries.len() == 1 { "1 primary".to_owned() } else { format!("{} primaries", primaries.len()) };
         let to = self.device_labels(&primaries.into_iter().collect());
+        let from: BTreeSet<DeviceId> = self.pgs.changes().filter_map(|(_, before, _)| before?.config.primary).collect();
+        let is_off_slow = !from.is_empty() && from.is_subset(&self.avoided_slow_devices());
         match into_reach {
             true => format!("moved {moved} off servers that clients cannot reach, to {to}"),
+            false if is_off_slow => format!("moved {moved} off slow {}, to {to}", self.device_labels(&from)),
             false => format!("rebalanced {moved} to {to}"),
         }
     }

@@ -86,6 +86,7 @@ impl State {
             name => ("sds.drain", format!("sds {name}")),
         };
         let what = match drain.cancel {
+            false if drain.slow => "is draining because it stays slow (slow_disk.drain); replace it when it is empty",
             false => "is draining: its replicas move to other devices, and it receives no new ones",
             true => "is no longer draining: replicas that have not moved stay",
         };
@@ -106,7 +107,7 @@ impl State {
 
     /// Checks that the remaining `candidates` of each pool can take the replicas of `gone` and of all devices that are
     /// already draining. Stored bytes are checked only for pools listed in `used`.
-    pub(in crate::state::apply) fn check_can_evacuate(
+    pub(in crate::state) fn check_can_evacuate(
         &self,
         gone: &BTreeSet<DeviceId>,
         used: &[proto::PoolUse],

@@ -253,7 +253,7 @@ impl State {
             "" => AuditEvent::new(
                 "device.well",
                 object,
-                "is no longer marked slow: it is as fast as its peers again, or has been idle for a long time",
+                "is no longer marked slow: it has been as fast as its peers, or idle, for a long time",
             ),
             why => AuditEvent::new("device.slow", object, format!("slow: {why}")).with_severity(Severity::Warning),
         }

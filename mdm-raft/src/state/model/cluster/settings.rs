@@ -79,6 +79,10 @@ settings! {
         "1: replicas move automatically to devices below their share, such as new ones; 0: only on request";
     MovesPerDevice = "rebalance.groups_per_device", 4, 1..=1_024,
         "maximum number of concurrent replica moves from or to one device";
+    SlowDiskRecovery = "slow_disk.recovery_ms", 600_000, 30_000..=86_400_000,
+        "a slow disk gets its primaries back after this long at normal latency; longer if idle or slow before";
+    SlowDiskDrain = "slow_disk.drain", 0, 0..=1,
+        "1: a disk that stays slow is drained, one at a time and if its data fits; 0: only its primaries move";
 }
 
 /// The cluster settings that differ from their defaults.

@@ -4,6 +4,7 @@ pub(super) mod batched_failure_verdicts;
 pub(super) mod client_reachability;
 pub(super) mod clock_skew;
 pub(super) mod scrub_and_disk_faults;
+pub(super) mod slow_disks;
 
 use pflex_proto::ids::{LogTime, Revision, SdsId};
 
