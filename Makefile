@@ -8,8 +8,8 @@ SHELL := bash
 .NOTPARALLEL:
 MAKEFLAGS += --no-print-directory
 
-# Outside a login shell, rustup's directory may be missing from PATH.
-export PATH := $(PATH):$(HOME)/.cargo/bin
+# Outside a login shell, the directories of rustup and of tools like mkfs may be missing from PATH.
+export PATH := $(PATH):$(HOME)/.cargo/bin:/usr/sbin:/sbin
 
 # Shortens the build of jemalloc, the one dependency that runs make.
 export MAKEFILES := $(CURDIR)/scripts/build/jemalloc.mk
@@ -132,8 +132,10 @@ deny: ## check the licenses, sources and advisories of all dependencies
 .PHONY: test test-stalls test-lint test-fio test-ublk test-telemetry test-powerflex test-deploy acceptance errands
 .PHONY: test-attach test-kernel test-offsite test-disaster test-kubernetes test-libvirt test-openapi chaos partitions fuzz
 
+test: export PFLEX_SKIPPED := $(abspath $(TARGET_DIR))/skipped-tests
 test: setup check ## run what CI runs: `make check` and all tests
 	@echo "test: all crates"
+	@: >"$$PFLEX_SKIPPED"
 	@if cargo nextest --version >/dev/null 2>&1; \
 	  then cargo nextest run --locked --workspace $(ARGS); \
 	  else cargo test --quiet --locked --workspace $(ARGS); fi
@@ -141,8 +143,9 @@ test: setup check ## run what CI runs: `make check` and all tests
 	@PFLEX=$(abspath $(TARGET_DIR)/debug/pflex) scripts/test/test-powerflex.sh quick
 	@echo "test: examples in the documentation"
 	@cargo test --quiet --locked --workspace --doc
+	@scripts/test/skipped.sh "$$PFLEX_SKIPPED"
 
-test-stalls: setup rocksdb ## find timing-dependent tests by pausing them at random, without retries
+test-stalls: setup rocksdb ## find timing-dependent tests by pausing them at random
 	@cargo nextest run --locked --workspace --profile stalls --config "target.'cfg(unix)'.runner='$(CURDIR)/scripts/test/stall.sh'" $(ARGS)
 
 test-lint: setup-check ## verify that the shell and Python linters report planted bugs

@@ -55,8 +55,9 @@ fn short_run(is_selected: impl Fn(&str) -> bool) {
     let mut nemeses = nemeses::all();
     nemeses.retain(|kind| SHORT_RUN_NEMESES.contains(&kind.name));
     assert_eq!(nemeses.len(), SHORT_RUN_NEMESES.len(), "a nemesis was renamed");
-    nemeses.retain(|kind| (kind.unavailable)().is_none());
-    let workloads = workloads::ALL.into_iter().filter(|kind| is_selected(kind.name) && (kind.unavailable)().is_none());
+    nemeses.retain(|kind| can_run(kind.name, kind.unavailable));
+    let workloads =
+        workloads::ALL.into_iter().filter(|kind| is_selected(kind.name) && can_run(kind.name, kind.unavailable));
     let workloads: Vec<_> = workloads.collect();
     assert!(!workloads.is_empty(), "a workload was renamed");
     let options = Options { workloads, nemeses, ..options(&scratch) };
@@ -74,6 +75,10 @@ fn short_run(is_selected: impl Fn(&str) -> bool) {
     leaders.dedup();
     assert!(leaders.len() > 1, "the journal has the leader changes: {leaders:?}");
     fs::remove_dir_all(dir).expect("the run's files can be removed");
+}
+
+fn can_run(name: &str, unavailable: fn() -> Option<String>) -> bool {
+    unavailable().inspect(|why| pflex_testing::skip(format!("{name}: {why}"))).is_none()
 }
 
 #[test]
@@ -171,7 +176,7 @@ fn run_with_bug(bug: &'static str, create: fn(&mut Cluster) -> Result<Box<dyn Ne
     verdict.workloads.into_iter().flat_map(|(_, checked)| checked.violations).collect()
 }
 
-/// Executes one run at a time, because the runs of one process have the same seed, and so would pick the same ports.
+/// Executes one run at a time, because several would overload a small machine.
 fn run(options: &Options) -> Verdict {
     static RUNNING: Mutex<()> = Mutex::new(());
     let _running = RUNNING.lock().unwrap_or_else(PoisonError::into_inner);

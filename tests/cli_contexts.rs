@@ -9,33 +9,29 @@ use std::{
 };
 
 use kit::{Cluster, stderr};
+use pflex_testing::Ports;
 
 const SMALL: &str = "--mdm 1 --sds 1 --sdc 0";
-/// The second cluster's ports are a multiple of this above those of the first.
-const PORT_STRIDE: u16 = 40;
 
 /// A second cluster of the same user, in the default directory of `pflex up`.
-struct DefaultCluster<'a>(&'a Cluster);
+struct DefaultCluster<'a> {
+    other: &'a Cluster,
+    _ports: Ports,
+}
 
 impl Drop for DefaultCluster<'_> {
     fn drop(&mut self) {
-        self.0.run("down --wipe --yes --timeout 5s", &[]);
+        self.other.run("down --wipe --yes --timeout 5s", &[]);
     }
 }
 
 impl<'a> DefaultCluster<'a> {
     fn start(other: &'a Cluster) -> Self {
-        for nth in 1..=10 {
-            let offset = other.at(0).port() + nth * PORT_STRIDE;
-            let output = other.run(&format!("up {SMALL} --device-size 1GiB --port-offset {offset}"), &[]);
-            if output.status.code() == Some(4) && stderr(&output).contains("taken") {
-                continue;
-            }
-            assert_eq!(output.status.code(), Some(0), "up: {}", stderr(&output));
-            assert!(stderr(&output).contains("the current context is now local (was /"), "{}", stderr(&output));
-            return Self(other);
-        }
-        panic!("no free ports");
+        let ports = Ports::for_cluster();
+        let output = other.run(&format!("up {SMALL} --device-size 1GiB --port-offset {}", ports.base()), &[]);
+        assert_eq!(output.status.code(), Some(0), "up: {}", stderr(&output));
+        assert!(stderr(&output).contains("the current context is now local (was /"), "{}", stderr(&output));
+        Self { other, _ports: ports }
     }
 }
 

@@ -1,5 +1,5 @@
 //! Enforces the layering of the crates: `proto <- common <- {mdm, sds, sdc, mgmt} <- pflex <- its tests`. Only tests
-//! may use `jepsen`. The client library is a second front end of the SDC: `sdc <- client <- ublk`.
+//! may use `jepsen` and `testing`. The client library is a second front end of the SDC: `sdc <- client <- ublk`.
 //!
 //! The four components never depend on each other. They communicate only over the network, with the messages of
 //! `proto`, so that each can be restarted, upgraded and simulated alone. Cargo does not enforce this. Normal, dev and
@@ -11,6 +11,7 @@ use serde_json::Value;
 
 /// Each workspace crate with the workspace crates that it may depend on, lowest layer first.
 const MAY_DEPEND_ON: &[(&str, &[&str])] = &[
+    ("pflex-testing", &[]),
     ("pflex-proto", &[]),
     ("pflex-common", &["pflex-proto"]),
     ("pflex-credentials", &["pflex-proto", "pflex-common"]),
@@ -43,7 +44,7 @@ const MAY_DEPEND_ON: &[(&str, &[&str])] = &[
     ("pflex-csi", &["pflex-proto", "pflex-common", "pflex-attach"]),
     ("pflex-bench", &["pflex-proto", "pflex-common"]),
     // The linearizability checker may use no product crate: sharing code would share its bugs too.
-    ("pflex-jepsen", &[]),
+    ("pflex-jepsen", &["pflex-testing"]),
 ];
 
 /// Crates that `pflex` may have only as dev-dependencies.
@@ -86,7 +87,7 @@ fn workspace_graph() -> Graph {
         // A crate depends on itself to enable its `testing` feature for its own tests and examples.
         let is_self = name(dependency) == name(package);
         let is_test_tool = name(package) == "pflex" && TESTS_MAY_DEPEND_ON.contains(&name(dependency).as_str());
-        dependency["kind"] != "dev" || !(is_self || is_test_tool)
+        dependency["kind"] != "dev" || !(is_self || is_test_tool || name(dependency) == "pflex-testing")
     };
     let dependencies = |package: &Value| {
         list(&package["dependencies"]).iter().filter(|dependency| counts(package, dependency)).map(name).collect()

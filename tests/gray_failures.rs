@@ -183,7 +183,7 @@ kill -0 $mdm
 fn run_isolated(script: &str) {
     const NAMESPACES: [&str; 6] = ["--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"];
     if !Command::new("unshare").args(NAMESPACES).args(["ip", "link"]).output().is_ok_and(|it| it.status.success()) {
-        eprintln!("namespaces need root; nothing was tested");
+        pflex_testing::skip("namespaces need root");
         return;
     }
     let dir = tempfile::tempdir().unwrap();

@@ -510,7 +510,7 @@ fn run_script(script: &str, dir: &Path, logs: &[&str]) -> Option<String> {
     let has_namespaces =
         Command::new("unshare").args(["--net", "ip", "link"]).output().is_ok_and(|it| it.status.success());
     if !has_namespaces {
-        eprintln!("network namespaces are unavailable; nothing was tested");
+        pflex_testing::skip("network namespaces are unavailable");
         return None;
     }
     let output = Command::new("timeout")
@@ -570,7 +570,7 @@ fn with_faketime(script: &str) -> Option<String> {
         fs::read_dir("/usr/lib").unwrap().map(|dir| dir.unwrap().path().join("faketime/libfaketimeMT.so.1"));
     let found = libraries.find(|library| library.exists());
     if found.is_none() {
-        eprintln!("libfaketime is not installed; nothing was tested");
+        pflex_testing::skip("libfaketime is not installed");
     }
     found.map(|library| format!("faketime={}{script}", library.display()))
 }

@@ -78,7 +78,7 @@ fn what_clients_of_two_sdcs_saw_of_one_volume_is_linearizable() {
 #[test]
 fn io_continues_under_network_partitions() {
     if let Err(why) = Network::is_allowed() {
-        println!("not tried: {why}");
+        pflex_testing::skip(why);
         return;
     }
     let checks = QUICK_SCENARIOS.map(|name| Scenario::named(name).expect("one of the checks")).to_vec();

@@ -249,6 +249,7 @@ fn what_was_written_after_a_backup_survives_a_restore_and_a_loss_is_named() {
 
     // Restore the MDM from the backup, in which sds2 is in sync. sds1 and the client keep running.
     cluster.kill("mdm1");
+    cluster.wait_until_dead("mdm1");
     std::fs::rename(cluster.dir().join("mdm1/data"), cluster.dir().join("mdm1/lost")).expect("the store is not in use");
     let config = cluster.dir().join("mdm1/config.toml").display().to_string();
     cluster.expect(2, &format!("cluster restore {backup} --config {config}"));

@@ -35,6 +35,7 @@ fn servers_without_their_data_directories_lose_nothing_and_serve_when_these_are_
     let aside = |name: &str| cluster.dir().join(name).join("on-its-own-disk");
     for name in SERVERS {
         cluster.kill(name);
+        cluster.wait_until_dead(name);
         std::fs::rename(data(name), aside(name)).expect("the data directory is not in use");
         // An empty data directory stands in for a file system that is not mounted.
         std::fs::create_dir(data(name)).expect("the mount point is created");

@@ -165,7 +165,6 @@ pub fn run(config: &Config, stop: &dyn Fn() -> bool) -> Result<RunReport, RunErr
         mdm: 3,
         sds: SDS,
         sdc: config.sdcs,
-        seed: config.seed,
         hosts: config.hosts,
         otlp: None,
         environment: Vec::new(),

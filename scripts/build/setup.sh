@@ -71,6 +71,7 @@ if [[ ! ${1:-all} =~ ^(build|chaos|check|check-python|deb|deploy|fio|kubernetes)
   tool qemu-storage-daemon qemu-utils
   tool python3 python3
   python3 -m pip --version >/dev/null 2>&1 || missing+=(python3-pip)
+  tool npm npm
   tool chromium chromium
   tool chromedriver chromium-driver
 fi
@@ -107,23 +108,18 @@ fi
 if [[ ${1:-all} =~ ^(kernel|kernel-images|kubernetes)$ ]]; then
   if ! has busybox || ldd "$(command -v busybox)" &>/dev/null; then missing+=(busybox-static); fi
 fi
-if [ "${1:-all}" = telemetry ]; then
-  tool npm npm
-fi
 if [ "${1:-all}" = postgres ] && ! compgen -G '/usr/lib/postgresql/*/bin/postgres' >/dev/null; then missing+=(postgresql); fi
 
 # axe_core: fetches the accessibility rules for tests/console.rs. All other tests run without them.
 axe_core() {
   local version=4.14.1 dir=${XDG_CACHE_HOME:-$HOME/.cache}/pflex/axe-core
   if grep -qs "\"version\": \"$version\"" "$dir/node_modules/axe-core/package.json"; then return; fi
-  if ! has npm; then
-    say "setup: npm is needed to fetch axe-core, so THE CONSOLE'S ACCESSIBILITY WILL NOT BE TESTED; run apt-get install npm"
-    return
-  fi
   say "setup: fetching axe-core $version into $dir"
   mkdir -p "$dir"
-  # Without a network each call of make would otherwise wait for minutes.
-  npm install --silent --no-audit --no-fund --ignore-scripts --fetch-retries=0 --fetch-timeout=10000 \
+  # Without a network each call of make would otherwise wait for minutes. CI has one, and needs the rules.
+  local limits=(--fetch-retries=0 --fetch-timeout=10000)
+  [ -z "${CI:-}" ] || limits=()
+  npm install --silent --no-audit --no-fund --ignore-scripts "${limits[@]}" \
     --prefix "$dir" "axe-core@$version" >&2 ||
     say "setup: npm could not fetch axe-core, so THE CONSOLE'S ACCESSIBILITY WILL NOT BE TESTED"
 }
@@ -134,7 +130,10 @@ nginx_binary() {
   if has nginx || [ -x "$dir/usr/sbin/nginx" ]; then return; fi
   say "setup: unpacking nginx into $dir"
   mkdir -p "$dir"
-  (cd "$dir" && apt-get download -qq nginx 2>/dev/null && dpkg-deb -x nginx_*.deb . && rm nginx_*.deb) ||
+  # Package lists may be missing or outdated.
+  (cd "$dir" &&
+    { apt-get download -qq nginx || { "${as_root[@]}" apt-get update -qq && apt-get download -qq nginx; }; } 2>/dev/null &&
+    dpkg-deb -x nginx_*.deb . && rm nginx_*.deb) ||
     say "setup: apt-get could not fetch nginx, so THE MANUAL'S PROXY WILL NOT BE TESTED"
 }
 

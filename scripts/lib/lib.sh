@@ -11,6 +11,13 @@ say() { printf '%s\n' "$*" >&2; }
 die() { printf 'error: %s\n' "$*" >&2; exit 1; }
 has() { command -v "$1" >/dev/null 2>&1; }
 
+# skip TEST REASON: reports a test that cannot run here, like `pflex_testing::skip`. Fails under CI.
+skip() {
+  [ -z "${CI:-}" ] || die "no test may be skipped under CI: $1: $2"
+  say "SKIPPED $1: $2"
+  printf '%s\t%s\n' "$1" "$2" >>"${PFLEX_SKIPPED:-/dev/null}"
+}
+
 # The median of the numbers on stdin, one per line.
 median() { sort -n | awk '{ all[NR] = $1 } END { print all[int((NR + 1) / 2)] }'; }
 

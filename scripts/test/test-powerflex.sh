@@ -102,8 +102,9 @@ prepare() {
 
 old_library=PyPowerFlex==1.14.1 new_library=PyPowerFlex==2.0.1 ansible_core=ansible-core==2.19.3 cinder=cinder==29.0.0
 
-if [ "$*" = quick ] && ! package $new_library --retries 0; then
-  say "test-powerflex: pip could not install $new_library, so NO REAL POWERFLEX CLIENT WAS TESTED"
+# Without a network, pip's retries would take minutes. CI has one.
+if [ "$*" = quick ] && [ -z "${CI:-}" ] && ! package $new_library --retries 0; then
+  skip "test-powerflex.sh quick" "pip could not install $new_library"
   exit 0
 fi
 

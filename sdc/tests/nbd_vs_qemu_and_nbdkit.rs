@@ -86,8 +86,7 @@ async fn start(peer: &str, arguments: &[String], socket: &PathBuf) -> Option<Chi
     let child = match command.spawn() {
         Ok(child) => child,
         Err(error) => {
-            assert!(std::env::var_os("CI").is_none(), "{peer} cannot be run ({error}): scripts/build/setup.sh all");
-            println!("SKIPPED: {peer} cannot be run ({error}); scripts/build/setup.sh all installs it");
+            pflex_testing::skip(format!("{peer} cannot be run ({error}); `make setup` installs it"));
             return None;
         }
     };

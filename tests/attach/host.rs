@@ -54,7 +54,7 @@ impl Host {
         if rustix::process::geteuid().is_root() && opens("/dev/fuse") && opens("/dev/loop-control") {
             return Some(Self(Cluster::start_with(counts)));
         }
-        println!("SKIPPED: attaching needs root, /dev/fuse and loop devices");
+        pflex_testing::skip("attaching needs root, /dev/fuse and loop devices");
         None
     }
 

@@ -13,9 +13,7 @@ impl Browser {
     /// Asserts that axe-core finds no violations on the current page, in either theme.
     pub(crate) fn assert_accessible(&self) {
         let Some(axe) = axe_core() else {
-            return eprintln!(
-                "ACCESSIBILITY WAS NOT TESTED: axe-core is missing, which scripts/build/setup.sh fetches"
-            );
+            return pflex_testing::skip("the accessibility checks need axe-core, which `make setup` fetches");
         };
         self.script(&axe, &[]);
         // Expand the page's collapsed sections, so that they are checked too.

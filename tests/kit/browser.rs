@@ -1,7 +1,6 @@
 //! A headless browser, driven through WebDriver.
 
 use std::{
-    net::TcpListener,
     process::{Child, Command, Stdio},
     time::{Duration, Instant},
 };
@@ -30,7 +29,8 @@ impl Drop for Browser {
 impl Browser {
     /// Starts a headless browser for a test. Requires Debian's `chromium` and `chromium-driver`.
     pub(crate) fn start() -> Self {
-        let port = TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr()).expect("a port").port();
+        let ports = pflex_testing::Ports::consecutive(1);
+        let port = ports.base();
         let mut command = Command::new("chromedriver");
         command.arg(format!("--port={port}")).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         let profile = tempfile::tempdir().expect("a temporary directory");

@@ -11,6 +11,7 @@ pub(crate) fn back_up(cluster: &Cluster) -> String {
 /// Removes the only MDM's Raft store, and restores it from a metadata backup.
 pub(crate) fn restore(cluster: &Cluster, backup: &str) -> Daemon {
     cluster.kill("mdm1");
+    cluster.wait_until_dead("mdm1");
     std::fs::rename(cluster.dir().join("mdm1/data"), cluster.dir().join("mdm1/lost")).expect("the store is not in use");
     let config = cluster.dir().join("mdm1/config.toml").display().to_string();
     cluster.expect(0, &format!("cluster restore {backup} --config {config} --yes"));

@@ -16,14 +16,16 @@ pub(crate) mod secrets;
 use std::{
     path::{Path, PathBuf},
     process::{Child, Command, Output, Stdio},
+    sync::Mutex,
 };
 
-/// Maximum attempts to find a free port range for a test cluster.
-const MAX_PORT_ATTEMPTS: u16 = 50;
+use pflex_testing::Ports;
 
 pub(crate) struct Cluster {
     home: tempfile::TempDir,
-    port_offset: u16,
+    ports: Ports,
+    /// The pids that got SIGKILL, and may still hold their ports and locks.
+    killed: Mutex<Vec<i32>>,
 }
 
 /// A daemon that a test started directly instead of through `pflex up`; killed on drop.
@@ -62,29 +64,15 @@ impl Cluster {
 
     /// Like `start_with`, but first calls `prepare` with the cluster's directory and port offset.
     pub(crate) fn start_prepared(counts: &str, prepare: impl Fn(&Path, u16)) -> Self {
-        let mut cluster = Self { home: tempfile::tempdir().expect("a temporary directory"), port_offset: 0 };
-        for attempt in 0..MAX_PORT_ATTEMPTS {
-            let dir = cluster.dir().display().to_string();
-            // Tests run in parallel: spread their ports, and let `up` detect conflicts. Stay below the ephemeral range
-            // (32,768 and up), where an outgoing connection could take the port of a process that is down.
-            let offset = 12_000 + (u64::from(std::process::id()) * 131 + u64::from(attempt) * 977) % 10_000;
-            cluster.port_offset = u16::try_from(offset).expect("below 22,000");
-            prepare(&cluster.dir(), cluster.port_offset);
-            let offset = offset.to_string();
-            let flags = ["--dir", &dir, "--port-offset", &offset];
-            let size = if counts.contains("--device-size") { "" } else { "--device-size 1GiB" };
-            let output = cluster.run(&format!("up --no-mgmt {counts} {size}"), &flags);
-            // Detect a port conflict. The second message appears if the port was taken between the check and the bind.
-            let is_taken = |printed: String| printed.contains("is taken") || printed.contains("Address already in use");
-            if output.status.code() == Some(4) && is_taken(stderr(&output)) {
-                // The configurations written so far contain the conflicting ports, so retry in a new directory.
-                cluster.home = tempfile::tempdir().expect("a temporary directory");
-                continue;
-            }
-            assert_eq!(output.status.code(), Some(0), "up: {}", stderr(&output));
-            return cluster;
-        }
-        panic!("no free ports in {MAX_PORT_ATTEMPTS} tries");
+        let home = tempfile::tempdir().expect("a temporary directory");
+        let cluster = Self { home, ports: Ports::for_cluster(), killed: Mutex::default() };
+        let (dir, offset) = (cluster.dir(), cluster.ports.base());
+        prepare(&dir, offset);
+        let size = if counts.contains("--device-size") { "" } else { "--device-size 1GiB" };
+        let up = format!("up --no-mgmt {counts} {size} --port-offset {offset} --dir");
+        let output = cluster.run(&up, &[&dir.display().to_string()]);
+        assert_eq!(output.status.code(), Some(0), "up: {}", stderr(&output));
+        cluster
     }
 
     pub(crate) fn dir(&self) -> PathBuf {
@@ -123,6 +111,7 @@ impl Cluster {
     }
 
     pub(crate) fn up(&self, status: i32) -> Output {
+        self.wait_for_killed();
         let output = self.run("up --no-mgmt --dir", &[&self.dir().display().to_string()]);
         assert_eq!(output.status.code(), Some(status), "up: {}", stderr(&output));
         output
@@ -134,7 +123,7 @@ impl Cluster {
 
     /// Returns the address of a default port, shifted by this test cluster's port offset.
     pub(crate) fn at(&self, port: u16) -> std::net::SocketAddr {
-        ([127, 0, 0, 1], port + self.port_offset).into()
+        ([127, 0, 0, 1], port + self.ports.base()).into()
     }
 
     /// Runs a `pflex` command that must succeed on the test cluster, and parses its output as JSON.
@@ -167,6 +156,7 @@ impl Cluster {
     }
 
     pub(crate) fn start_daemon_with(&self, process: &str, environment: &[(&str, &str)]) -> Daemon {
+        self.wait_for_killed();
         let config = self.dir().join(process).join("config.toml");
         let kind = process.trim_end_matches(|c: char| c.is_ascii_digit());
         let mut command = Command::new(env!("CARGO_BIN_EXE_pflex"));
@@ -174,22 +164,34 @@ impl Cluster {
         Daemon(command.envs(environment.iter().copied()).spawn().expect("the binary runs"))
     }
 
+    /// Does not wait for the exit, so that several processes can be killed at once.
     pub(crate) fn kill(&self, process: &str) {
+        self.killed.lock().expect("no test has panicked").extend(self.pid(process));
         self.signal(process, rustix::process::Signal::KILL);
     }
 
     /// Returns when a killed process has released its ports and files.
     pub(crate) fn wait_until_dead(&self, process: &str) {
-        let Some(pid) = self.pid(process) else { return };
-        // The process is dead once it is gone or a zombie, which has one thread left.
-        let is_dead = || std::fs::read_dir(format!("/proc/{pid}/task")).map_or(true, |threads| threads.count() <= 1);
-        io::eventually(process, || is_dead().then_some(()));
+        self.pid(process).into_iter().for_each(wait_for_exit);
+    }
+
+    /// A daemon cannot start while its killed predecessor is still exiting, which takes long on a busy disk.
+    fn wait_for_killed(&self) {
+        self.killed.lock().expect("no test has panicked").drain(..).for_each(wait_for_exit);
     }
 
     pub(crate) fn signal(&self, process: &str, signal: rustix::process::Signal) {
         let pid = self.pid(process).and_then(rustix::process::Pid::from_raw).expect("the process has a pid");
         rustix::process::kill_process(pid, signal).expect("the signal is sent");
     }
+}
+
+/// Waits until a process is gone, or is a zombie whose other threads have exited too.
+fn wait_for_exit(pid: i32) {
+    io::eventually(&format!("process {pid} exits"), || match std::fs::read_to_string(format!("/proc/{pid}/status")) {
+        Ok(status) => (status.contains("State:\tZ") && status.contains("Threads:\t1\n")).then_some(()),
+        Err(_) => Some(()),
+    });
 }
 
 pub(crate) fn stderr(output: &Output) -> String {

@@ -4,11 +4,12 @@
 
 use std::{
     fs::File,
-    net::TcpListener,
     os::unix::fs::PermissionsExt as _,
     path::PathBuf,
     process::{Command, Stdio},
 };
+
+use pflex_testing::Ports;
 
 use super::{Daemon, io::eventually};
 
@@ -22,14 +23,14 @@ const SERVICES: [&str; 4] = ["s3", "master", "volume", "filer"];
 pub(crate) struct S3Server {
     process: Option<Daemon>,
     dir: tempfile::TempDir,
-    first_port: u16,
+    ports: Ports,
 }
 
 impl Drop for S3Server {
     fn drop(&mut self) {
         self.kill();
         // SeaweedFS has no setting for the paths of these sockets.
-        for (service, port) in SERVICES.iter().zip((self.first_port + 1..).step_by(2)) {
+        for (service, port) in SERVICES.iter().zip((self.ports.base() + 1..).step_by(2)) {
             drop(std::fs::remove_file(format!("/tmp/seaweedfs-{service}-grpc-{port}.sock")));
         }
     }
@@ -43,7 +44,7 @@ impl S3Server {
         let config =
             serde_json::json!({"identities": [{"name": "test", "credentials": credentials, "actions": ["Admin"]}]});
         std::fs::write(dir.path().join("s3.json"), config.to_string()).expect("the directory is writable");
-        let mut server = Self { process: None, dir, first_port: free_ports() };
+        let mut server = Self { process: None, dir, ports: Ports::consecutive(2 * SERVICES.len() as u16) };
         server.restart();
         server
     }
@@ -69,7 +70,7 @@ impl S3Server {
         ]);
         command.args(["-s3", "-s3.config=s3.json", "-s3.port.iceberg=0", "-s3.iam=false"]);
         command.args(["-s3.localSocket=s3.sock", "-filer.localSocket=filer.sock"]);
-        for (service, port) in SERVICES.iter().zip((self.first_port..).step_by(2)) {
+        for (service, port) in SERVICES.iter().zip((self.ports.base()..).step_by(2)) {
             command.args([format!("-{service}.port={port}"), format!("-{service}.port.grpc={}", port + 1)]);
         }
         let child = command.spawn().expect("SeaweedFS runs; `make setup` installs it, or PFLEX_WEED names its binary");
@@ -84,7 +85,7 @@ impl S3Server {
     }
 
     pub(crate) fn endpoint(&self) -> String {
-        format!("http://127.0.0.1:{}", self.first_port)
+        format!("http://127.0.0.1:{}", self.ports.base())
     }
 
     /// Writes a credentials file with this secret, and returns its path.
@@ -145,13 +146,4 @@ fn program() -> PathBuf {
         let cache = std::env::var("XDG_CACHE_HOME").or_else(|_| std::env::var("HOME").map(|home| home + "/.cache"));
         PathBuf::from(cache.expect("HOME is set")).join("pflex/seaweedfs/bin/weed")
     })
-}
-
-/// Returns the first of a run of free ports. They lie below the test clusters' ports and the ephemeral range, so that
-/// nothing takes them while the server is down.
-fn free_ports() -> u16 {
-    let count = 2 * SERVICES.len() as u16;
-    let is_free = |first: &u16| (*first..first + count).all(|port| TcpListener::bind(("127.0.0.1", port)).is_ok());
-    let mut candidates = std::iter::repeat_with(|| 14_000 + rand::random_range(0..300) * count).take(100);
-    candidates.find(is_free).expect("free ports")
 }

@@ -8,7 +8,7 @@ use std::{env::var, process::Command};
 
 fn run(script: &str) {
     if !Command::new("unshare").args(["--net", "ip", "link"]).output().is_ok_and(|it| it.status.success()) {
-        return eprintln!("network namespaces are unavailable; nothing was tested");
+        return pflex_testing::skip("network namespaces are unavailable");
     }
     let dir = tempfile::tempdir().unwrap();
     let script = format!("{}{script}echo passed", include_str!("setup.sh"));
@@ -49,6 +49,9 @@ fn without_loopback_trust_root_needs_credentials_and_the_cluster_still_works() {
 
 #[test]
 fn a_joined_console_serves_browsers_the_command_line_and_the_documented_proxy() {
+    if Command::new("nginx").arg("-v").env("PATH", path_with_nginx()).output().is_err() {
+        pflex_testing::skip("the proxy needs nginx, which `make setup` unpacks");
+    }
     run(include_str!("console.sh"));
 }
 

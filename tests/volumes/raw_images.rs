@@ -102,7 +102,9 @@ fn images_keep_their_bytes_and_stay_sparse_through_files_pipes_and_devices() {
     assert_eq!(fs::metadata(&copy).unwrap().permissions().mode() & 0o777, 0o600);
 
     fs::write(&disk, vec![9; 41 * MIB as usize]).unwrap();
-    let Some(device) = LoopDevice::attach(&disk) else { return eprintln!("no loop device; devices were not tested") };
+    let Some(device) = LoopDevice::attach(&disk) else {
+        return pflex_testing::skip("block devices need root and a loop device");
+    };
     let export = format!("volume export file@a {} --format raw", device.0);
     refused(&cluster, 2, &export, "--yes");
     cluster.expect(0, "snapshot create demo@a");

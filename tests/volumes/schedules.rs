@@ -46,7 +46,7 @@ fn faketime() -> Option<PathBuf> {
         std::fs::read_dir("/usr/lib").unwrap().map(|dir| dir.unwrap().path().join("faketime/libfaketimeMT.so.1"));
     let found = paths.find(|path| path.exists());
     if found.is_none() {
-        eprintln!("libfaketime is not installed; nothing was tested");
+        pflex_testing::skip("libfaketime is not installed");
     }
     found
 }

@@ -72,7 +72,6 @@ pub fn run(options: &Options, stop: &dyn Fn() -> bool) -> Result<Verdict, RunErr
         mdm: options.mdms,
         sds: SERVERS,
         sdc: CLIENTS,
-        seed: options.seed,
         hosts,
         otlp: options.otlp.clone(),
         environment: options.environment.clone(),

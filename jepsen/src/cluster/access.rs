@@ -2,12 +2,12 @@
 
 use std::{
     io,
-    net::{IpAddr, SocketAddr, UdpSocket},
+    net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket},
     path::{Path, PathBuf},
     sync::{Arc, Mutex},
 };
 
-use super::{Admin, Cluster, Process, Role, default_ports, find_free_port_offset};
+use super::{Admin, Cluster, Process, Role, default_ports};
 use crate::{
     nbd::Address,
     network::{self, NetworkError, PacketAction},
@@ -112,14 +112,19 @@ impl Cluster {
     /// Returns the address of an MDM's client API.
     pub fn mdm_address(&self, mdm: Process) -> SocketAddr {
         match self.network {
-            None => find_free_port_offset::mdm_api(self.port_offset, mdm.index),
+            None => self.loopback_address(default_ports::API, mdm.index),
             Some(_) => (self.host(mdm).address(), default_ports::API).into(),
         }
     }
 
+    /// Returns the address that `pflex up` gives to a default port of the MDM or SDC with this index.
+    fn loopback_address(&self, port: u16, index: u32) -> SocketAddr {
+        (Ipv4Addr::LOCALHOST, self.ports.base() + port + 10 * index as u16).into()
+    }
+
     pub(super) fn nbd_address(&self, index: u32) -> Address {
         match self.network {
-            None => Address::Tcp(find_free_port_offset::nbd(self.port_offset, index)),
+            None => Address::Tcp(self.loopback_address(default_ports::NBD, index)),
             Some(_) => Address::Unix(self.nbd_socket(index)),
         }
     }

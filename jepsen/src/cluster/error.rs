@@ -2,7 +2,7 @@
 
 use std::io;
 
-use super::{MAX_PORT_ATTEMPTS, Process};
+use super::Process;
 use crate::network::NetworkError;
 
 /// Why an operation on the test cluster failed.
@@ -38,9 +38,6 @@ pub enum ClusterError {
     /// The product did something that it must not do, or did not do something in time.
     #[error("{0}")]
     Unexpected(String),
-    /// No range of free ports was found for the test cluster.
-    #[error("no free ports in {MAX_PORT_ATTEMPTS} tries")]
-    NoPorts,
     /// A network fault was requested, but the test cluster's processes all share one host.
     #[error("all processes are on one host, so there is no network to break")]
     NoHosts,

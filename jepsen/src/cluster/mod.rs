@@ -11,7 +11,6 @@ mod admin_cli_runner;
 mod daemons;
 pub mod default_ports;
 mod error;
-mod find_free_port_offset;
 mod membership;
 mod multi_host_setup;
 mod otlp_relay;
@@ -33,6 +32,7 @@ pub use error::ClusterError;
 use error::failed;
 use otlp_relay::OtlpRelay;
 pub use otlp_relay::probe_otlp_endpoint;
+use pflex_testing::Ports;
 pub use process_signals::{Process, Role};
 
 use crate::{
@@ -42,10 +42,6 @@ use crate::{
 
 /// Timeout for the cluster to come up. Generous, because builds may be running on the same machine.
 const UP_TIMEOUT: Duration = Duration::from_secs(300);
-/// Maximum port offsets to try: concurrent runs may pick the same free ports, and the later one must retry.
-const MAX_PORT_ATTEMPTS: u16 = 40;
-/// The exit status of `pflex` for a conflict, such as a port in use.
-const EXIT_CONFLICT: i32 = 4;
 
 /// The size and location of the test cluster that the Jepsen harness starts.
 #[derive(Clone, Debug)]
@@ -60,8 +56,6 @@ pub struct ClusterSpec {
     pub sds: u32,
     /// The number of storage clients in the test cluster, each with an NBD server.
     pub sdc: u32,
-    /// Seeds the random search for free ports for the test cluster.
-    pub seed: u64,
     /// Whether each process gets its own network namespace, so that links between them can be broken.
     pub hosts: bool,
     /// The OTLP endpoint to which the daemons send their telemetry, if any.
@@ -74,7 +68,8 @@ pub struct ClusterSpec {
 #[derive(Debug)]
 pub struct Cluster {
     spec: ClusterSpec,
-    port_offset: u16,
+    /// The loopback ports, which are unused if processes have their own hosts.
+    ports: Ports,
     /// The test cluster's daemons that the harness started individually, and so must reap.
     children: Vec<(Process, Child)>,
     /// The processes not killed since their last start. If one of them is missing, it exited unexpectedly.
@@ -104,7 +99,7 @@ impl Cluster {
             mdm_ids: (0..spec.mdm).map(mdm).collect(),
             last_mdm_id: spec.mdm.into(),
             spec,
-            port_offset: 0,
+            ports: Ports::for_cluster(),
             children: Vec::new(),
             expected: BTreeSet::new(),
             keep: false,
@@ -119,21 +114,9 @@ impl Cluster {
             cluster.keep = bootstrapped.is_err() && cluster.network.is_some();
             return bootstrapped.map(|()| cluster);
         }
-        for attempt in 0..MAX_PORT_ATTEMPTS {
-            cluster.port_offset = find_free_port_offset::offset(cluster.spec.seed, attempt);
-            if !find_free_port_offset::are_free(&cluster.all_slots(), cluster.port_offset) {
-                continue;
-            }
-            match cluster.up() {
-                Err(ClusterError::Command { status: Some(EXIT_CONFLICT), stderr, .. }) if stderr.contains("taken") => {}
-                Err(error) => {
-                    cluster.keep = true;
-                    return Err(error);
-                }
-                Ok(()) => return cluster.cap_readmission_backoff().map(|()| cluster),
-            }
-        }
-        Err(ClusterError::NoPorts)
+        let started = cluster.up().and_then(|()| cluster.cap_readmission_backoff());
+        cluster.keep = started.is_err();
+        started.map(|()| cluster)
     }
 
     /// Caps how long the MDM keeps a flapping server out. In a long run every server looks like a flapping one, and
@@ -182,7 +165,7 @@ impl Cluster {
 
     fn pflex_up(&self) -> Result<(), ClusterError> {
         let ClusterSpec { mdm, sds, sdc, dir, otlp, .. } = &self.spec;
-        let (offset, timeout) = (self.port_offset, UP_TIMEOUT.as_secs());
+        let (offset, timeout) = (self.ports.base(), UP_TIMEOUT.as_secs());
         let up =
             format!("up --timeout {timeout}s --port-offset {offset} --no-mgmt --mdm {mdm} --sds {sds} --sdc {sdc}");
         let dir = dir.display().to_string();

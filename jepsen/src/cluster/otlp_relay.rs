@@ -169,7 +169,7 @@ mod tests {
     #[test]
     fn a_host_reaches_the_endpoint_under_any_outside_address() {
         if let Err(why) = Network::is_allowed() {
-            println!("not tried: {why}");
+            pflex_testing::skip(why);
             return;
         }
         let collector = net::TcpListener::bind("127.0.0.1:0").unwrap();

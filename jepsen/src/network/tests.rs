@@ -68,7 +68,7 @@ impl Drop for Peer {
 /// Creates hosts a and b with a peer on each. Returns `None` where namespaces are not allowed.
 fn two_hosts() -> Option<(Network, Peer, Peer)> {
     if let Err(why) = Network::is_allowed() {
-        println!("not tried: {why}");
+        pflex_testing::skip(why);
         return None;
     }
     let network = Network::create(vec!["a".to_owned(), "b".to_owned()]).expect("namespaces are allowed");

@@ -1,5 +1,5 @@
 """Runs the deployment tests, each on fresh hosts. scripts/test/test-deploy.sh starts this inside its namespaces."""
-import shutil, sys
+import os, shutil, sys
 from pathlib import Path
 
 import attach, containers, guide, package, upgrade
@@ -14,6 +14,8 @@ if unknown := set(names) - set(TESTS):
 run("ip link set lo up; ip link add lan address 02:00:00:00:00:fe up type bridge; ip address add 10.0.0.254/24 dev lan")
 for name in names:
     if name == "helm" and not shutil.which("helm"):
+        if os.environ.get("CI"):
+            sys.exit("error: no test may be skipped under CI: helm is missing")
         say("SKIPPED helm: THE CHART WAS NOT TESTED; put helm on the PATH, or micromamba, which fetches it")
         continue
     with Lab(base, scratch / name, cgroup / name) as lab:

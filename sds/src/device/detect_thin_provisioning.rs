@@ -165,7 +165,7 @@ mod tests {
             let known =
                 Command::new(make[0]).arg("--version").output().or_else(|_| Command::new(make[0]).arg("-V").output());
             if !is_root || known.is_err() {
-                println!("SKIPPED: needs root and {}", make[0]);
+                pflex_testing::skip(format!("needs root and {}", make[0]));
                 return None;
             }
             let dir = tempfile::tempdir().unwrap();

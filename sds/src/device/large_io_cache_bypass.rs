@@ -143,7 +143,11 @@ mod tests {
         let direct = DirectIo::open(file.path()).unwrap();
         let is_memory = rustix::fs::fstatfs(&file).unwrap().f_type == libc::TMPFS_MAGIC;
         let supports_nowait = preadv2(&file, &mut [IoSliceMut::new(&mut [0])], 0, ReadWriteFlags::NOWAIT).is_ok();
-        (direct.file.is_some() && !is_memory && supports_nowait).then_some((file, direct))
+        if direct.file.is_none() || is_memory || !supports_nowait {
+            pflex_testing::skip("TMPDIR is not on a disk with direct IO and RWF_NOWAIT");
+            return None;
+        }
+        Some((file, direct))
     }
 
     fn pattern(length: usize) -> Bytes {

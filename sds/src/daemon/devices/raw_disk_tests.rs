@@ -29,7 +29,7 @@ impl Disk {
     /// Creates a loop device; `None` if the test does not run as root.
     fn new(bytes: u64, sector_bytes: u32) -> Option<Self> {
         if std::fs::metadata("/proc/self").unwrap().uid() != 0 {
-            println!("SKIPPED: a loop device needs root");
+            pflex_testing::skip("a loop device needs root");
             return None;
         }
         let dir = tempfile::tempdir().unwrap();

@@ -19,7 +19,7 @@ fn files() -> (TempDir, FileConfig, Arc<FileDevice>) {
 
 fn kernel_refuses() -> bool {
     let ring = io_uring::IoUring::<io_uring::squeue::Entry>::builder().setup_single_issuer().build(1);
-    ring.inspect_err(|error| eprintln!("NOT TESTED: the kernel refuses io_uring: {error}")).is_err()
+    ring.inspect_err(|error| pflex_testing::skip(format!("the kernel refuses io_uring: {error}"))).is_err()
 }
 
 /// Returns a completion and a receiver for its outcome and for whether it ran on this thread.

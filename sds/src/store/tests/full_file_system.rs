@@ -77,7 +77,7 @@ impl Drop for Mounted<'_> {
 async fn a_full_file_system_is_a_full_device() {
     let directory = tempfile::tempdir().unwrap();
     let Some(_mounted) = Mounted::new(directory.path(), "128m") else {
-        return println!("skipped: only root may mount a file system");
+        return pflex_testing::skip("only root may mount a file system");
     };
     let files = FileConfig::default_layout(&directory.path().join("device"));
     let meta = MemoryMeta::new();

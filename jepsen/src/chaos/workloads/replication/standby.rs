@@ -41,7 +41,7 @@ pub(super) struct Standby {
 impl Standby {
     pub(super) fn start(client: &Client) -> Result<Self, String> {
         let context = &client.context;
-        // Another seed, so that the search for free ports starts elsewhere than the primary's.
+        // Another seed, so that the standby's faults do not mirror the primary's.
         let seed = context.seed.wrapping_add(5_003);
         let spec = ClusterSpec {
             pflex: context.pflex.clone(),
@@ -49,7 +49,6 @@ impl Standby {
             mdm: 3,
             sds: 3,
             sdc: 1,
-            seed,
             hosts: false,
             otlp: None,
             environment: Vec::new(),

@@ -1,0 +1,7 @@
+//! What the tests of all crates share. It has no dependencies, and no product code may use it.
+
+mod ports;
+mod skip;
+
+pub use ports::Ports;
+pub use skip::skip;
