@@ -92,8 +92,8 @@ async fn a_member_cannot_be_added_again_at_another_address() {
     cluster.add(2, &endpoint(api(2))).await.expect("it votes already");
     let elsewhere = cluster.add(2, &endpoint(api(3))).await.unwrap_err();
     assert_eq!(elsewhere.reason(), Some(Reason::Precondition), "{elsewhere}");
-    let unreachable = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
-    let unreachable = cluster.add(2, &endpoint(unreachable.to_string())).await.unwrap_err();
+    let unreachable = Endpoint::new("127.0.0.1", crate::testing::ports::claim());
+    let unreachable = cluster.add(2, &unreachable).await.unwrap_err();
     assert!(unreachable.to_string().contains("no MDM responds"), "{unreachable}");
 }
 

@@ -11,6 +11,7 @@ use crate::testing::{
 
 async fn three_servers(members: u64) -> (Cluster, [FakeSds; 3]) {
     let cluster = Cluster::start(members).await;
+    cluster.postpone_balancing().await;
     cluster.create_pool("p", 8).await;
     let sds =
         [FakeSds::create(&cluster, 1).await, FakeSds::create(&cluster, 2).await, FakeSds::create(&cluster, 3).await];
@@ -22,13 +23,14 @@ async fn three_servers(members: u64) -> (Cluster, [FakeSds; 3]) {
 async fn a_dead_process_is_proven_dead_and_rejoins_as_a_new_incarnation() {
     let (cluster, [one, two, _three]) = three_servers(3).await;
     let (dead, stamp) = (one.id, *two.stamp.clone().wait_for(|stamp| stamp.0 > 0).await.unwrap());
-    let killed = Instant::now();
+    // Longer than the wait for the map, so that only the refused port can explain the verdict.
+    cluster.set("liveness.silence_ms", 60_000).await;
+    // The leader probes a port only after a heartbeat stream has ended.
+    one.stamp.clone().wait_for(|stamp| stamp.0 > 0).await.unwrap();
     one.kill();
     let map = two.wait_for_map(|map| map.sds.values().any(|sds| sds.id.get() == dead && !sds.alive)).await;
-    let took = killed.elapsed();
-    assert!(took < Duration::from_millis(2_500), "the port refused, yet it took {took:?}");
     assert!(map.pgs.values().all(|pg| pg.primary.is_some() && pg.in_sync.iter().all(|m| m.sds.get() != dead)));
-    assert!(two.stamp.borrow().0 > stamp.0, "log time goes on");
+    two.stamp.clone().wait_for(|now| now.0 > stamp.0).await.expect("log time goes on");
     assert_eq!(cluster.status().await.health, "degraded");
 
     // The server returns, and the primary of one of its PGs adds its replica back to the in-sync set.

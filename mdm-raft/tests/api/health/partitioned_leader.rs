@@ -26,6 +26,7 @@ const PAST_GRACE_PERIOD: Duration = Duration::from_secs(4);
 
 async fn three_servers() -> (Cluster, [FakeSds; 3]) {
     let cluster = Cluster::start(3).await;
+    cluster.postpone_balancing().await;
     cluster.create_pool("p", 8).await;
     let sds =
         [FakeSds::create(&cluster, 1).await, FakeSds::create(&cluster, 2).await, FakeSds::create(&cluster, 3).await];

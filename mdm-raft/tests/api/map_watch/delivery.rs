@@ -4,7 +4,7 @@
 use std::{
     sync::{
         Arc, Mutex,
-        atomic::{AtomicBool, AtomicU64, Ordering},
+        atomic::{AtomicU64, Ordering},
     },
     time::{Duration, Instant},
 };
@@ -103,16 +103,16 @@ async fn all_watchers_get_the_same_updates_once_and_in_order_across_leader_chang
         watching.map(|(api, history)| tokio::spawn(follow(api.clone(), goal.clone(), history.clone()))).collect();
     let so_far = || histories.iter().map(|history| history.lock().unwrap().clone()).collect::<Vec<History>>();
 
-    let stop = Arc::new(AtomicBool::new(false));
+    // Each round allows more writes, so that a fast machine does not reach the limit on domains.
+    let budget = Arc::new(tokio::sync::Semaphore::new(0));
     let writers: Vec<_> = (0..3)
         .map(|writer| {
-            let (cluster, stop) = (Arc::clone(&cluster), Arc::clone(&stop));
+            let (cluster, budget) = (Arc::clone(&cluster), Arc::clone(&budget));
             tokio::spawn(async move {
                 let mut created = Vec::new();
                 for n in 0.. {
-                    if stop.load(Ordering::Relaxed) {
-                        break;
-                    }
+                    let Ok(permit) = budget.acquire().await else { break };
+                    permit.forget();
                     let name = format!("w{writer}-{n}");
                     cluster.create_domain(&name).await.unwrap();
                     created.push(name);
@@ -122,6 +122,7 @@ async fn all_watchers_get_the_same_updates_once_and_in_order_across_leader_chang
         })
         .collect();
     for round in 0..6 {
+        budget.add_permits(MAX_TEST_DOMAINS / 8);
         if round % 2 == 0 {
             transfer(&cluster).await;
         } else {
@@ -130,7 +131,7 @@ async fn all_watchers_get_the_same_updates_once_and_in_order_across_leader_chang
         }
         tokio::time::sleep(Duration::from_millis(300)).await;
     }
-    stop.store(true, Ordering::Relaxed);
+    budget.close();
     let mut created = Vec::new();
     for writer in writers {
         created.extend(writer.await.unwrap());

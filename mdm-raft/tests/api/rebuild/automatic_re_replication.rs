@@ -5,10 +5,7 @@ use std::collections::BTreeSet;
 use pflex_common::map::ClusterMap;
 use pflex_proto::{
     ids::DeviceId,
-    pb::{
-        ChangeSettingsRequest, ListRebuildsRequest, Member, PgId, PgProposal, RebuildRow, SettingChange,
-        insight_client::InsightClient, work_client::WorkClient,
-    },
+    pb::{ListRebuildsRequest, Member, PgId, PgProposal, RebuildRow, work_client::WorkClient},
 };
 
 use crate::testing::{
@@ -20,8 +17,7 @@ const HOUR_MS: u64 = 3_600_000;
 
 async fn four_servers(members: u64) -> (Cluster, Vec<FakeSds>) {
     let cluster = Cluster::start(members).await;
-    // Postpone the balancing of primaries and replicas. It raises epochs, which would make this test's proposals stale.
-    set(&cluster, "lead.return_ms", HOUR_MS).await;
+    cluster.postpone_balancing().await;
     cluster.create_pool("p", 16).await;
     let mut sds = Vec::new();
     for n in 1..=4 {
@@ -32,16 +28,7 @@ async fn four_servers(members: u64) -> (Cluster, Vec<FakeSds>) {
 }
 
 async fn set_delay(cluster: &Cluster, value: u64) {
-    set(cluster, "rebuild.delay_ms", value).await;
-}
-
-async fn set(cluster: &Cluster, key: &str, value: u64) {
-    let changed = cluster.client.write(TIMEOUT, |connection, request| {
-        let changes = vec![SettingChange { key: key.into(), value, to_default: false }];
-        let message = ChangeSettingsRequest { request: Some(request), changes };
-        async move { InsightClient::new(connection).change_settings(message).await }
-    });
-    changed.await.unwrap();
+    cluster.set("rebuild.delay_ms", value).await;
 }
 
 async fn rebuilds(cluster: &Cluster) -> Vec<RebuildRow> {

@@ -14,9 +14,9 @@ use pflex_mdm::{
 use pflex_proto::{
     ids::{ClusterId, MdmId, StoreUuid},
     pb::{
-        ClusterStatus, ClusterStatusRequest, CreateDomainRequest, CreatePoolRequest, CreateSdcRequest,
-        CreateVolumeRequest, ListRequest, MapVolumeRequest, Volume, admin_client::AdminClient,
-        cluster_client::ClusterClient,
+        ChangeSettingsRequest, ClusterStatus, ClusterStatusRequest, CreateDomainRequest, CreatePoolRequest,
+        CreateSdcRequest, CreateVolumeRequest, ListRequest, MapVolumeRequest, SettingChange, Volume,
+        admin_client::AdminClient, cluster_client::ClusterClient, insight_client::InsightClient,
     },
 };
 use tempfile::TempDir;
@@ -159,6 +159,20 @@ impl Cluster {
             async move { AdminClient::new(connection).map_volume(message).await }
         });
         mapped.await.unwrap().volume.unwrap()
+    }
+
+    pub(crate) async fn set(&self, key: &str, value: u64) {
+        let changed = self.client.write(TIMEOUT, |connection, request| {
+            let changes = vec![SettingChange { key: key.into(), value, to_default: false }];
+            let message = ChangeSettingsRequest { request: Some(request), changes };
+            async move { InsightClient::new(connection).change_settings(message).await }
+        });
+        changed.await.unwrap();
+    }
+
+    /// Balancing begins seconds after the servers start, and raises the epochs that a test compares or proposes.
+    pub(crate) async fn postpone_balancing(&self) {
+        self.set("lead.return_ms", 3_600_000).await;
     }
 
     pub(crate) async fn status(&self) -> ClusterStatus {
