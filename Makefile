@@ -130,7 +130,8 @@ deny: ## check the licenses, sources and advisories of all dependencies
 
 ##@ Test
 .PHONY: test test-stalls test-lint test-fio test-ublk test-telemetry test-powerflex test-deploy acceptance errands
-.PHONY: test-attach test-kernel test-offsite test-disaster test-kubernetes test-libvirt test-openapi chaos partitions fuzz
+.PHONY: test-attach test-kernel test-offsite test-disaster test-kubernetes test-libvirt test-openapi
+.PHONY: chaos chaos-variants partitions fuzz
 
 test: export PFLEX_SKIPPED := $(abspath $(TARGET_DIR))/skipped-tests
 test: setup check ## run what CI runs: `make check` and all tests
@@ -204,9 +205,9 @@ acceptance: setup build ## kill processes under load and measure IO stalls (abou
 errands: setup build ## run random operator tasks for an hour and verify `pflex status` throughout (root)
 	@scripts/test/errands.py $(ARGS)
 
-# Also takes MDMS=5, SEED=N, OTLP=URL and SUDO=sudo; ARGS=--help lists the workloads and nemeses. Naming the package
-# pflex makes the harness share its build of the dependencies. The runs' parent directory is created without sudo, so
-# that later runs without root can write to it.
+# Also takes MDMS=5, SEED=N, TLS=1, ENCRYPTED=1, WRITEBACK=1, OTLP=URL and SUDO=sudo; ARGS=--help lists the workloads
+# and nemeses. Naming the package pflex makes the harness share its build of the dependencies. The runs' parent
+# directory is created without sudo, so that later runs without root can write to it.
 chaos: rocksdb $(BUILD_UNLESS_GIVEN) ## inject faults into a new cluster and check it; NEMESIS=, WORKLOAD= and TIME= select
 	@scripts/build/setup.sh chaos || echo "chaos: the faults that need these packages will be skipped"
 	@cargo build --locked --profile $(PROFILE) --package pflex --package pflex-jepsen --bin chaos
@@ -215,7 +216,17 @@ chaos: rocksdb $(BUILD_UNLESS_GIVEN) ## inject faults into a new cluster and che
 	  $(TARGET_DIR)/$(PROFILE_DIR)/chaos --pflex $(PFLEX) \
 	  --dir $(TARGET_DIR)/chaos/$$(date +%Y%m%d-%H%M%S) $(if $(NEMESIS),--nemesis "$(NEMESIS)") \
 	  $(if $(WORKLOAD),--workload "$(WORKLOAD)") $(if $(SEED),--seed "$(SEED)") $(if $(TIME),--time "$(TIME)") \
-	  $(if $(MDMS),--mdms "$(MDMS)") $(if $(OTLP),--otlp "$(OTLP)") $(ARGS)
+	  $(if $(MDMS),--mdms "$(MDMS)") $(if $(OTLP),--otlp "$(OTLP)") $(if $(filter 1,$(TLS)),--tls) \
+	  $(if $(filter 1,$(ENCRYPTED)),--encrypted) $(if $(filter 1,$(WRITEBACK)),--writeback) $(ARGS)
+
+# The inner runs inherit PFLEX, so they do not build it.
+chaos-variants: $(BUILD_UNLESS_GIVEN) ## chaos runs in turn: load alone, overlapping faults, TLS, encryption, writeback (root)
+	@$(MAKE) chaos WORKLOAD=saturation NEMESIS=none
+	@$(MAKE) chaos NEMESIS=overlap
+	@$(MAKE) chaos TLS=1
+	@$(MAKE) chaos ENCRYPTED=1
+	@$(MAKE) chaos WRITEBACK=1
+	@$(MAKE) chaos WRITEBACK=1 WORKLOAD=saturation,nvme NEMESIS=kill-all,power-cut,overlap
 
 partitions: setup build ## inject network partitions (root); ARGS="--hosts --seconds 600" for random ones
 	@mkdir -p $(TARGET_DIR)/scratch

@@ -40,8 +40,9 @@ thread_local! {
 const OFFSITE_WORKLOADS: [&str; 2] = ["backup", "replication"];
 
 #[test]
-fn a_short_run_of_all_local_workloads_passes() {
-    short_run(|workload| !OFFSITE_WORKLOADS.contains(&workload));
+fn a_short_run_of_the_light_workloads_passes() {
+    // A debug build under saturation would starve itself and the tests beside it.
+    short_run(|workload| workload != workloads::SATURATION && !OFFSITE_WORKLOADS.contains(&workload));
 }
 
 #[test]
@@ -304,6 +305,7 @@ fn options(scratch: &TempDir) -> Options {
         mdms: 3,
         workloads: Vec::new(),
         nemeses: Vec::new(),
+        features: Default::default(),
         otlp: None,
         environment: Vec::new(),
     }

@@ -166,6 +166,7 @@ pub fn run(config: &Config, stop: &dyn Fn() -> bool) -> Result<RunReport, RunErr
         sds: SDS,
         sdc: config.sdcs,
         hosts: config.hosts,
+        features: Default::default(),
         otlp: None,
         environment: Vec::new(),
     };

@@ -14,7 +14,7 @@ use std::{
 use clap::Parser;
 use pflex_jepsen::{
     chaos::{self, Options, Verdict, nemeses, report, workloads},
-    cluster::probe_otlp_endpoint,
+    cluster::{Features, probe_otlp_endpoint},
     command_line::{INTERRUPTED, is_interrupted, print_note, print_result, seed_from_clock, stop_on_signal},
 };
 
@@ -46,6 +46,8 @@ struct Args {
     /// Comma-separated nemeses, or `none` [default: all that this machine and user can run].
     #[arg(long, value_delimiter = ',', value_name = "NAMES")]
     nemesis: Vec<String>,
+    #[command(flatten)]
+    features: Features,
     /// Send the cluster's traces, metrics and logs to this OTLP endpoint.
     #[arg(long, value_name = "URL")]
     otlp: Option<String>,
@@ -127,10 +129,19 @@ fn options(args: &Args, skipped: &mut Vec<(String, String)>) -> Result<Options, 
     if fs::read_dir(&dir).is_ok_and(|mut entries| entries.next().is_some()) {
         return Err(format!("{} is not empty; give another --dir", dir.display()));
     }
-    let workloads = select("workload", &workloads::ALL, &args.workload, |kind| (kind.name, kind.unavailable), skipped)?;
+    if let Some(feature) = args.features.names().first()
+        && let Some(why) = nemeses::hosts_unavailable()
+    {
+        return Err(format!("--{feature} cannot be used here: {why}"));
+    }
+    let workloads =
+        select("workload", &workloads::ALL, &args.workload, |kind| kind.name, |kind| (kind.unavailable)(), skipped)?;
+    let unavailable = |kind: &nemeses::NemesisKind| {
+        conflict(kind.name, args.features, &workloads).map(str::to_owned).or_else(kind.unavailable)
+    };
     let nemeses = match args.nemesis == [NO_NEMESIS] {
         true => Vec::new(),
-        false => select("nemesis", &nemeses::all(), &args.nemesis, |kind| (kind.name, kind.unavailable), skipped)?,
+        false => select("nemesis", &nemeses::all(), &args.nemesis, |kind| kind.name, unavailable, skipped)?,
     };
     fs::create_dir_all(&dir).map_err(|error| format!("cannot create {}: {error}", dir.display()))?;
     Ok(Options {
@@ -141,9 +152,23 @@ fn options(args: &Args, skipped: &mut Vec<(String, String)>) -> Result<Options, 
         mdms: args.mdms.parse().expect("clap allows only 3 and 5"),
         workloads,
         nemeses,
+        features: args.features,
         otlp: args.otlp.clone(),
         environment: Vec::new(),
     })
+}
+
+/// Returns why a nemesis cannot be combined with these features and workloads, if so.
+fn conflict(nemesis: &str, features: Features, workloads: &[workloads::WorkloadKind]) -> Option<&'static str> {
+    let all_flush = workloads.iter().all(|kind| [workloads::SATURATION, "nvme", "metadata"].contains(&kind.name));
+    match nemesis {
+        "membership" | "restore" if features.tls => Some("with TLS, its new MDMs would need certificates"),
+        "clock" if features.tls => Some("with TLS, it would expire the run's login"),
+        "kill-all" | "power-cut" | "overlap" if features.writeback && !all_flush => {
+            Some("a writeback pool may lose unflushed writes, which only saturation, nvme and metadata allow for")
+        }
+        _ => None,
+    }
 }
 
 /// Returns the named items, or by default all that are available. Naming an unavailable one is an error.
@@ -151,20 +176,21 @@ fn select<T: Copy>(
     what: &str,
     all: &[T],
     names: &[String],
-    describe: impl Fn(&T) -> (&'static str, fn() -> Option<String>),
+    name_of: impl Fn(&T) -> &'static str,
+    unavailable: impl Fn(&T) -> Option<String>,
     skipped: &mut Vec<(String, String)>,
 ) -> Result<Vec<T>, String> {
-    let known: Vec<_> = all.iter().map(|item| describe(item).0).collect();
+    let known: Vec<_> = all.iter().map(&name_of).collect();
     if let Some(unknown) = names.iter().find(|name| !known.contains(&name.as_str())) {
         return Err(format!("there is no {what} {unknown:?}; choose from {}", known.join(", ")));
     }
     let mut selected = Vec::new();
     for item in all {
-        let (name, unavailable) = describe(item);
+        let name = name_of(item);
         if !names.is_empty() && !names.iter().any(|wanted| wanted == name) {
             continue;
         }
-        match unavailable() {
+        match unavailable(item) {
             None => selected.push(*item),
             Some(why) if names.is_empty() => skipped.push((name.to_owned(), why)),
             Some(why) => return Err(format!("the {what} {name} cannot run here: {why}")),
@@ -177,8 +203,9 @@ fn select<T: Copy>(
 fn repeat_command(options: &Options, with_sudo: bool) -> String {
     let workloads: Vec<_> = options.workloads.iter().map(|kind| kind.name).collect();
     let nemeses: Vec<_> = options.nemeses.iter().map(|kind| kind.name).collect();
+    let features: String = options.features.names().iter().map(|name| name.to_uppercase() + "=1 ").collect();
     format!(
-        "make chaos {}SEED={} TIME={}s MDMS={} WORKLOAD={} NEMESIS={}",
+        "make chaos {}{features}SEED={} TIME={}s MDMS={} WORKLOAD={} NEMESIS={}",
         if with_sudo { "SUDO=sudo " } else { "" },
         options.seed,
         options.time.as_secs(),

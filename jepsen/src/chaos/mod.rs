@@ -11,6 +11,7 @@ mod metadata_gate;
 pub mod nemeses;
 pub mod report;
 mod run;
+mod stability;
 mod verdict;
 pub mod workloads;
 

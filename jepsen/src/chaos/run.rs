@@ -3,7 +3,7 @@
 use std::{
     fs,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, atomic::Ordering},
     thread,
     time::{Duration, Instant},
 };
@@ -17,10 +17,11 @@ use super::{
     leader_watch::LeaderWatch,
     liveness,
     nemeses::{Nemesis, NemesisKind, Round},
-    workloads::{Checked, Context, Workload, WorkloadKind},
+    stability::{self, Elections, Sample},
+    workloads::{Checked, Context, SATURATION, Workload, WorkloadKind},
 };
 use crate::{
-    cluster::{Cluster, ClusterError, ClusterSpec},
+    cluster::{Cluster, ClusterError, ClusterSpec, Features},
     command_line::print_note,
     run::RunError,
 };
@@ -33,6 +34,10 @@ const CLIENTS: u32 = 2;
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(240);
 /// The fault-free time before each round, in ms.
 const GAP_MS: std::ops::Range<u64> = 1_000..3_000;
+/// How long the saturating workload runs before the other workloads and the faults.
+const ALONE: Duration = Duration::from_secs(20);
+/// How long after its end a fault may still evict a replica: the longest of the product's failure timeouts.
+const AFTERMATH: Duration = Duration::from_secs(5);
 
 /// The configuration of a chaos run.
 #[derive(Clone, Debug)]
@@ -51,10 +56,18 @@ pub struct Options {
     pub workloads: Vec<WorkloadKind>,
     /// The nemeses, which take turns in random order. If there are none, the workloads run for `time` without faults.
     pub nemeses: Vec<NemesisKind>,
+    /// The product's optional features that the cluster uses.
+    pub features: Features,
     /// The OTLP endpoint to which the daemons send their telemetry, if any.
     pub otlp: Option<String>,
     /// Environment variables for all `pflex` processes.
     pub environment: Vec<(String, String)>,
+}
+
+impl Options {
+    fn saturation(&self) -> Option<&WorkloadKind> {
+        self.workloads.iter().find(|kind| kind.name == SATURATION)
+    }
 }
 
 /// Executes a run. The journal and the logs stay in the directory, and after a failure the cluster's data does too.
@@ -65,7 +78,7 @@ pub struct Options {
 pub fn run(options: &Options, stop: &dyn Fn() -> bool) -> Result<Verdict, RunError> {
     let dir = std::path::absolute(&options.dir)?;
     fs::create_dir_all(&dir)?;
-    let hosts = options.nemeses.iter().any(|kind| kind.needs_hosts);
+    let hosts = options.nemeses.iter().any(|kind| kind.needs_hosts) || !options.features.names().is_empty();
     let mut cluster = Cluster::start(ClusterSpec {
         pflex: std::path::absolute(&options.pflex)?,
         dir: dir.join("cluster"),
@@ -73,6 +86,7 @@ pub fn run(options: &Options, stop: &dyn Fn() -> bool) -> Result<Verdict, RunErr
         sds: SERVERS,
         sdc: CLIENTS,
         hosts,
+        features: options.features,
         otlp: options.otlp.clone(),
         environment: options.environment.clone(),
     })?;
@@ -110,6 +124,7 @@ fn run_on(
         access: cluster.access(),
         journal: Arc::clone(&journal),
         gate: MetadataGate::default(),
+        faults_have_begun: Arc::default(),
         seed: options.seed,
         dir: dir.to_owned(),
         pflex: std::path::absolute(&options.pflex)?,
@@ -117,16 +132,11 @@ fn run_on(
     let leader_watch = LeaderWatch::start(&context.access, &journal);
     let mut verdict = Verdict::default();
     let mut running = Vec::new();
-    for kind in &options.workloads {
-        match (kind.start)(&context) {
-            Ok(workload) => running.push((kind.name, workload)),
-            Err(why) => verdict.failures.push(format!("the workload {} did not start: {why}", kind.name)),
-        }
-    }
-
     let mut random = ChaCha8Rng::seed_from_u64(options.seed);
     let mut round = Round { cluster, random: &mut random, journal: &journal, gate: &context.gate, stop };
-    let healthy = match inject(&mut round, nemeses, options.time, &mut verdict.failures) {
+    let result = start_workloads(&round, options, &context, &mut running)
+        .and_then(|()| inject(&mut round, nemeses, options, &context, &mut verdict.failures));
+    let healthy = match result {
         // An interrupt fails the round's waits, and may leave its fault in place until the cluster is removed.
         result if stop() => {
             journal.note(result.map_or_else(|why| format!("interrupted: {why}"), |()| "interrupted".to_owned()));
@@ -140,6 +150,7 @@ fn run_on(
         }
     };
     if !healthy {
+        context.faults_have_begun.store(true, Ordering::SeqCst);
         // Without this, blocked clients would wait for their timeouts.
         cluster.kill_all()?;
     }
@@ -154,32 +165,75 @@ fn run_on(
     Ok(verdict)
 }
 
-/// Runs rounds until the time is over. Returns an error if one fails or the cluster does not recover from it.
+/// Starts the workloads and runs the fault-free phase, which is the whole run if there is no nemesis.
+fn start_workloads(
+    round: &Round<'_>,
+    options: &Options,
+    context: &Context,
+    running: &mut Vec<(&'static str, Box<dyn Workload>)>,
+) -> Result<(), String> {
+    let mut start = |kind: &WorkloadKind| {
+        let workload =
+            (kind.start)(context).map_err(|why| format!("the workload {} did not start: {why}", kind.name))?;
+        running.push((kind.name, workload));
+        Ok::<(), String>(())
+    };
+    let together = if options.nemeses.is_empty() { options.time } else { Duration::ZERO };
+    let Some(saturation) = options.saturation() else {
+        options.workloads.iter().try_for_each(start)?;
+        round.hold(together);
+        return Ok(());
+    };
+    // Preparing a nemesis may have restarted processes.
+    round.hold(AFTERMATH);
+    round.cluster.wait_until_healthy(RECOVERY_TIMEOUT, round.stop).map_err(|error| error.to_string())?;
+    print_note(format!("{SATURATION} runs alone for {} s, without faults", ALONE.as_secs()));
+    let idle = Sample::take(round.cluster)?;
+    start(saturation)?;
+    let loaded = stability::watch_since(round, idle, ALONE, Elections::Forbidden)?;
+    options.workloads.iter().filter(|kind| kind.name != SATURATION).try_for_each(start)?;
+    stability::watch_since(round, loaded, together, Elections::Forbidden).map(drop)
+}
+
+/// Runs rounds until the time is over. Returns an error if one fails, the cluster does not recover from it, or a
+/// saturated cluster evicts a replica between two rounds.
 fn inject(
     round: &mut Round<'_>,
     nemeses: &mut [(&'static str, Box<dyn Nemesis>)],
-    time: Duration,
+    options: &Options,
+    context: &Context,
     failures: &mut Vec<String>,
 ) -> Result<(), String> {
     if nemeses.is_empty() {
-        round.hold(time);
         return Ok(());
     }
+    let is_saturated = options.saturation().is_some();
     let started = Instant::now();
     for pass in 0.. {
         nemeses.shuffle(round.random);
         for (name, nemesis) in nemeses.iter_mut() {
             let gap = Duration::from_millis(round.random.random_range(GAP_MS));
-            round.hold(gap);
-            if (round.stop)() || (pass > 0 && started.elapsed() > time) {
+            if is_saturated {
+                stability::watch(round, gap, Elections::Allowed)?;
+            } else {
+                round.hold(gap);
+            }
+            if (round.stop)() || (pass > 0 && started.elapsed() > options.time) {
                 return Ok(());
             }
             print_note(format!("{:>5} s  {name}", started.elapsed().as_secs()));
             round.journal.record(Event::FaultBegin { nemesis: (*name).to_owned() });
+            context.faults_have_begun.store(true, Ordering::SeqCst);
             let result = nemesis.round(round);
             round.journal.record(Event::FaultEnd);
             result.map_err(|error| format!("{name}: {error}"))?;
-            recover(round, failures).map_err(|error| format!("{name}: the cluster did not recover: {error}"))?;
+            let ended = Instant::now();
+            let stuck = |error| format!("{name}: the cluster did not recover: {error}");
+            recover(round, failures).map_err(stuck)?;
+            if is_saturated && ended.elapsed() < AFTERMATH {
+                round.hold(AFTERMATH.saturating_sub(ended.elapsed()));
+                recover(round, failures).map_err(stuck)?;
+            }
         }
     }
     Ok(())

@@ -7,7 +7,7 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use super::{Admin, Cluster, Process, Role, default_ports};
+use super::{Admin, Cluster, Credentials, Process, Role, default_ports, features::KEY_FILE};
 use crate::{
     nbd::Address,
     network::{self, NetworkError, PacketAction},
@@ -24,6 +24,8 @@ pub struct Access {
     clients: Vec<(Address, PathBuf)>,
     /// The admin host's network namespace, if processes have their own hosts.
     namespace: Option<PathBuf>,
+    credentials: Option<Credentials>,
+    encrypted: bool,
 }
 
 impl Access {
@@ -75,6 +77,16 @@ impl Access {
         Ok(route.local_addr()?.ip())
     }
 
+    /// Returns the flags of `volume create` that encrypt a volume, if the run asks for that.
+    pub fn volume_flags(&self) -> String {
+        if self.encrypted { format!("--key-file {KEY_FILE}") } else { String::new() }
+    }
+
+    /// Returns the credentials for gRPC, if the cluster uses TLS.
+    pub(crate) const fn credentials(&self) -> Option<&Credentials> {
+        self.credentials.as_ref()
+    }
+
     /// Whether processes have their own hosts.
     pub const fn has_hosts(&self) -> bool {
         self.namespace.is_some()
@@ -100,6 +112,8 @@ impl Cluster {
             mdms: Arc::clone(&self.mdms),
             clients: (0..self.spec.sdc).map(client).collect(),
             namespace: self.network.as_ref().map(|network| network.namespace_file(self.admin_host())),
+            credentials: self.credentials.clone(),
+            encrypted: self.spec.features.encrypted,
         }
     }
 

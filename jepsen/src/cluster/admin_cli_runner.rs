@@ -12,6 +12,9 @@ impl Admin {
         let mut command = Command::new(self.0.get_program());
         command.args(self.0.get_args()).stdin(Stdio::null());
         command.env_clear().envs(self.0.get_envs().filter_map(|(name, value)| Some((name, value?))));
+        if let Some(dir) = self.0.get_current_dir() {
+            command.current_dir(dir);
+        }
         command
     }
 

@@ -11,6 +11,7 @@ mod admin_cli_runner;
 mod daemons;
 pub mod default_ports;
 mod error;
+mod features;
 mod membership;
 mod multi_host_setup;
 mod otlp_relay;
@@ -30,6 +31,8 @@ pub use access::Access;
 pub use admin_cli_runner::Admin;
 pub use error::ClusterError;
 use error::failed;
+pub(crate) use features::Credentials;
+pub use features::Features;
 use otlp_relay::OtlpRelay;
 pub use otlp_relay::probe_otlp_endpoint;
 use pflex_testing::Ports;
@@ -58,6 +61,8 @@ pub struct ClusterSpec {
     pub sdc: u32,
     /// Whether each process gets its own network namespace, so that links between them can be broken.
     pub hosts: bool,
+    /// The optional features, which need `hosts`.
+    pub features: Features,
     /// The OTLP endpoint to which the daemons send their telemetry, if any.
     pub otlp: Option<String>,
     /// Environment variables for all `pflex` processes.
@@ -85,6 +90,8 @@ pub struct Cluster {
     /// The environment variables of single daemons.
     own_environment: BTreeMap<Process, Vec<(String, String)>>,
     otlp_relay: Option<OtlpRelay>,
+    /// Present if the cluster uses TLS.
+    credentials: Option<Credentials>,
 }
 
 impl Cluster {
@@ -107,6 +114,7 @@ impl Cluster {
             mdms: Default::default(),
             own_environment: BTreeMap::new(),
             otlp_relay: None,
+            credentials: None,
         };
         if cluster.spec.hosts {
             let bootstrapped = cluster.bootstrap_on_hosts().and_then(|()| cluster.cap_readmission_backoff());
@@ -195,6 +203,8 @@ impl Cluster {
         let mut command = self.binary(|| self.admin_host());
         self.environment(&mut command);
         command.env("PFLEX_MDM", self.mdm_seeds().join(","));
+        // Commands are split at whitespace, which an absolute path may contain.
+        command.current_dir(self.dir());
         Admin(command)
     }
 

@@ -29,11 +29,16 @@ impl Cluster {
         }
         self.network = Some(network);
         let cluster = random_uuid()?;
+        let features = self.spec.features;
+        let key_setting = if features.encrypted { self.create_key_file()? } else { String::new() };
         for &process in &processes {
             let dir = self.process_dir(process);
             fs::create_dir_all(&dir).map_err(failed(format!("create {}", dir.display())))?;
             let file = self.config_file(process);
-            let text = config(process, &processes, cluster.trim(), &dir);
+            let mut text = config(process, &processes, cluster.trim(), &dir);
+            if process.role == Role::Sdc {
+                text.push_str(&key_setting);
+            }
             fs::write(&file, text).map_err(failed(format!("write {}", file.display())))?;
         }
         let of = |role| processes.iter().copied().filter(move |process| process.role == role);
@@ -55,7 +60,11 @@ impl Cluster {
             }
             Err(error) => Err(error),
         })?;
-        self.expect("pool create default --domain default", &[])?;
+        if features.tls {
+            self.secure()?;
+        }
+        let policy = if features.writeback { "writeback" } else { "sync" };
+        self.expect("pool create default --domain default --write-policy", &[policy])?;
         self.wait_while_running(UP_TIMEOUT, || self.health())
     }
 

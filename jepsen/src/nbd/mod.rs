@@ -152,10 +152,24 @@ impl NbdClient {
     /// # Errors
     /// If the connection or that request fails.
     pub fn complete(&mut self, length: usize) -> Result<Vec<u8>, NbdError> {
-        self.next_reply()?;
         let mut data = vec![0; length];
-        self.stream.read_exact(&mut data)?;
+        self.complete_into(&mut data)?;
         Ok(data)
+    }
+
+    /// Like [`complete`](Self::complete), but fills `data` and returns the request's cookie.
+    ///
+    /// # Errors
+    /// If the connection or that request fails.
+    pub fn complete_into(&mut self, data: &mut [u8]) -> Result<u64, NbdError> {
+        let cookie = self.next_reply()?;
+        self.stream.read_exact(data)?;
+        Ok(cookie)
+    }
+
+    /// Returns the cookie of the request that was sent last.
+    pub const fn last_cookie(&self) -> u64 {
+        self.cookie
     }
 
     /// Sends an NBD request and reads the header of its reply.

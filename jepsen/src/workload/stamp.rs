@@ -15,24 +15,30 @@ const MAGIC: u64 = u64::from_le_bytes(*b"pflexjep");
 /// The maximum number of distinct write records (stamps) listed in the description of a torn block.
 const MAX_PARTS: usize = 6;
 
-const _: () = assert!(STAMP_BYTES * STAMPS == BLOCK_BYTES);
+const _: () = assert!(STAMP_BYTES * STAMPS == BLOCK_BYTES && STAMPS.is_power_of_two());
 
 /// Returns the data for a test write: a record of `run`, `block` and `value`, repeated to fill the block.
 pub fn write(run: u64, block: Block, value: Value) -> [u8; BLOCK_BYTES] {
     let mut data = [0; BLOCK_BYTES];
-    for stamp in data.chunks_exact_mut(STAMP_BYTES) {
-        for (field, word) in stamp.chunks_exact_mut(8).zip([MAGIC, run, block.0, value.0]) {
-            field.copy_from_slice(&word.to_le_bytes());
-        }
-    }
+    fill(run, block, value, &mut data);
     data
+}
+
+/// Like [`write()`], but in place. It doubles the first stamp, which is fast even in a debug build.
+pub fn fill(run: u64, block: Block, value: Value, data: &mut [u8; BLOCK_BYTES]) {
+    data[..STAMP_BYTES].copy_from_slice([MAGIC, run, block.0, value.0].map(u64::to_le_bytes).as_flattened());
+    let mut filled = STAMP_BYTES;
+    while filled < BLOCK_BYTES {
+        data.copy_within(..filled, filled);
+        filled *= 2;
+    }
 }
 
 /// Decodes a block's content into the value written, or a description of the corruption.
 pub fn read(run: u64, block: Block, data: &[u8; BLOCK_BYTES]) -> Content {
     // Fast path for a block whose stamps are all identical, that is, not torn: this runs for every read.
     let first = &data[..STAMP_BYTES];
-    if data.chunks_exact(STAMP_BYTES).all(|stamp| stamp == first) {
+    if data[STAMP_BYTES..] == data[..BLOCK_BYTES - STAMP_BYTES] {
         return match parse(run, block, first) {
             Ok(value) => Content::Whole(value),
             Err(what) => Content::Broken(format!("the whole block holds {what}")),

@@ -10,11 +10,11 @@ use tonic::{
     Status,
     client::Grpc,
     codegen::http::uri::PathAndQuery,
-    transport::{Channel, Endpoint},
+    transport::{Certificate, Channel, ClientTlsConfig, Endpoint},
 };
 use tonic_prost::ProstCodec;
 
-use crate::cluster::{Access, Process};
+use crate::cluster::{Access, Credentials, Process};
 
 /// The bound on the MDMs' process indexes: five voters, and spares for membership changes.
 pub(super) const MAX_MDMS: u32 = 7;
@@ -27,6 +27,7 @@ pub(super) fn find_mdm(access: &Access, index: u32) -> Option<(Process, SocketAd
 /// One thread's connection to one MDM at a time.
 pub(super) struct MdmClient {
     connection: Option<(SocketAddr, Channel)>,
+    credentials: Option<Credentials>,
     /// Has no threads of its own, so sockets are opened in the calling thread's network namespace.
     runtime: Runtime,
 }
@@ -49,7 +50,8 @@ impl MdmClient {
     /// Creates a client for the calling thread, and moves that thread to the admin host.
     pub(super) fn new(access: &Access) -> io::Result<Self> {
         access.enter_network()?;
-        Ok(Self { connection: None, runtime: tokio::runtime::Builder::new_current_thread().enable_all().build()? })
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        Ok(Self { connection: None, credentials: access.credentials().cloned(), runtime })
     }
 
     /// Calls `method`, such as `Admin/ListVolumes`, once. The MDM is not told the timeout, so it may execute the
@@ -67,9 +69,15 @@ impl MdmClient {
         };
         let path = PathAndQuery::try_from(format!("/pflex.v1.{method}")).expect("method names are valid paths");
         let mut grpc = Grpc::new(channel.clone());
+        let mut request = tonic::Request::new(request);
+        if let Some(Credentials { api_key, .. }) = &self.credentials {
+            request
+                .metadata_mut()
+                .insert("authorization", format!("Bearer {api_key}").parse().expect("keys are ASCII"));
+        }
         let call = async {
             grpc.ready().await.map_err(|error| CallError::Unknown(error.to_string()))?;
-            let reply = grpc.unary(tonic::Request::new(request), path, ProstCodec::default()).await;
+            let reply = grpc.unary(request, path, ProstCodec::default()).await;
             reply.map(tonic::Response::into_inner).map_err(|status| classify(&status))
         };
         let result = self.runtime.block_on(async { timeout(limit, call).await });
@@ -82,7 +90,13 @@ impl MdmClient {
     }
 
     fn connect(&self, mdm: SocketAddr, limit: Duration) -> Result<Channel, CallError> {
-        let endpoint = Endpoint::from_shared(format!("http://{mdm}")).expect("a socket address is a valid authority");
+        let at = |scheme| Endpoint::from_shared(format!("{scheme}://{mdm}")).expect("an address is a valid authority");
+        let endpoint = match &self.credentials {
+            None => at("http"),
+            Some(Credentials { ca_pem, .. }) => at("https")
+                .tls_config(ClientTlsConfig::new().ca_certificate(Certificate::from_pem(ca_pem)))
+                .map_err(|error| CallError::NotExecuted { why: error.to_string(), leader: None })?,
+        };
         let connected = self.runtime.block_on(async { timeout(limit, endpoint.connect()).await });
         let channel = connected.ok().and_then(Result::ok);
         channel.ok_or_else(|| CallError::NotExecuted { why: "cannot connect".to_owned(), leader: None })

@@ -12,6 +12,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+pub use process_and_network::hosts_unavailable;
 use rand_chacha::ChaCha8Rng;
 
 use super::{MetadataGate, journal::Journal};

@@ -10,17 +10,23 @@ mod nvme;
 mod registers;
 mod replication;
 mod revocation;
+mod saturation;
 mod support;
 
-use std::{path::PathBuf, sync::Arc};
+use std::{
+    path::PathBuf,
+    sync::{Arc, atomic::AtomicBool},
+};
 
+pub use saturation::NAME as SATURATION;
 use serde::{Deserialize, Serialize};
 
 use super::{MetadataGate, journal::Journal};
 use crate::cluster::Access;
 
 /// All workloads.
-pub const ALL: [WorkloadKind; 8] = [
+pub const ALL: [WorkloadKind; 9] = [
+    saturation::KIND,
     metadata::KIND,
     registers::KIND,
     lifecycle::KIND,
@@ -53,6 +59,8 @@ pub struct Context {
     pub journal: Arc<Journal>,
     /// Must be held during each change of metadata.
     pub gate: MetadataGate,
+    /// Set before the first fault. Until then nothing excuses an IO error.
+    pub faults_have_begun: Arc<AtomicBool>,
     /// Determines the workload's random choices.
     pub seed: u64,
     /// The run's directory, for the workload's own files.

@@ -61,7 +61,7 @@ fn start(context: &Context) -> Result<Box<dyn Workload>, String> {
     let host = Host { nqn: format!("nqn.2014-08.com.example:{NAME}"), timeout: Some(TIMEOUT), ..Host::default() };
     // The nemesis `restore` would lose its secrets.
     run(format!("host create {NAME} --nqn {} --no-auth", host.nqn))?;
-    run(format!("volume create {NAME} --size {}", BLOCKS * CHUNK))?;
+    run(format!("volume create {NAME} --size {} {}", BLOCKS * CHUNK, context.access.volume_flags()))?;
     run(format!("volume map {NAME} {NAME}"))?;
     let client = Client::new(context, NAME);
     let phase = Arc::clone(&client.phase);

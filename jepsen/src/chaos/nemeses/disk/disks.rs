@@ -15,8 +15,8 @@ use std::{
 use super::{TIMEOUT, device_file, failed, file_system::FileSystem};
 use crate::cluster::{Cluster, ClusterError, Process, Role};
 
-/// The sizes of the file systems. With four servers and five MDMs they add up to less than 6 GiB.
-const SERVER_BYTES: u64 = 1 << 30;
+/// The sizes of the file systems. With four servers and five MDMs they add up to less than 10 GiB.
+const SERVER_BYTES: u64 = 2 << 30;
 const MDM_BYTES: u64 = 400 << 20;
 const DATA: &str = "data";
 

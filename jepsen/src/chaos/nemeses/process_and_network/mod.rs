@@ -2,6 +2,7 @@
 
 mod bad_link;
 mod network;
+mod overlap;
 mod process;
 pub(super) mod steps;
 
@@ -37,9 +38,11 @@ pub(super) const KINDS: &[NemesisKind] = &[
     kind!("reject-leader", network::reject_leader, needs_hosts: true, "makes a live leader look dead to its followers"),
     kind!("bad-link", bad_link::round, needs_hosts: true, "breaks one follower's link, which must cause no election"),
     kind!("large-packets", network::large_packets, needs_hosts: true, "drops a host's large packets (MTU black hole)"),
+    kind!("overlap", overlap::round, needs_hosts: true, "overlaps a partition with three kills or freezes"),
 ];
 
-fn hosts_unavailable() -> Option<String> {
+/// Returns why this machine or user cannot give each process its own host, if so.
+pub fn hosts_unavailable() -> Option<String> {
     static REASON: OnceLock<Option<String>> = OnceLock::new();
     let reason = |error| match rustix::process::geteuid().is_root() {
         true => format!("it needs network namespaces and nftables ({error})").replace('\n', "; "),

@@ -15,8 +15,13 @@ use crate::{
 /// Both directions are as likely as either one.
 pub(super) const DIRECTIONS: [Direction; 4] = [Direction::Both, Direction::Both, Direction::In, Direction::Out];
 
-/// Injects one of the random network faults of the `jepsen` command.
 pub(super) fn partition(round: &mut Round<'_>) -> Result<(), ClusterError> {
+    inject_random(round, 500..8_000)?;
+    heal(round)
+}
+
+/// Injects one of the random network faults of the `jepsen` command, and waits for a random time.
+pub(super) fn inject_random(round: &mut Round<'_>, duration_ms: Range<u64>) -> Result<(), ClusterError> {
     let [servers, clients] = [Role::Sds, Role::Sdc].map(|role| round.cluster.processes_of(role).len() as u32);
     let (fault, target) = Schedule::new(round.random.random(), servers, clients, false).next_network_fault();
     let victim = match target {
@@ -25,8 +30,7 @@ pub(super) fn partition(round: &mut Round<'_>) -> Result<(), ClusterError> {
         Target::Sdc(index) => Some(Process { role: Role::Sdc, index }),
         Target::All => None,
     };
-    inject(round, &fault, victim, 500..8_000)?;
-    heal(round)
+    inject(round, &fault, victim, duration_ms)
 }
 
 /// Drops the leader's packets: all, or only those of the other MDMs, so that clients still reach a deposed leader.

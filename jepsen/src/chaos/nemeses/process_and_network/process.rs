@@ -80,13 +80,7 @@ fn kill_these(round: &mut Round<'_>, victims: &[Process]) -> Result<(), ClusterE
 }
 
 fn pause_these(round: &mut Round<'_>, victims: &[Process]) -> Result<(), ClusterError> {
-    for victim in victims {
-        round.journal.note(format!("pause {victim}"));
-        round.cluster.pause(*victim)?;
-    }
+    victims.iter().try_for_each(|victim| steps::pause(round, *victim))?;
     steps::hold_ms(round, PAUSE_MS);
-    victims.iter().try_for_each(|victim| {
-        round.journal.note(format!("resume {victim}"));
-        round.cluster.resume(*victim)
-    })
+    victims.iter().try_for_each(|victim| steps::resume(round, *victim))
 }

@@ -67,6 +67,18 @@ pub(crate) fn kill(round: &mut Round<'_>, process: Process) -> Result<(), Cluste
     round.cluster.kill(process)
 }
 
+/// Freezes a process with SIGSTOP.
+pub(crate) fn pause(round: &Round<'_>, process: Process) -> Result<(), ClusterError> {
+    round.journal.note(format!("pause {process}"));
+    round.cluster.pause(process)
+}
+
+/// Resumes a frozen process.
+pub(crate) fn resume(round: &Round<'_>, process: Process) -> Result<(), ClusterError> {
+    round.journal.note(format!("resume {process}"));
+    round.cluster.resume(process)
+}
+
 /// Starts a stopped process, without waiting until it serves.
 pub(crate) fn start(round: &mut Round<'_>, process: Process) -> Result<(), ClusterError> {
     round.journal.note(format!("start {process}"));

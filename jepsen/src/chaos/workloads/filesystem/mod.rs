@@ -68,7 +68,8 @@ struct Load {
 
 fn start(context: &Context) -> Result<Box<dyn Workload>, String> {
     let client = Client::new(context, NAME);
-    client.change("create", &format!("volume create {VOLUME} --size 32MiB")).map_err(|error| error.to_string())?;
+    let create = format!("volume create {VOLUME} --size 32MiB {}", context.access.volume_flags());
+    client.change("create", &create).map_err(|error| error.to_string())?;
     for (sdc, _) in client.sdcs() {
         client.change("map", &format!("volume map {VOLUME} {sdc} --wait")).map_err(|error| error.to_string())?;
     }

@@ -170,7 +170,10 @@ impl<'a> Episode<'a> {
 
 /// Repeats a command until it succeeds or its effect is listed. Returns whether an attempt had an unknown outcome.
 fn execute(client: &Client, prefix: &str, model: &Model, change: &Change) -> Result<bool, Halt> {
-    let (operation, words) = change.command();
+    let (operation, mut words) = change.command();
+    if matches!(change, Change::Create { .. }) {
+        words = format!("{words} {}", client.context.access.volume_flags());
+    }
     let mut is_lost = false;
     while let Err(error) = client.change(operation, &words) {
         is_lost |= !error.is_refusal();

@@ -49,7 +49,8 @@ fn start(context: &Context) -> Result<Box<dyn Workload>, String> {
         max_think_time: MAX_THINK_TIME,
     };
     let _open = context.gate.enter();
-    context.access.run(&format!("volume create {NAME} --size {} --timeout 2m", load.volume_bytes()))?;
+    let flags = context.access.volume_flags();
+    context.access.run(&format!("volume create {NAME} --size {} {flags} --timeout 2m", load.volume_bytes()))?;
     for nth in 1..=load.servers.len() {
         context.access.run(&format!("volume map {NAME} sdc{nth} --wait --timeout 2m"))?;
     }

@@ -50,6 +50,7 @@ impl Standby {
             sds: 3,
             sdc: 1,
             hosts: false,
+            features: Default::default(),
             otlp: None,
             environment: Vec::new(),
         };

@@ -15,7 +15,7 @@ use crate::{
 /// The size of a block in bytes.
 pub(crate) const BLOCK: u64 = BLOCK_BYTES as u64;
 /// Longer than the SDC's `io_deadline_s`, so that a running SDC answers every request.
-pub(super) const REPLY_TIMEOUT: Duration = Duration::from_secs(150);
+pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// Returns the data of `blocks` that hold `value`.
 pub(crate) fn encode(seed: u64, blocks: Range<u64>, value: u64) -> Vec<u8> {

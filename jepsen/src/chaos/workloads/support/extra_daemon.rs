@@ -43,9 +43,13 @@ impl ExtraDaemon {
         let access = &client.context.access;
         // Beside the cluster's own daemons, so that the run saves its log and removes its data.
         let dir = access.client_dir(0).ok_or("the cluster has no SDC")?.with_file_name(name);
+        let mut config = config(&dir);
+        if access.credentials().is_some() {
+            access.run(&format!("cluster certify {role} {name} {name}/tls"))?;
+            config = format!("tls_certificates = {:?}\n{config}", dir.join("tls"));
+        }
         for _ in 0..MAX_START_ATTEMPTS {
-            let child =
-                spawn(access, role, name, &dir, &config(&dir)).map_err(|error| format!("start {name}: {error}"))?;
+            let child = spawn(access, role, name, &dir, &config).map_err(|error| format!("start {name}: {error}"))?;
             let daemon = Self { name, dir: dir.clone(), child: Mutex::new(child) };
             let started = Instant::now();
             while daemon.check_running().is_ok() && started.elapsed() < START_TIMEOUT {

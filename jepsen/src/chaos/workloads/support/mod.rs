@@ -14,7 +14,7 @@ use std::sync::{
 
 pub(crate) use chain::{Chain, Image};
 pub(crate) use cli::{CliError, ListedVolume};
-pub(crate) use disk::{BLOCK, Disk, decode, encode};
+pub(crate) use disk::{BLOCK, Disk, REPLY_TIMEOUT, decode, encode};
 pub(crate) use extra_daemon::ExtraDaemon;
 pub(crate) use phase::{Halt, Phase};
 use serde_json::Value;

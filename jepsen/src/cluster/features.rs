@@ -1,0 +1,61 @@
+//! Optional features of the product that a test cluster can use.
+
+use std::{
+    fs::{self, File},
+    io::Write as _,
+    os::unix::fs::OpenOptionsExt as _,
+};
+
+use super::{Cluster, ClusterError, Process, Role, failed};
+
+/// The volume key file, in the cluster's directory.
+pub(super) const KEY_FILE: &str = "volumes.key";
+
+/// The features to use. They need separate hosts: `pflex up` sets up none of them, and the loopback has no TLS.
+#[derive(clap::Args, Clone, Copy, Default, Debug)]
+pub struct Features {
+    /// Secure the cluster: TLS between all processes, and authenticated requests (needs root).
+    #[arg(long)]
+    pub tls: bool,
+    /// Encrypt the workloads' volumes (needs root).
+    #[arg(long)]
+    pub encrypted: bool,
+    /// Give the default pool the write policy `writeback` (needs root).
+    #[arg(long)]
+    pub writeback: bool,
+}
+
+/// What a gRPC client needs for a secured cluster.
+#[derive(Clone, Debug)]
+pub(crate) struct Credentials {
+    pub(crate) ca_pem: Vec<u8>,
+    pub(crate) api_key: String,
+}
+
+impl Features {
+    /// Returns the names of the features in use.
+    pub fn names(self) -> Vec<&'static str> {
+        let all = [("tls", self.tls), ("encrypted", self.encrypted), ("writeback", self.writeback)];
+        all.into_iter().filter_map(|(name, is_used)| is_used.then_some(name)).collect()
+    }
+}
+
+impl Cluster {
+    /// Writes the volume key file, and returns the line that gives it to an SDC.
+    pub(super) fn create_key_file(&self) -> Result<String, ClusterError> {
+        let path = self.dir().join(KEY_FILE);
+        let file = File::options().write(true).create_new(true).mode(0o600).open(&path);
+        file.and_then(|mut file| file.write_all("5a".repeat(32).as_bytes())).map_err(failed("write the volume key"))?;
+        Ok(format!("volume_key_file = {path:?}\n"))
+    }
+
+    /// Migrates the running cluster to TLS, which also logs in the admin commands.
+    pub(super) fn secure(&mut self) -> Result<(), ClusterError> {
+        self.expect("cluster secure --timeout 4m", &[])?;
+        let api_key = self.expect("key create chaos --role admin --valid 30d -o name", &[])?.trim().to_owned();
+        let ca = self.process_dir(Process { role: Role::Mdm, index: 0 }).join("data/tls/ca-cert.pem");
+        let ca_pem = fs::read(&ca).map_err(failed(format!("read {}", ca.display())))?;
+        self.credentials = Some(Credentials { ca_pem, api_key });
+        Ok(())
+    }
+}
