@@ -217,6 +217,8 @@ struct Transmission<S, B> {
     output: Output,
     /// A parsed NBD request that waits for the connection's limits or the shared memory budget.
     blocked: Option<Request>,
+    /// The socket is not being read, so missing input is not the client's fault.
+    is_throttled: bool,
     running: usize,
     running_bytes: usize,
     intake: Intake,
@@ -254,6 +256,7 @@ where
             needed: request::header_size(agreed.mode),
             output: Output::default(),
             blocked: None,
+            is_throttled: false,
             running: 0,
             running_bytes: 0,
             intake: Intake::Open,
@@ -365,8 +368,9 @@ where
 
     /// Resolves to `TooSlow` if the client makes too little progress while other connections wait for its memory.
     fn poll_slow_client(&mut self, context: &mut Context<'_>) -> Poll<ConnectionError> {
-        // Time spent waiting for the backend does not count towards disconnecting a slow NBD client.
-        if self.account.held() == 0 || (self.output.len() == 0 && self.incoming() == 0) {
+        // Time spent waiting for the backend or for memory does not count towards disconnecting a slow NBD client.
+        let awaits_payload = self.incoming() > 0 && !self.is_throttled;
+        if self.account.held() == 0 || (self.output.len() == 0 && !awaits_payload) {
             self.slow_client_timer = None;
             return Poll::Pending;
         }
@@ -412,7 +416,8 @@ where
     /// Reads once from the socket, if the limits allow it. Returns whether any bytes or EOF arrived.
     fn poll_fill(&mut self, context: &mut Context<'_>) -> Result<bool, ConnectionError> {
         let incoming = self.incoming();
-        if !self.is_reading() || self.blocked.is_some() || !self.try_reserve(context, incoming) {
+        self.is_throttled = !self.is_reading() || self.blocked.is_some() || !self.try_reserve(context, incoming);
+        if self.is_throttled {
             return Ok(false);
         }
         match poll_fill(Pin::new(&mut self.stream), context, &mut self.input, self.needed)? {

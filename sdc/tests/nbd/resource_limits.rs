@@ -155,6 +155,25 @@ async fn a_payload_that_trickles_in_gives_way_to_those_who_wait() {
     tokio::time::timeout(Duration::from_secs(30), both).await.expect("the slow one is closed, the other served");
 }
 
+#[tokio::test]
+async fn a_writer_that_waits_for_a_slow_cluster_is_not_disconnected() {
+    let stall_timeout = Duration::from_secs(2);
+    let server = Server::start(ServerLimits { max_bytes: 40 << 20, stall_timeout, ..ServerLimits::default() }, 0).await;
+    let mut client = server.open(Form::Simple).await;
+    let data = vec![1; 32 << 20];
+    server.hold();
+    client.send(WRITE, 0, 0, 32 << 20, &data).await;
+    server.wait_for_requests(1).await;
+    // The second payload is not read, because the first holds the memory.
+    tokio::join!(client.send(WRITE, 0, 32 << 20, 32 << 20, &data), async {
+        tokio::time::sleep(stall_timeout * 5 / 2).await;
+        server.release();
+    });
+    for _ in 0..2 {
+        assert_eq!(client.answer().await.1.error, 0);
+    }
+}
+
 /// Returns the resident memory of this process, which runs both server and client.
 pub(crate) fn resident_bytes() -> u64 {
     let status = std::fs::read_to_string("/proc/self/statm").unwrap();
