@@ -87,12 +87,16 @@ pub enum FrameKind {
     CandidatesWithToken = 22,
     /// The frame carries a `data::CandidatesReply`, the chunks of a range that may hold data or may have changed.
     CandidatesReply = 23,
+    /// `data::Pause`, only to clients and devices that speak `data::FLOW_CONTROL_SINCE`.
+    Pause = 24,
     /// A message between two replicas of a placement group; the SDS defines its format.
     Replication = 32,
     /// A lease request or grant between two SDSs; the SDS defines it.
     Lease = 33,
     /// The frame carries a volume move's blocks (`data::CopyRequest`); answered by a `WriteReply`.
     Copy = 34,
+    /// `data::Progress`, only to devices that speak `data::FLOW_CONTROL_SINCE`.
+    Progress = 35,
 }
 
 impl FrameKind {
@@ -121,9 +125,11 @@ impl FrameKind {
             21 => Self::Candidates,
             22 => Self::CandidatesWithToken,
             23 => Self::CandidatesReply,
+            24 => Self::Pause,
             32 => Self::Replication,
             33 => Self::Lease,
             34 => Self::Copy,
+            35 => Self::Progress,
             _ => return None,
         })
     }

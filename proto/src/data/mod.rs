@@ -7,11 +7,13 @@
 
 mod candidate_query;
 mod diff_and_copy_requests;
+mod flow_control;
 mod zeros_query;
 
 pub use self::{
     candidate_query::{CANDIDATES_SINCE, CandidatesReply, CandidatesRequest, MAX_CANDIDATES},
     diff_and_copy_requests::{CHANGES_SINCE, ChangesRequest, CopyRequest, ExecutedWrite},
+    flow_control::{FLOW_CONTROL_SINCE, Pause, Progress},
     zeros_query::{MAX_ZEROS_CHUNKS, ZEROS_SINCE, ZerosReply, ZerosRequest},
 };
 use crate::{
@@ -28,8 +30,8 @@ use crate::{
 /// The newest data protocol version that this build supports. Version 2 adds trace contexts (`frame::TRACES_SINCE`); 3
 /// adds [`ZerosRequest`] ([`ZEROS_SINCE`]) and, between replicas, writes into spare space; 4 adds layers between
 /// replicas; 5 adds [`ChangesRequest`] and [`CopyRequest`]; 6 adds [`CandidatesRequest`] and, between replicas,
-/// paged lists of chunks.
-pub const PROTOCOL_VERSION: u16 = 6;
+/// paged lists of chunks; 7 adds [`Pause`] and [`Progress`].
+pub const PROTOCOL_VERSION: u16 = 7;
 /// The oldest data protocol version that this build supports.
 pub const OLDEST_PROTOCOL_VERSION: u16 = 1;
 
@@ -474,9 +476,9 @@ mod tests {
     fn two_releases_speak_the_newest_version_that_both_know() {
         assert_eq!(
             [(1, 1), (1, 2), (2, 2), (1, 9), (3, 9)].map(|(oldest, newest)| common_version(oldest, newest)),
-            [Some(1), Some(2), Some(2), Some(6), Some(6)]
+            [Some(1), Some(2), Some(2), Some(7), Some(7)]
         );
-        assert_eq!((common_version(7, 9), common_version(0, 0)), (None, None));
+        assert_eq!((common_version(8, 9), common_version(0, 0)), (None, None));
     }
 
     #[test]

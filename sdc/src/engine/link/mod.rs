@@ -1,11 +1,13 @@
 //! The link to one device: at most one connection, opened on demand, and the sessions on it.
 //!
 //! One task owns all state ([`task`]). Requests reach it through a bounded channel, and each completes exactly once,
-//! with a reply or an [`AttemptError`]. The protocol logic is in [`state_machine`], which does no I/O. The link never
-//! resends a request: retries are up to the caller, which knows about route and token changes.
+//! with a reply or an [`AttemptError`]. The protocol logic is in [`state_machine`], which does no I/O, and flow control
+//! in [`window`]. The link never resends a request: retries are up to the caller, which knows about route and token
+//! changes.
 
 mod state_machine;
 mod task;
+mod window;
 
 use std::sync::Arc;
 
@@ -102,6 +104,8 @@ pub struct Request {
     pub operation: Operation,
     /// The single-use IO token for this attempt, if the volume needs one for each operation (safety rule S21).
     pub operation_token: Option<Vec<u8>>,
+    /// Whether the request waits while the device pauses background work.
+    pub is_background: bool,
 }
 
 /// A device's reply to a successful IO request of this client.
@@ -171,6 +175,8 @@ struct Submission {
     /// The distributed tracing context of this attempt of the IO request.
     trace: Option<Context>,
     outcome: oneshot::Sender<Result<DeviceReply, AttemptError>>,
+    /// Set once flow control has admitted the request.
+    _slot: Option<window::Slot>,
 }
 
 impl Submission {
@@ -222,7 +228,7 @@ impl Link {
     async fn attempt(&self, request: Request, trace: Option<Context>) -> Result<DeviceReply, AttemptError> {
         let (outcome, answered) = oneshot::channel();
         let gone = || AttemptError::Unreachable("the connection to the device is closed".to_owned());
-        self.submissions.send(Submission { request, trace, outcome }).await.map_err(|_closed| gone())?;
+        self.submissions.send(Submission { request, trace, outcome, _slot: None }).await.map_err(|_closed| gone())?;
         // If the link's task ends, it drops its requests, and it is unknown whether this one was sent.
         answered.await.unwrap_or(Err(AttemptError::ConnectionLost))
     }

@@ -285,6 +285,7 @@ impl<'a> Connection<'a> {
                     Poll::Ready(None) | Poll::Pending => break,
                 }
             }
+            self.core.start_queued(now);
             let waiting = self.core.output.len();
             let _ = self.core.output.poll_send(Pin::new(&mut self.stream), context)?;
             progress |= self.core.output.len() < waiting;

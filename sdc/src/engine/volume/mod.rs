@@ -13,11 +13,12 @@ mod candidate_chunks;
 mod changed_blocks;
 mod retry_backoff_and_deadline;
 mod skip_already_zero_chunks;
+mod statistics;
 mod write_lifecycle_and_fencing;
 mod writeback_flush;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -28,10 +29,10 @@ use pflex_proto::ids::{ByteCount, ByteOffset, DeviceId, Epoch, OperationId, PgId
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
+pub use self::statistics::Statistics;
 use self::{retry_backoff_and_deadline::Backoff, writeback_flush::Unflushed};
 use super::{
     Engine,
-    in_flight_io_age::InFlight,
     link::{AttemptError, DeviceReply, Operation, Request},
     persisted_unflushed_pgs::VolatilityIds,
     retry_policy::{RetryDecision, classify},
@@ -48,12 +49,8 @@ const MAX_CONCURRENT_PARTS: usize = 33;
 /// How long an SDS's map may lag this client's: after 3 s without the MDM leader an SDS is declared down.
 const STALE_MAP_GRACE: Duration = Duration::from_secs(3);
 
-/// IO that has been retried for this long is reported to the MDM. Its failures are recorded from half this time on.
-const LONG_WAIT: Duration = Duration::from_secs(4);
 /// The reason reported while IO waits for a placement group that has no primary.
 const NO_PRIMARY: &str = "the placement group has no primary (no in-sync replica is available)";
-/// The reason reported while a write waits until an abandoned write of the same bytes is fenced.
-const NOT_FENCED: &str = "an earlier write of the same bytes may still execute, and its primary does not answer";
 
 /// The deadline of IO that waits indefinitely. Finite, so that it can be added to an instant.
 pub const NO_DEADLINE: Duration = Duration::from_secs(30 * 365 * 24 * 3600);
@@ -77,67 +74,6 @@ impl VolumeSpec {
     /// Whether the volume belongs to a backup or a replication, and not to an application.
     pub fn is_internal(&self) -> bool {
         pflex_proto::internal_volume::is_internal(&self.name)
-    }
-}
-
-/// The monotonic counters and in-flight requests of one volume.
-#[derive(Debug, Default)]
-pub struct Statistics {
-    /// The number of reads of the volume that this client has completed.
-    pub reads: AtomicU64,
-    /// The bytes that this client has read from the volume.
-    pub read_bytes: AtomicU64,
-    /// The number of writes, trims and write-zeroes of the volume that this client has completed.
-    pub writes: AtomicU64,
-    /// The bytes that this client has written to the volume, excluding ranges that became holes.
-    pub written_bytes: AtomicU64,
-    /// The number of retried IO attempts on the volume, counted for each chunk of a request.
-    pub retries: AtomicU64,
-    /// The number of IO requests on the volume that failed permanently.
-    pub errors: AtomicU64,
-    /// The longest time that a finished request took, as its client saw it, in microseconds.
-    pub longest_stall_us: AtomicU64,
-    /// The volume's IO requests in flight, timed from their arrival and including QoS throttling delay.
-    pub(super) requests: InFlight,
-    /// The per-chunk parts of requests that are being retried, timed from their first failure. Excludes requests that
-    /// are merely large, throttled or slow.
-    retried_parts: InFlight,
-    /// The writes that wait for an earlier overlapping write.
-    blocked_writes: InFlight,
-    /// The abandoned writes that are not fenced yet.
-    unfenced_writes: InFlight,
-    /// The latest error of an IO that has been retried for at least half of `LONG_WAIT`.
-    last_failure: Mutex<String>,
-}
-
-impl Statistics {
-    /// Returns the volume's highest IO latency so far, including requests still in flight.
-    pub fn longest_stall(&self) -> Duration {
-        let waiting = self.requests.oldest(Instant::now());
-        waiting.max(Duration::from_micros(self.longest_stall_us.load(Ordering::Relaxed)))
-    }
-
-    /// Returns how long the oldest failing IO has been retried and the latest error, or `None` below `LONG_WAIT`.
-    pub fn long_wait(&self) -> Option<(Duration, String)> {
-        let now = Instant::now();
-        let retried = self.retried_parts.oldest(now);
-        if retried >= LONG_WAIT {
-            return Some((retried, self.last_failure.lock().unwrap_or_else(PoisonError::into_inner).clone()));
-        }
-        // A write behind an abandoned one makes no attempts of its own.
-        let blocked = self.blocked_writes.oldest(now).min(self.unfenced_writes.oldest(now));
-        (blocked >= LONG_WAIT).then(|| (blocked, NOT_FENCED.to_owned()))
-    }
-
-    fn record_failure(&self, backoff: &Backoff, pg: PgId, why: &dyn std::fmt::Display) {
-        if backoff.stalled().is_some_and(|stalled| stalled >= LONG_WAIT / 2) {
-            *self.last_failure.lock().unwrap_or_else(PoisonError::into_inner) = format!("pg {pg}: {why}");
-        }
-    }
-
-    /// Returns the volume's IO counters: `[reads, writes, bytes read, bytes written]`.
-    pub fn counters(&self) -> [u64; 4] {
-        [&self.reads, &self.writes, &self.read_bytes, &self.written_bytes].map(|count| count.load(Ordering::Relaxed))
     }
 }
 
@@ -201,6 +137,7 @@ pub struct Volume {
     write_tracker: WriteTracker,
     unflushed: Unflushed,
     closed: AtomicBool,
+    is_background: AtomicBool,
     /// Bytes of writes that wait for space in a full pool.
     bytes_waiting_for_space: AtomicUsize,
     statistics: Statistics,
@@ -214,7 +151,18 @@ impl Volume {
         let unflushed =
             Unflushed::new(if spec.writeback { engine.marks.load(spec.id) } else { Ok(VolatilityIds::new()) });
         let (id, spec) = (spec.id, RwLock::new(Arc::new(spec)));
-        Self { engine, id, spec, auth, write_tracker, unflushed, closed, bytes_waiting_for_space, statistics }
+        Self {
+            engine,
+            id,
+            spec,
+            auth,
+            write_tracker,
+            unflushed,
+            closed,
+            is_background: AtomicBool::new(false),
+            bytes_waiting_for_space,
+            statistics,
+        }
     }
 
     /// Returns the volume's id.
@@ -248,6 +196,11 @@ impl Volume {
     /// Bytes of writes that wait because the pool is full.
     pub fn bytes_waiting_for_space(&self) -> usize {
         self.bytes_waiting_for_space.load(Ordering::Relaxed)
+    }
+
+    /// Sets whether later requests wait while their device pauses background work.
+    pub fn set_background(&self, is_background: bool) {
+        self.is_background.store(is_background, Ordering::Relaxed);
     }
 
     /// Marks the volume as unmapped: new requests fail, and requests in flight fail at their next retry.
@@ -296,7 +249,8 @@ impl Volume {
                 Ok(Some(_)) if self.primary_of(part.pg) != Some((epoch, device)) => Err(AttemptError::PrimaryMoved),
                 Ok(operation_token) => {
                     let operation = attempts.next(Target { vtree: part.chunk.vtree, pg: part.pg, device, epoch });
-                    let request = Request { auth: Arc::clone(&self.auth), part, epoch, operation, operation_token };
+                    let (auth, is_background) = (Arc::clone(&self.auth), self.is_background.load(Ordering::Relaxed));
+                    let request = Request { auth, part, epoch, operation, operation_token, is_background };
                     let outcome = self.engine.link(device).send(request).await;
                     attempts.record_outcome(&outcome);
                     outcome

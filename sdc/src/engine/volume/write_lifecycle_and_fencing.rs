@@ -283,8 +283,14 @@ async fn fence(
         if is_over || volume.closed.load(Ordering::Acquire) {
             break;
         }
-        let request =
-            Request { auth: Arc::clone(&volume.auth), part, epoch, operation: Operation::Fence, operation_token: None };
+        let request = Request {
+            auth: Arc::clone(&volume.auth),
+            part,
+            epoch,
+            operation: Operation::Fence,
+            operation_token: None,
+            is_background: false,
+        };
         match volume.engine.link(device).send(request).await {
             Ok(_done) => break,
             Err(error) => debug!(%device, %error, "cannot fence the abandoned write yet; retrying"),

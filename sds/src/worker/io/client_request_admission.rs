@@ -118,6 +118,8 @@ impl ClientIo {
             | FrameKind::CandidatesReply
             | FrameKind::Refusal
             | FrameKind::Copy
+            | FrameKind::Pause
+            | FrameKind::Progress
             | FrameKind::Replication
             | FrameKind::Lease => {
                 tracing::warn!(%sdc, kind = ?frame.header.kind, "closing a client connection: unexpected frame kind");

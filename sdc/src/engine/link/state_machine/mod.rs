@@ -7,6 +7,8 @@
 //! order. If the device cannot accept the newer token yet (it has no time stamp from the MDM leader that issued it),
 //! the existing session stays in use until the device reports that its token has expired.
 
+mod timeouts;
+
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -17,7 +19,7 @@ use pflex_proto::auth::io_token::{SessionKey, TokenKey};
 use pflex_proto::codec::Wire;
 use pflex_proto::data::{
     AllocationReply, AllocationRequest, CANDIDATES_SINCE, CHANGES_SINCE, CandidatesRequest, ChangesRequest, FlushReply,
-    FlushRequest, IoHeader, OpenSession, ReadReply, ReadRequest, Refusal, RefusalCode, SessionOpened, WithToken,
+    FlushRequest, IoHeader, OpenSession, Pause, ReadReply, ReadRequest, Refusal, RefusalCode, SessionOpened, WithToken,
     WriteReply, WriteRequest, ZEROS_SINCE, ZerosReply, ZerosRequest,
 };
 use pflex_proto::frame::{
@@ -27,7 +29,7 @@ use pflex_proto::ids::{DeviceId, Generation, SessionId, VolumeId};
 use tokio::time::Instant;
 use tracing::debug;
 
-use super::{AttemptError, CandidateQuery, DeviceReply, Operation, Submission};
+use super::{AttemptError, CandidateQuery, DeviceReply, Operation, Submission, window::Window};
 use crate::{
     engine::{Generations, VolumeAuth, pg_routing_table::Routes},
     socket_read_and_writev::Output,
@@ -36,8 +38,6 @@ use crate::{
 /// Delay before offering a device a renewed IO token again after a temporary refusal. Devices reach a new MDM leader
 /// within a few seconds, and the old token is valid for another 45 s.
 const RENEWAL_RETRY_DELAY: Duration = Duration::from_millis(500);
-/// A request without a reply for this long is reported as stalled. Shorter than the request timeout.
-const OVERDUE_AFTER: Duration = Duration::from_secs(1);
 
 /// An IO request that was sent to a device and awaits its reply.
 #[derive(Debug)]
@@ -123,6 +123,8 @@ pub(super) struct LinkState {
     next_request_id: u64,
     sent: HashMap<u64, SentRequest>,
     sessions: HashMap<VolumeId, Session>,
+    window: Window,
+    progress: timeouts::Progress,
     scratch: Vec<u8>,
     /// Encoded frames that have not been written to the socket yet.
     pub(super) output: Output,
@@ -147,6 +149,8 @@ impl LinkState {
             next_request_id: 1,
             sent: HashMap::new(),
             sessions: HashMap::new(),
+            window: Window::default(),
+            progress: timeouts::Progress::default(),
             scratch: Vec::with_capacity(512),
             output: Output::default(),
         }
@@ -157,8 +161,22 @@ impl LinkState {
         self.sent.is_empty() && self.sessions.values().all(|session| session.opening.is_none())
     }
 
-    /// Sends a request, or queues it until its volume's session has been opened or renewed.
+    /// Starts a request, or queues it for [`Self::start_queued`].
     pub(super) fn submit(&mut self, submission: Submission, now: Instant) {
+        if let Some(submission) = self.window.admit(submission, now) {
+            self.start(submission, now);
+        }
+    }
+
+    /// Starts the queued requests that now fit the window. Any other call may have made room.
+    pub(super) fn start_queued(&mut self, now: Instant) {
+        while let Some(submission) = self.window.release(now) {
+            self.start(submission, now);
+        }
+    }
+
+    /// Sends a request, or queues it until its volume's session has been opened or renewed.
+    fn start(&mut self, submission: Submission, now: Instant) {
         let volume = submission.request.auth.volume();
         let wants_fence = matches!(submission.request.operation, Operation::Fence);
         let newest = submission.request.auth.version();
@@ -368,6 +386,11 @@ impl LinkState {
                 self.session_opened(header.request_id, &header.decode(body)?, now);
                 return Ok(());
             }
+            FrameKind::Pause => {
+                let Pause { milliseconds } = header.decode(body)?;
+                self.window.pause_background(now + Duration::from_millis(milliseconds.into()));
+                return Ok(());
+            }
             FrameKind::Refusal => {
                 let refusal: Refusal = header.decode(body)?;
                 if let Some(volume) = self.opening_of(header.request_id) {
@@ -401,6 +424,7 @@ impl LinkState {
             | FrameKind::Candidates
             | FrameKind::CandidatesWithToken
             | FrameKind::Copy
+            | FrameKind::Progress
             | FrameKind::Replication
             | FrameKind::Lease => return Err(ConnectionFault::Unexpected(header.kind)),
         };
@@ -487,61 +511,24 @@ impl LinkState {
         self.device
     }
 
-    /// Returns the send time of the oldest overdue request and the volumes with overdue requests, or `None` if there
-    /// are none.
-    pub(super) fn overdue(&self, now: Instant) -> Option<(Instant, Vec<VolumeId>)> {
-        let sent = self.sent.values().map(|sent| (sent.at, sent.submission.request.auth.volume()));
-        let opening =
-            self.sessions.iter().filter_map(|(volume, session)| Some((session.opening.as_ref()?.at, *volume)));
-        let (times, mut volumes): (Vec<_>, Vec<_>) =
-            sent.chain(opening).filter(|(at, _)| now.duration_since(*at) >= OVERDUE_AFTER).unzip();
-        volumes.sort_unstable();
-        volumes.dedup();
-        Some((times.into_iter().min()?, volumes))
-    }
-
-    /// Handles request timeouts: retires all sent requests of an affected volume and forces a new session (safety rule
-    /// S9).
-    ///
-    /// # Errors
-    /// If opening a session has timed out, which means that the device is hung.
-    pub(super) fn tick(&mut self, now: Instant) -> Result<(), ConnectionFault> {
-        let late = |at: Instant| now.duration_since(at) >= self.request_timeout;
-        if self.sessions.values().filter_map(|session| session.opening.as_ref()).any(|opening| late(opening.at)) {
-            return Err(ConnectionFault::OpenTimeout);
-        }
-        let mut volumes: Vec<_> =
-            self.sent.values().filter(|sent| late(sent.at)).map(|sent| sent.submission.request.auth.volume()).collect();
-        volumes.sort_unstable();
-        volumes.dedup();
-        for volume in volumes {
-            self.retire(volume);
-            // Makes the next request open a new IO session, which fences the old requests before any is resent.
-            if let Some(session) = self.sessions.get_mut(&volume) {
-                session.opened = None;
-            }
-        }
-        Ok(())
-    }
-
     /// Fails all sent and queued requests for PGs whose primary has moved to another device.
     pub(super) fn routes_changed(&mut self, routes: &Routes) {
         let moved = |submission: &Submission| has_moved(submission, self.device, routes);
         let gone: Vec<_> =
             self.sent.extract_if(|_, sent| moved(&sent.submission)).map(|(_, sent)| sent.submission).collect();
         let waiting = self.sessions.values_mut().flat_map(|session| session.waiting.extract_if(.., |one| moved(one)));
-        let gone: Vec<_> = waiting.chain(gone).collect();
+        let gone: Vec<_> = waiting.chain(gone).chain(self.window.remove(moved)).collect();
         gone.into_iter().for_each(|submission| submission.complete(Err(AttemptError::PrimaryMoved)));
     }
 
     /// Fails all requests of a closed connection: sent ones as `ConnectionLost`, queued ones as `Unreachable`.
-    pub(super) fn fail_all(self, why: &str) {
+    pub(super) fn fail_all(mut self, why: &str) {
         for sent in self.sent.into_values() {
             sent.submission.complete(Err(AttemptError::ConnectionLost));
         }
-        for session in self.sessions.into_values() {
-            let unsent = AttemptError::Unreachable(why.to_owned());
-            session.waiting.into_iter().for_each(|submission| submission.complete(Err(unsent.clone())));
+        let waiting = self.sessions.into_values().flat_map(|session| session.waiting);
+        for unsent in waiting.chain(self.window.remove(|_| true)) {
+            unsent.complete(Err(AttemptError::Unreachable(why.to_owned())));
         }
     }
 }

@@ -1,16 +1,64 @@
+use pflex_proto::data::Checksums;
 use pflex_proto::ids::{ChunkId, Epoch, LogTime, PgId, ProcessId};
 
 use super::*;
-use crate::engine::{TokenKeeper, link::Request, split_into_chunks::Part};
+use crate::engine::{
+    TokenKeeper,
+    link::{Request, window::VOLUME_BYTES},
+    split_into_chunks::Part,
+};
+
+const MIB: u32 = 1 << 20;
+const WINDOW: usize = (VOLUME_BYTES / MIB) as usize;
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+type Reply = tokio::sync::oneshot::Receiver<Result<DeviceReply, AttemptError>>;
+
+fn request(auth: Arc<VolumeAuth>, operation: Operation, length: u32) -> Request {
+    let part = Part { pg: PgId::default(), chunk: ChunkId::default(), offset: 0, length };
+    Request { auth, part, epoch: Epoch::default(), operation, operation_token: None, is_background: false }
+}
+
+fn submit(link: &mut LinkState, request: Request) -> Reply {
+    let (outcome, reply) = tokio::sync::oneshot::channel();
+    link.submit(Submission { request, trace: None, outcome, _slot: None }, Instant::now());
+    link.start_queued(Instant::now());
+    reply
+}
+
+/// Returns a link with open sessions for the volumes from 1 to `volumes`.
+fn link_with(volumes: u64) -> (LinkState, TokenKeeper) {
+    let generations = Generations { process: ProcessId::default(), boot: 1.into(), counter: 1.into() };
+    let mut link = LinkState::new(DeviceId::default(), CANDIDATES_SINCE, Arc::new(generations), TIMEOUT);
+    let tokens = TokenKeeper::default();
+    (1..=volumes).for_each(|volume| open_session(&mut link, tokens.auth(VolumeId(volume))));
+    (link, tokens)
+}
+
+fn read_chunks(link: &mut LinkState, tokens: &TokenKeeper, volume: u64, count: usize) -> Vec<Reply> {
+    (0..count).map(|_| submit(link, request(tokens.auth(VolumeId(volume)), Operation::Read, MIB))).collect()
+}
+
+fn receive(link: &mut LinkState, kind: FrameKind, request_id: u64, message: &impl Wire) {
+    let mut frame = Vec::new();
+    encode_frame(kind, request_id, message, 0, &mut frame);
+    link.receive(&mut BytesMut::from(&frame[..]), Instant::now()).unwrap();
+    link.start_queued(Instant::now());
+}
+
+/// Answers the oldest read, and returns its volume.
+fn answer_oldest(link: &mut LinkState) -> u64 {
+    let oldest = *link.sent.keys().min().unwrap();
+    let volume = link.sent[&oldest].submission.request.auth.volume();
+    receive(link, FrameKind::ReadReply, oldest, &ReadReply { hole: true, checksums: Checksums::Bytes(0) });
+    volume.0
+}
 
 /// Opens a session for the volume, as its first request does.
 fn open_session(link: &mut LinkState, auth: Arc<VolumeAuth>) {
     auth.set_token(Vec::new(), TokenKey::from_bytes(Default::default()));
-    let part = Part { pg: PgId::default(), chunk: ChunkId::default(), offset: 0, length: 1 };
-    let request = Request { auth, part, epoch: Epoch::default(), operation: Operation::Fence, operation_token: None };
-    let (outcome, mut reply) = tokio::sync::oneshot::channel();
     let request_id = link.next_request_id;
-    link.submit(Submission { request, trace: None, outcome }, Instant::now());
+    let mut reply = submit(link, request(auth, Operation::Fence, 1));
     let opened = SessionOpened { session: SessionId::default(), nonce: [0; 16], log_time: LogTime::default() };
     link.session_opened(request_id, &opened, Instant::now());
     assert_eq!(reply.try_recv().unwrap(), Ok(DeviceReply::Done));
@@ -18,10 +66,7 @@ fn open_session(link: &mut LinkState, auth: Arc<VolumeAuth>) {
 
 #[tokio::test]
 async fn sessions_of_unmapped_volumes_do_not_accumulate() {
-    let generations = Generations { process: ProcessId::default(), boot: 1.into(), counter: 1.into() };
-    let mut link = LinkState::new(DeviceId::default(), CANDIDATES_SINCE, Arc::new(generations), Duration::MAX);
-    let tokens = TokenKeeper::default();
-    open_session(&mut link, tokens.auth(VolumeId(1)));
+    let (mut link, tokens) = link_with(1);
     for volume in (2..=100).map(VolumeId) {
         open_session(&mut link, tokens.auth(volume));
         tokens.remove_volume(volume);
@@ -29,4 +74,54 @@ async fn sessions_of_unmapped_volumes_do_not_accumulate() {
     let mut kept: Vec<_> = link.sessions.keys().copied().collect();
     kept.sort_unstable();
     assert_eq!(kept, [VolumeId(1), VolumeId(100)]);
+}
+
+#[tokio::test]
+async fn deep_queues_wait_in_the_client_and_take_turns_while_a_small_request_passes() {
+    let (mut link, tokens) = link_with(11);
+    let _first = read_chunks(&mut link, &tokens, 1, 400);
+    assert_eq!(link.sent.len(), WINDOW);
+    let _others: Vec<_> = (2..=10).map(|volume| read_chunks(&mut link, &tokens, volume, 100)).collect();
+    let in_flight = link.sent.len();
+    assert!(in_flight <= 2 * WINDOW, "{in_flight}");
+    let _small = submit(&mut link, request(tokens.auth(VolumeId(11)), Operation::Read, 4096));
+    assert_eq!(link.sent.len(), in_flight + 1);
+    let served: Vec<_> = (0..200).map(|_| answer_oldest(&mut link)).collect();
+    for volume in 1..=10 {
+        assert!(served.iter().filter(|served| **served == volume).count() >= 15, "{served:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn requests_time_out_only_when_the_device_stops_answering() {
+    let (mut link, tokens) = link_with(1);
+    let mut replies = read_chunks(&mut link, &tokens, 1, 20);
+    for reply in &mut replies[..10] {
+        tokio::time::advance(TIMEOUT * 3 / 4).await;
+        link.tick(Instant::now()).unwrap();
+        answer_oldest(&mut link);
+        link.tick(Instant::now()).unwrap();
+        assert_eq!(reply.try_recv().unwrap(), Ok(DeviceReply::Read(None)));
+    }
+    tokio::time::advance(TIMEOUT).await;
+    link.tick(Instant::now()).unwrap();
+    let errors = replies[10..].iter_mut().map(|reply| reply.try_recv().unwrap().unwrap_err());
+    assert_eq!(errors.filter(AttemptError::may_have_run).count(), WINDOW, "the queued ones fail as never sent");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pause_holds_only_background_requests_until_it_is_ended_or_expires() {
+    let (mut link, tokens) = link_with(2);
+    for is_ended in [true, false] {
+        receive(&mut link, FrameKind::Pause, 0, &Pause { milliseconds: 1000 });
+        let background = Request { is_background: true, ..request(tokens.auth(VolumeId(1)), Operation::Read, 4096) };
+        let _replies = (submit(&mut link, background), read_chunks(&mut link, &tokens, 2, 1));
+        assert_eq!((answer_oldest(&mut link), link.sent.len()), (2, 0));
+        if is_ended {
+            receive(&mut link, FrameKind::Pause, 0, &Pause { milliseconds: 0 });
+        } else {
+            link.start_queued(Instant::now() + Duration::from_secs(1));
+        }
+        assert_eq!(answer_oldest(&mut link), 1);
+    }
 }
