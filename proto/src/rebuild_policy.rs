@@ -12,7 +12,7 @@ pub enum RebuildMode {
     Unlimited,
     /// The resync rate limit always applies.
     Limit,
-    /// The resync rate limit applies only while clients have IO on the device.
+    /// Resync yields to applications: by measured contention, or by the operator's limits while they have IO.
     #[default]
     FavorAppIo,
 }
@@ -78,6 +78,13 @@ impl RebuildPolicy {
     pub const MAX_SPARE_PERCENT: u32 = 50;
     /// The lowest rate limit: at less, copying one chunk could exceed the timeouts that wait for it.
     pub const MIN_BYTES_PER_SECOND: u64 = 1 << 20;
+
+    /// Returns whether resync is paced by measured contention: under `favor-app-io`, unless the operator has changed
+    /// a limit.
+    pub fn is_adaptive(&self) -> bool {
+        let Self { mode, bytes_per_second, concurrency, .. } = Self::default();
+        (self.mode, self.bytes_per_second, self.concurrency) == (mode, bytes_per_second, concurrency)
+    }
 }
 
 impl Default for RebuildPolicy {

@@ -102,10 +102,35 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
             if let Some(frame) = self.buffered()? {
                 return Ok(Some(frame));
             }
-            if self.stream.read_buf(&mut self.buffer).await? == 0 {
-                return if self.buffer.is_empty() { Ok(None) } else { Err(FramesError::Truncated) };
+            if !self.fill().await? {
+                return Ok(None);
             }
         }
+    }
+
+    /// Reads once, after [`Self::buffered`] or [`Self::header`] has returned `None`. Returns `false` if the peer
+    /// closed between frames. Cancel-safe.
+    ///
+    /// # Errors
+    /// See [`FramesError`]; the connection cannot go on.
+    pub async fn fill(&mut self) -> Result<bool, FramesError> {
+        let read = self.stream.read_buf(&mut self.buffer).await?;
+        if read == 0 && !self.buffer.is_empty() { Err(FramesError::Truncated) } else { Ok(read > 0) }
+    }
+
+    /// Returns the next frame's header if it is buffered. Allocates nothing for the payload, so that the caller can
+    /// first wait for memory.
+    ///
+    /// # Errors
+    /// [`FramesError::Frame`].
+    pub fn header(&mut self) -> Result<Option<FrameHeader>, FramesError> {
+        let header = self.buffer.first_chunk().map(FrameHeader::parse).transpose()?;
+        let is_large = |header: &FrameHeader| header.payload_len as usize > READ_SIZE;
+        // Before a large frame this lets go of the previous one's buffer, which a waiting caller would keep alive.
+        if header.as_ref().is_none_or(is_large) && self.buffer.len() < MIN_READ_SIZE {
+            self.reserve(0);
+        }
+        Ok(header)
     }
 
     /// Returns the next buffered frame without reading, so that a caller can process one read as a batch.

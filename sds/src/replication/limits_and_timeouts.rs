@@ -43,7 +43,8 @@ pub const SYNC_PARALLEL: usize = 4;
 /// How often a replica's state machine gets the timer tick (`Event::Tick`) that drives its timeouts.
 pub const TICK: Duration = Duration::from_millis(50);
 
-/// Reply timeout after which the primary proposes to remove a secondary (safety rule S23). Writes stall until then.
+/// The primary proposes to remove a secondary that owes a reply and makes no progress for this long (safety rule S23).
+/// Writes stall until then.
 pub const SECONDARY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Reply timeout for secondaries when the primary has just restarted. Longer than the MDM's heartbeat timeout

@@ -167,7 +167,9 @@ impl<D: Clone> Pg<D> {
     /// Returns whether the resync wants a throttle permit to copy another chunk. Any event may change this.
     pub fn resync_demand(&self) -> ResyncDemand {
         match &self.role {
-            Role::Primary(primary) => primary.resync.as_ref().map(Resync::demand).unwrap_or_default(),
+            Role::Primary(primary) => {
+                primary.resync.as_ref().map(|resync| resync.demand(primary.secondaries.len() + 1)).unwrap_or_default()
+            }
             Role::Secondary(_) | Role::Joiner(_) | Role::Outside | Role::NoPrimary => ResyncDemand::default(),
         }
     }

@@ -1,6 +1,6 @@
 //! State shared by all roles of a replica: identity, configuration, operation table, sequences and durability.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use pflex_proto::ids::{Epoch, Member, PgId, Sequence, Version, VolatilityId};
 
@@ -27,6 +27,11 @@ pub(super) struct Cx<'a, D> {
 impl<D> Cx<'_, D> {
     pub(super) fn emit(&mut self, effect: Effect<D>) {
         self.out.push(effect);
+    }
+
+    /// Returns whether the reply that `peer` has owed `since` is overdue.
+    pub(super) fn is_overdue(&self, peer: Member, since: Time, timeout: Duration) -> bool {
+        self.leases.progress.is_overdue(peer, since, self.now, timeout)
     }
 
     pub(super) fn refuse(&mut self, request: RequestId, refusal: PgRejection) {

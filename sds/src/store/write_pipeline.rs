@@ -32,6 +32,8 @@ use crate::device::{AlignedBuffer, DeviceError, Op, Outcome};
 
 /// Limit on large writes in flight that bypass the journal. Bounds memory and reserved journal space (1 MiB each).
 const MAX_DIRECT_WRITES: usize = 16;
+/// With more data than this on its way to the disk, the owner should accept no more.
+const MAX_PENDING_BYTES: usize = 16 << 20;
 
 /// The completion of an asynchronous store operation. Callbacks only report; the data thread makes all decisions.
 #[derive(Debug)]
@@ -58,6 +60,12 @@ pub(super) struct Work {
     /// Journal bytes that the change needs; reserved when it leaves its waiting queue (lane).
     pub(super) ring_bytes: u64,
     pub(super) lane: Lane,
+}
+
+impl Work {
+    fn data_bytes(&self) -> usize {
+        self.record.data().map(|data| data.len()).sum()
+    }
 }
 
 struct InFlight {
@@ -96,6 +104,7 @@ pub(super) struct Pipeline {
     pub(super) folded: Position,
     completed: BTreeMap<PgId, Ticket>,
     pending: u64,
+    pending_bytes: usize,
     groups: u64,
     grouped: u64,
     /// Number of changes in the last journal write (group commit).
@@ -116,6 +125,7 @@ impl Pipeline {
             folded: head,
             completed: BTreeMap::new(),
             pending: 0,
+            pending_bytes: 0,
             groups: 0,
             grouped: 0,
             last_group: 0,
@@ -129,6 +139,7 @@ impl Pipeline {
 
     pub(super) fn queue(&mut self, work: Work) {
         self.pending += 1;
+        self.pending_bytes += work.data_bytes();
         self.lanes[work.lane as usize].push_back(work);
     }
 
@@ -159,6 +170,21 @@ impl Pipeline {
 }
 
 impl Store {
+    /// Returns whether changes arrive faster than the disk takes them. That ends without help from the owner (S24).
+    pub fn is_backlogged(&self) -> bool {
+        (self.pipeline.has_waiting() || self.pipeline.pending_bytes > MAX_PENDING_BYTES) && self.poison().is_none()
+    }
+
+    /// Returns the ticket of the newest change.
+    pub const fn last_ticket(&self) -> Ticket {
+        self.pipeline.last_ticket
+    }
+
+    /// Returns the oldest change, of any PG, that is not durable yet.
+    pub fn oldest_pending(&self) -> Option<Ticket> {
+        self.pgs.values().filter_map(|pg| pg.oldest()).min()
+    }
+
     /// Drives background work and returns what became durable since the last call. The list is empty if only a
     /// prefetch has ended. Returns an error once when the device goes out of service, and stays pending afterwards so
     /// that the owner's loop does not spin.
@@ -507,6 +533,7 @@ impl Store {
     fn make_stable(&mut self, work: &Work, placed: Option<UnitId>, number: u64, at: Position) {
         let record = &work.record;
         self.pipeline.pending -= 1;
+        self.pipeline.pending_bytes -= work.data_bytes();
         if record.kind.is_chunk_change() {
             self.stabilize_chunk(work, placed, number, at);
         }

@@ -1,4 +1,5 @@
-//! What every part of a data thread may read: the device's identity, the newest map, the clocks and the outputs.
+//! What every part of a data thread may read: the device's identity, the newest map, the clocks, the pacer and the
+//! outputs.
 
 use std::sync::Arc;
 
@@ -9,7 +10,7 @@ use pflex_common::{
 use pflex_proto::ids::{ClusterId, DeviceId, Member};
 use tokio::sync::mpsc;
 
-use super::{commands_and_reports::Report, device_handle_and_counters::DeviceCounters};
+use super::{commands_and_reports::Report, device_handle_and_counters::DeviceCounters, pacer::Pacer};
 use crate::{
     io_authorization::{AuthContext, LeaderTime},
     replication::Time,
@@ -22,6 +23,7 @@ pub(super) struct Env {
     /// The newest cluster map received. Its PG configurations may not be persisted and applied yet.
     pub(super) map: Arc<ClusterMap>,
     pub(super) log_time: LogTimeFollower,
+    pub(super) pacer: Pacer,
     pub(super) counters: Arc<DeviceCounters>,
     pub(super) reports: mpsc::Sender<Report>,
     /// The simulator's time, which replaces the data thread's real clock in tests.

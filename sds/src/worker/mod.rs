@@ -6,7 +6,7 @@
 //!
 //! Each concern is a component with private state:
 //! - client IO: `ClientIo` (sessions) and `Requests`;
-//! - peers: `Links`, `LeaseRenewal` and `DeadPeerDetector`;
+//! - peers: `Links`, `LeaseRenewal`, `ProgressReports` and `DeadPeerDetector`;
 //! - snapshots: `HeadLayers`, `Barriers` and `LayerMerger`;
 //! - garbage collection: `DeletedVolumeGc` and `StaleReplicaGc`;
 //! - `PersistedConfigs`, `VersionLister`, `ResyncThrottle`, `ScrubScheduler`, `PgSplit`, `VolumeMoves` and
@@ -22,7 +22,6 @@
 //! that span several layers take short locks, as do the status fields of [`DeviceCounters`] once per tick. The loop
 //! itself awaits the disk only to split PGs, to stop, and for a chunk row that nothing has prefetched.
 
-mod background_pace;
 mod commands_and_reports;
 mod data_thread_context;
 mod device_handle_and_counters;
@@ -31,11 +30,13 @@ mod gc;
 mod io;
 mod mdm_recovery_records;
 mod network;
+mod pacer;
 mod peers;
 mod pg;
 mod pg_split;
 mod resync_throttle;
 mod row_queue;
+mod scan_budget;
 mod scrub_cursor;
 mod scrub_scheduler;
 mod snapshot;

@@ -1,19 +1,15 @@
 //! Throttles the resyncs that this device drives as primary: decides which PG may copy its next chunk, and when.
 //!
-//! PGs request permits (`replication::ResyncDemand`) and get them round-robin under the pool's `RebuildPolicy`, which
-//! limits the chunks in flight across all PGs and the bytes per second. The token bucket may go into debt, because a
-//! chunk's cost is known only when it is sent. Under `favor-app-io` the limits apply only while clients have IO on this
-//! device.
+//! PGs request permits (`replication::ResyncDemand`). Those with the fewest in-sync replicas get them, round-robin. By
+//! default the [`Pacer`] decides when. Otherwise the pool's `RebuildPolicy` limits the chunks in flight across all PGs
+//! and the bytes per second, under `favor-app-io` only while clients have IO on this device. The token bucket may go
+//! into debt, because a chunk's cost is known only when it is sent.
 //!
 //! Even without a limit, client requests queue behind resync traffic in the disks, the connections and this event loop.
-//! So while clients are active only a few chunks are in flight ([`MAX_CHUNKS_WITH_CLIENT_IO`]), and while client
+//! So while clients are busy only a few chunks are in flight ([`MAX_CHUNKS_WITH_CLIENT_IO`]), and while client
 //! requests are waiting each loop iteration starts at most one chunk.
 
-use std::{
-    collections::{BTreeSet, HashMap},
-    ops::Bound,
-    time::Duration,
-};
+use std::{collections::HashMap, time::Duration};
 
 use pflex_proto::{
     ids::PgId,
@@ -21,6 +17,7 @@ use pflex_proto::{
     sizes_and_chunk_to_pg::CHUNK_SIZE,
 };
 
+use super::pacer::Pacer;
 use crate::{
     replication::{ResyncDemand, Time},
     store::Store,
@@ -31,16 +28,22 @@ const IDLE_AFTER: Duration = Duration::from_millis(500);
 /// The token bucket holds at most this much time's worth of bytes, which bounds the burst after a pause.
 const BURST: Duration = Duration::from_millis(200);
 
-/// Chunks in flight when no limit applies but clients are active. Each is 1 MiB that a request may queue behind on two
+/// Chunks in flight when no limit applies but clients are busy. Each is 1 MiB that a request may queue behind on two
 /// disks and a connection. Four keep the pipeline full: one being read, one sent, one written, one synced.
 const MAX_CHUNKS_WITH_CLIENT_IO: u32 = 4;
+/// Bytes in flight when no limit applies and clients are not busy. More would only wait for the targets' credit.
+const MAX_BYTES: u64 = 16 << 20;
+/// Other background work gives way for this long after a permit for a PG with one replica left. Spans a pause.
+const RESCUE_PRIORITY: Duration = Duration::from_secs(1);
 
 /// The resync throttle of one device.
 #[derive(Debug, Default)]
 pub(super) struct ResyncThrottle {
     policy: RebuildPolicy,
-    /// PGs that have a chunk to resync and wait for a permit to copy it.
-    waiting: BTreeSet<PgId>,
+    /// PGs that have a chunk to resync and wait for a permit to copy it, each with its number of in-sync replicas.
+    waiting: HashMap<PgId, usize>,
+    /// When a PG with one replica left last got a permit that no limit restricted.
+    rescued_at: Option<Time>,
     /// The PG that got the last resync permit, for round-robin order.
     last: PgId,
     /// The number of chunks being resynced, for each PG that has any.
@@ -99,7 +102,7 @@ impl ResyncThrottle {
         };
         self.in_flight = self.in_flight + demand.syncing - before.unwrap_or(0);
         if demand.wants_permit {
-            self.waiting.insert(pg);
+            self.waiting.insert(pg, demand.in_sync);
         } else {
             self.waiting.remove(&pg);
         }
@@ -123,32 +126,39 @@ impl ResyncThrottle {
     }
 
     /// Returns the PG that may resync its next chunk, if the limits allow. Call again after it has used the permit.
-    pub(super) fn grant(&mut self, now: Time) -> Option<PgId> {
-        let busy = self.has_recent_client_io(now);
+    pub(super) fn grant(&mut self, now: Time, pacer: &Pacer) -> Option<PgId> {
+        let (has_client_io, is_adaptive) = (self.has_recent_client_io(now), self.policy.is_adaptive());
         let limited = match self.policy.mode {
             RebuildMode::Unlimited => false,
             RebuildMode::Limit => true,
-            RebuildMode::FavorAppIo => busy,
+            RebuildMode::FavorAppIo => has_client_io && !is_adaptive,
         };
         self.refill(now, limited);
-        let limit = match (limited, busy) {
+        let limit = match (limited, pacer.is_busy()) {
             (true, _) => self.policy.concurrency,
             (false, true) => MAX_CHUNKS_WITH_CLIENT_IO,
-            (false, false) => RebuildPolicy::MAX_CONCURRENCY,
+            (false, false) => RebuildPolicy::MAX_CONCURRENCY.min((MAX_BYTES / self.estimate(1).max(1)) as u32),
         };
         let spent = limited && self.policy.bytes_per_second > 0 && self.credit < 0.0;
-        if self.policy.paused || spent || self.in_flight >= limit as usize {
+        if self.policy.paused || (is_adaptive && pacer.pauses_resync()) || spent || self.in_flight >= limit as usize {
             return None;
         }
-        let after = (Bound::Excluded(self.last), Bound::Unbounded);
-        let next = self.waiting.range(after).next().or_else(|| self.waiting.first()).copied()?;
+        let (&next, &in_sync) = self.waiting.iter().min_by_key(|(pg, in_sync)| (**in_sync, **pg <= self.last, **pg))?;
+        if in_sync == 1 && !limited {
+            self.rescued_at = Some(now);
+        }
         self.waiting.remove(&next);
         self.last = next;
         Some(next)
     }
 
+    /// Returns whether data with one replica left is being copied, as fast as the device allows.
+    pub(super) fn is_rescuing(&self, now: Time) -> bool {
+        self.rescued_at.is_some_and(|at| now.since(at) < RESCUE_PRIORITY)
+    }
+
     /// Returns whether clients have recently had IO on this device.
-    pub(super) fn has_recent_client_io(&mut self, now: Time) -> bool {
+    fn has_recent_client_io(&mut self, now: Time) -> bool {
         if std::mem::take(&mut self.had_client_io) {
             self.last_client_io = Some(now);
         }
@@ -175,7 +185,7 @@ mod tests {
     use crate::worker::resync_throttle::ResyncThrottle;
 
     const CHUNK: u64 = 1 << 20;
-    const WANTS: ResyncDemand = ResyncDemand { syncing: 0, wants_permit: true };
+    const WANTS: ResyncDemand = ResyncDemand { syncing: 0, wants_permit: true, in_sync: 2 };
 
     fn pg(index: u32) -> PgId {
         PgId { pool: PoolId(1), index: PgIndex(index) }
@@ -205,7 +215,7 @@ mod tests {
                 resync.record_client_io();
             }
             for _ in 0..4 {
-                let Some(next) = resync.grant(ms(at)) else { break };
+                let Some(next) = resync.grant(ms(at), &Pacer::default()) else { break };
                 resync.record_sent(CHUNK);
                 copied[next.index.get() as usize] += 1;
                 resync.set_demand(next, WANTS);
@@ -245,51 +255,62 @@ mod tests {
         let mut resync = with(RebuildMode::Limit, 0, 2);
         (0..4).for_each(|index| resync.set_demand(pg(index), WANTS));
         let mut granted = Vec::new();
-        while let Some(next) = resync.grant(ms(0)) {
-            resync.set_demand(next, ResyncDemand { syncing: 1, wants_permit: true });
+        while let Some(next) = resync.grant(ms(0), &Pacer::default()) {
+            resync.set_demand(next, ResyncDemand { syncing: 1, wants_permit: true, ..WANTS });
             granted.push(next);
         }
         assert_eq!(granted.len(), 2);
         resync.set_demand(granted[0], ResyncDemand::default());
-        assert!(resync.grant(ms(1)).is_some(), "a finished chunk frees its permit");
+        assert!(resync.grant(ms(1), &Pacer::default()).is_some(), "a finished chunk frees its permit");
         let mut paused = with(RebuildMode::Unlimited, 0, 2);
         paused.set_policy(RebuildPolicy { paused: true, ..RebuildPolicy::default() });
         paused.set_demand(pg(1), WANTS);
-        assert_eq!(paused.grant(ms(0)), None);
+        assert_eq!(paused.grant(ms(0), &Pacer::default()), None);
         paused.set_policy(RebuildPolicy::default());
-        assert_eq!(paused.grant(ms(0)), Some(pg(1)));
-        assert_eq!(paused.grant(ms(0)), None, "no PG is waiting");
+        assert_eq!(paused.grant(ms(0), &Pacer::default()), Some(pg(1)));
+        assert_eq!(paused.grant(ms(0), &Pacer::default()), None, "no PG is waiting");
     }
 
     #[test]
     fn an_unlimited_resync_keeps_few_chunks_in_flight_during_client_io() {
         let mut resync = with(RebuildMode::Unlimited, 0, 1);
         (0..100).for_each(|index| resync.set_demand(pg(index), WANTS));
-        let mut grant = |at, used| {
+        let mut grant = |pacer: &Pacer| {
             let mut granted = 0;
-            if used {
-                resync.record_client_io();
-            }
-            while let Some(next) = resync.grant(ms(at)) {
-                resync.set_demand(next, ResyncDemand { syncing: 1, wants_permit: false });
+            while let Some(next) = resync.grant(ms(0), pacer) {
+                resync.set_demand(next, ResyncDemand { syncing: 1, wants_permit: false, ..WANTS });
                 granted += 1;
             }
             granted
         };
-        assert_eq!(grant(0, true), MAX_CHUNKS_WITH_CLIENT_IO);
-        assert_eq!(grant(499, false), 0, "clients were active recently");
-        assert_eq!(
-            grant(500, false),
-            RebuildPolicy::MAX_CONCURRENCY - MAX_CHUNKS_WITH_CLIENT_IO,
-            "no limit while idle"
-        );
-        (0..100).for_each(|index| resync.set_demand(pg(index), ResyncDemand { syncing: 0, wants_permit: true }));
+        assert_eq!(grant(&Pacer::saturated()), MAX_CHUNKS_WITH_CLIENT_IO);
+        assert_eq!(grant(&Pacer::default()), (MAX_BYTES / CHUNK) as u32 - MAX_CHUNKS_WITH_CLIENT_IO);
+        (0..100)
+            .for_each(|index| resync.set_demand(pg(index), ResyncDemand { syncing: 0, wants_permit: true, ..WANTS }));
         resync.record_client_io();
         assert_eq!(
-            std::iter::from_fn(|| resync.grant(ms(600))).count(),
+            std::iter::from_fn(|| resync.grant(ms(600), &Pacer::default())).count(),
             100,
             "only concurrency is limited, not the rate"
         );
+    }
+
+    #[test]
+    fn the_default_policy_follows_the_pacer_and_not_a_trickle_of_client_io() {
+        let mut resync = ResyncThrottle::default();
+        assert_eq!(run(&mut resync, 3, 0, 1_000, true).iter().sum::<u32>(), 4_000);
+        assert_eq!(resync.grant(ms(1_000), &Pacer::saturated()), None);
+    }
+
+    #[test]
+    fn pgs_with_one_replica_left_go_first() {
+        let mut resync = ResyncThrottle::default();
+        for (index, in_sync) in [(1, 3), (2, 2), (3, 1), (4, 2), (5, 1)] {
+            resync.set_demand(pg(index), ResyncDemand { in_sync, ..WANTS });
+        }
+        let order: Vec<_> = std::iter::from_fn(|| resync.grant(ms(0), &Pacer::default())).collect();
+        assert_eq!(order, [3, 5, 2, 4, 1].map(pg));
+        assert!(resync.is_rescuing(ms(900)) && !resync.is_rescuing(ms(1_000)));
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Schedules the scrub of the PGs whose primary is this device: which chunk is checked next, and when.
 //!
-//! The MDM orders passes. A pass checks every chunk once, one chunk at a time across all PGs. It is rate-limited, and
-//! slows down while clients keep the device busy or a resync is running, but never stops. Progress is kept in memory
+//! The MDM orders passes. A pass checks every chunk once, one chunk at a time across all PGs. It is rate-limited,
+//! follows the pacer, and slows down while a resync is running, but never stops. Progress is kept in memory
 //! only, so a PG whose primary changes is scrubbed again. The replication core does the comparing and repairing
 //! (`replication::scrub`).
 
@@ -33,9 +33,7 @@ const MAX_TRIES: u32 = 20;
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of chunks queued to be scrubbed again.
 const MAX_QUEUED_RETRIES: usize = 256;
-/// A device counts as busy if it completed more client requests than this in one tick (50 ms).
-const BUSY_IOS: u64 = 10;
-/// A busy device still scrubs one chunk per this interval, or more if [`BUSY_PASS`] requires it.
+/// A device that is busy with a resync still scrubs one chunk per this interval, or more if [`BUSY_PASS`] requires it.
 const BUSY_INTERVAL: Duration = Duration::from_secs(2);
 /// Within the rate limit, a busy device scrubs fast enough to check all its chunks in this time: a day less than the
 /// default `scrub.interval_s`.
@@ -79,8 +77,6 @@ pub(super) struct ScrubScheduler {
     /// Chunks to scrub again, each with the earliest time for that.
     retries: VecDeque<(ChunkCheck, Time)>,
     pace: Pace,
-    completed: u64,
-    busy: bool,
     checked: u64,
     bad_blocks: u64,
     mismatches: u64,
@@ -146,7 +142,7 @@ impl ScrubScheduler {
     pub(super) fn set_order(&mut self, order: Option<ScrubOrder>) {
         if self.order.map(|order| order.pass) != order.map(|order| order.pass) {
             let unreadable = std::mem::take(&mut self.unreadable);
-            *self = Self { unreadable, in_flight: self.in_flight, completed: self.completed, ..Self::default() };
+            *self = Self { unreadable, in_flight: self.in_flight, ..Self::default() };
         }
         self.order = order;
     }
@@ -188,7 +184,6 @@ impl ScrubScheduler {
     /// Advances the scrub on every timer tick.
     pub(super) fn tick(&mut self, env: &Env, store: &mut Store, pgs: &mut PgTable, split: &PgSplit) {
         let now = env.time();
-        self.sample_load(env);
         if self.in_flight.is_some_and(|check| now.since(check.since) > CHUNK_TIMEOUT) {
             self.in_flight = None;
         }
@@ -201,12 +196,11 @@ impl ScrubScheduler {
     /// Starts scrubbing the next chunk if one is due. Also called when a chunk has been checked, so that the tick does
     /// not limit the rate.
     pub(super) fn start_next(&mut self, env: &Env, store: &mut Store, pgs: &mut PgTable, split: &PgSplit) {
-        if self.in_flight.is_some() || store.poison().is_some() || split.is_paused() {
+        if self.in_flight.is_some() || store.poison().is_some() || split.is_paused() || env.pacer.is_paused() {
             return;
         }
         let now = env.time();
-        let interval =
-            if self.busy || is_resyncing(env) { busy_interval(store.stats().chunks) } else { Duration::ZERO };
+        let interval = if is_resyncing(env) { busy_interval(store.stats().chunks) } else { Duration::ZERO };
         let Some(due) = self.pace.due(now, interval) else { return };
         if self.order.is_some() {
             self.choose_pg(env, store, pgs);
@@ -221,13 +215,6 @@ impl ScrubScheduler {
         self.pace.record_start(due, bytes, self.order.map_or(RECHECK_BYTES_PER_SECOND, |order| order.bytes_per_second));
         self.in_flight = Some(check);
         pgs.push(pg, Event::Scrub { chunk, confirmed });
-    }
-
-    /// Records whether clients kept the device busy since the last tick, which slows the scrub down.
-    fn sample_load(&mut self, env: &Env) {
-        let completed = env.counters.completed.load(Ordering::Relaxed);
-        self.busy = completed.saturating_sub(self.completed) > BUSY_IOS;
-        self.completed = completed;
     }
 
     /// Selects the next PG once the current one is finished. If a PG's primary moves in mid-scrub, the new primary

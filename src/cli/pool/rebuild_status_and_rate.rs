@@ -74,8 +74,9 @@ pub(crate) enum Verb {
     /// Show or change the rate limits of rebuilds and the spare capacity reserved for them.
     #[command(
         after_help = "The limits apply to each device that is the source of a resync: always with `limit`, and\n\
-                      with `favor-app-io` only while clients have IO on the device. Omitted options keep their\n\
-                      values.\n\n\
+                      with `favor-app-io` only while clients have IO on the device. With the default limits (32 MiB/s,\n\
+                      1 chunk), `favor-app-io` is adaptive instead: rebuilds use what applications leave. Omitted\n\
+                      options keep their values.\n\n\
                       Examples:\n  \
                       pflex rebuild policy\n  \
                       pflex rebuild policy limit --rate 100MiB --concurrency 4 --pool default"
@@ -113,11 +114,11 @@ pub(crate) enum Verb {
 /// When the rate limits of rebuilds apply.
 #[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mode {
-    /// Do not limit rebuilds, except that a device with client IO copies at most four chunks at a time.
+    /// Do not limit rebuilds, except that a busy device copies at most four chunks at a time.
     Unlimited,
     /// Always limit rebuilds.
     Limit,
-    /// Limit rebuilds while clients have IO on the device.
+    /// Adapt rebuilds to the applications' load; if the limits were changed, apply them while clients have IO.
     FavorAppIo,
 }
 
@@ -249,6 +250,7 @@ fn policy_record(pool: &Pool) -> Record {
         .column("concurrency", "CHUNKS", policy.concurrency)
         .column("spare_percent", "SPARE %", policy.spare_percent)
         .column("paused", "PAUSED", policy.paused)
+        .column("adaptive", "ADAPTIVE", policy.is_adaptive())
 }
 
 /// Finds a pool's latest rebuild, or a rebuild by id. A numeric pool name takes precedence over an id.

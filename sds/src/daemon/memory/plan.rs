@@ -10,8 +10,7 @@ const MIB: u64 = 1 << 20;
 
 /// Memory of the process without devices: code, the cluster map, and RocksDB with its write buffers.
 const BASE_BYTES: u64 = 128 * MIB;
-/// Memory set aside for each device's IO in flight: the held frames of both inboxes (2 x 16 MiB) and one full send
-/// queue (32 MiB). Clients with more than this in flight at one device exceed it for as long as they do.
+/// Memory set aside for each device's IO in flight, which `worker::network::credits` bounds.
 const BUFFER_BYTES: u64 = 64 * MIB;
 /// The smallest share of a device. With less, checkpoints would be too small to coalesce writes.
 const MIN_SHARE_BYTES: u64 = 32 * MIB;

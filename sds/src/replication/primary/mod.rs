@@ -27,7 +27,7 @@ use super::{
     },
     shared_role_state::{Cx, ReplicaState},
     testing::injected_bugs::Bug,
-    types::{ChunkDelta, Extent, PgRejection, ResyncStall, Round, ScrubOutcome, Time, VersionPage},
+    types::{ChunkDelta, Extent, PgRejection, ResyncStall, Round, ScrubOutcome, VersionPage},
 };
 use chunk_locks::ChunkLocks;
 use in_flight_writes::WriteWindow;
@@ -427,10 +427,10 @@ impl<D: Clone> Primary<D> {
             return self.membership.step_down(base, cx);
         }
         self.exclude_stale(base, cx);
-        if let Some(unresponsive) = self.timed_out_secondary(base, cx.now) {
+        if let Some(unresponsive) = self.timed_out_secondary(base, cx) {
             self.membership.secondary_timed_out(base, cx, unresponsive);
         }
-        if self.resync.as_ref().is_some_and(|resync| resync.has_timed_out(cx.now)) {
+        if self.resync.as_ref().is_some_and(|resync| resync.has_timed_out(cx)) {
             self.drop_joiner(base, cx, None);
         }
         if let Some(stall) = self.resync.as_ref().and_then(Resync::must_start_over) {
@@ -502,15 +502,15 @@ impl<D: Clone> Primary<D> {
         }
     }
 
-    fn timed_out_secondary(&self, base: &ReplicaState<D>, now: Time) -> Option<Member> {
+    fn timed_out_secondary(&self, base: &ReplicaState<D>, cx: &Cx<'_, D>) -> Option<Member> {
         use super::limits_and_timeouts::{RECONNECT_GRACE, SECONDARY_TIMEOUT};
         if let Phase::Opening(reconcile) = &self.phase {
-            return reconcile.timed_out(base, now);
+            return reconcile.timed_out(base, cx);
         }
         let down =
-            |secondary: &WriteStream| secondary.down_since().is_some_and(|since| now.since(since) > RECONNECT_GRACE);
+            |secondary: &WriteStream| secondary.down_since().is_some_and(|since| cx.now.since(since) > RECONNECT_GRACE);
         let is_overdue = |secondary: &WriteStream| {
-            secondary.awaiting_since().is_some_and(|since| now.since(since) > SECONDARY_TIMEOUT)
+            secondary.awaiting_since().is_some_and(|since| cx.is_overdue(secondary.member, since, SECONDARY_TIMEOUT))
         };
         self.secondaries
             .iter()

@@ -97,7 +97,7 @@ impl Reconcile {
     /// Returns a secondary that has timed out. A newly restarted primary waits longer and lets the MDM remove them:
     /// they may know that its files are stale (safety rule S26), and hosts do not boot simultaneously after a power
     /// loss.
-    pub(crate) fn timed_out<D: Clone>(&self, base: &ReplicaState<D>, now: Time) -> Option<Member> {
+    pub(crate) fn timed_out<D: Clone>(&self, base: &ReplicaState<D>, cx: &Cx<'_, D>) -> Option<Member> {
         let timeout = if base.caught_up { SECONDARY_TIMEOUT } else { RESTART_TIMEOUT };
         let is_awaited = |peer: &&Peer| match peer.stage {
             PeerStage::Unreached | PeerStage::Collecting | PeerStage::Opening => true,
@@ -105,7 +105,7 @@ impl Reconcile {
             PeerStage::Fixing => peer.fixing.values().any(|theirs| *theirs),
             PeerStage::Collected | PeerStage::Opened => false,
         };
-        let late = |peer: &&Peer| now.since(peer.awaiting_since) > timeout;
+        let late = |peer: &&Peer| cx.is_overdue(peer.member, peer.awaiting_since, timeout);
         self.peers.iter().filter(is_awaited).find(late).map(|peer| peer.member)
     }
 

@@ -12,6 +12,7 @@ use pflex_proto::ids::{DeviceId, Epoch, Incarnation, Member, PgId};
 
 use super::{
     limits_and_timeouts::{LEASE, LEASE_GRANTED},
+    peer_progress::PeerProgress,
     types::Time,
 };
 
@@ -39,7 +40,7 @@ pub struct LeaseGrant {
     pub epochs: Vec<(PgId, Epoch)>,
 }
 
-/// The read leases that one device holds from its peers and has granted to them.
+/// The read leases that one device holds from its peers and has granted to them, and what it knows of their liveness.
 #[derive(Debug)]
 pub struct Leases {
     own: Member,
@@ -50,6 +51,8 @@ pub struct Leases {
     granted: HashMap<Member, Time>,
     /// The newest incarnation of each device that is proven dead.
     dead: HashMap<DeviceId, Incarnation>,
+    /// Updated by the driver before each tick.
+    pub progress: PeerProgress,
 }
 
 #[derive(Debug)]
@@ -61,7 +64,14 @@ struct HeldLease {
 impl Leases {
     /// Creates the read lease state of a device that was opened at `opened_at`.
     pub fn new(own: Member, opened_at: Time) -> Self {
-        Self { own, opened_at, held: HashMap::new(), granted: HashMap::new(), dead: HashMap::new() }
+        Self {
+            own,
+            opened_at,
+            held: HashMap::new(),
+            granted: HashMap::new(),
+            dead: HashMap::new(),
+            progress: PeerProgress::default(),
+        }
     }
 
     /// Returns the request to send to a peer every `LEASE_RENEWAL`, and immediately on `Effect::RenewLeases`.

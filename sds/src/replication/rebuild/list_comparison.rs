@@ -8,7 +8,10 @@
 //! stay valid, and the primary's next page shows the write, because it is above the joiner's watermark. A write that is
 //! ordered while that page is being listed makes its chunk dirty.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use pflex_proto::ids::{ChunkId, Member, Sequence, Version};
 
@@ -41,7 +44,7 @@ enum ComparisonStep {
     /// The resync has enough chunks to copy, or all are compared.
     Idle,
     /// The joiner is listing its next page.
-    JoinerPage { deadline: Time },
+    JoinerPage { since: Time, timeout: Duration },
     /// The primary is listing its next page; `dirty` has the chunks written meanwhile.
     OwnPage { round: Round, dirty: BTreeSet<ChunkId> },
 }
@@ -60,7 +63,7 @@ impl ListComparison {
     /// Starts a comparison whose first page `JoinStart` has requested.
     pub(super) fn new(now: Time) -> Self {
         Self {
-            step: ComparisonStep::JoinerPage { deadline: now.plus(JOINER_TIMEOUT) },
+            step: ComparisonStep::JoinerPage { since: now, timeout: JOINER_TIMEOUT },
             compared: ListCursor::Start,
             joiner_listed: ListCursor::Start,
             joiner_versions: BTreeMap::new(),
@@ -73,8 +76,8 @@ impl ListComparison {
         self.compared == ListCursor::End
     }
 
-    pub(super) fn has_timed_out(&self, now: Time) -> bool {
-        matches!(self.step, ComparisonStep::JoinerPage { deadline } if now > deadline)
+    pub(super) fn has_timed_out<D>(&self, cx: &Cx<'_, D>, joiner: Member) -> bool {
+        matches!(self.step, ComparisonStep::JoinerPage { since, timeout } if cx.is_overdue(joiner, since, timeout))
     }
 
     /// Estimates how many of the chunks not yet compared must be copied; `None` before the first page.
@@ -111,7 +114,7 @@ impl ListComparison {
         if self.compared < self.joiner_listed {
             return self.list_own(base, cx);
         }
-        self.step = ComparisonStep::JoinerPage { deadline: cx.now.plus(NEXT_PAGE_TIMEOUT) };
+        self.step = ComparisonStep::JoinerPage { since: cx.now, timeout: NEXT_PAGE_TIMEOUT };
         base.send(cx, joiner, Body::ListMore { round, from: self.joiner_listed });
     }
 
@@ -145,8 +148,8 @@ impl ListComparison {
         if !more {
             return self.on_joiner_page(base, cx, watermark, ChunkRange::ALL, entries);
         }
-        if let (ComparisonStep::JoinerPage { deadline }, ListCursor::Start) = (&mut self.step, self.joiner_listed) {
-            *deadline = cx.now.plus(JOINER_TIMEOUT);
+        if let (ComparisonStep::JoinerPage { since, .. }, ListCursor::Start) = (&mut self.step, self.joiner_listed) {
+            *since = cx.now;
             self.joiner_versions.extend(entries.iter().map(|entry| (entry.chunk, entry.version)));
         }
     }

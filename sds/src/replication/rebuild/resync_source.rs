@@ -95,6 +95,8 @@ pub struct ResyncDemand {
     pub syncing: usize,
     /// The resync could copy another chunk if the rebuild throttle gave it a permit.
     pub wants_permit: bool,
+    /// The PG's number of in-sync replicas. Those with the fewest get their permits first.
+    pub in_sync: usize,
 }
 
 /// The primary's state for the resync of one out-of-sync replica (the joiner).
@@ -141,10 +143,13 @@ impl Resync {
         }
     }
 
-    pub(crate) fn demand(&self) -> ResyncDemand {
+    pub(crate) fn demand(&self, in_sync: usize) -> ResyncDemand {
         let ResyncStage::Syncing { needs, syncing, .. } = &self.stage else { return ResyncDemand::default() };
         let wants_permit = self.permits == 0 && syncing.len() < SYNC_PARALLEL && !needs.is_empty();
-        ResyncDemand { syncing: syncing.len(), wants_permit }
+        if syncing.is_empty() && !wants_permit {
+            return ResyncDemand::default();
+        }
+        ResyncDemand { syncing: syncing.len(), wants_permit, in_sync }
     }
 
     /// Lets the resync copy one more chunk, on a permit from the rebuild throttle.
@@ -167,9 +172,11 @@ impl Resync {
     }
 
     /// Returns whether the replica under resync has failed to reply in time.
-    pub(crate) fn has_timed_out(&self, now: Time) -> bool {
-        let late = |since: Option<Time>| since.is_some_and(|since| now.since(since) > JOINER_TIMEOUT);
-        late(self.awaiting_since) || late(self.stream.awaiting_since()) || self.comparison.has_timed_out(now)
+    pub(crate) fn has_timed_out<D>(&self, cx: &Cx<'_, D>) -> bool {
+        let late = |since: Option<Time>| since.is_some_and(|since| cx.is_overdue(self.member(), since, JOINER_TIMEOUT));
+        late(self.awaiting_since)
+            || late(self.stream.awaiting_since())
+            || self.comparison.has_timed_out(cx, self.member())
     }
 
     /// Returns whether this attempt has copied any chunk.

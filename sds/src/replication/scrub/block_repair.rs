@@ -304,8 +304,7 @@ impl<D: Clone> Primary<D> {
 
     /// Stops waiting for repair data from secondaries that timed out; they are not asked again in this repair.
     pub(crate) fn repairs_on_tick(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
-        let now = cx.now;
-        let late = self.repairs.pending_fetches(|_, since| now.since(since) > SECONDARY_TIMEOUT);
+        let late = self.repairs.pending_fetches(|asked, since| cx.is_overdue(asked, since, SECONDARY_TIMEOUT));
         self.fetch_from_others(base, cx, late);
     }
 

@@ -321,7 +321,9 @@ impl<D: Clone> Primary<D> {
         let Some(scrub) = &self.scrub else { return };
         let late = match scrub.stage {
             // Client writes are blocked while the scrub overwrites a secondary, so use the short timeout.
-            ScrubStage::Fixing { since } => cx.now.since(since) > SECONDARY_TIMEOUT,
+            ScrubStage::Fixing { since } => {
+                self.secondaries.iter().any(|secondary| cx.is_overdue(secondary.member, since, SECONDARY_TIMEOUT))
+            }
             ScrubStage::Verifying { .. } | ScrubStage::Repairing | ScrubStage::Supplying { .. } => {
                 cx.now.since(scrub.since) > SCRUB_TIMEOUT
             }

@@ -11,6 +11,7 @@ use super::{
 };
 
 mod block_repair;
+mod busy_peers;
 mod large_resync;
 mod min_in_sync;
 mod proposal_backoff;
@@ -446,11 +447,11 @@ fn a_chunk_is_copied_when_it_is_permitted_and_writes_to_it_do_not_wait_for_that(
     harness.read(round, 1, None);
     assert_eq!(harness.pg.resync_demand(), ResyncDemand::default(), "nothing to copy until the retry");
     assert_eq!(harness.after_ms(1000), []);
-    assert_eq!(harness.pg.resync_demand(), ResyncDemand { syncing: 0, wants_permit: true });
+    assert_eq!(harness.pg.resync_demand(), ResyncDemand { syncing: 0, wants_permit: true, in_sync: 1 });
     assert_eq!(applied(&harness.write(1, |_| {})).len(), 1, "ordered at once, and not sent to the joiner");
     let out = harness.handle(Event::SyncPermit);
     assert_eq!(sent_messages(&out), [Body::SumsRequest { round, chunk: chunk(0), tree: None }]);
-    assert_eq!(harness.pg.resync_demand(), ResyncDemand { syncing: 1, wants_permit: true });
+    assert_eq!(harness.pg.resync_demand(), ResyncDemand { syncing: 1, wants_permit: true, in_sync: 1 });
     assert_eq!(applied(&harness.write(2, |_| {})), [], "the write waits while its chunk is copied");
     let out = harness.receive(member(2), Body::Gap { round, after: Sequence(0) });
     assert_eq!(applied(&out).len(), 1, "the write continues when the copy is deferred: {out:?}");

@@ -63,11 +63,21 @@ impl Store {
         self.moving
     }
 
+    /// Returns whether space is so low that writes may be waiting for compaction.
+    pub fn is_compaction_urgent(&self) -> bool {
+        self.space.is_below(URGENT_DIVISOR)
+    }
+
+    /// Returns whether the disk has kept up with the blocks of earlier compaction steps.
+    pub fn is_ready_to_compact(&self) -> bool {
+        self.moving == 0 && self.pipeline.stats().pending_changes <= MAX_MOVING as u64 && !self.is_reading_ahead()
+    }
+
     /// Runs one compaction step over the chunk stacks after `after`, costing about as much as a scan of `limit` full
     /// stacks. `None` starts a sweep, but only if units are short. Returns the last stack scanned, or `None` when the
     /// sweep is over. Stops early at a stack whose row is still being read.
     pub fn compact_some(&mut self, after: Option<ChunkId>, limit: usize) -> Option<ChunkId> {
-        let urgent = self.space.is_below(URGENT_DIVISOR);
+        let urgent = self.is_compaction_urgent();
         if after.is_none() {
             let per_sweep = UNITS_PER_SWEEP.max(self.superblock.geometry.units as usize / SWEEP_DIVISOR);
             let units = if self.space.is_below(LOW_SPACE_DIVISOR) { per_sweep } else { 0 };

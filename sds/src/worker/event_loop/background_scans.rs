@@ -6,18 +6,18 @@ use super::Worker;
 impl Worker {
     /// Gives each scan its budget for a tick, and takes the first steps.
     pub(crate) fn tick_scans(&mut self) {
-        let has_client_io = self.resync.has_recent_client_io(self.env.time());
-        self.purge_pace.renew(&self.store, has_client_io);
-        self.merger.tick(&self.store, has_client_io);
+        let is_paused = self.env.pacer.is_paused();
+        self.purge_budget.renew(&self.store, is_paused);
+        self.merger.tick(&self.store, is_paused);
         self.usage.tick(&self.env, &mut self.store, self.heads.map(), &mut self.merger);
         self.advance_scans();
     }
 
     /// Takes a step of each scan that can continue. Runs in every loop iteration.
     pub(crate) fn advance_scans(&mut self) {
-        if self.purge_pace.begin_step(&self.store) {
+        if self.purge_budget.begin_step(&self.store) {
             let has_more = self.collect_garbage();
-            self.purge_pace.end_step(&self.store, has_more);
+            self.purge_budget.end_step(&self.store, has_more);
         }
         self.merger.advance(&mut self.store, &self.pgs, &self.resync, &self.split);
         self.usage.advance(&self.env, &mut self.store, &mut self.merger);
@@ -27,8 +27,8 @@ impl Worker {
     pub(crate) fn has_background_work(&self) -> bool {
         self.moves.has_work()
             || self.barriers.has_work()
-            || self.purge_pace.has_work()
-            || self.merger.has_work()
+            || self.purge_budget.has_work()
+            || self.merger.has_work(&self.store)
             || self.usage.has_work()
     }
 }
@@ -37,7 +37,10 @@ impl Worker {
 mod tests {
     use pflex_proto::ids::{VolumeId, VtreeId};
 
-    use crate::{store::ChunkFilter, worker::testing::paged_device::PagedDevice};
+    use crate::{
+        store::ChunkFilter,
+        worker::{pacer::Pacer, testing::paged_device::PagedDevice},
+    };
 
     /// Adds a volume whose chunks each have a block in a snapshot and in the head layer. Returns it and that snapshot.
     fn add_layered(device: &mut PagedDevice, chunks: u64) -> (VolumeId, VolumeId) {
@@ -66,9 +69,9 @@ mod tests {
         device.worker.deleted_volumes.schedule_purge(VtreeId(volume.0));
         device.tick(1);
         assert_eq!(device.worker.store.stats().chunks, 700 - 512, "an idle device");
-        device.worker.resync.record_client_io();
+        device.worker.env.pacer = Pacer::saturated();
         device.tick(1);
-        assert_eq!(device.worker.store.stats().chunks, 700 - 512 - 64, "with client IO");
+        assert_eq!(device.worker.store.stats().chunks, 700 - 512 - 64, "while background work pauses");
         assert_eq!(device.worker.store.stats().blocking_loads, blocking_loads);
     }
 

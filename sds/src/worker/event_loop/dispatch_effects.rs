@@ -124,10 +124,13 @@ impl Worker {
                 if let Body::SumsRequest { chunk, .. } = message.body {
                     self.read_ahead_of_comparison(pg, chunk);
                 }
-                self.links.send(&self.env, &mut self.connections, &mut self.pgs, &mut self.resync, &message)
+                self.links.send(&self.env, &mut self.connections, &mut self.resync, &message)
             }
             Effect::Reply { request, outcome } => match self.requests.remove(request) {
                 Some(pending) => {
+                    if !matches!(outcome, replication::Outcome::Refused(_)) {
+                        self.record_load(&pending);
+                    }
                     let (_, requests, mut cx) = self.client_io();
                     requests.reply(&mut cx, &pending, outcome);
                 }

@@ -6,6 +6,7 @@ pub(super) mod busy_poll;
 pub(super) mod dispatch_effects;
 pub(super) mod group_commit_wait;
 mod held_frames;
+mod load_control;
 pub(super) mod map_barrier_split_steps;
 
 use std::{
@@ -18,14 +19,13 @@ use pflex_common::{
     frame_io::Frame,
     monotonic_and_log_time::{LogTimeFollower, MonotonicTime},
 };
-use pflex_proto::ids::Member;
+use pflex_proto::{frame::FrameKind, ids::Member};
 use tokio::{
     sync::{mpsc, oneshot},
     time::MissedTickBehavior,
 };
 
 use super::{
-    background_pace::BackgroundPace,
     commands_and_reports::Command,
     data_thread_context::Env,
     device_handle_and_counters::DeviceCounters,
@@ -44,14 +44,17 @@ use super::{
         connection_tasks::Incoming,
         handshake::accept,
     },
+    pacer::{Pacer, remote_jobs::RemoteJobs},
     peers::{
         dead_peer_detection::{self, DeadPeerDetector},
         dial_and_accept_links::{LinkContext, LinkUp, Links},
         lease_renewal::LeaseRenewal,
+        progress::ProgressReports,
     },
     pg::{table::PgTable, version_lister::VersionLister},
     pg_split::PgSplit,
     resync_throttle::ResyncThrottle,
+    scan_budget::ScanBudget,
     scrub_scheduler::ScrubScheduler,
     snapshot::{barrier::Barriers, merge_layers::LayerMerger, write_layer_and_barrier_gate::HeadLayers},
     spawn_thread::WorkerConfig,
@@ -100,7 +103,9 @@ pub(super) struct Worker {
     pub(super) split: PgSplit,
     pub(super) deleted_volumes: DeletedVolumeGc,
     pub(super) stale_replicas: StaleReplicaGc,
-    purge_pace: BackgroundPace,
+    purge_budget: ScanBudget,
+    progress: ProgressReports,
+    remote_jobs: RemoteJobs,
     receivers: Receivers,
     held: HeldByInbox,
     busy_poll: BusyPoll,
@@ -149,6 +154,7 @@ impl Worker {
                 own: config.own,
                 map: Arc::default(),
                 log_time: LogTimeFollower::default(),
+                pacer: Pacer::default(),
                 counters,
                 reports: config.reports,
                 #[cfg(test)]
@@ -175,7 +181,9 @@ impl Worker {
             split: PgSplit::default(),
             deleted_volumes: DeletedVolumeGc::default(),
             stale_replicas,
-            purge_pace: BackgroundPace::default(),
+            purge_budget: ScanBudget::default(),
+            progress: ProgressReports::default(),
+            remote_jobs: RemoteJobs::default(),
             receivers: Receivers {
                 commands,
                 incoming,
@@ -222,8 +230,14 @@ impl Worker {
                     None => break None,
                     Some(command) => self.on_command(command),
                 },
-                durable = poll_fn(|context| self.store.poll_batching(context)) => self.on_durable(durable),
+                // Leases and the tick that renews them come before all data.
                 Some(incoming) = self.receivers.incoming.leases.recv() => self.on_incoming(incoming),
+                _ = tick.tick() => {
+                    self.on_tick();
+                    // A slow tick must not make the next one due at once.
+                    tick.reset();
+                }
+                durable = poll_fn(|context| self.store.poll_batching(context)) => self.on_durable(durable),
                 () = ready(()), if releases_peers => self.release(|held| &mut held.peers),
                 _ = self.receivers.incoming.peers.recv_many(&mut peer_frames, MAX_BATCH), if receives_peers => {
                     self.receive(|held| &mut held.peers, &mut peer_frames);
@@ -250,13 +264,13 @@ impl Worker {
                 _ = self.receivers.incoming.clients.recv_many(&mut client_frames, MAX_BATCH), if receives_clients => {
                     self.receive(|held| &mut held.clients, &mut client_frames);
                 }
-                _ = tick.tick() => self.on_tick(),
                 () = tokio::time::sleep(pause.unwrap_or_default()), if pause.is_some() => {}
                 () = tokio::task::yield_now(), if self.has_background_work() || self.lister.has_work() => {}
                 () = gathering.read_sockets(), if may_gather => self.store.end_batching(),
                 () = self.busy_poll.keep_awake(pending_changes > 0) => {}
             }
             self.finish_iteration();
+            self.renew_credit();
             self.advance_split().await;
             self.env.counters.loop_iterations.fetch_add(1, Ordering::Relaxed);
         };
@@ -356,8 +370,8 @@ impl Worker {
     fn on_frame(&mut self, id: ConnectionId, frame: Frame) {
         // Drop frames of a connection that was closed locally meanwhile, like those still in its socket.
         let Some(remote) = self.connections.get(id).map(|connection| connection.remote) else { return };
-        // Leases are renewed on an idle device too, so they must not trigger busy polling.
-        if !matches!(remote, RemoteEnd::Lease(_)) {
+        // An idle device gets these frames too, so they must not trigger busy polling.
+        if !matches!(frame.header.kind, FrameKind::Lease | FrameKind::Progress) {
             self.busy_poll.note_event();
         }
         match remote {
@@ -367,6 +381,12 @@ impl Worker {
                     self.run_cores();
                     reply.send(&mut self.connections);
                 }
+            }
+            RemoteEnd::Replication(_)
+                if frame.header.kind == FrameKind::Progress
+                    && let Ok(report) = frame.message() =>
+            {
+                self.progress.on_report(&self.store, id, report);
             }
             RemoteEnd::Replication(member) => {
                 self.links.on_frame(&self.env, &mut self.connections, &mut self.pgs, id, member, &frame)
@@ -388,6 +408,7 @@ impl Worker {
 
     pub(super) fn on_tick(&mut self) {
         let now = MonotonicTime::now();
+        self.tick_load_control(now);
         self.pgs.broadcast(|| Event::Tick { jitter: rand::random() });
         let (_, requests, mut cx) = self.client_io();
         requests.cancel_expired(&mut cx);
@@ -454,7 +475,7 @@ impl Worker {
     /// Grants resync permits to PGs as far as the rebuild policy allows.
     fn grant_resync_permits(&mut self) {
         let now = self.env.time();
-        while let Some(pg) = self.resync.grant(now) {
+        while let Some(pg) = self.resync.grant(now, &self.env.pacer) {
             self.pgs.push(pg, Event::SyncPermit);
             self.run_cores();
             // Waiting client requests take priority over resyncing the next chunk.

@@ -426,6 +426,7 @@ fn register_request(
         admitted_at: MonotonicTime::now(),
         reserved_chunk: None,
         recalled: false,
+        written_bytes: 0,
         authorization: Some(authorization),
         span,
     });

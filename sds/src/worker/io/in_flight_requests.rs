@@ -115,6 +115,11 @@ impl Requests {
                     RefusalCode::Busy,
                     "too many requests are waiting for a snapshot or a volume move".into(),
                 );
+            } else if let Some(held) = self.pending.get(request)
+                && let Some(connection) = cx.connections.get(held.connection)
+            {
+                // The gate has its own bound. Other volumes need the credit, and so does the move that it waits for.
+                connection.outgoing.spend(held.frame_request_id);
             }
             return;
         };
@@ -140,6 +145,9 @@ impl Requests {
         let serves = cx.pgs.get(&pg).is_some_and(|replica| replica.core.is_serving());
         let range = BlockRange::covering(write.extent.offset, write.extent.length).unwrap_or(BlockRange::WHOLE);
         let needs_space = serves && matches!(write.kind, WriteKind::Data(_));
+        if needs_space && !self.pending.admit_write(request, pg, write.extent.length) {
+            return self.refuse_for_core(cx, request, replication::PgRejection::Busy);
+        }
         write.creates_chunk = needs_space && !cx.store.is_allocated(ChunkId { layer, ..stack }, range);
         write.spare = write.spare && write.creates_chunk && cx.store.has_chunk_of(stack.vtree);
         // S4: reserve a local unit before the core orders the write. The core itself reserves on the other replicas
@@ -424,6 +432,7 @@ mod tests {
                 admitted_at: MonotonicTime::now(),
                 authorization: Some(crate::io_authorization::test_authorization()),
                 recalled: false,
+                written_bytes: 0,
                 span: RequestSpan::default(),
             })
         });

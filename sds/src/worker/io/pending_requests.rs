@@ -12,6 +12,9 @@ use crate::{
     replication::{Extent, RequestId},
 };
 
+/// Bounds the writes of stalled PGs, whose credit has lapsed. Well above what the credit allows.
+const MAX_WRITTEN_BYTES: u64 = 24 << 20;
+
 /// Whether a pending client request is a read, a write, a FLUSH or a query.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum RequestKind {
@@ -47,7 +50,16 @@ pub(crate) struct PendingRequest {
     /// The write was cancelled because a snapshot or volume move closed its layer, not because of its session (layer
     /// rule L6).
     pub(crate) recalled: bool,
+    /// The data that the request has passed to its replication core.
+    pub(crate) written_bytes: u32,
     pub(crate) span: RequestSpan,
+}
+
+impl PendingRequest {
+    /// Returns the data that the request moves: none for a trim or a query.
+    pub(crate) fn data_bytes(&self) -> u32 {
+        if self.kind == RequestKind::Read { self.extent.length } else { self.written_bytes }
+    }
 }
 
 /// The client requests that this device has accepted and not answered yet.
@@ -55,6 +67,7 @@ pub(crate) struct PendingRequest {
 pub(crate) struct PendingRequests {
     open: HashMap<RequestId, PendingRequest>,
     last: RequestId,
+    written_bytes: u64,
     /// The number of pending requests that share each chunk's space reservation.
     reservation_users: HashMap<(PgId, ChunkId), usize>,
     /// For each cluster map that revoked access of pending requests: the revision of the previous map, and those
@@ -87,6 +100,20 @@ impl PendingRequests {
         }
     }
 
+    /// Counts a write's data as in flight, unless there is too much. Each PG may always have one write, so that stalled
+    /// PGs do not stop the others.
+    pub(crate) fn admit_write(&mut self, id: RequestId, pg: PgId, bytes: u32) -> bool {
+        let is_writing = |other: &PendingRequest| other.pg == pg && other.written_bytes > 0;
+        if self.written_bytes >= MAX_WRITTEN_BYTES && self.open.values().any(is_writing) {
+            return false;
+        }
+        if let Some(request) = self.open.get_mut(&id) {
+            request.written_bytes += bytes;
+            self.written_bytes += u64::from(bytes);
+        }
+        true
+    }
+
     pub(crate) fn mark_recalled(&mut self, id: RequestId) {
         self.open.entry(id).and_modify(|request| request.recalled = true);
     }
@@ -96,6 +123,7 @@ impl PendingRequests {
             waiting.remove(&id);
         }
         let request = self.open.remove(&id)?;
+        self.written_bytes -= u64::from(request.written_bytes);
         if let Some(chunk) = request.reserved_chunk
             && let Some(count) = self.reservation_users.get_mut(&(request.pg, chunk))
         {
@@ -161,6 +189,7 @@ mod tests {
             reserved_chunk: None,
             authorization: Some(crate::io_authorization::test_authorization()),
             recalled: false,
+            written_bytes: 0,
             span: RequestSpan::default(),
         }
     }
@@ -188,6 +217,21 @@ mod tests {
         pending.drain(Revision(5), HashSet::new());
         pending.drain(Revision(9), [revoked].into());
         assert_eq!(pending.confirmed(), Revision(5), "the unmap may have been revision 6");
+    }
+
+    #[test]
+    fn the_writes_of_a_stalled_pg_are_bounded_and_do_not_stop_another() {
+        let mut pending = PendingRequests::default();
+        let write = |pending: &mut PendingRequests, index| {
+            let pg = PgId { index: pflex_proto::ids::PgIndex(index), ..PgId::default() };
+            let id = pending.add(PendingRequest { pg, ..request(1) });
+            pending.admit_write(id, pg, 1 << 20).then_some(id)
+        };
+        let stalled: Vec<_> = (0..100).filter_map(|_| write(&mut pending, 0)).collect();
+        assert_eq!(stalled.len() as u64, MAX_WRITTEN_BYTES >> 20);
+        assert!(write(&mut pending, 1).is_some());
+        stalled[..2].iter().for_each(|id| _ = pending.remove(*id));
+        assert!(write(&mut pending, 0).is_some());
     }
 
     #[test]

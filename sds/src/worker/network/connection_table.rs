@@ -1,19 +1,22 @@
 //! The open connections of this device: the peer of each, and which ones have frames to send.
 
-use std::collections::HashMap;
+use std::{collections::HashMap, rc::Rc};
 
 use bytes::{Bytes, BytesMut};
 use pflex_common::net::data_connection::{self, DataStream};
 use pflex_proto::{
     codec::Wire,
-    data::{Refusal, RefusalCode},
+    data::{FLOW_CONTROL_SINCE, Refusal, RefusalCode},
     frame::{FrameKind, TRACES_SINCE, TraceBytes},
     ids::{DeviceId, Member, ProcessId, SdcId},
 };
 use tokio::sync::mpsc;
 use tokio_util::sync::DropGuard;
 
-use super::connection_tasks::{self, Incoming, Outgoing};
+use super::{
+    connection_tasks::{self, Incoming, Outgoing},
+    credits::{Credits, Traffic},
+};
 use crate::{io_authorization::ConnectionId, worker::peers::wire::LastTrees};
 
 /// Capacity of the queue of client frames. More would only add latency, because the sockets buffer frames too.
@@ -63,6 +66,7 @@ pub(crate) struct Connections {
     open: HashMap<ConnectionId, Connection>,
     next: ConnectionId,
     dirty: Vec<ConnectionId>,
+    credits: Rc<Credits>,
     client_inbox: mpsc::Sender<Incoming>,
     peer_inbox: mpsc::Sender<Incoming>,
     lease_inbox: mpsc::Sender<Incoming>,
@@ -88,6 +92,7 @@ impl Connections {
             open: HashMap::new(),
             next: ConnectionId(1),
             dirty: Vec::new(),
+            credits: Rc::default(),
             client_inbox,
             peer_inbox,
             lease_inbox,
@@ -107,13 +112,14 @@ impl Connections {
     ) -> ConnectionId {
         let id = self.next;
         self.next = ConnectionId(id.0 + 1);
-        let inbox = match remote {
-            RemoteEnd::Sdc { .. } | RemoteEnd::MoveSource => self.client_inbox.clone(),
-            RemoteEnd::Replication(_) | RemoteEnd::MoveTarget(_) => self.peer_inbox.clone(),
-            RemoteEnd::Lease(_) => self.lease_inbox.clone(),
+        let (inbox, payloads) = match remote {
+            RemoteEnd::Sdc { .. } | RemoteEnd::MoveSource => (&self.client_inbox, Traffic::Write),
+            RemoteEnd::Replication(_) | RemoteEnd::MoveTarget(_) => (&self.peer_inbox, Traffic::Replica),
+            RemoteEnd::Lease(_) => (&self.lease_inbox, Traffic::Replica),
         };
         let address = data_connection::peer_ip(&stream);
-        let outgoing = connection_tasks::start(id, stream, leftover, inbox);
+        let outgoing =
+            connection_tasks::start(id, stream, leftover, inbox.clone(), (Rc::clone(&self.credits), payloads));
         self.open.insert(
             id,
             Connection {
@@ -127,6 +133,15 @@ impl Connections {
             },
         );
         id
+    }
+
+    pub(crate) fn credits(&self) -> &Credits {
+        &self.credits
+    }
+
+    /// Lets the credit of stalled frames lapse.
+    pub(crate) fn tick(&self) {
+        self.open.values().for_each(|connection| connection.outgoing.tick());
     }
 
     pub(crate) fn get_mut(&mut self, id: ConnectionId) -> Option<&mut Connection> {
@@ -161,6 +176,13 @@ impl Connections {
         payload: Bytes,
     ) {
         self.push_traced(id, (kind, request_id), None, message, payload);
+    }
+
+    /// Queues a `Pause` or a `Progress` frame, unless the remote end is too old to know it.
+    pub(crate) fn notify(&mut self, id: ConnectionId, kind: FrameKind, message: &impl Wire) {
+        if self.get(id).is_some_and(|connection| connection.version >= FLOW_CONTROL_SINCE) {
+            self.push(id, kind, 0, message, Bytes::new());
+        }
     }
 
     /// Queues an error reply to a request on the connection that it came from.

@@ -2,4 +2,7 @@
 
 pub(super) mod connection_table;
 pub(super) mod connection_tasks;
+pub(super) mod credits;
 pub(super) mod handshake;
+#[cfg(test)]
+mod tests;

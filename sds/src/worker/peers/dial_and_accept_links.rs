@@ -32,7 +32,7 @@ use crate::{
         data_thread_context::Env,
         network::{
             connection_table::{Connections, RemoteEnd},
-            connection_tasks::{MAX_UNSENT_BYTES, copied_if_small},
+            connection_tasks::copied_if_small,
         },
         pg::{local_replica_state::LocalReplica, table::PgTable},
         resync_throttle::ResyncThrottle,
@@ -176,6 +176,10 @@ impl Links {
 
     pub(crate) fn connected(&self) -> impl Iterator<Item = Member> + '_ {
         self.replication.values().map(|(member, _)| *member)
+    }
+
+    pub(crate) fn replication_links(&self) -> impl Iterator<Item = (Member, ConnectionId)> {
+        self.replication.values().copied()
     }
 
     pub(crate) fn lease_links(&self) -> Vec<(Member, ConnectionId)> {
@@ -386,12 +390,12 @@ impl Links {
         }
     }
 
-    /// Sends a message to another replica, or drops it if there is no link to that incarnation.
+    /// Sends a message to another replica, or drops it if there is no link to that incarnation. The send queue is
+    /// bounded by the credit for writes and by the resync throttle.
     pub(crate) fn send(
         &mut self,
         env: &Env,
         connections: &mut Connections,
-        pgs: &mut PgTable,
         resync: &mut ResyncThrottle,
         message: &Message<Payload>,
     ) {
@@ -418,10 +422,6 @@ impl Links {
         let payload = wire::encode(message, &mut connection.trees, &mut body);
         let trace = if let Body::Write { write, .. } = &message.body { write.trace } else { None };
         connections.push_traced(id, (FrameKind::Replication, 0), trace, &Encoded(body), payload);
-        let unsent = connections.get(id).map_or(0, |connection| connection.outgoing.unsent_bytes());
-        if unsent > MAX_UNSENT_BYTES {
-            self.drop_peer(env, connections, pgs, id, message.to, "the peer is not reading: its send queue is full");
-        }
     }
 
     pub(crate) fn on_frame(
@@ -582,8 +582,12 @@ mod tests {
         assert!(connect(&device, member(3, 5)).await.is_none(), "older than the one that is linked");
         let _again = connect(&device, member(3, 6)).await.expect("the same incarnation redials");
         // Only the redial by the same incarnation replaces the existing link; the older one did not.
-        let ended = tokio::time::timeout(HANDSHAKE_TIMEOUT * 15, present.next()).await.expect("the old link is closed");
-        assert!(!matches!(ended, Ok(Some(_))));
+        let closed = async {
+            while let Ok(Some(frame)) = present.next().await {
+                assert_eq!(frame.header.kind, FrameKind::Progress);
+            }
+        };
+        tokio::time::timeout(HANDSHAKE_TIMEOUT * 15, closed).await.expect("the old link is closed");
         device.stop().await;
     }
 }

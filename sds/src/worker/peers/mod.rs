@@ -3,4 +3,5 @@
 pub(super) mod dead_peer_detection;
 pub(super) mod dial_and_accept_links;
 pub(super) mod lease_renewal;
+pub(super) mod progress;
 pub(super) mod wire;

@@ -129,6 +129,7 @@ mod tests {
                 reserved_chunk: None,
                 authorization: Some(test_authorization()),
                 recalled: false,
+                written_bytes: 0,
                 span: RequestSpan::default(),
             });
             let (_, requests, mut cx) = worker.client_io();

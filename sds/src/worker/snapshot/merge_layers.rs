@@ -21,8 +21,8 @@ use crate::{
     replication::RequestId,
     store::{Store, just_before},
     worker::{
-        background_pace::BackgroundPace, data_thread_context::Env, io::in_flight_requests::Requests,
-        pg::table::PgTable, pg_split::PgSplit, resync_throttle::ResyncThrottle,
+        data_thread_context::Env, io::in_flight_requests::Requests, pg::table::PgTable, pg_split::PgSplit,
+        resync_throttle::ResyncThrottle, scan_budget::ScanBudget,
     },
 };
 
@@ -50,9 +50,12 @@ pub(crate) struct LayerMerger {
     /// The running scans for layers to merge. The trees take turns, so that a small one does not wait for a large one.
     scans: BTreeMap<VtreeId, MergeScan>,
     next_turn: VtreeId,
-    merge_pace: BackgroundPace,
+    merge_budget: ScanBudget,
     compacted_to: Option<ChunkId>,
-    compaction_pace: BackgroundPace,
+    /// Whether the pacer lets compaction run in this tick.
+    may_compact: bool,
+    /// Each such tick has one step of compaction, even if other work keeps the disk busy.
+    is_compaction_due: bool,
 }
 
 /// The part of one tree that is still to be scanned for layers to merge.
@@ -81,28 +84,30 @@ impl LayerMerger {
     }
 
     /// Renews the budgets of merging and compaction. Runs every tick.
-    pub(crate) fn tick(&mut self, store: &Store, has_client_io: bool) {
-        self.merge_pace.renew(store, has_client_io);
-        self.compaction_pace.renew(store, has_client_io);
+    pub(crate) fn tick(&mut self, store: &Store, is_paused: bool) {
+        self.merge_budget.renew(store, is_paused);
+        self.may_compact = !is_paused || store.is_compaction_urgent();
+        self.is_compaction_due = true;
     }
 
     /// Returns whether the event loop should call [`Self::advance`] again without waiting.
-    pub(crate) const fn has_work(&self) -> bool {
-        self.merge_pace.has_work() || self.compaction_pace.has_work()
+    pub(crate) fn has_work(&self, store: &Store) -> bool {
+        self.merge_budget.has_work() || self.continues_compaction(store)
+    }
+
+    fn continues_compaction(&self, store: &Store) -> bool {
+        self.compacted_to.is_some() && self.may_compact && (self.is_compaction_due || store.is_ready_to_compact())
     }
 
     /// Advances the merging of deleted snapshots' layers, and compaction. Runs in every loop iteration.
     pub(crate) fn advance(&mut self, store: &mut Store, pgs: &PgTable, resync: &ResyncThrottle, split: &PgSplit) {
-        if self.merge_pace.begin_step(store) {
+        if self.merge_budget.begin_step(store) {
             let has_more = split.allows_background_work(store) && self.merge_next(store, pgs);
-            self.merge_pace.end_step(store, has_more);
+            self.merge_budget.end_step(store, has_more);
         }
-        if self.compaction_pace.begin_step(store) {
-            if self.compacted_to.is_some() {
-                self.compact(store, resync, split);
-            }
-            // A step that did not stop at a missing row has done a whole tick's work.
-            self.compaction_pace.end_step(store, self.compacted_to.is_some() && store.is_reading_ahead());
+        if self.continues_compaction(store) {
+            self.is_compaction_due = false;
+            self.compact(store, resync, split);
         }
     }
 
@@ -111,6 +116,8 @@ impl LayerMerger {
         store.set_spare_units(resync.device_spare_units(store));
         if split.allows_background_work(store) && store.stats().layers > 0 {
             self.compacted_to = store.compact_some(self.compacted_to, COMPACTED_PER_STEP);
+        } else {
+            self.may_compact = false;
         }
     }
 

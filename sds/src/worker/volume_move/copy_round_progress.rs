@@ -121,6 +121,11 @@ impl MoveRound {
         copied.chain(self.moving.copying.iter().copied()).min().unwrap_or_default()
     }
 
+    /// Returns whether the volume's clients wait for this round, so that pausing it would not help them.
+    pub(super) fn is_urgent(&self) -> bool {
+        self.moving.last || self.moving.round >= FIRST_THROTTLED_ROUND
+    }
+
     pub(super) fn add(&mut self, pg: PgId, stack: ChunkId, step: CopyStep) {
         self.jobs.entry(stack).or_insert_with(|| CopyJob { pg, ..CopyJob::default() }).steps.push_back(step);
     }

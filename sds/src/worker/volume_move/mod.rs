@@ -21,7 +21,7 @@ use pflex_proto::{
 
 use self::{copy_round_progress::MoveRound, source::Piece};
 use crate::{
-    replication::RequestId,
+    replication::{RequestId, Time},
     store::Store,
     worker::{
         data_thread_context::Env, io::in_flight_requests::Requests, network::connection_table::Connections,
@@ -55,6 +55,8 @@ pub(super) struct VolumeMoves {
     has_work: bool,
     /// Set while a volume move waits for a chunk's row.
     awaits_rows: bool,
+    /// A device of a target pool has paused background work until then.
+    paused_until: Time,
 }
 
 impl VolumeMoves {

@@ -13,7 +13,7 @@ use std::{
 use bytes::Bytes;
 use pflex_common::frame_io::Frame;
 use pflex_proto::{
-    data::{BLOCK_WORDS, CopyRequest, ExecutedWrite, Refusal, RefusalCode},
+    data::{BLOCK_WORDS, CopyRequest, ExecutedWrite, Pause, Refusal, RefusalCode},
     frame::FrameKind,
     ids::{ChunkId, ChunkIndex, LayerId, OperationId, PgId, VtreeId},
     layer_tree::{Tree, View},
@@ -108,6 +108,9 @@ impl VolumeMoves {
     /// Starts the next copy step of each chunk stack that is ready. Returns the runs of zeros, which need no read.
     fn begin_steps(&mut self, cx: &mut MoveContext<'_>, round: &mut MoveRound) -> Vec<RequestId> {
         let (now, mut zeros) = (cx.env.time(), Vec::new());
+        if (cx.env.pacer.is_paused() || now < self.paused_until) && !round.is_urgent() {
+            return zeros;
+        }
         let mut bytes: u32 = self.pieces.values().map(|piece| piece.extent.length).sum();
         for (stack, job) in round.jobs.iter_mut().filter(|(_, job)| job.in_flight.is_empty() && job.not_before <= now) {
             if bytes >= MAX_BYTES || self.pieces.len() >= MAX_PIECES {
@@ -194,8 +197,14 @@ impl VolumeMoves {
         }
     }
 
-    /// Handles a target primary's reply to blocks that a volume move sent it.
+    /// Handles a target primary's reply to blocks that a volume move sent it, or its request for a pause.
     pub(in crate::worker) fn on_target_frame(&mut self, env: &Env, frame: &Frame) {
+        if frame.header.kind == FrameKind::Pause
+            && let Ok(Pause { milliseconds }) = frame.message()
+        {
+            (self.paused_until, self.has_work) = (env.time().plus(Duration::from_millis(milliseconds.into())), true);
+            return;
+        }
         let why =
             |refusal: Refusal| if refusal.code == RefusalCode::NoSpace { NO_SPACE.to_owned() } else { refusal.why };
         let outcome = if frame.header.kind == FrameKind::WriteReply {

@@ -78,6 +78,7 @@ pub(in crate::worker) fn on_copy(
         admitted_at: MonotonicTime::now(),
         reserved_chunk: None,
         recalled: false,
+        written_bytes: 0,
         authorization: None,
         span: RequestSpan::default(),
     });

@@ -38,7 +38,7 @@ const WRITE_POLICY: FieldKind = FieldKind::Choice(&[
     ("writeback", "writeback: once it is in memory; a flush makes it durable"),
 ]);
 const MODE: FieldKind = FieldKind::Choice(&[
-    ("favor-app-io", "while clients have IO on the device"),
+    ("favor-app-io", "adaptively; with changed limits, while clients have IO"),
     ("limit", "always"),
     ("unlimited", "never"),
 ]);
@@ -118,7 +118,8 @@ pub(super) const ACTIONS: &[Action] = &[
         "pools/set-rebuild-policy",
         HERE,
         "Rebuild policy",
-        "The limits apply to each device that is the source of a resync. An empty field is left unchanged.",
+        "The limits apply to each device that is the source of a resync. Adaptive pacing needs the defaults, \
+         32MiB and 1 chunk. An empty field is left unchanged.",
     )
     .fields(&[
         POOL,

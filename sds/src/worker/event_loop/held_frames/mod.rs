@@ -89,6 +89,10 @@ impl HeldFrames {
         Some(incoming)
     }
 
+    pub(super) fn holds(&self, connection: ConnectionId) -> bool {
+        self.queues.contains_key(&connection)
+    }
+
     pub(super) const fn count(&self) -> usize {
         self.frames
     }

@@ -6,12 +6,14 @@
 use pflex_common::frame_io::Frame;
 use pflex_proto::{
     codec::Reader,
-    data::IoHeader,
     frame::FrameKind,
     ids::{ChunkId, Epoch, LayerId, PgId, SessionId},
 };
 
-use crate::worker::{network::connection_table::RemoteEnd, peers::wire};
+use crate::worker::{
+    network::{connection_table::RemoteEnd, connection_tasks::io_header},
+    peers::wire,
+};
 
 /// Returns the chunk stack that handling `frame` will read or change. A client without an open session causes no read.
 /// One with a session can cause one read of a row per frame before its token is checked.
@@ -22,26 +24,13 @@ pub(in crate::worker) fn needed_chunk(
 ) -> Option<ChunkId> {
     let chunk = match remote {
         RemoteEnd::Sdc { .. } => io_header(frame).filter(|io| has_session(io.session))?.chunk,
+        RemoteEnd::Replication(_) if frame.header.kind == FrameKind::Progress => return None,
         RemoteEnd::Replication(_) => wire::peek_chunk(&frame.body)?,
         RemoteEnd::MoveSource => copy_chunk(&frame.body)?,
         RemoteEnd::Lease(_) | RemoteEnd::MoveTarget(_) => return None,
     };
     // The store identifies a chunk stack by its layer 0 id (layer rule L8).
     Some(ChunkId { layer: LayerId(0), ..chunk })
-}
-
-/// Returns the header of a client request about a single chunk.
-fn io_header(frame: &Frame) -> Option<IoHeader> {
-    use FrameKind as K;
-    let mut body = Reader::new(&frame.body);
-    let kind = frame.header.kind;
-    if matches!(kind, K::ReadWithToken | K::WriteWithToken | K::AllocationWithToken | K::ChangesWithToken) {
-        let token_bytes = body.get::<u32>().ok()?;
-        body.take(token_bytes as usize).ok()?;
-    } else if !matches!(kind, K::Read | K::Write | K::Allocation | K::Changes) {
-        return None;
-    }
-    body.get().ok()
 }
 
 /// Returns the chunk of a `CopyRequest`.
@@ -57,7 +46,7 @@ mod tests {
     use pflex_common::frame_io::FrameReader;
     use pflex_proto::{
         codec::Wire,
-        data::{AllocationRequest, ChangesRequest, CopyRequest, FlushRequest, ReadRequest, WithToken},
+        data::{AllocationRequest, ChangesRequest, CopyRequest, FlushRequest, IoHeader, ReadRequest, WithToken},
         frame::encode_frame,
         ids::{ChunkIndex, ProcessId, SdcId, VolatilityId, VolumeId, VtreeId},
     };

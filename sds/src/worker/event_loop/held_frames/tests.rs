@@ -183,7 +183,12 @@ struct Socket(FrameReader<TcpStream>);
 
 impl Socket {
     async fn next(&mut self) -> Frame {
-        self.0.next().await.unwrap().expect("the connection is open")
+        loop {
+            let frame = self.0.next().await.unwrap().expect("the connection is open");
+            if frame.header.kind != FrameKind::Progress {
+                return frame;
+            }
+        }
     }
 
     async fn next_body(&mut self) -> Body<Payload> {

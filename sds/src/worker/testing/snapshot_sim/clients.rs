@@ -348,6 +348,7 @@ fn admit(
         reserved_chunk: None,
         authorization: Some(authorization),
         recalled: false,
+        written_bytes: 0,
         span: RequestSpan::default(),
     });
     let data = || Payload::computed(operation.value.to_le_bytes().repeat(BLOCK_SIZE as usize / 8).into());

@@ -1,0 +1,44 @@
+//! Feeds flow control, progress reports and the pacer with what the event loop sees.
+
+use std::time::Duration;
+
+use pflex_common::monotonic_and_log_time::MonotonicTime;
+use pflex_proto::internal_volume::is_internal;
+
+use super::Worker;
+use crate::worker::io::pending_requests::PendingRequest;
+
+impl Worker {
+    /// Lets the connections read more data if the disk has caught up. Runs in every loop iteration.
+    pub(super) fn renew_credit(&self) {
+        if !self.store.is_backlogged() {
+            let replica_frames_wait = !self.receivers.incoming.peers.is_empty() || !self.held.peers.has_capacity();
+            self.connections.credits().renew(replica_frames_wait);
+        }
+    }
+
+    /// Counts a successful request as an application's, or as background work.
+    pub(super) fn record_load(&mut self, request: &PendingRequest) {
+        // The writes of a volume move name no volume of the map.
+        if self.env.map.volumes.get(&request.volume).is_none_or(|volume| is_internal(&volume.name)) {
+            self.remote_jobs.record(request.connection);
+        } else {
+            self.env.pacer.record(request.data_bytes(), MonotonicTime::now().since(request.admitted_at));
+        }
+    }
+
+    /// Must precede the cores' tick, which judges the peers by their progress.
+    pub(super) fn tick_load_control(&mut self, clock: MonotonicTime) {
+        let Self { env, store, links, connections, held, .. } = self;
+        let now = env.time();
+        // Credit that waits for this device must not lapse, or its queues would grow.
+        if !store.is_backlogged() && held.clients.has_capacity() {
+            connections.tick();
+        }
+        let is_held = |link| held.peers.holds(link) || !held.peers.has_capacity();
+        self.pgs.leases_mut().progress = self.progress.tick(now, store, links, connections, is_held);
+        let cluster_time = env.log_time.now(clock).map_or(clock.since_boot(), |time| Duration::from_millis(time.0));
+        env.pacer.tick(now, cluster_time, self.resync.is_rescuing(now));
+        self.remote_jobs.tick(connections, env.pacer.is_paused());
+    }
+}

@@ -1,0 +1,169 @@
+//! Exchanges progress reports on the replication links, by which the cores tell a busy peer from a failed one
+//! ([`PeerProgress`]).
+//!
+//! Reports travel behind the link's other messages, so each also marks a position in that queue. On a slow link they
+//! are late, so any received byte confirms the last one.
+
+use std::{
+    collections::{HashMap, VecDeque},
+    time::Duration,
+};
+
+use pflex_proto::{data::Progress, frame::FrameKind};
+
+use super::dial_and_accept_links::Links;
+use crate::{
+    io_authorization::ConnectionId,
+    replication::{LinkProgress, PeerProgress, Time, limits_and_timeouts::TICK},
+    store::{Store, Ticket},
+    worker::network::connection_table::Connections,
+};
+
+const REPORT_INTERVAL: Duration = Duration::from_millis(200);
+/// A link without input for this long has missed two reports. An event loop without a tick for this long was paused.
+const SILENCE: Duration = Duration::from_millis(500);
+/// A disk counts as working until it has been stuck at one change for this long. Healthy disks pause for a second or
+/// two under load. With the peers' timeout this stays below the default `liveness.device_stall_ms`.
+const DISK_PAUSE: Duration = Duration::from_secs(3);
+/// Maximum reports of one peer that wait for the disk. Later ones are not echoed.
+const MAX_UNFINISHED: usize = 64;
+
+/// The progress of this device and of its peers.
+#[derive(Debug, Default)]
+pub(crate) struct ProgressReports {
+    links: HashMap<ConnectionId, LinkReports>,
+    /// The store's oldest change that is not durable, and since when it has been the oldest.
+    oldest_change: (Option<Ticket>, Time),
+    ticked_at: Time,
+    reported_at: Time,
+}
+
+#[derive(Debug, Default)]
+struct LinkReports {
+    peer: LinkProgress,
+    is_peer_working: bool,
+    /// When input last arrived, or waited for this device.
+    heard_at: Time,
+    /// The peer's `sent_at` values, each with the newest change that preceded it here.
+    unfinished: VecDeque<(u64, Ticket)>,
+    finished: u64,
+}
+
+impl ProgressReports {
+    pub(crate) fn on_report(&mut self, store: &Store, link: ConnectionId, report: Progress) {
+        self.links.entry(link).or_default().on_report(report, store.last_ticket());
+    }
+
+    /// Sends the reports that are due, and returns the peers' progress. `is_held` tells whether received frames of a
+    /// link wait in the event loop.
+    pub(crate) fn tick(
+        &mut self,
+        now: Time,
+        store: &Store,
+        links: &Links,
+        connections: &mut Connections,
+        is_held: impl Fn(ConnectionId) -> bool,
+    ) -> PeerProgress {
+        let was_paused = now.since(std::mem::replace(&mut self.ticked_at, now)) > SILENCE;
+        let oldest = store.oldest_pending();
+        let is_disk_working = self.is_disk_working(now, oldest) && store.poison().is_none();
+        let is_due = now.since(self.reported_at) >= REPORT_INTERVAL;
+        if is_due {
+            self.reported_at = now;
+        }
+        self.links.retain(|id, _| connections.get(*id).is_some());
+        let mut progress = PeerProgress::default();
+        for (member, id) in links.replication_links() {
+            let Some(tasks) = connections.get(id).map(|connection| &connection.outgoing) else { continue };
+            let link = self.links.entry(id).or_default();
+            link.observe(now, tasks.take_received(), was_paused || tasks.is_throttled() || is_held(id));
+            progress.0.insert(member, link.peer);
+            if is_due {
+                connections.notify(id, FrameKind::Progress, &link.report(now, oldest, is_disk_working));
+            }
+        }
+        progress
+    }
+
+    fn is_disk_working(&mut self, now: Time, oldest: Option<Ticket>) -> bool {
+        if oldest.is_none() || oldest != self.oldest_change.0 {
+            self.oldest_change = (oldest, now);
+        }
+        now.since(self.oldest_change.1) < DISK_PAUSE
+    }
+}
+
+impl LinkReports {
+    fn on_report(&mut self, report: Progress, last_change: Ticket) {
+        (self.peer.finished, self.is_peer_working) = (Time(report.finished), report.is_working);
+        if self.unfinished.len() < MAX_UNFINISHED {
+            self.unfinished.push_back((report.sent_at, last_change));
+        }
+    }
+
+    /// Records a tick. While the link `is_unread`, the peer's replies may be waiting here.
+    fn observe(&mut self, now: Time, has_received: bool, is_unread: bool) {
+        if has_received || is_unread {
+            self.heard_at = now;
+        }
+        if (has_received && self.is_peer_working) || is_unread {
+            // Dated a tick back, so that sampling does not delay the removal of a frozen peer.
+            self.peer.working_at = Time(now.0.saturating_sub(TICK.as_nanos() as u64));
+        }
+    }
+
+    fn report(&mut self, now: Time, oldest_change: Option<Ticket>, is_disk_working: bool) -> Progress {
+        let is_durable = |(_, change): &mut (u64, Ticket)| oldest_change.is_none_or(|oldest| *change < oldest);
+        while let Some((sent_at, _)) = self.unfinished.pop_front_if(is_durable) {
+            self.finished = sent_at;
+        }
+        let is_working = is_disk_working && now.since(self.heard_at) < SILENCE;
+        Progress { sent_at: now.0, finished: self.finished, is_working }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const fn second(seconds: u64) -> Time {
+        Time(seconds * 1_000_000_000)
+    }
+
+    #[test]
+    fn a_report_is_echoed_once_the_changes_before_it_are_durable() {
+        let mut link = LinkReports::default();
+        for (sent_at, change) in [(100, 5), (200, 9)] {
+            link.on_report(Progress { sent_at, finished: 0, is_working: true }, Ticket(change));
+        }
+        let echoed = [Some(5), Some(6), Some(9), None].map(|oldest| link.report(Time(0), oldest.map(Ticket), true));
+        assert_eq!(echoed.map(|report| report.finished), [0, 100, 100, 200]);
+    }
+
+    #[test]
+    fn a_slow_disk_is_working_but_a_hung_disk_or_a_one_way_link_is_not() {
+        let mut reports = ProgressReports::default();
+        assert!((1..20).all(|at| reports.is_disk_working(second(at), Some(Ticket(at / 3)))));
+        assert!(!reports.is_disk_working(second(21), Some(Ticket(6))));
+        assert!((22..40).all(|at| reports.is_disk_working(second(at), None)));
+
+        let mut link = LinkReports::default();
+        link.observe(second(1), true, false);
+        assert!(link.report(second(1), None, true).is_working && !link.report(second(1), None, false).is_working);
+        link.observe(second(2), false, false);
+        assert!(!link.report(second(2), None, true).is_working);
+    }
+
+    #[test]
+    fn a_peer_gets_more_time_while_it_works_or_its_replies_are_unread() {
+        let gets_time = |is_working, has_received, is_unread| {
+            let mut link = LinkReports::default();
+            link.on_report(Progress { sent_at: 0, finished: 0, is_working }, Ticket(0));
+            link.observe(second(9), has_received, is_unread);
+            link.peer.working_at > second(8)
+        };
+        assert!(gets_time(true, true, false) && gets_time(false, false, true));
+        assert!(!gets_time(true, false, false), "a frozen peer");
+        assert!(!gets_time(false, true, false), "a peer with a hung disk");
+    }
+}
