@@ -134,13 +134,11 @@ async fn an_internal_volume_is_only_for_the_worker_until_a_rename_makes_it_an_ex
     let internal = tokio::task::spawn_blocking(|| INTERNAL.wait()).await.unwrap();
     let staging = internal.open(VolumeId(11)).await;
     staging.backend.write(ByteOffset(0), vec![5; 4096].into(), Durability::Policy).await.unwrap();
-    assert_eq!(internal.application_requests(), 0);
 
     let nbd = format!("nbd://{}", sdc.nbd());
     assert!(!client("nbdinfo", &["--list", &nbd]).await.unwrap().contains("staging"));
     assert!(client("nbdinfo", &[&format!("{nbd}/demo@.staging")]).await.is_err());
     assert!(client("nbdinfo", &[&nbd]).await.unwrap().contains("demo"), "the only export is still the default");
-    assert!(internal.application_requests() > 0, "nbdinfo reads the start of the export");
     let management: Endpoint = sdc.registered.addresses.clone().unwrap().management.parse().unwrap();
     let mut stats = pb::sdc_management_client::SdcManagementClient::new(management.channel(&TlsContext::plaintext()));
     let rows = stats.stats(pb::SdcStatsRequest {}).await.unwrap().into_inner().volumes;

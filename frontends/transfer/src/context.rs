@@ -7,7 +7,7 @@ use pflex_proto::ids::{ClusterId, SdcId};
 use pflex_proto::pb::WorkerAssignments;
 use tokio::sync::watch;
 
-use crate::{pacing::ApplicationLoad, status::StatusBoard, volume::Volumes};
+use crate::{status::StatusBoard, volume::Volumes};
 
 /// The worker's identity and shared services. Cheap to clone.
 #[derive(Clone)]
@@ -25,6 +25,4 @@ pub struct Context {
     pub status: StatusBoard,
     /// The internal volumes that are mapped to this worker.
     pub volumes: Volumes,
-    /// Whether applications have IO.
-    pub load: ApplicationLoad,
 }

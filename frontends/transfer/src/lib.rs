@@ -22,17 +22,13 @@ use pflex_common::shutdown::Shutdown;
 use pflex_sdc::daemon::WorkerInputs;
 use tokio::sync::watch;
 
-use self::{context::Context, pacing::ApplicationLoad, status::StatusBoard, volume::Volumes};
+use self::{context::Context, status::StatusBoard, volume::Volumes};
 
 /// Runs the worker until `shutdown`. This is the [`pflex_sdc::daemon::Worker`] of `pflex sdc`.
 pub fn run(WorkerInputs { mdm, sdc, cluster, volumes }: WorkerInputs, shutdown: Shutdown) -> BoxFuture<'static, ()> {
     let (sender, assignments) = watch::channel(Arc::default());
-    let load = ApplicationLoad::new({
-        let volumes = Arc::clone(&volumes);
-        move || volumes.application_requests()
-    });
     let (status, volumes) = (StatusBoard::default(), Volumes::of_client(volumes));
-    let context = Context { mdm, sdc, cluster, assignments, status, volumes, load };
+    let context = Context { mdm, sdc, cluster, assignments, status, volumes };
     Box::pin(async move {
         let replication = tokio::spawn(replication::run(context.clone(), shutdown.clone()));
         shutdown.run_until_cancelled(future::join(poll::run(&context, &sender), backups::run(context.clone()))).await;

@@ -40,7 +40,6 @@ pub(crate) async fn run(context: &Context, assignments: &watch::Sender<Arc<Worke
                 let is_unchanged = std::mem::replace(&mut digest, reply.digest) == reply.digest;
                 let has_work = !reply.jobs.is_empty() || !reply.peers.is_empty();
                 is_worker = has_work || (started.elapsed() < WORKER_TIMEOUT && (is_worker || is_unchanged));
-                context.load.set_cluster_busy(reply.applications_busy);
                 publish(assignments, reply);
                 if !is_unchanged {
                     continue;

@@ -108,9 +108,7 @@ impl Device for MemoryDevice {
         self.size
     }
 
-    fn pool_devices(&self) -> usize {
-        1
-    }
+    fn set_background(&self, _is_background: bool) {}
 
     fn read(&self, range: ByteRange) -> Io<'_, Payload> {
         self.with(|content| Bytes::from(content.read(range)).into())

@@ -101,10 +101,9 @@ pub(super) async fn follow(volumes: Arc<MappedVolumes>, mut watcher: Watcher, sh
 
 impl MappedVolumes {
     pub(super) fn new(engine: Arc<Engine>, keeper: Arc<TokenKeeper>, sdc: SdcId, keys: WrappingKeys) -> Self {
-        let hosts = ActiveHosts::default();
         Self {
-            internal: Arc::new(InternalVolumes::new(Arc::clone(&engine), Arc::clone(&keeper), sdc, hosts.clone())),
-            hosts,
+            internal: Arc::new(InternalVolumes::new(Arc::clone(&engine), Arc::clone(&keeper), sdc)),
+            hosts: ActiveHosts::default(),
             engine,
             keeper,
             sdc,

@@ -5,7 +5,6 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use pflex_common::map::{Access, ClusterMap, VolumeInfo};
 use pflex_proto::ids::{ByteCount, SdcId, VolumeEpoch, VolumeId};
@@ -15,7 +14,6 @@ use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
 use super::exports::volume_spec;
-use super::nvme_gateway::ActiveHosts;
 use crate::engine::{
     Engine, TokenKeeper, Volume,
     volume::{AdmitAll, VolumeBackend},
@@ -28,8 +26,6 @@ pub struct InternalVolume {
     pub backend: VolumeBackend,
     /// The volume's size when it was opened.
     pub size: ByteCount,
-    /// The number of devices in the volume's pool that were up when it was mapped.
-    pub pool_devices: usize,
     /// Cancelled when unflushed writes may have been lost, or when the volume is unmapped.
     pub session: CancellationToken,
     /// Cancelled when the volume is unmapped.
@@ -42,7 +38,6 @@ pub struct InternalVolumes {
     engine: Arc<Engine>,
     keeper: Arc<TokenKeeper>,
     sdc: SdcId,
-    hosts: ActiveHosts,
     mapped: watch::Sender<HashMap<VolumeId, Mapped>>,
 }
 
@@ -50,7 +45,6 @@ pub struct InternalVolumes {
 struct Mapped {
     volume: Arc<Volume>,
     terms: TokenTerms,
-    pool_devices: usize,
     unmapped: CancellationToken,
 }
 
@@ -63,27 +57,18 @@ struct TokenTerms {
 }
 
 impl InternalVolumes {
-    pub(super) fn new(engine: Arc<Engine>, keeper: Arc<TokenKeeper>, sdc: SdcId, hosts: ActiveHosts) -> Self {
-        Self { engine, keeper, sdc, hosts, mapped: watch::Sender::default() }
+    pub(super) fn new(engine: Arc<Engine>, keeper: Arc<TokenKeeper>, sdc: SdcId) -> Self {
+        Self { engine, keeper, sdc, mapped: watch::Sender::default() }
     }
 
     /// Waits until the cluster map shows the volume as mapped to this client, and opens it. Cancel-safe.
     pub async fn open(&self, id: VolumeId) -> InternalVolume {
         let mut changes = self.mapped.subscribe();
         let all = changes.wait_for(|mapped| mapped.contains_key(&id)).await.expect("`self` holds the sender");
-        let Mapped { volume, terms, pool_devices, unmapped } = &all[&id];
+        let Mapped { volume, terms, unmapped } = &all[&id];
         let session = volume.session(unmapped);
         let backend = VolumeBackend::new(Arc::clone(volume), session.clone(), AdmitAll);
-        InternalVolume { backend, size: terms.size, pool_devices: *pool_devices, session, unmapped: unmapped.clone() }
-    }
-
-    /// Returns a number that changes whenever an application on this client, or an NVMe host, completes a read or write.
-    pub fn application_requests(&self) -> u64 {
-        let requests = |volume: &Arc<Volume>| {
-            let statistics = volume.statistics();
-            statistics.reads.load(Ordering::Relaxed) + statistics.writes.load(Ordering::Relaxed)
-        };
-        self.engine.volumes().iter().chain(&self.hosts.volumes()).map(requests).sum()
+        InternalVolume { backend, size: terms.size, session, unmapped: unmapped.clone() }
     }
 
     /// Closes the volumes that `map` no longer has as internal volumes of this client.
@@ -117,8 +102,7 @@ impl InternalVolumes {
                 let volume = self.engine.volume(volume_spec(info, pool), &auth);
                 let known = mapped.entry(info.id).or_insert_with(|| {
                     debug!(volume = info.name, "internal volume mapped");
-                    let devices = map.devices.values().filter(|device| device.alive && device.pool == Some(pool.id));
-                    Mapped { volume, terms, pool_devices: devices.count(), unmapped: CancellationToken::new() }
+                    Mapped { volume, terms, unmapped: CancellationToken::new() }
                 });
                 if std::mem::replace(&mut known.terms, terms) != terms {
                     drop(auth.request_newer(auth.version()));

@@ -30,7 +30,7 @@ struct RunningJob {
 
 /// Keeps one task running for each assigned job and query. Dropping the future stops them all.
 pub(crate) async fn run(context: Context) {
-    let repositories = Repositories::new(&context.load);
+    let repositories = Repositories::new();
     let query_slots = Arc::new(Semaphore::new(MAX_CONCURRENT_QUERIES));
     let mut jobs: HashMap<u64, RunningJob> = HashMap::new();
     let mut queries: HashMap<u64, (TargetQuery, AbortOnDropHandle<()>)> = HashMap::new();
@@ -40,7 +40,7 @@ pub(crate) async fn run(context: Context) {
         jobs.retain(|_, running| assigned.jobs.iter().any(|job| is_same_work(job, &running.assignment)));
         for assignment in &assigned.jobs {
             let running = jobs.entry(assignment.job_id).or_insert_with(|| {
-                let pacer = Pacer::new(context.load.clone(), assignment.bandwidth_limit);
+                let pacer = Pacer::new(assignment.bandwidth_limit);
                 let job = Job::new(context.clone(), repositories.clone(), assignment.clone(), pacer.clone());
                 let task = AbortOnDropHandle::new(tokio::spawn(job.run()));
                 RunningJob { assignment: assignment.clone(), pacer, _task: task }

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use pflex_backup::{Error, Options, Repository, Result};
 use pflex_proto::pb::TargetAccess;
 
-use crate::pacing::{ApplicationLoad, Pacer};
+use crate::pacing::Pacer;
 
 /// More than the targets that a worker normally serves.
 const MAX_OPEN: usize = 16;
@@ -20,8 +20,8 @@ pub(super) struct Repositories {
 }
 
 impl Repositories {
-    pub(super) fn new(load: &ApplicationLoad) -> Self {
-        let pacer = Pacer::new(load.clone(), 0);
+    pub(super) fn new() -> Self {
+        let pacer = Pacer::new(0);
         Self { options: Options { spawner: Some(Arc::new(move |work| pacer.spawn_cpu(work))) }, open: Arc::default() }
     }
 

@@ -37,11 +37,10 @@ impl Worker {
             assignments: watch::channel(Arc::default()).1,
             status: Default::default(),
             volumes: memory.volumes(),
-            load: Default::default(),
         };
         let location = BackupLocation { url: format!("file://{}", dir.path().display()), ..Default::default() };
         let target = TargetAccess { location: Some(location), secrets: None };
-        let repositories = Repositories::new(&context.load);
+        let repositories = Repositories::new();
         repositories.get(Some(&target)).unwrap().check().await.unwrap();
         Self { memory, context, repositories, target, _dir: dir }
     }
@@ -59,11 +58,7 @@ impl Worker {
             volumes: vec![AssignedVolume { name, volume_id, base_backup, base_name, base_volume_id }],
             ..Default::default()
         };
-        Job::new(self.context.clone(), self.repositories.clone(), assignment, self.pacer())
-    }
-
-    fn pacer(&self) -> Pacer {
-        Pacer::new(self.context.load.clone(), 0)
+        Job::new(self.context.clone(), self.repositories.clone(), assignment, Pacer::new(0))
     }
 }
 
@@ -112,7 +107,7 @@ async fn a_restore_resumes_in_the_last_gib_that_really_has_data() {
     let worker = Worker::new().await;
     let listed = BackupVolume { size_bytes: 5 * GIB, ..Default::default() };
     let volume = worker.memory.create(VolumeId(1), listed.size_bytes);
-    let sink = VolumeIo::open(&worker.context.volumes, VolumeId(1), &listed, &worker.pacer()).await.unwrap();
+    let sink = VolumeIo::open(&worker.context.volumes, VolumeId(1), &listed, &Pacer::new(0)).await.unwrap();
     assert_eq!(sink.restored_offset().await.unwrap(), 0);
     for (offset, byte, resumes_at) in [(GIB + 4096, 1, GIB + 4096), (3 * GIB, 1, 3 * GIB), (4 * GIB, 0, 3 * GIB)] {
         volume.write(offset, vec![byte; 4096].into()).await.unwrap();

@@ -25,8 +25,8 @@ pub(crate) trait Devices: Send + Sync {
 /// An object-safe subset of [`pflex_sdc::block::BlockBackend`]. Ranges are not empty, and lie within the device.
 pub(crate) trait Device: Send + Sync {
     fn size(&self) -> u64;
-    /// The number of disks that the volume is spread over.
-    fn pool_devices(&self) -> usize;
+    /// Sets whether later requests yield to applications.
+    fn set_background(&self, is_background: bool);
     fn read(&self, range: ByteRange) -> Io<'_, Payload>;
     fn write(&self, offset: u64, data: Bytes) -> Io<'_, ()>;
     fn zero(&self, range: ByteRange) -> Io<'_, ()>;
@@ -50,8 +50,8 @@ impl Device for InternalVolume {
         self.size.0
     }
 
-    fn pool_devices(&self) -> usize {
-        self.pool_devices
+    fn set_background(&self, is_background: bool) {
+        self.backend.volume().set_background(is_background);
     }
 
     fn read(&self, range: ByteRange) -> Io<'_, Payload> {

@@ -17,7 +17,7 @@ use tokio_util::task::AbortOnDropHandle;
 pub(crate) use device::{Device, Devices, Io};
 pub use extents::Extents;
 
-use crate::pacing::{ApplicationLoad, Pacer, joined};
+use crate::pacing::{Pacer, joined};
 
 /// How long this client's cluster map may lag behind an assignment.
 const MAP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -53,10 +53,10 @@ impl Volumes {
 
 impl Volume {
     pub(crate) fn new(device: Arc<dyn Device>) -> Self {
-        Self { device, pacer: Pacer::new(ApplicationLoad::default(), 0) }
+        Self { device, pacer: Pacer::new(0) }
     }
 
-    /// Makes reads and writes yield to applications, and count against the pacer's bandwidth limit.
+    /// Makes reads and writes follow the pacer's urgency and bandwidth limit.
     #[must_use]
     pub fn paced(self, pacer: &Pacer) -> Self {
         Self { pacer: pacer.clone(), ..self }
@@ -145,18 +145,20 @@ impl Volume {
         request: impl Fn(&dyn Device, ByteRange) -> Io<'_, T> + Clone + Send + Sync + 'static,
     ) -> Result<Vec<T>, IoError> {
         let (start, end, volume) = (range.offset.0, range.end().0, self.clone());
-        let tasks = (start / CHUNK..end.div_ceil(CHUNK)).map(move |chunk| {
+        let chunks = if start < end { start / CHUNK..end.div_ceil(CHUNK) } else { 0..0 };
+        let tasks = chunks.map(move |chunk| {
             let from = start.max(chunk * CHUNK);
             let part = ByteRange::new(from, end.min((chunk + 1) * CHUNK) - from);
             let (Self { device, pacer }, request) = (volume.clone(), request.clone());
-            let task =
-                tokio::spawn(
-                    async move { pacer.run(part, device.pool_devices(), |part| request(&*device, part)).await },
-                );
+            let task = tokio::spawn(async move {
+                let _permit = pacer.admit(part.length.0).await;
+                device.set_background(!pacer.is_urgent());
+                request(&*device, part).await
+            });
             let task = AbortOnDropHandle::new(task);
             async move { joined(task.await).await }
         });
-        stream::iter(tasks).buffered(MAX_CONCURRENT_CHUNKS).try_concat().await
+        stream::iter(tasks).buffered(MAX_CONCURRENT_CHUNKS).try_collect().await
     }
 }
 
@@ -180,19 +182,15 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn requests_across_chunks_keep_their_order_also_while_yielding() {
-        for is_busy in [false, true] {
-            let load = ApplicationLoad::default();
-            load.set_cluster_busy(is_busy);
-            let volume = MemoryVolumes::default().create(VolumeId(1), 3 * CHUNK).paced(&Pacer::new(load, 0));
-            let data: Bytes = (0..2 * CHUNK).map(|at| (at / 4093) as u8).collect();
-            volume.write(8192, data.clone()).await.unwrap();
-            let read = volume.read(ByteRange::new(4096, 4 * CHUNK)).await.unwrap();
-            assert!(read.len() == 4 * CHUNK as usize && read[4096..][..data.len()] == data);
-            assert!(is_zero(&read[..4096]) && is_zero(&read[4096 + data.len()..]) && !is_zero(&read));
-            assert!(matches!(volume.write(2 * CHUNK, data).await, Err(IoError::Invalid(_))));
-            assert!(matches!(volume.write(u64::MAX, vec![1].into()).await, Err(IoError::Invalid(_))));
-        }
+    async fn requests_across_chunks_keep_their_order() {
+        let volume = MemoryVolumes::default().create(VolumeId(1), 3 * CHUNK);
+        let data: Bytes = (0..2 * CHUNK).map(|at| (at / 4093) as u8).collect();
+        volume.write(8192, data.clone()).await.unwrap();
+        let read = volume.read(ByteRange::new(4096, 4 * CHUNK)).await.unwrap();
+        assert!(read.len() == 4 * CHUNK as usize && read[4096..][..data.len()] == data);
+        assert!(is_zero(&read[..4096]) && is_zero(&read[4096 + data.len()..]) && !is_zero(&read));
+        assert!(matches!(volume.write(2 * CHUNK, data).await, Err(IoError::Invalid(_))));
+        assert!(matches!(volume.write(u64::MAX, vec![1].into()).await, Err(IoError::Invalid(_))));
     }
 
     #[tokio::test(start_paused = true)]

@@ -76,7 +76,7 @@ impl Transfer<'_> {
             return Err(Error::protocol(format!("cannot resume at {start:?}")));
         }
         self.status.start_progress(0, None);
-        let pacer = Pacer::new(self.context.load.clone(), 0);
+        let pacer = Pacer::new(0);
         let Connection { outbox, inbox, .. } = connection;
         let sending = async {
             // Counting ends with the last batch, because `Total` must not follow `Commit`.

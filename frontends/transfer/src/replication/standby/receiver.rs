@@ -83,7 +83,7 @@ impl<'a> Receiver<'a> {
         let first_volume_id = ids.first().map_or(0, |id| id.0);
         let opens = stream::iter(ids).map(|id| peer.context.volumes.open(id)).buffered(CONCURRENT_VOLUMES);
         let volumes: Vec<_> = opens.try_collect().await.map_err(Error::Write)?;
-        let pacer = Pacer::new(peer.context.load.clone(), 0);
+        let pacer = Pacer::new(0);
         let position = incoming.position.unwrap_or_default();
         let start = Position { volume_index: position.volume_index, offset: position.offset };
         Ok(Self {

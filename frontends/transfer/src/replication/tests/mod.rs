@@ -65,7 +65,6 @@ impl Standby {
             assignments: watch::channel(Arc::default()).1,
             status: Default::default(),
             volumes: mdm.volumes.volumes(),
-            load: Default::default(),
         };
         let peer = Arc::new(Peer::new(&context, identity()));
         let port = TcpListener::bind("127.0.0.1:0").await.unwrap();
