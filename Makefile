@@ -239,7 +239,7 @@ fuzz: rocksdb ## fuzz the network parsers for an hour; ARGS="--minutes 5 nbd" fo
 
 ##@ Benchmark
 .PHONY: bench bench-cores bench-rebuild bench-snapshots bench-store bench-fair bench-nbd bench-tls bench-auth
-.PHONY: bench-telemetry bench-mdm bench-console bench-powerflex bench-backup bench-nvme
+.PHONY: bench-telemetry bench-mdm bench-console bench-powerflex bench-backup bench-nvme bench-load
 
 bench: setup fio-engine ## six fio jobs; VITASTOR=BUILD-DIRECTORY and PEER="fio arguments" add other systems
 	@$(if $(VITASTOR),scripts/build/setup.sh peers)
@@ -247,6 +247,10 @@ bench: setup fio-engine ## six fio jobs; VITASTOR=BUILD-DIRECTORY and PEER="fio 
 
 bench-cores: setup build ## scaling over 1, 2 and 4 data threads
 	@scripts/bench/bench-cores.sh $(ARGS)
+
+# Also takes PFLEX=BINARY; ARGS=--help lists the steps.
+bench-load: setup $(BUILD_UNLESS_GIVEN) ## overload, and background jobs beside applications; ARGS=soak for ten verified minutes
+	@scripts/bench/load/run.py $(ARGS)
 
 bench-rebuild: setup build ## rebuild after a permanent server failure, under load, for each rebuild policy
 	@scripts/bench/bench-rebuild.sh $(ARGS)
