@@ -422,10 +422,11 @@ impl MdmClient {
             if left.is_zero() {
                 break;
             }
-            // Extend a read's timeout after each expiry: listing half a million volumes could otherwise never finish.
+            // Extend the timeout after each expiry: listing half a million volumes, or hashing a password on a busy MDM,
+            // could otherwise never finish. A write's grows later and less, so that it soon leaves a frozen leader.
             let longer = match kind {
                 CallKind::Read => 1 << silent,
-                CallKind::Write => 1,
+                CallKind::Write => 1 << silent.saturating_sub(1).min(2),
             };
             let within = (timeouts.attempt * longer).min(left);
             let (endpoint, connection) = self.leader_guess_within(Some(within));

@@ -97,6 +97,18 @@ async fn an_attempt_without_answer_makes_the_outcome_unknown() {
     assert!(matches!(error, MdmError::Unknown { .. }), "{error:?}");
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_call_that_always_outlasts_the_first_attempt_finishes() {
+    let timeouts = CallTimeouts::within(Duration::from_secs(15));
+    let slow = move || async move {
+        tokio::time::sleep(timeouts.attempt * 3).await;
+        Ok(())
+    };
+    for kind in [CallKind::Read, CallKind::Write] {
+        client(&[1]).retry_loop(timeouts, kind, &|_| Box::pin(slow())).await.unwrap();
+    }
+}
+
 #[tokio::test]
 async fn learned_members_are_persisted_and_replaced_only_by_a_newer_list() {
     let dir = tempfile::tempdir().unwrap();
