@@ -170,7 +170,7 @@ test-kernel: $(BUILD_UNLESS_GIVEN) $(CSI_UNLESS_GIVEN) ## the same in virtual ma
 
 test-offsite: setup rocksdb ## run the slow tests of backups and replication: kills, outages, schedules, chaos
 	@cargo test --locked --workspace --test backups --test backup_schedules --test replication --test chaos --no-fail-fast \
-	  -- --ignored --test-threads 1 $(ARGS)
+	  -- --ignored --skip saturation --test-threads 1 $(ARGS)
 
 # Also takes PFLEX=BINARY.
 test-disaster: $(BUILD_UNLESS_GIVEN) ## PostgreSQL loses its cluster, and returns from the standby and from S3 (root)
@@ -227,6 +227,7 @@ chaos-variants: $(BUILD_UNLESS_GIVEN) ## chaos runs in turn: load alone, overlap
 	@$(MAKE) chaos ENCRYPTED=1
 	@$(MAKE) chaos WRITEBACK=1
 	@$(MAKE) chaos WRITEBACK=1 WORKLOAD=saturation,nvme NEMESIS=kill-all,power-cut,overlap
+	@cargo test --locked --workspace --test chaos -- --ignored saturation
 
 partitions: setup build ## inject network partitions (root); ARGS="--hosts --seconds 600" for random ones
 	@mkdir -p $(TARGET_DIR)/scratch

@@ -101,6 +101,24 @@ fn an_acknowledgement_before_the_quorum_is_caught() {
     assert!(!violations.is_empty());
 }
 
+#[test]
+#[ignore = "needs the whole machine; run by `make chaos-variants`"]
+fn saturation_passes_only_with_flow_control() {
+    let problems = |bug: &str| {
+        let scratch = scratch();
+        let options = Options {
+            workloads: workloads::ALL.into_iter().filter(|kind| kind.name == workloads::SATURATION).collect(),
+            environment: ["PLANTED_SDC_BUG", "PLANTED_SDS_BUG"].map(|name| (name.to_owned(), bug.to_owned())).into(),
+            time: Duration::from_secs(20),
+            ..options(&scratch)
+        };
+        run(&options).problems()
+    };
+    assert_eq!(problems("none"), Vec::<String>::new());
+    let problems = problems("no-flow-control");
+    assert!(problems.iter().any(|text| text.contains("violation: without a fault")), "{problems:?}");
+}
+
 /// Leaves a follower that has missed a new volume as the only running MDM, until it has answered a read.
 fn isolate_an_outdated_mdm(round: &mut Round<'_>) -> Result<(), ClusterError> {
     let (leader, [outdated, follower]) = mdms(round.cluster)?;

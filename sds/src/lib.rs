@@ -8,6 +8,7 @@ mod checksummed_payload;
 pub mod daemon;
 pub mod device;
 mod io_authorization;
+mod planted_bugs;
 pub mod publish_device_metrics;
 pub mod replication;
 pub mod store;

@@ -5,6 +5,7 @@
 //! in [`window`]. The link never resends a request: retries are up to the caller, which knows about route and token
 //! changes.
 
+mod planted_bugs;
 mod state_machine;
 mod task;
 mod window;

@@ -12,7 +12,7 @@ use pflex_proto::data::WriteKind;
 use pflex_proto::ids::VolumeId;
 use tokio::time::Instant;
 
-use super::{Operation, Request, Submission};
+use super::{Operation, Request, Submission, planted_bugs};
 
 /// Bytes in flight of one volume: a chunk each for the network, the primary's disk, the secondary's, and the sync.
 pub(super) const VOLUME_BYTES: u32 = 4 << 20;
@@ -68,7 +68,7 @@ impl Window {
     /// Returns the request if it may be sent at once, and otherwise queues it for [`Self::release`].
     pub(super) fn admit(&mut self, submission: Submission, now: Instant) -> Option<Submission> {
         let Some((flow, bytes)) = cost(&submission.request) else { return Some(submission) };
-        if self.waiting.is_empty() && self.fits(&submission.request, now) {
+        if (self.waiting.is_empty() && self.fits(&submission.request, now)) || planted_bugs::has_no_flow_control() {
             return Some(self.occupy(submission, flow, bytes));
         }
         match self.waiting.iter_mut().find(|(queued, _)| *queued == flow) {

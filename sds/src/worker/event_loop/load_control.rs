@@ -6,7 +6,7 @@ use pflex_common::monotonic_and_log_time::MonotonicTime;
 use pflex_proto::internal_volume::is_internal;
 
 use super::Worker;
-use crate::worker::io::pending_requests::PendingRequest;
+use crate::{planted_bugs, worker::io::pending_requests::PendingRequest};
 
 impl Worker {
     /// Lets the connections read more data if the disk has caught up. Runs in every loop iteration.
@@ -36,7 +36,9 @@ impl Worker {
             connections.tick();
         }
         let is_held = |link| held.peers.holds(link) || !held.peers.has_capacity();
-        self.pgs.leases_mut().progress = self.progress.tick(now, store, links, connections, is_held);
+        if !planted_bugs::has_no_flow_control() {
+            self.pgs.leases_mut().progress = self.progress.tick(now, store, links, connections, is_held);
+        }
         let cluster_time = env.log_time.now(clock).map_or(clock.since_boot(), |time| Duration::from_millis(time.0));
         env.pacer.tick(now, cluster_time, self.resync.is_rescuing(now));
         self.remote_jobs.tick(connections, env.pacer.is_paused());

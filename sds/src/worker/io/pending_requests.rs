@@ -9,6 +9,7 @@ use pflex_proto::ids::{ChunkId, PgId, Revision, SdcId, VolumeId};
 use super::trace_spans::RequestSpan;
 use crate::{
     io_authorization::{Authorization, ConnectionId},
+    planted_bugs,
     replication::{Extent, RequestId},
 };
 
@@ -104,7 +105,8 @@ impl PendingRequests {
     /// PGs do not stop the others.
     pub(crate) fn admit_write(&mut self, id: RequestId, pg: PgId, bytes: u32) -> bool {
         let is_writing = |other: &PendingRequest| other.pg == pg && other.written_bytes > 0;
-        if self.written_bytes >= MAX_WRITTEN_BYTES && self.open.values().any(is_writing) {
+        let is_full = self.written_bytes >= MAX_WRITTEN_BYTES && !planted_bugs::has_no_flow_control();
+        if is_full && self.open.values().any(is_writing) {
             return false;
         }
         if let Some(request) = self.open.get_mut(&id) {

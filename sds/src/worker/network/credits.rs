@@ -10,6 +10,8 @@ use std::{cell::RefCell, sync::Arc};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use crate::planted_bugs;
+
 /// Requests up to this size have their own credit, so that they do not wait for other connections' large ones.
 const SMALL_BYTES: u32 = 32 << 10;
 /// What the smallest request counts as.
@@ -52,7 +54,8 @@ pub(super) struct Credit {
 
 impl Default for Credits {
     fn default() -> Self {
-        let pool = |bytes| Arc::new(Semaphore::new(bytes));
+        let unlimited = planted_bugs::has_no_flow_control().then_some(Semaphore::MAX_PERMITS);
+        let pool = |bytes| Arc::new(Semaphore::new(unlimited.unwrap_or(bytes)));
         Self {
             reads: [SMALL_CREDIT, READ_CREDIT].map(pool),
             writes: [SMALL_CREDIT, WRITE_CREDIT].map(pool),
