@@ -177,7 +177,7 @@ struct Submission {
     trace: Option<Context>,
     outcome: oneshot::Sender<Result<DeviceReply, AttemptError>>,
     /// Set once flow control has admitted the request.
-    _slot: Option<window::Slot>,
+    slot: Option<window::Slot>,
 }
 
 impl Submission {
@@ -229,7 +229,7 @@ impl Link {
     async fn attempt(&self, request: Request, trace: Option<Context>) -> Result<DeviceReply, AttemptError> {
         let (outcome, answered) = oneshot::channel();
         let gone = || AttemptError::Unreachable("the connection to the device is closed".to_owned());
-        self.submissions.send(Submission { request, trace, outcome, _slot: None }).await.map_err(|_closed| gone())?;
+        self.submissions.send(Submission { request, trace, outcome, slot: None }).await.map_err(|_closed| gone())?;
         // If the link's task ends, it drops its requests, and it is unknown whether this one was sent.
         answered.await.unwrap_or(Err(AttemptError::ConnectionLost))
     }

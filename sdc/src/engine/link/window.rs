@@ -1,8 +1,8 @@
 //! Flow control on the connection to one device. A deep queue waits here, where it delays only its own volume, and not
 //! in the socket, the server or the disks, where it would delay every request.
 //!
-//! Reads and writes have separate windows, so that stalled writes do not block reads. Of the volumes that wait, the one
-//! with the fewest bytes in flight goes first.
+//! Reads and writes have separate windows, so that reads do not wait here for stalled writes. Of the volumes that wait,
+//! the one with the fewest bytes in flight goes first.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -57,10 +57,17 @@ pub(super) struct Slot {
     flow: Arc<InFlight>,
 }
 
+impl Slot {
+    /// Frees the request's part of the link's window, but not that of its volume.
+    pub(super) fn release_shared(&mut self) {
+        self.flow.total.fetch_sub(std::mem::take(&mut self.shared), Relaxed);
+    }
+}
+
 impl Drop for Slot {
     fn drop(&mut self) {
         self.flow.own.fetch_sub(self.bytes, Relaxed);
-        self.flow.total.fetch_sub(self.shared, Relaxed);
+        self.release_shared();
     }
 }
 
@@ -133,7 +140,7 @@ impl Window {
         let flow = Arc::clone(self.in_flight.entry(flow).or_insert_with(new));
         flow.own.fetch_add(bytes, Relaxed);
         total.fetch_add(shared, Relaxed);
-        Submission { _slot: Some(Slot { bytes, shared, flow }), ..submission }
+        Submission { slot: Some(Slot { bytes, shared, flow }), ..submission }
     }
 }
 

@@ -444,6 +444,8 @@ impl LinkState {
                 (_, Ok(_)) => false,
             };
             submission.complete(if fits { outcome } else { Err(AttemptError::BadReply("wrong message type")) });
+        } else {
+            self.progress.on_late_reply(header.request_id, now);
         }
         Ok(())
     }

@@ -21,7 +21,7 @@ fn request(auth: Arc<VolumeAuth>, operation: Operation, length: u32) -> Request 
 
 fn submit(link: &mut LinkState, request: Request) -> Reply {
     let (outcome, reply) = tokio::sync::oneshot::channel();
-    link.submit(Submission { request, trace: None, outcome, _slot: None }, Instant::now());
+    link.submit(Submission { request, trace: None, outcome, slot: None }, Instant::now());
     link.start_queued(Instant::now());
     reply
 }
@@ -107,6 +107,35 @@ async fn requests_time_out_only_when_the_device_stops_answering() {
     link.tick(Instant::now()).unwrap();
     let errors = replies[10..].iter_mut().map(|reply| reply.try_recv().unwrap().unwrap_err());
     assert_eq!(errors.filter(AttemptError::may_have_run).count(), WINDOW, "the queued ones fail as never sent");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_session_may_wait_while_the_device_answers_abandoned_requests() {
+    let (mut link, tokens) = link_with(1);
+    let _abandoned = read_chunks(&mut link, &tokens, 1, WINDOW);
+    let ids: Vec<_> = link.sent.keys().copied().collect();
+    tokio::time::advance(TIMEOUT).await;
+    link.tick(Instant::now()).unwrap();
+    let _retry = read_chunks(&mut link, &tokens, 1, 1);
+    for id in ids {
+        tokio::time::advance(TIMEOUT / 2).await;
+        link.tick(Instant::now()).unwrap();
+        receive(&mut link, FrameKind::ReadReply, id, &ReadReply { hole: true, checksums: Checksums::Bytes(0) });
+    }
+    assert!(matches!(link.tick(Instant::now() + TIMEOUT), Err(ConnectionFault::OpenTimeout)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn stalled_volumes_leave_the_link_to_others() {
+    let (mut link, tokens) = link_with(3);
+    let _replies = [1, 2, 3].map(|volume| read_chunks(&mut link, &tokens, volume, 10));
+    let is_sending =
+        |link: &LinkState| link.sent.values().any(|sent| sent.submission.request.auth.volume() == VolumeId(3));
+    assert!(!is_sending(&link));
+    tokio::time::advance(TIMEOUT / 4).await;
+    link.tick(Instant::now()).unwrap();
+    link.start_queued(Instant::now());
+    assert!(is_sending(&link));
 }
 
 #[tokio::test(start_paused = true)]

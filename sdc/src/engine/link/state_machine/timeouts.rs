@@ -7,6 +7,7 @@ use pflex_proto::ids::VolumeId;
 use tokio::time::Instant;
 
 use super::{AttemptError, ConnectionFault, LinkState};
+use crate::engine::link::window::Slot;
 
 /// A request without a reply for this long is reported as stalled. Shorter than the request timeout.
 const OVERDUE_AFTER: Duration = Duration::from_secs(1);
@@ -18,6 +19,15 @@ pub(super) struct Progress {
     oldest: Option<u64>,
     /// When that request was last found to have ended.
     advanced_at: Option<Instant>,
+}
+
+impl Progress {
+    /// Records a reply to a request that was given up. Later requests still wait behind those.
+    pub(super) fn on_late_reply(&mut self, request_id: u64, now: Instant) {
+        if self.oldest.is_some_and(|oldest| request_id < oldest) {
+            self.advanced_at = Some(now);
+        }
+    }
 }
 
 impl LinkState {
@@ -45,7 +55,11 @@ impl LinkState {
             self.progress.advanced_at = Some(now);
         }
         let advanced_at = self.progress.advanced_at;
-        let late = |at: Instant| now.duration_since(at.max(advanced_at.unwrap_or(at))) >= self.request_timeout;
+        let stalled_for = |at: Instant| now.duration_since(at.max(advanced_at.unwrap_or(at)));
+        // The device may be holding these for a snapshot or a move, which must not stop other volumes.
+        let stalled = self.sent.values_mut().filter(|sent| stalled_for(sent.at) >= OVERDUE_AFTER);
+        stalled.filter_map(|sent| sent.submission.slot.as_mut()).for_each(Slot::release_shared);
+        let late = |at| stalled_for(at) >= self.request_timeout;
         if self.sessions.values().filter_map(|session| session.opening.as_ref()).any(|opening| late(opening.at)) {
             return Err(ConnectionFault::OpenTimeout);
         }
