@@ -335,6 +335,7 @@ impl Store {
             space,
             packed,
             moving: 0,
+            last_moved: None,
             ring: Ring::new(&superblock.geometry, tail, head),
             dirty,
             dirty_watermarks: BTreeSet::new(),

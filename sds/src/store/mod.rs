@@ -141,6 +141,8 @@ pub struct Store {
     packed: layers::slot_allocator::SlotAllocator,
     /// Number of blocks that compaction is reading in order to relocate them.
     moving: usize,
+    /// The last change that relocated a block.
+    last_moved: Option<Ticket>,
     ring: Ring,
     dirty: DirtyIndex,
     /// PGs whose latest commit watermark is only in memory.

@@ -70,7 +70,8 @@ impl Store {
 
     /// Returns whether the disk has kept up with the blocks of earlier compaction steps.
     pub fn is_ready_to_compact(&self) -> bool {
-        self.moving == 0 && self.pipeline.stats().pending_changes <= MAX_MOVING as u64 && !self.is_reading_ahead()
+        let has_few_changes = self.pipeline.stats().pending_changes <= MAX_MOVING as u64;
+        self.moving == 0 && !self.is_reading_ahead() && (has_few_changes || self.oldest_pending() > self.last_moved)
     }
 
     /// Runs one compaction step over the chunk stacks after `after`, costing about as much as a scan of `limit` full
@@ -163,10 +164,10 @@ impl Store {
             slots: vec![slot],
             ..UpperChanges::default()
         }));
-        if self.submit(record, Lane::Replication).is_err() {
-            // The block cannot be moved because the PG is being dropped or the device is out of service, so free its
-            // new slot.
-            self.free_slots(vec![slot]);
+        match self.submit(record, Lane::Replication) {
+            Ok(ticket) => self.last_moved = Some(ticket),
+            // The PG is being dropped, or the device is out of service.
+            Err(_) => self.free_slots(vec![slot]),
         }
     }
 }

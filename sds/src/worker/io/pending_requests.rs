@@ -15,6 +15,8 @@ use crate::{
 
 /// Bounds the writes of stalled PGs, whose credit has lapsed. Well above what the credit allows.
 const MAX_WRITTEN_BYTES: u64 = 24 << 20;
+/// The same for a PG's only write, so that stalled PGs do not stop the others.
+const MAX_WRITTEN_BYTES_FOR_IDLE_PG: u64 = 48 << 20;
 
 /// Whether a pending client request is a read, a write, a FLUSH or a query.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -101,12 +103,11 @@ impl PendingRequests {
         }
     }
 
-    /// Counts a write's data as in flight, unless there is too much. Each PG may always have one write, so that stalled
-    /// PGs do not stop the others.
+    /// Counts a write's data as in flight, unless there is too much.
     pub(crate) fn admit_write(&mut self, id: RequestId, pg: PgId, bytes: u32) -> bool {
         let is_writing = |other: &PendingRequest| other.pg == pg && other.written_bytes > 0;
         let is_full = self.written_bytes >= MAX_WRITTEN_BYTES && !planted_bugs::has_no_flow_control();
-        if is_full && self.open.values().any(is_writing) {
+        if is_full && (self.written_bytes >= MAX_WRITTEN_BYTES_FOR_IDLE_PG || self.open.values().any(is_writing)) {
             return false;
         }
         if let Some(request) = self.open.get_mut(&id) {
@@ -234,6 +235,8 @@ mod tests {
         assert!(write(&mut pending, 1).is_some());
         stalled[..2].iter().for_each(|id| _ = pending.remove(*id));
         assert!(write(&mut pending, 0).is_some());
+        (2..200).for_each(|index| _ = write(&mut pending, index));
+        assert_eq!(pending.written_bytes, MAX_WRITTEN_BYTES_FOR_IDLE_PG);
     }
 
     #[test]

@@ -14,7 +14,7 @@ use pflex_common::{
 };
 use pflex_proto::{
     codec::{Reader, Wire},
-    data::IoHeader,
+    data::{IoHeader, WriteKind, WriteRequest},
     frame::{FrameKind, MAX_PAYLOAD, TraceBytes},
 };
 use tokio::{
@@ -39,6 +39,10 @@ pub(crate) fn copied_if_small(payload: &Bytes) -> Bytes {
 
 /// Returns the header of a client request about a single chunk, without authenticating it.
 pub(crate) fn io_header(frame: &Frame) -> Option<IoHeader> {
+    peek(frame)
+}
+
+fn peek<T: Wire>(frame: &Frame) -> Option<T> {
     use FrameKind as K;
     let mut body = Reader::new(&frame.body);
     let kind = frame.header.kind;
@@ -49,6 +53,18 @@ pub(crate) fn io_header(frame: &Frame) -> Option<IoHeader> {
         return None;
     }
     body.get().ok()
+}
+
+/// Returns the data that a request moves although its frame has none.
+fn implied_traffic(frame: &Frame) -> Option<(Traffic, u32)> {
+    match frame.header.kind {
+        FrameKind::Read | FrameKind::ReadWithToken => Some((Traffic::Read, io_header(frame)?.length)),
+        FrameKind::Write | FrameKind::WriteWithToken if frame.payload.is_empty() => {
+            let write: WriteRequest = peek(frame)?;
+            (write.kind == WriteKind::ZeroNoHole).then_some((Traffic::Write, write.io.length))
+        }
+        _ => None,
+    }
 }
 
 /// A message from a connection's reader task to the event loop.
@@ -218,10 +234,8 @@ async fn receive(
                 outgoing.take_credit(header.request_id, payloads, header.payload_len).await;
             }
             let Some(frame) = read_until(&mut reader, shared, FrameReader::buffered).await? else { break };
-            if matches!(header.kind, FrameKind::Read | FrameKind::ReadWithToken)
-                && let Some(io) = io_header(&frame)
-            {
-                outgoing.take_credit(header.request_id, Traffic::Read, io.length.min(MAX_PAYLOAD)).await;
+            if let Some((traffic, bytes)) = implied_traffic(&frame) {
+                outgoing.take_credit(header.request_id, traffic, bytes.min(MAX_PAYLOAD)).await;
             }
             if inbox.send(Incoming::Frame(id, frame)).await.is_err() {
                 break;

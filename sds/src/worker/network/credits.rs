@@ -4,7 +4,7 @@
 //! A client's write holds its credit until it is answered, so the slowest replica limits what is ordered, sent and
 //! resent. A replica's data holds it only until the local disk has caught up.
 //!
-//! **Invariant:** credit for replicas' data never waits for another server or for a client (safety rule S24).
+//! **Invariant:** credit for replicas' data never waits for another server's disk or for a client (safety rule S24).
 
 use std::{cell::RefCell, sync::Arc};
 
@@ -24,6 +24,8 @@ pub(crate) const WRITE_CREDIT: usize = 8 << 20;
 const READ_CREDIT: usize = 24 << 20;
 /// Credit lapses after this many ticks (2 s), so that a frozen client or a stalled PG does not block the others.
 const LAPSE_TICKS: u8 = 40;
+/// The same for a replica's frame that has not arrived whole (0.2 s): its server may be frozen, or behind a slow link.
+const REPLICA_LAPSE_TICKS: u8 = 4;
 
 /// What credit is taken for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -97,6 +99,6 @@ impl Credit {
     /// Counts a tick. Returns `false` once the credit has lapsed.
     pub(super) const fn tick(&mut self) -> bool {
         self.ticks += 1;
-        self.ticks < LAPSE_TICKS
+        self.ticks < if matches!(self.traffic, Traffic::Replica) { REPLICA_LAPSE_TICKS } else { LAPSE_TICKS }
     }
 }

@@ -2,7 +2,11 @@
 
 use bytes::{Bytes, BytesMut};
 use pflex_common::{frame_io::FrameQueue, net::data_connection::DetachedStream};
-use pflex_proto::{data::PROTOCOL_VERSION, frame::FrameKind};
+use pflex_proto::{
+    codec::Reader,
+    data::{Checksums, IoHeader, PROTOCOL_VERSION, WriteKind, WriteRequest},
+    frame::FrameKind,
+};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::{
@@ -14,14 +18,21 @@ use crate::io_authorization::ConnectionId;
 
 const MIB: usize = 1 << 20;
 
-/// Connects a client that sends `count` writes without waiting for replies.
+/// Connects a client that sends `count` writes without waiting for replies. Every other one writes zeros, without data.
 async fn writer(connections: &mut Connections, count: u64, bytes: usize) -> ConnectionId {
     let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
     let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
     let server = DetachedStream::from(listener.accept().await.unwrap().0.into_std().unwrap()).attach().unwrap();
     tokio::task::spawn_local(async move {
         let (mut queue, data) = (FrameQueue::default(), Bytes::from(vec![1; bytes]));
-        (1..=count).for_each(|id| queue.push(FrameKind::Write, id, &0_u8, data.clone()));
+        let io = IoHeader { length: bytes as u32, ..Reader::new(&[0; 128]).get().unwrap() };
+        for id in 1..=count {
+            let (kind, data) =
+                if id % 2 == 0 { (WriteKind::ZeroNoHole, Bytes::new()) } else { (WriteKind::Data, data.clone()) };
+            let (operation, low_water) = Default::default();
+            let write = WriteRequest { io, operation, low_water, kind, fua: false, checksums: Checksums::Bytes(0) };
+            queue.push(FrameKind::Write, id, &write, data);
+        }
         queue.send_all(&mut client).await.unwrap();
         std::future::pending::<()>().await;
     });

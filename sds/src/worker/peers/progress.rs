@@ -42,6 +42,8 @@ pub(crate) struct ProgressReports {
 struct LinkReports {
     peer: LinkProgress,
     is_peer_working: bool,
+    /// Input has arrived since the event loop stopped taking frames.
+    is_in_inbox: bool,
     /// When input last arrived, or waited for this device.
     heard_at: Time,
     /// The peer's `sent_at` values, each with the newest change that preceded it here.
@@ -55,14 +57,14 @@ impl ProgressReports {
     }
 
     /// Sends the reports that are due, and returns the peers' progress. `is_held` tells whether received frames of a
-    /// link wait in the event loop.
+    /// link wait in the event loop, and `is_inbox_blocked` whether it takes no more from any link.
     pub(crate) fn tick(
         &mut self,
         now: Time,
         store: &Store,
         links: &Links,
         connections: &mut Connections,
-        is_held: impl Fn(ConnectionId) -> bool,
+        (is_held, is_inbox_blocked): (impl Fn(ConnectionId) -> bool, bool),
     ) -> PeerProgress {
         let was_paused = now.since(std::mem::replace(&mut self.ticked_at, now)) > SILENCE;
         let oldest = store.oldest_pending();
@@ -76,7 +78,9 @@ impl ProgressReports {
         for (member, id) in links.replication_links() {
             let Some(tasks) = connections.get(id).map(|connection| &connection.outgoing) else { continue };
             let link = self.links.entry(id).or_default();
-            link.observe(now, tasks.take_received(), was_paused || tasks.is_throttled() || is_held(id));
+            let has_received = tasks.take_received();
+            link.is_in_inbox = is_inbox_blocked && (link.is_in_inbox || has_received);
+            link.observe(now, has_received, was_paused || tasks.is_throttled() || is_held(id) || link.is_in_inbox);
             progress.0.insert(member, link.peer);
             if is_due {
                 connections.notify(id, FrameKind::Progress, &link.report(now, oldest, is_disk_working));
