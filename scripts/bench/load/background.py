@@ -50,9 +50,17 @@ def restore(bed: Testbed, run: int) -> Command:
     return ("backup", "restore", "latest", "--as", f"data=copy{run}")
 
 
+def replication(bed: Testbed, run: int) -> Command:
+    if run == 0:
+        bed.pair()
+    else:
+        bed.pflex("replication", "delete", f"sync{run - 1}", "--yes")
+    return ("replication", "create", f"sync{run}", f"data=copy{run}")
+
+
 # Each prepares its nth run, and returns the command to time.
 JOBS: dict[str, Callable[[Testbed, int], Command]] = {
-    job.__name__: job for job in (rebuild, move, scrub, backup, restore)
+    job.__name__: job for job in (rebuild, move, scrub, backup, restore, replication)
 }
 
 
@@ -76,9 +84,11 @@ def measure(bed: Testbed, job: str, mebibytes: int, seconds: int) -> None:
     light = (*SMALL, f"--rate_iops={alone(*SMALL) * LIGHT_SHARE / 2:.0f}")
     loads = {f"4 KiB IO at {LIGHT_SHARE:.0%}": light, "4 KiB IO at depth 32": SMALL, "1 MiB writes at depth 16": LARGE}
     for run, (name, options) in enumerate(loads.items(), 1):
-        usual = alone(*options)
         command = JOBS[job](bed, run)
+        before = alone(*options)
         with bed.load("application", *options, f"--ramp_time={LEAD_SECONDS}") as during:
             time.sleep(LEAD_SECONDS)
             took = timed(command)
+        # A rebuild adds replicas, and so changes the cost of a write.
+        usual = (before + alone(*options)) / 2
         row(name, f"{mebibytes / took:.0f}", f"{idle / took:.2f}", f"{during.iops / usual:.2f}")

@@ -42,13 +42,24 @@ class Testbed:
     def __init__(self, binary: Path, directory: Path) -> None:
         self.directory = directory
         self._cluster = directory / "cluster"
+        self._standby = directory / "standby"
         self._program = ("env", "-u", "PFLEX_MDM", f"XDG_CONFIG_HOME={directory}/config", binary)
 
     def up(self, *options: object) -> None:
         self.pflex("up", "--dir", self._cluster, "--port-offset", PORT_OFFSET, "--no-mgmt", *options)
 
+    def pair(self) -> None:
+        """Starts a small second cluster as a peer."""
+        standby = (*self._program[:-1], f"XDG_CONFIG_HOME={self._standby}-config", self._program[-1])
+        size = ("--mdm", 1, "--sds", 1, "--device-size", "16GiB", "--no-mgmt")
+        run(*standby, "up", "--dir", self._standby, "--port-offset", PORT_OFFSET + 1000, *size)
+        token = self.directory / "token"
+        token.write_text(run(*standby, "peer", "invite", "primary", "-oname"))
+        self.pflex("peer", "add", "standby", "--token-file", token, "--wait")
+
     def down(self) -> None:
-        attempt(*self._program, "down", "--dir", self._cluster)
+        for cluster in (self._cluster, self._standby):
+            attempt(*self._program, "down", "--dir", cluster)
 
     def limit_memory(self, mebibytes: int) -> None:
         self.down()
