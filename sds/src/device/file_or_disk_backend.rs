@@ -23,7 +23,7 @@ use std::{
 use bytes::{Bytes, BytesMut};
 use rustix::{
     buffer::spare_capacity,
-    fs::{Advice, FallocateFlags, FlockOperation, fadvise, fallocate, flock},
+    fs::{Advice, FallocateFlags, FlockOperation, OFlags, fadvise, fallocate, fcntl_getfl, fcntl_setfl, flock},
     io::{Errno, ReadWriteFlags, pread, preadv2, pwritev, retry_on_intr},
 };
 
@@ -209,6 +209,7 @@ struct Files {
 impl Files {
     fn open(config: &FileConfig) -> io::Result<Self> {
         let mut data = OpenOptions::new().read(true).write(true).open(&config.path)?;
+        keep_access_time(&data);
         let (durable_data, data_direct) = open_durable(&config.path)?;
         let is_block = data.metadata()?.file_type().is_block_device();
         let disk = is_block.then(|| ClaimedDisk::claim(&config.path)).transpose()?;
@@ -225,6 +226,7 @@ impl Files {
         let (mut front, mut durable_front, mut front_bytes, mut direct) = (None, None, 0, data_direct);
         if let Some(path) = &config.journal_path {
             let mut file = OpenOptions::new().read(true).write(true).open(path)?;
+            keep_access_time(&file);
             lock(&file)?;
             front_bytes = file.seek(SeekFrom::End(0))?;
             let (durable, front_direct) = open_durable(path)?;
@@ -375,6 +377,14 @@ fn lock(file: &File) -> io::Result<()> {
     flock(file, FlockOperation::NonBlockingLockExclusive).map_err(io::Error::from)
 }
 
+/// Stops reads from updating the access time. That update waits for the file system's journal even in a non-blocking
+/// read, and a data thread that waits looks frozen to its peers. Only the file's owner may do this.
+pub(super) fn keep_access_time(file: &File) {
+    if let Err(error) = fcntl_getfl(file).and_then(|flags| fcntl_setfl(file, flags | OFlags::NOATIME)) {
+        tracing::debug!(%error, "reads of a device update its access time");
+    }
+}
+
 /// Opens a descriptor whose writes are durable on return. Also returns whether it uses direct IO.
 fn open_durable(path: &Path) -> io::Result<(File, bool)> {
     let open = |flags| OpenOptions::new().write(true).custom_flags(flags).open(path);
@@ -455,7 +465,21 @@ mod tests {
         let path = directory.path().join("device");
         std::fs::write(&path, [0; 4096]).unwrap();
         let (file, _) = open_durable(&path).unwrap();
-        let flags = rustix::fs::fcntl_getfl(&file).unwrap().bits().cast_signed();
+        let flags = fcntl_getfl(&file).unwrap().bits().cast_signed();
         assert_eq!(flags & libc::O_SYNC, libc::O_DSYNC);
+    }
+
+    #[test]
+    fn reads_do_not_update_the_access_time() {
+        const MIB: u64 = 1 << 20;
+        let directory = tempfile::tempdir().unwrap();
+        let config = FileConfig::default_layout(&directory.path().join("device"));
+        let device = FileDevice::create(&config, MIB, 8 * MIB, false).unwrap();
+        let file = File::open(&config.path).unwrap();
+        file.set_times(std::fs::FileTimes::new().set_accessed(std::time::UNIX_EPOCH)).unwrap();
+        for length in [MIB as usize, 4096] {
+            crate::device::run(&device, Op::Read { offset: MIB, length }).unwrap();
+        }
+        assert_eq!(file.metadata().unwrap().accessed().unwrap(), std::time::UNIX_EPOCH);
     }
 }

@@ -22,7 +22,7 @@ use rustix::{
     io::{Errno, ReadWriteFlags, pread, preadv2, retry_on_intr},
 };
 
-use super::{ALIGNMENT, AlignedBuffer, huge_page::with_huge_page, total_len};
+use super::{ALIGNMENT, AlignedBuffer, file_or_disk_backend::keep_access_time, huge_page::with_huge_page, total_len};
 
 /// Minimum size for direct IO. Each operation blocks a thread, so smaller ones would leave a high-latency disk idle.
 const MIN_DIRECT_BYTES: u64 = 256 << 10;
@@ -50,6 +50,7 @@ impl DirectIo {
             Err(error) => return Err(error),
         };
         let probe = File::open(path)?;
+        file.iter().chain([&probe]).for_each(keep_access_time);
         // Turn off readahead. Ignore a failure: more reads then go through the page cache.
         let _ = fadvise(&probe, 0, None, Advice::Random);
         Ok(Self { file, probe, locks: [const { RwLock::new(()) }; LOCKS] })
