@@ -70,4 +70,4 @@ def soak(bed: Testbed, seconds: int) -> None:
     verified = ("--verify=crc32c", "--verify_fatal=1", "--verify_state_save=0")
     with unharmed(bed), bed.load("neighbour", *NEIGHBOUR, *verified, "--verify_backlog=64"):
         result = bed.fio("deep", "--rw=write", "--bs=1m", *verified, "--verify_backlog=128", *shape(8, 64, seconds))
-        print(f"\n{result.iops:.0f} MiB/s written and verified; the longest request took {result.longest:,.0f} ms")
+        print(f"\n{result.iops:.0f} MiB/s written and read back; the longest request took {result.longest:,.0f} ms")

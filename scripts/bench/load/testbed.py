@@ -132,7 +132,8 @@ class Testbed:
         require(job["error"] == 0, f"fio failed with error {job['error']}")
         sides = [job[side] for side in ("read", "write") if job[side]["total_ios"]]
         # fio's own figure counts submissions, and so misses the requests that were queued during the ramp.
-        result.iops = sum(side["lat_ns"]["N"] * 1000 / side["runtime"] for side in sides)
+        milliseconds = max(1, *(side["runtime"] for side in sides))
+        result.iops = sum(side["lat_ns"]["N"] for side in sides) * 1000 / milliseconds
         result.p99 = max(side["clat_ns"]["percentile"]["99.000000"] for side in sides) / 1e6
         result.longest = max(side["lat_ns"]["max"] for side in sides) / 1e6
 
