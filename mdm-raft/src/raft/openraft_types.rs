@@ -129,3 +129,8 @@ pub type SnapshotMeta = openraft::alias::SnapshotMetaOf<TypeConfig>;
 pub fn log_id(term: u64, index: u64) -> LogId {
     LogId::new(CommittedLeaderId::new(term), index)
 }
+
+/// Returns the first index that `entries` skip, if they should run without a gap from `start`.
+pub(super) fn first_hole(start: u64, entries: &[Entry]) -> Option<u64> {
+    (start..=u64::MAX).zip(entries).find(|(index, entry)| entry.log_id.index != *index).map(|(index, _)| index)
+}

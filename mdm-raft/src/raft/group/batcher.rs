@@ -54,7 +54,7 @@ async fn run(raft: Raft<TypeConfig, StateStore>, mut queue: mpsc::Receiver<Queue
         }
         let others = std::iter::from_fn(|| queue.try_recv().ok());
         let (proposals, callers): (Vec<_>, Vec<_>) = std::iter::once(first).chain(others).take(MAX_PROPOSALS).unzip();
-        let Ok(mut results) = raft.client_write_many(proposals).await else { return };
+        let Ok(mut results) = raft.client_write_many(proposals, Default::default()).await else { return };
         round = Some(tokio::spawn(async move {
             for caller in callers {
                 let Some(Ok(result)) = results.next().await else { return };

@@ -103,15 +103,12 @@ impl GroupConfig {
             snapshot_policy: SnapshotPolicy::LogsSinceLast(self.snapshot_after),
             max_in_snapshot_log_to_keep: kept,
             purge_batch_size: (kept / 4).max(1),
-            // The lag at which a follower gets a Raft snapshot in place of log entries. It must exceed the snapshot
-            // interval, or the follower would still lag too far after installing one.
-            replication_lag_threshold: self.snapshot_after * 2,
             api_channel_size: Some(API_QUEUE),
             // A follower's host may be rolled back to an earlier disk image while the leader runs. The leader then
             // resends the Raft log.
             allow_log_reversion: Some(true),
             // Retry delays for an unreachable Raft peer: short for a quick catch-up, longer if it stays down.
-            backoff: "50ms ..500ms".into(),
+            backoff: Some("50ms ..500ms".into()),
             ..openraft::Config::default()
         };
         config.validate()

@@ -34,8 +34,7 @@ use crate::raft::{
 
 /// One Raft thread suffices: the flush thread does the disk waits, and long work uses `block_in_place`
 /// (`state_store::state_machine`). With two threads, the steps of a write wake each other across threads, which costs
-/// 50 % more context switches and a sixth more CPU for a single write. `network::append_stream` relies on there being
-/// one thread.
+/// 50 % more context switches and a sixth more CPU for a single write.
 const RAFT_THREADS: usize = 1;
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
 /// openraft has at most one append, one vote and one leadership transfer in flight per peer.

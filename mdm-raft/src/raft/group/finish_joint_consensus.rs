@@ -1,6 +1,6 @@
 //! Completes voter changes that were abandoned in joint consensus.
 //!
-//! openraft changes voters with two log entries, and the call that proposed the first also proposes the second. If the
+//! openraft swaps voters with two log entries, and the call that proposed the first also proposes the second. If the
 //! leader dies in between, or the call times out, the Raft group stays in joint consensus. It still works, but needs a
 //! majority of both voter sets and so tolerates fewer failures than expected. Each leader detects this and moves on to
 //! the new set; rolling back would undo a change that its caller may already rely on.

@@ -36,7 +36,7 @@ pub enum MembershipError {
         /// The highest Raft term seen by the MDM that refused the membership change as a non-leader.
         term: u64,
     },
-    /// An earlier membership change, possibly of an earlier leader, is not committed yet; retry shortly.
+    /// An earlier membership change, or a new leader's first entry, is not committed yet; retry shortly.
     #[error("an earlier MDM membership change is not committed yet; retry later")]
     Busy,
     /// The Raft membership change is invalid, at least in the current state.
@@ -275,9 +275,9 @@ impl Group {
                 let (leader, term) = self.redirect_target(forward);
                 MembershipError::NotLeader { leader, term }
             }
-            RaftError::APIError(ClientWriteError::ChangeMembershipError(ChangeMembershipError::InProgress(_))) => {
-                MembershipError::Busy
-            }
+            RaftError::APIError(ClientWriteError::ChangeMembershipError(
+                ChangeMembershipError::InProgress(_) | ChangeMembershipError::UncommittedLeaderLog(_),
+            )) => MembershipError::Busy,
             RaftError::APIError(ClientWriteError::ChangeMembershipError(refused)) => {
                 MembershipError::Refused { reason: refused.to_string() }
             }

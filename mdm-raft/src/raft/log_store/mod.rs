@@ -10,7 +10,7 @@
 //! Invariants:
 //! - what is on disk is a prefix of what was written: votes, entries, truncations share one write-ahead log;
 //! - a database that lacks something that was synced is refused ([`SyncMark`]);
-//! - the entries from `purged + 1` to the last have no gap, checked at open and at every read;
+//! - the entries from `purged + 1` to the last have no gap, checked at open and at every append and read;
 //! - after a failed sync nothing is written or acknowledged.
 
 mod entry_cache;

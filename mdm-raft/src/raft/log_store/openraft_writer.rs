@@ -15,7 +15,7 @@ use super::{
     open::{COMMITTED, PURGED, VOTE},
 };
 use crate::raft::{
-    openraft_types::{Entry, LogId, TypeConfig, Vote},
+    openraft_types::{Entry, LogId, TypeConfig, Vote, first_hole},
     record_codec,
     store_error::StoreError,
 };
@@ -64,6 +64,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I::IntoIter: Send,
     {
         let entries: Vec<Entry> = entries.into_iter().collect();
+        let first = entries.first().map_or(0, |entry| entry.log_id.index);
+        let start = self.0.cached().last.map_or(first, |last| first.min(last.index + 1));
+        if let Some(index) = first_hole(start, &entries) {
+            return Err(io::Error::other(format!("an append would leave a hole at entry {index} of the Raft log")));
+        }
         let mut batch = WriteBatch::default();
         {
             let log = self.0.column(LOG);

@@ -6,12 +6,6 @@
 //!
 //! After each commit openraft creates a commit *notice*: a request without entries. A notice is delayed briefly, so
 //! that the next request, which carries the same commit index, can replace it.
-//!
-//! **Invariant:** openraft never gets a response that it would attribute to a later request. It matches responses to
-//! requests by log id, and a notice has the same last log id as the request before it. openraft would take the older
-//! response as proof that the peer still followed this leader when the notice was created, and a deposed leader could
-//! then confirm a linearizable read. So such a response is withheld until the next one arrives. Requests and responses
-//! are handled on one thread, so no notice can be created between this check and openraft's use of the response.
 
 use std::{
     collections::VecDeque,
@@ -23,7 +17,7 @@ use futures::{Stream, StreamExt as _, stream};
 use openraft::{
     RPCTypes,
     base::BoxStream,
-    raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult},
+    raft::{AppendEntriesRequest, AppendError},
 };
 use tokio::{
     sync::Semaphore,
@@ -38,10 +32,7 @@ use super::{
 };
 use crate::{
     pb::pflex::mdm::raft::v1 as pb,
-    raft::{
-        openraft_types::{LogId, TypeConfig},
-        record_codec,
-    },
+    raft::{openraft_types::TypeConfig, record_codec},
 };
 
 /// Maximum requests in flight: one at the peer's disk, one in transit, one being batched, and a commit notice.
@@ -52,18 +43,11 @@ const CHECKS_PER_DEADLINE: u32 = 4;
 /// index instead. Followers apply the last write of a burst that much later.
 const NOTICE_WAIT: Duration = Duration::from_millis(1);
 
-type AppendResult = RpcResult<StreamAppendResult<TypeConfig>>;
-
-/// A Raft append request in flight, counted from when it was taken from openraft.
-struct Sent {
-    at: Instant,
-    /// The request is a commit notice (an append that only carries the commit index), or replaces one.
-    has_notice: bool,
-}
+type AppendResult = RpcResult<openraft::raft::AppendResult<TypeConfig>>;
 
 /// The window of Raft append requests that the peer has not answered yet, oldest first.
 struct InFlight {
-    sent: Mutex<VecDeque<Sent>>,
+    sent: Mutex<VecDeque<Instant>>,
     slots: Semaphore,
     /// Cancelled when the response stream is dropped. HTTP/2 would keep the request stream running, and openraft starts
     /// a new stream only after this one has released the log reader.
@@ -86,12 +70,8 @@ impl InFlight {
         }
     }
 
-    fn sent(&self, has_notice: bool) {
-        self.queue().push_back(Sent { at: Instant::now(), has_notice });
-    }
-
-    fn next_has_notice(&self) -> bool {
-        self.queue().front().is_some_and(|sent| sent.has_notice)
+    fn sent(&self) {
+        self.queue().push_back(Instant::now());
     }
 
     fn answered(&self) {
@@ -102,10 +82,10 @@ impl InFlight {
 
     /// Returns the age of the oldest Raft append request that the peer has not answered.
     fn oldest(&self) -> Option<Duration> {
-        self.queue().front().map(|sent| sent.at.elapsed())
+        self.queue().front().map(Instant::elapsed)
     }
 
-    fn queue(&self) -> MutexGuard<'_, VecDeque<Sent>> {
+    fn queue(&self) -> MutexGuard<'_, VecDeque<Instant>> {
         self.sent.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -127,8 +107,7 @@ where
     let replies = peer.call(RPCTypes::AppendEntries, deadline, call).await?;
     let mut timeout_checks = tokio::time::interval(deadline / CHECKS_PER_DEADLINE);
     timeout_checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let answers =
-        Responses { peer, replies, in_flight, timeout_checks, deadline, withheld: None, _close_on_drop: close_guard };
+    let answers = Responses { peer, replies, in_flight, timeout_checks, deadline, _close_on_drop: close_guard };
     Ok(Box::pin(stream::unfold(Some(answers), |answers| async move {
         let mut answers = answers?;
         let answer = answers.next().await?;
@@ -153,10 +132,9 @@ where
             let next = async {
                 in_flight.acquire_slot().await;
                 let rpc = input.next().await?;
-                in_flight.sent(rpc.entries.is_empty());
-                // Do not delay the first request, which is a heartbeat or probe, nor a commit notice that follows
-                // uncommitted entries, whose response is withheld until the notice is answered.
-                let may_wait = rpc.entries.is_empty() && ends.is_none() && rpc.leader_commit >= rpc.prev_log_id;
+                in_flight.sent();
+                // Do not delay the first request, which is a heartbeat or probe.
+                let may_wait = rpc.entries.is_empty() && ends.is_none();
                 if may_wait && let Ok(Some(later)) = tokio::time::timeout(NOTICE_WAIT, input.next()).await {
                     return Some(later);
                 }
@@ -189,32 +167,11 @@ struct Responses<'a> {
     in_flight: Arc<InFlight>,
     timeout_checks: Interval,
     deadline: Duration,
-    /// A log id that the peer has acknowledged and that was not passed to openraft yet.
-    withheld: Option<LogId>,
     _close_on_drop: DropGuard,
 }
 
 impl Responses<'_> {
-    /// Returns the next response that is safe to pass to openraft; see the module's invariant.
     async fn next(&mut self) -> Option<AppendResult> {
-        loop {
-            let answer = self.receive().await?;
-            let earlier = self.withheld.take();
-            match answer {
-                Ok(Ok(matched)) if self.in_flight.next_has_notice() => {
-                    self.withheld = matched;
-                    // Release the previously withheld acknowledgement, or a peer whose responses are always withheld
-                    // would never appear to advance.
-                    if earlier.is_some() && earlier < matched {
-                        return Some(Ok(Ok(earlier)));
-                    }
-                }
-                answer => return Some(answer),
-            }
-        }
-    }
-
-    async fn receive(&mut self) -> Option<AppendResult> {
         loop {
             tokio::select! {
                 biased;
@@ -247,8 +204,8 @@ impl Responses<'_> {
                 Ok(Some(id))
             }
             Reply::Empty(pb::Blank {}) => Ok(None),
-            Reply::Conflict(at) => Err(StreamAppendError::Conflict(record_codec::log_id_from_pb(at))),
-            Reply::HigherVote(vote) => Err(StreamAppendError::HigherVote(record_codec::vote_from_pb(vote))),
+            Reply::Conflict(at) => Err(AppendError::Conflict { log_id: record_codec::log_id_from_pb(at), hint: None }),
+            Reply::HigherVote(vote) => Err(AppendError::HigherVote(record_codec::vote_from_pb(vote))),
         })
     }
 }
@@ -401,32 +358,13 @@ mod tests {
         AppendEntriesRequest { entries: Vec::new(), leader_commit: Some(log_id(1, committed)), ..appending(last + 1) }
     }
 
-    /// Returns the indexes passed to openraft when the peer answers the first `answered` requests.
-    async fn reported_indexes(answered: usize, input: Vec<AppendEntriesRequest<TypeConfig>>) -> Vec<u64> {
-        let mut peer = peer(answered).await;
-        let answers = peer.stream_append(stream::iter(input), RPCOption::new(Duration::from_secs(60))).await.unwrap();
-        answers.map(|answer| answer.unwrap().unwrap().unwrap().index).collect().await
-    }
-
     #[tokio::test]
-    async fn an_answer_is_not_credited_to_a_notice_that_was_made_after_its_request() {
-        let input = || vec![appending(1), notice(1, 1), appending(2), notice(2, 2)];
-        assert_eq!(
-            reported_indexes(1, input()).await,
-            [0; 0],
-            "the peer may have had another leader by the first notice"
-        );
-        assert_eq!(reported_indexes(2, input()).await, [1]);
-        assert_eq!(reported_indexes(3, input()).await, [1, 2]);
-    }
-
-    #[tokio::test]
-    async fn a_notice_is_replaced_by_the_next_request_unless_something_waits_for_it() {
+    async fn a_notice_is_replaced_by_the_next_request() {
         let input = [notice(1, 1), notice(1, 1), appending(2), notice(2, 1), notice(2, 2)];
         let input = stream::iter(input).chain(stream::pending());
         let sent = requests(pb::Ends::default(), input, InFlight::new(), FaultInjector::default());
         let sent = sent.map(|request| (request.entries.len(), request.leader_commit.map(|id| id.index)));
-        assert_eq!(sent.take(4).collect::<Vec<_>>().await, [(0, Some(1)), (1, None), (0, Some(1)), (0, Some(2))]);
+        assert_eq!(sent.take(3).collect::<Vec<_>>().await, [(0, Some(1)), (1, None), (0, Some(2))]);
     }
 
     #[tokio::test]

@@ -9,8 +9,8 @@ use openraft::{
     errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable},
     network::{RPCOption, RaftNetworkFactory, RaftNetworkV2},
     raft::{
-        AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderError,
-        TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+        AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderError, TransferLeaderRequest,
+        TransferLeaderResponse, VoteRequest, VoteResponse,
     },
 };
 use pflex_common::{
@@ -224,7 +224,8 @@ impl Peer {
             ends: Some(self.ends.clone()),
             vote: Some(record_codec::vote_to_pb(&rpc.vote)),
             last_log: rpc.last_log_id.as_ref().map(record_codec::log_id_to_pb),
-            leadership_transfer: rpc.leadership_transfer,
+            leadership_transfer: rpc.leadership_transfer_from.is_some(),
+            transfer_from: rpc.leadership_transfer_from.as_ref().map(record_codec::vote_to_pb),
         }
     }
 
@@ -252,7 +253,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         &'s mut self,
         input: S,
         option: RPCOption,
-    ) -> BoxFuture<'s, RpcResult<BoxStream<'s, RpcResult<StreamAppendResult<TypeConfig>>>>>
+    ) -> BoxFuture<'s, RpcResult<BoxStream<'s, RpcResult<AppendResult<TypeConfig>>>>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
@@ -265,19 +266,22 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> RpcResult<AppendEntriesResponse<TypeConfig>> {
+    ) -> RpcResult<AppendResult<TypeConfig>> {
         let request = append_stream::request(Some(self.ends.clone()), &rpc);
         let deadline = self.append_deadline(&option);
         let call = |mut client: Client| async move { client.append(request).await };
         let reply = self.call(RPCTypes::AppendEntries, deadline, call).await?;
         Ok(match reply.result.ok_or_else(|| self.malformed("a result"))? {
-            pb::append_reply::Result::Success(_) => AppendEntriesResponse::Success,
-            pb::append_reply::Result::Partial(id) => {
-                AppendEntriesResponse::PartialSuccess(Some(record_codec::log_id_from_pb(id)))
+            pb::append_reply::Result::Success(_) => {
+                Ok(rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id))
             }
-            pb::append_reply::Result::Conflict(_) => AppendEntriesResponse::Conflict,
+            pb::append_reply::Result::Partial(id) => Ok(Some(record_codec::log_id_from_pb(id))),
+            pb::append_reply::Result::Conflict(_) => {
+                let log_id = rpc.prev_log_id.ok_or_else(|| self.malformed("an entry to conflict with"))?;
+                Err(AppendError::Conflict { log_id, hint: None })
+            }
             pb::append_reply::Result::HigherVote(vote) => {
-                AppendEntriesResponse::HigherVote(record_codec::vote_from_pb(vote))
+                Err(AppendError::HigherVote(record_codec::vote_from_pb(vote)))
             }
         })
     }

@@ -9,10 +9,7 @@ use std::{
 use futures::{Stream, StreamExt as _, stream::BoxStream};
 use openraft::{
     Raft,
-    raft::{
-        AppendEntriesRequest, AppendEntriesResponse, StreamAppendError, TransferLeaderError, TransferLeaderRequest,
-        VoteRequest,
-    },
+    raft::{AppendEntriesRequest, AppendError, TransferLeaderError, TransferLeaderRequest, VoteRequest},
 };
 use pflex_common::{
     certificate::{ProcessIdentity, ProcessRole},
@@ -32,7 +29,7 @@ use crate::{
         raft_peer_server::{RaftPeer, RaftPeerServer},
     },
     raft::{
-        openraft_types::{TypeConfig, Vote},
+        openraft_types::{TypeConfig, Vote, first_hole},
         record_codec,
         snapshot::{Incoming, SnapshotHandle, SnapshotStore},
         state_store::{SharedState, StateStore},
@@ -257,8 +254,13 @@ impl PeerService {
             return Ok(None);
         }
         // Build the reply from a pre-vote, which changes no state and reports this MDM's last log id.
-        let pre_vote = within(SERVE_DEADLINE, self.raft.pre_vote(vote_request(request.clone())?)).await?;
+        let pre_vote =
+            within(SERVE_DEADLINE, self.raft.pre_vote(vote_request(request.clone(), self.own_vote())?)).await?;
         Ok(Some(pb::VoteReply { granted: false, ..vote_reply(pre_vote) }))
+    }
+
+    fn own_vote(&self) -> Vote {
+        pick(&self.raft.server_metrics(), |seen| seen.vote)
     }
 
     async fn vote_refusal(&self, request: &pb::VoteRequest) -> Result<Option<pb::VoteReply>, Status> {
@@ -299,19 +301,18 @@ impl RaftPeer for PeerService {
         validator.check_leader(request.ends.as_ref())?;
         let append = append_request(request)?;
         self.validator.record_committed(&append);
+        let last = append.entries.last().map(|entry| entry.log_id);
         let _open = self.validator.leader_streams.open(append.vote);
         let response = within(SERVE_DEADLINE, self.raft.append_entries(append)).await?;
-        if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+        if !matches!(response, Err(AppendError::HigherVote(_))) {
             self.validator.record_leader_contact();
         }
         use pb::append_reply::Result as Reply;
         let result = match response {
-            AppendEntriesResponse::Success => Reply::Success(pb::Blank {}),
-            AppendEntriesResponse::PartialSuccess(Some(id)) => Reply::Partial(record_codec::log_id_to_pb(&id)),
-            // A partial success that matches no entry is equivalent to the success of an empty request.
-            AppendEntriesResponse::PartialSuccess(None) => Reply::Success(pb::Blank {}),
-            AppendEntriesResponse::Conflict => Reply::Conflict(pb::Blank {}),
-            AppendEntriesResponse::HigherVote(vote) => Reply::HigherVote(record_codec::vote_to_pb(&vote)),
+            Ok(Some(id)) if Some(id) < last => Reply::Partial(record_codec::log_id_to_pb(&id)),
+            Ok(_) => Reply::Success(pb::Blank {}),
+            Err(AppendError::Conflict { .. }) => Reply::Conflict(pb::Blank {}),
+            Err(AppendError::HigherVote(vote)) => Reply::HigherVote(record_codec::vote_to_pb(&vote)),
         };
         Ok(Response::new(pb::AppendReply { result: Some(result) }))
     }
@@ -328,15 +329,15 @@ impl RaftPeer for PeerService {
         let response = self.raft.stream_append(request_validator.admit(requests.into_inner(), refused.clone()));
         let replies = response.map(move |response| {
             let response = response.map_err(|fatal| Status::internal(fatal.to_string()))?;
-            if !matches!(response, Err(StreamAppendError::HigherVote(_))) {
+            if !matches!(response, Err(AppendError::HigherVote(_))) {
                 validator.record_leader_contact();
             }
             use pb::append_stream_reply::Result as Reply;
             let result = match response {
                 Ok(Some(id)) => Reply::Matches(record_codec::log_id_to_pb(&id)),
                 Ok(None) => Reply::Empty(pb::Blank {}),
-                Err(StreamAppendError::Conflict(at)) => Reply::Conflict(record_codec::log_id_to_pb(&at)),
-                Err(StreamAppendError::HigherVote(vote)) => Reply::HigherVote(record_codec::vote_to_pb(&vote)),
+                Err(AppendError::Conflict { log_id: at, .. }) => Reply::Conflict(record_codec::log_id_to_pb(&at)),
+                Err(AppendError::HigherVote(vote)) => Reply::HigherVote(record_codec::vote_to_pb(&vote)),
             };
             Ok(pb::AppendStreamReply { result: Some(result) })
         });
@@ -352,7 +353,7 @@ impl RaftPeer for PeerService {
         if let Some(refused) = self.vote_refusal(&request).await? {
             return Ok(Response::new(refused));
         }
-        let response = within(SERVE_DEADLINE, self.raft.vote(vote_request(request)?)).await?;
+        let response = within(SERVE_DEADLINE, self.raft.vote(vote_request(request, self.own_vote())?)).await?;
         Ok(Response::new(vote_reply(response)))
     }
 
@@ -362,7 +363,7 @@ impl RaftPeer for PeerService {
         if let Some(refused) = self.vote_refusal(&request).await? {
             return Ok(Response::new(refused));
         }
-        let response = within(SERVE_DEADLINE, self.raft.pre_vote(vote_request(request)?)).await?;
+        let response = within(SERVE_DEADLINE, self.raft.pre_vote(vote_request(request, self.own_vote())?)).await?;
         Ok(Response::new(vote_reply(response)))
     }
 
@@ -418,18 +419,27 @@ impl RaftPeer for PeerService {
 }
 
 fn append_request(request: pb::AppendRequest) -> Result<AppendEntriesRequest<TypeConfig>, Status> {
-    let entries = request.entries.into_iter().map(record_codec::entry_from_pb).collect::<Result<_, _>>();
+    let entries = request.entries.into_iter().map(record_codec::entry_from_pb).collect::<Result<Vec<_>, _>>();
+    let entries = entries.map_err(|error| Status::invalid_argument(error.to_string()))?;
+    // A leader of release 0.4.0 can purge entries while it reads them. Refuse that here, where it is not fatal.
+    if let Some(index) = first_hole(request.previous.map_or(0, |id| id.index.saturating_add(1)), &entries) {
+        return Err(Status::failed_precondition(format!("the append lacks log entry {index}")));
+    }
     Ok(AppendEntriesRequest {
         vote: vote(request.vote)?,
         prev_log_id: request.previous.map(record_codec::log_id_from_pb),
-        entries: entries.map_err(|error| Status::invalid_argument(error.to_string()))?,
+        entries,
         leader_commit: request.leader_commit.map(record_codec::log_id_from_pb),
     })
 }
 
-fn vote_request(request: pb::VoteRequest) -> Result<VoteRequest<TypeConfig>, Status> {
+/// Converts a vote request for a member whose own vote is `own`.
+fn vote_request(request: pb::VoteRequest, own: Vote) -> Result<VoteRequest<TypeConfig>, Status> {
     let mut rpc = VoteRequest::new(vote(request.vote)?, request.last_log.map(record_codec::log_id_from_pb));
-    rpc.leadership_transfer = request.leadership_transfer;
+    // Release 0.4.0 does not name the leader that authorised a transfer. It is that of the preceding term.
+    let is_successor = own.leader_id().term.checked_add(1) == request.vote.map(|vote| vote.term);
+    let implied = (request.leadership_transfer && is_successor).then_some(own);
+    rpc.leadership_transfer_from = request.transfer_from.map(record_codec::vote_from_pb).or(implied);
     Ok(rpc)
 }
 
@@ -472,4 +482,32 @@ async fn blocking<T: Send + 'static, E: std::fmt::Display + Send + 'static>(
 ) -> Result<T, Status> {
     let done = tokio::task::spawn_blocking(work).await.map_err(|error| Status::internal(error.to_string()))?;
     done.map_err(|error| Status::data_loss(error.to_string()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_transfer_flag_of_0_4_0_overrides_only_the_lease_of_the_preceding_term() {
+        let own = Vote::new_committed(7, MdmId(1));
+        let authority = |term, leadership_transfer| {
+            let vote = Some(pb::VoteValue { term, node: 2, committed: false });
+            let request = pb::VoteRequest { vote, leadership_transfer, ..Default::default() };
+            vote_request(request, own).unwrap().leadership_transfer_from
+        };
+        assert_eq!([authority(8, true), authority(9, true), authority(8, false)], [Some(own), None, None]);
+    }
+
+    #[test]
+    fn an_append_must_follow_its_previous_entry() {
+        let id = |index| Some(pb::LogId { term: 1, index });
+        let is_accepted = |previous, indexes: [u64; 2]| {
+            let entry = |index| pb::Entry { log_id: id(index), payload: Some(pb::entry::Payload::Blank(pb::Blank {})) };
+            let (vote, entries) = (Some(pb::VoteValue::default()), indexes.map(entry).into());
+            append_request(pb::AppendRequest { vote, previous, entries, ..Default::default() }).is_ok()
+        };
+        assert!(is_accepted(None, [0, 1]) && is_accepted(id(4), [5, 6]));
+        assert!(!is_accepted(None, [1, 2]) && !is_accepted(id(4), [6, 7]) && !is_accepted(id(4), [5, 7]));
+    }
 }

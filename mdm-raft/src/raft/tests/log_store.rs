@@ -187,3 +187,14 @@ async fn truncated_and_purged_entries_stay_deleted_after_reopening() {
     let entries = store.try_get_log_entries(..).await.unwrap();
     assert_eq!(entries, [entry(1, 4), entry(1, 5), entry(1, 6), entry(2, 7)]);
 }
+
+#[tokio::test]
+async fn an_append_that_leaves_a_hole_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut store, _) = gated(dir.path(), no_failure());
+    drop(append(&mut store, [entry(1, 0), entry(1, 1)]).await.unwrap());
+    for indexes in [[3, 4], [2, 4]] {
+        assert!(append(&mut store, indexes.map(|index| entry(1, index))).await.is_err(), "{indexes:?}");
+    }
+    assert_eq!(store.try_get_log_entries(..).await.unwrap().len(), 2);
+}
