@@ -114,7 +114,7 @@ pub(super) async fn serve(
     let watching = until.clone().drop_guard();
     let watcher = map::watch(server.client.clone(), ComponentKind::Sds, id.0, until);
     let watcher = map_catalog::CatalogWriter::new(&config.data_dir, id, (generation, registered)).spawn(watcher);
-    let tasks = start_tasks(&server, &watcher, ports.data, report_queue);
+    let tasks = start_tasks(&server, &config, &watcher, ports.data, report_queue);
     let device_adder = hot_add::HotAdd {
         server: &server,
         config: &config,
@@ -247,6 +247,7 @@ fn start_devices(
 /// Starts the background tasks that run alongside the data threads.
 fn start_tasks(
     server: &Arc<Server>,
+    config: &SdsConfig,
     watcher: &map::Watcher,
     data: TcpListener,
     reports: mpsc::Receiver<Report>,
@@ -255,6 +256,7 @@ fn start_tasks(
     for device in server.devices().iter() {
         tasks.spawn(start_data_thread::feed_maps(Arc::clone(server), device.clone(), watcher.clone()));
     }
+    tasks.spawn(devices::file_watch::run(Arc::clone(server), devices::local_db(config)));
     tasks.spawn(hung_data_thread_watchdog::run(Arc::clone(server)));
     tasks.spawn(health_report_and_stats::sample_rates(Arc::clone(server)));
     tasks.spawn(memory::redistribute(Arc::clone(server)));

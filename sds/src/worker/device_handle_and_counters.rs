@@ -47,6 +47,8 @@ pub(crate) struct DeviceCounters {
     pub(crate) waiting: AtomicBool,
     /// Why the device's store failed. Never cleared once set.
     pub(crate) poison: OnceLock<String>,
+    /// The device's data and journal files; unset for a raw disk.
+    pub(crate) files: OnceLock<[std::path::PathBuf; 2]>,
     /// PGs whose only in-sync replica is here and could not apply a write (safety rule S4).
     pub(crate) stuck_pgs: AtomicU32,
     /// The device has no space for another chunk.

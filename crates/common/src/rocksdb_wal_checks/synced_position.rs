@@ -19,7 +19,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use rustix::fs::{FlockOperation, flock};
+use rustix::fs::{AtFlags, FlockOperation, StatxFlags, flock, statx};
 
 use super::WalError;
 use crate::durable_file;
@@ -65,8 +65,13 @@ impl SyncMark {
     /// Records that everything up to `sequence` is synced. Call it only after that sync.
     ///
     /// # Errors
-    /// When the write fails.
+    /// When the write fails, or the database was deleted: syncs of deleted files succeed, but keep nothing.
     pub fn advance(&self, sequence: u64) -> io::Result<()> {
+        // Asking for the times too would make the next write update the inode.
+        let status = statx(&self.0, "", AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC, StatxFlags::NLINK);
+        if status.is_ok_and(|status| status.stx_nlink == 0) {
+            return Err(io::Error::new(io::ErrorKind::NotFound, "the database was deleted while it was in use"));
+        }
         self.0.write_all_at(&encode(sequence), 0)
     }
 }
@@ -133,5 +138,14 @@ mod tests {
         assert!(matches!(SyncMark::open(dir.path(), 6), Err(WalError::Damaged { .. })));
         fs::remove_file(path_in(dir.path())).unwrap();
         assert!(SyncMark::open(dir.path(), 6).is_ok(), "a database that predates sync marks");
+    }
+
+    #[test]
+    fn a_deleted_database_acknowledges_nothing() {
+        let dir = tempfile::tempdir().unwrap();
+        let mark = SyncMark::open(dir.path(), 0).unwrap();
+        mark.advance(1).unwrap();
+        dir.close().unwrap();
+        assert_eq!(mark.advance(2).unwrap_err().kind(), io::ErrorKind::NotFound);
     }
 }

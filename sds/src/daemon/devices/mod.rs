@@ -1,6 +1,7 @@
 //! Opens the configured devices, formatting new ones. A refused device is reported and left untouched while the others
 //! serve. Devices that have lost acknowledged data are handled in `missing_data_wait_or_reset`.
 
+pub(super) mod file_watch;
 pub(super) mod hot_add;
 pub(super) mod hung_data_thread_watchdog;
 pub(super) mod missing_data_wait_or_reset;

@@ -9,6 +9,7 @@ use tokio::sync::mpsc;
 use super::OpenDevice;
 use crate::{
     daemon::{SdsError, Server},
+    device::FileConfig,
     worker::{self, Command, DeviceHandle, Report, WorkerConfig},
 };
 
@@ -28,6 +29,7 @@ impl DataThreadSettings {
     /// Records the id that the MDM assigned to a device, and starts its data thread.
     pub(crate) fn start(&self, device: DeviceId, open: OpenDevice) -> Result<DeviceHandle, SdsError> {
         let OpenDevice { file, mut store, opened } = open;
+        let FileConfig { path, journal_path, .. } = FileConfig::default_layout(&file.path);
         store.mark_registered(device).map_err(|source| SdsError::Device { path: file.path, source })?;
         let own = Member { device, sds: self.sds, incarnation: opened.superblock.incarnation };
         let worker = WorkerConfig {
@@ -42,7 +44,11 @@ impl DataThreadSettings {
             tls: self.tls.clone(),
             reports: self.reports.clone(),
         };
-        worker::spawn(worker).map_err(SdsError::Threads)
+        let handle = worker::spawn(worker).map_err(SdsError::Threads)?;
+        if let Some(journal) = journal_path {
+            handle.counters.files.get_or_init(|| [path, journal]);
+        }
+        Ok(handle)
     }
 }
 
