@@ -67,7 +67,10 @@ pub(super) async fn serve(
 ) {
     let pages = Pages::new({
         let (resumed, unreachable) = (Arc::clone(&management.resumed), management.unreachable.clone());
-        move || health_checks(resumed.load(Ordering::Relaxed), &unreachable.borrow())
+        let is_leaderless = Arc::clone(&management.is_leaderless);
+        move || {
+            health_checks(resumed.load(Ordering::Relaxed), is_leaderless.load(Ordering::Relaxed), &unreachable.borrow())
+        }
     });
     let management = SdcManagementServer::new(management);
     let reflection = tonic_reflection::server::Builder::configure().register_encoded_file_descriptor_set(DESCRIPTORS);
@@ -83,10 +86,12 @@ pub(super) async fn serve(
     }
 }
 
-/// Builds the `GET /health` result: whether the SDC has registered, and whether every SDS that IO needs is reachable.
-fn health_checks(resumed: bool, unreachable: &UnreachableServers) -> HealthChecks {
+/// Builds the `GET /health` result: whether the SDC has a leader, and whether every SDS that IO needs is reachable.
+fn health_checks(resumed: bool, is_leaderless: bool, unreachable: &UnreachableServers) -> HealthChecks {
     let cluster = if resumed {
         "no MDM has answered since the start; running from the cached map and tokens"
+    } else if is_leaderless {
+        "no MDM leader answers, so IO stops as its tokens expire, within a minute"
     } else {
         "registered"
     };
@@ -97,7 +102,11 @@ fn health_checks(resumed: bool, unreachable: &UnreachableServers) -> HealthCheck
             format!("IO is waiting for unreachable servers: {}", names.join(", "))
         }
     };
-    HealthChecks::default().check("cluster", !resumed, cluster).check("servers", unreachable.is_empty(), servers)
+    HealthChecks::default().check("cluster", !resumed && !is_leaderless, cluster).check(
+        "servers",
+        unreachable.is_empty(),
+        servers,
+    )
 }
 
 /// The SDC's management gRPC service and the state that it reports.
@@ -108,6 +117,7 @@ pub(super) struct Management {
     pub(super) sdc: SdcId,
     pub(super) rates: Rates,
     pub(super) resumed: Arc<AtomicBool>,
+    pub(super) is_leaderless: Arc<AtomicBool>,
     pub(super) started: Instant,
     pub(super) unreachable: watch::Receiver<UnreachableServers>,
 }

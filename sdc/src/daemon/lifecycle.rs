@@ -141,7 +141,7 @@ pub(super) async fn serve(
         nbd: server.clone(),
         takeover: takeover.clone(),
     };
-    let Tasks { generations, unreachable, mut others } = follower.start(&data, &shutdown, &idle);
+    let Tasks { generations, is_leaderless, unreachable, mut others } = follower.start(&data, &shutdown, &idle);
     others.push(management_task);
     others.push(tokio::spawn(keys.reload_periodically(shutdown.clone())));
 
@@ -154,6 +154,7 @@ pub(super) async fn serve(
         sdc: identity.sdc,
         rates,
         resumed,
+        is_leaderless,
         started: Instant::now(),
         unreachable,
     };
@@ -347,6 +348,7 @@ struct TaskInputs {
 
 /// The SDC's running background tasks, started from [`TaskInputs`].
 struct Tasks {
+    is_leaderless: Arc<AtomicBool>,
     /// The task that registers again after a cluster restore. Yields the state that holds the data directory's lock.
     generations: JoinHandle<State>,
     /// The servers that this client does not reach.
@@ -397,7 +399,9 @@ impl TaskInputs {
             async move { keeper.run(source, idle).await }
         });
         let (unreachable_sender, unreachable) = watch::channel(detect_unreachable_sds::UnreachableServers::default());
+        let is_leaderless = Arc::default();
         let reporting = mdm_requests::HealthReportTask {
+            is_leaderless: Arc::clone(&is_leaderless),
             client: client.clone(),
             identity,
             name: config.name.clone(),
@@ -430,6 +434,7 @@ impl TaskInputs {
         let exports_task = tokio::spawn(exports::follow(volumes, watcher, idle.clone()));
         Tasks {
             generations,
+            is_leaderless,
             unreachable,
             others: vec![ended, tokens, cache_writer, reports, reachability_task, exports_task],
         }

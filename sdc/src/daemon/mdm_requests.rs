@@ -344,6 +344,8 @@ impl TokenSource for LeaderTokens {
 
 /// The inputs of the task that sends the SDC's health reports to the MDM.
 pub(super) struct HealthReportTask {
+    /// Whether the last report found no leader, within a time that covers any election.
+    pub(super) is_leaderless: Arc<AtomicBool>,
     pub(super) client: MdmClient,
     pub(super) identity: Identity,
     pub(super) name: String,
@@ -409,6 +411,8 @@ impl HealthReportTask {
                 () = shutdown.cancelled() => return,
                 outcome = self.client.read(CallTimeouts::within(REPORT_INTERVAL / 2), call) => {
                     let is_asked = outcome.is_ok();
+                    let is_answered = is_asked || matches!(outcome, Err(MdmError::Refused(_)));
+                    self.is_leaderless.store(!is_answered, Ordering::Relaxed);
                     next = next_report_delay(outcome);
                     promised_ms = if is_asked && next < REPORT_INTERVAL { next.as_millis() as u64 } else { 0 };
                 }
