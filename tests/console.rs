@@ -254,7 +254,7 @@ fn a_restarted_console_keeps_its_sessions_alerts_and_samples() {
     let (link, url) = (start_console(&cluster), format!("http://{}", cluster.at(5000)));
     let browser = Browser::start();
     browser.open(&link);
-    browser.wait_for("All data is safe.");
+    browser.wait_for("there is a single point of failure.");
     cluster.kill("sds2");
     // Until the console has the new cluster map, the pool's alert is a milder one, which is about to be resolved.
     browser.wait_for("have only one in-sync replica");

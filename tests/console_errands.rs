@@ -72,7 +72,7 @@ fn everyday_errands_need_no_terminal() {
     let up: Value = serde_json::from_slice(&output.stdout).expect("JSON");
     let console = Console { browser: Browser::start(), url: format!("http://{}", cluster.at(5000)) };
     console.browser.open(up["console"].as_str().expect("`up` started a console"));
-    console.browser.wait_for("All data is safe.");
+    console.browser.wait_for("there is a single point of failure.");
 
     create_rename_and_label(&cluster, &console);
     follow_mappings(&cluster, &console);

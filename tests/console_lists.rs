@@ -25,7 +25,7 @@ fn lists_act_on_rows_and_a_volume_shows_its_tree() {
     }
     let console = Console { browser: Browser::start(), url: format!("http://{}", cluster.at(5000)), cluster };
     console.browser.open(up["console"].as_str().expect("`up` started a console"));
-    console.browser.wait_for("All data is safe.");
+    console.browser.wait_for("there is a single point of failure.");
 
     console.check_row_menu_and_live_updates();
     console.check_labels_and_group_snapshot();

@@ -2,14 +2,15 @@
 //!
 //! Reading order: [`command`], [`state`] and [`placement`] define what a command does, without I/O. [`raft`] replicates
 //! commands and persists the log, the state and its snapshots. [`liveness`] tracks heartbeats and health reports on the
-//! leader, [`api`] serves requests, `certificate_authority` is the cluster CA, `reconciler` acts on what the leader
-//! observes, and [`daemon`] assembles the process.
+//! leader, `health` judges the cluster, [`api`] serves requests, `certificate_authority` is the cluster CA,
+//! `reconciler` acts on what the leader observes, and [`daemon`] assembles the process.
 
 pub mod api;
 pub mod backup;
 pub mod certificate_authority;
 pub mod command;
 pub mod daemon;
+mod health;
 pub mod liveness;
 pub mod metrics;
 pub mod placement;

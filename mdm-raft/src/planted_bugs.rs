@@ -57,3 +57,8 @@ pub(crate) fn outcome_without_quorum(
     let revision = Revision(state.revision().get() + 1);
     Some(state.apply(revision, group.log_time(), command).outcome)
 }
+
+/// `tcp-probe`: a member counts as up if its Raft port accepts a connection.
+pub(crate) fn trusts_open_ports() -> bool {
+    *ACTIVE == "tcp-probe"
+}

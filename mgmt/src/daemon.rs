@@ -18,6 +18,7 @@ use crate::{
     alert::AlertTracker,
     cluster::{Caller, CertificateReader, MAX_QUEUED_NOTIFICATIONS, Monitor, POLL_CALL_TIMEOUT},
     config::MgmtConfig,
+    heartbeat,
     https_certificate::{self, HttpsError},
     login::Sessions,
     notify::Notifier,
@@ -84,6 +85,8 @@ async fn serve(config: MgmtConfig, cluster_tls: TlsContext, shutdown: Shutdown) 
         config.data_dir.join("mdms"),
         &cluster_tls,
     );
+    // An API key stands for a user, and only a process of the cluster may register.
+    let may_register = config.key_file.is_none();
     if let Some(path) = config.key_file {
         let read = text_file::read_secret(&path).map_err(|source| MgmtError::Key { path: path.clone(), source })?;
         let key = read.parse().map_err(|source| MgmtError::NoKey { path, source })?;
@@ -95,11 +98,15 @@ async fn serve(config: MgmtConfig, cluster_tls: TlsContext, shutdown: Shutdown) 
     let monitor = Monitor::new(store.clone(), AlertTracker::new(open, next_id), notification_sender);
     let notifier = Notifier::new(store.clone(), &config.name);
     let certificates = CertificateReader::new(&config.name, &config.listen, &cluster_tls);
-    let sessions = Sessions::open(store.clone(), config.name, config.mdm, config.idle_timeout, &cluster_tls).await?;
+    let sessions = Sessions::open(store.clone(), config.name.clone(), mdm.clone(), config.idle_timeout).await?;
     let live_streams = Arc::new(Semaphore::new(MAX_STREAMS));
 
     let caller = Caller::for_console(mdm.clone()).with_deadline(POLL_CALL_TIMEOUT);
     let monitor_task = tokio::spawn(monitor.clone().run(mdm.clone(), caller, certificates, shutdown.clone()));
+    if may_register {
+        let heartbeats = heartbeat::run(config.name, config.listen.clone(), mdm.clone(), monitor.clone());
+        tokio::spawn(shutdown.clone().run_until_cancelled_owned(heartbeats));
+    }
     let notifier_task = tokio::spawn(notifier.clone().run(notification_queue));
     if config.listen.is_wildcard() || !config.listen.is_local() {
         tracing::warn!(

@@ -14,6 +14,7 @@ mod cluster;
 mod config;
 mod daemon;
 mod formatting;
+mod heartbeat;
 mod http_client;
 mod https_certificate;
 mod login;

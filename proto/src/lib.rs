@@ -10,6 +10,7 @@ pub mod data;
 pub mod dry_run_path_prefix;
 pub mod frame;
 pub mod grpc_error_status;
+pub mod health;
 pub mod id_in_place_of_name;
 pub mod ids;
 pub mod internal_volume;

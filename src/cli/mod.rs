@@ -7,13 +7,14 @@ mod attach;
 mod auth;
 mod backup;
 mod bench;
-mod cluster;
+pub(crate) mod cluster;
 mod config_check;
 mod context;
 mod health;
 mod help;
 mod label;
 mod log_level;
+mod mgmt;
 mod nvme;
 mod pool;
 mod replication;
@@ -174,10 +175,10 @@ enum Command {
     /// Manage API keys for programs.
     #[command(after_help = "Example:\n  pflex key create nightly-backup --role operator")]
     Key(auth::api_key::Args),
-    /// Run a metadata manager (MDM).
-    Mdm(daemon::MdmArgs),
-    /// Run the management console.
-    Mgmt(daemon::MgmtArgs),
+    /// Manage the quorum of metadata managers (MDMs); with --config, run one.
+    Mdm(cluster::mdm::Args),
+    /// Run the management console, or remove one.
+    Mgmt(mgmt::Args),
     /// Run the attach service, which provides this host's block devices.
     Attachd(daemon::AttachdArgs),
     /// Print a completion script for a shell.
@@ -237,8 +238,14 @@ fn run(cli: Cli, trace: Trace) -> Result<Exit, Failure> {
     match command {
         Command::Up(args) => done(local::up(args, &options, trace)),
         Command::Down(args) => done(local::down(args, &options)),
-        Command::Mdm(args) => done(daemon::mdm(args)),
-        Command::Mgmt(args) => done(daemon::mgmt(args)),
+        Command::Mdm(args) => match args.verb {
+            Some(verb) => done(env(args.target).block_on(async |env| cluster::mdm::run(verb, env).await)),
+            None => done(daemon::mdm(args.daemon)),
+        },
+        Command::Mgmt(args) => match args.verb {
+            Some(verb) => done(env(args.target).block_on(async |env| mgmt::run(verb, env).await)),
+            None => done(daemon::mgmt(args.daemon, args.target)),
+        },
         Command::Attachd(args) => done(daemon::attachd(&args)),
         Command::Completions(args) => done(help::completion_script::run(args)),
         Command::ManPages(args) => done(help::man_pages::run(&args, self::command())),

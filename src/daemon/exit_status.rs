@@ -110,6 +110,7 @@ fn is_mdm_conflict(error: &MdmError) -> bool {
         },
         MdmError::OtherStore { .. } | MdmError::IdTaken { .. } | MdmError::Listen(ListenError::InUse { .. }) => true,
         MdmError::Open(_)
+        | MdmError::Restart
         | MdmError::Listen(_)
         | MdmError::Bootstrap(_)
         | MdmError::Reflection(_)

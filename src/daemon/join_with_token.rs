@@ -75,6 +75,9 @@ pub(crate) struct JoinArgs {
     /// Address at which other hosts reach this one [default: the local address used to reach the MDM].
     #[arg(long, value_name = "HOST", requires = "join")]
     address: Option<String>,
+    /// Set from the flag that only an MDM has.
+    #[arg(skip)]
+    pub(super) spare: bool,
 }
 
 /// Join flags that apply only to a storage server.
@@ -116,6 +119,9 @@ pub(super) fn join_if_needed(
             None => joining.own_address()?,
         };
         let mut table = joining.configuration(&reply, &host, devices)?;
+        if let Some(Value::Table(section)) = table.get_mut("join").filter(|_| join.spare) {
+            section.insert("spare".into(), Value::Boolean(true));
+        }
         set_certificate_dir(&mut table, &certificates);
         let text = format!("# Written when this {part} joined its cluster.\n{table}");
         durable_file::replace_private(&path, text.as_bytes())

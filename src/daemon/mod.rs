@@ -15,7 +15,7 @@ mod pid_file;
 mod roles_and_package_paths;
 mod systemd_notify;
 
-use std::{error::Error, path::PathBuf, time::Duration};
+use std::{error::Error, os::unix::process::CommandExt as _, path::PathBuf, process::Command, time::Duration};
 
 use pflex_common::{
     certificate::ProcessRole,
@@ -80,24 +80,20 @@ pub(crate) struct SdcArgs {
     join: JoinArgs,
 }
 
-/// The arguments of `pflex mdm`.
+/// The flags of `pflex mdm --config FILE`, which runs an MDM.
 #[derive(clap::Args, Debug)]
-#[command(
-    arg_required_else_help = true,
-    after_help = "With a `join` section instead of `members` (deploy/mdm-join.toml), the MDM creates an empty store \
-    and waits until\n`pflex cluster add-node` or `replace-node` adds it.\n\n\
-    Example:\n  pflex mdm --config /etc/pflex/mdm.toml"
-)]
 pub(crate) struct MdmArgs {
     #[command(flatten)]
     daemon: DaemonArgs,
     #[command(flatten)]
     join: JoinArgs,
+    /// Join as a spare, which votes only in place of an MDM that has failed.
+    #[arg(long, requires = "join")]
+    spare: bool,
 }
 
-/// The arguments of `pflex mgmt`.
+/// The flags of `pflex mgmt --config FILE`, which runs a console.
 #[derive(clap::Args, Debug)]
-#[command(after_help = "Example:\n  pflex mgmt --config /etc/pflex/mgmt.toml")]
 pub(crate) struct MgmtArgs {
     #[command(flatten)]
     daemon: DaemonArgs,
@@ -105,9 +101,9 @@ pub(crate) struct MgmtArgs {
     join: JoinArgs,
 }
 
-pub(crate) fn mgmt(args: MgmtArgs) -> Result<(), Failure> {
+pub(crate) fn mgmt(args: MgmtArgs, target: Target) -> Result<(), Failure> {
     let args = join_with_token::join_if_needed(ProcessRole::Mgmt, args.daemon, &args.join, &DeviceArgs::default())?;
-    let settings = Settings::load::<pflex_mgmt::ConfigFile>("mgmt", &args, None)?;
+    let settings = Settings::load::<pflex_mgmt::ConfigFile>("mgmt", &args, target.mdm)?;
     let (tls, _running) = start(&args, &settings)?;
     let file: pflex_mgmt::ConfigFile = settings.parse()?;
     let name = file.name.clone();
@@ -115,16 +111,28 @@ pub(crate) fn mgmt(args: MgmtArgs) -> Result<(), Failure> {
     serve(&settings, &tls, name, async |shutdown| pflex_mgmt::run(config, tls.clone(), shutdown).await)
 }
 
-pub(crate) fn mdm(args: MdmArgs) -> Result<(), Failure> {
+pub(crate) fn mdm(mut args: MdmArgs) -> Result<(), Failure> {
+    args.join.spare = args.spare;
     let flusher = io_flusher::enable();
     let args = join_with_token::join_if_needed(ProcessRole::Mdm, args.daemon, &args.join, &DeviceArgs::default())?;
     let settings = Settings::load::<MdmConfigFile>("mdm", &args, None)?;
-    let (tls, _running) = start(&args, &settings)?;
+    let (tls, running) = start(&args, &settings)?;
     io_flusher::log_failure(flusher);
     let file: MdmConfigFile = settings.parse()?;
     let name = format!("mdm{}", file.id);
     let config = MdmConfig::try_from(file).map_err(|error| settings.invalid(error))?;
-    serve(&settings, &tls, name, async |shutdown| pflex_mdm::daemon::run(config, tls.clone(), shutdown).await)
+    let (program, mut restart) = (std::env::current_exe(), false);
+    let served = serve(&settings, &tls, name, async |shutdown| {
+        let ended = pflex_mdm::daemon::run(config, tls.clone(), shutdown).await;
+        restart = matches!(ended, Err(DaemonError::Restart));
+        ended
+    });
+    if let (true, Ok(program)) = (restart, program) {
+        drop(running);
+        // The process id stays, so a supervisor notices nothing. If this fails, the error asks for a restart.
+        drop(Command::new(program).args(std::env::args_os().skip(1)).exec());
+    }
+    served
 }
 
 /// Creates the empty store of a new MDM. This happens only once per MDM id, or the MDM could vote twice (safety rule

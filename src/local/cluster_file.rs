@@ -13,8 +13,8 @@
 //! stores = ["91d2...", ...]
 //! made = ["mdm1", "mdm2", ...]
 //! ```
-//! Optional keys are `otlp`, the collector's endpoint, and `removed`, the directories of servers and clients that were
-//! removed from the cluster.
+//! Optional keys are `otlp`, the collector's endpoint; `added_mdms`, the number of MDMs that joined the initial ones;
+//! and `removed`, the directories of processes that were removed from the cluster.
 //!
 //! `made` lists the directories of the processes whose store was created. It never shrinks: a listed store that is
 //! missing was lost, and a lost MDM store is never recreated (safety rule S18).
@@ -28,13 +28,13 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use pflex_common::durable_file;
+use pflex_common::{durable_file, net::Endpoint};
 use pflex_proto::ids::{ClusterId, StoreUuid};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::{
-    names_dirs_ports::{Counts, DirectoryNumbering, Layout, Process},
+    names_dirs_ports::{Counts, DirectoryNumbering, Kind, Layout, Process},
     startup_plan::Plan,
 };
 use crate::error::{Exit, Failure, one_line};
@@ -54,6 +54,9 @@ pub(super) struct ClusterFile {
     /// Whether the first `pflex up` finished, including creating the pool and the demo volume.
     pub(super) complete: bool,
     mdm: u32,
+    /// Each MDM that joins gets the next number, which is never reused.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    added_mdms: Option<u32>,
     sds: u32,
     sdc: u32,
     pub(super) port_offset: u16,
@@ -65,7 +68,7 @@ pub(super) struct ClusterFile {
     /// any store is created, so that all configurations agree.
     pub(super) stores: Vec<StoreUuid>,
     made: BTreeSet<String>,
-    /// The directories of servers and clients that were removed from the cluster; `pflex up` no longer starts them.
+    /// The directories of processes that were removed from the cluster; `pflex up` no longer starts them.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     removed: BTreeSet<String>,
     /// The OpenTelemetry collector endpoint last given with `pflex up --otlp`.
@@ -93,6 +96,7 @@ impl ClusterFile {
             cluster_id: ClusterId(new_uuid()),
             complete: false,
             mdm,
+            added_mdms: None,
             sds,
             sdc,
             port_offset,
@@ -106,11 +110,23 @@ impl ClusterFile {
     }
 
     pub(super) fn counts(&self) -> Counts {
-        Counts { mdm: self.mdm, sds: self.sds, sdc: self.sdc }
+        Counts { mdm: self.mdm.saturating_add(self.added_mdms.unwrap_or(0)), sds: self.sds, sdc: self.sdc }
     }
 
     pub(super) fn set_counts(&mut self, counts: Counts) {
-        (self.mdm, self.sds, self.sdc) = (counts.mdm, counts.sds, counts.sdc);
+        (self.sds, self.sdc) = (counts.sds, counts.sdc);
+        self.added_mdms = counts.mdm.checked_sub(self.mdm).filter(|added| *added > 0);
+    }
+
+    /// Whether an MDM joins a running cluster, unlike those that the cluster began with.
+    pub(super) const fn joins(&self, mdm: Process) -> bool {
+        mdm.number > self.mdm
+    }
+
+    /// Returns the addresses of the MDMs that were not removed.
+    pub(super) fn mdm_addresses(&self, layout: &Layout) -> Vec<Endpoint> {
+        let mdms = layout.of_kind(Kind::Mdm, self.counts().mdm).filter(|mdm| !self.is_removed(*mdm));
+        mdms.map(|mdm| layout.port(mdm, "client API")).collect()
     }
 
     /// Returns the file paths and ports of this local cluster, whose directory is `dir`.

@@ -2,7 +2,7 @@
 //! operator's edits are kept.
 
 use pflex_common::{durable_file, net::Endpoint};
-use pflex_mdm::daemon::{Limits, MdmConfigFile, MemberFile};
+use pflex_mdm::daemon::{JoinFile, Limits, MdmConfigFile, MemberFile};
 use pflex_proto::ids::{MdmId, StoreUuid};
 use toml::{Table, Value};
 
@@ -38,14 +38,22 @@ pub(super) fn mdm(layout: &Layout, cluster_file: &ClusterFile, process: Process)
         let (api, raft) = (layout.port(process, "client API"), layout.port(process, "Raft"));
         MemberFile { id: mdm_id(process), api, raft, store: *store }
     };
+    let join = cluster_file.joins(process).then(|| JoinFile {
+        api: layout.port(process, "client API"),
+        raft: layout.port(process, "Raft"),
+        mdm: cluster_file.mdm_addresses(layout),
+        store: None,
+        spare: false,
+    });
+    let members = layout.of_kind(Kind::Mdm, cluster_file.counts().mdm).zip(&cluster_file.stores).map(member);
     MdmConfigFile {
         cluster: cluster_file.cluster_id,
         id: mdm_id(process),
         data_dir: layout.data_dir(process),
         listen_api: None,
         listen_raft: None,
-        members: layout.of_kind(Kind::Mdm, cluster_file.counts().mdm).zip(&cluster_file.stores).map(member).collect(),
-        join: None,
+        members: if join.is_some() { Vec::new() } else { members.collect() },
+        join,
         limits: Limits::default(),
     }
 }

@@ -13,6 +13,7 @@ mod dir_lock;
 mod down;
 mod find_clients;
 mod generate_configs;
+mod mdm_members;
 mod names_dirs_ports;
 mod port_check;
 mod provision_and_await_health;

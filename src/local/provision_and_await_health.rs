@@ -8,6 +8,7 @@ use std::{
 };
 
 use pflex_common::{display::state_label, net::TlsContext};
+use pflex_proto::health::Code;
 use pflex_proto::pb::{
     Access, ClusterStatus, ClusterStatusRequest, CreateDomainRequest, CreatePoolRequest, CreateSdcRequest,
     CreateSdsRequest, CreateVolumeRequest, ListRequest, MapVolumeRequest, PoolRow, SdsRow, SdsStats, SetAccessRequest,
@@ -232,7 +233,7 @@ impl StartupWaiter<'_> {
         }
     }
 
-    async fn pause(&mut self, (exit, missing): (Exit, String)) -> Result<(), Failure> {
+    pub(super) async fn pause(&mut self, (exit, missing): (Exit, String)) -> Result<(), Failure> {
         if Instant::now() >= self.deadline {
             let waited = format_duration(self.timeout);
             return Err(Failure::new(
@@ -370,7 +371,8 @@ pub(super) fn check_own_health(
         let is_off_site = ["peer ", "replication ", "backup "].iter().any(|kind| object.starts_with(kind));
         pool || is_off_site || others(object)
     };
-    match faults().find(|reason| !excused(&reason.object)) {
+    // Only another scrub clears what the last one found.
+    match faults().find(|reason| !excused(&reason.object) && reason.known_code() != Some(Code::ScrubErrors)) {
         Some(reason) => Err(format!("{}: {}: {}", status.health, reason.object, reason.why)),
         None => Ok(()),
     }
@@ -406,6 +408,7 @@ mod tests {
                 object: (*object).into(),
                 severity: (*severity).into(),
                 why: "x".into(),
+                ..Default::default()
             };
             let reasons = reasons.iter().map(reason).collect();
             let status = ClusterStatus { health: "degraded".into(), reasons, ..ClusterStatus::default() };

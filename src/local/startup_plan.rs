@@ -45,8 +45,8 @@ pub(super) struct Plan {
     pub(super) devices: u32,
 }
 
-/// Computes and validates what `pflex up` starts. An existing cluster may gain servers and clients; everything else is
-/// fixed.
+/// Computes and validates what `pflex up` starts. An existing cluster may gain servers and clients here, and MDMs
+/// in `mdm_members`; everything else is fixed.
 pub(super) fn plan(existing: Option<&ClusterFile>, flags: UpFlags) -> Result<Plan, Failure> {
     let plan = match existing {
         None => plan_new(flags),
@@ -73,7 +73,8 @@ pub(super) fn plan(existing: Option<&ClusterFile>, flags: UpFlags) -> Result<Pla
         )
         .remedy("give another number"));
     }
-    names_dirs_ports::check_counts(plan.counts)?;
+    // The count of an existing cluster includes its spares and its former MDMs.
+    names_dirs_ports::check_counts(Counts { mdm: flags.mdm.unwrap_or(DEFAULT_COUNTS.mdm), ..plan.counts })?;
     Ok(plan)
 }
 
@@ -93,16 +94,6 @@ fn plan_new(flags: UpFlags) -> Plan {
 fn plan_existing(cluster_file: &ClusterFile, flags: UpFlags) -> Result<Plan, Failure> {
     let has = cluster_file.counts();
     let settled = |what: String, remedy: &str| Failure::new(Exit::Conflict, what).remedy(remedy);
-    if let Some(mdm) = flags.mdm.filter(|mdm| *mdm != has.mdm) {
-        return Err(settled(
-            format!(
-                "--mdm {mdm}: this cluster has {} MDMs, and only `pflex cluster add-node` or `remove-node` changes \
-                 that",
-                has.mdm
-            ),
-            "leave out --mdm, or give another --dir",
-        ));
-    }
     if let Some(offset) = flags.port_offset.filter(|offset| *offset != cluster_file.port_offset) {
         return Err(settled(
             format!("--port-offset {offset}: this cluster was created with offset {}", cluster_file.port_offset),
@@ -177,7 +168,6 @@ mod tests {
     #[test]
     fn changing_a_fixed_setting_is_a_conflict() {
         for flags in [
-            UpFlags { mdm: Some(3), ..UpFlags::default() },
             UpFlags { sds: Some(1), ..UpFlags::default() },
             UpFlags { sdc: Some(0), ..UpFlags::default() },
             UpFlags { port_offset: Some(0), ..UpFlags::default() },

@@ -46,7 +46,13 @@ pub(crate) enum Verb {
     },
     /// Add a metadata manager to a cluster.
     #[command(after_help = "Example:\n  pflex setup mdm --join TOKEN@10.0.0.1:8001")]
-    Mdm(Join),
+    Mdm {
+        #[command(flatten)]
+        join: Join,
+        /// Join as a spare, which votes only in place of an MDM that has failed.
+        #[arg(long)]
+        spare: bool,
+    },
     /// Add a storage server to a cluster.
     #[command(after_help = "Example:\n  pflex setup sds --join TOKEN@10.0.0.1:8001 --device /dev/disk/by-id/nvme-1")]
     Sds {
@@ -98,7 +104,7 @@ pub(crate) fn run(verb: Verb, options: &Options) -> Result<(), Failure> {
             let words = ["cluster", "init", "--for-service", &address_flag(&address)?].map(ToOwned::to_owned);
             return set_up(Role::Mdm, &words, None, options);
         }
-        Verb::Mdm(join) => (Role::Mdm, join, Vec::new()),
+        Verb::Mdm { join, spare } => (Role::Mdm, join, Vec::from_iter(spare.then(|| "--spare".to_owned()))),
         Verb::Sdc(join) => (Role::Sdc, join, Vec::new()),
         Verb::Mgmt(join) => (Role::Mgmt, join, Vec::new()),
         Verb::Sds { join, device, device_size } => {

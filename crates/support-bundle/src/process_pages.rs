@@ -15,7 +15,8 @@ const PAGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Yields the health and the metrics of each process, with their names in the bundle, in no particular order.
 pub fn process_pages(components: &[Component], tls: &TlsContext) -> impl Stream<Item = (String, Part)> + Send + use<> {
     let mut fetches = Vec::new();
-    for component in components {
+    // A console's port is for browsers, and often on its own loopback.
+    for component in components.iter().filter(|component| component.kind() != pflex_proto::pb::ComponentKind::Mgmt) {
         let kind = component.kind().as_str_name().trim_start_matches("COMPONENT_KIND_").to_lowercase();
         let addresses = component.addresses.clone().unwrap_or_default();
         let address = if addresses.management.is_empty() { addresses.api } else { addresses.management };

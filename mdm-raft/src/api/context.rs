@@ -24,6 +24,7 @@ use tonic::{Status, service::Interceptor};
 use super::{
     auth::{denied_request_audit::DeniedRequests, login_throttle::LoginThrottle},
     auth_deadline_middleware, dry_run, error,
+    health::findings::FirstSeen,
     map_watch::MapFeed,
     nvme::GatewayReports,
     recovery::{forced_promotion_safety_check::Freezes, rollback_detection::RollbackDetector},
@@ -86,6 +87,8 @@ struct Inner {
     /// Serializes Raft membership changes.
     membership_lock: tokio::sync::Mutex<()>,
     freezes: Freezes,
+    first_seen: FirstSeen,
+    restart: Shutdown,
     rollback_detector: RollbackDetector,
     denied_requests: DeniedRequests,
     server_streams: ServerStreams,
@@ -129,6 +132,8 @@ impl Api {
             membership_lock,
             freezes,
             rollback_detector,
+            first_seen: FirstSeen::default(),
+            restart: Shutdown::new(),
             denied_requests: DeniedRequests::default(),
             server_streams: ServerStreams::default(),
             temporary_mappings: TemporaryMappings::default(),
@@ -180,6 +185,15 @@ impl Api {
     pub(crate) fn soft_state(&self) -> SoftState<'_> {
         let is_leader = self.0.group.leader().get().is_leader;
         SoftState { reports: &self.0.reports, liveness: &self.0.liveness, now: self.log_time(), is_leader }
+    }
+
+    pub(super) fn first_seen(&self) -> &FirstSeen {
+        &self.0.first_seen
+    }
+
+    /// Returns the signal that this MDM must restart, to open a new store.
+    pub(crate) fn restart(&self) -> &Shutdown {
+        &self.0.restart
     }
 
     pub(crate) fn freezes(&self) -> &Freezes {

@@ -53,6 +53,7 @@ const METHODS: &[&str] = &[
     "Backups/RemoveTarget",
     "Cluster/AddNode",
     "Cluster/EndRecovery",
+    "Cluster/RemoveConsole",
     "Cluster/RemoveNode",
     "Cluster/ReplaceNode",
     "Hosts/DisableGateway",

@@ -79,6 +79,7 @@ pub async fn routes(api: &Api) -> Result<Routes, tonic_reflection::server::Error
     tokio::spawn(auth::denied_request_audit::flush_periodically(api.clone(), api.shutdown().clone()));
     tokio::spawn(snapshot::barrier::run(api.clone()));
     tokio::spawn(snapshot::schedules::run(api.clone()));
+    tokio::spawn(cluster::autopilot::run(api.clone()));
     tokio::spawn(health::stalls::run(api.clone()));
     tokio::spawn(volume::temporary_mappings::run(api.clone()));
     tokio::spawn(volume_backup::run(api.clone()));

@@ -31,6 +31,8 @@ pub const MAPPING_IDENTITY_VERSION: u32 = 9;
 pub const MIN_IN_SYNC_VERSION: u32 = 10;
 /// The Raft command version that introduced the settings `slow_disk.*` and the drains that they start.
 const SLOW_DISK_VERSION: u32 = 10;
+/// The Raft command version that introduced spare MDMs and the settings `mdm.*`.
+pub const SPARES_VERSION: u32 = 10;
 /// The Raft command version assumed for an MDM that reports none.
 pub const FIRST_VERSION: u32 = 2;
 
@@ -38,8 +40,13 @@ impl Body {
     /// Creates a new leader's first Raft command. Its random mark tells this leader's history from others that began
     /// with the same files.
     pub fn begin_leadership() -> Self {
+        Self::begin_leadership_after(None)
+    }
+
+    /// Like [`begin_leadership`](Self::begin_leadership), and also records the election as an event.
+    pub fn begin_leadership_after(election: Option<proto::Election>) -> Self {
         let mark = rand::random_range(1..=u64::MAX);
-        Self::BeginLeadership(proto::BeginLeadership { mark, since_last_command: true })
+        Self::BeginLeadership(proto::BeginLeadership { mark, since_last_command: true, election })
     }
 
     /// Returns the oldest command version that supports this body. Commands carry that version, because an older member
@@ -48,6 +55,11 @@ impl Body {
     /// The match has no catch-all arm, so a new command does not compile until it has a version here.
     pub fn since(&self) -> u32 {
         match self {
+            Self::RemoveConsole(_) => 10,
+            Self::RecordMdms(record) if !record.spares.is_empty() => SPARES_VERSION,
+            Self::ChangeSettings(change) if change.entries.iter().any(|entry| entry.key.starts_with("mdm.")) => {
+                SPARES_VERSION
+            }
             Self::SetMinInSync(_) => MIN_IN_SYNC_VERSION,
             Self::CreatePool(create) if create.min_in_sync > 1 => MIN_IN_SYNC_VERSION,
             Self::Drain(drain) if drain.slow => SLOW_DISK_VERSION,

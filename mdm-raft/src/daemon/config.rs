@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     api::Limits,
-    raft::{FaultInjector, MdmNode},
+    raft::{FatalHook, FaultInjector, MdmNode},
 };
 
 /// The MDM's configuration file, before validation.
@@ -61,6 +61,9 @@ pub struct JoinFile {
     /// the MDM adds itself instead of waiting for `cluster add-node`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub store: Option<StoreUuid>,
+    /// Whether an MDM that adds itself does so as a spare.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub spare: bool,
 }
 
 /// One of the MDMs that the cluster starts with.
@@ -120,6 +123,8 @@ pub struct MdmConfig {
     pub(super) apis: Vec<Endpoint>,
     pub(super) limits: Limits,
     pub(super) fault_injector: FaultInjector,
+    pub(super) fatal: FatalHook,
+    pub(super) joins_as_spare: bool,
 }
 
 impl TryFrom<MdmConfigFile> for MdmConfig {
@@ -162,6 +167,8 @@ impl TryFrom<MdmConfigFile> for MdmConfig {
             apis: own.peers.iter().map(Endpoint::wildcard_to_loopback).collect(),
             limits: file.limits,
             fault_injector: FaultInjector::default(),
+            fatal: FatalHook::default(),
+            joins_as_spare: file.join.is_some_and(|join| join.spare),
         })
     }
 }
@@ -178,6 +185,12 @@ impl MdmConfig {
         Self { fault_injector, ..self }
     }
 
+    /// Replaces the abort after a failure of the store, for tests that run several MDMs in one process.
+    #[must_use]
+    pub fn with_fatal_hook(self, fatal: FatalHook) -> Self {
+        Self { fatal, ..self }
+    }
+
     /// Returns whether this MDM bootstraps the Raft group. Exactly one must: the initial member with the lowest id.
     pub(super) fn bootstraps(&self) -> bool {
         self.initial_members.keys().next() == Some(&self.id)
@@ -188,7 +201,7 @@ impl MdmConfig {
             Some(_) if !file.members.is_empty() => Err(ConfigError::MembersAndJoin),
             Some(join) if join.mdm.is_empty() => Err(ConfigError::NoMembers),
             Some(join) => {
-                let JoinFile { api, raft, mdm, store } = join.clone();
+                let JoinFile { api, raft, mdm, store, spare: _ } = join.clone();
                 Ok(OwnSettings { api, raft, store: None, expected_store: store, peers: mdm })
             }
             None if file.members.is_empty() => Err(ConfigError::NoMembers),
@@ -237,6 +250,7 @@ mod tests {
     #[test]
     fn a_joining_node_lists_its_peers_and_no_stores() {
         let join = JoinFile {
+            spare: false,
             api: Endpoint::new("127.0.0.1", 8_031),
             raft: Endpoint::new("127.0.0.1", 8_032),
             mdm: vec![Endpoint::new("127.0.0.1", 8_001)],

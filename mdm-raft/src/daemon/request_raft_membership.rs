@@ -7,8 +7,8 @@ use pflex_common::{
     shutdown::Shutdown,
 };
 use pflex_proto::{
-    grpc_error_status::Reason,
-    pb::{AddNodeRequest, cluster_client::ClusterClient},
+    grpc_error_status::{Reason, status},
+    pb::{AddNodeRequest, ClusterStatusRequest, cluster_client::ClusterClient},
 };
 
 use super::MdmConfig;
@@ -21,7 +21,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The retry delay after an authorization failure: this MDM was removed, and only an administrator can undo that.
 const DENIED_RETRY_DELAY: Duration = Duration::from_secs(60);
 
-/// Calls `AddNode` until this MDM is a voter or was removed, or until `shutdown`. A removed MDM never rejoins by
+/// Calls `AddNode` until this MDM is a member or was removed, or until `shutdown`. A removed MDM never rejoins by
 /// itself.
 pub(super) async fn request_membership(config: MdmConfig, group: RaftGroup, shutdown: Shutdown) {
     if config.expected_store.is_none() {
@@ -36,12 +36,22 @@ pub(super) async fn request_membership(config: MdmConfig, group: RaftGroup, shut
         id: config.id.get(),
         api_address: config.addresses.api.clone(),
         raft_address: config.addresses.raft.clone(),
+        spare: config.joins_as_spare,
+        // This runs at every start, and a voter that has become a spare must stay one.
+        if_not_member: true,
     };
     let work = async {
         while group.member_status() != MemberStatus::Removed {
             let step = client.read(CallTimeouts::within(STEP_TIMEOUT), |connection| {
                 let request = request.clone();
-                async move { ClusterClient::new(connection).add_node(request).await }
+                async move {
+                    let mut client = ClusterClient::new(connection);
+                    // Such a leader would ignore the flag, and add a voter.
+                    if request.spare && !client.status(ClusterStatusRequest::default()).await?.into_inner().has_codes {
+                        return Err(status(Reason::Precondition, "the leader's release has no spare MDMs; upgrade it"));
+                    }
+                    client.add_node(request).await
+                }
             });
             match step.await {
                 Ok(reply) if reply.done => return tracing::info!("{}", reply.step),

@@ -189,9 +189,7 @@ fn make_store(
     let identity = StoreIdentity { cluster: config.cluster, node: config.id, store };
     let node =
         MdmNode { raft_address: config.addresses.raft.clone(), api_address: config.addresses.api.clone(), store };
-    // The Raft term and log index both begin at the restored revision, which is ahead of all earlier ones.
-    let before_skip = restored.revision.get().saturating_sub(State::RESTORE_SKIP);
-    RaftGroup::restore_store(&config.dir, identity, node, restored, (before_skip, before_skip))?;
+    RaftGroup::restore_store(&config.dir, identity, node, restored)?;
     Ok(Restored { cluster: config.cluster, generation: restored.generation, backup_revision, store })
 }
 

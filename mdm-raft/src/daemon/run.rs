@@ -66,7 +66,7 @@ pub enum DaemonError {
     /// A joining MDM has no store, but its id already belongs to a member.
     #[error(
         "MDM {id} is already a member, but {dir} has no store; an MDM that lost its store must rejoin under a \
-             new id: run `pflex cluster replace-node {id} NEW`"
+             new id: join with a token that has no name, or run `pflex cluster replace-node {id} NEW`"
     )]
     IdTaken {
         /// The id that the joining MDM is configured with, which already belongs to a Raft member.
@@ -74,6 +74,9 @@ pub enum DaemonError {
         /// The data directory of a joining MDM, which has no store although the MDM is already a member.
         dir: String,
     },
+    /// The MDM has stopped cleanly, and its process must start again to open the store of a recovery.
+    #[error("the MDM must be restarted to finish `pflex mdm recover`")]
+    Restart,
     /// The MDM cannot listen on its API port.
     #[error(transparent)]
     Listen(#[from] ListenError),
@@ -125,8 +128,13 @@ async fn open(config: &MdmConfig, tls: &TlsContext) -> Result<RaftGroup, DaemonE
     let open = || {
         let proposals = config.limits.proposals;
         let fault_injector = config.fault_injector.clone();
-        let group =
-            GroupConfig { proposals, fault_injector, ..GroupConfig::new(config.cluster, config.id, listen_raft, tls) };
+        let fatal = config.fatal.clone();
+        let group = GroupConfig {
+            proposals,
+            fault_injector,
+            fatal,
+            ..GroupConfig::new(config.cluster, config.id, listen_raft, tls)
+        };
         RaftGroup::open(&config.dir, group)
     };
     let group = match open().await {
@@ -137,7 +145,9 @@ async fn open(config: &MdmConfig, tls: &TlsContext) -> Result<RaftGroup, DaemonE
         other => other?,
     };
     let found = group.identity().store;
-    if let Some(expected) = config.store.filter(|expected| *expected != found) {
+    // `pflex mdm recover` gives the store a new uuid, and leaves the configuration alone.
+    let is_restored = group.generation().get() > 1;
+    if let Some(expected) = config.store.filter(|expected| *expected != found && !is_restored) {
         group.stop().await;
         let dir = config.dir.display().to_string();
         return Err(DaemonError::OtherStore { dir, found, expected });
@@ -195,17 +205,16 @@ async fn serve(config: &MdmConfig, group: &RaftGroup, shutdown: Shutdown) -> Res
     tokio::select! {
         ended = &mut server => return ended.map_or(Ok(()), |served| Ok(served?)),
         () = shutdown.cancelled() => {}
+        () = api.restart().cancelled() => {}
     }
     group.transfer_leadership_away().await;
     serving.cancel();
     // Wait only briefly for requests in flight, so that an open client connection cannot block shutdown.
     match tokio::time::timeout(DRAIN_TIMEOUT, &mut server).await {
-        Ok(ended) => ended.map_or(Ok(()), |served| Ok(served?)),
-        Err(_) => {
-            server.abort();
-            Ok(())
-        }
+        Ok(ended) => ended.unwrap_or(Ok(()))?,
+        Err(_) => server.abort(),
     }
+    if shutdown.is_cancelled() { Ok(()) } else { Err(DaemonError::Restart) }
 }
 
 /// Answers `GET /health`: healthy if this MDM is a member and in contact with a quorum.

@@ -11,8 +11,11 @@ use std::{
 
 use pflex_proto::ids::{ProcessId, SdcId};
 
-use super::{ProgressReport, Stall, clock_skew::ClockSamples};
-use crate::state::model::{Component, Kind, Status, UnreachableServer};
+use super::{ProgressReport, clock_skew::ClockSamples};
+use crate::{
+    health::Finding,
+    state::model::{Component, Kind, Status, UnreachableServer},
+};
 
 /// The maximum number of metrics kept per health report; components send about a dozen.
 pub(crate) const MAX_METRICS: usize = 256;
@@ -63,7 +66,7 @@ impl ReportTimeouts {
 #[derive(Clone, Default)]
 pub struct Reports {
     table: Arc<Mutex<ReportTable>>,
-    stalls: Arc<Mutex<Vec<Stall>>>,
+    stalls: Arc<Mutex<Vec<Finding>>>,
 }
 
 #[derive(Default)]
@@ -197,11 +200,11 @@ impl Reports {
     }
 
     /// The leader's latest stall warnings; none on other MDMs.
-    pub(crate) fn stalls(&self) -> Vec<Stall> {
+    pub(crate) fn stalls(&self) -> Vec<Finding> {
         self.stalls.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    pub(crate) fn set_stalls(&self, stalls: Vec<Stall>) {
+    pub(crate) fn set_stalls(&self, stalls: Vec<Finding>) {
         *self.stalls.lock().unwrap_or_else(PoisonError::into_inner) = stalls;
     }
 

@@ -24,5 +24,5 @@ pub use heartbeat_tracker_handle::Liveness;
 pub(crate) use device_heartbeat_state::{DeviceHeartbeat, NoSpaceReplicas, ReportedScrub, Resync};
 pub(crate) use health_reports::MAX_METRICS;
 pub(crate) use heartbeat_tracker_handle::StreamId;
-pub(crate) use stall_report_types::{ProgressReport, Stall};
+pub(crate) use stall_report_types::ProgressReport;
 pub(crate) use tracker::{ParsedHeartbeat, ProcessStatus};

@@ -1,4 +1,4 @@
-//! What components report of their own progress, and what the leader finds stuck (`api::health::stalls`).
+//! What components report of their own progress, for stall detection (`api::health::stalls`).
 
 use pflex_proto::pb;
 
@@ -13,23 +13,4 @@ pub(crate) struct ProgressReport {
     pub(crate) disk: Option<pb::DiskShortage>,
     /// A client's keys for unwrapping volume encryption keys, and the encrypted volumes that it cannot open with them.
     pub(crate) volume_keys: Option<pb::VolumeKeyReport>,
-}
-
-/// One stall warning: a lagging map or Raft log, blocked IO, or a stuck job that the MDM leader found.
-#[derive(Clone, Debug)]
-pub(crate) struct Stall {
-    /// A short label for the process log, which also distinguishes stall warnings about the same object.
-    pub(crate) kind: &'static str,
-    /// The object that a stall warning is about, as kind and name (`volume v1`).
-    pub(crate) object: String,
-    /// Other objects whose `pflex why` output shows this stall warning.
-    pub(crate) related: Vec<String>,
-    pub(crate) is_critical: bool,
-    pub(crate) why: String,
-}
-
-impl Stall {
-    pub(crate) const fn warning(kind: &'static str, object: String, why: String) -> Self {
-        Self { kind, object, related: Vec::new(), is_critical: false, why }
-    }
 }

@@ -6,7 +6,10 @@
 mod offsite;
 
 use pflex_common::telemetry::metrics::{Observer, Readings, observe};
-use pflex_proto::pb::{ClusterStatus, ComponentKind};
+use pflex_proto::{
+    health::Code,
+    pb::{ClusterStatus, ComponentKind},
+};
 
 use crate::{
     api::Api,
@@ -49,6 +52,8 @@ pflex_common::instruments! {
     /// Cluster health: 0 is ok, 1 degraded, 2 critical. `pflex cluster status` shows the reasons. Only the leader
     /// exports cluster and pool metrics.
     HEALTH: Gauge = "pflex.cluster.health", "{level}", [];
+    /// Health findings by their code, such as `mdm-down`.
+    FINDINGS: UpDownCounter = "pflex.cluster.finding.count", "{finding}", ["pflex.finding.code"];
     /// Processes of the cluster by kind (`mdm`, `sds`, `sdc`, `mgmt`) and state: `active`, `stale`, `down`, or
     /// `never_seen`.
     COMPONENTS: UpDownCounter = "pflex.cluster.component.count", "{component}", ["pflex.component.kind", "pflex.state"];
@@ -143,7 +148,7 @@ pub(crate) fn publish(api: Api) -> Observer {
         let is_leader = api.group().leader_term().is_some();
         raft(readings, api.group(), is_leader);
         if is_leader {
-            cluster(readings, &api.local_status());
+            cluster(readings, &api.cluster_status(&api.group().quorum()));
             readings.put(&STALLS, [], to_gauge_value(api.reports().stalls().len()));
             let (all, failing) = (api.read_local(|state| state.all_policies().len()), api.failing_schedules().len());
             readings.put(&SCHEDULES, [&"ok"], to_gauge_value(all.saturating_sub(failing)));
@@ -198,6 +203,9 @@ fn cluster(readings: &mut Readings<'_>, status: &ClusterStatus) {
         _ => 2.0,
     };
     readings.put(&HEALTH, [], level);
+    for code in Code::ALL.iter().map(|code| code.as_str()) {
+        readings.put(&FINDINGS, [&code], to_gauge_value(status.reasons.iter().filter(|it| it.code == code).count()));
+    }
     for (kind, kind_word) in KINDS {
         for (state, state_word) in STATES {
             let matching = status.components.iter().filter(|one| one.kind() == kind && one.status == state);

@@ -25,6 +25,7 @@ pub mod state_store;
 mod store_error;
 mod store_from_backup;
 mod store_identity;
+mod store_swap;
 #[cfg(test)]
 mod tests;
 

@@ -10,7 +10,10 @@ use crate::{
         Liveness, Reports,
         health_reports::{ReportTimeouts, ReportedStatus},
     },
-    raft::RaftGroup,
+    raft::{
+        RaftGroup,
+        group::{MemberState, Quorum},
+    },
     state::{
         State,
         model::{Component, Kind, Setting, Status},
@@ -23,8 +26,9 @@ const MIN_SAMPLE_MS: u64 = 10_000;
 
 /// Returns a command for the components whose reported status differs from the logged one.
 pub(super) fn transitions(group: &RaftGroup, reports: &Reports) -> Option<Body> {
+    let quorum = group.quorum();
     // Compare reported and recorded component statuses in one read, so all come from the same revision.
-    let (_, changed) = group.read_stale(|state| {
+    let (_, entries) = group.read_stale(|state| {
         let settings = state.settings();
         let after = |setting| Duration::from_millis(settings.get(setting));
         let verdicts = reports.statuses(
@@ -35,9 +39,10 @@ pub(super) fn transitions(group: &RaftGroup, reports: &Reports) -> Option<Body> 
                 silence: after(Setting::LivenessSilence),
             },
         );
-        changes(state, verdicts)
+        let reported = changes(state, verdicts).into_iter().map(entry);
+        member_changes(state, &quorum).chain(reported).take(MAX_BATCH).collect::<Vec<_>>()
     });
-    let entries: Vec<_> = changed.into_iter().take(MAX_BATCH).map(entry).collect();
+
     (!entries.is_empty()).then_some(Body::SetStatuses(proto::SetStatuses { entries }))
 }
 
@@ -84,7 +89,18 @@ fn changes(state: &State, verdicts: Vec<ReportedStatus>) -> Vec<(Component, Stat
         let known = verdict.has_reported || status > logged;
         (known && status != logged).then_some((component, status))
     };
-    verdicts.into_iter().filter_map(differs).collect()
+    verdicts.into_iter().filter(|verdict| verdict.component.kind != Kind::Mdm).filter_map(differs).collect()
+}
+
+/// Returns the MDMs whose logged status is outdated. Raft decides it, and not their health reports.
+fn member_changes(state: &State, quorum: &Quorum) -> impl Iterator<Item = proto::SetComponentStatus> {
+    quorum.members.iter().filter(|member| member.state != MemberState::Unknown).filter_map(|member| {
+        let component = state.component_named(Kind::Mdm, &member.name())?;
+        let status = if member.is_up() { Status::Active } else { Status::Down };
+        let why = member.state.fault().unwrap_or("it follows the log again").to_owned();
+        (state.health_of(component)?.status != status)
+            .then(|| proto::SetComponentStatus { why, ..entry((component, status)) })
+    })
 }
 
 fn entry((component, status): (Component, Status)) -> proto::SetComponentStatus {

@@ -18,6 +18,7 @@ use pflex_common::{
 use pflex_mdm::daemon::DaemonError;
 use pflex_proto::{
     grpc_error_status::Reason,
+    ids::StoreUuid,
     pb::{
         AddNodeRequest, ChangeMembersReply, ClusterStatusRequest, ComponentKind, IdentifyRequest, RemoveNodeRequest,
         ReplaceNodeRequest, TransferLeaderRequest, cluster_client::ClusterClient,
@@ -28,7 +29,7 @@ use super::testing::mdm_cluster::{Cluster, TIMEOUT};
 
 impl Cluster {
     pub(crate) async fn add(&self, id: u64, api: &Endpoint) -> Result<(), MdmError> {
-        let request = AddNodeRequest { id, api_address: api.to_string(), raft_address: String::new() };
+        let request = AddNodeRequest { id, api_address: api.to_string(), ..Default::default() };
         self.repeat_until_done(async || {
             let call = self.client.read(TIMEOUT, |connection| {
                 let request = request.clone();
@@ -50,7 +51,7 @@ impl Cluster {
     }
 
     pub(crate) async fn replace(&self, old: u64, id: u64, api: &Endpoint) -> Result<(), MdmError> {
-        let new = AddNodeRequest { id, api_address: api.to_string(), raft_address: String::new() };
+        let new = AddNodeRequest { id, api_address: api.to_string(), ..Default::default() };
         let request = ReplaceNodeRequest { old, new: Some(new) };
         self.repeat_until_done(async || {
             let call = self.client.read(TIMEOUT, |connection| {
@@ -375,5 +376,32 @@ async fn a_transfer_to_the_leader_itself_changes_nothing() {
     });
     assert_eq!(transfer.await.unwrap().term, before.term);
     cluster.create_domain("still-writable").await.unwrap();
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reinstalled_host_takes_its_old_place_by_joining() {
+    let cluster = Cluster::start(3).await;
+    let mut lost = cluster.take_member(3);
+    lost.stop().await;
+    let mut new = cluster.joining_member(4, cluster.client.members());
+    let (join, old) = (new.file.join.as_mut().unwrap(), lost.file.members[2].clone());
+    // An MDM that has joined with a token knows its store's uuid, and adds itself.
+    (join.api, join.raft, join.store) = (old.api, old.raft, Some(StoreUuid(uuid::Uuid::new_v4())));
+    new.start();
+    let replaced = async {
+        while !cluster
+            .status()
+            .await
+            .members
+            .iter()
+            .map(|it| (it.id, it.role == "learner"))
+            .eq([1, 2, 4].map(|id| (id, false)))
+        {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    tokio::time::timeout(TIMEOUT.deadline, replaced).await.expect("MDM 4 replaces MDM 3");
+    new.stop().await;
     cluster.stop().await;
 }

@@ -5,7 +5,7 @@ mod raise_acknowledge_resolve;
 mod rules;
 
 pub(crate) use raise_acknowledge_resolve::{AlertChange, AlertTracker};
-pub(crate) use rules::{Rule, findings};
+pub(crate) use rules::{Rule, findings, from_reasons};
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Severity {

@@ -45,6 +45,11 @@ impl Caller {
         self.mdm.tls()
     }
 
+    /// Takes over the MDMs that the console knows, because those of this caller may all have been replaced.
+    pub(crate) async fn learn_members(&self, console: &MdmClient) {
+        self.mdm.learn_members(0, console.members()).await;
+    }
+
     /// Replaces the access token that this caller sends with its MDM calls.
     pub(crate) async fn set_token(&self, token: &Bearer) {
         self.mdm.set_token(Some(token)).await;

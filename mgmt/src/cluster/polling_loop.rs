@@ -30,7 +30,7 @@ use super::{
     stats_collector::StatsCollector,
 };
 use crate::{
-    alert::{Alert, AlertChange, AlertTracker, Finding, Rule, Severity, findings},
+    alert::{Alert, AlertChange, AlertTracker, Finding, Rule, Severity, findings, from_reasons},
     formatting,
     metric_downsampling::{Metric, TIERS},
     store::Store,
@@ -186,11 +186,12 @@ impl Monitor {
         let mut found = findings(&poll, |rule, object| tracker.is_open(rule, object));
         // Keep the alerts that need the cluster map or a certificate probe until that arrives, or a console restart
         // would resolve and raise them again.
-        let awaits_map = |object: &str| !poll.has_map && tracker.is_open(Rule::Redundancy, object);
+        let needs_map = !poll.has_map && !poll.status.has_codes;
+        let awaits_map = |object: &str| needs_map && tracker.is_open(Rule::Redundancy, object);
         found.retain(|finding| finding.rule != Rule::Degraded || !awaits_map(&finding.object));
         let before = tracker.open_alerts().into_iter().map(|alert| alert.finding);
         found.extend(before.filter(|finding| {
-            (finding.rule == Rule::Redundancy && !poll.has_map)
+            (finding.rule == Rule::Redundancy && needs_map)
                 || (finding.rule == Rule::Certificate && poll.certificates.is_unknown(&finding.object))
         }));
         let changes = tracker.apply_findings(found, now_ms);
@@ -208,22 +209,40 @@ impl Monitor {
         {
             let mut tracker = self.tracker.lock().await;
             let is_long = now_ms.saturating_sub(since_ms) >= ALERT_AFTER_MS;
-            let text = format!("{why}; no changes are possible, and the console may show outdated data");
+            let text =
+                format!("{why}; no changes are possible, IO stops within a minute, and this data may be outdated");
             let finding = Finding { rule: Rule::Silent, object: "cluster".into(), severity: Severity::Critical, text };
             let change = if is_long { tracker.raise_or_update(finding, now_ms) } else { None };
-            self.update_view(|view| view.unresponsive = Some((since_ms, why)));
+            self.update_view(|view| {
+                view.unresponsive = Some((since_ms, why));
+                if let Some(poll) = &mut view.poll {
+                    Arc::make_mut(poll).status.mark_leader_unreachable();
+                }
+            });
             self.record_changes(&tracker, change.into_iter().collect()).await;
         }
         self.store_samples(vec![(Metric::Health, HEALTH_UNRESPONSIVE)]).await;
         let request = ClusterStatusRequest { stale: true };
         let stale_status =
             caller.read_any(|connection| async move { ClusterClient::new(connection).status(request).await });
-        if let Ok(status) = stale_status.await {
-            self.update_view(|view| {
-                let before = view.poll.as_deref().cloned().unwrap_or_default();
-                view.poll = Some(Arc::new(before.with_stale_status(status)));
+        let Ok(mut status) = stale_status.await else {
+            return self.update_view(|view| {
+                let members = view.poll.iter_mut().flat_map(|poll| &mut Arc::make_mut(poll).status.members);
+                members.for_each(|member| member.state = "unreachable".to_owned());
             });
+        };
+        status.mark_leader_unreachable();
+        // An open alert would otherwise keep its count of active MDMs from before the outage.
+        if let Some(quorum) = from_reasons(&status.reasons).into_iter().find(|finding| finding.rule == Rule::Quorum) {
+            let mut tracker = self.tracker.lock().await;
+            let change = tracker.raise_or_update(quorum, now_ms);
+            self.update_view(|view| view.alerts = tracker.open_alerts());
+            self.record_changes(&tracker, change.into_iter().collect()).await;
         }
+        self.update_view(|view| {
+            let before = view.poll.as_deref().cloned().unwrap_or_default();
+            view.poll = Some(Arc::new(before.with_stale_status(status)));
+        });
     }
 
     fn update_view(&self, change: impl FnOnce(&mut ClusterView)) {

@@ -51,6 +51,7 @@ impl Viewer {
         let is_unresponsive = app.monitor.view().unresponsive.is_some();
         match session.caller(is_unresponsive).await {
             Ok((caller, used, renewed)) => {
+                caller.learn_members(&app.mdm).await;
                 if !is_unresponsive && !session.is_still_valid().await {
                     drop(used);
                     app.sessions.logout(&session).await;
@@ -80,6 +81,7 @@ impl Viewer {
     async fn from_token(app: &App, token: &str) -> Result<Option<Self>, String> {
         let Ok(token) = token.parse() else { return Ok(None) };
         let api_client = app.sessions.api_client(&token).await;
+        api_client.caller().learn_members(&app.mdm).await;
         let is_unresponsive = app.monitor.view().unresponsive.is_some();
         let who = api_client.identify(is_unresponsive).await.map_err(|error| explain(&error))?;
         Ok(who.map(|(name, role)| {

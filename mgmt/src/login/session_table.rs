@@ -9,10 +9,7 @@ use std::{
     time::Duration,
 };
 
-use pflex_common::{
-    mdm::{MdmClient, MdmError},
-    net::{Endpoint, TlsContext},
-};
+use pflex_common::mdm::{MdmClient, MdmError};
 use pflex_proto::{
     auth::bearer::Bearer,
     pb::{LoginRequest, LogoutRequest, UserRole, WhoAmIRequest, users_client::UsersClient},
@@ -109,9 +106,8 @@ pub(crate) struct Sessions {
     logins: Semaphore,
     store: Store,
     name: String,
-    members: Vec<Endpoint>,
+    mdm: MdmClient,
     idle_timeout: Duration,
-    tls: TlsContext,
 }
 
 impl Sessions {
@@ -119,22 +115,13 @@ impl Sessions {
     pub(crate) async fn open(
         store: Store,
         name: String,
-        members: Vec<Endpoint>,
+        mdm: MdmClient,
         idle_timeout: Duration,
-        tls: &TlsContext,
     ) -> Result<Self, StoreError> {
         let rows = store.sessions().await?;
         let logins = Semaphore::new(MAX_LOGINS);
-        let sessions = Self {
-            open: Mutex::default(),
-            api_clients: Mutex::default(),
-            logins,
-            store,
-            name,
-            members,
-            idle_timeout,
-            tls: tls.clone(),
-        };
+        let sessions =
+            Self { open: Mutex::default(), api_clients: Mutex::default(), logins, store, name, mdm, idle_timeout };
         for row in rows {
             if let Some(session) = Session::new(row, sessions.client()).await {
                 sessions.lock_sessions().insert(session.hash, Arc::new(session));
@@ -283,7 +270,7 @@ impl Sessions {
     /// Creates an MDM client. Each console user gets a separate one, because cluster events attribute an MDM client's
     /// changes to the user who first used it.
     fn client(&self) -> MdmClient {
-        MdmClient::new(self.name.clone(), self.members.clone(), &self.tls)
+        MdmClient::new(self.name.clone(), self.mdm.members(), self.mdm.tls())
     }
 
     fn api_clients(&self) -> std::sync::MutexGuard<'_, Vec<(Bearer, ApiClient)>> {
@@ -334,9 +321,8 @@ mod tests {
         let open = Sessions::open(
             store.clone(),
             "mgmt1".into(),
-            Vec::new(),
+            MdmClient::new("mgmt1", Vec::new(), &pflex_common::net::TlsContext::plaintext()),
             Duration::from_secs(60),
-            &TlsContext::plaintext(),
         )
         .await
         .unwrap();

@@ -138,7 +138,13 @@ pub(super) async fn status(State(app): State<Arc<App>>, _: Viewer) -> Response {
     let status = &poll.status;
     let reasons = status.reasons.iter();
     let reasons: Vec<_> = reasons
-        .map(|reason| json!({"object": reason.object, "severity": reason.severity, "why": reason.why}))
+        .map(|reason| {
+            json!({
+                "object": reason.object, "severity": reason.severity, "why": reason.why,
+                "code": reason.code, "cause": reason.cause, "remedy": reason.remedy,
+                "since": (reason.since_ms > 0).then(|| formatting::time(reason.since_ms)),
+            })
+        })
         .collect();
     Json(json!({
         "health": poll.health(),

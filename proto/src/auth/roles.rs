@@ -290,6 +290,8 @@ const TABLE: &[(RequiredAccess, &[&str])] = &[
             "Cluster/Backup",
             "Cluster/RotateSecret",
             "Cluster/SetName",
+            "Cluster/Recover",
+            "Cluster/RemoveConsole",
             "VolumeKeys/Rewrap",
             "Backups/SetTarget",
             "Backups/RemoveTarget",

@@ -1,9 +1,9 @@
-//! `pflex cluster add-node`, `remove-node` and `replace-node`: Raft membership changes. Each call advances one step,
+//! `pflex mdm add`, `remove` and `replace`: Raft membership changes. Each call advances one step,
 //! until the MDM reports completion. Rerunning a command resumes it.
 
 use std::{
     io::{self, IsTerminal as _},
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use pflex_common::net::Endpoint;
@@ -20,41 +20,51 @@ use crate::{
     units::format_duration,
 };
 
+/// The change is done by then, and a forced removal may have left no leader.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// The addresses of a new MDM.
 #[derive(clap::Args, Clone, Debug)]
 pub(in crate::cli) struct Addresses {
-    /// Address of the new MDM's client API.
+    /// Address of the new MDM's client API; not needed for a spare.
     #[arg(value_name = "API")]
-    api: Endpoint,
+    api: Option<Endpoint>,
     /// Address of its Raft port [default: as reported by the new MDM].
     #[arg(value_name = "RAFT")]
     raft: Option<Endpoint>,
 }
 
 impl Addresses {
-    fn request(&self, id: u64) -> AddNodeRequest {
+    pub(super) async fn request(&self, session: &Session, id: u64, spare: bool) -> Result<AddNodeRequest, Failure> {
+        let status = fetch_status(session, Freshness::Linearizable).await?;
+        if spare && !status.has_codes {
+            return Err(
+                Failure::new(Exit::Conflict, "the leader's release has no spare MDMs").remedy("upgrade it first")
+            );
+        }
+        let known = status
+            .members
+            .into_iter()
+            .find(|member| member.id == id && member.spare)
+            .and_then(|member| member.addresses);
+        let api_address = self.api.as_ref().map(ToString::to_string).or(known.map(|known| known.api));
+        let api_address = api_address.ok_or_else(|| {
+            Failure::new(Exit::Usage, format!("MDM {id} is not a spare")).remedy("give its API address")
+        })?;
         let raft_address = self.raft.as_ref().map(ToString::to_string).unwrap_or_default();
-        AddNodeRequest { id, api_address: self.api.to_string(), raft_address }
+        Ok(AddNodeRequest { id, api_address, raft_address, spare, if_not_member: false })
     }
 }
 
 /// A requested change to the set of MDMs that form the Raft group.
 #[derive(Clone, Debug)]
-pub(in crate::cli) enum MembershipChange {
+pub(crate) enum MembershipChange {
     Add(AddNodeRequest),
     Remove(RemoveNodeRequest),
     Replace(ReplaceNodeRequest),
 }
 
 impl MembershipChange {
-    pub(super) fn add(id: u64, addresses: &Addresses) -> Self {
-        Self::Add(addresses.request(id))
-    }
-
-    pub(super) fn replace(old: u64, id: u64, addresses: &Addresses) -> Self {
-        Self::Replace(ReplaceNodeRequest { old, new: Some(addresses.request(id)) })
-    }
-
     fn description(&self) -> String {
         match self {
             Self::Add(add) => format!("add MDM {}", add.id),
@@ -67,7 +77,7 @@ impl MembershipChange {
         confirm::dry_run(session, async |session| self.step(session).await).await
     }
 
-    async fn step(&self, session: &Session) -> Result<ChangeMembersReply, Failure> {
+    pub(crate) async fn step(&self, session: &Session) -> Result<ChangeMembersReply, Failure> {
         let what = self.description();
         match self {
             Self::Add(add) => mdm_read!(session, &what, Freshness::Linearizable, ClusterClient.add_node(add.clone())),
@@ -89,7 +99,7 @@ pub(super) async fn remove(env: &CommandEnv, remove: RemoveNodeRequest, args: Co
     let status = fetch_status(&env.session()?, Freshness::Linearizable).await?;
     if !status.members.iter().any(|member| member.id == remove.id) {
         return Err(Failure::new(Exit::NotFound, format!("{}: no such MDM is in the cluster", change.description()))
-            .remedy("list the MDMs with `pflex cluster status`"));
+            .remedy("list the MDMs with `pflex mdm list`"));
     }
     let (name, left) = (format!("mdm{}", remove.id), status.members.len() - 1);
     let action = format!("permanently remove {name} and leave {left} MDMs");
@@ -116,6 +126,8 @@ pub(super) async fn run(env: &CommandEnv, change: MembershipChange, dry_run: boo
     loop {
         let reply = change.step(&session.with_timeout(session.timeout().min(wait))).await?;
         if reply.done {
+            // This caches the new addresses: later commands may find no other MDM left.
+            drop(fetch_status(&session.with_timeout(REFRESH_TIMEOUT), Freshness::Linearizable).await);
             eprintln!("{}", reply.step);
             return env.print(&Document::One(voters(&reply)));
         }

@@ -7,6 +7,7 @@ mod init_secure_cluster;
 mod init_store;
 mod join_token;
 mod load_mdm_config;
+pub(super) mod mdm;
 mod recovery;
 mod tls;
 mod upgrade_check;
@@ -21,15 +22,15 @@ use crate::{
     mdm_client::{Freshness, Session, mdm_read, mdm_write},
     output::{self, Document, Format, Record, Value},
 };
-use add_remove_mdm::{Addresses, MembershipChange};
+pub(crate) use add_remove_mdm::MembershipChange;
 use change_mdm_addresses::MemberAddressArg;
 use clap::Subcommand;
 use init_secure_cluster::NewCluster;
 use pflex_proto::{
     ids::ClusterId,
     pb::{
-        ClusterMember, ClusterStatus, ClusterStatusRequest, RemoveNodeRequest, RotateSecretRequest, SecretKeyState,
-        SetClusterNameRequest, SnapshotRequest, TransferLeaderRequest, cluster_client::ClusterClient,
+        ClusterMember, ClusterStatus, ClusterStatusRequest, RotateSecretRequest, SecretKeyState, SetClusterNameRequest,
+        SnapshotRequest, cluster_client::ClusterClient,
     },
 };
 
@@ -110,39 +111,15 @@ pub(super) enum Verb {
                       placement groups. The exit status is 0 if one host can be restarted now, and 4 if not.\n\n\
                       Examples:\n  pflex cluster upgrade-check --wait\n  pflex cluster upgrade-check --to 0.1.0")]
     UpgradeCheck(upgrade_check::Args),
-    /// Transfer Raft leadership to another MDM.
+    /// The same as `pflex mdm transfer-leader`.
     #[command(after_help = "Example:\n  pflex cluster transfer-leader 2")]
-    TransferLeader {
-        /// The new leader [default: the most up-to-date follower].
-        #[arg(value_name = "ID", value_parser = clap::value_parser!(u64).range(1..))]
-        to: Option<u64>,
-    },
-    /// Add an MDM. It joins as a learner and becomes a voter once it has caught up.
-    #[command(after_help = "The MDM must already be running, with a `join` section in its configuration\n\
-                      (deploy/mdm-join.toml). If the command is interrupted, run it again to resume.\n\n\
-                      Example:\n  pflex cluster add-node 4 10.0.0.4:8001")]
-    AddNode {
-        /// The new MDM's id, as in its configuration. Never reuse the id of another store.
-        #[arg(value_parser = clap::value_parser!(u64).range(1..))]
-        id: u64,
-        #[command(flatten)]
-        addresses: Addresses,
-        /// Show what would happen without changing anything.
-        #[arg(long)]
-        dry_run: bool,
-    },
-    /// Remove an MDM. A leader transfers its leadership first.
+    TransferLeader(mdm::TransferLeader),
+    /// The same as `pflex mdm add`.
+    #[command(after_help = "Example:\n  pflex cluster add-node 4 10.0.0.4:8001")]
+    AddNode(mdm::Add),
+    /// The same as `pflex mdm remove`.
     #[command(after_help = "Example:\n  pflex cluster remove-node 4 --yes")]
-    RemoveNode {
-        /// The MDM's id.
-        #[arg(value_parser = clap::value_parser!(u64).range(1..))]
-        id: u64,
-        /// Remove the MDM even if no majority of the remaining MDMs is reachable. The cluster then has no quorum.
-        #[arg(long)]
-        force: bool,
-        #[command(flatten)]
-        confirm: ConfirmArgs,
-    },
+    RemoveNode(mdm::Remove),
     /// Make the leader take a Raft snapshot now.
     #[command(after_help = "Example:\n  pflex cluster snapshot")]
     Snapshot,
@@ -248,23 +225,9 @@ pub(super) enum Verb {
         #[arg(long)]
         dry_run: bool,
     },
-    /// Replace an MDM, running or not, with a new one in one step.
-    #[command(after_help = "Use this to bring back an MDM that lost its disk, under a new id and at a new \
-        address. To keep the address, use remove-node and then add-node.\n\n\
-        Example:\n  pflex cluster replace-node 2 4 10.0.0.4:8001")]
-    ReplaceNode {
-        /// The id of the MDM to remove.
-        #[arg(value_parser = clap::value_parser!(u64).range(1..))]
-        old: u64,
-        /// The new MDM's id.
-        #[arg(value_name = "NEW", value_parser = clap::value_parser!(u64).range(1..))]
-        id: u64,
-        #[command(flatten)]
-        addresses: Addresses,
-        /// Show what would happen without changing anything.
-        #[arg(long)]
-        dry_run: bool,
-    },
+    /// The same as `pflex mdm replace`.
+    #[command(after_help = "Example:\n  pflex cluster replace-node 2 4 10.0.0.4:8001")]
+    ReplaceNode(mdm::Replace),
 }
 
 pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
@@ -347,15 +310,9 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             let fresh = if stale { Freshness::Stale } else { Freshness::Linearizable };
             recovery::backup::back_up(env, &file, fresh).await
         }
-        Verb::AddNode { id, addresses, dry_run } => {
-            add_remove_mdm::run(env, MembershipChange::add(id, &addresses), dry_run).await
-        }
-        Verb::RemoveNode { id, force, confirm } => {
-            add_remove_mdm::remove(env, RemoveNodeRequest { id, force }, confirm).await
-        }
-        Verb::ReplaceNode { old, id, addresses, dry_run } => {
-            add_remove_mdm::run(env, MembershipChange::replace(old, id, &addresses), dry_run).await
-        }
+        Verb::AddNode(args) => mdm::run(mdm::Verb::Add(args), env).await,
+        Verb::RemoveNode(args) => mdm::run(mdm::Verb::Remove(args), env).await,
+        Verb::ReplaceNode(args) => mdm::run(mdm::Verb::Replace(args), env).await,
         Verb::UpgradeCheck(args) => upgrade_check::run(args, env).await,
         Verb::Secure { undo, dry_run } => enable_auth_and_tls::secure(env, undo, dry_run).await,
         Verb::RotateSecret => {
@@ -363,13 +320,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             let reply = mdm_write!(session, what, ClusterClient.rotate_secret(RotateSecretRequest { request: None }))?;
             env.print(&Document::One(Record::new(reply.key_id).column("key_id", "KEY", reply.key_id)))
         }
-        Verb::TransferLeader { to } => {
-            let what = "transfer the MDM leadership";
-            let request = TransferLeaderRequest { to: to.unwrap_or(0) };
-            let reply = mdm_read!(session, what, Freshness::Linearizable, ClusterClient.transfer_leader(request))?;
-            let record = Record::new(reply.leader).column("leader", "LEADER", reply.leader);
-            env.print(&Document::One(record.column("term", "TERM", reply.term)))
-        }
+        Verb::TransferLeader(args) => mdm::run(mdm::Verb::TransferLeader(args), env).await,
     }
 }
 
@@ -432,10 +383,11 @@ fn member_record(row: &ClusterMember) -> Record {
     Record::new(row.id)
         .column("id", "ID", row.id)
         .column("address", "ADDRESS", addresses.api)
-        .column("role", "ROLE", &row.role)
+        .column("role", "ROLE", Value::labelled_state(&row.role, row.role_label()))
         .column("state", "STATE", &row.state)
         .column("lag", "LAG", row.lag)
         .hidden("raft_address", addresses.raft)
+        .hidden("spare", row.spare)
 }
 
 #[cfg(test)]

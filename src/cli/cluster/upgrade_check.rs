@@ -136,9 +136,11 @@ fn check_formats(status: &ClusterStatus, to: &Release) -> (CheckOutcome, String)
 }
 
 fn check_quorum(status: &ClusterStatus) -> (CheckOutcome, String) {
-    for member in &status.members {
+    // A restart does not depend on the spares.
+    let voters = || status.members.iter().filter(|member| !member.spare);
+    for member in voters() {
         if member.state != "up" {
-            return (CheckOutcome::Wait, format!("mdm{} cannot be reached; start it or replace it", member.id));
+            return (CheckOutcome::Wait, format!("mdm{} is {}; start it or replace it", member.id, member.state));
         }
         if member.role == "learner" || member.lag > MAX_LAG {
             return (
@@ -147,7 +149,7 @@ fn check_quorum(status: &ClusterStatus) -> (CheckOutcome, String) {
             );
         }
     }
-    match status.members.len() {
+    match voters().count() {
         _ if status.recovering => {
             (CheckOutcome::Wait, "a restore is unfinished; see `pflex cluster end-recovery`".into())
         }

@@ -38,7 +38,7 @@ pub(crate) fn last_seen(component: &Component) -> String {
     component.heard_ms_ago.map_or_else(String::new, format_ago)
 }
 
-fn format_ago(ms: u64) -> String {
+pub(crate) fn format_ago(ms: u64) -> String {
     if ms < 1_000 { "now".to_owned() } else { format!("{} ago", age(ms)) }
 }
 

@@ -65,12 +65,11 @@ pub(crate) async fn run(args: Args, env: &CommandEnv) -> Result<(), Failure> {
             .await;
     }
     let view = args.view;
-    view.show(env, async || {
-        let fresh = view.freshness();
+    view.repeat_or_stale(async |fresh| {
         let request = ClusterStatusRequest { stale: fresh.is_stale() };
         let status = mdm_read!(session, "show health", fresh, ClusterClient.status(request))?;
         let rows = status.components.iter().map(|component| record(component, status.log_time_ms));
-        Ok(Document::List("components", rows.collect()))
+        env.print(&Document::List("components", rows.collect()))
     })
     .await
 }

@@ -6,13 +6,16 @@
 //! The MDM needs up to 3 s to detect a dead server and reports the cluster as healthy meanwhile. So the servers that it
 //! considers active are probed directly first, and one that does not answer degrades the reported health.
 
-use std::{fmt::Write as _, time::Duration};
+use std::{fmt::Write as _, io::IsTerminal as _, time::Duration};
 
 use pflex_common::{
     display::{escape, format_ms, state_label},
     net::{Endpoint, TlsContext},
 };
-use pflex_proto::pb::{ClusterStatus, Component, ComponentKind, Reason, SdcStats, Sds, admin_client::AdminClient};
+use pflex_proto::{
+    health::{Code, Severity},
+    pb::{ClusterStatus, Component, ComponentKind, Reason, SdcStats, Sds, admin_client::AdminClient},
+};
 
 use super::{component_columns, transfer_status::Transfers};
 use crate::{
@@ -34,6 +37,8 @@ const STATS_TIMEOUT: Duration = Duration::from_millis(500);
 const SERVER_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// `pflex status` shows IO statistics for at most this many storage clients, to fit one screen.
 const MAX_CLIENTS: usize = 8;
+/// How long a person waits for a leader before the last known state is shown. Scripts keep the usual timeout.
+const INTERACTIVE_TIMEOUT: Duration = Duration::from_secs(6);
 
 #[derive(clap::Args, Clone, Debug)]
 #[command(after_help = "Examples:\n  pflex status --watch\n  pflex status --check || echo \"exit status 8: degraded\"")]
@@ -48,19 +53,24 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: Args, env: &CommandEnv) -> Result<Exit, Failure> {
-    let session = env.session()?;
+    let mut session = env.session()?;
+    if env.options.timeout.is_none() && std::io::stdout().is_terminal() {
+        session = session.with_timeout(INTERACTIVE_TIMEOUT);
+    }
     let healthy = std::cell::Cell::new(true);
     args.view
-        .repeat(async || {
-            let servers = servers(&session, args.view.freshness()).await?;
+        .repeat_or_stale(async |fresh| {
+            let servers = servers(&session, fresh).await?;
             let suspects = probe_servers(&servers, session.tls()).await;
             // Fetch the status after probing the servers: one that answered has registered with the MDM, so the status
             // describes its current process and not one from before a restart.
-            let mut status = cluster::fetch_status(&session, args.view.freshness()).await?;
+            let mut status = cluster::fetch_status(&session, fresh).await?;
             add_probe_failures(&mut status, suspects);
+            if fresh != args.view.freshness() {
+                status.mark_leader_unreachable();
+            }
             healthy.set(is_healthy(&status));
-            let (io, transfers) =
-                tokio::join!(client_stats(&status, session.tls()), Transfers::fetch(&session, args.view.freshness()));
+            let (io, transfers) = tokio::join!(client_stats(&status, session.tls()), Transfers::fetch(&session, fresh));
             match env.format(Format::Table) {
                 Format::Table | Format::Wide => {
                     let mut text = render_status(&status, &servers, &io, output::colours());
@@ -109,7 +119,7 @@ async fn probe_servers(servers: &[Sds], tls: &TlsContext) -> Vec<Reason> {
                 // If this host has no route to the server, the probe proves nothing, so trust the MDM's view.
                 ProbeResult::Serving(_) | ProbeResult::Unreachable => return None,
             };
-            Some(Reason { object, severity: "warning".to_owned(), why })
+            Some(Reason::new(Code::ServerUnreachable, Severity::Warning, object, why))
         }))
     });
     let mut suspects = Vec::new();
@@ -123,11 +133,8 @@ async fn probe_servers(servers: &[Sds], tls: &TlsContext) -> Vec<Reason> {
 fn add_probe_failures(status: &mut ClusterStatus, suspects: Vec<Reason>) {
     for suspect in suspects {
         if !status.reasons.iter().any(|reason| reason.object == suspect.object) {
-            status.reasons.push(suspect);
+            status.add_reasons([suspect]);
         }
-    }
-    if is_healthy(status) && status.reasons.iter().any(|reason| reason.severity != "info") {
-        status.health = "degraded".to_owned();
     }
 }
 
@@ -170,7 +177,11 @@ fn render_status(status: &ClusterStatus, servers: &[Sds], io: &[ClientIo], colou
     for reason in &status.reasons {
         line("", format!("{}: {}: {}", reason.severity, reason.object, reason.why));
     }
-    let up = status.members.iter().filter(|member| member.state == "up").count();
+    let count = |spare: bool, noun: &str| {
+        let members = || status.members.iter().filter(|member| member.spare == spare);
+        format!("{} of {} {noun} up", members().filter(|member| member.state == "up").count(), members().count())
+    };
+    let spares = status.members.iter().any(|member| member.spare).then(|| format!(", {}", count(true, "spares")));
     let leader = match status.members.iter().find(|member| member.id == status.leader) {
         Some(member) => {
             let address = member.addresses.as_ref().map(|addresses| addresses.api.as_str()).unwrap_or("-");
@@ -180,7 +191,7 @@ fn render_status(status: &ClusterStatus, servers: &[Sds], io: &[ClientIo], colou
     };
     let name = if status.name.is_empty() { String::new() } else { format!("{}, ", status.name) };
     line("cluster", format!("{name}{}, revision {}", cluster::cluster_id(status), status.revision));
-    line("quorum", format!("{up} of {} members up; {leader}", status.members.len()));
+    line("quorum", format!("{}{}; {leader}", count(false, "members"), spares.unwrap_or_default()));
     let never_seen = |server: &&Sds| {
         let mut rows = status.components.iter().filter(|row| row.kind() == ComponentKind::Sds);
         rows.any(|row| row.name == server.name && row.status == "NEVER-SEEN")
@@ -204,10 +215,14 @@ fn render_status(status: &ClusterStatus, servers: &[Sds], io: &[ClientIo], colou
     line(
         "capacity",
         format!(
-            "{}, {} provisioned, {} used{}",
+            "{}, {} provisioned, {}{}",
             format_size(status.capacity_bytes),
             format_size(status.provisioned_bytes),
-            format_size(status.used_bytes),
+            if status.usage_unknown {
+                "usage unknown".to_owned()
+            } else {
+                format!("{} used", format_size(status.used_bytes))
+            },
             status.writable_bytes.map(|left| format!(", {} left", format_size(left))).unwrap_or_default()
         ),
     );
@@ -290,6 +305,10 @@ fn record(status: &ClusterStatus, io: &[ClientIo]) -> Record {
             ("object", (&reason.object).into()),
             ("severity", (&reason.severity).into()),
             ("why", (&reason.why).into()),
+            ("code", (&reason.code).into()),
+            ("cause", (&reason.cause).into()),
+            ("remedy", (&reason.remedy).into()),
+            ("since", (reason.since_ms > 0).then_some(Value::Time(reason.since_ms)).into()),
         ])
     };
     let component = |component: &Component| {
@@ -304,7 +323,7 @@ fn record(status: &ClusterStatus, io: &[ClientIo]) -> Record {
         .hidden("reasons", Value::List(status.reasons.iter().map(reason).collect()))
         .hidden("capacity_bytes", Value::Bytes(status.capacity_bytes))
         .hidden("provisioned_bytes", Value::Bytes(status.provisioned_bytes))
-        .hidden("used_bytes", Value::Bytes(status.used_bytes))
+        .hidden("used_bytes", (!status.usage_unknown).then_some(Value::Bytes(status.used_bytes)))
         .hidden("writable_bytes", status.writable_bytes.map(Value::Bytes))
         .hidden("pgs", status.pgs)
         .hidden("pgs_degraded", status.pgs_degraded)
@@ -357,7 +376,12 @@ mod tests {
             term: 4,
             health: "degraded".into(),
             members: [1, 2, 3].map(|id| ClusterMember { id, state: "up".into(), ..ClusterMember::default() }).to_vec(),
-            reasons: vec![Reason { object: "sds sds1".into(), severity: "warning".into(), why: "it is down".into() }],
+            reasons: vec![Reason {
+                object: "sds sds1".into(),
+                severity: "warning".into(),
+                why: "it is down".into(),
+                ..Reason::default()
+            }],
             pgs: 64,
             pgs_degraded: 40,
             ..ClusterStatus::default()
@@ -400,7 +424,12 @@ mod tests {
 
     #[test]
     fn an_unresponsive_server_degrades_health_and_is_listed_once() {
-        let reason = |why: &str| Reason { object: "sds sds1".into(), severity: "warning".into(), why: why.into() };
+        let reason = |why: &str| Reason {
+            object: "sds sds1".into(),
+            severity: "warning".into(),
+            why: why.into(),
+            ..Reason::default()
+        };
         let mut healthy = ClusterStatus { health: "ok".into(), ..ClusterStatus::default() };
         add_probe_failures(&mut healthy, vec![]);
         assert!(is_healthy(&healthy));

@@ -29,8 +29,7 @@ pub(crate) async fn run(args: Args, env: &CommandEnv) -> Result<(), Failure> {
     let object = args.object.join(" ");
     let what = format!("explain {object}");
     let view = args.view;
-    view.repeat(async || {
-        let fresh = view.freshness();
+    view.repeat_or_stale(async |fresh| {
         let request = WhyRequest { stale: fresh.is_stale(), object: object.clone() };
         let reply = mdm_read!(session, &what, fresh, InsightClient.why(request))?;
         match env.format(Format::Table) {

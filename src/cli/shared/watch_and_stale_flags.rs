@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::{
     cli::CommandEnv,
-    error::Failure,
+    error::{Exit, Failure},
     mdm_client::Freshness,
     output::{self, Document},
     units::parse_timeout,
@@ -41,6 +41,22 @@ impl ViewArgs {
         fetch: impl AsyncFn() -> Result<Document, Failure>,
     ) -> Result<(), Failure> {
         self.repeat(async || env.print(&fetch().await?)).await
+    }
+
+    /// Like [`repeat`](Self::repeat), for the commands that diagnose an outage. Without a leader they show what any MDM
+    /// last knew, and still fail.
+    pub(crate) async fn repeat_or_stale(
+        &self,
+        render: impl AsyncFn(Freshness) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        self.repeat(async || {
+            let result = render(self.freshness()).await;
+            if !self.stale && result.as_ref().is_err_and(|failure| failure.exit() == Exit::Unreachable) {
+                drop(render(Freshness::Stale).await);
+            }
+            result
+        })
+        .await
     }
 
     /// See [`WatchArgs::repeat`].

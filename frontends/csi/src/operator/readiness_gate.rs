@@ -56,7 +56,7 @@ fn assess_mdm(view: &View, pod: &Pod, daemon: &Container) -> Result<String, Stri
         return Err(format!("mdm{id} has not passed its readiness probe"));
     }
     // The budget counts pods, so it cannot see that a member without one is down.
-    let mut down = view.status.members.iter().filter(|other| !is_up(other));
+    let mut down = view.status.members.iter().filter(|other| !other.spare && !is_up(other));
     if let Some(other) = down.find(|other| view.mdms.pod_names().all(|name| name != pod_of(other))) {
         return Err(format!("mdm{0} is down and has no pod; run `pflex cluster remove-node {0}`", other.id));
     }

@@ -69,7 +69,12 @@ pub(super) fn next_step(view: &View) -> Step<'_> {
 /// Returns why no pod may restart. Covers MDMs and servers outside Kubernetes too, which have no readiness gate.
 fn cluster_obstacle(view: &View) -> Option<String> {
     let status = &view.status;
-    if let Some(member) = status.members.iter().find(|member| !is_up(member) || readiness_gate::is_behind(member)) {
+    if let Some(member) = status
+        .members
+        .iter()
+        .filter(|member| !member.spare)
+        .find(|member| !is_up(member) || readiness_gate::is_behind(member))
+    {
         return Some(format!("mdm{} is down or catching up", member.id));
     }
     let mut servers = status.components.iter().filter(|one| one.kind() == ComponentKind::Sds && one.registrations > 0);

@@ -38,6 +38,7 @@ pub(super) fn healthy() -> View {
         role: "follower".into(),
         state: "up".into(),
         lag: 0,
+        ..ClusterMember::default()
     };
     let server = |number: u32| Component {
         kind: ComponentKind::Sds.into(),

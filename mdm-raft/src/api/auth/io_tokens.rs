@@ -105,7 +105,10 @@ impl Tokens for Api {
             "server #{}: only its registered process may fetch the IO token keys; register first",
             request.sds_id
         );
-        let keys = keys.ok_or_else(|| grpc_error_status::status(Reason::NotAllowed, what))?;
+        // A server exits on `NotAllowed`, which tells it that another process has taken its place.
+        let is_awaited = self.read_local(|state| state.awaits_registration(SdsId(request.sds_id)));
+        let reason = if is_awaited { Reason::Precondition } else { Reason::NotAllowed };
+        let keys = keys.ok_or_else(|| grpc_error_status::status(reason, what))?;
         Ok(Response::new(KeysReply { keys }))
     }
 

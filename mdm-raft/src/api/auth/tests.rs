@@ -126,7 +126,13 @@ impl Secured {
     async fn record_mdm3(&self, removed: bool) {
         let stores = vec![proto::MdmStore { id: 3, store: vec![3; 16] }];
         let removed = if removed { vec![3] } else { Vec::new() };
-        self.apply(Body::RecordMdms(proto::RecordMdms { stores, removed, what: "mdm 3 came or went".into() })).await;
+        self.apply(Body::RecordMdms(proto::RecordMdms {
+            spares: Vec::new(),
+            stores,
+            removed,
+            what: "mdm 3 came or went".into(),
+        }))
+        .await;
     }
 }
 

@@ -88,6 +88,9 @@ impl Insight for Api {
                     .collect::<Vec<_>>()
             })
             .await?;
+        if matches!(request.object.trim(), "cluster" | "cluster cluster") {
+            explanations.insert(0, pb::Explanation { object: "cluster".to_owned(), ..Default::default() });
+        }
         if explanations.is_empty() {
             let shown: String = request.object.chars().filter(|c| !c.is_control()).take(MAX_OBJECT_BYTES).collect();
             return Err(grpc_error_status::status(
@@ -95,9 +98,9 @@ impl Insight for Api {
                 format!("{shown}: no such object; examples are `volume db`, `sds sds1`, `device 3`, `pg 1.17`"),
             ));
         }
+        let findings = self.findings(&self.probed_quorum().await);
         for explanation in &mut explanations {
-            self.explain_stalls(explanation);
-            self.explain_nvme(explanation);
+            self.explain_findings(&findings, explanation);
         }
         Ok(Response::new(WhyReply { explanations }))
     }
@@ -152,7 +155,7 @@ fn event_message(event: &Event, object: &str) -> pb::Event {
     }))
 }
 
-fn cause_message(state: &State, cause: crate::state::Cause) -> pb::Cause {
+pub(super) fn cause_message(state: &State, cause: crate::state::Cause) -> pb::Cause {
     let event = cause.revision.and_then(|revision| state.event(revision));
     pb::Cause {
         what: cause.what,

@@ -22,7 +22,7 @@ use crate::{
     liveness::{DeviceHeartbeat, MAX_METRICS, ParsedHeartbeat, ProgressReport, ReportedScrub, StreamId},
     state::{
         DeviceSpace,
-        model::{Component, Device, DeviceFaults, Kind, Registration, ScrubFindings, Setting, UnreachableServer},
+        model::{Component, Device, DeviceFaults, Kind, ScrubFindings, Setting, UnreachableServer},
         object_limit_constants::{MAX_DEVICES_PER_SDS, MAX_UNREACHABLE, MAX_WAITING_VOLUMES},
     },
 };
@@ -200,7 +200,7 @@ async fn serve_heartbeats(
         let revision = api.feed().newest();
         let (registered, key_ids, void, scrubs) = api.read_local(|state| {
             let sds = state.sds(parsed.sds);
-            let void = sds.and_then(|sds| sds.registration.as_ref()).is_some_and(Registration::is_void);
+            let void = state.awaits_registration(parsed.sds);
             let registered = sds.is_some_and(|sds| sds.runs(parsed.process));
             (
                 registered,

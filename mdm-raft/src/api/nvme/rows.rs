@@ -14,6 +14,7 @@ use tonic::Status;
 use super::GatewayReport;
 use crate::{
     api::Api,
+    health::{Code, Finding, Severity},
     state::{
         State,
         model::{Access, NvmeGateway, NvmeHost, Sdc},
@@ -34,34 +35,23 @@ struct GatewayView {
 }
 
 impl Api {
-    pub(in crate::api) fn add_nvme_reasons(&self, reasons: &mut Vec<pb::Reason>) {
-        let mut add =
-            |severity: &str, object, why| reasons.push(pb::Reason { object, severity: severity.to_owned(), why });
-        self.read_local(|state| {
-            let gateways = self.gateway_views(state);
-            for GatewayView { row, .. } in gateways.iter().filter(|gateway| !gateway.row.problem.is_empty()) {
-                add("warning", format!("gateway {}", row.client), row.problem.clone());
-            }
-            for (sdc, host) in state.all_hosts() {
-                if let Some(why) = host_problem(state, sdc, host) {
-                    add("warning", format!("host {}", sdc.name), why);
-                } else if let Some(why) = missing_path(&gateways, sdc, host) {
-                    // The cluster itself is healthy, and a single path may be the choice of the host's owner.
-                    add("info", format!("host {}", sdc.name), why);
-                }
-            }
-        });
-    }
-
-    /// Adds the problem of a client that is a gateway or a host, or those of all to the cluster's explanation.
-    pub(in crate::api) fn explain_nvme(&self, explanation: &mut pb::Explanation) {
-        let (mut reasons, client) = (Vec::new(), explanation.object.strip_prefix("sdc "));
-        if client.is_some() || explanation.object == "cluster" {
-            self.add_nvme_reasons(&mut reasons);
+    pub(in crate::api) fn nvme_findings(&self, state: &State) -> Vec<Finding> {
+        let (gateways, mut found) = (self.gateway_views(state), Vec::new());
+        let mut add = |code, severity, kind: &str, name: &str, cause: String| {
+            found.push(Finding::new(code, severity, format!("{kind} {name}"), cause).related_to(format!("sdc {name}")));
+        };
+        for GatewayView { row, .. } in gateways.iter().filter(|gateway| !gateway.row.problem.is_empty()) {
+            add(Code::GatewayDown, Severity::Warning, "gateway", &row.client, row.problem.clone());
         }
-        reasons.retain(|reason| client.is_none() || reason.object.split_once(' ').map(|(_, name)| name) == client);
-        let cause = |it: pb::Reason| pb::Cause { what: format!("{}: {}", it.object, it.why), ..Default::default() };
-        explanation.causes.extend(reasons.into_iter().map(cause));
+        for (sdc, host) in state.all_hosts() {
+            if let Some(why) = host_problem(state, sdc, host) {
+                add(Code::HostBlocked, Severity::Warning, "host", &sdc.name, why);
+            } else if let Some(why) = missing_path(&gateways, sdc, host) {
+                // The cluster itself is healthy, and a single path may be the choice of the host's owner.
+                add(Code::HostSinglePath, Severity::Info, "host", &sdc.name, why);
+            }
+        }
+        found
     }
 
     /// Reads the state once each gateway has reported to this leader or counts as silent. Until then every host would

@@ -9,6 +9,7 @@ use pflex_proto::{
 
 use crate::{
     api::Api,
+    health::{Code, Finding, Severity},
     state::{
         State,
         model::{Peer, Point, Replication},
@@ -110,15 +111,15 @@ impl Api {
     }
 
     /// Returns the entries of peers and replications in the cluster's status.
-    pub(in crate::api) fn replication_reasons(&self, state: &State) -> Vec<pb::Reason> {
+    pub(in crate::api) fn replication_findings(&self, state: &State) -> Vec<Finding> {
         let peers = self.peer_rows(state).into_iter().filter(|peer| !peer.problem.is_empty()).map(|peer| {
-            let severity = if peer.replications == 0 { "info" } else { "warning" };
-            pb::Reason { object: format!("peer {}", peer.name), severity: severity.to_owned(), why: peer.problem }
+            let severity = if peer.replications == 0 { Severity::Info } else { Severity::Warning };
+            Finding::new(Code::PeerUnreachable, severity, format!("peer {}", peer.name), peer.problem)
         });
-        peers.chain(self.replication_rows(state).iter().filter_map(reason)).collect()
+        peers.chain(self.replication_rows(state).iter().filter_map(finding)).collect()
     }
 
-    /// Returns the `pflex why` explanation for `replication NAME` or `peer NAME`.
+    /// Returns the `pflex why` explanation for `replication NAME` or `peer NAME`, before findings are added.
     pub(in crate::api) fn explain_replication(&self, state: &State, object: &str) -> Option<pb::Explanation> {
         let (kind, name) = object.trim().split_once(' ')?;
         let summary = match kind {
@@ -135,11 +136,8 @@ impl Api {
             _ => return None,
         };
         let object = format!("{kind} {name}");
-        let found = self.replication_reasons(state).into_iter().find(|reason| reason.object == object);
-        let state = if found.as_ref().is_some_and(|reason| reason.severity != "info") { "degraded" } else { "ok" };
-        let causes = found.map(|reason| reason.why).into_iter().chain([summary]);
-        let causes = causes.map(|what| pb::Cause { what, ..pb::Cause::default() }).collect();
-        Some(pb::Explanation { object, state: state.to_owned(), causes })
+        let causes = vec![pb::Cause { what: summary, ..pb::Cause::default() }];
+        Some(pb::Explanation { object, state: "ok".to_owned(), causes })
     }
 }
 
@@ -179,29 +177,33 @@ fn volume_rows(state: &State, replication: &Replication) -> Vec<pb::ReplicatedVo
     members.chain(new).collect()
 }
 
-fn reason(row: &pb::Replication) -> Option<pb::Reason> {
+fn finding(row: &pb::Replication) -> Option<Finding> {
     let (peer, lag) = (&row.peer, format_ms(row.lag_ms.unwrap_or(0) / 1_000 * 1_000));
-    let if_stuck = if row.problem.is_empty() { "info" } else { "warning" };
+    let if_stuck = if row.problem.is_empty() { Severity::Info } else { Severity::Warning };
     let (severity, why) = match row.state() {
         ReplicationState::Unspecified | ReplicationState::Replicating => return None,
         ReplicationState::InitialSync => (if_stuck, "the standby has no recovery point yet".to_owned()),
         ReplicationState::SwitchingOver => (if_stuck, format!("switching over with peer {peer}")),
         ReplicationState::Paused => {
             let is_late = row.lag_ms.is_none_or(|lag_ms| lag_ms > row.rpo_ms);
-            (if is_late { "warning" } else { "info" }, format!("paused; run `pflex replication resume {}`", row.name))
+            (
+                if is_late { Severity::Warning } else { Severity::Info },
+                format!("paused; run `pflex replication resume {}`", row.name),
+            )
         }
         ReplicationState::Behind => {
-            ("warning", format!("the standby is {lag} behind, and the objective is {}", format_ms(row.rpo_ms)))
+            (Severity::Warning, format!("the standby is {lag} behind, and the objective is {}", format_ms(row.rpo_ms)))
         }
         ReplicationState::FailedOver => {
-            ("warning", format!("failed over; new writes are not replicated until peer {peer} returns"))
+            (Severity::Warning, format!("failed over; new writes are not replicated until peer {peer} returns"))
         }
         ReplicationState::SplitBrain => {
             let remedy =
                 format!("run `pflex replication demote {}` on the side whose changes can be discarded", row.name);
-            ("critical", format!("split brain: this cluster and peer {peer} are both primaries; {remedy}"))
+            (Severity::Critical, format!("split brain: this cluster and peer {peer} are both primaries; {remedy}"))
         }
     };
     let why = if row.problem.is_empty() { why } else { format!("{why} ({})", row.problem) };
-    Some(pb::Reason { object: format!("replication {}", row.name), severity: severity.to_owned(), why })
+    let code = if row.state() == ReplicationState::SplitBrain { Code::SplitBrain } else { Code::ReplicationBehind };
+    Some(Finding::new(code, severity, format!("replication {}", row.name), why))
 }

@@ -64,11 +64,6 @@ impl TransferWorkers for Api {
 }
 
 impl Api {
-    /// Adds the reasons of replication to the cluster's status.
-    pub(in crate::api) fn add_transfer_reasons(&self, reasons: &mut Vec<pb::Reason>) {
-        self.read_local(|state| reasons.extend(self.replication_reasons(state)));
-    }
-
     fn assignments(&self, state: &State, sdc: SdcId) -> pb::WorkerAssignments {
         let (jobs, queries) = self.backup_assignments(state, sdc);
         let (peers, replications) = super::replication::assignments(state, sdc, wall_ms());

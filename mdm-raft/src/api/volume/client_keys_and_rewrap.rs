@@ -11,12 +11,10 @@ use tonic::{Request, Response, Status};
 use crate::{
     api::{Api, error, health::stalls::REPORT_VALID},
     command::{Answer, Body, proto},
-    liveness::Stall,
+    health::{Code, Finding},
     state::{State, model::Component},
 };
 
-/// The kind of warning for a client that lacks the key of an encrypted volume.
-pub(crate) const FINDING_KIND: &str = "volume key";
 /// The maximum number of ids kept from a client's report of encrypted volumes that it has no key for.
 const MAX_LOCKED: usize = 64;
 /// A client's explanation of missing volume keys is cut to this many characters; it may contain a path.
@@ -48,7 +46,7 @@ impl VolumeKeys for Api {
 impl Api {
     /// Warnings about missing encryption keys, from the clients' latest health reports, so that `status` agrees with a
     /// `volume map --wait` that has just failed.
-    pub(in crate::api) fn missing_keys(&self) -> Vec<Stall> {
+    pub(in crate::api) fn missing_keys(&self) -> Vec<Finding> {
         if self.require_leader().is_err() {
             return Vec::new();
         }
@@ -67,11 +65,11 @@ pub(crate) fn truncate_report(mut report: pb::VolumeKeyReport) -> pb::VolumeKeyR
 }
 
 /// One warning for a client with mapped encrypted volumes that it has no key for.
-pub(crate) fn locked_volumes(state: &State, client: Component, report: &pb::VolumeKeyReport) -> Option<Stall> {
+pub(crate) fn locked_volumes(state: &State, client: Component, report: &pb::VolumeKeyReport) -> Option<Finding> {
     let ids = report.locked_volume_ids.iter().map(|id| VolumeId(*id));
     let mapped = ids.filter(|id| state.mapping(*id, SdcId(client.id)).is_some()).filter_map(|id| state.volume(id));
     let related: Vec<String> = mapped.map(|volume| format!("volume {}", volume.name)).collect();
     let others = if report.locked > 1 { format!(" and {} more", report.locked - 1) } else { String::new() };
     let why = format!("cannot open {}{others}: {}", related.first()?, report.why);
-    Some(Stall { related, ..Stall::warning(FINDING_KIND, state.component_label(client)?, why) })
+    Some(Finding { related, ..Finding::warning(Code::VolumeKeyMissing, state.component_label(client)?, why) })
 }

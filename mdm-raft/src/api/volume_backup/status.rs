@@ -8,7 +8,7 @@ use pflex_proto::pb;
 use super::messages::worker_names;
 use crate::{
     api::Api,
-    liveness::Stall,
+    health::{Code, Finding},
     reconciler::volume_backup::due,
     state::{
         State,
@@ -19,11 +19,10 @@ use crate::{
 
 /// How long a new leader waits for the workers before it reports them as not running.
 const WORKER_GRACE: Duration = Duration::from_secs(10);
-const KIND: &str = "backup";
 
 impl Api {
     /// Returns the warnings about backups, for `pflex status` and `pflex why`.
-    pub(in crate::api) fn backup_findings(&self) -> Vec<Stall> {
+    pub(in crate::api) fn backup_findings(&self) -> Vec<Finding> {
         let now_ms = wall_ms();
         self.read_local(|state| {
             let targets = state.all_backup_targets().flat_map(|target| self.target_findings(state, target, now_ms));
@@ -47,9 +46,9 @@ impl Api {
         self.why_unusable(state, target).or_else(outage)
     }
 
-    fn target_findings(&self, state: &State, target: &BackupTarget, now_ms: u64) -> Vec<Stall> {
-        let warning = |why| Stall::warning(KIND, target.object(), why);
-        let mut findings: Vec<Stall> = self.target_problem(state, target).map(warning).into_iter().collect();
+    fn target_findings(&self, state: &State, target: &BackupTarget, now_ms: u64) -> Vec<Finding> {
+        let warning = |why: String| Finding::warning(Code::BackupFailing, target.object(), why);
+        let mut findings: Vec<Finding> = self.target_problem(state, target).map(warning).into_iter().collect();
         findings.extend(describe_damage(target).map(warning));
         if target.metadata_every_minutes != 0 {
             let overdue = due::is_metadata_overdue(target, now_ms).then(|| self.cause_of_delay(state, None, target));
@@ -64,23 +63,23 @@ impl Api {
                 "the last backup of volume {name}{others} did not succeed: {failure}; run `pflex backup create {name}` again"
             );
             let related = failed.iter().map(|(name, _)| format!("volume {name}")).collect();
-            findings.push(Stall { related, ..warning(why) });
+            findings.push(Finding { related, ..warning(why) });
         }
         findings
     }
 
-    fn schedule_finding(&self, state: &State, schedule: &BackupSchedule, now_ms: u64) -> Option<Stall> {
+    fn schedule_finding(&self, state: &State, schedule: &BackupSchedule, now_ms: u64) -> Option<Finding> {
         let policy = state.policy(schedule.policy).filter(|policy| !policy.paused)?;
         let target = state.backup_target(schedule.target)?;
         let overdue = due::is_overdue(state, schedule, policy, now_ms)
             .then(|| self.cause_of_delay(state, Some(policy.id), target));
         let why = describe_runs(&schedule.runs, schedule.interval_minutes(policy), overdue, now_ms)?;
-        let warning = Stall::warning(
-            KIND,
+        let warning = Finding::warning(
+            Code::BackupFailing,
             format!("backup schedule {}", policy.name),
             format!("backups to {} {why}", target.name),
         );
-        Some(Stall { related: vec![format!("schedule {}", policy.name), target.object()], ..warning })
+        Some(Finding { related: vec![format!("schedule {}", policy.name), target.object()], ..warning })
     }
 
     /// Returns why scheduled backups are late if none has failed. Without `policy` they are those of the metadata.

@@ -17,8 +17,8 @@ use tokio::{net::TcpListener, runtime::Runtime, sync::Semaphore, task::JoinHandl
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    Group, GroupConfig, Inner, batcher::Batcher, disk_reserve_task, early_election::EarlyElection,
-    election_eligibility::Elections, finish_joint_consensus, leader_and_members_watch, quorum_loss_silence, shutdown,
+    Group, GroupConfig, Inner, batcher::Batcher, early_election::EarlyElection, election_eligibility::Elections,
+    finish_joint_consensus, leader_and_members_watch, quorum_loss_silence, shutdown, store_watch,
 };
 use crate::raft::{
     DiskSpace, SpaceLevel, durable_fs,
@@ -26,10 +26,12 @@ use crate::raft::{
     network::{
         PeerFactory, PeerService, leader_check::LeaderCheck, leader_streams::LeaderStreams,
         own_removal_tracker::RemovalNotice, quorum_contact::QuorumContact, stale_disk_vote_guard::RollbackCheck,
+        succession::Succession,
     },
     state_store::StateStore,
     store_error::StoreError,
     store_identity::{self, Phase, StoreIdentity},
+    store_swap,
 };
 
 /// One Raft thread suffices: the flush thread does the disk waits, and long work uses `block_in_place`
@@ -99,6 +101,7 @@ pub(super) fn refuse_existing(dir: &Path) -> Result<(), StoreError> {
 }
 
 pub(super) async fn open(dir: &Path, config: GroupConfig) -> Result<Group, OpenError> {
+    store_swap::finish(dir)?;
     let identity = store_identity::check(dir, config.cluster, config.node)?;
     // Earlier builds left the MDM's data directory, which holds the cluster's keys, world-readable.
     durable_fs::make_private(dir);
@@ -133,8 +136,10 @@ pub(super) async fn open(dir: &Path, config: GroupConfig) -> Result<Group, OpenE
     let settings = Arc::new(openraft::Config { enable_elect: false, ..config.openraft()? });
     let removal = RemovalNotice::default();
     let rollback_check = RollbackCheck::new(Instant::now());
+    let succession = Succession::default();
     let network = PeerFactory::new(identity, config.fault_injector.clone(), removal.clone(), &config.tls)
-        .with_timings(timings.clone());
+        .with_timings(timings.clone())
+        .with_succession(succession.clone());
     let start = runtime.handle().spawn(Raft::new(config.node, settings, network, log, state));
     let raft = joined(start).await?.map_err(|error| OpenError::Raft(error.to_string()))?;
 
@@ -146,6 +151,7 @@ pub(super) async fn open(dir: &Path, config: GroupConfig) -> Result<Group, OpenE
         streams: LeaderStreams::default(),
         removal: removal.clone(),
         rollback_check: rollback_check.clone(),
+        succession: succession.clone(),
     };
     let service = PeerService::new(
         identity,
@@ -182,6 +188,7 @@ pub(super) async fn open(dir: &Path, config: GroupConfig) -> Result<Group, OpenE
     let (leader, members) = leader_and_members_watch::watch(
         &raft,
         check.streams.watch(),
+        succession.clone(),
         runtime.handle(),
         stop.clone(),
         config.fatal.clone(),
@@ -213,6 +220,8 @@ pub(super) async fn open(dir: &Path, config: GroupConfig) -> Result<Group, OpenE
         leader,
         members,
         quorum_contact,
+        succession,
+        member_timers: Mutex::default(),
         is_silent,
         removal,
         rollback_check,
@@ -228,7 +237,7 @@ pub(super) async fn open(dir: &Path, config: GroupConfig) -> Result<Group, OpenE
         stop: stop.clone(),
         runtime: Mutex::new(runtime.into_runtime()),
     });
-    tasks.spawn(disk_reserve_task::maintain_reserve(dir.to_path_buf(), stop.clone()));
+    tasks.spawn(store_watch::run(dir.to_path_buf(), group.config.fatal.clone(), stop.clone()));
     tasks.spawn(finish_joint_consensus::run(Arc::downgrade(&group), group.raft.clone(), stop));
     Ok(Group(group))
 }

@@ -1,6 +1,8 @@
 //! Watchable views of the leader and the membership. They are copied out of openraft's metrics, because borrowing those
 //! blocks its core task.
 
+use std::time::Instant;
+
 use openraft::{Raft, async_runtime::watch::WatchReceiver as _, vote::RaftLeaderId as _};
 use pflex_proto::ids::MdmId;
 use tokio::{runtime::Handle, sync::watch};
@@ -9,7 +11,9 @@ use tokio_util::sync::CancellationToken;
 use super::check_quorum::QuorumState;
 use crate::{
     raft::{
-        abort_on_store_failure::FatalHook, network::leader_streams::StreamState, openraft_types::TypeConfig,
+        abort_on_store_failure::FatalHook,
+        network::{leader_streams::StreamState, succession::Succession},
+        openraft_types::TypeConfig,
         state_store::StateStore,
     },
     watch_read_without_guard::{Watched, pick},
@@ -40,12 +44,12 @@ pub struct LeaderView {
     pub leaderships: u64,
 }
 
-/// The client API addresses of the voting MDMs, as this MDM knows them.
+/// The client API addresses of the MDMs, as this MDM knows them.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Members {
     /// The index of the Raft log entry that this list of MDMs comes from. A later list has a higher index.
     pub as_of: u64,
-    /// The client API address of every voter; of both voter sets during joint consensus.
+    /// The client API address of every member. A spare may be the only one left when a client next needs it.
     pub apis: Vec<String>,
 }
 
@@ -54,6 +58,7 @@ pub struct Members {
 pub(super) fn watch(
     raft: &Raft<TypeConfig, StateStore>,
     mut streams: Watched<StreamState>,
+    succession: Succession,
     runtime: &Handle,
     stop: CancellationToken,
     fatal: FatalHook,
@@ -74,6 +79,9 @@ pub(super) fn watch(
                 changed
             });
             let quorum = QuorumState::from_raft(&raft);
+            if let QuorumState::Acknowledged { term, .. } = quorum {
+                succession.record_own(seen.id, term, Instant::now());
+            }
             let is_leader = matches!(quorum, QuorumState::Acknowledged { .. });
             let leader = seen.current_leader.filter(|id| *id != seen.id || is_leader).and_then(|id| {
                 let node = seen.membership_config.get_node(&id)?;
@@ -122,11 +130,8 @@ pub(super) fn watch(
 }
 
 fn members_of(stored: &StoredMembership) -> Members {
-    let membership = stored.membership();
-    let votes = |id: &MdmId| membership.get_joint_config().iter().any(|voters| voters.contains(id));
-    let voters = membership.nodes().filter(|(id, _)| votes(id));
     Members {
         as_of: stored.log_id().as_ref().map_or(0, |log_id| log_id.index),
-        apis: voters.map(|(_, node)| node.api_address.clone()).collect(),
+        apis: stored.membership().nodes().map(|(_, node)| node.api_address.clone()).collect(),
     }
 }

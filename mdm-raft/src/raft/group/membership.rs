@@ -18,6 +18,7 @@ use pflex_proto::ids::MdmId;
 use super::{Group, LeaderInfo};
 use crate::{
     raft::openraft_types::{LogId, MdmNode, TypeConfig},
+    state::State,
     watch_read_without_guard::pick,
 };
 
@@ -150,8 +151,13 @@ impl Group {
     /// # Errors
     /// See [`MembershipError`].
     pub async fn change_voters(&self, voters: BTreeSet<MdmId>) -> Result<(), MembershipError> {
+        self.set_voters(voters, false).await
+    }
+
+    /// Like [`change_voters`](Self::change_voters). With `retain`, the other voters stay in the group as learners.
+    pub(crate) async fn set_voters(&self, voters: BTreeSet<MdmId>, retain: bool) -> Result<(), MembershipError> {
         let _changing = ChangeGuard::begin(&self.0.changes);
-        let changed = within(CHANGE_TIMEOUT, self.0.raft.change_membership(voters, false)).await?;
+        let changed = within(CHANGE_TIMEOUT, self.0.raft.change_membership(voters, retain)).await?;
         changed.map(drop).map_err(|error| self.membership_error(error))
     }
 
@@ -177,7 +183,10 @@ impl Group {
     /// See [`MembershipError`].
     pub async fn finish_joint_consensus(&self) -> Result<(), MembershipError> {
         match self.status().voters.as_slice() {
-            [_, .., target] => self.change_voters(target.clone()).await,
+            [old, .., target] => {
+                let spares = self.read_stale(State::spare_mdms).1;
+                self.set_voters(target.clone(), old.difference(target).all(|id| spares.contains(id))).await
+            }
             [] | [_] => Ok(()),
         }
     }

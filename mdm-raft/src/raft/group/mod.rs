@@ -8,7 +8,6 @@ mod batcher;
 mod check_quorum;
 mod config;
 mod create_and_start;
-mod disk_reserve_task;
 mod early_election;
 mod election_eligibility;
 mod finish_joint_consensus;
@@ -17,8 +16,10 @@ mod linearizable_read;
 mod membership;
 mod own_membership_status;
 mod propose;
+mod quorum;
 mod quorum_loss_silence;
 mod shutdown;
+mod store_watch;
 
 use std::{
     path::{Path, PathBuf},
@@ -46,11 +47,13 @@ pub use membership::{GroupStatus, MembershipError, Role};
 pub use own_membership_status::MemberStatus;
 use pflex_proto::ids::{ClusterGeneration, LogTime, Revision};
 pub use propose::{MAX_PROPOSALS, ProposeError};
+pub(crate) use quorum::{MAX_SILENCE, Member, MemberRole, MemberState, Quorum};
 
 use super::{
     log_store::{SyncCount, SyncCounter},
     network::{
         own_removal_tracker::RemovalNotice, quorum_contact::QuorumContact, stale_disk_vote_guard::RollbackCheck,
+        succession::Succession,
     },
     openraft_types::{MdmNode, TypeConfig, log_id},
     proposal_trace_timings::{StageLatencies, StageTimings},
@@ -59,6 +62,7 @@ use super::{
     store_error::StoreError,
     store_from_backup::{self, InitialPosition},
     store_identity::StoreIdentity,
+    store_swap,
 };
 use crate::{
     state::{RestoredState, State},
@@ -80,6 +84,8 @@ struct Inner {
     leader: Watched<LeaderView>,
     members: Watched<Members>,
     quorum_contact: QuorumContact,
+    succession: Succession,
+    member_timers: Mutex<quorum::Timers>,
     /// Set while this MDM, as a leader without a quorum, sends no heartbeats (`quorum_loss_silence`).
     is_silent: Arc<AtomicBool>,
     removal: RemovalNotice,
@@ -112,7 +118,7 @@ impl Group {
     }
 
     /// Creates the store of a single-member Raft group whose initial state is `restored` from a backup (safety rule
-    /// S19). `term` and `index` identify the last entry that the backup covers.
+    /// S19).
     ///
     /// # Errors
     /// When there is a store already, or the directory cannot be written.
@@ -121,16 +127,19 @@ impl Group {
         identity: StoreIdentity,
         node: MdmNode,
         restored: &RestoredState,
-        (term, index): (u64, u64),
     ) -> Result<(), StoreError> {
         create_and_start::refuse_existing(dir)?;
-        let skip = State::RESTORE_SKIP;
-        let position = InitialPosition {
-            last: log_id(term + skip, (index + skip).max(restored.revision.get())),
-            revision: restored.revision,
-            log_time: restored.log_time,
-        };
+        // The Raft term and log index both begin at the restored revision, which is ahead of all earlier ones.
+        let start = restored.revision.get().max(State::RESTORE_SKIP);
+        let position =
+            InitialPosition { last: log_id(start, start), revision: restored.revision, log_time: restored.log_time };
         store_from_backup::make_store(dir, identity, node, &restored.state, position)
+    }
+
+    /// Like [`restore_store`](Self::restore_store), for a store that replaces this member's at its next start. Blocks.
+    pub(crate) fn prepare_next_store(&self, node: MdmNode, restored: &RestoredState) -> Result<(), StoreError> {
+        let identity = StoreIdentity { store: node.store, ..self.identity() };
+        store_swap::prepare(&self.0.dir, |dir| Self::restore_store(dir, identity, node, restored))
     }
 
     /// Refuses a directory as [`restore_store`](Self::restore_store) does, without writing to it.
@@ -169,7 +178,7 @@ impl Group {
         self.0.leader.clone()
     }
 
-    /// Returns a watch on the voters' client addresses, as this MDM knows them.
+    /// Returns a watch on the members' client addresses, as this MDM knows them.
     pub fn members(&self) -> Watched<Members> {
         self.0.members.clone()
     }

@@ -1,6 +1,6 @@
 //! Proposing a Raft command: from the leader's timestamp on it to the result of applying it.
 
-use std::sync::atomic::Ordering;
+use std::{sync::atomic::Ordering, time::Instant};
 
 use openraft::errors::{ClientWriteError, ForwardToLeader};
 
@@ -94,6 +94,16 @@ impl Group {
         outcome
     }
 
+    /// Records this leader's election, or the end of an outage that it led through, unless that is done already.
+    pub(crate) async fn record_leadership(&self) -> Result<(), ProposeError> {
+        let Some(term) = self.leader_term().filter(|_| self.generation().get() > 0) else { return Ok(()) };
+        self.begin_leadership(term).await?;
+        if let Some(outage) = self.0.succession.take_outage() {
+            self.propose(Command::internal(wall_ms(), Body::begin_leadership_after(Some(outage)))).await?;
+        }
+        Ok(())
+    }
+
     /// Commits this term's random leadership marker before any other command (safety rule S18). Members started from
     /// stale files reuse revision numbers, and the marker keeps those from being mistaken for revisions that clients
     /// have already seen.
@@ -107,7 +117,8 @@ impl Group {
         if is_begun() {
             return Ok(());
         }
-        let command = Command::internal(wall_ms(), Body::begin_leadership());
+        let election = self.0.succession.election(self.0.identity.node, term, Instant::now());
+        let command = Command::internal(wall_ms(), Body::begin_leadership_after(Some(election)));
         // Whatever happened to the new leader's marker command, the caller's command is not in the Raft log, so report
         // `NotLeader`.
         let outcome = self.write(command.into()).await.1.map_err(|_error| self.not_leader_error())?;

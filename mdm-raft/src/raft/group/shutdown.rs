@@ -61,12 +61,11 @@ impl Group {
         }
     }
 
-    /// Returns the other voter with the longest log, because only an up-to-date voter can win the election.
+    /// Returns the live voter with the longest log, because only an up-to-date voter can win the election.
     fn successor(&self) -> Option<MdmId> {
-        let status = self.status();
-        let voter = |id: &MdmId| status.voters.iter().any(|voters| voters.contains(id));
-        let others = status.matched.iter().filter(|(id, _)| **id != status.id && voter(id));
-        others.max_by_key(|(_, matched)| matched.map(|id| id.index)).map(|(id, _)| *id)
+        let quorum = self.quorum();
+        let others = quorum.voters().filter(|member| member.id != quorum.viewer);
+        others.min_by_key(|member| (!member.is_up(), member.lag, member.last_contact)).map(|member| member.id)
     }
 }
 

@@ -1,6 +1,12 @@
 //! The Raft RPC client: sends openraft's messages over tonic, each with a deadline.
 
-use std::{collections::HashMap, fs::File, future::Future, io::Read as _, time::Duration};
+use std::{
+    collections::HashMap,
+    fs::File,
+    future::Future,
+    io::Read as _,
+    time::{Duration, Instant},
+};
 
 use futures::Stream;
 use openraft::{
@@ -25,6 +31,7 @@ use tonic::{Code, Response, Status, transport::Channel};
 use super::{
     APPEND_DEADLINE, CONNECT_DEADLINE, MESSAGE_BYTES, SNAPSHOT_PART_BYTES, append_stream,
     fault_injection::FaultInjector, leader_check::LeaderReport, own_removal_tracker::RemovalNotice,
+    succession::Succession,
 };
 use crate::{
     pb::pflex::mdm::raft::v1::{self as pb, raft_peer_client::RaftPeerClient},
@@ -56,6 +63,7 @@ pub(in crate::raft) struct PeerFactory {
     identity: StoreIdentity,
     fault_injector: FaultInjector,
     removal: RemovalNotice,
+    succession: Succession,
     timings: StageTimings,
     tls: TlsContext,
     // openraft creates a new client for each vote, so connections are cached: one per peer, address and purpose.
@@ -73,6 +81,7 @@ impl PeerFactory {
             identity,
             fault_injector,
             removal,
+            succession: Succession::default(),
             timings: StageTimings::default(),
             tls: tls.clone(),
             channels: HashMap::new(),
@@ -82,6 +91,11 @@ impl PeerFactory {
     /// Makes the Raft RPC clients record in `timings` when peers acknowledge log entries.
     pub(in crate::raft) fn with_timings(self, timings: StageTimings) -> Self {
         Self { timings, ..self }
+    }
+
+    /// Makes the Raft RPC clients record in `succession` what voters know about the last leader.
+    pub(in crate::raft) fn with_succession(self, succession: Succession) -> Self {
+        Self { succession, ..self }
     }
 
     fn peer(&mut self, target: MdmId, node: &MdmNode, purpose: Purpose) -> Peer {
@@ -100,7 +114,17 @@ impl PeerFactory {
         });
         let (fault_injector, removal, timings) =
             (self.fault_injector.clone(), self.removal.clone(), self.timings.clone());
-        Peer { me: self.identity.node, target, ends, client, purpose, fault_injector, removal, timings }
+        Peer {
+            me: self.identity.node,
+            target,
+            ends,
+            client,
+            purpose,
+            fault_injector,
+            removal,
+            succession: self.succession.clone(),
+            timings,
+        }
     }
 
     /// Returns the cached channel, which connects on first use and reconnects after a failure.
@@ -153,6 +177,7 @@ pub(in crate::raft) struct Peer {
     purpose: Purpose,
     fault_injector: FaultInjector,
     removal: RemovalNotice,
+    succession: Succession,
     timings: StageTimings,
 }
 
@@ -230,6 +255,9 @@ impl Peer {
     }
 
     fn vote_reply(&self, reply: pb::VoteReply) -> RpcResult<VoteResponse<TypeConfig>> {
+        if let Some(contact) = reply.last_leader {
+            self.succession.merge(contact, Instant::now());
+        }
         if let Some(at) = reply.excluded_by {
             self.removal.record(record_codec::log_id_from_pb(at));
         }

@@ -3,7 +3,10 @@
 use openraft::{Raft, errors::Fatal, vote::RaftLeaderId as _};
 use pflex_proto::ids::MdmId;
 
-use super::{leader_streams::LeaderStreams, own_removal_tracker::RemovalNotice, stale_disk_vote_guard::RollbackCheck};
+use super::{
+    leader_streams::LeaderStreams, own_removal_tracker::RemovalNotice, stale_disk_vote_guard::RollbackCheck,
+    succession::Succession,
+};
 use crate::raft::{
     openraft_types::{LogId, TypeConfig, Vote},
     state_store::StateStore,
@@ -29,6 +32,7 @@ pub(in crate::raft) struct LeaderCheck {
     pub(in crate::raft) streams: LeaderStreams,
     pub(in crate::raft) removal: RemovalNotice,
     pub(in crate::raft) rollback_check: RollbackCheck,
+    pub(in crate::raft) succession: Succession,
 }
 
 impl LeaderCheck {

@@ -14,6 +14,7 @@ pub(in crate::raft) mod own_removal_tracker;
 pub(in crate::raft) mod quorum_contact;
 mod server;
 pub(in crate::raft) mod stale_disk_vote_guard;
+pub(super) mod succession;
 
 use std::time::Duration;
 

@@ -21,9 +21,10 @@ use tonic::{Request, Response, Status, Streaming};
 use super::{
     MESSAGE_BYTES, SERVE_DEADLINE, SNAPSHOT_IDLE, fault_injection::FaultInjector, leader_check::LeaderCheck,
     leader_streams::LeaderStreams, own_removal_tracker::RemovalNotice, quorum_contact::QuorumContact,
-    stale_disk_vote_guard::RollbackCheck,
+    stale_disk_vote_guard::RollbackCheck, succession::Succession,
 };
 use crate::{
+    command::proto::election::Cause,
     pb::pflex::mdm::raft::v1::{
         self as pb,
         raft_peer_server::{RaftPeer, RaftPeerServer},
@@ -53,6 +54,7 @@ struct PeerValidator {
     removal: RemovalNotice,
     rollback_check: RollbackCheck,
     leader_streams: LeaderStreams,
+    succession: Succession,
     /// The applied cluster metadata, which lists the removed MDMs whose Raft requests are refused.
     state: SharedState,
     /// The identity in the TLS certificate of the calling Raft peer, if it has one.
@@ -153,9 +155,11 @@ impl PeerValidator {
         self.removal.clear();
     }
 
-    /// Passes the leader's commit index to the startup check for a rolled-back Raft log. The index is valid even if the
-    /// append fails.
-    fn record_committed(&self, append: &AppendEntriesRequest<TypeConfig>) {
+    /// Records who leads, and passes its commit index to the startup check for a rolled-back Raft log. The index is
+    /// valid even if the append fails.
+    fn record_append(&self, append: &AppendEntriesRequest<TypeConfig>) {
+        let leader = append.vote.leader_id();
+        self.succession.record(leader.voted_for, leader.term, Instant::now());
         if let Some(committed) = &append.leader_commit {
             let is_own_term = committed.committed_leader_id().term == append.vote.leader_id().term;
             self.rollback_check.record_leader_commit(committed.index, is_own_term);
@@ -179,7 +183,7 @@ impl PeerValidator {
                     // Check every append of the stream: the sending MDM may since have been removed or partitioned.
                     validator.check_leader(ends.as_ref())?;
                     let append = append_request(request)?;
-                    validator.record_committed(&append);
+                    validator.record_append(&append);
                     open.get_or_insert_with(|| validator.leader_streams.open(append.vote));
                     Ok(Some(append))
                 };
@@ -205,7 +209,8 @@ impl PeerService {
         quorum_contact: QuorumContact,
         state: SharedState,
     ) -> RaftPeerServer<Self> {
-        let LeaderCheck { raft, streams: leader_streams, removal, rollback_check, .. } = leader_check.clone();
+        let LeaderCheck { raft, streams: leader_streams, removal, rollback_check, succession, .. } =
+            leader_check.clone();
         let validator = PeerValidator {
             identity,
             raft: raft.clone(),
@@ -214,6 +219,7 @@ impl PeerService {
             removal,
             rollback_check,
             leader_streams,
+            succession,
             state,
             caller: None,
         };
@@ -239,7 +245,7 @@ impl PeerService {
         let excluded_by = self.excluding_membership(request)?;
         let seen = pick(&self.raft.metrics(), Clone::clone);
         let vote = Some(record_codec::vote_to_pb(&seen.vote));
-        Some(pb::VoteReply { vote, granted: false, last_log: None, excluded_by: Some(excluded_by) })
+        Some(pb::VoteReply { vote, granted: false, last_log: None, excluded_by: Some(excluded_by), last_leader: None })
     }
 
     /// During the startup check for a rolled-back Raft log, refuses the vote while servers' revisions are still being
@@ -256,7 +262,17 @@ impl PeerService {
         // Build the reply from a pre-vote, which changes no state and reports this MDM's last log id.
         let pre_vote =
             within(SERVE_DEADLINE, self.raft.pre_vote(vote_request(request.clone(), self.own_vote())?)).await?;
-        Ok(Some(pb::VoteReply { granted: false, ..vote_reply(pre_vote) }))
+        Ok(Some(pb::VoteReply { granted: false, ..self.vote_reply(pre_vote) }))
+    }
+
+    fn vote_reply(&self, response: openraft::raft::VoteResponse<TypeConfig>) -> pb::VoteReply {
+        pb::VoteReply {
+            vote: Some(record_codec::vote_to_pb(&response.vote)),
+            granted: response.vote_granted,
+            last_log: response.last_log_id.as_ref().map(record_codec::log_id_to_pb),
+            excluded_by: None,
+            last_leader: self.validator.succession.report(Instant::now()),
+        }
     }
 
     fn own_vote(&self) -> Vote {
@@ -300,7 +316,7 @@ impl RaftPeer for PeerService {
         let (validator, request) = (self.validator.for_request(&request), request.into_inner());
         validator.check_leader(request.ends.as_ref())?;
         let append = append_request(request)?;
-        self.validator.record_committed(&append);
+        self.validator.record_append(&append);
         let last = append.entries.last().map(|entry| entry.log_id);
         let _open = self.validator.leader_streams.open(append.vote);
         let response = within(SERVE_DEADLINE, self.raft.append_entries(append)).await?;
@@ -354,7 +370,7 @@ impl RaftPeer for PeerService {
             return Ok(Response::new(refused));
         }
         let response = within(SERVE_DEADLINE, self.raft.vote(vote_request(request, self.own_vote())?)).await?;
-        Ok(Response::new(vote_reply(response)))
+        Ok(Response::new(self.vote_reply(response)))
     }
 
     async fn pre_vote(&self, request: Request<pb::VoteRequest>) -> Result<Response<pb::VoteReply>, Status> {
@@ -364,7 +380,7 @@ impl RaftPeer for PeerService {
             return Ok(Response::new(refused));
         }
         let response = within(SERVE_DEADLINE, self.raft.pre_vote(vote_request(request, self.own_vote())?)).await?;
-        Ok(Response::new(vote_reply(response)))
+        Ok(Response::new(self.vote_reply(response)))
     }
 
     async fn check_leader(
@@ -400,7 +416,9 @@ impl RaftPeer for PeerService {
         let (validator, request) = (self.validator.for_request(&request), request.into_inner());
         validator.check_leader(request.ends.as_ref())?;
         let last_log = request.last_log.map(record_codec::log_id_from_pb);
-        let rpc = TransferLeaderRequest::new(vote(request.from_leader)?, MdmId(request.to_node), last_log);
+        let rpc =
+            TransferLeaderRequest::<TypeConfig>::new(vote(request.from_leader)?, MdmId(request.to_node), last_log);
+        self.validator.succession.record_end(rpc.from_leader().leader_id().term, Cause::Transfer);
         let response = within(SERVE_DEADLINE, self.raft.handle_transfer_leader(rpc)).await?;
         use pb::transfer_leader_reply::{LogNotFlushed, Result as Reply, VoteChanged};
         let result = match response {
@@ -441,15 +459,6 @@ fn vote_request(request: pb::VoteRequest, own: Vote) -> Result<VoteRequest<TypeC
     let implied = (request.leadership_transfer && is_successor).then_some(own);
     rpc.leadership_transfer_from = request.transfer_from.map(record_codec::vote_from_pb).or(implied);
     Ok(rpc)
-}
-
-fn vote_reply(response: openraft::raft::VoteResponse<TypeConfig>) -> pb::VoteReply {
-    pb::VoteReply {
-        vote: Some(record_codec::vote_to_pb(&response.vote)),
-        granted: response.vote_granted,
-        last_log: response.last_log_id.as_ref().map(record_codec::log_id_to_pb),
-        excluded_by: None,
-    }
 }
 
 fn vote(vote: Option<pb::VoteValue>) -> Result<Vote, Status> {

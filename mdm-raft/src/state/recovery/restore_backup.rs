@@ -8,13 +8,14 @@
 use std::collections::BTreeMap;
 
 use pflex_proto::ids::{
-    ClusterGeneration, ClusterId, Epoch, KeyId, LogTime, ProcessId, Revision, VolatilityId, VolumeEpoch,
+    ClusterGeneration, ClusterId, Epoch, KeyId, LogTime, MdmId, ProcessId, Revision, SdsId, StoreUuid, VolatilityId,
+    VolumeEpoch,
 };
 
 use crate::{
     command::CATALOG_VERSION,
     state::{
-        LoadError, State, StoredRow,
+        LoadError, State, StoredRow, Table,
         model::{
             CatalogRecovery, Cluster, Counters, Event, Kind, KnownConfig, MdmStores, Moment, PgReports, Position,
             Secret, SecretRow, Severity, TrustedCa, VolumeData,
@@ -102,6 +103,42 @@ impl State {
         state.config.put(ConfigRow::Position(Position { keeps_lineage: true, ..Position::default() }));
         authorities.into_iter().for_each(|authority| state.authorities.put(authority));
         Self::begin_recovery(state, wall_seconds, secret, true)
+    }
+
+    /// Like [`restored`](Self::restored), from the state of an MDM that has outlived its quorum. Unlike a backup, that
+    /// has the passwords, API keys and the CA's key. The `survivor` has a new store, and the `abandoned` MDMs can
+    /// never rejoin.
+    ///
+    /// # Errors
+    /// See [`RestoreError`].
+    pub fn into_restored(
+        self,
+        survivor: (MdmId, StoreUuid),
+        abandoned: &[MdmId],
+        wall_seconds: u64,
+        secret: [u8; 32],
+    ) -> Result<RestoredState, RestoreError> {
+        // The lost MDMs may have revoked IO tokens that the old secrets would verify.
+        let rows = self.dump().into_iter().filter(|(table, ..)| *table != Table::Secrets);
+        let mut restored = Self::restored(rows, wall_seconds, secret)?;
+        let mut former = self.mdm_stores();
+        former.extend(abandoned.iter().map(|id| (*id, StoreUuid::default())));
+        former.remove(&survivor.0);
+        restored.state.config.put(ConfigRow::RemovedMdms(former.keys().copied().collect()));
+        // No store has the nil uuid, so these ids stay taken.
+        let stores = former.into_keys().map(|id| (id, StoreUuid::default())).chain([survivor]);
+        restored.state.config.put(ConfigRow::MdmStores(stores.collect()));
+        Ok(restored)
+    }
+
+    /// Whether a restore has forgotten which process runs this server. That process is not superseded, and must
+    /// register again.
+    pub fn awaits_registration(&self, id: SdsId) -> bool {
+        match self.sds(id).map(|sds| &sds.registration) {
+            None => self.is_recovering(),
+            Some(None) => self.catalog_recovery().is_some(),
+            Some(Some(registration)) => registration.is_void(),
+        }
     }
 
     fn begin_recovery(
@@ -302,5 +339,6 @@ impl State {
         self.config.put(ConfigRow::MdmStores(MdmStores::new()));
         // The restored cluster's new Raft group reuses MDM ids, so forget which ones were removed.
         self.config.remove(ConfigKey::RemovedMdms);
+        self.config.remove(ConfigKey::SpareMdms);
     }
 }

@@ -43,6 +43,8 @@ pub enum ConfigRow {
     MdmStores(MdmStores),
     /// MDMs that were removed and not added again.
     RemovedMdms(BTreeSet<MdmId>),
+    /// MDMs that are spares whenever they have no vote.
+    SpareMdms(BTreeSet<MdmId>),
 }
 
 /// Identifies a row of the MDM state's `config` table. The stored key is the text form.
@@ -57,10 +59,11 @@ pub enum ConfigKey {
     EvictionHold,
     MdmStores,
     RemovedMdms,
+    SpareMdms,
 }
 
 impl ConfigKey {
-    const ALL: [Self; 8] = [
+    const ALL: [Self; 9] = [
         Self::Cluster,
         Self::Counters,
         Self::Position,
@@ -69,6 +72,7 @@ impl ConfigKey {
         Self::EvictionHold,
         Self::MdmStores,
         Self::RemovedMdms,
+        Self::SpareMdms,
     ];
 
     const fn text(self) -> &'static str {
@@ -81,6 +85,7 @@ impl ConfigKey {
             Self::EvictionHold => "eviction-hold",
             Self::MdmStores => "mdm-stores",
             Self::RemovedMdms => "removed-mdms",
+            Self::SpareMdms => "spare-mdms",
         }
     }
 }
@@ -99,6 +104,7 @@ impl Row for ConfigRow {
             Self::EvictionHold(_) => ConfigKey::EvictionHold,
             Self::MdmStores(_) => ConfigKey::MdmStores,
             Self::RemovedMdms(_) => ConfigKey::RemovedMdms,
+            Self::SpareMdms(_) => ConfigKey::SpareMdms,
         }
     }
 
@@ -154,6 +160,9 @@ impl Row for ConfigRow {
             Self::MdmStores(stores) => {
                 let stores = stores.iter().map(|(id, store)| (id.get(), store.as_bytes().to_vec()));
                 encode_value(&proto::MdmStores { stores: stores.collect() })
+            }
+            Self::SpareMdms(spares) => {
+                encode_value(&proto::SpareMdms { ids: spares.iter().copied().map(MdmId::get).collect() })
             }
             Self::RemovedMdms(removed) => {
                 encode_value(&proto::RemovedMdms { ids: removed.iter().copied().map(MdmId::get).collect() })
@@ -241,6 +250,10 @@ impl Row for ConfigRow {
                     Ok((MdmId(id), StoreUuid::from_slice(&store).map_err(|why| invalid_field("store", why))?))
                 };
                 Self::MdmStores(row.stores.into_iter().map(store).collect::<Result<_, RowError>>()?)
+            }
+            ConfigKey::SpareMdms => {
+                let row: proto::SpareMdms = decode_value(value)?;
+                Self::SpareMdms(row.ids.into_iter().map(MdmId).collect())
             }
             ConfigKey::RemovedMdms => {
                 let row: proto::RemovedMdms = decode_value(value)?;

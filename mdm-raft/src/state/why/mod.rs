@@ -1,8 +1,8 @@
 //! `pflex why`: explains an object's state by the fault, rule or limit behind it, and the command that caused it.
 //!
-//! Everything is derived from rows; nothing is guessed. A cause that no command produced has no revision.
+//! Everything is derived from rows; nothing is guessed. A cause that no command produced has no revision. The
+//! cluster as a whole is explained by its health findings (`crate::health`).
 
-mod cluster;
 mod component;
 mod device;
 mod pg;
@@ -59,9 +59,6 @@ impl State {
         };
         let asks = |kind: &str| noun.is_none_or(|noun| noun == kind);
         let mut found = Vec::new();
-        if asks("cluster") && name == "cluster" {
-            found.push(self.why_cluster());
-        }
         if asks("volume") {
             found.extend(self.volume_by_name(name).map(|volume| self.why_volume(volume, now)));
         }

@@ -17,9 +17,10 @@ use pflex_proto::{
     ids::{ClusterGeneration, DeviceId},
     pb::{
         BackupRequest, ClusterStatus, ClusterStatusRequest, ComponentKind, EndRecoveryRequest, FreezePgRequest,
-        GroupReport, ListEventsRequest, ListPgsRequest, ListRequest, PromotePgRequest, RegisterRequest,
+        GroupReport, KeysRequest, ListEventsRequest, ListPgsRequest, ListRequest, PromotePgRequest, RegisterRequest,
         RegisteredDevice, SnapshotRequest, UnfreezePgRequest, admin_client::AdminClient, cluster_client::ClusterClient,
         discovery_client::DiscoveryClient, insight_client::InsightClient, recovery_client::RecoveryClient,
+        tokens_client::TokensClient,
     },
 };
 
@@ -134,6 +135,13 @@ async fn server_reports_override_the_backup_after_a_restore() {
     assert_eq!((after.health.as_str(), after.recovering), ("critical", true));
     assert!(after.cluster_generation > before.cluster_generation);
     assert_eq!(after.awaited_sds, ["s1", "s2"]);
+    // A running server exits if it is refused the keys as `NotAllowed`. Server 3 is newer than the backup.
+    for sds_id in [1, 3] {
+        let keys = client.read(TIMEOUT, |connection| async move {
+            TokensClient::new(connection).keys(KeysRequest { sds_id, process_id: vec![7; 16] }).await
+        });
+        assert_eq!(keys.await.unwrap_err().reason(), Some(Reason::Precondition), "server {sds_id} must register again");
+    }
     assert!(
         after.reasons.iter().any(|reason| reason.why.contains("0 of 2 servers have reported")),
         "{:?}",

@@ -46,7 +46,7 @@ async fn a_command_is_checked_and_not_applied() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dry_run_changes_neither_members_nor_leader() {
     let cluster = Cluster::start(3).await;
-    let new = AddNodeRequest { id: 4, api_address: cluster.join(4).to_string(), raft_address: String::new() };
+    let new = AddNodeRequest { id: 4, api_address: cluster.join(4).to_string(), ..Default::default() };
     let deadline = Instant::now() + TIMEOUT.deadline;
     while let Err(error) = dry!(cluster, ClusterClient.add_node(new.clone())) {
         assert!(Instant::now() < deadline, "the new node does not start: {error}");

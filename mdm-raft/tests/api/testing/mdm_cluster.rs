@@ -40,6 +40,13 @@ impl Member {
     pub(crate) fn start(&mut self) {
         let shutdown = Shutdown::new();
         let config = MdmConfig::try_from(self.file.clone()).unwrap().with_fault_injector(self.fault_injector.clone());
+        // A test may end, and delete the directories, while its MDMs still run.
+        let mark = self.file.data_dir.join("raft.db/synced-up-to");
+        let config = config.with_fatal_hook(pflex_mdm::raft::FatalHook::new(move |reason| {
+            if mark.exists() {
+                pflex_mdm::raft::stop_process(reason);
+            }
+        }));
         let task = tokio::spawn(daemon::run(config, TlsContext::plaintext(), shutdown.clone()));
         self.running = Some((shutdown, task));
     }
@@ -219,7 +226,7 @@ impl Cluster {
             listen_api: None,
             listen_raft: None,
             members: vec![],
-            join: Some(JoinFile { api, raft, mdm, store: None }),
+            join: Some(JoinFile { api, raft, mdm, store: None, spare: false }),
             limits: Limits::default(),
         };
         Member { file, fault_injector: FaultInjector::default(), _dir: dir, running: None }

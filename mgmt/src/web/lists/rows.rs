@@ -142,7 +142,7 @@ pub(crate) fn member_row(member: &ClusterMember) -> Vec<Cell> {
     let address = member.addresses.as_ref().map(|addresses| addresses.api.clone()).unwrap_or_default();
     vec![
         Cell::Number(member.id),
-        Cell::Text(member.role.clone()),
+        Cell::Text(member.role_label().to_owned()),
         state(&member.state),
         Cell::Number(member.lag),
         Cell::Text(address),

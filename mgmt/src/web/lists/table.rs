@@ -80,7 +80,7 @@ impl Tone {
             "ok" | "up" | "alive" | "in use" | "ACTIVE" | "leader" | "follower" | "done" | "resolved"
             | "in service" => Self::Good,
             "running" | "maintenance" | "in maintenance" | "draining" | "being drained" | "acknowledged" => Self::Busy,
-            "critical" | "DOWN" | "unreachable" | "unavailable" | "lost" | "out of service" => Self::Bad,
+            "critical" | "DOWN" | "unreachable" | "stalled" | "unavailable" | "lost" | "out of service" => Self::Bad,
             "info" | "learner" | "none" | "" | "NEVER-SEEN" | "NVME-HOST" => Self::Quiet,
             _ => Self::Warning,
         }

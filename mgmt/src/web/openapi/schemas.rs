@@ -45,7 +45,13 @@ pub(super) fn components() -> Map<String, Value> {
     let fixed = [
         ("Error", json!({"error": described(text(), "The reason")})),
         ("Status", status),
-        ("HealthReason", json!({"object": text(), "severity": text(), "why": text()})),
+        (
+            "HealthReason",
+            json!({
+                "object": text(), "severity": text(), "why": text(),
+                "code": text(), "cause": text(), "remedy": text(), "since": nullable(text()),
+            }),
+        ),
         ("Samples", json!({"span_s": integer(), "points": array(reference("Sample"))})),
         ("Sample", json!({"at": time(), "mean": rate(), "most": rate()})),
         ("History", json!({"span_s": integer(), "points": array(reference("HistoryPoint"))})),

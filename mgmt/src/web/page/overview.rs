@@ -8,7 +8,10 @@ use axum::{
     response::Response,
 };
 use maud::{Markup, html};
-use pflex_proto::pb::{Event, UserRole};
+use pflex_proto::{
+    health::Code,
+    pb::{Event, UserRole},
+};
 
 use super::{
     charts::{self, RangeQuery, points},
@@ -105,8 +108,11 @@ fn jobs_card(view: &ClusterView, limit: usize) -> Markup {
 
 /// Renders the cluster health summary, with the MDM's health reasons that no open alert covers.
 fn health_summary(reading: &ClusterPoll, view: &ClusterView) -> Markup {
+    let has = |code| reading.status.has(code);
+    let is_fragile = [Code::SingleCopy, Code::SingleMdm, Code::SingleHost].into_iter().any(has);
     let (tone, said) = match (view.unresponsive.is_some(), reading.health()) {
         (true, _) => (Tone::Bad, "The cluster is not responding. This is its last known state."),
+        (false, "ok") if is_fragile => (Tone::Good, "All data is available, but there is a single point of failure."),
         (false, "ok") => (Tone::Good, "All data is safe."),
         (false, _) if reading.status.pgs_unavailable > 0 => (Tone::Bad, "Some data is unavailable."),
         (false, _) if view.alerts.iter().any(|alert| alert.finding.rule == Rule::Redundancy) => {
@@ -115,11 +121,16 @@ fn health_summary(reading: &ClusterPoll, view: &ClusterView) -> Markup {
         (false, _) if reading.status.pgs_degraded > 0 => {
             (Tone::Warning, "All data is available, with reduced redundancy.")
         }
+        (false, "degraded") if is_fragile => (Tone::Warning, "All data is available, but there are warnings."),
         (false, "degraded") => (Tone::Warning, "All data is safe, but there are warnings."),
         (false, _) => (Tone::Bad, "The cluster has a critical problem."),
     };
     let is_alert = |object: &str| view.alerts.iter().any(|alert| alert.finding.object == object);
-    let reasons = reading.status.reasons.iter().filter(|reason| !is_alert(&reason.object));
+    let reasons = reading
+        .status
+        .reasons
+        .iter()
+        .filter(|reason| !is_alert(&reason.object) && reason.known_code() != Some(Code::QuorumAtRisk));
     let symbol = match tone {
         Tone::Good => CHECK,
         Tone::Bad => CROSS,

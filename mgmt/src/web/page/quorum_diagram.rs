@@ -80,18 +80,19 @@ pub(super) fn diagram(status: &ClusterStatus, is_answering: bool) -> Markup {
 
 fn node<'a>(member: &'a ClusterMember, status: &ClusterStatus, is_answering: bool, has_quorum: bool) -> Node<'a> {
     let role = match member.role.as_str() {
+        _ if member.spare => "spare",
         "learner" => "learner",
         _ if !is_answering => "voter",
         "leader" => "leader",
         _ => "follower",
     };
     let (tone, symbol, condition) = match role {
-        _ if !is_up(member) => (Tone::Bad, CROSS, "unreachable".to_owned()),
+        _ if !is_up(member) => (Tone::Bad, CROSS, member.state.clone()),
         _ if !is_answering && has_quorum => (Tone::Quiet, DASH, "unknown".to_owned()),
         _ if !is_answering => (Tone::Warning, EXCLAMATION, "no leader".to_owned()),
         "leader" => (Tone::Good, CROWN, format!("term {}", status.term)),
         _ if member.lag > LAG_THRESHOLD => (Tone::Warning, EXCLAMATION, format!("{} entries behind", member.lag)),
-        "learner" => (Tone::Busy, CHECK, "no vote".to_owned()),
+        "learner" | "spare" => (Tone::Busy, CHECK, "no vote".to_owned()),
         _ => (Tone::Good, CHECK, "in sync".to_owned()),
     };
     Node { member, role, tone, symbol, condition }
@@ -134,6 +135,7 @@ mod tests {
             state: state.into(),
             lag,
             addresses: None,
+            ..ClusterMember::default()
         };
         let status = ClusterStatus { members: members.iter().zip(1..).map(member).collect(), ..Default::default() };
         diagram(&status, is_answering).into_string()

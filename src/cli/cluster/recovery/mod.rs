@@ -3,3 +3,4 @@
 pub(super) mod backup;
 pub(super) mod restore;
 pub(super) mod restore_from_servers;
+pub(super) mod survivor;

@@ -15,8 +15,9 @@ use pflex_proto::{
 use super::job_progress::{JobKey, JobSample};
 use crate::{
     api::volume::client_keys_and_rewrap::locked_volumes,
+    health::{Code, Finding, Severity},
     liveness::{
-        ProgressReport, Stall,
+        ProgressReport,
         lag_and_idle_timers::{IdleTimers, LagTimers},
     },
     state::{
@@ -25,8 +26,6 @@ use crate::{
     },
 };
 
-/// The kind of stall warning for an MDM whose Raft log lags.
-pub(super) const LOG: &str = "log";
 /// A background job counts as stalled only after this many stall timeouts: jobs yield to application IO, and retry
 /// after up to a minute.
 const JOB_TIMEOUTS: u32 = 10;
@@ -57,7 +56,7 @@ pub(super) struct Detector {
 }
 
 impl Detector {
-    pub(super) fn observe(&mut self, now: Duration, state: &State, sample: &Sample) -> Vec<Stall> {
+    pub(super) fn observe(&mut self, now: Duration, state: &State, sample: &Sample) -> Vec<Finding> {
         let mut stalls = self.lagging_maps(now, state, sample);
         stalls.extend(self.lagging_logs(now, sample));
         stalls.extend(self.idle_jobs(now, sample));
@@ -71,7 +70,7 @@ impl Detector {
         stalls
     }
 
-    fn lagging_maps(&mut self, now: Duration, state: &State, sample: &Sample) -> Vec<Stall> {
+    fn lagging_maps(&mut self, now: Duration, state: &State, sample: &Sample) -> Vec<Finding> {
         let behind = self.maps.observe(now, sample.map_revision, sample.maps.iter().copied());
         let stall = |(component, revision, lag): (Component, u64, Duration)| {
             let effect = match component.kind {
@@ -84,12 +83,12 @@ impl Detector {
                 whole_seconds(lag),
                 sample.map_revision
             );
-            Some(Stall::warning("map", state.component_label(component)?, why))
+            Some(Finding::warning(Code::MapLagging, state.component_label(component)?, why).with_age(lag))
         };
         behind.into_iter().filter(|(_, _, lag)| *lag >= sample.timeout).filter_map(stall).collect()
     }
 
-    fn lagging_logs(&mut self, now: Duration, sample: &Sample) -> Vec<Stall> {
+    fn lagging_logs(&mut self, now: Duration, sample: &Sample) -> Vec<Finding> {
         let behind = self.logs.observe(now, sample.last_log, sample.members.iter().copied());
         let stall = |(id, index, lag): (MdmId, u64, Duration)| {
             let why = format!(
@@ -98,17 +97,20 @@ impl Detector {
                 whole_seconds(lag),
                 sample.last_log
             );
-            Stall { related: vec![format!("mdm mdm{id}")], ..Stall::warning(LOG, format!("mdm {id}"), why) }
+            Finding {
+                related: vec![format!("mdm mdm{id}")],
+                ..Finding::warning(Code::MdmLagging, format!("mdm {id}"), why)
+            }
         };
         behind.into_iter().filter(|(_, _, lag)| *lag >= sample.timeout).map(stall).collect()
     }
 
-    fn idle_jobs(&mut self, now: Duration, sample: &Sample) -> Vec<Stall> {
+    fn idle_jobs(&mut self, now: Duration, sample: &Sample) -> Vec<Finding> {
         let idle = self.jobs.observe(now, sample.jobs.iter().map(|(key, job)| (*key, job.counters)));
         let stall = |(key, idle): (JobKey, Duration)| {
             let JobSample { object, name, hint, .. } = sample.jobs.get(&key)?;
             let why = format!("its {name} has made no progress for {}: {hint}", whole_seconds(idle));
-            Some(Stall::warning("job", object.clone(), why))
+            Some(Finding::warning(Code::JobStalled, object, why).with_age(idle))
         };
         idle.into_iter().filter(|(_, idle)| *idle >= sample.timeout * JOB_TIMEOUTS).filter_map(stall).collect()
     }
@@ -119,15 +121,15 @@ fn whole_seconds(duration: Duration) -> String {
     format_duration(Duration::from_secs(duration.as_secs()))
 }
 
-fn black_hole(state: &State, sds: SdsId) -> Option<Stall> {
+fn black_hole(state: &State, sds: SdsId) -> Option<Finding> {
     let sds = state.sds(sds).filter(|sds| !sds.alive)?;
     let why =
         "it connects to the MDM, but its heartbeats do not arrive: its link seems to drop large packets; check the MTU";
-    Some(Stall::warning("link", format!("sds {}", sds.name), why.to_owned()))
+    Some(Finding::warning(Code::PacketsDropped, format!("sds {}", sds.name), why.to_owned()))
 }
 
 /// Returns at most one stall warning for the client, about its oldest overdue IO.
-fn waiting_io(state: &State, client: Component, waiting: &[pb::WaitingIo], timeout: Duration) -> Option<Stall> {
+fn waiting_io(state: &State, client: Component, waiting: &[pb::WaitingIo], timeout: Duration) -> Option<Finding> {
     let mut overdue: Vec<_> = waiting.iter().filter(|io| Duration::from_millis(io.for_ms) >= timeout).collect();
     if overdue.is_empty() {
         return None;
@@ -143,10 +145,10 @@ fn waiting_io(state: &State, client: Component, waiting: &[pb::WaitingIo], timeo
     let others = if related.len() > 1 { format!(" ({} volumes are affected)", related.len()) } else { String::new() };
     let why =
         format!("a request to {volume} has waited for {waited}{others}: {}; see `pflex why {volume}`", oldest.why);
-    Some(Stall { related, ..Stall::warning("IO", state.component_label(client)?, why) })
+    Some(Finding { related, ..Finding::warning(Code::IoBlocked, state.component_label(client)?, why) })
 }
 
-fn low_disk_space(object: String, disk: &pb::DiskShortage) -> Option<Stall> {
+fn low_disk_space(object: String, disk: &pb::DiskShortage) -> Option<Finding> {
     let space = format!("{} of {} free", format_size(disk.free_bytes), format_size(disk.total_bytes));
     let why = if disk.full {
         format!(
@@ -155,7 +157,8 @@ fn low_disk_space(object: String, disk: &pb::DiskShortage) -> Option<Stall> {
     } else {
         format!("the file system of its store is low on space ({space}); free some before it is full")
     };
-    Some(Stall { is_critical: disk.full, ..Stall::warning("disk space", object, why) })
+    let severity = if disk.full { Severity::Critical } else { Severity::Warning };
+    Some(Finding::new(Code::MdmDiskSpace, severity, object, why))
 }
 
 #[cfg(test)]
@@ -168,7 +171,7 @@ mod tests {
 
     fn findings(detector: &mut Detector, now: Duration, sample: &Sample) -> Vec<String> {
         let stalls = detector.observe(now, &State::default(), sample);
-        stalls.into_iter().map(|stall| format!("{}: {}", stall.object, stall.why)).collect()
+        stalls.into_iter().map(|stall| format!("{}: {}", stall.object, stall.cause)).collect()
     }
 
     #[test]

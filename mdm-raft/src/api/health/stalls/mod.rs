@@ -10,13 +10,12 @@ mod job_progress;
 
 use std::{collections::BTreeSet, time::Duration};
 
-use pflex_proto::pb;
 use tokio::time::MissedTickBehavior;
 
 use self::detector::{Detector, Sample};
 use crate::{
-    api::{Api, volume::client_keys_and_rewrap},
-    liveness::Stall,
+    api::Api,
+    health::Finding,
     state::{
         State,
         model::{Component, Kind, Setting},
@@ -24,10 +23,10 @@ use crate::{
 };
 
 const INTERVAL: Duration = Duration::from_secs(1);
+/// How often the leader assesses health unasked, so that it knows since when each finding has held.
+const DATING_INTERVAL_S: u64 = 10;
 /// Health reports older than this are ignored; failure detection reports the silent component.
 pub(crate) const REPORT_VALID: Duration = Duration::from_secs(25);
-/// The object states in `pflex why` explanations that mean healthy.
-const HEALTHY_STATES: [&str; 3] = ["ok", "alive", "ACTIVE"];
 
 /// Runs stall detection until this MDM shuts down.
 pub(crate) async fn run(api: Api) {
@@ -54,45 +53,13 @@ pub(crate) async fn run(api: Api) {
         }
         log_changes(&api.reports().stalls(), &stalls);
         api.reports().set_stalls(stalls);
+        if leading.is_some() && now.as_secs().is_multiple_of(DATING_INTERVAL_S) {
+            api.findings(&api.group().quorum());
+        }
     }
 }
 
 impl Api {
-    /// Adds the stall warnings to the cluster's health reasons. Omits the Raft log lag of an MDM that is already
-    /// listed.
-    pub(in crate::api) fn add_stalls(&self, reasons: &mut Vec<pb::Reason>) {
-        let mut stalls = self.findings();
-        stalls.retain(|stall| stall.kind != detector::LOG || !reasons.iter().any(|known| known.object == stall.object));
-        reasons.extend(stalls.into_iter().map(|stall| pb::Reason {
-            object: stall.object,
-            severity: if stall.is_critical { "critical" } else { "warning" }.to_owned(),
-            why: stall.why,
-        }));
-    }
-
-    /// Puts the stall warnings about an object at the top of its `pflex why` explanation.
-    pub(in crate::api) fn explain_stalls(&self, explanation: &mut pb::Explanation) {
-        let object = explanation.object.as_str();
-        let concerns = |stall: &Stall| {
-            object == "cluster" || stall.object == object || stall.related.iter().any(|related| related == object)
-        };
-        let cause = |stall: Stall| {
-            let what = if stall.object == object { stall.why } else { format!("{}: {}", stall.object, stall.why) };
-            pb::Cause { what, ..pb::Cause::default() }
-        };
-        let causes: Vec<_> = self.findings().into_iter().filter(concerns).map(cause).collect();
-        if !causes.is_empty() && HEALTHY_STATES.contains(&explanation.state.as_str()) {
-            explanation.state = "degraded".to_owned();
-        }
-        explanation.causes.splice(0..0, causes);
-    }
-
-    fn findings(&self) -> Vec<Stall> {
-        let sampled =
-            self.reports().stalls().into_iter().filter(|stall| stall.kind != client_keys_and_rewrap::FINDING_KIND);
-        sampled.chain(self.missing_keys()).chain(self.failing_schedules()).chain(self.backup_findings()).collect()
-    }
-
     fn sample(&self, state: &State) -> Sample {
         // A server without a device has no data thread that could confirm a cluster map revision, so it never counts as
         // lagging.
@@ -116,12 +83,12 @@ impl Api {
     }
 }
 
-fn log_changes(before: &[Stall], after: &[Stall]) {
-    let lacks = |all: &[Stall], one: &Stall| !all.iter().any(|it| (it.kind, &it.object) == (one.kind, &one.object));
+fn log_changes(before: &[Finding], after: &[Finding]) {
+    let lacks = |all: &[Finding], one: &Finding| !all.iter().any(|it| (it.code, &it.object) == (one.code, &one.object));
     for stall in after.iter().filter(|stall| lacks(before, stall)) {
-        tracing::warn!("{}: {}", stall.object, stall.why);
+        tracing::warn!("{}: {}", stall.object, stall.text());
     }
     for stall in before.iter().filter(|stall| lacks(after, stall)) {
-        tracing::info!("{}: the {} warning has cleared", stall.object, stall.kind);
+        tracing::info!("{}: the {} warning has cleared", stall.object, stall.code.as_str());
     }
 }

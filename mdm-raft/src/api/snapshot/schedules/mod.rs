@@ -22,7 +22,7 @@ pub(in crate::api) use self::driver::run;
 use crate::{
     api::{Api, dry_run, error, state_to_protobuf},
     command::{Answer, Body, proto},
-    liveness::Stall,
+    health::{Code, Finding},
     reconciler::snapshot::schedules::{
         Clocks, FAILURE_PREFIX, Failure, RunHistory, next_in_ms, persisted_run_state, prepare_change, retention,
         time_zone,
@@ -139,12 +139,12 @@ impl Api {
     }
 
     /// The failing snapshot schedules, as warnings for `pflex cluster status` and `pflex why`.
-    pub(crate) fn failing_schedules(&self) -> Vec<Stall> {
+    pub(crate) fn failing_schedules(&self) -> Vec<Finding> {
         let failures = self.schedules().failures().clone();
         let finding = |(id, failure): (PolicyId, Failure)| {
             let object = self.read_local(|state| Some(format!("schedule {}", state.policy(id)?.name)))?;
             let related = failure.volumes.iter().map(|name| format!("volume {name}")).collect();
-            Some(Stall { related, ..Stall::warning("schedule", object, failure.why) })
+            Some(Finding { related, ..Finding::warning(Code::ScheduleFailing, object, failure.why) })
         };
         failures.into_iter().filter_map(finding).collect()
     }

@@ -23,6 +23,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
+    command::proto::election::Cause,
     raft::{
         network::{PeerFactory, leader_check::LeaderCheck, leader_streams::StreamState},
         openraft_types::{Membership, Vote},
@@ -78,6 +79,7 @@ impl EarlyElection {
             pause(since).await;
         }
         self.check.streams.mark_down(closed);
+        self.check.succession.record_end(leader.leader_id().term(), Cause::LeaderDown);
         tracing::info!("the leader, MDM {id}, closed its connections and appears to be down; asking the other MDMs");
         let since = Instant::now();
         loop {

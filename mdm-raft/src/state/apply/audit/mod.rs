@@ -1,6 +1,6 @@
 //! Builds the audit event for each command that changed the state: who did what to which object.
 //!
-//! IO tokens, health samples, new Raft leaderships and exactly-once sessions produce no events. IO tokens have their
+//! IO tokens, health samples and exactly-once sessions produce no events. IO tokens have their
 //! own hash-chained record, samples are a record themselves, and the others are routine.
 
 pub(super) mod object_names;
@@ -233,6 +233,7 @@ impl State {
             Body::JudgeSds(judge) => self.sds_verdicts_event(judge)?,
             Body::NoteBadTokens(note) => self.rejected_tokens_event(note)?,
             Body::RecordMdms(record) => Self::record_mdms_event(record),
+            Body::RemoveConsole(remove) => AuditEvent::new("mgmt.remove", format!("mgmt {}", remove.name), "removed"),
             Body::EndRecovery(end) => self.end_recovery_event(end),
             Body::RotateSecret(_) => self.rotate_secret_event(),
             Body::SignWithSecret(sign) => Self::sign_with_secret_event(sign),

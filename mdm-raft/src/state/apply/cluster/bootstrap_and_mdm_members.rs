@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use pflex_common::display::format_ms;
 use pflex_proto::{
     ids::{ClusterId, KeyId, MdmId, StoreUuid},
     mdm_history_position::LeadershipMark,
@@ -15,7 +16,7 @@ use crate::{
             CommandRejection, Context, Effect, audit::AuditEvent, auth::io_token_secret_rotation::secret, done,
             validate,
         },
-        model::{Cluster, Kind, Position, SecretRow},
+        model::{Cluster, Kind, Position, SecretRow, Severity},
         object_limit_constants::MAX_MDM_IDS,
         rows::identity_secrets_and_nodes::{ConfigKey, ConfigRow},
     },
@@ -75,11 +76,14 @@ impl State {
         // Raft log.
         let from = if begin.since_last_command { context.previous.next() } else { context.revision };
         self.record_leadership(from, LeadershipMark(begin.mark));
+        if let Some(election) = &begin.election {
+            self.put_event(context, election_event(election));
+        }
         done(0_u64)
     }
 
     /// Records the store UUID of each MDM. Rejects an MDM id that belongs to another store.
-    pub(in crate::state::apply) fn record_mdms(&mut self, record: &proto::RecordMdms) -> Effect {
+    pub(in crate::state::apply) fn record_mdms(&mut self, context: Context, record: &proto::RecordMdms) -> Effect {
         let mut stores = self.mdm_stores();
         for entry in &record.stores {
             let (id, object) = (MdmId(entry.id), format!("mdm {}", entry.id));
@@ -104,6 +108,16 @@ impl State {
         if !self.authorities.is_empty() {
             self.update_removed_mdms(record);
         }
+        let mut spares = self.spare_mdms();
+        spares.extend(record.spares.iter().copied().map(MdmId));
+        spares.retain(|id| !record.removed.contains(&id.get()));
+        if spares != self.spare_mdms() {
+            self.config.put(ConfigRow::SpareMdms(spares));
+        }
+        // A voter that was a spare before changes no row when it becomes one again.
+        if !record.spares.is_empty() {
+            self.put_event(context, Self::record_mdms_event(record));
+        }
         for id in &record.removed {
             let name = format!("mdm{id}");
             let registered = self.nodes.values().find(|node| node.component.kind == Kind::Mdm && node.name == name);
@@ -113,6 +127,15 @@ impl State {
             }
         }
         done(0_u64)
+    }
+
+    /// Returns the MDMs that are spares whenever they have no vote. An MDM stays in this set while it votes, so that a
+    /// change of roles is a single change of the Raft membership.
+    pub fn spare_mdms(&self) -> BTreeSet<MdmId> {
+        match self.config.get(ConfigKey::SpareMdms) {
+            Some(ConfigRow::SpareMdms(spares)) => spares.clone(),
+            _ => BTreeSet::new(),
+        }
     }
 
     /// Updates the set of removed MDMs, which are rejected until they are added again.
@@ -131,4 +154,20 @@ impl State {
     pub(in crate::state::apply) fn record_mdms_event(record: &proto::RecordMdms) -> AuditEvent {
         AuditEvent::new("cluster.members", "cluster", record.what.clone())
     }
+}
+
+fn election_event(election: &proto::Election) -> AuditEvent {
+    use proto::election::Cause;
+    let proto::Election { old_leader: old, new_leader: new, term, .. } = election;
+    let gap = format_ms(election.gap_ms);
+    let (kind, severity, cause) = match election.cause() {
+        Cause::Unspecified | Cause::Start => ("mdm.election", Severity::Info, "the MDMs started".to_owned()),
+        Cause::Transfer => ("mdm.election", Severity::Info, format!("MDM {old} handed over; gap {gap}")),
+        Cause::LeaderDown => ("mdm.election", Severity::Warning, format!("MDM {old} went down; gap {gap}")),
+        Cause::Timeout => ("mdm.election", Severity::Warning, format!("MDM {old} fell silent; gap {gap}")),
+        Cause::QuorumLost => {
+            ("mdm.outage", Severity::Critical, format!("there was no quorum for {gap}, since MDM {old} led"))
+        }
+    };
+    AuditEvent::new(kind, "cluster", format!("MDM {new} is the leader in term {term}: {cause}")).with_severity(severity)
 }

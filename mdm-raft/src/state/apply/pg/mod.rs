@@ -23,7 +23,7 @@ use crate::{
     placement,
     state::{
         State,
-        model::{Pg, Registration, ServingSet, Severity, WritePolicy},
+        model::{Pg, ServingSet, Severity, WritePolicy},
         object_limit_constants::MAX_BATCH,
         rebuild::move_and_drain_queries::ReplicaAssignment,
     },
@@ -502,7 +502,7 @@ impl State {
         let process = validate::process(&object, raw)?;
         let row = self.sds.get(sds);
         let row = row.ok_or_else(|| CommandRejection::new(ErrorCode::NotFound, &object, "no server has this id"))?;
-        if row.registration.as_ref().is_some_and(Registration::is_void) {
+        if self.awaits_registration(sds) {
             let what = "the cluster was restored from a backup; register again first";
             return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
         }

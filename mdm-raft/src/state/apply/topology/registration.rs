@@ -104,6 +104,21 @@ impl State {
         AuditEvent::new("component.register", object.clone(), what).by(object)
     }
 
+    /// Forgets a console that has stopped. A running one would register again.
+    pub(in crate::state::apply) fn remove_console(&mut self, remove: &proto::RemoveConsole) -> Effect {
+        let name = validate::name("mgmt", &remove.name)?;
+        let console = self.component_named(Kind::Mgmt, &name).ok_or_else(|| {
+            CommandRejection::new(ErrorCode::NotFound, format!("mgmt {name}"), "no such console; see `pflex health`")
+        })?;
+        if self.health_of(console).is_some_and(|health| health.status == Status::Active) {
+            let what = "it is active; stop it, and wait until `pflex health` shows that";
+            return Err(CommandRejection::new(ErrorCode::InUse, format!("mgmt {name}"), what));
+        }
+        self.nodes.remove(console);
+        self.remove_component_rows(console);
+        crate::state::apply::done(console.id)
+    }
+
     fn record_host(&mut self, component: Component, host: proto::Host) {
         self.metadata.put(NodeMetadata {
             component,

@@ -97,7 +97,7 @@ impl Health {
 pub fn describe_clock_skew(ahead_ms: i64) -> String {
     let (ms, side) = (ahead_ms.unsigned_abs(), if ahead_ms > 0 { "ahead of" } else { "behind" });
     let skew = format_ms(ms);
-    // The web console's alert rules recognize this message by its first three words.
+    // A console of release 0.4.0 recognizes this message by its first three words.
     format!(
         "its clock is {skew} {side} the leader's; IO is not affected, but its log timestamps are off; check NTP on \
          its host"

@@ -153,7 +153,12 @@ fn a_removed_mdm_is_rejected_until_it_is_added_again() {
     world.joins(token, proto::Part::Mdm, "", 1);
     let record = |removed: &[u64]| {
         let stores = vec![proto::MdmStore { id: 4, store: vec![1; 16] }];
-        Body::RecordMdms(proto::RecordMdms { stores, removed: removed.to_vec(), what: "members".into() })
+        Body::RecordMdms(proto::RecordMdms {
+            spares: Vec::new(),
+            stores,
+            removed: removed.to_vec(),
+            what: "members".into(),
+        })
     };
     world.ok(record(&[4]));
     assert_eq!(world.state.process_name(ProcessRole::Mdm, 4), None);

@@ -16,7 +16,7 @@ use crate::{
 };
 
 fn begin(mark: u64) -> Body {
-    Body::BeginLeadership(proto::BeginLeadership { mark, since_last_command: true })
+    Body::BeginLeadership(proto::BeginLeadership { mark, since_last_command: true, election: None })
 }
 
 fn delete(volume: &str) -> Body {
@@ -60,7 +60,7 @@ fn revisions_between_an_election_and_its_mark_belong_to_no_earlier_leadership() 
     older.ok(begin(8));
     assert_eq!(older.state.compare_history(&followed), HistoryMatch::Diverged);
     // A command from an earlier build keeps its weaker meaning, so that all members replay it identically.
-    before.ok(Body::BeginLeadership(proto::BeginLeadership { mark: 8, since_last_command: false }));
+    before.ok(Body::BeginLeadership(proto::BeginLeadership { mark: 8, since_last_command: false, election: None }));
     assert_eq!(before.state.compare_history(&followed), HistoryMatch::Contains);
 }
 

@@ -27,6 +27,7 @@ const AGAIN: Field = field("again", "Type its number", FieldKind::ConfirmName);
 const ID: Field =
     field("id", "Number of the new MDM", FieldKind::Number).hint("The id in its configuration; never used before");
 const ADDRESS: Field = field("address", "Its API address", FieldKind::Text).hint("Like 10.0.0.4:8001");
+const SPARE: Field = optional("spare", "As a spare", FieldKind::Flag).hint("It votes only in place of a failed MDM");
 const RAFT_ADDRESS: Field =
     optional("raft_address", "Its Raft address", FieldKind::Optional).hint("As the new MDM reports it if empty");
 
@@ -38,14 +39,14 @@ pub(super) const ACTIONS: &[Action] = &[
         "For an MDM with a handwritten configuration that has a join section. It votes once it has caught up.",
     )
     .admin()
-    .fields(&[ID, ADDRESS, RAFT_ADDRESS])
+    .fields(&[ID, ADDRESS, RAFT_ADDRESS, SPARE])
     .run(|call| Box::pin(add(call))),
     Action::new(
         "cluster/replace",
         OF_MDM,
         "Replace MDM",
-        "Replaces an MDM, running or not, with a running one that has a handwritten configuration. With join tokens, \
-         remove the old MDM and then add one.",
+        "Replaces an MDM, running or not, with a running one that has a handwritten configuration. An MDM that joins \
+         with a token at the same address replaces it by itself.",
     )
     .admin()
     .fields(&[MDM, AGAIN, ID, ADDRESS, RAFT_ADDRESS])
@@ -86,12 +87,13 @@ fn new_member(params: &ActionParams) -> Result<AddNodeRequest, ActionError> {
             id,
             api_address: address(params, "address")?,
             raft_address: params.optional("raft_address", address)?.unwrap_or_default(),
+            ..AddNodeRequest::default()
         }),
     }
 }
 
 async fn add(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
-    let request = &new_member(params)?;
+    let request = &AddNodeRequest { spare: params.flag("spare")?, ..new_member(params)? };
     let step = || async move { mdm_read!(caller, ClusterClient.add_node(request.clone())) };
     complete(format!("MDM {} was added.", request.id), step).await
 }

@@ -4,6 +4,8 @@
 //! fails before there is a quorum leaves nothing behind; one that fails later stops what it started, and the next `up`
 //! resumes it.
 
+mod quorum;
+
 use std::{
     collections::BTreeSet,
     net::SocketAddr,
@@ -22,6 +24,7 @@ use super::{
     context_names::{self, ContextSwitch},
     dir_lock::DirLock,
     down, generate_configs,
+    mdm_members::Wanted,
     names_dirs_ports::{Counts, DirectoryNumbering, Kind, Layout, Process},
     port_check,
     provision_and_await_health::{self, StartupWaiter},
@@ -56,9 +59,15 @@ pub(crate) struct UpArgs {
     /// The cluster's directory [default: ~/.local/share/pflex/local].
     #[arg(long)]
     dir: Option<PathBuf>,
-    /// Number of metadata managers (MDMs): 1, 3 or 5 [default: 3].
+    /// Number of voting metadata managers (MDMs): 1, 3 or 5; an existing cluster grows [default: 3].
     #[arg(long, value_name = "COUNT")]
     mdm: Option<u32>,
+    /// Number of spare MDMs, which take the place of voters that stay down [default: 0].
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(..=4))]
+    spares: Option<u32>,
+    /// Replace each MDM whose store is gone with a new one.
+    #[arg(long)]
+    replace_lost_mdms: bool,
     /// Number of storage servers [default: 3].
     #[arg(long, value_name = "COUNT")]
     sds: Option<u32>,
@@ -117,8 +126,9 @@ async fn run(args: UpArgs, options: &Options, trace: Trace) -> Result<(), Failur
     // Daemons outlive the terminal, but an interrupted first start must not leave a partial cluster.
     let interrupted =
         pflex_common::shutdown::on_signal().map_err(|error| Failure::io("install signal handlers", error))?;
+    let wanted = Wanted { voters: args.mdm, spares: args.spares, replace_lost: args.replace_lost_mdms };
     let outcome = tokio::select! {
-        outcome = up.start() => outcome,
+        outcome = up.start(wanted) => outcome,
         () = interrupted.cancelled() => Err(Failure::new(Exit::Failed, "interrupted").remedy("run `pflex up` again")),
     };
     let status = match outcome {
@@ -136,8 +146,12 @@ async fn run(args: UpArgs, options: &Options, trace: Trace) -> Result<(), Failur
         false => start_console::start(&up.layout, &up.cluster_file, &mut up.children, &up.session).await,
     };
     up.print(&status, context, console, options.output.unwrap_or(Format::Table))?;
-    let lost =
-        if up.mdms_without_store.is_empty() { Ok(()) } else { Err(lost_stores(&up.layout, &up.mdms_without_store)) };
+    let lost = if up.mdms_without_store.is_empty() {
+        Ok(())
+    } else {
+        Err(lost_stores(&up.layout, &up.mdms_without_store)
+            .remedy("put the store back, or run `pflex up --replace-lost-mdms` for this directory"))
+    };
     if args.foreground {
         drop(lock);
         eprintln!("running; Ctrl-C stops the cluster");
@@ -199,7 +213,7 @@ impl Up {
             if alive.contains(&process) || cluster_file.is_removed(process) {
                 continue;
             }
-            if process.kind == Kind::Mdm && cluster_file.is_created(process) && !layout.data_dir(process).exists() {
+            if process.kind == Kind::Mdm && cluster_file.is_created(process) && !quorum::has_store(&layout, process) {
                 mdms_without_store.push(process);
                 continue;
             }
@@ -213,15 +227,14 @@ impl Up {
             }
             to_start.push(process);
         }
-        // Fail at once if too many MDMs lost their stores for the rest to form a majority.
-        if mdms_without_store.len() * 2 >= plan.counts.mdm as usize && !mdms_without_store.is_empty() {
-            return Err(lost_stores(&layout, &mdms_without_store));
+        if mdms_without_store.len() == cluster_file.mdm_addresses(&layout).len() {
+            return Err(lost_stores(&layout, &mdms_without_store).remedy("put it back, or see `pflex cluster restore`"));
         }
         if !to_start.is_empty() {
             check_space(&layout)?;
         }
         let session =
-            Session::new(layout.mdm_members(plan.counts.mdm), DEFAULT_TIMEOUT, trace, &TlsContext::plaintext());
+            Session::new(cluster_file.mdm_addresses(&layout), DEFAULT_TIMEOUT, trace, &TlsContext::plaintext());
         let timeout = options.timeout.unwrap_or(STARTUP_TIMEOUT);
         let children = Children::default();
         Ok(Self {
@@ -238,7 +251,7 @@ impl Up {
         })
     }
 
-    async fn start(&mut self) -> Result<ClusterStatus, Failure> {
+    async fn start(&mut self, wanted: Wanted) -> Result<ClusterStatus, Failure> {
         let deadline = Instant::now() + self.timeout;
         self.create_files()?;
         self.forget_earlier_cluster();
@@ -250,6 +263,7 @@ impl Up {
         let known = |cluster_file: &ClusterFile, process: Process| complete && cluster_file.is_created(process);
         self.launch(Kind::Sds, known)?;
         self.launch(Kind::Sdc, known)?;
+        self.form_quorum(wanted, deadline).await?;
         // `pflex up` does not start an MDM that lost its Raft store, so a majority of MDMs must then suffice.
         let whole = self.mdms_without_store.is_empty();
         let session = self.session.clone();
@@ -257,7 +271,6 @@ impl Up {
         let quorum =
             |status: &ClusterStatus| if whole { provision_and_await_health::check_quorum(status) } else { Ok(()) };
         self.waiter(deadline).until(&session, quorum).await?;
-        self.has_quorum = true;
         if complete {
             self.skip_removed(&session).await?;
         } else {
@@ -348,7 +361,8 @@ impl Up {
             if !self.layout.config_file(process).exists() {
                 generate_configs::write(&self.layout, &self.cluster_file, process)?;
             }
-            if process.kind == Kind::Mdm && !self.cluster_file.is_created(process) {
+            if process.kind == Kind::Mdm && !self.cluster_file.is_created(process) && !self.cluster_file.joins(process)
+            {
                 let file = generate_configs::mdm(&self.layout, &self.cluster_file, process);
                 daemon::init_mdm(&process.to_string(), file)?;
                 self.record_created(process)?;
@@ -553,7 +567,6 @@ fn lost_stores(layout: &Layout, lost: &[Process]) -> Failure {
             stores.join(", ")
         ),
     )
-    .remedy("put the store back, or replace the MDM with `pflex cluster replace-node`")
 }
 
 /// Fails if the file system of a local cluster's directory is nearly full, before `pflex up` writes anything.

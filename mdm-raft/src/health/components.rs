@@ -1,0 +1,107 @@
+//! Findings about servers, devices, clients and consoles.
+
+use pflex_common::display::format_ms;
+
+use super::{Code, Finding, Observations};
+use crate::state::model::{Component, Device, Kind, Sds, Status, describe_clock_skew};
+
+pub(super) fn findings(seen: &Observations<'_>) -> Vec<Finding> {
+    let state = seen.state;
+    let mut found: Vec<_> = state.all_sds().filter_map(|sds| server(seen, sds)).collect();
+    found.extend(state.all_devices().flat_map(|row| device(seen, row)));
+    for (sdc, volumes, why) in state.inactive_clients_with_volumes() {
+        let finding =
+            Finding::warning(Code::ClientDown, format!("sdc {}", sdc.name), format!("{why}; it has {volumes} mapped"));
+        found.push(dated(seen, Component { kind: Kind::Sdc, id: sdc.id.get() }, finding));
+    }
+    for (component, ahead) in state.skewed_clocks() {
+        found.extend(
+            state
+                .component_label(component)
+                .map(|object| Finding::warning(Code::ClockSkew, object, describe_clock_skew(ahead))),
+        );
+    }
+    for (sdc, server) in state.unreachable_servers() {
+        let cause = state.describe_unreachable(server, seen.now);
+        found.push(
+            Finding::warning(Code::ServerUnreachable, format!("sdc {}", sdc.name), cause)
+                .with_age(seen.since(server.since)),
+        );
+    }
+    for node in state.all_nodes().filter(|node| node.component.kind == Kind::Mgmt) {
+        // Only a notice, because no IO and no change depends on a console.
+        if let Some(health) = state.health_of(node.component).filter(|health| health.status != Status::Active) {
+            let cause = format!("{}, so it may send no alerts", health.status.label());
+            let finding = Finding::notice(Code::ConsoleDown, format!("mgmt {}", node.name), cause);
+            let remedy = format!("start it, or run `pflex mgmt remove {}`", node.name);
+            found.push(dated(seen, node.component, finding.with_remedy(remedy)));
+        }
+    }
+    found
+}
+
+fn server(seen: &Observations<'_>, sds: &Sds) -> Option<Finding> {
+    let (state, object) = (seen.state, format!("sds {}", sds.name));
+    let component = Component { kind: Kind::Sds, id: sds.id.get() };
+    let health = state.health_of(component);
+    let finding = if sds.registration.is_none() {
+        Finding::notice(Code::ServerNeverSeen, object, "never seen: it was added but has not been started")
+    } else if sds.alive {
+        let stale = health.filter(|health| health.status == Status::Stale && sds.maintenance.is_none())?;
+        Finding::warning(Code::ServerStale, object, format!("stale ({})", stale.why))
+    } else if sds.awaited && state.has_returned(sds.id) {
+        Finding::warning(Code::ServerAwaited, object, "registered again, and waiting for the other servers of its pool")
+    } else if sds.awaited {
+        Finding::warning(Code::ServerAwaited, object, "has not registered since the restore")
+    } else {
+        let mut cause = health.map_or_else(|| "down".to_owned(), |health| format!("down ({})", health.why));
+        if let Some(until) = state.sds_readmission_time(sds.id, seen.now) {
+            let times = state.failure_counts(component, seen.now)[1];
+            let wait = format_ms(until.get().saturating_sub(seen.now.get()).next_multiple_of(1_000));
+            cause += &format!(
+                "; flapping (down {times} times within an hour), so it is readmitted in {wait} at the earliest"
+            );
+        }
+        match sds.maintenance {
+            // Any loss of redundancy is reported for the pool.
+            Some(_) => Finding::notice(Code::ServerMaintenance, object, format!("in maintenance: {cause}")),
+            None => Finding::warning(Code::ServerDown, object, cause),
+        }
+    };
+    Some(dated(seen, component, finding))
+}
+
+fn device(seen: &Observations<'_>, device: &Device) -> Vec<Finding> {
+    let (state, id, mut found) = (seen.state, device.id, Vec::new());
+    let Some(sds) = state.sds(device.sds) else { return found };
+    let object = || format!("device {id} of sds {}", sds.name);
+    if sds.alive && !device.alive {
+        let refused = device.refused.as_ref().map_or_else(String::new, |refused| {
+            format!(": its server cannot open it: {}{}", refused.why, state.describe_refused_device(device))
+        });
+        found.push(Finding::warning(Code::DeviceDown, object(), format!("{} is down{refused}", device.path)));
+    }
+    if let Some(why) = device.slow.as_ref().filter(|_| sds.alive) {
+        let mut cause = format!("{} is slow: {why}; {}", device.path, state.describe_slow_device(device));
+        if let Some(obstacle) = state.slow_drain_obstacle(device, seen.devices) {
+            cause += &format!("; it is not drained automatically: {obstacle}");
+        }
+        found.push(Finding::warning(Code::DeviceSlow, object(), cause));
+    }
+    if let Some(chunks @ 1..) = seen.unreadable_chunks.get(&id) {
+        let cause = format!("{chunks} chunks of PGs for which it is primary are unreadable on every replica");
+        let remedy = format!("see `pflex why device {id}` and `pflex event list`");
+        found.push(
+            Finding::critical(Code::DataUnreadable, object(), cause)
+                .with_remedy(remedy)
+                .related_to(format!("device {id}")),
+        );
+    }
+    found
+}
+
+/// Dates a finding by the component's last change of status.
+fn dated(seen: &Observations<'_>, component: Component, finding: Finding) -> Finding {
+    let health = seen.state.health_of(component);
+    Finding { age: health.map(|it| seen.since(it.since)), revision: health.map(|it| it.revision), ..finding }
+}

@@ -1,0 +1,112 @@
+//! Findings about a pool: its redundancy, its space and its background work.
+
+use std::time::Duration;
+
+use pflex_common::display::format_ms;
+
+use super::{Code, Finding, Observations, Severity, remote_host};
+use crate::state::{
+    PgState, State,
+    model::{Fullness, JobKind, JobState, Pool},
+};
+
+/// A rebuild that waits this long is stuck: by default the cluster waits ten minutes for a server to return.
+const STUCK_AFTER: Duration = Duration::from_secs(15 * 60);
+
+pub(super) fn findings(seen: &Observations<'_>, pool: &Pool) -> Vec<Finding> {
+    let (state, object) = (seen.state, &format!("pool {}", pool.name));
+    let mut found = redundancy(state, pool, object);
+    found.extend(state.pool_space(pool, seen.devices).fullness.map(|level| match level.stage {
+        Fullness::Filling => Finding::notice(Code::PoolFilling, object, level.describe()),
+        Fullness::NearlyFull => Finding::warning(Code::PoolNearlyFull, object, level.describe()),
+        Fullness::Full => Finding::critical(Code::PoolFull, object, level.describe()),
+    }));
+    found.extend(pool.placement_problem.map(|it| Finding::warning(Code::PlacementBlocked, object, it.describe())));
+    for (index, freeze) in &pool.frozen {
+        let cause = format!(
+            "frozen for forced promotion of the replica on device {}; {object} gets no IO tokens meanwhile",
+            freeze.device
+        );
+        let finding = Finding::critical(Code::PgFrozen, format!("pg {}.{index}", pool.id), cause);
+        found.push(Finding { revision: Some(freeze.at), ..finding.with_remedy("cancel with `pflex pg unfreeze`") });
+    }
+    found.extend(stuck_rebuild(seen, pool, object));
+    found.extend(scrub(pool, object));
+    found.extend(single_point_of_failure(state, pool, object));
+    found
+}
+
+fn redundancy(state: &State, pool: &Pool, object: &str) -> Vec<Finding> {
+    let (usage, all, mut found) = (state.usage_of(pool), pool.pg_count, Vec::new());
+    if usage.unavailable > 0 {
+        let cause = format!(
+            "{} of {all} placement groups are unavailable (no in-sync replica is in service), so their IO is blocked",
+            usage.unavailable
+        );
+        found.push(Finding::critical(Code::PgsUnavailable, object, cause));
+    }
+    found
+        .extend(state.describe_waiting_writes(pool).map(|cause| Finding::critical(Code::WritesBlocked, object, cause)));
+    found.extend(
+        state.describe_unenforced_minimum(pool).map(|cause| Finding::warning(Code::MinimumUnenforced, object, cause)),
+    );
+    if usage.degraded > 0 {
+        let cause = format!("{} of {all} placement groups are degraded", usage.degraded);
+        let degraded = state.pgs_of(pool.id).filter(|pg| state.pg_state(pg) == PgState::Degraded);
+        found.push(match degraded.filter(|pg| pg.config.in_sync.len() == 1).count() {
+            0 => Finding::warning(Code::PgsDegraded, object, format!("{cause} (serving with fewer replicas)")),
+            last => Finding::warning(
+                Code::PgsLastReplica,
+                object,
+                format!("{cause}, and {last} have only one in-sync replica"),
+            ),
+        });
+    }
+    if usage.unassigned > 0 {
+        let cause = format!(
+            "placement groups are unassigned: {0} copies need devices in service on {0} servers (or fault sets)",
+            pool.copies
+        );
+        found.push(Finding::warning(Code::PgsUnassigned, object, cause));
+    }
+    found
+}
+
+/// Drains and rebalances are requested by an operator, and may wait for any time.
+fn stuck_rebuild(seen: &Observations<'_>, pool: &Pool, object: &str) -> Option<Finding> {
+    let job = seen.state.open_job(pool.id, JobKind::Rebuild).filter(|job| job.state == JobState::Waiting)?;
+    let waited = Some(seen.since(job.since)).filter(|waited| *waited > STUCK_AFTER)?;
+    // Whole minutes, so that an alert's text does not change at each poll.
+    let (time, waits_for) = (format_ms(waited.as_secs() / 60 * 60_000), seen.state.job_waits_for(job, seen.now));
+    let cause = format!("rebuild has been stuck for {time}: {}", waits_for.join(", "));
+    Some(Finding::warning(Code::RebuildStuck, object, cause).with_age(waited))
+}
+
+fn scrub(pool: &Pool, object: &str) -> Option<Finding> {
+    let found = pool.scrub.as_ref()?.found;
+    // Bad blocks are repaired, and chunks that are still unreadable have a finding of their own.
+    let (code, severity) = match (found.mismatches, found.unreadable_chunks, found.bad_blocks) {
+        (0, 0, 0) => return None,
+        (0, 0, _) => (Code::ScrubBadBlocks, Severity::Info),
+        (0, ..) => (Code::ScrubErrors, Severity::Info),
+        _ => (Code::ScrubErrors, Severity::Warning),
+    };
+    let cause = format!(
+        "the last scrub found {} unreadable blocks, {} replica mismatches and {} chunks that no replica can read",
+        found.bad_blocks, found.mismatches, found.unreadable_chunks
+    );
+    Some(Finding::new(code, severity, object, cause))
+}
+
+fn single_point_of_failure(state: &State, pool: &Pool, object: &str) -> Option<Finding> {
+    if pool.copies == 1 {
+        let cause = "it keeps one copy, so one disk failure loses data, and one server failure blocks IO";
+        return Some(Finding::notice(Code::SingleCopy, object, cause));
+    }
+    let replicas = state.pgs_of(pool.id).flat_map(|pg| &pg.replicas);
+    let mut hosts =
+        replicas.map(|id| remote_host(&state.sds(state.device(*id)?.sds)?.registration.as_ref()?.addresses.data));
+    let host = hosts.next()??;
+    let cause = format!("all its replicas are on host {host}, whose loss would lose its data");
+    hosts.all(|other| other == Some(host)).then(|| Finding::notice(Code::SingleHost, object, cause))
+}

@@ -1,0 +1,228 @@
+//! The vocabulary of health findings, which the MDM produces and the command line and the console render.
+
+use crate::pb::{ClusterMember, ClusterStatus, Reason};
+
+macro_rules! codes {
+    ($($(#[$doc:meta])* $name:ident = $text:literal, $remedy:literal;)*) => {
+        /// The kind of a finding. Programs compare its spelling, which never changes.
+        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+        pub enum Code { $($(#[$doc])* $name,)* }
+
+        impl Code {
+            /// All codes.
+            pub const ALL: &[Self] = &[$(Self::$name),*];
+
+            /// Returns the code as the API spells it.
+            pub const fn as_str(self) -> &'static str {
+                match self { $(Self::$name => $text,)* }
+            }
+
+            /// Returns the remedy for a finding that has no more specific one.
+            pub const fn remedy(self) -> &'static str {
+                match self { $(Self::$name => $remedy,)* }
+            }
+        }
+    };
+}
+
+codes! {
+    /// Fewer than a majority of the voting MDMs are up.
+    NoQuorum = "no-quorum", "start the missing MDMs; if they are lost for good, run `pflex mdm recover`";
+    /// No MDM leader is known or reachable.
+    NoLeader = "no-leader", "check that a majority of the MDMs runs, and the network between them";
+    /// Without a quorum, IO stops when its tokens expire.
+    IoStopping = "io-stopping", "restore the quorum";
+    /// The IO tokens have expired for lack of a quorum.
+    IoStopped = "io-stopped", "restore the quorum";
+    /// A voter is down, and one more failure loses the quorum.
+    QuorumAtRisk = "quorum-at-risk", "start or replace the MDMs that are down";
+    /// An MDM does not acknowledge the leader.
+    MdmDown = "mdm-down", "check its process, log and network, or run `pflex mdm replace`";
+    /// An MDM answers, but stores no log entries.
+    MdmStalled = "mdm-stalled", "check its disk";
+    /// A new leader has not heard from an MDM yet.
+    MdmUnknown = "mdm-unknown", "wait a few seconds";
+    /// The log of an MDM stays behind.
+    MdmLagging = "mdm-lagging", "check its disk and its network path to the leader";
+    /// The file system of an MDM is nearly or completely full.
+    MdmDiskSpace = "mdm-disk-space", "free some space";
+    /// The MDM that answered is not in the cluster.
+    NotAMember = "not-a-member", "ask another MDM";
+    /// A change of the voters is unfinished.
+    MembershipChanging = "membership-changing", "wait until the leader finishes it";
+    /// The MDMs' files are older than the cluster.
+    HistoryMissing = "history-missing", "put the current files back, or restore the MDMs";
+    /// A follower answered, which does not know all findings.
+    StaleView = "stale-view", "ask the leader";
+    /// One MDM failure loses the quorum.
+    SingleMdm = "single-mdm", "run three or five MDMs";
+    /// One disk failure loses data.
+    SingleCopy = "single-copy", "give the pool more copies with `pflex pool set`";
+    /// One host has a majority of the MDMs, or all servers of a pool.
+    SingleHost = "single-host", "spread them over more hosts";
+    /// The cluster or a pool waits for the end of a restore.
+    Recovering = "recovering", "start all servers, then run `pflex cluster end-recovery`";
+    /// A restore waits for a server.
+    ServerAwaited = "server-awaited", "start the server";
+    /// Devices hold replicas that the restored metadata lacks.
+    UnknownReplicas = "unknown-replicas", "start the servers that were added after the backup";
+    /// A server was added, but never started.
+    ServerNeverSeen = "server-never-seen", "start or remove it";
+    /// A server sends no heartbeats.
+    ServerDown = "server-down", "check its process, host and network";
+    /// A server sends heartbeats, but no health reports.
+    ServerStale = "server-stale", "check its log and its load";
+    /// A server in maintenance is down.
+    ServerMaintenance = "server-maintenance", "start it, then run `pflex sds maintenance exit`";
+    /// A client, or the command line, cannot reach a server.
+    ServerUnreachable = "server-unreachable", "check the server and the network path to it";
+    /// A link drops large packets.
+    PacketsDropped = "packets-dropped", "check the MTU";
+    /// A device is out of service.
+    DeviceDown = "device-down", "see `pflex why device`, and repair or replace it";
+    /// A device is much slower than the others.
+    DeviceSlow = "device-slow", "check or replace the disk";
+    /// A client with mapped volumes sends no reports.
+    ClientDown = "client-down", "check its process, host and network";
+    /// A console sends no reports.
+    ConsoleDown = "console-down", "start it, or run `pflex mgmt remove`";
+    /// A clock differs from the leader's.
+    ClockSkew = "clock-skew", "check NTP on its host";
+    /// A server or client does not follow the cluster map.
+    MapLagging = "map-lagging", "check its network path to the MDMs, or restart it";
+    /// A request has waited for a long time.
+    IoBlocked = "io-blocked", "see `pflex why volume`";
+    /// A client cannot open an encrypted volume.
+    VolumeKeyMissing = "volume-key-missing", "give the client its key file";
+    /// Some data has no in-sync replica in service.
+    PgsUnavailable = "pgs-unavailable", "bring back the servers or devices that are down";
+    /// Fewer replicas are in sync than the minimum.
+    WritesBlocked = "writes-blocked", "bring back the servers or devices that are down";
+    /// Some data is down to one in-sync replica.
+    PgsLastReplica = "pgs-last-replica", "bring back what is down, or wait for the rebuild";
+    /// Some data has fewer replicas than configured.
+    PgsDegraded = "pgs-degraded", "bring back what is down, or wait for the rebuild";
+    /// A pool has too few devices to be placed.
+    PgsUnassigned = "pgs-unassigned", "add servers or devices";
+    /// A forced promotion is in progress.
+    PgFrozen = "pg-frozen", "finish it, or run `pflex pg unfreeze`";
+    /// A server ignores the minimum of in-sync replicas.
+    MinimumUnenforced = "minimum-unenforced", "upgrade the server";
+    /// Replicas cannot be placed or moved.
+    PlacementBlocked = "placement-blocked", "add servers or devices";
+    /// A pool has passed its first threshold.
+    PoolFilling = "pool-filling", "add devices or delete volumes";
+    /// A pool has passed its second threshold.
+    PoolNearlyFull = "pool-nearly-full", "add devices or delete volumes";
+    /// Writes that need new space fail.
+    PoolFull = "pool-full", "add devices or delete volumes";
+    /// No replica can read some chunks.
+    DataUnreadable = "data-unreadable", "overwrite them, or restore the volume";
+    /// The last scrub found unreadable blocks.
+    ScrubBadBlocks = "scrub-bad-blocks", "check the disks, and scrub again";
+    /// The last scrub found replicas that differ, or unreadable chunks.
+    ScrubErrors = "scrub-errors", "see `pflex event list`, and scrub again";
+    /// A rebuild has waited for 15 minutes.
+    RebuildStuck = "rebuild-stuck", "see `pflex rebuild list`";
+    /// A background job makes no progress.
+    JobStalled = "job-stalled", "see `pflex why` for its object";
+    /// A snapshot that is due cannot be taken.
+    ScheduleFailing = "schedule-failing", "see `pflex why schedule`";
+    /// A backup target is unusable, or backups fail or are overdue.
+    BackupFailing = "backup-failing", "see `pflex backup job list`";
+    /// A peer cluster is not connected.
+    PeerUnreachable = "peer-unreachable", "see `pflex peer list`";
+    /// A replication does not meet its objective, or is not running.
+    ReplicationBehind = "replication-behind", "see `pflex why replication`";
+    /// Both sides of a replication are primaries.
+    SplitBrain = "split-brain", "run `pflex replication demote` on one side";
+    /// An NVMe gateway does not work.
+    GatewayDown = "gateway-down", "see `pflex gateway list`";
+    /// An NVMe host cannot connect.
+    HostBlocked = "host-blocked", "see `pflex host show`";
+    /// An NVMe host has only one path.
+    HostSinglePath = "host-single-path", "run the output of `pflex host connect-command` on it";
+}
+
+/// How much a finding matters.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Severity {
+    /// A notice; the cluster's health stays `ok`.
+    Info,
+    /// The cluster is `degraded`.
+    Warning,
+    /// The cluster is `critical`.
+    Critical,
+}
+
+impl Severity {
+    /// Returns the severity as the API spells it.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Info => "info",
+            Self::Warning => "warning",
+            Self::Critical => "critical",
+        }
+    }
+}
+
+impl Reason {
+    /// Creates a finding with its code's general remedy.
+    pub fn new(code: Code, severity: Severity, object: String, cause: String) -> Self {
+        Self {
+            object,
+            severity: severity.as_str().to_owned(),
+            why: cause.clone(),
+            code: code.as_str().to_owned(),
+            cause,
+            remedy: code.remedy().to_owned(),
+            since_ms: 0,
+        }
+    }
+
+    /// Returns the code, unless the MDM is too old to send one or sent a newer one.
+    pub fn known_code(&self) -> Option<Code> {
+        Code::ALL.iter().copied().find(|code| code.as_str() == self.code)
+    }
+
+    /// Returns the severity; an unknown one counts as critical.
+    pub fn level(&self) -> Severity {
+        [Severity::Info, Severity::Warning]
+            .into_iter()
+            .find(|it| it.as_str() == self.severity)
+            .unwrap_or(Severity::Critical)
+    }
+}
+
+impl ClusterStatus {
+    /// Adds findings, and derives the health from all of them.
+    pub fn add_reasons(&mut self, reasons: impl IntoIterator<Item = Reason>) {
+        self.reasons.extend(reasons);
+        let health = match self.reasons.iter().map(Reason::level).max() {
+            None | Some(Severity::Info) => "ok",
+            Some(Severity::Warning) => "degraded",
+            Some(Severity::Critical) => "critical",
+        };
+        health.clone_into(&mut self.health);
+    }
+
+    /// Whether there is a finding with this code.
+    pub fn has(&self, code: Code) -> bool {
+        self.reasons.iter().any(|reason| reason.code == code.as_str())
+    }
+
+    /// Records that the caller reached no leader, so that an old or a follower's status cannot pass for `ok`.
+    pub fn mark_leader_unreachable(&mut self) {
+        if !self.has(Code::NoQuorum) && !self.has(Code::NoLeader) {
+            let cause = "no leader answers, so this state may be outdated; without a leader, IO stops within a minute";
+            self.add_reasons([Reason::new(Code::NoLeader, Severity::Critical, "mdm".to_owned(), cause.to_owned())]);
+        }
+    }
+}
+
+impl ClusterMember {
+    /// Returns the role for people. The API calls a spare a learner, so that older programs count no vote for it.
+    pub fn role_label(&self) -> &str {
+        if self.spare { "spare" } else { &self.role }
+    }
+}

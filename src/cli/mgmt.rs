@@ -1,0 +1,44 @@
+//! `pflex mgmt`: runs a console, or removes one from the cluster's list.
+
+use pflex_proto::pb::{RemoveConsoleRequest, cluster_client::ClusterClient};
+
+use super::{CommandEnv, Target};
+use crate::{
+    confirm::{ConfirmArgs, run_confirmed},
+    daemon::MgmtArgs,
+    error::Failure,
+    mdm_client::{Session, mdm_write},
+};
+
+#[derive(clap::Args, Debug)]
+#[command(after_help = "Example:\n  pflex mgmt --config /etc/pflex/mgmt.toml")]
+pub(super) struct Args {
+    #[command(flatten)]
+    pub(super) target: Target,
+    #[command(flatten)]
+    pub(super) daemon: MgmtArgs,
+    #[command(subcommand)]
+    pub(super) verb: Option<Verb>,
+}
+
+#[derive(clap::Subcommand, Debug)]
+pub(super) enum Verb {
+    /// Forget a console that no longer runs. To revoke its certificate, delete its join token.
+    #[command(after_help = "Example:\n  pflex mgmt remove mgmt2 --yes")]
+    Remove {
+        /// The console's name, as in `pflex health`.
+        name: String,
+        #[command(flatten)]
+        confirm: ConfirmArgs,
+    },
+}
+
+pub(super) async fn run(Verb::Remove { name, confirm }: Verb, env: &CommandEnv) -> Result<(), Failure> {
+    let (what, request) =
+        (format!("remove console {name}"), RemoveConsoleRequest { request: None, name: name.clone() });
+    let remove = async |session: &Session| mdm_write!(session, &what, ClusterClient.remove_console(request));
+    if run_confirmed(&env.session()?, confirm, &what, &name, remove).await?.is_some() {
+        eprintln!("console {name} is removed");
+    }
+    Ok(())
+}
