@@ -1,4 +1,4 @@
-//! A short chaos run passes, and the `metadata` workload catches each bug of `mdm-raft/src/planted_bugs.rs`.
+//! A short chaos run passes, and its checkers catch each bug of `mdm-raft/src/planted_bugs.rs`.
 //!
 //! Each planted bug has a nemesis that forces it to show. The nemesis follows the run's journal, and takes its next
 //! step only when the clients have done what the previous one needs.
@@ -99,6 +99,21 @@ fn a_lost_deduplication_is_caught() {
 fn an_acknowledgement_before_the_quorum_is_caught() {
     let violations = run_with_bug("early-acknowledgement", |_| Ok(Box::new(Script(kill_a_leader_without_quorum))));
     assert!(!violations.is_empty());
+}
+
+#[test]
+fn a_status_that_trusts_open_ports_is_caught() {
+    let scratch = scratch();
+    let options = Options {
+        workloads: Vec::new(),
+        nemeses: nemeses::all().into_iter().filter(|kind| kind.name == "pause-follower").collect(),
+        environment: vec![("PLANTED_MDM_BUG".to_owned(), "tcp-probe".to_owned())],
+        ..options(&scratch)
+    };
+    let failures = run(&options).failures.concat();
+    for view in ["status: missed that mdm", "why: missed that mdm", "the console: missed that mdm", "the guards: "] {
+        assert!(failures.contains(view), "{view}: {failures}");
+    }
 }
 
 #[test]

@@ -4,11 +4,12 @@
 //! made from it. Each workload keeps what its own checker needs.
 
 use std::{
+    collections::BTreeMap,
     fs::File,
     io::{self, BufRead as _, BufReader, BufWriter, Write as _},
     path::Path,
     sync::{Mutex, MutexGuard},
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use serde::{Deserialize, Serialize};
@@ -97,6 +98,8 @@ pub struct Journal {
 struct Writer {
     file: BufWriter<File>,
     next_index: u64,
+    /// The workload and start of each operation in flight, of which a client has at most one.
+    open: BTreeMap<u64, (String, Instant)>,
     /// The first write error, which [`Journal::flush`] reports.
     error: Option<io::Error>,
 }
@@ -107,7 +110,8 @@ impl Journal {
     /// # Errors
     /// If it cannot be created.
     pub fn create(path: &Path) -> io::Result<Self> {
-        let writer = Writer { file: BufWriter::new(File::create(path)?), next_index: 0, error: None };
+        let writer =
+            Writer { file: BufWriter::new(File::create(path)?), next_index: 0, open: BTreeMap::new(), error: None };
         Ok(Self { started: Instant::now(), writer: Mutex::new(writer) })
     }
 
@@ -133,6 +137,11 @@ impl Journal {
         let mut writer = self.lock();
         let entry = Entry { index: writer.next_index, at_us: self.started.elapsed().as_micros() as u64, event };
         writer.next_index += 1;
+        if let Event::Invoke { workload, .. } = &entry.event {
+            writer.open.insert(entry.index, (workload.clone(), Instant::now()));
+        } else if let Event::Complete { invoke, .. } = &entry.event {
+            writer.open.remove(invoke);
+        }
         let written = serde_json::to_writer(&mut writer.file, &entry)
             .map_err(io::Error::from)
             .and_then(|()| writer.file.write_all(b"\n"))
@@ -141,6 +150,11 @@ impl Journal {
             writer.error.get_or_insert(error);
         }
         entry.index
+    }
+
+    /// Returns the index and the age of a workload's oldest operation in flight.
+    pub(super) fn oldest_open(&self, workload: &str) -> Option<(u64, Duration)> {
+        self.lock().open.iter().find(|(_, (own, _))| own == workload).map(|(index, (_, at))| (*index, at.elapsed()))
     }
 
     /// Writes the buffered entries.

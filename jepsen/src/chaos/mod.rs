@@ -12,6 +12,7 @@ pub mod nemeses;
 pub mod report;
 mod run;
 mod stability;
+mod truth;
 mod verdict;
 pub mod workloads;
 

@@ -18,6 +18,7 @@ use super::{
     liveness,
     nemeses::{Nemesis, NemesisKind, Round},
     stability::{self, Elections, Sample},
+    truth::{BlockedIoWatch, Truth},
     workloads::{Checked, Context, SATURATION, Workload, WorkloadKind},
 };
 use crate::{
@@ -130,12 +131,15 @@ fn run_on(
         pflex: std::path::absolute(&options.pflex)?,
     };
     let leader_watch = LeaderWatch::start(&context.access, &journal);
+    let truth = Truth::start(cluster)?;
+    let blocked_io = BlockedIoWatch::start(cluster.access(), Arc::clone(&journal));
     let mut verdict = Verdict::default();
     let mut running = Vec::new();
     let mut random = ChaCha8Rng::seed_from_u64(options.seed);
-    let mut round = Round { cluster, random: &mut random, journal: &journal, gate: &context.gate, stop };
+    let mut round = Round { cluster, random: &mut random, journal: &journal, gate: &context.gate, stop, truth: &truth };
     let result = start_workloads(&round, options, &context, &mut running)
         .and_then(|()| inject(&mut round, nemeses, options, &context, &mut verdict.failures));
+    verdict.failures.extend(blocked_io.finish());
     let healthy = match result {
         // An interrupt fails the round's waits, and may leave its fault in place until the cluster is removed.
         result if stop() => {
@@ -207,6 +211,7 @@ fn inject(
     if nemeses.is_empty() {
         return Ok(());
     }
+    round.check_truth(&[]).map_err(|error| format!("before any fault: {error}"))?;
     let is_saturated = options.saturation().is_some();
     let started = Instant::now();
     for pass in 0.. {
@@ -230,6 +235,7 @@ fn inject(
             let ended = Instant::now();
             let stuck = |error| format!("{name}: the cluster did not recover: {error}");
             recover(round, failures).map_err(stuck)?;
+            round.check_truth(&[]).map_err(|error| format!("{name}: after healing: {error}"))?;
             if is_saturated && ended.elapsed() < AFTERMATH {
                 round.hold(AFTERMATH.saturating_sub(ended.elapsed()));
                 recover(round, failures).map_err(stuck)?;

@@ -15,8 +15,8 @@ use std::{
 pub use process_and_network::hosts_unavailable;
 use rand_chacha::ChaCha8Rng;
 
-use super::{MetadataGate, journal::Journal};
-use crate::cluster::{Cluster, ClusterError};
+use super::{MetadataGate, journal::Journal, truth::Truth};
+use crate::cluster::{Cluster, ClusterError, Process};
 
 const TICK: Duration = Duration::from_millis(50);
 
@@ -61,9 +61,24 @@ pub struct Round<'a> {
     pub gate: &'a MetadataGate,
     /// Whether the run was interrupted. Waits end early or fail then, and the clean-up ends any remaining fault.
     pub stop: &'a dyn Fn() -> bool,
+    pub(super) truth: &'a Truth,
 }
 
 impl Round<'_> {
+    /// Waits until every view of the cluster shows that exactly these processes are down.
+    ///
+    /// # Errors
+    /// If a view misses a fault or raises a false alarm.
+    pub fn check_truth(&self, down: &[Process]) -> Result<(), ClusterError> {
+        self.truth.check(self.cluster, down).map_err(ClusterError::Unexpected)?;
+        let names: Vec<_> = down.iter().map(ToString::to_string).collect();
+        self.journal.note(format!(
+            "all views agree; down: {}",
+            if down.is_empty() { "nothing".to_owned() } else { names.join(", ") }
+        ));
+        Ok(())
+    }
+
     /// Waits for `duration`, or until the run is interrupted.
     pub fn hold(&self, duration: Duration) {
         let until = Instant::now() + duration;

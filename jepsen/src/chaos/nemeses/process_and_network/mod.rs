@@ -28,6 +28,8 @@ macro_rules! kind {
 pub(super) const KINDS: &[NemesisKind] = &[
     kind!("kill-leader", process::kill_leader, needs_hosts: false, "kills the MDM leader"),
     kind!("pause-leader", process::pause_leader, needs_hosts: false, "freezes the MDM leader"),
+    kind!("pause-follower", process::pause_follower, needs_hosts: false, "freezes an MDM until all views show that"),
+    kind!("kill-majority", process::kill_majority, needs_hosts: false, "ends the quorum until all views show that"),
     kind!("kill-server", process::kill_server, needs_hosts: false, "kills a storage server"),
     kind!("pause-server", process::pause_server, needs_hosts: false, "freezes a storage server"),
     kind!("kill", process::kill, needs_hosts: false, "kills a server, a client, a minority of MDMs, or several"),

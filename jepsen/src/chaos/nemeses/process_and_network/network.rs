@@ -38,7 +38,8 @@ pub(super) fn partition_leader(round: &mut Round<'_>) -> Result<(), ClusterError
     let leader = steps::leader(round.cluster)?;
     let peers = steps::pick(round, &[Peers::All, Peers::Every(Role::Mdm)]);
     let fault = NetworkFault { direction: steps::pick(round, &DIRECTIONS), ..NetworkFault::from(peers) };
-    inject(round, &fault, Some(leader), 2_000..6_000)?;
+    inject(round, &fault, Some(leader), 0..1)?;
+    steps::hold_down(round, &[leader], 2_000..6_000)?;
     heal(round)
 }
 

@@ -1,4 +1,4 @@
-//! Kills and pauses. At most one server and a minority of the MDMs fail at a time, unless everything does.
+//! Kills and pauses. At most one server and a minority of the MDMs fail at a time, unless a nemesis says so.
 
 use std::ops::Range;
 
@@ -22,6 +22,24 @@ pub(super) fn kill_leader(round: &mut Round<'_>) -> Result<(), ClusterError> {
 pub(super) fn pause_leader(round: &mut Round<'_>) -> Result<(), ClusterError> {
     let leader = steps::leader(round.cluster)?;
     pause_these(round, &[leader])
+}
+
+pub(super) fn pause_follower(round: &mut Round<'_>) -> Result<(), ClusterError> {
+    let follower = steps::follower(round, steps::leader(round.cluster)?);
+    steps::pause(round, follower)?;
+    round.check_truth(&[follower])?;
+    steps::resume(round, follower)
+}
+
+pub(super) fn kill_majority(round: &mut Round<'_>) -> Result<(), ClusterError> {
+    let mut victims = round.cluster.processes_of(Role::Mdm);
+    victims.shuffle(round.random);
+    victims.truncate(victims.len() / 2 + 1);
+    steps::restarting(round, &victims, |round| {
+        victims.iter().try_for_each(|victim| steps::kill(round, *victim))?;
+        round.check_truth(&victims)?;
+        victims.iter().try_for_each(|victim| steps::start(round, *victim))
+    })
 }
 
 pub(super) fn kill_server(round: &mut Round<'_>) -> Result<(), ClusterError> {
@@ -74,13 +92,13 @@ fn victims(round: &mut Round<'_>) -> Result<Vec<Process>, ClusterError> {
 fn kill_these(round: &mut Round<'_>, victims: &[Process]) -> Result<(), ClusterError> {
     steps::restarting(round, victims, |round| {
         victims.iter().try_for_each(|victim| steps::kill(round, *victim))?;
-        steps::hold_ms(round, KILL_MS);
+        steps::hold_down(round, victims, KILL_MS)?;
         victims.iter().try_for_each(|victim| steps::start(round, *victim))
     })
 }
 
 fn pause_these(round: &mut Round<'_>, victims: &[Process]) -> Result<(), ClusterError> {
     victims.iter().try_for_each(|victim| steps::pause(round, *victim))?;
-    steps::hold_ms(round, PAUSE_MS);
+    steps::hold_down(round, victims, PAUSE_MS)?;
     victims.iter().try_for_each(|victim| steps::resume(round, *victim))
 }

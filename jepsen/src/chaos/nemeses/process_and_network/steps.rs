@@ -12,6 +12,9 @@ use crate::{
 /// Timeout for a step that the cluster must complete. Generous: only a step that never completes is a failure.
 pub(crate) const STEP_TIMEOUT: Duration = Duration::from_secs(240);
 
+/// A shorter fault is undone unchecked, because faults that end before they are detected must be tested too.
+const DETECTABLE: Duration = Duration::from_secs(3);
+
 /// A nemesis that keeps nothing between its rounds.
 pub(crate) struct Stateless(pub(crate) fn(&mut Round<'_>) -> Result<(), ClusterError>);
 
@@ -59,6 +62,13 @@ pub(crate) fn any_victim(round: &mut Round<'_>) -> Result<Process, ClusterError>
 pub(crate) fn hold_ms(round: &mut Round<'_>, range: Range<u64>) {
     let duration = Duration::from_millis(round.random.random_range(range));
     round.hold(duration);
+}
+
+/// Like [`hold_ms`], while these processes are down. A long enough fault lasts until all views show it.
+pub(crate) fn hold_down(round: &mut Round<'_>, down: &[Process], range: Range<u64>) -> Result<(), ClusterError> {
+    let duration = Duration::from_millis(round.random.random_range(range));
+    round.hold(duration);
+    if duration >= DETECTABLE { round.check_truth(down) } else { Ok(()) }
 }
 
 /// Kills a process with SIGKILL.
