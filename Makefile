@@ -131,7 +131,7 @@ deny: ## check the licenses, sources and advisories of all dependencies
 ##@ Test
 .PHONY: test test-stalls test-lint test-fio test-ublk test-telemetry test-powerflex test-deploy acceptance errands
 .PHONY: test-attach test-kernel test-offsite test-disaster test-kubernetes test-libvirt test-openapi
-.PHONY: chaos chaos-variants partitions fuzz
+.PHONY: test-mixed chaos chaos-variants partitions fuzz
 
 test: export PFLEX_SKIPPED := $(abspath $(TARGET_DIR))/skipped-tests
 test: setup check ## run what CI runs: `make check` and all tests
@@ -198,6 +198,9 @@ test-openapi: setup $(BUILD_UNLESS_GIVEN) ## test the OpenAPI document with a ge
 test-deploy: library ## test packages, the install guide, containers and upgrades (root); PREVIOUS=BINARY skips a build
 	@scripts/build/setup.sh deploy
 	@PREVIOUS="$(PREVIOUS)" scripts/test/test-deploy.sh $(ARGS)
+
+test-mixed: setup rocksdb ## test a Raft group that is mixed with the previous release, PREVIOUS=BINARY
+	@PREVIOUS="$(abspath $(PREVIOUS))" cargo test --locked --workspace --test quorum -- --ignored --nocapture
 
 acceptance: setup build ## kill processes under load and measure IO stalls (about nine minutes)
 	@scripts/test/acceptance.sh $(ARGS)

@@ -82,6 +82,7 @@ services:
   collector:
     image: otel/opentelemetry-collector:0.120.0
     restart: unless-stopped
+    ports: ["127.0.0.1:4317:4317"]   # for `pflex up --otlp`
     volumes: ["./deploy/container/collector.yaml:/etc/otelcol/config.yaml:ro"]
   store:
     image: victoriametrics/victoria-metrics:v1.112.0

@@ -156,10 +156,15 @@ impl Cluster {
     }
 
     pub(crate) fn start_daemon_with(&self, process: &str, environment: &[(&str, &str)]) -> Daemon {
+        self.start_daemon_of(env!("CARGO_BIN_EXE_pflex"), process, environment)
+    }
+
+    /// Starts a daemon from another binary, such as that of an earlier release.
+    pub(crate) fn start_daemon_of(&self, binary: &str, process: &str, environment: &[(&str, &str)]) -> Daemon {
         self.wait_for_killed();
         let config = self.dir().join(process).join("config.toml");
         let kind = process.trim_end_matches(|c: char| c.is_ascii_digit());
-        let mut command = Command::new(env!("CARGO_BIN_EXE_pflex"));
+        let mut command = Command::new(binary);
         command.arg(kind).arg("--config").arg(config).env_clear().stdin(Stdio::null()).stderr(Stdio::null());
         Daemon(command.envs(environment.iter().copied()).spawn().expect("the binary runs"))
     }
