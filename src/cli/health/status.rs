@@ -438,7 +438,8 @@ mod tests {
         let mut known = status();
         add_probe_failures(&mut known, vec![reason("connection refused")]);
         assert_eq!(known.reasons, [reason("it is down")], "the MDM has noticed meanwhile");
-        let mut critical = ClusterStatus { health: "critical".into(), ..ClusterStatus::default() };
+        let mut critical = ClusterStatus::default();
+        critical.mark_leader_unreachable();
         add_probe_failures(&mut critical, vec![reason("connection refused")]);
         assert_eq!(critical.health, "critical", "never better than what the MDM says");
     }

@@ -27,7 +27,7 @@ pub(super) fn has_store(layout: &Layout, mdm: Process) -> bool {
 }
 
 impl Up {
-    pub(super) async fn form_quorum(&mut self, wanted: Wanted, deadline: Instant) -> Result<(), Failure> {
+    pub(super) async fn form_quorum(&mut self, mut wanted: Wanted, deadline: Instant) -> Result<(), Failure> {
         let ClusterStatus { mut members, has_codes, .. } = self.wait_for_leader(deadline).await?;
         self.has_quorum = true;
         if wanted.spares > Some(0) && !has_codes {
@@ -35,6 +35,10 @@ impl Up {
                 .remedy("run `pflex down` first"));
         }
         self.follow_membership(&mut members).await?;
+        // A script that always gives the same --mdm keeps working after MDMs were added by hand.
+        let own = self.cluster_file.mdm_addresses(&self.layout).len();
+        let voters = members.iter().filter(|member| !member.spare).count();
+        wanted.voters = wanted.voters.filter(|count| !(own..voters).contains(&(*count as usize)));
         let lost: Vec<_> =
             self.mdms_without_store.iter().filter_map(|mdm| Some(self.member(&members, *mdm)?.id)).collect();
         for addition in additions(&members, &lost, wanted)? {

@@ -22,9 +22,10 @@ const HEALTHY_STATES: [&str; 3] = ["ok", "alive", "ACTIVE"];
 /// Findings that concern every object.
 const GLOBAL: [Code; 5] = [Code::NoQuorum, Code::NoLeader, Code::IoStopping, Code::IoStopped, Code::NotAMember];
 /// Findings that `state::why` explains in more detail for their own object.
-const DETAILED: [Code; 16] = [
+const DETAILED: [Code; 17] = [
     Code::ServerNeverSeen,
     Code::ServerDown,
+    Code::ServerStale,
     Code::ServerMaintenance,
     Code::ServerUnreachable,
     Code::ClientDown,
