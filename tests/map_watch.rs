@@ -129,12 +129,12 @@ fn watchers_receive_every_change_once_and_in_order_while_leaders_are_killed() {
         // A restarted MDM retains few map changes, so lagging watchers get a full map instead. Make changes until
         // enough updates are recorded for the test to corrupt some.
         for n in 0.. {
-            if can_be_mutated(&so_far(), &created) {
-                break;
-            }
             let name = format!("last-{n}");
             create_domain(&client, &name).await;
             created.push(name);
+            if can_be_mutated(&so_far, &created).await {
+                break;
+            }
             assert!(created.len() < MAX_DOMAINS, "no watcher received enough updates");
         }
         let revision = cluster.json("cluster status")["revision"].as_u64().expect("a number");

@@ -138,12 +138,12 @@ async fn all_watchers_get_the_same_updates_once_and_in_order_across_leader_chang
     }
     // A freshly started MDM has few cluster map updates buffered, so a lagging watcher restarts from a full map.
     for n in 0.. {
-        if can_be_mutated(&so_far(), &created) {
-            break;
-        }
         let name = format!("last-{n}");
         cluster.create_domain(&name).await.unwrap();
         created.push(name);
+        if can_be_mutated(&so_far, &created).await {
+            break;
+        }
         assert!(created.len() < MAX_TEST_DOMAINS, "the watchers do not receive enough updates");
     }
     goal.store(cluster.status().await.revision, Ordering::Release);

@@ -3,7 +3,10 @@
 //! Used with both in-process and real MDMs. The checker uses only the recorded histories, so each test can also prove
 //! that it detects bugs: it mutates a copy of a history and expects an error.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::{Duration, Instant},
+};
 
 use pflex_proto::pb::{MapUpdate, WatchReply, watch_reply::Event};
 use rand::{Rng, RngExt as _};
@@ -132,8 +135,16 @@ pub(crate) fn check(histories: &[History], acknowledged: &[String]) -> Result<()
 
 /// Returns whether every watcher has enough updates since its last full map for a test of the checker to corrupt. One
 /// that fetched a full map late has few, so tests keep making changes until this holds.
-pub(crate) fn can_be_mutated(histories: &[History], acknowledged: &[String]) -> bool {
-    (0..histories.len()).all(|victim| !mutation_points(histories, acknowledged, victim).is_empty())
+///
+/// First waits for every acknowledged change to arrive, because a lagging watcher may yet fetch another full map.
+pub(crate) async fn can_be_mutated(so_far: &impl Fn() -> Vec<History>, acknowledged: &[String]) -> bool {
+    let deadline = Instant::now() + Duration::from_secs(120);
+    while let Err(why) = check(&so_far(), acknowledged) {
+        assert!(Instant::now() < deadline, "{why}");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    let histories = so_far();
+    (0..histories.len()).all(|victim| !mutation_points(&histories, acknowledged, victim).is_empty())
 }
 
 /// Returns the positions of two adjacent updates where the first created a domain and also reached another watcher.
