@@ -62,7 +62,8 @@ fn a_full_pool_is_reported_and_recovers_after_trim() {
         disk.trim(300 * MIB, 500 << 20).expect("a trim succeeds in a full pool");
     });
     wait_for_json(&cluster, "status", |status| {
-        status["health"] == "ok" && status["reasons"].as_array().is_some_and(Vec::is_empty)
+        let reasons = status["reasons"].as_array();
+        status["health"] == "ok" && reasons.is_some_and(|all| all.iter().all(|reason| reason["code"] == "single-mdm"))
     });
     let reported = |events: &Value| {
         let space_events = events.as_array().into_iter().flatten().filter(|event| event["kind"] == "pool.room");

@@ -138,7 +138,7 @@ fn a_cluster_is_created_used_crashed_restarted_and_wiped() {
     std::fs::rename(&data, &aside).expect("the store is not in use");
     let output = cluster.run("up --timeout 3s --dir", &[&cluster.dir().display().to_string()]);
     assert_eq!(output.status.code(), Some(4), "{}", stderr(&output));
-    assert!(stderr(&output).contains("replace-node"), "{}", stderr(&output));
+    assert!(stderr(&output).contains("cluster restore"), "{}", stderr(&output));
     assert!(!data.exists(), "a lost store is not recreated");
     std::fs::rename(&aside, &data).expect("the directory is as before");
 

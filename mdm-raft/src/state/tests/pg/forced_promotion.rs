@@ -55,7 +55,7 @@ fn a_stale_replica_is_promoted_only_after_a_freeze_and_the_loss_is_reported() {
     assert_eq!(world.pg(pg).config.primary, None);
     let Answer::TokensIssued(issued) = world.ok(tokens()) else { panic!() };
     assert!(issued.token_ids.is_empty() && issued.refused[0].why.contains("frozen"), "{issued:?}");
-    assert!(world.state.why("cluster")[0].causes.iter().any(|cause| cause.what.contains("frozen")));
+    assert!(world.findings().iter().any(|text| text.contains("frozen")));
 
     let epoch = world.pg(pg).config.epoch;
     world.ok(promote(&world, pg, 2));

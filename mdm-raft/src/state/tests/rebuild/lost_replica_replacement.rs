@@ -305,7 +305,7 @@ fn replicas_without_a_target_are_reported_once_with_the_remedy() {
     assert_eq!(severity, Severity::Warning);
     assert!(what.starts_with("the rebuild of 8 replicas is blocked: ") && what.ends_with("or add a server"), "{what}");
     assert_eq!(placement_event(&mut world), None);
-    let why = format!("{:?}", world.state.why("cluster"));
+    let why = format!("{:?}", world.findings());
     assert!(why.contains("no other fault domain has a device in service"), "{why}");
 
     world.ok(create_sds("s3"));

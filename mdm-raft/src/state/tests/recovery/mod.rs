@@ -248,8 +248,8 @@ fn devices_and_pools_newer_than_the_backup_are_adopted_or_named() {
         assert_eq!(world.state.device(DeviceId(id)).unwrap().sds.get(), u32::from(n), "it keeps its id");
     }
     assert_eq!(world.state.unknown_pgs().count(), 8);
-    let why = world.state.why("cluster");
-    assert!(why[0].causes.iter().any(|cause| cause.what.contains("not in the backup")), "{why:?}");
+    let findings = world.findings();
+    assert!(findings.iter().any(|text| text.contains("not in the backup")), "{findings:?}");
     world.ok(end(&[]));
     let event = world.state.event(world.state.revision()).unwrap();
     assert!(event.what.contains("8 placement groups are on devices but not in the backup"), "{}", event.what);

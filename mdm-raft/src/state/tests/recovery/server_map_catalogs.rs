@@ -326,7 +326,7 @@ fn the_operator_ends_the_wait_for_a_server_that_stays_lost() {
     let registrations = [2, 3].map(|n| reports(&mut world, n, &before.state));
     let refusal = world.apply(end(&[])).error().unwrap().what.clone();
     assert!(refusal.contains("end-recovery --without s1`"), "{refusal}");
-    assert!(world.state.why("cluster")[0].causes.iter().any(|cause| cause.what == refusal));
+    assert!(world.findings().contains(&refusal));
     world.ok(end(&["s1"]));
     registrations.into_iter().for_each(|registration| drop(world.ok(registration)));
     assert_same(&world, &before);

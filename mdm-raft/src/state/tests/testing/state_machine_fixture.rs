@@ -6,6 +6,8 @@ use pflex_proto::ids::{DeviceId, Incarnation, LogTime, Member, PgId, PgIndex, Po
 
 use crate::{
     command::{Answer, Body, Command, ErrorCode, Outcome, Request, proto},
+    health,
+    raft::group::{MemberState, Quorum},
     state::{Applied, State, Table, model::Pg},
 };
 
@@ -39,6 +41,19 @@ impl World {
             founding: None,
         }));
         world
+    }
+
+    /// Returns the texts of the health findings, given a healthy quorum.
+    pub(crate) fn findings(&self) -> Vec<String> {
+        let seen = health::Observations {
+            state: &self.state,
+            now: self.state.log_time(),
+            quorum: &Quorum::sample(&[MemberState::Up; 3], &[]),
+            devices: &Default::default(),
+            unreadable_chunks: Default::default(),
+            reported: Vec::new(),
+        };
+        health::assess(seen).iter().map(health::Finding::text).collect()
     }
 
     /// Returns a cluster with domain `d`, pool `p` (two replicas, eight placement groups) and `n` SDSs `s1`.. with one
