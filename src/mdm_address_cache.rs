@@ -15,6 +15,8 @@ use crate::{contexts_and_cluster_selection, sudo_user};
 
 /// The command line caches the MDM addresses of at most this many clusters; the least recently updated is dropped.
 const MAX_CLUSTERS: usize = 64;
+/// The oldest are kept, because contexts name a cluster's first MDMs.
+const MAX_FORMER: usize = 64;
 
 #[derive(Serialize, Deserialize, Default, PartialEq, Eq, Clone, Debug)]
 struct MdmCache {
@@ -26,6 +28,9 @@ struct MdmCache {
 struct Cluster {
     id: ClusterId,
     mdm: Vec<Endpoint>,
+    /// The addresses of MDMs that have left. A context that names only those must still find the cluster.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    former: Vec<Endpoint>,
 }
 
 /// The addresses of the MDMs that a `pflex` command contacts.
@@ -39,7 +44,8 @@ pub(crate) struct Members {
 impl MdmCache {
     /// Returns the MDM addresses in `named`, followed by the other cached ones of the same cluster.
     fn complete(&self, named: Vec<Endpoint>) -> Members {
-        let known = self.clusters.iter().find(|cluster| cluster.mdm.iter().any(|member| named.contains(member)));
+        let known = self.clusters.iter().find(|cluster| overlap(&cluster.mdm, &named));
+        let known = known.or_else(|| self.clusters.iter().find(|cluster| overlap(&cluster.former, &named)));
         let others = known.into_iter().flat_map(|cluster| &cluster.mdm).filter(|member| !named.contains(member));
         let others: Vec<_> = others.cloned().collect();
         let cluster = known.filter(|_| !others.is_empty()).map(|cluster| cluster.id);
@@ -47,14 +53,26 @@ impl MdmCache {
     }
 
     fn record(&mut self, id: ClusterId, members: Vec<Endpoint>) {
-        self.forget(&members);
-        self.clusters.insert(0, Cluster { id, mdm: members });
+        // Only an entry that shares an MDM: a backup restored on other hosts has the same id, but is another cluster.
+        let before = self.clusters.iter().filter(|cluster| cluster.id == id && overlap(&cluster.mdm, &members));
+        let former = before.flat_map(|cluster| cluster.former.iter().chain(&cluster.mdm));
+        let former = former.filter(|address| !members.contains(address)).take(MAX_FORMER).cloned().collect();
+        self.forget(&members, None);
+        self.clusters.insert(0, Cluster { id, mdm: members, former });
         self.clusters.truncate(MAX_CLUSTERS);
     }
 
-    fn forget(&mut self, members: &[Endpoint]) {
-        self.clusters.retain(|cluster| !cluster.mdm.iter().any(|member| members.contains(member)));
+    /// Makes sure that these addresses lead to no cluster but `owner`.
+    fn forget(&mut self, members: &[Endpoint], owner: Option<ClusterId>) {
+        self.clusters.retain(|cluster| Some(cluster.id) == owner || !overlap(&cluster.mdm, members));
+        for cluster in self.clusters.iter_mut().filter(|cluster| Some(cluster.id) != owner) {
+            cluster.former.retain(|address| !members.contains(address));
+        }
     }
+}
+
+fn overlap(one: &[Endpoint], other: &[Endpoint]) -> bool {
+    one.iter().any(|address| other.contains(address))
 }
 
 fn path() -> Option<PathBuf> {
@@ -94,16 +112,16 @@ pub(crate) fn remember(id: ClusterId, members: Vec<Endpoint>) {
 /// Drops cached clusters with any of these MDM addresses, after an MDM answered with another cluster id.
 pub(crate) fn forget(members: &[Endpoint]) {
     let mut cache = load();
-    cache.forget(members);
+    cache.forget(members, None);
     save(&cache);
 }
 
 /// These addresses belong to cluster `id` now; any other cluster that had one of them is forgotten.
 pub(crate) fn forget_others(id: ClusterId, members: &[Endpoint]) {
     let mut cache = load();
-    let before = cache.clusters.len();
-    cache.clusters.retain(|cluster| cluster.id == id || !cluster.mdm.iter().any(|member| members.contains(member)));
-    if cache.clusters.len() < before {
+    let before = cache.clone();
+    cache.forget(members, Some(id));
+    if cache != before {
         save(&cache);
     }
 }
@@ -130,8 +148,14 @@ mod tests {
         // One MDM of the cluster was replaced.
         cache.record(cluster(1), members(&[2, 3, 4]));
         assert_eq!(cache.complete(members(&[2])), knows(&[2, 3, 4], Some(cluster(1))));
-        assert_eq!(cache.complete(members(&[1])), knows(&[1], None), "it is no member any more");
-        cache.forget(&members(&[4]));
+        assert_eq!(cache.complete(members(&[1])), knows(&[1, 2, 3, 4], Some(cluster(1))), "a context may name it");
+        // Only one MDM survived, and another cluster took a former address.
+        cache.record(cluster(1), members(&[4]));
+        assert_eq!(cache.complete(members(&[1])), knows(&[1, 4], Some(cluster(1))));
+        cache.forget(&members(&[1]), Some(cluster(3)));
+        assert_eq!(cache.complete(members(&[1])), knows(&[1], None));
+        assert_eq!(cache.complete(members(&[2])), knows(&[2, 4], Some(cluster(1))));
+        cache.forget(&members(&[4]), None);
         assert_eq!(cache.complete(members(&[2])), knows(&[2], None));
         assert_eq!(cache.clusters.len(), 1);
     }
