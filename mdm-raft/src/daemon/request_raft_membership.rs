@@ -27,10 +27,14 @@ pub(super) async fn request_membership(config: MdmConfig, group: RaftGroup, shut
     if config.expected_store.is_none() {
         return;
     }
+    // The MDMs that this one once joined may all be gone, but as a member it knows the leader itself.
+    let mut apis = config.apis.clone();
+    if group.member_status() == MemberStatus::Member {
+        apis.extend(config.addresses.api.parse().ok().filter(|own| !config.apis.contains(own)));
+    }
     // Present the certificate even to an MDM on the same host, which would otherwise treat the caller as the
     // cluster owner and readmit a removed MDM.
-    let client =
-        MdmClient::new(format!("mdm{}", config.id), config.apis.clone(), &group.tls().presenting_certificate());
+    let client = MdmClient::new(format!("mdm{}", config.id), apis, &group.tls().presenting_certificate());
     client.set_cluster(config.cluster);
     let request = AddNodeRequest {
         id: config.id.get(),
