@@ -74,6 +74,10 @@ impl Liveness {
         self.tracker().stream_opened(Instant::now(), sds);
     }
 
+    pub(crate) fn heartbeat_refused(&self, sds: SdsId) {
+        self.tracker().heartbeat_refused(sds);
+    }
+
     /// Returns the servers that keep opening heartbeat streams on which no heartbeat arrives.
     pub(crate) fn streams_without_heartbeats(&self) -> Vec<SdsId> {
         self.tracker().streams_without_heartbeats(Instant::now())

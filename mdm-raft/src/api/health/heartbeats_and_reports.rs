@@ -209,6 +209,9 @@ async fn serve_heartbeats(
                 scrub_orders(state, parsed.sds),
             )
         });
+        if void || !registered {
+            api.liveness().heartbeat_refused(parsed.sds);
+        }
         if void {
             let what = format!("server #{}: the cluster was restored from a backup; register again", parsed.sds);
             return Err(grpc_error_status::status(Reason::Precondition, what));

@@ -187,6 +187,13 @@ impl Tracker {
         }
     }
 
+    /// A refused heartbeat is no sign of health, but it shows that large packets arrive.
+    pub(super) fn heartbeat_refused(&mut self, sds: SdsId) {
+        if let Some(entry) = self.entries.get_mut(&sds) {
+            entry.opened = None;
+        }
+    }
+
     /// Returns the servers that keep opening streams on which no heartbeat arrives: small packets pass, padded ones do
     /// not.
     pub(super) fn streams_without_heartbeats(&self, now: Instant) -> Vec<SdsId> {

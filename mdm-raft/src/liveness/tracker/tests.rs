@@ -481,4 +481,8 @@ fn streams_that_open_again_and_again_without_a_heartbeat_are_noticed() {
     tracker.stream_opened(at(61), SdsId(1));
     tracker.record_heartbeat(at(61), ONE, &parsed_heartbeat(0, false));
     assert_eq!(tracker.streams_without_heartbeats(at(62)), []);
+    tracker.stream_opened(at(70), SdsId(1));
+    tracker.heartbeat_refused(SdsId(1));
+    tracker.stream_opened(at(75), SdsId(1));
+    assert_eq!(tracker.streams_without_heartbeats(at(76)), [], "as after a restore: the link is not at fault");
 }
