@@ -74,7 +74,7 @@ pub(crate) fn cluster_state(findings: &[Finding], is_recovering: bool) -> &'stat
     }
 }
 
-/// Returns the host of an address. A cluster on the loopback is a trial, and nobody expects it to outlive its host.
+/// Returns the host of an address, or `None` for the loopback: a local test cluster need not survive a host failure.
 fn remote_host(address: &str) -> Option<&str> {
     let host = address.rsplit_once(':')?.0;
     (!host.starts_with("127.") && !["localhost", "[::1]"].contains(&host)).then_some(host)

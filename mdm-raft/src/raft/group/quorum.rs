@@ -214,7 +214,7 @@ impl Group {
     /// [`quorum`](Self::quorum), which is too weak for a guard.
     pub(crate) async fn confirm_members(&self, ids: &BTreeSet<MdmId>, needed: usize) -> BTreeSet<MdmId> {
         let (started, target) = (Instant::now(), self.status().last_log);
-        // This fails only if Raft has stopped, and then nobody is confirmed.
+        // This fails only if Raft has stopped, in which case no other member is confirmed.
         drop(self.0.raft.trigger().heartbeat().await);
         loop {
             let (waited, status, contacts) = (started.elapsed(), self.status(), self.since_peer_contact());
