@@ -21,6 +21,8 @@ const MAX_STALL: Duration = Duration::from_secs(5);
 /// How long one call waits for fresh acknowledgements; below the clients' 1.5 s timeout per attempt.
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(600);
 const CONFIRM_POLL: Duration = Duration::from_millis(5);
+/// How many entries a member may trail a busy leader by and still count for a guard.
+const CONFIRM_MAX_LAG: u64 = 1_000;
 
 /// The Raft group as one MDM sees it.
 #[derive(Clone, Debug)]
@@ -209,18 +211,22 @@ impl Group {
         }
     }
 
-    /// On the leader: waits briefly until `needed` of `ids` have acknowledged a message sent after this call and have
-    /// stored the log as it is now. Returns those that have. A member that failed a moment ago is still up in
+    /// On the leader: waits briefly until `needed` of `ids` have acknowledged a message sent after this call and keep
+    /// up with the log. Returns those that have. A member that failed a moment ago is still up in
     /// [`quorum`](Self::quorum), which is too weak for a guard.
     pub(crate) async fn confirm_members(&self, ids: &BTreeSet<MdmId>, needed: usize) -> BTreeSet<MdmId> {
-        let (started, target) = (Instant::now(), self.status().last_log);
+        let (started, before) = (Instant::now(), self.status());
         // This fails only if Raft has stopped, in which case no other member is confirmed.
         drop(self.0.raft.trigger().heartbeat().await);
         loop {
             let (waited, status, contacts) = (started.elapsed(), self.status(), self.since_peer_contact());
             let has_answered =
                 |id: &MdmId| *id == status.id || contacts.get(id).copied().flatten().is_some_and(|ago| ago <= waited);
-            let has_log = |id: &MdmId| status.matched.get(id).copied().flatten().map(|log| log.index) >= target;
+            let has_log = |id: &MdmId| {
+                let [then, now] =
+                    [&before, &status].map(|it| it.matched.get(id).copied().flatten().map(|log| log.index));
+                keeps_up(then, now, before.last_log)
+            };
             let confirmed: BTreeSet<_> = ids.iter().copied().filter(has_answered).filter(has_log).collect();
             if confirmed.len() >= needed || waited >= CONFIRM_TIMEOUT {
                 return confirmed;
@@ -228,6 +234,12 @@ impl Group {
             tokio::time::sleep(CONFIRM_POLL).await;
         }
     }
+}
+
+/// Whether a member whose log grew from `then` to `now` keeps up with a leader whose log ended at `end`. Under constant
+/// load a slow member never reaches the end in time, so progress close to it counts too.
+fn keeps_up(then: Option<u64>, now: Option<u64>, end: Option<u64>) -> bool {
+    now >= end || (now > then && now.map(|index| index + CONFIRM_MAX_LAG) >= end)
 }
 
 #[cfg(test)]
@@ -279,5 +291,14 @@ mod tests {
         assert_eq!(states(|second| (Some(second), 9, 0)), [Up, Unreachable, Unreachable], "frozen");
         assert_eq!(states(|_| (None, 0, 9)), [Unknown, Unreachable, Unreachable], "never heard");
         assert_eq!(states(|_| (Some(0), 9, 1)), [Up, Up, Stalled], "hung disk");
+    }
+
+    #[test]
+    fn a_member_that_trails_a_busy_leader_counts_while_it_makes_progress() {
+        let counts = |then, now| keeps_up(Some(then), Some(now), Some(5_000));
+        assert!(counts(5_000, 5_000), "idle");
+        assert!(counts(4_900, 4_950), "trailing");
+        assert!(!counts(4_999, 4_999), "hung disk");
+        assert!(!counts(100, 900), "far behind");
     }
 }
