@@ -25,8 +25,8 @@ use line_with_trace_id::WithTrace;
 use rate_limit::RateLimit;
 pub use report_filter_change_to_mdm::Reporter;
 
-/// The default log filter.
-const DEFAULT: &str = "info,openraft=warn";
+/// The default log filter. A member that misses heartbeats is a health finding; openraft would warn of each one.
+const DEFAULT: &str = "info,openraft=warn,openraft::core::heartbeat::failure_log=error";
 
 /// The logging subsystem's own metrics.
 pub(super) static TABLE: Table = rate_limit::TABLE;
