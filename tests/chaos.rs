@@ -1,4 +1,4 @@
-//! A short chaos run passes, and its checkers catch each bug of `mdm-raft/src/planted_bugs.rs`.
+//! A short chaos run passes, and its checkers catch each bug of `mdm-raft/core/src/planted_bugs.rs`.
 //!
 //! Each planted bug has a nemesis that forces it to show. The nemesis follows the run's journal, and takes its next
 //! step only when the clients have done what the previous one needs.

@@ -16,7 +16,7 @@ use kit::{
     browser::Browser,
     io::{MIB, disk_of},
 };
-use pflex_mdm::backup::BackupReader;
+use pflex_mdm_core::backup::BackupReader;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 

@@ -11,7 +11,7 @@ use std::{
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 /// The directories that a source path in a documentation page may be relative to.
-const PATH_ROOTS: &[&str] = &["", "mdm-raft/src", "sds/src", "sdc/src"];
+const PATH_ROOTS: &[&str] = &["", "mdm-raft/core/src", "mdm-raft/raft/src", "mdm-raft/service/src", "sds/src", "sdc/src"];
 /// Each documentation check must find at least this many links, paths or commands, so that it cannot pass vacuously.
 const MIN_CHECKED: usize = 51;
 
@@ -160,7 +160,7 @@ fn check_commands(pages: &Pages) {
 }
 
 fn settings_source() -> String {
-    fs::read_to_string(Path::new(ROOT).join("mdm-raft/src/state/model/cluster/settings.rs")).unwrap()
+    fs::read_to_string(Path::new(ROOT).join("mdm-raft/core/src/state/model/cluster/settings.rs")).unwrap()
 }
 
 fn settings_page() -> String {

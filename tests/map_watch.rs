@@ -4,7 +4,7 @@
 //! `PFLEX_SEED` reproduces the corruptions that are planted in the recorded updates to test the checker.
 
 mod kit;
-#[path = "../mdm-raft/tests/api/testing/watch_history.rs"]
+#[path = "../mdm-raft/service/tests/api/testing/watch_history.rs"]
 mod told;
 
 use std::{

@@ -5,10 +5,8 @@ use std::{error::Error, io};
 
 use pflex_attach::ServiceError;
 use pflex_common::net::ListenError;
-use pflex_mdm::{
-    daemon::DaemonError as MdmError,
-    raft::{OpenError as MdmOpenError, StoreError as MdmStoreError},
-};
+use pflex_mdm::daemon::DaemonError as MdmError;
+use pflex_mdm_raft::{OpenError as MdmOpenError, StoreError as MdmStoreError};
 use pflex_mgmt::MgmtError;
 use pflex_sdc::daemon::SdcError;
 use pflex_sds::{daemon::SdsError, store::OpenError as DeviceError};

@@ -35,10 +35,8 @@ use join_with_token::{DeviceArgs, JoinArgs};
 pub(crate) use join_with_token::{MDM_API_PORT, MDM_RAFT_PORT, make_private};
 pub(crate) use load_config_with_overrides::{PID_FILE, Settings, set_certificate_dir};
 pub(crate) use pflex_credentials::{Certificates, RENEWAL_DUE};
-use pflex_mdm::{
-    daemon::{DaemonError, MdmConfig, MdmConfigFile},
-    raft::StoreError,
-};
+use pflex_mdm::daemon::{DaemonError, MdmConfig, MdmConfigFile};
+use pflex_mdm_raft::StoreError;
 pub(crate) use pid_file::{PidFile, RunningDaemon};
 pub(crate) use roles_and_package_paths::Role;
 

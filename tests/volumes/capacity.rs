@@ -1,7 +1,7 @@
 //! The capacity figures of a real cluster agree with a model: unequal servers with tiny devices, three pools, a fault
 //! set, snapshots, trims and a lost server.
 //!
-//! `PFLEX_SEED` chooses other sizes and steps. `mdm-raft/src/state/tests/capacity/` runs many seeds without processes.
+//! `PFLEX_SEED` chooses other sizes and steps. `mdm-raft/core/src/state/tests/capacity/` runs many seeds without processes.
 
 use std::{fmt::Write as _, fs};
 

@@ -4,10 +4,8 @@
 use std::{path::Path, str::FromStr};
 
 use pflex_common::net::Endpoint;
-use pflex_mdm::{
-    daemon::{self, NewAddress, ReaddressError, Readdressed},
-    raft::StoreError,
-};
+use pflex_mdm::daemon::{self, NewAddress, ReaddressError, Readdressed};
+use pflex_mdm_raft::StoreError;
 use pflex_proto::ids::MdmId;
 
 use super::{CommandEnv, load_mdm_config::MdmFile};

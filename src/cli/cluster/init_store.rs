@@ -5,10 +5,8 @@
 
 use std::path::Path;
 
-use pflex_mdm::{
-    daemon::{self, DaemonError},
-    raft::StoreError,
-};
+use pflex_mdm::daemon::{self, DaemonError};
+use pflex_mdm_raft::StoreError;
 
 use super::{CommandEnv, load_mdm_config::MdmFile};
 use crate::{

@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pflex_mdm::command::version_by_release::{LAST_UNRECORDED_VERSION, command_version_of};
+use pflex_mdm_core::command::releases::{LAST_UNRECORDED_VERSION, command_version_of};
 use pflex_proto::pb::{ClusterStatus, ComponentKind, NvmeGateway, NvmeHost, Pool, admin_client::AdminClient};
 
 use super::{CommandEnv, LONG_TIMEOUT, fetch_status};
@@ -92,7 +92,7 @@ pub(super) async fn run(args: Args, env: &CommandEnv) -> Result<(), Failure> {
 }
 
 fn this_release() -> Release {
-    Release { name: THIS_RELEASE.to_owned(), command_version: pflex_mdm::command::COMMAND_VERSION }
+    Release { name: THIS_RELEASE.to_owned(), command_version: pflex_mdm_core::command::COMMAND_VERSION }
 }
 
 fn parse_release(name: &str) -> Result<Release, String> {

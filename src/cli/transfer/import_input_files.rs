@@ -6,7 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use pflex_mdm::state::object_limit_constants::MAX_SNAPSHOTS_PER_VOLUME;
+use pflex_mdm_core::state::limits::MAX_SNAPSHOTS_PER_VOLUME;
 use tokio::io::{AsyncRead, BufReader};
 
 use super::{

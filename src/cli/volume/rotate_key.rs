@@ -11,7 +11,7 @@ use std::{
 };
 
 use pflex_common::volume_wrapping_keys::{ClientKey, KeyRing};
-use pflex_mdm::state::object_limit_constants::MAX_REWRAPPED_KEYS;
+use pflex_mdm_core::state::limits::MAX_REWRAPPED_KEYS;
 use pflex_proto::pb::{
     ListClientKeysRequest, RewrapKeysRequest, RewrappedKey, Volume, admin_client::AdminClient,
     volume_keys_client::VolumeKeysClient,

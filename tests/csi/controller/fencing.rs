@@ -153,5 +153,5 @@ async fn unpublish_does_not_wait_for_a_replaced_server_whose_late_writes_are_und
 
 #[test]
 fn the_driver_waits_as_long_as_the_mdm_would() {
-    assert_eq!(pflex_csi::controller::REVOKED_WITHIN_MS, pflex_mdm::state::object_limit_constants::REVOKED_WITHIN_MS);
+    assert_eq!(pflex_csi::controller::REVOKED_WITHIN_MS, pflex_mdm_core::state::limits::REVOKED_WITHIN_MS);
 }

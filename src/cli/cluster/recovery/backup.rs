@@ -10,7 +10,7 @@ use std::{
 };
 
 use pflex_common::durable_file;
-use pflex_mdm::backup::{BackupReader, Head};
+use pflex_mdm_core::backup::{BackupReader, Head};
 use pflex_proto::{
     ids::ClusterId,
     pb::{BackupRequest, cluster_client::ClusterClient},

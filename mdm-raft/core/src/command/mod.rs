@@ -1,0 +1,254 @@
+//! The entries of the Raft log ([`Command`]) and the results of applying them ([`Outcome`]), as defined in
+//! `proto/command.proto`.
+//!
+//! They are protobuf messages because they are persisted and read by later versions. Only `state::apply` defines their
+//! meaning. API services create commands with a client session, and the leader creates its own without one.
+
+mod id_references;
+pub mod releases;
+
+use std::fmt;
+
+use pflex_proto::ids::{ClientId, ClientSequence, Revision};
+
+pub use crate::pb::pflex::mdm::log::v1 as proto;
+use crate::pb::pflex::mdm::rows::v1 as rows;
+pub use id_references::PROPERTIES_VERSION;
+pub use proto::{Command, ErrorCode, Outcome, command::Body, outcome::Result as Answer};
+
+/// The newest version of the Raft command set that this MDM binary can apply.
+pub const COMMAND_VERSION: u32 = 10;
+/// The command version that introduced volumes with several snapshot layers.
+pub const LAYERS_VERSION: u32 = 7;
+/// The command version that introduced user requests for snapshots, restores and shrinking.
+pub const SNAPSHOTS_VERSION: u32 = 8;
+/// The command version that lets a restored cluster recover metadata from the copies (catalogs) that its servers keep.
+pub const CATALOG_VERSION: u32 = 9;
+/// The Raft command version that introduced calendar snapshot schedules and undeleting volumes.
+const CALENDAR_VERSION: u32 = 9;
+/// The Raft command version that gives volume mappings an identity.
+pub const MAPPING_IDENTITY_VERSION: u32 = 9;
+/// The Raft command version that introduced a pool's minimum of in-sync replicas.
+pub const MIN_IN_SYNC_VERSION: u32 = 10;
+/// The Raft command version that introduced the settings `slow_disk.*` and the drains that they start.
+const SLOW_DISK_VERSION: u32 = 10;
+/// The Raft command version that introduced spare MDMs and the settings `mdm.*`.
+pub const SPARES_VERSION: u32 = 10;
+/// The Raft command version assumed for an MDM that reports none.
+pub const FIRST_VERSION: u32 = 2;
+
+impl Body {
+    /// Returns the oldest command version that supports this body. Commands carry that version, because an older member
+    /// halts on a version that it does not know.
+    ///
+    /// The match has no catch-all arm, so a new command does not compile until it has a version here.
+    pub fn since(&self) -> u32 {
+        match self {
+            Self::RemoveConsole(_) => 10,
+            Self::RecordMdms(record) if !record.spares.is_empty() => SPARES_VERSION,
+            Self::ChangeSettings(change) if change.entries.iter().any(|entry| entry.key.starts_with("mdm.")) => {
+                SPARES_VERSION
+            }
+            Self::SetMinInSync(_) => MIN_IN_SYNC_VERSION,
+            Self::CreatePool(create) if create.min_in_sync > 1 => MIN_IN_SYNC_VERSION,
+            Self::Drain(drain) if drain.slow => SLOW_DISK_VERSION,
+            Self::ChangeSettings(change) if change.entries.iter().any(|entry| entry.key.starts_with("slow_disk.")) => {
+                SLOW_DISK_VERSION
+            }
+            Self::ReportCatalog(_) => CATALOG_VERSION,
+            Self::RewrapKeys(_) | Self::ChangePolicy(_) | Self::SetPoolThresholds(_) | Self::SetClusterName(_) => 9,
+            Self::Backup(_) | Self::Replication(_) | Self::Nvme(_) => 9,
+            Self::UndeleteVolume(_) => CALENDAR_VERSION,
+            Self::SetPolicy(set) if set.calendar.is_some() || set.remove_calendar => CALENDAR_VERSION,
+            Self::MapVolume(map) if map.records_identity => MAPPING_IDENTITY_VERSION,
+            Self::MapVolumeIf(map) if map.records_identity => MAPPING_IDENTITY_VERSION,
+            Self::MapVolumeIf(_) | Self::SetAccessLimit(_) | Self::SetLabels(_) => PROPERTIES_VERSION,
+            _ if self.refers_by_id() => PROPERTIES_VERSION,
+            Self::ChangeSettings(change) if change.entries.iter().any(|entry| entry.key == "password.min_length") => 8,
+            Self::RefuseDevice(_) | Self::ResetDevice(_) => 3,
+            Self::SdsLost(lost) if lost.announced => 4,
+            Self::OpenClientSession(open) if open.user_id != 0 => 5,
+            Self::CreateVolume(create) if !create.wrapped_key.is_empty() => 5,
+            Self::CreateUser(_)
+            | Self::ChangeUser(_)
+            | Self::DeleteUser(_)
+            | Self::OpenLogin(_)
+            | Self::RefreshLogin(_)
+            | Self::EndLogins(_)
+            | Self::CreateKey(_)
+            | Self::DeleteKey(_)
+            | Self::CreateLoginCode(_)
+            | Self::CloseAccess(_)
+            | Self::NoteRefusals(_) => 5,
+            Self::BootstrapCluster(bootstrap) if bootstrap.founding.is_some() => 6,
+            Self::CreateJoinToken(proto::CreateJoinToken { part, .. }) | Self::Join(proto::Join { part, .. })
+                if *part == proto::Part::Mgmt as i32 =>
+            {
+                8
+            }
+            Self::MakeAuthority(_)
+            | Self::DropAuthority(_)
+            | Self::CreateJoinToken(_)
+            | Self::DeleteJoinToken(_)
+            | Self::Join(_) => 6,
+            Self::BeginMove(_) | Self::AdvanceMove(_) | Self::AbandonMove(_) | Self::NoteLayerSupport(_) => {
+                SNAPSHOTS_VERSION
+            }
+            Self::BeginCut(begin) if begin.options.is_some() => SNAPSHOTS_VERSION,
+            Self::SetPolicy(_) | Self::DeleteSnapshots(_) | Self::SetCopies(_) => SNAPSHOTS_VERSION,
+            Self::BeginCut(_)
+            | Self::RetryCut(_)
+            | Self::EndCut(_)
+            | Self::AbandonCut(_)
+            | Self::CloneSnapshot(_)
+            | Self::ThawSnapshot(_)
+            | Self::ProtectSnapshot(_)
+            | Self::DeletePolicy(_)
+            | Self::FollowPolicy(_)
+            | Self::RunTick(_) => LAYERS_VERSION,
+            Self::ReportGroups(report) if !report.trees.is_empty() => SNAPSHOTS_VERSION,
+            // An MDM of an older release would drop the flag for snapshot layer support, and later diverge from the
+            // others on the first snapshot.
+            Self::RegisterComponent(register) if register.follows_layers => LAYERS_VERSION,
+            Self::BootstrapCluster(_)
+            | Self::OpenClientSession(_)
+            | Self::CloseClientSession(_)
+            | Self::RegisterComponent(_)
+            | Self::SetComponentStatus(_)
+            | Self::ChangeSettings(_)
+            | Self::SetStatuses(_)
+            | Self::RecordSample(_)
+            | Self::CreateDomain(_)
+            | Self::CreatePool(_)
+            | Self::CreateSds(_)
+            | Self::CreateSdc(_)
+            | Self::Delete(_)
+            | Self::Rename(_)
+            | Self::RemoveDevice(_)
+            | Self::CreateFaultSet(_)
+            | Self::AssignDevice(_)
+            | Self::CreateVolume(_)
+            | Self::ResizeVolume(_)
+            | Self::MapVolume(_)
+            | Self::UnmapVolume(_)
+            | Self::LimitMapping(_)
+            | Self::ReconfigurePgs(_)
+            | Self::SdsLost(_)
+            | Self::SdsReturned(_)
+            | Self::HoldEvictions(_)
+            | Self::FreezePg(_)
+            | Self::PromotePg(_)
+            | Self::UnfreezePg(_)
+            | Self::JudgeSds(_)
+            | Self::MoveCopies(_)
+            | Self::EnterMaintenance(_)
+            | Self::ApproveSdc(_)
+            | Self::IssueTokens(_)
+            | Self::AckTokens(_)
+            | Self::NoteBadTokens(_)
+            | Self::JudgeClock(_)
+            | Self::JudgeReach(_)
+            | Self::JudgeRoom(_)
+            | Self::RecordMdms(_)
+            | Self::EndRecovery(_)
+            | Self::ReportGroups(_)
+            | Self::BeginLeadership(_)
+            | Self::RotateSecret(_)
+            | Self::SignWithSecret(_)
+            | Self::DropSecret(_)
+            | Self::CreateSnapshot(_)
+            | Self::SetSnapshotState(_)
+            | Self::ExitMaintenance(_)
+            | Self::SetRebuildPolicy(_)
+            | Self::JudgeDisk(_)
+            | Self::DoubleGroups(_)
+            | Self::NoteDevice(_)
+            | Self::StartScrub(_)
+            | Self::EndScrub(_)
+            | Self::MoveLeads(_)
+            | Self::Drain(_)
+            | Self::Rebalance(_) => FIRST_VERSION,
+        }
+    }
+}
+
+/// The client session and sequence number by which a retried Raft command is applied exactly once.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Request {
+    /// The id of the caller's exactly-once session.
+    pub client: ClientId,
+    /// The request's sequence number within the client's exactly-once session.
+    pub sequence: ClientSequence,
+    /// The client has received the replies to all requests of its session with lower sequence numbers.
+    pub low_water: ClientSequence,
+}
+
+impl Command {
+    /// Creates a command without an exactly-once session. It must be idempotent or guarded by a compare-and-set.
+    pub fn internal(wall_time_ms: u64, body: Body) -> Self {
+        Self { version: body.since(), wall_time_ms, body: Some(body), ..Self::default() }
+    }
+
+    /// Creates a command that is executed exactly once, however often it is sent.
+    pub fn once(request: Request, wall_time_ms: u64, body: Body) -> Self {
+        Self {
+            version: body.since(),
+            client_id: request.client.get(),
+            client_sequence: request.sequence.get(),
+            low_water: request.low_water.get(),
+            wall_time_ms,
+            body: Some(body),
+        }
+    }
+}
+
+impl Outcome {
+    /// Creates the outcome of the Raft command that was applied at metadata revision `revision`.
+    pub fn new(revision: Revision, answer: Answer) -> Self {
+        Self { revision: revision.get(), result: Some(answer) }
+    }
+
+    /// Returns the error if the metadata state machine rejected the Raft command.
+    pub fn error(&self) -> Option<&proto::Error> {
+        match &self.result {
+            Some(Answer::Error(error)) => Some(error),
+            _ => None,
+        }
+    }
+}
+
+impl fmt::Display for proto::Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.object.is_empty() { f.write_str(&self.what) } else { write!(f, "{}: {}", self.object, self.what) }
+    }
+}
+
+impl From<proto::backup_command::Action> for Body {
+    fn from(action: proto::backup_command::Action) -> Self {
+        Self::Backup(proto::BackupCommand { action: Some(action) })
+    }
+}
+
+/// These hold secrets, keys or password hashes, which belong in the Raft log but never in diagnostics.
+macro_rules! hidden_debug {
+    ($($module:ident::$name:ident $(shows $field:ident)?,)*) => {$(
+        impl fmt::Debug for $module::$name {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.debug_struct(stringify!($name))$(.field(stringify!($field), &self.$field))?.finish_non_exhaustive()
+            }
+        }
+    )*};
+}
+
+hidden_debug! {
+    proto::BootstrapCluster shows key_id,
+    proto::ChangeUser shows name,
+    proto::CreateUser shows name,
+    proto::Founding shows user,
+    proto::MakeAuthority shows generation,
+    proto::Pairing,
+    proto::RotateSecret,
+    rows::AuthorityKey,
+    rows::Password,
+    rows::Secret,
+}

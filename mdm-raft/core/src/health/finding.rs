@@ -1,0 +1,71 @@
+//! One thing that is wrong with the cluster, or worth knowing.
+
+use std::time::Duration;
+
+use pflex_proto::{ids::Revision, pb};
+
+use super::{Code, Severity};
+
+#[derive(Clone, Debug)]
+pub struct Finding {
+    pub code: Code,
+    /// A kind and a name, like `volume v1`.
+    pub object: String,
+    /// Other objects whose `pflex why` shows this finding.
+    pub related: Vec<String>,
+    pub severity: Severity,
+    pub cause: String,
+    /// Replaces the code's general remedy.
+    pub remedy: Option<String>,
+    /// How long it has been so, if the observations tell.
+    pub age: Option<Duration>,
+    /// The command that made it so.
+    pub revision: Option<Revision>,
+}
+
+impl Finding {
+    pub fn new(code: Code, severity: Severity, object: impl Into<String>, cause: impl Into<String>) -> Self {
+        let (object, cause) = (object.into(), cause.into());
+        Self { code, object, related: Vec::new(), severity, cause, remedy: None, age: None, revision: None }
+    }
+
+    pub fn notice(code: Code, object: impl Into<String>, cause: impl Into<String>) -> Self {
+        Self::new(code, Severity::Info, object, cause)
+    }
+
+    pub fn warning(code: Code, object: impl Into<String>, cause: impl Into<String>) -> Self {
+        Self::new(code, Severity::Warning, object, cause)
+    }
+
+    pub fn critical(code: Code, object: impl Into<String>, cause: impl Into<String>) -> Self {
+        Self::new(code, Severity::Critical, object, cause)
+    }
+
+    pub(crate) fn with_remedy(self, remedy: impl Into<String>) -> Self {
+        Self { remedy: Some(remedy.into()), ..self }
+    }
+
+    pub fn with_age(self, age: Duration) -> Self {
+        Self { age: Some(age), ..self }
+    }
+
+    pub fn related_to(mut self, object: String) -> Self {
+        self.related.push(object);
+        self
+    }
+
+    /// Returns the finding as one line, without its object.
+    pub fn text(&self) -> String {
+        self.remedy.as_ref().map_or_else(|| self.cause.clone(), |remedy| format!("{}; {remedy}", self.cause))
+    }
+
+    pub fn since_ms(&self, wall_ms: u64) -> u64 {
+        self.age.map_or(0, |age| wall_ms.saturating_sub(age.as_millis() as u64))
+    }
+
+    pub fn into_message(self, wall_ms: u64) -> pb::Reason {
+        let (why, since_ms) = (self.text(), self.since_ms(wall_ms));
+        let general = pb::Reason::new(self.code, self.severity, self.object, self.cause);
+        pb::Reason { why, since_ms, remedy: self.remedy.unwrap_or(general.remedy), ..general }
+    }
+}

@@ -1,0 +1,81 @@
+//! The one judgement of the cluster's health: [`assess`] turns observations into findings. Pure.
+//!
+//! `status`, `why`, the metrics and the console's alerts render these findings, and judge nothing themselves.
+
+mod components;
+mod finding;
+mod pools;
+mod quorum;
+mod recovery;
+
+use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
+
+pub use finding::Finding;
+pub use pflex_proto::health::{Code, Severity};
+use pflex_proto::ids::{DeviceId, LogTime};
+
+use crate::{
+    quorum::Quorum,
+    state::{DeviceReports, State},
+};
+
+/// Everything that an MDM knows at one moment.
+pub struct Observations<'a> {
+    pub state: &'a State,
+    pub now: LogTime,
+    pub quorum: &'a Quorum,
+    pub devices: &'a DeviceReports,
+    /// For each primary's device, the chunks that no replica can read.
+    pub unreadable_chunks: BTreeMap<DeviceId, u64>,
+    /// From the parts with timers of their own: stall detection, rollback detection, schedules, backups, replication
+    /// and NVMe.
+    pub reported: Vec<Finding>,
+}
+
+impl Observations<'_> {
+    const fn since(&self, then: LogTime) -> Duration {
+        Duration::from_millis(self.now.get().saturating_sub(then.get()))
+    }
+}
+
+/// Returns all findings, the most severe first.
+pub fn assess(seen: Observations<'_>) -> Vec<Finding> {
+    let mut found = quorum::findings(seen.quorum);
+    found.extend(recovery::findings(seen.state));
+    found.extend(components::findings(&seen));
+    found.extend(seen.state.all_pools().flat_map(|pool| pools::findings(&seen, pool)));
+    for finding in seen.reported {
+        // The lag of an MDM that is down adds nothing.
+        if finding.code != Code::MdmLagging || !found.iter().any(|known| known.object == finding.object) {
+            found.push(finding);
+        }
+    }
+    found.sort_by_key(|finding| Reverse(finding.severity));
+    found
+}
+
+/// Returns the cluster's state for `pflex why`. Programs compare this value, so its spelling is fixed.
+pub fn cluster_state(findings: &[Finding], is_recovering: bool) -> &'static str {
+    let has = |code| findings.iter().any(|finding| finding.code == code);
+    let mut faults = findings.iter().filter(|finding| finding.severity > Severity::Info).peekable();
+    match faults.peek() {
+        None => "ok",
+        Some(_) if is_recovering => "recovering",
+        Some(_) if has(Code::NoQuorum) || has(Code::IoStopped) || has(Code::PgsUnavailable) => "unavailable",
+        Some(_) if has(Code::PgsUnassigned) => "unplaced",
+        Some(_) if has(Code::PoolFull) => "full",
+        Some(_) => {
+            if faults.all(|finding| finding.code == Code::PoolNearlyFull) {
+                "nearly full"
+            } else {
+                "degraded"
+            }
+        }
+    }
+}
+
+/// Returns the host of an address, or `None` for the loopback: a local test cluster need not survive a host failure.
+fn remote_host(address: &str) -> Option<&str> {
+    let host = address.rsplit_once(':')?.0;
+    (!host.starts_with("127.") && !["localhost", "[::1]"].contains(&host)).then_some(host)
+}

@@ -1,0 +1,13 @@
+//! What the leader should do next. Each planner turns the state and the leader's observations into commands; the
+//! service calls it and proposes them.
+
+pub mod barrier;
+pub mod maintenance;
+pub mod moves;
+pub mod pool_alerts;
+pub mod primary_balance;
+pub mod reachability;
+pub mod rebuild;
+pub mod schedules;
+pub mod scrub;
+pub mod volume_backup;

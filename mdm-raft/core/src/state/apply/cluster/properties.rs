@@ -1,0 +1,127 @@
+//! Labels, access limits, mappings with conditions, and commands that name objects by id.
+
+use std::{borrow::Cow, collections::BTreeMap};
+
+use pflex_proto::pb::EntityKind;
+
+use crate::{
+    command::{Command, ErrorCode, PROPERTIES_VERSION, proto},
+    state::{
+        State,
+        apply::{CommandRejection, Context, Effect, audit::AuditEvent, done, topology::in_use, validate},
+        limits::{MAX_LABEL_BYTES, MAX_LABELS},
+        model::{Access, Entity, Mapping, Properties},
+    },
+};
+
+impl State {
+    /// Replaces ids in a command with current names, so that errors and audit events show the names that users know.
+    pub(in crate::state::apply) fn with_names<'a>(&self, command: &'a Command) -> Cow<'a, Command> {
+        match &command.body {
+            Some(body) if command.version >= PROPERTIES_VERSION && body.refers_by_id() => {
+                let body = Some(body.clone().resolved(|kind, name| self.resolve(kind, name)));
+                Cow::Owned(Command { body, ..*command })
+            }
+            Some(_) | None => Cow::Borrowed(command),
+        }
+    }
+
+    pub(in crate::state::apply) fn set_labels(&mut self, set: &proto::SetLabels) -> Effect {
+        let kind = EntityKind::try_from(set.kind).unwrap_or_default();
+        let mut row = self.named_properties(kind, &set.name)?;
+        let object = format!("{} {}", kind.label(), set.name);
+        for (key, value) in &set.labels {
+            let key = validate::name("label", key)?;
+            if value.len() > MAX_LABEL_BYTES || value.contains(char::is_control) {
+                let what = format!("label {key}: a value has at most {MAX_LABEL_BYTES} bytes and no control character");
+                return Err(validate::invalid(object, what));
+            }
+            row.labels.insert(key, value.clone());
+        }
+        row.labels.retain(|_, value| !value.is_empty());
+        if row.labels.len().max(set.labels.len()) > MAX_LABELS {
+            return Err(CommandRejection::new(
+                ErrorCode::Limit,
+                object,
+                format!("an object has at most {MAX_LABELS} labels"),
+            ));
+        }
+        self.put_properties(row)
+    }
+
+    pub(in crate::state::apply) fn set_labels_event(set: &proto::SetLabels) -> AuditEvent {
+        let kind = EntityKind::try_from(set.kind).unwrap_or_default().label();
+        let keys: Vec<&str> = set.labels.keys().map(String::as_str).collect();
+        AuditEvent::new("label.set", format!("{kind} {}", set.name), format!("labels changed: {}", keys.join(", ")))
+    }
+
+    /// Sets a volume's access limit. Fails rather than downgrade a read-write mapping, so no IO token needs to be
+    /// revoked.
+    pub(in crate::state::apply) fn set_access_limit(&mut self, set: &proto::SetAccessLimit) -> Effect {
+        let row = self.named_properties(EntityKind::Volume, &set.volume)?;
+        let writer = self.mappings_of(row.of.id.into()).find(|mapping| mapping.access == Access::ReadWrite);
+        if let Some(writer) = writer.filter(|_| set.read_only) {
+            let what = format!(
+                "it is mapped read-write to client {}; unmap it or map it read-only first",
+                self.client_of(writer)
+            );
+            return Err(in_use("volume", &set.volume, what));
+        }
+        self.put_properties(Properties { read_only: set.read_only, ..row })
+    }
+
+    pub(in crate::state::apply) fn set_access_limit_event(set: &proto::SetAccessLimit) -> AuditEvent {
+        let limit = if set.read_only { "read-only" } else { "read-write" };
+        AuditEvent::new("volume.access-limit", format!("volume {}", set.volume), format!("its access limit is {limit}"))
+    }
+
+    pub(in crate::state::apply) fn map_volume_if(&mut self, context: Context, map: &proto::MapVolumeIf) -> Effect {
+        let (volume, sdc) = (self.named_volume(&map.volume)?.id, self.named_sdc(&map.sdc)?.id);
+        let exists = self.mapping(volume, sdc).is_some();
+        if map.exists.is_some_and(|expected| expected != exists) {
+            let (code, is) = if exists { (ErrorCode::AlreadyExists, "already") } else { (ErrorCode::NotFound, "not") };
+            let what = format!("it is {is} mapped to client {}", map.sdc);
+            return Err(CommandRejection::new(code, format!("volume {}", map.volume), what));
+        }
+        if let Some(other) = self.mappings_of(volume).find(|other| map.exclusive && other.sdc != sdc) {
+            let what =
+                format!("it is mapped to client {}; unmap it first, or allow several clients", self.client_of(other));
+            return Err(in_use("volume", &map.volume, what));
+        }
+        self.map_volume(context, &self.without_conditions(map))
+    }
+
+    /// Converts a `map volume` command with preconditions to the plain command. Omitted rate limits keep their current
+    /// values.
+    pub(in crate::state::apply) fn without_conditions(&self, map: &proto::MapVolumeIf) -> proto::MapVolume {
+        let ends = self.volume_by_name(&map.volume).zip(self.sdc_by_name(&map.sdc));
+        let now = ends.and_then(|(volume, sdc)| self.mapping(volume.id, sdc.id));
+        proto::MapVolume {
+            volume: map.volume.clone(),
+            sdc: map.sdc.clone(),
+            access: map.access,
+            iops_limit: map.iops_limit.or(now.map(|now| now.iops_limit)).unwrap_or(0),
+            bandwidth_limit: map.bandwidth_limit.or(now.map(|now| now.bandwidth_limit)).unwrap_or(0),
+            records_identity: map.records_identity,
+        }
+    }
+
+    fn client_of(&self, mapping: &Mapping) -> &str {
+        self.sdc(mapping.sdc).map_or("", |sdc| &sdc.name)
+    }
+
+    fn named_properties(&self, kind: EntityKind, name: &str) -> Result<Properties, CommandRejection> {
+        let of: Entity = self.entity(kind, name).ok_or_else(|| validate::not_found(kind.label(), name))?;
+        Ok(self.properties.get(of).cloned().unwrap_or(Properties { of, labels: BTreeMap::new(), read_only: false }))
+    }
+
+    fn put_properties(&mut self, row: Properties) -> Effect {
+        let of = row.of;
+        if row.labels.is_empty() && !row.read_only {
+            self.properties.remove(of);
+        } else {
+            self.properties.put(row);
+        }
+        done(of.id)
+    }
+}

@@ -1,0 +1,128 @@
+//! Creates hosts, and numbers their namespaces.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use pflex_proto::{
+    ids::{SdcId, VolumeId},
+    nvme::{DISCOVERY_NQN, MAX_NAMESPACES, MAX_NSID},
+    pb,
+};
+
+use crate::{
+    command::{ErrorCode, proto},
+    state::{
+        State,
+        apply::{CommandRejection, Effect, done, validate},
+        limits::MAX_HOSTS,
+        model::{HostSecrets, NvmeHost},
+    },
+};
+
+/// The limit of the NVMe base specification.
+const MAX_NQN_BYTES: usize = 223;
+
+impl State {
+    pub(super) fn create_host(&mut self, create: &proto::CreateHost) -> Effect {
+        let (name, nqn) = (validate::name("host", &create.name)?, &create.nqn);
+        let object = format!("host {name}");
+        let is_safe = |c: u8| c.is_ascii_alphanumeric() || b".:-_".contains(&c);
+        if !nqn.starts_with("nqn.") || nqn.len() > MAX_NQN_BYTES || !nqn.bytes().all(is_safe) {
+            let what = format!(
+                "an NQN begins with `nqn.` and has up to {MAX_NQN_BYTES} letters, digits, `.`, `:`, `-` or `_`; see \
+                 /etc/nvme/hostnqn on the host"
+            );
+            return Err(validate::invalid(object, what));
+        }
+        if nqn == DISCOVERY_NQN {
+            return Err(validate::invalid(object, "this is the NQN of discovery; see /etc/nvme/hostnqn on the host"));
+        }
+        if let Some((other, _)) = self.all_hosts().find(|(_, host)| host.nqn == *nqn) {
+            let what = format!("host {} already has this NQN", other.name);
+            return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
+        }
+        if self.all_hosts().count() >= MAX_HOSTS {
+            return Err(validate::limit(object, MAX_HOSTS, "NVMe hosts"));
+        }
+        let id = self.add_sdc(name)?;
+        let host = NvmeHost { nqn: nqn.clone(), ..NvmeHost::default() };
+        // An administrator has named the host, which is what an approval would confirm.
+        self.sdcs.update(id, |sdc| (sdc.approved, sdc.nvme_host) = (true, Some(host)));
+        self.store_keys(id, create.keys.clone())
+    }
+
+    pub(super) fn set_host_keys(&mut self, set: &proto::SetHostKeys) -> Effect {
+        let host = self.sdc_by_name(&set.name).filter(|sdc| sdc.nvme_host.is_some());
+        let id = host.ok_or_else(|| validate::not_found("host", &set.name))?.id;
+        self.store_keys(id, set.keys.clone())
+    }
+
+    pub(in crate::state::apply) fn check_namespace_limit(&self, sdc: SdcId) -> Result<(), CommandRejection> {
+        match self.sdc(sdc).zip(self.host(sdc)) {
+            Some((sdc, host)) if host.namespaces.len() >= MAX_NAMESPACES as usize => {
+                Err(validate::limit(format!("host {}", sdc.name), MAX_NAMESPACES as usize, "volumes of one NVMe host"))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Keeps one namespace for each mapping of a host.
+    pub(super) fn assign_namespaces(&mut self) {
+        let changed = self.mappings.changes().filter(|(_, before, now)| before.is_some() != now.is_some());
+        let mut changed: Vec<_> = changed.map(|((volume, sdc), _, now)| (now.is_some(), sdc, volume)).collect();
+        // Removals come first, because they free NSIDs.
+        changed.sort_unstable();
+        for (is_mapped, sdc, volume) in changed {
+            self.update_host(sdc, |host| {
+                if !is_mapped {
+                    host.namespaces.retain(|_, other| *other != volume.get());
+                } else if !host.namespaces.values().any(|other| *other == volume.get()) {
+                    add_namespace(host, volume);
+                }
+            });
+        }
+    }
+
+    /// Takes the NSIDs of a host's mapped volumes from a server's catalog. The host may have queued IO under them,
+    /// which must not reach another volume. After the recovery, the NSIDs that gateways have announced take precedence.
+    pub(in crate::state) fn adopt_namespaces(&mut self, sdc: &pb::Sdc, recovering: bool) {
+        let id = SdcId(sdc.id);
+        let listed = sdc.namespaces.iter().filter(|it| (1..=MAX_NSID).contains(&it.id));
+        let listed = listed.filter(|it| self.mapping(VolumeId(it.volume_id), id).is_some());
+        let listed: BTreeMap<_, _> = listed.map(|it| (it.id, it.volume_id)).collect();
+        self.update_host(id, |host| {
+            let known = std::mem::take(&mut host.namespaces);
+            let sources = if recovering { [listed, known] } else { [known, listed] };
+            host.last_namespace = host.last_namespace.max(sdc.nvme.map_or(0, |it| it.last_namespace.min(MAX_NSID)));
+            let mut placed = BTreeSet::new();
+            for (nsid, volume) in sources.into_iter().flatten().filter(|(_, volume)| placed.insert(*volume)) {
+                if *host.namespaces.entry(nsid).or_insert(volume) != volume {
+                    add_namespace(host, VolumeId(volume));
+                }
+            }
+        });
+    }
+
+    pub(in crate::state) fn update_host(&mut self, id: SdcId, change: impl FnOnce(&mut NvmeHost)) {
+        if self.host(id).is_some() {
+            self.sdcs.update(id, |sdc| sdc.nvme_host.as_mut().map_or((), change));
+        }
+    }
+
+    fn store_keys(&mut self, id: SdcId, keys: Option<proto::HostKeys>) -> Effect {
+        self.update_host(id, |host| host.requires_authentication = keys.is_some());
+        let host_id = u64::from(id.get());
+        match keys {
+            Some(_) => self.host_secrets.put(HostSecrets { host_id, keys }),
+            None => drop(self.host_secrets.remove(host_id)),
+        }
+        done(host_id)
+    }
+}
+
+fn add_namespace(host: &mut NvmeHost, volume: VolumeId) {
+    let mut candidates = (host.last_namespace + 1..=MAX_NSID).chain(1..=host.last_namespace);
+    if let Some(id) = candidates.find(|id| !host.namespaces.contains_key(id)) {
+        host.namespaces.insert(id, volume.get());
+        host.last_namespace = id;
+    }
+}

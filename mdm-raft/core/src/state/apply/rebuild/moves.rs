@@ -1,0 +1,303 @@
+//! Replica moves. A command lists the moves of one pool and their kind. Each move is a compare-and-set on the placement
+//! group (PG) epoch that the planner saw, and raises that epoch if accepted.
+//!
+//! **Lost**: replaces a replica whose device is out of service. That replica is out of sync and would still be if it
+//! returned, so dropping it costs no redundancy. `in_sync` and the primary are unchanged, and the primary resyncs and
+//! proposes the new replica like any other (safety rule S3). An in-sync replica never moves this way, alive or not. If
+//! no replica is alive, the lost ones hold the only copies of the writes, and they stay assigned until one of them
+//! returns and serves. The others then leave the in-sync set and may be replaced.
+//!
+//! **Drain** and **balance**: moves a replica off a live device. The source stays in sync until the target is
+//! (`state::rebuild::moves`). Only fully redundant PGs move this way: missing replicas are rebuilt
+//! first.
+//!
+//! **No room**: the primary reports that a live target device has no space for the resync. A move to that device is
+//! cancelled. A missing replica gets another target if one exists, and otherwise stays assigned and incomplete. The
+//! device receives no replicas for a backoff period (`OutOfSpaceBackoff`), which prevents an endless cycle of moves.
+
+use pflex_proto::ids::{DeviceId, Epoch, PgId, PgIndex, PoolId};
+
+use crate::{
+    command::{Answer, ErrorCode, proto},
+    placement::FaultDomain,
+    state::{
+        State,
+        apply::{
+            CommandRejection, Context, Effect,
+            audit::{AuditEvent, object_names::counted_replicas},
+            pg::config_message,
+            validate,
+        },
+        limits::MAX_MOVES,
+        model::{Device, JobKind, Moment, OutOfSpaceBackoff, Pg},
+        rebuild::moves::ReplicaAssignment,
+    },
+};
+
+impl State {
+    /// Applies the replica moves of a command in order. Each is accepted or rejected individually.
+    pub(in crate::state::apply) fn move_replicas(&mut self, context: Context, command: &proto::MoveCopies) -> Effect {
+        let pool = PoolId(command.pool_id);
+        let object = self.pools.get(pool).map(|pool| format!("pool {}", pool.name));
+        let object = object.ok_or_else(|| {
+            CommandRejection::new(ErrorCode::NotFound, format!("pool #{pool}"), "no pool has this id")
+        })?;
+        let kind = command.kind();
+        if kind == proto::MoveKind::Unspecified {
+            return Err(validate::invalid(object, "the kind of replica move is missing"));
+        }
+        if command.moves.len() > MAX_MOVES {
+            return Err(validate::limit(object, MAX_MOVES, "replica moves in one command"));
+        }
+        if self.is_recovering() {
+            // After a restore from backup, replica locations are known only when the recovery ends (safety rule S19).
+            return Err(CommandRejection::new(
+                ErrorCode::Precondition,
+                object,
+                "the cluster is recovering from a backup",
+            ));
+        }
+        if kind == proto::MoveKind::Balance {
+            let wanted = self.open_job(pool, JobKind::Rebalance).is_some();
+            if !wanted && self.pools.get(pool).is_some_and(|pool| pool.rebalance_cancelled) {
+                // These replica moves were planned before an operator cancelled the rebalance.
+                return Err(CommandRejection::new(
+                    ErrorCode::Precondition,
+                    object,
+                    "an operator cancelled its rebalance",
+                ));
+            }
+            self.record_planned_moves(context, pool, command.left);
+        }
+        let results = command.moves.iter().map(|step| {
+            let id = PgId { pool, index: PgIndex(step.index) };
+            let verdict = self.assignment_after_move(id, kind, step);
+            if verdict.is_ok() && kind == proto::MoveKind::NoRoom {
+                self.start_out_of_space_backoff(context, DeviceId(step.from_device_id));
+            }
+            if let Ok(assignment) = &verdict
+                && let Some(config) = self.pgs.get(id).map(|pg| pg.config.clone())
+            {
+                self.open_epoch_with_assignment(id, assignment.clone(), config.in_sync, config.primary);
+            }
+            proto::ProposalResult {
+                accepted: verdict.is_ok(),
+                why: verdict.err().unwrap_or_default(),
+                current: self.pgs.get(id).map(config_message),
+            }
+        });
+        Ok(Answer::Reconfigured(proto::Reconfigured { results: results.collect() }))
+    }
+
+    pub(in crate::state::apply) fn move_replicas_event(&self, moves: &proto::MoveCopies) -> AuditEvent {
+        let pool = self.pool(PoolId(moves.pool_id)).map_or_else(|| "?".to_owned(), |pool| pool.name.clone());
+        let what = match moves.kind() {
+            proto::MoveKind::Lost | proto::MoveKind::Unspecified => self.describe_reassigned_replicas(),
+            proto::MoveKind::Drain => self.describe_started_moves("a drain"),
+            proto::MoveKind::Balance => self.describe_started_moves("a rebalance"),
+            proto::MoveKind::NoRoom => self.describe_out_of_space(moves),
+        };
+        AuditEvent::new("pg.move", format!("pool {pool}"), what)
+    }
+
+    /// Starts or cancels a rebalance at an operator's request. The leader plans and executes the moves.
+    pub(in crate::state::apply) fn rebalance(&mut self, context: Context, rebalance: &proto::Rebalance) -> Effect {
+        let pool = self.named_pool(&rebalance.pool)?.id;
+        let object = format!("pool {}", rebalance.pool);
+        let open = self.open_job(pool, JobKind::Rebalance).map(|job| (pool, job.id));
+        match (rebalance.cancel, open) {
+            (true, None) => {
+                return Err(CommandRejection::new(ErrorCode::Precondition, object, "it is not being rebalanced"));
+            }
+            (true, Some(job)) => {
+                self.jobs.update(job, |job| job.planned = 0);
+                self.pools.update(pool, |pool| pool.rebalance_cancelled = true);
+                let here: Vec<DeviceId> = self.moving_in(pool).map(|(device, _)| device).collect();
+                self.cancel_moves_from(|state, leaving| here.contains(&leaving) && !state.is_draining(leaving));
+                self.clear_refill(pool, |_| true);
+            }
+            (false, _) if self.is_recovering() => {
+                return Err(CommandRejection::new(
+                    ErrorCode::Precondition,
+                    object,
+                    "the cluster is recovering from a backup; try again after `pflex cluster end-recovery`",
+                ));
+            }
+            // A rebalance is already running, or is being cancelled and now resumes.
+            (false, Some(job)) => {
+                self.resume_auto_rebalance(pool);
+                let planned = rebalance.planned;
+                self.jobs.update(job, |job| job.planned = job.planned.max(planned));
+            }
+            // No replica needs to move. The PGs of a pool without data are placed again whenever a device is added.
+            (false, None) if rebalance.planned == 0 || !self.pools.get(pool).is_some_and(|pool| pool.used) => {
+                self.resume_auto_rebalance(pool);
+            }
+            (false, None) => {
+                let (moment, left) = (moment(context), rebalance.planned);
+                self.begin_rebalance(pool, left, moment, "requested by an operator");
+            }
+        }
+        crate::state::apply::done(pool.get())
+    }
+
+    pub(in crate::state::apply) fn rebalance_event(rebalance: &proto::Rebalance) -> AuditEvent {
+        let what = match rebalance.cancel {
+            false => format!("rebalance requested: {} to move", counted_replicas(rebalance.planned)),
+            true => "rebalance cancelled: replicas that have not moved stay".to_owned(),
+        };
+        AuditEvent::new("pool.rebalance", format!("pool {}", rebalance.pool), what)
+    }
+
+    /// Records how many replica moves the planner has yet to start. The first such report opens the rebalance job.
+    fn record_planned_moves(&mut self, context: Context, pool: PoolId, left: u32) {
+        match self.open_job(pool, JobKind::Rebalance).map(|job| (pool, job.id)) {
+            Some(job) if self.jobs.get(job).is_some_and(|job| job.planned != left) => {
+                self.jobs.update(job, |job| job.planned = left);
+            }
+            Some(_) => {}
+            None => {
+                self.begin_rebalance(pool, left, moment(context), "some devices hold more than their share of the pool")
+            }
+        }
+    }
+
+    /// Returns the replica assignment of a PG after a move, or the reason why the move is rejected.
+    fn assignment_after_move(
+        &self,
+        id: PgId,
+        kind: proto::MoveKind,
+        step: &proto::CopyMove,
+    ) -> Result<ReplicaAssignment, String> {
+        let pg = self.pgs.get(id).ok_or_else(|| "there is no such placement group".to_owned())?;
+        let (from, to) = (DeviceId(step.from_device_id), DeviceId(step.to_device_id));
+        if pg.config.epoch != Epoch(step.expected_epoch) {
+            return Err(format!("the PG has changed: the epoch is {}, not {}", pg.config.epoch, step.expected_epoch));
+        }
+        if pg.config.primary.is_none() {
+            return Err("it has no primary to resync a new replica".to_owned());
+        }
+        let position = pg.replicas.iter().position(|device| *device == from);
+        let position = position.ok_or_else(|| format!("device {from} has no replica of it"))?;
+        if let Some(sds) = self.sds_of(from).filter(|sds| self.is_in_maintenance(*sds)) {
+            return Err(format!("{} is in maintenance, so its replicas do not move", self.server_phrase(sds)));
+        }
+        match kind {
+            proto::MoveKind::Lost => self.check_source_down(pg, from)?,
+            proto::MoveKind::NoRoom => {
+                self.check_needs_resync(pg, from)?;
+                match (pg.move_target() == Some(from), to == DeviceId(0)) {
+                    (true, true) => return Ok(pg.assignment_after_cancel()),
+                    (false, true) => return Ok(pg.assignment()),
+                    (true, false) => return Err(format!("its replica on device {from} is already part of a move")),
+                    (false, false) => {}
+                }
+            }
+            proto::MoveKind::Drain | proto::MoveKind::Balance | proto::MoveKind::Unspecified => {
+                self.check_can_move(pg, kind, from)?;
+            }
+        }
+        let target = self.devices.get(to).ok_or_else(|| format!("there is no device {to}"))?;
+        if !target.alive || target.pool != Some(id.pool) {
+            return Err(format!("device {to} is down or in another pool"));
+        }
+        if self.is_in_maintenance(target.sds) {
+            return Err(format!("device {to} is on a server in maintenance"));
+        }
+        if target.draining.is_some() {
+            return Err(format!("device {to} is draining"));
+        }
+        if to == from {
+            return Err(format!("device {to} already holds that replica"));
+        }
+        let others = || pg.replicas.iter().copied().filter(|device| *device != from);
+        let domain = self.fault_domain_of(target);
+        // Replicas on devices that are down also occupy their fault domain, because the devices may return (invariant
+        // I5).
+        if let Some(other) =
+            others().find(|other| self.devices.get(*other).map(|d| self.fault_domain_of(d)) == Some(domain))
+        {
+            return Err(format!("device {to} shares a fault domain with device {other}, which has a replica (I5)"));
+        }
+        let mut assignment = pg.assignment();
+        match kind {
+            proto::MoveKind::Lost | proto::MoveKind::NoRoom => assignment.replicas[position] = to,
+            proto::MoveKind::Drain | proto::MoveKind::Balance | proto::MoveKind::Unspecified => {
+                assignment.replicas.push(to);
+                assignment.leaving = Some(from);
+            }
+        }
+        Ok(assignment)
+    }
+
+    fn check_source_down(&self, pg: &Pg, from: DeviceId) -> Result<(), String> {
+        if pg.config.member(from).is_some() {
+            return Err(format!("its replica on device {from} is in sync"));
+        }
+        if pg.is_complete_on(from) {
+            return Err(format!(
+                "its replica on device {from} has all acknowledged writes until epoch {} is activated",
+                pg.config.epoch
+            ));
+        }
+        if pg.leaving == Some(from) || pg.move_target() == Some(from) {
+            return Err(format!("its replica on device {from} is already part of a move"));
+        }
+        // A returning device does not raise the epoch of a PG where it is out of sync, so the planner of this move may
+        // not know that the device is back.
+        if self.devices.get(from).is_some_and(|device| device.alive) {
+            return Err(format!("device {from} is in service"));
+        }
+        Ok(())
+    }
+
+    /// Checks that the replica on `from` is on a live device and still needs a resync.
+    fn check_needs_resync(&self, pg: &Pg, from: DeviceId) -> Result<(), String> {
+        if pg.config.member(from).is_some() || pg.is_complete_on(from) {
+            return Err(format!("its replica on device {from} has all acknowledged writes"));
+        }
+        if pg.leaving == Some(from) {
+            return Err(format!("its replica on device {from} is already part of a move"));
+        }
+        if !self.devices.get(from).is_some_and(|device| device.alive) {
+            return Err(format!("device {from} is down"));
+        }
+        Ok(())
+    }
+
+    /// Starts the backoff during which a device that ran out of space receives no replicas. Repeated reports during the
+    /// backoff count once.
+    fn start_out_of_space_backoff(&mut self, context: Context, id: DeviceId) {
+        if self.devices.get(id).is_some_and(|device| device.out_of_space_until(context.log_time).is_none()) {
+            self.devices.update(id, |device| {
+                device.out_of_space = Some(OutOfSpaceBackoff::after(device.out_of_space, context.log_time))
+            });
+        }
+    }
+
+    /// Checks that a live replica may start moving to another device.
+    fn check_can_move(&self, pg: &Pg, kind: proto::MoveKind, from: DeviceId) -> Result<(), String> {
+        if pg.leaving.is_some() {
+            return Err("another of its replicas is moving".to_owned());
+        }
+        if !pg.config.member(from).is_some_and(|member| self.is_alive(member)) {
+            return Err(format!("its replica on device {from} is out of sync or down"));
+        }
+        if !pg.is_fully_redundant() {
+            return Err("it lacks a replica, which is rebuilt first".to_owned());
+        }
+        match (kind, self.is_draining(from)) {
+            (proto::MoveKind::Drain, false) => Err(format!("device {from} is not draining")),
+            (proto::MoveKind::Balance, true) => Err(format!("device {from} is draining")),
+            _ => Ok(()),
+        }
+    }
+
+    pub(in crate::state) fn fault_domain_of(&self, device: &Device) -> FaultDomain {
+        self.sds.get(device.sds).map_or(FaultDomain::Sds(device.sds), crate::state::model::Sds::fault_domain)
+    }
+}
+
+const fn moment(context: Context) -> Moment {
+    Moment { revision: context.revision, at: context.log_time, wall_ms: context.wall_time_ms }
+}

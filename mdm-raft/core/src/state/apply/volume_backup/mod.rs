@@ -1,0 +1,108 @@
+//! The commands of volume backups, and how their rows follow changes to other objects.
+
+mod audit_events;
+mod job_progress;
+mod location;
+mod schedule;
+mod start_job;
+mod target;
+
+use super::{CommandRejection, Context, Effect, internal_volumes::InternalUse};
+use crate::{
+    command::{
+        ErrorCode,
+        proto::{self, backup_command::Action},
+    },
+    state::{
+        State,
+        model::{BackupJob, BackupJobResult, TargetId, Volume, VolumeBackups},
+    },
+};
+
+impl State {
+    pub(super) fn apply_backup(&mut self, context: Context, command: &proto::BackupCommand) -> Effect {
+        match &command.action {
+            Some(Action::SetTarget(set)) => self.set_backup_target(context, set),
+            Some(Action::RemoveTarget(remove)) => self.remove_backup_target(remove),
+            Some(Action::SetSchedule(set)) => self.set_backup_schedule(context, set),
+            Some(Action::RemoveSchedule(remove)) => self.remove_backup_schedule(remove),
+            Some(Action::StartBackup(start)) => self.start_backup(context, start),
+            Some(Action::StartRestore(start)) => self.start_backup_restore(context, start),
+            Some(Action::StartVerifyOrDelete(start)) => self.start_verify_or_delete(context, start),
+            Some(Action::CancelJob(cancel)) => self.cancel_backup_job(context, cancel),
+            Some(Action::RunSchedule(run)) => self.run_backup_schedule(context, run),
+            Some(Action::RunMetadata(run)) => self.run_metadata_backup(context, run),
+            Some(Action::AssignJob(assign)) => self.assign_backup_job(assign),
+            Some(Action::FinishJob(finish)) => self.finish_backup_job(context, finish),
+            None => Err(CommandRejection::new(ErrorCode::Invalid, "backup command", "it has no action")),
+        }
+    }
+
+    /// Removes what refers to the clients, snapshot schedules and volumes that the current command has removed.
+    pub(super) fn follow_backups(&mut self) {
+        if self.backups.targets.is_empty() {
+            return;
+        }
+        if self.sdcs.changes().any(|(.., now)| now.is_none()) {
+            for id in self.backups.targets.keys().collect::<Vec<_>>() {
+                self.backups.targets.update(id, |target| target.workers.retain(|sdc| self.sdcs.contains(*sdc)));
+                self.requeue_jobs_of_former_workers(id);
+            }
+        }
+        let deleted = self.policies.changes().filter(|(.., now)| now.is_none()).map(|(policy, ..)| policy);
+        for policy in deleted {
+            self.backups.targets.keys().for_each(|target| drop(self.backups.schedules.remove((policy, target))));
+        }
+        let deleted = self.volumes.changes().filter(|(.., now)| now.is_none()).map(|(volume, ..)| volume);
+        for volume in deleted {
+            self.backups.targets.keys().for_each(|target| drop(self.backups.volumes.remove((volume, target))));
+        }
+    }
+
+    /// Returns what the internal volume of a backup or restore is needed for.
+    pub(super) fn backup_volume_use(&self, volume: &Volume, suffix: &str) -> InternalUse {
+        if let Some(job) = BackupJob::id_in(suffix).and_then(|id| self.backup_job(id)) {
+            return job.worker.map_or(InternalUse::Kept, InternalUse::Assigned);
+        }
+        let builds_on_it = |job: &&BackupJob| {
+            job.worker.is_some() && job.volumes.iter().flat_map(|it| &it.base).any(|base| base.snapshot == volume.id)
+        };
+        if let Some(worker) = self.all_backup_jobs().find(builds_on_it).and_then(|job| job.worker) {
+            return InternalUse::Assigned(worker);
+        }
+        let mut newest = volume.snapshot_of.into_iter().flat_map(|origin| self.backups_of_volume(origin));
+        let is_base = newest.any(|row| row.newest.as_ref().is_some_and(|newest| newest.base.snapshot == volume.id));
+        if is_base { InternalUse::Kept } else { InternalUse::Unused }
+    }
+
+    /// Fails the jobs of a restored state and forgets its bases. Since the metadata backup, those jobs may have
+    /// finished, and the bases may have been deleted.
+    pub(in crate::state) fn reset_backups_after_restore(&mut self, wall_ms: u64) {
+        let (revision, log_time) = (self.revision(), self.log_time());
+        let context = Context { revision, previous: revision, log_time, wall_time_ms: wall_ms };
+        for job in self.all_backup_jobs().cloned().collect::<Vec<_>>() {
+            let why = "the cluster's metadata was restored from a backup in which this job was unfinished";
+            self.move_to_history(context, &job, BackupJobResult::Failed(why.to_owned()));
+        }
+        self.backups
+            .volumes
+            .keys()
+            .collect::<Vec<_>>()
+            .into_iter()
+            .for_each(|key| drop(self.backups.volumes.remove(key)));
+    }
+
+    /// Forgets the newest backups in a target for which `matches` holds, so that the next ones are full backups.
+    fn forget_newest_backups(&mut self, target: TargetId, matches: impl Fn(&VolumeBackups, &str) -> bool) {
+        let is_affected = |row: &&VolumeBackups| {
+            row.target == target && row.newest.as_ref().is_some_and(|newest| matches(row, &newest.base.backup))
+        };
+        for row in self.all_volume_backups().filter(is_affected).cloned().collect::<Vec<_>>() {
+            if row.failure.is_empty() {
+                self.backups.volumes.remove((row.volume, target));
+            } else {
+                self.backups.volumes.put(VolumeBackups { newest: None, ..row });
+            }
+        }
+    }
+}

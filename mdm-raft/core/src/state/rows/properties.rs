@@ -1,0 +1,49 @@
+//! Rows of labels and access limits. They share the table `config`, because an older build refuses a database with a
+//! table that it does not know, even an empty one.
+//!
+//! The key is a zero byte, the kind and the id. All other keys of that table are text.
+
+use pflex_proto::pb::EntityKind;
+
+use super::{
+    Row, RowError, decode_value, encode_value, invalid_field,
+    key_encoding::{KeyReader, KeyWriter},
+    proto,
+};
+use crate::state::{
+    model::{Entity, Properties},
+    table::Table,
+};
+
+const PREFIX: u8 = 0;
+
+/// Whether this key of the table `config` belongs to a [`Properties`] row.
+pub fn is_key(key: &[u8]) -> bool {
+    key.first() == Some(&PREFIX)
+}
+
+impl Row for Properties {
+    const TABLE: Table = Table::Config;
+    type Key = Entity;
+
+    fn key(&self) -> Entity {
+        self.of
+    }
+
+    fn encode_key(entity: Entity) -> Vec<u8> {
+        KeyWriter::default().u8(PREFIX).u8(entity.kind as u8).u64(entity.id).done()
+    }
+
+    fn encode(&self) -> Vec<u8> {
+        encode_value(&proto::Properties { labels: self.labels.clone(), read_only: self.read_only })
+    }
+
+    fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
+        let proto::Properties { labels, read_only } = decode_value(value)?;
+        let mut reader = KeyReader::new(key);
+        let (_prefix, kind, id) = (reader.u8()?, reader.u8()?, reader.u64()?);
+        reader.end()?;
+        let kind = EntityKind::try_from(i32::from(kind)).map_err(|_| invalid_field("kind", kind))?;
+        Ok(Self { of: Entity { kind, id }, labels, read_only })
+    }
+}

@@ -1,0 +1,56 @@
+//! The row formats of peers, replications and the secrets of NVMe hosts. They share existing tables, for the reason
+//! given in `snapshot`.
+
+use super::{Row, RowError, decode_value, encode_value, key_encoding::KeyWriter};
+use crate::state::{
+    model::{HostSecrets, Peer, PeerKeys, Replication},
+    table::Table,
+};
+
+/// The first bytes of the keys.
+pub(in crate::state) const PEER: u8 = 16;
+pub(in crate::state) const REPLICATION: u8 = 17;
+const HOST: u8 = 18;
+
+/// Returns whether a key of the table `join_tokens` is that of a peer's keys. A join token's key has 8 bytes.
+pub(in crate::state) fn is_peer_keys(key: &[u8]) -> bool {
+    matches!(key, [PEER, id @ ..] if id.len() == 8)
+}
+
+/// Like [`is_peer_keys`], for the secrets of an NVMe host.
+pub(in crate::state) fn is_host_secrets(key: &[u8]) -> bool {
+    matches!(key, [HOST, id @ ..] if id.len() == 8)
+}
+
+macro_rules! rows {
+    ($($row:ident by $id:ident in $table:ident as $kind:ident;)*) => {$(
+        impl Row for $row {
+            const TABLE: Table = Table::$table;
+            type Key = u64;
+
+            fn key(&self) -> u64 {
+                self.$id
+            }
+
+            fn encode_key(key: u64) -> Vec<u8> {
+                KeyWriter::default().u8($kind).u64(key).done()
+            }
+
+            fn encode(&self) -> Vec<u8> {
+                encode_value(self)
+            }
+
+            fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
+                let row: Self = decode_value(value)?;
+                if Self::encode_key(row.$id) == key { Ok(row) } else { Err(RowError::Key { key: key.to_vec() }) }
+            }
+        }
+    )*};
+}
+
+rows! {
+    Peer by id in Snapshots as PEER;
+    PeerKeys by peer_id in JoinTokens as PEER;
+    Replication by id in Snapshots as REPLICATION;
+    HostSecrets by host_id in JoinTokens as HOST;
+}

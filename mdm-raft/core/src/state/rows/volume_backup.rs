@@ -1,0 +1,381 @@
+//! The rows of volume backups (`proto/backup_rows.proto`). They share existing tables, because older releases cannot
+//! open a store with a new one. Secrets are in `join_tokens`, which metadata backups omit.
+
+use pflex_proto::{
+    ids::{LogTime, Revision, SdcId, VolumeId},
+    pb,
+};
+
+use super::{
+    Row, RowError, decode_value, encode_value, invalid_field,
+    key_encoding::{KeyReader, KeyWriter},
+    optional, proto,
+};
+use crate::state::{
+    model::{
+        BackupBase, BackupJob, BackupJobKind, BackupJobResult, BackupJobVolume, BackupRuns, BackupSchedule,
+        BackupTarget, BarrierId, FinishedBackupJob, JobId, NewestBackup, PolicyId, TargetId, TargetSecrets, TokenMode,
+        VolumeBackups,
+    },
+    table::Table,
+    volume_backup::BackupTables,
+};
+
+/// The first byte of a key gives the kind of row. Kinds 6 to 15 of the table `snapshots` are reserved for backups.
+const TARGET: u8 = 6;
+const SCHEDULE: u8 = 7;
+const VOLUME: u8 = 8;
+const JOB: u8 = 9;
+const FINISHED_JOB: u8 = 10;
+
+/// Returns whether a key belongs to a row of this module.
+pub(in crate::state) fn is_key(table: Table, key: &[u8]) -> bool {
+    match key {
+        [TARGET..=FINISHED_JOB, ..] if table == Table::Snapshots => true,
+        // The key of a join token has eight bytes.
+        [TARGET, id @ ..] => table == Table::JoinTokens && id.len() == 8,
+        _ => false,
+    }
+}
+
+impl BackupTables {
+    /// Inserts a stored row for which [`is_key`] holds.
+    pub(in crate::state) fn load(&mut self, table: Table, key: &[u8], value: &[u8]) -> Result<(), RowError> {
+        match key.first() {
+            Some(&TARGET) if table == Table::JoinTokens => self.secrets.load(key, value),
+            Some(&TARGET) => self.targets.load(key, value),
+            Some(&SCHEDULE) => self.schedules.load(key, value),
+            Some(&VOLUME) => self.volumes.load(key, value),
+            Some(&JOB) => self.jobs.load(key, value),
+            Some(&FINISHED_JOB) => self.history.load(key, value),
+            Some(_) | None => Err(RowError::Key { key: key.to_vec() }),
+        }
+    }
+}
+
+impl Row for BackupTarget {
+    const TABLE: Table = Table::Snapshots;
+    type Key = TargetId;
+
+    fn key(&self) -> TargetId {
+        self.id
+    }
+
+    fn encode_key(key: TargetId) -> Vec<u8> {
+        encode_ids(TARGET, [key.0])
+    }
+
+    fn encode(&self) -> Vec<u8> {
+        encode_value(&proto::BackupTarget {
+            name: self.name.clone(),
+            location: Some(self.location.clone()),
+            workers: self.workers.iter().map(|sdc| sdc.get()).collect(),
+            bandwidth_limit: self.bandwidth_limit,
+            has_credentials: self.has_credentials,
+            encrypted: self.encrypted,
+            metadata_every_minutes: self.metadata_every_minutes,
+            metadata_keep: self.metadata_keep,
+            metadata: Some(runs_row(&self.metadata)),
+            damaged: self
+                .damaged
+                .iter()
+                .map(|(backup, why)| proto::DamagedBackup { backup: backup.clone(), why: why.clone() })
+                .collect(),
+        })
+    }
+
+    fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
+        let ([id], row): (_, proto::BackupTarget) = (decode_ids(key)?, decode_value(value)?);
+        Ok(Self {
+            id: TargetId(id),
+            name: row.name,
+            location: row.location.unwrap_or_default(),
+            workers: row.workers.into_iter().map(SdcId).collect(),
+            bandwidth_limit: row.bandwidth_limit,
+            has_credentials: row.has_credentials,
+            encrypted: row.encrypted,
+            metadata_every_minutes: row.metadata_every_minutes,
+            metadata_keep: row.metadata_keep,
+            metadata: runs_of(row.metadata.unwrap_or_default()),
+            damaged: row.damaged.into_iter().map(|it| (it.backup, it.why)).collect(),
+        })
+    }
+}
+
+impl Row for TargetSecrets {
+    const TABLE: Table = Table::JoinTokens;
+    type Key = TargetId;
+
+    fn key(&self) -> TargetId {
+        self.target
+    }
+
+    fn encode_key(key: TargetId) -> Vec<u8> {
+        encode_ids(TARGET, [key.0])
+    }
+
+    fn encode(&self) -> Vec<u8> {
+        encode_value(&self.secrets)
+    }
+
+    fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
+        let [target] = decode_ids(key)?;
+        Ok(Self { target: TargetId(target), secrets: decode_value(value)? })
+    }
+}
+
+impl Row for BackupSchedule {
+    const TABLE: Table = Table::Snapshots;
+    type Key = (PolicyId, TargetId);
+
+    fn key(&self) -> Self::Key {
+        (self.policy, self.target)
+    }
+
+    fn encode_key((policy, target): Self::Key) -> Vec<u8> {
+        encode_ids(SCHEDULE, [policy.0, target.0])
+    }
+
+    fn encode(&self) -> Vec<u8> {
+        encode_value(&proto::BackupSchedule {
+            label: self.label.clone(),
+            every_minutes: self.every_minutes,
+            keep: Some(self.keep),
+            last_run: self.last_run,
+            runs: Some(runs_row(&self.runs)),
+        })
+    }
+
+    fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
+        let ([policy, target], row): (_, proto::BackupSchedule) = (decode_ids(key)?, decode_value(value)?);
+        Ok(Self {
+            policy: PolicyId(policy),
+            target: TargetId(target),
+            label: row.label,
+            every_minutes: row.every_minutes,
+            keep: row.keep.ok_or_else(|| invalid_field("retention", "none"))?,
+            last_run: row.last_run,
+            runs: runs_of(row.runs.unwrap_or_default()),
+        })
+    }
+}
+
+impl Row for VolumeBackups {
+    const TABLE: Table = Table::Snapshots;
+    type Key = (VolumeId, TargetId);
+
+    fn key(&self) -> Self::Key {
+        (self.volume, self.target)
+    }
+
+    fn encode_key((volume, target): Self::Key) -> Vec<u8> {
+        encode_ids(VOLUME, [volume.get(), target.0])
+    }
+
+    fn encode(&self) -> Vec<u8> {
+        let (backup, name, schedule, snapshot) = base_fields(self.newest.as_ref().map(|newest| &newest.base));
+        let taken_wall_ms = self.newest.as_ref().map_or(0, |newest| newest.taken_wall_ms);
+        let failure = self.failure.clone();
+        encode_value(&proto::VolumeBackups { backup, name, schedule, taken_wall_ms, snapshot, failure })
+    }
+
+    fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
+        let [volume, target] = decode_ids(key)?;
+        let proto::VolumeBackups { backup, name, schedule, taken_wall_ms, snapshot, failure } = decode_value(value)?;
+        let newest = base_of(backup, name, schedule, snapshot).map(|base| NewestBackup { base, taken_wall_ms });
+        Ok(Self { volume: VolumeId(volume), target: TargetId(target), newest, failure })
+    }
+}
+
+impl Row for BackupJob {
+    const TABLE: Table = Table::Snapshots;
+    type Key = JobId;
+
+    fn key(&self) -> JobId {
+        self.id
+    }
+
+    fn encode_key(key: JobId) -> Vec<u8> {
+        encode_ids(JOB, [key.0])
+    }
+
+    fn encode(&self) -> Vec<u8> {
+        let volume = |volume: &BackupJobVolume| {
+            let (base_backup, base_name, base_schedule, base_snapshot) = base_fields(volume.base.as_ref());
+            proto::BackupJobVolume {
+                name: volume.name.clone(),
+                origin: volume.origin.get(),
+                internal: volume.internal.map_or(0, VolumeId::get),
+                per_io_tokens: volume.token_mode == TokenMode::PerIo,
+                base_backup,
+                base_name,
+                base_schedule,
+                base_snapshot,
+            }
+        };
+        encode_value(&proto::BackupJob {
+            kind: pb::BackupJobKind::from(self.kind).into(),
+            target: self.target.0,
+            backup: self.backup.clone(),
+            schedule: self.schedule.clone(),
+            policy: self.policy.map_or(0, |policy| policy.0),
+            run: self.run,
+            full: self.full,
+            barrier: self.barrier.map_or(0, |barrier| barrier.0),
+            worker: self.worker.map_or(0, SdcId::get),
+            created_wall_ms: self.created_wall_ms,
+            taken_wall_ms: self.taken_wall_ms,
+            volumes: self.volumes.iter().map(volume).collect(),
+        })
+    }
+
+    fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
+        let ([id], row): (_, proto::BackupJob) = (decode_ids(key)?, decode_value(value)?);
+        let volume = |row: proto::BackupJobVolume| BackupJobVolume {
+            name: row.name,
+            origin: VolumeId(row.origin),
+            internal: (row.internal != 0).then_some(VolumeId(row.internal)),
+            token_mode: if row.per_io_tokens { TokenMode::PerIo } else { TokenMode::Lease },
+            base: base_of(row.base_backup, row.base_name, row.base_schedule, row.base_snapshot),
+        };
+        Ok(Self {
+            id: JobId(id),
+            kind: kind_of(row.kind)?,
+            target: TargetId(row.target),
+            backup: row.backup,
+            schedule: row.schedule,
+            policy: (row.policy != 0).then_some(PolicyId(row.policy)),
+            run: row.run,
+            full: row.full,
+            barrier: (row.barrier != 0).then_some(BarrierId(row.barrier)),
+            worker: optional(row.worker),
+            created_wall_ms: row.created_wall_ms,
+            taken_wall_ms: row.taken_wall_ms,
+            volumes: row.volumes.into_iter().map(volume).collect(),
+        })
+    }
+}
+
+impl Row for FinishedBackupJob {
+    const TABLE: Table = Table::Snapshots;
+    type Key = JobId;
+
+    fn key(&self) -> JobId {
+        self.id
+    }
+
+    fn encode_key(key: JobId) -> Vec<u8> {
+        encode_ids(FINISHED_JOB, [key.0])
+    }
+
+    fn encode(&self) -> Vec<u8> {
+        let (state, failure) = self.result.to_message();
+        encode_value(&proto::FinishedBackupJob {
+            kind: pb::BackupJobKind::from(self.kind).into(),
+            state: state.into(),
+            target: self.target.clone(),
+            backup: self.backup.clone(),
+            schedule: self.schedule.clone(),
+            volumes: self.volumes.clone(),
+            worker: self.worker.clone(),
+            created_wall_ms: self.created_wall_ms,
+            finished_wall_ms: self.finished_wall_ms,
+            revision: self.revision.get(),
+            failure,
+            done_bytes: self.done_bytes,
+            stored_bytes: self.stored_bytes,
+        })
+    }
+
+    fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
+        let ([id], row): (_, proto::FinishedBackupJob) = (decode_ids(key)?, decode_value(value)?);
+        Ok(Self {
+            id: JobId(id),
+            kind: kind_of(row.kind)?,
+            result: match pb::BackupJobState::try_from(row.state) {
+                Ok(pb::BackupJobState::Succeeded) => BackupJobResult::Succeeded,
+                Ok(pb::BackupJobState::Failed) => BackupJobResult::Failed(row.failure),
+                Ok(pb::BackupJobState::Cancelled) => BackupJobResult::Cancelled,
+                Ok(_) | Err(_) => return Err(invalid_field("state of a finished backup job", row.state)),
+            },
+            target: row.target,
+            backup: row.backup,
+            schedule: row.schedule,
+            volumes: row.volumes,
+            worker: row.worker,
+            created_wall_ms: row.created_wall_ms,
+            finished_wall_ms: row.finished_wall_ms,
+            revision: Revision(row.revision),
+            done_bytes: row.done_bytes,
+            stored_bytes: row.stored_bytes,
+        })
+    }
+}
+
+impl BackupJobResult {
+    /// Returns the job's state in rows and in the API, and the reason of a failure.
+    pub fn to_message(&self) -> (pb::BackupJobState, String) {
+        match self {
+            Self::Succeeded => (pb::BackupJobState::Succeeded, String::new()),
+            Self::Failed(why) => (pb::BackupJobState::Failed, why.clone()),
+            Self::Cancelled => (pb::BackupJobState::Cancelled, String::new()),
+        }
+    }
+}
+
+impl From<BackupJobKind> for pb::BackupJobKind {
+    fn from(kind: BackupJobKind) -> Self {
+        match kind {
+            BackupJobKind::Backup => Self::Backup,
+            BackupJobKind::Metadata => Self::Metadata,
+            BackupJobKind::Restore => Self::Restore,
+            BackupJobKind::Verify => Self::Verify,
+            BackupJobKind::Delete => Self::Delete,
+            BackupJobKind::Prune => Self::Prune,
+        }
+    }
+}
+
+fn kind_of(raw: i32) -> Result<BackupJobKind, RowError> {
+    match pb::BackupJobKind::try_from(raw) {
+        Ok(pb::BackupJobKind::Backup) => Ok(BackupJobKind::Backup),
+        Ok(pb::BackupJobKind::Metadata) => Ok(BackupJobKind::Metadata),
+        Ok(pb::BackupJobKind::Restore) => Ok(BackupJobKind::Restore),
+        Ok(pb::BackupJobKind::Verify) => Ok(BackupJobKind::Verify),
+        Ok(pb::BackupJobKind::Delete) => Ok(BackupJobKind::Delete),
+        Ok(pb::BackupJobKind::Prune) => Ok(BackupJobKind::Prune),
+        Ok(pb::BackupJobKind::Unspecified) | Err(_) => Err(invalid_field("kind of a backup job", raw)),
+    }
+}
+
+fn encode_ids<const N: usize>(kind: u8, ids: [u64; N]) -> Vec<u8> {
+    ids.into_iter().fold(KeyWriter::default().u8(kind), KeyWriter::u64).done()
+}
+
+fn decode_ids<const N: usize>(key: &[u8]) -> Result<[u64; N], RowError> {
+    let (mut reader, mut ids) = (KeyReader::new(key), [0; N]);
+    reader.u8()?;
+    for id in &mut ids {
+        *id = reader.u64()?;
+    }
+    reader.end()?;
+    Ok(ids)
+}
+
+fn base_fields(base: Option<&BackupBase>) -> (String, String, String, u64) {
+    base.cloned().map(|base| (base.backup, base.name, base.schedule, base.snapshot.get())).unwrap_or_default()
+}
+
+fn base_of(backup: String, name: String, schedule: String, snapshot: u64) -> Option<BackupBase> {
+    (!backup.is_empty()).then_some(BackupBase { backup, name, schedule, snapshot: VolumeId(snapshot) })
+}
+
+fn runs_row(runs: &BackupRuns) -> proto::BackupRuns {
+    let BackupRuns { since_wall_ms, newest_wall_ms, failures, failure, not_before } = runs.clone();
+    proto::BackupRuns { since_wall_ms, newest_wall_ms, failures, failure, not_before_log_ms: not_before.get() }
+}
+
+fn runs_of(row: proto::BackupRuns) -> BackupRuns {
+    let proto::BackupRuns { since_wall_ms, newest_wall_ms, failures, failure, not_before_log_ms } = row;
+    BackupRuns { since_wall_ms, newest_wall_ms, failures, failure, not_before: LogTime(not_before_log_ms) }
+}

@@ -1,0 +1,7 @@
+//! Tests of users, credentials, certificate authorities and IO tokens.
+
+pub(super) mod io_tokens;
+pub(super) mod joining;
+pub(super) mod secret_rotation;
+pub(super) mod token_rejections;
+pub(super) mod users;

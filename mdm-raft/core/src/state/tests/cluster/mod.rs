@@ -1,0 +1,5 @@
+//! Tests of sessions, settings, audit events and labels.
+
+pub(super) mod events;
+pub(super) mod exactly_once;
+pub(super) mod properties;

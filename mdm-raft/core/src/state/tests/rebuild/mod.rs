@@ -1,0 +1,8 @@
+//! Tests of rebuilds, drains and rebalances.
+
+pub(super) mod drain_target;
+pub(super) mod jobs;
+pub(super) mod out_of_space;
+pub(super) mod policy;
+pub(super) mod replacement;
+pub(super) mod replica_moves;

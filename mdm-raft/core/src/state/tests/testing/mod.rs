@@ -1,0 +1,4 @@
+//! Fixtures that the state tests share.
+
+pub(super) mod leader_actions;
+pub(super) mod world;

@@ -1,0 +1,183 @@
+//! Which members are up. Status, health, the guards and the promotion of spares all take it from here.
+//!
+//! A member is up if it recently acknowledged the leader and stores the entries that it is sent. An open port shows
+//! neither, and openraft answers heartbeats without waiting for the disk.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::PoisonError,
+    time::{Duration, Instant},
+};
+
+use pflex_mdm_core::{
+    quorum::{MAX_SILENCE, Member, MemberRole, MemberState, Quorum},
+    state::State,
+};
+use pflex_proto::ids::MdmId;
+
+use super::{Group, MemberStatus};
+
+/// A member that stores none of its missing entries for this long is stalled.
+const MAX_STALL: Duration = Duration::from_secs(5);
+/// How long one call waits for fresh acknowledgements; below the clients' 1.5 s timeout per attempt.
+const CONFIRM_TIMEOUT: Duration = Duration::from_millis(600);
+const CONFIRM_POLL: Duration = Duration::from_millis(5);
+/// How many entries a member may trail a busy leader by and still count for a guard.
+const CONFIRM_MAX_LAG: u64 = 1_000;
+
+/// The leader's timers for each member, and the term that they belong to.
+#[derive(Default)]
+pub(super) struct Timers {
+    term: Option<u64>,
+    members: BTreeMap<MdmId, Timer>,
+}
+
+struct Timer {
+    started: Instant,
+    observed: Instant,
+    last_up: Instant,
+    matched: u64,
+    /// When the member last stored an entry, or had none that it could have stored.
+    progressed: Instant,
+}
+
+impl Timer {
+    const fn new(now: Instant) -> Self {
+        Self { started: now, observed: now, last_up: now, matched: 0, progressed: now }
+    }
+
+    fn observe(&mut self, now: Instant, last_contact: Option<Duration>, matched: u64, lag: u64) -> MemberState {
+        let is_silent = last_contact.unwrap_or(now - self.started) >= MAX_SILENCE;
+        let was_paused = now - std::mem::replace(&mut self.observed, now) >= MAX_SILENCE;
+        if std::mem::replace(&mut self.matched, matched) != matched || lag == 0 || is_silent || was_paused {
+            self.progressed = now;
+        }
+        match last_contact {
+            _ if is_silent => MemberState::Unreachable,
+            None => MemberState::Unknown,
+            Some(_) if now - self.progressed >= MAX_STALL => MemberState::Stalled,
+            Some(_) => {
+                self.last_up = now;
+                MemberState::Up
+            }
+        }
+    }
+}
+
+impl Group {
+    /// Returns the group as this MDM sees it. Unless it leads, the state of the others is unknown.
+    pub fn quorum(&self) -> Quorum {
+        let spares = self.read_stale(State::spare_mdms).1;
+        let mut timers = self.0.member_timers.lock().unwrap_or_else(PoisonError::into_inner);
+        let (term, status, contacts, now) =
+            (self.leader_term(), self.status(), self.since_peer_contact(), Instant::now());
+        let is_same_term = std::mem::replace(&mut timers.term, term) == term;
+        timers.members.retain(|id, _| is_same_term && status.members.contains_key(id));
+        let mut members = Vec::new();
+        for (&id, node) in &status.members {
+            let role = match status.voters.iter().any(|voters| voters.contains(&id)) {
+                true => MemberRole::Voter,
+                false if spares.contains(&id) => MemberRole::Spare,
+                false => MemberRole::Learner,
+            };
+            let state = if id == status.id { MemberState::Up } else { MemberState::Unknown };
+            let mut member =
+                Member { id, node: node.clone(), role, state, lag: 0, last_contact: None, down_for: Duration::ZERO };
+            if term.is_some() {
+                let matched = status.matched.get(&id).copied().flatten().map_or(0, |log| log.index);
+                let timer = timers.members.entry(id).or_insert_with(|| Timer::new(now));
+                member.lag = status.last_log.unwrap_or(0).saturating_sub(matched);
+                member.last_contact =
+                    if id == status.id { Some(Duration::ZERO) } else { contacts.get(&id).copied().flatten() };
+                member.state = timer.observe(now, member.last_contact, matched, member.lag);
+                member.down_for = now - timer.last_up;
+            }
+            members.push(member);
+        }
+        let (standing, silence) = (self.member_status(), self.since_quorum_contact());
+        // openraft keeps naming the last leader, however long ago that was.
+        let is_current = |leader: &MdmId| {
+            if *leader == status.id {
+                term.is_some()
+            } else {
+                silence < MAX_SILENCE && standing != MemberStatus::Removed
+            }
+        };
+        let leader = status.leader.filter(is_current);
+        Quorum {
+            viewer: status.id,
+            standing,
+            leader,
+            term: status.term,
+            silence,
+            is_cut_off: false,
+            voter_sets: status.voters,
+            members,
+        }
+    }
+
+    /// On the leader: waits briefly until `needed` of `ids` have acknowledged a message sent after this call and keep
+    /// up with the log. Returns those that have. A member that failed a moment ago is still up in
+    /// [`quorum`](Self::quorum), which is too weak for a guard.
+    pub async fn confirm_members(&self, ids: &BTreeSet<MdmId>, needed: usize) -> BTreeSet<MdmId> {
+        let (started, before) = (Instant::now(), self.status());
+        // This fails only if Raft has stopped, in which case no other member is confirmed.
+        drop(self.0.raft.trigger().heartbeat().await);
+        loop {
+            let (waited, status, contacts) = (started.elapsed(), self.status(), self.since_peer_contact());
+            let has_answered =
+                |id: &MdmId| *id == status.id || contacts.get(id).copied().flatten().is_some_and(|ago| ago <= waited);
+            let has_log = |id: &MdmId| {
+                let [then, now] =
+                    [&before, &status].map(|it| it.matched.get(id).copied().flatten().map(|log| log.index));
+                keeps_up(then, now, before.last_log)
+            };
+            let confirmed: BTreeSet<_> = ids.iter().copied().filter(has_answered).filter(has_log).collect();
+            if confirmed.len() >= needed || waited >= CONFIRM_TIMEOUT {
+                return confirmed;
+            }
+            tokio::time::sleep(CONFIRM_POLL).await;
+        }
+    }
+}
+
+/// Whether a member whose log grew from `then` to `now` keeps up with a leader whose log ended at `end`. Under constant
+/// load a slow member never reaches the end in time, so progress close to it counts too.
+fn keeps_up(then: Option<u64>, now: Option<u64>, end: Option<u64>) -> bool {
+    now >= end || (now > then && now.map(|index| index + CONFIRM_MAX_LAG) >= end)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{MemberState::*, *};
+
+    /// Returns the states after 1, 3 and 6 s of a member whose contact, log position and lag depend on the second.
+    fn states(member: impl Fn(u64) -> (Option<u64>, u64, u64)) -> [MemberState; 3] {
+        let start = Instant::now();
+        let mut timer = Timer::new(start);
+        let observe = |second| {
+            let (contact, matched, lag) = member(second);
+            timer.observe(start + Duration::from_secs(second), contact.map(Duration::from_secs), matched, lag)
+        };
+        let states: Vec<_> = (0..=6).map(observe).collect();
+        [states[1], states[3], states[6]]
+    }
+
+    #[test]
+    fn a_member_is_up_only_while_it_answers_and_stores() {
+        assert_eq!(states(|_| (Some(0), 9, 0)), [Up; 3], "idle");
+        assert_eq!(states(|second| (Some(0), second, 500)), [Up; 3], "catching up");
+        assert_eq!(states(|second| (Some(second), 9, 0)), [Up, Unreachable, Unreachable], "frozen");
+        assert_eq!(states(|_| (None, 0, 9)), [Unknown, Unreachable, Unreachable], "never heard");
+        assert_eq!(states(|_| (Some(0), 9, 1)), [Up, Up, Stalled], "hung disk");
+    }
+
+    #[test]
+    fn a_member_that_trails_a_busy_leader_counts_while_it_makes_progress() {
+        let counts = |then, now| keeps_up(Some(then), Some(now), Some(5_000));
+        assert!(counts(5_000, 5_000), "idle");
+        assert!(counts(4_900, 4_950), "trailing");
+        assert!(!counts(4_999, 4_999), "hung disk");
+        assert!(!counts(100, 900), "far behind");
+    }
+}

@@ -1,0 +1,46 @@
+//! Changing a pool's number of copies, its minimum of in-sync replicas and its capacity thresholds.
+
+use pflex_mdm_core::{
+    command::{Answer, Body, proto},
+    state::Operation,
+};
+use pflex_proto::pb;
+use tonic::Status;
+
+use crate::api::{Api, convert, error};
+
+impl Api {
+    pub(super) async fn change_copies(&self, request: pb::SetCopiesRequest) -> Result<pb::Pool, Status> {
+        let pb::SetCopiesRequest { request, pool: name, copies } = request;
+        self.check_fit(Operation::SetCopies { pool: &name, copies }).await?;
+        let body = Body::SetCopies(proto::SetCopies { pool: name.clone(), copies });
+        self.change_pool(request, body, pb::Pool { name, copies, ..pb::Pool::default() }).await
+    }
+
+    pub(super) async fn change_min_in_sync(&self, request: pb::SetMinInSyncRequest) -> Result<pb::Pool, Status> {
+        let pb::SetMinInSyncRequest { request, pool: name, min_in_sync } = request;
+        let body = Body::SetMinInSync(proto::SetMinInSync { pool: name.clone(), min_in_sync });
+        self.change_pool(request, body, pb::Pool { name, min_in_sync, ..pb::Pool::default() }).await
+    }
+
+    pub(super) async fn change_thresholds(&self, request: pb::SetPoolThresholdsRequest) -> Result<pb::Pool, Status> {
+        let pb::SetPoolThresholdsRequest { request, pool: name, filling_percent, nearly_full_percent } = request;
+        let set = proto::SetPoolThresholds { pool: name.clone(), filling_percent, nearly_full_percent };
+        self.change_pool(request, Body::SetPoolThresholds(set), pb::Pool { name, ..pb::Pool::default() }).await
+    }
+
+    /// Applies the command and returns the pool, or `if_deleted` if it has been deleted since.
+    async fn change_pool(
+        &self,
+        request: Option<pb::RequestId>,
+        body: Body,
+        if_deleted: pb::Pool,
+    ) -> Result<pb::Pool, Status> {
+        let (_, Answer::Done(done)) = self.propose_once(request, body).await? else {
+            return Err(error::unexpected_result());
+        };
+        let id = done.id as u32;
+        let row = self.read_local(|state| state.pool(id.into()).map(convert::pool));
+        Ok(row.unwrap_or(pb::Pool { id, ..if_deleted }))
+    }
+}

@@ -1,0 +1,257 @@
+//! The API's list calls. They read linearizably unless the caller sets `stale`.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use pflex_mdm_core::{
+    planner::scrub::ReportedScrub,
+    state::{
+        DeviceReports, State,
+        model::{Component, DeviceFaults, Fullness, Kind, Pool, PoolScrub, Sds},
+    },
+};
+use pflex_proto::{
+    ids::{DeviceId, SdcId, SdsId},
+    pb::{self, EntityKind, ListRequest},
+};
+use tonic::Status;
+
+use crate::api::{Api, convert, error, snapshot::schedules};
+
+/// Disk fault counters and scrub progress from the latest heartbeats.
+type DiskReports = BTreeMap<DeviceId, (DeviceFaults, ReportedScrub)>;
+
+/// Returns the row called `name`, or all rows if `name` is empty. An unknown name is a not-found error.
+fn select_by_name<T>(kind: &str, name: &str, found: Option<T>, all: impl Iterator<Item = T>) -> Result<Vec<T>, Status> {
+    match (name, found) {
+        ("", _) => Ok(all.collect()),
+        (_, Some(found)) => Ok(vec![found]),
+        (name, None) => Err(error::not_found(kind, name)),
+    }
+}
+
+impl Api {
+    pub(super) async fn domain_rows(&self, request: ListRequest) -> Result<pb::ListDomainsReply, Status> {
+        let name = request.name;
+        let (_, rows) = self
+            .read(request.stale, |state| {
+                select_by_name(
+                    "domain",
+                    &name,
+                    state.domain_by_name(&state.resolve(EntityKind::Domain, &name)),
+                    state.all_domains(),
+                )
+                .map(|rows| rows.into_iter().map(convert::domain).collect())
+            })
+            .await?;
+        Ok(pb::ListDomainsReply { domains: rows? })
+    }
+
+    pub(super) async fn pool_rows(&self, request: ListRequest) -> Result<pb::ListPoolsReply, Status> {
+        let name = request.name;
+        let (device_reports, disks) = (self.device_reports(), self.liveness().faults());
+        let row = |state: &State, pool: &Pool| pb::PoolRow {
+            devices_to_follow: self.devices_pending_split(state, pool),
+            ..pool_row(state, pool, &device_reports, &disks)
+        };
+        let (_, rows) = self
+            .read(request.stale, |state| {
+                select_by_name(
+                    "pool",
+                    &name,
+                    state.pool_by_name(&state.resolve(EntityKind::Pool, &name)),
+                    state.all_pools(),
+                )
+                .map(|rows| rows.into_iter().map(|pool| row(state, pool)).collect())
+            })
+            .await?;
+        Ok(pb::ListPoolsReply { pools: rows? })
+    }
+
+    /// Counts the pool's live devices whose server, according to its heartbeats, has not applied the pool's newest PG
+    /// configurations. A server that has not yet sent this leader a heartbeat counts as lagging.
+    fn devices_pending_split(&self, state: &State, pool: &Pool) -> u32 {
+        let newest = state.pgs_of(pool.id).map(|pg| pg.since).max().unwrap_or_default();
+        let devices = state.all_devices().filter(|device| device.pool == Some(pool.id) && device.alive);
+        let lags = |sds: SdsId| {
+            let process = state.sds(sds).and_then(|sds| sds.registration.as_ref()).map(|start| start.process);
+            process.and_then(|process| self.liveness().applied(sds, process)).is_none_or(|at| at < newest)
+        };
+        devices.filter(|device| lags(device.sds)).count() as u32
+    }
+
+    pub(super) async fn sds_rows(&self, request: ListRequest) -> Result<pb::ListSdsReply, Status> {
+        let (name, soft_state) = (request.name, self.soft_state());
+        let (_, rows) = self
+            .read(request.stale, |state| {
+                let pg_counts = pg_counts_by_server(state);
+                select_by_name("sds", &name, state.sds_by_name(&state.resolve(EntityKind::Sds, &name)), state.all_sds())
+                    .map(|rows| rows.into_iter().map(|sds| sds_row(state, &soft_state, &pg_counts, sds)).collect())
+            })
+            .await?;
+        Ok(pb::ListSdsReply { sds: rows? })
+    }
+
+    pub(super) async fn sdc_rows(&self, request: ListRequest) -> Result<pb::ListSdcsReply, Status> {
+        let (name, soft_state) = (request.name, self.soft_state());
+        let (_, rows) = self
+            .read(request.stale, |state| {
+                let rows = select_by_name(
+                    "sdc",
+                    &name,
+                    state.sdc_by_name(&state.resolve(EntityKind::Sdc, &name)),
+                    state.all_sdcs(),
+                )?;
+                // Count the mapped volumes of all clients in one pass, because there may be millions of mappings.
+                let mut volumes: BTreeMap<SdcId, u32> = BTreeMap::new();
+                state.user_mappings().for_each(|mapping| *volumes.entry(mapping.sdc).or_default() += 1);
+                let row = |sdc: &pflex_mdm_core::state::model::Sdc| pb::SdcRow {
+                    sdc: Some(convert::sdc(sdc)),
+                    status: convert::status_of(
+                        state,
+                        Component { kind: Kind::Sdc, id: sdc.id.get() },
+                        sdc.registration.is_some(),
+                    ),
+                    component: Some(convert::sdc_component(state, &soft_state, sdc)),
+                    volumes: volumes.get(&sdc.id).copied().unwrap_or_default(),
+                };
+                Ok::<_, Status>(rows.into_iter().map(row).collect())
+            })
+            .await?;
+        Ok(pb::ListSdcsReply { sdcs: rows? })
+    }
+
+    pub(super) async fn volume_rows(&self, request: ListRequest) -> Result<pb::ListVolumesReply, Status> {
+        let name = request.name;
+        let (_, rows) = self
+            .read(request.stale, |state| {
+                select_by_name(
+                    "volume",
+                    &name,
+                    state.volume_by_name(&state.resolve(EntityKind::Volume, &name)),
+                    state.user_volumes(),
+                )
+                .map(|rows| rows.into_iter().map(|row| schedules::listed_volume(state, row)).collect())
+            })
+            .await?;
+        let mut volumes: Vec<pb::Volume> = rows?;
+        self.add_allocations(&mut volumes);
+        Ok(pb::ListVolumesReply { volumes })
+    }
+
+    pub(super) async fn pg_rows(&self, request: pb::ListPgsRequest) -> Result<pb::ListPgsReply, Status> {
+        let name = request.pool;
+        let (_, rows) = self
+            .read(request.stale, |state| {
+                let pools = select_by_name(
+                    "pool",
+                    &name,
+                    state.pool_by_name(&state.resolve(EntityKind::Pool, &name)),
+                    state.all_pools(),
+                )?;
+                let pgs = pools.into_iter().flat_map(|pool| state.pgs_of(pool.id));
+                Ok::<_, Status>(pgs.map(convert::pg).collect())
+            })
+            .await?;
+        Ok(pb::ListPgsReply { pgs: rows? })
+    }
+}
+
+fn pool_row(state: &State, pool: &Pool, device_reports: &DeviceReports, disks: &DiskReports) -> pb::PoolRow {
+    let (usage, space) = (state.usage_of(pool), state.pool_space(pool, device_reports));
+    let fullness = match space.fullness.map(|warning| warning.stage) {
+        None => pb::PoolFullness::Ok,
+        Some(Fullness::Filling) => pb::PoolFullness::Filling,
+        Some(Fullness::NearlyFull) => pb::PoolFullness::NearlyFull,
+        Some(Fullness::Full) => pb::PoolFullness::Full,
+    };
+    let thresholds = state.effective_thresholds(pool.thresholds);
+    pb::PoolRow {
+        pool: Some(convert::pool(pool)),
+        capacity_bytes: space.capacity.get(),
+        provisioned_bytes: usage.provisioned.get(),
+        used_bytes: space.used.get(),
+        provision_limit_bytes: usage.limit().get(),
+        allocated_bytes: space.is_measured.then_some(space.used.get()),
+        pgs_active: usage.active,
+        pgs_degraded: usage.degraded,
+        pgs_below_min_in_sync: state.pgs_of(pool.id).filter(|pg| state.is_below_min_in_sync(pg)).count() as u32,
+        pgs_unavailable: usage.unavailable,
+        pgs_unassigned: usage.unassigned,
+        scrub: pool.scrub.map(|scrub| scrub_status(state, pool, scrub, disks)),
+        devices_to_follow: 0,
+        writable_bytes: space.left.map(|left| left.writable.get()),
+        full_percent: space.left.map(|left| left.percent),
+        fullness: fullness.into(),
+        filling_percent: thresholds.filling,
+        nearly_full_percent: thresholds.nearly_full,
+    }
+}
+
+/// Converts a pool's scrub status. For a running scrub, adds the progress that the devices report.
+fn scrub_status(state: &State, pool: &Pool, scrub: PoolScrub, disks: &DiskReports) -> pb::PoolScrub {
+    let mut found = scrub.found;
+    if scrub.is_running() {
+        for device in state.all_devices().filter(|device| device.pool == Some(pool.id)) {
+            let Some((_, reported)) = disks.get(&device.id).filter(|(_, reported)| reported.pass == scrub.pass) else {
+                continue;
+            };
+            found.chunks += reported.found.chunks;
+            found.bad_blocks += reported.found.bad_blocks;
+            found.mismatches += reported.found.mismatches;
+            found.unreadable_chunks += reported.found.unreadable_chunks;
+        }
+    }
+    pb::PoolScrub {
+        pass: scrub.pass,
+        started_at_ms: scrub.started.wall_ms,
+        ended_at_ms: scrub.ended.map(|ended| ended.wall_ms),
+        chunks: found.chunks,
+        bad_blocks: found.bad_blocks,
+        mismatches: found.mismatches,
+        unreadable_chunks: found.unreadable_chunks,
+    }
+}
+
+/// The number of placement groups of a server, by replica role.
+#[derive(Clone, Copy, Default)]
+struct PgCounts {
+    primary: u32,
+    in_sync: u32,
+    joining: u32,
+}
+
+/// Counts PGs for all servers in one pass, because there may be millions.
+fn pg_counts_by_server(state: &State) -> BTreeMap<SdsId, PgCounts> {
+    let mut pg_counts: BTreeMap<SdsId, PgCounts> = BTreeMap::new();
+    let server = |device: DeviceId| state.device(device).map(|device| device.sds);
+    for pg in state.all_pgs() {
+        if let Some(sds) = pg.config.primary.and_then(server) {
+            pg_counts.entry(sds).or_default().primary += 1;
+        }
+        // A server counts once per PG, however many of its devices hold a replica of it.
+        let in_sync: BTreeSet<SdsId> = pg.config.in_sync.iter().map(|member| member.sds).collect();
+        in_sync.into_iter().for_each(|sds| pg_counts.entry(sds).or_default().in_sync += 1);
+        let joining: BTreeSet<SdsId> = state.joiners(pg).map(|device| device.sds).collect();
+        joining.into_iter().for_each(|sds| pg_counts.entry(sds).or_default().joining += 1);
+    }
+    pg_counts
+}
+
+fn sds_row(
+    state: &State,
+    soft_state: &convert::SoftState<'_>,
+    pg_counts: &BTreeMap<SdsId, PgCounts>,
+    sds: &Sds,
+) -> pb::SdsRow {
+    let component = Component { kind: Kind::Sds, id: sds.id.get() };
+    let pg_counts = pg_counts.get(&sds.id).copied().unwrap_or_default();
+    pb::SdsRow {
+        sds: Some(convert::sds(sds)),
+        devices: state.devices_of(sds.id).map(convert::device).collect(),
+        status: convert::status_of(state, component, sds.registration.is_some()),
+        component: Some(convert::sds_component(state, soft_state, sds)),
+        pgs_primary: pg_counts.primary,
+        pgs_in_sync: pg_counts.in_sync,
+        pgs_joining: pg_counts.joining,
+    }
+}

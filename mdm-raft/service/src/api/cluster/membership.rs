@@ -1,0 +1,424 @@
+//! Online Raft membership changes: adding, removing and replacing MDMs.
+//!
+//! A change outlasts one request, because a new member first catches up as a learner and only then votes. Each call
+//! therefore takes one step and reports progress, and the caller repeats it until done. All durable progress is in the
+//! Raft membership, so any leader can continue, and a lost reply is harmless.
+//!
+//! The leader never removes itself: it transfers leadership first, and the next call goes to its successor.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use pflex_common::net::Endpoint;
+use pflex_mdm_core::{
+    command::{Body, SPARES_VERSION, proto},
+    state::State,
+};
+use pflex_mdm_raft::{MdmNode, group::GroupStatus};
+use pflex_proto::{
+    grpc_error_status::{self, Reason},
+    ids::{MdmId, StoreUuid},
+    pb::{self, AddNodeRequest, ChangeMembersReply},
+};
+use tokio::sync::MutexGuard;
+use tonic::Status;
+
+use super::{
+    member_probe::{IDENTIFY_TIMEOUT, connect},
+    service::{BUSY_RETRY_MS, membership_error},
+};
+use crate::api::{Api, dry_run};
+
+/// Each voter adds replication work to every write, and seven already tolerate three failures.
+const MAX_VOTERS: usize = 7;
+/// The leader sends every entry to each spare too.
+const MAX_SPARES: usize = 4;
+/// A learner within this many Raft log entries of the leader counts as caught up; under load the lag never reaches
+/// zero.
+const CAUGHT_UP_LAG: u64 = 64;
+/// The longest wait per call for a new MDM (a Raft learner) to catch up; below the clients' 1.5 s timeout per attempt.
+const STEP_TIMEOUT: Duration = Duration::from_millis(700);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Returns whether an existing Raft member has the API address given in a request to add an MDM.
+fn has_address(member: &MdmNode, request: &AddNodeRequest) -> bool {
+    let endpoint = |address: &str| address.parse::<Endpoint>().ok();
+    endpoint(&member.api_address) == endpoint(&request.api_address)
+}
+
+impl Api {
+    /// Makes an MDM a voter or a spare, or takes the next step towards that. An MDM at the address of another member is
+    /// that member's reinstalled host, and takes its place.
+    pub(in crate::api) async fn add_member(&self, request: AddNodeRequest) -> Result<ChangeMembersReply, Status> {
+        let _guard = self.begin_change().await?;
+        let (id, group) = (new_id(request.id)?, self.group().status());
+        let predecessor = group.members.iter().find(|(other, node)| **other != id && has_address(node, &request));
+        if let Some((old, _)) = predecessor {
+            // Only the new MDM's answer at that address shows that the old one is gone.
+            self.identify_node(&request).await?;
+            return self.replace(&group, *old, request).await;
+        }
+        let spares = self.spares(&group);
+        if is_voter(&group, id) || (spares.contains(&id) && request.if_not_member) {
+            self.check_same_node(&group, &request).await?;
+            if request.spare && !request.if_not_member {
+                return Err(precondition_error(format!("MDM {id} is a voting member; remove it first")));
+            }
+        } else {
+            let mut voters = voters(&group);
+            voters.insert(id);
+            if request.spare && !spares.contains(&id) && spares.len() >= MAX_SPARES {
+                return Err(precondition_error(format!(
+                    "a cluster has at most {MAX_SPARES} spare MDMs; remove one first"
+                )));
+            }
+            if !request.spare && voters.len() > MAX_VOTERS {
+                return Err(precondition_error(format!(
+                    "a cluster has at most {MAX_VOTERS} voting MDMs; remove one first"
+                )));
+            }
+            if let Some(waiting) = self.catch_up_learner(&group, &request, None).await? {
+                return Ok(waiting);
+            }
+            if !request.spare {
+                self.require_new_voter(id, &voters).await?;
+                self.change_voters(voters).await?;
+            }
+        }
+        let group = self.group().status();
+        let role = if is_voter(&group, id) { "voting member" } else { "spare" };
+        Ok(done_reply(&group, format!("MDM {id} is a {role}")))
+    }
+
+    /// Removes an MDM from the Raft group, or takes the next step towards that. Succeeds if the id is not a member.
+    pub(in crate::api) async fn remove_member(
+        &self,
+        request: pb::RemoveNodeRequest,
+    ) -> Result<ChangeMembersReply, Status> {
+        let _guard = self.begin_change().await?;
+        let id = MdmId(request.id);
+        let group = self.group().status();
+        if !group.members.contains_key(&id) {
+            self.record_missed_removal(&group, id).await?;
+            return Ok(done_reply(&group, format!("MDM {id} is not a member of this cluster")));
+        }
+        if !is_voter(&group, id) {
+            self.remove_learner(id).await?;
+            self.record_removal(&group, id, format!("MDM {id} was removed; it had no vote")).await?;
+            return Ok(done_reply(&self.group().status(), format!("MDM {id} was removed")));
+        }
+        let mut remaining = voters(&group);
+        remaining.remove(&id);
+        if remaining.is_empty() {
+            return Err(precondition_error(format!("MDM {id} is the only one; add another first")));
+        }
+        if !request.force {
+            self.require_live_majority(&remaining).await?;
+        }
+        if id == group.id {
+            return self.step_down(&remaining).await;
+        }
+        self.change_voters(remaining).await?;
+        self.record_removal(&group, id, format!("MDM {id} was removed")).await?;
+        Ok(done_reply(&self.group().status(), format!("MDM {id} was removed")))
+    }
+
+    /// Replaces an MDM with a new one in a single joint-consensus change, so that the number of voters stays the same.
+    pub(in crate::api) async fn replace_member(
+        &self,
+        request: pb::ReplaceNodeRequest,
+    ) -> Result<ChangeMembersReply, Status> {
+        let _guard = self.begin_change().await?;
+        let old = MdmId(request.old);
+        let new = request.new.ok_or_else(|| {
+            grpc_error_status::status(Reason::Invalid, "the request does not specify the new MDM to add to the cluster")
+        })?;
+        let id = new_id(new.id)?;
+        if id == old {
+            let what = format!("MDM {id} must be replaced under a new id; run `pflex cluster replace-node {old} NEW`");
+            return Err(grpc_error_status::status(Reason::Invalid, what));
+        }
+        self.replace(&self.group().status(), old, new).await
+    }
+
+    /// Takes the next step towards giving `new` the role of `old`, and removing `old`.
+    async fn replace(
+        &self,
+        group: &GroupStatus,
+        old: MdmId,
+        mut new: AddNodeRequest,
+    ) -> Result<ChangeMembersReply, Status> {
+        let (id, spares) = (MdmId(new.id), self.spares(group));
+        // A repeated call finds only the new member.
+        let was_member = self.read_local(|state| state.mdm_stores().contains_key(&old));
+        if !(group.members.contains_key(&old) || is_voter(group, id) || (was_member && spares.contains(&id))) {
+            let what = format!("MDM {old} is not a member; `pflex mdm list` shows the members");
+            return Err(grpc_error_status::status(Reason::NotFound, what));
+        }
+        new.spare = !is_voter(group, old) && !is_voter(group, id) && (spares.contains(&old) || spares.contains(&id));
+        if is_voter(group, id) {
+            self.check_same_node(group, &new).await?;
+        } else if let Some(waiting) = self.catch_up_learner(group, &new, Some(old)).await? {
+            return Ok(waiting);
+        }
+        let mut target = voters(group);
+        target.extend((!new.spare).then_some(id));
+        target.remove(&old);
+        if old == group.id {
+            // The leader is being replaced and must hand over first. If it is the only voter, the new node must become
+            // a voter before that.
+            let mut remaining = voters(group);
+            remaining.remove(&old);
+            if remaining.is_empty() {
+                let both = [old, id].into();
+                self.require_new_voter(id, &both).await?;
+                self.change_voters(both).await?;
+                return Ok(progress_reply(group, format!("MDM {id} is a voting member alongside MDM {old}"), 0));
+            }
+            return self.step_down(&remaining).await;
+        }
+        if target != voters(group) {
+            self.require_new_voter(id, &target).await?;
+            self.change_voters(target).await?;
+        }
+        if group.members.contains_key(&old) {
+            if !is_voter(group, old) {
+                self.remove_learner(old).await?;
+            }
+            self.record_removal(group, old, format!("MDM {id} replaced MDM {old}")).await?;
+        } else {
+            self.record_missed_removal(group, old).await?;
+        }
+        Ok(done_reply(&self.group().status(), format!("MDM {id} replaced MDM {old}")))
+    }
+
+    /// Locks out other membership changes, and first completes any that an earlier leader left unfinished. Leader only.
+    pub(super) async fn begin_change(&self) -> Result<MutexGuard<'_, ()>, Status> {
+        self.require_leader()?;
+        let busy = || {
+            grpc_error_status::overloaded(
+                "another membership change is in progress; add or remove MDMs after it has finished",
+                BUSY_RETRY_MS,
+            )
+        };
+        let guard = self.membership_lock().try_lock().map_err(|_| busy())?;
+        if !dry_run::is_active() {
+            self.group().finish_joint_consensus().await.map_err(membership_error)?;
+        }
+        Ok(guard)
+    }
+
+    async fn change_voters(&self, voters: BTreeSet<MdmId>) -> Result<(), Status> {
+        dry_run::stop_if_dry_run()?;
+        self.group().change_voters(voters).await.map_err(membership_error)
+    }
+
+    async fn remove_learner(&self, id: MdmId) -> Result<(), Status> {
+        dry_run::stop_if_dry_run()?;
+        self.group().remove_learners([id].into()).await.map_err(membership_error)
+    }
+
+    fn spares(&self, group: &GroupStatus) -> BTreeSet<MdmId> {
+        let mut spares = self.read_local(State::spare_mdms);
+        spares.retain(|id| group.members.contains_key(id) && !is_voter(group, *id));
+        spares
+    }
+
+    /// Adds the new MDM as a Raft learner and waits briefly for it to catch up. Returns the progress, or `None` once it
+    /// has caught up. It may have the addresses of the member that it `replaces`.
+    async fn catch_up_learner(
+        &self,
+        group: &GroupStatus,
+        request: &AddNodeRequest,
+        replaces: Option<MdmId>,
+    ) -> Result<Option<ChangeMembersReply>, Status> {
+        let id = MdmId(request.id);
+        let (spares, as_spare) = (self.spares(group), Vec::from_iter(request.spare.then_some(request.id)));
+        let others = || group.members.iter().filter(|(other, _)| Some(**other) != replaces);
+        if group.members.contains_key(&id) {
+            self.check_same_node(group, request).await?;
+            if request.spare && !spares.contains(&id) {
+                self.record_members(
+                    group,
+                    None,
+                    proto::RecordMdms { spares: as_spare, what: format!("MDM {id} is a spare"), ..Default::default() },
+                )
+                .await?;
+            }
+        } else {
+            if let Some((other, _)) = others().find(|(other, _)| !is_voter(group, **other) && !spares.contains(other)) {
+                let what = format!(
+                    "MDM {other} is still being added; repeat its `pflex cluster add-node` to finish, or remove it \
+                     first"
+                );
+                return Err(precondition_error(what));
+            }
+            let node = self.identify_node(request).await?;
+            if let Some((other, _)) = others().find(|(_, member)| shares_address_or_store(member, &node)) {
+                return Err(precondition_error(format!(
+                    "MDM {other} has the same address or store as MDM {id}; give another address, or first run \
+                     `pflex cluster remove-node {other}` and then `pflex cluster add-node`"
+                )));
+            }
+            let role = if request.spare { " as a spare" } else { "" };
+            let what = format!("MDM {id} is being added at {}{role}", node.api_address);
+            self.record_members(
+                group,
+                Some((id, node.store)),
+                proto::RecordMdms { spares: as_spare, what, ..Default::default() },
+            )
+            .await?;
+            self.group().add_learner(id, node, None).await.map_err(membership_error)?;
+        }
+        let lag = self.group().wait_for_log(id, CAUGHT_UP_LAG, STEP_TIMEOUT).await;
+        let what = format!("MDM {id} is catching up, {lag} log entries behind");
+        Ok((lag > CAUGHT_UP_LAG).then(|| progress_reply(&self.group().status(), what, lag)))
+    }
+
+    /// Queries the new MDM's identity, and refuses a wrong cluster, a wrong id or an unreachable address.
+    async fn identify_node(&self, request: &AddNodeRequest) -> Result<MdmNode, Status> {
+        let id = MdmId(request.id);
+        let endpoint: Endpoint = request
+            .api_address
+            .parse()
+            .map_err(|error| grpc_error_status::status(Reason::Invalid, format!("MDM {id}: {error}")))?;
+        let identity = match self.identity_at(&endpoint, id, IDENTIFY_TIMEOUT).await {
+            Ok(identity) => identity,
+            Err(error) => {
+                let what = format!("no MDM responds at {endpoint} ({})", error.message());
+                let what = format!("{what}; start it with `pflex mdm --config FILE` and a `join` section");
+                return Err(precondition_error(what));
+            }
+        };
+        if identity.cluster_id != self.cluster().as_bytes() {
+            let what = format!("the MDM at {endpoint} belongs to another cluster");
+            return Err(grpc_error_status::status(Reason::WrongCluster, what));
+        }
+        if identity.id != id.get() {
+            return Err(precondition_error(format!("the MDM at {endpoint} is MDM {}, not MDM {id}", identity.id)));
+        }
+        let used = self.read_local(|state| state.position().command_version_used);
+        if identity.command_version < used.max(if request.spare { SPARES_VERSION } else { 0 }) {
+            let what = format!("MDM {id} runs release {}, which is too old for this cluster", identity.version);
+            return Err(precondition_error(format!("{what}; upgrade it first")));
+        }
+        let store = StoreUuid::from_slice(&identity.store).map_err(|why| {
+            grpc_error_status::status(Reason::Internal, format!("MDM {id} sent an invalid store uuid: {why}"))
+        })?;
+        let advertised = identity.addresses.unwrap_or_default().raft;
+        let raft_address = if request.raft_address.is_empty() { advertised } else { request.raft_address.clone() };
+        let advertised = [&endpoint.to_string(), &raft_address].map(|address| address.parse::<Endpoint>());
+        if let Some(wildcard) = advertised.iter().flatten().find(|endpoint| endpoint.is_wildcard()) {
+            let what = format!("{wildcard} is a wildcard address");
+            return Err(precondition_error(format!("{what}; use an address that the other MDMs can reach")));
+        }
+        if connect(&raft_address).await.is_err() {
+            let what = format!("the leader cannot reach MDM {id} on its Raft port at {raft_address}");
+            return Err(precondition_error(format!("{what}; check the address and the firewall")));
+        }
+        Ok(MdmNode { raft_address, api_address: endpoint.to_string(), store })
+    }
+
+    /// Checks that the MDM at the requested address is the existing member with that id (safety rule S18). A member
+    /// that is unreachable at its own address passes: its store uuid was verified when it was added, and its peers keep
+    /// verifying it.
+    async fn check_same_node(&self, group: &GroupStatus, request: &AddNodeRequest) -> Result<(), Status> {
+        let Some(member) = group.members.get(&MdmId(request.id)) else { return Ok(()) };
+        let found = match self.identify_node(request).await {
+            Ok(found) => found,
+            Err(error)
+                if grpc_error_status::reason(&error) == Some(Reason::Precondition) && has_address(member, request) =>
+            {
+                return Ok(());
+            }
+            Err(error) => return Err(error),
+        };
+        if found.store != member.store {
+            return Err(store_lost(MdmId(request.id)));
+        }
+        if found.api_address != member.api_address || found.raft_address != member.raft_address {
+            let what =
+                format!("MDM {} is already a member at {} and {}", request.id, member.api_address, member.raft_address);
+            return Err(grpc_error_status::status(Reason::AlreadyExists, what));
+        }
+        Ok(())
+    }
+
+    /// Transfers leadership to an MDM in `remaining`. Always fails, at best with the error that redirects the caller.
+    async fn step_down<T>(&self, remaining: &BTreeSet<MdmId>) -> Result<T, Status> {
+        let successor = self.live_successor(remaining).await?;
+        dry_run::stop_if_dry_run()?;
+        let mut leader = self.group().leader();
+        self.group().transfer_leader(successor).await.map_err(membership_error)?;
+        let transferred = leader.wait_for(|view| !view.is_leader && view.leader.is_some());
+        drop(tokio::time::timeout(TRANSFER_TIMEOUT, transferred).await);
+        Err(self.not_leader())
+    }
+
+    /// Records in the replicated state that an MDM was removed, if an earlier leader changed only the Raft membership.
+    /// Until then the removed MDM's certificate stays valid.
+    async fn record_missed_removal(&self, group: &GroupStatus, id: MdmId) -> Result<(), Status> {
+        if self.read_local(|state| state.may_rejoin(id)) {
+            self.record_removal(group, id, format!("MDM {id} was removed")).await?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn record_removal(&self, group: &GroupStatus, id: MdmId, what: String) -> Result<(), Status> {
+        self.record_members(group, None, proto::RecordMdms { removed: vec![id.get()], what, ..Default::default() })
+            .await
+    }
+
+    /// Proposes `record` with the store (data directory uuid) of each member and of `new`. Fails if the new id ever
+    /// belonged to another store.
+    pub(super) async fn record_members(
+        &self,
+        group: &GroupStatus,
+        new: Option<(MdmId, StoreUuid)>,
+        record: proto::RecordMdms,
+    ) -> Result<(), Status> {
+        let stores = group.members.iter().map(|(id, node)| (*id, node.store)).chain(new);
+        let stores = stores.map(|(id, store)| proto::MdmStore { id: id.get(), store: store.as_bytes().to_vec() });
+        self.propose(None, Body::RecordMdms(proto::RecordMdms { stores: stores.collect(), ..record })).await.map(drop)
+    }
+}
+
+fn voters(group: &GroupStatus) -> BTreeSet<MdmId> {
+    group.voters.last().cloned().unwrap_or_default()
+}
+
+fn is_voter(group: &GroupStatus, id: MdmId) -> bool {
+    group.voters.iter().any(|voters| voters.contains(&id))
+}
+
+fn shares_address_or_store(member: &MdmNode, node: &MdmNode) -> bool {
+    member.raft_address == node.raft_address || member.api_address == node.api_address || member.store == node.store
+}
+
+fn new_id(id: u64) -> Result<MdmId, Status> {
+    match id {
+        0 => Err(grpc_error_status::status(Reason::Invalid, "MDM ids begin at 1, got 0")),
+        id => Ok(MdmId(id)),
+    }
+}
+
+pub(super) fn precondition_error(what: String) -> Status {
+    grpc_error_status::status(Reason::Precondition, what)
+}
+
+/// Returns the error for an MDM whose data directory was lost and recreated under the same id.
+fn store_lost(id: MdmId) -> Status {
+    let what = format!("MDM id {id} belongs to another store; an MDM that lost its store must rejoin under a");
+    grpc_error_status::status(
+        Reason::AlreadyExists,
+        format!("{what} new id: run `pflex cluster replace-node {id} NEW`"),
+    )
+}
+
+fn done_reply(group: &GroupStatus, what: String) -> ChangeMembersReply {
+    ChangeMembersReply { done: true, ..progress_reply(group, what, 0) }
+}
+
+fn progress_reply(group: &GroupStatus, what: String, lag: u64) -> ChangeMembersReply {
+    let voters = voters(group).into_iter().map(MdmId::get).collect();
+    ChangeMembersReply { done: false, step: what, lag, voters }
+}

@@ -1,0 +1,10 @@
+//! The cluster as a whole: status, MDM membership, component registration and log filters.
+
+pub(super) mod autopilot;
+pub(super) mod component_registry;
+pub(super) mod log_filter;
+pub(super) mod loopback;
+mod member_probe;
+pub(super) mod membership;
+pub(super) mod service;
+mod survivor;

@@ -1,0 +1,187 @@
+//! The `Cluster` service: status, leadership transfer, membership changes and backups.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use pflex_mdm_core::{
+    command::{Body, COMMAND_VERSION, proto},
+    quorum::MemberRole,
+    state::model::{Volume, VolumeData},
+};
+use pflex_mdm_raft::group::MembershipError;
+use pflex_proto::{
+    grpc_error_status::{self, Reason},
+    ids::MdmId,
+    pb::{
+        self, AddNodeRequest, BackupRequest, ChangeMembersReply, ClusterStatus, ClusterStatusRequest, EndRecoveryReply,
+        EndRecoveryRequest, IdentifyRequest, Identity, RemoveNodeRequest, ReplaceNodeRequest, RotateSecretReply,
+        RotateSecretRequest, SnapshotReply, SnapshotRequest, TransferLeaderReply, TransferLeaderRequest,
+        cluster_server::Cluster,
+    },
+};
+use tonic::{Request, Response, Status};
+
+use super::membership::precondition_error;
+use crate::api::{Api, dry_run, recovery::metadata_backup};
+
+/// The client's retry delay while an earlier membership change is in progress.
+pub(crate) const BUSY_RETRY_MS: u64 = 100;
+/// The timeout of a leadership transfer, which takes one message and one election.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
+
+#[tonic::async_trait]
+impl Cluster for Api {
+    async fn status(&self, request: Request<ClusterStatusRequest>) -> Result<Response<ClusterStatus>, Status> {
+        let stale = request.into_inner().stale;
+        let (revision, ()) = self.read(stale, |_| ()).await?;
+        let quorum = self.probed_quorum().await;
+        if !stale && !quorum.is_leaders_view() {
+            return Err(self.not_leader());
+        }
+        Ok(Response::new(ClusterStatus { revision: revision.get(), ..self.cluster_status(&quorum) }))
+    }
+
+    async fn transfer_leader(
+        &self,
+        request: Request<TransferLeaderRequest>,
+    ) -> Result<Response<TransferLeaderReply>, Status> {
+        self.require_leader()?;
+        let (quorum, to) = (self.group().quorum(), MdmId(request.into_inner().to));
+        let candidates: BTreeSet<_> = match quorum.member(to).map(|member| member.role) {
+            None if to == MdmId(0) => {
+                quorum.voters().map(|member| member.id).filter(|id| *id != quorum.viewer).collect()
+            }
+            None => {
+                return Err(grpc_error_status::status(
+                    Reason::NotFound,
+                    format!("MDM {to} is not a member of this cluster"),
+                ));
+            }
+            Some(MemberRole::Voter) => [to].into(),
+            Some(MemberRole::Spare | MemberRole::Learner) => {
+                let why = "it is a spare, or is still being added";
+                return Err(precondition_error(format!("cannot transfer leadership to MDM {to}: {why}")));
+            }
+        };
+        let to = self.live_successor(&candidates).await?;
+        let mut leader = self.group().leader();
+        self.group().transfer_leader(to).await.map_err(membership_error)?;
+        let transferred = leader.wait_for(|view| view.leader.as_ref().is_some_and(|leader| leader.id == to));
+        match tokio::time::timeout(TRANSFER_TIMEOUT, transferred).await {
+            Ok(Ok(view)) => Ok(Response::new(TransferLeaderReply { leader: to.get(), term: view.term })),
+            Ok(Err(_)) | Err(_) => {
+                let what = format!(
+                    "leadership transfer to MDM {to} did not finish within {} s; check the leader with `pflex \
+                         cluster status`",
+                    TRANSFER_TIMEOUT.as_secs()
+                );
+                Err(grpc_error_status::status(Reason::UnknownOutcome, what))
+            }
+        }
+    }
+
+    async fn identify(&self, _: Request<IdentifyRequest>) -> Result<Response<Identity>, Status> {
+        let identity = self.group().identity();
+        Ok(Response::new(Identity {
+            cluster_id: identity.cluster.as_bytes().to_vec(),
+            id: identity.node.get(),
+            store: identity.store.as_bytes().to_vec(),
+            addresses: Some(self.addresses().clone()),
+            standing: self.group().member_status().text().to_owned(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            command_version: COMMAND_VERSION,
+            quorum_silence_ms: Some(self.group().since_quorum_contact().as_millis() as u64),
+        }))
+    }
+
+    async fn add_node(&self, request: Request<AddNodeRequest>) -> Result<Response<ChangeMembersReply>, Status> {
+        let (api, request) = (self.clone(), request.into_inner());
+        self.check_may_add_member(request.id)?;
+        run_to_completion(async move { api.add_member(request).await }).await
+    }
+
+    async fn remove_node(&self, request: Request<RemoveNodeRequest>) -> Result<Response<ChangeMembersReply>, Status> {
+        let (api, request) = (self.clone(), request.into_inner());
+        run_to_completion(async move { api.remove_member(request).await }).await
+    }
+
+    async fn replace_node(&self, request: Request<ReplaceNodeRequest>) -> Result<Response<ChangeMembersReply>, Status> {
+        let (api, request) = (self.clone(), request.into_inner());
+        run_to_completion(async move { api.replace_member(request).await }).await
+    }
+
+    async fn snapshot(&self, _: Request<SnapshotRequest>) -> Result<Response<SnapshotReply>, Status> {
+        let api = self.clone();
+        run_to_completion(async move { api.build_snapshot().await }).await
+    }
+
+    async fn end_recovery(&self, request: Request<EndRecoveryRequest>) -> Result<Response<EndRecoveryReply>, Status> {
+        let EndRecoveryRequest { request, without } = request.into_inner();
+        self.propose_once(request, Body::EndRecovery(proto::EndRecovery { without })).await?;
+        let is_empty = |volume: &&Volume| volume.data == VolumeData::Missing;
+        let without_data =
+            self.read_local(|state| state.user_volumes().filter(is_empty).map(|row| row.name.clone()).collect());
+        Ok(Response::new(EndRecoveryReply { without_data }))
+    }
+
+    async fn rotate_secret(
+        &self,
+        request: Request<RotateSecretRequest>,
+    ) -> Result<Response<RotateSecretReply>, Status> {
+        self.start_secret_rotation(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn set_name(
+        &self,
+        request: Request<pb::SetClusterNameRequest>,
+    ) -> Result<Response<pb::SetClusterNameReply>, Status> {
+        let pb::SetClusterNameRequest { request, name } = request.into_inner();
+        self.propose_once(request, Body::SetClusterName(proto::SetClusterName { name })).await?;
+        Ok(Response::new(pb::SetClusterNameReply {}))
+    }
+
+    async fn recover(&self, request: Request<pb::RecoverRequest>) -> Result<Response<pb::RecoverReply>, Status> {
+        let (api, request) = (self.clone(), request.into_inner());
+        run_to_completion(async move { api.continue_alone(request).await }).await
+    }
+
+    async fn remove_console(
+        &self,
+        request: Request<pb::RemoveConsoleRequest>,
+    ) -> Result<Response<pb::RemoveConsoleReply>, Status> {
+        let pb::RemoveConsoleRequest { request, name } = request.into_inner();
+        self.propose_once(request, Body::RemoveConsole(proto::RemoveConsole { name })).await?;
+        Ok(Response::new(pb::RemoveConsoleReply {}))
+    }
+
+    type BackupStream = metadata_backup::BackupParts;
+
+    async fn backup(&self, request: Request<BackupRequest>) -> Result<Response<Self::BackupStream>, Status> {
+        self.back_up(request.into_inner().stale).await.map(Response::new)
+    }
+}
+
+/// Runs `change` to completion even if the caller disconnects. A cancelled membership change would leave Raft in joint
+/// consensus.
+async fn run_to_completion<T: Send + 'static>(
+    change: impl Future<Output = Result<T, Status>> + Send + 'static,
+) -> Result<Response<T>, Status> {
+    // Run a dry run in this task: the dry-run flag is task-local, so a spawned task would not see it.
+    if dry_run::is_active() {
+        return change.await.map(Response::new);
+    }
+    let result = tokio::spawn(change).await;
+    result.map_err(|error| grpc_error_status::status(Reason::Internal, error.to_string()))?.map(Response::new)
+}
+
+pub(crate) fn membership_error(error: MembershipError) -> Status {
+    let message = error.to_string();
+    match error {
+        MembershipError::NotLeader { leader, term } => {
+            let (id, address) = leader.map(|leader| (leader.id, leader.api_address)).unzip();
+            grpc_error_status::not_leader(&grpc_error_status::LeaderHint { id, address, term })
+        }
+        MembershipError::Busy => grpc_error_status::overloaded(message, BUSY_RETRY_MS),
+        MembershipError::Refused { .. } => grpc_error_status::status(Reason::Precondition, message),
+        MembershipError::Unknown { .. } => grpc_error_status::status(Reason::UnknownOutcome, message),
+    }
+}

@@ -1,0 +1,209 @@
+//! Dry runs (`pflex_proto::dry_run_path_prefix`): a request takes its real path, with the caller's real role, up to its
+//! first change.
+//!
+//! There [`Api::propose`] applies the command to a scratch copy of the state instead of appending it to the log. The
+//! handler then gets an error in either case, the real refusal or [`passed`], so nothing that would follow the change
+//! runs.
+//!
+//! **Invariant:** a method in [`METHODS`] changes things only through `Api::propose` or after [`stop_if_dry_run`], and
+//! in the task of its request, because the mark of a dry run is local to that task.
+
+use std::{
+    convert::Infallible,
+    sync::Arc,
+    task::{Context, Poll},
+};
+
+use pflex_common::monotonic_and_log_time::wall_ms;
+use pflex_mdm_core::{
+    command::{Answer, Body, Command, proto::CutPurpose},
+    state::State,
+};
+use pflex_proto::{
+    dry_run_path_prefix::PREFIX,
+    grpc_error_status::{self, Reason},
+    ids::Revision,
+};
+use tokio::sync::Mutex;
+use tonic::{
+    Status,
+    body::Body as HttpBody,
+    codec::EncodeBody,
+    codegen::{BoxFuture, Service, http},
+    metadata::MetadataValue,
+    server::NamedService,
+    service::Routes,
+};
+use tonic_prost::ProstEncoder;
+
+use super::{Api, error};
+
+/// The methods that have a dry run. Others, such as a transfer of leadership, act without a command and would really
+/// happen.
+const METHODS: &[&str] = &[
+    "Admin/DeleteDomain",
+    "Admin/DeletePool",
+    "Admin/DeleteSdc",
+    "Admin/DeleteSds",
+    "Admin/DeleteVolume",
+    "Admin/ResizeVolume",
+    "Admin/SetCopies",
+    "Backups/Delete",
+    "Backups/RemoveSchedule",
+    "Backups/RemoveTarget",
+    "Cluster/AddNode",
+    "Cluster/EndRecovery",
+    "Cluster/RemoveConsole",
+    "Cluster/RemoveNode",
+    "Cluster/ReplaceNode",
+    "Hosts/DisableGateway",
+    "Joining/DeleteToken",
+    "Joining/DropAuthority",
+    "Recovery/FreezePg",
+    "Recovery/ResetDevice",
+    "Relocation/MoveVolume",
+    "Replications/Delete",
+    "Replications/Demote",
+    "Replications/Failover",
+    "Replications/RemovePeer",
+    "Snapshots/ChangeSchedule",
+    "Snapshots/Delete",
+    "Snapshots/DeleteSchedule",
+    "Snapshots/Restore",
+    "Snapshots/SetSchedule",
+    "Snapshots/Shrink",
+    "Snapshots/Undelete",
+    "Topology/DeleteFaultSet",
+    "Topology/Rebalance",
+    "Topology/RemoveDevice",
+    "Users/DeleteKey",
+    "Users/DeleteUser",
+    "Users/SetAccess",
+    "VolumeKeys/Rewrap",
+];
+
+/// The gRPC metadata key that marks the internal error by which [`passed`] ends a successful dry run. It never leaves
+/// this process.
+const PASSED: &str = "pflex-dry-run-passed";
+
+tokio::task_local! {
+    /// Set while a dry run is served. The lock allows one scratch copy of the state at a time.
+    static SCRATCH: Arc<Mutex<()>>;
+}
+
+/// The gRPC service that runs a request as a dry run, through the same handler as the real request.
+#[derive(Clone)]
+pub(super) struct DryRuns {
+    routes: Routes,
+    scratch: Arc<Mutex<()>>,
+}
+
+impl DryRuns {
+    pub(super) fn new(routes: Routes) -> Self {
+        Self { routes, scratch: Arc::default() }
+    }
+}
+
+impl NamedService for DryRuns {
+    const NAME: &'static str = PREFIX.split_at(1).1;
+}
+
+impl Service<http::Request<HttpBody>> for DryRuns {
+    type Response = http::Response<HttpBody>;
+    type Error = Infallible;
+    type Future = BoxFuture<Self::Response, Self::Error>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, mut request: http::Request<HttpBody>) -> Self::Future {
+        let Some(real) = real_path(request.uri().path()) else {
+            return Box::pin(std::future::ready(Ok(Status::unimplemented(
+                "this method has no dry run; nothing was changed",
+            )
+            .into_http())));
+        };
+        *request.uri_mut() = real;
+        let mut routes = self.routes.clone();
+        Box::pin(SCRATCH.scope(Arc::clone(&self.scratch), async move {
+            let answer = routes.call(request).await?;
+            Ok(if answer.headers().contains_key(PASSED) { empty_reply() } else { answer })
+        }))
+    }
+}
+
+/// Whether the running request is a dry run.
+pub(super) fn is_active() -> bool {
+    SCRATCH.try_with(|_| ()).is_ok()
+}
+
+/// Ends a dry run successfully; does nothing in a real request. Call it before a change that is not a Raft command.
+pub(super) fn stop_if_dry_run() -> Result<(), Status> {
+    if is_active() { Err(passed()) } else { Ok(()) }
+}
+
+impl Api {
+    /// Ends a dry run with the outcome that `body` would have; does nothing in a real request.
+    pub(super) async fn stop_dry_run_at(&self, body: &Body) -> Result<(), Status> {
+        let Ok(scratch) = SCRATCH.try_with(Arc::clone) else { return Ok(()) };
+        let one_copy = scratch.lock_owned().await;
+        self.read(false, |_| ()).await?;
+        let bodies: Vec<Body> = self.unrecorded_layer_support(body).into_iter().chain([body.clone()]).collect();
+        let api = self.clone();
+        // The dry run's copy of a large metadata state takes too long to make and drop on an async worker thread.
+        let applied = tokio::task::spawn_blocking(move || {
+            let (_one_copy, mut state) = (one_copy, api.read_local(State::clone));
+            bodies.into_iter().fold(None, |_, body| {
+                let revision = Revision(state.revision().get() + 1);
+                state.apply(revision, api.log_time(), &Command::internal(wall_ms(), body)).outcome.result
+            })
+        });
+        let answer = applied.await.map_err(|error| grpc_error_status::status(Reason::Internal, error.to_string()))?;
+        if let Some(Answer::Error(refusal)) = answer {
+            return Err(error::from_rejection(&refusal));
+        }
+        // Only the servers know whether a shrink would cut off data, so the dry run must ask them.
+        if let Body::BeginCut(begin) = body
+            && begin.purpose() == CutPurpose::Shrink
+            && let Some(options) = begin.options.as_ref().filter(|options| !options.discard_data)
+            && let Some(target) = begin.targets.first()
+        {
+            self.refuse_data_beyond(&target.volume, options.size_bytes).await?;
+        }
+        Err(passed())
+    }
+}
+
+fn real_path(path: &str) -> Option<http::Uri> {
+    let real = path.strip_prefix(PREFIX)?;
+    METHODS.contains(&real.strip_prefix("/pflex.v1.")?).then(|| real.parse().ok())?
+}
+
+/// Returns the internal error that stops the handler of a successful dry run before it changes anything.
+fn passed() -> Status {
+    let mut status = Status::aborted("the dry run has passed");
+    status.metadata_mut().insert(PASSED, MetadataValue::from_static("1"));
+    status
+}
+
+/// The reply to a successful dry run: a protobuf message without fields, which is valid for every reply type.
+fn empty_reply() -> http::Response<HttpBody> {
+    let message = futures::stream::iter([Ok(())]);
+    let body = EncodeBody::new_server(ProstEncoder::<()>::default(), message, None, Default::default(), None);
+    let mut reply = http::Response::new(HttpBody::new(body));
+    reply.headers_mut().insert(http::header::CONTENT_TYPE, tonic::metadata::GRPC_CONTENT_TYPE);
+    reply
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_listed_methods_have_a_dry_run() {
+        assert_eq!(real_path("/dry-run/pflex.v1.Admin/DeleteVolume").unwrap(), "/pflex.v1.Admin/DeleteVolume");
+        assert_eq!(real_path("/dry-run/pflex.v1.Cluster/TransferLeader"), None);
+        assert!(METHODS.iter().all(|method| pflex_proto::auth::roles::METHODS.contains(method)));
+    }
+}

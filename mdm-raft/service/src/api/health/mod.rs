@@ -1,0 +1,9 @@
+//! Heartbeats, health reports, metric samples, stall detection and diagnostics.
+
+mod client_limits;
+pub(super) mod findings;
+pub(super) mod heartbeats;
+pub(super) mod insight;
+pub(super) mod stalls;
+mod status;
+pub(super) mod vitals;

@@ -1,0 +1,108 @@
+//! Builds the cluster status: the findings, the members and the totals.
+
+use pflex_common::monotonic_and_log_time::wall_ms;
+use pflex_mdm_core::{
+    quorum::{Member, MemberRole, MemberState, Quorum},
+    state::{
+        DeviceReports, State,
+        model::{JobState, Status},
+    },
+};
+use pflex_proto::{
+    ids::MdmId,
+    pb::{self, ClusterMember, ClusterStatus, ComponentKind},
+};
+
+use crate::api::{Api, convert};
+
+impl Api {
+    /// Returns the status from this MDM's state and its view of the Raft group.
+    pub(crate) fn cluster_status(&self, quorum: &Quorum) -> ClusterStatus {
+        let (device_reports, soft_state) = (self.device_reports(), self.soft_state());
+        let (findings, mut status) = self.assess(quorum, |state| ClusterStatus {
+            cluster_id: self.cluster().as_bytes().to_vec(),
+            leader: quorum.leader.map_or(0, MdmId::get),
+            term: quorum.term,
+            members: quorum.members.iter().map(|member| member_message(quorum, member)).collect(),
+            components: convert::components(state, &soft_state),
+            keys: self.key_states(state),
+            log_time_ms: soft_state.now.get(),
+            has_codes: true,
+            ..totals(state, &device_reports)
+        });
+        update_mdm_rows(&mut status.components, quorum);
+        let now_ms = wall_ms();
+        status.add_reasons(findings.into_iter().map(|finding| finding.into_message(now_ms)));
+        status
+    }
+}
+
+fn member_message(quorum: &Quorum, member: &Member) -> ClusterMember {
+    let role = match member.role {
+        _ if quorum.leader == Some(member.id) => "leader",
+        MemberRole::Voter => "follower",
+        MemberRole::Spare | MemberRole::Learner => "learner",
+    };
+    let (raft, api) = (member.node.raft_address.clone(), member.node.api_address.clone());
+    ClusterMember {
+        id: member.id.get(),
+        addresses: Some(pb::Addresses { raft, api, ..pb::Addresses::default() }),
+        role: role.to_owned(),
+        state: member.state.as_str().to_owned(),
+        lag: if member.id == quorum.viewer { 0 } else { member.lag },
+        spare: member.role == MemberRole::Spare,
+        last_contact_ms: member.last_contact.map(|ago| ago.as_millis() as u64),
+    }
+}
+
+/// The logged status of an MDM follows its state a moment later, and not at all without a quorum.
+fn update_mdm_rows(components: &mut [pb::Component], quorum: &Quorum) {
+    for row in components.iter_mut().filter(|row| row.kind() == ComponentKind::Mdm) {
+        let Some(member) = quorum.members.iter().find(|member| member.name() == row.name) else { continue };
+        let status = match member.state {
+            MemberState::Up => Status::Active,
+            MemberState::Unknown => Status::Stale,
+            MemberState::Unreachable | MemberState::Stalled => Status::Down,
+        };
+        if row.status != status.to_string() {
+            (row.status, row.since_log_ms) = (status.to_string(), 0);
+            row.why = member.state.fault().unwrap_or_default().to_owned();
+        }
+        row.heard_ms_ago = member.last_contact.map(|ago| ago.as_millis() as u64);
+    }
+}
+
+fn totals(state: &State, device_reports: &DeviceReports) -> ClusterStatus {
+    let mut status = ClusterStatus {
+        name: state.cluster().map(|cluster| cluster.name.clone()).unwrap_or_default(),
+        cluster_generation: state.cluster().map_or(0, |cluster| cluster.generation.get()),
+        recovering: state.is_recovering(),
+        awaited_sds: state.awaited_sds().iter().filter_map(|sds| Some(state.sds(*sds)?.name.clone())).collect(),
+        command_version_used: state.position().command_version_used,
+        ..ClusterStatus::default()
+    };
+    for job in state.all_jobs().filter(|job| !job.is_finished()) {
+        match job.state {
+            JobState::Running => status.rebuilds_running += 1,
+            JobState::Waiting | JobState::Done => status.rebuilds_waiting += 1,
+        }
+        status.rebuild_groups_left += u64::from(job.pgs_left);
+        status.rebuild_groups_done += job.pgs_done;
+    }
+    for pool in state.all_pools() {
+        let (usage, space) = (state.usage_of(pool), state.pool_space(pool, device_reports));
+        status.capacity_bytes += space.capacity.get();
+        if let Some(left) = space.left {
+            status.writable_bytes = Some(status.writable_bytes().saturating_add(left.writable.get()));
+        }
+        status.provisioned_bytes += usage.provisioned.get();
+        status.used_bytes = status.used_bytes.saturating_add(space.used.get());
+        status.usage_unknown |=
+            space.left.is_none() && space.used.get() == 0 && usage.provisioned.get() > 0 && usage.unassigned == 0;
+        status.pgs += pool.pg_count;
+        status.pgs_degraded += usage.degraded;
+        status.pgs_unavailable += usage.unavailable;
+        status.pgs_unassigned += usage.unassigned;
+    }
+    status
+}

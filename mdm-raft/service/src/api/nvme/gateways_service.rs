@@ -1,0 +1,138 @@
+//! The service `Gateways`.
+
+use std::{
+    hash::{DefaultHasher, Hash as _, Hasher as _},
+    time::{Duration, Instant},
+};
+
+use pflex_common::{certificate::ProcessRole, display::escape};
+use pflex_mdm_core::{
+    command::proto::{self, nvme_command::Action},
+    state::{
+        State,
+        limits::{MAX_HOSTS, MAX_TEXT_BYTES},
+        model::{HostClaim, NvmeHost, Sdc},
+    },
+};
+use pflex_proto::{
+    grpc_error_status::{self, Reason},
+    ids::{Revision, SdcId, VolumeId},
+    pb::{self, gateways_server::Gateways},
+};
+use prost::Message as _;
+use tonic::{Request, Response, Status};
+
+use super::{GatewayReport, body, rows};
+use crate::api::Api;
+
+/// How long a poll is held.
+const HOLD: Duration = Duration::from_secs(1);
+/// How often a held poll looks for changes. They all change the cluster map, except that of a host's secrets.
+const RECHECK: Duration = Duration::from_millis(50);
+
+#[tonic::async_trait]
+impl Gateways for Api {
+    async fn poll(&self, request: Request<pb::GatewayPoll>) -> Result<Response<pb::GatewayAssignment>, Status> {
+        let pb::GatewayPoll { sdc_id, digest, connected_hosts, problem } = request.into_inner();
+        self.check_caller_identity(ProcessRole::Sdc, sdc_id)?;
+        let (sdc, term) = (SdcId(sdc_id), self.await_leader().await?);
+        self.require_caught_up_leader()?;
+        let at = Instant::now();
+        if self.read_local(|state| state.is_approved_gateway(sdc)) {
+            let connected_hosts = connected_hosts.into_iter().take(MAX_HOSTS).collect();
+            let problem = escape::line(&problem).chars().take(MAX_TEXT_BYTES).collect();
+            let report = GatewayReport { term, at, is_awaited: false, connected_hosts, problem };
+            self.gateway_reports().lock().insert(sdc, report);
+        }
+        loop {
+            let revision = self.group().map_revision();
+            // A recovering cluster may lack volumes and sizes that a connected host uses.
+            let assignment = self.read_local(|state| (!state.is_recovering()).then(|| assignment(state, sdc)));
+            if let Some(assignment) = assignment.filter(|assignment| assignment.digest != digest) {
+                return Ok(Response::new(assignment));
+            }
+            while self.group().map_revision() == revision {
+                if at.elapsed() >= HOLD {
+                    return Ok(Response::new(pb::GatewayAssignment { digest, ..Default::default() }));
+                }
+                tokio::time::sleep(RECHECK).await;
+                self.require_leader()?;
+            }
+        }
+    }
+
+    async fn claim(&self, request: Request<pb::ClaimHostRequest>) -> Result<Response<pb::ClaimHostReply>, Status> {
+        let pb::ClaimHostRequest { sdc_id, host_id, process_id } = request.into_inner();
+        self.check_caller_identity(ProcessRole::Sdc, sdc_id)?;
+        let own_claim = |state: &State| {
+            let host = state.host(SdcId(host_id))?;
+            let is_own = |claim: &&HostClaim| claim.gateway_id == sdc_id && claim.process == process_id;
+            Some((host.claims, Revision(host.claim.as_ref().filter(is_own)?.revision)))
+        };
+        if self.read(false, own_claim).await?.1.is_none() {
+            let claim = proto::ClaimHost { gateway_id: sdc_id, host_id, process_id: process_id.clone() };
+            self.propose(None, body(Action::ClaimHost(claim))).await?;
+        }
+        let term = self.require_leader()?;
+        let (claims, revision, time_left) = self.read_local(|state| {
+            let (claims, revision) = own_claim(state).ok_or_else(superseded)?;
+            let mut timers = self.gateway_reports().fence_timers();
+            timers.retain(|host| state.host(host).is_some());
+            Ok::<_, Status>((claims, revision, timers.time_left(term, SdcId(host_id), claims, Instant::now())))
+        })?;
+        let unconfirmed = self.await_revocation(revision, VolumeId(0)).await;
+        let waiting_for = self.read_local(|state| {
+            let servers = state.host(SdcId(host_id)).map(|host| state.possible_primaries(host)).unwrap_or_default();
+            let running = servers.into_iter().filter_map(|id| state.sds(id)).filter(|sds| !sds.proven_dead);
+            running.map(|sds| sds.name.clone()).filter(|name| unconfirmed.contains(name)).collect()
+        });
+        Ok(Response::new(pb::ClaimHostReply {
+            claims,
+            waiting_for,
+            tokens_expire_ms: time_left.as_nanos().div_ceil(1_000_000) as u64,
+        }))
+    }
+}
+
+impl Api {
+    /// Returns the client whose certificate must come with a request for the IO tokens of `sdc`.
+    pub(in crate::api) fn token_holder(&self, sdc: u32, process: &[u8]) -> Result<u32, Status> {
+        let claimant = self.read_local(|state| {
+            let host = state.host(SdcId(sdc))?;
+            let claim = host.claim.as_ref().filter(|claim| claim.process == process);
+            // Under the state's lock, so that a later claim finds the record.
+            Some(claim.map(|claim| {
+                self.gateway_reports().fence_timers().record_token_request(SdcId(sdc), host.claims);
+                claim.gateway_id
+            }))
+        });
+        match claimant {
+            None => Ok(sdc),
+            Some(Some(gateway)) => Ok(gateway),
+            // Only a leader with all committed claims may say that this one has ended.
+            Some(None) => self.require_caught_up_leader().and_then(|_| Err(superseded())),
+        }
+    }
+}
+
+fn superseded() -> Status {
+    grpc_error_status::status(Reason::StaleEpoch, "the host now does its IO on another path")
+}
+
+fn assignment(state: &State, gateway: SdcId) -> pb::GatewayAssignment {
+    let mut assignment = pb::GatewayAssignment::default();
+    if state.is_approved_gateway(gateway) {
+        let host = |(sdc, host): (&Sdc, &NvmeHost)| pb::GatewayHost {
+            id: sdc.id.get(),
+            nqn: host.nqn.clone(),
+            requires_authentication: host.requires_authentication,
+            secrets: rows::secrets(state, sdc.id),
+            namespaces: rows::namespaces(state, sdc.id, host).collect(),
+        };
+        assignment.hosts = state.all_hosts().filter(|(sdc, _)| sdc.approved).map(host).collect();
+        assignment.gateways = state.all_gateways().map(|(sdc, gateway)| rows::gateway_row(sdc, gateway)).collect();
+    }
+    let mut hasher = DefaultHasher::new();
+    assignment.encode_to_vec().hash(&mut hasher);
+    pb::GatewayAssignment { digest: hasher.finish().max(1), ..assignment }
+}

@@ -1,0 +1,105 @@
+//! The service `Hosts`.
+
+use pflex_mdm_core::{
+    command::proto::{self, nvme_command::Action},
+    state::State,
+};
+use pflex_proto::{
+    grpc_error_status::{self, Reason},
+    pb::{self, EntityKind, RequestId, hosts_server::Hosts},
+};
+use ring::rand::{self, SystemRandom};
+use tonic::{Request, Response, Status};
+
+use super::{body, connect_command, rows};
+use crate::api::{Api, error};
+
+type Reply<T> = Result<Response<T>, Status>;
+
+#[tonic::async_trait]
+impl Hosts for Api {
+    async fn create(&self, request: Request<pb::CreateHostRequest>) -> Reply<pb::NvmeHost> {
+        let pb::CreateHostRequest { request, name, nqn, without_authentication } = request.into_inner();
+        let create = proto::CreateHost { name: name.clone(), nqn, keys: new_keys(!without_authentication)? };
+        self.change_host(request, &name, Action::CreateHost(create)).await
+    }
+
+    async fn set_authentication(&self, request: Request<pb::SetHostAuthenticationRequest>) -> Reply<pb::NvmeHost> {
+        let pb::SetHostAuthenticationRequest { request, name, required } = request.into_inner();
+        let name = self.client_name(&name);
+        let set = proto::SetHostKeys { name: name.clone(), keys: new_keys(required)? };
+        self.change_host(request, &name, Action::SetHostKeys(set)).await
+    }
+
+    async fn list(&self, request: Request<pb::ListRequest>) -> Reply<pb::ListHostsReply> {
+        let pb::ListRequest { stale, name } = request.into_inner();
+        let hosts =
+            self.read_reported(stale, |state| self.host_rows(state, &state.resolve(EntityKind::Sdc, &name))).await?;
+        if hosts.is_empty() && !name.is_empty() {
+            return Err(error::not_found("host", &name));
+        }
+        Ok(Response::new(pb::ListHostsReply { hosts }))
+    }
+
+    async fn get_connection(&self, request: Request<pb::GetHostConnectionRequest>) -> Reply<pb::HostConnection> {
+        let name = self.client_name(&request.into_inner().name);
+        let connection = |state: &State| {
+            let host = state.all_hosts().find(|(sdc, _)| sdc.name == name);
+            let (sdc, host) = host.ok_or_else(|| error::not_found("host", &name))?;
+            let refusal = |why: &str| grpc_error_status::status(Reason::Precondition, format!("host {name}: {why}"));
+            if let Some(why) = rows::host_problem(state, sdc, host) {
+                return Err(refusal(&why));
+            }
+            connect_command::build(&host.nqn, state.host_keys(sdc.id), &self.gateway_rows(state))
+                .ok_or_else(|| refusal("the cluster has no gateway; run `pflex gateway enable CLIENT`"))
+        };
+        self.read(false, connection).await?.1.map(Response::new)
+    }
+
+    async fn enable_gateway(&self, request: Request<pb::EnableGatewayRequest>) -> Reply<pb::NvmeGateway> {
+        let pb::EnableGatewayRequest { request, client, address, discovery_port } = request.into_inner();
+        let client = self.client_name(&client);
+        let enable = proto::EnableGateway { client: client.clone(), address, discovery_port };
+        self.propose_once(request, body(Action::EnableGateway(enable))).await?;
+        let row = self.read_local(|state| self.gateway_rows(state).into_iter().find(|row| row.client == client));
+        // A reported problem is that of the previous address.
+        row.map(|row| Response::new(pb::NvmeGateway { problem: String::new(), ..row }))
+            .ok_or_else(|| error::not_found("gateway", &client))
+    }
+
+    async fn disable_gateway(&self, request: Request<pb::DisableGatewayRequest>) -> Reply<pb::DeleteReply> {
+        let pb::DisableGatewayRequest { request, client } = request.into_inner();
+        self.propose_once(request, body(Action::DisableGateway(self.client_name(&client)))).await?;
+        Ok(Response::new(pb::DeleteReply {}))
+    }
+
+    async fn list_gateways(&self, request: Request<pb::ListRequest>) -> Reply<pb::ListGatewaysReply> {
+        let pb::ListRequest { stale, name } = request.into_inner();
+        let mut gateways = self.read_reported(stale, |state| self.gateway_rows(state)).await?;
+        let name = self.client_name(&name);
+        gateways.retain(|row| name.is_empty() || row.client == name);
+        if gateways.is_empty() && !name.is_empty() {
+            return Err(error::not_found("gateway", &name));
+        }
+        Ok(Response::new(pb::ListGatewaysReply { gateways }))
+    }
+}
+
+impl Api {
+    async fn change_host(&self, request: Option<RequestId>, name: &str, action: Action) -> Reply<pb::NvmeHost> {
+        // Each attempt has new keys.
+        self.propose_measured(request, body(action)).await?;
+        let row = self.read_local(|state| self.host_rows(state, name).pop());
+        row.map(Response::new).ok_or_else(|| error::not_found("host", name))
+    }
+
+    fn client_name(&self, name_or_id: &str) -> String {
+        self.read_local(|state| state.resolve(EntityKind::Sdc, name_or_id))
+    }
+}
+
+fn new_keys(is_required: bool) -> Result<Option<proto::HostKeys>, Status> {
+    let failed = |_| grpc_error_status::status(Reason::Internal, "the system random number generator failed");
+    let key = || rand::generate::<[u8; 32]>(&SystemRandom::new()).map(|key| key.expose().to_vec()).map_err(failed);
+    is_required.then(|| Ok(proto::HostKeys { host_key: key()?, controller_key: key()? })).transpose()
+}

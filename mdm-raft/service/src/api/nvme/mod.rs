@@ -1,0 +1,54 @@
+//! NVMe hosts and gateways in the API: `hosts_service` for users, `gateways_service` for gateways, and `rows`, which
+//! describes the state together with what the gateways report.
+
+mod connect_command;
+mod fence_timers;
+mod gateways_service;
+mod hosts_service;
+mod rows;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Mutex, MutexGuard, PoisonError},
+    time::Instant,
+};
+
+use pflex_mdm_core::command::{
+    Body,
+    proto::{NvmeCommand, nvme_command::Action},
+};
+use pflex_proto::ids::SdcId;
+
+use self::fence_timers::FenceTimers;
+
+/// What the leader knows of the gateways. Lock order: the replicated state first.
+#[derive(Default)]
+pub(crate) struct GatewayReports {
+    /// The last poll of each gateway.
+    polls: Mutex<BTreeMap<SdcId, GatewayReport>>,
+    fence_timers: Mutex<FenceTimers>,
+}
+
+struct GatewayReport {
+    /// The term in which this MDM, as the leader, got the report or began to wait for one.
+    term: u64,
+    at: Instant,
+    /// Whether this is only a placeholder for the first report.
+    is_awaited: bool,
+    connected_hosts: BTreeSet<u32>,
+    problem: String,
+}
+
+impl GatewayReports {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<SdcId, GatewayReport>> {
+        self.polls.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn fence_timers(&self) -> MutexGuard<'_, FenceTimers> {
+        self.fence_timers.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn body(action: Action) -> Body {
+    Body::Nvme(NvmeCommand { action: Some(action) })
+}

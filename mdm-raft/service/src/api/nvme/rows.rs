@@ -1,0 +1,185 @@
+//! Describes hosts and gateways for the API and for the cluster's status.
+
+use std::{
+    collections::BTreeSet,
+    time::{Duration, Instant},
+};
+
+use pflex_mdm_core::{
+    health::{Code, Finding, Severity},
+    state::{
+        State,
+        model::{Access, NvmeGateway, NvmeHost, Sdc},
+    },
+};
+use pflex_proto::{
+    ids::{SdcId, VolumeId},
+    pb,
+};
+use tonic::Status;
+
+use super::GatewayReport;
+use crate::api::Api;
+
+/// A gateway polls every second. A new leader waits this long for its first poll.
+const SILENCE: Duration = Duration::from_secs(5);
+const RECHECK: Duration = Duration::from_millis(50);
+
+/// A gateway as the leader sees it.
+struct GatewayView {
+    row: pb::NvmeGateway,
+    /// The ids of its connected hosts.
+    hosts: BTreeSet<u32>,
+    /// Whether it has reported to this leader, and without a problem.
+    is_working: bool,
+}
+
+impl Api {
+    pub(in crate::api) fn nvme_findings(&self, state: &State) -> Vec<Finding> {
+        let (gateways, mut found) = (self.gateway_views(state), Vec::new());
+        let mut add = |code, severity, kind: &str, name: &str, cause: String| {
+            found.push(Finding::new(code, severity, format!("{kind} {name}"), cause).related_to(format!("sdc {name}")));
+        };
+        for GatewayView { row, .. } in gateways.iter().filter(|gateway| !gateway.row.problem.is_empty()) {
+            add(Code::GatewayDown, Severity::Warning, "gateway", &row.client, row.problem.clone());
+        }
+        for (sdc, host) in state.all_hosts() {
+            if let Some(why) = host_problem(state, sdc, host) {
+                add(Code::HostBlocked, Severity::Warning, "host", &sdc.name, why);
+            } else if let Some(why) = missing_path(&gateways, sdc, host) {
+                // The cluster itself is healthy, and a single path may be the choice of the host's owner.
+                add(Code::HostSinglePath, Severity::Info, "host", &sdc.name, why);
+            }
+        }
+        found
+    }
+
+    /// Reads the state once each gateway has reported to this leader or counts as silent. Until then every host would
+    /// look disconnected, and the commands that protect its volumes would pass. A stale read does not wait.
+    pub(super) async fn read_reported<T>(&self, stale: bool, read: impl Fn(&State) -> T) -> Result<T, Status> {
+        let read_if_reported = |state: &State| {
+            // Reading adds the placeholders.
+            let value = read(state);
+            let is_due = |report: &GatewayReport| report.is_awaited && report.at.elapsed() < SILENCE;
+            (stale || !self.gateway_reports().lock().values().any(is_due)).then_some(value)
+        };
+        loop {
+            match self.read(stale, read_if_reported).await?.1 {
+                Some(value) => return Ok(value),
+                None => tokio::time::sleep(RECHECK).await,
+            }
+        }
+    }
+
+    pub(super) fn gateway_rows(&self, state: &State) -> Vec<pb::NvmeGateway> {
+        self.gateway_views(state).into_iter().map(|gateway| gateway.row).collect()
+    }
+
+    /// Returns the host with this name, or all hosts if it is empty.
+    pub(super) fn host_rows(&self, state: &State, name: &str) -> Vec<pb::NvmeHost> {
+        let gateways = self.gateway_views(state);
+        let row = |(sdc, host): (&Sdc, &NvmeHost)| {
+            let connected = gateways.iter().filter(|it| it.hosts.contains(&sdc.id.get())).map(|it| &it.row);
+            let claimant = host.claim.as_ref().map(|claim| claim.gateway_id);
+            let active = connected.clone().find(|row| Some(row.sdc_id) == claimant);
+            let with_name = |namespace: pb::HostNamespace| pb::HostNamespace {
+                volume: state.volume(VolumeId(namespace.volume_id)).map(|it| it.name.clone()).unwrap_or_default(),
+                ..namespace
+            };
+            let revoked = (!sdc.approved).then(|| format!("it is revoked; run `pflex sdc approve {}`", sdc.name));
+            let problem = revoked.or_else(|| host_problem(state, sdc, host));
+            pb::NvmeHost {
+                id: sdc.id.get(),
+                name: sdc.name.clone(),
+                nqn: host.nqn.clone(),
+                requires_authentication: host.requires_authentication,
+                namespaces: namespaces(state, sdc.id, host).map(with_name).collect(),
+                connected_gateways: connected.map(|row| row.client.clone()).collect(),
+                active_gateway: active.map(|row| row.client.clone()).unwrap_or_default(),
+                problem: problem.or_else(|| missing_path(&gateways, sdc, host)).unwrap_or_default(),
+            }
+        };
+        state.all_hosts().filter(|(sdc, _)| name.is_empty() || sdc.name == name).map(row).collect()
+    }
+
+    fn gateway_views(&self, state: &State) -> Vec<GatewayView> {
+        let leader = self.group().leader().get();
+        let mut reports = self.gateway_reports().lock();
+        reports.retain(|id, report| leader.is_leader && report.term == leader.term && state.is_approved_gateway(*id));
+        let view = |(sdc, gateway): (&Sdc, &NvmeGateway)| {
+            let (connected_hosts, problem) = (BTreeSet::new(), String::new());
+            let awaited = GatewayReport {
+                term: leader.term,
+                at: Instant::now(),
+                is_awaited: sdc.approved,
+                connected_hosts,
+                problem,
+            };
+            let report = reports.entry(sdc.id).or_insert(awaited);
+            let (hosts, problem) = if !sdc.approved {
+                (BTreeSet::new(), format!("its client is not approved; run `pflex sdc approve {}`", sdc.name))
+            } else if report.at.elapsed() >= SILENCE {
+                (BTreeSet::new(), "it does not report to the MDMs; start or upgrade its client".to_owned())
+            } else {
+                (report.connected_hosts.clone(), report.problem.clone())
+            };
+            let is_working = !report.is_awaited && problem.is_empty();
+            let row = pb::NvmeGateway { connected_hosts: hosts.len() as u32, problem, ..gateway_row(sdc, gateway) };
+            GatewayView { row, hosts, is_working }
+        };
+        state.all_gateways().map(view).collect()
+    }
+}
+
+pub(super) fn gateway_row(sdc: &Sdc, gateway: &NvmeGateway) -> pb::NvmeGateway {
+    pb::NvmeGateway {
+        sdc_id: sdc.id.get(),
+        client: sdc.name.clone(),
+        address: gateway.address.clone(),
+        discovery_port: gateway.discovery_port,
+        index: gateway.index,
+        ..Default::default()
+    }
+}
+
+/// Returns a host's namespaces without the names of their volumes.
+pub(super) fn namespaces(state: &State, id: SdcId, host: &NvmeHost) -> impl Iterator<Item = pb::HostNamespace> {
+    host.namespaces.iter().filter_map(move |(namespace, volume)| {
+        let (volume, mapping) = (state.volume(VolumeId(*volume))?, state.mapping(VolumeId(*volume), id)?);
+        Some(pb::HostNamespace {
+            id: *namespace,
+            volume_id: volume.id.get(),
+            volume: String::new(),
+            size_bytes: volume.size.get(),
+            read_only: mapping.access == Access::ReadOnly,
+        })
+    })
+}
+
+pub(super) fn secrets(state: &State, id: SdcId) -> Option<pb::HostSecrets> {
+    let keys = state.host_keys(id)?.clone();
+    Some(pb::HostSecrets { host_key: keys.host_key, controller_key: keys.controller_key })
+}
+
+/// Returns why a host cannot connect.
+pub(super) fn host_problem(state: &State, sdc: &Sdc, host: &NvmeHost) -> Option<String> {
+    if !host.namespaces.is_empty() && state.all_gateways().next().is_none() {
+        return Some("it has volumes, but the cluster has no gateway; run `pflex gateway enable CLIENT`".to_owned());
+    }
+    let remedy = format!("run `pflex host set {} --new-secrets`", sdc.name);
+    (host.requires_authentication && state.host_keys(sdc.id).is_none())
+        .then(|| format!("its secrets were not restored with the metadata; {remedy}"))
+}
+
+/// Describes a host with volumes that has one path, although another gateway works.
+fn missing_path(gateways: &[GatewayView], sdc: &Sdc, host: &NvmeHost) -> Option<String> {
+    let (connected, others): (Vec<_>, Vec<_>) = gateways.iter().partition(|it| it.hosts.contains(&sdc.id.get()));
+    let [only] = connected[..] else { return None };
+    (!host.namespaces.is_empty() && others.iter().any(|gateway| gateway.is_working)).then(|| {
+        format!(
+            "its only path is gateway {}; if it does not reconnect, run the output of `pflex host connect-command {}` \
+             on it",
+            only.row.client, sdc.name
+        )
+    })
+}

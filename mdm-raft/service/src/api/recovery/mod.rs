@@ -1,0 +1,6 @@
+//! Disaster recovery: metadata backups, recovery after a restore, forced promotion and rollback detection.
+
+pub(super) mod metadata_backup;
+pub(super) mod promotion;
+pub(super) mod rollback_detection;
+pub(super) mod service;

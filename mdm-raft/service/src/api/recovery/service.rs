@@ -1,0 +1,232 @@
+//! The `Recovery` service: SDS reports after a restore (safety rule S19), forced promotion (S12), and devices that
+//! their server refuses to open. The wait before a promotion is in `promotion`.
+
+use pflex_common::certificate::ProcessRole;
+use pflex_mdm_core::{
+    command::{Answer, Body, proto},
+    state::{State, model::Pg},
+};
+use pflex_proto::{
+    grpc_error_status::{self, Reason},
+    ids::{DeviceId, PgId, PgIndex, SdsId},
+    pb::{
+        CatalogPart, ComponentKind, FreezePgRequest, FrozenPg, Pg as PgMessage, PromotePgReply, PromotePgRequest,
+        RefuseDeviceReply, RefuseDeviceRequest, ReportCatalogReply, ReportCatalogRequest, ReportGroupsReply,
+        ReportGroupsRequest, ResetDeviceReply, ResetDeviceRequest, UnfreezePgRequest, recovery_server::Recovery,
+    },
+};
+use tonic::{Request, Response, Status};
+
+use crate::api::{Api, convert, error};
+
+#[tonic::async_trait]
+impl Recovery for Api {
+    async fn report_groups(
+        &self,
+        request: Request<ReportGroupsRequest>,
+    ) -> Result<Response<ReportGroupsReply>, Status> {
+        let request = request.into_inner();
+        self.check_registration_identity(ComponentKind::Sds, &request.sds)?;
+        let body = Body::ReportGroups(proto::ReportGroups {
+            sds: request.sds,
+            process_id: request.process_id,
+            generation: request.cluster_generation,
+            device_uuid: request.device_uuid,
+            device_id: request.device_id,
+            incarnation: request.incarnation,
+            groups: request.groups.into_iter().map(report).collect(),
+            last: request.last,
+            pg_count: request.pg_count,
+            sorted_pool_id: request.sorted_pool_id,
+            vtrees: request.vtree_ids,
+            names_vtrees: request.names_vtrees,
+            trees: request.trees.iter().map(prost::Message::encode_to_vec).collect(),
+        });
+        self.propose(request.request, body).await?;
+        Ok(Response::new(ReportGroupsReply {}))
+    }
+
+    async fn report_catalog(
+        &self,
+        request: Request<ReportCatalogRequest>,
+    ) -> Result<Response<ReportCatalogReply>, Status> {
+        let ReportCatalogRequest { sds, process_id, part } = request.into_inner();
+        self.check_registration_identity(ComponentKind::Sds, &sds)?;
+        let known = |state: &State| {
+            let cluster = state.cluster().filter(|cluster| cluster.catalogs.is_some());
+            cluster.map_or((0, 0), |cluster| (cluster.generation.get(), cluster.revision_of_backup.get()))
+        };
+        let (_, (cluster_generation, known_revision)) = self.read(false, known).await?;
+        // Propose the server's catalog (its copy of the metadata) only if the cluster is recovering from catalogs: the
+        // command would otherwise needlessly prevent a downgrade to 0.3.0.
+        if let Some(part) = part.filter(|part| cluster_generation != 0 && part.revision > known_revision) {
+            let CatalogPart { cluster_generation: generation, revision, index, last, bytes } = part;
+            let part = proto::ReportCatalog { sds, process_id, generation, revision, index, last, bytes };
+            self.propose(None, Body::ReportCatalog(part)).await?;
+        }
+        Ok(Response::new(ReportCatalogReply { cluster_generation, known_revision }))
+    }
+
+    async fn freeze_pg(&self, request: Request<FreezePgRequest>) -> Result<Response<FrozenPg>, Status> {
+        let FreezePgRequest { request, pool, index, device_id } = request.into_inner();
+        let body = Body::FreezePg(proto::FreezePg { pool: pool.clone(), index, device_id });
+        self.propose_once(request, body).await?;
+        let frozen = self.read_local(|state| {
+            let pg = find_pg(state, &pool, index)?;
+            let lost = pg.config.in_sync.iter().map(|member| {
+                let sds = state.sds(member.sds).map_or_else(|| member.sds.to_string(), |sds| sds.name.clone());
+                format!("device {} of sds {sds}", member.device)
+            });
+            let volumes = state.user_volumes().filter(|volume| volume.pool == pg.id.pool);
+            Some(FrozenPg {
+                pg: Some(convert::pg(pg)),
+                lost: lost.collect(),
+                volumes: volumes.map(|volume| volume.name.clone()).collect(),
+            })
+        });
+        // Start the wait for old IO tokens to expire here, when the PG's freeze is certain to be in effect.
+        self.read_local(|state| self.freezes().observe(state));
+        frozen.map(Response::new).ok_or_else(error::unexpected_result)
+    }
+
+    async fn promote_pg(&self, request: Request<PromotePgRequest>) -> Result<Response<PromotePgReply>, Status> {
+        let PromotePgRequest { request, pool, index, device_id } = request.into_inner();
+        self.require_leader()?;
+        // Read linearizably: a new leader may not yet have applied the PG's freeze for a forced promotion.
+        let (_, safety) = self
+            .read(false, |state| {
+                self.freezes().observe(state);
+                let pg = find_pg(state, &pool, index)?;
+                let freeze = state.freeze_of(pg.id)?;
+                Some((freeze, self.freezes().check_safe(pg.id, freeze, state.old_replicas_are_dead(pg))))
+            })
+            .await?;
+        let Some((freeze, safety)) = safety else {
+            let what =
+                format!("pg {index} of pool {pool} is not frozen: the forced promotion was cancelled or never started");
+            return Err(grpc_error_status::status(Reason::Precondition, what));
+        };
+        let why_safe = match safety {
+            Ok(why_safe) => why_safe,
+            Err(left) => {
+                let pg = self.read_local(|state| find_pg(state, &pool, index).map(convert::pg));
+                let wait_ms = u64::try_from(left.as_millis()).unwrap_or(u64::MAX).max(1);
+                return Ok(Response::new(PromotePgReply { pg, wait_ms }));
+            }
+        };
+        if freeze.device != DeviceId(device_id) {
+            let what = format!("pg {index} of pool {pool} is frozen for the promotion of device {}", freeze.device);
+            return Err(grpc_error_status::status(Reason::Precondition, what));
+        }
+        let body = Body::PromotePg(proto::PromotePg {
+            pool: pool.clone(),
+            index,
+            device_id,
+            frozen_at: freeze.at.get(),
+            why_safe,
+        });
+        self.propose_once(request, body).await?;
+        let pg = self.pg_message(&pool, index)?.into_inner();
+        Ok(Response::new(PromotePgReply { pg: Some(pg), wait_ms: 0 }))
+    }
+
+    async fn unfreeze_pg(&self, request: Request<UnfreezePgRequest>) -> Result<Response<PgMessage>, Status> {
+        let UnfreezePgRequest { request, pool, index } = request.into_inner();
+        self.propose_once(request, Body::UnfreezePg(proto::UnfreezePg { pool: pool.clone(), index })).await?;
+        self.pg_message(&pool, index)
+    }
+
+    async fn refuse_device(
+        &self,
+        request: Request<RefuseDeviceRequest>,
+    ) -> Result<Response<RefuseDeviceReply>, Status> {
+        let RefuseDeviceRequest { request, sds_id, process_id, device_uuid: uuid, path, why, asks, incomplete, closed } =
+            request.into_inner();
+        self.check_caller_identity(ProcessRole::Sds, sds_id)?;
+        // The SDS repeats this call every few seconds while it cannot open the device, so propose only if something
+        // changed.
+        let (_, known) = self
+            .read(false, |state| {
+                let Some(device) = state.device_refused_by(SdsId(sds_id), &uuid, &path) else {
+                    return Err(grpc_error_status::status(
+                        Reason::NotFound,
+                        format!("{path} is not a device of this server"),
+                    ));
+                };
+                let recorded = device.refused.as_ref().filter(|refused| refused.why == why && !device.alive);
+                let answer = state.answer_for_refused_device(device, asks);
+                Ok(recorded.and_then(|recorded| (!answer.empty || recorded.reinit_allowed).then_some(answer)))
+            })
+            .await?;
+        let answer = match known? {
+            Some(answer) => answer,
+            None => {
+                let refuse = proto::RefuseDevice { sds_id, process_id, uuid, path, why, asks, incomplete, closed };
+                match self.propose(request, Body::RefuseDevice(refuse)).await? {
+                    (_, Answer::DeviceRefused(answer)) => answer,
+                    _ => return Err(error::unexpected_result()),
+                }
+            }
+        };
+        let proto::DeviceRefused { device_id, empty, why_not, as_it_is } = answer;
+        Ok(Response::new(RefuseDeviceReply { device_id, empty, why_not, as_it_is }))
+    }
+
+    async fn reset_device(&self, request: Request<ResetDeviceRequest>) -> Result<Response<ResetDeviceReply>, Status> {
+        let ResetDeviceRequest { request, device_id, dry_run, as_it_is } = request.into_inner();
+        let (_, found) = self.read(false, |state| reset_impact(state, DeviceId(device_id))).await?;
+        if !dry_run {
+            self.propose_once(request, Body::ResetDevice(proto::ResetDevice { device_id, as_it_is })).await?;
+        }
+        found.map(Response::new)
+    }
+}
+
+fn reset_impact(state: &State, id: DeviceId) -> Result<ResetDeviceReply, Status> {
+    let refuse = |reason, what: &str| Err(grpc_error_status::status(reason, format!("device {id}: {what}")));
+    let Some(device) = state.device(id) else { return refuse(Reason::NotFound, "no such device") };
+    let refused = match device.check_resettable() {
+        Ok(refused) => refused,
+        Err(what) => return refuse(Reason::Precondition, what),
+    };
+    let needed = state.pgs_depending_on(id);
+    let is_affected = |volume: &&pflex_mdm_core::state::model::Volume| needed.iter().any(|pg| pg.pool == volume.pool);
+    Ok(ResetDeviceReply {
+        sds: state.sds(device.sds).map(|sds| sds.name.clone()).unwrap_or_default(),
+        path: device.path.clone(),
+        refused: refused.why.clone(),
+        volumes: state.user_volumes().filter(is_affected).map(|volume| volume.name.clone()).collect(),
+        needed: needed.into_iter().map(Into::into).collect(),
+    })
+}
+
+impl Api {
+    fn pg_message(&self, pool: &str, index: u32) -> Result<Response<PgMessage>, Status> {
+        let pg = self.read_local(|state| find_pg(state, pool, index).map(convert::pg));
+        pg.map(Response::new).ok_or_else(error::unexpected_result)
+    }
+}
+
+fn find_pg<'a>(state: &'a State, pool: &str, index: u32) -> Option<&'a Pg> {
+    state.pg(PgId { pool: state.pool_by_name(pool)?.id, index: PgIndex(index) })
+}
+
+fn report(report: pflex_proto::pb::GroupReport) -> proto::GroupReport {
+    let pg = report.pg.unwrap_or_default();
+    let member = |member: pflex_proto::pb::Member| proto::Member {
+        device_id: member.device_id,
+        sds_id: member.sds_id,
+        incarnation: member.incarnation,
+    };
+    proto::GroupReport {
+        pool_id: pg.pool_id,
+        index: pg.index,
+        generation: report.cluster_generation,
+        epoch: report.epoch,
+        primary_device_id: report.primary_device_id,
+        in_sync: report.in_sync.into_iter().map(member).collect(),
+        replica_device_ids: report.replica_device_ids,
+        volatility: report.volatility,
+        served: report.served,
+    }
+}

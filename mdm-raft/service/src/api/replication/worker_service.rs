@@ -1,0 +1,188 @@
+//! The service `ReplicationWorkers`. Each change is one idempotent Raft command.
+
+use pflex_common::{certificate::ProcessRole, monotonic_and_log_time::wall_ms};
+use pflex_mdm_core::{
+    command::proto::{self, replication_command::Action, worker_step::Step},
+    state::{State, model::Peer},
+};
+use pflex_proto::{
+    grpc_error_status::{self, Reason},
+    ids::{SdcId, VolumeId},
+    pb::{self, replication_workers_server::ReplicationWorkers},
+};
+use tonic::{Request, Response, Status};
+
+use super::{body, peer_token::fingerprint, worker_messages::side};
+use crate::api::Api;
+
+type Reply<T> = Result<Response<T>, Status>;
+
+#[tonic::async_trait]
+impl ReplicationWorkers for Api {
+    async fn confirm_peer(&self, request: Request<pb::ConfirmPeerRequest>) -> Reply<pb::WorkerAck> {
+        let pb::ConfirmPeerRequest { sdc_id, peer_id, fingerprint: presented, secret, cluster_id, addresses } =
+            request.into_inner();
+        self.check_caller_identity(ProcessRole::Sdc, sdc_id)?;
+        let find = |state: &State| {
+            Ok::<_, Status>((own_peer(state, sdc_id, peer_id)?.clone(), state.keys_of_peer(peer_id).cloned()))
+        };
+        let (peer, keys) = self.read(false, find).await?.1?;
+        // Comparing hashes keeps the time independent of the secret.
+        let has_secret =
+            keys.is_some_and(|keys| !keys.secret.is_empty() && fingerprint(&keys.secret) == fingerprint(&secret));
+        let is_authentic = match peer.fingerprint.is_empty() {
+            true => has_secret && wall_ms() < peer.token_expires_ms,
+            false => peer.fingerprint == presented,
+        };
+        if !is_authentic
+            || presented.len() != ring::digest::SHA256_OUTPUT_LEN
+            || cluster_id.len() != self.cluster().as_bytes().len()
+        {
+            let what = format!(
+                "peer {}: the token is wrong, expired or already used; create a new one with `pflex peer invite`",
+                peer.name
+            );
+            return Err(
+                self.audit_denial(&format!("peer {}", peer.name), grpc_error_status::status(Reason::NotLoggedIn, what))
+            );
+        }
+        if !peer.is_paired || (&peer.cluster_id, &peer.addresses) != (&cluster_id, &addresses) {
+            let confirm = proto::ConfirmPeer {
+                peer_id,
+                pairing_id: peer.pairing_id,
+                fingerprint: presented,
+                cluster_id,
+                addresses,
+            };
+            self.propose(None, body(Action::ConfirmPeer(confirm))).await?;
+        }
+        Ok(Response::new(pb::WorkerAck {}))
+    }
+
+    async fn show(&self, request: Request<pb::PeerReplication>) -> Reply<pb::ReplicationSide> {
+        let call = request.into_inner();
+        self.check_caller_identity(ProcessRole::Sdc, call.sdc_id)?;
+        self.read(false, |state| current_side(state, &call)).await?.1.map(Response::new)
+    }
+
+    async fn take_point(&self, request: Request<pb::TakePointRequest>) -> Reply<pb::ReplicationSide> {
+        let pb::TakePointRequest { replication, point_id, peer_point_ids } = request.into_inner();
+        let (call, volumes) = self.volumes_of_call(replication)?;
+        {
+            let _turn = self.internal_turn(&volumes).await?;
+            // The wait may have been for this point's own barrier.
+            let known = self.read_local(|state| current_side(state, &call))?;
+            if known.points.iter().any(|point| point.id == point_id) {
+                return Ok(Response::new(known));
+            }
+            self.step(Some(call.clone()), point_id, Step::TakePoint(proto::TakePoint { peer_point_ids })).await?;
+        }
+        // Saves the worker a retry. If the barrier takes longer, the reply lacks the point.
+        drop(self.internal_turn(&volumes).await);
+        self.read_local(|state| current_side(state, &call)).map(Response::new)
+    }
+
+    async fn confirm_point(&self, request: Request<pb::ConfirmPointRequest>) -> Reply<pb::ReplicationSide> {
+        let pb::ConfirmPointRequest { replication, point_id, bytes, duration_ms } = request.into_inner();
+        self.step(replication, point_id, Step::ConfirmPoint(proto::TransferTotals { bytes, duration_ms })).await
+    }
+
+    async fn record_peer_role(&self, request: Request<pb::RecordPeerRoleRequest>) -> Reply<pb::ReplicationSide> {
+        let is_primary = request.get_ref().role() == pb::ReplicationRole::Primary;
+        let call = request.into_inner().replication.unwrap_or_default();
+        // Workers repeat this call throughout a split brain, which must not fill the Raft log.
+        let known = self.show(Request::new(call.clone())).await?;
+        if is_primary && known.get_ref().split_brain {
+            return Ok(known);
+        }
+        self.step(Some(call), 0, Step::PeerIsPrimary(is_primary)).await
+    }
+
+    async fn begin_receive(&self, request: Request<pb::BeginReceiveRequest>) -> Reply<pb::ReplicationSide> {
+        let pb::BeginReceiveRequest {
+            replication,
+            name,
+            rpo_ms,
+            bandwidth_limit,
+            point,
+            base_point_id,
+            incremental_members,
+        } = request.into_inner();
+        let pb::RecoveryPoint { id, age_ms, volumes, .. } = point.unwrap_or_default();
+        let offer = |volume: pb::PointVolume| proto::OfferedVolume {
+            member: volume.member,
+            size_bytes: volume.size_bytes,
+            token_per_io: volume.token_mode() == pb::TokenMode::PerIo,
+            is_incremental: incremental_members.contains(&volume.member),
+            name: volume.peer_name,
+            wrapped_key: volume.wrapped_key,
+        };
+        let volumes = volumes.into_iter().map(offer).collect();
+        let begin = proto::BeginReceive { name, rpo_ms, bandwidth_limit, age_ms, base_point_id, volumes };
+        self.step(replication, id, Step::BeginReceive(begin)).await
+    }
+
+    async fn checkpoint_receive(&self, request: Request<pb::CheckpointReceiveRequest>) -> Reply<pb::WorkerAck> {
+        let pb::CheckpointReceiveRequest { replication, point_id, position, first_volume_id } = request.into_inner();
+        let pb::TransferPosition { volume_index, offset } = position.unwrap_or_default();
+        let checkpoint = proto::CheckpointReceive { first_volume_id, volume_index, offset };
+        self.step(replication, point_id, Step::CheckpointReceive(checkpoint)).await?;
+        Ok(Response::new(pb::WorkerAck {}))
+    }
+
+    async fn commit_receive(&self, request: Request<pb::CommitReceiveRequest>) -> Reply<pb::ReplicationSide> {
+        let pb::CommitReceiveRequest { replication, point_id, bytes, duration_ms, first_volume_id } =
+            request.into_inner();
+        let commit =
+            proto::CommitReceive { first_volume_id, totals: Some(proto::TransferTotals { bytes, duration_ms }) };
+        self.step(replication, point_id, Step::CommitReceive(commit)).await
+    }
+
+    async fn accept_handover(&self, request: Request<pb::AcceptHandoverRequest>) -> Reply<pb::ReplicationSide> {
+        let pb::AcceptHandoverRequest { replication, point_id } = request.into_inner();
+        self.step(replication, point_id, Step::AcceptHandover(proto::AcceptHandover {})).await
+    }
+}
+
+impl Api {
+    async fn step(&self, call: Option<pb::PeerReplication>, point_id: u64, step: Step) -> Reply<pb::ReplicationSide> {
+        let call = call.unwrap_or_default();
+        self.check_caller_identity(ProcessRole::Sdc, call.sdc_id)?;
+        let pb::PeerReplication { sdc_id, peer_id, uuid } = call.clone();
+        self.propose(None, body(Action::Step(proto::WorkerStep { sdc_id, peer_id, uuid, point_id, step: Some(step) })))
+            .await?;
+        self.read_local(|state| current_side(state, &call)).map(Response::new)
+    }
+
+    fn volumes_of_call(
+        &self,
+        call: Option<pb::PeerReplication>,
+    ) -> Result<(pb::PeerReplication, Vec<VolumeId>), Status> {
+        let call = call.unwrap_or_default();
+        self.check_caller_identity(ProcessRole::Sdc, call.sdc_id)?;
+        self.require_caught_up_leader()?;
+        let volumes = self.read_local(|state| {
+            let members = state.replication_with_peer(call.peer_id, &call.uuid).into_iter().flat_map(|it| &it.members);
+            members.map(|member| VolumeId(member.volume_id)).collect()
+        });
+        Ok((call, volumes))
+    }
+}
+
+fn own_peer(state: &State, sdc_id: u32, peer_id: u64) -> Result<&Peer, Status> {
+    let is_approved = state.sdc(SdcId(sdc_id)).is_some_and(|client| client.approved);
+    state.peer(peer_id).filter(|peer| is_approved && peer.has_worker(SdcId(sdc_id))).ok_or_else(|| {
+        grpc_error_status::status(
+            Reason::Precondition,
+            format!("peer #{peer_id}: it was removed, or this client is not its worker"),
+        )
+    })
+}
+
+fn current_side(state: &State, call: &pb::PeerReplication) -> Result<pb::ReplicationSide, Status> {
+    let peer = own_peer(state, call.sdc_id, call.peer_id)?;
+    let replication = state.replication_with_peer(peer.id, &call.uuid);
+    let missing =
+        || grpc_error_status::status(Reason::NotFound, format!("peer {}: it has no such replication", peer.name));
+    Ok(side(state, replication.ok_or_else(missing)?, wall_ms()))
+}

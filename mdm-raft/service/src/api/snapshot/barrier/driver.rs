@@ -1,0 +1,183 @@
+//! The leader's task that drives snapshot barriers and volume moves. It wakes on every map change and server report, so
+//! a barrier's latency depends on round trips and not on a timer.
+
+use std::{
+    collections::{BTreeSet, HashMap},
+    time::Duration,
+};
+
+use pflex_common::monotonic_and_log_time::wall_ms;
+use pflex_mdm_core::{
+    command::{Body, Command, ErrorCode, proto},
+    planner::{
+        barrier::{AttemptId, BarrierCoordinator, MoveRounds},
+        schedules::retention,
+    },
+    state::{
+        State,
+        model::{BarrierId, BarrierPurpose},
+    },
+};
+use pflex_mdm_raft::EncodedCommand;
+use pflex_proto::{
+    ids::{PoolId, Revision},
+    pb::{TreesInForce, layers_order::Order},
+};
+use tokio::{task::JoinSet, time::MissedTickBehavior};
+
+use super::StreamsState;
+use crate::api::Api;
+
+/// The poll interval for timeouts and retries. Also the pause after a command that had no effect.
+const TICK: Duration = Duration::from_millis(100);
+
+/// The snapshot barrier or volume move that a Raft command applies to. Each has at most one command in flight.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum CommandTarget {
+    Barrier(u64),
+    Move(u64),
+}
+
+/// Runs the driver of snapshot barriers and volume moves whenever this MDM is the leader, until shutdown.
+pub(in crate::api) async fn run(api: Api) {
+    let step_down = || api.server_streams().lock_state().barriers = BarrierCoordinator::default();
+    api.while_leader(|| run_as_leader(&api), step_down).await;
+}
+
+async fn run_as_leader(api: &Api) {
+    // After this linearizable read, every snapshot barrier that earlier leaders started is in the applied state, and
+    // gets a new attempt.
+    while api.group().read_barrier().await.is_err() {
+        tokio::time::sleep(TICK).await;
+    }
+    let leader_since = Revision(api.read_local(State::revision).get() + 1);
+    let (mut rounds, mut proposals, mut busy) = (MoveRounds::default(), JoinSet::new(), BTreeSet::new());
+    let (mut changes, mut tick) = (api.feed().subscribe(), tokio::time::interval(TICK));
+    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        let mut has_ticked = false;
+        tokio::select! {
+            _ = tick.tick() => has_ticked = true,
+            Ok(()) = changes.changed() => {}
+            () = api.server_streams().report_arrived.notified() => {}
+            Some(Ok(target)) = proposals.join_next() => {
+                busy.remove(&target);
+            }
+        }
+        let now = api.log_time();
+        let commands = api.read_local(|state| {
+            let mut streams = api.server_streams().lock_state();
+            let mut actions = streams.barriers.poll(state, leader_since, now);
+            streams.send(state, actions.orders);
+            if state.all_moves().next().is_some() {
+                actions.commands.extend(rounds.poll(state, &streams.progress(state), now));
+            }
+            if has_ticked {
+                streams.send_tree_revisions(state);
+            }
+            actions.commands
+        });
+        for body in commands {
+            let Some(target) = target_of(&body).filter(|target| busy.insert(*target)) else { continue };
+            let api = api.clone();
+            proposals.spawn(async move {
+                execute(&api, body).await;
+                target
+            });
+        }
+    }
+}
+
+const fn target_of(body: &Body) -> Option<CommandTarget> {
+    match body {
+        Body::EndCut(proto::EndCut { cut_id, .. })
+        | Body::RetryCut(proto::RetryCut { cut_id, .. })
+        | Body::AbandonCut(proto::AbandonCut { cut_id, .. }) => Some(CommandTarget::Barrier(*cut_id)),
+        Body::AdvanceMove(proto::AdvanceMove { to_tree_id, .. })
+        | Body::AbandonMove(proto::AbandonMove { to_tree_id, .. }) => Some(CommandTarget::Move(*to_tree_id)),
+        _not_the_drivers => None,
+    }
+}
+
+/// Proposes a command and handles its rejection. If the outcome is unknown, a later poll proposes it again.
+async fn execute(api: &Api, body: Body) {
+    if let Some(note) = api.unrecorded_layer_support(&body) {
+        propose(api, note).await;
+    }
+    let ended_tick = match &body {
+        Body::EndCut(end) => api.read_local(|state| {
+            state
+                .barrier(BarrierId(end.cut_id))
+                .filter(|barrier| matches!(barrier.purpose, BarrierPurpose::Tick(_)))
+                .map(|barrier| barrier.id)
+        }),
+        _other => None,
+    };
+    let refusal = match ended_tick {
+        Some(barrier) => finish_scheduled_barrier(api, barrier, body.clone()).await,
+        None => propose(api, body.clone()).await,
+    };
+    let Some(refusal) = refusal else { return };
+    tracing::debug!(?body, %refusal, "a step of a volume snapshot or volume move was rejected");
+    match body {
+        Body::EndCut(proto::EndCut { cut_id, attempt }) | Body::RetryCut(proto::RetryCut { cut_id, attempt }) => {
+            let (id, now) = (AttemptId { barrier: BarrierId(cut_id), attempt }, api.log_time());
+            match refusal.code() {
+                // The snapshot tree is at its layer limit. Give up, because IO may be blocked on this snapshot barrier.
+                ErrorCode::Limit => api.server_streams().lock_state().barriers.give_up(id, refusal.what),
+                _passing => api.server_streams().lock_state().barriers.handle_rejection(id, refusal.what, now),
+            }
+        }
+        Body::AdvanceMove(proto::AdvanceMove { to_tree_id, .. }) if refusal.code() == ErrorCode::Precondition => {
+            propose(api, Body::AbandonMove(proto::AbandonMove { to_tree_id, why: refusal.what, ..Default::default() }))
+                .await;
+        }
+        _tried_again => tokio::time::sleep(TICK).await,
+    }
+}
+
+/// Completes a scheduled snapshot's barrier, which also deletes old snapshots. If one of those must be kept, abandons
+/// the barrier; the scheduler starts another.
+async fn finish_scheduled_barrier(api: &Api, barrier: BarrierId, end: Body) -> Option<proto::Error> {
+    let _exclusive = api.schedules().lock().await;
+    if api.read_local(|state| {
+        state.barrier(barrier).is_some_and(|barrier| retention::barrier_deletes_too_much(state, barrier))
+    }) {
+        let why = "its schedule or an older snapshot changed while it was being taken; it will be retried".to_owned();
+        return propose(api, Body::AbandonCut(proto::AbandonCut { cut_id: barrier.0, why })).await;
+    }
+    propose(api, end).await
+}
+
+/// Proposes `body` and returns its rejection, if any. Skips the check that all MDMs support the command: that ran when
+/// the snapshot barrier, volume move or schedule was created, and a hung MDM would block IO.
+async fn propose(api: &Api, body: Body) -> Option<proto::Error> {
+    let outcome = api.group().propose(EncodedCommand::from(Command::internal(wall_ms(), body))).await;
+    if outcome.is_err() {
+        tokio::time::sleep(TICK).await;
+    }
+    outcome.ok()?.error().cloned()
+}
+
+impl StreamsState {
+    /// Tells each server which snapshot tree revision each device of its pools has applied, so that it knows when
+    /// layers may be merged (layer rule L11). Drops entries of removed devices and components.
+    fn send_tree_revisions(&mut self, state: &State) {
+        if !std::mem::take(&mut self.has_unsent_revisions) {
+            return;
+        }
+        self.layers.retain(|id, _| state.device(*id).is_some());
+        self.layer_capable.retain(|component, _| state.process_of(*component).is_some());
+        let mut of_pool: HashMap<PoolId, Vec<(u32, u64)>> = HashMap::new();
+        for (id, layers) in self.layers.iter().filter(|(_, layers)| layers.trees_revision > 0) {
+            if let Some(pool) = state.device(*id).and_then(|device| device.pool) {
+                of_pool.entry(pool).or_default().push((id.get(), layers.trees_revision));
+            }
+        }
+        for sds in self.streams.keys() {
+            let pools: BTreeSet<PoolId> = state.devices_of(*sds).filter_map(|device| device.pool).collect();
+            let devices = pools.iter().filter_map(|pool| of_pool.get(pool)).flatten().copied().collect();
+            self.queue_order(*sds, Order::InForce(TreesInForce { devices }));
+        }
+    }
+}

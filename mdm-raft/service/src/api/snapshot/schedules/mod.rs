@@ -1,0 +1,230 @@
+//! Snapshot schedules in the API: changing and listing them, and reporting those that fail. `driver` runs them, and
+//! `reconciler::snapshot::schedules` decides.
+//!
+//! **Invariant:** code that picks which snapshots a schedule deletes, or changes what that depends on (its retention,
+//! its run history, the name of a snapshot), holds [`Schedules::lock`] until the command is applied.
+
+mod driver;
+
+use std::{
+    collections::BTreeMap,
+    sync::{Mutex, MutexGuard, PoisonError},
+};
+
+use pflex_common::monotonic_and_log_time::wall_ms;
+use pflex_proto::{
+    grpc_error_status::{self, Reason},
+    pb::{self, EntityKind},
+};
+use tonic::Status;
+
+pub(in crate::api) use self::driver::run;
+use pflex_mdm_core::{
+    command::{Answer, Body, proto},
+    health::{Code, Finding},
+    planner::schedules::{
+        Clocks, FAILURE_PREFIX, Failure, RunHistory, history, next_in_ms, prepare_change, retention, time_zone,
+    },
+    state::{
+        State,
+        model::{Calendar, Policy, PolicyId, Volume},
+    },
+};
+
+use crate::api::{Api, convert, dry_run, error};
+
+/// The most snapshots that the preview of a schedule change lists as deleted: far below gRPC's 4 MiB limit.
+const MAX_PREVIEWED: usize = 1_000;
+
+/// The state that the API services share with the task that runs snapshot schedules.
+#[derive(Debug, Default)]
+pub(crate) struct Schedules {
+    lock: tokio::sync::Mutex<()>,
+    /// Why each snapshot schedule is failing; empty on followers. Lock order: the replicated state first.
+    failures: Mutex<BTreeMap<PolicyId, Failure>>,
+}
+
+impl Schedules {
+    pub(in crate::api) async fn lock(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        self.lock.lock().await
+    }
+
+    fn failures(&self) -> MutexGuard<'_, BTreeMap<PolicyId, Failure>> {
+        self.failures.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Api {
+    pub(in crate::api) async fn create_or_update_schedule(
+        &self,
+        request: pb::SetScheduleRequest,
+    ) -> Result<pb::Schedule, Status> {
+        let (set, clocks) = (set_policy(&request)?, self.clocks());
+        let _exclusive = self.schedules().lock().await;
+        // Leave an invalid snapshot schedule to the state machine to reject, so a retry gets the same answer.
+        let prepare = |state: &State| match policy_before_and_after(state, &set) {
+            Ok((Some(old), new)) => prepare_change(state, old, &new, clocks),
+            Ok((None, _)) | Err(_) => Ok(None),
+        };
+        let prepared =
+            self.read(false, prepare).await?.1.map_err(|why| grpc_error_status::status(Reason::LimitReached, why))?;
+        if let Some(body) = prepared.filter(|_| !dry_run::is_active()) {
+            self.propose(None, body).await?;
+        }
+        let id = self.create(request.request, Body::SetPolicy(set)).await?;
+        Ok(self.changed_schedule(id, request.schedule))
+    }
+
+    pub(in crate::api) async fn change_schedule_state(
+        &self,
+        request: pb::ChangeScheduleRequest,
+    ) -> Result<pb::Schedule, Status> {
+        let pb::ChangeScheduleRequest { request, schedule, new_name, paused, secure } = request;
+        let body = Body::ChangePolicy(proto::ChangePolicy { name: schedule.clone(), new_name, paused, secure });
+        let _exclusive = self.schedules().lock().await;
+        match self.propose_once(request, body).await? {
+            (_, Answer::Done(done)) => Ok(self.changed_schedule(done.id, schedule)),
+            _ => Err(error::unexpected_result()),
+        }
+    }
+
+    /// The reply to a change. The schedule may have been deleted since.
+    fn changed_schedule(&self, id: u64, name: String) -> pb::Schedule {
+        let row = self.read_local(|state| self.schedule_rows(state, state.policy(PolicyId(id)).into_iter()).pop());
+        row.unwrap_or_else(|| pb::Schedule { id, name, ..pb::Schedule::default() })
+    }
+
+    pub(in crate::api) async fn preview_change(
+        &self,
+        request: &pb::SetScheduleRequest,
+    ) -> Result<pb::SchedulePreview, Status> {
+        let set = set_policy(request)?;
+        let preview = |state: &State| {
+            let (old, new) = policy_before_and_after(state, &set)?;
+            let deleted = old.map(|old| retention::deleted_by_retention(state, old, &new.keep)).unwrap_or_default();
+            Ok(pb::SchedulePreview {
+                deleted_snapshots: deleted.iter().take(MAX_PREVIEWED).map(|row| row.name.clone()).collect(),
+                deleted_count: deleted.len() as u64,
+            })
+        };
+        self.read(false, preview).await?.1
+    }
+
+    pub(in crate::api) fn schedule_rows<'a>(
+        &self,
+        state: &State,
+        policies: impl Iterator<Item = &'a Policy>,
+    ) -> Vec<pb::Schedule> {
+        let clocks = self.clocks();
+        let calendar = |it: &Calendar| pb::Calendar { at: it.at(), on: it.on(), time_zone: it.time_zone.clone() };
+        let row = |policy: &Policy| pb::Schedule {
+            id: policy.id.0,
+            name: policy.name.clone(),
+            every_minutes: policy.every_minutes,
+            keep: policy.keep.clone(),
+            next_in_ms: next_in_ms(state, policy, clocks),
+            calendar: policy.calendar.as_ref().map(calendar),
+            paused: policy.paused,
+            secure: policy.secure,
+            failure: self.schedules().failures().get(&policy.id).map(|it| it.why.clone()).unwrap_or_default(),
+            ..pb::Schedule::default()
+        };
+        let mut rows: BTreeMap<_, _> = policies.map(|policy| (policy.id, row(policy))).collect();
+        for volume in state.all_volumes() {
+            if let Some(row) = volume.policy.and_then(|policy| rows.get_mut(&policy)) {
+                row.volumes.insert(volume.id.get(), volume.name.clone());
+            }
+        }
+        rows.into_values().collect()
+    }
+
+    /// The failing snapshot schedules, as warnings for `pflex cluster status` and `pflex why`.
+    pub(crate) fn failing_schedules(&self) -> Vec<Finding> {
+        let failures = self.schedules().failures().clone();
+        let finding = |(id, failure): (PolicyId, Failure)| {
+            let object = self.read_local(|state| Some(format!("schedule {}", state.policy(id)?.name)))?;
+            let related = failure.volumes.iter().map(|name| format!("volume {name}")).collect();
+            Some(Finding { related, ..Finding::warning(Code::ScheduleFailing, object, failure.why) })
+        };
+        failures.into_iter().filter_map(finding).collect()
+    }
+
+    fn clocks(&self) -> Clocks {
+        Clocks { log: self.log_time(), wall_ms: wall_ms() }
+    }
+}
+
+/// A volume as users see it: `policy_id` names the schedule that will delete it, however it was taken.
+pub(crate) fn listed_volume(state: &State, row: &Volume) -> pb::Volume {
+    let volume = convert::volume_in(state, row);
+    let (policy_id, policy_minute) = match retention::owner(state, row) {
+        Some((policy, number)) => (policy.id.0, number),
+        None if row.tick.is_some_and(|tick| state.policy(tick.policy).is_some()) => (0, 0),
+        // Leave the snapshot of a deleted schedule as it is, so that it still names the schedule that took it.
+        None => return volume,
+    };
+    pb::Volume { policy_id, policy_minute, ..volume }
+}
+
+/// The retention level (such as hourly or daily) of a snapshot that belongs to a schedule.
+pub(crate) fn level_of(state: &State, snapshot: &Volume) -> Option<u32> {
+    let (policy, _) = retention::owner(state, snapshot)?;
+    let level = retention::scheduled_snapshot(policy, &RunHistory::load(state, policy), snapshot)?.level;
+    level.min(policy.keep.len() - 1).try_into().ok()
+}
+
+/// The `pflex why` explanation for `schedule NAME` or a bare name, before failures are added.
+pub(crate) fn explain(state: &State, object: &str) -> Option<pb::Explanation> {
+    let name = object.trim();
+    let policy = state.policy_by_name(name.strip_prefix("schedule ").unwrap_or(name).trim())?;
+    let what = match state.volumes_on_policy(policy.id).count() {
+        0 => "no volume is assigned; add one with `pflex schedule assign`".to_owned(),
+        1 => "1 volume is assigned".to_owned(),
+        volumes => format!("{volumes} volumes are assigned"),
+    };
+    let causes = vec![pb::Cause { what, ..pb::Cause::default() }];
+    let state = if policy.paused { "paused" } else { "ok" }.to_owned();
+    Some(pb::Explanation { object: format!("schedule {}", policy.name), state, causes })
+}
+
+/// Gives the scheduler's events their own kinds and texts. They are stored as those of the general commands that it
+/// uses.
+pub(crate) fn decode_event(event: pb::Event) -> pb::Event {
+    if !event.object.starts_with("schedule ") {
+        return event;
+    }
+    let keys: Vec<&str> =
+        event.what.strip_prefix("labels changed: ").into_iter().flat_map(|it| it.split(", ")).collect();
+    let (kind, what) = match event.what.strip_prefix("was refused: ") {
+        Some(why) if why.starts_with(FAILURE_PREFIX) => ("schedule.fail", why),
+        _ if keys.contains(&history::DUE) => ("schedule.tick", "its snapshots are due"),
+        _ if keys.iter().any(|key| history::is_reserved(EntityKind::Schedule, key)) => {
+            ("schedule.progress", "its progress was recorded")
+        }
+        _ => return event,
+    };
+    let (kind, what) = (kind.to_owned(), what.to_owned());
+    pb::Event { kind, what, ..event }
+}
+
+/// Builds the Raft command that creates or changes a snapshot schedule. The time zone is checked here, because applying
+/// a command must not depend on this host.
+fn set_policy(request: &pb::SetScheduleRequest) -> Result<proto::SetPolicy, Status> {
+    let pb::SetScheduleRequest { schedule: name, every_minutes, keep, must_be_new, calendar, remove_calendar, .. } =
+        request.clone();
+    if let Some(calendar) = calendar.as_ref().filter(|calendar| !calendar.time_zone.is_empty()) {
+        time_zone(&calendar.time_zone).map_err(|why| grpc_error_status::status(Reason::Invalid, why))?;
+    }
+    let calendar = calendar.map(|pb::Calendar { at, on, time_zone }| proto::Calendar { at, on, time_zone });
+    Ok(proto::SetPolicy { name, every_minutes, keep, must_be_new, calendar, remove_calendar })
+}
+
+/// Returns the snapshot schedule as it is now, and as it would be after the command `set`.
+fn policy_before_and_after<'a>(
+    state: &'a State,
+    set: &proto::SetPolicy,
+) -> Result<(Option<&'a Policy>, Policy), Status> {
+    let set = proto::SetPolicy { name: state.resolve(EntityKind::Schedule, &set.name), ..set.clone() };
+    let new = state.preview_policy(&set).map_err(|refusal| error::from_rejection(&refusal))?;
+    Ok((state.policy_by_name(&set.name), new))
+}

@@ -1,0 +1,236 @@
+//! The `Snapshots` service. Each change is one command; calls that start a snapshot barrier wait for it to finish.
+//!
+//! When a barrier finishes, its result replaces the stored outcome of the request that started it. A retry therefore
+//! gets the final result from any leader, even if the snapshots have since been deleted.
+
+use std::time::Duration;
+
+use pflex_mdm_core::{
+    command::{
+        Answer, Body,
+        proto::{self, CutOptions, CutPurpose, CutTarget},
+    },
+    state::{
+        State,
+        model::{BarrierId, Volume},
+    },
+};
+use pflex_proto::{
+    grpc_error_status::{self, Reason},
+    ids::{ClientId, ClientSequence, VolumeId},
+    pb::{self, EntityKind, RequestId, snapshots_server::Snapshots},
+};
+use tokio::{sync::broadcast::error::RecvError, time::Instant};
+use tonic::{Request, Response, Status};
+
+use super::schedules;
+use crate::api::{Api, error};
+
+/// How long one call waits for a snapshot barrier to finish. Below the client's timeout per attempt; a retry continues
+/// the wait.
+const BARRIER_WAIT: Duration = Duration::from_secs(1);
+/// The maximum number of snapshots per reply, far below the 4 MiB limit of gRPC clients.
+const PAGE_SIZE: usize = 1_000;
+
+type Reply<T> = Result<Response<T>, Status>;
+
+#[tonic::async_trait]
+impl Snapshots for Api {
+    async fn create(&self, request: Request<pb::CreateSnapshotsRequest>) -> Reply<pb::CreateSnapshotsReply> {
+        let pb::CreateSnapshotsRequest { request, targets, writable, protect_for_ms, plain_names } =
+            request.into_inner();
+        let targets = targets.into_iter().map(|pb::SnapshotTarget { volume, name }| CutTarget { volume, name });
+        let options = CutOptions { writable, protect_for_ms, plain_names, ..CutOptions::default() };
+        let snapshots = self.run_barrier(request, CutPurpose::Snapshots, targets.collect(), options).await?;
+        let group_id = snapshots.iter().map(|snapshot| snapshot.taken_by).max().unwrap_or(0);
+        Ok(Response::new(pb::CreateSnapshotsReply { snapshots, group_id }))
+    }
+
+    async fn list(&self, request: Request<pb::SnapshotsRequest>) -> Reply<pb::SnapshotsReply> {
+        let request = request.into_inner();
+        let mut reply = self.read(request.stale, |state| page(state, &request)).await?.1?;
+        self.add_allocations(&mut reply.snapshots);
+        Ok(Response::new(reply))
+    }
+
+    async fn delete(&self, request: Request<pb::DeleteSnapshotsRequest>) -> Reply<pb::DeleteSnapshotsReply> {
+        let pb::DeleteSnapshotsRequest { request, snapshots, group_id } = request.into_inner();
+        let body = Body::DeleteSnapshots(proto::DeleteSnapshots { snapshots, cut_id: group_id });
+        let (_, Answer::Done(done)) = self.propose_once(request, body).await? else {
+            return Err(error::unexpected_result());
+        };
+        Ok(Response::new(pb::DeleteSnapshotsReply { deleted: done.id }))
+    }
+
+    async fn make_writable(&self, request: Request<pb::MakeWritableRequest>) -> Reply<pb::Volume> {
+        let pb::MakeWritableRequest { request, snapshot } = request.into_inner();
+        self.change_volume(request, Body::ThawSnapshot(proto::ThawSnapshot { snapshot })).await.map(Response::new)
+    }
+
+    async fn protect(&self, request: Request<pb::ProtectSnapshotRequest>) -> Reply<pb::Volume> {
+        let pb::ProtectSnapshotRequest { request, snapshot, for_ms } = request.into_inner();
+        let body = Body::ProtectSnapshot(proto::ProtectSnapshot { snapshot, for_ms });
+        self.change_volume(request, body).await.map(Response::new)
+    }
+
+    async fn clone_volume(&self, request: Request<pb::CloneVolumeRequest>) -> Reply<pb::Volume> {
+        let pb::CloneVolumeRequest { request, source, name } = request.into_inner();
+        let targets = vec![CutTarget { volume: source, name }];
+        let mut clones = self.run_barrier(request, CutPurpose::Clones, targets, CutOptions::default()).await?;
+        clones.pop().map(Response::new).ok_or_else(error::unexpected_result)
+    }
+
+    async fn restore(&self, request: Request<pb::RestoreVolumeRequest>) -> Reply<pb::RestoreVolumeReply> {
+        let pb::RestoreVolumeRequest { request, snapshot, volume, safety_name, while_mapped } = request.into_inner();
+        let targets = vec![CutTarget { volume, name: safety_name }];
+        let options = CutOptions { snapshot, while_mapped, ..CutOptions::default() };
+        let mut volumes = self.run_barrier(request, CutPurpose::Restore, targets, options).await?.into_iter();
+        Ok(Response::new(pb::RestoreVolumeReply { safety_snapshot: volumes.next(), volume: volumes.next() }))
+    }
+
+    async fn undelete(&self, request: Request<pb::UndeleteVolumeRequest>) -> Reply<pb::Volume> {
+        let pb::UndeleteVolumeRequest { request, snapshot } = request.into_inner();
+        self.change_volume(request, Body::UndeleteVolume(proto::UndeleteVolume { snapshot })).await.map(Response::new)
+    }
+
+    async fn shrink(&self, request: Request<pb::ShrinkVolumeRequest>) -> Reply<pb::Volume> {
+        let pb::ShrinkVolumeRequest { request, volume, size_bytes, discard_data } = request.into_inner();
+        let targets = vec![CutTarget { volume, name: String::new() }];
+        let options = CutOptions { size_bytes, discard_data, ..CutOptions::default() };
+        let mut shrunk = self.run_barrier(request, CutPurpose::Shrink, targets, options).await?;
+        shrunk.pop().map(Response::new).ok_or_else(error::unexpected_result)
+    }
+
+    async fn usage(&self, request: Request<pb::VolumeUsageRequest>) -> Reply<pb::VolumeUsageReply> {
+        // Only the leader receives the servers' space usage reports, so a follower cannot answer this.
+        self.require_leader()?;
+        let (name, device_reports) = (request.into_inner().volume, self.device_reports());
+        let usage = |state: &State| {
+            let usage =
+                state.volume_usage(state.volume_by_name(&state.resolve(EntityKind::Volume, &name))?, &device_reports);
+            Some(pb::VolumeUsageReply {
+                complete: usage.complete,
+                written_bytes: usage.written_bytes,
+                tree_bytes: usage.tree_bytes,
+                snapshot_bytes: usage.snapshot_bytes,
+                chunks_to_merge: usage.merge_left_chunks,
+            })
+        };
+        self.read(false, usage).await?.1.map(Response::new).ok_or_else(|| error::not_found("volume", &name))
+    }
+
+    async fn set_schedule(&self, request: Request<pb::SetScheduleRequest>) -> Reply<pb::Schedule> {
+        self.create_or_update_schedule(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn change_schedule(&self, request: Request<pb::ChangeScheduleRequest>) -> Reply<pb::Schedule> {
+        self.change_schedule_state(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn preview_schedule(&self, request: Request<pb::SetScheduleRequest>) -> Reply<pb::SchedulePreview> {
+        self.preview_change(request.get_ref()).await.map(Response::new)
+    }
+
+    async fn list_schedules(&self, request: Request<pb::ListRequest>) -> Reply<pb::ListSchedulesReply> {
+        let pb::ListRequest { stale, name } = request.into_inner();
+        let list = |state: &State| match name.as_str() {
+            "" => Some(self.schedule_rows(state, state.all_policies())),
+            name => {
+                let policy = state.policy_by_name(&state.resolve(EntityKind::Schedule, name))?;
+                Some(self.schedule_rows(state, [policy].into_iter()))
+            }
+        };
+        let schedules = self.read(stale, list).await?.1.ok_or_else(|| error::not_found("schedule", &name))?;
+        Ok(Response::new(pb::ListSchedulesReply { schedules }))
+    }
+
+    async fn delete_schedule(&self, request: Request<pb::DeleteScheduleRequest>) -> Reply<pb::DeleteReply> {
+        let pb::DeleteScheduleRequest { request, schedule } = request.into_inner();
+        self.propose_once(request, Body::DeletePolicy(proto::DeletePolicy { name: schedule })).await?;
+        Ok(Response::new(pb::DeleteReply {}))
+    }
+
+    async fn assign_schedule(&self, request: Request<pb::AssignScheduleRequest>) -> Reply<pb::Volume> {
+        let pb::AssignScheduleRequest { request, volume, schedule } = request.into_inner();
+        let body = Body::FollowPolicy(proto::FollowPolicy { volume, policy: schedule });
+        self.change_volume(request, body).await.map(Response::new)
+    }
+}
+
+impl Api {
+    /// Starts a snapshot barrier, or on a retry finds the one already started, and returns the resulting volumes.
+    async fn run_barrier(
+        &self,
+        request: Option<RequestId>,
+        purpose: CutPurpose,
+        targets: Vec<CutTarget>,
+        options: CutOptions,
+    ) -> Result<Vec<pb::Volume>, Status> {
+        let deadline = Instant::now() + BARRIER_WAIT;
+        let body = Body::BeginCut(proto::BeginCut { purpose: purpose.into(), targets, options: Some(options) });
+        let answer = match self.propose_once(request, body).await? {
+            (_, Answer::Created(barrier)) => {
+                self.wait_for_barrier(BarrierId(barrier.id), request.unwrap_or_default(), deadline).await?
+            }
+            (_, answer) => Some(answer),
+        };
+        match answer {
+            Some(Answer::CutEnded(ended)) => {
+                Ok(ended.volume_ids.into_iter().map(|id| self.current_volume(id, String::new())).collect())
+            }
+            Some(Answer::Error(refusal)) => Err(error::from_rejection(&refusal)),
+            Some(_) | None => Err(grpc_error_status::status(
+                Reason::OutcomeForgotten,
+                "the operation has finished, but its result is no longer stored; list the volumes and \
+                     snapshots to see its effect",
+            )),
+        }
+    }
+
+    /// Waits until `deadline` for the barrier to finish, and returns the request's stored outcome.
+    async fn wait_for_barrier(
+        &self,
+        barrier: BarrierId,
+        request: RequestId,
+        deadline: Instant,
+    ) -> Result<Option<Answer>, Status> {
+        let mut applied = self.group().subscribe();
+        while self.read_local(|state| state.barrier(barrier).is_some()) {
+            if matches!(tokio::time::timeout_at(deadline, applied.recv()).await, Err(_) | Ok(Err(RecvError::Closed))) {
+                let what = "the storage servers have not finished yet; send the same request again to wait for them";
+                return Err(grpc_error_status::status(Reason::UnknownOutcome, what));
+            }
+        }
+        let (client, sequence) = (ClientId(request.client_id), ClientSequence(request.sequence));
+        Ok(self.read_local(|state| state.stored_outcome(client, sequence)?.result.clone()))
+    }
+}
+
+fn page(state: &State, request: &pb::SnapshotsRequest) -> Result<pb::SnapshotsReply, Status> {
+    let origin_id = match request.volume.as_str() {
+        "" => None,
+        name => Some(find_origin_volume(state, name).ok_or_else(|| error::not_found("volume", name))?),
+    };
+    let wanted = |snapshot: &&Volume| {
+        snapshot.id.get() > request.after_id
+            && (origin_id.is_none() || snapshot.snapshot_of == origin_id)
+            && (request.group_id == 0 || snapshot.created_by_barrier == Some(BarrierId(request.group_id)))
+    };
+    let limit = if request.limit == 0 { PAGE_SIZE } else { PAGE_SIZE.min(request.limit as usize) };
+    let mut found = state.all_snapshots().filter(wanted);
+    let rows: Vec<&Volume> = found.by_ref().take(limit).collect();
+    Ok(pb::SnapshotsReply {
+        snapshots: rows.iter().map(|row| schedules::listed_volume(state, row)).collect(),
+        next_after_id: found.next().and(rows.last()).map_or(0, |last| last.id.get()),
+        levels: rows.iter().filter_map(|row| Some((row.id.get(), schedules::level_of(state, row)?))).collect(),
+    })
+}
+
+/// Finds the volume called `name`, or a deleted volume whose snapshots still carry that name.
+fn find_origin_volume(state: &State, name: &str) -> Option<VolumeId> {
+    let carries = |snapshot: &&Volume| snapshot.name.rsplit_once('@').is_some_and(|(volume, _)| volume == name);
+    state
+        .volume_by_name(&state.resolve(EntityKind::Volume, name))
+        .map(|volume| volume.id)
+        .or_else(|| state.all_snapshots().find(carries)?.snapshot_of)
+}

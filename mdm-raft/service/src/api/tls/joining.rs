@@ -1,0 +1,462 @@
+//! The `Joining` service (`proto/pflex/joining.proto`): processes join the cluster and obtain and renew their
+//! certificates.
+
+use std::net::IpAddr;
+
+use pflex_common::{
+    certificate::{ProcessIdentity, ProcessRole, fingerprint},
+    monotonic_and_log_time::wall_ms,
+    net::Peer,
+};
+use pflex_mdm_core::{
+    command::{Answer, Body, proto},
+    state::{
+        JoinApplicant, JoinRejection, State,
+        model::{JoinTokenId, TokenHash},
+    },
+};
+use pflex_proto::{
+    auth::{
+        bearer::{self, Bearer},
+        join_token::JoinToken,
+    },
+    grpc_error_status::{self, Reason},
+    ids::MdmId,
+    pb::{self, ComponentKind, joining_server::Joining},
+};
+use time::OffsetDateTime;
+use tonic::{Request, Response, Status};
+
+use crate::{
+    api::{
+        Api,
+        auth::{
+            access_control::{Caller, CallerIdentity},
+            users::{created_id, is_past, remaining_ms_by_both_clocks},
+        },
+        error,
+    },
+    certificate_authority::{CERTIFICATE_VALIDITY, PublicKey, Signer, verify_ignoring_time},
+};
+
+#[tonic::async_trait]
+impl Joining for Api {
+    async fn create_token(
+        &self,
+        request: Request<pb::CreateJoinTokenRequest>,
+    ) -> Result<Response<pb::CreateJoinTokenReply>, Status> {
+        let request = request.into_inner();
+        if request.kind() == ComponentKind::Mgmt {
+            self.read(false, check_console_support).await?.1?;
+        }
+        let secret = bearer::with_lifetime(self.derive_secret(request.request, "join token")?, request.valid_ms);
+        // The API's and the Raft command's component kinds use the same numbers; the state machine rejects a kind that
+        // cannot join.
+        let body = Body::CreateJoinToken(proto::CreateJoinToken {
+            part: request.kind,
+            name: request.name,
+            domain: request.domain,
+            fault_set: request.fault_set,
+            hash: bearer::hash(&secret).to_vec(),
+            valid_ms: request.valid_ms,
+        });
+        let id = created_id(self.propose_once(request.request, body).await?)?;
+        // The join token must carry the fingerprint of a CA in the chain that the MDMs present, which may be older than
+        // the signing CA.
+        let presented = self.group().tls().issuer_fingerprints();
+        let ca_fingerprint = self.read_local(|state| {
+            let mut candidate = state.trusted_cas().filter_map(|ca| fingerprint(&ca.certificate));
+            candidate
+                .find(|candidate| presented.contains(candidate))
+                .or_else(|| fingerprint(&state.trusted_cas().next_back()?.certificate))
+        });
+        let ca_fingerprint = ca_fingerprint.ok_or_else(error::unexpected_result)?;
+        let token = JoinToken { secret: Bearer::new(id, secret), ca_fingerprint }.to_string();
+        Ok(Response::new(pb::CreateJoinTokenReply { token, id, mdm: self.member_addresses() }))
+    }
+
+    async fn list_tokens(
+        &self,
+        request: Request<pb::ListJoinTokensRequest>,
+    ) -> Result<Response<pb::ListJoinTokensReply>, Status> {
+        let now = self.log_time();
+        let list = |state: &State| {
+            let rows = state.all_join_tokens().map(|token| pb::JoinTokenRow {
+                id: token.id.0,
+                kind: component_kind(token.part).into(),
+                name: token.name.clone(),
+                domain: token.domain.clone(),
+                fault_set: token.fault_set.clone(),
+                valid_ms: remaining_ms_by_both_clocks(token.until, now, state.join_token_wall_expiry(token, None)),
+                created_at_ms: token.created_at_ms,
+                used_by: token.used.as_ref().map_or_else(String::new, |used| state.process_label(token.part, used.id)),
+            });
+            rows.collect()
+        };
+        let (_, tokens) = self.read(request.into_inner().stale, list).await?;
+        Ok(Response::new(pb::ListJoinTokensReply { tokens }))
+    }
+
+    async fn delete_token(
+        &self,
+        request: Request<pb::DeleteJoinTokenRequest>,
+    ) -> Result<Response<pb::DeleteJoinTokenReply>, Status> {
+        let pb::DeleteJoinTokenRequest { request, id } = request.into_inner();
+        self.propose_once(request, Body::DeleteJoinToken(proto::DeleteJoinToken { id })).await?;
+        Ok(Response::new(pb::DeleteJoinTokenReply {}))
+    }
+
+    async fn join(&self, request: Request<pb::JoinRequest>) -> Result<Response<pb::JoinReply>, Status> {
+        let address = request.extensions().get::<Peer>().and_then(Peer::address);
+        let request = request.into_inner();
+        // Only a caught-up leader is sure to know every join token.
+        self.require_caught_up_leader()?;
+        let from = Caller::current().address;
+        let refused = |what: String| self.audit_denial(&from, grpc_error_status::status(Reason::NotAllowed, what));
+        let invalid = |what: &str| grpc_error_status::status(Reason::Invalid, what);
+        let role = process_role(request.kind())
+            .ok_or_else(|| invalid("the role of a joining process must be mdm, sds, sdc or mgmt"))?;
+        let key = PublicKey::from_bytes(&request.public_key)
+            .ok_or_else(|| invalid("cannot join the cluster: the public key is not a valid P-256 key"))?;
+        let secret: Bearer =
+            request.token.parse().map_err(|error: bearer::ParseBearerError| refused(error.to_string()))?;
+        let token = (JoinTokenId(secret.id()), TokenHash(secret.hash()));
+        let applicant = JoinApplicant { token, part: role, public_key: &request.public_key };
+        let now = self.log_time();
+        let check = |state: &State| {
+            let expiry = state.join_token_wall_expiry(state.check_join_token(applicant, now)?, secret.lifetime_ms());
+            if is_past(expiry) { Err(JoinRejection::Expired) } else { Ok(()) }
+        };
+        self.read_local(check).map_err(|rejection| match rejection {
+            // These join token errors already include the remedy.
+            JoinRejection::Unknown | JoinRejection::Expired => refused(rejection.to_string()),
+            JoinRejection::Used { .. } | JoinRejection::WrongComponentType { .. } => {
+                refused(format!("{rejection}; create a new one with `pflex cluster join-token create --role {role}`"))
+            }
+        })?;
+        // Load the CA first: nothing may fail once the join token is consumed.
+        let signer = self.signer()?;
+        let mut join = proto::Join {
+            token: secret.id(),
+            hash: secret.hash().to_vec(),
+            part: component_kind(role).into(),
+            name: request.name,
+            public_key: request.public_key,
+            mdm: (role == ProcessRole::Mdm).then(|| proto::MdmStore { id: self.unused_mdm_id(), store: request.store }),
+            from: from.clone(),
+        };
+        let answer = loop {
+            match self.propose(None, Body::Join(join.clone())).await {
+                Ok((_, answer)) => break answer,
+                Err(refusal) => match &mut join.mdm {
+                    // A concurrently joining MDM took this id. Each round admits one MDM, so the loop terminates.
+                    Some(mdm)
+                        if grpc_error_status::reason(&refusal) == Some(Reason::StaleEpoch)
+                            && mdm.id != self.unused_mdm_id() =>
+                    {
+                        mdm.id = self.unused_mdm_id();
+                    }
+                    _ => return Err(refusal),
+                },
+            }
+        };
+        let Answer::Created(joined) = answer else { return Err(error::unexpected_result()) };
+        let member = ProcessIdentity { cluster: self.cluster(), role, id: joined.id };
+        let (name, waits_for_approval) =
+            self.read_local(|state| (state.process_name(role, joined.id), state.awaits_approval(&member)));
+        let removed = || {
+            grpc_error_status::status(
+                Reason::NotFound,
+                format!("{role} #{} was removed from the cluster after it joined", joined.id),
+            )
+        };
+        Ok(Response::new(pb::JoinReply {
+            certificates: Some(self.issue_certificates(&signer, &key, member, request.hosts, address)?),
+            cluster_id: self.cluster().as_bytes().to_vec(),
+            id: joined.id,
+            name: name.ok_or_else(removed)?,
+            mdm: self.member_addresses(),
+            waits_for_approval,
+        }))
+    }
+
+    async fn renew(&self, request: Request<pb::RenewRequest>) -> Result<Response<pb::Certificates>, Status> {
+        let address = request.extensions().get::<Peer>().and_then(Peer::address);
+        let member = request.extensions().get::<Peer>().and_then(Peer::identity).copied();
+        let unnamed = || {
+            let what = "certificate renewal requires a certificate issued by the cluster CA";
+            self.audit_denial(&Caller::current().address, grpc_error_status::status(Reason::NotAllowed, what))
+        };
+        let member = member.ok_or_else(unnamed)?;
+        // Linearizable, so that a deposed leader signs nothing for a process that its successor has removed (safety
+        // rule S27).
+        self.read(false, |_| ()).await?;
+        if self.read_local(|state| state.process_name(member.role, member.id)).is_none() {
+            let what = format!(
+                "cannot renew the certificate of {} #{}: it was removed from the cluster",
+                member.role, member.id
+            );
+            return Err(
+                self.audit_denial(&Caller::current().address, grpc_error_status::status(Reason::NotAllowed, what))
+            );
+        }
+        let invalid = || {
+            grpc_error_status::status(
+                Reason::Invalid,
+                "cannot renew the certificate: the public key is not a valid P-256 key",
+            )
+        };
+        let request = request.into_inner();
+        let key = PublicKey::from_bytes(&request.public_key).ok_or_else(invalid)?;
+        self.issue_certificates(&self.signer()?, &key, member, request.hosts, address).map(Response::new)
+    }
+
+    async fn reissue(&self, request: Request<pb::ReissueRequest>) -> Result<Response<pb::Certificates>, Status> {
+        let address = request.extensions().get::<Peer>().and_then(Peer::address);
+        let pb::ReissueRequest { certificate, hosts } = request.into_inner();
+        // Linearizable, so that the removal of a process or of a CA takes effect from the moment that it was
+        // acknowledged.
+        self.read(false, |_| ()).await?;
+        let refused = |why: String| {
+            let what = format!("the certificate cannot be reissued: {why}");
+            self.audit_denial(&Caller::current().address, grpc_error_status::status(Reason::NotAllowed, what))
+        };
+        let certify = "get a new one with `pflex cluster certify`";
+        let verified = verify_ignoring_time(&certificate, &self.trusted_cas()).and_then(|leaf| {
+            let member = leaf.identity.filter(|member| member.cluster == self.cluster())?;
+            Some((member, PublicKey::from_bytes(&leaf.public_key)?, leaf.public_key))
+        });
+        let untrusted = || refused(format!("it is not from a CA that the cluster trusts; {certify}"));
+        let (member, key, raw_key) = verified.ok_or_else(untrusted)?;
+        // After a restore, a server that the backup lacks needs a valid certificate to send its copy of the metadata,
+        // its catalog (safety rule S19).
+        let name =
+            |state: &State| state.process_name(member.role, member.id).or_else(|| state.name_of_newer_server(&member));
+        let Some(name) = self.read_local(name) else {
+            return Err(refused(removed_message(&member)));
+        };
+        if self.read_local(|state| state.is_replaced_key(member, &raw_key)) {
+            return Err(refused(format!("{name} has joined with another key since; if this is {name}, {certify}")));
+        }
+        let certificates = self.issue_certificates(&self.signer()?, &key, member, hosts, address)?;
+        tracing::info!(from = Caller::current().address, "reissued the certificate of {} {name}", member.role);
+        Ok(Response::new(certificates))
+    }
+
+    async fn authorities(
+        &self,
+        request: Request<pb::AuthoritiesRequest>,
+    ) -> Result<Response<pb::AuthoritiesReply>, Status> {
+        let list = |state: &State| {
+            let signs = state.signing_ca().map(|(newest, _)| newest.generation);
+            let rows = state.trusted_cas().map(|ca| pb::AuthorityRow {
+                generation: ca.generation.0,
+                certificate: ca.certificate.clone(),
+                created_at_ms: ca.created_at_ms,
+                signs: signs == Some(ca.generation),
+            });
+            rows.collect()
+        };
+        let (_, authorities) = self.read(request.into_inner().stale, list).await?;
+        Ok(Response::new(pb::AuthoritiesReply { authorities }))
+    }
+
+    async fn drop_authority(
+        &self,
+        request: Request<pb::DropAuthorityRequest>,
+    ) -> Result<Response<pb::DropAuthorityReply>, Status> {
+        let pb::DropAuthorityRequest { request, generation, force } = request.into_inner();
+        self.propose_once(request, Body::DropAuthority(proto::DropAuthority { generation, force })).await?;
+        Ok(Response::new(pb::DropAuthorityReply {}))
+    }
+
+    async fn rotate_authority(
+        &self,
+        request: Request<pb::RotateAuthorityRequest>,
+    ) -> Result<Response<pb::RotateAuthorityReply>, Status> {
+        let newest = self.read_local(|state| state.trusted_cas().next_back().map_or(0, |newest| newest.generation.0));
+        let generation = newest.saturating_add(1);
+        // After a restore from a metadata backup there is no old CA key that could cross-sign the new CA.
+        let signer = match self.signer() {
+            Ok(signer) => signer.successor(self.cluster(), generation),
+            Err(_) => Signer::self_signed(self.cluster(), generation),
+        };
+        let signer = signer.map_err(|error| signing_error(&error))?;
+        let (certificate, between) = (signer.certificate().to_owned(), signer.cross_certificate().to_owned());
+        let body = Body::MakeAuthority(proto::MakeAuthority { certificate, key: signer.key(), generation, between });
+        self.propose_once(request.into_inner().request, body).await?;
+        Ok(Response::new(pb::RotateAuthorityReply { generation }))
+    }
+
+    async fn encrypt(&self, request: Request<pb::EncryptRequest>) -> Result<Response<pb::EncryptReply>, Status> {
+        self.request_migration(request).await.map(Response::new)
+    }
+
+    async fn follow(&self, request: Request<pb::FollowRequest>) -> Result<Response<pb::FollowReply>, Status> {
+        self.poll_migration(request).map(Response::new)
+    }
+}
+
+impl Api {
+    /// Refuses a process that registers under a different identity than the one in its certificate.
+    pub(in crate::api) fn check_registration_identity(&self, kind: ComponentKind, name: &str) -> Result<(), Status> {
+        let caller = Caller::current();
+        let CallerIdentity::Process { member, name: own, .. } = &caller.identity else { return Ok(()) };
+        let is_itself = self.read_local(|state| match (process_role(kind), kind) {
+            (Some(ProcessRole::Mdm), _) => member.role == ProcessRole::Mdm && name == format!("mdm{}", member.id),
+            (Some(ProcessRole::Sds), _) => {
+                let id = state.sds_registering_as(name).map(|sds| u64::from(sds.id.get()));
+                member.role == ProcessRole::Sds && id.is_none_or(|id| id == member.id)
+            }
+            (Some(ProcessRole::Sdc), _) => {
+                let id = state.sdc_registering_as(name).map(|sdc| u64::from(sdc.id.get()));
+                member.role == ProcessRole::Sdc && id.is_none_or(|id| id == member.id)
+            }
+            (Some(ProcessRole::Mgmt), _) if member.role == ProcessRole::Mgmt => {
+                state.process_name(ProcessRole::Mgmt, member.id).as_deref() == Some(name)
+            }
+            // The web console may use the TLS certificate of the MDM on its host.
+            (Some(ProcessRole::Mgmt) | None, _) => member.role == ProcessRole::Mdm,
+        });
+        if is_itself {
+            return Ok(());
+        }
+        let what = format!("{own} cannot register as {name}: its certificate does not allow that");
+        Err(self.audit_denial(&caller.name(String::new()), grpc_error_status::status(Reason::NotAllowed, what)))
+    }
+
+    /// Refuses a process that acts for a different component than the one in its certificate.
+    pub(in crate::api) fn check_caller_identity(&self, part: ProcessRole, id: u32) -> Result<(), Status> {
+        let caller = Caller::current();
+        match &caller.identity {
+            CallerIdentity::Process { member, name, .. } if (member.role, member.id) != (part, u64::from(id)) => {
+                let what = format!("{name} cannot act for {part} #{id}: its certificate does not allow that");
+                Err(self.audit_denial(&caller.name(String::new()), grpc_error_status::status(Reason::NotAllowed, what)))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Refuses an MDM that is not a Raft member, such as a removed one, if it tries to add any MDM but itself.
+    pub(in crate::api) fn check_may_add_member(&self, id: u64) -> Result<(), Status> {
+        let caller = Caller::current();
+        match &caller.identity {
+            CallerIdentity::Process { member, name, .. }
+                if member.id != id && !self.group().status().members.contains_key(&MdmId(member.id)) =>
+            {
+                let what = format!("{name} is not a member of the cluster and may add only itself, not other MDMs");
+                Err(self.audit_denial(&caller.name(String::new()), grpc_error_status::status(Reason::NotAllowed, what)))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    pub(crate) fn signer(&self) -> Result<Signer, Status> {
+        let signs = |state: &State| {
+            let (newest, key) = state.signing_ca()?;
+            let older =
+                state.trusted_cas().rev().skip(1).flat_map(|ca| [ca.certificate.as_str(), ca.cross_signed.as_str()]);
+            Some((newest.clone(), key.key.clone(), older.collect::<String>()))
+        };
+        let Some((newest, key, older)) = self.read_local(signs) else {
+            let what = "the cluster has no CA key to sign certificates with (backups do not include it); create a CA \
+                 with `pflex cluster authority rotate`";
+            return Err(grpc_error_status::status(Reason::Precondition, what));
+        };
+        let certificates = [newest.certificate.as_str(), newest.cross_signed.as_str(), older.as_str()];
+        Signer::load(self.cluster(), newest.generation.0, certificates, &key).map_err(|error| signing_error(&error))
+    }
+
+    /// Issues a certificate for the requested `hosts`, the process's registered hosts and the caller's `address`.
+    pub(in crate::api) fn issue_certificates(
+        &self,
+        signer: &Signer,
+        key: &PublicKey,
+        member: ProcessIdentity,
+        mut hosts: Vec<String>,
+        address: Option<IpAddr>,
+    ) -> Result<pb::Certificates, Status> {
+        hosts.extend(self.read_local(|state| state.registered_hosts(member)));
+        if member.role == ProcessRole::Mgmt {
+            // Add the loopback names to a web console's certificate: it listens there by default, and a reverse proxy
+            // reaches it there.
+            hosts.extend(["localhost", "127.0.0.1"].map(str::to_owned));
+        }
+        hosts.extend(address.map(|address| address.to_string()));
+        let chain = signer.sign(key, member, &hosts, now()).map_err(|error| signing_error(&error))?;
+        let valid_ms = u64::try_from(CERTIFICATE_VALIDITY.whole_milliseconds()).unwrap_or_default();
+        Ok(pb::Certificates { chain, authorities: self.trusted_cas(), valid_ms })
+    }
+
+    /// Returns the concatenated certificates of all trusted CAs.
+    pub(crate) fn trusted_cas(&self) -> String {
+        self.read_local(|state| state.trusted_cas().map(|ca| ca.certificate.as_str()).collect())
+    }
+
+    /// Returns an id for a joining MDM that no current or removed MDM has had.
+    fn unused_mdm_id(&self) -> u64 {
+        let recorded = self.read_local(|state| state.mdm_stores().keys().next_back().copied());
+        let member = self.group().status().members.keys().next_back().copied();
+        recorded.max(member).map_or(0, |id| id.get()) + 1
+    }
+
+    /// Returns the API addresses of all MDMs, this one first.
+    fn member_addresses(&self) -> Vec<String> {
+        let group = self.group().status();
+        let mut members: Vec<_> = group.members.iter().collect();
+        members.sort_by_key(|(id, _)| (**id != group.id, **id));
+        members.into_iter().map(|(_, node)| node.api_address.clone()).collect()
+    }
+}
+
+/// Fails if a server runs an older build, which cannot read the role in a web console's certificate and would accept
+/// the console as a server. That role came in the same release as snapshot layers.
+fn check_console_support(state: &State) -> Result<(), Status> {
+    let older =
+        state.all_sds().find(|sds| sds.registration.as_ref().is_some_and(|candidate| !candidate.supports_layers));
+    older.map_or(Ok(()), |sds| {
+        let what = format!(
+            "server {} runs an older release that does not support console certificates; upgrade it first",
+            sds.name
+        );
+        Err(grpc_error_status::status(Reason::Precondition, what))
+    })
+}
+
+/// Explains why a removed component's certificate is refused, and the remedy.
+pub(crate) fn removed_message(member: &ProcessIdentity) -> String {
+    format!(
+        "{} #{} was removed from the cluster; to bring it back, use a join token from `pflex cluster \
+             join-token create`",
+        member.role, member.id
+    )
+}
+
+fn now() -> OffsetDateTime {
+    let seconds = i64::try_from(wall_ms() / 1_000).unwrap_or_default();
+    OffsetDateTime::from_unix_timestamp(seconds).unwrap_or(OffsetDateTime::UNIX_EPOCH)
+}
+
+/// Converts a certificate signing error to a gRPC status. The message contains no key material.
+fn signing_error(error: &rcgen::Error) -> Status {
+    grpc_error_status::status(Reason::Internal, format!("the cluster CA cannot sign the certificate: {error}"))
+}
+
+pub(crate) const fn process_role(kind: ComponentKind) -> Option<ProcessRole> {
+    match kind {
+        ComponentKind::Mdm => Some(ProcessRole::Mdm),
+        ComponentKind::Sds => Some(ProcessRole::Sds),
+        ComponentKind::Sdc => Some(ProcessRole::Sdc),
+        ComponentKind::Mgmt => Some(ProcessRole::Mgmt),
+        ComponentKind::Unspecified => None,
+    }
+}
+
+pub(crate) const fn component_kind(part: ProcessRole) -> ComponentKind {
+    match part {
+        ProcessRole::Mdm => ComponentKind::Mdm,
+        ProcessRole::Sds => ComponentKind::Sds,
+        ProcessRole::Sdc => ComponentKind::Sdc,
+        ProcessRole::Mgmt => ComponentKind::Mgmt,
+    }
+}

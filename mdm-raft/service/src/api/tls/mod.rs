@@ -1,0 +1,5 @@
+//! Certificates for joining processes, and the online migration between plain text and TLS.
+
+pub(super) mod joining;
+pub(super) mod migration_service;
+pub(super) mod migration_state;

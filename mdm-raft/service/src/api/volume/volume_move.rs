@@ -1,0 +1,97 @@
+//! Moving and flattening volumes. These calls start, list and cancel a move; `snapshot::barrier` drives it.
+
+use pflex_mdm_core::{
+    command::{Answer, Body, proto},
+    state::{Operation, State, model::Volume},
+};
+use pflex_proto::{
+    grpc_error_status::{self, Reason},
+    id_in_place_of_name,
+    ids::{PoolId, VolumeId},
+    pb::{self, relocation_server::Relocation},
+};
+use tonic::{Request, Response, Status};
+
+use crate::api::{Api, convert, error};
+
+#[tonic::async_trait]
+impl Relocation for Api {
+    async fn move_volume(
+        &self,
+        request: Request<pb::MoveVolumeRequest>,
+    ) -> Result<Response<pb::MoveVolumeReply>, Status> {
+        let pb::MoveVolumeRequest { request, volume, pool } = request.into_inner();
+        let copied = self.read_local(|state| {
+            let trees = state.all_moves().map(|(_, moving)| moving.to_tree);
+            trees.map(|tree| (tree, copied_bytes(&self.server_streams().move_progress(state, tree)))).collect()
+        });
+        self.check_fit(Operation::Move { volume: &volume, pool: &pool, copied: &copied }).await?;
+        match self.propose_once(request, Body::BeginMove(proto::BeginMove { volume, pool })).await? {
+            (_, Answer::Created(tree)) => Ok(Response::new(pb::MoveVolumeReply { to_tree_id: tree.id })),
+            _ => Err(error::unexpected_result()),
+        }
+    }
+
+    async fn cancel_move(
+        &self,
+        request: Request<pb::CancelMoveRequest>,
+    ) -> Result<Response<pb::CancelMoveReply>, Status> {
+        let pb::CancelMoveRequest { request, volume } = request.into_inner();
+        let abandon = proto::AbandonMove { volume, to_tree_id: 0, why: "the volume move was cancelled".to_owned() };
+        self.propose_once(request, Body::AbandonMove(abandon)).await?;
+        Ok(Response::new(pb::CancelMoveReply {}))
+    }
+
+    async fn show_move(&self, request: Request<pb::ShowMoveRequest>) -> Result<Response<pb::ShowMoveReply>, Status> {
+        // Only the leader receives the servers' reports on the progress of volume moves.
+        self.require_leader()?;
+        let name = request.into_inner().volume;
+        let show = |state: &State| {
+            let volume = id_in_place_of_name::id_of(&name)
+                .map_or_else(|| state.volume_by_name(&name), |id| state.volume(VolumeId(id)))?;
+            Some(self.move_reply(state, volume))
+        };
+        let (_, shown) = self.read(false, show).await?;
+        let missing =
+            || grpc_error_status::status(Reason::NotFound, format!("volume {name}: there is no volume with this name"));
+        shown.map(Response::new).ok_or_else(missing)
+    }
+
+    async fn list_moves(&self, _: Request<pb::ListMovesRequest>) -> Result<Response<pb::ListMovesReply>, Status> {
+        self.require_leader()?;
+        let list = |state: &State| {
+            // A move takes a volume and its snapshots along, and is listed once, under the volume.
+            let volumes = state.all_moves().filter_map(|(_, moving)| {
+                let mut members = moving.volumes.iter().filter_map(|id| state.volume(*id));
+                members.find(|volume| volume.snapshot_of.is_none_or(|origin| !moving.volumes.contains(&origin)))
+            });
+            volumes.map(|volume| self.move_reply(state, volume)).collect()
+        };
+        Ok(Response::new(pb::ListMovesReply { moves: self.read(false, list).await?.1 }))
+    }
+}
+
+impl Api {
+    fn move_reply(&self, state: &State, volume: &Volume) -> pb::ShowMoveReply {
+        let pool_name = |id: PoolId| state.pool(id).map(|pool| pool.name.clone()).unwrap_or_default();
+        let moving = state.move_of(volume).map(|moving| {
+            let reports = self.server_streams().move_progress(state, moving.to_tree);
+            let unserved = state.pgs_of(volume.pool).find(|pg| pg.config.primary.is_none());
+            let unserved = unserved.map(|pg| format!("placement group {} is unavailable (no primary)", pg.id));
+            pb::TreeMoveStatus {
+                to_tree_id: moving.to_tree.get(),
+                to_pool: pool_name(moving.to_pool),
+                round: moving.round,
+                copied_bytes: copied_bytes(&reports),
+                trouble: unserved
+                    .or_else(|| reports.into_iter().map(|report| report.trouble).max())
+                    .unwrap_or_default(),
+            }
+        });
+        pb::ShowMoveReply { volume: Some(convert::volume_in(state, volume)), pool: pool_name(volume.pool), moving }
+    }
+}
+
+fn copied_bytes(reports: &[pb::MoveProgress]) -> u64 {
+    reports.iter().map(|report| report.copied_bytes).fold(0, u64::saturating_add)
+}

@@ -1,0 +1,309 @@
+//! The `Backups` service.
+
+use std::time::Duration;
+
+use pflex_common::display::size::format_size;
+use pflex_mdm_core::{
+    command::{
+        Answer,
+        proto::{self, backup_command::Action},
+    },
+    state::{
+        JobWait, State,
+        limits::{MAX_NAME_BYTES, MAX_SNAPSHOT_NAME_BYTES},
+        model::{JobId, TargetId},
+    },
+};
+use pflex_proto::{
+    auth::roles::Role,
+    grpc_error_status::{self, Reason},
+    ids::{ClientId, ClientSequence, VolumeId},
+    pb::{self, EntityKind, RequestId, backups_server::Backups},
+};
+use tokio::time::Instant;
+use tonic::{Code, Request, Response, Status};
+
+use super::{messages, queries};
+use crate::api::{Api, auth::access_control::Caller, dry_run, error};
+
+/// How long one call waits for a backup's snapshots. Below the client's timeout per attempt; a retry waits again.
+const SNAPSHOT_WAIT: Duration = Duration::from_secs(1);
+const RECHECK: Duration = Duration::from_millis(5);
+
+type Reply<T> = Result<Response<T>, Status>;
+
+#[tonic::async_trait]
+impl Backups for Api {
+    async fn set_target(&self, request: Request<pb::SetBackupTargetRequest>) -> Reply<pb::BackupTarget> {
+        let request = request.into_inner();
+        let (request, set) = (request.request, messages::set_target_command(request));
+        let id = match self.earlier_result(request).await? {
+            Some(id) => id,
+            None => {
+                let preview = self.read_local(|state| state.preview_target(&set));
+                let (target, secrets) = preview.map_err(|refusal| error::from_rejection(&refusal))?;
+                let access = messages::access(&target, secrets);
+                let stored =
+                    |state: &State| state.backup_target(target.id).map(|old| messages::stored_access(state, old));
+                if self.read_local(stored).as_ref() != Some(&access) {
+                    self.query_target(&target, access, queries::Request::Check).await?;
+                    self.backups().probes().record(target.id, None, std::time::Instant::now());
+                }
+                self.propose_backup(request, Action::SetTarget(set)).await?
+            }
+        };
+        self.workers().wake();
+        let row = self.read_local(|state| Some(self.backup_target_row(state, state.backup_target(TargetId(id))?)));
+        // The target may have been removed since.
+        Ok(Response::new(row.unwrap_or_else(|| pb::BackupTarget { id, ..Default::default() })))
+    }
+
+    async fn list_targets(&self, request: Request<pb::ListRequest>) -> Reply<pb::ListBackupTargetsReply> {
+        let pb::ListRequest { stale, name } = request.into_inner();
+        let (_, mut targets) = self.read(stale, |state| self.backup_target_rows(state)).await?;
+        targets.retain(|target| name.is_empty() || target.name == name);
+        if targets.is_empty() && !name.is_empty() {
+            return Err(error::not_found("backup target", &name));
+        }
+        Ok(Response::new(pb::ListBackupTargetsReply { targets }))
+    }
+
+    async fn remove_target(&self, request: Request<pb::RemoveBackupTargetRequest>) -> Reply<pb::DeleteReply> {
+        let pb::RemoveBackupTargetRequest { request, target } = request.into_inner();
+        self.propose_backup(request, Action::RemoveTarget(proto::RemoveBackupTarget { name: target })).await?;
+        Ok(Response::new(pb::DeleteReply {}))
+    }
+
+    async fn create(&self, request: Request<pb::CreateBackupRequest>) -> Reply<pb::BackupJob> {
+        let pb::CreateBackupRequest { request, target, sources, metadata, full } = request.into_inner();
+        let caller = Caller::current();
+        if metadata && caller.role() != Some(Role::Admin) {
+            let refusal = grpc_error_status::status(Reason::NotAllowed, "a metadata backup needs the admin role");
+            return Err(self.audit_denial(&caller.name(String::new()), refusal));
+        }
+        let id = match self.earlier_result(request).await? {
+            Some(id) => id,
+            None => {
+                let ids = |state: &State| -> Vec<VolumeId> {
+                    sources.iter().filter_map(|name| Some(state.entity(EntityKind::Volume, name)?.id.into())).collect()
+                };
+                let _turn = self.internal_turn(&self.read_local(ids)).await?;
+                self.propose_backup(
+                    request,
+                    Action::StartBackup(proto::StartBackup { target, sources, metadata, full }),
+                )
+                .await?
+            }
+        };
+        self.wait_for_snapshots(JobId(id)).await?;
+        self.job_reply(id)
+    }
+
+    async fn restore(&self, request: Request<pb::RestoreBackupRequest>) -> Reply<pb::BackupJob> {
+        let pb::RestoreBackupRequest { request, target, backup, names, pool } = request.into_inner();
+        if let Some(id) = self.earlier_result(request).await? {
+            return self.job_reply(id);
+        }
+        let backup = self.read_backup(&target, backup).await?;
+        if !backup.damage.is_empty() {
+            let what = format!("backup {} is damaged and cannot be restored: {}", backup.id, backup.damage);
+            return Err(grpc_error_status::status(Reason::Precondition, what));
+        }
+        let wanted = backup.volumes.iter().filter(|volume| names.is_empty() || names.contains_key(&volume.name));
+        self.check_restore_fits(&pool, wanted.fold(0, |sum, volume| volume.data_bytes.saturating_add(sum)))?;
+        let (manifest, names) = (Some(messages::manifest(backup)), names.into_iter().collect());
+        let start = proto::StartRestore { target, manifest, names, pool };
+        self.job_reply(self.propose_backup(request, Action::StartRestore(start)).await?)
+    }
+
+    async fn verify(&self, request: Request<pb::BackupReference>) -> Reply<pb::BackupJob> {
+        self.verify_or_delete(request.into_inner(), false).await
+    }
+
+    async fn delete(&self, request: Request<pb::BackupReference>) -> Reply<pb::BackupJob> {
+        self.verify_or_delete(request.into_inner(), true).await
+    }
+
+    async fn list(&self, request: Request<pb::ListBackupsRequest>) -> Reply<pb::ListBackupsReply> {
+        let mut reply = self.list_backups(request.into_inner()).await?;
+        self.read_local(|state| messages::mark_damaged(state, &mut reply));
+        Ok(Response::new(reply))
+    }
+
+    async fn list_jobs(&self, request: Request<pb::ListBackupJobsRequest>) -> Reply<pb::ListBackupJobsReply> {
+        let pb::ListBackupJobsRequest { stale, job_id } = request.into_inner();
+        let list = |state: &State| match job_id {
+            0 => Some(self.backup_job_rows(state)),
+            id => self.backup_job_row(state, JobId(id)).map(|job| vec![job]),
+        };
+        let jobs = self.read(stale, list).await?.1.ok_or_else(|| no_such_job(job_id))?;
+        Ok(Response::new(pb::ListBackupJobsReply { jobs }))
+    }
+
+    async fn cancel_job(&self, request: Request<pb::CancelBackupJobRequest>) -> Reply<pb::BackupJob> {
+        let pb::CancelBackupJobRequest { request, job_id } = request.into_inner();
+        self.job_reply(self.propose_backup(request, Action::CancelJob(proto::CancelBackupJob { job_id })).await?)
+    }
+
+    async fn set_schedule(&self, request: Request<pb::SetBackupScheduleRequest>) -> Reply<pb::BackupSchedule> {
+        let pb::SetBackupScheduleRequest { request, schedule, target, every_minutes, keep } = request.into_inner();
+        let keep = keep.map(|pb::BackupRetention { last, daily, weekly, monthly }| proto::BackupRetention {
+            last,
+            daily,
+            weekly,
+            monthly,
+        });
+        let set = proto::SetBackupSchedule { schedule: schedule.clone(), target, every_minutes, keep };
+        let target = TargetId(self.propose_backup(request, Action::SetSchedule(set)).await?);
+        let row = self.read_local(|state| {
+            let policy = state.policy_by_name(&state.resolve(EntityKind::Schedule, &schedule))?;
+            messages::schedule_row(state, state.backup_schedule(policy.id, target)?)
+        });
+        Ok(Response::new(row.unwrap_or_else(|| pb::BackupSchedule { schedule, ..Default::default() })))
+    }
+
+    async fn list_schedules(&self, request: Request<pb::ListRequest>) -> Reply<pb::ListBackupSchedulesReply> {
+        let pb::ListRequest { stale, name } = request.into_inner();
+        let list = |state: &State| {
+            let (name, rows) = (state.resolve(EntityKind::Schedule, &name), self.backup_schedule_rows(state));
+            rows.into_iter().filter(|row| name.is_empty() || row.schedule == name).collect()
+        };
+        Ok(Response::new(pb::ListBackupSchedulesReply { schedules: self.read(stale, list).await?.1 }))
+    }
+
+    async fn remove_schedule(&self, request: Request<pb::RemoveBackupScheduleRequest>) -> Reply<pb::DeleteReply> {
+        let pb::RemoveBackupScheduleRequest { request, schedule, target } = request.into_inner();
+        self.propose_backup(request, Action::RemoveSchedule(proto::RemoveBackupSchedule { schedule, target })).await?;
+        Ok(Response::new(pb::DeleteReply {}))
+    }
+
+    async fn list_newest(&self, request: Request<pb::ListRequest>) -> Reply<pb::ListNewestBackupsReply> {
+        let pb::ListRequest { stale, name } = request.into_inner();
+        let list = |state: &State| {
+            let (name, rows) = (state.resolve(EntityKind::Volume, &name), self.newest_backup_rows(state));
+            rows.into_iter().filter(|row| name.is_empty() || row.volume == name).collect()
+        };
+        Ok(Response::new(pb::ListNewestBackupsReply { backups: self.read(stale, list).await?.1 }))
+    }
+}
+
+impl Api {
+    /// Proposes a user's command, and returns the id of the object that it created or changed.
+    async fn propose_backup(&self, request: Option<RequestId>, action: Action) -> Result<u64, Status> {
+        let (_, answer) = self.propose_once(request, action.into()).await?;
+        self.backups().job_queued.notify_one();
+        id_in(answer)
+    }
+
+    /// Returns the result of a request that was already executed. Its retry must not ask a worker again, because the
+    /// answer may have changed: the backup that it deletes may be gone.
+    async fn earlier_result(&self, request: Option<RequestId>) -> Result<Option<u64>, Status> {
+        let id = request.unwrap_or_default();
+        let stored =
+            |state: &State| state.stored_outcome(ClientId(id.client_id), ClientSequence(id.sequence))?.result.clone();
+        let (_, answer) = self.read(false, stored).await?;
+        self.check_session_owner(request)?;
+        answer.filter(|_| !dry_run::is_active()).map(id_in).transpose()
+    }
+
+    /// Waits until a backup has its snapshots, so that it contains nothing that is written after the reply.
+    async fn wait_for_snapshots(&self, id: JobId) -> Result<(), Status> {
+        let deadline = Instant::now() + SNAPSHOT_WAIT;
+        let wait = |state: &State| state.backup_job(id).and_then(|job| state.backup_job_wait(job));
+        while self.read_local(wait) == Some(JobWait::Snapshots) {
+            if Instant::now() >= deadline {
+                let what =
+                    format!("backup job {0} is waiting for its snapshots; see `pflex backup job show {0}`", id.0);
+                return Err(grpc_error_status::status(Reason::UnknownOutcome, what));
+            }
+            tokio::time::sleep(RECHECK).await;
+        }
+        Ok(())
+    }
+
+    async fn verify_or_delete(&self, reference: pb::BackupReference, delete: bool) -> Reply<pb::BackupJob> {
+        let pb::BackupReference { request, target, backup } = reference;
+        if let Some(id) = self.earlier_result(request).await? {
+            return self.job_reply(id);
+        }
+        let manifest = Some(messages::manifest(self.read_backup(&target, backup).await?));
+        let start = proto::StartVerifyOrDelete { target, manifest, delete };
+        self.job_reply(self.propose_backup(request, Action::StartVerifyOrDelete(start)).await?)
+    }
+
+    async fn list_backups(&self, mut list: pb::ListBackupsRequest) -> Result<pb::ListBackupsReply, Status> {
+        let is_id = |id: &str| id.len() <= MAX_NAME_BYTES && id.bytes().all(|c| c.is_ascii_alphanumeric() || c == b'-');
+        if !is_id(&list.backup) || !is_id(&list.before) || list.volume.len() > MAX_SNAPSHOT_NAME_BYTES {
+            let what = "invalid backup id or volume name; an id looks like 20261227-120000-9f3a1c2e";
+            return Err(grpc_error_status::status(Reason::Invalid, what));
+        }
+        let find = |state: &State| {
+            let target = state.find_usable_target(&list.target).map_err(|refusal| error::from_rejection(&refusal))?;
+            Ok::<_, Status>((
+                target.clone(),
+                messages::stored_access(state, target),
+                state.resolve(EntityKind::Volume, &list.volume),
+            ))
+        };
+        let (target, access, volume) = self.read(false, find).await?.1?;
+        (list.target, list.volume) = (target.name.clone(), volume);
+        let known_damage = target.damaged.get(&list.backup).map(|why| (list.backup.clone(), why));
+        let reply = match (self.query_target(&target, access, queries::Request::List(list)).await, known_damage) {
+            // Deleting the backup ends its warning, so that must work even if its objects are gone.
+            (Err(error), Some((id, why))) if error.code() == Code::NotFound => {
+                let backups = vec![pb::Backup { id, damage: why.clone(), ..Default::default() }];
+                pb::ListBackupsReply { backups, ..Default::default() }
+            }
+            (reply, _) => reply?,
+        };
+        Ok(pb::ListBackupsReply { target: target.name, ..reply })
+    }
+
+    async fn read_backup(&self, target: &str, id: String) -> Result<pb::Backup, Status> {
+        if id.is_empty() {
+            return Err(grpc_error_status::status(Reason::Invalid, "no backup was given; see `pflex backup list`"));
+        }
+        let list = pb::ListBackupsRequest { target: target.to_owned(), backup: id.clone(), ..Default::default() };
+        let found = self.list_backups(list).await?.backups.into_iter().find(|backup| backup.id == id);
+        found.ok_or_else(|| error::not_found("backup", &id))
+    }
+
+    /// Refuses a restore that would fill the pool, which would fail the applications' writes too.
+    fn check_restore_fits(&self, pool: &str, bytes: u64) -> Result<(), Status> {
+        let device_reports = self.device_reports();
+        let shortage = self.read_local(|state| {
+            let pool = match pool {
+                "" => state.all_pools().next().filter(|_| state.all_pools().len() == 1)?,
+                name => state.pool_by_name(&state.resolve(EntityKind::Pool, name))?,
+            };
+            let left = state.pool_space(pool, &device_reports).left?.writable.get();
+            (bytes > left).then(|| {
+                format!(
+                    "pool {} has {} left, and the restore writes {}; add devices, free space or choose another pool",
+                    pool.name,
+                    format_size(left),
+                    format_size(bytes)
+                )
+            })
+        });
+        shortage.map_or(Ok(()), |what| Err(grpc_error_status::status(Reason::NoCapacity, what)))
+    }
+
+    fn job_reply(&self, id: u64) -> Reply<pb::BackupJob> {
+        self.read_local(|state| self.backup_job_row(state, JobId(id))).map(Response::new).ok_or_else(|| no_such_job(id))
+    }
+}
+
+fn id_in(answer: Answer) -> Result<u64, Status> {
+    match answer {
+        Answer::Created(proto::Created { id, .. }) | Answer::Done(proto::Done { id }) => Ok(id),
+        Answer::Error(refusal) => Err(error::from_rejection(&refusal)),
+        _ => Err(error::unexpected_result()),
+    }
+}
+
+fn no_such_job(id: u64) -> Status {
+    let what =
+        format!("backup job {id}: there is no such job, or it has left the history; see `pflex backup job list`");
+    grpc_error_status::status(Reason::NotFound, what)
+}

@@ -1,0 +1,157 @@
+//! The `BackupWorkers` service, and the assignments that a worker's poll returns. Only these carry a target's secrets.
+
+use pflex_common::certificate::ProcessRole;
+use pflex_mdm_core::{
+    command::proto::{self, backup_command::Action},
+    state::{
+        State,
+        model::{BackupJob, BackupJobKind, BackupJobResult, JobId, TokenMode},
+    },
+};
+use pflex_proto::{
+    grpc_error_status::{self, Reason},
+    ids::SdcId,
+    pb::{self, backup_workers_server::BackupWorkers},
+};
+use tonic::{Request, Response, Status};
+
+use super::messages;
+use crate::api::{Api, recovery::metadata_backup::BackupParts};
+
+#[tonic::async_trait]
+impl BackupWorkers for Api {
+    async fn answer_query(&self, request: Request<pb::TargetAnswer>) -> Result<Response<pb::WorkerAck>, Status> {
+        let answer = request.into_inner();
+        self.check_caller_identity(ProcessRole::Sdc, answer.sdc_id)?;
+        self.require_leader()?;
+        if !self.backups().queries().answer(answer) {
+            return Err(not_assigned("the query"));
+        }
+        self.backups().query_answered.notify_waiters();
+        Ok(Response::new(pb::WorkerAck {}))
+    }
+
+    async fn finish_job(
+        &self,
+        request: Request<pb::FinishBackupJobRequest>,
+    ) -> Result<Response<pb::WorkerAck>, Status> {
+        let pb::FinishBackupJobRequest {
+            sdc_id,
+            job_id,
+            failure,
+            done_bytes,
+            stored_bytes,
+            deleted_backups,
+            damaged_volumes,
+            damaged,
+        } = request.into_inner();
+        self.check_caller_identity(ProcessRole::Sdc, sdc_id)?;
+        let (id, sdc) = (JobId(job_id), SdcId(sdc_id));
+        let is_repeated = |state: &State| {
+            let finished = state.finished_backup_job(id).filter(|job| job.result != BackupJobResult::Cancelled);
+            finished.zip(state.sdc(sdc)).is_some_and(|(job, sdc)| job.worker == sdc.name)
+        };
+        match self.read(false, |state| (assigned_job(state, id, sdc).is_some(), is_repeated(state))).await?.1 {
+            (true, _) => {
+                let finish = proto::FinishBackupJob {
+                    job_id,
+                    sdc_id,
+                    failure,
+                    done_bytes,
+                    stored_bytes,
+                    deleted_backups,
+                    damaged_volumes,
+                    damaged,
+                };
+                self.propose(None, Action::FinishJob(finish).into()).await?;
+            }
+            (false, true) => {}
+            (false, false) => return Err(not_assigned(&format!("backup job {job_id}"))),
+        }
+        Ok(Response::new(pb::WorkerAck {}))
+    }
+
+    type ReadMetadataStream = BackupParts;
+
+    async fn read_metadata(&self, request: Request<pb::ReadMetadataRequest>) -> Result<Response<BackupParts>, Status> {
+        let pb::ReadMetadataRequest { sdc_id, job_id } = request.into_inner();
+        self.check_caller_identity(ProcessRole::Sdc, sdc_id)?;
+        let kind = |state: &State| assigned_job(state, JobId(job_id), SdcId(sdc_id)).map(|job| job.kind);
+        if self.read(false, kind).await?.1 != Some(BackupJobKind::Metadata) {
+            return Err(not_assigned(&format!("metadata backup job {job_id}")));
+        }
+        self.back_up(false).await.map(Response::new)
+    }
+}
+
+impl Api {
+    /// Returns the jobs that a worker must run, and the queries that it must answer.
+    pub(in crate::api) fn backup_assignments(
+        &self,
+        state: &State,
+        sdc: SdcId,
+    ) -> (Vec<pb::BackupAssignment>, Vec<pb::TargetQuery>) {
+        let jobs = state.all_backup_jobs().filter(|job| job.worker == Some(sdc));
+        (jobs.filter_map(|job| assignment(state, job)).collect(), self.backups().queries().assigned_to(sdc))
+    }
+}
+
+/// Returns `None` for a job that can no longer succeed, which the leader is about to fail.
+fn assignment(state: &State, job: &BackupJob) -> Option<pb::BackupAssignment> {
+    let target = state.backup_target(job.target)?;
+    let mut backup = pb::Backup { id: job.backup.clone(), ..Default::default() };
+    if job.kind.writes() || job.kind == BackupJobKind::Prune {
+        backup.cluster_id = state.cluster()?.id.as_bytes().to_vec();
+        backup.schedule.clone_from(&job.schedule);
+        backup.metadata = job.kind != BackupJobKind::Backup && job.policy.is_none();
+        (backup.taken_at_ms, backup.encrypted) = (job.taken_wall_ms, target.encrypted);
+    }
+    if job.kind == BackupJobKind::Verify {
+        // The worker reports these names as damaged if it cannot read the manifest.
+        let names = job.volumes.iter().map(|volume| volume.name.clone());
+        backup.volumes = names.map(|name| pb::BackupVolume { name, ..Default::default() }).collect();
+    }
+    let mut volumes = Vec::new();
+    for volume in job.volumes.iter().filter(|volume| volume.internal.is_some()) {
+        let internal = state.job_volume(job, volume)?;
+        let base = volume.base.as_ref().filter(|base| state.is_usable_base(base, internal));
+        volumes.push(pb::AssignedVolume {
+            name: volume.name.clone(),
+            volume_id: internal.id.get(),
+            base_backup: base.map(|base| base.backup.clone()).unwrap_or_default(),
+            base_name: base.map(|base| base.name.clone()).unwrap_or_default(),
+            base_volume_id: base.map_or(0, |base| base.snapshot.get()),
+        });
+        let token_mode = match volume.token_mode {
+            TokenMode::Lease => pb::TokenMode::Lease,
+            TokenMode::PerIo => pb::TokenMode::PerIo,
+        };
+        backup.volumes.extend((job.kind == BackupJobKind::Backup).then(|| pb::BackupVolume {
+            name: volume.name.clone(),
+            volume_id: volume.origin.get(),
+            size_bytes: internal.size.get(),
+            data_bytes: 0,
+            wrapped_key: internal.wrapped_key.clone(),
+            incremental: base.is_some(),
+            token_mode: token_mode.into(),
+        }));
+    }
+    Some(pb::BackupAssignment {
+        job_id: job.id.0,
+        kind: pb::BackupJobKind::from(job.kind).into(),
+        target: Some(messages::stored_access(state, target)),
+        bandwidth_limit: target.bandwidth_limit,
+        backup: Some(backup),
+        volumes,
+        keep: if job.kind == BackupJobKind::Prune { Some(messages::retention(state.retention_of(job)?)) } else { None },
+        active_backups: if job.kind.removes() { state.active_backups(job.target) } else { Vec::new() },
+    })
+}
+
+fn assigned_job(state: &State, id: JobId, sdc: SdcId) -> Option<&BackupJob> {
+    state.backup_job(id).filter(|job| job.worker == Some(sdc))
+}
+
+fn not_assigned(what: &str) -> Status {
+    grpc_error_status::status(Reason::Precondition, format!("{what} is not assigned to this client"))
+}

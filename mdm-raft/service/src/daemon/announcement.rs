@@ -1,0 +1,141 @@
+//! Registers this MDM as a component with the current leader, and sends health reports while it is a Raft member.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use pflex_common::{
+    host_and_process_info,
+    mdm::{CallTimeouts, MdmClient},
+    monotonic_and_log_time::wall_ms,
+    net::Endpoint,
+    shutdown::Shutdown,
+};
+use pflex_mdm_raft::{MemberStatus, RaftGroup, SpaceLevel};
+use pflex_proto::{
+    ids::{ClusterId, ProcessId},
+    pb::{
+        Addresses, ComponentKind, DiskShortage, HealthReport, RegisterRequest, discovery_client::DiscoveryClient,
+        liveness_client::LivenessClient,
+    },
+};
+use uuid::Uuid;
+
+/// The interval at which this MDM sends its health report to the leader.
+const REPORT_EVERY: Duration = Duration::from_secs(10);
+/// The delay before this MDM retries its registration with the leader.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// What this MDM needs to register with the leader: its identity, and the MDMs to contact.
+pub(super) struct Announcement {
+    pub(super) cluster: ClusterId,
+    pub(super) name: String,
+    pub(super) addresses: Addresses,
+    pub(super) members: Vec<Endpoint>,
+}
+
+/// Registers, then sends health reports until `shutdown`. Failures are only logged, because an MDM works without being
+/// registered.
+pub(super) async fn announce(announcement: Announcement, group: RaftGroup, shutdown: Shutdown) {
+    let members: BTreeSet<Endpoint> = announcement.members.into_iter().collect();
+    let client = MdmClient::new(announcement.name.clone(), members.into_iter().collect(), group.tls());
+    client.set_cluster(announcement.cluster);
+    let process_id = ProcessId(Uuid::new_v4()).as_bytes().to_vec();
+    let register = RegisterRequest {
+        kind: ComponentKind::Mdm.into(),
+        name: announcement.name.clone(),
+        process_id: process_id.clone(),
+        addresses: Some(announcement.addresses),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        host: Some(host_and_process_info::info()),
+        cluster_id: announcement.cluster.as_bytes().to_vec(),
+        ..RegisterRequest::default()
+    };
+    let report = HealthReport {
+        kind: ComponentKind::Mdm.into(),
+        name: announcement.name,
+        process_id,
+        ..HealthReport::default()
+    };
+    let timeouts = CallTimeouts::within(Duration::from_secs(5));
+    let work = async {
+        wait_for_membership(&group, &client).await;
+        // Registering this MDM twice is harmless, so the retries need no exactly-once session.
+        while let Err(error) = client
+            .read(timeouts, |connection| {
+                let register = register.clone();
+                async move { DiscoveryClient::new(connection).register(register).await }
+            })
+            .await
+        {
+            tracing::debug!(%error, "cannot register this MDM with the leader yet; retrying");
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+        loop {
+            wait_for_membership(&group, &client).await;
+            let disk = disk_shortage(&group).await;
+            let sent = client.read(timeouts, |connection| {
+                let report = HealthReport {
+                    metrics: host_and_process_info::process_metrics(),
+                    wall_ms: wall_ms(),
+                    disk,
+                    ..report.clone()
+                };
+                async move { LivenessClient::new(connection).report(report).await }
+            });
+            if let Err(error) = sent.await {
+                tracing::debug!(%error, "cannot send a health report to the leader");
+            }
+            // Report a disk space shortage every second, so that the leader, also a new one, learns promptly of its
+            // start and end.
+            for _ in 0..REPORT_EVERY.as_secs() {
+                tokio::time::sleep(Duration::from_secs(1)).await;
+                if disk.is_some() || disk_shortage(&group).await.is_some() {
+                    break;
+                }
+            }
+        }
+    };
+    tokio::select! {
+        () = shutdown.cancelled() => {}
+        () = work => {}
+        () = prefetch_names(&group) => {}
+    }
+}
+
+async fn disk_shortage(group: &RaftGroup) -> Option<DiskShortage> {
+    let space = group.disk_space().await?;
+    let full = match space.level() {
+        SpaceLevel::Enough => return None,
+        SpaceLevel::Low => false,
+        SpaceLevel::Full => true,
+    };
+    Some(DiskShortage { free_bytes: space.free_bytes, total_bytes: space.total_bytes, full })
+}
+
+/// Resolves the other members ahead of need. Followers do not connect to one another until an election, when DNS may be
+/// down.
+async fn prefetch_names(group: &RaftGroup) {
+    let mut changes = group.members();
+    loop {
+        changes.get_and_update();
+        let members = group.status().members;
+        let addresses: Vec<String> =
+            members.into_values().flat_map(|node| [node.raft_address, node.api_address]).collect();
+        for address in addresses {
+            if let Ok(endpoint) = address.parse::<Endpoint>() {
+                endpoint.prefetch().await;
+            }
+        }
+        if let Ok(Err(_closed)) = tokio::time::timeout(RETRY_DELAY, changes.changed()).await {
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
+}
+
+/// Waits until this MDM is a Raft member, then gives `client` the current member list.
+async fn wait_for_membership(group: &RaftGroup, client: &MdmClient) {
+    while group.member_status() != MemberStatus::Member {
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+    let members = group.members().get();
+    client.learn_members(members.as_of, members.apis.iter().filter_map(|api| api.parse().ok()).collect()).await;
+}

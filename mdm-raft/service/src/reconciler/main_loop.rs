@@ -1,0 +1,394 @@
+//! The leader's reconciler loop: bootstraps the cluster, probes SDSs whose heartbeat stream broke, and proposes the
+//! commands of the failure detector and the planners.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use pflex_common::{monotonic_and_log_time::wall_ms, net::Endpoint, shutdown::Shutdown};
+use pflex_mdm_core::{
+    command::{Body, Command, proto},
+    planner::{
+        maintenance, moves::MoveInputs, pool_alerts, primary_balance, reachability, rebuild::RebuildInputs, scrub,
+    },
+    state::{
+        State,
+        model::{Device, Setting},
+    },
+};
+use pflex_mdm_raft::RaftGroup;
+use pflex_proto::ids::{ClusterId, DeviceId, LogTime, SdsId};
+use ring::rand::{SecureRandom as _, SystemRandom};
+use tokio::time::MissedTickBehavior;
+
+use super::{
+    leadership_mark::MarkRenewal,
+    reports,
+    verdicts::{describe_verdicts, log_results, verdict_commands},
+};
+use crate::liveness::{
+    Liveness, Reports,
+    mass_failure::MassFailure,
+    slow_disks::{RecordedDisk, SlowDiskDetector, WINDOW_MS},
+    tracker::{RegisteredSds, Thresholds},
+};
+
+/// How often the leader plans rebuilds, drains and rebalances.
+const PLAN_INTERVAL: Duration = Duration::from_secs(1);
+/// The leader's failure detection interval: well below `Thresholds::refused_delay`, to fail over promptly.
+const TICK: Duration = Duration::from_millis(50);
+/// Health reports arrive every 10 s, so checking them once a second is enough.
+const REPORT_TICKS: u32 = 20;
+/// The length, in reconciler ticks, of the window over which disk latencies are compared.
+const DISK_TICKS: u32 = WINDOW_MS as u32 / TICK.as_millis() as u32;
+/// The connect timeout when the leader probes a server's control port; ample on a LAN.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Runs the reconciler whenever this MDM is the leader, until `shutdown`.
+pub async fn run(cluster: ClusterId, group: RaftGroup, liveness: Liveness, reports: Reports, shutdown: Shutdown) {
+    let work = async {
+        let mut leader = group.leader();
+        while let Ok(term) = leader.wait_for(|view| view.is_leader).await.map(|view| view.term) {
+            reports.reset();
+            liveness.reset(term);
+            let worker = Reconciler {
+                cluster,
+                group: group.clone(),
+                liveness: liveness.clone(),
+                reports: reports.clone(),
+                probing: Arc::default(),
+                is_guard_holding: AtomicBool::new(false),
+            };
+            tokio::select! {
+                () = worker.run_as_leader() => {}
+                () = worker.plan_placement() => {}
+                _ = leader.wait_for(|view| !view.is_leader || view.term != term) => {}
+            }
+        }
+    };
+    tokio::select! {
+        () = shutdown.cancelled() => {}
+        () = work => {}
+    }
+}
+
+struct Reconciler {
+    cluster: ClusterId,
+    group: RaftGroup,
+    liveness: Liveness,
+    reports: Reports,
+    /// The SDSs whose control port the leader is probing now; at most one probe each.
+    probing: Arc<Mutex<BTreeSet<SdsId>>>,
+    /// Whether the mass-failure guard delayed declaring servers down in the last failure detection scan.
+    is_guard_holding: AtomicBool,
+}
+
+impl Reconciler {
+    async fn run_as_leader(&self) {
+        let mut ticks = tokio::time::interval(TICK);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        // When many servers time out at once, the leader delays declaring them down, and its successor confirms. A
+        // leader must not take its own delay for a predecessor's, which would lift this mass-failure guard.
+        let (began, mut held_here) = (self.group.log_time(), false);
+        let mut mark_renewal = MarkRenewal::new();
+        let mut slow_disks = SlowDiskDetector::default();
+        for tick in 0_u32.. {
+            ticks.tick().await;
+            if self.group.read_stale(|state| state.cluster().is_none()).1 {
+                self.bootstrap().await;
+                continue;
+            }
+            self.propose_all(mark_renewal.command_if_due(&self.group).into_iter().collect()).await;
+            self.probe();
+            let now = self.group.log_time();
+            let (_, (servers, settings, hold)) =
+                self.group.read_stale(|state| (registered_sds(state, now), state.settings(), state.eviction_hold()));
+            let is_confirming = !held_here && hold.is_some_and(|hold| hold.caused_leadership(began, now));
+            let findings = self.liveness.scan(&servers, &Thresholds::from_settings(&settings), is_confirming);
+            self.is_guard_holding.store(findings.held.is_some(), Ordering::Relaxed);
+            self.propose_all(verdict_commands(findings.verdicts)).await;
+            if let Some(held) = findings.held.filter(|_| findings.should_transfer) {
+                held_here = true;
+                self.handle_mass_failure(&held).await;
+            }
+            if tick % REPORT_TICKS == 0 {
+                let (unreachable, devices) = (self.reports.unreachable_servers(), self.liveness.device_reports());
+                let health = [
+                    reports::transitions(&self.group, &self.reports),
+                    reports::clock_skew_command(&self.group, &self.reports),
+                    self.read(|state, _| reachability::transitions(state, unreachable)),
+                    self.read(|state, now| pool_alerts::transitions(state, now, &devices)),
+                    reports::sample(&self.group, &self.reports, &self.liveness),
+                ];
+                self.propose_all(health.into_iter().flatten().collect()).await;
+                self.propose_all(self.next_rotation_step().into_iter().collect()).await;
+                let disks = self.liveness.faults();
+                let scrubs = self.group.read_stale(|state| scrub::commands(state, now, &disks)).1;
+                self.propose_all(scrubs).await;
+            }
+            if tick % DISK_TICKS == 0 {
+                self.handle_slow_disks(&mut slow_disks, settings.get(Setting::SlowDiskRecovery)).await;
+            }
+        }
+    }
+
+    /// Plans rebuilds, primary balancing, drains, rebalances and maintenance. Runs concurrently with `run_as_leader`,
+    /// so that planning never delays failure detection.
+    async fn plan_placement(&self) {
+        let mut polls = tokio::time::interval(PLAN_INTERVAL);
+        polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut balancer = primary_balance::BalancerState::default();
+        loop {
+            polls.tick().await;
+            // Plan nothing while the mass-failure guard holds: silent servers may be down, or this leader may be
+            // partitioned.
+            if !self.is_guard_holding.load(Ordering::Relaxed) {
+                self.start_rebuilds(self.read(RebuildInputs::all)).await;
+                let refused = self.liveness.no_space();
+                if !refused.is_empty() {
+                    self.start_rebuilds(self.read(|state, now| RebuildInputs::out_of_space(state, &refused, now)))
+                        .await;
+                }
+                self.propose_all(self.read(|state, now| balancer.commands(state, now))).await;
+                self.start_moves(&mut balancer).await;
+                self.propose_all(self.group.read_stale(maintenance::commands).1).await;
+            }
+        }
+    }
+
+    async fn start_rebuilds(&self, pools: Vec<RebuildInputs>) {
+        self.propose_all(plan(pools, |pool| pool.command()).await.into_iter().flatten().collect()).await;
+    }
+
+    async fn start_moves(&self, balancer: &mut primary_balance::BalancerState) {
+        let pools = self.read(|state, now| MoveInputs::all(state, balancer, now));
+        let mut bodies = Vec::new();
+        for ((body, is_balanced), inputs) in plan(pools, |inputs| (inputs.command(), inputs)).await {
+            if let Some(shape) = inputs.balance.filter(|_| is_balanced) {
+                balancer.mark_balanced(inputs.pool, shape);
+            }
+            bodies.extend(body);
+        }
+        self.propose_all(bodies).await;
+    }
+
+    fn read<T>(&self, read: impl FnOnce(&State, LogTime) -> T) -> T {
+        let now = self.group.log_time();
+        self.group.read_stale(|state| read(state, now)).1
+    }
+
+    /// Records the disks that became slow or recovered, and starts a drain if one is due.
+    async fn handle_slow_disks(&self, detector: &mut SlowDiskDetector, recovery_ms: u64) {
+        let findings = detector.close_window(&self.liveness.disks(), &self.recorded_disks(), recovery_ms);
+        let judge = |(device, why): (DeviceId, Option<String>)| {
+            Body::JudgeDisk(proto::JudgeDisk { device_id: device.get(), why: why.unwrap_or_default() })
+        };
+        self.propose_all(findings.into_iter().map(judge).collect()).await;
+        let reports = self.liveness.device_reports();
+        if let (_, Some(device)) =
+            self.group.read_stale(|state| state.slow_device_to_drain(detector.lasting(), &reports))
+        {
+            let drain = proto::Drain { device_id: device.get(), slow: true, ..proto::Drain::default() };
+            self.propose_all(vec![Body::Drain(drain)]).await;
+        }
+    }
+
+    /// Returns the pool and the slow flag of each live device, for slow disk detection.
+    fn recorded_disks(&self) -> BTreeMap<DeviceId, RecordedDisk> {
+        let (_, disks) = self.group.read_stale(|state| {
+            let in_service = state.all_devices().filter(|device| device.alive);
+            let disks = in_service.filter_map(|device| {
+                Some((device.id, RecordedDisk { pool: device.pool?, slow: device.slow.is_some() }))
+            });
+            disks.collect()
+        });
+        disks
+    }
+
+    /// Records that implausibly many SDSs are silent, and transfers leadership to an MDM that may still reach them.
+    async fn handle_mass_failure(&self, held: &MassFailure) {
+        let why = format!(
+            "{} of {} servers stopped sending heartbeats at once; another MDM leader checks before they are \
+                 declared down (mass-failure guard)",
+            held.silent, held.total
+        );
+        let node_id = self.group.identity().node.get();
+        self.propose_all(vec![Body::HoldEvictions(proto::HoldEvictions { node_id, why })]).await;
+        self.group.transfer_leadership_away().await;
+    }
+
+    /// Proposes a new cluster's id and first secret. The state machine rejects a second bootstrap.
+    async fn bootstrap(&self) {
+        let mut secret = vec![0; 32];
+        if SystemRandom::new().fill(&mut secret).is_err() {
+            tracing::error!("cannot create the cluster secret: the system random number generator failed; retrying");
+            return;
+        }
+        let bootstrap =
+            proto::BootstrapCluster { cluster_id: self.cluster.as_bytes().to_vec(), secret, key_id: 1, founding: None };
+        self.propose_all(vec![Body::BootstrapCluster(bootstrap)]).await;
+    }
+
+    /// Returns the next step of the rotation of the IO token signing secret, if one is running and ready to advance.
+    fn next_rotation_step(&self) -> Option<Body> {
+        let now = self.group.log_time();
+        let step = self.group.read_stale(|state| {
+            if let Some(key) = state.next_key() {
+                let all_have_it = self.liveness.servers_without_key(state, key).is_empty();
+                return all_have_it.then(|| Body::SignWithSecret(proto::SignWithSecret { key_id: key.get() }));
+            }
+            let (old, until) = state.retiring_key()?;
+            (until < now).then(|| Body::DropSecret(proto::DropSecret { key_id: old.get() }))
+        });
+        step.1
+    }
+
+    /// Proposes the Raft commands concurrently, so that they share one log sync.
+    async fn propose_all(&self, bodies: Vec<Body>) {
+        let proposals = bodies.into_iter().map(|body| async {
+            let description = describe(&body);
+            let quiet = matches!(body, Body::RecordSample(_) | Body::BeginLeadership(_));
+            let verdict_lines = describe_verdicts(&body);
+            match self.group.propose(Command::internal(wall_ms(), body)).await {
+                Ok(outcome) => match outcome.error() {
+                    None if !verdict_lines.is_empty() => log_results(&verdict_lines, &outcome),
+                    None if quiet => tracing::debug!("{description}"),
+                    None => tracing::info!("{description}"),
+                    // The state changed, for example because a newer process registered. The next tick decides again.
+                    Some(error) => tracing::info!("{description}: not applied: {error}"),
+                },
+                Err(error) => tracing::warn!("{description}: {error}"),
+            }
+        });
+        futures::future::join_all(proposals).await;
+    }
+
+    /// Probes the control port of each SDS whose heartbeat stream broke, with one probe in flight per SDS.
+    fn probe(&self) {
+        for (sds, process) in self.liveness.to_probe() {
+            let address = self.group.read_stale(|state| {
+                let registration = state.sds(sds)?.registration.as_ref()?;
+                let is_local = |address: &str| address.parse::<Endpoint>().is_ok_and(|endpoint| endpoint.is_local());
+                let (control, data) = (&registration.addresses.control, &registration.addresses.data);
+                // Probing a loopback address says nothing about a server on another host.
+                let may_be_elsewhere = is_local(control) && !data.is_empty() && !is_local(data);
+                (registration.process == process && !may_be_elsewhere).then(|| control.clone())
+            });
+            let Some(address) = address.1.filter(|address| !address.is_empty()) else { continue };
+            if !lock(&self.probing).insert(sds) {
+                continue;
+            }
+            let (liveness, probing) = (self.liveness.clone(), Arc::clone(&self.probing));
+            tokio::spawn(async move {
+                if is_connection_refused(&address).await {
+                    liveness.record_connection_refused(sds, process);
+                }
+                lock(&probing).remove(&sds);
+            });
+        }
+    }
+}
+
+fn lock(probing: &Mutex<BTreeSet<SdsId>>) -> std::sync::MutexGuard<'_, BTreeSet<SdsId>> {
+    probing.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Returns whether the connection is refused. Any other result, especially a timeout, is no proof of death (safety rule
+/// S8).
+async fn is_connection_refused(address: &str) -> bool {
+    let Ok(endpoint) = address.parse::<Endpoint>() else { return false };
+    let answer = tokio::time::timeout(PROBE_TIMEOUT, endpoint.connect()).await;
+    matches!(answer, Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused)
+}
+
+/// Lists all registered SDSs for the failure detector. Makes one pass over the devices, because it runs twenty times a
+/// second.
+fn registered_sds(state: &State, now: LogTime) -> Vec<RegisteredSds> {
+    let mut devices: BTreeMap<SdsId, Vec<&Device>> = BTreeMap::new();
+    for device in state.all_devices() {
+        devices.entry(device.sds).or_default().push(device);
+    }
+    let awaited = state.servers_with_unflushed_writes();
+    let registered = state.all_sds().filter_map(|sds| Some((sds, sds.registration.as_ref()?.process)));
+    registered
+        .map(|(sds, process)| {
+            let devices = devices.remove(&sds.id).unwrap_or_default();
+            RegisteredSds {
+                sds: sds.id,
+                process,
+                alive: sds.alive,
+                is_awaited: awaited.contains(&sds.id),
+                devices: devices.iter().map(|d| (d.id, d.incarnation, d.alive)).collect(),
+                is_damped: !sds.alive && state.sds_readmission_time(sds.id, now).is_some(),
+                damped_devices: devices
+                    .iter()
+                    .filter(|device| !device.alive && state.device_readmission_time(device.id, now).is_some())
+                    .map(|device| device.id)
+                    .collect(),
+            }
+        })
+        .collect()
+}
+
+/// Describes a command in one log line. Never prints the body, which may contain a secret (invariant I7).
+fn describe(body: &Body) -> String {
+    match body {
+        Body::BootstrapCluster(_) => "bootstrapping the cluster".to_owned(),
+        Body::JudgeSds(judge) => format!("recording {} failure detection results", judge.verdicts.len()),
+        Body::HoldEvictions(hold) => hold.why.clone(),
+        Body::MoveCopies(moves) => {
+            let why = match moves.kind() {
+                proto::MoveKind::Lost | proto::MoveKind::Unspecified => "rebuilding",
+                proto::MoveKind::Drain => "draining",
+                proto::MoveKind::Balance => "rebalancing",
+                proto::MoveKind::NoRoom => "target device is full: retargeting",
+            };
+            format!("{why} {} replicas of pool #{}", moves.moves.len(), moves.pool_id)
+        }
+        Body::MoveLeads(moves) if moves.into_reach => {
+            format!(
+                "moving {} primaries of pool #{} off servers that clients cannot reach",
+                moves.moves.len(),
+                moves.pool_id
+            )
+        }
+        Body::MoveLeads(moves) => format!("rebalancing {} primaries of pool #{}", moves.moves.len(), moves.pool_id),
+        Body::Drain(drain) => format!("draining slow device {}", drain.device_id),
+        Body::NoteDevice(note) => format!("recording disk faults of device {}", note.device_id),
+        Body::StartScrub(start) => format!("starting a scrub of pool {}", start.pool),
+        Body::EndScrub(end) => format!("scrub {} of pool #{} finished", end.pass, end.pool_id),
+        Body::EnterMaintenance(enter) => format!("server {} is ready for maintenance", enter.name),
+        Body::SignWithSecret(sign) => {
+            format!("now signing IO tokens with version {} of the signing secret", sign.key_id)
+        }
+        Body::DropSecret(drop) => format!("dropping old version {} of the IO token signing secret", drop.key_id),
+        Body::JudgeDisk(judge) if judge.why.is_empty() => format!("device {} is no longer slow", judge.device_id),
+        Body::JudgeDisk(judge) => format!("device {} is slow: {}", judge.device_id, judge.why),
+        Body::JudgeClock(judge) => format!("recording clock skew changes of {} components", judge.verdicts.len()),
+        Body::JudgeRoom(judge) => format!("recording capacity changes of {} pools", judge.pools.len()),
+        Body::JudgeReach(judge) => format!("recording server reachability changes of {} clients", judge.clients.len()),
+        Body::SetStatuses(set) => format!("recording status changes of {} components", set.entries.len()),
+        Body::BeginLeadership(_) => {
+            "recording this MDM's new leadership, so that MDM files rolled back to an older state can be detected"
+                .to_owned()
+        }
+        _ => "reconciler command".to_owned(),
+    }
+}
+
+/// Plans each pool on a blocking thread: thousands of PGs take long, and must not delay failure detection.
+async fn plan<Inputs: Send + 'static, Plan: Send + 'static>(pools: Vec<Inputs>, plan: fn(Inputs) -> Plan) -> Vec<Plan> {
+    if pools.is_empty() {
+        return Vec::new();
+    }
+    tokio::task::spawn_blocking(move || pools.into_iter().map(plan).collect()).await.unwrap_or_else(|why| {
+        tracing::error!("cannot plan replica moves: {why}");
+        Vec::new()
+    })
+}

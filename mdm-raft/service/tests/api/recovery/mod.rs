@@ -1,0 +1,4 @@
+//! Restoring from a backup, and MDMs that restart with outdated files.
+
+pub(super) mod restore;
+pub(super) mod rollback_detection;

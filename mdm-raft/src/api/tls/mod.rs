@@ -1,5 +1,0 @@
-//! Certificates for joining processes, and the online migration between plain text and TLS.
-
-pub(super) mod join_and_certificate_service;
-pub(super) mod migration_service;
-pub(super) mod migration_state;

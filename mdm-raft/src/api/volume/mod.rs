@@ -1,6 +1,0 @@
-//! Volume moves between pools, encryption key status and temporary mappings.
-
-pub(super) mod client_keys_and_rewrap;
-mod mapping_identity;
-pub(super) mod temporary_mappings;
-pub(super) mod volume_move;

@@ -1,4 +1,0 @@
-//! Fixtures that the state tests share.
-
-pub(super) mod leader_actions;
-pub(super) mod state_machine_fixture;
