@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use super::limits_and_timeouts::{MAX_RESYNC_RETRY, RESYNC_RETRY};
+use super::limits::{MAX_RESYNC_RETRY, RESYNC_RETRY};
 
 /// Counts consecutive failures, from which the next retry delay follows.
 #[derive(Clone, Copy, Default, Debug)]

@@ -5,46 +5,63 @@
 //! comments cite each rule at its code. [`Pg::handle`] takes the time and one [`Event`] and appends [`Effect`]s. The
 //! caller, called the driver, owns sockets, timers and the store. `testing::sim` runs whole clusters from a seed.
 //!
-//! Reading order: [`types`], [`input_events`], [`output_effects`], [`message`], then [`pg_replica`] and the roles it
-//! dispatches to.
+//! Reading order: [`types`], [`event`], [`effect`], [`message`], then [`replica`] and the roles it
+//! dispatches to. `invariants` asserts what holds after every event.
 //!
 //! **Invariant:** this module uses no socket, file, clock or randomness.
 //!
 //! **Invariant:** this module keeps no chunk table; the state of a PG is its in-flight window, its operation table
 //! and the part of a chunk list that it is comparing.
 
+/// The seam for the simulator's planted bugs (`testing::bugs`): runs a statement, or shadows a variable, while that bug
+/// is planted. It is compiled only into unit tests, so the product is the code without these lines.
+macro_rules! planted {
+    ($bug:ident => let $name:ident = $wrong:expr) => {
+        #[cfg(test)]
+        let $name = if $crate::replication::testing::bugs::Bug::$bug.is_planted() { $wrong } else { $name };
+    };
+    ($bug:ident => $wrong:expr) => {
+        #[cfg(test)]
+        if $crate::replication::testing::bugs::Bug::$bug.is_planted() {
+            $wrong;
+        }
+    };
+}
+
 mod backoff;
 pub mod capacity;
-pub mod input_events;
-pub mod limits_and_timeouts;
+pub mod effect;
+pub mod event;
+mod invariants;
+pub mod layers;
+pub mod leases;
+pub mod limits;
 pub mod message;
-pub mod output_effects;
+mod operations;
 mod peer_progress;
-mod persist_before_send;
-mod pg_replica;
 mod pg_split;
-mod pg_status;
 mod primary;
-pub mod read_leases;
 mod rebuild;
+mod replica;
 mod scrub;
 mod secondary;
-mod shared_role_state;
-pub mod snapshot_layer_types;
-mod testing;
+mod send_gate;
+mod state;
+mod status;
 pub mod types;
 mod version_lists;
-mod write_deduplication;
 
+#[cfg(test)]
+mod testing;
 #[cfg(test)]
 mod tests;
 
-pub use input_events::{ClientFlush, ClientRead, ClientWrite, Event};
+pub use effect::Effect;
+pub use event::{ClientFlush, ClientRead, ClientWrite, Event};
+pub use leases::{LeaseGrant, LeaseRequest, Leases};
 pub use message::{Body, Message};
-pub use output_effects::Effect;
 pub use peer_progress::{LinkProgress, PeerProgress};
-pub use pg_replica::Pg;
-pub use pg_status::{PgStatus, RoleName};
-pub use read_leases::{LeaseGrant, LeaseRequest, Leases};
-pub use rebuild::resync_source::ResyncDemand;
+pub use rebuild::source::ResyncDemand;
+pub use replica::Pg;
+pub use status::{PgStatus, RoleName};
 pub use types::*;

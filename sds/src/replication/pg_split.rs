@@ -11,23 +11,20 @@ use std::sync::Arc;
 use pflex_proto::ids::{ChunkId, PgId};
 
 use super::{
-    capacity::snapshot_block_reservations::ReservedBlocks,
-    output_effects::Effect,
-    persist_before_send::SendGate,
-    pg_replica::{Pg, Role, leave_role},
+    capacity::blocks::ReservedBlocks,
+    effect::Effect,
+    leases::Leases,
     primary::Primary,
-    read_leases::{Leases, failover_wait::LeaseWaits},
-    shared_role_state::{Cx, ReplicaState},
-    testing::injected_bugs::Bug,
+    replica::{Pg, Role, leave_role},
+    send_gate::SendGate,
+    state::{Cx, ReplicaState},
     types::{CoreConfig, EffectTicket, Time},
 };
 
 impl<D: Clone> Pg<D> {
     /// Leaves the current role. The replica orders, answers and stores nothing until the next configuration.
     pub fn pause(&mut self, now: Time, leases: &Leases, out: &mut Vec<Effect<D>>) {
-        if self.base.injected.is(Bug::SplitKeepsRole) {
-            return;
-        }
+        planted!(SplitKeepsRole => return);
         let cx = &mut Cx { now, leases, out };
         let role = std::mem::replace(&mut self.role, Role::Outside);
         if let Some(window) = leave_role(role, &mut self.base, cx) {
@@ -40,36 +37,28 @@ impl<D: Clone> Pg<D> {
     /// store effects must be durable.
     pub fn split_off(&mut self, into: PgId, is_moved: impl Fn(ChunkId) -> bool) -> Self {
         let base = &mut self.base;
-        let injected = |bug| base.injected.is(bug);
-        debug_assert!(matches!(self.role, Role::Outside) || injected(Bug::SplitKeepsRole), "paused");
+        let is_paused = matches!(self.role, Role::Outside);
+        planted!(SplitKeepsRole => let is_paused = true);
+        debug_assert!(is_paused);
         let mut operations = base.operations.clone();
-        operations.retain_chunks(|chunk| is_moved(chunk) && !injected(Bug::SplitForgetsOperations));
-        let (mut last, mut floor, mut config) = (base.last, base.floor, base.config.clone());
-        if injected(Bug::SplitForgetsOrder) {
-            (last, floor) = (base.committed, base.committed);
-        }
-        if injected(Bug::SplitForgetsGrants) {
-            config = None;
-        }
-        let lease_waits =
-            if injected(Bug::SplitForgetsGrants) { LeaseWaits::new(Time(0)) } else { base.lease_waits.clone() };
+        operations.retain_chunks(&is_moved);
         base.operations.retain_chunks(|chunk| !is_moved(chunk));
         let child = ReplicaState {
             id: into,
             own: base.own,
-            config: config.map(|config| CoreConfig { pg: into, ..config }),
+            config: base.config.clone().map(|config| CoreConfig { pg: into, ..config }),
             connected: base.connected.clone(),
             operations,
-            last,
+            last: base.last,
             committed: base.committed,
             watermark_volatility: base.watermark_volatility,
-            floor,
+            floor: base.floor,
             issued: EffectTicket(0),
             applied: EffectTicket(0),
             durable: EffectTicket(0),
             durable_gate: SendGate::default(),
             applied_gate: SendGate::default(),
-            lease_waits,
+            lease_waits: base.lease_waits.clone(),
             failed: base.failed,
             no_space: base.no_space,
             caught_up: base.caught_up,
@@ -80,7 +69,6 @@ impl<D: Clone> Pg<D> {
             reserved_blocks: ReservedBlocks::default(),
             max_divergence: base.max_divergence,
             resync_backlog: base.resync_backlog,
-            injected: base.injected,
         };
         Self { base: child, role: Role::Outside, early: None }
     }

@@ -7,10 +7,9 @@ use std::collections::BTreeSet;
 use pflex_proto::ids::{ChunkId, Member, Sequence};
 
 use super::{
+    effect::Effect,
     message::Body,
-    output_effects::Effect,
-    shared_role_state::{Cx, ReplicaState},
-    testing::injected_bugs::Bug,
+    state::{Cx, ReplicaState},
     types::{ChunkRange, OrderedWrite, Round, VersionPage},
 };
 
@@ -99,14 +98,7 @@ impl Secondary {
                 if round == self.round && (!self.opened || self.repairing == Some(chunk)) =>
             {
                 self.compared.remove(&chunk);
-                if !base.injected.is(Bug::KeepUndoneOperations) {
-                    base.operations.replace_chunk(chunk, &operations);
-                }
-                let operations = if base.injected.is(Bug::KeepUndoneOperations) {
-                    base.operations.entries_for(chunk)
-                } else {
-                    operations
-                };
+                base.operations.replace_chunk(chunk, &operations);
                 base.observe_version(delta.version);
                 let ticket = base.ticket();
                 cx.emit(Effect::FixChunk { ticket, chunk, delta, operations });
@@ -211,8 +203,9 @@ impl Secondary {
             // A write that the primary resends after a reconnect only needs to be acknowledged again.
             return base.acknowledge(cx, self.primary, round, self.received);
         }
+        planted!(AcceptGap => let previous = self.received);
         // A secondary never applies a write if it has missed the previous one (safety rule S4).
-        if previous != self.received && !base.injected.is(Bug::AcceptGap) {
+        if previous != self.received {
             if self.gap_reported != Some(self.received) {
                 self.gap_reported = Some(self.received);
                 base.send(cx, self.primary, Body::Gap { round, after: self.received });

@@ -10,8 +10,8 @@ use pflex_proto::layer_tree::Tree;
 use pflex_proto::sizes_and_chunk_to_pg::{BLOCK_SIZE, CHUNK_SIZE};
 
 pub use super::{
-    capacity::snapshot_block_reservations::ReservationId,
-    snapshot_layer_types::{Head, LayerBlock, LayerSums, LiveLayer, RunContent, Sums, Trees},
+    capacity::blocks::ReservationId,
+    layers::{Head, LayerBlock, LayerSums, LiveLayer, RunContent, Sums, Trees},
     version_lists::{ChunkRange, ListCursor, VersionPage},
 };
 
@@ -350,7 +350,7 @@ pub enum PgRejection {
         /// The PG epoch in which the primary lacks a read lease and so rejects the read.
         epoch: Epoch,
     },
-    /// The PG has too many requests in flight: a limit in `limits_and_timeouts` has been reached.
+    /// The PG has too many requests in flight: a limit in `limits` has been reached.
     #[error("the placement group has too many requests in flight")]
     Busy,
     /// The PG's table of executed operations, which detects resent writes, is full (safety rule S7).
@@ -378,7 +378,7 @@ pub enum PgRejection {
     /// The client's request fails because no in-sync replica can read the data.
     #[error("the data is unreadable on every in-sync replica")]
     Unreadable,
-    /// The local read failed, but another in-sync replica may have the data (see `scrub::block_repair`).
+    /// The local read failed, but another in-sync replica may have the data (see `scrub::repair`).
     #[error("the data is unreadable on the primary; another replica may still have it")]
     Unrepaired,
     /// A FLUSH named an old volatility id: unflushed writes acknowledged under that id may be lost (safety rule S14).

@@ -18,7 +18,7 @@ use pflex_proto::{
 
 use super::{data_thread_context::Env, pg::table::PgTable, pg_split::PgSplit, scrub_cursor::ScrubCursor};
 use crate::{
-    replication::{Event, ScrubOutcome, Time, limits_and_timeouts::TICK},
+    replication::{Event, ScrubOutcome, Time, limits::TICK},
     store::{PoolPgCount, Store, parent_pg},
 };
 

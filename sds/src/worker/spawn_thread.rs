@@ -1,8 +1,9 @@
 //! Starts the thread that runs one device's IO (its data thread).
 
 use std::{
+    cell::Cell,
     io,
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, Once},
     time::Duration,
 };
 
@@ -41,15 +42,22 @@ pub(crate) struct WorkerConfig {
 /// Aborts the process if the data thread panics. Its PGs would be left in an inconsistent state while heartbeats
 /// continue, so the failure would go unnoticed. After the abort the MDM fails the PGs over, and a restart recovers from
 /// the journal.
-struct AbortOnPanic;
-
-impl Drop for AbortOnPanic {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            tracing::error!("a data thread panicked; aborting the process");
-            std::process::abort();
-        }
-    }
+///
+/// A hook, because unwinding would first wait for the IO of a disk that may hang, and tokio hides the panics of tasks.
+fn abort_on_panic() {
+    thread_local!(static IS_DATA_THREAD: Cell<bool> = const { Cell::new(false) });
+    static HOOK: Once = Once::new();
+    IS_DATA_THREAD.set(true);
+    HOOK.call_once(|| {
+        let print = std::panic::take_hook();
+        std::panic::set_hook(Box::new(move |panic| {
+            print(panic);
+            if IS_DATA_THREAD.get() {
+                tracing::error!("a data thread panicked; aborting the process");
+                std::process::abort();
+            }
+        }));
+    });
 }
 
 /// Starts the thread. It ends with `Command::Stop` or when the handle and all its clones are gone.
@@ -62,7 +70,7 @@ pub(crate) fn spawn(mut config: WorkerConfig) -> io::Result<DeviceHandle> {
     let (own, for_thread) = (config.own, Arc::clone(&counters));
     let (started, outcome) = std::sync::mpsc::sync_channel(1);
     let thread = std::thread::Builder::new().name(format!("pflex-dev{}", own.device)).spawn(move || {
-        let _ends_with_us = AbortOnPanic;
+        abort_on_panic();
         let runtime = match Builder::new_current_thread().enable_all().build_local(LocalOptions::default()) {
             Ok(runtime) => runtime,
             Err(error) => return drop(started.send(Err(error))),
@@ -83,4 +91,21 @@ pub(crate) fn spawn(mut config: WorkerConfig) -> io::Result<DeviceHandle> {
     })?;
     outcome.recv().map_err(io::Error::other)??;
     Ok(DeviceHandle { own, counters, commands, thread: Arc::new(Mutex::new(Some(thread))) })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{env, os::unix::process::ExitStatusExt, process::Command};
+
+    #[tokio::test]
+    async fn a_panic_in_any_task_of_a_data_thread_aborts() {
+        if env::var_os("PFLEX_TEST_PANIC").is_some() {
+            rustix::process::set_dumpable_behavior(rustix::process::DumpableBehavior::NotDumpable).unwrap();
+            super::abort_on_panic();
+            return drop(tokio::spawn(async { panic!("planted") }).await);
+        }
+        let mut child = Command::new(env::current_exe().unwrap());
+        child.arg("a_panic_in_any_task_of_a_data_thread_aborts").env("PFLEX_TEST_PANIC", "1");
+        assert_eq!(child.output().unwrap().status.signal(), Some(libc::SIGABRT));
+    }
 }

@@ -6,7 +6,7 @@
 use pflex_proto::ids::Version;
 
 use crate::replication::{
-    shared_role_state::ReplicaState,
+    state::ReplicaState,
     types::{Outcome, PgRejection},
 };
 

@@ -1,42 +1,41 @@
 //! The primary role: orders, replicates, commits and acknowledges writes, and serves reads.
 //!
-//! This file has the epoch's lifecycle and handles the other replicas' messages. `write_path` and `read_path` serve
-//! clients, `reconcile_replicas` opens the epoch, `chunk_locks` makes writes wait, `pg_config_proposals` proposes
-//! configurations, and `rebuild::resync_source` resyncs a joiner.
+//! This file has the epoch's lifecycle and handles the other replicas' messages. `writes` and `reads` serve
+//! clients, `reconciliation` opens the epoch, `locks` makes writes wait, `membership` proposes
+//! configurations, and `rebuild::source` resyncs a joiner.
 
-pub(super) mod chunk_locks;
-pub(super) mod in_flight_writes;
+pub(super) mod durability;
+pub(super) mod locks;
+pub(super) mod membership;
 mod min_in_sync;
-pub(super) mod pg_config_proposals;
-pub(super) mod read_path;
-pub(super) mod reconcile_replicas;
-pub(super) mod write_path;
-pub(super) mod write_stream;
-pub(super) mod writeback_durability;
+pub(super) mod reads;
+pub(super) mod reconciliation;
+pub(super) mod stream;
+pub(super) mod window;
+pub(super) mod writes;
 
 use pflex_proto::ids::{ChunkId, Member};
 
 use super::{
-    capacity::{chunk_reservations::ChunkReservations, snapshot_block_reservations::BlockReservations},
+    capacity::{blocks::BlockReservations, chunks::ChunkReservations},
+    effect::Effect,
     message::Body,
-    output_effects::Effect,
-    rebuild::resync_source::Resync,
+    rebuild::source::Resync,
     scrub::{
         Scrub,
-        block_repair::{RepairSource, Repairs, Requester},
+        repair::{RepairSource, Repairs, Requester},
     },
-    shared_role_state::{Cx, ReplicaState},
-    testing::injected_bugs::Bug,
+    state::{Cx, ReplicaState},
     types::{ChunkDelta, Extent, PgRejection, ResyncStall, Round, ScrubOutcome, VersionPage},
 };
-use chunk_locks::ChunkLocks;
-use in_flight_writes::WriteWindow;
-use pg_config_proposals::Membership;
-use read_path::Reads;
-use reconcile_replicas::Reconcile;
-use write_path::{reply_written, resend};
-use write_stream::WriteStream;
-use writeback_durability::Durability;
+use durability::Durability;
+use locks::ChunkLocks;
+use membership::Membership;
+use reads::Reads;
+use reconciliation::Reconcile;
+use stream::WriteStream;
+use window::WriteWindow;
+use writes::{reply_written, resend};
 
 /// The state of a PG's primary replica during one configuration epoch.
 #[derive(Debug)]
@@ -223,7 +222,9 @@ impl<D: Clone> Primary<D> {
     /// once the joiner has been proposed, because it then counts until the outcome is known (S3).
     pub(super) fn drop_joiner(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, stall: Option<ResyncStall>) {
         let proposed = self.resync.as_ref().is_some_and(|resync| self.membership.proposes(resync.member()));
-        if proposed && !base.injected.is(Bug::JoinerNotAwaited) || base.injected.is(Bug::KeepUnresponsiveJoiner) {
+        planted!(JoinerNotAwaited => let proposed = false);
+        planted!(KeepUnresponsiveJoiner => return);
+        if proposed {
             return;
         }
         let Some(resync) = self.resync.take() else { return };
@@ -335,7 +336,7 @@ impl<D: Clone> Primary<D> {
     /// can still serve reads (S6), and the MDM has committed the activation (S11).
     pub(super) fn try_serve(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
         let Phase::Opening(reconcile) = &self.phase else { return };
-        let lapsed = base.lease_waits.have_expired(cx.now, cx.leases) || base.injected.is(Bug::NoLeaseWait);
+        let lapsed = base.lease_waits.have_expired(cx.now, cx.leases);
         if !lapsed || base.failed || base.durable < base.issued {
             return;
         }
@@ -503,7 +504,7 @@ impl<D: Clone> Primary<D> {
     }
 
     fn timed_out_secondary(&self, base: &ReplicaState<D>, cx: &Cx<'_, D>) -> Option<Member> {
-        use super::limits_and_timeouts::{RECONNECT_GRACE, SECONDARY_TIMEOUT};
+        use super::limits::{RECONNECT_GRACE, SECONDARY_TIMEOUT};
         if let Phase::Opening(reconcile) = &self.phase {
             return reconcile.timed_out(base, cx);
         }

@@ -1,5 +1,5 @@
 //! Resync: the primary copies differing chunks to a replica outside the in-sync set (safety rules S3, S10).
 
-mod list_comparison;
-pub(super) mod resync_source;
-pub(super) mod resync_target;
+mod comparison;
+pub(super) mod joiner;
+pub(super) mod source;

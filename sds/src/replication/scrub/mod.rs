@@ -4,7 +4,7 @@
 //! The comparison takes no lock: a version determines the content (S4), so reports with equal versions are comparable.
 //! If a write was ordered meanwhile, the driver retries later. Errors are repaired in this order:
 //!
-//! 1. Blocks that the primary cannot read are fetched from a secondary (`block_repair`).
+//! 1. Blocks that the primary cannot read are fetched from a secondary (`repair`).
 //! 2. A secondary that differs despite valid checksums, which should never happen, is overwritten from the primary
 //!    under the chunk lock (as in S1). This is a critical event.
 //! 3. Blocks that a secondary cannot read are sent to it. It accepts them only if they match its stored checksums.
@@ -12,8 +12,8 @@
 //! Replicas count as different only after a second scrub, because a deleted volume's chunks disappear from one replica
 //! before the other.
 
-pub(super) mod block_repair;
-pub(super) mod checksum_equivalence;
+pub(super) mod checksums;
+pub(super) mod repair;
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -21,15 +21,14 @@ use pflex_proto::ids::{ChunkId, Member, Version};
 use pflex_proto::layer_tree::Tree;
 
 use super::{
-    limits_and_timeouts::{SCRUB_TIMEOUT, SECONDARY_TIMEOUT},
+    effect::Effect,
+    limits::{SCRUB_TIMEOUT, SECONDARY_TIMEOUT},
     message::Body,
-    output_effects::Effect,
-    primary::{Primary, chunk_locks::LockReason},
-    shared_role_state::{Cx, ReplicaState},
-    testing::injected_bugs::Bug,
+    primary::{Primary, locks::LockReason},
+    state::{Cx, ReplicaState},
     types::{ChunkDelta, Extent, LayerBlock, LiveLayer, Round, ScrubFindings, ScrubOutcome, Sums, Time, VerifiedChunk},
 };
-use block_repair::Requester;
+use repair::Requester;
 
 /// The scrub of one chunk. Each PG scrubs one chunk at a time.
 #[derive(Debug)]
@@ -109,6 +108,7 @@ impl<D: Clone> Primary<D> {
     /// Notes a client write to `chunk`, which invalidates a scrub that is comparing that chunk's replicas.
     pub(super) fn touch_scrub(&mut self, chunk: ChunkId) {
         if let Some(scrub) = self.scrub.as_mut().filter(|scrub| scrub.chunk == chunk) {
+            planted!(FixWithoutLock => return);
             scrub.touched = true;
         }
     }
@@ -140,10 +140,9 @@ impl<D: Clone> Primary<D> {
     }
 
     fn compare(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
-        let skips_lock = base.injected.is(Bug::FixWithoutLock);
         let Some(scrub) = &mut self.scrub else { return };
         let ScrubStage::Verifying { own: Some(own), others } = &scrub.stage else { return };
-        if (scrub.touched && !skips_lock) || own.version.is_none() {
+        if scrub.touched || own.version.is_none() {
             return self.end_scrub(base, cx, ScrubOutcome::Busy);
         }
         scrub.version = own.version;
@@ -154,10 +153,7 @@ impl<D: Clone> Primary<D> {
                 scrub.differing.push(member);
             }
         }
-        if base.injected.is(Bug::RepairUnverified) {
-            let given = others.iter().flat_map(|(member, _)| own.bad.iter().map(|block| (*member, *block)));
-            scrub.bad = given.collect();
-        }
+        planted!(RepairUnverified => scrub.bad = own.bad_blocks_blamed_on(others));
         // Replicas may seem to differ only because one merged snapshot layers under a newer tree than the scrub used.
         // That tree is always known to the primary (layer rule L11).
         if !scrub.differing.is_empty() && base.tree_of(scrub.chunk) != scrub.tree {
@@ -167,7 +163,8 @@ impl<D: Clone> Primary<D> {
         if !scrub.differing.is_empty() && !scrub.confirmed {
             return self.end_scrub(base, cx, ScrubOutcome::Suspect);
         }
-        let (chunk, bad_here) = (scrub.chunk, !own.bad.is_empty() && !base.injected.is(Bug::RepairUnverified));
+        let (chunk, bad_here) = (scrub.chunk, !own.bad.is_empty());
+        planted!(RepairUnverified => let bad_here = false);
         scrub.stage = ScrubStage::Repairing;
         if bad_here {
             self.repair(base, cx, chunk, Extent::CHUNK, Requester::Scrub);
@@ -190,7 +187,8 @@ impl<D: Clone> Primary<D> {
         let chunk = scrub.chunk;
         let Some(member) = scrub.differing.last().copied() else { return self.supply_blocks(base, cx) };
         let begins = !matches!(scrub.stage, ScrubStage::Fixing { .. });
-        if begins && !base.injected.is(Bug::FixWithoutLock) {
+        planted!(FixWithoutLock => let begins = false);
+        if begins {
             if self.window.has_write_to(chunk) || self.locks.is_locked(chunk) {
                 return self.end_scrub(base, cx, ScrubOutcome::Busy);
             }
@@ -352,9 +350,8 @@ impl<D: Clone> Primary<D> {
         if matches!(scrub.stage, ScrubStage::Fixing { .. }) {
             let chunk = scrub.chunk;
             scrub.stage = ScrubStage::Repairing;
-            if !base.injected.is(Bug::FixWithoutLock) {
-                self.unlock(base, cx, chunk, false);
-            }
+            planted!(FixWithoutLock => return);
+            self.unlock(base, cx, chunk, false);
         }
     }
 }

@@ -1,5 +1,4 @@
 //! The deterministic cluster simulator, and the injected bugs that it must detect.
 
-pub(super) mod injected_bugs;
-#[cfg(test)]
+pub(super) mod bugs;
 pub(super) mod sim;

@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use super::*;
-use crate::replication::limits_and_timeouts::{NEXT_PAGE_TIMEOUT, RESYNC_BACKLOG, SYNC_PARALLEL};
+use crate::replication::limits::{NEXT_PAGE_TIMEOUT, RESYNC_BACKLOG, SYNC_PARALLEL};
 
 const PAGE: usize = 100;
 const CHUNKS: u64 = 5_000;
@@ -138,9 +138,9 @@ fn a_full_joiner_gets_space_from_deletions_beyond_the_chunks_that_it_rejects() {
     assert_eq!(resync.remaining(), Some(CHUNKS as usize));
     assert_eq!(sent_messages(&resync.harness.write(1, |write| write.chunk = chunk(CHUNKS - 1))), []);
     resync.harness.all_durable();
-    resync.tick_after(limits_and_timeouts::TICK);
+    resync.tick_after(limits::TICK);
     assert_eq!(resync.harness.pg.status().stall, Some(ResyncStall::NoSpace { device: DeviceId(2) }));
-    resync.tick_after(limits_and_timeouts::RESYNC_RETRY);
+    resync.tick_after(limits::RESYNC_RETRY);
     resync.run();
     assert!(resync.has_ended && resync.theirs == resync.own);
     assert_eq!(resync.harness.pg.status().stall, None);
@@ -154,6 +154,6 @@ fn a_joiner_that_sends_no_further_page_is_dropped() {
     }
     resync.tick_after(NEXT_PAGE_TIMEOUT);
     assert!(resync.harness.pg.status().joining.is_some());
-    resync.tick_after(limits_and_timeouts::TICK);
+    resync.tick_after(limits::TICK);
     assert_eq!(resync.harness.pg.status().joining, None);
 }

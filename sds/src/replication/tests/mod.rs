@@ -6,16 +6,17 @@ use pflex_proto::ids::{
 };
 
 use super::{
-    limits_and_timeouts::{MAX_IN_FLIGHT, SECONDARY_TIMEOUT},
+    limits::{MAX_IN_FLIGHT, SECONDARY_TIMEOUT},
     *,
 };
 
-mod block_repair;
 mod busy_peers;
+mod invariants;
 mod large_resync;
+mod leases;
 mod min_in_sync;
 mod proposal_backoff;
-mod read_lease_requests;
+mod repair;
 mod snapshot_layers;
 
 type Out = Vec<Effect<u64>>;
@@ -281,7 +282,7 @@ fn replies_to_an_earlier_scrub_are_ignored() {
     };
     let (own, (round, first)) = requests(&harness.handle(Event::Scrub { chunk: chunk(0), confirmed: false }));
     harness.handle(Event::Verified { round: own, chunk: chunk(0), verified: healthy(1, 7) });
-    harness.now = harness.now.plus(limits_and_timeouts::SCRUB_TIMEOUT * 2);
+    harness.now = harness.now.plus(limits::SCRUB_TIMEOUT * 2);
     assert_eq!(outcome(&harness.handle(Event::Tick { jitter: 0 })), Some(ScrubOutcome::Interrupted));
     let (own, (round_again, second)) = requests(&harness.handle(Event::Scrub { chunk: chunk(0), confirmed: true }));
     assert!(round == round_again && first != second);

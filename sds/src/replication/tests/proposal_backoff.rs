@@ -21,7 +21,7 @@ fn rejected_proposals_are_retried_with_backoff() {
         let mut ticks = 0_u64;
         loop {
             ticks += 1;
-            harness.now = harness.now.plus(limits_and_timeouts::TICK);
+            harness.now = harness.now.plus(limits::TICK);
             if proposes(&harness.handle(Event::Tick { jitter: 0 })) {
                 return ticks;
             }

@@ -172,7 +172,7 @@ fn a_large_chunk_stack_is_precopied_in_acknowledged_parts_before_it_is_locked() 
     let synced = Body::ChunkSynced { round, chunk: chunk(0) };
     for operation in 1..=70 {
         // Each part of the chunk is copied in time, but together they take longer than the resync timeout.
-        harness.now = harness.now.plus(limits_and_timeouts::JOINER_TIMEOUT / 2);
+        harness.now = harness.now.plus(limits::JOINER_TIMEOUT / 2);
         assert!(sent_messages(&harness.handle(Event::Tick { jitter: 0 })).is_empty());
         let sent = harness.part(round, &tree, operation < 70);
         assert!(

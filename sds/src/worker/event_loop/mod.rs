@@ -64,7 +64,7 @@ use super::{
 use crate::{
     checksummed_payload::Payload,
     io_authorization::ConnectionId,
-    replication::{Effect, Event, Time, limits_and_timeouts},
+    replication::{Effect, Event, Time, limits},
     store::{self, MetaError, Store},
 };
 use busy_poll::BusyPoll;
@@ -203,7 +203,7 @@ impl Worker {
 
     /// Runs one device's event loop until it is told to stop.
     pub(super) async fn run(mut self) {
-        let mut tick = tokio::time::interval(limits_and_timeouts::TICK);
+        let mut tick = tokio::time::interval(limits::TICK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (mut peer_frames, mut client_frames) = (Vec::with_capacity(MAX_BATCH), Vec::with_capacity(MAX_BATCH));
         let mut fetched = Vec::with_capacity(MAX_BATCH);

@@ -1,5 +1,5 @@
 use super::*;
-use crate::replication::limits_and_timeouts::TICK;
+use crate::replication::limits::TICK;
 
 impl Pacer {
     /// Returns a pacer that pauses for busy applications.

@@ -19,7 +19,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use super::dial_and_accept_links::Links;
 use crate::{
     io_authorization::ConnectionId,
-    replication::{Event, limits_and_timeouts::LEASE_GRANTED},
+    replication::{Event, limits::LEASE_GRANTED},
     worker::{
         data_thread_context::Env,
         network::connection_table::{Connections, RemoteEnd},

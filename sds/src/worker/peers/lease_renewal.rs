@@ -9,7 +9,7 @@ use pflex_proto::{frame::FrameKind, ids::Member};
 use super::{dial_and_accept_links::Links, wire};
 use crate::{
     io_authorization::ConnectionId,
-    replication::limits_and_timeouts,
+    replication::limits,
     worker::{data_thread_context::Env, network::connection_table::Connections, pg::table::PgTable},
 };
 
@@ -30,7 +30,7 @@ pub(crate) struct LeaseRenewal {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Recipients {
     /// For a routine renewal: peers that have answered, or whose request is older than
-    /// [`limits_and_timeouts::LEASE_UNANSWERED`].
+    /// [`limits::LEASE_UNANSWERED`].
     Responsive,
     /// Request read leases from all peers, even those that have not answered the last request.
     All,
@@ -44,7 +44,7 @@ impl LeaseRenewal {
 
     /// Schedules the periodic renewal of read leases when it is due.
     pub(crate) fn tick(&mut self, now: MonotonicTime) {
-        if now.since(self.last) >= limits_and_timeouts::LEASE_RENEWAL {
+        if now.since(self.last) >= limits::LEASE_RENEWAL {
             self.scheduled = self.scheduled.max(Some(Recipients::Responsive));
         }
     }
@@ -63,14 +63,13 @@ impl LeaseRenewal {
         let recipients = self.scheduled.take()?;
         self.last = now;
         // Forget lease requests that have been unanswered for so long that the peer is probably gone.
-        self.unanswered.retain(|_, since| now.since(*since) < 2 * limits_and_timeouts::LEASE_UNANSWERED);
+        self.unanswered.retain(|_, since| now.since(*since) < 2 * limits::LEASE_UNANSWERED);
         Some(recipients)
     }
 
     /// Returns whether to send peer `member` a lease request in this round, and if so records it as unanswered.
     pub(crate) fn should_request(&mut self, now: MonotonicTime, member: Member, recipients: Recipients) -> bool {
-        let waits =
-            self.unanswered.get(&member).is_some_and(|since| now.since(*since) < limits_and_timeouts::LEASE_UNANSWERED);
+        let waits = self.unanswered.get(&member).is_some_and(|since| now.since(*since) < limits::LEASE_UNANSWERED);
         if waits && recipients == Recipients::Responsive {
             return false;
         }

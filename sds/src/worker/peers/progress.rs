@@ -14,7 +14,7 @@ use pflex_proto::{data::Progress, frame::FrameKind};
 use super::dial_and_accept_links::Links;
 use crate::{
     io_authorization::ConnectionId,
-    replication::{LinkProgress, PeerProgress, Time, limits_and_timeouts::TICK},
+    replication::{LinkProgress, PeerProgress, Time, limits::TICK},
     store::{Store, Ticket},
     worker::network::connection_table::Connections,
 };

@@ -10,9 +10,7 @@ use pflex_proto::ids::{PgId, Sequence};
 
 use super::table::PgTable;
 use crate::{
-    replication::{
-        ChunkEntry, ChunkRange, Event, ListCursor, RoleName, Round, VersionPage, limits_and_timeouts::LIST_PAGE,
-    },
+    replication::{ChunkEntry, ChunkRange, Event, ListCursor, RoleName, Round, VersionPage, limits::LIST_PAGE},
     store::{self, ChunkFilter, Store},
 };
 

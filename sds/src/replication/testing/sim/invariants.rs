@@ -7,7 +7,7 @@ use pflex_proto::layer_tree::Tree;
 
 use super::{
     client::{Action, Pending},
-    per_device_state::Node,
+    node::Node,
     pg_split::PgLayout,
     store::{BLOCKS, Chunk, Data, Image, layers::stack_of},
 };

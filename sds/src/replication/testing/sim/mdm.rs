@@ -8,10 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pflex_proto::ids::{DeviceId, Epoch, Incarnation, Member, PgId, SdsId, VolatilityId};
 
-use crate::replication::{
-    CoreConfig, Proposal, ProposalReason,
-    testing::injected_bugs::{Bug, InjectedBug},
-};
+use crate::replication::{CoreConfig, Proposal, ProposalReason, testing::bugs::Bug};
 
 /// A device is declared lost after this many nanoseconds without a heartbeat.
 const DOWN_AFTER_NS: u64 = 3_000_000_000;
@@ -59,7 +56,6 @@ pub(super) struct Mdm {
     lost: BTreeSet<DeviceId>,
     /// The pool acknowledges writes from memory (safety rule S14).
     pub(super) writeback: bool,
-    injected: InjectedBug,
     /// PGs whose replicas all lost their unflushed writes, not yet recorded in the linearizability history.
     pub(super) forgotten: Vec<PgId>,
     /// The number of replica moves between devices that the simulated MDM has completed.
@@ -73,8 +69,8 @@ pub(super) fn member(device: DeviceId, incarnation: Incarnation) -> Member {
 }
 
 impl Mdm {
-    pub(super) fn new(writeback: bool, injected: InjectedBug) -> Self {
-        Self { writeback, injected, ..Self::default() }
+    pub(super) fn new(writeback: bool) -> Self {
+        Self { writeback, ..Self::default() }
     }
 
     pub(super) fn create(&mut self, pg: PgId, replicas: Vec<DeviceId>, incarnation: Incarnation) {
@@ -308,7 +304,7 @@ impl Mdm {
     fn note_memory_loss(&mut self, pg: PgId, restart: Option<Restart>) -> BTreeSet<DeviceId> {
         let restart = restart.filter(|restarted| self.complete(pg).iter().any(|member| restarted.is_of(member)));
         let lost_memory = &mut self.pgs.get_mut(&pg).expect("known PG").lost_memory;
-        if self.writeback && !self.injected.is(Bug::RestartStaysInSync) {
+        if self.writeback && !Bug::RestartStaysInSync.is_planted() {
             lost_memory.extend(restart.map(|restarted| restarted.device));
         }
         lost_memory.clone()
@@ -436,7 +432,7 @@ impl Mdm {
 
     /// Starts a PG's next epoch, unless the configuration is unchanged.
     fn open_epoch_on(&mut self, pg: PgId, targets: Targets, in_sync: Vec<Member>, primary: Option<DeviceId>) {
-        let keeps_id = self.injected.is(Bug::KeepVolatility);
+        let keeps_id = Bug::KeepVolatility.is_planted();
         let placement = self.pgs.get_mut(&pg).expect("known PG");
         let Placement { config, lost_memory, .. } = placement;
         if placement.targets == targets && config.in_sync == in_sync && config.primary == primary {

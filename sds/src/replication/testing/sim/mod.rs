@@ -5,27 +5,27 @@
 //! seed.
 
 mod client;
-mod cluster_and_event_queue;
 mod faults;
 mod invariants;
-mod issue_and_check_requests;
 mod linearizability;
 mod mdm;
 mod network;
-mod peer_and_mdm_traffic;
-mod per_device_state;
+mod node;
 mod pg_split;
 mod replica_moves;
 mod rng;
-mod skip_already_zero_chunks;
 mod small_pages;
 mod snapshots;
 mod store;
+mod traffic;
+mod workload;
+mod world;
+mod zeros;
 
-use super::injected_bugs::Bug;
-use cluster_and_event_queue::{MS, World};
+use super::bugs::{Bug, PLANTED};
 use faults::{disk_rollback::run_with_disk_rollback, frozen_device::run_with_a_frozen_device};
 use invariants::Oracle;
+use world::{MS, World};
 
 /// The number of random seeds simulated by default: under a minute in an unoptimised build.
 const DEFAULT_RUNS: u64 = 150;
@@ -35,20 +35,20 @@ const FAULT_PHASE: u64 = 25_000 * MS;
 const RECOVERY: u64 = 60_000 * MS;
 
 /// Runs the simulation for one random seed. Returns the number of completed operations and of events.
-fn run(seed: u64, bug: Option<Bug>) -> Result<(u64, u64), String> {
-    run_in(World::new(seed, bug, false), seed).map(|world| (world.finished_operations, world.next))
+fn run(seed: u64) -> Result<(u64, u64), String> {
+    run_in(World::new(seed, false), seed).map(|world| (world.finished_operations, world.next))
 }
 
 /// Runs one seed in a writeback pool (safety rule S14). Writes covered by a FLUSH or FUA must survive any power loss;
 /// others may be lost only if the volatility id changes. Returns the number of completed operations and of memory
 /// losses.
-fn run_writeback(seed: u64, bug: Option<Bug>) -> Result<(u64, u64), String> {
-    run_in(World::new(seed, bug, true), seed).map(|world| (world.finished_operations, world.memory_losses))
+fn run_writeback(seed: u64) -> Result<(u64, u64), String> {
+    run_in(World::new(seed, true), seed).map(|world| (world.finished_operations, world.memory_losses))
 }
 
 /// Runs one seed while replicas and primaries move. Returns the number of replicas moved and of old ones deleted.
-fn run_with_moves(seed: u64, bug: Option<Bug>) -> Result<(u64, u64), String> {
-    let mut world = run_in(World::with_moves(seed, bug), seed)?;
+fn run_with_moves(seed: u64) -> Result<(u64, u64), String> {
+    let mut world = run_in(World::with_moves(seed), seed)?;
     let until = world.now + RECOVERY;
     world.run(until, |world| world.check_no_stale_chunks().is_ok())?;
     world.check_no_stale_chunks()?;
@@ -56,34 +56,34 @@ fn run_with_moves(seed: u64, bug: Option<Bug>) -> Result<(u64, u64), String> {
 }
 
 /// Runs one seed with a PG split. Returns the number of completed operations, and 1 if every node has split.
-fn run_with_pg_split(seed: u64, bug: Option<Bug>) -> Result<(u64, u64), String> {
-    let world = run_in(World::with_pg_split(seed, bug), seed)?;
+fn run_with_pg_split(seed: u64) -> Result<(u64, u64), String> {
+    let world = run_in(World::with_pg_split(seed), seed)?;
     Ok((world.finished_operations, u64::from(world.nodes.values().all(|node| node.is_split))))
 }
 
 /// Runs one seed while clients zero chunks. Returns how many were already zeros, and how many of those once had data.
-fn run_with_zeros(seed: u64, bug: Option<Bug>) -> Result<(u64, u64), String> {
-    let world = run_in(World::with_zeros(seed, bug), seed)?;
+fn run_with_zeros(seed: u64) -> Result<(u64, u64), String> {
+    let world = run_in(World::with_zeros(seed), seed)?;
     Ok(world.zeros.map_or((0, 0), |zeros| zeros.reported))
 }
 
 /// Runs one seed with snapshots, clones and layer merges. Returns the number of snapshots and clones, and of merges.
-fn run_with_layers(seed: u64, bug: Option<Bug>) -> Result<(u64, u64), String> {
-    let world = run_in(World::with_layers(seed, bug), seed)?;
+fn run_with_layers(seed: u64) -> Result<(u64, u64), String> {
+    let world = run_in(World::with_layers(seed), seed)?;
     Ok(world.volumes.map_or((0, 0), |volumes| volumes.counts))
 }
 
 /// Runs one seed of one of the other scenarios with tiny list pages. Returns the number of pages that primaries
 /// requested after the first, and of pages that followed another without a request.
-fn run_with_small_pages(seed: u64, bug: Option<Bug>) -> Result<(u64, u64), String> {
+fn run_with_small_pages(seed: u64) -> Result<(u64, u64), String> {
     let world = match seed % 7 {
-        0 => return force_promotion_in(World::new(seed, bug, false).with_small_pages(seed), seed).map(|_| (0, 0)),
-        1 => World::new(seed, bug, true),
-        2 => World::with_moves(seed, bug),
-        3 => World::with_pg_split(seed, bug),
-        4 => World::with_layers(seed, bug),
-        5 => World::with_zeros(seed, bug),
-        _ => World::new(seed, bug, false),
+        0 => return force_promotion_in(World::new(seed, false).with_small_pages(seed), seed).map(|_| (0, 0)),
+        1 => World::new(seed, true),
+        2 => World::with_moves(seed),
+        3 => World::with_pg_split(seed),
+        4 => World::with_layers(seed),
+        5 => World::with_zeros(seed),
+        _ => World::new(seed, false),
     };
     let world = run_in(world.with_small_pages(seed), seed)?;
     Ok(world.small_pages.map_or((0, 0), |pages| pages.counts))
@@ -137,8 +137,8 @@ fn run_in(mut world: World, seed: u64) -> Result<World, String> {
 /// Runs one seed with forced promotions (safety rule S12): nodes crash until some PGs have only stale replicas, those
 /// are promoted, and the old replicas return under load. Returns the number of PGs promoted and of partly copied chunks
 /// in them.
-fn run_with_a_forced_promotion(seed: u64, bug: Option<Bug>) -> Result<(u64, u64), String> {
-    force_promotion_in(World::new(seed, bug, false), seed)
+fn run_with_a_forced_promotion(seed: u64) -> Result<(u64, u64), String> {
+    force_promotion_in(World::new(seed, false), seed)
 }
 
 fn force_promotion_in(mut world: World, seed: u64) -> Result<(u64, u64), String> {
@@ -213,8 +213,8 @@ fn settle(world: &mut World, when: &str) -> Result<(), String> {
     Err(format!("not recovered {when}: requests {pending:#?}, PGs {}", stuck.join("\n")))
 }
 
-/// Runs one seed, optionally with an injected bug. Returns two counters, or the violation found.
-type Run = fn(u64, Option<Bug>) -> Result<(u64, u64), String>;
+/// Runs one seed. Returns two counters, or the violation found.
+type Run = fn(u64) -> Result<(u64, u64), String>;
 
 /// Statistics summed over the simulation runs of several seeds.
 struct Totals {
@@ -233,7 +233,7 @@ fn over_seeds(runs: u64, run: Run) -> Totals {
     assert!(runs > 0, "there is no seed to run");
     let mut counters = (0, 0);
     for seed in start..start + runs {
-        match run(seed, None) {
+        match std::panic::catch_unwind(|| run(seed)).unwrap_or_else(|_| Err("an assertion failed".to_owned())) {
             Ok((one, other)) => counters = (counters.0 + one, counters.1 + other),
             Err(broken) => panic!("seed {seed} (PFLEX_SEED={seed}): {broken}"),
         }
@@ -313,16 +313,18 @@ fn no_request_waits_for_a_frozen_device_once_it_is_down() {
 #[test]
 fn runs_are_deterministic() {
     for seed in 1..6 {
-        assert_eq!(run(seed, None), run(seed, None), "seed {seed}");
-        assert_eq!(run_writeback(seed, None), run_writeback(seed, None), "seed {seed}, writeback");
+        assert_eq!(run(seed), run(seed), "seed {seed}");
+        assert_eq!(run_writeback(seed), run_writeback(seed), "seed {seed}, writeback");
     }
 }
 
 /// Asserts that one of `seeds` seeds from `first` exposes `bug`. `first` saves minutes for rarely exposed bugs.
 fn assert_detects(bug: Bug, first: u64, seeds: u64, run: Run) {
+    PLANTED.set(Some(bug));
     // A simulation that merely hangs has not shown that the injected bug endangers data.
-    let unsafe_run = |seed| run(seed, Some(bug)).err().filter(|broken| !broken.starts_with("not recovered"));
+    let unsafe_run = |seed| run(seed).err().filter(|broken| !broken.starts_with("not recovered"));
     let found = (first..first + seeds).find_map(|seed| Some((seed, unsafe_run(seed)?)));
+    PLANTED.set(None);
     let (seed, broken) = found.unwrap_or_else(|| panic!("{bug:?} was not detected in {seeds} seeds"));
     println!("{bug:?} detected by seed {seed}: {}", broken.lines().next().unwrap_or_default());
 }

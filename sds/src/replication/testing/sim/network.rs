@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use pflex_proto::ids::DeviceId;
 
-use super::{cluster_and_event_queue::MS, rng::Rng};
+use super::{rng::Rng, world::MS};
 
 /// The two devices at the ends of a simulated network link, the lower id first.
 pub(super) type Pair = (DeviceId, DeviceId);

@@ -6,11 +6,11 @@
 use pflex_proto::ids::{ChunkId, DeviceId, PgId, PgIndex};
 
 use super::{
-    cluster_and_event_queue::{MS, World},
-    issue_and_check_requests::CHUNKS_PER_PG,
-    per_device_state::Node,
+    node::Node,
     replica_moves::GcStage,
     store::{Image, PgStore},
+    workload::CHUNKS_PER_PG,
+    world::{MS, World},
 };
 use crate::replication::EffectTicket;
 
@@ -89,6 +89,7 @@ impl Node {
             let earlier = self.pgs.remove(&child);
             if let Some(core) = self.pgs.get_mut(&pg) {
                 let mut core = core.split_off(child, is_moved);
+                core.sabotage_child();
                 if let Some(earlier) = earlier {
                     core.adopt_early_message(earlier);
                 }

@@ -8,10 +8,10 @@ use std::collections::BTreeMap;
 use pflex_proto::ids::{ChunkId, DeviceId, Epoch, Member, PgId};
 
 use super::{
-    cluster_and_event_queue::{MS, SimEvent, World},
     rng::Rng,
+    world::{MS, SimEvent, World},
 };
-use crate::replication::{CoreConfig, Event, Pg, RoleName, testing::injected_bugs::Bug};
+use crate::replication::{CoreConfig, Event, Pg, RoleName, testing::bugs::Bug};
 
 /// How long a replica must be unassigned before it is deleted. In production this is a minute.
 const GRACE_NS: u64 = 400 * MS;
@@ -114,7 +114,7 @@ impl World {
 
     /// Creates a replica's store and state machine if missing, as the driver does when it first sees a PG.
     fn ensure_replica(&mut self, device: DeviceId, pg: PgId) {
-        let (now, injected) = (self.now, self.injected);
+        let now = self.now;
         let node = self.nodes.get_mut(&device).expect("known node");
         node.stores.entry(pg).or_default();
         if !node.up || node.pgs.contains_key(&pg) {
@@ -122,7 +122,7 @@ impl World {
         }
         let (own, clock) = (node.member(), node.clock(now));
         let recovered = node.stores[&pg].applied.recovered();
-        let mut core = Pg::with_injected_bug(pg, own, recovered, &node.leases, injected);
+        let mut core = Pg::new(pg, own, recovered, &node.leases);
         for member in node.connected.clone() {
             core.handle(clock, &node.leases, Event::PeerConnected(member), &mut Vec::new());
         }
@@ -138,7 +138,7 @@ impl World {
         }
         let is_assigned = replicas.contains(&device) || config.in_sync.iter().any(|member| member.device == device);
         let copies = replicas.len() - usize::from(leaving.is_some());
-        let early = self.injected.is(Bug::DropLeaving);
+        let early = Bug::DropLeaving.is_planted();
         let is_healthy =
             config.primary.is_some() && config.in_sync.len() >= if early { copies } else { replicas.len() };
         let assignment = Assignment {
@@ -161,7 +161,7 @@ impl World {
             node.stale_replicas.remove(&pg);
         }
         // A partly deleted replica must not take part in its PG.
-        if is_partial && !self.injected.is(Bug::UsePartlyDeleted) {
+        if is_partial && !Bug::UsePartlyDeleted.is_planted() {
             return Ok(());
         }
         if is_assigned && !is_partial {
@@ -172,7 +172,7 @@ impl World {
 
     /// Advances the garbage collection of a device's stale replicas. Called on each tick.
     pub(super) fn advance_gc(&mut self, device: DeviceId) -> Result<(), String> {
-        let early = self.injected.is(Bug::DropLeaving);
+        let early = Bug::DropLeaving.is_planted();
         let assignments: BTreeMap<PgId, Assignment> = self.nodes[&device].assignments.clone();
         for (pg, assignment) in assignments {
             let is_stale = assignment.trusted && (!assignment.is_assigned || (early && assignment.is_move_source));
@@ -204,7 +204,7 @@ impl World {
                     }
                 }
                 Some(GcStage::DeletingConfig { until }) if self.now < until => {
-                    if self.injected.is(Bug::DropChunksFirst) {
+                    if Bug::DropChunksFirst.is_planted() {
                         store.drop_some();
                     }
                     stage
@@ -227,7 +227,7 @@ impl World {
         if let Some(rebalancer) = &mut self.rebalancer {
             rebalancer.dropped += 1;
         }
-        if !self.injected.is(Bug::KeepWatermarkOfDeleted) {
+        if !Bug::KeepWatermarkOfDeleted.is_planted() {
             self.step(device, pg, Event::ReplicaDeleted)?;
         }
         let delay = self.mdm_delay(device);

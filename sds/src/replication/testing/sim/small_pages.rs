@@ -3,7 +3,7 @@
 
 use pflex_proto::ids::{DeviceId, PgId};
 
-use super::{cluster_and_event_queue::World, store::Data};
+use super::{store::Data, world::World};
 use crate::replication::{Body, Message, RoleName};
 
 /// The settings and counters of a simulation with small list pages.

@@ -16,12 +16,12 @@ use pflex_proto::layer_tree::Tree;
 
 use super::{
     client::{Action, Pending},
-    cluster_and_event_queue::{Item, MS, SimEvent, World},
     linearizability::Moment,
     rng::Rng,
     store::{BLOCKS, Data, layers::blocks_of},
+    world::{Item, MS, SimEvent, World},
 };
-use crate::replication::{Effect, Event, Head, Trees, testing::injected_bugs::Bug};
+use crate::replication::{Effect, Event, Head, Trees, testing::bugs::Bug};
 
 /// The bit position at which a simulated block's value encodes the number of the volume that wrote it.
 const VOLUME: u32 = 42;
@@ -87,8 +87,8 @@ impl Volumes {
 
 impl World {
     /// Creates a simulation with snapshots and clones. Every third seed uses a writeback pool.
-    pub(super) fn with_layers(seed: u64, bug: Option<Bug>) -> Self {
-        let mut world = Self::new(seed, bug, seed.is_multiple_of(3));
+    pub(super) fn with_layers(seed: u64) -> Self {
+        let mut world = Self::new(seed, seed.is_multiple_of(3));
         let tree = Tree::new();
         let first = Volume { head: LayerId(0), frozen: false, taken_at: None };
         world.volumes = Some(Volumes {
@@ -123,7 +123,7 @@ impl World {
         let node = self.nodes.get_mut(&device).expect("known node");
         let (clock, trees) = (node.clock(now), &volumes.trees[node.trees]);
         for core in node.pgs.values_mut() {
-            core.base.max_divergence = BLOCKS as u32;
+            core.base.max_divergence = if Bug::NoDivergenceLimit.is_planted() { u32::MAX } else { BLOCKS as u32 };
             core.handle(clock, &node.leases, Event::Trees(Arc::clone(trees)), &mut Vec::new());
         }
     }
@@ -334,12 +334,12 @@ impl World {
         let Some(volumes) = &mut self.volumes else { return };
         let node = self.nodes.get_mut(&device).expect("known node");
         let permission = Arc::clone(&node.may_merge);
-        let revision = if self.injected.is(Bug::MergeUnknown) { node.trees } else { permission.tree };
+        let revision = if Bug::MergeUnknown.is_planted() { node.trees } else { permission.tree };
         let tree = Arc::clone(&volumes.trees[revision][&VtreeId(1)]);
         for (pg, store) in &mut node.stores {
             let epoch = node.pgs.get(pg).and_then(|core| core.epoch());
             let in_force = node.trees >= revision && epoch >= permission.epochs.get(pg).copied();
-            if !in_force && !self.injected.is(Bug::MergeBeforeMap) {
+            if !in_force && !Bug::MergeBeforeMap.is_planted() {
                 continue;
             }
             let compared = |chunk| node.pgs.get(pg).is_some_and(|core| !core.may_merge(chunk));

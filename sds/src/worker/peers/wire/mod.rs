@@ -25,7 +25,7 @@ use crate::{
     checksummed_payload::Payload,
     replication::{
         Body, ChunkEntry, ChunkRange, ClientKey, Extent, LeaseGrant, LeaseRequest, ListCursor, Message, OperationEntry,
-        OperationSnapshot, OrderedWrite, ReservationId, Round, Time, VerifiedChunk, WriteKind, limits_and_timeouts,
+        OperationSnapshot, OrderedWrite, ReservationId, Round, Time, VerifiedChunk, WriteKind, limits,
     },
 };
 
@@ -39,7 +39,7 @@ const SPARE_SINCE: u16 = 3;
 const PAGED_LISTS_SINCE: u16 = 6;
 
 /// Maximum number of a PG's writes with a block reservation: those waiting for one, those held, and those in flight.
-const MAX_RESERVATIONS: usize = 2 * limits_and_timeouts::MAX_QUEUED + limits_and_timeouts::MAX_IN_FLIGHT;
+const MAX_RESERVATIONS: usize = 2 * limits::MAX_QUEUED + limits::MAX_IN_FLIGHT;
 
 /// Maximum operation records per message: each client of a PG may have as many as the core allows, and a body is at
 /// most 4 MiB.
@@ -357,9 +357,7 @@ impl Decoder<'_> {
     }
 
     fn versions(&mut self) -> Result<Vec<ChunkEntry>, CodecError> {
-        self.list(limits_and_timeouts::LIST_PAGE, |decoder| {
-            Ok(ChunkEntry { chunk: decoder.get()?, version: decoder.get()? })
-        })
+        self.list(limits::LIST_PAGE, |decoder| Ok(ChunkEntry { chunk: decoder.get()?, version: decoder.get()? }))
     }
 
     fn extent(&mut self) -> Result<Extent, CodecError> {

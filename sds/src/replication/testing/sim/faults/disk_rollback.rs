@@ -12,15 +12,12 @@ use pflex_proto::ids::{DeviceId, PgId};
 
 use crate::replication::{
     RoleName,
-    testing::{
-        injected_bugs::Bug,
-        sim::{
-            cluster_and_event_queue::{MS, SimEvent, World},
-            faults,
-            invariants::Oracle,
-            settle,
-            store::Image,
-        },
+    testing::sim::{
+        faults,
+        invariants::Oracle,
+        settle,
+        store::Image,
+        world::{MS, SimEvent, World},
     },
 };
 
@@ -30,8 +27,8 @@ const ROLLBACKS: u32 = 4;
 const QUIET: u64 = 5_000 * MS;
 
 /// Runs one seed. Returns the number of reverted replicas that lost writes, and of replicas removed for that.
-pub(crate) fn run_with_disk_rollback(seed: u64, bug: Option<Bug>) -> Result<(u64, u64), String> {
-    let mut world = World::new(seed, bug, seed.is_multiple_of(3));
+pub(crate) fn run_with_disk_rollback(seed: u64) -> Result<(u64, u64), String> {
+    let mut world = World::new(seed, seed.is_multiple_of(3));
     let devices: Vec<DeviceId> = world.nodes.keys().copied().collect();
     let mut older = 0;
     for _ in 0..ROLLBACKS {

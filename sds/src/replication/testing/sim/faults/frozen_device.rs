@@ -1,13 +1,10 @@
 //! A device freezes under load: its connections stay open, but it answers nothing. Once it is declared lost, no request
 //! may wait for it, even if it had just returned and was being resynced or proposed as in sync.
 
-use crate::replication::testing::{
-    injected_bugs::Bug,
-    sim::{
-        cluster_and_event_queue::{MS, World},
-        faults,
-        rng::Rng,
-    },
+use crate::replication::testing::sim::{
+    faults,
+    rng::Rng,
+    world::{MS, World},
 };
 
 /// By this time the device is declared lost, its leases have expired, and new primaries have taken over.
@@ -18,8 +15,8 @@ const WATCHED: u64 = 15_000 * MS;
 const MAX_LATENCY: u64 = 3_000 * MS;
 
 /// Returns the operations completed during the freeze, and the device's resyncs in progress when it froze.
-pub(crate) fn run_with_a_frozen_device(seed: u64, bug: Option<Bug>) -> Result<(u64, u64), String> {
-    let mut world = World::new(seed, bug, seed.is_multiple_of(4));
+pub(crate) fn run_with_a_frozen_device(seed: u64) -> Result<(u64, u64), String> {
+    let mut world = World::new(seed, seed.is_multiple_of(4));
     (world.no_faults, world.decays) = (true, false);
     // A separate random generator, so that these draws do not change the rest of the seed's run.
     let mut moments = Rng::new(seed ^ 0xf0_5e11);

@@ -7,9 +7,9 @@ use pflex_proto::layer_tree::Tree;
 use crate::replication::{
     Body, Event, LayerBlock, ScrubOutcome,
     testing::sim::{
-        cluster_and_event_queue::World,
-        per_device_state::Node,
+        node::Node,
         store::{BLOCKS, Data},
+        world::World,
     },
 };
 

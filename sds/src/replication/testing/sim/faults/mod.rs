@@ -7,11 +7,11 @@ pub(super) mod media_errors;
 use pflex_proto::ids::{DeviceId, PgId};
 
 use super::{
-    cluster_and_event_queue::{MS, SimEvent, World},
     rng::Rng,
     store::Data,
+    world::{MS, SimEvent, World},
 };
-use crate::replication::{Body, Proposal, ProposalReason, testing::injected_bugs::Bug};
+use crate::replication::{Body, Proposal, ProposalReason, testing::bugs::Bug};
 
 /// Injects one random fault and schedules the next.
 pub(super) fn inject(world: &mut World) {
@@ -152,7 +152,7 @@ impl World {
     /// Marks a device unresponsive. Its peers take that for proof of death only with `Bug::TimeoutIsProof` (safety rule
     /// S8).
     pub(super) fn mark_unresponsive(&mut self, device: DeviceId, within: u64) {
-        if self.injected.is(Bug::TimeoutIsProof) {
+        if Bug::TimeoutIsProof.is_planted() {
             self.prove_dead(device, within);
         }
     }

@@ -11,9 +11,7 @@ use pflex_proto::layer_tree::{Tree, View};
 use super::rng::Rng;
 use crate::replication::{
     BlockRun, ChunkDelta, ChunkEntry, ChunkRange, Effect, EffectTicket, Extent, ListCursor, OrderedWrite, Recovered,
-    RunContent, VersionPage, WriteKind,
-    testing::injected_bugs::{Bug, InjectedBug},
-    write_deduplication::OperationTable,
+    RunContent, VersionPage, WriteKind, operations::OperationTable, testing::bugs::Bug,
 };
 use layers::{Layers, blocks_of, stack_of};
 
@@ -197,11 +195,10 @@ impl PgStore {
         effect: Effect<Data>,
         volatility: VolatilityId,
         fails: bool,
-        injected: InjectedBug,
     ) -> bool {
         if let Effect::Repair { chunk, version, .. } = &effect
             && self.version(*chunk) != Some(*version)
-            && !injected.is(Bug::RepairFromOtherVersion)
+            && !Bug::RepairFromOtherVersion.is_planted()
         {
             return false;
         }
@@ -419,8 +416,7 @@ mod tests {
         let mut store = PgStore::default();
         let (chunk, version) = (ChunkId::default(), Version { epoch: Epoch(1), sequence: Sequence(1) });
         let change = |n| Effect::SetVersion { ticket: EffectTicket(n), chunk, version: Some(version) };
-        let mut submit =
-            |n, effect, fails| store.change(EffectTicket(n), effect, VolatilityId(1), fails, InjectedBug::default());
+        let mut submit = |n, effect, fails| store.change(EffectTicket(n), effect, VolatilityId(1), fails);
         assert!(!submit(1, change(1), false) && submit(2, change(2), true));
         submit(3, Effect::ClearFailure { ticket: EffectTicket(3) }, false);
         assert_eq!(store.flush(EffectTicket(3)), Some(EffectTicket(3)));

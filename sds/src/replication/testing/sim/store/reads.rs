@@ -8,7 +8,7 @@ use super::{
 };
 use crate::replication::{
     Effect, Event, Extent, Sums, VerifiedChunk,
-    testing::{injected_bugs::Bug, sim::cluster_and_event_queue::World},
+    testing::{bugs::Bug, sim::world::World},
 };
 
 impl World {
@@ -43,7 +43,7 @@ impl World {
                     None => store.read(chunk, None, extent),
                     Some(_) => store.read_layer(chunk, &live_layer, extent),
                 };
-                if self.injected.is(Bug::RepairUnverified) {
+                if Bug::RepairUnverified.is_planted() {
                     data = data.or_else(|| Some(vec![u64::MAX]));
                 }
                 let version = store.version(chunk);

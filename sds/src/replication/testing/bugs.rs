@@ -1,0 +1,190 @@
+//! Planted bugs. Each breaks one rule, and the simulator must detect it.
+//!
+//! A bug acts from outside the core (`sabotage`, or the simulator's models) or at a `planted!` line.
+
+use std::cell::Cell;
+
+use pflex_proto::ids::{ChunkId, LayerId, Member, Sequence};
+
+use crate::replication::{
+    Body, Effect, Event, Extent, LayerBlock, ListCursor, Message, Pg, Time, VerifiedChunk,
+    leases::failover_wait::LeaseWaits, primary::window::WriteWindow, replica::Role, state::ReplicaState,
+};
+
+thread_local! {
+    /// The bug of the simulation that runs on this thread.
+    pub(crate) static PLANTED: Cell<Option<Bug>> = const { Cell::new(None) };
+}
+
+/// A deliberate violation of one replication rule, which the simulator must detect.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Bug {
+    /// Injected bug: a primary starts a new epoch without making the replicas identical (safety rule S1).
+    SkipReconcile,
+    /// Injected bug: a replica that restarted from older files is trusted to be up to date (safety rule S26).
+    TrustOldFiles,
+    /// Injected bug: a restarted device is mistaken for its earlier incarnation in the in-sync set (safety rule S2).
+    AcceptOldIncarnation,
+    /// Injected bug: writes are acknowledged without waiting for the replica that is being resynced (safety rule S3).
+    JoinerNotAwaited,
+    /// Injected bug: the resync of an unresponsive replica is never aborted (safety rule S10).
+    KeepUnresponsiveJoiner,
+    /// Injected bug: a secondary applies writes although it has missed an earlier one (safety rule S4).
+    AcceptGap,
+    /// Injected bug: writes are acknowledged when they are durable on the primary alone (safety rule S4).
+    AckBeforeSecondary,
+    /// Injected bug: a read may return an uncommitted write (safety rule S5).
+    DirtyRead,
+    /// Injected bug: the primary serves reads without checking its read leases (safety rule S5).
+    ReadWithoutLease,
+    /// Injected bug: a chunk is reported as zeros before the zeroing is durable everywhere (safety rule S13).
+    ZerosInFlight,
+    /// Injected bug: a primary without read leases reports chunks as zeros (safety rule S13).
+    ZerosWithoutLease,
+    /// Injected bug: a new primary does not wait for the old primary's read lease to expire (safety rule S6).
+    NoLeaseWait,
+    /// S6: a primary that learns of a newer epoch returns its leases before it has stepped down.
+    ReturnLeasesTooEarly,
+    /// Injected bug: a timeout counts as proof that a peer is dead (safety rule S8).
+    TimeoutIsProof,
+    /// Injected bug: a primary serves IO before the MDM has recorded that its epoch is in use (safety rule S11).
+    AnswerUnactivated,
+    /// Injected bug: a replica that is being moved is deleted before its replacement is in sync.
+    DropLeaving,
+    /// Injected bug: a stale replica's chunks are deleted before its persisted PG configuration (safety rule S19).
+    DropChunksFirst,
+    /// Injected bug: a partly deleted replica takes part in its PG.
+    UsePartlyDeleted,
+    /// S25: a deleted replica keeps its watermark, so a later resync skips chunks that it no longer has.
+    KeepWatermarkOfDeleted,
+    /// Injected bug: a replica adopts the primary's committed sequence number before its resync ends (safety rule S25).
+    WatermarkDuringResync,
+    /// S25: a resync trusts a replica's watermark although the PG may have lost writes since (new volatility id).
+    IgnoreWatermarkVolatility,
+    /// Injected bug: an unreadable block is repaired from a different chunk version (safety rule S13).
+    RepairFromOtherVersion,
+    /// Injected bug: the space reserved for writes that were never ordered is not released (safety rule S4).
+    KeepReservations,
+    /// Injected bug: scrub overwrites a differing replica without locking the chunk (safety rule S13).
+    FixWithoutLock,
+    /// Injected bug: in the repair of an unreadable block, an unresponsive replica is assumed to lack it too (safety
+    /// rule S13).
+    TimeoutIsLoss,
+    /// Injected bug: a block that fails its checksum on the primary is sent to the other replicas (safety rule S13).
+    RepairUnverified,
+    /// Injected bug: a write that a client resends is executed again (safety rule S7).
+    ForgetOperations,
+    /// Injected bug: writes that were rolled back stay recorded as executed, so their resends are skipped (safety rule
+    /// S7).
+    KeepUndoneOperations,
+    /// S10: a resync changes a chunk's blocks under its old version, without marking it unsynced first.
+    SkipUnsyncedMark,
+    /// Injected bug: a resync skips the chunks that are written while it lists chunk versions (safety rule S10).
+    ForgetDirtyDuringList,
+    /// Injected bug: a resync forwards writes to chunks that it has yet to compare (safety rule S10).
+    ForwardUncompared,
+    /// Injected bug: a resync takes the primary's page for the whole range that it requested (safety rule S10).
+    SkipRestOfRange,
+    /// Injected bug: a resync completes although it has stopped tracking chunks that it cannot copy (safety rule S10).
+    ForgetSkippedChunks,
+    /// Injected bug: reconciliation compares only the first page of the primary's list (safety rule S1).
+    ReconcileFirstPage,
+    /// Injected bug: a read waits only for the uncommitted writes of its own snapshot layer (layer rule L8).
+    ReadByLayer,
+    /// Injected bug: in-flight writes to several snapshot layers of one chunk are not limited (layer rule L9).
+    NoDivergenceLimit,
+    /// Injected bug: a replica merges snapshot layers using a tree that other replicas do not know yet (layer rule
+    /// L11).
+    MergeUnknown,
+    /// Injected bug: a replica merges snapshot layers before it has applied the cluster map that permits it (layer rule
+    /// L11).
+    MergeBeforeMap,
+    /// Injected bug: a queued write is ordered without rechecking whether it needs space reserved (layer rule L14).
+    SkipReservation,
+    /// S14: a FLUSH succeeds although unflushed writes may have been lost (its volatility id is old).
+    FlushWithOldVolatility,
+    /// Injected bug: a FLUSH does not wait for the secondaries' disks (safety rule S14).
+    FlushPrimaryOnly,
+    /// Injected bug: a FUA write is acknowledged when it is only in memory (safety rule S14).
+    AckFuaFromMemory,
+    /// Injected bug: the persisted committed sequence number covers writes that are only in memory (safety rule S14).
+    WatermarkOfMemory,
+    /// S14: the MDM keeps the volatility id after every replica has restarted, which hides the loss of unflushed
+    /// writes.
+    KeepVolatility,
+    /// Injected bug: the MDM assumes that a restarted replica of a writeback pool kept its memory (safety rule S2).
+    RestartStaysInSync,
+    /// Injected bug: the new PG of a split loses the records that detect resent writes (safety rule S25).
+    SplitForgetsOperations,
+    /// Injected bug: the new PG of a split forgets which write sequence numbers were assigned (safety rule S25).
+    SplitForgetsOrder,
+    /// Injected bug: the new PG of a split forgets the read leases that this device granted (safety rule S25).
+    SplitForgetsGrants,
+    /// Injected bug: a replica keeps its role (primary or secondary) during a PG split (safety rule S25).
+    SplitKeepsRole,
+}
+
+impl Bug {
+    pub(crate) fn is_planted(self) -> bool {
+        PLANTED.get() == Some(self)
+    }
+}
+
+impl<D: Clone> Pg<D> {
+    /// Changes an event, or the replica that is about to handle it, as the planted bug requires.
+    pub(super) fn sabotage(&mut self, event: &mut Event<D>) {
+        let (Some(bug), base) = (PLANTED.get(), &mut self.base) else { return };
+        match (bug, event, &self.role) {
+            (Bug::AckFuaFromMemory, Event::Write(write), _) => write.fua = false,
+            (Bug::FlushWithOldVolatility, Event::Flush(flush), _) => flush.volatility = base.volatility(),
+            (Bug::ReconcileFirstPage, Event::Listed { page, .. }, Role::Primary(primary)) if !primary.is_serving() => {
+                page.range.to = ListCursor::End;
+            }
+            (
+                Bug::KeepUndoneOperations,
+                Event::Message(Message { body: Body::Fix { chunk, operations, .. }, .. }),
+                _,
+            ) => {
+                *operations = base.operations.entries_for(*chunk);
+            }
+            (Bug::WatermarkDuringResync, Event::Message(message), Role::Joiner(joiner)) => {
+                if let Body::Write { round, committed, .. } = message.body
+                    && (message.epoch, round, base.failed) == (base.epoch(), joiner.round(), false)
+                {
+                    base.committed = base.committed.max(committed);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Takes from the new PG of a split what the planted bug forgets.
+    pub(super) fn sabotage_child(&mut self) {
+        let base = &mut self.base;
+        match PLANTED.get() {
+            Some(Bug::SplitForgetsOperations) => base.operations.retain_chunks(|_| false),
+            Some(Bug::SplitForgetsOrder) => (base.last, base.floor) = (base.committed, base.committed),
+            Some(Bug::SplitForgetsGrants) => (base.config, base.lease_waits) = (None, LeaseWaits::new(Time(0))),
+            _ => {}
+        }
+    }
+}
+
+impl<D: Clone> ReplicaState<D> {
+    pub(crate) fn early_lease_return(&self, newer: &Message<D>) -> Effect<D> {
+        Effect::Send(Message { epoch: newer.epoch, ..self.message(newer.from, Body::ReturnLeases) })
+    }
+}
+
+impl<D> WriteWindow<D> {
+    pub(crate) fn last_overlapping_in(&self, layer: LayerId, chunk: ChunkId, extent: Extent) -> Option<Sequence> {
+        let writes = self.after(Sequence(0)).map(|entry| &entry.write).filter(|write| write.extent.overlaps(extent));
+        writes.filter(|write| (write.chunk, write.layer) == (chunk, layer)).map(|write| write.version.sequence).max()
+    }
+}
+
+impl VerifiedChunk {
+    pub(crate) fn bad_blocks_blamed_on<T>(&self, others: &[(Member, T)]) -> Vec<(Member, LayerBlock)> {
+        others.iter().flat_map(|(member, _)| self.bad.iter().map(|block| (*member, *block))).collect()
+    }
+}
