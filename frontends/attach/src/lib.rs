@@ -20,6 +20,10 @@ mod service;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+pub use drivers::{
+    relay::{KernelQueue, Operation, Request},
+    ublk,
+};
 pub use helper::run_if_helper;
 pub use paths::Paths;
 pub use service::{ServiceError, connect, run};

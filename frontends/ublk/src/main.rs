@@ -1,6 +1,6 @@
 //! `pflex-ublk --config FILE VOLUME`: one volume as a block device, until SIGTERM or SIGINT.
 
-use std::{fs::File, io, path::PathBuf, process::ExitCode, sync::Arc};
+use std::{fs::File, io, io::Write as _, path::PathBuf, process::ExitCode};
 
 use anyhow::Context as _;
 use clap::Parser;
@@ -40,8 +40,22 @@ fn run(args: &Args) -> anyhow::Result<()> {
     // If `PFLEX_LOG` is set, the client library starts logging itself.
     let _telemetry = std::env::var_os("PFLEX_LOG").is_none().then(|| telemetry::start("pflex-sdc"));
     let client = Client::start(&args.config)?.wait(None)?;
-    let volume = Arc::new(client.open(&args.volume)?);
+    let volume = client.open(&args.volume)?;
     let shutdown = volume.block_on(async { shutdown::on_signal() }).context("cannot install the signal handlers")?;
-    pflex_ublk::device::run(Arc::clone(&volume), shutdown).context("cannot add the ublk device")?;
+    let serve = |queue| {
+        let _wakes_main_thread = shutdown.clone().drop_guard();
+        if let Err(error) = pflex_ublk::serve(queue, &volume) {
+            // Exiting makes the driver fail the IO. Starting or stopping the device would wait forever for this queue.
+            eprintln!("error: the ublk queue failed: {error}");
+            std::process::exit(1);
+        }
+    };
+    let wait = |path: &str| {
+        // No panic if the reader has gone: the device must still be removed.
+        let _ = writeln!(io::stdout(), "{path}");
+        futures::executor::block_on(shutdown.cancelled());
+    };
+    let info = volume.info();
+    pflex_attach::ublk::run(info.size.0, info.read_only, serve, wait).context("cannot add the ublk device")?;
     volume.execute(Request::Flush).map(drop).context("the final flush of the volume failed")
 }

@@ -7,9 +7,9 @@
 pub(crate) mod block_ioctls;
 mod fuse;
 mod nbd;
-mod relay;
+pub(crate) mod relay;
 mod shared_memory;
-mod ublk;
+pub mod ublk;
 
 use std::io;
 use std::os::unix::net::UnixStream;

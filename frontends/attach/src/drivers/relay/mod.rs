@@ -29,7 +29,8 @@ const DEADLINE_SLACK: Duration = Duration::from_secs(1);
 
 /// What the kernel asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Operation {
+#[expect(missing_docs, reason = "the block layer's operations")]
+pub enum Operation {
     Read,
     Write,
     Flush,
@@ -39,18 +40,21 @@ pub(super) enum Operation {
 
 /// A request of the kernel. A read or write is at most [`KernelQueue::MAX_IO_BYTES`] long.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Request {
+#[expect(missing_docs, reason = "a range in bytes, and the block layer's flag")]
+pub struct Request {
     /// Below [`KernelQueue::DEPTH`], and unique among the requests in flight.
-    pub(super) tag: usize,
-    pub(super) operation: Operation,
-    pub(super) offset: u64,
-    pub(super) length: u32,
-    pub(super) fua: bool,
+    pub tag: usize,
+    pub operation: Operation,
+    pub offset: u64,
+    pub length: u32,
+    pub fua: bool,
 }
 
 /// The kernel's side of a device.
-pub(super) trait KernelQueue {
+pub trait KernelQueue {
+    /// The most requests in flight.
     const DEPTH: usize;
+    /// The longest read or write.
     const MAX_IO_BYTES: usize;
 
     /// A descriptor that is readable when there is something to fetch; `None` while the queue is full.

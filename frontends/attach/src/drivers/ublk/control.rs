@@ -7,7 +7,6 @@ use std::os::fd::AsRawFd;
 use std::sync::Mutex;
 
 use io_uring::{IoUring, opcode::UringCmd80, squeue::Entry128, types::Fd};
-use pflex_common::attach::PADDED_DISK_BYTES;
 use rustix::ioctl::opcode;
 
 use super::queue::Queue;
@@ -30,8 +29,8 @@ const END_USER_RECOVERY: u32 = opcode::read_write::<Header>(b'u', 0x11);
 const GET_FEATURES: u32 = opcode::read::<Header>(b'u', 0x13);
 const DEL_DEV_ASYNC: u32 = opcode::read::<Header>(b'u', 0x14);
 
-/// USER_RECOVERY, USER_RECOVERY_REISSUE, CMD_IOCTL_ENCODE and USER_COPY.
-const FEATURES: u64 = 1 << 3 | 1 << 4 | 1 << 6 | 1 << 7;
+const CMD_IOCTL_ENCODE: u64 = 1 << 6;
+const USER_COPY: u64 = 1 << 7;
 const STATE_DEAD: u16 = 0;
 const PARAM_TYPE_BASIC: u32 = 1;
 const PARAM_TYPE_DISCARD: u32 = 2;
@@ -40,6 +39,24 @@ const ATTR_READ_ONLY: u32 = 1;
 const ATTRS_WRITE_CACHE: u32 = 1 << 2 | 1 << 3;
 /// The largest discard or write-zeroes request: 128 MiB, which is quick even if the zeros are really written.
 const MAX_ZERO_SECTORS: u32 = 1 << 18;
+
+/// The optional features of the driver that a device uses.
+#[derive(Clone, Copy)]
+pub(super) struct Features(u64);
+
+impl Features {
+    /// With USER_RECOVERY and USER_RECOVERY_REISSUE. Needs Linux 6.5.
+    pub(super) const RECOVERY: Self = Self(1 << 3 | 1 << 4 | CMD_IOCTL_ENCODE | USER_COPY);
+
+    pub(super) const fn has_user_copy(self) -> bool {
+        self.0 & USER_COPY != 0
+    }
+
+    /// Old kernels know a command only by its number, without an ioctl's type and size.
+    pub(super) const fn encode(self, command: u32) -> u32 {
+        if self.0 & CMD_IOCTL_ENCODE == 0 { command & 0xff } else { command }
+    }
+}
 
 /// `struct ublksrv_ctrl_dev_info`.
 #[repr(C)]
@@ -94,6 +111,7 @@ impl Plain for () {}
 pub(super) struct Control {
     file: File,
     ring: IoUring<Entry128>,
+    pub(super) features: Features,
 }
 
 impl DeviceInfo {
@@ -105,7 +123,14 @@ impl DeviceInfo {
 impl Control {
     pub(super) fn open() -> io::Result<Self> {
         let file = OpenOptions::new().read(true).write(true).open(device_node::ensure("misc", "ublk-control")?)?;
-        Ok(Self { file, ring: IoUring::builder().build(2)? })
+        Ok(Self { file, ring: IoUring::builder().build(2)?, features: Features::RECOVERY })
+    }
+
+    /// Opens the control device for a device without recovery, which works since Linux 6.0.
+    pub(super) fn open_basic() -> io::Result<Self> {
+        let mut control = Self::open()?;
+        control.features = Features(control.kernel_features() & CMD_IOCTL_ENCODE);
+        Ok(control)
     }
 
     /// Runs a command that never blocks on a ring that is kept, because creating one is slow.
@@ -117,8 +142,13 @@ impl Control {
     }
 
     pub(super) fn has_required_features(&mut self) -> bool {
+        self.kernel_features() & self.features.0 == self.features.0
+    }
+
+    /// Returns no features before Linux 6.5, which lacks the command.
+    fn kernel_features(&mut self) -> u64 {
         let mut features = 0_u64;
-        self.run(GET_FEATURES, u32::MAX, &mut features).is_ok() && features & FEATURES == FEATURES
+        self.run(GET_FEATURES, u32::MAX, &mut features).map_or(0, |()| features)
     }
 
     /// Adds a device with one queue, and returns its number.
@@ -128,7 +158,7 @@ impl Control {
             depth: Queue::DEPTH as u16,
             max_io_bytes: Queue::MAX_IO_BYTES as u32,
             index: u32::MAX,
-            features: FEATURES,
+            features: self.features.0,
             cookie,
             ..Default::default()
         };
@@ -142,7 +172,7 @@ impl Control {
         Ok(info)
     }
 
-    pub(super) fn set_parameters(&mut self, index: u32, read_only: bool) -> io::Result<()> {
+    pub(super) fn set_parameters(&mut self, index: u32, size: u64, read_only: bool) -> io::Result<()> {
         let mut parameters = Parameters {
             length: size_of::<Parameters>() as u32,
             types: PARAM_TYPE_BASIC | if read_only { 0 } else { PARAM_TYPE_DISCARD },
@@ -152,7 +182,7 @@ impl Control {
             optimal_io_shift: Queue::MAX_IO_BYTES.ilog2() as u8,
             minimum_io_shift: 12,
             max_sectors: (Queue::MAX_IO_BYTES as u64 / SECTOR) as u32,
-            sectors: PADDED_DISK_BYTES / SECTOR,
+            sectors: size / SECTOR,
             discard_granularity: 4096,
             max_discard_sectors: MAX_ZERO_SECTORS,
             max_write_zeroes_sectors: MAX_ZERO_SECTORS,
@@ -185,6 +215,12 @@ impl Control {
         Ok(())
     }
 
+    /// Removes a device, whose queue must be served until its IO has drained, and waits until it is closed.
+    pub(super) fn delete_and_wait(mut self, index: u32) -> io::Result<()> {
+        self.run(STOP_DEV, index, &mut ())?;
+        self.run(DEL_DEV, index, &mut ())
+    }
+
     fn run<T: Plain>(&mut self, command: u32, index: u32, argument: &mut T) -> io::Result<()> {
         let address = if size_of::<T>() == 0 { 0 } else { std::ptr::from_mut(argument).expose_provenance() as u64 };
         let mut header = [0; 80];
@@ -194,7 +230,7 @@ impl Control {
         header[8..16].copy_from_slice(&address.to_ne_bytes());
         // START_DEV and END_USER_RECOVERY take the server's pid; the others ignore it.
         header[16..24].copy_from_slice(&u64::from(std::process::id()).to_ne_bytes());
-        let entry = UringCmd80::new(Fd(self.file.as_raw_fd()), command).cmd(header).build();
+        let entry = UringCmd80::new(Fd(self.file.as_raw_fd()), self.features.encode(command)).cmd(header).build();
         // SAFETY: the kernel accesses at most `argument`, which is borrowed until the command has completed.
         unsafe { self.ring.submission().push(&entry) }.map_err(io::Error::other)?;
         loop {

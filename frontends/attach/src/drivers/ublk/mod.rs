@@ -1,7 +1,8 @@
 //! The ublk driver, with user recovery: when this process dies the kernel keeps the device, and reissues the requests
 //! in flight to the next one. See the kernel's `Documentation/block/ublk.rst`.
 //!
-//! `libublk`, which `pflex-ublk` uses, is too heavy to be compiled into every `pflex`.
+//! `pflex-ublk` uses the same code without recovery, through [`run`]. `libublk` would bring a second async runtime and
+//! bindgen into every build.
 
 mod control;
 mod queue;
@@ -11,11 +12,42 @@ use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::time::Duration;
 
+use pflex_common::attach::PADDED_DISK_BYTES;
 use uuid::Uuid;
 
-use self::{control::Control, queue::Queue};
+use self::control::{Control, Features};
+pub use self::queue::Queue;
 use super::{Device, DeviceSpec, Driver, load_module, relay, spawn_server};
 use crate::{device_node, link::Link};
+
+/// Runs a device that ends with this process. `serve` gets its queue, on a new thread. `wait` gets its path, and the
+/// device is removed when that returns.
+///
+/// # Errors
+/// When the driver refuses the device.
+pub fn run(size: u64, read_only: bool, serve: impl FnOnce(Queue) + Send, wait: impl FnOnce(&str)) -> io::Result<()> {
+    let mut control = Control::open_basic()?;
+    let (index, features) = (control.add(0)?, control.features);
+    let (opened, is_open) = std::sync::mpsc::sync_channel(1);
+    std::thread::scope(|scope| {
+        let started = control.set_parameters(index, size, read_only).and_then(|()| {
+            scope.spawn(move || match Queue::open(index, features) {
+                Ok(queue) => {
+                    drop(opened.send(Ok(())));
+                    serve(queue);
+                }
+                Err(error) => drop(opened.send(Err(error))),
+            });
+            is_open.recv().map_err(io::Error::other)??;
+            control.start(index)
+        });
+        let outcome = started.map(|()| wait(&format!("/dev/ublkb{index}")));
+        if let Err(error) = control.delete_and_wait(index) {
+            tracing::warn!(%error, "cannot remove the ublk device");
+        }
+        outcome
+    })
+}
 
 pub(super) fn probe() -> io::Result<()> {
     let control = Control::open().or_else(|_| {
@@ -32,13 +64,13 @@ pub(super) fn probe() -> io::Result<()> {
 pub(super) fn create(spec: &DeviceSpec, link: &Arc<Link>, socket: Option<UnixStream>) -> io::Result<u32> {
     let mut control = Control::open()?;
     let index = control.add(cookie(spec.id))?;
-    control.set_parameters(index, spec.read_only)?;
+    control.set_parameters(index, PADDED_DISK_BYTES, spec.read_only)?;
     let (opened, is_open) = std::sync::mpsc::sync_channel(1);
     let io_deadline = spec.io_deadline;
     spawn_server(link, move |link| {
         suppress_partition_scan()?;
         // The kernel binds the queue to the thread that fetches from it.
-        let queue = Queue::open(index)?;
+        let queue = Queue::open(index, Features::RECOVERY)?;
         let _ = opened.send(());
         relay::serve(queue, link, socket, io_deadline)
     })?;
@@ -98,7 +130,7 @@ fn recover(index: u32) -> io::Result<Queue> {
         Err(error) if error.raw_os_error() != Some(libc::EINVAL) => return Err(error),
         Ok(()) | Err(_) => {}
     }
-    let queue = Queue::open(index)?;
+    let queue = Queue::open(index, Features::RECOVERY)?;
     control.end_recovery(index)?;
     Ok(queue)
 }

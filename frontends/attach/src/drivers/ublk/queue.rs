@@ -1,5 +1,5 @@
-//! The request queue of a ublk device. Data is copied by reading and writing the character device (`USER_COPY`), so no
-//! buffer is needed per request.
+//! The request queue of a ublk device. With `USER_COPY`, data is copied by reading and writing the character device.
+//! Without it, the kernel copies to and from one buffer per tag.
 #![allow(unsafe_code, reason = "the kernel boundary")]
 
 use std::fs::{File, OpenOptions};
@@ -10,6 +10,7 @@ use std::os::unix::fs::FileExt;
 use io_uring::{IoUring, opcode::UringCmd16, types::Fd};
 use rustix::{io::Errno, ioctl::opcode};
 
+use super::control::Features;
 use crate::{
     device_node,
     drivers::{
@@ -31,51 +32,35 @@ const DATA_START: u64 = 0x8000_0000;
 const TAG_SHIFT: u32 = 25;
 
 /// The only queue of a device. It must be used by the thread that opened it.
-pub(super) struct Queue {
-    ring: IoUring,
+pub struct Queue {
+    ring: Ring,
     descriptors: SharedMemory,
+}
+
+struct Ring {
+    uring: IoUring,
     device: File,
+    features: Features,
+    /// Indexed by tag; empty with `USER_COPY`. Never freed, because closing a ring does not wait for its commands.
+    buffers: Vec<&'static mut [u8]>,
 }
 
 impl Queue {
     /// Opens the queue and fetches with every tag, which starting or recovering the device waits for.
-    pub(super) fn open(index: u32) -> io::Result<Self> {
+    pub(super) fn open(index: u32, features: Features) -> io::Result<Self> {
         let node = device_node::ensure("ublk-char", &format!("ublkc{index}"))?;
         let device = OpenOptions::new().read(true).write(true).open(node)?;
-        let mut ring = IoUring::new(Self::DEPTH as u32)?;
+        let count = if features.has_user_copy() { 0 } else { Self::DEPTH };
+        // Not zeros, which the allocator would provide without touching the pages.
+        let buffers = vec![1; count * Self::MAX_IO_BYTES].leak().chunks_mut(Self::MAX_IO_BYTES).collect();
+        let mut ring = Ring { uring: IoUring::new(Self::DEPTH as u32)?, device, features, buffers };
         for tag in 0..Self::DEPTH {
-            push(&mut ring, &device, FETCH_REQ, tag, 0)?;
+            ring.push(FETCH_REQ, tag, 0)?;
         }
-        ring.submit()?;
+        ring.uring.submit()?;
         // Only now: if a process dies with a mapping but without having fetched, the kernel lets no other one map.
-        let descriptors = SharedMemory::map(&device, Self::DEPTH * DESCRIPTOR_BYTES, false)?;
-        Ok(Self { ring, descriptors, device })
-    }
-
-    fn commit(&mut self, tag: usize, result: i32) -> io::Result<()> {
-        push(&mut self.ring, &self.device, COMMIT_AND_FETCH_REQ, tag, result)
-    }
-
-    /// Returns the request that the kernel has put under `tag`, or `None` if its operation is not supported.
-    fn request(&self, tag: usize) -> Option<Request> {
-        let at = tag * DESCRIPTOR_BYTES;
-        let [flags, sectors] = [at, at + 4].map(|at| u32::from_ne_bytes(self.descriptors.read(at)));
-        let operation = match flags as u8 {
-            0 => Operation::Read,
-            1 => Operation::Write,
-            2 => return Some(Request { tag, operation: Operation::Flush, offset: 0, length: 0, fua: false }),
-            3 => Operation::Discard,
-            5 => Operation::WriteZeroes { keep_allocated: flags & FLAG_NO_UNMAP != 0 },
-            _ => return None,
-        };
-        let offset = u64::from_ne_bytes(self.descriptors.read(at + 8)).checked_mul(SECTOR)?;
-        Some(Request {
-            tag,
-            operation,
-            offset,
-            length: sectors.checked_mul(SECTOR as u32)?,
-            fua: flags & FLAG_FUA != 0,
-        })
+        let descriptors = SharedMemory::map(&ring.device, Self::DEPTH * DESCRIPTOR_BYTES, false)?;
+        Ok(Self { ring, descriptors })
     }
 }
 
@@ -85,58 +70,122 @@ impl KernelQueue for Queue {
 
     fn fd(&self) -> Option<BorrowedFd<'_>> {
         // SAFETY: the ring keeps its descriptor open for as long as `self` is borrowed.
-        Some(unsafe { BorrowedFd::borrow_raw(self.ring.as_raw_fd()) })
+        Some(unsafe { BorrowedFd::borrow_raw(self.ring.uring.as_raw_fd()) })
     }
 
     fn fetch(&mut self, mut each: impl FnMut(Request)) -> io::Result<bool> {
-        while !self.ring.submission().is_empty() {
-            match self.ring.submit() {
-                Err(error) if !matches!(error.raw_os_error(), Some(libc::EINTR | libc::EAGAIN | libc::ENOMEM)) => {
-                    return Err(error);
-                }
-                Ok(_) | Err(_) => {}
-            }
-        }
         loop {
-            let Some(completion) = self.ring.completion().next() else { return Ok(true) };
+            self.ring.submit()?;
+            let Some(completion) = self.ring.uring.completion().next() else { return Ok(true) };
             let tag = completion.user_data() as usize;
             match -completion.result() {
                 0 => {}
                 libc::ENODEV => return Ok(false),
                 error => return Err(io::Error::from_raw_os_error(error)),
             }
-            match self.request(tag) {
-                Some(request) => each(request),
-                None => self.commit(tag, -libc::EOPNOTSUPP)?,
+            let at = tag * DESCRIPTOR_BYTES;
+            let [flags, sectors] = [at, at + 4].map(|at| u32::from_ne_bytes(self.descriptors.read(at)));
+            match decode(tag, flags, u64::from_ne_bytes(self.descriptors.read(at + 8)), sectors) {
+                Ok(request) => each(request),
+                Err(error) => self.ring.push(COMMIT_AND_FETCH_REQ, tag, -error.raw_os_error())?,
             }
         }
     }
 
     fn copy_data(&mut self, request: &Request, into: &mut [u8]) -> io::Result<()> {
-        self.device.read_exact_at(into, data_position(request))
+        match self.ring.buffers.get(request.tag) {
+            Some(buffer) => into.copy_from_slice(&buffer[..into.len()]),
+            None => self.ring.device.read_exact_at(into, data_position(request))?,
+        }
+        Ok(())
     }
 
     fn complete(&mut self, request: &Request, outcome: Result<&[u8], Errno>) -> io::Result<()> {
-        let result = match outcome {
-            Ok(data) => {
-                self.device.write_all_at(data, data_position(request))?;
-                if matches!(request.operation, Operation::Read | Operation::Write) { request.length as i32 } else { 0 }
-            }
-            Err(error) => -error.raw_os_error(),
-        };
-        self.commit(request.tag, result)
+        let data = outcome.unwrap_or_default();
+        match self.ring.buffers.get_mut(request.tag) {
+            Some(buffer) => buffer[..data.len()].copy_from_slice(data),
+            None => self.ring.device.write_all_at(data, data_position(request))?,
+        }
+        // The driver takes a result below the data's length for a partial transfer.
+        let result = outcome.map_or_else(|error| -error.raw_os_error(), |_| data_length(request) as i32);
+        self.ring.push(COMMIT_AND_FETCH_REQ, request.tag, result)
     }
 }
 
-fn push(ring: &mut IoUring, device: &File, command: u32, tag: usize, result: i32) -> io::Result<()> {
-    let mut fields = [0; 16];
-    fields[2..4].copy_from_slice(&(tag as u16).to_ne_bytes());
-    fields[4..8].copy_from_slice(&result.to_ne_bytes());
-    let entry = UringCmd16::new(Fd(device.as_raw_fd()), command).cmd(fields).build().user_data(tag as u64);
-    // SAFETY: the command refers to no memory of this process. The ring has an entry for each tag.
-    unsafe { ring.submission().push(&entry) }.map_err(io::Error::other)
+impl Ring {
+    fn push(&mut self, command: u32, tag: usize, result: i32) -> io::Result<()> {
+        let address = self.buffers.get_mut(tag).map_or(0, |buffer| buffer.as_mut_ptr().expose_provenance() as u64);
+        let mut fields = [0; 16];
+        fields[2..4].copy_from_slice(&(tag as u16).to_ne_bytes());
+        fields[4..8].copy_from_slice(&result.to_ne_bytes());
+        fields[8..16].copy_from_slice(&address.to_ne_bytes());
+        let entry = UringCmd16::new(Fd(self.device.as_raw_fd()), self.features.encode(command)).cmd(fields).build();
+        // SAFETY: the command refers at most to the tag's buffer, which is never freed, and is not used here until the
+        // command has completed. The ring has an entry for each tag.
+        unsafe { self.uring.submission().push(&entry.user_data(tag as u64)) }.map_err(io::Error::other)
+    }
+
+    fn submit(&mut self) -> io::Result<()> {
+        while !self.uring.submission().is_empty() {
+            match self.uring.submit() {
+                Err(error) if !matches!(error.raw_os_error(), Some(libc::EINTR | libc::EAGAIN | libc::ENOMEM)) => {
+                    return Err(error);
+                }
+                Ok(_) | Err(_) => {}
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the request that the fields of a `ublksrv_io_desc` describe.
+fn decode(tag: usize, flags: u32, start_sector: u64, sectors: u32) -> Result<Request, Errno> {
+    let operation = match flags as u8 {
+        0 => Operation::Read,
+        1 => Operation::Write,
+        2 => return Ok(Request { tag, operation: Operation::Flush, offset: 0, length: 0, fua: false }),
+        3 => Operation::Discard,
+        5 => Operation::WriteZeroes { keep_allocated: flags & FLAG_NO_UNMAP != 0 },
+        _ => return Err(Errno::OPNOTSUPP),
+    };
+    let offset = start_sector.checked_mul(SECTOR).ok_or(Errno::INVAL)?;
+    let length = sectors.checked_mul(SECTOR as u32).ok_or(Errno::INVAL)?;
+    let request = Request { tag, operation, offset, length, fua: flags & FLAG_FUA != 0 };
+    if data_length(&request) <= Queue::MAX_IO_BYTES { Ok(request) } else { Err(Errno::INVAL) }
+}
+
+const fn data_length(request: &Request) -> usize {
+    if matches!(request.operation, Operation::Read | Operation::Write) { request.length as usize } else { 0 }
 }
 
 const fn data_position(request: &Request) -> u64 {
     DATA_START + ((request.tag as u64) << TAG_SHIFT)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sectors_become_bytes_and_flags_are_kept() {
+        let fail_fast = 1 << 8;
+        for (flags, operation, fua, result) in [
+            (fail_fast, Operation::Read, false, 1024),
+            (1, Operation::Write, false, 1024),
+            (1 | FLAG_FUA, Operation::Write, true, 1024),
+            (3, Operation::Discard, false, 0),
+            (5, Operation::WriteZeroes { keep_allocated: false }, false, 0),
+            (5 | FLAG_NO_UNMAP, Operation::WriteZeroes { keep_allocated: true }, false, 0),
+        ] {
+            let request = Request { tag: 7, operation, offset: 1536, length: 1024, fua };
+            assert_eq!((decode(7, flags, 3, 2), data_length(&request)), (Ok(request), result));
+        }
+        assert_eq!(decode(0, 2, u64::MAX, 0).map(|request| request.operation), Ok(Operation::Flush));
+    }
+
+    #[test]
+    fn only_data_must_fit_the_buffer_and_unknown_operations_are_refused() {
+        let lengths = [0, 1, 3, 4].map(|operation| decode(0, operation, 0, 1025).map(|request| request.length));
+        assert_eq!(lengths, [Err(Errno::INVAL), Err(Errno::INVAL), Ok(1025 * 512), Err(Errno::OPNOTSUPP)]);
+    }
 }
