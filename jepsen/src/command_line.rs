@@ -13,6 +13,9 @@ use tokio::signal::unix::{SignalKind, signal};
 /// Once this is set, every wait for the cluster fails instead of polling again.
 pub static INTERRUPTED: AtomicBool = AtomicBool::new(false);
 
+/// Once this is set, no further round begins. The cluster still heals, and the final checks run.
+pub static LAST_ROUND: AtomicBool = AtomicBool::new(false);
+
 /// Returns whether [`INTERRUPTED`] is set.
 pub fn is_interrupted() -> bool {
     INTERRUPTED.load(Ordering::Relaxed)

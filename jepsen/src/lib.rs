@@ -2,14 +2,11 @@
 //! the results.
 //!
 //! This crate shares no code with the product and drives the cluster only through its command line, its gRPC API and
-//! its block protocols, so no shared bug can mask itself. It has two commands:
+//! its block protocols, so no shared bug can mask itself.
 //!
-//! - `chaos` runs all workloads under all kinds of fault; start at [`chaos`].
-//! - `jepsen` runs the block workload under chosen faults or [`partitions`], optionally with [`snapshots`]; start at
-//!   [`run`].
-//!
-//! Both use [`cluster`] and [`network`] (the system under test), [`nemesis`] (schedules of faults), and [`workload`]
-//! with [`nbd`], [`history`] and [`checker`] (block registers and their linearizability).
+//! Start at [`chaos`], the driver; the `jepsen` command and `make acceptance` are presets of it. [`cluster`] and
+//! [`network`] are the system under test, [`nbd`] and [`nvme`] its clients, and [`checker`] checks a [`history`] of
+//! block IO.
 //!
 //! The consistency checkers never use timestamps, only the order in which events were recorded.
 
@@ -22,10 +19,6 @@ pub mod cluster;
 pub mod command_line;
 pub mod history;
 pub mod nbd;
-pub mod nemesis;
 pub mod network;
 pub mod nvme;
-pub mod partitions;
-pub mod run;
-pub mod snapshots;
-pub mod workload;
+pub mod stamp;

@@ -10,9 +10,13 @@ use std::{
 };
 
 use pflex_jepsen::{
+    chaos::{
+        journal::Journal,
+        workloads::registers::{Clients, Load, Recorder, read_all, write_all},
+    },
     checker::{self, Finding},
-    history::{ProcessId, Recorder},
-    workload::{BLOCK_BYTES, Load, Workload, read_all, write_all},
+    history::ProcessId,
+    stamp::BLOCK_BYTES,
 };
 
 /// The number of the write or read at which the bug triggers: late enough that all blocks have been written.
@@ -155,18 +159,21 @@ fn start_server(bug: Bug) -> (Load, Arc<Mutex<Disk>>) {
     (load, disk)
 }
 
+fn recorder(load: &Load) -> Arc<Recorder> {
+    Arc::new(Recorder::new(Arc::new(Journal::create("/dev/null".as_ref()).expect("it is writable")), load.clients))
+}
+
 /// Runs the workload against a server with this bug, and returns the checkers' findings.
 fn findings(bug: Bug) -> Vec<Finding> {
-    let dir = tempfile::tempdir().expect("a temporary directory");
-    let recorder = Arc::new(Recorder::create(&dir.path().join("history.jsonl")).expect("a file"));
     let (load, disk) = start_server(bug);
-    let workload = Workload::start(&load, &recorder);
+    let recorder = recorder(&load);
+    let workload = Clients::start(&load, &recorder);
     while disk.lock().expect("no panic").writes < WRITES || disk.lock().expect("no panic").reads < BUG_AT {
         thread::yield_now();
     }
     workload.stop();
-    read_all(&load, &load.servers[0], ProcessId(9), &*recorder).expect("it serves");
-    let report = checker::check(&recorder.events().expect("a disk")).expect("a history");
+    read_all(&load, &load.servers[0], ProcessId(9), &recorder).expect("it serves");
+    let report = checker::check(&recorder.take_events()).expect("a history");
     assert!(report.writes >= WRITES as usize && report.unknown == 0, "{report:?}");
     report.findings
 }
@@ -215,13 +222,12 @@ fn a_write_executed_twice_is_caught() {
 #[test]
 fn the_final_writes_catch_a_failed_and_a_lost_write() {
     let passes = |bug| {
-        let dir = tempfile::tempdir().unwrap();
-        let recorder = Recorder::create(&dir.path().join("history.jsonl")).unwrap();
         let (load, disk) = start_server(bug);
+        let recorder = recorder(&load);
         disk.lock().unwrap().writes = BUG_AT - 1;
         let written = write_all(&load, &load.servers[0], ProcessId(8), &recorder);
         read_all(&load, &load.servers[0], ProcessId(9), &recorder).unwrap();
-        written.is_ok() && checker::check(&recorder.events().unwrap()).unwrap().findings.is_empty()
+        written.is_ok() && checker::check(&recorder.take_events()).unwrap().findings.is_empty()
     };
     assert_eq!([Bug::None, Bug::Unwritable, Bug::Lost].map(passes), [true, false, false]);
 }

@@ -2,20 +2,18 @@
 //!
 //! Exit status: 0 if the run passed, 1 if it failed, was interrupted or could not be carried out, 2 for a usage error.
 
-use std::{
-    env,
-    fmt::Display,
-    fs, io,
-    path::{Path, PathBuf},
-    process::{Command, ExitCode},
-    time::Duration,
-};
+use std::{fs, path::PathBuf, process::ExitCode, time::Duration};
 
 use clap::Parser;
 use pflex_jepsen::{
-    chaos::{self, Options, Verdict, nemeses, report, workloads},
-    cluster::{Features, probe_otlp_endpoint},
-    command_line::{INTERRUPTED, is_interrupted, print_note, print_result, seed_from_clock, stop_on_signal},
+    chaos::{
+        Options, Parameters,
+        command::{execute, exit_status, print_report, sudo_caller},
+        nemeses::{self, acceptance, scenarios},
+        report, workloads,
+    },
+    cluster::Features,
+    command_line::{INTERRUPTED, print_note, seed_from_clock, stop_on_signal},
 };
 
 /// The value of `--nemesis` for a run without faults.
@@ -34,6 +32,9 @@ struct Args {
     /// How long to inject faults, such as 90s, 5m or 1h. Each nemesis gets at least one round.
     #[arg(long, default_value = "3m", value_parser = parse_time)]
     time: Duration,
+    /// When an acceptance check injects its fault; its load runs for --time.
+    #[arg(long, default_value = "20s", value_parser = parse_time)]
+    fault_at: Duration,
     /// Repeats a run's choices, though not its timing [default: from the clock].
     #[arg(long)]
     seed: Option<u64>,
@@ -69,59 +70,8 @@ fn main() -> ExitCode {
             return ExitCode::from(2);
         }
     };
-    let sudo_caller = sudo_caller();
-    let command = repeat_command(&options, sudo_caller.is_some());
-    print_note(&command);
-    for (name, why) in &skipped {
-        print_note(format!("skipping {name}: {why}"));
-    }
-    if let Some(Err(why)) = options.otlp.as_deref().map(probe_otlp_endpoint) {
-        print_note(format!("warning: cannot connect to the OTLP endpoint ({why}); telemetry is lost until it is up"));
-    }
     stop_on_signal(&INTERRUPTED);
-    let reported = chaos::run(&options, &is_interrupted).and_then(|mut verdict| {
-        (verdict.command, verdict.skipped) = (command, skipped);
-        if is_interrupted() {
-            verdict.failures.push("the run was interrupted, so its final checks are incomplete".to_owned());
-        }
-        Ok(print_report(&options.dir, &verdict)?)
-    });
-    if let Some(owner) = sudo_caller {
-        change_owner(&options.dir, &owner);
-    }
-    let context = if is_interrupted() { "the run was interrupted: " } else { "" };
-    exit_status(reported.map_err(|error| format!("{context}{error}")))
-}
-
-/// Returns `UID:GID` of the user who started this process as root with `sudo`.
-fn sudo_caller() -> Option<String> {
-    let id = |name| env::var(name).ok()?.parse::<u32>().ok();
-    rustix::process::geteuid().is_root().then_some(format!("{}:{}", id("SUDO_UID")?, id("SUDO_GID")?))
-}
-
-/// Gives a run's files to `owner`, who could otherwise not delete them, not even with `make clean`.
-fn change_owner(dir: &Path, owner: &str) {
-    let status = Command::new("chown").args(["-R", "-h", owner, "--"]).arg(dir).status();
-    if !status.is_ok_and(|status| status.success()) {
-        print_note(format!("warning: some files in {} still belong to root", dir.display()));
-    }
-}
-
-/// Writes and prints the report, and returns whether the run passed.
-fn print_report(dir: &Path, verdict: &Verdict) -> io::Result<bool> {
-    print_result(report::write(dir, verdict)?);
-    Ok(verdict.problems().is_empty())
-}
-
-fn exit_status(passed: Result<bool, impl Display>) -> ExitCode {
-    match passed {
-        Ok(true) => ExitCode::SUCCESS,
-        Ok(false) => ExitCode::FAILURE,
-        Err(error) => {
-            print_note(format!("error: {error}"));
-            ExitCode::FAILURE
-        }
-    }
+    execute(&options, repeat_command(&options, sudo_caller().is_some()), skipped)
 }
 
 fn options(args: &Args, skipped: &mut Vec<(String, String)>) -> Result<Options, String> {
@@ -134,14 +84,33 @@ fn options(args: &Args, skipped: &mut Vec<(String, String)>) -> Result<Options, 
     {
         return Err(format!("--{feature} cannot be used here: {why}"));
     }
-    let workloads =
-        select("workload", &workloads::ALL, &args.workload, |kind| kind.name, |kind| (kind.unavailable)(), skipped)?;
+    let (mut parameters, mut workloads) = (Parameters { fault_at: args.fault_at, ..Parameters::default() }, Vec::new());
+    if let Some(check) = args.nemesis.iter().find(|name| acceptance::is_check(name)) {
+        if args.nemesis.len() > 1 || !args.workload.is_empty() || !args.features.names().is_empty() || args.mdms != "3"
+        {
+            return Err(format!("{check} has its own load and cluster; give no other nemesis, workload or variant"));
+        }
+        if args.fault_at >= args.time {
+            return Err(format!("--fault-at {:?} is not before --time {:?}", args.fault_at, args.time));
+        }
+        parameters = acceptance::parameters(check, parameters);
+    } else {
+        let kinds = [&workloads::ALL[..], &workloads::OPTIONAL];
+        workloads = select("workload", kinds, &args.workload, |kind| kind.name, |kind| (kind.unavailable)(), skipped)?;
+    }
     let unavailable = |kind: &nemeses::NemesisKind| {
         conflict(kind.name, args.features, &workloads).map(str::to_owned).or_else(kind.unavailable)
     };
     let nemeses = match args.nemesis == [NO_NEMESIS] {
         true => Vec::new(),
-        false => select("nemesis", &nemeses::all(), &args.nemesis, |kind| kind.name, unavailable, skipped)?,
+        false => select(
+            "nemesis",
+            [&nemeses::all(), &nemeses::optional()],
+            &args.nemesis,
+            |kind| kind.name,
+            unavailable,
+            skipped,
+        )?,
     };
     fs::create_dir_all(&dir).map_err(|error| format!("cannot create {}: {error}", dir.display()))?;
     Ok(Options {
@@ -155,6 +124,7 @@ fn options(args: &Args, skipped: &mut Vec<(String, String)>) -> Result<Options, 
         features: args.features,
         otlp: args.otlp.clone(),
         environment: Vec::new(),
+        parameters,
     })
 }
 
@@ -164,8 +134,11 @@ fn conflict(nemesis: &str, features: Features, workloads: &[workloads::WorkloadK
     match nemesis {
         "membership" | "restore" if features.tls => Some("with TLS, its new MDMs would need certificates"),
         "clock" if features.tls => Some("with TLS, it would expire the run's login"),
-        "kill-all" | "power-cut" | "overlap" if features.writeback && !all_flush => {
+        "kill-all" | "power-cut" | "overlap" | "mixed" | "rough" if features.writeback && !all_flush => {
             Some("a writeback pool may lose unflushed writes, which only saturation, nvme and metadata allow for")
+        }
+        _ if scenarios::KINDS.iter().any(|kind| kind.name == nemesis) => {
+            workloads.iter().all(|kind| kind.name != "registers").then_some("it needs the workload registers")
         }
         _ => None,
     }
@@ -174,12 +147,13 @@ fn conflict(nemesis: &str, features: Features, workloads: &[workloads::WorkloadK
 /// Returns the named items, or by default all that are available. Naming an unavailable one is an error.
 fn select<T: Copy>(
     what: &str,
-    all: &[T],
+    [default, optional]: [&[T]; 2],
     names: &[String],
     name_of: impl Fn(&T) -> &'static str,
     unavailable: impl Fn(&T) -> Option<String>,
     skipped: &mut Vec<(String, String)>,
 ) -> Result<Vec<T>, String> {
+    let all = &[default, if names.is_empty() { &[] } else { optional }].concat();
     let known: Vec<_> = all.iter().map(&name_of).collect();
     if let Some(unknown) = names.iter().find(|name| !known.contains(&name.as_str())) {
         return Err(format!("there is no {what} {unknown:?}; choose from {}", known.join(", ")));
@@ -204,22 +178,32 @@ fn repeat_command(options: &Options, with_sudo: bool) -> String {
     let workloads: Vec<_> = options.workloads.iter().map(|kind| kind.name).collect();
     let nemeses: Vec<_> = options.nemeses.iter().map(|kind| kind.name).collect();
     let features: String = options.features.names().iter().map(|name| name.to_uppercase() + "=1 ").collect();
+    let load = match nemeses.iter().any(|name| acceptance::is_check(name)) {
+        true => format!("ARGS=--fault-at={}s", options.parameters.fault_at.as_secs()),
+        false => format!("WORKLOAD={}", workloads.join(",")),
+    };
     format!(
-        "make chaos {}{features}SEED={} TIME={}s MDMS={} WORKLOAD={} NEMESIS={}",
+        "make chaos {}{features}SEED={} TIME={}s MDMS={} {load} NEMESIS={}",
         if with_sudo { "SUDO=sudo " } else { "" },
         options.seed,
         options.time.as_secs(),
         options.mdms,
-        workloads.join(","),
         if nemeses.is_empty() { NO_NEMESIS.to_owned() } else { nemeses.join(",") }
     )
 }
 
 fn catalog() -> String {
-    let line = |name: &str, description: &str| format!("  {name:<18} {description}\n");
-    let workloads: String = workloads::ALL.iter().map(|kind| line(kind.name, kind.description)).collect();
-    let nemeses: String = nemeses::all().iter().map(|kind| line(kind.name, kind.description)).collect();
-    format!("Workloads:\n{workloads}\nNemeses:\n{nemeses}")
+    let line = |name: &str, description: &str| format!("  {name:<19} {description}\n");
+    let workloads =
+        |all: &[workloads::WorkloadKind]| all.iter().map(|kind| line(kind.name, kind.description)).collect();
+    let nemeses = |all: Vec<nemeses::NemesisKind>| all.iter().map(|kind| line(kind.name, kind.description)).collect();
+    let sections: [(_, String); 4] = [
+        ("Workloads", workloads(&workloads::ALL)),
+        ("Workloads that run only if named", workloads(&workloads::OPTIONAL)),
+        ("Nemeses", nemeses(nemeses::all())),
+        ("Nemeses that run only if named", nemeses(nemeses::optional())),
+    ];
+    sections.map(|(title, lines)| format!("{title}:\n{lines}")).join("\n")
 }
 
 /// Parses a whole number of seconds, minutes or hours. A bare number is seconds.

@@ -1,25 +1,28 @@
-//! The `jepsen` command: runs a cluster of real processes under injected faults.
+//! The `jepsen` command: a preset of the chaos run, with the `registers` workload on three servers.
 //!
 //! Exit status: 0 if the run passed, 1 if a guarantee was violated or the run could not be carried out, 2 for a usage
 //! error.
 
 use std::{
-    path::PathBuf,
+    env,
+    error::Error,
+    path::{Path, PathBuf},
     process::ExitCode,
-    sync::atomic::{AtomicBool, Ordering},
     time::Duration,
 };
 
 use clap::Parser;
 use pflex_jepsen::{
-    command_line::{print_note, print_result, seed_from_clock, stop_on_signal},
-    partitions::{SCENARIOS, Scenario},
-    run::{Config, Faults, HISTORY, check_history_file, run},
-    snapshots::Method,
+    chaos::{
+        Options, Parameters,
+        command::{execute, exit_status},
+        journal,
+        nemeses::{self, scenarios},
+        workloads::{registers, snapshots},
+    },
+    checker::{self, Report},
+    command_line::{LAST_ROUND, print_note, print_result, seed_from_clock, stop_on_signal},
 };
-
-/// Not `INTERRUPTED`: after a signal this command still waits for the cluster to heal, and does its final reads.
-static STOP: AtomicBool = AtomicBool::new(false);
 
 /// Starts a cluster, reads and writes a volume while processes are killed and paused, and checks that the history is
 /// linearizable.
@@ -35,7 +38,7 @@ struct Args {
     /// Reproduces a fault schedule, though not its timing [default: from the clock].
     #[arg(long)]
     seed: Option<u64>,
-    /// A new or empty directory for the history and, after a failure, logs and data.
+    /// A new or empty directory for the report, the history, the logs and, after a failure, the data.
     #[arg(long, required_unless_present = "judge")]
     dir: Option<PathBuf>,
     /// The number of SDCs that the volume is mapped to; clients are assigned round-robin.
@@ -72,61 +75,71 @@ struct Args {
 }
 
 fn check_names() -> Vec<&'static str> {
-    SCENARIOS.iter().map(|check| check.name).chain(["all"]).collect()
-}
-
-fn faults(args: &Args) -> Faults {
-    let time = Duration::from_secs(args.seconds);
-    let named = |name: &String| Scenario::named(name).map_or(SCENARIOS.to_vec(), |check| vec![check]);
-    match args {
-        Args { check, .. } if !check.is_empty() => Faults::Checks {
-            checks: check.iter().flat_map(named).collect(),
-            stall_limit: Duration::from_millis(args.stall_ms),
-        },
-        Args { rough: true, .. } => Faults::RoughFor(time),
-        _ => Faults::For(time),
-    }
+    scenarios::KINDS.iter().map(|check| check.name).chain(["all"]).collect()
 }
 
 fn main() -> ExitCode {
     let args = Args::parse();
-    let outcome = match (&args.judge, &args.pflex, &args.dir) {
-        (Some(history), ..) => check_history_file(history),
-        (None, Some(pflex), Some(dir)) => {
-            if dir.join(HISTORY).exists() {
-                print_note(format!("error: {} already contains a run; give another --dir", dir.display()));
-                return ExitCode::from(2);
-            }
-            let seed = args.seed.unwrap_or_else(seed_from_clock);
-            print_note(format!("seed {seed}"));
-            let config = Config {
-                pflex: pflex.clone(),
-                dir: dir.clone(),
-                seed,
-                sdcs: args.sdcs,
-                clients: args.clients,
-                blocks: args.blocks,
-                max_think_time: Duration::from_millis(args.think_ms),
-                faults: faults(&args),
-                hosts: args.hosts || !args.check.is_empty(),
-                // Partition scenarios test availability, so one final read suffices. After random faults, read every
-                // replica.
-                verify_each_replica: args.check.is_empty(),
-                snapshots: args.snapshots.then_some(Method::Group),
-            };
-            stop_on_signal(&STOP);
-            run(&config, &|| STOP.load(Ordering::Relaxed))
-        }
-        (None, ..) => unreachable!("the command line requires both"),
-    };
-    match outcome {
-        Ok(verdict) => {
-            print_result(&verdict);
-            if verdict.passed() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
-        }
-        Err(error) => {
-            print_note(format!("error: {error}"));
-            ExitCode::FAILURE
-        }
+    if let Some(history) = &args.judge {
+        return exit_status(judge(history));
     }
+    let options = options(&args);
+    if options.dir.join(journal::FILE).exists() {
+        print_note(format!("error: {} already contains a run; give another --dir", options.dir.display()));
+        return ExitCode::from(2);
+    }
+    let seed = args.seed.is_none().then(|| format!("--seed {}", options.seed));
+    let command: Vec<_> = env::args_os().map(|word| word.display().to_string()).chain(seed).collect();
+    stop_on_signal(&LAST_ROUND);
+    execute(&options, command.join(" "), Vec::new())
+}
+
+fn options(args: &Args) -> Options {
+    let (pflex, dir) = args.pflex.clone().zip(args.dir.clone()).expect("clap requires both without --judge");
+    let named = |name: &str| match name {
+        "all" => scenarios::KINDS.to_vec(),
+        _ => nemeses::optional().into_iter().filter(|kind| kind.name == name).collect(),
+    };
+    let (nemeses, seconds) = match args.check.is_empty() {
+        true => (named(if args.rough { "rough" } else { "mixed" }), args.seconds),
+        false => (args.check.iter().flat_map(|name| named(name)).collect(), 0),
+    };
+    Options {
+        pflex,
+        dir,
+        seed: args.seed.unwrap_or_else(seed_from_clock),
+        time: Duration::from_secs(seconds),
+        mdms: 3,
+        workloads: [registers::KIND].into_iter().chain(args.snapshots.then_some(snapshots::KIND)).collect(),
+        nemeses,
+        features: Default::default(),
+        otlp: None,
+        environment: Vec::new(),
+        parameters: Parameters {
+            servers: 3,
+            sdcs: args.sdcs,
+            hosts: args.hosts,
+            clients: args.clients,
+            blocks: args.blocks,
+            max_think_time: Duration::from_millis(args.think_ms),
+            stall_limit: Duration::from_millis(args.stall_ms),
+            // Partition scenarios test availability, so one final read suffices.
+            read_each_replica: args.check.is_empty(),
+            ..Parameters::default()
+        },
+    }
+}
+
+/// Checks a recorded history again, and returns whether it is linearizable.
+fn judge(history: &Path) -> Result<bool, Box<dyn Error>> {
+    let events = registers::load_history(history).map_err(|error| format!("{}: {error}", history.display()))?;
+    let Report { findings, operations, reads, writes, unknown, failed, longest_us } = checker::check(&events)?;
+    findings.iter().for_each(|finding| print_result(format!("VIOLATION {finding}")));
+    print_result(format!(
+        "{}: {operations} operations ({reads} reads, {writes} writes, {unknown} writes unknown, {failed} failed), \
+         longest {} ms",
+        if findings.is_empty() { "linearizable" } else { "FAILED" },
+        longest_us / 1000
+    ));
+    Ok(findings.is_empty())
 }

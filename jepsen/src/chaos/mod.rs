@@ -3,12 +3,14 @@
 //! Reading order: [`journal`] (what is recorded), [`workloads`], [`nemeses`], [`liveness`], [`report`], and [`run`],
 //! which combines them.
 
+pub mod command;
 mod grpc;
 pub mod journal;
 mod leader_watch;
 pub mod liveness;
 mod metadata_gate;
 pub mod nemeses;
+mod options;
 pub mod report;
 mod run;
 mod stability;
@@ -17,5 +19,6 @@ mod verdict;
 pub mod workloads;
 
 pub use metadata_gate::MetadataGate;
-pub use run::{Options, run};
+pub use options::{Options, Parameters};
+pub use run::{RunError, run};
 pub use verdict::Verdict;

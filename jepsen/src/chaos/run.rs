@@ -2,7 +2,7 @@
 
 use std::{
     fs,
-    path::{Path, PathBuf},
+    path::Path,
     sync::{Arc, atomic::Ordering},
     thread,
     time::{Duration, Instant},
@@ -12,25 +12,22 @@ use rand::{RngExt as _, SeedableRng as _, seq::SliceRandom as _};
 use rand_chacha::ChaCha8Rng;
 
 use super::{
-    MetadataGate, Verdict,
+    MetadataGate, Options, Parameters, Verdict,
     journal::{self, Event, Journal},
     leader_watch::LeaderWatch,
     liveness,
-    nemeses::{Nemesis, NemesisKind, Round},
+    nemeses::{Nemesis, Round, acceptance, steps},
     stability::{self, Elections, Sample},
     truth::{BlockedIoWatch, Truth},
     workloads::{Checked, Context, SATURATION, Workload, WorkloadKind},
 };
 use crate::{
-    cluster::{Cluster, ClusterError, ClusterSpec, Features},
+    cluster::{Cluster, ClusterError, ClusterSpec, Role},
     command_line::print_note,
-    run::RunError,
 };
 
-/// Four servers, so that the replicas of a lost one are rebuilt on more than one other.
-const SERVERS: u32 = 4;
-/// Two clients, so that they can compete for a volume.
-const CLIENTS: u32 = 2;
+/// Timeout for the cluster to detect a killed server; far longer than detection should take.
+const DETECTION_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for the cluster to become healthy after a round. Generous: only a cluster that never heals is a violation.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(240);
 /// The fault-free time before each round, in ms.
@@ -40,35 +37,15 @@ const ALONE: Duration = Duration::from_secs(20);
 /// How long after its end a fault may still evict a replica: the longest of the product's failure timeouts.
 const AFTERMATH: Duration = Duration::from_secs(5);
 
-/// The configuration of a chaos run.
-#[derive(Clone, Debug)]
-pub struct Options {
-    /// The `pflex` binary to test.
-    pub pflex: PathBuf,
-    /// A new or empty directory for the cluster and the report.
-    pub dir: PathBuf,
-    /// Determines all random choices, but not the timing.
-    pub seed: u64,
-    /// No round begins after this time, unless a nemesis has not had its first turn.
-    pub time: Duration,
-    /// The number of MDMs.
-    pub mdms: u32,
-    /// The workloads, which all run at once.
-    pub workloads: Vec<WorkloadKind>,
-    /// The nemeses, which take turns in random order. If there are none, the workloads run for `time` without faults.
-    pub nemeses: Vec<NemesisKind>,
-    /// The product's optional features that the cluster uses.
-    pub features: Features,
-    /// The OTLP endpoint to which the daemons send their telemetry, if any.
-    pub otlp: Option<String>,
-    /// Environment variables for all `pflex` processes.
-    pub environment: Vec<(String, String)>,
-}
-
-impl Options {
-    fn saturation(&self) -> Option<&WorkloadKind> {
-        self.workloads.iter().find(|kind| kind.name == SATURATION)
-    }
+/// Why a run could not be carried out.
+#[derive(Debug, thiserror::Error)]
+pub enum RunError {
+    /// The cluster did not start, or an operation on it failed.
+    #[error(transparent)]
+    Cluster(#[from] ClusterError),
+    /// The run's files cannot be written.
+    #[error("history: {0}")]
+    File(#[from] std::io::Error),
 }
 
 /// Executes a run. The journal and the logs stay in the directory, and after a failure the cluster's data does too.
@@ -79,13 +56,15 @@ impl Options {
 pub fn run(options: &Options, stop: &dyn Fn() -> bool) -> Result<Verdict, RunError> {
     let dir = std::path::absolute(&options.dir)?;
     fs::create_dir_all(&dir)?;
-    let hosts = options.nemeses.iter().any(|kind| kind.needs_hosts) || !options.features.names().is_empty();
+    let Parameters { servers, sdcs, device_gib, hosts, .. } = options.parameters;
+    let hosts = hosts || options.nemeses.iter().any(|kind| kind.needs_hosts) || !options.features.names().is_empty();
     let mut cluster = Cluster::start(ClusterSpec {
         pflex: std::path::absolute(&options.pflex)?,
         dir: dir.join("cluster"),
         mdm: options.mdms,
-        sds: SERVERS,
-        sdc: CLIENTS,
+        sds: servers,
+        sdc: sdcs,
+        device_gib,
         hosts,
         features: options.features,
         otlp: options.otlp.clone(),
@@ -97,7 +76,7 @@ pub fn run(options: &Options, stop: &dyn Fn() -> bool) -> Result<Verdict, RunErr
         let version = cluster.expect("--version", &[]).unwrap_or_default();
         let placement = if hosts { "each on its own host" } else { "on one host" };
         verdict.cluster =
-            format!("{}: {} MDMs, {SERVERS} servers and {CLIENTS} clients, {placement}", version.trim(), options.mdms);
+            format!("{}: {} MDMs, {servers} servers and {sdcs} clients, {placement}", version.trim(), options.mdms);
         verdict.failures.extend(cluster.panics());
     }
     if !result.as_ref().is_ok_and(|verdict| verdict.problems().is_empty()) {
@@ -117,6 +96,10 @@ fn run_on(
     stop: &dyn Fn() -> bool,
 ) -> Result<Verdict, RunError> {
     for kind in &options.nemeses {
+        if acceptance::is_check(kind.name) {
+            // Their limits hold for the product's defaults.
+            cluster.expect("settings reset readmission.most_ms", &[])?;
+        }
         nemeses.push((kind.name, (kind.create)(cluster)?));
     }
     cluster.wait_until_healthy(RECOVERY_TIMEOUT, stop)?;
@@ -128,6 +111,8 @@ fn run_on(
         faults_have_begun: Arc::default(),
         seed: options.seed,
         dir: dir.to_owned(),
+        parameters: options.parameters,
+        registers: Arc::default(),
         pflex: std::path::absolute(&options.pflex)?,
     };
     let leader_watch = LeaderWatch::start(&context.access, &journal);
@@ -136,9 +121,20 @@ fn run_on(
     let mut verdict = Verdict::default();
     let mut running = Vec::new();
     let mut random = ChaCha8Rng::seed_from_u64(options.seed);
-    let mut round = Round { cluster, random: &mut random, journal: &journal, gate: &context.gate, stop, truth: &truth };
-    let result = start_workloads(&round, options, &context, &mut running)
-        .and_then(|()| inject(&mut round, nemeses, options, &context, &mut verdict.failures));
+    let mut round = Round {
+        cluster,
+        random: &mut random,
+        journal: &journal,
+        gate: &context.gate,
+        stop,
+        options,
+        context: &context,
+        truth: &truth,
+        expectations: Vec::new(),
+    };
+    let result = start_workloads(&round, &mut running)
+        .and_then(|()| inject(&mut round, nemeses, &mut verdict))
+        .and_then(|()| read_each_replica(&mut round, &mut verdict.failures).map_err(|error| error.to_string()));
     verdict.failures.extend(blocked_io.finish());
     let healthy = match result {
         // An interrupt fails the round's waits, and may leave its fault in place until the cluster is removed.
@@ -161,7 +157,9 @@ fn run_on(
     journal.note("the faults are over");
     verdict.workloads = finish(running, healthy);
     if healthy && !stop() {
-        verdict.liveness = liveness::check(cluster, &journal);
+        if options.parameters.liveness {
+            verdict.liveness = liveness::check(cluster, &journal);
+        }
         report_crashes(cluster, &journal, &mut verdict.failures);
     }
     drop(leader_watch);
@@ -170,12 +168,8 @@ fn run_on(
 }
 
 /// Starts the workloads and runs the fault-free phase, which is the whole run if there is no nemesis.
-fn start_workloads(
-    round: &Round<'_>,
-    options: &Options,
-    context: &Context,
-    running: &mut Vec<(&'static str, Box<dyn Workload>)>,
-) -> Result<(), String> {
+fn start_workloads(round: &Round<'_>, running: &mut Vec<(&'static str, Box<dyn Workload>)>) -> Result<(), String> {
+    let Round { options, context, .. } = *round;
     let mut start = |kind: &WorkloadKind| {
         let workload =
             (kind.start)(context).map_err(|why| format!("the workload {} did not start: {why}", kind.name))?;
@@ -204,10 +198,9 @@ fn start_workloads(
 fn inject(
     round: &mut Round<'_>,
     nemeses: &mut [(&'static str, Box<dyn Nemesis>)],
-    options: &Options,
-    context: &Context,
-    failures: &mut Vec<String>,
+    verdict: &mut Verdict,
 ) -> Result<(), String> {
+    let (options, context, failures) = (round.options, round.context, &mut verdict.failures);
     if nemeses.is_empty() {
         return Ok(());
     }
@@ -223,7 +216,7 @@ fn inject(
             } else {
                 round.hold(gap);
             }
-            if (round.stop)() || (pass > 0 && started.elapsed() > options.time) {
+            if round.is_last() || (pass > 0 && (started.elapsed() > options.time || acceptance::is_check(name))) {
                 return Ok(());
             }
             print_note(format!("{:>5} s  {name}", started.elapsed().as_secs()));
@@ -231,6 +224,8 @@ fn inject(
             context.faults_have_begun.store(true, Ordering::SeqCst);
             let result = nemesis.round(round);
             round.journal.record(Event::FaultEnd);
+            let expectations = round.expectations.drain(..);
+            verdict.expectations.extend(expectations.map(|(text, is_met)| (format!("{name}: {text}"), is_met)));
             result.map_err(|error| format!("{name}: {error}"))?;
             let ended = Instant::now();
             let stuck = |error| format!("{name}: the cluster did not recover: {error}");
@@ -241,6 +236,25 @@ fn inject(
                 recover(round, failures).map_err(stuck)?;
             }
         }
+    }
+    Ok(())
+}
+
+/// Kills each server in turn and reads every register. The clients stop first: a write would repair a stale replica.
+fn read_each_replica(round: &mut Round<'_>, failures: &mut Vec<String>) -> Result<(), ClusterError> {
+    let is_wanted = round.options.parameters.read_each_replica && !round.is_last();
+    let Some(registers) = round.context.registers.get().filter(|_| is_wanted) else { return Ok(()) };
+    registers.stop_clients();
+    failures.extend(registers.final_reads("on a healthy cluster"));
+    for server in round.cluster.processes_of(Role::Sds) {
+        steps::kill(round, server)?;
+        // Until the failure is detected the cluster reports healthy, even after the restart, and the next server would
+        // be killed before this one has recovered.
+        let missed =
+            || ClusterError::Unexpected(format!("{server} was killed, but the cluster reports itself healthy"));
+        round.cluster.wait_for(DETECTION_TIMEOUT, || round.cluster.health().err().ok_or_else(missed), round.stop)?;
+        failures.extend(registers.final_reads(&format!("with {server} down")));
+        round.cluster.up()?;
     }
     Ok(())
 }

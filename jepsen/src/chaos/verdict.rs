@@ -15,6 +15,9 @@ pub struct Verdict {
     pub workloads: Vec<(String, Checked)>,
     /// Each liveness check by name, with its failure if it failed.
     pub liveness: Vec<(String, Result<(), String>)>,
+    /// What the scenarios and acceptance checks expected, and whether the product met it.
+    #[serde(default)]
+    pub expectations: Vec<(String, bool)>,
     /// Failures outside the workloads: crashes, panics, and rounds that the cluster did not recover from.
     pub failures: Vec<String>,
     /// The workloads and nemeses that this machine or user cannot run, each with the reason.
@@ -32,7 +35,9 @@ impl Verdict {
                 problems.push(format!("{name}: no operation was checked"));
             }
         }
-        if self.workloads.is_empty() {
+        let unmet = self.expectations.iter().filter(|(_, is_met)| !is_met);
+        problems.extend(unmet.map(|(text, _)| format!("expectation failed: {text}")));
+        if self.workloads.is_empty() && self.expectations.is_empty() && self.failures.is_empty() {
             problems.push("no workload ran".to_owned());
         }
         let stuck = self.liveness.iter().filter_map(|(name, result)| Some((name, result.as_ref().err()?)));

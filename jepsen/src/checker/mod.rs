@@ -8,6 +8,7 @@
 //! Each block is checked separately, because linearizability is a local property (Herlihy and Wing 1990, theorem 1).
 //! All checks take O(n log n) time, however many operations overlap.
 
+pub(crate) mod crash_consistency;
 mod linearizability;
 mod pair_operations;
 mod stale_reads;

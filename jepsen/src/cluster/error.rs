@@ -46,7 +46,7 @@ pub enum ClusterError {
     Network(#[from] NetworkError),
 }
 
-pub(super) fn failed(what: impl Into<String>) -> impl FnOnce(io::Error) -> ClusterError {
+pub(crate) fn failed(what: impl Into<String>) -> impl FnOnce(io::Error) -> ClusterError {
     let what = what.into();
     move |source| ClusterError::Io { what, source }
 }

@@ -12,6 +12,7 @@ mod daemons;
 pub mod default_ports;
 mod error;
 mod features;
+pub mod links;
 mod membership;
 mod multi_host_setup;
 mod otlp_relay;
@@ -30,7 +31,7 @@ use std::{
 pub use access::Access;
 pub use admin_cli_runner::Admin;
 pub use error::ClusterError;
-use error::failed;
+pub(crate) use error::failed;
 pub(crate) use features::Credentials;
 pub use features::Features;
 use otlp_relay::OtlpRelay;
@@ -59,6 +60,8 @@ pub struct ClusterSpec {
     pub sds: u32,
     /// The number of storage clients in the test cluster, each with an NBD server.
     pub sdc: u32,
+    /// The size of each device. The file is sparse. Ignored with `hosts`, where it has 4 GiB.
+    pub device_gib: u64,
     /// Whether each process gets its own network namespace, so that links between them can be broken.
     pub hosts: bool,
     /// The optional features, which need `hosts`.
@@ -176,9 +179,8 @@ impl Cluster {
         let (offset, timeout) = (self.ports.base(), UP_TIMEOUT.as_secs());
         let up =
             format!("up --timeout {timeout}s --port-offset {offset} --no-mgmt --mdm {mdm} --sds {sds} --sdc {sdc}");
-        let dir = dir.display().to_string();
-        // A journal grows with its device, and the disk nemeses copy it.
-        let mut flags = vec!["--dir", &dir, "--device-size", "4GiB"];
+        let (dir, size) = (dir.display().to_string(), format!("{}GiB", self.spec.device_gib));
+        let mut flags = vec!["--dir", &dir, "--device-size", &size];
         flags.extend(otlp.iter().flat_map(|url| ["--otlp", url]));
         let mut command = Command::new(&self.spec.pflex);
         self.daemon_environment(&mut command);

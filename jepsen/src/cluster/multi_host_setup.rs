@@ -7,11 +7,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::{Cluster, ClusterError, OtlpRelay, Process, Role, UP_TIMEOUT, default_ports, failed};
-use crate::{
-    nemesis::Link,
-    network::{Host, Network, Rule},
-};
+use super::{Cluster, ClusterError, OtlpRelay, Process, Role, UP_TIMEOUT, default_ports, failed, links::Link};
+use crate::network::{Host, Network, Rule};
 
 const SOCKET: &str = "nbd";
 /// The size of each device. The file is sparse, so it uses only the space that is written.

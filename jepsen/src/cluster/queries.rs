@@ -102,7 +102,7 @@ impl Cluster {
     }
 
     /// Polls `probe` until it succeeds, for at most `limit`, or until `stop` returns true or the run is interrupted.
-    pub(super) fn wait_for<T>(
+    pub(crate) fn wait_for<T>(
         &self,
         limit: Duration,
         probe: impl Fn() -> Result<T, ClusterError>,

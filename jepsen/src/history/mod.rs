@@ -5,24 +5,13 @@
 //! checker that relies on event order has no false positives. The order is that of the list; timestamps do not affect
 //! it.
 
-mod io_stall_duration;
-mod recorder;
+mod stall;
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-pub use io_stall_duration::{Stall, stall};
-pub use recorder::{Recorder, load};
-
-/// Where the workload's clients record their operations. An implementation puts all calls in one total order.
-pub trait Record: Send + Sync {
-    /// Records that a client is about to send a read or write.
-    fn invoke(&self, process: ProcessId, block: Block, action: Action) -> OperationId;
-
-    /// Records an operation's completion.
-    fn record(&self, what: What);
-}
+pub use stall::{Stall, stall};
 
 /// Identifies a read or write in a Jepsen history. Assigned in invocation order, and unique within the history.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]

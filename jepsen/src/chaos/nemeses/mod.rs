@@ -3,26 +3,39 @@
 //! The cluster is healthy when a round begins, and a round stays within what the product promises to survive without
 //! losing data. So every violation is a bug.
 
+pub mod acceptance;
 mod cluster_changes;
 mod disk;
-mod process_and_network;
+pub mod mixed;
+mod outages;
+pub mod scenarios;
+pub(super) mod steps;
 
 use std::{
+    sync::atomic::Ordering,
     thread,
     time::{Duration, Instant},
 };
 
-pub use process_and_network::hosts_unavailable;
+pub use outages::hosts_unavailable;
 use rand_chacha::ChaCha8Rng;
 
-use super::{MetadataGate, journal::Journal, truth::Truth};
-use crate::cluster::{Cluster, ClusterError, Process};
+use super::{MetadataGate, Options, journal::Journal, truth::Truth, workloads::Context};
+use crate::{
+    cluster::{Cluster, ClusterError, Process},
+    command_line::LAST_ROUND,
+};
 
 const TICK: Duration = Duration::from_millis(50);
 
-/// Returns all nemeses.
+/// Returns all nemeses of a default run.
 pub fn all() -> Vec<NemesisKind> {
-    [process_and_network::KINDS, cluster_changes::KINDS, disk::KINDS].concat()
+    [outages::KINDS, cluster_changes::KINDS, disk::KINDS].concat()
+}
+
+/// Returns the nemeses that run only if they are named.
+pub fn optional() -> Vec<NemesisKind> {
+    [mixed::KINDS, scenarios::KINDS, acceptance::KINDS].concat()
 }
 
 /// A nemesis that a run can select.
@@ -61,7 +74,11 @@ pub struct Round<'a> {
     pub gate: &'a MetadataGate,
     /// Whether the run was interrupted. Waits end early or fail then, and the clean-up ends any remaining fault.
     pub stop: &'a dyn Fn() -> bool,
+    /// The run's configuration.
+    pub options: &'a Options,
+    pub(super) context: &'a Context,
     pub(super) truth: &'a Truth,
+    pub(super) expectations: Vec<(String, bool)>,
 }
 
 impl Round<'_> {
@@ -79,11 +96,32 @@ impl Round<'_> {
         Ok(())
     }
 
+    /// Records whether the product met an expectation. If not, the run fails, but continues.
+    fn expect(&mut self, is_met: bool, text: impl Into<String>) {
+        let text = text.into();
+        self.journal.note(format!("{}: {text}", if is_met { "ok" } else { "FAILED" }));
+        self.expectations.push((text, is_met));
+    }
+
+    /// Whether a signal forbids further faults.
+    pub(super) fn is_last(&self) -> bool {
+        (self.stop)() || LAST_ROUND.load(Ordering::Relaxed)
+    }
+
     /// Waits for `duration`, or until the run is interrupted.
     pub fn hold(&self, duration: Duration) {
         let until = Instant::now() + duration;
         while Instant::now() < until && !(self.stop)() {
             thread::sleep(TICK.min(until.saturating_duration_since(Instant::now())));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn each_nemesis_has_a_name_of_its_own() {
+        let mut names = std::collections::BTreeSet::new();
+        assert!(super::all().iter().chain(&super::optional()).all(|kind| names.insert(kind.name)));
     }
 }

@@ -38,12 +38,14 @@ pub(super) fn render(summary: &Summary, verdict: &Verdict) -> String {
     let (word, reason) = tables::conclusion(summary, verdict);
     let links = [journal::FILE, EDN, TIMELINE, VERDICT, "logs/"].map(|file| format!("<a href=\"{file}\">{file}</a>"));
     let figure = |svg: String, note: &str| format!("<div class=\"scroll\">{svg}</div>\n<p class=\"note\">{note}</p>\n");
+    let expectations = verdict.expectations.iter().map(|(text, is_met)| row(tables::word(*is_met), &escape(text)));
     let sections = [
         ("Problems", problems(verdict)),
         ("Timeline", Some(figure(timeline::embedded(summary), TIMELINE_NOTE))),
         ("Stalls by kind of fault", stall_chart::render(summary).map(|svg| figure(svg, STALL_NOTE))),
         ("Nemeses", numbers(&tables::by_nemesis(summary)).map(|table| figure(table, NEMESIS_NOTE))),
         ("Workloads", numbers(&tables::by_workload(summary, verdict)).map(|table| figure(table, UNKNOWN_NOTE))),
+        ("Expectations", rows(expectations.collect())),
         ("Liveness", liveness(verdict)),
         ("Skipped", rows(verdict.skipped.iter().map(|(name, why)| row(&escape(name), &escape(why))).collect())),
         ("Events", events(summary)),

@@ -39,11 +39,19 @@ pub(super) fn by_workload(summary: &Summary, verdict: &Verdict) -> Table {
 /// Returns PASS or FAIL, and what the verdict rests on.
 pub(super) fn conclusion(summary: &Summary, verdict: &Verdict) -> (&'static str, String) {
     let operations: u64 = verdict.workloads.iter().map(|(_, checked)| checked.operations).sum();
-    let scope = format!("{} operations and {} of faults", count(operations), counted(summary.rounds.len(), "round"));
+    let checked = match verdict.expectations.len() {
+        expectations @ 1.. if operations == 0 => counted(expectations, "expectation"),
+        _ => format!("{} operations", count(operations)),
+    };
+    let scope = format!("{checked} and {} of faults", counted(summary.rounds.len(), "round"));
     match verdict.problems().len() {
         0 => ("PASS", format!("no violation in {scope}")),
         problems => ("FAIL", format!("{} in {scope}", counted(problems, "problem"))),
     }
+}
+
+pub(super) const fn word(passed: bool) -> &'static str {
+    if passed { "PASS" } else { "FAIL" }
 }
 
 fn nemesis_row(name: &str, rounds: &[&Round]) -> Vec<String> {

@@ -25,6 +25,7 @@ pub(super) fn render(summary: &Summary, verdict: &Verdict, page: &Path) -> Strin
         Ok(()) => format!("ok      {name}"),
         Err(_) => format!("FAILED  {name}"),
     });
+    let expectations = verdict.expectations.iter().map(|(text, is_met)| format!("{} {text}", tables::word(*is_met)));
     let skipped = verdict.skipped.iter().map(|(name, why)| format!("{name}: {why}"));
     let problems = verdict.problems();
     let more = problems.len().checked_sub(MAX_PROBLEMS).filter(|more| *more > 0);
@@ -34,6 +35,7 @@ pub(super) fn render(summary: &Summary, verdict: &Verdict, page: &Path) -> Strin
     let sections = [
         table(&tables::by_nemesis(summary)),
         table(&tables::by_workload(summary, verdict)),
+        list("Expectations", expectations),
         list("Liveness", liveness),
         list("Skipped", skipped),
         list("Problems", problems),

@@ -228,6 +228,7 @@ fn all_text_is_escaped() {
         cluster: text.into(),
         workloads: vec![(text.into(), Checked { violations: vec![text.into()], ..Checked::default() })],
         liveness: vec![(text.into(), Err(text.into()))],
+        expectations: vec![(text.into(), false)],
         failures: vec![text.into()],
         skipped: vec![(text.into(), text.into())],
     };

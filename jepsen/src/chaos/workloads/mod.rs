@@ -7,24 +7,25 @@ mod filesystem;
 mod lifecycle;
 mod metadata;
 mod nvme;
-mod registers;
+pub mod registers;
 mod replication;
 mod revocation;
 mod saturation;
+pub mod snapshots;
 mod support;
 
 use std::{
     path::PathBuf,
-    sync::{Arc, atomic::AtomicBool},
+    sync::{Arc, OnceLock, atomic::AtomicBool},
 };
 
 pub use saturation::NAME as SATURATION;
 use serde::{Deserialize, Serialize};
 
-use super::{MetadataGate, journal::Journal};
+use super::{MetadataGate, Parameters, journal::Journal};
 use crate::cluster::Access;
 
-/// All workloads.
+/// All workloads of a default run.
 pub const ALL: [WorkloadKind; 9] = [
     saturation::KIND,
     metadata::KIND,
@@ -36,6 +37,9 @@ pub const ALL: [WorkloadKind; 9] = [
     backup::KIND,
     replication::KIND,
 ];
+
+/// The workloads that run only if they are named.
+pub const OPTIONAL: [WorkloadKind; 1] = [snapshots::KIND];
 
 /// A workload that a run can select.
 #[derive(Clone, Copy, Debug)]
@@ -53,7 +57,7 @@ pub struct WorkloadKind {
 /// What a workload is given.
 #[derive(Clone, Debug)]
 pub struct Context {
-    /// Access to the cluster, which has at least two SDCs.
+    /// Access to the cluster, which has at least two SDCs unless only `registers` and `snapshots` run.
     pub access: Access,
     /// The run's journal, which must get every operation.
     pub journal: Arc<Journal>,
@@ -67,6 +71,10 @@ pub struct Context {
     pub dir: PathBuf,
     /// The binary under test.
     pub pflex: PathBuf,
+    /// The size of the load.
+    pub parameters: Parameters,
+    /// Set by the `registers` workload, through which the run and the scenarios observe block IO.
+    pub(super) registers: Arc<OnceLock<Arc<registers::Registers>>>,
 }
 
 /// A workload whose clients are running.

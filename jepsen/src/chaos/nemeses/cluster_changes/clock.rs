@@ -13,7 +13,7 @@ use rand::RngExt as _;
 use crate::{
     chaos::nemeses::{
         Nemesis, Round,
-        process_and_network::steps::{self, STEP_TIMEOUT, Stateless},
+        steps::{self, STEP_TIMEOUT, Stateless},
     },
     cluster::{Cluster, ClusterError, Process, Role},
 };

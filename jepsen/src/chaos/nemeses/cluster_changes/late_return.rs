@@ -3,7 +3,7 @@
 use crate::{
     chaos::nemeses::{
         Round,
-        process_and_network::steps::{self, STEP_TIMEOUT},
+        steps::{self, STEP_TIMEOUT},
     },
     cluster::{Cluster, ClusterError, Process, Role},
 };

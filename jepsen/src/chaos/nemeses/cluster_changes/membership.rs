@@ -7,7 +7,7 @@ use rand::RngExt as _;
 use crate::{
     chaos::nemeses::{
         Round,
-        process_and_network::steps::{self, STEP_TIMEOUT},
+        steps::{self, STEP_TIMEOUT},
     },
     cluster::{ClusterError, Process},
 };

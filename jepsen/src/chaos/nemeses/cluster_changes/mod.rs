@@ -6,7 +6,7 @@ mod membership;
 mod restore;
 mod rolling_restart;
 
-use super::{NemesisKind, process_and_network::steps::Stateless};
+use super::{NemesisKind, steps::Stateless};
 
 pub(super) const KINDS: &[NemesisKind] = &[
     NemesisKind {

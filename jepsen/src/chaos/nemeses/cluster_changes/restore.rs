@@ -6,7 +6,7 @@ use super::membership;
 use crate::{
     chaos::nemeses::{
         Round,
-        process_and_network::steps::{self, STEP_TIMEOUT},
+        steps::{self, STEP_TIMEOUT},
     },
     cluster::{ClusterError, Role},
 };

@@ -5,7 +5,7 @@ use rand::seq::SliceRandom as _;
 use crate::{
     chaos::nemeses::{
         Round,
-        process_and_network::steps::{self, STEP_TIMEOUT},
+        steps::{self, STEP_TIMEOUT},
     },
     cluster::ClusterError,
 };

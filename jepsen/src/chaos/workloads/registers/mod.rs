@@ -1,21 +1,30 @@
 //! The `registers` workload: clients on all SDCs read and write the same few blocks, and each block must be a
-//! linearizable register. The clients are those of [`crate::workload`], and the checker is [`crate::checker`].
+//! linearizable register. The checker is [`crate::checker`].
 
-mod journal_recorder;
+mod client;
+mod load;
+mod recorder;
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, Mutex},
+    thread,
+    time::{Duration, Instant},
+};
 
-use super::{Checked, Context, Workload, WorkloadKind};
+pub use load::{Clients, Load, read_all, write_all};
+use recorder::MAX_EVENTS;
+pub use recorder::{Recorder, load_history};
+
+use super::{Checked, Context, Workload, WorkloadKind, support::REPLY_TIMEOUT};
 use crate::{
     checker,
-    history::{Event, ProcessId},
+    history::{Block, Event, ProcessId},
     nbd::NbdClient,
-    run::{IO_TIMEOUT, OPEN_TIMEOUT, until},
-    workload::{self, Load},
 };
-use journal_recorder::{JournalRecorder, MAX_EVENTS};
 
-pub(super) const KIND: WorkloadKind = WorkloadKind {
+/// The workload.
+pub const KIND: WorkloadKind = WorkloadKind {
     name: NAME,
     description: "reads and writes of shared blocks from two SDCs are linearizable",
     unavailable: || None,
@@ -23,30 +32,28 @@ pub(super) const KIND: WorkloadKind = WorkloadKind {
 };
 
 /// The name of the workload and of its volume.
-const NAME: &str = "registers";
-const CLIENTS: u32 = 8;
-/// 24 chunks, so that each of four servers is almost certainly the primary of some.
-const BLOCKS: u64 = 48;
-/// Gives about 200 operations per second from all clients.
-const MAX_THINK_TIME: Duration = Duration::from_millis(75);
-/// The client of the final reads and writes.
+pub(crate) const NAME: &str = "registers";
+const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The client of the final reads and writes, and of a scenario's reads.
 const LAST_READER: ProcessId = ProcessId(u32::MAX);
 
-struct Registers {
+#[derive(Debug)]
+pub(crate) struct Registers {
     load: Load,
-    recorder: Arc<JournalRecorder>,
-    clients: workload::Workload,
+    pub(crate) recorder: Arc<Recorder>,
+    clients: Mutex<Option<Clients>>,
 }
 
 fn start(context: &Context) -> Result<Box<dyn Workload>, String> {
     let load = Load {
         servers: context.access.nbd_servers(),
         export: NAME.to_owned(),
-        clients: CLIENTS,
-        blocks: BLOCKS,
+        clients: context.parameters.clients,
+        blocks: context.parameters.blocks,
         seed: context.seed,
-        timeout: IO_TIMEOUT,
-        max_think_time: MAX_THINK_TIME,
+        timeout: REPLY_TIMEOUT,
+        max_think_time: context.parameters.max_think_time,
     };
     let _open = context.gate.enter();
     let flags = context.access.volume_flags();
@@ -54,17 +61,16 @@ fn start(context: &Context) -> Result<Box<dyn Workload>, String> {
     for nth in 1..=load.servers.len() {
         context.access.run(&format!("volume map {NAME} sdc{nth} --wait --timeout 2m"))?;
     }
-    let recorder = Arc::new(JournalRecorder::new(Arc::clone(&context.journal)));
-    let clients = workload::Workload::start(&load, &recorder);
-    Ok(Box::new(Registers { load, recorder, clients }))
+    let recorder = Arc::new(Recorder::new(Arc::clone(&context.journal), load.clients));
+    let clients = Mutex::new(Some(Clients::start(&load, &recorder)));
+    Ok(Box::new(Arc::clone(context.registers.get_or_init(|| Arc::new(Registers { load, recorder, clients })))))
 }
 
-impl Workload for Registers {
+impl Workload for Arc<Registers> {
     fn finish(self: Box<Self>, healthy: bool) -> Checked {
-        let Self { load, recorder, clients } = *self;
-        clients.stop();
-        let failures = if healthy { final_io(&load, &recorder) } else { Vec::new() };
-        let events = recorder.take_events();
+        self.stop_clients();
+        let failures = if healthy { self.final_io() } else { Vec::new() };
+        let events = self.recorder.take_events();
         let mut checked = check(&events);
         checked.violations.extend(failures);
         if events.len() == MAX_EVENTS {
@@ -74,28 +80,51 @@ impl Workload for Registers {
     }
 }
 
-/// Reads, writes and again reads every block, and returns the failures. A history in which every write failed is
-/// linearizable, so these writes must succeed. They follow the first reads, because they would hide a lost write.
-fn final_io(load: &Load, recorder: &JournalRecorder) -> Vec<String> {
-    let failures = final_reads(load, recorder);
-    if !failures.is_empty() {
-        return failures;
+impl Registers {
+    pub(crate) fn stop_clients(&self) {
+        if let Some(clients) = self.clients.lock().expect("no code panics while it holds this lock").take() {
+            clients.stop();
+        }
     }
-    match workload::write_all(load, &load.servers[0], LAST_READER, recorder) {
-        Ok(()) => final_reads(load, recorder),
-        Err(error) => vec![format!("the final writes through sdc1 failed on a healthy cluster: {error}")],
-    }
-}
 
-/// Reads every block through each SDC, and returns a message for each SDC where that fails.
-fn final_reads(load: &Load, recorder: &JournalRecorder) -> Vec<String> {
-    let failures = (1..).zip(&load.servers).filter_map(|(nth, server)| {
-        // An SDC that was just restarted may not serve the export yet. If it never does, `read_all` says why.
-        until(OPEN_TIMEOUT, || NbdClient::open(server.clone(), &load.export, load.timeout).is_ok());
-        let error = workload::read_all(load, server, LAST_READER, recorder).err()?;
-        Some(format!("the final reads through sdc{nth} failed on a healthy cluster: {error}"))
-    });
-    failures.collect()
+    /// Reads the blocks in these chunks through the first SDC, each within `timeout`.
+    pub(crate) fn read_chunks(&self, chunks: &BTreeSet<u64>, timeout: Duration) -> Result<(), String> {
+        let load = Load { timeout, ..self.load.clone() };
+        let blocks: Vec<_> =
+            (0..load.blocks).map(Block).filter(|block| chunks.contains(&Load::chunk(*block))).collect();
+        if blocks.is_empty() {
+            return Err("no block to read: give more --blocks".to_owned());
+        }
+        load::read(&load, &load.servers[0], blocks, LAST_READER, &self.recorder).map_err(|error| error.to_string())
+    }
+
+    /// Reads, writes and again reads every block, and returns the failures. A history in which every write failed is
+    /// linearizable, so these writes must succeed. They follow the first reads, because they would hide a lost write.
+    fn final_io(&self) -> Vec<String> {
+        let failures = self.final_reads("on a healthy cluster");
+        if !failures.is_empty() {
+            return failures;
+        }
+        match write_all(&self.load, &self.load.servers[0], LAST_READER, &self.recorder) {
+            Ok(()) => self.final_reads("on a healthy cluster"),
+            Err(error) => vec![format!("the final writes through sdc1 failed on a healthy cluster: {error}")],
+        }
+    }
+
+    /// Reads every block through each SDC, and returns a message for each SDC where that fails.
+    pub(crate) fn final_reads(&self, when: &str) -> Vec<String> {
+        let Self { load, recorder, .. } = self;
+        let failures = (1..).zip(&load.servers).filter_map(|(nth, server)| {
+            // An SDC that was just restarted may not serve the export yet. If it never does, `read_all` says why.
+            let until = Instant::now() + OPEN_TIMEOUT;
+            while NbdClient::open(server.clone(), NAME, load.timeout).is_err() && Instant::now() < until {
+                thread::sleep(POLL_INTERVAL);
+            }
+            let error = read_all(load, server, LAST_READER, recorder).err()?;
+            Some(format!("the final reads through sdc{nth} failed {when}: {error}"))
+        });
+        failures.collect()
+    }
 }
 
 /// Runs the checker. Only successful operations count as checked, so a history of errors fails the run.
@@ -119,7 +148,7 @@ mod tests {
     use super::*;
     use crate::{
         chaos::journal::{self, Journal, Outcome},
-        history::{Action, Block, Content, Record as _, Value, What},
+        history::{Action, Content, Value, What},
     };
 
     #[test]
@@ -127,15 +156,16 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join(journal::FILE);
         let journal = Arc::new(Journal::create(&path).unwrap());
-        let recorder = JournalRecorder::new(Arc::clone(&journal));
+        let recorder = Recorder::new(Arc::clone(&journal), 8);
         journal.note("takes index 0");
-        let write = recorder.invoke(ProcessId(CLIENTS + 3), Block(5), Action::Write(Value::for_client(4, 1)));
+        let write = recorder.invoke(ProcessId(8 + 3), Block(5), Action::Write(Value::for_client(4, 1)));
         recorder.record(What::Ok { op: write, content: None });
         let read = recorder.invoke(LAST_READER, Block(5), Action::Read);
         recorder.record(What::Ok { op: read, content: Some(Content::Whole(Value::INITIAL)) });
         journal.flush().unwrap();
 
-        let checked = check(&recorder.take_events());
+        let recorded = recorder.take_events();
+        let checked = check(&recorded);
         assert_eq!(checked.operations, 2);
         let lost = "block 5: acknowledged write 1 is lost: the last read, 3, found the older value zeros";
         assert!(checked.violations.iter().any(|text| text == lost), "{checked:?}");
@@ -144,6 +174,11 @@ mod tests {
         let invoke = journal::Event::Invoke { workload: NAME.into(), client: 3, operation: "write".into(), value };
         assert_eq!(events[1], invoke);
         assert_eq!(events[4], journal::Event::Complete { invoke: 3, outcome: Outcome::Ok, value: json!([5, 0]) });
+
+        assert_eq!(check(&load_history(&path).unwrap()).violations, checked.violations);
+        std::fs::write(&path, recorded.iter().map(|event| json!(event).to_string() + "\n").collect::<String>())
+            .unwrap();
+        assert_eq!(load_history(&path).unwrap(), recorded, "the format of earlier releases");
     }
 
     #[test]

@@ -49,6 +49,7 @@ impl Standby {
             mdm: 3,
             sds: 3,
             sdc: 1,
+            device_gib: 4,
             hosts: false,
             features: Default::default(),
             otlp: None,

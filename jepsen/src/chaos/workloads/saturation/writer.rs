@@ -12,7 +12,7 @@ use crate::{
     },
     history::{Block, Value},
     nbd::{Address, NbdClient, NbdError},
-    workload::stamp,
+    stamp,
 };
 
 const WRITE_BYTES: u64 = 1 << 20;

@@ -15,9 +15,9 @@ use serde_json::{Value, json};
 use super::{Client, Halt, disk::REPLY_TIMEOUT};
 use crate::{
     chaos::journal::Outcome,
+    checker::crash_consistency,
     nbd::{Address, NbdClient, NbdError},
-    snapshots::crash_consistency_check,
-    workload::BLOCK_BYTES,
+    stamp::BLOCK_BYTES,
 };
 
 /// One rotation takes about 25 s, so a difference changes only a part of the data, and the rest comes from earlier ones.
@@ -129,8 +129,8 @@ impl Image {
 
     /// Checks that this is the state of the volumes after one of the writes in `allowed`.
     pub(crate) fn check(&self, allowed: &RangeInclusive<u64>) -> Result<(), String> {
-        use crash_consistency_check::Violation::{Gap, Late, Missing};
-        crash_consistency_check::check(&self.0, allowed).map_err(|violation| match violation {
+        use crash_consistency::Violation::{Gap, Late, Missing};
+        crash_consistency::check(&self.0, allowed).map_err(|violation| match violation {
             Missing(write) => format!("it ends at write {}, but must include write {write}", self.newest()),
             Late(write) => format!("it has write {write}, but must end at write {}", allowed.end()),
             Gap { .. } => violation.to_string(),

@@ -9,7 +9,7 @@ use crate::{
     chaos::journal::Outcome,
     history::{Block, Content, Value},
     nbd::{Address, NbdClient, NbdError},
-    workload::{BLOCK_BYTES, stamp},
+    stamp::{self, BLOCK_BYTES},
 };
 
 /// The size of a block in bytes.

@@ -12,10 +12,11 @@ use std::{
 use rand::{RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 
-use super::{BLOCK_BYTES, Load, stamp};
+use super::{Load, Recorder};
 use crate::{
-    history::{Action, Block, OperationId, ProcessId, Record, Value, What},
+    history::{Action, Block, OperationId, ProcessId, Value, What},
     nbd::{Address, NbdClient, NbdError},
+    stamp::{self, BLOCK_BYTES},
 };
 
 /// Delay between a test client's connection attempts while its NBD server is down.
@@ -36,11 +37,11 @@ pub(super) struct Client {
     written: u64,
     connection: Option<NbdClient>,
     random: ChaCha8Rng,
-    recorder: Arc<dyn Record>,
+    recorder: Arc<Recorder>,
 }
 
 impl Client {
-    pub(super) fn new(load: Load, index: u32, recorder: Arc<dyn Record>) -> Self {
+    pub(super) fn new(load: Load, index: u32, recorder: Arc<Recorder>) -> Self {
         let mut random = ChaCha8Rng::seed_from_u64(load.seed);
         random.set_stream(u64::from(index) + 1);
         let number = u64::from(index) + 1;

@@ -5,9 +5,11 @@ use std::fmt;
 use rand::{RngExt as _, SeedableRng as _, seq::IndexedRandom as _};
 use rand_chacha::ChaCha8Rng;
 
-use super::links_to_break::{Direction, NetworkFault, Peers, Side};
 use crate::{
-    cluster::{Process, Role, default_ports},
+    cluster::{
+        Process, Role, default_ports,
+        links::{Direction, NetworkFault, Peers, Side},
+    },
     network::PacketAction,
 };
 
@@ -50,9 +52,7 @@ pub struct ScheduledFault {
 
 /// One round of a Jepsen test's fault injection: a set of faults that may overlap in time.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Round {
-    /// The fault-free time before this round of injected faults begins.
-    pub gap_ms: u64,
+pub struct Plan {
     /// The faults that the test injects in this round; they may overlap in time.
     pub faults: Vec<ScheduledFault>,
 }
@@ -64,10 +64,10 @@ pub(super) enum Edge {
     End(usize),
 }
 
-impl Round {
+impl Plan {
     /// Creates a round of fault injection that consists of a single fault.
-    pub fn single(gap_ms: u64, fault: Fault, target: Target, duration_ms: u64) -> Self {
-        Self { gap_ms, faults: vec![ScheduledFault { fault, target, from_ms: 0, until_ms: duration_ms }] }
+    pub fn single(fault: Fault, target: Target, duration_ms: u64) -> Self {
+        Self { faults: vec![ScheduledFault { fault, target, from_ms: 0, until_ms: duration_ms }] }
     }
 
     /// Returns when each fault of this round is injected and healed, sorted by time.
@@ -202,13 +202,12 @@ impl Schedule {
 }
 
 impl Iterator for Schedule {
-    type Item = Round;
+    type Item = Plan;
 
-    fn next(&mut self) -> Option<Round> {
-        let gap_ms = self.random.random_range(500..4_000);
+    fn next(&mut self) -> Option<Plan> {
         let sds = self.random.random_range(0..self.sds);
         if self.hosts && self.random.random_range(0..3) > 0 {
-            return Some(Round { gap_ms, faults: vec![self.network_fault(sds)] });
+            return Some(Plan { faults: vec![self.network_fault(sds)] });
         }
         let mut faults = match self.random.random_range(0..10) {
             0 if self.hosts => vec![self.control_fault()],
@@ -227,7 +226,7 @@ impl Iterator for Schedule {
             second.until_ms += later;
             faults.push(second);
         }
-        Some(Round { gap_ms, faults })
+        Some(Plan { faults })
     }
 }
 
@@ -244,14 +243,14 @@ mod tests {
 
     #[test]
     fn a_fault_without_duration_begins_before_it_ends() {
-        let timeline = Round::single(0, Fault::Kill, Target::All, 0).timeline();
+        let timeline = Plan::single(Fault::Kill, Target::All, 0).timeline();
         assert_eq!(timeline, [(0, Edge::Begin(0)), (0, Edge::End(0))]);
     }
 
     #[test]
     fn a_round_hits_at_most_one_server_and_one_other_process_unless_rough() {
         let servers =
-            |round: &Round| round.faults.iter().filter(|scheduled| matches!(scheduled.target, Target::Sds(_))).count();
+            |round: &Plan| round.faults.iter().filter(|scheduled| matches!(scheduled.target, Target::Sds(_))).count();
         for seed in 0..20 {
             let rounds: Vec<_> = Schedule::new(seed, 3, 2, false).take(100).collect();
             assert_eq!(rounds.len(), 100, "seed {seed}");

@@ -11,8 +11,10 @@ use rand::RngExt as _;
 use super::{network, steps};
 use crate::{
     chaos::nemeses::Round,
-    cluster::ClusterError,
-    nemesis::{NetworkFault, Peers},
+    cluster::{
+        ClusterError,
+        links::{NetworkFault, Peers},
+    },
     network::PacketAction,
 };
 

@@ -12,8 +12,24 @@ use crate::{
 /// Timeout for a step that the cluster must complete. Generous: only a step that never completes is a failure.
 pub(crate) const STEP_TIMEOUT: Duration = Duration::from_secs(240);
 
+pub(crate) const FIRST_CLIENT: Process = Process { role: Role::Sdc, index: 0 };
+
 /// A shorter fault is undone unchecked, because faults that end before they are detected must be tested too.
 const DETECTABLE: Duration = Duration::from_secs(3);
+
+/// Declares a nemesis that needs no preparation, from the function that runs one round.
+macro_rules! kind {
+    ($name:literal, $round:expr, needs_hosts: $hosts:literal, $description:literal) => {
+        NemesisKind {
+            name: $name,
+            description: $description,
+            needs_hosts: $hosts,
+            unavailable: if $hosts { $crate::chaos::nemeses::hosts_unavailable } else { || None },
+            create: |_| Ok(Box::new($crate::chaos::nemeses::steps::Stateless($round))),
+        }
+    };
+}
+pub(crate) use kind;
 
 /// A nemesis that keeps nothing between its rounds.
 pub(crate) struct Stateless(pub(crate) fn(&mut Round<'_>) -> Result<(), ClusterError>);
@@ -37,6 +53,11 @@ pub(crate) fn leader(cluster: &Cluster) -> Result<Process, ClusterError> {
 /// Returns one of `items`, which must not be empty.
 pub(crate) fn pick<T: Copy>(round: &mut Round<'_>, items: &[T]) -> T {
     *items.choose(round.random).expect("there is something to choose from")
+}
+
+/// Returns the server with this index.
+pub(crate) const fn server(index: u32) -> Process {
+    Process { role: Role::Sds, index }
 }
 
 /// Returns a random process of this role.
@@ -75,6 +96,12 @@ pub(crate) fn hold_down(round: &mut Round<'_>, down: &[Process], range: Range<u6
 pub(crate) fn kill(round: &mut Round<'_>, process: Process) -> Result<(), ClusterError> {
     round.journal.note(format!("kill {process}"));
     round.cluster.kill(process)
+}
+
+/// Kills all processes at once.
+pub(crate) fn kill_all(round: &mut Round<'_>) -> Result<(), ClusterError> {
+    round.journal.note("kill all processes");
+    round.cluster.kill_all()
 }
 
 /// Freezes a process with SIGSTOP.

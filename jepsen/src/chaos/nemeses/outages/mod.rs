@@ -1,29 +1,17 @@
 //! Nemeses that kill or pause processes, or break the links between them.
 
 mod bad_link;
-mod network;
+pub(super) mod network;
 mod overlap;
 mod process;
-pub(super) mod steps;
 
 use std::sync::OnceLock;
 
-use super::NemesisKind;
+use super::{
+    NemesisKind,
+    steps::{self, kind},
+};
 use crate::network::Network;
-use steps::Stateless;
-
-/// Declares a nemesis that needs no preparation, from the function that runs one round.
-macro_rules! kind {
-    ($name:literal, $round:path, needs_hosts: $hosts:literal, $description:literal) => {
-        NemesisKind {
-            name: $name,
-            description: $description,
-            needs_hosts: $hosts,
-            unavailable: if $hosts { hosts_unavailable } else { || None },
-            create: |_| Ok(Box::new(Stateless($round))),
-        }
-    };
-}
 
 pub(super) const KINDS: &[NemesisKind] = &[
     kind!("kill-leader", process::kill_leader, needs_hosts: false, "kills the MDM leader"),

@@ -5,9 +5,10 @@
 
 use std::{collections::BTreeMap, fmt::Write as _};
 
-use super::BLOCK_BYTES;
 use crate::history::{Block, Content, Value};
 
+/// The product's atomic block size.
+pub const BLOCK_BYTES: usize = 4096;
 const STAMP_BYTES: usize = 32;
 const STAMPS: usize = BLOCK_BYTES / STAMP_BYTES;
 /// The magic number of the 32-byte record (stamp) that a test write repeats to fill its block.

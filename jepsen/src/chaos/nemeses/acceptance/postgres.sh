@@ -1,5 +1,5 @@
-# shellcheck shell=bash disable=SC2154  # variables set by previously sourced scripts
-# An acceptance.sh check: PostgreSQL runs pgbench on a volume while each cluster process is restarted in turn,
+# shellcheck shell=bash disable=SC2154,SC2034  # variables shared with sandbox.rs and the other scripts
+# The steps of a check: PostgreSQL runs pgbench on a volume while each cluster process is restarted in turn,
 # gracefully and by SIGKILL. Finally all processes are killed at once.
 #
 # Each pgbench transaction adds one amount to an account, a teller, a branch and the history. The four sums therefore
@@ -27,26 +27,23 @@ postgres_transactions() { sql 'select count(*) from pgbench_history'; }
 
 # postgres_goes_on WHEN: more transactions are committed, no pgbench client has aborted, and the sums agree.
 postgres_goes_on() {
-  local before end; before=$(postgres_transactions) || fail "$1: the database does not respond: $(tail -n 2 "$disk_root/log/postgres")"
+  local before end; before=$(postgres_transactions) || die "$1: the database does not respond: $(tail -n 2 "$disk_root/log/postgres")"
   end=$(($(now_ms) + 120000))
   until [ "$(postgres_transactions)" -gt $((before + 50)) ]; do
-    [ "$(now_ms)" -lt "$end" ] || fail "$1: nothing is committed for 120 s"
+    [ "$(now_ms)" -lt "$end" ] || die "$1: nothing is committed for 120 s"
     sleep 0.2
   done
-  kill -0 "$postgres_load" 2>/dev/null || fail "$1: pgbench has exited: $(tail -n 3 "$disk_root/log/pgbench")"
-  if grep -qE 'abort|ERROR|FATAL' "$disk_root/log/pgbench"; then fail "$1: $(grep -E 'abort|ERROR|FATAL' "$disk_root/log/pgbench" | head -n 2)"; fi
+  kill -0 "$postgres_load" 2>/dev/null || die "$1: pgbench has exited: $(tail -n 3 "$disk_root/log/pgbench")"
+  if grep -qE 'abort|ERROR|FATAL' "$disk_root/log/pgbench"; then die "$1: $(grep -E 'abort|ERROR|FATAL' "$disk_root/log/pgbench" | head -n 2)"; fi
   if grep -qE 'PANIC|FATAL|could not (read|write|fsync)' "$disk_root/log/postgres"; then
-    fail "$1: $(grep -E 'PANIC|FATAL|could not' "$disk_root/log/postgres" | head -n 2)"
+    die "$1: $(grep -E 'PANIC|FATAL|could not' "$disk_root/log/postgres" | head -n 2)"
   fi
-  if disk_has_errors; then fail "$1: the file system reported an error"; fi
-  postgres_sums || fail "$1: the sums of the tables differ"
+  if disk_has_errors; then die "$1: the file system reported an error"; fi
+  postgres_sums || die "$1: the sums of the tables differ"
 }
 
-check_postgres() {
-  local name how restarts=0 longest transactions began
+postgres_begin() {
   postgres_bin=$(compgen -G '/usr/lib/postgresql/*/bin' | sort -V | tail -n 1)
-  volume_ready database 4GiB
-  disk_attach database
   mke2fs -q -t ext4 -F "$disk_root/disk/file"
   disk_mount
   mkdir "$disk_root/log" "$postgres_socket" "$postgres_data"
@@ -56,28 +53,15 @@ check_postgres() {
   as_postgres pgbench -h "$postgres_socket" -q -i -s 10 postgres >/dev/null 2>&1
   # Verify that the check detects a planted inconsistency.
   sql 'update pgbench_accounts set abalance = 1 where aid = 7'
-  if postgres_sums 2>/dev/null; then fail "the check missed a planted inconsistency"; fi
+  if postgres_sums 2>/dev/null; then die "the check missed a planted inconsistency"; fi
   sql 'update pgbench_accounts set abalance = 0 where aid = 7'
   # shellcheck disable=SC2094  # pgbench is the program, and the name of its log
   (cd "$disk_root/log" && as_postgres env -C "$disk_root/log" pgbench -h "$postgres_socket" -n -c 4 -T 7200 --log postgres >pgbench 2>&1) & postgres_load=$!
   postgres_goes_on "before the first restart"
-  began=$(now_ms)
-  for name in $(cluster_processes); do
-    for how in stop kill; do
-      "process_$how" "$name" || fail "$how $name"
-      # The database blocks while its client is down.
-      [ "$name" = sdc1 ] || postgres_goes_on "after $how of $name"
-      process_start "$name"
-      wait_for 120 "status --check" "$pflex" status --check || fail "not healthy after $how of $name and its start"
-      postgres_goes_on "after $how of $name and its start"
-      restarts=$((restarts + 1))
-      say "$how of $name: the sums agree after $(postgres_transactions) transactions"
-    done
-  done
-  for name in $(cluster_processes); do process_kill "$name"; done
-  cluster_up
-  postgres_goes_on "after everything was killed at once"
-  began=$((($(now_ms) - began) / 1000))
+}
+
+postgres_end() {
+  local longest transactions
   # Not SIGINT: child processes ignore it when this script runs in the background.
   kill -TERM "$(pgrep -u postgres -x pgbench)"
   wait "$postgres_load" || true
@@ -86,16 +70,16 @@ check_postgres() {
   # Verify again from the volume, with cold caches.
   as_postgres pg_ctl stop -w -m fast -D "$postgres_data" >/dev/null
   umount "$disk_root/fs"
-  e2fsck -fn "$disk_root/disk/file" >"$cluster_dir/e2fsck" 2>&1 || fail "e2fsck: $(tail -n 3 "$cluster_dir/e2fsck")"
+  e2fsck -fn "$disk_root/disk/file" >"$cluster_dir/e2fsck" 2>&1 || die "e2fsck: $(tail -n 3 "$cluster_dir/e2fsck")"
   disk_mount
-  as_postgres pg_checksums --check -D "$postgres_data" >"$cluster_dir/checksums" 2>&1 || fail "pg_checksums: $(tail -n 3 "$cluster_dir/checksums")"
+  as_postgres pg_checksums --check -D "$postgres_data" >"$cluster_dir/checksums" 2>&1 || die "pg_checksums: $(tail -n 3 "$cluster_dir/checksums")"
   postgres_start
-  postgres_sums || fail "the sums of the tables differ after a restart of the database"
-  [ "$(postgres_transactions)" = "$transactions" ] || fail "transactions are missing: there were $transactions"
+  postgres_sums || die "the sums of the tables differ after a restart of the database"
+  [ "$(postgres_transactions)" = "$transactions" ] || die "transactions are missing: there were $transactions"
   as_postgres pg_amcheck -h "$postgres_socket" --install-missing --heapallindexed -d postgres >"$cluster_dir/amcheck" 2>&1 ||
-    fail "pg_amcheck: $(tail -n 3 "$cluster_dir/amcheck")"
+    die "pg_amcheck: $(tail -n 3 "$cluster_dir/amcheck")"
   as_postgres pg_ctl stop -w -m fast -D "$postgres_data" >/dev/null
   umount "$disk_root/fs"
   disk_detach
-  pass "$restarts restarts and a crash of everything in $began s: $transactions transactions, the sums agree, longest transaction $longest ms"
+  result="$transactions transactions, the sums agree, longest transaction $longest ms"
 }

@@ -1,84 +1,73 @@
 //! The snapshot workload: chains of dependent writes run across two volumes and all SDCs, while group snapshots are
 //! taken, read and deleted.
 //!
-//! Each new snapshot is checked for crash consistency (`crash_consistency_check`). It is read again before its deletion
+//! Each new snapshot is checked for crash consistency (`crash_consistency`). It is read again before its deletion
 //! and must be unchanged, although neighbouring snapshots have been deleted and merged. A failed command must create
 //! either all snapshots of the group or none.
 
-pub(crate) mod crash_consistency_check;
-mod dependent_writes;
+mod chain;
 
 use std::{
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
-    thread::{self, JoinHandle, Scope, ScopedJoinHandle},
+    thread::{self, Scope, ScopedJoinHandle},
     time::{Duration, Instant},
 };
 
-use crate::{
-    cluster::{Admin, Cluster, ClusterError},
-    history::{Content, Recorder},
-    nbd::{Address, NbdClient},
-    workload::{BLOCK_BYTES, stamp},
+use super::{
+    Checked, Context, Workload, WorkloadKind,
+    support::{Phase, REPLY_TIMEOUT as TIMEOUT, Threaded},
 };
-use dependent_writes::{CELLS, Cell, Chain, VOLUME_BYTES};
+use crate::{
+    checker::crash_consistency,
+    history::Content,
+    nbd::{Address, NbdClient},
+    stamp::{self, BLOCK_BYTES},
+};
+use chain::{CELLS, Cell, Chain, VOLUME_BYTES};
 
-const VOLUMES: [&str; 2] = ["chain-a", "chain-b"];
+/// The workload.
+pub const KIND: WorkloadKind = WorkloadKind {
+    name: "snapshots",
+    description: "group snapshots under dependent writes are consistent, and never change",
+    unavailable: || None,
+    start: |context| start(context, Method::Group),
+};
+
+/// The workload with a planted bug, which its checker must find.
+pub const PLANTED_BUG: WorkloadKind = WorkloadKind { start: |context| start(context, Method::OneByOne), ..KIND };
+
+const VOLUMES: [&str; 2] = ["snapshots-a", "snapshots-b"];
 const CHAINS: u64 = 3;
 /// The number of snapshot groups that the snapshot test workload keeps at a time.
 const RETAINED_GROUPS: usize = 4;
 /// The maximum number of old snapshot groups that the test workload may be deleting, besides those it keeps.
 const RETIRING: usize = 8;
-/// Timeout for the snapshot test workload's IO and retries; longer than any round of injected faults.
-const TIMEOUT: Duration = Duration::from_secs(150);
+/// Ends the retries on a cluster that did not recover, which the run reports itself.
+const ABORTED: &str = "the workload was aborted";
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// How the snapshot consistency test takes the snapshots of its two volumes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Method {
+enum Method {
     /// Snapshot both test volumes atomically, with one command.
     Group,
     /// A planted bug: the snapshots are taken one after the other with writes in between, but checked as a group.
     OneByOne,
 }
 
-/// The results of the Jepsen workload that checks snapshots for crash consistency.
-#[derive(Debug, Default)]
-pub struct SnapshotReport {
-    /// The number of snapshot groups that the test took and found crash-consistent.
-    pub verified: usize,
-    /// The crash-consistency violations that the test found in snapshots.
-    pub violations: Vec<String>,
-}
-
-/// A handle to the running Jepsen workload that takes snapshots under load and checks them.
-#[derive(Debug)]
-pub struct SnapshotWorkload {
-    stop: Arc<AtomicBool>,
-    thread: JoinHandle<SnapshotReport>,
-}
-
-impl SnapshotWorkload {
-    /// Creates the workload's volumes and starts it.
-    ///
-    /// # Errors
-    /// If the volumes cannot be created.
-    pub fn start(cluster: &Cluster, method: Method, seed: u64, recorder: &Arc<Recorder>) -> Result<Self, ClusterError> {
-        cluster.create_volume(VOLUMES[0], VOLUME_BYTES)?;
-        let servers = cluster.create_volume(VOLUMES[1], VOLUME_BYTES)?;
-        let (admin, recorder, stop) = (cluster.admin(), Arc::clone(recorder), Arc::new(AtomicBool::new(false)));
-        let chains = (0..CHAINS).map(Chain::new).collect();
-        let snapshotter = Snapshotter { admin, recorder, servers, chains, method, seed, stop: Arc::clone(&stop) };
-        Ok(Self { stop, thread: thread::spawn(move || snapshotter.run()) })
+fn start(context: &Context, method: Method) -> Result<Box<dyn Workload>, String> {
+    let (servers, chains) = (context.access.nbd_servers(), (0..CHAINS).map(Chain::new).collect());
+    let snapshotter = Snapshotter { context: context.clone(), phase: Arc::default(), servers, chains, method };
+    for volume in VOLUMES {
+        snapshotter.pflex(&format!("volume create {volume} --size {VOLUME_BYTES} --pool default"))?;
+        for nth in 1..=snapshotter.servers.len() {
+            snapshotter.pflex(&format!("volume map {volume} sdc{nth}"))?;
+        }
     }
-
-    /// Stops after the snapshot in progress, verifies the remaining snapshots once more, and returns the results.
-    pub fn stop(self) -> SnapshotReport {
-        self.stop.store(true, Ordering::SeqCst);
-        self.thread.join().expect("the snapshot workload does not panic")
-    }
+    Ok(Box::new(Threaded { phase: Arc::clone(&snapshotter.phase), thread: thread::spawn(move || snapshotter.run()) }))
 }
 
 /// The snapshots of both volumes, and the values first read from them, against which later reads are compared.
@@ -88,24 +77,22 @@ struct Group {
 }
 
 struct Snapshotter {
-    admin: Admin,
-    recorder: Arc<Recorder>,
+    context: Context,
+    phase: Arc<Phase>,
     servers: Vec<Address>,
     chains: Vec<Chain>,
     method: Method,
-    seed: u64,
-    stop: Arc<AtomicBool>,
 }
 
 impl Snapshotter {
-    fn run(&self) -> SnapshotReport {
-        let (mut report, done) = (SnapshotReport::default(), AtomicBool::new(false));
+    fn run(&self) -> Checked {
+        let (mut report, done) = (Checked::default(), AtomicBool::new(false));
         thread::scope(|scope| {
             for chain in &self.chains {
-                scope.spawn(|| chain.write_until(&done, &self.servers, self.seed));
+                scope.spawn(|| chain.write_until(&done, &self.servers, self.context.seed));
             }
-            let outcome = self.take_until_stopped(scope, &mut report.verified);
-            report.violations.extend(outcome.err());
+            let outcome = self.take_until_stopped(scope, &mut report.operations);
+            report.violations.extend(outcome.err().filter(|why| !why.ends_with(ABORTED)));
             done.store(true, Ordering::SeqCst);
         });
         report
@@ -113,7 +100,7 @@ impl Snapshotter {
 
     /// Takes, checks and deletes snapshots until stopped. Returns at the first violation, keeping the snapshot for
     /// inspection.
-    fn take_until_stopped<'s>(&'s self, scope: &'s Scope<'s, '_>, verified: &mut usize) -> Result<(), String> {
+    fn take_until_stopped<'s>(&'s self, scope: &'s Scope<'s, '_>, verified: &mut u64) -> Result<(), String> {
         let (mut retained, mut retiring) = (Vec::new(), Vec::new());
         let joined = |thread: ScopedJoinHandle<'s, Result<(), String>>| {
             thread.join().expect("deleting a snapshot does not panic")
@@ -123,7 +110,7 @@ impl Snapshotter {
                 *verified += 1;
                 retained.push(group);
             }
-            if self.stop.load(Ordering::SeqCst) {
+            if !self.phase.is_running() {
                 break;
             }
             if retained.len() > RETAINED_GROUPS {
@@ -137,23 +124,20 @@ impl Snapshotter {
             }
         }
         retiring.into_iter().try_for_each(joined)?;
-        if *verified == 0 {
-            return Err("no snapshot could be taken".to_owned());
-        }
         retained.iter().try_for_each(|group| self.is_unchanged(group))
     }
 
     fn take(&self, names: [String; 2]) -> Result<Option<Group>, String> {
         let both = names.join(" ");
         let before: Vec<u64> = self.chains.iter().map(Chain::acknowledged).collect();
-        self.recorder.fault(format!("snapshot {both}: the writers have reached writes {before:?}"));
+        self.context.journal.note(format!("snapshot {both}: the writers have reached writes {before:?}"));
         let answer = match self.method {
-            Method::Group => self.admin.run(&format!("snapshot create {both}")),
+            Method::Group => self.pflex(&format!("snapshot create {both}")),
             Method::OneByOne => self.take_one_by_one(&names),
         };
         if let Err(why) = answer {
-            self.recorder.fault(format!("snapshot {both}: {why}"));
-            let all = retry(|| self.admin.run("snapshot list -o name"))?;
+            self.context.journal.note(format!("snapshot {both}: {why}"));
+            let all = self.retry(|| self.pflex("snapshot list -o name"))?;
             match names.iter().filter(|name| all.lines().any(|line| line == *name)).count() {
                 0 => return Ok(None),
                 1 => return Err(format!("only one snapshot of the group {both} exists")),
@@ -162,22 +146,22 @@ impl Snapshotter {
         }
         let after: Vec<u64> = self.chains.iter().map(Chain::issued).collect();
         for name in &names {
-            retry(|| self.admin.run(&format!("volume map {name} sdc1 --access ro")))?;
+            self.retry(|| self.pflex(&format!("volume map {name} sdc1 --access ro")))?;
         }
         let cells = self.read(&names)?;
         for (chain, cells) in cells.iter().enumerate() {
             let allowed = before[chain]..=after[chain];
-            crash_consistency_check::check(cells, &allowed)
+            crash_consistency::check(cells, &allowed)
                 .map_err(|broken| format!("{both}, chain {chain}: {broken}; it has {cells:?}"))?;
         }
         Ok(Some(Group { names, cells }))
     }
 
     fn take_one_by_one(&self, [first, second]: &[String; 2]) -> Result<String, String> {
-        self.admin.run(&format!("snapshot create {first}"))?;
+        self.pflex(&format!("snapshot create {first}"))?;
         let goal = self.chains[0].issued() + CELLS;
-        retry(|| (self.chains[0].acknowledged() >= goal).then_some(()).ok_or("the write chain is stalled"))?;
-        self.admin.run(&format!("snapshot create {second}"))
+        self.retry(|| (self.chains[0].acknowledged() >= goal).then_some(()).ok_or("the write chain is stalled"))?;
+        self.pflex(&format!("snapshot create {second}"))
     }
 
     fn is_unchanged(&self, group: &Group) -> Result<(), String> {
@@ -195,12 +179,12 @@ impl Snapshotter {
         let mut disks: [Option<NbdClient>; 2] = [None, None];
         let mut read = |Cell { volume, offset, block }| {
             let (name, mut data) = (&names[volume], [0; BLOCK_BYTES]);
-            let outcome = retry(|| {
+            let outcome = self.retry(|| {
                 let open = || NbdClient::open(self.servers[0].clone(), name, TIMEOUT);
                 let mut disk = disks[volume].take().map_or_else(open, Ok)?;
                 disk.read(offset, &mut data).map(|()| disks[volume] = Some(disk))
             });
-            match outcome.map(|()| stamp::read(self.seed, block, &data)) {
+            match outcome.map(|()| stamp::read(self.context.seed, block, &data)) {
                 Ok(Content::Whole(value)) => Ok(value.0),
                 Ok(Content::Broken(what)) | Err(what) => Err(format!("{name} at {offset}: {what}")),
             }
@@ -210,29 +194,31 @@ impl Snapshotter {
 
     /// Unmaps and deletes a snapshot group. Any command may fail under faults, so the snapshot list decides success.
     fn delete(&self, Group { names, .. }: &Group) -> Result<(), String> {
-        retry(|| {
+        self.retry(|| {
             thread::scope(|scope| {
                 for name in names {
-                    scope.spawn(move || self.admin.run(&format!("volume unmap {name} sdc1 --yes")));
+                    scope.spawn(move || self.pflex(&format!("volume unmap {name} sdc1 --yes")));
                 }
             });
-            let Err(why) = self.admin.run(&format!("snapshot delete --yes {}", names.join(" "))) else { return Ok(()) };
-            if self.admin.run("snapshot list -o name")?.lines().any(|line| line == names[0]) {
-                Err(why)
-            } else {
-                Ok(())
-            }
+            let Err(why) = self.pflex(&format!("snapshot delete --yes {}", names.join(" "))) else { return Ok(()) };
+            if self.pflex("snapshot list -o name")?.lines().any(|line| line == names[0]) { Err(why) } else { Ok(()) }
         })
     }
-}
 
-/// Retries `attempt` until it succeeds or `TIMEOUT` has passed.
-fn retry<T, E: ToString>(mut attempt: impl FnMut() -> Result<T, E>) -> Result<T, String> {
-    let started = Instant::now();
-    loop {
-        match attempt() {
-            Err(_) if started.elapsed() < TIMEOUT => thread::sleep(RETRY_PAUSE),
-            outcome => return outcome.map_err(|error| error.to_string()),
+    fn pflex(&self, words: &str) -> Result<String, String> {
+        let _open = self.context.gate.enter();
+        self.context.access.run(words)
+    }
+
+    /// Retries `attempt` until it succeeds or `TIMEOUT` has passed.
+    fn retry<T, E: ToString>(&self, mut attempt: impl FnMut() -> Result<T, E>) -> Result<T, String> {
+        let started = Instant::now();
+        loop {
+            match attempt() {
+                Err(_) if self.phase.is_aborted() => return Err(ABORTED.to_owned()),
+                Err(_) if started.elapsed() < TIMEOUT => thread::sleep(RETRY_PAUSE),
+                outcome => return outcome.map_err(|error| error.to_string()),
+            }
         }
     }
 }

@@ -3,9 +3,6 @@
 //! Each client is a thread with one connection and one request at a time. Every write's content is unique and fills its
 //! block ([`stamp`]), so a read reveals which write it saw and whether the block is torn.
 
-mod client;
-pub mod stamp;
-
 use std::{
     sync::{
         Arc,
@@ -15,14 +12,13 @@ use std::{
     time::Duration,
 };
 
+use super::{Recorder, client::Client};
 use crate::{
-    history::{Action, Block, ProcessId, Record, Value, What},
+    history::{Action, Block, ProcessId, Value, What},
     nbd::{Address, NbdClient, NbdError},
+    stamp::{self, BLOCK_BYTES},
 };
-use client::Client;
 
-/// The product's atomic block size, and the size of every request in the workload.
-pub const BLOCK_BYTES: usize = 4096;
 /// Workload blocks per chunk. Blocks of one chunk share a version and a PG; other chunks are mostly in other PGs.
 const BLOCKS_IN_A_CHUNK: u64 = 2;
 const CHUNK_BYTES: u64 = 1 << 20;
@@ -68,18 +64,18 @@ impl Load {
 
 /// A handle to the running clients of the Jepsen read and write workload.
 #[derive(Debug)]
-pub struct Workload {
+pub struct Clients {
     stop: Arc<AtomicBool>,
     threads: Vec<JoinHandle<()>>,
 }
 
-impl Workload {
+impl Clients {
     /// Starts the Jepsen workload's clients, which record their reads and writes in `recorder`.
-    pub fn start(load: &Load, recorder: &Arc<impl Record + 'static>) -> Self {
+    pub fn start(load: &Load, recorder: &Arc<Recorder>) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let threads = (0..load.clients)
             .map(|index| {
-                let mut client = Client::new(load.clone(), index, Arc::clone(recorder) as Arc<dyn Record>);
+                let mut client = Client::new(load.clone(), index, Arc::clone(recorder));
                 let stop = Arc::clone(&stop);
                 thread::spawn(move || {
                     while !stop.load(Ordering::Relaxed) {
@@ -104,7 +100,7 @@ impl Workload {
 ///
 /// # Errors
 /// At the first block that cannot be read; the server has exhausted its own retries by then.
-pub fn read_all(load: &Load, server: &Address, process: ProcessId, recorder: &impl Record) -> Result<(), NbdError> {
+pub fn read_all(load: &Load, server: &Address, process: ProcessId, recorder: &Recorder) -> Result<(), NbdError> {
     read(load, server, (0..load.blocks).map(Block), process, recorder)
 }
 
@@ -112,12 +108,12 @@ pub fn read_all(load: &Load, server: &Address, process: ProcessId, recorder: &im
 ///
 /// # Errors
 /// As [`read_all`], or if a reply takes longer than `load.timeout`.
-pub fn read(
+pub(super) fn read(
     load: &Load,
     server: &Address,
     blocks: impl IntoIterator<Item = Block>,
     process: ProcessId,
-    recorder: &impl Record,
+    recorder: &Recorder,
 ) -> Result<(), NbdError> {
     let mut connection = NbdClient::open(server.clone(), &load.export, load.timeout)?;
     for block in blocks {
@@ -138,7 +134,7 @@ pub fn read(
 ///
 /// # Errors
 /// At the first write that is not acknowledged.
-pub fn write_all(load: &Load, server: &Address, process: ProcessId, recorder: &impl Record) -> Result<(), NbdError> {
+pub fn write_all(load: &Load, server: &Address, process: ProcessId, recorder: &Recorder) -> Result<(), NbdError> {
     let mut connection = NbdClient::open(server.clone(), &load.export, load.timeout)?;
     for block in (0..load.blocks).map(Block) {
         let value = Value::for_client(u64::from(load.clients) + 1, block.0 + 1);

@@ -10,7 +10,7 @@ use super::{RETRY_PAUSE, TIMEOUT, VOLUMES};
 use crate::{
     history::{Block, Value},
     nbd::{Address, NbdClient},
-    workload::{BLOCK_BYTES, stamp},
+    stamp::{self, BLOCK_BYTES},
 };
 
 /// The number of blocks (cells) that a chain of dependent writes uses in rotation. Each is in its own chunk, so

@@ -66,8 +66,7 @@ pub(super) fn kill_all(round: &mut Round<'_>) -> Result<(), ClusterError> {
     let mut all = round.cluster.processes();
     all.shuffle(round.random);
     steps::restarting(round, &all, |round| {
-        round.journal.note("kill all processes");
-        round.cluster.kill_all()?;
+        steps::kill_all(round)?;
         steps::hold_ms(round, 0..1_000);
         round.journal.note("start all processes");
         all.iter().try_for_each(|process| round.cluster.start_one(*process))

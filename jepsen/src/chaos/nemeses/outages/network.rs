@@ -2,13 +2,16 @@
 
 use std::ops::Range;
 
-use rand::RngExt as _;
-
 use super::steps;
 use crate::{
-    chaos::nemeses::Round,
-    cluster::{ClusterError, Process, Role, default_ports},
-    nemesis::{Direction, NetworkFault, Peers, Schedule, Target},
+    chaos::nemeses::{
+        Round,
+        mixed::{self, Target},
+    },
+    cluster::{
+        ClusterError, Process, Role, default_ports,
+        links::{Direction, NetworkFault, Peers},
+    },
     network::PacketAction,
 };
 
@@ -20,16 +23,10 @@ pub(super) fn partition(round: &mut Round<'_>) -> Result<(), ClusterError> {
     heal(round)
 }
 
-/// Injects one of the random network faults of the `jepsen` command, and waits for a random time.
+/// Injects one of the random network faults of the nemesis `mixed`, and waits for a random time.
 pub(super) fn inject_random(round: &mut Round<'_>, duration_ms: Range<u64>) -> Result<(), ClusterError> {
-    let [servers, clients] = [Role::Sds, Role::Sdc].map(|role| round.cluster.processes_of(role).len() as u32);
-    let (fault, target) = Schedule::new(round.random.random(), servers, clients, false).next_network_fault();
-    let victim = match target {
-        Target::Leader => Some(steps::leader(round.cluster)?),
-        Target::Sds(index) => Some(Process { role: Role::Sds, index }),
-        Target::Sdc(index) => Some(Process { role: Role::Sdc, index }),
-        Target::All => None,
-    };
+    let (fault, target) = mixed::schedule(round, false).next_network_fault();
+    let victim = mixed::victim(round, target)?;
     inject(round, &fault, victim, duration_ms)
 }
 
@@ -74,7 +71,7 @@ pub(super) fn large_packets(round: &mut Round<'_>) -> Result<(), ClusterError> {
 }
 
 /// Breaks the links of `victim`, or of all processes, and waits for a random time.
-pub(super) fn inject(
+pub(crate) fn inject(
     round: &mut Round<'_>,
     fault: &NetworkFault,
     victim: Option<Process>,
@@ -91,7 +88,7 @@ pub(super) fn inject(
     Ok(())
 }
 
-pub(super) fn heal(round: &Round<'_>) -> Result<(), ClusterError> {
+pub(crate) fn heal(round: &Round<'_>) -> Result<(), ClusterError> {
     round.journal.note("heal the network");
     round.cluster.heal()
 }
