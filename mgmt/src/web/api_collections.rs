@@ -10,20 +10,11 @@ use super::{
     App,
     lists::{
         List,
-        table::{Cell, Column, Table},
+        columns::{Column, rows},
+        table::{Cell, Integer, Table},
     },
 };
 use crate::{cluster::mdm_read, login::Viewer};
-
-const SNAPSHOT_COLUMNS: &[Column] = &[
-    ("name", "Name, like db@monday"),
-    ("volume", "Source volume, possibly deleted"),
-    ("size_bytes", "Size"),
-    ("access", "Access: read-only or read-write"),
-    ("created_at", "Taken"),
-    ("protected_until", "End of the protection against deletion"),
-    ("reclaimable_bytes", "Space that deleting it would free"),
-];
 
 /// A collection of the HTTP API. Snapshots have no list page, because each volume's page shows its own.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -131,14 +122,16 @@ fn snapshot_table(rows: Vec<Vec<Cell>>) -> Table {
     Table { columns: SNAPSHOT_COLUMNS, rows, warning: None }
 }
 
-fn snapshot_row(snapshot: &Volume) -> Vec<Cell> {
-    vec![
-        Cell::Text(snapshot.name.clone()),
-        Cell::Text(snapshot.name.rsplit_once('@').map_or("", |(volume, _)| volume).to_owned()),
-        Cell::Bytes(snapshot.size_bytes),
-        Cell::Text(if snapshot.frozen { "read-only" } else { "read-write" }.to_owned()),
-        Cell::Time(snapshot.created_at_ms),
-        Cell::Time(snapshot.protected_until_ms),
-        snapshot.reclaimable_bytes.map_or_else(|| Cell::Text(String::new()), Cell::Bytes),
-    ]
+rows! {
+    SNAPSHOT_COLUMNS, fn snapshot_row(snapshot: &Volume) {
+        "name", "Name, like db@monday": TEXT = &snapshot.name,
+        "volume", "Source volume, possibly deleted": TEXT =
+            snapshot.name.rsplit_once('@').map_or("", |(volume, _)| volume),
+        "size_bytes", "Size": INTEGER = Integer::Bytes(snapshot.size_bytes),
+        "access", "Access: read-only or read-write": TEXT = if snapshot.frozen { "read-only" } else { "read-write" },
+        "created_at", "Taken": TIME = snapshot.created_at_ms,
+        "protected_until", "End of the protection against deletion": TIME = snapshot.protected_until_ms,
+        "reclaimable_bytes", "Space that deleting it would free": IF_KNOWN =
+            snapshot.reclaimable_bytes.map(Integer::Bytes),
+    }
 }

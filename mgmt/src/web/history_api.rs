@@ -11,14 +11,15 @@ use axum::{
 use pflex_common::mdm::MdmError;
 use pflex_proto::pb::{ListRequest, admin_client::AdminClient};
 use serde::Deserialize;
-use serde_json::json;
 
-use super::{App, page::form_submission::mdm_error_status, rest_api_handlers::error_response};
+use super::{
+    App, openapi::responses::History, page::form_submission::mdm_error_status, rest_api_handlers::error_response,
+};
 use crate::{
     cluster::{explain, mdm_read},
     formatting,
     login::Viewer,
-    object_history::{OBJECT_METRICS, Object, Sample},
+    object_history::Object,
 };
 
 pub(super) const PATH: &str = "/api/v1/history";
@@ -55,19 +56,8 @@ pub(super) async fn history(
             return error_response(StatusCode::BAD_REQUEST, &why);
         }
     };
-    let point = |sample: &Sample| {
-        let mut point = json!({"at": formatting::time(sample.at_s * 1_000)});
-        for metric in OBJECT_METRICS {
-            // Values are stored in single precision; further digits would be noise.
-            point[metric.name()] = json!(sample.values.get(metric).map(|value| (value * 1_000.0).round() / 1_000.0));
-        }
-        point
-    };
     match app.store.history(object, formatting::now_ms() / 1_000, query.range_s.unwrap_or(3_600)).await {
-        Ok(history) => {
-            let points: Vec<_> = history.samples.iter().map(point).collect();
-            Json(json!({"span_s": history.span_s, "points": points})).into_response()
-        }
+        Ok(history) => Json(History::new(&history).0).into_response(),
         Err(error) => error_response(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string()),
     }
 }

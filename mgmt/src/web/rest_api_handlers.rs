@@ -22,6 +22,7 @@ use super::{
     action::{self, ActionError, ActionParams, Creates},
     api_collections::{self, Collection},
     lists::{List, table},
+    openapi::responses,
     page::{
         form_submission::{action_error_status, mdm_error_status},
         why::Object,
@@ -29,7 +30,7 @@ use super::{
     unknown_field_warnings,
 };
 use crate::{
-    cluster::{VolumeIo, explain, mdm_read},
+    cluster::{explain, mdm_read},
     formatting,
     login::Viewer,
     metric_downsampling::{Metric, tier_for},
@@ -39,7 +40,7 @@ const CSRF_HEADER: &str = "x-csrf-token";
 
 /// Builds the JSON error response of the console's REST API.
 pub(crate) fn error_response(status: StatusCode, why: &str) -> Response {
-    (status, Json(json!({"error": why}))).into_response()
+    (status, Json(responses::Error::new(why).0)).into_response()
 }
 
 /// Serves a list of objects as JSON or CSV, filtered and sorted like its console page.
@@ -135,54 +136,18 @@ pub(super) async fn status(State(app): State<Arc<App>>, _: Viewer) -> Response {
     let Some(poll) = &view.poll else {
         return error_response(StatusCode::SERVICE_UNAVAILABLE, "the cluster has not answered yet");
     };
-    let status = &poll.status;
-    let reasons = status.reasons.iter();
-    let reasons: Vec<_> = reasons
-        .map(|reason| {
-            json!({
-                "object": reason.object, "severity": reason.severity, "why": reason.why,
-                "code": reason.code, "cause": reason.cause, "remedy": reason.remedy,
-                "since": (reason.since_ms > 0).then(|| formatting::time(reason.since_ms)),
-            })
-        })
-        .collect();
-    Json(json!({
-        "health": poll.health(),
-        "reasons": reasons,
-        "leader": status.leader,
-        "term": status.term,
-        "revision": status.revision,
-        "capacity_bytes": status.capacity_bytes,
-        "used_bytes": status.used_bytes,
-        "writable_bytes": status.writable_bytes,
-        "provisioned_bytes": status.provisioned_bytes,
-        "open_alerts": view.alerts.len(),
-        "read_at": formatting::time(view.polled_at_ms),
-        "silent_since": view.unresponsive.as_ref().map(|(since_ms, _)| formatting::time(*since_ms)),
-    }))
-    .into_response()
+    Json(responses::Status::new(&view, poll).0).into_response()
 }
 
 /// Returns the busiest volumes as JSON, as shown on the overview page.
 pub(super) async fn busiest(State(app): State<Arc<App>>, _: Viewer) -> Response {
-    let one = |io: &VolumeIo| {
-        json!({
-            "volume": io.volume,
-            "client": io.sdc,
-            "reads_per_second": io.reads_per_second,
-            "writes_per_second": io.writes_per_second,
-            "bytes_per_second": io.bytes_per_second,
-        })
-    };
-    Json(app.monitor.view().stats.io.busiest.iter().map(one).collect::<Vec<_>>()).into_response()
+    Json(app.monitor.view().stats.io.busiest.iter().map(responses::VolumeIo::new).collect::<Value>()).into_response()
 }
 
 /// Verifies the hash chain of the whole IO token audit log and returns the result.
 pub(super) async fn audit(_: State<Arc<App>>, viewer: Viewer) -> Response {
     match mdm_read!(viewer.caller, TokensClient.audit(AuditTokensRequest::default())) {
-        Ok(audit) => {
-            Json(json!({"records": audit.records, "broken_at": audit.broken_at, "head": audit.head})).into_response()
-        }
+        Ok(audit) => Json(responses::TokenAudit::new(&audit).0).into_response(),
         Err(error) => error_response(mdm_error_status(&error), &explain(&error)),
     }
 }
@@ -210,10 +175,7 @@ pub(super) async fn samples(
     let range_s = params.range_s.unwrap_or(3_600);
     let (tier, now_s) = (tier_for(range_s), formatting::now_ms() / 1_000);
     match app.store.points(tier, metric, now_s.saturating_sub(range_s)).await {
-        Ok(points) => {
-            let point = |point: &crate::metric_downsampling::Point| json!({"at": formatting::time(point.at_s * 1_000), "mean": point.mean, "most": point.peak});
-            Json(json!({"span_s": tier.span_s, "points": points.iter().map(point).collect::<Vec<_>>()})).into_response()
-        }
+        Ok(points) => Json(responses::Samples::new(tier.span_s, &points).0).into_response(),
         Err(error) => error_response(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string()),
     }
 }
@@ -226,9 +188,7 @@ pub(super) async fn why(_: State<Arc<App>>, viewer: Viewer, params: Result<Query
     let request = WhyRequest { stale: false, object: params.object };
     match mdm_read!(viewer.caller, InsightClient.why(request)) {
         Ok(reply) => {
-            let cause = |cause: &pflex_proto::pb::Cause| json!({"what": cause.what, "who": cause.who, "revision": cause.revision});
-            let one = |why: &pflex_proto::pb::Explanation| json!({"object": why.object, "state": why.state, "causes": why.causes.iter().map(cause).collect::<Vec<_>>()});
-            Json(reply.explanations.iter().map(one).collect::<Vec<_>>()).into_response()
+            Json(reply.explanations.iter().map(responses::Explanation::new).collect::<Value>()).into_response()
         }
         Err(error) => error_response(mdm_error_status(&error), &explain(&error)),
     }

@@ -146,7 +146,7 @@ impl Action<()> {
         Self { creates: Some(creates), ..self }
     }
 
-    /// Declares the keys that the handler sets with [`Done::value`].
+    /// Declares the keys that the handler sets with [`Done::value`], in that order.
     pub(super) const fn returns(self, returns: &'static [(&'static str, &'static str)]) -> Self {
         Self { returns, ..self }
     }

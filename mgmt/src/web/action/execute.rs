@@ -122,6 +122,8 @@ pub(crate) async fn run(
         }
         at_new_name(action, params, refusal)
     })?;
+    // The OpenAPI document promises exactly these keys.
+    debug_assert!(done.values.iter().map(|it| it.0).eq(action.returns.iter().map(|it| it.0)), "{}", action.path);
     done.warnings.splice(0..0, risk);
     Ok(done.warning(unknown_field_warnings::ignored_warning(&unknown)))
 }

@@ -59,7 +59,7 @@ impl<'a> Subject<'a> {
     /// Returns the text of a column in the object's row; empty if there is none.
     pub(super) fn cell(&self, key: &str) -> String {
         let mut cells = self.list.columns().iter().zip(self.row);
-        cells.find(|(column, _)| column.0 == key).map(|(_, cell)| cell.text()).unwrap_or_default()
+        cells.find(|(column, _)| column.key == key).map(|(_, cell)| cell.text()).unwrap_or_default()
     }
 
     pub(super) async fn volume(&self) -> Result<&Volume, ActionError> {

@@ -3,7 +3,10 @@
 use super::definitions::{BulkAction, Scope};
 use crate::web::{
     action::ActionParams,
-    lists::{List, table::Cell},
+    lists::{
+        List,
+        table::{Cell, Text},
+    },
 };
 
 /// What a bulk action does for one object, mapping or group.
@@ -50,8 +53,8 @@ pub(super) fn steps(bulk: &BulkAction, names: &[&str], rows: &[Vec<Cell>], form:
 
 /// Returns the clients in a volume's row, without the access mode that may follow a name.
 pub(super) fn mapped_clients(row: &[Cell]) -> impl Iterator<Item = &str> {
-    let cell = List::Volumes.columns().iter().zip(row).find(|(column, _)| column.0 == "mapped_to");
-    let names = if let Some((_, Cell::Names(names))) = cell { names.as_slice() } else { &[] };
+    let cell = List::Volumes.columns().iter().zip(row).find(|(column, _)| column.key == "mapped_to");
+    let names = if let Some((_, Cell::Text(Text::Names(names)))) = cell { names.as_slice() } else { &[] };
     names.iter().filter_map(|name| name.split(' ').next())
 }
 
@@ -62,8 +65,8 @@ mod tests {
     /// `db` is mapped to two clients and `web` to none; `gone` was deleted after it was selected.
     fn planned(verb: &str, form: &[(&str, &str)]) -> Vec<String> {
         let row = |name: &str, clients: &[&str]| {
-            let clients = Cell::Names(clients.iter().map(ToString::to_string).collect());
-            vec![Cell::Text(name.into()), Cell::Bytes(0), Cell::Text(String::new()), clients]
+            let clients = Cell::Text(Text::Names(clients.iter().map(ToString::to_string).collect()));
+            vec![Cell::Text(name.into()), Cell::Integer(0_u64.into()), Cell::Text("".into()), clients]
         };
         let rows = [row("db", &["a", "b (read-only)"]), row("web", &[])];
         let form: Vec<_> = form.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();

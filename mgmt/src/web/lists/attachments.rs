@@ -10,26 +10,17 @@ use pflex_proto::pb::{Attachment, AttachmentState, Volume};
 
 use super::{
     List,
+    columns::rows,
     rows::{client_names, link},
-    table::{Cell, Column, Tone},
+    table::{Cell, Text, Tone},
 };
 use crate::cluster::{Attachments, ClusterPoll};
-
-pub(crate) const COLUMNS: &[Column] = &[
-    ("volume", "Volume"),
-    ("client", "Client"),
-    ("path", "Path"),
-    ("device", "Device"),
-    ("driver", "Driver"),
-    ("state", "State"),
-    ("reason", "Reason"),
-];
 
 /// Selects the attachments that a list or an object's page shows.
 #[derive(Clone, Copy)]
 pub(crate) enum Scope<'a> {
     All,
-    /// Only attachments of the volumes that are passed to [`rows`].
+    /// Only attachments of the volumes that are passed to [`rows()`].
     Volumes,
     Client(&'a str),
 }
@@ -61,24 +52,24 @@ pub(crate) fn rows(scope: Scope<'_>, volumes: &[Volume], reported: &Attachments,
     shown.collect()
 }
 
-fn row(volume: &str, client: &str, attachment: Option<&Attachment>) -> Vec<Cell> {
-    let text = |field: fn(&Attachment) -> &str| Cell::Text(attachment.map_or("", field).to_owned());
-    let state = attachment.map_or(AttachmentState::Unspecified, Attachment::state);
-    let tone = match state {
-        AttachmentState::Active => Tone::Good,
-        AttachmentState::Paused => Tone::Warning,
-        AttachmentState::Failed => Tone::Bad,
-        AttachmentState::Unspecified => Tone::Quiet,
-    };
-    vec![
-        link(List::Volumes, volume),
-        link(List::Clients, client),
-        text(|attachment| &attachment.path),
-        text(|attachment| &attachment.device),
-        text(|attachment| driver_label(attachment.driver())),
-        Cell::State(state_label(state).to_owned(), tone),
-        Cell::Text(attachment.map_or("the client has not answered", |attachment| &attachment.reason).to_owned()),
-    ]
+rows! {
+    pub(crate) COLUMNS, fn row(volume: &str, client: &str, attachment: Option<&Attachment>) {
+        let text = |field: fn(&Attachment) -> &str| Text::Plain(attachment.map_or("", field).to_owned());
+        let state = attachment.map_or(AttachmentState::Unspecified, Attachment::state);
+        let tone = match state {
+            AttachmentState::Active => Tone::Good,
+            AttachmentState::Paused => Tone::Warning,
+            AttachmentState::Failed => Tone::Bad,
+            AttachmentState::Unspecified => Tone::Quiet,
+        };
+        "volume", "Volume": TEXT = link(List::Volumes, volume),
+        "client", "Client": TEXT = link(List::Clients, client),
+        "path", "Path": TEXT = text(|attachment| &attachment.path),
+        "device", "Device": TEXT = text(|attachment| &attachment.device),
+        "driver", "Driver": TEXT = text(|attachment| driver_label(attachment.driver())),
+        "state", "State": TEXT = Text::State(state_label(state).to_owned(), tone),
+        "reason", "Reason": TEXT = attachment.map_or("the client has not answered", |attachment| &attachment.reason),
+    }
 }
 
 #[cfg(test)]

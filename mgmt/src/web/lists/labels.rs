@@ -6,7 +6,7 @@ use pflex_common::mdm::MdmError;
 use pflex_proto::pb::{EntityKind, ListPropertiesRequest, PropertiesRow, properties_client::PropertiesClient};
 use tonic::Code;
 
-use super::table::Cell;
+use super::table::Text;
 use crate::cluster::{Caller, mdm_read};
 
 /// The sorted `key=value` labels of the objects of one kind, by id.
@@ -30,7 +30,7 @@ impl Labels {
         Ok(Self(rows.into_iter().map(labels).collect()))
     }
 
-    pub(super) fn cell(&self, id: impl Into<u64>) -> Cell {
-        Cell::Names(self.0.get(&id.into()).cloned().unwrap_or_default())
+    pub(super) fn cell(&self, id: impl Into<u64>) -> Text {
+        Text::Names(self.0.get(&id.into()).cloned().unwrap_or_default())
     }
 }

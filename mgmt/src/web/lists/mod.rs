@@ -3,6 +3,7 @@
 
 pub(super) mod admin;
 pub(super) mod attachments;
+pub(super) mod columns;
 mod labels;
 mod nvme;
 pub(super) mod offsite;
@@ -23,13 +24,14 @@ use pflex_proto::pb::{
 
 use super::App;
 use crate::{cluster::mdm_read, login::Viewer};
+use columns::Column;
 use labels::Labels;
 use rows::{
-    alert_row, client_names, event_row, job_row, key_row, limit_row, mapping_rows, member_row, pg_row,
+    alert_row, client_names, event_row, job_row, key_row, limit_row, mapping_row, member_row, pg_row,
     refused_token_row, servers_of_devices, token_row, user_row,
 };
-use storage_rows::RowBuilder;
-use table::{Column, Table};
+use storage_rows::RowContext;
+use table::Table;
 
 /// Row limits for the console's lists that grow without bound, such as events.
 const MAX_EVENTS: u32 = 4_096;
@@ -263,100 +265,23 @@ impl List {
             Self::Servers => storage_rows::SERVER_COLUMNS,
             Self::Devices => storage_rows::DEVICE_COLUMNS,
             Self::Clients => storage_rows::CLIENT_COLUMNS,
-            Self::Members => {
-                &[("mdm", "MDM"), ("role", "Role"), ("state", "State"), ("lag", "Lag"), ("address", "Address")]
-            }
-            Self::Rebuilds => &[
-                ("pool", "Pool"),
-                ("kind", "Kind"),
-                ("state", "State"),
-                ("groups_done", "PGs done"),
-                ("groups_left", "PGs left"),
-                ("bytes_per_second", "Bytes per second"),
-                ("eta", "Time left"),
-                ("started_at", "Started"),
-                ("remark", "Details"),
-            ],
-            Self::Alerts => &[
-                ("id", "Alert"),
-                ("state", "State"),
-                ("severity", "Severity"),
-                ("object", "Object"),
-                ("text", "Message"),
-                ("rule", "Rule"),
-                ("raised_at", "Raised"),
-                ("resolved_at", "Resolved"),
-                ("acknowledged_by", "Acknowledged by"),
-            ],
-            Self::Users => &[
-                ("name", "Name"),
-                ("state", "State"),
-                ("role", "Role"),
-                ("last_login_at", "Last login"),
-                ("sessions", "Sessions"),
-                ("keys", "Keys"),
-                ("created_at", "Created"),
-            ],
-            Self::Keys => &[
-                ("name", "Name"),
-                ("role", "Role"),
-                ("user", "Created by"),
-                ("valid_for", "Valid for"),
-                ("created_at", "Created"),
-            ],
-            Self::PlacementGroups => &[
-                ("id", "PG"),
-                ("state", "State"),
-                ("pool", "Pool"),
-                ("primary_device", "Primary"),
-                ("in_sync", "In sync"),
-                ("copies", "Replicas"),
-            ],
-            Self::Mappings => &[
-                ("volume", "Volume"),
-                ("client", "Client"),
-                ("access", "Access"),
-                ("iops_limit", "Requests per second"),
-                ("bandwidth_limit", "Bytes per second"),
-            ],
+            Self::Members => rows::MEMBER_COLUMNS,
+            Self::Rebuilds => rows::JOB_COLUMNS,
+            Self::Alerts => rows::ALERT_COLUMNS,
+            Self::Users => rows::USER_COLUMNS,
+            Self::Keys => rows::KEY_COLUMNS,
+            Self::PlacementGroups => rows::PG_COLUMNS,
+            Self::Mappings => rows::MAPPING_COLUMNS,
             Self::Schedules => snapshot_schedules::COLUMNS,
             Self::Attachments => attachments::COLUMNS,
             Self::Admin(list) => list.columns(),
             Self::Offsite(list) => list.columns(),
             Self::Hosts => nvme::HOST_COLUMNS,
             Self::Gateways => nvme::GATEWAY_COLUMNS,
-            Self::Limits => {
-                &[("name", "Resource"), ("used", "Used"), ("limit", "Limit"), ("object", "Closest to the limit")]
-            }
-            Self::Tokens => &[
-                ("id", "Token"),
-                ("state", "State"),
-                ("client", "Client"),
-                ("volume_id", "Volume id"),
-                ("remaining_ms", "Expires in"),
-                ("reads", "Reads"),
-                ("writes", "Writes"),
-                ("read_bytes", "Read"),
-                ("written_bytes", "Written"),
-            ],
-            Self::RefusedTokens => &[
-                ("client", "Claimed client"),
-                ("address", "Address"),
-                ("forged", "Forged"),
-                ("replayed", "Replayed"),
-                ("foreign", "Wrong cluster"),
-                ("expired", "Expired"),
-                ("revoked", "Revoked"),
-                ("since_last_ms", "Time since last"),
-            ],
-            Self::Events => &[
-                ("at", "When"),
-                ("severity", "Severity"),
-                ("object", "Object"),
-                ("what", "What"),
-                ("who", "Who"),
-                ("revision", "Revision"),
-            ],
+            Self::Limits => rows::LIMIT_COLUMNS,
+            Self::Tokens => rows::TOKEN_COLUMNS,
+            Self::RefusedTokens => rows::REFUSED_TOKEN_COLUMNS,
+            Self::Events => rows::EVENT_COLUMNS,
         }
     }
 
@@ -367,7 +292,7 @@ impl List {
         let view = app.monitor.view();
         let poll = view.poll.clone().unwrap_or_default();
         let mut warning = None;
-        let builder = |labels| RowBuilder::new(&poll, &view.stats, labels);
+        let with_labels = |labels| RowContext::new(&poll, &view.stats, labels);
         let rows = match self {
             Self::Admin(list) => return list.table(caller).await,
             Self::Offsite(list) => return list.table(app, viewer, name).await,
@@ -380,13 +305,14 @@ impl List {
                 volumes.retain(|volume| !ids.contains(&volume.snapshot_of));
                 let empty = volumes.iter().filter(|volume| volume.without_data).map(|volume| volume.name.as_str());
                 warning = pflex_common::display::safety_warnings::without_data(&empty.collect::<Vec<_>>());
-                let rows = builder(Labels::fetch(caller, EntityKind::Volume, name).await?);
-                volumes.iter().map(|volume| rows.volume(volume)).collect()
+                let context = with_labels(Labels::fetch(caller, EntityKind::Volume, name).await?);
+                volumes.iter().map(|volume| storage_rows::volume(volume, &context)).collect()
             }
             Self::Mappings => {
                 let volumes = mdm_read!(caller, AdminClient.list_volumes(list))?.volumes;
                 let clients = client_names(&poll);
-                volumes.iter().flat_map(|volume| mapping_rows(volume, &clients)).collect()
+                let mappings = volumes.iter().flat_map(|volume| volume.mappings.iter().map(move |it| (volume, it)));
+                mappings.map(|(volume, mapping)| mapping_row(volume, mapping, &clients)).collect()
             }
             Self::Attachments => {
                 let volumes = mdm_read!(caller, AdminClient.list_volumes(list))?.volumes;
@@ -394,25 +320,25 @@ impl List {
             }
             Self::Pools => {
                 let pools = mdm_read!(caller, AdminClient.list_pools(list))?.pools;
-                let rows = builder(Labels::fetch(caller, EntityKind::Pool, name).await?);
-                pools.iter().filter_map(|pool| rows.pool(pool)).collect()
+                let context = with_labels(Labels::fetch(caller, EntityKind::Pool, name).await?);
+                pools.iter().filter_map(|row| Some(storage_rows::pool(row, row.pool.as_ref()?, &context))).collect()
             }
             Self::Servers => {
                 let servers = mdm_read!(caller, AdminClient.list_sds(list))?.sds;
-                let rows = builder(Labels::fetch(caller, EntityKind::Sds, name).await?);
-                servers.iter().filter_map(|server| rows.server(server)).collect()
+                let context = with_labels(Labels::fetch(caller, EntityKind::Sds, name).await?);
+                servers.iter().filter_map(|row| Some(storage_rows::server(row, row.sds.as_ref()?, &context))).collect()
             }
             Self::Devices => {
                 let servers = mdm_read!(caller, AdminClient.list_sds(ListRequest::default()))?.sds;
-                let rows = builder(Labels::fetch(caller, EntityKind::Device, "").await?);
+                let context = with_labels(Labels::fetch(caller, EntityKind::Device, "").await?);
                 let devices = servers.iter().flat_map(|row| row.devices.iter().map(move |device| (row, device)));
                 let wanted = devices.filter(|(_, device)| name.is_empty() || device.id.to_string() == name);
-                wanted.map(|(row, device)| rows.device(row, device)).collect()
+                wanted.map(|(row, device)| storage_rows::device(row, device, &context)).collect()
             }
             Self::Clients => {
                 let clients = mdm_read!(caller, AdminClient.list_sdcs(list))?.sdcs;
-                let rows = builder(Labels::fetch(caller, EntityKind::Sdc, name).await?);
-                clients.iter().filter_map(|client| rows.client(client)).collect()
+                let context = with_labels(Labels::fetch(caller, EntityKind::Sdc, name).await?);
+                clients.iter().filter_map(|row| Some(storage_rows::client(row, row.sdc.as_ref()?, &context))).collect()
             }
             Self::Members => {
                 let status = mdm_read!(caller, ClusterClient.status(ClusterStatusRequest::default()))?;

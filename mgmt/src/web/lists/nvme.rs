@@ -6,27 +6,11 @@ use tonic::Code;
 
 use super::{
     List,
+    columns::rows,
     rows::link,
-    table::{Cell, Column, Table},
+    table::{Table, Text},
 };
 use crate::{cluster::mdm_read, login::Viewer};
-
-pub(super) const HOST_COLUMNS: &[Column] = &[
-    ("name", "Name"),
-    ("nqn", "NQN"),
-    ("authentication", "Authentication"),
-    ("volumes", "Volumes"),
-    ("paths", "Connected gateways"),
-    ("active_gateway", "Active gateway"),
-    ("problem", "Problem"),
-];
-pub(super) const GATEWAY_COLUMNS: &[Column] = &[
-    ("name", "Client"),
-    ("address", "Address"),
-    ("discovery_port", "Discovery port"),
-    ("hosts", "Connected hosts"),
-    ("problem", "Problem"),
-];
 
 pub(super) async fn table(list: List, viewer: &Viewer) -> Result<Table, MdmError> {
     let (caller, all) = (&viewer.caller, ListRequest::default());
@@ -46,24 +30,23 @@ pub(super) async fn table(list: List, viewer: &Viewer) -> Result<Table, MdmError
     Ok(Table { columns: list.columns(), rows, warning })
 }
 
-fn host(host: NvmeHost) -> Vec<Cell> {
-    vec![
-        link(List::Clients, &host.name),
-        Cell::Text(host.nqn),
-        Cell::Text(if host.requires_authentication { "DH-HMAC-CHAP" } else { "none" }.to_owned()),
-        Cell::Names(host.namespaces.into_iter().map(|namespace| namespace.volume).collect()),
-        Cell::Names(host.connected_gateways),
-        Cell::Text(host.active_gateway),
-        Cell::Text(host.problem),
-    ]
-}
+rows! {
+    pub(super) HOST_COLUMNS, fn host(host: NvmeHost) {
+        "name", "Name": TEXT = link(List::Clients, &host.name),
+        "nqn", "NQN": TEXT = host.nqn,
+        "authentication", "Authentication": TEXT = if host.requires_authentication { "DH-HMAC-CHAP" } else { "none" },
+        "volumes", "Volumes": TEXT =
+            Text::Names(host.namespaces.into_iter().map(|namespace| namespace.volume).collect()),
+        "paths", "Connected gateways": TEXT = Text::Names(host.connected_gateways),
+        "active_gateway", "Active gateway": TEXT = host.active_gateway,
+        "problem", "Problem": TEXT = host.problem,
+    }
 
-fn gateway(gateway: NvmeGateway) -> Vec<Cell> {
-    vec![
-        link(List::Clients, &gateway.client),
-        Cell::Text(gateway.address),
-        Cell::Number(gateway.discovery_port.into()),
-        Cell::Number(gateway.connected_hosts.into()),
-        Cell::Text(gateway.problem),
-    ]
+    pub(super) GATEWAY_COLUMNS, fn gateway(gateway: NvmeGateway) {
+        "name", "Client": TEXT = link(List::Clients, &gateway.client),
+        "address", "Address": TEXT = gateway.address,
+        "discovery_port", "Discovery port": INTEGER = gateway.discovery_port,
+        "hosts", "Connected hosts": INTEGER = gateway.connected_hosts,
+        "problem", "Problem": TEXT = gateway.problem,
+    }
 }

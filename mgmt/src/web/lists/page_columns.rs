@@ -30,7 +30,7 @@ pub(crate) fn in_list(list: List) -> Vec<usize> {
     let columns = list.columns();
     match keys(list) {
         "" => (0..columns.len()).collect(),
-        keys => keys.split(' ').filter_map(|key| columns.iter().position(|column| column.0 == key)).collect(),
+        keys => keys.split(' ').filter_map(|key| columns.iter().position(|column| column.key == key)).collect(),
     }
 }
 

@@ -1,4 +1,4 @@
-//! Converts cluster objects to rows of the console's tables, in the order of each table's columns.
+//! The columns and rows of the lists that have no file of their own, and the cells that lists share.
 
 use std::collections::HashMap;
 
@@ -12,30 +12,27 @@ use pflex_proto::{
 
 use super::{
     List,
-    table::{Cell, Tone},
+    columns::rows,
+    table::{Integer, Text, Tone},
 };
 use crate::{alert::Alert, cluster::ClusterPoll, formatting};
 
-pub(super) fn state(word: &str) -> Cell {
-    Cell::State(word.to_owned(), Tone::from_state(word))
+pub(super) fn state(word: &str) -> Text {
+    Text::State(word.to_owned(), Tone::from_state(word))
 }
 
-pub(super) fn yes_or_no(truth: bool) -> Cell {
-    Cell::Text(if truth { "yes" } else { "no" }.to_owned())
-}
-
-pub(super) fn bytes_if_known(bytes: Option<u64>) -> Cell {
-    bytes.map_or_else(|| Cell::Text(String::new()), Cell::Bytes)
+pub(super) fn yes_or_no(truth: bool) -> Text {
+    Text::Plain(if truth { "yes" } else { "no" }.to_owned())
 }
 
 /// Returns a table cell that links to a named object's console page.
-pub(super) fn link(list: List, name: &str) -> Cell {
-    Cell::Link(name.to_owned(), format!("{}/{}", list.path(), crate::web::percent_encode(name)))
+pub(super) fn link(list: List, name: &str) -> Text {
+    Text::Link(name.to_owned(), format!("{}/{}", list.path(), crate::web::percent_encode(name)))
 }
 
-fn why(object: &str) -> Cell {
+fn why(object: &str) -> Text {
     crate::web::page::why::explanation_url(object)
-        .map_or_else(|| Cell::Text(object.to_owned()), |address| Cell::Link(object.to_owned(), address))
+        .map_or_else(|| Text::Plain(object.to_owned()), |address| Text::Link(object.to_owned(), address))
 }
 
 pub(crate) fn client_name(id: u32, poll: &ClusterPoll) -> String {
@@ -43,11 +40,11 @@ pub(crate) fn client_name(id: u32, poll: &ClusterPoll) -> String {
     clients.filter(|sdc| sdc.id == id).map(|sdc| sdc.name.clone()).next().unwrap_or_else(|| format!("#{id}"))
 }
 
-pub(super) fn pool_name(id: u32, poll: &ClusterPoll) -> Cell {
+pub(super) fn pool_name(id: u32, poll: &ClusterPoll) -> Text {
     let pools = poll.pools.iter().filter_map(|row| row.pool.as_ref());
     let name = pools.filter(|pool| pool.id == id).map(|pool| pool.name.as_str()).next();
     name.map_or_else(
-        || Cell::Text(if id == 0 { String::new() } else { format!("#{id}") }),
+        || Text::Plain(if id == 0 { String::new() } else { format!("#{id}") }),
         |name| link(List::Pools, name),
     )
 }
@@ -59,21 +56,6 @@ pub(crate) fn client_names(poll: &ClusterPoll) -> HashMap<u32, &str> {
 
 pub(super) fn client_of(mapping: &Mapping, clients: &HashMap<u32, &str>) -> String {
     clients.get(&mapping.sdc_id).map_or_else(|| format!("#{}", mapping.sdc_id), |name| (*name).to_owned())
-}
-
-pub(crate) fn mapping_rows<'a>(
-    volume: &'a Volume,
-    clients: &'a HashMap<u32, &str>,
-) -> impl Iterator<Item = Vec<Cell>> + 'a {
-    volume.mappings.iter().map(|mapping| {
-        vec![
-            link(List::Volumes, &volume.name),
-            link(List::Clients, &client_of(mapping, clients)),
-            Cell::Text(if mapping.access() == Access::ReadOnly { "read-only" } else { "read-write" }.to_owned()),
-            Cell::Limit(mapping.iops_limit, mapping.iops_limit.to_string()),
-            Cell::Limit(mapping.bandwidth_limit, formatting::size(mapping.bandwidth_limit)),
-        ]
-    })
 }
 
 /// Returns a server's state in one word; maintenance takes precedence over failure.
@@ -98,86 +80,12 @@ pub(crate) fn device_state(device: &Device) -> &'static str {
     }
 }
 
-pub(crate) fn job_row(job: &RebuildRow) -> Vec<Cell> {
-    let waits = job.waits_for.join(", ");
-    vec![
-        link(List::Pools, &job.pool),
-        Cell::Text(job.kind.clone()),
-        state(&job.state),
-        Cell::Number(job.groups_done),
-        Cell::Number(job.groups_left),
-        bytes_if_known(job.bytes_per_second),
-        Cell::Duration(job.eta_ms),
-        Cell::Time(job.opened_at_ms),
-        Cell::Text(if waits.is_empty() { job.why.clone() } else { format!("waiting: {waits}") }),
-    ]
-}
-
-pub(crate) fn alert_row(alert: &Alert) -> Vec<Cell> {
-    vec![
-        Cell::Number(alert.id),
-        state(alert.state()),
-        state(alert.finding.severity.as_str()),
-        why(&alert.finding.object),
-        Cell::Text(alert.finding.text.clone()),
-        Cell::Text(alert.finding.rule.word().to_owned()),
-        Cell::Time(alert.raised_at_ms),
-        Cell::Time(alert.resolved_at_ms.unwrap_or(0)),
-        Cell::Text(alert.acknowledged.as_ref().map(|(who, _)| who.clone()).unwrap_or_default()),
-    ]
-}
-
-pub(crate) fn event_row(event: &Event) -> Vec<Cell> {
-    vec![
-        Cell::Time(event.at_ms),
-        state(&event.severity),
-        why(&event.object),
-        Cell::Text(event.what.clone()),
-        Cell::Text(event.who.clone()),
-        Cell::Number(event.revision),
-    ]
-}
-
-pub(crate) fn member_row(member: &ClusterMember) -> Vec<Cell> {
-    let address = member.addresses.as_ref().map(|addresses| addresses.api.clone()).unwrap_or_default();
-    vec![
-        Cell::Number(member.id),
-        Cell::Text(member.role_label().to_owned()),
-        state(&member.state),
-        Cell::Number(member.lag),
-        Cell::Text(address),
-    ]
-}
-
 /// Returns a user role's name as users write it.
 pub(crate) const fn role_name(role: UserRole) -> &'static str {
     match Role::from_message(role) {
         Some(role) => role.label(),
         None => "none",
     }
-}
-
-pub(crate) fn user_row(user: &UserRow) -> Vec<Cell> {
-    let (word, tone) = if user.disabled { ("disabled", Tone::Quiet) } else { ("active", Tone::Good) };
-    vec![
-        Cell::Text(user.name.clone()),
-        Cell::State(word.to_owned(), tone),
-        Cell::Text(role_name(user.role()).to_owned()),
-        Cell::Time(user.last_login_at_ms),
-        Cell::Number(user.sessions.into()),
-        Cell::Number(user.keys.into()),
-        Cell::Time(user.created_at_ms),
-    ]
-}
-
-pub(crate) fn key_row(key: &KeyRow) -> Vec<Cell> {
-    vec![
-        Cell::Text(key.name.clone()),
-        Cell::Text(role_name(key.role()).to_owned()),
-        Cell::Text(key.user.clone()),
-        Cell::Duration(key.valid_ms),
-        Cell::Time(key.created_at_ms),
-    ]
 }
 
 /// Maps device ids to server names. Built once per table rather than searched per row, because there are many placement
@@ -187,65 +95,137 @@ pub(crate) fn servers_of_devices(poll: &ClusterPoll) -> HashMap<u32, &str> {
     servers.flat_map(|(name, devices)| devices.iter().map(move |device| (device.id, name))).collect()
 }
 
-pub(crate) fn pg_row(pg: &Pg, servers: &HashMap<u32, &str>, poll: &ClusterPoll) -> Vec<Cell> {
-    let id = pg.id.unwrap_or_default();
-    let device = |device: u32| format!("{}/{device}", servers.get(&device).copied().unwrap_or_default());
-    let devices = |ids: &mut dyn Iterator<Item = u32>| Cell::Text(ids.map(device).collect::<Vec<_>>().join(", "));
-    let belong = pg.replica_device_ids.len() - usize::from(pg.leaving_device_id != 0);
-    let word = match pg.primary_device_id {
-        0 => "unavailable",
-        _ if pg.in_sync.len() == belong => "ok",
-        _ => "degraded",
-    };
-    let name = format!("{}.{}", id.pool_id, id.index);
-    let explained = crate::web::page::why::explanation_url(&format!("pg {name}")).unwrap_or_default();
-    vec![
-        Cell::Link(name, explained),
-        state(word),
-        pool_name(id.pool_id, poll),
-        devices(&mut Some(pg.primary_device_id).filter(|id| *id != 0).into_iter()),
-        devices(&mut pg.in_sync.iter().map(|member| member.device_id)),
-        devices(&mut pg.replica_device_ids.iter().copied()),
-    ]
-}
+rows! {
+    pub(super) MAPPING_COLUMNS, fn mapping_row(volume: &Volume, mapping: &Mapping, clients: &HashMap<u32, &str>) {
+        "volume", "Volume": TEXT = link(List::Volumes, &volume.name),
+        "client", "Client": TEXT = link(List::Clients, &client_of(mapping, clients)),
+        "access", "Access": TEXT = if mapping.access() == Access::ReadOnly { "read-only" } else { "read-write" },
+        "iops_limit", "Requests per second": INTEGER =
+            Integer::Limit(mapping.iops_limit, mapping.iops_limit.to_string()),
+        "bandwidth_limit", "Bytes per second": INTEGER =
+            Integer::Limit(mapping.bandwidth_limit, formatting::size(mapping.bandwidth_limit)),
+    }
 
-pub(crate) fn limit_row(limit: &Limit) -> Vec<Cell> {
-    let amount = |value| if limit.name.starts_with("bytes") { Cell::Bytes(value) } else { Cell::Number(value) };
-    let (used, max) = (amount(limit.used), amount(limit.limit));
-    vec![Cell::Text(limit.name.clone()), used, max, Cell::Text(limit.object.clone())]
-}
+    pub(super) JOB_COLUMNS, fn job_row(job: &RebuildRow) {
+        let waits = job.waits_for.join(", ");
+        "pool", "Pool": TEXT = link(List::Pools, &job.pool),
+        "kind", "Kind": TEXT = &job.kind,
+        "state", "State": TEXT = state(&job.state),
+        "groups_done", "PGs done": INTEGER = job.groups_done,
+        "groups_left", "PGs left": INTEGER = job.groups_left,
+        "bytes_per_second", "Bytes per second": IF_KNOWN = job.bytes_per_second.map(Integer::Bytes),
+        "eta", "Time left": DURATION = job.eta_ms,
+        "started_at", "Started": TIME = job.opened_at_ms,
+        "remark", "Details": TEXT = if waits.is_empty() { job.why.clone() } else { format!("waiting: {waits}") },
+    }
 
-/// Builds an IO token's table row. Its expiry is in Raft log time, not wall-clock time, so the remaining lifetime is
-/// shown.
-pub(crate) fn token_row(token: &TokenRow, now_log_ms: u64, poll: &ClusterPoll) -> Vec<Cell> {
-    let used = token.r#use.unwrap_or_default();
-    vec![
-        Cell::Number(token.token_id),
-        Cell::Text(token.state.clone()),
-        Cell::Text(client_name(token.sdc_id, poll)),
-        Cell::Number(token.volume_id),
-        Cell::Duration(Some(token.expires_log_ms.saturating_sub(now_log_ms))),
-        Cell::Number(used.reads),
-        Cell::Number(used.writes),
-        Cell::Bytes(used.read_bytes),
-        Cell::Bytes(used.written_bytes),
-    ]
-}
+    pub(super) ALERT_COLUMNS, fn alert_row(alert: &Alert) {
+        "id", "Alert": INTEGER = alert.id,
+        "state", "State": TEXT = state(alert.state()),
+        "severity", "Severity": TEXT = state(alert.finding.severity.as_str()),
+        "object", "Object": TEXT = why(&alert.finding.object),
+        "text", "Message": TEXT = &alert.finding.text,
+        "rule", "Rule": TEXT = alert.finding.rule.word(),
+        "raised_at", "Raised": TIME = alert.raised_at_ms,
+        "resolved_at", "Resolved": TIME = alert.resolved_at_ms.unwrap_or(0),
+        "acknowledged_by", "Acknowledged by": TEXT =
+            alert.acknowledged.as_ref().map(|(who, _)| who.clone()).unwrap_or_default(),
+    }
 
-pub(crate) fn refused_token_row(row: &BadTokensRow, now_log_ms: u64, poll: &ClusterPoll) -> Vec<Cell> {
-    let refused = row.refused.clone().unwrap_or_default();
-    // The row that sums the rejected IO tokens of unknown senders has neither client nor address.
-    let client = if refused.address.is_empty() { String::new() } else { client_name(refused.sdc_id, poll) };
-    vec![
-        Cell::Text(client),
-        Cell::Text(refused.address),
-        Cell::Number(refused.forged),
-        Cell::Number(refused.replayed),
-        Cell::Number(refused.foreign),
-        Cell::Number(refused.expired),
-        Cell::Number(refused.revoked),
-        Cell::Duration(Some(now_log_ms.saturating_sub(row.last_log_ms))),
-    ]
+    pub(super) EVENT_COLUMNS, fn event_row(event: &Event) {
+        "at", "When": TIME = event.at_ms,
+        "severity", "Severity": TEXT = state(&event.severity),
+        "object", "Object": TEXT = why(&event.object),
+        "what", "What": TEXT = &event.what,
+        "who", "Who": TEXT = &event.who,
+        "revision", "Revision": INTEGER = event.revision,
+    }
+
+    pub(super) MEMBER_COLUMNS, fn member_row(member: &ClusterMember) {
+        let address = member.addresses.as_ref().map(|addresses| addresses.api.clone()).unwrap_or_default();
+        "mdm", "MDM": INTEGER = member.id,
+        "role", "Role": TEXT = member.role_label(),
+        "state", "State": TEXT = state(&member.state),
+        "lag", "Lag": INTEGER = member.lag,
+        "address", "Address": TEXT = address,
+    }
+
+    pub(super) USER_COLUMNS, fn user_row(user: &UserRow) {
+        let (word, tone) = if user.disabled { ("disabled", Tone::Quiet) } else { ("active", Tone::Good) };
+        "name", "Name": TEXT = &user.name,
+        "state", "State": TEXT = Text::State(word.to_owned(), tone),
+        "role", "Role": TEXT = role_name(user.role()),
+        "last_login_at", "Last login": TIME = user.last_login_at_ms,
+        "sessions", "Sessions": INTEGER = user.sessions,
+        "keys", "Keys": INTEGER = user.keys,
+        "created_at", "Created": TIME = user.created_at_ms,
+    }
+
+    pub(super) KEY_COLUMNS, fn key_row(key: &KeyRow) {
+        "name", "Name": TEXT = &key.name,
+        "role", "Role": TEXT = role_name(key.role()),
+        "user", "Created by": TEXT = &key.user,
+        "valid_for", "Valid for": DURATION = key.valid_ms,
+        "created_at", "Created": TIME = key.created_at_ms,
+    }
+
+    pub(super) PG_COLUMNS, fn pg_row(pg: &Pg, servers: &HashMap<u32, &str>, poll: &ClusterPoll) {
+        let id = pg.id.unwrap_or_default();
+        let device = |device: u32| format!("{}/{device}", servers.get(&device).copied().unwrap_or_default());
+        let devices = |ids: &mut dyn Iterator<Item = u32>| ids.map(device).collect::<Vec<_>>().join(", ");
+        let belong = pg.replica_device_ids.len() - usize::from(pg.leaving_device_id != 0);
+        let word = match pg.primary_device_id {
+            0 => "unavailable",
+            _ if pg.in_sync.len() == belong => "ok",
+            _ => "degraded",
+        };
+        let name = format!("{}.{}", id.pool_id, id.index);
+        let explained = crate::web::page::why::explanation_url(&format!("pg {name}")).unwrap_or_default();
+        "id", "PG": TEXT = Text::Link(name, explained),
+        "state", "State": TEXT = state(word),
+        "pool", "Pool": TEXT = pool_name(id.pool_id, poll),
+        "primary_device", "Primary": TEXT = devices(&mut Some(pg.primary_device_id).filter(|id| *id != 0).into_iter()),
+        "in_sync", "In sync": TEXT = devices(&mut pg.in_sync.iter().map(|member| member.device_id)),
+        "copies", "Replicas": TEXT = devices(&mut pg.replica_device_ids.iter().copied()),
+    }
+
+    pub(super) LIMIT_COLUMNS, fn limit_row(limit: &Limit) {
+        let amount = if limit.name.starts_with("bytes") { Integer::Bytes } else { Integer::Number };
+        let (used, max) = (amount(limit.used), amount(limit.limit));
+        "name", "Resource": TEXT = &limit.name,
+        "used", "Used": INTEGER = used,
+        "limit", "Limit": INTEGER = max,
+        "object", "Closest to the limit": TEXT = &limit.object,
+    }
+
+    /// Builds an IO token's table row. Its expiry is in Raft log time, not wall-clock time, so the remaining lifetime
+    /// is shown.
+    pub(super) TOKEN_COLUMNS, fn token_row(token: &TokenRow, now_log_ms: u64, poll: &ClusterPoll) {
+        let used = token.r#use.unwrap_or_default();
+        "id", "Token": INTEGER = token.token_id,
+        "state", "State": TEXT = &token.state,
+        "client", "Client": TEXT = client_name(token.sdc_id, poll),
+        "volume_id", "Volume id": INTEGER = token.volume_id,
+        "remaining_ms", "Expires in": INTEGER = Integer::Millis(token.expires_log_ms.saturating_sub(now_log_ms)),
+        "reads", "Reads": INTEGER = used.reads,
+        "writes", "Writes": INTEGER = used.writes,
+        "read_bytes", "Read": INTEGER = Integer::Bytes(used.read_bytes),
+        "written_bytes", "Written": INTEGER = Integer::Bytes(used.written_bytes),
+    }
+
+    pub(super) REFUSED_TOKEN_COLUMNS, fn refused_token_row(row: &BadTokensRow, now_log_ms: u64, poll: &ClusterPoll) {
+        let refused = row.refused.clone().unwrap_or_default();
+        // The row that sums the rejected IO tokens of unknown senders has neither client nor address.
+        let client = if refused.address.is_empty() { String::new() } else { client_name(refused.sdc_id, poll) };
+        "client", "Claimed client": TEXT = client,
+        "address", "Address": TEXT = refused.address,
+        "forged", "Forged": INTEGER = refused.forged,
+        "replayed", "Replayed": INTEGER = refused.replayed,
+        "foreign", "Wrong cluster": INTEGER = refused.foreign,
+        "expired", "Expired": INTEGER = refused.expired,
+        "revoked", "Revoked": INTEGER = refused.revoked,
+        "since_last_ms", "Time since last": INTEGER = Integer::Millis(now_log_ms.saturating_sub(row.last_log_ms)),
+    }
 }
 
 #[cfg(test)]
@@ -253,6 +233,7 @@ mod tests {
     use pflex_proto::pb::{Member, PgId, Sds};
 
     use super::*;
+    use crate::web::lists::table::Cell;
 
     #[test]
     fn pg_state_follows_its_replicas_and_a_moving_pg_is_not_degraded() {

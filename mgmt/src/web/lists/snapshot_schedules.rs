@@ -1,53 +1,39 @@
 //! The columns and rows of the console's list of snapshot schedules.
 
+use std::collections::BinaryHeap;
+
 use pflex_proto::pb::Schedule;
 
 use super::{
     List,
+    columns::rows,
     labels::Labels,
-    rows::yes_or_no,
-    table::{Cell, Column, Tone},
+    rows::{link, yes_or_no},
+    table::{Text, Tone},
 };
-use crate::{formatting, web::percent_encode};
+use crate::formatting;
 
-pub(crate) const COLUMNS: &[Column] = &[
-    ("name", "Name"),
-    ("state", "State"),
-    ("every_minutes", "Every (minutes)"),
-    ("at", "At"),
-    ("on", "On"),
-    ("time_zone", "Time zone"),
-    ("keep", "Keep"),
-    ("next_at", "Next"),
-    ("volumes", "Volumes"),
-    ("failure", "Failure"),
-    ("paused", "Paused"),
-    ("secure", "Secure"),
-    ("labels", "Labels"),
-];
-
-pub(super) fn row(schedule: Schedule, labels: &Labels) -> Vec<Cell> {
-    let state = match (schedule.paused, schedule.failure.is_empty()) {
-        (true, _) => "paused",
-        (false, true) => "ok",
-        (false, false) => "failing",
-    };
-    let calendar = schedule.calendar.unwrap_or_default();
-    let mut volumes: Vec<String> = schedule.volumes.into_values().collect();
-    volumes.sort();
-    vec![
-        Cell::Link(schedule.name.clone(), format!("{}/{}", List::Schedules.path(), percent_encode(&schedule.name))),
-        Cell::State(state.to_owned(), Tone::from_state(state)),
-        Cell::Number(schedule.every_minutes.into()),
-        Cell::Text(calendar.at),
-        Cell::Text(calendar.on),
-        Cell::Text(calendar.time_zone),
-        Cell::Text(schedule.keep.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")),
-        Cell::Time(if schedule.paused { 0 } else { formatting::now_ms() + schedule.next_in_ms }),
-        Cell::Names(volumes),
-        Cell::Text(schedule.failure),
-        yes_or_no(schedule.paused),
-        yes_or_no(schedule.secure),
-        labels.cell(schedule.id),
-    ]
+rows! {
+    pub(super) COLUMNS, fn row(schedule: Schedule, labels: &Labels) {
+        let state = match (schedule.paused, schedule.failure.is_empty()) {
+            (true, _) => "paused",
+            (false, true) => "ok",
+            (false, false) => "failing",
+        };
+        let calendar = schedule.calendar.unwrap_or_default();
+        let volumes = schedule.volumes.into_values().collect::<BinaryHeap<_>>().into_sorted_vec();
+        "name", "Name": TEXT = link(List::Schedules, &schedule.name),
+        "state", "State": TEXT = Text::State(state.to_owned(), Tone::from_state(state)),
+        "every_minutes", "Every (minutes)": INTEGER = schedule.every_minutes,
+        "at", "At": TEXT = calendar.at,
+        "on", "On": TEXT = calendar.on,
+        "time_zone", "Time zone": TEXT = calendar.time_zone,
+        "keep", "Keep": TEXT = schedule.keep.iter().map(ToString::to_string).collect::<Vec<_>>().join(","),
+        "next_at", "Next": TIME = if schedule.paused { 0 } else { formatting::now_ms() + schedule.next_in_ms },
+        "volumes", "Volumes": TEXT = Text::Names(volumes),
+        "failure", "Failure": TEXT = schedule.failure,
+        "paused", "Paused": TEXT = yes_or_no(schedule.paused),
+        "secure", "Secure": TEXT = yes_or_no(schedule.secure),
+        "labels", "Labels": TEXT = labels.cell(schedule.id),
+    }
 }

@@ -5,94 +5,126 @@
 
 use std::collections::HashMap;
 
-use pflex_proto::pb::{Access, Device, PoolFullness, PoolRow, SdcRow, SdsRow, Volume};
+use pflex_proto::pb::{Access, Device, Pool, PoolFullness, PoolRow, Sdc, SdcRow, Sds, SdsRow, Volume};
 
 use super::{
     List,
+    columns::rows,
     labels::Labels,
-    rows::{bytes_if_known, client_names, client_of, device_state, link, pool_name, server_state, state, yes_or_no},
-    table::{Cell, Column, DEFAULT_THRESHOLDS, LABELS, Tone},
+    rows::{client_names, client_of, device_state, link, pool_name, server_state, state, yes_or_no},
+    table::{DEFAULT_THRESHOLDS, Integer, Text, Tone},
 };
 use crate::{
     cluster::{ClusterPoll, ComponentStats, Object, is_serving},
     formatting,
 };
 
-const IOPS: Column = ("iops", "IOPS");
-const BANDWIDTH: Column = ("bytes_per_second", "Bandwidth");
+rows! {
+    pub(super) VOLUME_COLUMNS, fn volume(volume: &Volume, context: &RowContext<'_>) {
+        let mapped = volume.mappings.iter().map(|mapping| {
+            let read_only = if mapping.access() == Access::ReadOnly { " (read-only)" } else { "" };
+            client_of(mapping, &context.client_names) + read_only
+        });
+        let [iops, bandwidth] = context.io(Object::Volume(volume.id));
+        "name", "Name": TEXT = link(List::Volumes, &volume.name),
+        "size_bytes", "Size": INTEGER = Integer::Bytes(volume.size_bytes),
+        "pool", "Pool": TEXT = pool_name(volume.pool_id, context.poll),
+        "mapped_to", "Mapped to": TEXT = Text::Names(mapped.collect()),
+        "created_at", "Created": TIME = volume.created_at_ms,
+        "allocated_bytes", "Used": IF_KNOWN =
+            volume.allocated_bytes.map(|used| Integer::Allocated(used, volume.size_bytes)),
+        "reclaimable_bytes", "Reclaimable": IF_KNOWN = volume.reclaimable_bytes.map(Integer::Bytes),
+        "labels", "Labels": TEXT = context.labels.cell(volume.id),
+        "health", "Health": TEXT = context.volume_health(volume),
+        "iops", "IOPS": IF_KNOWN = iops,
+        "bytes_per_second", "Bandwidth": IF_KNOWN = bandwidth,
+    }
 
-pub(super) const VOLUME_COLUMNS: &[Column] = &[
-    ("name", "Name"),
-    ("size_bytes", "Size"),
-    ("pool", "Pool"),
-    ("mapped_to", "Mapped to"),
-    ("created_at", "Created"),
-    ("allocated_bytes", "Used"),
-    ("reclaimable_bytes", "Reclaimable"),
-    (LABELS, "Labels"),
-    ("health", "Health"),
-    IOPS,
-    BANDWIDTH,
-];
-pub(super) const POOL_COLUMNS: &[Column] = &[
-    ("name", "Name"),
-    ("state", "State"),
-    ("used_bytes", "Used"),
-    ("provisioned_bytes", "Provisioned"),
-    ("copies", "Copies"),
-    ("placement_groups", "PGs"),
-    ("capacity_bytes", "Capacity"),
-    ("writable_bytes", "Available"),
-    ("fullness", "Space"),
-    ("filling_percent", "Warning at"),
-    ("nearly_full_percent", "Critical at"),
-    IOPS,
-    BANDWIDTH,
-    (LABELS, "Labels"),
-    ("min_in_sync", "Minimum in sync"),
-];
-pub(super) const SERVER_COLUMNS: &[Column] = &[
-    ("name", "Name"),
-    ("state", "State"),
-    ("devices", "Devices"),
-    ("leads", "Primary PGs"),
-    ("in_sync", "In-sync replicas"),
-    ("joining", "Resyncing replicas"),
-    ("address", "Address"),
-    ("version", "Version"),
-    ("used_bytes", "Used"),
-    ("capacity_bytes", "Capacity"),
-    IOPS,
-    BANDWIDTH,
-    (LABELS, "Labels"),
-];
-pub(super) const DEVICE_COLUMNS: &[Column] = &[
-    ("id", "Device"),
-    ("state", "State"),
-    ("server", "Server"),
-    ("pool", "Pool"),
-    ("capacity_bytes", "Capacity"),
-    ("path", "Path"),
-    ("remark", "Details"),
-    ("used_bytes", "Used"),
-    IOPS,
-    BANDWIDTH,
-    (LABELS, "Labels"),
-];
-pub(super) const CLIENT_COLUMNS: &[Column] = &[
-    ("name", "Name"),
-    ("state", "State"),
-    ("volumes", "Volumes"),
-    ("approved", "Approved"),
-    ("address", "Address"),
-    ("version", "Version"),
-    IOPS,
-    BANDWIDTH,
-    (LABELS, "Labels"),
-];
+    pub(super) POOL_COLUMNS, fn pool(row: &PoolRow, pool: &Pool, context: &RowContext<'_>) {
+        // An MDM of release 0.3.0 reports neither the thresholds nor the fullness.
+        let thresholds = Some([row.filling_percent, row.nearly_full_percent].map(u64::from)).filter(|it| it[0] > 0);
+        let threshold = |at: usize| thresholds.map(|thresholds| Integer::Percent(thresholds[at]));
+        let fullness = match row.fullness() {
+            PoolFullness::Unspecified => "".into(),
+            PoolFullness::Ok => state("ok"),
+            PoolFullness::Filling => Text::State("filling".to_owned(), Tone::Warning),
+            PoolFullness::NearlyFull => Text::State("nearly full".to_owned(), Tone::Bad),
+            PoolFullness::Full => Text::State("full".to_owned(), Tone::Bad),
+        };
+        let [iops, bandwidth] = context.io(Object::Pool(pool.id));
+        "name", "Name": TEXT = link(List::Pools, &pool.name),
+        "state", "State": TEXT = state(pool_state(row)),
+        "used_bytes", "Used": INTEGER =
+            Integer::PoolUsage(row.used_bytes, row.capacity_bytes, thresholds.unwrap_or(DEFAULT_THRESHOLDS)),
+        "provisioned_bytes", "Provisioned": INTEGER = Integer::Bytes(row.provisioned_bytes),
+        "copies", "Copies": INTEGER = pool.copies,
+        "placement_groups", "PGs": INTEGER = pool.pg_count,
+        "capacity_bytes", "Capacity": INTEGER = Integer::Bytes(row.capacity_bytes),
+        "writable_bytes", "Available": IF_KNOWN = row.writable_bytes.map(Integer::Bytes),
+        "fullness", "Space": TEXT = fullness,
+        "filling_percent", "Warning at": IF_KNOWN = threshold(0),
+        "nearly_full_percent", "Critical at": IF_KNOWN = threshold(1),
+        "iops", "IOPS": IF_KNOWN = iops,
+        "bytes_per_second", "Bandwidth": IF_KNOWN = bandwidth,
+        "labels", "Labels": TEXT = context.labels.cell(pool.id),
+        "min_in_sync", "Minimum in sync": INTEGER = pool.min_in_sync.max(1),
+    }
 
-/// Builds the rows of one list. Its lookup tables are built once, because there may be many volumes and mappings.
-pub(super) struct RowBuilder<'a> {
+    pub(super) SERVER_COLUMNS, fn server(row: &SdsRow, sds: &Sds, context: &RowContext<'_>) {
+        let address = sds.addresses.as_ref().map(|addresses| addresses.data.clone()).unwrap_or_default();
+        let [iops, bandwidth] = context.io(Object::Server(sds.id));
+        "name", "Name": TEXT = link(List::Servers, &sds.name),
+        "state", "State": TEXT = state(server_state(row)),
+        "devices", "Devices": INTEGER = row.devices.len() as u64,
+        "leads", "Primary PGs": INTEGER = row.pgs_primary,
+        "in_sync", "In-sync replicas": INTEGER = row.pgs_in_sync,
+        "joining", "Resyncing replicas": INTEGER = row.pgs_joining,
+        "address", "Address": TEXT = address,
+        "version", "Version": TEXT =
+            row.component.as_ref().map(|component| component.version.clone()).unwrap_or_default(),
+        "used_bytes", "Used": IF_KNOWN = context.usage(&row.devices),
+        "capacity_bytes", "Capacity": INTEGER =
+            Integer::Bytes(row.devices.iter().map(|device| device.capacity_bytes).sum()),
+        "iops", "IOPS": IF_KNOWN = iops,
+        "bytes_per_second", "Bandwidth": IF_KNOWN = bandwidth,
+        "labels", "Labels": TEXT = context.labels.cell(sds.id),
+    }
+
+    pub(super) DEVICE_COLUMNS, fn device(row: &SdsRow, device: &Device, context: &RowContext<'_>) {
+        let server = row.sds.as_ref().map(|sds| sds.name.as_str()).unwrap_or_default();
+        let remark = if device.refused.is_empty() { &device.slow } else { &device.refused };
+        let [iops, bandwidth] = context.io(Object::Device(device.id));
+        "id", "Device": TEXT = link(List::Devices, &device.id.to_string()),
+        "state", "State": TEXT = state(device_state(device)),
+        "server", "Server": TEXT = link(List::Servers, server),
+        "pool", "Pool": TEXT = pool_name(device.pool_id, context.poll),
+        "capacity_bytes", "Capacity": INTEGER = Integer::Bytes(device.capacity_bytes),
+        "path", "Path": TEXT = &device.path,
+        "remark", "Details": TEXT = remark,
+        "used_bytes", "Used": IF_KNOWN = context.usage(std::slice::from_ref(device)),
+        "iops", "IOPS": IF_KNOWN = iops,
+        "bytes_per_second", "Bandwidth": IF_KNOWN = bandwidth,
+        "labels", "Labels": TEXT = context.labels.cell(device.id),
+    }
+
+    pub(super) CLIENT_COLUMNS, fn client(row: &SdcRow, sdc: &Sdc, context: &RowContext<'_>) {
+        let address = sdc.addresses.as_ref().map(|addresses| addresses.nbd.clone()).unwrap_or_default();
+        let [iops, bandwidth] = context.io(Object::Client(sdc.id));
+        "name", "Name": TEXT = link(List::Clients, &sdc.name),
+        "state", "State": TEXT = state(&row.status),
+        "volumes", "Volumes": INTEGER = row.volumes,
+        "approved", "Approved": TEXT = yes_or_no(sdc.approved),
+        "address", "Address": TEXT = address,
+        "version", "Version": TEXT =
+            row.component.as_ref().map(|component| component.version.clone()).unwrap_or_default(),
+        "iops", "IOPS": IF_KNOWN = iops,
+        "bytes_per_second", "Bandwidth": IF_KNOWN = bandwidth,
+        "labels", "Labels": TEXT = context.labels.cell(sdc.id),
+    }
+}
+
+/// What the rows of one list share. Its lookup tables are built once, because there may be many volumes and mappings.
+pub(super) struct RowContext<'a> {
     poll: &'a ClusterPoll,
     stats: &'a ComponentStats,
     labels: Labels,
@@ -101,7 +133,7 @@ pub(super) struct RowBuilder<'a> {
     client_faults: HashMap<u32, &'a str>,
 }
 
-impl<'a> RowBuilder<'a> {
+impl<'a> RowContext<'a> {
     pub(super) fn new(poll: &'a ClusterPoll, stats: &'a ComponentStats, labels: Labels) -> Self {
         let fault = |row: &'a SdcRow| match row.sdc.as_ref()? {
             sdc if !is_serving(row) => Some((sdc.id, formatting::state(&row.status))),
@@ -111,151 +143,39 @@ impl<'a> RowBuilder<'a> {
         Self { poll, stats, labels, client_names: client_names(poll), client_faults }
     }
 
-    pub(super) fn volume(&self, volume: &Volume) -> Vec<Cell> {
-        let mapped = volume.mappings.iter().map(|mapping| {
-            let read_only = if mapping.access() == Access::ReadOnly { " (read-only)" } else { "" };
-            client_of(mapping, &self.client_names) + read_only
-        });
-        let [iops, bandwidth] = self.io(Object::Volume(volume.id));
-        vec![
-            link(List::Volumes, &volume.name),
-            Cell::Bytes(volume.size_bytes),
-            pool_name(volume.pool_id, self.poll),
-            Cell::Names(mapped.collect()),
-            Cell::Time(volume.created_at_ms),
-            volume.allocated_bytes.map_or_else(unknown, |used| Cell::Allocated(used, volume.size_bytes)),
-            bytes_if_known(volume.reclaimable_bytes),
-            self.labels.cell(volume.id),
-            self.volume_health(volume),
-            iops,
-            bandwidth,
-        ]
-    }
-
     /// A volume's chunks are spread over all placement groups of its pool, so it shares the pool's state. What stops
     /// its IO takes precedence over reduced redundancy.
-    fn volume_health(&self, volume: &Volume) -> Cell {
+    fn volume_health(&self, volume: &Volume) -> Text {
         let is_its_pool = |row: &&PoolRow| row.pool.as_ref().is_some_and(|pool| pool.id == volume.pool_id);
         let Some(pool) = self.poll.pools.iter().find(is_its_pool) else {
-            return Cell::State("unknown".to_owned(), Tone::Quiet);
+            return Text::State("unknown".to_owned(), Tone::Quiet);
         };
         let client_fault = volume.mappings.iter().find_map(|mapping| self.client_faults.get(&mapping.sdc_id));
         match (pool_state(pool), client_fault) {
             (word @ ("unavailable" | "unassigned"), _) => state(word),
-            _ if pool.pgs_below_min_in_sync > 0 => Cell::State("writes wait".to_owned(), Tone::Bad),
-            _ if pool.fullness() == PoolFullness::Full => Cell::State("pool full".to_owned(), Tone::Bad),
-            (_, Some(fault)) => Cell::State(format!("client {fault}"), Tone::Warning),
+            _ if pool.pgs_below_min_in_sync > 0 => Text::State("writes wait".to_owned(), Tone::Bad),
+            _ if pool.fullness() == PoolFullness::Full => Text::State("pool full".to_owned(), Tone::Bad),
+            (_, Some(fault)) => Text::State(format!("client {fault}"), Tone::Warning),
             (word, None) => state(word),
         }
     }
 
-    pub(super) fn pool(&self, row: &PoolRow) -> Option<Vec<Cell>> {
-        let pool = row.pool.as_ref()?;
-        // An MDM of release 0.3.0 reports neither the thresholds nor the fullness.
-        let thresholds = Some([row.filling_percent, row.nearly_full_percent].map(u64::from)).filter(|it| it[0] > 0);
-        let threshold = |at: usize| thresholds.map_or_else(unknown, |thresholds| Cell::Percent(thresholds[at]));
-        let fullness = match row.fullness() {
-            PoolFullness::Unspecified => unknown(),
-            PoolFullness::Ok => state("ok"),
-            PoolFullness::Filling => Cell::State("filling".to_owned(), Tone::Warning),
-            PoolFullness::NearlyFull => Cell::State("nearly full".to_owned(), Tone::Bad),
-            PoolFullness::Full => Cell::State("full".to_owned(), Tone::Bad),
-        };
-        let [iops, bandwidth] = self.io(Object::Pool(pool.id));
-        Some(vec![
-            link(List::Pools, &pool.name),
-            state(pool_state(row)),
-            Cell::PoolUsage(row.used_bytes, row.capacity_bytes, thresholds.unwrap_or(DEFAULT_THRESHOLDS)),
-            Cell::Bytes(row.provisioned_bytes),
-            Cell::Number(pool.copies.into()),
-            Cell::Number(pool.pg_count.into()),
-            Cell::Bytes(row.capacity_bytes),
-            bytes_if_known(row.writable_bytes),
-            fullness,
-            threshold(0),
-            threshold(1),
-            iops,
-            bandwidth,
-            self.labels.cell(pool.id),
-            Cell::Number(pool.min_in_sync.max(1).into()),
-        ])
-    }
-
-    pub(super) fn server(&self, row: &SdsRow) -> Option<Vec<Cell>> {
-        let sds = row.sds.as_ref()?;
-        let address = sds.addresses.as_ref().map(|addresses| addresses.data.clone()).unwrap_or_default();
-        let [iops, bandwidth] = self.io(Object::Server(sds.id));
-        Some(vec![
-            link(List::Servers, &sds.name),
-            state(server_state(row)),
-            Cell::Number(row.devices.len() as u64),
-            Cell::Number(row.pgs_primary.into()),
-            Cell::Number(row.pgs_in_sync.into()),
-            Cell::Number(row.pgs_joining.into()),
-            Cell::Text(address),
-            Cell::Text(row.component.as_ref().map(|component| component.version.clone()).unwrap_or_default()),
-            self.usage(&row.devices),
-            Cell::Bytes(row.devices.iter().map(|device| device.capacity_bytes).sum()),
-            iops,
-            bandwidth,
-            self.labels.cell(sds.id),
-        ])
-    }
-
-    pub(super) fn device(&self, row: &SdsRow, device: &Device) -> Vec<Cell> {
-        let server = row.sds.as_ref().map(|sds| sds.name.as_str()).unwrap_or_default();
-        let remark = if device.refused.is_empty() { &device.slow } else { &device.refused };
-        let [iops, bandwidth] = self.io(Object::Device(device.id));
-        vec![
-            link(List::Devices, &device.id.to_string()),
-            state(device_state(device)),
-            link(List::Servers, server),
-            pool_name(device.pool_id, self.poll),
-            Cell::Bytes(device.capacity_bytes),
-            Cell::Text(device.path.clone()),
-            Cell::Text(remark.clone()),
-            self.usage(std::slice::from_ref(device)),
-            iops,
-            bandwidth,
-            self.labels.cell(device.id),
-        ]
-    }
-
-    pub(super) fn client(&self, row: &SdcRow) -> Option<Vec<Cell>> {
-        let sdc = row.sdc.as_ref()?;
-        let address = sdc.addresses.as_ref().map(|addresses| addresses.nbd.clone()).unwrap_or_default();
-        let [iops, bandwidth] = self.io(Object::Client(sdc.id));
-        Some(vec![
-            link(List::Clients, &sdc.name),
-            state(&row.status),
-            Cell::Number(row.volumes.into()),
-            yes_or_no(sdc.approved),
-            Cell::Text(address),
-            Cell::Text(row.component.as_ref().map(|component| component.version.clone()).unwrap_or_default()),
-            iops,
-            bandwidth,
-            self.labels.cell(sdc.id),
-        ])
-    }
-
     /// Sums the devices that have reported. The capacity of the others is left out, or it would appear to be free.
-    fn usage(&self, devices: &[Device]) -> Cell {
+    fn usage(&self, devices: &[Device]) -> Option<Integer> {
         let reported = |device: &Device| Some((self.stats.device_used_bytes(device.id)?, device.capacity_bytes));
         let sum = devices.iter().filter_map(reported).reduce(|a, b| (a.0 + b.0, a.1 + b.1));
-        sum.map_or_else(unknown, |(used, capacity)| Cell::Usage(used, capacity))
+        sum.map(|(used, capacity)| Integer::Usage(used, capacity))
     }
 
     /// Rates are rounded up, so that only an idle object shows 0.
-    fn io(&self, object: Object) -> [Cell; 2] {
+    fn io(&self, object: Object) -> [Option<Integer>; 2] {
         match self.stats.current(object) {
-            Some(io) => [Cell::Iops(io.iops.ceil() as u64), Cell::Bandwidth(io.bytes_per_second.ceil() as u64)],
-            None => [unknown(), unknown()],
+            Some(io) => {
+                [Integer::Iops(io.iops.ceil() as u64), Integer::Bandwidth(io.bytes_per_second.ceil() as u64)].map(Some)
+            }
+            None => [None, None],
         }
     }
-}
-
-const fn unknown() -> Cell {
-    Cell::Text(String::new())
 }
 
 const fn pool_state(row: &PoolRow) -> &'static str {
@@ -269,7 +189,7 @@ const fn pool_state(row: &PoolRow) -> &'static str {
 
 #[cfg(test)]
 mod tests {
-    use pflex_proto::pb::{Mapping, Pool, Sdc, Sds};
+    use pflex_proto::pb::Mapping;
 
     use super::*;
 
@@ -285,7 +205,7 @@ mod tests {
             ..Default::default()
         };
         let volume = Volume { mappings: vec![Mapping { sdc_id: 1, ..Default::default() }], ..Default::default() };
-        RowBuilder::new(&poll, &ComponentStats::default(), Labels::default()).volume_health(&volume).text()
+        RowContext::new(&poll, &ComponentStats::default(), Labels::default()).volume_health(&volume).text()
     }
 
     #[test]
@@ -297,21 +217,5 @@ mod tests {
         assert_eq!(health(pool(0, 0), "ACTIVE", false), "client not approved");
         assert_eq!(health(PoolRow { fullness: PoolFullness::Full.into(), ..pool(1, 0) }, "DOWN", true), "pool full");
         assert_eq!(health(pool(1, 1), "DOWN", true), "unavailable");
-    }
-
-    #[test]
-    fn every_row_has_a_cell_for_each_column() {
-        let (poll, stats) = (ClusterPoll::default(), ComponentStats::default());
-        let rows = RowBuilder::new(&poll, &stats, Labels::default());
-        let server = SdsRow { sds: Some(Sds::default()), ..Default::default() };
-        for (row, columns) in [
-            (rows.volume(&Volume::default()), VOLUME_COLUMNS),
-            (rows.pool(&PoolRow { pool: Some(Pool::default()), ..Default::default() }).unwrap(), POOL_COLUMNS),
-            (rows.server(&server).unwrap(), SERVER_COLUMNS),
-            (rows.device(&server, &Device::default()), DEVICE_COLUMNS),
-            (rows.client(&SdcRow { sdc: Some(Sdc::default()), ..Default::default() }).unwrap(), CLIENT_COLUMNS),
-        ] {
-            assert_eq!(row.len(), columns.len(), "{columns:?}");
-        }
     }
 }

@@ -8,6 +8,7 @@ use pflex_common::display::csv::{self, LineEnding};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
+use super::columns::Column;
 use crate::{formatting, web::percent_encode};
 
 /// Maximum names shown in an HTML cell. A volume may be mapped to a thousand clients.
@@ -21,7 +22,18 @@ pub(crate) const LABELS: &str = "labels";
 /// A cell of a console table. JSON and CSV get the raw value, HTML a formatted one.
 #[derive(Clone, PartialEq, Debug)]
 pub(crate) enum Cell {
-    Text(String),
+    Text(Text),
+    Integer(Integer),
+    /// A table cell with a timestamp in milliseconds since 1970; 0 is shown as a dash.
+    Time(u64),
+    /// A table cell with a duration in milliseconds; `None` if it is unknown or unlimited.
+    Duration(Option<u64>),
+}
+
+/// A cell that is a string in JSON.
+#[derive(Clone, PartialEq, Debug)]
+pub(crate) enum Text {
+    Plain(String),
     /// A generated identifier, which is never wrapped.
     Id(String),
     /// A table cell with an object's name and the URL of its console page.
@@ -30,6 +42,11 @@ pub(crate) enum Cell {
     State(String, Tone),
     /// A table cell with a list of names. HTML shows the first few, JSON and CSV all.
     Names(Vec<String>),
+}
+
+/// A cell that is an integer in JSON.
+#[derive(Clone, PartialEq, Debug)]
+pub(crate) enum Integer {
     Number(u64),
     Bytes(u64),
     /// A table cell with an IOPS or bandwidth limit and its display text; 0 is unlimited.
@@ -47,10 +64,8 @@ pub(crate) enum Cell {
     Iops(u64),
     /// Current bytes per second.
     Bandwidth(u64),
-    /// A table cell with a timestamp in milliseconds since 1970; 0 is shown as a dash.
-    Time(u64),
-    /// A table cell with a duration in milliseconds; `None` if it is unknown or unlimited.
-    Duration(Option<u64>),
+    /// A duration that is always known.
+    Millis(u64),
 }
 
 /// The severity that colours an object's state in the console. Always shown with text, for colour-blind users.
@@ -112,9 +127,6 @@ impl Query {
     }
 }
 
-/// A console table column's key (in JSON, CSV and URLs) and its title.
-pub(crate) type Column = (&'static str, &'static str);
-
 /// The columns and rows of one of the console's object lists.
 #[derive(Clone, Debug)]
 pub(crate) struct Table {
@@ -134,12 +146,12 @@ impl Table {
     pub(crate) fn filter_and_sort_by_first(mut self, searched: usize, query: &Query) -> Self {
         let wanted = query.q.to_lowercase();
         let columns = self.columns;
-        if wanted.contains('=') && columns.iter().any(|(key, _)| [LABELS, "target", "peer"].contains(key)) {
+        if wanted.contains('=') && columns.iter().any(|column| [LABELS, "target", "peer"].contains(&column.key)) {
             self.rows.retain(|row| meets_conditions(columns, row, query.q.trim()));
         } else if !wanted.is_empty() {
             self.rows.retain(|row| row.iter().take(searched).any(|cell| cell.contains(&wanted)));
         }
-        if let Some(column) = self.columns.iter().position(|(key, _)| *key == query.sort) {
+        if let Some(column) = self.columns.iter().position(|column| column.key == query.sort) {
             self.rows.sort_by(|a, b| a[column].compare(&b[column]));
             if query.is_descending() {
                 self.rows.reverse();
@@ -150,7 +162,7 @@ impl Table {
 
     pub(crate) fn json(&self) -> Value {
         let row = |row: &Vec<Cell>| {
-            let pairs = self.columns.iter().zip(row).map(|((key, _), cell)| ((*key).to_owned(), cell.json()));
+            let pairs = self.columns.iter().zip(row).map(|(column, cell)| (column.key.to_owned(), cell.json()));
             Value::Object(pairs.collect::<Map<_, _>>())
         };
         Value::Array(self.rows.iter().map(row).collect())
@@ -158,21 +170,21 @@ impl Table {
 
     pub(crate) fn csv(&self) -> String {
         let rows = self.rows.iter().map(|row| row.iter().map(Cell::text));
-        csv::render(self.columns.iter().map(|(key, _)| *key), rows, LineEnding::CrLf)
+        csv::render(self.columns.iter().map(|column| column.key), rows, LineEnding::CrLf)
     }
 }
 
 /// Whether a row meets all terms of a filter: `key=value` and `key!=value` compare a label or a column exactly, `key=`
 /// requires any value, and other words are searched for.
 fn meets_conditions(columns: &[Column], row: &[Cell], filter: &str) -> bool {
-    let cell = |wanted: &str| columns.iter().zip(row).find(|((key, _), _)| *key == wanted).map(|(_, cell)| cell);
-    let labels = if let Some(Cell::Names(labels)) = cell(LABELS) { labels.as_slice() } else { &[] };
+    let cell = |wanted: &str| columns.iter().zip(row).find(|(column, _)| column.key == wanted).map(|(_, cell)| cell);
+    let labels = if let Some(Cell::Text(Text::Names(labels))) = cell(LABELS) { labels.as_slice() } else { &[] };
     let has = |key: &str, value: &str| {
         let is_it = |found: &str| if value.is_empty() { !found.is_empty() } else { found == value };
         labels.iter().filter_map(|label| label.split_once('=')).any(|label| label.0 == key && is_it(label.1))
             || match cell(key) {
-                Some(Cell::Names(names)) => names.iter().any(|name| is_it(name)),
-                Some(Cell::State(word, _)) => is_it(word) || is_it(formatting::state(word)),
+                Some(Cell::Text(Text::Names(names))) => names.iter().any(|name| is_it(name)),
+                Some(Cell::Text(Text::State(word, _))) => is_it(word) || is_it(formatting::state(word)),
                 cell => cell.is_some_and(|cell| is_it(&cell.text())),
             }
     };
@@ -190,21 +202,17 @@ impl Cell {
     /// label.
     fn contains(&self, filter: &str) -> bool {
         // Rows must not come and go with their load.
-        if matches!(self, Self::Iops(_) | Self::Bandwidth(_)) {
+        if matches!(self, Self::Integer(Integer::Iops(_) | Integer::Bandwidth(_))) {
             return false;
         }
         self.text().to_lowercase().contains(filter)
-            || matches!(self, Self::State(word, _) if formatting::state(word).contains(filter))
+            || matches!(self, Self::Text(Text::State(word, _)) if formatting::state(word).contains(filter))
     }
 
     pub(crate) fn text(&self) -> String {
         match self {
-            Self::Text(text) | Self::Id(text) | Self::Link(text, _) | Self::State(text, _) => text.clone(),
-            Self::Names(names) => names.join(", "),
-            Self::Number(number) | Self::Bytes(number) | Self::Limit(number, _) => number.to_string(),
-            Self::Percent(number) | Self::Iops(number) | Self::Bandwidth(number) => number.to_string(),
-            Self::Usage(part, _) | Self::PoolUsage(part, ..) | Self::Allocated(part, _) => part.to_string(),
-            Self::Progress(done, _) => done.to_string(),
+            Self::Text(text) => text.text(),
+            Self::Integer(integer) => integer.value().to_string(),
             Self::Time(0) => String::new(),
             Self::Time(ms) => formatting::time(*ms),
             Self::Duration(ms) => ms.map(|ms| ms.to_string()).unwrap_or_default(),
@@ -213,12 +221,8 @@ impl Cell {
 
     fn json(&self) -> Value {
         match self {
-            Self::Text(_) | Self::Id(_) | Self::Link(..) | Self::State(..) | Self::Names(_) => json!(self.text()),
-            Self::Number(number) | Self::Bytes(number) | Self::Usage(number, _) | Self::Limit(number, _) => {
-                json!(number)
-            }
-            Self::Percent(number) | Self::Iops(number) | Self::Bandwidth(number) => json!(number),
-            Self::PoolUsage(part, ..) | Self::Allocated(part, _) | Self::Progress(part, _) => json!(part),
+            Self::Text(text) => text.text().into(),
+            Self::Integer(integer) => integer.value().into(),
             Self::Time(0) => Value::Null,
             Self::Time(_) => json!(self.text()),
             Self::Duration(ms) => json!(ms),
@@ -227,14 +231,13 @@ impl Cell {
 
     fn compare(&self, other: &Self) -> Ordering {
         let number = |cell: &Self| match cell {
-            Self::Number(number) | Self::Bytes(number) | Self::Time(number) => Some(*number),
-            Self::Percent(number) | Self::Iops(number) | Self::Bandwidth(number) => Some(*number),
-            Self::Allocated(bytes, _) | Self::Progress(bytes, _) => Some(*bytes),
-            Self::Usage(part, whole) | Self::PoolUsage(part, whole, _) => Some(formatting::percent(*part, *whole)),
-            Self::Duration(ms) => Some(ms.unwrap_or(u64::MAX)),
-            Self::Limit(0, _) => Some(u64::MAX),
-            Self::Limit(most, _) => Some(*most),
-            Self::Text(_) | Self::Id(_) | Self::Link(..) | Self::State(..) | Self::Names(_) => None,
+            Self::Integer(Integer::Usage(part, whole) | Integer::PoolUsage(part, whole, _)) => {
+                Some(formatting::percent(*part, *whole))
+            }
+            Self::Integer(Integer::Limit(0, _)) | Self::Duration(None) => Some(u64::MAX),
+            Self::Integer(integer) => Some(integer.value()),
+            Self::Time(ms) | Self::Duration(Some(ms)) => Some(*ms),
+            Self::Text(_) => None,
         };
         match (number(self), number(other)) {
             (Some(a), Some(b)) => a.cmp(&b),
@@ -245,11 +248,16 @@ impl Cell {
     /// Returns the CSS class of the cell's `td`.
     pub(crate) const fn class(&self) -> Option<&'static str> {
         match self {
-            Self::Number(_) | Self::Bytes(_) | Self::Limit(..) => Some("number"),
-            Self::Percent(_) | Self::Iops(_) | Self::Bandwidth(_) => Some("number"),
-            Self::Usage(..) | Self::PoolUsage(..) | Self::Allocated(..) | Self::Progress(..) => Some("fill"),
-            Self::Link(..) | Self::Id(_) => Some("name"),
-            Self::Text(_) | Self::State(..) | Self::Names(_) | Self::Time(_) | Self::Duration(_) => None,
+            Self::Integer(integer) => match integer {
+                Integer::Number(_) | Integer::Bytes(_) | Integer::Limit(..) => Some("number"),
+                Integer::Percent(_) | Integer::Iops(_) | Integer::Bandwidth(_) => Some("number"),
+                Integer::Usage(..) | Integer::PoolUsage(..) | Integer::Allocated(..) | Integer::Progress(..) => {
+                    Some("fill")
+                }
+                Integer::Millis(_) => None,
+            },
+            Self::Text(Text::Link(..) | Text::Id(_)) => Some("name"),
+            Self::Text(Text::Plain(_) | Text::State(..) | Text::Names(_)) | Self::Time(_) | Self::Duration(_) => None,
         }
     }
 
@@ -257,7 +265,28 @@ impl Cell {
     pub(crate) fn content(&self) -> Markup {
         html! {
             @match self {
-                Self::Text(text) => (crate::web::page::prose::prose(text)),
+                Self::Text(text) => (text.content()),
+                Self::Integer(integer) => (integer.content()),
+                Self::Time(0) | Self::Duration(None) => "–",
+                Self::Time(ms) => (time(*ms)),
+                Self::Duration(Some(ms)) => (formatting::duration(*ms)),
+            }
+        }
+    }
+}
+
+impl Text {
+    pub(super) fn text(&self) -> String {
+        match self {
+            Self::Plain(text) | Self::Id(text) | Self::Link(text, _) | Self::State(text, _) => text.clone(),
+            Self::Names(names) => names.join(", "),
+        }
+    }
+
+    pub(crate) fn content(&self) -> Markup {
+        html! {
+            @match self {
+                Self::Plain(text) => (crate::web::page::prose::prose(text)),
                 Self::Id(id) => (id),
                 Self::Link(text, href) => a href=(href) { (text) },
                 Self::State(word, tone) => span class={ "state " (tone.class()) } { (formatting::state(word)) },
@@ -265,6 +294,29 @@ impl Cell {
                     (names[..names.len().min(MAX_NAMES)].join(", "))
                     @if names.len() > MAX_NAMES { " and " (names.len() - MAX_NAMES) " more" }
                 },
+            }
+        }
+    }
+}
+
+impl<T: Into<String>> From<T> for Text {
+    fn from(text: T) -> Self {
+        Self::Plain(text.into())
+    }
+}
+
+impl Integer {
+    const fn value(&self) -> u64 {
+        match *self {
+            Self::Number(value) | Self::Bytes(value) | Self::Limit(value, _) | Self::Millis(value) => value,
+            Self::Percent(value) | Self::Iops(value) | Self::Bandwidth(value) | Self::Progress(value, _) => value,
+            Self::Usage(part, _) | Self::PoolUsage(part, ..) | Self::Allocated(part, _) => part,
+        }
+    }
+
+    fn content(&self) -> Markup {
+        html! {
+            @match self {
                 Self::Number(number) => (number),
                 Self::Limit(0, _) => "no limit",
                 Self::Limit(_, written) => (written),
@@ -283,11 +335,15 @@ impl Cell {
                 Self::Iops(0) | Self::Bandwidth(0) => span.idle { "0" },
                 Self::Iops(iops) => (iops),
                 Self::Bandwidth(bytes) => { (formatting::size(*bytes)) "/s" },
-                Self::Time(0) | Self::Duration(None) => "–",
-                Self::Time(ms) => (time(*ms)),
-                Self::Duration(Some(ms)) => (formatting::duration(*ms)),
+                Self::Millis(ms) => (formatting::duration(*ms)),
             }
         }
+    }
+}
+
+impl<T: Into<u64>> From<T> for Integer {
+    fn from(number: T) -> Self {
+        Self::Number(number.into())
     }
 }
 
@@ -321,14 +377,23 @@ fn share(part: u64, whole: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::web::lists::columns::rows;
+
+    rows! {
+        SIZED, fn sized(name: &str, size: u64) {
+            "name", "Name": TEXT = name,
+            "size", "Size": INTEGER = Integer::Bytes(size),
+        }
+
+        LABELLED, fn row(name: &str, pool: &str, labels: &[&str]) {
+            "name", "": TEXT = name,
+            "pool", "": TEXT = pool,
+            "labels", "": TEXT = Text::Names(labels.iter().map(ToString::to_string).collect()),
+        }
+    }
 
     fn table() -> Table {
-        let row = |name: &str, size| vec![Cell::Text(name.into()), Cell::Bytes(size)];
-        Table {
-            warning: None,
-            columns: &[("name", "Name"), ("size", "Size")],
-            rows: vec![row("b", 9), row("=a", 10), row("<c>", 1)],
-        }
+        Table { warning: None, columns: SIZED, rows: vec![sized("b", 9), sized("=a", 10), sized("<c>", 1)] }
     }
 
     fn names(query: &str) -> Vec<String> {
@@ -355,7 +420,7 @@ mod tests {
 
     #[test]
     fn a_page_names_the_first_of_many_and_a_file_all() {
-        let names = |count| Cell::Names((0..count).map(|n| format!("client-{n}")).collect());
+        let names = |count| Cell::Text(Text::Names((0..count).map(|n| format!("client-{n}")).collect()));
         assert_eq!(
             names(1_024).content().into_string(),
             "client-0, client-1, client-2, client-3, client-4 and 1019 more"
@@ -366,7 +431,7 @@ mod tests {
 
     #[test]
     fn pages_show_the_label_of_a_state_and_exports_its_api_value() {
-        let cell = Cell::State("lost".into(), Tone::Bad);
+        let cell = Cell::Text(Text::State("lost".into(), Tone::Bad));
         assert!(cell.content().into_string().contains(">down<"));
         assert_eq!((cell.text(), cell.json()), ("lost".to_owned(), json!("lost")));
         assert!(cell.contains("down") && cell.contains("lost") && !cell.contains("active"));
@@ -374,30 +439,29 @@ mod tests {
 
     #[test]
     fn no_limit_is_the_highest_one() {
-        let limit = |most| Cell::Limit(most, formatting::size(most));
+        let limit = |most| Cell::Integer(Integer::Limit(most, formatting::size(most)));
         assert_eq!([limit(0), limit(1 << 20)].map(|cell| cell.content().into_string()), ["no limit", "1 MiB"]);
         assert_eq!((limit(0).compare(&limit(9)), limit(0).json()), (Ordering::Greater, json!(0)));
     }
 
     #[test]
     fn allocated_space_sorts_by_bytes_and_rates_do_not_match_a_filter() {
-        assert_eq!(Cell::Allocated(10, 1_000).compare(&Cell::Allocated(9, 10)), Ordering::Greater);
-        assert_eq!(Cell::Allocated(10, 1_000).json(), json!(10));
-        assert!(!Cell::Iops(17).contains("17") && Cell::Number(17).contains("17"));
+        assert_eq!(
+            Cell::Integer(Integer::Allocated(10, 1_000)).compare(&Cell::Integer(Integer::Allocated(9, 10))),
+            Ordering::Greater
+        );
+        assert_eq!(Cell::Integer(Integer::Allocated(10, 1_000)).json(), json!(10));
+        assert!(!Cell::Integer(Integer::Iops(17)).contains("17") && Cell::Integer(Integer::Number(17)).contains("17"));
     }
 
     #[test]
     fn a_filter_with_conditions_matches_labels_and_columns_exactly() {
-        let row = |name: &str, pool: &str, labels: &[&str]| {
-            let labels = labels.iter().map(ToString::to_string).collect();
-            vec![Cell::Text(name.into()), Cell::Text(pool.into()), Cell::Names(labels)]
-        };
         let rows = vec![
             row("db", "fast", &["env=prod", "team=Data base"]),
             row("web", "fast2", &["env=production"]),
             row("tmp", "fast", &[]),
         ];
-        let table = Table { warning: None, columns: &[("name", ""), ("pool", ""), ("labels", "")], rows };
+        let table = Table { warning: None, columns: LABELLED, rows };
         for (q, expected) in [
             ("env=prod", "db"),
             ("env!=prod", "web tmp"),

@@ -1,16 +1,17 @@
 //! The OpenAPI document, generated from the list and action tables so that it cannot drift from them.
 
-mod schemas;
+pub(super) mod responses;
+pub(super) mod schemas;
 
 use serde_json::{Map, Value, json};
 
 use super::{
     action::{Action, Field, FieldKind, actions},
     api_collections::Collection,
-    lists::table::Column,
+    lists::columns::Column,
 };
 use crate::metric_downsampling::Metric;
-use schemas::{array, integer, reference, text};
+use schemas::{Schema as _, array, reference, text};
 
 const PREFIX: &str = "/api/v1/";
 
@@ -29,42 +30,42 @@ const OTHER_ROUTES: [Route; 9] = [
         id: "getStatus",
         summary: "Cluster health and its reasons",
         parameters: &[],
-        content: || json_content(reference("Status")),
+        content: || json_content(responses::Status::schema()),
     },
     Route {
         path: "/api/v1/samples",
         id: "getSamples",
         summary: "The history of one metric",
         parameters: &["metric", "range_s"],
-        content: || json_content(reference("Samples")),
+        content: || json_content(responses::Samples::schema()),
     },
     Route {
         path: super::history_api::PATH,
         id: "getHistory",
         summary: "The IO and space of a volume, pool, sds, device or sdc over time; a value that is unknown is null",
         parameters: &["object", "range_s"],
-        content: || json_content(reference("History")),
+        content: || json_content(responses::History::schema()),
     },
     Route {
         path: "/api/v1/why",
         id: "explainObject",
         summary: "An explanation of an object's state",
         parameters: &["object"],
-        content: || json_content(array(reference("Explanation"))),
+        content: || json_content(array(responses::Explanation::schema())),
     },
     Route {
         path: "/api/v1/volumes/busiest",
         id: "listBusiestVolumes",
         summary: "The volumes with the most traffic now, and their clients",
         parameters: &[],
-        content: || json_content(array(reference("VolumeIo"))),
+        content: || json_content(array(responses::VolumeIo::schema())),
     },
     Route {
         path: "/api/v1/tokens/audit",
         id: "auditTokens",
         summary: "Verification of the token audit log's hash chain; `broken_at` is 0 if it is intact",
         parameters: &[],
-        content: || json_content(reference("TokenAudit")),
+        content: || json_content(responses::TokenAudit::schema()),
     },
     Route {
         path: super::backup_download::PATH,
@@ -139,7 +140,7 @@ pub(super) fn document() -> Value {
         paths.insert(format!("{PREFIX}{}", action.path), json!({"post": action_operation(action)}));
     }
     let errors = ERRORS.map(|(_, name, meaning)| {
-        (name.to_owned(), json!({"description": meaning, "content": json_content(reference("Error"))}))
+        (name.to_owned(), json!({"description": meaning, "content": json_content(responses::Error::schema())}))
     });
     let mut document = json!({
         "openapi": "3.1.0",
@@ -213,7 +214,7 @@ fn query(names: &[&str], columns: &[Column]) -> Value {
     let parameter = |name: &&str| {
         let (what, schema) = match *name {
             "q" => ("Only rows that contain this text, in any case", text()),
-            "sort" => ("The key to sort by", or_ignored(choice(columns.iter().map(|(key, _)| *key).collect()))),
+            "sort" => ("The key to sort by", or_ignored(choice(columns.iter().map(|column| column.key).collect()))),
             "down" => ("1 reverses the order of `sort`", or_ignored(choice(vec!["0", "1"]))),
             "format" => (
                 "The format of the response; `json` if absent or empty",
@@ -221,7 +222,7 @@ fn query(names: &[&str], columns: &[Column]) -> Value {
             ),
             "volume" => ("Only those of this volume, which may have been deleted", text()),
             "metric" => ("The metric", choice(Metric::ALL.map(Metric::name).to_vec())),
-            "range_s" => ("How many seconds to look back; 3600 by default", integer()),
+            "range_s" => ("How many seconds to look back; 3600 by default", u64::schema()),
             "object" => ("The object's kind and name, like `volume db`", text()),
             _ => ("", text()),
         };

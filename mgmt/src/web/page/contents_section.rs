@@ -45,7 +45,7 @@ pub(crate) async fn section(list: List, name: &str, app: &App, viewer: &Viewer) 
 /// Renders the rows that have `owner` in the column that the table leaves out.
 fn render(table: &ListTable<'_>, mut rows: Vec<Vec<Cell>>, owner: &str) -> Markup {
     let list = table.list;
-    let at = list.columns().iter().position(|(key, _)| *key == table.without);
+    let at = list.columns().iter().position(|column| column.key == table.without);
     rows.retain(|row| at.is_some_and(|at| row[at].text() == owner));
     let filter = percent_encode(&format!("{}={owner}", table.without));
     html! {
@@ -62,13 +62,14 @@ fn render(table: &ListTable<'_>, mut rows: Vec<Vec<Cell>>, owner: &str) -> Marku
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::web::lists::table::Integer;
 
     #[test]
     fn only_the_first_rows_of_the_owner_are_shown() {
         let list = List::Volumes;
         let row = |n: u64| {
             let mut row = vec![Cell::Text(if n == 0 { "fast2" } else { "fast" }.into()); list.columns().len()];
-            row[0] = Cell::Number(n);
+            row[0] = Cell::Integer(Integer::Number(n));
             row
         };
         let table = ListTable { list, without: "pool", is_selectable: false, menu: &|_| RowMenu::default() };

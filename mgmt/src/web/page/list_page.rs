@@ -62,7 +62,7 @@ pub(crate) async fn list(
         let menu = |row: &[Cell]| RowMenu::of_row(list, row, &app, &viewer);
         ListTable { list, without: "", is_selectable: bar.is_some(), menu: &menu }.page(&table.rows, &query)
     };
-    let has_labels = list.columns().iter().any(|(key, _)| *key == table::LABELS);
+    let has_labels = list.columns().iter().any(|column| column.key == table::LABELS);
     let body = html! {
         div.list-title {
             h1 { (list.title()) }

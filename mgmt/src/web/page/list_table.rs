@@ -6,8 +6,10 @@ use super::row_menu::RowMenu;
 use crate::web::{
     bulk,
     lists::{
-        List, page_columns,
-        table::{Cell, LABELS, Query},
+        List,
+        columns::Column,
+        page_columns,
+        table::{Cell, LABELS, Query, Text},
     },
     percent_encode,
 };
@@ -66,7 +68,7 @@ impl ListTable<'_> {
         let (list, columns) = (self.list, self.list.columns());
         let mut shown = page_columns::in_list(list);
         shown.retain(|at| {
-            let key = columns[*at].0;
+            let key = columns[*at].key;
             key != self.without
                 && (*at == 0 || !OPTIONAL.contains(&key) || rows.iter().any(|row| !row[*at].text().is_empty()))
         });
@@ -89,10 +91,10 @@ impl ListTable<'_> {
                             td.select { @if can_select(row) { (bulk::checkbox(&row[0].text())) } }
                         }
                         @for at in &shown {
-                            @let (key, title) = columns[*at];
+                            @let Column { key, title, .. } = columns[*at];
                             td class=[row[*at].class()] data-title=[(*at != 0).then_some(title)] {
                                 @match &row[*at] {
-                                    Cell::Names(names) if key == LABELS => (labels(list, names, MAX_LABELS)),
+                                    Cell::Text(Text::Names(all)) if key == LABELS => (labels(list, all, MAX_LABELS)),
                                     cell => (cell.content()),
                                 }
                             }
@@ -129,7 +131,7 @@ fn row_name(list: List, row: &[Cell]) -> String {
     }
 }
 
-fn heading((key, title): (&str, &str), is_number: bool, query: Option<&Query>) -> Markup {
+fn heading(Column { key, title, .. }: Column, is_number: bool, query: Option<&Query>) -> Markup {
     let class = is_number.then_some("number");
     let Some(query) = query else { return html! { th scope="col" class=[class] { (title) } } };
     let (order, next_is_descending) = match (key == query.sort, query.is_descending()) {
@@ -150,7 +152,7 @@ mod tests {
     use super::*;
 
     fn page(names: impl Iterator<Item = String>, query: &Query) -> String {
-        let rows: Vec<_> = names.map(|name| vec![Cell::Text(name); List::Volumes.columns().len()]).collect();
+        let rows: Vec<_> = names.map(|name| vec![Cell::Text(name.into()); List::Volumes.columns().len()]).collect();
         let table = ListTable { list: List::Volumes, without: "", is_selectable: true, menu: &|_| RowMenu::default() };
         table.page(&rows, query).into_string()
     }

@@ -30,8 +30,10 @@ use crate::{
         App,
         action::{FormLocation, forms},
         lists::{
-            List, page_columns,
-            table::{Cell, Column, LABELS},
+            List,
+            columns::Column,
+            page_columns,
+            table::{Cell, LABELS, Text},
         },
     },
 };
@@ -126,11 +128,11 @@ pub(super) fn facts(list: List, row: &[Cell]) -> Markup {
 }
 
 /// Renders one property, unless it has no value. Labels are shown in full, because a list cuts them off.
-fn fact(list: List, (key, title): Column, cell: &Cell) -> Markup {
+fn fact(list: List, Column { key, title, .. }: Column, cell: &Cell) -> Markup {
     let value = match cell {
-        Cell::Text(text) | Cell::Id(text) if text.is_empty() => return html! {},
-        Cell::Names(names) if names.is_empty() => html! { "none" },
-        Cell::Names(labels) if key == LABELS => list_table::labels(list, labels, usize::MAX),
+        Cell::Text(Text::Plain(text) | Text::Id(text)) if text.is_empty() => return html! {},
+        Cell::Text(Text::Names(names)) if names.is_empty() => html! { "none" },
+        Cell::Text(Text::Names(labels)) if key == LABELS => list_table::labels(list, labels, usize::MAX),
         _ => cell.content(),
     };
     html! { div { dt { (title) } dd { (value) } } }

@@ -2,15 +2,16 @@
 
 use pflex_common::mdm::MdmError;
 use pflex_proto::pb::{
-    AuthoritiesRequest, Domain, EntityKind, JoinTokenRow, ListJoinTokensRequest, ListRequest, SettingRow,
-    SettingsRequest, UserRole, admin_client::AdminClient, insight_client::InsightClient, joining_client::JoiningClient,
-    topology_client::TopologyClient,
+    AuthoritiesRequest, Domain, EntityKind, FaultSetRow, JoinTokenRow, ListJoinTokensRequest, ListRequest, PoolRow,
+    SdsRow, SettingRow, SettingsRequest, UserRole, admin_client::AdminClient, insight_client::InsightClient,
+    joining_client::JoiningClient, topology_client::TopologyClient,
 };
 
 use super::{
     List,
+    columns::{Column, rows},
     labels::Labels,
-    table::{Cell, Column, LABELS, Table, Tone},
+    table::{Cell, Table, Text, Tone},
 };
 use crate::cluster::{Caller, mdm_read};
 
@@ -70,36 +71,10 @@ impl AdminList {
 
     pub(super) const fn columns(self) -> &'static [Column] {
         match self {
-            Self::Domains => &[
-                ("name", "Name"),
-                ("pools", "Pools"),
-                ("fault_sets", "Fault sets"),
-                ("servers", "Servers"),
-                (LABELS, "Labels"),
-            ],
-            Self::FaultSets => {
-                &[("name", "Name"), ("domain", "Protection domain"), ("servers", "Servers"), (LABELS, "Labels")]
-            }
-            Self::JoinTokens => &[
-                ("id", "Token"),
-                ("state", "State"),
-                ("role", "Role"),
-                ("name", "Name"),
-                ("domain", "Protection domain"),
-                ("fault_set", "Fault set"),
-                ("used_by", "Used by"),
-                ("valid_for", "Valid for"),
-                ("created_at", "Created"),
-            ],
-            Self::Settings => &[
-                ("name", "Name"),
-                ("state", "State"),
-                ("value", "Value"),
-                ("default", "Default"),
-                ("min", "Minimum"),
-                ("max", "Maximum"),
-                ("description", "Meaning"),
-            ],
+            Self::Domains => DOMAIN_COLUMNS,
+            Self::FaultSets => FAULT_SET_COLUMNS,
+            Self::JoinTokens => JOIN_TOKEN_COLUMNS,
+            Self::Settings => SETTING_COLUMNS,
         }
     }
 
@@ -134,67 +109,64 @@ async fn domain_rows(caller: &Caller) -> Result<Vec<Vec<Cell>>, MdmError> {
     let sets = mdm_read!(caller, TopologyClient.list_fault_sets(all()))?.fault_sets;
     let servers = mdm_read!(caller, AdminClient.list_sds(all()))?.sds;
     let labels = Labels::fetch(caller, EntityKind::Domain, "").await?;
-    let row = |domain: Domain| {
-        let pools = pools.iter().filter_map(|row| row.pool.as_ref()).filter(|pool| pool.domain_id == domain.id);
-        let sets = sets.iter().filter(|set| set.domain_id == domain.id);
-        let servers = servers.iter().filter_map(|row| row.sds.as_ref()).filter(|sds| sds.domain_id == domain.id);
-        vec![
-            Cell::Text(domain.name.clone()),
-            Cell::Names(pools.map(|pool| pool.name.clone()).collect()),
-            Cell::Names(sets.map(|set| set.name.clone()).collect()),
-            Cell::Names(servers.map(|sds| sds.name.clone()).collect()),
-            labels.cell(domain.id),
-        ]
-    };
-    Ok(domains.into_iter().map(row).collect())
+    Ok(domains.iter().map(|domain| domain_row(domain, &pools, &sets, &servers, &labels)).collect())
 }
 
 async fn fault_set_rows(caller: &Caller) -> Result<Vec<Vec<Cell>>, MdmError> {
     let sets = mdm_read!(caller, TopologyClient.list_fault_sets(ListRequest::default()))?.fault_sets;
     let domains = mdm_read!(caller, AdminClient.list_domains(ListRequest::default()))?.domains;
-    let domain = |id| domains.iter().find(|domain| domain.id == id).map(|domain| domain.name.clone());
     let labels = Labels::fetch(caller, EntityKind::FaultSet, "").await?;
-    let rows = sets.into_iter().map(|set| {
-        vec![
-            Cell::Text(set.name),
-            Cell::Text(domain(set.domain_id).unwrap_or_default()),
-            Cell::Names(set.sds),
-            labels.cell(set.id),
-        ]
-    });
-    Ok(rows.collect())
+    Ok(sets.into_iter().map(|set| fault_set_row(set, &domains, &labels)).collect())
 }
 
-fn join_token_row(token: JoinTokenRow) -> Vec<Cell> {
-    let (state, tone, valid_ms) = match (token.used_by.is_empty(), token.valid_ms) {
-        (false, _) => ("used", Tone::Good, None),
-        (true, 0) => ("expired", Tone::Quiet, None),
-        (true, valid_ms) => ("unused", Tone::Busy, Some(valid_ms)),
-    };
-    vec![
-        Cell::Number(token.id),
-        Cell::State(state.to_owned(), tone),
-        Cell::Text(token.kind().as_str_name().trim_start_matches("COMPONENT_KIND_").to_lowercase()),
-        Cell::Text(token.name),
-        Cell::Text(token.domain),
-        Cell::Text(token.fault_set),
+rows! {
+    DOMAIN_COLUMNS,
+    fn domain_row(domain: &Domain, pools: &[PoolRow], sets: &[FaultSetRow], servers: &[SdsRow], labels: &Labels) {
+        let pools = pools.iter().filter_map(|row| row.pool.as_ref()).filter(|pool| pool.domain_id == domain.id);
+        let sets = sets.iter().filter(|set| set.domain_id == domain.id);
+        let servers = servers.iter().filter_map(|row| row.sds.as_ref()).filter(|sds| sds.domain_id == domain.id);
+        "name", "Name": TEXT = &domain.name,
+        "pools", "Pools": TEXT = Text::Names(pools.map(|pool| pool.name.clone()).collect()),
+        "fault_sets", "Fault sets": TEXT = Text::Names(sets.map(|set| set.name.clone()).collect()),
+        "servers", "Servers": TEXT = Text::Names(servers.map(|sds| sds.name.clone()).collect()),
+        "labels", "Labels": TEXT = labels.cell(domain.id),
+    }
+
+    FAULT_SET_COLUMNS, fn fault_set_row(set: FaultSetRow, domains: &[Domain], labels: &Labels) {
+        let domain = |id| domains.iter().find(|domain| domain.id == id).map(|domain| domain.name.clone());
+        "name", "Name": TEXT = set.name,
+        "domain", "Protection domain": TEXT = domain(set.domain_id).unwrap_or_default(),
+        "servers", "Servers": TEXT = Text::Names(set.sds),
+        "labels", "Labels": TEXT = labels.cell(set.id),
+    }
+
+    JOIN_TOKEN_COLUMNS, fn join_token_row(token: JoinTokenRow) {
+        let (state, tone, valid_ms) = match (token.used_by.is_empty(), token.valid_ms) {
+            (false, _) => ("used", Tone::Good, None),
+            (true, 0) => ("expired", Tone::Quiet, None),
+            (true, valid_ms) => ("unused", Tone::Busy, Some(valid_ms)),
+        };
+        "id", "Token": INTEGER = token.id,
+        "state", "State": TEXT = Text::State(state.to_owned(), tone),
+        "role", "Role": TEXT = token.kind().as_str_name().trim_start_matches("COMPONENT_KIND_").to_lowercase(),
+        "name", "Name": TEXT = token.name,
+        "domain", "Protection domain": TEXT = token.domain,
+        "fault_set", "Fault set": TEXT = token.fault_set,
         // The MDM puts the role in front of the name.
-        Cell::Text(token.used_by.rsplit(' ').next().unwrap_or_default().to_owned()),
-        Cell::Duration(valid_ms),
-        Cell::Time(token.created_at_ms),
-    ]
-}
+        "used_by", "Used by": TEXT = token.used_by.rsplit(' ').next().unwrap_or_default(),
+        "valid_for", "Valid for": DURATION = valid_ms,
+        "created_at", "Created": TIME = token.created_at_ms,
+    }
 
-fn setting_row(setting: SettingRow) -> Vec<Cell> {
-    let (state, tone) =
-        if setting.value == setting.default_value { ("default", Tone::Quiet) } else { ("changed", Tone::Busy) };
-    vec![
-        Cell::Text(setting.key),
-        Cell::State(state.to_owned(), tone),
-        Cell::Number(setting.value),
-        Cell::Number(setting.default_value),
-        Cell::Number(setting.least),
-        Cell::Number(setting.most),
-        Cell::Text(setting.what),
-    ]
+    SETTING_COLUMNS, fn setting_row(setting: SettingRow) {
+        let (state, tone) =
+            if setting.value == setting.default_value { ("default", Tone::Quiet) } else { ("changed", Tone::Busy) };
+        "name", "Name": TEXT = setting.key,
+        "state", "State": TEXT = Text::State(state.to_owned(), tone),
+        "value", "Value": INTEGER = setting.value,
+        "default", "Default": INTEGER = setting.default_value,
+        "min", "Minimum": INTEGER = setting.least,
+        "max", "Maximum": INTEGER = setting.most,
+        "description", "Meaning": TEXT = setting.what,
+    }
 }

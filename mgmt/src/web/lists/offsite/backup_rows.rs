@@ -7,125 +7,101 @@ use crate::{
     cluster::is_unfinished,
     web::lists::{
         List,
-        rows::{bytes_if_known, link, yes_or_no},
-        table::{Cell, Column, Tone},
+        columns::rows,
+        rows::{link, yes_or_no},
+        table::{Integer, Text, Tone},
     },
 };
 
 const MINUTE_MS: u64 = 60_000;
 
-pub(super) const BACKUP_COLUMNS: &[Column] = &[
-    ("id", "Backup"),
-    ("kind", "Kind"),
-    ("target", "Target"),
-    ("volumes", "Volumes"),
-    ("taken_at", "Taken"),
-    ("schedule", "Schedule"),
-    ("data_bytes", "Data"),
-    ("stored_bytes", "Added to target"),
-    ("encrypted", "Encrypted"),
-    ("problem", "Problem"),
-];
+rows! {
+    pub(super) BACKUP_COLUMNS, fn backup(backup: &Backup, target: &str) {
+        let (kind, tone) = match (backup.damage.is_empty(), backup.metadata) {
+            (false, _) => ("damaged", Tone::Bad),
+            (true, true) => ("metadata", Tone::Quiet),
+            (true, false) => ("volumes", Tone::Quiet),
+        };
+        "id", "Backup": TEXT = Text::Id(backup.id.clone()),
+        "kind", "Kind": TEXT = Text::State(kind.to_owned(), tone),
+        "target", "Target": TEXT = link(List::BACKUP_TARGETS, target),
+        "volumes", "Volumes": TEXT = Text::Names(backup.volumes.iter().map(|volume| volume.name.clone()).collect()),
+        "taken_at", "Taken": TIME = backup.taken_at_ms,
+        "schedule", "Schedule": TEXT = &backup.schedule,
+        "data_bytes", "Data": INTEGER =
+            Integer::Bytes(backup.volumes.iter().fold(0, |sum, volume| volume.data_bytes.saturating_add(sum))),
+        "stored_bytes", "Added to target": INTEGER = Integer::Bytes(backup.stored_bytes),
+        "encrypted", "Encrypted": TEXT = yes_or_no(backup.encrypted),
+        "problem", "Problem": TEXT = &backup.damage,
+    }
 
-pub(super) fn backup(backup: &Backup, target: &str) -> Vec<Cell> {
-    let (kind, tone) = match (backup.damage.is_empty(), backup.metadata) {
-        (false, _) => ("damaged", Tone::Bad),
-        (true, true) => ("metadata", Tone::Quiet),
-        (true, false) => ("volumes", Tone::Quiet),
-    };
-    vec![
-        Cell::Id(backup.id.clone()),
-        Cell::State(kind.to_owned(), tone),
-        link(List::BACKUP_TARGETS, target),
-        Cell::Names(backup.volumes.iter().map(|volume| volume.name.clone()).collect()),
-        Cell::Time(backup.taken_at_ms),
-        Cell::Text(backup.schedule.clone()),
-        Cell::Bytes(backup.volumes.iter().fold(0, |sum, volume| volume.data_bytes.saturating_add(sum))),
-        Cell::Bytes(backup.stored_bytes),
-        yes_or_no(backup.encrypted),
-        Cell::Text(backup.damage.clone()),
-    ]
-}
+    pub(super) TARGET_COLUMNS, fn target(target: BackupTarget) {
+        let location = target.location.unwrap_or_default();
+        let every_ms = u64::from(target.metadata_every_minutes) * MINUTE_MS;
+        "name", "Name": TEXT = link(List::BACKUP_TARGETS, &target.name),
+        "state", "State": TEXT = health(&target.problem, target.metadata_overdue),
+        "url", "URL": TEXT = location.url,
+        "endpoint", "Endpoint": TEXT = location.endpoint,
+        "region", "Region": TEXT = location.region,
+        "workers", "Workers": TEXT = Text::Names(target.workers),
+        "encrypted", "Encrypted": TEXT = yes_or_no(target.encrypted),
+        "bandwidth_limit", "Bandwidth": INTEGER = bandwidth_limit(target.bandwidth_limit),
+        "metadata_every_ms", "Metadata interval": DURATION = Some(every_ms).filter(|ms| *ms != 0),
+        "metadata_keep", "Metadata backups kept": INTEGER = target.metadata_keep,
+        "newest_metadata_at", "Newest metadata backup": TIME = target.newest_metadata_at_ms,
+        "problem", "Problem": TEXT = target.problem,
+    }
 
-pub(super) const TARGET_COLUMNS: &[Column] = &[
-    ("name", "Name"),
-    ("state", "State"),
-    ("url", "URL"),
-    ("endpoint", "Endpoint"),
-    ("region", "Region"),
-    ("workers", "Workers"),
-    ("encrypted", "Encrypted"),
-    ("bandwidth_limit", "Bandwidth"),
-    ("metadata_every_ms", "Metadata interval"),
-    ("metadata_keep", "Metadata backups kept"),
-    ("newest_metadata_at", "Newest metadata backup"),
-    ("problem", "Problem"),
-];
+    pub(super) JOB_COLUMNS, fn job(job: BackupJob) {
+        let (state, tone) = match job.state() {
+            BackupJobState::Unspecified => ("unknown", Tone::Quiet),
+            BackupJobState::Queued => ("queued", Tone::Quiet),
+            BackupJobState::Running if job.problem.is_empty() => ("running", Tone::Busy),
+            BackupJobState::Running => ("running", Tone::Warning),
+            BackupJobState::Succeeded => ("succeeded", Tone::Good),
+            BackupJobState::Failed => ("failed", Tone::Bad),
+            BackupJobState::Cancelled => ("cancelled", Tone::Quiet),
+        };
+        let [done, total, rate] = progress_cells(job.progress.filter(|_| is_unfinished(&job)));
+        "id", "Job": INTEGER = job.id,
+        "kind", "Kind": TEXT = job_kind(job.kind()),
+        "state", "State": TEXT = Text::State(state.to_owned(), tone),
+        "target", "Target": TEXT = link(List::BACKUP_TARGETS, &job.target),
+        "backup", "Backup": TEXT = Text::Id(job.backup),
+        "volumes", "Volumes": TEXT = Text::Names(job.volumes),
+        "schedule", "Schedule": TEXT = job.schedule,
+        "worker", "Worker": TEXT = job.worker,
+        "created_at", "Created": TIME = job.created_at_ms,
+        "finished_at", "Finished": TIME = job.finished_at_ms,
+        "stored_bytes", "Added to target": IF_KNOWN =
+            Some(job.stored_bytes).filter(|bytes| *bytes != 0).map(Integer::Bytes),
+        "problem", "Problem": TEXT = job.problem,
+        "done_bytes", "Progress": IF_KNOWN = done,
+        "total_bytes", "Total": IF_KNOWN = total,
+        "bytes_per_second", "Rate": IF_KNOWN = rate,
+    }
 
-pub(super) fn target(target: BackupTarget) -> Vec<Cell> {
-    let location = target.location.unwrap_or_default();
-    let every_ms = u64::from(target.metadata_every_minutes) * MINUTE_MS;
-    vec![
-        link(List::BACKUP_TARGETS, &target.name),
-        health(&target.problem, target.metadata_overdue),
-        Cell::Text(location.url),
-        Cell::Text(location.endpoint),
-        Cell::Text(location.region),
-        Cell::Names(target.workers),
-        yes_or_no(target.encrypted),
-        bandwidth_limit(target.bandwidth_limit),
-        Cell::Duration(Some(every_ms).filter(|ms| *ms != 0)),
-        Cell::Number(target.metadata_keep.into()),
-        Cell::Time(target.newest_metadata_at_ms),
-        Cell::Text(target.problem),
-    ]
-}
+    pub(super) SCHEDULE_COLUMNS, fn schedule(schedule: BackupSchedule) {
+        let keep = schedule.keep.unwrap_or_default();
+        "schedule", "Schedule": TEXT = link(List::Schedules, &schedule.schedule),
+        "state", "State": TEXT = health(&schedule.problem, schedule.overdue),
+        "target", "Target": TEXT = link(List::BACKUP_TARGETS, &schedule.target),
+        "every_ms", "Interval": INTEGER = Integer::Millis(u64::from(schedule.every_minutes) * MINUTE_MS),
+        "keep_last", "Keep last": INTEGER = keep.last,
+        "keep_daily", "Daily": INTEGER = keep.daily,
+        "keep_weekly", "Weekly": INTEGER = keep.weekly,
+        "keep_monthly", "Monthly": INTEGER = keep.monthly,
+        "newest_at", "Newest backup": TIME = schedule.newest_at_ms,
+        "problem", "Problem": TEXT = schedule.problem,
+    }
 
-pub(super) const JOB_COLUMNS: &[Column] = &[
-    ("id", "Job"),
-    ("kind", "Kind"),
-    ("state", "State"),
-    ("target", "Target"),
-    ("backup", "Backup"),
-    ("volumes", "Volumes"),
-    ("schedule", "Schedule"),
-    ("worker", "Worker"),
-    ("created_at", "Created"),
-    ("finished_at", "Finished"),
-    ("stored_bytes", "Added to target"),
-    ("problem", "Problem"),
-    ("done_bytes", "Progress"),
-    ("total_bytes", "Total"),
-    ("bytes_per_second", "Rate"),
-];
-
-pub(super) fn job(job: BackupJob) -> Vec<Cell> {
-    let (state, tone) = match job.state() {
-        BackupJobState::Unspecified => ("unknown", Tone::Quiet),
-        BackupJobState::Queued => ("queued", Tone::Quiet),
-        BackupJobState::Running if job.problem.is_empty() => ("running", Tone::Busy),
-        BackupJobState::Running => ("running", Tone::Warning),
-        BackupJobState::Succeeded => ("succeeded", Tone::Good),
-        BackupJobState::Failed => ("failed", Tone::Bad),
-        BackupJobState::Cancelled => ("cancelled", Tone::Quiet),
-    };
-    let progress = progress_cells(job.progress.filter(|_| is_unfinished(&job)));
-    let mut row = vec![
-        Cell::Number(job.id),
-        Cell::Text(job_kind(job.kind()).to_owned()),
-        Cell::State(state.to_owned(), tone),
-        link(List::BACKUP_TARGETS, &job.target),
-        Cell::Id(job.backup),
-        Cell::Names(job.volumes),
-        Cell::Text(job.schedule),
-        Cell::Text(job.worker),
-        Cell::Time(job.created_at_ms),
-        Cell::Time(job.finished_at_ms),
-        bytes_if_known(Some(job.stored_bytes).filter(|bytes| *bytes != 0)),
-        Cell::Text(job.problem),
-    ];
-    row.extend(progress);
-    row
+    pub(super) NEWEST_COLUMNS, fn newest(newest: NewestBackup) {
+        "volume", "Volume": TEXT = link(List::Volumes, &newest.volume),
+        "age_ms", "Age": INTEGER = Integer::Millis(newest.age_ms),
+        "target", "Target": TEXT = link(List::BACKUP_TARGETS, &newest.target),
+        "backup", "Backup": TEXT = Text::Id(newest.backup),
+        "taken_at", "Taken": TIME = newest.taken_at_ms,
+    }
 }
 
 const fn job_kind(kind: BackupJobKind) -> &'static str {
@@ -140,55 +116,13 @@ const fn job_kind(kind: BackupJobKind) -> &'static str {
     }
 }
 
-pub(super) const SCHEDULE_COLUMNS: &[Column] = &[
-    ("schedule", "Schedule"),
-    ("state", "State"),
-    ("target", "Target"),
-    ("every_ms", "Interval"),
-    ("keep_last", "Keep last"),
-    ("keep_daily", "Daily"),
-    ("keep_weekly", "Weekly"),
-    ("keep_monthly", "Monthly"),
-    ("newest_at", "Newest backup"),
-    ("problem", "Problem"),
-];
-
-pub(super) fn schedule(schedule: BackupSchedule) -> Vec<Cell> {
-    let keep = schedule.keep.unwrap_or_default();
-    vec![
-        link(List::Schedules, &schedule.schedule),
-        health(&schedule.problem, schedule.overdue),
-        link(List::BACKUP_TARGETS, &schedule.target),
-        Cell::Duration(Some(u64::from(schedule.every_minutes) * MINUTE_MS)),
-        Cell::Number(keep.last.into()),
-        Cell::Number(keep.daily.into()),
-        Cell::Number(keep.weekly.into()),
-        Cell::Number(keep.monthly.into()),
-        Cell::Time(schedule.newest_at_ms),
-        Cell::Text(schedule.problem),
-    ]
-}
-
-pub(super) const NEWEST_COLUMNS: &[Column] =
-    &[("volume", "Volume"), ("age_ms", "Age"), ("target", "Target"), ("backup", "Backup"), ("taken_at", "Taken")];
-
-pub(super) fn newest(newest: NewestBackup) -> Vec<Cell> {
-    vec![
-        link(List::Volumes, &newest.volume),
-        Cell::Duration(Some(newest.age_ms)),
-        link(List::BACKUP_TARGETS, &newest.target),
-        Cell::Id(newest.backup),
-        Cell::Time(newest.taken_at_ms),
-    ]
-}
-
-fn health(problem: &str, is_overdue: bool) -> Cell {
+fn health(problem: &str, is_overdue: bool) -> Text {
     let state = match (is_overdue, problem.is_empty()) {
         (true, _) => "overdue",
         (false, false) => "failing",
         (false, true) => "ok",
     };
-    Cell::State(state.to_owned(), Tone::from_state(state))
+    Text::State(state.to_owned(), Tone::from_state(state))
 }
 
 #[cfg(test)]
@@ -197,7 +131,10 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::web::lists::table::Table;
+    use crate::web::lists::{
+        columns::Column,
+        table::{Cell, Table},
+    };
 
     fn exported(columns: &'static [Column], row: Vec<Cell>) -> Value {
         assert_eq!(columns.len(), row.len());

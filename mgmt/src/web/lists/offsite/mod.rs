@@ -13,7 +13,8 @@ use tonic::Code;
 
 use super::{
     List,
-    table::{Cell, Column, Table},
+    columns::Column,
+    table::{Integer, Table},
 };
 use crate::{
     cluster::{is_unfinished, mdm_read},
@@ -181,18 +182,17 @@ pub(crate) async fn backups(app: &App, viewer: &Viewer, target: &str) -> Result<
 }
 
 /// Returns the cells of the columns `done_bytes`, `total_bytes` and `bytes_per_second`.
-fn progress_cells(progress: Option<TransferProgress>) -> [Cell; 3] {
-    let unknown = || Cell::Text(String::new());
-    let Some(progress) = progress else { return [unknown(), unknown(), unknown()] };
+fn progress_cells(progress: Option<TransferProgress>) -> [Option<Integer>; 3] {
+    let Some(progress) = progress else { return [None, None, None] };
     [
-        Cell::Progress(progress.done_bytes, progress.total_bytes),
-        progress.total_bytes.map_or_else(unknown, Cell::Bytes),
-        if progress.bytes_per_second == 0 { unknown() } else { Cell::Bandwidth(progress.bytes_per_second) },
+        Some(Integer::Progress(progress.done_bytes, progress.total_bytes)),
+        progress.total_bytes.map(Integer::Bytes),
+        (progress.bytes_per_second != 0).then_some(Integer::Bandwidth(progress.bytes_per_second)),
     ]
 }
 
-fn bandwidth_limit(bytes_per_second: u64) -> Cell {
-    Cell::Limit(bytes_per_second, format!("{}/s", formatting::size(bytes_per_second)))
+fn bandwidth_limit(bytes_per_second: u64) -> Integer {
+    Integer::Limit(bytes_per_second, format!("{}/s", formatting::size(bytes_per_second)))
 }
 
 #[cfg(test)]

@@ -8,55 +8,38 @@ use pflex_proto::{
 use super::{bandwidth_limit, progress_cells};
 use crate::web::lists::{
     List,
-    rows::{bytes_if_known, link},
-    table::{Cell, Column, Tone},
+    columns::rows,
+    rows::link,
+    table::{Integer, Text, Tone},
 };
 
-pub(super) const REPLICATION_COLUMNS: &[Column] = &[
-    ("name", "Name"),
-    ("role", "Role"),
-    ("state", "State"),
-    ("lag_ms", "Lag"),
-    ("rpo_ms", "Objective"),
-    ("peer", "Peer"),
-    ("volumes", "Volumes"),
-    ("recovery_point_at", "Recovery point"),
-    ("pinned", "Held at an older point while mapped"),
-    ("local_written_bytes", "Written here"),
-    ("peer_written_bytes", "Written on the peer"),
-    ("bandwidth_limit", "Bandwidth"),
-    ("last_transfer_bytes", "Last transfer"),
-    ("last_transfer_ms", "Last transfer took"),
-    ("worker", "Worker"),
-    ("problem", "Problem"),
-    ("done_bytes", "Progress"),
-    ("total_bytes", "Total"),
-    ("bytes_per_second", "Rate"),
-];
-
-pub(super) fn replication(replication: Replication) -> Vec<Cell> {
-    let divergence = replication.divergence.unwrap_or_default();
-    let pinned = replication.volumes.iter().filter(|volume| volume.pinned_at_ms != 0);
-    let mut row = vec![
-        link(List::REPLICATIONS, &replication.name),
-        Cell::Text(replication_role(&replication).to_owned()),
-        replication_state(&replication),
-        Cell::Duration(replication.lag_ms),
-        Cell::Duration(Some(replication.rpo_ms)),
-        link(List::PEERS, &replication.peer),
-        Cell::Names(replication.volumes.iter().map(|volume| volume.name.clone()).collect()),
-        Cell::Time(replication.recovery_point_at_ms),
-        Cell::Text(pinned.map(|volume| volume.name.as_str()).collect::<Vec<_>>().join(", ")),
-        bytes_if_known(divergence.local_bytes),
-        bytes_if_known(divergence.peer_bytes),
-        bandwidth_limit(replication.bandwidth_limit),
-        Cell::Bytes(replication.last_transfer_bytes),
-        Cell::Duration(Some(replication.last_transfer_ms).filter(|ms| *ms != 0)),
-        Cell::Text(replication.worker),
-        Cell::Text(replication.problem),
-    ];
-    row.extend(progress_cells(replication.progress));
-    row
+rows! {
+    pub(super) REPLICATION_COLUMNS, fn replication(replication: Replication) {
+        let divergence = replication.divergence.unwrap_or_default();
+        let pinned = replication.volumes.iter().filter(|volume| volume.pinned_at_ms != 0);
+        let [done, total, rate] = progress_cells(replication.progress);
+        "name", "Name": TEXT = link(List::REPLICATIONS, &replication.name),
+        "role", "Role": TEXT = replication_role(&replication),
+        "state", "State": TEXT = replication_state(&replication),
+        "lag_ms", "Lag": DURATION = replication.lag_ms,
+        "rpo_ms", "Objective": INTEGER = Integer::Millis(replication.rpo_ms),
+        "peer", "Peer": TEXT = link(List::PEERS, &replication.peer),
+        "volumes", "Volumes": TEXT =
+            Text::Names(replication.volumes.iter().map(|volume| volume.name.clone()).collect()),
+        "recovery_point_at", "Recovery point": TIME = replication.recovery_point_at_ms,
+        "pinned", "Held at an older point while mapped": TEXT =
+            pinned.map(|volume| volume.name.as_str()).collect::<Vec<_>>().join(", "),
+        "local_written_bytes", "Written here": IF_KNOWN = divergence.local_bytes.map(Integer::Bytes),
+        "peer_written_bytes", "Written on the peer": IF_KNOWN = divergence.peer_bytes.map(Integer::Bytes),
+        "bandwidth_limit", "Bandwidth": INTEGER = bandwidth_limit(replication.bandwidth_limit),
+        "last_transfer_bytes", "Last transfer": INTEGER = Integer::Bytes(replication.last_transfer_bytes),
+        "last_transfer_ms", "Last transfer took": DURATION = Some(replication.last_transfer_ms).filter(|ms| *ms != 0),
+        "worker", "Worker": TEXT = replication.worker,
+        "problem", "Problem": TEXT = replication.problem,
+        "done_bytes", "Progress": IF_KNOWN = done,
+        "total_bytes", "Total": IF_KNOWN = total,
+        "bytes_per_second", "Rate": IF_KNOWN = rate,
+    }
 }
 
 pub(crate) fn replication_role(replication: &Replication) -> &'static str {
@@ -67,7 +50,7 @@ pub(crate) fn replication_role(replication: &Replication) -> &'static str {
     }
 }
 
-pub(crate) fn replication_state(replication: &Replication) -> Cell {
+pub(crate) fn replication_state(replication: &Replication) -> Text {
     let (state, tone) = match replication.state() {
         ReplicationState::Unspecified => ("unknown", Tone::Quiet),
         ReplicationState::InitialSync => ("initial-sync", Tone::Busy),
@@ -78,43 +61,33 @@ pub(crate) fn replication_state(replication: &Replication) -> Cell {
         ReplicationState::SplitBrain => ("split-brain", Tone::Bad),
         ReplicationState::FailedOver => ("failed-over", Tone::Warning),
     };
-    Cell::State(state.to_owned(), tone)
+    Text::State(state.to_owned(), tone)
 }
 
-pub(super) const PEER_COLUMNS: &[Column] = &[
-    ("name", "Name"),
-    ("state", "State"),
-    ("replications", "Replications"),
-    ("workers", "Workers"),
-    ("addresses", "Its workers' addresses"),
-    ("pool", "Pool for standby volumes"),
-    ("cluster_id", "Its cluster id"),
-    ("problem", "Problem"),
-];
-
-pub(super) fn peer(peer: Peer) -> Vec<Cell> {
-    let (state, tone) = match peer.state() {
-        PeerState::Unspecified => ("unknown", Tone::Quiet),
-        PeerState::Invited => ("invited", Tone::Busy),
-        PeerState::Pairing => ("pairing", Tone::Busy),
-        PeerState::Connected => ("connected", Tone::Good),
-        PeerState::Unreachable => ("unreachable", Tone::Bad),
-        PeerState::Unpaired => ("unpaired", Tone::Warning),
-    };
-    let workers = peer.workers.into_iter().map(|worker| match worker.address.as_str() {
-        "" => worker.client,
-        address => format!("{}={address}", worker.client),
-    });
-    vec![
-        link(List::PEERS, &peer.name),
-        Cell::State(state.to_owned(), tone),
-        Cell::Number(peer.replications.into()),
-        Cell::Names(workers.collect()),
-        Cell::Names(peer.addresses),
-        Cell::Text(peer.pool),
-        Cell::Text(ClusterId::from_slice(&peer.cluster_id).map(|id| id.to_string()).unwrap_or_default()),
-        Cell::Text(peer.problem),
-    ]
+rows! {
+    pub(super) PEER_COLUMNS, fn peer(peer: Peer) {
+        let (state, tone) = match peer.state() {
+            PeerState::Unspecified => ("unknown", Tone::Quiet),
+            PeerState::Invited => ("invited", Tone::Busy),
+            PeerState::Pairing => ("pairing", Tone::Busy),
+            PeerState::Connected => ("connected", Tone::Good),
+            PeerState::Unreachable => ("unreachable", Tone::Bad),
+            PeerState::Unpaired => ("unpaired", Tone::Warning),
+        };
+        let workers = peer.workers.into_iter().map(|worker| match worker.address.as_str() {
+            "" => worker.client,
+            address => format!("{}={address}", worker.client),
+        });
+        "name", "Name": TEXT = link(List::PEERS, &peer.name),
+        "state", "State": TEXT = Text::State(state.to_owned(), tone),
+        "replications", "Replications": INTEGER = peer.replications,
+        "workers", "Workers": TEXT = Text::Names(workers.collect()),
+        "addresses", "Its workers' addresses": TEXT = Text::Names(peer.addresses),
+        "pool", "Pool for standby volumes": TEXT = peer.pool,
+        "cluster_id", "Its cluster id": TEXT =
+            ClusterId::from_slice(&peer.cluster_id).map(|id| id.to_string()).unwrap_or_default(),
+        "problem", "Problem": TEXT = peer.problem,
+    }
 }
 
 #[cfg(test)]
