@@ -142,3 +142,22 @@ fn invalid_locations_are_refused() {
         assert!(error.contains(message) && !error.contains("SECRET"), "{url} {endpoint}: {error}");
     }
 }
+
+#[tokio::test]
+async fn a_cancelled_upload_stops() {
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let endpoint = format!("http://{}", listener.local_addr().unwrap());
+    let repository = open(&pb::BackupLocation { url: "s3://bucket".into(), endpoint, ..Default::default() }).unwrap();
+    // More than the sockets' buffers hold.
+    let content = store::Content::new(vec![vec![1; 32 << 20].into()]);
+    let started = async {
+        let stream = listener.accept().await.unwrap().0;
+        stream.peek(&mut [0]).await.unwrap();
+        stream
+    };
+    let mut stream = tokio::select! {
+        stream = started => stream,
+        result = repository.put("x/y", &content) => panic!("{result:?}"),
+    };
+    assert!(tokio::io::copy(&mut stream, &mut tokio::io::sink()).await.unwrap() < 32 << 20);
+}

@@ -1,4 +1,7 @@
 //! An HTTP/1.1 client for one host, with a connection pool, timeouts and bounded responses.
+//!
+//! The pool is not hyper-util's, which cannot close a connection: after a timeout or a cancellation it keeps the socket
+//! and the buffered data until the server reads them, so an abandoned upload may complete much later.
 
 use std::{
     convert::Infallible,

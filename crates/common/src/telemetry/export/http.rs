@@ -21,6 +21,7 @@ use tokio::{
     net::{TcpStream, UnixStream},
 };
 use tokio_rustls::TlsConnector;
+use tokio_util::task::AbortOnDropHandle;
 
 use super::{
     failure::Failure,
@@ -32,7 +33,11 @@ use crate::telemetry::env_settings::Collector;
 
 const PROTOBUF: &str = "application/x-protobuf";
 
-type Connection = SendRequest<Full<Bytes>>;
+/// Closed on drop. Left alone, hyper's task would keep the socket and the message until a hung collector reads it.
+struct Connection {
+    sender: SendRequest<Full<Bytes>>,
+    _driver: AbortOnDropHandle<hyper::Result<()>>,
+}
 
 /// An HTTP connection to a collector. It connects on first use and after each failure.
 pub(super) struct HttpTransport {
@@ -51,12 +56,12 @@ impl HttpTransport {
     pub(super) async fn send(&mut self, collector: &Collector, message: &Bytes) -> Result<Rejected, Failure> {
         let request = request(collector, message).map_err(|error| Failure::connection(&error))?;
         let mut connection = match self.idle.take() {
-            Some(idle) if !idle.is_closed() => idle,
+            Some(idle) if !idle.sender.is_closed() => idle,
             Some(_) | None => self.connect(collector).await.map_err(|error| Failure::connection(&error))?,
         };
         let disconnected = |error| Failure::connection(&error);
-        connection.ready().await.map_err(disconnected)?;
-        let (head, body) = connection.send_request(request).await.map_err(disconnected)?.into_parts();
+        connection.sender.ready().await.map_err(disconnected)?;
+        let (head, body) = connection.sender.send_request(request).await.map_err(disconnected)?.into_parts();
         if grpc::is_grpc(&head.headers) {
             return Err(Failure::Connection("the response is gRPC".to_owned()));
         }
@@ -127,8 +132,7 @@ fn request(collector: &Collector, message: &Bytes) -> Result<Request<Full<Bytes>
 }
 
 async fn handshake(stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static) -> std::io::Result<Connection> {
-    let (connection, driver) = http1::handshake(TokioIo::new(stream)).await.map_err(std::io::Error::other)?;
-    // The task ends when the connection is dropped. Its errors also fail the request in flight.
-    drop(tokio::spawn(driver));
-    Ok(connection)
+    let (sender, driver) = http1::handshake(TokioIo::new(stream)).await.map_err(std::io::Error::other)?;
+    // The task's errors also fail the request in flight.
+    Ok(Connection { sender, _driver: AbortOnDropHandle::new(tokio::spawn(driver)) })
 }

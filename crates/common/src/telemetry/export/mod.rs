@@ -3,6 +3,10 @@
 //! No other thread waits for the exporter: it drains bounded queues and reads the metrics itself. A message is retried
 //! until its timeout, and dropped if the collector does not accept it. Losses are counted, and the start and end of an
 //! outage are logged. At process exit the exporter gets a short time to flush.
+//!
+//! `opentelemetry-otlp` 0.33 cannot replace this module. It takes only metrics that the SDK has aggregated, returns a
+//! partial success as a full one, reports failures only as text, and does not carry a requested wait over to the next
+//! message. The SDK's batch processors count dropped items only in the SDK's own metrics.
 
 mod client;
 mod delivery_counters;

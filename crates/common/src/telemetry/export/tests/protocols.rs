@@ -151,6 +151,24 @@ async fn a_collector_that_closes_or_hangs_is_not_called_the_wrong_protocol() {
 }
 
 #[tokio::test]
+async fn an_abandoned_http_export_closes_its_connection() {
+    let hanging = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let mut client = client(&format!("http://{}", hanging.local_addr().unwrap()), "http/protobuf", &[]);
+    // More than the sockets' buffers hold.
+    let message = "x".repeat(32 << 20);
+    let started = async {
+        let stream = hanging.accept().await.unwrap().0;
+        stream.peek(&mut [0]).await.unwrap();
+        stream
+    };
+    let mut stream = tokio::select! {
+        stream = started => stream,
+        result = client.export(&message) => panic!("{result:?}"),
+    };
+    assert!(tokio::io::copy(&mut stream, &mut tokio::io::sink()).await.unwrap() < 32 << 20);
+}
+
+#[tokio::test]
 async fn only_the_specifications_failures_are_retried() {
     let http = |status| (Speaks::Http, reply(status, &[], ""), [429, 502, 503, 504].contains(&status));
     let grpc =
