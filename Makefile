@@ -91,7 +91,7 @@ deb: library ## build the Debian packages (program and library, debug symbols) i
 	@scripts/build/deb.sh $(ARGS)
 
 metrics-page: rocksdb ## regenerate docs/metrics.md after changing a metric
-	@PFLEX_WRITE_METRICS_PAGE=1 cargo test --quiet --locked --package pflex --test metrics_page
+	@PFLEX_WRITE_METRICS_PAGE=1 cargo test --quiet --locked --package pflex --test control_plane metrics_page
 
 ##@ Run locally
 .PHONY: up down demo
@@ -129,7 +129,7 @@ deny: ## check the licenses, sources and advisories of all dependencies
 	@scripts/lint/deny.sh
 
 ##@ Test
-.PHONY: test test-stalls test-lint test-fio test-ublk test-telemetry test-powerflex test-deploy acceptance errands
+.PHONY: test test-quick test-stalls test-lint test-fio test-ublk test-telemetry test-powerflex test-deploy acceptance errands
 .PHONY: test-attach test-kernel test-offsite test-disaster test-kubernetes test-libvirt test-openapi
 .PHONY: test-mixed chaos chaos-variants partitions fuzz
 
@@ -145,6 +145,9 @@ test: setup check ## run what CI runs: `make check` and all tests
 	@echo "test: examples in the documentation"
 	@cargo test --quiet --locked --workspace --doc
 	@scripts/test/skipped.sh "$$PFLEX_SKIPPED"
+
+test-quick: setup rocksdb ## run the unit tests without the long simulations, and one test of a real cluster
+	@cargo nextest run --locked --workspace --lib --test control_plane --profile quick $(ARGS)
 
 test-stalls: setup rocksdb ## find timing-dependent tests by pausing them at random
 	@cargo nextest run --locked --workspace --profile stalls --config "target.'cfg(unix)'.runner='$(CURDIR)/scripts/test/stall.sh'" $(ARGS)
@@ -169,8 +172,8 @@ test-kernel: $(BUILD_UNLESS_GIVEN) $(CSI_UNLESS_GIVEN) ## the same in virtual ma
 	@scripts/test/test-kernel.sh $(ARGS)
 
 test-offsite: setup rocksdb ## run the slow tests of backups and replication: kills, outages, schedules, chaos
-	@cargo test --locked --workspace --test backups --test backup_schedules --test replication --test chaos --no-fail-fast \
-	  -- --ignored --skip saturation --test-threads 1 $(ARGS)
+	@cargo test --locked --workspace --test offsite --test data_path --no-fail-fast \
+	  -- --ignored --skip saturation --test-threads 1 $(or $(ARGS),backups:: replication:: faults::chaos::)
 
 # Also takes PFLEX=BINARY.
 test-disaster: $(BUILD_UNLESS_GIVEN) ## PostgreSQL loses its cluster, and returns from the standby and from S3 (root)
@@ -200,7 +203,7 @@ test-deploy: library ## test packages, the install guide, containers and upgrade
 	@PREVIOUS="$(PREVIOUS)" scripts/test/test-deploy.sh $(ARGS)
 
 test-mixed: setup rocksdb ## test a Raft group that is mixed with the previous release, PREVIOUS=BINARY
-	@PREVIOUS="$(abspath $(PREVIOUS))" cargo test --locked --workspace --test quorum -- --ignored --nocapture
+	@PREVIOUS="$(abspath $(PREVIOUS))" cargo test --locked --workspace --test control_plane -- --ignored --nocapture quorum::mixed
 
 acceptance: setup build ## kill processes under load and measure IO stalls (about nine minutes)
 	@scripts/test/acceptance.sh $(ARGS)
@@ -230,7 +233,7 @@ chaos-variants: $(BUILD_UNLESS_GIVEN) ## chaos runs in turn: load alone, overlap
 	@$(MAKE) chaos ENCRYPTED=1
 	@$(MAKE) chaos WRITEBACK=1
 	@$(MAKE) chaos WRITEBACK=1 WORKLOAD=saturation,nvme NEMESIS=kill-all,power-cut,overlap
-	@cargo test --locked --workspace --test chaos -- --ignored saturation
+	@cargo test --locked --workspace --test data_path -- --ignored saturation
 
 partitions: setup build ## inject network partitions (root); ARGS="--hosts --seconds 600" for random ones
 	@mkdir -p $(TARGET_DIR)/scratch

@@ -3,13 +3,14 @@
 
 use std::{env, fs, path::PathBuf};
 
-use protox::prost::Message as _;
+use protox::{prost::Message as _, prost_reflect::prost_types::FileDescriptorSet};
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=pflex");
     let descriptors = protox::compile(
         [
             "pflex/mdm.proto",
+            "pflex/errors.proto",
             "pflex/attachments.proto",
             "pflex/attach_socket.proto",
             "pflex/users.proto",
@@ -39,7 +40,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let out = PathBuf::from(env::var("OUT_DIR")?);
     fs::write(out.join("pflex.descriptors.bin"), descriptors.encode_to_vec())?;
     fs::write(out.join("methods.rs"), methods(&descriptors))?;
+    fs::write(out.join("rpc.rs"), typed_methods(&descriptors))?;
     tonic_prost_build::configure()
+        // Stored by the MDM, whose rows must encode alike on all members.
+        .btree_map(".pflex.v1.Attributes")
         .skip_debug([
             "pflex.v1.SecretKey",
             "pflex.v1.KeysReply",
@@ -64,13 +68,47 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             "pflex.v1.HostConnection",
         ])
         .compile_fds(descriptors)?;
+    let generated = out.join("pflex.v1.rs");
+    fs::write(&generated, share_unary_servers(&fs::read_to_string(&generated)?)?)?;
     Ok(())
 }
 
 /// Every method as `Service/Method`, for the table of who may call it.
-fn methods(descriptors: &protox::prost_reflect::prost_types::FileDescriptorSet) -> String {
+fn methods(descriptors: &FileDescriptorSet) -> String {
     let services = descriptors.file.iter().flat_map(|file| &file.service);
     let methods = services.flat_map(|service| service.method.iter().map(|method| (service.name(), method.name())));
     let names: String = methods.map(|(service, method)| format!("\"{service}/{method}\", ")).collect();
     format!("/// Every method there is, as `Service/Method`.\npub const METHODS: &[&str] = &[{names}];\n")
+}
+
+/// A module for each service, with an `rpc::Method` for each method that takes a single request.
+fn typed_methods(descriptors: &FileDescriptorSet) -> String {
+    let mut code = String::new();
+    for service in descriptors.file.iter().flat_map(|file| &file.service) {
+        code += &format!("pub mod {} {{\n", service.name());
+        for method in service.method.iter().filter(|method| !method.client_streaming()) {
+            let [request, reply] =
+                [method.input_type(), method.output_type()].map(|it| it.replace(".pflex.v1.", "crate::pb::"));
+            let reply = if method.server_streaming() { format!("tonic::Streaming<{reply}>") } else { reply };
+            let lower = |c: char| if c.is_uppercase() { format!("_{}", c.to_ascii_lowercase()) } else { c.into() };
+            let name: String = method.name().chars().map(lower).collect();
+            let (name, path) = (&name[1..], format!("/pflex.v1.{}/{}", service.name(), method.name()));
+            code += &format!("pub const r#{name}: super::Method<{request}, {reply}> = super::Method::new({path:?});\n");
+        }
+        code += "}\n";
+    }
+    code
+}
+
+/// Makes all unary methods use `rpc::serve`. tonic would compile its server once for each of 200 methods.
+fn share_unary_servers(code: &str) -> Result<String, &'static str> {
+    const CALL: &str = "grpc.unary(method, req)";
+    const CHANGED: &str = "tonic generates other code now; adapt `share_unary_servers`";
+    let (methods, rest) = code.rsplit_once(CALL).ok_or(CHANGED)?;
+    let mut shared = String::new();
+    for method in methods.split(CALL) {
+        let (start, end) = method.rsplit_once("tonic_prost::ProstCodec::default()").ok_or(CHANGED)?;
+        shared += &format!("{start}crate::rpc::Raw{end}crate::rpc::serve(&mut grpc, method, req)");
+    }
+    Ok(shared + rest)
 }

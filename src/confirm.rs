@@ -3,12 +3,13 @@
 
 use std::io::{self, BufRead, IsTerminal as _, Write as _};
 
+use pflex_admin::mdm_read;
 use pflex_common::display::escape;
-use pflex_proto::pb::{ListRequest, admin_client::AdminClient};
+use pflex_proto::pb::ListRequest;
 
 use crate::{
     error::{Exit, Failure},
-    mdm_client::{Freshness, Session, mdm_read},
+    mdm_client::{Freshness, Session},
 };
 
 /// Flags of destructive commands.
@@ -48,12 +49,7 @@ pub(crate) async fn dry_run<T>(
     change: impl AsyncFnOnce(&Session) -> Result<T, Failure>,
 ) -> Result<(), Failure> {
     // Find the MDM leader first: a follower of an older release would not redirect a dry run to it.
-    mdm_read!(
-        session,
-        "find the MDM leader",
-        Freshness::Linearizable,
-        AdminClient.list_domains(ListRequest::default())
-    )?;
+    mdm_read!(session, "find the MDM leader", Freshness::Linearizable, Admin.list_domains(ListRequest::default()))?;
     match change(&session.dry_run()).await {
         Err(failure) if failure.is_unimplemented() => {
             eprintln!("warning: not all checks were run in the dry run: {failure}");

@@ -5,8 +5,12 @@
 
 use std::{error::Error, fmt, io};
 
+use pflex_common::mdm::MdmError;
 use pflex_credentials::CertificateError;
-use pflex_proto::grpc_error_status::{self, Reason};
+use pflex_proto::{
+    grpc_error_status::{self, Reason},
+    pb::ErrorCause,
+};
 use tonic::{Code, Status};
 
 /// The documented exit statuses of `pflex`. Clap's own usage errors are `Usage` too.
@@ -98,8 +102,8 @@ impl Failure {
             (message, _) => message,
         };
         let mut failure = Self::new(exit, format!("{what}: {}", strip_repeated_object(&what, why)));
-        // Omit the generic advice if the MDM's message has its own, which follows a semicolon.
-        failure.remedy = remedy.filter(|_| !why.contains("; ")).map(ToOwned::to_owned);
+        // Omit the generic advice if the MDM has its own.
+        failure.remedy = remedy.filter(|_| grpc_error_status::split_remedy(why).1.is_none()).map(ToOwned::to_owned);
         failure.cause(status)
     }
 
@@ -116,6 +120,12 @@ impl Failure {
     pub(crate) fn is_unimplemented(&self) -> bool {
         let status = self.cause.as_ref().and_then(|cause| cause.downcast_ref::<Status>());
         status.is_some_and(|status| status.code() == Code::Unimplemented)
+    }
+
+    /// Returns the typed cause if the MDM refused the request.
+    pub(crate) fn refusal_cause(&self) -> ErrorCause {
+        let status = self.cause.as_ref().and_then(|cause| cause.downcast_ref::<Status>());
+        status.map(|status| MdmError::Refused(status.clone().into()).refusal_cause()).unwrap_or_default()
     }
 
     /// The error's causes, outermost first, one per line; printed with `-v`.

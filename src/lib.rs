@@ -27,7 +27,6 @@ mod password;
 mod progress;
 mod read_text_file;
 mod saved_logins;
-mod sds_sdc_liveness_probe;
 mod setup;
 mod sudo_user;
 mod trace_context;

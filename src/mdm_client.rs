@@ -5,17 +5,20 @@ use std::{
     time::{Duration, Instant},
 };
 
+use futures::future::BoxFuture;
+use pflex_admin::Admin;
 use pflex_common::{
-    mdm::{CallTimeouts, Connection, MdmClient, MdmError, RequestId},
+    mdm::{CallTimeouts, MdmClient, MdmError, RequestId},
     net::{Endpoint, TlsContext},
 };
 use pflex_proto::{
     auth::bearer::Bearer,
-    dry_run_path_prefix,
     grpc_error_status::{self, Reason},
+    rpc::Method,
 };
+use prost::Message;
 use tokio::sync::Mutex;
-use tonic::{Code, Response, Status, transport::Uri};
+use tonic::Code;
 
 use crate::{
     error::{Exit, Failure},
@@ -27,16 +30,9 @@ use crate::{
 
 /// Default command timeout: longer than a Raft election plus one lost attempt, yet tolerable interactively.
 pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(15);
-/// Timeout for each MDM in a read that any MDM may answer, so that a dead one does not delay trying the next.
-const MEMBER_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// Timeout of one attempt of a dry run, in which the leader copies its state and may wait for storage servers.
 const DRY_RUN_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Maximum response size: the limit of gRPC's length field. Lists are not paginated and are bounded by the cluster's
-/// limits (half a million volumes, thousands of pools with thousands of PGs each); the default of 4 MiB holds only
-/// 55,000 volumes.
-pub(crate) const MAX_RESPONSE_BYTES: usize = u32::MAX as usize;
 
 /// Maximum characters in a caller's `user@host` name.
 const MAX_CALLER_CHARS: usize = 128;
@@ -101,7 +97,7 @@ impl Session {
         self.mdm.tls()
     }
 
-    /// Returns the trace context that `mdm_read!` and `mdm_write!` attach to every call.
+    /// Returns the trace context of the command.
     pub(crate) const fn trace(&self) -> Trace {
         self.trace
     }
@@ -120,11 +116,6 @@ impl Session {
     #[must_use]
     pub(crate) fn dry_run(&self) -> Self {
         Self { is_dry_run: true, ..self.clone() }
-    }
-
-    /// Returns the URI prefix of every gRPC method.
-    pub(crate) fn origin(&self) -> Uri {
-        Uri::from_static(if self.is_dry_run { dry_run_path_prefix::PREFIX } else { "/" })
     }
 
     /// Attaches the user's API key or login token for this cluster, if any.
@@ -150,67 +141,50 @@ impl Session {
         &self.mdm
     }
 
-    /// Sends a read-only call to the MDMs. `what` names it in an error: "list volumes".
-    pub(crate) async fn read<T, F, Fut>(&self, what: &str, freshness: Freshness, call: F) -> Result<T, Failure>
-    where
-        T: Send,
-        F: Fn(Connection) -> Fut + Sync,
-        Fut: Future<Output = Result<Response<T>, Status>> + Send,
-    {
-        self.log_in().await?;
-        match freshness {
-            Freshness::Linearizable => {
-                self.mdm.read(self.call_timeouts(), call).await.map_err(|error| self.failure(what, "", error))
-            }
-            Freshness::Stale => self.read_any(what, call).await,
-        }
+    /// Logs in, and returns the client for operations of several steps. Convert their errors with [`Self::failed`].
+    pub(crate) fn admin(&self, freshness: Freshness) -> BoxFuture<'_, Result<Admin, Failure>> {
+        Box::pin(async move {
+            self.log_in().await?;
+            let (mdm, timeouts, trace) = (self.mdm.clone(), self.call_timeouts(), Some(self.trace.0));
+            Ok(Admin { mdm, timeouts, trace, is_dry_run: self.is_dry_run, is_stale: freshness.is_stale() })
+        })
     }
 
-    /// Sends a mutating call to the MDM leader, which executes it exactly once even if it is retried.
-    pub(crate) async fn write<T, F, Fut>(&self, what: &str, call: F) -> Result<T, Failure>
-    where
-        T: Send,
-        F: Fn(Connection, RequestId) -> Fut + Sync,
-        Fut: Future<Output = Result<Response<T>, Status>> + Send,
-    {
-        self.log_in().await?;
-        let outcome = match self.is_dry_run {
-            true => self.mdm.read(self.call_timeouts(), |connection| call(connection, RequestId::default())).await,
-            false => self.mdm.write(self.call_timeouts(), call).await,
-        };
-        outcome.map_err(|error| self.failure(what, "; nothing was changed", error))
+    /// Like [`Self::admin`], for calls to the leader.
+    pub(crate) async fn leader(&self) -> Result<Admin, Failure> {
+        self.admin(Freshness::Linearizable).await
     }
 
-    async fn read_any<T, F, Fut>(&self, what: &str, call: F) -> Result<T, Failure>
-    where
-        F: Fn(Connection) -> Fut,
-        Fut: Future<Output = Result<Response<T>, Status>>,
-    {
-        let mut last = Status::unavailable("no MDM answered");
-        let members = self.mdm.members().len();
-        let mut timed_out = false;
-        // Try each MDM briefly, then each again with more time, which a long list may need.
-        for one in [MEMBER_TIMEOUT, self.timeout / u32::try_from(members.max(1)).unwrap_or(u32::MAX)] {
-            for _ in 0..members {
-                let (endpoint, connection) = self.mdm.any_member();
-                match tokio::time::timeout(one.min(self.timeout), call(connection)).await {
-                    Ok(Ok(answer)) => return Ok(answer.into_inner()),
-                    Ok(Err(error)) => last = error,
-                    Err(_) => {
-                        timed_out = true;
-                        last = Status::unavailable(format!("{endpoint} did not answer"));
-                    }
-                }
-            }
-            if !timed_out {
-                break;
-            }
-        }
-        match self.tls().certificate_problem(&self.mdm.members()).filter(|_| grpc_error_status::reason(&last).is_none())
-        {
-            Some(problem) => Err(Failure::new(Exit::Unreachable, format!("{what}: {problem}")).cause(last)),
-            None => Err(Failure::status(what, last)),
-        }
+    /// Returns the conversion of an error. `what` names the operation: "list volumes".
+    pub(crate) fn failed(&self, what: &str) -> impl Fn(MdmError) -> Failure {
+        move |error| self.failure(what, "", error)
+    }
+
+    /// Like [`Self::failed`], for a single change.
+    pub(crate) fn unchanged(&self, what: &str) -> impl Fn(MdmError) -> Failure {
+        move |error| self.failure(what, "; nothing was changed", error)
+    }
+
+    /// Serves `mdm_read!`.
+    pub(crate) async fn read<In: Message, Out: Message + Default>(
+        &self,
+        method: Method<In, Out>,
+        request: In,
+        what: &str,
+        freshness: Freshness,
+    ) -> Result<Out, Failure> {
+        self.admin(freshness).await?.read(method, request).await.map_err(self.failed(what))
+    }
+
+    /// Serves `mdm_write!`.
+    pub(crate) async fn write<In: Message + Clone, Out: Message + Default>(
+        &self,
+        method: Method<In, Out>,
+        request: In,
+        id_field: fn(&mut In) -> &mut Option<RequestId>,
+        what: &str,
+    ) -> Result<Out, Failure> {
+        self.leader().await?.write(method, request, id_field).await.map_err(self.unchanged(what))
     }
 
     pub(crate) const fn call_timeouts(&self) -> CallTimeouts {
@@ -261,51 +235,18 @@ impl Session {
     }
 }
 
-/// Sends a read-only RPC: `mdm_read!(session, "list volumes", freshness, AdminClient.list_volumes(request))`.
-macro_rules! mdm_read {
-    ($session:expr, $what:expr, $freshness:expr, $client:ident . $method:ident ($request:expr)) => {{
-        let request = $request;
-        $session
-            .read($what, $freshness, |connection| {
-                let request = $session.trace().attach(request.clone());
-                let client = $client::with_origin(connection, $session.origin());
-                async move {
-                    client.max_decoding_message_size($crate::mdm_client::MAX_RESPONSE_BYTES).$method(request).await
-                }
-            })
-            .await
-    }};
-}
-
-/// Sends a mutating RPC and fills in its request id:
-/// `mdm_write!(session, "create volume demo", AdminClient.create_volume(request))`.
-macro_rules! mdm_write {
-    ($session:expr, $what:expr, $client:ident . $method:ident ($request:expr)) => {{
-        let request = $request;
-        $session
-            .write($what, |connection, id| {
-                let mut request = request.clone();
-                request.request = Some(id);
-                let request = $session.trace().attach(request);
-                let mut client = $client::with_origin(connection, $session.origin());
-                async move { client.$method(request).await }
-            })
-            .await
-    }};
-}
-
-pub(crate) use {mdm_read, mdm_write};
-
 #[cfg(test)]
 mod tests {
     use std::task::{Context, Poll};
 
+    use pflex_admin::mdm_read;
     use pflex_proto::{
         grpc_error_status::{Reason, status},
-        pb::{ListRequest, ListVolumesReply, Volume, admin_client::AdminClient},
+        pb::{ListRequest, ListVolumesReply, Volume},
     };
     use prost::{Message as _, bytes::BufMut as _};
     use tonic::{
+        Status,
         body::Body,
         codec::{EncodeBody, EncodeBuf, Encoder},
         codegen::{BoxFuture, Service, http},
@@ -383,8 +324,7 @@ mod tests {
             Session::new(vec![Endpoint::new("127.0.0.1", port)], timeout, Trace::new(1, 1), &TlsContext::plaintext());
         let request = ListRequest { stale: true, name: String::new() };
         for freshness in [Freshness::Linearizable, Freshness::Stale] {
-            let listed =
-                mdm_read!(session, "list volumes", freshness, AdminClient.list_volumes(request.clone())).unwrap();
+            let listed = mdm_read!(session, "list volumes", freshness, Admin.list_volumes(request.clone())).unwrap();
             assert_eq!(listed.volumes.len(), 524_288);
         }
     }

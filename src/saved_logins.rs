@@ -9,6 +9,7 @@
 
 use std::{env, path::PathBuf};
 
+use pflex_admin::mdm_read;
 use pflex_common::{
     durable_file,
     mdm::{CallTimeouts, MdmClient},
@@ -18,14 +19,15 @@ use pflex_common::{
 use pflex_proto::{
     auth::bearer::Bearer,
     grpc_error_status::Reason,
-    pb::{CreateLoginCodeRequest, LoginReply, LoginRequest, RefreshRequest, users_client::UsersClient},
+    pb::{CreateLoginCodeRequest, LoginReply, LoginRequest, RefreshRequest},
+    rpc,
 };
 use serde::{Deserialize, Serialize};
 
 use crate::{
     contexts_and_cluster_selection,
     error::{Exit, Failure},
-    mdm_client::{Freshness, Session, mdm_read},
+    mdm_client::{Freshness, Session},
     sudo_user,
 };
 
@@ -111,10 +113,7 @@ async fn renew(mdm: &MdmClient, timeouts: CallTimeouts, login: &Login) -> RenewO
         return RenewOutcome::StillValid;
     }
     let request = RefreshRequest { refresh_token: login.refresh_token.clone() };
-    let refreshed = mdm.read(timeouts, |connection| {
-        let request = request.clone();
-        async move { UsersClient::new(connection).refresh(request).await }
-    });
+    let refreshed = mdm.call(timeouts, rpc::Users::refresh, &request);
     match refreshed.await {
         Ok(reply) => {
             let refresh_token = login.refresh_token.clone();
@@ -157,9 +156,9 @@ pub(crate) async fn for_console(session: &Session) -> Result<Bearer, Failure> {
 /// browser.
 async fn open_for_console(session: &Session, members: Vec<Endpoint>) -> Result<Login, Failure> {
     let (what, fresh) = ("log in to the console", Freshness::Linearizable);
-    let code = mdm_read!(session, what, fresh, UsersClient.create_login_code(CreateLoginCodeRequest {}))?.code;
+    let code = mdm_read!(session, what, fresh, Users.create_login_code(CreateLoginCodeRequest {}))?.code;
     let request = LoginRequest { code, ..LoginRequest::default() };
-    let reply = mdm_read!(session, what, fresh, UsersClient.login(request))?;
+    let reply = mdm_read!(session, what, fresh, Users.login(request))?;
     Ok(Login::new(&reply, members))
 }
 

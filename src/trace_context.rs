@@ -14,7 +14,7 @@ use crate::error::Failure;
 
 /// The OpenTelemetry trace of one `pflex` command. All its calls are children of one span: the command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Trace(Context);
+pub(crate) struct Trace(pub(crate) Context);
 
 impl Trace {
     /// Creates a trace from random ids. Every command's trace is sampled, because users ask about individual commands.

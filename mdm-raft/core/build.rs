@@ -16,8 +16,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     // Sort the `.proto` files, so that the generated code, and with it the build cache, stays stable.
     files.sort();
 
-    let descriptors = protox::compile(&files, ["proto"])?;
+    let descriptors = protox::compile(&files, ["proto", "../../proto"])?;
     tonic_prost_build::configure()
+        .extern_path(".pflex.v1", "::pflex_proto::pb")
         // Ordered maps, so that the same row always encodes to the same bytes.
         .btree_map(".")
         // These messages hold secrets, which must not be logged; the `command` module implements their `Debug`.

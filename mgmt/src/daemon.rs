@@ -82,7 +82,7 @@ async fn serve(config: MgmtConfig, cluster_tls: TlsContext, shutdown: Shutdown) 
     let mdm = MdmClient::with_members_file(
         config.name.clone(),
         config.mdm.clone(),
-        config.data_dir.join("mdms"),
+        config.data_dir.join(MdmClient::MEMBERS_FILE),
         &cluster_tls,
     );
     // An API key stands for a user, and only a process of the cluster may register.

@@ -2,16 +2,14 @@
 
 use std::time::Duration;
 
+use pflex_admin::mdm_read;
 use pflex_common::{host_and_process_info, mdm::MdmClient, monotonic_and_log_time::wall_ms, net::Endpoint};
 use pflex_proto::{
     grpc_error_status::Reason,
-    pb::{
-        Addresses, ComponentKind, HealthReport, RegisterRequest, discovery_client::DiscoveryClient,
-        liveness_client::LivenessClient,
-    },
+    pb::{Addresses, ComponentKind, HealthReport, RegisterRequest, liveness_client::LivenessClient},
 };
 
-use crate::cluster::{Caller, Monitor, mdm_read};
+use crate::cluster::{Caller, Monitor};
 
 const INTERVAL: Duration = Duration::from_secs(5);
 /// Each denied request is an event, so it is not repeated soon.
@@ -38,9 +36,9 @@ pub(crate) async fn run(name: String, listen: Endpoint, mdm: MdmClient, monitor:
                 let report = HealthReport { wall_ms: wall_ms(), ..report.clone() };
                 async move { LivenessClient::new(connection).report(report).await }
             };
-            caller.read(send).await.map(drop)
+            caller.mdm.read(caller.timeouts, send).await.map(drop)
         } else {
-            mdm_read!(caller, DiscoveryClient.register(register.clone())).map(drop)
+            mdm_read!(caller, Discovery.register(register.clone())).map(drop)
         };
         match result.map_err(|error| (error.reason(), error)) {
             Ok(()) => is_registered = true,

@@ -3,6 +3,7 @@
 //! | metadata | meaning |
 //! |---|---|
 //! | `pflex-reason` | one of [`Reason`], so that clients need not parse messages |
+//! | `pflex-cause` | an [`ErrorCause`], which narrows the reason |
 //! | `pflex-leader-id`, `pflex-leader-address`, `pflex-leader-term` | with `not-leader`: where to go, if known |
 //! | `pflex-retry-after-ms` | with `overloaded`: when to try again; clients add jitter |
 //! | `pflex-oldest-revision` | with `compacted`: the oldest revision from which a watch can resume here |
@@ -13,9 +14,13 @@
 
 use tonic::{Code, Status, metadata::MetadataValue};
 
-use crate::ids::{MdmId, Revision};
+use crate::{
+    ids::{MdmId, Revision},
+    pb::ErrorCause,
+};
 
 const REASON: &str = "pflex-reason";
+const CAUSE: &str = "pflex-cause";
 const LEADER_ID: &str = "pflex-leader-id";
 const LEADER_ADDRESS: &str = "pflex-leader-address";
 const LEADER_TERM: &str = "pflex-leader-term";
@@ -128,7 +133,13 @@ pub struct LeaderHint {
 
 /// Builds an MDM's gRPC error status, with the machine-readable reason in its metadata.
 pub fn status(reason: Reason, message: impl Into<String>) -> Status {
+    with_cause(reason, ErrorCause::Unspecified, message)
+}
+
+/// Like [`status`], with a cause.
+pub fn with_cause(reason: Reason, cause: ErrorCause, message: impl Into<String>) -> Status {
     let mut status = Status::new(reason.code(), message);
+    status.metadata_mut().insert(CAUSE, MetadataValue::from_static(cause.as_str_name()));
     status.metadata_mut().insert(REASON, MetadataValue::from_static(reason.as_str()));
     status
 }
@@ -170,6 +181,16 @@ pub fn compacted(message: impl Into<String>, oldest: Revision) -> Status {
 /// Returns the reason attached to a status; `None` if the status did not come from a pflex server.
 pub fn reason(status: &Status) -> Option<Reason> {
     Reason::parse(status.metadata().get(REASON)?.to_str().ok()?)
+}
+
+/// Returns the cause attached to a status; `None` if the server's release sends none.
+pub fn cause(status: &Status) -> Option<ErrorCause> {
+    Some(ErrorCause::from_str_name(status.metadata().get(CAUSE)?.to_str().ok()?).unwrap_or_default())
+}
+
+/// Splits a message, whose form is `PROBLEM` or `PROBLEM; REMEDY`, so that a front end can show its own remedy.
+pub fn split_remedy(message: &str) -> (&str, Option<&str>) {
+    message.split_once("; ").map_or((message, None), |(problem, remedy)| (problem, Some(remedy)))
 }
 
 /// Returns the leader hint of a not-leader status.

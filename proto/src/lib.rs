@@ -20,6 +20,7 @@ pub mod nvme;
 pub mod pb;
 pub mod pg_config;
 pub mod rebuild_policy;
+pub mod rpc;
 pub mod sizes_and_chunk_to_pg;
 #[cfg(any(test, feature = "testing"))]
 pub mod test_seed;

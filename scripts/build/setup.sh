@@ -110,7 +110,7 @@ if [[ ${1:-all} =~ ^(kernel|kernel-images|kubernetes)$ ]]; then
 fi
 if [ "${1:-all}" = postgres ] && ! compgen -G '/usr/lib/postgresql/*/bin/postgres' >/dev/null; then missing+=(postgresql); fi
 
-# axe_core: fetches the accessibility rules for tests/console.rs. All other tests run without them.
+# axe_core: fetches the accessibility rules for tests/console/basics.rs. All other tests run without them.
 axe_core() {
   local version=4.14.1 dir=${XDG_CACHE_HOME:-$HOME/.cache}/pflex/axe-core
   if grep -qs "\"version\": \"$version\"" "$dir/node_modules/axe-core/package.json"; then return; fi

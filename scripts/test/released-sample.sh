@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Creates tests/released/COMMIT.tar.gz: a small stopped cluster of that build, with the data that tests/old_release_data_opens.rs expects.
+# Creates tests/released/COMMIT.tar.gz: a small stopped cluster of that build, with the data that tests/project/releases.rs expects.
 # usage: released-sample.sh BINARY COMMIT PORT_OFFSET
 set -euo pipefail
 . "$(dirname "$0")/../lib/lib.sh"

@@ -3,25 +3,15 @@
 use std::collections::BTreeMap;
 
 use clap::{Subcommand, ValueEnum};
-use pflex_proto::pb::{
-    EntityKind, ListPropertiesRequest, PropertiesRow, SetLabelsRequest, properties_client::PropertiesClient,
-};
+use pflex_admin::mdm_write;
+use pflex_proto::pb::{EntityKind, PropertiesRow, SetLabelsRequest};
 
-use super::{CommandEnv, Target, shared::watch_and_stale_flags::ViewArgs};
+use super::{CommandEnv, shared::watch_and_stale_flags::ViewArgs};
 use crate::{
     error::Failure,
-    mdm_client::{Freshness, Session, mdm_read, mdm_write},
+    mdm_client::{Freshness, Session},
     output::{Document, Record},
 };
-
-#[derive(clap::Args, Debug)]
-#[command(arg_required_else_help = true)]
-pub(super) struct Args {
-    #[command(flatten)]
-    pub(super) target: Target,
-    #[command(subcommand)]
-    pub(super) verb: Verb,
-}
 
 #[derive(Subcommand, Debug)]
 pub(super) enum Verb {
@@ -95,13 +85,12 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
     };
     let what = format!("label {} {name}", kind.label());
     let request = SetLabelsRequest { request: None, kind: kind.into(), name: name.clone(), labels };
-    mdm_write!(session, &what, PropertiesClient.set_labels(request))?;
+    mdm_write!(session, &what, Properties.set_labels(request))?;
     env.print(&list(&session, Freshness::Linearizable, kind, &name).await?)
 }
 
 async fn list(session: &Session, fresh: Freshness, kind: EntityKind, name: &str) -> Result<Document, Failure> {
-    let request = ListPropertiesRequest { stale: fresh.is_stale(), kind: kind.into(), name: name.to_owned() };
-    let reply = mdm_read!(session, "list labels", fresh, PropertiesClient.list(request))?;
+    let reply = session.admin(fresh).await?.properties(kind, name).await.map_err(session.failed("list labels"))?;
     Ok(Document::List("labels", reply.rows.iter().flat_map(records).collect()))
 }
 

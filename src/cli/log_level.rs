@@ -6,16 +6,16 @@
 use std::time::Duration;
 
 use futures::future;
+use pflex_admin::mdm_read;
 use pflex_common::net::Endpoint;
 use pflex_proto::pb::{
-    Addresses, ComponentKind, LogFilterRequest, ProcessLogFilterRequest, admin_client::AdminClient,
-    log_filters_client::LogFiltersClient, process_client::ProcessClient,
+    Addresses, ComponentKind, LogFilterRequest, ProcessLogFilterRequest, process_client::ProcessClient,
 };
 
 use super::{CommandEnv, Target, shared::id_to_name_lookup::list_all};
 use crate::{
     error::{Exit, Failure},
-    mdm_client::{Freshness, Session, mdm_read},
+    mdm_client::{Freshness, Session},
     output::{Document, Record, Value},
 };
 
@@ -93,12 +93,12 @@ async fn processes(session: &Session) -> Result<Vec<Process>, Failure> {
     let mdms = members
         .into_iter()
         .map(|mdm| process(ComponentKind::Mdm, format!("mdm{}", mdm.id), mdm.addresses, |at| at.api));
-    let servers = mdm_read!(session, "list servers", STALE, AdminClient.list_sds(list_all(STALE)))?.sds;
+    let servers = mdm_read!(session, "list servers", STALE, Admin.list_sds(list_all(STALE)))?.sds;
     let servers = servers
         .into_iter()
         .filter_map(|row| row.sds)
         .map(|sds| process(ComponentKind::Sds, sds.name, sds.addresses, |at| at.control));
-    let clients = mdm_read!(session, "list clients", STALE, AdminClient.list_sdcs(list_all(STALE)))?.sdcs;
+    let clients = mdm_read!(session, "list clients", STALE, Admin.list_sdcs(list_all(STALE)))?.sdcs;
     let clients = clients
         .into_iter()
         .filter_map(|row| row.sdc)
@@ -117,8 +117,8 @@ async fn request_filter(process: &Process, session: &Session, filter: Option<&st
     // Any MDM forwards log filter requests, not only the leader. `Linearizable` is used only for its retries, which
     // give a slow process more time.
     let forwarded = match filter {
-        Some(_) => mdm_read!(session, &what, Freshness::Linearizable, LogFiltersClient.set(request)),
-        None => mdm_read!(session, &what, Freshness::Linearizable, LogFiltersClient.show(request)),
+        Some(_) => mdm_read!(session, &what, Freshness::Linearizable, LogFilters.set(request)),
+        None => mdm_read!(session, &what, Freshness::Linearizable, LogFilters.show(request)),
     };
     let not_forwarded = match forwarded {
         Ok(reply) if reply.unreachable.is_empty() => return Ok(reply.filter),

@@ -1,13 +1,14 @@
 //! `pflex mgmt`: runs a console, or removes one from the cluster's list.
 
-use pflex_proto::pb::{RemoveConsoleRequest, cluster_client::ClusterClient};
+use pflex_admin::mdm_write;
+use pflex_proto::pb::RemoveConsoleRequest;
 
 use super::{CommandEnv, Target};
 use crate::{
     confirm::{ConfirmArgs, run_confirmed},
     daemon::MgmtArgs,
     error::Failure,
-    mdm_client::{Session, mdm_write},
+    mdm_client::Session,
 };
 
 #[derive(clap::Args, Debug)]
@@ -36,7 +37,7 @@ pub(super) enum Verb {
 pub(super) async fn run(Verb::Remove { name, confirm }: Verb, env: &CommandEnv) -> Result<(), Failure> {
     let (what, request) =
         (format!("remove console {name}"), RemoveConsoleRequest { request: None, name: name.clone() });
-    let remove = async |session: &Session| mdm_write!(session, &what, ClusterClient.remove_console(request));
+    let remove = async |session: &Session| mdm_write!(session, &what, Cluster.remove_console(request));
     if run_confirmed(&env.session()?, confirm, &what, &name, remove).await?.is_some() {
         eprintln!("console {name} is removed");
     }

@@ -81,24 +81,24 @@ enum Command {
     Top(top::Args),
     /// Manage the cluster: MDM membership, security, metadata backup and restore.
     #[command(after_help = "Example:\n  pflex cluster status -o table")]
-    Cluster(cluster::Args),
+    Cluster(Noun<cluster::Verb>),
     /// Manage protection domains.
     #[command(after_help = "Example:\n  pflex domain list")]
-    Domain(topology::domain::Args),
+    Domain(Noun<topology::domain::Verb>),
     /// Manage storage pools.
     #[command(after_help = "Example:\n  pflex pool list")]
-    Pool(pool::Args),
+    Pool(Noun<pool::Verb>),
     /// Manage fault sets: servers that fail together.
     #[command(after_help = "Example:\n  pflex fault-set list")]
-    FaultSet(topology::fault_set::Args),
+    FaultSet(Noun<topology::fault_set::Verb>),
     /// Inspect and recover placement groups (PGs), a pool's units of replication.
     #[command(after_help = "Example:\n  pflex pg list --unhealthy")]
-    Pg(pool::pg_list_and_promote::Args),
+    Pg(Noun<pool::pg_list_and_promote::Verb>),
     /// Manage storage servers; with --config, run one.
     Sds(topology::sds::Args),
     /// Manage the servers' disks.
     #[command(after_help = "Example:\n  pflex device list")]
-    Device(topology::device::Args),
+    Device(Noun<topology::device::Verb>),
     /// Manage storage clients; with --config, run one.
     Sdc(topology::sdc::Args),
     /// Manage the hosts that attach volumes over NVMe/TCP.
@@ -111,13 +111,13 @@ enum Command {
     #[command(
         after_help = "Examples:\n  pflex volume list\n  pflex volume create db --size 10GiB\n  pflex volume map db sdc1"
     )]
-    Volume(volume::Args),
+    Volume(Noun<volume::Verb>),
     /// Manage point-in-time snapshots of volumes.
     #[command(after_help = "Examples:\n  pflex snapshot create db@monday\n  pflex snapshot list db")]
-    Snapshot(snapshot::Args),
+    Snapshot(Noun<snapshot::Verb>),
     /// Manage schedules that take and expire snapshots automatically.
     #[command(after_help = "Example:\n  pflex schedule create hourly --every 1h --keep 24,7")]
-    Schedule(snapshot::schedule::Args),
+    Schedule(Noun<snapshot::schedule::Verb>),
     /// Back up volumes to S3 or a directory, and restore them.
     #[command(
         after_help = "Examples:\n  pflex backup target add nas /mnt/backups\n  pflex backup create db --wait\n  \
@@ -129,23 +129,23 @@ enum Command {
     Peer(replication::peer::Args),
     /// Replicate volumes to a standby cluster, and fail over to it.
     #[command(after_help = "Examples:\n  pflex replication create shop db wal --rpo 15s\n  pflex replication list")]
-    Replication(replication::Args),
+    Replication(Noun<replication::Verb>),
     /// Monitor and throttle the rebuild of replicas.
     #[command(after_help = "Example:\n  pflex rebuild list --watch")]
-    Rebuild(pool::rebuild_status_and_rate::Args),
+    Rebuild(Noun<pool::rebuild_status_and_rate::Verb>),
     /// Manage key-value labels on volumes and other objects.
     #[command(after_help = "Example:\n  pflex label set volume db owner=billing")]
-    Label(label::Args),
+    Label(Noun<label::Verb>),
     /// Inspect and audit IO tokens.
     #[command(after_help = "Example:\n  pflex token list")]
-    Token(auth::list_and_audit_io_tokens::Args),
+    Token(Noun<auth::list_and_audit_io_tokens::Verb>),
     /// Show the health of each component.
     Health(health::component_status::Args),
     /// Show all objects of the cluster as a tree.
     Topology(topology::tree_view::Args),
     /// Show the event log: what happened, who did it, and when.
     #[command(after_help = "Example:\n  pflex event list --since 1h")]
-    Event(health::audit_events::Args),
+    Event(Noun<health::audit_events::Verb>),
     /// List and acknowledge alerts, and configure notifications.
     #[command(after_help = "Example:\n  pflex alert list")]
     Alert(health::alert::Args),
@@ -157,7 +157,7 @@ enum Command {
     Bench(bench::Args),
     /// Show and change runtime settings.
     #[command(after_help = "Example:\n  pflex settings list")]
-    Settings(settings::Args),
+    Settings(Noun<settings::Verb>),
     /// Show or change the log filters of running processes.
     LogLevel(log_level::Args),
     /// List the saved clusters, and select the one that commands use.
@@ -171,10 +171,10 @@ enum Command {
     Whoami(auth::login::WhoamiArgs),
     /// Manage users.
     #[command(after_help = "Example:\n  pflex user create alice --role operator")]
-    User(auth::user::Args),
+    User(Noun<auth::user::Verb>),
     /// Manage API keys for programs.
     #[command(after_help = "Example:\n  pflex key create nightly-backup --role operator")]
-    Key(auth::api_key::Args),
+    Key(Noun<auth::api_key::Verb>),
     /// Manage the quorum of metadata managers (MDMs); with --config, run one.
     Mdm(cluster::mdm::Args),
     /// Run the management console, or remove one.
@@ -196,6 +196,26 @@ enum Command {
     /// Print the version of this program.
     #[command(after_help = "Example:\n  pflex version -o json")]
     Version,
+}
+
+// A doc comment here would become the help text of each noun.
+#[derive(clap::Args, Debug)]
+#[command(arg_required_else_help = true)]
+struct Noun<V: clap::Subcommand> {
+    #[command(flatten)]
+    target: Target,
+    #[command(subcommand)]
+    verb: V,
+}
+
+impl<V: clap::Subcommand> Noun<V> {
+    fn run(
+        self,
+        env: impl Fn(Target) -> CommandEnv,
+        run: impl AsyncFnOnce(V, &CommandEnv) -> Result<(), Failure>,
+    ) -> Result<Exit, Failure> {
+        env(self.target).block_on(async |env| run(self.verb, env).await).map(|()| Exit::Done)
+    }
 }
 
 /// The command tree, with its aliases.
@@ -266,44 +286,26 @@ fn run(cli: Cli, trace: Trace) -> Result<Exit, Failure> {
         },
         Command::Status(args) => env(args.target.clone()).block_on(async |env| health::status::run(args, env).await),
         Command::Top(args) => done(env(args.target.clone()).block_on(async |env| top::run(args, env).await)),
-        Command::Cluster(args) => done(env(args.target).block_on(async |env| cluster::run(args.verb, env).await)),
-        Command::Domain(args) => {
-            done(env(args.target).block_on(async |env| topology::domain::run(args.verb, env).await))
-        }
-        Command::Pool(args) => done(env(args.target).block_on(async |env| pool::run(args.verb, env).await)),
-        Command::FaultSet(args) => {
-            done(env(args.target).block_on(async |env| topology::fault_set::run(args.verb, env).await))
-        }
-        Command::Pg(args) => {
-            done(env(args.target).block_on(async |env| pool::pg_list_and_promote::run(args.verb, env).await))
-        }
-        Command::Device(args) => {
-            done(env(args.target).block_on(async |env| topology::device::run(args.verb, env).await))
-        }
-        Command::Volume(args) => done(env(args.target).block_on(async |env| volume::run(args.verb, env).await)),
-        Command::Snapshot(args) => done(env(args.target).block_on(async |env| snapshot::run(args.verb, env).await)),
-        Command::Schedule(args) => {
-            done(env(args.target).block_on(async |env| snapshot::schedule::run(args.verb, env).await))
-        }
+        Command::Cluster(args) => args.run(env, cluster::run),
+        Command::Domain(args) => args.run(env, topology::domain::run),
+        Command::Pool(args) => args.run(env, pool::run),
+        Command::FaultSet(args) => args.run(env, topology::fault_set::run),
+        Command::Pg(args) => args.run(env, pool::pg_list_and_promote::run),
+        Command::Device(args) => args.run(env, topology::device::run),
+        Command::Volume(args) => args.run(env, volume::run),
+        Command::Snapshot(args) => args.run(env, snapshot::run),
+        Command::Schedule(args) => args.run(env, snapshot::schedule::run),
         Command::Backup(args) => done(env(args.cluster).block_on(async |env| backup::run(args.verb, env).await)),
         Command::Host(args) => done(env(args.target).block_on(async |env| nvme::host::run(args.verb, env).await)),
         Command::Gateway(args) => done(env(args.target).block_on(async |env| nvme::gateway::run(args.verb, env).await)),
         Command::Peer(args) => {
             done(env(args.target).block_on(async |env| replication::peer::run(args.verb, env).await))
         }
-        Command::Replication(args) => {
-            done(env(args.target).block_on(async |env| replication::run(args.verb, env).await))
-        }
-        Command::Rebuild(args) => {
-            done(env(args.target).block_on(async |env| pool::rebuild_status_and_rate::run(args.verb, env).await))
-        }
-        Command::Label(args) => done(env(args.target).block_on(async |env| label::run(args.verb, env).await)),
-        Command::Token(args) => {
-            done(env(args.target).block_on(async |env| auth::list_and_audit_io_tokens::run(args.verb, env).await))
-        }
-        Command::Event(args) => {
-            done(env(args.target).block_on(async |env| health::audit_events::run(args.verb, env).await))
-        }
+        Command::Replication(args) => args.run(env, replication::run),
+        Command::Rebuild(args) => args.run(env, pool::rebuild_status_and_rate::run),
+        Command::Label(args) => args.run(env, label::run),
+        Command::Token(args) => args.run(env, auth::list_and_audit_io_tokens::run),
+        Command::Event(args) => args.run(env, health::audit_events::run),
         Command::Alert(args) => {
             done(env(args.target).block_on(async |env| health::alert::run(args.verb, args.console, env).await))
         }
@@ -313,7 +315,7 @@ fn run(cli: Cli, trace: Trace) -> Result<Exit, Failure> {
         }
         Command::Bench(args) => done(env(args.target.clone()).block_on(async |env| bench::run(args, env).await)),
         Command::LogLevel(args) => done(env(args.target.clone()).block_on(async |env| log_level::run(args, env).await)),
-        Command::Settings(args) => done(env(args.target).block_on(async |env| settings::run(args.verb, env).await)),
+        Command::Settings(args) => args.run(env, settings::run),
         Command::Topology(args) => {
             done(env(args.target.clone()).block_on(async |env| topology::tree_view::run(args, env).await))
         }
@@ -324,8 +326,8 @@ fn run(cli: Cli, trace: Trace) -> Result<Exit, Failure> {
             done(env(args.target.clone()).block_on(async |env| auth::login::logout(args, env).await))
         }
         Command::Whoami(args) => done(env(args.target).block_on(async |env| auth::login::whoami(env).await)),
-        Command::User(args) => done(env(args.target).block_on(async |env| auth::user::run(args.verb, env).await)),
-        Command::Key(args) => done(env(args.target).block_on(async |env| auth::api_key::run(args.verb, env).await)),
+        Command::User(args) => args.run(env, auth::user::run),
+        Command::Key(args) => args.run(env, auth::api_key::run),
         Command::Health(args) => {
             done(env(args.target.clone()).block_on(async |env| health::component_status::run(args, env).await))
         }

@@ -1,27 +1,16 @@
 //! `pflex settings`: numeric settings that can be changed while the cluster runs.
 
 use clap::Subcommand;
+use pflex_admin::{mdm_read, mdm_write};
 use pflex_common::input::{SettingValue, parse_setting};
-use pflex_proto::pb::{
-    ChangeSettingsRequest, SettingChange, SettingRow, SettingsReply, SettingsRequest, insight_client::InsightClient,
-};
+use pflex_proto::pb::{ChangeSettingsRequest, SettingChange, SettingRow, SettingsReply, SettingsRequest};
 
-use super::{CommandEnv, Target, shared::watch_and_stale_flags::ViewArgs};
+use super::{CommandEnv, shared::watch_and_stale_flags::ViewArgs};
 use crate::{
     error::Failure,
-    mdm_client::{mdm_read, mdm_write},
     output::{Document, Record},
     units::print_note,
 };
-
-#[derive(clap::Args, Debug)]
-#[command(arg_required_else_help = true)]
-pub(super) struct Args {
-    #[command(flatten)]
-    pub(super) target: Target,
-    #[command(subcommand)]
-    pub(super) verb: Verb,
-}
 
 #[derive(Subcommand, Debug)]
 pub(super) enum Verb {
@@ -60,7 +49,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
                 .show(env, async || {
                     let fresh = view.freshness();
                     let request = SettingsRequest { stale: fresh.is_stale() };
-                    Ok(document(&mdm_read!(session, "list settings", fresh, InsightClient.settings(request))?))
+                    Ok(document(&mdm_read!(session, "list settings", fresh, Insight.settings(request))?))
                 })
                 .await;
         }
@@ -68,7 +57,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         Verb::Reset { keys } => keys.into_iter().map(|key| SettingChange { key, value: 0, to_default: true }).collect(),
     };
     let request = ChangeSettingsRequest { request: None, changes };
-    env.print(&document(&mdm_write!(session, "change settings", InsightClient.change_settings(request))?))
+    env.print(&document(&mdm_write!(session, "change settings", Insight.change_settings(request))?))
 }
 
 fn document(reply: &SettingsReply) -> Document {

@@ -21,7 +21,8 @@ use pflex_common::{
 use pflex_proto::{
     auth::join_token::{Fingerprint, JoinToken},
     ids::{ClusterId, StoreUuid},
-    pb::{ComponentKind, JoinReply, JoinRequest, joining_client::JoiningClient},
+    pb::{ComponentKind, JoinReply, JoinRequest},
+    rpc,
 };
 use rcgen::KeyPair;
 use toml::{Table, Value};
@@ -165,10 +166,7 @@ impl Enrollment<'_> {
         let runtime = runtime.map_err(|error| Failure::io("start the runtime", error))?;
         let reply = runtime.block_on(async {
             let client = MdmClient::new(self.part.as_str(), self.target.mdm.clone(), &tls);
-            let join = client.read(CallTimeouts::within(JOIN_TIMEOUT), |connection| {
-                let request = request.clone();
-                async move { JoiningClient::new(connection).join(request).await }
-            });
+            let join = client.call(CallTimeouts::within(JOIN_TIMEOUT), rpc::Joining::join, &request);
             join.await.map_err(|error| join_failure(self.part, &error))
         })?;
         certificates.write(&reply.certificates.clone().unwrap_or_default())?;

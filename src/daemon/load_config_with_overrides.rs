@@ -172,7 +172,9 @@ impl Settings {
         let listed = self.table.get("mdm").or(join).and_then(Value::as_array);
         let members = self.table.get("members").and_then(Value::as_array);
         let members = members.into_iter().flatten().filter_map(|member| member.get("api"));
-        let all = listed.into_iter().flatten().chain(members);
+        // A joined MDM outlives the members through which it joined.
+        let own = self.table.get("join").and_then(|join| join.get("api"));
+        let all = listed.into_iter().flatten().chain(members).chain(own);
         all.filter_map(|address| address.as_str()?.parse().ok()).collect()
     }
 

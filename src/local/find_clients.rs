@@ -5,6 +5,7 @@ use std::{
     time::Duration,
 };
 
+use pflex_admin::probe::{self, ProbeResult};
 use pflex_common::net::{Endpoint, TlsContext};
 use pflex_proto::pb::{Attachment, AttachmentState};
 
@@ -14,10 +15,7 @@ use super::{
     context_names,
     names_dirs_ports::{Kind, Layout, Process},
 };
-use crate::{
-    sds_sdc_liveness_probe::{self, ProbeResult},
-    sudo_user,
-};
+use crate::sudo_user;
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -50,7 +48,7 @@ pub(crate) fn client_configs(mdm: Option<&[Endpoint]>) -> Vec<PathBuf> {
 /// root can ask the attach service.
 pub(super) async fn attachments(layout: &Layout, cluster_file: &ClusterFile) -> Vec<Attachment> {
     let tls = TlsContext::plaintext();
-    let probe = |client| sds_sdc_liveness_probe::client(layout.port(client, "management"), PROBE_TIMEOUT, &tls);
+    let probe = |client| probe::client(layout.port(client, "management"), PROBE_TIMEOUT, &tls);
     let answers = futures::future::join_all(running_clients(layout, cluster_file).into_iter().map(probe)).await;
     let volumes = answers.into_iter().flat_map(|answer| match answer {
         ProbeResult::Serving(stats) => stats.volumes,

@@ -10,6 +10,7 @@ use std::{
 };
 
 use pflex_common::net::Endpoint;
+pub(crate) use pflex_mdm_core::state::model::Kind;
 
 use crate::error::{Exit, Failure};
 
@@ -23,25 +24,6 @@ pub(super) const MAX_CLIENTS: u32 = 100;
 const HIGHEST_PORT: u16 = 9_799;
 /// The largest `pflex up --port-offset` that keeps all ports of a local cluster valid.
 pub(super) const MAX_OFFSET: u16 = u16::MAX - HIGHEST_PORT;
-
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum Kind {
-    Mdm,
-    Sds,
-    Sdc,
-    Mgmt,
-}
-
-impl fmt::Display for Kind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Mdm => "mdm",
-            Self::Sds => "sds",
-            Self::Sdc => "sdc",
-            Self::Mgmt => "mgmt",
-        })
-    }
-}
 
 /// Whether the daemons' directories of a local cluster are numbered from 1 or, by older builds, from 0.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]

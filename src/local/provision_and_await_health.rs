@@ -7,12 +7,18 @@ use std::{
     time::{Duration, Instant},
 };
 
+use pflex_admin::{
+    mdm_read, mdm_write,
+    probe::{self, ProbeResult},
+};
 use pflex_common::{display::state_label, net::TlsContext};
-use pflex_proto::health::Code;
-use pflex_proto::pb::{
-    Access, ClusterStatus, ClusterStatusRequest, CreateDomainRequest, CreatePoolRequest, CreateSdcRequest,
-    CreateSdsRequest, CreateVolumeRequest, ListRequest, MapVolumeRequest, PoolRow, SdsRow, SdsStats, SetAccessRequest,
-    TokenMode, WritePolicy, admin_client::AdminClient, cluster_client::ClusterClient, users_client::UsersClient,
+use pflex_proto::{
+    health::Code,
+    pb::{
+        Access, ClusterStatus, ClusterStatusRequest, CreateDomainRequest, CreatePoolRequest, CreateSdcRequest,
+        CreateSdsRequest, CreateVolumeRequest, ListRequest, MapVolumeRequest, PoolRow, SdsRow, SdsStats,
+        SetAccessRequest, TokenMode, WritePolicy,
+    },
 };
 
 use super::{
@@ -22,8 +28,7 @@ use super::{
 use crate::{
     cli::transfer::nbd_client,
     error::{Exit, Failure, one_line},
-    mdm_client::{Freshness, Session, mdm_read, mdm_write},
-    sds_sdc_liveness_probe::{self, ProbeResult},
+    mdm_client::{Freshness, Session},
     units::format_duration,
 };
 
@@ -44,7 +49,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(20);
 /// Creates the protection domain of a new local cluster.
 pub(super) async fn create_domain(session: &Session) -> Result<(), Failure> {
     let request = CreateDomainRequest { request: None, name: DOMAIN.to_owned(), if_not_exists: true };
-    mdm_write!(session, "create domain default", AdminClient.create_domain(request)).map(drop)
+    mdm_write!(session, "create domain default", Admin.create_domain(request)).map(drop)
 }
 
 /// Adds a storage server to the local cluster's protection domain.
@@ -57,13 +62,13 @@ pub(super) async fn create_sds(session: &Session, name: String) -> Result<(), Fa
         fault_set: String::new(),
         if_not_exists: true,
     };
-    mdm_write!(session, &what, AdminClient.create_sds(request)).map(drop)
+    mdm_write!(session, &what, Admin.create_sds(request)).map(drop)
 }
 
 pub(super) async fn create_sdc(session: &Session, name: String) -> Result<(), Failure> {
     let what = format!("add client {name}");
     let request = CreateSdcRequest { request: None, name, if_not_exists: true };
-    mdm_write!(session, &what, AdminClient.create_sdc(request)).map(drop)
+    mdm_write!(session, &what, Admin.create_sdc(request)).map(drop)
 }
 
 /// Creates the pool. Its servers already exist, so its placement groups are assigned at once.
@@ -78,7 +83,7 @@ pub(super) async fn create_pool(session: &Session, servers: u32) -> Result<(), F
         write_policy: WritePolicy::Sync.into(),
         if_not_exists: true,
     };
-    mdm_write!(session, "create pool default", AdminClient.create_pool(request)).map(drop)
+    mdm_write!(session, "create pool default", Admin.create_pool(request)).map(drop)
 }
 
 /// Creates the demo volume of `pflex up` and maps it to `client`, if given.
@@ -92,7 +97,7 @@ pub(super) async fn create_volume(session: &Session, client: Option<String>) -> 
         if_not_exists: true,
         wrapped_key: Vec::new(),
     };
-    mdm_write!(session, "create volume demo", AdminClient.create_volume(request))?;
+    mdm_write!(session, "create volume demo", Admin.create_volume(request))?;
     let Some(sdc) = client else { return Ok(()) };
     let what = format!("map volume demo to {sdc}");
     let request = MapVolumeRequest {
@@ -103,7 +108,7 @@ pub(super) async fn create_volume(session: &Session, client: Option<String>) -> 
         iops_limit: 0,
         bandwidth_limit: 0,
     };
-    match mdm_write!(session, &what, AdminClient.map_volume(request)) {
+    match mdm_write!(session, &what, Admin.map_volume(request)) {
         // The volume is already mapped, because an earlier, interrupted `pflex up` got this far.
         Err(failure) if failure.exit() == Exit::Conflict => Ok(()),
         other => other.map(drop),
@@ -113,7 +118,7 @@ pub(super) async fn create_volume(session: &Session, client: Option<String>) -> 
 /// Requires authentication from everyone but the OS user who runs the cluster: the host may have other users.
 pub(super) async fn require_authentication(session: &Session) -> Result<(), Failure> {
     let request = SetAccessRequest { request: None, open: false, dry_run: false };
-    mdm_write!(session, "secure the cluster", UsersClient.set_access(request)).map(drop)
+    mdm_write!(session, "secure the cluster", Users.set_access(request)).map(drop)
 }
 
 /// A device's id and incarnation (which grows each time the device is opened), as its server reports them.
@@ -146,7 +151,7 @@ impl StartupWaiter<'_> {
             self.children.check(self.layout)?;
             let request = ClusterStatusRequest { stale: false };
             let result =
-                mdm_read!(session, "read the cluster status", Freshness::Linearizable, ClusterClient.status(request));
+                mdm_read!(session, "read the cluster status", Freshness::Linearizable, Cluster.status(request));
             match result {
                 Ok(status) => match good(&status) {
                     Ok(()) => return Ok(status),
@@ -174,11 +179,9 @@ impl StartupWaiter<'_> {
             loop {
                 self.children.check(self.layout)?;
                 let opened = match process.kind {
-                    Kind::Sds => {
-                        opened_devices(sds_sdc_liveness_probe::server(endpoint.clone(), POLL_TIMEOUT, tls).await)
-                    }
+                    Kind::Sds => opened_devices(probe::server(endpoint.clone(), POLL_TIMEOUT, tls).await),
                     Kind::Mdm | Kind::Sdc | Kind::Mgmt => {
-                        match sds_sdc_liveness_probe::client(endpoint.clone(), POLL_TIMEOUT, tls).await {
+                        match probe::client(endpoint.clone(), POLL_TIMEOUT, tls).await {
                             ProbeResult::Serving(_) => Some(Vec::new()),
                             ProbeResult::Refused | ProbeResult::Unresponsive | ProbeResult::Unreachable => None,
                         }
@@ -206,7 +209,7 @@ impl StartupWaiter<'_> {
         loop {
             self.children.check(self.layout)?;
             let request = ListRequest { stale: false, name: String::new() };
-            let result = mdm_read!(session, "list servers", Freshness::Linearizable, AdminClient.list_sds(request));
+            let result = mdm_read!(session, "list servers", Freshness::Linearizable, Admin.list_sds(request));
             let missing = match result {
                 Ok(reply) => {
                     match check_all_serving(&reply.sds, servers).and_then(|()| check_incarnations(&reply.sds, opened)) {
@@ -323,9 +326,8 @@ pub(super) fn check_healthy(status: &ClusterStatus) -> Result<(), String> {
 /// The names of the servers and clients that the cluster has.
 pub(super) async fn existing_components(session: &Session) -> Result<BTreeSet<String>, Failure> {
     let request = ListRequest { stale: false, name: String::new() };
-    let servers =
-        mdm_read!(session, "list servers", Freshness::Linearizable, AdminClient.list_sds(request.clone()))?.sds;
-    let clients = mdm_read!(session, "list clients", Freshness::Linearizable, AdminClient.list_sdcs(request))?.sdcs;
+    let servers = mdm_read!(session, "list servers", Freshness::Linearizable, Admin.list_sds(request.clone()))?.sds;
+    let clients = mdm_read!(session, "list clients", Freshness::Linearizable, Admin.list_sdcs(request))?.sdcs;
     let servers = servers.into_iter().filter_map(|row| Some(row.sds?.name));
     Ok(servers.chain(clients.into_iter().filter_map(|row| Some(row.sdc?.name))).collect())
 }
@@ -334,14 +336,13 @@ pub(super) async fn existing_components(session: &Session) -> Result<BTreeSet<St
 /// groups.
 pub(super) async fn unrecoverable_pools(session: &Session) -> Result<BTreeSet<String>, Failure> {
     let request = ListRequest { stale: false, name: String::new() };
-    let servers =
-        mdm_read!(session, "list servers", Freshness::Linearizable, AdminClient.list_sds(request.clone()))?.sds;
+    let servers = mdm_read!(session, "list servers", Freshness::Linearizable, Admin.list_sds(request.clone()))?.sds;
     let serving = |domain: u32| {
         let alive =
             servers.iter().filter(|row| row.sds.as_ref().is_some_and(|sds| sds.alive && sds.domain_id == domain));
         alive.filter(|row| !row.devices.is_empty()).count()
     };
-    let pools = mdm_read!(session, "list pools", Freshness::Linearizable, AdminClient.list_pools(request))?.pools;
+    let pools = mdm_read!(session, "list pools", Freshness::Linearizable, Admin.list_pools(request))?.pools;
     let is_short = |row: &PoolRow| {
         row.pgs_unassigned > 0 || row.pool.as_ref().is_some_and(|pool| serving(pool.domain_id) < pool.copies as usize)
     };

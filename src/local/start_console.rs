@@ -2,7 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use pflex_proto::pb::{CreateLoginCodeRequest, users_client::UsersClient};
+use pflex_admin::mdm_read;
+use pflex_proto::pb::CreateLoginCodeRequest;
 use tokio::{net::TcpStream, time::sleep};
 
 use super::{
@@ -14,7 +15,7 @@ use super::{
 };
 use crate::{
     error::{Exit, Failure},
-    mdm_client::{Freshness, Session, mdm_read},
+    mdm_client::{Freshness, Session},
 };
 
 /// Startup timeout of the web console, which only opens a small database and a port.
@@ -71,7 +72,7 @@ async fn with_login_code(address: String, session: &Session) -> String {
         session,
         "create a login code for the console",
         Freshness::Linearizable,
-        UsersClient.create_login_code(request)
+        Users.create_login_code(request)
     ) {
         Ok(reply) => format!("{address}login?code={}", reply.code),
         Err(_) => address,

@@ -13,7 +13,7 @@ use std::{
 use rustix::process::{Signal, kill_process};
 
 use crate::{
-    host::{Host, Mount, has_block, open_direct, sh, size_of, write_block},
+    attach::host::{Host, Mount, has_block, open_direct, sh, size_of, write_block},
     kit::io::{MIB, eventually, wait_for_json},
 };
 
@@ -171,10 +171,6 @@ fn a_forced_detach_and_an_unmap_end_waiting_io() {
 #[test]
 fn a_revocation_that_the_client_missed_fails_the_attachment() {
     let Some(host) = Host::start(ONE_CLIENT) else { return };
-    // Without attachments, mapping again must not use a command that rules out a downgrade.
-    host.wait_for_limit("attachments per host", 0);
-    host.expect(0, "volume unmap demo sdc1 --yes");
-    host.expect(0, "volume map demo sdc1 --wait");
     let blocks_downgrade = || {
         let checks = host.run("cluster upgrade-check --to 0.3.0", &[]).stdout;
         String::from_utf8_lossy(&checks).contains("has used features of format")

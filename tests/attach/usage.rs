@@ -10,7 +10,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
 use crate::{
-    host::{Host, Mount, has_block, open_direct, sh, size_of, write_block},
+    attach::host::{Host, Mount, has_block, open_direct, sh, size_of, write_block},
     kit::{
         io::{BLOCK, MIB, disk_of, eventually, expect_block, wait_for_json},
         stderr,

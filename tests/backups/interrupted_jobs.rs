@@ -6,13 +6,15 @@ use pflex_jepsen::nbd::NbdClient;
 use serde_json::Value;
 
 use crate::{
-    helpers::{internal_volumes, run_job, text, wait_for_cleanup},
+    backups::{
+        helpers::{internal_volumes, run_job, text, wait_for_cleanup},
+        volume_model::{Model, noise},
+    },
     kit::{
         Cluster, byte_search,
         io::{MIB, TIMEOUT, eventually, number, wait_for_json},
         s3::S3Server,
     },
-    volume_model::{Model, noise},
 };
 
 const DATA: u64 = 96 * MIB;

@@ -3,13 +3,15 @@
 use serde_json::Value;
 
 use crate::{
-    helpers::{back_up, failure, run_job, text, wait_for_cleanup},
+    backups::{
+        helpers::{back_up, failure, run_job, text, wait_for_cleanup},
+        volume_model::{Model, noise},
+    },
     kit::{
         Cluster,
         io::{BLOCK, MIB, number, wait_for_json},
         s3::S3Server,
     },
-    volume_model::{Model, noise},
 };
 
 fn is_incremental(backup: &Value) -> bool {

@@ -1,12 +1,12 @@
 //! What both plugins do on their socket.
 
 use clap::Parser;
-use pflex_csi::pb::{
-    GetPluginCapabilitiesRequest, GetPluginInfoRequest, ProbeRequest, identity_client::IdentityClient,
+use pflex_csi::{
+    controller, node,
+    pb::{GetPluginCapabilitiesRequest, GetPluginInfoRequest, ProbeRequest, identity_client::IdentityClient},
 };
-use pflex_csi::{controller, node};
 
-use crate::{kit::Cluster, plugin::Plugin};
+use crate::{csi::plugin::Plugin, kit::Cluster};
 
 #[derive(Parser)]
 struct CommandLine<T: clap::Args> {

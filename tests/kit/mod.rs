@@ -1,4 +1,4 @@
-//! A test cluster of real processes on this host, driven only through the command line.
+//! A test cluster of real processes on this host, driven through the command line.
 
 #![allow(dead_code, reason = "each test file uses only part of the harness")]
 
@@ -19,6 +19,8 @@ use std::{
     sync::Mutex,
 };
 
+use pflex_admin::{Admin, pb::EntityKind};
+use pflex_common::{mdm::MdmClient, net::TlsContext};
 use pflex_testing::Ports;
 
 pub(crate) struct Cluster {
@@ -124,6 +126,17 @@ impl Cluster {
     /// Returns the address of a default port, shifted by this test cluster's port offset.
     pub(crate) fn at(&self, port: u16) -> std::net::SocketAddr {
         ([127, 0, 0, 1], port + self.ports.base()).into()
+    }
+
+    pub(crate) fn admin(&self) -> Admin {
+        Admin::new(MdmClient::new("test", vec![self.at(8001).to_string().parse().unwrap()], &TlsContext::plaintext()))
+    }
+
+    /// Whether an unfinished import has marked its volume.
+    #[tokio::main(flavor = "current_thread")]
+    pub(crate) async fn is_importing(&self) -> bool {
+        let rows = self.admin().properties(EntityKind::Volume, "").await.unwrap().rows;
+        rows.iter().flat_map(|row| &row.attributes).any(|it| it.import_target.is_some())
     }
 
     /// Runs a `pflex` command that must succeed on the test cluster, and parses its output as JSON.

@@ -65,7 +65,7 @@ fn requests_of_a_block_device_reach_the_volume_and_each_is_committed() {
     let cluster = Cluster::start();
     cluster.expect(0, "sdc add app");
     cluster.expect(0, "volume map demo app");
-    let client = pflex::Client::start(&crate::write_config(&cluster)).unwrap().wait(None).unwrap();
+    let client = pflex::Client::start(&crate::library::write_config(&cluster)).unwrap().wait(None).unwrap();
     let volume = client.open("demo").unwrap();
     let ((mut ring, doorbell), (issue, batches), (results, committed)) =
         (UnixStream::pair().unwrap(), mpsc::channel(), mpsc::channel());

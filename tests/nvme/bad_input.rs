@@ -5,8 +5,8 @@ use std::net::TcpStream;
 use pflex_jepsen::nvme::{self, Command, Controller, Host, NvmeError, Queue};
 
 use crate::{
-    fabric::{Fabric, create_host, host, namespaces, status},
     kit::io::eventually,
+    nvme::fabric::{Fabric, create_host, host, namespaces, status},
 };
 
 #[test]

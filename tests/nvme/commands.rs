@@ -4,11 +4,11 @@ use pflex_jepsen::nvme::{Command, Controller, DISCOVERY_NQN, Host, Queue};
 use serde_json::json;
 
 use crate::{
-    fabric::{Fabric, ana_state, namespaces, status},
     kit::{
         io::{MIB, TIMEOUT, disk_of, eventually, wait_for_json},
         stderr,
     },
+    nvme::fabric::{Fabric, ana_state, namespaces, status},
 };
 
 #[test]

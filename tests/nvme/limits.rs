@@ -4,8 +4,8 @@ use pflex_jepsen::nvme::Command;
 use rustix::process::Signal;
 
 use crate::{
-    fabric::{Fabric, retrying},
     kit::io::{MIB, block},
+    nvme::fabric::{Fabric, retrying},
 };
 
 /// Their reads and writes together could take all of the controller's memory.

@@ -7,12 +7,12 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::{
-    fabric::{Fabric, namespaces, retrying, status},
     kit::{
         Cluster,
         io::{MIB, block, eventually, number, wait_for_json},
         second_pool::add_pool,
     },
+    nvme::fabric::{Fabric, namespaces, retrying, status},
 };
 
 #[test]

@@ -6,13 +6,13 @@ use pflex_jepsen::nvme::{Command, Controller, Queue};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::{
-    fabric::{Fabric, ana_state, retrying},
     kit::{
         Cluster,
         io::{MIB, TIMEOUT, block, eventually, wait_for_json},
         second_pool::add_pool,
         stderr,
     },
+    nvme::fabric::{Fabric, ana_state, retrying},
 };
 
 const OLD: u64 = 1;

@@ -3,11 +3,11 @@
 use pflex_jepsen::nvme::{Command, Controller};
 
 use crate::{
-    fabric::{Fabric, namespaces, retrying},
     kit::{
         io::{MIB, block, eventually, wait_for_json},
         mdm_restore::{back_up, end_recovery, restore},
     },
+    nvme::fabric::{Fabric, namespaces, retrying},
 };
 
 #[test]

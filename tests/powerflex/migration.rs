@@ -4,8 +4,8 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::{
-    cluster_and_client_fixture::{Gateway, ok, refused, text},
     kit::io::{MIB, block, disk, eventually, expect_block, number, wait_for_json},
+    powerflex::fixture::{Gateway, ok, refused, text},
 };
 
 #[test]

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::cluster_and_client_fixture::{Gateway, PASSWORD, basic, ok, refused, text};
+use crate::powerflex::fixture::{Gateway, PASSWORD, basic, ok, refused, text};
 
 #[test]
 fn a_host_is_an_sdc_with_an_nqn_and_a_gateway_is_an_sdt() {

@@ -5,9 +5,11 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 
 use crate::{
-    SMALL,
-    cluster_and_client_fixture::{Gateway, PASSWORD, text},
     kit::io::{disk, eventually, expect_block},
+    powerflex::{
+        SMALL,
+        fixture::{Gateway, PASSWORD, text},
+    },
 };
 
 /// Lists whose rows need forged tokens, sustained IO or a second cluster.

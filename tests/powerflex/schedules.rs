@@ -2,9 +2,9 @@
 
 use serde_json::{Value, json};
 
-use crate::{
+use crate::powerflex::{
     SMALL,
-    cluster_and_client_fixture::{Gateway, ok, refused, text},
+    fixture::{Gateway, ok, refused, text},
 };
 
 fn post(api: &Gateway, token: &str, action: &str, body: Value) -> Value {

@@ -3,13 +3,12 @@
 use std::thread;
 
 use crate::{
-    delete_store, finding, followers,
     kit::{
         Cluster,
         io::{disk, eventually, expect_static_data, under_io, write_static_data},
         stderr,
     },
-    leader, mdms, up, wait_for_event,
+    quorum::{delete_store, finding, followers, leader, mdms, up, wait_for_event},
 };
 
 #[test]

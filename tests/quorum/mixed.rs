@@ -8,7 +8,7 @@ use crate::{
         io::{eventually, under_io, wait_for_json},
         mdm_restore,
     },
-    leader,
+    quorum::leader,
 };
 
 struct Group<'a> {

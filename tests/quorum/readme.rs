@@ -1,6 +1,6 @@
 //! Runs the README's `console` blocks, and compares their output with the page, apart from numbers.
 //!
-//! A collector in this process stands in for Docker. `make chaos` is only resolved: `tests/chaos.rs` runs that nemesis.
+//! A collector in this process stands in for Docker. `make chaos` is only resolved: `tests/faults/chaos.rs` runs that nemesis.
 
 use std::{
     net::SocketAddr,

@@ -8,12 +8,11 @@ use std::{
 use rustix::process::Signal;
 
 use crate::{
-    delete_store, finding, followers,
     kit::{
         Cluster,
         io::{disk, eventually, expect_static_data, wait_for_json, write_static_data},
     },
-    leader, up, wait_for_event,
+    quorum::{delete_store, finding, followers, leader, up, wait_for_event},
 };
 
 fn assert_all_views_show_down(cluster: &Cluster, mdm: &str) {

@@ -7,7 +7,7 @@ use crate::{
         Cluster,
         io::{BLOCK, MIB, block, disk_of, eventually, number},
     },
-    sites::*,
+    replication::sites::*,
 };
 
 const VOLUMES: [&str; 2] = ["db", "wal"];

@@ -4,7 +4,7 @@ use rustix::process::Signal;
 
 use crate::{
     kit::io::{MIB, block, disk_of, number, wait_for_json},
-    sites::*,
+    replication::sites::*,
 };
 
 #[test]

@@ -5,7 +5,7 @@ use crate::{
         Cluster,
         io::{MIB, wait_for_json},
     },
-    sites::*,
+    replication::sites::*,
 };
 
 #[test]

@@ -7,7 +7,7 @@ use crate::{
         Cluster,
         io::{BLOCK, MIB, number},
     },
-    sites::*,
+    replication::sites::*,
 };
 
 /// Switches over from a cluster on which `db` is mapped, and checks that the other has every write.

@@ -5,7 +5,7 @@ use crate::{
         Cluster, byte_search,
         io::{BLOCK, MIB, disk_of, eventually},
     },
-    sites::*,
+    replication::sites::*,
 };
 
 #[test]

@@ -4,7 +4,6 @@ use pflex_jepsen::nbd::NbdClient;
 use pflex_proto::pb::{SnapshotsRequest, snapshots_client::SnapshotsClient};
 
 use crate::{
-    attach,
     kit::{
         Cluster,
         io::{
@@ -12,7 +11,7 @@ use crate::{
             wait_for_json, write_static_data,
         },
     },
-    refused,
+    volumes::{attach, refused},
 };
 
 const TAIL: u64 = 6 * MIB + BLOCK;

@@ -10,14 +10,16 @@ use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use serde_json::Value;
 
 use crate::{
-    allocation_model::{BLOCKS_PER_CHUNK, Chain},
-    attach,
     kit::{
         Cluster, Daemon,
         io::{BLOCK, MIB, TIMEOUT, eventually, number, wait_for_json},
     },
-    random_operations::used,
-    refused,
+    volumes::{
+        allocation_model::{BLOCKS_PER_CHUNK, Chain},
+        attach,
+        random_operations::used,
+        refused,
+    },
 };
 
 const SEED: u64 = 1;

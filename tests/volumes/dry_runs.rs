@@ -1,12 +1,12 @@
 //! `--dry-run` changes nothing, and ends with the same exit status as the real command.
 
 use crate::{
-    attach,
     kit::{
         Cluster,
         io::{MIB, block},
         stderr,
     },
+    volumes::attach,
 };
 
 /// Runs a command with `--dry-run`, and then with the flags in `real`. Both must exit with `status`.

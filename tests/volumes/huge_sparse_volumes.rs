@@ -5,11 +5,11 @@ use std::process::Command;
 use serde_json::{Value, json};
 
 use crate::{
-    attach,
     kit::{
         Cluster,
         io::{BLOCK, block},
     },
+    volumes::attach,
 };
 
 const TIB: u64 = 1 << 40;

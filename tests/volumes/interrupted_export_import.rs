@@ -6,17 +6,23 @@ use std::{
     process::{Child, Command, Stdio},
 };
 
+use pflex_admin::pb::EntityKind;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
 use crate::{
-    attach,
     kit::{
         Cluster,
-        io::{BLOCK, MIB, block, eventually, expect_block, wait_for_json},
+        io::{BLOCK, MIB, block, eventually, expect_block},
     },
-    refused,
+    volumes::{attach, refused},
 };
+
+#[tokio::main(flavor = "current_thread")]
+async fn temporary_mappings(cluster: &Cluster) -> usize {
+    let rows = cluster.admin().properties(EntityKind::Volume, "").await.unwrap().rows;
+    rows.into_iter().filter_map(|row| row.attributes).map(|it| it.temporary_mappings.len()).sum()
+}
 
 /// A command whose input and output are pipes, so that it runs until the test serves them.
 pub(crate) struct Running(Child);
@@ -41,9 +47,7 @@ impl Running {
     fn import(cluster: &Cluster, name: &str, stream: &[u8]) -> Self {
         let mut import = Self::start(cluster, "", &format!("volume import {name}"));
         import.feed(&stream[..stream.len() - 1]);
-        eventually("the import begins", || {
-            cluster.expect(0, "label list volume -o json").contains("import.as").then_some(())
-        });
+        eventually("the import begins", || cluster.is_importing().then_some(()));
         import
     }
 
@@ -188,7 +192,7 @@ fn exports_share_a_mapping_and_a_signal_ends_it() {
     under_nohup.signal(Signal::HUP);
     assert!(first.finish() && is_mapped(&cluster, "demo@a"));
     assert!(under_nohup.finish() && !is_mapped(&cluster, "demo@a"));
-    assert_eq!(cluster.json("label list volume -o json"), json!([]));
+    assert_eq!(temporary_mappings(&cluster), 0);
 }
 
 #[test]
@@ -197,11 +201,12 @@ fn a_new_leader_removes_the_mapping_of_a_killed_export_and_no_other() {
     cluster.expect(0, "volume map demo@before sdc1");
     let exports = ["before", "during", "killed"].map(|name| Running::export(&cluster, "", &format!("demo@{name}")));
     cluster.expect(0, "volume map demo@during sdc1");
+    assert_eq!(temporary_mappings(&cluster), 1);
     drop(exports);
     cluster.kill("mdm1");
     cluster.up(0);
     cluster.expect(0, "settings set health.stale_ms=10000");
-    wait_for_json(&cluster, "label list volume", |labels| *labels == json!([]));
+    eventually("the temporary mappings end", || (temporary_mappings(&cluster) == 0).then_some(()));
     let mapped = ["demo@before", "demo@during", "demo@killed"].map(|name| is_mapped(&cluster, name));
     assert_eq!(mapped, [true, true, false]);
 }

@@ -14,11 +14,11 @@ use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use serde_json::Value;
 
 use crate::{
-    content_model::{MAX_BLOCKS, Model, POOLS, Step, Volume, blocks_held},
     kit::{
         Cluster,
         io::{BLOCK, MIB, TIMEOUT, block, eventually, number, wait_for_json},
     },
+    volumes::content_model::{MAX_BLOCKS, Model, POOLS, Step, Volume, blocks_held},
 };
 
 fn variable(name: &str, default: u64) -> u64 {

@@ -10,13 +10,11 @@ use std::{
 use rustix::process::Signal;
 
 use crate::{
-    huge_sparse_volumes::data_extents,
-    interrupted_export_import::Running,
     kit::{
         Cluster,
         io::{BLOCK, MIB, block, eventually},
     },
-    refused,
+    volumes::{huge_sparse_volumes::data_extents, interrupted_export_import::Running, refused},
 };
 
 /// Not a multiple of the block size.
@@ -144,7 +142,7 @@ fn a_refused_failed_or_interrupted_transfer_leaves_nothing_behind() {
 
     let mut import = Running::start(&cluster, "", "volume import interrupted --format raw");
     import.feed(&data);
-    eventually("the import begins", || cluster.expect(0, "label list volume").contains("import.as").then_some(()));
+    eventually("the import begins", || cluster.is_importing().then_some(()));
     import.signal(Signal::INT);
     assert_eq!(import.exit_status(), Some(1));
     assert_eq!(cluster.expect(0, "volume list -o name"), "demo\n");

@@ -10,13 +10,12 @@ use std::{
 use serde_json::{Value, json};
 
 use crate::{
-    attach,
     kit::{
         Cluster,
         io::{block, expect_block, wait_for_json},
         stderr,
     },
-    refused,
+    volumes::{attach, refused},
 };
 
 const SMALL: &str = "--mdm 1 --sds 1 --sdc 1";

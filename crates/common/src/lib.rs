@@ -13,6 +13,7 @@
 pub mod attach;
 pub mod busy_poll;
 pub mod certificate;
+pub mod compat;
 pub mod display;
 pub mod durable_file;
 pub mod frame_io;

@@ -17,16 +17,13 @@ use ring::{
 };
 use zeroize::Zeroizing;
 
+use crate::compat::WRONG_KEY;
 use crate::input::text_file;
 
 /// The size of a volume's data key: two AES-256 keys, as XTS takes them.
 pub const VOLUME_KEY_BYTES: usize = 64;
 /// Maximum keys in one key file, because every health report of a client carries their fingerprints.
 pub const MAX_KEYS: usize = 32;
-/// Text in the error with which a client that has no key file refuses to open an encrypted volume.
-pub const NO_KEY: &str = "this client has no key";
-/// Text in the error with which a client that lacks the right key refuses to open an encrypted volume.
-const WRONG_KEY: &str = "key was wrapped with another key";
 const CLIENT_KEY_BYTES: usize = 32;
 /// Associated data for domain separation: nothing else sealed with this key can pass as a volume key.
 const PURPOSE: &[u8] = b"pflex volume key 1";
@@ -73,11 +70,6 @@ pub enum KeyError {
     /// The system's random number generator failed during key generation or wrapping.
     #[error("the system's random number generator failed")]
     Random,
-}
-
-/// Whether the text of an NBD refusal says that the client lacks the volume's key. Release 0.3.0 uses the same words.
-pub fn is_key_refusal(text: &str) -> bool {
-    text.contains(NO_KEY) || text.contains(WRONG_KEY)
 }
 
 /// The keys with which a client wraps volume encryption keys, in the order of its key file.
@@ -258,7 +250,7 @@ mod tests {
         let new = ring.first().unwrap().wrap(&ring.unwrap(&old).unwrap()).unwrap();
         assert_eq!(*key('b').unwrap(&new).unwrap(), *key('a').unwrap(&old).unwrap());
         assert!(key('a').unwrap(&new).is_err());
-        assert!(is_key_refusal(&ring.unwrap(&key('c').new_volume_key().unwrap()).unwrap_err().to_string()));
+        assert!(matches!(ring.unwrap(&key('c').new_volume_key().unwrap()), Err(KeyError::WrongKey)));
         assert!(matches!(load(format!("{a}\n{a}{b}\n")), Err(KeyError::Malformed { line: 2, .. })));
         assert!(matches!(load(format!("{a}\n").repeat(MAX_KEYS + 1)), Err(KeyError::TooMany { .. })));
     }

@@ -22,7 +22,10 @@ use pflex_common::{
     net::{Endpoint, TlsContext, tls_context::TlsMode},
     tls_pem_files::{CA_CERTIFICATE, SERVER_CERTIFICATE, SERVER_KEY, TlsError},
 };
-use pflex_proto::pb::{self, AuthoritiesRequest, ReissueRequest, RenewRequest, joining_client::JoiningClient};
+use pflex_proto::{
+    pb::{self, AuthoritiesRequest, ReissueRequest, RenewRequest},
+    rpc,
+};
 use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256};
 use tokio::time::Instant;
 
@@ -186,7 +189,13 @@ impl Certificates {
 
     /// Renews the certificate whenever it is due, for the life of the process. Externally issued certificates are left
     /// alone.
-    pub(crate) async fn run_renewal(dir: PathBuf, kind: &'static str, mdm: Vec<Endpoint>, tls: TlsContext) {
+    pub(crate) async fn run_renewal(
+        dir: PathBuf,
+        kind: &'static str,
+        mdm: Vec<Endpoint>,
+        data_dir: Option<PathBuf>,
+        tls: TlsContext,
+    ) {
         if tls.process_identity().is_none() || mdm.is_empty() {
             return;
         }
@@ -205,6 +214,11 @@ impl Certificates {
             if std::mem::replace(&mut was_out_of_date, is_out_of_date) == is_out_of_date && Instant::now() < next {
                 tokio::time::sleep_until(next.min(Instant::now() + TICK)).await;
                 continue;
+            }
+            if let Some(dir) = &data_dir {
+                for client in [&client, &presenting_client, &anonymous] {
+                    client.learn_saved_members(dir).await;
+                }
             }
             let wait = match certificates.due_in(wall_ms()) {
                 _ if is_out_of_date => match certificates.reissue(&anonymous).await {
@@ -253,9 +267,11 @@ impl Certificates {
     /// Updates the trusted CAs from the cluster. A certificate from a new CA is requested later, once all peers trust
     /// it.
     async fn update_cas(&self, client: &MdmClient) -> Result<(), RenewError> {
-        let response = client.read(CallTimeouts::within(MDM_TIMEOUT), |connection| async move {
-            JoiningClient::new(connection).authorities(AuthoritiesRequest { stale: true }).await
-        });
+        let response = client.call(
+            CallTimeouts::within(MDM_TIMEOUT),
+            rpc::Joining::authorities,
+            &AuthoritiesRequest { stale: true },
+        );
         let trusted: String = response.await?.authorities.into_iter().map(|ca| ca.certificate).collect();
         let path = self.0.join(CA_CERTIFICATE);
         if trusted.is_empty() || durable_file::read_if_exists(&path)?.as_deref() == Some(trusted.as_bytes()) {
@@ -298,21 +314,15 @@ impl Certificates {
         let wrong = |error: String| RenewError::Key(error);
         let text = text_file::read(&self.0.join(SERVER_KEY)).map_err(|error| wrong(error.to_string()))?;
         let key = KeyPair::from_pem(&text).map_err(|error| wrong(error.to_string()))?;
-        let public_key = key.public_key_raw().to_vec();
-        let issued = client.read(CallTimeouts::within(MDM_TIMEOUT), |connection| {
-            let request = RenewRequest { public_key: public_key.clone(), hosts: self.hosts() };
-            async move { JoiningClient::new(connection).renew(request).await }
-        });
+        let request = RenewRequest { public_key: key.public_key_raw().to_vec(), hosts: self.hosts() };
+        let issued = client.call(CallTimeouts::within(MDM_TIMEOUT), rpc::Joining::renew, &request);
         self.save_and_reload(client.tls(), &issued.await?, wall_ms())
     }
 
     async fn reissue(&self, client: &MdmClient) -> Result<(), RenewError> {
         let certificate = String::from_utf8_lossy(&self.read_chain().unwrap_or_default()).into_owned();
         let request = ReissueRequest { certificate, hosts: self.hosts() };
-        let issued = client.read(CallTimeouts::within(MDM_TIMEOUT), |connection| {
-            let request = request.clone();
-            async move { JoiningClient::new(connection).reissue(request).await }
-        });
+        let issued = client.call(CallTimeouts::within(MDM_TIMEOUT), rpc::Joining::reissue, &request);
         self.save_and_reload(client.tls(), &issued.await?, wall_ms())
     }
 

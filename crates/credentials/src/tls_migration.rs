@@ -3,7 +3,10 @@
 //! The TLS mode is persisted next to the certificates, so it survives a restart without a configuration change. A
 //! process whose configuration names certificates only reports its mode and does not migrate.
 
-use std::{path::Path, time::Duration};
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use pflex_common::{
     durable_file::DurableError,
@@ -13,7 +16,8 @@ use pflex_common::{
 };
 use pflex_proto::{
     grpc_error_status::Reason,
-    pb::{ComponentKind, FollowReply, FollowRequest, joining_client::JoiningClient},
+    pb::{ComponentKind, FollowReply, FollowRequest},
+    rpc,
 };
 
 use crate::{CertificateError, Certificates, TlsSettings};
@@ -36,7 +40,13 @@ pub fn maintain(
     context: &TlsContext,
 ) {
     if let Some(tls) = tls {
-        tokio::spawn(Certificates::run_renewal(tls.dir.clone(), kind, mdm.clone(), context.clone()));
+        tokio::spawn(Certificates::run_renewal(
+            tls.dir.clone(),
+            kind,
+            mdm.clone(),
+            data_dir.map(Path::to_owned),
+            context.clone(),
+        ));
     }
     if let Some(migration) = TlsMigration::new(kind, name, mdm, data_dir, tls, context) {
         tokio::spawn(migration.run());
@@ -69,6 +79,7 @@ struct TlsMigration {
     kind: ComponentKind,
     name: String,
     mdm: Vec<Endpoint>,
+    data_dir: PathBuf,
     certificates: Certificates,
     context: TlsContext,
     /// The configuration fixes the TLS mode, so the process does not migrate.
@@ -93,7 +104,15 @@ impl TlsMigration {
             "sdc" => ComponentKind::Sdc,
             _console => ComponentKind::Mgmt,
         };
-        (!mdm.is_empty()).then_some(Self { kind, name, mdm, certificates, context: context.clone(), configured })
+        (!mdm.is_empty()).then_some(Self {
+            kind,
+            name,
+            mdm,
+            data_dir: data_dir?.to_owned(),
+            certificates,
+            context: context.clone(),
+            configured,
+        })
     }
 
     /// Polls the cluster for the TLS mode to use, for the life of the process.
@@ -101,6 +120,7 @@ impl TlsMigration {
         let client = MdmClient::new(self.name.clone(), self.mdm.clone(), &self.context);
         let mut renews = self.context.process_identity().is_some();
         loop {
+            client.learn_saved_members(&self.data_dir).await;
             let wait = match self.step(&client).await {
                 Ok(wait) => wait,
                 // The console has no credentials to ask for the TLS mode, and each refusal logs an event, so stop.
@@ -113,7 +133,13 @@ impl TlsMigration {
             if !renews && self.context.process_identity().is_some() {
                 renews = true;
                 let dir = self.certificates.dir().to_owned();
-                tokio::spawn(Certificates::run_renewal(dir, self.kind_name(), self.mdm.clone(), self.context.clone()));
+                tokio::spawn(Certificates::run_renewal(
+                    dir,
+                    self.kind_name(),
+                    self.mdm.clone(),
+                    Some(self.data_dir.clone()),
+                    self.context.clone(),
+                ));
             }
             tokio::time::sleep(wait).await;
         }
@@ -161,10 +187,7 @@ impl TlsMigration {
             configured: self.configured,
             public_key,
         };
-        let response = client.read(CallTimeouts::within(MDM_TIMEOUT), |connection| {
-            let request = request.clone();
-            async move { JoiningClient::new(connection).follow(request).await }
-        });
+        let response = client.call(CallTimeouts::within(MDM_TIMEOUT), rpc::Joining::follow, &request);
         response.await
     }
 

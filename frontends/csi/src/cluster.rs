@@ -1,8 +1,9 @@
 //! The connection to the MDMs, for the controller and the operator.
 
-use std::{path::PathBuf, time::Duration};
+use std::path::PathBuf;
 
-use pflex_common::mdm::{CallTimeouts, MdmClient};
+use pflex_admin::Admin;
+use pflex_common::mdm::MdmClient;
 use pflex_common::net::{Endpoint, TlsContext, tls_context::TlsMode};
 use pflex_common::tls_pem_files::SERVER_KEY;
 use pflex_proto::auth::bearer::Bearer;
@@ -23,7 +24,7 @@ pub struct ClusterOptions {
 
 impl ClusterOptions {
     /// Creates a client from the current content of the files. `caller` appears in the audit log.
-    pub(crate) async fn client(&self, caller: &str) -> Result<MdmClient, String> {
+    pub(crate) async fn client(&self, caller: &str) -> Result<Admin, String> {
         let mut tls = TlsContext::plaintext();
         if let Some(dir) = &self.tls {
             if self.key_file.is_none() && dir.join(SERVER_KEY).exists() {
@@ -40,59 +41,6 @@ impl ClusterOptions {
             let key: Bearer = text.trim().parse().map_err(|_| unusable("it is not an API key".to_owned()))?;
             client.set_token(Some(&key)).await;
         }
-        Ok(client)
+        Ok(Admin::new(client))
     }
 }
-
-/// Long enough for an election, and short enough that Kubernetes shows the cause before its own timeout.
-pub(crate) const TIMEOUTS: CallTimeouts = CallTimeouts::within(Duration::from_secs(10));
-
-/// Sends a read-only RPC to the leader: `mdm_read!(mdm, AdminClient.list_pools(request))`.
-macro_rules! mdm_read {
-    ($mdm:expr, $client:ident . $method:ident ($request:expr)) => {{
-        let request = $request;
-        $mdm.read($crate::cluster::TIMEOUTS, |connection| {
-            let request = Clone::clone(&request);
-            async move { $client::new(connection).$method(request).await }
-        })
-        .await
-    }};
-}
-
-/// Sends a mutating RPC with a request id, so that it takes effect at most once despite retries:
-/// `mdm_write!(mdm, AdminClient.create_volume(request))`.
-macro_rules! mdm_write {
-    ($mdm:expr, $client:ident . $method:ident ($request:expr)) => {
-        $crate::cluster::mdm_write!($mdm, $client.$method($request), $crate::cluster::TIMEOUTS)
-    };
-    ($mdm:expr, $client:ident . $method:ident ($request:expr), $timeouts:expr) => {{
-        let request = $request;
-        $mdm.write($timeouts, |connection, id| {
-            let mut request = Clone::clone(&request);
-            request.request = Some(id);
-            async move { $client::new(connection).$method(request).await }
-        })
-        .await
-    }};
-}
-
-/// Returns all rows of a paged list of the `Lists` service: `mdm_list!(mdm, sds(ListRequest::default()))`.
-macro_rules! mdm_list {
-    ($mdm:expr, $rows:ident ($request:expr)) => {{
-        let request = $request;
-        $mdm.read($crate::cluster::TIMEOUTS, |connection| {
-            let request = Clone::clone(&request);
-            async move {
-                let mut lists = pflex_proto::pb::lists_client::ListsClient::new(connection);
-                let (mut pages, mut rows) = (lists.$rows(request).await?.into_inner(), Vec::new());
-                while let Some(page) = pages.message().await? {
-                    rows.extend(page.$rows);
-                }
-                Ok::<_, tonic::Status>(tonic::Response::new(rows))
-            }
-        })
-        .await
-    }};
-}
-
-pub(crate) use {mdm_list, mdm_read, mdm_write};

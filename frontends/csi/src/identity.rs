@@ -1,6 +1,7 @@
 //! The CSI Identity service, which both plugins serve.
 
-use tonic::{Request, Response, Status};
+use pflex_proto::rpc::Reply;
+use tonic::{Request, Response};
 
 use crate::pb::{
     GetPluginCapabilitiesRequest, GetPluginCapabilitiesResponse, GetPluginInfoRequest, GetPluginInfoResponse,
@@ -36,10 +37,7 @@ impl Identity {
 
 #[tonic::async_trait]
 impl identity_server::Identity for Identity {
-    async fn get_plugin_info(
-        &self,
-        _: Request<GetPluginInfoRequest>,
-    ) -> Result<Response<GetPluginInfoResponse>, Status> {
+    async fn get_plugin_info(&self, _: Request<GetPluginInfoRequest>) -> Reply<GetPluginInfoResponse> {
         let vendor_version = env!("CARGO_PKG_VERSION").to_owned();
         Ok(Response::new(GetPluginInfoResponse { name: self.name.clone(), vendor_version }))
     }
@@ -47,7 +45,7 @@ impl identity_server::Identity for Identity {
     async fn get_plugin_capabilities(
         &self,
         _: Request<GetPluginCapabilitiesRequest>,
-    ) -> Result<Response<GetPluginCapabilitiesResponse>, Status> {
+    ) -> Reply<GetPluginCapabilitiesResponse> {
         let capabilities = [
             Type::Service(Service { r#type: service::Type::ControllerService.into() }),
             Type::Service(Service { r#type: service::Type::GroupControllerService.into() }),
@@ -58,7 +56,7 @@ impl identity_server::Identity for Identity {
     }
 
     /// Does not check the cluster: a failed probe restarts containers, which cannot end an outage.
-    async fn probe(&self, _: Request<ProbeRequest>) -> Result<Response<ProbeResponse>, Status> {
+    async fn probe(&self, _: Request<ProbeRequest>) -> Reply<ProbeResponse> {
         Ok(Response::new(ProbeResponse { ready: Some(true) }))
     }
 }

@@ -81,13 +81,6 @@ impl Status {
         lock(&self.0).progress = Some(Progress::new(done, total));
     }
 
-    /// Sets the size of the running transfer.
-    pub fn set_total(&self, total: u64) {
-        if let Some(progress) = &mut lock(&self.0).progress {
-            progress.total = Some(total);
-        }
-    }
-
     /// Counts bytes that the running transfer has moved.
     pub fn advance(&self, bytes: u64) {
         if let Some(progress) = &mut lock(&self.0).progress {

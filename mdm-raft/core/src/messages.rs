@@ -192,6 +192,7 @@ pub fn volume<'a>(
         policy_minute: volume.tick.map_or(0, |tick| tick.minute.0),
         allocated_bytes: None,
         reclaimable_bytes: None,
+        revocations: Vec::new(),
     }
 }
 

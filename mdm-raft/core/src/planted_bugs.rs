@@ -1,4 +1,4 @@
-//! Deliberate bugs, with which `tests/chaos.rs` of the root package shows that the chaos run's checker finds them.
+//! Deliberate bugs, with which `tests/faults/chaos.rs` of the root package shows that the chaos run's checker finds them.
 //!
 //! Compiled only with the `planted-bugs` feature, which only dev-dependencies enable. A bug is active only while the
 //! environment variable `PLANTED_MDM_BUG` names it.

@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
+use pflex_admin::mdm_read;
 use pflex_common::mdm::MdmError;
 use pflex_proto::pb::{
     BackupJob, BackupJobState, BackupTarget, ListBackupJobsRequest, ListRequest, NewestBackup, Peer, Replication,
-    backups_client::BackupsClient, replications_client::ReplicationsClient,
 };
 use tokio::time::timeout;
 use tonic::Code;
 
-use super::{Caller, mdm_read};
+use super::Caller;
 
 /// Timeout of the whole read. Short, so that it never delays the health in the same poll for long.
 const TIMEOUT: Duration = Duration::from_secs(1);
@@ -44,19 +44,19 @@ impl Offsite {
     }
 
     async fn read_backups(&mut self, caller: &Caller) -> Result<(), MdmError> {
-        self.targets = mdm_read!(caller, BackupsClient.list_targets(ListRequest::default()))?.targets;
+        self.targets = mdm_read!(caller, Backups.list_targets(ListRequest::default()))?.targets;
         if !self.targets.is_empty() {
-            self.jobs = mdm_read!(caller, BackupsClient.list_jobs(ListBackupJobsRequest::default()))?.jobs;
+            self.jobs = mdm_read!(caller, Backups.list_jobs(ListBackupJobsRequest::default()))?.jobs;
             self.jobs.retain(is_unfinished);
-            self.newest = mdm_read!(caller, BackupsClient.list_newest(ListRequest::default()))?.backups;
+            self.newest = mdm_read!(caller, Backups.list_newest(ListRequest::default()))?.backups;
         }
         Ok(())
     }
 
     async fn read_replications(&mut self, caller: &Caller) -> Result<(), MdmError> {
-        self.peers = mdm_read!(caller, ReplicationsClient.list_peers(ListRequest::default()))?.peers;
+        self.peers = mdm_read!(caller, Replications.list_peers(ListRequest::default()))?.peers;
         if !self.peers.is_empty() {
-            self.replications = mdm_read!(caller, ReplicationsClient.list(ListRequest::default()))?.replications;
+            self.replications = mdm_read!(caller, Replications.list(ListRequest::default()))?.replications;
         }
         Ok(())
     }

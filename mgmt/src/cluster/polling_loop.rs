@@ -6,6 +6,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use pflex_admin::mdm_read;
 use pflex_common::{
     map,
     mdm::{MdmClient, MdmError},
@@ -14,10 +15,7 @@ use pflex_common::{
 };
 use pflex_proto::{
     ids::ClusterId,
-    pb::{
-        AuditTokensRequest, ClusterStatusRequest, ComponentKind, cluster_client::ClusterClient,
-        tokens_client::TokensClient,
-    },
+    pb::{AuditTokensRequest, ClusterStatusRequest, ComponentKind},
 };
 use tokio::{
     sync::{mpsc, watch},
@@ -26,8 +24,7 @@ use tokio::{
 };
 
 use super::{
-    Caller, CertificateReader, ClusterPoll, ComponentStats, IoTotals, explain, mdm_read,
-    stats_collector::StatsCollector,
+    Caller, CertificateReader, ClusterPoll, ComponentStats, IoTotals, explain, stats_collector::StatsCollector,
 };
 use crate::{
     alert::{Alert, AlertChange, AlertTracker, Finding, Rule, Severity, findings, from_reasons},
@@ -144,7 +141,7 @@ impl Monitor {
             poll.fetch_moves(&caller, self.view().poll.clone()).await;
             poll.fetch_offsite(&caller, self.view().poll.clone()).await;
             if audited.is_none_or(|(at, _)| at.elapsed() >= AUDIT_PERIOD)
-                && let Ok(audit) = mdm_read!(caller, TokensClient.audit(AuditTokensRequest::default()))
+                && let Ok(audit) = mdm_read!(caller, Tokens.audit(AuditTokensRequest::default()))
             {
                 audited = Some((Instant::now(), audit.broken_at));
             }
@@ -223,9 +220,7 @@ impl Monitor {
         }
         self.store_samples(vec![(Metric::Health, HEALTH_UNRESPONSIVE)]).await;
         let request = ClusterStatusRequest { stale: true };
-        let stale_status =
-            caller.read_any(|connection| async move { ClusterClient::new(connection).status(request).await });
-        let Ok(mut status) = stale_status.await else {
+        let Ok(mut status) = mdm_read!(caller.stale(), Cluster.status(request)) else {
             return self.update_view(|view| {
                 let members = view.poll.iter_mut().flat_map(|poll| &mut Arc::make_mut(poll).status.members);
                 members.for_each(|member| member.state = "unreachable".to_owned());

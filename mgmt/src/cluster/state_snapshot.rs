@@ -2,15 +2,17 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use pflex_admin::mdm_read;
 use pflex_common::{map::ClusterMap, mdm::MdmError};
-use pflex_proto::internal_volume;
-use pflex_proto::pb::{
-    ClusterStatus, ClusterStatusRequest, Domain, Event, FaultSetRow, ListEventsRequest, ListRebuildsRequest,
-    ListRequest, PoolRow, RebuildRow, SdcRow, SdsRow, admin_client::AdminClient, cluster_client::ClusterClient,
-    insight_client::InsightClient, topology_client::TopologyClient, work_client::WorkClient,
+use pflex_proto::{
+    internal_volume,
+    pb::{
+        ClusterStatus, ClusterStatusRequest, Domain, Event, FaultSetRow, ListEventsRequest, ListRebuildsRequest,
+        ListRequest, PoolRow, RebuildRow, SdcRow, SdsRow,
+    },
 };
 
-use super::{Caller, Certificates, Offsite, VolumeMove, mdm_read, volume_moves};
+use super::{Caller, Certificates, Offsite, VolumeMove, volume_moves};
 use crate::formatting;
 
 /// Number of recent cluster events shown on the console's overview page.
@@ -61,15 +63,15 @@ impl ClusterPoll {
         let rebuilds = ListRebuildsRequest { unfinished: true, ..Default::default() };
         // The cluster status is read after these lists, so that the health shown is never older than the lists that
         // explain it.
-        let domains = mdm_read!(caller, AdminClient.list_domains(all()))?.domains;
-        let fault_sets = mdm_read!(caller, TopologyClient.list_fault_sets(all()))?.fault_sets;
-        let pools = mdm_read!(caller, AdminClient.list_pools(all()))?.pools;
-        let servers = mdm_read!(caller, AdminClient.list_sds(all()))?.sds;
-        let clients = mdm_read!(caller, AdminClient.list_sdcs(all()))?.sdcs;
-        let rebuilds = mdm_read!(caller, WorkClient.list_rebuilds(rebuilds))?.rebuilds;
-        let events = mdm_read!(caller, InsightClient.events(events))?.events;
-        let warnings = mdm_read!(caller, InsightClient.events(warnings))?.events;
-        let status = mdm_read!(caller, ClusterClient.status(ClusterStatusRequest::default()))?;
+        let domains = mdm_read!(caller, Admin.list_domains(all()))?.domains;
+        let fault_sets = mdm_read!(caller, Topology.list_fault_sets(all()))?.fault_sets;
+        let pools = mdm_read!(caller, Admin.list_pools(all()))?.pools;
+        let servers = mdm_read!(caller, Admin.list_sds(all()))?.sds;
+        let clients = mdm_read!(caller, Admin.list_sdcs(all()))?.sdcs;
+        let rebuilds = mdm_read!(caller, Work.list_rebuilds(rebuilds))?.rebuilds;
+        let events = mdm_read!(caller, Insight.events(events))?.events;
+        let warnings = mdm_read!(caller, Insight.events(warnings))?.events;
+        let status = mdm_read!(caller, Cluster.status(ClusterStatusRequest::default()))?;
         let taken_at_ms = formatting::now_ms();
         Ok(Self {
             status,

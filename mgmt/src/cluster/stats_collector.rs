@@ -2,15 +2,15 @@
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
+use pflex_admin::mdm_read;
 use pflex_common::map::{ClusterMap, VolumeInfo};
-use pflex_proto::pb::{ListRequest, admin_client::AdminClient};
+use pflex_proto::pb::ListRequest;
 use tokio::time::Instant;
 
 use super::{
     Caller, ClusterPoll, DeviceUsage, IoTotals,
     device_usage::{DeviceUsageReader, usage_percentages},
     io_stats::IoReader,
-    mdm_read,
     object_stats::{self, VolumeFacts},
 };
 use crate::{
@@ -104,7 +104,7 @@ impl VolumeSpaceReader {
         self.listed_at = Some(Instant::now());
         let caller = caller.clone().with_deadline(LIST_TIMEOUT);
         // A failure leaves a gap in the charts; the cluster poll reports an unresponsive MDM.
-        let listed = mdm_read!(caller, AdminClient.list_volumes(ListRequest::default())).unwrap_or_default().volumes;
+        let listed = mdm_read!(caller, Admin.list_volumes(ListRequest::default())).unwrap_or_default().volumes;
         self.allocated_bytes = listed.iter().filter_map(|volume| Some((volume.id, volume.allocated_bytes?))).collect();
     }
 

@@ -2,13 +2,11 @@
 
 use std::time::Duration;
 
-use pflex_proto::pb::{
-    ListMovesRequest, ShowMoveReply, TreeMoveStatus, VolumeUsageRequest, relocation_client::RelocationClient,
-    snapshots_client::SnapshotsClient,
-};
+use pflex_admin::mdm_read;
+use pflex_proto::pb::{ListMovesRequest, ShowMoveReply, TreeMoveStatus};
 use tokio::time::timeout;
 
-use super::{Caller, mdm_read};
+use super::Caller;
 
 /// Timeout of each call. Short, so that progress bars never delay the health in the same poll for long.
 const CALL_TIMEOUT: Duration = Duration::from_millis(500);
@@ -30,26 +28,18 @@ pub(crate) struct VolumeMove {
 
 /// Reads the running moves. An MDM of release 0.3.0 cannot list them, so errors leave the `previous` ones.
 pub(super) async fn fetch(caller: &Caller, previous: &[VolumeMove], now_ms: u64) -> Vec<VolumeMove> {
-    let list = async { mdm_read!(caller, RelocationClient.list_moves(ListMovesRequest {})) };
+    let list = async { mdm_read!(caller, Relocation.list_moves(ListMovesRequest {})) };
     let Ok(Ok(reply)) = timeout(CALL_TIMEOUT, list).await else { return previous.to_vec() };
     let mut moves: Vec<_> = reply.moves.into_iter().filter_map(|row| VolumeMove::new(row, previous, now_ms)).collect();
     let estimate = async {
         for moving in moves.iter_mut().filter(|moving| moving.total_bytes.is_none() && moving.status.round <= 1) {
-            moving.total_bytes = estimate_bytes(caller, moving).await;
+            moving.total_bytes = caller.bytes_to_move(&moving.volume, moving.is_flatten).await;
         }
     };
     if timeout(CALL_TIMEOUT, estimate).await.is_err() {
         tracing::debug!("estimating the size of volume moves timed out; the next poll continues");
     }
     moves
-}
-
-async fn estimate_bytes(caller: &Caller, moving: &VolumeMove) -> Option<u64> {
-    let request = VolumeUsageRequest { volume: moving.volume.clone() };
-    let usage = mdm_read!(caller, SnapshotsClient.usage(request)).ok()?;
-    // The snapshots in a clone's tree mostly belong to its source, and a flatten does not copy those.
-    let snapshot_bytes = if moving.is_flatten { 0 } else { usage.snapshot_bytes };
-    usage.complete.then(|| usage.written_bytes.saturating_add(snapshot_bytes))
 }
 
 impl VolumeMove {

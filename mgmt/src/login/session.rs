@@ -8,10 +8,11 @@ use std::{
     time::Duration,
 };
 
+use pflex_admin::mdm_read;
 use pflex_common::mdm::{MdmClient, MdmError};
 use pflex_proto::{
     auth::bearer::Bearer,
-    pb::{LoginReply, RefreshRequest, UserRole, WhoAmIRequest, users_client::UsersClient},
+    pb::{LoginReply, RefreshRequest, UserRole, WhoAmIRequest},
 };
 use tokio::{
     sync::{OwnedRwLockReadGuard, RwLock},
@@ -20,7 +21,7 @@ use tokio::{
 use tonic::Status;
 
 use crate::{
-    cluster::{Caller, is_logged_out, mdm_read},
+    cluster::{Caller, is_logged_out},
     formatting,
     store::SessionRow,
 };
@@ -111,7 +112,7 @@ impl Session {
         if last_checked.is_some_and(|at| at.elapsed() < RECHECK_INTERVAL) {
             return true;
         }
-        match mdm_read!(self.caller.clone().with_deadline(WHO_AM_I_TIMEOUT), UsersClient.who_am_i(WhoAmIRequest {})) {
+        match mdm_read!(self.caller.clone().with_deadline(WHO_AM_I_TIMEOUT), Users.who_am_i(WhoAmIRequest {})) {
             // The MDM treats an invalid access token as an anonymous caller without a role, so comparing roles detects
             // that too.
             Ok(who) if who.role() != self.role => return false,
@@ -163,7 +164,7 @@ impl Session {
 
     async fn renew(&self, old: &Tokens) -> Result<Tokens, MdmError> {
         let request = RefreshRequest { refresh_token: old.refresh.clone() };
-        let reply = mdm_read!(self.caller, UsersClient.refresh(request))?;
+        let reply = mdm_read!(self.caller, Users.refresh(request))?;
         tokens(&reply, &old.refresh).ok_or_else(|| MdmError::Refused(Box::new(missing_token_error())))
     }
 

@@ -9,10 +9,11 @@ use std::{
     time::Duration,
 };
 
+use pflex_admin::mdm_read;
 use pflex_common::mdm::{MdmClient, MdmError};
 use pflex_proto::{
     auth::bearer::Bearer,
-    pb::{LoginRequest, LogoutRequest, UserRole, WhoAmIRequest, users_client::UsersClient},
+    pb::{LoginRequest, LogoutRequest, UserRole, WhoAmIRequest},
 };
 use rand::RngExt as _;
 use ring::digest::{SHA256, digest};
@@ -21,7 +22,7 @@ use tonic::Code;
 
 use super::session::{Session, missing_token_error, tokens};
 use crate::{
-    cluster::{Caller, explain, is_logged_out, mdm_read},
+    cluster::{Caller, explain, is_logged_out},
     formatting,
     store::{SessionRow, Store, StoreError},
 };
@@ -78,7 +79,7 @@ impl ApiClient {
         let before = self.identity().clone();
         let short_deadline_caller = self.caller.clone().with_deadline(UNRESPONSIVE_TIMEOUT);
         let caller = if is_unresponsive && before.is_some() { &short_deadline_caller } else { &self.caller };
-        let now = match mdm_read!(caller, UsersClient.who_am_i(WhoAmIRequest {})) {
+        let now = match mdm_read!(caller, Users.who_am_i(WhoAmIRequest {})) {
             Ok(who) if who.role() == UserRole::Unspecified => None,
             Ok(who) => Some((who.name.clone(), who.role())),
             Err(error) if is_logged_out(&error) => None,
@@ -139,7 +140,7 @@ impl Sessions {
             Credentials::Code(code) => LoginRequest { code, address, ..LoginRequest::default() },
         };
         let caller = Caller::unauthenticated(mdm.clone());
-        let reply = mdm_read!(caller, UsersClient.login(request)).map_err(|error| match error.code() {
+        let reply = mdm_read!(caller, Users.login(request)).map_err(|error| match error.code() {
             Some(Code::Unimplemented) => LoginError::NoUsers,
             Some(_) => LoginError::Refused(explain(&error)),
             None => LoginError::Unreachable(explain(&error)),
@@ -211,7 +212,7 @@ impl Sessions {
         tokio::spawn(async move {
             let caller = caller;
             let request = LogoutRequest { refresh_token: row.refresh_token, user: String::new() };
-            if let Err(error) = mdm_read!(caller, UsersClient.logout(request)) {
+            if let Err(error) = mdm_read!(caller, Users.logout(request)) {
                 tracing::debug!("logout at the cluster failed; the login session will expire by itself: {error}");
             }
         });

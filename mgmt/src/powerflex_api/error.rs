@@ -7,7 +7,7 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use pflex_common::mdm::MdmError;
-use pflex_proto::grpc_error_status::Reason;
+use pflex_proto::{grpc_error_status::Reason, pb::ErrorCause};
 use serde_json::json;
 
 use super::object_id::Kind;
@@ -101,8 +101,9 @@ impl From<MdmError> for Error {
     fn from(error: MdmError) -> Self {
         let (message, reason) = (explain(&error), error.reason());
         let status = match reason {
-            // The MDM's "not found" message begins with a volume id only if no volume has that id.
-            Some(Reason::NotFound) if message.starts_with("volume id:") => return Self::not_found(Kind::Volume),
+            Some(Reason::NotFound) if error.refusal_cause() == ErrorCause::NoSuchVolume => {
+                return Self::not_found(Kind::Volume);
+            }
             Some(Reason::NotLoggedIn) => return Self::unauthorized(&message),
             Some(Reason::NotAllowed) => StatusCode::FORBIDDEN,
             Some(Reason::Overloaded | Reason::NoQuorum | Reason::NotLeader) => StatusCode::SERVICE_UNAVAILABLE,

@@ -13,21 +13,19 @@ use std::{
 
 use axum::http::{HeaderMap, header};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use pflex_admin::mdm_read;
 use pflex_common::mdm::MdmError;
-use pflex_proto::{
-    auth::io_token::equal_in_constant_time,
-    pb::{WhoAmIRequest, users_client::UsersClient},
-};
+use pflex_proto::{auth::io_token::equal_in_constant_time, pb::WhoAmIRequest};
 use ring::hmac;
 use tokio::sync::OwnedRwLockReadGuard;
 
 use super::{
     Error, Result,
-    context_and_mdm_queries::{CALL_TIMEOUTS, RequestContext},
+    context::{CALL_TIMEOUTS, RequestContext},
     signed_login_token::{LIFETIME_MS, LoggedOut, Serial, Token},
 };
 use crate::{
-    cluster::{Caller, is_logged_out, mdm_read},
+    cluster::{Caller, is_logged_out},
     formatting,
     login::{Credentials, LoginError, Session, Tokens},
     web::App,
@@ -182,7 +180,7 @@ async fn confirmed_session(app: &App, hash: Option<[u8; 32]>) -> Result<Option<A
         Err(error) if is_logged_out(&error) => return Ok(None),
         other => other?,
     };
-    let who = mdm_read!(caller, UsersClient.who_am_i(WhoAmIRequest {}))?;
+    let who = mdm_read!(caller, Users.who_am_i(WhoAmIRequest {}))?;
     Ok((who.role() == session.role).then_some(session))
 }
 

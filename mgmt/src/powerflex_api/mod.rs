@@ -2,7 +2,7 @@
 //! (`docs/powerflex.md`).
 //!
 //! Reading order: without I/O [`error`], [`object_id`], [`base64_names`], [`params`], [`route`] and
-//! [`signed_login_token`]; then [`login_cache`], [`context_and_mdm_queries`] (one request of one user), [`read`] and
+//! [`signed_login_token`]; then [`login_cache`], [`context`] (one request of one user), [`read`] and
 //! [`change`].
 //!
 //! Invariants:
@@ -14,12 +14,11 @@
 
 mod base64_names;
 mod change;
-mod context_and_mdm_queries;
+mod context;
 mod error;
 mod login_cache;
 mod object_id;
 mod params;
-mod pending_unmaps;
 mod read;
 mod route;
 mod secure_copy;
@@ -57,7 +56,6 @@ pub(crate) struct Gateway {
     /// The id of the PowerFlex System object (the cluster), cached after the first read.
     system_id: OnceCell<object_id::Id>,
     logins: login_cache::Logins,
-    revocations: pending_unmaps::Revocations,
     requests: Semaphore,
 }
 
@@ -67,7 +65,6 @@ impl Gateway {
             version,
             system_id: OnceCell::new(),
             logins: login_cache::Logins::new(),
-            revocations: pending_unmaps::Revocations::default(),
             requests: Semaphore::new(MAX_REQUESTS),
         }
     }

@@ -4,14 +4,14 @@
 //! snapshot, its secure copy. Each request that would delete or overwrite the original deletes the copy first, which
 //! the MDM refuses until the retention period ends.
 
-use pflex_proto::pb::{self, snapshots_client::SnapshotsClient};
+use pflex_admin::mdm_write;
+use pflex_proto::pb::{self};
 
 use super::{
     Result,
-    context_and_mdm_queries::RequestContext,
+    context::RequestContext,
     object_id::{Id, Kind},
 };
-use crate::cluster::mdm_write;
 
 /// The secure copy of the snapshot `NAME` is called `NAME@powerflex.secure`, and is renamed with it.
 const COPY_NAME: &str = "powerflex.secure";
@@ -30,7 +30,7 @@ impl RequestContext {
     pub(super) async fn take_secure_copy(&self, original: Id, protect_for_ms: u64) -> Result<()> {
         let targets = vec![pb::SnapshotTarget { volume: original.reference(), name: COPY_NAME.to_owned() }];
         let request = pb::CreateSnapshotsRequest { targets, protect_for_ms, ..Default::default() };
-        mdm_write!(self.caller, SnapshotsClient.create(request))?;
+        mdm_write!(self.caller, Snapshots.create(request))?;
         Ok(())
     }
 
@@ -39,7 +39,7 @@ impl RequestContext {
         if let Some(copy) = self.secure_copy(original).await? {
             let snapshots = vec![Kind::Volume.id(copy.id).reference()];
             let request = pb::DeleteSnapshotsRequest { snapshots, ..Default::default() };
-            mdm_write!(self.caller, SnapshotsClient.delete(request))?;
+            mdm_write!(self.caller, Snapshots.delete(request))?;
         }
         Ok(())
     }

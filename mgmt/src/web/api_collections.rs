@@ -1,9 +1,8 @@
 //! The collections of objects that the HTTP API reads: the console's lists, and the snapshots.
 
+use pflex_admin::mdm_read;
 use pflex_common::mdm::MdmError;
-use pflex_proto::pb::{
-    ListRequest, SnapshotsRequest, Volume, admin_client::AdminClient, snapshots_client::SnapshotsClient,
-};
+use pflex_proto::pb::{ListRequest, SnapshotsRequest, Volume};
 use serde_json::Value;
 
 use super::{
@@ -14,7 +13,7 @@ use super::{
         table::{Cell, Integer, Table},
     },
 };
-use crate::{cluster::mdm_read, login::Viewer};
+use crate::login::Viewer;
 
 /// A collection of the HTTP API. Snapshots have no list page, because each volume's page shows its own.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -81,7 +80,7 @@ impl Collection {
             }
             Self::Snapshots => {
                 let request = ListRequest { stale: false, name: name.to_owned() };
-                let volumes = mdm_read!(viewer.caller, AdminClient.list_volumes(request))?.volumes;
+                let volumes = mdm_read!(viewer.caller, Admin.list_volumes(request))?.volumes;
                 snapshot_table(volumes.iter().filter(|volume| volume.snapshot_of != 0).map(snapshot_row).collect())
             }
         };
@@ -109,7 +108,7 @@ pub(super) async fn snapshots(viewer: &Viewer, volume: &str) -> Result<Table, Md
     let mut request = SnapshotsRequest { volume: volume.to_owned(), ..Default::default() };
     let mut rows = Vec::new();
     loop {
-        let page = mdm_read!(viewer.caller, SnapshotsClient.list(request.clone()))?;
+        let page = mdm_read!(viewer.caller, Snapshots.list(request.clone()))?;
         rows.extend(page.snapshots.iter().map(snapshot_row));
         if page.next_after_id == 0 {
             return Ok(snapshot_table(rows));

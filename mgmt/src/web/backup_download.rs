@@ -10,15 +10,11 @@ use axum::{
 };
 use futures::stream;
 use maud::{Markup, html};
-use pflex_proto::pb::{BackupRequest, cluster_client::ClusterClient};
+use pflex_proto::{pb::BackupRequest, rpc};
 use tonic::Status;
 
 use super::{App, page::form_submission::mdm_error_status, rest_api_handlers::error_response};
-use crate::{
-    cluster::{explain, mdm_read},
-    formatting,
-    login::Viewer,
-};
+use crate::{cluster::explain, formatting, login::Viewer};
 
 /// The URL path of the metadata backup download.
 pub(super) const PATH: &str = "/api/v1/cluster/backup";
@@ -38,7 +34,7 @@ pub(super) fn download_link() -> Markup {
 /// Streams a metadata backup; the cluster checks the user's role. HTTP clients and `pflex cluster restore` both detect
 /// a truncated download.
 pub(super) async fn download(_: State<Arc<App>>, viewer: Viewer) -> Response {
-    let parts = match mdm_read!(viewer.caller, ClusterClient.backup(BackupRequest::default())) {
+    let parts = match viewer.caller.stream(rpc::Cluster::backup, BackupRequest::default()).await {
         Ok(parts) => parts,
         Err(error) => return error_response(mdm_error_status(&error), &explain(&error)),
     };

@@ -8,19 +8,15 @@ use axum::{
     http::StatusCode,
     response::{IntoResponse as _, Response},
 };
+use pflex_admin::mdm_read;
 use pflex_common::mdm::MdmError;
-use pflex_proto::pb::{ListRequest, admin_client::AdminClient};
+use pflex_proto::pb::ListRequest;
 use serde::Deserialize;
 
 use super::{
     App, openapi::responses::History, page::form_submission::mdm_error_status, rest_api_handlers::error_response,
 };
-use crate::{
-    cluster::{explain, mdm_read},
-    formatting,
-    login::Viewer,
-    object_history::Object,
-};
+use crate::{cluster::explain, formatting, login::Viewer, object_history::Object};
 
 pub(super) const PATH: &str = "/api/v1/history";
 const NOUNS: [&str; 5] = ["volume", "pool", "sds", "device", "sdc"];
@@ -71,7 +67,7 @@ pub(super) async fn find_object(
 ) -> Result<Option<(Object, u64)>, MdmError> {
     if noun == "volume" {
         let request = ListRequest { stale: false, name: name.to_owned() };
-        let volumes = mdm_read!(viewer.caller, AdminClient.list_volumes(request))?.volumes;
+        let volumes = mdm_read!(viewer.caller, Admin.list_volumes(request))?.volumes;
         let volume = volumes.iter().find(|volume| volume.name == name);
         return Ok(volume.map(|volume| (Object::Volume(volume.id), volume.created_at_ms)));
     }

@@ -12,8 +12,9 @@ use axum::{
     http::{HeaderMap, StatusCode, header},
     response::{IntoResponse as _, Response},
 };
+use pflex_admin::mdm_read;
 use pflex_common::mdm::MdmError;
-use pflex_proto::pb::{AuditTokensRequest, WhyRequest, insight_client::InsightClient, tokens_client::TokensClient};
+use pflex_proto::pb::{AuditTokensRequest, WhyRequest};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -30,7 +31,7 @@ use super::{
     unknown_field_warnings,
 };
 use crate::{
-    cluster::{explain, mdm_read},
+    cluster::explain,
     formatting,
     login::Viewer,
     metric_downsampling::{Metric, tier_for},
@@ -146,7 +147,7 @@ pub(super) async fn busiest(State(app): State<Arc<App>>, _: Viewer) -> Response 
 
 /// Verifies the hash chain of the whole IO token audit log and returns the result.
 pub(super) async fn audit(_: State<Arc<App>>, viewer: Viewer) -> Response {
-    match mdm_read!(viewer.caller, TokensClient.audit(AuditTokensRequest::default())) {
+    match mdm_read!(viewer.caller, Tokens.audit(AuditTokensRequest::default())) {
         Ok(audit) => Json(responses::TokenAudit::new(&audit).0).into_response(),
         Err(error) => error_response(mdm_error_status(&error), &explain(&error)),
     }
@@ -186,7 +187,7 @@ pub(super) async fn why(_: State<Arc<App>>, viewer: Viewer, params: Result<Query
         Err(error) => return error_response(error.status(), &error.body_text()),
     };
     let request = WhyRequest { stale: false, object: params.object };
-    match mdm_read!(viewer.caller, InsightClient.why(request)) {
+    match mdm_read!(viewer.caller, Insight.why(request)) {
         Ok(reply) => {
             Json(reply.explanations.iter().map(responses::Explanation::new).collect::<Value>()).into_response()
         }

@@ -12,17 +12,15 @@ use axum::{
 };
 use futures::StreamExt as _;
 use maud::{Markup, html};
-use pflex_proto::pb::{
-    ClusterStatusRequest, SamplesRequest, UserRole, WhyRequest, cluster_client::ClusterClient,
-    insight_client::InsightClient, vitals_client::VitalsClient,
-};
+use pflex_admin::mdm_read;
+use pflex_proto::pb::{ClusterStatusRequest, SamplesRequest, UserRole, WhyRequest};
 use pflex_support_bundle::{Archive, Part, process_pages};
 use serde_json::{Map, json};
 use tokio::sync::Semaphore;
 
 use super::{App, lists::List, rest_api_handlers::error_response};
 use crate::{
-    cluster::{explain, mdm_read},
+    cluster::explain,
     formatting,
     login::Viewer,
     metric_downsampling::{Metric, tier_for},
@@ -131,16 +129,16 @@ async fn collect(parts: &mut Parts, app: &App, viewer: &Viewer) {
     parts.add("console/version.txt", Ok(about.into()));
     parts.add("console/alerts.json", list(List::Alerts, app, viewer).await);
     parts.add("metrics/console.json", history(app).await);
-    let status = match mdm_read!(caller, ClusterClient.status(ClusterStatusRequest::default())) {
+    let status = match mdm_read!(caller, Cluster.status(ClusterStatusRequest::default())) {
         Ok(status) => {
             parts.add("cluster/status.txt", Ok(format!("{status:#?}\n").into()));
             for one in LISTS {
                 parts.add(&format!("cluster{}.json", one.path()), list(one, app, viewer).await);
             }
-            let why = mdm_read!(caller, InsightClient.why(WhyRequest { stale: false, object: "cluster".to_owned() }));
+            let why = mdm_read!(caller, Insight.why(WhyRequest { stale: false, object: "cluster".to_owned() }));
             parts.add("cluster/why.txt", why.map(|why| format!("{why:#?}\n").into()).map_err(|error| explain(&error)));
             let request = SamplesRequest { limit: (HISTORY_S / 60) as u32, ..Default::default() };
-            let samples = mdm_read!(caller, VitalsClient.samples(request)).map_err(|error| explain(&error));
+            let samples = mdm_read!(caller, Vitals.samples(request)).map_err(|error| explain(&error));
             parts.add("metrics/history.txt", samples.map(|samples| format!("{samples:#?}\n").into()));
             status
         }

@@ -230,6 +230,7 @@ const TABLE: &[(RequiredAccess, &[&str])] = &[
             "Admin/ResizeVolume",
             "Admin/MapVolume",
             "Admin/LimitMapping",
+            "Properties/SetAttributes",
             "Properties/SetLabels",
             "Properties/SetAccessLimit",
             "Properties/MapVolumeIf",

@@ -118,7 +118,7 @@ def back_up(console: Console) -> None:
 
 
 def replicate(console: Console) -> None:
-    """There is no second cluster, so most requests are refused; tests/console_backups.rs has one."""
+    """There is no second cluster, so most requests are refused; tests/console/backups.rs has one."""
     post = console.post
     post("peers/invite", name="west", workers="sdc1", pool="default", valid_for="10m")
     post("peers/change", peer="west", workers="sdc1=127.0.0.1:1")

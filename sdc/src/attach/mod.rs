@@ -25,7 +25,7 @@ pub(crate) use server::{AttachServer, listen, remove_socket};
 pub(crate) use table::Attachments;
 
 fn refusal(kind: Kind, message: impl Into<String>) -> AttachRefusal {
-    AttachRefusal { kind: kind.into(), message: message.into() }
+    AttachRefusal { kind: kind.into(), message: message.into(), needs_key: Some(false) }
 }
 
 /// Returns the refusal for a volume that the cluster map does not list as mapped.

@@ -174,7 +174,11 @@ impl AttachServer {
         let volumes = self.attachments.volumes();
         let mapped = volumes.lookup(volume).ok_or_else(|| not_mapped(volume, volumes.is_authoritative()))?;
         // Final here, so that `attach` fails at once. An existing device keeps waiting for the key.
-        let no_key = |why: String| refusal(Kind::Permanent, missing_key(&mapped.info.name, &why).message);
+        let no_key = |why: String| AttachRefusal {
+            kind: Kind::Permanent.into(),
+            needs_key: Some(volumes.has_key_file()),
+            ..missing_key(&mapped.info.name, &why)
+        };
         volumes.cipher_with_reload(&mapped).await.map_err(no_key)?;
         let long_wait = volumes.engine().find_volume(mapped.spec.id).and_then(|volume| volume.statistics().long_wait());
         Ok(MappedVolumeInfo { waiting: long_wait.map(|(_, why)| why).unwrap_or_default(), ..self.volume_info(&mapped) })

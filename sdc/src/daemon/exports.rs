@@ -405,6 +405,10 @@ impl MappedVolumes {
         Ok(Some(VolumeCipher::new(&self.keys.unwrap(&mapped.wrapped_key)?)))
     }
 
+    pub(crate) fn has_key_file(&self) -> bool {
+        self.keys.has_file()
+    }
+
     /// Like [`Self::cipher`], but reloads the key file before it fails: the key may have been added a moment ago.
     pub(crate) async fn cipher_with_reload(&self, mapped: &MappedVolume) -> Result<Option<VolumeCipher>, String> {
         if let Ok(cipher) = self.cipher(mapped) {

@@ -79,10 +79,10 @@ pub(super) async fn serve(
     let addresses = Addresses::bound(&config, nbd.as_ref(), &control, &management);
 
     // Persist the MDM members: the configured ones may all have been replaced by the next start.
-    let members_file = config.data_dir.join("mdms");
+    let members_file = config.data_dir.join(MdmClient::MEMBERS_FILE);
     let client = MdmClient::with_members_file(format!("sdc {}", config.name), config.mdm.clone(), members_file, &tls);
     let (health, health_service) = health_and_stats_services::health().await;
-    let reporter = telemetry::logs::Reporter::new(ComponentKind::Sdc, config.name.clone(), config.mdm.clone(), &tls);
+    let reporter = telemetry::logs::Reporter::new(ComponentKind::Sdc, config.name.clone(), client.clone());
     let management_task = tokio::spawn(health_and_stats_services::serve_health(
         net::incoming(control, &tls),
         reporter,

@@ -8,7 +8,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use pflex_common::shutdown::Shutdown;
-use pflex_common::volume_wrapping_keys::{KeyError, KeyRing, NO_KEY, VolumeKey};
+use pflex_common::{
+    compat::NO_KEY,
+    volume_wrapping_keys::{KeyError, KeyRing, VolumeKey},
+};
 use tracing::{info, warn};
 
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
@@ -76,6 +79,10 @@ impl WrappingKeys {
         })
     }
 
+    pub(super) fn has_file(&self) -> bool {
+        self.path.is_some()
+    }
+
     pub(super) fn fingerprints(&self) -> Vec<u64> {
         self.lock().ring.fingerprints()
     }
@@ -87,7 +94,7 @@ impl WrappingKeys {
 
 #[cfg(test)]
 mod tests {
-    use pflex_common::volume_wrapping_keys::{ClientKey, is_key_refusal};
+    use pflex_common::{compat::WRONG_KEY, volume_wrapping_keys::ClientKey};
 
     use super::*;
 
@@ -109,7 +116,7 @@ mod tests {
             assert_eq!(opens(), expected);
         }
         let why = keys.unwrap(&wrapped_b).unwrap_err();
-        assert!(is_key_refusal(&why) && why.contains("line 1"), "{why}");
-        assert!(is_key_refusal(&WrappingKeys::default().unwrap(&wrapped_a).unwrap_err()));
+        assert!(why.contains(WRONG_KEY) && why.contains("line 1"), "{why}");
+        assert!(WrappingKeys::default().unwrap(&wrapped_a).unwrap_err().contains(NO_KEY));
     }
 }

@@ -25,10 +25,8 @@ use pflex_proto::{
     auth::io_token::{KEY_SIZE, Secret},
     grpc_error_status::{self, Reason},
     ids::{DeviceId, KeyId, LogTime, PgId},
-    pb::{
-        Beat, BeatReply, CopyWithoutRoom, DeviceBeat, KeysReply, KeysRequest, liveness_client::LivenessClient,
-        tokens_client::TokensClient,
-    },
+    pb::{Beat, BeatReply, CopyWithoutRoom, DeviceBeat, KeysReply, KeysRequest, liveness_client::LivenessClient},
+    rpc,
 };
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -292,11 +290,7 @@ fn device_heartbeat(device: &crate::worker::DeviceHandle) -> DeviceBeat {
 
 async fn keys(server: &Server) -> Result<KeysReply, MdmError> {
     let request = KeysRequest { sds_id: server.id.0, process_id: server.process.as_bytes().to_vec() };
-    let call = |connection| {
-        let request = request.clone();
-        async move { TokensClient::new(connection).keys(request).await }
-    };
-    server.client.read(KEYS_TIMEOUT, call).await
+    server.client.call(KEYS_TIMEOUT, rpc::Tokens::keys, &request).await
 }
 
 /// Fetches the token secrets and offers them to every data thread. Returns whether any were fetched.

@@ -18,7 +18,8 @@ use pflex_common::{
 };
 use pflex_proto::{
     ids::{ClusterId, DeviceId, DeviceUuid, ProcessId, SdsId},
-    pb::{Addresses, ComponentKind, LeaveRequest, liveness_client::LivenessClient},
+    pb::{Addresses, ComponentKind, LeaveRequest},
+    rpc,
 };
 use tokio::{net::TcpListener, sync::mpsc, task::JoinSet};
 use tokio_util::sync::CancellationToken;
@@ -128,7 +129,7 @@ pub(super) async fn serve(
         entries,
         to_reinitialize,
     };
-    let reporter = telemetry::logs::Reporter::new(ComponentKind::Sds, config.name.clone(), config.mdm.clone(), tls);
+    let reporter = telemetry::logs::Reporter::new(ComponentKind::Sds, config.name.clone(), server.client.clone());
     let grpc = grpc_ports::serve(Arc::clone(&server), reporter, ports.control, ports.management).await;
     let grpc = grpc.map_err(SdsError::Threads)?;
     let mut reopen_reason = None;
@@ -198,7 +199,12 @@ impl LocalState {
             // start.
             None => (
                 Identity::open(&config.data_dir)?,
-                MdmClient::with_members_file(name, config.mdm.clone(), config.data_dir.join("mdms"), tls),
+                MdmClient::with_members_file(
+                    name,
+                    config.mdm.clone(),
+                    config.data_dir.join(MdmClient::MEMBERS_FILE),
+                    tls,
+                ),
             ),
             Some((cluster, _)) => {
                 (Identity::without_dir(&config.data_dir, *cluster)?, MdmClient::new(name, config.mdm.clone(), tls))
@@ -273,12 +279,9 @@ fn start_tasks(
 async fn hand_over_pgs(server: &Server) {
     server.stopping.cancel();
     let request = LeaveRequest { sds_id: server.id.0, process_id: server.process.as_bytes().to_vec() };
-    let call = |connection| {
-        let request = request.clone();
-        async move { LivenessClient::new(connection).leave(request).await }
-    };
     let left = async {
-        let without = server.client.read(CallTimeouts::within(HANDOVER_TIMEOUT), call).await?.revision;
+        let without =
+            server.client.call(CallTimeouts::within(HANDOVER_TIMEOUT), rpc::Liveness::leave, &request).await?.revision;
         // The PGs have been handed over once every data thread has confirmed the cluster map that excludes this server
         // (safety rule S6).
         while !server.devices().is_empty() && server.confirmed_revision().0 < without {

@@ -6,12 +6,12 @@
 
 use std::time::{Duration, Instant};
 
+use pflex_admin::{mdm_read, mdm_write};
 use pflex_proto::{
     id_in_place_of_name::{by_id, id_of},
     pb::{
         Access, AttachDriver, AttachRequest, Attachment, AttachmentState, DetachRequest, EntityKind,
-        ListPropertiesRequest, MapVolumeIfRequest, Sdc, Volume, admin_client::AdminClient,
-        properties_client::PropertiesClient,
+        MapVolumeIfRequest, Sdc, Volume,
     },
 };
 
@@ -30,7 +30,7 @@ use crate::{
         volume::overcommit_and_sharing_warnings::warn_shared,
     },
     error::{Exit, Failure},
-    mdm_client::{Freshness, Session, mdm_read, mdm_write},
+    mdm_client::{Freshness, Session},
     output::{self, Document, Format},
 };
 
@@ -39,8 +39,6 @@ const FRESH: Freshness = Freshness::Linearizable;
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// How long udev may keep a new device open.
 const UDEV_PROBE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The prefix of the volume label that marks a mapping as temporary; the client's id follows.
-const TEMPORARY_MAPPING_LABEL: &str = "temporary-mapping.sdc-";
 /// How often mapping is tried while other commands change the volume's mappings.
 const MAX_MAP_ATTEMPTS: u32 = 3;
 
@@ -156,7 +154,7 @@ impl Attach<'_> {
     }
 
     async fn find_volume(&self, session: &Session, name: &str) -> Result<Volume, Failure> {
-        let reply = mdm_read!(session, self.what, FRESH, AdminClient.list_volumes(list_named(FRESH, name)))?;
+        let reply = mdm_read!(session, self.what, FRESH, Admin.list_volumes(list_named(FRESH, name)))?;
         expect_one(reply.volumes, "volume", name)
     }
 
@@ -214,7 +212,7 @@ impl Attach<'_> {
                 exists: Some(own.is_some()),
                 ..Default::default()
             };
-            let failure = match mdm_write!(session, self.what, PropertiesClient.map_volume_if(request)) {
+            let failure = match mdm_write!(session, self.what, Properties.map_volume_if(request)) {
                 Ok(reply) => {
                     target.volume = reply.volume.unwrap_or_else(|| volume.clone());
                     return Ok(true);
@@ -231,9 +229,11 @@ impl Attach<'_> {
     }
 
     async fn is_temporary(&self, Target { session, volume, sdc }: &Target) -> bool {
-        let request = ListPropertiesRequest { stale: false, kind: EntityKind::Volume.into(), name: by_id(volume.id) };
-        let rows = mdm_read!(session, self.what, FRESH, PropertiesClient.list(request)).unwrap_or_default().rows;
-        rows.iter().any(|row| row.labels.contains_key(&format!("{TEMPORARY_MAPPING_LABEL}{}", sdc.id)))
+        let Ok(admin) = session.leader().await else { return false };
+        admin
+            .attributes(EntityKind::Volume, volume.id)
+            .await
+            .is_ok_and(|it| it.temporary_mappings.contains_key(&sdc.id))
     }
 
     /// Attaches the volume, retrying until the client has learned of the mapping that the MDMs have committed.

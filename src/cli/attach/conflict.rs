@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use pflex_admin::usage::ClientUsage;
 use pflex_proto::pb::{Access, Volume};
 
-use super::usage_by_clients::{self, ClientUsage};
 use crate::{
     error::{Exit, Failure},
     mdm_client::Session,
@@ -26,7 +26,7 @@ pub(super) async fn check(
     if others.is_empty() {
         return Ok(());
     }
-    let usage = usage_by_clients::of_mappings(session, volume.id, &others, PROBE_TIMEOUT).await?;
+    let usage = session.leader().await?.usage(volume.id, &others, PROBE_TIMEOUT).await.map_err(session.failed(what))?;
     match usage.iter().find_map(|other| conflict(&volume.name, read_only, other)) {
         Some((why, remedy)) => Err(Failure::new(Exit::Conflict, format!("{what}: {why}")).remedy(remedy)),
         None => Ok(()),
@@ -63,9 +63,10 @@ fn conflict(volume: &str, read_only: bool, other: &ClientUsage) -> Option<(Strin
 
 #[cfg(test)]
 mod tests {
+    use pflex_admin::usage::Usage;
     use pflex_proto::pb::{Attachment, AttachmentState};
 
-    use super::{super::usage_by_clients::Usage, *};
+    use super::*;
 
     fn attached(read_only: bool, state: AttachmentState) -> Option<Usage> {
         let attachment = Attachment { read_only, state: state.into(), ..Attachment::default() };

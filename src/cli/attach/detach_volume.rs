@@ -2,10 +2,8 @@
 
 use std::time::Duration;
 
-use pflex_proto::{
-    id_in_place_of_name::by_id,
-    pb::{DetachRequest, UnmapVolumeRequest, admin_client::AdminClient},
-};
+use pflex_admin::mdm_read;
+use pflex_proto::{id_in_place_of_name::by_id, pb::DetachRequest};
 
 use super::{
     DetachArgs,
@@ -14,7 +12,7 @@ use super::{
 use crate::{
     cli::{CommandEnv, shared::id_to_name_lookup::list_named},
     error::{Exit, Failure},
-    mdm_client::{Freshness, Session, mdm_read, mdm_write},
+    mdm_client::{Freshness, Session},
 };
 
 /// How long the client has to name its cluster and the volume. A frozen client must not hold up `detach --force`.
@@ -59,7 +57,7 @@ async fn remove_mapping(session: &Session, (client, name): (&HostClient, &str), 
         Err(failure) => return Err(failure),
     };
     // The client was deleted, or renamed and does not answer. Only in the second case can its mapping remain.
-    match mdm_read!(session, what, fresh, AdminClient.list_volumes(list_named(fresh, &by_id(volume_id)))) {
+    match mdm_read!(session, what, fresh, Admin.list_volumes(list_named(fresh, &by_id(volume_id)))) {
         Ok(reply) if reply.volumes.iter().all(|volume| volume.mappings.is_empty()) => Ok(()),
         Err(deleted) if deleted.exit() == Exit::NotFound => Ok(()),
         Ok(_) | Err(_) => Err(failure),
@@ -69,11 +67,7 @@ async fn remove_mapping(session: &Session, (client, name): (&HostClient, &str), 
 /// Unmaps the volume; succeeds if the mapping no longer exists. No device uses the mapping, so there is no need to wait
 /// for unreachable servers to revoke it.
 pub(super) async fn unmap(session: &Session, volume_id: u64, sdc_id: u32) -> Result<(), Failure> {
-    let request = UnmapVolumeRequest { request: None, volume: by_id(volume_id), sdc: by_id(sdc_id) };
-    match mdm_write!(session, "unmap it", AdminClient.unmap_volume(request)) {
-        Err(failure) if failure.exit() != Exit::NotFound => Err(failure),
-        Ok(_) | Err(_) => Ok(()),
-    }
+    session.leader().await?.ensure_unmapped(volume_id, sdc_id).await.map_err(session.unchanged("unmap it"))
 }
 
 pub(super) fn warn_still_mapped(volume: &str, client: &str, failure: &Failure) {

@@ -6,12 +6,16 @@ use std::{
     time::{Duration, Instant},
 };
 
+use pflex_admin::{
+    mdm_read,
+    probe::{self, ProbeResult},
+};
 use pflex_attach::sdc_socket;
 use pflex_common::net::Endpoint;
 use pflex_proto::{
     id_in_place_of_name::by_id,
     ids::ClusterId,
-    pb::{AttachSocketReply, MappedVolumeInfo, Sdc, admin_client::AdminClient, attach_refusal},
+    pb::{AttachSocketReply, MappedVolumeInfo, Sdc, attach_refusal},
 };
 use pflex_sdc::daemon::ConfigFile;
 
@@ -23,8 +27,7 @@ use crate::{
     daemon::{Role, Settings},
     error::{Exit, Failure},
     local,
-    mdm_client::{Freshness, Session, mdm_read},
-    sds_sdc_liveness_probe::{self, ProbeResult},
+    mdm_client::{Freshness, Session},
 };
 
 /// How long a step that a command can do without waits for the MDMs: longer than a Raft election.
@@ -154,7 +157,7 @@ impl HostClient {
     pub(super) async fn find_record(&self, session: &Session, what: &str, name: &str) -> Result<Sdc, Failure> {
         let find = async |name: &str| {
             let fresh = Freshness::Linearizable;
-            let rows = mdm_read!(session, what, fresh, AdminClient.list_sdcs(list_named(fresh, name)))?.sdcs;
+            let rows = mdm_read!(session, what, fresh, Admin.list_sdcs(list_named(fresh, name)))?.sdcs;
             Ok::<_, Failure>(expect_one(rows, "sdc", name)?.sdc.unwrap_or_default())
         };
         let unknown = match find(name).await {
@@ -162,8 +165,7 @@ impl HostClient {
             found => return found,
         };
         if let Some(endpoint) = self.management.clone()
-            && let ProbeResult::Serving(stats) =
-                sds_sdc_liveness_probe::client(endpoint, session.timeout(), session.tls()).await
+            && let ProbeResult::Serving(stats) = probe::client(endpoint, session.timeout(), session.tls()).await
         {
             return find(&by_id(stats.sdc_id)).await;
         }
@@ -213,7 +215,7 @@ impl HostClient {
 pub(super) async fn for_optional_step(session: &Session) -> Result<Session, Failure> {
     let session = session.with_timeout(session.timeout().min(OPTIONAL_STEP_TIMEOUT));
     let stale = Freshness::Stale;
-    let ping = async { mdm_read!(session, "contact the MDMs", stale, AdminClient.list_domains(list_all(stale))) };
+    let ping = async { mdm_read!(session, "contact the MDMs", stale, Admin.list_domains(list_all(stale))) };
     match tokio::time::timeout(session.timeout(), ping).await {
         Ok(Err(failure)) if failure.exit() == Exit::Unreachable => Err(failure),
         Ok(_) => Ok(session),

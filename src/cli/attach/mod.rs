@@ -9,17 +9,16 @@ mod detach_volume;
 mod host_client;
 mod notes;
 mod output_record;
-pub(super) mod usage_by_clients;
 
 use std::{path::PathBuf, time::Duration};
 
-use pflex_proto::pb::AttachDriver;
+use pflex_proto::pb::{AttachDriver, Volume};
 
 use super::{CommandEnv, help::name_completion::NameKind, shared::watch_and_stale_flags::WatchArgs};
 use crate::{
     attach_service::AttachService,
     error::{Exit, Failure},
-    mdm_client::DEFAULT_TIMEOUT,
+    mdm_client::{DEFAULT_TIMEOUT, Session},
     output::Document,
     units::parse_timeout,
 };
@@ -109,4 +108,9 @@ fn service(env: &CommandEnv, what: &str) -> Result<AttachService, Failure> {
 
 fn timeout(env: &CommandEnv) -> Duration {
     env.options.timeout.unwrap_or(DEFAULT_TIMEOUT)
+}
+
+/// Says where the volume is attached; `None` if no client reports an attachment.
+pub(super) async fn attached_at(session: &Session, volume: &Volume) -> Result<Option<String>, Failure> {
+    session.leader().await?.attached_at(volume).await.map_err(session.failed("list clients"))
 }

@@ -1,9 +1,9 @@
 //! The output records of attachments: this host's, and those of a volume on all hosts.
 
+use pflex_admin::usage::ClientUsage;
 use pflex_common::attach::{driver_label, state_label};
 use pflex_proto::pb::{Attachment, AttachmentState};
 
-use super::usage_by_clients::ClientUsage;
 use crate::output::{Record, Value};
 
 pub(super) fn record(attachment: &Attachment) -> Record {
@@ -57,7 +57,9 @@ fn describe(usage: &ClientUsage) -> Option<(String, Value)> {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::usage_by_clients::Usage, *};
+    use pflex_admin::usage::Usage;
+
+    use super::*;
     use crate::output::{Document, Format, render};
 
     #[test]

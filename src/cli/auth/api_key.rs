@@ -3,29 +3,21 @@
 use std::time::Duration;
 
 use clap::Subcommand;
-use pflex_proto::pb::{CreateKeyRequest, DeleteKeyRequest, KeyRow, ListKeysRequest, users_client::UsersClient};
+use pflex_admin::{mdm_read, mdm_write};
+use pflex_proto::pb::{CreateKeyRequest, DeleteKeyRequest, KeyRow, ListKeysRequest};
 
 use super::user::{RoleArg, role_name};
 use crate::{
     cli::{
-        CommandEnv, Target,
+        CommandEnv,
         shared::{id_to_name_lookup::expect_one, watch_and_stale_flags::ViewArgs},
     },
     confirm::{ConfirmArgs, run_confirmed},
     error::Failure,
-    mdm_client::{Freshness, Session, mdm_read, mdm_write},
+    mdm_client::{Freshness, Session},
     output::{Document, Record, Value},
     units::{format_seconds, parse_duration},
 };
-
-#[derive(clap::Args, Debug)]
-#[command(arg_required_else_help = true)]
-pub(crate) struct Args {
-    #[command(flatten)]
-    pub(crate) target: Target,
-    #[command(subcommand)]
-    pub(crate) verb: Verb,
-}
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum Verb {
@@ -75,7 +67,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             let valid_ms = valid.map_or(0, |valid| u64::try_from(valid.as_millis()).unwrap_or(u64::MAX));
             let request =
                 CreateKeyRequest { request: None, name: name.clone(), role: role.to_proto().into(), valid_ms };
-            let key = mdm_write!(session, &format!("create API key {name}"), UsersClient.create_key(request))?.key;
+            let key = mdm_write!(session, &format!("create API key {name}"), Users.create_key(request))?.key;
             // `-o name` prints only the API key, for use in a shell variable.
             env.print(&Document::One(Record::new(&key).column("name", "NAME", &name).column("key", "KEY", &key)))
         }
@@ -91,7 +83,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             expect_one(found.collect(), "key", &name)?;
             let (what, request) =
                 (format!("delete API key {name}"), DeleteKeyRequest { request: None, name: name.clone() });
-            let delete = async |session: &Session| mdm_write!(session, &what, UsersClient.delete_key(request));
+            let delete = async |session: &Session| mdm_write!(session, &what, Users.delete_key(request));
             if run_confirmed(&session, args, &format!("remove API key {name}"), &name, delete).await?.is_some() {
                 eprintln!("API key {name} is deleted");
             }
@@ -102,7 +94,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
 
 async fn rows(session: &Session, fresh: Freshness) -> Result<Vec<KeyRow>, Failure> {
     let request = ListKeysRequest { stale: fresh.is_stale() };
-    Ok(mdm_read!(session, "list API keys", fresh, UsersClient.list_keys(request))?.keys)
+    Ok(mdm_read!(session, "list API keys", fresh, Users.list_keys(request))?.keys)
 }
 
 fn record(key: &KeyRow) -> Record {

@@ -3,14 +3,14 @@
 use std::cell::Cell;
 
 use clap::Subcommand;
+use pflex_admin::mdm_read;
 use pflex_proto::pb::{
     AuditTokensReply, AuditTokensRequest, BadTokens, BadTokensRow, ListBadTokensRequest, ListTokensRequest, TokenRow,
-    admin_client::AdminClient, refused_tokens_client::RefusedTokensClient, tokens_client::TokensClient,
 };
 
 use crate::{
     cli::{
-        CommandEnv, Target,
+        CommandEnv,
         help::name_completion::NameKind,
         shared::{
             id_to_name_lookup::{Names, expect_one, list_named},
@@ -18,20 +18,11 @@ use crate::{
         },
     },
     error::{Exit, Failure},
-    mdm_client::{Freshness, Session, mdm_read},
+    mdm_client::{Freshness, Session},
     output::{Document, Record, Value},
 };
 
 const DEFAULT_LIMIT: u32 = 100;
-
-#[derive(clap::Args, Debug)]
-#[command(arg_required_else_help = true)]
-pub(crate) struct Args {
-    #[command(flatten)]
-    pub(crate) target: Target,
-    #[command(subcommand)]
-    pub(crate) verb: Verb,
-}
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum Verb {
@@ -107,7 +98,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             view.show(env, async || {
                 let fresh = view.freshness();
                 let request = ListBadTokensRequest { stale: fresh.is_stale() };
-                let reply = mdm_read!(session, "list refused IO tokens", fresh, RefusedTokensClient.list(request))?;
+                let reply = mdm_read!(session, "list refused IO tokens", fresh, RefusedTokens.list(request))?;
                 let (sdcs, sds) = (Names::sdcs(&session, fresh).await?, Names::sds(&session, fresh).await?);
                 let rows = reply.rows.iter().map(|row| refused_record(row, &sdcs, &sds, reply.log_time_ms));
                 Ok(Document::List("sources of refused IO tokens", rows.collect()))
@@ -119,7 +110,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             view.show(env, async || {
                 let fresh = view.freshness();
                 let request = AuditTokensRequest { stale: fresh.is_stale() };
-                let reply = mdm_read!(session, "audit the IO tokens", fresh, TokensClient.audit(request))?;
+                let reply = mdm_read!(session, "audit the IO tokens", fresh, Tokens.audit(request))?;
                 broken_at.set(reply.broken_at);
                 Ok(Document::One(audit_record(&reply)))
             })
@@ -146,7 +137,7 @@ async fn rows(
 ) -> Result<Vec<Record>, Failure> {
     let sdcs = Names::sdcs(session, fresh).await?;
     let request = ListTokensRequest { stale: fresh.is_stale(), ..request };
-    let reply = mdm_read!(session, what, fresh, TokensClient.list(request))?;
+    let reply = mdm_read!(session, what, fresh, Tokens.list(request))?;
     Ok(reply.tokens.iter().map(|row| record(row, &sdcs, reply.log_time_ms)).collect())
 }
 
@@ -189,7 +180,7 @@ fn audit_record(reply: &AuditTokensReply) -> Record {
 
 async fn volume_id(session: &Session, fresh: Freshness, name: &str) -> Result<u64, Failure> {
     let what = format!("find volume {name}");
-    let reply = mdm_read!(session, &what, fresh, AdminClient.list_volumes(list_named(fresh, name)))?;
+    let reply = mdm_read!(session, &what, fresh, Admin.list_volumes(list_named(fresh, name)))?;
     Ok(expect_one(reply.volumes, "volume", name)?.id)
 }
 

@@ -1,13 +1,17 @@
 //! `pflex login`, `logout` and `whoami`.
 
+use pflex_admin::mdm_read;
 use pflex_common::mdm::MdmError;
-use pflex_proto::pb::{LoginRequest, LogoutRequest, WhoAmIReply, WhoAmIRequest, users_client::UsersClient};
+use pflex_proto::{
+    pb::{LoginRequest, LogoutRequest, WhoAmIReply, WhoAmIRequest},
+    rpc,
+};
 
 use super::user::role_name;
 use crate::{
     cli::{CommandEnv, Target},
     error::{Exit, Failure},
-    mdm_client::{Freshness, mdm_read},
+    mdm_client::Freshness,
     output::{Document, Record},
     password::PasswordArgs,
     saved_logins::{self, Login},
@@ -56,10 +60,7 @@ pub(crate) async fn login(args: LoginArgs, env: &CommandEnv) -> Result<(), Failu
     let password = args.password.read(&user)?;
     // Bypasses `mdm_read!`, which would send the credentials of the previous login.
     let request = LoginRequest { user: user.clone(), password, ..LoginRequest::default() };
-    let reply = session.mdm().read(session.call_timeouts(), |connection| {
-        let request = request.clone();
-        async move { UsersClient::new(connection).login(request).await }
-    });
+    let reply = session.mdm().call(session.call_timeouts(), rpc::Users::login, &request);
     let reply = reply.await.map_err(|error| failure(&format!("log in as {user}"), error))?;
     saved_logins::store(Login::new(&reply, session.mdm().members()))?;
     eprintln!("logged in as {}, {}", reply.user, role_name(reply.role));
@@ -74,7 +75,7 @@ pub(crate) async fn logout(args: LogoutArgs, env: &CommandEnv) -> Result<(), Fai
     };
     let user = if args.everywhere { login.user.clone() } else { String::new() };
     let request = LogoutRequest { refresh_token: login.refresh_token, user };
-    let reply = mdm_read!(session, "log out", Freshness::Linearizable, UsersClient.logout(request));
+    let reply = mdm_read!(session, "log out", Freshness::Linearizable, Users.logout(request));
     // Delete the saved login even if the logout request failed.
     saved_logins::forget(&members)?;
     let ended = reply?.ended;
@@ -84,12 +85,8 @@ pub(crate) async fn logout(args: LogoutArgs, env: &CommandEnv) -> Result<(), Fai
 
 pub(crate) async fn whoami(env: &CommandEnv) -> Result<(), Failure> {
     let session = env.session()?;
-    let reply = mdm_read!(
-        session,
-        "look up the current user",
-        Freshness::Linearizable,
-        UsersClient.who_am_i(WhoAmIRequest {})
-    )?;
+    let reply =
+        mdm_read!(session, "look up the current user", Freshness::Linearizable, Users.who_am_i(WhoAmIRequest {}))?;
     let WhoAmIReply { name, role, access_ms, open } = reply;
     env.print(&Document::One(
         Record::new(&name)

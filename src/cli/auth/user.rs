@@ -1,34 +1,23 @@
 //! `pflex user`: manages users and their roles.
 
 use clap::{Subcommand, ValueEnum};
+use pflex_admin::{mdm_read, mdm_write};
 use pflex_proto::{
     auth::roles::Role,
-    pb::{
-        ChangeUserRequest, CreateUserRequest, DeleteUserRequest, ListUsersRequest, UserRole, UserRow, WhoAmIRequest,
-        users_client::UsersClient,
-    },
+    pb::{ChangeUserRequest, CreateUserRequest, DeleteUserRequest, ListUsersRequest, UserRole, UserRow, WhoAmIRequest},
 };
 
 use crate::{
     cli::{
-        CommandEnv, Target,
+        CommandEnv,
         shared::{id_to_name_lookup::expect_one, watch_and_stale_flags::ViewArgs},
     },
     confirm::{ConfirmArgs, run_confirmed},
     error::{Exit, Failure},
-    mdm_client::{Freshness, Session, mdm_read, mdm_write},
+    mdm_client::{Freshness, Session},
     output::{Document, Record, Value},
     password::PasswordArgs,
 };
-
-#[derive(clap::Args, Debug)]
-#[command(arg_required_else_help = true)]
-pub(crate) struct Args {
-    #[command(flatten)]
-    pub(crate) target: Target,
-    #[command(subcommand)]
-    pub(crate) verb: Verb,
-}
 
 /// The role of a user or API key.
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
@@ -117,7 +106,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
                 let password = password.read_new(&name)?;
                 let role = role.to_proto().into();
                 let request = CreateUserRequest { request: None, name: name.clone(), password, role };
-                mdm_write!(session, &format!("create user {name}"), UsersClient.create_user(request))?;
+                mdm_write!(session, &format!("create user {name}"), Users.create_user(request))?;
             }
             env.print(&fetch_document(&session, fresh, &name).await?)
         }
@@ -139,7 +128,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             }
             let role = role.map(|role| role.to_proto().into());
             let request = ChangeUserRequest { name: name.clone(), role, disabled, ..ChangeUserRequest::default() };
-            mdm_write!(session, &format!("change user {name}"), UsersClient.change_user(request))?;
+            mdm_write!(session, &format!("change user {name}"), Users.change_user(request))?;
             env.print(&fetch_document(&session, fresh, &name).await?)
         }
         Verb::Passwd { name, password } => {
@@ -148,7 +137,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             let new = Some(password.read_new(&name)?);
             let request =
                 ChangeUserRequest { name: name.clone(), password: new, old_password, ..ChangeUserRequest::default() };
-            mdm_write!(session, &format!("change the password of {name}"), UsersClient.change_user(request))?;
+            mdm_write!(session, &format!("change the password of {name}"), Users.change_user(request))?;
             eprintln!("user {name} has a new password; earlier logins have ended");
             Ok(())
         }
@@ -157,7 +146,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             let (what, action) =
                 (format!("delete user {name}"), format!("remove user {name}, with logins and API keys"));
             let request = DeleteUserRequest { request: None, name: name.clone() };
-            let delete = async |session: &Session| mdm_write!(session, &what, UsersClient.delete_user(request));
+            let delete = async |session: &Session| mdm_write!(session, &what, Users.delete_user(request));
             if run_confirmed(&session, args, &action, &name, delete).await?.is_some() {
                 eprintln!("user {name} is deleted");
             }
@@ -167,18 +156,13 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
 }
 
 async fn is_admin(session: &Session) -> Result<bool, Failure> {
-    let me = mdm_read!(
-        session,
-        "look up the current user",
-        Freshness::Linearizable,
-        UsersClient.who_am_i(WhoAmIRequest {})
-    )?;
+    let me = mdm_read!(session, "look up the current user", Freshness::Linearizable, Users.who_am_i(WhoAmIRequest {}))?;
     Ok(me.role() == UserRole::Admin)
 }
 
 async fn rows(session: &Session, fresh: Freshness) -> Result<Vec<UserRow>, Failure> {
     let request = ListUsersRequest { stale: fresh.is_stale() };
-    Ok(mdm_read!(session, "list users", fresh, UsersClient.list_users(request))?.users)
+    Ok(mdm_read!(session, "list users", fresh, Users.list_users(request))?.users)
 }
 
 async fn fetch_document(session: &Session, fresh: Freshness, name: &str) -> Result<Document, Failure> {

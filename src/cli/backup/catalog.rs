@@ -1,21 +1,19 @@
 //! Lists and finds the backups in a target, and describes them for output.
 
+use pflex_admin::mdm_read;
 use pflex_backup::{BackupReader, ErrorKind, Repository};
 use pflex_common::monotonic_and_log_time::wall_ms;
-use pflex_proto::pb::{
-    Backup, BackupLocation, BackupVolume, ListBackupsReply, ListBackupsRequest, TokenMode,
-    backups_client::BackupsClient,
-};
+use pflex_proto::pb::{Backup, BackupLocation, BackupVolume, ListBackupsReply, ListBackupsRequest, TokenMode};
 
 use super::{TargetChoice, location::AccessArgs, target_session};
 use crate::{
     cli::{
         CommandEnv,
         help::name_completion::NameKind,
-        shared::transfer_fields::{self as fields, format_age},
+        shared::{transfer_fields as fields, transfer_fields::format_age},
     },
     error::{Exit, Failure},
-    mdm_client::{Freshness, Session, mdm_read},
+    mdm_client::{Freshness, Session},
     output::{Record, Value},
     units::format_size,
 };
@@ -144,7 +142,7 @@ impl Catalog {
         match self {
             Self::Cluster { session, target } => {
                 let request = ListBackupsRequest { target: target.clone(), ..request };
-                mdm_read!(session, what, Freshness::Linearizable, BackupsClient.list(request))
+                mdm_read!(session, what, Freshness::Linearizable, Backups.list(request))
             }
             Self::Direct(repository) => {
                 repository.list(&request).await.map_err(|error| repository_failure(what, error))

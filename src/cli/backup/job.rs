@@ -3,10 +3,8 @@
 use std::ops::ControlFlow;
 
 use clap::Subcommand;
-use pflex_proto::pb::{
-    BackupJob, BackupJobKind, BackupJobState, CancelBackupJobRequest, ListBackupJobsRequest,
-    backups_client::BackupsClient,
-};
+use pflex_admin::{mdm_read, mdm_write};
+use pflex_proto::pb::{BackupJob, BackupJobKind, BackupJobState, CancelBackupJobRequest, ListBackupJobsRequest};
 
 use crate::{
     cli::{
@@ -19,7 +17,7 @@ use crate::{
         },
     },
     error::{Exit, Failure},
-    mdm_client::{Freshness, Session, mdm_read, mdm_write},
+    mdm_client::{Freshness, Session},
     output::{Document, Record, Value},
 };
 
@@ -65,7 +63,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         }
         Verb::Cancel { id } => {
             let request = CancelBackupJobRequest { request: None, job_id: id };
-            let job = mdm_write!(session, &format!("cancel backup job {id}"), BackupsClient.cancel_job(request))?;
+            let job = mdm_write!(session, &format!("cancel backup job {id}"), Backups.cancel_job(request))?;
             env.print(&Document::One(record(&job)))
         }
     }
@@ -135,7 +133,7 @@ async fn find(session: &Session, fresh: Freshness, id: u64) -> Result<BackupJob,
 
 async fn fetch(session: &Session, what: &str, fresh: Freshness, job_id: u64) -> Result<Vec<BackupJob>, Failure> {
     let request = ListBackupJobsRequest { stale: fresh.is_stale(), job_id };
-    Ok(mdm_read!(session, what, fresh, BackupsClient.list_jobs(request))?.jobs)
+    Ok(mdm_read!(session, what, fresh, Backups.list_jobs(request))?.jobs)
 }
 
 pub(in crate::cli) fn record(job: &BackupJob) -> Record {

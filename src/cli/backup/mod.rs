@@ -12,17 +12,18 @@ mod target;
 
 use std::{collections::HashMap, path::PathBuf, time::Duration};
 
+use catalog::{BackupChoice, Catalog, CatalogChoice};
 use clap::Subcommand;
-use pflex_proto::pb::{BackupReference, CreateBackupRequest, RestoreBackupRequest, backups_client::BackupsClient};
+use pflex_admin::mdm_write;
+use pflex_proto::pb::{BackupReference, CreateBackupRequest, RestoreBackupRequest};
 
 use super::{CommandEnv, Target, help::name_completion::NameKind, shared::watch_and_stale_flags::WatchArgs};
 use crate::{
     confirm::{ConfirmArgs, run_confirmed},
     error::{Exit, Failure},
-    mdm_client::{Session, mdm_write},
+    mdm_client::Session,
     output::Document,
 };
-use catalog::{BackupChoice, Catalog, CatalogChoice};
 
 /// Default timeout of a call for which the MDM leader has a worker read the target: it gives each of two workers 25 s.
 const TARGET_TIMEOUT: Duration = Duration::from_secs(60);
@@ -156,7 +157,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             let session = target_session(env)?;
             let what = format!("back up {}", if metadata { "the metadata".to_owned() } else { sources.join(", ") });
             let request = CreateBackupRequest { request: None, target, sources: sources.clone(), metadata, full };
-            let job = mdm_write!(session, &what, BackupsClient.create(request))?;
+            let job = mdm_write!(session, &what, Backups.create(request))?;
             super::volume::protection_columns::warn_if_pinned(&session, &sources).await;
             job::report(env, job, wait).await
         }
@@ -184,7 +185,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             }
             let session = target_session(env)?;
             let request = BackupReference { request: None, target: choice.target.target, backup: id };
-            job::report(env, mdm_write!(session, &what, BackupsClient.verify(request))?, wait).await
+            job::report(env, mdm_write!(session, &what, Backups.verify(request))?, wait).await
         }
         Verb::Restore(args) => restore(env, args).await,
         Verb::Delete { backup, target, confirm, wait } => {
@@ -192,7 +193,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             let what = format!("delete backup {}", found.id);
             let action = format!("{what} ({})", catalog::summary(&found));
             let request = BackupReference { request: None, target: target.target, backup: found.id.clone() };
-            let delete = async |session: &Session| mdm_write!(session, &what, BackupsClient.delete(request));
+            let delete = async |session: &Session| mdm_write!(session, &what, Backups.delete(request));
             match run_confirmed(&session, confirm, &action, &found.id, delete).await? {
                 Some(job) => job::report(env, job, wait).await,
                 None => Ok(()),
@@ -244,7 +245,7 @@ async fn restore(env: &CommandEnv, args: RestoreArgs) -> Result<(), Failure> {
         names,
         pool: pool.unwrap_or_default(),
     };
-    job::report(env, mdm_write!(session, &what, BackupsClient.restore(request))?, wait).await
+    job::report(env, mdm_write!(session, &what, Backups.restore(request))?, wait).await
 }
 
 /// Returns an MDM client for calls that may wait for a worker to read a target.

@@ -1,11 +1,9 @@
 //! `pflex backup schedule`: automatic backups of a snapshot schedule's snapshots, with a retention of their own.
 
 use clap::Subcommand;
+use pflex_admin::{mdm_read, mdm_write};
 use pflex_common::monotonic_and_log_time::wall_ms;
-use pflex_proto::pb::{
-    BackupRetention, BackupSchedule, RemoveBackupScheduleRequest, SetBackupScheduleRequest,
-    backups_client::BackupsClient,
-};
+use pflex_proto::pb::{BackupRetention, BackupSchedule, RemoveBackupScheduleRequest, SetBackupScheduleRequest};
 
 use super::TargetChoice;
 use crate::{
@@ -20,7 +18,7 @@ use crate::{
     },
     confirm::{ConfirmArgs, run_confirmed},
     error::Failure,
-    mdm_client::{Freshness, Session, mdm_read, mdm_write},
+    mdm_client::{Freshness, Session},
     output::{Document, Record, Value},
     units::parse_minutes_or_zero,
 };
@@ -96,7 +94,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             let old = matching(&session, &schedule, &target).await?.into_iter().next().unwrap_or_default();
             let (every_minutes, keep) = (every.unwrap_or(old.every_minutes), Some(keep.apply_to(old.keep)));
             let request = SetBackupScheduleRequest { request: None, schedule, target, every_minutes, keep };
-            env.print(&Document::One(record(&mdm_write!(session, &what, BackupsClient.set_schedule(request))?)))
+            env.print(&Document::One(record(&mdm_write!(session, &what, Backups.set_schedule(request))?)))
         }
         Verb::List(view) => {
             let list = async || {
@@ -109,7 +107,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             let what = format!("remove backup schedule {schedule}");
             expect_one(matching(&session, &schedule, &target).await?, "backup schedule", &schedule)?;
             let request = RemoveBackupScheduleRequest { request: None, schedule: schedule.clone(), target };
-            let remove = async |session: &Session| mdm_write!(session, &what, BackupsClient.remove_schedule(request));
+            let remove = async |session: &Session| mdm_write!(session, &what, Backups.remove_schedule(request));
             // No data is deleted, so no confirmation is needed.
             if run_confirmed(&session, ConfirmArgs { yes: true, ..confirm }, &what, &schedule, remove).await?.is_some()
             {
@@ -128,7 +126,7 @@ async fn matching(session: &Session, schedule: &str, target: &str) -> Result<Vec
 }
 
 async fn fetch(session: &Session, fresh: Freshness) -> Result<Vec<BackupSchedule>, Failure> {
-    Ok(mdm_read!(session, "list backup schedules", fresh, BackupsClient.list_schedules(list_all(fresh)))?.schedules)
+    Ok(mdm_read!(session, "list backup schedules", fresh, Backups.list_schedules(list_all(fresh)))?.schedules)
 }
 
 fn record(schedule: &BackupSchedule) -> Record {

@@ -1,10 +1,8 @@
 //! `pflex backup target`: the buckets and directories that hold backups.
 
 use clap::Subcommand;
-use pflex_proto::pb::{
-    BackupLocation, BackupTarget, RemoveBackupTargetRequest, SetBackupTargetRequest, WorkerNames,
-    backups_client::BackupsClient,
-};
+use pflex_admin::{mdm_read, mdm_write};
+use pflex_proto::pb::{BackupLocation, BackupTarget, RemoveBackupTargetRequest, SetBackupTargetRequest, WorkerNames};
 
 use super::{
     location::{AccessArgs, parse_url},
@@ -22,7 +20,7 @@ use crate::{
     },
     confirm::{ConfirmArgs, run_confirmed},
     error::{Exit, Failure},
-    mdm_client::{Freshness, Session, mdm_read, mdm_write},
+    mdm_client::{Freshness, Session},
     output::{Document, Record, Value},
     units::{parse_minutes_or_zero, parse_rate},
 };
@@ -132,8 +130,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         Verb::List(view) => {
             let fresh = view.freshness();
             let list = async || {
-                let reply =
-                    mdm_read!(session, "list backup targets", fresh, BackupsClient.list_targets(list_all(fresh)))?;
+                let reply = mdm_read!(session, "list backup targets", fresh, Backups.list_targets(list_all(fresh)))?;
                 Ok(Document::List("backup targets", reply.targets.iter().map(record).collect()))
             };
             return view.show(env, list).await;
@@ -146,7 +143,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
     };
     let has_key = request.secrets.as_ref().is_some_and(|secrets| !secrets.encryption_key.is_empty());
     let session = target_session(env)?;
-    let target = mdm_write!(session, &what, BackupsClient.set_target(request))?;
+    let target = mdm_write!(session, &what, Backups.set_target(request))?;
     if has_key {
         eprintln!("note: keep a copy of the key file at another site; the backups cannot be restored without it");
     }
@@ -158,7 +155,7 @@ async fn remove(session: &Session, name: &str, confirm: ConfirmArgs) -> Result<(
     let what = format!("remove backup target {name}");
     let action = if target.encrypted { format!("{what} and the cluster's copy of its key") } else { what.clone() };
     let request = RemoveBackupTargetRequest { request: None, target: name.to_owned() };
-    let remove = async |session: &Session| mdm_write!(session, &what, BackupsClient.remove_target(request));
+    let remove = async |session: &Session| mdm_write!(session, &what, Backups.remove_target(request));
     if run_confirmed(session, confirm, &action, name, remove).await?.is_some() {
         eprintln!(
             "backup target {name} is removed; its backups are still in {}",
@@ -170,7 +167,7 @@ async fn remove(session: &Session, name: &str, confirm: ConfirmArgs) -> Result<(
 
 async fn find(session: &Session, fresh: Freshness, name: &str) -> Result<BackupTarget, Failure> {
     let what = format!("find backup target {name}");
-    let reply = mdm_read!(session, &what, fresh, BackupsClient.list_targets(list_named(fresh, name)))?;
+    let reply = mdm_read!(session, &what, fresh, Backups.list_targets(list_named(fresh, name)))?;
     expect_one(reply.targets, "backup target", name)
 }
 

@@ -6,16 +6,15 @@ use std::{
     time::{Duration, Instant},
 };
 
+use pflex_admin::mdm_read;
 use pflex_common::net::Endpoint;
-use pflex_proto::pb::{
-    AddNodeRequest, ChangeMembersReply, RemoveNodeRequest, ReplaceNodeRequest, cluster_client::ClusterClient,
-};
+use pflex_proto::pb::{AddNodeRequest, ChangeMembersReply, RemoveNodeRequest, ReplaceNodeRequest};
 
 use super::{CommandEnv, LONG_TIMEOUT, fetch_status};
 use crate::{
     confirm::{self, ConfirmArgs, confirm_local},
     error::{Exit, Failure},
-    mdm_client::{Freshness, Session, mdm_read},
+    mdm_client::{Freshness, Session},
     output::{Document, Record, Value},
     units::format_duration,
 };
@@ -80,12 +79,12 @@ impl MembershipChange {
     pub(crate) async fn step(&self, session: &Session) -> Result<ChangeMembersReply, Failure> {
         let what = self.description();
         match self {
-            Self::Add(add) => mdm_read!(session, &what, Freshness::Linearizable, ClusterClient.add_node(add.clone())),
+            Self::Add(add) => mdm_read!(session, &what, Freshness::Linearizable, Cluster.add_node(add.clone())),
             Self::Remove(remove) => {
-                mdm_read!(session, &what, Freshness::Linearizable, ClusterClient.remove_node(*remove))
+                mdm_read!(session, &what, Freshness::Linearizable, Cluster.remove_node(*remove))
             }
             Self::Replace(replace) => {
-                mdm_read!(session, &what, Freshness::Linearizable, ClusterClient.replace_node(replace.clone()))
+                mdm_read!(session, &what, Freshness::Linearizable, Cluster.replace_node(replace.clone()))
             }
         }
     }

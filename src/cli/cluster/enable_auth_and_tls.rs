@@ -3,16 +3,18 @@
 //! The migration to TLS ([`TlsMigration`]) comes first, because otherwise processes on other hosts would be locked out.
 //! A single-host cluster skips it.
 
+use pflex_admin::{mdm_read, mdm_write};
 use pflex_common::mdm::CallTimeouts;
-use pflex_proto::pb::{
-    CreateUserRequest, ListUsersRequest, LoginRequest, SetAccessRequest, UserRole, users_client::UsersClient,
+use pflex_proto::{
+    pb::{CreateUserRequest, ListUsersRequest, LoginRequest, SetAccessRequest, UserRole},
+    rpc,
 };
 
 use super::{CommandEnv, init_secure_cluster, tls::migration::TlsMigration};
 use crate::{
     confirm,
     error::{Exit, Failure},
-    mdm_client::{Freshness, Session, mdm_read, mdm_write},
+    mdm_client::{Freshness, Session},
     output::{Document, Record},
     saved_logins::{self, Login},
 };
@@ -67,13 +69,13 @@ pub(super) async fn secure(env: &CommandEnv, undo: bool, dry_run: bool) -> Resul
 async fn set_access(session: &Session, undo: bool, dry_run: bool) -> Result<(), Failure> {
     let what = if undo { "stop requiring authentication" } else { SECURE };
     let request = SetAccessRequest { request: None, open: undo, dry_run };
-    let reply = mdm_write!(session, what, UsersClient.set_access(request))?;
+    let reply = mdm_write!(session, what, Users.set_access(request))?;
     for component in &reply.shut_out {
         eprintln!("{component} would be locked out when the cluster requires authentication");
     }
     if dry_run {
         let request = SetAccessRequest { dry_run: false, ..request };
-        confirm::dry_run(session, async |session| mdm_write!(session, what, UsersClient.set_access(request))).await?;
+        confirm::dry_run(session, async |session| mdm_write!(session, what, Users.set_access(request))).await?;
     }
     let now = match (undo, reply.was_open == undo) {
         (true, true) => "the cluster already accepts unauthenticated requests",
@@ -89,7 +91,7 @@ async fn set_access(session: &Session, undo: bool, dry_run: bool) -> Result<(), 
 
 async fn has_no_users(session: &Session) -> Result<bool, Failure> {
     let request = ListUsersRequest { stale: false };
-    Ok(mdm_read!(session, SECURE, Freshness::Linearizable, UsersClient.list_users(request))?.users.is_empty())
+    Ok(mdm_read!(session, SECURE, Freshness::Linearizable, Users.list_users(request))?.users.is_empty())
 }
 
 /// Creates the first administrator, prints its password once, and logs in as it.
@@ -101,15 +103,12 @@ async fn create_first_admin(env: &CommandEnv, session: &Session) -> Result<(), F
         password: password.clone(),
         role: UserRole::Admin.into(),
     };
-    mdm_write!(session, "create the first administrator", UsersClient.create_user(create))?;
+    mdm_write!(session, "create the first administrator", Users.create_user(create))?;
     eprintln!("the password of {name} is shown only once");
     let row = Record::new(&name).column("user", "USER", &name).column("password", "PASSWORD", &password);
     env.print(&Document::One(row))?;
     let request = LoginRequest { user: name.clone(), password, ..LoginRequest::default() };
-    let reply = session.mdm().read(CallTimeouts::within(session.timeout()), |connection| {
-        let request = request.clone();
-        async move { UsersClient::new(connection).login(request).await }
-    });
+    let reply = session.mdm().call(CallTimeouts::within(session.timeout()), rpc::Users::login, &request);
     let reply = reply.await.map_err(|error| {
         let what = format!("{SECURE}: log in as {name}: {error}");
         Failure::new(Exit::Unreachable, what)

@@ -3,11 +3,12 @@
 use std::{fmt, path::Path, time::Duration};
 
 use clap::{Subcommand, ValueEnum};
+use pflex_admin::{mdm_read, mdm_write};
 use pflex_proto::{
     auth::join_token::JoinToken,
     pb::{
         ComponentKind, CreateJoinTokenRequest, DeleteJoinTokenRequest, JoinRequest, JoinTokenRow,
-        ListJoinTokensRequest, TopologyRequest, discovery_client::DiscoveryClient, joining_client::JoiningClient,
+        ListJoinTokensRequest, TopologyRequest,
     },
 };
 
@@ -17,7 +18,7 @@ use crate::{
     confirm::{ConfirmArgs, run_confirmed},
     daemon::Certificates,
     error::{Exit, Failure},
-    mdm_client::{Freshness, Session, mdm_read, mdm_write},
+    mdm_client::{Freshness, Session},
     output::{Document, Record, Value},
     units::{format_duration, format_seconds, parse_duration},
 };
@@ -122,7 +123,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
                 fault_set: fault_set.unwrap_or_default(),
                 valid_ms: u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX),
             };
-            let reply = mdm_write!(session, "create a join token", JoiningClient.create_token(request))?;
+            let reply = mdm_write!(session, "create a join token", Joining.create_token(request))?;
             let invitation = format!("{}@{}", reply.token, reply.mdm.join(","));
             // `-o name` prints exactly the value that the joining daemon passes to `--join`.
             let row = Record::new(&invitation).column("id", "ID", reply.id).column("join", "JOIN", &invitation);
@@ -137,7 +138,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         }
         Verb::Delete { id, confirm: args } => {
             let (what, request) = (format!("delete join token {id}"), DeleteJoinTokenRequest { request: None, id });
-            let delete = async |session: &Session| mdm_write!(session, &what, JoiningClient.delete_token(request));
+            let delete = async |session: &Session| mdm_write!(session, &what, Joining.delete_token(request));
             if run_confirmed(&session, args, &format!("remove join token {id}"), &id.to_string(), delete)
                 .await?
                 .is_some()
@@ -151,7 +152,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
 
 async fn rows(session: &Session, fresh: Freshness) -> Result<Vec<JoinTokenRow>, Failure> {
     let request = ListJoinTokensRequest { stale: fresh.is_stale() };
-    Ok(mdm_read!(session, "list join tokens", fresh, JoiningClient.list_tokens(request))?.tokens)
+    Ok(mdm_read!(session, "list join tokens", fresh, Joining.list_tokens(request))?.tokens)
 }
 
 /// `pflex cluster certify`: issues certificates to an existing process by joining again under its name.
@@ -162,17 +163,17 @@ pub(super) async fn certify(role: RoleArg, name: &str, dir: &Path, env: &Command
     let (kind, name) = (role.kind().into(), name.to_owned());
     // The process must exist, so that a typo does not add a new one. Consoles are not in the topology.
     let request = TopologyRequest { stale: false };
-    let topology = mdm_read!(session, &what, Freshness::Linearizable, DiscoveryClient.topology(request))?.components;
+    let topology = mdm_read!(session, &what, Freshness::Linearizable, Discovery.topology(request))?.components;
     if role != RoleArg::Mgmt && !topology.iter().any(|component| component.kind == kind && component.name == name) {
         return Err(Failure::new(Exit::NotFound, format!("{what}: the cluster has no {role} of this name")));
     }
     let request =
         CreateJoinTokenRequest { kind, name, valid_ms: CERTIFY_TOKEN_TTL_MS, ..CreateJoinTokenRequest::default() };
-    let token = mdm_write!(session, &what, JoiningClient.create_token(request))?.token;
+    let token = mdm_write!(session, &what, Joining.create_token(request))?.token;
     let token: JoinToken = token.parse().map_err(|error| Failure::new(Exit::Failed, format!("{what}: {error}")))?;
     let (token, hosts) = (token.secret.to_string(), certificates.hosts());
     let request = JoinRequest { token, kind, public_key, hosts, ..JoinRequest::default() };
-    let reply = mdm_read!(session, &what, Freshness::Linearizable, JoiningClient.join(request))?;
+    let reply = mdm_read!(session, &what, Freshness::Linearizable, Joining.join(request))?;
     certificates.write(&reply.certificates.unwrap_or_default())?;
     eprintln!("wrote the certificates of {} to {}", reply.name, dir.display());
     Ok(())

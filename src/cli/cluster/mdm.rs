@@ -1,9 +1,7 @@
 //! `pflex mdm`: the members of the quorum. `pflex cluster` has most of these commands too, under older names.
 
-use pflex_proto::pb::{
-    AddNodeRequest, ClusterMember, RemoveNodeRequest, ReplaceNodeRequest, TransferLeaderRequest,
-    cluster_client::ClusterClient,
-};
+use pflex_admin::mdm_read;
+use pflex_proto::pb::{AddNodeRequest, ClusterMember, RemoveNodeRequest, ReplaceNodeRequest, TransferLeaderRequest};
 
 use super::{
     add_remove_mdm::{self, Addresses, MembershipChange},
@@ -15,7 +13,7 @@ use crate::{
     confirm::ConfirmArgs,
     daemon::MdmArgs,
     error::Failure,
-    mdm_client::{Freshness, mdm_read},
+    mdm_client::Freshness,
     output::{Document, Record},
 };
 
@@ -147,7 +145,7 @@ pub(in crate::cli) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Fail
         }
         Verb::TransferLeader(TransferLeader { to }) => {
             let (what, request) = ("transfer the MDM leadership", TransferLeaderRequest { to: to.unwrap_or(0) });
-            let reply = mdm_read!(session, what, Freshness::Linearizable, ClusterClient.transfer_leader(request))?;
+            let reply = mdm_read!(session, what, Freshness::Linearizable, Cluster.transfer_leader(request))?;
             let record = Record::new(reply.leader).column("leader", "LEADER", reply.leader);
             env.print(&Document::One(record.column("term", "TERM", reply.term)))
         }

@@ -14,12 +14,14 @@ mod upgrade_check;
 
 use std::{path::PathBuf, time::Duration};
 
-use super::{CommandEnv, Target, help::name_completion::NameKind, shared::watch_and_stale_flags::ViewArgs};
+use pflex_admin::{mdm_read, mdm_write};
+
+use super::{CommandEnv, help::name_completion::NameKind, shared::watch_and_stale_flags::ViewArgs};
 use crate::{
     confirm::ConfirmArgs,
     error::Failure,
     mdm_address_cache as members_file,
-    mdm_client::{Freshness, Session, mdm_read, mdm_write},
+    mdm_client::{Freshness, Session},
     output::{self, Document, Format, Record, Value},
 };
 pub(crate) use add_remove_mdm::MembershipChange;
@@ -30,21 +32,12 @@ use pflex_proto::{
     ids::ClusterId,
     pb::{
         ClusterMember, ClusterStatus, ClusterStatusRequest, RotateSecretRequest, SecretKeyState, SetClusterNameRequest,
-        SnapshotRequest, cluster_client::ClusterClient,
+        SnapshotRequest,
     },
 };
 
 /// Default timeout for operations that transfer the whole MDM state or wait for every process.
 const LONG_TIMEOUT: Duration = Duration::from_secs(600);
-
-#[derive(clap::Args, Debug)]
-#[command(arg_required_else_help = true)]
-pub(super) struct Args {
-    #[command(flatten)]
-    pub(super) target: Target,
-    #[command(subcommand)]
-    pub(super) verb: Verb,
-}
 
 #[derive(Subcommand, Debug)]
 pub(super) enum Verb {
@@ -289,7 +282,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         }
         Verb::Rename { name } => {
             let request = SetClusterNameRequest { request: None, name };
-            mdm_write!(session, "rename the cluster", ClusterClient.set_name(request))?;
+            mdm_write!(session, "rename the cluster", Cluster.set_name(request))?;
             let status = fetch_status(&session, Freshness::Linearizable).await?;
             let record = Record::new(&status.name).column("cluster_id", "CLUSTER", cluster_id(&status));
             env.print(&Document::One(with_name(record, &status)))
@@ -300,7 +293,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
                 session.with_timeout(session.timeout().max(LONG_TIMEOUT)),
                 "take a Raft snapshot of the MDM's metadata",
                 Freshness::Linearizable,
-                ClusterClient.snapshot(SnapshotRequest {})
+                Cluster.snapshot(SnapshotRequest {})
             )?;
             let record = Record::new(reply.last_index).column("last_index", "LAST INDEX", reply.last_index);
             env.print(&Document::One(record.column("bytes", "BYTES", reply.bytes)))
@@ -317,7 +310,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         Verb::Secure { undo, dry_run } => enable_auth_and_tls::secure(env, undo, dry_run).await,
         Verb::RotateSecret => {
             let what = "rotate the secret that signs IO tokens";
-            let reply = mdm_write!(session, what, ClusterClient.rotate_secret(RotateSecretRequest { request: None }))?;
+            let reply = mdm_write!(session, what, Cluster.rotate_secret(RotateSecretRequest { request: None }))?;
             env.print(&Document::One(Record::new(reply.key_id).column("key_id", "KEY", reply.key_id)))
         }
         Verb::TransferLeader(args) => mdm::run(mdm::Verb::TransferLeader(args), env).await,
@@ -326,7 +319,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
 
 pub(super) async fn fetch_status(session: &Session, fresh: Freshness) -> Result<ClusterStatus, Failure> {
     let request = ClusterStatusRequest { stale: fresh.is_stale() };
-    let status = mdm_read!(session, "show the cluster status", fresh, ClusterClient.status(request))?;
+    let status = mdm_read!(session, "show the cluster status", fresh, Cluster.status(request))?;
     if fresh == Freshness::Linearizable {
         let addresses = status.members.iter().filter_map(|member| member.addresses.as_ref()?.api.parse().ok());
         if let Ok(id) = ClusterId::from_slice(&status.cluster_id) {

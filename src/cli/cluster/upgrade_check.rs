@@ -7,14 +7,15 @@ use std::{
     time::{Duration, Instant},
 };
 
+use pflex_admin::mdm_read;
 use pflex_mdm_core::command::releases::{LAST_UNRECORDED_VERSION, command_version_of};
-use pflex_proto::pb::{ClusterStatus, ComponentKind, NvmeGateway, NvmeHost, Pool, admin_client::AdminClient};
+use pflex_proto::pb::{ClusterStatus, ComponentKind, NvmeGateway, NvmeHost, Pool};
 
 use super::{CommandEnv, LONG_TIMEOUT, fetch_status};
 use crate::{
     cli::{nvme::paths, shared::id_to_name_lookup::list_all},
     error::{Exit, Failure},
-    mdm_client::{Freshness, mdm_read},
+    mdm_client::Freshness,
     output::{Document, Record},
 };
 
@@ -66,7 +67,7 @@ pub(super) async fn run(args: Args, env: &CommandEnv) -> Result<(), Failure> {
     let to = args.to.unwrap_or_else(this_release);
     loop {
         let status = fetch_status(&session, fresh).await?;
-        let pools = mdm_read!(session, "list pools", fresh, AdminClient.list_pools(list_all(fresh)))?.pools;
+        let pools = mdm_read!(session, "list pools", fresh, Admin.list_pools(list_all(fresh)))?.pools;
         let pools: Vec<_> = pools.into_iter().filter_map(|row| row.pool).collect();
         let mut findings = run_checks(&status, &pools, &to);
         let gateways = paths::gateways(&session, fresh).await?;

@@ -209,8 +209,7 @@ pub(crate) async fn run(verb: Verb, console: Option<String>, env: &CommandEnv) -
         Verb::Email(mail) => {
             let (what, mut values) = ("set up e-mail for alerts", mail.to_json()?);
             let answer = match console.post(what, "alerts/email", &values).await {
-                // The web console of release 0.3.0 has no default for the SMTP setting `encryption`.
-                Err(failure) if failure.to_string().contains("`encryption` is missing") => {
+                Err(failure) if pflex_common::compat::lacks_encryption(&failure.to_string()) => {
                     values["encryption"] = json!(Encryption::Starttls.api_name());
                     console.post(what, "alerts/email", &values).await
                 }

@@ -1,25 +1,16 @@
 //! `pflex event`: the cluster's audit log. Each committed change is one event, with its time and author.
 
 use clap::{Subcommand, ValueEnum};
+use pflex_admin::mdm_read;
 use pflex_common::{input::Since, monotonic_and_log_time::wall_ms};
-use pflex_proto::pb::{Event, ListEventsRequest, insight_client::InsightClient};
+use pflex_proto::pb::{Event, ListEventsRequest};
 
 use crate::{
-    cli::{CommandEnv, Target, shared::watch_and_stale_flags::ViewArgs},
+    cli::{CommandEnv, shared::watch_and_stale_flags::ViewArgs},
     error::Failure,
-    mdm_client::mdm_read,
     output::{Document, Record, Value},
     units::parse_since,
 };
-
-#[derive(clap::Args, Debug)]
-#[command(arg_required_else_help = true)]
-pub(crate) struct Args {
-    #[command(flatten)]
-    pub(crate) target: Target,
-    #[command(subcommand)]
-    pub(crate) verb: Verb,
-}
 
 #[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Severity {
@@ -67,7 +58,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             limit,
             ..ListEventsRequest::default()
         };
-        let reply = mdm_read!(session, "list events", fresh, InsightClient.events(request))?;
+        let reply = mdm_read!(session, "list events", fresh, Insight.events(request))?;
         if reply.more {
             eprintln!("older events match too; --limit shows more of them");
         }

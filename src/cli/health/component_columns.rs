@@ -1,10 +1,11 @@
 //! Output columns shared by all components: last heartbeat, failure counts, host and restarts.
 
-use pflex_proto::pb::{Component, ComponentKind, RegistrationRow, RegistrationsRequest, vitals_client::VitalsClient};
+use pflex_admin::mdm_read;
+use pflex_proto::pb::{Component, ComponentKind, RegistrationRow, RegistrationsRequest};
 
 use crate::{
     error::Failure,
-    mdm_client::{Freshness, Session, mdm_read},
+    mdm_client::{Freshness, Session},
     output::{Record, Value},
     units::{format_size, format_time},
 };
@@ -97,8 +98,7 @@ pub(crate) async fn fetch_registrations(
     fresh: Freshness,
 ) -> Result<Vec<RegistrationRow>, Failure> {
     let request = RegistrationsRequest { stale: fresh.is_stale(), kind: kind.into(), name: name.to_owned() };
-    let reply =
-        mdm_read!(session, &format!("list the registrations of {name}"), fresh, VitalsClient.registrations(request))?;
+    let reply = mdm_read!(session, &format!("list the registrations of {name}"), fresh, Vitals.registrations(request))?;
     Ok(reply.registrations.into_iter().rev().collect())
 }
 

@@ -1,16 +1,13 @@
 //! `pflex health`: the current status of each component, and its history.
 
 use clap::Subcommand;
-use pflex_proto::pb::{
-    ClusterStatusRequest, Component, ComponentKind, Sample, SamplesRequest, cluster_client::ClusterClient,
-    vitals_client::VitalsClient,
-};
+use pflex_admin::mdm_read;
+use pflex_proto::pb::{ClusterStatusRequest, Component, ComponentKind, Sample, SamplesRequest};
 
 use super::component_columns;
 use crate::{
     cli::{CommandEnv, Target, shared::watch_and_stale_flags::ViewArgs},
     error::{Exit, Failure},
-    mdm_client::mdm_read,
     output::{Document, Record, Value},
 };
 
@@ -52,7 +49,7 @@ pub(crate) async fn run(args: Args, env: &CommandEnv) -> Result<(), Failure> {
             .show(env, async || {
                 let fresh = view.freshness();
                 let request = SamplesRequest { stale: fresh.is_stale(), limit, kind: kind.into(), name: name.clone() };
-                let reply = mdm_read!(session, "show the history of health", fresh, VitalsClient.samples(request))?;
+                let reply = mdm_read!(session, "show the history of health", fresh, Vitals.samples(request))?;
                 if reply.more {
                     eprintln!("older health samples exist; --limit shows more of them");
                 }
@@ -67,7 +64,7 @@ pub(crate) async fn run(args: Args, env: &CommandEnv) -> Result<(), Failure> {
     let view = args.view;
     view.repeat_or_stale(async |fresh| {
         let request = ClusterStatusRequest { stale: fresh.is_stale() };
-        let status = mdm_read!(session, "show health", fresh, ClusterClient.status(request))?;
+        let status = mdm_read!(session, "show health", fresh, Cluster.status(request))?;
         let rows = status.components.iter().map(|component| record(component, status.log_time_ms));
         env.print(&Document::List("components", rows.collect()))
     })

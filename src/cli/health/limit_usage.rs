@@ -1,11 +1,11 @@
 //! `pflex limits`: each limit, and how close the cluster is to it.
 
-use pflex_proto::pb::{Limit, LimitsRequest, insight_client::InsightClient};
+use pflex_admin::mdm_read;
+use pflex_proto::pb::{Limit, LimitsRequest};
 
 use crate::{
     cli::{CommandEnv, Target, shared::watch_and_stale_flags::ViewArgs},
     error::Failure,
-    mdm_client::mdm_read,
     output::{Document, Record, Value},
 };
 
@@ -24,7 +24,7 @@ pub(crate) async fn run(args: Args, env: &CommandEnv) -> Result<(), Failure> {
     view.show(env, async || {
         let fresh = view.freshness();
         let request = LimitsRequest { stale: fresh.is_stale() };
-        let reply = mdm_read!(session, "list limits", fresh, InsightClient.limits(request))?;
+        let reply = mdm_read!(session, "list limits", fresh, Insight.limits(request))?;
         Ok(Document::List("limits", reply.limits.iter().map(record).collect()))
     })
     .await

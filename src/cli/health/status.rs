@@ -8,13 +8,17 @@
 
 use std::{fmt::Write as _, io::IsTerminal as _, time::Duration};
 
+use pflex_admin::{
+    mdm_read,
+    probe::{self, ProbeResult},
+};
 use pflex_common::{
     display::{escape, format_ms, state_label},
     net::{Endpoint, TlsContext},
 };
 use pflex_proto::{
     health::{Code, Severity},
-    pb::{ClusterStatus, Component, ComponentKind, Reason, SdcStats, Sds, admin_client::AdminClient},
+    pb::{ClusterStatus, Component, ComponentKind, Reason, SdcStats, Sds},
 };
 
 use super::{component_columns, transfer_status::Transfers};
@@ -25,9 +29,8 @@ use crate::{
     },
     error::{Exit, Failure},
     local,
-    mdm_client::{Freshness, Session, mdm_read},
+    mdm_client::{Freshness, Session},
     output::{self, Document, Format, Record, Value},
-    sds_sdc_liveness_probe::{self, ProbeResult},
     units::format_size,
 };
 
@@ -98,7 +101,7 @@ pub(crate) fn is_healthy(status: &ClusterStatus) -> bool {
 
 /// Lists the storage servers. Their `alive` flag shows a failure within 3 s; their health status takes 10 s or more.
 async fn servers(session: &Session, fresh: Freshness) -> Result<Vec<Sds>, Failure> {
-    let reply = mdm_read!(session, "list servers", fresh, AdminClient.list_sds(id_to_name_lookup::list_all(fresh)))?;
+    let reply = mdm_read!(session, "list servers", fresh, Admin.list_sds(id_to_name_lookup::list_all(fresh)))?;
     Ok(reply.sds.into_iter().filter_map(|row| row.sds).collect())
 }
 
@@ -109,7 +112,7 @@ async fn probe_servers(servers: &[Sds], tls: &TlsContext) -> Vec<Reason> {
         let object = format!("sds {}", server.name);
         let tls = tls.clone();
         Some(tokio::spawn(async move {
-            let why = match sds_sdc_liveness_probe::server(endpoint.clone(), SERVER_TIMEOUT, &tls).await {
+            let why = match probe::server(endpoint.clone(), SERVER_TIMEOUT, &tls).await {
                 ProbeResult::Refused => {
                     format!("connection refused at its management port {endpoint}; the MDM has not marked it down yet")
                 }
@@ -150,7 +153,7 @@ async fn client_stats(status: &ClusterStatus, tls: &TlsContext) -> Vec<ClientIo>
         let name = component.name.clone();
         let tls = tls.clone();
         Some(tokio::spawn(async move {
-            match sds_sdc_liveness_probe::client(endpoint, STATS_TIMEOUT, &tls).await {
+            match probe::client(endpoint, STATS_TIMEOUT, &tls).await {
                 ProbeResult::Serving(stats) => Some(ClientIo { name, stats }),
                 ProbeResult::Refused | ProbeResult::Unresponsive | ProbeResult::Unreachable => None,
             }

@@ -2,23 +2,20 @@
 
 use std::time::Duration;
 
-use pflex_proto::pb::{
-    BackupJob, ListBackupJobsRequest, NewestBackup, Replication, ReplicationState, backups_client::BackupsClient,
-    replications_client::ReplicationsClient,
-};
+use pflex_admin::mdm_read;
+use pflex_proto::pb::{BackupJob, ListBackupJobsRequest, NewestBackup, Replication, ReplicationState};
 
 use crate::{
     cli::{
         backup::job,
         replication::output_record::{self, role_name, state_name},
         shared::{
-            id_to_name_lookup::list_all,
-            transfer_fields::{self as fields, format_age},
+            id_to_name_lookup::list_all, transfer_fields as fields, transfer_fields::format_age,
             wait_for_transfer::describe_progress,
         },
     },
     error::Failure,
-    mdm_client::{Freshness, Session, mdm_read},
+    mdm_client::{Freshness, Session},
     output::{Record, Value},
 };
 
@@ -41,9 +38,9 @@ impl Transfers {
     pub(super) async fn fetch(session: &Session, fresh: Freshness) -> Self {
         let (what, all_jobs) = ("show the status", ListBackupJobsRequest { stale: fresh.is_stale(), job_id: 0 });
         let (replications, jobs, newest) = tokio::join!(
-            optional(fresh, async { mdm_read!(session, what, fresh, ReplicationsClient.list(list_all(fresh))) }),
-            optional(fresh, async { mdm_read!(session, what, fresh, BackupsClient.list_jobs(all_jobs)) }),
-            optional(fresh, async { mdm_read!(session, what, fresh, BackupsClient.list_newest(list_all(fresh))) }),
+            optional(fresh, async { mdm_read!(session, what, fresh, Replications.list(list_all(fresh))) }),
+            optional(fresh, async { mdm_read!(session, what, fresh, Backups.list_jobs(all_jobs)) }),
+            optional(fresh, async { mdm_read!(session, what, fresh, Backups.list_newest(list_all(fresh))) }),
         );
         Self {
             replications: replications.map(|reply| reply.replications),

@@ -1,12 +1,12 @@
 //! `pflex why`: explains which rule, fault or limit put an object in its state, and at which revision.
 
+use pflex_admin::mdm_read;
 use pflex_common::display::{escape, state_label};
-use pflex_proto::pb::{Cause, Explanation, WhyRequest, insight_client::InsightClient};
+use pflex_proto::pb::{Cause, Explanation, WhyRequest};
 
 use crate::{
     cli::{CommandEnv, Target, shared::watch_and_stale_flags::ViewArgs},
     error::Failure,
-    mdm_client::mdm_read,
     output::{self, Document, Format, Record, Value},
     units::format_time,
 };
@@ -31,7 +31,7 @@ pub(crate) async fn run(args: Args, env: &CommandEnv) -> Result<(), Failure> {
     let view = args.view;
     view.repeat_or_stale(async |fresh| {
         let request = WhyRequest { stale: fresh.is_stale(), object: object.clone() };
-        let reply = mdm_read!(session, &what, fresh, InsightClient.why(request))?;
+        let reply = mdm_read!(session, &what, fresh, Insight.why(request))?;
         match env.format(Format::Table) {
             // The explanations of `pflex why` are sentences, so they are printed as text instead of a table.
             Format::Table | Format::Wide => {

@@ -4,16 +4,13 @@
 use std::time::Duration;
 
 use clap_complete::engine::{ArgValueCandidates, CompletionCandidate};
+use pflex_admin::mdm_read;
 use pflex_common::net::TlsContext;
-use pflex_proto::pb::{
-    admin_client::AdminClient, backups_client::BackupsClient, hosts_client::HostsClient,
-    replications_client::ReplicationsClient, snapshots_client::SnapshotsClient, topology_client::TopologyClient,
-};
 
 use crate::{
     cli::{Target, shared::id_to_name_lookup::list_all},
     error::Failure,
-    mdm_client::{Freshness, Session, mdm_read},
+    mdm_client::{Freshness, Session},
     trace_context::Trace,
 };
 
@@ -61,50 +58,50 @@ async fn names(session: &Session, kind: NameKind) -> Result<Vec<String>, Failure
     let (what, request) = ("complete", list_all(STALE));
     Ok(match kind {
         NameKind::Domains => {
-            let rows = mdm_read!(session, what, STALE, AdminClient.list_domains(request))?.domains;
+            let rows = mdm_read!(session, what, STALE, Admin.list_domains(request))?.domains;
             rows.into_iter().map(|row| row.name).collect()
         }
         NameKind::Pools => {
-            let rows = mdm_read!(session, what, STALE, AdminClient.list_pools(request))?.pools;
+            let rows = mdm_read!(session, what, STALE, Admin.list_pools(request))?.pools;
             rows.into_iter().filter_map(|row| row.pool).map(|pool| pool.name).collect()
         }
         NameKind::FaultSets => {
-            let rows = mdm_read!(session, what, STALE, TopologyClient.list_fault_sets(request))?.fault_sets;
+            let rows = mdm_read!(session, what, STALE, Topology.list_fault_sets(request))?.fault_sets;
             rows.into_iter().map(|row| row.name).collect()
         }
         NameKind::Servers => {
-            let rows = mdm_read!(session, what, STALE, AdminClient.list_sds(request))?.sds;
+            let rows = mdm_read!(session, what, STALE, Admin.list_sds(request))?.sds;
             rows.into_iter().filter_map(|row| row.sds).map(|sds| sds.name).collect()
         }
         NameKind::Clients => {
-            let rows = mdm_read!(session, what, STALE, AdminClient.list_sdcs(request))?.sdcs;
+            let rows = mdm_read!(session, what, STALE, Admin.list_sdcs(request))?.sdcs;
             rows.into_iter().filter_map(|row| row.sdc).map(|sdc| sdc.name).collect()
         }
         NameKind::Hosts => {
-            let rows = mdm_read!(session, what, STALE, HostsClient.list(request))?.hosts;
+            let rows = mdm_read!(session, what, STALE, Hosts.list(request))?.hosts;
             rows.into_iter().map(|row| row.name).collect()
         }
         NameKind::Snapshots => {
             crate::cli::snapshot::list(session, STALE, "", None).await?.into_iter().map(|row| row.name).collect()
         }
         NameKind::Schedules => {
-            let rows = mdm_read!(session, what, STALE, SnapshotsClient.list_schedules(request))?.schedules;
+            let rows = mdm_read!(session, what, STALE, Snapshots.list_schedules(request))?.schedules;
             rows.into_iter().map(|row| row.name).collect()
         }
         NameKind::BackupTargets => {
-            let rows = mdm_read!(session, what, STALE, BackupsClient.list_targets(request))?.targets;
+            let rows = mdm_read!(session, what, STALE, Backups.list_targets(request))?.targets;
             rows.into_iter().map(|row| row.name).collect()
         }
         NameKind::Peers => {
-            let rows = mdm_read!(session, what, STALE, ReplicationsClient.list_peers(request))?.peers;
+            let rows = mdm_read!(session, what, STALE, Replications.list_peers(request))?.peers;
             rows.into_iter().map(|row| row.name).collect()
         }
         NameKind::Replications => {
-            let rows = mdm_read!(session, what, STALE, ReplicationsClient.list(request))?.replications;
+            let rows = mdm_read!(session, what, STALE, Replications.list(request))?.replications;
             rows.into_iter().map(|row| row.name).collect()
         }
         NameKind::Volumes => {
-            let rows = mdm_read!(session, what, STALE, AdminClient.list_volumes(request))?.volumes;
+            let rows = mdm_read!(session, what, STALE, Admin.list_volumes(request))?.volumes;
             rows.into_iter().map(|volume| volume.name).collect()
         }
     })

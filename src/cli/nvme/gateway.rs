@@ -1,7 +1,8 @@
 //! `pflex gateway`: lets clients serve NVMe/TCP.
 
 use clap::Subcommand;
-use pflex_proto::pb::{DisableGatewayRequest, EnableGatewayRequest, NvmeGateway, hosts_client::HostsClient};
+use pflex_admin::{mdm_read, mdm_write};
+use pflex_proto::pb::{DisableGatewayRequest, EnableGatewayRequest, NvmeGateway};
 
 use crate::{
     cli::{
@@ -11,7 +12,7 @@ use crate::{
     },
     confirm::{ConfirmArgs, run_confirmed},
     error::Failure,
-    mdm_client::{Session, mdm_read, mdm_write},
+    mdm_client::Session,
     output::{Document, Record},
 };
 
@@ -58,13 +59,13 @@ pub(in crate::cli) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Fail
             let what = format!("enable gateway {client}");
             let (address, discovery_port) = (address.unwrap_or_default(), discovery_port.into());
             let request = EnableGatewayRequest { request: None, client, address, discovery_port };
-            env.print(&Document::One(record(&mdm_write!(session, &what, HostsClient.enable_gateway(request))?)))
+            env.print(&Document::One(record(&mdm_write!(session, &what, Hosts.enable_gateway(request))?)))
         }
         Verb::Disable { client, confirm } => {
             let what = format!("disable gateway {client}");
             super::paths::warn_about_hosts_of(&session, &client).await?;
             let request = DisableGatewayRequest { request: None, client: client.clone() };
-            let disable = async |session: &Session| mdm_write!(session, &what, HostsClient.disable_gateway(request));
+            let disable = async |session: &Session| mdm_write!(session, &what, Hosts.disable_gateway(request));
             if run_confirmed(&session, confirm, &what, &client, disable).await?.is_some() {
                 eprintln!("client {client} is no longer a gateway");
             }
@@ -73,7 +74,7 @@ pub(in crate::cli) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Fail
         Verb::List(view) => {
             let fresh = view.freshness();
             let list = async || {
-                let reply = mdm_read!(session, "list gateways", fresh, HostsClient.list_gateways(list_all(fresh)))?;
+                let reply = mdm_read!(session, "list gateways", fresh, Hosts.list_gateways(list_all(fresh)))?;
                 Ok(Document::List("gateways", reply.gateways.iter().map(record).collect()))
             };
             view.show(env, list).await

@@ -1,10 +1,11 @@
 //! `pflex host`: manages the hosts that attach volumes over NVMe/TCP.
 
 use clap::Subcommand;
+use pflex_admin::{mdm_read, mdm_write};
 use pflex_common::display::safety_warnings;
 use pflex_proto::pb::{
     CreateHostRequest, DeleteRequest, EntityKind, GetHostConnectionRequest, HostConnection, HostNamespace, ListRequest,
-    NvmeHost, RenameKind, SetHostAuthenticationRequest, admin_client::AdminClient, hosts_client::HostsClient,
+    NvmeHost, RenameKind, SetHostAuthenticationRequest,
 };
 
 use crate::{
@@ -21,7 +22,7 @@ use crate::{
     },
     confirm::ConfirmArgs,
     error::Failure,
-    mdm_client::{Freshness, Session, mdm_read, mdm_write},
+    mdm_client::{Freshness, Session},
     output::{Document, Format, Record, Value, write_out},
 };
 
@@ -105,14 +106,14 @@ pub(in crate::cli) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Fail
         Verb::Create { name, nqn, no_auth, if_not_exists } => {
             let what = format!("create host {name}");
             let existing = match if_not_exists {
-                true => mdm_read!(session, &what, FRESH, HostsClient.list(list_named(FRESH, &name))).ok(),
+                true => mdm_read!(session, &what, FRESH, Hosts.list(list_named(FRESH, &name))).ok(),
                 false => None,
             };
             let host = match existing.and_then(|mut reply| reply.hosts.pop()).filter(|host| host.nqn == nqn) {
                 Some(host) => host,
                 None => {
                     let request = CreateHostRequest { request: None, name, nqn, without_authentication: no_auth };
-                    mdm_write!(session, &what, HostsClient.create(request))?
+                    mdm_write!(session, &what, Hosts.create(request))?
                 }
             };
             env.print(&Document::One(record(&host)))
@@ -120,12 +121,12 @@ pub(in crate::cli) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Fail
         Verb::ConnectCommand { name } => {
             let (what, request) =
                 (format!("get the connect command of host {name}"), GetHostConnectionRequest { name });
-            print_connection(env, &mdm_read!(session, &what, FRESH, HostsClient.get_connection(request))?)
+            print_connection(env, &mdm_read!(session, &what, FRESH, Hosts.get_connection(request))?)
         }
         Verb::Set { name, new_secrets, no_auth: _ } => {
             let what = format!("change host {name}");
             let request = SetHostAuthenticationRequest { request: None, name, required: new_secrets };
-            let host = mdm_write!(session, &what, HostsClient.set_authentication(request))?;
+            let host = mdm_write!(session, &what, Hosts.set_authentication(request))?;
             if new_secrets {
                 eprintln!("warning: {}", safety_warnings::new_host_secrets(&host.name));
             }
@@ -152,11 +153,11 @@ impl ObjectKind for Hosts {
 
     async fn records(session: &Session, what: &str, request: ListRequest) -> Result<Vec<Record>, Failure> {
         let fresh = freshness(&request);
-        Ok(mdm_read!(session, what, fresh, HostsClient.list(request))?.hosts.iter().map(record).collect())
+        Ok(mdm_read!(session, what, fresh, Hosts.list(request))?.hosts.iter().map(record).collect())
     }
 
     async fn remove(session: &Session, what: &str, request: DeleteRequest) -> Result<(), Failure> {
-        mdm_write!(session, what, AdminClient.delete_sdc(request)).map(drop)
+        mdm_write!(session, what, Admin.delete_sdc(request)).map(drop)
     }
 }
 

@@ -1,37 +1,30 @@
 //! Which NVMe hosts a command would disturb. An MDM of release 0.3.0 has no hosts, and cannot list them.
 
+use pflex_admin::mdm_read;
 use pflex_proto::{
     id_in_place_of_name::id_of,
-    pb::{NvmeGateway, NvmeHost, hosts_client::HostsClient},
+    pb::{NvmeGateway, NvmeHost},
 };
 
 use crate::{
     cli::shared::id_to_name_lookup::list_all,
     error::Failure,
-    mdm_client::{Freshness, Session, mdm_read},
+    mdm_client::{Freshness, Session},
 };
 
 const FRESH: Freshness = Freshness::Linearizable;
 
 /// Returns the hosts that have a path.
 pub(in crate::cli) async fn connected_hosts(session: &Session) -> Result<Vec<NvmeHost>, Failure> {
-    let reply = mdm_read!(session, "list hosts", FRESH, HostsClient.list(list_all(FRESH)));
+    let reply = mdm_read!(session, "list hosts", FRESH, Hosts.list(list_all(FRESH)));
     let mut hosts = empty_if_unimplemented(reply)?.hosts;
     hosts.retain(|host| !host.connected_gateways.is_empty());
     Ok(hosts)
 }
 
 pub(in crate::cli) async fn gateways(session: &Session, fresh: Freshness) -> Result<Vec<NvmeGateway>, Failure> {
-    let reply = mdm_read!(session, "list gateways", fresh, HostsClient.list_gateways(list_all(fresh)));
+    let reply = mdm_read!(session, "list gateways", fresh, Hosts.list_gateways(list_all(fresh)));
     Ok(empty_if_unimplemented(reply)?.gateways)
-}
-
-/// Whether the host `client` is connected and has `volume`. Both are names or `id:N`.
-pub(in crate::cli) async fn is_using(session: &Session, client: &str, volume: &str) -> Result<bool, Failure> {
-    let hosts = connected_hosts(session).await?;
-    let host = hosts.iter().find(|host| host.name == client || id_of(client) == Some(host.id.into()));
-    let mut namespaces = host.into_iter().flat_map(|host| &host.namespaces);
-    Ok(namespaces.any(|it| it.volume == volume || id_of(volume) == Some(it.volume_id)))
 }
 
 /// Warns about the hosts that lose a path when `client`, a name or `id:N`, stops being a gateway.

@@ -10,14 +10,15 @@ pub(super) mod set_copies;
 mod thresholds;
 
 use clap::{Subcommand, ValueEnum};
+use pflex_admin::{mdm_read, mdm_write};
 use pflex_common::display::safety_warnings;
 use pflex_proto::pb::{
     CreatePoolRequest, DeleteRequest, EntityKind, ListRequest, Pool, PoolRow, RenameKind, SetMinInSyncRequest,
-    WritePolicy, admin_client::AdminClient,
+    WritePolicy,
 };
 
 use super::{
-    CommandEnv, Target,
+    CommandEnv,
     help::name_completion::NameKind,
     shared::{
         generic_subcommands::{self, ObjectKind},
@@ -29,18 +30,9 @@ use super::{
 use crate::{
     confirm::ConfirmArgs,
     error::{Exit, Failure},
-    mdm_client::{Session, mdm_read, mdm_write},
+    mdm_client::Session,
     output::{Record, Value},
 };
-
-#[derive(clap::Args, Debug)]
-#[command(arg_required_else_help = true)]
-pub(super) struct Args {
-    #[command(flatten)]
-    pub(super) target: Target,
-    #[command(subcommand)]
-    pub(super) verb: Verb,
-}
 
 /// When a write is acknowledged.
 #[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
@@ -198,7 +190,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
                 write_policy: write_policy.into(),
                 if_not_exists,
             };
-            let pool = mdm_write!(session, &what, AdminClient.create_pool(request))?;
+            let pool = mdm_write!(session, &what, Admin.create_pool(request))?;
             if let Some(why) = safety_warnings::min_in_sync_ignored(&pool, min_in_sync) {
                 return Err(Failure::new(Exit::Conflict, why));
             }
@@ -221,7 +213,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         Verb::SetMinInSync { name, replicas } => {
             let what = format!("set the minimum of in-sync replicas of pool {name}");
             let request = SetMinInSyncRequest { request: None, pool: name.clone(), min_in_sync: replicas };
-            warn_of_min_in_sync(&mdm_write!(session, &what, AdminClient.set_min_in_sync(request))?);
+            warn_of_min_in_sync(&mdm_write!(session, &what, Admin.set_min_in_sync(request))?);
             generic_subcommands::print::<Pools>(env, &session, &name).await
         }
         Verb::SetThresholds { name, levels } => {
@@ -254,12 +246,12 @@ impl ObjectKind for Pools {
     async fn records(session: &Session, what: &str, request: ListRequest) -> Result<Vec<Record>, Failure> {
         let fresh = freshness(&request);
         let domains = Names::domains(session, fresh).await?;
-        let reply = mdm_read!(session, what, fresh, AdminClient.list_pools(request))?;
+        let reply = mdm_read!(session, what, fresh, Admin.list_pools(request))?;
         Ok(reply.pools.iter().map(|row| record(row, &domains)).collect())
     }
 
     async fn remove(session: &Session, what: &str, request: DeleteRequest) -> Result<(), Failure> {
-        mdm_write!(session, what, AdminClient.delete_pool(request)).map(drop)
+        mdm_write!(session, what, Admin.delete_pool(request)).map(drop)
     }
 }
 

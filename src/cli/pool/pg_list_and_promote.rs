@@ -4,14 +4,12 @@
 use std::{collections::BTreeMap, time::Instant};
 
 use clap::Subcommand;
-use pflex_proto::pb::{
-    FreezePgRequest, ListPgsRequest, Pg, Pool, PromotePgRequest, UnfreezePgRequest, admin_client::AdminClient,
-    recovery_client::RecoveryClient,
-};
+use pflex_admin::{mdm_read, mdm_write};
+use pflex_proto::pb::{FreezePgRequest, ListPgsRequest, Pg, Pool, PromotePgRequest, UnfreezePgRequest};
 
 use crate::{
     cli::{
-        CommandEnv, Target,
+        CommandEnv,
         help::name_completion::NameKind,
         shared::{
             id_to_name_lookup::{Names, list_all},
@@ -20,7 +18,7 @@ use crate::{
     },
     confirm::{ConfirmArgs, run_confirmed},
     error::{Exit, Failure},
-    mdm_client::{Freshness, Session, mdm_read, mdm_write},
+    mdm_client::{Freshness, Session},
     output::{Document, Record, Value},
     units::format_duration,
 };
@@ -29,15 +27,6 @@ use crate::{
 /// restarts that wait.
 const PROMOTE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(300);
 const POLL_INTERVAL: std::time::Duration = std::time::Duration::from_secs(2);
-
-#[derive(clap::Args, Debug)]
-#[command(arg_required_else_help = true)]
-pub(crate) struct Args {
-    #[command(flatten)]
-    pub(crate) target: Target,
-    #[command(subcommand)]
-    pub(crate) verb: Verb,
-}
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum Verb {
@@ -116,7 +105,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             let table = PgTable::load(&session, Freshness::Linearizable, String::new()).await?;
             let (pool, found) = table.find(&pg)?;
             let request = UnfreezePgRequest { request: None, pool: pool.name.clone(), index: index(found) };
-            mdm_write!(session, &format!("unfreeze pg {pg}"), RecoveryClient.unfreeze_pg(request))?;
+            mdm_write!(session, &format!("unfreeze pg {pg}"), Recovery.unfreeze_pg(request))?;
             eprintln!("pg {pg} is no longer frozen; volumes of pool {} get IO tokens again", pool.name);
             Ok(())
         }
@@ -145,7 +134,7 @@ async fn force_promote(
     );
     let (pool, index) = (pool.name.clone(), index(pg));
     let request = FreezePgRequest { request: None, pool: pool.clone(), index, device_id };
-    let freeze = async |session: &Session| mdm_write!(session, &what, RecoveryClient.freeze_pg(request));
+    let freeze = async |session: &Session| mdm_write!(session, &what, Recovery.freeze_pg(request));
     let Some(frozen) = run_confirmed(session, confirm, &action, &id, freeze).await? else { return Ok(()) };
     eprintln!(
         "pg {id} is frozen; {} volumes of pool {pool} get no new IO tokens until the promotion ends",
@@ -154,7 +143,7 @@ async fn force_promote(
     let (started, wait) = (Instant::now(), env.options.timeout.unwrap_or(PROMOTE_TIMEOUT));
     loop {
         let request = PromotePgRequest { request: None, pool: pool.clone(), index, device_id };
-        let reply = mdm_write!(session, &what, RecoveryClient.promote_pg(request))?;
+        let reply = mdm_write!(session, &what, Recovery.promote_pg(request))?;
         if reply.wait_ms == 0 {
             eprintln!(
                 "promoted the replica of pg {id} on {}; the writes held only by {} are lost",
@@ -189,8 +178,8 @@ impl PgTable {
     /// Loads the PGs of `pool`, or of all pools if it is empty.
     async fn load(session: &Session, fresh: Freshness, pool: String) -> Result<Self, Failure> {
         let request = ListPgsRequest { stale: fresh.is_stale(), pool };
-        let pgs = mdm_read!(session, "list placement groups", fresh, AdminClient.list_pgs(request))?.pgs;
-        let rows = mdm_read!(session, "list pools", fresh, AdminClient.list_pools(list_all(fresh)))?.pools;
+        let pgs = mdm_read!(session, "list placement groups", fresh, Admin.list_pgs(request))?.pgs;
+        let rows = mdm_read!(session, "list pools", fresh, Admin.list_pools(list_all(fresh)))?.pools;
         let pools = rows.into_iter().filter_map(|row| row.pool).map(|pool| (pool.id, pool)).collect();
         Ok(Self { pgs, pools, devices: Names::devices(session, fresh).await? })
     }

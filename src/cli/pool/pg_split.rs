@@ -2,7 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use pflex_proto::pb::{PoolRow, SetPgCountRequest, admin_client::AdminClient};
+use pflex_admin::{mdm_read, mdm_write};
+use pflex_proto::pb::{PoolRow, SetPgCountRequest};
 
 use crate::{
     cli::{
@@ -10,7 +11,7 @@ use crate::{
         shared::id_to_name_lookup::{expect_one, list_named},
     },
     error::{Exit, Failure},
-    mdm_client::{Freshness, Session, mdm_read, mdm_write},
+    mdm_client::{Freshness, Session},
     units::format_duration,
 };
 
@@ -41,7 +42,7 @@ pub(crate) async fn run(env: &CommandEnv, session: &Session, name: &str, target:
     loop {
         let request =
             SetPgCountRequest { request: None, pool: name.to_owned(), pg_count: next_pg_count(current, target) };
-        let pool = mdm_write!(session, &what, AdminClient.set_pg_count(request))?;
+        let pool = mdm_write!(session, &what, Admin.set_pg_count(request))?;
         if pool.pg_count >= target {
             return Ok(());
         }
@@ -77,7 +78,7 @@ fn next_pg_count(current: u32, target: u32) -> u32 {
 
 pub(crate) async fn fetch_pool(session: &Session, what: &str, name: &str) -> Result<PoolRow, Failure> {
     let fresh = Freshness::Linearizable;
-    expect_one(mdm_read!(session, what, fresh, AdminClient.list_pools(list_named(fresh, name)))?.pools, "pool", name)
+    expect_one(mdm_read!(session, what, fresh, Admin.list_pools(list_named(fresh, name)))?.pools, "pool", name)
 }
 
 #[cfg(test)]

@@ -2,17 +2,15 @@
 
 use std::time::{Duration, Instant};
 
-use pflex_proto::pb::{
-    ListRebuildsRequest, PlanRebalanceReply, PlanRebalanceRequest, RebalanceRequest, topology_client::TopologyClient,
-    work_client::WorkClient,
-};
+use pflex_admin::{mdm_read, mdm_write};
+use pflex_proto::pb::{ListRebuildsRequest, PlanRebalanceReply, PlanRebalanceRequest, RebalanceRequest};
 
 use super::rebuild_progress;
 use crate::{
     cli::{CommandEnv, shared::id_to_name_lookup::Names},
     confirm,
     error::{Exit, Failure},
-    mdm_client::{Freshness, Session, mdm_read, mdm_write},
+    mdm_client::{Freshness, Session},
     output::{self, Document, Format, Record, Value},
     units::{format_duration, format_size},
 };
@@ -37,7 +35,7 @@ pub(crate) struct Args {
 pub(crate) async fn run(env: &CommandEnv, session: &Session, pool: &str, args: &Args) -> Result<(), Failure> {
     let what = format!("rebalance pool {pool}");
     let request = RebalanceRequest { request: None, pool: pool.to_owned(), cancel: args.cancel };
-    let start = async |session: &Session| mdm_write!(session, &what, TopologyClient.rebalance(request));
+    let start = async |session: &Session| mdm_write!(session, &what, Topology.rebalance(request));
     if args.dry_run {
         // Print the rebalance plan first: a read-only user may see it, but fails the permission check that follows.
         dry_run(env, session, &what, pool).await?;
@@ -58,7 +56,7 @@ pub(crate) async fn run(env: &CommandEnv, session: &Session, pool: &str, args: &
     loop {
         let fresh = Freshness::Linearizable;
         let request = ListRebuildsRequest { stale: false, pool: pool.to_owned(), unfinished: true };
-        let rows = mdm_read!(session, &what, fresh, WorkClient.list_rebuilds(request))?.rebuilds;
+        let rows = mdm_read!(session, &what, fresh, Work.list_rebuilds(request))?.rebuilds;
         let Some(row) = rows.iter().find(|row| row.kind == "rebalance") else { return Ok(()) };
         rebuild_progress::show(&mut bar, row);
         if Instant::now() >= deadline {
@@ -79,7 +77,7 @@ async fn dry_run(env: &CommandEnv, session: &Session, what: &str, pool: &str) ->
     let fresh = Freshness::Linearizable;
     let devices = Names::devices(session, fresh).await?;
     let request = PlanRebalanceRequest { stale: false, pool: pool.to_owned() };
-    let plan = mdm_read!(session, what, fresh, TopologyClient.plan_rebalance(request))?;
+    let plan = mdm_read!(session, what, fresh, Topology.plan_rebalance(request))?;
     match env.format(Format::Table) {
         format @ (Format::Table | Format::Wide | Format::Csv | Format::Name) => {
             let moves = plan.moves.iter().map(|step| {

@@ -4,24 +4,22 @@
 use std::time::{Duration, Instant};
 
 use clap::{Subcommand, ValueEnum};
+use pflex_admin::{mdm_read, mdm_write};
 use pflex_proto::{
-    pb::{
-        ListRebuildsRequest, Pool, RebuildRow, SetRebuildPolicyRequest, admin_client::AdminClient,
-        work_client::WorkClient,
-    },
+    pb::{ListRebuildsRequest, Pool, RebuildRow, SetRebuildPolicyRequest},
     rebuild_policy::{RebuildMode, RebuildPolicy},
 };
 
 use super::rebuild_progress;
 use crate::{
     cli::{
-        CommandEnv, Target,
+        CommandEnv,
         health::component_columns::age,
         help::name_completion::NameKind,
         shared::{id_to_name_lookup::list_named, watch_and_stale_flags::ViewArgs},
     },
     error::{Exit, Failure},
-    mdm_client::{Freshness, Session, mdm_read, mdm_write},
+    mdm_client::{Freshness, Session},
     output::{Document, Record, Value},
     units::{format_duration, format_size, parse_rate},
 };
@@ -29,15 +27,6 @@ use crate::{
 /// Default timeout of `--wait`: rebuilding a large server takes hours.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-
-#[derive(clap::Args, Debug)]
-#[command(arg_required_else_help = true)]
-pub(crate) struct Args {
-    #[command(flatten)]
-    pub(crate) target: Target,
-    #[command(subcommand)]
-    pub(crate) verb: Verb,
-}
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum Verb {
@@ -214,7 +203,7 @@ pub(super) async fn fetch(
     unfinished: bool,
 ) -> Result<Vec<RebuildRow>, Failure> {
     let request = ListRebuildsRequest { stale: fresh.is_stale(), pool, unfinished };
-    Ok(mdm_read!(session, "list rebuilds", fresh, WorkClient.list_rebuilds(request))?.rebuilds)
+    Ok(mdm_read!(session, "list rebuilds", fresh, Work.list_rebuilds(request))?.rebuilds)
 }
 
 fn policy_request(pool: Option<String>) -> SetRebuildPolicyRequest {
@@ -222,13 +211,13 @@ fn policy_request(pool: Option<String>) -> SetRebuildPolicyRequest {
 }
 
 async fn set_policy(session: &Session, what: &str, change: SetRebuildPolicyRequest) -> Result<Vec<Pool>, Failure> {
-    Ok(mdm_write!(session, what, WorkClient.set_rebuild_policy(change))?.pools)
+    Ok(mdm_write!(session, what, Work.set_rebuild_policy(change))?.pools)
 }
 
 async fn policies(session: &Session, pool: Option<String>) -> Result<Vec<Pool>, Failure> {
     let fresh = Freshness::Linearizable;
     let request = list_named(fresh, pool.as_deref().unwrap_or_default());
-    let reply = mdm_read!(session, "list pools", fresh, AdminClient.list_pools(request))?;
+    let reply = mdm_read!(session, "list pools", fresh, Admin.list_pools(request))?;
     Ok(reply.pools.into_iter().filter_map(|row| row.pool).collect())
 }
 

@@ -2,8 +2,9 @@
 
 use std::time::{Duration, Instant};
 
+use pflex_admin::{mdm_read, mdm_write};
 use pflex_proto::{
-    pb::{PoolScrub, StartScrubRequest, admin_client::AdminClient, topology_client::TopologyClient},
+    pb::{PoolScrub, StartScrubRequest},
     sizes_and_chunk_to_pg::CHUNK_SIZE,
 };
 
@@ -13,7 +14,7 @@ use crate::{
         shared::id_to_name_lookup::{expect_one, list_named},
     },
     error::{Exit, Failure},
-    mdm_client::{Freshness, Session, mdm_read, mdm_write},
+    mdm_client::{Freshness, Session},
     output::{Record, Value},
     progress::{Progress, Unit},
     units::format_duration,
@@ -27,7 +28,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) async fn run(env: &CommandEnv, session: &Session, name: &str, wait: bool) -> Result<(), Failure> {
     let what = format!("scrub pool {name}");
     let request = StartScrubRequest { request: None, pool: name.to_owned() };
-    match mdm_write!(session, &what, TopologyClient.start_scrub(request)) {
+    match mdm_write!(session, &what, Topology.start_scrub(request)) {
         Err(refusal) if wait && refusal.exit() == Exit::Conflict => eprintln!("waiting to start the scrub: {refusal}"),
         started => {
             started?;
@@ -41,7 +42,7 @@ pub(crate) async fn run(env: &CommandEnv, session: &Session, name: &str, wait: b
     loop {
         let fresh = Freshness::Linearizable;
         let row = expect_one(
-            mdm_read!(session, &what, fresh, AdminClient.list_pools(list_named(fresh, name)))?.pools,
+            mdm_read!(session, &what, fresh, Admin.list_pools(list_named(fresh, name)))?.pools,
             "pool",
             name,
         )?;

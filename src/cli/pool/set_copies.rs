@@ -2,14 +2,15 @@
 
 use std::time::{Duration, Instant};
 
-use pflex_proto::pb::{SetCopiesRequest, admin_client::AdminClient};
+use pflex_admin::mdm_write;
+use pflex_proto::pb::SetCopiesRequest;
 
 use super::{pg_split::fetch_pool, rebuild_progress};
 use crate::{
     cli::CommandEnv,
     confirm::{ConfirmArgs, run_confirmed},
     error::{Exit, Failure},
-    mdm_client::{Session, mdm_write},
+    mdm_client::Session,
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -34,7 +35,7 @@ pub(crate) async fn run(env: &CommandEnv, session: &Session, name: &str, args: A
     let confirm = ConfirmArgs { yes: confirm.yes || copies >= before, ..confirm };
     let action = format!("change the copies of pool {name} from {before} to {copies}");
     let request = SetCopiesRequest { request: None, pool: name.to_owned(), copies };
-    let set = async |session: &Session| mdm_write!(session, &what, AdminClient.set_copies(request));
+    let set = async |session: &Session| mdm_write!(session, &what, Admin.set_copies(request));
     let Some(pool) = run_confirmed(session, confirm, &action, name, set).await? else { return Ok(()) };
     super::warn_of_min_in_sync(&pool);
     if copies > before {

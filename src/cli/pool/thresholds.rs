@@ -1,11 +1,9 @@
 //! `pflex pool set-thresholds`: the fill levels at which a pool is reported as filling up or nearly full.
 
-use pflex_proto::pb::{SetPoolThresholdsRequest, admin_client::AdminClient};
+use pflex_admin::mdm_write;
+use pflex_proto::pb::SetPoolThresholdsRequest;
 
-use crate::{
-    error::Failure,
-    mdm_client::{Session, mdm_write},
-};
+use crate::{error::Failure, mdm_client::Session};
 
 #[derive(clap::Args, Debug)]
 pub(in crate::cli) struct Args {
@@ -25,7 +23,7 @@ pub(super) async fn run(session: &Session, pool: &str, args: Args) -> Result<(),
         nearly_full_percent: args.nearly_full,
     };
     let what = format!("set the capacity thresholds of pool {pool}");
-    mdm_write!(session, &what, AdminClient.set_pool_thresholds(request)).map(drop)
+    mdm_write!(session, &what, Admin.set_pool_thresholds(request)).map(drop)
 }
 
 /// The API uses 0 for the cluster's setting.

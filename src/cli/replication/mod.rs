@@ -7,14 +7,16 @@ mod role_changes;
 use std::{ops::ControlFlow, time::Duration};
 
 use clap::Subcommand;
+use output_record::record;
+use pflex_admin::{mdm_read, mdm_write};
 use pflex_common::monotonic_and_log_time::wall_ms;
 use pflex_proto::pb::{
     ChangeReplicationRequest, CloneStandbyRequest, CreateReplicationRequest, Replication, ReplicationReference,
-    ReplicationRole, Volume, VolumeToReplicate, replications_client::ReplicationsClient,
+    ReplicationRole, Volume, VolumeToReplicate,
 };
 
 use super::{
-    CommandEnv, Target,
+    CommandEnv,
     help::name_completion::NameKind,
     shared::{
         id_to_name_lookup::{expect_one, list_all, list_named},
@@ -27,22 +29,12 @@ use super::{
 use crate::{
     confirm::{ConfirmArgs, run_confirmed},
     error::Failure,
-    mdm_client::{Freshness, Session, mdm_read, mdm_write},
+    mdm_client::{Freshness, Session},
     output::{Document, Record, Value},
     units::{parse_duration, parse_name_and_value, parse_rate},
 };
-use output_record::record;
 
 const FRESH: Freshness = Freshness::Linearizable;
-
-#[derive(clap::Args, Debug)]
-#[command(arg_required_else_help = true)]
-pub(super) struct Args {
-    #[command(flatten)]
-    pub(super) target: Target,
-    #[command(subcommand)]
-    pub(super) verb: Verb,
-}
 
 #[derive(clap::Args, Debug)]
 pub(super) struct ReplicationName {
@@ -170,7 +162,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
     let barrier_session = snapshot::with_barrier_timeout(env, &session);
     let change = async |verb: &str, request: ChangeReplicationRequest| {
         let what = format!("{verb} replication {}", request.name);
-        env.print(&Document::One(record(&mdm_write!(session, &what, ReplicationsClient.change(request))?)))
+        env.print(&Document::One(record(&mdm_write!(session, &what, Replications.change(request))?)))
     };
     let set_paused = |name, paused| ChangeReplicationRequest { name, paused: Some(paused), ..Default::default() };
     match verb {
@@ -178,7 +170,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         Verb::List(view) => {
             let fresh = view.freshness();
             let list = async || {
-                let reply = mdm_read!(session, "list replications", fresh, ReplicationsClient.list(list_all(fresh)))?;
+                let reply = mdm_read!(session, "list replications", fresh, Replications.list(list_all(fresh)))?;
                 Ok(Document::List("replications", reply.replications.iter().map(record).collect()))
             };
             view.show(env, list).await
@@ -229,7 +221,7 @@ async fn create(env: &CommandEnv, session: &Session, args: CreateArgs) -> Result
     };
     let mut replication = match existing {
         Some(replication) => replication,
-        None => mdm_write!(session, &what, ReplicationsClient.create(request))?,
+        None => mdm_write!(session, &what, Replications.create(request))?,
     };
     if wait {
         let poll = async || {
@@ -254,7 +246,7 @@ async fn delete(session: &Session, name: &str, confirm: ConfirmArgs) -> Result<(
         }
     };
     let request = ReplicationReference { request: None, name: name.to_owned() };
-    let delete = async |session: &Session| mdm_write!(session, &what, ReplicationsClient.delete(request));
+    let delete = async |session: &Session| mdm_write!(session, &what, Replications.delete(request));
     if run_confirmed(session, confirm, &action, name, delete).await?.is_some() {
         eprintln!(
             "replication {name} is deleted here, and its volumes are kept; also delete it on peer {}",
@@ -266,7 +258,7 @@ async fn delete(session: &Session, name: &str, confirm: ConfirmArgs) -> Result<(
 
 async fn clone_standby(env: &CommandEnv, session: &Session, name: &str, suffix: String) -> Result<(), Failure> {
     let request = CloneStandbyRequest { request: None, name: name.to_owned(), suffix };
-    let reply = mdm_write!(session, &format!("test replication {name}"), ReplicationsClient.clone_standby(request))?;
+    let reply = mdm_write!(session, &format!("test replication {name}"), Replications.clone_standby(request))?;
     let names: Vec<&str> = reply.clones.iter().map(|clone| clone.name.as_str()).collect();
     if env.options.output == Some(crate::output::Format::Name) {
         return env.print(&Document::List("clones", names.iter().map(Record::new).collect()));
@@ -288,7 +280,7 @@ async fn clone_standby(env: &CommandEnv, session: &Session, name: &str, suffix: 
 
 async fn find(session: &Session, fresh: Freshness, name: &str) -> Result<Replication, Failure> {
     let what = format!("find replication {name}");
-    let reply = mdm_read!(session, &what, fresh, ReplicationsClient.list(list_named(fresh, name)))?;
+    let reply = mdm_read!(session, &what, fresh, Replications.list(list_named(fresh, name)))?;
     expect_one(reply.replications, "replication", name)
 }
 

@@ -3,10 +3,10 @@
 use std::{ops::ControlFlow, path::PathBuf, time::Duration};
 
 use clap::Subcommand;
+use pflex_admin::{mdm_read, mdm_write};
 use pflex_common::net::Endpoint;
 use pflex_proto::pb::{
     AddPeerRequest, ChangePeerRequest, InvitePeerRequest, Peer, PeerSettings, PeerState, PeerWorker, RemovePeerRequest,
-    replications_client::ReplicationsClient,
 };
 
 use super::FRESH;
@@ -23,7 +23,7 @@ use crate::{
     },
     confirm::{ConfirmArgs, run_confirmed},
     error::{Exit, Failure},
-    mdm_client::{Freshness, Session, mdm_read, mdm_write},
+    mdm_client::{Freshness, Session},
     output::{Document, Record, Value},
     read_text_file,
     units::{format_duration, parse_duration, parse_name_and_value},
@@ -125,7 +125,7 @@ pub(in crate::cli) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Fail
         Verb::Invite { name, settings, valid } => {
             let (what, valid_ms) = (format!("invite peer {name}"), valid.as_millis().try_into().unwrap_or(u64::MAX));
             let request = InvitePeerRequest { request: None, peer: name, settings: Some(settings.into()), valid_ms };
-            let reply = mdm_write!(session, &what, ReplicationsClient.invite_peer(request))?;
+            let reply = mdm_write!(session, &what, Replications.invite_peer(request))?;
             let mut record = record(&reply.peer.unwrap_or_default()).column("token", "TOKEN", &reply.token);
             record.name = reply.token;
             env.print(&Document::One(record))?;
@@ -143,7 +143,7 @@ pub(in crate::cli) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Fail
                 None => {
                     let token = read_text_file::secret_file("token file", &token_file)?;
                     let request = AddPeerRequest { request: None, peer: name, settings: Some(settings.into()), token };
-                    mdm_write!(session, &what, ReplicationsClient.add_peer(request))?
+                    mdm_write!(session, &what, Replications.add_peer(request))?
                 }
             };
             if wait {
@@ -156,12 +156,12 @@ pub(in crate::cli) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Fail
         Verb::Set { name, settings } => {
             let what = format!("change peer {name}");
             let request = ChangePeerRequest { request: None, peer: name, settings: Some(settings.into()) };
-            env.print(&Document::One(record(&mdm_write!(session, &what, ReplicationsClient.change_peer(request))?)))
+            env.print(&Document::One(record(&mdm_write!(session, &what, Replications.change_peer(request))?)))
         }
         Verb::List(view) => {
             let fresh = view.freshness();
             let list = async || {
-                let reply = mdm_read!(session, "list peers", fresh, ReplicationsClient.list_peers(list_all(fresh)))?;
+                let reply = mdm_read!(session, "list peers", fresh, Replications.list_peers(list_all(fresh)))?;
                 Ok(Document::List("peers", reply.peers.iter().map(record).collect()))
             };
             view.show(env, list).await
@@ -173,7 +173,7 @@ pub(in crate::cli) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Fail
             find(&session, FRESH, &name).await?;
             let (what, request) =
                 (format!("remove peer {name}"), RemovePeerRequest { request: None, peer: name.clone() });
-            let remove = async |session: &Session| mdm_write!(session, &what, ReplicationsClient.remove_peer(request));
+            let remove = async |session: &Session| mdm_write!(session, &what, Replications.remove_peer(request));
             if run_confirmed(&session, confirm, &what, &name, remove).await?.is_some() {
                 eprintln!("peer {name} is removed; also run `pflex peer remove` on that cluster");
             }
@@ -184,11 +184,7 @@ pub(in crate::cli) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Fail
 
 pub(super) async fn find(session: &Session, fresh: Freshness, name: &str) -> Result<Peer, Failure> {
     let what = format!("find peer {name}");
-    expect_one(
-        mdm_read!(session, &what, fresh, ReplicationsClient.list_peers(list_named(fresh, name)))?.peers,
-        "peer",
-        name,
-    )
+    expect_one(mdm_read!(session, &what, fresh, Replications.list_peers(list_named(fresh, name)))?.peers, "peer", name)
 }
 
 async fn wait_until_connected(env: &CommandEnv, session: &Session, what: &str, name: &str) -> Result<Peer, Failure> {

@@ -2,10 +2,8 @@
 
 use std::ops::ControlFlow;
 
-use pflex_proto::pb::{
-    DemoteRequest, PeerState, Replication, ReplicationReference, ReplicationRole, ReplicationState,
-    replications_client::ReplicationsClient,
-};
+use pflex_admin::mdm_write;
+use pflex_proto::pb::{DemoteRequest, PeerState, Replication, ReplicationReference, ReplicationRole, ReplicationState};
 
 use super::{
     FRESH, find,
@@ -15,14 +13,11 @@ use super::{
 use crate::{
     cli::{
         CommandEnv,
-        shared::{
-            transfer_fields::{self as fields, format_age},
-            wait_for_transfer::Wait,
-        },
+        shared::{transfer_fields as fields, transfer_fields::format_age, wait_for_transfer::Wait},
     },
     confirm::{ConfirmArgs, dry_run, run_confirmed},
     error::{Exit, Failure},
-    mdm_client::{Session, mdm_write},
+    mdm_client::Session,
     output::Document,
     units::format_time,
 };
@@ -30,7 +25,7 @@ use crate::{
 pub(super) async fn switchover(env: &CommandEnv, session: &Session, name: &str, wait: bool) -> Result<(), Failure> {
     let (what, follow) = (format!("switch over replication {name}"), format!("replication show {name}"));
     let request = ReplicationReference { request: None, name: name.to_owned() };
-    let mut replication = mdm_write!(session, &what, ReplicationsClient.switchover(request))?;
+    let mut replication = mdm_write!(session, &what, Replications.switchover(request))?;
     if wait {
         let poll = async || {
             let now = find(session, FRESH, name).await?;
@@ -87,7 +82,7 @@ pub(super) async fn failover(
         );
     }
     let request = ReplicationReference { request: None, name: name.to_owned() };
-    let promote = async |session: &Session| mdm_write!(session, &what, ReplicationsClient.failover(request.clone()));
+    let promote = async |session: &Session| mdm_write!(session, &what, Replications.failover(request.clone()));
     let Some(reply) = check_and_confirm(session, confirm, &action, name, promote).await? else { return Ok(()) };
     if is_standby {
         eprintln!(
@@ -122,7 +117,7 @@ pub(super) async fn demote(
         before.peer
     );
     let request = DemoteRequest { request: None, name: name.to_owned(), discard_changes };
-    let demote = async |session: &Session| mdm_write!(session, &what, ReplicationsClient.demote(request.clone()));
+    let demote = async |session: &Session| mdm_write!(session, &what, Replications.demote(request.clone()));
     let Some(reply) = check_and_confirm(session, confirm, &action, name, demote).await? else { return Ok(()) };
     eprintln!("this cluster is now the standby of replication {name}");
     if !reply.safety_snapshots.is_empty() {

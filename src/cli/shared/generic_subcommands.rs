@@ -1,9 +1,8 @@
 //! Generic `list`, `show`, `rename` and `delete` verbs for named objects such as domains, pools, servers and clients.
 //! Each [`ObjectKind`] defines how its rows are fetched, printed and removed.
 
-use pflex_proto::pb::{
-    DeleteRequest, EntityKind, ListRequest, RenameKind, RenameObjectRequest, topology_client::TopologyClient,
-};
+use pflex_admin::mdm_write;
+use pflex_proto::pb::{DeleteRequest, EntityKind, ListRequest, RenameKind, RenameObjectRequest};
 
 use super::{
     id_to_name_lookup::{expect_one, list_all, list_named},
@@ -14,7 +13,7 @@ use crate::{
     cli::CommandEnv,
     confirm::{ConfirmArgs, run_confirmed},
     error::Failure,
-    mdm_client::{Freshness, Session, mdm_write},
+    mdm_client::{Freshness, Session},
     output::{Document, Record},
 };
 
@@ -77,7 +76,7 @@ pub(crate) async fn rename<K: ObjectKind>(
     let what = format!("rename {} {name}", K::NOUN);
     let (name, new_name) = (name.to_owned(), new_name.to_owned());
     let request = RenameObjectRequest { request: None, kind: kind.into(), name, new_name: new_name.clone() };
-    mdm_write!(session, &what, TopologyClient.rename(request))?;
+    mdm_write!(session, &what, Topology.rename(request))?;
     print::<K>(env, session, &new_name).await
 }
 

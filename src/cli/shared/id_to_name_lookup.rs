@@ -2,11 +2,12 @@
 
 use std::collections::HashMap;
 
-use pflex_proto::pb::{ListRequest, admin_client::AdminClient, topology_client::TopologyClient};
+use pflex_admin::mdm_read;
+use pflex_proto::pb::ListRequest;
 
 use crate::{
     error::Failure,
-    mdm_client::{Freshness, Session, mdm_read},
+    mdm_client::{Freshness, Session},
 };
 
 /// Maps the ids of one kind of object, such as pools or servers, to their names.
@@ -19,34 +20,33 @@ impl Names {
     }
 
     pub(crate) async fn domains(session: &Session, freshness: Freshness) -> Result<Self, Failure> {
-        let reply = mdm_read!(session, "list domains", freshness, AdminClient.list_domains(list_all(freshness)))?;
+        let reply = mdm_read!(session, "list domains", freshness, Admin.list_domains(list_all(freshness)))?;
         Ok(Self(reply.domains.into_iter().map(|domain| (domain.id, domain.name)).collect()))
     }
 
     pub(crate) async fn pools(session: &Session, freshness: Freshness) -> Result<Self, Failure> {
-        let reply = mdm_read!(session, "list pools", freshness, AdminClient.list_pools(list_all(freshness)))?;
+        let reply = mdm_read!(session, "list pools", freshness, Admin.list_pools(list_all(freshness)))?;
         Ok(Self(reply.pools.into_iter().filter_map(|row| row.pool).map(|pool| (pool.id, pool.name)).collect()))
     }
 
     pub(crate) async fn fault_sets(session: &Session, freshness: Freshness) -> Result<Self, Failure> {
-        let reply =
-            mdm_read!(session, "list fault sets", freshness, TopologyClient.list_fault_sets(list_all(freshness)))?;
+        let reply = mdm_read!(session, "list fault sets", freshness, Topology.list_fault_sets(list_all(freshness)))?;
         Ok(Self(reply.fault_sets.into_iter().map(|set| (set.id, set.name)).collect()))
     }
 
     pub(crate) async fn sdcs(session: &Session, freshness: Freshness) -> Result<Self, Failure> {
-        let reply = mdm_read!(session, "list clients", freshness, AdminClient.list_sdcs(list_all(freshness)))?;
+        let reply = mdm_read!(session, "list clients", freshness, Admin.list_sdcs(list_all(freshness)))?;
         Ok(Self(reply.sdcs.into_iter().filter_map(|row| row.sdc).map(|sdc| (sdc.id, sdc.name)).collect()))
     }
 
     pub(crate) async fn sds(session: &Session, freshness: Freshness) -> Result<Self, Failure> {
-        let reply = mdm_read!(session, "list servers", freshness, AdminClient.list_sds(list_all(freshness)))?;
+        let reply = mdm_read!(session, "list servers", freshness, Admin.list_sds(list_all(freshness)))?;
         Ok(Self(reply.sds.into_iter().filter_map(|row| row.sds).map(|sds| (sds.id, sds.name)).collect()))
     }
 
     /// Fetches the devices, and names each `SERVER/ID`.
     pub(crate) async fn devices(session: &Session, freshness: Freshness) -> Result<Self, Failure> {
-        let reply = mdm_read!(session, "list servers", freshness, AdminClient.list_sds(list_all(freshness)))?;
+        let reply = mdm_read!(session, "list servers", freshness, Admin.list_sds(list_all(freshness)))?;
         let mut names = HashMap::new();
         for row in reply.sds {
             let server = row.sds.map(|sds| sds.name).unwrap_or_default();

@@ -2,13 +2,14 @@
 
 use std::collections::HashMap;
 
-use pflex_proto::pb::{EntityKind, ListPropertiesRequest, properties_client::PropertiesClient};
+use pflex_admin::mdm_read;
+use pflex_proto::pb::{EntityKind, ListPropertiesRequest};
 
 use super::watch_and_stale_flags::ViewArgs;
 use crate::{
     cli::CommandEnv,
     error::Failure,
-    mdm_client::{Freshness, Session, mdm_read},
+    mdm_client::{Freshness, Session},
     output::{Document, Record, Value},
 };
 
@@ -43,7 +44,7 @@ impl ListArgs {
             }
             let fresh = self.freshness();
             let request = ListPropertiesRequest { stale: fresh.is_stale(), kind: kind.into(), name: String::new() };
-            let rows = mdm_read!(session, "list labels", fresh, PropertiesClient.list(request))?.rows;
+            let rows = mdm_read!(session, "list labels", fresh, Properties.list(request))?.rows;
             // Labels are joined by id, because a name may pass to another object between the two reads.
             let labels: HashMap<_, _> = rows.iter().map(|row| (row.id, &row.labels)).collect();
             let is_selected = |id: u64| {

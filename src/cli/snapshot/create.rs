@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use pflex_proto::pb::{CreateSnapshotsRequest, SnapshotTarget, Volume, snapshots_client::SnapshotsClient};
+use pflex_admin::mdm_write;
+use pflex_proto::pb::{CreateSnapshotsRequest, SnapshotTarget, Volume};
 
 use super::{CommandEnv, FRESH, NameKind, find, print, with_barrier_timeout};
 use crate::{
     error::{Exit, Failure},
-    mdm_client::{Session, mdm_write},
+    mdm_client::Session,
     units::parse_duration,
 };
 
@@ -36,7 +37,7 @@ pub(super) async fn run(args: Args, env: &CommandEnv, session: &Session) -> Resu
         ..CreateSnapshotsRequest::default()
     };
     let (session, what) = (with_barrier_timeout(env, session), format!("create snapshot {}", names.join(", ")));
-    let snapshots = match mdm_write!(session, &what, SnapshotsClient.create(request)) {
+    let snapshots = match mdm_write!(session, &what, Snapshots.create(request)) {
         Ok(reply) => reply.snapshots,
         Err(failure) if args.if_not_exists && failure.exit() == Exit::Conflict => {
             existing(&session, &names, &args).await.ok_or(failure)?

@@ -9,14 +9,14 @@ pub(super) mod schedule;
 use std::time::Duration;
 
 use clap::Subcommand;
+use pflex_admin::{mdm_read, mdm_write};
 use pflex_proto::pb::{
     DeleteSnapshotsRequest, EntityKind, MakeWritableRequest, ProtectSnapshotRequest, RestoreVolumeRequest,
-    SnapshotsReply, SnapshotsRequest, Volume, admin_client::AdminClient, snapshots_client::SnapshotsClient,
+    SnapshotsReply, SnapshotsRequest, Volume,
 };
 
 use super::{
-    CommandEnv, Target,
-    attach::usage_by_clients,
+    CommandEnv, attach,
     help::name_completion::NameKind,
     shared::{
         id_to_name_lookup::{Names, expect_one, list_named},
@@ -29,7 +29,7 @@ use super::{
 use crate::{
     confirm::{ConfirmArgs, run_confirmed},
     error::{Exit, Failure},
-    mdm_client::{Freshness, Session, mdm_read, mdm_write},
+    mdm_client::{Freshness, Session},
     output::{Document, Record, Value},
     units::parse_duration,
 };
@@ -38,15 +38,6 @@ use crate::{
 /// receives the reason for a failure.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(50);
 const FRESH: Freshness = Freshness::Linearizable;
-
-#[derive(clap::Args, Debug)]
-#[command(arg_required_else_help = true)]
-pub(super) struct Args {
-    #[command(flatten)]
-    pub(super) target: Target,
-    #[command(subcommand)]
-    pub(super) verb: Verb,
-}
 
 #[derive(Subcommand, Debug)]
 pub(super) enum Verb {
@@ -163,12 +154,12 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         Verb::Protect { snapshot, time } => {
             let what = format!("protect snapshot {snapshot}");
             let request = ProtectSnapshotRequest { request: None, snapshot, for_ms: time.as_millis() as u64 };
-            print(env, &session, &[mdm_write!(session, &what, SnapshotsClient.protect(request))?]).await
+            print(env, &session, &[mdm_write!(session, &what, Snapshots.protect(request))?]).await
         }
         Verb::MakeWritable { snapshot } => {
             let what = format!("make snapshot {snapshot} writable");
             let request = MakeWritableRequest { request: None, snapshot };
-            print(env, &session, &[mdm_write!(session, &what, SnapshotsClient.make_writable(request))?]).await
+            print(env, &session, &[mdm_write!(session, &what, Snapshots.make_writable(request))?]).await
         }
     }
 }
@@ -199,7 +190,7 @@ async fn fetch_all_pages(
     let mut request = SnapshotsRequest { stale, volume, group_id, ..SnapshotsRequest::default() };
     let mut all = SnapshotsReply::default();
     loop {
-        let page = mdm_read!(session, "list snapshots", fresh, SnapshotsClient.list(request.clone()))?;
+        let page = mdm_read!(session, "list snapshots", fresh, Snapshots.list(request.clone()))?;
         all.snapshots.extend(page.snapshots);
         all.levels.extend(page.levels);
         if page.next_after_id == 0 {
@@ -214,7 +205,7 @@ pub(super) async fn find(session: &Session, fresh: Freshness, name: &str) -> Res
         session,
         &format!("find snapshot {name}"),
         fresh,
-        AdminClient.list_volumes(list_named(fresh, name))
+        Admin.list_volumes(list_named(fresh, name))
     ) {
         Err(failure) if failure.exit() != Exit::NotFound => return Err(failure),
         // For an empty name the MDM lists all volumes, which must not count as finding the snapshot.
@@ -246,8 +237,7 @@ async fn delete(
     };
     let object = format!("snapshot{} {}", if names.len() == 1 { "" } else { "s" }, names.join(", "));
     let request = DeleteSnapshotsRequest { request: None, snapshots: names.clone(), group_id: 0 };
-    let delete =
-        async |session: &Session| mdm_write!(session, &format!("delete {object}"), SnapshotsClient.delete(request));
+    let delete = async |session: &Session| mdm_write!(session, &format!("delete {object}"), Snapshots.delete(request));
     if run_confirmed(session, args, &format!("remove {object}"), first, delete).await?.is_some() {
         eprintln!("deleted {object}");
     }
@@ -276,7 +266,7 @@ async fn restore(args: RestoreArgs, env: &CommandEnv, session: &Session) -> Resu
     let action = format!("replace the content of volume {target}{attached} with that of {snapshot}");
     let (volume, safety_name) = (to.unwrap_or_default(), safety_name.unwrap_or_default());
     let request = RestoreVolumeRequest { request: None, snapshot, volume, safety_name, while_mapped };
-    let restore = async |session: &Session| mdm_write!(session, &what, SnapshotsClient.restore(request));
+    let restore = async |session: &Session| mdm_write!(session, &what, Snapshots.restore(request));
     let Some(reply) = run_confirmed(&with_barrier_timeout(env, session), confirm, &action, &target, restore).await?
     else {
         return Ok(());
@@ -286,9 +276,9 @@ async fn restore(args: RestoreArgs, env: &CommandEnv, session: &Session) -> Resu
 
 /// Says where a volume is attached. If there is no such volume, the request that follows reports that.
 async fn attached_at(session: &Session, name: &str) -> Result<Option<String>, Failure> {
-    let reply = mdm_read!(session, "find the volume", FRESH, AdminClient.list_volumes(list_named(FRESH, name)));
+    let reply = mdm_read!(session, "find the volume", FRESH, Admin.list_volumes(list_named(FRESH, name)));
     match reply.map(|mut reply| reply.volumes.pop()) {
-        Ok(Some(volume)) => usage_by_clients::attached_at(session, &volume).await,
+        Ok(Some(volume)) => attach::attached_at(session, &volume).await,
         Err(failure) if failure.exit() != Exit::NotFound => Err(failure),
         _ => Ok(None),
     }

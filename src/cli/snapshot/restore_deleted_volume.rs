@@ -1,17 +1,18 @@
 //! `pflex snapshot restore` for a snapshot whose volume was deleted: recreates the volume under its name.
 
-use pflex_proto::pb::{UndeleteVolumeRequest, Volume, admin_client::AdminClient, snapshots_client::SnapshotsClient};
+use pflex_admin::{mdm_read, mdm_write};
+use pflex_proto::pb::{UndeleteVolumeRequest, Volume};
 
 use super::{CommandEnv, FRESH, list_named, print_restored, volume_of};
 use crate::{
     confirm::{ConfirmArgs, run_confirmed},
     error::{Exit, Failure},
-    mdm_client::{Session, mdm_read, mdm_write},
+    mdm_client::Session,
 };
 
 pub(super) async fn is_volume_deleted(session: &Session, snapshot: &Volume) -> Result<bool, Failure> {
     let (what, id) = (format!("find the volume of {}", snapshot.name), format!("id:{}", snapshot.snapshot_of));
-    match mdm_read!(session, &what, FRESH, AdminClient.list_volumes(list_named(FRESH, &id))) {
+    match mdm_read!(session, &what, FRESH, Admin.list_volumes(list_named(FRESH, &id))) {
         Err(failure) if failure.exit() == Exit::NotFound => Ok(true),
         found => found.map(|_| false),
     }
@@ -26,7 +27,7 @@ pub(super) async fn run(
     let name = volume_of(&snapshot);
     let what = format!("bring back the deleted volume {name} from {}", snapshot.name);
     let request = UndeleteVolumeRequest { request: None, snapshot: snapshot.name.clone() };
-    let undelete = async |session: &Session| mdm_write!(session, &what, SnapshotsClient.undelete(request));
+    let undelete = async |session: &Session| mdm_write!(session, &what, Snapshots.undelete(request));
     let Some(volume) = run_confirmed(session, args, &what, &name, undelete).await? else { return Ok(()) };
     eprintln!("volume {name} is back, with a new id and without its mappings, labels and schedule");
     print_restored(env, &volume, snapshot, None)

@@ -3,16 +3,17 @@
 use std::io::{self, IsTerminal as _};
 
 use clap::Subcommand;
+use pflex_admin::{mdm_read, mdm_write};
 use pflex_common::monotonic_and_log_time::wall_ms;
 use pflex_mdm_core::state::model;
 use pflex_proto::pb::{
     AssignScheduleRequest, Calendar, ChangeScheduleRequest, DeleteRequest, DeleteScheduleRequest, EntityKind,
-    ListRequest, Schedule, SchedulePreview, SetScheduleRequest, snapshots_client::SnapshotsClient,
+    ListRequest, Schedule, SchedulePreview, SetScheduleRequest,
 };
 
 use crate::{
     cli::{
-        CommandEnv, Target,
+        CommandEnv,
         help::name_completion::NameKind,
         shared::{
             generic_subcommands::{self, ObjectKind},
@@ -23,22 +24,13 @@ use crate::{
     },
     confirm::{ConfirmArgs, run_confirmed},
     error::{Exit, Failure},
-    mdm_client::{Freshness, Session, mdm_read, mdm_write},
+    mdm_client::{Freshness, Session},
     output::{Record, Value},
     units::parse_minutes,
 };
 
 const DAY_MINUTES: u32 = 24 * 60;
 const FRESH: Freshness = Freshness::Linearizable;
-
-#[derive(clap::Args, Debug)]
-#[command(arg_required_else_help = true)]
-pub(crate) struct Args {
-    #[command(flatten)]
-    pub(crate) target: Target,
-    #[command(subcommand)]
-    pub(crate) verb: Verb,
-}
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum Verb {
@@ -189,7 +181,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
                     ..Default::default()
                 };
                 preview(&session, &what, &request).await?;
-                mdm_write!(session, &what, SnapshotsClient.set_schedule(request))?;
+                mdm_write!(session, &what, Snapshots.set_schedule(request))?;
             }
             name
         }
@@ -244,7 +236,7 @@ async fn change(
 ) -> Result<String, Failure> {
     let mut request = ChangeScheduleRequest { schedule: name.to_owned(), ..Default::default() };
     fill(&mut request);
-    Ok(mdm_write!(session, &format!("{verb} schedule {name}"), SnapshotsClient.change_schedule(request))?.name)
+    Ok(mdm_write!(session, &format!("{verb} schedule {name}"), Snapshots.change_schedule(request))?.name)
 }
 
 /// Changes a snapshot schedule and returns whether it did. Only a change that deletes snapshots must be confirmed.
@@ -280,7 +272,7 @@ async fn set(
             what.clone()
         }
     };
-    let set = async |session: &Session| mdm_write!(session, &what, SnapshotsClient.set_schedule(request));
+    let set = async |session: &Session| mdm_write!(session, &what, Snapshots.set_schedule(request));
     Ok(run_confirmed(session, args, &action, &now.name, set).await?.is_some())
 }
 
@@ -291,7 +283,7 @@ async fn preview(
     what: &str,
     request: &SetScheduleRequest,
 ) -> Result<Option<SchedulePreview>, Failure> {
-    match mdm_read!(session, what, FRESH, SnapshotsClient.preview_schedule(request.clone())) {
+    match mdm_read!(session, what, FRESH, Snapshots.preview_schedule(request.clone())) {
         Err(failure) if failure.is_unimplemented() => match request.calendar {
             Some(_) => Err(Failure::new(
                 Exit::Conflict,
@@ -307,7 +299,7 @@ async fn preview(
 async fn assign(session: &Session, schedule: &str, volumes: Vec<String>) -> Result<(), Failure> {
     for volume in volumes {
         let request = AssignScheduleRequest { request: None, volume: volume.clone(), schedule: schedule.to_owned() };
-        mdm_write!(session, &format!("set the schedule of volume {volume}"), SnapshotsClient.assign_schedule(request))?;
+        mdm_write!(session, &format!("set the schedule of volume {volume}"), Snapshots.assign_schedule(request))?;
         match schedule {
             "" => eprintln!("volume {volume} is on no schedule"),
             name => eprintln!("volume {volume} is on schedule {name}"),
@@ -319,7 +311,7 @@ async fn assign(session: &Session, schedule: &str, volumes: Vec<String>) -> Resu
 async fn find(session: &Session, name: &str) -> Result<Schedule, Failure> {
     let what = format!("find schedule {name}");
     expect_one(
-        mdm_read!(session, &what, FRESH, SnapshotsClient.list_schedules(list_named(FRESH, name)))?.schedules,
+        mdm_read!(session, &what, FRESH, Snapshots.list_schedules(list_named(FRESH, name)))?.schedules,
         "schedule",
         name,
     )
@@ -335,7 +327,7 @@ impl ObjectKind for Schedules {
 
     async fn records(session: &Session, what: &str, request: ListRequest) -> Result<Vec<Record>, Failure> {
         let fresh = freshness(&request);
-        Ok(mdm_read!(session, what, fresh, SnapshotsClient.list_schedules(request))?
+        Ok(mdm_read!(session, what, fresh, Snapshots.list_schedules(request))?
             .schedules
             .into_iter()
             .map(record)
@@ -344,7 +336,7 @@ impl ObjectKind for Schedules {
 
     async fn remove(session: &Session, what: &str, request: DeleteRequest) -> Result<(), Failure> {
         let request = DeleteScheduleRequest { request: None, schedule: request.name };
-        mdm_write!(session, what, SnapshotsClient.delete_schedule(request)).map(drop)
+        mdm_write!(session, what, Snapshots.delete_schedule(request)).map(drop)
     }
 }
 

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use pflex_admin::mdm_read;
 use pflex_common::display::format_ms;
 use pflex_proto::pb::{
     ClusterStatus, Component, ComponentKind, ListRebuildsRequest, PoolRow, Reason, RebuildRow, ShowMoveReply,
-    admin_client::AdminClient, work_client::WorkClient,
 };
 use tokio::sync::watch;
 
@@ -13,7 +13,7 @@ use super::rates::Kind;
 use crate::{
     cli::{cluster, shared::id_to_name_lookup::list_all, volume::move_and_flatten},
     error::Failure,
-    mdm_client::{Freshness, Session, mdm_read},
+    mdm_client::{Freshness, Session},
     units::format_size,
 };
 
@@ -70,8 +70,8 @@ pub(super) async fn fetch(session: &Session) -> Result<Overview, Failure> {
     let fresh = Freshness::Linearizable;
     let status = cluster::fetch_status(session, fresh).await?;
     let request = ListRebuildsRequest { stale: false, pool: String::new(), unfinished: true };
-    let rebuilds = mdm_read!(session, "list rebuilds", fresh, WorkClient.list_rebuilds(request))?.rebuilds;
-    let pools = mdm_read!(session, "list pools", fresh, AdminClient.list_pools(list_all(fresh)))?.pools;
+    let rebuilds = mdm_read!(session, "list rebuilds", fresh, Work.list_rebuilds(request))?.rebuilds;
+    let pools = mdm_read!(session, "list pools", fresh, Admin.list_pools(list_all(fresh)))?.pools;
     let moves = match move_and_flatten::running_moves(session).await {
         Err(failure) if failure.is_unimplemented() => Vec::new(),
         moves => moves?,

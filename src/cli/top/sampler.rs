@@ -3,6 +3,7 @@
 use std::{collections::HashMap, time::Duration};
 
 use futures::{StreamExt as _, stream};
+use pflex_admin::{probe, probe::ProbeResult};
 use pflex_common::{
     monotonic_and_log_time::wall_ms,
     net::{Endpoint, TlsContext},
@@ -17,7 +18,6 @@ use super::{
     overview::{Overview, Process},
     rates::{Kind, ProcessLoad, Sample},
 };
-use crate::sds_sdc_liveness_probe::{self as probe, ProbeResult};
 
 /// Each request holds a socket, and the usual limit is 1,024 open files.
 const MAX_CONCURRENT_REQUESTS: usize = 256;

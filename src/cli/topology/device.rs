@@ -1,18 +1,16 @@
 //! `pflex device`: manages the disks that storage servers have registered.
 
 use clap::Subcommand;
+use pflex_admin::{mdm_read, mdm_write};
 use pflex_proto::{
     ids::DeviceUuid,
-    pb::{
-        AssignDeviceRequest, Device, EntityKind, RemoveDeviceRequest, ResetDeviceRequest, admin_client::AdminClient,
-        recovery_client::RecoveryClient, topology_client::TopologyClient,
-    },
+    pb::{AssignDeviceRequest, Device, EntityKind, RemoveDeviceRequest, ResetDeviceRequest},
 };
 
 use super::{device_stats, drain};
 use crate::{
     cli::{
-        CommandEnv, Target,
+        CommandEnv,
         help::name_completion::NameKind,
         shared::{
             id_to_name_lookup::{Names, list_all, list_named},
@@ -22,18 +20,9 @@ use crate::{
     },
     confirm::{ConfirmArgs, run_confirmed},
     error::{Exit, Failure},
-    mdm_client::{Freshness, Session, mdm_read, mdm_write},
+    mdm_client::{Freshness, Session},
     output::{Document, Record, Value},
 };
-
-#[derive(clap::Args, Debug)]
-#[command(arg_required_else_help = true)]
-pub(crate) struct Args {
-    #[command(flatten)]
-    pub(crate) target: Target,
-    #[command(subcommand)]
-    pub(crate) verb: Verb,
-}
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum Verb {
@@ -118,7 +107,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         Verb::Add { id, pool, if_not_exists } => {
             let what = format!("add device {id} to pool {pool}");
             let request = AssignDeviceRequest { request: None, device_id: id, pool, if_not_exists };
-            mdm_write!(session, &what, TopologyClient.assign_device(request))?;
+            mdm_write!(session, &what, Topology.assign_device(request))?;
             env.print(&Document::One(find(&session, id).await?))
         }
         Verb::Drain { id, how } => {
@@ -129,7 +118,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         Verb::Remove { id, confirm } => {
             find(&session, id).await?;
             let (what, request) = (format!("remove device {id}"), RemoveDeviceRequest { request: None, device_id: id });
-            let remove = async |session: &Session| mdm_write!(session, &what, TopologyClient.remove_device(request));
+            let remove = async |session: &Session| mdm_write!(session, &what, Topology.remove_device(request));
             if run_confirmed(&session, confirm, &what, &id.to_string(), remove).await?.is_some() {
                 eprintln!("device {id} is removed");
             }
@@ -142,7 +131,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
 async fn reset(session: &Session, id: u32, as_it_is: bool, confirm: ConfirmArgs) -> Result<(), Failure> {
     let what = format!("reset device {id}");
     let preview = ResetDeviceRequest { request: None, device_id: id, dry_run: true, as_it_is };
-    let impact = mdm_write!(session, &what, RecoveryClient.reset_device(preview))?;
+    let impact = mdm_write!(session, &what, Recovery.reset_device(preview))?;
     eprintln!("server {} refuses {}: {}", impact.sds, impact.path, impact.refused);
     let lost = match impact.needed.len() {
         0 => "no data is lost: every placement group on it is served by another replica".to_owned(),
@@ -158,7 +147,7 @@ async fn reset(session: &Session, id: u32, as_it_is: bool, confirm: ConfirmArgs)
         false => format!("permanently erase device {id} on server {} ({lost})", impact.sds),
     };
     let request = ResetDeviceRequest { request: None, device_id: id, dry_run: false, as_it_is };
-    let reset = async |session: &Session| mdm_write!(session, &what, RecoveryClient.reset_device(request));
+    let reset = async |session: &Session| mdm_write!(session, &what, Recovery.reset_device(request));
     if run_confirmed(session, confirm, &action, &id.to_string(), reset).await?.is_some() {
         let becomes = if as_it_is { "serves its older files" } else { "is reinitialized as empty" };
         eprintln!(
@@ -173,7 +162,7 @@ async fn reset(session: &Session, id: u32, as_it_is: bool, confirm: ConfirmArgs)
 async fn find(session: &Session, id: u32) -> Result<Record, Failure> {
     let fresh = Freshness::Linearizable;
     let pools = Names::pools(session, fresh).await?;
-    let reply = mdm_read!(session, "list devices", fresh, AdminClient.list_sds(list_all(fresh)))?;
+    let reply = mdm_read!(session, "list devices", fresh, Admin.list_sds(list_all(fresh)))?;
     let mut rows = reply.sds.iter().flat_map(|row| {
         let server = row.sds.as_ref().map(|sds| sds.name.as_str()).unwrap_or_default();
         row.devices.iter().map(move |device| (device, server))
@@ -190,7 +179,7 @@ async fn list(env: &CommandEnv, session: &Session, sds: Option<String>, view: &L
         let fresh = view.freshness();
         let pools = Names::pools(session, fresh).await?;
         let request = sds.as_ref().map_or_else(|| list_all(fresh), |name| list_named(fresh, name));
-        let reply = mdm_read!(session, "list devices", fresh, AdminClient.list_sds(request))?;
+        let reply = mdm_read!(session, "list devices", fresh, Admin.list_sds(request))?;
         let mut records = Vec::new();
         for row in &reply.sds {
             let server = row.sds.as_ref().map(|sds| sds.name.as_str()).unwrap_or_default();

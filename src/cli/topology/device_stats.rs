@@ -1,7 +1,8 @@
 //! `pflex device stats`: live device statistics, fetched from each server's management port.
 
+use pflex_admin::{mdm_read, probe};
 use pflex_common::net::TlsContext;
-use pflex_proto::pb::{DeviceStats, Latency, SdsRow, admin_client::AdminClient};
+use pflex_proto::pb::{DeviceStats, Latency, SdsRow};
 
 use crate::{
     cli::{
@@ -10,11 +11,11 @@ use crate::{
             id_to_name_lookup::{list_all, list_named},
             watch_and_stale_flags::ViewArgs,
         },
+        topology::probe::for_table,
     },
     error::Failure,
-    mdm_client::{Session, mdm_read},
+    mdm_client::Session,
     output::{Document, Record, Value},
-    sds_sdc_liveness_probe,
     units::format_size,
 };
 
@@ -27,7 +28,7 @@ pub(crate) async fn show(
     view.show(env, async || {
         let fresh = view.freshness();
         let request = sds.as_ref().map_or_else(|| list_all(fresh), |name| list_named(fresh, name));
-        let rows = mdm_read!(session, "list devices", fresh, AdminClient.list_sds(request))?.sds;
+        let rows = mdm_read!(session, "list devices", fresh, Admin.list_sds(request))?.sds;
         let answers = futures::future::join_all(rows.iter().map(|row| server_records(row, session.tls()))).await;
         Ok(Document::List("statistics", answers.into_iter().flatten().collect()))
     })
@@ -37,9 +38,7 @@ pub(crate) async fn show(
 async fn server_records(row: &SdsRow, tls: &TlsContext) -> Vec<Record> {
     let Some(sds) = &row.sds else { return Vec::new() };
     let who = format!("server {}", sds.name);
-    let Some(stats) =
-        sds_sdc_liveness_probe::for_table(&who, sds.addresses.as_ref(), tls, sds_sdc_liveness_probe::server).await
-    else {
+    let Some(stats) = for_table(&who, sds.addresses.as_ref(), tls, probe::server).await else {
         return Vec::new();
     };
     for device in &stats.refused {

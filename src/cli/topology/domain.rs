@@ -1,13 +1,12 @@
 //! `pflex domain`: manages protection domains. All replicas of a pool stay within one domain.
 
 use clap::Subcommand;
-use pflex_proto::pb::{
-    CreateDomainRequest, DeleteRequest, Domain, EntityKind, ListRequest, RenameKind, admin_client::AdminClient,
-};
+use pflex_admin::{mdm_read, mdm_write};
+use pflex_proto::pb::{CreateDomainRequest, DeleteRequest, Domain, EntityKind, ListRequest, RenameKind};
 
 use crate::{
     cli::{
-        CommandEnv, Target,
+        CommandEnv,
         help::name_completion::NameKind,
         shared::{
             generic_subcommands::{self, ObjectKind},
@@ -18,18 +17,9 @@ use crate::{
     },
     confirm::ConfirmArgs,
     error::Failure,
-    mdm_client::{Session, mdm_read, mdm_write},
+    mdm_client::Session,
     output::Record,
 };
-
-#[derive(clap::Args, Debug)]
-#[command(arg_required_else_help = true)]
-pub(crate) struct Args {
-    #[command(flatten)]
-    pub(crate) target: Target,
-    #[command(subcommand)]
-    pub(crate) verb: Verb,
-}
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum Verb {
@@ -78,7 +68,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         Verb::Create { name, if_not_exists } => {
             let what = format!("create domain {name}");
             let request = CreateDomainRequest { request: None, name: name.clone(), if_not_exists };
-            mdm_write!(session, &what, AdminClient.create_domain(request))?;
+            mdm_write!(session, &what, Admin.create_domain(request))?;
             generic_subcommands::print::<Domains>(env, &session, &name).await
         }
         Verb::List { view } => generic_subcommands::list::<Domains>(env, &session, &view).await,
@@ -100,12 +90,12 @@ impl ObjectKind for Domains {
 
     async fn records(session: &Session, what: &str, request: ListRequest) -> Result<Vec<Record>, Failure> {
         let fresh = freshness(&request);
-        let reply = mdm_read!(session, what, fresh, AdminClient.list_domains(request))?;
+        let reply = mdm_read!(session, what, fresh, Admin.list_domains(request))?;
         Ok(reply.domains.iter().map(record).collect())
     }
 
     async fn remove(session: &Session, what: &str, request: DeleteRequest) -> Result<(), Failure> {
-        mdm_write!(session, what, AdminClient.delete_domain(request)).map(drop)
+        mdm_write!(session, what, Admin.delete_domain(request)).map(drop)
     }
 }
 

@@ -3,12 +3,13 @@
 
 use std::time::{Duration, Instant};
 
-use pflex_proto::pb::{DrainReply, DrainRequest, ShowDrainRequest, topology_client::TopologyClient};
+use pflex_admin::{mdm_read, mdm_write};
+use pflex_proto::pb::{DrainReply, DrainRequest, ShowDrainRequest};
 
 use crate::{
     cli::{CommandEnv, pool::rebuild_progress},
     error::{Exit, Failure},
-    mdm_client::{Freshness, Session, mdm_read, mdm_write},
+    mdm_client::{Freshness, Session},
     progress::{Progress, Unit},
     units::format_duration,
 };
@@ -63,7 +64,7 @@ pub(crate) async fn run(env: &CommandEnv, session: &Session, object: &DrainTarge
     let (label, (sds, device_id)) = (object.label(), object.request_fields());
     let what = format!("drain {label}");
     let request = DrainRequest { request: None, sds, device_id, cancel: args.cancel };
-    let mut reply = mdm_write!(session, &what, TopologyClient.drain(request))?;
+    let mut reply = mdm_write!(session, &what, Topology.drain(request))?;
     if args.cancel {
         eprintln!("cancelled the drain of {label}; it holds {} replicas", reply.copies_left);
         return Ok(());
@@ -92,12 +93,8 @@ pub(crate) async fn run(env: &CommandEnv, session: &Session, object: &DrainTarge
         tokio::time::sleep(POLL_INTERVAL).await;
         let (sds, device_id) = object.request_fields();
         let fresh = Freshness::Linearizable;
-        reply = mdm_read!(
-            session,
-            &what,
-            fresh,
-            TopologyClient.show_drain(ShowDrainRequest { stale: false, sds, device_id })
-        )?;
+        reply =
+            mdm_read!(session, &what, fresh, Topology.show_drain(ShowDrainRequest { stale: false, sds, device_id }))?;
         if !reply.draining {
             return Err(Failure::new(Exit::Conflict, format!("{what}: the drain was cancelled")));
         }

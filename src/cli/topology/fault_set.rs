@@ -2,14 +2,12 @@
 //! of the same data.
 
 use clap::Subcommand;
-use pflex_proto::pb::{
-    CreateFaultSetRequest, DeleteRequest, EntityKind, FaultSetRow, ListRequest, RenameKind,
-    topology_client::TopologyClient,
-};
+use pflex_admin::{mdm_read, mdm_write};
+use pflex_proto::pb::{CreateFaultSetRequest, DeleteRequest, EntityKind, FaultSetRow, ListRequest, RenameKind};
 
 use crate::{
     cli::{
-        CommandEnv, Target,
+        CommandEnv,
         help::name_completion::NameKind,
         shared::{
             generic_subcommands::{self, ObjectKind},
@@ -20,18 +18,9 @@ use crate::{
     },
     confirm::ConfirmArgs,
     error::Failure,
-    mdm_client::{Session, mdm_read, mdm_write},
+    mdm_client::Session,
     output::Record,
 };
-
-#[derive(clap::Args, Debug)]
-#[command(arg_required_else_help = true)]
-pub(crate) struct Args {
-    #[command(flatten)]
-    pub(crate) target: Target,
-    #[command(subcommand)]
-    pub(crate) verb: Verb,
-}
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum Verb {
@@ -84,7 +73,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             let what = format!("create fault set {name}");
             let domain = domain.unwrap_or_default();
             let request = CreateFaultSetRequest { request: None, name: name.clone(), domain, if_not_exists };
-            mdm_write!(session, &what, TopologyClient.create_fault_set(request))?;
+            mdm_write!(session, &what, Topology.create_fault_set(request))?;
             generic_subcommands::print::<FaultSets>(env, &session, &name).await
         }
         Verb::List { view } => generic_subcommands::list::<FaultSets>(env, &session, &view).await,
@@ -107,12 +96,12 @@ impl ObjectKind for FaultSets {
     async fn records(session: &Session, what: &str, request: ListRequest) -> Result<Vec<Record>, Failure> {
         let fresh = freshness(&request);
         let domains = Names::domains(session, fresh).await?;
-        let reply = mdm_read!(session, what, fresh, TopologyClient.list_fault_sets(request))?;
+        let reply = mdm_read!(session, what, fresh, Topology.list_fault_sets(request))?;
         Ok(reply.fault_sets.iter().map(|row| record(row, &domains)).collect())
     }
 
     async fn remove(session: &Session, what: &str, request: DeleteRequest) -> Result<(), Failure> {
-        mdm_write!(session, what, TopologyClient.delete_fault_set(request)).map(drop)
+        mdm_write!(session, what, Topology.delete_fault_set(request)).map(drop)
     }
 }
 

@@ -5,9 +5,8 @@
 use std::time::{Duration, Instant};
 
 use clap::Subcommand;
-use pflex_proto::pb::{
-    MaintenanceRequest, ShowDrainRequest, admin_client::AdminClient, topology_client::TopologyClient,
-};
+use pflex_admin::{mdm_read, mdm_write};
+use pflex_proto::pb::{MaintenanceRequest, ShowDrainRequest};
 
 use super::drain;
 use crate::{
@@ -17,7 +16,7 @@ use crate::{
         shared::id_to_name_lookup::{expect_one, list_named},
     },
     error::{Exit, Failure},
-    mdm_client::{Freshness, Session, mdm_read, mdm_write},
+    mdm_client::{Freshness, Session},
     units::format_duration,
 };
 
@@ -70,7 +69,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv, session: &Session) -> Resu
             let mut reported = false;
             loop {
                 let request = MaintenanceRequest { request: None, sds: name.clone(), protected: false };
-                match mdm_write!(session, &what, TopologyClient.enter_maintenance(request)) {
+                match mdm_write!(session, &what, Topology.enter_maintenance(request)) {
                     Ok(_) => break,
                     // A refusal to enter maintenance may clear as replicas resync, so retry it; other errors are
                     // permanent.
@@ -92,7 +91,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv, session: &Session) -> Resu
         Verb::Exit { name, wait } => {
             let what = format!("exit maintenance of server {name}");
             let request = MaintenanceRequest { request: None, sds: name.clone(), protected: false };
-            mdm_write!(session, &what, TopologyClient.exit_maintenance(request))?;
+            mdm_write!(session, &what, Topology.exit_maintenance(request))?;
             while let Some(missing) = if wait { not_ready_reason(session, &what, &name).await? } else { None } {
                 if Instant::now() >= deadline {
                     let limit = format_duration(env.options.timeout.unwrap_or(WAIT_TIMEOUT));
@@ -111,7 +110,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv, session: &Session) -> Resu
 async fn enter_protected(env: &CommandEnv, session: &Session, name: String, wait: bool) -> Result<String, Failure> {
     let what = format!("enter protected maintenance of server {name}");
     let request = MaintenanceRequest { request: None, sds: name.clone(), protected: true };
-    let reply = mdm_write!(session, &what, TopologyClient.enter_maintenance(request))?;
+    let reply = mdm_write!(session, &what, Topology.enter_maintenance(request))?;
     let (mut entered, mut left) = (reply.entered, reply.copies_left);
     if !entered {
         eprintln!(
@@ -125,12 +124,9 @@ async fn enter_protected(env: &CommandEnv, session: &Session, name: String, wait
     while wait && !entered {
         let fresh = Freshness::Linearizable;
         let progress = ShowDrainRequest { stale: false, sds: name.clone(), device_id: 0 };
-        let progress = mdm_read!(session, &what, fresh, TopologyClient.show_drain(progress))?;
-        let row = expect_one(
-            mdm_read!(session, &what, fresh, AdminClient.list_sds(list_named(fresh, &name)))?.sds,
-            "sds",
-            &name,
-        )?;
+        let progress = mdm_read!(session, &what, fresh, Topology.show_drain(progress))?;
+        let row =
+            expect_one(mdm_read!(session, &what, fresh, Admin.list_sds(list_named(fresh, &name)))?.sds, "sds", &name)?;
         let sds = row.sds.unwrap_or_default();
         (entered, left) = (sds.maintenance_since_ms.is_some(), progress.copies_left);
         if !entered && sds.protected_since_ms.is_none() {
@@ -160,8 +156,7 @@ async fn enter_protected(env: &CommandEnv, session: &Session, name: String, wait
 /// Why the server is not fully back in service; `None` once it is active and its replicas are in sync.
 async fn not_ready_reason(session: &Session, what: &str, name: &str) -> Result<Option<String>, Failure> {
     let fresh = Freshness::Linearizable;
-    let row =
-        expect_one(mdm_read!(session, what, fresh, AdminClient.list_sds(list_named(fresh, name)))?.sds, "sds", name)?;
+    let row = expect_one(mdm_read!(session, what, fresh, Admin.list_sds(list_named(fresh, name)))?.sds, "sds", name)?;
     Ok(if !row.sds.is_some_and(|sds| sds.alive) {
         Some("the server is down".to_owned())
     } else if let Some(device) = row.devices.iter().find(|device| !device.alive) {

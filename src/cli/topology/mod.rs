@@ -6,6 +6,7 @@ pub(super) mod domain;
 pub(super) mod drain;
 pub(super) mod fault_set;
 pub(super) mod maintenance;
+pub(super) mod probe;
 pub(super) mod sdc;
 pub(super) mod sdc_stats;
 pub(super) mod sds;

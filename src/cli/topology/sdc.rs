@@ -3,9 +3,9 @@
 use std::time::Instant;
 
 use clap::Subcommand;
+use pflex_admin::{mdm_read, mdm_write};
 use pflex_proto::pb::{
     ApproveSdcRequest, ComponentKind, CreateSdcRequest, DeleteRequest, EntityKind, ListRequest, RenameKind, SdcRow,
-    admin_client::AdminClient,
 };
 
 use super::sdc_stats;
@@ -26,7 +26,7 @@ use crate::{
     confirm::ConfirmArgs,
     daemon::SdcArgs,
     error::Failure,
-    mdm_client::{Freshness, Session, mdm_read, mdm_write},
+    mdm_client::{Freshness, Session},
     output::{Record, Value},
 };
 
@@ -121,18 +121,18 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         Verb::Add { name, if_not_exists } => {
             let what = format!("add client {name}");
             let request = CreateSdcRequest { request: None, name: name.clone(), if_not_exists };
-            mdm_write!(session, &what, AdminClient.create_sdc(request))?;
+            mdm_write!(session, &what, Admin.create_sdc(request))?;
             generic_subcommands::print::<Clients>(env, &session, &name).await
         }
         Verb::Approve { name } => {
             let request = ApproveSdcRequest { request: None, name: name.clone(), approved: true };
-            mdm_write!(session, &format!("approve client {name}"), AdminClient.approve_sdc(request))?;
+            mdm_write!(session, &format!("approve client {name}"), Admin.approve_sdc(request))?;
             generic_subcommands::print::<Clients>(env, &session, &name).await
         }
         Verb::Revoke { name, wait } => {
             let (started, what) = (Instant::now(), format!("revoke client {name}"));
             let request = ApproveSdcRequest { request: None, name: name.clone(), approved: false };
-            let reply = mdm_write!(session, &what, AdminClient.approve_sdc(request))?;
+            let reply = mdm_write!(session, &what, Admin.approve_sdc(request))?;
             wait_for_revocation(&session, &what, ("revoked", "its IO"), started, &reply, wait).await?;
             generic_subcommands::print::<Clients>(env, &session, &name).await
         }
@@ -157,7 +157,7 @@ impl ObjectKind for Clients {
 
     async fn records(session: &Session, what: &str, request: ListRequest) -> Result<Vec<Record>, Failure> {
         let fresh = freshness(&request);
-        let reply = mdm_read!(session, what, fresh, AdminClient.list_sdcs(request))?;
+        let reply = mdm_read!(session, what, fresh, Admin.list_sdcs(request))?;
         Ok(reply.sdcs.iter().map(record).collect())
     }
 
@@ -167,7 +167,7 @@ impl ObjectKind for Clients {
     }
 
     async fn remove(session: &Session, what: &str, request: DeleteRequest) -> Result<(), Failure> {
-        mdm_write!(session, what, AdminClient.delete_sdc(request)).map(drop)
+        mdm_write!(session, what, Admin.delete_sdc(request)).map(drop)
     }
 }
 

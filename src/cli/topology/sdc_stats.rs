@@ -1,9 +1,11 @@
 //! `pflex sdc stats`: live statistics of mapped volumes, fetched from each client's management port.
 
-use std::time::Duration;
-
+use pflex_admin::{
+    mdm_read,
+    probe::{self},
+};
 use pflex_common::net::TlsContext;
-use pflex_proto::pb::{ListRequest, SdcRow, VolumeStats, admin_client::AdminClient};
+use pflex_proto::pb::{SdcRow, VolumeStats};
 
 use super::device_stats::quantile;
 use crate::{
@@ -14,15 +16,13 @@ use crate::{
             id_to_name_lookup::{list_all, list_named},
             watch_and_stale_flags::ViewArgs,
         },
+        topology::probe::for_table,
     },
     error::Failure,
-    mdm_client::{Freshness, Session, mdm_read},
+    mdm_client::Session,
     output::{Document, Record, Value},
-    sds_sdc_liveness_probe::{self, ProbeResult},
     units::format_size,
 };
-
-const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(crate) async fn show(
     env: &CommandEnv,
@@ -33,12 +33,12 @@ pub(crate) async fn show(
     view.show(env, async || {
         let fresh = view.freshness();
         let request = sdc.as_ref().map_or_else(|| list_all(fresh), |name| list_named(fresh, name));
-        let rows = mdm_read!(session, "list clients", fresh, AdminClient.list_sdcs(request))?.sdcs;
+        let rows = mdm_read!(session, "list clients", fresh, Admin.list_sdcs(request))?.sdcs;
         // The statistics of an NVMe host are at its gateway.
         let host = rows.first().and_then(|row| row.sdc.as_ref()).filter(|row| sdc.is_some() && is_host(row)).cloned();
         let rows = match host.as_ref().and_then(|host| host.nvme) {
             Some(role) => {
-                let mut all = mdm_read!(session, "list clients", fresh, AdminClient.list_sdcs(list_all(fresh)))?.sdcs;
+                let mut all = mdm_read!(session, "list clients", fresh, Admin.list_sdcs(list_all(fresh)))?.sdcs;
                 all.retain(|row| row.sdc.as_ref().is_some_and(|sdc| sdc.id == role.gateway_id));
                 all
             }
@@ -51,27 +51,11 @@ pub(crate) async fn show(
     .await
 }
 
-/// A volume's statistics on a client; `None` if the client does not answer or does not serve it.
-pub(crate) async fn volume_stats(session: &Session, volume: &str, sdc: &str) -> Option<VolumeStats> {
-    let request = ListRequest { stale: true, name: sdc.to_owned() };
-    let reply = mdm_read!(session, "find the client", Freshness::Stale, AdminClient.list_sdcs(request)).ok()?;
-    let component = reply.sdcs.into_iter().next()?.component?;
-    let endpoint = component.addresses?.management.parse().ok()?;
-    let ProbeResult::Serving(stats) = sds_sdc_liveness_probe::client(endpoint, PROBE_TIMEOUT, session.tls()).await
-    else {
-        return None;
-    };
-    let id = pflex_proto::id_in_place_of_name::id_of(volume);
-    stats.volumes.into_iter().find(|row| row.name == volume || Some(row.volume_id) == id)
-}
-
 /// Returns the rows of a client and of the NVMe hosts whose IO it does, or those of `only_host`.
 async fn client_records(row: &SdcRow, only_host: Option<u32>, tls: &TlsContext) -> Vec<Record> {
     let Some(sdc) = row.sdc.as_ref().filter(|sdc| !is_host(sdc)) else { return Vec::new() };
     let who = format!("client {}", sdc.name);
-    let Some(stats) =
-        sds_sdc_liveness_probe::for_table(&who, sdc.addresses.as_ref(), tls, sds_sdc_liveness_probe::client).await
-    else {
+    let Some(stats) = for_table(&who, sdc.addresses.as_ref(), tls, probe::client).await else {
         return Vec::new();
     };
     if stats.resumed {

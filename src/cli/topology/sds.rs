@@ -1,10 +1,8 @@
 //! `pflex sds`: manages storage servers; with `--config` and no verb, runs the server daemon.
 
 use clap::Subcommand;
-use pflex_proto::pb::{
-    ComponentKind, CreateSdsRequest, DeleteRequest, EntityKind, ListRequest, RenameKind, SdsRow,
-    admin_client::AdminClient,
-};
+use pflex_admin::{mdm_read, mdm_write};
+use pflex_proto::pb::{ComponentKind, CreateSdsRequest, DeleteRequest, EntityKind, ListRequest, RenameKind, SdsRow};
 
 use super::{drain, maintenance};
 use crate::{
@@ -22,7 +20,7 @@ use crate::{
     confirm::ConfirmArgs,
     daemon::SdsArgs,
     error::Failure,
-    mdm_client::{Freshness, Session, mdm_read, mdm_write},
+    mdm_client::{Freshness, Session},
     output::{Record, Value},
 };
 
@@ -115,7 +113,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             let what = format!("add server {name}");
             let fault_set = fault_set.unwrap_or_default();
             let request = CreateSdsRequest { request: None, name: name.clone(), domain, fault_set, if_not_exists };
-            mdm_write!(session, &what, AdminClient.create_sds(request))?;
+            mdm_write!(session, &what, Admin.create_sds(request))?;
             generic_subcommands::print::<Servers>(env, &session, &name).await
         }
         Verb::Rename { name, new_name } => {
@@ -147,7 +145,7 @@ impl ObjectKind for Servers {
         let fresh = freshness(&request);
         let domains = Names::domains(session, fresh).await?;
         let sets = Names::fault_sets(session, fresh).await?;
-        let reply = mdm_read!(session, what, fresh, AdminClient.list_sds(request))?;
+        let reply = mdm_read!(session, what, fresh, Admin.list_sds(request))?;
         Ok(reply.sds.iter().map(|row| record(row, &domains, &sets)).collect())
     }
 
@@ -157,7 +155,7 @@ impl ObjectKind for Servers {
     }
 
     async fn remove(session: &Session, what: &str, request: DeleteRequest) -> Result<(), Failure> {
-        mdm_write!(session, what, AdminClient.delete_sds(request)).map(drop)
+        mdm_write!(session, what, Admin.delete_sds(request)).map(drop)
     }
 }
 

@@ -2,11 +2,9 @@
 
 use std::fmt::Write as _;
 
+use pflex_admin::mdm_read;
 use pflex_common::display::{escape, state_label};
-use pflex_proto::pb::{
-    Component, ComponentKind, ListRequest, TopologyRequest, admin_client::AdminClient,
-    discovery_client::DiscoveryClient, topology_client::TopologyClient,
-};
+use pflex_proto::pb::{Component, ComponentKind, ListRequest, TopologyRequest};
 
 use crate::{
     cli::{
@@ -15,7 +13,7 @@ use crate::{
         shared::{id_to_name_lookup::list_all, watch_and_stale_flags::ViewArgs},
     },
     error::Failure,
-    mdm_client::{Freshness, Session, mdm_read},
+    mdm_client::{Freshness, Session},
     output::{self, Document, Format, Record, Value},
     units::format_size,
 };
@@ -114,16 +112,15 @@ impl Node {
 async fn tree(session: &Session, fresh: Freshness) -> Result<Node, Failure> {
     let request: ListRequest = list_all(fresh);
     let what = "show the topology";
-    let registry =
-        mdm_read!(session, what, fresh, DiscoveryClient.topology(TopologyRequest { stale: fresh.is_stale() }))?;
-    let domains = mdm_read!(session, what, fresh, AdminClient.list_domains(request.clone()))?.domains;
-    let sets = mdm_read!(session, what, fresh, TopologyClient.list_fault_sets(request.clone()))?.fault_sets;
-    let pools = mdm_read!(session, what, fresh, AdminClient.list_pools(request.clone()))?.pools;
-    let servers = mdm_read!(session, what, fresh, AdminClient.list_sds(request.clone()))?.sds;
+    let registry = mdm_read!(session, what, fresh, Discovery.topology(TopologyRequest { stale: fresh.is_stale() }))?;
+    let domains = mdm_read!(session, what, fresh, Admin.list_domains(request.clone()))?.domains;
+    let sets = mdm_read!(session, what, fresh, Topology.list_fault_sets(request.clone()))?.fault_sets;
+    let pools = mdm_read!(session, what, fresh, Admin.list_pools(request.clone()))?.pools;
+    let servers = mdm_read!(session, what, fresh, Admin.list_sds(request.clone()))?.sds;
     // Unlike the registry, this list has the NVMe hosts too.
-    let clients = mdm_read!(session, what, fresh, AdminClient.list_sdcs(request.clone()))?.sdcs;
+    let clients = mdm_read!(session, what, fresh, Admin.list_sdcs(request.clone()))?.sdcs;
     let clients: Vec<Component> = clients.into_iter().filter_map(|row| row.component).collect();
-    let volumes = mdm_read!(session, what, fresh, AdminClient.list_volumes(request))?.volumes;
+    let volumes = mdm_read!(session, what, fresh, Admin.list_volumes(request))?.volumes;
 
     let id = pflex_proto::ids::ClusterId::from_slice(&registry.cluster_id).map(|id| id.to_string()).unwrap_or_default();
     let mut root = Node::new("cluster", id, format!("revision {}", registry.revision));

@@ -6,27 +6,22 @@
 
 use std::time::{Duration, Instant};
 
+use pflex_admin::{mdm_read, mdm_write, usage::WARNING_TIMEOUT};
 use pflex_proto::{
     id_in_place_of_name::by_id,
-    pb::{
-        self, Volume, admin_client::AdminClient, relocation_client::RelocationClient,
-        snapshots_client::SnapshotsClient, temporary_mappings_client::TemporaryMappingsClient,
-    },
+    pb::{self, Volume},
 };
 
-use super::{FRESH, import::volumes_with_label, temporary_mapping::unmap};
+use super::{FRESH, import::volumes_where, temporary_mapping::unmap};
 use crate::{
     cli::{
         shared::id_to_name_lookup::{list_all, list_named},
         snapshot,
-        topology::sdc_stats::volume_stats,
     },
     error::{Exit, Failure},
-    mdm_client::{Session, mdm_read, mdm_write},
+    mdm_client::Session,
 };
 
-/// The label on an import's temporary volume that holds the volume's final name.
-pub(super) const TARGET_LABEL: &str = "import.as";
 /// The name prefix of the temporary volumes that imports write to.
 pub(super) const PREFIX: &str = "importing-";
 /// Long enough to observe a running import, which renews its mapping every second and keeps its volume open.
@@ -65,22 +60,22 @@ pub(in crate::cli) async fn discard(session: &Session, id: u64) -> Result<(), Fa
             session,
             "check whether the temporary volume is being flattened",
             FRESH,
-            RelocationClient.show_move(show)
+            Relocation.show_move(show)
         )?
         .moving
         .is_some()
         {
             let request = pb::CancelMoveRequest { request: None, volume: by_id(id) };
-            mdm_write!(session, &format!("stop flattening {}", volume.name), RelocationClient.cancel_move(request))?;
+            mdm_write!(session, &format!("stop flattening {}", volume.name), Relocation.cancel_move(request))?;
         }
         for mapping in &volume.mappings {
             unmap(session, &volume, mapping.sdc_id).await?;
         }
         let snapshots = snapshot::list(session, FRESH, &by_id(id), None).await?.iter().map(|it| by_id(it.id)).collect();
         let request = pb::DeleteSnapshotsRequest { snapshots, ..Default::default() };
-        mdm_write!(session, "delete the temporary volume's snapshots", SnapshotsClient.delete(request))?;
+        mdm_write!(session, "delete the temporary volume's snapshots", Snapshots.delete(request))?;
         let request = pb::DeleteRequest { request: None, name: by_id(id) };
-        mdm_write!(session, &format!("delete volume {}", volume.name), AdminClient.delete_volume(request)).map(drop)
+        mdm_write!(session, &format!("delete volume {}", volume.name), Admin.delete_volume(request)).map(drop)
     };
     match delete.await {
         Err(failure) if failure.exit() == Exit::NotFound && find(session, id).await?.is_none() => Ok(()),
@@ -90,12 +85,12 @@ pub(in crate::cli) async fn discard(session: &Session, id: u64) -> Result<(), Fa
 
 /// The temporary volumes of unfinished imports whose final name is `name`. Fails if that name is taken.
 async fn imports_of(session: &Session, name: &str) -> Result<Vec<Volume>, Failure> {
-    let mut volumes = mdm_read!(session, "list volumes", FRESH, AdminClient.list_volumes(list_all(FRESH)))?.volumes;
+    let mut volumes = mdm_read!(session, "list volumes", FRESH, Admin.list_volumes(list_all(FRESH)))?.volumes;
     if let Some(taken) = volumes.iter().find(|volume| volume.name.split('@').next() == Some(name)) {
         return Err(Failure::new(Exit::Conflict, format!("import volume {name}: {} exists", taken.name))
             .remedy("an import creates a new volume, so choose another name"));
     }
-    let ids = volumes_with_label(session, TARGET_LABEL, name).await?;
+    let ids = volumes_where(session, |it| it.import_target() == name).await?;
     volumes.retain(|volume| ids.contains(&volume.id) && volume.name.starts_with(PREFIX));
     Ok(volumes)
 }
@@ -109,11 +104,9 @@ async fn is_in_use(session: &Session, volume: &Volume) -> Result<bool, Failure> 
         if mappings.is_empty() {
             return Ok(false);
         }
-        let mut open = Some(0);
-        for mapping in &mappings {
-            let there = volume_stats(session, &by_id(volume.id), &by_id(mapping.sdc_id)).await;
-            open = open.zip(there).map(|(sum, there)| sum + there.connections);
-        }
+        let usage = session.leader().await?.usage(volume.id, &mappings, WARNING_TIMEOUT).await;
+        let open: Option<u32> =
+            usage.map_err(session.failed("list clients"))?.into_iter().map(|it| Some(it.answer?.connections)).sum();
         let idle = idle_ms(session, volume).await?;
         let was_renewed = idle.zip(last_idle).is_some_and(|(now, before)| now < before);
         // The client closes the connection of a killed import only after its last writes have finished.
@@ -134,7 +127,7 @@ async fn is_in_use(session: &Session, volume: &Volume) -> Result<bool, Failure> 
 /// The time since a mapping of the volume was renewed; none if it has no temporary mapping.
 async fn idle_ms(session: &Session, volume: &Volume) -> Result<Option<u64>, Failure> {
     let request = pb::ListTemporaryMappingsRequest { volume_id: volume.id };
-    match mdm_read!(session, "list temporary mappings", FRESH, TemporaryMappingsClient.list(request)) {
+    match mdm_read!(session, "list temporary mappings", FRESH, TemporaryMappings.list(request)) {
         Err(failure) if failure.is_unimplemented() => Ok(None),
         reply => Ok(reply?.mappings.iter().map(|mapping| mapping.idle_ms).min()),
     }
@@ -142,12 +135,7 @@ async fn idle_ms(session: &Session, volume: &Volume) -> Result<Option<u64>, Fail
 
 /// Fetches the volume's current state from the MDM; `None` if it was deleted.
 pub(super) async fn find(session: &Session, id: u64) -> Result<Option<Volume>, Failure> {
-    match mdm_read!(
-        session,
-        "find the temporary volume",
-        FRESH,
-        AdminClient.list_volumes(list_named(FRESH, &by_id(id)))
-    ) {
+    match mdm_read!(session, "find the temporary volume", FRESH, Admin.list_volumes(list_named(FRESH, &by_id(id)))) {
         Err(failure) if failure.exit() == Exit::NotFound => Ok(None),
         reply => Ok(reply?.volumes.pop()),
     }

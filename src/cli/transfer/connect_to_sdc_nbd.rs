@@ -7,10 +7,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pflex_common::{tls_pem_files, volume_wrapping_keys::is_key_refusal};
+use pflex_admin::{mdm_read, probe};
+use pflex_common::tls_pem_files;
 use pflex_proto::{
     id_in_place_of_name::by_id,
-    pb::{Access, Sdc, SdcRow, Volume, admin_client::AdminClient},
+    pb::{Access, Sdc, SdcRow, Volume},
 };
 use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::{
@@ -22,7 +23,7 @@ use super::{FRESH, nbd_client::Disk, temporary_mapping};
 use crate::{
     cli::{help::name_completion::NameKind, shared::id_to_name_lookup::list_named},
     error::{Exit, Failure},
-    mdm_client::{Session, mdm_read},
+    mdm_client::Session,
 };
 
 /// Delay between connection attempts while the client has not yet learned of a new mapping or size.
@@ -56,7 +57,7 @@ impl<'a> Client<'a> {
     /// because mapping the volume exposes its data to that host.
     pub(in crate::cli) async fn choose(session: &'a Session, args: ClientArgs) -> Result<Self, Failure> {
         let named = list_named(FRESH, args.sdc.as_deref().unwrap_or_default());
-        let mut rows = mdm_read!(session, "find a storage client", FRESH, AdminClient.list_sdcs(named))?.sdcs;
+        let mut rows = mdm_read!(session, "find a storage client", FRESH, Admin.list_sdcs(named))?.sdcs;
         let is_in_application =
             |row: &SdcRow| row.sdc.iter().flat_map(|sdc| &sdc.addresses).any(|at| at.nbd.is_empty());
         rows.retain(|row| !is_in_application(row) && !row.sdc.as_ref().is_some_and(crate::cli::nvme::is_host));
@@ -107,8 +108,10 @@ impl<'a> Client<'a> {
             match tokio::time::timeout(limit, self.connect(volume, since)).await.unwrap_or_else(|late| Err(late.into()))
             {
                 Ok(disk) => return Ok(disk),
-                Err(error) if is_key_refusal(&error.to_string()) => return Err(self.failure(error)),
                 Err(error) if error.kind() == io::ErrorKind::NotFound && started.elapsed() < limit => {
+                    if let Some(why) = probe::key_error(&self.sdc, volume, self.session.tls()).await {
+                        return Err(self.failure(io::Error::other(why)));
+                    }
                     tokio::time::sleep(RETRY_INTERVAL).await
                 }
                 Err(error) => {

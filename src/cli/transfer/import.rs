@@ -9,19 +9,16 @@ use std::{
     time::Duration,
 };
 
+use pflex_admin::{mdm_read, mdm_write};
 use pflex_common::registration::is_legal_name;
 use pflex_proto::{
     id_in_place_of_name::by_id,
-    layer_tree::TreeError,
-    pb::{
-        self, Access, EntityKind, Volume, admin_client::AdminClient, properties_client::PropertiesClient,
-        relocation_client::RelocationClient, snapshots_client::SnapshotsClient,
-    },
+    pb::{self, Access, EntityKind, Volume},
 };
 
 use super::{
     FRESH, Format,
-    abandoned_import_cleanup::{self, PREFIX, TARGET_LABEL},
+    abandoned_import_cleanup::{self, PREFIX},
     connect_to_sdc_nbd::{Client, ClientArgs},
     export::origin,
     export_format::Origin,
@@ -33,13 +30,11 @@ use super::{
 use crate::{
     cli::{help::name_completion::NameKind, snapshot, volume::new_key},
     error::{Exit, Failure},
-    mdm_client::{Session, mdm_read, mdm_write},
+    mdm_client::Session,
     progress::{Progress, Unit},
     units::parse_size,
 };
 
-/// The label on an imported snapshot that holds the id of the original snapshot ([`Origin::id`]).
-const ORIGIN_LABEL: &str = "import.origin";
 /// How often to check whether the servers have flattened the imported volume.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -90,7 +85,7 @@ pub(in crate::cli) async fn run(args: Args, session: &Session) -> Result<Volume,
     let volume = create(session, &input, pool, key_file.as_deref()).await?;
     let mut is_complete = false;
     let import = async {
-        label(session, &volume, TARGET_LABEL, &name).await?;
+        mark(session, &volume, |it| it.import_target = Some(name.clone())).await?;
         abandoned_import_cleanup::yield_to_earlier(session, &name, &volume).await?;
         match input {
             Input::Exports(chain) => write_chain(session, &client, volume.clone(), chain).await?,
@@ -98,11 +93,11 @@ pub(in crate::cli) async fn run(args: Args, session: &Session) -> Result<Volume,
         }
         is_complete = true;
         let request = pb::RenameRequest { request: None, name: by_id(volume.id), new_name: name.clone() };
-        let renamed = mdm_write!(session, &format!("import volume {name}"), AdminClient.rename_volume(request));
-        // Remove the "unfinished import" label even if the rename failed: the data is complete, so the next import must
+        let renamed = mdm_write!(session, &format!("import volume {name}"), Admin.rename_volume(request));
+        // Remove the "unfinished import" mark even if the rename failed: the data is complete, so the next import must
         // not delete this volume.
-        let unlabelled = label(session, &volume, TARGET_LABEL, "").await;
-        if let Err(failure) = unlabelled {
+        let unmarked = mark(session, &volume, |it| it.import_target = Some(String::new())).await;
+        if let Err(failure) = unmarked {
             eprintln!("warning: {failure}");
         }
         renamed
@@ -151,7 +146,7 @@ async fn create(
         return mdm_write!(
             session,
             what,
-            SnapshotsClient.clone_volume(pb::CloneVolumeRequest { request: None, source, name })
+            Snapshots.clone_volume(pb::CloneVolumeRequest { request: None, source, name })
         );
     }
     if let Some(header) = header.filter(|header| header.encrypted && key_file.is_none()) {
@@ -160,13 +155,13 @@ async fn create(
     let (pool, wrapped_key) =
         (pool.unwrap_or_else(|| "default".to_owned()), key_file.map(new_key).transpose()?.unwrap_or_default());
     let request = pb::CreateVolumeRequest { name, pool, size_bytes, wrapped_key, ..Default::default() };
-    mdm_write!(session, what, AdminClient.create_volume(request))
+    mdm_write!(session, what, Admin.create_volume(request))
 }
 
 /// Finds the base snapshot of an incremental export, or its newest imported copy. A snapshot that was made writable may
 /// have changed and is skipped.
 async fn find_base(session: &Session, base: &Origin) -> Result<Volume, Failure> {
-    let imported = volumes_with_label(session, ORIGIN_LABEL, &base.id).await?;
+    let imported = volumes_where(session, |it| it.import_origin.as_ref() == Some(&base.id)).await?;
     let fits =
         |snapshot: &Volume| snapshot.frozen && (imported.contains(&snapshot.id) || origin(snapshot).id == base.id);
     let candidates = snapshot::list(session, FRESH, "", None).await?.into_iter().filter(fits);
@@ -184,12 +179,12 @@ pub(super) async fn resize(session: &Session, volume: &mut Volume, size_bytes: u
     let (name, what) = (by_id(volume.id), "resize the imported volume");
     if size_bytes < volume.size_bytes {
         let request = pb::ShrinkVolumeRequest { request: None, volume: name, size_bytes, discard_data: true };
-        *volume = mdm_write!(session, what, SnapshotsClient.shrink(request))?;
+        *volume = mdm_write!(session, what, Snapshots.shrink(request))?;
     } else if size_bytes > volume.size_bytes {
         *volume = mdm_write!(
             session,
             what,
-            AdminClient.resize_volume(pb::ResizeVolumeRequest { request: None, name, size_bytes })
+            Admin.resize_volume(pb::ResizeVolumeRequest { request: None, name, size_bytes })
         )?;
     }
     Ok(())
@@ -218,7 +213,7 @@ async fn write_chain(
         drop(progress);
         if link.keeps_snapshot {
             let taken = take_snapshot(session, &volume, &link).await?;
-            label(session, &taken, ORIGIN_LABEL, &link.header.snapshot.id).await?;
+            mark(session, &taken, |it| it.import_origin = Some(link.header.snapshot.id.clone())).await?;
         }
     }
     Ok(())
@@ -250,9 +245,9 @@ async fn write(
 async fn take_snapshot(session: &Session, volume: &Volume, link: &ExportFile) -> Result<Volume, Failure> {
     let targets = vec![pb::SnapshotTarget { volume: by_id(volume.id), name: link.snapshot_name().to_owned() }];
     let request = pb::CreateSnapshotsRequest { targets, ..Default::default() };
-    let take = async || mdm_write!(session, &link.what, SnapshotsClient.create(request.clone()));
+    let take = async || mdm_write!(session, &link.what, Snapshots.create(request.clone()));
     let taken = match take().await {
-        Err(failure) if failure.to_string().contains(&TreeError::ChainTooLong.to_string()) => {
+        Err(failure) if failure.refusal_cause() == pb::ErrorCause::ChainTooLong => {
             eprintln!("the base snapshot has too many ancestors; copying the shared data into the new volume");
             flatten(session, volume).await?;
             take().await?
@@ -266,26 +261,33 @@ async fn take_snapshot(session: &Session, volume: &Volume, link: &ExportFile) ->
 async fn flatten(session: &Session, volume: &Volume) -> Result<(), Failure> {
     let (what, volume) = ("flatten the imported volume", by_id(volume.id));
     let request = pb::MoveVolumeRequest { volume: volume.clone(), ..Default::default() };
-    mdm_write!(session, what, RelocationClient.move_volume(request))?;
+    mdm_write!(session, what, Relocation.move_volume(request))?;
     let request = pb::ShowMoveRequest { volume };
     let mut progress = Progress::new("flatten", Unit::Bytes);
-    while let Some(moving) = mdm_read!(session, what, FRESH, RelocationClient.show_move(request.clone()))?.moving {
+    while let Some(moving) = mdm_read!(session, what, FRESH, Relocation.show_move(request.clone()))?.moving {
         progress.set(moving.copied_bytes, None);
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }
 
-async fn label(session: &Session, volume: &Volume, key: &str, value: &str) -> Result<(), Failure> {
-    let labels = [(key.to_owned(), value.to_owned())].into();
-    let request =
-        pb::SetLabelsRequest { request: None, kind: EntityKind::Volume.into(), name: by_id(volume.id), labels };
-    mdm_write!(session, &format!("label {}", volume.name), PropertiesClient.set_labels(request)).map(drop)
+async fn mark(session: &Session, volume: &Volume, set: impl FnOnce(&mut pb::Attributes)) -> Result<(), Failure> {
+    let (mut change, what) = (pb::Attributes::default(), format!("record the import of {}", volume.name));
+    set(&mut change);
+    session
+        .leader()
+        .await?
+        .set_attributes(EntityKind::Volume, volume.id, change)
+        .await
+        .map_err(session.unchanged(&what))
 }
 
-/// The ids of the volumes with this label.
-pub(super) async fn volumes_with_label(session: &Session, key: &str, value: &str) -> Result<Vec<u64>, Failure> {
-    let request = pb::ListPropertiesRequest { kind: EntityKind::Volume.into(), ..Default::default() };
-    let rows = mdm_read!(session, "list labels", FRESH, PropertiesClient.list(request))?.rows;
-    Ok(rows.iter().filter(|row| row.labels.get(key).is_some_and(|found| found == value)).map(|row| row.id).collect())
+/// The ids of the volumes whose attributes match.
+pub(super) async fn volumes_where(
+    session: &Session,
+    matches: impl Fn(&pb::Attributes) -> bool,
+) -> Result<Vec<u64>, Failure> {
+    let rows =
+        session.leader().await?.properties(EntityKind::Volume, "").await.map_err(session.failed("list imports"))?.rows;
+    Ok(rows.iter().filter(|row| row.attributes.as_ref().is_some_and(&matches)).map(|row| row.id).collect())
 }

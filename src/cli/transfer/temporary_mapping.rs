@@ -5,18 +5,16 @@
 
 use std::time::Duration;
 
+use pflex_admin::{mdm_read, mdm_write};
 use pflex_proto::{
     id_in_place_of_name::by_id,
-    pb::{
-        Access, AcquireMappingRequest, MapVolumeRequest, MappingHolder, Sdc, UnmapVolumeRequest, Volume,
-        admin_client::AdminClient, temporary_mappings_client::TemporaryMappingsClient,
-    },
+    pb::{Access, AcquireMappingRequest, MapVolumeRequest, MappingHolder, Sdc, Volume},
 };
 
 use super::{FRESH, cleanup_on_signal::Signals};
 use crate::{
     error::{Exit, Failure},
-    mdm_client::{Session, mdm_read, mdm_write},
+    mdm_client::Session,
 };
 
 /// Well below the time after which the MDM leader removes an unrenewed temporary mapping, which is at least 10 s.
@@ -35,7 +33,7 @@ pub(super) async fn while_mapped<T>(
     let what = format!("map {} to {}", volume.name, sdc.name);
     let holder = MappingHolder { volume_id: volume.id, sdc_id: sdc.id, holder: rand::random() };
     let request = AcquireMappingRequest { request: None, holder: Some(holder), access: access.into() };
-    let acquired = match mdm_write!(session, &what, TemporaryMappingsClient.acquire(request)) {
+    let acquired = match mdm_write!(session, &what, TemporaryMappings.acquire(request)) {
         Err(failure) if failure.is_unimplemented() => false,
         reply => reply?.acquired,
     };
@@ -55,7 +53,7 @@ pub(super) async fn while_mapped<T>(
         let outcome =
             if outcome.is_err() && is_lost(session, holder).await { Err(mapping_lost(volume, sdc)) } else { outcome };
         let what = format!("unmap {}", volume.name);
-        if let Err(failure) = mdm_read!(session, &what, FRESH, TemporaryMappingsClient.release(holder)) {
+        if let Err(failure) = mdm_read!(session, &what, FRESH, TemporaryMappings.release(holder)) {
             eprintln!("warning: {}", failure.remedy("the mapping will expire"));
         }
         return outcome;
@@ -65,7 +63,7 @@ pub(super) async fn while_mapped<T>(
     }
     let request =
         MapVolumeRequest { volume: by_id(volume.id), sdc: by_id(sdc.id), access: access.into(), ..Default::default() };
-    mdm_write!(session, &what, AdminClient.map_volume(request))?;
+    mdm_write!(session, &what, Admin.map_volume(request))?;
     let outcome = signals.interrupt(work).await;
     if let Err(failure) = unmap(session, volume, sdc.id).await {
         eprintln!("warning: {failure}");
@@ -75,17 +73,18 @@ pub(super) async fn while_mapped<T>(
 
 /// Unmaps the volume; succeeds if the mapping no longer exists.
 pub(super) async fn unmap(session: &Session, volume: &Volume, sdc: u32) -> Result<(), Failure> {
-    let request = UnmapVolumeRequest { request: None, volume: by_id(volume.id), sdc: by_id(sdc) };
-    match mdm_write!(session, &format!("unmap {}", volume.name), AdminClient.unmap_volume(request)) {
-        Err(failure) if failure.exit() != Exit::NotFound => Err(failure),
-        Ok(_) | Err(_) => Ok(()),
-    }
+    session
+        .leader()
+        .await?
+        .ensure_unmapped(volume.id, sdc)
+        .await
+        .map_err(session.unchanged(&format!("unmap {}", volume.name)))
 }
 
 /// Renews the temporary volume mapping, and returns whether the MDM leader says that it is gone.
 async fn is_lost(session: &Session, holder: MappingHolder) -> bool {
     let session = session.with_timeout(RENEW_TIMEOUT);
-    let renewed = mdm_read!(session, "renew a temporary volume mapping", FRESH, TemporaryMappingsClient.renew(holder));
+    let renewed = mdm_read!(session, "renew a temporary volume mapping", FRESH, TemporaryMappings.renew(holder));
     renewed.is_err_and(|failure| failure.exit() == Exit::NotFound)
 }
 

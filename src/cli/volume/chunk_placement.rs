@@ -3,9 +3,10 @@
 
 use std::collections::HashMap;
 
+use pflex_admin::mdm_read;
 use pflex_proto::{
     ids::{ChunkIndex, VtreeId},
-    pb::{ListPgsRequest, ListRequest, Pg, Pool, Volume, admin_client::AdminClient},
+    pb::{ListPgsRequest, ListRequest, Pg, Pool, Volume},
     sizes_and_chunk_to_pg::{CHUNK_SIZE, pg_of},
 };
 
@@ -19,7 +20,7 @@ use crate::{
         },
     },
     error::{Exit, Failure},
-    mdm_client::{Freshness, Session, mdm_read},
+    mdm_client::{Freshness, Session},
     output::{Document, Record, Value},
 };
 
@@ -47,7 +48,7 @@ pub(super) async fn run(args: Args, env: &CommandEnv, session: &Session) -> Resu
             let volume = find(session, fresh, "show chunks of", &args.name).await?;
             let pool = pool_of(session, fresh, &volume).await?;
             let request = ListPgsRequest { stale: fresh.is_stale(), pool: pool.name.clone() };
-            let pgs = mdm_read!(session, "list placement groups", fresh, AdminClient.list_pgs(request))?.pgs;
+            let pgs = mdm_read!(session, "list placement groups", fresh, Admin.list_pgs(request))?.pgs;
             let devices = Names::devices(session, fresh).await?;
             Ok(Document::List("chunks", records(&volume, &pool, &pgs, &devices, args.first, args.count)?))
         })
@@ -56,7 +57,7 @@ pub(super) async fn run(args: Args, env: &CommandEnv, session: &Session) -> Resu
 
 async fn pool_of(session: &Session, fresh: Freshness, volume: &Volume) -> Result<Pool, Failure> {
     let request: ListRequest = list_all(fresh);
-    let pools = mdm_read!(session, "list pools", fresh, AdminClient.list_pools(request))?.pools;
+    let pools = mdm_read!(session, "list pools", fresh, Admin.list_pools(request))?.pools;
     pools.into_iter().filter_map(|row| row.pool).find(|pool| pool.id == volume.pool_id).ok_or_else(|| {
         Failure::new(Exit::Failed, format!("pool #{} of volume {} no longer exists", volume.pool_id, volume.name))
             .remedy("run the command again")

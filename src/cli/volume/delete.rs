@@ -2,14 +2,15 @@
 
 use std::collections::HashSet;
 
-use pflex_proto::pb::{DeleteRequest, admin_client::AdminClient};
+use pflex_admin::mdm_write;
+use pflex_proto::pb::DeleteRequest;
 
 use super::find;
 use crate::{
     cli::snapshot,
     confirm::{ConfirmArgs, confirm_local, run_confirmed},
     error::{Exit, Failure},
-    mdm_client::{Freshness, Session, mdm_write},
+    mdm_client::{Freshness, Session},
     units::format_size,
 };
 
@@ -61,7 +62,7 @@ async fn delete_each(session: &Session, volumes: &[(&str, String)], args: Confir
 
 async fn delete(session: &Session, name: &str, action: &str, args: ConfirmArgs) -> Result<(), Failure> {
     let (what, request) = (format!("delete volume {name}"), DeleteRequest { request: None, name: name.to_owned() });
-    let delete = async |session: &Session| mdm_write!(session, &what, AdminClient.delete_volume(request));
+    let delete = async |session: &Session| mdm_write!(session, &what, Admin.delete_volume(request));
     if run_confirmed(session, args, action, name, delete).await?.is_some() {
         eprintln!("volume {name} is deleted");
         if snapshot::list(session, Freshness::Linearizable, name, None).await.is_ok_and(|left| !left.is_empty()) {

@@ -1,16 +1,17 @@
 //! `pflex volume access-limit` and `pflex volume map`, which enforces the limit and `--exclusive`.
 
+use pflex_admin::{mdm_read, mdm_write};
 use pflex_common::display::safety_warnings;
 use pflex_proto::pb::{
     Access, EntityKind, ListPropertiesRequest, MapVolumeIfRequest, MapVolumeRequest, MappingReply,
-    SetAccessLimitRequest, admin_client::AdminClient, properties_client::PropertiesClient,
+    SetAccessLimitRequest,
 };
 
 use super::{CommandEnv, Rights, find};
 use crate::{
     cli::shared::id_to_name_lookup::{expect_one, list_named},
     error::Failure,
-    mdm_client::{Freshness, Session, mdm_read, mdm_write},
+    mdm_client::{Freshness, Session},
     output::{Document, Record},
 };
 
@@ -24,11 +25,11 @@ pub(super) async fn limit(
     let (what, fresh) = (format!("access limit of volume {name}"), Freshness::Linearizable);
     if let Some(limit) = limit {
         let request = SetAccessLimitRequest { request: None, volume: name.clone(), read_only: limit == Rights::Ro };
-        mdm_write!(session, &what, PropertiesClient.set_access_limit(request))?;
+        mdm_write!(session, &what, Properties.set_access_limit(request))?;
     }
     let volume = find(session, fresh, "show", &name).await?;
     let request = ListPropertiesRequest { stale: false, kind: EntityKind::Volume.into(), name };
-    let rows = mdm_read!(session, &what, fresh, PropertiesClient.list(request))?.rows;
+    let rows = mdm_read!(session, &what, fresh, Properties.list(request))?.rows;
     let limit = if volume.frozen || rows.iter().any(|row| row.read_only) { "ro" } else { "rw" };
     let record = Record::new(&volume.name).column("name", "NAME", &volume.name);
     env.print(&Document::One(record.column("access_limit", "ACCESS LIMIT", limit)))
@@ -43,7 +44,7 @@ pub(super) async fn map(
 ) -> Result<MappingReply, Failure> {
     let fresh = Freshness::Linearizable;
     let volume = find(session, fresh, "map", &request.volume).await?;
-    let clients = mdm_read!(session, what, fresh, AdminClient.list_sdcs(list_named(fresh, &request.sdc)))?.sdcs;
+    let clients = mdm_read!(session, what, fresh, Admin.list_sdcs(list_named(fresh, &request.sdc)))?.sdcs;
     let sdc_id = expect_one(clients, "sdc", &request.sdc)?.sdc.unwrap_or_default().id;
     let access = match rights {
         Some(Rights::Rw) => Access::ReadWrite,
@@ -52,7 +53,7 @@ pub(super) async fn map(
     };
     let request = MapVolumeIfRequest { access: access.into(), ..request };
     if request.exclusive || volume.mappings.iter().any(|mapping| mapping.sdc_id == sdc_id) {
-        return mdm_write!(session, what, PropertiesClient.map_volume_if(request));
+        return mdm_write!(session, what, Properties.map_volume_if(request));
     }
     // A new volume mapping has no access mode or limits to preserve, so use the RPC that every release supports.
     let request = MapVolumeRequest {
@@ -63,5 +64,5 @@ pub(super) async fn map(
         iops_limit: request.iops_limit.unwrap_or(0),
         bandwidth_limit: request.bandwidth_limit.unwrap_or(0),
     };
-    mdm_write!(session, what, AdminClient.map_volume(request))
+    mdm_write!(session, what, Admin.map_volume(request))
 }

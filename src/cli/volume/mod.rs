@@ -18,19 +18,19 @@ use std::{
 };
 
 use clap::{Subcommand, ValueEnum};
+use output_record::Lookup;
+use pflex_admin::{mdm_read, mdm_write};
 use pflex_common::{
     input::NewSize,
     volume_wrapping_keys::{ClientKey, KeyError, KeyRing},
 };
 use pflex_proto::pb::{
     CloneVolumeRequest, CreateVolumeRequest, EntityKind, LimitMappingRequest, MapVolumeIfRequest, RenameRequest,
-    ResizeVolumeRequest, ShrinkVolumeRequest, TokenMode, Volume, admin_client::AdminClient,
-    snapshots_client::SnapshotsClient,
+    ResizeVolumeRequest, ShrinkVolumeRequest, TokenMode, Volume,
 };
 
 use super::{
-    CommandEnv, Target,
-    attach::{self, usage_by_clients},
+    CommandEnv, attach,
     help::name_completion::NameKind,
     shared::{
         id_to_name_lookup::{expect_one, list_all, list_named},
@@ -43,22 +43,12 @@ use super::{
 use crate::{
     confirm::{ConfirmArgs, run_confirmed},
     error::{Exit, Failure},
-    mdm_client::{Freshness, Session, mdm_read, mdm_write},
+    mdm_client::{Freshness, Session},
     output::Document,
     units::{format_size, parse_new_size, parse_rate, parse_volume_size},
 };
-use output_record::Lookup;
 pub(crate) use output_record::warn_without_data;
 pub(super) use unmap::wait_for_revocation;
-
-#[derive(clap::Args, Debug)]
-#[command(arg_required_else_help = true)]
-pub(super) struct Args {
-    #[command(flatten)]
-    pub(super) target: Target,
-    #[command(subcommand)]
-    pub(super) verb: Verb,
-}
 
 /// How IO on the volume is authorised.
 #[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
@@ -286,7 +276,7 @@ async fn run_on_cluster(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
                 if_not_exists,
                 wrapped_key: wrapped_key.map_err(key_failure)?.unwrap_or_default(),
             };
-            let volume = mdm_write!(session, &what, AdminClient.create_volume(request))?;
+            let volume = mdm_write!(session, &what, Admin.create_volume(request))?;
             check_size(&what, &volume, size)?;
             keys.map_or(Ok(()), |keys| check_key(&what, &volume, &keys))?;
             overcommit_and_sharing_warnings::warn_if_overcommitted(&session, &volume).await;
@@ -296,7 +286,7 @@ async fn run_on_cluster(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             let (session, what) =
                 (snapshot::with_barrier_timeout(env, &session), format!("clone {source} as volume {name}"));
             let request = CloneVolumeRequest { request: None, source: source.clone(), name };
-            let volume = mdm_write!(session, &what, SnapshotsClient.clone_volume(request))?;
+            let volume = mdm_write!(session, &what, Snapshots.clone_volume(request))?;
             protection_columns::warn_if_pinned(&session, &[source]).await;
             overcommit_and_sharing_warnings::warn_if_overcommitted(&session, &volume).await;
             print(env, &session, &volume).await
@@ -308,7 +298,7 @@ async fn run_on_cluster(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             view.show(env, &session, (EntityKind::Volume, "volumes"), async || {
                 let fresh = view.freshness();
                 let names = Lookup::load(&session, fresh).await?;
-                let mut reply = mdm_read!(session, "list volumes", fresh, AdminClient.list_volumes(list_all(fresh)))?;
+                let mut reply = mdm_read!(session, "list volumes", fresh, Admin.list_volumes(list_all(fresh)))?;
                 reply.volumes.retain(|volume| volume.snapshot_of == 0);
                 let without_data = reply.volumes.iter().filter(|volume| volume.without_data);
                 warn_without_data(without_data.map(|volume| volume.name.as_str()));
@@ -328,7 +318,7 @@ async fn run_on_cluster(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
                 let record = Lookup::load(&session, fresh).await?.record(&volume);
                 let record = space_usage_columns::with_usage(record, &session, fresh, &volume).await?;
                 let record = protection_columns::with_protection(record, &session, fresh, &volume).await?;
-                let usage = usage_by_clients::for_display(&session, &volume).await;
+                let usage = session.leader().await?.usage_for_display(&volume).await;
                 Ok(Document::One(attach::with_attachments(record, &usage)))
             })
             .await
@@ -336,7 +326,7 @@ async fn run_on_cluster(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         Verb::Rename { name, new_name } => {
             let what = format!("rename volume {name} to {new_name}");
             let request = RenameRequest { request: None, name, new_name };
-            let volume = mdm_write!(session, &what, AdminClient.rename_volume(request))?;
+            let volume = mdm_write!(session, &what, Admin.rename_volume(request))?;
             print(env, &session, &volume).await
         }
         Verb::Resize { name, size, discard_data, confirm: args } => {
@@ -344,7 +334,7 @@ async fn run_on_cluster(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         }
         Verb::Map { volume, sdc, access, iops, bandwidth, exclusive, wait } => {
             if access == Some(Rights::Ro) {
-                unmap::warn_if_attached_writable(&session, &volume, &sdc).await;
+                unmap::warn_if_attached_writable(&session, &volume, &sdc).await?;
             }
             let started = Instant::now();
             let what = format!("map volume {volume} to {sdc}");
@@ -371,7 +361,7 @@ async fn run_on_cluster(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             let what = format!("set the IO limits of volume {volume} on client {sdc}");
             let request =
                 LimitMappingRequest { request: None, volume, sdc, iops_limit: iops, bandwidth_limit: bandwidth };
-            let volume = mdm_write!(session, &what, AdminClient.limit_mapping(request))?;
+            let volume = mdm_write!(session, &what, Admin.limit_mapping(request))?;
             print(env, &session, &volume).await
         }
         Verb::Unmap { volume, sdc, wait, yes } => unmap::run(env, &session, volume, sdc, (wait, yes)).await,
@@ -400,7 +390,7 @@ async fn resize(
     let (old, new) = (format_size(before), format_size(size));
     let what = format!("resize volume {name}");
     let volume = if size < before {
-        let attached = usage_by_clients::attached_at(session, &current).await?;
+        let attached = attach::attached_at(session, &current).await?;
         let attached = attached.map(|places| format!(" (attached at {places})")).unwrap_or_default();
         let shrink = format!("shrink volume {name}{attached} from {old} to {new}");
         let action = match discard_data {
@@ -408,18 +398,18 @@ async fn resize(
             false => format!("{shrink} if it has no data beyond the new size"),
         };
         let request = ShrinkVolumeRequest { request: None, volume: name.clone(), size_bytes: size, discard_data };
-        let shrink = async |session: &Session| mdm_write!(session, &what, SnapshotsClient.shrink(request));
+        let shrink = async |session: &Session| mdm_write!(session, &what, Snapshots.shrink(request));
         run_confirmed(&snapshot::with_barrier_timeout(env, session), args, &action, &name, shrink).await?
     } else {
         let action = format!("resize volume {name} from {old} to {new}");
         let request = ResizeVolumeRequest { request: None, name: name.clone(), size_bytes: size };
-        let grow = async |session: &Session| mdm_write!(session, &what, AdminClient.resize_volume(request));
+        let grow = async |session: &Session| mdm_write!(session, &what, Admin.resize_volume(request));
         run_confirmed(session, ConfirmArgs { yes: true, ..args }, &action, &name, grow).await?
     };
     let Some(volume) = volume else { return Ok(()) };
     if size > before {
         overcommit_and_sharing_warnings::warn_if_overcommitted(session, &volume).await;
-        if let Ok(Some(places)) = usage_by_clients::attached_at(session, &volume).await {
+        if let Ok(Some(places)) = attach::attached_at(session, &volume).await {
             eprintln!("note: it is attached at {places}; grow its file system there with resize2fs or xfs_growfs");
         }
     }
@@ -460,7 +450,7 @@ fn check_size(what: &str, volume: &Volume, requested_bytes: u64) -> Result<(), F
 
 async fn find(session: &Session, fresh: Freshness, action: &str, name: &str) -> Result<Volume, Failure> {
     let what = format!("{action} volume {name}");
-    let reply = mdm_read!(session, &what, fresh, AdminClient.list_volumes(list_named(fresh, name)))?;
+    let reply = mdm_read!(session, &what, fresh, Admin.list_volumes(list_named(fresh, name)))?;
     expect_one(reply.volumes, "volume", name)
 }
 

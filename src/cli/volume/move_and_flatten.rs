@@ -3,15 +3,15 @@
 
 use std::time::{Duration, Instant};
 
+use pflex_admin::{mdm_read, mdm_write};
 use pflex_proto::pb::{
     CancelMoveRequest, ListMovesRequest, MoveVolumeRequest, ShowMoveReply, ShowMoveRequest, TreeMoveStatus,
-    VolumeUsageRequest, relocation_client::RelocationClient, snapshots_client::SnapshotsClient,
 };
 
 use super::{CommandEnv, NameKind};
 use crate::{
     error::{Exit, Failure},
-    mdm_client::{Freshness, Session, mdm_read, mdm_write},
+    mdm_client::{Freshness, Session},
     output::{Document, Record, Value},
     progress::{Progress, Unit},
     units::format_size,
@@ -56,7 +56,7 @@ pub(super) async fn move_volume(env: &CommandEnv, session: &Session, args: MoveA
     }
     if cancel {
         let request = CancelMoveRequest { request: None, volume: name.clone() };
-        mdm_write!(session, &format!("cancel the move of volume {name}"), RelocationClient.cancel_move(request))?;
+        mdm_write!(session, &format!("cancel the move of volume {name}"), Relocation.cancel_move(request))?;
     }
     print(env, fetch_move(session, &format!("show the move of volume {name}"), &name).await?)
 }
@@ -77,7 +77,7 @@ pub(super) async fn list(env: &CommandEnv, session: &Session) -> Result<(), Fail
 
 pub(in crate::cli) async fn running_moves(session: &Session) -> Result<Vec<ShowMoveReply>, Failure> {
     let fresh = Freshness::Linearizable;
-    Ok(mdm_read!(session, "list volume moves", fresh, RelocationClient.list_moves(ListMovesRequest {}))?.moves)
+    Ok(mdm_read!(session, "list volume moves", fresh, Relocation.list_moves(ListMovesRequest {}))?.moves)
 }
 
 /// A flatten is a move within one pool.
@@ -97,7 +97,7 @@ async fn start_move(
     let mut bar = Progress::new(if is_flatten { "flatten" } else { "move" }, Unit::Bytes);
     // Starting the move changes the volume's tree, so its usage is incomplete until the servers count again.
     let mut total = if wait && bar.is_visible() { estimate_bytes(session, &name, is_flatten).await } else { None };
-    let to_tree = mdm_write!(session, what, RelocationClient.move_volume(request))?.to_tree_id;
+    let to_tree = mdm_write!(session, what, Relocation.move_volume(request))?.to_tree_id;
     let mut last_report = started;
     loop {
         let shown = fetch_move(session, what, &name).await?;
@@ -137,21 +137,11 @@ async fn start_move(
 
 /// Estimates the bytes that the first round copies; `None` until the servers have counted the volume's data.
 async fn estimate_bytes(session: &Session, name: &str, is_flatten: bool) -> Option<u64> {
-    let request = VolumeUsageRequest { volume: name.to_owned() };
-    let usage =
-        mdm_read!(session, "show volume usage", Freshness::Linearizable, SnapshotsClient.usage(request)).ok()?;
-    // The snapshots in a clone's tree mostly belong to its source, and a flatten does not copy those.
-    let snapshot_bytes = if is_flatten { 0 } else { usage.snapshot_bytes };
-    Some(usage.written_bytes.saturating_add(snapshot_bytes)).filter(|bytes| usage.complete && *bytes > 0)
+    session.leader().await.ok()?.bytes_to_move(name, is_flatten).await.filter(|bytes| *bytes > 0)
 }
 
 async fn fetch_move(session: &Session, what: &str, name: &str) -> Result<ShowMoveReply, Failure> {
-    mdm_read!(
-        session,
-        what,
-        Freshness::Linearizable,
-        RelocationClient.show_move(ShowMoveRequest { volume: name.to_owned() })
-    )
+    mdm_read!(session, what, Freshness::Linearizable, Relocation.show_move(ShowMoveRequest { volume: name.to_owned() }))
 }
 
 pub(in crate::cli) fn progress(TreeMoveStatus { round, copied_bytes, trouble, .. }: &TreeMoveStatus) -> String {

@@ -1,14 +1,15 @@
 //! Warnings about risky but allowed configurations: an over-committed pool, and a volume with several writers.
 
+use pflex_admin::mdm_read;
 use pflex_common::display::safety_warnings;
-use pflex_proto::pb::{ListRequest, PoolRow, Volume, admin_client::AdminClient};
+use pflex_proto::pb::{ListRequest, PoolRow, Volume};
 
-use crate::mdm_client::{Freshness, Session, mdm_read};
+use crate::mdm_client::{Freshness, Session};
 
 /// Prints a note if the volume's pool is over-committed. The volume already exists, so a failed lookup is ignored.
 pub(super) async fn warn_if_overcommitted(session: &Session, volume: &Volume) {
     let request = ListRequest { stale: true, name: String::new() };
-    let Ok(reply) = mdm_read!(session, "list pools", Freshness::Stale, AdminClient.list_pools(request)) else { return };
+    let Ok(reply) = mdm_read!(session, "list pools", Freshness::Stale, Admin.list_pools(request)) else { return };
     let is_volume_pool = |row: &&PoolRow| row.pool.as_ref().is_some_and(|pool| pool.id == volume.pool_id);
     if let Some(words) = reply.pools.iter().find(is_volume_pool).and_then(safety_warnings::overcommitted) {
         eprintln!("note: {words}");

@@ -1,20 +1,15 @@
 //! Output about a volume's replication and backups.
 
-use pflex_proto::{
-    id_in_place_of_name::id_of,
-    pb::{Volume, backups_client::BackupsClient, replications_client::ReplicationsClient},
-};
+use pflex_admin::mdm_read;
+use pflex_proto::{id_in_place_of_name::id_of, pb::Volume};
 
 use crate::{
     cli::{
         replication::output_record::role_name,
-        shared::{
-            id_to_name_lookup::list_all,
-            transfer_fields::{self as fields, format_age},
-        },
+        shared::{id_to_name_lookup::list_all, transfer_fields as fields, transfer_fields::format_age},
     },
     error::Failure,
-    mdm_client::{Freshness, Session, mdm_read},
+    mdm_client::{Freshness, Session},
     output::{Record, Value},
     units::format_time,
 };
@@ -42,7 +37,7 @@ pub(super) fn note_if_standby(volume: &Volume) {
 /// Warns if a copy of one of `sources` lacks the newest recovery point. A failed lookup does not stop the copy.
 pub(in crate::cli) async fn warn_if_pinned(session: &Session, sources: &[String]) {
     let fresh = Freshness::Linearizable;
-    let reply = mdm_read!(session, "list replications", fresh, ReplicationsClient.list(list_all(fresh)));
+    let reply = mdm_read!(session, "list replications", fresh, Replications.list(list_all(fresh)));
     let volumes = reply.unwrap_or_default().replications.into_iter().flat_map(|replication| replication.volumes);
     let is_source = |name: &str, id| sources.iter().any(|source| source == name || id_of(source) == Some(id));
     for volume in volumes.filter(|volume| volume.pinned_at_ms != 0 && is_source(&volume.name, volume.volume_id)) {
@@ -63,13 +58,12 @@ pub(super) async fn with_protection(
     volume: &Volume,
 ) -> Result<Record, Failure> {
     let what = format!("show volume {}", volume.name);
-    let replications =
-        or_empty(mdm_read!(session, &what, fresh, ReplicationsClient.list(list_all(fresh))))?.replications;
+    let replications = or_empty(mdm_read!(session, &what, fresh, Replications.list(list_all(fresh))))?.replications;
     let replication = replications
         .iter()
         .find(|it| it.volumes.iter().any(|member| member.volume_id == volume.id))
         .map(|it| Value::from(&it.name).labelled(format!("{} ({}, peer {})", it.name, role_name(it.role()), it.peer)));
-    let backups = or_empty(mdm_read!(session, &what, fresh, BackupsClient.list_newest(list_all(fresh))))?.backups;
+    let backups = or_empty(mdm_read!(session, &what, fresh, Backups.list_newest(list_all(fresh))))?.backups;
     let newest = backups.iter().filter(|it| it.volume_id == volume.id).max_by_key(|it| it.taken_at_ms);
     let newest = newest.map(|it| {
         fields::newest_backup(it).labelled(format!("{} in {}, {} old", it.backup, it.target, format_age(it.age_ms)))

@@ -10,18 +10,16 @@ use std::{
     time::{Duration, Instant},
 };
 
+use pflex_admin::{mdm_read, mdm_write};
 use pflex_common::volume_wrapping_keys::{ClientKey, KeyRing};
 use pflex_mdm_core::state::limits::MAX_REWRAPPED_KEYS;
-use pflex_proto::pb::{
-    ListClientKeysRequest, RewrapKeysRequest, RewrappedKey, Volume, admin_client::AdminClient,
-    volume_keys_client::VolumeKeysClient,
-};
+use pflex_proto::pb::{ListClientKeysRequest, RewrapKeysRequest, RewrappedKey, Volume};
 
 use super::{CommandEnv, NameKind, find, key_failure};
 use crate::{
     cli::shared::id_to_name_lookup::list_all,
     error::{Exit, Failure},
-    mdm_client::{Freshness, Session, mdm_read, mdm_write},
+    mdm_client::{Freshness, Session},
     output::{Document, Record},
 };
 
@@ -90,8 +88,7 @@ pub(super) async fn run(args: Args, env: &CommandEnv, session: &Session) -> Resu
         let request = RewrapKeysRequest { request: None, keys: batch.to_vec() };
         let unfinished =
             |failure: Failure| failure.add_remedy(Some("keep the old key until this command succeeds".to_owned()));
-        count +=
-            mdm_write!(changing, "rotate volume keys", VolumeKeysClient.rewrap(request)).map_err(unfinished)?.volumes;
+        count += mdm_write!(changing, "rotate volume keys", VolumeKeys.rewrap(request)).map_err(unfinished)?.volumes;
     }
     let after = if args.dry_run { before.clone() } else { select(session, &args, &keys).await? };
     env.print(&Document::List("encrypted volumes", after.iter().map(|volume| keys.record(volume)).collect()))?;
@@ -165,7 +162,7 @@ async fn select(session: &Session, args: &Args, keys: &Keys<'_>) -> Result<Vec<V
         trees.contains(&volume.vtree_id)
             || keys.ring.unwrap(&volume.wrapped_key).is_ok_and(|key| volume_keys.contains(&key))
     };
-    let mut volumes = mdm_read!(session, "list volumes", FRESH, AdminClient.list_volumes(list_all(FRESH)))?.volumes;
+    let mut volumes = mdm_read!(session, "list volumes", FRESH, Admin.list_volumes(list_all(FRESH)))?.volumes;
     volumes.retain(|volume| !volume.wrapped_key.is_empty() && (args.all || is_related(volume)));
     if !volumes.is_empty() && volumes.iter().all(|volume| keys.wrapping(volume) == Wrapping::Unknown) {
         return Err(wrong_key("any encrypted volume"));
@@ -178,8 +175,7 @@ async fn check_clients(session: &Session, volumes: &[&Volume], new: &ClientKey) 
     let mut lacking: BTreeSet<u32> = volumes.iter().flat_map(|it| &it.mappings).map(|it| it.sdc_id).collect();
     let (what, started) = ("ask which keys the clients hold for volume encryption", Instant::now());
     loop {
-        let clients =
-            mdm_read!(session, what, FRESH, VolumeKeysClient.list_client_keys(ListClientKeysRequest {}))?.clients;
+        let clients = mdm_read!(session, what, FRESH, VolumeKeys.list_client_keys(ListClientKeysRequest {}))?.clients;
         for client in clients.iter().filter(|client| client.fingerprints.contains(&new.fingerprint())) {
             lacking.remove(&client.sdc_id);
         }
@@ -191,7 +187,7 @@ async fn check_clients(session: &Session, volumes: &[&Volume], new: &ClientKey) 
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    let rows = mdm_read!(session, what, FRESH, AdminClient.list_sdcs(list_all(FRESH)))?.sdcs;
+    let rows = mdm_read!(session, what, FRESH, Admin.list_sdcs(list_all(FRESH)))?.sdcs;
     let clients = rows.into_iter().filter_map(|row| row.sdc).filter(|sdc| lacking.contains(&sdc.id));
     let names = clients.map(|sdc| sdc.name).collect::<Vec<_>>().join(", ");
     Err(Failure::new(Exit::Conflict, format!("no key was rotated: the new key is not reported by client {names}"))

@@ -1,10 +1,11 @@
 //! Space usage columns for `list` and `show` of volumes and snapshots.
 
-use pflex_proto::pb::{Volume, VolumeUsageRequest, snapshots_client::SnapshotsClient};
+use pflex_admin::mdm_read;
+use pflex_proto::pb::{Volume, VolumeUsageRequest};
 
 use crate::{
     error::Failure,
-    mdm_client::{Freshness, Session, mdm_read},
+    mdm_client::{Freshness, Session},
     output::{Record, Value},
 };
 
@@ -29,7 +30,7 @@ pub(in crate::cli) async fn with_usage(
     let (what, request) = (format!("show volume {}", volume.name), VolumeUsageRequest { volume: volume.name.clone() });
     let usage = match fresh {
         Freshness::Stale => None,
-        Freshness::Linearizable => match mdm_read!(session, &what, fresh, SnapshotsClient.usage(request)) {
+        Freshness::Linearizable => match mdm_read!(session, &what, fresh, Snapshots.usage(request)) {
             Err(failure) if failure.is_unimplemented() => None,
             usage => Some(usage?),
         },

@@ -7,8 +7,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pflex_common::{net::Endpoint, volume_wrapping_keys::is_key_refusal};
-use pflex_proto::pb::{Addresses, Volume, admin_client::AdminClient};
+use pflex_admin::{
+    mdm_read,
+    probe::{self, ProbeResult},
+};
+use pflex_common::net::Endpoint;
+use pflex_proto::pb::{Addresses, Volume};
 
 use crate::{
     cli::{
@@ -17,8 +21,7 @@ use crate::{
         transfer::nbd_client,
     },
     error::{Exit, Failure},
-    mdm_client::{Freshness, Session, mdm_read},
-    sds_sdc_liveness_probe::{self, ProbeResult},
+    mdm_client::{Freshness, Session},
     units::format_duration,
 };
 
@@ -54,13 +57,13 @@ async fn not_served_reason(
     sdc: &str,
 ) -> Result<Option<String>, Failure> {
     let fresh = Freshness::Linearizable;
-    let row =
-        expect_one(mdm_read!(session, what, fresh, AdminClient.list_sdcs(list_named(fresh, sdc)))?.sdcs, "sdc", sdc)?;
+    let row = expect_one(mdm_read!(session, what, fresh, Admin.list_sdcs(list_named(fresh, sdc)))?.sdcs, "sdc", sdc)?;
     // An NVMe host finds the volume by itself, whenever it is connected.
     if row.sdc.as_ref().is_some_and(is_host) {
         return Ok(None);
     }
-    let Addresses { nbd, management, .. } = row.sdc.and_then(|sdc| sdc.addresses).unwrap_or_default();
+    let client = row.sdc.unwrap_or_default();
+    let Addresses { nbd, management, .. } = client.addresses.clone().unwrap_or_default();
     if nbd.is_empty() && management.is_empty() {
         return Ok(Some(format!("{sdc} has not registered with the MDMs")));
     }
@@ -71,7 +74,7 @@ async fn not_served_reason(
     let is_private = nbd.parse::<Endpoint>().is_ok_and(|nbd| nbd.is_local());
     let is_only_way = |management: &Endpoint| nbd.is_empty() || (is_private && !management.is_local());
     if let Some(endpoint) = management.parse::<Endpoint>().ok().filter(is_only_way) {
-        return Ok(match sds_sdc_liveness_probe::client(endpoint, PROBE_TIMEOUT, session.tls()).await {
+        return Ok(match probe::client(endpoint, PROBE_TIMEOUT, session.tls()).await {
             ProbeResult::Serving(stats) => match stats.volumes.iter().find(|served| served.volume_id == volume.id) {
                 Some(served) if served.key_error.is_empty() => None,
                 Some(served) => return Err(locked(&served.key_error)),
@@ -87,8 +90,10 @@ async fn not_served_reason(
     };
     Ok(match nbd_client::refusal(address, &volume.name).await {
         Ok(None) => None,
-        Ok(Some(why)) if is_key_refusal(&why) => return Err(locked(&why)),
-        Ok(Some(why)) => Some(format!("{sdc} does not serve the volume ({why})")),
+        Ok(Some(why)) => match probe::key_error(&client, volume, session.tls()).await {
+            Some(why) => return Err(locked(&why)),
+            None => Some(format!("{sdc} does not serve the volume ({why})")),
+        },
         Err(_) => Some(format!("{sdc} does not answer at {nbd}")),
     })
 }

@@ -2,14 +2,21 @@
 
 use std::{collections::BTreeMap, fmt::Debug, path::PathBuf};
 
-use pflex_csi::pb::volume_capability::{AccessMode, AccessType, BlockVolume, MountVolume, access_mode::Mode};
-use pflex_csi::pb::volume_content_source::{SnapshotSource, Type, VolumeSource};
-use pflex_csi::pb::{controller_client::ControllerClient, group_controller_client::GroupControllerClient, *};
-use pflex_csi::{cluster::ClusterOptions, controller};
+use pflex_csi::{
+    cluster::ClusterOptions,
+    controller,
+    pb::{
+        controller_client::ControllerClient,
+        group_controller_client::GroupControllerClient,
+        volume_capability::{AccessMode, AccessType, BlockVolume, MountVolume, access_mode::Mode},
+        volume_content_source::{SnapshotSource, Type, VolumeSource},
+        *,
+    },
+};
 use serde_json::Value;
 use tonic::{Code, Status, transport::Channel};
 
-use crate::{kit::Cluster, plugin::Plugin};
+use crate::{csi::plugin::Plugin, kit::Cluster};
 
 pub(super) const MIB: i64 = 1 << 20;
 pub(super) const GIB: i64 = 1 << 30;

@@ -3,6 +3,7 @@
 
 use std::{fmt::Debug, thread, time::Duration};
 
+use pflex_admin::{mdm_read, pb};
 use pflex_csi::pb::volume_capability::access_mode::Mode;
 use pflex_jepsen::nbd::NbdClient;
 use rustix::process::Signal;
@@ -11,6 +12,7 @@ use tokio::time::{sleep, timeout};
 use super::driver::*;
 use crate::kit::{Cluster, io};
 
+/// The label in which the driver of release 0.4.0 records a revocation.
 const FENCE: &str = "csi.fence";
 /// Longer than one wait of the MDM for the servers. On a slow machine a call that must not return only takes longer.
 const OBSERVATION: Duration = Duration::from_secs(2);
@@ -19,12 +21,20 @@ pub(super) const PROMPTLY: Duration = Duration::from_secs(45);
 /// Enough chunks that each of two servers is the primary of several.
 const CHUNKS: u64 = 32;
 
+pub(super) async fn recorded_deadline(cluster: &Cluster, volume: &str) -> Option<u64> {
+    let admin = cluster.admin();
+    let request = pb::ListRequest { stale: false, name: volume.to_owned() };
+    let volume = mdm_read!(admin, Admin.list_volumes(request)).unwrap().volumes.remove(0);
+    let old = admin.attributes(pb::EntityKind::Volume, volume.id).await.unwrap().csi_fence;
+    volume.revocations.first().map(|it| it.until_log_ms).or_else(|| old?.parse().ok())
+}
+
 /// Abandons a call after checking that it waits for the fence of `volume`. Returns the deadline that it has recorded.
 async fn expect_to_wait(cluster: &Cluster, volume: &str, call: impl Future<Output: Debug>) -> u64 {
     let observation = async {
         loop {
             sleep(OBSERVATION).await;
-            if let Some(deadline) = label(cluster, volume, FENCE).and_then(|value| value.parse().ok()) {
+            if let Some(deadline) = recorded_deadline(cluster, volume).await {
                 return deadline;
             }
         }
@@ -56,6 +66,8 @@ async fn unpublish_waits_for_a_frozen_server_with_the_only_copy_also_in_a_new_dr
     cluster.expect(0, "pool set-copies default 1 --yes --wait");
     let driver = Driver::start(&cluster, 1);
     let (id, other) = (driver.volume("db").await, driver.volume("other").await);
+    let all_labels: String = (0..16).map(|n| format!(" k{n}=v")).collect();
+    cluster.expect(0, &format!("label set volume db{all_labels}"));
     driver.publish(&id, "sdc1", mode).await.unwrap();
     wait_for_condition(&driver, &id, false).await;
 
@@ -76,9 +88,9 @@ async fn unpublish_waits_for_a_frozen_server_with_the_only_copy_also_in_a_new_dr
     let soon = deadline - 60_000;
     cluster.expect(0, &format!("label set volume other {FENCE}={soon}"));
     timeout(PROMPTLY, driver.unpublish(&other, "sdc2")).await.unwrap().unwrap();
-    assert_eq!(label(&cluster, "other", FENCE), None);
+    assert_eq!(recorded_deadline(&cluster, "other").await, None);
 
-    // A driver was killed between an unmap and recording its deadline.
+    // An older driver was killed between an unmap and recording its deadline.
     let interrupted = driver.volume("interrupted").await;
     cluster.expect(0, &format!("label set volume interrupted {FENCE}=unmapping"));
     assert!(expect_to_wait(&cluster, "interrupted", driver.unpublish(&interrupted, "sdc1")).await > deadline);
@@ -86,7 +98,7 @@ async fn unpublish_waits_for_a_frozen_server_with_the_only_copy_also_in_a_new_dr
     cluster.signal("sds2", Signal::CONT);
     timeout(PROMPTLY, driver.unpublish(&interrupted, "sdc1")).await.unwrap().unwrap();
     driver.unpublish(&id, "sdc1").await.unwrap();
-    assert_eq!(label(&cluster, "db", FENCE), None);
+    assert_eq!(recorded_deadline(&cluster, "db").await, None);
     driver.publish(&id, "sdc2", mode).await.unwrap();
 }
 
@@ -130,7 +142,7 @@ async fn unpublish_does_not_wait_for_a_replaced_server_whose_late_writes_are_und
     cluster.signal("mdm1", Signal::CONT);
 
     timeout(PROMPTLY, driver.unpublish(&id, "sdc1")).await.unwrap().unwrap();
-    assert_eq!(label(&cluster, "db", FENCE), None);
+    assert_eq!(recorded_deadline(&cluster, "db").await, None);
     driver.publish(&id, "sdc2", mode).await.unwrap();
     let mut disk = open(&cluster, 2);
     let mut expected = content(&mut disk);
@@ -153,5 +165,5 @@ async fn unpublish_does_not_wait_for_a_replaced_server_whose_late_writes_are_und
 
 #[test]
 fn the_driver_waits_as_long_as_the_mdm_would() {
-    assert_eq!(pflex_csi::controller::REVOKED_WITHIN_MS, pflex_mdm_core::state::limits::REVOKED_WITHIN_MS);
+    assert_eq!(pflex_admin::mapping::REVOKED_WITHIN_MS, pflex_mdm_core::state::limits::REVOKED_WITHIN_MS);
 }

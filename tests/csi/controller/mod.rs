@@ -1,7 +1,5 @@
 //! The controller plugin. Cases that do not disturb each other share a cluster.
 
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
-
 mod driver;
 mod fencing;
 mod full_pool;

@@ -37,7 +37,7 @@ pub(super) async fn a_single_node_volume_is_published_to_one_node(cluster: &Clus
     assert_eq!(listed.status.unwrap().published_node_ids, ["sdc1", "sdc2"]);
 
     driver.unpublish(&id, "").await.unwrap();
-    assert_eq!(label(cluster, "published", "csi.fence"), None);
+    assert_eq!(super::fencing::recorded_deadline(cluster, "published").await, None);
     driver.delete(&id).await.unwrap();
     driver.unpublish(&id, "sdc1").await.unwrap();
 }

@@ -93,7 +93,7 @@ impl Node {
         ];
         let paths = paths.map(|(option, path)| format!("--{option}={}", path.display())).join("\n");
         let mut command = Command::new(std::env::current_exe().unwrap());
-        command.args(["--exact", "node::fixture::plugin_process", "--ignored", "--nocapture"]);
+        command.args(["--exact", "csi::node::fixture::plugin_process", "--ignored", "--nocapture"]);
         command.env(ARGUMENTS, format!("node\n--client-name=sdc1\n{paths}"));
         command.env("PATH", format!("{}:{}", self.path("bin").display(), std::env::var("PATH").unwrap()));
         self.plugin = Some(Process(command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap()));

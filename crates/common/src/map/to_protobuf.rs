@@ -178,7 +178,21 @@ pub(super) fn plain_volume(volume: &VolumeInfo) -> pb::Volume {
         token_mode: token_mode.into(),
         created_at_ms: volume.created_at_ms,
         wrapped_key: volume.wrapped_key.clone(),
-        ..Default::default()
+        // Listed, so that a new property does not compile until the servers' catalogs keep it.
+        mappings: Vec::new(),
+        without_data: false,
+        head_layer_id: None,
+        cut: None,
+        frozen: false,
+        snapshot_of: 0,
+        taken_by: 0,
+        protected_until_ms: 0,
+        protected_until_log_ms: 0,
+        policy_id: 0,
+        policy_minute: 0,
+        allocated_bytes: None,
+        reclaimable_bytes: None,
+        revocations: Vec::new(),
     }
 }
 

@@ -2,10 +2,13 @@
 
 use std::{error::Error as _, time::Duration};
 
-use pflex_proto::grpc_error_status::{self, Reason};
+use pflex_proto::{
+    grpc_error_status::{self, Reason},
+    pb::ErrorCause,
+};
 use tonic::Status;
 
-use crate::{display::format_duration, net::CertificateProblem};
+use crate::{compat, display::format_duration, net::CertificateProblem};
 
 /// Why a call to the MDMs failed.
 #[derive(Debug, thiserror::Error)]
@@ -54,6 +57,12 @@ impl MdmError {
             Self::Refused(status) => grpc_error_status::reason(status),
             Self::NoLeader { .. } | Self::Unknown { .. } => None,
         }
+    }
+
+    /// Returns the cause, which narrows the reason of a refusal.
+    pub fn refusal_cause(&self) -> ErrorCause {
+        let Self::Refused(status) = self else { return ErrorCause::Unspecified };
+        grpc_error_status::cause(status).unwrap_or_else(|| compat::error_cause(status.message()))
     }
 
     /// Returns the gRPC code, if the MDM leader refused the request.

@@ -72,7 +72,11 @@ fn tls_only_context(dir: &TempDir) -> TlsContext {
 async fn serve(tls: &TlsContext) -> Endpoint {
     let listener = listen("test", &Endpoint::new("127.0.0.1", 0)).await.unwrap();
     let address = Endpoint::new("127.0.0.1", listener.local_addr().unwrap().port());
-    let service = logs::service(logs::Reporter::new(ComponentKind::Sds, String::new(), Vec::new(), tls));
+    let service = logs::service(logs::Reporter::new(
+        ComponentKind::Sds,
+        String::new(),
+        crate::mdm::MdmClient::new("", Vec::new(), tls),
+    ));
     tokio::spawn(Server::builder().add_service(service).serve_with_incoming(incoming(listener, tls)));
     address
 }

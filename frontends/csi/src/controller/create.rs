@@ -1,19 +1,27 @@
 //! `CreateVolume`: an empty volume, or a clone of a snapshot or volume.
 //!
-//! The steps are: create or clone, grow a clone, set the labels. A volume without the label [`SOURCE`] is unfinished.
+//! The steps are: create or clone, grow a clone, set the labels. A volume without the attribute `csi_source` is unfinished.
 
+use pflex_admin::mdm_write;
 use pflex_common::{display::size::format_size, volume_wrapping_keys::KeyRing};
-use pflex_proto::id_in_place_of_name::by_id;
-use pflex_proto::pb::{self, admin_client::AdminClient, snapshots_client::SnapshotsClient};
+use pflex_proto::{
+    id_in_place_of_name::by_id,
+    pb::{self},
+};
 use tonic::{Code, Status};
 
-use super::labels::{Labels, SOURCE};
-use super::lookup::Kind;
-use super::parameters::{Class, owner_labels};
-use super::size::{self, SizeRange};
-use super::{connection::Cluster, error::to_status, pool::Pools, snapshot::BARRIER_TIMEOUTS, volume};
-use crate::pb::{self as csi, volume_content_source::Type};
-use crate::{capability::Capability, cluster::mdm_write, handle::required, names::object_name};
+use super::{
+    connection::Cluster,
+    error::to_status,
+    labels::Labels,
+    lookup::Kind,
+    parameters::{Class, owner_labels},
+    pool::Pools,
+    size::{self, SizeRange},
+    snapshot::BARRIER_TIMEOUTS,
+    volume,
+};
+use crate::{capability::Capability, handle::required, names::object_name, pb as csi, pb::volume_content_source::Type};
 
 pub(super) async fn create(
     cluster: Cluster,
@@ -67,7 +75,7 @@ impl ValidatedRequest {
             let wrapped_key = key.map_err(|error| Status::internal(error.to_string()))?.unwrap_or_default();
             let (name, pool) = (self.name.clone(), by_id(pool.id));
             let request = pb::CreateVolumeRequest { name, pool, size_bytes, wrapped_key, ..Default::default() };
-            let volume = mdm_write!(cluster.mdm, AdminClient.create_volume(request)).map_err(to_status)?;
+            let volume = mdm_write!(cluster.mdm, Admin.create_volume(request)).map_err(to_status)?;
             return self.finish(cluster, volume).await;
         };
         let source = cluster.get(*kind, id).await?;
@@ -81,7 +89,7 @@ impl ValidatedRequest {
         self.size_of_clone(&source)?;
         pool.check_not_full()?;
         let request = pb::CloneVolumeRequest { request: None, source: by_id(source.id), name: self.name.clone() };
-        let clone = mdm_write!(cluster.mdm, SnapshotsClient.clone_volume(request), BARRIER_TIMEOUTS);
+        let clone = mdm_write!(cluster.mdm.with_timeouts(BARRIER_TIMEOUTS), Snapshots.clone_volume(request));
         self.finish(cluster, clone.map_err(to_status)?).await
     }
 
@@ -94,12 +102,12 @@ impl ValidatedRequest {
         if let Some(why) = self.difference(&volume, &Pools::read(cluster).await?, self.class.pool.as_deref())? {
             return Err(conflict(&why));
         }
-        let recorded = cluster.labels(volume.id).await?.remove(SOURCE);
-        // Another controller may have grown and finished the volume meanwhile, so its size is read after the label.
+        let recorded = cluster.attributes(volume.id).await?.csi_source;
+        // Another controller may have grown and finished the volume meanwhile, so its size is read second.
         let deleted = || Status::aborted(format!("volume {} has just been deleted; try again", self.name));
         let volume = cluster.find_by_name(by_id(volume.id)).await?.ok_or_else(deleted)?;
         let has_same_source = match &recorded {
-            Some(recorded) => *recorded == self.source_label(cluster)?,
+            Some(recorded) => *recorded == self.source_attribute(cluster)?,
             None if !volume.mappings.is_empty() => return Err(conflict("the driver did not create it")),
             None => self.may_be_origin_of(cluster, &volume).await?,
         };
@@ -120,10 +128,9 @@ impl ValidatedRequest {
         if self.source.is_some() {
             volume = self.grow_clone(cluster, volume).await?;
         }
-        let mut labels = self.owner.clone();
-        labels.extend(self.class.limits.to_labels());
-        labels.insert(SOURCE.to_owned(), self.source_label(cluster)?);
-        cluster.set_labels(volume.id, labels).await?;
+        cluster.set_labels(volume.id, self.owner.clone()).await?;
+        let csi_source = Some(self.source_attribute(cluster)?);
+        cluster.set_attributes(volume.id, pb::Attributes { csi_source, ..self.class.limits.to_attributes() }).await?;
         Ok(volume)
     }
 
@@ -153,8 +160,8 @@ impl ValidatedRequest {
         Ok(is_locked.then(|| "the key in the StorageClass's Secret does not open it".to_owned()))
     }
 
-    /// Returns the value of the label [`SOURCE`].
-    fn source_label(&self, cluster: &Cluster) -> Result<String, Status> {
+    /// Returns the value of the attribute `csi_source`.
+    fn source_attribute(&self, cluster: &Cluster) -> Result<String, Status> {
         let Some((kind, id)) = &self.source else { return Ok("none".to_owned()) };
         Ok(match kind.handle(id)?.filter(|handle| handle.cluster == cluster.id) {
             Some(handle) => format!("{kind}:{}", handle.volume.0),

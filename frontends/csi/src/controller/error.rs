@@ -1,11 +1,8 @@
 //! Converts the errors of MDM calls to the status codes of the CSI specification.
 
 use pflex_common::mdm::MdmError;
-use pflex_proto::grpc_error_status::Reason;
+use pflex_proto::{grpc_error_status::Reason, pb::ErrorCause};
 use tonic::{Code, Status};
-
-/// Marks the transient rejection while a snapshot or clone is in progress. The MDM has no reason code for it.
-const BUSY: &str = "in progress";
 
 /// UNAVAILABLE and ABORTED tell the sidecars that the call may yet take effect, so that they repeat it even for a
 /// deleted claim, and no volume is left behind.
@@ -16,7 +13,7 @@ pub(super) fn to_status(error: MdmError) -> Status {
         Some(Reason::Invalid) => Code::InvalidArgument,
         // Every call looks for its object first, so a concurrent request is creating it.
         Some(Reason::AlreadyExists) => Code::Aborted,
-        Some(Reason::Precondition | Reason::LimitReached) if message.contains(BUSY) => Code::Aborted,
+        Some(Reason::Precondition | Reason::LimitReached) if error.refusal_cause() == ErrorCause::Busy => Code::Aborted,
         Some(Reason::Precondition | Reason::InUse) => Code::FailedPrecondition,
         Some(Reason::NoCapacity | Reason::LimitReached) => Code::ResourceExhausted,
         Some(Reason::NotAllowed) => Code::PermissionDenied,

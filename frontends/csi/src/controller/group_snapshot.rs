@@ -4,15 +4,22 @@
 //! `member1.NAME`, `member2.NAME` and so on. The name is what marks a member, because unlike a label it exists from the
 //! moment of the snapshot.
 
-use pflex_proto::id_in_place_of_name::by_id;
-use pflex_proto::pb::{self, snapshots_client::SnapshotsClient};
+use pflex_admin::mdm_write;
+use pflex_proto::{
+    id_in_place_of_name::by_id,
+    pb::{self},
+};
 use tonic::Status;
 use uuid::Uuid;
 
-use super::lookup::Kind;
-use super::parameters::{check_known, owner_labels};
-use super::{connection::Cluster, error::if_found, snapshot};
-use crate::{cluster::mdm_write, handle::required, names::object_name, pb as csi};
+use super::{
+    connection::Cluster,
+    error::if_found,
+    lookup::Kind,
+    parameters::{check_known, owner_labels},
+    snapshot,
+};
+use crate::{handle::required, names::object_name, pb as csi};
 
 const MEMBER_PREFIX: &str = "member";
 const ID_SEPARATOR: &str = ":group:";
@@ -68,7 +75,7 @@ pub(super) async fn delete(
         // Deleting by group id would include a member that was made writable, and is a volume now.
         let snapshots = members.iter().map(|member| by_id(member.id)).collect();
         let request = pb::DeleteSnapshotsRequest { request: None, snapshots, group_id: 0 };
-        if if_found(mdm_write!(cluster.mdm, SnapshotsClient.delete(request)))?.is_none() {
+        if if_found(mdm_write!(cluster.mdm, Snapshots.delete(request)))?.is_none() {
             return Err(Status::aborted(format!("a snapshot of {KIND} {id} has just been deleted; try again")));
         }
     }

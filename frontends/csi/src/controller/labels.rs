@@ -1,29 +1,25 @@
-//! The labels in which the controller keeps what the cluster does not record about a volume.
+//! A volume's attributes, and the labels that name its Kubernetes object.
 
 use std::collections::BTreeMap;
 
-use pflex_proto::id_in_place_of_name::by_id;
-use pflex_proto::pb::{EntityKind, ListPropertiesRequest, SetLabelsRequest, properties_client::PropertiesClient};
+use pflex_admin::mdm_write;
+use pflex_proto::{
+    id_in_place_of_name::by_id,
+    pb::{Attributes, EntityKind, SetLabelsRequest},
+};
 use tonic::Status;
 
 use super::{connection::Cluster, error::to_status};
-use crate::cluster::{mdm_read, mdm_write};
-
-/// What a volume was created from: `none`, `volume:N` or `snapshot:N`. Setting it is the last step of a creation.
-pub(super) const SOURCE: &str = "csi.source";
-/// The limits for a volume's mappings. The cluster keeps limits only while a mapping exists.
-pub(super) const IOPS_LIMIT: &str = "csi.iops-limit";
-pub(super) const BANDWIDTH_LIMIT: &str = "csi.bandwidth-limit";
-/// Present while servers may still accept IO for a removed mapping; see [`super::fence`].
-pub(super) const FENCE: &str = "csi.fence";
 
 pub(super) type Labels = BTreeMap<String, String>;
 
 impl Cluster {
-    pub(super) async fn labels(&self, volume: u64) -> Result<Labels, Status> {
-        let request = ListPropertiesRequest { stale: false, kind: EntityKind::Volume.into(), name: by_id(volume) };
-        let reply = mdm_read!(self.mdm, PropertiesClient.list(request)).map_err(to_status)?;
-        Ok(reply.rows.into_iter().flat_map(|row| row.labels).collect())
+    pub(super) async fn attributes(&self, volume: u64) -> Result<Attributes, Status> {
+        self.mdm.attributes(EntityKind::Volume, volume).await.map_err(to_status)
+    }
+
+    pub(super) async fn set_attributes(&self, volume: u64, change: Attributes) -> Result<(), Status> {
+        self.mdm.set_attributes(EntityKind::Volume, volume, change).await.map_err(to_status)
     }
 
     /// Sets all of these labels or none. An empty value removes its label.
@@ -33,6 +29,6 @@ impl Cluster {
         }
         let (kind, labels) = (EntityKind::Volume.into(), labels.into_iter().collect());
         let request = SetLabelsRequest { request: None, kind, name: by_id(volume), labels };
-        mdm_write!(self.mdm, PropertiesClient.set_labels(request)).map(drop).map_err(to_status)
+        mdm_write!(self.mdm, Properties.set_labels(request)).map(drop).map_err(to_status)
     }
 }

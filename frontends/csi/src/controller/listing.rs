@@ -2,12 +2,16 @@
 
 use std::collections::BTreeMap;
 
+use pflex_admin::mdm_list;
 use pflex_proto::pb::ListRequest;
 use tonic::Status;
 
 use super::{connection::Cluster, error::to_status, lookup::Kind, pool::Pools, volume::describe};
-use crate::pb::{self as csi, controller_get_volume_response, list_volumes_response};
-use crate::{cluster::mdm_list, handle::Handle};
+use crate::{
+    handle::Handle,
+    pb as csi,
+    pb::{controller_get_volume_response, list_volumes_response},
+};
 
 /// Keeps a response below the 4 MiB that gRPC clients accept.
 const MAX_ENTRIES: usize = 10_000;

@@ -2,14 +2,17 @@
 
 use std::fmt;
 
-use pflex_proto::id_in_place_of_name::by_id;
-use pflex_proto::ids::VolumeId;
-use pflex_proto::pb::{ListRequest, Sdc, SdcRow, Volume, admin_client::AdminClient};
+use pflex_admin::mdm_read;
+use pflex_proto::{
+    id_in_place_of_name::by_id,
+    ids::VolumeId,
+    pb::{ListRequest, Sdc, SdcRow, Volume},
+};
 use tonic::Status;
 use uuid::Uuid;
 
 use super::{connection::Cluster, error::if_found};
-use crate::{cluster::mdm_read, handle::Handle};
+use crate::handle::Handle;
 
 /// What an id must refer to. The cluster has one kind of id for both; a writable snapshot counts as a volume, and
 /// so does a read-only standby volume.
@@ -52,7 +55,7 @@ impl Cluster {
 
     /// Returns the volume or snapshot with this name or `id:N`.
     pub(super) async fn find_by_name(&self, name: String) -> Result<Option<Volume>, Status> {
-        let reply = mdm_read!(self.mdm, AdminClient.list_volumes(ListRequest { stale: false, name }));
+        let reply = mdm_read!(self.mdm, Admin.list_volumes(ListRequest { stale: false, name }));
         Ok(if_found(reply)?.and_then(|mut reply| reply.volumes.pop()))
     }
 
@@ -106,7 +109,7 @@ impl Cluster {
 
     /// Like [`Self::client`], with the client's status and counters.
     pub(super) async fn client_row(&self, name: String) -> Result<Option<SdcRow>, Status> {
-        let reply = mdm_read!(self.mdm, AdminClient.list_sdcs(ListRequest { stale: false, name }));
+        let reply = mdm_read!(self.mdm, Admin.list_sdcs(ListRequest { stale: false, name }));
         Ok(if_found(reply)?.and_then(|mut reply| reply.sdcs.pop()))
     }
 

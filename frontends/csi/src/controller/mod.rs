@@ -6,8 +6,6 @@
 mod connection;
 mod create;
 mod error;
-mod fence;
-mod fence_exemption;
 mod group_snapshot;
 mod labels;
 mod listing;
@@ -25,7 +23,6 @@ use std::sync::Arc;
 use pflex_common::shutdown::Shutdown;
 use tonic::service::Routes;
 
-pub use self::fence::REVOKED_WITHIN_MS;
 use crate::pb::{controller_server::ControllerServer, group_controller_server::GroupControllerServer};
 use crate::{cluster::ClusterOptions, server::ServerOptions};
 

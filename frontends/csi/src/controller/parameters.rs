@@ -3,9 +3,10 @@
 use std::{collections::BTreeMap, path::Path};
 
 use pflex_common::{input::parse_rate, volume_wrapping_keys::KeyRing};
+use pflex_proto::pb::Attributes;
 use tonic::Status;
 
-use super::labels::{BANDWIDTH_LIMIT, IOPS_LIMIT, Labels};
+use super::labels::Labels;
 use crate::pb::KEY_ENTRY;
 
 type Parameters = BTreeMap<String, String>;
@@ -80,27 +81,17 @@ impl Limits {
         Self::from_parameters(mutable)
     }
 
-    pub(super) fn from_labels(volume: &str, labels: &Labels) -> Result<Self, Status> {
-        Self::read(labels, IOPS_LIMIT, BANDWIDTH_LIMIT).map_err(|why| {
-            Status::failed_precondition(format!(
-                "volume {volume} has an invalid label: {why}; correct it with `pflex label set`"
-            ))
-        })
-    }
-
-    pub(super) fn to_labels(self) -> Labels {
-        let text = |limit: u64| if limit == 0 { String::new() } else { limit.to_string() };
-        let limits = [(IOPS_LIMIT, self.iops), (BANDWIDTH_LIMIT, self.bandwidth)];
-        limits.into_iter().filter_map(|(label, limit)| Some((label.to_owned(), text(limit?)))).collect()
+    /// The cluster keeps limits only while a mapping exists, so they are also attributes of the volume.
+    pub(super) fn to_attributes(self) -> Attributes {
+        Attributes { csi_iops_limit: self.iops, csi_bandwidth_limit: self.bandwidth, ..Attributes::default() }
     }
 
     fn from_parameters(parameters: &Parameters) -> Result<Self, Status> {
-        Self::read(parameters, "iopsLimit", "bandwidthLimit").map_err(invalid_parameter)
-    }
-
-    fn read(entries: &Parameters, iops: &str, bandwidth: &str) -> Result<Self, String> {
         let count = |text: &str| text.parse().map_err(|_| "use a whole number, or 0 for no limit".to_owned());
-        Ok(Self { iops: value(entries, iops, count)?, bandwidth: value(entries, bandwidth, parse_rate)? })
+        Ok(Self {
+            iops: value(parameters, "iopsLimit", count).map_err(invalid_parameter)?,
+            bandwidth: value(parameters, "bandwidthLimit", parse_rate).map_err(invalid_parameter)?,
+        })
     }
 }
 

@@ -1,10 +1,11 @@
 //! Pools: which one a StorageClass means, its free space, and the condition of its volumes.
 
+use pflex_admin::mdm_list;
 use pflex_proto::pb::{self, ListRequest, PoolFullness, PoolRow};
 use tonic::Status;
 
 use super::{connection::Cluster, error::to_status, parameters::Class, size};
-use crate::{capability::Capability, cluster::mdm_list, pb as csi};
+use crate::{capability::Capability, pb as csi};
 
 /// The pool of a StorageClass that names none, if there are several.
 const DEFAULT_POOL: &str = "default";

@@ -1,14 +1,15 @@
 //! Publishing maps a volume to a node's client; unpublishing unmaps it and fences the node.
 
+use pflex_admin::mdm_write;
 use pflex_common::attach::MAX_ATTACHMENTS;
-use pflex_proto::id_in_place_of_name::by_id;
-use pflex_proto::pb::{self, Access, properties_client::PropertiesClient};
+use pflex_proto::{
+    id_in_place_of_name::by_id,
+    pb::{self, Access},
+};
 use tonic::Status;
 
-use super::lookup::Kind;
-use super::{connection::Cluster, error::to_status, fence, parameters::Limits};
-use crate::pb::{self as csi, volume_capability::access_mode::Mode};
-use crate::{capability::Capability, cluster::mdm_write, handle::required};
+use super::{connection::Cluster, error::to_status, lookup::Kind};
+use crate::{capability::Capability, handle::required, pb as csi, pb::volume_capability::access_mode::Mode};
 
 pub(super) async fn publish(
     cluster: Cluster,
@@ -43,21 +44,20 @@ pub(super) async fn publish(
     if existing.is_none() {
         check_attachment_limit(node, mapped)?;
     }
-    let labels = cluster.labels(volume.id).await?;
-    let limits = Limits::from_labels(&volume.name, &labels)?;
-    fence::resume(&cluster, &volume, &labels).await?;
+    cluster.mdm.fence(volume.id).await.map_err(to_status)?;
     if existing.is_none() {
+        let attributes = cluster.attributes(volume.id).await?;
         let request = pb::MapVolumeIfRequest {
             request: None,
             volume: by_id(volume.id),
             sdc: by_id(client.id),
             access: access.into(),
-            iops_limit: limits.iops,
-            bandwidth_limit: limits.bandwidth,
+            iops_limit: attributes.csi_iops_limit,
+            bandwidth_limit: attributes.csi_bandwidth_limit,
             exclusive: !capability.is_multi_node(),
             exists: Some(false),
         };
-        mdm_write!(cluster.mdm, PropertiesClient.map_volume_if(request)).map_err(to_status)?;
+        mdm_write!(cluster.mdm, Properties.map_volume_if(request)).map_err(to_status)?;
     }
     let publish_context = [(csi::READ_ONLY_ENTRY.to_owned(), read_only.to_string())].into();
     Ok(csi::ControllerPublishVolumeResponse { publish_context })
@@ -80,11 +80,7 @@ pub(super) async fn unpublish(
         let client = cluster.client(request.node_id).await?.map(|client| client.id);
         clients.retain(|id| Some(*id) == client);
     }
-    if clients.is_empty() {
-        fence::resume(&cluster, &volume, &cluster.labels(volume.id).await?).await?;
-    } else {
-        fence::unmap(&cluster, &volume, &clients).await?;
-    }
+    cluster.mdm.unmap_and_fence(volume.id, &clients).await.map_err(to_status)?;
     Ok(done)
 }
 

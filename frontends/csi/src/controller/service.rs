@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use pflex_proto::rpc::Reply;
 use tokio::time::Instant;
 use tonic::{Code, Request, Response, Status};
 
@@ -14,8 +15,6 @@ use crate::{cluster::ClusterOptions, operations::Operations};
 /// takes a fraction of a second, whereas the sidecars' exponential backoff grows much longer.
 const RETRY_ABORTED_FOR: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
-
-type Reply<T> = Result<Response<T>, Status>;
 
 pub(super) struct Service {
     connector: Connector,

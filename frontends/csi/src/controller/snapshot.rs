@@ -2,16 +2,23 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
+use pflex_admin::{mdm_read, mdm_write};
 use pflex_common::mdm::CallTimeouts;
-use pflex_proto::id_in_place_of_name::by_id;
-use pflex_proto::pb::{self, snapshots_client::SnapshotsClient};
+use pflex_proto::{
+    id_in_place_of_name::by_id,
+    pb::{self},
+};
 use tonic::Status;
 
-use super::error::{if_found, to_status};
-use super::lookup::Kind;
-use super::parameters::{check_known, owner_labels};
-use super::{connection::Cluster, group_snapshot, listing::Page, volume};
-use crate::cluster::{mdm_read, mdm_write};
+use super::{
+    connection::Cluster,
+    error::{if_found, to_status},
+    group_snapshot,
+    listing::Page,
+    lookup::Kind,
+    parameters::{check_known, owner_labels},
+    volume,
+};
 use crate::{handle::required, names::object_name, pb as csi};
 
 /// The cluster completes or abandons a snapshot or clone within about 30 s.
@@ -94,7 +101,7 @@ pub(super) async fn list(
 /// Takes all of these snapshots at one point in time, or none.
 pub(super) async fn take(cluster: &Cluster, targets: Vec<pb::SnapshotTarget>) -> Result<Vec<pb::Volume>, Status> {
     let request = pb::CreateSnapshotsRequest { targets, plain_names: true, ..Default::default() };
-    let reply = mdm_write!(cluster.mdm, SnapshotsClient.create(request), BARRIER_TIMEOUTS);
+    let reply = mdm_write!(cluster.mdm.with_timeouts(BARRIER_TIMEOUTS), Snapshots.create(request));
     Ok(reply.map_err(to_status)?.snapshots)
 }
 
@@ -107,7 +114,7 @@ pub(super) async fn scan(
 ) -> Result<Vec<pb::Volume>, Status> {
     let mut found = Vec::new();
     loop {
-        let reply = if_found(mdm_read!(cluster.mdm, SnapshotsClient.list(filter.clone())))?;
+        let reply = if_found(mdm_read!(cluster.mdm, Snapshots.list(filter.clone())))?;
         let reply = reply.ok_or_else(|| Status::aborted("the source volume has just been deleted; list again"))?;
         found.extend(reply.snapshots.into_iter().filter(|row| Kind::of(row) == Kind::Snapshot && is_wanted(row)));
         if reply.next_after_id == 0 || found.len() >= enough {

@@ -1,15 +1,21 @@
 //! The calls that delete, expand, modify or check an existing volume.
 
-use pflex_proto::id_in_place_of_name::by_id;
-use pflex_proto::pb::{self, admin_client::AdminClient};
+use pflex_admin::mdm_write;
+use pflex_proto::{
+    id_in_place_of_name::by_id,
+    pb::{self},
+};
 use tonic::{Code, Status};
 
-use super::error::{if_found, to_status};
-use super::lookup::Kind;
-use super::parameters::{Class, Limits};
-use super::size::{self, SizeRange};
-use super::{connection::Cluster, pool::Pools};
-use crate::{capability::Capability, cluster::mdm_write, pb as csi};
+use super::{
+    connection::Cluster,
+    error::{if_found, to_status},
+    lookup::Kind,
+    parameters::{Class, Limits},
+    pool::Pools,
+    size::{self, SizeRange},
+};
+use crate::{capability::Capability, pb as csi};
 
 pub(super) async fn delete(
     cluster: Cluster,
@@ -55,7 +61,7 @@ pub(super) async fn modify(
 ) -> Result<csi::ControllerModifyVolumeResponse, Status> {
     let limits = Limits::parse(&request.mutable_parameters)?;
     let volume = cluster.get(Kind::Volume, &request.volume_id).await?;
-    cluster.set_labels(volume.id, limits.to_labels()).await?;
+    cluster.set_attributes(volume.id, limits.to_attributes()).await?;
     for mapping in volume.mappings.iter().filter(|_| limits.iops.or(limits.bandwidth).is_some()) {
         let request = pb::LimitMappingRequest {
             request: None,
@@ -64,7 +70,7 @@ pub(super) async fn modify(
             iops_limit: limits.iops,
             bandwidth_limit: limits.bandwidth,
         };
-        if_found(mdm_write!(cluster.mdm, AdminClient.limit_mapping(request)))?;
+        if_found(mdm_write!(cluster.mdm, Admin.limit_mapping(request)))?;
     }
     Ok(csi::ControllerModifyVolumeResponse {})
 }
@@ -138,11 +144,11 @@ pub(super) async fn grow(cluster: &Cluster, volume: pb::Volume, size_bytes: u64)
         return Ok(volume);
     }
     let request = pb::ResizeVolumeRequest { request: None, name: by_id(volume.id), size_bytes };
-    mdm_write!(cluster.mdm, AdminClient.resize_volume(request)).map_err(to_status)
+    mdm_write!(cluster.mdm, Admin.resize_volume(request)).map_err(to_status)
 }
 
 /// Deletes a volume or snapshot, if it still exists. The cluster refuses while it is mapped or protected.
 pub(super) async fn remove(cluster: &Cluster, volume: u64) -> Result<(), Status> {
     let request = pb::DeleteRequest { request: None, name: by_id(volume) };
-    if_found(mdm_write!(cluster.mdm, AdminClient.delete_volume(request))).map(drop)
+    if_found(mdm_write!(cluster.mdm, Admin.delete_volume(request))).map(drop)
 }

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use pflex_common::attach::MAX_ATTACHMENTS;
+use pflex_proto::rpc::Reply;
 use tonic::{Request, Response, Status};
 use zeroize::Zeroizing;
 
@@ -18,8 +19,6 @@ use super::{
 use crate::capability::Capability;
 use crate::handle::{Handle, required};
 use crate::pb::{self, node_service_capability as capability, signed, volume_capability::access_mode::Mode};
-
-type Reply<T> = Result<Response<T>, Status>;
 
 pub(super) struct Service(pub(super) Arc<Node>);
 

@@ -1,24 +1,18 @@
 //! Creates the cluster's first pool, once.
 //!
-//! A label on a protection domain records that the cluster has had a pool. Unlike a Kubernetes object, it lasts exactly
-//! as long as the cluster.
+//! An attribute of a protection domain records that the cluster has had a pool. Unlike a Kubernetes object, it lasts
+//! exactly as long as the cluster.
 
 use std::time::{Duration, Instant};
 
-use pflex_common::mdm::MdmClient;
-use pflex_proto::id_in_place_of_name::by_id;
-use pflex_proto::pb::{
-    CreatePoolRequest, EntityKind, ListPropertiesRequest, ListRequest, SdsRow, SetLabelsRequest,
-    admin_client::AdminClient, properties_client::PropertiesClient,
-};
+use pflex_admin::{Admin, mdm_list, mdm_write};
+use pflex_proto::pb::{Attributes, CreatePoolRequest, EntityKind, ListRequest, SdsRow};
 
 use super::{
     error::{Error, Warnings},
     view::View,
 };
-use crate::cluster::{mdm_list, mdm_read, mdm_write};
 
-const LABEL: &str = "first-pool";
 /// How long to wait for the remaining servers once there are enough. Later ones cause a rebalance.
 const LATE_SERVER_WAIT: Duration = Duration::from_secs(120);
 
@@ -32,7 +26,7 @@ pub(super) struct FirstPool {
 impl FirstPool {
     pub(super) async fn reconcile(
         &mut self,
-        mdm: &MdmClient,
+        mdm: &Admin,
         view: &View,
         name: &str,
         copies: u32,
@@ -41,8 +35,8 @@ impl FirstPool {
         if self.is_done || view.status.recovering {
             return Ok(Warnings::new());
         }
-        let request = ListPropertiesRequest { kind: EntityKind::Domain.into(), ..ListPropertiesRequest::default() };
-        if mdm_read!(mdm, PropertiesClient.list(request))?.rows.iter().any(|row| row.labels.contains_key(LABEL)) {
+        let domains = mdm.properties(EntityKind::Domain, "").await?.rows;
+        if domains.iter().flat_map(|row| &row.attributes).any(|it| it.first_pool.is_some()) {
             self.is_done = true;
             return Ok(Warnings::new());
         }
@@ -57,14 +51,13 @@ impl FirstPool {
                 }
                 let request =
                     CreatePoolRequest { name: name.to_owned(), copies, if_not_exists: true, ..Default::default() };
-                let pool = mdm_write!(mdm, AdminClient.create_pool(request))?;
+                let pool = mdm_write!(mdm, Admin.create_pool(request))?;
                 tracing::info!("created pool {name} with {copies} copies");
                 pool
             }
         };
-        let (kind, labels) = (EntityKind::Domain.into(), [(LABEL.to_owned(), pool.name)].into());
-        let request = SetLabelsRequest { request: None, kind, name: by_id(pool.domain_id), labels };
-        mdm_write!(mdm, PropertiesClient.set_labels(request))?;
+        let change = Attributes { first_pool: Some(pool.name), ..Attributes::default() };
+        mdm.set_attributes(EntityKind::Domain, pool.domain_id.into(), change).await?;
         self.is_done = true;
         Ok(Warnings::new())
     }

@@ -2,14 +2,12 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use pflex_common::{display::size::format_size, mdm::MdmClient};
+use pflex_admin::{Admin, mdm_read, mdm_write};
+use pflex_common::display::size::format_size;
 use pflex_proto::{
     auth::join_token::JoinToken,
     ids::ClusterId,
-    pb::{
-        ComponentKind, CreateJoinTokenRequest, DeleteJoinTokenRequest, JoinTokenRow, ListJoinTokensRequest,
-        joining_client::JoiningClient,
-    },
+    pb::{ComponentKind, CreateJoinTokenRequest, DeleteJoinTokenRequest, JoinTokenRow, ListJoinTokensRequest},
 };
 
 use super::{
@@ -19,10 +17,7 @@ use super::{
     objects::{Pod, Role, Secret},
     view::{ACTIVE, View, is_up},
 };
-use crate::{
-    cluster::{mdm_read, mdm_write},
-    names::object_name,
-};
+use crate::names::object_name;
 
 /// The entry that keeps a first MDM that has lost its volume from bootstrapping a second cluster.
 const CLUSTER_ID: &str = "cluster-id";
@@ -165,7 +160,7 @@ fn other_cluster(view: &View, id: &str, recorded: Option<&str>) -> Option<String
 /// Makes the Secret of `role` hold a usable token for each of its `joining` pods, and no other.
 pub(super) async fn reconcile(
     kubernetes: &Kubernetes,
-    mdm: &MdmClient,
+    mdm: &Admin,
     options: &Options,
     view: &View,
     role: Role,
@@ -179,14 +174,14 @@ pub(super) async fn reconcile(
         return Ok(Warnings::new());
     }
     // Read after the Secret, so that a token that another operator has just stored is not taken for a deleted one.
-    let tokens = mdm_read!(mdm, JoiningClient.list_tokens(ListJoinTokensRequest::default()))?.tokens;
+    let tokens = mdm_read!(mdm, Joining.list_tokens(ListJoinTokensRequest::default()))?.tokens;
     let mut plan = plan(view, joining, &options.client_name_prefix, &token_ids(&secret), &tokens);
     let mut changes: SecretChanges = plan.remove_entries.into_iter().map(|entry| (entry, None)).collect();
     let (mut issued, mut outcome) = (Vec::new(), Ok(plan.warnings));
     for (pod, name) in plan.issue {
         let (kind, valid_ms) = (role.kind().into(), TOKEN_LIFETIME_MS);
         let request = CreateJoinTokenRequest { kind, name, valid_ms, ..CreateJoinTokenRequest::default() };
-        match mdm_write!(mdm, JoiningClient.create_token(request)) {
+        match mdm_write!(mdm, Joining.create_token(request)) {
             Ok(reply) => {
                 changes.insert(pod.name().to_owned(), Some(format!("{}@{}", reply.token, reply.mdm.join(","))));
                 issued.push((pod, reply.id));
@@ -220,9 +215,9 @@ pub(super) async fn reconcile(
 }
 
 /// Stops at the first error, because the tokens expire anyway.
-async fn delete_tokens(mdm: &MdmClient, ids: Vec<u64>) {
+async fn delete_tokens(mdm: &Admin, ids: Vec<u64>) {
     for id in ids {
-        if let Err(error) = mdm_write!(mdm, JoiningClient.delete_token(DeleteJoinTokenRequest { request: None, id })) {
+        if let Err(error) = mdm_write!(mdm, Joining.delete_token(DeleteJoinTokenRequest { request: None, id })) {
             return tracing::debug!("cannot delete the unused join token {id}: {error}");
         }
     }

@@ -5,9 +5,9 @@
 
 use std::time::Duration;
 
+use pflex_admin::{Admin, mdm_read};
 use pflex_common::{
     certificate::ProcessRole,
-    mdm::MdmClient,
     net::{Endpoint, ExpectedPeer},
 };
 use pflex_proto::pb::{ClusterMember, IdentifyRequest, Identity, RemoveNodeRequest, cluster_client::ClusterClient};
@@ -16,7 +16,6 @@ use super::{
     error::{Error, Warnings},
     view::{View, api_address, pod_of},
 };
-use crate::cluster::mdm_read;
 
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -28,13 +27,13 @@ fn is_replaced(view: &View, member: &ClusterMember, found: &Identity) -> bool {
     found.cluster_id == view.status.cluster_id && has_address && is_new
 }
 
-pub(super) async fn reconcile(mdm: &MdmClient, view: &View) -> Result<Warnings, Error> {
+pub(super) async fn reconcile(mdm: &Admin, view: &View) -> Result<Warnings, Error> {
     for member in &view.status.members {
         // An MDM that waits to be added fails its readiness probe.
         let is_unready = view.pod(pod_of(member)).and_then(|pod| pod.daemon()).is_some_and(|daemon| !daemon.ready);
         if is_unready && identify(mdm, member).await.is_some_and(|found| is_replaced(view, member, &found)) {
             // The leader refuses unless a majority of the remaining MDMs is reachable.
-            if mdm_read!(mdm, ClusterClient.remove_node(RemoveNodeRequest { id: member.id, force: false }))?.done {
+            if mdm_read!(mdm, Cluster.remove_node(RemoveNodeRequest { id: member.id, force: false }))?.done {
                 tracing::warn!("removed mdm{}: pod {} lost its volume and has a new MDM", member.id, pod_of(member));
             }
             break;
@@ -43,7 +42,7 @@ pub(super) async fn reconcile(mdm: &MdmClient, view: &View) -> Result<Warnings, 
     Ok(Warnings::new())
 }
 
-async fn identify(mdm: &MdmClient, member: &ClusterMember) -> Option<Identity> {
+async fn identify(mdm: &Admin, member: &ClusterMember) -> Option<Identity> {
     let endpoint: Endpoint = api_address(member).parse().ok()?;
     let mut client = ClusterClient::new(endpoint.channel_to(ExpectedPeer::role(ProcessRole::Mdm), mdm.tls()));
     Some(tokio::time::timeout(IDENTIFY_TIMEOUT, client.identify(IdentifyRequest {})).await.ok()?.ok()?.into_inner())

@@ -5,9 +5,9 @@ use std::{
     time::Duration,
 };
 
+use pflex_admin::{Admin, mdm_list};
 use pflex_common::{
     display::state_label,
-    mdm::MdmClient,
     monotonic_and_log_time::{rfc3339, wall_ms},
 };
 use pflex_proto::pb::{ClusterMember, ClusterStatus, ComponentKind, Device, ListPgsRequest, ListRequest, Member, Pg};
@@ -19,7 +19,6 @@ use super::{
     objects::{Container, Pod, Role},
     view::{ACTIVE, View, is_up, pod_of},
 };
-use crate::cluster::mdm_list;
 
 pub(super) const GATE: &str = "pflex.io/redundant";
 /// An MDM more than this many Raft log entries behind is still catching up, as in `pflex cluster upgrade-check`.
@@ -87,7 +86,7 @@ fn assess_server(view: &View, pod: &Pod, daemon: &Container) -> Result<String, S
 }
 
 /// Returns the value of [`View::degraded_servers`].
-pub(super) async fn read_degraded_servers(mdm: &MdmClient, status: &ClusterStatus) -> Result<BTreeSet<u32>, Error> {
+pub(super) async fn read_degraded_servers(mdm: &Admin, status: &ClusterStatus) -> Result<BTreeSet<u32>, Error> {
     if status.pgs_degraded == 0 && status.pgs_unavailable == 0 {
         return Ok(BTreeSet::new());
     }

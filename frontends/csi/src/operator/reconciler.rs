@@ -6,9 +6,9 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
-use pflex_common::mdm::MdmClient;
+use pflex_admin::{Admin, mdm_read};
 use pflex_common::tls_pem_files::{CA_CERTIFICATE, SERVER_CERTIFICATE};
-use pflex_proto::pb::{ClusterStatusRequest, cluster_client::ClusterClient};
+use pflex_proto::pb::ClusterStatusRequest;
 
 use super::{
     Options, api_key,
@@ -22,7 +22,6 @@ use super::{
     rolling_update::{self, Step},
     view::View,
 };
-use crate::cluster::mdm_read;
 
 /// The pause between passes while a pod is joining, unready or outdated.
 const BUSY_PAUSE: Duration = Duration::from_secs(1);
@@ -40,7 +39,7 @@ pub(super) struct Reconciler {
     options: Options,
     kubernetes: Kubernetes,
     /// The client, with the modification times of the credentials from which it was made.
-    mdm: Option<(MdmClient, Vec<Option<SystemTime>>)>,
+    mdm: Option<(Admin, Vec<Option<SystemTime>>)>,
     problems: ProblemLog,
     first_seen: FirstSeen,
     clients_first_seen: FirstSeen,
@@ -130,7 +129,7 @@ impl Reconciler {
     }
 
     /// Returns the MDM client, which is a new one if a certificate or the API key has been renewed.
-    async fn connect(&mut self) -> Result<MdmClient, Error> {
+    async fn connect(&mut self) -> Result<Admin, Error> {
         let cluster = &self.options.cluster;
         let certificates =
             cluster.tls.iter().flat_map(|dir| [CA_CERTIFICATE, SERVER_CERTIFICATE].map(|name| dir.join(name)));
@@ -145,13 +144,13 @@ impl Reconciler {
     }
 
     /// Reads the pods and the cluster. Returns `None` if this operator is on standby.
-    async fn observe(&mut self, mdm: &MdmClient) -> Result<Option<View>, Error> {
+    async fn observe(&mut self, mdm: &Admin) -> Result<Option<View>, Error> {
         let mut view = View::default();
         if self.options.in_mdm_pod {
             view.pods = self.kubernetes.pods(&self.options.selector("mdm,sds,sdc,mgmt"), "").await?;
             self.first_seen.measure(&mut view.pods, Instant::now());
         }
-        view.status = mdm_read!(mdm, ClusterClient.status(ClusterStatusRequest::default()))?;
+        view.status = mdm_read!(mdm, Cluster.status(ClusterStatusRequest::default()))?;
         if !self.options.in_mdm_pod {
             return Ok(Some(view));
         }
@@ -171,7 +170,7 @@ impl Reconciler {
     }
 
     /// Returns whether work is pending.
-    async fn manage_mdms_and_servers(&mut self, mdm: &MdmClient, view: &View, observed: Instant) -> bool {
+    async fn manage_mdms_and_servers(&mut self, mdm: &Admin, view: &View, observed: Instant) -> bool {
         // The pool comes before the gates, so that it exists once all servers are ready.
         if let Some(pool) = &self.options.pool {
             let outcome = self.first_pool.reconcile(mdm, view, pool, self.options.pool_copies).await;
@@ -188,7 +187,7 @@ impl Reconciler {
         is_busy
     }
 
-    async fn manage_tokens(&mut self, mdm: &MdmClient, view: &View, role: Role, pods: &[Pod], is_due: bool) {
+    async fn manage_tokens(&mut self, mdm: &Admin, view: &View, role: Role, pods: &[Pod], is_due: bool) {
         let joining: Vec<_> = pods.iter().filter(|pod| pod.role() == Some(role) && pod.is_joining()).collect();
         let was_joining = self.joining_roles.remove(&role);
         if !joining.is_empty() {
@@ -200,7 +199,7 @@ impl Reconciler {
         }
     }
 
-    async fn manage_clients(&mut self, mdm: &MdmClient, view: &View, are_secrets_due: bool) -> Result<(), Error> {
+    async fn manage_clients(&mut self, mdm: &Admin, view: &View, are_secrets_due: bool) -> Result<(), Error> {
         let lists_all = Instant::now() >= self.clients_due;
         let fields = if lists_all { "" } else { "status.phase=Pending" };
         let mut pods = self.kubernetes.pods(&self.options.selector("client"), fields).await?;

@@ -1,18 +1,15 @@
 //! Removes the clients of deleted nodes from the cluster.
 //!
-//! Each client is labelled with its node and with this installation while its pod exists. Other clients are never
+//! Each client is marked with its node and with this installation while its pod exists. Other clients are never
 //! removed: several Kubernetes clusters may share a storage cluster, and none knows the others' nodes.
 
 use std::collections::{HashMap, HashSet};
 
-use pflex_common::mdm::MdmClient;
-use pflex_proto::id_in_place_of_name::by_id;
+use pflex_admin::{Admin, mdm_list, mdm_write};
 use pflex_proto::{
     grpc_error_status::Reason,
-    pb::{
-        DeleteRequest, EntityKind, ListPropertiesRequest, ListRequest, PropertiesRow, SdcRow, SetLabelsRequest,
-        admin_client::AdminClient, properties_client::PropertiesClient,
-    },
+    id_in_place_of_name::by_id,
+    pb::{Attributes, DeleteRequest, EntityKind, ListRequest, PropertiesRow, SdcRow},
 };
 
 use super::{
@@ -23,10 +20,7 @@ use super::{
     objects::{Pod, Role},
     view::is_down,
 };
-use crate::cluster::{mdm_list, mdm_read, mdm_write};
 
-const OWNER_LABEL: &str = "kubernetes-release";
-const NODE_LABEL: &str = "kubernetes-node";
 /// Keeps a pass short when many nodes come or go at once.
 const MAX_CHANGES: usize = 128;
 
@@ -41,17 +35,18 @@ struct Policy<'a> {
 /// Clients are given by id, each with the name of its node.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Plan<'a> {
-    label: Vec<(u32, &'a str)>,
+    mark: Vec<(u32, &'a str)>,
     remove_if_node_is_gone: Vec<(u32, &'a str)>,
     warnings: Warnings,
 }
 
 fn plan<'a>(policy: &Policy<'_>, pods: &'a [Pod], clients: &[SdcRow], properties: &'a [PropertiesRow]) -> Plan<'a> {
-    let is_ours = |row: &&PropertiesRow| row.labels.get(OWNER_LABEL).is_some_and(|owner| owner == policy.owner);
+    let is_ours =
+        |row: &&PropertiesRow| row.attributes.as_ref().is_some_and(|it| it.kubernetes_release() == policy.owner);
     let nodes: HashMap<u64, &str> = properties
         .iter()
         .filter(is_ours)
-        .filter_map(|row| Some((row.id, row.labels.get(NODE_LABEL)?.as_str())))
+        .filter_map(|row| Some((row.id, row.attributes.as_ref()?.kubernetes_node.as_deref()?)))
         .collect();
     let ids: HashMap<&str, u32> =
         clients.iter().filter_map(|row| row.sdc.as_ref()).map(|sdc| (sdc.name.as_str(), sdc.id)).collect();
@@ -59,7 +54,7 @@ fn plan<'a>(policy: &Policy<'_>, pods: &'a [Pod], clients: &[SdcRow], properties
     for pod in pods.iter().filter(|pod| pod.has_joined()) {
         let (name, node) = (client_name(policy.prefix, pod), pod.spec.node_name.as_str());
         match ids.get(name.as_str()) {
-            Some(&id) if nodes.get(&u64::from(id)) != Some(&node) => plan.label.push((id, node)),
+            Some(&id) if nodes.get(&u64::from(id)) != Some(&node) => plan.mark.push((id, node)),
             Some(_) => {}
             None => plan.warnings.push(format!(
                 "node {node} has the state of a client, but the cluster has no client {name}; to join again, empty \
@@ -85,7 +80,7 @@ fn plan<'a>(policy: &Policy<'_>, pods: &'a [Pod], clients: &[SdcRow], properties
 /// `pods` are all the release's client pods.
 pub(super) async fn reconcile(
     kubernetes: &Kubernetes,
-    mdm: &MdmClient,
+    mdm: &Admin,
     options: &Options,
     pods: &[Pod],
     log_time_ms: u64,
@@ -96,15 +91,12 @@ pub(super) async fn reconcile(
         secret => format!("{}/{}/{:.8}", options.namespace, options.release, secret?.metadata.uid),
     };
     let clients = mdm_list!(mdm, sdcs(ListRequest::default()))?;
-    let kind = EntityKind::Sdc.into();
-    let properties = mdm_read!(mdm, PropertiesClient.list(ListPropertiesRequest { kind, ..Default::default() }))?.rows;
+    let properties = mdm.properties(EntityKind::Sdc, "").await?.rows;
     let down_before_ms = log_time_ms.saturating_sub(options.remove_clients_after.saturating_mul(1_000));
     let policy = Policy { owner: &owner, prefix: &options.client_name_prefix, down_before_ms };
     let plan = plan(&policy, pods, &clients, &properties);
-    for (id, node) in plan.label.into_iter().take(MAX_CHANGES) {
-        let labels = [(OWNER_LABEL.to_owned(), owner.clone()), (NODE_LABEL.to_owned(), node.to_owned())].into();
-        let request = SetLabelsRequest { request: None, kind, name: by_id(id), labels };
-        mdm_write!(mdm, PropertiesClient.set_labels(request))?;
+    for (id, node) in plan.mark.into_iter().take(MAX_CHANGES) {
+        mdm.set_attributes(EntityKind::Sdc, id.into(), mark(&owner, node)).await?;
     }
     let mut removed = 0;
     for (id, node) in plan.remove_if_node_is_gone {
@@ -112,13 +104,21 @@ pub(super) async fn reconcile(
             continue;
         }
         removed += 1;
-        match mdm_write!(mdm, AdminClient.delete_sdc(DeleteRequest { request: None, name: by_id(id) })) {
+        match mdm_write!(mdm, Admin.delete_sdc(DeleteRequest { request: None, name: by_id(id) })) {
             Ok(_) => tracing::info!("removed the client of the deleted node {node}"),
             Err(error) if matches!(error.reason(), Some(Reason::NotFound | Reason::InUse)) => {}
             Err(error) => return Err(error.into()),
         }
     }
     Ok(plan.warnings)
+}
+
+fn mark(owner: &str, node: &str) -> Attributes {
+    Attributes {
+        kubernetes_release: Some(owner.to_owned()),
+        kubernetes_node: Some(node.to_owned()),
+        ..Attributes::default()
+    }
 }
 
 #[cfg(test)]
@@ -138,16 +138,15 @@ mod tests {
         }
     }
 
-    fn labelled(owner: &str) -> [PropertiesRow; 1] {
-        let labels = [(OWNER_LABEL.into(), owner.into()), (NODE_LABEL.into(), "node1".into())].into();
-        [PropertiesRow { id: 1, labels, ..PropertiesRow::default() }]
+    fn marked(owner: &str) -> [PropertiesRow; 1] {
+        [PropertiesRow { id: 1, attributes: Some(mark(owner, "node1")), ..PropertiesRow::default() }]
     }
 
     #[test]
     fn a_client_is_labelled_once_its_pod_has_joined() {
         let mut pods = [pod(Role::Client, 1)];
-        assert_eq!(plan(&POLICY, &pods, &[down_client()], &[]).label, [(1, "node1")]);
-        assert_eq!(plan(&POLICY, &pods, &[down_client()], &labelled("us")), Plan::default());
+        assert_eq!(plan(&POLICY, &pods, &[down_client()], &[]).mark, [(1, "node1")]);
+        assert_eq!(plan(&POLICY, &pods, &[down_client()], &marked("us")), Plan::default());
         assert_eq!(plan(&POLICY, &pods, &[], &[]).warnings.len(), 1, "the node of a removed client has returned");
         pods[0].status.init_container_statuses.clear();
         assert_eq!(plan(&POLICY, &pods, &[down_client()], &[]), Plan::default());
@@ -160,10 +159,10 @@ mod tests {
             change(&mut client.volumes, client.component.as_mut().unwrap());
             plan(&POLICY, &[], &[client], properties).remove_if_node_is_gone == [(1, "node1")]
         };
-        let ours = labelled("us");
+        let ours = marked("us");
         assert!(is_removed(&ours, |_, _| {}));
         assert!(!is_removed(&[], |_, _| {}));
-        assert!(!is_removed(&labelled("them"), |_, _| {}));
+        assert!(!is_removed(&marked("them"), |_, _| {}));
         assert!(!is_removed(&ours, |volumes, _| *volumes = 1));
         assert!(!is_removed(&ours, |_, client| client.status = "STALE".into()));
         assert!(!is_removed(&ours, |_, client| client.since_log_ms = 101));

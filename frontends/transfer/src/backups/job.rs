@@ -10,7 +10,10 @@ use futures::FutureExt as _;
 use pflex_backup::{Error, Result};
 use pflex_common::display::format_duration;
 use pflex_common::mdm::CallTimeouts;
-use pflex_proto::pb::{BackupAssignment, FinishBackupJobRequest, backup_workers_client::BackupWorkersClient};
+use pflex_proto::{
+    pb::{BackupAssignment, FinishBackupJobRequest},
+    rpc,
+};
 use tokio::time::Instant;
 use tracing::{debug, info, warn};
 
@@ -50,13 +53,9 @@ impl Job {
 
     pub(super) async fn run(self) {
         let request = self.execute().await;
-        let call = |connection| {
-            let request = request.clone();
-            async move { BackupWorkersClient::new(connection).finish_job(request).await }
-        };
         // A refusal means that the job was taken from this worker. It is then aborted, unless it comes straight back.
         let mut backoff = Backoff::default();
-        while let Err(error) = self.context.mdm.read(FINISH_TIMEOUTS, call).await {
+        while let Err(error) = self.context.mdm.call(FINISH_TIMEOUTS, rpc::BackupWorkers::finish_job, &request).await {
             debug!(job = request.job_id, %error, "cannot report the end of a backup job");
             backoff.wait().await;
         }

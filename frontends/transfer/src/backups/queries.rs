@@ -6,7 +6,10 @@ use std::time::Duration;
 use pflex_backup::{Error, Result};
 use pflex_common::display::format_duration;
 use pflex_common::mdm::CallTimeouts;
-use pflex_proto::pb::{ListBackupsReply, TargetAnswer, TargetQuery, backup_workers_client::BackupWorkersClient};
+use pflex_proto::{
+    pb::{ListBackupsReply, TargetAnswer, TargetQuery},
+    rpc,
+};
 use tokio::sync::Semaphore;
 use tracing::debug;
 
@@ -30,11 +33,7 @@ pub(super) async fn answer(context: Context, repositories: Repositories, slots: 
         Ok(list) => answer.list = list,
         Err(error) => (answer.failure, answer.not_found) = (shortened(error.to_string()), error.is_not_found()),
     }
-    let call = |connection| {
-        let answer = answer.clone();
-        async move { BackupWorkersClient::new(connection).answer_query(answer).await }
-    };
-    if let Err(error) = context.mdm.read(ANSWER_TIMEOUTS, call).await {
+    if let Err(error) = context.mdm.call(ANSWER_TIMEOUTS, rpc::BackupWorkers::answer_query, &answer).await {
         debug!(query = query.id, %error, "cannot deliver the answer to a query of a backup target");
     }
 }

@@ -2,25 +2,14 @@
 
 use std::time::Duration;
 
+use pflex_admin::{Admin, mdm_read};
 use pflex_common::mdm::{CallTimeouts, MdmClient, MdmError};
-use pflex_proto::pb::{self, ReplicationSide, replication_workers_client::ReplicationWorkersClient};
+use pflex_proto::pb::{self, ReplicationSide};
 
 use super::link::message::{Begin, Hello, Position};
 
 /// Outlasts an election, and ends before the peer's handshake times out.
 const TIMEOUTS: CallTimeouts = CallTimeouts::within(Duration::from_secs(8));
-
-/// Every call is idempotent, so it is retried like a read.
-macro_rules! call {
-    ($mdm:expr, $method:ident, $request:expr) => {{
-        let request = $request;
-        let attempt = |connection| {
-            let request = request.clone();
-            async move { ReplicationWorkersClient::new(connection).$method(request).await }
-        };
-        $mdm.client.read(TIMEOUTS, attempt).await
-    }};
-}
 
 #[derive(Clone)]
 pub(super) struct Mdm {
@@ -54,11 +43,11 @@ impl Mdm {
             cluster_id: hello.cluster_id,
             addresses: hello.addresses,
         };
-        call!(self, confirm_peer, request).map(drop)
+        mdm_read!(self.admin(), ReplicationWorkers.confirm_peer(request)).map(drop)
     }
 
     pub(super) async fn show(&self, uuid: &[u8]) -> Result<ReplicationSide, MdmError> {
-        call!(self, show, self.replication(uuid))
+        mdm_read!(self.admin(), ReplicationWorkers.show(self.replication(uuid)))
     }
 
     pub(super) async fn take_point(
@@ -68,17 +57,28 @@ impl Mdm {
         peer_point_ids: Vec<u64>,
     ) -> Result<ReplicationSide, MdmError> {
         let replication = Some(self.replication(uuid));
-        call!(self, take_point, pb::TakePointRequest { replication, point_id, peer_point_ids })
+        mdm_read!(
+            self.admin(),
+            ReplicationWorkers.take_point(pb::TakePointRequest { replication, point_id, peer_point_ids })
+        )
     }
 
     pub(super) async fn confirm_point(&self, uuid: &[u8], point_id: u64, sent: Transferred) -> Result<(), MdmError> {
         let (replication, Transferred { bytes, duration_ms }) = (Some(self.replication(uuid)), sent);
-        call!(self, confirm_point, pb::ConfirmPointRequest { replication, point_id, bytes, duration_ms }).map(drop)
+        mdm_read!(
+            self.admin(),
+            ReplicationWorkers.confirm_point(pb::ConfirmPointRequest { replication, point_id, bytes, duration_ms })
+        )
+        .map(drop)
     }
 
     pub(super) async fn record_peer_role(&self, uuid: &[u8], role: pb::ReplicationRole) -> Result<(), MdmError> {
         let replication = Some(self.replication(uuid));
-        call!(self, record_peer_role, pb::RecordPeerRoleRequest { replication, role: role.into() }).map(drop)
+        mdm_read!(
+            self.admin(),
+            ReplicationWorkers.record_peer_role(pb::RecordPeerRoleRequest { replication, role: role.into() })
+        )
+        .map(drop)
     }
 
     pub(super) async fn begin_receive(&self, begin: &Begin) -> Result<ReplicationSide, MdmError> {
@@ -91,7 +91,7 @@ impl Mdm {
             base_point_id: begin.base_point_id,
             incremental_members: begin.incremental_members.clone(),
         };
-        call!(self, begin_receive, request)
+        mdm_read!(self.admin(), ReplicationWorkers.begin_receive(request))
     }
 
     pub(super) async fn checkpoint_receive(&self, transfer: &OpenTransfer, flushed: Position) -> Result<(), MdmError> {
@@ -101,7 +101,7 @@ impl Mdm {
             position: Some(pb::TransferPosition { volume_index: flushed.volume_index, offset: flushed.offset }),
             first_volume_id: transfer.first_volume_id,
         };
-        call!(self, checkpoint_receive, request).map(drop)
+        mdm_read!(self.admin(), ReplicationWorkers.checkpoint_receive(request)).map(drop)
     }
 
     pub(super) async fn commit_receive(&self, transfer: &OpenTransfer, received: Transferred) -> Result<(), MdmError> {
@@ -112,12 +112,18 @@ impl Mdm {
             duration_ms: received.duration_ms,
             first_volume_id: transfer.first_volume_id,
         };
-        call!(self, commit_receive, request).map(drop)
+        mdm_read!(self.admin(), ReplicationWorkers.commit_receive(request)).map(drop)
     }
 
     pub(super) async fn accept_handover(&self, uuid: &[u8], point_id: u64) -> Result<(), MdmError> {
         let replication = Some(self.replication(uuid));
-        call!(self, accept_handover, pb::AcceptHandoverRequest { replication, point_id }).map(drop)
+        mdm_read!(self.admin(), ReplicationWorkers.accept_handover(pb::AcceptHandoverRequest { replication, point_id }))
+            .map(drop)
+    }
+
+    /// Every call is idempotent, so it is retried like a read.
+    fn admin(&self) -> Admin {
+        Admin::new(self.client.clone()).with_timeouts(TIMEOUTS)
     }
 
     fn replication(&self, uuid: &[u8]) -> pb::PeerReplication {

@@ -47,7 +47,7 @@ pub const fn is_backed_up(table: Table) -> bool {
             | Table::Passwords
             | Table::Credentials
             | Table::AuthorityKeys
-            | Table::JoinTokens
+            | Table::UnexportedSecrets
     )
 }
 

@@ -25,6 +25,7 @@ macro_rules! references {
             Body::SetRebuildPolicy(it) => vec![(Pool, $($borrow)+ it.pool)],
             Body::Delete(it) => vec![(kind(it.kind), $($borrow)+ it.name)],
             Body::Rename(it) => vec![(kind(it.kind), $($borrow)+ it.name)],
+            Body::SetAttributes(it) => vec![(kind(it.kind), $($borrow)+ it.name)],
             Body::SetLabels(it) => vec![(kind(it.kind), $($borrow)+ it.name)],
             Body::ApproveSdc(it) => vec![(Sdc, $($borrow)+ it.name)],
             Body::ResizeVolume(it) => vec![(Volume, $($borrow)+ it.name)],

@@ -4,6 +4,7 @@
 //! They are protobuf messages because they are persisted and read by later versions. Only `state::apply` defines their
 //! meaning. API services create commands with a client session, and the leader creates its own without one.
 
+pub mod compat;
 mod id_references;
 pub mod releases;
 
@@ -34,6 +35,8 @@ pub const MIN_IN_SYNC_VERSION: u32 = 10;
 const SLOW_DISK_VERSION: u32 = 10;
 /// The Raft command version that introduced spare MDMs and the settings `mdm.*`.
 pub const SPARES_VERSION: u32 = 10;
+/// The Raft command version that introduced attributes and recorded revocations.
+pub const ATTRIBUTES_VERSION: u32 = 10;
 /// The Raft command version assumed for an MDM that reports none.
 pub const FIRST_VERSION: u32 = 2;
 
@@ -45,6 +48,9 @@ impl Body {
     pub fn since(&self) -> u32 {
         match self {
             Self::RemoveConsole(_) => 10,
+            Self::AdoptFormat(_) | Self::SetAttributes(_) | Self::EndRevocations(_) | Self::RecordEvent(_) => {
+                ATTRIBUTES_VERSION
+            }
             Self::RecordMdms(record) if !record.spares.is_empty() => SPARES_VERSION,
             Self::ChangeSettings(change) if change.entries.iter().any(|entry| entry.key.starts_with("mdm.")) => {
                 SPARES_VERSION
@@ -68,7 +74,15 @@ impl Body {
             Self::RefuseDevice(_) | Self::ResetDevice(_) => 3,
             Self::SdsLost(lost) if lost.announced => 4,
             Self::OpenClientSession(open) if open.user_id != 0 => 5,
-            Self::CreateVolume(create) if !create.wrapped_key.is_empty() => 5,
+            // Every field is named, because a new one needs an arm at the top: an older MDM would ignore it and diverge.
+            Self::CreateVolume(proto::CreateVolume {
+                wrapped_key,
+                name: _,
+                pool: _,
+                size_bytes: _,
+                token_mode: _,
+                if_not_exists: _,
+            }) if !wrapped_key.is_empty() => 5,
             Self::CreateUser(_)
             | Self::ChangeUser(_)
             | Self::DeleteUser(_)

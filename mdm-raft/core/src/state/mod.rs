@@ -63,17 +63,16 @@ pub use why::{Cause, Explanation};
 
 use self::{
     model::{
-        Barrier, CaKey, CatalogPart, Cluster, ClusterMetrics, Counters, Credential, Device, Domain, Event,
-        EvictionHold, FaultSet, Health, HeartbeatLog, HistoryRow, IoToken, Job, JoinToken, Mapping, MdmStores, Node,
-        NodeMetadata, Password, Pg, PgReports, Policy, Pool, Position, Properties, RejectedTokens, ReportedTree, Sdc,
-        Sds, SecretRow, Session, Settings, StoredOutcome, TokenChain, TrustedCa, User, Volume, VolumeTree,
+        Barrier, CaKey, CatalogPart, Cluster, ClusterMetrics, Counters, Device, Domain, Event, EvictionHold, FaultSet,
+        Health, HeartbeatLog, HistoryRow, IoToken, Job, JoinToken, Mapping, MdmStores, Node, NodeMetadata, Pg,
+        PgReports, Policy, Pool, Position, Properties, RejectedTokens, ReportedTree, Sdc, Sds, SecretRow, Session,
+        Settings, StoredOutcome, TokenChain, TrustedCa, Volume, VolumeTree,
     },
     name_index::NameIndex,
     pool_totals::PoolTotals,
     rows::{
         RowError,
         config::{ConfigKey, ConfigRow},
-        snapshot::SnapshotsRowKind,
     },
 };
 use crate::command::Outcome;
@@ -141,15 +140,12 @@ pub struct State {
     bad_tokens: Tracked<RejectedTokens>,
     events: Tracked<Event>,
     pg_reports: Tracked<PgReports>,
-    users: Tracked<User>,
-    passwords: Tracked<Password>,
-    credentials: Tracked<Credential>,
+    accounts: apply::Accounts,
     authorities: Tracked<TrustedCa>,
     authority_keys: Tracked<CaKey>,
     join_tokens: Tracked<JoinToken>,
-    backups: volume_backup::BackupTables,
-    peers: Tracked<model::Peer>,
-    peer_keys: Tracked<model::PeerKeys>,
+    backups: apply::BackupTables,
+    peers: apply::Peers,
     replications: Tracked<model::Replication>,
     host_secrets: Tracked<model::HostSecrets>,
     /// Indexes from object names to ids, derived from the tables after each apply and at load.
@@ -158,16 +154,17 @@ pub struct State {
     totals: PoolTotals,
 }
 
-/// Runs the same code on every table of the MDM state.
+/// Runs the same code on every table of the MDM state. A table that is not listed does not compile.
 macro_rules! each_table {
     ($state:expr, $table:ident => $code:expr) => {{
         each_table!(@ $state, $table => $code; config secrets sessions outcomes domains pools fault_sets sds devices
-            sdcs nodes history metadata health heartbeats metrics pgs volumes trees barriers policies reported_trees catalog_parts jobs
-            mappings properties tokens bad_tokens events pg_reports users passwords credentials authorities authority_keys join_tokens
-            backups peers peer_keys replications host_secrets);
+            sdcs nodes history metadata health heartbeats metrics pgs volumes trees barriers policies reported_trees
+            catalog_parts jobs mappings properties tokens bad_tokens events pg_reports accounts authorities
+            authority_keys join_tokens backups peers replications host_secrets);
     }};
     (@ $state:expr, $table:ident => $code:expr; $($field:ident)*) => {
-        $({ let $table = &mut $state.$field; $code; })*
+        let State { $($field,)* names: _, totals: _ } = $state;
+        $({ let $table = $field; $code; })*
     };
 }
 use each_table;
@@ -187,59 +184,21 @@ impl State {
         Ok(state)
     }
 
-    fn load_row(&mut self, table: Table, key: &[u8], value: &[u8]) -> Result<(), RowError> {
-        match table {
-            _ if rows::volume_backup::is_key(table, key) => self.backups.load(table, key, value),
-            Table::Config if rows::properties::is_key(key) => self.properties.load(key, value),
-            Table::Config => self.config.load(key, value),
-            Table::Secrets => self.secrets.load(key, value),
-            Table::Sessions => self.sessions.load(key, value),
-            Table::SessionOutcomes => self.outcomes.load(key, value),
-            Table::ProtectionDomains => self.domains.load(key, value),
-            Table::StoragePools => self.pools.load(key, value),
-            Table::FaultSets => self.fault_sets.load(key, value),
-            Table::SdsNodes => self.sds.load(key, value),
-            Table::Devices => self.devices.load(key, value),
-            Table::SdcClients => self.sdcs.load(key, value),
-            Table::ClusterNodes => self.nodes.load(key, value),
-            Table::RegistrationHistory => self.history.load(key, value),
-            Table::NodeMetadata => self.metadata.load(key, value),
-            Table::HeartbeatLog => self.heartbeats.load(key, value),
-            Table::ClusterMetrics => self.metrics.load(key, value),
-            Table::ComponentHealth => self.health.load(key, value),
-            Table::Replicas => self.pgs.load(key, value),
-            Table::Volumes => self.volumes.load(key, value),
-            Table::Snapshots => match SnapshotsRowKind::from_key(key)? {
-                SnapshotsRowKind::Tree => self.trees.load(key, value),
-                SnapshotsRowKind::Barrier => self.barriers.load(key, value),
-                SnapshotsRowKind::Policy => self.policies.load(key, value),
-                SnapshotsRowKind::ReportedTree => self.reported_trees.load(key, value),
-                SnapshotsRowKind::Catalog => self.catalog_parts.load(key, value),
-                SnapshotsRowKind::Peer => self.peers.load(key, value),
-                SnapshotsRowKind::Replication => self.replications.load(key, value),
-            },
-            Table::RebuildJobs => self.jobs.load(key, value),
-            Table::VolumeMappings => self.mappings.load(key, value),
-            Table::IoTokens => self.tokens.load(key, value),
-            Table::BadTokens => self.bad_tokens.load(key, value),
-            Table::Events => self.events.load(key, value),
-            Table::GroupReports => self.pg_reports.load(key, value),
-            Table::Users => self.users.load(key, value),
-            Table::Passwords => self.passwords.load(key, value),
-            Table::Credentials => self.credentials.load(key, value),
-            Table::Authorities => self.authorities.load(key, value),
-            Table::AuthorityKeys => self.authority_keys.load(key, value),
-            Table::JoinTokens if rows::replication::is_peer_keys(key) => self.peer_keys.load(key, value),
-            Table::JoinTokens if rows::replication::is_host_secrets(key) => self.host_secrets.load(key, value),
-            Table::JoinTokens => self.join_tokens.load(key, value),
-        }
+    fn load_row(&mut self, stored_in: Table, key: &[u8], value: &[u8]) -> Result<(), RowError> {
+        each_table!(self, table => if let Some(result) = table.load(stored_in, key, value) { return result });
+        Err(RowError::Key { key: key.to_vec() })
+    }
+
+    /// Returns whether the current command has changed anything but bookkeeping.
+    fn has_effects(&self) -> bool {
+        each_table!(self, table => if table.has_effects() { return true });
+        false
     }
 
     /// Returns every row of the MDM state in its stored encoding.
     pub fn dump(&self) -> Vec<StoredRow> {
         let mut rows = Vec::new();
-        let mut copy = self.clone();
-        each_table!(copy, table => rows.extend(table.dump()));
+        each_table!(self, table => rows.extend(table.dump()));
         rows
     }
 

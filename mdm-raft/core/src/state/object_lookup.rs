@@ -1,11 +1,18 @@
 //! Objects of any kind by name or by id, and their properties.
 
-use pflex_proto::{id_in_place_of_name, ids::VolumeId, pb::EntityKind};
+use std::borrow::Cow;
+
+use pflex_proto::{
+    id_in_place_of_name,
+    ids::VolumeId,
+    pb::{Attributes, EntityKind},
+};
 
 use super::{
     State,
     model::{Access, Entity, PolicyId, Properties},
 };
+use crate::command::ATTRIBUTES_VERSION;
 
 impl State {
     /// Looks up a cluster object, such as a volume or a pool, by name or by `id:N`.
@@ -51,6 +58,16 @@ impl State {
     /// Whether the access limit of a volume forbids read-write mappings.
     pub(super) fn is_limited_to_reading(&self, volume: VolumeId) -> bool {
         self.properties.get(Entity { kind: EntityKind::Volume, id: volume.get() }).is_some_and(|row| row.read_only)
+    }
+
+    /// Returns an object's attributes.
+    pub fn attributes_of(&self, kind: EntityKind, id: u64) -> Cow<'_, Attributes> {
+        self.properties_of(Entity { kind, id }).map(Properties::attributes).unwrap_or_default()
+    }
+
+    /// Whether the cluster stores attributes and revocations, which an MDM of release 0.4.0 would not.
+    pub fn has_attributes(&self) -> bool {
+        self.position().command_version_used >= ATTRIBUTES_VERSION
     }
 
     /// Removes the properties of the objects that the running command has removed, whichever command it is.

@@ -1,4 +1,4 @@
-//! Queries about peers and replications. [The design](../../../docs/dev/replication-design.md) explains the protocol.
+//! Queries about peers and replications. [The design](../../../../docs/dev/replication-design.md) explains the protocol.
 
 use pflex_common::net::Endpoint;
 use pflex_proto::ids::{SdcId, VolumeId};
@@ -51,27 +51,27 @@ impl std::fmt::Debug for PeerKeys {
 impl State {
     /// Every peer in id order.
     pub fn all_peers(&self) -> impl ExactSizeIterator<Item = &Peer> {
-        self.peers.values()
+        self.peers.clusters().values()
     }
 
     /// The peer with this id.
     pub fn peer(&self, id: u64) -> Option<&Peer> {
-        self.peers.get(id)
+        self.peers.clusters().get(id)
     }
 
     /// The peer with this name.
     pub fn peer_by_name(&self, name: &str) -> Option<&Peer> {
-        self.peers.values().find(|peer| peer.name == name)
+        self.peers.clusters().values().find(|peer| peer.name == name)
     }
 
     /// This cluster's keys for a peer; `None` after a restore of the MDMs.
     pub fn keys_of_peer(&self, id: u64) -> Option<&PeerKeys> {
-        self.peer_keys.get(id)
+        self.peers.keys().get(id)
     }
 
     /// Returns whether any peer names this client as a worker.
     pub fn is_peer_worker(&self, sdc: SdcId) -> bool {
-        self.peers.values().any(|peer| peer.has_worker(sdc))
+        self.peers.clusters().values().any(|peer| peer.has_worker(sdc))
     }
 
     /// Returns the address at which the peer reaches a worker; `None` if it has none and its client never ran.
@@ -128,8 +128,6 @@ impl State {
     }
 
     pub(super) fn has_changed_replications(&self) -> bool {
-        self.replications.changes().next().is_some()
-            || self.peers.changes().next().is_some()
-            || self.peer_keys.changes().next().is_some()
+        self.replications.changes().next().is_some() || self.peers.has_effects()
     }
 }

@@ -23,7 +23,7 @@ macro_rules! tables {
 }
 
 tables! {
-    /// Cluster identity, id counters, Raft log position and IO token hash chain; also labels
+    /// Cluster identity, id counters, Raft log position and IO token hash chain; also the properties of objects
     /// (`rows::properties`).
     Config = "config",
     /// Generations of the cluster secret that signs IO tokens.
@@ -57,11 +57,11 @@ tables! {
     /// ACTIVE, STALE or DOWN, per component.
     ComponentHealth = "component_health",
     /// Placement groups.
-    Replicas = "replicas",
+    PlacementGroups = "replicas",
     /// Volumes.
     Volumes = "volumes",
-    /// Volume trees and snapshot barriers: see `rows::snapshot`.
-    Snapshots = "snapshots",
+    /// Volume trees, snapshot barriers, schedules, catalog parts, backups, peers and replications.
+    DataProtection = "snapshots",
     /// Rebuild, drain and rebalance jobs.
     RebuildJobs = "rebuild_jobs",
     /// Which SDC may use which volume.
@@ -69,11 +69,11 @@ tables! {
     /// Issued IO tokens and their use.
     IoTokens = "io_tokens",
     /// Counts of IO tokens that SDSs rejected, by source.
-    BadTokens = "bad_tokens",
+    RejectedTokens = "bad_tokens",
     /// The most recent audit events.
     Events = "events",
     /// Placement group configurations that devices report after a restore.
-    GroupReports = "group_reports",
+    PgReports = "group_reports",
     /// User accounts.
     Users = "users",
     /// Password hashes.
@@ -84,8 +84,8 @@ tables! {
     Authorities = "authorities",
     /// Private keys of the CAs.
     AuthorityKeys = "authority_keys",
-    /// Single-use join tokens.
-    JoinTokens = "join_tokens",
+    /// Secrets that metadata backups omit: join tokens, and the keys of backup targets, peers and NVMe hosts.
+    UnexportedSecrets = "join_tokens",
 }
 
 /// One row of the MDM state that applying a command wrote (`Some`) or deleted (`None`).

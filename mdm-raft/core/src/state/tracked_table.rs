@@ -109,11 +109,14 @@ impl<R: Row> Tracked<R> {
         self.before.clear();
     }
 
-    /// Inserts a row read from the store, without tracking it as a change.
-    pub(super) fn load(&mut self, key: &[u8], value: &[u8]) -> Result<(), RowError> {
-        let row = R::decode(key, value)?;
-        self.rows.insert(row.key(), row);
-        Ok(())
+    /// Inserts a stored row, without tracking it as a change; `None` if it is not of this type.
+    pub(super) fn load(&mut self, table: Table, key: &[u8], value: &[u8]) -> Option<Result<(), RowError>> {
+        (table == R::TABLE && R::is_key(key))
+            .then(|| R::decode(key, value).map(|row| drop(self.rows.insert(row.key(), row))))
+    }
+
+    pub(super) fn has_effects(&self) -> bool {
+        self.changes().any(|(key, ..)| !R::is_bookkeeping(key))
     }
 
     /// Returns all rows in their stored encoding.
@@ -121,3 +124,42 @@ impl<R: Row> Tracked<R> {
         self.rows.iter().map(|(key, row)| (R::TABLE, R::encode_key(*key).into(), row.encode().into()))
     }
 }
+
+/// Declares the tables that a feature owns. Only the declaring module can change them; others get read access.
+macro_rules! owned_tables {
+    ($(#[$doc:meta])* $name:ident { $($field:ident: $row:ty,)* }) => {
+        $(#[$doc])*
+        #[derive(Clone, Default)]
+        pub(in crate::state) struct $name {
+            $($field: $crate::state::Tracked<$row>,)*
+        }
+
+        impl $name {
+            $(pub(in crate::state) const fn $field(&self) -> &$crate::state::Tracked<$row> {
+                &self.$field
+            })*
+
+            pub(in crate::state) fn has_effects(&self) -> bool {
+                $(self.$field.has_effects())||*
+            }
+
+            pub(in crate::state) fn drain(&mut self, into: &mut Vec<$crate::state::RowChange>) {
+                $(self.$field.drain(into);)*
+            }
+
+            pub(in crate::state) fn dump(&self) -> impl Iterator<Item = $crate::state::StoredRow> {
+                std::iter::empty()$(.chain(self.$field.dump()))*
+            }
+
+            pub(in crate::state) fn load(
+                &mut self,
+                table: $crate::state::Table,
+                key: &[u8],
+                value: &[u8],
+            ) -> Option<Result<(), $crate::state::rows::RowError>> {
+                None$(.or_else(|| self.$field.load(table, key, value)))*
+            }
+        }
+    };
+}
+pub(super) use owned_tables;

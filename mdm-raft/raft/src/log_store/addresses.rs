@@ -1,4 +1,4 @@
-//! Rewrites member addresses in the log of a stopped member (`raft::offline`).
+//! Rewrites member addresses in the log of a stopped member (`offline`).
 
 use openraft::EntryPayload;
 use rocksdb::WriteBatch;

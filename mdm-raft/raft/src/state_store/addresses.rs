@@ -1,4 +1,4 @@
-//! Rewrites member addresses in the applied state of a stopped member (`raft::offline`).
+//! Rewrites member addresses in the applied state of a stopped member (`offline`).
 
 use std::path::Path;
 

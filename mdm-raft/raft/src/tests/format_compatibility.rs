@@ -17,7 +17,7 @@ fn open(state: &Path) -> DB {
     DB::open_cf(&Options::default(), state, columns).unwrap()
 }
 
-/// `tests/old_release_data_opens.rs` upgrades the whole cluster; this test compares the rows.
+/// `tests/project/releases.rs` upgrades the whole cluster; this test compares the rows.
 #[test]
 fn the_state_of_a_released_build_round_trips_unchanged() {
     let dir = tempfile::tempdir().unwrap();

@@ -12,7 +12,7 @@ use pflex_common::{
     telemetry::logs::Reporter,
 };
 use pflex_mdm_core::{
-    command::{Answer, Body, Command, FIRST_VERSION, Request},
+    command::{ATTRIBUTES_VERSION, Answer, Body, Command, FIRST_VERSION, Request, compat, proto},
     state::State,
 };
 use pflex_mdm_raft::{EncodedCommand, ProposeError, RaftGroup, ReadError, group::MAX_PROPOSALS};
@@ -283,7 +283,13 @@ impl Api {
     /// every retry is executed, so the command must be idempotent or compare-and-set.
     pub(crate) async fn propose(&self, request: Option<RequestId>, body: Body) -> Result<(Revision, Answer), Status> {
         self.check_session_owner(request)?;
-        if body.since() > FIRST_VERSION && self.0.group.leader().get().is_leader {
+        let (used, mut backoff) = (self.read_local(|state| state.position().command_version_used), QUORUM_ACK_BACKOFF);
+        let body = if used < ATTRIBUTES_VERSION { self.in_supported_format(body).await? } else { body };
+        if body.since() > used.max(FIRST_VERSION) {
+            // An MDM that is elected while the request waits must not skip the check.
+            if !self.0.group.leader().get().is_leader {
+                self.wait_for_election(Instant::now() + ELECTION_WAIT, &mut backoff).await?;
+            }
             self.require_command_version(body.since()).await?;
         }
         self.stop_dry_run_at(&body).await?;
@@ -296,7 +302,7 @@ impl Api {
             Some(_) | None => Command::internal(wall_ms(), body),
         };
         let command = EncodedCommand::from(command);
-        let (deadline, mut backoff) = (Instant::now() + ELECTION_WAIT, QUORUM_ACK_BACKOFF);
+        let deadline = Instant::now() + ELECTION_WAIT;
         let outcome = loop {
             middleware::check_deadline()?;
             match self.0.group.propose(command.clone()).await {
@@ -317,6 +323,17 @@ impl Api {
                 "internal error: the command was applied but returned no result",
             )),
         }
+    }
+
+    /// Adopts the new format if `body` needs it. While an MDM is too old for that, converts `body` instead.
+    async fn in_supported_format(&self, body: Body) -> Result<Body, Status> {
+        if !dry_run::is_active() && self.read_local(|state| compat::wants_new_format(state, &body)) {
+            match Box::pin(self.propose(None, Body::AdoptFormat(proto::AdoptFormat {}))).await {
+                Err(too_old) if grpc_error_status::reason(&too_old) == Some(Reason::Precondition) => {}
+                adopted => return adopted.map(|_| body),
+            }
+        }
+        Ok(self.read_local(|state| compat::in_old_format(state, body)))
     }
 
     /// Like [`propose`](Self::propose), but requires an exactly-once session, so that retrying an operator's request

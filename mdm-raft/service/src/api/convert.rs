@@ -10,7 +10,7 @@ use pflex_mdm_core::{
     command::proto,
     state::{
         State,
-        model::{Component, Kind, NodeMetadata, Registration, Sdc, Sds, Status},
+        model::{Component, Kind, NodeMetadata, Registration, Revocation, Sdc, Sds, Status},
     },
 };
 
@@ -141,4 +141,9 @@ pub(crate) fn command_addresses(addresses: pb::Addresses) -> proto::Addresses {
 fn process_fingerprint(process: ProcessId) -> Vec<u8> {
     const BYTES: usize = 8;
     ring::digest::digest(&ring::digest::SHA256, process.as_bytes()).as_ref()[..BYTES].to_vec()
+}
+
+pub(crate) fn revocation(pending: &Revocation) -> pb::Revocation {
+    let access = if pending.could_write { pb::Access::ReadWrite } else { pb::Access::ReadOnly };
+    pb::Revocation { sdc_id: pending.sdc_id, access: access.into(), until_log_ms: pending.until_log_ms }
 }

@@ -2,7 +2,10 @@
 
 use pflex_mdm_core::command::{ErrorCode, proto};
 use pflex_mdm_raft::{ProposeError, ReadError, group::LeaderInfo};
-use pflex_proto::grpc_error_status::{self, LeaderHint, Reason};
+use pflex_proto::{
+    grpc_error_status::{self, LeaderHint, Reason},
+    pb::{EntityKind, ErrorCause},
+};
 use tonic::Status;
 
 /// The client's retry delay when too many requests are in flight: a few log syncs.
@@ -28,7 +31,7 @@ pub(super) fn from_rejection(error: &proto::Error) -> Status {
         ErrorCode::NotBootstrapped => return grpc_error_status::overloaded(message, BOOTSTRAP_RETRY_MS),
         ErrorCode::Unspecified => Reason::Internal,
     };
-    grpc_error_status::status(reason, message)
+    grpc_error_status::with_cause(reason, error.cause(), message)
 }
 
 pub(super) fn from_propose(error: ProposeError) -> Status {
@@ -69,8 +72,9 @@ pub(super) fn not_bootstrapped() -> Status {
 
 /// Returns the gRPC error for a lookup by name that found no object of this `kind`.
 pub(super) fn not_found(kind: &str, name: &str) -> Status {
-    grpc_error_status::status(
+    grpc_error_status::with_cause(
         Reason::NotFound,
+        if kind == EntityKind::Volume.label() { ErrorCause::NoSuchVolume } else { ErrorCause::Unspecified },
         format!("{kind} {name}: there is no {kind} with this name; see `pflex {kind} list`"),
     )
 }

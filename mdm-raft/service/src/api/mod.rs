@@ -53,7 +53,14 @@ use pflex_proto::{
         vitals_server::VitalsServer, volume_keys_server::VolumeKeysServer, work_server::WorkServer,
     },
 };
-use tonic::service::{Routes, RoutesBuilder, interceptor::InterceptedService};
+use tonic::{
+    body::Body,
+    codegen::http,
+    server::NamedService as _,
+    service::{Routes, RoutesBuilder, interceptor::InterceptedService},
+};
+use tonic_health::ServingStatus;
+use tower::{ServiceExt as _, util::BoxCloneSyncService};
 
 /// The request size limit of services that take only names, numbers and a few addresses.
 const MAX_SMALL_REQUEST_BYTES: usize = 64 << 10;
@@ -77,6 +84,7 @@ pub async fn routes(api: &Api) -> Result<Routes, tonic_reflection::server::Error
     let unlisted = roles::unlisted_methods();
     assert!(unlisted.is_empty(), "`pflex_proto::auth::roles` does not say who may call {unlisted:?}");
     tokio::spawn(auth::denials::flush_periodically(api.clone(), api.shutdown().clone()));
+    tokio::spawn(admin::revocation::run(api.clone()));
     tokio::spawn(snapshot::barrier::run(api.clone()));
     tokio::spawn(snapshot::schedules::run(api.clone()));
     tokio::spawn(cluster::autopilot::run(api.clone()));
@@ -89,14 +97,12 @@ pub async fn routes(api: &Api) -> Result<Routes, tonic_reflection::server::Error
         .register_encoded_file_descriptor_set(pflex_proto::pb::DESCRIPTORS)
         .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
         .build_v1()?;
-    let mut routes = RoutesBuilder::default();
-    /// Adds services behind the cluster id check and authentication, and marks them as serving in the gRPC health
-    /// service.
+    let mut services = vec![(MapService::NAME, BoxCloneSyncService::new(MapService(api.clone())))];
+    // Boxed, so that the middleware and the router are compiled once for all services.
     macro_rules! serve {
         ($($server:ident: $bytes:ident),*) => {$(
-            reporter.set_serving::<$server<Api>>().await;
             let server = $server::new(api.clone()).max_decoding_message_size($bytes);
-            routes.add_service(InterceptedService::new(RequestMiddleware::new(server, api.clone()), api.cluster_guard()));
+            services.push(($server::<Api>::NAME, BoxCloneSyncService::new(server)));
         )*};
     }
     serve!(
@@ -132,11 +138,16 @@ pub async fn routes(api: &Api) -> Result<Routes, tonic_reflection::server::Error
         LogFiltersServer: MAX_SMALL_REQUEST_BYTES,
         JoiningServer: MAX_SMALL_REQUEST_BYTES
     );
-    reporter.set_serving::<MapService>().await;
-    routes.add_service(InterceptedService::new(
-        RequestMiddleware::new(MapService(api.clone()), api.clone()),
-        api.cluster_guard(),
-    ));
+    let mut router = Routes::default().into_axum_router();
+    for (name, service) in services {
+        reporter.set_service_status(name, ServingStatus::Serving).await;
+        let guarded = InterceptedService::new(RequestMiddleware::new(service, api.clone()), api.cluster_guard());
+        router = router.route_service(
+            &format!("/{name}/{{*method}}"),
+            guarded.map_request(|request: http::Request<_>| request.map(Body::new)),
+        );
+    }
+    let mut routes = RoutesBuilder::from(Routes::from(router));
     // These pass the middleware too, so that nothing on this port answers in plain text when TLS is required.
     routes.add_service(RequestMiddleware::new(health, api.clone()));
     routes.add_service(RequestMiddleware::new(reflection, api.clone()));

@@ -14,6 +14,7 @@ use pflex_proto::{
     grpc_error_status::{self, Reason},
     ids::{DeviceId, FaultSetId, LogTime, PgId},
     pb::{self, topology_server::Topology},
+    rpc::Reply,
 };
 use tonic::{Request, Response, Status};
 
@@ -21,10 +22,7 @@ use super::{Api, convert, error};
 
 #[tonic::async_trait]
 impl Topology for Api {
-    async fn create_fault_set(
-        &self,
-        request: Request<pb::CreateFaultSetRequest>,
-    ) -> Result<Response<pb::FaultSetRow>, Status> {
+    async fn create_fault_set(&self, request: Request<pb::CreateFaultSetRequest>) -> Reply<pb::FaultSetRow> {
         let pb::CreateFaultSetRequest { request, name, domain, if_not_exists } = request.into_inner();
         let body = Body::CreateFaultSet(proto::CreateFaultSet { name: name.clone(), domain, if_not_exists });
         let id = self.create(request, body).await? as u32;
@@ -32,10 +30,7 @@ impl Topology for Api {
         Ok(Response::new(row.unwrap_or_else(|| pb::FaultSetRow { id, name, ..pb::FaultSetRow::default() })))
     }
 
-    async fn list_fault_sets(
-        &self,
-        request: Request<pb::ListRequest>,
-    ) -> Result<Response<pb::ListFaultSetsReply>, Status> {
+    async fn list_fault_sets(&self, request: Request<pb::ListRequest>) -> Reply<pb::ListFaultSetsReply> {
         let pb::ListRequest { stale, name } = request.into_inner();
         let (_, rows) = self
             .read(stale, |state| {
@@ -49,14 +44,11 @@ impl Topology for Api {
         Ok(Response::new(pb::ListFaultSetsReply { fault_sets: rows? }))
     }
 
-    async fn delete_fault_set(&self, request: Request<pb::DeleteRequest>) -> Result<Response<pb::DeleteReply>, Status> {
+    async fn delete_fault_set(&self, request: Request<pb::DeleteRequest>) -> Reply<pb::DeleteReply> {
         self.delete(request.into_inner(), proto::Object::FaultSet).await
     }
 
-    async fn rename(
-        &self,
-        request: Request<pb::RenameObjectRequest>,
-    ) -> Result<Response<pb::RenameObjectReply>, Status> {
+    async fn rename(&self, request: Request<pb::RenameObjectRequest>) -> Reply<pb::RenameObjectReply> {
         let request = request.into_inner();
         let kind = match request.kind() {
             pb::RenameKind::Domain => proto::Object::Domain,
@@ -71,7 +63,7 @@ impl Topology for Api {
         Ok(Response::new(pb::RenameObjectReply {}))
     }
 
-    async fn assign_device(&self, request: Request<pb::AssignDeviceRequest>) -> Result<Response<pb::Device>, Status> {
+    async fn assign_device(&self, request: Request<pb::AssignDeviceRequest>) -> Reply<pb::Device> {
         let pb::AssignDeviceRequest { request, device_id, pool, if_not_exists } = request.into_inner();
         let body = Body::AssignDevice(proto::AssignDevice { device_id, pool, if_not_exists });
         self.propose_once(request, body).await?;
@@ -79,19 +71,13 @@ impl Topology for Api {
         Ok(Response::new(row.unwrap_or(pb::Device { id: device_id, ..pb::Device::default() })))
     }
 
-    async fn remove_device(
-        &self,
-        request: Request<pb::RemoveDeviceRequest>,
-    ) -> Result<Response<pb::RemoveDeviceReply>, Status> {
+    async fn remove_device(&self, request: Request<pb::RemoveDeviceRequest>) -> Reply<pb::RemoveDeviceReply> {
         let pb::RemoveDeviceRequest { request, device_id } = request.into_inner();
         self.propose_once(request, Body::RemoveDevice(proto::RemoveDevice { device_id })).await?;
         Ok(Response::new(pb::RemoveDeviceReply {}))
     }
 
-    async fn plan_rebalance(
-        &self,
-        request: Request<pb::PlanRebalanceRequest>,
-    ) -> Result<Response<pb::PlanRebalanceReply>, Status> {
+    async fn plan_rebalance(&self, request: Request<pb::PlanRebalanceRequest>) -> Reply<pb::PlanRebalanceReply> {
         let pb::PlanRebalanceRequest { stale, pool } = request.into_inner();
         let device_reports = self.device_reports();
         let (revision, inputs) = self
@@ -133,7 +119,7 @@ impl Topology for Api {
         }))
     }
 
-    async fn rebalance(&self, request: Request<pb::RebalanceRequest>) -> Result<Response<pb::RebalanceReply>, Status> {
+    async fn rebalance(&self, request: Request<pb::RebalanceRequest>) -> Reply<pb::RebalanceReply> {
         let pb::RebalanceRequest { request, pool, cancel } = request.into_inner();
         let planned = if cancel {
             0
@@ -148,7 +134,7 @@ impl Topology for Api {
         Ok(Response::new(pb::RebalanceReply { moves: if used { planned } else { 0 } }))
     }
 
-    async fn drain(&self, request: Request<pb::DrainRequest>) -> Result<Response<pb::DrainReply>, Status> {
+    async fn drain(&self, request: Request<pb::DrainRequest>) -> Reply<pb::DrainReply> {
         let pb::DrainRequest { request, sds, device_id, cancel } = request.into_inner();
         if !cancel {
             self.check_fit(Operation::Evacuate { sds: &sds, device: DeviceId(device_id) }).await?;
@@ -160,7 +146,7 @@ impl Topology for Api {
         self.show_drain(Request::new(pb::ShowDrainRequest { stale: false, sds, device_id })).await
     }
 
-    async fn show_drain(&self, request: Request<pb::ShowDrainRequest>) -> Result<Response<pb::DrainReply>, Status> {
+    async fn show_drain(&self, request: Request<pb::ShowDrainRequest>) -> Reply<pb::DrainReply> {
         let pb::ShowDrainRequest { stale, sds, device_id } = request.into_inner();
         let now = self.log_time();
         let (_, reply) = self
@@ -179,10 +165,7 @@ impl Topology for Api {
         Ok(Response::new(reply?))
     }
 
-    async fn enter_maintenance(
-        &self,
-        request: Request<pb::MaintenanceRequest>,
-    ) -> Result<Response<pb::MaintenanceReply>, Status> {
+    async fn enter_maintenance(&self, request: Request<pb::MaintenanceRequest>) -> Reply<pb::MaintenanceReply> {
         let pb::MaintenanceRequest { request, sds, protected } = request.into_inner();
         if protected {
             self.check_fit(Operation::Evacuate { sds: &sds, device: DeviceId(0) }).await?;
@@ -194,19 +177,13 @@ impl Topology for Api {
         Ok(Response::new(self.read_local(|state| maintenance_reply(state, &sds))))
     }
 
-    async fn exit_maintenance(
-        &self,
-        request: Request<pb::MaintenanceRequest>,
-    ) -> Result<Response<pb::MaintenanceReply>, Status> {
+    async fn exit_maintenance(&self, request: Request<pb::MaintenanceRequest>) -> Reply<pb::MaintenanceReply> {
         let pb::MaintenanceRequest { request, sds, protected: _ } = request.into_inner();
         self.propose_once(request, Body::ExitMaintenance(proto::ExitMaintenance { name: sds })).await?;
         Ok(Response::new(pb::MaintenanceReply::default()))
     }
 
-    async fn start_scrub(
-        &self,
-        request: Request<pb::StartScrubRequest>,
-    ) -> Result<Response<pb::StartScrubReply>, Status> {
+    async fn start_scrub(&self, request: Request<pb::StartScrubRequest>) -> Reply<pb::StartScrubReply> {
         let pb::StartScrubRequest { request, pool } = request.into_inner();
         self.propose_once(request, Body::StartScrub(proto::StartScrub { pool })).await?;
         Ok(Response::new(pb::StartScrubReply {}))

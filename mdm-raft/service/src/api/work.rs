@@ -17,6 +17,7 @@ use pflex_proto::{
         SetRebuildPolicyReply, SetRebuildPolicyRequest, SnapshotRow, work_server::Work,
     },
     rebuild_policy::RebuildMode,
+    rpc::Reply,
 };
 use tonic::{Request, Response, Status};
 
@@ -25,10 +26,7 @@ use crate::liveness::Resync;
 
 #[tonic::async_trait]
 impl Work for Api {
-    async fn list_rebuilds(
-        &self,
-        request: Request<ListRebuildsRequest>,
-    ) -> Result<Response<ListRebuildsReply>, Status> {
+    async fn list_rebuilds(&self, request: Request<ListRebuildsRequest>) -> Reply<ListRebuildsReply> {
         let ListRebuildsRequest { stale, pool, unfinished } = request.into_inner();
         let (now, resyncs) = (self.log_time(), self.liveness().resync());
         let (_, rows) = self
@@ -54,10 +52,7 @@ impl Work for Api {
         Ok(Response::new(ListRebuildsReply { rebuilds: rows? }))
     }
 
-    async fn set_rebuild_policy(
-        &self,
-        request: Request<SetRebuildPolicyRequest>,
-    ) -> Result<Response<SetRebuildPolicyReply>, Status> {
+    async fn set_rebuild_policy(&self, request: Request<SetRebuildPolicyRequest>) -> Reply<SetRebuildPolicyReply> {
         let SetRebuildPolicyRequest { request, pool, mode, bytes_per_second, concurrency, paused, spare_percent } =
             request.into_inner();
         let mode =
@@ -82,10 +77,7 @@ impl Work for Api {
         Ok(Response::new(SetRebuildPolicyReply { pools }))
     }
 
-    async fn list_snapshots(
-        &self,
-        request: Request<ListSnapshotsRequest>,
-    ) -> Result<Response<ListSnapshotsReply>, Status> {
+    async fn list_snapshots(&self, request: Request<ListSnapshotsRequest>) -> Reply<ListSnapshotsReply> {
         let ListSnapshotsRequest { stale, volume } = request.into_inner();
         let (_, rows) = self
             .read(stale, |state| match volume.as_str() {

@@ -12,10 +12,8 @@ use pflex_common::{
 use pflex_mdm_raft::{MemberStatus, RaftGroup, SpaceLevel};
 use pflex_proto::{
     ids::{ClusterId, ProcessId},
-    pb::{
-        Addresses, ComponentKind, DiskShortage, HealthReport, RegisterRequest, discovery_client::DiscoveryClient,
-        liveness_client::LivenessClient,
-    },
+    pb::{Addresses, ComponentKind, DiskShortage, HealthReport, RegisterRequest, liveness_client::LivenessClient},
+    rpc,
 };
 use uuid::Uuid;
 
@@ -59,13 +57,7 @@ pub(super) async fn announce(announcement: Announcement, group: RaftGroup, shutd
     let work = async {
         wait_for_membership(&group, &client).await;
         // Registering this MDM twice is harmless, so the retries need no exactly-once session.
-        while let Err(error) = client
-            .read(timeouts, |connection| {
-                let register = register.clone();
-                async move { DiscoveryClient::new(connection).register(register).await }
-            })
-            .await
-        {
+        while let Err(error) = client.call(timeouts, rpc::Discovery::register, &register).await {
             tracing::debug!(%error, "cannot register this MDM with the leader yet; retrying");
             tokio::time::sleep(RETRY_DELAY).await;
         }

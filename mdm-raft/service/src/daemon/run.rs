@@ -5,6 +5,7 @@ use std::{net::SocketAddr, time::Duration};
 use futures::future::BoxFuture;
 use pflex_common::{
     display::format_duration,
+    mdm::MdmClient,
     net::{ConnectionLimits, Endpoint, ListenError, TlsContext, incoming_with_limits, listen},
     shutdown::Shutdown,
     telemetry::{
@@ -164,7 +165,10 @@ async fn serve(config: &MdmConfig, group: &RaftGroup, shutdown: Shutdown) -> Res
     let serving = Shutdown::new();
     let feed = MapFeed::start(group.clone(), serving.clone());
     let liveness = Liveness::default();
-    let reporter = Reporter::new(ComponentKind::Mdm, format!("mdm{}", config.id), config.apis.clone(), group.tls());
+    let (name, own) =
+        (format!("mdm{}", config.id), config.addresses.api.parse().ok().filter(|own| !config.apis.contains(own)));
+    let members = MdmClient::new(&name, config.apis.iter().cloned().chain(own).collect(), group.tls());
+    let reporter = Reporter::new(ComponentKind::Mdm, name, members);
     let api = Api::new(
         (config.cluster, config.addresses.clone()),
         group.clone(),

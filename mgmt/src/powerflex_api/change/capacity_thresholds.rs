@@ -1,15 +1,13 @@
 //! PowerFlex's capacity alert thresholds: a pool's own, and the System's, which are two settings of the cluster.
 
-use pflex_proto::pb::{self, admin_client::AdminClient, insight_client::InsightClient};
+use pflex_admin::mdm_write;
+use pflex_proto::pb::{self};
 
-use crate::{
-    cluster::mdm_write,
-    powerflex_api::{
-        Result,
-        context_and_mdm_queries::RequestContext,
-        object_id::Id,
-        params::{Params, missing},
-    },
+use crate::powerflex_api::{
+    Result,
+    context::RequestContext,
+    object_id::Id,
+    params::{Params, missing},
 };
 
 /// Each threshold's request parameter and cluster setting.
@@ -26,7 +24,7 @@ impl RequestContext {
         }
         let request =
             pb::SetPoolThresholdsRequest { request: None, pool: id.reference(), filling_percent, nearly_full_percent };
-        mdm_write!(self.caller, AdminClient.set_pool_thresholds(request))?;
+        mdm_write!(self.caller, Admin.set_pool_thresholds(request))?;
         Ok(())
     }
 
@@ -45,7 +43,7 @@ impl RequestContext {
         if changes.is_empty() {
             return Ok(());
         }
-        mdm_write!(self.caller, InsightClient.change_settings(pb::ChangeSettingsRequest { request: None, changes }))?;
+        mdm_write!(self.caller, Insight.change_settings(pb::ChangeSettingsRequest { request: None, changes }))?;
         Ok(())
     }
 }

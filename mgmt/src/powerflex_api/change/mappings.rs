@@ -1,22 +1,20 @@
 //! Maps and unmaps volumes. The MDM checks preconditions atomically with the change, so two requests cannot both get an
 //! exclusive mapping.
 
+use pflex_admin::mdm_write;
 use pflex_common::mdm::MdmError;
 use pflex_proto::{
     grpc_error_status::Reason,
-    pb::{self, Access, admin_client::AdminClient, properties_client::PropertiesClient},
+    pb::{self, Access},
 };
 use serde_json::Value;
 
-use crate::{
-    cluster::{Caller, mdm_write},
-    powerflex_api::{
-        Error, Result,
-        context_and_mdm_queries::RequestContext,
-        error::Code,
-        object_id::{Id, Kind},
-        params::{Params, missing},
-    },
+use crate::powerflex_api::{
+    Error, Result,
+    context::{CALL_TIMEOUTS, RequestContext},
+    error::Code,
+    object_id::{Id, Kind},
+    params::{Params, missing},
 };
 
 impl RequestContext {
@@ -26,7 +24,7 @@ impl RequestContext {
         let sdc = self.requested_sdc(params).await?;
         let request = self.prepare_mapping(id, volume, sdc, read_only).await?;
         let request = pb::MapVolumeIfRequest { exclusive, exists: Some(false), ..request };
-        mdm_write!(self.caller, PropertiesClient.map_volume_if(request))
+        mdm_write!(self.caller, Properties.map_volume_if(request))
             .map(drop)
             .map_err(|error| self.with_mapping_code(error))
     }
@@ -40,12 +38,10 @@ impl RequestContext {
         if old.access == request.access {
             return Ok(());
         }
-        let pending = self.app.gateway.revocations.begin(id, old)?;
+        self.caller.mark_for_old_mdms(id.number).await?;
         let request = pb::MapVolumeIfRequest { exists: Some(true), ..request };
-        let outcome = mdm_write!(self.caller, PropertiesClient.map_volume_if(request));
-        pending.track(Caller::for_console(self.app.mdm.clone()), outcome.as_ref());
-        outcome.map_err(|error| self.with_mapping_code(error))?;
-        self.app.gateway.revocations.wait(id).await
+        mdm_write!(self.caller, Properties.map_volume_if(request)).map_err(|error| self.with_mapping_code(error))?;
+        in_time(self.caller.fence(id.number)).await
     }
 
     pub(super) async fn set_limits(&self, id: Id, params: &Params) -> Result<()> {
@@ -56,9 +52,7 @@ impl RequestContext {
             iops_limit: params.get::<u32>("iopsLimit")?.map(u64::from),
             bandwidth_limit: params.get::<u32>("bandwidthLimitInKbps")?.map(|kib| u64::from(kib) * 1_024),
         };
-        mdm_write!(self.caller, AdminClient.limit_mapping(request))
-            .map(drop)
-            .map_err(|error| self.with_mapping_code(error))
+        mdm_write!(self.caller, Admin.limit_mapping(request)).map(drop).map_err(|error| self.with_mapping_code(error))
     }
 
     /// Unmaps a volume from one or all clients. Succeeds only once no storage server accepts IO for the removed
@@ -67,27 +61,12 @@ impl RequestContext {
         // A client named in the request takes precedence over `allSdcs`, whose empty value would mean all clients.
         let is_named = params.get::<String>("sdcId")?.or(params.get("hostId")?).or(params.get("guid")?).is_some();
         let only = if params.is_set("allSdcs") && !is_named { None } else { Some(self.requested_sdc(params).await?) };
-        let is_meant = |mapping: &pb::Mapping| only.is_none_or(|sdc| sdc.has_number(mapping.sdc_id));
-        let revocations = &self.app.gateway.revocations;
-        let is_repeated = revocations.pending_mappings(id).iter().any(is_meant);
-        if is_repeated {
-            revocations.wait(id).await?;
-        }
-        let mut mappings = self.volume(id).await?.mappings;
-        mappings.retain(is_meant);
-        if mappings.is_empty() && only.is_some() && !is_repeated {
-            revocations.wait(id).await?;
-            return Err(self.not_mapped());
-        }
-        for mapping in mappings {
-            let pending = revocations.begin(id, mapping)?;
-            let sdc = Kind::Sdc.id(mapping.sdc_id).reference();
-            let request = pb::UnmapVolumeRequest { request: None, volume: id.reference(), sdc };
-            let outcome = mdm_write!(self.caller, AdminClient.unmap_volume(request));
-            pending.track(Caller::for_console(self.app.mdm.clone()), outcome.as_ref());
-            outcome.map_err(|error| self.with_mapping_code(error))?;
-        }
-        revocations.wait(id).await
+        let is_meant = |client: &u32| only.is_none_or(|sdc| sdc.has_number(*client));
+        let volume = self.volume(id).await?;
+        let clients: Vec<_> = volume.mappings.iter().map(|mapping| mapping.sdc_id).filter(is_meant).collect();
+        in_time(self.caller.unmap_and_fence(id.number, &clients)).await?;
+        let is_repeated = volume.revocations.iter().any(|pending| is_meant(&pending.sdc_id));
+        if clients.is_empty() && only.is_some() && !is_repeated { Err(self.not_mapped()) } else { Ok(()) }
     }
 
     /// Builds the MDM request that maps a volume. First waits until its old mappings are revoked, and makes a snapshot
@@ -99,7 +78,7 @@ impl RequestContext {
         sdc: Id,
         read_only: bool,
     ) -> Result<pb::MapVolumeIfRequest> {
-        self.app.gateway.revocations.wait(id).await?;
+        in_time(self.caller.fence(id.number)).await?;
         if !read_only && volume["accessModeLimit"] == "ReadWrite" && !volume["snplIdOfAutoSnapshot"].is_null() {
             self.make_writable(id).await?;
         }
@@ -132,4 +111,10 @@ impl RequestContext {
             (Code::AlreadyMappedV4, Code::NotMappedV4)
         }
     }
+}
+
+/// Gives up the wait for a revocation before the HTTP client's own timeout.
+async fn in_time(wait: impl Future<Output = std::result::Result<(), MdmError>>) -> Result<()> {
+    let why = "The servers have not confirmed the change, and may accept IO for up to 70 s; repeat the call";
+    Ok(tokio::time::timeout(CALL_TIMEOUTS.deadline, wait).await.map_err(|_| Error::unavailable(why))??)
 }

@@ -1,16 +1,14 @@
 //! PowerFlex's VTree migration, implemented as a pflex volume move. `read::vtrees` reports its state.
 
-use pflex_proto::pb::{self, relocation_client::RelocationClient, work_client::WorkClient};
+use pflex_admin::{mdm_read, mdm_write};
+use pflex_proto::pb::{self};
 
 use super::fixed_settings::UNCOMPRESSED;
-use crate::{
-    cluster::{mdm_read, mdm_write},
-    powerflex_api::{
-        Error, Result,
-        context_and_mdm_queries::{RequestContext, label},
-        object_id::{Id, Kind},
-        params::Params,
-    },
+use crate::powerflex_api::{
+    Error, Result,
+    context::RequestContext,
+    object_id::{Id, Kind},
+    params::Params,
 };
 
 impl RequestContext {
@@ -33,15 +31,17 @@ impl RequestContext {
         }
         drop(self.warning.set(left_behind_warning(&volume, &self.volumes().await?)));
         let request = pb::MoveVolumeRequest { request: None, volume: id.reference(), pool };
-        mdm_write!(self.caller, RelocationClient.move_volume(request))?;
-        // The label is set second, because with no move running it means that the move was aborted.
-        let labelled = self.set_labels(id, &[(label::SOURCE_VTREE_LABEL, Some(&volume.vtree_id.to_string()))]).await;
-        if labelled.is_err()
+        mdm_write!(self.caller, Relocation.move_volume(request))?;
+        // The attribute is set second, because with no move running it means that the move was aborted.
+        let recorded = self
+            .set_attributes(id, pb::Attributes { source_vtree_id: Some(volume.vtree_id), ..Default::default() })
+            .await;
+        if recorded.is_err()
             && let Err(error) = self.cancel_move(id).await
         {
             tracing::warn!("the migration of volume {id} could be neither recorded nor cancelled: {error:?}");
         }
-        labelled
+        recorded
     }
 
     async fn roll_back_migration(&self, id: Id) -> Result<()> {
@@ -51,21 +51,21 @@ impl RequestContext {
             self.cancel_move(id).await?;
         }
         let (volume, properties) = tokio::try_join!(self.volume(id), self.properties(Kind::Volume, Some(id)))?;
-        if properties.number(volume.id, label::SOURCE_VTREE_LABEL) == Some(volume.vtree_id) {
-            self.remove_label(id, label::SOURCE_VTREE_LABEL).await?;
+        if properties.attribute(volume.id, |it| it.source_vtree_id) == Some(volume.vtree_id) {
+            self.set_attributes(id, pb::Attributes { source_vtree_id: Some(0), ..Default::default() }).await?;
         }
         Ok(())
     }
 
     async fn cancel_move(&self, id: Id) -> Result<()> {
         let request = pb::CancelMoveRequest { request: None, volume: id.reference() };
-        mdm_write!(self.caller, RelocationClient.cancel_move(request))?;
+        mdm_write!(self.caller, Relocation.cancel_move(request))?;
         Ok(())
     }
 
     async fn require_no_rebuild(&self, pools: &[pb::Pool]) -> Result<()> {
         let request = pb::ListRebuildsRequest { unfinished: true, ..Default::default() };
-        let jobs = mdm_read!(self.caller, WorkClient.list_rebuilds(request))?.rebuilds;
+        let jobs = mdm_read!(self.caller, Work.list_rebuilds(request))?.rebuilds;
         match jobs.iter().find(|job| job.kind == "rebuild" && pools.iter().any(|pool| pool.name == job.pool)) {
             Some(job) => {
                 Err(Error::refused(format!("Pool {} is being rebuilt; wait, or set allowDuringRebuild", job.pool)))

@@ -10,17 +10,17 @@ mod topology;
 mod volumes;
 
 use axum::http::StatusCode;
-use pflex_proto::pb::{CreateHostRequest, UserRole, hosts_client::HostsClient};
+use pflex_admin::mdm_write;
+use pflex_proto::pb::{CreateHostRequest, UserRole};
 use serde_json::{Value, json};
 
 use super::{
     Error, Result, base64_names,
-    context_and_mdm_queries::RequestContext,
+    context::RequestContext,
     object_id::{Id, Kind},
     params::{Params, missing},
     route::Change,
 };
-use crate::cluster::mdm_write;
 
 impl RequestContext {
     pub(super) async fn change(&self, change: Change, params: &Params) -> Result<Value> {
@@ -72,7 +72,7 @@ impl RequestContext {
         let (given, nqn) = (params.name("name")?, params.require("nqn")?);
         let name = given.clone().unwrap_or_else(base64_names::provisional);
         let request = CreateHostRequest { request: None, name, nqn, without_authentication: false };
-        let id = Kind::Sdc.id(mdm_write!(self.caller, HostsClient.create(request))?.id);
+        let id = Kind::Sdc.id(mdm_write!(self.caller, Hosts.create(request))?.id);
         if given.is_none() {
             self.name_after_id(id).await?;
         }

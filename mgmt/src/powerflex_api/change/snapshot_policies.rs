@@ -1,18 +1,16 @@
 //! PowerFlex snapshot policies, implemented as pflex snapshot schedules: both keep a number of snapshots on each
 //! retention level.
 
-use pflex_proto::pb::{self, snapshots_client::SnapshotsClient};
+use pflex_admin::{mdm_read, mdm_write};
+use pflex_proto::pb::{self};
 use serde_json::json;
 
-use crate::{
-    cluster::{mdm_read, mdm_write},
-    powerflex_api::{
-        Error, Result,
-        context_and_mdm_queries::{RequestContext, label},
-        object_id::{Id, Kind},
-        params::Params,
-        secure_copy,
-    },
+use crate::powerflex_api::{
+    Error, Result,
+    context::RequestContext,
+    object_id::{Id, Kind},
+    params::Params,
+    secure_copy,
 };
 
 impl RequestContext {
@@ -28,7 +26,11 @@ impl RequestContext {
             if paused.or(secure).is_some() {
                 self.change_policy(id, pb::ChangeScheduleRequest { paused, secure, ..Default::default() }).await?;
             }
-            self.set_labels(id, &[(label::WRITABLE_LABEL, writable.then_some("true"))]).await
+            self.set_attributes(
+                id,
+                pb::Attributes { writable_snapshots: writable.then_some(true), ..Default::default() },
+            )
+            .await
         };
         self.roll_back_on_error(id, completed.await).await
     }
@@ -70,7 +72,7 @@ impl RequestContext {
             snapshots.extend(volumes.iter().filter(|it| is_taken(it)).map(|it| Kind::Volume.id(it.id).reference()));
             if !snapshots.is_empty() {
                 let request = pb::DeleteSnapshotsRequest { snapshots, ..Default::default() };
-                mdm_write!(self.caller, SnapshotsClient.delete(request))?;
+                mdm_write!(self.caller, Snapshots.delete(request))?;
             }
         }
         self.assign(volume, None).await
@@ -78,7 +80,7 @@ impl RequestContext {
 
     async fn change_policy(&self, id: Id, change: pb::ChangeScheduleRequest) -> Result<()> {
         let request = pb::ChangeScheduleRequest { schedule: id.reference(), ..change };
-        mdm_write!(self.caller, SnapshotsClient.change_schedule(request))?;
+        mdm_write!(self.caller, Snapshots.change_schedule(request))?;
         Ok(())
     }
 
@@ -86,18 +88,18 @@ impl RequestContext {
         let every_minutes = params.require("autoSnapshotCreationCadenceInMin")?;
         let keep = params.require("numOfRetainedSnapshotsPerLevel")?;
         let request = pb::SetScheduleRequest { schedule, every_minutes, keep, must_be_new, ..Default::default() };
-        match mdm_read!(self.caller, SnapshotsClient.preview_schedule(request.clone())) {
+        match mdm_read!(self.caller, Snapshots.preview_schedule(request.clone())) {
             // An MDM of release 0.3.0 cannot preview which snapshots the change deletes; continue without a warning.
             Err(error) if error.code() == Some(tonic::Code::Unimplemented) => {}
             preview => drop(self.warning.set(deletion_warning(&preview?))),
         }
-        Ok(Kind::SnapshotPolicy.id(mdm_write!(self.caller, SnapshotsClient.set_schedule(request))?.id))
+        Ok(Kind::SnapshotPolicy.id(mdm_write!(self.caller, Snapshots.set_schedule(request))?.id))
     }
 
     async fn assign(&self, volume: Id, policy: Option<Id>) -> Result<()> {
         let schedule = policy.map(Id::reference).unwrap_or_default();
         let request = pb::AssignScheduleRequest { request: None, volume: volume.reference(), schedule };
-        mdm_write!(self.caller, SnapshotsClient.assign_schedule(request))?;
+        mdm_write!(self.caller, Snapshots.assign_schedule(request))?;
         Ok(())
     }
 }

@@ -2,19 +2,19 @@
 //! operation. pflex snapshots only writable volumes and restores only from read-only snapshots. So a snapshot of a
 //! read-only snapshot is made as a clone, and a restore from a writable volume uses a temporary snapshot.
 
+use pflex_admin::mdm_write;
 use pflex_common::mdm::MdmError;
 use pflex_proto::{
     grpc_error_status::Reason,
-    pb::{self, snapshots_client::SnapshotsClient},
+    pb::{self},
 };
 use serde_json::{Value, json};
 
 use crate::{
-    cluster::mdm_write,
     formatting,
     powerflex_api::{
         Error, Result, base64_names,
-        context_and_mdm_queries::{RequestContext, label},
+        context::RequestContext,
         error::Code,
         object_id::{Id, Kind},
         params::Params,
@@ -55,7 +55,7 @@ impl RequestContext {
         let snapshots = secure_copy::references(&self.volumes().await?, |volume| volume.taken_by == group_id);
         let copies = snapshots.len() as u64;
         let request = pb::DeleteSnapshotsRequest { request: None, snapshots, group_id };
-        let deleted = mdm_write!(self.caller, SnapshotsClient.delete(request))?.deleted;
+        let deleted = mdm_write!(self.caller, Snapshots.delete(request))?.deleted;
         Ok(json!({ "numberOfVolumes": deleted.saturating_sub(copies) }))
     }
 
@@ -86,14 +86,14 @@ impl RequestContext {
         if for_ms != 0 {
             let snapshot = Kind::Volume.id(protected.id).reference();
             let request = pb::ProtectSnapshotRequest { request: None, snapshot, for_ms };
-            mdm_write!(self.caller, SnapshotsClient.protect(request))?;
+            mdm_write!(self.caller, Snapshots.protect(request))?;
         }
         Ok(())
     }
 
     pub(super) async fn make_writable(&self, id: Id) -> Result<()> {
         let request = pb::MakeWritableRequest { request: None, snapshot: id.reference() };
-        mdm_write!(self.caller, SnapshotsClient.make_writable(request))?;
+        mdm_write!(self.caller, Snapshots.make_writable(request))?;
         Ok(())
     }
 
@@ -114,16 +114,16 @@ impl RequestContext {
             protect_for_ms,
             plain_names: true,
         };
-        let reply = mdm_write!(self.caller, SnapshotsClient.create(request)).map_err(with_snapshot_code)?;
+        let reply = mdm_write!(self.caller, Snapshots.create(request)).map_err(with_snapshot_code)?;
         Ok((reply.snapshots.iter().map(|it| Kind::Volume.id(it.id)).collect(), Kind::SnapshotGroup.id(reply.group_id)))
     }
 
     async fn clone_as_snapshot(&self, source: Id, name: String, read_only: bool) -> Result<Id> {
         let request = pb::CloneVolumeRequest { request: None, source: source.reference(), name };
-        let id = Kind::Volume
-            .id(mdm_write!(self.caller, SnapshotsClient.clone_volume(request)).map_err(with_snapshot_code)?.id);
+        let id =
+            Kind::Volume.id(mdm_write!(self.caller, Snapshots.clone_volume(request)).map_err(with_snapshot_code)?.id);
         let rest = async {
-            self.set_labels(id, &[(label::ANCESTOR_LABEL, Some(&source.number.to_string()))]).await?;
+            self.set_attributes(id, pb::Attributes { ancestor_id: Some(source.number), ..Default::default() }).await?;
             if read_only { self.limit_access(id, true).await } else { Ok(()) }
         };
         self.roll_back_on_error(id, rest.await).await
@@ -134,7 +134,7 @@ impl RequestContext {
     async fn restore(&self, id: Id, snapshot: Id) -> Result<()> {
         let (volume, snapshot) = (id.reference(), snapshot.reference());
         let request = pb::RestoreVolumeRequest { snapshot, volume, while_mapped: true, ..Default::default() };
-        match mdm_write!(self.caller, SnapshotsClient.restore(request))?.safety_snapshot {
+        match mdm_write!(self.caller, Snapshots.restore(request))?.safety_snapshot {
             Some(safety) => self.remove(Kind::Volume.id(safety.id)).await.or_else(Error::ignore_missing_volume),
             None => Ok(()),
         }

@@ -2,14 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use pflex_proto::pb::{self, admin_client::AdminClient, properties_client::PropertiesClient};
+use pflex_admin::mdm_write;
+use pflex_proto::pb::{self};
 
 use crate::{
-    cluster::mdm_write,
     formatting,
     powerflex_api::{
         Error, Result,
-        context_and_mdm_queries::RequestContext,
+        context::RequestContext,
         object_id::{Id, Kind},
         params::{Params, missing},
     },
@@ -28,7 +28,7 @@ impl RequestContext {
         };
         let pool = params.id("storagePoolId", Kind::StoragePool)?.reference();
         let request = pb::CreateVolumeRequest { name, pool, size_bytes, ..Default::default() };
-        Ok(Kind::Volume.id(mdm_write!(self.caller, AdminClient.create_volume(request))?.id))
+        Ok(Kind::Volume.id(mdm_write!(self.caller, Admin.create_volume(request))?.id))
     }
 
     pub(super) async fn resize(&self, id: Id, params: &Params) -> Result<()> {
@@ -41,7 +41,7 @@ impl RequestContext {
             self.make_writable(id).await?;
         }
         let request = pb::ResizeVolumeRequest { request: None, name: id.reference(), size_bytes };
-        mdm_write!(self.caller, AdminClient.resize_volume(request))?;
+        mdm_write!(self.caller, Admin.resize_volume(request))?;
         Ok(())
     }
 
@@ -62,7 +62,7 @@ impl RequestContext {
 
     pub(super) async fn limit_access(&self, id: Id, read_only: bool) -> Result<()> {
         let request = pb::SetAccessLimitRequest { request: None, volume: id.reference(), read_only };
-        mdm_write!(self.caller, PropertiesClient.set_access_limit(request))?;
+        mdm_write!(self.caller, Properties.set_access_limit(request))?;
         Ok(())
     }
 

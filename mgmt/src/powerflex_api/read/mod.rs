@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 
 use super::{
     Error, Result, base64_names,
-    context_and_mdm_queries::RequestContext,
+    context::RequestContext,
     object_id::{Id, Kind},
     params::Params,
     route::Query,

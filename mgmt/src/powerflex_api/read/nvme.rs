@@ -1,21 +1,19 @@
 //! NVMe hosts and gateways as PowerFlex objects: a host is an Sdc, and a gateway is an Sdt.
 
-use pflex_proto::pb::{self, hosts_client::HostsClient};
+use pflex_admin::mdm_read;
+use pflex_proto::pb::{self};
 use serde_json::{Value, json};
 
 use super::topology::host_and_port;
-use crate::{
-    cluster::mdm_read,
-    powerflex_api::{Result, base64_names::to_api_name, context_and_mdm_queries::RequestContext, object_id::Kind},
-};
+use crate::powerflex_api::{Result, base64_names::to_api_name, context::RequestContext, object_id::Kind};
 
 impl RequestContext {
     pub(super) async fn nvme_hosts(&self) -> Result<Vec<pb::NvmeHost>> {
-        Ok(mdm_read!(self.caller, HostsClient.list(pb::ListRequest::default()))?.hosts)
+        Ok(mdm_read!(self.caller, Hosts.list(pb::ListRequest::default()))?.hosts)
     }
 
     pub(super) async fn sdt_objects(&self) -> Result<Vec<Value>> {
-        let gateways = match mdm_read!(self.caller, HostsClient.list_gateways(pb::ListRequest::default())) {
+        let gateways = match mdm_read!(self.caller, Hosts.list_gateways(pb::ListRequest::default())) {
             // An MDM of release 0.3.0 has no gateways.
             Err(error) if error.code() == Some(tonic::Code::Unimplemented) => Vec::new(),
             listed => listed?.gateways,

@@ -15,7 +15,7 @@ use crate::{
     cluster::{Rate, Traffic},
     powerflex_api::{
         Error, Result,
-        context_and_mdm_queries::RequestContext,
+        context::RequestContext,
         object_id::{Id, Kind},
         params::Params,
     },

@@ -5,7 +5,7 @@ use pflex_proto::pb::ClusterMember;
 use serde_json::{Value, json};
 
 use super::topology::host_and_port;
-use crate::powerflex_api::{Result, context_and_mdm_queries::RequestContext, object_id::Kind};
+use crate::powerflex_api::{Result, context::RequestContext, object_id::Kind};
 
 impl RequestContext {
     pub(super) async fn system(&self) -> Result<Value> {

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use crate::powerflex_api::{
     Result,
     base64_names::to_api_name,
-    context_and_mdm_queries::{Properties, RequestContext, label},
+    context::{Properties, RequestContext, label},
     object_id::{Id, Kind},
 };
 

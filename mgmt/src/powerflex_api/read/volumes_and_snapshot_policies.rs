@@ -11,7 +11,7 @@ use crate::{
     powerflex_api::{
         Result,
         base64_names::to_api_name,
-        context_and_mdm_queries::{Properties, RequestContext, label},
+        context::{Properties, RequestContext},
         object_id::{Id, Kind},
         secure_copy::is_secure_copy,
     },
@@ -42,9 +42,10 @@ impl RequestContext {
         let (mut rows, properties, schedules) =
             tokio::try_join!(rows, self.properties(Kind::Volume, only), self.schedules())?;
         for row in &mut rows {
-            for old in self.app.gateway.revocations.pending_mappings(Kind::Volume.id(row.id)) {
-                row.mappings.retain(|mapping| mapping.sdc_id != old.sdc_id);
-                row.mappings.push(old);
+            // PowerFlex clients assume that access which is not listed has been revoked.
+            for &pb::Revocation { sdc_id, access, .. } in &row.revocations {
+                let present = row.mappings.extract_if(.., |mapping| mapping.sdc_id == sdc_id).next();
+                row.mappings.push(pb::Mapping { sdc_id, access, ..present.unwrap_or_default() });
             }
         }
         let mut existing: BTreeSet<Id> = rows.iter().map(|row| Kind::Volume.id(row.id)).collect();
@@ -88,7 +89,7 @@ impl RequestContext {
                 "snapshotPolicyState": if schedule.paused { "Paused" } else { "Active" },
                 "autoSnapshotCreationCadenceInMin": schedule.every_minutes,
                 "numOfRetainedSnapshotsPerLevel": schedule.keep,
-                "snapshotAccessMode": access_mode(labels.label(schedule.id, label::WRITABLE_LABEL).is_none()),
+                "snapshotAccessMode": access_mode(labels.attribute(schedule.id, |it| it.writable_snapshots).is_none()),
                 "secureSnapshots": schedule.secure,
                 "numOfSourceVolumes": schedule.volumes.len(),
                 "numOfAutoSnapshots": volumes.iter().filter(|volume| volume.policy_id == schedule.id).count(),
@@ -104,8 +105,8 @@ impl VolumeContext {
     fn volume(&self, volume: &pb::Volume) -> Value {
         let ancestor = self.properties.ancestor(volume);
         let mappings: Vec<Value> = volume.mappings.iter().map(|mapping| self.mapping(mapping)).collect();
-        // If its schedule has this label, a snapshot becomes writable when it is first mapped read-write.
-        let on_demand = self.policy_labels.label(volume.policy_id, label::WRITABLE_LABEL).is_some();
+        // If its schedule has this attribute, a snapshot becomes writable when it is first mapped read-write.
+        let on_demand = self.policy_labels.attribute(volume.policy_id, |it| it.writable_snapshots).is_some();
         let secured_until_ms = self.secured_until_ms.get(&volume.id).unwrap_or(&volume.protected_until_ms);
         json!({
             "id": Kind::Volume.id(volume.id),

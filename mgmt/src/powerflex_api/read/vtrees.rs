@@ -11,14 +11,14 @@ use serde_json::{Value, json};
 use crate::powerflex_api::{
     Result,
     base64_names::to_api_name,
-    context_and_mdm_queries::{RequestContext, label},
+    context::RequestContext,
     object_id::{Id, Kind},
 };
 
 impl RequestContext {
     pub(super) async fn tree_objects(&self, only: Option<Id>) -> Result<Vec<Value>> {
         let (volumes, properties) = tokio::try_join!(self.volumes(), self.properties(Kind::Volume, None))?;
-        let source_tree = |volume: &pb::Volume| properties.number(volume.id, label::SOURCE_VTREE_LABEL);
+        let source_tree = |volume: &pb::Volume| properties.attribute(volume.id, |it| it.source_vtree_id);
         let mut trees: BTreeMap<u64, Vec<&pb::Volume>> = BTreeMap::new();
         for volume in &volumes {
             trees.entry(volume.vtree_id).or_default().push(volume);

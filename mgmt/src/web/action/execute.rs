@@ -1,13 +1,14 @@
 //! Executes an action, with the checks that all actions share. Handlers call the MDM with the user's own token, so
 //! that the console cannot exceed the user's permissions.
 
-use pflex_proto::pb::{UserRole, WhoAmIRequest, users_client::UsersClient};
+use pflex_admin::mdm_read;
+use pflex_proto::pb::{UserRole, WhoAmIRequest};
 use serde_json::Value;
 use tonic::Code;
 
 use super::{Action, ActionError, ActionParams, FieldKind};
 use crate::{
-    cluster::{Caller, mdm_read},
+    cluster::Caller,
     login::{Notice, Viewer},
     web::{App, unknown_field_warnings},
 };
@@ -30,7 +31,7 @@ impl Call<'_> {
     /// Rechecks the user's role with the cluster before a console-local action, because the session's role dates from
     /// login.
     pub(super) async fn recheck_role(self, role: UserRole) -> Result<(), ActionError> {
-        let me = mdm_read!(self.caller, UsersClient.who_am_i(WhoAmIRequest {}))?;
+        let me = mdm_read!(self.caller, Users.who_am_i(WhoAmIRequest {}))?;
         if me.role() >= role { Ok(()) } else { Err(ActionError::InsufficientRole) }
     }
 }

@@ -2,17 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use pflex_proto::pb::{EntityKind, ListPropertiesRequest, SetLabelsRequest, properties_client::PropertiesClient};
+use pflex_admin::mdm_write;
+use pflex_proto::pb::{EntityKind, SetLabelsRequest};
 use tonic::Code;
 
 use super::{
-    Action, ActionError, ActionParams, Call, Done, FieldKind, FormLocation, Prefill, Subject, field, field::Shown,
+    Action, ActionError, ActionParams, Call, Done, FieldKind, FormLocation, Prefill, Subject,
+    field::{Shown, field},
     optional,
 };
-use crate::{
-    cluster::{Caller, mdm_read, mdm_write},
-    web::lists::List,
-};
+use crate::{cluster::Caller, web::lists::List};
 
 pub(super) const HINT: &str = "One key=value on each line";
 
@@ -104,8 +103,7 @@ pub(super) fn parse(params: &ActionParams, field: &str, separators: &[char]) -> 
 }
 
 async fn read(caller: &Caller, kind: EntityKind, name: &str) -> Result<Labels, ActionError> {
-    let request = ListPropertiesRequest { stale: false, kind: kind.into(), name: name.to_owned() };
-    let rows = mdm_read!(caller, PropertiesClient.list(request)).map_err(ActionError::or_upgrade)?.rows;
+    let rows = caller.properties(kind, name).await.map_err(ActionError::or_upgrade)?.rows;
     Ok(rows.into_iter().flat_map(|row| row.labels).collect())
 }
 
@@ -113,7 +111,7 @@ pub(super) async fn write(caller: &Caller, kind: EntityKind, name: &str, changes
     if !changes.is_empty() {
         let labels = changes.into_iter().collect();
         let request = SetLabelsRequest { request: None, kind: kind.into(), name: name.to_owned(), labels };
-        mdm_write!(caller, PropertiesClient.set_labels(request)).map_err(ActionError::or_upgrade)?;
+        mdm_write!(caller, Properties.set_labels(request)).map_err(ActionError::or_upgrade)?;
     }
     Ok(())
 }

@@ -1,22 +1,17 @@
 //! Actions that map volumes to clients and change those mappings. Omitted properties keep their values.
 
+use pflex_admin::{mdm_read, mdm_write, usage::Revoked};
 use pflex_common::display::safety_warnings;
 use pflex_proto::pb::{
-    Access, LimitMappingRequest, ListRequest, MapVolumeIfRequest, Mapping, MappingReply, Sdc, UnmapVolumeRequest,
-    Volume, admin_client::AdminClient, properties_client::PropertiesClient,
+    Access, LimitMappingRequest, ListRequest, MapVolumeIfRequest, Mapping, MappingReply, Sdc, Volume,
 };
 
 use super::{
-    Action, ActionError, ActionParams, Call, Done, Field, FieldKind, Prefill, Subject,
-    attachment_warnings::{Revoked, in_use},
-    field, optional,
+    Action, ActionError, ActionParams, Call, Done, Field, FieldKind, Prefill, Subject, field, optional,
     prefill::{Choice, exact_size},
     volumes::{PAGE, VOLUME, find_volume},
 };
-use crate::{
-    cluster::{Caller, mdm_read, mdm_write},
-    web::lists::rows::client_names,
-};
+use crate::{cluster::Caller, web::lists::rows::client_names};
 
 const GROUP: &str = "Access";
 const MAPPED_CLIENT: Field = field("client", "Client", FieldKind::Existing);
@@ -89,7 +84,7 @@ async fn mapped_clients(subject: &Subject<'_>, with_limits: bool) -> Result<Pref
 async fn map(call: Call<'_>) -> Result<Done, ActionError> {
     let (request, ..) = request(call).await?;
     let (volume, sdc) = (request.volume.clone(), request.sdc.clone());
-    let reply = mdm_write!(call.caller, PropertiesClient.map_volume_if(request))?;
+    let reply = mdm_write!(call.caller, Properties.map_volume_if(request))?;
     let writers = find_volume(call.caller, &volume).await.ok().as_ref().and_then(safety_warnings::several_writers);
     Ok(Done::new(format!("Volume {volume} is mapped to {sdc}.{}", pending_revocation_note(&reply))).warning(writers))
 }
@@ -97,7 +92,7 @@ async fn map(call: Call<'_>) -> Result<Done, ActionError> {
 async fn unmap(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let (volume, sdc) = (params.text("volume")?, params.text("client")?);
     let message = format!("Volume {volume} is no longer mapped to {sdc}.");
-    let reply = mdm_write!(caller, AdminClient.unmap_volume(UnmapVolumeRequest { volume, sdc, ..Default::default() }))?;
+    let reply = caller.unmap(&volume, &sdc).await?;
     Ok(Done::new(message + &pending_revocation_note(&reply)))
 }
 
@@ -110,7 +105,7 @@ async fn limit(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErro
     }
     let done = Done::new(format!("The limits of volume {volume} on {sdc} were applied."));
     let request = LimitMappingRequest { request: None, volume, sdc, iops_limit, bandwidth_limit };
-    mdm_write!(caller, AdminClient.limit_mapping(request))?;
+    mdm_write!(caller, Admin.limit_mapping(request))?;
     Ok(done)
 }
 
@@ -124,6 +119,18 @@ async fn extra_writer(call: Call<'_>) -> Option<String> {
     }
     volume.mappings.push(Mapping { sdc_id, access: request.access, ..Default::default() });
     safety_warnings::several_writers(&volume).map(|warning| format!("after this, {warning}"))
+}
+
+/// Warns if an action takes away access that the client is using.
+async fn in_use(Call { caller, params, .. }: Call<'_>, revoked: Revoked) -> Option<String> {
+    caller.revocation_warning(&params.text("volume").ok()?, &params.text("client").ok()?, revoked).await.ok()?
+}
+
+/// Says where the action's volume is attached.
+pub(super) async fn attached(Call { caller, params, .. }: Call<'_>) -> Option<String> {
+    let volume = find_volume(caller, &params.text("volume").ok()?).await.ok()?;
+    let places = caller.attached_at(&volume).await.ok()??;
+    Some(format!("volume {} is attached at {places}", volume.name))
 }
 
 async fn lost_writes(call: Call<'_>) -> Option<String> {
@@ -154,7 +161,7 @@ async fn request(Call { caller, params, .. }: Call<'_>) -> Result<(MapVolumeIfRe
 
 pub(super) async fn find_client(caller: &Caller, name: &str) -> Result<Sdc, ActionError> {
     let request = ListRequest { stale: false, name: name.to_owned() };
-    let sdc = mdm_read!(caller, AdminClient.list_sdcs(request))?.sdcs.pop().and_then(|row| row.sdc);
+    let sdc = mdm_read!(caller, Admin.list_sdcs(request))?.sdcs.pop().and_then(|row| row.sdc);
     sdc.ok_or_else(|| ActionError::InvalidValue(format!("client {name} does not exist")))
 }
 
@@ -165,9 +172,7 @@ fn limits(params: &ActionParams) -> Result<(Option<u64>, Option<u64>), ActionErr
 /// Warns that some storage servers have not confirmed a mapping's revocation and may still accept its IO; empty if none
 /// is pending.
 pub(super) fn pending_revocation_note(reply: &MappingReply) -> String {
-    if reply.pending_until_log_ms <= reply.log_time_ms {
-        return String::new();
-    }
-    let left = crate::formatting::duration(reply.pending_until_log_ms - reply.log_time_ms + 999);
+    let Some(left) = pflex_admin::mapping::pending(reply) else { return String::new() };
+    let left = crate::formatting::duration(left.as_millis() as u64 + 999);
     format!(" {} could not be notified and may still accept IO for up to {left}.", reply.waiting_for.join(", "))
 }

@@ -2,7 +2,6 @@
 //! and their OpenAPI entries are generated; [`run`] executes an action as the logged-in user.
 
 mod admin;
-mod attachment_warnings;
 mod definition;
 mod error;
 mod execute;

@@ -1,6 +1,7 @@
 //! Actions that move a volume to another pool or flatten it. The servers copy the data in the background.
 
-use pflex_proto::pb::{CancelMoveRequest, MoveVolumeRequest, relocation_client::RelocationClient};
+use pflex_admin::mdm_write;
+use pflex_proto::pb::{CancelMoveRequest, MoveVolumeRequest};
 use tonic::Code;
 
 use super::{
@@ -8,7 +9,6 @@ use super::{
     snapshots::with_barrier_timeout,
     volumes::{PAGE, VOLUME, find_volume},
 };
-use crate::cluster::mdm_write;
 
 pub(super) const ACTIONS: &[Action] = &[
     Action::new(
@@ -78,7 +78,7 @@ async fn flatten(call: Call<'_>) -> Result<Done, ActionError> {
 async fn begin(call: Call<'_>, volume: &str, pool: &str) -> Result<bool, ActionError> {
     let tree_id = find_volume(call.caller, volume).await?.vtree_id;
     let request = MoveVolumeRequest { request: None, volume: volume.to_owned(), pool: pool.to_owned() };
-    let reply = mdm_write!(with_barrier_timeout(call.caller), RelocationClient.move_volume(request))
+    let reply = mdm_write!(with_barrier_timeout(call.caller), Relocation.move_volume(request))
         .map_err(|error| ActionError::or_upgrade(error).at_if(Code::NotFound, "pool"))?;
     Ok(reply.to_tree_id != tree_id)
 }
@@ -87,6 +87,6 @@ async fn cancel(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErr
     let volume = params.text("volume")?;
     let done = Done::new(format!("The move of volume {volume} was cancelled."));
     let request = CancelMoveRequest { request: None, volume };
-    mdm_write!(caller, RelocationClient.cancel_move(request)).map_err(ActionError::or_upgrade)?;
+    mdm_write!(caller, Relocation.cancel_move(request)).map_err(ActionError::or_upgrade)?;
     Ok(done)
 }

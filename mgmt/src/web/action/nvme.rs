@@ -1,18 +1,16 @@
 //! The actions of NVMe hosts and gateways. Those of clients map volumes to a host, rename it and remove it.
 
+use pflex_admin::{mdm_read, mdm_write};
 use pflex_common::display::safety_warnings;
 use pflex_proto::pb::{
     CreateHostRequest, DisableGatewayRequest, EnableGatewayRequest, GetHostConnectionRequest,
-    SetHostAuthenticationRequest, hosts_client::HostsClient,
+    SetHostAuthenticationRequest,
 };
 
 use super::{
     Action, ActionError, ActionParams, Call, Done, Field, FieldKind, FormLocation, Prefill, Subject, field, optional,
 };
-use crate::{
-    cluster::{mdm_read, mdm_write},
-    web::lists::List,
-};
+use crate::web::lists::List;
 
 const HOST_ROW: FormLocation = FormLocation::Object(List::Hosts);
 const HOST: Field = field("host", "Host", FieldKind::Object);
@@ -70,20 +68,20 @@ async fn create(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErr
     let (name, nqn) = (params.text("name")?, params.text("nqn")?.trim().to_owned());
     let request =
         CreateHostRequest { request: None, name, nqn, without_authentication: params.flag("no_authentication")? };
-    let host = mdm_write!(caller, HostsClient.create(request)).map_err(ActionError::or_upgrade)?;
+    let host = mdm_write!(caller, Hosts.create(request)).map_err(ActionError::or_upgrade)?;
     Ok(Done::new(format!("Host {} was added. Map volumes to it, and run its connect command there.", host.name)))
 }
 
 async fn connect_command(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let request = GetHostConnectionRequest { name: params.text("host")? };
     let done = Done::new(format!("Run this as root on host {}. Keep it secret.", request.name));
-    Ok(done.command(mdm_read!(caller, HostsClient.get_connection(request)).map_err(ActionError::or_upgrade)?.command))
+    Ok(done.command(mdm_read!(caller, Hosts.get_connection(request)).map_err(ActionError::or_upgrade)?.command))
 }
 
 async fn set_authentication(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let (name, required) = (params.text("host")?, !params.flag("no_authentication")?);
     let request = SetHostAuthenticationRequest { request: None, name, required };
-    let host = mdm_write!(caller, HostsClient.set_authentication(request)).map_err(ActionError::or_upgrade)?;
+    let host = mdm_write!(caller, Hosts.set_authentication(request)).map_err(ActionError::or_upgrade)?;
     let warning = required.then(|| format!(" Warning: {}.", safety_warnings::new_host_secrets(&host.name)));
     Ok(Done::new(format!("Host {} has a new connect command.{}", host.name, warning.unwrap_or_default())))
 }
@@ -101,7 +99,7 @@ async fn enable_gateway(Call { caller, params, .. }: Call<'_>) -> Result<Done, A
         address: params.optional("address", ActionParams::text)?.unwrap_or_default(),
         discovery_port: params.optional("discovery_port", ActionParams::number)?.unwrap_or_default(),
     };
-    let gateway = mdm_write!(caller, HostsClient.enable_gateway(request)).map_err(ActionError::or_upgrade)?;
+    let gateway = mdm_write!(caller, Hosts.enable_gateway(request)).map_err(ActionError::or_upgrade)?;
     Ok(Done::new(format!("Client {} is a gateway at {}.", gateway.client, gateway.address)))
 }
 
@@ -109,7 +107,7 @@ async fn disable_gateway(Call { caller, params, .. }: Call<'_>) -> Result<Done, 
     let client = params.text("client")?;
     params.confirm(&client)?;
     let done = Done::new(format!("Client {client} is no longer a gateway."));
-    mdm_write!(caller, HostsClient.disable_gateway(DisableGatewayRequest { request: None, client }))
+    mdm_write!(caller, Hosts.disable_gateway(DisableGatewayRequest { request: None, client }))
         .map_err(ActionError::or_upgrade)?;
     Ok(done)
 }

@@ -1,19 +1,16 @@
 //! Day-to-day actions on pools, servers, devices, clients, the MDM leader and alerts.
 
+use pflex_admin::{mdm_read, mdm_write};
 use pflex_proto::pb::{
     ApproveSdcRequest, ClusterStatusRequest, DrainRequest, ListRequest, MaintenanceRequest, PoolRow, RebalanceRequest,
-    SdsRow, SetRebuildPolicyRequest, StartScrubRequest, TransferLeaderRequest, UserRole, admin_client::AdminClient,
-    cluster_client::ClusterClient, topology_client::TopologyClient, work_client::WorkClient,
+    SdsRow, SetRebuildPolicyRequest, StartScrubRequest, TransferLeaderRequest, UserRole,
 };
 
 use super::{
     Action, ActionError, Call, Done, Field, FieldKind, FormLocation, Prefill, Subject, field,
     mappings::pending_revocation_note,
 };
-use crate::{
-    cluster::{mdm_read, mdm_write},
-    web::lists::List,
-};
+use crate::web::lists::List;
 
 const POOLS: FormLocation = FormLocation::Object(List::Pools);
 const SERVERS: FormLocation = FormLocation::Object(List::Servers);
@@ -134,7 +131,7 @@ fn is_paused(pools: &[PoolRow], name: &str) -> bool {
 
 async fn if_paused_is(subject: &Subject<'_>, paused: bool) -> Result<Prefill, ActionError> {
     let request = ListRequest { stale: false, name: subject.name.to_owned() };
-    let pools = mdm_read!(subject.viewer.caller, AdminClient.list_pools(request))?.pools;
+    let pools = mdm_read!(subject.viewer.caller, Admin.list_pools(request))?.pools;
     Ok(Prefill::offered_if(is_paused(&pools, subject.name) == paused))
 }
 
@@ -171,7 +168,7 @@ fn successors(subject: &Subject<'_>) -> Prefill {
 
 async fn rebalance(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let request = RebalanceRequest { pool: params.text("pool")?, ..Default::default() };
-    Ok(match mdm_write!(caller, TopologyClient.rebalance(request))?.moves {
+    Ok(match mdm_write!(caller, Topology.rebalance(request))?.moves {
         0 => Done::new("The pool is already balanced."),
         moves => Done::new(format!("Rebalance started: {moves} replicas will move.")),
     })
@@ -179,21 +176,21 @@ async fn rebalance(Call { caller, params, .. }: Call<'_>) -> Result<Done, Action
 
 async fn scrub(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let pool = params.text("pool")?;
-    mdm_write!(caller, TopologyClient.start_scrub(StartScrubRequest { pool: pool.clone(), ..Default::default() }))?;
+    mdm_write!(caller, Topology.start_scrub(StartScrubRequest { pool: pool.clone(), ..Default::default() }))?;
     Ok(Done::new(format!("A scrub of pool {pool} was started.")))
 }
 
 async fn pause_rebuilds(Call { caller, params, .. }: Call<'_>, paused: bool) -> Result<Done, ActionError> {
     let pool = params.text("pool")?;
     let request = SetRebuildPolicyRequest { pool: pool.clone(), paused: Some(paused), ..Default::default() };
-    mdm_write!(caller, WorkClient.set_rebuild_policy(request))?;
+    mdm_write!(caller, Work.set_rebuild_policy(request))?;
     Ok(Done::new(format!("Rebuilds of pool {pool} {}.", if paused { "are paused" } else { "were resumed" })))
 }
 
 async fn enter_maintenance(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let (sds, protected) = (params.text("server")?, params.choice("protected", "yes", "no")?);
     let request = MaintenanceRequest { sds: sds.clone(), protected, ..Default::default() };
-    let reply = mdm_write!(caller, TopologyClient.enter_maintenance(request))?;
+    let reply = mdm_write!(caller, Topology.enter_maintenance(request))?;
     Ok(Done::new(match reply.entered {
         true => format!("Server {sds} is in maintenance and may be stopped."),
         false => format!("Server {sds} is entering maintenance: {} replicas must move first.", reply.copies_left),
@@ -202,7 +199,7 @@ async fn enter_maintenance(Call { caller, params, .. }: Call<'_>) -> Result<Done
 
 async fn exit_maintenance(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let sds = params.text("server")?;
-    mdm_write!(caller, TopologyClient.exit_maintenance(MaintenanceRequest { sds: sds.clone(), ..Default::default() }))?;
+    mdm_write!(caller, Topology.exit_maintenance(MaintenanceRequest { sds: sds.clone(), ..Default::default() }))?;
     Ok(Done::new(format!("Server {sds} has left maintenance.")))
 }
 
@@ -215,7 +212,7 @@ async fn drain_device(call: Call<'_>, cancel: bool) -> Result<Done, ActionError>
 }
 
 async fn drain(call: Call<'_>, request: DrainRequest) -> Result<Done, ActionError> {
-    let reply = mdm_write!(call.caller, TopologyClient.drain(request))?;
+    let reply = mdm_write!(call.caller, Topology.drain(request))?;
     let waits =
         if reply.waits_for.is_empty() { String::new() } else { format!(" Waiting: {}.", reply.waits_for.join(", ")) };
     Ok(match reply.draining {
@@ -227,7 +224,7 @@ async fn drain(call: Call<'_>, request: DrainRequest) -> Result<Done, ActionErro
 async fn approve(Call { caller, params, .. }: Call<'_>, approved: bool) -> Result<Done, ActionError> {
     let name = params.text("client")?;
     let request = ApproveSdcRequest { name: name.clone(), approved, ..Default::default() };
-    let reply = mdm_write!(caller, AdminClient.approve_sdc(request))?;
+    let reply = mdm_write!(caller, Admin.approve_sdc(request))?;
     let message = format!("Client {name} is {}approved.", if approved { "" } else { "no longer " });
     Ok(Done::new(message + &pending_revocation_note(&reply)))
 }
@@ -235,10 +232,10 @@ async fn approve(Call { caller, params, .. }: Call<'_>, approved: bool) -> Resul
 async fn transfer(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let to = params.number("to")?;
     // A transfer to the leader itself can leave the MDM unable to accept writes until it restarts.
-    if to != 0 && mdm_read!(caller, ClusterClient.status(ClusterStatusRequest::default()))?.leader == to {
+    if to != 0 && mdm_read!(caller, Cluster.status(ClusterStatusRequest::default()))?.leader == to {
         return Ok(Done::new(format!("MDM {to} is already the leader.")));
     }
-    let reply = mdm_read!(caller, ClusterClient.transfer_leader(TransferLeaderRequest { to }))?;
+    let reply = mdm_read!(caller, Cluster.transfer_leader(TransferLeaderRequest { to }))?;
     Ok(Done::new(format!("MDM {} is now the leader.", reply.leader)))
 }
 

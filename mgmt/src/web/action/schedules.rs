@@ -1,17 +1,20 @@
 //! Actions on snapshot schedules.
 
+use pflex_admin::{mdm_read, mdm_write};
 use pflex_proto::pb::{
     AssignScheduleRequest, Calendar, ChangeScheduleRequest, DeleteScheduleRequest, ListRequest, Schedule,
-    SchedulePreview, SetScheduleRequest, snapshots_client::SnapshotsClient,
+    SchedulePreview, SetScheduleRequest,
 };
 use tonic::Code;
 
 use super::{
-    Action, ActionError, ActionParams, Call, Done, Field, FieldKind, FormLocation, Prefill, Subject, field,
-    field::Shown, optional, prefill::exact,
+    Action, ActionError, ActionParams, Call, Done, Field, FieldKind, FormLocation, Prefill, Subject,
+    field::{Shown, field},
+    optional,
+    prefill::exact,
 };
 use crate::{
-    cluster::{Caller, mdm_read, mdm_write},
+    cluster::Caller,
     web::{lists::List, percent_encode},
 };
 
@@ -120,7 +123,7 @@ async fn create(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErr
     }
     let request = SetScheduleRequest { must_be_new: true, ..request(&name, Schedule::default(), params)? };
     preview(caller, &request).await?;
-    mdm_write!(caller, SnapshotsClient.set_schedule(request))?;
+    mdm_write!(caller, Snapshots.set_schedule(request))?;
     Ok(Done::new(format!("Schedule {name} was created. Add volumes on its page.")).object(name))
 }
 
@@ -137,7 +140,7 @@ async fn change(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErr
         let error = ActionError::Precondition(format!("{why} (`again`)"));
         return Err(error.advise("again", why));
     }
-    mdm_write!(caller, SnapshotsClient.set_schedule(request))?;
+    mdm_write!(caller, Snapshots.set_schedule(request))?;
     Ok(Done::new(match count {
         0 => format!("Schedule {name} was changed."),
         _ => format!("Schedule {name} was changed. {count} snapshots will be deleted after its next run."),
@@ -148,7 +151,7 @@ async fn assign(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErr
     let (schedule, volume) = (params.text("schedule")?, params.text("volume")?);
     let done = Done::new(format!("Volume {volume} is on schedule {schedule}."));
     let request = AssignScheduleRequest { request: None, volume, schedule };
-    mdm_write!(caller, SnapshotsClient.assign_schedule(request))
+    mdm_write!(caller, Snapshots.assign_schedule(request))
         .map_err(|error| ActionError::from(error).at_if(Code::NotFound, "volume"))?;
     Ok(done)
 }
@@ -159,7 +162,7 @@ async fn unassign(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionE
         return Err(ActionError::InvalidValue(format!("volume {volume} is not on schedule {name}")).at("volume"));
     }
     let done = Done::new(format!("Volume {volume} was removed from the schedule. Its snapshots are kept."));
-    mdm_write!(caller, SnapshotsClient.assign_schedule(AssignScheduleRequest { volume, ..Default::default() }))?;
+    mdm_write!(caller, Snapshots.assign_schedule(AssignScheduleRequest { volume, ..Default::default() }))?;
     Ok(done)
 }
 
@@ -184,25 +187,25 @@ async fn secure(call: Call<'_>) -> Result<Done, ActionError> {
 /// Applies a change to the action's schedule, and returns the schedule's name afterwards.
 async fn apply(call: Call<'_>, change: ChangeScheduleRequest) -> Result<String, ActionError> {
     let request = ChangeScheduleRequest { schedule: call.params.text("schedule")?, ..change };
-    Ok(mdm_write!(call.caller, SnapshotsClient.change_schedule(request)).map_err(ActionError::or_upgrade)?.name)
+    Ok(mdm_write!(call.caller, Snapshots.change_schedule(request)).map_err(ActionError::or_upgrade)?.name)
 }
 
 async fn delete(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let schedule = params.text("schedule")?;
     params.confirm(&schedule)?;
     let done = Done::new(format!("Schedule {schedule} was deleted. Its snapshots are kept."));
-    mdm_write!(caller, SnapshotsClient.delete_schedule(DeleteScheduleRequest { request: None, schedule }))?;
+    mdm_write!(caller, Snapshots.delete_schedule(DeleteScheduleRequest { request: None, schedule }))?;
     Ok(done)
 }
 
 pub(super) async fn find_schedule(caller: &Caller, name: &str) -> Result<Schedule, ActionError> {
     let request = ListRequest { stale: false, name: name.to_owned() };
-    Ok(mdm_read!(caller, SnapshotsClient.list_schedules(request))?.schedules.pop().unwrap_or_default())
+    Ok(mdm_read!(caller, Snapshots.list_schedules(request))?.schedules.pop().unwrap_or_default())
 }
 
 /// A leader of release 0.3.0 has no preview. It would drop a calendar, and delete snapshots without confirmation.
 async fn preview(caller: &Caller, request: &SetScheduleRequest) -> Result<SchedulePreview, ActionError> {
-    mdm_read!(caller, SnapshotsClient.preview_schedule(request.clone())).map_err(ActionError::or_upgrade)
+    mdm_read!(caller, Snapshots.preview_schedule(request.clone())).map_err(ActionError::or_upgrade)
 }
 
 /// Builds the MDM request for a snapshot schedule: the settings of `old`, overridden by the non-empty form fields.

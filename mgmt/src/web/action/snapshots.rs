@@ -2,20 +2,21 @@
 
 use std::time::Duration;
 
+use pflex_admin::mdm_write;
 use pflex_common::display::safety_warnings;
 use pflex_proto::pb::{
     CloneVolumeRequest, CreateSnapshotsRequest, DeleteSnapshotsRequest, ProtectSnapshotRequest, RestoreVolumeRequest,
-    SnapshotTarget, Volume, snapshots_client::SnapshotsClient,
+    SnapshotTarget, Volume,
 };
 use tonic::Code;
 
 use super::{
-    Action, ActionError, ActionParams, Call, Creates, Done, Field, FieldKind, Prefill, Subject, attachment_warnings,
-    field, optional,
+    Action, ActionError, ActionParams, Call, Creates, Done, Field, FieldKind, Prefill, Subject, field, mappings,
+    optional,
     volumes::{LIST, PAGE, VOLUME, overcommit_warning},
 };
 use crate::{
-    cluster::{Caller, mdm_write},
+    cluster::Caller,
     formatting,
     web::{api_collections::Collection, lists::List},
 };
@@ -145,7 +146,7 @@ async fn take_of(Call { caller, params, .. }: Call<'_>, volumes: Vec<String>) ->
     let protect_for_ms = params.optional("protect_for", ActionParams::duration_ms)?.unwrap_or(0);
     let targets = volumes.into_iter().map(|volume| SnapshotTarget { volume, name: name.clone() }).collect();
     let request = CreateSnapshotsRequest { targets, protect_for_ms, ..Default::default() };
-    let snapshots = mdm_write!(with_barrier_timeout(caller), SnapshotsClient.create(request))?.snapshots;
+    let snapshots = mdm_write!(with_barrier_timeout(caller), Snapshots.create(request))?.snapshots;
     let objects: Vec<_> = snapshots.into_iter().map(|snapshot| snapshot.name).collect();
     let protection = match protect_for_ms {
         0 => String::new(),
@@ -174,7 +175,7 @@ async fn take_group(call: Call<'_>) -> Result<Done, ActionError> {
 async fn clone(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let source = params.text("volume")?;
     let request = CloneVolumeRequest { request: None, source: source.clone(), name: params.text("name")? };
-    let clone = mdm_write!(with_barrier_timeout(caller), SnapshotsClient.clone_volume(request))?;
+    let clone = mdm_write!(with_barrier_timeout(caller), Snapshots.clone_volume(request))?;
     let done = Done::new(format!("Volume {} was cloned from {source}.", clone.name));
     Ok(done.warning(overcommit_warning(caller, &clone).await).object(clone.name))
 }
@@ -182,14 +183,14 @@ async fn clone(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErro
 async fn protect(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let (snapshot, for_ms) = (params.text("snapshot")?, params.duration_ms("protect_for")?);
     let done = Done::new(format!("Snapshot {snapshot} is protected for at least {}.", formatting::duration(for_ms)));
-    mdm_write!(caller, SnapshotsClient.protect(ProtectSnapshotRequest { request: None, snapshot, for_ms }))
+    mdm_write!(caller, Snapshots.protect(ProtectSnapshotRequest { request: None, snapshot, for_ms }))
         .map_err(|error| ActionError::from(error).at_if(Code::InvalidArgument, "protect_for"))?;
     Ok(done)
 }
 
 /// Even a read-only device keeps serving its host's cached data.
 async fn restore_risk(call: Call<'_>) -> Option<String> {
-    let attached = attachment_warnings::attached(call).await?;
+    let attached = mappings::attached(call).await?;
     Some(attached + ", where cached data would not match the snapshot; unmount and detach it there")
 }
 
@@ -199,7 +200,7 @@ async fn restore(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionEr
     let snapshot = params.text("snapshot")?;
     let message = format!("Volume {volume} was restored from {snapshot}.");
     let request = RestoreVolumeRequest { snapshot, volume, ..Default::default() };
-    let reply = mdm_write!(with_barrier_timeout(caller), SnapshotsClient.restore(request))?;
+    let reply = mdm_write!(with_barrier_timeout(caller), Snapshots.restore(request))?;
     let safety = reply.safety_snapshot.unwrap_or_default();
     Ok(Done::new(format!("{message} Its previous content is in snapshot {}.", safety.name)))
 }
@@ -208,6 +209,6 @@ async fn delete(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErr
     params.confirm(&params.text("volume")?)?;
     let snapshot = params.text("snapshot")?;
     let request = DeleteSnapshotsRequest { snapshots: vec![snapshot.clone()], ..Default::default() };
-    mdm_write!(with_barrier_timeout(caller), SnapshotsClient.delete(request))?;
+    mdm_write!(with_barrier_timeout(caller), Snapshots.delete(request))?;
     Ok(Done::new(format!("Snapshot {snapshot} was deleted.")))
 }

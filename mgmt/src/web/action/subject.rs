@@ -2,17 +2,16 @@
 
 use std::sync::Arc;
 
+use pflex_admin::mdm_read;
 use pflex_proto::pb::{
     ListRequest, ListUsersRequest, Schedule, SdsRow, ShowMoveRequest, SnapshotsRequest, UserRow, Volume,
-    admin_client::AdminClient, relocation_client::RelocationClient, snapshots_client::SnapshotsClient,
-    users_client::UsersClient,
 };
 use tokio::sync::OnceCell;
 use tonic::Code;
 
 use super::{ActionError, schedules::find_schedule, volumes::find_volume};
 use crate::{
-    cluster::{ClusterPoll, mdm_read},
+    cluster::ClusterPoll,
     login::Viewer,
     web::{
         App,
@@ -70,7 +69,7 @@ impl<'a> Subject<'a> {
     pub(super) async fn snapshots(&self) -> Result<&Vec<Volume>, ActionError> {
         let load = async {
             let request = SnapshotsRequest { volume: self.name.to_owned(), ..Default::default() };
-            Ok(mdm_read!(self.viewer.caller, SnapshotsClient.list(request))?.snapshots.into_iter().rev().collect())
+            Ok(mdm_read!(self.viewer.caller, Snapshots.list(request))?.snapshots.into_iter().rev().collect())
         };
         self.snapshots.get_or_try_init(|| load).await
     }
@@ -79,7 +78,7 @@ impl<'a> Subject<'a> {
     pub(super) async fn is_moving(&self) -> Result<bool, ActionError> {
         let load = async {
             let request = ShowMoveRequest { volume: self.name.to_owned() };
-            match mdm_read!(self.viewer.caller, RelocationClient.show_move(request)) {
+            match mdm_read!(self.viewer.caller, Relocation.show_move(request)) {
                 Err(error) if error.code() == Some(Code::Unimplemented) => Ok(false),
                 reply => Ok(reply?.moving.is_some()),
             }
@@ -93,13 +92,13 @@ impl<'a> Subject<'a> {
 
     /// Returns all servers with their devices, read now rather than at the last poll.
     pub(super) async fn servers(&self) -> Result<&Vec<SdsRow>, ActionError> {
-        let load = async { Ok(mdm_read!(self.viewer.caller, AdminClient.list_sds(ListRequest::default()))?.sds) };
+        let load = async { Ok(mdm_read!(self.viewer.caller, Admin.list_sds(ListRequest::default()))?.sds) };
         self.servers.get_or_try_init(|| load).await
     }
 
     pub(super) async fn users(&self) -> Result<&Vec<UserRow>, ActionError> {
         let request = ListUsersRequest::default();
-        let load = async { Ok(mdm_read!(self.viewer.caller, UsersClient.list_users(request))?.users) };
+        let load = async { Ok(mdm_read!(self.viewer.caller, Users.list_users(request))?.users) };
         self.users.get_or_try_init(|| load).await
     }
 }

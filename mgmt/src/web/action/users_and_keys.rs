@@ -1,8 +1,9 @@
 //! Actions on users and API keys.
 
+use pflex_admin::{mdm_read, mdm_write};
 use pflex_proto::pb::{
     ChangeUserRequest, CreateKeyRequest, CreateUserRequest, DeleteKeyRequest, DeleteUserRequest, ListKeysRequest,
-    UserRole, UserRow, users_client::UsersClient,
+    UserRole, UserRow,
 };
 use tonic::Code;
 
@@ -10,10 +11,7 @@ use super::{
     Action, ActionError, ActionParams, Call, Done, Field, FieldKind, FormLocation, Prefill, Subject, field,
     prefill::Choice,
 };
-use crate::{
-    cluster::{mdm_read, mdm_write},
-    web::lists::{List, rows::role_name},
-};
+use crate::web::lists::{List, rows::role_name};
 
 const DAY_MS: u64 = 86_400_000;
 
@@ -105,21 +103,21 @@ async fn users_with_roles(subject: &Subject<'_>) -> Result<Prefill, ActionError>
 }
 
 async fn keys(subject: &Subject<'_>) -> Result<Prefill, ActionError> {
-    let keys = mdm_read!(subject.viewer.caller, UsersClient.list_keys(ListKeysRequest::default()))?.keys;
+    let keys = mdm_read!(subject.viewer.caller, Users.list_keys(ListKeysRequest::default()))?.keys;
     Ok(Prefill::default().choices("name", keys.into_iter().map(|key| key.name)))
 }
 
 async fn create_user(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let (name, password, role) = (params.text("name")?, password(params)?, role(params)?.into());
     let request = CreateUserRequest { name: name.clone(), password, role, ..Default::default() };
-    mdm_write!(caller, UsersClient.create_user(request))?;
+    mdm_write!(caller, Users.create_user(request))?;
     Ok(Done::new(format!("User {name} was created.")).object(name))
 }
 
 /// Applies a change to the action's user, and returns the user's name.
 async fn change_user(call: Call<'_>, change: ChangeUserRequest) -> Result<String, ActionError> {
     let name = call.params.text("name")?;
-    mdm_write!(call.caller, UsersClient.change_user(ChangeUserRequest { name: name.clone(), ..change }))?;
+    mdm_write!(call.caller, Users.change_user(ChangeUserRequest { name: name.clone(), ..change }))?;
     Ok(name)
 }
 
@@ -142,20 +140,20 @@ async fn set_disabled(call: Call<'_>, disabled: bool) -> Result<Done, ActionErro
 
 async fn delete_user(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let name = params.text("name")?;
-    mdm_write!(caller, UsersClient.delete_user(DeleteUserRequest { name: name.clone(), ..Default::default() }))?;
+    mdm_write!(caller, Users.delete_user(DeleteUserRequest { name: name.clone(), ..Default::default() }))?;
     Ok(Done::new(format!("User {name} and their API keys were deleted.")))
 }
 
 async fn create_key(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let (name, valid_ms) = (params.text("name")?, params.number::<u64>("days")?.saturating_mul(DAY_MS));
     let request = CreateKeyRequest { name: name.clone(), role: role(params)?.into(), valid_ms, ..Default::default() };
-    let key = mdm_write!(caller, UsersClient.create_key(request))?.key;
+    let key = mdm_write!(caller, Users.create_key(request))?.key;
     Ok(Done::new(format!("Copy this key now, it is not shown again: {key}")).value("key", key).object(name))
 }
 
 async fn delete_key(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let name = params.text("name")?;
-    mdm_write!(caller, UsersClient.delete_key(DeleteKeyRequest { name: name.clone(), ..Default::default() }))?;
+    mdm_write!(caller, Users.delete_key(DeleteKeyRequest { name: name.clone(), ..Default::default() }))?;
     Ok(Done::new(format!("API key {name} was deleted.")))
 }
 

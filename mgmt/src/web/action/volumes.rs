@@ -1,24 +1,27 @@
 //! Actions that create, resize, rename and delete volumes.
 
+use pflex_admin::{mdm_read, mdm_write};
 use pflex_common::{
     display::safety_warnings,
     input::{NewSize, VolumeSize},
 };
-use pflex_proto::pb::{
-    CreateVolumeRequest, DeleteRequest, EntityKind, ListRequest, RenameRequest, ResizeVolumeRequest,
-    ShrinkVolumeRequest, SnapshotsRequest, UndeleteVolumeRequest, Volume, admin_client::AdminClient,
-    snapshots_client::SnapshotsClient,
+use pflex_proto::{
+    grpc_error_status::split_remedy,
+    pb::{
+        CreateVolumeRequest, DeleteRequest, EntityKind, ErrorCause, ListRequest, RenameRequest, ResizeVolumeRequest,
+        ShrinkVolumeRequest, SnapshotsRequest, UndeleteVolumeRequest, Volume,
+    },
 };
 use tonic::Code;
 
 use super::{
-    Action, ActionError, Call, Done, Field, FieldKind, FormLocation, Prefill, Subject, attachment_warnings, field,
-    labels, optional,
+    Action, ActionError, Call, Done, Field, FieldKind, FormLocation, Prefill, Subject, field, labels, mappings,
+    optional,
     prefill::exact_size,
     snapshots::{is_protected, with_barrier_timeout},
 };
 use crate::{
-    cluster::{Caller, explain, mdm_read, mdm_write},
+    cluster::{Caller, explain},
     formatting,
     web::{lists::List, percent_encode},
 };
@@ -111,7 +114,7 @@ async fn create(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErr
     let (name, pool, size) = (params.text("name")?, params.text("pool")?, params.size::<VolumeSize>("size")?);
     let labels = labels::parse(params, "labels", &['\n'])?;
     let request = CreateVolumeRequest { name: name.clone(), pool, size_bytes: size.bytes, ..Default::default() };
-    let volume = mdm_write!(caller, AdminClient.create_volume(request))
+    let volume = mdm_write!(caller, Admin.create_volume(request))
         .map_err(|error| ActionError::from(error).at_if(Code::NotFound, "pool"))?;
     // The volume exists now, so a failure to label it is only a warning.
     let unlabelled = labels::write(caller, EntityKind::Volume, &name, labels).await.err();
@@ -126,7 +129,7 @@ async fn grow(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError
     let before = find_volume(caller, &name).await?.size_bytes;
     let size_bytes = size.resolve(before);
     let request = ResizeVolumeRequest { name: name.clone(), size_bytes, ..Default::default() };
-    let volume = mdm_write!(caller, AdminClient.resize_volume(request)).map_err(|error| match error.code() {
+    let volume = mdm_write!(caller, Admin.resize_volume(request)).map_err(|error| match error.code() {
         Some(Code::InvalidArgument | Code::FailedPrecondition) if size_bytes < before => {
             let advice = format!("must be at least {}; use Shrink to make the volume smaller", exact_size(before));
             ActionError::from(error).advise("size", advice)
@@ -138,7 +141,7 @@ async fn grow(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError
 }
 
 async fn shrink_risk(call: Call<'_>) -> Option<String> {
-    Some(attachment_warnings::attached(call).await? + ", where a file system that is larger than the volume fails")
+    Some(mappings::attached(call).await? + ", where a file system that is larger than the volume fails")
 }
 
 async fn shrink(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
@@ -149,12 +152,12 @@ async fn shrink(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErr
     }
     params.confirm(&name)?;
     let request = ShrinkVolumeRequest { request: None, volume: name.clone(), size_bytes: size.bytes, discard_data };
-    mdm_write!(with_barrier_timeout(caller), SnapshotsClient.shrink(request)).map_err(|error| {
-        if discard_data || error.code() != Some(Code::FailedPrecondition) {
+    mdm_write!(with_barrier_timeout(caller), Snapshots.shrink(request)).map_err(|error| {
+        if error.refusal_cause() != ErrorCause::DataBeyondEnd {
             return ActionError::from(error);
         }
         // The MDM's remedy names the command line's flag.
-        let reworded = |remedy| explain(&error).replace("pass --discard-data", remedy);
+        let reworded = |remedy| format!("{}; trim that range first, or {remedy}", split_remedy(&explain(&error)).0);
         ActionError::Precondition(reworded("set `discard_data`")).advise("discard_data", reworded("discard it"))
     })?;
     Ok(Done::new(format!("Volume {name} was shrunk to {}.{}", formatting::size(size.bytes), sentence(size.note()))))
@@ -163,7 +166,7 @@ async fn shrink(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErr
 async fn rename(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let (old, new_name) = (params.text("volume")?, params.text("name")?);
     let request = RenameRequest { request: None, name: old.clone(), new_name };
-    let volume = mdm_write!(caller, AdminClient.rename_volume(request))
+    let volume = mdm_write!(caller, Admin.rename_volume(request))
         .map_err(|error| ActionError::from(error).at_if(Code::InvalidArgument, "name"))?;
     let page = format!("{}/{}", List::Volumes.path(), percent_encode(&volume.name));
     Ok(Done::new(format!("Volume {old} was renamed to {}.", volume.name)).go_to(page))
@@ -172,16 +175,16 @@ async fn rename(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErr
 async fn delete(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let name = params.text("volume")?;
     params.confirm(&name)?;
-    mdm_write!(caller, AdminClient.delete_volume(DeleteRequest { name: name.clone(), ..Default::default() }))?;
+    mdm_write!(caller, Admin.delete_volume(DeleteRequest { name: name.clone(), ..Default::default() }))?;
     let request = SnapshotsRequest { volume: name.clone(), limit: 1, ..Default::default() };
-    let has_snapshots = mdm_read!(caller, SnapshotsClient.list(request)).is_ok_and(|left| !left.snapshots.is_empty());
+    let has_snapshots = mdm_read!(caller, Snapshots.list(request)).is_ok_and(|left| !left.snapshots.is_empty());
     let warning = has_snapshots.then(|| format!("the snapshots of volume {name} stay and keep their space"));
     Ok(Done::new(format!("Volume {name} was deleted.")).warning(warning))
 }
 
 async fn undelete(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let request = UndeleteVolumeRequest { request: None, snapshot: params.text("snapshot")? };
-    let name = mdm_write!(caller, SnapshotsClient.undelete(request))
+    let name = mdm_write!(caller, Snapshots.undelete(request))
         .map_err(|error| ActionError::from(error).at_if(Code::NotFound, "snapshot"))?
         .name;
     let text = format!("Volume {name} was restored, with a new id and without its mappings, labels and schedule.");
@@ -190,13 +193,13 @@ async fn undelete(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionE
 
 pub(super) async fn find_volume(caller: &Caller, name: &str) -> Result<Volume, ActionError> {
     let request = ListRequest { stale: false, name: name.to_owned() };
-    let volume = mdm_read!(caller, AdminClient.list_volumes(request))?.volumes.pop();
+    let volume = mdm_read!(caller, Admin.list_volumes(request))?.volumes.pop();
     volume.ok_or_else(|| ActionError::InvalidValue(format!("volume {name} does not exist")))
 }
 
 /// Warns if the volume's pool is overcommitted. The action has succeeded, so a failed lookup only omits the warning.
 pub(super) async fn overcommit_warning(caller: &Caller, volume: &Volume) -> Option<String> {
-    let pools = mdm_read!(caller, AdminClient.list_pools(ListRequest::default())).ok()?.pools;
+    let pools = mdm_read!(caller, Admin.list_pools(ListRequest::default())).ok()?.pools;
     let row = pools.iter().find(|row| row.pool.as_ref().is_some_and(|pool| pool.id == volume.pool_id))?;
     safety_warnings::overcommitted(row)
 }

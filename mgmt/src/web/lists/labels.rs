@@ -3,11 +3,11 @@
 use std::collections::HashMap;
 
 use pflex_common::mdm::MdmError;
-use pflex_proto::pb::{EntityKind, ListPropertiesRequest, PropertiesRow, properties_client::PropertiesClient};
+use pflex_proto::pb::{EntityKind, PropertiesRow};
 use tonic::Code;
 
 use super::table::Text;
-use crate::cluster::{Caller, mdm_read};
+use crate::cluster::Caller;
 
 /// The sorted `key=value` labels of the objects of one kind, by id.
 #[derive(Default)]
@@ -16,8 +16,7 @@ pub(super) struct Labels(HashMap<u64, Vec<String>>);
 impl Labels {
     /// Fetches the labels of the object `name`, or of all objects of the kind if it is empty.
     pub(super) async fn fetch(caller: &Caller, kind: EntityKind, name: &str) -> Result<Self, MdmError> {
-        let request = ListPropertiesRequest { stale: false, kind: kind.into(), name: name.to_owned() };
-        let rows = match mdm_read!(caller, PropertiesClient.list(request)) {
+        let rows = match caller.properties(kind, name).await {
             // An older MDM has no labels, or none for this kind.
             Err(error) if matches!(error.code(), Some(Code::Unimplemented | Code::InvalidArgument)) => Vec::new(),
             reply => reply?.rows,

@@ -13,25 +13,23 @@ pub(super) mod snapshot_schedules;
 mod storage_rows;
 pub(super) mod table;
 
+use columns::Column;
+use labels::Labels;
+use pflex_admin::mdm_read;
 use pflex_common::mdm::MdmError;
 use pflex_proto::pb::{
     ClusterStatusRequest, EntityKind, LimitsRequest, ListBadTokensRequest, ListEventsRequest, ListKeysRequest,
     ListPgsRequest, ListRebuildsRequest, ListRequest, ListTokensRequest, ListUsersRequest, UserRole,
-    admin_client::AdminClient, cluster_client::ClusterClient, insight_client::InsightClient,
-    refused_tokens_client::RefusedTokensClient, snapshots_client::SnapshotsClient, tokens_client::TokensClient,
-    users_client::UsersClient, work_client::WorkClient,
 };
-
-use super::App;
-use crate::{cluster::mdm_read, login::Viewer};
-use columns::Column;
-use labels::Labels;
 use rows::{
     alert_row, client_names, event_row, job_row, key_row, limit_row, mapping_row, member_row, pg_row,
     refused_token_row, servers_of_devices, token_row, user_row,
 };
 use storage_rows::RowContext;
 use table::Table;
+
+use super::App;
+use crate::login::Viewer;
 
 /// Row limits for the console's lists that grow without bound, such as events.
 const MAX_EVENTS: u32 = 4_096;
@@ -298,7 +296,7 @@ impl List {
             Self::Offsite(list) => return list.table(app, viewer, name).await,
             Self::Hosts | Self::Gateways => return nvme::table(self, viewer).await,
             Self::Volumes => {
-                let mut volumes = mdm_read!(caller, AdminClient.list_volumes(list))?.volumes;
+                let mut volumes = mdm_read!(caller, Admin.list_volumes(list))?.volumes;
                 // The volume list omits snapshots whose source volume still exists, because that volume's page lists
                 // them.
                 let ids: std::collections::HashSet<u64> = volumes.iter().map(|volume| volume.id).collect();
@@ -309,43 +307,43 @@ impl List {
                 volumes.iter().map(|volume| storage_rows::volume(volume, &context)).collect()
             }
             Self::Mappings => {
-                let volumes = mdm_read!(caller, AdminClient.list_volumes(list))?.volumes;
+                let volumes = mdm_read!(caller, Admin.list_volumes(list))?.volumes;
                 let clients = client_names(&poll);
                 let mappings = volumes.iter().flat_map(|volume| volume.mappings.iter().map(move |it| (volume, it)));
                 mappings.map(|(volume, mapping)| mapping_row(volume, mapping, &clients)).collect()
             }
             Self::Attachments => {
-                let volumes = mdm_read!(caller, AdminClient.list_volumes(list))?.volumes;
+                let volumes = mdm_read!(caller, Admin.list_volumes(list))?.volumes;
                 attachments::rows(attachments::Scope::All, &volumes, &view.stats.io.attachments, &poll)
             }
             Self::Pools => {
-                let pools = mdm_read!(caller, AdminClient.list_pools(list))?.pools;
+                let pools = mdm_read!(caller, Admin.list_pools(list))?.pools;
                 let context = with_labels(Labels::fetch(caller, EntityKind::Pool, name).await?);
                 pools.iter().filter_map(|row| Some(storage_rows::pool(row, row.pool.as_ref()?, &context))).collect()
             }
             Self::Servers => {
-                let servers = mdm_read!(caller, AdminClient.list_sds(list))?.sds;
+                let servers = mdm_read!(caller, Admin.list_sds(list))?.sds;
                 let context = with_labels(Labels::fetch(caller, EntityKind::Sds, name).await?);
                 servers.iter().filter_map(|row| Some(storage_rows::server(row, row.sds.as_ref()?, &context))).collect()
             }
             Self::Devices => {
-                let servers = mdm_read!(caller, AdminClient.list_sds(ListRequest::default()))?.sds;
+                let servers = mdm_read!(caller, Admin.list_sds(ListRequest::default()))?.sds;
                 let context = with_labels(Labels::fetch(caller, EntityKind::Device, "").await?);
                 let devices = servers.iter().flat_map(|row| row.devices.iter().map(move |device| (row, device)));
                 let wanted = devices.filter(|(_, device)| name.is_empty() || device.id.to_string() == name);
                 wanted.map(|(row, device)| storage_rows::device(row, device, &context)).collect()
             }
             Self::Clients => {
-                let clients = mdm_read!(caller, AdminClient.list_sdcs(list))?.sdcs;
+                let clients = mdm_read!(caller, Admin.list_sdcs(list))?.sdcs;
                 let context = with_labels(Labels::fetch(caller, EntityKind::Sdc, name).await?);
                 clients.iter().filter_map(|row| Some(storage_rows::client(row, row.sdc.as_ref()?, &context))).collect()
             }
             Self::Members => {
-                let status = mdm_read!(caller, ClusterClient.status(ClusterStatusRequest::default()))?;
+                let status = mdm_read!(caller, Cluster.status(ClusterStatusRequest::default()))?;
                 status.members.iter().map(member_row).collect()
             }
             Self::Rebuilds => {
-                let jobs = mdm_read!(caller, WorkClient.list_rebuilds(ListRebuildsRequest::default()))?.rebuilds;
+                let jobs = mdm_read!(caller, Work.list_rebuilds(ListRebuildsRequest::default()))?.rebuilds;
                 jobs.iter().rev().map(job_row).collect()
             }
             Self::Alerts => match app.store.alerts(MAX_ALERTS).await {
@@ -357,38 +355,38 @@ impl List {
             },
             Self::Events => {
                 let request = ListEventsRequest { limit: MAX_EVENTS, ..Default::default() };
-                let events = mdm_read!(caller, InsightClient.events(request))?.events;
+                let events = mdm_read!(caller, Insight.events(request))?.events;
                 events.iter().rev().map(event_row).collect()
             }
             Self::Users => {
-                let users = mdm_read!(caller, UsersClient.list_users(ListUsersRequest::default()))?.users;
+                let users = mdm_read!(caller, Users.list_users(ListUsersRequest::default()))?.users;
                 users.iter().map(user_row).collect()
             }
             Self::Keys => {
-                let keys = mdm_read!(caller, UsersClient.list_keys(ListKeysRequest::default()))?.keys;
+                let keys = mdm_read!(caller, Users.list_keys(ListKeysRequest::default()))?.keys;
                 keys.iter().map(key_row).collect()
             }
             Self::PlacementGroups => {
-                let pgs = mdm_read!(caller, AdminClient.list_pgs(ListPgsRequest::default()))?.pgs;
+                let pgs = mdm_read!(caller, Admin.list_pgs(ListPgsRequest::default()))?.pgs;
                 let servers = servers_of_devices(&poll);
                 pgs.iter().map(|group| pg_row(group, &servers, &poll)).collect()
             }
             Self::Schedules => {
-                let schedules = mdm_read!(caller, SnapshotsClient.list_schedules(list))?.schedules;
+                let schedules = mdm_read!(caller, Snapshots.list_schedules(list))?.schedules;
                 let labels = Labels::fetch(caller, EntityKind::Schedule, name).await?;
                 schedules.into_iter().map(|schedule| snapshot_schedules::row(schedule, &labels)).collect()
             }
             Self::Limits => {
-                let limits = mdm_read!(caller, InsightClient.limits(LimitsRequest::default()))?.limits;
+                let limits = mdm_read!(caller, Insight.limits(LimitsRequest::default()))?.limits;
                 limits.iter().map(limit_row).collect()
             }
             Self::Tokens => {
                 let request = ListTokensRequest { limit: MAX_TOKENS, ..Default::default() };
-                let reply = mdm_read!(caller, TokensClient.list(request))?;
+                let reply = mdm_read!(caller, Tokens.list(request))?;
                 reply.tokens.iter().map(|token| token_row(token, reply.log_time_ms, &poll)).collect()
             }
             Self::RefusedTokens => {
-                let reply = mdm_read!(caller, RefusedTokensClient.list(ListBadTokensRequest::default()))?;
+                let reply = mdm_read!(caller, RefusedTokens.list(ListBadTokensRequest::default()))?;
                 reply.rows.iter().map(|row| refused_token_row(row, reply.log_time_ms, &poll)).collect()
             }
         };

@@ -1,7 +1,8 @@
 //! The lists of NVMe hosts and gateways. Both are clients, whose pages have their mappings and events.
 
+use pflex_admin::mdm_read;
 use pflex_common::mdm::MdmError;
-use pflex_proto::pb::{ListRequest, NvmeGateway, NvmeHost, hosts_client::HostsClient};
+use pflex_proto::pb::{ListRequest, NvmeGateway, NvmeHost};
 use tonic::Code;
 
 use super::{
@@ -10,16 +11,13 @@ use super::{
     rows::link,
     table::{Table, Text},
 };
-use crate::{cluster::mdm_read, login::Viewer};
+use crate::login::Viewer;
 
 pub(super) async fn table(list: List, viewer: &Viewer) -> Result<Table, MdmError> {
     let (caller, all) = (&viewer.caller, ListRequest::default());
     let rows = match list {
-        List::Hosts => {
-            mdm_read!(caller, HostsClient.list(all)).map(|reply| reply.hosts.into_iter().map(host).collect())
-        }
-        _ => mdm_read!(caller, HostsClient.list_gateways(all))
-            .map(|reply| reply.gateways.into_iter().map(gateway).collect()),
+        List::Hosts => mdm_read!(caller, Hosts.list(all)).map(|reply| reply.hosts.into_iter().map(host).collect()),
+        _ => mdm_read!(caller, Hosts.list_gateways(all)).map(|reply| reply.gateways.into_iter().map(gateway).collect()),
     };
     let (rows, warning) = match rows {
         Err(error) if error.code() == Some(Code::Unimplemented) => {

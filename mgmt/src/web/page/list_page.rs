@@ -7,7 +7,8 @@ use axum::{
     response::Response,
 };
 use maud::{Markup, html};
-use pflex_proto::pb::{AuditTokensRequest, UserRole, tokens_client::TokensClient};
+use pflex_admin::mdm_read;
+use pflex_proto::pb::{AuditTokensRequest, UserRole};
 
 use super::{
     form_submission::unreadable_page,
@@ -19,7 +20,7 @@ use super::{
     row_menu::RowMenu,
 };
 use crate::{
-    cluster::{explain, mdm_read},
+    cluster::explain,
     login::Viewer,
     web::{
         App,
@@ -112,7 +113,7 @@ pub(crate) async fn list(
 /// Renders the integrity check of the IO token audit log. It verifies the whole log, so automatic page refreshes skip
 /// it.
 async fn audit(viewer: &Viewer) -> Markup {
-    let reply = match mdm_read!(viewer.caller, TokensClient.audit(AuditTokensRequest::default())) {
+    let reply = match mdm_read!(viewer.caller, Tokens.audit(AuditTokensRequest::default())) {
         Ok(reply) => reply,
         Err(error) => return html! { p.notice.bad { (explain(&error)) } },
     };

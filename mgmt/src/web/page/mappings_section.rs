@@ -1,12 +1,13 @@
 //! The mappings section of a volume's or client's page: each mapping's limits and NBD address, then the attachments.
 
 use maud::{Markup, html};
+use pflex_admin::mdm_read;
 use pflex_common::mdm::MdmError;
-use pflex_proto::pb::{Access, ListRequest, Mapping, admin_client::AdminClient};
+use pflex_proto::pb::{Access, ListRequest, Mapping};
 
 use super::{attachments_section, row_menu::RowMenu};
 use crate::{
-    cluster::{Attachments, ClusterPoll, mdm_read},
+    cluster::{Attachments, ClusterPoll},
     formatting,
     login::Viewer,
     web::{
@@ -36,7 +37,7 @@ pub(crate) async fn section(
         _ => return None,
     };
     let request = ListRequest { stale: false, name: wanted.to_owned() };
-    let volumes = match mdm_read!(viewer.caller, AdminClient.list_volumes(request)) {
+    let volumes = match mdm_read!(viewer.caller, Admin.list_volumes(request)) {
         Ok(reply) => reply.volumes,
         Err(error) => return Some(Err(error)),
     };

@@ -1,20 +1,18 @@
 //! The progress of a volume's move to another pool, or of a clone's flatten, on its page.
 
 use maud::{Markup, html};
-use pflex_proto::pb::{
-    ShowMoveRequest, TreeMoveStatus, VolumeUsageRequest, relocation_client::RelocationClient,
-    snapshots_client::SnapshotsClient,
-};
+use pflex_admin::mdm_read;
+use pflex_proto::pb::{ShowMoveRequest, TreeMoveStatus, VolumeUsageRequest};
 
 use super::mappings_section::link;
-use crate::{cluster::mdm_read, formatting, login::Viewer, web::lists::List};
+use crate::{formatting, login::Viewer, web::lists::List};
 
 /// Renders the running move of a volume; `None` if there is none, or if the MDM cannot tell.
 pub(crate) async fn section(volume: &str, viewer: &Viewer) -> Option<Markup> {
-    let shown = mdm_read!(viewer.caller, RelocationClient.show_move(ShowMoveRequest { volume: volume.into() })).ok()?;
+    let shown = mdm_read!(viewer.caller, Relocation.show_move(ShowMoveRequest { volume: volume.into() })).ok()?;
     let moving = shown.moving?;
     let is_flatten = moving.to_pool == shown.pool;
-    let usage = mdm_read!(viewer.caller, SnapshotsClient.usage(VolumeUsageRequest { volume: volume.into() })).ok();
+    let usage = mdm_read!(viewer.caller, Snapshots.usage(VolumeUsageRequest { volume: volume.into() })).ok();
     // The snapshots in a clone's tree mostly belong to its origin, and a flatten does not copy those.
     let total = usage
         .filter(|usage| usage.complete)

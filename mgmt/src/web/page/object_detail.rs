@@ -8,10 +8,9 @@ use axum::{
     response::Response,
 };
 use maud::{Markup, html};
+use pflex_admin::mdm_read;
 use pflex_common::mdm::MdmError;
-use pflex_proto::pb::{
-    ListEventsRequest, ListRequest, UserRole, admin_client::AdminClient, insight_client::InsightClient,
-};
+use pflex_proto::pb::{ListEventsRequest, ListRequest, UserRole};
 
 use super::{
     charts::{self, RangeQuery},
@@ -24,7 +23,7 @@ use super::{
     why::render_explanation,
 };
 use crate::{
-    cluster::{ClusterPoll, explain, mdm_read},
+    cluster::{ClusterPoll, explain},
     login::Viewer,
     web::{
         App,
@@ -57,7 +56,7 @@ pub(crate) async fn object(
     };
     let object = format!("{noun} {name}");
     let events = ListEventsRequest { object: object.clone(), limit: MAX_EVENTS, ..Default::default() };
-    let events = mdm_read!(viewer.caller, InsightClient.events(events)).map(|reply| event_list(&reply.events));
+    let events = mdm_read!(viewer.caller, Insight.events(events)).map(|reply| event_list(&reply.events));
     let view = app.monitor.view();
     let known = view.poll.clone().unwrap_or_default();
     let mappings = mappings_section::section(list, &name, &viewer, &known, &view.stats.io.attachments).await;
@@ -109,7 +108,7 @@ struct VolumeSections {
 
 async fn volume_sections(name: &str, viewer: &Viewer, poll: &ClusterPoll) -> Result<Option<VolumeSections>, MdmError> {
     let request = ListRequest { stale: false, name: name.to_owned() };
-    let Some(volume) = mdm_read!(viewer.caller, AdminClient.list_volumes(request))?.volumes.pop() else {
+    let Some(volume) = mdm_read!(viewer.caller, Admin.list_volumes(request))?.volumes.pop() else {
         return Ok(None);
     };
     let (facts, tree) = match snapshots_section::render(&volume, viewer, poll).await {

@@ -3,17 +3,18 @@
 use std::collections::HashSet;
 
 use maud::{Markup, html};
+use pflex_admin::mdm_read;
 use pflex_common::mdm::MdmError;
 use pflex_proto::{
     ids::VtreeId,
     internal_volume::is_internal,
     layer_tree::Tree,
-    pb::{ListRequest, Schedule, SnapshotsRequest, Volume, snapshots_client::SnapshotsClient},
+    pb::{ListRequest, Schedule, SnapshotsRequest, Volume},
 };
 
 use super::{mappings_section::link, row_menu::RowMenu, snapshot_lineage::Lineage};
 use crate::{
-    cluster::{ClusterPoll, mdm_read},
+    cluster::ClusterPoll,
     formatting,
     login::Viewer,
     web::lists::{List, table::time},
@@ -33,7 +34,7 @@ pub(crate) struct SnapshotTree {
 
 pub(crate) async fn render(volume: &Volume, viewer: &Viewer, poll: &ClusterPoll) -> Result<SnapshotTree, MdmError> {
     let members = members(volume, viewer, poll).await?;
-    let schedules = mdm_read!(viewer.caller, SnapshotsClient.list_schedules(ListRequest::default()))?.schedules;
+    let schedules = mdm_read!(viewer.caller, Snapshots.list_schedules(ListRequest::default()))?.schedules;
     let (plain, known) = (Tree::new(), poll.map.trees.get(&VtreeId(volume.vtree_id)));
     let lineage = Lineage::new(&members, known.map_or(&plain, |tree| &*tree.layers));
     let rows = lineage.around(volume);
@@ -91,7 +92,7 @@ pub(crate) async fn render(volume: &Volume, viewer: &Viewer, poll: &ClusterPoll)
 async fn members(volume: &Volume, viewer: &Viewer, poll: &ClusterPoll) -> Result<Vec<Volume>, MdmError> {
     // A volume's snapshots always fit into one reply.
     let request = SnapshotsRequest { volume: volume.name.clone(), ..Default::default() };
-    let mut members = mdm_read!(viewer.caller, SnapshotsClient.list(request))?.snapshots;
+    let mut members = mdm_read!(viewer.caller, Snapshots.list(request))?.snapshots;
     members.push(volume.clone());
     let fresh: HashSet<_> = members.iter().map(|member| member.id).collect();
     let records = poll.map.volumes.values().filter_map(|info| info.layers.record.as_deref());

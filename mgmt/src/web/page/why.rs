@@ -7,8 +7,9 @@ use axum::{
     response::Response,
 };
 use maud::{Markup, html};
+use pflex_admin::mdm_read;
 use pflex_common::mdm::MdmError;
-use pflex_proto::pb::{Cause, WhyRequest, insight_client::InsightClient};
+use pflex_proto::pb::{Cause, WhyRequest};
 use serde::Deserialize;
 
 use super::{
@@ -16,7 +17,7 @@ use super::{
     prose::prose,
 };
 use crate::{
-    cluster::{explain, mdm_read},
+    cluster::explain,
     formatting,
     login::Viewer,
     web::{
@@ -89,7 +90,7 @@ pub(crate) async fn page(State(app): State<Arc<App>>, viewer: Viewer, Query(aske
 /// Fetches and renders the MDM's explanation of an object's state.
 pub(crate) async fn render_explanation(viewer: &Viewer, object: &str) -> Result<Markup, MdmError> {
     let request = WhyRequest { stale: false, object: object.to_owned() };
-    let explanations = mdm_read!(viewer.caller, InsightClient.why(request))?.explanations;
+    let explanations = mdm_read!(viewer.caller, Insight.why(request))?.explanations;
     let since = |cause: &Cause| {
         html! {
             @if cause.at_ms > 0 { " " span.hint { (table::time(cause.at_ms))} }

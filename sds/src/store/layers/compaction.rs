@@ -58,11 +58,6 @@ impl Store {
         self.space.spare = spare;
     }
 
-    /// Returns the number of blocks that compaction is reading in order to relocate them.
-    pub const fn relocating_blocks(&self) -> usize {
-        self.moving
-    }
-
     /// Returns whether space is so low that writes may be waiting for compaction.
     pub fn is_compaction_urgent(&self) -> bool {
         self.space.is_below(URGENT_DIVISOR)

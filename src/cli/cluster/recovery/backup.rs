@@ -11,16 +11,13 @@ use std::{
 
 use pflex_common::durable_file;
 use pflex_mdm_core::backup::{BackupReader, Head};
-use pflex_proto::{
-    ids::ClusterId,
-    pb::{BackupRequest, cluster_client::ClusterClient},
-};
+use pflex_proto::{ids::ClusterId, pb::BackupRequest, rpc};
 use tokio::time::Instant;
 
 use crate::{
     cli::cluster::CommandEnv,
     error::{Exit, Failure},
-    mdm_client::{Freshness, Session, mdm_read},
+    mdm_client::{Freshness, Session},
     output::{Document, Record},
 };
 
@@ -56,7 +53,8 @@ pub(crate) async fn back_up(env: &CommandEnv, path: &Path, fresh: Freshness) -> 
 async fn receive(session: &Session, what: &str, fresh: Freshness, path: &Path) -> Result<(), Failure> {
     let deadline = Instant::now() + session.timeout().max(crate::cli::cluster::LONG_TIMEOUT);
     let request = BackupRequest { stale: fresh.is_stale() };
-    let mut parts = mdm_read!(session, what, fresh, ClusterClient.backup(request))?;
+    let mut parts =
+        session.admin(fresh).await?.stream(rpc::Cluster::backup, request).await.map_err(session.failed(what))?;
     let mut file = File::options().append(true).open(path).map_err(|error| Failure::io(what, error))?;
     loop {
         let part = tokio::time::timeout_at(deadline, parts.message()).await;

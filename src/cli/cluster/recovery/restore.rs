@@ -3,6 +3,7 @@
 
 use std::path::Path;
 
+use pflex_admin::mdm_write;
 use pflex_common::{
     monotonic_and_log_time::wall_ms,
     tls_pem_files::{CA_CERTIFICATE, SERVER_CERTIFICATE},
@@ -11,7 +12,7 @@ use pflex_mdm::{
     certificate_authority::PublicKey,
     daemon::{self, RestoreError, Restored},
 };
-use pflex_proto::pb::{EndRecoveryRequest, cluster_client::ClusterClient};
+use pflex_proto::pb::EndRecoveryRequest;
 
 use super::backup::{record, verify};
 use crate::{
@@ -22,7 +23,7 @@ use crate::{
     confirm::{ConfirmArgs, confirm_local, run_confirmed},
     daemon::Certificates,
     error::{Exit, Failure},
-    mdm_client::{Freshness, Session, mdm_write},
+    mdm_client::{Freshness, Session},
     output::{Document, Record},
 };
 
@@ -127,7 +128,7 @@ pub(crate) async fn end_recovery(env: &CommandEnv, without: Vec<String>, args: C
     };
     let args = ConfirmArgs { yes: args.yes || without.is_empty(), ..args };
     let request = EndRecoveryRequest { request: None, without };
-    let end = async |session: &Session| mdm_write!(session, what, ClusterClient.end_recovery(request));
+    let end = async |session: &Session| mdm_write!(session, what, Cluster.end_recovery(request));
     let Some(reply) = run_confirmed(&session, args, &action, &names, end).await? else { return Ok(()) };
     eprintln!("recovery has ended; placement groups can serve IO again");
     // The recovery after an MDM restore has ended by now, even if the cluster status cannot be read.

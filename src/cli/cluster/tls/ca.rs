@@ -2,16 +2,15 @@
 //! processes.
 
 use clap::Subcommand;
+use pflex_admin::{mdm_read, mdm_write};
 use pflex_common::certificate::fingerprint;
-use pflex_proto::pb::{
-    AuthoritiesRequest, AuthorityRow, DropAuthorityRequest, RotateAuthorityRequest, joining_client::JoiningClient,
-};
+use pflex_proto::pb::{AuthoritiesRequest, AuthorityRow, DropAuthorityRequest, RotateAuthorityRequest};
 
 use crate::{
     cli::{cluster::CommandEnv, shared::watch_and_stale_flags::ViewArgs},
     confirm::{ConfirmArgs, run_confirmed},
     error::Failure,
-    mdm_client::{Session, mdm_read, mdm_write},
+    mdm_client::Session,
     output::{Document, Record, Value},
 };
 
@@ -53,16 +52,14 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             view.show(env, async || {
                 let fresh = view.freshness();
                 let request = AuthoritiesRequest { stale: fresh.is_stale() };
-                let reply =
-                    mdm_read!(session, "list certificate authorities", fresh, JoiningClient.authorities(request))?;
+                let reply = mdm_read!(session, "list certificate authorities", fresh, Joining.authorities(request))?;
                 Ok(Document::List("authorities", reply.authorities.iter().map(record).collect()))
             })
             .await
         }
         Verb::Rotate => {
             let request = RotateAuthorityRequest { request: None };
-            let reply =
-                mdm_write!(session, "rotate the certificate authority", JoiningClient.rotate_authority(request))?;
+            let reply = mdm_write!(session, "rotate the certificate authority", Joining.rotate_authority(request))?;
             let row = Record::new(reply.generation).column("generation", "GENERATION", reply.generation);
             env.print(&Document::One(row))
         }
@@ -70,7 +67,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             let name = format!("certificate authority {generation}");
             let (what, action) = (format!("drop {name}"), format!("stop trusting {name}"));
             let request = DropAuthorityRequest { request: None, generation, force };
-            let remove = async |session: &Session| mdm_write!(session, &what, JoiningClient.drop_authority(request));
+            let remove = async |session: &Session| mdm_write!(session, &what, Joining.drop_authority(request));
             if run_confirmed(&session, args, &action, &generation.to_string(), remove).await?.is_some() {
                 eprintln!("{name} is no longer trusted");
             }

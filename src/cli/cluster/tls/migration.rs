@@ -8,10 +8,11 @@ use std::{
     time::{Duration, Instant},
 };
 
+use pflex_admin::{mdm_read, mdm_write};
 use pflex_common::{durable_file, net::tls_context::TlsMode, tls_pem_files::CA_CERTIFICATE};
 use pflex_proto::pb::{
     AuthoritiesRequest, ComponentKind, EncryptReply, EncryptRequest, EncryptionRow, EncryptionWish,
-    RotateAuthorityRequest, joining_client::JoiningClient,
+    RotateAuthorityRequest,
 };
 
 use crate::{
@@ -19,7 +20,7 @@ use crate::{
     contexts_and_cluster_selection::{self, ContextFile},
     daemon::make_private,
     error::{Exit, Failure},
-    mdm_client::{Freshness, Session, mdm_read, mdm_write},
+    mdm_client::{Freshness, Session},
     units::format_duration,
 };
 
@@ -183,12 +184,12 @@ impl TlsMigration {
         let (session, what) = (&self.session, "secure the cluster");
         let list_cas = async || {
             let request = AuthoritiesRequest { stale: false };
-            mdm_read!(session, what, Freshness::Linearizable, JoiningClient.authorities(request))
+            mdm_read!(session, what, Freshness::Linearizable, Joining.authorities(request))
         };
         let mut cas = list_cas().await?.authorities;
         if !cas.iter().any(|ca| ca.signs) {
             let request = RotateAuthorityRequest { request: None };
-            mdm_write!(session, "create the cluster's CA", JoiningClient.rotate_authority(request))?;
+            mdm_write!(session, "create the cluster's CA", Joining.rotate_authority(request))?;
             cas = list_cas().await?.authorities;
         }
         let cluster = cluster_id(&fetch_status(session, Freshness::Linearizable).await?);
@@ -229,7 +230,7 @@ fn remove_trusted_ca(session: &Session) -> Result<(), Failure> {
 
 async fn request_migration(session: &Session, goal: EncryptionWish) -> Result<EncryptReply, Failure> {
     let request = EncryptRequest { wish: goal.into() };
-    mdm_read!(session, "secure the cluster", Freshness::Linearizable, JoiningClient.encrypt(request))
+    mdm_read!(session, "secure the cluster", Freshness::Linearizable, Joining.encrypt(request))
 }
 
 fn tls_mode(row: &EncryptionRow) -> Option<TlsMode> {

@@ -10,17 +10,23 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
+use futures::future::BoxFuture;
 use pflex_proto::{
     auth::bearer::Bearer,
     grpc_error_status::{self, Reason},
     ids::{ClientId, ClusterGeneration, ClusterId},
     mdm_history_position::HistoryPosition,
-    pb::{HistoryPoint, OpenClientRequest, RequestId, sessions_client::SessionsClient},
+    pb::{HistoryPoint, OpenClientRequest, RequestId},
+    rpc,
 };
+use prost::Message;
 use rand::RngExt as _;
 use tokio::time::Instant;
 use tonic::{
-    Response, Status,
+    Request, Response, Status,
+    client::Grpc,
+    codegen::http::uri::PathAndQuery,
     metadata::{Ascii, MetadataValue},
     service::interceptor::InterceptedService,
     transport::Channel,
@@ -168,6 +174,9 @@ impl<T: Send> ReplySlot<T> {
 }
 
 impl MdmClient {
+    /// The file in a data directory that lists the last known MDMs.
+    pub const MEMBERS_FILE: &str = "mdms";
+
     /// Creates a client. `name` identifies the caller in the audit log; `members` is the configured list.
     pub fn new(name: impl Into<String>, members: Vec<Endpoint>, tls: &TlsContext) -> Self {
         Self::build(name.into(), members, None, tls.clone())
@@ -200,6 +209,37 @@ impl MdmClient {
         let history =
             History::open(members_file.as_deref().map(|members_file| members_file.with_file_name("followed")));
         Self { shared: Arc::new(Shared { name: name.into(), tls, configured, members_file, state, history, session }) }
+    }
+
+    /// Like [`read`](Self::read), with the same request in each attempt.
+    pub async fn call<In: Message, Out: Message + Default>(
+        &self,
+        timeouts: CallTimeouts,
+        method: rpc::Method<In, Out>,
+        request: &In,
+    ) -> Result<Out, MdmError> {
+        let reply = self.call_encoded(timeouts, method.path, request.encode_to_vec().into()).await?;
+        rpc::decode(reply).map_err(|status| MdmError::Refused(status.into()))
+    }
+
+    fn call_encoded(
+        &self,
+        timeouts: CallTimeouts,
+        path: &'static str,
+        request: Bytes,
+    ) -> BoxFuture<'_, Result<Bytes, MdmError>> {
+        Box::pin(self.read(timeouts, move |connection| {
+            let (mut client, request) = (Grpc::new(connection), Request::new(request.clone()));
+            async move {
+                client.ready().await.map_err(|error| Status::unknown(format!("Service was not ready: {error}")))?;
+                client.unary(request, PathAndQuery::from_static(path), rpc::Raw).await
+            }
+        }))
+    }
+
+    /// Adopts the members that the process's main client has saved, for a client that follows no cluster map.
+    pub async fn learn_saved_members(&self, data_dir: &Path) {
+        self.learn_members(0, load_members(&data_dir.join(Self::MEMBERS_FILE))).await;
     }
 
     /// Records the list of MDMs as of Raft log index `as_of`. An older list comes from a lagging or removed MDM and is
@@ -397,12 +437,8 @@ impl MdmClient {
         let open = match session.as_mut() {
             Some(open) => open,
             None => {
-                let opened = self
-                    .read(timeouts, |connection| {
-                        let request = OpenClientRequest { name: self.shared.name.to_string() };
-                        async move { SessionsClient::new(connection).open_client(request).await }
-                    })
-                    .await?;
+                let request = OpenClientRequest { name: self.shared.name.to_string() };
+                let opened = self.call(timeouts, rpc::Sessions::open_client, &request).await?;
                 session.insert(Session::new(ClientId(opened.client_id)))
             }
         };
@@ -510,7 +546,8 @@ impl MdmClient {
         state.members = union(known, &self.shared.configured);
     }
 
-    fn member_list(&self) -> String {
+    /// Returns the addresses of the MDMs for a message.
+    pub fn member_list(&self) -> String {
         self.state().members.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
     }
 

@@ -85,7 +85,11 @@ mod tests {
     async fn is_refused(peer: Peer, filter: Option<&str>) -> bool {
         let mut request = Request::new(LogFilterRequest { filter: filter.map(Into::into), ..Default::default() });
         request.extensions_mut().insert(peer);
-        let reporter = Reporter::new(ComponentKind::Sds, String::new(), Vec::new(), &TlsContext::plaintext());
+        let reporter = Reporter::new(
+            ComponentKind::Sds,
+            String::new(),
+            crate::mdm::MdmClient::new("", Vec::new(), &TlsContext::plaintext()),
+        );
         ThisProcess(reporter)
             .log_filter(request)
             .await

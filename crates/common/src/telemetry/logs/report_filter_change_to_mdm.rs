@@ -5,14 +5,14 @@
 
 use std::time::Duration;
 
-use pflex_proto::pb::{ComponentKind, ReportLogFilterRequest, log_filters_client::LogFiltersClient};
+use pflex_proto::{
+    pb::{ComponentKind, ReportLogFilterRequest},
+    rpc,
+};
 use tokio::sync::Semaphore;
 use tonic::Code;
 
-use crate::{
-    mdm::{CallTimeouts, MdmClient},
-    net::{Endpoint, TlsContext},
-};
+use crate::mdm::{CallTimeouts, MdmClient};
 
 /// How long a log filter change waits for the MDM to record its event, so that the event is normally listed when the
 /// command returns.
@@ -29,25 +29,24 @@ static PENDING: Semaphore = Semaphore::const_new(MAX_PENDING);
 pub struct Reporter {
     kind: ComponentKind,
     name: String,
-    mdms: Vec<Endpoint>,
-    tls: TlsContext,
+    mdm: MdmClient,
 }
 
 impl Reporter {
-    /// Creates a reporter of this process's log filter changes. Without `mdms` it reports nothing.
-    pub fn new(kind: ComponentKind, name: String, mdms: Vec<Endpoint>, tls: &TlsContext) -> Self {
-        Self { kind, name, mdms, tls: tls.clone() }
+    /// Creates a reporter of this process's log filter changes. If `mdm` knows no member, it reports nothing.
+    pub fn new(kind: ComponentKind, name: String, mdm: MdmClient) -> Self {
+        Self { kind, name, mdm }
     }
 
     /// Whether the cluster has an MDM on another host and does not require TLS.
     pub(super) fn spans_hosts_without_tls(&self) -> bool {
-        !self.tls.is_required() && self.mdms.iter().any(|mdm| !mdm.is_local())
+        !self.mdm.tls().is_required() && self.mdm.members().iter().any(|mdm| !mdm.is_local())
     }
 }
 
 pub(super) async fn report(reporter: &Reporter, filter: String, requested_by: String) {
-    let Reporter { kind, name, mdms, tls } = reporter.clone();
-    if mdms.is_empty() {
+    let Reporter { kind, name, mdm } = reporter.clone();
+    if mdm.members().is_empty() {
         return;
     }
     let Ok(permit) = PENDING.try_acquire() else {
@@ -55,13 +54,9 @@ pub(super) async fn report(reporter: &Reporter, filter: String, requested_by: St
             "log filter change not recorded as an event: {MAX_PENDING} reports are already waiting for an MDM leader"
         );
     };
-    let client = MdmClient::new(name.clone(), mdms, &tls);
     let request = ReportLogFilterRequest { kind: kind.into(), name, filter, requested_by };
     let reporting = tokio::spawn(async move {
-        let reported = client.read(CallTimeouts::within(RETRY_FOR), |connection| {
-            let request = request.clone();
-            async move { LogFiltersClient::new(connection).report(request).await }
-        });
+        let reported = mdm.call(CallTimeouts::within(RETRY_FOR), rpc::LogFilters::report, &request);
         match reported.await {
             Ok(_) => {}
             Err(error) if error.code() == Some(Code::Unimplemented) => {

@@ -74,7 +74,8 @@ impl Fixture {
         let (mut socket, mut prefix) = (self.sdc.accept().unwrap().0, [0; 4]);
         socket.read_exact(&mut prefix).unwrap();
         socket.read_exact(&mut vec![0; message_length(prefix).unwrap()]).unwrap();
-        let refusal = refusal.map(|kind| AttachRefusal { kind: kind.into(), message: "refused".to_owned() });
+        let refusal =
+            refusal.map(|kind| AttachRefusal { kind: kind.into(), message: "refused".to_owned(), needs_key: None });
         let volume = Some(MappedVolumeInfo { size_bytes: 4096, ..Default::default() });
         socket.write_all(&encode(&AttachSocketReply { volume, refusal, ..Default::default() })).unwrap();
         socket

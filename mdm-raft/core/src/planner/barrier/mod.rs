@@ -9,7 +9,10 @@ mod move_rounds;
 
 use std::collections::BTreeMap;
 
-use pflex_proto::ids::{LogTime, Revision};
+use pflex_proto::{
+    ids::{LogTime, Revision},
+    pb::ErrorCause,
+};
 
 pub use attempt::{AttemptId, AttemptInput, AttemptResult, BarrierAttempt, Order, Step};
 pub use move_rounds::MoveRounds;
@@ -50,7 +53,7 @@ enum BarrierProgress {
     /// The snapshot barrier attempt failed; the next one starts at `until`.
     BackingOff { attempt: u32, why: String, until: LogTime },
     /// The snapshot barrier attempt failed, and a retry would fail too.
-    Abandoned { attempt: u32, why: String },
+    Abandoned { attempt: u32, cause: ErrorCause, why: String },
 }
 
 /// The progress of each unfinished snapshot barrier.
@@ -99,9 +102,9 @@ impl BarrierCoordinator {
     }
 
     /// Fails the snapshot barrier without a retry, for example because a shrink would discard data (safety rule S16).
-    pub fn give_up(&mut self, id: AttemptId, why: String) {
+    pub fn give_up(&mut self, id: AttemptId, cause: ErrorCause, why: String) {
         if let Some(progress) = self.0.get_mut(&id.barrier).filter(|progress| progress.attempt() == id.attempt) {
-            *progress = BarrierProgress::Abandoned { attempt: id.attempt, why };
+            *progress = BarrierProgress::Abandoned { attempt: id.attempt, cause, why };
         }
     }
 
@@ -174,15 +177,18 @@ impl BarrierProgress {
             return Some(Body::AbandonCut(proto::AbandonCut {
                 cut_id,
                 why: "the final switchover paused IO for too long".to_owned(),
+                ..Default::default()
             }));
         }
         match self {
             Self::Running(running_attempt, ..) => (running_attempt.result() == Some(AttemptResult::Succeeded))
                 .then_some(Body::EndCut(proto::EndCut { cut_id, attempt })),
             Self::BackingOff { why, .. } if now.get().saturating_sub(barrier.begun.get()) >= GIVE_UP_MS => {
-                Some(Body::AbandonCut(proto::AbandonCut { cut_id, why: why.clone() }))
+                Some(Body::AbandonCut(proto::AbandonCut { cut_id, why: why.clone(), ..Default::default() }))
             }
-            Self::Abandoned { why, .. } => Some(Body::AbandonCut(proto::AbandonCut { cut_id, why: why.clone() })),
+            Self::Abandoned { cause, why, .. } => {
+                Some(Body::AbandonCut(proto::AbandonCut { cut_id, why: why.clone(), cause: (*cause).into() }))
+            }
             Self::BackingOff { until, .. } => {
                 (now >= *until).then_some(Body::RetryCut(proto::RetryCut { cut_id, attempt }))
             }

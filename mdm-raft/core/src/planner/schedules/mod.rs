@@ -6,11 +6,11 @@
 //!
 //! **Invariant:** every command is one that release 0.3.0 applies, so running a schedule never prevents a downgrade.
 
-pub mod history;
+mod history;
 pub mod retention;
 mod scheduler;
 mod timetable;
 
 pub use history::RunHistory;
-pub use scheduler::{FAILURE_PREFIX, Failure, Scheduler, next_in_ms, prepare_change};
+pub use scheduler::{Failure, Scheduler, next_in_ms, prepare_change};
 pub use timetable::{Clocks, time_zone};

@@ -8,10 +8,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use pflex_common::compat::SNAPSHOTS_MISSING;
 use pflex_proto::ids::{PoolId, VolumeId};
 
 use super::{
-    Clocks, RunHistory, history, retention,
+    Clocks, RunHistory, retention,
     timetable::{self, MINUTE_MS, Slot, Timetable},
 };
 use crate::{
@@ -23,8 +24,6 @@ use crate::{
     },
 };
 
-/// The start of every message about a failing snapshot schedule ([`Failure`]).
-pub const FAILURE_PREFIX: &str = "scheduled snapshots are missing: ";
 /// A scheduled snapshot that is late for a possibly transient cause is reported after this long. Restarting servers are
 /// back sooner.
 const GRACE_MS: u64 = 30_000;
@@ -99,13 +98,10 @@ impl Scheduler {
             return None;
         }
         let history = RunHistory::load(state, policy);
-        // The run history is stored in the schedule's labels. If users have taken them all, the schedule still runs,
-        // with plain `RunTick` commands timed by the Raft log's clock.
-        if history.origin_ms.is_none() && history::has_free_label(state, policy) {
+        let Some(origin_ms) = history.origin_ms else {
             let since_ms = if policy.calendar.is_some() { clocks.log.get() } else { 0 };
             return RunHistory { origin_ms: Some(origin_now(clocks)), since_ms, ..history }.save(state, policy);
-        }
-        let origin_ms = history.origin_ms.unwrap_or_else(|| origin_now(clocks));
+        };
         let timetable = Timetable::new(policy, origin_ms).map_err(|why| self.handle_rejection(&why, clocks)).ok()?;
         let (now_ms, reached_ms) = (timetable.now(clocks), history.due_ms.max(history.since_ms));
         if now_ms + MINUTE_MS < reached_ms {
@@ -132,7 +128,7 @@ impl Scheduler {
     /// Records that the snapshot schedule's last Raft command was rejected, and delays its next step.
     pub fn handle_rejection(&mut self, why: &str, clocks: Clocks) {
         self.next_step_ms = clocks.log.get() + RETRY_MS;
-        self.fail(Failure { why: format!("{FAILURE_PREFIX}{why}"), volumes: Vec::new() });
+        self.fail(Failure { why: format!("{SNAPSHOTS_MISSING}{why}"), volumes: Vec::new() });
     }
 
     /// Returns why the snapshot schedule has not taken snapshots that are due, if it has not.
@@ -392,12 +388,10 @@ fn failure(missing: &[&Volume], worst: Option<(&Volume, &SnapshotObstacle)>) -> 
         ),
     };
     let others = if volumes.len() > 1 { format!(" (one of {} volumes)", volumes.len()) } else { String::new() };
-    Failure { why: format!("{FAILURE_PREFIX}volume {volume}{others}: {cause}"), volumes }
+    Failure { why: format!("{SNAPSHOTS_MISSING}volume {volume}{others}: {cause}"), volumes }
 }
 
-/// Builds the warning event for a failing snapshot schedule. It uses `NoteRefusals`, the only command of release 0.3.0
-/// that logs a warning with free text; `api::snapshot::schedules` corrects the event's kind when it is listed.
 fn failure_event(policy: &Policy, failure: &Failure) -> Body {
-    let caller = proto::RefusedCaller { who: format!("schedule {}", policy.name), what: failure.why.clone(), times: 1 };
-    Body::NoteRefusals(proto::NoteRefusals { callers: vec![caller] })
+    let (kind, object) = (proto::record_event::Kind::ScheduleFailure.into(), format!("schedule {}", policy.name));
+    Body::RecordEvent(proto::RecordEvent { kind, object, what: failure.why.clone(), who: None })
 }

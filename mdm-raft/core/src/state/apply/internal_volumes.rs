@@ -165,7 +165,7 @@ impl State {
             || self.trees.changes().any(|(_, before, _)| before.is_some_and(|tree| tree.moving.is_some()))
             || self.config.changes().any(|(key, ..)| key == ConfigKey::Cluster)
             || self.has_changed_replications()
-            || self.backups.has_changes()
+            || self.backups.has_effects()
     }
 
     /// Maps an internal volume to `worker` alone. Raising the epoch fences any previous worker (safety rule S20).

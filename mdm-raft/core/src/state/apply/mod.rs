@@ -1,5 +1,6 @@
 //! Applies commands to the state. Each kind of object has its own file; this one has the steps that all commands share.
 
+mod accounts;
 mod audit;
 mod auth;
 mod cluster;
@@ -16,9 +17,13 @@ mod validate;
 mod volume;
 mod volume_backup;
 
-use pflex_proto::ids::{LogTime, Revision};
+use pflex_proto::{
+    ids::{LogTime, Revision},
+    pb::ErrorCause,
+};
 
 pub use self::snapshot::schedule::SnapshotObstacle;
+pub(super) use self::{accounts::Accounts, replication::peers::Peers, volume_backup::BackupTables};
 use super::{
     Applied, MapEvent, State, each_table,
     model::{Counters, Moment, Position, TokenChain},
@@ -46,11 +51,16 @@ struct CommandRejection {
     code: ErrorCode,
     object: String,
     what: String,
+    cause: ErrorCause,
 }
 
 impl CommandRejection {
     fn new(code: ErrorCode, object: impl Into<String>, what: impl Into<String>) -> Self {
-        Self { code, object: object.into(), what: what.into() }
+        Self { code, object: object.into(), what: what.into(), cause: ErrorCause::Unspecified }
+    }
+
+    fn because(self, cause: ErrorCause) -> Self {
+        Self { cause, ..self }
     }
 
     fn into_answer(self) -> Answer {
@@ -58,7 +68,7 @@ impl CommandRejection {
     }
 
     fn into_error(self) -> proto::Error {
-        proto::Error { code: self.code.into(), what: self.what, object: self.object }
+        proto::Error { code: self.code.into(), what: self.what, object: self.object, cause: self.cause.into() }
     }
 }
 
@@ -120,7 +130,7 @@ impl State {
         self.refresh_names();
         self.repair_replications_after_recovery();
         self.advance_standbys();
-        self.follow_backups();
+        self.backups.follow(&self.sdcs, &self.policies, &self.volumes);
         self.sync_internal_volumes();
         self.follow_nvme();
         self.update_barriers(revision);
@@ -195,6 +205,10 @@ impl State {
             Body::MapVolumeIf(map) => self.map_volume_if(context, map),
             Body::SetAccessLimit(set) => self.set_access_limit(set),
             Body::SetLabels(set) => self.set_labels(set),
+            Body::SetAttributes(set) => self.set_attributes(set),
+            Body::AdoptFormat(_) => done(0_u64),
+            Body::EndRevocations(end) => self.end_revocations(end),
+            Body::RecordEvent(event) => self.record_warning(context, event),
             Body::UnmapVolume(unmap) => self.unmap_volume(context, unmap),
             Body::LimitMapping(limit) => self.limit_mapping(limit),
             Body::ReconfigurePgs(reconfigure) => self.reconfigure_pgs(reconfigure),
@@ -261,15 +275,15 @@ impl State {
             Body::DeletePolicy(delete) => self.delete_policy(delete),
             Body::FollowPolicy(follow) => self.assign_policy(follow),
             Body::RunTick(run) => self.run_tick(context, run),
-            Body::CreateUser(create) => self.create_user(context, create),
-            Body::ChangeUser(change) => self.change_user(change),
-            Body::DeleteUser(delete) => self.delete_user(delete),
-            Body::OpenLogin(open) => self.open_login(context, open),
-            Body::RefreshLogin(refresh) => self.refresh_login(context, refresh),
-            Body::EndLogins(end) => self.end_logins(end),
-            Body::CreateKey(create) => self.create_key(context, create),
-            Body::DeleteKey(delete) => self.delete_key(delete),
-            Body::CreateLoginCode(create) => self.create_login_code(context, create),
+            Body::CreateUser(create) => self.accounts.create_user(context, create),
+            Body::ChangeUser(change) => self.accounts.change_user(change),
+            Body::DeleteUser(delete) => self.accounts.delete_user(delete),
+            Body::OpenLogin(open) => self.accounts.open_login(context, open),
+            Body::RefreshLogin(refresh) => self.accounts.refresh_login(context, refresh),
+            Body::EndLogins(end) => self.accounts.end_logins(end),
+            Body::CreateKey(create) => self.accounts.create_key(context, create),
+            Body::DeleteKey(delete) => self.accounts.delete_key(delete),
+            Body::CreateLoginCode(create) => self.accounts.create_login_code(context, create),
             Body::CloseAccess(close) => self.set_authentication_required(close),
             Body::NoteRefusals(note) => self.record_rejected_callers(context, note),
             Body::MakeAuthority(make) => self.create_ca(context, make),

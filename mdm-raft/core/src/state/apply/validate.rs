@@ -1,7 +1,10 @@
 //! Validates raw command fields, converts them to domain values, and resolves names to objects.
 
 use pflex_common::registration::quoted;
-use pflex_proto::ids::{Incarnation, ProcessId};
+use pflex_proto::{
+    ids::{Incarnation, ProcessId},
+    pb::{EntityKind, ErrorCause},
+};
 
 use super::CommandRejection;
 use crate::{
@@ -23,6 +26,7 @@ pub(super) fn not_found(kind: &str, name: &str) -> CommandRejection {
         format!("{kind} {name}"),
         format!("there is no {kind} with this name; see `pflex {kind} list`"),
     )
+    .because(if kind == EntityKind::Volume.label() { ErrorCause::NoSuchVolume } else { ErrorCause::Unspecified })
 }
 
 pub(super) fn exists(kind: &str, name: &str) -> CommandRejection {

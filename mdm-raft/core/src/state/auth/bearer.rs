@@ -114,14 +114,14 @@ impl State {
     }
 
     fn credential(&self, id: CredentialId, now: LogTime) -> Result<&Credential, BearerRejection> {
-        let credential = self.credentials.get(id).ok_or(BearerRejection::Unknown)?;
+        let credential = self.accounts.credentials().get(id).ok_or(BearerRejection::Unknown)?;
         if credential.is_expired(now) { Err(BearerRejection::Expired) } else { Ok(credential) }
     }
 
     fn caller_for(&self, credential: &Credential) -> Result<AuthenticatedCaller, BearerRejection> {
         let (name, most) = match credential.user {
             None => (OWNER.to_owned(), Role::Admin),
-            Some(id) => match self.users.get(id) {
+            Some(id) => match self.accounts.users().get(id) {
                 Some(user) if user.disabled => return Err(BearerRejection::Disabled),
                 Some(user) => (user.name.clone(), user.role),
                 None => return Err(BearerRejection::Unknown),
@@ -143,7 +143,7 @@ impl State {
 
     /// Returns whether a credential is an API key.
     pub fn is_api_key(&self, id: CredentialId) -> bool {
-        self.credentials.get(id).is_some_and(|one| matches!(one.kind, CredentialKind::Key { .. }))
+        self.accounts.credentials().get(id).is_some_and(|one| matches!(one.kind, CredentialKind::Key { .. }))
     }
 
     /// Returns the user, if any, who opened an exactly-once session. The outer `None` means that the session does not
@@ -169,29 +169,29 @@ impl State {
 
     /// Looks up a user by name.
     pub fn user_by_name(&self, name: &str) -> Option<&User> {
-        self.users.values().find(|user| user.name == name)
+        self.accounts.user_by_name(name)
     }
 
     /// Returns the user's password hash, if there is one.
     pub fn password_of(&self, user: UserId) -> Option<&str> {
-        self.passwords.get(user).map(|password| password.hash.as_str())
+        self.accounts.passwords().get(user).map(|password| password.hash.as_str())
     }
 
     /// Returns all users, oldest first.
     pub fn all_users(&self) -> impl Iterator<Item = &User> {
-        self.users.values()
+        self.accounts.users().values()
     }
 
     /// Returns the credentials that have not expired by log time, oldest first.
     pub fn unexpired_credentials(&self, now: LogTime) -> impl Iterator<Item = &Credential> {
-        self.credentials.values().filter(move |credential| !credential.is_expired(now))
+        self.accounts.credentials().values().filter(move |credential| !credential.is_expired(now))
     }
 
     /// Returns when a credential expires by the wall clock, which unlike log time keeps running while the cluster is
     /// off. `lifetime_ms` is the lifetime encoded in the token, if available. Never used in apply: a wrong clock must
     /// not delete anything.
     pub fn credential_wall_expiry(&self, id: CredentialId, lifetime_ms: Option<u64>) -> Option<u64> {
-        let credential = self.credentials.get(id)?;
+        let credential = self.accounts.credentials().get(id)?;
         let after = |ms: u64| credential.created_at_ms.saturating_add(ms);
         match credential.kind {
             CredentialKind::Code => Some(after(LOGIN_CODE_MS)),

@@ -92,17 +92,30 @@ impl State {
 
     /// Checks that no credential outlives its user, and that the authentication tables are bounded.
     fn check_credentials(&self) -> Result<(), String> {
-        let names: BTreeSet<&str> = self.users.values().map(|user| user.name.as_str()).collect();
-        hold!(names.len() == self.users.len(), "{} users share {} names", self.users.len(), names.len());
-        let orphan = self.passwords.keys().find(|user| !self.users.contains(*user));
+        let names: BTreeSet<&str> = self.accounts.users().values().map(|user| user.name.as_str()).collect();
+        hold!(
+            names.len() == self.accounts.users().len(),
+            "{} users share {} names",
+            self.accounts.users().len(),
+            names.len()
+        );
+        let orphan = self.accounts.passwords().keys().find(|user| !self.accounts.users().contains(*user));
         hold!(orphan.is_none(), "a password remains for the deleted user {}", orphan.map_or(0, |user| user.0));
-        let orphan = self.credentials.values().find(|one| one.user.is_some_and(|user| !self.users.contains(user)));
+        let orphan = self
+            .accounts
+            .credentials()
+            .values()
+            .find(|one| one.user.is_some_and(|user| !self.accounts.users().contains(user)));
         hold!(
             orphan.is_none(),
             "a credential remains for the deleted user {}",
             orphan.and_then(|one| one.user).map_or(0, |user| user.0)
         );
-        hold!(self.credentials.len() <= MAX_CREDENTIALS, "too many credentials: {}", self.credentials.len());
+        hold!(
+            self.accounts.credentials().len() <= MAX_CREDENTIALS,
+            "too many credentials: {}",
+            self.accounts.credentials().len()
+        );
         hold!(self.join_tokens.len() <= MAX_JOIN_TOKENS, "too many join tokens: {}", self.join_tokens.len());
         hold!(self.authorities.len() <= MAX_TRUSTED_CAS, "too many trusted CAs: {}", self.authorities.len());
         let newest = self.authorities.values().next_back().map(|authority| authority.generation);
@@ -439,43 +452,5 @@ impl State {
             unreported.map(|row| format!("client {} at {}", row.source.sdc.0, row.source.address)).unwrap_or_default()
         );
         Ok(())
-    }
-
-    /// Returns whether the current command changed anything other than exactly-once sessions and the Raft log position.
-    pub(super) fn has_effects(&self) -> bool {
-        let config = self.config.changes().any(|(key, ..)| key != super::rows::config::ConfigKey::Position);
-        config
-            || self.secrets.changes().next().is_some()
-            || self.domains.changes().next().is_some()
-            || self.pools.changes().next().is_some()
-            || self.fault_sets.changes().next().is_some()
-            || self.sds.changes().next().is_some()
-            || self.devices.changes().next().is_some()
-            || self.sdcs.changes().next().is_some()
-            || self.nodes.changes().next().is_some()
-            || self.history.changes().next().is_some()
-            || self.metadata.changes().next().is_some()
-            || self.health.changes().next().is_some()
-            || self.heartbeats.changes().next().is_some()
-            || self.metrics.changes().next().is_some()
-            || self.pgs.changes().next().is_some()
-            || self.volumes.changes().next().is_some()
-            || self.trees.changes().next().is_some()
-            || self.barriers.changes().next().is_some()
-            || self.policies.changes().next().is_some()
-            || self.reported_trees.changes().next().is_some()
-            || self.backups.has_changes()
-            || self.has_changed_replications()
-            || self.host_secrets.changes().next().is_some()
-            || self.catalog_parts.changes().next().is_some()
-            || self.mappings.changes().next().is_some()
-            || self.properties.changes().next().is_some()
-            || self.tokens.changes().next().is_some()
-            || self.bad_tokens.changes().next().is_some()
-            || self.pg_reports.changes().next().is_some()
-            || self.jobs.changes().next().is_some()
-            || self.users.changes().next().is_some()
-            || self.passwords.changes().next().is_some()
-            || self.credentials.changes().next().is_some()
     }
 }

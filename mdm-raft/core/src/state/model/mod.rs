@@ -26,7 +26,7 @@ pub use auth::{
 pub use cluster::{
     Cluster, Component, Counters, EvictionHold, Kind, MdmStores, Node, NodeMetadata, Position, Secret, SecretRow,
     exactly_once::{Session, StoredOutcome},
-    properties::{Entity, Properties},
+    properties::{Entity, Properties, Revocation},
     settings::{Setting, Settings},
 };
 pub use health::{

@@ -1,5 +1,5 @@
 //! Decides which lost replicas get a new target device, when, and what prevents it. Shared by the planner
-//! (`reconciler::rebuild`) and by `pflex why` and `pflex rebuild list`.
+//! (`planner::rebuild`) and by `pflex why` and `pflex rebuild list`.
 
 use std::{collections::BTreeSet, fmt};
 

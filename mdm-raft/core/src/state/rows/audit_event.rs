@@ -16,6 +16,10 @@ impl Row for Event {
     const TABLE: Table = Table::Events;
     type Key = Revision;
 
+    fn is_bookkeeping(_: Self::Key) -> bool {
+        true
+    }
+
     fn key(&self) -> Revision {
         self.revision
     }

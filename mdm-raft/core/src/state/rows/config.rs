@@ -18,7 +18,7 @@ use super::{
 use crate::state::{
     model::{
         BarrierId, CatalogRecovery, Cluster, Counters, EvictionHold, JobId, Leadership, Lineage, Link, MdmStores,
-        Position, Secret, SecretRow, Setting, Settings, TokenChain,
+        Position, Properties, Secret, SecretRow, Setting, Settings, TokenChain,
     },
     table::Table,
 };
@@ -92,6 +92,14 @@ impl ConfigKey {
 impl Row for ConfigRow {
     const TABLE: Table = Table::Config;
     type Key = ConfigKey;
+
+    fn is_key(key: &[u8]) -> bool {
+        !Properties::is_key(key)
+    }
+
+    fn is_bookkeeping(key: ConfigKey) -> bool {
+        key == ConfigKey::Position
+    }
 
     fn key(&self) -> ConfigKey {
         match self {

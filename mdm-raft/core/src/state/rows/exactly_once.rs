@@ -20,6 +20,10 @@ impl Row for Session {
     const TABLE: Table = Table::Sessions;
     type Key = ClientId;
 
+    fn is_bookkeeping(_: Self::Key) -> bool {
+        true
+    }
+
     fn key(&self) -> ClientId {
         self.client
     }
@@ -54,6 +58,10 @@ impl Row for Session {
 impl Row for StoredOutcome {
     const TABLE: Table = Table::SessionOutcomes;
     type Key = (ClientId, ClientSequence);
+
+    fn is_bookkeeping(_: Self::Key) -> bool {
+        true
+    }
 
     fn key(&self) -> (ClientId, ClientSequence) {
         (self.client, self.sequence)

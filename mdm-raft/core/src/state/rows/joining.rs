@@ -69,8 +69,12 @@ impl Row for CaKey {
 }
 
 impl Row for JoinToken {
-    const TABLE: Table = Table::JoinTokens;
+    const TABLE: Table = Table::UnexportedSecrets;
     type Key = JoinTokenId;
+
+    fn is_key(key: &[u8]) -> bool {
+        key.len() == 8
+    }
 
     fn key(&self) -> JoinTokenId {
         self.id

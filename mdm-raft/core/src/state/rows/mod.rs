@@ -50,6 +50,14 @@ pub trait Row: Clone + PartialEq {
     /// # Errors
     /// When the bytes are not a row of this table.
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError>;
+    /// Whether a key of [`Self::TABLE`] is that of this type of row. Types that share a table must tell theirs apart.
+    fn is_key(_key: &[u8]) -> bool {
+        true
+    }
+    /// Whether the row changes even with commands that have no effect.
+    fn is_bookkeeping(_key: Self::Key) -> bool {
+        false
+    }
 }
 
 /// Why a stored row failed to decode.

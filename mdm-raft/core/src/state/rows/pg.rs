@@ -21,7 +21,7 @@ pub(super) fn member(row: &proto::Member) -> Member {
 }
 
 impl Row for Pg {
-    const TABLE: Table = Table::Replicas;
+    const TABLE: Table = Table::PlacementGroups;
     type Key = PgId;
 
     fn key(&self) -> PgId {

@@ -15,7 +15,7 @@ use crate::state::{
 };
 
 impl Row for PgReports {
-    const TABLE: Table = Table::GroupReports;
+    const TABLE: Table = Table::PgReports;
     type Key = PgId;
 
     fn key(&self) -> PgId {

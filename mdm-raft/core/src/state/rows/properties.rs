@@ -17,14 +17,13 @@ use crate::state::{
 
 const PREFIX: u8 = 0;
 
-/// Whether this key of the table `config` belongs to a [`Properties`] row.
-pub fn is_key(key: &[u8]) -> bool {
-    key.first() == Some(&PREFIX)
-}
-
 impl Row for Properties {
     const TABLE: Table = Table::Config;
     type Key = Entity;
+
+    fn is_key(key: &[u8]) -> bool {
+        key.first() == Some(&PREFIX)
+    }
 
     fn key(&self) -> Entity {
         self.of
@@ -35,15 +34,17 @@ impl Row for Properties {
     }
 
     fn encode(&self) -> Vec<u8> {
-        encode_value(&proto::Properties { labels: self.labels.clone(), read_only: self.read_only })
+        let Self { of: _, labels, read_only, attributes, revocations } = self.clone();
+        let attributes = (attributes != Default::default()).then_some(attributes);
+        encode_value(&proto::Properties { labels, read_only, attributes, revocations })
     }
 
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
-        let proto::Properties { labels, read_only } = decode_value(value)?;
+        let proto::Properties { labels, read_only, attributes, revocations } = decode_value(value)?;
         let mut reader = KeyReader::new(key);
         let (_prefix, kind, id) = (reader.u8()?, reader.u8()?, reader.u64()?);
         reader.end()?;
         let kind = EntityKind::try_from(i32::from(kind)).map_err(|_| invalid_field("kind", kind))?;
-        Ok(Self { of: Entity { kind, id }, labels, read_only })
+        Ok(Self { of: Entity { kind, id }, labels, read_only, attributes: attributes.unwrap_or_default(), revocations })
     }
 }

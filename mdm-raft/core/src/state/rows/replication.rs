@@ -8,25 +8,19 @@ use crate::state::{
 };
 
 /// The first bytes of the keys.
-pub(in crate::state) const PEER: u8 = 16;
-pub(in crate::state) const REPLICATION: u8 = 17;
+const PEER: u8 = 16;
+const REPLICATION: u8 = 17;
 const HOST: u8 = 18;
-
-/// Returns whether a key of the table `join_tokens` is that of a peer's keys. A join token's key has 8 bytes.
-pub(in crate::state) fn is_peer_keys(key: &[u8]) -> bool {
-    matches!(key, [PEER, id @ ..] if id.len() == 8)
-}
-
-/// Like [`is_peer_keys`], for the secrets of an NVMe host.
-pub(in crate::state) fn is_host_secrets(key: &[u8]) -> bool {
-    matches!(key, [HOST, id @ ..] if id.len() == 8)
-}
 
 macro_rules! rows {
     ($($row:ident by $id:ident in $table:ident as $kind:ident;)*) => {$(
         impl Row for $row {
             const TABLE: Table = Table::$table;
             type Key = u64;
+
+            fn is_key(key: &[u8]) -> bool {
+                matches!(key, [$kind, id @ ..] if id.len() == 8)
+            }
 
             fn key(&self) -> u64 {
                 self.$id
@@ -49,8 +43,8 @@ macro_rules! rows {
 }
 
 rows! {
-    Peer by id in Snapshots as PEER;
-    PeerKeys by peer_id in JoinTokens as PEER;
-    Replication by id in Snapshots as REPLICATION;
-    HostSecrets by host_id in JoinTokens as HOST;
+    Peer by id in DataProtection as PEER;
+    PeerKeys by peer_id in UnexportedSecrets as PEER;
+    Replication by id in DataProtection as REPLICATION;
+    HostSecrets by host_id in UnexportedSecrets as HOST;
 }

@@ -12,8 +12,12 @@ use crate::state::{
 };
 
 impl Row for Policy {
-    const TABLE: Table = Table::Snapshots;
+    const TABLE: Table = Table::DataProtection;
     type Key = PolicyId;
+
+    fn is_key(key: &[u8]) -> bool {
+        key.first() == Some(&POLICY)
+    }
 
     fn key(&self) -> PolicyId {
         self.id

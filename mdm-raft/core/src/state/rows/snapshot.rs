@@ -30,43 +30,6 @@ pub(super) const POLICY: u8 = 3;
 const REPORTED_TREE: u8 = 4;
 const CATALOG: u8 = 5;
 
-/// The kinds of row in the `snapshots` table.
-pub enum SnapshotsRowKind {
-    /// A row that holds a [`VolumeTree`]: the layers of a volume with its snapshots and clones.
-    Tree,
-    /// A row that holds an open snapshot [`Barrier`].
-    Barrier,
-    /// A row that holds a snapshot schedule ([`Policy`]).
-    Policy,
-    /// A row that holds a volume tree that a device reported after a restore ([`ReportedTree`]).
-    ReportedTree,
-    /// A row that holds a part of the cluster map that a server uploads after a restore ([`CatalogPart`]).
-    Catalog,
-    /// A row that holds another cluster that this one replicates with.
-    Peer,
-    /// A row that holds this cluster's side of a replication.
-    Replication,
-}
-
-impl SnapshotsRowKind {
-    /// Returns the kind of row that `key` belongs to.
-    ///
-    /// # Errors
-    /// If this binary does not know the kind.
-    pub fn from_key(key: &[u8]) -> Result<Self, RowError> {
-        match key.first() {
-            Some(&TREE) => Ok(Self::Tree),
-            Some(&BARRIER) => Ok(Self::Barrier),
-            Some(&POLICY) => Ok(Self::Policy),
-            Some(&REPORTED_TREE) => Ok(Self::ReportedTree),
-            Some(&CATALOG) => Ok(Self::Catalog),
-            Some(&super::replication::PEER) => Ok(Self::Peer),
-            Some(&super::replication::REPLICATION) => Ok(Self::Replication),
-            Some(_) | None => Err(RowError::Key { key: key.to_vec() }),
-        }
-    }
-}
-
 pub(super) fn id_after(kind: u8, key: &[u8]) -> Result<u64, RowError> {
     let mut reader = KeyReader::new(key);
     let (found, id) = (reader.u8()?, reader.u64()?);
@@ -75,8 +38,12 @@ pub(super) fn id_after(kind: u8, key: &[u8]) -> Result<u64, RowError> {
 }
 
 impl Row for VolumeTree {
-    const TABLE: Table = Table::Snapshots;
+    const TABLE: Table = Table::DataProtection;
     type Key = VtreeId;
+
+    fn is_key(key: &[u8]) -> bool {
+        key.first() == Some(&TREE)
+    }
 
     fn key(&self) -> VtreeId {
         self.id
@@ -110,8 +77,12 @@ fn tree_of(id: VtreeId, row: &pb::Tree) -> Result<VolumeTree, RowError> {
 }
 
 impl Row for ReportedTree {
-    const TABLE: Table = Table::Snapshots;
+    const TABLE: Table = Table::DataProtection;
     type Key = VtreeId;
+
+    fn is_key(key: &[u8]) -> bool {
+        key.first() == Some(&REPORTED_TREE)
+    }
 
     fn key(&self) -> VtreeId {
         self.tree.id
@@ -137,8 +108,12 @@ impl Row for ReportedTree {
 }
 
 impl Row for CatalogPart {
-    const TABLE: Table = Table::Snapshots;
+    const TABLE: Table = Table::DataProtection;
     type Key = u32;
+
+    fn is_key(key: &[u8]) -> bool {
+        key.first() == Some(&CATALOG)
+    }
 
     fn key(&self) -> u32 {
         self.index
@@ -170,8 +145,12 @@ impl Row for CatalogPart {
 }
 
 impl Row for Barrier {
-    const TABLE: Table = Table::Snapshots;
+    const TABLE: Table = Table::DataProtection;
     type Key = BarrierId;
+
+    fn is_key(key: &[u8]) -> bool {
+        key.first() == Some(&BARRIER)
+    }
 
     fn key(&self) -> BarrierId {
         self.id
@@ -256,6 +235,11 @@ pub(super) const fn tick_of(row: proto::Tick) -> Tick {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::state::model::{Calendar, FormerName, Policy};
+
+    fn kinds(key: &[u8]) -> [bool; 3] {
+        [VolumeTree::is_key(key), Barrier::is_key(key), Policy::is_key(key)]
+    }
 
     #[test]
     fn trees_and_barriers_round_trip_and_are_distinguished() {
@@ -274,10 +258,7 @@ mod tests {
             volumes: vec![one],
         };
         let (tree_key, barrier_key) = (VolumeTree::encode_key(tree.id), Barrier::encode_key(barrier.id));
-        assert!(matches!(
-            (SnapshotsRowKind::from_key(&tree_key), SnapshotsRowKind::from_key(&barrier_key)),
-            (Ok(SnapshotsRowKind::Tree), Ok(SnapshotsRowKind::Barrier))
-        ));
+        assert_eq!((kinds(&tree_key), kinds(&barrier_key)), ([true, false, false], [false, true, false]));
         assert_eq!(VolumeTree::decode(&tree_key, &tree.encode()).expect("it is one"), tree);
         assert_eq!(Barrier::decode(&barrier_key, &barrier.encode()).expect("it is one"), barrier);
         let tick = Tick { policy: PolicyId(8), minute: Minute(15) };
@@ -305,7 +286,7 @@ mod tests {
             former_names: vec![FormerName { name: "g".into(), last_barrier: BarrierId(9) }],
         };
         let policy_key = Policy::encode_key(policy.id);
-        assert!(matches!(SnapshotsRowKind::from_key(&policy_key), Ok(SnapshotsRowKind::Policy)));
+        assert_eq!(kinds(&policy_key), [false, false, true]);
         assert_eq!(Policy::decode(&policy_key, &policy.encode()).expect("it is one"), policy);
 
         assert!(
@@ -314,7 +295,7 @@ mod tests {
         );
         assert!(VolumeTree::decode(&VolumeTree::encode_key(VtreeId(6)), &tree.encode()).is_err(), "of another tree");
         for key in [&[][..], &[0; 16], &[6, 0, 0, 0, 0, 0, 0, 0, 1]] {
-            assert!(SnapshotsRowKind::from_key(key).is_err(), "{key:?}");
+            assert_eq!(kinds(key), [false; 3], "{key:?}");
         }
     }
 }

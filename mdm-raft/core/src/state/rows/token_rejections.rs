@@ -33,7 +33,7 @@ fn rejection_counts(row: Option<proto::Flaws>) -> RejectionCounts {
 }
 
 impl Row for RejectedTokens {
-    const TABLE: Table = Table::BadTokens;
+    const TABLE: Table = Table::RejectedTokens;
     type Key = RejectionSource;
 
     fn key(&self) -> RejectionSource {

@@ -18,7 +18,6 @@ use crate::state::{
         VolumeBackups,
     },
     table::Table,
-    volume_backup::BackupTables,
 };
 
 /// The first byte of a key gives the kind of row. Kinds 6 to 15 of the table `snapshots` are reserved for backups.
@@ -28,34 +27,13 @@ const VOLUME: u8 = 8;
 const JOB: u8 = 9;
 const FINISHED_JOB: u8 = 10;
 
-/// Returns whether a key belongs to a row of this module.
-pub(in crate::state) fn is_key(table: Table, key: &[u8]) -> bool {
-    match key {
-        [TARGET..=FINISHED_JOB, ..] if table == Table::Snapshots => true,
-        // The key of a join token has eight bytes.
-        [TARGET, id @ ..] => table == Table::JoinTokens && id.len() == 8,
-        _ => false,
-    }
-}
-
-impl BackupTables {
-    /// Inserts a stored row for which [`is_key`] holds.
-    pub(in crate::state) fn load(&mut self, table: Table, key: &[u8], value: &[u8]) -> Result<(), RowError> {
-        match key.first() {
-            Some(&TARGET) if table == Table::JoinTokens => self.secrets.load(key, value),
-            Some(&TARGET) => self.targets.load(key, value),
-            Some(&SCHEDULE) => self.schedules.load(key, value),
-            Some(&VOLUME) => self.volumes.load(key, value),
-            Some(&JOB) => self.jobs.load(key, value),
-            Some(&FINISHED_JOB) => self.history.load(key, value),
-            Some(_) | None => Err(RowError::Key { key: key.to_vec() }),
-        }
-    }
-}
-
 impl Row for BackupTarget {
-    const TABLE: Table = Table::Snapshots;
+    const TABLE: Table = Table::DataProtection;
     type Key = TargetId;
+
+    fn is_key(key: &[u8]) -> bool {
+        key.first() == Some(&TARGET)
+    }
 
     fn key(&self) -> TargetId {
         self.id
@@ -103,8 +81,12 @@ impl Row for BackupTarget {
 }
 
 impl Row for TargetSecrets {
-    const TABLE: Table = Table::JoinTokens;
+    const TABLE: Table = Table::UnexportedSecrets;
     type Key = TargetId;
+
+    fn is_key(key: &[u8]) -> bool {
+        matches!(key, [TARGET, id @ ..] if id.len() == 8)
+    }
 
     fn key(&self) -> TargetId {
         self.target
@@ -125,8 +107,12 @@ impl Row for TargetSecrets {
 }
 
 impl Row for BackupSchedule {
-    const TABLE: Table = Table::Snapshots;
+    const TABLE: Table = Table::DataProtection;
     type Key = (PolicyId, TargetId);
+
+    fn is_key(key: &[u8]) -> bool {
+        key.first() == Some(&SCHEDULE)
+    }
 
     fn key(&self) -> Self::Key {
         (self.policy, self.target)
@@ -161,8 +147,12 @@ impl Row for BackupSchedule {
 }
 
 impl Row for VolumeBackups {
-    const TABLE: Table = Table::Snapshots;
+    const TABLE: Table = Table::DataProtection;
     type Key = (VolumeId, TargetId);
+
+    fn is_key(key: &[u8]) -> bool {
+        key.first() == Some(&VOLUME)
+    }
 
     fn key(&self) -> Self::Key {
         (self.volume, self.target)
@@ -188,8 +178,12 @@ impl Row for VolumeBackups {
 }
 
 impl Row for BackupJob {
-    const TABLE: Table = Table::Snapshots;
+    const TABLE: Table = Table::DataProtection;
     type Key = JobId;
+
+    fn is_key(key: &[u8]) -> bool {
+        key.first() == Some(&JOB)
+    }
 
     fn key(&self) -> JobId {
         self.id
@@ -257,8 +251,12 @@ impl Row for BackupJob {
 }
 
 impl Row for FinishedBackupJob {
-    const TABLE: Table = Table::Snapshots;
+    const TABLE: Table = Table::DataProtection;
     type Key = JobId;
+
+    fn is_key(key: &[u8]) -> bool {
+        key.first() == Some(&FINISHED_JOB)
+    }
 
     fn key(&self) -> JobId {
         self.id

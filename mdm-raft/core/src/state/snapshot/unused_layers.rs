@@ -37,7 +37,7 @@ impl State {
         !self.trees.is_empty()
             || !self.policies.is_empty()
             || !self.reported_trees.is_empty()
-            || !self.peers.is_empty()
+            || !self.peers.clusters().is_empty()
             || !self.backups.is_empty()
     }
 

@@ -1,4 +1,4 @@
-//! The tables of volume backups, and queries on them. `queue` decides which jobs may run.
+//! Queries about volume backups. `queue` decides which jobs may run.
 
 mod queue;
 
@@ -6,70 +6,28 @@ use pflex_proto::ids::{SdcId, VolumeId};
 
 pub use self::queue::JobWait;
 use super::{
-    RowChange, State, StoredRow, Tracked,
+    State,
     model::{
         BackupJob, BackupJobKind, BackupSchedule, BackupTarget, FinishedBackupJob, JobId, PolicyId, TargetId,
-        TargetSecrets, VolumeBackups,
+        VolumeBackups,
     },
 };
 use crate::command::proto::{BackupRetention, BackupSecrets};
 
-/// All rows of volume backups.
-#[derive(Clone, Default)]
-pub(super) struct BackupTables {
-    pub(super) targets: Tracked<BackupTarget>,
-    pub(super) secrets: Tracked<TargetSecrets>,
-    pub(super) schedules: Tracked<BackupSchedule>,
-    pub(super) volumes: Tracked<VolumeBackups>,
-    pub(super) jobs: Tracked<BackupJob>,
-    pub(super) history: Tracked<FinishedBackupJob>,
-}
-
-impl BackupTables {
-    /// Returns whether there are no rows. All others but the history belong to a target.
-    pub(super) fn is_empty(&self) -> bool {
-        self.targets.is_empty() && self.history.is_empty()
-    }
-
-    /// Returns whether the current command has changed a row.
-    pub(super) fn has_changes(&self) -> bool {
-        self.targets.changes().next().is_some()
-            || self.secrets.changes().next().is_some()
-            || self.schedules.changes().next().is_some()
-            || self.volumes.changes().next().is_some()
-            || self.jobs.changes().next().is_some()
-            || self.history.changes().next().is_some()
-    }
-
-    pub(super) fn drain(&mut self, into: &mut Vec<RowChange>) {
-        self.targets.drain(into);
-        self.secrets.drain(into);
-        self.schedules.drain(into);
-        self.volumes.drain(into);
-        self.jobs.drain(into);
-        self.history.drain(into);
-    }
-
-    pub(super) fn dump(&self) -> impl Iterator<Item = StoredRow> {
-        let configuration = self.targets.dump().chain(self.secrets.dump()).chain(self.schedules.dump());
-        configuration.chain(self.volumes.dump()).chain(self.jobs.dump()).chain(self.history.dump())
-    }
-}
-
 impl State {
     /// Returns the backup target with this id.
     pub fn backup_target(&self, id: TargetId) -> Option<&BackupTarget> {
-        self.backups.targets.get(id)
+        self.backups.targets().get(id)
     }
 
     /// Returns all backup targets, oldest first.
     pub fn all_backup_targets(&self) -> impl ExactSizeIterator<Item = &BackupTarget> {
-        self.backups.targets.values()
+        self.backups.targets().values()
     }
 
     /// Returns the secrets of a target, which only its workers may see.
     pub fn backup_secrets(&self, target: TargetId) -> BackupSecrets {
-        self.backups.secrets.get(target).map(|row| row.secrets.clone()).unwrap_or_default()
+        self.backups.secrets().get(target).map(|row| row.secrets.clone()).unwrap_or_default()
     }
 
     /// Returns why a target cannot be used until an administrator changes it, with the remedy.
@@ -88,31 +46,31 @@ impl State {
 
     /// Returns the backup schedule of a snapshot schedule and a target.
     pub fn backup_schedule(&self, policy: PolicyId, target: TargetId) -> Option<&BackupSchedule> {
-        self.backups.schedules.get((policy, target))
+        self.backups.schedules().get((policy, target))
     }
 
     /// Returns all backup schedules.
     pub fn all_backup_schedules(&self) -> impl ExactSizeIterator<Item = &BackupSchedule> {
-        self.backups.schedules.values()
+        self.backups.schedules().values()
     }
 
     /// Returns the newest backup and the last failure of each volume in each target.
     pub fn all_volume_backups(&self) -> impl Iterator<Item = &VolumeBackups> {
-        self.backups.volumes.values()
+        self.backups.volumes().values()
     }
 
     pub(super) fn backups_of_volume(&self, volume: VolumeId) -> impl Iterator<Item = &VolumeBackups> {
-        self.backups.volumes.range((volume, TargetId(0))..=(volume, TargetId(u64::MAX)))
+        self.backups.volumes().range((volume, TargetId(0))..=(volume, TargetId(u64::MAX)))
     }
 
     /// Returns the unfinished backup job with this id.
     pub fn backup_job(&self, id: JobId) -> Option<&BackupJob> {
-        self.backups.jobs.get(id)
+        self.backups.jobs().get(id)
     }
 
     /// Returns the unfinished backup jobs, oldest first.
     pub fn all_backup_jobs(&self) -> impl ExactSizeIterator<Item = &BackupJob> {
-        self.backups.jobs.values()
+        self.backups.jobs().values()
     }
 
     /// Returns the unfinished jobs of one target, oldest first.
@@ -128,12 +86,12 @@ impl State {
 
     /// Returns the finished backup job with this id, while the history has it.
     pub fn finished_backup_job(&self, id: JobId) -> Option<&FinishedBackupJob> {
-        self.backups.history.get(id)
+        self.backups.history().get(id)
     }
 
     /// Returns the job history, in the order in which the jobs were created.
     pub fn finished_backup_jobs(&self) -> impl Iterator<Item = &FinishedBackupJob> {
-        self.backups.history.values()
+        self.backups.history().values()
     }
 
     /// Returns the retention that a prune applies: the present one, which may have changed while the job was queued.

@@ -101,7 +101,7 @@ impl State {
         if job.full || job.worker.is_some() {
             return volume.base.as_ref();
         }
-        Some(&self.backups.volumes.get((volume.origin, job.target))?.newest.as_ref()?.base)
+        Some(&self.backups.volumes().get((volume.origin, job.target))?.newest.as_ref()?.base)
     }
 
     /// Returns whether two jobs of one target exclude one another. `origins` are the volumes of `job`.

@@ -4,12 +4,15 @@
 mod change_pool;
 mod listing;
 mod properties;
-mod revocation;
+pub(super) mod revocation;
 mod space;
 mod volumes;
 
 use pflex_mdm_core::command::{Answer, Body, proto};
-use pflex_proto::pb::{self, RequestId, admin_server::Admin};
+use pflex_proto::{
+    pb::{self, RequestId, admin_server::Admin},
+    rpc::Reply,
+};
 use tonic::{Request, Response, Status};
 
 use super::{Api, convert, error};
@@ -29,11 +32,7 @@ impl Api {
         }
     }
 
-    pub(super) async fn delete(
-        &self,
-        request: pb::DeleteRequest,
-        kind: proto::Object,
-    ) -> Result<Response<pb::DeleteReply>, Status> {
+    pub(super) async fn delete(&self, request: pb::DeleteRequest, kind: proto::Object) -> Reply<pb::DeleteReply> {
         let body = Body::Delete(proto::Delete { kind: kind.into(), name: request.name });
         self.propose_once(request.request, body).await?;
         Ok(Response::new(pb::DeleteReply {}))
@@ -42,7 +41,7 @@ impl Api {
 
 #[tonic::async_trait]
 impl Admin for Api {
-    async fn create_domain(&self, request: Request<pb::CreateDomainRequest>) -> Result<Response<pb::Domain>, Status> {
+    async fn create_domain(&self, request: Request<pb::CreateDomainRequest>) -> Reply<pb::Domain> {
         let pb::CreateDomainRequest { request, name, if_not_exists } = request.into_inner();
         let body = Body::CreateDomain(proto::CreateDomain { name: name.clone(), if_not_exists });
         // The cast is lossless: domain ids are allocated as 32 bits.
@@ -53,15 +52,15 @@ impl Admin for Api {
         Ok(Response::new(row.unwrap_or(pb::Domain { id, name })))
     }
 
-    async fn list_domains(&self, request: Request<pb::ListRequest>) -> Result<Response<pb::ListDomainsReply>, Status> {
+    async fn list_domains(&self, request: Request<pb::ListRequest>) -> Reply<pb::ListDomainsReply> {
         self.domain_rows(request.into_inner()).await.map(Response::new)
     }
 
-    async fn delete_domain(&self, request: Request<pb::DeleteRequest>) -> Result<Response<pb::DeleteReply>, Status> {
+    async fn delete_domain(&self, request: Request<pb::DeleteRequest>) -> Reply<pb::DeleteReply> {
         self.delete(request.into_inner(), proto::Object::Domain).await
     }
 
-    async fn create_pool(&self, request: Request<pb::CreatePoolRequest>) -> Result<Response<pb::Pool>, Status> {
+    async fn create_pool(&self, request: Request<pb::CreatePoolRequest>) -> Reply<pb::Pool> {
         let request = request.into_inner();
         let name = request.name.clone();
         let or_default = |value: u32, default: u32| if value == 0 { default } else { value };
@@ -79,15 +78,15 @@ impl Admin for Api {
         Ok(Response::new(row.unwrap_or_else(|| pb::Pool { id, name, ..pb::Pool::default() })))
     }
 
-    async fn list_pools(&self, request: Request<pb::ListRequest>) -> Result<Response<pb::ListPoolsReply>, Status> {
+    async fn list_pools(&self, request: Request<pb::ListRequest>) -> Reply<pb::ListPoolsReply> {
         self.pool_rows(request.into_inner()).await.map(Response::new)
     }
 
-    async fn delete_pool(&self, request: Request<pb::DeleteRequest>) -> Result<Response<pb::DeleteReply>, Status> {
+    async fn delete_pool(&self, request: Request<pb::DeleteRequest>) -> Reply<pb::DeleteReply> {
         self.delete(request.into_inner(), proto::Object::Pool).await
     }
 
-    async fn set_pg_count(&self, request: Request<pb::SetPgCountRequest>) -> Result<Response<pb::Pool>, Status> {
+    async fn set_pg_count(&self, request: Request<pb::SetPgCountRequest>) -> Reply<pb::Pool> {
         let pb::SetPgCountRequest { request, pool: name, pg_count } = request.into_inner();
         let body = Body::DoubleGroups(proto::DoubleGroups { pool: name.clone(), pg_count });
         let (_, answer) = self.propose_once(request, body).await?;
@@ -97,22 +96,19 @@ impl Admin for Api {
         Ok(Response::new(row.unwrap_or_else(|| pb::Pool { id, name, pg_count, ..pb::Pool::default() })))
     }
 
-    async fn set_copies(&self, request: Request<pb::SetCopiesRequest>) -> Result<Response<pb::Pool>, Status> {
+    async fn set_copies(&self, request: Request<pb::SetCopiesRequest>) -> Reply<pb::Pool> {
         self.change_copies(request.into_inner()).await.map(Response::new)
     }
 
-    async fn set_min_in_sync(&self, request: Request<pb::SetMinInSyncRequest>) -> Result<Response<pb::Pool>, Status> {
+    async fn set_min_in_sync(&self, request: Request<pb::SetMinInSyncRequest>) -> Reply<pb::Pool> {
         self.change_min_in_sync(request.into_inner()).await.map(Response::new)
     }
 
-    async fn set_pool_thresholds(
-        &self,
-        request: Request<pb::SetPoolThresholdsRequest>,
-    ) -> Result<Response<pb::Pool>, Status> {
+    async fn set_pool_thresholds(&self, request: Request<pb::SetPoolThresholdsRequest>) -> Reply<pb::Pool> {
         self.change_thresholds(request.into_inner()).await.map(Response::new)
     }
 
-    async fn create_sds(&self, request: Request<pb::CreateSdsRequest>) -> Result<Response<pb::Sds>, Status> {
+    async fn create_sds(&self, request: Request<pb::CreateSdsRequest>) -> Reply<pb::Sds> {
         let pb::CreateSdsRequest { request, name, domain, fault_set, if_not_exists } = request.into_inner();
         let body = Body::CreateSds(proto::CreateSds { name: name.clone(), domain, fault_set, if_not_exists });
         let id = self.create(request, body).await? as u32;
@@ -120,15 +116,15 @@ impl Admin for Api {
         Ok(Response::new(row.unwrap_or_else(|| pb::Sds { id, name, ..pb::Sds::default() })))
     }
 
-    async fn list_sds(&self, request: Request<pb::ListRequest>) -> Result<Response<pb::ListSdsReply>, Status> {
+    async fn list_sds(&self, request: Request<pb::ListRequest>) -> Reply<pb::ListSdsReply> {
         self.sds_rows(request.into_inner()).await.map(Response::new)
     }
 
-    async fn delete_sds(&self, request: Request<pb::DeleteRequest>) -> Result<Response<pb::DeleteReply>, Status> {
+    async fn delete_sds(&self, request: Request<pb::DeleteRequest>) -> Reply<pb::DeleteReply> {
         self.delete(request.into_inner(), proto::Object::Sds).await
     }
 
-    async fn create_sdc(&self, request: Request<pb::CreateSdcRequest>) -> Result<Response<pb::Sdc>, Status> {
+    async fn create_sdc(&self, request: Request<pb::CreateSdcRequest>) -> Reply<pb::Sdc> {
         let pb::CreateSdcRequest { request, name, if_not_exists } = request.into_inner();
         let body = Body::CreateSdc(proto::CreateSdc { name: name.clone(), if_not_exists });
         let id = self.create(request, body).await? as u32;
@@ -136,30 +132,30 @@ impl Admin for Api {
         Ok(Response::new(row.unwrap_or_else(|| pb::Sdc { id, name, ..pb::Sdc::default() })))
     }
 
-    async fn list_sdcs(&self, request: Request<pb::ListRequest>) -> Result<Response<pb::ListSdcsReply>, Status> {
+    async fn list_sdcs(&self, request: Request<pb::ListRequest>) -> Reply<pb::ListSdcsReply> {
         self.sdc_rows(request.into_inner()).await.map(Response::new)
     }
 
-    async fn delete_sdc(&self, request: Request<pb::DeleteRequest>) -> Result<Response<pb::DeleteReply>, Status> {
+    async fn delete_sdc(&self, request: Request<pb::DeleteRequest>) -> Reply<pb::DeleteReply> {
         self.delete(request.into_inner(), proto::Object::Sdc).await
     }
 
-    async fn approve_sdc(&self, request: Request<pb::ApproveSdcRequest>) -> Result<Response<pb::MappingReply>, Status> {
+    async fn approve_sdc(&self, request: Request<pb::ApproveSdcRequest>) -> Reply<pb::MappingReply> {
         let pb::ApproveSdcRequest { request, name, approved } = request.into_inner();
         let body = Body::ApproveSdc(proto::ApproveSdc { name, approved });
         let reply = self.change_mapping(request, String::new(), body).await?;
         Ok(Response::new(pb::MappingReply { volume: None, ..reply }))
     }
 
-    async fn create_volume(&self, request: Request<pb::CreateVolumeRequest>) -> Result<Response<pb::Volume>, Status> {
+    async fn create_volume(&self, request: Request<pb::CreateVolumeRequest>) -> Reply<pb::Volume> {
         self.new_volume(request.into_inner()).await.map(Response::new)
     }
 
-    async fn list_volumes(&self, request: Request<pb::ListRequest>) -> Result<Response<pb::ListVolumesReply>, Status> {
+    async fn list_volumes(&self, request: Request<pb::ListRequest>) -> Reply<pb::ListVolumesReply> {
         self.volume_rows(request.into_inner()).await.map(Response::new)
     }
 
-    async fn rename_volume(&self, request: Request<pb::RenameRequest>) -> Result<Response<pb::Volume>, Status> {
+    async fn rename_volume(&self, request: Request<pb::RenameRequest>) -> Reply<pb::Volume> {
         let pb::RenameRequest { request, name, new_name } = request.into_inner();
         // Renaming a snapshot takes it out of its schedule, so keep the scheduler from choosing snapshots to delete
         // meanwhile.
@@ -169,13 +165,13 @@ impl Admin for Api {
         self.change_volume(request, body).await.map(Response::new)
     }
 
-    async fn resize_volume(&self, request: Request<pb::ResizeVolumeRequest>) -> Result<Response<pb::Volume>, Status> {
+    async fn resize_volume(&self, request: Request<pb::ResizeVolumeRequest>) -> Reply<pb::Volume> {
         let pb::ResizeVolumeRequest { request, name, size_bytes } = request.into_inner();
         let body = Body::ResizeVolume(proto::ResizeVolume { name, size_bytes });
         self.change_volume(request, body).await.map(Response::new)
     }
 
-    async fn map_volume(&self, request: Request<pb::MapVolumeRequest>) -> Result<Response<pb::MappingReply>, Status> {
+    async fn map_volume(&self, request: Request<pb::MapVolumeRequest>) -> Reply<pb::MappingReply> {
         let pb::MapVolumeRequest { request, volume, sdc, access, iops_limit, bandwidth_limit } = request.into_inner();
         let name = volume.clone();
         let body = Body::MapVolume(proto::MapVolume {
@@ -189,16 +185,13 @@ impl Admin for Api {
         self.change_mapping(request, name, body).await.map(Response::new)
     }
 
-    async fn limit_mapping(&self, request: Request<pb::LimitMappingRequest>) -> Result<Response<pb::Volume>, Status> {
+    async fn limit_mapping(&self, request: Request<pb::LimitMappingRequest>) -> Reply<pb::Volume> {
         let pb::LimitMappingRequest { request, volume, sdc, iops_limit, bandwidth_limit } = request.into_inner();
         let body = Body::LimitMapping(proto::LimitMapping { volume, sdc, iops_limit, bandwidth_limit });
         self.change_volume(request, body).await.map(Response::new)
     }
 
-    async fn unmap_volume(
-        &self,
-        request: Request<pb::UnmapVolumeRequest>,
-    ) -> Result<Response<pb::MappingReply>, Status> {
+    async fn unmap_volume(&self, request: Request<pb::UnmapVolumeRequest>) -> Reply<pb::MappingReply> {
         let pb::UnmapVolumeRequest { request, volume, sdc } = request.into_inner();
         let name = volume.clone();
         self.change_mapping(request, name, Body::UnmapVolume(proto::UnmapVolume { volume, sdc }))
@@ -206,11 +199,11 @@ impl Admin for Api {
             .map(Response::new)
     }
 
-    async fn delete_volume(&self, request: Request<pb::DeleteRequest>) -> Result<Response<pb::DeleteReply>, Status> {
+    async fn delete_volume(&self, request: Request<pb::DeleteRequest>) -> Reply<pb::DeleteReply> {
         self.delete(request.into_inner(), proto::Object::Volume).await
     }
 
-    async fn list_pgs(&self, request: Request<pb::ListPgsRequest>) -> Result<Response<pb::ListPgsReply>, Status> {
+    async fn list_pgs(&self, request: Request<pb::ListPgsRequest>) -> Reply<pb::ListPgsReply> {
         self.pg_rows(request.into_inner()).await.map(Response::new)
     }
 }

@@ -1,14 +1,15 @@
 //! Labels, access limits and mappings with conditions (`proto/pflex/properties.proto`).
 
+use pflex_common::compat::labels;
 use pflex_mdm_core::{
     command::{Body, proto},
-    planner::schedules::history::is_reserved,
     state::{State, model::Properties},
 };
 use pflex_proto::{
     grpc_error_status::{self, Reason},
     ids::Revision,
     pb::{self, properties_server},
+    rpc::Reply,
 };
 use tonic::{Request, Response, Status};
 
@@ -16,10 +17,7 @@ use crate::api::{Api, error};
 
 #[tonic::async_trait]
 impl properties_server::Properties for Api {
-    async fn list(
-        &self,
-        request: Request<pb::ListPropertiesRequest>,
-    ) -> Result<Response<pb::ListPropertiesReply>, Status> {
+    async fn list(&self, request: Request<pb::ListPropertiesRequest>) -> Reply<pb::ListPropertiesReply> {
         let request = request.into_inner();
         let (kind, name) = (request.kind(), request.name.as_str());
         let rows = |state: &State| -> Result<_, Status> {
@@ -30,12 +28,17 @@ impl properties_server::Properties for Api {
             Ok(state.properties_of(entity).into_iter().filter_map(|properties| row(state, properties)).collect())
         };
         let (_, rows) = self.read(request.stale, rows).await?;
-        Ok(Response::new(pb::ListPropertiesReply { rows: rows? }))
+        Ok(Response::new(pb::ListPropertiesReply {
+            rows: rows?,
+            records_revocations: self.read_local(State::has_attributes),
+        }))
     }
 
-    async fn set_labels(&self, request: Request<pb::SetLabelsRequest>) -> Result<Response<pb::SetLabelsReply>, Status> {
+    async fn set_labels(&self, request: Request<pb::SetLabelsRequest>) -> Reply<pb::SetLabelsReply> {
         let pb::SetLabelsRequest { request, kind, name, labels } = request.into_inner();
-        if let Some(key) = labels.keys().find(|key| is_reserved(kind.try_into().unwrap_or_default(), key)) {
+        if let Some(key) =
+            labels.keys().find(|key| kind == pb::EntityKind::Schedule as i32 && labels::is_run_history(key))
+        {
             let what = format!("label {key:.64?} is reserved for the scheduler; choose another key");
             return Err(grpc_error_status::status(Reason::Invalid, what));
         }
@@ -44,19 +47,25 @@ impl properties_server::Properties for Api {
         Ok(Response::new(pb::SetLabelsReply {}))
     }
 
-    async fn set_access_limit(
-        &self,
-        request: Request<pb::SetAccessLimitRequest>,
-    ) -> Result<Response<pb::Volume>, Status> {
+    async fn set_attributes(&self, request: Request<pb::SetAttributesRequest>) -> Reply<pb::SetLabelsReply> {
+        let pb::SetAttributesRequest { request, kind, name, attributes } = request.into_inner();
+        if attributes.as_ref().is_some_and(|it| it.run_history.is_some() || !it.temporary_mappings.is_empty()) {
+            return Err(grpc_error_status::status(
+                Reason::Invalid,
+                "only the MDM sets run histories and temporary mappings",
+            ));
+        }
+        self.propose_once(request, Body::SetAttributes(proto::SetAttributes { kind, name, attributes })).await?;
+        Ok(Response::new(pb::SetLabelsReply {}))
+    }
+
+    async fn set_access_limit(&self, request: Request<pb::SetAccessLimitRequest>) -> Reply<pb::Volume> {
         let pb::SetAccessLimitRequest { request, volume, read_only } = request.into_inner();
         let body = Body::SetAccessLimit(proto::SetAccessLimit { volume, read_only });
         self.change_volume(request, body).await.map(Response::new)
     }
 
-    async fn map_volume_if(
-        &self,
-        request: Request<pb::MapVolumeIfRequest>,
-    ) -> Result<Response<pb::MappingReply>, Status> {
+    async fn map_volume_if(&self, request: Request<pb::MapVolumeIfRequest>) -> Reply<pb::MappingReply> {
         let pb::MapVolumeIfRequest { request, volume, sdc, access, iops_limit, bandwidth_limit, exclusive, exists } =
             request.into_inner();
         let name = volume.clone();
@@ -73,27 +82,27 @@ impl properties_server::Properties for Api {
         self.change_mapping(request, name, Body::MapVolumeIf(map)).await.map(Response::new)
     }
 
-    async fn await_revocation(
-        &self,
-        request: Request<pb::AwaitRevocationRequest>,
-    ) -> Result<Response<pb::AwaitRevocationReply>, Status> {
+    async fn await_revocation(&self, request: Request<pb::AwaitRevocationRequest>) -> Reply<pb::AwaitRevocationReply> {
         let pb::AwaitRevocationRequest { volume_id, revision } = request.into_inner();
         let (_, now) = self.read(false, State::revision).await?;
         let revision = if revision == 0 { now } else { Revision(revision) };
-        let waiting_for = Api::await_revocation(self, revision, volume_id.into()).await;
+        let waiting_for = self.await_fence(revision, &[volume_id.into()]).await;
         Ok(Response::new(pb::AwaitRevocationReply { revision: revision.get(), waiting_for }))
     }
 }
 
-/// Converts an object's labels and limits for the API. `None` if it has only the scheduler's reserved labels.
+/// Converts an object's properties for the API; `None` if it has none that callers see.
 fn row(state: &State, properties: &Properties) -> Option<pb::PropertiesRow> {
-    let labels = properties.labels.clone().into_iter();
+    let attributes = pb::Attributes { run_history: None, ..properties.attributes().into_owned() };
+    let mut own = properties.labels.clone();
+    labels::take_attributes(properties.of.kind, &mut own);
     let row = pb::PropertiesRow {
         kind: properties.of.kind.into(),
         id: properties.of.id,
         name: state.entity_name(properties.of).unwrap_or_default(),
-        labels: labels.filter(|(key, _)| !is_reserved(properties.of.kind, key)).collect(),
+        labels: own.into_iter().chain(labels::from_attributes(&attributes)).collect(),
+        attributes: (attributes != pb::Attributes::default()).then_some(attributes),
         read_only: properties.read_only,
     };
-    (row.read_only || !row.labels.is_empty()).then_some(row)
+    (row.read_only || row.attributes.is_some() || !row.labels.is_empty()).then_some(row)
 }

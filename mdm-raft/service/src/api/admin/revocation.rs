@@ -3,9 +3,28 @@
 //! An SDS confirms through the map revision in its heartbeats: it reports a revision once it has applied it and IO
 //! admitted earlier has drained. The wait for a silent SDS is bounded, because the tokens expire anyway.
 
-use std::time::Duration;
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::atomic::{AtomicU64, Ordering},
+    time::{Duration, Instant},
+};
 
-use pflex_proto::ids::{ProcessId, Revision, SdsId, VolumeId};
+use futures::future::join_all;
+use pflex_common::display::format_ms;
+use pflex_mdm_core::{
+    command::{Body, proto},
+    state::{
+        State,
+        limits::{MAX_BATCH, REVOKED_WITHIN_MS},
+        model::Access,
+    },
+};
+use pflex_proto::{
+    grpc_error_status,
+    ids::{ProcessId, Revision, SdcId, SdsId, VolumeId},
+    pb::{EntityKind, RequestId},
+};
+use tonic::Status;
 
 use crate::api::Api;
 
@@ -13,7 +32,131 @@ use crate::api::Api;
 /// caller's timeout per attempt, whose retry would only repeat the wait.
 const REVOCATION_TIMEOUT: Duration = Duration::from_millis(1_200);
 
+/// How often the leader looks for revocations that have ended with no request waiting for them.
+const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
+/// The caller's pause before it sends a mapping again.
+const RETRY_MS: u64 = 200;
+
+/// Finds the revisions whose IO tokens have expired. It uses the monotonic clock, because log time may jump.
+#[derive(Default)]
+struct Expiry {
+    /// One entry for each [`SWEEP_INTERVAL`] of the last [`REVOKED_WITHIN_MS`].
+    seen: VecDeque<(Revision, Instant)>,
+    expired: Revision,
+}
+
+impl Expiry {
+    /// Notes that `applied` was committed before `now`, and returns the newest expired revision.
+    fn advance(&mut self, applied: Revision, now: Instant) -> Revision {
+        self.seen.push_back((applied, now));
+        while let Some((old, _)) =
+            self.seen.pop_front_if(|(_, at)| now - *at >= Duration::from_millis(REVOKED_WITHIN_MS))
+        {
+            self.expired = old;
+        }
+        self.expired
+    }
+}
+
+/// Ends pending revocations while this MDM is the leader.
+pub(in crate::api) async fn run(api: Api) {
+    let expired = AtomicU64::new(0);
+    // Followers keep the time too, so that a new leader need not start again.
+    let keep_time = async {
+        let mut expiry = Expiry::default();
+        loop {
+            expired.store(expiry.advance(api.read_local(State::revision), Instant::now()).get(), Ordering::Relaxed);
+            tokio::time::sleep(SWEEP_INTERVAL).await;
+        }
+    };
+    let sweep = || async {
+        loop {
+            tokio::time::sleep(SWEEP_INTERVAL).await;
+            let mut pools: BTreeMap<_, Vec<_>> = BTreeMap::new();
+            let (revision, ()) = api.group().read_stale(|state| {
+                let pending = state.properties_of_kind(EntityKind::Volume).filter(|row| !row.revocations.is_empty());
+                for volume in pending.filter_map(|row| state.volume(row.of.id.into())) {
+                    pools.entry(volume.pool).or_default().push(volume.id);
+                }
+            });
+            let batches = pools.values().flat_map(|volumes| volumes.chunks(MAX_BATCH));
+            let waits: Vec<_> = batches.map(|volumes| api.await_fence(revision, volumes)).collect();
+            join_all(waits).await;
+            for volumes in pools.into_values().flatten().collect::<Vec<_>>().chunks(MAX_BATCH) {
+                api.end_revocations(expired.load(Ordering::Relaxed), volumes).await;
+            }
+        }
+    };
+    tokio::select! {
+        () = api.while_leader(sweep, || ()) => {}
+        () = keep_time => {}
+    }
+}
+
 impl Api {
+    /// Holds back a mapping while another client's revoked writes may still arrive. Nothing has been proposed when this
+    /// fails, so the caller can retry the same request.
+    pub(in crate::api) async fn await_former_writer(
+        &self,
+        request: Option<RequestId>,
+        body: &Body,
+    ) -> Result<(), Status> {
+        let (Body::MapVolume(proto::MapVolume { volume: name, sdc, access, .. })
+        | Body::MapVolumeIf(proto::MapVolumeIf { volume: name, sdc, access, .. })) = body
+        else {
+            return Ok(());
+        };
+        let access = if *access == proto::Access::ReadOnly as i32 { Access::ReadOnly } else { Access::ReadWrite };
+        let pending = |state: &State| {
+            let is_retry =
+                request.is_some_and(|it| state.stored_outcome(it.client_id.into(), it.sequence.into()).is_some());
+            let volume = VolumeId(state.entity(EntityKind::Volume, name).filter(|_| !is_retry)?.id);
+            let sdc = SdcId(state.entity(EntityKind::Sdc, sdc)?.id.try_into().ok()?);
+            Some((volume, state.former_writer(volume, sdc, access)?.until_log_ms))
+        };
+        let (revision, Some((volume, _))) = self.read(false, pending).await? else { return Ok(()) };
+        let servers = self.await_fence(revision, &[volume]).await;
+        let Some((_, until_log_ms)) = self.read_local(pending) else { return Ok(()) };
+        let what = format!(
+            "volume {name}: {} may still accept the writes of its former client; try again in {}",
+            if servers.is_empty() { "a server".to_owned() } else { servers.join(", ") },
+            format_ms(until_log_ms.saturating_sub(self.log_time().get()).max(1_000))
+        );
+        Err(grpc_error_status::overloaded(what, RETRY_MS))
+    }
+
+    /// Waits briefly until the revocations up to `revision` of these volumes of one pool are in force, and ends those
+    /// that are. Returns the servers that must still confirm.
+    pub(super) async fn await_fence(&self, revision: Revision, volumes: &[VolumeId]) -> Vec<String> {
+        let (now, replaced) = self.group().read_stale(|state| {
+            state.replaced_servers().into_iter().filter_map(|id| Some(state.sds(id)?.name.clone())).collect::<Vec<_>>()
+        });
+        // The other servers must have the map in which these have left. A PG needs no activation after a replica move,
+        // so nothing else shows that its members have received that map.
+        let revision = if replaced.is_empty() { revision.min(now) } else { now };
+        let mut waiting = self.await_revocation(revision, volumes.first().copied().unwrap_or_default()).await;
+        waiting.retain(|server| !replaced.contains(server));
+        if waiting.is_empty() {
+            self.end_revocations(revision.get(), volumes).await;
+        }
+        waiting
+    }
+
+    async fn end_revocations(&self, confirmed_revision: u64, volumes: &[VolumeId]) {
+        let volume_ids: Vec<_> = self.read_local(|state| {
+            let has_ended =
+                |id: &&VolumeId| state.revocations_of(**id).iter().any(|it| it.revision <= confirmed_revision);
+            volumes.iter().filter(has_ended).map(|id| id.get()).collect()
+        });
+        if !volume_ids.is_empty() {
+            // After a failure, the next sweep ends them.
+            drop(
+                self.propose(None, Body::EndRevocations(proto::EndRevocations { volume_ids, confirmed_revision }))
+                    .await,
+            );
+        }
+    }
+
     /// Waits up to `REVOCATION_TIMEOUT` for every SDS that may serve the volume to apply `revision`. Returns the names
     /// of those that have not.
     pub(in crate::api) async fn await_revocation(&self, revision: Revision, volume: VolumeId) -> Vec<String> {
@@ -52,5 +195,18 @@ impl Api {
                 .filter_map(|sds| Some((sds.id, sds.registration.as_ref()?.process, sds.name.clone(), sds.alive)))
                 .collect()
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_revision_expires_after_the_tokens_of_its_time() {
+        let (mut expiry, start) = (Expiry::default(), Instant::now());
+        let mut at = |ms, applied| expiry.advance(Revision(applied), start + Duration::from_millis(ms)).get();
+        assert_eq!([at(0, 5), at(REVOKED_WITHIN_MS - 1, 8), at(REVOKED_WITHIN_MS, 9)], [0, 0, 5]);
+        assert_eq!(at(2 * REVOKED_WITHIN_MS - 1, 12), 8);
     }
 }

@@ -44,6 +44,7 @@ impl Api {
         name: String,
         body: Body,
     ) -> Result<pb::MappingReply, Status> {
+        self.await_former_writer(request, &body).await?;
         match self.propose_mapping(request, body).await? {
             (revision, Answer::Unmapped(unmapped)) => self.reply_after_revocation(revision, &unmapped, name).await,
             (_, Answer::Done(done)) => {
@@ -60,7 +61,7 @@ impl Api {
         unmapped: &proto::Unmapped,
         name: String,
     ) -> Result<pb::MappingReply, Status> {
-        let waiting_for = self.await_revocation(revision, VolumeId(unmapped.volume_id)).await;
+        let waiting_for = self.await_fence(revision, &[VolumeId(unmapped.volume_id)]).await;
         let now = self.log_time().get();
         let pending = !waiting_for.is_empty() && now < unmapped.tokens_expire_log_ms;
         Ok(pb::MappingReply {

@@ -64,8 +64,11 @@ impl Secured {
         let (signer, shutdown) = (Signer::self_signed(CLUSTER, 1).unwrap(), Shutdown::new());
         let feed = MapFeed::start(group.clone(), shutdown.clone());
         let about = (CLUSTER, Addresses::default());
-        let reporter =
-            pflex_common::telemetry::logs::Reporter::new(Default::default(), String::new(), Vec::new(), group.tls());
+        let reporter = pflex_common::telemetry::logs::Reporter::new(
+            Default::default(),
+            String::new(),
+            pflex_common::mdm::MdmClient::new("", Vec::new(), group.tls()),
+        );
         let api = Api::new(about, group, feed, Liveness::default(), Limits::default(), reporter, shutdown);
         let secured = Self { api, signer, _dir: dir };
         let authority = proto::MakeAuthority {

@@ -19,6 +19,7 @@ use pflex_proto::{
     grpc_error_status::{self, Reason},
     ids::{LogTime, Revision},
     pb::{self, RequestId, users_server::Users},
+    rpc::Reply,
 };
 use ring::hmac;
 use tonic::{Request, Response, Status};
@@ -31,7 +32,7 @@ use crate::api::{Api, error};
 
 #[tonic::async_trait]
 impl Users for Api {
-    async fn login(&self, request: Request<pb::LoginRequest>) -> Result<Response<pb::LoginReply>, Status> {
+    async fn login(&self, request: Request<pb::LoginRequest>) -> Reply<pb::LoginReply> {
         let peer = request.extensions().get::<Peer>().cloned();
         let pb::LoginRequest { user, password, code, address } = request.into_inner();
         let claimed = address.parse().ok().filter(|_| peer.as_ref().is_some_and(Peer::may_be_a_console));
@@ -84,7 +85,7 @@ impl Users for Api {
         }))
     }
 
-    async fn refresh(&self, request: Request<pb::RefreshRequest>) -> Result<Response<pb::LoginReply>, Status> {
+    async fn refresh(&self, request: Request<pb::RefreshRequest>) -> Reply<pb::LoginReply> {
         self.require_caught_up_leader()?;
         let token = request.into_inner().refresh_token;
         let authenticated =
@@ -105,7 +106,7 @@ impl Users for Api {
         }))
     }
 
-    async fn logout(&self, request: Request<pb::LogoutRequest>) -> Result<Response<pb::LogoutReply>, Status> {
+    async fn logout(&self, request: Request<pb::LogoutRequest>) -> Reply<pb::LogoutReply> {
         let pb::LogoutRequest { refresh_token, user } = request.into_inner();
         self.require_caught_up_leader()?;
         let caller = Caller::current();
@@ -136,7 +137,7 @@ impl Users for Api {
         }
     }
 
-    async fn who_am_i(&self, _: Request<pb::WhoAmIRequest>) -> Result<Response<pb::WhoAmIReply>, Status> {
+    async fn who_am_i(&self, _: Request<pb::WhoAmIRequest>) -> Reply<pb::WhoAmIReply> {
         // A lagging MDM would report a user who has just logged in as unauthenticated.
         self.require_caught_up_leader()?;
         let (caller, now) = (Caller::current(), self.log_time());
@@ -154,10 +155,7 @@ impl Users for Api {
         Ok(Response::new(pb::WhoAmIReply { name, role, access_ms, open }))
     }
 
-    async fn create_login_code(
-        &self,
-        _: Request<pb::CreateLoginCodeRequest>,
-    ) -> Result<Response<pb::CreateLoginCodeReply>, Status> {
+    async fn create_login_code(&self, _: Request<pb::CreateLoginCodeRequest>) -> Reply<pb::CreateLoginCodeReply> {
         let caller = Caller::current();
         // An API key may have a lower role than its user, but a login with a code that it creates would get the user's
         // full role.
@@ -179,7 +177,7 @@ impl Users for Api {
         Ok(Response::new(pb::CreateLoginCodeReply { code, valid_ms: LOGIN_CODE_MS }))
     }
 
-    async fn list_users(&self, request: Request<pb::ListUsersRequest>) -> Result<Response<pb::ListUsersReply>, Status> {
+    async fn list_users(&self, request: Request<pb::ListUsersRequest>) -> Reply<pb::ListUsersReply> {
         let now = self.log_time();
         let (_, users) = self
             .read(request.into_inner().stale, |state| {
@@ -199,7 +197,7 @@ impl Users for Api {
         Ok(Response::new(pb::ListUsersReply { users }))
     }
 
-    async fn create_user(&self, request: Request<pb::CreateUserRequest>) -> Result<Response<pb::UserRow>, Status> {
+    async fn create_user(&self, request: Request<pb::CreateUserRequest>) -> Reply<pb::UserRow> {
         let pb::CreateUserRequest { request, name, password, role } = request.into_inner();
         let salt = self.derive_secret(request, "password")?;
         let password_hash = password_hashing::hash(
@@ -213,7 +211,7 @@ impl Users for Api {
         self.user_named(&name).map(|user| Response::new(row(&user, [0; 2])))
     }
 
-    async fn change_user(&self, request: Request<pb::ChangeUserRequest>) -> Result<Response<pb::UserRow>, Status> {
+    async fn change_user(&self, request: Request<pb::ChangeUserRequest>) -> Reply<pb::UserRow> {
         let address = request.extensions().get::<Peer>().and_then(Peer::address);
         let pb::ChangeUserRequest { request, name, password, role, disabled, old_password } = request.into_inner();
         let caller = Caller::current();
@@ -252,16 +250,13 @@ impl Users for Api {
         self.user_named(&name).map(|user| Response::new(row(&user, [0; 2])))
     }
 
-    async fn delete_user(
-        &self,
-        request: Request<pb::DeleteUserRequest>,
-    ) -> Result<Response<pb::DeleteUserReply>, Status> {
+    async fn delete_user(&self, request: Request<pb::DeleteUserRequest>) -> Reply<pb::DeleteUserReply> {
         let pb::DeleteUserRequest { request, name } = request.into_inner();
         self.propose_once(request, Body::DeleteUser(proto::DeleteUser { name })).await?;
         Ok(Response::new(pb::DeleteUserReply {}))
     }
 
-    async fn create_key(&self, request: Request<pb::CreateKeyRequest>) -> Result<Response<pb::CreateKeyReply>, Status> {
+    async fn create_key(&self, request: Request<pb::CreateKeyRequest>) -> Reply<pb::CreateKeyReply> {
         let pb::CreateKeyRequest { request, name, role, valid_ms } = request.into_inner();
         let caller = Caller::current();
         let user =
@@ -280,7 +275,7 @@ impl Users for Api {
         Ok(Response::new(pb::CreateKeyReply { key: Bearer::new(id, secret).to_string() }))
     }
 
-    async fn list_keys(&self, request: Request<pb::ListKeysRequest>) -> Result<Response<pb::ListKeysReply>, Status> {
+    async fn list_keys(&self, request: Request<pb::ListKeysRequest>) -> Reply<pb::ListKeysReply> {
         let now = self.log_time();
         let (_, keys) = self
             .read(request.into_inner().stale, |state| {
@@ -292,13 +287,13 @@ impl Users for Api {
         Ok(Response::new(pb::ListKeysReply { keys }))
     }
 
-    async fn delete_key(&self, request: Request<pb::DeleteKeyRequest>) -> Result<Response<pb::DeleteKeyReply>, Status> {
+    async fn delete_key(&self, request: Request<pb::DeleteKeyRequest>) -> Reply<pb::DeleteKeyReply> {
         let pb::DeleteKeyRequest { request, name } = request.into_inner();
         self.propose_once(request, Body::DeleteKey(proto::DeleteKey { name })).await?;
         Ok(Response::new(pb::DeleteKeyReply {}))
     }
 
-    async fn set_access(&self, request: Request<pb::SetAccessRequest>) -> Result<Response<pb::SetAccessReply>, Status> {
+    async fn set_access(&self, request: Request<pb::SetAccessRequest>) -> Reply<pb::SetAccessReply> {
         let is_cluster_process = request.extensions().get::<Peer>().is_some_and(Peer::is_cluster_process);
         let pb::SetAccessRequest { request, open, dry_run } = request.into_inner();
         let (_, (was_open, shut_out)) =

@@ -2,15 +2,12 @@
 //!
 //! Only MDMs know users and roles, so a member checks the caller's role and forwards the request under its own
 //! identity.
-//!
-//! A change is stored as an entry of `NoteRefusals` with a fixed prefix, and gets its own kind when events are listed.
-//! A new Raft command would be refused during a rolling upgrade and would prevent a downgrade afterwards, and these are
-//! the very times at which operators turn on debug logs.
 
 use std::time::Duration;
 
 use pflex_common::{
     certificate::ProcessRole,
+    compat::LOG_FILTER_SET,
     net::{Endpoint, ExpectedPeer},
     registration::quoted,
     telemetry::logs,
@@ -19,7 +16,7 @@ use pflex_mdm_core::command::{Body, proto};
 use pflex_proto::{
     grpc_error_status::{self, Reason},
     pb::{
-        self, ComponentKind, LogFilterReply, LogFilterRequest, ProcessLogFilterReply, ProcessLogFilterRequest,
+        ComponentKind, LogFilterReply, LogFilterRequest, ProcessLogFilterReply, ProcessLogFilterRequest,
         ReportLogFilterReply, ReportLogFilterRequest, log_filters_server::LogFilters, process_client::ProcessClient,
         process_server::Process,
     },
@@ -39,15 +36,6 @@ const FORWARD_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// The maximum length of a log filter, and of a requester's name. Both fit into an event's text at four bytes per
 /// character.
 const MAX_CHARS: usize = 120;
-const EVENT_KIND: &str = "log.filter";
-/// The prefix that the `NoteRefusals` command adds to an audit event's text. Log filter changes are stored with that
-/// command.
-const STORED_PREFIX: &str = "was refused: ";
-/// Marks an audit event as a log filter change. These are stored like denied requests, none of which begins with this
-/// text.
-const CHANGE_PREFIX: &str = "log filter set to ";
-/// Separates the log filter from the requester's name in an audit event. [`shortened`] removes it from both.
-const SEPARATOR: char = '\t';
 
 #[tonic::async_trait]
 impl Process for Api {
@@ -84,11 +72,11 @@ impl LogFilters for Api {
             ProcessRole::Sdc => Some(format!("sdc {}", state.sdc_registering_as(&request.name)?.name)),
             ProcessRole::Mgmt => None,
         });
-        let who = object.ok_or_else(|| error::not_found("process", &quoted(&request.name)))?;
-        let what =
-            format!("{CHANGE_PREFIX}{}{SEPARATOR}{}", shortened(&request.filter), shortened(&request.requested_by));
-        let callers = vec![proto::RefusedCaller { who, what, times: 1 }];
-        self.propose(None, Body::NoteRefusals(proto::NoteRefusals { callers })).await?;
+        let object = object.ok_or_else(|| error::not_found("process", &quoted(&request.name)))?;
+        let (what, who) =
+            (format!("{LOG_FILTER_SET}{}", shortened(&request.filter)), Some(shortened(&request.requested_by)));
+        let kind = proto::record_event::Kind::LogFilter.into();
+        self.propose(None, Body::RecordEvent(proto::RecordEvent { kind, object, what, who })).await?;
         Ok(Response::new(ReportLogFilterReply {}))
     }
 }
@@ -144,14 +132,6 @@ impl Api {
             ProcessRole::Mgmt => None,
         }
     }
-}
-
-/// Turns a log filter change, which is stored as a denied request, into an event of its own kind with its requester.
-/// Other events pass unchanged.
-pub(crate) fn decode_event(event: pb::Event) -> pb::Event {
-    let text = event.what.strip_prefix(STORED_PREFIX).filter(|text| text.starts_with(CHANGE_PREFIX));
-    let Some((what, who)) = text.and_then(|text| text.split_once(SEPARATOR)) else { return event };
-    pb::Event { kind: EVENT_KIND.to_owned(), what: what.to_owned(), who: who.to_owned(), ..event }
 }
 
 fn name_of(caller: &Caller) -> String {

@@ -17,6 +17,7 @@ use pflex_proto::{
         RotateSecretRequest, SnapshotReply, SnapshotRequest, TransferLeaderReply, TransferLeaderRequest,
         cluster_server::Cluster,
     },
+    rpc::Reply,
 };
 use tonic::{Request, Response, Status};
 
@@ -30,7 +31,7 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[tonic::async_trait]
 impl Cluster for Api {
-    async fn status(&self, request: Request<ClusterStatusRequest>) -> Result<Response<ClusterStatus>, Status> {
+    async fn status(&self, request: Request<ClusterStatusRequest>) -> Reply<ClusterStatus> {
         let stale = request.into_inner().stale;
         let (revision, ()) = self.read(stale, |_| ()).await?;
         let quorum = self.probed_quorum().await;
@@ -40,10 +41,7 @@ impl Cluster for Api {
         Ok(Response::new(ClusterStatus { revision: revision.get(), ..self.cluster_status(&quorum) }))
     }
 
-    async fn transfer_leader(
-        &self,
-        request: Request<TransferLeaderRequest>,
-    ) -> Result<Response<TransferLeaderReply>, Status> {
+    async fn transfer_leader(&self, request: Request<TransferLeaderRequest>) -> Reply<TransferLeaderReply> {
         self.require_leader()?;
         let (quorum, to) = (self.group().quorum(), MdmId(request.into_inner().to));
         let candidates: BTreeSet<_> = match quorum.member(to).map(|member| member.role) {
@@ -79,7 +77,7 @@ impl Cluster for Api {
         }
     }
 
-    async fn identify(&self, _: Request<IdentifyRequest>) -> Result<Response<Identity>, Status> {
+    async fn identify(&self, _: Request<IdentifyRequest>) -> Reply<Identity> {
         let identity = self.group().identity();
         Ok(Response::new(Identity {
             cluster_id: identity.cluster.as_bytes().to_vec(),
@@ -93,28 +91,28 @@ impl Cluster for Api {
         }))
     }
 
-    async fn add_node(&self, request: Request<AddNodeRequest>) -> Result<Response<ChangeMembersReply>, Status> {
+    async fn add_node(&self, request: Request<AddNodeRequest>) -> Reply<ChangeMembersReply> {
         let (api, request) = (self.clone(), request.into_inner());
         self.check_may_add_member(request.id)?;
         run_to_completion(async move { api.add_member(request).await }).await
     }
 
-    async fn remove_node(&self, request: Request<RemoveNodeRequest>) -> Result<Response<ChangeMembersReply>, Status> {
+    async fn remove_node(&self, request: Request<RemoveNodeRequest>) -> Reply<ChangeMembersReply> {
         let (api, request) = (self.clone(), request.into_inner());
         run_to_completion(async move { api.remove_member(request).await }).await
     }
 
-    async fn replace_node(&self, request: Request<ReplaceNodeRequest>) -> Result<Response<ChangeMembersReply>, Status> {
+    async fn replace_node(&self, request: Request<ReplaceNodeRequest>) -> Reply<ChangeMembersReply> {
         let (api, request) = (self.clone(), request.into_inner());
         run_to_completion(async move { api.replace_member(request).await }).await
     }
 
-    async fn snapshot(&self, _: Request<SnapshotRequest>) -> Result<Response<SnapshotReply>, Status> {
+    async fn snapshot(&self, _: Request<SnapshotRequest>) -> Reply<SnapshotReply> {
         let api = self.clone();
         run_to_completion(async move { api.build_snapshot().await }).await
     }
 
-    async fn end_recovery(&self, request: Request<EndRecoveryRequest>) -> Result<Response<EndRecoveryReply>, Status> {
+    async fn end_recovery(&self, request: Request<EndRecoveryRequest>) -> Reply<EndRecoveryReply> {
         let EndRecoveryRequest { request, without } = request.into_inner();
         self.propose_once(request, Body::EndRecovery(proto::EndRecovery { without })).await?;
         let is_empty = |volume: &&Volume| volume.data == VolumeData::Missing;
@@ -123,31 +121,22 @@ impl Cluster for Api {
         Ok(Response::new(EndRecoveryReply { without_data }))
     }
 
-    async fn rotate_secret(
-        &self,
-        request: Request<RotateSecretRequest>,
-    ) -> Result<Response<RotateSecretReply>, Status> {
+    async fn rotate_secret(&self, request: Request<RotateSecretRequest>) -> Reply<RotateSecretReply> {
         self.start_secret_rotation(request.into_inner()).await.map(Response::new)
     }
 
-    async fn set_name(
-        &self,
-        request: Request<pb::SetClusterNameRequest>,
-    ) -> Result<Response<pb::SetClusterNameReply>, Status> {
+    async fn set_name(&self, request: Request<pb::SetClusterNameRequest>) -> Reply<pb::SetClusterNameReply> {
         let pb::SetClusterNameRequest { request, name } = request.into_inner();
         self.propose_once(request, Body::SetClusterName(proto::SetClusterName { name })).await?;
         Ok(Response::new(pb::SetClusterNameReply {}))
     }
 
-    async fn recover(&self, request: Request<pb::RecoverRequest>) -> Result<Response<pb::RecoverReply>, Status> {
+    async fn recover(&self, request: Request<pb::RecoverRequest>) -> Reply<pb::RecoverReply> {
         let (api, request) = (self.clone(), request.into_inner());
         run_to_completion(async move { api.continue_alone(request).await }).await
     }
 
-    async fn remove_console(
-        &self,
-        request: Request<pb::RemoveConsoleRequest>,
-    ) -> Result<Response<pb::RemoveConsoleReply>, Status> {
+    async fn remove_console(&self, request: Request<pb::RemoveConsoleRequest>) -> Reply<pb::RemoveConsoleReply> {
         let pb::RemoveConsoleRequest { request, name } = request.into_inner();
         self.propose_once(request, Body::RemoveConsole(proto::RemoveConsole { name })).await?;
         Ok(Response::new(pb::RemoveConsoleReply {}))
@@ -155,7 +144,7 @@ impl Cluster for Api {
 
     type BackupStream = metadata_backup::BackupParts;
 
-    async fn backup(&self, request: Request<BackupRequest>) -> Result<Response<Self::BackupStream>, Status> {
+    async fn backup(&self, request: Request<BackupRequest>) -> Reply<Self::BackupStream> {
         self.back_up(request.into_inner().stale).await.map(Response::new)
     }
 }
@@ -164,7 +153,7 @@ impl Cluster for Api {
 /// consensus.
 async fn run_to_completion<T: Send + 'static>(
     change: impl Future<Output = Result<T, Status>> + Send + 'static,
-) -> Result<Response<T>, Status> {
+) -> Reply<T> {
     // Run a dry run in this task: the dry-run flag is task-local, so a spawned task would not see it.
     if dry_run::is_active() {
         return change.await.map(Response::new);

@@ -14,8 +14,9 @@ use pflex_proto::{
         self, ChangeSettingsRequest, LimitsReply, LimitsRequest, ListEventsReply, ListEventsRequest, SettingsReply,
         SettingsRequest, WhyReply, WhyRequest, insight_server::Insight,
     },
+    rpc::Reply,
 };
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response};
 
 use super::client_limits;
 use crate::api::{Api, snapshot::schedules, volume_backup};
@@ -28,7 +29,7 @@ const MAX_OBJECT_BYTES: usize = 256;
 
 #[tonic::async_trait]
 impl Insight for Api {
-    async fn events(&self, request: Request<ListEventsRequest>) -> Result<Response<ListEventsReply>, Status> {
+    async fn events(&self, request: Request<ListEventsRequest>) -> Reply<ListEventsReply> {
         let request = request.into_inner();
         let least = match request.least_severity.as_str() {
             "" | "info" => Severity::Info,
@@ -61,7 +62,7 @@ impl Insight for Api {
         Ok(Response::new(ListEventsReply { events, revision: revision.get(), more }))
     }
 
-    async fn why(&self, request: Request<WhyRequest>) -> Result<Response<WhyReply>, Status> {
+    async fn why(&self, request: Request<WhyRequest>) -> Reply<WhyReply> {
         let request = request.into_inner();
         if request.object.len() > MAX_OBJECT_BYTES {
             return Err(grpc_error_status::status(
@@ -104,21 +105,18 @@ impl Insight for Api {
         Ok(Response::new(WhyReply { explanations }))
     }
 
-    async fn limits(&self, request: Request<LimitsRequest>) -> Result<Response<LimitsReply>, Status> {
+    async fn limits(&self, request: Request<LimitsRequest>) -> Reply<LimitsReply> {
         let (_, mut limits) = self.read(request.into_inner().stale, limits_of).await?;
         limits.extend(self.read_local(|state| client_limits::rows(state, self.reports())));
         Ok(Response::new(LimitsReply { limits }))
     }
 
-    async fn settings(&self, request: Request<SettingsRequest>) -> Result<Response<SettingsReply>, Status> {
+    async fn settings(&self, request: Request<SettingsRequest>) -> Reply<SettingsReply> {
         let (_, reply) = self.read(request.into_inner().stale, settings_of).await?;
         Ok(Response::new(reply))
     }
 
-    async fn change_settings(
-        &self,
-        request: Request<ChangeSettingsRequest>,
-    ) -> Result<Response<SettingsReply>, Status> {
+    async fn change_settings(&self, request: Request<ChangeSettingsRequest>) -> Reply<SettingsReply> {
         let request = request.into_inner();
         if request.changes.is_empty() || request.changes.len() > Setting::ALL.len() {
             let what = format!("a request must change 1 to {} settings", Setting::ALL.len());
@@ -142,7 +140,7 @@ fn event_message(event: &Event, object: &str) -> pb::Event {
         Some(part) => (&part.kind, &part.object, &part.what),
         None => (&event.kind, &event.object, &event.what),
     };
-    schedules::decode_event(crate::api::cluster::log_filter::decode_event(pb::Event {
+    pflex_common::compat::decode_event(pb::Event {
         revision: event.revision.get(),
         log_time_ms: event.at.get(),
         at_ms: event.at_wall_ms,
@@ -151,7 +149,7 @@ fn event_message(event: &Event, object: &str) -> pb::Event {
         object: object.clone(),
         what: what.clone(),
         who: event.who.clone(),
-    }))
+    })
 }
 
 pub(super) fn cause_message(state: &State, cause: pflex_mdm_core::state::Cause) -> pb::Cause {

@@ -5,9 +5,12 @@ use pflex_mdm_core::state::{
     limits::MAX_METRIC_SAMPLES,
     model::{ClusterMetrics, Component, Kind},
 };
-use pflex_proto::pb::{
-    self, ComponentKind, HeartbeatSample, RegistrationsReply, RegistrationsRequest, Sample, SampledMetric,
-    SamplesReply, SamplesRequest, vitals_server::Vitals,
+use pflex_proto::{
+    pb::{
+        self, ComponentKind, HeartbeatSample, RegistrationsReply, RegistrationsRequest, Sample, SampledMetric,
+        SamplesReply, SamplesRequest, vitals_server::Vitals,
+    },
+    rpc::Reply,
 };
 use tonic::{Request, Response, Status};
 
@@ -18,7 +21,7 @@ const DEFAULT_SAMPLES: usize = 60;
 
 #[tonic::async_trait]
 impl Vitals for Api {
-    async fn samples(&self, request: Request<SamplesRequest>) -> Result<Response<SamplesReply>, Status> {
+    async fn samples(&self, request: Request<SamplesRequest>) -> Reply<SamplesReply> {
         let request = request.into_inner();
         let limit = match request.limit as usize {
             0 => DEFAULT_SAMPLES,
@@ -41,10 +44,7 @@ impl Vitals for Api {
         Ok(Response::new(SamplesReply { samples, more }))
     }
 
-    async fn registrations(
-        &self,
-        request: Request<RegistrationsRequest>,
-    ) -> Result<Response<RegistrationsReply>, Status> {
+    async fn registrations(&self, request: Request<RegistrationsRequest>) -> Reply<RegistrationsReply> {
         let request = request.into_inner();
         let (_, rows) = self
             .read(request.stale, |state| {

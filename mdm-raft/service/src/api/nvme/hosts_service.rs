@@ -7,14 +7,13 @@ use pflex_mdm_core::{
 use pflex_proto::{
     grpc_error_status::{self, Reason},
     pb::{self, EntityKind, RequestId, hosts_server::Hosts},
+    rpc::Reply,
 };
 use ring::rand::{self, SystemRandom};
 use tonic::{Request, Response, Status};
 
 use super::{body, connect_command, rows};
 use crate::api::{Api, error};
-
-type Reply<T> = Result<Response<T>, Status>;
 
 #[tonic::async_trait]
 impl Hosts for Api {

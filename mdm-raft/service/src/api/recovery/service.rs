@@ -14,6 +14,7 @@ use pflex_proto::{
         RefuseDeviceReply, RefuseDeviceRequest, ReportCatalogReply, ReportCatalogRequest, ReportGroupsReply,
         ReportGroupsRequest, ResetDeviceReply, ResetDeviceRequest, UnfreezePgRequest, recovery_server::Recovery,
     },
+    rpc::Reply,
 };
 use tonic::{Request, Response, Status};
 
@@ -21,10 +22,7 @@ use crate::api::{Api, convert, error};
 
 #[tonic::async_trait]
 impl Recovery for Api {
-    async fn report_groups(
-        &self,
-        request: Request<ReportGroupsRequest>,
-    ) -> Result<Response<ReportGroupsReply>, Status> {
+    async fn report_groups(&self, request: Request<ReportGroupsRequest>) -> Reply<ReportGroupsReply> {
         let request = request.into_inner();
         self.check_registration_identity(ComponentKind::Sds, &request.sds)?;
         let body = Body::ReportGroups(proto::ReportGroups {
@@ -46,10 +44,7 @@ impl Recovery for Api {
         Ok(Response::new(ReportGroupsReply {}))
     }
 
-    async fn report_catalog(
-        &self,
-        request: Request<ReportCatalogRequest>,
-    ) -> Result<Response<ReportCatalogReply>, Status> {
+    async fn report_catalog(&self, request: Request<ReportCatalogRequest>) -> Reply<ReportCatalogReply> {
         let ReportCatalogRequest { sds, process_id, part } = request.into_inner();
         self.check_registration_identity(ComponentKind::Sds, &sds)?;
         let known = |state: &State| {
@@ -67,7 +62,7 @@ impl Recovery for Api {
         Ok(Response::new(ReportCatalogReply { cluster_generation, known_revision }))
     }
 
-    async fn freeze_pg(&self, request: Request<FreezePgRequest>) -> Result<Response<FrozenPg>, Status> {
+    async fn freeze_pg(&self, request: Request<FreezePgRequest>) -> Reply<FrozenPg> {
         let FreezePgRequest { request, pool, index, device_id } = request.into_inner();
         let body = Body::FreezePg(proto::FreezePg { pool: pool.clone(), index, device_id });
         self.propose_once(request, body).await?;
@@ -89,7 +84,7 @@ impl Recovery for Api {
         frozen.map(Response::new).ok_or_else(error::unexpected_result)
     }
 
-    async fn promote_pg(&self, request: Request<PromotePgRequest>) -> Result<Response<PromotePgReply>, Status> {
+    async fn promote_pg(&self, request: Request<PromotePgRequest>) -> Reply<PromotePgReply> {
         let PromotePgRequest { request, pool, index, device_id } = request.into_inner();
         self.require_leader()?;
         // Read linearizably: a new leader may not yet have applied the PG's freeze for a forced promotion.
@@ -130,16 +125,13 @@ impl Recovery for Api {
         Ok(Response::new(PromotePgReply { pg: Some(pg), wait_ms: 0 }))
     }
 
-    async fn unfreeze_pg(&self, request: Request<UnfreezePgRequest>) -> Result<Response<PgMessage>, Status> {
+    async fn unfreeze_pg(&self, request: Request<UnfreezePgRequest>) -> Reply<PgMessage> {
         let UnfreezePgRequest { request, pool, index } = request.into_inner();
         self.propose_once(request, Body::UnfreezePg(proto::UnfreezePg { pool: pool.clone(), index })).await?;
         self.pg_message(&pool, index)
     }
 
-    async fn refuse_device(
-        &self,
-        request: Request<RefuseDeviceRequest>,
-    ) -> Result<Response<RefuseDeviceReply>, Status> {
+    async fn refuse_device(&self, request: Request<RefuseDeviceRequest>) -> Reply<RefuseDeviceReply> {
         let RefuseDeviceRequest { request, sds_id, process_id, device_uuid: uuid, path, why, asks, incomplete, closed } =
             request.into_inner();
         self.check_caller_identity(ProcessRole::Sds, sds_id)?;
@@ -172,7 +164,7 @@ impl Recovery for Api {
         Ok(Response::new(RefuseDeviceReply { device_id, empty, why_not, as_it_is }))
     }
 
-    async fn reset_device(&self, request: Request<ResetDeviceRequest>) -> Result<Response<ResetDeviceReply>, Status> {
+    async fn reset_device(&self, request: Request<ResetDeviceRequest>) -> Reply<ResetDeviceReply> {
         let ResetDeviceRequest { request, device_id, dry_run, as_it_is } = request.into_inner();
         let (_, found) = self.read(false, |state| reset_impact(state, DeviceId(device_id))).await?;
         if !dry_run {
@@ -201,7 +193,7 @@ fn reset_impact(state: &State, id: DeviceId) -> Result<ResetDeviceReply, Status>
 }
 
 impl Api {
-    fn pg_message(&self, pool: &str, index: u32) -> Result<Response<PgMessage>, Status> {
+    fn pg_message(&self, pool: &str, index: u32) -> Reply<PgMessage> {
         let pg = self.read_local(|state| find_pg(state, pool, index).map(convert::pg));
         pg.map(Response::new).ok_or_else(error::unexpected_result)
     }

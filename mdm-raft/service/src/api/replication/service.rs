@@ -12,6 +12,7 @@ use pflex_proto::{
     grpc_error_status::{self, Reason},
     ids::VolumeId,
     pb::{self, RequestId, replications_server::Replications},
+    rpc::Reply,
 };
 use tonic::{Request, Response, Status};
 
@@ -23,8 +24,6 @@ use crate::api::{Api, error};
 
 const DEFAULT_TOKEN_VALID_MS: u64 = 3_600_000;
 const MAX_TOKEN_VALID_MS: u64 = 7 * 24 * 3_600_000;
-
-type Reply<T> = Result<Response<T>, Status>;
 
 #[tonic::async_trait]
 impl Replications for Api {
@@ -148,7 +147,7 @@ impl Replications for Api {
                 "replication {name}: this side has changes that the peer lacks ({written}); give --discard-changes to \
                  replace them with the peer's data, or demote the other side"
             );
-            return Err(grpc_error_status::status(Reason::Precondition, what));
+            return Err(grpc_error_status::with_cause(Reason::Precondition, pb::ErrorCause::Diverged, what));
         }
         let volumes: Vec<VolumeId> = before.volumes.iter().map(|volume| VolumeId(volume.volume_id)).collect();
         let _turn = self.internal_turn(&volumes).await?;

@@ -9,13 +9,12 @@ use pflex_proto::{
     grpc_error_status::{self, Reason},
     ids::{SdcId, VolumeId},
     pb::{self, replication_workers_server::ReplicationWorkers},
+    rpc::Reply,
 };
 use tonic::{Request, Response, Status};
 
 use super::{body, peer_token::fingerprint, worker_messages::side};
 use crate::api::Api;
-
-type Reply<T> = Result<Response<T>, Status>;
 
 #[tonic::async_trait]
 impl ReplicationWorkers for Api {

@@ -19,6 +19,7 @@ use pflex_proto::{
     grpc_error_status::{self, Reason},
     ids::{ClientId, ClientSequence, VolumeId},
     pb::{self, EntityKind, RequestId, snapshots_server::Snapshots},
+    rpc::Reply,
 };
 use tokio::{sync::broadcast::error::RecvError, time::Instant};
 use tonic::{Request, Response, Status};
@@ -31,8 +32,6 @@ use crate::api::{Api, error};
 const BARRIER_WAIT: Duration = Duration::from_secs(1);
 /// The maximum number of snapshots per reply, far below the 4 MiB limit of gRPC clients.
 const PAGE_SIZE: usize = 1_000;
-
-type Reply<T> = Result<Response<T>, Status>;
 
 #[tonic::async_trait]
 impl Snapshots for Api {

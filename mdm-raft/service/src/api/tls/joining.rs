@@ -23,6 +23,7 @@ use pflex_proto::{
     grpc_error_status::{self, Reason},
     ids::MdmId,
     pb::{self, ComponentKind, joining_server::Joining},
+    rpc::Reply,
 };
 use time::OffsetDateTime;
 use tonic::{Request, Response, Status};
@@ -41,10 +42,7 @@ use crate::{
 
 #[tonic::async_trait]
 impl Joining for Api {
-    async fn create_token(
-        &self,
-        request: Request<pb::CreateJoinTokenRequest>,
-    ) -> Result<Response<pb::CreateJoinTokenReply>, Status> {
+    async fn create_token(&self, request: Request<pb::CreateJoinTokenRequest>) -> Reply<pb::CreateJoinTokenReply> {
         let request = request.into_inner();
         if request.kind() == ComponentKind::Mgmt {
             self.read(false, check_console_support).await?.1?;
@@ -75,10 +73,7 @@ impl Joining for Api {
         Ok(Response::new(pb::CreateJoinTokenReply { token, id, mdm: self.member_addresses() }))
     }
 
-    async fn list_tokens(
-        &self,
-        request: Request<pb::ListJoinTokensRequest>,
-    ) -> Result<Response<pb::ListJoinTokensReply>, Status> {
+    async fn list_tokens(&self, request: Request<pb::ListJoinTokensRequest>) -> Reply<pb::ListJoinTokensReply> {
         let now = self.log_time();
         let list = |state: &State| {
             let rows = state.all_join_tokens().map(|token| pb::JoinTokenRow {
@@ -97,16 +92,13 @@ impl Joining for Api {
         Ok(Response::new(pb::ListJoinTokensReply { tokens }))
     }
 
-    async fn delete_token(
-        &self,
-        request: Request<pb::DeleteJoinTokenRequest>,
-    ) -> Result<Response<pb::DeleteJoinTokenReply>, Status> {
+    async fn delete_token(&self, request: Request<pb::DeleteJoinTokenRequest>) -> Reply<pb::DeleteJoinTokenReply> {
         let pb::DeleteJoinTokenRequest { request, id } = request.into_inner();
         self.propose_once(request, Body::DeleteJoinToken(proto::DeleteJoinToken { id })).await?;
         Ok(Response::new(pb::DeleteJoinTokenReply {}))
     }
 
-    async fn join(&self, request: Request<pb::JoinRequest>) -> Result<Response<pb::JoinReply>, Status> {
+    async fn join(&self, request: Request<pb::JoinRequest>) -> Reply<pb::JoinReply> {
         let address = request.extensions().get::<Peer>().and_then(Peer::address);
         let request = request.into_inner();
         // Only a caught-up leader is sure to know every join token.
@@ -180,7 +172,7 @@ impl Joining for Api {
         }))
     }
 
-    async fn renew(&self, request: Request<pb::RenewRequest>) -> Result<Response<pb::Certificates>, Status> {
+    async fn renew(&self, request: Request<pb::RenewRequest>) -> Reply<pb::Certificates> {
         let address = request.extensions().get::<Peer>().and_then(Peer::address);
         let member = request.extensions().get::<Peer>().and_then(Peer::identity).copied();
         let unnamed = || {
@@ -211,7 +203,7 @@ impl Joining for Api {
         self.issue_certificates(&self.signer()?, &key, member, request.hosts, address).map(Response::new)
     }
 
-    async fn reissue(&self, request: Request<pb::ReissueRequest>) -> Result<Response<pb::Certificates>, Status> {
+    async fn reissue(&self, request: Request<pb::ReissueRequest>) -> Reply<pb::Certificates> {
         let address = request.extensions().get::<Peer>().and_then(Peer::address);
         let pb::ReissueRequest { certificate, hosts } = request.into_inner();
         // Linearizable, so that the removal of a process or of a CA takes effect from the moment that it was
@@ -243,10 +235,7 @@ impl Joining for Api {
         Ok(Response::new(certificates))
     }
 
-    async fn authorities(
-        &self,
-        request: Request<pb::AuthoritiesRequest>,
-    ) -> Result<Response<pb::AuthoritiesReply>, Status> {
+    async fn authorities(&self, request: Request<pb::AuthoritiesRequest>) -> Reply<pb::AuthoritiesReply> {
         let list = |state: &State| {
             let signs = state.signing_ca().map(|(newest, _)| newest.generation);
             let rows = state.trusted_cas().map(|ca| pb::AuthorityRow {
@@ -261,19 +250,13 @@ impl Joining for Api {
         Ok(Response::new(pb::AuthoritiesReply { authorities }))
     }
 
-    async fn drop_authority(
-        &self,
-        request: Request<pb::DropAuthorityRequest>,
-    ) -> Result<Response<pb::DropAuthorityReply>, Status> {
+    async fn drop_authority(&self, request: Request<pb::DropAuthorityRequest>) -> Reply<pb::DropAuthorityReply> {
         let pb::DropAuthorityRequest { request, generation, force } = request.into_inner();
         self.propose_once(request, Body::DropAuthority(proto::DropAuthority { generation, force })).await?;
         Ok(Response::new(pb::DropAuthorityReply {}))
     }
 
-    async fn rotate_authority(
-        &self,
-        request: Request<pb::RotateAuthorityRequest>,
-    ) -> Result<Response<pb::RotateAuthorityReply>, Status> {
+    async fn rotate_authority(&self, request: Request<pb::RotateAuthorityRequest>) -> Reply<pb::RotateAuthorityReply> {
         let newest = self.read_local(|state| state.trusted_cas().next_back().map_or(0, |newest| newest.generation.0));
         let generation = newest.saturating_add(1);
         // After a restore from a metadata backup there is no old CA key that could cross-sign the new CA.
@@ -288,11 +271,11 @@ impl Joining for Api {
         Ok(Response::new(pb::RotateAuthorityReply { generation }))
     }
 
-    async fn encrypt(&self, request: Request<pb::EncryptRequest>) -> Result<Response<pb::EncryptReply>, Status> {
+    async fn encrypt(&self, request: Request<pb::EncryptRequest>) -> Reply<pb::EncryptReply> {
         self.request_migration(request).await.map(Response::new)
     }
 
-    async fn follow(&self, request: Request<pb::FollowRequest>) -> Result<Response<pb::FollowReply>, Status> {
+    async fn follow(&self, request: Request<pb::FollowRequest>) -> Reply<pb::FollowReply> {
         self.poll_migration(request).map(Response::new)
     }
 }

@@ -10,8 +10,9 @@ use pflex_mdm_core::{
 use pflex_proto::{
     ids::{SdcId, VolumeId},
     pb::{self, volume_keys_server::VolumeKeys},
+    rpc::Reply,
 };
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response};
 
 use crate::api::{Api, error, health::stalls::REPORT_VALID};
 
@@ -22,10 +23,7 @@ const MAX_WHY_CHARS: usize = 512;
 
 #[tonic::async_trait]
 impl VolumeKeys for Api {
-    async fn list_client_keys(
-        &self,
-        _request: Request<pb::ListClientKeysRequest>,
-    ) -> Result<Response<pb::ListClientKeysReply>, Status> {
+    async fn list_client_keys(&self, _request: Request<pb::ListClientKeysRequest>) -> Reply<pb::ListClientKeysReply> {
         self.require_leader()?;
         let clients = self.reports().progress_reports(REPORT_VALID).into_iter().filter_map(|(client, condition)| {
             Some(pb::ClientKeys { sdc_id: client.id, fingerprints: condition.volume_keys?.fingerprints })
@@ -33,7 +31,7 @@ impl VolumeKeys for Api {
         Ok(Response::new(pb::ListClientKeysReply { clients: clients.collect() }))
     }
 
-    async fn rewrap(&self, request: Request<pb::RewrapKeysRequest>) -> Result<Response<pb::RewrapKeysReply>, Status> {
+    async fn rewrap(&self, request: Request<pb::RewrapKeysRequest>) -> Reply<pb::RewrapKeysReply> {
         let pb::RewrapKeysRequest { request, keys } = request.into_inner();
         let keys = keys.into_iter().map(|pb::RewrappedKey { old, new }| proto::RewrappedKey { old, new }).collect();
         match self.propose_once(request, Body::RewrapKeys(proto::RewrapKeys { keys })).await? {

@@ -9,17 +9,15 @@ use pflex_proto::{
     id_in_place_of_name,
     ids::{PoolId, VolumeId},
     pb::{self, relocation_server::Relocation},
+    rpc::Reply,
 };
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response};
 
 use crate::api::{Api, convert, error};
 
 #[tonic::async_trait]
 impl Relocation for Api {
-    async fn move_volume(
-        &self,
-        request: Request<pb::MoveVolumeRequest>,
-    ) -> Result<Response<pb::MoveVolumeReply>, Status> {
+    async fn move_volume(&self, request: Request<pb::MoveVolumeRequest>) -> Reply<pb::MoveVolumeReply> {
         let pb::MoveVolumeRequest { request, volume, pool } = request.into_inner();
         let copied = self.read_local(|state| {
             let trees = state.all_moves().map(|(_, moving)| moving.to_tree);
@@ -32,17 +30,14 @@ impl Relocation for Api {
         }
     }
 
-    async fn cancel_move(
-        &self,
-        request: Request<pb::CancelMoveRequest>,
-    ) -> Result<Response<pb::CancelMoveReply>, Status> {
+    async fn cancel_move(&self, request: Request<pb::CancelMoveRequest>) -> Reply<pb::CancelMoveReply> {
         let pb::CancelMoveRequest { request, volume } = request.into_inner();
         let abandon = proto::AbandonMove { volume, to_tree_id: 0, why: "the volume move was cancelled".to_owned() };
         self.propose_once(request, Body::AbandonMove(abandon)).await?;
         Ok(Response::new(pb::CancelMoveReply {}))
     }
 
-    async fn show_move(&self, request: Request<pb::ShowMoveRequest>) -> Result<Response<pb::ShowMoveReply>, Status> {
+    async fn show_move(&self, request: Request<pb::ShowMoveRequest>) -> Reply<pb::ShowMoveReply> {
         // Only the leader receives the servers' reports on the progress of volume moves.
         self.require_leader()?;
         let name = request.into_inner().volume;
@@ -57,7 +52,7 @@ impl Relocation for Api {
         shown.map(Response::new).ok_or_else(missing)
     }
 
-    async fn list_moves(&self, _: Request<pb::ListMovesRequest>) -> Result<Response<pb::ListMovesReply>, Status> {
+    async fn list_moves(&self, _: Request<pb::ListMovesRequest>) -> Reply<pb::ListMovesReply> {
         self.require_leader()?;
         let list = |state: &State| {
             // A move takes a volume and its snapshots along, and is listed once, under the volume.

@@ -19,6 +19,7 @@ use pflex_proto::{
     grpc_error_status::{self, Reason},
     ids::{ClientId, ClientSequence, VolumeId},
     pb::{self, EntityKind, RequestId, backups_server::Backups},
+    rpc::Reply,
 };
 use tokio::time::Instant;
 use tonic::{Code, Request, Response, Status};
@@ -29,8 +30,6 @@ use crate::api::{Api, auth::access_control::Caller, dry_run, error};
 /// How long one call waits for a backup's snapshots. Below the client's timeout per attempt; a retry waits again.
 const SNAPSHOT_WAIT: Duration = Duration::from_secs(1);
 const RECHECK: Duration = Duration::from_millis(5);
-
-type Reply<T> = Result<Response<T>, Status>;
 
 #[tonic::async_trait]
 impl Backups for Api {

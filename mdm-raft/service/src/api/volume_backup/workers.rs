@@ -12,6 +12,7 @@ use pflex_proto::{
     grpc_error_status::{self, Reason},
     ids::SdcId,
     pb::{self, backup_workers_server::BackupWorkers},
+    rpc::Reply,
 };
 use tonic::{Request, Response, Status};
 
@@ -20,7 +21,7 @@ use crate::api::{Api, recovery::metadata_backup::BackupParts};
 
 #[tonic::async_trait]
 impl BackupWorkers for Api {
-    async fn answer_query(&self, request: Request<pb::TargetAnswer>) -> Result<Response<pb::WorkerAck>, Status> {
+    async fn answer_query(&self, request: Request<pb::TargetAnswer>) -> Reply<pb::WorkerAck> {
         let answer = request.into_inner();
         self.check_caller_identity(ProcessRole::Sdc, answer.sdc_id)?;
         self.require_leader()?;
@@ -31,10 +32,7 @@ impl BackupWorkers for Api {
         Ok(Response::new(pb::WorkerAck {}))
     }
 
-    async fn finish_job(
-        &self,
-        request: Request<pb::FinishBackupJobRequest>,
-    ) -> Result<Response<pb::WorkerAck>, Status> {
+    async fn finish_job(&self, request: Request<pb::FinishBackupJobRequest>) -> Reply<pb::WorkerAck> {
         let pb::FinishBackupJobRequest {
             sdc_id,
             job_id,
@@ -73,7 +71,7 @@ impl BackupWorkers for Api {
 
     type ReadMetadataStream = BackupParts;
 
-    async fn read_metadata(&self, request: Request<pb::ReadMetadataRequest>) -> Result<Response<BackupParts>, Status> {
+    async fn read_metadata(&self, request: Request<pb::ReadMetadataRequest>) -> Reply<BackupParts> {
         let pb::ReadMetadataRequest { sdc_id, job_id } = request.into_inner();
         self.check_caller_identity(ProcessRole::Sdc, sdc_id)?;
         let kind = |state: &State| assigned_job(state, JobId(job_id), SdcId(sdc_id)).map(|job| job.kind);

@@ -1,9 +1,12 @@
 //! Unmapping a volume, or making its mapping read-only, returns once every active server has confirmed (safety rule
 //! S20).
 
-use pflex_proto::pb::{
-    Access, ComponentKind, CreateSdsRequest, MapVolumeRequest, MappingReply, RegisterRequest, UnmapVolumeRequest,
-    admin_client::AdminClient, discovery_client::DiscoveryClient,
+use pflex_proto::{
+    grpc_error_status::{Reason, reason},
+    pb::{
+        Access, ComponentKind, CreateSdsRequest, MapVolumeRequest, MappingReply, RegisterRequest, UnmapVolumeRequest,
+        admin_client::AdminClient, discovery_client::DiscoveryClient,
+    },
 };
 
 use crate::testing::{
@@ -85,5 +88,31 @@ async fn unmapping_does_not_wait_for_a_server_without_devices() {
     cluster.create_sdc("c").await;
     cluster.map_volume("v", "c").await;
     assert!(!unmap(&cluster).await.waiting_for.contains(&"diskless".to_owned()));
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_other_client_is_mapped_while_a_server_may_accept_the_old_writer() {
+    let cluster = Cluster::start(1).await;
+    cluster.create_pool("p", 8).await;
+    let (_one, two) = (FakeSds::create(&cluster, 1).await, FakeSds::create(&cluster, 2).await);
+    cluster.create_volume("v", GIB).await.unwrap();
+    cluster.create_sdc("c").await;
+    cluster.create_sdc("other").await;
+    cluster.map_volume("v", "c").await;
+    two.behavior.send_modify(|behavior| behavior.stuck = true);
+    assert_eq!(unmap(&cluster).await.volume.unwrap().revocations.len(), 1);
+
+    // The client would retry the refusal, so return it as the reply.
+    let refused = cluster.client.write(TIMEOUT, |connection, request| async move {
+        let (volume, sdc, access) = ("v".into(), "other".into(), Access::ReadWrite.into());
+        let message = MapVolumeRequest { request: Some(request), volume, sdc, access, ..Default::default() };
+        let status = AdminClient::new(connection).map_volume(message).await.unwrap_err();
+        if reason(&status) == Some(Reason::Overloaded) { Ok(tonic::Response::new(status)) } else { Err(status) }
+    });
+    assert!(refused.await.unwrap().message().contains("s2"));
+
+    two.behavior.send_modify(|behavior| behavior.stuck = false);
+    assert_eq!(cluster.map_volume("v", "other").await.revocations, []);
     cluster.stop().await;
 }

@@ -1,17 +1,12 @@
 //! Creating, renaming and deleting protection domains and fault sets.
 
-use pflex_proto::pb::{
-    CreateDomainRequest, CreateFaultSetRequest, DeleteRequest, RenameKind, admin_client::AdminClient,
-    topology_client::TopologyClient,
-};
+use pflex_admin::mdm_write;
+use pflex_proto::pb::{CreateDomainRequest, CreateFaultSetRequest, DeleteRequest, RenameKind};
 
 use super::{AGAIN, NAME, NEW_NAME, placement_choices, present_name, rename};
-use crate::{
-    cluster::mdm_write,
-    web::{
-        action::{Action, ActionError, Call, Done, Field, FieldKind, FormLocation, field, optional},
-        lists::List,
-    },
+use crate::web::{
+    action::{Action, ActionError, Call, Done, Field, FieldKind, FormLocation, field, optional},
+    lists::List,
 };
 
 const OF_DOMAIN: FormLocation = FormLocation::Object(List::DOMAINS);
@@ -64,27 +59,27 @@ pub(super) const ACTIONS: &[Action] = &[
 
 async fn create_domain(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let name = params.text("name")?;
-    mdm_write!(caller, AdminClient.create_domain(CreateDomainRequest { name: name.clone(), ..Default::default() }))?;
+    mdm_write!(caller, Admin.create_domain(CreateDomainRequest { name: name.clone(), ..Default::default() }))?;
     Ok(Done::new(format!("Protection domain {name} was created.")).object(name))
 }
 
 async fn delete_domain(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let name = params.text("domain")?;
     params.confirm(&name)?;
-    mdm_write!(caller, AdminClient.delete_domain(DeleteRequest { request: None, name: name.clone() }))?;
+    mdm_write!(caller, Admin.delete_domain(DeleteRequest { request: None, name: name.clone() }))?;
     Ok(Done::new(format!("Protection domain {name} was deleted.")))
 }
 
 async fn create_fault_set(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let (name, domain) = (params.text("name")?, params.raw("domain").trim().to_owned());
     let request = CreateFaultSetRequest { name: name.clone(), domain, ..Default::default() };
-    mdm_write!(caller, TopologyClient.create_fault_set(request))?;
+    mdm_write!(caller, Topology.create_fault_set(request))?;
     Ok(Done::new(format!("Fault set {name} was created.")).object(name))
 }
 
 async fn delete_fault_set(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let name = params.text("fault_set")?;
     params.confirm(&name)?;
-    mdm_write!(caller, TopologyClient.delete_fault_set(DeleteRequest { request: None, name: name.clone() }))?;
+    mdm_write!(caller, Topology.delete_fault_set(DeleteRequest { request: None, name: name.clone() }))?;
     Ok(Done::new(format!("Fault set {name} was deleted.")))
 }

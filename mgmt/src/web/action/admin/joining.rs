@@ -2,11 +2,11 @@
 
 use std::net::SocketAddr;
 
-use pflex_proto::pb::{ComponentKind, CreateJoinTokenRequest, DeleteJoinTokenRequest, joining_client::JoiningClient};
+use pflex_admin::mdm_write;
+use pflex_proto::pb::{ComponentKind, CreateJoinTokenRequest, DeleteJoinTokenRequest};
 
 use super::{join_command::JoinCommand, placement_choices};
 use crate::{
-    cluster::mdm_write,
     formatting,
     web::{
         action::{
@@ -100,7 +100,7 @@ async fn invite(call: Call<'_>, kind: ComponentKind, role: &'static str) -> Resu
         fault_set: text("fault_set", kind == ComponentKind::Sds),
         valid_ms,
     };
-    let reply = mdm_write!(call.caller, JoiningClient.create_token(request))?;
+    let reply = mdm_write!(call.caller, Joining.create_token(request))?;
     let invitation = format!("{}@{}", reply.token, reply.mdm.join(","));
     let is_loopback = |address: &String| {
         address.starts_with("localhost:") || address.parse::<SocketAddr>().is_ok_and(|at| at.ip().is_loopback())
@@ -121,6 +121,6 @@ async fn invite(call: Call<'_>, kind: ComponentKind, role: &'static str) -> Resu
 async fn revoke(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let id: u64 = params.number("token")?;
     params.confirm(&id.to_string())?;
-    mdm_write!(caller, JoiningClient.delete_token(DeleteJoinTokenRequest { request: None, id }))?;
+    mdm_write!(caller, Joining.delete_token(DeleteJoinTokenRequest { request: None, id }))?;
     Ok(Done::new(format!("Join token {id} was revoked.")))
 }

@@ -2,19 +2,16 @@
 
 use std::time::Duration;
 
+use pflex_admin::mdm_read;
 use pflex_common::{mdm::MdmError, net::Endpoint};
 use pflex_proto::pb::{
     AddNodeRequest, ChangeMembersReply, ClusterStatusRequest, RemoveNodeRequest, ReplaceNodeRequest,
-    cluster_client::ClusterClient,
 };
 use tokio::time::{Instant, sleep};
 
-use crate::{
-    cluster::mdm_read,
-    web::{
-        action::{Action, ActionError, ActionParams, Call, Done, Field, FieldKind, FormLocation, field, optional},
-        lists::List,
-    },
+use crate::web::{
+    action::{Action, ActionError, ActionParams, Call, Done, Field, FieldKind, FormLocation, field, optional},
+    lists::List,
 };
 
 /// How long one request drives a change. Proxies commonly give up after a minute.
@@ -70,7 +67,7 @@ pub(super) const ACTIONS: &[Action] = &[
 async fn old_member(Call { caller, params, .. }: Call<'_>) -> Result<u64, ActionError> {
     let id: u64 = params.number("mdm")?;
     params.confirm(&id.to_string())?;
-    let status = mdm_read!(caller, ClusterClient.status(ClusterStatusRequest::default()))?;
+    let status = mdm_read!(caller, Cluster.status(ClusterStatusRequest::default()))?;
     match status.members.iter().any(|member| member.id == id) {
         true => Ok(id),
         false => Err(ActionError::Precondition(format!("MDM {id} is not in the cluster"))),
@@ -94,7 +91,7 @@ fn new_member(params: &ActionParams) -> Result<AddNodeRequest, ActionError> {
 
 async fn add(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let request = &AddNodeRequest { spare: params.flag("spare")?, ..new_member(params)? };
-    let step = || async move { mdm_read!(caller, ClusterClient.add_node(request.clone())) };
+    let step = || async move { mdm_read!(caller, Cluster.add_node(request.clone())) };
     complete(format!("MDM {} was added.", request.id), step).await
 }
 
@@ -103,12 +100,12 @@ async fn replace(call: Call<'_>) -> Result<Done, ActionError> {
     let old = old_member(call).await?;
     let text = format!("MDM {old} was replaced with MDM {}.", new.id);
     let request = &ReplaceNodeRequest { old, new: Some(new) };
-    complete(text, || async move { mdm_read!(caller, ClusterClient.replace_node(request.clone())) }).await
+    complete(text, || async move { mdm_read!(caller, Cluster.replace_node(request.clone())) }).await
 }
 
 async fn remove(call: Call<'_>) -> Result<Done, ActionError> {
     let (caller, id) = (call.caller, old_member(call).await?);
-    let step = || async move { mdm_read!(caller, ClusterClient.remove_node(RemoveNodeRequest { id, force: false })) };
+    let step = || async move { mdm_read!(caller, Cluster.remove_node(RemoveNodeRequest { id, force: false })) };
     complete(format!("MDM {id} was removed."), step).await
 }
 

@@ -8,15 +8,11 @@ mod pools;
 mod servers_devices_clients;
 mod settings;
 
-use pflex_proto::pb::{
-    ListRequest, RenameKind, RenameObjectRequest, admin_client::AdminClient, topology_client::TopologyClient,
-};
+use pflex_admin::{mdm_read, mdm_write};
+use pflex_proto::pb::{ListRequest, RenameKind, RenameObjectRequest};
 
 use super::{Action, ActionError, Call, Done, Field, FieldKind, Prefill, Subject, field};
-use crate::{
-    cluster::{mdm_read, mdm_write},
-    web::{lists::List, percent_encode},
-};
+use crate::web::{lists::List, percent_encode};
 
 pub(super) const TABLES: &[&[Action]] = &[
     pools::ACTIONS,
@@ -40,7 +36,7 @@ async fn rename(call: Call<'_>, list: List, kind: RenameKind, object: &str) -> R
         None => done,
     };
     let request = RenameObjectRequest { request: None, kind: kind.into(), name, new_name };
-    mdm_write!(call.caller, TopologyClient.rename(request))?;
+    mdm_write!(call.caller, Topology.rename(request))?;
     Ok(done)
 }
 
@@ -52,8 +48,8 @@ async fn present_name(subject: &Subject<'_>) -> Result<Prefill, ActionError> {
 /// last poll may lack one that the user has just created.
 async fn placement_choices(subject: &Subject<'_>) -> Result<Prefill, ActionError> {
     let caller = &subject.viewer.caller;
-    let domains = mdm_read!(caller, AdminClient.list_domains(ListRequest::default()))?.domains;
-    let sets = mdm_read!(caller, TopologyClient.list_fault_sets(ListRequest::default()))?.fault_sets;
+    let domains = mdm_read!(caller, Admin.list_domains(ListRequest::default()))?.domains;
+    let sets = mdm_read!(caller, Topology.list_fault_sets(ListRequest::default()))?.fault_sets;
     Ok(Prefill::default()
         .value("domain", domains.first().map_or("", |domain| &domain.name))
         .choices("domain", domains.into_iter().map(|domain| domain.name))

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
+use pflex_admin::{mdm_read, mdm_write};
 use pflex_common::display::safety_warnings;
 use pflex_proto::{
     pb::{
         CreatePoolRequest, DeleteRequest, ListRequest, PoolRow, RenameKind, SetCopiesRequest, SetMinInSyncRequest,
-        SetPgCountRequest, SetPoolThresholdsRequest, SetRebuildPolicyRequest, WritePolicy, admin_client::AdminClient,
-        work_client::WorkClient,
+        SetPgCountRequest, SetPoolThresholdsRequest, SetRebuildPolicyRequest, WritePolicy,
     },
     rebuild_policy::{RebuildMode, RebuildPolicy},
 };
@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{AGAIN, NAME, NEW_NAME, placement_choices, present_name, rename};
 use crate::{
-    cluster::{Caller, mdm_read, mdm_write},
+    cluster::Caller,
     web::{
         action::{
             Action, ActionError, ActionParams, Call, Done, Field, FieldKind, FormLocation, Prefill, Subject, field,
@@ -140,7 +140,7 @@ pub(super) const ACTIONS: &[Action] = &[
 
 async fn fetch(caller: &Caller, name: &str) -> Result<PoolRow, ActionError> {
     let request = ListRequest { stale: false, name: name.to_owned() };
-    let mut pools = mdm_read!(caller, AdminClient.list_pools(request))?.pools;
+    let mut pools = mdm_read!(caller, Admin.list_pools(request))?.pools;
     pools.pop().ok_or_else(|| ActionError::Precondition(format!("pool {name} does not exist")))
 }
 
@@ -179,7 +179,7 @@ async fn create(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErr
         write_policy: if is_writeback == Some(true) { WritePolicy::Writeback } else { WritePolicy::Sync }.into(),
         ..Default::default()
     };
-    let pool = mdm_write!(caller, AdminClient.create_pool(request))?;
+    let pool = mdm_write!(caller, Admin.create_pool(request))?;
     if let Some(why) = safety_warnings::min_in_sync_ignored(&pool, min_in_sync) {
         return Err(ActionError::Precondition(why));
     }
@@ -197,7 +197,7 @@ async fn set_copies(Call { caller, params, .. }: Call<'_>) -> Result<Done, Actio
         return Err(ActionError::field("again", why));
     }
     let request = SetCopiesRequest { request: None, pool: pool.clone(), copies };
-    let changed = mdm_write!(caller, AdminClient.set_copies(request))?;
+    let changed = mdm_write!(caller, Admin.set_copies(request))?;
     let noun = if copies == 1 { "copy" } else { "copies" };
     let resync = if copies > before { " The new replicas are resyncing; see Rebuilds." } else { "" };
     Ok(Done::new(format!("Pool {pool} keeps {copies} {noun}.{resync}")).warning(safety_warnings::min_in_sync(&changed)))
@@ -208,7 +208,7 @@ async fn set_min_in_sync(Call { caller, params, .. }: Call<'_>) -> Result<Done, 
     let copies = fetch(caller, &pool).await?.pool.unwrap_or_default().copies;
     let min_in_sync = minimum(params, "min_in_sync", copies)?;
     let request = SetMinInSyncRequest { request: None, pool: pool.clone(), min_in_sync };
-    let changed = mdm_write!(caller, AdminClient.set_min_in_sync(request)).map_err(ActionError::or_upgrade)?;
+    let changed = mdm_write!(caller, Admin.set_min_in_sync(request)).map_err(ActionError::or_upgrade)?;
     let done = Done::new(format!("The minimum of in-sync replicas of pool {pool} is {min_in_sync}."));
     Ok(done.warning(safety_warnings::min_in_sync(&changed)))
 }
@@ -227,7 +227,7 @@ async fn split(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErro
             return Ok(Done::new(format!("Pool {pool} has {count} placement groups.")));
         } else if row.devices_to_follow == 0 {
             let request = SetPgCountRequest { request: None, pool: pool.clone(), pg_count: count * 2 };
-            mdm_write!(caller, AdminClient.set_pg_count(request))?;
+            mdm_write!(caller, Admin.set_pg_count(request))?;
         } else if Instant::now() < deadline {
             sleep(POLL_INTERVAL).await;
         } else {
@@ -262,7 +262,7 @@ async fn set_thresholds(Call { caller, params, .. }: Call<'_>) -> Result<Done, A
         filling_percent: params.optional("filling_percent", percent)?,
         nearly_full_percent: params.optional("nearly_full_percent", percent)?,
     };
-    mdm_write!(caller, AdminClient.set_pool_thresholds(request)).map_err(ActionError::or_upgrade)?;
+    mdm_write!(caller, Admin.set_pool_thresholds(request)).map_err(ActionError::or_upgrade)?;
     Ok(Done::new(format!("The capacity thresholds of pool {pool} were set.")))
 }
 
@@ -291,13 +291,13 @@ async fn set_policy(Call { caller, params, .. }: Call<'_>) -> Result<Done, Actio
         spare_percent: params.optional("spare_percent", ActionParams::number)?,
         ..Default::default()
     };
-    mdm_write!(caller, WorkClient.set_rebuild_policy(request))?;
+    mdm_write!(caller, Work.set_rebuild_policy(request))?;
     Ok(Done::new(format!("The rebuild policy of pool {pool} was set.")))
 }
 
 async fn delete(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let name = params.text("pool")?;
     params.confirm(&name)?;
-    mdm_write!(caller, AdminClient.delete_pool(DeleteRequest { request: None, name: name.clone() }))?;
+    mdm_write!(caller, Admin.delete_pool(DeleteRequest { request: None, name: name.clone() }))?;
     Ok(Done::new(format!("Pool {name} was deleted.")))
 }

@@ -1,17 +1,15 @@
 //! Adding by name, renaming and removing servers and clients, and assigning and removing devices.
 
+use pflex_admin::{mdm_read, mdm_write};
 use pflex_proto::pb::{
     AssignDeviceRequest, CreateSdcRequest, CreateSdsRequest, DeleteRequest, ListRequest, RemoveDeviceRequest,
-    RenameKind, admin_client::AdminClient, topology_client::TopologyClient,
+    RenameKind,
 };
 
 use super::{AGAIN, NAME, NEW_NAME, placement_choices, present_name, rename};
-use crate::{
-    cluster::{mdm_read, mdm_write},
-    web::{
-        action::{Action, ActionError, Call, Done, Field, FieldKind, FormLocation, Prefill, Subject, field, optional},
-        lists::List,
-    },
+use crate::web::{
+    action::{Action, ActionError, Call, Done, Field, FieldKind, FormLocation, Prefill, Subject, field, optional},
+    lists::List,
 };
 
 const SERVER: Field = field("server", "Server", FieldKind::Object);
@@ -102,14 +100,14 @@ async fn create_server(Call { caller, params, .. }: Call<'_>) -> Result<Done, Ac
     let (name, domain) = (params.text("name")?, params.text("domain")?);
     let fault_set = params.raw("fault_set").trim().to_owned();
     let request = CreateSdsRequest { name: name.clone(), domain, fault_set, ..Default::default() };
-    mdm_write!(caller, AdminClient.create_sds(request))?;
+    mdm_write!(caller, Admin.create_sds(request))?;
     Ok(Done::new(format!("Server {name} was added.")).object(name))
 }
 
 async fn remove_server(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let name = params.text("server")?;
     params.confirm(&name)?;
-    mdm_write!(caller, AdminClient.delete_sds(DeleteRequest { request: None, name: name.clone() }))?;
+    mdm_write!(caller, Admin.delete_sds(DeleteRequest { request: None, name: name.clone() }))?;
     Ok(Done::new(format!("Server {name} was removed.")))
 }
 
@@ -117,8 +115,8 @@ async fn remove_server(Call { caller, params, .. }: Call<'_>) -> Result<Done, Ac
 async fn other_pools(subject: &Subject<'_>) -> Result<Prefill, ActionError> {
     let (caller, own) = (&subject.viewer.caller, subject.cell("pool"));
     let server = ListRequest { stale: false, name: subject.cell("server") };
-    let domain = mdm_read!(caller, AdminClient.list_sds(server))?.sds.pop().and_then(|row| Some(row.sds?.domain_id));
-    let pools = mdm_read!(caller, AdminClient.list_pools(ListRequest::default()))?.pools;
+    let domain = mdm_read!(caller, Admin.list_sds(server))?.sds.pop().and_then(|row| Some(row.sds?.domain_id));
+    let pools = mdm_read!(caller, Admin.list_pools(ListRequest::default()))?.pools;
     let pools = pools.into_iter().filter_map(|row| row.pool);
     let others = pools.filter(|pool| Some(pool.domain_id) == domain && pool.name != own);
     Ok(Prefill::default().choices("pool", others.map(|pool| pool.name)))
@@ -127,26 +125,26 @@ async fn other_pools(subject: &Subject<'_>) -> Result<Prefill, ActionError> {
 async fn assign_device(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let (device_id, pool) = (params.number("device")?, params.text("pool")?);
     let request = AssignDeviceRequest { device_id, pool: pool.clone(), ..Default::default() };
-    mdm_write!(caller, TopologyClient.assign_device(request))?;
+    mdm_write!(caller, Topology.assign_device(request))?;
     Ok(Done::new(format!("Device {device_id} was added to pool {pool}.")))
 }
 
 async fn remove_device(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let device_id: u32 = params.number("device")?;
     params.confirm(&device_id.to_string())?;
-    mdm_write!(caller, TopologyClient.remove_device(RemoveDeviceRequest { request: None, device_id }))?;
+    mdm_write!(caller, Topology.remove_device(RemoveDeviceRequest { request: None, device_id }))?;
     Ok(Done::new(format!("Device {device_id} was removed.")))
 }
 
 async fn create_client(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let name = params.text("name")?;
-    mdm_write!(caller, AdminClient.create_sdc(CreateSdcRequest { name: name.clone(), ..Default::default() }))?;
+    mdm_write!(caller, Admin.create_sdc(CreateSdcRequest { name: name.clone(), ..Default::default() }))?;
     Ok(Done::new(format!("Client {name} was added.")).object(name))
 }
 
 async fn remove_client(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let name = params.text("client")?;
     params.confirm(&name)?;
-    mdm_write!(caller, AdminClient.delete_sdc(DeleteRequest { request: None, name: name.clone() }))?;
+    mdm_write!(caller, Admin.delete_sdc(DeleteRequest { request: None, name: name.clone() }))?;
     Ok(Done::new(format!("Client {name} was removed.")))
 }

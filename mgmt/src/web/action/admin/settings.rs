@@ -1,14 +1,12 @@
 //! Changing the cluster's settings and its name.
 
+use pflex_admin::{mdm_read, mdm_write};
 use pflex_common::input::parse_setting;
-use pflex_proto::pb::{
-    ChangeSettingsRequest, ClusterStatusRequest, SetClusterNameRequest, SettingChange, cluster_client::ClusterClient,
-    insight_client::InsightClient,
-};
+use pflex_proto::pb::{ChangeSettingsRequest, ClusterStatusRequest, SetClusterNameRequest, SettingChange};
 use tonic::Code;
 
 use crate::{
-    cluster::{Caller, mdm_read, mdm_write},
+    cluster::Caller,
     web::{
         action::{Action, ActionError, Call, Done, Field, FieldKind, FormLocation, Prefill, Subject, field, optional},
         lists::List,
@@ -61,7 +59,7 @@ async fn reset(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErro
 async fn apply(caller: &Caller, change: SettingChange) -> Result<Done, ActionError> {
     let key = change.key.clone();
     let request = ChangeSettingsRequest { request: None, changes: vec![change] };
-    let rows = mdm_write!(caller, InsightClient.change_settings(request))?.settings;
+    let rows = mdm_write!(caller, Insight.change_settings(request))?.settings;
     Ok(Done::new(match rows.iter().find(|row| row.key == key) {
         Some(row) => format!("Setting {key} is now {}.", row.value),
         None => format!("Setting {key} was changed."),
@@ -69,14 +67,14 @@ async fn apply(caller: &Caller, change: SettingChange) -> Result<Done, ActionErr
 }
 
 async fn present_name(subject: &Subject<'_>) -> Result<Prefill, ActionError> {
-    let status = mdm_read!(subject.viewer.caller, ClusterClient.status(ClusterStatusRequest::default()))?;
+    let status = mdm_read!(subject.viewer.caller, Cluster.status(ClusterStatusRequest::default()))?;
     Ok(Prefill::default().value("name", status.name))
 }
 
 async fn set_name(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let name = params.raw("name").trim();
     let request = SetClusterNameRequest { request: None, name: name.to_owned() };
-    mdm_write!(caller, ClusterClient.set_name(request))
+    mdm_write!(caller, Cluster.set_name(request))
         .map_err(|error| ActionError::or_upgrade(error).at_if(Code::InvalidArgument, "name"))?;
     Ok(Done::new(match name {
         "" => "The cluster has no name now.".to_owned(),

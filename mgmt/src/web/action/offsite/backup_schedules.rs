@@ -1,13 +1,13 @@
 //! Actions that make a snapshot schedule back up to a target.
 
+use pflex_admin::{mdm_read, mdm_write};
 use pflex_proto::pb::{
     BackupRetention, BackupSchedule, ListRequest, RemoveBackupScheduleRequest, SetBackupScheduleRequest,
-    backups_client::BackupsClient, snapshots_client::SnapshotsClient,
 };
 
 use super::{MINUTE_MS, TARGET, exact_duration, interval_minutes, target_choices, trimmed};
 use crate::{
-    cluster::{Caller, mdm_read, mdm_write},
+    cluster::Caller,
     web::{
         action::{
             Action, ActionError, ActionParams, Call, Done, Field, FieldKind, FormLocation, Prefill, Subject, field,
@@ -61,7 +61,7 @@ async fn snapshot_schedules(subject: &Subject<'_>) -> Result<Prefill, ActionErro
         return Ok(Prefill::withheld());
     }
     let caller = &subject.viewer.caller;
-    let schedules = mdm_read!(caller, SnapshotsClient.list_schedules(ListRequest::default()))?.schedules;
+    let schedules = mdm_read!(caller, Snapshots.list_schedules(ListRequest::default()))?.schedules;
     if schedules.is_empty() {
         return Ok(Prefill::blocked("Create a snapshot schedule first, under Volumes and then Schedules."));
     }
@@ -103,7 +103,7 @@ async fn set(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError>
     let every_minutes = params.optional("every", interval_minutes)?.or(old.map(|old| old.every_minutes)).unwrap_or(0);
     let keep = Some(BackupRetention { last, daily, weekly, monthly });
     let request = SetBackupScheduleRequest { request: None, schedule, target, every_minutes, keep };
-    let set = mdm_write!(caller, BackupsClient.set_schedule(request))?;
+    let set = mdm_write!(caller, Backups.set_schedule(request))?;
     let every = exact_duration(u64::from(set.every_minutes) * MINUTE_MS);
     Ok(Done::new(format!("Schedule {} backs up to target {} every {every}.", set.schedule, set.target)))
 }
@@ -111,13 +111,13 @@ async fn set(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError>
 async fn remove(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let (schedule, target) = (params.text("schedule")?, trimmed(params, "target"));
     let done = Done::new(format!("Schedule {schedule} no longer backs up to the target. Its backups are kept."));
-    mdm_write!(caller, BackupsClient.remove_schedule(RemoveBackupScheduleRequest { request: None, schedule, target }))
+    mdm_write!(caller, Backups.remove_schedule(RemoveBackupScheduleRequest { request: None, schedule, target }))
         .map_err(ActionError::or_upgrade)?;
     Ok(done)
 }
 
 async fn list(caller: &Caller) -> Result<Vec<BackupSchedule>, ActionError> {
-    let reply = mdm_read!(caller, BackupsClient.list_schedules(ListRequest::default()));
+    let reply = mdm_read!(caller, Backups.list_schedules(ListRequest::default()));
     Ok(reply.map_err(ActionError::or_upgrade)?.schedules)
 }
 

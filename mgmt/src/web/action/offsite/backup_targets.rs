@@ -1,15 +1,16 @@
 //! Actions on backup targets.
 
+use pflex_admin::{mdm_read, mdm_write};
 use pflex_proto::pb::{
     BackupLocation, BackupSecrets, BackupTarget, ListRequest, RemoveBackupTargetRequest, SetBackupTargetRequest,
-    WorkerNames, backups_client::BackupsClient,
+    WorkerNames,
 };
 
 use super::{
     BANDWIDTH, CONFIRM, MINUTE_MS, exact_duration, interval_minutes, items, page_of, trimmed, with_worker_timeout,
 };
 use crate::{
-    cluster::{Caller, mdm_read, mdm_write},
+    cluster::Caller,
     web::{
         action::{
             Action, ActionError, ActionParams, Call, Done, Field, FieldKind, FormLocation, Prefill, field, optional,
@@ -119,7 +120,7 @@ async fn create(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErr
     let url = if url.starts_with('/') { format!("file://{url}") } else { url };
     let request = request(&name, BackupLocation { url, ..Default::default() }, params)?;
     let request = SetBackupTargetRequest { must_be_new: true, ..request };
-    mdm_write!(with_worker_timeout(caller), BackupsClient.set_target(request)).map_err(ActionError::or_upgrade)?;
+    mdm_write!(with_worker_timeout(caller), Backups.set_target(request)).map_err(ActionError::or_upgrade)?;
     Ok(Done::new(format!("Backup target {name} was added.")).go_to(page_of(List::BACKUP_TARGETS, &name)).object(name))
 }
 
@@ -129,7 +130,7 @@ async fn change(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErr
     let mut request = request(&name, old.clone(), params)?;
     // A worker checks a new location, and other settings must be changeable while the target is unreachable.
     request.location.take_if(|location| *location == old);
-    mdm_write!(with_worker_timeout(caller), BackupsClient.set_target(request))?;
+    mdm_write!(with_worker_timeout(caller), Backups.set_target(request))?;
     Ok(Done::new(format!("Backup target {name} was changed.")))
 }
 
@@ -137,14 +138,14 @@ async fn remove(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErr
     let target = params.text("target")?;
     params.confirm(&target)?;
     let done = Done::new(format!("Backup target {target} was removed. Its backups stay where they are."));
-    mdm_write!(caller, BackupsClient.remove_target(RemoveBackupTargetRequest { request: None, target }))
+    mdm_write!(caller, Backups.remove_target(RemoveBackupTargetRequest { request: None, target }))
         .map_err(ActionError::or_upgrade)?;
     Ok(done.go_to(List::BACKUPS.path()))
 }
 
 async fn find(caller: &Caller, name: &str) -> Result<BackupTarget, ActionError> {
     let request = ListRequest { stale: false, name: name.to_owned() };
-    let target = mdm_read!(caller, BackupsClient.list_targets(request)).map_err(ActionError::or_upgrade)?.targets.pop();
+    let target = mdm_read!(caller, Backups.list_targets(request)).map_err(ActionError::or_upgrade)?.targets.pop();
     target.ok_or_else(|| ActionError::InvalidValue(format!("backup target {name} does not exist")))
 }
 

@@ -1,21 +1,16 @@
 //! Actions that start and cancel backup jobs.
 
+use pflex_admin::mdm_write;
 use pflex_common::mdm::MdmError;
-use pflex_proto::pb::{
-    BackupJob, BackupReference, CancelBackupJobRequest, CreateBackupRequest, RestoreBackupRequest,
-    backups_client::BackupsClient,
-};
+use pflex_proto::pb::{BackupJob, BackupReference, CancelBackupJobRequest, CreateBackupRequest, RestoreBackupRequest};
 
 use super::{TARGET, VOLUME_GROUP, choose, items, pairs, target_choices, trimmed, with_worker_timeout};
-use crate::{
-    cluster::mdm_write,
-    web::{
-        action::{
-            Action, ActionError, ActionParams, Call, Done, Field, FieldKind, FormLocation, Prefill, Subject, field,
-            optional, volumes,
-        },
-        lists::List,
+use crate::web::{
+    action::{
+        Action, ActionError, ActionParams, Call, Done, Field, FieldKind, FormLocation, Prefill, Subject, field,
+        optional, volumes,
     },
+    lists::List,
 };
 
 const LIST: FormLocation = FormLocation::List(List::BACKUPS);
@@ -115,12 +110,12 @@ async fn create(Call { caller, params, .. }: Call<'_>, field: &str) -> Result<Do
     }
     let (target, full) = (trimmed(params, "target"), params.flag("full")?);
     let request = CreateBackupRequest { target, sources, full, ..Default::default() };
-    started(mdm_write!(with_worker_timeout(caller), BackupsClient.create(request)), "creates")
+    started(mdm_write!(with_worker_timeout(caller), Backups.create(request)), "creates")
 }
 
 async fn create_metadata(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let request = CreateBackupRequest { target: trimmed(params, "target"), metadata: true, ..Default::default() };
-    started(mdm_write!(with_worker_timeout(caller), BackupsClient.create(request)), "creates metadata")
+    started(mdm_write!(with_worker_timeout(caller), Backups.create(request)), "creates metadata")
 }
 
 async fn restore(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
@@ -128,23 +123,23 @@ async fn restore(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionEr
     let names = pairs(params, "names").map(|(old, new)| if new.is_empty() { (old.clone(), old) } else { (old, new) });
     let request =
         RestoreBackupRequest { request: None, target, backup, names: names.collect(), pool: trimmed(params, "pool") };
-    started(mdm_write!(with_worker_timeout(caller), BackupsClient.restore(request)), "restores")
+    started(mdm_write!(with_worker_timeout(caller), Backups.restore(request)), "restores")
         .map_err(|error| error.at_if(tonic::Code::AlreadyExists, "names"))
 }
 
 async fn verify(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
-    started(mdm_write!(with_worker_timeout(caller), BackupsClient.verify(reference(params)?)), "verifies")
+    started(mdm_write!(with_worker_timeout(caller), Backups.verify(reference(params)?)), "verifies")
 }
 
 async fn delete(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let request = reference(params)?;
     params.confirm(&request.backup)?;
-    started(mdm_write!(with_worker_timeout(caller), BackupsClient.delete(request)), "deletes")
+    started(mdm_write!(with_worker_timeout(caller), Backups.delete(request)), "deletes")
 }
 
 async fn cancel(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let job_id = params.number("job")?;
-    mdm_write!(caller, BackupsClient.cancel_job(CancelBackupJobRequest { request: None, job_id }))
+    mdm_write!(caller, Backups.cancel_job(CancelBackupJobRequest { request: None, job_id }))
         .map_err(ActionError::or_upgrade)?;
     Ok(Done::new(format!("Job {job_id} was cancelled.")))
 }

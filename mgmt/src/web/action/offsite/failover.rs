@@ -1,8 +1,11 @@
 //! Actions that test a standby, and that change which cluster is the primary.
 
-use pflex_proto::pb::{
-    CloneStandbyRequest, DemoteRequest, ListRequest, Replication, ReplicationReference, ReplicationRole,
-    replications_client::ReplicationsClient,
+use pflex_admin::{mdm_read, mdm_write};
+use pflex_proto::{
+    grpc_error_status::split_remedy,
+    pb::{
+        CloneStandbyRequest, DemoteRequest, ErrorCause, ListRequest, Replication, ReplicationReference, ReplicationRole,
+    },
 };
 
 use super::{
@@ -11,7 +14,7 @@ use super::{
     with_worker_timeout,
 };
 use crate::{
-    cluster::{explain, mdm_read, mdm_write},
+    cluster::explain,
     formatting,
     web::{
         action::{
@@ -81,7 +84,7 @@ fn is_usable_standby(subject: &Subject<'_>) -> bool {
 /// Reads the action's replication for a confirmation. If that fails, the action itself reports why.
 pub(super) async fn find(Call { caller, params, .. }: Call<'_>) -> Option<Replication> {
     let request = ListRequest { stale: false, name: params.text("replication").ok()? };
-    mdm_read!(caller, ReplicationsClient.list(request)).ok()?.replications.pop()
+    mdm_read!(caller, Replications.list(request)).ok()?.replications.pop()
 }
 
 fn failover_loss(replication: &Replication) -> String {
@@ -117,7 +120,7 @@ fn demotion_loss(replication: &Replication) -> String {
 async fn clone_standby(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let suffix = params.optional("suffix", ActionParams::text)?.unwrap_or_else(|| DEFAULT_SUFFIX.to_owned());
     let request = CloneStandbyRequest { request: None, name: params.text("replication")?, suffix };
-    let reply = mdm_write!(with_worker_timeout(caller), ReplicationsClient.clone_standby(request))
+    let reply = mdm_write!(with_worker_timeout(caller), Replications.clone_standby(request))
         .map_err(ActionError::or_upgrade)?;
     let objects: Vec<_> = reply.clones.into_iter().map(|clone| clone.name).collect();
     let age = formatting::duration(formatting::now_ms().saturating_sub(reply.recovery_point_at_ms));
@@ -128,7 +131,7 @@ async fn clone_standby(Call { caller, params, .. }: Call<'_>) -> Result<Done, Ac
 
 async fn switchover(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let Replication { name, peer, .. } =
-        mdm_write!(with_worker_timeout(caller), ReplicationsClient.switchover(confirmed(params)?))
+        mdm_write!(with_worker_timeout(caller), Replications.switchover(confirmed(params)?))
             .map_err(ActionError::or_upgrade)?;
     Ok(Done::new(format!("Replication {name} is switching over; peer {peer} becomes the primary.")))
 }
@@ -136,8 +139,8 @@ async fn switchover(Call { caller, params, .. }: Call<'_>) -> Result<Done, Actio
 async fn failover(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let request = confirmed(params)?;
     let name = request.name.clone();
-    let reply = mdm_write!(with_worker_timeout(caller), ReplicationsClient.failover(request))
-        .map_err(ActionError::or_upgrade)?;
+    let reply =
+        mdm_write!(with_worker_timeout(caller), Replications.failover(request)).map_err(ActionError::or_upgrade)?;
     let age = formatting::duration(reply.age_ms);
     let text = format!("This cluster is the primary of replication {name}. Its recovery point is {age} old.");
     Ok(Done::new(text).value("recovery_point_at", formatting::time(reply.recovery_point_at_ms)))
@@ -146,14 +149,17 @@ async fn failover(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionE
 async fn demote(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let (name, discard_changes) = (confirmed(params)?.name, params.flag("discard_changes")?);
     let request = DemoteRequest { request: None, name: name.clone(), discard_changes };
-    let reply = mdm_write!(with_worker_timeout(caller), ReplicationsClient.demote(request)).map_err(|error| {
-        // The MDM's remedy names the command line's flag.
-        let (why, flag) = (explain(&error), "give --discard-changes");
-        if !why.contains(flag) {
+    let reply = mdm_write!(with_worker_timeout(caller), Replications.demote(request)).map_err(|error| {
+        if error.refusal_cause() != ErrorCause::Diverged {
             return ActionError::or_upgrade(error);
         }
-        ActionError::Precondition(why.replace(flag, "set `discard_changes`"))
-            .advise("discard_changes", why.replace(flag, "tick this box"))
+        // The MDM's remedy names the command line's flag.
+        let why = explain(&error);
+        let reworded = |how| {
+            format!("{}; {how} to replace them with the peer's data, or demote the other side", split_remedy(&why).0)
+        };
+        ActionError::Precondition(reworded("set `discard_changes`"))
+            .advise("discard_changes", reworded("tick this box"))
     })?;
     let kept = match reply.safety_snapshots.as_slice() {
         [] => String::new(),

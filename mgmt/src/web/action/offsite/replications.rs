@@ -1,22 +1,19 @@
 //! Actions that create, change and delete replications.
 
+use pflex_admin::mdm_write;
 use pflex_proto::pb::{
     ChangeReplicationRequest, CreateReplicationRequest, ReplicationReference, ReplicationRole, VolumeToReplicate,
-    replications_client::ReplicationsClient,
 };
 
 use super::{
     BANDWIDTH, CONFIRM, MINUTE_MS, VOLUME_GROUP, choose, exact_duration, failover::find, items, page_of, pairs, trimmed,
 };
-use crate::{
-    cluster::mdm_write,
-    web::{
-        action::{
-            Action, ActionError, ActionParams, Call, Done, Field, FieldKind, FormLocation, Prefill, Subject, field,
-            optional, prefill::exact_size, volumes,
-        },
-        lists::List,
+use crate::web::{
+    action::{
+        Action, ActionError, ActionParams, Call, Done, Field, FieldKind, FormLocation, Prefill, Subject, field,
+        optional, prefill::exact_size, volumes,
     },
+    lists::List,
 };
 
 const DEFAULT_RPO_MS: u64 = 5 * MINUTE_MS;
@@ -114,7 +111,7 @@ async fn create(Call { caller, params, .. }: Call<'_>, field: &str) -> Result<Do
         rpo_ms: params.optional("rpo", ActionParams::duration_ms)?.unwrap_or(DEFAULT_RPO_MS),
         bandwidth_limit: params.optional("bandwidth", ActionParams::rate)?.unwrap_or(0),
     };
-    let peer = mdm_write!(caller, ReplicationsClient.create(request)).map_err(ActionError::or_upgrade)?.peer;
+    let peer = mdm_write!(caller, Replications.create(request)).map_err(ActionError::or_upgrade)?.peer;
     let text = format!("Replication {name} was created. Peer {peer} has a standby copy after the initial sync.");
     Ok(Done::new(text).go_to(page_of(List::REPLICATIONS, &name)).object(name))
 }
@@ -138,7 +135,7 @@ async fn set_paused(call: Call<'_>, paused: bool) -> Result<Done, ActionError> {
 
 async fn apply(call: Call<'_>, change: ChangeReplicationRequest, verb: &str) -> Result<Done, ActionError> {
     let request = ChangeReplicationRequest { name: call.params.text("replication")?, ..change };
-    let name = mdm_write!(call.caller, ReplicationsClient.change(request)).map_err(ActionError::or_upgrade)?.name;
+    let name = mdm_write!(call.caller, Replications.change(request)).map_err(ActionError::or_upgrade)?.name;
     Ok(Done::new(format!("Replication {name} was {verb}.")))
 }
 
@@ -151,7 +148,7 @@ async fn delete(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErr
     let name = params.text("replication")?;
     params.confirm(&name)?;
     let done = Done::new(format!("Replication {name} was deleted. Its volumes are kept."));
-    mdm_write!(caller, ReplicationsClient.delete(ReplicationReference { request: None, name }))
+    mdm_write!(caller, Replications.delete(ReplicationReference { request: None, name }))
         .map_err(ActionError::or_upgrade)?;
     Ok(done)
 }

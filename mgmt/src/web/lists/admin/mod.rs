@@ -1,10 +1,10 @@
 //! The lists of a cluster's configuration: protection domains, fault sets, join tokens and settings.
 
+use pflex_admin::mdm_read;
 use pflex_common::mdm::MdmError;
 use pflex_proto::pb::{
     AuthoritiesRequest, Domain, EntityKind, FaultSetRow, JoinTokenRow, ListJoinTokensRequest, ListRequest, PoolRow,
-    SdsRow, SettingRow, SettingsRequest, UserRole, admin_client::AdminClient, insight_client::InsightClient,
-    joining_client::JoiningClient, topology_client::TopologyClient,
+    SdsRow, SettingRow, SettingsRequest, UserRole,
 };
 
 use super::{
@@ -13,7 +13,7 @@ use super::{
     labels::Labels,
     table::{Cell, Table, Text, Tone},
 };
-use crate::cluster::{Caller, mdm_read};
+use crate::cluster::Caller;
 
 pub(crate) const NO_CA: &str = "this cluster has no certificate authority, so nothing can join it with a token; a cluster that \
     spans several hosts gets one from `pflex cluster secure`, and a local one grows with `pflex up`";
@@ -84,12 +84,12 @@ impl AdminList {
             Self::Domains => domain_rows(caller).await?,
             Self::FaultSets => fault_set_rows(caller).await?,
             Self::JoinTokens => {
-                let tokens = mdm_read!(caller, JoiningClient.list_tokens(ListJoinTokensRequest::default()))?.tokens;
+                let tokens = mdm_read!(caller, Joining.list_tokens(ListJoinTokensRequest::default()))?.tokens;
                 warning = (!can_join(caller).await?).then(|| NO_CA.to_owned());
                 tokens.into_iter().rev().map(join_token_row).collect()
             }
             Self::Settings => {
-                let settings = mdm_read!(caller, InsightClient.settings(SettingsRequest::default()))?.settings;
+                let settings = mdm_read!(caller, Insight.settings(SettingsRequest::default()))?.settings;
                 settings.into_iter().map(setting_row).collect()
             }
         };
@@ -99,22 +99,22 @@ impl AdminList {
 
 /// Whether the cluster has the certificate authority that join tokens need.
 pub(crate) async fn can_join(caller: &Caller) -> Result<bool, MdmError> {
-    Ok(!mdm_read!(caller, JoiningClient.authorities(AuthoritiesRequest::default()))?.authorities.is_empty())
+    Ok(!mdm_read!(caller, Joining.authorities(AuthoritiesRequest::default()))?.authorities.is_empty())
 }
 
 async fn domain_rows(caller: &Caller) -> Result<Vec<Vec<Cell>>, MdmError> {
     let all = ListRequest::default;
-    let domains = mdm_read!(caller, AdminClient.list_domains(all()))?.domains;
-    let pools = mdm_read!(caller, AdminClient.list_pools(all()))?.pools;
-    let sets = mdm_read!(caller, TopologyClient.list_fault_sets(all()))?.fault_sets;
-    let servers = mdm_read!(caller, AdminClient.list_sds(all()))?.sds;
+    let domains = mdm_read!(caller, Admin.list_domains(all()))?.domains;
+    let pools = mdm_read!(caller, Admin.list_pools(all()))?.pools;
+    let sets = mdm_read!(caller, Topology.list_fault_sets(all()))?.fault_sets;
+    let servers = mdm_read!(caller, Admin.list_sds(all()))?.sds;
     let labels = Labels::fetch(caller, EntityKind::Domain, "").await?;
     Ok(domains.iter().map(|domain| domain_row(domain, &pools, &sets, &servers, &labels)).collect())
 }
 
 async fn fault_set_rows(caller: &Caller) -> Result<Vec<Vec<Cell>>, MdmError> {
-    let sets = mdm_read!(caller, TopologyClient.list_fault_sets(ListRequest::default()))?.fault_sets;
-    let domains = mdm_read!(caller, AdminClient.list_domains(ListRequest::default()))?.domains;
+    let sets = mdm_read!(caller, Topology.list_fault_sets(ListRequest::default()))?.fault_sets;
+    let domains = mdm_read!(caller, Admin.list_domains(ListRequest::default()))?.domains;
     let labels = Labels::fetch(caller, EntityKind::FaultSet, "").await?;
     Ok(sets.into_iter().map(|set| fault_set_row(set, &domains, &labels)).collect())
 }

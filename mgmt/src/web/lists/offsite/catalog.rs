@@ -11,17 +11,16 @@ use std::{
 };
 
 use futures::future::join_all;
+use pflex_admin::mdm_read;
 use pflex_common::mdm::{CallTimeouts, MdmError};
-use pflex_proto::pb::{
-    Backup, BackupTarget, ListBackupJobsRequest, ListBackupsRequest, ListRequest, backups_client::BackupsClient,
-};
+use pflex_proto::pb::{Backup, BackupTarget, ListBackupJobsRequest, ListBackupsRequest, ListRequest};
 use tokio::{
     sync::watch,
     time::{Instant, timeout_at},
 };
 
 use crate::{
-    cluster::{Caller, explain, mdm_read},
+    cluster::{Caller, explain},
     login::Viewer,
 };
 
@@ -65,8 +64,8 @@ impl Catalog {
     /// each call, even if the listings are cached.
     pub(super) async fn list(&self, viewer: &Viewer, only: &str) -> Result<Vec<Listing>, MdmError> {
         let caller = &viewer.caller;
-        let targets = mdm_read!(caller, BackupsClient.list_targets(ListRequest::default()))?.targets;
-        let jobs = mdm_read!(caller, BackupsClient.list_jobs(ListBackupJobsRequest::default()))?.jobs;
+        let targets = mdm_read!(caller, Backups.list_targets(ListRequest::default()))?.targets;
+        let jobs = mdm_read!(caller, Backups.list_jobs(ListBackupJobsRequest::default()))?.jobs;
         self.reads().retain(|id, _| targets.iter().any(|target| target.id == *id));
         let wait = if viewer.session.is_some() { PAGE_WAIT } else { API_WAIT };
         let listings = targets.iter().filter(|target| only.is_empty() || target.name == only).map(|target| {
@@ -140,7 +139,7 @@ async fn read_target(caller: Caller, target: String) -> Listing {
     let mut request = ListBackupsRequest { target: target.clone(), ..Default::default() };
     let mut backups = Vec::new();
     for _ in 0..MAX_PAGES {
-        let page = match mdm_read!(caller, BackupsClient.list(request.clone())) {
+        let page = match mdm_read!(caller, Backups.list(request.clone())) {
             Ok(page) => page,
             Err(error) => {
                 let problem = Some(format!("backup target {target} cannot be read: {}", explain(&error)));

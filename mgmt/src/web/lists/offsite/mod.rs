@@ -4,11 +4,9 @@ mod backup_rows;
 mod catalog;
 mod replication_rows;
 
+use pflex_admin::mdm_read;
 use pflex_common::mdm::MdmError;
-use pflex_proto::pb::{
-    ListBackupJobsRequest, ListRequest, TransferProgress, backups_client::BackupsClient,
-    replications_client::ReplicationsClient,
-};
+use pflex_proto::pb::{ListBackupJobsRequest, ListRequest, TransferProgress};
 use tonic::Code;
 
 use super::{
@@ -16,12 +14,7 @@ use super::{
     columns::Column,
     table::{Integer, Table},
 };
-use crate::{
-    cluster::{is_unfinished, mdm_read},
-    formatting,
-    login::Viewer,
-    web::App,
-};
+use crate::{cluster::is_unfinished, formatting, login::Viewer, web::App};
 pub(crate) use catalog::Catalog;
 pub(crate) use replication_rows::{replication_role, replication_state};
 
@@ -133,30 +126,30 @@ impl OffsiteList {
         let rows = match self {
             Self::Backups => return backups(app, viewer, "").await,
             Self::Targets => {
-                let targets = mdm_read!(caller, BackupsClient.list_targets(list))?.targets;
+                let targets = mdm_read!(caller, Backups.list_targets(list))?.targets;
                 targets.into_iter().map(backup_rows::target).collect()
             }
             Self::Jobs => {
-                let mut jobs = mdm_read!(caller, BackupsClient.list_jobs(ListBackupJobsRequest::default()))?.jobs;
+                let mut jobs = mdm_read!(caller, Backups.list_jobs(ListBackupJobsRequest::default()))?.jobs;
                 jobs.sort_by_key(|job| std::cmp::Reverse((is_unfinished(job), job.id)));
                 jobs.into_iter().map(backup_rows::job).collect()
             }
             Self::Schedules => {
-                let schedules = mdm_read!(caller, BackupsClient.list_schedules(list))?.schedules;
+                let schedules = mdm_read!(caller, Backups.list_schedules(list))?.schedules;
                 schedules.into_iter().map(backup_rows::schedule).collect()
             }
             Self::Newest => {
-                let mut newest = mdm_read!(caller, BackupsClient.list_newest(list))?.backups;
+                let mut newest = mdm_read!(caller, Backups.list_newest(list))?.backups;
                 // The volumes that would lose the most come first.
                 newest.sort_by_key(|backup| backup.taken_at_ms);
                 newest.into_iter().map(backup_rows::newest).collect()
             }
             Self::Replications => {
-                let replications = mdm_read!(caller, ReplicationsClient.list(list))?.replications;
+                let replications = mdm_read!(caller, Replications.list(list))?.replications;
                 replications.into_iter().map(replication_rows::replication).collect()
             }
             Self::Peers => {
-                let peers = mdm_read!(caller, ReplicationsClient.list_peers(list))?.peers;
+                let peers = mdm_read!(caller, Replications.list_peers(list))?.peers;
                 peers.into_iter().map(replication_rows::peer).collect()
             }
         };

@@ -3,20 +3,21 @@
 mod axes;
 mod svg_chart;
 
+use axes::Unit;
 use maud::{Markup, html};
-use pflex_proto::pb::{Event, ListEventsRequest, insight_client::InsightClient};
+use pflex_admin::mdm_read;
+use pflex_proto::pb::{Event, ListEventsRequest};
 use serde::Deserialize;
+use svg_chart::{Chart, Timeline};
 
 use crate::{
-    cluster::{Object, mdm_read},
+    cluster::Object,
     formatting,
     login::Viewer,
     metric_downsampling::{Metric, Point, tier_for},
     object_history::History,
     web::{App, history_api::find_object, lists::List},
 };
-use axes::Unit;
-use svg_chart::{Chart, Timeline};
 
 const DAY_S: u64 = 86_400;
 /// Maximum number of events marked on a chart; the newest are shown.
@@ -100,7 +101,7 @@ pub(crate) async fn section(list: List, name: &str, app: &App, viewer: &Viewer, 
     let since_ms = formatting::now_ms().saturating_sub(range.length_s * 1_000).max(created_at_ms);
     let request =
         ListEventsRequest { object: format!("{noun} {name}"), since_ms, limit: MAX_MARKS, ..Default::default() };
-    let events = mdm_read!(viewer.caller, InsightClient.events(request)).unwrap_or_default().events;
+    let events = mdm_read!(viewer.caller, Insight.events(request)).unwrap_or_default().events;
     render(app, found.map(|(object, _)| object), charts, events, range).await
 }
 

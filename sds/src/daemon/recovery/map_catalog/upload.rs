@@ -7,7 +7,8 @@ use pflex_common::mdm::{CallTimeouts, MdmClient, MdmError};
 use pflex_proto::{
     grpc_error_status::Reason,
     ids::{ClusterGeneration, ProcessId},
-    pb::{CatalogPart, ReportCatalogReply, ReportCatalogRequest, recovery_client::RecoveryClient},
+    pb::{CatalogPart, ReportCatalogReply, ReportCatalogRequest},
+    rpc,
 };
 use prost::Message as _;
 
@@ -80,9 +81,5 @@ async fn load(config: &SdsConfig) -> Option<(u64, Vec<u8>)> {
 /// Sends one part of the saved cluster map without an MDM session, which a server missing from the backup could not
 /// open. Parts are idempotent.
 async fn send(client: &MdmClient, request: &ReportCatalogRequest) -> Result<ReportCatalogReply, MdmError> {
-    let call = |connection| {
-        let request = request.clone();
-        async move { RecoveryClient::new(connection).report_catalog(request).await }
-    };
-    client.read(CALL_TIMEOUT, call).await
+    client.call(CALL_TIMEOUT, rpc::Recovery::report_catalog, request).await
 }

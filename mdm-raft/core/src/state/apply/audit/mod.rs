@@ -7,18 +7,18 @@ pub(super) mod object_names;
 mod recovery;
 mod replicas;
 
+use object_names::counted;
 use pflex_proto::ids::ClientId;
 
-use super::Context;
+use super::{Accounts, Context, Effect, done, validate};
 use crate::{
-    command::{Body, Command},
+    command::{Body, Command, proto},
     state::{
         PgState, State,
         limits::MAX_EVENTS,
         model::{Event, EventPart, Severity},
     },
 };
-use object_names::counted;
 
 /// The maximum number of changes listed individually in an audit event's text.
 const MAX_LISTED: usize = 8;
@@ -88,6 +88,16 @@ impl State {
         self.put_event(context, audit_event);
     }
 
+    pub(super) fn record_warning(&mut self, context: Context, event: &proto::RecordEvent) -> Effect {
+        let kind = match event.kind() {
+            proto::record_event::Kind::LogFilter => "log.filter",
+            proto::record_event::Kind::ScheduleFailure => "schedule.fail",
+        };
+        let (what, who) = (validate::text("event", "text", &event.what)?, event.who.as_deref().unwrap_or(LEADER));
+        self.put_event(context, AuditEvent::new(kind, &event.object, what).by(who).with_severity(Severity::Warning));
+        done(0_u64)
+    }
+
     pub(super) fn put_event(&mut self, context: Context, audit_event: AuditEvent) {
         self.events.put(Event {
             revision: context.revision,
@@ -146,6 +156,9 @@ impl State {
             | Body::RefreshLogin(_)
             | Body::CreateLoginCode(_)
             | Body::NoteRefusals(_)
+            | Body::RecordEvent(_)
+            | Body::AdoptFormat(_)
+            | Body::EndRevocations(_)
             | Body::RetryCut(_)
             | Body::NoteLayerSupport(_)
             // `ReportCatalog` (a server's upload of its stored cluster map) records its audit event itself.
@@ -213,6 +226,7 @@ impl State {
             Body::MapVolumeIf(map) => Self::map_volume_event(&self.without_conditions(map)),
             Body::SetAccessLimit(set) => Self::set_access_limit_event(set),
             Body::SetLabels(set) => Self::set_labels_event(set),
+            Body::SetAttributes(set) => self.set_attributes_event(set)?,
             Body::UnmapVolume(unmap) => Self::unmap_volume_event(unmap),
             Body::ApproveSdc(approve) => Self::approve_sdc_event(approve),
             Body::ReconfigurePgs(reconfigure) => self.reconfigure_pgs_event(reconfigure),
@@ -239,13 +253,13 @@ impl State {
             Body::SignWithSecret(sign) => Self::sign_with_secret_event(sign),
             Body::DropSecret(drop) => Self::drop_secret_event(drop),
             Body::HoldEvictions(hold) => Self::hold_evictions_event(hold),
-            Body::CreateUser(create) => Self::create_user_event(create),
-            Body::ChangeUser(change) => Self::change_user_event(change),
-            Body::DeleteUser(delete) => Self::delete_user_event(delete),
-            Body::OpenLogin(open) => self.open_login_event(open),
-            Body::EndLogins(end) => self.end_logins_event(end),
-            Body::CreateKey(create) => Self::create_key_event(create),
-            Body::DeleteKey(delete) => Self::delete_key_event(delete),
+            Body::CreateUser(create) => Accounts::create_user_event(create),
+            Body::ChangeUser(change) => Accounts::change_user_event(change),
+            Body::DeleteUser(delete) => Accounts::delete_user_event(delete),
+            Body::OpenLogin(open) => self.accounts.open_login_event(open),
+            Body::EndLogins(end) => self.accounts.end_logins_event(end),
+            Body::CreateKey(create) => Accounts::create_key_event(create),
+            Body::DeleteKey(delete) => Accounts::delete_key_event(delete),
             Body::CloseAccess(close) => Self::authentication_required_event(close),
             Body::MakeAuthority(make) => Self::create_ca_event(make),
             Body::DropAuthority(drop) => Self::drop_ca_event(drop),

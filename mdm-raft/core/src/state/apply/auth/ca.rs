@@ -29,7 +29,7 @@ impl State {
         // Validate first: a command must not be rejected after it has changed the state.
         let authority = founding.authority.as_ref().ok_or_else(missing)?;
         self.check_next_ca(authority)?;
-        self.create_user(context, &create)?;
+        self.accounts.create_user(context, &create)?;
         self.create_ca(context, authority)?;
         self.create_domain(&proto::CreateDomain { name: FIRST_DOMAIN.to_owned(), if_not_exists: false })?;
         Ok(())

@@ -1,9 +1,8 @@
 //! Commands for users, credentials, certificate authorities and IO tokens.
 
+mod access;
 mod ca;
-pub(super) mod credentials;
 pub(super) mod io_tokens;
 pub(super) mod joining;
 pub(super) mod secret_rotation;
 pub(super) mod token_rejections;
-pub(super) mod users;

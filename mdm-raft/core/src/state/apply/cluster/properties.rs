@@ -1,7 +1,8 @@
 //! Labels, access limits, mappings with conditions, and commands that name objects by id.
 
-use std::{borrow::Cow, collections::BTreeMap};
+use std::borrow::Cow;
 
+use pflex_common::compat::labels;
 use pflex_proto::pb::EntityKind;
 
 use crate::{
@@ -30,6 +31,8 @@ impl State {
         let kind = EntityKind::try_from(set.kind).unwrap_or_default();
         let mut row = self.named_properties(kind, &set.name)?;
         let object = format!("{} {}", kind.label(), set.name);
+        // Older callers set attributes as labels, and may name only a part of a run history.
+        row.labels.extend(labels::from_attributes(&row.attributes));
         for (key, value) in &set.labels {
             let key = validate::name("label", key)?;
             if value.len() > MAX_LABEL_BYTES || value.contains(char::is_control) {
@@ -37,6 +40,9 @@ impl State {
                 return Err(validate::invalid(object, what));
             }
             row.labels.insert(key, value.clone());
+        }
+        if self.has_attributes() {
+            row.migrate();
         }
         row.labels.retain(|_, value| !value.is_empty());
         if row.labels.len().max(set.labels.len()) > MAX_LABELS {
@@ -47,6 +53,32 @@ impl State {
             ));
         }
         self.put_properties(row)
+    }
+
+    pub(in crate::state::apply) fn set_attributes(&mut self, set: &proto::SetAttributes) -> Effect {
+        let kind = EntityKind::try_from(set.kind).unwrap_or_default();
+        let (mut row, change) = (self.named_properties(kind, &set.name)?, set.attributes.clone().unwrap_or_default());
+        let mut as_labels = labels::from_attributes(&change);
+        let are_valid = as_labels.values().all(|it| it.len() <= MAX_LABEL_BYTES && !it.contains(char::is_control));
+        labels::take_attributes(kind, &mut as_labels);
+        if !are_valid || !as_labels.is_empty() {
+            let what = format!("an attribute must suit its object, and have at most {MAX_LABEL_BYTES} printable bytes");
+            return Err(validate::invalid(format!("{} {}", kind.label(), set.name), what));
+        }
+        row.migrate();
+        row.change(change);
+        self.put_properties(row)
+    }
+
+    /// Only a schedule's run history has events. Other attributes accompany commands that have their own.
+    pub(in crate::state::apply) fn set_attributes_event(&self, set: &proto::SetAttributes) -> Option<AuditEvent> {
+        let now = set.attributes.as_ref()?.run_history.as_ref()?;
+        let before = self.properties.changes().find_map(|(_, before, _)| before?.attributes().run_history.clone());
+        let (kind, what) = match before.unwrap_or_default().number == now.number {
+            true => ("schedule.progress", "its progress was recorded"),
+            false => ("schedule.tick", "its snapshots are due"),
+        };
+        Some(AuditEvent::new(kind, format!("schedule {}", set.name), what))
     }
 
     pub(in crate::state::apply) fn set_labels_event(set: &proto::SetLabels) -> AuditEvent {
@@ -88,6 +120,10 @@ impl State {
                 format!("it is mapped to client {}; unmap it first, or allow several clients", self.client_of(other));
             return Err(in_use("volume", &map.volume, what));
         }
+        // The API waits for this, but the other client may have been unmapped since.
+        if map.exclusive && self.former_writer(volume, sdc, validate::access(map.access)?).is_some() {
+            return Err(in_use("volume", &map.volume, "it is being unmapped from another client; try again"));
+        }
         self.map_volume(context, &self.without_conditions(map))
     }
 
@@ -112,12 +148,12 @@ impl State {
 
     fn named_properties(&self, kind: EntityKind, name: &str) -> Result<Properties, CommandRejection> {
         let of: Entity = self.entity(kind, name).ok_or_else(|| validate::not_found(kind.label(), name))?;
-        Ok(self.properties.get(of).cloned().unwrap_or(Properties { of, labels: BTreeMap::new(), read_only: false }))
+        Ok(self.properties.get(of).cloned().unwrap_or_else(|| Properties::none(of)))
     }
 
-    fn put_properties(&mut self, row: Properties) -> Effect {
+    pub(in crate::state::apply) fn put_properties(&mut self, row: Properties) -> Effect {
         let of = row.of;
-        if row.labels.is_empty() && !row.read_only {
+        if row == Properties::none(of) {
             self.properties.remove(of);
         } else {
             self.properties.put(row);

@@ -52,13 +52,10 @@ impl State {
             return Err(validate::limit("cluster", MAX_VERDICTS, "failure detection verdicts in one command"));
         }
         let verdicts: Vec<Option<&Verdict>> = batch.verdicts.iter().map(|verdict| verdict.verdict.as_ref()).collect();
-        let results = self.apply_verdicts(context, &verdicts).into_iter().map(|result| proto::VerdictResult {
-            error: result.err().map(|refusal| proto::Error {
-                code: refusal.code.into(),
-                what: refusal.what,
-                object: refusal.object,
-            }),
-        });
+        let results = self
+            .apply_verdicts(context, &verdicts)
+            .into_iter()
+            .map(|result| proto::VerdictResult { error: result.err().map(CommandRejection::into_error) });
         Ok(Answer::Judged(proto::Judged { results: results.collect() }))
     }
 

@@ -1,6 +1,6 @@
 //! Transfers primary roles to other in-sync replicas, for example to servers that returned or were added. Both replicas
 //! have every acknowledged write, so no data is copied. The new primary waits for the lease it granted to the old one,
-//! which returns it at once (safety rule S6). The planner (`reconciler::primary_balance`) chooses the transfers; this
+//! which returns it at once (safety rule S6). The planner (`planner::primary_balance`) chooses the transfers; this
 //! module validates each one in log order.
 
 use pflex_proto::ids::{DeviceId, Epoch, PgId, PgIndex, PoolId};

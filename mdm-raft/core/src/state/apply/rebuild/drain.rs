@@ -1,5 +1,5 @@
 //! Drains: an operator permanently empties a device or a whole SDS. Draining devices receive no replicas, and their
-//! replicas move away one by one (`reconciler::moves`) without reducing the redundancy of any placement
+//! replicas move away one by one (`planner::moves`) without reducing the redundancy of any placement
 //! group (PG).
 //!
 //! A drain is first checked, in log order: the remaining devices of each pool must have enough fault domains (invariant

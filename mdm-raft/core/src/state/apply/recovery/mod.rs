@@ -312,11 +312,6 @@ impl State {
         self.pg_reports.values().filter(|row| row.base.is_none() && !self.pgs.contains(row.pg))
     }
 
-    /// Returns the configurations of a PG that devices have reported since the restore from backup.
-    pub fn reports_of(&self, pg: PgId) -> Option<&PgReports> {
-        self.pg_reports.get(pg)
-    }
-
     /// Returns the configuration that a PG would get if the recovery from a backup ended now.
     pub fn choice_for(&self, pg: PgId) -> Option<ReplicaChoice> {
         choose(self.pg_reports.get(pg)?, |device| self.devices.get(device).is_some_and(|device| !device.awaited))

@@ -24,7 +24,7 @@ impl State {
             },
             Action::RemovePeer(name) => peer("peer.remove", name, "removed"),
             Action::ConfirmPeer(_) => {
-                let (_, before, now) = self.peers.changes().next()?;
+                let (_, before, now) = self.peers.clusters().changes().next()?;
                 peer("peer.pair", &now?.name, if before?.is_paired { "has new addresses" } else { "paired" })
             }
             Action::CloneStandby(clone) => {
@@ -57,7 +57,7 @@ impl State {
         let info = |kind, what: &str| Some((kind, Severity::Info, what.to_owned()));
         let warning = |kind, what: &str| Some((kind, Severity::Warning, what.to_owned()));
         let Some(now) = now else { return info("replication.delete", "deleted; its volumes stay") };
-        let peer = self.peers.get(now.peer_id).map_or("", |peer| peer.name.as_str());
+        let peer = self.peers.clusters().get(now.peer_id).map_or("", |peer| peer.name.as_str());
         let role = if now.is_standby { "standby" } else { "primary" };
         let Some(before) = before else {
             return info("replication.create", &format!("created as the {role}, with peer {peer}"));

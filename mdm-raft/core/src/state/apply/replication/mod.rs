@@ -4,7 +4,7 @@
 mod after_recovery;
 mod events;
 mod guards;
-mod peers;
+pub(super) mod peers;
 mod points;
 mod receive;
 mod roles;
@@ -29,8 +29,8 @@ impl State {
         self.check_not_recovering("replication")?;
         match command.action.as_ref().ok_or_else(|| validate::invalid("replication", "the command is empty"))? {
             Action::SetPeer(set) => self.set_peer(context, set),
-            Action::RemovePeer(name) => self.remove_peer(name),
-            Action::ConfirmPeer(confirm) => self.confirm_peer(confirm),
+            Action::RemovePeer(name) => self.peers.remove(name, &self.replications),
+            Action::ConfirmPeer(confirm) => self.peers.confirm(confirm),
             Action::Create(create) => self.create_replication(context, create),
             Action::Change(change) => self.change_replication(context, change),
             Action::Delete(name) => self.delete_replication(name),
@@ -51,7 +51,11 @@ impl State {
     }
 
     fn apply_worker_step(&mut self, context: Context, call: &proto::WorkerStep) -> Effect {
-        let peer = self.peers.get(call.peer_id).filter(|peer| peer.is_paired && peer.has_worker(SdcId(call.sdc_id)));
+        let peer = self
+            .peers
+            .clusters()
+            .get(call.peer_id)
+            .filter(|peer| peer.is_paired && peer.has_worker(SdcId(call.sdc_id)));
         let Some(peer) = peer else {
             return Err(refusal(
                 "peer",

@@ -6,15 +6,56 @@ use super::refusal;
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        State,
+        State, Tracked,
         apply::{CommandRejection, Context, Effect, done, validate},
         limits::{MAX_PEER_WORKERS, MAX_PEERS},
-        model::{Peer, PeerKeys, PeerWorker},
+        model::{Peer, PeerKeys, PeerWorker, Replication},
+        tracked_table::owned_tables,
     },
 };
 
 /// A DNS name and a port.
 const MAX_ADDRESS_BYTES: usize = 260;
+
+owned_tables! {
+    Peers {
+        clusters: Peer,
+        keys: PeerKeys,
+    }
+}
+
+impl Peers {
+    pub(super) fn confirm(&mut self, confirm: &proto::ConfirmPeer) -> Effect {
+        let is_current = |peer: &&Peer| {
+            peer.pairing_id == confirm.pairing_id
+                && (peer.fingerprint.is_empty() || peer.fingerprint == confirm.fingerprint)
+        };
+        let Some(peer) = self.clusters.get(confirm.peer_id).filter(is_current) else {
+            return Err(refusal(
+                "peer",
+                &format!("#{}", confirm.peer_id),
+                "it was removed or paired with another cluster",
+            ));
+        };
+        check_addresses(&format!("peer {}", peer.name), &confirm.addresses)?;
+        let proto::ConfirmPeer { peer_id, fingerprint, cluster_id, addresses, .. } = confirm.clone();
+        self.clusters.put(Peer { fingerprint, cluster_id, addresses, is_paired: true, ..peer.clone() });
+        self.keys.update(peer_id, |keys| keys.secret.clear());
+        done(peer_id)
+    }
+
+    pub(super) fn remove(&mut self, name: &str, replications: &Tracked<Replication>) -> Effect {
+        let id =
+            self.clusters.values().find(|peer| peer.name == name).ok_or_else(|| validate::not_found("peer", name))?.id;
+        if let Some(replication) = replications.values().find(|it| it.peer_id == id) {
+            let what = format!("it has replication {}; delete that first", replication.name);
+            return Err(CommandRejection::new(ErrorCode::InUse, format!("peer {name}"), what));
+        }
+        self.clusters.remove(id);
+        self.keys.remove(id);
+        done(id)
+    }
+}
 
 impl State {
     /// Creates a peer, pairs it again, or changes its settings. Its replications stay.
@@ -23,7 +64,7 @@ impl State {
         let mut peer = match (self.peer_by_name(&set.name), &set.pairing) {
             (Some(peer), _) => peer.clone(),
             (None, None) => return Err(validate::not_found("peer", &set.name)),
-            (None, Some(_)) if self.peers.len() >= MAX_PEERS => {
+            (None, Some(_)) if self.peers.clusters.len() >= MAX_PEERS => {
                 return Err(validate::limit(object, MAX_PEERS, "peers"));
             }
             (None, Some(_)) => Peer { id: context.revision.get(), name: set.name.clone(), ..Peer::default() },
@@ -36,8 +77,11 @@ impl State {
         }
         if let Some(pairing) = set.pairing.clone() {
             check_addresses(&object, &pairing.addresses)?;
-            if let Some(other) =
-                self.peers.values().find(|it| it.pairing_id == pairing.pairing_id && (it.id != peer.id || it.is_paired))
+            if let Some(other) = self
+                .peers
+                .clusters
+                .values()
+                .find(|it| it.pairing_id == pairing.pairing_id && (it.id != peer.id || it.is_paired))
             {
                 return Err(refusal(
                     "peer",
@@ -57,7 +101,7 @@ impl State {
             } = pairing;
             let token_expires_ms = context.wall_time_ms.saturating_add(valid_ms);
             peer = Peer { pairing_id, fingerprint, cluster_id, addresses, token_expires_ms, is_paired: false, ..peer };
-            self.peer_keys.put(PeerKeys { peer_id: peer.id, certificate, private_key, secret });
+            self.peers.keys.put(PeerKeys { peer_id: peer.id, certificate, private_key, secret });
         }
         // A client that is no longer a worker loses its access at once.
         let is_dropped = |worker: u32| !peer.has_worker(worker.into());
@@ -66,7 +110,7 @@ impl State {
             self.replications.update(id, |it| it.worker = 0);
         }
         let id = peer.id;
-        self.peers.put(peer);
+        self.peers.clusters.put(peer);
         done(id)
     }
 
@@ -106,36 +150,6 @@ impl State {
                 ))
             }
         }
-    }
-
-    pub(super) fn confirm_peer(&mut self, confirm: &proto::ConfirmPeer) -> Effect {
-        let is_current = |peer: &&Peer| {
-            peer.pairing_id == confirm.pairing_id
-                && (peer.fingerprint.is_empty() || peer.fingerprint == confirm.fingerprint)
-        };
-        let Some(peer) = self.peers.get(confirm.peer_id).filter(is_current) else {
-            return Err(refusal(
-                "peer",
-                &format!("#{}", confirm.peer_id),
-                "it was removed or paired with another cluster",
-            ));
-        };
-        check_addresses(&format!("peer {}", peer.name), &confirm.addresses)?;
-        let proto::ConfirmPeer { peer_id, fingerprint, cluster_id, addresses, .. } = confirm.clone();
-        self.peers.put(Peer { fingerprint, cluster_id, addresses, is_paired: true, ..peer.clone() });
-        self.peer_keys.update(peer_id, |keys| keys.secret.clear());
-        done(peer_id)
-    }
-
-    pub(super) fn remove_peer(&mut self, name: &str) -> Effect {
-        let id = self.peer_by_name(name).ok_or_else(|| validate::not_found("peer", name))?.id;
-        if let Some(replication) = self.replications.values().find(|it| it.peer_id == id) {
-            let what = format!("it has replication {}; delete that first", replication.name);
-            return Err(CommandRejection::new(ErrorCode::InUse, format!("peer {name}"), what));
-        }
-        self.peers.remove(id);
-        self.peer_keys.remove(id);
-        done(id)
     }
 }
 

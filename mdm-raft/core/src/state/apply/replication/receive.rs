@@ -195,7 +195,7 @@ impl State {
         if offered.is_incremental {
             return Err(refusal("volume", &name, "this side lacks the base of the transfer"));
         }
-        let pool = self.peers.get(replication.peer_id).and_then(|peer| self.pools.get(PoolId(peer.pool_id)));
+        let pool = self.peers.clusters().get(replication.peer_id).and_then(|peer| self.pools.get(PoolId(peer.pool_id)));
         let pool = pool.ok_or_else(|| {
             refuse(replication, "the pool for standby volumes was deleted; run `pflex peer set --pool` on the standby")
         })?;

@@ -17,8 +17,8 @@ use crate::{
 impl State {
     pub(super) fn create_replication(&mut self, context: Context, create: &proto::CreateReplication) -> Effect {
         let name = self.new_replication_name(&create.name)?;
-        let peer = match (create.peer.as_str(), self.peers.values().next()) {
-            ("", Some(only)) if self.peers.len() == 1 => only,
+        let peer = match (create.peer.as_str(), self.peers.clusters().values().next()) {
+            ("", Some(only)) if self.peers.clusters().len() == 1 => only,
             ("", Some(_)) => return Err(validate::invalid(format!("replication {name}"), "name its peer with --peer")),
             ("", None) => {
                 return Err(refusal("replication", &name, "this cluster has no peer; see `pflex peer invite`"));

@@ -13,6 +13,7 @@ use pflex_proto::{
     ids::{ByteCount, ByteOffset, ClientId, ClientSequence, LayerId, PoolId, VolumeId, VtreeId},
     internal_volume,
     layer_tree::{MAX_CHAIN_LENGTH, TreeError},
+    pb::ErrorCause,
 };
 
 use super::lifecycle::protection;
@@ -236,7 +237,7 @@ impl State {
     /// Rejects new snapshot barriers during the recovery from a backup, or while too many are open.
     pub(in crate::state::apply) fn check_barriers_allowed(&self) -> Result<(), CommandRejection> {
         if self.barriers.len() >= MAX_BARRIERS {
-            return Err(validate::limit("snapshot", MAX_BARRIERS, "snapshots in progress"));
+            return Err(validate::limit("snapshot", MAX_BARRIERS, "snapshots in progress").because(ErrorCause::Busy));
         }
         self.check_not_recovering("snapshot")
     }
@@ -396,7 +397,7 @@ impl State {
         let volume = barrier.volumes.first().map_or("", |one| self.name_of_volume(one.volume));
         let what = format!("nothing was changed: {}", abandon.why);
         let refusal = CommandRejection::new(ErrorCode::Precondition, format!("volume {volume}"), what);
-        self.close_barrier(context, &barrier, refusal.into_answer());
+        self.close_barrier(context, &barrier, refusal.because(abandon.cause()).into_answer());
         self.fail_backup_of_barrier(context, barrier.id, &abandon.why);
         done(barrier.id.0)
     }
@@ -495,14 +496,16 @@ impl State {
         self.check_not_moving(volume)?;
         if self.barriers.values().any(|barrier| barrier.purpose == BarrierPurpose::Restore { snapshot: volume.id }) {
             let what = "a volume is being restored from it; try again when the restore has finished";
-            return Err(CommandRejection::new(ErrorCode::Precondition, format!("volume {}", volume.name), what));
+            return Err(CommandRejection::new(ErrorCode::Precondition, format!("volume {}", volume.name), what)
+                .because(ErrorCause::Busy));
         }
         let Some(barrier) = volume.barrier else { return Ok(()) };
         let what = format!(
             "a snapshot or clone of it is in progress (snapshot barrier {barrier}); try again when that has \
                  finished"
         );
-        Err(CommandRejection::new(ErrorCode::Precondition, format!("volume {}", volume.name), what))
+        Err(CommandRejection::new(ErrorCode::Precondition, format!("volume {}", volume.name), what)
+            .because(ErrorCause::Busy))
     }
 
     /// Rejects a pool's first snapshot or clone while one of its servers runs a release without volume layers, which
@@ -552,7 +555,8 @@ pub(crate) fn lacks_layer_support(sds: &str, pool: &Pool) -> CommandRejection {
 
 fn tree_is_full(volume: &Volume, why: TreeError) -> CommandRejection {
     let what = format!("{why}; delete snapshots or clones that are no longer needed");
-    CommandRejection::new(ErrorCode::Limit, format!("volume {}", volume.name), what)
+    let cause = if why == TreeError::ChainTooLong { ErrorCause::ChainTooLong } else { ErrorCause::Unspecified };
+    CommandRejection::new(ErrorCode::Limit, format!("volume {}", volume.name), what).because(cause)
 }
 
 fn barrier_object(id: BarrierId) -> String {

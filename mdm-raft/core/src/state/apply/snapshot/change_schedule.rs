@@ -1,4 +1,4 @@
-//! Renames, pauses and secures snapshot schedules. `reconciler::snapshot::schedules` acts on the flags.
+//! Renames, pauses and secures snapshot schedules. `planner::schedules` acts on the flags.
 
 use super::schedule::policy_name;
 use crate::{

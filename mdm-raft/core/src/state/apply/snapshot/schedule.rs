@@ -2,7 +2,7 @@
 //!
 //! A scheduled run (tick) is one command that both records the run and starts its snapshot barrier, so it happens once
 //! even across leader changes. Expired snapshots are deleted by the `EndCut` that creates the new ones, never earlier.
-//! `reconciler::snapshot::schedules` decides when to propose a run.
+//! `planner::schedules` decides when to propose a run.
 
 use pflex_common::display::format_ms;
 use pflex_proto::{

@@ -7,8 +7,8 @@
 //! outages do not count as flapping (safety rule S23).
 //!
 //! Protected maintenance keeps full redundancy. The devices are first drained temporarily (`drain_is_temporary`), so
-//! all replicas move elsewhere (`reconciler::moves`). The SDS enters maintenance when it is empty, which
-//! the leader detects (`reconciler::maintenance`) and apply checks again. On exit the drain ends, and a
+//! all replicas move elsewhere (`planner::moves`). The SDS enters maintenance when it is empty, which
+//! the leader detects (`planner::maintenance`) and apply checks again. On exit the drain ends, and a
 //! rebalance refills the devices once they are in service (`State::update_jobs`).
 
 use std::collections::BTreeSet;

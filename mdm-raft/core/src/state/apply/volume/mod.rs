@@ -1,6 +1,7 @@
 //! Volumes and their mappings.
 
 pub(super) mod key_rewrap;
+mod revocation;
 pub(super) mod volume_move;
 
 use pflex_common::display::size::format_size;
@@ -204,6 +205,9 @@ impl State {
             }
         }
         let reduced = before.as_ref().is_some_and(|m| m.access == Access::ReadWrite && access == Access::ReadOnly);
+        if let Some(lost) = before.as_ref().filter(|_| reduced) {
+            self.record_revocation(context, lost);
+        }
         // A repeated downgrade to read-only waits for the revocation of IO tokens again, because the caller may not
         // know how the first attempt ended. A read-only snapshot never had write tokens.
         let again = !frozen && before.is_some_and(|m| m.access == Access::ReadOnly) && access == Access::ReadOnly;
@@ -268,14 +272,15 @@ impl State {
     pub(super) fn unmap_volume(&mut self, context: Context, unmap: &proto::UnmapVolume) -> Effect {
         let volume = self.named_volume(&unmap.volume)?.id;
         let sdc = self.named_sdc(&unmap.sdc)?.id;
-        if self.mappings.remove((volume, sdc)).is_none() {
+        let Some(lost) = self.mappings.remove((volume, sdc)) else {
             let object = format!("volume {}", unmap.volume);
             return Err(CommandRejection::new(
                 ErrorCode::NotFound,
                 object,
                 format!("it is not mapped to client {}", unmap.sdc),
             ));
-        }
+        };
+        self.record_revocation(context, &lost);
         Ok(Answer::Unmapped(self.revoke_tokens(context, volume)))
     }
 

@@ -8,6 +8,7 @@ use pflex_proto::{
     internal_volume,
 };
 
+use super::BackupTables;
 use crate::{
     command::{ErrorCode, proto},
     state::{
@@ -61,7 +62,7 @@ impl State {
             }
             _not_scheduled => {}
         }
-        self.forget_possibly_deleted(&job);
+        self.backups.forget_possibly_deleted(&job);
         done(cancel.job_id)
     }
 
@@ -85,11 +86,11 @@ impl State {
         self.backups.history.update(job.id, |finished| {
             (finished.done_bytes, finished.stored_bytes) = (finish.done_bytes, finish.stored_bytes);
         });
-        self.update_known_damage(&job, finish);
+        self.backups.update_known_damage(&job, finish);
         if job.kind.removes() {
             let deleted: BTreeSet<&str> = finish.deleted_backups.iter().map(String::as_str).collect();
-            self.forget_newest_backups(job.target, |_, backup| deleted.contains(backup));
-            self.forget_possibly_deleted(&job);
+            self.backups.forget_newest_backups(job.target, |_, backup| deleted.contains(backup));
+            self.backups.forget_possibly_deleted(&job);
         } else if matches!(job.kind, BackupJobKind::Verify | BackupJobKind::Restore) {
             self.stop_building_on_damage(context, &job, &finish.damaged_volumes);
         }
@@ -152,7 +153,7 @@ impl State {
         if !job.kind.writes() {
             return;
         }
-        self.update_runs(job, |runs| runs.succeed(job.taken_wall_ms));
+        self.backups.update_runs(job, |runs| runs.succeed(job.taken_wall_ms));
         if let Some(policy) = job.policy {
             self.backups.schedules.update((policy, job.target), |schedule| schedule.last_run = job.run);
         }
@@ -178,19 +179,10 @@ impl State {
                 }
             }
             BackupJobKind::Backup | BackupJobKind::Metadata if !job.schedule.is_empty() => {
-                self.update_runs(job, |runs| runs.fail(context.log_time, format!("backup {failure}")));
+                self.backups.update_runs(job, |runs| runs.fail(context.log_time, format!("backup {failure}")));
             }
-            BackupJobKind::Prune => self.update_runs(job, |runs| runs.failure = format!("prune {failure}")),
+            BackupJobKind::Prune => self.backups.update_runs(job, |runs| runs.failure = format!("prune {failure}")),
             _reported_to_its_user => {}
-        }
-    }
-
-    /// Updates the results of the schedule that a backup or prune belongs to. Every metadata backup counts for its target.
-    fn update_runs(&mut self, job: &BackupJob, change: impl FnOnce(&mut BackupRuns)) {
-        match job.policy {
-            Some(policy) => self.backups.schedules.update((policy, job.target), |schedule| change(&mut schedule.runs)),
-            None if job.kind == BackupJobKind::Backup => {}
-            None => self.backups.targets.update(job.target, |target| change(&mut target.metadata)),
         }
     }
 
@@ -223,39 +215,12 @@ impl State {
         self.backups.volumes.put(row);
     }
 
-    /// A delete that has run may have removed its backup, however it ended.
-    fn forget_possibly_deleted(&mut self, job: &BackupJob) {
-        if job.kind == BackupJobKind::Delete && job.worker.is_some() {
-            self.forget_newest_backups(job.target, |_, backup| backup == job.backup);
-        }
-    }
-
-    /// A backup counts as damaged until it is deleted or passes a verification.
-    fn update_known_damage(&mut self, job: &BackupJob, finish: &proto::FinishBackupJob) {
-        let has_succeeded = self.finished_backup_job(job.id).is_some_and(|it| it.result == BackupJobResult::Succeeded);
-        let Some(target) = self.backup_target(job.target) else { return };
-        let mut damaged = target.damaged.clone();
-        match job.kind {
-            BackupJobKind::Verify | BackupJobKind::Restore if finish.damaged => {
-                damaged.insert(job.backup.clone(), bounded(&finish.failure));
-            }
-            BackupJobKind::Verify | BackupJobKind::Delete if has_succeeded => drop(damaged.remove(&job.backup)),
-            _ => damaged.retain(|backup, _| !finish.deleted_backups.contains(backup)),
-        }
-        if damaged.len() > MAX_DAMAGED_BACKUPS {
-            damaged.pop_first();
-        }
-        if damaged != target.damaged {
-            self.backups.targets.update(job.target, |target| target.damaged = damaged);
-        }
-    }
-
     /// Any later backup of a damaged volume may share the damaged objects. So the next one must be full, and a running
     /// incremental one must not be called good.
     fn stop_building_on_damage(&mut self, context: Context, job: &BackupJob, names: &[String]) {
         let damaged = job.volumes.iter().filter(|volume| names.contains(&volume.name));
         let damaged: BTreeSet<VolumeId> = damaged.map(|volume| volume.origin).collect();
-        self.forget_newest_backups(job.target, |row, _| damaged.contains(&row.volume));
+        self.backups.forget_newest_backups(job.target, |row, _| damaged.contains(&row.volume));
         let builds_on_damage =
             |other: &&BackupJob| other.volumes.iter().any(|it| it.base.is_some() && damaged.contains(&it.origin));
         for other in self.backup_jobs_of(job.target).filter(builds_on_damage).cloned().collect::<Vec<_>>() {
@@ -275,6 +240,44 @@ impl State {
                 "there is no such job; see `pflex backup job list`",
             ),
         })
+    }
+}
+
+impl BackupTables {
+    /// Updates the results of the schedule that a backup or prune belongs to. Every metadata backup counts for its target.
+    fn update_runs(&mut self, job: &BackupJob, change: impl FnOnce(&mut BackupRuns)) {
+        match job.policy {
+            Some(policy) => self.schedules.update((policy, job.target), |schedule| change(&mut schedule.runs)),
+            None if job.kind == BackupJobKind::Backup => {}
+            None => self.targets.update(job.target, |target| change(&mut target.metadata)),
+        }
+    }
+
+    /// A delete that has run may have removed its backup, however it ended.
+    fn forget_possibly_deleted(&mut self, job: &BackupJob) {
+        if job.kind == BackupJobKind::Delete && job.worker.is_some() {
+            self.forget_newest_backups(job.target, |_, backup| backup == job.backup);
+        }
+    }
+
+    /// A backup counts as damaged until it is deleted or passes a verification.
+    fn update_known_damage(&mut self, job: &BackupJob, finish: &proto::FinishBackupJob) {
+        let has_succeeded = self.history.get(job.id).is_some_and(|it| it.result == BackupJobResult::Succeeded);
+        let Some(target) = self.targets.get(job.target) else { return };
+        let mut damaged = target.damaged.clone();
+        match job.kind {
+            BackupJobKind::Verify | BackupJobKind::Restore if finish.damaged => {
+                damaged.insert(job.backup.clone(), bounded(&finish.failure));
+            }
+            BackupJobKind::Verify | BackupJobKind::Delete if has_succeeded => drop(damaged.remove(&job.backup)),
+            _ => damaged.retain(|backup, _| !finish.deleted_backups.contains(backup)),
+        }
+        if damaged.len() > MAX_DAMAGED_BACKUPS {
+            damaged.pop_first();
+        }
+        if damaged != target.damaged {
+            self.targets.update(job.target, |target| target.damaged = damaged);
+        }
     }
 }
 

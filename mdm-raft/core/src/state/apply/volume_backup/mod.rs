@@ -14,10 +14,25 @@ use crate::{
         proto::{self, backup_command::Action},
     },
     state::{
-        State,
-        model::{BackupJob, BackupJobResult, TargetId, Volume, VolumeBackups},
+        State, Tracked,
+        model::{
+            BackupJob, BackupJobResult, BackupSchedule, BackupTarget, FinishedBackupJob, Policy, Sdc, TargetId,
+            TargetSecrets, Volume, VolumeBackups,
+        },
+        tracked_table::owned_tables,
     },
 };
+
+owned_tables! {
+    BackupTables {
+        targets: BackupTarget,
+        secrets: TargetSecrets,
+        schedules: BackupSchedule,
+        volumes: VolumeBackups,
+        jobs: BackupJob,
+        history: FinishedBackupJob,
+    }
+}
 
 impl State {
     pub(super) fn apply_backup(&mut self, context: Context, command: &proto::BackupCommand) -> Effect {
@@ -35,27 +50,6 @@ impl State {
             Some(Action::AssignJob(assign)) => self.assign_backup_job(assign),
             Some(Action::FinishJob(finish)) => self.finish_backup_job(context, finish),
             None => Err(CommandRejection::new(ErrorCode::Invalid, "backup command", "it has no action")),
-        }
-    }
-
-    /// Removes what refers to the clients, snapshot schedules and volumes that the current command has removed.
-    pub(super) fn follow_backups(&mut self) {
-        if self.backups.targets.is_empty() {
-            return;
-        }
-        if self.sdcs.changes().any(|(.., now)| now.is_none()) {
-            for id in self.backups.targets.keys().collect::<Vec<_>>() {
-                self.backups.targets.update(id, |target| target.workers.retain(|sdc| self.sdcs.contains(*sdc)));
-                self.requeue_jobs_of_former_workers(id);
-            }
-        }
-        let deleted = self.policies.changes().filter(|(.., now)| now.is_none()).map(|(policy, ..)| policy);
-        for policy in deleted {
-            self.backups.targets.keys().for_each(|target| drop(self.backups.schedules.remove((policy, target))));
-        }
-        let deleted = self.volumes.changes().filter(|(.., now)| now.is_none()).map(|(volume, ..)| volume);
-        for volume in deleted {
-            self.backups.targets.keys().for_each(|target| drop(self.backups.volumes.remove((volume, target))));
         }
     }
 
@@ -91,18 +85,54 @@ impl State {
             .into_iter()
             .for_each(|key| drop(self.backups.volumes.remove(key)));
     }
+}
+
+impl BackupTables {
+    /// Returns whether there are no rows. All others but the history belong to a target.
+    pub(in crate::state) fn is_empty(&self) -> bool {
+        self.targets.is_empty() && self.history.is_empty()
+    }
+
+    /// Removes what refers to the clients, snapshot schedules and volumes that the current command has removed.
+    pub(super) fn follow(&mut self, sdcs: &Tracked<Sdc>, policies: &Tracked<Policy>, volumes: &Tracked<Volume>) {
+        if self.targets.is_empty() {
+            return;
+        }
+        if sdcs.changes().any(|(.., now)| now.is_none()) {
+            for id in self.targets.keys().collect::<Vec<_>>() {
+                self.targets.update(id, |target| target.workers.retain(|sdc| sdcs.contains(*sdc)));
+                self.requeue_jobs_of_former_workers(id);
+            }
+        }
+        let deleted = policies.changes().filter(|(.., now)| now.is_none()).map(|(policy, ..)| policy);
+        for policy in deleted {
+            self.targets.keys().for_each(|target| drop(self.schedules.remove((policy, target))));
+        }
+        let deleted = volumes.changes().filter(|(.., now)| now.is_none()).map(|(volume, ..)| volume);
+        for volume in deleted {
+            self.targets.keys().for_each(|target| drop(self.volumes.remove((volume, target))));
+        }
+    }
 
     /// Forgets the newest backups in a target for which `matches` holds, so that the next ones are full backups.
     fn forget_newest_backups(&mut self, target: TargetId, matches: impl Fn(&VolumeBackups, &str) -> bool) {
         let is_affected = |row: &&VolumeBackups| {
             row.target == target && row.newest.as_ref().is_some_and(|newest| matches(row, &newest.base.backup))
         };
-        for row in self.all_volume_backups().filter(is_affected).cloned().collect::<Vec<_>>() {
+        for row in self.volumes.values().filter(is_affected).cloned().collect::<Vec<_>>() {
             if row.failure.is_empty() {
-                self.backups.volumes.remove((row.volume, target));
+                self.volumes.remove((row.volume, target));
             } else {
-                self.backups.volumes.put(VolumeBackups { newest: None, ..row });
+                self.volumes.put(VolumeBackups { newest: None, ..row });
             }
         }
+    }
+}
+
+#[cfg(test)]
+impl BackupTables {
+    /// Lets a test plant a violation of an invariant.
+    pub(in crate::state) fn jobs_mut(&mut self) -> &mut crate::state::Tracked<BackupJob> {
+        &mut self.jobs
     }
 }

@@ -1,4 +1,4 @@
-//! Backup schedules and scheduled metadata backups. `reconciler::volume_backup::due` decides when they run.
+//! Backup schedules and scheduled metadata backups. `planner::volume_backup::due` decides when they run.
 
 use pflex_proto::{
     ids::{LogTime, VolumeId},

@@ -5,7 +5,7 @@ use pflex_proto::{
     pb::EntityKind,
 };
 
-use super::location;
+use super::{BackupTables, location};
 use crate::{
     command::{ErrorCode, proto},
     state::{
@@ -80,7 +80,7 @@ impl State {
         }
         if old.as_ref().is_some_and(|old| old.encrypted != target.encrypted) {
             // An encrypted backup must not refer to the unencrypted objects of an earlier one.
-            self.forget_newest_backups(id, |_, _| true);
+            self.backups.forget_newest_backups(id, |_, _| true);
         }
         // The change may have removed the cause of a failure, so scheduled backups are retried at once.
         target.metadata.not_before = LogTime(0);
@@ -92,7 +92,7 @@ impl State {
         if secrets != proto::BackupSecrets::default() {
             self.backups.secrets.put(TargetSecrets { target: id, secrets });
         }
-        self.requeue_jobs_of_former_workers(id);
+        self.backups.requeue_jobs_of_former_workers(id);
         created(id.0, old.is_some())
     }
 
@@ -118,18 +118,6 @@ impl State {
             history.into_iter().for_each(|job| drop(self.backups.history.remove(job)));
         }
         done(id.0)
-    }
-
-    /// Puts the jobs whose worker the target no longer names back into the queue.
-    pub(super) fn requeue_jobs_of_former_workers(&mut self, target: TargetId) {
-        let workers = self.backup_target(target).map_or(&[][..], |target| &target.workers);
-        let orphaned = self.backup_jobs_of(target).filter(|job| job.worker.is_some_and(|sdc| !workers.contains(&sdc)));
-        for id in orphaned.map(|job| job.id).collect::<Vec<_>>() {
-            self.backups.jobs.update(id, |job| {
-                job.worker = None;
-                job.volumes.iter_mut().for_each(|volume| volume.base = None);
-            });
-        }
     }
 
     fn checked_target(
@@ -262,5 +250,22 @@ impl State {
         let Some(job) = self.backup_jobs_of(target.id).next() else { return Ok(()) };
         let what = format!("job {0} has not finished; wait for it, or run `pflex backup job cancel {0}`", job.id.0);
         Err(CommandRejection::new(ErrorCode::InUse, target.object(), what))
+    }
+}
+
+impl BackupTables {
+    /// Puts the jobs whose worker the target no longer names back into the queue.
+    pub(super) fn requeue_jobs_of_former_workers(&mut self, target: TargetId) {
+        let workers = self.targets.get(target).map_or(&[][..], |target| &target.workers);
+        let orphaned = self
+            .jobs
+            .values()
+            .filter(|job| job.target == target && job.worker.is_some_and(|sdc| !workers.contains(&sdc)));
+        for id in orphaned.map(|job| job.id).collect::<Vec<_>>() {
+            self.jobs.update(id, |job| {
+                job.worker = None;
+                job.volumes.iter_mut().for_each(|volume| volume.base = None);
+            });
+        }
     }
 }

@@ -1,6 +1,6 @@
 //! The time of day, weekdays and time zone of a snapshot schedule.
 //!
-//! The state holds only the zone's name. The leader looks it up (`reconciler::snapshot::schedules`), so applying a
+//! The state holds only the zone's name. The leader looks it up (`planner::schedules`), so applying a
 //! command never depends on a host's time zone database.
 
 /// Number of minutes in a day.

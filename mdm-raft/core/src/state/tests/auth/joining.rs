@@ -230,7 +230,7 @@ fn backups_exclude_the_ca_key_and_join_tokens() {
     let restored = State::load(kept).unwrap();
     assert!(restored.signing_ca().is_none() && restored.trusted_cas().next().is_some());
     assert_eq!(restored.all_join_tokens().count(), 0);
-    assert!(!backup::is_backed_up(Table::AuthorityKeys) && !backup::is_backed_up(Table::JoinTokens));
+    assert!(!backup::is_backed_up(Table::AuthorityKeys) && !backup::is_backed_up(Table::UnexportedSecrets));
 }
 
 #[test]
@@ -254,4 +254,13 @@ fn a_console_is_known_until_its_token_is_deleted_or_another_takes_its_name() {
     world.ok(Body::DeleteJoinToken(proto::DeleteJoinToken { id: second }));
     let names = [first, second, unused, successor].map(|id| world.state.process_name(ProcessRole::Mgmt, id));
     assert_eq!(names, [None, None, None, Some("mgmt1".to_owned())]);
+}
+
+#[test]
+fn deleting_a_join_token_is_audited() {
+    let mut world = secured();
+    let id = world.token(proto::Part::Mdm, "");
+    let before = world.state.revision();
+    world.ok(Body::DeleteJoinToken(proto::DeleteJoinToken { id }));
+    assert_eq!(world.state.events_after(before).next().unwrap().kind, "join-token.delete");
 }

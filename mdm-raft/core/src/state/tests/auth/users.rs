@@ -99,7 +99,7 @@ fn a_changed_or_deleted_user_is_logged_out() {
     assert_eq!(world.refused(open_login(alice, 0)), ErrorCode::NotFound);
     world.ok(delete_user("alice"));
     assert_eq!(world.role_by(key, ACCESS), Err(BearerRejection::Unknown));
-    assert!(world.state.credentials.is_empty() && world.state.passwords.is_empty());
+    assert!(world.state.accounts.credentials().is_empty() && world.state.accounts.passwords().is_empty());
 }
 
 #[test]
@@ -125,13 +125,13 @@ fn logins_and_keys_are_bounded_and_expired_ones_are_purged() {
     for _ in 0..MAX_LOGINS_PER_USER {
         world.ok(open_login(alice, 0));
     }
-    assert_eq!(world.state.credentials.len(), MAX_LOGINS_PER_USER);
+    assert_eq!(world.state.accounts.credentials().len(), MAX_LOGINS_PER_USER);
     assert_eq!(world.role_by(first, ACCESS), Err(BearerRejection::Unknown), "the oldest login was evicted");
     world.ok(create_key("nightly", alice, 1_000));
     assert_eq!(world.refused(create_key("nightly", alice, 1_000)), ErrorCode::AlreadyExists);
     world.now += LOGIN_IDLE_MS;
     world.ok(create_key("nightly", alice, 1_000));
-    assert_eq!(world.state.credentials.len(), 1);
+    assert_eq!(world.state.accounts.credentials().len(), 1);
     world.ok(Body::DeleteKey(proto::DeleteKey { name: "nightly".into() }));
     assert_eq!(world.refused(Body::DeleteKey(proto::DeleteKey { name: "nightly".into() })), ErrorCode::NotFound);
 }
@@ -175,7 +175,8 @@ fn user_changes_are_audited_without_hashes() {
     assert_eq!(events[0].severity, Severity::Warning);
     assert_eq!(events[2].who, "user alice");
     assert!(
-        !format!("{:?} {:?}", create_user("x", proto::Role::Admin), world.state.passwords.values()).contains("argon2")
+        !format!("{:?} {:?}", create_user("x", proto::Role::Admin), world.state.accounts.passwords().values())
+            .contains("argon2")
     );
 }
 

@@ -32,7 +32,11 @@ pub(crate) fn end(barrier_id: u64, attempt: u32) -> Body {
 }
 
 pub(crate) fn abandon(barrier_id: u64) -> Body {
-    Body::AbandonCut(proto::AbandonCut { cut_id: barrier_id, why: "a group is not served".into() })
+    Body::AbandonCut(proto::AbandonCut {
+        cut_id: barrier_id,
+        why: "a group is not served".into(),
+        ..Default::default()
+    })
 }
 
 fn started(world: &mut World, targets: &[(&str, &str)]) -> u64 {

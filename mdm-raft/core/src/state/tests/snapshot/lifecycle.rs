@@ -172,7 +172,7 @@ fn volumes_and_snapshots_are_deleted_in_any_order_and_the_tree_with_the_last() {
         }
         assert!(!world.state.has_layers() && world.state.all_volumes().len() == 0);
         let tables = |store: &std::collections::BTreeMap<(crate::state::Table, Vec<u8>), Vec<u8>>| {
-            store.keys().filter(|(table, _)| *table == crate::state::Table::Snapshots).count()
+            store.keys().filter(|(table, _)| *table == crate::state::Table::DataProtection).count()
         };
         assert_eq!((tables(&plain), tables(&world.store)), (0, 0), "older MDMs can read the state again");
     }

@@ -9,7 +9,7 @@ use super::{
     schedule_commands::{assign_policy, delete_policy, rename_policy, set_policy},
 };
 use crate::{
-    command::{Body, Command, ErrorCode, SNAPSHOTS_VERSION, proto},
+    command::{Body, Command, ErrorCode, SNAPSHOTS_VERSION, compat, proto},
     planner::schedules::{Clocks, RunHistory, Scheduler, next_in_ms, prepare_change, retention},
     state::{
         model::Policy,
@@ -79,12 +79,21 @@ impl Cluster {
             else {
                 return;
             };
-            assert!(body.since() <= SNAPSHOTS_VERSION, "release 0.3.0 cannot apply {body:?}");
+            let body = self.in_format(body);
             self.ticks += usize::from(matches!(body, Body::RunTick(_)));
             let outcome = self.world.command(&Command::internal(clocks.wall_ms, body));
             assert_eq!(outcome.error(), None);
         }
         panic!("the scheduler does not settle");
+    }
+
+    fn in_format(&self, body: Body) -> Body {
+        if self.world.state.has_attributes() {
+            return body;
+        }
+        let body = compat::in_old_format(&self.world.state, body);
+        assert!(body.since() <= SNAPSHOTS_VERSION, "release 0.3.0 cannot apply {body:?}");
+        body
     }
 
     fn wait_ms(&mut self, ms: u64) {
@@ -96,7 +105,9 @@ impl Cluster {
         (0..minutes).for_each(|_| self.wait_ms(MINUTE));
     }
 
+    /// It also ends an upgrade, so that the run history moves from labels to an attribute.
     fn new_leader(&mut self) {
+        self.world.ok(Body::AdoptFormat(proto::AdoptFormat {}));
         self.scheduler = Scheduler::default();
         self.settle();
     }
@@ -112,7 +123,7 @@ impl Cluster {
         let Body::SetPolicy(set) = &body else { panic!("{body:?}") };
         let new = self.world.state.preview_policy(set).unwrap();
         if let Some(prepare) = prepare_change(&self.world.state, self.policy(), &new, self.clocks()).unwrap() {
-            self.world.ok(prepare);
+            self.world.ok(self.in_format(prepare));
         }
         self.world.ok(body);
     }

@@ -1,6 +1,7 @@
 //! Tests of volumes and mappings.
 
 pub(super) mod moves;
+mod revocation;
 
 use super::{
     snapshot::{

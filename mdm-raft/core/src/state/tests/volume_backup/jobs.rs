@@ -141,7 +141,7 @@ fn a_delete_waits_only_for_the_users_of_its_backup_and_is_not_overtaken() {
     let deletion = start(&mut world, verify_or_delete(&previous, true));
     assert_eq!(assign(&mut world), [during, builder]);
     // The invariant check must catch a delete that runs beside a backup which builds on its victim.
-    world.state.backups.jobs.update(deletion, |job| job.worker = Some(SdcId(1)));
+    world.state.backups.jobs_mut().update(deletion, |job| job.worker = Some(SdcId(1)));
     assert!(world.state.check().unwrap_err().contains("conflict, and both run"));
 }
 

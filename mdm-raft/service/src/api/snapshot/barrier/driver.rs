@@ -124,7 +124,9 @@ async fn execute(api: &Api, body: Body) {
             let (id, now) = (AttemptId { barrier: BarrierId(cut_id), attempt }, api.log_time());
             match refusal.code() {
                 // The snapshot tree is at its layer limit. Give up, because IO may be blocked on this snapshot barrier.
-                ErrorCode::Limit => api.server_streams().lock_state().barriers.give_up(id, refusal.what),
+                ErrorCode::Limit => {
+                    api.server_streams().lock_state().barriers.give_up(id, refusal.cause(), refusal.what)
+                }
                 _passing => api.server_streams().lock_state().barriers.handle_rejection(id, refusal.what, now),
             }
         }
@@ -144,7 +146,8 @@ async fn finish_scheduled_barrier(api: &Api, barrier: BarrierId, end: Body) -> O
         state.barrier(barrier).is_some_and(|barrier| retention::barrier_deletes_too_much(state, barrier))
     }) {
         let why = "its schedule or an older snapshot changed while it was being taken; it will be retried".to_owned();
-        return propose(api, Body::AbandonCut(proto::AbandonCut { cut_id: barrier.0, why })).await;
+        return propose(api, Body::AbandonCut(proto::AbandonCut { cut_id: barrier.0, why, ..Default::default() }))
+            .await;
     }
     propose(api, end).await
 }

@@ -224,7 +224,9 @@ impl StreamsState {
             (CutStep::Close, Some(device), _) => AttemptInput::Closed(device),
             (CutStep::Open, Some(device), _) => AttemptInput::Opened(device, answer.unbroken),
             (CutStep::Settle, Some(device), None) => AttemptInput::Settled(device),
-            (CutStep::Settle, Some(_), Some(at)) => return self.barriers.give_up(id, data_beyond_message(at)),
+            (CutStep::Settle, Some(_), Some(at)) => {
+                return self.barriers.give_up(id, pb::ErrorCause::DataBeyondEnd, data_beyond_message(at));
+            }
             (CutStep::Unspecified, ..) | (_, None, _) => return,
         };
         // Send the next orders directly, not through the driver task, because application writes are paused until the

@@ -9,7 +9,7 @@ use std::{
 use pflex_proto::{
     grpc_error_status::{self, Reason},
     ids::DeviceId,
-    pb::{DataAnswer, DataQuery, EntityKind, layers_order::Order},
+    pb::{DataAnswer, DataQuery, EntityKind, ErrorCause, layers_order::Order},
 };
 use tokio::{sync::oneshot, time::Instant};
 use tonic::Status;
@@ -61,8 +61,9 @@ impl Api {
             match tokio::time::timeout_at(deadline, answer).await {
                 Ok(Ok(None)) => {}
                 Ok(Ok(Some(at))) => {
-                    return Err(grpc_error_status::status(
+                    return Err(grpc_error_status::with_cause(
                         Reason::Precondition,
+                        ErrorCause::DataBeyondEnd,
                         format!("volume {name}: {}", data_beyond_message(at)),
                     ));
                 }

@@ -22,9 +22,7 @@ pub(in crate::api) use self::driver::run;
 use pflex_mdm_core::{
     command::{Answer, Body, proto},
     health::{Code, Finding},
-    planner::schedules::{
-        Clocks, FAILURE_PREFIX, Failure, RunHistory, history, next_in_ms, prepare_change, retention, time_zone,
-    },
+    planner::schedules::{Clocks, Failure, RunHistory, next_in_ms, prepare_change, retention, time_zone},
     state::{
         State,
         model::{Calendar, Policy, PolicyId, Volume},
@@ -156,7 +154,8 @@ impl Api {
 
 /// A volume as users see it: `policy_id` names the schedule that will delete it, however it was taken.
 pub(crate) fn listed_volume(state: &State, row: &Volume) -> pb::Volume {
-    let volume = convert::volume_in(state, row);
+    let revocations = state.revocations_of(row.id).iter().map(convert::revocation).collect();
+    let volume = pb::Volume { revocations, ..convert::volume_in(state, row) };
     let (policy_id, policy_minute) = match retention::owner(state, row) {
         Some((policy, number)) => (policy.id.0, number),
         None if row.tick.is_some_and(|tick| state.policy(tick.policy).is_some()) => (0, 0),
@@ -185,26 +184,6 @@ pub(crate) fn explain(state: &State, object: &str) -> Option<pb::Explanation> {
     let causes = vec![pb::Cause { what, ..pb::Cause::default() }];
     let state = if policy.paused { "paused" } else { "ok" }.to_owned();
     Some(pb::Explanation { object: format!("schedule {}", policy.name), state, causes })
-}
-
-/// Gives the scheduler's events their own kinds and texts. They are stored as those of the general commands that it
-/// uses.
-pub(crate) fn decode_event(event: pb::Event) -> pb::Event {
-    if !event.object.starts_with("schedule ") {
-        return event;
-    }
-    let keys: Vec<&str> =
-        event.what.strip_prefix("labels changed: ").into_iter().flat_map(|it| it.split(", ")).collect();
-    let (kind, what) = match event.what.strip_prefix("was refused: ") {
-        Some(why) if why.starts_with(FAILURE_PREFIX) => ("schedule.fail", why),
-        _ if keys.contains(&history::DUE) => ("schedule.tick", "its snapshots are due"),
-        _ if keys.iter().any(|key| history::is_reserved(EntityKind::Schedule, key)) => {
-            ("schedule.progress", "its progress was recorded")
-        }
-        _ => return event,
-    };
-    let (kind, what) = (kind.to_owned(), what.to_owned());
-    pb::Event { kind, what, ..event }
 }
 
 /// Builds the Raft command that creates or changes a snapshot schedule. The time zone is checked here, because applying

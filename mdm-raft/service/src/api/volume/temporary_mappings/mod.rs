@@ -1,11 +1,10 @@
 //! The service `TemporaryMappings`: mappings that end when the commands that use them stop renewing them.
 //!
-//! A label on the volume marks a mapping as temporary, so the mark survives a change of leader and needs no new
-//! command. The holders are soft state (`holders`). The label is set before the mapping is made and removed after it
-//! has ended.
+//! An attribute of the volume marks a mapping as temporary, so the mark survives a change of leader. The holders are
+//! soft state (`holders`). The mark is set before the mapping is made and removed after it has ended.
 //!
-//! **Invariant:** a mapping that an operator made is never removed here. Mapping a volume removes the label. The label
-//! also names the cluster generation, because a restore can combine the labels of a backup with later mappings.
+//! **Invariant:** a mapping that an operator made is never removed here. Mapping a volume removes the mark. The mark is
+//! the cluster generation, because a restore can combine the attributes of a backup with later mappings.
 
 mod holders;
 
@@ -16,16 +15,14 @@ use std::{
 
 use pflex_mdm_core::{
     command::{Answer, Body, proto},
-    state::{
-        State,
-        model::{Entity, Setting},
-    },
+    state::{State, model::Setting},
 };
 use pflex_proto::{
     grpc_error_status::{self, Reason},
     id_in_place_of_name::by_id,
     ids::{Revision, SdcId, VolumeId},
     pb::{self, EntityKind, temporary_mappings_server},
+    rpc::Reply,
 };
 use tokio::time::MissedTickBehavior;
 use tonic::{Request, Response, Status};
@@ -33,20 +30,15 @@ use tonic::{Request, Response, Status};
 use self::holders::{Holders, MappingKey};
 use crate::api::Api;
 
-/// The prefix of the volume label that marks a mapping as temporary; the client's id follows.
-const LABEL: &str = "temporary-mapping.sdc-";
-/// Leaders of this command version and later remove the label that marks a mapping as temporary when an operator maps
-/// the volume.
+/// Leaders of this command version and later remove the mark when an operator maps the volume.
 const SINCE_VERSION: u32 = 9;
 const TICK: Duration = Duration::from_secs(1);
-
-type Reply<T> = Result<Response<T>, Status>;
 
 /// The leader's state of temporary volume-to-client mappings.
 #[derive(Default)]
 pub(crate) struct TemporaryMappings {
     holders: Mutex<Holders>,
-    /// Held while a temporary mapping and the volume label that marks it are changed, which takes two commands.
+    /// Held while a temporary mapping and its mark are changed, which takes two commands.
     changing: tokio::sync::Mutex<()>,
 }
 
@@ -60,22 +52,29 @@ impl temporary_mappings_server::TemporaryMappings for Api {
         if self.require_command_version(SINCE_VERSION).await.is_err() {
             return reply(false);
         }
+        let map = Body::MapVolumeIf(proto::MapVolumeIf {
+            volume: by_id(volume.get()),
+            sdc: by_id(sdc.get()),
+            access,
+            exists: Some(false),
+            ..Default::default()
+        });
+        self.await_former_writer(request, &map).await?;
         let _changing = self.temporary_mappings().changing.lock().await;
         if self.read(false, |state| state.mapping(volume, sdc).is_some()).await?.1 {
             self.renew_holder(key, holder);
             return reply(true);
         }
         self.holders().create(key, holder, Instant::now());
-        match self.set_label(key, self.label_value()).await {
+        match self.set_mark(key, self.group().generation().get()).await {
             Err(full) if grpc_error_status::reason(&full) == Some(Reason::LimitReached) => return reply(false),
-            labelled => labelled?,
+            marked => marked?,
         }
-        let (volume, sdc) = (by_id(volume.get()), by_id(sdc.get()));
-        let map = proto::MapVolumeIf { volume, sdc, access, exists: Some(false), ..Default::default() };
-        match self.propose_once(request, self.with_mapping_identity(Body::MapVolumeIf(map)).await?).await {
+
+        match self.propose_once(request, self.with_mapping_identity(map).await?).await {
             // An operator has mapped the volume permanently meanwhile, so no temporary mapping is needed.
             Err(exists) if grpc_error_status::reason(&exists) == Some(Reason::AlreadyExists) => {
-                self.remove_label(key).await?
+                self.remove_mark(key).await?
             }
             mapped => drop(mapped?),
         }
@@ -133,7 +132,7 @@ pub(crate) async fn run(api: Api) {
             continue;
         }
         if adopted_in.replace(leader.term) != Some(leader.term) {
-            api.read_local(labelled_mappings).into_iter().for_each(|key| api.holders().adopt(key, Instant::now()));
+            api.read_local(marked_mappings).into_iter().for_each(|key| api.holders().adopt(key, Instant::now()));
         }
         let timeout = Duration::from_millis(api.read_local(|state| state.settings().get(Setting::HealthStale)));
         let abandoned = api.holders().tick(TICK, timeout);
@@ -158,16 +157,16 @@ impl Api {
             return self.propose_once(request, body).await;
         };
         let (volume, sdc) = (volume.clone(), sdc.clone());
-        let labelled = |state: &State| {
+        let marked = |state: &State| {
             let sdc = u32::try_from(state.entity(EntityKind::Sdc, &sdc)?.id).ok()?;
             let key = (VolumeId(state.entity(EntityKind::Volume, &volume)?.id), SdcId(sdc));
-            label(state, key).map(|_| key)
+            mark(state, key).map(|_| key)
         };
         let changing = &self.temporary_mappings().changing;
-        let _changing = if self.read_local(labelled).is_some() { Some(changing.lock().await) } else { None };
+        let _changing = if self.read_local(marked).is_some() { Some(changing.lock().await) } else { None };
         let outcome = self.propose_once(request, self.with_mapping_identity(body).await?).await?;
-        if let Some(key) = self.read_local(labelled) {
-            self.remove_label(key).await?;
+        if let Some(key) = self.read_local(marked) {
+            self.remove_mark(key).await?;
         }
         Ok(outcome)
     }
@@ -182,7 +181,7 @@ impl Api {
             let unmap = proto::UnmapVolume { volume: by_id(volume.get()), sdc: by_id(sdc.get()) };
             self.propose(None, Body::UnmapVolume(unmap)).await?;
         }
-        self.remove_label(key).await?;
+        self.remove_mark(key).await?;
         self.holders().forget(key);
         Ok(())
     }
@@ -194,29 +193,26 @@ impl Api {
     }
 
     fn is_temporary(&self, key: MappingKey) -> bool {
-        let value = self.label_value();
-        self.read_local(|state| label(state, key) == Some(&value))
+        let value = self.group().generation().get();
+        self.read_local(|state| mark(state, key) == Some(value))
     }
 
-    fn label_value(&self) -> String {
-        format!("generation-{}", self.group().generation().get())
-    }
-
-    async fn remove_label(&self, key: MappingKey) -> Result<(), Status> {
-        if self.read_local(|state| label(state, key).is_none()) {
+    async fn remove_mark(&self, key: MappingKey) -> Result<(), Status> {
+        if self.read_local(|state| mark(state, key).is_none()) {
             return Ok(());
         }
-        match self.set_label(key, String::new()).await {
-            // The volume was deleted meanwhile, and with it the label that marked its mapping as temporary.
+        match self.set_mark(key, 0).await {
+            // The volume was deleted meanwhile, and with it the mark.
             Err(not_found) if grpc_error_status::reason(&not_found) == Some(Reason::NotFound) => Ok(()),
             removed => removed,
         }
     }
 
-    async fn set_label(&self, (volume, sdc): MappingKey, value: String) -> Result<(), Status> {
-        let labels = [(format!("{LABEL}{}", sdc.get()), value)].into();
-        let set = proto::SetLabels { kind: EntityKind::Volume.into(), name: by_id(volume.get()), labels };
-        self.propose(None, Body::SetLabels(set)).await.map(drop)
+    async fn set_mark(&self, (volume, sdc): MappingKey, generation: u64) -> Result<(), Status> {
+        let attributes =
+            Some(pb::Attributes { temporary_mappings: [(sdc.get(), generation)].into(), ..Default::default() });
+        let set = proto::SetAttributes { kind: EntityKind::Volume.into(), name: by_id(volume.get()), attributes };
+        self.propose(None, Body::SetAttributes(set)).await.map(drop)
     }
 
     fn holders(&self) -> MutexGuard<'_, Holders> {
@@ -228,14 +224,15 @@ fn parse(pb::MappingHolder { volume_id, sdc_id, holder }: pb::MappingHolder) -> 
     ((VolumeId(volume_id), SdcId(sdc_id)), holder)
 }
 
-fn label(state: &State, (volume, sdc): MappingKey) -> Option<&String> {
-    let properties = state.properties_of(Entity { kind: EntityKind::Volume, id: volume.get() })?;
-    properties.labels.get(&format!("{LABEL}{}", sdc.get()))
+fn mark(state: &State, (volume, sdc): MappingKey) -> Option<u64> {
+    state.attributes_of(EntityKind::Volume, volume.get()).temporary_mappings.get(&sdc.get()).copied()
 }
 
-/// All mappings that a volume label marks as temporary, including labels from before a restore.
-fn labelled_mappings(state: &State) -> Vec<MappingKey> {
-    let rows = state.properties_of_kind(EntityKind::Volume);
-    let labels = rows.flat_map(|row| row.labels.keys().map(|label| (VolumeId(row.of.id), label)));
-    labels.filter_map(|(volume, label)| Some((volume, SdcId(label.strip_prefix(LABEL)?.parse().ok()?)))).collect()
+/// All mappings that are marked as temporary, including marks from before a restore.
+fn marked_mappings(state: &State) -> Vec<MappingKey> {
+    let mut keys = Vec::new();
+    for row in state.properties_of_kind(EntityKind::Volume) {
+        keys.extend(row.attributes().temporary_mappings.keys().map(|sdc| (VolumeId(row.of.id), SdcId(*sdc))));
+    }
+    keys
 }

@@ -1,0 +1,46 @@
+//! Labels and attributes. Against an MDM of release 0.4.0, attributes travel as labels.
+
+use pflex_common::compat::labels;
+use pflex_proto::{
+    id_in_place_of_name::by_id,
+    pb::{self, Attributes, EntityKind},
+};
+use tonic::Code;
+
+use crate::{Admin, MdmError, mdm_read, mdm_write};
+
+impl Admin {
+    /// Lists the properties of the object `name`, or of all of the kind if that is empty. The labels are only the users'.
+    pub async fn properties(&self, kind: EntityKind, name: &str) -> Result<pb::ListPropertiesReply, MdmError> {
+        let request = pb::ListPropertiesRequest { stale: self.is_stale, kind: kind.into(), name: name.to_owned() };
+        let mut reply = mdm_read!(self, Properties.list(request))?;
+        for row in &mut reply.rows {
+            let mut own = row.labels.drain().collect();
+            let found = labels::take_attributes(row.kind(), &mut own);
+            row.attributes.get_or_insert(found);
+            row.labels.extend(own);
+        }
+        Ok(reply)
+    }
+
+    /// Returns the attributes of one object.
+    pub async fn attributes(&self, kind: EntityKind, id: u64) -> Result<Attributes, MdmError> {
+        Ok(self.properties(kind, &by_id(id)).await?.rows.pop().and_then(|row| row.attributes).unwrap_or_default())
+    }
+
+    /// Changes the attributes that are present in `change`. A zero value removes one.
+    pub async fn set_attributes(&self, kind: EntityKind, id: u64, change: Attributes) -> Result<(), MdmError> {
+        if change == Attributes::default() {
+            return Ok(());
+        }
+        let (kind, labels) = (kind.into(), labels::from_attributes(&change).into_iter().collect());
+        let request = pb::SetAttributesRequest { request: None, kind, name: by_id(id), attributes: Some(change) };
+        match mdm_write!(self, Properties.set_attributes(request)) {
+            Err(error) if error.code() == Some(Code::Unimplemented) => {
+                let request = pb::SetLabelsRequest { request: None, kind, name: by_id(id), labels };
+                mdm_write!(self, Properties.set_labels(request)).map(drop)
+            }
+            result => result.map(drop),
+        }
+    }
+}

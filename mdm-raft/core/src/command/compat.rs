@@ -1,0 +1,63 @@
+//! Commands for a cluster that has not used [`ATTRIBUTES_VERSION`](super::ATTRIBUTES_VERSION) yet.
+
+use pflex_common::compat::labels::{self, Labels};
+use pflex_proto::pb::EntityKind;
+
+use super::{Body, proto};
+use crate::state::{State, limits::MAX_LABELS, model::Access};
+
+/// Whether the leader should propose `AdoptFormat` before `body`, if all MDMs support it. An event is no reason: it
+/// would rule out a downgrade just when an operator turns on debug logs.
+pub fn wants_new_format(state: &State, body: &Body) -> bool {
+    match body {
+        // The leader records runs unasked, and an upgrade alone changes no format while they fit into the labels.
+        Body::SetAttributes(set) if set.attributes.as_ref().is_some_and(|it| it.run_history.is_some()) => {
+            let keys = stored_labels(state, EntityKind::Schedule, &set.name).into_iter().flat_map(Labels::keys);
+            keys.filter(|key| !labels::is_run_history(key)).count() + labels::MAX_HISTORY_LABELS > MAX_LABELS
+        }
+        Body::UnmapVolume(_) | Body::SetAttributes(_) => true,
+        Body::MapVolume(proto::MapVolume { volume, sdc, access, .. })
+        | Body::MapVolumeIf(proto::MapVolumeIf { volume, sdc, access, .. }) => {
+            *access == proto::Access::ReadOnly as i32 && access_of(state, volume, sdc) == Some(Access::ReadWrite)
+        }
+        Body::SetLabels(set) => {
+            let kind = set.kind.try_into().unwrap_or_default();
+            stored_labels(state, kind, &set.name)
+                .into_iter()
+                .chain([&set.labels])
+                .any(|it| labels::has_attributes(kind, it))
+        }
+        _ => false,
+    }
+}
+
+/// Returns `body` in a form that release 0.4.0 applies.
+pub fn in_old_format(state: &State, body: Body) -> Body {
+    match body {
+        Body::SetAttributes(proto::SetAttributes { kind, name, attributes }) => {
+            let stored = stored_labels(state, kind.try_into().unwrap_or_default(), &name);
+            let mut labels = labels::from_attributes(&attributes.unwrap_or_default());
+            // The keys of the change decide the kind of a schedule's event.
+            labels.retain(|key, value| {
+                !labels::is_run_history(key) || stored.and_then(|it| it.get(key)).map_or("", String::as_str) != value
+            });
+            Body::SetLabels(proto::SetLabels { kind, name, labels })
+        }
+        Body::RecordEvent(proto::RecordEvent { object, what, who, .. }) => {
+            let what = what + &who.map(|who| format!("\t{who}")).unwrap_or_default();
+            Body::NoteRefusals(proto::NoteRefusals {
+                callers: vec![proto::RefusedCaller { who: object, what, times: 1 }],
+            })
+        }
+        body => body,
+    }
+}
+
+fn stored_labels<'a>(state: &'a State, kind: EntityKind, name: &str) -> Option<&'a Labels> {
+    Some(&state.properties_of(state.entity(kind, name)?)?.labels)
+}
+
+fn access_of(state: &State, volume: &str, sdc: &str) -> Option<Access> {
+    let (volume, sdc) = (state.entity(EntityKind::Volume, volume)?.id, state.entity(EntityKind::Sdc, sdc)?.id);
+    Some(state.mapping(volume.into(), u32::try_from(sdc).ok()?.into())?.access)
+}

@@ -1,0 +1,9 @@
+//! Backups of real clusters to a real S3 server, through the command line.
+
+mod bad_input;
+mod commands;
+mod helpers;
+mod interrupted_jobs;
+mod round_trip;
+mod schedules;
+mod volume_model;

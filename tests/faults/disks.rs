@@ -1,0 +1,305 @@
+//! Disks and servers fail permanently, one after the other, under IO. Each time the rebuild restores full redundancy
+//! without data loss. Also covers adding disks and scrubbing.
+
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+
+use crate::kit::{
+    Cluster,
+    io::{
+        BLOCK, MIB, TIMEOUT, block, disk, expect_block, expect_static_data, under_io, wait_for_json, write_static_data,
+    },
+    stderr,
+};
+
+const STATIC_CHUNKS: u64 = 96;
+/// Returns the ids of a server's devices that are in service, or of those that are not.
+fn devices(cluster: &Cluster, sds: &str, in_service: bool) -> Vec<u64> {
+    let rows = cluster.json(&format!("device list --sds {sds} -o json"));
+    let of = rows.as_array().expect("a list").iter().filter(|row| row["in_service"] == in_service);
+    of.map(|row| row["id"].as_u64().expect("a number")).collect()
+}
+
+/// Whether every PG has two in-sync replicas, none of them on these devices.
+fn is_redundant_without(rows: &Value, gone: &[u64]) -> bool {
+    let device =
+        |replica: &Value| replica.as_str().and_then(|replica| replica.split('/').nth(1)?.parse().ok()).unwrap_or(0);
+    rows.as_array().is_some_and(|rows| {
+        !rows.is_empty()
+            && rows.iter().all(|row| {
+                let replicas = row["in_sync"].as_array().map(Vec::as_slice).unwrap_or_default();
+                row["state"] == "active"
+                    && replicas.len() == 2
+                    && replicas.iter().all(|replica| !gone.contains(&device(replica)))
+            })
+    })
+}
+
+#[test]
+fn failed_disks_and_servers_are_rebuilt_on_the_remaining_ones() {
+    let cluster = Cluster::start_with("--mdm 1 --sds 4 --sdc 1 --devices 2");
+    cluster.expect(0, "settings set rebuild.delay_ms=1000");
+    let mut reader = disk(&cluster);
+    write_static_data(&mut reader, STATIC_CHUNKS);
+    let _again = under_io(&cluster, || {
+        let mut gone = Vec::new();
+        // One of two disks fails; the server keeps serving from the other.
+        cluster.kill("sds1");
+        std::fs::write(cluster.dir().join("sds1/device1"), vec![7; 1 << 20]).expect("the device file is not in use");
+        let again = cluster.start_daemon("sds1");
+        let one_serves = |rows: &Value| {
+            let serves = |path: &str, serves: bool| {
+                let is_match = |row: &&Value| row["path"].as_str().is_some_and(|of| of.ends_with(path));
+                rows.as_array()
+                    .and_then(|rows| rows.iter().find(is_match))
+                    .is_some_and(|row| row["in_service"] == serves)
+            };
+            serves("device0", true) && serves("device1", false)
+        };
+        wait_for_json(&cluster, "device list --sds sds1", one_serves);
+        gone.extend(devices(&cluster, "sds1", false));
+        wait_for_json(&cluster, "pg list", |rows| is_redundant_without(rows, &gone));
+        // Server sds2 fails permanently, and then sds3 once the first rebuild has finished.
+        for name in ["sds2", "sds3"] {
+            gone.extend(devices(&cluster, name, true));
+            cluster.kill(name);
+            wait_for_json(&cluster, "pg list", |rows| is_redundant_without(rows, &gone));
+            wait_for_json(&cluster, "rebuild list --unfinished", |rows| rows.as_array().is_some_and(Vec::is_empty));
+        }
+        again
+    });
+    expect_static_data(&mut reader, STATIC_CHUNKS);
+
+    // Both servers restart after their replicas were rebuilt elsewhere, so no PG includes them any more.
+    let _others = [cluster.start_daemon("sds2"), cluster.start_daemon("sds3")];
+    wait_for_json(&cluster, "sds list", |rows| {
+        rows.as_array().is_some_and(|rows| !rows.is_empty() && rows.iter().all(|row| row["alive"] == true))
+    });
+    expect_static_data(&mut reader, STATIC_CHUNKS);
+}
+
+#[test]
+fn writes_wait_below_the_minimum_until_a_replica_returns_or_the_minimum_is_lowered() {
+    let cluster = Cluster::start_with("--mdm 1 --sds 3 --sdc 1");
+    cluster.expect(0, "settings set readmission.most_ms=0");
+    let advice = stderr(&cluster.run("pool set-copies default 3 --wait", &[]));
+    assert!(advice.contains("`pflex pool set-min-in-sync default 2`"), "{advice}");
+    assert_eq!(cluster.json("pool set-min-in-sync default 2 -o json")["min_in_sync"], 2);
+    cluster.kill("sds3");
+    let mut reader = disk(&cluster);
+    reader.write(0, &block(1), false).expect("two replicas are enough");
+    cluster.expect(0, "settings set health.stale_ms=10000");
+
+    // Returns once the client reports that the write waits.
+    let start_waiting_write = |stamp| {
+        wait_for_json(&cluster, "pool show default", |pool| pool["pgs_below_min_in_sync"] == pool["pgs"]);
+        let mut disk = disk(&cluster);
+        let writer = std::thread::spawn(move || disk.write(0, &block(stamp), false).expect("the write only waits"));
+        wait_for_json(&cluster, "status", |status| {
+            assert!(!writer.is_finished(), "a write was acknowledged with one replica");
+            let reasons = status["reasons"].to_string();
+            reasons.contains("has waited") && reasons.contains("`pflex pool set-min-in-sync default 1`")
+        });
+        writer
+    };
+    cluster.kill("sds2");
+    let writer = start_waiting_write(2);
+    expect_block(&mut reader, 0, 1);
+    cluster.expect(0, "snapshot create demo@waiting");
+    let returned = cluster.start_daemon("sds3");
+    writer.join().expect("the resync releases the write");
+    wait_for_json(&cluster, "status", |status| !status["reasons"].to_string().contains("has waited"));
+
+    drop(returned);
+    let writer = start_waiting_write(3);
+    expect_block(&mut reader, 0, 2);
+    cluster.expect(0, "pool set-min-in-sync default 1");
+    writer.join().expect("the override releases the write");
+    expect_block(&mut reader, 0, 3);
+}
+
+/// Adds a device to the configuration of a running server, and sends SIGHUP.
+fn add_device(cluster: &Cluster, process: &str, path: &std::path::Path) {
+    let file = cluster.dir().join(process).join("config.toml");
+    let mut config = std::fs::read_to_string(&file).expect("`up` wrote the configuration");
+    config.push_str(&format!("\n[[device]]\npath = \"{}\"\nsize_bytes = {}\n", path.display(), 1 << 30));
+    std::fs::write(&file, config).expect("the configuration is writable");
+    cluster.signal(process, rustix::process::Signal::HUP);
+}
+
+#[test]
+fn a_running_server_adds_a_device_and_refuses_a_bad_one() {
+    let cluster = Cluster::start_with("--mdm 1 --sds 2 --sdc 1");
+    cluster.expect(0, "settings set lead.return_ms=1000");
+    let mut reader = disk(&cluster);
+    write_static_data(&mut reader, STATIC_CHUNKS);
+    let (pid, registrations) = (cluster.pid("sds1"), cluster.registrations("sds1"));
+    under_io(&cluster, || {
+        let (good, bad) = (cluster.dir().join("sds1/another"), cluster.dir().join("sds1/bad"));
+        std::fs::write(&bad, vec![7; 64 << 20]).expect("a file");
+        add_device(&cluster, "sds1", &bad);
+        let deadline = Instant::now() + TIMEOUT;
+        let said = format!("server sds1: device {} is refused", bad.display());
+        loop {
+            let messages = stderr(&cluster.run("device stats --sds sds1", &[]));
+            if messages.contains(&said) {
+                break;
+            }
+            assert!(Instant::now() < deadline, "the refused device is not reported: {messages}");
+            std::thread::sleep(Duration::from_millis(200));
+        }
+        add_device(&cluster, "sds1", &good);
+        wait_for_json(&cluster, "device list --sds sds1", |rows| {
+            rows.as_array().is_some_and(|rows| rows.len() == 2 && rows.iter().all(|row| row["in_service"] == true))
+        });
+        // The new device gets its share: half of its server's 64 replicas.
+        let id = devices(&cluster, "sds1", true)[1];
+        wait_for_json(&cluster, "pg list", |rows| {
+            let on = format!("sds1/{id}");
+            let has = |row: &Value| {
+                row["in_sync"].as_array().is_some_and(|replicas| replicas.iter().any(|replica| replica == &on))
+            };
+            rows.as_array().is_some_and(|rows| rows.iter().filter(|row| has(row)).count() >= 24)
+        });
+        wait_for_json(&cluster, "rebuild list --unfinished", |rows| rows.as_array().is_some_and(Vec::is_empty));
+    });
+    assert_eq!(
+        (cluster.pid("sds1"), cluster.registrations("sds1")),
+        (pid, registrations),
+        "the server did not restart"
+    );
+    expect_static_data(&mut reader, STATIC_CHUNKS);
+    // After the server restarts, the device added at run time is still in service, and the bad one still refused.
+    cluster.kill("sds1");
+    let _again = cluster.start_daemon("sds1");
+    // Wait until the restarted server has registered: until then the MDM may not know that the old process died.
+    wait_for_json(&cluster, "health", |_| cluster.registrations("sds1") > registrations);
+    wait_for_json(&cluster, "device list --sds sds1", |rows| {
+        rows.as_array().is_some_and(|rows| rows.len() == 2 && rows.iter().all(|row| row["in_service"] == true))
+    });
+    wait_for_json(&cluster, "pg list", |rows| is_redundant_without(rows, &[]));
+    expect_static_data(&mut reader, STATIC_CHUNKS);
+}
+
+#[test]
+fn a_removed_disk_that_is_still_configured_keeps_no_other_from_serving() {
+    let cluster = Cluster::start_with("--mdm 1 --sds 3 --sdc 1");
+    let both_serve = |what| {
+        wait_for_json(&cluster, "device list --sds sds1", |rows| {
+            rows.as_array().is_some_and(|rows| rows.len() == 2 && rows.iter().all(|row| row["in_service"] == true))
+        });
+        assert_eq!(devices(&cluster, "sds1", true).len(), 2, "{what}");
+    };
+    add_device(&cluster, "sds1", &cluster.dir().join("sds1/old"));
+    both_serve("the old disk and the first one");
+    let old = devices(&cluster, "sds1", true)[1];
+    cluster.expect(0, &format!("device drain {old} --wait"));
+    cluster.expect(0, &format!("device remove {old} --yes"));
+
+    let registrations = cluster.registrations("sds1");
+    add_device(&cluster, "sds1", &cluster.dir().join("sds1/new"));
+    both_serve("the new disk replaces the old one");
+    cluster.kill("sds1");
+    let _again = cluster.start_daemon("sds1");
+    wait_for_json(&cluster, "health", |_| cluster.registrations("sds1") > registrations);
+    both_serve("after a restart");
+}
+
+#[test]
+fn a_disk_that_is_missing_at_the_start_is_reported_and_serves_once_it_appears() {
+    let cluster = Cluster::start_with("--mdm 1 --sds 2 --sdc 1");
+    let both_serve = |rows: &Value| {
+        rows.as_array().is_some_and(|rows| rows.len() == 2 && rows.iter().all(|row| row["in_service"] == true))
+    };
+    let [path, detached, attached] =
+        ["by-id", "detached", "attached"].map(|name| cluster.dir().join("sds1").join(name));
+    add_device(&cluster, "sds1", &path);
+    wait_for_json(&cluster, "device list --sds sds1", both_serve);
+    let before = devices(&cluster, "sds1", true);
+
+    cluster.kill("sds1");
+    std::fs::rename(&path, &detached).expect("the device file is not in use");
+    std::os::unix::fs::symlink(&attached, &path).expect("the name is free");
+    let _restarted = cluster.start_daemon("sds1");
+    wait_for_json(&cluster, "device list --sds sds1", |rows| rows.to_string().contains("the disk is missing"));
+    assert!(cluster.expect(0, "status").contains("the disk is missing"));
+
+    std::fs::rename(&detached, &attached).expect("the disk appears");
+    wait_for_json(&cluster, "device list --sds sds1", both_serve);
+    assert_eq!(devices(&cluster, "sds1", true), before);
+}
+
+/// Returns the index of the first block in `file` that equals `wanted`.
+fn block_index(file: &[u8], wanted: &[u8]) -> Option<usize> {
+    file.chunks_exact(BLOCK as usize).position(|found| found == wanted)
+}
+
+#[test]
+fn a_scrub_finds_and_repairs_a_corrupt_block_on_one_replica() {
+    let cluster = Cluster::start_with("--mdm 1 --sds 3 --sdc 1");
+    cluster.expect(0, "settings set scrub.rate_mib_s=0");
+    let mut writer = disk(&cluster);
+    for n in 0..16 {
+        // Write whole chunks, which bypass the journal and go straight to the device's data area.
+        writer.write(n * MIB, &block(1_000 + n).repeat((MIB / BLOCK) as usize), false).expect("the write succeeds");
+    }
+    // Corrupt one replica of each of two blocks on disk, for the scrub to find.
+    let deadline = Instant::now() + TIMEOUT;
+    let mut corrupted: Vec<(std::path::PathBuf, u64)> = Vec::new();
+    while corrupted.len() < 2 {
+        assert!(Instant::now() < deadline, "the blocks never reached the data areas: {corrupted:?}");
+        corrupted.clear();
+        for stamp in [1_003, 1_011] {
+            let mut replicas = (1..=3).filter_map(|n| {
+                let path = cluster.dir().join(format!("sds{n}/device0"));
+                let offset = last_offset(&path, &block(stamp))?;
+                Some((path, offset))
+            });
+            corrupted.extend(replicas.next_back());
+        }
+        std::thread::sleep(Duration::from_millis(200));
+    }
+    for (path, offset) in &corrupted {
+        let file = std::fs::OpenOptions::new().write(true).open(path).expect("a device is a file");
+        std::os::unix::fs::FileExt::write_all_at(&file, &[0xa5; 512], offset + 512)
+            .expect("the device file is writable");
+    }
+    let deadline = Instant::now() + TIMEOUT;
+    let mut found = 0;
+    // Repeat the scrub: a corrupt block that is still cached in memory is found only once it is read from disk.
+    while found < 2 {
+        cluster.expect(0, "pool scrub default --wait");
+        let pool = cluster.json("pool show default -o json");
+        assert_eq!((&pool["scrub"], &pool["scrub_mismatches"]), (&"done".into(), &0.into()), "{pool}");
+        assert!(pool["scrubbed_chunks"].as_u64() > Some(0), "{pool}");
+        found += pool["scrub_bad_blocks"].as_u64().expect("a number");
+        assert!(Instant::now() < deadline, "{pool}");
+    }
+    wait_for_json(&cluster, "event list", |events| {
+        let said = |event: &Value, what: &str| event["what"].as_str().is_some_and(|said| said.contains(what));
+        events.as_array().is_some_and(|events| {
+            events.iter().any(|event| event["kind"] == "device.faults" && said(event, "repaired from another replica"))
+                && events.iter().any(|event| event["kind"] == "pool.scrub" && said(event, "unreadable blocks found"))
+        })
+    });
+    // Both replicas are repaired, so another scrub finds nothing.
+    cluster.expect(0, "pool scrub default --wait");
+    assert_eq!(cluster.json("pool show default -o json")["scrub_bad_blocks"], 0);
+    for n in 0..16 {
+        expect_block(&mut writer, n * MIB, 1_000 + n);
+    }
+    cluster.expect(0, "status --check");
+}
+
+/// Returns the offset of a block's last occurrence on a device, which is the one in the data area.
+fn last_offset(path: &std::path::Path, wanted: &[u8]) -> Option<u64> {
+    let file = std::fs::File::open(path).ok()?;
+    let length = file.metadata().ok()?.len();
+    let mut piece = vec![0; MIB as usize];
+    // Search the device file 1 MiB at a time, because it is a large sparse file.
+    (0..length / MIB).rev().find_map(|n| {
+        std::os::unix::fs::FileExt::read_exact_at(&file, &mut piece, n * MIB).ok()?;
+        block_index(&piece, wanted).map(|block| n * MIB + block as u64 * BLOCK)
+    })
+}

@@ -1,0 +1,6 @@
+//! The repository itself: its crates, its manual and the stored samples of its releases.
+
+mod crate_graph;
+mod documents;
+mod metrics_page;
+mod releases;

@@ -1,0 +1,143 @@
+//! Data written by a released build opens intact in this one. `tests/released/` has a small stopped cluster for each
+//! build with a different format, named after its commit.
+
+use std::{
+    fs,
+    net::SocketAddr,
+    path::Path,
+    process::{Command, Output},
+    time::Duration,
+};
+
+use pflex_jepsen::nbd::NbdClient;
+
+/// The directory in which `scripts/test/released-sample.sh` created the sample clusters of earlier releases.
+const MADE_IN: &str = "/tmp/released";
+const MIB: usize = 1 << 20;
+
+fn unpack(sample: &str, into: &Path) {
+    let sample = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released").join(sample);
+    let unpacked = Command::new("tar").arg("-xzf").arg(sample).arg("-C").arg(into).status().unwrap();
+    assert!(unpacked.success());
+    // The sample cluster's configurations contain absolute paths, which must point to the new directory.
+    for entry in fs::read_dir(into).unwrap() {
+        let config = entry.unwrap().path().join("config.toml");
+        if let Ok(text) = fs::read_to_string(&config) {
+            fs::write(config, text.replace(MADE_IN, into.to_str().unwrap())).unwrap();
+        }
+    }
+}
+
+#[test]
+fn upgrades_from_the_first_release() {
+    check_upgrade("15f8ebe", 4_351, "", "0.1.0");
+}
+
+#[test]
+fn upgrades_from_the_first_build_with_users() {
+    check_upgrade("c8eaa07", 4_321, "ada\n", "0.1.0");
+}
+
+#[test]
+fn upgrades_from_the_last_build_without_snapshots() {
+    check_upgrade("5d8332d", 4_381, "ada\n", "0.1.0");
+}
+
+#[test]
+fn upgrades_from_the_first_release_with_snapshots() {
+    check_upgrade("bdfb0c3", 4_291, "ada\n", "0.2.0");
+}
+
+#[test]
+fn upgrades_from_the_last_release_without_a_chunk_index() {
+    check_upgrade("3dc1708", 4_261, "ada\n", "0.3.0");
+}
+
+#[test]
+fn upgrades_from_the_last_release() {
+    check_upgrade("b1f8cd7", 4_231, "ada\n", "0.4.0");
+}
+
+struct Sample {
+    home: tempfile::TempDir,
+    dir: tempfile::TempDir,
+}
+
+impl Sample {
+    fn run(&self, words: &str) -> Output {
+        let words = words.replace("DIR", self.dir.path().to_str().unwrap());
+        let mut command = Command::new(env!("CARGO_BIN_EXE_pflex"));
+        command.args(words.split(' ')).env_clear().env("HOME", self.home.path()).output().unwrap()
+    }
+
+    fn expect(&self, status: i32, words: &str) -> String {
+        let output = self.run(words);
+        assert_eq!(output.status.code(), Some(status), "{words}: {}", String::from_utf8_lossy(&output.stderr));
+        String::from_utf8(output.stdout).unwrap()
+    }
+}
+
+impl Drop for Sample {
+    fn drop(&mut self) {
+        self.run("down --dir DIR");
+    }
+}
+
+/// Starts a cluster written by an earlier release, and checks that it has all its data, upgrades to the current
+/// formats, and survives a restart. Its port offset is below those of the other tests.
+fn check_upgrade(commit: &str, port_offset: u16, users: &str, release: &str) {
+    let sample = Sample { home: tempfile::tempdir().unwrap(), dir: tempfile::tempdir().unwrap() };
+    unpack(&format!("{commit}.tar.gz"), sample.dir.path());
+    let start_and_compare = |export: &str, written: &[u8]| {
+        sample.expect(0, "up --no-mgmt --dir DIR");
+        let address = SocketAddr::from(([127, 0, 0, 1], 8_005 + port_offset));
+        let mut disk = NbdClient::open(address, export, Duration::from_secs(60)).unwrap();
+        let mut read = vec![0; written.len()];
+        disk.read(0, &mut read).unwrap();
+        assert!(read == written, "the sample's data does not read back");
+        assert_eq!(sample.expect(0, "user list -o name"), users);
+        disk
+    };
+    let mut written = vec![0; 5 * MIB];
+    written[MIB..4 * MIB].fill(0x42);
+    written[2 * MIB..2 * MIB + 4096].fill(0x43);
+    if release != "0.1.0" {
+        start_and_compare("demo@released", &written);
+        written[3 * MIB..3 * MIB + 4096].fill(0x45);
+    }
+    let mut disk = start_and_compare("demo", &written);
+    sample.expect(0, &format!("cluster upgrade-check --to {release} --wait"));
+
+    sample.expect(0, "snapshot create demo@upgraded");
+    sample.expect(0, "volume map demo@upgraded sdc1");
+    let in_snapshot = written.clone();
+    written[MIB..MIB + 4096].fill(0x44);
+    disk.write(MIB as u64, &[0x44; 4096], true).unwrap();
+    sample.expect(0, "down --dir DIR");
+    start_and_compare("demo", &written);
+    start_and_compare("demo@upgraded", &in_snapshot);
+    assert!(sample.expect(4, "cluster upgrade-check --to 0.1.0").contains("features of format 8"));
+    assert!(sample.dir.path().join("sds1/data/catalog").exists(), "the upgrade writes the catalog");
+    if release != "0.1.0" {
+        sample.expect(0, &format!("cluster upgrade-check --to {release} --wait"));
+    }
+    for store in ["mdm1/data/raft.db", "mdm1/data/state-0000000001", "sds1/data/sds_local.db"] {
+        // The first release numbered the daemons' directories from 0, so try both names.
+        let candidates = [store.to_owned(), store.replacen('1', "0", 1)].map(|store| sample.dir.path().join(store));
+        assert_uncompressed(candidates.iter().find(|store| store.exists()).unwrap());
+    }
+}
+
+/// Asserts that an MDM store is not compressed: some builds of 0.1.0 could not read it, which would prevent a
+/// downgrade.
+fn assert_uncompressed(store: &Path) {
+    let names = fs::read_dir(store).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
+    let options = fs::read_to_string(store.join(names.filter(|name| name.starts_with("OPTIONS-")).max().unwrap()));
+    let options = options.unwrap();
+    let tables: Vec<_> =
+        options.split("[CFOptions ").skip(1).filter(|table| !table.starts_with("\"default\"")).collect();
+    assert!(!tables.is_empty(), "{} has no column family", store.display());
+    for table in tables {
+        assert!(table.contains(" compression=kNoCompression"), "{} compresses", store.display());
+    }
+}

@@ -1,0 +1,8 @@
+//! Replication between two real clusters on this host.
+
+mod consistency;
+mod outages;
+mod pairing;
+mod role_changes;
+mod sites;
+mod volume_changes;
