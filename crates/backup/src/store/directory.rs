@@ -164,7 +164,7 @@ fn read_directory(root: &Path, prefix: &str) -> io::Result<(Vec<ListedObject>, V
             subdirectories.push(key + "/");
         } else {
             let modified_ms = metadata.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
-            files.push(ListedObject { key, bytes: metadata.len(), modified_ms });
+            files.push(ListedObject { key, bytes: metadata.len(), modified_ms, is_archived: false });
         }
     }
     Ok((files, subdirectories))

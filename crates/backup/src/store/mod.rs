@@ -63,6 +63,8 @@ pub(crate) struct ListedObject {
     pub(crate) key: String,
     pub(crate) bytes: u64,
     pub(crate) modified_ms: u64,
+    /// It is in a storage class that cannot be read at once.
+    pub(crate) is_archived: bool,
 }
 
 /// Validates a location, without any IO to it.

@@ -42,6 +42,10 @@ pub(crate) struct State {
     /// Applied to requests in rotation.
     pub(crate) faults: VecDeque<S3Fault>,
     pub(crate) read_only: bool,
+    /// Replaces Amazon's attributes of a listing's root element.
+    pub(crate) namespace: Option<&'static str>,
+    /// Listings show every object as archived.
+    pub(crate) is_archived: bool,
     tls: bool,
     pub(crate) requests: usize,
     pub(crate) connections: usize,
@@ -157,12 +161,14 @@ impl State {
     fn list(&self, prefix: &str, after: Option<String>) -> (u16, Vec<u8>) {
         let mut matching =
             self.objects.iter().filter(|(key, _)| key.starts_with(prefix) && Some(*key) > after.as_ref());
-        let mut xml = String::from(r#"<ListBucketResult xmlns="http://s3.amazonaws.com/doc/2006-03-01/">"#);
+        let namespace = self.namespace.unwrap_or(r#" xmlns="http://s3.amazonaws.com/doc/2006-03-01/""#);
+        let mut xml = format!("<?xml version='1.0'?><ListBucketResult{namespace}>");
+        let class = if self.is_archived { "GLACIER" } else { "STANDARD" };
         let (now, mut last) = (jiff::Timestamp::now(), "");
         for (key, content) in matching.by_ref().take(1000) {
             let size = content.len();
-            xml +=
-                &format!("<Contents><Key>{key}</Key><LastModified>{now}</LastModified><Size>{size}</Size></Contents>");
+            xml += &format!("<Contents><Key>{key}</Key><LastModified>{now}</LastModified><Size>{size}</Size>");
+            xml += &format!("<Generation>1</Generation><StorageClass>{class}</StorageClass></Contents>");
             last = key;
         }
         if matching.next().is_some() {

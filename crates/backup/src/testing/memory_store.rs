@@ -163,6 +163,7 @@ impl Store for MemoryStore {
                 .take_while(|(key, _)| key.starts_with(prefix))
                 .filter(|(key, _)| !self.hidden_suffix.is_some_and(|suffix| key.ends_with(suffix)))
                 .map(|(key, (data, time))| ListedObject {
+                    is_archived: false,
                     key: key.clone(),
                     bytes: data.len() as u64,
                     modified_ms: *time,

@@ -86,6 +86,7 @@ async fn failures_name_their_cause_and_no_secret() {
         (S3Fault::Answer(307, "location: /bucket/elsewhere?a\r\n", ""), 1, "redirects"),
         (S3Fault::Oversized, 1, "larger than the format allows"),
         (S3Fault::Answer(503, "", "SlowDown"), 7, "throttling"),
+        (S3Fault::Answer(400, "", "ExpiredToken"), 7, "renew the credentials"),
         (S3Fault::CutBeforeRequest, 7, "connection was lost"),
     ] {
         server.state().faults = [fault].into();
@@ -111,13 +112,59 @@ async fn read_only_credentials_can_use_a_repository_but_not_create_one() {
 }
 
 #[tokio::test]
-async fn https_trusts_only_the_given_ca() {
-    let [own, other] = [(); 2].map(|()| rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap());
-    let key = rustls::pki_types::PrivatePkcs8KeyDer::from(own.signing_key.serialize_der());
+async fn listings_may_have_any_namespace() {
+    for namespace in [" xmlns='http://doc.s3.amazonaws.com/2006-03-01'", ""] {
+        let server = FakeS3::start(None).await;
+        server.state().namespace = Some(namespace);
+        round_trip(&open(&server.location).unwrap()).await;
+    }
+}
+
+#[tokio::test]
+async fn no_backup_builds_on_archived_packs() {
+    let server = FakeS3::start(None).await;
+    let (repository, volume) = (open(&server.location).unwrap(), ModelVolume::new(GIB).with(0..20, 2));
+    repository.check().await.unwrap();
+    back_up(&repository, "a", &volume, None).await.unwrap();
+    for (id, is_archived) in [("b", false), ("c", true)] {
+        server.state().is_archived = is_archived;
+        let made = back_up(&repository, id, &volume, Some(("a", &volume))).await.unwrap();
+        assert_eq!(made.volumes[0].incremental, !is_archived);
+    }
+}
+
+async fn https_server(certificate: &rcgen::Certificate, key: &rcgen::KeyPair) -> FakeS3 {
+    let key = rustls::pki_types::PrivatePkcs8KeyDer::from(key.serialize_der());
     let config = rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
     let config = config.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
-    let config = config.with_single_cert(vec![own.cert.der().clone()], key.into()).unwrap();
-    let server = FakeS3::start(Some(Arc::new(config).into())).await;
+    let config = config.with_single_cert(vec![certificate.der().clone()], key.into()).unwrap();
+    FakeS3::start(Some(Arc::new(config).into())).await
+}
+
+#[tokio::test]
+async fn a_self_signed_ca_may_be_the_server_if_it_is_given_current_and_for_that_host() {
+    let other = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap().cert;
+    for (host, year, is_given, is_trusted) in [
+        ("127.0.0.1", 4000, true, true),
+        ("127.0.0.2", 4000, true, false),
+        ("127.0.0.1", 2000, true, false),
+        ("127.0.0.1", 4000, false, false),
+    ] {
+        let (mut params, key) =
+            (rcgen::CertificateParams::new([host.to_owned()]).unwrap(), rcgen::KeyPair::generate().unwrap());
+        params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+        params.not_after = rcgen::date_time_ymd(year, 1, 1);
+        let own = params.self_signed(&key).unwrap();
+        let (server, ca_pem) = (https_server(&own, &key).await, if is_given { own.pem() } else { other.pem() });
+        let result = open(&pb::BackupLocation { ca_pem, ..server.location.clone() }).unwrap().check().await;
+        assert_eq!(result.is_ok(), is_trusted, "{host} {year} {is_given}: {result:?}");
+    }
+}
+
+#[tokio::test]
+async fn https_trusts_only_the_given_ca() {
+    let [own, other] = [(); 2].map(|()| rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap());
+    let server = https_server(&own.cert, &own.signing_key).await;
     let trusting = |ca_pem: String| open(&pb::BackupLocation { ca_pem, ..server.location.clone() });
     round_trip(&trusting(own.cert.pem()).unwrap()).await;
     let error = trusting(other.cert.pem()).unwrap().check().await.unwrap_err();

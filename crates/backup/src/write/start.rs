@@ -92,7 +92,7 @@ fn can_continue(saved: &VolumeState, volume: &pb::BackupVolume, input: &VolumeIn
     saved.name == volume.name && saved.size_bytes == volume.size_bytes && (saved.base_backup.is_empty() || same_base)
 }
 
-/// Whether the index of `root` is readable, and all its packs are in the store with their sizes.
+/// Whether the index of `root` is readable, and all its packs are in the store with their sizes, and not archived.
 async fn is_complete(repository: &Repository, root: Option<&Root>) -> Result<bool> {
     match root {
         Some(root) => Ok(unless_damaged(check_packs(repository, root).await)?.is_some()),
@@ -108,7 +108,9 @@ async fn check_packs(repository: &Repository, root: &Root) -> Result<()> {
     let prefixes: Vec<_> = backups.into_iter().map(|backup| format!("{PACKS}{backup}/")).collect();
     let list = |prefix: String| async move {
         let mut packs = Vec::new();
-        let collect = |object: ListedObject| packs.extend(PackId::parse(&object.key).map(|(_, id)| (id, object.bytes)));
+        let collect = |object: ListedObject| {
+            packs.extend(PackId::parse(&object.key).filter(|_| !object.is_archived).map(|(_, id)| (id, object.bytes)))
+        };
         repository.scan(&prefix, collect).await?;
         Ok::<_, Error>(packs)
     };
@@ -122,7 +124,7 @@ async fn check_packs(repository: &Repository, root: &Root) -> Result<()> {
     }
     match unseen.first_key_value() {
         Some((&pack, _)) => {
-            Err(Error::damaged(format!("object {} is missing or truncated", reader.packs().key(pack)?)))
+            Err(Error::damaged(format!("object {} is missing, truncated or archived", reader.packs().key(pack)?)))
         }
         None => Ok(()),
     }

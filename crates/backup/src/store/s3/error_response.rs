@@ -55,7 +55,9 @@ pub(super) fn explain(response: &Response<BytesMut>, region: &str) -> Error {
         }
         (_, "InvalidAccessKeyId") => permanent("the server does not know the access key id", "check the credentials"),
         (_, "SignatureDoesNotMatch") => permanent("the secret access key is wrong", "check the credentials"),
-        (_, "ExpiredToken" | "InvalidToken") => permanent("the session token is not valid", "renew the credentials"),
+        // The job keeps its progress, and continues when the target gets new credentials.
+        (_, "ExpiredToken") => transient("the session token has expired; renew the credentials"),
+        (_, "InvalidToken") => permanent("the session token is not valid", "renew the credentials"),
         (_, "InvalidObjectState") => permanent("the object is archived", "restore it to a readable storage class"),
         (401 | 403, _) => permanent("access is denied", "check the credentials and the bucket's policy"),
         (_, "") => permanent("the answer is not that of an S3 server", "check the endpoint"),

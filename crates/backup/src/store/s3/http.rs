@@ -6,7 +6,7 @@
 use std::{
     convert::Infallible,
     pin::Pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Mutex, MutexGuard, PoisonError},
     task::{Context, Poll},
     time::Duration,
 };
@@ -20,8 +20,8 @@ use hyper::{
     header::{CONTENT_LENGTH, HOST},
 };
 use hyper_util::rt::TokioIo;
-use pflex_common::{display::format_duration, tls_pem_files};
-use rustls::pki_types::{CertificateDer, ServerName, pem::PemObject as _};
+use pflex_common::display::format_duration;
+use rustls::pki_types::ServerName;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::TcpStream,
@@ -71,7 +71,9 @@ impl HttpClient {
         let authority = uri.authority().ok_or_else(invalid)?;
         let host = authority.host().trim_matches(['[', ']']).to_owned();
         let tls = match uri.scheme_str() {
-            Some("https") => Some((tls_connector(ca_pem)?, ServerName::try_from(host.clone()).map_err(|_| invalid())?)),
+            Some("https") => {
+                Some((super::tls::connector(ca_pem)?, ServerName::try_from(host.clone()).map_err(|_| invalid())?))
+            }
             _ => None,
         };
         let port = authority.port_u16().unwrap_or(if tls.is_some() { 443 } else { 80 });
@@ -207,22 +209,4 @@ async fn within<T>(timeout: Duration, future: impl Future<Output = T>) -> Result
 fn connection_lost(error: hyper::Error) -> Error {
     let cause = std::error::Error::source(&error).map(|cause| format!(": {cause}")).unwrap_or_default();
     Error::transient(format!("the connection was lost ({error}{cause})"))
-}
-
-fn tls_connector(ca_pem: &str) -> Result<TlsConnector> {
-    let mut roots = rustls::RootCertStore::empty();
-    let mut trust = |pem: &[u8]| roots.add_parsable_certificates(CertificateDer::pem_slice_iter(pem).flatten()).0;
-    if ca_pem.is_empty() {
-        if trust(&tls_pem_files::system_cas()) == 0 {
-            return Err(Error::permanent("this host has no trusted CAs; install them, or give the target a CA file"));
-        }
-    } else if trust(ca_pem.as_bytes()) == 0 {
-        return Err(Error::permanent("the target's CA file contains no usable certificate in PEM format"));
-    }
-    let config = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-        .with_safe_default_protocol_versions()
-        .expect("ring supports the default versions")
-        .with_root_certificates(roots)
-        .with_no_client_auth();
-    Ok(Arc::new(config).into())
 }

@@ -4,6 +4,7 @@
 
 mod error_response;
 mod http;
+mod tls;
 
 use std::{ops::Range, time::Duration};
 
@@ -87,11 +88,20 @@ impl S3Store {
     }
 
     fn parse_listing(&self, body: &[u8]) -> Option<ListPage> {
-        let listing = ListObjectsV2::parse_response(str::from_utf8(body).ok()?).ok()?;
+        // The parser insists on Amazon's namespace. Google has another, and some servers have none.
+        let (_, content) = str::from_utf8(body).ok()?.split_once("<ListBucketResult")?.1.split_once('>')?;
+        let xml = format!(r#"<ListBucketResult xmlns="http://s3.amazonaws.com/doc/2006-03-01/">{content}"#);
+        let listing = ListObjectsV2::parse_response(&xml).ok()?;
         let objects = listing.contents.into_iter().map(|object| {
             let modified = object.last_modified?.parse::<jiff::Timestamp>().ok()?;
             let key = object.key.strip_prefix(&self.prefix)?.to_owned();
-            Some(ListedObject { key, bytes: object.size?, modified_ms: modified.as_millisecond().max(0) as u64 })
+            let is_archived = matches!(object.storage_class.as_deref(), Some("GLACIER" | "DEEP_ARCHIVE"));
+            Some(ListedObject {
+                key,
+                bytes: object.size?,
+                modified_ms: modified.as_millisecond().max(0) as u64,
+                is_archived,
+            })
         });
         Some(ListPage { objects: objects.collect::<Option<_>>()?, next: listing.next_continuation_token })
     }
