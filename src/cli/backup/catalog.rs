@@ -3,9 +3,11 @@
 use pflex_admin::mdm_read;
 use pflex_backup::{BackupReader, ErrorKind, Repository};
 use pflex_common::monotonic_and_log_time::wall_ms;
-use pflex_proto::pb::{Backup, BackupLocation, BackupVolume, ListBackupsReply, ListBackupsRequest, TokenMode};
+use pflex_proto::pb::{
+    Backup, BackupLocation, BackupVolume, ClusterStatusRequest, ListBackupsReply, ListBackupsRequest, TokenMode,
+};
 
-use super::{TargetChoice, location::AccessArgs, target_session};
+use super::{TargetChoice, latest, location::AccessArgs, target_session};
 use crate::{
     cli::{
         CommandEnv,
@@ -66,8 +68,8 @@ impl Catalog {
 
     pub(super) fn open(env: &CommandEnv, choice: &CatalogChoice) -> Result<Self, Failure> {
         let Some(url) = &choice.url else { return Self::of_cluster(env, &choice.target) };
-        let location = choice.access.apply_to(BackupLocation { url: url.clone(), ..Default::default() })?;
-        let repository = Repository::open(&location, &choice.access.secrets()?, Default::default());
+        let (location, secrets) = choice.access.apply_to(BackupLocation { url: url.clone(), ..Default::default() })?;
+        let repository = Repository::open(&location, &secrets, Default::default());
         repository.map(Self::Direct).map_err(|error| Failure::new(Exit::Usage, error.to_string()).cause(error))
     }
 
@@ -111,23 +113,26 @@ impl Catalog {
 
     async fn latest(&self, choice: &BackupChoice) -> Result<Backup, Failure> {
         // The volume is matched here: the target's filter would hide a newer backup whose manifest is damaged.
-        let mut request = ListBackupsRequest::default();
-        loop {
-            let page = self.page("find the newest backup", request.clone()).await?;
-            for backup in page.backups {
-                if !is_readable(&backup) {
-                    eprintln!("warning: skipping backup {}, which cannot be read: {}", backup.id, backup.damage);
-                } else if is_candidate(&backup, choice) {
-                    if !backup.damage.is_empty() {
-                        eprintln!("warning: the newest backup, {}, is damaged; see `pflex backup list`", backup.id);
-                    }
-                    return Ok(backup);
-                }
+        let mut backups = self.list("").await?;
+        let unreadable: Vec<_> = backups.extract_if(.., |it| !is_readable(it)).collect();
+        backups.retain(|backup| is_candidate(backup, choice));
+        let own = match self {
+            Self::Cluster { session, .. } => {
+                let request = ClusterStatusRequest::default();
+                Some(
+                    mdm_read!(session, "find the newest backup", Freshness::Linearizable, Cluster.status(request))?
+                        .cluster_id,
+                )
             }
-            if page.next_before.is_empty() {
-                break;
-            }
-            request.before = page.next_before;
+            Self::Direct(_) => None,
+        };
+        let found = latest::choose(&backups, own.as_deref(), wall_ms())?;
+        for backup in unreadable.iter().filter(|it| found.as_ref().is_none_or(|(found, _)| it.id > found.id)) {
+            eprintln!("warning: skipping backup {}, which cannot be read: {}", backup.id, backup.damage);
+        }
+        if let Some((backup, warnings)) = found {
+            warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+            return Ok(backup.clone());
         }
         let content = match (&choice.volume, choice.metadata) {
             (Some(volume), _) => format!("volume {volume}"),

@@ -1,12 +1,13 @@
 //! The flags that say where a backup target is and how to access it.
 //!
-//! Secrets come only from the files that are named here: never from arguments, variables or an AWS profile.
+//! Secrets come only from the files that are named here: never from arguments, variables or `~/.aws`.
 
 use std::path::{Path, PathBuf};
 
 use pflex_common::volume_wrapping_keys::KeyRing;
 use pflex_proto::pb::{BackupLocation, BackupSecrets};
 
+use super::credentials;
 use crate::{
     error::{Exit, Failure},
     read_text_file,
@@ -17,7 +18,7 @@ pub(in crate::cli) struct AccessArgs {
     /// The S3 server, like https://s3.eu-central-1.amazonaws.com. Required for a bucket.
     #[arg(long, value_name = "URL")]
     endpoint: Option<String>,
-    /// The bucket's region [default: us-east-1].
+    /// The bucket's region [default: that of the credentials file, or us-east-1].
     #[arg(long)]
     region: Option<String>,
     /// Put the bucket into the host name, not into the path.
@@ -27,9 +28,12 @@ pub(in crate::cli) struct AccessArgs {
     /// The CA certificates of the S3 server, as PEM [default: those that the host trusts].
     #[arg(long, value_name = "FILE")]
     ca_file: Option<PathBuf>,
-    /// A file with the lines `aws_access_key_id = ID` and `aws_secret_access_key = KEY`; `-` is standard input.
+    /// An AWS credentials file, the CSV of an access key, or `export` lines; `-` is standard input.
     #[arg(long, value_name = "FILE")]
     credentials_file: Option<PathBuf>,
+    /// The profile to take from the credentials file [default: its only one, or `default`].
+    #[arg(long, value_name = "NAME", requires = "credentials_file")]
+    profile: Option<String>,
     /// The target's encryption key: the first in this file, as from `openssl rand -hex 32`. Without it, encrypted
     /// backups cannot be restored.
     #[arg(long, value_name = "FILE")]
@@ -37,8 +41,22 @@ pub(in crate::cli) struct AccessArgs {
 }
 
 impl AccessArgs {
-    /// Applies the given flags to a target's location.
-    pub(super) fn apply_to(&self, old: BackupLocation) -> Result<BackupLocation, Failure> {
+    /// Applies the given flags to a target's location, and reads the given files. The other secrets stay empty.
+    pub(super) fn apply_to(&self, mut old: BackupLocation) -> Result<(BackupLocation, BackupSecrets), Failure> {
+        let mut secrets = BackupSecrets::default();
+        if let Some(path) = &self.credentials_file {
+            let found =
+                credentials::parse(&read_text_file::secret_file("credentials file", path)?, self.profile.as_deref())
+                    .map_err(|why| Failure::new(Exit::Usage, format!("credentials file {}: {why}", path.display())))?;
+            secrets = found.secrets;
+            // New credentials do not move an existing target.
+            if old.endpoint.is_empty() && self.endpoint.is_some() {
+                old.region = found.region;
+            }
+        }
+        if let Some(path) = &self.key_file {
+            secrets.encryption_key = read_key(path)?;
+        }
         let ca_pem = self.ca_file.as_deref().map(|path| read_text_file::read("CA file", path)).transpose()?;
         let location = BackupLocation {
             url: old.url,
@@ -51,20 +69,7 @@ impl AccessArgs {
             return Err(Failure::new(Exit::Usage, format!("{} needs the address of its S3 server", location.url))
                 .remedy("give --endpoint, like https://s3.eu-central-1.amazonaws.com"));
         }
-        Ok(location)
-    }
-
-    /// Reads the given files. The other secrets stay empty.
-    pub(super) fn secrets(&self) -> Result<BackupSecrets, Failure> {
-        let mut secrets = BackupSecrets::default();
-        if let Some(path) = &self.credentials_file {
-            secrets = parse_credentials(&read_text_file::secret_file("credentials file", path)?)
-                .map_err(|why| Failure::new(Exit::Usage, format!("credentials file {}: {why}", path.display())))?;
-        }
-        if let Some(path) = &self.key_file {
-            secrets.encryption_key = read_key(path)?;
-        }
-        Ok(secrets)
+        Ok((location, secrets))
     }
 }
 
@@ -77,27 +82,6 @@ pub(super) fn parse_url(text: &str) -> Result<String, String> {
     } else {
         Err("give s3://BUCKET/PREFIX (with --endpoint), or the absolute path of a directory".to_owned())
     }
-}
-
-/// Parses one profile of an AWS credentials file. Errors never quote the file, which is secret.
-fn parse_credentials(text: &str) -> Result<BackupSecrets, String> {
-    let value_of = |key: &str| {
-        let pairs = text.lines().filter_map(|line| line.split_once('='));
-        let mut values = pairs.filter(|(name, _)| name.trim().eq_ignore_ascii_case(key)).map(|(_, value)| value);
-        match (values.next(), values.next()) {
-            (value, None) => Ok(value.unwrap_or_default().trim().trim_matches(['"', '\'']).to_owned()),
-            (_, Some(_)) => Err(format!("{key} is set more than once; give a file with only one profile")),
-        }
-    };
-    let required = |key: &str| {
-        Some(value_of(key)?).filter(|value| !value.is_empty()).ok_or_else(|| format!("it has no line `{key} = ...`"))
-    };
-    Ok(BackupSecrets {
-        access_key_id: required("aws_access_key_id")?,
-        secret_access_key: required("aws_secret_access_key")?,
-        session_token: value_of("aws_session_token")?,
-        encryption_key: Vec::new(),
-    })
 }
 
 /// Reads the first key of a file in the format of volume key files.
@@ -117,17 +101,6 @@ fn first_key(text: &str) -> Option<Vec<u8>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn credentials_are_one_aws_profile() {
-        let profile =
-            "[default]\n# aws_access_key_id = old\naws_access_key_id = ID\nAWS_SECRET_ACCESS_KEY=\"se=cret\"\n";
-        let secrets = parse_credentials(profile).unwrap();
-        assert_eq!((secrets.access_key_id.as_str(), secrets.secret_access_key.as_str()), ("ID", "se=cret"));
-        for wrong in [profile.repeat(2), "aws_secret_access_key = se=cret".to_owned(), "ID:se=cret".to_owned()] {
-            assert!(!parse_credentials(&wrong).unwrap_err().contains("se=cret"));
-        }
-    }
 
     #[test]
     fn the_first_key_follows_any_comments() {

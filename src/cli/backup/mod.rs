@@ -4,7 +4,9 @@
 //! target itself, so that backups can be listed, verified and restored to a file without any cluster.
 
 mod catalog;
+mod credentials;
 pub(super) mod job;
+mod latest;
 mod location;
 mod restore_to_file;
 mod schedule;

@@ -93,13 +93,13 @@ pub(in crate::cli) struct Settings {
 
 impl Settings {
     fn into_request(self, name: String, old: BackupLocation, is_new: bool) -> Result<SetBackupTargetRequest, Failure> {
-        let location = self.access.apply_to(old.clone())?;
+        let (location, secrets) = self.access.apply_to(old.clone())?;
         Ok(SetBackupTargetRequest {
             request: None,
             target: name,
             must_be_new: is_new,
             location: (is_new || location != old).then_some(location),
-            secrets: Some(self.access.secrets()?).filter(|secrets| is_new || *secrets != Default::default()),
+            secrets: Some(secrets).filter(|secrets| is_new || *secrets != Default::default()),
             workers: (!self.workers.is_empty()).then_some(WorkerNames { names: self.workers }),
             bandwidth_limit: self.bandwidth,
             metadata_every_minutes: self.metadata_every,
