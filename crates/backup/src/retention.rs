@@ -1,28 +1,45 @@
-//! Which backups a retention policy keeps.
+//! Which backups a retention policy keeps (safety rule S30).
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::{Timestamp, tz::TimeZone};
 use pflex_proto::pb;
 
 const DAY_MS: u64 = 86_400_000;
 
-/// The ids of the backups that no rule of `keep` keeps, newest first.
+/// The ids of the backups that no rule of `keep` keeps for any of their volumes, newest first.
 ///
 /// A rule keeps the newest backup of each of the last N days, weeks (from Monday) or months in UTC that have a backup,
-/// so an outage does not use up the retention. The newest backup is always kept, and so is everything if `keep` has no
-/// rule. Damaged backups neither count nor expire.
-pub fn expired(backups: &[pb::Backup], keep: &pb::BackupRetention) -> Vec<String> {
+/// so an outage does not use up the retention. Everything is kept if `keep` has no rule. Backups that are damaged, or
+/// dated after `now_ms`, neither count nor expire.
+pub fn expired(backups: &[pb::Backup], keep: &pb::BackupRetention, now_ms: u64) -> Vec<String> {
     if *keep == pb::BackupRetention::default() {
         return Vec::new();
     }
-    let mut backups: Vec<_> = backups.iter().filter(|backup| backup.damage.is_empty()).collect();
+    let mut backups: Vec<_> = backups.iter().filter(|it| it.damage.is_empty() && it.taken_at_ms <= now_ms).collect();
     backups.sort_by(|a, b| (b.taken_at_ms, &b.id).cmp(&(a.taken_at_ms, &a.id)));
-    let mut kept: Vec<bool> = (0..backups.len()).map(|index| index < keep.last.max(1) as usize).collect();
-    for (count, period_of) in [(keep.daily, day as fn(u64) -> u64), (keep.weekly, week), (keep.monthly, month)] {
-        let period = |index: usize| period_of(backups[index].taken_at_ms);
-        let newest_of_periods = (0..backups.len()).filter(|&index| index == 0 || period(index) != period(index - 1));
-        newest_of_periods.take(count as usize).for_each(|index| kept[index] = true);
+    // `None` stands for the MDMs' metadata.
+    let mut by_volume = BTreeMap::<_, Vec<_>>::new();
+    for &backup in &backups {
+        let volumes: BTreeSet<_> = backup.volumes.iter().map(|volume| Some(volume.volume_id)).collect();
+        for volume in volumes.into_iter().chain(backup.volumes.is_empty().then_some(None)) {
+            by_volume.entry(volume).or_default().push(backup);
+        }
     }
-    backups.iter().zip(kept).filter(|(_, kept)| !kept).map(|(backup, _)| backup.id.clone()).collect()
+    let kept: BTreeSet<_> = by_volume.values().flat_map(|series| retained(series, keep)).map(|it| &it.id).collect();
+    backups.iter().filter(|it| !kept.contains(&it.id)).map(|it| it.id.clone()).collect()
+}
+
+/// Applies the rules to the backups of one volume, which are sorted newest first.
+fn retained<'a>(series: &[&'a pb::Backup], keep: &pb::BackupRetention) -> Vec<&'a pb::Backup> {
+    let mut kept: Vec<_> = series.iter().copied().take(keep.last.max(1) as usize).collect();
+    // The newest by the worker's clock too, in case the MDM's was wrong.
+    kept.extend(series.iter().rev().max_by_key(|it| it.finished_at_ms));
+    for (count, period) in [(keep.daily, day as fn(u64) -> u64), (keep.weekly, week), (keep.monthly, month)] {
+        let periods = series.chunk_by(|a, b| period(a.taken_at_ms) == period(b.taken_at_ms));
+        kept.extend(periods.take(count as usize).map(|backups| backups[0]));
+    }
+    kept
 }
 
 fn day(ms: u64) -> u64 {
@@ -54,7 +71,7 @@ mod tests {
     }
 
     fn kept(backups: &[pb::Backup], [last, daily, weekly, monthly]: [u32; 4]) -> Vec<&'static str> {
-        let expired = expired(backups, &pb::BackupRetention { last, daily, weekly, monthly });
+        let expired = expired(backups, &pb::BackupRetention { last, daily, weekly, monthly }, u64::MAX - 1);
         TIMES.into_iter().filter(|time| !expired.iter().any(|id| id == time)).collect()
     }
 
@@ -74,5 +91,24 @@ mod tests {
         let mut backups = backups();
         backups[1].damage = "unreadable".into();
         assert_eq!(kept(&backups, [1, 0, 0, 0]), ["12-27T12", "12-27T01"]);
+    }
+
+    #[test]
+    fn a_volume_that_is_no_longer_backed_up_keeps_its_backups() {
+        let mut backups = backups();
+        for (index, backup) in backups.iter_mut().enumerate() {
+            let ids = if index >= 5 { 1..=2 } else { 1..=1 };
+            backup.volumes = ids.map(|volume_id| pb::BackupVolume { volume_id, ..Default::default() }).collect();
+        }
+        assert_eq!(kept(&backups, [2, 0, 0, 0]), ["12-27T12", "12-27T01", "12-01T00", "11-30T23"]);
+    }
+
+    #[test]
+    fn a_wrong_date_does_not_displace_the_newest_backup() {
+        let mut backups = backups();
+        backups[7].taken_at_ms = u64::MAX;
+        assert_eq!(kept(&backups, [1, 0, 0, 0]), ["12-27T12", "09-02T00"]);
+        (backups[7].taken_at_ms, backups[7].finished_at_ms) = (0, 1);
+        assert_eq!(kept(&backups, [1, 0, 0, 0]), ["12-27T12", "09-02T00"]);
     }
 }

@@ -1,11 +1,11 @@
 //! Deleting backups, without locks. `docs/dev/backup-format.md` explains why the order of the steps is safe.
 //!
-//! A deletion only writes tombstones. Every later deletion, from any cluster, finishes the work of all tombstones, and
-//! so resumes an interrupted one.
+//! A deletion takes effect when the summary is gone. From then on every later deletion, from any cluster, finishes it.
+//! One that failed before, as with credentials that cannot delete, is not carried out unless it is repeated (S30).
 
 mod packs;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use pflex_common::monotonic_and_log_time::wall_ms;
@@ -35,6 +35,8 @@ pub struct Cleanup {
     pub job_id: u64,
     /// The backups that the cluster is making or reading.
     pub active_backups: Vec<String>,
+    /// The backups in which the cluster has found damage.
+    pub damaged_backups: Vec<String>,
 }
 
 /// What a deletion has done.
@@ -57,18 +59,24 @@ impl Repository {
     }
 
     /// Applies `keep` to the backups that have the cluster id, the metadata flag and the schedule of `selector`, and
-    /// collects garbage. Active backups stay.
+    /// collects garbage. Active and damaged backups stay. The time of `selector` is the MDM's present time.
     pub async fn prune(&self, selector: &pb::Backup, keep: &pb::BackupRetention, cleanup: &Cleanup) -> Result<Deleted> {
         self.check_writable().await?;
         let mut backups: Vec<_> = self.summaries("").await?.try_collect().await?;
-        // A backup that is about to disappear must not count as one of those that are kept.
-        let tombstones = self.record_names(RecordKind::Tombstone).await?;
         backups.retain(|backup| {
             (&backup.cluster_id, backup.metadata, &backup.schedule)
                 == (&selector.cluster_id, selector.metadata, &selector.schedule)
-                && !tombstones.iter().any(|name| name.backup == backup.id)
+                && !cleanup.damaged_backups.contains(&backup.id)
         });
-        let mut ids = expired(&backups, keep);
+        // The earlier of the two clocks deletes less.
+        let now_ms = selector.taken_at_ms.min(wall_ms());
+        // A backup with a tombstone may be about to disappear, so it can expire, but displaces no other.
+        let tombstones = self.record_names(RecordKind::Tombstone).await?;
+        let has_tombstone = |id: &String| tombstones.iter().any(|name| name.backup == *id);
+        let mut ids = expired(&backups, keep, now_ms);
+        backups.retain(|backup| !has_tombstone(&backup.id));
+        let surplus: BTreeSet<_> = expired(&backups, keep, now_ms).into_iter().collect();
+        ids.retain(|id| surplus.contains(id) || has_tombstone(id));
         ids.retain(|id| !cleanup.active_backups.contains(id));
         self.delete_all(ids, cleanup).await
     }
@@ -92,9 +100,9 @@ impl Repository {
         names.retain(|name| ids.binary_search(&name.backup).is_ok());
         names.extend(self.abandoned_manifests().await?);
         let bury = |name: RecordName| async move { self.put_record(&name.key(RecordKind::Tombstone), &()).await };
-        stream::iter(names).map(Ok).try_for_each_concurrent(CONCURRENT_REQUESTS, bury).await?;
+        stream::iter(names.clone()).map(Ok).try_for_each_concurrent(CONCURRENT_REQUESTS, bury).await?;
 
-        ids.extend(self.finish_deletions().await?);
+        ids.extend(self.finish_deletions(names.into_iter().collect()).await?);
         ids.sort();
         ids.dedup();
         self.remove_abandoned_markers(cleanup).await?;
@@ -104,9 +112,14 @@ impl Repository {
         Ok(Deleted { backups: ids, ..self.collect_packs().await? })
     }
 
-    /// Removes the records that tombstones name, and returns the ids of the backups that no longer exist.
-    async fn finish_deletions(&self) -> Result<Vec<String>> {
-        let names = self.record_names(RecordKind::Tombstone).await?;
+    /// Finishes the `own` deletions and those that have taken effect. Returns the ids of the backups that no longer exist.
+    async fn finish_deletions(&self, own: BTreeSet<RecordName>) -> Result<Vec<String>> {
+        let mut names = Vec::new();
+        for name in self.record_names(RecordKind::Tombstone).await? {
+            if own.contains(&name) || !self.exists(&name.key(RecordKind::Summary)).await? {
+                names.push(name);
+            }
+        }
         if names.is_empty() {
             return Ok(Vec::new());
         }

@@ -8,7 +8,12 @@ use pflex_proto::pb;
 use crate::{Cleanup, testing::*};
 
 fn cleanup(cluster_id: &[u8], job_id: u64, active: &[&str]) -> Cleanup {
-    Cleanup { cluster_id: cluster_id.into(), job_id, active_backups: active.iter().map(|id| id.to_string()).collect() }
+    Cleanup {
+        cluster_id: cluster_id.into(),
+        job_id,
+        active_backups: active.iter().map(|id| id.to_string()).collect(),
+        damaged_backups: Vec::new(),
+    }
 }
 
 #[tokio::test]
@@ -127,7 +132,7 @@ async fn the_generation_protects_a_base_from_two_concurrent_deleters() {
 }
 
 #[tokio::test]
-async fn a_deletion_that_stops_at_any_request_is_finished_by_the_next() {
+async fn a_deletion_that_stops_at_any_request_is_finished_by_the_next_only_if_it_took_effect() {
     let (original, repository) = new_repository(&[]).await;
     let first = ModelVolume::new(GIB).with(0..20, 2);
     let second = first.with([1], 4);
@@ -143,11 +148,13 @@ async fn a_deletion_that_stops_at_any_request_is_finished_by_the_next() {
         }
         let repository = handle(store.clone(), &[], tuning());
         check_restore(&repository, "b", "v", &second).await.unwrap();
+        let is_listed = listed_ids(&repository).await == ["b", "a"];
         repository.delete("b", &Cleanup::default()).await.unwrap();
-        match check_restore(&repository, "a", "v", &first).await {
-            Ok(()) => assert!(store.keys("pending/").is_empty()),
-            Err(_) => assert_eq!(store.keys(""), ["generation", "repository.json"], "stopped at request {stop}"),
+        if is_listed {
+            check_restore(&repository, "a", "v", &first).await.unwrap();
+            repository.delete("a", &Cleanup::default()).await.unwrap();
         }
+        assert_eq!(store.keys(""), ["generation", "repository.json"], "stopped at request {stop}");
     }
 }
 
@@ -163,8 +170,13 @@ async fn a_restore_of_a_deleted_backup_is_not_damage() {
 #[tokio::test]
 async fn pruning_leaves_other_schedules_other_clusters_active_backups_and_foreign_objects() {
     let (store, repository) = new_repository(&[]).await;
-    let ours =
-        pb::Backup { cluster_id: CLUSTER.into(), schedule: "daily".into(), metadata: true, ..Default::default() };
+    let ours = pb::Backup {
+        cluster_id: CLUSTER.into(),
+        schedule: "daily".into(),
+        metadata: true,
+        taken_at_ms: 9,
+        ..Default::default()
+    };
     let manual = pb::Backup { schedule: String::new(), ..ours.clone() };
     let foreign = pb::Backup { cluster_id: b"another".into(), ..ours.clone() };
     for (time, template) in (1..).zip([&manual, &foreign, &ours, &ours, &ours, &ours]) {
@@ -175,7 +187,12 @@ async fn pruning_leaves_other_schedules_other_clusters_active_backups_and_foreig
     foreign_objects.iter().for_each(|key| store.set(key, Some("x".into())));
     store.age("");
     let keep = pb::BackupRetention { last: 1, ..Default::default() };
-    assert_eq!(repository.prune(&ours, &keep, &cleanup(CLUSTER, 2, &["4"])).await.unwrap().backups, ["3", "5"]);
+    let denied = store
+        .with_hook(|request, _| ready(if request == Request::Delete { Fault::Refused } else { Fault::None }).boxed());
+    handle(denied, &[], tuning()).delete("3", &Cleanup::default()).await.unwrap_err();
+    let with_damage = Cleanup { damaged_backups: vec!["6".into()], ..cleanup(CLUSTER, 2, &["4"]) };
+    assert_eq!(repository.prune(&ours, &keep, &with_damage).await.unwrap().backups, ["3"]);
+    assert_eq!(repository.prune(&ours, &keep, &cleanup(CLUSTER, 2, &["4"])).await.unwrap().backups, ["5"]);
     assert_eq!(listed_ids(&repository).await, ["6", "4", "2", "1"]);
     assert!(foreign_objects.iter().all(|key| store.keys(key).len() == 1));
 }

@@ -114,12 +114,17 @@ impl Job {
             .await
     }
 
-    /// Uses the newest list of active backups: a change of it does not restart the job.
+    /// Uses the newest lists of backups: a change of them does not restart the job.
     fn cleanup(&self) -> Cleanup {
         let (job_id, assignments) = (self.assignment.job_id, self.context.assignments.borrow());
         let newest = assignments.jobs.iter().find(|job| job.job_id == job_id).unwrap_or(&self.assignment);
         let cluster_id = self.context.cluster.as_bytes().to_vec();
-        Cleanup { cluster_id, job_id, active_backups: newest.active_backups.clone() }
+        Cleanup {
+            cluster_id,
+            job_id,
+            active_backups: newest.active_backups.clone(),
+            damaged_backups: newest.damaged_backups.clone(),
+        }
     }
 }
 

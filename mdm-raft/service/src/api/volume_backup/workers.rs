@@ -142,6 +142,7 @@ fn assignment(state: &State, job: &BackupJob) -> Option<pb::BackupAssignment> {
         backup: Some(backup),
         volumes,
         keep: if job.kind == BackupJobKind::Prune { Some(messages::retention(state.retention_of(job)?)) } else { None },
+        damaged_backups: target.damaged.keys().filter(|_| job.kind == BackupJobKind::Prune).cloned().collect(),
         active_backups: if job.kind.removes() { state.active_backups(job.target) } else { Vec::new() },
     })
 }
