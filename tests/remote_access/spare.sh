@@ -16,6 +16,9 @@ crash() { kill -9 "${pids[$1]}" && { wait "${pids[$1]}" || true; }; }
 for host in 2 3 4 5; do ip address add "10.99.0.$host/32" dev lo; done
 stop mdm
 start mdm
+join sds --address 10.99.0.1 --device disk --device-size 1GiB
+start sds
+await is_active sds
 join sdc
 start sdc
 add second 10.99.0.2
@@ -36,7 +39,7 @@ crash second
 crash third
 # As on the survivor's host.
 export PFLEX_MDM=10.99.0.4:8001 PFLEX_TLS=$PWD/spare/tls
-await grep 10.99.0.4 sdc/mdms
+for process in sdc sds; do await grep 10.99.0.4 $process/mdms; done
 await pflex mdm recover mdm4 --yes
 expect 0 kept pflex domain list
 add again 10.99.0.5
