@@ -147,6 +147,7 @@ test: setup check ## run what CI runs: `make check` and all tests
 	@scripts/test/skipped.sh "$$PFLEX_SKIPPED"
 
 test-quick: setup rocksdb ## run the unit tests without the long simulations, and one test of a real cluster
+	@cargo nextest --version >/dev/null 2>&1 || cargo install --locked cargo-nextest
 	@cargo nextest run --locked --workspace --lib --test control_plane --profile quick $(ARGS)
 
 test-stalls: setup rocksdb ## find timing-dependent tests by pausing them at random
