@@ -44,6 +44,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     tonic_prost_build::configure()
         // Stored by the MDM, whose rows must encode alike on all members.
         .btree_map(".pflex.v1.Attributes")
+        .btree_map(".pflex.v1.VolumeSettings")
         .skip_debug([
             "pflex.v1.SecretKey",
             "pflex.v1.KeysReply",

@@ -130,6 +130,10 @@ codes! {
     ScheduleFailing = "schedule-failing", "see `pflex why schedule`";
     /// A backup target is unusable, or backups fail or are overdue.
     BackupFailing = "backup-failing", "see `pflex backup job list`";
+    /// A volume lacks the backup or the usable standby copy that it should have.
+    VolumeUnprotected = "volume-unprotected", "see `pflex why volume`";
+    /// A restored retention deletes nothing until it is confirmed.
+    RetentionHeld = "retention-held", "check the retention, and set it again";
     /// A peer cluster is not connected.
     PeerUnreachable = "peer-unreachable", "see `pflex peer list`";
     /// A replication does not meet its objective, or is not running.

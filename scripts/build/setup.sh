@@ -137,22 +137,21 @@ nginx_binary() {
     say "setup: apt-get could not fetch nginx, so THE MANUAL'S PROXY WILL NOT BE TESTED"
 }
 
-# seaweedfs: the S3 server of the backup tests, from conda-forge. Debian has none. The binary is static.
-seaweedfs() {
-  local version=4.18 build=hfc2019e_0 sha256=9267bfd6eaa3b3c0fd8278f28cca98b8f63c8593b1ab02b309aad26043445288
-  local dir=${XDG_CACHE_HOME:-$HOME/.cache}/pflex/seaweedfs
-  local package=seaweedfs-$version-$build
-  if [ -x "$dir/bin/weed" ] && grep -qsx "$version" "$dir/version"; then return; fi
-  say "setup: fetching seaweedfs $version into $dir"
+# s3_server NAME PROGRAM VERSION BUILD SHA256: a static binary from conda-forge. Debian has no S3 server.
+s3_server() {
+  local name=$1 program=bin/$2 version=$3 package=$1-$3-$4 sha256=$5
+  local dir=${XDG_CACHE_HOME:-$HOME/.cache}/pflex/$name
+  if [ -x "$dir/$program" ] && grep -qsx "$version" "$dir/version"; then return; fi
+  say "setup: fetching $name $version into $dir"
   rm -rf "$dir"
   if has micromamba; then
-    micromamba create -y -q -p "$dir" --override-channels -c conda-forge "seaweedfs=$version" >&2 || return
+    micromamba create -y -q -p "$dir" --override-channels -c conda-forge "$name=$version" >&2 || return
   elif [ "$(uname -m)" = x86_64 ]; then
     mkdir -p "$dir"
     curl -fsSL --connect-timeout 10 -o "$dir/package.zip" \
       "https://conda.anaconda.org/conda-forge/linux-64/$package.conda" || return
     sha256sum --check --quiet <<<"$sha256  $dir/package.zip" >&2 || return
-    unzip -p "$dir/package.zip" "pkg-$package.tar.zst" | tar --zstd -x -C "$dir" bin/weed || return
+    unzip -p "$dir/package.zip" "pkg-$package.tar.zst" | tar --zstd -x -C "$dir" "$program" || return
     rm "$dir/package.zip"
   else
     return 1
@@ -220,6 +219,11 @@ if [[ ! ${1:-all} =~ ^(build|chaos|check|check-python|deb|deploy|fio|kubernetes)
   axe_core
   nginx_binary
 fi
-if $wants_s3 && ! seaweedfs; then
+if [ "${1:-all}" = all ] && ! s3_server minio-server minio 2025.01.20.14.49.07 hbcca054_1 \
+  64ec235861580506d91aea596e7459afe2587322567246a35b247318606db43b; then
+  say "setup: cannot fetch MinIO, so THE TEST OF OBJECT LOCK WILL FAIL; install it, and set PFLEX_MINIO to its binary"
+fi
+if $wants_s3 && ! s3_server seaweedfs weed 4.18 hfc2019e_0 \
+  9267bfd6eaa3b3c0fd8278f28cca98b8f63c8593b1ab02b309aad26043445288; then
   say "setup: cannot fetch seaweedfs, so THE BACKUP TESTS WILL FAIL; install it, and set PFLEX_WEED to its \`weed\` binary"
 fi

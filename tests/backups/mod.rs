@@ -2,8 +2,10 @@
 
 mod bad_input;
 mod commands;
-mod helpers;
+pub(crate) mod helpers;
 mod interrupted_jobs;
+mod ransomware;
+mod restores;
 mod round_trip;
 mod schedules;
 mod volume_model;

@@ -1,4 +1,4 @@
-//! A real S3 server on the loopback: SeaweedFS, which `scripts/build/setup.sh` puts into the cache directory.
+//! A real S3 server on the loopback: SeaweedFS or MinIO, which `scripts/build/setup.sh` puts into the cache directory.
 //!
 //! The tests' own requests are signed by curl, so they share no code with the product.
 
@@ -49,6 +49,23 @@ impl S3Server {
         server
     }
 
+    /// Starts MinIO, with a versioned bucket that has object lock. It cannot be restarted.
+    pub(crate) fn with_object_lock() -> Self {
+        let (dir, ports) =
+            (tempfile::tempdir().expect("a temporary directory"), Ports::consecutive(2 * SERVICES.len() as u16));
+        let mut command = Command::new(program("PFLEX_MINIO", "minio-server/bin/minio"));
+        command.current_dir(&dir).env_clear().env("HOME", dir.path()).stdin(Stdio::null()).stdout(Stdio::null());
+        command.envs([("MINIO_ROOT_USER", ACCESS_KEY_ID), ("MINIO_ROOT_PASSWORD", SECRET_ACCESS_KEY)]);
+        command.envs(["MINIO_UPDATE", "MINIO_BROWSER", "MINIO_CALLHOME_ENABLE"].map(|name| (name, "off")));
+        command.args(["server", "--quiet", "--address", &format!("127.0.0.1:{}", ports.base()), "data"]);
+        let child = command.spawn().expect("MinIO runs; `make setup` installs it, or PFLEX_MINIO names its binary");
+        let server = Self { process: Some(Daemon(child)), dir, ports };
+        eventually("the S3 server creates the bucket", || {
+            server.send("PUT", "", None, &["--header", "x-amz-bucket-object-lock-enabled: true"])
+        });
+        server
+    }
+
     /// Ends the server with SIGKILL.
     pub(crate) fn kill(&mut self) {
         self.process = None;
@@ -58,7 +75,7 @@ impl S3Server {
     pub(crate) fn restart(&mut self) {
         self.kill();
         let log = self.dir.path().join("log");
-        let mut command = Command::new(program());
+        let mut command = Command::new(program("PFLEX_WEED", "seaweedfs/bin/weed"));
         command.current_dir(self.dir.path()).env_clear().stdin(Stdio::null()).stdout(Stdio::null());
         command.stderr(File::create(&log).expect("the directory is writable"));
         command.args(["server", "-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-dir=.", "-master.telemetry=false"]);
@@ -126,11 +143,15 @@ impl S3Server {
     }
 
     /// Returns the body of a successful response.
-    fn request(&self, method: &str, path: &str, body: Option<&[u8]>) -> Option<Vec<u8>> {
+    pub(crate) fn request(&self, method: &str, path: &str, body: Option<&[u8]>) -> Option<Vec<u8>> {
+        self.send(method, path, body, &[])
+    }
+
+    fn send(&self, method: &str, path: &str, body: Option<&[u8]>, flags: &[&str]) -> Option<Vec<u8>> {
         let mut curl = Command::new("curl");
         curl.args(["--disable", "--silent", "--fail", "--noproxy", "*", "--max-time", "30", "--request", method]);
         curl.args(["--aws-sigv4", "aws:amz:us-east-1:s3", "--user", &format!("{ACCESS_KEY_ID}:{SECRET_ACCESS_KEY}")]);
-        curl.args(["--header", "x-amz-content-sha256: UNSIGNED-PAYLOAD"]);
+        curl.args(["--header", "x-amz-content-sha256: UNSIGNED-PAYLOAD"]).args(flags);
         if let Some(body) = body {
             let upload = self.dir.path().join("upload");
             std::fs::write(&upload, body).expect("the directory is writable");
@@ -141,9 +162,9 @@ impl S3Server {
     }
 }
 
-fn program() -> PathBuf {
-    std::env::var("PFLEX_WEED").map(PathBuf::from).unwrap_or_else(|_| {
+fn program(variable: &str, cached: &str) -> PathBuf {
+    std::env::var(variable).map(PathBuf::from).unwrap_or_else(|_| {
         let cache = std::env::var("XDG_CACHE_HOME").or_else(|_| std::env::var("HOME").map(|home| home + "/.cache"));
-        PathBuf::from(cache.expect("HOME is set")).join("pflex/seaweedfs/bin/weed")
+        PathBuf::from(cache.expect("HOME is set")).join("pflex").join(cached)
     })
 }

@@ -3,6 +3,7 @@
 mod consistency;
 mod outages;
 mod pairing;
+mod protection;
 mod role_changes;
 mod sites;
 mod volume_changes;

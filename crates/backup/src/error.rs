@@ -19,6 +19,10 @@ pub enum ErrorKind {
     Transient,
     /// The operator must act: wrong credentials, bucket or key, a newer format, an abandoned backup.
     Permanent,
+    /// This host may not use the directory.
+    Denied,
+    /// The target has no space left.
+    Full,
     /// There is no such backup, or no such volume in it.
     NotFound,
     /// An object of the backup is missing or corrupt.

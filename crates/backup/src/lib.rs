@@ -4,7 +4,7 @@
 //! The crate knows no cluster: a backup reads a [`Source`], and a restore writes a [`Sink`]. Dropping a future cancels
 //! its operation, and running the operation again resumes it.
 //!
-//! Reading order: `repository`, `store`, `format`, `read`, `write`, `delete`.
+//! Reading order: `repository`, `store`, `format`, `read`, `write`, `delete`, `survey`.
 
 mod catalog;
 mod delete;
@@ -13,8 +13,8 @@ mod format;
 mod object_cache;
 mod read;
 mod repository;
-mod retention;
 mod store;
+mod survey;
 mod tasks;
 #[cfg(test)]
 mod testing;
@@ -29,9 +29,8 @@ pub use self::{
     delete::{Cleanup, Deleted},
     error::{Error, ErrorKind, Result},
     format::BLOCK_BYTES,
-    read::BackupReader,
+    read::{BackupReader, Losses},
     repository::{Options, Repository},
-    retention::expired,
     tasks::Spawner,
     volume_io::{Extent, ExtentBatch, OnProgress, Position, Progress, Sink, Source},
     write::{Base, VolumeInput},

@@ -22,6 +22,7 @@ use crate::{
     },
     object_cache::ObjectCache,
     store::{self, Content, ListedObject, Store},
+    survey::Upkeep,
     tasks,
 };
 
@@ -70,6 +71,7 @@ struct Shared {
     options: Options,
     tuning: Tuning,
     cache: Mutex<ObjectCache>,
+    upkeep: Upkeep,
 }
 
 impl Repository {
@@ -79,10 +81,15 @@ impl Repository {
         Self::with_store(&location.url, store, &secrets.encryption_key, options, Tuning::default())
     }
 
-    /// Checks the location, the credentials and the key. An existing repository is only read; otherwise it is created.
+    /// Checks the location, the credentials and the key. Creates the repository if there is none.
     ///
     /// No other operation creates a repository, so a backup cannot fill the mount point of an unmounted file system.
     pub async fn check(&self) -> Result<()> {
+        self.check_or_create().await?;
+        self.check_locking().await
+    }
+
+    async fn check_or_create(&self) -> Result<()> {
         let descriptor = self.descriptor().await?;
         let summaries = self.record_names(RecordKind::Summary).await?;
         if let Some(descriptor) = descriptor {
@@ -104,7 +111,15 @@ impl Repository {
         tuning: Tuning,
     ) -> Result<Self> {
         let key = RepositoryKey::new(key)?;
-        Ok(Self(Arc::new(Shared { url: url.to_owned(), store, key, options, tuning, cache: Mutex::default() })))
+        Ok(Self(Arc::new(Shared {
+            url: url.to_owned(),
+            store,
+            key,
+            options,
+            tuning,
+            cache: Mutex::default(),
+            upkeep: Upkeep::default(),
+        })))
     }
 
     pub(crate) fn key(&self) -> Option<&RepositoryKey> {
@@ -113,6 +128,14 @@ impl Repository {
 
     pub(crate) fn tuning(&self) -> Tuning {
         self.0.tuning
+    }
+
+    pub(crate) fn store(&self) -> &dyn Store {
+        &*self.0.store
+    }
+
+    pub(crate) fn upkeep(&self) -> &Upkeep {
+        &self.0.upkeep
     }
 
     /// Requires a descriptor that matches this release and the key.

@@ -25,6 +25,7 @@ pub mod monotonic_and_log_time;
 pub mod net;
 pub mod readiness_signal;
 pub mod registration;
+pub mod retention;
 pub mod rocksdb_wal_checks;
 pub mod shutdown;
 pub mod telemetry;

@@ -210,6 +210,11 @@ impl ClientKey {
     }
 }
 
+/// Identifies a wrapped key by the start of its random nonce.
+pub fn wrapped_id(wrapped: &[u8]) -> u64 {
+    wrapped.first_chunk().map_or(0, |start| u64::from_le_bytes(*start))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -25,13 +25,18 @@ use tokio::sync::watch;
 use self::{context::Context, status::StatusBoard, volume::Volumes};
 
 /// Runs the worker until `shutdown`. This is the [`pflex_sdc::daemon::Worker`] of `pflex sdc`.
-pub fn run(WorkerInputs { mdm, sdc, cluster, volumes }: WorkerInputs, shutdown: Shutdown) -> BoxFuture<'static, ()> {
+pub fn run(
+    WorkerInputs { mdm, sdc, cluster, volumes, keys }: WorkerInputs,
+    shutdown: Shutdown,
+) -> BoxFuture<'static, ()> {
     let (sender, assignments) = watch::channel(Arc::default());
     let (status, volumes) = (StatusBoard::default(), Volumes::of_client(volumes));
     let context = Context { mdm, sdc, cluster, assignments, status, volumes };
     Box::pin(async move {
         let replication = tokio::spawn(replication::run(context.clone(), shutdown.clone()));
-        shutdown.run_until_cancelled(future::join(poll::run(&context, &sender), backups::run(context.clone()))).await;
+        shutdown
+            .run_until_cancelled(future::join(poll::run(&context, &keys, &sender), backups::run(context.clone())))
+            .await;
         // A task's panic is already logged.
         let _ = replication.await;
     })

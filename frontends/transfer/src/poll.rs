@@ -4,7 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pflex_common::mdm::{CallTimeouts, MdmError};
-use pflex_proto::pb::{WorkerAssignments, transfer_workers_client::TransferWorkersClient};
+use pflex_common::volume_wrapping_keys::wrapped_id;
+use pflex_proto::pb::{WorkerAssignments, WorkerPoll, transfer_workers_client::TransferWorkersClient};
+use pflex_sdc::daemon::WrappingKeys;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing::{debug, warn};
@@ -23,13 +25,15 @@ const REFUSAL_PAUSE: Duration = Duration::from_secs(5);
 const MAX_REPLY_BYTES: usize = 64 << 20;
 
 /// Polls for ever, and publishes each change of the assignments.
-pub(crate) async fn run(context: &Context, assignments: &watch::Sender<Arc<WorkerAssignments>>) {
+pub(crate) async fn run(context: &Context, keys: &WrappingKeys, assignments: &watch::Sender<Arc<WorkerAssignments>>) {
     let (mut digest, mut is_worker, mut was_refused) = (0, false, false);
     loop {
         let started = Instant::now();
         let attempt = if is_worker { WORKER_TIMEOUT } else { IDLE_TIMEOUT };
         let call = |connection| {
-            let request = context.status.poll(context.sdc, digest);
+            let opens =
+                assignments.borrow().standby_keys.iter().map(|key| (wrapped_id(key), keys.opens(key))).collect();
+            let request = WorkerPoll { has_keys: keys.has_file(), opens, ..context.status.poll(context.sdc, digest) };
             let mut client = TransferWorkersClient::new(connection).max_decoding_message_size(MAX_REPLY_BYTES);
             async move { client.poll(request).await }
         };

@@ -143,7 +143,7 @@ pub(super) async fn serve(
     };
     let Tasks { generations, is_leaderless, unreachable, mut others } = follower.start(&data, &shutdown, &idle);
     others.push(management_task);
-    others.push(tokio::spawn(keys.reload_periodically(shutdown.clone())));
+    others.push(tokio::spawn(keys.clone().reload_periodically(shutdown.clone())));
 
     let rates = io_rates::Rates::default();
     others.push(tokio::spawn(rates.clone().sample_periodically(Arc::clone(&volumes), shutdown.clone())));
@@ -181,7 +181,7 @@ pub(super) async fn serve(
     health_and_stats_services::set_serving(&health).await;
     if let Some(worker) = worker {
         let volumes = Arc::clone(volumes.internal());
-        let inputs = WorkerInputs { mdm: client, sdc: identity.sdc, cluster: identity.cluster, volumes };
+        let inputs = WorkerInputs { mdm: client, sdc: identity.sdc, cluster: identity.cluster, volumes, keys };
         serving.push(tokio::spawn(worker(inputs, shutdown.clone())));
     }
     if let Some(embedding) = embedding

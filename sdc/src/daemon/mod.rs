@@ -33,6 +33,7 @@ use pflex_common::shutdown::Shutdown;
 use pflex_common::tls_pem_files::TlsError;
 use pflex_proto::ids::{ClusterId, SdcId};
 
+pub use self::wrapping_key_reload::WrappingKeys;
 pub use cluster_id_and_boot_count::StateError;
 pub use config::{ConfigError, ConfigFile, NbdTls, SdcConfig};
 pub(crate) use exports::MappedVolume;
@@ -121,6 +122,8 @@ pub struct WorkerInputs {
     pub cluster: ClusterId,
     /// The volumes that the MDMs map to the worker.
     pub volumes: Arc<InternalVolumes>,
+    /// Tells the MDMs which standby volumes this client could read.
+    pub keys: WrappingKeys,
 }
 
 /// Runs a transfer worker until the shutdown. Passed as a function, because the worker's crate depends on this one.

@@ -18,7 +18,7 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The keys from `volume_key_file` that decrypt the data keys of encrypted volumes. Clones share them.
 #[derive(Clone, Debug, Default)]
-pub(super) struct WrappingKeys {
+pub struct WrappingKeys {
     path: Option<PathBuf>,
     loaded: Arc<Mutex<Loaded>>,
 }
@@ -79,7 +79,13 @@ impl WrappingKeys {
         })
     }
 
-    pub(super) fn has_file(&self) -> bool {
+    /// Whether one of the keys decrypts this volume key.
+    pub fn opens(&self, wrapped: &[u8]) -> bool {
+        self.lock().ring.unwrap(wrapped).is_ok()
+    }
+
+    /// Whether the client has a key file.
+    pub fn has_file(&self) -> bool {
         self.path.is_some()
     }
 

@@ -26,7 +26,7 @@ pub(in crate::cli) struct BackupChoice {
     /// The backup's id, or `latest` for the newest backup of volumes.
     #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
     id: String,
-    /// `latest` is the newest backup that contains this volume. Also the volume that `restore --file` writes.
+    /// `latest` is the newest backup that contains this volume. Also the one that `--file` or `--in-place` restores.
     #[arg(long, add = NameKind::Volumes.candidates(), value_parser = clap::builder::NonEmptyStringValueParser::new())]
     pub(super) volume: Option<String>,
     /// `latest` is the newest backup of the MDMs' metadata.
@@ -160,7 +160,7 @@ pub(super) fn repository_failure(what: &str, error: pflex_backup::Error) -> Fail
     let exit = match error.kind() {
         ErrorKind::NotFound => Exit::NotFound,
         ErrorKind::Transient => Exit::Unreachable,
-        ErrorKind::Permanent | ErrorKind::Damaged => Exit::Failed,
+        ErrorKind::Permanent | ErrorKind::Damaged | ErrorKind::Full | ErrorKind::Denied => Exit::Failed,
     };
     Failure::new(exit, format!("{what}: {error}")).cause(error)
 }

@@ -4,7 +4,9 @@ use std::ops::ControlFlow;
 
 use clap::Subcommand;
 use pflex_admin::{mdm_read, mdm_write};
-use pflex_proto::pb::{BackupJob, BackupJobKind, BackupJobState, CancelBackupJobRequest, ListBackupJobsRequest};
+use pflex_proto::pb::{
+    BackupJob, BackupJobKind, BackupJobState, CancelBackupJobRequest, ListBackupJobsRequest, LostRange,
+};
 
 use crate::{
     cli::{
@@ -150,5 +152,14 @@ pub(in crate::cli) fn record(job: &BackupJob) -> Record {
         .detail("finished_at", "FINISHED", fields::time(job.finished_at_ms))
         .column("progress", "PROGRESS", fields::progress(job.progress))
         .detail("stored_bytes", "ADDED TO TARGET", Value::Bytes(job.stored_bytes))
+        .detail("lost", "LOST", lost_ranges(&job.lost))
         .column("problem", "PROBLEM", fields::text(&job.problem))
+}
+
+pub(super) fn lost_ranges(ranges: &[LostRange]) -> Value {
+    let range = |LostRange { volume, offset, length }: &LostRange| {
+        Value::Object(vec![("volume", volume.into()), ("offset", (*offset).into()), ("length", (*length).into())])
+            .labelled(format!("{volume}: {length} bytes at {offset}"))
+    };
+    Value::List(ranges.iter().map(range).collect())
 }

@@ -2,12 +2,10 @@
 
 use std::{cmp::Reverse, collections::BTreeSet};
 
+use pflex_common::retention::CLOCK_TOLERANCE_MS;
 use pflex_proto::pb::Backup;
 
 use crate::error::{Exit, Failure};
-
-/// Clocks may differ by this much before a date counts as wrong.
-const CLOCK_TOLERANCE_MS: u64 = 60_000;
 
 /// Chooses the newest backup of the cluster `own`, or else of the only cluster that has any. Also returns warnings.
 pub(super) fn choose<'a>(

@@ -4,13 +4,14 @@
 
 use std::path::{Path, PathBuf};
 
-use pflex_common::volume_wrapping_keys::KeyRing;
+use pflex_common::{monotonic_and_log_time::wall_ms, volume_wrapping_keys::KeyRing};
 use pflex_proto::pb::{BackupLocation, BackupSecrets};
 
 use super::credentials;
 use crate::{
     error::{Exit, Failure},
     read_text_file,
+    units::parse_since,
 };
 
 #[derive(clap::Args, Debug, Default, PartialEq, Eq)]
@@ -28,6 +29,12 @@ pub(in crate::cli) struct AccessArgs {
     /// The CA certificates of the S3 server, as PEM [default: those that the host trusts].
     #[arg(long, value_name = "FILE")]
     ca_file: Option<PathBuf>,
+    /// Reach the S3 server through this proxy, like http://proxy:3128; empty for none.
+    #[arg(long, value_name = "URL")]
+    proxy: Option<String>,
+    /// Read a versioned bucket as it was at this time, like 2026-12-24T18:00Z or 2d (ago). It is never written.
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    as_of: Option<u64>,
     /// An AWS credentials file, the CSV of an access key, or `export` lines; `-` is standard input.
     #[arg(long, value_name = "FILE")]
     credentials_file: Option<PathBuf>,
@@ -64,6 +71,9 @@ impl AccessArgs {
             region: self.region.clone().unwrap_or(old.region),
             virtual_hosted: self.virtual_hosted.unwrap_or(old.virtual_hosted),
             ca_pem: ca_pem.unwrap_or(old.ca_pem),
+            proxy: self.proxy.clone().unwrap_or(old.proxy),
+            lock_days: old.lock_days,
+            as_of_ms: self.as_of.unwrap_or(old.as_of_ms),
         };
         if location.url.starts_with("s3://") && location.endpoint.is_empty() {
             return Err(Failure::new(Exit::Usage, format!("{} needs the address of its S3 server", location.url))
@@ -82,6 +92,10 @@ pub(super) fn parse_url(text: &str) -> Result<String, String> {
     } else {
         Err("give s3://BUCKET/PREFIX (with --endpoint), or the absolute path of a directory".to_owned())
     }
+}
+
+fn parse_time(text: &str) -> Result<u64, String> {
+    Ok(parse_since(text)?.resolve(wall_ms()).max(1))
 }
 
 /// Reads the first key of a file in the format of volume key files.

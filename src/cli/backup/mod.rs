@@ -101,7 +101,7 @@ pub(super) enum Verb {
         #[arg(long)]
         wait: bool,
     },
-    /// Restore a backup as new volumes, or to a file. They appear only when complete. Nothing is overwritten.
+    /// Restore a backup as new volumes, in place, or to a file. The data appears only when it is complete.
     #[command(after_help = "Examples:\n  pflex backup restore latest --wait\n  \
                             pflex backup restore 20261227-120000-9f3a1c2e --as db=db-old --as wal=wal-old\n  \
                             pflex backup restore latest --volume db --file db.img --url /mnt/backups")]
@@ -140,6 +140,12 @@ pub(super) struct RestoreArgs {
     /// The pool of the new volumes [default: the only one].
     #[arg(long, add = NameKind::Pools.candidates())]
     pool: Option<String>,
+    /// Replace the content of existing, unmapped volumes. A snapshot of each keeps its present content.
+    #[arg(long, conflicts_with_all = ["pool", "file"])]
+    in_place: bool,
+    /// Restore what is intact of a damaged backup. Lost ranges are listed and read as zeros, and the status is 1.
+    #[arg(long, conflicts_with = "metadata")]
+    salvage: bool,
     /// With --url: write one volume to this file as a sparse raw image, or the metadata for `pflex cluster restore`.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["names", "pool"])]
     file: Option<PathBuf>,
@@ -208,7 +214,17 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
 }
 
 async fn restore(env: &CommandEnv, args: RestoreArgs) -> Result<(), Failure> {
-    let RestoreArgs { backup, names: renamings, pool, file, volume_key_file, catalog: choice, wait } = args;
+    let RestoreArgs {
+        backup,
+        names: mut renamings,
+        pool,
+        in_place,
+        salvage,
+        file,
+        volume_key_file,
+        catalog: choice,
+        wait,
+    } = args;
     match (&file, &choice.url) {
         (Some(_), None) => {
             return Err(Failure::new(
@@ -226,8 +242,19 @@ async fn restore(env: &CommandEnv, args: RestoreArgs) -> Result<(), Failure> {
     let catalog = Catalog::open(env, &choice)?;
     let id = catalog.resolve(&backup).await?;
     if let Some((reader, file)) = catalog.reader(&id).await?.zip(file) {
-        return restore_to_file::restore(env, &reader, &file, backup.volume.as_deref(), volume_key_file.as_deref())
-            .await;
+        return restore_to_file::restore(
+            env,
+            &reader,
+            &file,
+            backup.volume.as_deref(),
+            volume_key_file.as_deref(),
+            salvage,
+        )
+        .await;
+    }
+    if in_place && renamings.is_empty() {
+        // Whoever names one volume does not mean to overwrite the others.
+        renamings.extend(backup.volume.iter().map(|name| (name.clone(), name.clone())));
     }
     if let Some(volume) = backup.volume.as_ref().filter(|_| !backup.is_latest() && renamings.is_empty()) {
         return Err(Failure::new(Exit::Usage, "--volume selects a backup, not the volumes to restore")
@@ -246,8 +273,15 @@ async fn restore(env: &CommandEnv, args: RestoreArgs) -> Result<(), Failure> {
         backup: id,
         names,
         pool: pool.unwrap_or_default(),
+        salvage,
+        in_place,
     };
-    job::report(env, mdm_write!(session, &what, Backups.restore(request))?, wait).await
+    let job = mdm_write!(session, &what, Backups.restore(request))?;
+    if in_place {
+        eprintln!("the snapshot before-restore.job-{} of each volume keeps its previous content", job.id);
+    }
+    // Only its end tells whether a salvage is complete.
+    job::report(env, job, wait || salvage).await
 }
 
 /// Returns an MDM client for calls that may wait for a worker to read a target.

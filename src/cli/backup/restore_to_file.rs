@@ -28,6 +28,7 @@ use crate::{
     error::{Exit, Failure},
     output::{Document, Record, Value},
     progress::{Progress, Unit},
+    units::format_size,
 };
 
 pub(super) async fn restore(
@@ -36,6 +37,7 @@ pub(super) async fn restore(
     path: &Path,
     volume: Option<&str>,
     key_file: Option<&Path>,
+    salvage: bool,
 ) -> Result<(), Failure> {
     let backup = reader.backup();
     let what = format!("restore backup {}", backup.id);
@@ -58,12 +60,19 @@ pub(super) async fn restore(
     let copy = async {
         let on_progress = progress_bar("restore");
         let copied = match volume {
-            Some(volume) => reader.restore(&volume.name, sink, 0, &on_progress).await,
-            None => reader.restore_metadata(sink, &on_progress).await,
+            Some(volume) if salvage => {
+                reader.salvage(&volume.name, sink, &on_progress).await.map(|it| it.ranges(volume, usize::MAX))
+            }
+            Some(volume) => reader.restore(&volume.name, sink, 0, &on_progress).await.map(|()| Vec::new()),
+            None => reader.restore_metadata(sink, &on_progress).await.map(|()| Vec::new()),
         };
-        copied.map_err(|error| repository_failure(&what, error))
+        copied.map_err(|error| {
+            let remedy = (error.is_damage() && volume.is_some() && !salvage)
+                .then(|| "--salvage restores what is intact".to_owned());
+            repository_failure(&what, error).add_remedy(remedy)
+        })
     };
-    signals.interrupt(copy).await?;
+    let lost = signals.interrupt(copy).await?;
     partial.file().set_len(size).map_err(failed)?;
     partial.finish().await.map_err(failed)?;
     let file = path.display().to_string();
@@ -76,7 +85,14 @@ pub(super) async fn restore(
         .column("backup", "BACKUP", &backup.id)
         .column("volume", "VOLUME", volume.map(|volume| &volume.name))
         .column("size_bytes", "SIZE", Value::Bytes(size));
-    env.print(&Document::One(record))
+    env.print(&Document::One(record.detail("lost", "LOST", super::job::lost_ranges(&lost))))?;
+    match lost.iter().map(|range| range.length).sum() {
+        0 => Ok(()),
+        bytes => Err(Failure::new(
+            Exit::Failed,
+            format!("{what}: {} could not be read, and {file} has zeros there", format_size(bytes)),
+        )),
+    }
 }
 
 /// Returns a progress callback that draws a bar until it is dropped.

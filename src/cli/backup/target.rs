@@ -89,11 +89,18 @@ pub(in crate::cli) struct Settings {
     /// The number of scheduled metadata backups to keep [default: 7].
     #[arg(long, value_name = "N")]
     metadata_keep: Option<u32>,
+    /// Verify the newest backup of each volume at this interval, like 7d; 0 for never.
+    #[arg(long, value_name = "TIME", value_parser = parse_minutes_or_zero)]
+    verify_every: Option<u32>,
+    /// Keep every backup under S3 object lock until N to 2N days after its deletion. Nobody can lift these locks.
+    #[arg(long, value_name = "N")]
+    lock_days: Option<u32>,
 }
 
 impl Settings {
     fn into_request(self, name: String, old: BackupLocation, is_new: bool) -> Result<SetBackupTargetRequest, Failure> {
-        let (location, secrets) = self.access.apply_to(old.clone())?;
+        let lock_days = self.lock_days.unwrap_or(old.lock_days);
+        let (location, secrets) = self.access.apply_to(BackupLocation { lock_days, ..old.clone() })?;
         Ok(SetBackupTargetRequest {
             request: None,
             target: name,
@@ -104,6 +111,7 @@ impl Settings {
             bandwidth_limit: self.bandwidth,
             metadata_every_minutes: self.metadata_every,
             metadata_keep: self.metadata_keep,
+            verify_every_minutes: self.verify_every,
         })
     }
 }
@@ -177,7 +185,7 @@ fn record(target: &BackupTarget) -> Record {
         "" => location.url.clone(),
         endpoint => format!("{} at {endpoint}", location.url),
     };
-    let location = Value::Object(vec![
+    let place = Value::Object(vec![
         ("url", (&location.url).into()),
         ("endpoint", fields::text(&location.endpoint)),
         ("region", fields::text(&location.region)),
@@ -187,7 +195,7 @@ fn record(target: &BackupTarget) -> Record {
     Record::new(&target.name)
         .column("name", "NAME", &target.name)
         .wide("id", "ID", target.id)
-        .column("location", "LOCATION", location.labelled(label))
+        .column("location", "LOCATION", place.labelled(label))
         .column("workers", "WORKERS", target.workers.clone())
         .column("encrypted", "ENCRYPTED", target.encrypted)
         .detail("bandwidth_limit", "BANDWIDTH LIMIT", fields::bandwidth_limit(target.bandwidth_limit))
@@ -195,5 +203,10 @@ fn record(target: &BackupTarget) -> Record {
         .detail("metadata_keep", "METADATA KEEP", target.metadata_keep)
         .detail("newest_metadata_at", "NEWEST METADATA", fields::time(target.newest_metadata_at_ms))
         .detail("metadata_overdue", "METADATA OVERDUE", target.metadata_overdue)
+        .detail("verify_every_minutes", "VERIFY EVERY", fields::minutes(target.verify_every_minutes))
+        .detail("verified_at", "LAST VERIFIED", fields::time(target.verified_at_ms))
+        .detail("proxy", "PROXY", fields::text(&location.proxy))
+        .detail("lock_days", "LOCK DAYS", location.lock_days)
+        .detail("as_of", "AS OF", fields::time(location.as_of_ms))
         .column("problem", "PROBLEM", fields::text(&target.problem))
 }

@@ -84,7 +84,10 @@ pub(super) async fn failover(
     let request = ReplicationReference { request: None, name: name.to_owned() };
     let promote = async |session: &Session| mdm_write!(session, &what, Replications.failover(request.clone()));
     let Some(reply) = check_and_confirm(session, confirm, &action, name, promote).await? else { return Ok(()) };
-    if is_standby {
+    let age_ms = Some(reply.age_ms).filter(|_| reply.recovery_point_at_ms != 0);
+    if is_standby && age_ms.is_none() {
+        eprintln!("this cluster is now the primary of replication {name}; the age of its data is not known");
+    } else if is_standby {
         eprintln!(
             "this cluster is now the primary of replication {name}; its data is {} old, and writes on peer {} after {} are \
              missing",
@@ -97,7 +100,7 @@ pub(super) async fn failover(
     }
     let after =
         Replication { recovery_point_at_ms: reply.recovery_point_at_ms, ..reply.replication.unwrap_or_default() };
-    env.print(&Document::One(record(&after).detail("age_ms", "AGE OF THE DATA", fields::duration(Some(reply.age_ms)))))
+    env.print(&Document::One(record(&after).detail("age_ms", "AGE OF THE DATA", fields::duration(age_ms))))
 }
 
 pub(super) async fn demote(

@@ -101,6 +101,14 @@ pub(super) async fn run(args: Args, env: &CommandEnv, session: &Session) -> Resu
         }
         false => eprintln!("rotated the key of {count} volumes and snapshots"),
     }
+    let replications = mdm_read!(session, "list replications", FRESH, Replications.list(list_all(FRESH)))?.replications;
+    let rotated: BTreeSet<u64> = stale.iter().map(|volume| volume.id).collect();
+    let affected = replications.iter().filter(|it| it.volumes.iter().any(|volume| rotated.contains(&volume.volume_id)));
+    for peer in affected.map(|it| &it.peer).collect::<BTreeSet<_>>() {
+        eprintln!(
+            "warning: give the new key to the clients of peer {peer} too, and keep the old one until it is healthy"
+        );
+    }
     let unknown: Vec<_> = after.iter().filter(|volume| keys.wrapping(volume) == Wrapping::Unknown).collect();
     if !unknown.is_empty() {
         eprintln!(

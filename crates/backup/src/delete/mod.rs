@@ -7,16 +7,15 @@ mod packs;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use futures::{StreamExt as _, TryStreamExt as _, stream};
-use pflex_common::monotonic_and_log_time::wall_ms;
+use futures::{TryStreamExt as _, stream};
+use pflex_common::{monotonic_and_log_time::wall_ms, retention::expired};
 use pflex_proto::pb;
 
 use crate::{
-    Repository, Result,
+    ErrorKind, Repository, Result,
     error::unless_damaged,
-    expired,
     format::{
-        names::{GENERATION, MANIFESTS, PENDING, RecordKind, RecordName},
+        names::{GENERATION, MANIFESTS, PACKS, PENDING, RecordKind, RecordName},
         records::Marker,
     },
     repository::CONCURRENT_REQUESTS,
@@ -25,6 +24,8 @@ use crate::{
 
 /// An unfinished backup of any cluster is abandoned after this long without a checkpoint.
 const ABANDONED_AFTER_MS: u64 = 7 * 86_400_000;
+/// In a full target, a manifest without a summary or a marker no longer protects its packs after this long.
+const ABANDONED_IF_FULL_MS: u64 = 3_600_000;
 
 /// The job that deletes, which tells the abandoned backups of its cluster from the running ones.
 #[derive(Clone, Debug, Default)]
@@ -37,6 +38,8 @@ pub struct Cleanup {
     pub active_backups: Vec<String>,
     /// The backups in which the cluster has found damage.
     pub damaged_backups: Vec<String>,
+    /// Backups that were finished before this time belong to an earlier schedule of the same name, and do not expire.
+    pub schedule_since_ms: u64,
 }
 
 /// What a deletion has done.
@@ -67,6 +70,8 @@ impl Repository {
             (&backup.cluster_id, backup.metadata, &backup.schedule)
                 == (&selector.cluster_id, selector.metadata, &selector.schedule)
                 && !cleanup.damaged_backups.contains(&backup.id)
+                && !self.is_known_incomplete(&backup.id)
+                && backup.finished_at_ms >= cleanup.schedule_since_ms
         });
         // The earlier of the two clocks deletes less.
         let now_ms = selector.taken_at_ms.min(wall_ms());
@@ -83,37 +88,70 @@ impl Repository {
 
     /// Removes the markers and checkpoints of backup `id`. Its remaining writers can then no longer commit.
     pub(crate) async fn remove_markers(&self, id: &str) -> Result<()> {
+        self.remove(self.pending_keys(|name| name.backup == id).await?).await
+    }
+
+    /// The keys of the selected markers and their checkpoints, in ascending order.
+    pub(crate) async fn pending_keys(&self, select: impl Fn(RecordName) -> bool + Sync) -> Result<Vec<String>> {
         let mut keys = Vec::new();
-        let is_of = |kind, key: &str| RecordName::parse(kind, key).is_some_and(|name| name.backup == id);
-        let collect = |object: ListedObject| {
-            if is_of(RecordKind::Marker, &object.key) || is_of(RecordKind::Checkpoint, &object.key) {
-                keys.push(object.key);
-            }
-        };
-        self.scan(PENDING, collect).await?;
-        self.remove(keys).await
+        self.scan(PENDING, |object| keys.extend(writer_of(&object).is_some_and(&select).then_some(object.key))).await?;
+        keys.sort();
+        Ok(keys)
+    }
+
+    /// Removes what failed and cancelled backups have written. Needs no free space.
+    pub async fn sweep(&self, cleanup: &Cleanup) -> Result<()> {
+        for id in self.remove_abandoned_markers(cleanup).await? {
+            self.collect_packs(&format!("{PACKS}{id}/"), &[]).await?;
+        }
+        Ok(())
     }
 
     async fn delete_all(&self, mut ids: Vec<String>, cleanup: &Cleanup) -> Result<Deleted> {
         ids.sort();
         let mut names = self.record_names(RecordKind::Summary).await?;
         names.retain(|name| ids.binary_search(&name.backup).is_ok());
-        names.extend(self.abandoned_manifests().await?);
-        let bury = |name: RecordName| async move { self.put_record(&name.key(RecordKind::Tombstone), &()).await };
-        stream::iter(names.clone()).map(Ok).try_for_each_concurrent(CONCURRENT_REQUESTS, bury).await?;
-
-        ids.extend(self.finish_deletions(names.into_iter().collect()).await?);
+        names.extend(self.abandoned_manifests(ABANDONED_AFTER_MS).await?);
+        let (mut finished, mut freed_bytes) = (self.finish_deletions(&names).await, 0);
+        if finished.as_ref().is_err_and(|error| error.kind() == ErrorKind::Full) {
+            freed_bytes = self.free_without_writing(&names, cleanup).await?;
+            finished = self.finish_deletions(&names).await;
+        }
+        match finished {
+            Err(error) if error.kind() == ErrorKind::Full => {
+                return Ok(Deleted { backups: ids, freed_bytes, warning: Some(error.to_string()) });
+            }
+            finished => ids.extend(finished?),
+        }
         ids.sort();
         ids.dedup();
         self.remove_abandoned_markers(cleanup).await?;
         let mut leftovers = Vec::new();
         self.scan(TEMPORARY_FILES, |object| leftovers.extend(is_leftover(&object).then_some(object.key))).await?;
         self.remove(leftovers).await?;
-        Ok(Deleted { backups: ids, ..self.collect_packs().await? })
+        let collected = self.collect_packs(PACKS, &[]).await?;
+        Ok(Deleted { backups: ids, freed_bytes: freed_bytes + collected.freed_bytes, ..collected })
+    }
+
+    /// Deletes summaries and packs, for a target that has no room for a tombstone. The manifests stay, so the generation
+    /// need not change. A writer that has seen one of the summaries wrote its marker before, and the scan finds that.
+    async fn free_without_writing(&self, names: &[RecordName], cleanup: &Cleanup) -> Result<u64> {
+        self.remove(names.iter().map(|name| name.key(RecordKind::Summary)).collect()).await?;
+        self.remove_abandoned_markers(cleanup).await?;
+        let writers = self.record_names(RecordKind::Marker).await?;
+        let mut deleted = self.abandoned_manifests(ABANDONED_IF_FULL_MS).await?;
+        deleted.retain(|name| writers.iter().all(|writer| writer.backup != name.backup));
+        deleted.extend_from_slice(names);
+        Ok(self.collect_packs(PACKS, &deleted).await?.freed_bytes)
     }
 
     /// Finishes the `own` deletions and those that have taken effect. Returns the ids of the backups that no longer exist.
-    async fn finish_deletions(&self, own: BTreeSet<RecordName>) -> Result<Vec<String>> {
+    async fn finish_deletions(&self, own: &[RecordName]) -> Result<Vec<String>> {
+        let bury = |key: String| async move {
+            if self.exists(&key).await? { Ok(()) } else { self.put_record(&key, &()).await }
+        };
+        let tombstones: Vec<_> = own.iter().map(|name| Ok(name.key(RecordKind::Tombstone))).collect();
+        stream::iter(tombstones).try_for_each_concurrent(CONCURRENT_REQUESTS, bury).await?;
         let mut names = Vec::new();
         for name in self.record_names(RecordKind::Tombstone).await? {
             if own.contains(&name) || !self.exists(&name.key(RecordKind::Summary)).await? {
@@ -137,10 +175,13 @@ impl Repository {
     }
 
     /// Old manifests whose writers never wrote a summary. A recent one may still get its summary.
-    async fn abandoned_manifests(&self) -> Result<Vec<RecordName>> {
+    async fn abandoned_manifests(&self, age_ms: u64) -> Result<Vec<RecordName>> {
         let mut old = Vec::new();
         let collect = |object: ListedObject| {
-            old.extend(RecordName::parse(RecordKind::Manifest, &object.key).filter(|_| is_old(object.modified_ms)));
+            old.extend(
+                RecordName::parse(RecordKind::Manifest, &object.key)
+                    .filter(|_| wall_ms().saturating_sub(object.modified_ms) > age_ms),
+            );
         };
         self.scan(MANIFESTS, collect).await?;
         let summaries = self.record_names(RecordKind::Summary).await?;
@@ -154,17 +195,18 @@ impl Repository {
         Ok(abandoned)
     }
 
-    async fn remove_abandoned_markers(&self, cleanup: &Cleanup) -> Result<()> {
-        let mut last_written = BTreeMap::<RecordName, u64>::new();
+    /// Returns the ids of their backups.
+    async fn remove_abandoned_markers(&self, cleanup: &Cleanup) -> Result<BTreeSet<String>> {
+        let (mut writers, mut ids) = (BTreeMap::<RecordName, (u64, Vec<String>)>::new(), BTreeSet::new());
         let collect = |object: ListedObject| {
-            let parse = |kind| RecordName::parse(kind, &object.key);
-            if let Some(name) = parse(RecordKind::Marker).or_else(|| parse(RecordKind::Checkpoint)) {
-                let time = last_written.entry(name).or_default();
+            if let Some(name) = writer_of(&object) {
+                let (time, keys) = writers.entry(name).or_default();
                 *time = object.modified_ms.max(*time);
+                keys.push(object.key);
             }
         };
         self.scan(PENDING, collect).await?;
-        for (name, time) in last_written {
+        for (name, (time, keys)) in writers {
             let key = name.key(RecordKind::Marker);
             let abandoned = match unless_damaged(self.record::<Marker>(&key).await)? {
                 // A checkpoint that was written after its marker had been removed.
@@ -175,12 +217,17 @@ impl Repository {
                 Some(Some(_)) | None => is_old(time),
             };
             if abandoned {
-                tracing::info!(backup = name.backup, "removing an abandoned backup");
-                self.remove(vec![key, name.key(RecordKind::Checkpoint)]).await?;
+                self.remove(keys).await?;
+                tracing::info!(backup = name.backup, "removed an abandoned backup");
+                ids.insert(name.backup);
             }
         }
-        Ok(())
+        Ok(ids)
     }
+}
+
+fn writer_of(object: &ListedObject) -> Option<RecordName> {
+    [RecordKind::Marker, RecordKind::Checkpoint].into_iter().find_map(|kind| RecordName::parse(kind, &object.key))
 }
 
 fn is_old(modified_ms: u64) -> bool {

@@ -9,7 +9,7 @@ use super::Deleted;
 use crate::{
     Error, Repository, Result,
     format::{
-        names::{GENERATION, PACKS, PackId, RecordKind, RecordName},
+        names::{GENERATION, PackId, RecordKind, RecordName},
         records::{Manifest, Marker, PackSeries},
     },
     repository::CONCURRENT_REQUESTS,
@@ -26,13 +26,14 @@ const DELETE_BATCH: usize = 4096;
 struct Candidates(BTreeMap<String, BTreeMap<PackId, u64>>);
 
 impl Repository {
-    pub(super) async fn collect_packs(&self) -> Result<Deleted> {
+    /// Deletes the unused packs under `prefix`. The `deleted` manifests protect none.
+    pub(super) async fn collect_packs(&self, prefix: &str, deleted: &[RecordName]) -> Result<Deleted> {
         // Packs are listed first: the marker of any listed pack's writer was written before, so the scan finds it.
         let mut candidates = Candidates::default();
-        self.scan(PACKS, |object| candidates.insert(&object)).await?;
+        self.scan(prefix, |object| candidates.insert(&object)).await?;
         for _ in 0..MAX_SCANS {
             let generation = self.generation().await?;
-            match self.keep_referenced(&mut candidates).await {
+            match self.keep_referenced(&mut candidates, deleted).await {
                 Err(error) if error.is_damage() => {
                     return Ok(Deleted { warning: Some(error.to_string()), ..Deleted::default() });
                 }
@@ -49,7 +50,7 @@ impl Repository {
         self.get(GENERATION, None).await
     }
 
-    async fn keep_referenced(&self, candidates: &mut Candidates) -> Result<()> {
+    async fn keep_referenced(&self, candidates: &mut Candidates, deleted: &[RecordName]) -> Result<()> {
         // Markers are read before manifests are listed, because a writer removes its marker after writing its manifest.
         for name in self.record_names(RecordKind::Marker).await? {
             let marker = self.record::<Marker>(&name.key(RecordKind::Marker)).await;
@@ -61,7 +62,8 @@ impl Repository {
             let manifest = self.cached_record::<Manifest>(&name.key(RecordKind::Manifest)).await;
             manifest.map_err(|error| blocked_by(&name, error))
         };
-        let names = self.record_names(RecordKind::Manifest).await?;
+        let mut names = self.record_names(RecordKind::Manifest).await?;
+        names.retain(|name| !deleted.contains(name));
         let mut manifests = stream::iter(names).map(read).buffer_unordered(CONCURRENT_REQUESTS).boxed();
         while let Some(manifest) = manifests.try_next().await? {
             let roots = manifest.iter().flat_map(|manifest| &manifest.roots);

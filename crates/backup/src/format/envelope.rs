@@ -11,7 +11,7 @@ const SALT_BYTES: usize = 32;
 pub(crate) fn seal(key: Option<&RepositoryKey>, object: &str, mut payload: Vec<u8>) -> Bytes {
     let mut sealed = [MAGIC.as_slice(), &[VERSION, key.is_some().into()]].concat();
     if let Some(key) = key {
-        // Checkpoints are replaced, so the object's name alone would repeat a nonce.
+        // The generation is replaced, so the object's name alone would repeat a nonce.
         let salt: [u8; SALT_BYTES] = rand::random();
         sealed.extend(salt);
         let tag = key.for_object(object, &salt).seal(0, &mut payload);

@@ -8,6 +8,9 @@ pub(crate) const PACKS: &str = "packs/";
 pub(crate) const SUMMARIES: &str = "backups/";
 pub(crate) const MANIFESTS: &str = "manifests/";
 pub(crate) const PENDING: &str = "pending/";
+pub(crate) const LOCKS: &str = "locks/";
+/// The prefixes of all objects that a restore reads.
+pub(crate) const BACKUP_OBJECTS: [&str; 3] = [SUMMARIES, MANIFESTS, PACKS];
 
 /// Whether `id` can be part of a key.
 pub(crate) fn is_valid_backup_id(id: &str) -> bool {
@@ -61,8 +64,16 @@ impl RecordName {
         format!("{prefix}{self}{suffix}")
     }
 
+    /// A new key for a checkpoint. Later ones sort higher, and two workers never write the same.
+    pub(crate) fn checkpoint_key(&self, read_bytes: u64) -> String {
+        format!("{}.{read_bytes:016x}{:016x}", self.key(RecordKind::Checkpoint), random_number())
+    }
+
     /// `None` for the key of another kind of record, or of a foreign object.
     pub(crate) fn parse(kind: RecordKind, key: &str) -> Option<Self> {
+        // Release 0.4.0 does not number its checkpoints.
+        let numbered = key.rsplit_once('.').filter(|(_, number)| kind == RecordKind::Checkpoint && number.len() == 32);
+        let key = numbered.map_or(key, |(key, _)| key);
         let (prefix, suffix) = kind.prefix_and_suffix();
         let (backup, number) = key.strip_prefix(prefix)?.strip_suffix(suffix)?.split_once('.')?;
         let name = Self { backup: backup.to_owned(), number: u64::from_str_radix(number, 16).ok()? };

@@ -1,6 +1,7 @@
 //! Restoring and verifying a backup. Both take the same path, so a backup that verifies also restores.
 
 mod frames;
+mod losses;
 mod volume;
 
 use std::sync::Arc;
@@ -9,6 +10,7 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use pflex_proto::pb;
 
 pub(crate) use self::frames::FrameReader;
+pub use self::losses::Losses;
 use crate::{
     Error, ErrorKind, OnProgress, Position, Progress, Repository, Result, Sink,
     format::{
@@ -48,6 +50,27 @@ impl BackupReader {
     /// The sink is flushed before the first write to each further GiB, and the restore starts at the GiB that contains
     /// `from`. So `from` may be 0, a reported resume offset, or any offset that an earlier attempt wrote to this sink.
     pub async fn restore(&self, volume: &str, sink: Arc<dyn Sink>, from: u64, progress: OnProgress<'_>) -> Result<()> {
+        self.write_volume(volume, sink, from, None, progress).await
+    }
+
+    /// Like [`Self::restore`], but skips what is damaged.
+    pub async fn salvage(&self, volume: &str, sink: Arc<dyn Sink>, progress: OnProgress<'_>) -> Result<Losses> {
+        let losses = Losses::default();
+        self.write_volume(volume, sink, 0, Some(losses.clone()), progress).await?;
+        if !losses.is_empty() {
+            self.check_not_deleted().await?;
+        }
+        Ok(losses)
+    }
+
+    async fn write_volume(
+        &self,
+        volume: &str,
+        sink: Arc<dyn Sink>,
+        from: u64,
+        losses: Option<Losses>,
+        progress: OnProgress<'_>,
+    ) -> Result<()> {
         let backup = self.backup();
         let Some(index) = backup.volumes.iter().position(|candidate| candidate.name == volume) else {
             return Err(Error::new(ErrorKind::NotFound, format!("backup {} has no volume {volume}", backup.id)));
@@ -56,7 +79,7 @@ impl BackupReader {
         let report = |done_bytes, offset| {
             progress(Progress { done_bytes, total_bytes, resume: Position { volume: index, offset } });
         };
-        match self.copy(index, Some(&sink), from, &report).await {
+        match self.copy(index, Some(&sink), from, losses, &report).await {
             Err(error) if error.is_damage() => Err(self.damage(vec![volume.to_owned()], &error).await),
             result => result,
         }
@@ -97,7 +120,7 @@ impl BackupReader {
                 progress(Progress { done_bytes: before.saturating_add(done), total_bytes, resume });
             };
             let offset = if index == from.volume { from.offset } else { 0 };
-            match self.copy(index, throttle.as_ref(), offset, &report).await {
+            match self.copy(index, throttle.as_ref(), offset, None, &report).await {
                 Err(error) if error.is_damage() => {
                     damaged_volumes.push(volume.name.clone());
                     first_damage.get_or_insert((Position { volume: index, offset }, error));
@@ -116,10 +139,11 @@ impl BackupReader {
         index: usize,
         sink: Option<&Arc<dyn Sink>>,
         from: u64,
+        losses: Option<Losses>,
         report: &(dyn Fn(u64, u64) + Send + Sync),
     ) -> Result<()> {
         let volume = (&self.backup().volumes[index], &self.manifest.roots[index]);
-        volume::copy(&self.repository, volume, sink, from, report).await
+        volume::copy(&self.repository, volume, sink, from, losses, report).await
     }
 
     async fn read_metadata(&self, sink: Option<&Arc<dyn Sink>>, progress: OnProgress<'_>) -> Result<()> {
@@ -157,13 +181,21 @@ impl BackupReader {
         }
     }
 
+    async fn check_not_deleted(&self) -> Result<()> {
+        match self.repository.exists(&self.name.key(RecordKind::Summary)).await? {
+            true => Ok(()),
+            false => Err(Error::new(
+                ErrorKind::NotFound,
+                format!("backup {} was deleted while it was read", self.backup().id),
+            )),
+        }
+    }
+
     /// Describes damage, unless the objects are missing because the backup was deleted meanwhile.
     async fn damage(&self, volumes: Vec<String>, cause: &Error) -> Error {
         let id = &self.backup().id;
-        match self.repository.exists(&self.name.key(RecordKind::Summary)).await {
-            Ok(true) => {}
-            Ok(false) => return Error::new(ErrorKind::NotFound, format!("backup {id} was deleted while it was read")),
-            Err(error) => return error,
+        if let Err(error) = self.check_not_deleted().await {
+            return error;
         }
         let message = match volumes.as_slice() {
             [] => format!("backup {id} is damaged: {cause}"),

@@ -13,7 +13,7 @@ use bytes::{Bytes, BytesMut};
 use futures::future::BoxFuture;
 
 use super::{Content, ListPage, ListedObject, MAX_RECORD_BYTES, Store, too_large};
-use crate::{Error, Result, tasks::Task};
+use crate::{Error, ErrorKind, Result, tasks::Task};
 
 /// Holds files until they are complete. Garbage collection removes those that a crash has left.
 pub(crate) const TEMPORARY_FILES: &str = "tmp/";
@@ -177,7 +177,8 @@ fn io_error(action: &str, path: &Path, error: &io::Error) -> Error {
     };
     let message = format!("cannot {action} {}: {error}", path.display());
     match error.kind() {
-        PermissionDenied | ReadOnlyFilesystem | StorageFull | QuotaExceeded => Error::permanent(message),
+        StorageFull | QuotaExceeded => Error::new(ErrorKind::Full, format!("{message}; delete backups or add space")),
+        PermissionDenied | ReadOnlyFilesystem => Error::new(ErrorKind::Denied, message),
         NotADirectory | IsADirectory | InvalidInput | InvalidFilename => Error::permanent(message),
         _ => Error::transient(message),
     }

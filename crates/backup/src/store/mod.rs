@@ -36,6 +36,16 @@ pub(crate) trait Store: Send + Sync {
 
     /// One page of the objects under `prefix`, which ends in a slash. `token` is from the page before.
     fn list<'a>(&'a self, prefix: &'a str, token: Option<&'a str>) -> BoxFuture<'a, Result<ListPage>>;
+
+    /// The time until which backups must be locked at `now_ms`; `None` without object lock.
+    fn lock_until(&self, _now_ms: u64) -> Option<u64> {
+        None
+    }
+
+    /// Extends an object's lock to at least `until_ms`. Succeeds also if there is no such object.
+    fn lock<'a>(&'a self, _key: &'a str, _until_ms: u64) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async { Err(Error::permanent("only an S3 bucket has object lock")) })
+    }
 }
 
 /// The content of an object, in pieces so that a pack's frames need not be copied.
@@ -76,6 +86,9 @@ pub(crate) fn open(
     let url = location.url.as_str();
     if let Some(bucket_and_prefix) = url.strip_prefix("s3://") {
         return Ok(Arc::new(s3::S3Store::new(bucket_and_prefix, location, secrets, spawner)?));
+    }
+    if location.as_of_ms != 0 {
+        return Err(Error::permanent("only a versioned S3 bucket can be read as of an earlier time"));
     }
     match url.strip_prefix("file://").unwrap_or(url) {
         path if path.starts_with('/') => Ok(Arc::new(DirectoryStore::new(path.into()))),

@@ -42,6 +42,9 @@ pub(crate) struct State {
     /// Applied to requests in rotation.
     pub(crate) faults: VecDeque<S3Fault>,
     pub(crate) read_only: bool,
+    /// Objects can be neither replaced nor deleted.
+    pub(crate) write_once: bool,
+    pub(crate) lacks_crc32c: bool,
     /// Replaces Amazon's attributes of a listing's root element.
     pub(crate) namespace: Option<&'static str>,
     /// Listings show every object as archived.
@@ -125,6 +128,8 @@ impl State {
         let parameter = |name: &str| {
             query.split('&').find_map(|pair| Some(pair.strip_prefix(name)?.strip_prefix('=')?.replace("%2F", "/")))
         };
+        // As a proxy for that host.
+        let path = path.trim_start_matches("http://127.0.0.1:0");
         let Some(key) = path.strip_prefix("/bucket/") else { return error(404, "NoSuchBucket", head) };
         match method {
             "GET" if key.is_empty() => self.list(&parameter("prefix").unwrap(), parameter("continuation-token")),
@@ -141,6 +146,15 @@ impl State {
                 }
             },
             _ if self.read_only => error(403, "AccessDenied", head),
+            _ if self.write_once && self.objects.contains_key(key) => error(409, "ObjectLockedByBucketPolicy", head),
+            "PUT" if self.lacks_crc32c && header(head, "x-amz-checksum-crc32c").is_some() => {
+                error(400, "InvalidArgument", head)
+            }
+            "PUT" if self.lacks_crc32c => {
+                assert_eq!(header(head, "content-md5").unwrap(), STANDARD.encode(Md5::digest(&body)));
+                self.objects.insert(key.to_owned(), body);
+                (200, Vec::new())
+            }
             "PUT" => {
                 assert!(parameter("X-Amz-SignedHeaders").unwrap().contains("x-amz-checksum-crc32c"));
                 if header(head, "x-amz-checksum-crc32c") != Some(&STANDARD.encode(crc32c::crc32c(&body).to_be_bytes()))

@@ -34,6 +34,8 @@ pub(crate) enum Fault {
     Refused,
     /// The request takes effect, and fails.
     ReplyLost,
+    /// The request fails for lack of space.
+    Full,
 }
 
 type Hook = Arc<dyn Fn(Request, &str) -> BoxFuture<'static, Fault> + Send + Sync>;
@@ -133,6 +135,9 @@ impl MemoryStore {
     async fn run<T>(&self, request: Request, key: &str, effect: impl FnOnce() -> T) -> Result<T> {
         let fault = if let Some(hook) = &self.hook { hook(request, key).await } else { Fault::None };
         self.state().requests.push((request, key.to_owned()));
+        if fault == Fault::Full {
+            return Err(Error::new(crate::ErrorKind::Full, "no space"));
+        }
         let result = (fault != Fault::Refused).then(effect).filter(|_| fault == Fault::None);
         result.ok_or_else(|| Error::transient("injected fault"))
     }

@@ -165,3 +165,27 @@ async fn a_metadata_backup_returns_its_stream_or_reports_damage() {
     assert!(repository.backup_metadata(&backup, 1, broken, &|_| {}).await.is_err());
     assert!(verify(&repository, "broken").await.unwrap_err().is_not_found());
 }
+
+#[tokio::test]
+async fn a_salvage_loses_exactly_what_it_lists() {
+    let store = MemoryStore::default();
+    let repository = handle(store.clone(), KEY, crate::repository::Tuning { pack_bytes: 8 << 20, ..tuning() });
+    repository.check().await.unwrap();
+    let volume = ModelVolume::new(GIB + 8).with((0..1024).chain([GIB + 1]), 2);
+    let backup = back_up(&repository, "a", &volume, None).await.unwrap();
+    let mut lost_blocks = Vec::new();
+    for (key, content) in store.objects("packs/") {
+        let (mut damaged, sink) = (content.to_vec(), std::sync::Arc::new(MemorySink::default()));
+        damaged[content.len() / 3] ^= 1;
+        store.set(&key, Some(damaged.into()));
+        let losses = repository.open_backup("a").await.unwrap().salvage("v", sink.clone(), &|_| {}).await.unwrap();
+        let mut expected = volume.clone();
+        for range in losses.ranges(&backup.volumes[0], 10) {
+            expected.trim(range.offset / 4096..(range.offset + range.length) / 4096);
+            lost_blocks.push(range.length / 4096);
+        }
+        assert!(sink.holds(&expected), "{key}");
+        store.set(&key, Some(content));
+    }
+    assert_eq!(lost_blocks, [256, GIB, GIB + 8], "a frame, a page and the index");
+}

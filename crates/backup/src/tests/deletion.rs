@@ -12,7 +12,7 @@ fn cleanup(cluster_id: &[u8], job_id: u64, active: &[&str]) -> Cleanup {
         cluster_id: cluster_id.into(),
         job_id,
         active_backups: active.iter().map(|id| id.to_string()).collect(),
-        damaged_backups: Vec::new(),
+        ..Cleanup::default()
     }
 }
 
@@ -190,9 +190,37 @@ async fn pruning_leaves_other_schedules_other_clusters_active_backups_and_foreig
     let denied = store
         .with_hook(|request, _| ready(if request == Request::Delete { Fault::Refused } else { Fault::None }).boxed());
     handle(denied, &[], tuning()).delete("3", &Cleanup::default()).await.unwrap_err();
+    let newer_schedule = Cleanup { schedule_since_ms: u64::MAX, ..Cleanup::default() };
+    assert!(repository.prune(&ours, &keep, &newer_schedule).await.unwrap().backups.is_empty());
     let with_damage = Cleanup { damaged_backups: vec!["6".into()], ..cleanup(CLUSTER, 2, &["4"]) };
     assert_eq!(repository.prune(&ours, &keep, &with_damage).await.unwrap().backups, ["3"]);
     assert_eq!(repository.prune(&ours, &keep, &cleanup(CLUSTER, 2, &["4"])).await.unwrap().backups, ["5"]);
     assert_eq!(listed_ids(&repository).await, ["6", "4", "2", "1"]);
     assert!(foreign_objects.iter().all(|key| store.keys(key).len() == 1));
+}
+
+#[tokio::test]
+async fn a_full_target_frees_the_space_of_failed_and_deleted_backups() {
+    let (store, repository) = new_repository(&[]).await;
+    let first = ModelVolume::new(GIB).with(0..600, 2);
+    let second = first.with([1], 4);
+    back_up(&repository, "a", &first, None).await.unwrap();
+    back_up(&repository, "b", &second, Some(("a", &first))).await.unwrap();
+    let before = store.keys("");
+    let mut failing = ModelSource::new(&first, None);
+    failing.fails_from = 599;
+    back_up_all(&handle(store.clone(), &[], checkpointing()), "c", &[("v", failing.into(), None)]).await.unwrap_err();
+    let full =
+        store.with_hook(|request, _| ready(if request == Request::Put { Fault::Full } else { Fault::None }).boxed());
+    let full = handle(full, &[], tuning());
+    full.sweep(&cleanup(CLUSTER, 2, &["c"])).await.unwrap();
+    assert!(!store.keys("packs/c/").is_empty());
+    full.sweep(&cleanup(CLUSTER, 2, &[])).await.unwrap();
+    assert_eq!(store.keys(""), before);
+
+    full.delete("a", &Cleanup::default()).await.unwrap();
+    check_restore(&repository, "b", "v", &second).await.unwrap();
+    store.age("manifests/");
+    assert!(full.delete("b", &Cleanup::default()).await.unwrap().freed_bytes > first.data_bytes());
+    assert!(store.keys("packs/").is_empty() && listed_ids(&repository).await.is_empty());
 }

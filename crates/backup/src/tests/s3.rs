@@ -3,6 +3,10 @@
 use std::sync::Arc;
 
 use pflex_proto::pb;
+use tokio::{
+    io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
+    net::{TcpListener, TcpStream},
+};
 
 use crate::{
     Cleanup, ErrorKind, Options, Repository, Result, store,
@@ -10,13 +14,17 @@ use crate::{
 };
 
 fn open(location: &pb::BackupLocation) -> Result<Repository> {
+    open_with(location, tuning())
+}
+
+fn open_with(location: &pb::BackupLocation, tuning: crate::repository::Tuning) -> Result<Repository> {
     let secrets = pb::BackupSecrets {
         access_key_id: "SECRET-ID".into(),
         secret_access_key: "SECRET-KEY".into(),
         session_token: "SECRET-TOKEN".into(),
         encryption_key: Vec::new(),
     };
-    Repository::with_store(&location.url, store::open(location, &secrets, None)?, &[], Options::default(), tuning())
+    Repository::with_store(&location.url, store::open(location, &secrets, None)?, &[], Options::default(), tuning)
 }
 
 async fn round_trip(repository: &Repository) {
@@ -130,6 +138,13 @@ async fn no_backup_builds_on_archived_packs() {
         server.state().is_archived = is_archived;
         let made = back_up(&repository, id, &volume, Some(("a", &volume))).await.unwrap();
         assert_eq!(made.volumes[0].incremental, !is_archived);
+        let cleanup = Cleanup { cluster_id: CLUSTER.into(), ..Cleanup::default() };
+        repository.audit(&cleanup).await.unwrap();
+        let found = repository.inventory(&cleanup).await.unwrap();
+        assert_eq!(
+            (found.backups.is_empty(), found.problems.concat().contains("archived")),
+            (is_archived, is_archived)
+        );
     }
 }
 
@@ -192,7 +207,7 @@ fn invalid_locations_are_refused() {
 
 #[tokio::test]
 async fn a_cancelled_upload_stops() {
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let endpoint = format!("http://{}", listener.local_addr().unwrap());
     let repository = open(&pb::BackupLocation { url: "s3://bucket".into(), endpoint, ..Default::default() }).unwrap();
     // More than the sockets' buffers hold.
@@ -207,4 +222,41 @@ async fn a_cancelled_upload_stops() {
         result = repository.put("x/y", &content) => panic!("{result:?}"),
     };
     assert!(tokio::io::copy(&mut stream, &mut tokio::io::sink()).await.unwrap() < 32 << 20);
+}
+
+#[tokio::test]
+async fn a_backup_needs_no_overwrite_and_no_crc32c_header() {
+    let server = FakeS3::start(None).await;
+    server.state().write_once = true;
+    server.state().lacks_crc32c = true;
+    round_trip(&open_with(&server.location, checkpointing()).unwrap()).await;
+    assert!(server.state().objects.keys().filter(|key| key.contains(".checkpoint")).count() > 1);
+}
+
+#[tokio::test]
+async fn a_proxy_forwards_plain_requests_and_tunnels_tls() {
+    // Only the proxies can reach port 0.
+    let plain = FakeS3::start(None).await;
+    let (endpoint, proxy) = ("http://127.0.0.1:0".into(), plain.location.endpoint.clone());
+    round_trip(&open(&pb::BackupLocation { endpoint, proxy, ..plain.location.clone() }).unwrap()).await;
+
+    let own = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+    let (server, listener) =
+        (https_server(&own.cert, &own.signing_key).await, TcpListener::bind("127.0.0.1:0").await.unwrap());
+    let (endpoint, proxy) = ("https://127.0.0.1:0".into(), format!("http://{}", listener.local_addr().unwrap()));
+    let address = server.location.endpoint.replace("https://", "");
+    tokio::spawn(async move {
+        loop {
+            let (mut client, mut head) = (BufReader::new(listener.accept().await.unwrap().0), String::new());
+            while client.read_line(&mut head).await.unwrap() > 2 {}
+            assert!(head.starts_with("CONNECT 127.0.0.1:0 "), "{head}");
+            client.write_all(b"HTTP/1.1 200 Connection established\r\n\r\n").await.unwrap();
+            let mut server = TcpStream::connect(&address).await.unwrap();
+            tokio::spawn(async move { tokio::io::copy_bidirectional(&mut client, &mut server).await });
+        }
+    });
+    round_trip(
+        &open(&pb::BackupLocation { endpoint, proxy, ca_pem: own.cert.pem(), ..server.location.clone() }).unwrap(),
+    )
+    .await;
 }

@@ -18,6 +18,7 @@ use std::sync::Arc;
 
 use pflex_proto::pb;
 
+pub(crate) use self::start::check_packs;
 use self::{changes::Changes, pending::PendingBackup, volume::VolumeWriter};
 use crate::{
     Error, OnProgress, Progress, Repository, Result, Source,

@@ -26,6 +26,8 @@ pub(super) struct PendingBackup {
     name: RecordName,
     marker: Marker,
     checkpoint: Checkpoint,
+    /// The key of the stored checkpoint.
+    saved: Option<String>,
     interval: Duration,
     last_checkpoint: Instant,
 }
@@ -44,13 +46,12 @@ impl PendingBackup {
     /// Continues under the marker of an earlier attempt, whose worker may still be running. A new marker would not do:
     /// a listing can miss both the old and the new one while one replaces the other.
     pub(super) async fn join(repository: &Repository, id: &str) -> Result<Option<Self>> {
-        for name in repository.record_names(RecordKind::Checkpoint).await? {
-            if name.backup == id
-                && let Some(Some(checkpoint)) =
-                    unless_damaged(repository.record(&name.key(RecordKind::Checkpoint)).await)?
+        for key in repository.pending_keys(|name| name.backup == id).await?.into_iter().rev() {
+            if let Some(name) = RecordName::parse(RecordKind::Checkpoint, &key)
+                && let Some(Some(checkpoint)) = unless_damaged(repository.record(&key).await)?
                 && let Some(Some(marker)) = unless_damaged(repository.record(&name.key(RecordKind::Marker)).await)?
             {
-                return Ok(Some(Self::new(repository, name, marker, checkpoint)));
+                return Ok(Some(Self { saved: Some(key), ..Self::new(repository, name, marker, checkpoint) }));
             }
         }
         Ok(None)
@@ -81,10 +82,13 @@ impl PendingBackup {
         self.last_checkpoint.elapsed() >= self.interval
     }
 
-    /// A former worker may replace the checkpoint with its own, which loses work but is just as valid.
+    /// A former worker may still write checkpoints too, which are just as valid.
     pub(super) async fn save_checkpoint(&mut self) -> Result<()> {
         self.check_marker().await?;
-        self.repository.put_record(&self.name.key(RecordKind::Checkpoint), &self.checkpoint).await?;
+        let key = self.name.checkpoint_key(self.volumes().iter().map(|state| state.read_bytes).sum());
+        self.repository.put_record(&key, &self.checkpoint).await?;
+        // The credentials or a lock may forbid this.
+        drop(self.repository.remove(Vec::from_iter(self.saved.replace(key))).await);
         self.interval = (self.interval * 2).min(MAX_CHECKPOINT_INTERVAL);
         self.last_checkpoint = Instant::now();
         Ok(())
@@ -130,7 +134,15 @@ impl PendingBackup {
 
     fn new(repository: &Repository, name: RecordName, marker: Marker, checkpoint: Checkpoint) -> Self {
         let interval = repository.tuning().first_checkpoint;
-        Self { repository: repository.clone(), name, marker, checkpoint, interval, last_checkpoint: Instant::now() }
+        Self {
+            repository: repository.clone(),
+            name,
+            marker,
+            checkpoint,
+            saved: None,
+            interval,
+            last_checkpoint: Instant::now(),
+        }
     }
 
     fn abandoned(&self) -> Error {

@@ -100,7 +100,7 @@ async fn is_complete(repository: &Repository, root: Option<&Root>) -> Result<boo
     }
 }
 
-async fn check_packs(repository: &Repository, root: &Root) -> Result<()> {
+pub(crate) async fn check_packs(repository: &Repository, root: &Root) -> Result<()> {
     let (reader, index) = FrameReader::open(repository, root).await?;
     let mut unseen: BTreeMap<_, _> =
         index.usage.into_iter().map(|usage| (usage.pack_id(), usage.stored_bytes)).collect();

@@ -7,7 +7,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use pflex_backup::{Error, Result};
+use pflex_backup::{Error, ErrorKind, Result};
 use pflex_common::display::format_duration;
 use pflex_common::mdm::CallTimeouts;
 use pflex_proto::{
@@ -75,14 +75,21 @@ impl Job {
             ..FinishBackupJobRequest::default()
         };
         match outcome {
-            Ok(Outcome { done_bytes, stored_bytes, deleted_backups }) => {
+            Ok(Outcome { done_bytes, stored_bytes, deleted_backups, lost }) => {
                 info!(job, ?kind, backup, done_bytes, stored_bytes, "backup job succeeded");
                 self.status.clear_problem();
-                request = FinishBackupJobRequest { done_bytes, stored_bytes, deleted_backups, ..request };
+                request = FinishBackupJobRequest { done_bytes, stored_bytes, deleted_backups, lost, ..request };
             }
             Err(error) => {
                 warn!(job, ?kind, backup, %error, "backup job failed");
-                self.repositories.forget(self.assignment.target.as_ref());
+                request.target_unusable = match self.repositories.get(self.assignment.target.as_ref()) {
+                    Ok(repository) => error.kind() == ErrorKind::Denied || repository.check_writable().await.is_err(),
+                    Err(_) => true,
+                };
+                // Other failures must not end the upkeep, which may be renewing locks.
+                if request.target_unusable || error.is_damage() {
+                    self.repositories.forget(self.assignment.target.as_ref());
+                }
                 request.failure = shortened(error.to_string());
                 request.damaged = error.is_damage();
                 request.damaged_volumes = self.damaged_volumes(&error);

@@ -64,6 +64,11 @@ pub(crate) async fn run(context: Context) {
 
 /// Whether a job that runs as `old` may go on as `new`. Other changes, such as new credentials, restart it.
 fn is_same_work(new: &BackupAssignment, old: &BackupAssignment) -> bool {
-    (new.job_id, new.kind, &new.target, &new.backup, &new.volumes, &new.keep)
-        == (old.job_id, old.kind, &old.target, &old.backup, &old.volumes, &old.keep)
+    let without_settings = |it: &BackupAssignment| {
+        let mut backup = it.backup.clone()?;
+        backup.volumes.iter_mut().for_each(|volume| volume.settings = None);
+        Some(backup)
+    };
+    (new.job_id, new.kind, &new.target, without_settings(new), &new.volumes, &new.keep)
+        == (old.job_id, old.kind, &old.target, without_settings(old), &old.volumes, &old.keep)
 }

@@ -9,7 +9,7 @@ use pflex_backup::{Base, Cleanup, Deleted, Error, Position, Progress, Repository
 use pflex_common::mdm::CallTimeouts;
 use pflex_proto::ids::VolumeId;
 use pflex_proto::pb::backup_workers_client::BackupWorkersClient;
-use pflex_proto::pb::{AssignedVolume, Backup, BackupJobKind, BackupVolume, ReadMetadataRequest};
+use pflex_proto::pb::{AssignedVolume, Backup, BackupJobKind, BackupVolume, LostRange, ReadMetadataRequest};
 use tracing::warn;
 
 use super::{
@@ -19,6 +19,8 @@ use super::{
 
 /// The leader writes a snapshot of its state before it answers.
 const METADATA_TIMEOUT: Duration = Duration::from_secs(60);
+/// The job history keeps the lost ranges. Each damaged volume has at least one.
+const MAX_LOST_RANGES: usize = 256;
 
 /// The result of a successful job.
 #[derive(Debug, Default)]
@@ -26,6 +28,7 @@ pub(super) struct Outcome {
     pub(super) done_bytes: u64,
     pub(super) stored_bytes: u64,
     pub(super) deleted_backups: Vec<String>,
+    pub(super) lost: Vec<LostRange>,
 }
 
 impl Job {
@@ -83,15 +86,23 @@ impl Job {
         let reader = repository.open_backup(id).await?;
         let data_bytes = |assigned| listed(reader.backup(), assigned).map(|volume| volume.data_bytes);
         let total = self.assignment.volumes.iter().map(data_bytes).sum::<Result<u64>>()?;
-        let mut done_bytes = 0;
+        let (mut done_bytes, mut lost) = (0, Vec::new());
         for assigned in &self.assignment.volumes {
             let sink = self.open(assigned, reader.backup()).await?;
-            let from = sink.restored_offset().await?;
             let progress = |progress: Progress| self.record_progress(done_bytes + progress.done_bytes, Some(total));
-            reader.restore(&assigned.name, Arc::new(sink), from, &progress).await?;
+            if self.assignment.salvage {
+                // It starts again, because an earlier attempt's losses are not known.
+                let losses = reader.salvage(&assigned.name, Arc::new(sink), &progress).await?;
+                lost.extend(
+                    losses.ranges(listed(reader.backup(), assigned)?, MAX_LOST_RANGES.saturating_sub(lost.len()) / 2),
+                );
+            } else {
+                let from = sink.restored_offset().await?;
+                reader.restore(&assigned.name, Arc::new(sink), from, &progress).await?;
+            }
             done_bytes += data_bytes(assigned)?;
         }
-        Ok(Outcome { done_bytes, ..Outcome::default() })
+        Ok(Outcome { done_bytes, lost, ..Outcome::default() })
     }
 
     /// `verified` carries the position from one attempt to the next. Another worker starts again.
@@ -124,20 +135,21 @@ impl Job {
             job_id,
             active_backups: newest.active_backups.clone(),
             damaged_backups: newest.damaged_backups.clone(),
+            schedule_since_ms: newest.schedule_since_ms,
         }
     }
 }
 
 impl Outcome {
     fn of_backup(backup: Backup) -> Self {
-        Self { done_bytes: backup.read_bytes, stored_bytes: backup.stored_bytes, deleted_backups: Vec::new() }
+        Self { done_bytes: backup.read_bytes, stored_bytes: backup.stored_bytes, ..Self::default() }
     }
 
     fn of_deletion(Deleted { backups, freed_bytes, warning }: Deleted) -> Self {
         if let Some(why) = warning {
             warn!(why, "cannot free the space of deleted backups");
         }
-        Self { done_bytes: freed_bytes, stored_bytes: 0, deleted_backups: backups }
+        Self { done_bytes: freed_bytes, deleted_backups: backups, ..Self::default() }
     }
 }
 

@@ -3,8 +3,9 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use pflex_backup::{Error, Options, Repository, Result};
+use pflex_backup::{Cleanup, Error, Options, Repository, Result};
 use pflex_proto::pb::TargetAccess;
+use tokio::task::JoinSet;
 
 use crate::pacing::Pacer;
 
@@ -16,7 +17,14 @@ const MAX_OPEN: usize = 16;
 pub(super) struct Repositories {
     options: Options,
     /// Most recently used first.
-    open: Arc<Mutex<VecDeque<(TargetAccess, Repository)>>>,
+    open: Arc<Mutex<VecDeque<Open>>>,
+}
+
+struct Open {
+    access: TargetAccess,
+    repository: Repository,
+    /// Ends with the handle.
+    upkeep: JoinSet<()>,
 }
 
 impl Repositories {
@@ -31,21 +39,35 @@ impl Repositories {
             return Err(Error::permanent("the MDM sent a backup target without a location"));
         };
         let mut open = self.lock();
-        let repository = match open.iter().position(|(known, _)| known == target).and_then(|at| open.remove(at)) {
-            Some((_, repository)) => repository,
-            None => Repository::open(location, &secrets.clone().unwrap_or_default(), self.options.clone())?,
+        let entry = match open.iter().position(|it| it.access == *target).and_then(|at| open.remove(at)) {
+            Some(entry) => entry,
+            None => Open {
+                access: target.clone(),
+                repository: Repository::open(location, &secrets.clone().unwrap_or_default(), self.options.clone())?,
+                upkeep: JoinSet::new(),
+            },
         };
-        open.push_front((target.clone(), repository.clone()));
+        let repository = entry.repository.clone();
+        open.push_front(entry);
         open.truncate(MAX_OPEN);
         Ok(repository)
     }
 
-    /// Drops a handle, whose cache may describe a repository that has been replaced.
-    pub(super) fn forget(&self, target: Option<&TargetAccess>) {
-        self.lock().retain(|(known, _)| Some(known) != target);
+    /// Starts the upkeep of an open repository in the background.
+    pub(super) fn maintain(&self, target: Option<&TargetAccess>, cleanup: Cleanup) {
+        if let Some(open) = self.lock().iter_mut().find(|it| Some(&it.access) == target) {
+            while open.upkeep.try_join_next().is_some() {}
+            let repository = open.repository.clone();
+            open.upkeep.spawn(async move { repository.maintain(&cleanup).await });
+        }
     }
 
-    fn lock(&self) -> MutexGuard<'_, VecDeque<(TargetAccess, Repository)>> {
+    /// Drops a handle, whose cache may describe a repository that has been replaced.
+    pub(super) fn forget(&self, target: Option<&TargetAccess>) {
+        self.lock().retain(|it| Some(&it.access) != target);
+    }
+
+    fn lock(&self) -> MutexGuard<'_, VecDeque<Open>> {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

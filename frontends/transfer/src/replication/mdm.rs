@@ -94,12 +94,18 @@ impl Mdm {
         mdm_read!(self.admin(), ReplicationWorkers.begin_receive(request))
     }
 
-    pub(super) async fn checkpoint_receive(&self, transfer: &OpenTransfer, flushed: Position) -> Result<(), MdmError> {
+    pub(super) async fn checkpoint_receive(
+        &self,
+        transfer: &OpenTransfer,
+        flushed: Position,
+        remaining_bytes: u64,
+    ) -> Result<(), MdmError> {
         let request = pb::CheckpointReceiveRequest {
             replication: Some(self.replication(&transfer.uuid)),
             point_id: transfer.point_id,
             position: Some(pb::TransferPosition { volume_index: flushed.volume_index, offset: flushed.offset }),
             first_volume_id: transfer.first_volume_id,
+            remaining_bytes,
         };
         mdm_read!(self.admin(), ReplicationWorkers.checkpoint_receive(request)).map(drop)
     }

@@ -3,7 +3,10 @@
 use pflex_common::compat::labels::{self, Labels};
 use pflex_proto::pb::EntityKind;
 
-use super::{Body, proto};
+use super::{
+    Body,
+    proto::{self, backup_command::Action as Backup, replication_command::Action as Replication, worker_step::Step},
+};
 use crate::state::{State, limits::MAX_LABELS, model::Access};
 
 /// Whether the leader should propose `AdoptFormat` before `body`, if all MDMs support it. An event is no reason: it
@@ -16,6 +19,10 @@ pub fn wants_new_format(state: &State, body: &Body) -> bool {
             keys.filter(|key| !labels::is_run_history(key)).count() + labels::MAX_HISTORY_LABELS > MAX_LABELS
         }
         Body::UnmapVolume(_) | Body::SetAttributes(_) => true,
+        Body::Backup(command) => {
+            matches!(command.action, Some(Backup::SetTarget(_) | Backup::SetSchedule(_))) || has_offsite_fields(body)
+        }
+        Body::Replication(command) => matches!(command.action, Some(Replication::SetPeer(_) | Replication::Create(_))),
         Body::MapVolume(proto::MapVolume { volume, sdc, access, .. })
         | Body::MapVolumeIf(proto::MapVolumeIf { volume, sdc, access, .. }) => {
             *access == proto::Access::ReadOnly as i32 && access_of(state, volume, sdc) == Some(Access::ReadWrite)
@@ -49,7 +56,56 @@ pub fn in_old_format(state: &State, body: Body) -> Body {
                 callers: vec![proto::RefusedCaller { who: object, what, times: 1 }],
             })
         }
-        body => body,
+        mut body => {
+            drop_settings(&mut body);
+            body
+        }
+    }
+}
+
+/// Whether a command of backups or replication has a field that release 0.4.0 would ignore.
+pub(super) fn has_offsite_fields(body: &Body) -> bool {
+    match body {
+        Body::Backup(command) => match &command.action {
+            Some(Backup::SetTarget(set)) => {
+                set.verify_every_minutes.is_some() || set.location.as_ref().is_some_and(needs_new_worker)
+            }
+            Some(Backup::StartRestore(start)) => {
+                start.salvage
+                    || start.in_place
+                    || start.manifest.iter().flat_map(|it| &it.volumes).any(|it| it.settings.is_some())
+            }
+            Some(Backup::FinishJob(finish)) => !finish.lost.is_empty(),
+            _ => false,
+        },
+        Body::Replication(proto::ReplicationCommand { action: Some(Replication::Step(call)) }) => {
+            let is_new = |it: &proto::OfferedVolume| it.settings.is_some() || it.is_recovered;
+            matches!(&call.step, Some(Step::BeginReceive(begin)) if begin.volumes.iter().any(is_new))
+        }
+        _ => false,
+    }
+}
+
+/// Whether a worker of release 0.4.0 would ignore a part of this location.
+pub fn needs_new_worker(location: &proto::BackupLocation) -> bool {
+    !location.proxy.is_empty() || location.lock_days != 0 || location.as_of_ms != 0
+}
+
+/// Restores and transfers go on without the volumes' settings.
+fn drop_settings(body: &mut Body) {
+    match body {
+        Body::Backup(proto::BackupCommand { action: Some(Backup::SetTarget(set)) }) => {
+            set.verify_every_minutes.take_if(|minutes| *minutes == 0);
+        }
+        Body::Backup(proto::BackupCommand { action: Some(Backup::StartRestore(start)) }) => {
+            start.manifest.iter_mut().flat_map(|it| &mut it.volumes).for_each(|it| it.settings = None)
+        }
+        Body::Replication(proto::ReplicationCommand { action: Some(Replication::Step(call)) }) => {
+            if let Some(Step::BeginReceive(begin)) = &mut call.step {
+                begin.volumes.iter_mut().for_each(|it| (it.settings, it.is_recovered) = (None, false));
+            }
+        }
+        _ => {}
     }
 }
 

@@ -63,6 +63,7 @@ impl Body {
             }
             Self::ReportCatalog(_) => CATALOG_VERSION,
             Self::RewrapKeys(_) | Self::ChangePolicy(_) | Self::SetPoolThresholds(_) | Self::SetClusterName(_) => 9,
+            Self::Backup(_) | Self::Replication(_) if compat::has_offsite_fields(self) => ATTRIBUTES_VERSION,
             Self::Backup(_) | Self::Replication(_) | Self::Nvme(_) => 9,
             Self::UndeleteVolume(_) => CALENDAR_VERSION,
             Self::SetPolicy(set) if set.calendar.is_some() || set.remove_calendar => CALENDAR_VERSION,

@@ -2,11 +2,13 @@
 //!
 //! `status`, `why`, the metrics and the console's alerts render these findings, and judge nothing themselves.
 
+pub mod backups;
 mod components;
 mod finding;
 mod pools;
 mod quorum;
 mod recovery;
+pub mod standbys;
 
 use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
@@ -16,7 +18,7 @@ use pflex_proto::ids::{DeviceId, LogTime};
 
 use crate::{
     quorum::Quorum,
-    state::{DeviceReports, State},
+    state::{DeviceReports, State, model::Volume},
 };
 
 /// Everything that an MDM knows at one moment.
@@ -78,4 +80,29 @@ pub fn cluster_state(findings: &[Finding], is_recovering: bool) -> &'static str 
 fn remote_host(address: &str) -> Option<&str> {
     let host = address.rsplit_once(':')?.0;
     (!host.starts_with("127.") && !["localhost", "[::1]"].contains(&host)).then_some(host)
+}
+
+/// Why a volume is not protected.
+struct Gap<'a> {
+    volume: &'a Volume,
+    severity: Severity,
+    /// Follows the volume's name.
+    cause: String,
+    remedy: String,
+}
+
+/// Sums up the gaps of a schedule, target or replication in one finding for each severity.
+fn unprotected(object: &str, gaps: &[Gap<'_>]) -> Vec<Finding> {
+    let finding = |severity| {
+        let gaps: Vec<_> = gaps.iter().filter(|gap| gap.severity == severity).collect();
+        let Gap { volume, cause, remedy, .. } = gaps.first()?;
+        let others = if gaps.len() > 1 { format!(" (one of {} volumes)", gaps.len()) } else { String::new() };
+        let finding =
+            Finding::new(Code::VolumeUnprotected, severity, object, format!("volume {}{others} {cause}", volume.name));
+        Some(Finding {
+            related: gaps.iter().map(|gap| format!("volume {}", gap.volume.name)).collect(),
+            ..finding.with_remedy(remedy)
+        })
+    };
+    [Severity::Warning, Severity::Info].into_iter().filter_map(finding).collect()
 }

@@ -10,4 +10,5 @@ pub mod reachability;
 pub mod rebuild;
 pub mod schedules;
 pub mod scrub;
+pub mod standby_keys;
 pub mod volume_backup;

@@ -127,7 +127,7 @@ pub async fn routes(api: &Api) -> Result<Routes, tonic_reflection::server::Error
         BackupsServer: MAX_LIST_REQUEST_BYTES,
         BackupWorkersServer: MAX_LIST_REQUEST_BYTES,
         ReplicationsServer: MAX_SMALL_REQUEST_BYTES,
-        ReplicationWorkersServer: MAX_SMALL_REQUEST_BYTES,
+        ReplicationWorkersServer: MAX_LIST_REQUEST_BYTES,
         TransferWorkersServer: MAX_LIST_REQUEST_BYTES,
         HostsServer: MAX_SMALL_REQUEST_BYTES,
         GatewaysServer: MAX_SMALL_REQUEST_BYTES,

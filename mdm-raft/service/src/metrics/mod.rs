@@ -101,6 +101,8 @@ pflex_common::instruments! {
     BACKUP_METADATA_AGE: Gauge = "pflex.backup.metadata.age", "s", ["pflex.backup.target"];
     /// 1 if a target's scheduled metadata backup is overdue, otherwise 0.
     BACKUP_METADATA_OVERDUE: UpDownCounter = "pflex.backup.metadata.overdue", "{target}", ["pflex.backup.target"];
+    /// Age of the last verification of the least recently verified volume in a target. Absent before the first.
+    BACKUP_VERIFICATION_AGE: Gauge = "pflex.backup.verification.age", "s", ["pflex.backup.target"];
     /// Age of the data in a volume's newest backup. Absent if more than 1,000 volumes have backups, unless
     /// `PFLEX_METRICS_EVERY_VOLUME` is set.
     BACKUP_VOLUME_AGE: Gauge = "pflex.backup.volume.age", "s", ["pflex.backup.target", "pflex.volume.id"];

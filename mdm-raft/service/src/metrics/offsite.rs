@@ -9,9 +9,9 @@ use pflex_proto::pb::{
 
 use super::{
     BACKUP_FAILED, BACKUP_JOBS, BACKUP_METADATA_AGE, BACKUP_METADATA_OVERDUE, BACKUP_SCHEDULE_AGE,
-    BACKUP_SCHEDULE_INTERVAL, BACKUP_SCHEDULE_OVERDUE, BACKUP_TARGET_USABLE, BACKUP_VOLUME_AGE, PEER_REACHABLE,
-    REPLICATION_LAG, REPLICATION_OBJECTIVE, REPLICATION_PRIMARY, REPLICATION_STATE, REPLICATION_TRANSFER_DURATION,
-    REPLICATION_TRANSFER_SIZE, to_gauge_value,
+    BACKUP_SCHEDULE_INTERVAL, BACKUP_SCHEDULE_OVERDUE, BACKUP_TARGET_USABLE, BACKUP_VERIFICATION_AGE,
+    BACKUP_VOLUME_AGE, PEER_REACHABLE, REPLICATION_LAG, REPLICATION_OBJECTIVE, REPLICATION_PRIMARY, REPLICATION_STATE,
+    REPLICATION_TRANSFER_DURATION, REPLICATION_TRANSFER_SIZE, to_gauge_value,
 };
 use crate::api::Api;
 
@@ -64,6 +64,9 @@ fn target(readings: &mut Readings<'_>, row: &BackupTarget, now_ms: u64) {
     readings.put(&BACKUP_METADATA_OVERDUE, [&row.name], i64::from(row.metadata_overdue));
     if let Some(age) = age(row.newest_metadata_at_ms, now_ms) {
         readings.put(&BACKUP_METADATA_AGE, [&row.name], age);
+    }
+    if let Some(age) = age(row.verified_at_ms, now_ms) {
+        readings.put(&BACKUP_VERIFICATION_AGE, [&row.name], age);
     }
 }
 

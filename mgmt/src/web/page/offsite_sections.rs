@@ -151,6 +151,7 @@ mod tests {
     /// `db` has backups in two targets and is a standby that is mapped; `logs` has one old backup.
     fn in_use() -> Offsite {
         let backup = |volume_id, volume: &str, target: &str, age_ms| NewestBackup {
+            verified_at_ms: 0,
             volume_id,
             volume: volume.into(),
             target: target.into(),

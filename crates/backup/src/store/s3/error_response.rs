@@ -9,11 +9,16 @@ use hyper::{Response, header::DATE};
 use pflex_common::display::format_duration;
 
 use super::SIGNATURE_LIFETIME;
-use crate::Error;
+use crate::{Error, ErrorKind};
 
 /// Whether a 404 is about the object. One about the bucket, or from a proxy, must not pass for a missing object.
 pub(super) fn is_missing_key(response: &Response<BytesMut>) -> bool {
     element(response, "Code") == Some("NoSuchKey")
+}
+
+/// Whether the server may have refused a header that it does not know.
+pub(super) fn is_unsupported(response: &Response<BytesMut>) -> bool {
+    response.status() == 501 || matches!(element(response, "Code"), Some("InvalidArgument" | "InvalidRequest"))
 }
 
 pub(super) fn explain(response: &Response<BytesMut>, region: &str) -> Error {
@@ -25,9 +30,14 @@ pub(super) fn explain(response: &Response<BytesMut>, region: &str) -> Error {
     let bucket_region = header(response, "x-amz-bucket-region").and_then(word).or(element(response, "Region"));
     match (status, code) {
         (429, _) | (_, "SlowDown") => transient("the server is throttling requests"),
-        (507, _) | (_, "QuotaExceeded" | "XMinioAdminBucketQuotaExceeded") => {
-            permanent("the bucket is full", "delete backups or raise its quota")
+        (507, _) | (_, "QuotaExceeded" | "XMinioAdminBucketQuotaExceeded") => Error::new(
+            ErrorKind::Full,
+            permanent("the bucket is full", "delete backups or raise its quota").to_string(),
+        ),
+        (_, "ObjectLockedByBucketPolicy") => {
+            permanent("a rule of the bucket locks the object", "lock only packs/, manifests/ and backups/")
         }
+        (407, _) => permanent("the proxy asks for a password", "use one that admits the workers by their addresses"),
         (501, _) => permanent("the server does not support the request", "use an S3-compatible server"),
         (500.., _) => transient("the server failed"),
         (408, _) | (_, "RequestTimeout" | "IncompleteBody" | "OperationAborted" | "ConditionalRequestConflict") => {
@@ -77,8 +87,12 @@ fn header<'a>(response: &'a Response<BytesMut>, name: &str) -> Option<&'a str> {
 }
 
 fn element<'a>(response: &'a Response<BytesMut>, name: &str) -> Option<&'a str> {
+    word(text_of(response, name)?)
+}
+
+pub(super) fn text_of<'a>(response: &'a Response<BytesMut>, name: &str) -> Option<&'a str> {
     let (_, rest) = str::from_utf8(response.body()).ok()?.split_once(&format!("<{name}>"))?;
-    word(rest.split_once('<')?.0)
+    Some(rest.split_once('<')?.0)
 }
 
 /// `text`, if it is safe to show.

@@ -5,6 +5,7 @@
 
 use std::{
     convert::Infallible,
+    io,
     pin::Pin,
     sync::{Mutex, MutexGuard, PoisonError},
     task::{Context, Poll},
@@ -20,7 +21,7 @@ use hyper::{
     header::{CONTENT_LENGTH, HOST},
 };
 use hyper_util::rt::TokioIo;
-use pflex_common::display::format_duration;
+use pflex_common::{display::format_duration, net::Endpoint};
 use rustls::pki_types::ServerName;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
@@ -45,6 +46,8 @@ pub(super) struct HttpClient {
     authority: String,
     host: String,
     port: u16,
+    /// `HOST:PORT`. It tunnels TLS, and forwards plain requests.
+    proxy: Option<String>,
     tls: Option<(TlsConnector, ServerName<'static>)>,
     idle: Mutex<Vec<(Instant, Connection)>>,
 }
@@ -65,7 +68,8 @@ impl<'a> HttpRequest<'a> {
 }
 
 impl HttpClient {
-    pub(super) fn new(base_url: &str, ca_pem: &str) -> Result<Self> {
+    pub(super) fn new(base_url: &str, ca_pem: &str, proxy: &str) -> Result<Self> {
+        let proxy = (!proxy.is_empty()).then(|| parse_proxy(proxy)).transpose()?;
         let invalid = || Error::permanent("the S3 endpoint has no valid host name");
         let uri: Uri = base_url.parse().map_err(|_| invalid())?;
         let authority = uri.authority().ok_or_else(invalid)?;
@@ -77,7 +81,7 @@ impl HttpClient {
             _ => None,
         };
         let port = authority.port_u16().unwrap_or(if tls.is_some() { 443 } else { 80 });
-        Ok(Self { authority: authority.to_string(), host, port, tls, idle: Mutex::default() })
+        Ok(Self { authority: authority.to_string(), host, port, proxy, tls, idle: Mutex::default() })
     }
 
     pub(super) fn authority(&self) -> &str {
@@ -91,7 +95,8 @@ impl HttpClient {
     pub(super) async fn send(&self, request: HttpRequest<'_>) -> Result<Response<BytesMut>> {
         let invalid = || Error::permanent("the request's URL is not valid");
         let uri: Uri = request.url.parse().map_err(|_| invalid())?;
-        let target = uri.path_and_query().ok_or_else(invalid)?.as_str();
+        let is_forwarded = self.proxy.is_some() && self.tls.is_none();
+        let target = if is_forwarded { request.url } else { uri.path_and_query().ok_or_else(invalid)?.as_str() };
         let body = Pieces(request.body.iter().rev().cloned().collect());
         let length = body.size_hint().lower();
         let mut builder = Request::builder().method(&request.method).uri(target).header(HOST, &self.authority);
@@ -135,19 +140,44 @@ impl HttpClient {
     }
 
     async fn connect(&self) -> Result<Connection> {
-        let failed = |error: std::io::Error| match error.get_ref().and_then(|cause| cause.downcast_ref()) {
+        let failed = |error: io::Error| match error.get_ref().and_then(|cause| cause.downcast_ref()) {
             Some(cause @ rustls::Error::InvalidCertificate(_)) => {
                 Error::permanent(format!("the server's certificate is not trusted ({cause}); give the target its CA"))
             }
             Some(cause) => Error::permanent(format!("the TLS handshake failed ({cause}); check the endpoint's scheme")),
             None => Error::transient(format!("cannot connect ({error})")),
         };
-        let stream = TcpStream::connect((self.host.as_str(), self.port)).await.map_err(failed)?;
+        let stream = match &self.proxy {
+            Some(proxy) => self
+                .connect_through(proxy)
+                .await
+                .map_err(|error| Error::transient(format!("cannot connect through proxy {proxy} ({error})")))?,
+            None => TcpStream::connect((self.host.as_str(), self.port)).await.map_err(failed)?,
+        };
         stream.set_nodelay(true).map_err(failed)?;
         match &self.tls {
             Some((tls, name)) => Connection::start(tls.connect(name.clone(), stream).await.map_err(failed)?).await,
             None => Connection::start(stream).await,
         }
+    }
+
+    async fn connect_through(&self, proxy: &str) -> io::Result<TcpStream> {
+        let stream = TcpStream::connect(proxy).await?;
+        if self.tls.is_none() {
+            return Ok(stream);
+        }
+        let target = Endpoint::new(&self.host, self.port).to_string();
+        let request =
+            Request::connect(&target).header(HOST, &target).body(Pieces(Vec::new())).map_err(io::Error::other)?;
+        let (mut sender, driver) = http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
+        let _driver = Task::spawn(async { driver.with_upgrades().await.map_err(connection_lost) });
+        let response = sender.send_request(request).await.map_err(io::Error::other)?;
+        if !response.status().is_success() {
+            return Err(io::Error::other(format!("it answered {}", response.status())));
+        }
+        // Nothing is buffered, because a TLS server waits for its client.
+        let tunnel = hyper::upgrade::on(response).await.map_err(io::Error::other)?;
+        Ok(tunnel.downcast::<TokioIo<TcpStream>>().expect("the type of the stream above").io.into_inner())
     }
 }
 
@@ -209,4 +239,10 @@ async fn within<T>(timeout: Duration, future: impl Future<Output = T>) -> Result
 fn connection_lost(error: hyper::Error) -> Error {
     let cause = std::error::Error::source(&error).map(|cause| format!(": {cause}")).unwrap_or_default();
     Error::transient(format!("the connection was lost ({error}{cause})"))
+}
+
+fn parse_proxy(url: &str) -> Result<String> {
+    let address = url.strip_prefix("http://").map(|rest| rest.trim_end_matches('/'));
+    let address = address.filter(|it| !it.contains('@') && it.parse::<Endpoint>().is_ok());
+    address.map(str::to_owned).ok_or_else(|| Error::permanent("the proxy must be http://HOST:PORT"))
 }

@@ -1,15 +1,21 @@
-//! A store in an S3 bucket. Only the configured endpoint and credentials are used: no redirect, proxy or environment.
+//! A store in an S3 bucket. Only the configured endpoint, proxy and credentials are used: no redirect or environment.
 //!
 //! Requests are signed in their URLs, which must therefore never reach a message or a log.
 
 mod error_response;
 mod http;
+mod lock;
 mod tls;
+mod versions;
 
-use std::{ops::Range, time::Duration};
+use std::{
+    ops::Range,
+    sync::atomic::{AtomicBool, Ordering},
+    time::Duration,
+};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use futures::future::BoxFuture;
 use hyper::{Method, Response, StatusCode, Uri};
 use md5::{Digest as _, Md5};
@@ -33,6 +39,11 @@ pub(super) struct S3Store {
     credentials: Option<Credentials>,
     client: HttpClient,
     spawner: Option<Spawner>,
+    lock_days: u32,
+    /// If not 0, the store shows the bucket as of this time, and is read-only.
+    as_of_ms: u64,
+    /// The server refuses the CRC32C header.
+    lacks_crc32c: AtomicBool,
 }
 
 impl S3Store {
@@ -51,11 +62,30 @@ impl S3Store {
             (false, false, token) => Some(Credentials::new_with_token(id, secret, token)),
             _ => return Err(Error::permanent("S3 credentials need both an access key id and a secret access key")),
         };
-        let client = HttpClient::new(bucket.base_url().as_str(), &location.ca_pem)?;
-        Ok(Self { bucket, prefix, credentials, client, spawner })
+        let client = HttpClient::new(bucket.base_url().as_str(), &location.ca_pem, &location.proxy)?;
+        let pb::BackupLocation { lock_days, as_of_ms, .. } = *location;
+        Ok(Self {
+            bucket,
+            prefix,
+            credentials,
+            client,
+            spawner,
+            lock_days,
+            as_of_ms,
+            lacks_crc32c: AtomicBool::new(false),
+        })
     }
 
     async fn send(&self, action: &str, key: &str, request: HttpRequest<'_>) -> Result<Option<Response<BytesMut>>> {
+        self.interpret(action, key, self.client.send(request).await)
+    }
+
+    fn interpret(
+        &self,
+        action: &str,
+        key: &str,
+        response: Result<Response<BytesMut>>,
+    ) -> Result<Option<Response<BytesMut>>> {
         let describe = |error: Error| {
             if error.is_damage() {
                 return too_large(key);
@@ -63,12 +93,12 @@ impl S3Store {
             let (bucket, prefix, endpoint) = (self.bucket.name(), &self.prefix, self.client.authority());
             Error::new(error.kind(), format!("cannot {action} s3://{bucket}/{prefix}{key} at {endpoint}: {error}"))
         };
-        let response = self.client.send(request).await.map_err(describe)?;
+        let response = response.map_err(describe)?;
         match response.status() {
             status if status.is_success() => Ok(Some(response)),
             StatusCode::RANGE_NOT_SATISFIABLE if action == "read" => Ok(Some(response.map(|_| BytesMut::new()))),
             StatusCode::NOT_FOUND
-                if matches!(action, "read" | "delete") && error_response::is_missing_key(&response) =>
+                if matches!(action, "read" | "delete" | "lock") && error_response::is_missing_key(&response) =>
             {
                 Ok(None)
             }
@@ -76,15 +106,47 @@ impl S3Store {
         }
     }
 
-    async fn checksum_headers(&self, content: &Content) -> Result<Vec<(&'static str, String)>> {
-        let mut headers = vec![("x-amz-checksum-crc32c", STANDARD.encode(content.crc32c.to_be_bytes()))];
-        // SeaweedFS verifies only MD5. That is slower than the compression, so it is left out where TLS protects the data.
-        if !self.client.uses_tls() {
+    fn check_not_past(&self) -> Result<()> {
+        match self.as_of_ms {
+            0 => Ok(()),
+            _ => Err(Error::permanent("the target shows its bucket as of an earlier time, so it cannot be changed")),
+        }
+    }
+
+    async fn upload(&self, key: &str, content: &Content, with_crc32c: bool) -> Result<Response<BytesMut>> {
+        let mut headers = self.lock_headers(key);
+        // SeaweedFS verifies only MD5, and object lock needs it. It is slower than the compression, so it is otherwise
+        // left out where TLS protects the data.
+        if !self.client.uses_tls() || !with_crc32c || !headers.is_empty() {
             let pieces = content.pieces.clone();
             let hash = move || Ok(pieces.iter().fold(Md5::new(), |hash, piece| hash.chain_update(piece)).finalize());
             headers.push(("content-md5", STANDARD.encode(tasks::compute(self.spawner.as_ref(), hash).await?)));
         }
-        Ok(headers)
+        headers.extend(with_crc32c.then(|| ("x-amz-checksum-crc32c", STANDARD.encode(content.crc32c.to_be_bytes()))));
+        self.send_put(key, None, headers, &content.pieces).await
+    }
+
+    async fn send_put(
+        &self,
+        key: &str,
+        subresource: Option<&'static str>,
+        headers: Vec<(&'static str, String)>,
+        body: &[Bytes],
+    ) -> Result<Response<BytesMut>> {
+        self.check_not_past()?;
+        let path = format!("{}{key}", self.prefix);
+        let mut action = self.bucket.put_object(self.credentials.as_ref(), &path);
+        headers.iter().for_each(|(name, value)| action.headers_mut().insert(*name, value.clone()));
+        subresource.into_iter().for_each(|name| action.query_mut().insert(name, ""));
+        let url = action.sign(SIGNATURE_LIFETIME);
+        self.client
+            .send(HttpRequest { headers, body, ..HttpRequest::new(Method::PUT, url.as_str(), MAX_LISTING_BYTES) })
+            .await
+    }
+
+    fn invalid_listing(&self) -> Error {
+        let (bucket, endpoint) = (self.bucket.name(), self.client.authority());
+        Error::transient(format!("cannot list bucket {bucket}: {endpoint} did not send a valid S3 listing"))
     }
 
     fn parse_listing(&self, body: &[u8]) -> Option<ListPage> {
@@ -93,15 +155,10 @@ impl S3Store {
         let xml = format!(r#"<ListBucketResult xmlns="http://s3.amazonaws.com/doc/2006-03-01/">{content}"#);
         let listing = ListObjectsV2::parse_response(&xml).ok()?;
         let objects = listing.contents.into_iter().map(|object| {
-            let modified = object.last_modified?.parse::<jiff::Timestamp>().ok()?;
+            let modified_ms = parse_time(&object.last_modified?)?;
             let key = object.key.strip_prefix(&self.prefix)?.to_owned();
             let is_archived = matches!(object.storage_class.as_deref(), Some("GLACIER" | "DEEP_ARCHIVE"));
-            Some(ListedObject {
-                key,
-                bytes: object.size?,
-                modified_ms: modified.as_millisecond().max(0) as u64,
-                is_archived,
-            })
+            Some(ListedObject { key, bytes: object.size?, modified_ms, is_archived })
         });
         Some(ListPage { objects: objects.collect::<Option<_>>()?, next: listing.next_continuation_token })
     }
@@ -111,7 +168,12 @@ impl Store for S3Store {
     fn get<'a>(&'a self, key: &'a str, range: Option<Range<u64>>) -> BoxFuture<'a, Result<Option<BytesMut>>> {
         Box::pin(async move {
             let path = format!("{}{key}", self.prefix);
-            let url = self.bucket.get_object(self.credentials.as_ref(), &path).sign(SIGNATURE_LIFETIME);
+            let mut action = self.bucket.get_object(self.credentials.as_ref(), &path);
+            if self.as_of_ms != 0 {
+                let Some(version) = self.past_version(key).await? else { return Ok(None) };
+                action.query_mut().insert("versionId", version);
+            }
+            let url = action.sign(SIGNATURE_LIFETIME);
             let length = range.as_ref().map_or(0, |range| range.end - range.start);
             let request = HttpRequest {
                 headers: range
@@ -134,22 +196,20 @@ impl Store for S3Store {
 
     fn put<'a>(&'a self, key: &'a str, content: &'a Content) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            let path = format!("{}{key}", self.prefix);
-            let headers = self.checksum_headers(content).await?;
-            let mut action = self.bucket.put_object(self.credentials.as_ref(), &path);
-            headers.iter().for_each(|(name, value)| action.headers_mut().insert(*name, value.clone()));
-            let url = action.sign(SIGNATURE_LIFETIME);
-            let request = HttpRequest {
-                headers,
-                body: &content.pieces,
-                ..HttpRequest::new(Method::PUT, url.as_str(), MAX_LISTING_BYTES)
-            };
-            self.send("write", key, request).await.map(drop)
+            let with_crc32c = !self.lacks_crc32c.load(Ordering::Relaxed);
+            let mut response = self.upload(key, content, with_crc32c).await;
+            if with_crc32c && response.as_ref().is_ok_and(error_response::is_unsupported) {
+                response = self.upload(key, content, false).await;
+                self.lacks_crc32c
+                    .fetch_or(response.as_ref().is_ok_and(|it| it.status().is_success()), Ordering::Relaxed);
+            }
+            self.interpret("write", key, response).map(drop)
         })
     }
 
     fn delete<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
+            self.check_not_past()?;
             let path = format!("{}{key}", self.prefix);
             let url = self.bucket.delete_object(self.credentials.as_ref(), &path).sign(SIGNATURE_LIFETIME);
             self.send("delete", key, HttpRequest::new(Method::DELETE, url.as_str(), MAX_LISTING_BYTES)).await.map(drop)
@@ -158,6 +218,9 @@ impl Store for S3Store {
 
     fn list<'a>(&'a self, prefix: &'a str, token: Option<&'a str>) -> BoxFuture<'a, Result<ListPage>> {
         Box::pin(async move {
+            if self.as_of_ms != 0 {
+                return self.list_past(prefix, token).await;
+            }
             let mut action = self.bucket.list_objects_v2(self.credentials.as_ref());
             action.with_prefix(format!("{}{prefix}", self.prefix));
             if let Some(token) = token {
@@ -167,11 +230,17 @@ impl Store for S3Store {
             let request = HttpRequest::new(Method::GET, url.as_str(), MAX_LISTING_BYTES);
             let page = self.send("list", prefix, request).await?.and_then(|reply| self.parse_listing(reply.body()));
             // A repeated token would make the listing endless.
-            page.filter(|page| page.next.is_none() || page.next.as_deref() != token).ok_or_else(|| {
-                let (bucket, endpoint) = (self.bucket.name(), self.client.authority());
-                Error::transient(format!("cannot list bucket {bucket}: {endpoint} did not send a valid S3 listing"))
-            })
+            page.filter(|page| page.next.is_none() || page.next.as_deref() != token)
+                .ok_or_else(|| self.invalid_listing())
         })
+    }
+
+    fn lock_until(&self, now_ms: u64) -> Option<u64> {
+        lock::until(self.lock_days, now_ms)
+    }
+
+    fn lock<'a>(&'a self, key: &'a str, until_ms: u64) -> BoxFuture<'a, Result<()>> {
+        Box::pin(self.extend_lock(key, until_ms))
     }
 }
 
@@ -207,4 +276,8 @@ fn parse_endpoint(bucket: &str, location: &pb::BackupLocation) -> Result<Bucket>
             "bucket {bucket} cannot be part of the endpoint's host name; use path-style addressing"
         ))
     })
+}
+
+fn parse_time(text: &str) -> Option<u64> {
+    Some(text.parse::<jiff::Timestamp>().ok()?.as_millisecond().max(0) as u64)
 }

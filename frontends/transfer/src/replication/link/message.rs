@@ -278,7 +278,7 @@ pub(crate) struct Run {
     pub(crate) is_zero: bool,
 }
 
-/// The size of a transfer, for display.
+/// The size of a transfer, for display and to check that a new volume fits.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub(crate) struct Total {
     #[prost(uint64, tag = "1")]

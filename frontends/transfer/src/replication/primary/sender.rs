@@ -79,6 +79,11 @@ impl Transfer<'_> {
         let pacer = Pacer::new(0);
         let Connection { outbox, inbox, .. } = connection;
         let sending = async {
+            if sources.iter().any(|source| source.base.is_none()) {
+                // The standby refuses what does not fit, before any of it arrives.
+                self.send_total(&sources, start, outbox).await?;
+                return send_all(&sources, start, &pacer, outbox).await;
+            }
             // Counting ends with the last batch, because `Total` must not follow `Commit`.
             tokio::select! {
                 counts = send_all(&sources, start, &pacer, outbox) => counts,
@@ -152,17 +157,20 @@ impl Transfer<'_> {
 
     /// Counts the transfer's size for both sides' progress. Returns only on failure.
     async fn report_total(&self, sources: &[Source], start: Position, outbox: &Outbox) -> Error {
-        if start == Position::default() && sources.iter().all(|source| source.base.is_some()) {
+        if start == Position::default() {
             tokio::time::sleep(COUNT_AFTER).await;
         }
-        match source::count(sources, start).await {
-            Ok(total) => {
-                self.status.start_progress(self.status.done_bytes() + total.resumed_bytes, Some(total.bytes));
-                outbox.send(Message::Total(total)).await;
-                pending().await
-            }
+        match self.send_total(sources, start, outbox).await {
+            Ok(()) => pending().await,
             Err(error) => error,
         }
+    }
+
+    async fn send_total(&self, sources: &[Source], start: Position, outbox: &Outbox) -> Result<(), Error> {
+        let total = source::count(sources, start).await?;
+        self.status.start_progress(self.status.done_bytes() + total.resumed_bytes, Some(total.bytes));
+        outbox.send(Message::Total(total)).await;
+        Ok(())
     }
 }
 

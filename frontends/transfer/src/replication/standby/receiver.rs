@@ -61,6 +61,8 @@ pub(super) struct Receiver<'a> {
     written: Position,
     /// Everything before this position is flushed, and the MDMs know it.
     checkpointed: Position,
+    /// The bytes that this connection will bring; `None` if all volumes are incremental.
+    expected_bytes: Option<u64>,
 }
 
 impl<'a> Receiver<'a> {
@@ -97,6 +99,7 @@ impl<'a> Receiver<'a> {
             written_bytes: Arc::default(),
             written: start,
             checkpointed: start,
+            expected_bytes: (begin.incremental_members.len() < point.volumes.len()).then_some(0),
         })
     }
 
@@ -117,6 +120,10 @@ impl<'a> Receiver<'a> {
                     Message::Batch(batch) => self.start_writing(batch)?,
                     Message::Total(total) => {
                         self.status.start_progress(reported.0 + total.resumed_bytes.min(1 << 62), Some(total.bytes));
+                        if let Some(expected) = &mut self.expected_bytes {
+                            *expected = total.bytes.saturating_sub(total.resumed_bytes);
+                            self.record(self.checkpointed).await?;
+                        }
                     }
                     Message::Commit(counts) => {
                         self.coverage.check_complete(counts)?;
@@ -195,10 +202,16 @@ impl<'a> Receiver<'a> {
     async fn checkpoint(&mut self) -> Result<(), Error> {
         if self.written > self.checkpointed {
             self.flush().await?;
-            self.peer.mdm.checkpoint_receive(&self.transfer, self.written).await?;
+            self.record(self.written).await?;
             self.checkpointed = self.written;
         }
         Ok(())
+    }
+
+    /// Fails if the rest of the transfer does not fit into the pool.
+    async fn record(&mut self, flushed: Position) -> Result<(), Error> {
+        let remaining = self.expected_bytes.unwrap_or(0).saturating_sub(self.written_bytes.load(Ordering::Relaxed));
+        Ok(self.peer.mdm.checkpoint_receive(&self.transfer, flushed, remaining).await?)
     }
 
     /// Flushes the volumes that were written since the last checkpoint.

@@ -4,26 +4,29 @@ use pflex_proto::ids::SdcId;
 
 use crate::{
     command::proto::{self, backup_command::Action},
-    state::{JobWait, State, model::BackupJob},
+    state::{
+        JobWait, State,
+        model::{BackupJob, TargetId},
+    },
 };
 
 /// The jobs that one worker runs at once. More would only share its network and disks; two let a small job pass a
-/// large one.
+/// large one. Beyond these each target may have one, so that an unreachable target blocks no other (S35).
 pub const MAX_JOBS_PER_WORKER: usize = 2;
 
-/// What the leader knows of a worker.
+/// What the leader knows of a worker of one target.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Presence {
     /// The worker polls.
     Alive,
     /// The worker has not polled lately. It keeps its jobs and gets no new ones.
     Unknown,
-    /// The worker has been silent for so long that its jobs are moved.
+    /// Its jobs are moved: it has been silent for long, or cannot use a target that another worker can.
     Gone,
 }
 
 /// Returns the next change to the jobs, oldest job first. The caller applies it before it asks again.
-pub fn next_action(state: &State, presence: impl Fn(SdcId) -> Presence) -> Option<Action> {
+pub fn next_action(state: &State, presence: impl Fn(TargetId, SdcId) -> Presence) -> Option<Action> {
     if state.is_recovering() {
         return None;
     }
@@ -36,7 +39,7 @@ pub fn next_action(state: &State, presence: impl Fn(SdcId) -> Presence) -> Optio
             },
             Some(worker) => match state.why_impossible(job) {
                 Some(why) => return Some(fail(job, why)),
-                None => presence(worker) == Presence::Gone,
+                None => presence(job.target, worker) == Presence::Gone,
             },
         };
         let sdc_id = needs_worker.then(|| least_busy_worker(state, job, &presence)).flatten()?.get();
@@ -45,11 +48,16 @@ pub fn next_action(state: &State, presence: impl Fn(SdcId) -> Presence) -> Optio
     })
 }
 
-fn least_busy_worker(state: &State, job: &BackupJob, presence: impl Fn(SdcId) -> Presence) -> Option<SdcId> {
+fn least_busy_worker(state: &State, job: &BackupJob, presence: impl Fn(TargetId, SdcId) -> Presence) -> Option<SdcId> {
     let target = state.backup_target(job.target).filter(|target| state.backup_target_problem(target).is_none())?;
     let load = |sdc: SdcId| (sdc, state.all_backup_jobs().filter(|job| job.worker == Some(sdc)).count());
-    let alive = target.workers.iter().copied().filter(|sdc| presence(*sdc) == Presence::Alive);
-    alive.map(load).filter(|(_, jobs)| *jobs < MAX_JOBS_PER_WORKER).min_by_key(|(_, jobs)| *jobs).map(|(sdc, _)| sdc)
+    let alive = target.workers.iter().copied().filter(|sdc| presence(target.id, *sdc) == Presence::Alive);
+    let is_first = |sdc| state.backup_jobs_of(target.id).all(|job| job.worker != Some(sdc));
+    alive
+        .map(load)
+        .filter(|(sdc, jobs)| *jobs < MAX_JOBS_PER_WORKER || is_first(*sdc))
+        .min_by_key(|(_, jobs)| *jobs)
+        .map(|(sdc, _)| sdc)
 }
 
 fn fail(job: &BackupJob, failure: String) -> Action {

@@ -3,19 +3,26 @@
 //! A schedule has at most one unfinished backup. When that ends it takes the newest snapshots, so a slow target gets
 //! fewer backups rather than a growing queue.
 
-use pflex_proto::ids::LogTime;
+use std::collections::BTreeSet;
 
 use crate::{
     command::proto::{self, backup_command::Action},
     planner::schedules::{Clocks, RunHistory, retention},
     state::{
         State,
-        model::{BackupSchedule, BackupTarget, Policy, Volume},
+        model::{
+            BackupJobKind, BackupJobResult, BackupSchedule, BackupTarget, FinishedBackupJob, Policy, Volume,
+            VolumeBackups,
+        },
     },
 };
 
 const MINUTE_MS: u64 = 60_000;
 const DAY_MS: u64 = 24 * 60 * MINUTE_MS;
+/// The longest that a backup waits for a late snapshot, so that its volumes stay together.
+const MAX_SNAPSHOT_WAIT_MS: u64 = 15 * MINUTE_MS;
+/// The longest delay after a verification that failed or was cancelled.
+const MAX_VERIFY_RETRY_MS: u64 = 60 * MINUTE_MS;
 
 /// Returns the commands that start the scheduled backups which are due.
 pub fn due_backups(state: &State, clocks: Clocks) -> Vec<Action> {
@@ -29,7 +36,8 @@ pub fn due_backups(state: &State, clocks: Clocks) -> Vec<Action> {
             due.push(Action::RunMetadata(proto::RunMetadataBackup { target_id, newest_at_ms }));
         }
         let schedules = state.all_backup_schedules().filter(|schedule| schedule.target == target.id);
-        due.extend(schedules.filter_map(|schedule| due_run(state, schedule, clocks.log)).map(Action::RunSchedule));
+        due.extend(schedules.filter_map(|schedule| due_run(state, schedule, clocks)).map(Action::RunSchedule));
+        due.extend(due_verification(state, target, clocks.wall_ms).map(Action::StartVerifyOrDelete));
     }
     due
 }
@@ -42,11 +50,50 @@ pub fn is_metadata_overdue(target: &BackupTarget, wall_ms: u64) -> bool {
 
 /// Returns whether a schedule's newest backup is older than two intervals. One that takes no snapshots never is.
 pub fn is_overdue(state: &State, schedule: &BackupSchedule, policy: &Policy, wall_ms: u64) -> bool {
-    let days_off = policy.calendar.as_ref().map_or(0, |calendar| 7 - calendar.weekdays.count_ones());
-    let allowed_ms = 2 * u64::from(schedule.interval_minutes(policy)) * MINUTE_MS + u64::from(days_off) * DAY_MS;
     !policy.paused
-        && schedule.runs.is_overdue(wall_ms, allowed_ms)
+        && schedule.runs.is_overdue(wall_ms, allowed_age_ms(schedule, policy))
         && state.volumes_on_policy(policy.id).next().is_some()
+}
+
+pub(crate) fn allowed_age_ms(schedule: &BackupSchedule, policy: &Policy) -> u64 {
+    let days_off = policy.calendar.as_ref().map_or(0, |calendar| 7 - calendar.weekdays.count_ones());
+    2 * u64::from(schedule.interval_minutes(policy)) * MINUTE_MS + u64::from(days_off) * DAY_MS
+}
+
+/// Returns the verification that is most overdue. A target runs one at a time.
+fn due_verification(state: &State, target: &BackupTarget, wall_ms: u64) -> Option<proto::StartVerifyOrDelete> {
+    let interval_ms = u64::from(target.verify_every_minutes) * MINUTE_MS;
+    if interval_ms == 0 || state.backup_jobs_of(target.id).any(|job| job.kind == BackupJobKind::Verify) {
+        return None;
+    }
+    let has_just_failed = |job: &&FinishedBackupJob| {
+        job.kind == BackupJobKind::Verify
+            && job.result != BackupJobResult::Succeeded
+            && wall_ms.abs_diff(job.finished_wall_ms) < interval_ms.min(MAX_VERIFY_RETRY_MS)
+    };
+    let skipped: BTreeSet<_> = state
+        .finished_backup_jobs()
+        .filter(has_just_failed)
+        .map(|job| &job.backup)
+        .chain(target.damaged.keys())
+        .collect();
+    let rows = || {
+        state
+            .all_volume_backups()
+            .filter(|row| row.target == target.id)
+            .filter_map(|row| Some((row, &row.newest.as_ref()?.base)))
+    };
+    let age_ms = |row: &VolumeBackups| wall_ms.abs_diff(row.verified_wall_ms);
+    let due = rows().filter(|(row, newest)| age_ms(row) >= interval_ms && !skipped.contains(&newest.backup));
+    let id = &due.max_by_key(|(row, _)| age_ms(row))?.1.backup;
+    let volumes = rows().filter(|(_, newest)| newest.backup == *id).map(|(row, newest)| proto::BackupManifestVolume {
+        name: newest.name.clone(),
+        volume_id: row.volume.get(),
+        ..Default::default()
+    });
+    // Without a schedule's name it holds up no prune, and so no backup. A prune spares what is being read.
+    let manifest = proto::BackupManifest { id: id.clone(), schedule: String::new(), volumes: volumes.collect() };
+    Some(proto::StartVerifyOrDelete { target: target.name.clone(), manifest: Some(manifest), delete: false })
 }
 
 fn is_metadata_due(target: &BackupTarget, clocks: Clocks) -> bool {
@@ -57,10 +104,10 @@ fn is_metadata_due(target: &BackupTarget, clocks: Clocks) -> bool {
         && clocks.wall_ms.abs_diff(target.metadata.newest_wall_ms) >= interval_ms
 }
 
-/// Returns the newest run of the snapshot schedule that is due, and of which every volume has its snapshot.
-fn due_run(state: &State, schedule: &BackupSchedule, now: LogTime) -> Option<proto::RunBackupSchedule> {
+/// Returns the newest run of the snapshot schedule that is due, and that no volume is expected to join (S35).
+fn due_run(state: &State, schedule: &BackupSchedule, clocks: Clocks) -> Option<proto::RunBackupSchedule> {
     let policy = state.policy(schedule.policy).filter(|policy| !policy.paused)?;
-    if now < schedule.runs.not_before || state.has_scheduled_backup(Some(policy.id), schedule.target) {
+    if clocks.log < schedule.runs.not_before || state.has_scheduled_backup(Some(policy.id), schedule.target) {
         return None;
     }
     // A run's number is its minute. The nearest run counts, because calendar days vary in length.
@@ -76,15 +123,24 @@ fn due_run(state: &State, schedule: &BackupSchedule, now: LogTime) -> Option<pro
     }
     let candidates = |volume: &Volume| {
         let mut kept = retention::retained(state, policy, &history, volume);
-        kept.retain(|it| it.number >= first_due && it.snapshot.frozen);
-        kept
+        kept.retain(|it| it.number >= first_due && it.snapshot.frozen && state.move_of(it.snapshot).is_none());
+        let is_stuck =
+            kept.is_empty() && state.snapshot_obstacle(volume, &policy.name).is_some_and(|it| it.is_persistent);
+        (!is_stuck).then_some(kept)
     };
-    let volumes: Vec<_> = state.volumes_on_policy(policy.id).map(candidates).collect();
-    volumes.first()?.iter().find_map(|first| {
-        let snapshots =
-            volumes.iter().map(|kept| Some(kept.iter().find(|it| it.number == first.number)?.snapshot.id.get()));
-        let snapshot_ids = snapshots.collect::<Option<_>>()?;
-        let (policy_id, target_id) = (policy.id.0, schedule.target.0);
-        Some(proto::RunBackupSchedule { policy_id, target_id, run: first.number, snapshot_ids })
+    let volumes: Vec<_> = state.volumes_on_policy(policy.id).filter_map(candidates).collect();
+    let wait_ms = (u64::from(policy.every_minutes) * MINUTE_MS / 2).min(MAX_SNAPSHOT_WAIT_MS);
+    let runs: BTreeSet<u64> = volumes.iter().flatten().map(|it| it.number).collect();
+    runs.into_iter().rev().find_map(|run| {
+        let snapshots: Vec<_> = volumes.iter().flatten().filter(|it| it.number == run).map(|it| it.snapshot).collect();
+        let has_waited = snapshots.iter().any(|it| clocks.wall_ms.abs_diff(it.created_wall_ms) >= wait_ms);
+        let (policy_id, target_id, snapshot_ids) =
+            (policy.id.0, schedule.target.0, snapshots.iter().map(|it| it.id.get()).collect());
+        (snapshots.len() == volumes.len() || has_waited).then_some(proto::RunBackupSchedule {
+            policy_id,
+            target_id,
+            run,
+            snapshot_ids,
+        })
     })
 }

@@ -175,7 +175,10 @@ impl State {
                 else {
                     continue;
                 };
-                let head = self.restored_from(volume.id).map_or(head, |snapshot| snapshot.head);
+                let head = self
+                    .restored_from(volume.id)
+                    .or_else(|| self.restored_in_place(volume))
+                    .map_or(head, |snapshot| snapshot.head);
                 let (was, is) = (before.view(head), now.layers.view(volume.head));
                 let sees = |layer: &&LayerId| was.sees(**layer, ByteOffset(0)) != is.sees(**layer, ByteOffset(0));
                 let other = known.iter().find(sees);
@@ -206,6 +209,15 @@ impl State {
         self.volumes
             .get(snapshot)
             .filter(|_| self.volumes.values().any(|safety| safety.created_by_barrier == Some(barrier.id)))
+    }
+
+    /// Returns the staging volume of the backup that the current command has restored into `volume`, if any.
+    fn restored_in_place(&self, volume: &Volume) -> Option<&Volume> {
+        self.volumes
+            .changes()
+            .find(|(id, before, _)| *id == volume.id && before.is_some_and(|it| it.head != volume.head))?;
+        let mut removed = self.volumes.changes().filter(|(.., now)| now.is_none()).filter_map(|(_, before, _)| before);
+        removed.find(|it| it.is_internal() && !it.frozen && it.snapshot_of == Some(volume.id))
     }
 
     /// Checks that a change of primary invalidates a snapshot barrier attempt, and that an invalid attempt creates no

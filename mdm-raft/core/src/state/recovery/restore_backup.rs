@@ -13,7 +13,7 @@ use pflex_proto::ids::{
 };
 
 use crate::{
-    command::CATALOG_VERSION,
+    command::{ATTRIBUTES_VERSION, CATALOG_VERSION},
     state::{
         LoadError, State, StoredRow, Table,
         model::{
@@ -158,8 +158,9 @@ impl State {
         // again would put them ahead of the next restore's.
         let follows_clock = cluster.catalogs.is_some() && before.revision.get() < floor;
         let revision = Revision(if follows_clock { floor } else { floor.max(before.revision.get() + SKIP) });
-        let position =
-            Position { revision, command_version_used: CATALOG_VERSION.max(before.command_version_used), ..before };
+        let has_offsite = state.all_backup_targets().len() + state.all_peers().len() > 0;
+        let version = if has_offsite { ATTRIBUTES_VERSION } else { CATALOG_VERSION };
+        let position = Position { revision, command_version_used: version.max(before.command_version_used), ..before };
 
         let Counters { device: last_device, sds: last_server, volume: last_volume, .. } = state.counters();
         let devices_of_backup = Some(last_device);

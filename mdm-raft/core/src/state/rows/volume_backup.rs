@@ -53,6 +53,7 @@ impl Row for BackupTarget {
             encrypted: self.encrypted,
             metadata_every_minutes: self.metadata_every_minutes,
             metadata_keep: self.metadata_keep,
+            verify_every_minutes: self.verify_every_minutes,
             metadata: Some(runs_row(&self.metadata)),
             damaged: self
                 .damaged
@@ -74,6 +75,7 @@ impl Row for BackupTarget {
             encrypted: row.encrypted,
             metadata_every_minutes: row.metadata_every_minutes,
             metadata_keep: row.metadata_keep,
+            verify_every_minutes: row.verify_every_minutes,
             metadata: runs_of(row.metadata.unwrap_or_default()),
             damaged: row.damaged.into_iter().map(|it| (it.backup, it.why)).collect(),
         })
@@ -165,15 +167,24 @@ impl Row for VolumeBackups {
     fn encode(&self) -> Vec<u8> {
         let (backup, name, schedule, snapshot) = base_fields(self.newest.as_ref().map(|newest| &newest.base));
         let taken_wall_ms = self.newest.as_ref().map_or(0, |newest| newest.taken_wall_ms);
-        let failure = self.failure.clone();
-        encode_value(&proto::VolumeBackups { backup, name, schedule, taken_wall_ms, snapshot, failure })
+        let (failure, verified_wall_ms) = (self.failure.clone(), self.verified_wall_ms);
+        encode_value(&proto::VolumeBackups {
+            backup,
+            name,
+            schedule,
+            taken_wall_ms,
+            snapshot,
+            failure,
+            verified_wall_ms,
+        })
     }
 
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
         let [volume, target] = decode_ids(key)?;
-        let proto::VolumeBackups { backup, name, schedule, taken_wall_ms, snapshot, failure } = decode_value(value)?;
+        let proto::VolumeBackups { backup, name, schedule, taken_wall_ms, snapshot, failure, verified_wall_ms } =
+            decode_value(value)?;
         let newest = base_of(backup, name, schedule, snapshot).map(|base| NewestBackup { base, taken_wall_ms });
-        Ok(Self { volume: VolumeId(volume), target: TargetId(target), newest, failure })
+        Ok(Self { volume: VolumeId(volume), target: TargetId(target), newest, failure, verified_wall_ms })
     }
 }
 
@@ -201,6 +212,8 @@ impl Row for BackupJob {
                 origin: volume.origin.get(),
                 internal: volume.internal.map_or(0, VolumeId::get),
                 per_io_tokens: volume.token_mode == TokenMode::PerIo,
+                settings: volume.settings.clone(),
+                is_newest: volume.is_newest,
                 base_backup,
                 base_name,
                 base_schedule,
@@ -215,6 +228,7 @@ impl Row for BackupJob {
             policy: self.policy.map_or(0, |policy| policy.0),
             run: self.run,
             full: self.full,
+            salvage: self.salvage,
             barrier: self.barrier.map_or(0, |barrier| barrier.0),
             worker: self.worker.map_or(0, SdcId::get),
             created_wall_ms: self.created_wall_ms,
@@ -231,6 +245,8 @@ impl Row for BackupJob {
             internal: (row.internal != 0).then_some(VolumeId(row.internal)),
             token_mode: if row.per_io_tokens { TokenMode::PerIo } else { TokenMode::Lease },
             base: base_of(row.base_backup, row.base_name, row.base_schedule, row.base_snapshot),
+            settings: row.settings,
+            is_newest: row.is_newest,
         };
         Ok(Self {
             id: JobId(id),
@@ -241,6 +257,7 @@ impl Row for BackupJob {
             policy: (row.policy != 0).then_some(PolicyId(row.policy)),
             run: row.run,
             full: row.full,
+            salvage: row.salvage,
             barrier: (row.barrier != 0).then_some(BarrierId(row.barrier)),
             worker: optional(row.worker),
             created_wall_ms: row.created_wall_ms,
@@ -282,6 +299,7 @@ impl Row for FinishedBackupJob {
             failure,
             done_bytes: self.done_bytes,
             stored_bytes: self.stored_bytes,
+            lost: self.lost.clone(),
         })
     }
 
@@ -306,6 +324,7 @@ impl Row for FinishedBackupJob {
             revision: Revision(row.revision),
             done_bytes: row.done_bytes,
             stored_bytes: row.stored_bytes,
+            lost: row.lost,
         })
     }
 }
@@ -369,11 +388,26 @@ fn base_of(backup: String, name: String, schedule: String, snapshot: u64) -> Opt
 }
 
 fn runs_row(runs: &BackupRuns) -> proto::BackupRuns {
-    let BackupRuns { since_wall_ms, newest_wall_ms, failures, failure, not_before } = runs.clone();
-    proto::BackupRuns { since_wall_ms, newest_wall_ms, failures, failure, not_before_log_ms: not_before.get() }
+    let BackupRuns { since_wall_ms, newest_wall_ms, is_retention_held, failures, failure, not_before } = runs.clone();
+    proto::BackupRuns {
+        since_wall_ms,
+        newest_wall_ms,
+        is_retention_held,
+        failures,
+        failure,
+        not_before_log_ms: not_before.get(),
+    }
 }
 
 fn runs_of(row: proto::BackupRuns) -> BackupRuns {
-    let proto::BackupRuns { since_wall_ms, newest_wall_ms, failures, failure, not_before_log_ms } = row;
-    BackupRuns { since_wall_ms, newest_wall_ms, failures, failure, not_before: LogTime(not_before_log_ms) }
+    let proto::BackupRuns { since_wall_ms, newest_wall_ms, is_retention_held, failures, failure, not_before_log_ms } =
+        row;
+    BackupRuns {
+        since_wall_ms,
+        newest_wall_ms,
+        is_retention_held,
+        failures,
+        failure,
+        not_before: LogTime(not_before_log_ms),
+    }
 }

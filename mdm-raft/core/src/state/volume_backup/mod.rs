@@ -8,8 +8,8 @@ pub use self::queue::JobWait;
 use super::{
     State,
     model::{
-        BackupJob, BackupJobKind, BackupSchedule, BackupTarget, FinishedBackupJob, JobId, PolicyId, TargetId,
-        VolumeBackups,
+        BackupJob, BackupJobKind, BackupSchedule, BackupTarget, FinishedBackupJob, JobId, Policy, PolicyId, TargetId,
+        Volume, VolumeBackups,
     },
 };
 use crate::command::proto::{BackupRetention, BackupSecrets};
@@ -54,13 +54,28 @@ impl State {
         self.backups.schedules().values()
     }
 
+    /// Returns the schedule that backs a volume up while it is writable.
+    pub fn backup_policy_of(&self, volume: &Volume) -> Option<&Policy> {
+        self.policy(volume.policy?).filter(|policy| self.is_backed_up(policy))
+    }
+
+    pub(crate) fn is_backed_up(&self, policy: &Policy) -> bool {
+        self.all_backup_targets().any(|target| self.backup_schedule(policy.id, target.id).is_some())
+    }
+
     /// Returns the newest backup and the last failure of each volume in each target.
     pub fn all_volume_backups(&self) -> impl Iterator<Item = &VolumeBackups> {
         self.backups.volumes().values()
     }
 
-    pub(super) fn backups_of_volume(&self, volume: VolumeId) -> impl Iterator<Item = &VolumeBackups> {
+    /// Returns what is recorded of one volume in each target.
+    pub fn backups_of_volume(&self, volume: VolumeId) -> impl Iterator<Item = &VolumeBackups> {
         self.backups.volumes().range((volume, TargetId(0))..=(volume, TargetId(u64::MAX)))
+    }
+
+    /// Returns the id that the next job will get.
+    pub fn next_job_id(&self) -> JobId {
+        JobId(self.counters().job.0 + 1)
     }
 
     /// Returns the unfinished backup job with this id.
@@ -95,13 +110,15 @@ impl State {
     }
 
     /// Returns the retention that a prune applies: the present one, which may have changed while the job was queued.
-    /// `None` means that its schedule was removed.
+    /// `None` means that its schedule was removed, or that the retention is held.
     pub fn retention_of(&self, prune: &BackupJob) -> Option<BackupRetention> {
-        match prune.policy {
-            Some(policy) => Some(self.backup_schedule(policy, prune.target)?.keep),
+        let (keep, runs) = match prune.policy {
+            Some(policy) => self.backup_schedule(policy, prune.target).map(|it| (it.keep, &it.runs))?,
             None => {
-                Some(BackupRetention { last: self.backup_target(prune.target)?.metadata_keep, ..Default::default() })
+                let target = self.backup_target(prune.target)?;
+                (BackupRetention { last: target.metadata_keep, ..Default::default() }, &target.metadata)
             }
-        }
+        };
+        (!runs.is_retention_held).then_some(keep)
     }
 }

@@ -62,7 +62,9 @@ impl State {
     pub fn why_impossible(&self, job: &BackupJob) -> Option<String> {
         match job.kind {
             BackupJobKind::Backup | BackupJobKind::Restore => {
-                let missing = job.volumes.iter().find(|volume| self.job_volume(job, volume).is_none())?;
+                // A restore in place also needs the volume that it replaces.
+                let is_usable = |it: &Volume| it.frozen || it.snapshot_of.is_none_or(|id| self.volumes.contains(id));
+                let missing = job.volumes.iter().find(|volume| !self.job_volume(job, volume).is_some_and(is_usable))?;
                 Some(if missing.internal.is_none() && self.volumes.contains(missing.origin) {
                     format!("the snapshot of volume {} could not be taken; check `pflex status`", missing.name)
                 } else {

@@ -2,7 +2,7 @@
 
 use pflex_common::{display::format_ms, monotonic_and_log_time::wall_ms};
 use pflex_mdm_core::{
-    health::{Code, Finding, Severity},
+    health::{Code, Finding, Severity, standbys},
     state::{
         State,
         model::{Peer, Point, Replication},
@@ -116,7 +116,19 @@ impl Api {
             let severity = if peer.replications == 0 { Severity::Info } else { Severity::Warning };
             Finding::new(Code::PeerUnreachable, severity, format!("peer {}", peer.name), peer.problem)
         });
-        peers.chain(self.replication_rows(state).iter().filter_map(finding)).collect()
+        let (mut found, reports) = (Vec::from_iter(peers), self.workers().key_reports(true));
+        for replication in state.all_replications() {
+            let row = self.replication_row(state, replication);
+            found.extend(finding(&row));
+            found.extend(standbys::findings(
+                state,
+                replication,
+                &row.problem,
+                &self.workers().declined_keys(),
+                &reports,
+            ));
+        }
+        found
     }
 
     /// Returns the `pflex why` explanation for `replication NAME` or `peer NAME`, before findings are added.

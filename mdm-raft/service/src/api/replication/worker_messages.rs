@@ -20,7 +20,7 @@ pub(in crate::api) fn assignments(
         state.peer(it.peer_id).is_some_and(|peer| peer.is_paired && state.keys_of_peer(peer.id).is_some())
     };
     let driven = state.all_replications().filter(|it| it.worker == sdc.get() && it.is_driven_here()).filter(is_paired);
-    (peers, driven.map(|replication| side(state, replication, now_ms)).collect())
+    (peers, driven.map(|replication| side(state, replication, now_ms, false)).collect())
 }
 
 fn peer_assignment(state: &State, peer: &Peer, sdc: SdcId) -> Option<pb::PeerAssignment> {
@@ -40,11 +40,16 @@ fn peer_assignment(state: &State, peer: &Peer, sdc: SdcId) -> Option<pb::PeerAss
     })
 }
 
-pub(super) fn side(state: &State, replication: &Replication, now_ms: u64) -> pb::ReplicationSide {
+/// Only a transfer needs the settings, which would make every poll large.
+pub(super) fn side(state: &State, replication: &Replication, now_ms: u64, with_settings: bool) -> pb::ReplicationSide {
     let complete = replication.points.iter().filter_map(|point| {
         let volumes = state.members_of(replication).filter_map(|(member, volume)| {
             let snapshot = state.snapshot_at(point, volume.id)?;
-            Some(point_volume(member.id, snapshot, &member.peer_name, volume.token_mode == TokenMode::PerIo))
+            Some(pb::PointVolume {
+                settings: with_settings.then(|| state.settings_of(volume)),
+                is_recovered: member.is_recovered,
+                ..point_volume(member.id, snapshot, &member.peer_name, volume.token_mode == TokenMode::PerIo)
+            })
         });
         Some(recovery_point(point, volumes.collect(), now_ms)).filter(|point| !point.volumes.is_empty())
     });
@@ -99,5 +104,6 @@ fn point_volume(member: u64, volume: &Volume, peer_name: &str, token_per_io: boo
         token_mode: if token_per_io { pb::TokenMode::PerIo } else { pb::TokenMode::Lease }.into(),
         peer_name: peer_name.to_owned(),
         tree_id: volume.vtree.get(),
+        ..Default::default()
     }
 }

@@ -1,9 +1,9 @@
 //! The service `ReplicationWorkers`. Each change is one idempotent Raft command.
 
-use pflex_common::{certificate::ProcessRole, monotonic_and_log_time::wall_ms};
+use pflex_common::{certificate::ProcessRole, display::size::format_size, monotonic_and_log_time::wall_ms};
 use pflex_mdm_core::{
     command::proto::{self, replication_command::Action, worker_step::Step},
-    state::{State, model::Peer},
+    state::{State, limits::MAX_WRAPPED_KEY_BYTES, model::Peer},
 };
 use pflex_proto::{
     grpc_error_status::{self, Reason},
@@ -15,6 +15,9 @@ use tonic::{Request, Response, Status};
 
 use super::{body, peer_token::fingerprint, worker_messages::side};
 use crate::api::Api;
+
+/// The first transfer of a volume leaves this much of the pool to the standby's own applications (S35).
+const RESERVE_PERCENT: u64 = 10;
 
 #[tonic::async_trait]
 impl ReplicationWorkers for Api {
@@ -115,16 +118,24 @@ impl ReplicationWorkers for Api {
             is_incremental: incremental_members.contains(&volume.member),
             name: volume.peer_name,
             wrapped_key: volume.wrapped_key,
+            settings: volume.settings,
+            is_recovered: volume.is_recovered,
         };
-        let volumes = volumes.into_iter().map(offer).collect();
+        let (call, mut volumes) =
+            (self.volumes_of_call(replication)?.0, Vec::from_iter(volumes.into_iter().map(offer)));
+        self.read_local(|state| self.keep_readable_keys(state, &call, &mut volumes))?;
         let begin = proto::BeginReceive { name, rpo_ms, bandwidth_limit, age_ms, base_point_id, volumes };
-        self.step(replication, id, Step::BeginReceive(begin)).await
+        self.step(Some(call), id, Step::BeginReceive(begin)).await
     }
 
     async fn checkpoint_receive(&self, request: Request<pb::CheckpointReceiveRequest>) -> Reply<pb::WorkerAck> {
-        let pb::CheckpointReceiveRequest { replication, point_id, position, first_volume_id } = request.into_inner();
+        let pb::CheckpointReceiveRequest { replication, point_id, position, first_volume_id, remaining_bytes } =
+            request.into_inner();
         let pb::TransferPosition { volume_index, offset } = position.unwrap_or_default();
         let checkpoint = proto::CheckpointReceive { first_volume_id, volume_index, offset };
+        if remaining_bytes > 0 {
+            self.check_transfer_fits(&self.volumes_of_call(replication.clone())?.0, remaining_bytes)?;
+        }
         self.step(replication, point_id, Step::CheckpointReceive(checkpoint)).await?;
         Ok(Response::new(pb::WorkerAck {}))
     }
@@ -151,6 +162,45 @@ impl Api {
         self.propose(None, body(Action::Step(proto::WorkerStep { sdc_id, peer_id, uuid, point_id, step: Some(step) })))
             .await?;
         self.read_local(|state| current_side(state, &call)).map(Response::new)
+    }
+
+    fn keep_readable_keys(
+        &self,
+        state: &State,
+        call: &pb::PeerReplication,
+        offers: &mut [proto::OfferedVolume],
+    ) -> Result<(), Status> {
+        let peer = own_peer(state, call.sdc_id, call.peer_id)?;
+        let Some(replication) = state.replication_with_peer(peer.id, &call.uuid) else { return Ok(()) };
+        let (reports, are_all) = (self.workers().key_reports(false), self.workers().have_all_polled());
+        for offer in offers.iter_mut().filter(|offer| (1..=MAX_WRAPPED_KEY_BYTES).contains(&offer.wrapped_key.len())) {
+            let Some((_, volume)) = state.members_of(replication).find(|(member, _)| member.id == offer.member) else {
+                continue;
+            };
+            let (held, offered) = (&state.newest_content(replication, volume).wrapped_key, offer.wrapped_key.clone());
+            offer.wrapped_key = self.workers().declined_keys().choose(volume.id, held, offered, &reports, are_all);
+        }
+        Ok(())
+    }
+
+    fn check_transfer_fits(&self, call: &pb::PeerReplication, bytes: u64) -> Result<(), Status> {
+        let devices = self.device_reports();
+        let shortage = self.read_local(|state| {
+            let incoming = state.replication_with_peer(call.peer_id, &call.uuid)?.incoming.as_ref()?;
+            let staging = incoming.volumes.iter().find(|it| !it.is_incremental)?.staging_volume_id;
+            let pool = state.pool(state.volume(VolumeId(staging))?.pool)?;
+            let space = state.pool_space(pool, &devices);
+            let left = space.left?.writable.get().saturating_sub(space.capacity.get() / 100 * RESERVE_PERCENT);
+            (bytes > left).then(|| {
+                format!(
+                    "pool {} would be full: the transfer needs {}, and can have {}; add devices or free space",
+                    pool.name,
+                    format_size(bytes),
+                    format_size(left)
+                )
+            })
+        });
+        shortage.map_or(Ok(()), |what| Err(grpc_error_status::status(Reason::NoCapacity, what)))
     }
 
     fn volumes_of_call(
@@ -183,5 +233,5 @@ fn current_side(state: &State, call: &pb::PeerReplication) -> Result<pb::Replica
     let replication = state.replication_with_peer(peer.id, &call.uuid);
     let missing =
         || grpc_error_status::status(Reason::NotFound, format!("peer {}: it has no such replication", peer.name));
-    Ok(side(state, replication.ok_or_else(missing)?, wall_ms()))
+    Ok(side(state, replication.ok_or_else(missing)?, wall_ms(), true))
 }

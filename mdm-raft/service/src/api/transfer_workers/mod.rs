@@ -72,6 +72,11 @@ impl Api {
         let has_work = !jobs.is_empty() || !peers.is_empty();
         with_digest(pb::WorkerAssignments {
             digest: 0,
+            standby_keys: if self.workers().has_keys(sdc) {
+                self.workers().declined_keys().to_try(state)
+            } else {
+                Vec::new()
+            },
             jobs,
             queries,
             peers,

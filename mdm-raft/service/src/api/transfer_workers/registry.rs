@@ -6,6 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use pflex_mdm_core::planner::standby_keys::{DeclinedKeys, KeyReport};
 use pflex_proto::{ids::SdcId, pb};
 use tokio::sync::watch;
 
@@ -17,6 +18,8 @@ const GONE_AFTER: Duration = Duration::from_secs(2);
 const BUSY_FOR: Duration = Duration::from_secs(12);
 /// Fewer requests between two health reports are background noise, such as a file system's journal.
 const BUSY_REQUESTS: f64 = 100.0;
+/// By this time every running client has found a new leader.
+const ALL_POLLED_AFTER: Duration = Duration::from_secs(30);
 /// Bounds on what is kept of one poll.
 const MAX_STATUSES: usize = 1_024;
 const MAX_PROBLEM_CHARS: usize = 500;
@@ -25,6 +28,7 @@ const MAX_PROBLEM_CHARS: usize = 500;
 #[derive(Default)]
 pub(crate) struct Workers {
     table: Mutex<Table>,
+    declined_keys: Mutex<DeclinedKeys>,
     wake: watch::Sender<()>,
 }
 
@@ -61,6 +65,7 @@ impl Workers {
             statuses.truncate(MAX_STATUSES);
             statuses.iter_mut().for_each(|it| it.problem = it.problem.chars().take(MAX_PROBLEM_CHARS).collect());
         }
+        report.opens = report.opens.into_iter().take(MAX_STATUSES).collect();
         let (sdc, now, mut table) = (SdcId(report.sdc_id), Instant::now(), self.table());
         if table.leadership.is_none_or(|(known, _)| known != term) {
             table.leadership = Some((term, now));
@@ -103,6 +108,24 @@ impl Workers {
 
     pub(crate) fn peer_status(&self, sdc: SdcId, id: u64) -> Option<pb::WorkerStatus> {
         self.status(sdc, id, |report| &report.peers)
+    }
+
+    /// Returns what the clients with a key file have last answered.
+    pub(crate) fn key_reports(&self, only_alive: bool) -> Vec<KeyReport> {
+        let counts = |worker: &&Worker| worker.report.has_keys && (!only_alive || Instant::now() < worker.alive_until);
+        self.table().workers.values().filter(counts).map(|worker| worker.report.opens.clone()).collect()
+    }
+
+    pub(super) fn has_keys(&self, sdc: SdcId) -> bool {
+        self.table().workers.get(&sdc).is_some_and(|worker| worker.report.has_keys)
+    }
+
+    pub(crate) fn have_all_polled(&self) -> bool {
+        self.table().leadership.is_some_and(|(_, since)| since.elapsed() >= ALL_POLLED_AFTER)
+    }
+
+    pub(crate) fn declined_keys(&self) -> MutexGuard<'_, DeclinedKeys> {
+        self.declined_keys.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Records the request counters of a client's health report.

@@ -12,6 +12,7 @@ use pflex_mdm_core::{
             due,
         },
     },
+    state::model::TargetId,
 };
 use pflex_proto::ids::SdcId;
 
@@ -51,7 +52,9 @@ async fn run_as_leader(api: &Api) {
                 propose(api, action).await;
             }
         }
-        while let Some(action) = api.read_local(|state| assign::next_action(state, |sdc| api.presence(sdc))) {
+        while let Some(action) =
+            api.read_local(|state| assign::next_action(state, |target, sdc| api.presence(target, sdc)))
+        {
             if !propose(api, action).await {
                 break;
             }
@@ -70,7 +73,10 @@ async fn propose(api: &Api, action: Action) -> bool {
 }
 
 impl Api {
-    pub(super) fn presence(&self, sdc: SdcId) -> Presence {
+    pub(super) fn presence(&self, target: TargetId, sdc: SdcId) -> Presence {
+        if self.backups().probes().is_passed_over(target, sdc) {
+            return Presence::Gone;
+        }
         match (self.workers().is_alive(sdc), self.workers().is_gone(sdc)) {
             (true, _) => Presence::Alive,
             (false, true) => Presence::Gone,

@@ -3,10 +3,11 @@
 use pflex_common::monotonic_and_log_time::wall_ms;
 use pflex_mdm_core::{
     command::proto,
+    health::backups::held,
     planner::volume_backup::due,
     state::{
         JobWait, State,
-        model::{BackupJob, BackupSchedule, BackupTarget, FinishedBackupJob, JobId, VolumeBackups},
+        model::{BackupJob, BackupSchedule, BackupTarget, FinishedBackupJob, JobId},
     },
 };
 use pflex_proto::pb;
@@ -35,19 +36,23 @@ impl Api {
     }
 
     pub(crate) fn newest_backup_rows(&self, state: &State) -> Vec<pb::NewestBackup> {
-        let now_ms = wall_ms();
-        let row = |row: &VolumeBackups| {
-            let newest = row.newest.as_ref()?;
-            Some(pb::NewestBackup {
-                volume_id: row.volume.get(),
-                volume: state.volume(row.volume)?.name.clone(),
-                target: state.backup_target(row.target)?.name.clone(),
-                backup: newest.base.backup.clone(),
-                taken_at_ms: newest.taken_wall_ms,
-                age_ms: now_ms.saturating_sub(newest.taken_wall_ms),
-            })
-        };
-        state.all_volume_backups().filter_map(row).collect()
+        let (now_ms, probes, mut rows) = (wall_ms(), self.backups().probes(), Vec::new());
+        for target in state.all_backup_targets() {
+            for (id, (backup, taken_at_ms)) in held(state, target, probes.inventory(target.id)) {
+                let recorded = state.backups_of_volume(id).find(|row| row.target == target.id);
+                rows.extend(state.volume(id).map(|volume| pb::NewestBackup {
+                    volume_id: id.get(),
+                    volume: volume.name.clone(),
+                    target: target.name.clone(),
+                    backup: backup.to_owned(),
+                    taken_at_ms,
+                    age_ms: now_ms.abs_diff(taken_at_ms),
+                    verified_at_ms: recorded.map_or(0, |row| row.verified_wall_ms),
+                }));
+            }
+        }
+        rows.sort_by_key(|row| row.volume_id);
+        rows
     }
 
     pub(super) fn backup_target_row(&self, state: &State, target: &BackupTarget) -> pb::BackupTarget {
@@ -60,6 +65,14 @@ impl Api {
             encrypted: target.encrypted,
             metadata_every_minutes: target.metadata_every_minutes,
             metadata_keep: target.metadata_keep,
+            verify_every_minutes: target.verify_every_minutes,
+            verified_at_ms: state
+                .all_volume_backups()
+                .filter(|row| row.target == target.id)
+                .map(|row| row.verified_wall_ms)
+                .filter(|ms| *ms != 0)
+                .min()
+                .unwrap_or(0),
             newest_metadata_at_ms: target.metadata.newest_wall_ms,
             problem: self.target_problem(state, target).unwrap_or_default(),
             metadata_overdue: due::is_metadata_overdue(target, wall_ms()),
@@ -68,7 +81,9 @@ impl Api {
 
     pub(super) fn backup_job_row(&self, state: &State, id: JobId) -> Option<pb::BackupJob> {
         let unfinished = state.backup_job(id).map(|job| self.unfinished_job_row(state, job));
-        unfinished.or_else(|| state.finished_backup_job(id).map(finished_job_row))
+        unfinished.or_else(|| {
+            state.finished_backup_job(id).map(|job| pb::BackupJob { lost: job.lost.clone(), ..finished_job_row(job) })
+        })
     }
 
     fn unfinished_job_row(&self, state: &State, job: &BackupJob) -> pb::BackupJob {
@@ -96,6 +111,7 @@ impl Api {
             progress: reported.progress,
             problem: target.and_then(|target| self.why_unusable(state, target)).unwrap_or(problem),
             stored_bytes: 0,
+            lost: Vec::new(),
         }
     }
 }
@@ -149,13 +165,10 @@ pub(super) fn access(target: &BackupTarget, secrets: proto::BackupSecrets) -> pb
 }
 
 pub(super) fn set_target_command(request: pb::SetBackupTargetRequest) -> proto::SetBackupTarget {
-    let location = |pb::BackupLocation { url, endpoint, region, virtual_hosted, ca_pem }| proto::BackupLocation {
-        url,
-        endpoint,
-        region,
-        virtual_hosted,
-        ca_pem,
-    };
+    let location =
+        |pb::BackupLocation { url, endpoint, region, virtual_hosted, ca_pem, proxy, lock_days, as_of_ms }| {
+            proto::BackupLocation { url, endpoint, region, virtual_hosted, ca_pem, proxy, lock_days, as_of_ms }
+        };
     let secrets = |pb::BackupSecrets { access_key_id, secret_access_key, session_token, encryption_key }| {
         proto::BackupSecrets { access_key_id, secret_access_key, session_token, encryption_key }
     };
@@ -168,6 +181,7 @@ pub(super) fn set_target_command(request: pb::SetBackupTargetRequest) -> proto::
         bandwidth_limit: request.bandwidth_limit,
         metadata_every_minutes: request.metadata_every_minutes,
         metadata_keep: request.metadata_keep,
+        verify_every_minutes: request.verify_every_minutes,
     }
 }
 
@@ -178,6 +192,7 @@ pub(super) fn manifest(backup: pb::Backup) -> proto::BackupManifest {
         volume_id: volume.volume_id,
         size_bytes: volume.size_bytes,
         wrapped_key: volume.wrapped_key,
+        settings: volume.settings,
     };
     proto::BackupManifest {
         id: backup.id,
@@ -187,8 +202,9 @@ pub(super) fn manifest(backup: pb::Backup) -> proto::BackupManifest {
 }
 
 fn location(target: &BackupTarget) -> pb::BackupLocation {
-    let proto::BackupLocation { url, endpoint, region, virtual_hosted, ca_pem } = target.location.clone();
-    pb::BackupLocation { url, endpoint, region, virtual_hosted, ca_pem }
+    let proto::BackupLocation { url, endpoint, region, virtual_hosted, ca_pem, proxy, lock_days, as_of_ms } =
+        target.location.clone();
+    pb::BackupLocation { url, endpoint, region, virtual_hosted, ca_pem, proxy, lock_days, as_of_ms }
 }
 
 fn finished_job_row(job: &FinishedBackupJob) -> pb::BackupJob {
@@ -208,5 +224,6 @@ fn finished_job_row(job: &FinishedBackupJob) -> pb::BackupJob {
         progress: Some(pb::TransferProgress { done_bytes: job.done_bytes, total_bytes, bytes_per_second: 0 }),
         problem,
         stored_bytes: job.stored_bytes,
+        lost: Vec::new(),
     }
 }

@@ -37,8 +37,7 @@ const RETRY_MS: u64 = 10;
 pub(super) enum Request {
     /// Checks the location and the secrets, and creates the repository if there is none.
     Check,
-    /// Checks that the repository is there.
-    Probe,
+
     List(pb::ListBackupsRequest),
 }
 
@@ -54,7 +53,7 @@ struct Question {
 
 /// Why a query has no answer.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum Failure {
+enum Failure {
     NoWorker,
     NotFound(String),
     Worker(SdcId, String),
@@ -96,7 +95,7 @@ impl Queries {
             id: *id,
             target: Some(question.target.clone()),
             list: if let Request::List(list) = &question.request { Some(list.clone()) } else { None },
-            probe: question.request == Request::Probe,
+            ..Default::default()
         };
         assigned.map(message).collect()
     }
@@ -108,7 +107,7 @@ impl Queries {
         if query.worker.take_if(|(worker, _)| *worker == sdc).is_none() {
             return false;
         }
-        let why: String = escape::line(&answer.failure).chars().take(1_000).collect();
+        let why = printable(&answer.failure);
         if answer.not_found {
             query.answer = Some(Err(Failure::NotFound(why)));
         } else if why.is_empty() {
@@ -203,15 +202,14 @@ impl Api {
     }
 
     /// Fails with a retryable status while there is no answer.
-    pub(super) async fn ask_worker(
+    async fn ask_worker(
         &self,
         target: &BackupTarget,
         access: pb::TargetAccess,
         request: Request,
     ) -> Result<Answer, Status> {
         let last_job = self.read_local(|state| state.finished_backup_jobs().map(|job| job.revision).max());
-        // A probe does not depend on jobs, and must find its query again to see it time out.
-        let last_job = last_job.filter(|_| request != Request::Probe);
+
         let question = Question {
             target: access,
             request,
@@ -237,7 +235,7 @@ impl Api {
         Err(retry("its worker has not answered yet"))
     }
 
-    pub(super) fn describe_failure(&self, target: &BackupTarget, failure: Failure) -> (Reason, String) {
+    fn describe_failure(&self, target: &BackupTarget, failure: Failure) -> (Reason, String) {
         self.read_local(|state| match failure {
             Failure::NoWorker => (Reason::Precondition, super::status::no_worker_running(state, target)),
             Failure::NotFound(why) => (Reason::NotFound, why),
@@ -246,6 +244,11 @@ impl Api {
             }
         })
     }
+}
+
+/// A worker's text may quote a storage service.
+pub(super) fn printable(text: &str) -> String {
+    escape::line(text).chars().take(1_000).collect()
 }
 
 #[cfg(test)]

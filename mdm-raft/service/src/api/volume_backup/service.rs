@@ -1,6 +1,6 @@
 //! The `Backups` service.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use pflex_common::display::size::format_size;
 use pflex_mdm_core::{
@@ -46,7 +46,7 @@ impl Backups for Api {
                     |state: &State| state.backup_target(target.id).map(|old| messages::stored_access(state, old));
                 if self.read_local(stored).as_ref() != Some(&access) {
                     self.query_target(&target, access, queries::Request::Check).await?;
-                    self.backups().probes().record(target.id, None, std::time::Instant::now());
+                    self.backups().probes().forget(target.id);
                 }
                 self.propose_backup(request, Action::SetTarget(set)).await?
             }
@@ -99,19 +99,34 @@ impl Backups for Api {
     }
 
     async fn restore(&self, request: Request<pb::RestoreBackupRequest>) -> Reply<pb::BackupJob> {
-        let pb::RestoreBackupRequest { request, target, backup, names, pool } = request.into_inner();
+        let pb::RestoreBackupRequest { request, target, backup, names, pool, salvage, in_place } = request.into_inner();
         if let Some(id) = self.earlier_result(request).await? {
             return self.job_reply(id);
         }
-        let backup = self.read_backup(&target, backup).await?;
+        let mut backup = self.read_backup(&target, backup).await?;
         if !backup.damage.is_empty() {
             let what = format!("backup {} is damaged and cannot be restored: {}", backup.id, backup.damage);
             return Err(grpc_error_status::status(Reason::Precondition, what));
         }
-        let wanted = backup.volumes.iter().filter(|volume| names.is_empty() || names.contains_key(&volume.name));
-        self.check_restore_fits(&pool, wanted.fold(0, |sum, volume| volume.data_bytes.saturating_add(sum)))?;
+        let (is_own, mut needed, mut replaced) =
+            (backup.cluster_id == self.cluster().as_bytes(), BTreeMap::new(), Vec::new());
+        for stored in backup.volumes.iter_mut().filter(|volume| names.is_empty() || names.contains_key(&volume.name)) {
+            let name = names.get(&stored.name).unwrap_or(&stored.name);
+            let existing = self.read_local(|state| state.volume_by_name(name).filter(|_| in_place).cloned());
+            let bytes = needed
+                .entry(existing.as_ref().map_or_else(|| pool.clone(), |it| format!("id:{}", it.pool)))
+                .or_insert(0);
+            *bytes = stored.data_bytes.saturating_add(*bytes);
+            replaced.extend(existing.as_ref().map(|it| it.id));
+            // A volume's own backup has its data key, also after a rotation.
+            if let Some(volume) = existing.filter(|it| is_own && it.id.get() == stored.volume_id) {
+                stored.wrapped_key = volume.wrapped_key;
+            }
+        }
+        needed.iter().try_for_each(|(pool, bytes)| self.check_restore_fits(pool, *bytes))?;
+        let _turn = self.internal_turn(&replaced).await?;
         let (manifest, names) = (Some(messages::manifest(backup)), names.into_iter().collect());
-        let start = proto::StartRestore { target, manifest, names, pool };
+        let start = proto::StartRestore { target, manifest, names, pool, salvage, in_place };
         self.job_reply(self.propose_backup(request, Action::StartRestore(start)).await?)
     }
 
@@ -225,7 +240,9 @@ impl Api {
         if let Some(id) = self.earlier_result(request).await? {
             return self.job_reply(id);
         }
-        let manifest = Some(messages::manifest(self.read_backup(&target, backup).await?));
+        let mut backup = self.read_backup(&target, backup).await?;
+        backup.volumes.iter_mut().for_each(|volume| volume.settings = None);
+        let manifest = Some(messages::manifest(backup));
         let start = proto::StartVerifyOrDelete { target, manifest, delete };
         self.job_reply(self.propose_backup(request, Action::StartVerifyOrDelete(start)).await?)
     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use pflex_common::{display::format_ms, monotonic_and_log_time::wall_ms};
 use pflex_mdm_core::{
-    health::{Code, Finding},
+    health::{self, Code, Finding},
     planner::volume_backup::due,
     state::{
         State,
@@ -42,13 +42,18 @@ impl Api {
 
     /// Like [`Self::why_unusable`], but includes an outage, during which jobs are still assigned and retried.
     pub(super) fn target_problem(&self, state: &State, target: &BackupTarget) -> Option<String> {
-        let outage = || self.backups().probes().failure(target.id).map(|why| format!("it cannot be used: {why}"));
+        let outage = || {
+            let probes = self.backups().probes();
+            let (sdc, why) = probes.failures(target.id).next().filter(|_| probes.first_working(target.id).is_none())?;
+            Some(format!("it cannot be used: {why} (worker {})", state.sdc(sdc)?.name))
+        };
         self.why_unusable(state, target).or_else(outage)
     }
 
     fn target_findings(&self, state: &State, target: &BackupTarget, now_ms: u64) -> Vec<Finding> {
         let warning = |why: String| Finding::warning(Code::BackupFailing, target.object(), why);
         let mut findings: Vec<Finding> = self.target_problem(state, target).map(warning).into_iter().collect();
+        findings.extend(self.observed_findings(state, target, now_ms));
         findings.extend(describe_damage(target).map(warning));
         if target.metadata_every_minutes != 0 {
             let overdue = due::is_metadata_overdue(target, now_ms).then(|| self.cause_of_delay(state, None, target));
@@ -66,6 +71,23 @@ impl Api {
             findings.push(Finding { related, ..warning(why) });
         }
         findings
+    }
+
+    fn observed_findings(&self, state: &State, target: &BackupTarget, now_ms: u64) -> Vec<Finding> {
+        let probes = self.backups().probes();
+        let workers = probes.failures(target.id).filter(|(sdc, _)| probes.is_passed_over(target.id, *sdc)).filter_map(
+            |(sdc, why)| {
+                let cause = format!("worker {} cannot use it, and gets no jobs: {why}", state.sdc(sdc)?.name);
+                Some(Finding::warning(Code::BackupFailing, target.object(), cause))
+            },
+        );
+        let unknown = probes.inventory_failure(target.id).map(|why| {
+            Finding::warning(Code::BackupFailing, target.object(), format!("what it holds is not known: {why}"))
+        });
+        workers
+            .chain(unknown)
+            .chain(health::backups::findings(state, target, probes.inventory(target.id), now_ms))
+            .collect()
     }
 
     fn schedule_finding(&self, state: &State, schedule: &BackupSchedule, now_ms: u64) -> Option<Finding> {

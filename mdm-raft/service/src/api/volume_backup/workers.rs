@@ -1,5 +1,7 @@
 //! The `BackupWorkers` service, and the assignments that a worker's poll returns. Only these carry a target's secrets.
 
+use std::time::Instant;
+
 use pflex_common::certificate::ProcessRole;
 use pflex_mdm_core::{
     command::proto::{self, backup_command::Action},
@@ -14,10 +16,14 @@ use pflex_proto::{
     pb::{self, backup_workers_server::BackupWorkers},
     rpc::Reply,
 };
+use prost::Message as _;
 use tonic::{Request, Response, Status};
 
 use super::messages;
 use crate::api::{Api, recovery::metadata_backup::BackupParts};
+
+/// The settings of further volumes are left out, because a backup's description must fit into one reply.
+const MAX_SETTINGS_BYTES: usize = 1 << 20;
 
 #[tonic::async_trait]
 impl BackupWorkers for Api {
@@ -25,7 +31,8 @@ impl BackupWorkers for Api {
         let answer = request.into_inner();
         self.check_caller_identity(ProcessRole::Sdc, answer.sdc_id)?;
         self.require_leader()?;
-        if !self.backups().queries().answer(answer) {
+        let answer = self.backups().probes().answer(answer, Instant::now());
+        if answer.is_some_and(|answer| !self.backups().queries().answer(answer)) {
             return Err(not_assigned("the query"));
         }
         self.backups().query_answered.notify_waiters();
@@ -42,6 +49,8 @@ impl BackupWorkers for Api {
             deleted_backups,
             damaged_volumes,
             damaged,
+            target_unusable,
+            lost,
         } = request.into_inner();
         self.check_caller_identity(ProcessRole::Sdc, sdc_id)?;
         let (id, sdc) = (JobId(job_id), SdcId(sdc_id));
@@ -49,8 +58,15 @@ impl BackupWorkers for Api {
             let finished = state.finished_backup_job(id).filter(|job| job.result != BackupJobResult::Cancelled);
             finished.zip(state.sdc(sdc)).is_some_and(|(job, sdc)| job.worker == sdc.name)
         };
-        match self.read(false, |state| (assigned_job(state, id, sdc).is_some(), is_repeated(state))).await?.1 {
-            (true, _) => {
+        match self
+            .read(false, |state| (assigned_job(state, id, sdc).map(|job| job.target), is_repeated(state)))
+            .await?
+            .1
+        {
+            (Some(target), _) => {
+                if target_unusable && self.backups().probes().pass_over(target, sdc, &failure, Instant::now()) {
+                    return Err(grpc_error_status::status(Reason::Precondition, "another worker will try the job"));
+                }
                 let finish = proto::FinishBackupJob {
                     job_id,
                     sdc_id,
@@ -60,11 +76,12 @@ impl BackupWorkers for Api {
                     deleted_backups,
                     damaged_volumes,
                     damaged,
+                    lost,
                 };
                 self.propose(None, Action::FinishJob(finish).into()).await?;
             }
-            (false, true) => {}
-            (false, false) => return Err(not_assigned(&format!("backup job {job_id}"))),
+            (None, true) => {}
+            (None, false) => return Err(not_assigned(&format!("backup job {job_id}"))),
         }
         Ok(Response::new(pb::WorkerAck {}))
     }
@@ -90,7 +107,9 @@ impl Api {
         sdc: SdcId,
     ) -> (Vec<pb::BackupAssignment>, Vec<pb::TargetQuery>) {
         let jobs = state.all_backup_jobs().filter(|job| job.worker == Some(sdc));
-        (jobs.filter_map(|job| assignment(state, job)).collect(), self.backups().queries().assigned_to(sdc))
+        let mut queries = self.backups().queries().assigned_to(sdc);
+        queries.extend(self.backups().probes().assigned_to(sdc));
+        (jobs.filter_map(|job| assignment(state, job)).collect(), queries)
     }
 }
 
@@ -109,7 +128,7 @@ fn assignment(state: &State, job: &BackupJob) -> Option<pb::BackupAssignment> {
         let names = job.volumes.iter().map(|volume| volume.name.clone());
         backup.volumes = names.map(|name| pb::BackupVolume { name, ..Default::default() }).collect();
     }
-    let mut volumes = Vec::new();
+    let (mut volumes, mut settings_bytes) = (Vec::new(), 0);
     for volume in job.volumes.iter().filter(|volume| volume.internal.is_some()) {
         let internal = state.job_volume(job, volume)?;
         let base = volume.base.as_ref().filter(|base| state.is_usable_base(base, internal));
@@ -124,6 +143,10 @@ fn assignment(state: &State, job: &BackupJob) -> Option<pb::BackupAssignment> {
             TokenMode::Lease => pb::TokenMode::Lease,
             TokenMode::PerIo => pb::TokenMode::PerIo,
         };
+        let settings = state
+            .volume(volume.origin)
+            .map(|it| pb::VolumeSettings { backup_schedule: String::new(), ..state.settings_of(it) });
+        settings_bytes += settings.as_ref().map_or(0, |it| it.encoded_len());
         backup.volumes.extend((job.kind == BackupJobKind::Backup).then(|| pb::BackupVolume {
             name: volume.name.clone(),
             volume_id: volume.origin.get(),
@@ -132,10 +155,15 @@ fn assignment(state: &State, job: &BackupJob) -> Option<pb::BackupAssignment> {
             wrapped_key: internal.wrapped_key.clone(),
             incremental: base.is_some(),
             token_mode: token_mode.into(),
+            settings: settings.filter(|it| it.encoded_len() > 0 && settings_bytes <= MAX_SETTINGS_BYTES),
         }));
     }
+    let schedule = job.policy.and_then(|policy| state.backup_schedule(policy, job.target));
+
     Some(pb::BackupAssignment {
         job_id: job.id.0,
+        schedule_since_ms: schedule.map_or(0, |it| it.runs.since_wall_ms),
+        salvage: job.salvage,
         kind: pb::BackupJobKind::from(job.kind).into(),
         target: Some(messages::stored_access(state, target)),
         bandwidth_limit: target.bandwidth_limit,

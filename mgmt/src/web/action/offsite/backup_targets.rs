@@ -1,6 +1,7 @@
 //! Actions on backup targets.
 
 use pflex_admin::{mdm_read, mdm_write};
+use pflex_common::{input::Since, monotonic_and_log_time::wall_ms};
 use pflex_proto::pb::{
     BackupLocation, BackupSecrets, BackupTarget, ListRequest, RemoveBackupTargetRequest, SetBackupTargetRequest,
     WorkerNames,
@@ -43,6 +44,11 @@ const WORKERS: Field = optional("workers", "Workers", FieldKind::Text)
 const METADATA_EVERY: Field =
     optional("metadata_every", "Back up the metadata every", FieldKind::Text).hint("Like 1d; 0 is never");
 const METADATA_KEEP: Field = optional("metadata_keep", "Metadata backups to keep", FieldKind::Number);
+const VERIFY_EVERY: Field =
+    optional("verify_every", "Verify the newest backups every", FieldKind::Text).hint("Like 7d; 0 is never");
+const PROXY: Field = optional("proxy", "HTTP proxy", FieldKind::Text).hint("Like http://proxy:3128");
+const LOCK_DAYS: Field = optional("lock_days", "Days of object lock", FieldKind::Number)
+    .hint("Deleted backups stay locked for up to twice as long, and nobody can lift that");
 
 pub(super) const ACTIONS: &[Action] = &[
     Action::new(
@@ -67,6 +73,10 @@ pub(super) const ACTIONS: &[Action] = &[
         BANDWIDTH,
         METADATA_EVERY,
         METADATA_KEEP,
+        VERIFY_EVERY,
+        PROXY,
+        LOCK_DAYS,
+        optional("as_of", "Only read the bucket, as it was at", FieldKind::Text).hint("Like 2026-12-24T18:00Z"),
     ])
     .creates(List::BACKUP_TARGETS)
     .run(|call| Box::pin(create(call))),
@@ -86,6 +96,9 @@ pub(super) const ACTIONS: &[Action] = &[
             BANDWIDTH,
             METADATA_EVERY,
             METADATA_KEEP,
+            VERIFY_EVERY,
+            PROXY,
+            LOCK_DAYS,
         ])
         .in_rows()
         .prefill(|subject| Box::pin(async { Ok(present(find(&subject.viewer.caller, subject.name).await?)) }))
@@ -109,6 +122,9 @@ fn present(target: BackupTarget) -> Prefill {
         .value("region", location.region)
         .value("addressing", if location.virtual_hosted { "virtual-hosted" } else { "path" })
         .value("ca_pem", location.ca_pem)
+        .value("proxy", location.proxy)
+        .value("lock_days", location.lock_days.to_string())
+        .value("verify_every", exact_duration(u64::from(target.verify_every_minutes) * MINUTE_MS))
         .value("workers", target.workers.join(","))
         .value("bandwidth", exact_size(target.bandwidth_limit))
         .value("metadata_every", exact_duration(u64::from(target.metadata_every_minutes) * MINUTE_MS))
@@ -163,6 +179,9 @@ fn request(name: &str, old: BackupLocation, params: &ActionParams) -> Result<Set
         region: or_old("region", old.region),
         virtual_hosted: virtual_hosted.unwrap_or(old.virtual_hosted),
         ca_pem: or_old("ca_pem", old.ca_pem),
+        proxy: or_old("proxy", old.proxy),
+        lock_days: params.optional("lock_days", ActionParams::number)?.unwrap_or(old.lock_days),
+        as_of_ms: params.optional("as_of", time)?.unwrap_or(old.as_of_ms),
     };
     let secrets = BackupSecrets {
         access_key_id: trimmed(params, "access_key_id"),
@@ -178,9 +197,19 @@ fn request(name: &str, old: BackupLocation, params: &ActionParams) -> Result<Set
         workers: (!names.is_empty()).then_some(WorkerNames { names }),
         bandwidth_limit: params.optional("bandwidth", ActionParams::rate)?,
         metadata_every_minutes: params.optional("metadata_every", interval_minutes)?,
+        verify_every_minutes: params.optional("verify_every", interval_minutes)?,
         metadata_keep: params.optional("metadata_keep", ActionParams::number)?,
         ..Default::default()
     })
+}
+
+fn time(params: &ActionParams, name: &str) -> Result<u64, ActionError> {
+    let time: Since = params
+        .raw(name)
+        .trim()
+        .parse()
+        .map_err(|_| ActionError::field(name, "must be a time like 2026-12-24T18:00Z"))?;
+    Ok(time.resolve(wall_ms()).max(1))
 }
 
 fn key(params: &ActionParams, name: &str) -> Result<Vec<u8>, ActionError> {
@@ -204,6 +233,9 @@ mod tests {
             region: "eu".into(),
             virtual_hosted: true,
             ca_pem: "one\ntwo\n".into(),
+            proxy: "http://proxy:3128".into(),
+            lock_days: 7,
+            as_of_ms: 1,
         };
         let target = BackupTarget { location: Some(location.clone()), bandwidth_limit: 5, ..Default::default() };
         let form = present(target).values.into_iter().map(|(key, text)| (key.to_owned(), text.replace('\n', "\r\n")));

@@ -51,13 +51,15 @@ pub(super) const ACTIONS: &[Action] = &[
     .prefill(|subject| Box::pin(target_choices(subject)))
     .creates(List::BACKUP_JOBS)
     .run(|call| Box::pin(create_metadata(call))),
-    Action::new("backups/restore", ROW, "Restore", "Creates new volumes; existing ones are never overwritten.")
+    Action::new("backups/restore", ROW, "Restore", "Creates new volumes, unless it restores in place.")
         .fields(&[
             BACKUP,
             TARGET,
             optional("names", "Volumes and their new names", FieldKind::Text)
                 .hint("Like db=db-restored,wal=wal-restored. If empty, all are restored under their own names"),
             optional("pool", "Pool", FieldKind::Pool),
+            field("in_place", "Restore into existing, unmapped volumes, after a snapshot of each", FieldKind::Flag),
+            field("salvage", "Restore what is intact of a damaged backup", FieldKind::Flag),
         ])
         .when(|subject| !subject.cell("volumes").is_empty())
         .in_rows()
@@ -121,8 +123,11 @@ async fn create_metadata(Call { caller, params, .. }: Call<'_>) -> Result<Done, 
 async fn restore(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let BackupReference { target, backup, .. } = reference(params)?;
     let names = pairs(params, "names").map(|(old, new)| if new.is_empty() { (old.clone(), old) } else { (old, new) });
+    let (salvage, in_place) = (params.flag("salvage")?, params.flag("in_place")?);
+    // The form always has a pool.
+    let pool = if in_place { String::new() } else { trimmed(params, "pool") };
     let request =
-        RestoreBackupRequest { request: None, target, backup, names: names.collect(), pool: trimmed(params, "pool") };
+        RestoreBackupRequest { request: None, target, backup, names: names.collect(), pool, salvage, in_place };
     started(mdm_write!(with_worker_timeout(caller), Backups.restore(request)), "restores")
         .map_err(|error| error.at_if(tonic::Code::AlreadyExists, "names"))
 }

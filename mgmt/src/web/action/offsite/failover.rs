@@ -141,8 +141,11 @@ async fn failover(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionE
     let name = request.name.clone();
     let reply =
         mdm_write!(with_worker_timeout(caller), Replications.failover(request)).map_err(ActionError::or_upgrade)?;
-    let age = formatting::duration(reply.age_ms);
-    let text = format!("This cluster is the primary of replication {name}. Its recovery point is {age} old.");
+    let age = match reply.recovery_point_at_ms {
+        0 => "of unknown age".to_owned(),
+        _ => format!("{} old", formatting::duration(reply.age_ms)),
+    };
+    let text = format!("This cluster is the primary of replication {name}. Its recovery point is {age}.");
     Ok(Done::new(text).value("recovery_point_at", formatting::time(reply.recovery_point_at_ms)))
 }
 

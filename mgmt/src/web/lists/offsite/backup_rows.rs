@@ -50,6 +50,7 @@ rows! {
         "metadata_keep", "Metadata backups kept": INTEGER = target.metadata_keep,
         "newest_metadata_at", "Newest metadata backup": TIME = target.newest_metadata_at_ms,
         "problem", "Problem": TEXT = target.problem,
+        "verified_at", "Last verified": TIME = target.verified_at_ms,
     }
 
     pub(super) JOB_COLUMNS, fn job(job: BackupJob) {
@@ -101,6 +102,7 @@ rows! {
         "target", "Target": TEXT = link(List::BACKUP_TARGETS, &newest.target),
         "backup", "Backup": TEXT = Text::Id(newest.backup),
         "taken_at", "Taken": TIME = newest.taken_at_ms,
+        "verified_at", "Last verified": TIME = newest.verified_at_ms,
     }
 }
 

@@ -62,7 +62,9 @@ impl State {
         let Some(before) = before else {
             return info("replication.create", &format!("created as the {role}, with peer {peer}"));
         };
-        let settings = |it: &Replication| (it.rpo_ms, it.bandwidth_limit, it.paused, it.members.clone());
+        let members =
+            |it: &Replication| it.members.iter().map(|member| (member.id, member.volume_id)).collect::<Vec<_>>();
+        let settings = |it: &Replication| (it.rpo_ms, it.bandwidth_limit, it.paused, members(it));
         match (before.is_standby, now.is_standby) {
             (true, false) if now.failed_over => warning("replication.failover", "promoted to primary by a failover"),
             (true, false) => info("replication.switchover", &format!("took over the primary role from peer {peer}")),

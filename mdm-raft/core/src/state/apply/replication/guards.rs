@@ -18,8 +18,9 @@ impl State {
         Err(refusal("volume", &volume.name, what))
     }
 
-    /// A change after the final recovery point would be lost.
-    pub(in crate::state::apply) fn check_not_switching_over(&self, volume: &Volume) -> Result<(), CommandRejection> {
+    /// A change would be lost during a restore in place, and after the final recovery point of a switchover.
+    pub(in crate::state::apply) fn check_can_change(&self, volume: &Volume) -> Result<(), CommandRejection> {
+        self.check_not_being_restored(volume)?;
         let Some(replication) = self.replication_of(volume.id).filter(|it| it.switching_over) else { return Ok(()) };
         let name = &replication.name;
         let what = format!(

@@ -61,6 +61,7 @@ impl State {
         if !is_valid || call.point_id == 0 || replication.point(call.point_id).is_some() {
             return Err(refuse(&replication, "the offered recovery point is invalid, or this side already has it"));
         }
+        self.match_recovered_members(&mut replication, &begin.volumes)?;
         replication.rpo_ms = checked_rpo(&replication.name, begin.rpo_ms)?;
         (replication.bandwidth_limit, replication.worker) = (begin.bandwidth_limit, call.sdc_id);
         // A peer that sends has accepted any handover.
@@ -146,7 +147,13 @@ impl State {
                 }
             };
             let &proto::OfferedVolume { member, is_incremental, token_per_io, .. } = offered;
-            IncomingVolume { member, staging_volume_id: id.get(), is_incremental, token_per_io }
+            IncomingVolume {
+                member,
+                staging_volume_id: id.get(),
+                is_incremental,
+                token_per_io,
+                settings: offered.settings.clone(),
+            }
         };
         Ok(planned.into_iter().map(add).collect())
     }
@@ -239,9 +246,12 @@ impl State {
             .partition(|member| incoming.volumes.iter().any(|it| it.member == member.id));
         self.make_writable(&Replication { members: removed, ..replication.clone() })?;
         replication.members = kept;
+        replication.is_restored = false;
+        // After a restore of the MDMs, only its snapshots tell the point's time.
+        let created_wall_ms = if self.has_attributes() { point.taken_at_ms } else { context.wall_time_ms };
         for (received, staging) in staging {
             let name = internal_volume::split(&staging.name).map_or_else(String::new, |(name, _)| name.to_owned());
-            let frozen = Volume { frozen: true, ..staging.derive_internal(staging.head, context.wall_time_ms) };
+            let frozen = Volume { frozen: true, ..staging.derive_internal(staging.head, created_wall_ms) };
             let owner = staging.snapshot_of.unwrap_or_else(|| {
                 let token_mode = if received.token_per_io { TokenMode::PerIo } else { TokenMode::Lease };
                 let id = self.add_volume(Volume { name: name.clone(), token_mode, ..frozen.clone() });
@@ -249,9 +259,20 @@ impl State {
                     id: received.member,
                     volume_id: id.get(),
                     peer_name: name.clone(),
+                    ..Default::default()
                 });
                 id
             });
+            let member = replication.members.iter_mut().find(|member| member.id == received.member);
+            if let Some((member, mut settings)) = member.zip(received.settings.clone()) {
+                member.backup_schedule =
+                    validate::name("schedule", &std::mem::take(&mut settings.backup_schedule)).unwrap_or_default();
+                // A copy from release 0.4.0 has no settings, and must not erase the original's after a switchover.
+                let had_settings = std::mem::replace(&mut member.has_settings, settings != Default::default());
+                if had_settings || member.has_settings {
+                    self.adopt_settings(owner, &settings);
+                }
+            }
             self.add_volume(Volume {
                 name: internal_volume::name(&name, &point.suffix()),
                 snapshot_of: Some(owner),

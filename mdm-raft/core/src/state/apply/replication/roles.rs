@@ -9,7 +9,7 @@ use crate::{
     state::{
         State,
         apply::{CommandRejection, Context, Effect, done, snapshot::barrier::StagedTrees, validate},
-        limits::MAX_SNAPSHOTS_PER_VOLUME,
+        limits::{MAX_BARRIER_VOLUMES, MAX_SNAPSHOTS_PER_VOLUME},
         model::{Access, Replication, Volume},
     },
 };
@@ -78,6 +78,11 @@ impl State {
     /// Makes a standby the primary, at its newest recovery point. An unfinished transfer is dropped.
     pub(super) fn promote(&mut self, replication: &mut Replication) -> Result<(), CommandRejection> {
         self.make_writable(replication)?;
+        for member in &replication.members {
+            let policy = self.policy_by_name(&member.backup_schedule).map(|policy| policy.id);
+            let policy = policy.filter(|id| self.volumes_on_policy(*id).count() < MAX_BARRIER_VOLUMES);
+            self.volumes.update(member.volume_id.into(), |volume| volume.policy = volume.policy.or(policy));
+        }
         end_switchover(replication);
         (replication.is_standby, replication.paused) = (false, false);
         (replication.incoming, replication.shown) = (None, None);
@@ -112,16 +117,7 @@ impl State {
         }
         let mut snapshots = Vec::new();
         for (_, volume) in self.members_of(&replication) {
-            if self.snapshots_of(volume).count() >= MAX_SNAPSHOTS_PER_VOLUME {
-                return Err(refusal(
-                    "volume",
-                    &volume.name,
-                    "it has no room for a safety snapshot; delete one of its snapshots",
-                ));
-            }
-            let name = self.new_snapshot_name(volume, &format!("before-demote.{}", context.revision))?;
-            let snapshot = volume.derive_volume(volume.head, context.wall_time_ms);
-            snapshots.push(Volume { name, frozen: true, snapshot_of: Some(volume.id), ..snapshot });
+            snapshots.push(self.safety_snapshot(context, volume, &format!("before-demote.{}", context.revision))?);
         }
         self.check_snapshot_limits(snapshots.iter(), false)?;
         self.become_standby(&mut replication)?;
@@ -129,6 +125,25 @@ impl State {
         self.replications.put(replication);
         let volume_ids = snapshots.into_iter().map(|snapshot| self.add_volume(snapshot).get()).collect();
         Ok(Answer::CutEnded(proto::CutEnded { volume_ids }))
+    }
+
+    /// Returns a snapshot of a volume that has no writers. The caller must close the volume's head layer.
+    pub(in crate::state::apply) fn safety_snapshot(
+        &self,
+        context: Context,
+        volume: &Volume,
+        name: &str,
+    ) -> Result<Volume, CommandRejection> {
+        if self.snapshots_of(volume).count() >= MAX_SNAPSHOTS_PER_VOLUME {
+            return Err(refusal(
+                "volume",
+                &volume.name,
+                "it has no room for a safety snapshot; delete one of its snapshots",
+            ));
+        }
+        let (name, snapshot) =
+            (self.new_snapshot_name(volume, name)?, volume.derive_volume(volume.head, context.wall_time_ms));
+        Ok(Volume { name, frozen: true, snapshot_of: Some(volume.id), ..snapshot })
     }
 
     /// Makes the volumes read-only as they are. They have no writers, so no barrier is needed.
@@ -157,6 +172,7 @@ impl State {
 
     fn check_no_writers(&self, replication: &Replication) -> Result<(), CommandRejection> {
         for (_, volume) in self.members_of(replication) {
+            self.check_not_being_restored(volume)?;
             if let Some(mapping) = self.mappings_of(volume.id).find(|mapping| mapping.access == Access::ReadWrite) {
                 let client = self.sdcs.get(mapping.sdc).map_or("", |sdc| sdc.name.as_str());
                 let what =

@@ -1,6 +1,7 @@
 //! Creating, changing and deleting replications.
 
 use pflex_common::display::format_ms;
+use pflex_proto::ids::VolumeId;
 use ring::digest;
 
 use super::{refusal, refuse};
@@ -77,6 +78,7 @@ impl State {
         replication.rpo_ms = checked_rpo(&change.name, change.rpo_ms.unwrap_or(replication.rpo_ms))?;
         replication.bandwidth_limit = change.bandwidth_limit.unwrap_or(replication.bandwidth_limit);
         replication.paused = change.paused.unwrap_or(replication.paused);
+        replication.is_restored = false;
         let id = replication.id;
         self.replications.put(replication);
         done(id)
@@ -110,8 +112,16 @@ impl State {
             if replication.members.iter().any(|it| it.volume_id == volume.id.get() || it.peer_name == peer_name) {
                 return Err(validate::invalid(object, format!("volume {peer_name} is listed twice")));
             }
-            let id = u128::from_be_bytes(self.unique_bytes(context, volume.id.get())) as u64;
-            replication.members.push(ReplicationMember { id, volume_id: volume.id.get(), peer_name });
+            let id = match self.has_attributes() {
+                true => self.member_id(replication, volume.id),
+                false => u128::from_be_bytes(self.unique_bytes(context, volume.id.get())) as u64,
+            };
+            replication.members.push(ReplicationMember {
+                id,
+                volume_id: volume.id.get(),
+                peer_name,
+                ..Default::default()
+            });
         }
         if replication.members.is_empty() {
             return Err(validate::invalid(object, "it needs at least one volume"));
@@ -126,6 +136,27 @@ impl State {
         }
         self.replications.remove(replication.id);
         done(replication.id)
+    }
+
+    /// The operator's choice of a schedule replaces the peer's.
+    pub(in crate::state::apply) fn forget_peer_schedule(&mut self, volume: VolumeId) {
+        let Some(id) = self.replication_of(volume).map(|replication| replication.id) else { return };
+        self.replications.update(id, |it| {
+            it.members
+                .iter_mut()
+                .filter(|member| member.volume_id == volume.get())
+                .for_each(|member| member.backup_schedule.clear())
+        });
+    }
+
+    /// The id of a member that this cluster adds. A restore of the MDMs derives it again.
+    pub(super) fn member_id(&self, replication: &Replication, volume: VolumeId) -> u64 {
+        let cluster = self.cluster().map(|cluster| cluster.id).unwrap_or_default();
+        let hash = digest::digest(
+            &digest::SHA256,
+            &[&replication.uuid[..], cluster.as_bytes(), &volume.get().to_be_bytes()].concat(),
+        );
+        u64::from_be_bytes(std::array::from_fn(|at| hash.as_ref()[at]))
     }
 
     /// Derives an id that no other command in any cluster gets. A random one would make a retry a different command.

@@ -465,7 +465,7 @@ impl State {
             purpose,
             BarrierPurpose::Restore { .. } | BarrierPurpose::Shrink { .. } | BarrierPurpose::Move { .. }
         ) {
-            self.check_not_switching_over(volume)?;
+            self.check_can_change(volume)?;
         }
         if volume.frozen {
             let what = "it is a read-only snapshot; clone it, or run `pflex snapshot make-writable` first";

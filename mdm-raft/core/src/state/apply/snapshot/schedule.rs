@@ -160,6 +160,7 @@ impl State {
         let (id, frozen, object) = (volume.id, volume.frozen, format!("volume {}", volume.name));
         if follow.policy.is_empty() {
             self.volumes.update(id, |volume| volume.policy = None);
+            self.forget_peer_schedule(id);
             return done(id.get());
         }
         let policy = self.named_policy(&follow.policy)?.id;
@@ -172,6 +173,7 @@ impl State {
             return Err(validate::limit(object, MAX_BARRIER_VOLUMES, "volumes of one schedule"));
         }
         self.volumes.update(id, |volume| volume.policy = Some(policy));
+        self.forget_peer_schedule(id);
         done(id.get())
     }
 

@@ -2,6 +2,7 @@
 
 pub(super) mod key_rewrap;
 mod revocation;
+mod settings;
 pub(super) mod volume_move;
 
 use pflex_common::display::size::format_size;
@@ -145,7 +146,7 @@ impl State {
         }
         if size != old {
             self.check_not_standby(volume)?;
-            self.check_not_switching_over(volume)?;
+            self.check_can_change(volume)?;
         }
         if volume.frozen && size != old {
             let what = "it is a read-only snapshot and cannot be resized; clone it, or run `pflex snapshot \
@@ -177,9 +178,10 @@ impl State {
         }
         let sdc = sdc.id;
         let access = validate::access(map.access)?;
+        self.check_not_being_restored(row)?;
         if access == Access::ReadWrite {
             self.check_not_standby(row)?;
-            self.check_not_switching_over(row)?;
+            self.check_can_change(row)?;
         }
         if frozen && access == Access::ReadWrite {
             let what = "it is a read-only snapshot; map it read-only, or run `pflex snapshot make-writable` first";

@@ -59,6 +59,7 @@ impl State {
             ("workers", set.workers.is_some()),
             ("bandwidth limit", set.bandwidth_limit.is_some()),
             ("metadata backups", set.metadata_every_minutes.or(set.metadata_keep).is_some()),
+            ("verification", set.verify_every_minutes.is_some()),
         ];
         let changed: Vec<&str> = fields.into_iter().filter(|(_, is_set)| *is_set).map(|(field, _)| field).collect();
         Some(AuditEvent::new("backup.set-target", target.object(), format!("changed: {}", changed.join(", "))))

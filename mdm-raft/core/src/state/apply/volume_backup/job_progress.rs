@@ -1,8 +1,8 @@
 //! Gives backup jobs to workers, and records how they end.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use pflex_common::display::escape;
+use pflex_common::display::{escape, size::format_size};
 use pflex_proto::{
     ids::{LogTime, SdcId, VolumeId},
     internal_volume,
@@ -17,7 +17,7 @@ use crate::{
         limits::{MAX_BACKUP_JOBS_KEPT, MAX_DAMAGED_BACKUPS, MAX_TEXT_BYTES},
         model::{
             BackupBase, BackupJob, BackupJobKind, BackupJobResult, BackupJobVolume, BackupRuns, BarrierId,
-            FinishedBackupJob, JobId, NewestBackup, VolumeBackups,
+            FinishedBackupJob, JobId, NewestBackup, TokenMode, VolumeBackups,
         },
     },
 };
@@ -81,8 +81,12 @@ impl State {
         let failure = (!finish.failure.is_empty()).then(|| bounded(&finish.failure));
         match failure.or(impossible.filter(|_| finish.sdc_id == 0 || job.kind != BackupJobKind::Prune)) {
             Some(why) => self.fail_job(context, &job, why),
-            None => self.complete_job(context, &job),
+            None => {
+                self.finish_in_place(&job)?;
+                self.complete_job(context, &job);
+            }
         }
+        let finish = &self.backups.record_losses(&job, finish);
         self.backups.history.update(job.id, |finished| {
             (finished.done_bytes, finished.stored_bytes) = (finish.done_bytes, finish.stored_bytes);
         });
@@ -121,6 +125,7 @@ impl State {
             revision: context.revision,
             done_bytes: 0,
             stored_bytes: 0,
+            lost: Vec::new(),
         };
         if self.backups.history.len() >= MAX_BACKUP_JOBS_KEPT
             && let Some(oldest) = self.finished_backup_jobs().min_by_key(|job| job.revision).map(|job| job.id)
@@ -145,10 +150,20 @@ impl State {
             BackupJobKind::Backup => job.volumes.iter().for_each(|volume| self.record_newest_backup(job, volume)),
             BackupJobKind::Restore => {
                 for volume in &job.volumes {
-                    volume.internal.into_iter().for_each(|id| self.publish_staging(id, volume.token_mode));
+                    let new = self.job_volume(job, volume).filter(|staging| staging.snapshot_of.is_none());
+                    let Some(id) = new.map(|staging| staging.id) else { continue };
+                    self.publish_staging(id, volume.token_mode);
+                    volume.settings.iter().for_each(|settings| self.adopt_settings(id, settings));
                 }
             }
-            BackupJobKind::Metadata | BackupJobKind::Verify | BackupJobKind::Delete | BackupJobKind::Prune => {}
+            BackupJobKind::Verify => {
+                for volume in job.volumes.iter().filter(|volume| volume.is_newest) {
+                    self.backups
+                        .volumes
+                        .update((volume.origin, job.target), |row| row.verified_wall_ms = context.wall_time_ms);
+                }
+            }
+            BackupJobKind::Metadata | BackupJobKind::Delete | BackupJobKind::Prune => {}
         }
         if !job.kind.writes() {
             return;
@@ -157,6 +172,10 @@ impl State {
         if let Some(policy) = job.policy {
             self.backups.schedules.update((policy, job.target), |schedule| schedule.last_run = job.run);
         }
+        self.queue_prune(context, job);
+    }
+
+    fn queue_prune(&mut self, context: Context, job: &BackupJob) {
         let draft = self.draft_job(context, BackupJobKind::Prune, job.target);
         let prune = BackupJob { schedule: job.schedule.clone(), policy: job.policy, ..draft };
         let is_same = |it: &BackupJob| it.kind == prune.kind && it.policy == prune.policy && it.worker.is_none();
@@ -171,6 +190,8 @@ impl State {
 
     fn fail_job(&mut self, context: Context, job: &BackupJob, why: String) {
         let failure = format!("job {} failed: {why}", job.id.0);
+        // A prune that follows a failed backup must not hide that backup's cause.
+        let keeps_cause = self.has_attributes();
         self.move_to_history(context, job, BackupJobResult::Failed(why));
         match job.kind {
             BackupJobKind::Backup if job.policy.is_none() => {
@@ -180,8 +201,16 @@ impl State {
             }
             BackupJobKind::Backup | BackupJobKind::Metadata if !job.schedule.is_empty() => {
                 self.backups.update_runs(job, |runs| runs.fail(context.log_time, format!("backup {failure}")));
+                // The target may be full, and the retention may have been lowered to make room.
+                if self.has_attributes() && job.worker.is_some() {
+                    self.queue_prune(context, job);
+                }
             }
-            BackupJobKind::Prune => self.backups.update_runs(job, |runs| runs.failure = format!("prune {failure}")),
+            BackupJobKind::Prune => self.backups.update_runs(job, |runs| {
+                if !keeps_cause || runs.failures == 0 {
+                    runs.failure = format!("prune {failure}");
+                }
+            }),
             _reported_to_its_user => {}
         }
     }
@@ -209,7 +238,8 @@ impl State {
         if !self.volumes.contains(volume) {
             return;
         }
-        let new = || VolumeBackups { volume, target: job.target, newest: None, failure: String::new() };
+        let new =
+            || VolumeBackups { volume, target: job.target, newest: None, failure: String::new(), verified_wall_ms: 0 };
         let mut row = self.backups.volumes.get((volume, job.target)).cloned().unwrap_or_else(new);
         change(&mut row);
         self.backups.volumes.put(row);
@@ -220,6 +250,9 @@ impl State {
     fn stop_building_on_damage(&mut self, context: Context, job: &BackupJob, names: &[String]) {
         let damaged = job.volumes.iter().filter(|volume| names.contains(&volume.name));
         let damaged: BTreeSet<VolumeId> = damaged.map(|volume| volume.origin).collect();
+        if self.has_attributes() {
+            self.verify_successors(context, job, &damaged);
+        }
         self.backups.forget_newest_backups(job.target, |row, _| damaged.contains(&row.volume));
         let builds_on_damage =
             |other: &&BackupJob| other.volumes.iter().any(|it| it.base.is_some() && damaged.contains(&it.origin));
@@ -227,6 +260,38 @@ impl State {
             let why =
                 format!("it may share objects with the damaged backup {}; the next backup will be full", job.backup);
             self.fail_job(context, &other, why);
+        }
+    }
+
+    /// Queues a verification of the newest backups of `volumes`, which would otherwise pass for good.
+    fn verify_successors(&mut self, context: Context, job: &BackupJob, volumes: &BTreeSet<VolumeId>) {
+        let mut successors = BTreeMap::<_, Vec<_>>::new();
+        for row in self.all_volume_backups().filter(|row| row.target == job.target) {
+            let Some(BackupBase { backup, name, schedule, .. }) = row.newest.clone().map(|it| it.base) else {
+                continue;
+            };
+            let volume = BackupJobVolume {
+                name,
+                origin: row.volume,
+                internal: None,
+                token_mode: TokenMode::Lease,
+                base: None,
+                settings: None,
+                is_newest: true,
+            };
+            successors.entry((backup, schedule)).or_default().push(volume);
+        }
+        successors
+            .retain(|(backup, _), all| *backup != job.backup && all.iter().any(|it| volumes.contains(&it.origin)));
+        for ((backup, schedule), volumes) in successors {
+            if self.check_can_queue().is_ok() {
+                self.enqueue(BackupJob {
+                    backup,
+                    schedule,
+                    volumes,
+                    ..self.draft_job(context, BackupJobKind::Verify, job.target)
+                });
+            }
         }
     }
 
@@ -244,6 +309,20 @@ impl State {
 }
 
 impl BackupTables {
+    /// A salvage with losses keeps its volumes, but counts as failed. Returns the report as one of damage.
+    fn record_losses(&mut self, job: &BackupJob, finish: &proto::FinishBackupJob) -> proto::FinishBackupJob {
+        let is_restored = self.history.get(job.id).is_some_and(|it| it.result == BackupJobResult::Succeeded);
+        if finish.lost.is_empty() || !is_restored {
+            return finish.clone();
+        }
+        let bytes = finish.lost.iter().fold(0, |sum, range| range.length.saturating_add(sum));
+        let failure = format!("{} could not be read", format_size(bytes));
+        let why = format!("{failure}, and the rest is restored; `pflex backup job show {}` lists the ranges", job.id.0);
+        self.history.update(job.id, |it| (it.result, it.lost) = (BackupJobResult::Failed(why), finish.lost.clone()));
+        let damaged_volumes = finish.lost.iter().map(|range| range.volume.clone()).collect();
+        proto::FinishBackupJob { failure, damaged: true, damaged_volumes, ..finish.clone() }
+    }
+
     /// Updates the results of the schedule that a backup or prune belongs to. Every metadata backup counts for its target.
     fn update_runs(&mut self, job: &BackupJob, change: impl FnOnce(&mut BackupRuns)) {
         match job.policy {

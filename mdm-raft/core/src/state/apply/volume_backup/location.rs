@@ -4,6 +4,8 @@ use crate::{command::proto::BackupLocation, state::limits::MAX_TEXT_BYTES};
 
 /// The longest bundle of CA certificates.
 const MAX_CA_BYTES: usize = 32 << 10;
+/// Nobody can lift a lock, so a mistyped period must not last for decades.
+const MAX_LOCK_DAYS: u32 = 366;
 const S3: &str = "s3://";
 
 pub(super) fn is_s3(location: &BackupLocation) -> bool {
@@ -13,13 +15,13 @@ pub(super) fn is_s3(location: &BackupLocation) -> bool {
 /// Returns whether two locations are spelled alike. Other spellings of one location are not detected.
 pub(super) fn is_same(a: &BackupLocation, b: &BackupLocation) -> bool {
     let same = |a: &str, b: &str| a.trim_end_matches('/') == b.trim_end_matches('/');
-    same(&a.url, &b.url) && same(&a.endpoint, &b.endpoint)
+    same(&a.url, &b.url) && same(&a.endpoint, &b.endpoint) && a.as_of_ms == b.as_of_ms
 }
 
 /// Returns what is wrong with a location.
 pub(super) fn check(location: &BackupLocation) -> Result<(), String> {
-    let BackupLocation { url, endpoint, region, virtual_hosted, ca_pem } = location;
-    for (field, text) in [("URL", url), ("endpoint", endpoint), ("region", region)] {
+    let BackupLocation { url, endpoint, region, virtual_hosted, ca_pem, proxy, lock_days, as_of_ms } = location;
+    for (field, text) in [("URL", url), ("endpoint", endpoint), ("region", region), ("proxy", proxy)] {
         if text.len() > MAX_TEXT_BYTES || text.chars().any(char::is_control) {
             return Err(format!("its {field} must have at most {MAX_TEXT_BYTES} bytes and no control characters"));
         }
@@ -28,6 +30,10 @@ pub(super) fn check(location: &BackupLocation) -> Result<(), String> {
     require(!url.split('/').any(|part| part == ".."), "its URL must not contain `..`")?;
     if let Some(directory) = url.strip_prefix("file:///") {
         require(!directory.trim_matches('/').is_empty(), "its directory must not be the root directory")?;
+        require(
+            proxy.is_empty() && (*lock_days, *as_of_ms) == (0, 0),
+            "only a bucket has a proxy, locks and versions",
+        )?;
         let is_plain = endpoint.is_empty() && region.is_empty() && !virtual_hosted && ca_pem.is_empty();
         return require(is_plain, "a directory takes no endpoint, region, CA or virtual-hosted style");
     }
@@ -43,6 +49,12 @@ pub(super) fn check(location: &BackupLocation) -> Result<(), String> {
         !host.is_empty() && host.split([':', '[', ']']).all(is_word),
         "its endpoint must be http[s]://HOST[:PORT], without a user name or a path",
     )?;
+    let is_host = |host: &str| host.trim_end_matches('/').split([':', '[', ']']).all(is_word);
+    require(
+        proxy.is_empty() || proxy.strip_prefix("http://").is_some_and(is_host),
+        "its proxy must be http://HOST:PORT, without a user name",
+    )?;
+    require(*lock_days <= MAX_LOCK_DAYS, &format!("its locks can last at most {MAX_LOCK_DAYS} days"))?;
     // The location is shown to every user, so a key that was given by mistake must not be stored in it.
     require(!ca_pem.contains("PRIVATE KEY"), "its CA file contains a private key; give only certificates")?;
     require(

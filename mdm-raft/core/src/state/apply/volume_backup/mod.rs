@@ -1,6 +1,7 @@
 //! The commands of volume backups, and how their rows follow changes to other objects.
 
 mod audit_events;
+mod in_place;
 mod job_progress;
 mod location;
 mod schedule;
@@ -70,7 +71,7 @@ impl State {
     }
 
     /// Fails the jobs of a restored state and forgets its bases. Since the metadata backup, those jobs may have
-    /// finished, and the bases may have been deleted.
+    /// finished, the bases may have been deleted, and the retention may have been raised.
     pub(in crate::state) fn reset_backups_after_restore(&mut self, wall_ms: u64) {
         let (revision, log_time) = (self.revision(), self.log_time());
         let context = Context { revision, previous: revision, log_time, wall_time_ms: wall_ms };
@@ -84,6 +85,12 @@ impl State {
             .collect::<Vec<_>>()
             .into_iter()
             .for_each(|key| drop(self.backups.volumes.remove(key)));
+        for key in self.backups.schedules.keys().collect::<Vec<_>>() {
+            self.backups.schedules.update(key, |schedule| schedule.runs.is_retention_held = true);
+        }
+        for id in self.backups.targets.keys().collect::<Vec<_>>() {
+            self.backups.targets.update(id, |target| target.metadata.is_retention_held = true);
+        }
     }
 }
 

@@ -51,7 +51,11 @@ impl State {
                 }
             }
         };
-        schedule.runs.not_before = LogTime(0);
+        (schedule.runs.not_before, schedule.runs.is_retention_held) = (LogTime(0), false);
+        if self.has_attributes() {
+            // One that was made while the clock ran ahead prunes nothing until it is set again.
+            schedule.runs.since_wall_ms = schedule.runs.since_wall_ms.min(context.wall_time_ms);
+        }
         self.backups.schedules.put(schedule);
         done(target.0)
     }

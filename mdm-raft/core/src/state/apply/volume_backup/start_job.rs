@@ -79,6 +79,10 @@ impl State {
             let what = format!("it has no volume {}; see `pflex backup show {}`", quoted(name), job.backup);
             return Err(CommandRejection::new(ErrorCode::NotFound, object, what));
         }
+        job.salvage = start.salvage;
+        if start.in_place {
+            return self.start_in_place(context, job, start, manifest);
+        }
         let pool = self.pool_or_only(&self.resolve(EntityKind::Pool, &start.pool))?;
         let (mut staging, mut names) = (Vec::new(), BTreeSet::new());
         for (volume, stored) in std::mem::take(&mut job.volumes).into_iter().zip(&manifest.volumes) {
@@ -93,6 +97,7 @@ impl State {
                 return Err(validate::invalid(format!("volume {name}"), "the name is given twice"));
             }
             let size = self.check_new_staging(&name, pool, stored.size_bytes, &stored.wrapped_key)?;
+            let volume = BackupJobVolume { settings: stored.settings.clone(), ..volume };
             staging.push((volume, name, size, stored.wrapped_key.clone()));
         }
         let total = staging.iter().fold(0_u64, |sum, (_, _, size, _)| sum.saturating_add(size.get()));
@@ -118,7 +123,7 @@ impl State {
     /// Returns a job without volumes, with the id that [`Self::enqueue`] allocates next.
     pub(super) fn draft_job(&self, context: Context, kind: BackupJobKind, target: TargetId) -> BackupJob {
         BackupJob {
-            id: JobId(self.counters().job.0 + 1),
+            id: self.next_job_id(),
             kind,
             target,
             backup: String::new(),
@@ -126,6 +131,7 @@ impl State {
             policy: None,
             run: 0,
             full: false,
+            salvage: false,
             barrier: None,
             worker: None,
             created_wall_ms: context.wall_time_ms,
@@ -167,7 +173,15 @@ impl State {
         }
         let deleted_volume = origin.name.rsplit_once('@').filter(|_| origin.frozen).map(|(volume, _)| volume);
         let name = deleted_volume.unwrap_or(&origin.name).to_owned();
-        Ok(BackupJobVolume { name, origin: origin.id, internal: None, token_mode: source.token_mode, base: None })
+        Ok(BackupJobVolume {
+            name,
+            origin: origin.id,
+            internal: None,
+            token_mode: source.token_mode,
+            base: None,
+            settings: None,
+            is_newest: false,
+        })
     }
 
     /// Returns the point in time of a read-only volume's content, by the wall clock.
@@ -198,12 +212,15 @@ impl State {
                 "its manifest has invalid names or too many volumes",
             ));
         }
+        let newest_of = |id| Some(&self.backups.volumes.get((id, target))?.newest.as_ref()?.base.backup);
         let volume = |volume: &proto::BackupManifestVolume| BackupJobVolume {
             name: volume.name.clone(),
             origin: VolumeId(volume.volume_id),
             internal: None,
             token_mode: if volume.per_io_tokens { TokenMode::PerIo } else { TokenMode::Lease },
             base: None,
+            settings: None,
+            is_newest: self.has_attributes() && newest_of(VolumeId(volume.volume_id)) == Some(&backup),
         };
         let (schedule, volumes) = (manifest.schedule.clone(), manifest.volumes.iter().map(volume).collect());
         Ok((BackupJob { backup, schedule, volumes, ..self.draft_job(context, kind, target) }, manifest))

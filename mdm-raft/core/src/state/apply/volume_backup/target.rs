@@ -7,7 +7,7 @@ use pflex_proto::{
 
 use super::{BackupTables, location};
 use crate::{
-    command::{ErrorCode, proto},
+    command::{ATTRIBUTES_VERSION, ErrorCode, compat, proto, releases::command_version_of},
     state::{
         State,
         apply::{CommandRejection, Context, Effect, created, done, validate},
@@ -136,6 +136,9 @@ impl State {
             if !set.must_be_new && new.url != target.location.url {
                 return Err(invalid("its URL cannot be changed; add another target".to_owned()));
             }
+            if !set.must_be_new && (new.as_of_ms == 0) != (target.location.as_of_ms == 0) {
+                return Err(invalid("add another target to read its bucket as of another time".to_owned()));
+            }
             // Each target orders only its own jobs, so a prune of one could remove the running backup of the other.
             if let Some(other) =
                 self.all_backup_targets().find(|it| it.id != target.id && location::is_same(&it.location, &new))
@@ -148,10 +151,19 @@ impl State {
         if let Some(workers) = &set.workers {
             target.workers = self.checked_workers(&object, &workers.names)?;
         }
+        let releases = target.workers.iter().filter_map(|sdc| Some(&self.sdc(*sdc)?.registration.as_ref()?.version));
+        if compat::needs_new_worker(&target.location)
+            && releases.filter_map(|it| command_version_of(it)).any(|it| it < ATTRIBUTES_VERSION)
+        {
+            return Err(invalid("a proxy, locks and earlier times need release 0.5.0 on all its workers".to_owned()));
+        }
         target.bandwidth_limit = set.bandwidth_limit.unwrap_or(target.bandwidth_limit);
         target.metadata_every_minutes = set.metadata_every_minutes.unwrap_or(target.metadata_every_minutes);
         target.metadata_keep = set.metadata_keep.unwrap_or(target.metadata_keep);
         super::schedule::check_interval(&object, target.metadata_every_minutes)?;
+        target.metadata.is_retention_held &= set.metadata_keep.is_none();
+        target.verify_every_minutes = set.verify_every_minutes.unwrap_or(target.verify_every_minutes);
+        super::schedule::check_interval(&object, target.verify_every_minutes)?;
         if target.metadata_keep == 0 {
             return Err(invalid("it must keep at least 1 metadata backup".to_owned()));
         }

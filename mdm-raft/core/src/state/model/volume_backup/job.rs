@@ -1,6 +1,9 @@
 //! Backup jobs, their history, and the newest backup of each volume.
 
-use pflex_proto::ids::{Revision, SdcId, VolumeId};
+use pflex_proto::{
+    ids::{Revision, SdcId, VolumeId},
+    pb::{LostRange, VolumeSettings},
+};
 
 use super::TargetId;
 use crate::state::model::{BarrierId, JobId, PolicyId, TokenMode};
@@ -35,7 +38,7 @@ impl BackupJobKind {
 }
 
 /// A job that is queued or running.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Debug)]
 pub struct BackupJob {
     /// The job's id, from the same id space as rebuild jobs. Ids give the order of the queue.
     pub id: JobId,
@@ -53,6 +56,8 @@ pub struct BackupJob {
     pub run: u64,
     /// The backup must not build on an earlier one.
     pub full: bool,
+    /// The restore skips what is damaged.
+    pub salvage: bool,
     /// The snapshot barrier that takes or took the backup's snapshots.
     pub barrier: Option<BarrierId>,
     /// The client that runs the job; `None` while it is queued.
@@ -79,7 +84,7 @@ impl BackupJob {
 }
 
 /// One volume of a job.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Debug)]
 pub struct BackupJobVolume {
     /// The volume's name in the backup.
     pub name: String,
@@ -92,6 +97,10 @@ pub struct BackupJobVolume {
     pub token_mode: TokenMode,
     /// What an incremental backup builds on; chosen when the job is first assigned.
     pub base: Option<BackupBase>,
+    /// What a restore gives the new volume.
+    pub settings: Option<VolumeSettings>,
+    /// The job reads what was the volume's newest backup when the job was created.
+    pub is_newest: bool,
 }
 
 /// An earlier backup of a volume, and the internal snapshot with the same content.
@@ -147,6 +156,8 @@ pub struct FinishedBackupJob {
     pub done_bytes: u64,
     /// What a backup added to the target.
     pub stored_bytes: u64,
+    /// What a salvage could not read.
+    pub lost: Vec<LostRange>,
 }
 
 /// What the cluster knows of the backups of one existing volume in one target.
@@ -160,6 +171,8 @@ pub struct VolumeBackups {
     pub newest: Option<NewestBackup>,
     /// Why the last manual backup failed; empty after any successful one.
     pub failure: String,
+    /// When the then newest backup last passed a verification, by the wall clock; 0 if never.
+    pub verified_wall_ms: u64,
 }
 
 /// The newest backup of a volume in a target.

@@ -55,12 +55,15 @@ pub struct BackupRuns {
     pub failure: String,
     /// No backup is started before this time.
     pub not_before: LogTime,
+    /// The retention came back with a restore of the MDMs, and deletes nothing until it is set again (S30).
+    pub is_retention_held: bool,
 }
 
 impl BackupRuns {
     /// Records a successful backup of the point in time `taken_wall_ms`.
     pub fn succeed(&mut self, taken_wall_ms: u64) {
-        *self = Self { since_wall_ms: self.since_wall_ms, newest_wall_ms: taken_wall_ms, ..Self::default() };
+        let Self { since_wall_ms, is_retention_held, .. } = *self;
+        *self = Self { since_wall_ms, is_retention_held, newest_wall_ms: taken_wall_ms, ..Self::default() };
     }
 
     /// Records a failed backup, and delays the next attempt.

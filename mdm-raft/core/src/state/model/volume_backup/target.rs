@@ -36,6 +36,8 @@ pub struct BackupTarget {
     pub metadata: BackupRuns,
     /// The damage that verifications and restores have found, by backup id.
     pub damaged: BTreeMap<String, String>,
+    /// The interval at which each volume's newest backup is verified; 0 if it is not.
+    pub verify_every_minutes: u32,
 }
 
 impl BackupTarget {

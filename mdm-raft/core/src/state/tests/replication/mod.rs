@@ -2,5 +2,6 @@
 
 mod after_recovery;
 mod commands;
+mod protection;
 mod simulation;
 mod site;

@@ -22,6 +22,8 @@ pub(crate) struct World {
     pub(crate) store: BTreeMap<(Table, Vec<u8>), Vec<u8>>,
     pub(crate) revision: u64,
     pub(crate) now: u64,
+    /// Is added to the wall clock of the commands.
+    pub(crate) wall_offset_ms: u64,
     pub(crate) last: Option<Applied>,
     /// Revision of the last command applied through `ok`, excluding automatic activations.
     pub(crate) last_revision: Revision,
@@ -110,11 +112,11 @@ impl World {
     }
 
     pub(crate) fn apply(&mut self, body: Body) -> Outcome {
-        self.command(&Command::internal(1_700_000_000_000, body))
+        self.command(&Command::internal(1_700_000_000_000 + self.wall_offset_ms, body))
     }
 
     pub(crate) fn apply_once(&mut self, request: Request, body: Body) -> Outcome {
-        self.command(&Command::once(request, 1_700_000_000_000, body))
+        self.command(&Command::once(request, 1_700_000_000_000 + self.wall_offset_ms, body))
     }
 
     #[track_caller]

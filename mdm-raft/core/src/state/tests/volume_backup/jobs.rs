@@ -194,3 +194,29 @@ fn the_queue_and_the_history_are_bounded_and_a_long_job_stays_in_the_history() {
     assert_eq!(result(&world, queued[0]), BackupJobResult::Cancelled);
     assert_eq!((world.state.finished_backup_jobs().count(), internal_volumes(&world).len()), (MAX_BACKUP_JOBS_KEPT, 1));
 }
+
+#[test]
+fn the_jobs_of_one_target_do_not_take_all_slots() {
+    let mut world = cluster();
+    let made = back_up(&mut world, &["v"]);
+    let stuck = [(); 5].map(|()| start(&mut world, verify_or_delete(&made, false)));
+    world.ok(Action::SetTarget(new_target("other", &["c1"])).into());
+    let other = proto::StartBackup { target: "other".into(), sources: strings(&["w"]), ..Default::default() };
+    let other = start(&mut world, Action::StartBackup(other).into());
+    assert_eq!(assign(&mut world), [&stuck[..4], &[other]].concat());
+}
+
+#[test]
+fn damage_in_an_older_backup_has_the_newest_verified() {
+    let mut world = cluster();
+    world.ok(Body::AdoptFormat(proto::AdoptFormat {}));
+    let [old, newest] = [(); 2].map(|()| back_up(&mut world, &["v"]));
+    let verification = start(&mut world, verify_or_delete(&old, false));
+    assign(&mut world);
+    finish(
+        &mut world,
+        verification,
+        proto::FinishBackupJob { failure: "damaged".into(), damaged_volumes: strings(&["v"]), ..Default::default() },
+    );
+    assert_eq!(Vec::from_iter(world.state.all_backup_jobs().map(|job| &job.backup)), [&newest.backup]);
+}

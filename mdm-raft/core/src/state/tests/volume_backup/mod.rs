@@ -74,6 +74,7 @@ fn manifest(job: &BackupJob) -> Option<proto::BackupManifest> {
         size_bytes: GIB,
         wrapped_key: vec![3; 92],
         per_io_tokens: true,
+        settings: None,
     });
     Some(proto::BackupManifest { id: job.backup.clone(), schedule: job.schedule.clone(), volumes: volumes.collect() })
 }
@@ -109,7 +110,7 @@ fn assign(world: &mut World) -> Vec<JobId> {
 }
 
 fn assign_with(world: &mut World, presence: impl Fn(SdcId) -> Presence) -> Vec<JobId> {
-    while let Some(action) = next_action(&world.state, &presence) {
+    while let Some(action) = next_action(&world.state, |_, sdc| presence(sdc)) {
         world.ok(action.into());
     }
     assert!(world.reloaded() == world.state);

@@ -63,6 +63,9 @@ pub(in crate::state::tests) fn random_backup_command(rng: &mut ChaCha8Rng, world
             .clone(),
         (2..=3, _) => backup(&[&source]),
         (4, _) => backup(&[&volume, &other]),
+        (5, _) if rng.random() => {
+            Action::StartRestore(proto::StartRestore { manifest: made, in_place: true, ..Default::default() }).into()
+        }
         (5, _) => restore(made, &[(&volume, &other)]),
         (6, _) => {
             let start = proto::StartVerifyOrDelete { target: String::new(), manifest: made, delete: rng.random() };
@@ -81,7 +84,7 @@ pub(in crate::state::tests) fn random_backup_command(rng: &mut ChaCha8Rng, world
         .into(),
         _ => {
             let clocks = Clocks { log: LogTime(world.now), wall_ms: WALL_MS + world.now % 65_000 };
-            let assignment = next_action(state, |sdc| presences[sdc.get() as usize % 4]);
+            let assignment = next_action(state, |_, sdc| presences[sdc.get() as usize % 4]);
             assignment.or_else(|| due_backups(state, clocks).pop()).map_or_else(|| backup(&[&source]), Body::from)
         }
     }

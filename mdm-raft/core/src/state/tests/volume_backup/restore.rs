@@ -1,7 +1,16 @@
 //! Tests of restores, which create all their volumes at once or none.
 
 use super::*;
-use crate::{command::ErrorCode, state::model::TokenMode};
+use crate::{
+    command::ErrorCode,
+    state::{
+        model::TokenMode,
+        tests::{
+            snapshot::barrier::take_snapshots,
+            testing::world::{map, unmap},
+        },
+    },
+};
 
 pub(super) fn restore(manifest: Option<proto::BackupManifest>, names: &[(&str, &str)]) -> Body {
     let names = names.iter().map(|(old, new)| ((*old).to_owned(), (*new).to_owned())).collect();
@@ -65,4 +74,35 @@ fn impossible_restores_are_refused() {
         changed.iter_mut().for_each(change);
         assert_eq!(world.refused(restore(changed, &[("v", "x"), ("w", "y")])), code);
     }
+}
+
+#[test]
+fn a_restore_in_place_excludes_mappings_and_changes_the_volumes_only_if_it_succeeds() {
+    let mut world = cluster();
+    let mut stored = manifest(&back_up(&mut world, &["v", "w"])).unwrap();
+    let in_place = |stored: &proto::BackupManifest| {
+        Body::from(Action::StartRestore(proto::StartRestore {
+            manifest: Some(stored.clone()),
+            in_place: true,
+            ..Default::default()
+        }))
+    };
+    assert_eq!(world.refused(in_place(&stored)), ErrorCode::Precondition, "the keys differ");
+    stored.volumes.iter_mut().for_each(|it| (it.wrapped_key, it.size_bytes) = (Vec::new(), 2 * GIB));
+    world.ok(map("w", "c1"));
+    assert_eq!(world.refused(in_place(&stored)), ErrorCode::InUse);
+    world.ok(unmap("w", "c1"));
+    for (end, size) in [(fail as fn(&mut World, JobId) -> BackupJob, GIB), (succeed, 2 * GIB)] {
+        let id = start(&mut world, in_place(&stored));
+        assign(&mut world);
+        assert_eq!([map("v", "c1"), in_place(&stored)].map(|body| world.refused(body)), [ErrorCode::InUse; 2]);
+        take_snapshots(&mut world, &[("v", &format!("during-{size}"))]);
+        end(&mut world, id);
+        let safety = format!("v@before-restore.job-{}", id.0);
+        assert_eq!(
+            ["v", "w", &safety].map(|name| world.state.volume_by_name(name).unwrap().size.get()),
+            [size, size, GIB]
+        );
+    }
+    world.ok(map("v", "c1"));
 }

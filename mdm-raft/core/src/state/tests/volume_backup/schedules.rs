@@ -5,14 +5,19 @@ use pflex_proto::ids::LogTime;
 use super::*;
 use crate::{
     command::ErrorCode,
+    health::{Severity, backups},
     planner::{
         schedules::Clocks,
         volume_backup::due::{due_backups, is_metadata_overdue, is_overdue},
     },
     state::{
+        limits::MAX_SNAPSHOTS_PER_VOLUME,
         model::BackupJobKind,
         tests::{
-            snapshot::schedule_commands::{assign_policy, delete_policy, due, rename_policy, set_policy},
+            snapshot::{
+                barrier::take_snapshots,
+                schedule_commands::{assign_policy, delete_policy, due, rename_policy, set_policy},
+            },
             testing::world::delete,
         },
     },
@@ -166,4 +171,45 @@ fn the_metadata_is_backed_up_and_pruned_on_schedule() {
     let next = start_due(&mut world, WALL_MS + 10 * MINUTE).unwrap();
     world.ok(cancel(next.id));
     assert_eq!(start_due(&mut world, WALL_MS + 10 * MINUTE), None, "a cancelled one is not restarted at once");
+}
+
+#[test]
+fn a_volume_at_its_snapshot_limit_is_reported_and_does_not_stop_the_others() {
+    let mut world = scheduled(0);
+    for n in 0..MAX_SNAPSHOTS_PER_VOLUME {
+        take_snapshots(&mut world, &[("w", &format!("s{n}"))]);
+    }
+    take_scheduled_snapshots(&mut world, 1);
+    let backup = start_due(&mut world, WALL_MS).unwrap();
+    succeed(&mut world, backup.id);
+    let found = backups::findings(&world.state, world.state.backup_target(backup.target).unwrap(), None, WALL_MS);
+    assert!(
+        matches!(&found[..], [only] if only.related == ["volume w"] && only.severity == Severity::Warning),
+        "{found:?}"
+    );
+}
+
+#[test]
+fn each_newest_backup_is_verified_once_per_interval() {
+    let mut world = cluster();
+    world.ok(Action::SetTarget(proto::SetBackupTarget {
+        name: "t".into(),
+        verify_every_minutes: Some(120),
+        ..Default::default()
+    })
+    .into());
+    let made = [["v"], ["v"], ["w"]].map(|volumes| back_up(&mut world, &volumes).backup);
+    let mut verified_at = |minute: u64, end: fn(&mut World, JobId) -> BackupJob| {
+        world.wall_offset_ms = minute * MINUTE;
+        let action = due_backups(&world.state, Clocks { log: LogTime(0), wall_ms: WALL_MS + minute * MINUTE }).pop()?;
+        let id = start(&mut world, action.into());
+        assign(&mut world);
+        let backup = end(&mut world, id).backup;
+        made.iter().position(|id| *id == backup)
+    };
+    assert_eq!(verified_at(0, fail), Some(2));
+    assert_eq!(
+        [0, 59, 60, 119, 120].map(|minute| verified_at(minute, succeed)),
+        [Some(1), None, Some(2), None, Some(1)]
+    );
 }

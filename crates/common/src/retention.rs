@@ -1,4 +1,4 @@
-//! Which backups a retention policy keeps (safety rule S30).
+//! Which backups a retention policy keeps (safety rule S30), and which one protects each volume (S34).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,6 +6,8 @@ use jiff::{Timestamp, tz::TimeZone};
 use pflex_proto::pb;
 
 const DAY_MS: u64 = 86_400_000;
+/// Clocks may differ by this much before a date counts as wrong.
+pub const CLOCK_TOLERANCE_MS: u64 = 60_000;
 
 /// The ids of the backups that no rule of `keep` keeps for any of their volumes, newest first.
 ///
@@ -28,6 +30,19 @@ pub fn expired(backups: &[pb::Backup], keep: &pb::BackupRetention, now_ms: u64) 
     }
     let kept: BTreeSet<_> = by_volume.values().flat_map(|series| retained(series, keep)).map(|it| &it.id).collect();
     backups.iter().filter(|it| !kept.contains(&it.id)).map(|it| it.id.clone()).collect()
+}
+
+/// The newest undamaged backup of each volume. One that is dated in the future counts only if there is no other.
+pub fn newest(backups: &[pb::Backup], now_ms: u64) -> Vec<pb::HeldBackup> {
+    let mut backups: Vec<_> = backups.iter().filter(|it| it.damage.is_empty()).collect();
+    backups.sort_by_key(|&it| (it.taken_at_ms <= now_ms + CLOCK_TOLERANCE_MS, it.taken_at_ms, &it.id));
+    let mut covered = BTreeSet::new();
+    let held = backups.into_iter().rev().map(|backup| pb::HeldBackup {
+        id: backup.id.clone(),
+        taken_at_ms: backup.taken_at_ms,
+        volume_ids: backup.volumes.iter().map(|volume| volume.volume_id).filter(|id| covered.insert(*id)).collect(),
+    });
+    held.filter(|it| !it.volume_ids.is_empty()).collect()
 }
 
 /// Applies the rules to the backups of one volume, which are sorted newest first.

@@ -1,0 +1,114 @@
+//! Restores of a backup into existing volumes.
+//!
+//! The worker writes an empty layer in each volume's tree, and one command puts all volumes on those layers. They
+//! cannot be mapped meanwhile, so neither this nor the safety snapshots need a barrier.
+
+use std::collections::BTreeSet;
+
+use pflex_proto::{ids::ByteCount, internal_volume};
+
+use crate::{
+    command::{ErrorCode, proto},
+    state::{
+        State,
+        apply::{CommandRejection, Context, Effect, created, snapshot::barrier::StagedTrees, validate},
+        model::{BackupJob, BackupJobKind, BackupJobVolume, Volume},
+    },
+};
+
+impl State {
+    pub(super) fn start_in_place(
+        &mut self,
+        context: Context,
+        mut job: BackupJob,
+        start: &proto::StartRestore,
+        manifest: &proto::BackupManifest,
+    ) -> Effect {
+        if !start.pool.is_empty() {
+            return Err(validate::invalid("restore", "a volume that is restored in place stays in its pool"));
+        }
+        let (mut trees, mut planned, mut seen) = (StagedTrees::default(), Vec::new(), BTreeSet::new());
+        for (entry, stored) in std::mem::take(&mut job.volumes).into_iter().zip(&manifest.volumes) {
+            let Some(name) = start.names.get(&entry.name).or(start.names.is_empty().then_some(&entry.name)) else {
+                continue;
+            };
+            let volume = self.named_volume(name)?;
+            if !seen.insert(volume.id) {
+                return Err(validate::invalid(format!("volume {name}"), "the name is given twice"));
+            }
+            let size = self.check_can_replace(volume, stored)?;
+            let safety = self.safety_snapshot(context, volume, &format!("before-restore.job-{}", job.id.0))?;
+            let head = trees.add_layer(self, volume, volume.head, None)?;
+            let staging = Volume {
+                name: internal_volume::name(name, &job.suffix()),
+                size,
+                snapshot_of: Some(volume.id),
+                ..volume.derive_internal(trees.add_standby_layer(self, volume, volume.head)?, context.wall_time_ms)
+            };
+            trees.shrink(self, &staging, ByteCount(0))?;
+            planned.push((entry, Volume { head, epoch: volume.epoch.next(), ..volume.clone() }, [safety, staging]));
+        }
+        self.check_snapshot_limits(planned.iter().flat_map(|(.., added)| added), false)?;
+        trees.commit(self);
+        for (entry, volume, [safety, staging]) in planned {
+            self.volumes.put(volume);
+            self.add_volume(safety);
+            job.volumes.push(BackupJobVolume { internal: Some(self.add_volume(staging)), ..entry });
+        }
+        created(self.enqueue(job).0, false)
+    }
+
+    /// Does nothing for other jobs. If it is refused, as during a snapshot, the worker reports its end again.
+    pub(super) fn finish_in_place(&mut self, job: &BackupJob) -> Result<(), CommandRejection> {
+        let (mut trees, mut restored) = (StagedTrees::default(), Vec::new());
+        for (volume, staging) in self.replaced_by(job) {
+            self.check_no_open_barrier(volume)?;
+            self.check_not_dormant(volume.pool)?;
+            let head = trees.add_standby_layer(self, volume, staging.head)?;
+            restored.push(Volume { head, size: staging.size, epoch: volume.epoch.next(), ..volume.clone() });
+        }
+        trees.commit(self);
+        restored.into_iter().for_each(|volume| self.volumes.put(volume));
+        Ok(())
+    }
+
+    pub(in crate::state::apply) fn check_not_being_restored(&self, volume: &Volume) -> Result<(), CommandRejection> {
+        let replaces_it = |job: &&BackupJob| self.replaced_by(job).any(|(it, _)| it.id == volume.id);
+        let Some(job) = self.all_backup_jobs().find(replaces_it) else { return Ok(()) };
+        let what = format!("a backup is being restored into it; wait, or run `pflex backup job cancel {}`", job.id.0);
+        Err(CommandRejection::new(ErrorCode::InUse, format!("volume {}", volume.name), what))
+    }
+
+    /// Returns each volume that `job` restores in place, with its staging volume.
+    fn replaced_by<'a>(&'a self, job: &'a BackupJob) -> impl Iterator<Item = (&'a Volume, &'a Volume)> {
+        let entries = job.volumes.iter().take_while(|_| job.kind == BackupJobKind::Restore);
+        let staging = entries.filter_map(|entry| self.job_volume(job, entry));
+        staging.filter_map(|staging| Some((self.volumes.get(staging.snapshot_of?)?, staging)))
+    }
+
+    /// Returns the size that the volume will have.
+    fn check_can_replace(
+        &self,
+        volume: &Volume,
+        stored: &proto::BackupManifestVolume,
+    ) -> Result<ByteCount, CommandRejection> {
+        let object = format!("volume {}", volume.name);
+        let refuse = |code, what: &str| Err(CommandRejection::new(code, &object, what));
+        self.check_not_standby(volume)?;
+        self.check_can_change(volume)?;
+        self.check_no_open_barrier(volume)?;
+        self.check_layer_support(volume.pool)?;
+        if volume.frozen {
+            return refuse(ErrorCode::Precondition, "it is a read-only snapshot");
+        }
+        if self.mappings_of(volume.id).next().is_some() {
+            return refuse(ErrorCode::InUse, "it is mapped; stop its application and unmap it first");
+        }
+        if volume.wrapped_key != stored.wrapped_key {
+            return refuse(ErrorCode::Precondition, "its encryption differs from the backup's; restore a new volume");
+        }
+        let pool = self.pools.get(volume.pool).expect("a volume's pool exists");
+        let size = self.check_new_staging(&volume.name, pool, stored.size_bytes, &stored.wrapped_key)?;
+        self.check_overcommit(&object, pool, size, volume.size).map(|()| size)
+    }
+}
