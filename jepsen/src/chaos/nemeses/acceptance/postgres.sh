@@ -24,6 +24,7 @@ postgres_sums() {
   [ "$(tr '|' '\n' <<<"$sums" | sort -u | wc -l)" = 1 ] || { say "the sums differ: $sums"; return 1; }
 }
 postgres_transactions() { sql 'select count(*) from pgbench_history'; }
+postgres_is_idle() { [ "$(sql "select count(*) from pg_stat_activity where application_name = 'pgbench'")" = 0 ]; }
 
 # postgres_goes_on WHEN: more transactions are committed, no pgbench client has aborted, and the sums agree.
 postgres_goes_on() {
@@ -65,6 +66,8 @@ postgres_end() {
   # Not SIGINT: child processes ignore it when this script runs in the background.
   kill -TERM "$(pgrep -u postgres -x pgbench)"
   wait "$postgres_load" || true
+  # Commits in flight outlive their client.
+  wait_for 120 "the sessions of pgbench to end" postgres_is_idle
   transactions=$(postgres_transactions)
   longest=$(cat "$disk_root"/log/pgbench_log.* | awk '$3 > most { most = $3 } END { print int(most / 1000) }')
   # Verify again from the volume, with cold caches.
@@ -75,7 +78,8 @@ postgres_end() {
   as_postgres pg_checksums --check -D "$postgres_data" >"$cluster_dir/checksums" 2>&1 || die "pg_checksums: $(tail -n 3 "$cluster_dir/checksums")"
   postgres_start
   postgres_sums || die "the sums of the tables differ after a restart of the database"
-  [ "$(postgres_transactions)" = "$transactions" ] || die "transactions are missing: there were $transactions"
+  [ "$(postgres_transactions)" = "$transactions" ] ||
+    die "$transactions transactions before a restart of the database, $(postgres_transactions) after it"
   as_postgres pg_amcheck -h "$postgres_socket" --install-missing --heapallindexed -d postgres >"$cluster_dir/amcheck" 2>&1 ||
     die "pg_amcheck: $(tail -n 3 "$cluster_dir/amcheck")"
   as_postgres pg_ctl stop -w -m fast -D "$postgres_data" >/dev/null
