@@ -1,5 +1,7 @@
 //! Object lock and versions, with MinIO.
 
+use std::process::Command;
+
 use pflex_backup::Repository;
 use pflex_common::{
     input::parse_date,
@@ -15,6 +17,7 @@ use crate::kit::{
     Cluster,
     io::{MIB, eventually},
     s3::{ACCESS_KEY_ID, BUCKET, S3Server, SECRET_ACCESS_KEY},
+    stderr,
 };
 
 const DAY_MS: u64 = 86_400_000;
@@ -83,4 +86,15 @@ fn locked_backups_outlive_their_deletion_and_restore_as_of_a_time() {
     run_job(&cluster, "restore latest --target past --as db=back");
     db.assert_is(&cluster, "back");
     assert!(failure(&cluster, "backup create db --target past --wait").contains("cannot be changed"));
+}
+
+#[test]
+fn a_bucket_without_versions_has_no_past() {
+    let s3 = S3Server::with_object_lock();
+    s3.request("PUT", "-plain", None).unwrap();
+    s3.request("PUT", "-plain/p/repository.json", Some(br#"{"format":1}"#)).unwrap();
+    let location = s3.location("p").replacen(BUCKET, &format!("{BUCKET}-plain"), 1);
+    let words = format!("backup list --url {location} --as-of {}", rfc3339(wall_ms() + 1));
+    let output = Command::new(env!("CARGO_BIN_EXE_pflex")).args(words.split(' ')).output().unwrap();
+    assert!(stderr(&output).contains("keeps no versions"), "{output:?}");
 }

@@ -36,7 +36,8 @@ impl Repository {
         }
         let mut backups = self.summaries(&request.before).await?;
         let mut bytes = 0;
-        while let Some(backup) = backups.try_next().await? {
+        while let Some(mut backup) = backups.try_next().await? {
+            backup.damage = self.why_incomplete(&backup.id).unwrap_or(backup.damage);
             if !request.volume.is_empty() && !backup.volumes.iter().any(|volume| volume.name == request.volume) {
                 continue;
             }

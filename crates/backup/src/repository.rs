@@ -8,6 +8,7 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
+use pflex_common::monotonic_and_log_time::rfc3339;
 use pflex_proto::pb;
 use prost::Message;
 
@@ -78,7 +79,11 @@ impl Repository {
     /// Validates the location and the secrets, without contacting the store.
     pub fn open(location: &pb::BackupLocation, secrets: &pb::BackupSecrets, options: Options) -> Result<Self> {
         let store = store::open(location, secrets, options.spawner.clone())?;
-        Self::with_store(&location.url, store, &secrets.encryption_key, options, Tuning::default())
+        let url = match location.as_of_ms {
+            0 => location.url.clone(),
+            ms => format!("{} as of {}", location.url, rfc3339(ms)),
+        };
+        Self::with_store(&url, store, &secrets.encryption_key, options, Tuning::default())
     }
 
     /// Checks the location, the credentials and the key. Creates the repository if there is none.

@@ -14,7 +14,7 @@ use crate::{
     Cleanup, Repository, Result,
     format::names::{BACKUP_OBJECTS, DESCRIPTOR, LOCKS},
     repository::CONCURRENT_REQUESTS,
-    store,
+    store::{self, TEMPORARY_FILES},
     write::check_packs,
 };
 
@@ -35,6 +35,7 @@ struct Results {
     /// What the last audit has found, by backup.
     incomplete: BTreeMap<String, String>,
     lock_failure: Option<String>,
+    was_denied: bool,
 }
 
 impl Repository {
@@ -103,8 +104,25 @@ impl Repository {
         self.put_record(&receipt, &()).await
     }
 
-    pub(crate) fn is_known_incomplete(&self, id: &str) -> bool {
-        self.results().incomplete.contains_key(id)
+    /// Checks that the repository is there. After [`Self::note_denied_write`], also that it can be written.
+    pub async fn probe(&self) -> Result<()> {
+        self.check_writable().await?;
+        if self.results().was_denied {
+            let key = format!("{TEMPORARY_FILES}pflex-{:016x}", rand::random::<u64>());
+            self.put_record(&key, &()).await?;
+            self.remove(vec![key]).await?;
+            self.results().was_denied = false;
+        }
+        Ok(())
+    }
+
+    /// Makes probes write. They otherwise only read, because a target for restores may be read-only.
+    pub fn note_denied_write(&self) {
+        self.results().was_denied = true;
+    }
+
+    pub(crate) fn why_incomplete(&self, id: &str) -> Option<String> {
+        self.results().incomplete.get(id).cloned()
     }
 
     pub(crate) async fn check_locking(&self) -> Result<()> {
@@ -119,6 +137,15 @@ impl Repository {
     /// Checks that the packs of each volume's newest backup exist, and goes back in time while they do not.
     pub(crate) async fn audit(&self, cleanup: &Cleanup) -> Result<()> {
         let (mut backups, mut incomplete) = (self.backups_of(cleanup).await?, BTreeMap::new());
+        for backup in &backups {
+            // One that has been replaced stays marked, unless its objects have returned.
+            let Some(why) = self.why_incomplete(&backup.id) else { continue };
+            let volume_ids: Vec<_> = backup.volumes.iter().map(|volume| volume.volume_id).collect();
+            if self.check_volumes(&backup.id, &volume_ids).await.is_err() {
+                incomplete.insert(backup.id.clone(), why);
+            }
+        }
+        backups.retain(|backup| !incomplete.contains_key(&backup.id));
         while let held @ [_, ..] = retention::newest(&backups, wall_ms()).as_slice() {
             for pb::HeldBackup { id, volume_ids, .. } in held {
                 let Err(error) = self.check_volumes(id, volume_ids).await else {

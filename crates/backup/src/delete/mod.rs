@@ -70,18 +70,18 @@ impl Repository {
             (&backup.cluster_id, backup.metadata, &backup.schedule)
                 == (&selector.cluster_id, selector.metadata, &selector.schedule)
                 && !cleanup.damaged_backups.contains(&backup.id)
-                && !self.is_known_incomplete(&backup.id)
                 && backup.finished_at_ms >= cleanup.schedule_since_ms
         });
         // The earlier of the two clocks deletes less.
         let now_ms = selector.taken_at_ms.min(wall_ms());
-        // A backup with a tombstone may be about to disappear, so it can expire, but displaces no other.
+        // A backup that has a tombstone or lacks packs can expire, but displaces no other.
         let tombstones = self.record_names(RecordKind::Tombstone).await?;
-        let has_tombstone = |id: &String| tombstones.iter().any(|name| name.backup == *id);
+        let is_doubtful =
+            |id: &String| tombstones.iter().any(|name| name.backup == *id) || self.why_incomplete(id).is_some();
         let mut ids = expired(&backups, keep, now_ms);
-        backups.retain(|backup| !has_tombstone(&backup.id));
+        backups.retain(|backup| !is_doubtful(&backup.id));
         let surplus: BTreeSet<_> = expired(&backups, keep, now_ms).into_iter().collect();
-        ids.retain(|id| surplus.contains(id) || has_tombstone(id));
+        ids.retain(|id| surplus.contains(id) || is_doubtful(id));
         ids.retain(|id| !cleanup.active_backups.contains(id));
         self.delete_all(ids, cleanup).await
     }

@@ -145,6 +145,7 @@ async fn no_backup_builds_on_archived_packs() {
             (found.backups.is_empty(), found.problems.concat().contains("archived")),
             (is_archived, is_archived)
         );
+        assert_eq!(repository.list(&Default::default()).await.unwrap().backups[0].damage.is_empty(), !is_archived);
     }
 }
 

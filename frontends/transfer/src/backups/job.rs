@@ -11,7 +11,7 @@ use pflex_backup::{Error, ErrorKind, Result};
 use pflex_common::display::format_duration;
 use pflex_common::mdm::CallTimeouts;
 use pflex_proto::{
-    pb::{BackupAssignment, FinishBackupJobRequest},
+    pb::{BackupAssignment, BackupJobKind, FinishBackupJobRequest},
     rpc,
 };
 use tokio::time::Instant;
@@ -82,14 +82,7 @@ impl Job {
             }
             Err(error) => {
                 warn!(job, ?kind, backup, %error, "backup job failed");
-                request.target_unusable = match self.repositories.get(self.assignment.target.as_ref()) {
-                    Ok(repository) => error.kind() == ErrorKind::Denied || repository.check_writable().await.is_err(),
-                    Err(_) => true,
-                };
-                // Other failures must not end the upkeep, which may be renewing locks.
-                if request.target_unusable || error.is_damage() {
-                    self.repositories.forget(self.assignment.target.as_ref());
-                }
+                request.target_unusable = self.is_target_unusable(&error).await;
                 request.failure = shortened(error.to_string());
                 request.damaged = error.is_damage();
                 request.damaged_volumes = self.damaged_volumes(&error);
@@ -127,6 +120,24 @@ impl Job {
             self.status.set_problem(error.to_string());
             backoff.wait().await;
         }
+    }
+
+    /// Whether a job has failed because this worker cannot use the target.
+    async fn is_target_unusable(&self, error: &Error) -> bool {
+        let target = self.assignment.target.as_ref();
+        let Ok(repository) = self.repositories.get(target) else { return true };
+        if error.kind() == ErrorKind::Denied {
+            if !matches!(self.assignment.kind(), BackupJobKind::Restore | BackupJobKind::Verify) {
+                repository.note_denied_write();
+            }
+            return true;
+        }
+        let is_missing = repository.check_writable().await.is_err();
+        // Other failures must not end the upkeep, which may be renewing locks.
+        if is_missing || error.is_damage() {
+            self.repositories.forget(target);
+        }
+        is_missing
     }
 
     fn damaged_volumes(&self, error: &Error) -> Vec<String> {

@@ -50,7 +50,7 @@ async fn execute(repositories: &Repositories, query: &TargetQuery) -> Result<Opt
     let target = query.target.as_ref();
     match &query.list {
         Some(request) => repositories.get(target)?.list(request).await.map(Some),
-        None if query.probe => repositories.get(target)?.check_writable().await.map(|()| None),
+        None if query.probe => repositories.get(target)?.probe().await.map(|()| None),
         None => {
             repositories.forget(target);
             repositories.get(target)?.check().await.map(|()| None)

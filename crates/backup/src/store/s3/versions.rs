@@ -6,9 +6,10 @@ use hyper::Method;
 use instant_xml::FromXml;
 use rusty_s3::S3Action as _;
 
-use super::{HttpRequest, MAX_LISTING_BYTES, S3Store, SIGNATURE_LIFETIME, parse_time};
+use super::{HttpRequest, MAX_LISTING_BYTES, S3Store, SIGNATURE_LIFETIME, error_response::text_of, parse_time};
 use crate::{
-    Result,
+    Error, Result,
+    format::names::DESCRIPTOR,
     store::{ListPage, ListedObject},
 };
 
@@ -44,7 +45,23 @@ type Past = BTreeMap<String, (u64, Option<Version>)>;
 impl S3Store {
     pub(super) async fn past_version(&self, key: &str) -> Result<Option<String>> {
         let found = self.past_page(key, None).await?.0.remove(&format!("{}{key}", self.prefix));
-        Ok(found.and_then(|(_, version)| Some(version?.version_id)))
+        let version = found.and_then(|(_, version)| Some(version?.version_id));
+        if key == DESCRIPTOR && version.as_deref() == Some("null") && self.is_unversioned().await {
+            return Err(Error::permanent(format!(
+                "bucket {} keeps no versions, so its past is not known",
+                self.bucket.name()
+            )));
+        }
+        Ok(version)
+    }
+
+    /// `false` also if the credentials may not ask.
+    async fn is_unversioned(&self) -> bool {
+        let mut action = self.bucket.get_object(self.credentials.as_ref(), "");
+        action.query_mut().insert("versioning", "");
+        let url = action.sign(SIGNATURE_LIFETIME);
+        let reply = self.send("read", "", HttpRequest::new(Method::GET, url.as_str(), MAX_LISTING_BYTES)).await;
+        matches!(reply, Ok(Some(reply)) if text_of(&reply, "Status").is_none())
     }
 
     pub(super) async fn list_past(&self, prefix: &str, after: Option<&str>) -> Result<ListPage> {

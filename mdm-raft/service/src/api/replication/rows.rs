@@ -194,7 +194,7 @@ fn finding(row: &pb::Replication) -> Option<Finding> {
     let if_stuck = if row.problem.is_empty() { Severity::Info } else { Severity::Warning };
     let (severity, why) = match row.state() {
         ReplicationState::Unspecified | ReplicationState::Replicating => return None,
-        ReplicationState::InitialSync => (if_stuck, "the standby has no recovery point yet".to_owned()),
+        ReplicationState::InitialSync => (if_stuck, "this cluster knows of no recovery point yet".to_owned()),
         ReplicationState::SwitchingOver => (if_stuck, format!("switching over with peer {peer}")),
         ReplicationState::Paused => {
             let is_late = row.lag_ms.is_none_or(|lag_ms| lag_ms > row.rpo_ms);

@@ -130,6 +130,8 @@ pub(super) fn schedule_row(state: &State, schedule: &BackupSchedule) -> Option<p
         format!("its snapshot schedule is paused; run `pflex schedule resume {}`", policy.name)
     } else if state.volumes_on_policy(policy.id).next().is_none() {
         "no volume is assigned; add one with `pflex schedule assign`".to_owned()
+    } else if schedule.runs.is_retention_held && schedule.runs.failure.is_empty() {
+        "it was restored with the MDMs; no backup expires until it is set again".to_owned()
     } else {
         state
             .backup_target_problem(target)
