@@ -109,6 +109,12 @@ fn drop_settings(body: &mut Body) {
     }
 }
 
+/// Whether a schedule can begin a run history, which the old format keeps in labels.
+pub(crate) fn has_room_for_history(state: &State, schedule: &str) -> bool {
+    state.has_attributes()
+        || stored_labels(state, EntityKind::Schedule, schedule).is_none_or(|it| it.len() < MAX_LABELS)
+}
+
 fn stored_labels<'a>(state: &'a State, kind: EntityKind, name: &str) -> Option<&'a Labels> {
     Some(&state.properties_of(state.entity(kind, name)?)?.labels)
 }

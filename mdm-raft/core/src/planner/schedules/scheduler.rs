@@ -16,7 +16,7 @@ use super::{
     timetable::{self, MINUTE_MS, Slot, Timetable},
 };
 use crate::{
-    command::{Body, proto},
+    command::{Body, compat, proto},
     state::{
         SnapshotObstacle, State,
         limits::{MAX_PROTECTED_MS, MAX_SNAPSHOTS_PER_VOLUME},
@@ -98,10 +98,12 @@ impl Scheduler {
             return None;
         }
         let history = RunHistory::load(state, policy);
-        let Some(origin_ms) = history.origin_ms else {
+        // Without room for a history the schedule still runs, with plain ticks timed by the log's clock.
+        if history.origin_ms.is_none() && compat::has_room_for_history(state, &policy.name) {
             let since_ms = if policy.calendar.is_some() { clocks.log.get() } else { 0 };
             return RunHistory { origin_ms: Some(origin_now(clocks)), since_ms, ..history }.save(state, policy);
-        };
+        }
+        let origin_ms = history.origin_ms.unwrap_or_else(|| origin_now(clocks));
         let timetable = Timetable::new(policy, origin_ms).map_err(|why| self.handle_rejection(&why, clocks)).ok()?;
         let (now_ms, reached_ms) = (timetable.now(clocks), history.due_ms.max(history.since_ms));
         if now_ms + MINUTE_MS < reached_ms {
