@@ -67,7 +67,7 @@ impl Node {
         let host = Host::start("--mdm 1 --sds 2 --sdc 1")?;
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let mut node = Self { host, plugin: None, attach_service: None, runtime, dir: tempfile::tempdir().unwrap() };
-        ["bin", "keys", "real kubelet"].into_iter().for_each(|dir| fs::create_dir(node.path(dir)).unwrap());
+        ["bin", "keys", "real kubelet/pods"].into_iter().for_each(|dir| fs::create_dir_all(node.path(dir)).unwrap());
         std::os::unix::fs::symlink("real kubelet", node.path("kubelet")).unwrap();
         node.restart_attach_service();
         node.restart_plugin();

@@ -212,6 +212,8 @@ fn bad_input_and_conflicts_get_the_codes_of_the_specification() {
     refused(node.stage(&with(&|claim| claim.id.clear())), Code::InvalidArgument, "no volume id");
     refused(node.stage(&with(&|claim| claim.id = "db".into())), Code::NotFound, "no volume");
     refused(node.stage(&with(&|claim| claim.staging = "here".into())), Code::InvalidArgument, "absolute");
+    let unshared = with(&|claim| claim.staging = node.path("unshared/globalmount"));
+    refused(node.stage(&unshared), Code::FailedPrecondition, "csi.kubeletDir");
     refused(node.stage(&with(&|claim| claim.kind = "btrfs")), Code::InvalidArgument, "not supported");
     refused(node.stage(&with(&|claim| claim.kind = "xfs")), Code::FailedPrecondition, "at least 300 MiB");
     refused(node.stage(&with(&|claim| claim.options = vec!["nonsense".into()])), Code::Internal, "mountOptions");
@@ -221,6 +223,7 @@ fn bad_input_and_conflicts_get_the_codes_of_the_specification() {
 
     node.stage(&claim).unwrap();
     let (block, other) = (with(&|claim| claim.kind = "block"), node.create("other", "16MiB", "ext4"));
+    refused(node.publish(&claim, "unshared/pod", false), Code::FailedPrecondition, "csi.kubeletDir");
     let elsewhere = with(&|claim| claim.staging = other.staging.clone());
     refused(node.stage(&block), Code::AlreadyExists, "already staged");
     refused(node.stage(&with(&|claim| claim.kind = "xfs")), Code::AlreadyExists, "already staged");

@@ -58,6 +58,19 @@ pub(super) fn resolve(path: &str) -> String {
     }
 }
 
+/// The kubelet creates the parent of each mount point. If that is missing here, this container does not share the
+/// kubelet's directory: a mount would be invisible to the pod, which would write to the node's own disk.
+pub(super) fn require_shared_parent(path: &str) -> Result<(), Status> {
+    let parent = Path::new(path).parent().unwrap_or(Path::new(path));
+    if parent.try_exists().map_err(cannot("find", parent))? {
+        return Ok(());
+    }
+    Err(Status::failed_precondition(format!(
+        "{} does not exist in the plugin's container; set the chart's csi.kubeletDir to the kubelet's directory",
+        parent.display()
+    )))
+}
+
 /// Creates a directory, or an empty file for a device, unless it exists.
 pub(super) fn create_mount_point(path: &str, is_file: bool) -> Result<(), Status> {
     if Path::new(path).is_symlink() {

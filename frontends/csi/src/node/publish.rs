@@ -7,7 +7,7 @@ use super::{
     LockedVolume,
     attachments::{RESTAGE, has_failed},
     device::Device,
-    mounts::{MountTable, create_mount_point, remove_mount_point},
+    mounts::{MountTable, create_mount_point, remove_mount_point, require_shared_parent},
     record::{Record, Target},
 };
 use crate::{capability::FileSystem, handle::Handle};
@@ -43,6 +43,7 @@ impl LockedVolume {
             // Binding the bare directory would let the pod write to the node's own disk.
             return Err(not_staged());
         }
+        require_shared_parent(path)?;
         record.targets.insert(path.clone(), *target);
         self.node.records.save(&record).await?;
         // Remove the placeholder of a stale mount, if there is one.

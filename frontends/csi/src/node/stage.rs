@@ -14,7 +14,7 @@ use super::{
     file_system::is_writable,
     format::Content,
     key_file::Secret,
-    mounts::{MountTable, create_mount_point},
+    mounts::{MountTable, create_mount_point, require_shared_parent},
     record::{Access, Record},
 };
 use crate::{capability::FileSystem, handle::Handle};
@@ -51,6 +51,7 @@ impl LockedVolume {
     }
 
     async fn try_stage(&self, request: &StageRequest) -> Result<(), Status> {
+        require_shared_parent(&request.path)?;
         let volume = self.unlock(request).await?;
         let (mut record, attachment) = match self.find_current(request).await? {
             Some(current) => current,
