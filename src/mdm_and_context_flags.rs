@@ -72,10 +72,17 @@ impl Target {
         let found = contexts_and_cluster_selection::resolve(&flags, variable, load).or_else(|failure| {
             contexts_and_cluster_selection::resolve(&flags, variable, || Ok(sudo_user::contexts())).map_err(|_| failure)
         });
+        if self.is_explicit() { found.map(Some) } else { Ok(found.ok()) }
+    }
+
+    /// Whether a flag or a variable selects the cluster.
+    pub(crate) fn is_explicit(&self) -> bool {
         let is_set = |name| variable(name).is_some_and(|value| !value.is_empty());
-        let is_explicit =
-            self.mdm.is_some() || self.context.is_some() || is_set("PFLEX_MDM") || is_set("PFLEX_CONTEXT");
-        if is_explicit { found.map(Some) } else { Ok(found.ok()) }
+        self.has_flag() || is_set("PFLEX_MDM") || is_set("PFLEX_CONTEXT")
+    }
+
+    pub(crate) const fn has_flag(&self) -> bool {
+        self.mdm.is_some() || self.context.is_some()
     }
 
     /// The PEM file of the cluster's CA; empty if no directory is configured.

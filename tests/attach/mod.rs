@@ -2,5 +2,6 @@
 //! `make test-kernel` run longer scenarios with all drivers. Without root, FUSE or loop devices they are skipped.
 
 mod faults;
+mod guards;
 pub(crate) mod host;
 mod usage;

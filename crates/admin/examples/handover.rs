@@ -18,8 +18,8 @@ pub(crate) async fn hand_over(mdm: &str, name: &str, client: &str) -> Result<(),
     let admin = Admin::new(MdmClient::new("handover", vec![mdm.parse()?], &TlsContext::plaintext()));
     let request = pb::ListRequest { stale: false, name: name.to_owned() };
     let volume = mdm_read!(admin, Admin.list_volumes(request))?.volumes.pop().ok_or("no such volume")?;
-    if let Some(places) = admin.attached_at(&volume).await? {
-        return Err(format!("{name} is attached at {places}").into());
+    if let Some(places) = admin.where_attached(&volume).await? {
+        return Err(format!("{name} is {places}").into());
     }
     let former: Vec<_> = volume.mappings.iter().map(|mapping| mapping.sdc_id).collect();
     admin.unmap_and_fence(volume.id, &former).await?;

@@ -66,6 +66,11 @@ impl ClientUsage {
         }
     }
 
+    /// An NVMe host without a path may only be cut off, and then keeps its device.
+    fn is_silent(&self) -> bool {
+        self.answer.as_ref().is_none_or(|usage| usage.is_nvme_host && usage.connections == 0)
+    }
+
     fn warning(&self, volume: &str, revoked: Revoked) -> Option<String> {
         let (client, writes) = (&self.client, self.may_write && self.live_attachment().is_none_or(|it| !it.read_only));
         match (self.device(), revoked) {
@@ -114,8 +119,9 @@ impl Admin {
             .await
     }
 
-    /// Says where the volume is attached, like "/dev/pflex/db on sdc1"; `None` if no client reports an attachment.
-    pub async fn attached_at(&self, volume: &Volume) -> Result<Option<String>, MdmError> {
+    /// Says where the volume is or may be attached, like "attached at /dev/pflex/db on sdc1". `None` only if all its
+    /// clients say that it is not.
+    pub async fn where_attached(&self, volume: &Volume) -> Result<Option<String>, MdmError> {
         Ok(places(&self.usage(volume.id, &volume.mappings, WARNING_TIMEOUT).await?))
     }
 
@@ -166,7 +172,10 @@ fn is_host(sdc: &Sdc) -> bool {
 
 fn places(usage: &[ClientUsage]) -> Option<String> {
     let places: Vec<_> = usage.iter().filter_map(|it| Some(format!("{} on {}", it.device()?, it.client))).collect();
-    (!places.is_empty()).then(|| places.join(", "))
+    let silent: Vec<_> = usage.iter().filter(|it| it.is_silent()).map(|it| it.client.as_str()).collect();
+    let known = (!places.is_empty()).then(|| format!("attached at {}", places.join(", ")));
+    let unknown = (!silent.is_empty()).then(|| format!("possibly attached on unreachable {}", silent.join(", ")));
+    known.into_iter().chain(unknown).reduce(|known, unknown| format!("{known}, and {unknown}"))
 }
 
 /// Asks the clients of `mappings` in parallel, for at most `timeout` in all. `hosts` is `None` if it is not known which
@@ -235,7 +244,15 @@ mod tests {
 
     #[test]
     fn live_attachments_are_named_even_if_read_only() {
-        assert_eq!(places(&[client(None), attached(true, Active)]).unwrap(), "/p on sdc1");
+        assert_eq!(places(&[attached(true, Active)]).unwrap(), "attached at /p on sdc1");
         assert_eq!(places(&[attached(true, Failed)]), None);
+    }
+
+    #[test]
+    fn silence_counts_as_use() {
+        for answer in [None, Some(Usage { is_nvme_host: true, ..Usage::default() })] {
+            assert_eq!(places(&[client(answer)]).unwrap(), "possibly attached on unreachable sdc1");
+        }
+        assert_eq!(places(&[client(Some(Usage::default()))]), None);
     }
 }

@@ -1,13 +1,16 @@
 //! Finds out whether a block device can be removed without failing anyone's IO.
 
-use std::fs::OpenOptions;
+use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use rustix::fs::{AtFlags, Dev, FileType, StatxFlags, major, makedev, minor};
 
-use crate::{device_node, drivers::block_ioctls};
+use crate::{
+    device_node,
+    drivers::{self, block_ioctls},
+};
 
 /// Returns why `device` is in use, as the predicate of a sentence, or `None` if it is idle. Blocks while it has dirty
 /// pages and its IO is paused.
@@ -24,8 +27,8 @@ pub(crate) fn find(device: &str) -> io::Result<Option<String>> {
         }
         Err(error) => return Err(error),
     };
-    if let Some(opener) = opener(number) {
-        return Ok(Some(opener));
+    if let Some(user) = opener(number).or_else(|| stacked_loop_device(number)) {
+        return Ok(Some(user));
     }
     // A process that is closing the device no longer has it open, but its writes may not be done.
     block_ioctls::write_back_dirty_pages(&file)?;
@@ -55,12 +58,29 @@ fn opener(device: Dev) -> Option<String> {
     })
 }
 
-fn is_device(path: &Path, device: Dev) -> bool {
-    // DONT_SYNC, so that a file on a dead network file system does not block the search.
-    rustix::fs::statx(rustix::fs::CWD, path, AtFlags::STATX_DONT_SYNC, StatxFlags::TYPE).is_ok_and(|stat| {
-        FileType::from_raw_mode(stat.stx_mode.into()) == FileType::BlockDevice
-            && makedev(stat.stx_rdev_major, stat.stx_rdev_minor) == device
+/// Names a loop device on top of the device. It neither claims the device nor shows among any process's open files.
+fn stacked_loop_device(device: Dev) -> Option<String> {
+    std::fs::read_dir("/sys/block").ok()?.flatten().find_map(|disk| {
+        let name = disk.file_name().into_string().ok()?;
+        let path = device_node::attribute(&name, "loop/backing_file")?;
+        // The ioctl asks the backing file's file system, which may hang.
+        if drivers::is_backend(&path) || matches!(file_kind(Path::new(&path)), Some((FileType::RegularFile, _))) {
+            return None;
+        }
+        // The path does not identify the device: it may be deleted, or of another mount namespace.
+        let file = File::open(device_node::ensure("block", &name).ok()?).ok()?;
+        (block_ioctls::loop_backing_device(&file).ok()? == device).then(|| format!("backs the loop device /dev/{name}"))
     })
+}
+
+fn is_device(path: &Path, device: Dev) -> bool {
+    file_kind(path) == Some((FileType::BlockDevice, device))
+}
+
+fn file_kind(path: &Path) -> Option<(FileType, Dev)> {
+    // DONT_SYNC, so that a file on a dead network file system does not block the search.
+    let stat = rustix::fs::statx(rustix::fs::CWD, path, AtFlags::STATX_DONT_SYNC, StatxFlags::TYPE).ok()?;
+    Some((FileType::from_raw_mode(stat.stx_mode.into()), makedev(stat.stx_rdev_major, stat.stx_rdev_minor)))
 }
 
 #[cfg(test)]

@@ -263,7 +263,7 @@ impl Attach<'_> {
         };
         let Err(failure) = check.await else { return Ok(attachment) };
         // Never forced: a concurrent command on this host may have returned the same device to its user.
-        let request = DetachRequest { volume: attachment.volume.clone(), force: false };
+        let request = DetachRequest { volume: attachment.volume.clone(), ..Default::default() };
         let (what, deadline) = (format!("detach {} again", attachment.path), Instant::now() + UDEV_PROBE_TIMEOUT);
         while let Err(refusal) = self.service.detach(&what, &request).await {
             if Instant::now() >= deadline {

@@ -10,7 +10,7 @@ use super::{
     host_client::{self, HostClient},
 };
 use crate::{
-    cli::{CommandEnv, shared::id_to_name_lookup::list_named},
+    cli::{CommandEnv, cluster, shared::id_to_name_lookup::list_named},
     error::{Exit, Failure},
     mdm_client::{Freshness, Session},
 };
@@ -21,9 +21,19 @@ const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(1);
 pub(in crate::cli) async fn detach(args: DetachArgs, env: &CommandEnv) -> Result<(), Failure> {
     let DetachArgs { volume, force } = args;
     let what = format!("detach volume {volume}");
-    let reply = super::service(env, &what)?.detach(&what, &DetachRequest { volume: volume.clone(), force }).await?;
+    let service = super::service(env, &what)?;
+    let cluster_id = match selected_cluster(env, &what, &volume).await {
+        Err(failure) if env.target.has_flag() => {
+            return Err(failure.remedy("omit --context and --mdm to detach the volume of that name from any cluster"));
+        }
+        // A variable in the environment must not prevent a detach during an outage.
+        selected => selected.ok().flatten(),
+    };
+    let scope = if cluster_id.is_some() { " from the selected cluster" } else { "" };
+    let request = DetachRequest { volume: volume.clone(), force, cluster_id: cluster_id.unwrap_or_default() };
+    let reply = service.detach(&what, &request).await?;
     let Some(attachment) = reply.detached else {
-        eprintln!("volume {volume} is not attached on this host");
+        eprintln!("volume {volume} is not attached on this host{scope}");
         return Ok(());
     };
     let client = HostClient::in_dir(reply.client_dir.into());
@@ -46,6 +56,21 @@ pub(in crate::cli) async fn detach(args: DetachArgs, env: &CommandEnv) -> Result
         }
     }
     Ok(())
+}
+
+/// Returns the id of the cluster that a flag or variable selects. Its client on this host is asked first, because that
+/// needs neither a login nor a running MDM.
+async fn selected_cluster(env: &CommandEnv, what: &str, volume: &str) -> Result<Option<String>, Failure> {
+    let Some(members) = env.target.members_under_sudo()?.filter(|_| env.target.is_explicit()) else { return Ok(None) };
+    let clients = host_client::find(env, what, None).unwrap_or_default();
+    if let Some(client) = clients.iter().find(|client| client.uses_any(&members))
+        && let Some(cluster) = client.ask(volume, IDENTIFY_TIMEOUT).await.ok().and_then(|running| running.cluster)
+    {
+        return Ok(Some(cluster.to_string()));
+    }
+    let session = host_client::for_optional_step(&env.session()?).await?;
+    let status = cluster::fetch_status(&session, Freshness::Stale).await?;
+    Ok(Some(cluster::cluster_id(&status)))
 }
 
 async fn remove_mapping(session: &Session, (client, name): (&HostClient, &str), volume_id: u64) -> Result<(), Failure> {

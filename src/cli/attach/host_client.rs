@@ -129,6 +129,11 @@ impl HostClient {
         })
     }
 
+    /// Whether the client is configured with one of these MDMs.
+    pub(super) fn uses_any(&self, members: &[Endpoint]) -> bool {
+        self.mdm.iter().any(|mdm| members.contains(mdm))
+    }
+
     /// Asks the client who it is and whether the volume is mapped to it.
     pub(super) async fn ask(&self, volume: &str, timeout: Duration) -> io::Result<RunningClient> {
         let (dir, volume) = (self.dir.clone(), volume.to_owned());

@@ -110,7 +110,7 @@ fn timeout(env: &CommandEnv) -> Duration {
     env.options.timeout.unwrap_or(DEFAULT_TIMEOUT)
 }
 
-/// Says where the volume is attached; `None` if no client reports an attachment.
-pub(super) async fn attached_at(session: &Session, volume: &Volume) -> Result<Option<String>, Failure> {
-    session.leader().await?.attached_at(volume).await.map_err(session.failed("list clients"))
+/// Says where the volume is or may be attached.
+pub(super) async fn where_attached(session: &Session, volume: &Volume) -> Result<Option<String>, Failure> {
+    session.leader().await?.where_attached(volume).await.map_err(session.failed("list clients"))
 }

@@ -252,17 +252,17 @@ async fn restore(args: RestoreArgs, env: &CommandEnv, session: &Session) -> Resu
     }
     let target = to.clone().unwrap_or_else(|| volume_of(&found));
     let what = format!("restore snapshot {snapshot}");
-    let attached = attached_at(session, &target).await?;
+    let attached = where_attached(session, &target).await?;
     if let Some(places) = &attached {
         // Even a read-only device keeps serving the previous content from the host's page cache.
-        let why = format!("volume {target} is attached at {places}, where cached data would not match the snapshot");
+        let why = format!("volume {target} is {places}, where cached data would not match the snapshot");
         if !while_mapped {
             return Err(Failure::new(Exit::Conflict, format!("{what}: {why}"))
-                .remedy("unmount it there first; then detach it, or give --while-mapped"));
+                .remedy("unmount it there first; then detach or unmap it, or give --while-mapped"));
         }
         eprintln!("warning: {why}; it must be unmounted and closed there first");
     }
-    let attached = attached.map(|places| format!(" (attached at {places})")).unwrap_or_default();
+    let attached = attached.map(|places| format!(" ({places})")).unwrap_or_default();
     let action = format!("replace the content of volume {target}{attached} with that of {snapshot}");
     let (volume, safety_name) = (to.unwrap_or_default(), safety_name.unwrap_or_default());
     let request = RestoreVolumeRequest { request: None, snapshot, volume, safety_name, while_mapped };
@@ -275,10 +275,10 @@ async fn restore(args: RestoreArgs, env: &CommandEnv, session: &Session) -> Resu
 }
 
 /// Says where a volume is attached. If there is no such volume, the request that follows reports that.
-async fn attached_at(session: &Session, name: &str) -> Result<Option<String>, Failure> {
+async fn where_attached(session: &Session, name: &str) -> Result<Option<String>, Failure> {
     let reply = mdm_read!(session, "find the volume", FRESH, Admin.list_volumes(list_named(FRESH, name)));
     match reply.map(|mut reply| reply.volumes.pop()) {
-        Ok(Some(volume)) => attach::attached_at(session, &volume).await,
+        Ok(Some(volume)) => attach::where_attached(session, &volume).await,
         Err(failure) if failure.exit() != Exit::NotFound => Err(failure),
         _ => Ok(None),
     }

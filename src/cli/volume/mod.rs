@@ -390,8 +390,8 @@ async fn resize(
     let (old, new) = (format_size(before), format_size(size));
     let what = format!("resize volume {name}");
     let volume = if size < before {
-        let attached = attach::attached_at(session, &current).await?;
-        let attached = attached.map(|places| format!(" (attached at {places})")).unwrap_or_default();
+        let attached = attach::where_attached(session, &current).await?;
+        let attached = attached.map(|places| format!(" ({places})")).unwrap_or_default();
         let shrink = format!("shrink volume {name}{attached} from {old} to {new}");
         let action = match discard_data {
             true => format!("{shrink} and discard the data beyond the new size"),
@@ -409,8 +409,8 @@ async fn resize(
     let Some(volume) = volume else { return Ok(()) };
     if size > before {
         overcommit_and_sharing_warnings::warn_if_overcommitted(session, &volume).await;
-        if let Ok(Some(places)) = attach::attached_at(session, &volume).await {
-            eprintln!("note: it is attached at {places}; grow its file system there with resize2fs or xfs_growfs");
+        if let Ok(Some(places)) = attach::where_attached(session, &volume).await {
+            eprintln!("note: it is {places}; grow its file system there with resize2fs or xfs_growfs");
         }
     }
     print(env, session, &volume).await

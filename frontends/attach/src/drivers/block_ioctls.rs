@@ -12,6 +12,7 @@ const BLKPG_DEL_PARTITION: i32 = 2;
 const BLKPG_RESIZE_PARTITION: i32 = 3;
 const LOOP_CLR_FD: u32 = 0x4c01;
 const LOOP_SET_STATUS64: u32 = 0x4c04;
+const LOOP_GET_STATUS64: u32 = 0x4c05;
 const LOOP_CONFIGURE: u32 = 0x4c0a;
 const LOOP_CTL_GET_FREE: u32 = 0x4c82;
 const LO_FLAGS_READ_ONLY: u32 = 1;
@@ -37,7 +38,8 @@ struct BlkpgPartition {
 #[repr(C)]
 #[derive(Default)]
 struct LoopInfo {
-    read_only_fields: [u64; 3],
+    file_system_and_inode: [u64; 2],
+    backing_device: u64,
     offset: u64,
     size_limit: u64,
     number_and_encryption: [u32; 3],
@@ -97,6 +99,14 @@ pub(super) fn set_loop_size(device: &File, size: u64) -> io::Result<()> {
     unsafe { ioctl(device, LOOP_SET_STATUS64, &raw const info) }.map(drop)
 }
 
+/// Returns the number of the block device behind a loop device, or 0 if it is backed by a regular file.
+pub(crate) fn loop_backing_device(device: &File) -> io::Result<u64> {
+    let mut info = LoopInfo::default();
+    // SAFETY: LOOP_GET_STATUS64 writes one `loop_info64`.
+    unsafe { ioctl(device, LOOP_GET_STATUS64, &raw mut info) }?;
+    Ok(info.backing_device)
+}
+
 /// Frees a loop device at its last close.
 pub(super) fn clear_loop(device: &File) -> io::Result<()> {
     without_argument(device, LOOP_CLR_FD).map(drop)
@@ -116,7 +126,7 @@ fn without_argument(device: &File, request: u32) -> io::Result<u32> {
 }
 
 /// # Safety
-/// `argument` must be what `request` expects, and `request` must only read it.
+/// `argument` must be what `request` expects, and writable if `request` writes it.
 unsafe fn ioctl<T>(device: &File, request: u32, argument: *const T) -> io::Result<u32> {
     // SAFETY: the descriptor is open, and the caller vouches for the argument.
     let result = unsafe { libc::ioctl(device.as_raw_fd(), request as libc::Ioctl, argument) };

@@ -217,6 +217,11 @@ fn backend_name(id: Uuid) -> String {
     format!("pflex-{id}")
 }
 
+/// Whether a loop device with this backing file belongs to the `fuse` driver.
+pub(crate) fn is_backend(path: &str) -> bool {
+    path.strip_prefix("/pflex-").is_some_and(|id| Uuid::parse_str(id).is_ok())
+}
+
 /// Tries to load a kernel module. The caller finds out whether it worked.
 fn load_module(module: &str) {
     let mut modprobe = Command::new("modprobe");

@@ -94,11 +94,11 @@ impl Registry {
             Ok(found) => found,
             // While the client is away the name cannot be checked, but repeating an attach must still succeed.
             Err(status) if status.code() == tonic::Code::Unavailable => {
-                let existing = self.named(&request.volume).filter(|known| known.record().client_dir == client_dir);
+                let existing = self.named(&request.volume, |known| known.client_dir == client_dir);
                 return existing.and_then(|existing| reuse(&existing, request).transpose()).ok_or(status)?;
             }
             Err(status) if status.code() == tonic::Code::NotFound => {
-                let live = self.named(&request.volume).map(|known| known.to_message());
+                let live = self.named(&request.volume, |_| true).map(|known| known.to_message());
                 let renamed = live.filter(|live| live.state() == AttachmentState::Active);
                 return Err(renamed.map_or(status, |renamed| name_is_taken(&renamed)));
             }
@@ -130,7 +130,9 @@ impl Registry {
     }
 
     pub(super) fn detach(&self, request: &pb::DetachRequest) -> Result<pb::DetachReply, Status> {
-        let Some(attachment) = self.named(&request.volume).or_else(|| self.renamed_to(&request.volume)) else {
+        let in_cluster = |known: &Record| request.cluster_id.is_empty() || known.cluster_id == request.cluster_id;
+        let found = self.named(&request.volume, in_cluster).or_else(|| self.renamed_to(&request.volume, in_cluster));
+        let Some(attachment) = found else {
             return Ok(pb::DetachReply::default());
         };
         let (detached, record) = (attachment.to_message(), attachment.record());
@@ -169,18 +171,22 @@ impl Registry {
     }
 
     /// Finds an attachment by the name in its path, or by `id:N`.
-    fn named(&self, volume: &str) -> Option<Arc<Attachment>> {
+    fn named(&self, volume: &str, is_eligible: impl Fn(&Record) -> bool) -> Option<Arc<Attachment>> {
         let mut table = lock(&self.table);
         table.last_used = Instant::now();
+        let is_eligible = |known: &&Arc<Attachment>| is_eligible(&known.record());
         match id_of(volume) {
-            Some(id) => table.attachments.values().find(|known| known.record().volume_id == id).cloned(),
-            None => table.attachments.get(volume).cloned(),
+            Some(id) => {
+                table.attachments.values().filter(is_eligible).find(|known| known.record().volume_id == id).cloned()
+            }
+            None => table.attachments.get(volume).filter(is_eligible).cloned(),
         }
     }
 
     /// Finds the attachment of a volume that got this name after it was attached.
-    fn renamed_to(&self, volume: &str) -> Option<Arc<Attachment>> {
-        let all = self.all();
+    fn renamed_to(&self, volume: &str, is_eligible: impl Fn(&Record) -> bool) -> Option<Arc<Attachment>> {
+        let mut all = self.all();
+        all.retain(|known| is_eligible(&known.record()));
         let dirs: BTreeSet<PathBuf> = all.iter().map(|attachment| attachment.record().client_dir).collect();
         dirs.into_iter().find_map(|dir| {
             let id = sdc_socket::lookup(&dir, volume).ok()?.volume?.volume_id;

@@ -63,7 +63,11 @@ impl Attachments {
 
     /// Detaches a volume, by force only if the attachment has already failed.
     pub(super) async fn detach(&self, attachment: &Attachment) -> Result<(), Status> {
-        let request = pb::DetachRequest { volume: attachment.volume.clone(), force: has_failed(attachment) };
+        let request = pb::DetachRequest {
+            volume: attachment.volume.clone(),
+            force: has_failed(attachment),
+            ..Default::default()
+        };
         self.connect().await?.detach(request).await.map(drop).map_err(explain)
     }
 

@@ -129,8 +129,8 @@ async fn in_use(Call { caller, params, .. }: Call<'_>, revoked: Revoked) -> Opti
 /// Says where the action's volume is attached.
 pub(super) async fn attached(Call { caller, params, .. }: Call<'_>) -> Option<String> {
     let volume = find_volume(caller, &params.text("volume").ok()?).await.ok()?;
-    let places = caller.attached_at(&volume).await.ok()??;
-    Some(format!("volume {} is attached at {places}", volume.name))
+    let places = caller.where_attached(&volume).await.ok()??;
+    Some(format!("volume {} is {places}", volume.name))
 }
 
 async fn lost_writes(call: Call<'_>) -> Option<String> {
