@@ -16,7 +16,7 @@ trap 'status=$?; umount -q "$mounted" || true; [ -z "$server" ] || detach || tru
 attach() {
   : >"$cluster_dir/path"
   "$(dirname "$pflex")/pflex-ublk" --config "$config" "$1" >"$cluster_dir/path" 2>>"$cluster_dir/ublk.log" & server=$!
-  wait_for 60 "the device" test -s "$cluster_dir/path"
+  wait_for 60 "the device" test -s "$cluster_dir/path" || die "$(tail -n 5 "$cluster_dir/ublk.log")"
   device=$(<"$cluster_dir/path")
 }
 detach() { local pid=$server; server=''; kill "-${1:-TERM}" "$pid" && wait "$pid"; }

@@ -29,6 +29,8 @@ use crate::{
 /// How long to wait for an unknown export name to appear: the cluster map reaches this client shortly after `volume
 /// map` returns.
 const NAME_GRACE: Duration = Duration::from_millis(500);
+/// The same while the map is older than this process's registration, and so cannot show that a name is unknown.
+const CATCH_UP_GRACE: Duration = Duration::from_secs(5);
 
 /// A volume and its mapping to this client, as of one cluster map.
 #[derive(Clone, Debug)]
@@ -437,8 +439,9 @@ impl Exports for MappedVolumes {
     }
 
     async fn open(&self, name: &str) -> Result<Export<MeteredBackend>, OpenError> {
-        let mapped =
-            self.wait_for(NAME_GRACE, || self.find(name)).await.ok_or_else(|| self.unknown_export_error(name))?;
+        let is_behind = self.registered.get().is_some() && !self.is_authoritative();
+        let grace = if is_behind { CATCH_UP_GRACE } else { NAME_GRACE };
+        let mapped = self.wait_for(grace, || self.find(name)).await.ok_or_else(|| self.unknown_export_error(name))?;
         let refused = |reason| OpenError::Refused { name: mapped.info.name.clone(), reason };
         let cipher = self.cipher_with_reload(&mapped).await.map_err(refused)?;
         let unmapped = || OpenError::Unknown { name: name.to_owned() };
@@ -456,5 +459,28 @@ impl Exports for MappedVolumes {
             None => map.volume_named(&format!("{volume}@{snapshot}")).or_else(|| map.volume_named(snapshot))?,
         };
         (base.layers.frozen && base.vtree == tree && !internal_volume::is_internal(&base.name)).then_some(base.id)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pflex_common::net::TlsContext;
+    use pflex_proto::ids::{ClusterId, ProcessId};
+
+    use super::*;
+    use crate::engine::{Identity, IoTimeouts, Routes, UnflushedMarks};
+
+    #[tokio::test(start_paused = true)]
+    async fn a_map_from_before_the_registration_does_not_refuse_a_name_early() {
+        let (dir, process) = (tempfile::tempdir().unwrap(), ProcessId::from_bytes([1; 16]));
+        let identity = Identity { cluster: ClusterId::default(), sdc: SdcId(1), process, boot: 1 };
+        let routes = Arc::new(Routes::new(&TlsContext::plaintext()));
+        let engine = Engine::new(identity, IoTimeouts::default(), routes, UnflushedMarks::in_dir(dir.path().into()));
+        let volumes = MappedVolumes::new(engine, Arc::default(), identity.sdc, WrappingKeys::default());
+        volumes.set_registered((ClusterMap::default().generation, Revision(2)));
+        for (revision, waits) in [(1, true), (2, false)] {
+            volumes.apply_map(Some(&ClusterMap { revision: Revision(revision), ..ClusterMap::default() }));
+            assert_eq!(tokio::time::timeout(2 * NAME_GRACE, volumes.open("db")).await.is_err(), waits);
+        }
     }
 }
