@@ -253,6 +253,8 @@ mod tests {
         for answer in [None, Some(Usage { is_nvme_host: true, ..Usage::default() })] {
             assert_eq!(places(&[client(answer)]).unwrap(), "possibly attached on unreachable sdc1");
         }
+        let both = places(&[client(None), attached(true, Active)]).unwrap();
+        assert_eq!(both, "attached at /p on sdc1, and possibly attached on unreachable sdc1");
         assert_eq!(places(&[client(Some(Usage::default()))]), None);
     }
 }

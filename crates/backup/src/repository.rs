@@ -23,7 +23,7 @@ use crate::{
     },
     object_cache::ObjectCache,
     store::{self, Content, ListedObject, Store},
-    survey::Upkeep,
+    survey::Maintenance,
     tasks,
 };
 
@@ -72,7 +72,7 @@ struct Shared {
     options: Options,
     tuning: Tuning,
     cache: Mutex<ObjectCache>,
-    upkeep: Upkeep,
+    maintenance: Maintenance,
 }
 
 impl Repository {
@@ -123,7 +123,7 @@ impl Repository {
             options,
             tuning,
             cache: Mutex::default(),
-            upkeep: Upkeep::default(),
+            maintenance: Maintenance::default(),
         })))
     }
 
@@ -139,8 +139,8 @@ impl Repository {
         &*self.0.store
     }
 
-    pub(crate) fn upkeep(&self) -> &Upkeep {
-        &self.0.upkeep
+    pub(crate) fn maintenance(&self) -> &Maintenance {
+        &self.0.maintenance
     }
 
     /// Requires a descriptor that matches this release and the key.

@@ -1,4 +1,4 @@
-//! What a repository really holds for a cluster, and its upkeep: audits of the newest backups, and object locks.
+//! What a repository really holds for a cluster, and its maintenance: audits and object locks.
 
 use std::{
     collections::BTreeMap,
@@ -21,9 +21,9 @@ use crate::{
 /// An audit lists every pack of the newest backups, so it is followed by a pause of this many times its duration.
 const AUDIT_PAUSE_FACTOR: u32 = 100;
 
-/// Each kind of upkeep runs once at a time, and does not hold up the others.
+/// Each kind of maintenance runs once at a time, and does not hold up the others.
 #[derive(Default)]
-pub(crate) struct Upkeep {
+pub(crate) struct Maintenance {
     sweeping: tokio::sync::Mutex<()>,
     locking: tokio::sync::Mutex<()>,
     next_audit: tokio::sync::Mutex<Option<Instant>>,
@@ -39,7 +39,7 @@ struct Results {
 }
 
 impl Repository {
-    /// Lists the newest good backup of each volume of a cluster, and the problems that the upkeep has found.
+    /// Lists the newest good backup of each volume of a cluster, and the problems that the maintenance has found.
     pub async fn inventory(&self, cleanup: &Cleanup) -> Result<pb::Inventory> {
         let mut backups = self.backups_of(cleanup).await?;
         let results = self.results();
@@ -53,9 +53,9 @@ impl Repository {
         Ok(pb::Inventory { backups: retention::newest(&backups, wall_ms()), problems })
     }
 
-    /// Does the upkeep that is due and not running yet. This can take hours.
+    /// Does the maintenance that is due and not running yet. This can take hours.
     pub async fn maintain(&self, cleanup: &Cleanup) {
-        let Upkeep { sweeping, locking, next_audit, .. } = self.upkeep();
+        let Maintenance { sweeping, locking, next_audit, .. } = self.maintenance();
         let sweep = async {
             if let Ok(_running) = sweeping.try_lock()
                 && let Err(error) = self.sweep(cleanup).await
@@ -191,6 +191,6 @@ impl Repository {
     }
 
     fn results(&self) -> MutexGuard<'_, Results> {
-        self.upkeep().results.lock().unwrap_or_else(PoisonError::into_inner)
+        self.maintenance().results.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

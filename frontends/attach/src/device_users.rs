@@ -27,8 +27,11 @@ pub(crate) fn find(device: &str) -> io::Result<Option<String>> {
         }
         Err(error) => return Err(error),
     };
-    if let Some(user) = opener(number).or_else(|| stacked_loop_device(number)) {
-        return Ok(Some(user));
+    if let Some(opener) = opener(number) {
+        return Ok(Some(opener));
+    }
+    if let Some(stacked) = stacked_loop_device(number)? {
+        return Ok(Some(format!("backs the loop device /dev/{stacked}")));
     }
     // A process that is closing the device no longer has it open, but its writes may not be done.
     block_ioctls::write_back_dirty_pages(&file)?;
@@ -59,18 +62,32 @@ fn opener(device: Dev) -> Option<String> {
 }
 
 /// Names a loop device on top of the device. It neither claims the device nor shows among any process's open files.
-fn stacked_loop_device(device: Dev) -> Option<String> {
-    std::fs::read_dir("/sys/block").ok()?.flatten().find_map(|disk| {
-        let name = disk.file_name().into_string().ok()?;
-        let path = device_node::attribute(&name, "loop/backing_file")?;
-        // The ioctl asks the backing file's file system, which may hang.
-        if drivers::is_backend(&path) || matches!(file_kind(Path::new(&path)), Some((FileType::RegularFile, _))) {
-            return None;
+fn stacked_loop_device(device: Dev) -> io::Result<Option<String>> {
+    for disk in std::fs::read_dir("/sys/block")? {
+        let name = disk?.file_name().to_string_lossy().into_owned();
+        match is_backed_by(&name, device) {
+            Ok(true) => return Ok(Some(name)),
+            // These errors mean that the disk is not, or is no longer, a configured loop device.
+            Err(error) if !matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ENODEV | libc::ENXIO)) => {
+                return Err(io::Error::new(error.kind(), format!("cannot inspect {name}: {error}")));
+            }
+            Ok(false) | Err(_) => {}
         }
-        // The path does not identify the device: it may be deleted, or of another mount namespace.
-        let file = File::open(device_node::ensure("block", &name).ok()?).ok()?;
-        (block_ioctls::loop_backing_device(&file).ok()? == device).then(|| format!("backs the loop device /dev/{name}"))
-    })
+    }
+    Ok(None)
+}
+
+fn is_backed_by(disk: &str, device: Dev) -> io::Result<bool> {
+    let bytes = std::fs::read(format!("/sys/block/{disk}/loop/backing_file"))?;
+    let path = String::from_utf8_lossy(bytes.trim_ascii_end());
+    // The ioctl asks the backing file's file system, which may hang.
+    if drivers::is_backend(&path) || matches!(file_kind(Path::new(&*path)), Some((FileType::RegularFile, _))) {
+        return Ok(false);
+    }
+    // The path does not identify the device: it may be deleted, or of another mount namespace.
+    let file = File::open(device_node::ensure("block", disk)?)?;
+    // The ioctl fails for an image on a dead file system, which must not block every detach.
+    Ok(block_ioctls::loop_backing_device(&file).is_ok_and(|backing| backing == device))
 }
 
 fn is_device(path: &Path, device: Dev) -> bool {

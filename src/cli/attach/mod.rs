@@ -57,7 +57,7 @@ pub(super) struct AttachArgs {
 pub(super) struct DetachArgs {
     #[arg(add = NameKind::Volumes.candidates())]
     volume: String,
-    /// Detach even if the device is mounted or open. Waiting IO fails, and unwritten data is lost.
+    /// Detach even if the device is in use. Waiting IO fails, and unwritten data is lost.
     #[arg(long)]
     force: bool,
 }

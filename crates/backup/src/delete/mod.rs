@@ -76,12 +76,18 @@ impl Repository {
         let now_ms = selector.taken_at_ms.min(wall_ms());
         // A backup that has a tombstone or lacks packs can expire, but displaces no other.
         let tombstones = self.record_names(RecordKind::Tombstone).await?;
-        let is_doubtful =
-            |id: &String| tombstones.iter().any(|name| name.backup == *id) || self.why_incomplete(id).is_some();
         let mut ids = expired(&backups, keep, now_ms);
-        backups.retain(|backup| !is_doubtful(&backup.id));
-        let surplus: BTreeSet<_> = expired(&backups, keep, now_ms).into_iter().collect();
-        ids.retain(|id| surplus.contains(id) || is_doubtful(id));
+        let (doubtful, mut intact): (Vec<_>, Vec<_>) = backups.into_iter().partition(|backup| {
+            tombstones.iter().any(|name| name.backup == backup.id) || self.why_incomplete(&backup.id).is_some()
+        });
+        let mut surplus: BTreeSet<_> = expired(&intact, keep, now_ms).into_iter().collect();
+        for backup in doubtful {
+            let id = backup.id.clone();
+            intact.push(backup);
+            surplus.extend(expired(&intact, keep, now_ms).into_iter().find(|it| *it == id));
+            intact.pop();
+        }
+        ids.retain(|id| surplus.contains(id));
         ids.retain(|id| !cleanup.active_backups.contains(id));
         self.delete_all(ids, cleanup).await
     }

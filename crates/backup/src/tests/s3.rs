@@ -134,11 +134,11 @@ async fn no_backup_builds_on_archived_packs() {
     let (repository, volume) = (open(&server.location).unwrap(), ModelVolume::new(GIB).with(0..20, 2));
     repository.check().await.unwrap();
     back_up(&repository, "a", &volume, None).await.unwrap();
+    let cleanup = Cleanup { cluster_id: CLUSTER.into(), ..Cleanup::default() };
     for (id, is_archived) in [("b", false), ("c", true)] {
         server.state().is_archived = is_archived;
         let made = back_up(&repository, id, &volume, Some(("a", &volume))).await.unwrap();
         assert_eq!(made.volumes[0].incremental, !is_archived);
-        let cleanup = Cleanup { cluster_id: CLUSTER.into(), ..Cleanup::default() };
         repository.audit(&cleanup).await.unwrap();
         let found = repository.inventory(&cleanup).await.unwrap();
         assert_eq!(
@@ -147,6 +147,13 @@ async fn no_backup_builds_on_archived_packs() {
         );
         assert_eq!(repository.list(&Default::default()).await.unwrap().backups[0].damage.is_empty(), !is_archived);
     }
+    // Any of the incomplete backups may be the only one that can be repaired.
+    let keep = pb::BackupRetention { last: 1, ..Default::default() };
+    let selector = pb::Backup { cluster_id: CLUSTER.into(), taken_at_ms: u64::MAX, ..Default::default() };
+    assert!(repository.prune(&selector, &keep, &cleanup).await.unwrap().backups.is_empty());
+    server.state().is_archived = false;
+    back_up(&repository, "d", &volume, None).await.unwrap();
+    assert_eq!(repository.prune(&selector, &keep, &cleanup).await.unwrap().backups.len(), 3);
 }
 
 async fn https_server(certificate: &rcgen::Certificate, key: &rcgen::KeyPair) -> FakeS3 {

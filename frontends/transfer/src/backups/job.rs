@@ -133,7 +133,7 @@ impl Job {
             return true;
         }
         let is_missing = repository.check_writable().await.is_err();
-        // Other failures must not end the upkeep, which may be renewing locks.
+        // Closing the repository cancels its maintenance, which may be renewing locks.
         if is_missing || error.is_damage() {
             self.repositories.forget(target);
         }

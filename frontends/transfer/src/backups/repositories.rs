@@ -24,7 +24,7 @@ struct Open {
     access: TargetAccess,
     repository: Repository,
     /// Ends with the handle.
-    upkeep: JoinSet<()>,
+    maintenance: JoinSet<()>,
 }
 
 impl Repositories {
@@ -44,7 +44,7 @@ impl Repositories {
             None => Open {
                 access: target.clone(),
                 repository: Repository::open(location, &secrets.clone().unwrap_or_default(), self.options.clone())?,
-                upkeep: JoinSet::new(),
+                maintenance: JoinSet::new(),
             },
         };
         let repository = entry.repository.clone();
@@ -53,12 +53,12 @@ impl Repositories {
         Ok(repository)
     }
 
-    /// Starts the upkeep of an open repository in the background.
+    /// Starts the maintenance of an open repository in the background.
     pub(super) fn maintain(&self, target: Option<&TargetAccess>, cleanup: Cleanup) {
         if let Some(open) = self.lock().iter_mut().find(|it| Some(&it.access) == target) {
-            while open.upkeep.try_join_next().is_some() {}
+            while open.maintenance.try_join_next().is_some() {}
             let repository = open.repository.clone();
-            open.upkeep.spawn(async move { repository.maintain(&cleanup).await });
+            open.maintenance.spawn(async move { repository.maintain(&cleanup).await });
         }
     }
 
