@@ -47,9 +47,20 @@ fn a_gateway_without_fencing_between_paths_is_caught() {
     fabric.cluster.kill("sdc1");
     fabric.cluster.wait_until_dead("sdc1");
     let gateway = fabric.cluster.start_daemon_with("sdc1", &[("PLANTED_SDC_BUG", "no-fencing-between-paths")]);
-    let pid = Pid::from_raw(gateway.pid().cast_signed()).unwrap();
-    let signal = |signal| kill_process(pid, signal).unwrap();
+    let signal = |signal| signal_and_wait(gateway.pid().cast_signed(), signal);
     assert_eq!(freeze_active_gateway(&fabric, &mut fabric.connect(2), signal), (0, true));
+}
+
+/// A process's threads keep running for a moment after SIGSTOP is sent, long enough to execute a write.
+fn signal_and_wait(pid: i32, signal: Signal) {
+    kill_process(Pid::from_raw(pid).unwrap(), signal).unwrap();
+    if signal == Signal::STOP {
+        let tasks = format!("/proc/{pid}/task");
+        let is_stopped = |task: std::fs::DirEntry| {
+            std::fs::read_to_string(task.path().join("status")).is_ok_and(|status| status.contains("State:\tT"))
+        };
+        eventually("all threads stop", || std::fs::read_dir(&tasks).ok()?.flatten().all(is_stopped).then_some(()));
+    }
 }
 
 #[test]
@@ -57,15 +68,15 @@ fn a_write_that_a_frozen_gateway_still_holds_never_lands() {
     let fabric = Fabric::start();
     let mut second = fabric.connect(2);
 
-    let signal = |signal| fabric.cluster.signal("sdc1", signal);
+    let signal = |signal| signal_and_wait(fabric.cluster.pid("sdc1").unwrap(), signal);
     assert_eq!(freeze_active_gateway(&fabric, &mut second, signal), (0x303, false));
 
     // The frozen gateway is a standby, which could claim the host for the write.
     let first = fabric.connect(1);
-    fabric.cluster.signal("sdc1", Signal::STOP);
+    signal(Signal::STOP);
     let (mut admin, mut io) = abandon_write(first, 4096);
     retrying(|| second.io.write(1, 4096, &block(NEW)));
-    fabric.cluster.signal("sdc1", Signal::CONT);
+    signal(Signal::CONT);
     assert_eq!(admin.complete().unwrap().result, 0x0c_0302, "the gateway asks whether the host is still there");
     assert_eq!(ana_state(&second), 1);
 
@@ -80,10 +91,10 @@ fn a_write_that_a_frozen_gateway_still_holds_never_lands() {
 
     // Without the rule that a host answers only on paths that it uses, the write does land.
     let mut first = fabric.connect(1);
-    fabric.cluster.signal("sdc1", Signal::STOP);
+    signal(Signal::STOP);
     first.io.submit(Command::for_range(0x01, 1, 8192, 4096), &block(OLD)).unwrap();
     retrying(|| second.io.write(1, 8192, &block(NEW)));
-    fabric.cluster.signal("sdc1", Signal::CONT);
+    signal(Signal::CONT);
     first.io.complete().unwrap().checked().unwrap();
     assert!(holds(&mut second, 8192, OLD));
 }
