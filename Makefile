@@ -247,7 +247,7 @@ fuzz: rocksdb ## fuzz the network parsers for an hour; ARGS="--minutes 5 nbd" fo
 
 ##@ Benchmark
 .PHONY: bench bench-cores bench-rebuild bench-snapshots bench-store bench-fair bench-nbd bench-tls bench-auth
-.PHONY: bench-telemetry bench-mdm bench-console bench-powerflex bench-backup bench-nvme bench-load
+.PHONY: bench-telemetry bench-mdm bench-console bench-powerflex bench-backup bench-nvme bench-load bench-clones
 
 bench: setup fio-engine ## six fio jobs; VITASTOR=BUILD-DIRECTORY and PEER="fio arguments" add other systems
 	@$(if $(VITASTOR),scripts/build/setup.sh peers)
@@ -286,6 +286,9 @@ bench-nvme: setup build ## NVMe/TCP compared with NBD, and the pause when a gate
 	  --config profile.$(PROFILE).package.pflex-jepsen.opt-level=3 \
 	  --config profile.$(PROFILE).package.pflex-jepsen.codegen-units=1
 	@scripts/bench/bench-nvme.sh $(ARGS)
+
+bench-clones: setup build ## 2,000 clones of one image with 7 snapshots each
+	@scripts/bench/bench-clones.sh $(ARGS)
 
 bench-tls: setup build ## cost of encrypting data between hosts (root)
 	@scripts/bench/bench-tls.sh $(ARGS)

@@ -92,6 +92,8 @@ codes! {
     MapLagging = "map-lagging", "check its network path to the MDMs, or restart it";
     /// A request has waited for a long time.
     IoBlocked = "io-blocked", "see `pflex why volume`";
+    /// The IO of an attached device fails.
+    AttachmentFailed = "attachment-failed", "on its host, unmount it and run `pflex volume detach`";
     /// A client cannot open an encrypted volume.
     VolumeKeyMissing = "volume-key-missing", "give the client its key file";
     /// Some data has no in-sync replica in service.
@@ -126,6 +128,10 @@ codes! {
     RebuildStuck = "rebuild-stuck", "see `pflex rebuild list`";
     /// A background job makes no progress.
     JobStalled = "job-stalled", "see `pflex why` for its object";
+    /// A count is close to its limit.
+    LimitNear = "limit-near", "see `pflex limits`, and delete what is no longer needed";
+    /// A limit refuses new objects.
+    LimitReached = "limit-reached", "see `pflex limits`, and delete what is no longer needed";
     /// A snapshot that is due cannot be taken.
     ScheduleFailing = "schedule-failing", "see `pflex why schedule`";
     /// A backup target is unusable, or backups fail or are overdue.
@@ -144,6 +150,8 @@ codes! {
     GatewayDown = "gateway-down", "see `pflex gateway list`";
     /// An NVMe host cannot connect.
     HostBlocked = "host-blocked", "see `pflex host show`";
+    /// An NVMe host has lost all its paths.
+    HostNoPath = "host-no-path", "check the host and its network; if it is gone, unmap its volumes";
     /// An NVMe host has only one path.
     HostSinglePath = "host-single-path", "run the output of `pflex host connect-command` on it";
 }

@@ -87,7 +87,7 @@ if [ "${1:-all}" = peers ]; then
   tool etcdctl etcd-client
 fi
 if [ "${1:-all}" = kubernetes ]; then
-  for package in buildah conntrack containerd git iptables jq mmdebstrap openssl python3 runc; do
+  for package in buildah conntrack containerd curl git iptables jq mmdebstrap openssl python3 runc; do
     tool $package $package
   done
   tool etcd etcd-server
@@ -104,6 +104,9 @@ if [[ ${1:-all} =~ ^kernel(-images)?$ ]]; then
   fi
   tool depmod kmod
   tool nvme nvme-cli
+  tool partprobe parted
+  tool vgcreate lvm2
+  tool udevadm udev
 fi
 if [[ ${1:-all} =~ ^(kernel|kernel-images|kubernetes)$ ]]; then
   if ! has busybox || ldd "$(command -v busybox)" &>/dev/null; then missing+=(busybox-static); fi
@@ -219,7 +222,7 @@ if [[ ! ${1:-all} =~ ^(build|chaos|check|check-python|deb|deploy|fio|kubernetes)
   axe_core
   nginx_binary
 fi
-if [ "${1:-all}" = all ] && ! s3_server minio-server minio 2025.01.20.14.49.07 hbcca054_1 \
+if [[ ${1:-all} =~ ^(all|kubernetes)$ ]] && ! s3_server minio-server minio 2025.01.20.14.49.07 hbcca054_1 \
   64ec235861580506d91aea596e7459afe2587322567246a35b247318606db43b; then
   say "setup: cannot fetch MinIO, so THE TEST OF OBJECT LOCK WILL FAIL; install it, and set PFLEX_MINIO to its binary"
 fi

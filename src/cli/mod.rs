@@ -123,7 +123,7 @@ enum Command {
         after_help = "Examples:\n  pflex backup target add nas /mnt/backups\n  pflex backup create db --wait\n  \
                             pflex backup list"
     )]
-    Backup(backup::Args),
+    Backup(Box<backup::Args>),
     /// Pair this cluster with others for replication.
     #[command(after_help = "Example:\n  pflex peer list")]
     Peer(replication::peer::Args),
@@ -295,7 +295,10 @@ fn run(cli: Cli, trace: Trace) -> Result<Exit, Failure> {
         Command::Volume(args) => args.run(env, volume::run),
         Command::Snapshot(args) => args.run(env, snapshot::run),
         Command::Schedule(args) => args.run(env, snapshot::schedule::run),
-        Command::Backup(args) => done(env(args.cluster).block_on(async |env| backup::run(args.verb, env).await)),
+        Command::Backup(args) => {
+            let backup::Args { cluster, verb } = *args;
+            done(env(cluster).block_on(async |env| backup::run(verb, env).await))
+        }
         Command::Host(args) => done(env(args.target).block_on(async |env| nvme::host::run(args.verb, env).await)),
         Command::Gateway(args) => done(env(args.target).block_on(async |env| nvme::gateway::run(args.verb, env).await)),
         Command::Peer(args) => {

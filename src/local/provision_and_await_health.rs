@@ -372,8 +372,9 @@ pub(super) fn check_own_health(
         let is_off_site = ["peer ", "replication ", "backup "].iter().any(|kind| object.starts_with(kind));
         pool || is_off_site || others(object)
     };
-    // Only another scrub clears what the last one found.
-    match faults().find(|reason| !excused(&reason.object) && reason.known_code() != Some(Code::ScrubErrors)) {
+    // Only another scrub clears what the last one found, and only its host an attachment or a path.
+    let lasting = [Code::ScrubErrors, Code::AttachmentFailed, Code::HostNoPath].map(Some);
+    match faults().find(|reason| !excused(&reason.object) && !lasting.contains(&reason.known_code())) {
         Some(reason) => Err(format!("{}: {}: {}", status.health, reason.object, reason.why)),
         None => Ok(()),
     }

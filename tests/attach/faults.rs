@@ -14,7 +14,10 @@ use rustix::process::{Signal, kill_process};
 
 use crate::{
     attach::host::{Host, Mount, has_block, open_direct, sh, size_of, write_block},
-    kit::io::{MIB, eventually, wait_for_json},
+    kit::{
+        io::{MIB, eventually, has_finding, wait_for_json},
+        second_pool::add_pool,
+    },
 };
 
 const ONE_CLIENT: &str = "--mdm 1 --sds 2 --sdc 1";
@@ -210,7 +213,15 @@ fn reports_follow_a_killed_service_and_a_removed_device() {
     assert!(host.attach("demo").exists(), "a removed link is restored");
     sh(&format!("losetup -d {}", device.canonicalize().unwrap().display()));
     host.wait_for_state("failed");
-    wait_for_json(&host, "volume show demo", |volume| volume["attachments"] == serde_json::json!([]));
+    wait_for_json(&host, "volume show demo", |volume| volume["attachments"][0]["state"] == "failed");
+    wait_for_json(&host, "status", |status| has_finding(status, "attachment-failed"));
+    wait_for_json(&host, "event list", |events| {
+        let is_it =
+            |it: &serde_json::Value| it["kind"] == "io.interrupt" && it.to_string().contains("removed the device");
+        events.as_array().unwrap().iter().any(is_it)
+    });
+    host.expect(0, "volume detach demo");
+    wait_for_json(&host, "status", |status| status["health"] == "ok");
 }
 
 #[test]
@@ -233,4 +244,32 @@ fn a_stale_device_is_replaced_and_only_a_persistent_attachment_returns_by_itself
     eventually("the persistent attachment is back", || kept.exists().then_some(()));
     assert!(has_block(&open_direct(&kept), 0, 7));
     write_block(&open_direct(&host.attach("demo")), 0, 1).unwrap();
+}
+
+#[test]
+fn a_killed_service_does_not_suspend_an_io_deadline() {
+    let Some(host) = Host::start(ONE_CLIENT) else { return };
+    let device = open_direct(&host.attach("demo --io-deadline 1s"));
+    stop(&host, "sdc1", Signal::KILL);
+    let pid = std::fs::read_to_string(host.attach_root().join("run/pid")).unwrap();
+    sh(&format!("kill -9 {pid}"));
+    let write = std::thread::spawn(move || write_block(&device, 0, 1));
+    eventually("the write ends", || write.is_finished().then_some(()));
+    assert!(write.join().unwrap().is_err());
+}
+
+#[test]
+fn large_writes_leave_the_reserve_of_a_full_pool_to_small_ones() {
+    let Some(host) = Host::start(ONE_CLIENT) else { return };
+    let config = host.dir().join("sdc1/config.toml");
+    std::fs::write(&config, format!("full_wait_s = 1\n{}", std::fs::read_to_string(&config).unwrap())).unwrap();
+    stop(&host, "sdc1", Signal::TERM);
+    host.up(0);
+    let _server = add_pool(&host, "sync", 256 * MIB);
+    host.expect(0, "volume create large --size 512MiB --pool other");
+    let device = host.attach("large");
+    let dd = |words| sh(&format!("yes | dd of={} iflag=fullblock oflag=direct,seek_bytes {words}", device.display()));
+    // With this offset, the driver's last piece of each write is the one that needs a new chunk.
+    assert!(dd("bs=1M seek=32K 2>&1; true").contains("No space left"));
+    dd("bs=256K count=4 seek=500M");
 }

@@ -28,6 +28,7 @@ fn a_volume_is_not_restored_under_a_silent_reader() {
     let Some(host) = Host::start(SMALL) else { return };
     host.expect(0, "volume create db --size 4MiB");
     host.expect(0, "snapshot create db@a");
+    host.refuses(0, "volume attach db@a --driver fuse", "pflex volume clone db@a");
     host.attach("db --read-only");
     host.signal("sdc1", Signal::STOP);
     let output = host.run("snapshot restore db@a --yes", &[]);

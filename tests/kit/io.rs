@@ -109,3 +109,8 @@ pub(crate) fn wait_for_json(cluster: &Cluster, words: &str, wanted: impl Fn(&Val
 pub(crate) fn number(row: &Value, key: &str) -> u64 {
     row[key].as_u64().unwrap_or_default()
 }
+
+/// Whether `pflex status` has a finding with this code.
+pub(crate) fn has_finding(status: &Value, code: &str) -> bool {
+    status["reasons"].as_array().is_some_and(|reasons| reasons.iter().any(|reason| reason["code"] == code))
+}

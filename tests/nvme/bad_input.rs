@@ -39,10 +39,12 @@ fn an_nqn_alone_proves_nothing(fabric: &Fabric, controller: u16) {
     assert_eq!(status(connect(&fabric.host, (controller, 1))), 0x0c, "that queue exists");
     assert_eq!(status(connect(&fabric.host, (controller, 33))), 0x182);
     let (mut late, mut data) = (Queue::open(fabric.address(1), &fabric.host).unwrap(), [0; 1024]);
-    // A host goes on to connect its queues while one of them breaks.
-    let (_admin, ended) = Queue::connect_admin(fabric.address(1), &fabric.host, &fabric.subsystem_nqn).unwrap();
-    drop(connect(&fabric.host, (ended, 1)).unwrap());
-    eventually("the gateway notices", || (status(connect(&fabric.host, (ended, 1))) == 0x182).then_some(()));
+    // A host goes on to connect its queues while its admin queue breaks.
+    let (admin, ended) = Queue::connect_admin(fabric.address(1), &fabric.host, &fabric.subsystem_nqn).unwrap();
+    drop((connect(&fabric.host, (ended, 1)).unwrap(), admin));
+    eventually("the gateway notices", || {
+        matches!(connect(&fabric.host, (ended, 1)), Err(NvmeError::Status(0x182))).then_some(())
+    });
     data[16..18].copy_from_slice(&ended.to_le_bytes());
     data[512..][..fabric.host.nqn.len()].copy_from_slice(fabric.host.nqn.as_bytes());
     data[256..][..fabric.subsystem_nqn.len()].copy_from_slice(fabric.subsystem_nqn.as_bytes());

@@ -118,11 +118,11 @@ fn changes_arrive_by_events(fabric: &Fabric, controller: &mut Controller) {
 
     assert_eq!(change(controller, "volume unmap db web", 1), [0; 4096]);
     assert_eq!(status(controller.io.write(1, 0, &[1; 512])), 0x0b);
-    change(controller, "volume map db web", 3);
-    assert_eq!(namespaces(controller), [2, 3], "an NSID is not reused at once");
-    assert_eq!(controller.io.read(3, 127 * MIB, 512).unwrap(), [9; 512]);
-    let other_path = fabric.connect_with_namespace(2, 3);
-    assert_eq!(other_path.admin(Command::identify(3, 3)).unwrap().data, identifier);
+    change(controller, "volume map db web", 1);
+    assert_eq!(namespaces(controller), [1, 2], "the volume has its former NSID");
+    assert_eq!(controller.io.read(1, 127 * MIB, 512).unwrap(), [9; 512]);
+    let other_path = fabric.connect_with_namespace(2, 2);
+    assert_eq!(eventually("the other path has it", || other_path.admin(Command::identify(3, 1)).ok()).data, identifier);
     assert_ne!(other_path.admin(Command::identify(3, 2)).unwrap().data, identifier);
     assert_ne!(other_path.id, controller.id);
 }

@@ -2,6 +2,7 @@
 
 mod bad_input;
 mod commands;
+mod connections;
 mod fabric;
 mod limits;
 mod other_features;

@@ -9,10 +9,10 @@ use serde_json::Value;
 use crate::{
     kit::{
         Cluster,
-        io::{MIB, block, eventually, number, wait_for_json},
+        io::{MIB, block, eventually, has_finding, number, wait_for_json},
         second_pool::add_pool,
     },
-    nvme::fabric::{Fabric, namespaces, retrying, status},
+    nvme::fabric::{Fabric, ana_state, namespaces, retrying, status},
 };
 
 #[test]
@@ -82,6 +82,9 @@ fn a_full_pool_fails_a_write_however_long_the_gateways_own_clients_wait() {
     retrying(|| path.io.write(2, 0, &data));
     let mut statuses = (1..512).map(|chunk| status(path.io.write(2, chunk * MIB, &data)));
     assert_eq!(statuses.find(|status| *status != 0), Some(0x81));
+    // The last 64 KiB of this write are alone in a new chunk.
+    path.io.write(2, 500 * MIB, &block(1)).expect("a small write may use the reserve");
+    assert_eq!(status(path.io.write(2, 500 * MIB + (64 << 10), &data)), 0x81);
     assert!(path.io.read(2, 0, data.len()).unwrap() == data);
 }
 
@@ -104,7 +107,11 @@ fn an_encrypted_volume_needs_its_key_at_every_gateway(fabric: &Fabric, paths: &m
 
     eventually("the path has the namespace", || namespaces(&paths[0]).contains(&3).then_some(()));
     retrying(|| paths[0].io.read(1, 0, 4096));
-    assert_eq!(status(paths[0].io.read(3, 0, 4096)), 0x303, "the host must try another gateway");
+    wait_for_json(cluster, "status", |status| has_finding(status, "volume-key-missing"));
+    for path in &mut *paths {
+        assert_eq!(status(path.io.read(3, 0, 4096)), 0x302, "only this namespace is inaccessible");
+    }
+    assert_eq!(paths.each_ref().map(ana_state), [1, 2], "the host stays on its path");
 
     for gateway in ["sdc1", "sdc2"] {
         reconfigure(cluster, gateway, &format!("volume_key_file = {key:?}"));

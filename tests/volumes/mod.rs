@@ -6,6 +6,7 @@ mod basic_operations;
 mod capacity;
 mod content_model;
 mod dry_runs;
+mod golden_images;
 mod huge_sparse_volumes;
 mod increments;
 mod input;

@@ -5,7 +5,8 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use pflex_common::{display::safety_warnings, net::TlsContext};
 use pflex_proto::pb::{
-    Access, Attachment, AttachmentState, ListRequest, Mapping, NvmeHost, Sdc, SdcRow, Volume, VolumeUsageRequest,
+    Access, AttachDriver, Attachment, AttachmentState, ListRequest, Mapping, NvmeHost, Sdc, SdcRow, Volume,
+    VolumeUsageRequest,
 };
 use tokio::time::Instant;
 
@@ -60,15 +61,13 @@ impl ClientUsage {
 
     /// The device through which the client's host uses the volume.
     fn device(&self) -> Option<&str> {
-        match self.answer.as_ref()? {
-            Usage { is_nvme_host: true, connections: 1.., .. } => Some("an NVMe device"),
-            _ => Some(&self.live_attachment()?.path),
-        }
+        // An MDM of release 0.4.0 names no path for an NVMe host.
+        self.live_attachment().map(|it| if it.path.is_empty() { "an NVMe device" } else { &it.path })
     }
 
-    /// An NVMe host without a path may only be cut off, and then keeps its device.
+    /// An NVMe host that has closed its paths may have another that is cut off, and then keeps its device.
     fn is_silent(&self) -> bool {
-        self.answer.as_ref().is_none_or(|usage| usage.is_nvme_host && usage.connections == 0)
+        self.answer.as_ref().is_none_or(|usage| usage.is_nvme_host && usage.attachment.is_none())
     }
 
     fn warning(&self, volume: &str, revoked: Revoked) -> Option<String> {
@@ -81,6 +80,9 @@ impl ClientUsage {
                 "{client} has volume {volume} attached read-write at {path}, whose IO will fail; detach it, and attach \
                  it read-only"
             )),
+            (None, _) if self.answer.is_none() && (revoked == Revoked::All || writes) => {
+                Some(format!("{client} does not answer; if it has volume {volume} attached, that IO will fail"))
+            }
             (None, Revoked::All) => {
                 safety_warnings::open_connections(volume, client, self.answer.as_ref()?.connections)
             }
@@ -170,6 +172,24 @@ fn is_host(sdc: &Sdc) -> bool {
     sdc.nvme.is_some_and(|role| role.is_host)
 }
 
+/// Describes the device of a host that is connected or cut off.
+fn namespace_of(host: &NvmeHost, volume_id: u64) -> Option<Attachment> {
+    let namespace = host.namespaces.iter().find(|namespace| namespace.volume_id == volume_id)?;
+    let (state, reason) = match host.is_cut_off {
+        true => (AttachmentState::Paused, host.problem.clone()),
+        false if host.connected_gateways.is_empty() => return None,
+        false => (AttachmentState::Active, String::new()),
+    };
+    Some(Attachment {
+        path: namespace.path.clone(),
+        driver: AttachDriver::Nvme.into(),
+        read_only: namespace.read_only,
+        state: state.into(),
+        reason,
+        ..Attachment::default()
+    })
+}
+
 fn places(usage: &[ClientUsage]) -> Option<String> {
     let places: Vec<_> = usage.iter().filter_map(|it| Some(format!("{} on {}", it.device()?, it.client))).collect();
     let silent: Vec<_> = usage.iter().filter(|it| it.is_silent()).map(|it| it.client.as_str()).collect();
@@ -193,9 +213,9 @@ async fn ask(
         let sdc = rows.iter().filter_map(|row| row.sdc.as_ref()).find(|sdc| sdc.id == mapping.sdc_id);
         let probe = async {
             if is_host(sdc?) {
-                let paths =
-                    hosts?.iter().find(|host| host.id == mapping.sdc_id).map_or(0, |it| it.connected_gateways.len());
-                return Some(Usage { attachment: None, connections: paths as u32, is_nvme_host: true });
+                let host = hosts?.iter().find(|host| host.id == mapping.sdc_id)?;
+                let connections = host.connected_gateways.len() as u32;
+                return Some(Usage { attachment: namespace_of(host, volume_id), connections, is_nvme_host: true });
             }
             let endpoint = sdc?.addresses.as_ref()?.management.parse().ok()?;
             let ProbeResult::Serving(stats) = probe::client(endpoint, timeout, tls).await else {
@@ -253,6 +273,7 @@ mod tests {
         for answer in [None, Some(Usage { is_nvme_host: true, ..Usage::default() })] {
             assert_eq!(places(&[client(answer)]).unwrap(), "possibly attached on unreachable sdc1");
         }
+        assert!(client(None).warning("db", Revoked::All).unwrap().contains("does not answer"));
         let both = places(&[client(None), attached(true, Active)]).unwrap();
         assert_eq!(both, "attached at /p on sdc1, and possibly attached on unreachable sdc1");
         assert_eq!(places(&[client(Some(Usage::default()))]), None);

@@ -64,6 +64,7 @@ pub const fn driver_label(driver: AttachDriver) -> &'static str {
         AttachDriver::Ublk => "ublk",
         AttachDriver::Nbd => "nbd",
         AttachDriver::Fuse => "fuse",
+        AttachDriver::Nvme => "nvme",
     }
 }
 

@@ -13,10 +13,12 @@
 pub mod attach;
 pub mod busy_poll;
 pub mod certificate;
+pub mod claim;
 pub mod compat;
 pub mod display;
 pub mod durable_file;
 pub mod frame_io;
+pub mod gpt;
 pub mod host_and_process_info;
 pub mod input;
 pub mod map;

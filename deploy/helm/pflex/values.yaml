@@ -32,6 +32,8 @@ topologyKey: kubernetes.io/hostname
 antiAffinity: required
 # Environment variables for all daemons, such as OTEL_EXPORTER_OTLP_ENDPOINT.
 env: {}
+# For the unprivileged pods that use directories or disks of a node. Where SELinux is enforcing: { type: spc_t }.
+seLinuxOptions: {}
 
 # Each role also takes `nodeSelector`, `tolerations` and `priorityClassName`. `state` is the volume of its data
 # directory; an empty class is the default one.
@@ -86,7 +88,7 @@ csi:
   # The namespaces in which the provisioner may read Secrets, for the keys of encrypted volumes. "*" means all.
   secretNamespaces: []
   images:
-    provisioner: registry.k8s.io/sig-storage/csi-provisioner:v6.0.0
+    provisioner: registry.k8s.io/sig-storage/csi-provisioner:v6.0.2
     attacher: registry.k8s.io/sig-storage/csi-attacher:v4.10.0
     resizer: registry.k8s.io/sig-storage/csi-resizer:v2.0.0
     snapshotter: registry.k8s.io/sig-storage/csi-snapshotter:v8.4.0
@@ -98,6 +100,8 @@ csi:
     resources: { requests: { cpu: 20m, memory: 32Mi } }
   # For the pods on each node, and the default for MDMs, servers and the controller.
   priorityClassName: system-node-critical
+  # A ResourceQuota that admits the system priority classes to the namespace: true, false, or auto: on GKE.
+  priorityQuota: auto
   # The remaining values of `csi` are for the node plugin's DaemonSet.
   nodeSelector: {}
   tolerations: [{ operator: Exists }]
@@ -124,7 +128,7 @@ client:
 storageClass:
   create: true
   default: false
-  # pool, iopsLimit, bandwidthLimit, encrypted, csi.storage.k8s.io/fstype
+  # pool, iopsLimit, bandwidthLimit, encrypted, backupSchedule, csi.storage.k8s.io/fstype
   parameters: {}
   # Encrypts the class's volumes with the entry `key` of this Secret, in the release's namespace.
   keySecret: ""

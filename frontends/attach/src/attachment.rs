@@ -44,6 +44,8 @@ struct State {
     link: Option<Arc<Link>>,
     /// Why there is no device yet.
     pending_reason: String,
+    /// Whether the SDC has yet to learn that the device has failed.
+    is_failure_unreported: bool,
 }
 
 /// The exclusive right to change an attachment.
@@ -54,7 +56,12 @@ pub(crate) struct Change<'a> {
 
 impl Attachment {
     pub(crate) fn new(paths: Paths, record: Record, changed: SyncSender<()>) -> Self {
-        let state = State { record, link: None, pending_reason: "the device is being set up".to_owned() };
+        let state = State {
+            record,
+            link: None,
+            pending_reason: "the device is being set up".to_owned(),
+            is_failure_unreported: true,
+        };
         Self { paths, changed, state: Mutex::new(state), removed: Mutex::new(false) }
     }
 
@@ -79,7 +86,9 @@ impl Attachment {
     pub(crate) fn needs_reconciling(&self) -> bool {
         let (record, link) = (self.record(), self.link());
         match (&record.instance, link) {
-            (Some(Instance { failure: Some(_), boot_id: boot, .. }), _) if *boot == boot_id() => false,
+            (Some(Instance { failure: Some(_), boot_id: boot, .. }), _) if *boot == boot_id() => {
+                lock(&self.state).is_failure_unreported
+            }
             (Some(instance), Some(link)) => instance.device().is_some_and(|device| {
                 let has_other_size = || link.size().is_some_and(|size| device.size() != Some(size));
                 let has_no_link = || !self.paths.link_dir().join(&record.volume).is_symlink();
@@ -176,12 +185,16 @@ impl Change<'_> {
     pub(crate) fn publish(&mut self) -> io::Result<()> {
         let record = self.attachment.record();
         let device = record.instance.as_ref().and_then(Instance::device);
-        device.map_or(Ok(()), |device| device_node::publish(&self.attachment.paths, &record.volume, &device.name()))
+        let activates = record.persistent && !record.no_activation;
+        device.map_or(Ok(()), |device| {
+            device_node::publish(&self.attachment.paths, &record.volume, &device.name(), activates)
+        })
     }
 
     /// Makes the attachment return at each boot.
-    pub(crate) fn make_persistent(&mut self) -> io::Result<()> {
-        self.update(|record| record.persistent = true)?;
+    pub(crate) fn make_persistent(&mut self, no_activation: bool) -> io::Result<()> {
+        self.update(|record| (record.persistent, record.no_activation) = (true, no_activation))?;
+        self.publish()?;
         if let (Some(link), Some(instance)) = (self.attachment.link(), self.attachment.record().instance) {
             link.describe(self.attachment.reference(instance.id));
         }
@@ -214,9 +227,14 @@ impl Change<'_> {
         let instance = record.instance.filter(|instance| instance.boot_id == boot_id());
         let device = instance.as_ref().and_then(Instance::device);
         match (device, self.attachment.link()) {
-            _ if instance.is_some_and(|instance| instance.failure.is_some()) => Ok(()),
+            _ if instance.is_some_and(|instance| instance.failure.is_some()) => {
+                self.report_failure();
+                Ok(())
+            }
             (Some(_), Some(link)) if link.has_failed() => self.record_failure(link.condition().1),
-            (Some(device), Some(_)) if !device.exists() => self.record_failure(REMOVED.to_owned()),
+            (Some(device), Some(_)) if !device.exists() || device.has_lost_its_number() => {
+                self.record_failure(REMOVED.to_owned())
+            }
             (Some(device), Some(link)) => {
                 if let Some(size) = link.size().filter(|size| device.size() != Some(*size)) {
                     helper::resize(device, size)?;
@@ -300,13 +318,19 @@ impl Change<'_> {
         device_node::withdraw(&self.attachment.paths, &record.volume, device.map(|device| device.name()).as_deref())?;
         // A failed device is removed at once, so that its IO cannot start to wait again when this process exits.
         device.map_or(Ok(()), |device| device.remove())?;
-        // A failure that the SDC found stays in its reports.
-        if let Some(instance) = &record.instance
-            && !self.attachment.link().is_some_and(|link| link.was_refused())
-        {
-            self.release(&record, instance);
-        }
-        self.update(|record| record.instance.iter_mut().for_each(|instance| instance.failure = Some(reason.clone())))
+        self.update(|record| record.instance.iter_mut().for_each(|instance| instance.failure = Some(reason.clone())))?;
+        self.report_failure();
+        Ok(())
+    }
+
+    /// Tells the SDC, which reports a failed attachment to the cluster until it is detached.
+    fn report_failure(&self) {
+        let record = self.attachment.record();
+        let Some(instance) = &record.instance else { return };
+        let failed =
+            AttachmentRef { attachment: Some(self.attachment.to_message()), ..self.attachment.reference(instance.id) };
+        let reply = sdc_socket::query(&record.client_dir, Request::Describe(failed));
+        lock(&self.attachment.state).is_failure_unreported = reply.is_err();
     }
 
     fn remove_device(&mut self) -> io::Result<()> {

@@ -50,7 +50,8 @@ pub(crate) fn set_attribute(device: &str, attribute: &str, value: &str) {
 }
 
 /// Points the volume's stable link at `device`. systemd mounts only paths that udev knows, so udev is told as well.
-pub(crate) fn publish(paths: &Paths, volume: &str, device: &str) -> io::Result<()> {
+/// It starts LVM or RAID on the device only if `activates`.
+pub(crate) fn publish(paths: &Paths, volume: &str, device: &str, activates: bool) -> io::Result<()> {
     let (node, link) = (ensure("block", device)?, paths.link_dir().join(volume));
     if !std::fs::canonicalize(&link).is_ok_and(|target| target == node) {
         std::fs::create_dir_all(paths.link_dir())?;
@@ -60,11 +61,17 @@ pub(crate) fn publish(paths: &Paths, volume: &str, device: &str) -> io::Result<(
         std::os::unix::fs::symlink(&node, &temporary)?;
         std::fs::rename(&temporary, &link)?;
     }
-    let (file, line) = (paths.udev_file(device), udev_line(volume));
+    let (file, line) = (paths.udev_file(device), udev_line(volume) + if activates { "PFLEX_ACTIVATE=1\n" } else { "" });
     if !paths.is_private() && !std::fs::read_to_string(&file).is_ok_and(|known| known == line) {
         file.parent().map_or(Ok(()), std::fs::create_dir_all)?;
+        // Not for a device that a guest may already use.
+        let starts = activates && !file.exists();
         std::fs::write(&file, line)?;
-        notify_udev(device);
+        if starts {
+            // The rules of LVM act only on the addition of a partition, which came before the file.
+            notify_udev(device, "add");
+        }
+        notify_udev(device, "change");
     }
     Ok(())
 }
@@ -72,10 +79,10 @@ pub(crate) fn publish(paths: &Paths, volume: &str, device: &str) -> io::Result<(
 /// Removes the volume's link, so that it can never lead to another volume that gets the same device number.
 pub(crate) fn withdraw(paths: &Paths, volume: &str, device: Option<&str>) -> io::Result<()> {
     if let Some(device) = device
-        && std::fs::read_to_string(paths.udev_file(device)).is_ok_and(|known| known == udev_line(volume))
+        && std::fs::read_to_string(paths.udev_file(device)).is_ok_and(|known| known.starts_with(&udev_line(volume)))
     {
         remove_if_exists(&paths.udev_file(device))?;
-        notify_udev(device);
+        notify_udev(device, "change");
     }
     remove_if_exists(&paths.link_dir().join(volume))
 }
@@ -91,7 +98,7 @@ fn udev_line(volume: &str) -> String {
     format!("PFLEX_VOLUME={volume}\n")
 }
 
-fn notify_udev(device: &str) {
+fn notify_udev(device: &str, action: &str) {
     // This fails if the device is gone or sysfs is read-only. In both cases udev has nothing to do.
-    let _ = std::fs::write(format!("/sys/class/block/{device}/uevent"), "change");
+    let _ = std::fs::write(format!("/sys/class/block/{device}/uevent"), action);
 }

@@ -23,7 +23,7 @@ pub(crate) fn find(device: &str) -> io::Result<Option<String>> {
             let mounts = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
             let mounted = mount_point(&mounts, number).map(|at| format!("is mounted at {at}"));
             let held = || "is mounted in another namespace, or held by the kernel (swap, LVM, RAID)".to_owned();
-            return Ok(Some(mounted.or_else(|| opener(number)).unwrap_or_else(held)));
+            return Ok(Some(mounted.or_else(|| holder(device)).or_else(|| opener(number)).unwrap_or_else(held)));
         }
         Err(error) => return Err(error),
     };
@@ -36,6 +36,16 @@ pub(crate) fn find(device: &str) -> io::Result<Option<String>> {
     // A process that is closing the device no longer has it open, but its writes may not be done.
     block_ioctls::write_back_dirty_pages(&file)?;
     Ok(None)
+}
+
+/// Names a device-mapper or RAID device on top of the device.
+fn holder(device: &str) -> Option<String> {
+    let entry = std::fs::read_dir(format!("/sys/class/block/{device}/holders")).ok()?.flatten().next()?;
+    let name = entry.file_name().to_string_lossy().into_owned();
+    Some(match device_node::attribute(&name, "dm/name") {
+        Some(mapped) => format!("is held by /dev/mapper/{mapped} (for LVM, run `vgchange -an GROUP`)"),
+        None => format!("is held by /dev/{name}"),
+    })
 }
 
 fn mount_point(mountinfo: &str, device: Dev) -> Option<&str> {

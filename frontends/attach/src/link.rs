@@ -34,7 +34,6 @@ pub(crate) struct Link {
     size: AtomicU64,
     condition: Mutex<(AttachmentState, String)>,
     has_failed: AtomicBool,
-    was_refused: AtomicBool,
     /// Becomes readable for good when the link fails.
     failed: OwnedFd,
     /// Tells the service that the size changed or the link failed.
@@ -55,7 +54,6 @@ impl Link {
             size: AtomicU64::new(0),
             condition: Mutex::new((AttachmentState::Paused, "reconnecting".to_owned())),
             has_failed: AtomicBool::new(false),
-            was_refused: AtomicBool::new(false),
             failed: rustix::event::eventfd(0, EventfdFlags::CLOEXEC)?,
             changed,
         })
@@ -89,11 +87,6 @@ impl Link {
 
     pub(crate) fn has_failed(&self) -> bool {
         self.has_failed.load(Ordering::Acquire)
-    }
-
-    /// Whether the link failed because the SDC refused it for good.
-    pub(crate) fn was_refused(&self) -> bool {
-        self.was_refused.load(Ordering::Acquire)
     }
 
     /// A descriptor that is readable once the link has failed.
@@ -131,10 +124,7 @@ impl Link {
         if let Some(refusal) = reply.refusal {
             match refusal.kind() {
                 Kind::Retry => self.pause(refusal.message),
-                Kind::NotMapped | Kind::Permanent => {
-                    self.was_refused.store(true, Ordering::Release);
-                    self.fail(refusal.message);
-                }
+                Kind::NotMapped | Kind::Permanent => self.fail(refusal.message),
             }
             return None;
         }

@@ -30,6 +30,9 @@ pub(crate) struct Record {
     pub(crate) requested_driver: Option<Driver>,
     pub(crate) read_only: bool,
     pub(crate) persistent: bool,
+    /// Keeps udev from starting LVM or RAID on a persistent attachment. Release 0.4.0 ignores it.
+    #[serde(default)]
+    pub(crate) no_activation: bool,
     pub(crate) io_deadline_ms: u64,
     pub(crate) owns_mapping: bool,
     pub(crate) instance: Option<Instance>,

@@ -125,6 +125,14 @@ impl Controller {
         reply.recv().map_err(|_| io::Error::from(io::ErrorKind::BrokenPipe))?
     }
 
+    /// Disconnects in order, as `nvme disconnect` does.
+    ///
+    /// # Errors
+    /// If the controller does not take the shutdown.
+    pub fn shut_down(self) -> Result<(), NvmeError> {
+        self.admin(Command::fabrics(0).dword(11, 0x14).dword(12, 1 | 1 << 14)).map(drop)
+    }
+
     /// Stops answering events, as a host does that has given up on this path. Returns the admin and the IO queue, which
     /// stay open, as they do for a gateway that has not seen them close.
     pub fn abandon(self) -> (Queue, Queue) {

@@ -30,7 +30,7 @@ use crate::{
 /// The newest data protocol version that this build supports. Version 2 adds trace contexts (`frame::TRACES_SINCE`); 3
 /// adds [`ZerosRequest`] ([`ZEROS_SINCE`]) and, between replicas, writes into spare space; 4 adds layers between
 /// replicas; 5 adds [`ChangesRequest`] and [`CopyRequest`]; 6 adds [`CandidatesRequest`] and, between replicas,
-/// paged lists of chunks; 7 adds [`Pause`] and [`Progress`].
+/// paged lists of chunks; 7 adds [`Pause`], [`Progress`] and [`WriteKind::BulkData`].
 pub const PROTOCOL_VERSION: u16 = 7;
 /// The oldest data protocol version that this build supports.
 pub const OLDEST_PROTOCOL_VERSION: u16 = 1;
@@ -329,8 +329,16 @@ pub enum WriteKind {
     ZeroNoHole,
     /// The range becomes zeros and its space is freed; whole blocks only.
     Trim,
+    /// Like `Data`, for a part of a write above [`MAX_SMALL_WRITE_BYTES`].
+    BulkData,
 }
-wire_enum!(WriteKind { Data = 1, Zero = 2, ZeroNoHole = 3, Trim = 4 });
+wire_enum!(WriteKind { Data = 1, Zero = 2, ZeroNoHole = 3, Trim = 4, BulkData = 5 });
+
+/// The first data protocol version with [`WriteKind::BulkData`].
+pub const BULK_DATA_SINCE: u16 = 7;
+/// Writes up to this length, to volumes that already have data, may use half of the spare space. To delete a file on a
+/// full pool, a file system must write its journal, partly to blocks that it has never used.
+pub const MAX_SMALL_WRITE_BYTES: u32 = 256 << 10;
 
 /// Writes a range of a chunk.
 #[derive(Clone, PartialEq, Eq, Debug)]

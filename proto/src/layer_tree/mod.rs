@@ -323,6 +323,19 @@ impl Tree {
         self.node(layer)?.below
     }
 
+    /// Returns the number of live layers from `head` down to the root.
+    pub fn depth(&self, head: LayerId) -> usize {
+        self.chain(head).count()
+    }
+
+    /// Returns the parent of `layer` if both show the same content, given that the layer numbers from `unwritten` on
+    /// hold no block (layer rule L18).
+    pub fn identical_parent(&self, layer: LayerId, unwritten: LayerId) -> Option<LayerId> {
+        let lowest = self.retired.iter().find(|range| range.into == Some(layer)).map_or(layer, |range| range.first);
+        let hides_data = self.boundaries.iter().any(|end| self.resolve(end.under) == LayerResolution::Live(layer));
+        self.parent(layer).filter(|_| lowest >= unwritten && !hides_data)
+    }
+
     fn node(&self, layer: LayerId) -> Option<&Node> {
         self.live.binary_search_by_key(&layer, |node| node.layer).ok().map(|at| &self.live[at])
     }

@@ -30,6 +30,9 @@ pub struct Move {
     /// Whether this is the volume move's final copy round: IO to the volumes is paused, and they switch trees when it
     /// completes (layer rule L15).
     pub last: bool,
+    /// The MDM started this move to keep the tree within its limits. It may have several volumes, and their snapshots
+    /// come and go.
+    pub background: bool,
 }
 
 impl Move {
@@ -63,6 +66,7 @@ impl From<&Move> for pb::TreeMove {
             closed: moving.closed.iter().map(|layer| layer.0).collect(),
             copying: moving.copying.iter().map(|layer| layer.0).collect(),
             last: moving.last,
+            background: moving.background,
         }
     }
 }
@@ -77,6 +81,7 @@ impl From<&pb::TreeMove> for Move {
             closed: message.closed.iter().copied().map(LayerId).collect(),
             copying: message.copying.iter().copied().map(LayerId).collect(),
             last: message.last,
+            background: message.background,
         }
     }
 }

@@ -11,6 +11,7 @@ import random
 import re
 import shutil
 import signal
+import socket
 import sys
 import tempfile
 import time
@@ -22,7 +23,7 @@ from typing import cast
 from guest import RemoteServers, run_in_guest
 from kernel_log import IO_ERROR, KernelLog
 from load import Load, read_direct, write
-from process import Daemon, Failure, attempt, require, run, wait_for
+from process import HANG_SECONDS, Daemon, Failure, attempt, require, run, wait_for
 from run import TARGET_DIR
 from servers import SDC_PORTS, Servers
 
@@ -37,6 +38,7 @@ BACKLOG_SECONDS = 45
 OUTAGE_SECONDS = 15
 # The delay in the connect command.
 RECONNECT_SECONDS = 2
+NETLINK_KOBJECT_UEVENT = 15
 # A link to the first namespace, because the guest has no udev.
 DEVICE = Path("/run/namespace")
 MOUNT = Path("/run/volume")
@@ -64,6 +66,12 @@ class Cluster(Servers):
     def freeze(self, name: str, frozen: bool) -> None:
         os.kill(self._daemons[name].pid, signal.SIGSTOP if frozen else signal.SIGCONT)
 
+    def create_without_key(self, volume: str) -> None:
+        key = self._directory / "other.key"
+        key.touch(0o600)
+        key.write_text(random.randbytes(32).hex())
+        self.pflex("volume", "create", volume, "--size=8MiB", f"--key-file={key}")
+
     def restart(self, name: str) -> None:
         self._daemons[name].start()
 
@@ -78,7 +86,8 @@ class Guest:
         since = self.log.mark("start")
         steps = [self.connect, self.discard, self.mount, self.kill, self.kill, self.freeze, self.freeze]
         steps += [self.lose_quorum, self.new_secrets, self.upgrade, self.revoke, self.resize, self.second_volume]
-        for step in [*steps, self.limit, self.finish, self.connect_as_at_boot]:
+        steps += [self.limit, self.map_again, self.missing_key, self.discovery_notice]
+        for step in [*steps, self.finish, self.connect_as_at_boot]:
             self.log.mark(step.__name__)
             print(f"{step.__name__}: {step()}", flush=True)
             self.log.require_no_bug(since)
@@ -226,6 +235,62 @@ class Guest:
         wait_for("the device to go", lambda: not device.exists())
         return f"{BACKLOG_SECONDS} MiB at 1 MiB/s took {seconds:.0f} s; the other volume paused for {pause:.1f} s"
 
+    def map_again(self) -> str:
+        """Restores a volume while one path is down, which keeps its namespace in the kernel."""
+        self.cluster.pflex("volume", "create", "again", "--size=8MiB")
+        self.cluster.pflex("snapshot", "create", "again@blank")
+        self.cluster.pflex("volume", "map", "again", "guest")
+        wait_for("both paths of the volume", lambda: self.namespace_paths() == 4 and len(self.identifiers()) == 2, 0.2)
+        (device,) = set(Path("/dev").glob("nvme*n*")) - {DEVICE.resolve()}
+        write(device, 0, random.randbytes(4096))
+        since = self.log.mark("one path")
+        self.cluster.kill("gateway1")
+        self.cluster.pflex("volume", "unmap", "again", "guest")
+        wait_for("the live path to drop the volume", lambda: self.namespace_paths() == 3, 0.2)
+        self.cluster.pflex("snapshot", "restore", "again@blank", "--yes")
+        self.cluster.pflex("volume", "map", "again", "guest")
+        wait_for("the live path to have the volume", lambda: self.namespace_paths() == 4, 0.2)
+        require(not any(read_direct(device, 0, 4096)), "the device does not show the restored data")
+        self.cluster.restart("gateway1")
+        self.wait_for_both_paths()
+        require(not any("duplicate" in line for line in self.log.since(since)), "the kernel found duplicate IDs")
+        self.cluster.pflex("volume", "unmap", "again", "guest")
+        wait_for("the device to go", lambda: not device.exists())
+        return f"{device} works on the remaining path"
+
+    def missing_key(self) -> str:
+        def switches() -> int:
+            return self.cluster.pflex("event", "list", "-o", "json").count("host.switch-path")
+
+        self.load.make_progress()
+        before = switches()
+        self.cluster.create_without_key("locked")
+        self.cluster.pflex("volume", "map", "locked", "guest")
+        wait_for("both paths of the volume", lambda: self.namespace_paths() == 4, 0.2)
+        wait_for("the finding", lambda: "key of volume locked" in str(self.host()["problem"]), 0.5)
+        time.sleep(5 * RECONNECT_SECONDS)
+        self.load.make_progress()
+        require(switches() <= before, "the host has changed its path")
+        self.cluster.pflex("volume", "unmap", "locked", "guest")
+        wait_for("the volume to go", lambda: self.namespace_paths() == 2, 0.2)
+        return "the other volume stayed on its path"
+
+    def discovery_notice(self) -> str:
+        """Waits for the event on which nvme-cli's udev rule connects."""
+        run("nvme", "discover", "--transport=tcp", "--traddr=127.0.0.1", f"--hostnqn={NQN}", "--persistent")
+        with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, NETLINK_KOBJECT_UEVENT) as events:
+            events.bind((0, 1))
+            events.settimeout(HANG_SECONDS)
+            self.cluster.pflex("sdc", "add", "gateway3")
+            self.cluster.pflex("gateway", "enable", "gateway3", "--address=127.0.0.1:4422", "--discovery-port=8011")
+            wait_for("the notice", lambda: b"NVME_AEN=0x70f002" in events.recv(8192))
+        self.cluster.pflex("gateway", "disable", "gateway3", "--yes")
+        run("nvme", "disconnect", "--nqn=nqn.2014-08.org.nvmexpress.discovery")
+        return "the kernel announced a new gateway to udev"
+
+    def namespace_paths(self) -> int:
+        return len(list(Path("/sys/block").glob("nvme*c*n*")))
+
     def finish(self) -> str:
         self.load.finish()
         run("umount", MOUNT)
@@ -266,6 +331,9 @@ class Guest:
         timeouts = [file.read_text().strip() for file in Path("/sys/class/nvme").glob("*/ctrl_loss_tmo")]
         require(timeouts == ["off", "off"], f"the host would give up its paths: {timeouts}")
         run("nvme", "disconnect-all")
+        wait_for("the paths to end", lambda: not self.host()["connected_gateways"], 0.5)
+        require(not self.host()["problem"], "an orderly disconnect is a problem")
+        require(f"/dev/disk/by-id/nvme-{before[0]}" in str(self.host()), "`host show` has another device path")
         return f"the namespace is {before[0]} again"
 
     def identifiers(self) -> list[str]:

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import cast
 
 import steps
+from administration import lvm, numbers
 from client import Client, best_effort
 from container import container
 from csi_node import csi
@@ -39,10 +40,10 @@ SINGLE_STEPS: dict[str, Callable[..., str]] = {
     function.__name__.replace("_", "-"): function
     for function in (
         *(steps.checker, steps.limits, steps.trim, steps.zeroes, steps.read_only, steps.force, steps.unmap),
-        *(steps.deadline, steps.throttle, steps.flusher, steps.memory, container, csi, steps.many),
+        *(steps.deadline, steps.throttle, steps.flusher, steps.memory, container, csi, numbers, lvm, steps.many),
     )
 }
-GUEST_ONLY = ("flusher", "memory", "container", "csi")
+GUEST_ONLY = ("flusher", "memory", "container", "csi", "numbers", "lvm")
 TARGET_DIR = Path(os.environ.get("CARGO_TARGET_DIR") or Path(__file__).resolve().parents[3] / "target").resolve()
 
 

@@ -13,7 +13,7 @@ from pathlib import Path
 from kube import Object, field, has_condition
 from lab import OUTSIDE_ADDRESS, until
 from process import attempt, require, run
-from release import IMAGE, ROOT, SMALL, Release
+from release import CHART, IMAGE, ROOT, SMALL, Release
 from workload import Pod, claim
 
 PREVIOUS_COMMIT = "b1f8cd7"
@@ -230,6 +230,17 @@ def external(main: Release) -> str:
     release.uninstall()
     cgroup.remove()
     return "2 nodes joined"
+
+
+def platforms(release: Release) -> str:
+    """The API server accepts the chart's quota for GKE and its SELinux options."""
+    render = ("helm", "template", "platforms", CHART, "--set=csi.driverName=platforms.pflex.io")
+    require("ResourceQuota" not in run(*render), "the chart has a quota outside GKE")
+    text = run(*render, "--kube-version=v1.34.1-gke.1", "--set=seLinuxOptions.type=spc_t")
+    require("ResourceQuota" in text and text.count("spc_t") == 5, "the quota or the SELinux options are missing")
+    (file := release.lab.logs / "platforms.yaml").write_text(text)
+    run("kubectl", "create", "--dry-run=server", "--validate=strict", "--filename", file)
+    return "in a dry run"
 
 
 def sanity(release: Release) -> str:

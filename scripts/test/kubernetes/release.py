@@ -7,7 +7,7 @@ from typing import Any
 
 import loops
 from kube import TEST_LABEL, Kube, Object, field, has_condition
-from lab import HERE, TIMEOUT_SECONDS, until
+from lab import HERE, TIMEOUT_SECONDS, Node, until
 from process import Failure, run
 
 ROOT = HERE.parents[2]
@@ -43,9 +43,9 @@ class Release:
         csi |= {"driverName": f"{self.name}.pflex.io", "metricsPort": 8715}
         return {"image": IMAGE, "csi": csi, "client": {"ports": {"control": 8713, "management": 8714}}}
 
-    def add_disks(self) -> list[str]:
-        node = self.lab.node1
-        disks = [node.add_disk(DISK_BYTES) for _ in range(3)]
+    def add_disks(self, node: Node | None = None, count: int = 3) -> list[str]:
+        node = node or self.lab.node1
+        disks = [node.add_disk(DISK_BYTES) for _ in range(count)]
         # On a real node udev does this.
         node.run("chgrp", DISK_GROUP, *disks)
         node.run("chmod", "660", *disks)

@@ -16,6 +16,7 @@ import traceback
 from collections.abc import Callable
 from pathlib import Path
 
+import disasters
 import faults
 import installs
 import loops
@@ -33,7 +34,8 @@ STEPS: dict[str, Callable[[Release], str]] = {
         *(volumes.block, volumes.read_only, volumes.single_pod, volumes.group_snapshot, volumes.limits),
         *(volumes.encryption, volumes.bad_claims, volumes.refused_expansion, measures.one, measures.many),
         *(faults.node_loss, faults.node_cut, faults.reboot, installs.upgrade, installs.eviction),
-        *(installs.old_chart, installs.external, installs.sanity),
+        *(installs.old_chart, installs.external, installs.platforms),
+        *(disasters.drain, disasters.lost_mdms, disasters.restore, installs.sanity),
     )
 }
 NEED_REAL_SIDECARS = ("group-snapshot", "refused-expansion", "sanity")

@@ -46,6 +46,8 @@ pub(super) struct Opened {
     pub(super) read_only: bool,
     /// Where the volume starts on the disk that this connection serves.
     pub(super) data_offset: u64,
+    /// The GUID of that disk, if it needs a partition table.
+    pub(super) table: Option<uuid::Uuid>,
     pub(super) backend: Arc<ResumableBackend<MeteredBackend>>,
 }
 
@@ -152,7 +154,15 @@ impl Attachment {
         let group = self.group.get_or_insert_with(|| ConnectionGroup::new(number, &mapped.outdated));
         let member = group.join(socket).map_err(retry)?;
         let read_only = self.described().read_only;
-        Ok(OpenStep::Opened(Box::new(Opened { member, mapped, read_only, data_offset: 0, backend: handle.backend })))
+        let table = self.id().parse().ok().filter(|_| self.described().driver() == pb::AttachDriver::Ublk);
+        Ok(OpenStep::Opened(Box::new(Opened {
+            member,
+            mapped,
+            read_only,
+            data_offset: 0,
+            table,
+            backend: handle.backend,
+        })))
     }
 
     /// Ends the current group, and returns it if some of its connections are still open.
@@ -167,6 +177,9 @@ impl Attachment {
         if self.record.reference != *reference {
             self.record.reference.clone_from(reference);
             self.record_changed();
+        }
+        if self.record.failure.is_none() && self.described().state() == AttachmentState::Failed {
+            self.fail(Failure::DeviceLost);
         }
     }
 
@@ -183,6 +196,9 @@ impl Attachment {
     pub(super) fn report(&self, long_wait: Option<String>) -> pb::Attachment {
         let disconnection = self.disconnection().filter(|(time, _)| *time >= PAUSED_AFTER).map(|(_, why)| why);
         let (state, reason) = match (self.record.failure, disconnection.or(long_wait)) {
+            (Some(Failure::DeviceLost), _) => {
+                (AttachmentState::Failed, format!("{}; detach it and attach it again", self.described().reason))
+            }
             (Some(failure), _) => (AttachmentState::Failed, failure.message(&self.name())),
             (None, Some(reason)) => (AttachmentState::Paused, reason),
             (None, None) => (AttachmentState::Active, String::new()),

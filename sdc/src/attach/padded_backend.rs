@@ -1,26 +1,55 @@
 //! A volume as the only partition of a much larger disk, for drivers whose disks cannot be resized safely.
 //!
 //! Outside the volume the disk reads as zeros, because the kernel and udev probe its start and end.
+//!
+//! A ublk disk also has a partition table. Without one `partprobe` removes the partition, whose device number the
+//! kernel then gives to the next partition of any disk.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
-use pflex_common::attach::PADDED_DISK_BYTES;
+use pflex_common::{attach::PADDED_DISK_BYTES, gpt::Gpt};
 use pflex_proto::ids::{ByteCount, ByteOffset};
+use uuid::{Uuid, uuid};
 
 use crate::block::{BlockBackend, ByteRange, Durability, IoError, Payload, Piece, ZeroOptions};
+
+const SECTOR: u64 = 512;
+/// Covers the partition table at either end of the disk.
+const TABLE_BYTES: u64 = 32 << 10;
+const LINUX_DATA: Uuid = uuid!("0fc63daf-8483-4772-8e79-3d69d8477de4");
 
 /// Shifts the requests of one connection to the volume.
 pub(super) struct PaddedBackend<B> {
     inner: Arc<B>,
     /// Where the volume is on the disk.
     volume: ByteRange,
+    /// The disk's GUID, if it has a partition table.
+    table: Option<Uuid>,
 }
 
 impl<B> PaddedBackend<B> {
     /// With a `data_offset` of 0 the disk is the volume itself.
     pub(super) fn new(inner: Arc<B>, data_offset: u64, size: ByteCount) -> Self {
-        Self { inner, volume: ByteRange::new(data_offset.min(PADDED_DISK_BYTES), size.0) }
+        Self { inner, volume: ByteRange::new(data_offset.min(PADDED_DISK_BYTES), size.0), table: None }
+    }
+
+    pub(super) fn with_table(self, id: Option<Uuid>) -> Self {
+        Self { table: id, ..self }
+    }
+
+    /// Returns a range of the disk outside the volume.
+    fn padding(&self, start: u64, end: u64) -> Piece {
+        let is_at_an_end = start < TABLE_BYTES || end > PADDED_DISK_BYTES - TABLE_BYTES;
+        let Some(id) = self.table.filter(|_| is_at_an_end) else { return Piece::Hole((end - start) as usize) };
+        let gpt = Gpt { sector_bytes: SECTOR, sectors: PADDED_DISK_BYTES / SECTOR, id };
+        let entry = gpt.entry(LINUX_DATA, Uuid::from_u128(id.as_u128() ^ 1), self.volume.offset.0..self.volume.end().0);
+        let mut bytes = vec![0; (end - start) as usize];
+        for (offset, part) in [(0, gpt.primary(&entry)), (gpt.backup_offset(), gpt.backup(&entry))] {
+            let inside = (offset..).zip(part).filter(|(at, _)| (start..end).contains(at));
+            inside.for_each(|(at, byte)| bytes[(at - start) as usize] = byte);
+        }
+        Piece::Data(bytes.into())
     }
 
     pub(super) const fn disk_size(&self) -> ByteCount {
@@ -49,13 +78,14 @@ impl<B: BlockBackend> BlockBackend for PaddedBackend<B> {
     }
 
     async fn read(&self, range: ByteRange) -> Result<Payload, IoError> {
-        let Some(inside) = self.clip(range) else { return Ok(Payload::of([Piece::Hole(range.length.0 as usize)])) };
+        let (start, end) = (range.offset.0, range.end().0);
+        let Some(inside) = self.clip(range) else { return Ok(Payload::of([self.padding(start, end)])) };
         let data = self.inner.read(inside).await?;
         if inside.length == range.length {
             return Ok(data);
         }
-        let before = self.volume.offset.0.saturating_sub(range.offset.0);
-        let [before, after] = [before, range.length.0 - before - inside.length.0].map(|gap| Piece::Hole(gap as usize));
+        let before = self.padding(start, start.max(self.volume.offset.0));
+        let after = self.padding(end.min(self.volume.end().0), end);
         Ok(Payload::of([before].into_iter().chain(data.into_pieces()).chain([after]).filter(|piece| !piece.is_empty())))
     }
 

@@ -26,12 +26,15 @@ pub(super) enum Failure {
     WriteAccessRevoked,
     /// Safety rule S14.
     UnflushedWritesLost,
+    /// The attach service has lost the device. The attachment's description has the reason.
+    DeviceLost,
 }
 
 impl Failure {
     pub(super) fn message(self, volume: &str) -> String {
         match self {
             Self::Unmapped => format!("volume {volume} was unmapped from this client; detach it and attach it again"),
+            Self::DeviceLost => format!("the device of volume {volume} has failed; detach it and attach it again"),
             Self::WriteAccessRevoked => {
                 format!("write access was revoked for volume {volume}; detach it and attach it again")
             }

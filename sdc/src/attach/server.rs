@@ -232,8 +232,8 @@ impl AttachServer {
 
     /// Serves IO until the connection's group ends.
     async fn transmit(&self, opened: Opened, reader: OwnedReadHalf, shutdown: &CancellationToken) {
-        let Opened { member, mapped, read_only, data_offset, backend } = opened;
-        let backend = Arc::new(PaddedBackend::new(backend, data_offset, mapped.info.size));
+        let Opened { member, mapped, read_only, data_offset, table, backend } = opened;
+        let backend = Arc::new(PaddedBackend::new(backend, data_offset, mapped.info.size).with_table(table));
         let info = ExportInfo { read_only, size: backend.disk_size(), ..mapped.info };
         // The export is never withdrawn: its group ends instead, and the next `open` gets the reason.
         let export = Export { info, backend, ended: CancellationToken::new() };

@@ -42,7 +42,7 @@ pub(crate) struct Attachments {
     /// Locked from reading a record in `table` until it is written, so that an older one never replaces a newer one.
     records: Arc<tokio::sync::Mutex<Records>>,
     suspended_memory: Arc<Semaphore>,
-    first_attached: Notify,
+    report_due: Notify,
     tasks: TaskTracker,
     stopped: CancellationToken,
 }
@@ -54,7 +54,7 @@ impl Attachments {
             table: Mutex::default(),
             records: Arc::new(tokio::sync::Mutex::new(Records::in_dir(data_dir))),
             suspended_memory: Arc::new(Semaphore::new(MAX_SUSPENDED_BYTES)),
-            first_attached: Notify::new(),
+            report_due: Notify::new(),
             tasks: TaskTracker::new(),
             stopped: CancellationToken::new(),
         })
@@ -84,6 +84,14 @@ impl Attachments {
         lock(&self.table).get(&volume)?.disconnection().filter(|(time, _)| *time > LONG_DISCONNECTION)
     }
 
+    /// Returns the attachments that have failed.
+    pub(crate) fn failed(&self) -> Vec<pb::Attachment> {
+        let mut failed: Vec<_> =
+            lock(&self.table).values().filter(|it| it.record.failure.is_some()).map(|it| it.report(None)).collect();
+        failed.sort_by_key(|attachment| attachment.volume_id);
+        failed
+    }
+
     /// Returns the number of attachments that have not failed.
     pub(crate) fn count(&self) -> usize {
         lock(&self.table).values().filter(|attachment| attachment.record.failure.is_none()).count()
@@ -110,10 +118,10 @@ impl Attachments {
         }
     }
 
-    /// Waits until [`Self::count`] rises from zero. The MDM leader must learn that at once, because it records the
-    /// identity of a client's new mappings only if the client may have attachments. Cancel-safe.
-    pub(crate) async fn first_attached(&self) {
-        self.first_attached.notified().await;
+    /// Waits until [`Self::failed`] changes, or [`Self::count`] rises from zero. The MDM leader must learn that at once:
+    /// it records the identity of a client's new mappings only if the client may have attachments. Cancel-safe.
+    pub(crate) async fn report_due(&self) {
+        self.report_due.notified().await;
     }
 
     pub(super) fn volumes(&self) -> &MappedVolumes {
@@ -204,7 +212,7 @@ impl Attachments {
     fn insert(self: &Arc<Self>, table: &mut Table, volume: VolumeId, attachment: Attachment) {
         let supervising = Arc::clone(self).supervise(volume, attachment.removed.clone());
         if table.values().all(|known| known.record.failure.is_some()) {
-            self.first_attached.notify_one();
+            self.report_due.notify_one();
         }
         table.insert(volume, attachment);
         self.volumes.engine().enter(|| self.tasks.spawn(supervising));
@@ -212,7 +220,7 @@ impl Attachments {
 
     /// Follows one attachment until it is `removed` or the process stops.
     async fn supervise(self: Arc<Self>, volume: VolumeId, removed: CancellationToken) {
-        let mut maps = self.volumes.subscribe();
+        let (mut maps, mut has_failed) = (self.volumes.subscribe(), false);
         loop {
             // Read first, so that a last pass records a failure that came just before the stop.
             let is_last = self.stopped.is_cancelled();
@@ -222,6 +230,9 @@ impl Attachments {
                 let Some(attachment) = table.get_mut(&volume).filter(|_| !removed.is_cancelled()) else { break };
                 let is_authoritative = self.volumes.is_authoritative();
                 let usable = attachment.refresh(&self.volumes, &self.suspended_memory).ok();
+                if attachment.record.failure.is_some() && !std::mem::replace(&mut has_failed, true) {
+                    self.report_due.notify_one();
+                }
                 // Volume ids are not reused, so no later `open` can succeed.
                 if attachment.record.failure.is_some() && self.volumes.is_deleted(volume) {
                     table.remove(&volume);
@@ -245,6 +256,9 @@ impl Attachments {
                 Some(()) = OptionFuture::from(handle.as_ref().map(|handle| handle.backend.expire())) => {}
                 () = tokio::time::sleep(SAVE_RETRY_DELAY), if !is_saved => {}
             }
+        }
+        if has_failed {
+            self.report_due.notify_one();
         }
         self.save(volume).await;
     }

@@ -371,7 +371,7 @@ impl HealthReportTask {
                 () = tokio::time::sleep(next) => {}
                 Ok(()) = self.unreachable.changed() => {}
                 () = self.volumes.locked_changed(&locked) => {}
-                () = self.attachments.first_attached() => {}
+                () = self.attachments.report_due() => {}
             }
             let unreachable = self.unreachable.borrow_and_update().clone();
             let before = std::mem::replace(&mut locked, self.volumes.locked());
@@ -390,6 +390,7 @@ impl HealthReportTask {
                 unreached: Vec::new(),
                 map_revision: self.map.borrow().as_ref().map(|map| map.revision.0),
                 waiting: waiting_io(&self.volumes, &self.attachments),
+                failed: failed_io(&self.attachments),
                 disk: None,
                 volume_keys: Some(pb::VolumeKeyReport {
                     fingerprints: self.volumes.keys().fingerprints(),
@@ -445,6 +446,15 @@ fn waiting_io(volumes: &MappedVolumes, attachments: &Attachments) -> Vec<pb::Wai
     waiting.sort_by_key(|io| std::cmp::Reverse(io.for_ms));
     waiting.truncate(MAX_WAITING);
     waiting
+}
+
+fn failed_io(attachments: &Attachments) -> Vec<pb::WaitingIo> {
+    let describe = |it: pb::Attachment| pb::WaitingIo {
+        volume_id: it.volume_id,
+        for_ms: 0,
+        why: format!("IO on {} fails: {}", it.path, it.reason),
+    };
+    attachments.failed().into_iter().take(MAX_WAITING).map(describe).collect()
 }
 
 fn metrics(HealthReportTask { volumes, attachments, nbd, .. }: &HealthReportTask) -> Vec<Metric> {

@@ -5,14 +5,20 @@ use std::sync::{
     atomic::{AtomicU32, AtomicU64, Ordering},
 };
 
-use pflex_proto::pb::GatewayHost;
+use pflex_proto::{
+    ids::VolumeId,
+    pb::{GatewayHost, HostNamespace},
+};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::{backlog::Backlog, buffers::Buffers, path::Path};
 use crate::daemon::HostClient;
 
-/// One association of a host with this gateway. It ends with any of its queues.
+/// The bits of CC that ask for a shutdown.
+const SHUTDOWN: u32 = 0b11 << 14;
+
+/// One association of a host with this gateway. It ends with its admin queue, or with an IO queue that is not idle.
 pub(super) struct Controller {
     pub(super) id: u16,
     /// The host as the MDMs last described it. The sender is dropped when the host is removed.
@@ -50,6 +56,25 @@ impl Controller {
 
     pub(super) fn is_enabled(&self) -> bool {
         self.configuration.load(Ordering::Relaxed) & 1 != 0
+    }
+
+    pub(super) fn is_shut_down(&self) -> bool {
+        self.configuration.load(Ordering::Relaxed) & SHUTDOWN != 0
+    }
+
+    /// Whether its IO has ended although the host has not asked for that.
+    pub(super) fn has_failed(&self) -> bool {
+        self.io_ended.is_cancelled() && self.is_enabled() && !self.is_shut_down()
+    }
+
+    /// A volume that is open needs no key any more.
+    pub(super) fn lacks_key(&self, namespace: &HostNamespace) -> bool {
+        namespace.lacks_key
+            && self.path.active_client().and_then(|it| it.backend(VolumeId(namespace.volume_id))).is_none()
+    }
+
+    pub(super) fn remove_queue(&self, queue: u16) {
+        self.queues.fetch_and(!(1 << queue), Ordering::Relaxed);
     }
 
     pub(super) fn has_queue(&self, queue: u16) -> bool {

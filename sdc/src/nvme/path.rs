@@ -153,9 +153,14 @@ impl<C: Claim> Path<C> {
         self.notices.send_modify(|notices| notices.answered = notices.sent);
     }
 
+    /// Makes the host read the ANA log again.
+    pub(super) fn announce_change(&self) {
+        self.notices.send_modify(|notices| notices.is_due = true);
+    }
+
     fn enter(&self, state: State<C>) {
         self.state.send_replace(state);
-        self.notices.send_modify(|notices| notices.is_due = true);
+        self.announce_change();
     }
 
     /// Returns once the host has answered a notice that was sent after this call began.

@@ -23,12 +23,16 @@ const MAX_CONTROLLERS: usize = 4;
 const CONTROLLER_IDS: u16 = 1_000;
 /// How long after the last poll the assignment counts as current. Outlasts an election.
 const MAX_ASSIGNMENT_AGE: Duration = Duration::from_secs(10);
+/// How long an orderly disconnect is reported: until the leader has heard from the host's other gateways, or given up.
+const DISCONNECT_NEWS: Duration = Duration::from_secs(8);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// An NVMe target, from when a client becomes a gateway until its address changes or it stops.
 pub(crate) struct Target {
     pub(super) clients: HostClients,
     pub(super) busy_poll: Duration,
+    /// The addresses of all gateways, for discovery notices.
+    pub(super) gateways: watch::Sender<Vec<String>>,
     /// Cancelled to move all hosts to other gateways.
     pub(super) draining: CancellationToken,
     ended: CancellationToken,
@@ -47,19 +51,31 @@ struct Directory {
     last_controller: u16,
 }
 
+#[derive(Default)]
 struct Host {
     description: watch::Sender<Arc<GatewayHost>>,
     /// The authenticated controllers, oldest first.
     controllers: Vec<Arc<Controller>>,
+    /// When it shut down a controller, if it has connected none since.
+    shut_down_at: Option<Instant>,
 }
 
 impl Target {
     pub(crate) fn new(clients: HostClients, index: u16, busy_poll: Duration) -> Arc<Self> {
-        let (draining, ended) = Default::default();
+        let (draining, ended, gateways) = Default::default();
         // A restarted gateway should not repeat ids that a host still knows.
         let directory =
             Mutex::new(Directory { last_controller: rand::random_range(0..CONTROLLER_IDS), ..Default::default() });
-        Arc::new(Self { clients, busy_poll, draining, ended, connections: TaskTracker::new(), index, directory })
+        Arc::new(Self {
+            clients,
+            busy_poll,
+            gateways,
+            draining,
+            ended,
+            connections: TaskTracker::new(),
+            index,
+            directory,
+        })
     }
 
     /// Accepts connections until the target stops. Every listener serves both discovery and IO.
@@ -101,12 +117,14 @@ impl Target {
         let mut known = std::mem::take(&mut directory.hosts);
         for new in &assignment.hosts {
             let host = known.remove(&new.nqn).filter(|host| host.description.borrow().id == new.id);
-            let host = host.unwrap_or_else(|| Host { description: watch::Sender::default(), controllers: Vec::new() });
+            let host = host.unwrap_or_default();
             if **host.description.borrow() != *new {
                 host.description.send_replace(Arc::new(new.clone()));
             }
             directory.hosts.insert(new.nqn.clone(), host);
         }
+        let addresses: Vec<_> = assignment.gateways.iter().map(|gateway| gateway.address.clone()).collect();
+        self.gateways.send_if_modified(|known| std::mem::replace(known, addresses) != *known);
         (directory.assignment, directory.polled_at) = (assignment, polled_at);
     }
 
@@ -119,6 +137,18 @@ impl Target {
         let directory = self.directory();
         let connected = directory.hosts.values().filter(|host| !host.controllers.is_empty());
         connected.map(|host| host.description.borrow().id).collect()
+    }
+
+    /// Returns the hosts that have just shut down their last controller. Time without the MDMs does not count.
+    pub(crate) fn disconnected_hosts(&self) -> Vec<u32> {
+        let directory = self.directory();
+        let is_news =
+            |at| directory.polled_at.is_none_or(|polled| polled.saturating_duration_since(at) < DISCONNECT_NEWS);
+        let hosts = directory
+            .hosts
+            .values()
+            .filter(|host| host.controllers.is_empty() && host.shut_down_at.is_some_and(is_news));
+        hosts.map(|host| host.description.borrow().id).collect()
     }
 
     pub(super) fn assignment(&self) -> Arc<GatewayAssignment> {
@@ -139,7 +169,10 @@ impl Target {
 
     pub(super) fn add_controller(&self, controller: &Arc<Controller>) {
         let mut directory = self.directory();
-        let Some(Host { controllers, .. }) = directory.hosts.get_mut(&controller.host().nqn) else { return };
+        let Some(Host { controllers, shut_down_at, .. }) = directory.hosts.get_mut(&controller.host().nqn) else {
+            return;
+        };
+        *shut_down_at = None;
         let is_full = controllers.len() >= MAX_CONTROLLERS;
         if let Some(old) = controllers.iter().position(|other| other.id == controller.id).or(is_full.then_some(0)) {
             controllers.remove(old).ended.cancel();
@@ -150,6 +183,9 @@ impl Target {
     pub(super) fn remove_controller(&self, controller: &Arc<Controller>) {
         if let Some(host) = self.directory().hosts.get_mut(&controller.host().nqn) {
             host.controllers.retain(|other| !Arc::ptr_eq(other, controller));
+            if controller.is_shut_down() {
+                host.shut_down_at = Some(Instant::now());
+            }
         }
     }
 

@@ -11,23 +11,17 @@
 //!   firmware restores a missing backup GPT, and would overwrite that data.
 
 use bytes::Bytes;
+use pflex_common::gpt::{Gpt, MBR_TABLE_AT};
 use uuid::{Uuid, uuid};
 
 use super::{ALIGNMENT, Device, DeviceError, DiskLayout, Op, run};
 
 /// The partition type of a pflex disk.
 const PARTITION_TYPE: Uuid = uuid!("f4ad3496-e89c-4275-8e16-dd786d731153");
-const PARTITION_NAME: &str = "pflex";
+
 /// The partition starts inside the first MiB, so that there is room for the nested GPT before the journal.
 const PARTITION_START: u64 = 512 << 10;
 const NESTED_BYTES: u64 = 256 << 10;
-
-/// The offset of the protective MBR's partition table on a raw disk; the superblock ends before it.
-const MBR_TABLE_AT: usize = 446;
-const MBR_BYTES: usize = 512;
-const HEADER_BYTES: usize = 92;
-const ENTRIES: u32 = 128;
-const ENTRY_BYTES: u32 = 128;
 
 /// The bytes of the GPT label that marks a raw disk as in use, and their offsets.
 #[derive(Debug)]
@@ -57,7 +51,7 @@ impl Label {
         if is_mapped {
             return Self { head: disk.primary(&[]), rest: vec![(disk.backup_offset(), disk.backup(&[]))] };
         }
-        let entry = disk.entry(derived(1));
+        let entry = disk.entry(PARTITION_TYPE, derived(1), PARTITION_START..disk.backup_offset());
         let nested = Gpt { sector_bytes, sectors: NESTED_BYTES / sector_bytes, id: derived(2) };
         let rest = vec![
             (PARTITION_START, nested.primary(&[])),
@@ -86,96 +80,11 @@ impl Label {
     }
 }
 
-/// A partition table over a range of sectors.
-struct Gpt {
-    sector_bytes: u64,
-    sectors: u64,
-    id: Uuid,
-}
-
-impl Gpt {
-    const fn table_sectors(&self) -> u64 {
-        ((ENTRIES * ENTRY_BYTES) as u64).div_ceil(self.sector_bytes)
-    }
-
-    const fn backup_sector(&self) -> u64 {
-        self.sectors - 1 - self.table_sectors()
-    }
-
-    const fn backup_offset(&self) -> u64 {
-        self.backup_sector() * self.sector_bytes
-    }
-
-    /// Returns an MBR with one partition of type 0xEE that covers as much of the disk as an MBR can address.
-    fn protective_mbr(&self) -> Vec<u8> {
-        let mut mbr = vec![0; MBR_TABLE_AT];
-        mbr.extend([0, 0, 2, 0, 0xee, 0xff, 0xff, 0xff]);
-        mbr.extend(1_u32.to_le_bytes());
-        mbr.extend(u32::try_from(self.sectors - 1).unwrap_or(u32::MAX).to_le_bytes());
-        mbr.resize(MBR_BYTES - 2, 0);
-        mbr.extend([0x55, 0xaa]);
-        mbr
-    }
-
-    /// Returns the entry of the `pflex` partition, which extends to the last usable sector.
-    fn entry(&self, id: Uuid) -> Vec<u8> {
-        let mut entry = [PARTITION_TYPE.to_bytes_le(), id.to_bytes_le()].concat();
-        let (first, last, attributes) = (PARTITION_START / self.sector_bytes, self.backup_sector() - 1, 0);
-        entry.extend([first, last, attributes].into_iter().flat_map(u64::to_le_bytes));
-        entry.extend(PARTITION_NAME.encode_utf16().flat_map(u16::to_le_bytes));
-        entry
-    }
-
-    fn primary(&self, entries: &[u8]) -> Vec<u8> {
-        let table = self.padded(entries, self.table_sectors());
-        [self.padded(&self.protective_mbr(), 1), self.header(1, self.sectors - 1, 2, &table), table].concat()
-    }
-
-    fn backup(&self, entries: &[u8]) -> Vec<u8> {
-        let table = self.padded(entries, self.table_sectors());
-        let header = self.header(self.sectors - 1, 1, self.backup_sector(), &table);
-        [table, header].concat()
-    }
-
-    fn header(&self, own_sector: u64, other_sector: u64, table_sector: u64, table: &[u8]) -> Vec<u8> {
-        const REVISION: u32 = 0x0001_0000;
-        let (first_usable, last_usable) = (2 + self.table_sectors(), self.backup_sector() - 1);
-        let table_crc = crc32(&table[..(ENTRIES * ENTRY_BYTES) as usize]);
-        let mut header = b"EFI PART".to_vec();
-        // The zeros are the GPT header's checksum and a reserved field.
-        header.extend([REVISION, HEADER_BYTES as u32, 0, 0].into_iter().flat_map(u32::to_le_bytes));
-        header.extend([own_sector, other_sector, first_usable, last_usable].into_iter().flat_map(u64::to_le_bytes));
-        header.extend(self.id.to_bytes_le());
-        header.extend(table_sector.to_le_bytes());
-        header.extend([ENTRIES, ENTRY_BYTES, table_crc].into_iter().flat_map(u32::to_le_bytes));
-        let crc = crc32(&header);
-        header[16..20].copy_from_slice(&crc.to_le_bytes());
-        self.padded(&header, 1)
-    }
-
-    fn padded(&self, bytes: &[u8], sectors: u64) -> Vec<u8> {
-        let mut padded = bytes.to_vec();
-        padded.resize((sectors * self.sector_bytes) as usize, 0);
-        padded
-    }
-}
-
-/// The CRC-32 of IEEE 802.3, which GPT prescribes; the store's checksum is CRC32C.
-fn crc32(bytes: &[u8]) -> u32 {
-    let shift = |crc: u32, _| (crc >> 1) ^ (0xedb8_8320 * (crc & 1));
-    !bytes.iter().fold(u32::MAX, |crc, byte| (0..8).fold(crc ^ u32::from(*byte), shift))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     const MIB: u64 = 1 << 20;
-
-    #[test]
-    fn the_checksum_is_that_of_gpt() {
-        assert_eq!(crc32(b"123456789"), 0xcbf4_3926);
-    }
 
     #[test]
     fn a_label_never_touches_the_store_and_is_complete_when_there_is_room() {
@@ -189,7 +98,7 @@ mod tests {
                     assert!(end <= MIB || (*offset >= used && end == used + spare), "{offset}..{end}");
                 }
                 let has_room = spare >= (16 << 10) + sector_bytes;
-                assert_eq!(label.head.len() > MBR_BYTES, has_room, "no primary GPT without its backup");
+                assert_eq!(label.head.len() > 512, has_room, "no primary GPT without its backup");
             }
         }
     }

@@ -118,6 +118,7 @@ impl Attach<'_> {
             driver: AttachDriver::from(args.driver).into(),
             read_only: args.read_only,
             persistent: args.persistent,
+            no_activation: args.no_activation,
             io_deadline_ms: args.io_deadline.map_or(0, |deadline| deadline.as_millis().max(1) as u64),
             shared: args.shared,
             owns_mapping: false,

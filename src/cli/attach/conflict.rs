@@ -45,6 +45,13 @@ fn conflict(volume: &str, read_only: bool, other: &ClientUsage) -> Option<(Strin
             format!("revoke that client's access with `pflex volume unmap {volume} {client}`, or {SHARED}"),
         ));
     };
+    if usage.is_nvme_host && usage.attachment.is_some() {
+        let is = if usage.connections > 0 { "is connected to it" } else { "has no path, but may have it mounted" };
+        return Some((
+            format!("NVMe host {client} {is}"),
+            format!("run `pflex volume unmap {volume} {client}`, or {SHARED}"),
+        ));
+    }
     if let Some(attachment) = other.live_attachment().filter(|theirs| !(read_only && theirs.read_only)) {
         let access = if attachment.read_only { "read-only" } else { "read-write" };
         return Some((
@@ -52,10 +59,7 @@ fn conflict(volume: &str, read_only: bool, other: &ClientUsage) -> Option<(Strin
             format!("run `pflex volume detach {volume}` on that host, or {SHARED}"),
         ));
     }
-    if usage.is_nvme_host && usage.connections > 0 {
-        let remedy = format!("run `pflex volume unmap {volume} {client}`, or {SHARED}");
-        return Some((format!("NVMe host {client} is connected to it"), remedy));
-    }
+
     (usage.connections > 0).then(|| {
         (format!("client {client} has it open for an application"), format!("stop that application, or {SHARED}"))
     })

@@ -23,8 +23,8 @@ pub(in crate::cli) async fn detach(args: DetachArgs, env: &CommandEnv) -> Result
     let what = format!("detach volume {volume}");
     let service = super::service(env, &what)?;
     let cluster_id = match selected_cluster(env, &what, &volume).await {
-        Err(failure) if env.target.has_flag() => {
-            return Err(failure.remedy("omit --context and --mdm to detach the volume of that name from any cluster"));
+        Err(failure) if env.target.has_flag() || has_other_cluster(env, &what) => {
+            return Err(failure.remedy("omit --context, --mdm and their variables to detach it from any cluster"));
         }
         // A variable in the environment must not prevent a detach during an outage.
         selected => selected.ok().flatten(),
@@ -71,6 +71,12 @@ async fn selected_cluster(env: &CommandEnv, what: &str, volume: &str) -> Result<
     let session = host_client::for_optional_step(&env.session()?).await?;
     let status = cluster::fetch_status(&session, Freshness::Stale).await?;
     Ok(Some(cluster::cluster_id(&status)))
+}
+
+/// Whether this host has a client of another cluster than the selected one.
+fn has_other_cluster(env: &CommandEnv, what: &str) -> bool {
+    let Ok(Some(members)) = env.target.members_under_sudo() else { return false };
+    host_client::find(env, what, None).unwrap_or_default().iter().any(|client| !client.uses_any(&members))
 }
 
 async fn remove_mapping(session: &Session, (client, name): (&HostClient, &str), volume_id: u64) -> Result<(), Failure> {

@@ -36,6 +36,9 @@ pub(super) struct AttachArgs {
     /// Attach the volume again at each boot, so that /etc/fstab can name it.
     #[arg(long)]
     persistent: bool,
+    /// Keep this host from starting LVM or RAID on a persistent attachment, as for the disk of a virtual machine.
+    #[arg(long)]
+    no_activation: bool,
     /// The kernel interface that provides the device.
     #[arg(long, value_enum, default_value_t = Driver::Auto)]
     driver: Driver,

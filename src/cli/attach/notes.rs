@@ -18,6 +18,13 @@ pub(super) fn print(args: &AttachArgs, attachment: &Attachment, is_new: bool) {
     if attachment.read_only && !args.read_only {
         eprintln!("note: {path} is read-only");
     }
+    if is_new && attachment.read_only && attachment.volume.contains('@') {
+        eprintln!(
+            "note: a snapshot of a mounted file system has a journal to replay, which a read-only device cannot; if \
+             it does not mount, run `pflex volume clone {} NAME` and attach the clone",
+            attachment.volume
+        );
+    }
     if matches!(attachment.state(), AttachmentState::Paused | AttachmentState::Failed) {
         eprintln!("warning: {path} is {}: {}", state_label(attachment.state()), attachment.reason);
     }

@@ -40,6 +40,9 @@ fn describe(usage: &ClientUsage) -> Option<(String, Value)> {
     let reason = attachment.map_or("the client does not answer", |it| &it.reason);
     let status = if reason.is_empty() { state.to_owned() } else { format!("{state}: {reason}") };
     let summary = match attachment {
+        Some(it) if it.device.is_empty() => {
+            format!("{} on {client} ({}, {status})", it.path, driver_label(it.driver()))
+        }
         Some(it) => format!("{} on {client} ({}, {}, {status})", it.path, it.device, driver_label(it.driver())),
         None => format!("{client} ({status})"),
     };

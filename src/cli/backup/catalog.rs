@@ -2,12 +2,12 @@
 
 use pflex_admin::mdm_read;
 use pflex_backup::{BackupReader, ErrorKind, Repository};
-use pflex_common::monotonic_and_log_time::wall_ms;
+use pflex_common::{claim::Claim, monotonic_and_log_time::wall_ms};
 use pflex_proto::pb::{
     Backup, BackupLocation, BackupVolume, ClusterStatusRequest, ListBackupsReply, ListBackupsRequest, TokenMode,
 };
 
-use super::{TargetChoice, latest, location::AccessArgs, target_session};
+use super::{TargetChoice, claims::ClaimChoice, latest, location::AccessArgs, target_session};
 use crate::{
     cli::{
         CommandEnv,
@@ -32,6 +32,8 @@ pub(in crate::cli) struct BackupChoice {
     /// `latest` is the newest backup of the MDMs' metadata.
     #[arg(long, conflicts_with = "volume")]
     metadata: bool,
+    #[command(flatten)]
+    pub(super) claims: ClaimChoice,
 }
 
 /// The arguments that name a target of the cluster, or a location to read without a cluster.
@@ -131,13 +133,16 @@ impl Catalog {
             eprintln!("warning: skipping backup {}, which cannot be read: {}", backup.id, backup.damage);
         }
         if let Some((backup, warnings)) = found {
-            warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+            warnings
+                .iter()
+                .chain(&choice.claims.warnings(backup, &backups))
+                .for_each(|warning| eprintln!("warning: {warning}"));
             return Ok(backup.clone());
         }
         let content = match (&choice.volume, choice.metadata) {
             (Some(volume), _) => format!("volume {volume}"),
             (None, true) => "the metadata".to_owned(),
-            (None, false) => "any volume".to_owned(),
+            (None, false) => choice.claims.describe().unwrap_or_else(|| "any volume".to_owned()),
         };
         Err(Failure::new(Exit::NotFound, format!("the target has no backup of {content}"))
             .remedy("see `pflex backup list`"))
@@ -172,7 +177,7 @@ fn is_readable(backup: &Backup) -> bool {
 
 fn is_candidate(backup: &Backup, choice: &BackupChoice) -> bool {
     let has_volume = |name: &String| backup.volumes.iter().any(|volume| volume.name == *name);
-    backup.metadata == choice.metadata && choice.volume.as_ref().is_none_or(has_volume)
+    backup.metadata == choice.metadata && choice.volume.as_ref().is_none_or(has_volume) && choice.claims.admits(backup)
 }
 
 /// Says what a backup holds and how old it is.
@@ -212,6 +217,7 @@ fn volume_fields(volume: &BackupVolume) -> Value {
     };
     Value::Object(vec![
         ("name", (&volume.name).into()),
+        ("claim", Claim::of(volume).map(|claim| claim.to_string()).into()),
         ("volume_id", volume.volume_id.into()),
         ("size_bytes", Value::Bytes(volume.size_bytes)),
         ("data_bytes", Value::Bytes(volume.data_bytes)),
@@ -223,7 +229,8 @@ fn volume_fields(volume: &BackupVolume) -> Value {
 
 /// Names the volumes of a backup, or what it holds in their place.
 pub(super) fn content(backup: &Backup) -> String {
-    let names: Vec<_> = backup.volumes.iter().map(|volume| volume.name.as_str()).collect();
+    let name = |it: &BackupVolume| Claim::of(it).map_or_else(|| it.name.clone(), |claim| claim.to_string());
+    let names: Vec<_> = backup.volumes.iter().map(name).collect();
     let content = if backup.metadata { "MDM metadata".to_owned() } else { names.join(",") };
     if backup.damage.is_empty() { content } else { format!("DAMAGED {content}").trim_end().to_owned() }
 }
@@ -248,6 +255,7 @@ mod tests {
         let choice = |volume: Option<&str>, metadata| BackupChoice {
             id: "latest".into(),
             volume: volume.map(Into::into),
+            claims: ClaimChoice::default(),
             metadata,
         };
         let backups = [backup_of_db(), Backup { metadata: true, ..Backup::default() }];

@@ -4,6 +4,7 @@
 //! target itself, so that backups can be listed, verified and restored to a file without any cluster.
 
 mod catalog;
+mod claims;
 mod credentials;
 pub(super) mod job;
 mod latest;
@@ -75,6 +76,8 @@ pub(super) enum Verb {
         /// Only backups that contain this volume.
         #[arg(add = NameKind::Volumes.candidates())]
         volume: Option<String>,
+        #[command(flatten)]
+        claims: claims::ClaimChoice,
         #[command(flatten)]
         catalog: CatalogChoice,
         #[command(flatten)]
@@ -169,11 +172,14 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             super::volume::protection_columns::warn_if_pinned(&session, &sources).await;
             job::report(env, job, wait).await
         }
-        Verb::List { volume, catalog, watch } => {
+        Verb::List { volume, claims, catalog, watch } => {
             let catalog = Catalog::open(env, &catalog)?;
             let list = async || {
                 let backups = catalog.list(volume.as_deref().unwrap_or_default()).await?;
-                env.print(&Document::List("backups", backups.iter().map(catalog::record).collect()))
+                env.print(&Document::List(
+                    "backups",
+                    backups.iter().filter(|it| claims.admits(it)).map(catalog::record).collect(),
+                ))
             };
             watch.repeat(list).await
         }
@@ -240,17 +246,23 @@ async fn restore(env: &CommandEnv, args: RestoreArgs) -> Result<(), Failure> {
         (Some(_), Some(_)) | (None, None) => {}
     }
     let catalog = Catalog::open(env, &choice)?;
-    let id = catalog.resolve(&backup).await?;
+    let (id, volume) = match backup.claims.describe() {
+        None => (catalog.resolve(&backup).await?, backup.volume.clone()),
+        Some(chosen) => {
+            let found = catalog.find(&backup).await?;
+            let volumes: Vec<String> = backup.claims.volumes(&found).cloned().collect();
+            if volumes.is_empty() {
+                return Err(Failure::new(Exit::NotFound, format!("backup {} has no volume of {chosen}", found.id)));
+            }
+            if renamings.is_empty() {
+                renamings.extend(volumes.iter().map(|name| (name.clone(), name.clone())));
+            }
+            (found.id, <[String; 1]>::try_from(volumes).ok().map(|[only]| only))
+        }
+    };
     if let Some((reader, file)) = catalog.reader(&id).await?.zip(file) {
-        return restore_to_file::restore(
-            env,
-            &reader,
-            &file,
-            backup.volume.as_deref(),
-            volume_key_file.as_deref(),
-            salvage,
-        )
-        .await;
+        return restore_to_file::restore(env, &reader, &file, volume.as_deref(), volume_key_file.as_deref(), salvage)
+            .await;
     }
     if in_place && renamings.is_empty() {
         // Whoever names one volume does not mean to overwrite the others.

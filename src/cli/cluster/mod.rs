@@ -238,7 +238,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         Verb::JoinToken { verb } => return join_token::run(verb, env).await,
         Verb::Restore { file, servers, config, confirm } => {
             return match file {
-                Some(file) => recovery::restore::restore(env, &file, &config, confirm).await,
+                Some(file) => recovery::restore::restore(env, &file, &config, &servers, confirm).await,
                 None => servers.run(env, &config, confirm).await,
             };
         }

@@ -165,18 +165,22 @@ fn record(host: &NvmeHost) -> Record {
     let namespace = |namespace: &HostNamespace| {
         let fields = vec![
             ("nsid", namespace.id.into()),
+            ("path", fields::text(&namespace.path)),
             ("volume", (&namespace.volume).into()),
             ("size_bytes", Value::Bytes(namespace.size_bytes)),
             ("access", if namespace.read_only { "ro" } else { "rw" }.into()),
         ];
         Value::Object(fields).labelled(format!("{}={}", namespace.id, namespace.volume))
     };
+    let devices = host.namespaces.iter().filter(|it| !it.path.is_empty());
+    let devices: Vec<_> = devices.map(|it| format!("{}={}", it.volume, it.path)).collect();
     Record::new(&host.name)
         .column("name", "NAME", &host.name)
         .wide("id", "ID", host.id)
         .column("nqn", "NQN", &host.nqn)
         .column("requires_authentication", "AUTHENTICATES", host.requires_authentication)
         .column("namespaces", "NAMESPACES", Value::List(host.namespaces.iter().map(namespace).collect()))
+        .detail("devices", "DEVICES", devices)
         .column("connected_gateways", "PATHS", host.connected_gateways.clone())
         .column("active_gateway", "ACTIVE", fields::text(&host.active_gateway))
         .column("problem", "PROBLEM", fields::text(&host.problem))

@@ -2,6 +2,7 @@
 
 mod chunk_placement;
 mod delete;
+mod manifest;
 mod map_and_access_limit;
 pub(super) mod move_and_flatten;
 mod output_record;
@@ -144,6 +145,10 @@ pub(super) enum Verb {
     /// List the running moves and flattens.
     #[command(after_help = "Example:\n  pflex volume moves --watch")]
     Moves(WatchArgs),
+    /// Print the Kubernetes PersistentVolume and claim for restored, failed-over or other existing volumes.
+    #[command(after_help = "Examples:\n  pflex volume manifest --namespace shop\n  \
+                            pflex volume manifest db --claim shop/orders")]
+    Manifest(manifest::ManifestArgs),
     /// Map a volume to a client, which serves it as an NBD export of the same name. Mapping it again changes only the
     /// given options.
     #[command(after_help = "Example:\n  pflex volume map db sdc1 --access ro")]
@@ -292,6 +297,7 @@ async fn run_on_cluster(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             print(env, &session, &volume).await
         }
         Verb::Move(args) => move_and_flatten::move_volume(env, &session, args).await,
+        Verb::Manifest(args) => manifest::print(env, &session, &args).await,
         Verb::Flatten(args) => move_and_flatten::flatten(env, &session, args).await,
         Verb::Moves(watch) => watch.repeat(async || move_and_flatten::list(env, &session).await).await,
         Verb::List { view } => {

@@ -6,6 +6,7 @@ mod full_pool;
 mod interruptions;
 mod lists;
 mod publishing;
+mod restores;
 mod snapshots;
 mod volumes;
 

@@ -8,7 +8,7 @@ use tonic::Code;
 use super::driver::*;
 use crate::kit::{Cluster, io};
 
-async fn open(cluster: &Cluster, driver: &Driver, id: &str, name: &str) -> NbdClient {
+pub(super) async fn open(cluster: &Cluster, driver: &Driver, id: &str, name: &str) -> NbdClient {
     driver.publish(id, "sdc1", Mode::SingleNodeWriter).await.unwrap();
     io::eventually(name, || NbdClient::open(cluster.at(8005), name, io::TIMEOUT).ok())
 }

@@ -54,7 +54,7 @@ pub(super) async fn bad_requests_are_refused_and_create_nothing(cluster: &Cluste
         (request("bad", 1_000 * GIB), Code::ResourceExhausted, "over-commit"),
         (clone("bad", 1_000 * GIB, &source), Code::ResourceExhausted, "over-commit"),
         (limited(MIB, clone("bad", MIB, &source)), Code::OutOfRange, "source needs 8 MiB"),
-        (with(&[("pool", "other")], clone("bad", MIB, &source)), Code::InvalidArgument, "in pool default"),
+        (with(&[("pool", "other")], clone("bad", MIB, &source)), Code::ResourceExhausted, "needs devices"),
         (clone("bad", MIB, "nonsense"), Code::NotFound, "does not exist"),
         (clone("bad", MIB, &foreign(&source)), Code::NotFound, "another pflex cluster"),
         (restore("bad", MIB, &source), Code::NotFound, "belongs to volume source-of-bad"),

@@ -22,6 +22,9 @@ spec:
         | nindent 6 }}
       securityContext:
         {{- include "pflex.user" . | nindent 8 }}
+        {{- with $.Values.seLinuxOptions }}
+        seLinuxOptions: {{ toJson . }}
+        {{- end }}
       initContainers:
         - name: own
           args: [own, /var/lib/pflex, {{ $keys }}]

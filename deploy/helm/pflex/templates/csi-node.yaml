@@ -74,7 +74,8 @@ spec:
           image: {{ $csi.images.registrar | quote }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           resources: {{ $csi.sidecarResources | default dict | toJson }}
-          {{- include "pflex.unprivileged" . | nindent 10 }}
+          # SELinux denies an unprivileged container the plugin's socket.
+          securityContext: { privileged: true, readOnlyRootFilesystem: true }
           args:
             - --csi-address=/csi/csi.sock
             - --kubelet-registration-path={{ $sockets }}/csi.sock

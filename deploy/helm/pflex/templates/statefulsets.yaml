@@ -55,6 +55,9 @@ spec:
           {{- end }}
       securityContext:
         {{- include "pflex.user" . | nindent 8 }}
+        {{- with $.Values.seLinuxOptions }}
+        seLinuxOptions: {{ toJson . }}
+        {{- end }}
         fsGroup: 65532
         fsGroupChangePolicy: OnRootMismatch
         {{- if $devices }}

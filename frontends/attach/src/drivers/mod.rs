@@ -24,8 +24,8 @@ use uuid::Uuid;
 
 use crate::{device_node, link::Link};
 
-/// Where the volume's partition starts. The SDC answers reads outside it with zeros, so that neither the kernel nor
-/// udev finds a partition table or a second copy of the file system on the whole disk.
+/// Where the volume's partition starts. Not 0, where udev would find a second copy of the file system on the whole
+/// disk.
 const PARTITION_START: u64 = 1 << 20;
 /// The logical block size of every device, so that a file system made with one driver mounts with the others.
 const SECTOR: u64 = 512;
@@ -76,7 +76,7 @@ impl Driver {
 
     pub(crate) const fn from_message(driver: AttachDriver) -> Option<Self> {
         match driver {
-            AttachDriver::Auto => None,
+            AttachDriver::Auto | AttachDriver::Nvme => None,
             AttachDriver::Ublk => Some(Self::Ublk),
             AttachDriver::Nbd => Some(Self::Nbd),
             AttachDriver::Fuse => Some(Self::Fuse),
@@ -179,6 +179,13 @@ impl Device {
         device_node::attribute(&self.name(), "size")?.parse::<u64>().ok()?.checked_mul(SECTOR)
     }
 
+    /// Whether the partition was removed, and a new one would get another device number, perhaps another volume's.
+    pub(crate) fn has_lost_its_number(&self) -> bool {
+        let has_fixed_numbers =
+            || device_node::attribute(&self.disk(), "range").is_none_or(|minors| minors != "0" && minors != "1");
+        matches!(std::fs::exists(format!("/sys/class/block/{}", self.name())), Ok(false)) && !has_fixed_numbers()
+    }
+
     /// Sets the size. May block while IO is paused.
     pub(crate) fn resize(&self, size: u64) -> io::Result<()> {
         let disk = std::fs::File::open(device_node::ensure("block", &self.disk())?)?;
@@ -222,10 +229,10 @@ pub(crate) fn is_backend(path: &str) -> bool {
     path.strip_prefix("/pflex-").is_some_and(|id| Uuid::parse_str(id).is_ok())
 }
 
-/// Tries to load a kernel module. The caller finds out whether it worked.
+/// Tries to load a kernel module, whose name may be followed by parameters. The caller finds out whether it worked.
 fn load_module(module: &str) {
     let mut modprobe = Command::new("modprobe");
-    let _ = modprobe.args(["--quiet", module]).stdin(Stdio::null()).stderr(Stdio::null()).status();
+    let _ = modprobe.arg("--quiet").args(module.split(' ')).stdin(Stdio::null()).stderr(Stdio::null()).status();
 }
 
 /// Starts the thread that serves a device. If it ends with an error, the link fails with it.

@@ -2,6 +2,7 @@
 
 mod pid_lock;
 mod registry;
+mod restarter;
 
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
@@ -22,7 +23,7 @@ use tonic::transport::{Channel, Endpoint, Server};
 use tonic::{Request, Response, Status};
 use tracing::info;
 
-use self::registry::Registry;
+use self::{registry::Registry, restarter::Restarter};
 use crate::{Paths, device_node};
 
 const SOCKET_FILE: &str = "service.sock";
@@ -73,9 +74,12 @@ pub async fn run(paths: Paths, exit_when_idle: bool, shutdown: Shutdown) -> Resu
     readiness_signal::announce_listening();
     info!("attach service started");
 
-    let server = Server::builder().add_service(SdcAttachmentsServer::new(Service(Arc::clone(&registry))));
+    let restarter = Arc::new(Restarter::new(exit_when_idle));
+    let server = Server::builder()
+        .add_service(SdcAttachmentsServer::new(Service(Arc::clone(&registry), Arc::clone(&restarter))));
     let idle = async {
         while !(exit_when_idle && registry.close_if_idle_for(IDLE_TIMEOUT)) {
+            restarter.arm_if(|| registry.has_io_deadline());
             tokio::time::sleep(IDLE_TIMEOUT / 6).await;
         }
     };
@@ -86,6 +90,7 @@ pub async fn run(paths: Paths, exit_when_idle: bool, shutdown: Shutdown) -> Resu
         () = shutdown.cancelled() => {}
         () = idle => {}
     }
+    restarter.arm_if(|| false);
     let _ = std::fs::remove_file(socket);
     info!("attach service stopped");
     Ok(())
@@ -106,7 +111,7 @@ pub async fn connect(paths: &Paths) -> io::Result<SdcAttachmentsClient<Channel>>
     Ok(SdcAttachmentsClient::new(channel.map_err(|error| io::Error::new(io::ErrorKind::ConnectionReset, error))?))
 }
 
-struct Service(Arc<Registry>);
+struct Service(Arc<Registry>, Arc<Restarter>);
 
 impl Service {
     async fn blocking<T: Send + 'static>(
@@ -115,6 +120,7 @@ impl Service {
     ) -> Result<Response<T>, Status> {
         let registry = Arc::clone(&self.0);
         let outcome = tokio::task::spawn_blocking(move || call(&registry)).await;
+        self.1.arm_if(|| self.0.has_io_deadline());
         outcome.map_err(|error| Status::internal(error.to_string()))?.map(Response::new)
     }
 }

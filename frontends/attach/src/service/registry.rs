@@ -87,7 +87,7 @@ impl Registry {
         if !client_dir.is_absolute() {
             return Err(Status::invalid_argument("the client's data directory must be an absolute path"));
         }
-        if pb::AttachDriver::try_from(request.driver).is_err() {
+        if matches!(pb::AttachDriver::try_from(request.driver), Err(_) | Ok(pb::AttachDriver::Nvme)) {
             return Err(Status::invalid_argument(format!("there is no driver {}", request.driver)));
         }
         let (record, volume) = match new_record(request) {
@@ -164,6 +164,10 @@ impl Registry {
         };
         lock(&self.table).last_used = Instant::now();
         self.all().iter().map(describe).collect()
+    }
+
+    pub(super) fn has_io_deadline(&self) -> bool {
+        self.all().iter().any(|attachment| attachment.record().io_deadline_ms > 0)
     }
 
     fn all(&self) -> Vec<Arc<Attachment>> {
@@ -295,6 +299,7 @@ fn new_record(request: &AttachRequest) -> Result<(Record, MappedVolumeInfo), Sta
         requested_driver: Driver::from_message(request.driver()),
         read_only: request.read_only,
         persistent: request.persistent,
+        no_activation: request.no_activation,
         io_deadline_ms: request.io_deadline_ms,
         owns_mapping: request.owns_mapping,
         instance: None,
@@ -347,8 +352,8 @@ fn reuse(existing: &Attachment, request: &AttachRequest) -> Result<Option<pb::At
         return Err(Status::failed_precondition(message));
     }
     change.publish().map_err(internal)?;
-    if request.persistent && !known.persistent {
-        change.make_persistent().map_err(internal)?;
+    if request.persistent && (!known.persistent || request.no_activation) {
+        change.make_persistent(request.no_activation).map_err(internal)?;
     }
     Ok(Some(existing.to_message()))
 }

@@ -1,8 +1,9 @@
 //! `CreateVolume`: an empty volume, or a clone of a snapshot or volume.
 //!
-//! The steps are: create or clone, grow a clone, set the labels. A volume without the attribute `csi_source` is unfinished.
+//! The steps are: create or clone, grow a clone and move it to its class's pool, set the schedule and the labels. A
+//! volume without the attribute `csi_source` is unfinished.
 
-use pflex_admin::mdm_write;
+use pflex_admin::{mdm_read, mdm_write};
 use pflex_common::{display::size::format_size, volume_wrapping_keys::KeyRing};
 use pflex_proto::{
     id_in_place_of_name::by_id,
@@ -68,6 +69,7 @@ impl ValidatedRequest {
     async fn start(&self, cluster: &Cluster) -> Result<pb::Volume, Status> {
         let pools = Pools::read(cluster).await?;
         let pool = pools.for_class(&self.class)?;
+        self.check_backup_schedule(cluster).await?;
         let Some((kind, id)) = &self.source else {
             let size_bytes = self.range.choose(size::DEFAULT_BYTES, self.minimum)?;
             pool.check_not_full()?;
@@ -79,10 +81,10 @@ impl ValidatedRequest {
             return self.finish(cluster, volume).await;
         };
         let source = cluster.get(*kind, id).await?;
-        if let Some(why) = self.difference(&source, &pools, Some(pool.name.as_str()))? {
+        if let Some(why) = self.difference(&source, &pools, None)? {
             return Err(Status::invalid_argument(format!(
-                "{kind} {} cannot be the source of this volume: {why}; a clone shares the pool and the key of its \
-                 source, so use a matching StorageClass",
+                "{kind} {} cannot be the source of this volume: {why}; a clone shares the key of its source, so \
+                 use a matching StorageClass",
                 source.name
             )));
         }
@@ -99,13 +101,15 @@ impl ValidatedRequest {
         if volume.snapshot_of != 0 {
             return Err(conflict("it is a snapshot"));
         }
-        if let Some(why) = self.difference(&volume, &Pools::read(cluster).await?, self.class.pool.as_deref())? {
-            return Err(conflict(&why));
-        }
         let recorded = cluster.attributes(volume.id).await?.csi_source;
         // Another controller may have grown and finished the volume meanwhile, so its size is read second.
         let deleted = || Status::aborted(format!("volume {} has just been deleted; try again", self.name));
         let volume = cluster.find_by_name(by_id(volume.id)).await?.ok_or_else(deleted)?;
+        let may_move = recorded.is_none() && self.source.is_some();
+        let pool = self.class.pool.as_deref().filter(|_| !may_move);
+        if let Some(why) = self.difference(&volume, &Pools::read(cluster).await?, pool)? {
+            return Err(conflict(&why));
+        }
         let has_same_source = match &recorded {
             Some(recorded) => *recorded == self.source_attribute(cluster)?,
             None if !volume.mappings.is_empty() => return Err(conflict("the driver did not create it")),
@@ -124,27 +128,45 @@ impl ValidatedRequest {
         if recorded.is_some() { Ok(volume) } else { self.finish(cluster, volume).await }
     }
 
-    async fn finish(&self, cluster: &Cluster, mut volume: pb::Volume) -> Result<pb::Volume, Status> {
-        if self.source.is_some() {
-            volume = self.grow_clone(cluster, volume).await?;
-        }
+    /// Deletes a volume that cannot be completed: Kubernetes never learns its id, and would leave it behind.
+    async fn finish(&self, cluster: &Cluster, volume: pb::Volume) -> Result<pb::Volume, Status> {
+        let id = volume.id;
+        let volume = match self.apply_class(cluster, volume).await {
+            Err(status) if matches!(status.code(), Code::ResourceExhausted | Code::OutOfRange) => {
+                volume::remove(cluster, id).await?;
+                return Err(status);
+            }
+            applied => applied?,
+        };
         cluster.set_labels(volume.id, self.owner.clone()).await?;
         let csi_source = Some(self.source_attribute(cluster)?);
         cluster.set_attributes(volume.id, pb::Attributes { csi_source, ..self.class.limits.to_attributes() }).await?;
         Ok(volume)
     }
 
-    /// Deletes the clone if it cannot have the wanted size: Kubernetes never learns its id, and would leave it behind.
-    async fn grow_clone(&self, cluster: &Cluster, clone: pb::Volume) -> Result<pb::Volume, Status> {
-        let id = clone.id;
-        let grown = match self.size_of_clone(&clone) {
-            Ok(bytes) => volume::grow(cluster, clone, bytes).await,
-            Err(status) => Err(status),
-        };
-        if grown.as_ref().is_err_and(|status| matches!(status.code(), Code::ResourceExhausted | Code::OutOfRange)) {
-            volume::remove(cluster, id).await?;
+    async fn apply_class(&self, cluster: &Cluster, mut volume: pb::Volume) -> Result<pb::Volume, Status> {
+        if self.source.is_some() {
+            let bytes = self.size_of_clone(&volume)?;
+            volume = volume::grow(cluster, volume, bytes).await?;
+            volume::move_to(cluster, &volume, Pools::read(cluster).await?.for_class(&self.class)?.id).await?;
         }
-        grown
+        if let Some(schedule) = self.class.backup_schedule.clone() {
+            let request = pb::AssignScheduleRequest { request: None, volume: by_id(volume.id), schedule };
+            mdm_write!(cluster.mdm, Snapshots.assign_schedule(request)).map_err(to_status)?;
+        }
+        Ok(volume)
+    }
+
+    /// A class that promises backups must not give a volume without them.
+    async fn check_backup_schedule(&self, cluster: &Cluster) -> Result<(), Status> {
+        let Some(name) = &self.class.backup_schedule else { return Ok(()) };
+        let reply = mdm_read!(cluster.mdm, Backups.list_schedules(pb::ListRequest::default())).map_err(to_status)?;
+        if reply.schedules.iter().any(|it| it.schedule == *name) {
+            return Ok(());
+        }
+        Err(Status::failed_precondition(format!(
+            "there is no backup schedule {name:?}; run `pflex schedule create` and `pflex backup schedule set`"
+        )))
     }
 
     fn size_of_clone(&self, source: &pb::Volume) -> Result<u64, Status> {
@@ -177,6 +199,8 @@ impl ValidatedRequest {
         let handle = kind.handle(id)?.filter(|handle| handle.cluster == cluster.id && handle.volume.0 < volume.id);
         let Some(handle) = handle.filter(|_| is_clone) else { return Ok(false) };
         let source = cluster.find_by_name(handle.reference()).await?;
-        Ok(source.is_none_or(|source| source.vtree_id == volume.vtree_id && Kind::of(&source) == *kind))
+        // A move gives either one a tree that is newer than the clone.
+        let may_share = |tree: u64| tree == volume.vtree_id || tree.max(volume.vtree_id) > volume.id;
+        Ok(source.is_none_or(|source| may_share(source.vtree_id) && Kind::of(&source) == *kind))
     }
 }

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, path::Path};
 
-use pflex_common::{input::parse_rate, volume_wrapping_keys::KeyRing};
+use pflex_common::{claim, input::parse_rate, volume_wrapping_keys::KeyRing};
 use pflex_proto::pb::Attributes;
 use tonic::Status;
 
@@ -15,8 +15,8 @@ type Parameters = BTreeMap<String, String>;
 const SIDECAR_PREFIX: &str = "csi.storage.k8s.io/";
 /// The sidecars' parameters that become labels.
 const OWNER_LABELS: [(&str, &str); 6] = [
-    ("pvc/namespace", "namespace"),
-    ("pvc/name", "claim"),
+    ("pvc/namespace", claim::NAMESPACE_LABEL),
+    ("pvc/name", claim::NAME_LABEL),
     ("volumesnapshot/namespace", "namespace"),
     ("volumesnapshot/name", "snapshot"),
     ("volumegroupsnapshot/namespace", "namespace"),
@@ -32,16 +32,23 @@ pub(super) struct Class {
     pub(super) pool: Option<String>,
     pub(super) encrypted: Option<bool>,
     pub(super) limits: Limits,
+    /// The snapshot schedule whose snapshots are backed up.
+    pub(super) backup_schedule: Option<String>,
 }
 
 impl Class {
     /// `mutable` has the parameters of a VolumeAttributesClass, which take precedence.
     pub(super) fn parse(parameters: &Parameters, mutable: &Parameters) -> Result<Self, Status> {
-        check_known("StorageClass", parameters, &["pool", "iopsLimit", "bandwidthLimit", "encrypted"])?;
+        check_known(
+            "StorageClass",
+            parameters,
+            &["pool", "iopsLimit", "bandwidthLimit", "encrypted", "backupSchedule"],
+        )?;
         let (class, mutable) = (Limits::from_parameters(parameters)?, Limits::parse(mutable)?);
         let flag = |text: &str| text.parse().map_err(|_| "use \"true\" or \"false\"".to_owned());
         Ok(Self {
             pool: parameters.get("pool").filter(|pool| !pool.is_empty()).cloned(),
+            backup_schedule: parameters.get("backupSchedule").filter(|name| !name.is_empty()).cloned(),
             encrypted: value(parameters, "encrypted", flag).map_err(invalid_parameter)?,
             limits: Limits { iops: mutable.iops.or(class.iops), bandwidth: mutable.bandwidth.or(class.bandwidth) },
         })

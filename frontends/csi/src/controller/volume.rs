@@ -1,6 +1,8 @@
 //! The calls that delete, expand, modify or check an existing volume.
 
-use pflex_admin::mdm_write;
+use std::time::Duration;
+
+use pflex_admin::{mdm_read, mdm_write};
 use pflex_proto::{
     id_in_place_of_name::by_id,
     pb::{self},
@@ -16,6 +18,10 @@ use super::{
     size::{self, SizeRange},
 };
 use crate::{capability::Capability, pb as csi};
+
+/// One call waits 5 s for a move, and the provisioner then repeats it.
+const MOVE_POLLS: u32 = 25;
+const MOVE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(super) async fn delete(
     cluster: Cluster,
@@ -145,6 +151,29 @@ pub(super) async fn grow(cluster: &Cluster, volume: pb::Volume, size_bytes: u64)
     }
     let request = pb::ResizeVolumeRequest { request: None, name: by_id(volume.id), size_bytes };
     mdm_write!(cluster.mdm, Admin.resize_volume(request)).map_err(to_status)
+}
+
+/// Moves a new clone to a pool. ABORTED while it is being copied, or waits for another move.
+pub(super) async fn move_to(cluster: &Cluster, clone: &pb::Volume, pool: u32) -> Result<(), Status> {
+    if clone.pool_id == pool {
+        return Ok(());
+    }
+    let request = pb::MoveVolumeRequest { request: None, volume: by_id(clone.id), pool: by_id(pool) };
+    mdm_write!(cluster.mdm, Relocation.move_volume(request)).map_err(to_status).map_err(|status| {
+        match status.code() {
+            // The pool cannot take volumes.
+            Code::FailedPrecondition => Status::resource_exhausted(status.message()),
+            _ => status,
+        }
+    })?;
+    for _ in 0..MOVE_POLLS {
+        tokio::time::sleep(MOVE_POLL_INTERVAL).await;
+        let shown = mdm_read!(cluster.mdm, Relocation.show_move(pb::ShowMoveRequest { volume: by_id(clone.id) }));
+        if shown.map_err(to_status)?.volume.is_some_and(|volume| volume.pool_id == pool) {
+            return Ok(());
+        }
+    }
+    Err(Status::aborted(format!("volume {} is being copied to its pool; see `pflex volume moves`", clone.name)))
 }
 
 /// Deletes a volume or snapshot, if it still exists. The cluster refuses while it is mapped or protected.

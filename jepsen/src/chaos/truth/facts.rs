@@ -114,7 +114,7 @@ fn row<'a>(rows: &'a Value, key: &str, value: impl Into<Value>) -> Result<&'a Va
         .ok_or_else(|| format!("it has no row for {value}"))
 }
 
-fn agree(claim: &str, is_true: bool, is_said: bool) -> Result<(), String> {
+pub(super) fn agree(claim: &str, is_true: bool, is_said: bool) -> Result<(), String> {
     match (is_true, is_said) {
         (true, false) => Err(format!("missed that {claim}")),
         (false, true) => Err(format!("false alarm that {claim}")),

@@ -6,6 +6,7 @@
 mod blocked_io;
 mod console;
 mod facts;
+mod hosts;
 
 use std::{
     io::{self, Read as _, Write as _},
@@ -17,6 +18,7 @@ use std::{
 pub(super) use blocked_io::BlockedIoWatch;
 use console::Console;
 use facts::Facts;
+pub(super) use hosts::expect_interruption;
 use serde_json::Value;
 
 use crate::{

@@ -15,7 +15,7 @@ use super::{
     support::{BLOCK, Client, Halt, Threaded, decode, encode},
 };
 use crate::{
-    chaos::journal::Outcome,
+    chaos::{journal::Outcome, truth::expect_interruption},
     nvme::{self, Command, Controller, Host, NvmeError, Queue},
 };
 
@@ -102,8 +102,24 @@ impl MultipathHost {
             thread::sleep(THINK_TIME);
         }
         (0..BLOCKS).try_for_each(|block| self.verify(block))?;
+        self.check_findings()?;
         self.client.delete_all(NAME)?;
         self.client.phase.retry(|| self.client.remove("remove-host", &format!("host remove {NAME} --yes")))
+    }
+
+    /// Loses all paths, and then disconnects in order.
+    fn check_findings(&mut self) -> Result<(), Halt> {
+        let (access, object) = (self.client.context.access.clone(), format!("host {NAME}"));
+        let expect = |is_lost| expect_interruption(&access, "host-no-path", &object, is_lost).map_err(Halt::Violation);
+        (self.controller, self.abandoned) = Default::default();
+        expect(true)?;
+        self.verify(0)?;
+        self.abandoned.clear();
+        self.controller
+            .take()
+            .map_or(Ok(()), Controller::shut_down)
+            .map_err(|error| Halt::GaveUp(error.to_string()))?;
+        expect(false)
     }
 
     fn write(&mut self, block: u64, value: u64) -> Result<(), Halt> {

@@ -7,7 +7,10 @@ use super::{
     Body,
     proto::{self, backup_command::Action as Backup, replication_command::Action as Replication, worker_step::Step},
 };
-use crate::state::{State, limits::MAX_LABELS, model::Access};
+use crate::{
+    planner::flatten,
+    state::{State, limits::MAX_LABELS, model::Access},
+};
 
 /// Whether the leader should propose `AdoptFormat` before `body`, if all MDMs support it. An event is no reason: it
 /// would rule out a downgrade just when an operator turns on debug logs.
@@ -19,9 +22,17 @@ pub fn wants_new_format(state: &State, body: &Body) -> bool {
             keys.filter(|key| !labels::is_run_history(key)).count() + labels::MAX_HISTORY_LABELS > MAX_LABELS
         }
         Body::UnmapVolume(_) | Body::SetAttributes(_) => true,
+        // The second clone of a volume may do without a layer, and a large tree needs background flattens.
+        Body::BeginCut(begin) => begin.targets.iter().any(|target| {
+            let volume = state.volume_by_name(&state.resolve(EntityKind::Volume, &target.volume));
+            volume.and_then(|it| Some((it, state.tree(it.vtree)?))).is_some_and(|(volume, tree)| {
+                flatten::is_large(tree) || (begin.purpose() == proto::CutPurpose::Clones && !volume.frozen)
+            })
+        }),
         Body::Backup(command) => {
             matches!(command.action, Some(Backup::SetTarget(_) | Backup::SetSchedule(_))) || has_offsite_fields(body)
         }
+        Body::Nvme(command) => matches!(command.action, Some(proto::nvme_command::Action::CreateHost(_))),
         Body::Replication(command) => matches!(command.action, Some(Replication::SetPeer(_) | Replication::Create(_))),
         Body::MapVolume(proto::MapVolume { volume, sdc, access, .. })
         | Body::MapVolumeIf(proto::MapVolumeIf { volume, sdc, access, .. }) => {

@@ -15,6 +15,7 @@ use pflex_proto::ids::{ClientId, ClientSequence, Revision};
 pub use crate::pb::pflex::mdm::log::v1 as proto;
 use crate::pb::pflex::mdm::rows::v1 as rows;
 pub use id_references::PROPERTIES_VERSION;
+use proto::nvme_command::Action as Nvme;
 pub use proto::{Command, ErrorCode, Outcome, command::Body, outcome::Result as Answer};
 
 /// The newest version of the Raft command set that this MDM binary can apply.
@@ -37,6 +38,8 @@ const SLOW_DISK_VERSION: u32 = 10;
 pub const SPARES_VERSION: u32 = 10;
 /// The Raft command version that introduced attributes and recorded revocations.
 pub const ATTRIBUTES_VERSION: u32 = 10;
+/// The Raft command version that introduced background flattens, and clones that add no layer.
+const FLATTEN_VERSION: u32 = 10;
 /// The Raft command version assumed for an MDM that reports none.
 pub const FIRST_VERSION: u32 = 2;
 
@@ -48,6 +51,14 @@ impl Body {
     pub fn since(&self) -> u32 {
         match self {
             Self::RemoveConsole(_) => 10,
+            Self::Nvme(proto::NvmeCommand { action: Some(Nvme::DisconnectHost(_) | Nvme::RetireNamespace(_)) }) => {
+                ATTRIBUTES_VERSION
+            }
+            Self::EndCut(end) if end.unwritten_from_layer != 0 => FLATTEN_VERSION,
+            Self::BeginMove(begin) if !begin.background_volume_ids.is_empty() => FLATTEN_VERSION,
+            Self::ChangeSettings(change) if change.entries.iter().any(|entry| entry.key.starts_with("flatten.")) => {
+                FLATTEN_VERSION
+            }
             Self::AdoptFormat(_) | Self::SetAttributes(_) | Self::EndRevocations(_) | Self::RecordEvent(_) => {
                 ATTRIBUTES_VERSION
             }

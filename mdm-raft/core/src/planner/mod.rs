@@ -2,6 +2,7 @@
 //! service calls it and proposes them.
 
 pub mod barrier;
+pub mod flatten;
 pub mod maintenance;
 pub mod moves;
 pub mod pool_alerts;

@@ -54,6 +54,13 @@ impl State {
     }
 }
 
+impl NvmeHost {
+    /// Whether the host has done IO, and is not known to have disconnected in order since.
+    pub fn may_be_connected(&self) -> bool {
+        self.is_connected.unwrap_or(self.claims > 0)
+    }
+}
+
 /// Omits the keys, which must never be logged.
 impl fmt::Debug for HostKeys {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -12,10 +12,15 @@ use tonic::Status;
 const BUSY_RETRY_MS: u64 = 50;
 /// The client's retry delay until a new cluster is bootstrapped.
 const BOOTSTRAP_RETRY_MS: u64 = 200;
+/// The client's retry delay while a background flatten is in the way.
+const FLATTEN_RETRY_MS: u64 = 200;
 
 /// Converts the metadata state machine's rejection of a Raft command to a gRPC status.
 pub(super) fn from_rejection(error: &proto::Error) -> Status {
     let message = error.to_string();
+    if error.cause() == ErrorCause::Flattening {
+        return grpc_error_status::overloaded(message, FLATTEN_RETRY_MS);
+    }
     let reason = match error.code() {
         ErrorCode::Invalid => Reason::Invalid,
         ErrorCode::NotFound => Reason::NotFound,

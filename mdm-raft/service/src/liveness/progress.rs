@@ -9,6 +9,8 @@ pub(crate) struct ProgressReport {
     pub(crate) map_revision: Option<u64>,
     /// A client's volumes with an IO that has long been retried.
     pub(crate) waiting: Vec<pb::WaitingIo>,
+    /// A client's failed attachments.
+    pub(crate) failed: Vec<pb::WaitingIo>,
     /// The file system of the reporting MDM, if it is short of space.
     pub(crate) disk: Option<pb::DiskShortage>,
     /// A client's keys for unwrapping volume encryption keys, and the encrypted volumes that it cannot open with them.

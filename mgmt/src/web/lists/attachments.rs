@@ -3,10 +3,14 @@
 //! Only the clients know their attachments. A volume that is mapped to a client that did not answer therefore gets a
 //! row with the state `unknown`, because a missing row would suggest that it is safe to unmap.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use pflex_common::attach::{driver_label, state_label};
-use pflex_proto::pb::{Attachment, AttachmentState, Volume};
+use pflex_proto::{
+    ids::ClusterId,
+    nvme,
+    pb::{AttachDriver, Attachment, AttachmentState, Volume},
+};
 
 use super::{
     List,
@@ -39,9 +43,14 @@ pub(crate) fn rows(scope: Scope<'_>, volumes: &[Volume], reported: &Attachments,
             }
         }
     }
+    let namespaces = namespaces(volumes, reported, poll);
     for volume in volumes {
-        let silent = volume.mappings.iter().filter(|mapping| !reported.contains_key(&mapping.sdc_id));
-        found.extend(silent.map(|mapping| (volume.name.as_str(), mapping.sdc_id, None)));
+        for mapping in &volume.mappings {
+            let namespace = namespaces.get(&(volume.id, mapping.sdc_id));
+            if namespace.is_some() || !reported.contains_key(&mapping.sdc_id) {
+                found.push((volume.name.as_str(), mapping.sdc_id, namespace));
+            }
+        }
     }
     found.sort_by_key(|(volume, sdc_id, _)| (*volume, clients.get(sdc_id).copied()));
     let shown = found.into_iter().filter_map(|(volume, sdc_id, attachment)| {
@@ -50,6 +59,23 @@ pub(crate) fn rows(scope: Scope<'_>, volumes: &[Volume], reported: &Attachments,
         (!is_excluded).then(|| row(volume, &client, attachment))
     });
     shown.collect()
+}
+
+/// Returns the devices of NVMe hosts, by volume and host. A host's active gateway reports for it.
+fn namespaces(volumes: &[Volume], reported: &Attachments, poll: &ClusterPoll) -> HashMap<(u64, u32), Attachment> {
+    let clients = poll.clients.iter().filter_map(|row| row.sdc.as_ref());
+    let hosts: HashSet<_> = clients.filter(|sdc| sdc.nvme.is_some_and(|role| role.is_host)).map(|sdc| sdc.id).collect();
+    let cluster = ClusterId::from_slice(&poll.status.cluster_id).unwrap_or_default();
+    let describe = |(volume, host)| {
+        let (state, reason) = match reported.contains_key(&host) {
+            true => (AttachmentState::Active.into(), String::new()),
+            false => (AttachmentState::Unspecified.into(), "no gateway does its IO".to_owned()),
+        };
+        let (path, driver) = (nvme::device_path(cluster, volume), AttachDriver::Nvme.into());
+        ((volume, host), Attachment { path, driver, state, reason, ..Attachment::default() })
+    };
+    let mapped = volumes.iter().flat_map(|volume| volume.mappings.iter().map(|mapping| (volume.id, mapping.sdc_id)));
+    mapped.filter(|(_, client)| hosts.contains(client)).map(describe).collect()
 }
 
 rows! {
@@ -76,7 +102,7 @@ rows! {
 mod tests {
     use std::sync::Arc;
 
-    use pflex_proto::pb::{AttachDriver, Mapping, Sdc, SdcRow};
+    use pflex_proto::pb::{Mapping, Sdc, SdcRow};
 
     use super::*;
 

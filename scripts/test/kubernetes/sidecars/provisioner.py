@@ -69,7 +69,7 @@ class Provisioner:
 
     def delete(self, volume: Json) -> None:
         name, spec, phase = volume["metadata"]["name"], volume["spec"], volume["status"].get("phase")
-        if not kube.has_finalizer(volume) or phase == "Bound":
+        if volume["metadata"].get("annotations", {}).get(PROVISIONED_BY) != self.driver.name or phase == "Bound":
             return
         if phase == "Released" and spec["persistentVolumeReclaimPolicy"] == "Delete":
             attachments = kube.get(kube.ATTACHMENTS)["items"]
@@ -77,7 +77,7 @@ class Provisioner:
                 raise Failure(f"volume {name} is still attached")
             self.driver.call("DeleteVolume", volumeId=spec["csi"]["volumeHandle"])
             volume = kube.call("DELETE", kube.path(VOLUMES, name))
-        if "deletionTimestamp" in volume["metadata"]:
+        if "deletionTimestamp" in volume["metadata"] and kube.has_finalizer(volume):
             kube.set_finalizer(VOLUMES, volume, False)
 
 

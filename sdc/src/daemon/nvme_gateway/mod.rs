@@ -4,6 +4,7 @@ mod active_hosts;
 mod host_client;
 
 use std::{
+    collections::BTreeMap,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -16,6 +17,7 @@ use pflex_common::{
 };
 use pflex_proto::{
     ids::{Revision, VolumeId},
+    nvme::MAX_LOCKED_VOLUMES,
     pb::{GatewayAssignment, GatewayPoll, NvmeGateway, gateways_client::GatewaysClient},
 };
 use tracing::{debug, info, warn};
@@ -40,15 +42,19 @@ struct Gateway {
     running: Option<(NvmeGateway, Arc<Target>)>,
     /// Why the target is not running.
     problem: String,
-    /// The assignment's digest, the map's revision and the keys with which all volumes could last be opened.
+    /// The assignment's digest, the map's revision and the keys with which `locked` was found.
     keys_checked: Option<(u64, Revision, Vec<u64>)>,
+    /// The hosts' volumes that this gateway cannot open, each with a description.
+    locked: BTreeMap<u64, String>,
 }
 
 /// Must run on the runtime of block IO. At the shutdown, the hosts are first moved to other gateways.
 pub(super) async fn run(clients: HostClients, busy_poll: Duration, shutdown: Shutdown) {
-    let (assignment, polled_at, problem) = Default::default();
-    let mut gateway = Gateway { clients, busy_poll, assignment, polled_at, running: None, problem, keys_checked: None };
+    let (assignment, polled_at, problem, locked) = Default::default();
+    let mut gateway =
+        Gateway { clients, busy_poll, assignment, polled_at, running: None, problem, keys_checked: None, locked };
     while shutdown.run_until_cancelled(gateway.poll()).await.is_some() {
+        gateway.check_keys().await;
         gateway.apply().await;
     }
     gateway.stop().await;
@@ -68,9 +74,15 @@ impl Gateway {
             sdc_id: sdc.0,
             digest: self.assignment.digest,
             connected_hosts: self.running.as_ref().map(|(_, target)| target.connected_hosts()).unwrap_or_default(),
+            disconnected_hosts: self
+                .running
+                .as_ref()
+                .map(|(_, target)| target.disconnected_hosts())
+                .unwrap_or_default(),
+            locked_volumes: self.locked.keys().copied().take(MAX_LOCKED_VOLUMES).collect(),
             problem: Some(self.problem.clone())
                 .filter(|it| !it.is_empty())
-                .or_else(|| self.missing_key())
+                .or_else(|| self.locked.values().next().cloned())
                 .unwrap_or_default(),
         };
         let call = |connection| {
@@ -88,21 +100,30 @@ impl Gateway {
         }
     }
 
-    /// Describes a host's encrypted volume that this gateway cannot open. A standby must report it before it is needed.
-    fn missing_key(&mut self) -> Option<String> {
-        let map = self.clients.map.borrow().clone()?;
-        let inputs = Some((self.assignment.digest, map.revision, self.clients.gateway.keys().fingerprints()));
-        if self.keys_checked == inputs {
-            return None;
+    /// Marks the namespaces whose key this gateway lacks, before any host sees them.
+    async fn check_keys(&mut self) {
+        let namespaces = || self.assignment.hosts.iter().flat_map(|host| &host.namespaces);
+        if self.keys_checked.as_ref().is_none_or(|(digest, ..)| *digest != self.assignment.digest) {
+            let has_all = |map: &Option<Arc<ClusterMap>>| {
+                map.as_ref().is_some_and(|map| namespaces().all(|it| map.volumes.contains_key(&VolumeId(it.volume_id))))
+            };
+            drop(tokio::time::timeout(RETRY_DELAY, self.clients.map.clone().wait_for(has_all)).await);
         }
-        let mut namespaces = self.assignment.hosts.iter().flat_map(|host| &host.namespaces);
-        let problem = namespaces.find_map(|namespace| {
+        let (Some(map), keys) = (self.clients.map.borrow().clone(), self.clients.gateway.keys()) else { return };
+        let inputs = Some((self.assignment.digest, map.revision, keys.fingerprints()));
+        if self.keys_checked == inputs {
+            return;
+        }
+        let locked = namespaces().filter_map(|namespace| {
             let volume = map.volumes.get(&VolumeId(namespace.volume_id)).filter(|it| !it.wrapped_key.is_empty())?;
-            let why = self.clients.gateway.keys().unwrap(&volume.wrapped_key).err()?;
-            Some(format!("it cannot open volume {} for its hosts: {why}", volume.name))
+            let why = keys.unwrap(&volume.wrapped_key).err()?;
+            Some((namespace.volume_id, format!("it cannot open volume {} for its hosts: {why}", volume.name)))
         });
-        self.keys_checked = inputs.filter(|_| problem.is_none());
-        problem
+        (self.locked, self.keys_checked) = (locked.collect(), inputs);
+        if namespaces().any(|it| it.lacks_key != self.locked.contains_key(&it.volume_id)) {
+            let namespaces = Arc::make_mut(&mut self.assignment).hosts.iter_mut().flat_map(|host| &mut host.namespaces);
+            namespaces.for_each(|it| it.lacks_key = self.locked.contains_key(&it.volume_id));
+        }
     }
 
     async fn apply(&mut self) {

@@ -149,7 +149,7 @@ fn cost(request: &Request) -> Option<(Flow, u32)> {
     let (writes, bytes) = match &request.operation {
         Operation::Read => (false, request.part.length),
         Operation::Write(write) => match write.kind {
-            WriteKind::Data | WriteKind::ZeroNoHole => (true, request.part.length),
+            WriteKind::Data | WriteKind::BulkData | WriteKind::ZeroNoHole => (true, request.part.length),
             WriteKind::Trim | WriteKind::Zero => (true, 0),
         },
         Operation::Allocation

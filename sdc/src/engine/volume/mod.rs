@@ -9,6 +9,7 @@
 //! client may see one part before another, as on any disk.
 
 mod block_status;
+mod bulk_writes;
 mod candidate_chunks;
 mod changed_blocks;
 mod retry_backoff_and_deadline;
@@ -140,6 +141,7 @@ pub struct Volume {
     is_background: AtomicBool,
     /// Bytes of writes that wait for space in a full pool.
     bytes_waiting_for_space: AtomicUsize,
+    bulk_writes: bulk_writes::BulkWrites,
     statistics: Statistics,
 }
 
@@ -160,6 +162,7 @@ impl Volume {
             unflushed,
             closed,
             is_background: AtomicBool::new(false),
+            bulk_writes: bulk_writes::BulkWrites::default(),
             bytes_waiting_for_space,
             statistics,
         }
@@ -508,7 +511,7 @@ impl<G: AdmissionControl> BlockBackend for VolumeBackend<G> {
 
     async fn write(&self, offset: ByteOffset, data: Bytes, durability: Durability) -> Result<(), IoError> {
         let range = ByteRange { offset, length: ByteCount(data.len() as u64) };
-        self.write_parts(range, WriteKind::Data, data, durability, self.parts(range)).await
+        self.write_parts(range, self.volume.bulk_writes.kind_of(range), data, durability, self.parts(range)).await
     }
 
     /// A no-op in a `sync` pool, where writes are acknowledged only when durable on every in-sync replica, unless the

@@ -2,11 +2,9 @@
 
 use pflex_proto::{
     ids::ClusterId,
-    nvme::{DISCOVERY_NQN, MAX_NAMESPACES, MAX_NSID},
+    nvme::{DISCOVERY_NQN, MAX_NAMESPACES, MAX_NSID, namespace_uuid},
     pb::HostNamespace,
 };
-use ring::digest::{SHA256, digest};
-use uuid::Uuid;
 
 use super::{
     BLOCK, MAX_IN_CAPSULE, MAX_TRANSFER, QUEUE_ENTRIES,
@@ -20,8 +18,11 @@ pub(in crate::nvme) const VERSION: u32 = 0x0001_0400;
 /// The asynchronous events that a host can enable.
 pub(in crate::nvme) const NAMESPACE_NOTICES: u32 = 1 << 8;
 const ANA_NOTICES: u32 = 1 << 11;
+pub(in crate::nvme) const DISCOVERY_NOTICES: u32 = 1 << 31;
 /// All namespaces of a host change their path together.
 pub(super) const ANA_GROUP: u32 = 1;
+/// The namespaces whose key this gateway lacks. It is always inaccessible, so that their IO does not move the others.
+pub(super) const LOCKED_GROUP: u32 = 2;
 const LENGTH: usize = 4096;
 /// A host is asked to deallocate at most 1 GiB at once, so that the command ends within its timeout.
 const DEALLOCATE_BLOCKS: u32 = 1 << 21;
@@ -32,17 +33,6 @@ pub(in crate::nvme) struct Identity<'a> {
     pub(in crate::nvme) controller: u16,
     pub(in crate::nvme) subsystem_nqn: &'a str,
     pub(in crate::nvme) namespaces: &'a [HostNamespace],
-}
-
-/// Each host has a subsystem of its own, within which its NSIDs and controller ids are unique.
-pub(in crate::nvme) fn subsystem_nqn(cluster: ClusterId, host: u32) -> String {
-    format!("nqn.2014-08.org.nvmexpress:uuid:{}", derived_uuid(cluster, b"host", host.into()))
-}
-
-/// Hosts name their devices by these values, so the derivation must never change.
-fn derived_uuid(cluster: ClusterId, kind: &[u8], id: u64) -> Uuid {
-    let hash = digest(&SHA256, &[cluster.as_bytes(), kind, &id.to_le_bytes()].concat());
-    uuid::Builder::from_custom_bytes(super::field(hash.as_ref(), 0)).into_uuid()
 }
 
 impl Identity<'_> {
@@ -87,6 +77,7 @@ impl Identity<'_> {
         put(data, 536, (1_u32 | 1 << 20).to_le_bytes()); // SGLS: with offsets
         put(data, 768, self.subsystem_nqn);
         if self.subsystem_nqn == DISCOVERY_NQN {
+            put(data, 92, DISCOVERY_NOTICES.to_le_bytes()); // OAES
             data[111] = 2; // CNTRLTYPE
             return;
         }
@@ -96,9 +87,9 @@ impl Identity<'_> {
         data[258] = 3; // ACL. AERL stays 0, because a claim relies on a single outstanding event request.
         data[260] = 0b11; // FRMW: one read-only slot
         data[261] |= 0b10; // LPA: the effects of commands
-        put(data, 342, [10, 0b0100_0111]); // ANATT; ANACAP: three states, and a fixed group
-        put(data, 344, ANA_GROUP.to_le_bytes()); // ANAGRPMAX
-        put(data, 348, 1_u32.to_le_bytes()); // NANAGRPID
+        put(data, 342, [10, 0b0111]); // ANATT; ANACAP: three states
+        put(data, 344, LOCKED_GROUP.to_le_bytes()); // ANAGRPMAX
+        put(data, 348, 2_u32.to_le_bytes()); // NANAGRPID
         put(data, 512, [0x66, 0x44]); // SQES, CQES
         put(data, 516, MAX_NSID.to_le_bytes()); // NN
         data[520] = 0b1100; // ONCS: Dataset Management, Write Zeroes
@@ -120,13 +111,13 @@ impl Identity<'_> {
         for at in [34, 36, 40, 44, 64, 66, 68, 70, 72] {
             data[at] = (4096 / BLOCK - 1) as u8;
         }
-        put(data, 92, ANA_GROUP.to_le_bytes());
+        put(data, 92, if namespace.lacks_key { LOCKED_GROUP } else { ANA_GROUP }.to_le_bytes());
         data[99] = namespace.read_only.into(); // NSATTR
         put(data, 104, self.uuid(namespace)); // NGUID
         data[130] = BLOCK.ilog2() as u8; // LBADS
     }
 
     fn uuid(&self, namespace: &HostNamespace) -> [u8; 16] {
-        derived_uuid(self.cluster, b"volume", namespace.volume_id).into_bytes()
+        namespace_uuid(self.cluster, namespace.volume_id).into_bytes()
     }
 }

@@ -7,7 +7,7 @@ use pflex_proto::pb::{GatewayAssignment, HostNamespace};
 use super::{
     MAX_TRANSFER, QUEUE_ENTRIES,
     command::{Command, Status},
-    identify::ANA_GROUP,
+    identify::{ANA_GROUP, LOCKED_GROUP},
     io_command::{DATASET_MANAGEMENT, FLUSH, READ, WRITE, WRITE_ZEROES},
     put, put_text,
 };
@@ -70,14 +70,18 @@ pub(in crate::nvme) fn changed_namespaces(ids: &BTreeSet<u32>) -> Vec<u8> {
 }
 
 pub(in crate::nvme) fn ana(changes: u64, state: AnaState, namespaces: &[HostNamespace]) -> Vec<u8> {
-    let mut page = vec![0; 48];
+    let mut page = vec![0; 16];
     put(&mut page, 0, changes.to_le_bytes());
-    page[8] = 1;
-    put(&mut page, 16, ANA_GROUP.to_le_bytes());
-    put(&mut page, 20, (namespaces.len() as u32).to_le_bytes());
-    put(&mut page, 24, changes.to_le_bytes());
-    page[32] = state as u8;
-    page.extend(namespaces.iter().flat_map(|namespace| namespace.id.to_le_bytes()));
+    page[8] = 2;
+    for (group, state) in [(ANA_GROUP, state), (LOCKED_GROUP, AnaState::Inaccessible)] {
+        let members = || namespaces.iter().filter(|namespace| namespace.lacks_key == (group == LOCKED_GROUP));
+        let mut descriptor = [0; 32];
+        put(&mut descriptor, 0, group.to_le_bytes());
+        put(&mut descriptor, 4, (members().count() as u32).to_le_bytes());
+        put(&mut descriptor, 8, changes.to_le_bytes());
+        descriptor[16] = state as u8;
+        page.extend(descriptor.into_iter().chain(members().flat_map(|namespace| namespace.id.to_le_bytes())));
+    }
     page
 }
 

@@ -6,7 +6,10 @@ use std::{
     time::Duration,
 };
 
-use pflex_proto::{nvme::DISCOVERY_NQN, pb::GatewayHost};
+use pflex_proto::{
+    nvme::{self, DISCOVERY_NQN},
+    pb::{GatewayHost, HostNamespace},
+};
 use tokio::time::{Instant, sleep_until};
 
 use super::{Error, Wire};
@@ -16,7 +19,7 @@ use crate::nvme::{
     protocol::{
         MAX_IO_QUEUES, QUEUE_ENTRIES,
         command::{Command, Fabrics, Status},
-        identify::{self, Identity, NAMESPACE_NOTICES},
+        identify::{self, DISCOVERY_NOTICES, Identity, NAMESPACE_NOTICES},
         io_command::find,
         log_pages,
     },
@@ -33,11 +36,11 @@ const OPCODES: [u8; 7] = [GET_LOG_PAGE, IDENTIFY, ABORT, SET_FEATURES, GET_FEATU
 
 /// CAP: the queue size, contiguous queues, a timeout of 7.5 s, and the NVM command set.
 const CAPABILITIES: u64 = (QUEUE_ENTRIES as u64 - 1) | 1 << 16 | 15 << 24 | 1 << 37;
-/// The bits of CC that ask for a shutdown.
-const SHUTDOWN: u32 = 0b11 << 14;
+
 /// The results of an event request: a notice, its kind, and the log page that has the details.
 const NAMESPACES_CHANGED: u64 = 2 | (log_pages::CHANGED_NAMESPACES as u64) << 16;
 const ANA_CHANGED: u64 = 2 | 3 << 8 | (log_pages::ANA as u64) << 16;
+const DISCOVERY_CHANGED: u64 = 2 | 0xf0 << 8 | (log_pages::DISCOVERY as u64) << 16;
 /// Added to the keep-alive timeout, for a host that sends just in time.
 const KEEP_ALIVE_GRACE: Duration = Duration::from_secs(1);
 
@@ -59,6 +62,7 @@ struct AdminQueue<'a> {
     event_request: Option<u16>,
     changed_namespaces: BTreeSet<u32>,
     is_namespace_notice_due: bool,
+    is_discovery_notice_due: bool,
 }
 
 pub(super) async fn run(
@@ -69,6 +73,7 @@ pub(super) async fn run(
     keep_alive: Duration,
 ) -> Result<(), Error> {
     let (mut hosts, mut notices) = (controller.host.clone(), controller.path.notices.subscribe());
+    let mut gateways = target.gateways.subscribe();
     let mut queue = AdminQueue {
         target,
         controller,
@@ -80,6 +85,7 @@ pub(super) async fn run(
         event_request: None,
         changed_namespaces: BTreeSet::new(),
         is_namespace_notice_due: false,
+        is_discovery_notice_due: false,
     };
     loop {
         if let Some((request, event)) = queue.next_event() {
@@ -102,6 +108,7 @@ pub(super) async fn run(
                 Err(_removed) => return Ok(()),
             },
             _ = notices.changed() => {}
+            Ok(()) = gateways.changed() => queue.is_discovery_notice_due = true,
             () = sleep_until(expiry), if !queue.keep_alive.is_zero() => return Err(Error::KeepAlive),
         }
     }
@@ -122,12 +129,8 @@ impl AdminQueue<'_> {
         match command.opcode() {
             IDENTIFY => {
                 let (cluster, subsystem_nqn) = (self.target.clients.cluster(), self.subsystem_nqn);
-                let identity = Identity {
-                    cluster,
-                    controller: self.controller.id,
-                    subsystem_nqn,
-                    namespaces: &self.host.namespaces,
-                };
+                let identity =
+                    Identity { cluster, controller: self.controller.id, subsystem_nqn, namespaces: &self.namespaces() };
                 identity.identify(command).map(Reply::Data)
             }
             GET_LOG_PAGE => log_pages::requested_part(command, self.log_page(command)?).map(Reply::Data),
@@ -153,7 +156,11 @@ impl AdminQueue<'_> {
             0x08 => Ok(identify::VERSION.into()),
             0x14 => Ok(configuration.into()),
             // CSTS: ready as soon as it is enabled, and shut down as soon as that is asked for.
-            0x1c => Ok(u64::from(configuration & 1) | if configuration & SHUTDOWN == 0 { 0 } else { 0b1000 }),
+            0x1c => {
+                let [has_failed, is_shut_down] =
+                    [self.controller.has_failed(), self.controller.is_shut_down()].map(u64::from);
+                Ok(u64::from(configuration & 1) | has_failed << 1 | is_shut_down << 3)
+            }
             _ => Err(Status::INVALID_FIELD),
         }
     }
@@ -163,7 +170,7 @@ impl AdminQueue<'_> {
             return Err(Status::INVALID_FIELD);
         }
         let before = self.controller.configuration.swap(value, Ordering::Relaxed);
-        if before & !value & 1 != 0 || value & SHUTDOWN != 0 {
+        if before & !value & 1 != 0 || self.controller.is_shut_down() {
             self.controller.io_ended.cancel();
         }
         Ok(Reply::Result(0))
@@ -189,14 +196,14 @@ impl AdminQueue<'_> {
         let (path, parameters) = (&self.controller.path, command.dword(10));
         match (parameters as u8, self.subsystem_nqn == DISCOVERY_NQN) {
             (log_pages::DISCOVERY, true) => {
-                let nqn = identify::subsystem_nqn(self.target.clients.cluster(), self.host.id);
+                let nqn = nvme::subsystem_nqn(self.target.clients.cluster(), self.host.id);
                 Ok(log_pages::discovery(&self.target.assignment(), self.host.id, &nqn))
             }
             (_, true) => Err(Status::INVALID_LOG_PAGE),
             (log_pages::ANA, false) => {
                 let wants_only_groups = parameters & 1 << 8 != 0;
-                let namespaces = if wants_only_groups { &[] } else { &self.host.namespaces[..] };
-                Ok(log_pages::ana(path.notices.borrow().sent, path.ana_state(), namespaces))
+                let namespaces = if wants_only_groups { Vec::new() } else { self.namespaces() };
+                Ok(log_pages::ana(path.notices.borrow().sent, path.ana_state(), &namespaces))
             }
             (log_pages::CHANGED_NAMESPACES, false) => {
                 Ok(log_pages::changed_namespaces(&std::mem::take(&mut self.changed_namespaces)))
@@ -205,10 +212,19 @@ impl AdminQueue<'_> {
         }
     }
 
+    fn namespaces(&self) -> Vec<HostNamespace> {
+        let as_seen_here =
+            |it: &HostNamespace| HostNamespace { lacks_key: self.controller.lacks_key(it), ..it.clone() };
+        self.host.namespaces.iter().map(as_seen_here).collect()
+    }
+
     fn update_host(&mut self, host: Arc<GatewayHost>) {
         let (old, new) = (&self.host.namespaces, &host.namespaces);
         for id in old.iter().chain(new).map(|namespace| namespace.id).filter(|id| find(old, *id) != find(new, *id)) {
             self.changed_namespaces.insert(id);
+            if find(old, id).zip(find(new, id)).is_some_and(|(old, new)| old.lacks_key != new.lacks_key) {
+                self.controller.path.announce_change();
+            }
             self.is_namespace_notice_due = true;
         }
         self.host = host;
@@ -218,7 +234,11 @@ impl AdminQueue<'_> {
     /// has not enabled them, because a claim needs its answer.
     fn next_event(&mut self) -> Option<(u16, u64)> {
         let request = self.event_request?;
-        let event = if self.controller.path.take_notice() {
+        let event = if self.subsystem_nqn == DISCOVERY_NQN {
+            let is_due =
+                self.enabled_events & DISCOVERY_NOTICES != 0 && std::mem::take(&mut self.is_discovery_notice_due);
+            is_due.then_some(DISCOVERY_CHANGED)?
+        } else if self.controller.path.take_notice() {
             ANA_CHANGED
         } else if self.enabled_events & NAMESPACE_NOTICES != 0 && std::mem::take(&mut self.is_namespace_notice_due) {
             NAMESPACES_CHANGED

@@ -3,7 +3,10 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use pflex_proto::{nvme::DISCOVERY_NQN, pb::HostSecrets};
+use pflex_proto::{
+    nvme::{DISCOVERY_NQN, subsystem_nqn},
+    pb::HostSecrets,
+};
 use tracing::debug;
 
 use super::{Error, Wire};
@@ -14,7 +17,6 @@ use crate::nvme::{
         MAX_IN_CAPSULE, MAX_IO_QUEUES, QUEUE_ENTRIES,
         chap::{Exchange, Failure},
         command::{Command, Connect, Fabrics, Status},
-        identify,
         pdu::{Data, Pdu, Violation},
     },
 };
@@ -100,8 +102,7 @@ fn admit(target: &Target, connect: &Connect) -> Result<Arc<Controller>, Refusal>
             "no such controller",
         ))?,
     };
-    if !is_discovery && connect.subsystem_nqn != identify::subsystem_nqn(target.clients.cluster(), controller.host().id)
-    {
+    if !is_discovery && connect.subsystem_nqn != subsystem_nqn(target.clients.cluster(), controller.host().id) {
         return Err(invalid(Connect::SUBSYSTEM_NQN, "this is not its subsystem"));
     }
     if connect.queue > 0 && (!controller.is_enabled() || controller.has_queue(connect.queue)) {

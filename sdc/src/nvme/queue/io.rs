@@ -72,6 +72,7 @@ struct IoQueue<'a> {
     is_waiting: bool,
 }
 
+/// Returns `Ok` if the host closes the queue while none of its commands runs.
 pub(super) async fn run(wire: &mut Wire, controller: &Controller, busy_poll: Duration) -> Result<(), Error> {
     let busy_polls = [busy_poll, busy_poll.saturating_mul(REPLY_POLL_FACTOR)].map(BusyPoll::new);
     let (transfers, unsent, is_waiting) = Default::default();
@@ -79,7 +80,7 @@ pub(super) async fn run(wire: &mut Wire, controller: &Controller, busy_poll: Dur
     let mut queue =
         IoQueue { wire, host, needed: 0, outstanding: 0, transfers, unsent, sent: 0, busy_polls, is_waiting };
     let mut running = FuturesUnordered::new();
-    poll_fn(|context| {
+    let outcome = poll_fn(|context| {
         loop {
             let mut progress = queue.poll_fill(context)?;
             if !queue.wire.input.is_empty() {
@@ -108,7 +109,8 @@ pub(super) async fn run(wire: &mut Wire, controller: &Controller, busy_poll: Dur
             }
         }
     })
-    .await
+    .await;
+    if matches!(outcome, Err(Error::Socket(_))) && queue.outstanding == 0 { Ok(()) } else { outcome }
 }
 
 /// Admits a request and runs it. The outcome is `None` if the request lacks its data.
@@ -125,8 +127,12 @@ async fn advance(
         let outcome = Box::pin(crate::nvme::planted_bugs::retry_path_errors(attempt)).await;
         return (request, Some(outcome));
     }
+    let lacks_key =
+        || controller.host().namespaces.iter().any(|it| it.volume_id == request.volume.0 && controller.lacks_key(it));
     let volume = match volume {
         Some(volume) => volume,
+        // Before the claim, which would move the host's other volumes here.
+        None if lacks_key() => return (request, Some(Err(Status::PATH_INACCESSIBLE))),
         None => match Box::pin(OpenVolume::open(&controller.path, request.volume)).await {
             Ok(volume) => volume,
             Err(status) => return (request, Some(Err(status))),

@@ -30,6 +30,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the last PDUs may take to reach the host.
 const LINGER: Duration = Duration::from_secs(1);
 
+/// A host closes its IO queues before it shuts the controller down through the admin queue.
+const SHUTDOWN_WAIT: Duration = Duration::from_secs(2);
+
 /// Why a queue ended other than in order.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Error {
@@ -83,8 +86,11 @@ async fn run(target: &Target, wire: &mut Wire, slot: ConnectionSlot) -> Result<(
     if wire.queue > 0 {
         drop(slot);
         let outcome = controller.io_ended.run_until_cancelled(io::run(wire, &controller, target.busy_poll)).await;
-        // A host closes its IO queues before it shuts the controller down through the admin queue.
-        controller.io_ended.cancel();
+        match outcome {
+            Some(Ok(())) => controller.remove_queue(wire.queue),
+            // An abandoned write may still land, and only the claim of another controller fences it (safety rule S28).
+            Some(Err(_)) | None => controller.io_ended.cancel(),
+        }
         return outcome.unwrap_or(Ok(()));
     }
     let _ends = controller.ended.clone().drop_guard();
@@ -105,9 +111,15 @@ async fn run(target: &Target, wire: &mut Wire, slot: ConnectionSlot) -> Result<(
         controller.backlog.return_all();
         controller.path.drain().await;
     };
+    let failed = async {
+        controller.io_ended.cancelled().await;
+        tokio::time::sleep(SHUTDOWN_WAIT).await;
+        controller.has_failed()
+    };
     let outcome = tokio::select! {
         outcome = admin => outcome,
         () = path => Ok(()),
+        true = failed => Ok(()),
         () = controller.ended.cancelled() => Ok(()),
     };
     target.remove_controller(&controller);

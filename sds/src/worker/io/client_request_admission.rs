@@ -10,7 +10,8 @@ use pflex_proto::{
     codec::Wire,
     data::{
         AllocationRequest, CandidatesRequest, ChangesRequest, Checksums, FlushReply, FlushRequest, IoHeader,
-        OpenSession, ReadRequest, RefusalCode, SessionOpened, WithToken, WriteKind, WriteRequest, ZerosRequest,
+        MAX_SMALL_WRITE_BYTES, OpenSession, ReadRequest, RefusalCode, SessionOpened, WithToken, WriteKind,
+        WriteRequest, ZerosRequest,
     },
     frame::{FrameKind, TraceBytes},
     ids::{ClusterId, LogTime, Member, OperationId, ProcessId, SdcId, VolumeId},
@@ -234,7 +235,7 @@ impl ClientIo {
         let (sdc, authorization) = self.admit(cx.env, id, &io, IoIntent::Write, attached_token, &frame)?;
         let whole_blocks = io.offset.is_multiple_of(BLOCK_SIZE) && io.length.is_multiple_of(BLOCK_SIZE);
         let kind = match write.kind {
-            WriteKind::Data => {
+            WriteKind::Data | WriteKind::BulkData => {
                 if frame.payload.len() != io.length as usize {
                     return Err((
                         RefusalCode::BadRequest,
@@ -288,7 +289,7 @@ impl ClientIo {
             merge: needs_space && !whole_blocks,
             kind,
             creates_chunk: false,
-            spare: false,
+            spare: io.length <= MAX_SMALL_WRITE_BYTES && write.kind != WriteKind::BulkData,
             fua: write.fua,
             trace,
         };

@@ -38,10 +38,6 @@ use crate::{
     },
 };
 
-/// Writes up to this length, to volumes that already have data, may use half of the spare space. To delete a file on a
-/// full pool, a file system must write its journal, partly to blocks that it has never used.
-const MAX_SMALL_WRITE_BYTES: u32 = 256 << 10;
-
 /// The components that a client request uses on its way to its PG's state machine and back.
 pub(crate) struct RequestContext<'a> {
     pub(crate) env: &'a Env,
@@ -126,11 +122,7 @@ impl Requests {
         // Replication identifies a chunk by its layer 0 id, whatever snapshot layer the request names (layer rule L8).
         let chunk = ChunkId { layer: LayerId(0), ..io.chunk };
         match admitted.write {
-            Some(write) => self.submit_write(
-                cx,
-                io.pg,
-                ClientWrite { chunk, head, spare: io.length <= MAX_SMALL_WRITE_BYTES, ..write },
-            ),
+            Some(write) => self.submit_write(cx, io.pg, ClientWrite { chunk, head, ..write }),
             None => {
                 let extent = Extent { offset: io.offset, length: io.length };
                 let read = ClientRead { request, epoch: io.epoch, chunk, head, extent };

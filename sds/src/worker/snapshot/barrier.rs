@@ -139,7 +139,11 @@ impl Barriers {
                 heads.volumes_of(*attempt).filter_map(|volume| search_blocking_shrink(volume)).collect()
             });
             if let Poll::Ready(data_at_byte) = find_any(searches, env, store, heads) {
-                send_answer(leader, CutAnswer { data_at_byte, ..barrier_answer(env, *attempt, CutStep::Settle) });
+                let unwritten_from_layer = heads.unwritten_from(*attempt).map_or(0, |layer| layer.0);
+                send_answer(
+                    leader,
+                    CutAnswer { data_at_byte, unwritten_from_layer, ..barrier_answer(env, *attempt, CutStep::Settle) },
+                );
                 (closing.leader, closing.searches) = (None, None);
             }
         }

@@ -57,6 +57,8 @@ pub(crate) struct HeadLayers {
     gates: BTreeMap<BarrierAttempt, GateState>,
     /// The snapshot layers that each volume reads through, cached until its layer tree or writable layer changes.
     views: HashMap<VolumeId, Arc<View>>,
+    /// For each volume, the layer from which on nothing was written in this device's PGs, if that is known (L18).
+    unwritten: HashMap<VolumeId, LayerId>,
 }
 
 impl HeadLayers {
@@ -74,11 +76,22 @@ impl HeadLayers {
         if !self.map.trees.is_same(&before.trees) {
             self.views.clear();
         }
+        if !self.unwritten.is_empty() {
+            // Another device may have been the primary in between.
+            let pools: BTreeSet<_> = self.map.pgs.changed_since(&before.pgs).into_iter().map(|pg| pg.pool).collect();
+            if !pools.is_empty() {
+                self.unwritten.retain(|id, _| self.map.volumes.get(id).is_some_and(|it| !pools.contains(&it.pool)));
+            }
+        }
         let mut raised = BTreeSet::new();
         for id in self.map.volumes.changed_since(&before.volumes) {
             let (was, is) = (before.volumes.get(&id), self.map.volumes.get(&id));
             if was.zip(is).is_some_and(|(was, is)| self.layer(was) != self.layer(is)) {
                 raised.insert(id);
+            }
+            // Restores, transfers and moves fill layers without the volume's writes.
+            if raised.contains(&id) || was.map(|it| it.vtree) != is.map(|it| it.vtree) {
+                self.unwritten.remove(&id);
             }
             self.views.remove(&id);
             self.running_barriers.remove(&id);
@@ -108,7 +121,16 @@ impl HeadLayers {
         let gate = if is_held { GateState::Opened } else { GateState::Closed { until: now.plus(GATE_TIMEOUT) } };
         self.gates.insert(attempt, gate);
         self.views.retain(|id, _| !volumes.contains(id));
+        for volume in volumes.iter().filter_map(|id| self.map.volumes.get(id)) {
+            self.unwritten.entry(volume.id).or_insert(volume.layers.head);
+        }
         volumes
+    }
+
+    /// Returns the layer from which on the only volume of an attempt was not written here, if that is known.
+    pub(crate) fn unwritten_from(&self, attempt: BarrierAttempt) -> Option<LayerId> {
+        let mut volumes = self.volumes_of(attempt);
+        self.unwritten.get(&volumes.next()?.id).copied().filter(|_| volumes.next().is_none())
     }
 
     /// Resumes IO after a snapshot attempt. Returns whether IO stayed paused until now, without a timeout (layer rule
@@ -152,6 +174,9 @@ impl HeadLayers {
         let end = io.chunk.index.0 * u64::from(CHUNK_SIZE) + u64::from(io.offset + io.length);
         if (writes && is_closed) || held_from(volume).is_some_and(|from| end > from) || self.is_switching(volume) {
             return None;
+        }
+        if writes {
+            self.unwritten.remove(&io.volume);
         }
         Some(Head::layered(self.layer(volume), self.view(io.volume)?))
     }
@@ -262,6 +287,18 @@ pub(crate) mod tests {
         heads.expire(later);
         heads.close_gate(ATTEMPT, later);
         assert_eq!((layers(&mut heads, 0), heads.open_gate(ATTEMPT)), ([Some(1), Some(1)], false));
+    }
+
+    #[test]
+    fn a_layer_counts_as_unwritten_from_its_barrier_until_a_write() {
+        let mut heads = with_running_barrier(None);
+        assert_eq!(heads.unwritten_from(ATTEMPT), None);
+        heads.close_gate(ATTEMPT, Time(0));
+        heads.open_gate(ATTEMPT);
+        heads.resolve_head(&io(0), false).unwrap();
+        assert_eq!(heads.unwritten_from(ATTEMPT), Some(LayerId(1)));
+        heads.resolve_head(&io(0), true).unwrap();
+        assert_eq!(heads.unwritten_from(ATTEMPT), None);
     }
 
     #[test]

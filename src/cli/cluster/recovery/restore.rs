@@ -15,6 +15,7 @@ use pflex_mdm::{
 use pflex_proto::pb::EndRecoveryRequest;
 
 use super::backup::{record, verify};
+use super::restore_from_servers::{FromServers, save_config};
 use crate::{
     cli::{
         cluster::{CommandEnv, load_mdm_config::MdmFile},
@@ -28,9 +29,15 @@ use crate::{
 };
 
 /// Creates the Raft store of the MDM configured in `config` from the metadata backup file `backup`.
-pub(crate) async fn restore(env: &CommandEnv, backup: &Path, config: &Path, args: ConfirmArgs) -> Result<(), Failure> {
+pub(in crate::cli) async fn restore(
+    env: &CommandEnv,
+    backup: &Path,
+    config: &Path,
+    flags: &FromServers,
+    args: ConfirmArgs,
+) -> Result<(), Failure> {
     let what = format!("restore {}", backup.display());
-    let file = MdmFile::load(config)?;
+    let (file, is_new) = flags.config(config)?;
     let checked = verify(backup)?;
     ensure_no_leader(&file, &what).await?;
     if args.dry_run {
@@ -46,6 +53,10 @@ pub(crate) async fn restore(env: &CommandEnv, backup: &Path, config: &Path, args
     );
     if !confirm_local(args, &action, &cluster)? {
         return Ok(());
+    }
+    if is_new {
+        daemon::check_restore(&file.resolved, backup).map_err(|error| failure(&what, error))?;
+        save_config(config, &file)?;
     }
     let restored = daemon::restore(&file.resolved, backup).map_err(|error| failure(&what, error))?;
     finish(env, &file, config, &restored).await

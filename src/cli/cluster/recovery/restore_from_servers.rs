@@ -28,30 +28,37 @@ const NOT_ON_SERVERS: &str = "\
 The servers store domains, pools, devices, clients, volumes, snapshots, clones and mappings. These must be
 set up again: users and keys, snapshot schedules, labels, access limits, settings, fault set names, and consoles.";
 
-/// The flags of a restore without a backup.
+/// The flags of a restore without a backup, or without a configuration.
 #[derive(clap::Args, Clone, Debug)]
 pub(in crate::cli) struct FromServers {
     /// Rebuild the cluster from its storage servers alone, without a backup.
     #[arg(long, conflicts_with = "file")]
     from_servers: bool,
-    /// With --from-servers and TLS: `tls/ca-cert.pem` of any storage server.
-    #[arg(long, value_name = "FILE", conflicts_with = "file")]
+    /// With --from-servers and TLS, or with --address: `tls/ca-cert.pem` of any storage server.
+    #[arg(long, value_name = "FILE")]
     ca: Option<PathBuf>,
     /// With --ca, if the configuration is lost too: write a new one for an MDM reachable at this address.
-    #[arg(long, value_name = "HOST", requires_all = ["ca", "data_dir"], conflicts_with = "file", value_parser = parse_host)]
+    #[arg(long, value_name = "HOST", requires_all = ["ca", "data_dir"], value_parser = parse_host)]
     address: Option<String>,
     /// With --address: directory for that MDM's store and certificates.
-    #[arg(long, value_name = "DIR", requires = "address", conflicts_with = "file")]
+    #[arg(long, value_name = "DIR", requires = "address")]
     data_dir: Option<PathBuf>,
 }
 
 impl FromServers {
+    /// Returns the MDM's configuration, and whether it is a new one that [`save_config`] must write.
+    pub(super) fn config(&self, path: &Path) -> Result<(MdmFile, bool), Failure> {
+        match (&self.address, &self.data_dir, &self.ca) {
+            (Some(address), Some(dir), Some(ca)) => {
+                Ok((new_member_config(path, address, dir, &read_certificates(ca)?)?, true))
+            }
+            _ => Ok((MdmFile::load(path)?, false)),
+        }
+    }
+
     pub(crate) async fn run(self, env: &CommandEnv, config: &Path, args: ConfirmArgs) -> Result<(), Failure> {
         let given = self.ca.as_deref().map(read_certificates).transpose()?;
-        let (file, new_config) = match (self.address.zip(self.data_dir), &given) {
-            (Some((address, dir)), Some(pem)) => (new_member_config(config, &address, &dir, pem)?, true),
-            _ => (MdmFile::load(config)?, false),
-        };
+        let (file, new_config) = self.config(config)?;
         let certificates = match (given, &file.tls) {
             (None, None) => None,
             (Some(_), None) => {
@@ -75,12 +82,16 @@ impl FromServers {
             return Ok(());
         }
         if new_config {
-            make_private(&file.file.data_dir)?;
-            write_config(config, &file.file)?;
+            save_config(config, &file)?;
         }
         let restored = daemon::restore_from_servers(&file.resolved, certificates.as_deref());
         finish(env, &file, config, &restored.map_err(|error| failure(OPERATION, error))?).await
     }
+}
+
+pub(super) fn save_config(path: &Path, file: &MdmFile) -> Result<(), Failure> {
+    make_private(&file.file.data_dir)?;
+    write_config(path, &file.file)
 }
 
 /// Builds a new MDM configuration for the cluster whose CA certificate is in `pem`.

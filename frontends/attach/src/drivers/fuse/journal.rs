@@ -19,12 +19,15 @@ use crate::drivers::shared_memory::SharedMemory;
 
 pub(super) const SLOTS: usize = 16;
 const SLOT_BYTES: usize = MAX_IO_BYTES + 4096;
+/// A device that release 0.4.0 created keeps its limit of 128 KiB.
+const OLD_SLOT_BYTES: usize = (128 << 10) + 4096;
 const REQUEST_START: usize = 64;
 
 #[derive(Debug)]
 pub(super) struct Journal {
     file: File,
     memory: SharedMemory,
+    slot_bytes: usize,
 }
 
 impl Journal {
@@ -35,10 +38,10 @@ impl Journal {
     }
 
     pub(super) fn open(file: File) -> io::Result<Self> {
-        if file.metadata()?.len() != (SLOTS * SLOT_BYTES) as u64 {
-            return Err(io::Error::other("its request journal has an unknown format"));
-        }
-        Ok(Self { memory: SharedMemory::map(&file, SLOTS * SLOT_BYTES, true)?, file })
+        let length = file.metadata()?.len();
+        let slot_bytes = [SLOT_BYTES, OLD_SLOT_BYTES].into_iter().find(|bytes| (SLOTS * bytes) as u64 == length);
+        let slot_bytes = slot_bytes.ok_or_else(|| io::Error::other("its request journal has an unknown format"))?;
+        Ok(Self { memory: SharedMemory::map(&file, SLOTS * slot_bytes, true)?, file, slot_bytes })
     }
 
     pub(super) const fn file(&self) -> &File {
@@ -46,7 +49,7 @@ impl Journal {
     }
 
     pub(super) fn is_free(&self, slot: usize) -> bool {
-        self.memory.read(slot * SLOT_BYTES + REQUEST_START) == [0; 4]
+        self.memory.read(slot * self.slot_bytes + REQUEST_START) == [0; 4]
     }
 
     /// The place of a slot's request.
@@ -65,9 +68,9 @@ impl Journal {
 
     /// Returns the recorded errno if the slot's request has been executed.
     pub(super) fn outcome(&mut self, slot: usize) -> Option<i32> {
-        let completed = u64::from_ne_bytes(self.memory.read(slot * SLOT_BYTES));
+        let completed = u64::from_ne_bytes(self.memory.read(slot * self.slot_bytes));
         (completed == request_id(self.request(slot)))
-            .then(|| i32::from_ne_bytes(self.memory.read(slot * SLOT_BYTES + 8)))
+            .then(|| i32::from_ne_bytes(self.memory.read(slot * self.slot_bytes + 8)))
     }
 
     pub(super) fn free(&mut self, slot: usize) {
@@ -75,6 +78,22 @@ impl Journal {
     }
 
     fn slot(&mut self, slot: usize) -> &mut [u8] {
-        &mut self.memory.bytes_mut()[slot * SLOT_BYTES..][..SLOT_BYTES]
+        &mut self.memory.bytes_mut()[slot * self.slot_bytes..][..self.slot_bytes]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::FileExt as _;
+
+    use super::*;
+
+    #[test]
+    fn a_journal_of_release_0_4_0_keeps_its_layout() {
+        let file = Journal::create_file("test").unwrap();
+        file.set_len(16 * 135_168).unwrap();
+        file.write_all_at(b"last", 15 * 135_168 + 64).unwrap();
+        let mut journal = Journal::open(file).unwrap();
+        assert!(journal.is_free(14) && !journal.is_free(15) && journal.request(15).starts_with(b"last"));
     }
 }

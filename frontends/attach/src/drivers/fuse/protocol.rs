@@ -3,11 +3,15 @@
 //! No FUSE library is used, because none lets a request be read into a journal and answered by another process.
 
 use pflex_common::attach::PADDED_DISK_BYTES;
+use pflex_proto::data::MAX_SMALL_WRITE_BYTES;
 
 use crate::drivers::relay::{Operation, Request};
 
-/// The largest read or write: the kernel's default of 32 pages.
-pub(super) const MAX_IO_BYTES: usize = 128 << 10;
+/// The largest read or write. The pieces of a large write must not pass for small ones, which may use a full pool's
+/// reserve. Each slot of the journal has this size.
+pub(super) const MAX_IO_BYTES: usize = MAX_SMALL_WRITE_BYTES as usize + (64 << 10);
+/// The most pages of a request, with room for buffers that are not aligned.
+const MAX_PAGES: u16 = 128;
 /// Where the data of a write starts: after `fuse_in_header` and `fuse_write_in`.
 pub(super) const WRITE_DATA_START: usize = 80;
 const BODY_START: usize = 40;
@@ -28,8 +32,8 @@ const FALLOCATE: u32 = 43;
 
 const ROOT_NODE: u64 = 1;
 const FILE_NODE: u64 = 2;
-/// FUSE_ASYNC_READ, FUSE_BIG_WRITES and FUSE_ASYNC_DIO, which lets the loop device have several requests in flight.
-const INIT_FLAGS: u32 = 1 | 1 << 5 | 1 << 15;
+/// FUSE_ASYNC_READ, FUSE_BIG_WRITES, FUSE_ASYNC_DIO (several requests in flight) and FUSE_MAX_PAGES.
+const INIT_FLAGS: u32 = 1 | 1 << 5 | 1 << 15 | 1 << 22;
 /// FOPEN_DIRECT_IO and FOPEN_NOFLUSH.
 const OPEN_FLAGS: u32 = 1 | 1 << 5;
 /// How long the kernel may cache attributes and names, which never change.
@@ -75,7 +79,10 @@ pub(super) fn decide(request: &[u8], tag: usize) -> Action {
         INIT => {
             let background = [64_u16.to_ne_bytes(), 64_u16.to_ne_bytes()].concat();
             let head = words([7, 31, 0, u32_at(body, 12) & INIT_FLAGS]);
-            Action::Reply([head, background, words([MAX_IO_BYTES as u32, 1]), vec![0; 36]].concat())
+            Action::Reply(
+                [head, background, words([MAX_IO_BYTES as u32, 1]), MAX_PAGES.to_ne_bytes().to_vec(), vec![0; 34]]
+                    .concat(),
+            )
         }
         // Every name is the one file. Its name only identifies the loop device.
         LOOKUP => Action::Reply([longs([FILE_NODE, 0, VALID_S, VALID_S, 0]), attributes(FILE_NODE)].concat()),

@@ -12,7 +12,7 @@ use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pflex_common::attach::PADDED_DISK_BYTES;
+use pflex_common::attach::{MAX_ATTACHMENTS, PADDED_DISK_BYTES};
 use uuid::Uuid;
 
 use self::control::{Control, Features};
@@ -51,14 +51,14 @@ pub fn run(size: u64, read_only: bool, serve: impl FnOnce(Queue) + Send, wait: i
 
 pub(super) fn probe() -> io::Result<()> {
     let control = Control::open().or_else(|_| {
-        load_module("ublk_drv");
+        load_module(&format!("ublk_drv ublks_max={MAX_ATTACHMENTS}"));
         Control::open()
     });
     let mut control = control.map_err(|error| match error.kind() {
         io::ErrorKind::NotFound => io::Error::other("no module ublk_drv"),
         _ => error,
     })?;
-    if control.has_required_features() { Ok(()) } else { Err(io::Error::other("it needs Linux 6.5 or later")) }
+    if control.has_required_features() { make_room() } else { Err(io::Error::other("it needs Linux 6.5 or later")) }
 }
 
 pub(super) fn create(spec: &DeviceSpec, link: &Arc<Link>, socket: Option<UnixStream>) -> io::Result<u32> {
@@ -121,6 +121,19 @@ pub(super) fn remove(device: &Device) -> io::Result<()> {
         Err(error) if error.raw_os_error() != Some(libc::ENODEV) => Err(error),
         Ok(_) | Err(_) => Ok(()),
     }
+}
+
+/// Raises the kernel's limit of devices, which is 64 if another program has loaded the module.
+fn make_room() -> io::Result<()> {
+    const PARAMETER: &str = "/sys/module/ublk_drv/parameters/ublks_max";
+    let limit = std::fs::read_to_string(PARAMETER).ok().and_then(|text| text.trim().parse::<usize>().ok());
+    let Some(limit) = limit.filter(|limit| *limit < MAX_ATTACHMENTS) else { return Ok(()) };
+    if std::fs::write(PARAMETER, MAX_ATTACHMENTS.to_string()).is_ok()
+        || std::fs::read_dir("/sys/class/ublk-char")?.count() < limit
+    {
+        return Ok(());
+    }
+    Err(io::Error::other(format!("all {limit} devices are in use; load ublk_drv with ublks_max={MAX_ATTACHMENTS}")))
 }
 
 fn recover(index: u32) -> io::Result<Queue> {

@@ -30,6 +30,7 @@ use super::{
     support::{Client, Halt, decode},
 };
 use crate::chaos::journal::Outcome;
+use crate::chaos::truth::expect_interruption;
 
 pub(super) const KIND: WorkloadKind = WorkloadKind {
     name: NAME,
@@ -141,7 +142,20 @@ impl Load {
         self.record("list", Value::Null, || model.check_listing(ext4.files().map_err(|error| error.to_string())?))?;
         model.files().into_iter().try_for_each(|file| self.execute(&ext4, model, &Operation::Read { file }))?;
         drop(ext4);
-        phase.retry(|| self.service.detach())
+        self.check_findings(&format!("sdc{}", sdc + 1))
+    }
+
+    /// Fails the attachment by an unmap, and detaches it.
+    fn check_findings(&self, sdc: &str) -> Result<(), Halt> {
+        let (client, object) = (&self.client, format!("sdc {sdc}"));
+        let expect = |has_failed| {
+            expect_interruption(&client.context.access, "attachment-failed", &object, has_failed)
+                .map_err(Halt::Violation)
+        };
+        client.phase.retry(|| client.remove("unmap", &format!("volume unmap {VOLUME} {sdc} --yes")))?;
+        expect(true)?;
+        client.phase.retry(|| self.service.detach())?;
+        expect(false)
     }
 
     fn mount(&self, device: &Path) -> Result<Ext4, Halt> {

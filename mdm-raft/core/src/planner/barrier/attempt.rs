@@ -8,7 +8,7 @@
 
 use std::collections::BTreeSet;
 
-use pflex_proto::ids::{Member, PoolId, Revision, SdsId};
+use pflex_proto::ids::{LayerId, Member, PoolId, Revision, SdsId};
 
 use crate::state::{
     State,
@@ -49,7 +49,8 @@ pub enum AttemptInput {
     Opened(Member, bool),
     /// All writes that the primary had sequenced before it paused for the snapshot barrier are durable on every in-sync
     /// replica (layer rule L7).
-    Settled(Member),
+    /// With the layer from which on it has not written the volume, if it knows one (L18).
+    Settled(Member, Option<LayerId>),
     /// The current phase of the snapshot barrier attempt timed out.
     TimedOut,
 }
@@ -86,6 +87,7 @@ pub struct BarrierAttempt {
     unanswered: BTreeSet<Member>,
     unprepared: BTreeSet<SdsId>,
     unsettled: BTreeSet<Member>,
+    unwritten_from: Option<LayerId>,
     failed: Option<String>,
 }
 
@@ -111,6 +113,7 @@ impl BarrierAttempt {
             servers,
             unanswered: BTreeSet::new(),
             unsettled: primaries.clone(),
+            unwritten_from: Some(LayerId(0)),
             primaries,
             failed: barrier.void.clone().or(unserved),
         }
@@ -160,11 +163,12 @@ impl BarrierAttempt {
                 None
             }
             // A primary's writes may be durable before the other primaries have paused theirs for the snapshot barrier.
-            AttemptInput::Settled(member) if self.step >= Step::Closing => {
+            AttemptInput::Settled(member, unwritten) if self.step >= Step::Closing => {
+                self.unwritten_from = self.unwritten_from.zip(unwritten).map(|(known, own)| known.max(own));
                 self.unsettled.remove(&member);
                 None
             }
-            AttemptInput::Closed(_) | AttemptInput::Opened(..) | AttemptInput::Settled(_) => None,
+            AttemptInput::Closed(_) | AttemptInput::Opened(..) | AttemptInput::Settled(..) => None,
             AttemptInput::TimedOut => {
                 self.failed = Some(self.describe_blocker());
                 None
@@ -183,6 +187,11 @@ impl BarrierAttempt {
         }
         let done = self.step == Step::Opening && self.unanswered.is_empty() && self.unsettled.is_empty();
         done.then_some(AttemptResult::Succeeded)
+    }
+
+    /// For an attempt that succeeded, returns the layer from which on no primary has written its volume.
+    pub const fn unwritten_from(&self) -> Option<LayerId> {
+        self.unwritten_from
     }
 
     /// Describes, for operators, which server or device blocks the snapshot barrier attempt.

@@ -70,7 +70,7 @@ impl BarrierCoordinator {
             let known = self.0.remove(&barrier.id).filter(|progress| progress.attempt() == barrier.attempt);
             let progress = known.unwrap_or_else(|| begin(barrier, state, leader_since, now, &mut actions));
             let progress = progress.advance(barrier, now);
-            actions.commands.extend(progress.command(barrier, now));
+            actions.commands.extend(progress.command(state, barrier, now));
             self.0.insert(barrier.id, progress);
         }
         actions
@@ -169,7 +169,7 @@ impl BarrierProgress {
         }
     }
 
-    fn command(&self, barrier: &Barrier, now: LogTime) -> Option<Body> {
+    fn command(&self, state: &State, barrier: &Barrier, now: LogTime) -> Option<Body> {
         let (cut_id, attempt) = (barrier.id.0, barrier.attempt);
         if barrier.purpose == (BarrierPurpose::Move { last: true })
             && now.get().saturating_sub(barrier.begun.get()) > move_rounds::MAX_HOLD_MS
@@ -181,8 +181,15 @@ impl BarrierProgress {
             }));
         }
         match self {
-            Self::Running(running_attempt, ..) => (running_attempt.result() == Some(AttemptResult::Succeeded))
-                .then_some(Body::EndCut(proto::EndCut { cut_id, attempt })),
+            Self::Running(running_attempt, ..) => {
+                let is_used = barrier.purpose == BarrierPurpose::Clones && state.has_attributes();
+                let unwritten_from_layer = running_attempt.unwritten_from().filter(|_| is_used).map_or(0, |it| it.0);
+                (running_attempt.result() == Some(AttemptResult::Succeeded)).then_some(Body::EndCut(proto::EndCut {
+                    cut_id,
+                    attempt,
+                    unwritten_from_layer,
+                }))
+            }
             Self::BackingOff { why, .. } if now.get().saturating_sub(barrier.begun.get()) >= GIVE_UP_MS => {
                 Some(Body::AbandonCut(proto::AbandonCut { cut_id, why: why.clone(), ..Default::default() }))
             }

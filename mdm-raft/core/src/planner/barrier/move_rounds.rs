@@ -45,7 +45,7 @@ impl MoveRounds {
             // Wait while the volume move's snapshot barrier is open. If it is abandoned, its time counts towards the
             // previous copy round. That round is then too long to be followed by the final one, so the next barrier
             // pauses no IO.
-            if state.barrier_of_move(moving).is_some() {
+            if state.barriers_of_move(moving).next().is_some() {
                 continue;
             }
 

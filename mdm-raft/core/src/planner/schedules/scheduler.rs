@@ -27,7 +27,7 @@ use crate::{
 /// A scheduled snapshot that is late for a possibly transient cause is reported after this long. Restarting servers are
 /// back sooner.
 const GRACE_MS: u64 = 30_000;
-/// How long the other volumes wait for one that is in another barrier, so that they stay one group.
+/// How long the other volumes wait for one that is in another barrier or a flatten, so that they stay one group.
 const GROUP_WAIT_MS: u64 = 10_000;
 /// The delay between two barriers of one run, and after a rejected command. A volume cannot be resized or deleted
 /// during a barrier.
@@ -240,7 +240,8 @@ impl Scheduler {
                 None => ready.push(*volume),
             }
         }
-        let waits_for_group = late_ms < GROUP_WAIT_MS && missing.iter().any(|volume| volume.barrier.is_some());
+        let is_busy = missing.iter().any(|it| it.barrier.is_some()) || blocked.iter().any(|(_, it)| it.is_flattening);
+        let waits_for_group = late_ms < GROUP_WAIT_MS && is_busy;
         if !ready.is_empty() && now_ms >= self.next_barrier_ms && !waits_for_group {
             if let Some(record) = context.record_own_levels(number, &ready) {
                 return Some(record);
@@ -377,7 +378,7 @@ fn handled_ms(policy: &Policy, history: &RunHistory) -> u64 {
 fn pool_obstacle(state: &State, pool: PoolId) -> Option<SnapshotObstacle> {
     let pool = state.pool(pool).filter(|pool| state.usage_of(pool).unavailable > 0)?;
     let why = format!("pool {} has unavailable placement groups; start its servers", pool.name);
-    Some(SnapshotObstacle { why, is_persistent: false })
+    Some(SnapshotObstacle { why, is_persistent: false, is_flattening: false })
 }
 
 fn failure(missing: &[&Volume], worst: Option<(&Volume, &SnapshotObstacle)>) -> Failure {

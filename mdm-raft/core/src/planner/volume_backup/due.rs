@@ -123,7 +123,11 @@ fn due_run(state: &State, schedule: &BackupSchedule, clocks: Clocks) -> Option<p
     }
     let candidates = |volume: &Volume| {
         let mut kept = retention::retained(state, policy, &history, volume);
-        kept.retain(|it| it.number >= first_due && it.snapshot.frozen && state.move_of(it.snapshot).is_none());
+        kept.retain(|it| {
+            it.number >= first_due
+                && it.snapshot.frozen
+                && state.move_of(it.snapshot).is_none_or(|moving| moving.background)
+        });
         let is_stuck =
             kept.is_empty() && state.snapshot_obstacle(volume, &policy.name).is_some_and(|it| it.is_persistent);
         (!is_stuck).then_some(kept)

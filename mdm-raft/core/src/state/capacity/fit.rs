@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use pflex_common::display::size::format_size;
 use pflex_proto::{
     ids::{ByteCount, DeviceId, PoolId, VtreeId},
+    layer_tree::LayerResolution,
     pb::EntityKind,
     rebuild_policy::RebuildPolicy,
 };
@@ -152,10 +153,39 @@ impl State {
         )))
     }
 
+    /// Returns whether a copy of these volumes of one tree takes at most half of their pool's free space, together with
+    /// the moves that are running.
+    pub(crate) fn has_room_to_flatten(&self, group: &[&Volume], device_reports: &DeviceReports) -> bool {
+        let Some(pool) = group.first().and_then(|volume| self.pool(volume.pool)) else { return false };
+        let space = self.pool_space(pool, device_reports);
+        let Some(left) = space.left.filter(|_| space.fullness.is_none()) else { return false };
+        let bytes = |group: &[&Volume]| {
+            let allocations = self.allocations(group.iter().copied(), device_reports);
+            let own = sum(group.iter().filter_map(|it| Some(allocations.get(&it.id)?.allocated?.get())));
+            // New clones may not be counted yet; their origin is.
+            let origin = self.volumes_of_tree(group.first()?.vtree).take(1);
+            let written = |volume| self.volume_usage(volume, device_reports).written_bytes;
+            let shared = origin.chain(group.iter().copied().filter(|it| !it.frozen)).map(written).max()?;
+            // Clones of different versions may share nothing.
+            let layers = &self.tree(group[0].vtree)?.layers;
+            let version = |clone: &&Volume| match layers.resolve(clone.layer) {
+                LayerResolution::Live(first) => layers.parent(first),
+                LayerResolution::Unreferenced | LayerResolution::Newer => Some(clone.layer),
+            };
+            let versions: BTreeSet<_> = group.iter().filter(|it| !it.frozen).map(version).collect();
+            let bytes = own.saturating_add(shared.saturating_mul(versions.len() as u64));
+            (!allocations.is_empty()).then(|| bytes.min(self.volume_usage(group[0], device_reports).tree_bytes))
+        };
+        let running = self.all_moves().filter(|(_, moving)| moving.to_pool == pool.id).filter_map(|(_, moving)| {
+            bytes(&moving.volumes.iter().filter_map(|id| self.volume(*id)).collect::<Vec<_>>())
+        });
+        bytes(group).is_some_and(|needed| needed.saturating_add(sum(running)) <= left.writable.get() / 2)
+    }
+
     /// Returns the volume and target pool of a volume move request, if it would start a new move.
     fn new_move(&self, volume: &str, pool: &str) -> Option<(&Volume, &Pool)> {
         let volume = self.volume_by_name(&self.resolve(EntityKind::Volume, volume))?;
-        if volume.frozen || volume.name.contains('@') || self.move_of(volume).is_some() {
+        if volume.frozen || volume.name.contains('@') || self.move_of(volume).is_some_and(|it| !it.background) {
             return None;
         }
         let target = match pool {

@@ -41,6 +41,7 @@ impl State {
 
     /// Updates snapshot barriers, volume moves and volume trees to match the changes of the current command.
     pub(in crate::state) fn update_barriers(&mut self, revision: Revision) {
+        self.follow_background_flattens();
         self.drop_damaged_moves();
         self.void_attempts();
         self.release_unreferenced_layers(revision);

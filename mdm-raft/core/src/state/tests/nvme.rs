@@ -94,6 +94,18 @@ fn namespaces_follow_the_mappings_and_secrets_go_with_their_host() {
 }
 
 #[test]
+fn a_volume_that_is_mapped_again_gets_its_former_nsid() {
+    let mut world = cluster();
+    world.ok(Body::AdoptFormat(proto::AdoptFormat {}));
+    world.ok(unmap("v", "h"));
+    world.state.update_host(HOST, |host| host.last_namespace = MAX_NSID);
+    for body in [create_volume("w", GIB), map("w", "h"), map("v", "h")] {
+        world.ok(body);
+    }
+    assert_eq!(world.state.host(HOST).unwrap().namespaces, [(1, 1), (2, 2)].into());
+}
+
+#[test]
 fn nsids_wrap_around_and_skip_those_in_use() {
     let mut world = cluster();
     world.state.update_host(HOST, |host| host.last_namespace = MAX_NSID - 1);

@@ -14,7 +14,7 @@ use pflex_mdm_core::{
 };
 use pflex_proto::pb;
 
-use super::insight::cause_message;
+use super::{insight::cause_message, limits};
 use crate::api::Api;
 
 /// The object states in `pflex why` that mean healthy.
@@ -75,7 +75,9 @@ impl Api {
         let unreadable_chunks = scrubs.map(|(id, (_, scrub))| (id, scrub.found.unreadable_chunks)).collect();
         let (devices, now) = (&self.device_reports(), self.log_time());
         let (mut findings, value) = self.read_local(|state| {
-            reported.extend([self.replication_findings(state), self.nvme_findings(state)].concat());
+            reported.extend(
+                [self.replication_findings(state), self.nvme_findings(state), limits::findings(state)].concat(),
+            );
             (health::assess(Observations { state, now, quorum, devices, unreadable_chunks, reported }), read(state))
         });
         self.first_seen().date(&mut findings, Instant::now());

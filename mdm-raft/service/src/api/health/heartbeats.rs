@@ -116,6 +116,7 @@ impl LivenessService for Api {
             Kind::Sdc => ProgressReport {
                 map_revision: report.map_revision,
                 waiting: waiting_io(report.waiting),
+                failed: waiting_io(report.failed),
                 disk: None,
                 volume_keys: report.volume_keys.map(keys::truncate_report),
             },

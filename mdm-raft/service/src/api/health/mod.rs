@@ -4,6 +4,7 @@ mod client_limits;
 pub(super) mod findings;
 pub(super) mod heartbeats;
 pub(super) mod insight;
+mod limits;
 pub(super) mod stalls;
 mod status;
 pub(super) mod vitals;

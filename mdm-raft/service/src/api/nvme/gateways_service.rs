@@ -17,6 +17,7 @@ use pflex_mdm_core::{
 use pflex_proto::{
     grpc_error_status::{self, Reason},
     ids::{Revision, SdcId, VolumeId},
+    nvme::MAX_LOCKED_VOLUMES,
     pb::{self, gateways_server::Gateways},
 };
 use prost::Message as _;
@@ -33,7 +34,8 @@ const RECHECK: Duration = Duration::from_millis(50);
 #[tonic::async_trait]
 impl Gateways for Api {
     async fn poll(&self, request: Request<pb::GatewayPoll>) -> Result<Response<pb::GatewayAssignment>, Status> {
-        let pb::GatewayPoll { sdc_id, digest, connected_hosts, problem } = request.into_inner();
+        let pb::GatewayPoll { sdc_id, digest, connected_hosts, problem, mut disconnected_hosts, mut locked_volumes } =
+            request.into_inner();
         self.check_caller_identity(ProcessRole::Sdc, sdc_id)?;
         let (sdc, term) = (SdcId(sdc_id), self.await_leader().await?);
         self.require_caught_up_leader()?;
@@ -41,8 +43,21 @@ impl Gateways for Api {
         if self.read_local(|state| state.is_approved_gateway(sdc)) {
             let connected_hosts = connected_hosts.into_iter().take(MAX_HOSTS).collect();
             let problem = escape::line(&problem).chars().take(MAX_TEXT_BYTES).collect();
-            let report = GatewayReport { term, at, is_awaited: false, connected_hosts, problem };
+            disconnected_hosts.truncate(MAX_HOSTS);
+            locked_volumes.truncate(MAX_LOCKED_VOLUMES);
+            let report = GatewayReport {
+                term,
+                at,
+                is_awaited: false,
+                connected_hosts,
+                disconnected_hosts: disconnected_hosts.iter().copied().collect(),
+                locked_volumes,
+                problem,
+            };
             self.gateway_reports().lock().insert(sdc, report);
+            for disconnect in self.read_local(|state| self.new_disconnects(state, &disconnected_hosts)) {
+                self.propose(None, body(Action::DisconnectHost(disconnect))).await?;
+            }
         }
         loop {
             let revision = self.group().map_revision();
@@ -70,6 +85,10 @@ impl Gateways for Api {
             Some((host.claims, Revision(host.claim.as_ref().filter(is_own)?.revision)))
         };
         if self.read(false, own_claim).await?.1.is_none() {
+            // Before the gateway's next poll, so that the report of an earlier disconnect does not undo this claim.
+            self.gateway_reports().lock().entry(SdcId(sdc_id)).and_modify(|report| {
+                report.connected_hosts.extend((report.connected_hosts.len() < MAX_HOSTS).then_some(host_id));
+            });
             let claim = proto::ClaimHost { gateway_id: sdc_id, host_id, process_id: process_id.clone() };
             self.propose(None, body(Action::ClaimHost(claim))).await?;
         }

@@ -36,6 +36,8 @@ struct GatewayReport {
     /// Whether this is only a placeholder for the first report.
     is_awaited: bool,
     connected_hosts: BTreeSet<u32>,
+    disconnected_hosts: BTreeSet<u32>,
+    locked_volumes: Vec<u64>,
     problem: String,
 }
 

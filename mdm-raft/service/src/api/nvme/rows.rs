@@ -6,6 +6,10 @@ use std::{
 };
 
 use pflex_mdm_core::{
+    command::{
+        Body,
+        proto::{DisconnectHost, MapVolume, MapVolumeIf, RetireNamespace, nvme_command::Action},
+    },
     health::{Code, Finding, Severity},
     state::{
         State,
@@ -14,7 +18,7 @@ use pflex_mdm_core::{
 };
 use pflex_proto::{
     ids::{SdcId, VolumeId},
-    pb,
+    nvme, pb,
 };
 use tonic::Status;
 
@@ -30,6 +34,11 @@ struct GatewayView {
     row: pb::NvmeGateway,
     /// The ids of its connected hosts.
     hosts: BTreeSet<u32>,
+    /// Those that have just disconnected in order.
+    disconnected: BTreeSet<u32>,
+    locked_volumes: Vec<u64>,
+    /// Whether its first report to this leader is still due.
+    is_due: bool,
     /// Whether it has reported to this leader, and without a problem.
     is_working: bool,
 }
@@ -44,6 +53,12 @@ impl Api {
             add(Code::GatewayDown, Severity::Warning, "gateway", &row.client, row.problem.clone());
         }
         for (sdc, host) in state.all_hosts() {
+            if let Some(why) = lost_paths(&gateways, sdc, host) {
+                let severity = if host.is_connected() { Severity::Warning } else { Severity::Info };
+                add(Code::HostNoPath, severity, "host", &sdc.name, why);
+            } else if let Some(why) = locked_volume(state, &gateways, sdc, host) {
+                add(Code::VolumeKeyMissing, Severity::Warning, "host", &sdc.name, why);
+            }
             if let Some(why) = host_problem(state, sdc, host) {
                 add(Code::HostBlocked, Severity::Warning, "host", &sdc.name, why);
             } else if let Some(why) = missing_path(&gateways, sdc, host) {
@@ -71,6 +86,37 @@ impl Api {
         }
     }
 
+    /// Returns the commands for those of `hosts` whose orderly disconnect from one gateway has left them without a path.
+    pub(super) fn new_disconnects(&self, state: &State, hosts: &[u32]) -> Vec<DisconnectHost> {
+        if hosts.is_empty() || !state.has_attributes() {
+            return Vec::new();
+        }
+        let gateways = self.gateway_views(state);
+        let disconnect = |id: &u32| {
+            let host = state.host(SdcId(*id)).filter(|host| host.may_be_connected() && has_no_path(&gateways, *id))?;
+            Some(DisconnectHost { host_id: *id, claims: host.claims })
+        };
+        hosts.iter().filter_map(disconnect).collect()
+    }
+
+    /// Returns the command that must precede a mapping to a host that is cut off. Such a host has missed the unmap, and
+    /// would send its queued writes to the former NSID, over whatever was written or restored since.
+    pub(in crate::api) fn stale_namespace(&self, body: &Body) -> Option<Body> {
+        let (Body::MapVolume(MapVolume { volume, sdc, .. }) | Body::MapVolumeIf(MapVolumeIf { volume, sdc, .. })) =
+            body
+        else {
+            return None;
+        };
+        self.read_local(|state| {
+            let sdc = state.sdc_by_name(&state.resolve(pb::EntityKind::Sdc, sdc))?;
+            let host = sdc.nvme_host.as_ref().filter(|host| host.may_be_connected())?;
+            let volume_id = state.volume_by_name(&state.resolve(pb::EntityKind::Volume, volume))?.id.get();
+            let (host_id, was_mapped) = (sdc.id.get(), host.former_namespaces.values().any(|it| *it == volume_id));
+            let is_stale = was_mapped && self.gateway_views(state).iter().all(|it| !it.hosts.contains(&host_id));
+            is_stale.then(|| super::body(Action::RetireNamespace(RetireNamespace { host_id, volume_id })))
+        })
+    }
+
     pub(super) fn gateway_rows(&self, state: &State) -> Vec<pb::NvmeGateway> {
         self.gateway_views(state).into_iter().map(|gateway| gateway.row).collect()
     }
@@ -84,10 +130,14 @@ impl Api {
             let active = connected.clone().find(|row| Some(row.sdc_id) == claimant);
             let with_name = |namespace: pb::HostNamespace| pb::HostNamespace {
                 volume: state.volume(VolumeId(namespace.volume_id)).map(|it| it.name.clone()).unwrap_or_default(),
+                path: state.cluster().map(|it| nvme::device_path(it.id, namespace.volume_id)).unwrap_or_default(),
                 ..namespace
             };
             let revoked = (!sdc.approved).then(|| format!("it is revoked; run `pflex sdc approve {}`", sdc.name));
-            let problem = revoked.or_else(|| host_problem(state, sdc, host));
+            let problem = revoked
+                .or_else(|| host_problem(state, sdc, host))
+                .or_else(|| locked_volume(state, &gateways, sdc, host));
+            let lost = lost_paths(&gateways, sdc, host);
             pb::NvmeHost {
                 id: sdc.id.get(),
                 name: sdc.name.clone(),
@@ -96,7 +146,8 @@ impl Api {
                 namespaces: namespaces(state, sdc.id, host).map(with_name).collect(),
                 connected_gateways: connected.map(|row| row.client.clone()).collect(),
                 active_gateway: active.map(|row| row.client.clone()).unwrap_or_default(),
-                problem: problem.or_else(|| missing_path(&gateways, sdc, host)).unwrap_or_default(),
+                is_cut_off: lost.is_some(),
+                problem: problem.or(lost).or_else(|| missing_path(&gateways, sdc, host)).unwrap_or_default(),
             }
         };
         state.all_hosts().filter(|(sdc, _)| name.is_empty() || sdc.name == name).map(row).collect()
@@ -112,6 +163,8 @@ impl Api {
                 term: leader.term,
                 at: Instant::now(),
                 is_awaited: sdc.approved,
+                disconnected_hosts: BTreeSet::new(),
+                locked_volumes: Vec::new(),
                 connected_hosts,
                 problem,
             };
@@ -125,7 +178,16 @@ impl Api {
             };
             let is_working = !report.is_awaited && problem.is_empty();
             let row = pb::NvmeGateway { connected_hosts: hosts.len() as u32, problem, ..gateway_row(sdc, gateway) };
-            GatewayView { row, hosts, is_working }
+            let is_recent = report.at.elapsed() < SILENCE;
+            let disconnected = if is_recent { report.disconnected_hosts.clone() } else { BTreeSet::new() };
+            GatewayView {
+                row,
+                hosts,
+                disconnected,
+                locked_volumes: report.locked_volumes.clone(),
+                is_due: report.is_awaited && is_recent,
+                is_working,
+            }
         };
         state.all_gateways().map(view).collect()
     }
@@ -149,9 +211,10 @@ pub(super) fn namespaces(state: &State, id: SdcId, host: &NvmeHost) -> impl Iter
         Some(pb::HostNamespace {
             id: *namespace,
             volume_id: volume.id.get(),
-            volume: String::new(),
+
             size_bytes: volume.size.get(),
             read_only: mapping.access == Access::ReadOnly,
+            ..Default::default()
         })
     })
 }
@@ -182,4 +245,27 @@ fn missing_path(gateways: &[GatewayView], sdc: &Sdc, host: &NvmeHost) -> Option<
             only.row.client, sdc.name
         )
     })
+}
+
+fn has_no_path(gateways: &[GatewayView], host: u32) -> bool {
+    gateways.iter().all(|gateway| !gateway.is_due && !gateway.hosts.contains(&host))
+}
+
+/// Describes a host with volumes that has no path, although it did not disconnect.
+fn lost_paths(gateways: &[GatewayView], sdc: &Sdc, host: &NvmeHost) -> Option<String> {
+    let is_expected = host.may_be_connected() && gateways.iter().all(|it| !it.disconnected.contains(&sdc.id.get()));
+    let why = match host.is_connected() {
+        true => "it has lost all its paths without disconnecting, so its IO waits",
+        false => "it has no path; unless it has disconnected, its IO waits",
+    };
+    (is_expected && !host.namespaces.is_empty() && has_no_path(gateways, sdc.id.get())).then(|| why.to_owned())
+}
+
+/// Describes a volume of a connected host that none of its gateways can open.
+fn locked_volume(state: &State, gateways: &[GatewayView], sdc: &Sdc, host: &NvmeHost) -> Option<String> {
+    let paths = || gateways.iter().filter(|gateway| gateway.hosts.contains(&sdc.id.get()));
+    let is_locked =
+        |id: &&u64| paths().all(|it| it.locked_volumes.contains(id)) && host.namespaces.values().any(|own| own == *id);
+    let volume = state.volume(VolumeId(*paths().next()?.locked_volumes.iter().find(is_locked)?))?;
+    Some(format!("none of its gateways has the key of volume {}, whose IO waits", volume.name))
 }

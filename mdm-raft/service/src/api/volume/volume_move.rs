@@ -13,7 +13,7 @@ use pflex_proto::{
 };
 use tonic::{Request, Response};
 
-use crate::api::{Api, convert, error};
+use crate::api::{Api, convert, dry_run, error};
 
 #[tonic::async_trait]
 impl Relocation for Api {
@@ -23,8 +23,15 @@ impl Relocation for Api {
             let trees = state.all_moves().map(|(_, moving)| moving.to_tree);
             trees.map(|tree| (tree, copied_bytes(&self.server_streams().move_progress(state, tree)))).collect()
         });
-        self.check_fit(Operation::Move { volume: &volume, pool: &pool, copied: &copied }).await?;
-        match self.propose_once(request, Body::BeginMove(proto::BeginMove { volume, pool })).await? {
+        let operation = Operation::Move { volume: &volume, pool: &pool, copied: &copied };
+        self.check_fit(operation).await?;
+        if self.read_local(|state| !state.pools_affected(operation).is_empty()) {
+            self.cancel_background_flatten(&volume).await;
+        }
+        match self
+            .propose_once(request, Body::BeginMove(proto::BeginMove { volume, pool, ..Default::default() }))
+            .await?
+        {
             (_, Answer::Created(tree)) => Ok(Response::new(pb::MoveVolumeReply { to_tree_id: tree.id })),
             _ => Err(error::unexpected_result()),
         }
@@ -67,6 +74,22 @@ impl Relocation for Api {
 }
 
 impl Api {
+    /// A tree has one move at a time, and an operator's comes first.
+    async fn cancel_background_flatten(&self, volume: &str) {
+        let running = self.read_local(|state| {
+            let volume = state.volume_by_name(&state.resolve(pb::EntityKind::Volume, volume))?;
+            Some(state.background_flatten_of(volume.vtree)?.to_tree.get())
+        });
+        if let Some(to_tree_id) = running.filter(|_| !dry_run::is_active()) {
+            let why = format!("volume {volume} is moved first");
+            // If this fails, the flatten is over or the caller's own command fails too.
+            drop(
+                self.propose(None, Body::AbandonMove(proto::AbandonMove { to_tree_id, why, ..Default::default() }))
+                    .await,
+            );
+        }
+    }
+
     fn move_reply(&self, state: &State, volume: &Volume) -> pb::ShowMoveReply {
         let pool_name = |id: PoolId| state.pool(id).map(|pool| pool.name.clone()).unwrap_or_default();
         let moving = state.move_of(volume).map(|moving| {

@@ -1,5 +1,6 @@
 //! The columns and rows of the lists of backups, their targets, jobs and schedules. Pure.
 
+use pflex_common::claim::Claim;
 use pflex_proto::pb::{Backup, BackupJob, BackupJobKind, BackupJobState, BackupSchedule, BackupTarget, NewestBackup};
 
 use super::{bandwidth_limit, progress_cells};
@@ -26,6 +27,8 @@ rows! {
         "kind", "Kind": TEXT = Text::State(kind.to_owned(), tone),
         "target", "Target": TEXT = link(List::BACKUP_TARGETS, target),
         "volumes", "Volumes": TEXT = Text::Names(backup.volumes.iter().map(|volume| volume.name.clone()).collect()),
+        "claims", "Claims": TEXT =
+            Text::Names(backup.volumes.iter().filter_map(Claim::of).map(|claim| claim.to_string()).collect()),
         "taken_at", "Taken": TIME = backup.taken_at_ms,
         "schedule", "Schedule": TEXT = &backup.schedule,
         "data_bytes", "Data": INTEGER =

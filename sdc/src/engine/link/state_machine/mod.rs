@@ -18,9 +18,9 @@ use pflex_common::telemetry::trace::Context;
 use pflex_proto::auth::io_token::{SessionKey, TokenKey};
 use pflex_proto::codec::Wire;
 use pflex_proto::data::{
-    AllocationReply, AllocationRequest, CANDIDATES_SINCE, CHANGES_SINCE, CandidatesRequest, ChangesRequest, FlushReply,
-    FlushRequest, IoHeader, OpenSession, Pause, ReadReply, ReadRequest, Refusal, RefusalCode, SessionOpened, WithToken,
-    WriteReply, WriteRequest, ZEROS_SINCE, ZerosReply, ZerosRequest,
+    AllocationReply, AllocationRequest, BULK_DATA_SINCE, CANDIDATES_SINCE, CHANGES_SINCE, CandidatesRequest,
+    ChangesRequest, FlushReply, FlushRequest, IoHeader, OpenSession, Pause, ReadReply, ReadRequest, Refusal,
+    RefusalCode, SessionOpened, WithToken, WriteKind, WriteReply, WriteRequest, ZEROS_SINCE, ZerosReply, ZerosRequest,
 };
 use pflex_proto::frame::{
     FrameError, FrameHeader, FrameKind, HEADER_SIZE, TRACES_SINCE, TraceBytes, encode_frame, encode_traced_frame,
@@ -118,6 +118,7 @@ pub(super) struct LinkState {
     supports_changes: bool,
     /// Whether the data protocol version negotiated with the device supports ranged queries.
     supports_candidates: bool,
+    supports_bulk_data: bool,
     generations: Arc<Generations>,
     request_timeout: Duration,
     next_request_id: u64,
@@ -144,6 +145,7 @@ impl LinkState {
             supports_zeros: version >= ZEROS_SINCE,
             supports_changes: version >= CHANGES_SINCE,
             supports_candidates: version >= CANDIDATES_SINCE,
+            supports_bulk_data: version >= BULK_DATA_SINCE,
             generations,
             request_timeout,
             next_request_id: 1,
@@ -326,7 +328,11 @@ impl LinkState {
                     io,
                     operation: write.operation,
                     low_water: write.low_water,
-                    kind: write.kind,
+                    kind: if write.kind == WriteKind::BulkData && !self.supports_bulk_data {
+                        WriteKind::Data
+                    } else {
+                        write.kind
+                    },
                     fua: write.fua,
                     checksums: write.checksums.clone(),
                 };

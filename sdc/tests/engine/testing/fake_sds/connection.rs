@@ -184,7 +184,7 @@ fn io(
     // An allocation request has the same body as a read.
     let is_allocation = frame.header.kind == FrameKind::Allocation;
     if let Some(write) = &write {
-        let expected = if write.kind == WriteKind::Data { io.length as usize } else { 0 };
+        let expected = if matches!(write.kind, WriteKind::Data | WriteKind::BulkData) { io.length as usize } else { 0 };
         assert_eq!(frame.payload.len(), expected);
         assert!(expected == 0 || write.checksums.verify(io.offset, &frame.payload));
     }

@@ -288,7 +288,8 @@ impl Shared {
     /// Whether a write is refused because the pool is full. A retry of an executed write is never refused.
     fn is_full_for(&mut self, request: &WriteRequest) -> bool {
         let full = request.io.length > self.max_write_bytes || self.chance(self.faults.full);
-        full && request.kind == WriteKind::Data && !self.done.contains_key(&request.operation)
+        full && matches!(request.kind, WriteKind::Data | WriteKind::BulkData)
+            && !self.done.contains_key(&request.operation)
     }
 
     fn write(&mut self, request: &WriteRequest, data: &[u8]) -> WriteReply {
@@ -308,7 +309,7 @@ impl Shared {
         let chunk = self.chunks.entry(request.io.chunk).or_insert_with(|| vec![0; CHUNK_SIZE as usize]);
         let target = &mut chunk[request.io.offset as usize..(request.io.offset + request.io.length) as usize];
         match request.kind {
-            WriteKind::Data => target.copy_from_slice(data),
+            WriteKind::Data | WriteKind::BulkData => target.copy_from_slice(data),
             WriteKind::Zero | WriteKind::ZeroNoHole | WriteKind::Trim => target.fill(0),
         }
         self.sequence += 1;

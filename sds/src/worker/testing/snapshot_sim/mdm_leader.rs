@@ -256,8 +256,16 @@ impl World {
                 let (snapshots, closed): (Vec<VolumeId>, _) = snapshots.map(|(id, row)| (*id, row.head)).unzip();
                 leader.last_id += 1;
                 let (to_tree, volumes) = (VtreeId(leader.last_id), [vec![id], snapshots].concat());
-                let moving =
-                    Move { to_tree, to_pool: POOL, volumes, round: 0, closed, copying: BTreeSet::new(), last: false };
+                let moving = Move {
+                    to_tree,
+                    to_pool: POOL,
+                    volumes,
+                    round: 0,
+                    closed,
+                    copying: BTreeSet::new(),
+                    last: false,
+                    background: false,
+                };
                 leader.moving = Some((volume.tree, moving));
                 leader.begin_attempt(BarrierPurpose::Round { last: false }, vec![id]);
             }

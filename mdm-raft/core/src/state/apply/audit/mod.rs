@@ -92,6 +92,7 @@ impl State {
         let kind = match event.kind() {
             proto::record_event::Kind::LogFilter => "log.filter",
             proto::record_event::Kind::ScheduleFailure => "schedule.fail",
+            proto::record_event::Kind::IoInterruption => "io.interrupt",
         };
         let (what, who) = (validate::text("event", "text", &event.what)?, event.who.as_deref().unwrap_or(LEADER));
         self.put_event(context, AuditEvent::new(kind, &event.object, what).by(who).with_severity(Severity::Warning));

@@ -2,7 +2,10 @@
 
 use std::ops::Bound;
 
-use pflex_proto::ids::{ClientId, ClientSequence};
+use pflex_proto::{
+    ids::{ClientId, ClientSequence},
+    pb::ErrorCause,
+};
 use prost::Message as _;
 
 use crate::{
@@ -44,8 +47,9 @@ impl State {
             return Outcome::new(context.revision, refusal.into_answer());
         }
         let outcome = self.execute(context, command);
+        let must_wait = outcome.error().is_some_and(|error| error.cause() == ErrorCause::Flattening);
         // The command may have closed its own exactly-once session, in which case no outcome is stored.
-        if self.sessions.contains(client) {
+        if self.sessions.contains(client) && !must_wait {
             let kept = StoredOutcome { client, sequence, fingerprint, outcome: outcome.clone() };
             self.sessions
                 .update(client, |session| session.stored_weight = session.stored_weight.saturating_add(kept.weight()));

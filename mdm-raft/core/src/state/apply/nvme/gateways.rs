@@ -81,6 +81,17 @@ impl State {
         }
         let (process, revision) = (claim.process_id.clone(), context.revision.get());
         self.replace_claim(id, Some(HostClaim { gateway_id: claim.gateway_id, process, revision }));
+        if self.has_attributes() {
+            self.update_host(id, |host| host.is_connected = Some(true));
+        }
+        done(id.get())
+    }
+
+    pub(super) fn disconnect_host(&mut self, disconnect: &proto::DisconnectHost) -> Effect {
+        let id = SdcId(disconnect.host_id);
+        if self.host(id).is_some_and(|host| host.claims == disconnect.claims && host.may_be_connected()) {
+            self.update_host(id, |host| host.is_connected = Some(false));
+        }
         done(id.get())
     }
 

@@ -65,16 +65,25 @@ impl State {
         }
     }
 
+    pub(super) fn retire_namespace(&mut self, retire: &proto::RetireNamespace) -> Effect {
+        self.update_host(SdcId(retire.host_id), |host| host.former_namespaces.retain(|_, it| *it != retire.volume_id));
+        done(retire.host_id)
+    }
+
     /// Keeps one namespace for each mapping of a host.
     pub(super) fn assign_namespaces(&mut self) {
         let changed = self.mappings.changes().filter(|(_, before, now)| before.is_some() != now.is_some());
         let mut changed: Vec<_> = changed.map(|((volume, sdc), _, now)| (now.is_some(), sdc, volume)).collect();
         // Removals come first, because they free NSIDs.
         changed.sort_unstable();
+        let remembers = self.has_attributes();
         for (is_mapped, sdc, volume) in changed {
             self.update_host(sdc, |host| {
                 if !is_mapped {
-                    host.namespaces.retain(|_, other| *other != volume.get());
+                    let removed = host.namespaces.extract_if(.., |_, other| *other == volume.get()).next();
+                    if let Some((id, _)) = removed.filter(|_| remembers) {
+                        remember_namespace(host, id, volume);
+                    }
                 } else if !host.namespaces.values().any(|other| *other == volume.get()) {
                     add_namespace(host, volume);
                 }
@@ -119,9 +128,25 @@ impl State {
     }
 }
 
+/// A path that is down keeps the namespace in the host's kernel, which refuses the same UUID under another NSID.
+fn remember_namespace(host: &mut NvmeHost, id: u32, volume: VolumeId) {
+    let former = &mut host.former_namespaces;
+    let oldest = former.range(host.last_namespace + 1..).chain(&*former).map(|(id, _)| *id).next();
+    if let Some(oldest) = oldest.filter(|_| former.len() >= MAX_NAMESPACES as usize) {
+        former.remove(&oldest);
+    }
+    former.insert(id, volume.get());
+}
+
 fn add_namespace(host: &mut NvmeHost, volume: VolumeId) {
+    // After a restore of the MDMs a volume may have had several.
+    let former = host.former_namespaces.extract_if(.., |_, other| *other == volume.get()).last();
     let mut candidates = (host.last_namespace + 1..=MAX_NSID).chain(1..=host.last_namespace);
-    if let Some(id) = candidates.find(|id| !host.namespaces.contains_key(id)) {
+    if let Some((id, _)) = former.filter(|(id, _)| !host.namespaces.contains_key(id)) {
+        host.namespaces.insert(id, volume.get());
+    } else if let Some(id) =
+        candidates.find(|id| !host.namespaces.contains_key(id) && !host.former_namespaces.contains_key(id))
+    {
         host.namespaces.insert(id, volume.get());
         host.last_namespace = id;
     }

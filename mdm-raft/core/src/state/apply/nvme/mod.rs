@@ -19,6 +19,8 @@ impl State {
             Action::EnableGateway(enable) => self.enable_gateway(enable),
             Action::DisableGateway(client) => self.disable_gateway(client),
             Action::ClaimHost(claim) => self.claim_host(context, claim),
+            Action::DisconnectHost(disconnect) => self.disconnect_host(disconnect),
+            Action::RetireNamespace(retire) => self.retire_namespace(retire),
         }
     }
 
@@ -48,6 +50,16 @@ impl State {
             }
             Action::DisableGateway(client) => {
                 AuditEvent::new("gateway.disable", format!("sdc {client}"), "is no longer an NVMe gateway")
+            }
+            Action::RetireNamespace(retire) => {
+                let (host, volume) = (self.sdc(SdcId(retire.host_id))?, self.name_of_volume(retire.volume_id.into()));
+                let what =
+                    format!("is cut off, so volume {volume} gets a new namespace id, which its old IO cannot reach");
+                AuditEvent::new("host.retire-namespace", format!("sdc {}", host.name), what)
+            }
+            Action::DisconnectHost(_) => {
+                let host = self.sdcs.changes().next()?.2?;
+                AuditEvent::new("host.disconnect", format!("sdc {}", host.name), "has disconnected in order")
             }
             Action::ClaimHost(claim) => {
                 self.sdcs.changes().next()?;

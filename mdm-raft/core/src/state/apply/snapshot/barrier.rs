@@ -49,7 +49,8 @@ impl StagedTrees {
         over: Option<BarrierId>,
     ) -> Result<LayerId, CommandRejection> {
         let tree = self.0.entry(volume.vtree).or_insert_with(|| state.working_tree(volume, over));
-        tree.layers.add_layer_within(below, state.max_user_depth(volume)).map_err(|why| tree_is_full(volume, why))
+        let added = tree.layers.add_layer_within(below, state.max_user_depth(volume));
+        added.map_err(|why| state.unless_flattening(volume.vtree, tree_is_full(volume, why)))
     }
 
     /// Allocates a layer on `below` for a standby volume or its staging volume, with a number above the volume's head
@@ -78,7 +79,8 @@ impl StagedTrees {
     ) -> Result<LayerId, CommandRejection> {
         let max_depth = if is_for_user { state.max_user_depth(volume) } else { 2 * MAX_CHAIN_LENGTH };
         let tree = self.0.entry(volume.vtree).or_insert_with(|| state.working_tree(volume, over));
-        tree.layers.add_layer_within(volume.head, max_depth).map_err(|why| tree_is_full(volume, why))
+        let added = tree.layers.add_layer_within(volume.head, max_depth);
+        added.map_err(|why| state.unless_flattening(volume.vtree, tree_is_full(volume, why)))
     }
 
     /// Shrinks a volume by hiding the data of its lower layers from offset `size` onwards.
@@ -338,7 +340,12 @@ impl State {
                 BarrierPurpose::Snapshots | BarrierPurpose::Restore { .. } => (one.from, true, None),
                 BarrierPurpose::Shrink { .. } | BarrierPurpose::Move { .. } => continue,
                 BarrierPurpose::Tick(tick) => (one.from, true, Some(tick)),
-                BarrierPurpose::Clones => (staged_trees.add_layer(self, volume, one.from, None)?, false, None),
+                BarrierPurpose::Clones => {
+                    let tree = self.tree(volume.vtree).filter(|_| end.unwritten_from_layer != 0);
+                    let same =
+                        tree.and_then(|it| it.layers.identical_parent(one.from, LayerId(end.unwritten_from_layer)));
+                    (staged_trees.add_layer(self, volume, same.unwrap_or(one.from), None)?, false, None)
+                }
             };
             counters.volume = counters.volume.next();
             let derive = if barrier.is_internal() { Volume::derive_internal } else { Volume::derive_volume };

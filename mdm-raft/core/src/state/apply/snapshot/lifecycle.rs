@@ -224,7 +224,9 @@ impl State {
             if there + more > MAX_TREE_VOLUMES {
                 let first = self.volumes_of_tree(tree).next().map_or("", |volume| volume.name.as_str());
                 let of = "volumes, snapshots and clones in one volume tree";
-                return Err(validate::limit(format!("volume {first}"), MAX_TREE_VOLUMES, of));
+                return Err(
+                    self.unless_flattening(tree, validate::limit(format!("volume {first}"), MAX_TREE_VOLUMES, of))
+                );
             }
         }
         for (pool, bytes) in bytes.into_iter().filter(|_| written) {

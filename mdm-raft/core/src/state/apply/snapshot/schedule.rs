@@ -8,6 +8,7 @@ use pflex_common::display::format_ms;
 use pflex_proto::{
     id_in_place_of_name,
     ids::{LogTime, VolumeId},
+    pb::ErrorCause,
 };
 
 use super::barrier::StagedBarrier;
@@ -39,6 +40,8 @@ pub struct SnapshotObstacle {
     pub why: String,
     /// Whether the volume's scheduled snapshots stay blocked until an operator acts.
     pub is_persistent: bool,
+    /// Whether it waits for a background flatten.
+    pub is_flattening: bool,
 }
 
 impl State {
@@ -294,7 +297,9 @@ impl State {
         } else {
             refusal.what
         };
-        Some(SnapshotObstacle { why, is_persistent: is_full || refusal.code != ErrorCode::Precondition })
+        let is_flattening = refusal.cause == ErrorCause::Flattening;
+        let is_persistent = is_full || (refusal.code != ErrorCode::Precondition && !is_flattening);
+        Some(SnapshotObstacle { why, is_persistent, is_flattening })
     }
 }
 

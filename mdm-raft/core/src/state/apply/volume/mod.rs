@@ -1,5 +1,6 @@
 //! Volumes and their mappings.
 
+mod flatten;
 pub(super) mod key_rewrap;
 mod revocation;
 mod settings;

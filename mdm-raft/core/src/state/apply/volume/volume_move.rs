@@ -3,13 +3,14 @@
 //! Each copy round starts with a snapshot barrier and copies the layers that the barrier closed (layer rule L16). IO is
 //! held during the last round (L15), and one command then switches the volumes to the new tree. Until then they are
 //! complete in the old tree, so a move can be cancelled at any time. No other operation may change their layers during
-//! the move.
+//! an operator's move; `flatten` has the rules for those that the MDM starts.
 
 use std::collections::BTreeSet;
 
 use pflex_proto::{
-    ids::{ByteCount, PoolId, VolumeId, VtreeId},
+    ids::{ByteCount, LayerId, PoolId, VolumeId, VtreeId},
     layer_tree::Move,
+    pb::ErrorCause,
 };
 
 use crate::{
@@ -42,14 +43,22 @@ impl State {
         self.trees.get(volume.vtree)?.moving.as_ref().filter(|moving| moving.volumes.contains(&volume.id))
     }
 
+    /// Returns the open snapshot barriers of a move's volumes, once for each volume.
+    pub fn barriers_of_move(&self, moving: &Move) -> impl Iterator<Item = &Barrier> {
+        moving.volumes.iter().filter_map(|id| self.barriers.get(self.volumes.get(*id)?.barrier?))
+    }
+
     /// Returns the open snapshot barrier that starts a volume move's next copy round, if any.
-    pub fn barrier_of_move(&self, moving: &Move) -> Option<&Barrier> {
-        self.barriers.get(self.volumes.get(*moving.volumes.first()?)?.barrier?)
+    fn barrier_of_move(&self, moving: &Move) -> Option<&Barrier> {
+        self.barriers_of_move(moving).find(|barrier| matches!(barrier.purpose, BarrierPurpose::Move { .. }))
     }
 
     /// Starts a volume move. The result is the id of the target volume tree, or of the current tree if there is nothing
     /// to do.
     pub(in crate::state::apply) fn begin_move(&mut self, context: Context, begin: &proto::BeginMove) -> Effect {
+        if !begin.background_volume_ids.is_empty() {
+            return self.begin_background_flatten(context, &begin.background_volume_ids);
+        }
         let volume = self.named_volume(&begin.volume)?;
         let (tree, object) = (volume.vtree, format!("volume {}", volume.name));
         self.check_not_standby(volume)?;
@@ -61,7 +70,7 @@ impl State {
             Some(own) if begin.pool.is_empty() => own,
             Some(_) | None => self.named_pool(&begin.pool)?,
         };
-        if let Some(moving) = self.move_of(volume).filter(|moving| moving.to_pool == pool.id) {
+        if let Some(moving) = self.move_of(volume).filter(|moving| moving.to_pool == pool.id && !moving.background) {
             return created(moving.to_tree.get(), true);
         }
         let family = self.family_of(volume);
@@ -73,8 +82,18 @@ impl State {
         self.check_volume_can_move(volume, &family, pool)?;
         let volumes: Vec<VolumeId> = family.iter().map(|volume| volume.id).collect();
         self.check_clients_support_moves(&volumes)?;
-        let closed = family.iter().filter(|volume| volume.frozen).map(|volume| volume.head).collect();
-        let to_pool = pool.id;
+        self.start_move(context, tree, volumes, pool.id, false)
+    }
+
+    pub(super) fn start_move(
+        &mut self,
+        context: Context,
+        tree: VtreeId,
+        volumes: Vec<VolumeId>,
+        to_pool: PoolId,
+        background: bool,
+    ) -> Effect {
+        let closed = self.snapshot_layers(&volumes);
         self.begin_round_barrier(context, &volumes, false)?;
         // Volume trees and volumes share one id space; no volume will get this id.
         let to_tree = self.allocate_id(|counters| {
@@ -82,13 +101,18 @@ impl State {
             VtreeId(counters.volume.get())
         });
         self.pools.update(to_pool, |pool| pool.used = true);
-        let moving = Move { to_tree, to_pool, volumes, round: 0, closed, copying: BTreeSet::new(), last: false };
+        let moving =
+            Move { to_tree, to_pool, volumes, round: 0, closed, copying: BTreeSet::new(), last: false, background };
         self.trees.update(tree, |tree| tree.moving = Some(moving));
         created(to_tree.get(), false)
     }
 
+    fn snapshot_layers(&self, volumes: &[VolumeId]) -> BTreeSet<LayerId> {
+        volumes.iter().filter_map(|id| self.volumes.get(*id)).filter(|it| it.frozen).map(|it| it.head).collect()
+    }
+
     /// Returns a volume with its snapshots and, recursively, their snapshots. Excludes clones.
-    pub(in crate::state) fn family_of<'a>(&'a self, volume: &'a Volume) -> Vec<&'a Volume> {
+    pub(crate) fn family_of<'a>(&'a self, volume: &'a Volume) -> Vec<&'a Volume> {
         let (mut family, prefix) = (vec![volume], format!("{}@", volume.name));
         // Iteration is in id order, so each snapshot comes after its source.
         for other in self.volumes_of_tree(volume.vtree) {
@@ -99,17 +123,24 @@ impl State {
         family
     }
 
-    fn check_volume_can_move(&self, volume: &Volume, family: &[&Volume], pool: &Pool) -> Result<(), CommandRejection> {
+    pub(super) fn check_volume_can_move(
+        &self,
+        volume: &Volume,
+        family: &[&Volume],
+        pool: &Pool,
+    ) -> Result<(), CommandRejection> {
         let object = format!("volume {}", volume.name);
         if let Some(other) = self.trees.get(volume.vtree).and_then(|tree| tree.moving.as_ref()) {
             let what = format!(
                 "it shares data with volume {}, which is being moved; try again when that move has finished",
                 self.name_of_move(other)
             );
-            return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
+            return Err(CommandRejection::new(ErrorCode::Precondition, object, what).because(ErrorCause::Busy));
         }
         if self.all_moves().count() >= MAX_CONCURRENT_MOVES {
-            return Err(validate::limit(object, MAX_CONCURRENT_MOVES, "concurrent volume moves"));
+            return Err(
+                validate::limit(object, MAX_CONCURRENT_MOVES, "concurrent volume moves").because(ErrorCause::Busy)
+            );
         }
         if self.pgs_of(pool.id).next().is_none() {
             let what = self.describe_unplaced(pool);
@@ -128,7 +159,7 @@ impl State {
 
     /// Refuses volumes mapped to a client of an older release, which would fail its requests in flight when a volume
     /// move switches over.
-    fn check_clients_support_moves(&self, volumes: &[VolumeId]) -> Result<(), CommandRejection> {
+    pub(super) fn check_clients_support_moves(&self, volumes: &[VolumeId]) -> Result<(), CommandRejection> {
         for mapping in volumes.iter().flat_map(|volume| self.mappings_of(*volume)) {
             let sdc = self.sdcs.get(mapping.sdc);
             if let Some(sdc) =
@@ -164,9 +195,13 @@ impl State {
     /// Starts a volume move's next copy round after its snapshot barrier has finished.
     pub(in crate::state::apply) fn begin_round(&mut self, barrier: &Barrier, last: bool) {
         let Some(volume) = barrier.volumes.first().and_then(|one| self.volumes.get(one.volume)) else { return };
+        // A background flatten also copies the snapshots that were taken during the previous round.
+        let mut closed =
+            self.move_of(volume).map(|it| &self.snapshot_layers(&it.volumes) - &it.closed).unwrap_or_default();
+        closed.extend(barrier.volumes.iter().map(|one| one.from));
         self.trees.update(volume.vtree, |tree| {
             if let Some(moving) = &mut tree.moving {
-                moving.next_round(&tree.layers, barrier.volumes.iter().map(|one| one.from).collect(), last);
+                moving.next_round(&tree.layers, closed, last);
             }
         });
     }
@@ -181,7 +216,7 @@ impl State {
         };
         let is_there = |(_, moving): &(&VolumeTree, &Move)| {
             (moving.to_tree.get(), moving.round) == (advance.to_tree_id, advance.round)
-                && self.barrier_of_move(moving).is_none()
+                && self.barriers_of_move(moving).next().is_none()
         };
         let (tree, moving) = self.all_moves().find(is_there).ok_or_else(stale)?;
         let (tree, moving) = (tree.clone(), moving.clone());
@@ -209,7 +244,7 @@ impl State {
             self.volumes.update(*id, |volume| {
                 (volume.vtree, volume.pool) = (moving.to_tree, moving.to_pool);
                 // A writable snapshot that moves without its source volume becomes an ordinary volume.
-                volume.snapshot_of = volume.snapshot_of.filter(|_| nth > 0);
+                volume.snapshot_of = volume.snapshot_of.filter(|_| nth > 0 || moving.background);
             });
         }
         Ok(())
@@ -265,6 +300,13 @@ impl State {
 
     pub(in crate::state::apply) fn check_not_moving(&self, volume: &Volume) -> Result<(), CommandRejection> {
         let Some(moving) = self.move_of(volume) else { return Ok(()) };
+        if moving.background {
+            if !moving.last && self.barrier_of_move(moving).is_none() {
+                return Ok(());
+            }
+            let (object, what) = (format!("volume {}", volume.name), "it is being flattened; try again in a moment");
+            return Err(CommandRejection::new(ErrorCode::Precondition, object, what).because(ErrorCause::Flattening));
+        }
         let what = format!(
             "it is being moved; wait for the move, or cancel it with `pflex volume move {} --cancel`",
             self.name_of_move(moving)
@@ -292,7 +334,13 @@ impl State {
         })?;
         let pool = &self.pools.get(moving.to_pool)?.name;
         let audit_event = |what| AuditEvent::new("volume.move", format!("volume {}", self.name_of_move(moving)), what);
+        let clones = moving.volumes.iter().filter(|id| self.volume(**id).is_some_and(|it| !it.frozen)).count();
         Some(match abandoned {
+            Some(why) if moving.background => audit_event(format!("was not flattened: {why}")),
+            None if moving.background => {
+                let is = if begins { "is being" } else { "was" };
+                audit_event(format!("{is} flattened in a group of {clones}, to keep their tree within its limits"))
+            }
             Some(why) => audit_event(format!("was not moved to pool {pool}: {why}")).with_severity(Severity::Warning),
             None if begins => audit_event(format!("is being copied to pool {pool} with its snapshots")),
             None => audit_event(format!("was moved to pool {pool}, and now shares data only with its own snapshots")),

@@ -3,6 +3,7 @@
 use pflex_proto::{
     ids::{LogTime, VolumeId},
     pb::EntityKind,
+    pb::ErrorCause,
 };
 
 use crate::{
@@ -90,6 +91,9 @@ impl State {
             ..self.draft_job(context, BackupJobKind::Backup, key.1)
         };
         self.queue_backup(context, job, &snapshots).or_else(|refusal| {
+            if refusal.cause == ErrorCause::Flattening {
+                return Err(not_due());
+            }
             let why = format!("the backup could not start: {}", refusal.into_error());
             self.backups.schedules.update(key, |schedule| schedule.runs.fail(context.log_time, why));
             done(0_u64)

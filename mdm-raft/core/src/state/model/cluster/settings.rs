@@ -79,6 +79,8 @@ settings! {
         "a new password has at least this many characters; existing ones stay valid";
     RebalanceAuto = "rebalance.auto", 1, 0..=1,
         "1: replicas move automatically to devices below their share, such as new ones; 0: only on request";
+    FlattenAuto = "flatten.auto", 1, 0..=1,
+        "1: clones are flattened in the background before their tree reaches a limit; 0: only on request";
     MovesPerDevice = "rebalance.groups_per_device", 4, 1..=1_024,
         "maximum number of concurrent replica moves from or to one device";
     SlowDiskRecovery = "slow_disk.recovery_ms", 600_000, 30_000..=86_400_000,

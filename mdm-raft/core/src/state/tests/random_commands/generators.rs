@@ -253,6 +253,9 @@ fn random_snapshot_command(rng: &mut ChaCha8Rng, world: &World) -> Body {
     let (barrier, attempt, void) = open.choose(rng).copied().unwrap_or((rng.random_range(1..9), 1, false));
     let attempt = attempt + u32::from(rng.random_bool(0.1));
     match rng.random_range(0..34_u32) {
+        29 if rng.random_bool(0.5) => {
+            crate::state::tests::volume::flatten::begin_flatten(world, &[&one(rng, &free), &one(rng, &free)])
+        }
         29 => crate::state::tests::volume::moves::begin_move(&one(rng, &free), ""),
         30 => crate::state::tests::volume::moves::cancel(&one(rng, &volumes)),
         31..=33 => crate::state::tests::volume::moves::advance(

@@ -74,6 +74,11 @@ fn apply_with_retry(rng: &mut ChaCha8Rng, world: &mut World, generator: &mut Gen
     let request = Request { client: client.into(), sequence: sequence.into(), low_water: low_water.into() };
     let outcome = world.apply_once(request, body.clone());
     generator.client = Some((client, sequence + 1));
+    if outcome.error().is_some_and(|error| error.cause() == pflex_proto::pb::ErrorCause::Flattening) {
+        assert_eq!(world.state.stored_outcome(request.client, request.sequence), None, "seed {seed}: a retry runs");
+        generator.last = None;
+        return;
+    }
     if rng.random_bool(0.3) {
         if generator.forgets {
             world.drop_outcome(request);

@@ -48,7 +48,7 @@ fn writes_pause_after_all_prepared_and_resume_after_all_paused() {
     for early in [
         AttemptInput::Closed(member(1, 1)),
         AttemptInput::Opened(member(1, 1), true),
-        AttemptInput::Settled(member(1, 1)),
+        AttemptInput::Settled(member(1, 1), None),
     ] {
         assert_eq!(attempt_state.handle(early), []);
     }
@@ -73,7 +73,7 @@ fn writes_pause_after_all_prepared_and_resume_after_all_paused() {
         assert_eq!(attempt_state.result(), None);
         attempt_state.handle(AttemptInput::Opened(primary, true));
         assert_eq!(attempt_state.result(), None, "the writes are not durable yet");
-        attempt_state.handle(AttemptInput::Settled(primary));
+        attempt_state.handle(AttemptInput::Settled(primary, None));
     }
     assert_eq!(attempt_state.result(), Some(AttemptResult::Succeeded));
 }
@@ -186,11 +186,15 @@ fn a_void_attempt_is_retried_and_a_valid_one_commits() {
         leader.barriers.handle_reply(id, heard);
     }
     let remaining_primaries = [member(1, 1), member(2, 1)];
-    for heard in [AttemptInput::Closed, |primary| AttemptInput::Opened(primary, true), AttemptInput::Settled] {
+    for heard in [
+        AttemptInput::Closed,
+        |primary| AttemptInput::Opened(primary, true),
+        |primary| AttemptInput::Settled(primary, None),
+    ] {
         remaining_primaries.iter().for_each(|primary| drop(leader.barriers.handle_reply(id, heard(*primary))));
     }
     let (_, commands) = leader.scan(&mut world, at + 130);
-    assert_eq!(commands, [Body::EndCut(proto::EndCut { cut_id: 1, attempt: 2 })]);
+    assert_eq!(commands, [Body::EndCut(proto::EndCut { cut_id: 1, attempt: 2, unwritten_from_layer: 0 })]);
     assert!(world.state.volume_by_name("v@a").is_some());
 }
 

@@ -28,7 +28,7 @@ pub(crate) fn retry(barrier_id: u64, attempt: u32) -> Body {
 }
 
 pub(crate) fn end(barrier_id: u64, attempt: u32) -> Body {
-    Body::EndCut(proto::EndCut { cut_id: barrier_id, attempt })
+    Body::EndCut(proto::EndCut { cut_id: barrier_id, attempt, unwritten_from_layer: 0 })
 }
 
 pub(crate) fn abandon(barrier_id: u64) -> Body {

@@ -1,5 +1,6 @@
 //! Tests of volumes and mappings.
 
+pub(super) mod flatten;
 pub(super) mod moves;
 mod revocation;
 

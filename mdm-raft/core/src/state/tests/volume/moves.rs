@@ -27,7 +27,7 @@ use crate::{
 };
 
 pub(crate) fn begin_move(volume: &str, pool: &str) -> Body {
-    Body::BeginMove(proto::BeginMove { volume: volume.into(), pool: pool.into() })
+    Body::BeginMove(proto::BeginMove { volume: volume.into(), pool: pool.into(), ..Default::default() })
 }
 
 pub(crate) fn cancel(volume: &str) -> Body {
@@ -40,12 +40,12 @@ pub(crate) fn advance(world: &World, step: MoveStep) -> Body {
     Body::AdvanceMove(proto::AdvanceMove { to_tree_id, round, step: step.into() })
 }
 
-fn moving(world: &World) -> Option<&Move> {
+pub(crate) fn moving(world: &World) -> Option<&Move> {
     world.state.all_moves().next().map(|(_, moving)| moving)
 }
 
 /// Commits the snapshot barrier of a volume move's copy round, on its second attempt.
-fn end_barrier(world: &mut World) {
+pub(crate) fn end_barrier(world: &mut World) {
     let barrier = world.state.all_barriers().next().unwrap().id.0;
     world.ok(retry(barrier, 1));
     world.ok(end(barrier, 2));

@@ -65,6 +65,7 @@ impl Detector {
         stalls.extend(sample.black_holes.iter().filter_map(|sds| black_hole(state, *sds)));
         for (component, report) in &sample.reports {
             stalls.extend(waiting_io(state, *component, &report.waiting, sample.timeout));
+            stalls.extend(failed_attachments(state, *component, &report.failed));
             stalls.extend(report.volume_keys.as_ref().and_then(|keys| locked_volumes(state, *component, keys)));
             stalls
                 .extend(report.disk.as_ref().and_then(|disk| low_disk_space(state.component_label(*component)?, disk)));
@@ -148,6 +149,14 @@ fn waiting_io(state: &State, client: Component, waiting: &[pb::WaitingIo], timeo
     let why =
         format!("a request to {volume} has waited for {waited}{others}: {}; see `pflex why {volume}`", oldest.why);
     Some(Finding { related, ..Finding::warning(Code::IoBlocked, state.component_label(client)?, why) })
+}
+
+fn failed_attachments(state: &State, client: Component, failed: &[pb::WaitingIo]) -> Option<Finding> {
+    let others = if failed.len() > 1 { format!(" (one of {} attachments)", failed.len()) } else { String::new() };
+    let cause = format!("{}{others}", failed.first()?.why);
+    let volumes = failed.iter().filter_map(|it| state.volume(VolumeId(it.volume_id)));
+    let related = volumes.map(|volume| format!("volume {}", volume.name)).collect();
+    Some(Finding { related, ..Finding::warning(Code::AttachmentFailed, state.component_label(client)?, cause) })
 }
 
 fn low_disk_space(object: String, disk: &pb::DiskShortage) -> Option<Finding> {

@@ -6,6 +6,7 @@
 //! timers.
 
 mod detector;
+mod events;
 mod job_progress;
 
 use std::{collections::BTreeSet, time::Duration};
@@ -19,7 +20,10 @@ use pflex_mdm_core::{
 };
 use tokio::time::MissedTickBehavior;
 
-use self::detector::{Detector, Sample};
+use self::{
+    detector::{Detector, Sample},
+    events::IoEvents,
+};
 use crate::api::Api;
 
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -34,12 +38,13 @@ pub(crate) async fn run(api: Api) {
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     // Time is counted in ticks, so that a pause of this process does not count as another component's stall.
     let (mut now, mut term, mut detector) = (Duration::ZERO, None, Detector::default());
+    let mut events = IoEvents::default();
     while api.shutdown().run_until_cancelled(ticks.tick()).await.is_some() {
         now += INTERVAL;
         let leader = api.group().leader().get();
         let leading = leader.is_leader.then_some(leader.term);
         if std::mem::replace(&mut term, leading) != leading {
-            detector = Detector::default();
+            (detector, events) = Default::default();
         }
         let mut stalls = Vec::new();
         if leading.is_some() {
@@ -50,6 +55,12 @@ pub(crate) async fn run(api: Api) {
                 let sample = Sample { last_log: group.last_log.unwrap_or(0), members, ..api.sample(state) };
                 detector.observe(now, state, &sample)
             });
+            let of_hosts = api.read_local(|state| api.nvme_findings(state));
+            for event in events.observe(now, stalls.iter().chain(&of_hosts)) {
+                let api = api.clone();
+                // Sampling must go on without a quorum. The next leader records the events again.
+                tokio::spawn(async move { drop(api.propose(None, event).await) });
+            }
         }
         log_changes(&api.reports().stalls(), &stalls);
         api.reports().set_stalls(stalls);

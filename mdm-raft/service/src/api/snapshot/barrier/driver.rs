@@ -21,7 +21,7 @@ use pflex_mdm_core::{
 use pflex_mdm_raft::EncodedCommand;
 use pflex_proto::{
     ids::{PoolId, Revision},
-    pb::{TreesInForce, layers_order::Order},
+    pb::{ErrorCause, TreesInForce, layers_order::Order},
 };
 use tokio::{task::JoinSet, time::MissedTickBehavior};
 
@@ -41,7 +41,10 @@ enum CommandTarget {
 /// Runs the driver of snapshot barriers and volume moves whenever this MDM is the leader, until shutdown.
 pub(in crate::api) async fn run(api: Api) {
     let step_down = || api.server_streams().lock_state().barriers = BarrierCoordinator::default();
-    api.while_leader(|| run_as_leader(&api), step_down).await;
+    let lead = || async {
+        tokio::join!(run_as_leader(&api), super::flatten::run(&api));
+    };
+    api.while_leader(lead, step_down).await;
 }
 
 async fn run_as_leader(api: &Api) {
@@ -120,12 +123,15 @@ async fn execute(api: &Api, body: Body) {
     let Some(refusal) = refusal else { return };
     tracing::debug!(?body, %refusal, "a step of a volume snapshot or volume move was rejected");
     match body {
-        Body::EndCut(proto::EndCut { cut_id, attempt }) | Body::RetryCut(proto::RetryCut { cut_id, attempt }) => {
+        Body::EndCut(proto::EndCut { cut_id, attempt, .. }) | Body::RetryCut(proto::RetryCut { cut_id, attempt }) => {
             let (id, now) = (AttemptId { barrier: BarrierId(cut_id), attempt }, api.log_time());
             match refusal.code() {
                 // The snapshot tree is at its layer limit. Give up, because IO may be blocked on this snapshot barrier.
                 ErrorCode::Limit => {
-                    api.server_streams().lock_state().barriers.give_up(id, refusal.cause(), refusal.what)
+                    // The outcome is final, so the caller must not send the request again.
+                    let cause =
+                        Some(refusal.cause()).filter(|it| *it != ErrorCause::Flattening).unwrap_or(ErrorCause::Busy);
+                    api.server_streams().lock_state().barriers.give_up(id, cause, refusal.what)
                 }
                 _passing => api.server_streams().lock_state().barriers.handle_rejection(id, refusal.what, now),
             }

@@ -6,6 +6,7 @@
 //! **Lock order:** the replicated state first, then the lock of [`ServerStreams`].
 
 mod driver;
+mod flatten;
 mod shrink;
 
 use std::{
@@ -16,7 +17,7 @@ use std::{
 use pflex_common::certificate::ProcessRole;
 use pflex_proto::{
     grpc_error_status::{self, Reason},
-    ids::{DeviceId, Member, ProcessId, SdsId, VtreeId},
+    ids::{DeviceId, LayerId, Member, ProcessId, SdsId, VtreeId},
     pb::{
         self, CutStep, LayersOrder, LayersReport, cuts_server::Cuts as CutsService, layers_order, layers_report::Report,
     },
@@ -223,7 +224,9 @@ impl StreamsState {
             (CutStep::Prepare, ..) => AttemptInput::Prepared(sds),
             (CutStep::Close, Some(device), _) => AttemptInput::Closed(device),
             (CutStep::Open, Some(device), _) => AttemptInput::Opened(device, answer.unbroken),
-            (CutStep::Settle, Some(device), None) => AttemptInput::Settled(device),
+            (CutStep::Settle, Some(device), None) => {
+                AttemptInput::Settled(device, Some(answer.unwritten_from_layer).filter(|it| *it != 0).map(LayerId))
+            }
             (CutStep::Settle, Some(_), Some(at)) => {
                 return self.barriers.give_up(id, pb::ErrorCause::DataBeyondEnd, data_beyond_message(at));
             }

@@ -333,7 +333,7 @@ impl Thread {
             self.primary_pgs.get(pg).is_some_and(|primary_pg| primary_pg.pending.contains_key(write))
         });
         if waits.is_empty() && self.primary_pgs.values().all(|primary_pg| primary_pg.opening.is_empty()) {
-            self.out.answers.push((*id, AttemptInput::Settled(*me)));
+            self.out.answers.push((*id, AttemptInput::Settled(*me, None)));
             self.settling = None;
         }
     }

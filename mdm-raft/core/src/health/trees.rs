@@ -1,0 +1,33 @@
+//! Findings about volume trees that are near a limit which their clones share.
+
+use pflex_proto::layer_tree::MAX_CHAIN_LENGTH;
+
+use super::{Code, Finding, Observations};
+use crate::{
+    planner::flatten::TreeLoad,
+    state::{limits::MAX_TREE_VOLUMES, model::VolumeTree},
+};
+
+pub(super) fn finding(seen: &Observations<'_>, tree: &VolumeTree) -> Option<Finding> {
+    let (state, load) = (seen.state, TreeLoad::of(seen.state, tree)?);
+    let (volume, used, limit, of) = match load.deep.first().filter(|_| load.volumes < MAX_TREE_VOLUMES) {
+        Some((volume, depth)) => (*volume, *depth, MAX_CHAIN_LENGTH, "stacked layers"),
+        None => (
+            state.volumes_of_tree(tree.id).next()?,
+            load.volumes,
+            MAX_TREE_VOLUMES,
+            "volumes, snapshots and clones in its tree",
+        ),
+    };
+    let (object, cause) = (format!("volume {}", volume.name), format!("it has {used} of {limit} {of}"));
+    let finding = match used >= limit {
+        true => Finding::warning(Code::LimitReached, object, format!("{cause}, which blocks snapshots and clones")),
+        false => Finding::notice(Code::LimitNear, object, cause),
+    };
+    Some(match tree.moving.is_none().then(|| load.group(state, tree, seen.devices)) {
+        Some(Err(why)) => finding.with_remedy(format!(
+            "delete clones or run `pflex volume flatten`; that does not happen by itself because {why}"
+        )),
+        Some(Ok(_)) | None => finding.with_remedy("wait while clones are flattened; see `pflex volume moves`"),
+    })
+}

@@ -1,0 +1,60 @@
+//! Records an event when a finding says that the IO of an application waits or fails.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use pflex_common::compat::IO_INTERRUPTED;
+use pflex_mdm_core::{
+    command::{
+        Body,
+        proto::{RecordEvent, record_event::Kind},
+    },
+    health::{Code, Finding, Severity},
+};
+
+/// A client that is down or cannot reach a server has events of its own.
+const CODES: [Code; 4] = [Code::IoBlocked, Code::AttachmentFailed, Code::VolumeKeyMissing, Code::HostNoPath];
+/// A finding that returns within this time is the same interruption.
+const SAME_WITHIN: Duration = Duration::from_secs(10);
+/// Further events wait for the next sample.
+const MAX_PER_SAMPLE: usize = 8;
+/// Fits the limit of an event's text in any script.
+const MAX_CHARS: usize = 240;
+
+/// When each finding that has an event was last seen.
+#[derive(Default)]
+pub(super) struct IoEvents(BTreeMap<(Code, String), Duration>);
+
+impl IoEvents {
+    pub(super) fn observe<'a>(&mut self, now: Duration, findings: impl Iterator<Item = &'a Finding>) -> Vec<Body> {
+        self.0.retain(|_, seen| now - *seen < SAME_WITHIN);
+        let mut events = Vec::new();
+        for finding in findings.filter(|it| CODES.contains(&it.code) && it.severity > Severity::Info) {
+            let key = (finding.code, finding.object.clone());
+            if (events.len() < MAX_PER_SAMPLE || self.0.contains_key(&key)) && self.0.insert(key, now).is_none() {
+                let what = IO_INTERRUPTED.chars().chain(finding.cause.chars().take(MAX_CHARS)).collect();
+                events.push(Body::RecordEvent(RecordEvent {
+                    kind: Kind::IoInterruption.into(),
+                    object: finding.object.clone(),
+                    what,
+                    who: None,
+                }));
+            }
+        }
+        events
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_interruption_gets_one_event() {
+        let mut findings: Vec<_> =
+            (0..10).map(|n| Finding::warning(Code::HostNoPath, format!("host {n}"), "")).collect();
+        findings.push(Finding::warning(Code::ClockSkew, "sds 1", ""));
+        let mut events = IoEvents::default();
+        let counts = [0, 1, 2, 60].map(|now| events.observe(Duration::from_secs(now), findings.iter()).len());
+        assert_eq!(counts, [8, 2, 0, 8]);
+    }
+}

@@ -1,0 +1,28 @@
+//! The leader's task that starts background flattens, as `planner::flatten` decides.
+
+use std::time::Duration;
+
+use pflex_mdm_core::{planner::flatten::FlattenPlanner, state::State};
+
+use crate::api::Api;
+
+/// Requests at a tree's limit wait only while a flatten runs, so the next one must follow soon.
+const BUSY_INTERVAL: Duration = Duration::from_millis(100);
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+
+pub(super) async fn run(api: &Api) {
+    let mut planner = FlattenPlanner::default();
+    loop {
+        if api.read_local(|state| planner.has_candidates(state)) {
+            let (reports, now) = (api.device_reports(), api.log_time());
+            if let Some(begin) = api.read_local(|state| planner.poll(state, &reports, now)) {
+                match api.propose(None, begin).await {
+                    Ok((_, answer)) => planner.started(&answer, now),
+                    Err(error) => tracing::debug!(%error, "cannot start a background flatten"),
+                }
+            }
+        }
+        let is_busy = api.read_local(|state: &State| state.all_moves().any(|(_, moving)| moving.background));
+        tokio::time::sleep(if is_busy { BUSY_INTERVAL } else { IDLE_INTERVAL }).await;
+    }
+}
