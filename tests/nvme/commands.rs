@@ -130,7 +130,7 @@ fn changes_arrive_by_events(fabric: &Fabric, controller: &mut Controller) {
 fn hosts_and_gateways_are_managed(fabric: &Fabric, controller: &Controller) {
     let cluster = &fabric.cluster;
     wait_for_json(cluster, "host show web", |host| {
-        host["active_gateway"] == "sdc1" && host["namespaces"][1]["volume"] == "db"
+        host["active_gateway"] == "sdc1" && host["namespaces"][0]["volume"] == "db"
     });
     cluster.expect(0, "status --check");
     for (words, expected) in [
