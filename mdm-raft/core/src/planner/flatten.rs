@@ -64,8 +64,8 @@ pub(crate) enum Obstacle {
 /// The background flattens of one leader term.
 #[derive(Debug, Default)]
 pub struct FlattenPlanner {
-    /// The revision at which each large tree was last found within its limits.
-    checked: BTreeMap<VtreeId, Revision>,
+    /// The [`stamp`] at which each large tree was last found within its limits.
+    checked: BTreeMap<VtreeId, (Revision, usize)>,
     attempts: BTreeMap<VtreeId, Attempt>,
     proposed: Option<VtreeId>,
 }
@@ -82,7 +82,7 @@ impl FlattenPlanner {
     pub fn has_candidates(&mut self, state: &State) -> bool {
         self.checked.retain(|id, _| state.tree(*id).is_some());
         let fine: Vec<_> = self.unchecked(state).filter(|tree| TreeLoad::of(state, tree).is_none()).collect();
-        self.checked.extend(fine.into_iter().map(|tree| (tree.id, tree.changed)));
+        self.checked.extend(fine.into_iter().map(|tree| (tree.id, stamp(state, tree))));
         self.unchecked(state).next().is_some() || state.all_moves().any(|(_, moving)| moving.background)
     }
 
@@ -120,7 +120,7 @@ impl FlattenPlanner {
     }
 
     fn unchecked<'a>(&self, state: &'a State) -> impl Iterator<Item = &'a VolumeTree> {
-        state.all_trees().filter(|tree| is_large(tree) && self.checked.get(&tree.id) != Some(&tree.changed))
+        state.all_trees().filter(move |tree| is_large(tree) && self.checked.get(&tree.id) != Some(&stamp(state, tree)))
     }
 }
 
@@ -214,6 +214,11 @@ fn powerflex_relatives(state: &State, tree: VtreeId) -> BTreeSet<VolumeId> {
 /// Whether a tree has enough layers to be near a limit.
 pub(crate) const fn is_large(tree: &VolumeTree) -> bool {
     tree.layers.live.len() >= DEEP
+}
+
+/// Identifies a tree's load. The revision alone does not cover its volumes.
+fn stamp(state: &State, tree: &VolumeTree) -> (Revision, usize) {
+    (tree.changed, state.volumes_of_tree(tree.id).count())
 }
 
 fn weight(volumes: &[&Volume]) -> usize {
