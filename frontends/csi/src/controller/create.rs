@@ -1,6 +1,6 @@
 //! `CreateVolume`: an empty volume, or a clone of a snapshot or volume.
 //!
-//! The steps are: create or clone, grow a clone and move it to its class's pool, set the schedule and the labels. A
+//! The steps are: create or clone, move a clone to its class's pool and grow it, set the schedule and the labels. A
 //! volume without the attribute `csi_source` is unfinished.
 
 use pflex_admin::{mdm_read, mdm_write};
@@ -88,8 +88,12 @@ impl ValidatedRequest {
                 source.name
             )));
         }
-        self.size_of_clone(&source)?;
+        let bytes = self.size_of_clone(&source)?;
         pool.check_not_full()?;
+        if source.pool_id != pool.id {
+            // Otherwise each retry would copy the data, and only then fail to grow.
+            pool.check_room_for(bytes)?;
+        }
         let request = pb::CloneVolumeRequest { request: None, source: by_id(source.id), name: self.name.clone() };
         let clone = mdm_write!(cluster.mdm.with_timeouts(BARRIER_TIMEOUTS), Snapshots.clone_volume(request));
         self.finish(cluster, clone.map_err(to_status)?).await
@@ -147,8 +151,9 @@ impl ValidatedRequest {
     async fn apply_class(&self, cluster: &Cluster, mut volume: pb::Volume) -> Result<pb::Volume, Status> {
         if self.source.is_some() {
             let bytes = self.size_of_clone(&volume)?;
-            volume = volume::grow(cluster, volume, bytes).await?;
+            // In this order, the source's pool needs no room for the final size.
             volume::move_to(cluster, &volume, Pools::read(cluster).await?.for_class(&self.class)?.id).await?;
+            volume = volume::grow(cluster, volume, bytes).await?;
         }
         if let Some(schedule) = self.class.backup_schedule.clone() {
             let request = pb::AssignScheduleRequest { request: None, volume: by_id(volume.id), schedule };

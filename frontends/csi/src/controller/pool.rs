@@ -1,6 +1,7 @@
 //! Pools: which one a StorageClass means, its free space, and the condition of its volumes.
 
 use pflex_admin::mdm_list;
+use pflex_common::display::size::format_size;
 use pflex_proto::pb::{self, ListRequest, PoolFullness, PoolRow};
 use tonic::Status;
 
@@ -20,6 +21,23 @@ impl Pool {
     /// Refuses to add to a full pool. The cluster would allow it, because volumes are thin, but writes would fail.
     pub(super) fn check_not_full(&self) -> Result<(), Status> {
         if self.is_full() { Err(Status::resource_exhausted(self.describe_full())) } else { Ok(()) }
+    }
+
+    /// Refuses a volume that would exceed the over-commit limit.
+    pub(super) fn check_room_for(&self, bytes: u64) -> Result<(), Status> {
+        if bytes <= self.unprovisioned_bytes() {
+            return Ok(());
+        }
+        Err(Status::resource_exhausted(format!(
+            "pool {} is {} below its over-commit limit, and the volume needs {}; add devices or choose a smaller size",
+            self.name,
+            format_size(self.unprovisioned_bytes()),
+            format_size(bytes)
+        )))
+    }
+
+    fn unprovisioned_bytes(&self) -> u64 {
+        self.row.provision_limit_bytes.saturating_sub(self.row.provisioned_bytes)
     }
 
     /// Returns the condition of the pool's volumes, each of which is spread over all its placement groups.
@@ -103,7 +121,7 @@ pub(super) async fn capacity(
     let stated = request.volume_capabilities.iter().filter(|one| one.access_mode.is_some_and(|mode| mode.mode != 0));
     let capabilities: Result<Vec<_>, _> = stated.map(|capability| Capability::parse(Some(capability))).collect();
     let unprovisioned = match capabilities.is_ok() && !pool.is_full() {
-        true => pool.row.provision_limit_bytes.saturating_sub(pool.row.provisioned_bytes),
+        true => pool.unprovisioned_bytes(),
         false => 0,
     };
     let writable = pool.row.writable_bytes.unwrap_or(pool.row.capacity_bytes.saturating_sub(pool.row.used_bytes));
