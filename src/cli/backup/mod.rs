@@ -6,6 +6,7 @@
 mod catalog;
 mod claims;
 mod credentials;
+mod free_names;
 pub(super) mod job;
 mod latest;
 mod location;
@@ -245,6 +246,8 @@ async fn restore(env: &CommandEnv, args: RestoreArgs) -> Result<(), Failure> {
         }
         (Some(_), Some(_)) | (None, None) => {}
     }
+    // Kubernetes finds a claim's volume by its id, so any name will do.
+    let may_rename = backup.claims.describe().is_some() && renamings.is_empty() && !in_place;
     let catalog = Catalog::open(env, &choice)?;
     let (id, volume) = match backup.claims.describe() {
         None => (catalog.resolve(&backup).await?, backup.volume.clone()),
@@ -279,6 +282,9 @@ async fn restore(env: &CommandEnv, args: RestoreArgs) -> Result<(), Failure> {
         }
     }
     let (session, target, what) = (target_session(env)?, choice.target, format!("restore backup {id}"));
+    if may_rename {
+        free_names::avoid_reserved(&session, &mut names).await?;
+    }
     let request = RestoreBackupRequest {
         request: None,
         target: target.target,

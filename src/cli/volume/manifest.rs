@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use pflex_admin::mdm_read;
-use pflex_common::claim::Claim;
+use pflex_common::claim::{Claim, NAME_LABEL, NAMESPACE_LABEL};
 use pflex_proto::{
     id_in_place_of_name::by_id,
     pb::{EntityKind, Volume},
@@ -31,7 +31,7 @@ pub(in crate::cli) struct ManifestArgs {
     /// The claim [default: the one in the volume's labels].
     #[arg(long, value_name = "NAMESPACE/NAME")]
     claim: Option<Claim>,
-    /// All volumes that had a claim in this namespace.
+    /// All volumes that had a claim in this namespace, except those that the driver created in this cluster.
     #[arg(long, conflicts_with_all = ["claim", "volumes"])]
     namespace: Option<String>,
     /// The StorageClass, which decides whether the claim can grow.
@@ -80,7 +80,19 @@ async fn claimed_volumes(session: &Session, args: &ManifestArgs) -> Result<BTree
     let mut names = args.volumes.clone();
     if names.is_empty() {
         let is_chosen = |it: &Claim| args.claim.as_ref() == Some(it) || args.namespace.as_ref() == Some(&it.namespace);
-        names.extend(labelled.iter().filter(|(_, claim)| is_chosen(claim)).map(|(id, _)| by_id(*id)));
+        for row in &rows {
+            let Some(claim) = labelled.get(&row.id).filter(|claim| is_chosen(claim)) else { continue };
+            // Such a volume has a PersistentVolume already. Backups and replication do not carry the attribute.
+            if args.namespace.is_some() && row.attributes.as_ref().is_some_and(|it| it.csi_source.is_some()) {
+                eprintln!(
+                    "skipping volume {} of claim {claim}: the driver created it here; name it if its \
+                     PersistentVolume is gone",
+                    row.name
+                );
+            } else {
+                names.push(by_id(row.id));
+            }
+        }
     }
     let mut found = BTreeMap::new();
     for name in &names {
@@ -93,13 +105,20 @@ async fn claimed_volumes(session: &Session, args: &ManifestArgs) -> Result<BTree
             return Err(Failure::new(Exit::Usage, format!("volume {name} has no claim in its labels"))
                 .remedy("give --claim NAMESPACE/NAME"));
         };
+        if labelled.get(&volume.id) != Some(claim) {
+            eprintln!(
+                "warning: the labels of volume {0} do not name claim {claim}, and backups find claims by them; run \
+                 `pflex label set volume {0} {NAMESPACE_LABEL}={1} {NAME_LABEL}={2}`",
+                volume.name, claim.namespace, claim.name
+            );
+        }
         if let Some(other) = found.insert(claim.clone(), volume) {
             let why = format!("volumes {} and {} would both have the claim {claim}", other.name, found[claim].name);
             return Err(Failure::new(Exit::Conflict, why).remedy("name one of them"));
         }
     }
     if found.is_empty() {
-        return Err(Failure::new(Exit::NotFound, "no volume has such a claim")
+        return Err(Failure::new(Exit::NotFound, "no restored volume has such a claim")
             .remedy("restore it first, or see `pflex label list volume`"));
     }
     Ok(found)
