@@ -511,12 +511,16 @@ impl<G: AdmissionControl> BlockBackend for VolumeBackend<G> {
 
     async fn write(&self, offset: ByteOffset, data: Bytes, durability: Durability) -> Result<(), IoError> {
         let range = ByteRange { offset, length: ByteCount(data.len() as u64) };
-        self.write_parts(range, self.volume.bulk_writes.kind_of(range), data, durability, self.parts(range)).await
+        let (bulk, now) = (&self.volume.bulk_writes, std::time::Instant::now);
+        let outcome = self.write_parts(range, bulk.kind_of(range, now), data, durability, self.parts(range)).await;
+        bulk.finished(range, now);
+        outcome
     }
 
     /// A no-op in a `sync` pool, where writes are acknowledged only when durable on every in-sync replica, unless the
     /// volume has just moved there from a writeback pool.
     async fn flush(&self) -> Result<(), IoError> {
+        self.volume.bulk_writes.flushed();
         if !self.volume.spec().writeback && self.volume.unflushed_pgs() == 0 {
             return Ok(());
         }
