@@ -220,6 +220,23 @@ fn settings_are_kept_or_refused(api: &Gateway) {
 }
 
 #[test]
+fn neither_api_restores_under_a_silent_reader() {
+    let api = Gateway::start(SMALL);
+    let demo = &api.ids("Volume")[0];
+    let key = text(&api.cluster.json("key create test --role operator -o json")["key"]);
+    api.cluster.expect(0, "volume map demo sdc1 --access ro");
+    api.cluster.expect(0, "snapshot create demo@a");
+    let source = json!({ "srcVolumeId": api.ids("Volume").into_iter().find(|id| id != demo) });
+    let restore = json!({ "volume": "demo", "snapshot": "demo@a", "again": "demo" });
+    api.cluster.kill("sdc1");
+    refused(api.post_action("Volume", demo, "overwriteVolumeContent", source.clone()), 1, "unreachable sdc1");
+    let answer = api.send_to_console(&key, "volumes/restore", Some(&restore)).to_string();
+    assert!(answer.contains("unreachable sdc1") && api.ids("Volume").len() == 2, "{answer}");
+    api.cluster.expect(0, "volume unmap demo sdc1 --yes");
+    ok(api.post_action("Volume", demo, "overwriteVolumeContent", source));
+}
+
+#[test]
 fn snapshots_are_volumes_with_the_data_of_their_moment() {
     let api = Gateway::start(SMALL);
     let (demo, sdc) = (&api.ids("Volume")[0], json!({ "sdcId": api.ids("Sdc")[0] }));

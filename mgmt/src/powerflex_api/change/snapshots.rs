@@ -61,7 +61,15 @@ impl RequestContext {
 
     pub(super) async fn overwrite(&self, id: Id, params: &Params) -> Result<()> {
         let source = params.id("srcVolumeId", Kind::Volume)?;
-        self.release_secure_copy(&self.volume(id).await?).await?;
+        let volume = self.volume(id).await?;
+        // Even a read-only device keeps serving its host's cached data.
+        if let Some(places) = self.caller.where_attached(&volume).await? {
+            return Err(Error::refused(format!(
+                "The volume is {places}, where cached data would not match the new content. Unmount it there, then \
+                 detach or unmap it"
+            )));
+        }
+        self.release_secure_copy(&volume).await?;
         if self.volume(source).await?.frozen {
             return self.restore(id, source).await;
         }

@@ -11,9 +11,8 @@ use pflex_proto::pb::{
 use tonic::Code;
 
 use super::{
-    Action, ActionError, ActionParams, Call, Creates, Done, Field, FieldKind, Prefill, Subject, field, mappings,
-    optional,
-    volumes::{LIST, PAGE, VOLUME, overcommit_warning},
+    Action, ActionError, ActionParams, Call, Creates, Done, Field, FieldKind, Prefill, Subject, field, optional,
+    volumes::{LIST, PAGE, VOLUME, find_volume, overcommit_warning},
 };
 use crate::{
     cluster::Caller,
@@ -88,7 +87,6 @@ pub(super) const ACTIONS: &[Action] = &[
     )
     .fields(&[VOLUME, SNAPSHOT, CONFIRM])
     .prefill(|subject| Box::pin(restorable(subject)))
-    .risk(|call| Box::pin(restore_risk(call)))
     .run(|call| Box::pin(restore(call))),
     Action::new(
         "volumes/delete-snapshot",
@@ -188,16 +186,17 @@ async fn protect(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionEr
     Ok(done)
 }
 
-/// Even a read-only device keeps serving its host's cached data.
-async fn restore_risk(call: Call<'_>) -> Option<String> {
-    let attached = mappings::attached(call).await?;
-    Some(attached + ", where cached data would not match the snapshot; unmount and detach it there")
-}
-
 async fn restore(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let volume = params.text("volume")?;
     params.confirm(&volume)?;
     let snapshot = params.text("snapshot")?;
+    // Even a read-only device keeps serving its host's cached data.
+    if let Some(places) = caller.where_attached(&find_volume(caller, &volume).await?).await? {
+        return Err(ActionError::Precondition(format!(
+            "volume {volume} is {places}, where cached data would not match the snapshot; unmount it there, then \
+             detach or unmap it"
+        )));
+    }
     let message = format!("Volume {volume} was restored from {snapshot}.");
     let request = RestoreVolumeRequest { snapshot, volume, ..Default::default() };
     let reply = mdm_write!(with_barrier_timeout(caller), Snapshots.restore(request))?;
