@@ -10,7 +10,7 @@ use std::{
     thread::JoinHandle,
 };
 
-use rustix::process::{Signal, kill_process};
+use rustix::process::{Pid, Signal, kill_process};
 
 use crate::{
     attach::host::{Host, Mount, has_block, open_direct, sh, size_of, write_block},
@@ -78,6 +78,14 @@ fn start_waiting_write(host: &Host, device: &Path) -> JoinHandle<std::io::Result
     write
 }
 
+/// Waits for a finding with `code`, and for an `io.interrupt` event that contains `cause`.
+fn expect_interruption(host: &Host, code: &str, cause: &str) {
+    wait_for_json(host, "status", |status| has_finding(status, code));
+    wait_for_json(host, "event list", |events| {
+        events.as_array().unwrap().iter().any(|it| it["kind"] == "io.interrupt" && it.to_string().contains(cause))
+    });
+}
+
 #[test]
 fn ext4_and_xfs_live_through_restarts_an_outage_and_a_resize() {
     let Some(host) = Host::start(ONE_CLIENT) else { return };
@@ -137,6 +145,7 @@ fn io_outlasts_the_clients_deadline_unless_the_attachment_has_one() {
     // The state is paused only after a write has waited for several times the client's deadline.
     let write = start_waiting_write(&host, &unlimited);
     assert!(write_block(&limited, 0, 1).is_err());
+    expect_interruption(&host, "attachment-failed", "--io-deadline");
     host.up(0);
     write.join().unwrap().unwrap();
     eventually("IO works again after the deadline has failed some", || write_block(&limited, 0, 2).ok());
@@ -214,12 +223,7 @@ fn reports_follow_a_killed_service_and_a_removed_device() {
     sh(&format!("losetup -d {}", device.canonicalize().unwrap().display()));
     host.wait_for_state("failed");
     wait_for_json(&host, "volume show demo", |volume| volume["attachments"][0]["state"] == "failed");
-    wait_for_json(&host, "status", |status| has_finding(status, "attachment-failed"));
-    wait_for_json(&host, "event list", |events| {
-        let is_it =
-            |it: &serde_json::Value| it["kind"] == "io.interrupt" && it.to_string().contains("removed the device");
-        events.as_array().unwrap().iter().any(is_it)
-    });
+    expect_interruption(&host, "attachment-failed", "removed the device");
     host.expect(0, "volume detach demo");
     wait_for_json(&host, "status", |status| status["health"] == "ok");
 }
@@ -256,6 +260,24 @@ fn a_killed_service_does_not_suspend_an_io_deadline() {
     let write = std::thread::spawn(move || write_block(&device, 0, 1));
     eventually("the write ends", || write.is_finished().then_some(()));
     assert!(write.join().unwrap().is_err());
+    host.up(0);
+    expect_interruption(&host, "attachment-failed", "--io-deadline");
+}
+
+#[test]
+fn a_frozen_service_is_reported() {
+    let Some(host) = Host::start(ONE_CLIENT) else { return };
+    host.expect(0, "settings set health.stale_ms=10000");
+    host.attach("demo");
+    let pid = std::fs::read_to_string(host.attach_root().join("run/pid")).unwrap();
+    let service = Pid::from_raw(pid.trim().parse().unwrap()).unwrap();
+    kill_process(service, Signal::STOP).unwrap();
+    let expect = || expect_interruption(&host, "io-blocked", "the attach service does not respond");
+    // The host can remove its device only through a running service.
+    let reported = std::panic::catch_unwind(std::panic::AssertUnwindSafe(expect));
+    kill_process(service, Signal::CONT).unwrap();
+    reported.unwrap();
+    wait_for_json(&host, "status", |status| !has_finding(status, "io-blocked"));
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! Commands that must leave a device alone.
 
+use std::process::Command;
+
 use rustix::process::Signal;
 
 use crate::{
@@ -50,4 +52,33 @@ fn a_volume_of_another_cluster_is_not_detached() {
     host.refuses(6, &format!("volume detach db --mdm {theirs}"), "omit --context");
     assert!(device.exists());
     host.refuses(0, &format!("volume detach db --mdm {ours}"), "is detached");
+}
+
+#[test]
+fn during_an_outage_a_variable_detaches_only_its_own_clusters_volume() {
+    let (Some(host), Some(other)) = (Host::start(SMALL), Host::start(SMALL)) else { return };
+    let device = host.attach("demo");
+    let detaches = |variable: &str, value: String| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_pflex"));
+        command.args(["volume", "detach", "demo", "--force"]).env_clear().env(variable, value);
+        command.env("HOME", host.dir().parent().unwrap()).env("PFLEX_ATTACH_ROOT", host.attach_root());
+        let output = command.output().unwrap();
+        assert_eq!(output.status.success(), !device.exists(), "{variable}: {}", stderr(&output));
+        output.status.success()
+    };
+    other.kill("mdm1");
+    assert!(!detaches("PFLEX_CONTEXT", "mistyped".to_owned()));
+    assert!(!detaches("PFLEX_MDM", other.at(8001).to_string()));
+    ["mdm1", "sdc1"].into_iter().for_each(|process| host.kill(process));
+    assert!(detaches("PFLEX_MDM", host.at(8001).to_string()));
+}
+
+#[test]
+fn no_activation_alone_changes_a_persistent_attachment() {
+    let Some(host) = Host::start(SMALL) else { return };
+    host.attach("demo --persistent");
+    host.attach("demo --no-activation");
+    let record = std::fs::read(host.attach_root().join("state/demo.json")).unwrap();
+    let record: serde_json::Value = serde_json::from_slice(&record).unwrap();
+    assert!(record["persistent"] == true && record["no_activation"] == true, "{record}");
 }

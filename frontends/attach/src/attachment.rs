@@ -114,7 +114,7 @@ impl Attachment {
         if is_gone { pb::Attachment { device: String::new(), size_bytes: 0, ..message } } else { message }
     }
 
-    fn link(&self) -> Option<Arc<Link>> {
+    pub(crate) fn link(&self) -> Option<Arc<Link>> {
         lock(&self.state).link.clone()
     }
 

@@ -11,6 +11,7 @@ mod attachment;
 mod device_node;
 mod device_users;
 mod drivers;
+mod heartbeat;
 mod helper;
 mod link;
 mod paths;
@@ -26,6 +27,7 @@ pub use drivers::{
 };
 pub use helper::run_if_helper;
 pub use paths::Paths;
+pub use record::client_dirs_of;
 pub use service::{ServiceError, connect, run};
 
 /// Locks a mutex even if a thread panicked with it: one attachment's bug must not stop the others' IO.

@@ -6,18 +6,19 @@
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, mpsc::SyncSender};
 use std::time::Duration;
 
 use pflex_proto::pb::{
-    Attachment, AttachmentRef, AttachmentState, OpenAttachment, attach_refusal::Kind, attach_socket_request::Request,
+    AttachDriver, Attachment, AttachmentRef, AttachmentState, OpenAttachment, attach_refusal::Kind,
+    attach_socket_request::Request,
 };
 use rustix::event::EventfdFlags;
 use tracing::{info, warn};
 
-use crate::{lock, sdc_socket};
+use crate::{heartbeat, lock, sdc_socket};
 
 /// The pause between attempts to reach an SDC. It adds to the pause that applications see after a restart.
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(200);
@@ -34,6 +35,8 @@ pub(crate) struct Link {
     size: AtomicU64,
     condition: Mutex<(AttachmentState, String)>,
     has_failed: AtomicBool,
+    /// Whether the SDC has yet to learn that IO has failed at its deadline.
+    has_expired_io: AtomicBool,
     /// Becomes readable for good when the link fails.
     failed: OwnedFd,
     /// Tells the service that the size changed or the link failed.
@@ -54,6 +57,7 @@ impl Link {
             size: AtomicU64::new(0),
             condition: Mutex::new((AttachmentState::Paused, "reconnecting".to_owned())),
             has_failed: AtomicBool::new(false),
+            has_expired_io: AtomicBool::new(false),
             failed: rustix::event::eventfd(0, EventfdFlags::CLOEXEC)?,
             changed,
         })
@@ -62,7 +66,8 @@ impl Link {
     /// Makes one attempt to open `count` connections. After `None`, [`Self::condition`] has the reason.
     pub(crate) fn connect(&self, count: usize) -> Option<Vec<UnixStream>> {
         let of = Some(lock(&self.reference).clone());
-        let open = OpenAttachment { of, group: rand::random(), data_offset: self.data_offset };
+        let relay = if self.described().driver() == AttachDriver::Nbd { 0 } else { heartbeat::relay_id() };
+        let open = OpenAttachment { of, group: rand::random(), data_offset: self.data_offset, relay };
         let sockets = (0..count).map(|_| self.open(open.clone())).collect::<Option<Vec<_>>>()?;
         self.set_condition(AttachmentState::Active, String::new());
         Some(sockets)
@@ -83,6 +88,20 @@ impl Link {
     /// Records why the device's IO waits.
     pub(crate) fn pause(&self, reason: String) {
         self.set_condition(AttachmentState::Paused, reason);
+    }
+
+    /// Makes the next heartbeat say that IO has failed at its deadline.
+    pub(crate) fn record_expired_io(&self) {
+        self.has_expired_io.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns the volume's id if IO has failed at its deadline since the last call.
+    pub(crate) fn take_expired_io(&self) -> Option<u64> {
+        self.has_expired_io.swap(false, Ordering::Relaxed).then(|| self.described().volume_id)
+    }
+
+    pub(crate) fn client_dir(&self) -> &Path {
+        &self.client_dir
     }
 
     pub(crate) fn has_failed(&self) -> bool {

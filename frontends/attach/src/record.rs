@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
 use pflex_common::durable_file;
+use pflex_proto::id_in_place_of_name::id_of;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -82,6 +83,24 @@ impl Record {
             Ok(()) | Err(_) => durable_file::sync_parent(&file).map_err(io::Error::other),
         }
     }
+}
+
+/// Returns the data directories of the clients through which `volume`, a name or `id:N`, may be attached. If no record
+/// has that name, any attached volume may have been renamed to it.
+///
+/// # Errors
+/// If the records cannot be listed.
+pub fn client_dirs_of(paths: &Paths, volume: &str) -> io::Result<Vec<PathBuf>> {
+    let files = match paths.record_files() {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+        files => files?,
+    };
+    // The service ignores an unreadable record too.
+    let records = files.iter().filter_map(|file| Record::load(file).ok());
+    let (named, others): (Vec<_>, _) =
+        records.partition(|it| it.volume == volume || id_of(volume) == Some(it.volume_id));
+    let candidates = if named.is_empty() && id_of(volume).is_none() { others } else { named };
+    Ok(candidates.into_iter().map(|record| record.client_dir).collect())
 }
 
 /// Returns the kernel's id of this boot; empty if it is unreadable. It is read once, because a later failure to read it

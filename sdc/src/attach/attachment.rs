@@ -28,6 +28,11 @@ use crate::{
 /// An attachment without a connection is reported as paused after this time, which is longer than a reconnect.
 const PAUSED_AFTER: Duration = Duration::from_secs(2);
 const NOT_CONNECTED: &str = "the attach service has not connected; check `systemctl status pflex-attach`";
+/// A relay counts as frozen after this time without a heartbeat. It sends one each second.
+const SILENT_AFTER: Duration = Duration::from_secs(5);
+const SILENT: &str = "the attach service does not respond; check `systemctl status pflex-attach`";
+/// How long IO that failed at its deadline is reported: for several health reports, and a monitor's scrape.
+const EXPIRED_IO_REPORTED_FOR: Duration = Duration::from_secs(60);
 /// How many numbers of earlier groups are remembered, so that a delayed `open` does not end the current group.
 const MAX_EARLIER_GROUPS: usize = 16;
 
@@ -68,6 +73,10 @@ pub(super) struct Attachment {
     pub(super) handle: Option<Handle>,
     group: Option<Arc<ConnectionGroup>>,
     earlier_groups: VecDeque<u64>,
+    /// The process that relays the current group's IO, if it sends heartbeats, and when it was last heard.
+    relay: Option<(u64, Instant)>,
+    /// When and why IO last failed at its deadline.
+    expired_io: Option<(Instant, String)>,
     /// When this process learned of the attachment.
     pub(super) created: Instant,
     /// Why an `open` would have to be retried, as of the last refresh.
@@ -88,6 +97,8 @@ impl Attachment {
             handle: None,
             group: None,
             earlier_groups: VecDeque::new(),
+            relay: None,
+            expired_io: None,
             created: Instant::now(),
             obstacle: None,
             changed: Arc::default(),
@@ -134,7 +145,7 @@ impl Attachment {
     pub(super) fn open(
         &mut self,
         (mapped, handle): (MappedVolume, Handle),
-        (reference, number): (&AttachmentRef, u64),
+        (reference, number, relay): (&AttachmentRef, u64, u64),
         socket: &SharedSocket,
     ) -> Result<OpenStep, AttachRefusal> {
         let retry = |error: JoinError| refusal(Kind::Retry, error.to_string());
@@ -150,6 +161,7 @@ impl Attachment {
                 self.earlier_groups.push_front(previous.number());
             }
             self.describe(reference);
+            self.relay = (relay != 0).then(|| (relay, Instant::now()));
         }
         let group = self.group.get_or_insert_with(|| ConnectionGroup::new(number, &mapped.outdated));
         let member = group.join(socket).map_err(retry)?;
@@ -178,17 +190,43 @@ impl Attachment {
             self.record.reference.clone_from(reference);
             self.record_changed();
         }
-        if self.record.failure.is_none() && self.described().state() == AttachmentState::Failed {
+        if self.record.failure.is_none() && self.is_device_lost() {
             self.fail(Failure::DeviceLost);
         }
     }
 
-    /// Returns for how long and why a device that has not failed has had no connection.
+    pub(super) fn record_heartbeat(&mut self, relay: u64) {
+        if let Some((_, heard)) = self.relay.as_mut().filter(|(id, _)| *id == relay) {
+            *heard = Instant::now();
+        }
+    }
+
+    /// Records that IO has failed at the attachment's deadline, if it has one. Returns whether that is news.
+    pub(super) fn record_expired_io(&mut self, why: String) -> bool {
+        if self.described().io_deadline_ms == 0 {
+            return false;
+        }
+        let is_news = self.report_expired_io().is_none();
+        self.expired_io = Some((Instant::now(), why));
+        is_news
+    }
+
+    /// Returns the device if it has not failed, but some of its IO recently did.
+    pub(super) fn report_expired_io(&self) -> Option<pb::Attachment> {
+        let (at, why) = self.expired_io.as_ref().filter(|_| self.record.failure.is_none())?;
+        let reason = format!("in the last minute, a request was not served within its --io-deadline ({why})");
+        (at.elapsed() < EXPIRED_IO_REPORTED_FOR).then(|| pb::Attachment { reason, ..self.report(None) })
+    }
+
+    /// Returns for how long and why a device that has not failed has had no working connection.
     pub(super) fn disconnection(&self) -> Option<(Duration, String)> {
         if self.record.failure.is_some() {
             return None;
         }
-        let since = self.group.as_ref().map_or(Some(self.created), |group| group.closed_at())?;
+        let Some(since) = self.group.as_ref().map_or(Some(self.created), |group| group.closed_at()) else {
+            let silence = self.relay?.1.elapsed();
+            return (silence >= SILENT_AFTER).then(|| (silence, SILENT.to_owned()));
+        };
         Some((since.elapsed(), self.obstacle.as_deref().unwrap_or(NOT_CONNECTED).to_owned()))
     }
 
@@ -220,6 +258,10 @@ impl Attachment {
         self.record.reference.attachment.as_ref().map(Cow::Borrowed).unwrap_or_default()
     }
 
+    fn is_device_lost(&self) -> bool {
+        self.described().state() == AttachmentState::Failed
+    }
+
     fn find_failure(&self, mapped: Option<&MappedVolume>, is_authoritative: bool) -> Option<Failure> {
         // Read before the mapping's token, because an unmap cancels both.
         let has_lost_session = self.handle.as_ref().is_some_and(|handle| handle.session.is_cancelled());
@@ -234,7 +276,8 @@ impl Attachment {
         } else if is_authoritative && mapped.is_some_and(|mapped| self.lacks_write_access(mapped)) {
             Some(Failure::WriteAccessRevoked)
         } else {
-            None
+            // Release 0.4.0 stores the description of a lost device, but no failure.
+            self.is_device_lost().then_some(Failure::DeviceLost)
         }
     }
 

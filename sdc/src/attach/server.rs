@@ -164,6 +164,7 @@ impl AttachServer {
                 let volume = Some(self.volume_info(&opened.mapped));
                 return Ok(Answer { volume, opened: Some(opened), ..Answer::default() });
             }
+            Request::Heartbeat(heartbeat) => self.attachments.heartbeat(&heartbeat),
             Request::Describe(reference) => self.attachments.describe(volume_of(&reference)?, &reference),
             Request::Release(reference) => self.attachments.release(volume_of(&reference)?, &reference.id).await,
         }
@@ -211,7 +212,7 @@ impl AttachServer {
         if any_hung_up(std::slice::from_ref(socket)) {
             return Err(refusal(Kind::Retry, "the connection was closed before the reply"));
         }
-        let mut opened = self.attachments.open(volume, (&reference, open.group), socket).await?;
+        let mut opened = self.attachments.open(volume, (&reference, open.group, open.relay), socket).await?;
         opened.data_offset = open.data_offset;
         Ok(opened)
     }

@@ -1,8 +1,8 @@
 //! All attachments of this client, at most one for each volume.
 //!
 //! Each attachment has a task that follows its mapping, expires its suspended requests and writes its record, so an
-//! `open` never waits for the disk. The record of a failed attachment stays until it is released or replaced, or its
-//! volume is deleted.
+//! `open` never waits for the disk. The record of a failed attachment stays until it is released or replaced, even
+//! if its volume is deleted: the device may still be mounted.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -84,11 +84,11 @@ impl Attachments {
         lock(&self.table).get(&volume)?.disconnection().filter(|(time, _)| *time > LONG_DISCONNECTION)
     }
 
-    /// Returns the attachments that have failed.
+    /// Returns the attachments that have failed, and then those whose IO recently failed at its deadline.
     pub(crate) fn failed(&self) -> Vec<pb::Attachment> {
-        let mut failed: Vec<_> =
-            lock(&self.table).values().filter(|it| it.record.failure.is_some()).map(|it| it.report(None)).collect();
-        failed.sort_by_key(|attachment| attachment.volume_id);
+        let report = |it: &Attachment| it.record.failure.map(|_| it.report(None)).or_else(|| it.report_expired_io());
+        let mut failed: Vec<_> = lock(&self.table).values().filter_map(report).collect();
+        failed.sort_by_key(|it| (it.state() != pb::AttachmentState::Failed, it.volume_id));
         failed
     }
 
@@ -128,11 +128,11 @@ impl Attachments {
         &self.volumes
     }
 
-    /// Adds a connection to an attachment, which is created if it is new.
+    /// Adds a connection to an attachment, which is created if it is new. `request` also has its group and relay.
     pub(super) async fn open(
         self: &Arc<Self>,
         volume: VolumeId,
-        request: (&AttachmentRef, u64),
+        request: (&AttachmentRef, u64, u64),
         socket: &SharedSocket,
     ) -> Result<Box<Opened>, AttachRefusal> {
         loop {
@@ -147,6 +147,13 @@ impl Attachments {
     pub(super) fn describe(&self, volume: VolumeId, reference: &AttachmentRef) {
         if let Some(attachment) = lock(&self.table).get_mut(&volume).filter(|known| known.id() == reference.id) {
             attachment.describe(reference);
+        }
+    }
+
+    pub(super) fn heartbeat(&self, heartbeat: &pb::AttachHeartbeat) {
+        lock(&self.table).values_mut().for_each(|attachment| attachment.record_heartbeat(heartbeat.relay));
+        for volume in &heartbeat.expired_volume_ids {
+            self.record_expired_io(VolumeId(*volume), "the client did not answer it".to_owned());
         }
     }
 
@@ -182,10 +189,16 @@ impl Attachments {
         lock(&self.table).clear();
     }
 
+    fn record_expired_io(&self, volume: VolumeId, why: String) {
+        if lock(&self.table).get_mut(&volume).is_some_and(|attachment| attachment.record_expired_io(why)) {
+            self.report_due.notify_one();
+        }
+    }
+
     fn try_open(
         self: &Arc<Self>,
         volume: VolumeId,
-        request @ (reference, _): (&AttachmentRef, u64),
+        request @ (reference, ..): (&AttachmentRef, u64, u64),
         socket: &SharedSocket,
     ) -> Result<OpenStep, AttachRefusal> {
         let mut table = lock(&self.table);
@@ -201,7 +214,7 @@ impl Attachments {
         match table.get(&volume).map(Attachment::end_group) {
             Some(Some(group)) => return Ok(OpenStep::WaitFor(group)),
             Some(None) => {}
-            None => make_space(&mut table)?,
+            None => make_space(&mut table, &self.volumes)?,
         }
         let opened = new.open(usable, request, socket)?;
         info!(volume = new.name(), "volume attached");
@@ -233,11 +246,6 @@ impl Attachments {
                 if attachment.record.failure.is_some() && !std::mem::replace(&mut has_failed, true) {
                     self.report_due.notify_one();
                 }
-                // Volume ids are not reused, so no later `open` can succeed.
-                if attachment.record.failure.is_some() && self.volumes.is_deleted(volume) {
-                    table.remove(&volume);
-                    break;
-                }
                 let outdated = usable.filter(|_| is_authoritative).map(|(mapped, _)| mapped.outdated);
                 (Arc::clone(&attachment.changed), attachment.handle.clone(), outdated, attachment.is_saved)
             };
@@ -254,6 +262,9 @@ impl Attachments {
                 Ok(()) = maps.changed(), if outdated.is_none() => {}
                 Some(()) = OptionFuture::from(handle.as_ref().map(|handle| handle.session.cancelled())) => {}
                 Some(()) = OptionFuture::from(handle.as_ref().map(|handle| handle.backend.expire())) => {}
+                Some(why) = OptionFuture::from(handle.as_ref().map(|handle| handle.backend.next_failure())) => {
+                    self.record_expired_io(volume, why);
+                }
                 () = tokio::time::sleep(SAVE_RETRY_DELAY), if !is_saved => {}
             }
         }
@@ -280,12 +291,14 @@ impl Attachments {
     }
 }
 
-/// Makes space in a full table by forgetting the oldest attachment whose volume was unmapped.
-fn make_space(table: &mut Table) -> Result<(), AttachRefusal> {
+/// Makes space in a full table by forgetting the oldest attachment whose volume was unmapped or deleted.
+fn make_space(table: &mut Table, volumes: &MappedVolumes) -> Result<(), AttachRefusal> {
     if table.len() < MAX_ATTACHMENTS {
         return Ok(());
     }
-    let unmapped = table.iter().filter(|(_, attachment)| attachment.record.failure == Some(Failure::Unmapped));
+    let unmapped = table
+        .iter()
+        .filter(|(volume, it)| it.record.failure == Some(Failure::Unmapped) || volumes.is_deleted(**volume));
     let Some((&oldest, _)) = unmapped.min_by_key(|(_, attachment)| attachment.created) else {
         let message = format!("this client has {MAX_ATTACHMENTS} attached volumes, the maximum; detach one first");
         return Err(refusal(Kind::Retry, message));

@@ -87,7 +87,7 @@ impl Host {
 
     async fn try_open(&self, of: &pb::AttachmentRef, group: u64) -> Result<Device, pb::AttachRefusal> {
         let (reply, stream) =
-            self.call(Request::Open(pb::OpenAttachment { of: Some(of.clone()), group, data_offset: 0 })).await;
+            self.call(Request::Open(pb::OpenAttachment { of: Some(of.clone()), group, ..Default::default() })).await;
         reply.refusal.map_or_else(|| Ok(Device::without_handshake(stream, reply.volume.unwrap().size_bytes)), Err)
     }
 
@@ -281,8 +281,26 @@ async fn an_unmap_ends_waiting_io_and_outlasts_a_new_mapping() {
     host.restart(|map| map.volumes[0].mappings.clear()).await;
     host.restart(|map| map.volumes[0] = volume(DEMO, "demo", POOL.0)).await;
     host.assert_refused(&b, 2, Kind::Permanent, "was unmapped").await;
-    host.change_map(|map| map.volumes.clear());
-    until("the deleted volume's record is removed", async || !host.has_record()).await;
+    host.restart(|map| map.volumes.clear()).await;
+    host.assert_refused(&b, 3, Kind::Permanent, "was unmapped").await;
+    host.restart(|_| {}).await;
+    assert!(host.has_record(), "the deleted volume's device may still be mounted");
+    host.call(Request::Release(b)).await;
+    assert!(!host.has_record());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lost_device_that_the_previous_release_stored_is_failed() {
+    let mut host = Host::start().await;
+    host.open(&reference("a"), 1).await;
+    let file = host.config.data_dir.join(format!("attachment-{DEMO}.json"));
+    host.restart(|_| {
+        let mut record: serde_json::Value = serde_json::from_slice(&std::fs::read(&file).unwrap()).unwrap();
+        record["reference"] = reference_with("a", |it| it.set_state(AttachmentState::Failed)).encode_to_vec().into();
+        std::fs::write(&file, record.to_string()).unwrap();
+    })
+    .await;
+    host.assert_refused(&reference("a"), 2, Kind::Permanent, "the device of volume demo has failed").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -377,7 +395,7 @@ async fn bad_requests_are_refused_and_leave_nothing() {
     assert_closed(Device::without_handshake(silent, 0)).await;
 
     // The bytes after the request belong to NBD, even if they arrive with it.
-    let open = Request::Open(pb::OpenAttachment { of: Some(reference("a")), group: 1, data_offset: 0 });
+    let open = Request::Open(pb::OpenAttachment { of: Some(reference("a")), group: 1, ..Default::default() });
     let (reply, stream) =
         host.send(&[encode(&pb::AttachSocketRequest { request: Some(open) }), vec![0; 4]].concat()).await;
     assert_eq!(reply.refusal, None);

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use pflex_admin::mdm_read;
+use pflex_attach::{Paths, client_dirs_of};
 use pflex_proto::{id_in_place_of_name::by_id, pb::DetachRequest};
 
 use super::{
@@ -23,7 +24,7 @@ pub(in crate::cli) async fn detach(args: DetachArgs, env: &CommandEnv) -> Result
     let what = format!("detach volume {volume}");
     let service = super::service(env, &what)?;
     let cluster_id = match selected_cluster(env, &what, &volume).await {
-        Err(failure) if env.target.has_flag() || has_other_cluster(env, &what) => {
+        Err(failure) if env.target.has_flag() || !is_of_selected_cluster(env, &volume) => {
             return Err(failure.remedy("omit --context, --mdm and their variables to detach it from any cluster"));
         }
         // A variable in the environment must not prevent a detach during an outage.
@@ -73,10 +74,11 @@ async fn selected_cluster(env: &CommandEnv, what: &str, volume: &str) -> Result<
     Ok(Some(cluster::cluster_id(&status)))
 }
 
-/// Whether this host has a client of another cluster than the selected one.
-fn has_other_cluster(env: &CommandEnv, what: &str) -> bool {
+/// Whether the client through which the volume is attached is configured with one of the selected MDMs.
+fn is_of_selected_cluster(env: &CommandEnv, volume: &str) -> bool {
     let Ok(Some(members)) = env.target.members_under_sudo() else { return false };
-    host_client::find(env, what, None).unwrap_or_default().iter().any(|client| !client.uses_any(&members))
+    client_dirs_of(&Paths::from_env(), volume)
+        .is_ok_and(|dirs| dirs.into_iter().all(|dir| HostClient::in_dir(dir).uses_any(&members)))
 }
 
 async fn remove_mapping(session: &Session, (client, name): (&HostClient, &str), volume_id: u64) -> Result<(), Failure> {

@@ -18,7 +18,7 @@ use crate::{
     Paths,
     attachment::Attachment,
     drivers::Driver,
-    lock,
+    heartbeat, lock,
     record::{self, Record},
     sdc_socket,
 };
@@ -72,6 +72,8 @@ impl Registry {
         }
         let checked = Arc::clone(&registry);
         std::thread::Builder::new().name("check-devices".to_owned()).spawn(move || checked.check_forever(&changes))?;
+        let beating = Arc::clone(&registry);
+        std::thread::Builder::new().name("heartbeat".to_owned()).spawn(move || beating.send_heartbeats_forever())?;
         Ok(registry)
     }
 
@@ -246,6 +248,13 @@ impl Registry {
         }
     }
 
+    fn send_heartbeats_forever(&self) {
+        loop {
+            heartbeat::send(&self.all().iter().filter_map(|attachment| attachment.link()).collect::<Vec<_>>());
+            std::thread::sleep(heartbeat::INTERVAL);
+        }
+    }
+
     /// Reconciles an attachment in a thread of its own, because that can block while the device's IO is paused.
     fn reconcile(self: &Arc<Self>, attachment: Arc<Attachment>) {
         let (registry, name) = (Arc::clone(self), attachment.record().volume);
@@ -352,7 +361,7 @@ fn reuse(existing: &Attachment, request: &AttachRequest) -> Result<Option<pb::At
         return Err(Status::failed_precondition(message));
     }
     change.publish().map_err(internal)?;
-    if request.persistent && (!known.persistent || request.no_activation) {
+    if (request.persistent && !known.persistent) || (known.persistent && request.no_activation) {
         change.make_persistent(request.no_activation).map_err(internal)?;
     }
     Ok(Some(existing.to_message()))

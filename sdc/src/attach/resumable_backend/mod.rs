@@ -46,6 +46,9 @@ pub(super) struct ResumableBackend<B> {
     /// The bytes that the suspended requests of all attachments may still take.
     memory: Arc<Semaphore>,
     suspended: Notify,
+    /// Why a request last failed with [`IoError::Failed`].
+    last_failure: Mutex<String>,
+    failed: Notify,
 }
 
 #[derive(Default)]
@@ -106,6 +109,8 @@ impl<B: BlockBackend> ResumableBackend<B> {
             modifications: AtomicU64::new(0),
             memory,
             suspended: Notify::new(),
+            last_failure: Mutex::default(),
+            failed: Notify::new(),
         }
     }
 
@@ -133,6 +138,12 @@ impl<B: BlockBackend> ResumableBackend<B> {
         }
     }
 
+    /// Waits until a request fails, as at its deadline, and returns why. Cancel-safe.
+    pub(super) async fn next_failure(&self) -> String {
+        self.failed.notified().await;
+        lock(&self.last_failure).clone()
+    }
+
     async fn run(&self, request: Request) -> Result<Payload, IoError> {
         let modified = request.modified_range();
         let operation = if self.in_use.load(SeqCst) { self.admit(request).await } else { self.start(request) };
@@ -141,6 +152,10 @@ impl<B: BlockBackend> ResumableBackend<B> {
         running.operation = None;
         if let Some(range) = modified {
             self.record_modification(range);
+        }
+        if let Err(IoError::Failed(why)) = &outcome {
+            lock(&self.last_failure).clone_from(why);
+            self.failed.notify_one();
         }
         outcome
     }

@@ -118,8 +118,11 @@ pub(super) fn serve<Q: KernelQueue>(
             if !link.has_failed() {
                 relay.queue.maintain();
             }
-            if let Some(deadline) = io_deadline {
-                progress |= relay.fail_where(|pending| now - pending.since > deadline + DEADLINE_SLACK)?;
+            if let Some(deadline) = io_deadline
+                && relay.fail_where(|pending| now - pending.since > deadline + DEADLINE_SLACK)?
+            {
+                link.record_expired_io();
+                progress = true;
             }
         }
         if !progress {
