@@ -17,6 +17,9 @@ def numbers(client: Client) -> str:
     if client.driver == "ublk":
         UBLKS_MAX.write_text("1")
     devices += [client.new_device(name) for name in ("second", "third")]
+    if client.driver == "ublk":
+        limit = int(UBLKS_MAX.read_text())
+        require(limit >= len(devices), f"ublks_max is still {limit}")
     client.servers.pflex("volume", "resize", "third", "--size=128MiB")
     wait_for("the new size", lambda: devices[2].size() == 128 << 20)
 
