@@ -23,9 +23,9 @@ impl Pool {
         if self.is_full() { Err(Status::resource_exhausted(self.describe_full())) } else { Ok(()) }
     }
 
-    /// Refuses a volume that would exceed the over-commit limit.
+    /// Refuses a volume that would exceed the over-commit limit. The cluster itself explains a pool without devices.
     pub(super) fn check_room_for(&self, bytes: u64) -> Result<(), Status> {
-        if bytes <= self.unprovisioned_bytes() {
+        if bytes <= self.unprovisioned_bytes() || self.row.provision_limit_bytes == 0 {
             return Ok(());
         }
         Err(Status::resource_exhausted(format!(
