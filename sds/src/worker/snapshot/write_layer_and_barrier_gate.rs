@@ -302,6 +302,29 @@ pub(crate) mod tests {
     }
 
     #[test]
+    fn a_layer_is_not_known_to_be_unwritten_after_another_device_was_the_primary() {
+        let mut heads = with_running_barrier(None);
+        let update = |heads: &mut HeadLayers, pgs| {
+            let mut map = ClusterMap::clone(heads.map());
+            map.apply(pb::MapUpdate { revision: map.revision.get() + 1, pgs, ..Default::default() }).unwrap();
+            heads.apply_map(Arc::new(map));
+        };
+        let pool = heads.map().volumes.get(&VolumeId(1)).unwrap().pool;
+        let led_by_a = |pool, epoch| {
+            let (id, in_sync) =
+                (PgId { pool, ..PgId::default() }, vec![pb::Member { device_id: 1, ..Default::default() }]);
+            vec![pb::Pg { id: Some(id.into()), epoch, primary_device_id: 1, in_sync, ..Default::default() }]
+        };
+        update(&mut heads, led_by_a(pool, 1));
+        heads.close_gate(ATTEMPT, Time(0));
+        update(&mut heads, led_by_a(PoolId(pool.get() + 1), 1));
+        assert_eq!(heads.unwritten_from(ATTEMPT), Some(LayerId(1)), "another pool changed");
+        // B was the primary in epoch 2, whose map never came into force here.
+        update(&mut heads, led_by_a(pool, 3));
+        assert_eq!(heads.unwritten_from(ATTEMPT), None);
+    }
+
+    #[test]
     fn a_shrink_holds_only_the_tail_and_has_no_timeout() {
         let mut heads = with_running_barrier(Some(4096));
         heads.close_gate(ATTEMPT, Time(0));
