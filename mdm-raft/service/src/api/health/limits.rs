@@ -13,27 +13,40 @@ const TOKENS: &str = "tokens recorded";
 const REJECTION_SOURCES: &str = "sources of refused tokens";
 const EVENTS: &str = "events recorded";
 const TREE_VOLUMES: &str = "volumes that come from one another by snapshots and clones";
+const TREE_RECORDS: &str = "records of deletions and shrinks in one tree";
 /// Logs drop their oldest entries, and `health::trees` reports the trees.
 const UNREPORTED: [&str; 4] = [TOKENS, REJECTION_SOURCES, EVENTS, TREE_VOLUMES];
 
-/// These are notices: nothing that exists is harmed, and a schedule or backup that fails has a warning of its own.
 pub(super) fn findings(state: &State) -> Vec<Finding> {
-    let is_near = |it: &pb::Limit| it.limit > 0 && u128::from(it.used) * 100 >= u128::from(it.limit) * NEAR_PERCENT;
-    let finding = |pb::Limit { name, used, limit, object }| {
-        let object = if object.is_empty() { "cluster".to_owned() } else { object };
-        match used >= limit {
-            true => Finding::notice(Code::LimitReached, object, format!("the limit of {limit} {name} is reached")),
-            false => Finding::notice(Code::LimitNear, object, format!("{used} of at most {limit} {name} are in use")),
-        }
-    };
-    limits_of(state)
-        .into_iter()
-        .filter(|it| is_near(it) && !UNREPORTED.contains(&it.name.as_str()))
-        .map(finding)
-        .collect()
+    measure(state, true).into_iter().filter_map(finding).collect()
 }
 
 pub(super) fn limits_of(state: &State) -> Vec<pb::Limit> {
+    measure(state, false)
+}
+
+/// A limit that clones share is a warning. The others are notices: nothing that exists is harmed, and a schedule or
+/// backup that fails has a warning of its own.
+fn finding(pb::Limit { name, used, limit, object }: pb::Limit) -> Option<Finding> {
+    if !is_near(used, limit) || UNREPORTED.contains(&name.as_str()) {
+        return None;
+    }
+    let object = if object.is_empty() { "cluster".to_owned() } else { object };
+    let reached = format!("the limit of {limit} {name} is reached");
+    Some(match used >= limit {
+        true if name == TREE_RECORDS => Finding::warning(Code::LimitReached, object, reached),
+        true => Finding::notice(Code::LimitReached, object, reached),
+        false => Finding::notice(Code::LimitNear, object, format!("{used} of at most {limit} {name} are in use")),
+    })
+}
+
+fn is_near(used: u64, limit: u64) -> bool {
+    limit > 0 && u128::from(used) * 100 >= u128::from(limit) * NEAR_PERCENT
+}
+
+/// With `only_near`, skips each scan of the volumes that cannot lead to a finding.
+fn measure(state: &State, only_near: bool) -> Vec<pb::Limit> {
+    let is_wanted = |at_most: u64, limit: u64| !only_near || is_near(at_most, limit);
     let cluster_limit = |name: &str, used: usize, limit: usize| pb::Limit {
         name: name.to_owned(),
         used: used as u64,
@@ -70,14 +83,20 @@ pub(super) fn limits_of(state: &State) -> Vec<pb::Limit> {
     let devices = state.all_sds().map(|sds| (format!("sds {}", sds.name), state.devices_of(sds.id).count() as u64));
     limits.push(fullest("devices of one sds", max::MAX_DEVICES_PER_SDS as u64, devices.max_by_key(|(_, n)| *n)));
     let mut mapped = std::collections::BTreeMap::new();
-    for mapping in state.user_mappings() {
-        *mapped.entry(mapping.volume).or_insert(0_u64) += 1;
+    if is_wanted((usage.sdcs + state.all_hosts().count()) as u64, max::MAX_MAPPINGS_PER_VOLUME as u64) {
+        for mapping in state.user_mappings() {
+            *mapped.entry(mapping.volume).or_insert(0_u64) += 1;
+        }
     }
     let mapped = mapped.into_iter().max_by_key(|(_, n)| *n);
     let mapped = mapped.and_then(|(id, n)| Some((format!("volume {}", state.volume(id)?.name), n)));
     limits.push(fullest("mappings of one volume", max::MAX_MAPPINGS_PER_VOLUME as u64, mapped));
     let mut snapshots = std::collections::BTreeMap::new();
-    for snapshot in state.all_snapshots() {
+    // Each snapshot has a layer of its own.
+    let trees =
+        state.all_trees().filter(|it| is_wanted(it.layers.live.len() as u64, max::MAX_SNAPSHOTS_PER_VOLUME as u64));
+    let volumes = trees.flat_map(|tree| state.volumes_of_tree(tree.id));
+    for snapshot in volumes.filter(|it| it.snapshot_of.is_some() && !it.is_internal()) {
         *snapshots.entry(snapshot.snapshot_of.unwrap_or_default()).or_insert(0_u64) += 1;
     }
     let snapshots = snapshots.into_iter().max_by_key(|(_, n)| *n);
@@ -87,20 +106,22 @@ pub(super) fn limits_of(state: &State) -> Vec<pb::Limit> {
         let first = volumes.next()?;
         Some((format!("volume {}", first.name), 1 + volumes.count() as u64))
     });
-    let trees = trees.max_by_key(|(_, n)| *n);
+    let trees = if only_near { None } else { trees.max_by_key(|(_, n)| *n) };
     limits.push(fullest(TREE_VOLUMES, max::MAX_TREE_VOLUMES as u64, trees));
     let records =
         state.all_trees().map(|tree| (tree.layers.retired.len() + tree.layers.boundaries.len(), tree.id)).max();
     let records =
         records.and_then(|(n, id)| Some((format!("volume {}", state.volumes_of_tree(id).next()?.name), n as u64)));
-    limits.push(fullest("records of deletions and shrinks in one tree", MAX_RECORDS as u64, records));
+    limits.push(fullest(TREE_RECORDS, MAX_RECORDS as u64, records));
     let members = state.all_replications().map(|it| (format!("replication {}", it.name), it.members.len() as u64));
     limits.push(fullest(
         "volumes of one replication",
         max::MAX_REPLICATED_VOLUMES as u64,
         members.max_by_key(|(_, n)| *n),
     ));
-    let largest = state.user_volumes().max_by_key(|volume| volume.size);
+    let provisioned = state.all_pools().map(|pool| state.usage_of(pool).provisioned.get()).max().unwrap_or(0);
+    let largest = is_wanted(provisioned, max::MAX_VOLUME_BYTES).then(|| state.user_volumes());
+    let largest = largest.and_then(|volumes| volumes.max_by_key(|volume| volume.size));
     let largest = largest.map(|volume| (format!("volume {}", volume.name), volume.size.get()));
     limits.push(fullest("bytes of one volume", max::MAX_VOLUME_BYTES, largest));
     limits.extend(state.all_pools().map(|pool| {
@@ -113,4 +134,24 @@ pub(super) fn limits_of(state: &State) -> Vec<pb::Limit> {
         }
     }));
     limits
+}
+
+#[cfg(test)]
+mod tests {
+    use pflex_mdm_core::health::Severity;
+
+    use super::*;
+
+    #[test]
+    fn a_limit_is_a_warning_only_if_it_is_reached_and_clones_share_it() {
+        let at = |name: &str, used| {
+            let limit = pb::Limit { name: name.to_owned(), used, limit: 100, object: String::new() };
+            finding(limit).map(|it| (it.code, it.severity))
+        };
+        assert_eq!([at("volumes", 89), at(EVENTS, 100)], [None, None]);
+        assert_eq!(at(TREE_RECORDS, 90), Some((Code::LimitNear, Severity::Info)));
+        assert_eq!(at("volumes", 100), Some((Code::LimitReached, Severity::Info)));
+        assert_eq!(at(TREE_RECORDS, 100), Some((Code::LimitReached, Severity::Warning)));
+        assert!(findings(&State::default()).is_empty());
+    }
 }
