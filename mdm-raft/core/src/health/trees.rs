@@ -1,17 +1,15 @@
 //! Findings about volume trees that are near a limit which their clones share.
 
-use pflex_proto::layer_tree::MAX_CHAIN_LENGTH;
-
 use super::{Code, Finding, Observations};
 use crate::{
-    planner::flatten::TreeLoad,
+    planner::flatten::{Obstacle, TreeLoad},
     state::{limits::MAX_TREE_VOLUMES, model::VolumeTree},
 };
 
 pub(super) fn finding(seen: &Observations<'_>, tree: &VolumeTree) -> Option<Finding> {
     let (state, load) = (seen.state, TreeLoad::of(seen.state, tree)?);
     let (volume, used, limit, of) = match load.deep.first().filter(|_| load.volumes < MAX_TREE_VOLUMES) {
-        Some((volume, depth)) => (*volume, *depth, MAX_CHAIN_LENGTH, "stacked layers"),
+        Some((volume, depth)) => (*volume, *depth, load.max_depth, "stacked layers"),
         None => (
             state.volumes_of_tree(tree.id).next()?,
             load.volumes,
@@ -24,7 +22,16 @@ pub(super) fn finding(seen: &Observations<'_>, tree: &VolumeTree) -> Option<Find
         true => Finding::warning(Code::LimitReached, object, format!("{cause}, which blocks snapshots and clones")),
         false => Finding::notice(Code::LimitNear, object, cause),
     };
+    if !load.needs_flatten(state, tree) {
+        return Some(finding.with_remedy(match volume.snapshot_of {
+            Some(_) => "delete snapshots that it builds on; a writable snapshot is not flattened by itself",
+            None => {
+                "delete some of its snapshots; a flatten would save only a few layers, and starts only at the limit"
+            }
+        }));
+    }
     Some(match tree.moving.is_none().then(|| load.group(state, tree, seen.devices)) {
+        Some(Err(why @ Obstacle::Uncounted)) => finding.with_remedy(format!("wait for a flatten; {why}")),
         Some(Err(why)) => finding.with_remedy(format!(
             "delete clones or run `pflex volume flatten`; that does not happen by itself because {why}"
         )),

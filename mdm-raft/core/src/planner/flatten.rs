@@ -1,6 +1,8 @@
 //! Decides which clones leave a volume tree before it reaches a limit. Pure.
 //!
 //! They leave in groups, because a group needs only one copy of the data that its clones share.
+//!
+//! The state machine calls [`has_candidate`], so a change of its result needs a new command version.
 
 use std::{
     cmp::Reverse,
@@ -10,7 +12,7 @@ use std::{
 use pflex_proto::{
     ids::{LogTime, Revision, VolumeId, VtreeId},
     layer_tree::MAX_CHAIN_LENGTH,
-    pb::EntityKind,
+    pb::{EntityKind, ErrorCause},
 };
 
 use crate::{
@@ -30,7 +32,7 @@ const CROWDED: usize = MAX_TREE_VOLUMES * 3 / 4;
 const MAX_GROUP: usize = 64;
 /// A volume is deep from this many stacked layers on.
 const DEEP: usize = MAX_CHAIN_LENGTH - 15;
-/// A deep volume is copied only if it has this many layers because of other volumes.
+/// Below the limit, a deep volume is copied only if it has this many layers because of other volumes.
 const MIN_INHERITED: usize = 16;
 /// Each deep volume of a group may keep a layer for each other one.
 const MAX_DEEP_GROUP: usize = MIN_INHERITED / 2;
@@ -39,12 +41,16 @@ const MAX_RUNNING: usize = 4;
 /// The pause after a flatten that did not finish. It doubles up to eight minutes.
 const BACKOFF_MS: u64 = 15_000;
 const MAX_DOUBLINGS: u32 = 5;
+/// The unchanged trees that one pass examines again.
+pub(crate) const RECHECKED_TREES: usize = 8;
 
 /// How close a tree is to its limits.
 pub(crate) struct TreeLoad<'a> {
     pub(crate) volumes: usize,
     pub(crate) is_crowded: bool,
-    /// The deep volumes with their stacked layers, deepest first.
+    /// The stacked layers at which snapshots and clones are refused.
+    pub(crate) max_depth: usize,
+    /// The writable volumes that are deeper than their own snapshots explain, with their stacked layers, deepest first.
     pub(crate) deep: Vec<(&'a Volume, usize)>,
 }
 
@@ -59,13 +65,17 @@ pub(crate) enum Obstacle {
     NoCandidate,
     #[error("the pool has too little free space")]
     NoRoom,
+    #[error("the pool's usage is not counted yet")]
+    Uncounted,
 }
 
 /// The background flattens of one leader term.
 #[derive(Debug, Default)]
 pub struct FlattenPlanner {
-    /// The [`stamp`] at which each large tree was last found within its limits.
-    checked: BTreeMap<VtreeId, (Revision, usize)>,
+    /// The revision at which each large tree last needed no flatten.
+    checked: BTreeMap<VtreeId, Revision>,
+    /// The unchanged tree that was examined again last.
+    rechecked: Option<VtreeId>,
     attempts: BTreeMap<VtreeId, Attempt>,
     proposed: Option<VtreeId>,
 }
@@ -78,12 +88,31 @@ struct Attempt {
 }
 
 impl FlattenPlanner {
-    /// Returns whether a tree is near a limit or being flattened. Examines only the trees that have changed.
+    /// Returns whether a tree needs a flatten or has one.
     pub fn has_candidates(&mut self, state: &State) -> bool {
-        self.checked.retain(|id, _| state.tree(*id).is_some());
-        let fine: Vec<_> = self.unchecked(state).filter(|tree| TreeLoad::of(state, tree).is_none()).collect();
-        self.checked.extend(fine.into_iter().map(|tree| (tree.id, stamp(state, tree))));
-        self.unchecked(state).next().is_some() || state.all_moves().any(|(_, moving)| moving.background)
+        let mut is_needed = false;
+        let trees = if check_enabled(state).is_ok() { self.trees_to_examine(state) } else { Vec::new() };
+        for tree in trees {
+            if TreeLoad::of(state, tree).is_some_and(|load| load.needs_flatten(state, tree)) {
+                is_needed = true;
+            // The end of a barrier adds snapshots without changing the tree's revision.
+            } else if state.volumes_of_tree(tree.id).all(|volume| volume.barrier.is_none()) {
+                self.checked.insert(tree.id, tree.changed);
+            }
+        }
+        is_needed || state.all_moves().any(|(_, moving)| moving.background)
+    }
+
+    /// Returns the trees that have changed, and a few others in turn: a tree's revision misses a volume that comes or
+    /// goes while its layer stays.
+    pub(crate) fn trees_to_examine<'a>(&mut self, state: &'a State) -> Vec<&'a VolumeTree> {
+        let next = self.checked.keys().copied().filter(|id| Some(*id) > self.rechecked);
+        let next: Vec<_> = next.take(RECHECKED_TREES).collect();
+        self.rechecked = next.get(RECHECKED_TREES - 1).copied();
+        for id in next {
+            self.checked.remove(&id);
+        }
+        self.unchecked(state).collect()
     }
 
     /// Returns the command that starts the next flatten or cancels one, if that is due.
@@ -120,8 +149,40 @@ impl FlattenPlanner {
     }
 
     fn unchecked<'a>(&self, state: &'a State) -> impl Iterator<Item = &'a VolumeTree> {
-        state.all_trees().filter(move |tree| is_large(tree) && self.checked.get(&tree.id) != Some(&stamp(state, tree)))
+        state.all_trees().filter(move |tree| is_large(tree) && self.checked.get(&tree.id) != Some(&tree.changed))
     }
+}
+
+/// Returns whether a flatten will start in a tree, provided that its copy fits into the pool.
+pub(crate) fn has_candidate(state: &State, tree: VtreeId) -> bool {
+    let Some(tree) = state.tree(tree).filter(|_| check_enabled(state).is_ok()) else { return false };
+    state.pool(tree.pool).is_some_and(|pool| pool.fullness.is_none())
+        && TreeLoad::of(state, tree).is_some_and(|load| !load.candidates(state, tree, 1).is_empty())
+}
+
+/// Returns the cause of a final refusal, if a request for these volumes waits for a flatten that lacks the room. The
+/// state machine cannot tell, because only the leader knows the pools' usage.
+pub fn waits_in_vain(state: &State, volumes: &[String], reports: &DeviceReports) -> Option<ErrorCause> {
+    let named = volumes.iter().filter_map(|name| state.volume_by_name(&state.resolve(EntityKind::Volume, name)));
+    let volumes: Vec<_> = named.collect();
+    let trees: BTreeSet<_> = volumes.iter().map(|volume| volume.vtree).collect();
+    let mut cause = None;
+    for tree in trees.into_iter().filter_map(|id| state.tree(id)) {
+        if tree.moving.is_some() {
+            return None;
+        }
+        let Some(load) = TreeLoad::of(state, tree) else { continue };
+        match load.group(state, tree, reports) {
+            Ok(_) | Err(Obstacle::Uncounted) => return None,
+            Err(Obstacle::NoRoom) => {
+                let is_too_deep = |it: &&Volume| it.vtree == tree.id && tree.layers.depth(it.head) >= load.max_depth;
+                let is_chain = volumes.iter().any(is_too_deep);
+                cause = cause.max(Some(if is_chain { ErrorCause::ChainTooLong } else { ErrorCause::Unspecified }));
+            }
+            Err(Obstacle::Disabled | Obstacle::OldFormat | Obstacle::NoCandidate) => {}
+        }
+    }
+    cause
 }
 
 impl<'a> TreeLoad<'a> {
@@ -133,17 +194,24 @@ impl<'a> TreeLoad<'a> {
         let volumes: Vec<_> = state.volumes_of_tree(tree.id).collect();
         let mut snapshots: BTreeMap<VolumeId, usize> = BTreeMap::new();
         volumes.iter().filter_map(|it| it.snapshot_of).for_each(|of| *snapshots.entry(of).or_default() += 1);
+        // The number of a volume's own snapshots has a limit and a finding of its own.
         let is_deep = |(volume, depth): &(&Volume, usize)| {
-            // The count of direct snapshots spares most volumes the search for their family.
-            *depth >= DEEP
-                && *depth > snapshots.get(&volume.id).unwrap_or(&0) + MIN_INHERITED
-                && *depth >= state.family_of(volume).len() + MIN_INHERITED
+            let rounds = || state.move_of(volume).map_or(0, |moving| moving.round as usize);
+            let own = || 1 + snapshots.get(&volume.id).unwrap_or(&0) + usize::from(volume.barrier.is_some()) + rounds();
+            *depth >= DEEP && *depth > own()
         };
-        let roots = volumes.iter().filter(|it| it.snapshot_of.is_none() && !it.frozen && !it.is_internal());
-        let mut deep: Vec<_> = roots.map(|it| (*it, tree.layers.depth(it.head))).filter(is_deep).collect();
+        let writable = volumes.iter().filter(|it| !it.frozen && !it.is_internal());
+        let mut deep: Vec<_> = writable.map(|it| (*it, tree.layers.depth(it.head))).filter(is_deep).collect();
         deep.sort_by_key(|(_, depth)| Reverse(*depth));
         let is_crowded = weight(&volumes) >= CROWDED;
-        (is_crowded || !deep.is_empty()).then_some(Self { volumes: volumes.len(), is_crowded, deep })
+        if !is_crowded && deep.is_empty() {
+            return None;
+        }
+        Some(Self { volumes: volumes.len(), is_crowded, max_depth: state.max_user_depth(volumes.first()?), deep })
+    }
+
+    pub(crate) fn needs_flatten(&self, state: &State, tree: &VolumeTree) -> bool {
+        self.is_crowded || self.worth_copying(state, tree).next().is_some()
     }
 
     /// Returns the volumes that should leave the tree next.
@@ -153,22 +221,47 @@ impl<'a> TreeLoad<'a> {
         tree: &VolumeTree,
         reports: &DeviceReports,
     ) -> Result<Vec<&'a Volume>, Obstacle> {
-        if state.settings().get(Setting::FlattenAuto) == 0 {
-            return Err(Obstacle::Disabled);
-        }
-        if !state.has_attributes() {
-            return Err(Obstacle::OldFormat);
-        }
+        check_enabled(state)?;
         if state.pool(tree.pool).is_none_or(|pool| state.pool_space(pool, reports).fullness.is_some()) {
             return Err(Obstacle::NoRoom);
         }
+        let mut group = self.candidates(state, tree, MAX_GROUP);
+        if group.is_empty() {
+            return Err(Obstacle::NoCandidate);
+        }
+        while !state.has_room_to_flatten(&group, reports).ok_or(Obstacle::Uncounted)? {
+            group.truncate(group.len() / 2);
+            if group.is_empty() {
+                return Err(Obstacle::NoRoom);
+            }
+        }
+        Ok(group)
+    }
+
+    /// Returns the deep volumes that gain enough from a flatten, each with its inherited layers.
+    fn worth_copying(&self, state: &State, tree: &VolumeTree) -> impl Iterator<Item = (&'a Volume, usize)> {
+        self.deep.iter().filter(|(volume, _)| volume.snapshot_of.is_none()).filter_map(move |&(volume, depth)| {
+            let inherited = inherited_layers(state, tree, volume);
+            (inherited >= if depth >= self.max_depth { 1 } else { MIN_INHERITED }).then_some((volume, inherited))
+        })
+    }
+
+    /// Returns the next group, whatever its size in bytes. `wanted` only shortens the search in a crowded tree.
+    fn candidates(&self, state: &'a State, tree: &VolumeTree, wanted: usize) -> Vec<&'a Volume> {
         let bound = powerflex_relatives(state, tree.id);
         let can_leave = |volume: &&Volume| {
             state.can_flatten_in_background(volume)
                 && (bound.is_empty() || state.family_of(volume).iter().all(|it| !bound.contains(&it.id)))
         };
-        let mut group: Vec<_> =
-            self.deep.iter().map(|(volume, _)| *volume).filter(can_leave).take(MAX_DEEP_GROUP).collect();
+        let mut deep = self.worth_copying(state, tree).filter(|(volume, _)| can_leave(volume));
+        let mut group = match deep.next() {
+            // In a group it might keep the few layers that it has to lose.
+            Some((volume, inherited)) if inherited < MIN_INHERITED => vec![volume],
+            first => {
+                let others = deep.filter(|(_, inherited)| *inherited >= MIN_INHERITED);
+                first.into_iter().chain(others).map(|(volume, _)| volume).take(MAX_DEEP_GROUP).collect()
+            }
+        };
         // Moving the whole tree would change nothing.
         if group.iter().map(|volume| state.family_of(volume).len()).sum::<usize>() == self.volumes {
             group.pop();
@@ -178,19 +271,28 @@ impl<'a> TreeLoad<'a> {
             let fits =
                 |volume: &&Volume| room.checked_sub(weight(&state.family_of(volume))).map(|left| room = left).is_some();
             // The newest clones have written the least.
-            group = clones.into_iter().rev().filter(can_leave).take(MAX_GROUP).filter(fits).collect();
+            group = clones.into_iter().rev().filter(can_leave).take(MAX_GROUP).filter(fits).take(wanted).collect();
         }
-        if group.is_empty() {
-            return Err(Obstacle::NoCandidate);
-        }
-        while !state.has_room_to_flatten(&group, reports) {
-            group.truncate(group.len() / 2);
-            if group.is_empty() {
-                return Err(Obstacle::NoRoom);
-            }
-        }
-        Ok(group)
+        group
     }
+}
+
+fn check_enabled(state: &State) -> Result<(), Obstacle> {
+    if state.settings().get(Setting::FlattenAuto) == 0 {
+        return Err(Obstacle::Disabled);
+    }
+    if state.has_attributes() { Ok(()) } else { Err(Obstacle::OldFormat) }
+}
+
+/// Returns how many stacked layers a volume would lose in a tree of its own.
+fn inherited_layers(state: &State, tree: &VolumeTree, volume: &Volume) -> usize {
+    let down = |from| std::iter::successors(Some(from), |layer| tree.layers.parent(*layer));
+    let chain: BTreeSet<_> = down(volume.head).collect();
+    // A snapshot keeps the layer at which its own chain joins the volume's.
+    let family = state.family_of(volume).into_iter().map(|member| member.head);
+    let own = family.chain(state.open_barrier_of(volume).map(|barrier| barrier.from));
+    let kept: BTreeSet<_> = own.filter_map(|head| down(head).find(|layer| chain.contains(layer))).collect();
+    chain.len() - kept.len()
 }
 
 /// Applications need the space more, and a flatten's size is only an estimate.
@@ -214,11 +316,6 @@ fn powerflex_relatives(state: &State, tree: VtreeId) -> BTreeSet<VolumeId> {
 /// Whether a tree has enough layers to be near a limit.
 pub(crate) const fn is_large(tree: &VolumeTree) -> bool {
     tree.layers.live.len() >= DEEP
-}
-
-/// Identifies a tree's load. The revision alone does not cover its volumes.
-fn stamp(state: &State, tree: &VolumeTree) -> (Revision, usize) {
-    (tree.changed, state.volumes_of_tree(tree.id).count())
 }
 
 fn weight(volumes: &[&Volume]) -> usize {

@@ -6,7 +6,7 @@ use pflex_proto::{
     grpc_error_status::{self, LeaderHint, Reason},
     pb::{EntityKind, ErrorCause},
 };
-use tonic::Status;
+use tonic::{Status, metadata::MetadataMap};
 
 /// The client's retry delay when too many requests are in flight: a few log syncs.
 const BUSY_RETRY_MS: u64 = 50;
@@ -19,7 +19,15 @@ const FLATTEN_RETRY_MS: u64 = 200;
 pub(super) fn from_rejection(error: &proto::Error) -> Status {
     let message = error.to_string();
     if error.cause() == ErrorCause::Flattening {
-        return grpc_error_status::overloaded(message, FLATTEN_RETRY_MS);
+        let mut status = grpc_error_status::overloaded(message, FLATTEN_RETRY_MS);
+        // At a limit the wait is as long as a copy, which may outlast the caller's timeout.
+        if error.code() == ErrorCode::Limit {
+            let cause = grpc_error_status::with_cause(Reason::Overloaded, error.cause(), "");
+            let mut headers = std::mem::take(status.metadata_mut()).into_headers();
+            headers.extend(cause.metadata().clone().into_headers());
+            *status.metadata_mut() = MetadataMap::from_headers(headers);
+        }
+        return status;
     }
     let reason = match error.code() {
         ErrorCode::Invalid => Reason::Invalid,

@@ -154,11 +154,14 @@ impl State {
     }
 
     /// Returns whether a copy of these volumes of one tree takes at most half of their pool's free space, together with
-    /// the moves that are running.
-    pub(crate) fn has_room_to_flatten(&self, group: &[&Volume], device_reports: &DeviceReports) -> bool {
-        let Some(pool) = group.first().and_then(|volume| self.pool(volume.pool)) else { return false };
+    /// the moves that are running. `None` while the pool's usage is not known.
+    pub(crate) fn has_room_to_flatten(&self, group: &[&Volume], device_reports: &DeviceReports) -> Option<bool> {
+        let pool = self.pool(group.first()?.pool)?;
         let space = self.pool_space(pool, device_reports);
-        let Some(left) = space.left.filter(|_| space.fullness.is_none()) else { return false };
+        if space.fullness.is_some() {
+            return Some(false);
+        }
+        let left = space.left?;
         let bytes = |group: &[&Volume]| {
             let allocations = self.allocations(group.iter().copied(), device_reports);
             let own = sum(group.iter().filter_map(|it| Some(allocations.get(&it.id)?.allocated?.get())));
@@ -179,7 +182,7 @@ impl State {
         let running = self.all_moves().filter(|(_, moving)| moving.to_pool == pool.id).filter_map(|(_, moving)| {
             bytes(&moving.volumes.iter().filter_map(|id| self.volume(*id)).collect::<Vec<_>>())
         });
-        bytes(group).is_some_and(|needed| needed.saturating_add(sum(running)) <= left.writable.get() / 2)
+        bytes(group).map(|needed| needed.saturating_add(sum(running)) <= left.writable.get() / 2)
     }
 
     /// Returns the volume and target pool of a volume move request, if it would start a new move.

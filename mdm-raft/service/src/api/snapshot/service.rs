@@ -10,6 +10,7 @@ use pflex_mdm_core::{
         Answer, Body,
         proto::{self, CutOptions, CutPurpose, CutTarget},
     },
+    planner::flatten,
     state::{
         State,
         model::{BarrierId, Volume},
@@ -166,8 +167,10 @@ impl Api {
         options: CutOptions,
     ) -> Result<Vec<pb::Volume>, Status> {
         let deadline = Instant::now() + BARRIER_WAIT;
+        let volumes: Vec<_> = targets.iter().map(|it| &it.volume).chain([&options.snapshot]).cloned().collect();
         let body = Body::BeginCut(proto::BeginCut { purpose: purpose.into(), targets, options: Some(options) });
-        let answer = match self.propose_once(request, body).await? {
+        let begun = self.propose_once(request, body).await;
+        let answer = match begun.map_err(|refusal| self.final_if_no_room(refusal, &volumes))? {
             (_, Answer::Created(barrier)) => {
                 self.wait_for_barrier(BarrierId(barrier.id), request.unwrap_or_default(), deadline).await?
             }
@@ -184,6 +187,20 @@ impl Api {
                      snapshots to see its effect",
             )),
         }
+    }
+
+    /// Ends a request's wait for a flatten that does not fit into the pool.
+    fn final_if_no_room(&self, refusal: Status, volumes: &[String]) -> Status {
+        if grpc_error_status::cause(&refusal) != Some(pb::ErrorCause::Flattening) {
+            return refusal;
+        }
+        let reports = self.device_reports();
+        let Some(cause) = self.read_local(|state| flatten::waits_in_vain(state, volumes, &reports)) else {
+            return refusal;
+        };
+        let (problem, _) = grpc_error_status::split_remedy(refusal.message());
+        let message = format!("{problem}; delete snapshots or clones, or free space in the pool for a flatten");
+        grpc_error_status::with_cause(Reason::LimitReached, cause, message)
     }
 
     /// Waits until `deadline` for the barrier to finish, and returns the request's stored outcome.

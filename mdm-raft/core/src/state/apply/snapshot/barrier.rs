@@ -493,7 +493,7 @@ impl State {
     }
 
     /// Returns how many layers the user's snapshots and clones may stack in a volume's tree.
-    fn max_user_depth(&self, volume: &Volume) -> usize {
+    pub(crate) fn max_user_depth(&self, volume: &Volume) -> usize {
         let internal = self.volumes_of_tree(volume.vtree).filter(|other| other.is_internal());
         MAX_CHAIN_LENGTH + internal.take(INTERNAL_LAYERS).count()
     }

@@ -1,8 +1,8 @@
 //! Background flattens: volume moves that the MDM starts for a group of clones, within their pool.
 //!
-//! No user asked for them, so they refuse no request. New snapshots join the move, and deleted volumes leave it. Any
-//! other change of their layers cancels it. A request that must wait for one of its steps gets the cause `Flattening`,
-//! which is not stored as its outcome, so that its caller can send it again.
+//! No user asked for them, so they refuse no request. New snapshots join the move, and deleted volumes leave it. After
+//! any other change of their layers a clone stays behind with its snapshots. A request that must wait for a flatten gets
+//! the cause `Flattening`, which is not stored as its outcome, so that its caller can send it again.
 
 use std::collections::BTreeSet;
 
@@ -14,6 +14,7 @@ use pflex_proto::{
 
 use crate::{
     command::ErrorCode,
+    planner::flatten::has_candidate,
     state::{
         State,
         apply::{CommandRejection, Context, Effect},
@@ -53,13 +54,13 @@ impl State {
         self.start_move(context, first.vtree, volumes.into_iter().map(|(_, id)| id).collect(), pool.id, true)
     }
 
-    /// Makes a request wait at a limit of its tree, if a flatten is making room there.
+    /// Makes a request wait at a limit of its tree, if a flatten is making room there or is due to.
     pub(in crate::state::apply) fn unless_flattening(
         &self,
         tree: VtreeId,
         limit: CommandRejection,
     ) -> CommandRejection {
-        if self.background_flatten_of(tree).is_none() {
+        if self.background_flatten_of(tree).is_none() && !has_candidate(self, tree) {
             return limit;
         }
         let what = format!("{}, or wait for the flatten that is making room (`pflex volume moves`)", limit.what);
@@ -91,27 +92,46 @@ impl State {
     fn remaining_members(&self, tree: VtreeId, moving: &Move) -> Option<Vec<VolumeId>> {
         let mut members = moving.volumes.clone();
         let is_member = |id| moving.volumes.contains(&id);
-        // Another volume is being restored from a member, which must still be in the tree when that ends.
-        if self
-            .all_barriers()
-            .any(|it| matches!(it.purpose, BarrierPurpose::Restore { snapshot } if is_member(snapshot)))
-        {
-            return None;
-        }
+        // The source of a restore must still be in the tree when that ends.
+        let is_source = |id| self.all_barriers().any(|it| it.purpose == BarrierPurpose::Restore { snapshot: id });
+        let mut staying: BTreeSet<_> = members.iter().copied().filter(|id| is_source(*id)).collect();
+        let mut joining = Vec::new();
         for (id, before, now) in self.volumes.changes() {
             match (before, now) {
                 (_, None) => members.retain(|member| *member != id),
                 (None, Some(new)) if new.vtree == tree && new.snapshot_of.is_some_and(is_member) => {
-                    members.push((new.frozen && !moving.last).then_some(id)?);
+                    match new.frozen && !moving.last {
+                        true => joining.push((id, new.snapshot_of?)),
+                        false => staying.extend(new.snapshot_of),
+                    }
                 }
-                (Some(before), Some(now)) if is_member(id) && !self.keeps_content(before, now) => return None,
+                (Some(before), Some(now)) if is_member(id) && !self.keeps_content(before, now) => {
+                    staying.insert(id);
+                }
                 (_, Some(_)) => {}
             }
         }
+        if !staying.is_empty() {
+            // The servers are pausing the present members, or about to switch them.
+            if moving.last || self.barrier_of_move(moving).is_some() {
+                return None;
+            }
+            staying = self.whole_families(&members, &staying)?;
+        }
+        // The layers of those that stay remain in `closed`, as after a deletion, so the copy goes on unchanged.
+        members.retain(|id| !staying.contains(id));
+        members.extend(joining.into_iter().filter(|(_, source)| !staying.contains(source)).map(|(id, _)| id));
         members
             .iter()
             .any(|id| self.volume(*id).is_some_and(|it| !it.frozen && it.snapshot_of.is_none()))
             .then_some(members)
+    }
+
+    /// Extends `some` of a move's members to their clones with all snapshots. `None` if such a clone was deleted.
+    fn whole_families(&self, members: &[VolumeId], some: &BTreeSet<VolumeId>) -> Option<BTreeSet<VolumeId>> {
+        let clones = members.iter().filter_map(|id| self.volume(*id)).filter(|it| it.snapshot_of.is_none());
+        let families = clones.map(|it| self.family_of(it)).filter(|all| all.iter().any(|it| some.contains(&it.id)));
+        Some(families.flatten().map(|it| it.id).collect()).filter(|all| some.is_subset(all))
     }
 
     /// Whether a volume at most got an empty layer on top of its head.

@@ -49,7 +49,7 @@ impl State {
     }
 
     /// Returns the open snapshot barrier that starts a volume move's next copy round, if any.
-    fn barrier_of_move(&self, moving: &Move) -> Option<&Barrier> {
+    pub(super) fn barrier_of_move(&self, moving: &Move) -> Option<&Barrier> {
         self.barriers_of_move(moving).find(|barrier| matches!(barrier.purpose, BarrierPurpose::Move { .. }))
     }
 

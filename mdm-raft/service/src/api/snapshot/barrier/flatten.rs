@@ -6,7 +6,7 @@ use pflex_mdm_core::{planner::flatten::FlattenPlanner, state::State};
 
 use crate::api::Api;
 
-/// Requests at a tree's limit wait only while a flatten runs, so the next one must follow soon.
+/// Requests at a tree's limit may need several flattens, so the next one must follow soon.
 const BUSY_INTERVAL: Duration = Duration::from_millis(100);
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
