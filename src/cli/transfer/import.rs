@@ -246,15 +246,32 @@ async fn take_snapshot(session: &Session, volume: &Volume, link: &ExportFile) ->
     let targets = vec![pb::SnapshotTarget { volume: by_id(volume.id), name: link.snapshot_name().to_owned() }];
     let request = pb::CreateSnapshotsRequest { targets, ..Default::default() };
     let take = async || mdm_write!(session, &link.what, Snapshots.create(request.clone()));
-    let taken = match take().await {
-        Err(failure) if failure.refusal_cause() == pb::ErrorCause::ChainTooLong => {
+    let taken = loop {
+        let failure = match take().await {
+            Ok(taken) => break taken,
+            Err(failure) => failure,
+        };
+        let cause = failure.refusal_cause();
+        if cause == pb::ErrorCause::Flattening && is_tree_moving(session, volume).await? {
+            eprintln!("waiting for a flatten that makes room in the volume's tree; see `pflex volume moves`");
+        } else if matches!(cause, pb::ErrorCause::ChainTooLong | pb::ErrorCause::Flattening) {
             eprintln!("the base snapshot has too many ancestors; copying the shared data into the new volume");
             flatten(session, volume).await?;
-            take().await?
+            break take().await?;
+        } else {
+            return Err(failure);
         }
-        taken => taken?,
     };
     Ok(taken.snapshots.into_iter().next().unwrap_or_default())
+}
+
+/// Returns whether a volume of the same tree is being moved or flattened.
+async fn is_tree_moving(session: &Session, volume: &Volume) -> Result<bool, Failure> {
+    let (what, request) = ("list the volume moves", pb::ShowMoveRequest { volume: by_id(volume.id) });
+    let tree_of = |shown: pb::ShowMoveReply| shown.volume.map(|it| it.vtree_id);
+    let tree = tree_of(mdm_read!(session, what, FRESH, Relocation.show_move(request.clone()))?);
+    let moves = mdm_read!(session, what, FRESH, Relocation.list_moves(pb::ListMovesRequest::default()))?.moves;
+    Ok(moves.into_iter().any(|it| tree_of(it) == tree))
 }
 
 /// Copies the data that a clone shares with its base into the clone, and waits until the servers finish or abort.
