@@ -135,7 +135,9 @@ fn follow_mappings(cluster: &Cluster, console: &Console) {
     console.open("/do/volumes/limit?volume=db&client=spare&iops=1");
     assert_eq!(browser.value("volumes-limit", "iops"), "5");
     console.open("/do/volumes/unmap?volume=db&client=spare");
-    console.send("volumes-unmap", &[], "Volume db is no longer mapped to spare.");
+    console.send("volumes-unmap", &[], "spare does not answer");
+    browser.click("#confirm button");
+    browser.wait_for("Volume db is no longer mapped to spare.");
 }
 
 fn grow_and_shrink(cluster: &Cluster, console: &Console) {
