@@ -18,7 +18,7 @@ use std::{
 pub(super) use blocked_io::BlockedIoWatch;
 use console::Console;
 use facts::Facts;
-pub(super) use hosts::expect_interruption;
+pub(super) use hosts::Interruption;
 use serde_json::Value;
 
 use crate::{

@@ -15,7 +15,7 @@ use super::{
     support::{BLOCK, Client, Halt, Threaded, decode, encode},
 };
 use crate::{
-    chaos::{journal::Outcome, truth::expect_interruption},
+    chaos::{journal::Outcome, truth::Interruption},
     nvme::{self, Command, Controller, Host, NvmeError, Queue},
 };
 
@@ -110,7 +110,8 @@ impl MultipathHost {
     /// Loses all paths, and then disconnects in order.
     fn check_findings(&mut self) -> Result<(), Halt> {
         let (access, object) = (self.client.context.access.clone(), format!("host {NAME}"));
-        let expect = |is_lost| expect_interruption(&access, "host-no-path", &object, is_lost).map_err(Halt::Violation);
+        let loss = Interruption::prepare(&access, "host-no-path", object).map_err(Halt::Violation)?;
+        let expect = |is_lost| loss.expect(&access, is_lost).map_err(Halt::Violation);
         (self.controller, self.abandoned) = Default::default();
         expect(true)?;
         self.verify(0)?;

@@ -29,8 +29,7 @@ use super::{
     Checked, Context, Workload, WorkloadKind,
     support::{Client, Halt, decode},
 };
-use crate::chaos::journal::Outcome;
-use crate::chaos::truth::expect_interruption;
+use crate::chaos::{journal::Outcome, truth::Interruption};
 
 pub(super) const KIND: WorkloadKind = WorkloadKind {
     name: NAME,
@@ -148,10 +147,9 @@ impl Load {
     /// Fails the attachment by an unmap, and detaches it.
     fn check_findings(&self, sdc: &str) -> Result<(), Halt> {
         let (client, object) = (&self.client, format!("sdc {sdc}"));
-        let expect = |has_failed| {
-            expect_interruption(&client.context.access, "attachment-failed", &object, has_failed)
-                .map_err(Halt::Violation)
-        };
+        let access = &client.context.access;
+        let failure = Interruption::prepare(access, "attachment-failed", object).map_err(Halt::Violation)?;
+        let expect = |has_failed| failure.expect(access, has_failed).map_err(Halt::Violation);
         client.phase.retry(|| client.remove("unmap", &format!("volume unmap {VOLUME} {sdc} --yes")))?;
         expect(true)?;
         client.phase.retry(|| self.service.detach())?;
