@@ -16,8 +16,7 @@ fn a_host_uses_its_volumes_and_follows_their_changes() {
     let fabric = Fabric::start();
     let mut controller = fabric.connect(1);
     data_arrives_as_it_was_written(&fabric, &mut controller);
-    // Closing this queue would end the controller's others.
-    let _queue = only_a_host_with_flow_control_gets_a_completion_after_its_data(&fabric, &mut controller);
+    only_a_host_with_flow_control_gets_a_completion_after_its_data(&fabric, &mut controller);
     invalid_commands_get_their_status(&mut controller);
     changes_arrive_by_events(&fabric, &mut controller);
     hosts_and_gateways_are_managed(&fabric, &controller);
@@ -63,10 +62,7 @@ fn data_arrives_as_it_was_written(fabric: &Fabric, controller: &mut Controller) 
     assert!(over_nbd == model);
 }
 
-fn only_a_host_with_flow_control_gets_a_completion_after_its_data(
-    fabric: &Fabric,
-    controller: &mut Controller,
-) -> Queue {
+fn only_a_host_with_flow_control_gets_a_completion_after_its_data(fabric: &Fabric, controller: &mut Controller) {
     let (read, flush) = (Command::for_range(0x02, 1, 512, 512).returning(512), Command::new(0x00, 1));
     let without = controller.io.run(read, &[]).unwrap();
     assert_eq!(without.queue_head, None);
@@ -79,7 +75,6 @@ fn only_a_host_with_flow_control_gets_a_completion_after_its_data(
         let with = io.run(read, &[]).unwrap();
         assert_eq!((with.queue_head, &with.data), (Some((first + sent) % 128), &without.data));
     }
-    io
 }
 
 fn invalid_commands_get_their_status(controller: &mut Controller) {
@@ -147,9 +142,9 @@ fn hosts_and_gateways_are_managed(fabric: &Fabric, controller: &Controller) {
     assert!(warning("gateway disable sdc1 --dry-run").contains("the only path of host web"));
     assert!(warning("sdc remove sdc1 --dry-run").contains("sdc1 is a gateway"));
     assert!(warning("host set web --new-secrets").contains("dhchap_secret"));
-    assert!(warning("volume unmap db web").contains("an NVMe device"));
+    assert!(warning("volume unmap db web").contains("may continue after the next map"));
     cluster.expect(0, "volume map db web --access ro");
-    assert!(warning("snapshot restore db@now --yes").contains("an NVMe device on web"));
+    assert!(warning("snapshot restore db@now --yes").contains("attached at /dev/disk/by-id/nvme-uuid."));
     assert!(cluster.expect(0, "host connect-command web").starts_with("nvme connect-all "));
     cluster.expect(4, &format!("host create other --nqn {}", fabric.host.nqn));
     cluster.expect(0, &format!("host create web --nqn {} --if-not-exists", fabric.host.nqn));

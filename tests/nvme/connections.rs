@@ -1,6 +1,6 @@
 //! Queues, hosts and gateways that come and go.
 
-use pflex_jepsen::nvme::{Command, DISCOVERY_NQN, Queue};
+use pflex_jepsen::nvme::{Command, Controller, DISCOVERY_NQN, Queue};
 
 use crate::{
     kit::{
@@ -67,14 +67,65 @@ fn a_host_without_paths_is_a_finding_unless_it_disconnected_in_order() {
 }
 
 #[test]
-fn a_discovery_controller_announces_a_new_gateway() {
+fn a_connected_host_keeps_its_namespace_id_when_a_new_leader_maps_it() {
     let fabric = Fabric::start();
-    let (mut discovery, _) = Queue::connect_admin(fabric.address(1), &fabric.host, DISCOVERY_NQN).unwrap();
+    let (cluster, mut path) = (&fabric.cluster, fabric.connect(1));
+    retrying(|| path.io.write(1, 0, &block(1)));
+    cluster.expect(0, "volume unmap db web");
+    // The request waits for the leader, and so usually arrives before the gateway's first report.
+    cluster.kill("mdm1");
+    let _mdm = cluster.start_daemon("mdm1");
+    cluster.expect(0, "volume map db web --timeout 2m");
+    assert_eq!(cluster.json("host show web -o json")["namespaces"][0]["nsid"], 1);
+}
+
+#[test]
+fn a_host_that_returns_to_its_gateway_counts_as_connected_without_new_io() {
+    let fabric = Fabric::start();
+    let (cluster, mut path) = (&fabric.cluster, fabric.connect(1));
+    retrying(|| path.io.write(1, 0, &block(1)));
+    path.shut_down().unwrap();
+    wait_for_json(cluster, "event list", |events| events.to_string().contains("host.disconnect"));
+    let path = fabric.connect(1);
+    wait_for_json(cluster, "host show web", |host| host["active_gateway"] == "sdc1");
+    drop(path);
+    wait_for_json(cluster, "status", |it| has_finding(it, "host-no-path") && it["health"] == "degraded");
+}
+
+#[test]
+fn a_discovery_controller_announces_a_new_gateway_again_when_it_listens() {
+    let fabric = Fabric::start();
+    let cluster = &fabric.cluster;
+    cluster.expect(0, "gateway disable sdc2 --yes");
+    cluster.kill("sdc2");
+    let gateways = |queue: &mut Queue| queue.run(Command::get_log(0x70, 1024), &[]).unwrap().data[8];
+    let mut discovery = eventually("one gateway is left", || {
+        let (mut queue, _) = Queue::connect_admin(fabric.address(1), &fabric.host, DISCOVERY_NQN).unwrap();
+        (gateways(&mut queue) == 1).then_some(queue)
+    });
     assert_eq!(discovery.run(Command::identify(1, 0), &[]).unwrap().data[95], 0x80);
     discovery.run(Command::new(0x09, 0).dword(10, 0x0b).dword(11, 1 << 31), &[]).unwrap();
-    discovery.request_event().unwrap();
-    fabric.cluster.expect(0, "sdc add third");
-    fabric.cluster.expect(0, &format!("gateway enable third --address {}", fabric.address(3)));
-    assert_eq!(discovery.complete().unwrap().result, 0x70_f002);
-    assert_eq!(discovery.run(Command::get_log(0x70, 1024), &[]).unwrap().data[8], 3);
+    let next_notice = |queue: &mut Queue| {
+        queue.request_event().unwrap();
+        assert_eq!(queue.complete().unwrap().result, 0x70_f002);
+    };
+    cluster.expect(
+        0,
+        &format!(
+            "gateway enable sdc2 --address {} --discovery-port {}",
+            fabric.address(2),
+            fabric.address(2).port() + 1
+        ),
+    );
+    next_notice(&mut discovery);
+    while gateways(&mut discovery) < 2 {
+        next_notice(&mut discovery);
+    }
+
+    // As udev does, try once after each notice.
+    let _gateway = cluster.start_daemon("sdc2");
+    next_notice(&mut discovery);
+    while Controller::connect(fabric.address(2), &fabric.host, &fabric.subsystem_nqn).is_err() {
+        next_notice(&mut discovery);
+    }
 }

@@ -72,7 +72,12 @@ impl ClientUsage {
 
     fn warning(&self, volume: &str, revoked: Revoked) -> Option<String> {
         let (client, writes) = (&self.client, self.may_write && self.live_attachment().is_none_or(|it| !it.read_only));
+        let is_nvme_host = self.answer.as_ref().is_some_and(|usage| usage.is_nvme_host);
         match (self.device(), revoked) {
+            (Some(path), Revoked::All) if is_nvme_host => Some(format!(
+                "{client} has volume {volume} attached at {path}; unmount it before the volume is restored or mapped \
+                 again, because IO that waits for a lost path does not fail, and may continue after the next map"
+            )),
             (Some(path), Revoked::All) => {
                 Some(format!("{client} has volume {volume} attached at {path}, whose IO will fail"))
             }

@@ -31,8 +31,8 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 pub(crate) struct Target {
     pub(super) clients: HostClients,
     pub(super) busy_poll: Duration,
-    /// The addresses of all gateways, for discovery notices.
-    pub(super) gateways: watch::Sender<Vec<String>>,
+    /// Changes when a discovery notice is due.
+    pub(super) gateways: watch::Sender<()>,
     /// Cancelled to move all hosts to other gateways.
     pub(super) draining: CancellationToken,
     ended: CancellationToken,
@@ -56,8 +56,26 @@ struct Host {
     description: watch::Sender<Arc<GatewayHost>>,
     /// The authenticated controllers, oldest first.
     controllers: Vec<Arc<Controller>>,
-    /// When it shut down a controller, if it has connected none since.
-    shut_down_at: Option<Instant>,
+    /// Set when it shuts down a controller, until it connects one.
+    disconnect: Option<Disconnect>,
+}
+
+/// An orderly disconnect. Time without the MDMs does not age it.
+#[derive(Clone, Copy)]
+struct Disconnect {
+    at: Instant,
+    /// When the MDMs first answered a poll that was sent after it.
+    reported_at: Option<Instant>,
+}
+
+impl Disconnect {
+    fn note_poll(&mut self, sent: Option<Instant>, now: Instant) {
+        self.reported_at = self.reported_at.or((sent > Some(self.at)).then_some(now));
+    }
+
+    fn is_news(self, last_poll: Option<Instant>) -> bool {
+        self.reported_at.zip(last_poll).is_none_or(|(at, poll)| poll.saturating_duration_since(at) < DISCONNECT_NEWS)
+    }
 }
 
 impl Target {
@@ -117,14 +135,20 @@ impl Target {
         let mut known = std::mem::take(&mut directory.hosts);
         for new in &assignment.hosts {
             let host = known.remove(&new.nqn).filter(|host| host.description.borrow().id == new.id);
-            let host = host.unwrap_or_default();
+            let mut host = host.unwrap_or_default();
+            host.disconnect.iter_mut().for_each(|it| it.note_poll(polled_at, Instant::now()));
             if **host.description.borrow() != *new {
                 host.description.send_replace(Arc::new(new.clone()));
             }
             directory.hosts.insert(new.nqn.clone(), host);
         }
-        let addresses: Vec<_> = assignment.gateways.iter().map(|gateway| gateway.address.clone()).collect();
-        self.gateways.send_if_modified(|known| std::mem::replace(known, addresses) != *known);
+        // A host tries once to connect after a notice, so a gateway is announced again when it begins to listen.
+        let old = &directory.assignment;
+        let has_begun = assignment.listening_gateways.iter().any(|id| !old.listening_gateways.contains(id));
+        let has_moved = assignment.gateways.iter().map(|it| &it.address).ne(old.gateways.iter().map(|it| &it.address));
+        if has_begun || has_moved {
+            self.gateways.send_replace(());
+        }
         (directory.assignment, directory.polled_at) = (assignment, polled_at);
     }
 
@@ -139,15 +163,12 @@ impl Target {
         connected.map(|host| host.description.borrow().id).collect()
     }
 
-    /// Returns the hosts that have just shut down their last controller. Time without the MDMs does not count.
+    /// Returns the hosts that have just shut down their last controller.
     pub(crate) fn disconnected_hosts(&self) -> Vec<u32> {
         let directory = self.directory();
-        let is_news =
-            |at| directory.polled_at.is_none_or(|polled| polled.saturating_duration_since(at) < DISCONNECT_NEWS);
-        let hosts = directory
-            .hosts
-            .values()
-            .filter(|host| host.controllers.is_empty() && host.shut_down_at.is_some_and(is_news));
+        let is_news = |it: Disconnect| it.is_news(directory.polled_at);
+        let hosts =
+            directory.hosts.values().filter(|host| host.controllers.is_empty() && host.disconnect.is_some_and(is_news));
         hosts.map(|host| host.description.borrow().id).collect()
     }
 
@@ -169,10 +190,10 @@ impl Target {
 
     pub(super) fn add_controller(&self, controller: &Arc<Controller>) {
         let mut directory = self.directory();
-        let Some(Host { controllers, shut_down_at, .. }) = directory.hosts.get_mut(&controller.host().nqn) else {
+        let Some(Host { controllers, disconnect, .. }) = directory.hosts.get_mut(&controller.host().nqn) else {
             return;
         };
-        *shut_down_at = None;
+        *disconnect = None;
         let is_full = controllers.len() >= MAX_CONTROLLERS;
         if let Some(old) = controllers.iter().position(|other| other.id == controller.id).or(is_full.then_some(0)) {
             controllers.remove(old).ended.cancel();
@@ -184,7 +205,7 @@ impl Target {
         if let Some(host) = self.directory().hosts.get_mut(&controller.host().nqn) {
             host.controllers.retain(|other| !Arc::ptr_eq(other, controller));
             if controller.is_shut_down() {
-                host.shut_down_at = Some(Instant::now());
+                host.disconnect = Some(Disconnect { at: Instant::now(), reported_at: None });
             }
         }
     }
@@ -195,5 +216,22 @@ impl Target {
 
     fn directory(&self) -> MutexGuard<'_, Directory> {
         self.directory.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_disconnect_during_an_outage_of_the_mdms_is_still_news_after_it() {
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        let mut disconnect = Disconnect { at: at(1), reported_at: None };
+        let news = [0, 60, 65, 70].map(|sent| {
+            disconnect.note_poll(Some(at(sent)), at(sent + 1));
+            disconnect.is_news(Some(at(sent)))
+        });
+        assert_eq!(news, [true, true, true, false]);
     }
 }

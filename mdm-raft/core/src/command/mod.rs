@@ -51,7 +51,7 @@ impl Body {
     pub fn since(&self) -> u32 {
         match self {
             Self::RemoveConsole(_) => 10,
-            Self::Nvme(proto::NvmeCommand { action: Some(Nvme::DisconnectHost(_) | Nvme::RetireNamespace(_)) }) => {
+            Self::Nvme(proto::NvmeCommand { action: Some(Nvme::SetHostConnected(_) | Nvme::RetireNamespace(_)) }) => {
                 ATTRIBUTES_VERSION
             }
             Self::EndCut(end) if end.unwritten_from_layer != 0 => FLATTEN_VERSION,

@@ -293,7 +293,8 @@ impl Api {
             self.require_command_version(body.since()).await?;
         }
         self.stop_dry_run_at(&body).await?;
-        if let Some(note) = self.unrecorded_layer_support(&body).or_else(|| self.stale_namespace(&body)) {
+        let stale_namespace = self.stale_namespace(&body).await?;
+        if let Some(note) = self.unrecorded_layer_support(&body).or(stale_namespace) {
             Box::pin(self.propose(None, note)).await?;
         }
         let _turn = self.user_turn(&body).await?;

@@ -65,7 +65,12 @@ impl HostClients {
         let process = ProcessId(uuid::Uuid::new_v4());
         let call = |connection| {
             let process_id = process.as_bytes().to_vec();
-            let request = ClaimHostRequest { sdc_id: self.gateway.client_id().0, host_id: host.0, process_id };
+            let request = ClaimHostRequest {
+                sdc_id: self.gateway.client_id().0,
+                host_id: host.0,
+                process_id,
+                reports_disconnects: true,
+            };
             async move { GatewaysClient::new(connection).claim(request).await }
         };
         loop {

@@ -79,6 +79,7 @@ impl Gateway {
                 .as_ref()
                 .map(|(_, target)| target.disconnected_hosts())
                 .unwrap_or_default(),
+            is_listening: self.running.is_some(),
             locked_volumes: self.locked.keys().copied().take(MAX_LOCKED_VOLUMES).collect(),
             problem: Some(self.problem.clone())
                 .filter(|it| !it.is_empty())
@@ -91,7 +92,12 @@ impl Gateway {
         };
         let sent = Some(Instant::now());
         match self.clients.mdm.read(POLL_TIMEOUTS, call).await {
-            Ok(assignment) if assignment.digest == poll.digest => self.polled_at = sent,
+            Ok(GatewayAssignment { digest, listening_gateways, .. }) if digest == poll.digest => {
+                if listening_gateways != self.assignment.listening_gateways {
+                    Arc::make_mut(&mut self.assignment).listening_gateways = listening_gateways;
+                }
+                self.polled_at = sent;
+            }
             Ok(assignment) => (self.assignment, self.polled_at) = (Arc::new(assignment), sent),
             Err(error) => {
                 debug!(%error, "cannot get the NVMe hosts from the MDM");

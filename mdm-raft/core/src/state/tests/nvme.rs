@@ -25,7 +25,11 @@ fn enable(client: &str, address: &str) -> Body {
 }
 
 fn claim(gateway_id: u32, process: u8) -> Body {
-    nvme(Action::ClaimHost(proto::ClaimHost { gateway_id, host_id: HOST.get(), process_id: vec![process; 16] }))
+    nvme(claim_of(HOST.get(), gateway_id, process, true))
+}
+
+fn claim_of(host_id: u32, gateway_id: u32, process: u8, reports_disconnects: bool) -> Action {
+    Action::ClaimHost(proto::ClaimHost { gateway_id, host_id, process_id: vec![process; 16], reports_disconnects })
 }
 
 fn issue(process: u8) -> Body {
@@ -42,7 +46,7 @@ pub(super) fn random_command(rng: &mut ChaCha8Rng) -> Body {
         2 => Action::SetHostKeys(proto::SetHostKeys { name, keys }),
         3 | 4 => return enable(&name, &format!("192.0.2.{gateway_id}")),
         5 => Action::DisableGateway(name),
-        _ => Action::ClaimHost(proto::ClaimHost { gateway_id, host_id, process_id: vec![process; 16] }),
+        _ => claim_of(host_id, gateway_id, process, process == 1),
     })
 }
 
@@ -103,6 +107,29 @@ fn a_volume_that_is_mapped_again_gets_its_former_nsid() {
         world.ok(body);
     }
     assert_eq!(world.state.host(HOST).unwrap().namespaces, [(1, 1), (2, 2)].into());
+}
+
+#[test]
+fn a_host_is_known_to_be_connected_only_through_a_gateway_that_reports_disconnects() {
+    let mut world = cluster();
+    world.ok(Body::AdoptFormat(proto::AdoptFormat {}));
+    let set = |claims, is_connected| {
+        nvme(Action::SetHostConnected(proto::SetHostConnected { host_id: HOST.get(), claims, is_connected }))
+    };
+    let from_release_0_4_0 = nvme(claim_of(HOST.get(), 2, 2, false));
+    for (step, (body, expected)) in [
+        (claim(1, 1), Some(true)),
+        (set(1, false), Some(false)),
+        (set(1, true), Some(true)),
+        (from_release_0_4_0, None),
+        (set(1, false), None),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        world.ok(body);
+        assert_eq!(world.state.host(HOST).unwrap().is_connected, expected, "step {step}");
+    }
 }
 
 #[test]

@@ -34,8 +34,15 @@ const RECHECK: Duration = Duration::from_millis(50);
 #[tonic::async_trait]
 impl Gateways for Api {
     async fn poll(&self, request: Request<pb::GatewayPoll>) -> Result<Response<pb::GatewayAssignment>, Status> {
-        let pb::GatewayPoll { sdc_id, digest, connected_hosts, problem, mut disconnected_hosts, mut locked_volumes } =
-            request.into_inner();
+        let pb::GatewayPoll {
+            sdc_id,
+            digest,
+            connected_hosts,
+            problem,
+            disconnected_hosts,
+            mut locked_volumes,
+            is_listening,
+        } = request.into_inner();
         self.check_caller_identity(ProcessRole::Sdc, sdc_id)?;
         let (sdc, term) = (SdcId(sdc_id), self.await_leader().await?);
         self.require_caught_up_leader()?;
@@ -43,32 +50,36 @@ impl Gateways for Api {
         if self.read_local(|state| state.is_approved_gateway(sdc)) {
             let connected_hosts = connected_hosts.into_iter().take(MAX_HOSTS).collect();
             let problem = escape::line(&problem).chars().take(MAX_TEXT_BYTES).collect();
-            disconnected_hosts.truncate(MAX_HOSTS);
             locked_volumes.truncate(MAX_LOCKED_VOLUMES);
             let report = GatewayReport {
                 term,
                 at,
                 is_awaited: false,
+                is_listening,
                 connected_hosts,
-                disconnected_hosts: disconnected_hosts.iter().copied().collect(),
+                disconnected_hosts: disconnected_hosts.into_iter().take(MAX_HOSTS).collect(),
                 locked_volumes,
                 problem,
             };
             self.gateway_reports().lock().insert(sdc, report);
-            for disconnect in self.read_local(|state| self.new_disconnects(state, &disconnected_hosts)) {
-                self.propose(None, body(Action::DisconnectHost(disconnect))).await?;
+            for change in self.read_local(|state| self.connection_changes(state, sdc)) {
+                self.propose(None, body(Action::SetHostConnected(change))).await?;
             }
         }
+        let reply = |assignment| {
+            let listening_gateways = self.gateway_reports().listening();
+            Ok(Response::new(pb::GatewayAssignment { listening_gateways, ..assignment }))
+        };
         loop {
             let revision = self.group().map_revision();
             // A recovering cluster may lack volumes and sizes that a connected host uses.
             let assignment = self.read_local(|state| (!state.is_recovering()).then(|| assignment(state, sdc)));
             if let Some(assignment) = assignment.filter(|assignment| assignment.digest != digest) {
-                return Ok(Response::new(assignment));
+                return reply(assignment);
             }
             while self.group().map_revision() == revision {
                 if at.elapsed() >= HOLD {
-                    return Ok(Response::new(pb::GatewayAssignment { digest, ..Default::default() }));
+                    return reply(pb::GatewayAssignment { digest, ..Default::default() });
                 }
                 tokio::time::sleep(RECHECK).await;
                 self.require_leader()?;
@@ -77,7 +88,7 @@ impl Gateways for Api {
     }
 
     async fn claim(&self, request: Request<pb::ClaimHostRequest>) -> Result<Response<pb::ClaimHostReply>, Status> {
-        let pb::ClaimHostRequest { sdc_id, host_id, process_id } = request.into_inner();
+        let pb::ClaimHostRequest { sdc_id, host_id, process_id, reports_disconnects } = request.into_inner();
         self.check_caller_identity(ProcessRole::Sdc, sdc_id)?;
         let own_claim = |state: &State| {
             let host = state.host(SdcId(host_id))?;
@@ -89,7 +100,8 @@ impl Gateways for Api {
             self.gateway_reports().lock().entry(SdcId(sdc_id)).and_modify(|report| {
                 report.connected_hosts.extend((report.connected_hosts.len() < MAX_HOSTS).then_some(host_id));
             });
-            let claim = proto::ClaimHost { gateway_id: sdc_id, host_id, process_id: process_id.clone() };
+            let claim =
+                proto::ClaimHost { gateway_id: sdc_id, host_id, process_id: process_id.clone(), reports_disconnects };
             self.propose(None, body(Action::ClaimHost(claim))).await?;
         }
         let term = self.require_leader()?;

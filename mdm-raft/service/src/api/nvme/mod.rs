@@ -35,6 +35,7 @@ struct GatewayReport {
     at: Instant,
     /// Whether this is only a placeholder for the first report.
     is_awaited: bool,
+    is_listening: bool,
     connected_hosts: BTreeSet<u32>,
     disconnected_hosts: BTreeSet<u32>,
     locked_volumes: Vec<u64>,
@@ -42,6 +43,12 @@ struct GatewayReport {
 }
 
 impl GatewayReports {
+    /// Returns the ids of the gateways whose last report says that they listen.
+    fn listening(&self) -> Vec<u32> {
+        let is_listening = |report: &GatewayReport| report.is_listening && report.at.elapsed() < rows::SILENCE;
+        self.lock().iter().filter(|(_, report)| is_listening(report)).map(|(id, _)| id.get()).collect()
+    }
+
     fn lock(&self) -> MutexGuard<'_, BTreeMap<SdcId, GatewayReport>> {
         self.polls.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -8,7 +8,7 @@ use std::{
 use pflex_mdm_core::{
     command::{
         Body,
-        proto::{DisconnectHost, MapVolume, MapVolumeIf, RetireNamespace, nvme_command::Action},
+        proto::{MapVolume, MapVolumeIf, RetireNamespace, SetHostConnected, nvme_command::Action},
     },
     health::{Code, Finding, Severity},
     state::{
@@ -26,7 +26,7 @@ use super::GatewayReport;
 use crate::api::Api;
 
 /// A gateway polls every second. A new leader waits this long for its first poll.
-const SILENCE: Duration = Duration::from_secs(5);
+pub(super) const SILENCE: Duration = Duration::from_secs(5);
 const RECHECK: Duration = Duration::from_millis(50);
 
 /// A gateway as the leader sees it.
@@ -41,6 +41,8 @@ struct GatewayView {
     is_due: bool,
     /// Whether it has reported to this leader, and without a problem.
     is_working: bool,
+    /// False also for a gateway of release 0.4.0, which reports no disconnects.
+    is_listening: bool,
 }
 
 impl Api {
@@ -86,35 +88,52 @@ impl Api {
         }
     }
 
-    /// Returns the commands for those of `hosts` whose orderly disconnect from one gateway has left them without a path.
-    pub(super) fn new_disconnects(&self, state: &State, hosts: &[u32]) -> Vec<DisconnectHost> {
-        if hosts.is_empty() || !state.has_attributes() {
-            return Vec::new();
-        }
+    /// Returns the commands that record what the last report of `gateway` says about its hosts' connections.
+    pub(super) fn connection_changes(&self, state: &State, gateway: SdcId) -> Vec<SetHostConnected> {
         let gateways = self.gateway_views(state);
-        let disconnect = |id: &u32| {
-            let host = state.host(SdcId(*id)).filter(|host| host.may_be_connected() && has_no_path(&gateways, *id))?;
-            Some(DisconnectHost { host_id: *id, claims: host.claims })
+        let own = gateways.iter().find(|it| it.row.sdc_id == gateway.get() && it.is_listening);
+        let Some(own) = own.filter(|_| state.has_attributes()) else { return Vec::new() };
+        let change = |id: &u32| {
+            let (host, is_connected) = (state.host(SdcId(*id))?, own.hosts.contains(id));
+            // A claim can predate the format, or outlast a time in which its gateway was silent.
+            let is_claimed = host.claim.as_ref().is_some_and(|claim| claim.gateway_id == gateway.get());
+            let is_news = match is_connected {
+                true => is_claimed && !host.is_connected(),
+                false => host.may_be_connected() && has_no_path(&gateways, *id),
+            };
+            is_news.then_some(SetHostConnected { host_id: *id, claims: host.claims, is_connected })
         };
-        hosts.iter().filter_map(disconnect).collect()
+        own.hosts.union(&own.disconnected).filter_map(change).collect()
     }
 
     /// Returns the command that must precede a mapping to a host that is cut off. Such a host has missed the unmap, and
     /// would send its queued writes to the former NSID, over whatever was written or restored since.
-    pub(in crate::api) fn stale_namespace(&self, body: &Body) -> Option<Body> {
+    pub(in crate::api) async fn stale_namespace(&self, body: &Body) -> Result<Option<Body>, Status> {
         let (Body::MapVolume(MapVolume { volume, sdc, .. }) | Body::MapVolumeIf(MapVolumeIf { volume, sdc, .. })) =
             body
         else {
-            return None;
+            return Ok(None);
         };
-        self.read_local(|state| {
+        let former = |state: &State| {
             let sdc = state.sdc_by_name(&state.resolve(pb::EntityKind::Sdc, sdc))?;
             let host = sdc.nvme_host.as_ref().filter(|host| host.may_be_connected())?;
             let volume_id = state.volume_by_name(&state.resolve(pb::EntityKind::Volume, volume))?.id.get();
-            let (host_id, was_mapped) = (sdc.id.get(), host.former_namespaces.values().any(|it| *it == volume_id));
-            let is_stale = was_mapped && self.gateway_views(state).iter().all(|it| !it.hosts.contains(&host_id));
-            is_stale.then(|| super::body(Action::RetireNamespace(RetireNamespace { host_id, volume_id })))
-        })
+            let was_mapped = host.former_namespaces.values().any(|it| *it == volume_id);
+            was_mapped.then_some(RetireNamespace { host_id: sdc.id.get(), volume_id })
+        };
+        let Some(retire) = self.read_local(former) else { return Ok(None) };
+        // To a new leader every host looks cut off until a gateway has reported it.
+        let is_cut_off = |state: &State| {
+            let gateways = self.gateway_views(state);
+            let has_path = gateways.iter().any(|it| it.hosts.contains(&retire.host_id));
+            (has_path || has_no_path(&gateways, retire.host_id)).then_some(!has_path)
+        };
+        loop {
+            match self.read(false, is_cut_off).await?.1 {
+                Some(is_cut_off) => return Ok(is_cut_off.then(|| super::body(Action::RetireNamespace(retire)))),
+                None => tokio::time::sleep(RECHECK).await,
+            }
+        }
     }
 
     pub(super) fn gateway_rows(&self, state: &State) -> Vec<pb::NvmeGateway> {
@@ -163,6 +182,7 @@ impl Api {
                 term: leader.term,
                 at: Instant::now(),
                 is_awaited: sdc.approved,
+                is_listening: false,
                 disconnected_hosts: BTreeSet::new(),
                 locked_volumes: Vec::new(),
                 connected_hosts,
@@ -187,6 +207,7 @@ impl Api {
                 locked_volumes: report.locked_volumes.clone(),
                 is_due: report.is_awaited && is_recent,
                 is_working,
+                is_listening: report.is_listening,
             }
         };
         state.all_gateways().map(view).collect()
@@ -211,7 +232,6 @@ pub(super) fn namespaces(state: &State, id: SdcId, host: &NvmeHost) -> impl Iter
         Some(pb::HostNamespace {
             id: *namespace,
             volume_id: volume.id.get(),
-
             size_bytes: volume.size.get(),
             read_only: mapping.access == Access::ReadOnly,
             ..Default::default()

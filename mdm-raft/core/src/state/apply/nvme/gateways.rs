@@ -82,15 +82,15 @@ impl State {
         let (process, revision) = (claim.process_id.clone(), context.revision.get());
         self.replace_claim(id, Some(HostClaim { gateway_id: claim.gateway_id, process, revision }));
         if self.has_attributes() {
-            self.update_host(id, |host| host.is_connected = Some(true));
+            self.update_host(id, |host| host.is_connected = claim.reports_disconnects.then_some(true));
         }
         done(id.get())
     }
 
-    pub(super) fn disconnect_host(&mut self, disconnect: &proto::DisconnectHost) -> Effect {
-        let id = SdcId(disconnect.host_id);
-        if self.host(id).is_some_and(|host| host.claims == disconnect.claims && host.may_be_connected()) {
-            self.update_host(id, |host| host.is_connected = Some(false));
+    pub(super) fn set_host_connected(&mut self, set: &proto::SetHostConnected) -> Effect {
+        let (id, is_connected) = (SdcId(set.host_id), Some(set.is_connected));
+        if self.host(id).is_some_and(|host| host.claims == set.claims && host.is_connected != is_connected) {
+            self.update_host(id, |host| host.is_connected = is_connected);
         }
         done(id.get())
     }

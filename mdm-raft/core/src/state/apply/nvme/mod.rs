@@ -19,7 +19,7 @@ impl State {
             Action::EnableGateway(enable) => self.enable_gateway(enable),
             Action::DisableGateway(client) => self.disable_gateway(client),
             Action::ClaimHost(claim) => self.claim_host(context, claim),
-            Action::DisconnectHost(disconnect) => self.disconnect_host(disconnect),
+            Action::SetHostConnected(set) => self.set_host_connected(set),
             Action::RetireNamespace(retire) => self.retire_namespace(retire),
         }
     }
@@ -57,8 +57,8 @@ impl State {
                     format!("is cut off, so volume {volume} gets a new namespace id, which its old IO cannot reach");
                 AuditEvent::new("host.retire-namespace", format!("sdc {}", host.name), what)
             }
-            Action::DisconnectHost(_) => {
-                let host = self.sdcs.changes().next()?.2?;
+            Action::SetHostConnected(set) => {
+                let host = self.sdcs.changes().next()?.2.filter(|_| !set.is_connected)?;
                 AuditEvent::new("host.disconnect", format!("sdc {}", host.name), "has disconnected in order")
             }
             Action::ClaimHost(claim) => {
