@@ -90,7 +90,7 @@ deb: library ## build the Debian packages (program and library, debug symbols) i
 	@scripts/build/setup.sh deb
 	@scripts/build/deb.sh $(ARGS)
 
-metrics-page: rocksdb ## regenerate docs/metrics.md after changing a metric
+metrics-page: rocksdb ## regenerate docs/reference/metrics.md after changing a metric
 	@PFLEX_WRITE_METRICS_PAGE=1 cargo test --quiet --locked --package pflex --test control_plane metrics_page
 
 ##@ Run locally
@@ -186,7 +186,7 @@ test-kubernetes: $(BUILD_UNLESS_GIVEN) $(CSI_UNLESS_GIVEN) ## test the chart and
 	@scripts/build/setup.sh kubernetes
 	@scripts/test/kubernetes/run.py $(ARGS)
 
-test-libvirt: ## validate the XML in docs/libvirt.md against libvirt's schema
+test-libvirt: ## validate the XML in docs/guides/libvirt.md against libvirt's schema
 	@scripts/build/setup.sh libvirt
 	@scripts/test/libvirt-xml.sh
 

@@ -1,4 +1,4 @@
-# A whole cluster with its dashboards on one machine: `docker compose up --detach`. See docs/containers.md.
+# A whole cluster with its dashboards on one machine: `docker compose up --detach`. See docs/guides/containers.md.
 name: pflex
 
 x-pflex: &pflex

@@ -20,7 +20,7 @@ cd "$work"
 main=debian/pflex debug=debian/pflex-dbgsym
 mkdir -p $main/{DEBIAN,etc/pflex,usr/bin} $debug/{DEBIAN,usr/share/doc}
 cp "$deploy/debian/control" debian/
-printf 'pflex (%s) unstable; urgency=medium\n\n  * See upgrades.md in /usr/share/doc/pflex/docs.\n\n -- %s  %s\n' \
+printf 'pflex (%s) unstable; urgency=medium\n\n  * See /usr/share/doc/pflex/docs/guides/upgrades.md.\n\n -- %s  %s\n' \
   "$version" "$(sed -n 's/^Maintainer: //p' debian/control)" "$(date -uRd "@$SOURCE_DATE_EPOCH")" >debian/changelog
 
 # put PATH [MODE]: writes stdin to that file of the main package.

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Runs each nemesis `acceptance-CHECK` in a chaos run of its own, and prints one PASS or FAIL line per check.
 # usage: acceptance.sh [--seconds 60] [--kill-at 20] [CHECK...]      default: all but postgres
-# docs/testing.md describes the checks. CHAOS=BINARY skips the build of the driver.
+# docs/reference/testing.md describes the checks. CHAOS=BINARY skips the build of the driver.
 set -euo pipefail
 . "$(dirname "$0")/../lib/lib.sh"
 

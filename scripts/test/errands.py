@@ -316,7 +316,7 @@ ALONE = {restart_client, renumber_hosts}
 
 
 def begin():
-    """The first start, as `docs/several-hosts.md` has it."""
+    """The first start, as `docs/guides/several-hosts.md` has it."""
     run("ip", "link", "set", "lo", "up")
     run("ip", "address", "add", f"{NET.of(1)}/32", "dev", "lo")
     pflex("cluster", "init", "--address", NET.of(1), "--data-dir", str(DIR / "mdm-1"))

@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# Validates each XML example of docs/libvirt.md, as a device of a domain, against libvirt's schema.
+# Validates each XML example of docs/guides/libvirt.md, as a device of a domain, against libvirt's schema.
 # Needs xmllint (libxml2-utils). Unless libvirt 9.2 or newer is installed, downloads the schema into the user's cache.
 # usage: libvirt-xml.sh [PAGE]
 set -euo pipefail
 . "$(dirname "$0")/../lib/lib.sh"
 
-page=${1:-$root/docs/libvirt.md}
+page=${1:-$root/docs/guides/libvirt.md}
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/pflex/libvirt-schemas
 has xmllint || die "xmllint is missing: install libxml2-utils"
 

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Runs the same NBD client script against pflex, qemu-nbd and nbdkit, and prints where their replies differ.
-# Fails at a difference that sdc/tests/nbd/differences.in does not list (docs/nbd.md).
+# Fails at a difference that sdc/tests/nbd/differences.in does not list (docs/reference/nbd.md).
 # usage: nbd-peers.sh
 set -euo pipefail
 . "$(dirname "$0")/../lib/lib.sh"

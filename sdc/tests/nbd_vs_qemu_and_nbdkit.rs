@@ -1,7 +1,7 @@
 //! Differential test: runs one script against this server (in-memory backend), `qemu-nbd` (file) and `nbdkit memory`.
 //!
 //! Each reply is summarised as a short text. Where a peer's summary differs from ours, [`DIFFERENCES`] must list it
-//! with a reason, and each listed difference must still occur; docs/nbd.md has the same table.
+//! with a reason, and each listed difference must still occur; docs/reference/nbd.md has the same table.
 //! `scripts/test/nbd-peers.sh` prints all replies side by side. A missing peer fails the test if `CI` is set, and is
 //! otherwise skipped with a notice.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]

@@ -1,4 +1,4 @@
-//! The command line of backups, as `docs/volume-backups.md` describes it, with a directory as the target.
+//! The command line of backups, as `docs/guides/volume-backups.md` describes it, with a directory as the target.
 
 use std::{fs, os::unix::fs::MetadataExt as _, time::Duration};
 

@@ -19,7 +19,7 @@ const MIN_CHECKED: usize = 51;
 fn pages() -> Vec<(PathBuf, String)> {
     let mut paths: Vec<_> =
         ["README.md", "CONTRIBUTING.md", "deploy/README.md"].map(|name| Path::new(ROOT).join(name)).into();
-    for folder in ["docs", "docs/dev", "docs/runbooks"] {
+    for folder in ["docs", "docs/dev", "docs/guides", "docs/reference", "docs/runbooks", "docs/troubleshooting"] {
         let files = fs::read_dir(Path::new(ROOT).join(folder)).unwrap().map(|entry| entry.unwrap().path());
         paths.extend(files.filter(|path| path.extension().is_some_and(|extension| extension == "md")));
     }
@@ -164,7 +164,7 @@ fn settings_source() -> String {
 }
 
 fn settings_page() -> String {
-    fs::read_to_string(Path::new(ROOT).join("docs/settings.md")).unwrap().replace(',', "")
+    fs::read_to_string(Path::new(ROOT).join("docs/reference/settings.md")).unwrap().replace(',', "")
 }
 
 fn check_settings(source: &str, page: &str) {
@@ -177,7 +177,7 @@ fn check_settings(source: &str, page: &str) {
         let (default, bounds) = numbers.trim_end_matches(',').split_once(", ").unwrap();
         let row = format!("| `{key}` | {default} | {} |", bounds.replace("..=", " to "));
         if !page.contains(&row) {
-            errors.push(format!("docs/settings.md has no row {row}"));
+            errors.push(format!("docs/reference/settings.md has no row {row}"));
         }
         found += 1;
     }

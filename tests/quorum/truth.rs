@@ -103,7 +103,7 @@ fn single_points_of_failure_and_a_stopped_console_are_notices() {
 
 #[test]
 fn the_manual_lists_every_code() {
-    let page = include_str!("../../docs/health.md");
+    let page = include_str!("../../docs/reference/health.md");
     for code in pflex_proto::health::Code::ALL {
         assert!(page.contains(&format!("| `{}` |", code.as_str())), "{code:?}");
     }

@@ -19,7 +19,7 @@ if command -v nginx >/dev/null; then
   {
     echo "daemon off; master_process off; pid nginx.pid; events {} http { access_log off;"
     for kind in client_body proxy fastcgi uwsgi scgi; do echo "${kind}_temp_path temp;"; done
-    awk '/^```/ { inside = /nginx/; next } inside' "$DOCS/console.md" | sed "s|/etc/ssl|$PWD|"
+    awk '/^```/ { inside = /nginx/; next } inside' "$DOCS/guides/console.md" | sed "s|/etc/ssl|$PWD|"
     echo "}"
   } >nginx.conf
   nginx -p "$PWD" -c nginx.conf -e nginx.log &

@@ -1,5 +1,5 @@
-# docs/kubernetes.md explains the tasks. `helm upgrade --reuse-values` ignores this file, so the templates must work
-# without the values that an earlier chart lacked.
+# docs/guides/kubernetes.md explains the tasks. `helm upgrade --reuse-values` ignores this file, so the templates must
+# work without the values that an earlier chart lacked.
 image:
   # Built from the project's Dockerfile and pushed to a registry of yours.
   repository: pflex

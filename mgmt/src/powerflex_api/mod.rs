@@ -1,5 +1,5 @@
 //! The REST API of a Dell PowerFlex gateway, so that automation written for one works with this cluster
-//! (`docs/powerflex.md`).
+//! (`docs/guides/powerflex.md`).
 //!
 //! Reading order: without I/O [`error`], [`object_id`], [`base64_names`], [`params`], [`route`] and
 //! [`signed_login_token`]; then [`login_cache`], [`context`] (one request of one user), [`read`] and

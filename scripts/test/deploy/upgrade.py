@@ -1,4 +1,4 @@
-"""A cluster of the previous release goes to this one and back, host by host, under verified load, as docs/upgrades.md says.
+"""A cluster of the previous release goes to this one and back, host by host, under verified load, as docs/guides/upgrades.md says.
 
 The daemons of the previous release run as a copied binary, from /opt under units of the operator's, as root.
 """

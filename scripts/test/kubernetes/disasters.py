@@ -43,7 +43,7 @@ def installed(main: Release) -> Release:
 
 def manual(heading: str) -> list[str]:
     """Returns the shell blocks of a section."""
-    section = (ROOT / "docs" / "kubernetes.md").read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
+    section = (ROOT / "docs/guides/kubernetes.md").read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
     for old, new in SUBSTITUTIONS.items():
         section = section.replace(old, new)
     return re.findall(r"```sh\n(.*?)```", section, re.DOTALL)

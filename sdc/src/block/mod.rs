@@ -175,8 +175,9 @@ pub struct ExportSummary {
     pub description: String,
 }
 
-/// The smallest addressable unit of an unencrypted volume: one byte (docs/nbd.md says why not 512). The primary does
-/// the read-modify-write for partial blocks (safety rule S15), which two clients of one volume could not do safely.
+/// The smallest addressable unit of an unencrypted volume: one byte (docs/reference/nbd.md says why not 512). The
+/// primary does the read-modify-write for partial blocks (safety rule S15), which two clients of one volume could not
+/// do safely.
 pub const MINIMUM_BLOCK_SIZE: u32 = 1;
 
 /// The properties of an export (a volume or snapshot) that a client must know before it sends IO.

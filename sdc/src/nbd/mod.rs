@@ -6,8 +6,8 @@
 //! [`pflex_common::busy_poll`] saves wake-ups, and [`server`] accepts connections. Client input is never trusted: a
 //! protocol violation closes only that connection.
 //!
-//! docs/nbd.md lists each rule for servers and the test named after it. BLOCK_STATUS with a payload and resize are not
-//! supported, and are refused as the specification requires.
+//! docs/reference/nbd.md lists each rule for servers and the test named after it. BLOCK_STATUS with a payload and
+//! resize are not supported, and are refused as the specification requires.
 
 pub mod handshake;
 pub mod protocol_constants;

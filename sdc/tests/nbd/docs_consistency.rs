@@ -1,4 +1,4 @@
-//! Checks docs/nbd.md against the code: each test that it names exists, and its table of differences matches
+//! Checks docs/reference/nbd.md against the code: each test that it names exists, and its table of differences matches
 //! `differences.in`.
 
 use std::path::Path;
@@ -23,7 +23,7 @@ fn quoted(document: &str) -> impl Iterator<Item = &str> {
     document.lines().filter(|line| line.starts_with('|')).flat_map(|line| line.split('`').skip(1).step_by(2))
 }
 
-/// In docs/nbd.md, only test names are lower-case identifiers with three or more underscores.
+/// In docs/reference/nbd.md, only test names are lower-case identifiers with three or more underscores.
 fn is_test(name: &str) -> bool {
     let is_name = name.chars().all(|letter| letter.is_ascii_lowercase() || letter.is_ascii_digit() || letter == '_');
     is_name && name.matches('_').count() >= 3
@@ -36,11 +36,11 @@ fn each_test_that_the_document_names_exists() {
     for dir in ["src", "tests", "../tests"] {
         sources(&root.join(dir), &mut code);
     }
-    let document = read("../docs/nbd.md");
+    let document = read("../docs/reference/nbd.md");
     let tests: Vec<_> = quoted(&document).filter(|name| is_test(name)).collect();
     assert!(tests.len() > 60, "only {} tests found: has the form of the tables changed?", tests.len());
     let missing: Vec<_> = tests.iter().filter(|name| !code.contains(&format!("fn {name}("))).collect();
-    assert!(missing.is_empty(), "named in docs/nbd.md, but there is no such test: {missing:?}");
+    assert!(missing.is_empty(), "named in docs/reference/nbd.md, but there is no such test: {missing:?}");
 }
 
 #[test]
@@ -48,7 +48,7 @@ fn the_documents_table_of_differences_is_the_tests_own() {
     let listed: &[(&str, &str, &str, &str)] = &include!("differences.in");
     let mut expected: Vec<_> =
         listed.iter().map(|(peer, step, reply, why)| format!("| {peer} | {step} | {reply} | {why} |")).collect();
-    let document = read("../docs/nbd.md");
+    let document = read("../docs/reference/nbd.md");
     let is_row = |line: &&str| line.starts_with("| qemu-nbd |") || line.starts_with("| nbdkit |");
     let mut rows: Vec<_> = document.lines().filter(is_row).map(str::to_owned).collect();
     rows.sort_unstable();

@@ -1,5 +1,5 @@
 //! NBD conformance tests over real sockets. Each test is named after the rule that it checks (see the table in
-//! docs/nbd.md).
+//! docs/reference/nbd.md).
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod block_status;

@@ -9,7 +9,7 @@ use crate::{
     web::{action, lists::List},
 };
 
-/// How long QEMU waits for a client that restarts, in seconds; as in docs/volumes.md.
+/// How long QEMU waits for a client that restarts, in seconds; as in docs/guides/volumes.md.
 const RECONNECT_DELAY_S: u32 = 150;
 
 /// Renders the commands for the first client that the volume is mapped to, preferring one that is active. Volume names

@@ -1,4 +1,5 @@
-//! Loses all MDMs and restores them, by the steps of `docs/backup-and-restore.md`. Servers and clients keep running.
+//! Loses all MDMs and restores them, by the steps of `docs/guides/mdm-backup-and-restore.md`. Servers and clients
+//! keep running.
 
 use std::fs;
 

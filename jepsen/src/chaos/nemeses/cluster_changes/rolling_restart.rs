@@ -1,4 +1,4 @@
-//! Restarts every daemon in random order, by the steps of a rolling upgrade in `docs/upgrades.md`.
+//! Restarts every daemon in random order, by the steps of a rolling upgrade in `docs/guides/upgrades.md`.
 
 use rand::seq::SliceRandom as _;
 
