@@ -1,4 +1,5 @@
-//! Runs the README's `console` blocks, and compares their output with the page, apart from numbers.
+//! Runs the `console` blocks of the README and the tutorial, and compares their output with the page, apart from
+//! numbers.
 //!
 //! A collector in this process stands in for Docker. `make chaos` is only resolved: `tests/faults/chaos.rs` runs that nemesis.
 
@@ -20,10 +21,12 @@ use tonic::{Request, Response, Status, transport::Server};
 use crate::kit::io::{TIMEOUT, eventually};
 
 const README: &str = include_str!("../../README.md");
+const TUTORIAL: &str = include_str!("../../docs/tutorial.md");
 const COLLECTOR: &str = "127.0.0.1:4317";
 const PRELUDE: &str = r#"
 exec 2>&1
 pflex() { if [ "$1" = up ]; then "$BINARY" "$@" --port-offset "$OFFSET" --device-size 4GiB; else "$BINARY" "$@"; fi; }
+qemu-io() { command qemu-io "${@/:8005/:$((8005 + OFFSET))}"; }
 make() { command make --dry-run "$@"; }
 docker() { for service in "${@:4}"; do grep "^  $service:" compose.yaml || return; done; }
 "#;
@@ -33,8 +36,20 @@ fn the_commands_of_the_readme_work_as_shown() {
     let runtime = Runtime::new().expect("the runtime starts");
     let (sender, leader_metrics) = mpsc::sync_channel(1);
     let collector = runtime.block_on(Collector(sender).serve());
+    let _shell = follow(README, &collector.to_string());
+    leader_metrics.recv_timeout(TIMEOUT).expect("the leader's metrics arrive over OTLP");
+    assert!(include_str!("../../compose.yaml").contains(COLLECTOR));
+}
+
+#[test]
+fn the_commands_of_the_tutorial_work_as_shown() {
+    follow(TUTORIAL, COLLECTOR);
+}
+
+/// Runs a page's commands, with `collector` as their OTLP address. Dropping the result removes their cluster.
+fn follow(page: &str, collector: &str) -> Shell {
     let shell = Shell { home: tempfile::tempdir().expect("a temporary directory"), ports: Ports::for_cluster() };
-    let blocks = README.split("```console").skip(1).filter_map(|rest| rest.split("```").next());
+    let blocks = page.split("```console").skip(1).filter_map(|rest| rest.split("```").next());
     let mut exports = String::new();
     for step in blocks.flat_map(|block| block.split("\n$ ").skip(1)) {
         let (command, shown) = step.split_once('\n').unwrap_or((step, ""));
@@ -42,7 +57,7 @@ fn the_commands_of_the_readme_work_as_shown() {
             exports += &format!("{command}\n");
         }
         eventually(command, || {
-            let output = shell.run(&format!("{exports}{command}").replace(COLLECTOR, &collector.to_string()));
+            let output = shell.run(&format!("{exports}{command}").replace(COLLECTOR, collector));
             let printed = String::from_utf8_lossy(&output.stdout);
             assert!(output.status.success(), "{command}: {printed}");
             let missing =
@@ -52,8 +67,7 @@ fn the_commands_of_the_readme_work_as_shown() {
             missing.inspect(|line| println!("{line:?} is not in:\n{printed}")).is_none().then_some(())
         });
     }
-    leader_metrics.recv_timeout(TIMEOUT).expect("the leader's metrics arrive over OTLP");
-    assert!(include_str!("../../compose.yaml").contains(COLLECTOR));
+    shell
 }
 
 /// Returns a line's words without their digits.
