@@ -17,8 +17,9 @@ const MIN_CHECKED: usize = 51;
 
 /// Returns the path and text of every Markdown page of the documentation.
 fn pages() -> Vec<(PathBuf, String)> {
-    let mut paths: Vec<_> =
-        ["README.md", "CONTRIBUTING.md", "deploy/README.md"].map(|name| Path::new(ROOT).join(name)).into();
+    let mut paths: Vec<_> = ["README.md", "CHANGELOG.md", "CONTRIBUTING.md", "deploy/README.md"]
+        .map(|name| Path::new(ROOT).join(name))
+        .into();
     for folder in ["docs", "docs/dev", "docs/guides", "docs/reference", "docs/runbooks", "docs/troubleshooting"] {
         let files = fs::read_dir(Path::new(ROOT).join(folder)).unwrap().map(|entry| entry.unwrap().path());
         paths.extend(files.filter(|path| path.extension().is_some_and(|extension| extension == "md")));
