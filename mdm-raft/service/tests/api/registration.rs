@@ -68,7 +68,9 @@ async fn an_introduction_changes_nothing_and_a_registration_without_devices_does
     cluster.create_pool("p", 8).await;
     let one = FakeSds::create(&cluster, 1).await;
     let two = FakeSds::create(&cluster, 2).await;
-    one.wait_for_map(|map| map.pgs.len() == 8 && map.pgs.values().all(|pg| pg.in_sync.len() == 2)).await;
+    let is_placed =
+        |map: &pflex_common::map::ClusterMap| map.pgs.len() == 8 && map.pgs.values().all(|pg| pg.in_sync.len() == 2);
+    one.wait_for_map(is_placed).await;
     one.stamp.clone().wait_for(|stamp| stamp.0 > 0).await.unwrap();
     // While a server is active its name cannot be reused: a clone of its machine would replace it with older data.
     for introduce in [true, false] {
@@ -81,7 +83,8 @@ async fn an_introduction_changes_nothing_and_a_registration_without_devices_does
         );
     }
     let id = one.id;
-    assert!(two.wait_for_map(|map| map.sds.len() == 2).await.sds.values().all(|sds| sds.alive));
+    let placed = two.wait_for_map(is_placed).await;
+    assert_eq!(placed.sds.values().filter(|sds| sds.alive).count(), 2);
     one.kill();
     let seen = two.wait_for_map(|map| map.sds.values().any(|sds| !sds.alive)).await.revision.get();
     let before = map_of(&cluster, seen).await;
