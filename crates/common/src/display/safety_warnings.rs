@@ -105,7 +105,7 @@ pub fn without_data(names: &[&str]) -> Option<String> {
 pub fn new_host_secrets(host: &str) -> String {
     format!(
         "host {host} loses each path that reconnects with its old secret, even after `nvme connect-all`. Write the new \
-         secret to /sys/class/nvme/CONTROLLER/dhchap_secret there now; see docs/nvme.md"
+         secret to /sys/class/nvme/CONTROLLER/dhchap_secret there now; see docs/guides/nvme.md"
     )
 }
 

@@ -1,4 +1,4 @@
-//! Generates `docs/metrics.md` from the tables of instruments.
+//! Generates `docs/reference/metrics.md` from the tables of instruments.
 
 use std::fmt::{self, Write as _};
 
@@ -15,7 +15,7 @@ bucket bounds at 1, 2 and 5 times each power of ten from 50 µs to 10 s; size hi
 to 16 Mi.
 ";
 
-/// Renders the reference page of all metrics, `docs/metrics.md`, as Markdown.
+/// Renders the reference page of all metrics, `docs/reference/metrics.md`, as Markdown.
 pub fn render(tables: &[Table]) -> String {
     let mut text = HEAD.to_owned();
     let written = tables.iter().try_for_each(|table| write_table(&mut text, table));

@@ -1,4 +1,4 @@
-//! Instrument definitions: the entries of the tables that components declare, from which `docs/metrics.md` is
+//! Instrument definitions: the entries of the tables that components declare, from which the page of metrics is
 //! generated.
 
 use std::{fmt, marker::PhantomData};
