@@ -47,28 +47,49 @@ def graph(title, unit, description, *queries, width=12, kind="timeseries"):
     return {"title": title, "unit": unit, "description": description, "queries": queries, "width": width, "kind": kind}
 
 
-def number(title, description, query, unit="short", width=4, levels=((1, "red"),), words=None):
-    """One number that is green below the first of its levels."""
+def fresh(metric):
+    """The series with a sample in the last interval plus 30 s, since a pushed series outlives its process."""
+    # Prometheus 2 cannot add durations, but it reads `1m30000ms` and `10s30000ms`.
+    return f"({metric} unless timestamp({metric}) == timestamp({metric} offset ${{sample_interval}}30000ms))"
+
+
+LIVE_LEADER = f"topk(1, pflex_mdm_raft_term * {fresh('pflex_mdm_raft_leading')} > 0)"
+
+
+def of_leader(series):
+    """Leaves out the values of former leaders. Empty while there is no leader."""
+    return f"({series}) and on (instance) {LIVE_LEADER}"
+
+
+def number(title, description, query, unit="short", width=4, levels=((1, "red"),), words=None, optional=False):
+    """The present value: green below the first of its levels, red if missing.
+
+    An optional number counts objects that a cluster may lack. It is then -1, shown as "n/a", as long as there is a leader.
+    """
+    words = {str(value): {"text": word} for value, word in enumerate(words or ())}
+    if optional:
+        query += f" or -count({LIVE_LEADER})"
+        words["-1"] = {"text": "n/a", "color": "blue"}
     panel = graph(title, unit, description, (query, ""), width=width, kind="stat")
-    return panel | {"levels": levels, "words": words}
+    return panel | {"levels": ((0, "green"), *levels), "words": words}
 
 
-# What the leading MDM alone tells (`pflex_cluster_...`, `pflex_pool_...`) is taken by `max`, never added up: after an election
+# What the leading MDM alone tells (`pflex_cluster_...`, `pflex_pool_...`) is taken by `max` or `of_leader`: after an election
 # a store has the last values of the one before for a while, beside those of the new one.
 OVERVIEW = [
-    number("Health", "Cluster health; `pflex status` lists the reasons. No data: there is no MDM leader, or it is not scraped.",
-           "max(pflex_cluster_health)", levels=((1, "orange"), (2, "red")), words=("ok", "degraded", "critical")),
+    number("Health", "Cluster health; `pflex status` lists the reasons. No data: there is no MDM leader, or its metrics do not arrive.",
+           f"max({of_leader('pflex_cluster_health')})", levels=((1, "orange"), (2, "red")), words=("ok", "degraded", "critical")),
     number("Unavailable PGs", "Placement groups with no in-sync replica in service. Their IO is blocked.",
-           'sum(max by (pflex_pool_name) (pflex_pool_group_count{pflex_state="unavailable"}))'),
+           "sum(" + of_leader('pflex_pool_group_count{pflex_state="unavailable"}') + ")", optional=True),
     number("Degraded PGs", "Placement groups that serve IO with reduced redundancy. Another failure may make them unavailable.",
-           'sum(max by (pflex_pool_name) (pflex_pool_group_count{pflex_state="degraded"}))', levels=((1, "orange"),)),
+           "sum(" + of_leader('pflex_pool_group_count{pflex_state="degraded"}') + ")", optional=True, levels=((1, "orange"),)),
     number("Unreadable chunks", "Chunks that are unreadable on every replica. `pflex event list` names the volume.",
-           "sum(pflex_sds_chunk_unreadable)"),
+           f"sum({fresh('pflex_sds_chunk_unreadable')})"),
     number("Stale or down processes", "MDMs, servers and clients whose heartbeat is overdue. `pflex health` lists them.",
-           'sum(max by (pflex_component_kind, pflex_state) (pflex_cluster_component_count{pflex_state=~"stale|down"}))',
+           "sum(" + of_leader('pflex_cluster_component_count{pflex_state=~"stale|down"}') + ")",
            levels=((1, "orange"),)),
     number("Devices down", "Devices that are not in service. `pflex device list` lists them.",
-           'max(pflex_cluster_device_count{pflex_state="out_of_service"})', levels=((1, "orange"),)),
+           "max(" + of_leader('pflex_cluster_device_count{pflex_state="out_of_service"}') + ")", levels=((1, "orange"),)),
     graph("Placement groups by state", "short",
           "The effect of failures on redundancy, and the recovery. A gap means that there was no MDM leader.",
           ("sum by (pflex_state) (max by (pflex_pool_name, pflex_state) (pflex_pool_group_count))", "{{pflex_state}}")),
@@ -224,20 +245,20 @@ TARGET = "pflex_backup_target"
 SCHEDULE = f"{TARGET}, pflex_schedule_name"
 
 OFFSITE = [
-    number("Objectives missed", "Replications whose lag exceeds their objective. No data: nothing is replicated.",
-           f"sum(max by ({REPLICATION}) (pflex_replication_lag_seconds > bool pflex_replication_objective_seconds))",
+    number("Objectives missed", "Replications whose lag exceeds their objective. n/a: nothing has been replicated.",
+           f"sum({of_leader('pflex_replication_lag_seconds > bool pflex_replication_objective_seconds')})", optional=True,
            levels=((1, "orange"),)),
     number("Split brain", "Replications with a primary on both sides. Nothing is sent until one side is demoted.",
-           f'sum(max by ({REPLICATION}) (pflex_replication_state{{pflex_state="split_brain"}}))'),
+           "sum(" + of_leader('pflex_replication_state{pflex_state="split_brain"}') + ")", optional=True),
     number("Peers unreachable", "`pflex peer list` shows the cause.",
-           "sum(1 - min by (pflex_peer_name) (pflex_peer_reachable))", levels=((1, "orange"),)),
-    number("Backups overdue", "Schedules, also of the metadata, without a backup for two intervals. No data: there is no target.",
-           f"sum(max by ({SCHEDULE}) (pflex_backup_schedule_overdue or pflex_backup_metadata_overdue))",
+           f"sum({of_leader('1 - pflex_peer_reachable')})", optional=True, levels=((1, "orange"),)),
+    number("Backups overdue", "Schedules, also of the metadata, without a backup for two intervals. n/a: there is no target.",
+           f"sum({of_leader('pflex_backup_schedule_overdue or pflex_backup_metadata_overdue')})", optional=True,
            levels=((1, "orange"),)),
     number("Failed jobs", "Backup jobs that failed in the last hour. `pflex backup job list` shows the cause.",
-           f"sum(max by ({TARGET}, pflex_operation) (pflex_backup_job_failed))", levels=((1, "orange"),)),
+           f"sum({of_leader('pflex_backup_job_failed')})", optional=True, levels=((1, "orange"),)),
     number("Targets unusable", "`pflex backup target list` shows the cause.",
-           f"sum(1 - min by ({TARGET}) (pflex_backup_target_usable))", levels=((1, "orange"),)),
+           f"sum({of_leader('1 - pflex_backup_target_usable')})", optional=True, levels=((1, "orange"),)),
     graph("Replication lag", "s", "The age of the standby's data, which a failover would start from. It drops with each transfer.",
           (f"max by ({REPLICATION}) (pflex_replication_lag_seconds)", "{{pflex_replication_name}}"),
           (f"max by ({REPLICATION}) (pflex_replication_objective_seconds)", "{{pflex_replication_name}} objective")),
@@ -273,17 +294,20 @@ def panel(number_, spec, x, y, height):
     defaults = {"unit": spec["unit"], "min": 0}
     options = {"legend": {"displayMode": "list", "placement": "bottom"}, "tooltip": {"mode": "multi", "sort": "desc"}}
     if spec["kind"] == "stat":
-        steps = [{"color": "green", "value": None}] + [{"color": c, "value": v} for v, c in spec["levels"]]
+        # Grafana gives "No data" the base colour.
+        steps = [{"color": "red", "value": None}] + [{"color": c, "value": v} for v, c in spec["levels"]]
         defaults["thresholds"] = {"mode": "absolute", "steps": steps}
         options = {"colorMode": "background", "graphMode": "none", "reduceOptions": {"calcs": ["lastNotNull"]}}
         if spec["words"]:
-            words = {str(value): {"text": word} for value, word in enumerate(spec["words"])}
-            defaults["mappings"] = [{"type": "value", "options": words}]
+            defaults["mappings"] = [{"type": "value", "options": spec["words"]}]
     targets = [{"refId": chr(ord("A") + i), "datasource": SOURCE, "expr": expr, "legendFormat": legend}
                for i, (expr, legend) in enumerate(spec["queries"])]
     for target in targets:
         if "$__rate_interval" in target["expr"]:
             target["interval"] = "$sample_interval"
+        if spec["kind"] == "stat":
+            # A range query would keep showing the last value before an outage.
+            target |= {"instant": True, "range": False}
     return {"id": number_, "type": spec["kind"], "title": spec["title"], "description": spec["description"],
             "gridPos": {"x": x, "y": y, "w": spec["width"], "h": height}, "datasource": SOURCE, "targets": targets,
             "fieldConfig": {"defaults": defaults, "overrides": []}, "options": options}

@@ -5,6 +5,7 @@
 tools=${XDG_CACHE_HOME:-$HOME/.cache}/pflex/telemetry
 debian_release=trixie # the first whose VictoriaMetrics accepts OTLP; its binaries also run on bookworm
 rotel_version=0.0.1a15 schema_version=13.2.3 typescript_version=5.9.3
+react_version=19.2.0 eslint_version=10.17.0 eslint_rules_version=10.0.1
 
 # telemetry_tools: puts prometheus, promtool, victoria-metrics, vmagent and rotel-agent on the PATH.
 telemetry_tools() {
@@ -58,6 +59,24 @@ rotel() {
   local library; library=$(python3 -c 'import sysconfig; print(sysconfig.get_config_var("LIBDIR"))')
   LD_LIBRARY_PATH=${LD_LIBRARY_PATH:+$LD_LIBRARY_PATH:}$library exec rotel-agent "$@"
 }
+
+# tile_tools: fetches Grafana's display code, and lints tiles.mjs beside it.
+tile_tools() {
+  local dir=$tools/tiles-$schema_version
+  if [ ! -e "$dir/node_modules/.package-lock.json" ]; then
+    say "telemetry: fetching Grafana's display code and ESLint into $tools"
+    mkdir -p "$dir"
+    npm install --silent --no-audit --no-fund --ignore-scripts --prefix "$dir" "@grafana/data@$schema_version" \
+      "react@$react_version" "react-dom@$react_version" "eslint@$eslint_version" "@eslint/js@$eslint_rules_version" >&2 ||
+      die "npm could not install Grafana's display code"
+  fi
+  cp "$root/scripts/lib/tiles.mjs" "$dir/"
+  echo 'import js from "@eslint/js"; export default [js.configs.recommended];' >"$dir/eslint.config.mjs"
+  (cd "$dir" && node node_modules/eslint/bin/eslint.js --max-warnings 0 tiles.mjs) >&2 || die "ESLint rejects tiles.mjs"
+}
+
+# tiles STORE SAMPLE-INTERVAL FILE...: prints what each stat panel displays now. Needs tile_tools.
+tiles() { node "$tools/tiles-$schema_version/tiles.mjs" "$@"; }
 
 # check_dashboards FILE...: type-checks each dashboard, including panel options, against Grafana's schema.
 check_dashboards() {

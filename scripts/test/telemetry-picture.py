@@ -21,7 +21,7 @@ COLUMN, ROW, GAP, HEAD = 50, 27, 8, 16
 # As light and dark backgrounds want them: both sets are told apart by those who see no red or no green.
 LINES = (("#0b62a8", "#6cb4f5"), ("#c2500a", "#ff9d5c"), ("#2b7a3d", "#74d68a"), ("#8a3fa0", "#d79bea"), ("#8a6d00", "#e5c94b"),
          ("#b3245e", "#ff8fb6"))
-LEVELS = {"green": "#2f8f46", "orange": "#d9730d", "red": "#c4162a"}
+LEVELS = {"green": "#2f8f46", "orange": "#d9730d", "red": "#c4162a", "blue": "#1f60c4"}
 STYLE = """
 text { font: 11px system-ui, sans-serif; fill: #24292f } .title { font-weight: 600; font-size: 12px } .narrow { font-weight: 600 } .small { fill: #57606a }
 .page { fill: #f4f5f5 } .panel { fill: #fff; stroke: #d5d8dc } .grid { stroke: #e6e8ea } .moment { stroke: #57606a; stroke-dasharray: 3 3 }
@@ -62,7 +62,8 @@ class Picture:
 
     def series(self, target):
         """What the store answers to a query: each line's legend and points. Grafana leaves a gap where a point is missing."""
-        ask = {"query": target["expr"].replace("$__rate_interval", self.given.rate_interval),
+        expr = target["expr"].replace("${sample_interval}", f"{self.given.step}s")
+        ask = {"query": expr.replace("$__rate_interval", self.given.rate_interval),
                "start": self.given.start, "end": self.given.end, "step": self.given.step}
         with urllib.request.urlopen(f"{self.given.store}/api/v1/query_range?{urllib.parse.urlencode(ask)}", timeout=30) as answer:
             result = json.load(answer)["data"]["result"]
@@ -106,12 +107,12 @@ def number_panel(picture, panel, left, top, width, height):
     defaults = panel["fieldConfig"]["defaults"]
     steps = defaults["thresholds"]["steps"]
     words = {value: one["text"] for mapping in defaults.get("mappings", []) for value, one in mapping["options"].items()}
-    colour = lambda value: LEVELS[[step["color"] for step in steps if step["value"] is None or value >= step["value"]][-1]]
+    mapped = {float(value): one.get("color") for mapping in defaults.get("mappings", []) for value, one in mapping["options"].items()}
+    colour = lambda value: LEVELS[mapped.get(value) or [step["color"] for step in steps if step["value"] is None or value >= step["value"]][-1]]
     points = next((points for target in panel["targets"] for _, points in picture.series(target)), [])
     picture.text(left + 8, top + 16, panel["title"], "narrow")
-    if not points:
-        return picture.text(left + 8, top + 45, "No data", "small")
-    last = points[-1][1]
+    last = points[-1][1] if points and picture.given.end - points[-1][0] < picture.given.step else -math.inf
+    words["-inf"] = "No data"
     picture.add(f'<rect x="{left + 8}" y="{top + 25}" width="{width - 16}" height="{height - 55}" rx="3" fill="{colour(last)}"/>')
     picture.text(left + width / 2, top + 25 + (height - 55) / 2 + 7, words.get(f"{last:g}", f"{last:g}"), "number", "middle")
     band, begin = height - 22, 0

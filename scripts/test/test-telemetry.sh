@@ -3,7 +3,7 @@
 # scrapes the cluster. The cluster pushes its metrics at the default interval: first by gRPC through a collector to
 # VictoriaMetrics, then by http/protobuf to a second Prometheus. Every panel and alert query must return data
 # from each store, and each fault must trigger its alerts and annotations. The overview dashboard is rendered as an SVG.
-# test-alerts.sh runs first and covers the remaining alerts.
+# test-tiles.sh and test-alerts.sh run first, and cover the stat panels and the remaining alerts.
 # usage: test-telemetry.sh [PICTURE]      default: telemetry.svg beside the build. As root a disk fails, too.
 set -euo pipefail
 . "$(dirname "$0")/../lib/lib.sh"
@@ -30,12 +30,14 @@ end() {
 # Prints every query as `WHERE <tab> QUERY`. Dashboard variables get their defaults, and alert thresholds are removed so
 # that a healthy cluster returns data. Grafana's $__rate_interval is max(step + interval, 4 x interval), where the
 # interval is the query's min step or else 15 s. At the default time range the step is no longer than the interval.
+# A tile's fallback to "n/a" is removed, since it would hide a misspelled metric.
 queries() {
   jq -r --arg volume "$1" 'def seconds: (.[:-1] | tonumber) * {s: 1, m: 60}[.[-1:]];
     (.templating.list | map({key: "$\(.name)", value: .current.value}) | from_entries) as $defaults
     | .uid as $of | .panels[] | .title as $title | .targets[]
     | (.interval // "15s" | $defaults[.] // . | 4 * seconds) as $window
-    | "\($of): \($title)\t\(.expr | gsub("\\$__rate_interval"; "\($window)s") | gsub("\\$volume"; $volume))"' \
+    | (.expr | gsub("\\$\\{sample_interval\\}"; $defaults["$sample_interval"]) | sub(" or -count\\(.*"; "")) as $expr
+    | "\($of): \($title)\t\($expr | gsub("\\$__rate_interval"; "\($window)s") | gsub("\\$volume"; $volume))"' \
     "$dashboards"/*.json
   curl -s "http://$scraped/api/v1/rules" |
     jq -r '.data.groups[].rules[] | "alert \(.name)\t\(.query | sub(" (>|==) [0-9.]+$"; ""))"'
@@ -96,6 +98,7 @@ promtool test rules "$rules/pflex-rules-test.yml" >&2
 annotation_rules >"$tools/annotations.yml"
 cp "$root/scripts/test/annotations-test.yml" "$tools/"
 promtool test rules "$tools/annotations-test.yml" >&2
+"$root/scripts/test/test-tiles.sh"
 "$root/scripts/test/test-alerts.sh"
 
 unset "${!OTEL_@}"
