@@ -5,6 +5,7 @@
 
 use std::{fmt::Write as _, fs};
 
+use pflex_common::display::size::format_size;
 use pflex_jepsen::nbd::NbdError;
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use serde_json::Value;
@@ -13,6 +14,7 @@ use crate::{
     kit::{
         Cluster, Daemon,
         io::{BLOCK, MIB, TIMEOUT, eventually, number, wait_for_json},
+        stderr,
     },
     volumes::{
         allocation_model::{BLOCKS_PER_CHUNK, Chain},
@@ -29,6 +31,16 @@ const CHUNKS: u64 = 12;
 /// A write size too large for the spare space that a full pool still grants to small writes.
 const LARGE: usize = 260 << 10;
 const ENOSPC: u32 = 28;
+
+#[test]
+fn the_note_on_over_commitment_counts_the_new_volume() {
+    let cluster = Cluster::start_with("--mdm 3 --sds 2 --sdc 1");
+    let before = number(&cluster.json("pool show default -o json"), "provisioned_bytes");
+    for n in 1..=20 {
+        let note = stderr(&cluster.run(&format!("volume create v{n} --size 128MiB"), &[]));
+        assert!(note.contains(&format!("{} provisioned", format_size(before + n * 128 * MIB))), "v{n}: {note}");
+    }
+}
 
 #[test]
 fn capacity_figures_agree_with_the_model() {
