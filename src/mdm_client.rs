@@ -55,10 +55,19 @@ impl Freshness {
 /// Returns `user@host`, which names the caller in the audit log when there is no login.
 fn caller() -> String {
     let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
-    let user = variable("USER").or_else(|| variable("LOGNAME")).unwrap_or_else(|| "somebody".to_owned());
+    let user = variable("USER").or_else(|| variable("LOGNAME")).unwrap_or_else(|| {
+        let passwd = std::fs::read_to_string("/etc/passwd").unwrap_or_default();
+        user_name(&passwd, rustix::process::getuid().as_raw())
+    });
     let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     let name = format!("{user}@{}", host.trim());
     name.chars().filter(|c| !c.is_control()).take(MAX_CALLER_CHARS).collect()
+}
+
+/// Containers and services often run without `USER`, and some without an entry in `passwd`.
+fn user_name(passwd: &str, uid: u32) -> String {
+    let entry = passwd.lines().find(|line| line.split(':').nth(2).and_then(|id| id.parse().ok()) == Some(uid));
+    entry.and_then(|line| line.split(':').next()).map_or_else(|| format!("uid{uid}"), str::to_owned)
 }
 
 /// The MDM connection, timeout and credentials that every subcommand uses.
@@ -327,5 +336,11 @@ mod tests {
             let listed = mdm_read!(session, "list volumes", freshness, Admin.list_volumes(request.clone())).unwrap();
             assert_eq!(listed.volumes.len(), 524_288);
         }
+    }
+
+    #[test]
+    fn a_caller_without_a_variable_is_named_by_its_user_id() {
+        let passwd = "root:x:0:0::/root:/bin/sh\npflex:x:998:1000::/:/usr/sbin/nologin\n";
+        assert_eq!([0, 998, 1000].map(|uid| user_name(passwd, uid)), ["root", "pflex", "uid1000"]);
     }
 }
