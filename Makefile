@@ -98,6 +98,7 @@ metrics-page: rocksdb ## regenerate docs/reference/metrics.md after changing a m
 
 up: build ## start a local cluster: 3 MDMs, 3 SDSs, 1 SDC
 	@$(PFLEX) up $(ARGS)
+	@[ "$$(command -v pflex)" -ef $(PFLEX) ] || echo 'up: to use this pflex, run: export PATH=$(dir $(PFLEX)):$$PATH' >&2
 
 down: ## stop the local cluster and keep its data (ARGS=--wipe deletes it)
 	@[ -x $(PFLEX) ] || { echo "error: $(PFLEX) is not built; if a cluster is running, pass the PGO or PROFILE that it was started with" >&2; exit 1; }
