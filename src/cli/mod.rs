@@ -218,9 +218,9 @@ impl<V: clap::Subcommand> Noun<V> {
     }
 }
 
-/// The command tree, with its aliases.
+/// The command tree, with its aliases and its overview.
 fn command() -> clap::Command {
-    help::aliases::add(Cli::command())
+    help::overview::add(help::aliases::add(Cli::command()))
 }
 
 /// Parses the arguments, runs the command and reports its failure. Serves a shell's completion request instead if there

@@ -3,13 +3,17 @@
 
 use clap::Command;
 
-/// Adds `ls` to every `list`, and `rm` to every `delete` and `remove`, which also stand for each other.
+/// Adds `ls` to every `list`, and `rm` to every `delete` and `remove`, which also stand for each other. So do `add`
+/// and `create`, unless a command has both.
 pub(crate) fn add(command: Command) -> Command {
+    let has_both = ["add", "create"].iter().all(|name| command.find_subcommand(name).is_some());
     command.mut_subcommands(|verb| {
         add(match verb.get_name() {
             "list" => verb.visible_alias("ls"),
             "delete" => verb.visible_alias("rm").alias("remove"),
             "remove" => verb.visible_alias("rm").alias("delete"),
+            "add" if !has_both => verb.alias("create"),
+            "create" if !has_both => verb.alias("add"),
             _ => verb,
         })
     })
@@ -26,6 +30,7 @@ mod tests {
             let aliases: &[&str] = match verb.get_name() {
                 "list" => &["ls"],
                 "delete" | "remove" => &["rm", "delete", "remove"],
+                "add" | "create" => &["add", "create"],
                 _ => &[],
             };
             for alias in aliases {
@@ -38,7 +43,7 @@ mod tests {
     }
 
     #[test]
-    fn every_list_has_ls_and_every_delete_and_remove_has_rm() {
+    fn every_common_verb_has_its_aliases() {
         let checked = check(&crate::cli::command());
         assert!(checked >= 50, "only {checked} aliases were checked");
     }
