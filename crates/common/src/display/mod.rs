@@ -2,6 +2,7 @@
 
 pub mod csv;
 pub mod escape;
+pub mod names;
 pub mod safety_warnings;
 pub mod size;
 
