@@ -9,8 +9,9 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry \
     --mount=type=cache,target=/src/target \
     make csi && strip -o /pflex target/release/pflex && strip -o /pflex-csi target/release/pflex-csi
 
+# Without the second default, buildah 1.28 skips the stage `build` as unused, and then cannot find it.
 # hadolint ignore=DL3006
-FROM ${BINARIES} AS binaries
+FROM ${BINARIES:-build} AS binaries
 
 FROM debian:bookworm-slim
 # The CSI node plugin formats and mounts volumes, and the attach service loads kernel modules.
