@@ -7,6 +7,7 @@
 #   check-python      Python with venv, for ruff and mypy
 #   deb, deploy, fio  for `make deb`, `make test-deploy` and `make fio-engine`
 #   chaos             the tools of the faults that need root, libfaketime, and the S3 server seaweedfs
+#   containers        the image builder, Docker and Compose of `make test-containers`
 #   kubernetes        the container runtime, the image builder and etcd of `make test-kubernetes`
 #   all               for the tests, the demo and the benchmarks; the following sets include it
 #   peers             the systems that `make bench-mdm` compares against
@@ -51,7 +52,7 @@ if [ "${1:-all}" = deploy ]; then
   tool lintian lintian
   python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
 fi
-if [[ ! ${1:-all} =~ ^(build|check|check-python|deb|deploy|fio)$ ]]; then
+if [[ ! ${1:-all} =~ ^(build|check|check-python|containers|deb|deploy|fio)$ ]]; then
   tool mke2fs e2fsprogs
   tool mkfs.xfs xfsprogs
   tool mount mount
@@ -59,7 +60,7 @@ if [[ ! ${1:-all} =~ ^(build|check|check-python|deb|deploy|fio)$ ]]; then
   tool ip iproute2
   tool nft nftables
 fi
-if [[ ! ${1:-all} =~ ^(build|chaos|check|check-python|deb|deploy|fio|kubernetes)$ ]]; then
+if [[ ! ${1:-all} =~ ^(build|chaos|check|check-python|containers|deb|deploy|fio|kubernetes)$ ]]; then
   tool jq jq
   tool curl curl
   tool fio fio
@@ -76,7 +77,7 @@ if [[ ! ${1:-all} =~ ^(build|chaos|check|check-python|deb|deploy|fio|kubernetes)
   tool chromedriver chromium-driver
 fi
 wants_s3=true
-if [[ ${1:-all} =~ ^(build|check|check-python|deb|deploy|fio|kubernetes)$ || -n ${PFLEX_WEED:-} ]]; then wants_s3=false; fi
+if [[ ${1:-all} =~ ^(build|check|check-python|containers|deb|deploy|fio|kubernetes)$ || -n ${PFLEX_WEED:-} ]]; then wants_s3=false; fi
 if $wants_s3 && ! has micromamba; then
   tool curl curl
   tool unzip unzip
@@ -92,6 +93,13 @@ if [ "${1:-all}" = kubernetes ]; then
   done
   tool etcd etcd-server
   [ -x /usr/lib/cni/bridge ] || missing+=(containernetworking-plugins)
+fi
+if [ "${1:-all}" = containers ]; then
+  for package in buildah curl jq mmdebstrap unzip zstd; do tool $package $package; done
+  tool dockerd docker.io
+  tool ip iproute2
+  tool nbdcopy libnbd-bin
+  tool qemu-img qemu-utils
 fi
 if [ "${1:-all}" = libvirt ]; then tool xmllint libxml2-utils; fi
 qemu_from_backports=false
@@ -140,8 +148,8 @@ nginx_binary() {
     say "setup: apt-get could not fetch nginx, so THE MANUAL'S PROXY WILL NOT BE TESTED"
 }
 
-# s3_server NAME PROGRAM VERSION BUILD SHA256: a static binary from conda-forge. Debian has no S3 server.
-s3_server() {
+# conda_program NAME PROGRAM VERSION BUILD SHA256: a static binary from conda-forge, which Debian lacks.
+conda_program() {
   local name=$1 program=bin/$2 version=$3 package=$1-$3-$4 sha256=$5
   local dir=${XDG_CACHE_HOME:-$HOME/.cache}/pflex/$name
   if [ -x "$dir/$program" ] && grep -qsx "$version" "$dir/version"; then return; fi
@@ -218,15 +226,20 @@ if [ "${1:-all}" = kernel-images ]; then
 fi
 
 has cargo || die "cargo is missing: install rustup (https://rustup.rs); it fetches the compiler that rust-toolchain.toml names"
-if [[ ! ${1:-all} =~ ^(build|chaos|check|check-python|deb|deploy|fio|kubernetes)$ ]]; then
+if [[ ! ${1:-all} =~ ^(build|chaos|check|check-python|containers|deb|deploy|fio|kubernetes)$ ]]; then
   axe_core
   nginx_binary
 fi
-if [[ ${1:-all} =~ ^(all|kubernetes)$ ]] && ! s3_server minio-server minio 2025.01.20.14.49.07 hbcca054_1 \
+if [[ ${1:-all} =~ ^(all|kubernetes)$ ]] && ! conda_program minio-server minio 2025.01.20.14.49.07 hbcca054_1 \
   64ec235861580506d91aea596e7459afe2587322567246a35b247318606db43b; then
   say "setup: cannot fetch MinIO, so THE TEST OF OBJECT LOCK WILL FAIL; install it, and set PFLEX_MINIO to its binary"
 fi
-if $wants_s3 && ! s3_server seaweedfs weed 4.18 hfc2019e_0 \
+if $wants_s3 && ! conda_program seaweedfs weed 4.18 hfc2019e_0 \
   9267bfd6eaa3b3c0fd8278f28cca98b8f63c8593b1ab02b309aad26043445288; then
   say "setup: cannot fetch seaweedfs, so THE BACKUP TESTS WILL FAIL; install it, and set PFLEX_WEED to its \`weed\` binary"
+fi
+# Debian 12 has only Compose 1, which cannot read compose.yaml.
+if [ "${1:-all}" = containers ]; then
+  conda_program docker-compose docker-compose 2.40.1 h280c20c_0 \
+    91eeb0e91a8f8f1ec5832acb835d3c990a5fbd2babb8de16d31fe6d870c7858f || die "cannot fetch Docker Compose"
 fi

@@ -6,6 +6,7 @@
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 . "$here/../../lib/lib.sh"
+. "$here/../../lib/images.sh"
 
 # buildah's mounts disappear with this namespace, even after a failure.
 [ -n "${IN_MOUNT_NAMESPACE:-}" ] || IN_MOUNT_NAMESPACE=1 exec unshare --mount "$0" "$@"
@@ -49,20 +50,6 @@ save() {
   mv "$context/stamp" "$images/$name.stamp"
 }
 
-make_base() {
-  local container
-  if buildah inspect --type image $base &>/dev/null; then return; fi
-  say "kubernetes: fetching a minimal Debian 12 into $cache"
-  mmdebstrap --quiet --variant=apt --dpkgopt='path-exclude=/usr/share/doc/*' \
-    --dpkgopt='path-exclude=/usr/share/locale/*' --dpkgopt='path-exclude=/usr/share/man/*' \
-    bookworm "$context/base.tar" http://deb.debian.org/debian
-  container=$(buildah from scratch)
-  buildah add --quiet "$container" "$context/base.tar" / >/dev/null
-  buildah config --env PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin "$container"
-  buildah commit --quiet --rm "$container" $base >/dev/null
-  rm "$context/base.tar"
-}
-
 if ! is_current load "$here/load.c"; then
   gcc -static -O2 -Wall -Wextra -Werror -o "$context/load" "$here/load.c"
   cp "$(command -v busybox)" "$context"
@@ -83,7 +70,7 @@ for sidecar; do
 done
 
 if [ $# = 0 ] && ! is_current stand-in "$here"/sidecars/* "$root"/frontends/csi/proto/*; then
-  make_base
+  debian_image $base "$context"
   say "kubernetes: building the image stand-in"
   "$here/sidecars/build.sh" $base localhost/stand-in:test "${storage[@]}" >"$context/log" 2>&1 ||
     die "buildah failed: $(tail -n 20 "$context/log")"
@@ -91,7 +78,7 @@ if [ $# = 0 ] && ! is_current stand-in "$here"/sidecars/* "$root"/frontends/csi/
 fi
 
 if ! is_current pflex "$pflex" "$pflex_csi" "$root/Dockerfile" "$root"/deploy/container/*; then
-  make_base
+  debian_image $base "$context"
   mkdir "$context/deploy"
   cp -r "$root/deploy/container" "$context/deploy"
   strip -o "$context/pflex" "$pflex"
