@@ -164,13 +164,19 @@ pub(super) async fn open(dir: &Path, config: GroupConfig) -> Result<Group, OpenE
         let shared = shared.clone();
         move || shared.read(pflex_mdm_core::state::State::requires_authentication).1
     };
+    // Without a message, a client would take this port for the API of an older release.
+    let not_the_api = || async {
+        let message = "this is an MDM's Raft port; give the address of its API, by default on port 8001";
+        tonic::Status::unimplemented(message).into_http::<tonic::body::Body>()
+    };
+    let routes = tonic::service::Routes::new(service).into_axum_router().fallback(not_the_api);
     let serve = tonic::transport::Server::builder()
         // Keepalives drop the connections of vanished peers, and the request limit bounds memory.
         .http2_keepalive_interval(Some(KEEP_ALIVE))
         .http2_keepalive_timeout(Some(KEEP_ALIVE))
         .concurrency_limit_per_connection(REQUESTS_PER_CONNECTION)
         .http2_max_pending_accept_reset_streams(Some(MAX_PENDING_RESETS))
-        .add_service(service)
+        .add_routes(routes.into())
         // Sets TCP_NODELAY, which the builder does only for listeners of its own: a reply held back by Nagle for the
         // peer's delayed acknowledgement costs 40 ms of every other round.
         .serve_with_incoming_shutdown(
