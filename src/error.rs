@@ -5,7 +5,7 @@
 
 use std::{error::Error, fmt, io};
 
-use pflex_common::mdm::MdmError;
+use pflex_common::{display::names::without_repeated_kind, mdm::MdmError};
 use pflex_credentials::CertificateError;
 use pflex_proto::{
     grpc_error_status::{self, Reason},
@@ -113,7 +113,7 @@ impl Failure {
 
     /// The message without its advice, for a warning that has its own.
     pub(crate) fn without_remedy(&self) -> String {
-        one_line(&self.what)
+        without_repeated_kind(&one_line(&self.what))
     }
 
     /// Whether the request failed because the MDM's release does not implement it.
@@ -151,7 +151,7 @@ impl From<CertificateError> for Failure {
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", one_line(&self.what))?;
+        write!(f, "{}", self.without_remedy())?;
         match &self.remedy {
             Some(remedy) => write!(f, "; {}", one_line(remedy)),
             None => Ok(()),
@@ -311,6 +311,8 @@ mod tests {
         let failure =
             Failure::status("create volume demo", grpc_error_status::status(Reason::InUse, "pool p: it is full"));
         assert_eq!(failure.to_string(), "create volume demo: pool p: it is full");
+        let failure = Failure::status("drain device 3", grpc_error_status::status(Reason::InUse, "sds sds2: is down"));
+        assert_eq!(failure.to_string(), "drain device 3: sds2: is down");
     }
 
     #[test]

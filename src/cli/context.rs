@@ -47,7 +47,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
 
 fn records(file: &ContextFile) -> Vec<Record> {
     let records = file.contexts().map(|(name, context)| {
-        Record::new(name)
+        Record::named(name)
             .column("name", "NAME", name)
             .column("current", "CURRENT", file.current() == Some(name))
             .column("mdm", "MDM", context.mdm.iter().map(ToString::to_string).collect::<Vec<_>>())

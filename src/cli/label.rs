@@ -97,6 +97,7 @@ async fn list(session: &Session, fresh: Freshness, kind: EntityKind, name: &str)
 fn records(row: &PropertiesRow) -> impl Iterator<Item = Record> {
     row.labels.iter().collect::<BTreeMap<_, _>>().into_iter().map(|(key, value)| {
         Record::new(key)
+            .sorted_by(format!("{} {}", row.kind().label(), row.name))
             .column("kind", "KIND", row.kind().label())
             .column("name", "NAME", &row.name)
             .wide("id", "ID", row.id)

@@ -77,7 +77,8 @@ pub(super) async fn run(args: Args, env: &CommandEnv) -> Result<(), Failure> {
             Err(failure) if failure.exit() == Exit::NotAllowed && filter.is_some() => return Err(failure),
             Err(failure) => (Value::Null, failure.to_string()),
         };
-        let row = Record::new(&process.name).column("process", "PROCESS", &process.name);
+        let row = Record::new(&process.name).sorted_by(format!("{} {}", i32::from(process.kind), process.name));
+        let row = row.column("process", "PROCESS", &process.name);
         rows.push(row.column("filter", "FILTER", filter).column("why", "PROBLEM", why));
     }
     env.print(&Document::List("processes", rows))

@@ -1,6 +1,6 @@
 //! The format-independent description of an object: ordered, named fields, each with its visibility in tables.
 
-use pflex_common::display::state_label;
+use pflex_common::display::{names::natural_order, state_label};
 use serde::{
     Serialize, Serializer,
     ser::{SerializeMap as _, SerializeSeq as _},
@@ -39,6 +39,14 @@ impl Value {
     /// A state that is `value` in JSON, YAML and CSV, and `label` in tables for people.
     pub(crate) fn labelled_state(value: &str, label: &str) -> Self {
         Self::State { value: value.to_owned(), label: label.to_owned() }
+    }
+
+    /// A set of names, which tables print in natural order.
+    pub(crate) fn names(names: Vec<String>) -> Self {
+        let mut sorted: Vec<&str> = names.iter().map(String::as_str).collect();
+        sorted.sort_by(|a, b| natural_order(a, b));
+        let label = sorted.join(",");
+        Self::from(names).labelled(label)
     }
 
     /// Makes tables print `label` in place of this value.
@@ -158,12 +166,25 @@ pub(super) struct Field {
 pub(crate) struct Record {
     /// The identifier that `-o name` prints and other commands accept.
     pub(crate) name: String,
+    /// Tables order their rows naturally by this. The other formats keep the API's order, which scripts may rely on.
+    pub(super) sort_key: String,
     pub(super) fields: Vec<Field>,
 }
 
 impl Record {
     pub(crate) fn new(name: impl ToString) -> Self {
-        Self { name: name.to_string(), fields: Vec::new() }
+        Self { name: name.to_string(), sort_key: String::new(), fields: Vec::new() }
+    }
+
+    /// Creates a record that tables list in the order of names.
+    pub(crate) fn named(name: &str) -> Self {
+        Self::new(name).sorted_by(name)
+    }
+
+    /// Sets the text by which tables order this row. Rows with the same text keep their order.
+    #[must_use]
+    pub(crate) fn sorted_by(self, key: impl Into<String>) -> Self {
+        Self { sort_key: key.into(), ..self }
     }
 
     /// Adds a field that every output table shows, under the heading `title`.

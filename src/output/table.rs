@@ -1,13 +1,21 @@
 //! Tables for people: columns two blanks apart, and a page of `key: value` lines for one object.
 
-use pflex_common::display::escape;
+use pflex_common::display::{
+    escape,
+    names::{natural_order, without_repeated_kind},
+};
 
 use super::record::{Field, Record};
+
+/// The keys of the fields in which the cluster names objects by kind and name.
+const PROSE: [&str; 5] = ["object", "what", "who", "why", "text"];
 
 /// Formats a table with a header and one line per object. All objects have the same fields.
 pub(super) fn rows(records: &[Record], wide: bool) -> String {
     let Some(first) = records.first() else { return String::new() };
     let header: Vec<String> = first.shown(wide).map(|field| field.title.to_owned()).collect();
+    let mut records: Vec<&Record> = records.iter().collect();
+    records.sort_by(|a, b| natural_order(&a.sort_key, &b.sort_key));
     let lines = records.iter().map(|record| record.shown(wide).map(cell).collect());
     align(std::iter::once(header).chain(lines).collect(), "  ")
 }
@@ -20,7 +28,9 @@ pub(super) fn page(record: &Record, wide: bool) -> String {
 
 /// Returns a table cell with control characters escaped, so that widths are right and a line feed cannot forge a row.
 fn cell(field: &Field) -> String {
-    escape::line(&field.value.cell()).into_owned()
+    let text = field.value.cell();
+    let text = if PROSE.contains(&field.key) { without_repeated_kind(&text) } else { text };
+    escape::line(&text).into_owned()
 }
 
 /// Pads cells into aligned columns. Widths are counted in characters: names are ASCII, so no glyph is wider.

@@ -36,7 +36,7 @@ fn a_cluster_with_directories_numbered_from_zero_still_works() {
     // Messages name the process together with its directory: directory `sds1` holds server sds2.
     cluster.kill("sds1");
     let screen = cluster.expect(8, "status --check");
-    assert!(screen.contains("sds sds2: "), "{screen}");
+    assert!(screen.contains(": sds2: "), "{screen}");
     let output = cluster.up(0);
     assert!(stderr(&output).contains("starting sds2 (in sds1/)\n"), "{}", stderr(&output));
     assert!(stderr(&output).contains(&warning), "{}", stderr(&output));

@@ -159,7 +159,7 @@ until_so has_namespace
 "$pflex" gateway disable sdc1 --yes >/dev/null
 
 # Each refusal says what to do, and is an event.
-refused_and_noted "already used by sdc sdc1" "$pflex" sdc --join "$used" --data-dir thief
+until refused "already used by sdc1" "$pflex" sdc --join "$used" --data-dir thief; is_noted "already used by sdc sdc1"; do sleep 1; done
 refused_and_noted "is for an sds" "$pflex" sdc --join "$(token sds)" --data-dir thief
 late=$(token sdc --ttl 1s)
 until_so sh -c "'$pflex' cluster join-token list -o json | grep -q '\"state\": \"over\"'"

@@ -7,7 +7,7 @@ use pflex_proto::pb::{Attachment, AttachmentState};
 use crate::output::{Record, Value};
 
 pub(super) fn record(attachment: &Attachment) -> Record {
-    Record::new(&attachment.volume)
+    Record::named(&attachment.volume)
         .column("volume", "VOLUME", &attachment.volume)
         .wide("volume_id", "ID", attachment.volume_id)
         .column("path", "PATH", &attachment.path)

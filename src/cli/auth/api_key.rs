@@ -104,7 +104,7 @@ fn record(key: &KeyRow) -> Record {
         Some(ms @ DAY_MS..) => format!("{} d", ms / DAY_MS),
         Some(ms) => format_seconds(ms),
     };
-    Record::new(&key.name)
+    Record::named(&key.name)
         .column("name", "NAME", &key.name)
         .column("role", "ROLE", role_name(key.role))
         .column("user", "CREATED BY", &key.user)

@@ -172,7 +172,7 @@ async fn fetch_document(session: &Session, fresh: Freshness, name: &str) -> Resu
 
 fn record(user: &UserRow) -> Record {
     let time = |ms| if ms == 0 { Value::Null } else { Value::Time(ms) };
-    Record::new(&user.name)
+    Record::named(&user.name)
         .column("name", "NAME", &user.name)
         .column("role", "ROLE", role_name(user.role))
         .column("disabled", "DISABLED", user.disabled)

@@ -135,7 +135,7 @@ fn record(schedule: &BackupSchedule) -> Record {
     let label = rules.iter().filter(|(_, count)| *count > 0).map(|(rule, count)| format!("{count} {rule}"));
     let keep = Value::Object(rules.map(|(rule, count)| (rule, count.into())).into());
     let age = (schedule.newest_at_ms > 0).then(|| wall_ms().saturating_sub(schedule.newest_at_ms));
-    Record::new(&schedule.schedule)
+    Record::named(&schedule.schedule)
         .column("schedule", "SCHEDULE", &schedule.schedule)
         .column("target", "TARGET", &schedule.target)
         .column("every_minutes", "EVERY", fields::minutes(schedule.every_minutes))

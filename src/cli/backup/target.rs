@@ -192,7 +192,7 @@ fn record(target: &BackupTarget) -> Record {
         ("virtual_hosted", location.virtual_hosted.into()),
         ("ca_pem", fields::text(&location.ca_pem)),
     ]);
-    Record::new(&target.name)
+    Record::named(&target.name)
         .column("name", "NAME", &target.name)
         .wide("id", "ID", target.id)
         .column("location", "LOCATION", place.labelled(label))

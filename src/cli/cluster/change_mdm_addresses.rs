@@ -8,7 +8,7 @@ use pflex_mdm::daemon::{self, NewAddress, ReaddressError, Readdressed};
 use pflex_mdm_raft::StoreError;
 use pflex_proto::ids::MdmId;
 
-use super::{CommandEnv, load_mdm_config::MdmFile};
+use super::{CommandEnv, load_mdm_config::MdmFile, mdm::parse_id};
 use crate::{
     error::{Exit, Failure},
     output::{Document, Record},
@@ -24,7 +24,7 @@ impl FromStr for MemberAddressArg {
     fn from_str(text: &str) -> Result<Self, String> {
         let wrong = || format!("`{text}` is not ID=HOST:PORT, such as 2=10.0.0.2:8001");
         let (id, addresses) = text.split_once('=').ok_or_else(wrong)?;
-        let id = id.parse().ok().filter(|id| *id > 0).map(MdmId).ok_or_else(wrong)?;
+        let id = parse_id(id).map(MdmId).map_err(|_| wrong())?;
         let (api, raft) = addresses.split_once(',').map_or((addresses, None), |(api, raft)| (api, Some(raft)));
         let endpoint = |text: &str| text.parse::<Endpoint>().map_err(|error| error.to_string());
         Ok(Self(NewAddress { id, api: endpoint(api)?, raft: raft.map(endpoint).transpose()? }))
@@ -75,6 +75,7 @@ mod tests {
         let given = |text: &str| text.parse::<MemberAddressArg>().map(|given| given.0);
         let both = given("2=[fd00::2]:8001,[fd00::2]:8002").unwrap();
         assert_eq!((both.id, both.api.port(), both.raft.unwrap().port()), (MdmId(2), 8001, 8002));
+        assert_eq!(given("mdm2=10.0.0.2:8001").unwrap().id, MdmId(2));
         assert!(given("3=mdm3:8001").unwrap().raft.is_none());
         for wrong in ["10.0.0.1:8001", "0=10.0.0.1:8001", "x=10.0.0.1:8001", "1=10.0.0.1", "1=10.0.0.1:8001,"] {
             assert!(given(wrong).is_err(), "{wrong}");

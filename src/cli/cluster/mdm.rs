@@ -153,7 +153,7 @@ pub(in crate::cli) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Fail
     }
 }
 
-fn parse_id(text: &str) -> Result<u64, String> {
+pub(super) fn parse_id(text: &str) -> Result<u64, String> {
     let id = text.strip_prefix("mdm").unwrap_or(text).parse().ok().filter(|id| *id > 0);
     id.ok_or_else(|| "give an MDM's name or number, like mdm2 or 2".to_owned())
 }

@@ -2,7 +2,7 @@
 
 use clap::{Subcommand, ValueEnum};
 use pflex_admin::mdm_read;
-use pflex_common::{input::Since, monotonic_and_log_time::wall_ms};
+use pflex_common::{display::names::kind_in_name, input::Since, monotonic_and_log_time::wall_ms};
 use pflex_proto::pb::{Event, ListEventsRequest};
 
 use crate::{
@@ -31,7 +31,7 @@ pub(crate) enum Verb {
         /// 2026-03-01T14:30.
         #[arg(long, value_parser = parse_since, value_name = "TIME")]
         since: Option<Since>,
-        /// Only events of this object, like `sds sds1`.
+        /// Only events of this object, like `sds1` or `volume db`.
         #[arg(long, value_name = "OBJECT")]
         object: Option<String>,
         /// Minimum severity.
@@ -53,7 +53,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         let request = ListEventsRequest {
             stale: fresh.is_stale(),
             since_ms: since.map_or(0, |since| since.resolve(wall_ms())),
-            object: object.clone().unwrap_or_default(),
+            object: object.as_deref().map(stored_object).unwrap_or_default(),
             least_severity: severity.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default(),
             limit,
             ..ListEventsRequest::default()
@@ -65,6 +65,12 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         Ok(Document::List("events", reply.events.iter().map(record).collect()))
     })
     .await
+}
+
+/// Puts back the kind that a table leaves out: events are stored under `sds sds1` and `device 3 of sds sds1`.
+fn stored_object(shown: &str) -> String {
+    let (before, name) = shown.split_at(shown.rfind(" of ").map_or(0, |at| at + " of ".len()));
+    kind_in_name(name).map_or_else(|| shown.to_owned(), |kind| format!("{before}{kind} {name}"))
 }
 
 fn record(event: &Event) -> Record {

@@ -2,6 +2,7 @@
 
 use clap::Subcommand;
 use pflex_admin::mdm_read;
+use pflex_common::display::names::kind_in_name;
 use pflex_proto::pb::{ClusterStatusRequest, Component, ComponentKind, Sample, SamplesRequest};
 
 use super::component_columns;
@@ -14,7 +15,7 @@ use crate::{
 #[derive(clap::Args, Clone, Debug)]
 #[command(
     args_conflicts_with_subcommands = true,
-    after_help = "Examples:\n  pflex health --watch=1s\n  pflex health history sds sds1"
+    after_help = "Examples:\n  pflex health --watch=1s\n  pflex health history sds1"
 )]
 pub(crate) struct Args {
     #[command(flatten)]
@@ -28,10 +29,10 @@ pub(crate) struct Args {
 #[derive(Subcommand, Clone, Debug)]
 enum Verb {
     /// Show recent health samples: cluster totals, or the heartbeats of one component.
-    #[command(after_help = "Examples:\n  pflex health history\n  pflex health history sdc sdc1")]
+    #[command(after_help = "Examples:\n  pflex health history\n  pflex health history sdc web1")]
     History {
-        /// A component's kind and name, like `sds sds1`.
-        #[arg(num_args = 2, value_names = ["KIND", "NAME"])]
+        /// A component's kind and name, like `sds rack1`. A name like `sds1` needs no kind.
+        #[arg(num_args = 1..=2, value_names = ["KIND", "NAME"])]
         component: Option<Vec<String>>,
         /// Maximum number of samples; one is taken per minute.
         #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u32).range(1..=1440))]
@@ -72,8 +73,16 @@ pub(crate) async fn run(args: Args, env: &CommandEnv) -> Result<(), Failure> {
 }
 
 fn parse_component(words: &[String]) -> Result<(ComponentKind, String), Failure> {
-    let [kind, name] = words else { return Ok((ComponentKind::Unspecified, String::new())) };
-    let kind = match kind.as_str() {
+    let (kind, name) = match words {
+        [kind, name] => (kind.as_str(), name),
+        [name] => {
+            let missing =
+                || Failure::new(Exit::Usage, format!("give a kind and a name, like `sds rack1`, got `{name}`"));
+            (kind_in_name(name).ok_or_else(missing)?, name)
+        }
+        _ => return Ok((ComponentKind::Unspecified, String::new())),
+    };
+    let kind = match kind {
         "mdm" => ComponentKind::Mdm,
         "sds" => ComponentKind::Sds,
         "sdc" => ComponentKind::Sdc,
@@ -94,6 +103,7 @@ fn record(component: &Component, now_log_ms: u64) -> Record {
     let since = since.map(|at| component_columns::age(now_log_ms.saturating_sub(at)));
     let counts = component.oscillation.unwrap_or_default();
     Record::new(&component.name)
+        .sorted_by(format!("{} {}", component.kind, component.name))
         .column("name", "NAME", &component.name)
         .column("kind", "KIND", component_columns::kind(component))
         .wide("id", "ID", component.id)
@@ -155,6 +165,8 @@ mod tests {
     fn a_component_is_named_by_its_kind_and_name() {
         let words = |words: &[&str]| parse_component(&words.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>());
         assert_eq!(words(&["sds", "a"]).unwrap(), (ComponentKind::Sds, "a".to_owned()));
+        assert_eq!(words(&["mdm2"]).unwrap(), (ComponentKind::Mdm, "mdm2".to_owned()));
+        assert_eq!(words(&["sds"]).unwrap_err().exit(), Exit::Usage);
         assert_eq!(words(&[]).unwrap().1, "");
         assert_eq!(words(&["volume", "a"]).unwrap_err().exit(), Exit::Usage);
     }

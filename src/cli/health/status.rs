@@ -13,7 +13,11 @@ use pflex_admin::{
     probe::{self, ProbeResult},
 };
 use pflex_common::{
-    display::{escape, format_ms, state_label},
+    display::{
+        escape, format_ms,
+        names::{natural_order, without_repeated_kind},
+        state_label,
+    },
     net::{Endpoint, TlsContext},
 };
 use pflex_proto::{
@@ -168,6 +172,7 @@ async fn client_stats(status: &ClusterStatus, tls: &TlsContext) -> Vec<ClientIo>
             .map(|host| ClientIo { name: host.name, stats: SdcStats { volumes: host.volumes, ..SdcStats::default() } });
         answers.extend([client].into_iter().chain(hosts));
     }
+    answers.sort_by(|a, b| natural_order(&a.name, &b.name));
     answers
 }
 
@@ -178,7 +183,7 @@ fn render_status(status: &ClusterStatus, servers: &[Sds], io: &[ClientIo], colou
         writeln!(text, "{key:<11}{}", escape::line(&value)).expect("writing to a string does not fail");
     };
     for reason in &status.reasons {
-        line("", format!("{}: {}: {}", reason.severity, reason.object, reason.why));
+        line("", without_repeated_kind(&format!("{}: {}: {}", reason.severity, reason.object, reason.why)));
     }
     let count = |spare: bool, noun: &str| {
         let members = || status.members.iter().filter(|member| member.spare == spare);
@@ -267,7 +272,9 @@ fn rebuild_summary(status: &ClusterStatus) -> Option<String> {
 }
 
 fn server_names<'a>(servers: impl Iterator<Item = &'a Sds>) -> Vec<&'a str> {
-    servers.map(|server| server.name.as_str()).collect()
+    let mut names: Vec<&str> = servers.map(|server| server.name.as_str()).collect();
+    names.sort_by(|a, b| natural_order(a, b));
+    names
 }
 
 /// Whether one of the cluster's health warnings names this server.
@@ -405,7 +412,7 @@ mod tests {
         let screen = render_status(&status, &[down, alive.clone()], &[], false);
         let mut lines = screen.lines();
         assert_eq!(lines.next(), Some("health:    degraded"));
-        assert_eq!(lines.next().map(str::trim), Some("warning: sds sds1: it is down"));
+        assert_eq!(lines.next().map(str::trim), Some("warning: sds1: it is down"));
         assert!(screen.contains("3 of 3 members up; leader is MDM 2 at -, term 4"), "{screen}");
         assert!(screen.contains("1 of 2 active; down: sds1"), "{screen}");
         assert!(screen.contains("24 active, 40 degraded, 0 unavailable"));

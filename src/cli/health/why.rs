@@ -1,7 +1,7 @@
 //! `pflex why`: explains which rule, fault or limit put an object in its state, and at which revision.
 
 use pflex_admin::mdm_read;
-use pflex_common::display::{escape, state_label};
+use pflex_common::display::{escape, names::without_repeated_kind, state_label};
 use pflex_proto::pb::{Cause, Explanation, WhyRequest};
 
 use crate::{
@@ -17,7 +17,7 @@ use crate::{
 pub(crate) struct Args {
     #[command(flatten)]
     pub(crate) target: Target,
-    /// The object to explain: `cluster`, a kind and a name (`sds sds1`, `device 3`, `pg 1.17`), or just a name.
+    /// The object to explain: `cluster`, a kind and a name (`volume db`, `device 3`, `pg 1.17`), or just a name.
     #[arg(required = true, num_args = 1..=3, value_name = "OBJECT")]
     object: Vec<String>,
     #[command(flatten)]
@@ -47,9 +47,10 @@ pub(crate) async fn run(args: Args, env: &CommandEnv) -> Result<(), Failure> {
 }
 
 fn render_explanation(explanation: &Explanation) -> String {
-    let mut text = format!("{} is {}\n", explanation.object, escape::line(state_label(&explanation.state)));
+    let object = without_repeated_kind(&explanation.object);
+    let mut text = format!("{object} is {}\n", escape::line(state_label(&explanation.state)));
     for cause in &explanation.causes {
-        text.push_str(&format!("  {}{}\n", escape::line(&cause.what), origin(cause)));
+        text.push_str(&without_repeated_kind(&format!("  {}{}\n", escape::line(&cause.what), origin(cause))));
     }
     text
 }

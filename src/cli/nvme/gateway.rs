@@ -83,7 +83,7 @@ pub(in crate::cli) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Fail
 }
 
 fn record(gateway: &NvmeGateway) -> Record {
-    Record::new(&gateway.client)
+    Record::named(&gateway.client)
         .column("client", "CLIENT", &gateway.client)
         .column("address", "ADDRESS", &gateway.address)
         .column("discovery_port", "DISCOVERY PORT", gateway.discovery_port)

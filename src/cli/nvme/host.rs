@@ -104,6 +104,8 @@ pub(in crate::cli) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Fail
     let session = env.session()?;
     match verb {
         Verb::Create { name, nqn, no_auth, if_not_exists } => {
+            // An NQN that was read from a file may end in a carriage return.
+            let nqn = nqn.trim().to_owned();
             let what = format!("create host {name}");
             let existing = match if_not_exists {
                 true => mdm_read!(session, &what, FRESH, Hosts.list(list_named(FRESH, &name))).ok(),
@@ -174,7 +176,7 @@ fn record(host: &NvmeHost) -> Record {
     };
     let devices = host.namespaces.iter().filter(|it| !it.path.is_empty());
     let devices: Vec<_> = devices.map(|it| format!("{}={}", it.volume, it.path)).collect();
-    Record::new(&host.name)
+    Record::named(&host.name)
         .column("name", "NAME", &host.name)
         .wide("id", "ID", host.id)
         .column("nqn", "NQN", &host.nqn)

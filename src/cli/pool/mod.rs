@@ -261,7 +261,7 @@ fn record(row: &PoolRow, domains: &Names) -> Record {
         WritePolicy::Sync | WritePolicy::Unspecified => "sync",
         WritePolicy::Writeback => "writeback",
     };
-    let record = Record::new(&pool.name)
+    let record = Record::named(&pool.name)
         .column("name", "NAME", &pool.name)
         .wide("id", "ID", pool.id)
         .column("domain", "DOMAIN", domains.name_of(pool.domain_id))

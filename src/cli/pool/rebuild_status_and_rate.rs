@@ -231,7 +231,7 @@ fn policy_record(pool: &Pool) -> Record {
         0 => "no limit".to_owned(),
         bytes => format!("{}/s", format_size(bytes)),
     };
-    Record::new(&pool.name)
+    Record::named(&pool.name)
         .column("pool", "POOL", &pool.name)
         .column("mode", "MODE", policy.mode.name())
         .column("rate", "RATE", rate)

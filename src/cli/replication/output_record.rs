@@ -10,7 +10,7 @@ use crate::{
 
 pub(in crate::cli) fn record(replication: &Replication) -> Record {
     let last_transfer_ms = Some(replication.last_transfer_ms).filter(|ms| *ms > 0);
-    Record::new(&replication.name)
+    Record::named(&replication.name)
         .column("name", "NAME", &replication.name)
         .wide("id", "ID", replication.id)
         .column("role", "ROLE", role_name(replication.role()))

@@ -218,7 +218,7 @@ fn record(peer: &Peer) -> Record {
         let label = if address.is_empty() { client.clone() } else { format!("{client}={address}") };
         Value::Object(vec![("client", client.into()), ("address", fields::text(address))]).labelled(label)
     };
-    Record::new(&peer.name)
+    Record::named(&peer.name)
         .column("name", "NAME", &peer.name)
         .wide("id", "ID", peer.id)
         .column("state", "STATE", state_name(peer.state()))

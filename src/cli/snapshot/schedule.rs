@@ -350,13 +350,13 @@ fn record(schedule: Schedule) -> Record {
         (false, true) => "ok",
         (false, false) => "failing",
     };
-    Record::new(&schedule.name)
+    Record::named(&schedule.name)
         .column("name", "NAME", &schedule.name)
         .wide("id", "ID", schedule.id)
         .column("every_minutes", "EVERY (MINUTES)", schedule.every_minutes)
         .column("keep", "KEEP", schedule.keep)
         .column("next_at", "NEXT", (!schedule.paused).then(|| Value::Time(wall_ms() + schedule.next_in_ms)))
-        .column("volumes", "VOLUMES", volumes)
+        .column("volumes", "VOLUMES", Value::names(volumes))
         .column("at", "AT", unless_empty(at))
         .column("on", "ON", unless_empty(on))
         .column("time_zone", "TIME ZONE", unless_empty(time_zone))

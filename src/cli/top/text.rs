@@ -1,7 +1,7 @@
 //! Renders a report for people: as a screen that fits a window, or as plain text.
 
 use clap::ValueEnum as _;
-use pflex_common::display::escape;
+use pflex_common::display::{escape, names::without_repeated_kind};
 
 use super::{
     Report,
@@ -95,7 +95,8 @@ fn header(report: &Report) -> Vec<String> {
     };
     let jobs = overview.jobs.iter().map(Job::describe).collect();
     list("job:", jobs, "`pflex top --count 1 -o yaml`");
-    let reasons = overview.reasons.iter().map(|reason| format!("{}: {}", reason.object, reason.why));
+    let reasons =
+        overview.reasons.iter().map(|reason| without_repeated_kind(&format!("{}: {}", reason.object, reason.why)));
     list("reason:", reasons.collect(), "`pflex status`");
     lines
 }

@@ -3,6 +3,7 @@
 use std::{cmp::Reverse, collections::BTreeMap};
 
 use clap::ValueEnum;
+use pflex_common::display::names::natural_order;
 
 use super::rates::{Kind, Load, ProcessLoad};
 
@@ -63,6 +64,7 @@ impl View {
             }
         }
         let mut rows: Vec<Row> = groups.into_iter().map(|(name, load)| (name.to_owned(), load)).collect();
+        rows.sort_by(|(a, _), (b, _)| natural_order(a, b));
         rows.sort_by_cached_key(|(_, load)| Reverse(self.sort.figure(load)));
         if self.reversed {
             rows.reverse();

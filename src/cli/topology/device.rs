@@ -192,6 +192,7 @@ async fn list(env: &CommandEnv, session: &Session, sds: Option<String>, view: &L
 
 fn record(device: &Device, server: &str, pools: &Names) -> Record {
     Record::new(device.id)
+        .sorted_by(server)
         .column("id", "ID", device.id)
         .column("sds", "SDS", server)
         .column("pool", "POOL", Some(device.pool_id).filter(|id| *id != 0).map(|id| pools.name_of(id)))

@@ -56,6 +56,7 @@ fn record(sds: &str, device: &DeviceStats) -> Record {
         bytes => device.journal_used_bytes.saturating_mul(100) / bytes,
     };
     Record::new(device.device_id)
+        .sorted_by(sds)
         .column("id", "ID", device.device_id)
         .column("sds", "SDS", sds)
         .column("reads_per_second", "READS/S", rates.reads_per_second.round() as u64)

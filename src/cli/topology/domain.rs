@@ -100,5 +100,5 @@ impl ObjectKind for Domains {
 }
 
 fn record(domain: &Domain) -> Record {
-    Record::new(&domain.name).column("name", "NAME", &domain.name).column("id", "ID", domain.id)
+    Record::named(&domain.name).column("name", "NAME", &domain.name).column("id", "ID", domain.id)
 }

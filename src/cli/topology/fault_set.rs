@@ -19,7 +19,7 @@ use crate::{
     confirm::ConfirmArgs,
     error::Failure,
     mdm_client::Session,
-    output::Record,
+    output::{Record, Value},
 };
 
 #[derive(Subcommand, Debug)]
@@ -106,9 +106,9 @@ impl ObjectKind for FaultSets {
 }
 
 fn record(row: &FaultSetRow, domains: &Names) -> Record {
-    Record::new(&row.name)
+    Record::named(&row.name)
         .column("name", "NAME", &row.name)
         .wide("id", "ID", row.id)
         .column("domain", "DOMAIN", domains.name_of(row.domain_id))
-        .column("sds", "SERVERS", row.sds.clone())
+        .column("sds", "SERVERS", Value::names(row.sds.clone()))
 }

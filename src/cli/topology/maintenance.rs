@@ -96,7 +96,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv, session: &Session) -> Resu
                 if Instant::now() >= deadline {
                     let limit = format_duration(env.options.timeout.unwrap_or(WAIT_TIMEOUT));
                     let why = format!("{what}: maintenance has ended, but {missing} after {limit}");
-                    let remedy = format!("see `pflex why sds {name}`, or give a longer --timeout");
+                    let remedy = format!("see `pflex why {name}`, or give a longer --timeout");
                     return Err(Failure::new(Exit::TimedOut, why).remedy(remedy));
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;

@@ -174,7 +174,7 @@ impl ObjectKind for Clients {
 fn record(row: &SdcRow) -> Record {
     let sdc = row.sdc.clone().unwrap_or_default();
     let addresses = sdc.addresses.unwrap_or_default();
-    let record = Record::new(&sdc.name)
+    let record = Record::named(&sdc.name)
         .column("name", "NAME", &sdc.name)
         .wide("id", "ID", sdc.id)
         .column("status", "STATUS", Value::state(&row.status))

@@ -72,6 +72,7 @@ fn record(sdc: &str, volume: &VolumeStats) -> Record {
     // An absent IOPS or bandwidth limit is printed as null, because 0 could be read as "nothing allowed".
     let limit = |value: u64| Some(value).filter(|value| *value > 0);
     Record::new(&volume.name)
+        .sorted_by(format!("{} {sdc}", volume.name))
         .column("volume", "VOLUME", &volume.name)
         .column("sdc", "SDC", sdc)
         .wide("access", "ACCESS", if volume.read_only { "ro" } else { "rw" })

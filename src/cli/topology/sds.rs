@@ -173,7 +173,7 @@ fn is_draining(row: &SdsRow) -> bool {
 fn record(row: &SdsRow, domains: &Names, sets: &Names) -> Record {
     let sds = row.sds.clone().unwrap_or_default();
     let addresses = sds.addresses.unwrap_or_default();
-    let record = Record::new(&sds.name)
+    let record = Record::named(&sds.name)
         .column("name", "NAME", &sds.name)
         .wide("id", "ID", sds.id)
         .column("status", "STATUS", Value::state(&row.status))

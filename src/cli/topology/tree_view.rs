@@ -3,7 +3,11 @@
 use std::fmt::Write as _;
 
 use pflex_admin::mdm_read;
-use pflex_common::display::{escape, state_label};
+use pflex_common::display::{
+    escape,
+    names::{natural_order, without_repeated_kind},
+    state_label,
+};
 use pflex_proto::pb::{Component, ComponentKind, ListRequest, TopologyRequest};
 
 use crate::{
@@ -93,10 +97,14 @@ impl Node {
 
     fn write(&self, text: &mut String, depth: usize) {
         let label = if self.label.is_empty() { String::new() } else { format!("  {}", self.label) };
-        let line = format!("{} {}{label}", self.kind, self.name);
+        let line = without_repeated_kind(&format!("{} {}", self.kind, self.name)) + &label;
         writeln!(text, "{:indent$}{}", "", escape::line(&line), indent = depth * 2)
             .expect("writing to a string does not fail");
-        self.children.iter().for_each(|child| child.write(text, depth + 1));
+        for same_kind in self.children.chunk_by(|a, b| a.kind == b.kind) {
+            let mut children: Vec<&Self> = same_kind.iter().collect();
+            children.sort_by(|a, b| natural_order(&a.name, &b.name));
+            children.iter().for_each(|child| child.write(text, depth + 1));
+        }
     }
 
     fn value(&self) -> Value {

@@ -156,7 +156,7 @@ fn print(env: &CommandEnv, shown: ShowMoveReply) -> Result<(), Failure> {
 fn record(ShowMoveReply { volume, pool, moving }: ShowMoveReply) -> Record {
     let name = volume.unwrap_or_default().name;
     let moving = moving.as_ref();
-    Record::new(&name)
+    Record::named(&name)
         .column("name", "NAME", &name)
         .column("pool", "POOL", &pool)
         .column("moving_to", "MOVING TO", moving.map(|moving| &moving.to_pool))

@@ -36,12 +36,12 @@ impl Lookup {
         };
         let mapped_to: Vec<String> = volume.mappings.iter().map(|mapping| self.sdcs.name_of(mapping.sdc_id)).collect();
         let created = Some(volume.created_at_ms).filter(|ms| *ms > 0).map_or(Value::Null, Value::Time);
-        Record::new(&volume.name)
+        Record::named(&volume.name)
             .column("name", "NAME", &volume.name)
             .wide("id", "ID", volume.id)
             .column("size_bytes", "SIZE", Value::Bytes(volume.size_bytes))
             .column("pool", "POOL", self.pools.name_of(volume.pool_id))
-            .column("mapped_to", "MAPPED TO", mapped_to)
+            .column("mapped_to", "MAPPED TO", Value::names(mapped_to))
             .hidden("mappings", Value::List(volume.mappings.iter().map(|mapping| self.mapping(mapping)).collect()))
             .wide("token_mode", "TOKEN MODE", mode)
             .wide("epoch", "EPOCH", volume.epoch)

@@ -145,7 +145,7 @@ impl Keys<'_> {
             Wrapping::Old => "old",
             Wrapping::Unknown => "unknown",
         };
-        Record::new(&volume.name).column("name", "NAME", &volume.name).column("key", "KEY", key)
+        Record::named(&volume.name).column("name", "NAME", &volume.name).column("key", "KEY", key)
     }
 }
 

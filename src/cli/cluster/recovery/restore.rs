@@ -5,6 +5,7 @@ use std::path::Path;
 
 use pflex_admin::mdm_write;
 use pflex_common::{
+    display::names::without_repeated_kind,
     monotonic_and_log_time::wall_ms,
     tls_pem_files::{CA_CERTIFICATE, SERVER_CERTIFICATE},
 };
@@ -148,7 +149,7 @@ pub(crate) async fn end_recovery(env: &CommandEnv, without: Vec<String>, args: C
         .map(|status| status.reasons)
         .unwrap_or_default();
     for reason in reasons.iter().filter(|reason| reason.severity == "critical") {
-        eprintln!("critical: {}: {}", reason.object, reason.why);
+        eprintln!("{}", without_repeated_kind(&format!("critical: {}: {}", reason.object, reason.why)));
     }
     warn_without_data(reply.without_data.iter().map(String::as_str));
     Ok(())
