@@ -10,6 +10,7 @@ mod object_stats;
 mod offsite;
 mod polling_loop;
 mod query_management_ports;
+pub(crate) mod recent_events;
 mod state_snapshot;
 mod stats_collector;
 mod volume_moves;

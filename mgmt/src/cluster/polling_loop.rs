@@ -123,7 +123,7 @@ impl Monitor {
                 _ = ticks.tick() => {}
                 changed = map.changed(), if map.has_changed().is_ok() => if changed.is_ok() { sleep(DEBOUNCE).await },
             }
-            let taken = timeout(POLL_TIMEOUT, ClusterPoll::fetch(&caller)).await;
+            let taken = timeout(POLL_TIMEOUT, ClusterPoll::fetch(&caller, self.view().poll.clone())).await;
             let mut poll = match taken {
                 Ok(Ok(poll)) => poll,
                 Ok(Err(error)) => {

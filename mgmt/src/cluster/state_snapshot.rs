@@ -12,11 +12,11 @@ use pflex_proto::{
     },
 };
 
-use super::{Caller, Certificates, Offsite, VolumeMove, volume_moves};
+use super::{Caller, Certificates, Offsite, VolumeMove, recent_events, volume_moves};
 use crate::formatting;
 
 /// Number of recent cluster events shown on the console's overview page.
-const RECENT_EVENTS: u32 = 12;
+const RECENT_EVENTS: usize = 12;
 /// Number of warning and critical events marked on the overview's charts.
 const RECENT_WARNINGS: u32 = 50;
 
@@ -34,8 +34,7 @@ pub(crate) struct ClusterPoll {
     pub(crate) offsite: Arc<Offsite>,
     /// The most recent cluster events, oldest first.
     pub(crate) events: Vec<Event>,
-    /// The most recent warning and critical events, oldest first. The routine events that follow a failure soon push
-    /// it out of `events`.
+    /// The most recent warning and critical events, oldest first, from further back than `events`.
     pub(crate) warnings: Vec<Event>,
     /// Number of volumes, clones included.
     pub(crate) volumes: usize,
@@ -55,9 +54,9 @@ pub(crate) struct ClusterPoll {
 
 impl ClusterPoll {
     /// Reads the cluster's current state from the MDM leader, for the console's pages and alerts.
-    pub(crate) async fn fetch(caller: &Caller) -> Result<Self, MdmError> {
+    pub(crate) async fn fetch(caller: &Caller, previous: Option<Arc<Self>>) -> Result<Self, MdmError> {
         let all = ListRequest::default;
-        let events = ListEventsRequest { limit: RECENT_EVENTS, ..Default::default() };
+        let events = ListEventsRequest { limit: recent_events::WINDOW, ..Default::default() };
         let warnings =
             ListEventsRequest { least_severity: "warning".to_owned(), limit: RECENT_WARNINGS, ..Default::default() };
         let rebuilds = ListRebuildsRequest { unfinished: true, ..Default::default() };
@@ -70,6 +69,7 @@ impl ClusterPoll {
         let clients = mdm_read!(caller, Admin.list_sdcs(all()))?.sdcs;
         let rebuilds = mdm_read!(caller, Work.list_rebuilds(rebuilds))?.rebuilds;
         let events = mdm_read!(caller, Insight.events(events))?.events;
+        let events = recent_events::update(previous.as_ref().map_or(&[], |poll| &poll.events), events, RECENT_EVENTS);
         let warnings = mdm_read!(caller, Insight.events(warnings))?.events;
         let status = mdm_read!(caller, Cluster.status(ClusterStatusRequest::default()))?;
         let taken_at_ms = formatting::now_ms();

@@ -230,7 +230,7 @@ async fn approve(Call { caller, params, .. }: Call<'_>, approved: bool) -> Resul
 }
 
 async fn transfer(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
-    let to = params.number("to")?;
+    let to = params.mdm_id("to")?;
     // A transfer to the leader itself can leave the MDM unable to accept writes until it restarts.
     if to != 0 && mdm_read!(caller, Cluster.status(ClusterStatusRequest::default()))?.leader == to {
         return Ok(Done::new(format!("MDM {to} is already the leader.")));

@@ -100,6 +100,12 @@ impl ActionParams {
         })
     }
 
+    /// Parses an MDM's number, or its name like `mdm2`.
+    pub(crate) fn mdm_id(&self, name: &str) -> Result<u64, ActionError> {
+        let named = self.raw(name).trim().strip_prefix("mdm").and_then(|number| number.parse().ok());
+        named.map_or_else(|| self.number(name), Ok)
+    }
+
     /// Parses a parameter as a duration in milliseconds. One that is easily misread, like `30` or `6M`, is refused.
     pub(crate) fn duration_ms(&self, name: &str) -> Result<u64, ActionError> {
         self.parsed(name, |text| match duration_warning(text) {
@@ -148,5 +154,11 @@ mod tests {
         assert_eq!(params.text("big").unwrap_err().to_string(), "`big` is too long");
         assert!(params.number::<u8>("size").is_err());
         assert!(ActionParams::from_json(json!([1])).is_err() && ActionParams::from_json(json!({"a": {}})).is_err());
+    }
+
+    #[test]
+    fn an_mdm_is_given_by_its_number_or_its_name() {
+        let params = ActionParams::from_json(json!({"number": 2, "name": "mdm2", "other": "sds2"})).unwrap();
+        assert_eq!(["number", "name", "other"].map(|field| params.mdm_id(field).ok()), [Some(2), Some(2), None]);
     }
 }

@@ -1,6 +1,7 @@
 //! Decides which actions a page offers, and lays out their forms.
 
 use maud::{Markup, html};
+use pflex_common::display::names::natural_order;
 
 use super::{
     Action, ActionError, ActionParams, FieldKind, FormLocation, Prefill, Subject, actions,
@@ -122,6 +123,10 @@ async fn load(action: &Action, subject: &Subject<'_>) -> Result<Prefill, ActionE
         };
         let choices = prefill.choices.entry(field.name);
         let choices = choices.or_insert_with(|| known.into_iter().map(Choice::named).collect());
+        // Pools stay in the order of their age, so that a form preselects the oldest.
+        if field.kind == FieldKind::Client {
+            choices.sort_by(|a, b| natural_order(&a.value, &b.value));
+        }
         if choices.is_empty() && field.is_required() && prefill.offer == Offer::Offered {
             prefill.offer = Offer::Withheld;
         }

@@ -1,6 +1,7 @@
 //! Actions on snapshot schedules.
 
 use pflex_admin::{mdm_read, mdm_write};
+use pflex_common::display::names::natural_order;
 use pflex_proto::pb::{
     AssignScheduleRequest, Calendar, ChangeScheduleRequest, DeleteScheduleRequest, ListRequest, Schedule,
     SchedulePreview, SetScheduleRequest,
@@ -112,7 +113,7 @@ fn present(schedule: &Schedule) -> Prefill {
 
 async fn members(subject: &Subject<'_>) -> Result<Prefill, ActionError> {
     let mut names: Vec<_> = subject.schedule().await?.volumes.values().collect();
-    names.sort();
+    names.sort_by(|a, b| natural_order(a, b));
     Ok(Prefill::default().choices("volume", names))
 }
 

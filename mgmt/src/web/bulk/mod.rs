@@ -21,7 +21,7 @@ use axum::{
     response::Response,
 };
 use maud::Markup;
-use pflex_common::mdm::MdmError;
+use pflex_common::{display::names::natural_order, mdm::MdmError};
 use tokio::time::Instant;
 
 use super::{
@@ -167,7 +167,7 @@ async fn choices(bulk: &BulkAction, app: &App, viewer: &Viewer, rows: &[Vec<Cell
         };
         names.extend(list.table(app, viewer, "").await?.rows.iter().map(|row| row[0].text()));
     }
-    names.sort_unstable();
+    names.sort_by(|a, b| natural_order(a, b));
     names.dedup();
     Ok(names)
 }

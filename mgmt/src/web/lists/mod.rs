@@ -283,6 +283,23 @@ impl List {
         }
     }
 
+    /// Returns the key of the column by which pages order this list; empty if it has an order of its own, as events do.
+    /// The MDM lists objects by age, in which order a name cannot be found among many pages.
+    pub(crate) fn default_sort(self) -> &'static str {
+        match (self, self.columns()[0].key) {
+            (Self::Devices, _) => "server",
+            (Self::Limits | Self::SETTINGS, _) => "",
+            (Self::Mappings | Self::Attachments, key) | (_, key @ ("name" | "schedule")) => key,
+            _ => "",
+        }
+    }
+
+    /// Fetches all rows in the order in which pages show them.
+    pub(crate) async fn sorted_table(self, app: &App, viewer: &Viewer) -> Result<Table, MdmError> {
+        let query = table::Query { sort: self.default_sort().to_owned(), ..table::Query::default() };
+        Ok(self.table(app, viewer, "").await?.filter_and_sort(&query))
+    }
+
     /// Fetches all rows of this console list, or only the row of the object `name`. An unknown name yields the
     /// cluster's error.
     pub(crate) async fn table(self, app: &App, viewer: &Viewer, name: &str) -> Result<Table, MdmError> {

@@ -4,7 +4,10 @@
 use std::cmp::Ordering;
 
 use maud::{Markup, html};
-use pflex_common::display::csv::{self, LineEnding};
+use pflex_common::display::{
+    csv::{self, LineEnding},
+    names::{natural_order, without_repeated_kind},
+};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
@@ -241,7 +244,7 @@ impl Cell {
         };
         match (number(self), number(other)) {
             (Some(a), Some(b)) => a.cmp(&b),
-            _ => self.text().to_lowercase().cmp(&other.text().to_lowercase()),
+            _ => natural_order(&self.text().to_lowercase(), &other.text().to_lowercase()),
         }
     }
 
@@ -288,10 +291,10 @@ impl Text {
             @match self {
                 Self::Plain(text) => (crate::web::page::prose::prose(text)),
                 Self::Id(id) => (id),
-                Self::Link(text, href) => a href=(href) { (text) },
+                Self::Link(text, href) => a href=(href) { (without_repeated_kind(text)) },
                 Self::State(word, tone) => span class={ "state " (tone.class()) } { (formatting::state(word)) },
                 Self::Names(names) => {
-                    (names[..names.len().min(MAX_NAMES)].join(", "))
+                    (first_names(names))
                     @if names.len() > MAX_NAMES { " and " (names.len() - MAX_NAMES) " more" }
                 },
             }
@@ -345,6 +348,12 @@ impl<T: Into<u64>> From<T> for Integer {
     fn from(number: T) -> Self {
         Self::Number(number.into())
     }
+}
+
+fn first_names(names: &[String]) -> String {
+    let mut names: Vec<&str> = names.iter().map(String::as_str).collect();
+    names.sort_by(|a, b| natural_order(a, b));
+    names[..names.len().min(MAX_NAMES)].join(", ")
 }
 
 /// Renders a timestamp, which the browser shows in its own time zone.
@@ -478,5 +487,20 @@ mod tests {
         }
         let by_name = table.filter_and_sort_by_first(1, &Query { q: "prod".into(), ..Query::default() });
         assert!(by_name.rows.is_empty(), "only labels have this text");
+    }
+
+    #[test]
+    fn pages_order_names_naturally_and_do_not_repeat_a_kind() {
+        let rows = vec![sized("sds10", 1), sized("SDS9", 1), sized("sds2", 1)];
+        let query = Query { sort: "name".into(), ..Query::default() };
+        let sorted = Table { rows, ..table() }.filter_and_sort(&query).rows;
+        assert_eq!(sorted.iter().map(|row| row[0].text()).collect::<Vec<_>>(), ["sds2", "SDS9", "sds10"]);
+        for (text, page, export) in [
+            (Text::Names(vec!["sdc10".into(), "sdc2".into()]), "sdc2, sdc10", "sdc10, sdc2"),
+            (Text::Link("mdm mdm1".into(), "/".into()), "<a href=\"/\">mdm1</a>", "mdm mdm1"),
+            (Text::from("used by sdc sdc1"), "used by sdc1", "used by sdc sdc1"),
+        ] {
+            assert_eq!((text.content().into_string().as_str(), text.text().as_str()), (page, export));
+        }
     }
 }

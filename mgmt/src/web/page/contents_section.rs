@@ -28,7 +28,7 @@ pub(crate) async fn section(list: List, name: &str, app: &App, viewer: &Viewer) 
     };
     let table = match list {
         List::BACKUPS => offsite::backups(app, viewer, name).await,
-        _ => list.table(app, viewer, "").await,
+        _ => list.sorted_table(app, viewer).await,
     };
     Some(table.map(|table| {
         let menu = |row: &[Cell]| RowMenu::of_row(list, row, app, viewer);

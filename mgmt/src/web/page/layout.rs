@@ -102,7 +102,7 @@ fn health_line(view: &ClusterView) -> Markup {
         } @else {
             span class={ "state " (crate::web::lists::table::Tone::from_state(health).class()) } { (health) }
             @match view.alerts.first() {
-                Some(alert) => { " " (alert.finding.object) ": " (prose(&alert.finding.text)) },
+                Some(alert) => { " " (prose(&alert.finding.object)) ": " (prose(&alert.finding.text)) },
                 None => " No open alerts.",
             }
         }

@@ -43,9 +43,8 @@ pub(crate) async fn list(
     if matches!(list, List::Members | List::Rebuilds) && app.monitor.view().unresponsive.is_some() {
         return page_without_leader(list, &app, &viewer);
     }
-    // The MDM lists volumes by age, in which order a name cannot be found among many pages.
-    if list == List::Volumes && query.sort.is_empty() {
-        "name".clone_into(&mut query.sort);
+    if query.sort.is_empty() {
+        list.default_sort().clone_into(&mut query.sort);
     }
     let table = match list.table(&app, &viewer, "").await {
         Ok(table) => table.filter_and_sort(&query),

@@ -2,7 +2,7 @@
 
 use maud::{Markup, html};
 use pflex_admin::mdm_read;
-use pflex_common::mdm::MdmError;
+use pflex_common::{display::names::natural_order, mdm::MdmError};
 use pflex_proto::pb::{Access, ListRequest, Mapping};
 
 use super::{attachments_section, row_menu::RowMenu};
@@ -42,16 +42,16 @@ pub(crate) async fn section(
         Err(error) => return Some(Err(error)),
     };
     let mappings = volumes.iter().flat_map(|volume| volume.mappings.iter().map(move |mapping| (volume, mapping)));
-    let rows: Vec<_> = if list == List::Volumes {
-        mappings
-            .map(|(volume, mapping)| (link(List::Clients, &client_name(mapping.sdc_id, known)), volume, mapping))
-            .collect()
+    let (other, mut rows): (_, Vec<_>) = if list == List::Volumes {
+        (List::Clients, mappings.map(|(volume, it)| (client_name(it.sdc_id, known), volume, it)).collect())
     } else {
         let mut clients = known.clients.iter().filter_map(|row| row.sdc.as_ref());
         let id = clients.find(|sdc| sdc.name == name).map(|sdc| sdc.id);
         let its = mappings.filter(|(_, mapping)| Some(mapping.sdc_id) == id);
-        its.map(|(volume, mapping)| (link(List::Volumes, &volume.name), volume, mapping)).collect()
+        (List::Volumes, its.map(|(volume, mapping)| (volume.name.clone(), volume, mapping)).collect())
     };
+    rows.sort_by(|(a, ..), (b, ..)| natural_order(a, b));
+    let rows: Vec<_> = rows.into_iter().map(|(name, volume, mapping)| (link(other, &name), volume, mapping)).collect();
     let menus: Vec<_> = rows
         .iter()
         .take(MAX_ROWS)

@@ -23,7 +23,7 @@ use super::{
     why::render_explanation,
 };
 use crate::{
-    cluster::{ClusterPoll, explain},
+    cluster::{ClusterPoll, explain, recent_events},
     login::Viewer,
     web::{
         App,
@@ -37,7 +37,7 @@ use crate::{
     },
 };
 
-const MAX_EVENTS: u32 = 30;
+const MAX_EVENTS: usize = 30;
 
 pub(crate) async fn object(
     list: List,
@@ -55,8 +55,9 @@ pub(crate) async fn object(
         return layout::error_page(StatusCode::NOT_FOUND, "Not found", &format!("{noun} “{name}” does not exist"));
     };
     let object = format!("{noun} {name}");
-    let events = ListEventsRequest { object: object.clone(), limit: MAX_EVENTS, ..Default::default() };
-    let events = mdm_read!(viewer.caller, Insight.events(events)).map(|reply| event_list(&reply.events));
+    let events = ListEventsRequest { object: object.clone(), limit: recent_events::WINDOW, ..Default::default() };
+    let events = mdm_read!(viewer.caller, Insight.events(events));
+    let events = events.map(|reply| event_list(&recent_events::select(reply.events, MAX_EVENTS)));
     let view = app.monitor.view();
     let known = view.poll.clone().unwrap_or_default();
     let mappings = mappings_section::section(list, &name, &viewer, &known, &view.stats.io.attachments).await;

@@ -28,7 +28,7 @@ const MAX_ROWS: usize = 8;
 pub(super) async fn sections(hub: List, app: &App, viewer: &Viewer) -> Markup {
     let mut tables = Vec::new();
     for list in hub.sections() {
-        tables.push((*list, list.table(app, viewer, "").await));
+        tables.push((*list, list.sorted_table(app, viewer).await));
     }
     html! { @for (list, table) in tables { section id=(list.path().trim_start_matches('/')) data-live {
         @match table {

@@ -244,8 +244,8 @@ pub(crate) fn event_list(events: &[Event]) -> Markup {
                     @if event.severity != "info" {
                         span class={ "state " (Tone::from_state(&event.severity).class()) } { (event.severity) } " "
                     }
-                    strong { (event.object) } " " (prose(&event.what))
-                    @if !event.who.is_empty() { " " span.hint.phrase { "· by " (event.who) } }
+                    strong { (prose(&event.object)) } " " (prose(&event.what))
+                    @if !event.who.is_empty() { " " span.hint.phrase { "· by " (prose(&event.who)) } }
                 }
             }
         } }

@@ -1,7 +1,7 @@
 //! Renders the cluster's messages, which are written for a terminal, as HTML. Pure.
 
 use maud::{Markup, html};
-use pflex_common::input::parse_date;
+use pflex_common::{display::names::without_repeated_kind, input::parse_date};
 
 use super::why::explanation_url;
 use crate::web::lists::table::time;
@@ -14,7 +14,7 @@ const TIME_LAYOUT: &str = "YYYY-MM-DD HH:MM";
 
 /// Renders a message with its `commands` as code, and its times as elements that the browser shows in its own zone.
 pub(crate) fn prose(message: &str) -> Markup {
-    let message = message.replace(DELAY_SETTING, "");
+    let message = without_repeated_kind(&message.replace(DELAY_SETTING, ""));
     let is_paired = message.matches('`').count().is_multiple_of(2);
     html! {
         @if is_paired {

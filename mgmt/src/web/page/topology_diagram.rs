@@ -7,6 +7,7 @@
 use std::{cmp::Reverse, collections::BTreeMap};
 
 use maud::{Markup, html};
+use pflex_common::display::names::natural_order;
 use pflex_proto::pb::{Device, Sds, SdsRow};
 
 use super::why::explanation_url;
@@ -42,6 +43,7 @@ struct Server<'a> {
 /// Renders the topology diagram, with problems first.
 pub(crate) fn diagram(poll: &ClusterPoll, usage: &DeviceUsage) -> Markup {
     let mut servers: Vec<_> = poll.servers.iter().filter_map(|row| Server::new(row, usage)).collect();
+    servers.sort_by(|a, b| natural_order(&a.sds.name, &b.sds.name));
     servers.sort_by_key(|server| Reverse((urgency(server.tone), !server.sds.alive)));
     let in_cards = fitting(&servers, MAX_IN_CARDS);
     if in_cards == servers.len() {

@@ -8,7 +8,7 @@ use axum::{
 };
 use maud::{Markup, html};
 use pflex_admin::mdm_read;
-use pflex_common::mdm::MdmError;
+use pflex_common::{display::names::without_repeated_kind, mdm::MdmError};
 use pflex_proto::pb::{Cause, WhyRequest};
 use serde::Deserialize;
 
@@ -62,7 +62,8 @@ pub(crate) fn explanation_url(object: &str) -> Option<String> {
 
 /// Renders an object's name, linked to the "Why" page that explains its state.
 pub(crate) fn object_link(object: &str) -> Markup {
-    html! { @match explanation_url(object) { Some(address) => a href=(address) { (object) }, None => (object) } }
+    let shown = without_repeated_kind(object);
+    html! { @match explanation_url(object) { Some(address) => a href=(address) { (shown) }, None => (shown) } }
 }
 
 #[derive(Deserialize, Default)]
@@ -81,7 +82,7 @@ pub(crate) async fn page(State(app): State<Arc<App>>, viewer: Viewer, Query(aske
             label { "Object" input type="search" name="object" value=(object) placeholder="volume db" autocomplete="off"; }
             button { "Explain" }
         }
-        p.hint { "A name, or a kind and a name: " code { "volume db" } ", " code { "sds sds1" } ", " code { "device 3" } ", " code { "pg 1.17" } ", " code { "cluster" } "." }
+        p.hint { "A name, or a kind and a name: " code { "volume db" } ", " code { "sds1" } ", " code { "device 3" } ", " code { "pg 1.17" } ", " code { "cluster" } "." }
         section #why data-live { @match answer { Ok(markup) => (markup), Err(error) => p.notice.bad { (explain(&error)) } } }
     };
     layout::page(&app, &viewer, Page { title: "Why", menu_path: "/why", body })
@@ -98,7 +99,7 @@ pub(crate) async fn render_explanation(viewer: &Viewer, object: &str) -> Result<
     };
     Ok(html! {
         @for explanation in &explanations {
-            p { strong { (explanation.object) } " is " span class={ "state " (Tone::from_state(&explanation.state).class()) } { (formatting::state(&explanation.state)) } }
+            p { strong { (without_repeated_kind(&explanation.object)) } " is " span class={ "state " (Tone::from_state(&explanation.state).class()) } { (formatting::state(&explanation.state)) } }
             ul { @for cause in explanation.causes.iter().take(MAX_CAUSES) { li { (prose(&cause.what)) (since(cause)) } } }
             @if explanation.causes.len() > MAX_CAUSES { p.hint { (explanation.causes.len() - MAX_CAUSES) " more causes" } }
         }
@@ -120,6 +121,7 @@ mod tests {
         for without in ["user alice", "mdm 1", "mdm", "token audit", "", "console mgmt1"] {
             assert_eq!(explanation_url(without), None, "{without}");
         }
+        assert_eq!(object_link("mdm mdm1").into_string(), "<a href=\"/why?object=mdm%20mdm1\">mdm1</a>");
         assert_eq!(object_link("<b>").into_string(), "&lt;b&gt;");
     }
 }

@@ -65,8 +65,8 @@ pub(super) const ACTIONS: &[Action] = &[
 /// Returns the confirmed number of the MDM to remove. The leader reports success for removing an unknown MDM, to keep
 /// retries idempotent, so a mistyped number is caught here.
 async fn old_member(Call { caller, params, .. }: Call<'_>) -> Result<u64, ActionError> {
-    let id: u64 = params.number("mdm")?;
-    params.confirm(&id.to_string())?;
+    let id = params.mdm_id("mdm")?;
+    params.confirm(&format!("mdm{id}")).or_else(|_| params.confirm(&id.to_string()))?;
     let status = mdm_read!(caller, Cluster.status(ClusterStatusRequest::default()))?;
     match status.members.iter().any(|member| member.id == id) {
         true => Ok(id),
@@ -78,7 +78,7 @@ fn new_member(params: &ActionParams) -> Result<AddNodeRequest, ActionError> {
     let address = |params: &ActionParams, name: &str| {
         params.parsed(name, |text| text.parse::<Endpoint>().map(|at| at.to_string()).map_err(|why| why.to_string()))
     };
-    match params.number("id")? {
+    match params.mdm_id("id")? {
         0 => Err(ActionError::field("id", "must be at least 1")),
         id => Ok(AddNodeRequest {
             id,

@@ -1,6 +1,7 @@
 //! Actions that make a snapshot schedule back up to a target.
 
 use pflex_admin::{mdm_read, mdm_write};
+use pflex_common::display::names::natural_order;
 use pflex_proto::pb::{
     BackupRetention, BackupSchedule, ListRequest, RemoveBackupScheduleRequest, SetBackupScheduleRequest,
 };
@@ -79,7 +80,7 @@ fn present(schedule: Option<&BackupSchedule>) -> Values {
 
 async fn backup_schedules(subject: &Subject<'_>) -> Result<Prefill, ActionError> {
     let mut names: Vec<_> = list(&subject.viewer.caller).await?.into_iter().map(|it| it.schedule).collect();
-    names.sort();
+    names.sort_by(|a, b| natural_order(a, b));
     names.dedup();
     Ok(target_choices(subject).await?.choices("schedule", names))
 }

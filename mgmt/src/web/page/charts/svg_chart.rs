@@ -3,6 +3,7 @@
 //! Positions are percentages and only the lines are stretched, so text keeps its size at any width.
 
 use maud::{Markup, html};
+use pflex_common::display::names::without_repeated_kind;
 use pflex_proto::pb::Event;
 use serde_json::{Value, json};
 
@@ -162,7 +163,7 @@ fn percent(position: f64) -> String {
 }
 
 fn event_text(event: &Event) -> String {
-    format!("{} {}", event.object, event.what)
+    without_repeated_kind(&format!("{} {}", event.object, event.what))
 }
 
 #[cfg(test)]
