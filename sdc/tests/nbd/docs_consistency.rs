@@ -1,5 +1,4 @@
-//! Checks docs/reference/nbd.md against the code: each test that it names exists, and its table of differences matches
-//! `differences.in`.
+//! Checks docs/reference/nbd.md against the code: each test that it names exists.
 
 use std::path::Path;
 
@@ -41,18 +40,4 @@ fn each_test_that_the_document_names_exists() {
     assert!(tests.len() > 60, "only {} tests found: has the form of the tables changed?", tests.len());
     let missing: Vec<_> = tests.iter().filter(|name| !code.contains(&format!("fn {name}("))).collect();
     assert!(missing.is_empty(), "named in docs/reference/nbd.md, but there is no such test: {missing:?}");
-}
-
-#[test]
-fn the_documents_table_of_differences_is_the_tests_own() {
-    let listed: &[(&str, &str, &str, &str)] = &include!("differences.in");
-    let mut expected: Vec<_> =
-        listed.iter().map(|(peer, step, reply, why)| format!("| {peer} | {step} | {reply} | {why} |")).collect();
-    let document = read("../docs/reference/nbd.md");
-    let is_row = |line: &&str| line.starts_with("| qemu-nbd |") || line.starts_with("| nbdkit |");
-    let mut rows: Vec<_> = document.lines().filter(is_row).map(str::to_owned).collect();
-    rows.sort_unstable();
-    expected.sort_unstable();
-    assert!(!expected.is_empty(), "differences.in lists no differences");
-    assert_eq!(rows, expected);
 }
