@@ -5,6 +5,7 @@ mod map_watch;
 mod mixed;
 mod readme;
 mod truth;
+mod without_session;
 
 use serde_json::Value;
 

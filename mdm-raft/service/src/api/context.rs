@@ -337,22 +337,14 @@ impl Api {
         Ok(self.read_local(|state| compat::in_old_format(state, body)))
     }
 
-    /// Like [`propose`](Self::propose), but requires an exactly-once session, so that retrying an operator's request
-    /// after a lost reply cannot execute it twice.
+    /// Like [`propose`](Self::propose), for a user's change, which always runs in a session.
     pub(crate) async fn propose_once(
         &self,
         request: Option<RequestId>,
         body: Body,
     ) -> Result<(Revision, Answer), Status> {
-        match request {
-            Some(id) if id.client_id != 0 => self.propose(Some(id), body).await,
-            Some(_) | None if dry_run::is_active() => self.propose(None, body).await,
-            Some(_) | None => Err(grpc_error_status::status(
-                Reason::Invalid,
-                "the request has no session for deduplicating retries; open one with Sessions.OpenClient and \
-                     send its id and a sequence number",
-            )),
-        }
+        let session = self.session_for(request).await?;
+        self.propose(session.request, body).await
     }
 
     /// Like [`propose_once`](Self::propose_once), for a command with figures that are remeasured for each attempt.
@@ -476,7 +468,7 @@ impl Api {
     }
 }
 
-fn request_of(id: RequestId) -> Request {
+pub(super) fn request_of(id: RequestId) -> Request {
     Request {
         client: ClientId(id.client_id),
         sequence: ClientSequence(id.sequence),

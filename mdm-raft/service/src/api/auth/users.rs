@@ -365,9 +365,9 @@ impl Api {
 
     /// Derives a secret of 32 unpredictable bytes that are the same on a retry, so that the reply matches what the
     /// first attempt stored. Another MDM derives different bytes, and the state machine then rejects the request id as
-    /// already used.
+    /// already used. Without a request id, each call gets new bytes.
     pub(in crate::api) fn derive_secret(&self, request: Option<RequestId>, what: &str) -> Result<[u8; 32], Status> {
-        let id = request.unwrap_or_default();
+        let Some(id) = request.filter(|id| id.client_id != 0) else { return Ok(rand::random()) };
         let mut context = hmac::Context::with_key(self.salt());
         context.update(what.as_bytes());
         context.update(&id.client_id.to_be_bytes());

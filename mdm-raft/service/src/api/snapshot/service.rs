@@ -26,7 +26,7 @@ use tokio::{sync::broadcast::error::RecvError, time::Instant};
 use tonic::{Request, Response, Status};
 
 use super::schedules;
-use crate::api::{Api, error};
+use crate::api::{Api, error, sessions};
 
 /// How long one call waits for a snapshot barrier to finish. Below the client's timeout per attempt; a retry continues
 /// the wait.
@@ -166,13 +166,14 @@ impl Api {
         targets: Vec<CutTarget>,
         options: CutOptions,
     ) -> Result<Vec<pb::Volume>, Status> {
-        let deadline = Instant::now() + BARRIER_WAIT;
+        let deadline = sessions::wait_deadline(request, BARRIER_WAIT);
         let volumes: Vec<_> = targets.iter().map(|it| &it.volume).chain([&options.snapshot]).cloned().collect();
         let body = Body::BeginCut(proto::BeginCut { purpose: purpose.into(), targets, options: Some(options) });
-        let begun = self.propose_once(request, body).await;
+        let session = self.session_for(request).await?;
+        let begun = self.propose(session.request, body).await;
         let answer = match begun.map_err(|refusal| self.final_if_no_room(refusal, &volumes))? {
             (_, Answer::Created(barrier)) => {
-                self.wait_for_barrier(BarrierId(barrier.id), request.unwrap_or_default(), deadline).await?
+                self.wait_for_barrier(BarrierId(barrier.id), session.request.unwrap_or_default(), deadline).await?
             }
             (_, answer) => Some(answer),
         };
@@ -213,7 +214,7 @@ impl Api {
         let mut applied = self.group().subscribe();
         while self.read_local(|state| state.barrier(barrier).is_some()) {
             if matches!(tokio::time::timeout_at(deadline, applied.recv()).await, Err(_) | Ok(Err(RecvError::Closed))) {
-                let what = "the storage servers have not finished yet; send the same request again to wait for them";
+                let what = "the storage servers have not finished yet; a retry with the same request id waits for them";
                 return Err(grpc_error_status::status(Reason::UnknownOutcome, what));
             }
         }

@@ -25,7 +25,7 @@ use tokio::time::Instant;
 use tonic::{Code, Request, Response, Status};
 
 use super::{messages, queries};
-use crate::api::{Api, auth::access_control::Caller, dry_run, error};
+use crate::api::{Api, auth::access_control::Caller, dry_run, error, sessions};
 
 /// How long one call waits for a backup's snapshots. Below the client's timeout per attempt; a retry waits again.
 const SNAPSHOT_WAIT: Duration = Duration::from_secs(1);
@@ -94,7 +94,7 @@ impl Backups for Api {
                 .await?
             }
         };
-        self.wait_for_snapshots(JobId(id)).await?;
+        self.wait_for_snapshots(JobId(id), sessions::wait_deadline(request, SNAPSHOT_WAIT)).await?;
         self.job_reply(id)
     }
 
@@ -221,8 +221,7 @@ impl Api {
     }
 
     /// Waits until a backup has its snapshots, so that it contains nothing that is written after the reply.
-    async fn wait_for_snapshots(&self, id: JobId) -> Result<(), Status> {
-        let deadline = Instant::now() + SNAPSHOT_WAIT;
+    async fn wait_for_snapshots(&self, id: JobId, deadline: Instant) -> Result<(), Status> {
         let wait = |state: &State| state.backup_job(id).and_then(|job| state.backup_job_wait(job));
         while self.read_local(wait) == Some(JobWait::Snapshots) {
             if Instant::now() >= deadline {

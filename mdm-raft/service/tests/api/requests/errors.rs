@@ -93,14 +93,16 @@ async fn bad_requests_get_one_clear_line() {
     assert_eq!(why, Reason::AlreadyExists);
     assert!(line.contains("domain d"), "{line}");
 
-    let unnumbered = cluster
+    let sessionless = cluster
         .client
         .read(TIMEOUT, |connection| async move {
-            AdminClient::new(connection).create_volume(CreateVolumeRequest::default()).await
+            let request = Some(RequestId { sequence: 1, ..Default::default() });
+            let domain = CreateDomainRequest { request, name: "new".into(), if_not_exists: false };
+            AdminClient::new(connection).create_domain(domain).await
         })
         .await
         .unwrap_err();
-    assert_eq!(unnumbered.reason(), Some(Reason::Invalid), "a mutating request needs a session");
+    assert_eq!(sessionless.reason(), Some(Reason::Invalid), "a sequence number needs a session");
     let nobody = cluster
         .client
         .read(TIMEOUT, |connection| async move {
