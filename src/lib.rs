@@ -34,6 +34,8 @@ mod units;
 
 use std::process::ExitCode;
 
+pub use cli::command;
+
 /// Runs the command that the process's arguments name.
 pub fn main() -> ExitCode {
     pflex_attach::run_if_helper().unwrap_or_else(cli::main)

@@ -41,12 +41,20 @@ pub const CALLER: &str = "pflex-caller";
 pub const SDS_ID: &str = "pflex-sds-id";
 
 macro_rules! reasons {
-    ($($(#[$doc:meta])* $name:ident = $text:literal / $code:ident,)*) => {
+    ($($(#[doc = $doc:literal])* $name:ident = $text:literal / $code:ident,)*) => {
         /// The machine-readable reason why a request failed.
         #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-        pub enum Reason { $($(#[$doc])* $name,)* }
+        pub enum Reason { $($(#[doc = $doc])* $name,)* }
 
         impl Reason {
+            /// All reasons.
+            pub const ALL: &[Self] = &[$(Self::$name),*];
+
+            /// Returns the reason's doc comment, which is its entry in `docs/reference/grpc.md`.
+            pub const fn description(self) -> &'static str {
+                match self { $(Self::$name => concat!($($doc),*),)* }.trim_ascii_start()
+            }
+
             /// Returns the reason's spelling in the metadata.
             pub const fn as_str(self) -> &'static str {
                 match self { $(Self::$name => $text),* }

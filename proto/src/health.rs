@@ -3,10 +3,10 @@
 use crate::pb::{ClusterMember, ClusterStatus, Reason};
 
 macro_rules! codes {
-    ($($(#[$doc:meta])* $name:ident = $text:literal, $remedy:literal;)*) => {
+    ($($(#[doc = $doc:literal])* $name:ident = $text:literal, $remedy:literal;)*) => {
         /// The kind of a finding. Programs compare its spelling, which never changes.
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-        pub enum Code { $($(#[$doc])* $name,)* }
+        pub enum Code { $($(#[doc = $doc])* $name,)* }
 
         impl Code {
             /// All codes.
@@ -15,6 +15,11 @@ macro_rules! codes {
             /// Returns the code as the API spells it.
             pub const fn as_str(self) -> &'static str {
                 match self { $(Self::$name => $text,)* }
+            }
+
+            /// Returns the code's doc comment, which is its entry in `docs/reference/health-codes.md`.
+            pub const fn description(self) -> &'static str {
+                match self { $(Self::$name => concat!($($doc),*),)* }.trim_ascii_start()
             }
 
             /// Returns the remedy for a finding that has no more specific one.
@@ -88,11 +93,14 @@ codes! {
     ConsoleDown = "console-down", "start it, or run `pflex mgmt remove`";
     /// A clock differs from the leader's.
     ClockSkew = "clock-skew", "check NTP on its host";
+    /// The OTLP export of a process keeps failing.
+    TelemetryFailing = "telemetry-failing", "check the collector, and the OTLP endpoint of the process";
     /// A server or client does not follow the cluster map.
     MapLagging = "map-lagging", "check its network path to the MDMs, or restart it";
     /// A request has waited for a long time.
     IoBlocked = "io-blocked", "see `pflex why volume`";
-    /// The IO of an attached device fails.
+    /// The IO of an [attached device](../guides/attach.md#troubleshooting) fails until it is detached, or some failed
+    /// at its `--io-deadline` in the last minute.
     AttachmentFailed = "attachment-failed", "on its host, unmount it and run `pflex volume detach`";
     /// A client cannot open an encrypted volume.
     VolumeKeyMissing = "volume-key-missing", "give the client its key file";
@@ -128,17 +136,19 @@ codes! {
     RebuildStuck = "rebuild-stuck", "see `pflex rebuild list`";
     /// A background job makes no progress.
     JobStalled = "job-stalled", "see `pflex why` for its object";
-    /// A count is close to its limit.
+    /// A [limit](settings.md#limits) is 90 % used, a tree of [clones](../guides/snapshots.md#many-clones) is due for
+    /// flattening, or a volume that inherits layers has 112 of them stacked.
     LimitNear = "limit-near", "see `pflex limits`, and delete what is no longer needed";
-    /// A limit refuses new objects.
+    /// A limit refuses new objects; a warning if clones share it, and otherwise a notice.
     LimitReached = "limit-reached", "see `pflex limits`, and delete what is no longer needed";
     /// A snapshot that is due cannot be taken.
     ScheduleFailing = "schedule-failing", "see `pflex why schedule`";
     /// A backup target is unusable, or backups fail or are overdue.
     BackupFailing = "backup-failing", "see `pflex backup job list`";
-    /// A volume lacks the backup or the usable standby copy that it should have.
+    /// A volume lacks the [backup](../guides/volume-backups.md#is-each-volume-protected) or the readable
+    /// [standby copy](../guides/replication.md#what-follows-a-volume) that it should have.
     VolumeUnprotected = "volume-unprotected", "see `pflex why volume`";
-    /// A restored retention deletes nothing until it is confirmed.
+    /// A backup schedule was restored with the MDMs, and deletes nothing until it is set again.
     RetentionHeld = "retention-held", "check the retention, and set it again";
     /// A peer cluster is not connected.
     PeerUnreachable = "peer-unreachable", "see `pflex peer list`";
@@ -150,7 +160,7 @@ codes! {
     GatewayDown = "gateway-down", "see `pflex gateway list`";
     /// An NVMe host cannot connect.
     HostBlocked = "host-blocked", "see `pflex host show`";
-    /// An NVMe host has lost all its paths.
+    /// An NVMe host has lost all its paths without disconnecting.
     HostNoPath = "host-no-path", "check the host and its network; if it is gone, unmap its volumes";
     /// An NVMe host has only one path.
     HostSinglePath = "host-single-path", "run the output of `pflex host connect-command` on it";

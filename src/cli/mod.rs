@@ -149,6 +149,8 @@ enum Command {
     /// List and acknowledge alerts, and configure notifications.
     #[command(after_help = "Example:\n  pflex alert list")]
     Alert(health::alert::Args),
+    /// Write the Grafana dashboards and the Prometheus alert rules.
+    Dashboards(local::DashboardsArgs),
     /// Explain why an object is in its current state.
     Why(health::why::Args),
     /// Show the cluster's limits and their current usage.
@@ -185,8 +187,13 @@ enum Command {
     Completions(help::completion_script::Args),
     /// Write the manual pages.
     ManPages(help::man_pages::Args),
-    /// Join this host to a cluster and run its daemons as system services.
-    #[command(subcommand, after_help = "Example:\n  pflex setup init --address 10.0.0.1")]
+    /// Set up a cluster on several hosts, and start or stop this host's daemons.
+    #[command(
+        subcommand,
+        after_help = "Examples:\n  pflex setup init --address 10.0.0.1 --device /dev/sdb     on the first host\n  \
+                      pflex setup invite                                        there too\n  \
+                      pflex setup join --device /dev/sdb                        on each other host"
+    )]
     Setup(setup::Verb),
     /// Validate the daemons' configuration files.
     #[command(subcommand, after_help = "Example:\n  pflex config check /etc/pflex/sds.toml")]
@@ -219,7 +226,7 @@ impl<V: clap::Subcommand> Noun<V> {
 }
 
 /// The command tree, with its aliases and its overview.
-fn command() -> clap::Command {
+pub fn command() -> clap::Command {
     help::overview::add(help::aliases::add(Cli::command()))
 }
 
@@ -269,9 +276,10 @@ fn run(cli: Cli, trace: Trace) -> Result<Exit, Failure> {
         Command::Attachd(args) => done(daemon::attachd(&args)),
         Command::Completions(args) => done(help::completion_script::run(args)),
         Command::ManPages(args) => done(help::man_pages::run(&args, self::command())),
+        Command::Dashboards(args) => done(local::dashboards(&args)),
         Command::Version => done(help::version::run(options.output.unwrap_or(Format::Table))),
         Command::Context(verb) => done(env(Target::default()).block_on(async |env| context::run(verb, env).await)),
-        Command::Setup(verb) => done(setup::run(verb, &options)),
+        Command::Setup(verb) => done(setup::run(verb, &options, top.clone(), trace)),
         Command::Config(verb) => config_check::run(verb, &options),
         Command::SupportBundle(args) => {
             done(env(args.target.clone()).block_on(async |env| support_bundle::run(args, env).await))

@@ -2,6 +2,7 @@
 //! and the table of settings matches the source.
 
 use std::{
+    collections::{HashMap, HashSet},
     fs,
     panic::{self, UnwindSafe},
     path::{Path, PathBuf},
@@ -105,6 +106,7 @@ fn each_check_fails_on_empty_input_and_on_a_planted_mistake() {
 }
 
 fn check_links(pages: &Pages) {
+    let mut anchors_of = HashMap::new();
     let (mut errors, mut checked) = (Vec::new(), 0);
     for (page, text) in pages {
         for link in between(&prose(text), "](", ")") {
@@ -115,7 +117,11 @@ fn check_links(pages: &Pages) {
             let target = if file.is_empty() { page.clone() } else { page.with_file_name(file) };
             let resolves = target.exists()
                 && (anchor.is_empty()
-                    || anchors(&fs::read_to_string(&target).unwrap()).iter().any(|name| name == anchor));
+                    || anchors_of
+                        .entry(target)
+                        .or_insert_with_key(|target: &PathBuf| anchors(&fs::read_to_string(target).unwrap()))
+                        .iter()
+                        .any(|name| name == anchor));
             checked += 1;
             if !resolves {
                 errors.push(format!("{}: broken link {link}", page.display()));
@@ -140,7 +146,7 @@ fn check_file_names(pages: &Pages) {
 
 /// Appends `--help` to each command, so that its arguments are parsed but it does not run.
 fn check_commands(pages: &Pages) {
-    let (mut errors, mut tried) = (Vec::new(), 0);
+    let (mut errors, mut tried, mut seen) = (Vec::new(), 0, HashSet::new());
     for (page, text) in pages {
         let blocks: String = text.split("```").skip(1).step_by(2).collect();
         let typed = blocks.lines().filter_map(|line| line.strip_prefix("$ pflex "));
@@ -148,9 +154,12 @@ fn check_commands(pages: &Pages) {
         let spans = between(&prose, "`pflex ", "`").into_iter().filter(|span| !span.contains(['|', '<', '.']));
         for line in typed.chain(spans) {
             let line = line.split(" #").next().unwrap_or_default().trim();
+            tried += 1;
+            if !seen.insert(line.to_owned()) {
+                continue;
+            }
             let words = line.split_whitespace().take_while(|word| *word != "|");
             let output = Command::new(env!("CARGO_BIN_EXE_pflex")).args(words).arg("--help").output().unwrap();
-            tried += 1;
             if !output.status.success() {
                 let why = String::from_utf8_lossy(&output.stderr);
                 errors.push(format!("{}: pflex {line}: {}", page.display(), why.lines().next().unwrap_or_default()));

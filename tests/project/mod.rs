@@ -2,5 +2,5 @@
 
 mod crate_graph;
 mod documents;
-mod metrics_page;
+mod reference;
 mod releases;

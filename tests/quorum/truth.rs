@@ -89,7 +89,7 @@ fn a_server_whose_files_are_deleted_is_out_of_service() {
 #[test]
 fn single_points_of_failure_and_a_stopped_console_are_notices() {
     let cluster = Cluster::start_with("--mdm 1 --sds 1 --sdc 0");
-    up(&cluster, "");
+    up(&cluster, "--mgmt");
     wait_for_json(&cluster, "topology", |tree| tree.to_string().contains("mgmt1"));
     cluster.expect(4, "mgmt remove mgmt1 --yes");
     cluster.kill("mgmt1");
@@ -99,12 +99,4 @@ fn single_points_of_failure_and_a_stopped_console_are_notices() {
     cluster.expect(0, "status --check");
     cluster.expect(0, "mgmt remove mgmt1 --yes");
     assert!(!cluster.expect(0, "health").contains("mgmt1"));
-}
-
-#[test]
-fn the_manual_lists_every_code() {
-    let page = include_str!("../../docs/reference/health.md");
-    for code in pflex_proto::health::Code::ALL {
-        assert!(page.contains(&format!("| `{}` |", code.as_str())), "{code:?}");
-    }
 }

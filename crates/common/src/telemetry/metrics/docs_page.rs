@@ -7,7 +7,7 @@ use super::{Definition, Kind, Table, openmetrics};
 const HEAD: &str = "\
 # Metrics
 
-All metrics that pflex exports. This page is generated from the source by `make metrics-page`, and a test fails if it
+All metrics that pflex exports. This page is generated from the source by `make reference`, and a test fails if it
 is out of date. [telemetry.md](telemetry.md) explains how to collect the values.
 
 Each instrument is listed with its OpenTelemetry name, and its Prometheus name below that. Duration histograms have

@@ -1,6 +1,6 @@
 //! Checks `docs/reference/metrics.md` against the instrument tables from which it is generated.
 
-use std::{collections::BTreeSet, fs, path::Path};
+use std::collections::BTreeSet;
 
 use pflex_common::telemetry::{
     self,
@@ -13,18 +13,9 @@ fn tables() -> Vec<Table> {
     telemetry::tables().into_iter().chain(components).collect()
 }
 
-/// With `PFLEX_WRITE_METRICS_PAGE`, which `make metrics-page` sets, this test rewrites `docs/reference/metrics.md`.
 #[test]
-fn the_metrics_page_is_up_to_date() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/reference/metrics.md");
-    let page = docs_page::render(&tables());
-    if std::env::var_os("PFLEX_WRITE_METRICS_PAGE").is_some() {
-        fs::write(&path, &page).unwrap();
-    }
-    assert!(
-        fs::read_to_string(&path).unwrap() == page,
-        "docs/reference/metrics.md is out of date: run `make metrics-page`"
-    );
+fn the_page_is_up_to_date() {
+    super::check_page("metrics.md", &docs_page::render(&tables()));
 }
 
 /// Names and units follow the OpenTelemetry conventions, and no two instruments map to the same Prometheus name.
