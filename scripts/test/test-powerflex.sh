@@ -5,21 +5,11 @@
 set -euo pipefail
 . "$(dirname "$0")/../lib/lib.sh"
 . "$(dirname "$0")/../lib/cluster.sh"
+. "$(dirname "$0")/../lib/pypi.sh"
 
 stories=$root/tests/powerflex
-cache=${XDG_CACHE_HOME:-$HOME/.cache}/pflex/powerflex-clients/$(python3 -c 'import sys; print(sys.implementation.cache_tag)')
 [ $# -gt 0 ] || set -- stories ansible cinder
 for part; do [[ $part =~ ^(quick|stories|ansible|cinder|load)$ ]] || die "there is no part '$part'; see the top of $0"; done
-
-pip() { python3 -m pip "$1" --quiet --disable-pip-version-check "${@:2}" >&2; }
-
-# package NAME==VERSION [PIP-ARGUMENTS...]: installs it once, in a separate directory under $cache.
-package() {
-  [ ! -d "$cache/$1" ] || return 0
-  say "test-powerflex: installing $1"
-  rm -rf "$cache/$1.new"
-  PIP_ROOT_USER_ACTION=ignore pip install --no-compile --no-warn-conflicts --target "$cache/$1.new" "$@" && mv "$cache/$1.new" "$cache/$1"
-}
 
 # collection ansible==VERSION: extracts only Dell's collection from that package.
 collection() {
@@ -88,7 +78,7 @@ restart_console() {
 
 # The cluster gets the user and the names that the stories expect.
 prepare() {
-  "$pflex" up --dir "$cluster_dir"
+  "$pflex" up --mgmt --dir "$cluster_dir"
   "$pflex" settings set password.min_length=6
   echo secret | "$pflex" user create admin --role operator --password-stdin
   # Only an admin can create an NVMe host.
