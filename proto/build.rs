@@ -58,6 +58,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             "pflex.v1.CreateUserRequest",
             "pflex.v1.CreateJoinTokenReply",
             "pflex.v1.JoinRequest",
+            "pflex.v1.CheckJoinRequest",
             "pflex.v1.ChangeUserRequest",
             "pflex.v1.CreateKeyReply",
             "pflex.v1.BackupSecrets",

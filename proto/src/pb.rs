@@ -19,6 +19,6 @@ macro_rules! hidden_debug {
 hidden_debug!(SecretKey, KeysReply, IssuedToken, IssueTokensReply);
 hidden_debug!(LoginRequest, LoginReply, RefreshRequest, LogoutRequest, CreateLoginCodeReply);
 hidden_debug!(CreateUserRequest, ChangeUserRequest, CreateKeyReply);
-hidden_debug!(CreateJoinTokenReply, JoinRequest);
+hidden_debug!(CreateJoinTokenReply, JoinRequest, CheckJoinRequest);
 hidden_debug!(BackupSecrets, InvitePeerReply, AddPeerRequest, PeerAssignment, ConfirmPeerRequest);
 hidden_debug!(HostSecrets, HostConnection);

@@ -46,6 +46,10 @@ fn has_address(member: &MdmNode, request: &AddNodeRequest) -> bool {
 }
 
 impl Api {
+    pub(in crate::api) fn admits_spare(&self) -> bool {
+        self.spares(&self.group().status()).len() < MAX_SPARES
+    }
+
     /// Makes an MDM a voter or a spare, or takes the next step towards that. An MDM at the address of another member is
     /// that member's reinstalled host, and takes its place.
     pub(in crate::api) async fn add_member(&self, request: AddNodeRequest) -> Result<ChangeMembersReply, Status> {

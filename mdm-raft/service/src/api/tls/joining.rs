@@ -10,10 +10,7 @@ use pflex_common::{
 };
 use pflex_mdm_core::{
     command::{Answer, Body, proto},
-    state::{
-        JoinApplicant, JoinRejection, State,
-        model::{JoinTokenId, TokenHash},
-    },
+    state::{State, model::JoinTokenId},
 };
 use pflex_proto::{
     auth::{
@@ -33,7 +30,7 @@ use crate::{
         Api,
         auth::{
             access_control::{Caller, CallerIdentity},
-            users::{created_id, is_past, remaining_ms_by_both_clocks},
+            users::{created_id, remaining_ms_by_both_clocks},
         },
         error,
     },
@@ -59,18 +56,15 @@ impl Joining for Api {
             valid_ms: request.valid_ms,
         });
         let id = created_id(self.propose_once(request.request, body).await?)?;
-        // The join token must carry the fingerprint of a CA in the chain that the MDMs present, which may be older than
-        // the signing CA.
-        let presented = self.group().tls().issuer_fingerprints();
-        let ca_fingerprint = self.read_local(|state| {
-            let mut candidate = state.trusted_cas().filter_map(|ca| fingerprint(&ca.certificate));
-            candidate
-                .find(|candidate| presented.contains(candidate))
-                .or_else(|| fingerprint(&state.trusted_cas().next_back()?.certificate))
-        });
-        let ca_fingerprint = ca_fingerprint.ok_or_else(error::unexpected_result)?;
-        let token = JoinToken { secret: Bearer::new(id, secret), ca_fingerprint }.to_string();
-        Ok(Response::new(pb::CreateJoinTokenReply { token, id, mdm: self.member_addresses() }))
+        self.token_reply(Bearer::new(id, secret)).map(Response::new)
+    }
+
+    async fn invite(&self, request: Request<pb::InviteRequest>) -> Reply<pb::CreateJoinTokenReply> {
+        self.create_invitation(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn check_join(&self, request: Request<pb::CheckJoinRequest>) -> Reply<pb::CheckJoinReply> {
+        self.check_applicant(request.into_inner()).await.map(Response::new)
     }
 
     async fn list_tokens(&self, request: Request<pb::ListJoinTokensRequest>) -> Reply<pb::ListJoinTokensReply> {
@@ -94,6 +88,7 @@ impl Joining for Api {
 
     async fn delete_token(&self, request: Request<pb::DeleteJoinTokenRequest>) -> Reply<pb::DeleteJoinTokenReply> {
         let pb::DeleteJoinTokenRequest { request, id } = request.into_inner();
+        self.revoke_invitation(JoinTokenId(id)).await?;
         self.propose_once(request, Body::DeleteJoinToken(proto::DeleteJoinToken { id })).await?;
         Ok(Response::new(pb::DeleteJoinTokenReply {}))
     }
@@ -104,32 +99,17 @@ impl Joining for Api {
         // Only a caught-up leader is sure to know every join token.
         self.require_caught_up_leader()?;
         let from = Caller::current().address;
-        let refused = |what: String| self.audit_denial(&from, grpc_error_status::status(Reason::NotAllowed, what));
         let invalid = |what: &str| grpc_error_status::status(Reason::Invalid, what);
         let role = process_role(request.kind())
             .ok_or_else(|| invalid("the role of a joining process must be mdm, sds, sdc or mgmt"))?;
         let key = PublicKey::from_bytes(&request.public_key)
             .ok_or_else(|| invalid("cannot join the cluster: the public key is not a valid P-256 key"))?;
-        let secret: Bearer =
-            request.token.parse().map_err(|error: bearer::ParseBearerError| refused(error.to_string()))?;
-        let token = (JoinTokenId(secret.id()), TokenHash(secret.hash()));
-        let applicant = JoinApplicant { token, part: role, public_key: &request.public_key };
-        let now = self.log_time();
-        let check = |state: &State| {
-            let expiry = state.join_token_wall_expiry(state.check_join_token(applicant, now)?, secret.lifetime_ms());
-            if is_past(expiry) { Err(JoinRejection::Expired) } else { Ok(()) }
-        };
-        self.read_local(check).map_err(|rejection| match rejection {
-            // These join token errors already include the remedy.
-            JoinRejection::Unknown | JoinRejection::Expired => refused(rejection.to_string()),
-            JoinRejection::Used { .. } | JoinRejection::WrongComponentType { .. } => {
-                refused(format!("{rejection}; create a new one with `pflex cluster join-token create --role {role}`"))
-            }
-        })?;
+        let secret = self.parse_join_secret(&request.token)?;
+        let token = self.admitting_token(&secret, role, &request.public_key)?.id;
         // Load the CA first: nothing may fail once the join token is consumed.
         let signer = self.signer()?;
         let mut join = proto::Join {
-            token: secret.id(),
+            token: token.0,
             hash: secret.hash().to_vec(),
             part: component_kind(role).into(),
             name: request.name,
@@ -147,6 +127,13 @@ impl Joining for Api {
                             && mdm.id != self.unused_mdm_id() =>
                     {
                         mdm.id = self.unused_mdm_id();
+                    }
+                    // Likewise if another host took this token of an invitation.
+                    _ if grpc_error_status::reason(&refusal) == Some(Reason::Precondition) => {
+                        let next = self.admitting_token(&secret, role, &join.public_key)?.id.0;
+                        if std::mem::replace(&mut join.token, next) == next {
+                            return Err(refusal);
+                        }
                     }
                     _ => return Err(refusal),
                 },
@@ -281,6 +268,21 @@ impl Joining for Api {
 }
 
 impl Api {
+    pub(super) fn token_reply(&self, secret: Bearer) -> Result<pb::CreateJoinTokenReply, Status> {
+        // The join token must carry the fingerprint of a CA in the chain that the MDMs present, which may be older than
+        // the signing CA.
+        let presented = self.group().tls().issuer_fingerprints();
+        let ca_fingerprint = self.read_local(|state| {
+            let mut candidate = state.trusted_cas().filter_map(|ca| fingerprint(&ca.certificate));
+            candidate
+                .find(|candidate| presented.contains(candidate))
+                .or_else(|| fingerprint(&state.trusted_cas().next_back()?.certificate))
+        });
+        let ca_fingerprint = ca_fingerprint.ok_or_else(error::unexpected_result)?;
+        let (id, token) = (secret.id(), JoinToken { secret, ca_fingerprint }.to_string());
+        Ok(pb::CreateJoinTokenReply { token, id, mdm: self.member_addresses() })
+    }
+
     /// Refuses a process that registers under a different identity than the one in its certificate.
     pub(in crate::api) fn check_registration_identity(&self, kind: ComponentKind, name: &str) -> Result<(), Status> {
         let caller = Caller::current();

@@ -208,15 +208,18 @@ impl State {
 
     /// Returns a name such as `sds1` for a joining process: the first that no component has or reserves.
     fn free_name(&self, part: ProcessRole) -> String {
-        let is_free = |name: &String| match part {
-            ProcessRole::Sds => self.sds_by_name(name).is_none() && self.sds_formerly(name).is_none(),
-            ProcessRole::Sdc | ProcessRole::Mdm => {
-                self.sdc_by_name(name).is_none() && self.sdc_formerly(name).is_none()
-            }
-            ProcessRole::Mgmt => self.console_named(name).is_none(),
-        };
         let names = (1_u64..).map(|n| format!("{part}{n}"));
-        names.into_iter().find(is_free).expect("the sequence of names is unbounded")
+        names.into_iter().find(|name| !self.is_name_taken(part, name)).expect("the sequence of names is unbounded")
+    }
+
+    /// Returns whether a component of this type has or reserves the name.
+    pub fn is_name_taken(&self, part: ProcessRole, name: &str) -> bool {
+        match part {
+            ProcessRole::Mdm => false,
+            ProcessRole::Sds => self.sds_by_name(name).is_some() || self.sds_formerly(name).is_some(),
+            ProcessRole::Sdc => self.sdc_by_name(name).is_some() || self.sdc_formerly(name).is_some(),
+            ProcessRole::Mgmt => self.console_named(name).is_some(),
+        }
     }
 }
 

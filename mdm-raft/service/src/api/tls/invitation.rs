@@ -1,0 +1,168 @@
+//! Invitations, which admit whole hosts, and the check that a host runs before it spends one.
+//!
+//! An invitation is a set of ordinary join tokens that share a secret, and is written like the first of them. The
+//! leader chooses the token for each joining process, so the Raft log and older MDMs see only single-use tokens.
+
+use std::time::Duration;
+
+use pflex_common::{certificate::ProcessRole, monotonic_and_log_time::wall_ms, net::Endpoint};
+use pflex_mdm_core::{
+    command::{Body, SPARES_VERSION, proto},
+    state::{
+        JoinApplicant, JoinRejection, State,
+        model::{JoinToken, JoinTokenId, TokenHash},
+    },
+};
+use pflex_proto::{
+    auth::bearer::{self, Bearer},
+    grpc_error_status::{Reason, status},
+    pb,
+};
+use tonic::Status;
+
+use super::joining::{component_kind, process_role};
+use crate::api::{
+    Api,
+    auth::{
+        access_control::Caller,
+        users::{created_id, is_past},
+    },
+};
+
+/// The tokens of one host. The server's comes first, so that a wrong domain is refused before any token exists.
+const HOST_ROLES: [ProcessRole; 3] = [ProcessRole::Sds, ProcessRole::Sdc, ProcessRole::Mdm];
+/// Each token is a Raft command, and all are written within one call.
+const MAX_HOSTS: u32 = 32;
+/// No daemon has more ports, and a token must not turn the leader into a port scanner.
+const MAX_ADDRESSES: usize = 4;
+/// Covers one lost SYN.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
+impl Api {
+    pub(super) async fn create_invitation(
+        &self,
+        request: pb::InviteRequest,
+    ) -> Result<pb::CreateJoinTokenReply, Status> {
+        if !(1..=MAX_HOSTS).contains(&request.hosts) {
+            return Err(status(Reason::Invalid, format!("an invitation is for 1 to {MAX_HOSTS} hosts")));
+        }
+        // An invited MDM joins as a spare.
+        self.read(false, |_| ()).await?;
+        self.require_command_version(SPARES_VERSION).await?;
+        let secret = bearer::with_lifetime(self.derive_secret(request.request, "invitation")?, request.valid_ms);
+        let hash = bearer::hash(&secret);
+        let create = |role| {
+            let of_server = |text: &String| if role == ProcessRole::Sds { text.clone() } else { String::new() };
+            Body::CreateJoinToken(proto::CreateJoinToken {
+                part: component_kind(role).into(),
+                name: String::new(),
+                domain: of_server(&request.domain),
+                fault_set: of_server(&request.fault_set),
+                hash: hash.to_vec(),
+                valid_ms: request.valid_ms,
+            })
+        };
+        let first = created_id(self.propose_once(request.request, create(HOST_ROLES[0])).await?)?;
+        for role in HOST_ROLES {
+            // A retried call finds the tokens of its earlier attempt, and adds only the missing ones.
+            let count = |state: &State| sharing(state, TokenHash(hash)).filter(|token| token.part == role).count();
+            for _ in self.read_local(count)..request.hosts as usize {
+                self.propose(None, create(role)).await?;
+            }
+        }
+        self.token_reply(Bearer::new(first, secret))
+    }
+
+    /// Deletes the unused tokens that share a secret with the token `id`.
+    pub(super) async fn revoke_invitation(&self, id: JoinTokenId) -> Result<(), Status> {
+        let others = |state: &State| -> Vec<JoinTokenId> {
+            let named = state.all_join_tokens().filter(|token| token.id == id);
+            let all = named.flat_map(|named| sharing(state, named.hash));
+            all.filter(|token| token.id != id && token.used.is_none()).map(|token| token.id).collect()
+        };
+        for other in self.read(false, others).await?.1 {
+            self.propose(None, Body::DeleteJoinToken(proto::DeleteJoinToken { id: other.0 })).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the token that admits this process, or has already admitted it.
+    pub(super) fn admitting_token(&self, secret: &Bearer, role: ProcessRole, key: &[u8]) -> Result<JoinToken, Status> {
+        let (id, hash, now) = (JoinTokenId(secret.id()), TokenHash(secret.hash()), self.log_time());
+        let check = |state: &State| {
+            let token = (choose(state, (id, hash), role, key), hash);
+            let token = state.check_join_token(JoinApplicant { token, part: role, public_key: key }, now)?;
+            let expiry = state.join_token_wall_expiry(token, secret.lifetime_ms());
+            if is_past(expiry) { Err(JoinRejection::Expired) } else { Ok(token.clone()) }
+        };
+        self.read_local(check).map_err(|rejection| {
+            let is_invitation = self.read_local(|state| is_invitation(state, (id, hash)));
+            let what = match rejection {
+                JoinRejection::Expired if is_invitation => {
+                    "this invitation has expired; create a new one with `pflex setup invite`".to_owned()
+                }
+                JoinRejection::Used { .. } if is_invitation => {
+                    "this invitation is used up or revoked; create a new one with `pflex setup invite`".to_owned()
+                }
+                // These join token errors already include the remedy.
+                JoinRejection::Unknown | JoinRejection::Expired => rejection.to_string(),
+                JoinRejection::Used { .. } | JoinRejection::WrongComponentType { .. } => {
+                    format!("{rejection}; create a new one with `pflex cluster join-token create --role {role}`")
+                }
+            };
+            self.refuse_join(what)
+        })
+    }
+
+    pub(super) fn parse_join_secret(&self, token: &str) -> Result<Bearer, Status> {
+        token.parse().map_err(|error: bearer::ParseBearerError| self.refuse_join(error.to_string()))
+    }
+
+    pub(super) async fn check_applicant(&self, request: pb::CheckJoinRequest) -> Result<pb::CheckJoinReply, Status> {
+        self.require_caught_up_leader()?;
+        let invalid = |what: &str| status(Reason::Invalid, what);
+        let role = process_role(request.kind()).ok_or_else(|| invalid("the role must be mdm, sds, sdc or mgmt"))?;
+        let token = self.admitting_token(&self.parse_join_secret(&request.token)?, role, &request.public_key)?;
+        self.signer()?;
+        let endpoints: Result<Vec<Endpoint>, _> = request.addresses.iter().map(|address| address.parse()).collect();
+        let endpoints = endpoints.ok().filter(|endpoints| endpoints.len() <= MAX_ADDRESSES);
+        let endpoints =
+            endpoints.ok_or_else(|| invalid(&format!("give up to {MAX_ADDRESSES} addresses as HOST:PORT")))?;
+        let unreachable = futures::future::join_all(endpoints.iter().map(async |endpoint| {
+            let connected = tokio::time::timeout(CONNECT_TIMEOUT, endpoint.connect()).await;
+            (!matches!(connected, Ok(Ok(_)))).then(|| endpoint.to_string())
+        }));
+        let unreachable = unreachable.await.into_iter().flatten().collect();
+        let is_taken = self.read_local(|state| state.is_name_taken(role, &request.name));
+        Ok(pb::CheckJoinReply {
+            wall_ms: wall_ms(),
+            name_taken: is_taken && token.used.is_none() && token.name.is_empty(),
+            unreachable,
+            admits_spare: self.admits_spare(),
+        })
+    }
+
+    fn refuse_join(&self, what: String) -> Status {
+        self.audit_denial(&Caller::current().address, status(Reason::NotAllowed, what))
+    }
+}
+
+fn sharing(state: &State, hash: TokenHash) -> impl Iterator<Item = &JoinToken> {
+    state.all_join_tokens().filter(move |token| token.hash == hash)
+}
+
+/// Whether the presented token exists, and shares its secret with a token of another role.
+fn is_invitation(state: &State, (id, hash): (JoinTokenId, TokenHash)) -> bool {
+    let presented = sharing(state, hash).find(|token| token.id == id);
+    presented.is_some_and(|presented| sharing(state, hash).any(|token| token.part != presented.part))
+}
+
+/// Chooses among an invitation's tokens: the one that this key has used, else an unused one, else one that is refused.
+fn choose(state: &State, presented: (JoinTokenId, TokenHash), role: ProcessRole, key: &[u8]) -> JoinTokenId {
+    if !is_invitation(state, presented) {
+        return presented.0;
+    }
+    let rank = |token: &&JoinToken| token.used.as_ref().map_or(1, |used| if used.public_key == key { 0 } else { 2 });
+    let best = sharing(state, presented.1).filter(|token| token.part == role).min_by_key(rank);
+    best.map_or(presented.0, |token| token.id)
+}
