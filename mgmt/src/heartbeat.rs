@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use pflex_admin::mdm_read;
-use pflex_common::{host_and_process_info, mdm::MdmClient, monotonic_and_log_time::wall_ms, net::Endpoint};
+use pflex_common::{
+    host_and_process_info, mdm::MdmClient, monotonic_and_log_time::wall_ms, net::Endpoint, telemetry::export_failure,
+};
 use pflex_proto::{
     grpc_error_status::Reason,
     pb::{Addresses, ComponentKind, HealthReport, RegisterRequest, liveness_client::LivenessClient},
@@ -33,7 +35,7 @@ pub(crate) async fn run(name: String, listen: Endpoint, mdm: MdmClient, monitor:
         let result = if is_registered {
             // Stamp each attempt, or the wait for a leader would look like clock skew.
             let send = |connection| {
-                let report = HealthReport { wall_ms: wall_ms(), ..report.clone() };
+                let report = HealthReport { wall_ms: wall_ms(), export_failure: export_failure(), ..report.clone() };
                 async move { LivenessClient::new(connection).report(report).await }
             };
             caller.mdm.read(caller.timeouts, send).await.map(drop)

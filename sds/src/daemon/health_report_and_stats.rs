@@ -7,7 +7,7 @@ use pflex_common::{
     host_and_process_info,
     mdm::CallTimeouts,
     monotonic_and_log_time::{MonotonicTime, wall_ms},
-    telemetry::{http_pages::Health, latency_histogram::Snapshot},
+    telemetry::{export_failure, http_pages::Health, latency_histogram::Snapshot},
 };
 use pflex_proto::pb::{
     ComponentKind, DeviceStats, HealthReport, Latency, LatencyBucket, Metric, RefusedDevice, SdsStats, SdsStatsRequest,
@@ -35,6 +35,7 @@ pub(super) async fn report(server: Arc<Server>) {
             name: server.name.clone(),
             process_id: server.process.as_bytes().to_vec(),
             metrics: metrics(&server),
+            export_failure: export_failure(),
             ..HealthReport::default()
         };
         let call = |connection| {

@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use env_settings::Settings;
 use export::{Exporter, Exports};
+pub use export::{check_endpoint, export_failure};
 pub use otel_resource::{CLUSTER, INSTANCE, set_attribute};
 
 /// How long the telemetry exporter may take to flush when a daemon exits.

@@ -39,12 +39,16 @@ pub(super) fn attributes() -> Attributes {
     attributes
 }
 
-/// Sets the OpenTelemetry resource attributes known at startup: service name, version and host name.
+/// Sets the OpenTelemetry resource attributes known at startup: service name, version and host name. The host, which
+/// in Kubernetes is the pod, also names the instance, until the process sets a name of its own.
 pub(super) fn init(service: &str) {
     set_attribute(SERVICE, service);
     set_attribute(VERSION, env!("CARGO_PKG_VERSION"));
     let node = host_and_process_info::name();
-    if !node.is_empty() {
+    if node.is_empty() {
+        set_attribute(INSTANCE, std::process::id());
+    } else {
+        set_attribute(INSTANCE, &node);
         set_attribute(NODE, node);
     }
 }
@@ -94,6 +98,12 @@ mod tests {
             [pair("a", "1"), pair("b", "x,y z"), pair("c", "%zz%4"), pair("d", "a=b")]
         );
         assert_eq!(parse(""), []);
+    }
+
+    #[test]
+    fn a_process_without_a_name_of_its_own_has_an_instance_id() {
+        init("pflex-operator");
+        assert!(attributes().iter().any(|(name, value)| name == INSTANCE && !value.is_empty()));
     }
 
     #[test]

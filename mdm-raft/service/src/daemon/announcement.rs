@@ -8,6 +8,7 @@ use pflex_common::{
     monotonic_and_log_time::wall_ms,
     net::Endpoint,
     shutdown::Shutdown,
+    telemetry::export_failure,
 };
 use pflex_mdm_raft::{MemberStatus, RaftGroup, SpaceLevel};
 use pflex_proto::{
@@ -69,6 +70,7 @@ pub(super) async fn announce(announcement: Announcement, group: RaftGroup, shutd
                     metrics: host_and_process_info::process_metrics(),
                     wall_ms: wall_ms(),
                     disk,
+                    export_failure: export_failure(),
                     ..report.clone()
                 };
                 async move { LivenessClient::new(connection).report(report).await }

@@ -199,6 +199,14 @@ impl Reports {
         recent.map(|(component, report)| (*component, report.progress.clone())).collect()
     }
 
+    /// Returns the failing OTLP exports in the health reports that are younger than `max_age`.
+    pub(crate) fn export_failures(&self, max_age: Duration) -> Vec<(Component, String)> {
+        let (table, now) = (self.table(), Instant::now());
+        let failing =
+            table.0.iter().filter(|(_, it)| !it.progress.export_failure.is_empty() && it.silence(now) < max_age);
+        failing.map(|(component, report)| (*component, report.progress.export_failure.clone())).collect()
+    }
+
     /// The leader's latest stall warnings; none on other MDMs.
     pub(crate) fn stalls(&self) -> Vec<Finding> {
         self.stalls.lock().unwrap_or_else(PoisonError::into_inner).clone()

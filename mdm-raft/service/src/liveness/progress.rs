@@ -15,4 +15,6 @@ pub(crate) struct ProgressReport {
     pub(crate) disk: Option<pb::DiskShortage>,
     /// A client's keys for unwrapping volume encryption keys, and the encrypted volumes that it cannot open with them.
     pub(crate) volume_keys: Option<pb::VolumeKeyReport>,
+    /// Why the OTLP export of the process keeps failing; empty if it does not.
+    pub(crate) export_failure: String,
 }

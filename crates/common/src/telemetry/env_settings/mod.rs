@@ -73,6 +73,8 @@ pub(super) struct Collector {
     pub(super) signal: Signal,
     /// The OTLP collector's URL as configured. gRPC uses only its scheme, host and port.
     pub(super) endpoint: Uri,
+    /// The URL was given without a scheme, which means `https`.
+    pub(super) assumes_tls: bool,
     /// The socket's path if the URL is `unix://PATH`. `endpoint` is then `http://localhost`.
     pub(super) unix_socket: Option<String>,
     /// The path and query to which `http/protobuf` posts this signal.
@@ -214,6 +216,7 @@ impl Reader<'_> {
         }
         let endpoint_variable = self.name_for_signal(signal, "ENDPOINT");
         let insecure = self.get_for_signal(signal, "INSECURE").is_some_and(|value| is_true(&value));
+        let assumes_tls = !insecure && !endpoint.contains("://");
         let unix_socket = endpoint.strip_prefix("unix://").map(str::to_owned);
         let url = if unix_socket.is_some() { "http://localhost".to_owned() } else { with_scheme(endpoint, insecure) };
         let Some(endpoint) = url.parse().ok().filter(|url: &Uri| url.host().is_some()) else {
@@ -246,6 +249,7 @@ impl Reader<'_> {
             signal,
             http_path: http_path(&endpoint, (endpoint_variable == "OTEL_EXPORTER_OTLP_ENDPOINT").then_some(signal)),
             endpoint,
+            assumes_tls,
             unix_socket,
             protocol,
             protocol_variable: self.name_for_signal(signal, "PROTOCOL"),

@@ -70,6 +70,13 @@ impl Client {
         }
     }
 
+    /// Sends an empty request, once.
+    pub(super) async fn probe(&mut self) -> Result<(), Failure> {
+        let (message, timeout) = (payload::encode(&(), self.collector.gzip), self.collector.timeout);
+        let outcome = timeout_at(Instant::now() + timeout, self.attempt(&message)).await;
+        outcome.unwrap_or(Err(Failure::Timeout(timeout))).map(drop)
+    }
+
     async fn attempt(&mut self, message: &Bytes) -> Result<Rejected, Failure> {
         // gRPC comes first, so that a collector that speaks both protocols gets the same as from release 0.3.
         let protocol = self.confirmed.or(self.collector.protocol).unwrap_or(Protocol::Grpc);

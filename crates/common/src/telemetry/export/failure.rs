@@ -2,7 +2,7 @@
 //!
 //! <https://opentelemetry.io/docs/specs/otlp/#failures> and <https://opentelemetry.io/docs/specs/otlp/#failures-1>
 
-use std::{error::Error, time::Duration};
+use std::{error::Error, io, time::Duration};
 
 use hyper::StatusCode;
 use tonic::Code;
@@ -37,7 +37,10 @@ impl Failure {
     /// Describes a connection error by its root cause: the outer errors say only "transport error".
     pub(super) fn connection(error: &(dyn Error + 'static)) -> Self {
         let root = std::iter::successors(Some(error), |&error| error.source()).last().unwrap_or(error);
-        Self::Connection(root.to_string())
+        Self::Connection(match root.downcast_ref::<io::Error>().map(io::Error::kind) {
+            Some(io::ErrorKind::ConnectionRefused) => "nothing listens there (connection refused)".to_owned(),
+            Some(_) | None => root.to_string(),
+        })
     }
 
     /// Returns whether the same message may be sent again.

@@ -10,6 +10,7 @@
 
 mod client;
 mod delivery_counters;
+mod endpoint_check;
 mod failure;
 mod grpc;
 mod http;
@@ -46,6 +47,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::delivery_counters::Delivery;
 pub(super) use self::queue::Queue;
+pub use self::{delivery_counters::export_failure, endpoint_check::check_endpoint};
 use super::{
     env_settings::{self, Collector, Settings, Signal},
     metrics::{self, REGISTRY, Table},
@@ -114,7 +116,7 @@ impl Exporter {
 async fn send_spans(exports: Option<(Collector, Arc<Queue<SpanData>>)>, stop: &CancellationToken) {
     let Some((collector, queue)) = exports else { return };
     let Some(mut delivery) = Delivery::new(collector) else { return };
-    while let Some(batch) = queue.batch(stop).await {
+    while let Some(batch) = delivery.recheck_during(queue.batch(stop)).await {
         let count = batch.len();
         let resource_spans = group_spans_by_resource_and_scope(batch, &process_resource());
         delivery.send(count, &ExportTraceServiceRequest { resource_spans }).await;
@@ -124,7 +126,7 @@ async fn send_spans(exports: Option<(Collector, Arc<Queue<SpanData>>)>, stop: &C
 async fn send_records(exports: Option<(Collector, Arc<Queue<Record>>)>, stop: &CancellationToken) {
     let Some((collector, queue)) = exports else { return };
     let Some(mut delivery) = Delivery::new(collector) else { return };
-    while let Some(batch) = queue.batch(stop).await {
+    while let Some(batch) = delivery.recheck_during(queue.batch(stop)).await {
         let batch = batch.iter().map(|(record, scope)| (record, scope)).collect::<Vec<_>>();
         let resource_logs = group_logs_by_resource_and_scope(&LogBatch::new(&batch), &process_resource());
         delivery.send(batch.len(), &ExportLogsServiceRequest { resource_logs }).await;

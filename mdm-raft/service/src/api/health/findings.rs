@@ -14,7 +14,7 @@ use pflex_mdm_core::{
 };
 use pflex_proto::pb;
 
-use super::{insight::cause_message, limits};
+use super::{insight::cause_message, limits, telemetry};
 use crate::api::Api;
 
 /// The object states in `pflex why` that mean healthy.
@@ -78,6 +78,7 @@ impl Api {
             reported.extend(
                 [self.replication_findings(state), self.nvme_findings(state), limits::findings(state)].concat(),
             );
+            reported.extend(telemetry::finding(state, self.reports()));
             (health::assess(Observations { state, now, quorum, devices, unreadable_chunks, reported }), read(state))
         });
         self.first_seen().date(&mut findings, Instant::now());

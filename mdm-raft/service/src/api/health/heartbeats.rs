@@ -43,6 +43,8 @@ const MIN_REPORT_MS: u64 = 1_000;
 const MAX_METRIC_NAME: usize = 128;
 /// An error cause in a health report is truncated to this many characters.
 const MAX_CAUSE_CHARS: usize = 256;
+/// The same for a failing OTLP export, whose cause includes a URL and a remedy.
+const MAX_EXPORT_CHARS: usize = 640;
 /// The most bytes of a heartbeat's padding that the reply echoes. Padding reveals links that drop large packets.
 const MAX_PADDING: usize = 16 << 10;
 
@@ -117,13 +119,14 @@ impl LivenessService for Api {
                 map_revision: report.map_revision,
                 waiting: waiting_io(report.waiting),
                 failed: waiting_io(report.failed),
-                disk: None,
                 volume_keys: report.volume_keys.map(keys::truncate_report),
+                ..ProgressReport::default()
             },
             Kind::Mdm => ProgressReport { disk: report.disk, ..ProgressReport::default() },
             Kind::Sds | Kind::Mgmt => ProgressReport::default(),
         };
-        self.reports().record_progress(component, progress);
+        let export_failure = report.export_failure.chars().filter(|c| !c.is_control()).take(MAX_EXPORT_CHARS).collect();
+        self.reports().record_progress(component, ProgressReport { export_failure, ..progress });
         if component.kind == Kind::Sdc {
             self.reports().record_reachability(component, unreachable_servers(report.unreached, self.log_time()));
         }

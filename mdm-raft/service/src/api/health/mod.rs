@@ -7,4 +7,5 @@ pub(super) mod insight;
 mod limits;
 pub(super) mod stalls;
 mod status;
+mod telemetry;
 pub(super) mod vitals;

@@ -43,6 +43,45 @@ fn throttle(code: Code, delay: Duration) -> Reply {
     grpc_reply(Status::with_error_details(code, "slow down", ErrorDetails::with_retry_info(Some(delay))))
 }
 
+#[tokio::test]
+async fn the_check_of_an_endpoint_says_what_is_wrong() {
+    let check = async |url: &str| endpoint_check::check(settings(&[(ENDPOINT, url)]), Duration::from_secs(60)).await;
+    let http = ScriptedCollector::start(Speaks::Http, None, Vec::new()).await;
+    assert_eq!(check(&format!("{}/otlp", http.url)).await, Ok(()));
+    let why = check(&http.url).await.unwrap_err();
+    assert!(why.contains("the endpoint speaks http/protobuf, not grpc"), "{why}");
+    let why = check(&format!("{}/otlp", http.url.trim_start_matches("http://"))).await.unwrap_err();
+    assert!(why.ends_with(&format!("for a plain endpoint write {}/otlp", http.url)), "{why}");
+
+    // A bound socket refuses connections until it listens.
+    let closed = tokio::net::TcpSocket::new_v4().unwrap();
+    closed.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let url = format!("http://{}", closed.local_addr().unwrap());
+    assert_eq!(check(&url).await, Err(format!("{url}: nothing listens there (connection refused)")));
+
+    let one_signal = ScriptedCollector::start(Speaks::Grpc, None, Vec::new()).await;
+    one_signal.script([Status::unimplemented(""), Status::unimplemented("")].map(grpc_reply));
+    assert_eq!(check(&one_signal.url).await, Ok(()));
+}
+
+#[tokio::test]
+async fn a_quiet_process_learns_that_a_failure_lasts_and_that_it_has_ended() {
+    let collector = ScriptedCollector::start(Speaks::Http, None, Vec::new()).await;
+    collector.script((0..10_000).map(|_| reply(404, &[], "")));
+    let variables = [(ENDPOINT, collector.url.as_str()), (PROTOCOL, "http/protobuf"), (TIMEOUT, "100")];
+    let mut delivery = Delivery::new(settings(&variables).logs.unwrap()).unwrap();
+    let until = async |is_failing: bool| {
+        while export_failure().contains(&collector.url) != is_failing {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    assert!(!delivery.send(1, &()).await);
+    assert!(!export_failure().contains(&collector.url), "one lost message is not reported");
+    delivery.recheck_during(until(true)).await;
+    collector.script([]);
+    delivery.recheck_during(until(false)).await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn all_three_signals_arrive_by_http_with_headers_and_gzip() {
     let collector = ScriptedCollector::start(Speaks::Http, None, vec![reply(503, &[], "")]).await;

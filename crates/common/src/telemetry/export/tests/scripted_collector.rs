@@ -87,6 +87,11 @@ impl ScriptedCollector {
         collector
     }
 
+    /// Replaces the replies that are still to be sent.
+    pub(super) fn script(&self, replies: impl IntoIterator<Item = Reply>) {
+        *self.script.lock().unwrap() = replies.into_iter().collect();
+    }
+
     pub(super) fn received(&self) -> Vec<Received> {
         self.received.lock().unwrap().clone()
     }
