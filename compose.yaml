@@ -80,17 +80,17 @@ services:
     volumes: ["mdm1:/var/lib/pflex:ro", "join:/var/lib/pflex-join"]
 
   collector:
-    image: otel/opentelemetry-collector:0.120.0
+    image: docker.io/otel/opentelemetry-collector:0.120.0
     restart: unless-stopped
     ports: ["127.0.0.1:4317:4317"]   # for `pflex up --otlp`
     volumes: ["./deploy/container/collector.yaml:/etc/otelcol/config.yaml:ro"]
   store:
-    image: victoriametrics/victoria-metrics:v1.112.0
+    image: docker.io/victoriametrics/victoria-metrics:v1.112.0
     restart: unless-stopped
     command: [-storageDataPath=/storage, -opentelemetry.usePrometheusNaming, -relabelConfig=/etc/otlp-relabel.yml]
     volumes: ["store:/storage", "./deploy/prometheus/otlp-relabel.yml:/etc/otlp-relabel.yml:ro"]
   grafana:
-    image: grafana/grafana:11.6.0
+    image: docker.io/grafana/grafana:11.6.0
     restart: unless-stopped
     environment:
       GF_AUTH_ANONYMOUS_ENABLED: "true"

@@ -1,4 +1,4 @@
-# The data source of the Grafana in compose.yaml.
+# The data source of the Grafana in compose.yaml, and of `pflex up --grafana`.
 apiVersion: 1
 datasources:
   - name: pflex

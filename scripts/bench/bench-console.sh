@@ -21,6 +21,6 @@ cluster_start console 11700 --mdm 3 --sds 3 --sdc 1
 say "bench-console: creating $volumes volumes"
 for n in $(seq "$volumes"); do "$pflex" volume create "volume-$n" --size 8MiB -o name >/dev/null; done
 # Start the console last, so that its memory use reflects only the final state of the cluster.
-link=$("$pflex" up --dir "$cluster_dir" -o json 2>/dev/null | jq -er .console) || die "the cluster has no console"
+link=$("$pflex" up --mgmt --dir "$cluster_dir" -o json 2>/dev/null | jq -er .console) || die "the cluster has no console"
 python3 "$(dirname "$0")/console_viewers.py" --link "$link" --viewers "$viewers" --seconds "$seconds" \
   --console "$(process_pid mgmt1)" --leader "$(process_pid "$(leader)")" --victim "$(process_pid sds2)"

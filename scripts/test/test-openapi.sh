@@ -63,7 +63,7 @@ finds_planted_bug() {
 
 cluster_start openapi 22700 --mdm 1
 export PFLEX_MDM=${PFLEX_MDM%%,*}
-"$pflex" up --dir "$cluster_dir" >>"$cluster_dir/up.log" 2>&1
+"$pflex" up --mgmt --dir "$cluster_dir" >>"$cluster_dir/up.log" 2>&1
 url=http://127.0.0.1:$((5000 + port_offset)) seed=${SEED:-$RANDOM}
 ADMIN_KEY=$("$pflex" key create lab-admin --role admin -o name)
 OPERATOR_KEY=$("$pflex" key create lab-operator --role operator -o name)

@@ -3,12 +3,16 @@
 use std::{
     fs::{self, File, OpenOptions},
     io::{Read as _, Seek as _, SeekFrom},
-    path::PathBuf,
+    path::{Path, PathBuf},
     process::{Child, Command, Stdio},
     time::{Duration, Instant},
 };
 
-use super::names_dirs_ports::{Layout, Process};
+use super::{
+    cluster_file::ClusterFile,
+    grafana,
+    names_dirs_ports::{Layout, Process},
+};
 use crate::{
     daemon::RunningDaemon,
     error::{Exit, Failure},
@@ -17,7 +21,7 @@ use crate::{
 /// A daemon's log file larger than this is rotated at its next start; one old file is kept.
 const LOG_LIMIT_BYTES: u64 = 64 << 20;
 /// How long a just-killed daemon of a local cluster gets to exit before it counts as still running.
-const EXIT_WAIT: Duration = Duration::from_millis(150);
+pub(crate) const EXIT_WAIT: Duration = Duration::from_millis(150);
 /// How much of a log's tail is searched for the daemon's last error.
 const LOG_TAIL_BYTES: u64 = 16 << 10;
 /// The `PFLEX_*` variables that daemons inherit. All others are removed, so that they cannot override the configuration
@@ -67,24 +71,21 @@ pub(super) struct Children(Vec<ChildProcess>);
 
 impl Children {
     /// Starts one daemon of a local cluster with its configuration file.
-    pub(super) fn start(&mut self, layout: &Layout, process: Process, otlp: Option<&str>) -> Result<(), Failure> {
+    pub(super) fn start(
+        &mut self,
+        layout: &Layout,
+        process: Process,
+        cluster_file: &ClusterFile,
+    ) -> Result<(), Failure> {
         let failed = |error| Failure::io(format!("start {process}"), error);
-        let log = open_log(layout.log_file(process)).map_err(failed)?;
-        let log_start = log.metadata().map_err(failed)?.len();
-        let mut command = Command::new(std::env::current_exe().map_err(failed)?);
-        command.arg(process.kind.to_string()).arg("--config").arg(layout.config_file(process)).arg("--detach");
-        for (name, _) in std::env::vars_os() {
-            let text = name.to_string_lossy();
-            if text.starts_with("PFLEX_") && !INHERITED_VARIABLES.contains(&&*text) {
-                command.env_remove(&name);
-            }
-        }
-        if let Some(url) = otlp {
+        let (kind, config) = (process.kind.to_string(), layout.config_file(process));
+        let (mut command, log_start) = daemon_command(&kind, &config, layout.log_file(process)).map_err(failed)?;
+        if let Some(url) = &cluster_file.otlp {
             command.env("OTEL_EXPORTER_OTLP_ENDPOINT", url);
         }
-        // A daemon must not keep a working directory that may be unmounted or removed.
-        command.current_dir("/").stdin(Stdio::null());
-        command.stdout(log.try_clone().map_err(failed)?).stderr(log);
+        if cluster_file.grafana.is_some() {
+            command.envs(grafana::variables(cluster_file));
+        }
         let child = command.spawn().map_err(failed)?;
         self.0.push(ChildProcess { process, child, log_start });
         Ok(())
@@ -143,6 +144,27 @@ impl Children {
     }
 }
 
+/// Returns the command that runs a detached daemon, and the offset in `log` at which its output begins.
+pub(crate) fn daemon_command(kind: &str, config: &Path, log: PathBuf) -> std::io::Result<(Command, u64)> {
+    let log = open_log(log)?;
+    let log_start = log.metadata()?.len();
+    let mut command = Command::new(std::env::current_exe()?);
+    remove_overrides(command.arg(kind).arg("--config").arg(config).arg("--detach"));
+    // A daemon must not keep a working directory that may be unmounted or removed.
+    command.current_dir("/").stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
+    Ok((command, log_start))
+}
+
+/// Keeps this process's `PFLEX_*` variables from a daemon, except [`INHERITED_VARIABLES`].
+pub(crate) fn remove_overrides(command: &mut Command) {
+    for (name, _) in std::env::vars_os() {
+        let text = name.to_string_lossy();
+        if text.starts_with("PFLEX_") && !INHERITED_VARIABLES.contains(&&*text) {
+            command.env_remove(&name);
+        }
+    }
+}
+
 /// Finds a running daemon of the local cluster, even if this run of `pflex up` did not start it.
 pub(super) fn find(layout: &Layout, process: Process) -> Result<Option<RunningDaemon>, Failure> {
     RunningDaemon::find(&layout.pid_file(process))
@@ -188,7 +210,7 @@ pub(crate) fn last_error_line(path: &PathBuf, start: u64) -> Option<String> {
 }
 
 /// Passes a daemon's exit status on as that of `pflex up`; death by signal is `Failed`.
-fn exit_of(code: Option<i32>) -> Exit {
+pub(crate) fn exit_of(code: Option<i32>) -> Exit {
     match code {
         Some(2) => Exit::Usage,
         Some(3) => Exit::NotFound,

@@ -13,8 +13,9 @@
 //! stores = ["91d2...", ...]
 //! made = ["mdm1", "mdm2", ...]
 //! ```
-//! Optional keys are `otlp`, the collector's endpoint; `added_mdms`, the number of MDMs that joined the initial ones;
-//! and `removed`, the directories of processes that were removed from the cluster.
+//! Optional keys are `otlp`, the collector's endpoint; `no_mgmt`; the table `grafana`, with its `engine` and `port`;
+//! `added_mdms`, the number of MDMs that joined the initial ones; and `removed`, the directories of processes that were
+//! removed from the cluster.
 //!
 //! `made` lists the directories of the processes whose store was created. It never shrinks: a listed store that is
 //! missing was lost, and a lost MDM store is never recreated (safety rule S18).
@@ -34,6 +35,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::{
+    grafana::Grafana,
     names_dirs_ports::{Counts, DirectoryNumbering, Kind, Layout, Process},
     startup_plan::Plan,
 };
@@ -74,6 +76,11 @@ pub(super) struct ClusterFile {
     /// The OpenTelemetry collector endpoint last given with `pflex up --otlp`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) otlp: Option<String>,
+    /// `pflex up --no-mgmt` was given, and no `--mgmt` since.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) no_mgmt: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) grafana: Option<Grafana>,
 }
 
 /// The devices per server of local clusters that were created before `pflex up --devices` existed.
@@ -106,6 +113,8 @@ impl ClusterFile {
             made: BTreeSet::new(),
             removed: BTreeSet::new(),
             otlp: None,
+            no_mgmt: false,
+            grafana: None,
         }
     }
 

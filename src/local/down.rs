@@ -2,6 +2,7 @@
 //! the others need until the end. Each gets SIGTERM and a grace period, and is then killed with a message.
 
 use std::{
+    fmt::Display,
     fs,
     path::{Path, PathBuf},
     time::{Duration, Instant},
@@ -20,6 +21,7 @@ use super::{
 use crate::{
     confirm::{ConfirmArgs, confirm_local},
     contexts_and_cluster_selection::{self, ContextFile},
+    daemon::RunningDaemon,
     error::{Exit, Failure},
     global_options::Options,
     units::format_duration,
@@ -27,7 +29,7 @@ use crate::{
 
 /// Time for all daemons of one kind to stop after SIGTERM: an SDC drains for 5 s, an SDS checkpoints, an MDM transfers
 /// leadership.
-pub(super) const STOP_GRACE: Duration = Duration::from_secs(15);
+pub(crate) const STOP_GRACE: Duration = Duration::from_secs(15);
 /// Time to wait after SIGKILL, which takes effect once the current system call ends.
 const KILL_WAIT: Duration = Duration::from_secs(5);
 /// The most attached volumes that one message names.
@@ -74,6 +76,12 @@ pub(crate) fn down(args: DownArgs, options: &Options) -> Result<(), Failure> {
     }
     let processes = layout.with_console(cluster_file.counts());
     stop(&layout, &processes, options.timeout.unwrap_or(STOP_GRACE))?;
+    if let Some(containers) = cluster_file.grafana.map(|grafana| grafana.containers(&layout, &cluster_file)) {
+        match if args.wipe { containers.wipe() } else { containers.stop() } {
+            Ok(()) => eprintln!("Grafana stopped"),
+            Err(failure) => eprintln!("warning: Grafana's containers were not removed: {failure}"),
+        }
+    }
     if args.wipe {
         wipe(&layout, &cluster_file, &processes)?;
         lock.wipe();
@@ -114,22 +122,28 @@ pub(super) fn stop(layout: &Layout, processes: &[Process], timeout: Duration) ->
         let mut running = Vec::new();
         for process in processes.iter().filter(|process| process.kind == kind) {
             if let Some(found) = child_processes::find(layout, *process)? {
-                found.signal(Signal::TERM)?;
                 running.push((process, found));
             }
         }
-        let deadline = Instant::now() + timeout;
-        for (process, found) in running {
-            if found.wait(deadline.saturating_duration_since(Instant::now()))? {
-                eprintln!("{process} stopped");
-                continue;
-            }
-            eprintln!("{process} (pid {}) did not exit within {}; killing it", found.pid(), format_duration(timeout));
-            found.signal(Signal::KILL)?;
-            if !found.wait(KILL_WAIT)? {
-                return Err(Failure::new(Exit::TimedOut, format!("{process} (pid {}) cannot be killed", found.pid()))
-                    .remedy("the process is stuck in the kernel, probably in disk IO; check its log and dmesg"));
-            }
+        terminate(running, timeout)?;
+    }
+    Ok(())
+}
+
+/// Stops these daemons together, and kills those that outlast `timeout`.
+pub(crate) fn terminate(running: Vec<(impl Display, RunningDaemon)>, timeout: Duration) -> Result<(), Failure> {
+    running.iter().try_for_each(|(_, found)| found.signal(Signal::TERM))?;
+    let deadline = Instant::now() + timeout;
+    for (process, found) in running {
+        if found.wait(deadline.saturating_duration_since(Instant::now()))? {
+            eprintln!("{process} stopped");
+            continue;
+        }
+        eprintln!("{process} (pid {}) did not exit within {}; killing it", found.pid(), format_duration(timeout));
+        found.signal(Signal::KILL)?;
+        if !found.wait(KILL_WAIT)? {
+            return Err(Failure::new(Exit::TimedOut, format!("{process} (pid {}) cannot be killed", found.pid()))
+                .remedy("the process is stuck in the kernel, probably in disk IO; check its log and dmesg"));
         }
     }
     Ok(())

@@ -4,7 +4,8 @@
 //! persisted state), [`up`] with [`generate_configs`], [`child_processes`], [`provision_and_await_health`] and
 //! [`context_names`], then [`down`].
 //!
-//! A cluster lives in one directory. Nothing outside it is written but its context in the user's context file.
+//! A cluster lives in one directory. Nothing outside it is written but its context in the user's context file, and the
+//! containers of [`grafana`].
 
 mod child_processes;
 mod cluster_file;
@@ -13,6 +14,7 @@ mod dir_lock;
 mod down;
 mod find_clients;
 mod generate_configs;
+mod grafana;
 mod mdm_members;
 mod names_dirs_ports;
 mod port_check;
@@ -23,10 +25,12 @@ mod up;
 
 use std::path::PathBuf;
 
-pub(crate) use child_processes::{last_error_line, open_log};
+pub(crate) use child_processes::{EXIT_WAIT, daemon_command, exit_of, last_error_line, open_log, remove_overrides};
 pub(crate) use context_names::{console_of, directory_of, directory_warning};
-pub(crate) use down::{DownArgs, down};
+pub(crate) use down::{DownArgs, STOP_GRACE, down, terminate};
 pub(crate) use find_clients::client_configs;
+pub(crate) use grafana::{DashboardsArgs, dashboards};
+pub(crate) use port_check::owner as port_owner;
 pub(crate) use up::{UpArgs, up};
 
 use crate::{contexts_and_cluster_selection::xdg_dir, error::Failure};

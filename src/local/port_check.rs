@@ -56,7 +56,7 @@ fn bind(address: SocketAddr) -> io::Result<TcpListener> {
 }
 
 /// Describes the process that listens on a port, like "qemu-nbd (pid 1234)", if this user may see it.
-fn owner(port: u16) -> Option<String> {
+pub(crate) fn owner(port: u16) -> Option<String> {
     let inodes: Vec<String> = ["/proc/net/tcp", "/proc/net/tcp6"]
         .iter()
         .filter_map(|table| fs::read_to_string(table).ok())

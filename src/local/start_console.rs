@@ -51,7 +51,7 @@ async fn wait_until_serving(
         if !layout.config_file(process).exists() {
             generate_configs::write(layout, cluster_file, process)?;
         }
-        children.start(layout, process, cluster_file.otlp.as_deref())?;
+        children.start(layout, process, cluster_file)?;
     }
     let deadline = Instant::now() + STARTUP_TIMEOUT;
     while TcpStream::connect(endpoint.to_string()).await.is_err() {

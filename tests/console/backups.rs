@@ -33,7 +33,7 @@ impl Site {
     }
 
     fn login_link(&self) -> String {
-        text(&self.cluster.json(&format!("up -o json --dir {}", self.cluster.dir().display()))["console"])
+        text(&self.cluster.json(&format!("up --mgmt -o json --dir {}", self.cluster.dir().display()))["console"])
     }
 
     fn url(&self, path: &str) -> String {

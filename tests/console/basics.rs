@@ -91,7 +91,7 @@ fn api(browser: &Browser, path: &str) -> Value {
 
 /// Starts the web console of a test cluster, and returns its one-time login link.
 fn start_console(cluster: &Cluster) -> String {
-    let output = cluster.run("up -o json --dir", &[&cluster.dir().display().to_string()]);
+    let output = cluster.run("up --mgmt -o json --dir", &[&cluster.dir().display().to_string()]);
     let up: Value = serde_json::from_slice(&output.stdout).expect("JSON");
     up["console"].as_str().expect("`up` started a console").to_owned()
 }
@@ -377,7 +377,7 @@ fn check_alert_commands(cluster: &Cluster) {
     cluster.expect(0, &format!("alert acknowledge {id}"));
     assert_eq!(cluster.json(&format!("alert show {id} -o json"))["state"], "acknowledged");
     assert!(cluster.expect(0, "alert list -o name").lines().any(|name| name == id.to_string()));
-    assert!(cluster.expect(0, "alert history --limit 5").contains("sds sds2"));
+    assert!(cluster.expect(0, "alert history --limit 5").contains("  sds2  "));
     cluster.expect(3, "alert show 999999");
     cluster.expect(3, "alert ack 999999");
     let without_channel = cluster.run("alert test", &[]);

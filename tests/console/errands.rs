@@ -67,7 +67,7 @@ impl Console {
 #[test]
 fn everyday_errands_need_no_terminal() {
     let cluster = Cluster::start();
-    let output = cluster.run("up -o json --dir", &[&cluster.dir().display().to_string()]);
+    let output = cluster.run("up --mgmt -o json --dir", &[&cluster.dir().display().to_string()]);
     let up: Value = serde_json::from_slice(&output.stdout).expect("JSON");
     let console = Console { browser: Browser::start(), url: format!("http://{}", cluster.at(5000)) };
     console.browser.open(up["console"].as_str().expect("`up` started a console"));

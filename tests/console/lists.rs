@@ -17,7 +17,7 @@ struct Console {
 #[test]
 fn lists_act_on_rows_and_a_volume_shows_its_tree() {
     let cluster = Cluster::start();
-    let up = cluster.run("up -o json --dir", &[&cluster.dir().display().to_string()]);
+    let up = cluster.run("up --mgmt -o json --dir", &[&cluster.dir().display().to_string()]);
     let up: Value = serde_json::from_slice(&up.stdout).expect("JSON");
     for name in ["app-a", "app-b", "app-c"] {
         cluster.expect(0, &format!("volume create {name} --size 64MiB"));

@@ -5,6 +5,7 @@
 mod accessibility;
 pub(crate) mod browser;
 pub(crate) mod byte_search;
+pub(crate) mod container_engine;
 pub(crate) mod forger;
 pub(crate) mod io;
 pub(crate) mod mdm_restore;
@@ -86,9 +87,20 @@ impl Cluster {
         self.home.path().join("attach")
     }
 
+    pub(crate) fn home(&self) -> &Path {
+        self.home.path()
+    }
+
     pub(crate) fn run(&self, words: &str, more: &[&str]) -> Output {
+        self.run_with(words, more, &[])
+    }
+
+    pub(crate) fn run_with(&self, words: &str, more: &[&str], environment: &[(&str, &str)]) -> Output {
         let mut command = Command::new(env!("CARGO_BIN_EXE_pflex"));
         command.args(words.split_whitespace()).args(more).env_clear().env("HOME", self.home.path());
+        // A test with a stand-in for a container engine must never find the host's.
+        let stand_ins = Some(self.home().join("bin")).filter(|bin| bin.join("containers").exists());
+        command.envs(stand_ins.map(|bin| ("PATH", bin))).envs(environment.iter().copied());
         command.env("PFLEX_ATTACH_ROOT", self.attach_root()).stdin(Stdio::null()).output().expect("the binary runs")
     }
 

@@ -120,7 +120,7 @@ impl Gateway {
 }
 
 pub(crate) fn start_console(cluster: &Cluster) {
-    cluster.expect(0, &format!("up --dir {}", cluster.dir().display()));
+    cluster.expect(0, &format!("up --mgmt --dir {}", cluster.dir().display()));
 }
 
 pub(crate) fn basic(user: &str, secret: &str) -> String {

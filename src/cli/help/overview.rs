@@ -17,6 +17,7 @@ const GROUPS: &[(&str, &[&str])] = &[
             "health",
             "event",
             "alert",
+            "dashboards",
             "topology",
             "rebuild",
             "pg",

@@ -5,6 +5,7 @@
 //! resumes it.
 
 mod quorum;
+mod telemetry;
 
 use std::{
     collections::BTreeSet,
@@ -24,6 +25,7 @@ use super::{
     context_names::{self, ContextSwitch},
     dir_lock::DirLock,
     down, generate_configs,
+    grafana::Grafana,
     mdm_members::Wanted,
     names_dirs_ports::{Counts, DirectoryNumbering, Kind, Layout, Process},
     port_check,
@@ -54,7 +56,9 @@ const MIN_FREE_BYTES: u64 = 1 << 30;
 const FOREGROUND_PERIOD: Duration = Duration::from_secs(1);
 
 #[derive(clap::Args, Debug)]
-#[command(after_help = "Examples:\n  pflex up\n  pflex up --dir /srv/pflex --sds 4 --port-offset 10000")]
+#[command(
+    after_help = "Examples:\n  pflex up\n  pflex up --grafana\n  pflex up --dir /srv/pflex --sds 4 --port-offset 10000"
+)]
 pub(crate) struct UpArgs {
     /// The cluster's directory [default: ~/.local/share/pflex/local].
     #[arg(long)]
@@ -74,9 +78,19 @@ pub(crate) struct UpArgs {
     /// Number of storage clients [default: 1].
     #[arg(long, value_name = "COUNT")]
     sdc: Option<u32>,
-    /// Do not start the console.
-    #[arg(long)]
+    /// Do not start the console. Kept for later starts.
+    #[arg(long, overrides_with = "mgmt")]
     no_mgmt: bool,
+    /// Start the console again after --no-mgmt.
+    #[arg(long)]
+    mgmt: bool,
+    /// Run Grafana with Docker or Podman, and send it the metrics; running daemons restart. Kept for later starts
+    /// [default port: 3000].
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
+    grafana: Option<Option<u16>>,
+    /// Remove Grafana and its stored metrics; running daemons restart.
+    #[arg(long, conflicts_with = "grafana")]
+    no_grafana: bool,
     /// Send traces, metrics and logs to this OTLP endpoint (gRPC, or HTTP on port 4318 or with a path). Kept for later
     /// starts; an empty value turns it off.
     #[arg(long, value_name = "URL")]
@@ -104,7 +118,7 @@ pub(crate) fn up(args: UpArgs, options: &Options, trace: Trace) -> Result<(), Fa
 }
 
 async fn run(args: UpArgs, options: &Options, trace: Trace) -> Result<(), Failure> {
-    let dir = cluster_dir(args.dir)?;
+    let dir = cluster_dir(args.dir.clone())?;
     let lock = DirLock::acquire(&dir)?;
     let flags = UpFlags {
         mdm: args.mdm,
@@ -114,7 +128,7 @@ async fn run(args: UpArgs, options: &Options, trace: Trace) -> Result<(), Failur
         device_size_bytes: args.device_size,
         devices: args.devices,
     };
-    let mut up = match Up::prepare(dir, flags, args.otlp, options, trace) {
+    let mut up = match Up::prepare(dir, flags, &args, options, trace) {
         Ok(up) => up,
         Err(failure) => {
             // The checks failed before anything was created, so remove the lock file and a newly created directory.
@@ -122,6 +136,9 @@ async fn run(args: UpArgs, options: &Options, trace: Trace) -> Result<(), Failur
             return Err(failure);
         }
     };
+    if args.otlp.is_some() || !up.to_start.is_empty() {
+        up.check_otlp().await;
+    }
     attach_service::restart_if_needed(DEFAULT_TIMEOUT).await;
     // Daemons outlive the terminal, but an interrupted first start must not leave a partial cluster.
     let interrupted =
@@ -141,7 +158,7 @@ async fn run(args: UpArgs, options: &Options, trace: Trace) -> Result<(), Failur
         }
     };
     let context = up.write_context();
-    let console = match args.no_mgmt {
+    let console = match up.cluster_file.no_mgmt {
         true => None,
         false => start_console::start(&up.layout, &up.cluster_file, &mut up.children, &up.session).await,
     };
@@ -174,6 +191,13 @@ struct Up {
     /// MDMs whose store was lost. They are not started, because with an empty store they could vote twice (safety rule
     /// S18).
     mdms_without_store: Vec<Process>,
+    /// Running daemons that must restart, because they read their OTLP settings only at startup.
+    to_stop: Vec<Process>,
+    /// What `cluster.toml` had before this run.
+    former_grafana: Option<Grafana>,
+    /// `--grafana` was given, so this run fails without it.
+    needs_grafana: bool,
+    has_grafana: bool,
     children: Children,
     session: Session,
     timeout: Duration,
@@ -181,13 +205,7 @@ struct Up {
 
 impl Up {
     /// Checks the cluster's directory, daemon counts, ports and free space, without writing anything.
-    fn prepare(
-        dir: PathBuf,
-        flags: UpFlags,
-        otlp: Option<String>,
-        options: &Options,
-        trace: Trace,
-    ) -> Result<Self, Failure> {
+    fn prepare(dir: PathBuf, flags: UpFlags, args: &UpArgs, options: &Options, trace: Trace) -> Result<Self, Failure> {
         let existing = ClusterFile::load(&dir)?;
         let plan = plan(existing.as_ref(), flags)?;
         let is_new = existing.is_none();
@@ -201,15 +219,29 @@ impl Up {
             check_unused(&layout, plan.counts)?;
         }
         let alive = child_processes::running_processes(&layout, &processes)?;
-        if let Some(otlp) = otlp.map(|url| Some(url).filter(|url| !url.is_empty()))
+        cluster_file.no_mgmt = args.no_mgmt || cluster_file.no_mgmt && !args.mgmt;
+        let former_grafana = cluster_file.grafana;
+        cluster_file.grafana = match &args.grafana {
+            Some(port) => Some(Grafana::choose(&cluster_file, *port)?),
+            None => former_grafana.filter(|_| !args.no_grafana),
+        };
+        let mut to_stop = Vec::new();
+        if former_grafana.is_some() != cluster_file.grafana.is_some() {
+            to_stop.extend(alive.iter().filter(|process| !cluster_file.is_removed(**process)));
+            to_stop.extend((!cluster_file.no_mgmt).then(|| layout.console()));
+        }
+        if let Some(otlp) = args.otlp.clone().map(|url| Some(url).filter(|url| !url.is_empty()))
             && otlp != cluster_file.otlp
         {
             cluster_file.otlp = otlp;
-            if !alive.is_empty() {
+            if alive.iter().any(|process| !to_stop.contains(process)) {
                 eprintln!("running daemons use the new --otlp only after `pflex down` and `pflex up`");
             }
         }
         for process in processes {
+            if to_stop.contains(&process) {
+                to_start.push(process);
+            }
             if alive.contains(&process) || cluster_file.is_removed(process) {
                 continue;
             }
@@ -245,6 +277,10 @@ impl Up {
             has_quorum: false,
             to_start,
             mdms_without_store,
+            to_stop,
+            former_grafana,
+            needs_grafana: args.grafana.is_some(),
+            has_grafana: false,
             children,
             session,
             timeout,
@@ -252,6 +288,9 @@ impl Up {
     }
 
     async fn start(&mut self, wanted: Wanted) -> Result<ClusterStatus, Failure> {
+        self.has_grafana = self.start_grafana().await?;
+        // Before the change is saved, so that an interrupted run is not taken for a complete one.
+        down::stop(&self.layout, &self.to_stop, down::STOP_GRACE)?;
         let deadline = Instant::now() + self.timeout;
         self.create_files()?;
         self.forget_earlier_cluster();
@@ -382,7 +421,7 @@ impl Up {
     fn launch(&mut self, kind: Kind, wanted: impl Fn(&ClusterFile, Process) -> bool) -> Result<(), Failure> {
         let of_kind = self.to_start.iter().filter(|process| process.kind == kind);
         for process in of_kind.filter(|process| wanted(&self.cluster_file, **process)) {
-            self.children.start(&self.layout, *process, self.cluster_file.otlp.as_deref())?;
+            self.children.start(&self.layout, *process, &self.cluster_file)?;
         }
         Ok(())
     }
@@ -417,6 +456,9 @@ impl Up {
             return false;
         }
         self.children.kill();
+        if let Some(grafana) = self.cluster_file.grafana {
+            drop(grafana.containers(&self.layout, &self.cluster_file).wipe());
+        }
         if self.has_quorum {
             return false;
         }
@@ -504,6 +546,10 @@ impl Up {
             .column("nbd_uri", "NBD", uri)
             .column("console", "CONSOLE", console)
             .column("context", "CONTEXT", context);
+        let record = match self.cluster_file.grafana.filter(|_| self.has_grafana) {
+            Some(grafana) => record.column("grafana", "GRAFANA", grafana.url()),
+            None => record,
+        };
         output::print(&Document::One(record), format)
     }
 
@@ -516,7 +562,9 @@ impl Up {
                 _ = period.tick() => self.children.take_exited().iter().for_each(|what| eprintln!("{what}")),
             }
         }
-        down::stop(&self.layout, &self.layout.with_console(self.plan.counts), down::STOP_GRACE)
+        down::stop(&self.layout, &self.layout.with_console(self.plan.counts), down::STOP_GRACE)?;
+        let grafana = self.cluster_file.grafana.filter(|_| self.has_grafana);
+        grafana.map_or(Ok(()), |grafana| grafana.containers(&self.layout, &self.cluster_file).stop())
     }
 
     /// The names under which the cluster knows this directory's daemons of one kind.

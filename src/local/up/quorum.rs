@@ -114,7 +114,7 @@ impl Up {
         self.cluster_file.set_counts(self.plan.counts);
         self.cluster_file.save(self.layout.dir())?;
         generate_configs::write(&self.layout, &self.cluster_file, mdm)?;
-        self.children.start(&self.layout, mdm, self.cluster_file.otlp.as_deref())?;
+        self.children.start(&self.layout, mdm, &self.cluster_file)?;
         Ok(mdm)
     }
 
