@@ -204,6 +204,13 @@ impl ContextFile {
         before
     }
 
+    /// Records the URL of the console in an existing context.
+    pub(crate) fn set_console(&mut self, name: &str, url: String) {
+        if let Some(context) = self.contexts.get_mut(name) {
+            context.console = Some(url);
+        }
+    }
+
     /// Sets or clears the CA directory of every context that lists one of these MDMs. When setting it, creates a
     /// context if none matches.
     pub(crate) fn set_ca_dir(&mut self, mdm: &[Endpoint], tls: Option<&Path>) {

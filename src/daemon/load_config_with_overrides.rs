@@ -138,6 +138,11 @@ impl Settings {
         self.table.get("name").and_then(Value::as_str).map(ToOwned::to_owned)
     }
 
+    /// Whether this is the configuration of an MDM that was added to an existing cluster.
+    pub(crate) fn has_joined(&self) -> bool {
+        self.table.contains_key("join")
+    }
+
     pub(crate) fn data_dir(&self) -> Option<PathBuf> {
         self.table.get("data_dir").and_then(Value::as_str).map(PathBuf::from)
     }

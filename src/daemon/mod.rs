@@ -7,6 +7,7 @@ mod attachd;
 pub(crate) mod config_check;
 mod exit_status;
 mod io_flusher;
+pub(crate) mod join_flags;
 mod join_with_token;
 mod legacy_config_keys;
 mod list_config_keys;
@@ -18,7 +19,6 @@ mod systemd_notify;
 use std::{error::Error, os::unix::process::CommandExt as _, path::PathBuf, process::Command, time::Duration};
 
 use pflex_common::{
-    certificate::ProcessRole,
     net::TlsContext,
     shutdown::{self, Shutdown},
     telemetry::{self, Telemetry},
@@ -32,7 +32,7 @@ use crate::{
 pub(crate) use attachd::{AttachdArgs, attachd};
 use exit_status::fatal_error;
 use join_with_token::{DeviceArgs, JoinArgs};
-pub(crate) use join_with_token::{MDM_API_PORT, MDM_RAFT_PORT, make_private};
+pub(crate) use join_with_token::{JoinTarget, MDM_API_PORT, MDM_RAFT_PORT, device_entry, make_private};
 pub(crate) use load_config_with_overrides::{PID_FILE, Settings, set_certificate_dir};
 pub(crate) use pflex_credentials::{Certificates, RENEWAL_DUE};
 use pflex_mdm::daemon::{DaemonError, MdmConfig, MdmConfigFile};
@@ -100,7 +100,7 @@ pub(crate) struct MgmtArgs {
 }
 
 pub(crate) fn mgmt(args: MgmtArgs, target: Target) -> Result<(), Failure> {
-    let args = join_with_token::join_if_needed(ProcessRole::Mgmt, args.daemon, &args.join, &DeviceArgs::default())?;
+    let args = join_with_token::join_if_needed(Role::Mgmt, args.daemon, &args.join, &DeviceArgs::default())?;
     let settings = Settings::load::<pflex_mgmt::ConfigFile>("mgmt", &args, target.mdm)?;
     let (tls, _running) = start(&args, &settings)?;
     let file: pflex_mgmt::ConfigFile = settings.parse()?;
@@ -112,7 +112,7 @@ pub(crate) fn mgmt(args: MgmtArgs, target: Target) -> Result<(), Failure> {
 pub(crate) fn mdm(mut args: MdmArgs) -> Result<(), Failure> {
     args.join.spare = args.spare;
     let flusher = io_flusher::enable();
-    let args = join_with_token::join_if_needed(ProcessRole::Mdm, args.daemon, &args.join, &DeviceArgs::default())?;
+    let args = join_with_token::join_if_needed(Role::Mdm, args.daemon, &args.join, &DeviceArgs::default())?;
     let settings = Settings::load::<MdmConfigFile>("mdm", &args, None)?;
     let (tls, running) = start(&args, &settings)?;
     io_flusher::log_failure(flusher);
@@ -146,7 +146,7 @@ pub(crate) fn init_mdm(who: &str, file: MdmConfigFile) -> Result<(), Failure> {
 
 pub(crate) fn sds(args: SdsArgs, target: Target) -> Result<(), Failure> {
     let flusher = io_flusher::enable();
-    let args = join_with_token::join_if_needed(ProcessRole::Sds, args.daemon, &args.join, &args.devices)?;
+    let args = join_with_token::join_if_needed(Role::Sds, args.daemon, &args.join, &args.devices)?;
     let settings = Settings::load::<pflex_sds::daemon::ConfigFile>("sds", &args, target.mdm.clone())?;
     let (tls, _running) = start(&args, &settings)?;
     io_flusher::log_failure(flusher);
@@ -176,7 +176,7 @@ fn sds_config(settings: &Settings) -> Result<pflex_sds::daemon::SdsConfig, Failu
 
 pub(crate) fn sdc(args: SdcArgs, target: Target) -> Result<(), Failure> {
     let flusher = io_flusher::enable();
-    let args = join_with_token::join_if_needed(ProcessRole::Sdc, args.daemon, &args.join, &DeviceArgs::default())?;
+    let args = join_with_token::join_if_needed(Role::Sdc, args.daemon, &args.join, &DeviceArgs::default())?;
     let settings = Settings::load::<pflex_sdc::daemon::ConfigFile>("sdc", &args, target.mdm)?;
     let (tls, _running) = start(&args, &settings)?;
     io_flusher::log_failure(flusher);

@@ -2,6 +2,10 @@
 
 use std::{fmt, path::PathBuf};
 
+use pflex_proto::pb::ComponentKind;
+
+use super::{MDM_API_PORT, MDM_RAFT_PORT};
+
 /// A kind of daemon.
 #[derive(clap::ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Role {
@@ -24,6 +28,25 @@ impl Role {
             Self::Sds => "sds",
             Self::Sdc => "sdc",
             Self::Mgmt => "mgmt",
+        }
+    }
+
+    pub(crate) const fn kind(self) -> ComponentKind {
+        match self {
+            Self::Mdm => ComponentKind::Mdm,
+            Self::Sds => ComponentKind::Sds,
+            Self::Sdc => ComponentKind::Sdc,
+            Self::Mgmt => ComponentKind::Mgmt,
+        }
+    }
+
+    /// The configuration keys and numbers of the ports that a daemon that has joined offers to other hosts.
+    pub(crate) const fn ports(self) -> &'static [(&'static str, u16)] {
+        match self {
+            Self::Mdm => &[("api", MDM_API_PORT), ("raft", MDM_RAFT_PORT)],
+            Self::Sds => &[("data", 9_700), ("control", 9_100), ("management", 9_200)],
+            Self::Sdc => &[("control", 8_003), ("management", 8_004)],
+            Self::Mgmt => &[],
         }
     }
 

@@ -30,14 +30,14 @@ impl Account {
         if !rustix::process::geteuid().is_root() {
             return Err(Failure::new(Exit::NotAllowed, "setting up services requires root").remedy("run it with sudo"));
         }
-        let id = |flag| {
-            let output = Command::new("id").args([flag, NAME]).output().ok()?;
-            String::from_utf8_lossy(&output.stdout).trim().parse().ok()
-        };
         id("-u").zip(id("-g")).map(|(uid, gid)| Self { uid, gid }).ok_or_else(|| {
             Failure::new(Exit::Conflict, format!("this host has no user {NAME} to run the services as"))
-                .remedy("install the package, or run the daemon yourself with --join")
+                .remedy("install the package, use `pflex setup join`, or run the daemon yourself with --join")
         })
+    }
+
+    pub(super) fn exists() -> bool {
+        id("-u").is_some()
     }
 
     /// Configures the command to run as the service account, without root's environment.
@@ -56,11 +56,18 @@ impl Account {
         chown(dir, Some(self.uid), Some(self.gid))
     }
 
-    /// Creates an in-memory temporary file that only the service account can read.
-    pub(super) fn secret_file(&self, secret: &str) -> io::Result<NamedTempFile> {
-        let mut file = NamedTempFile::new_in("/run")?;
-        file.write_all(secret.as_bytes())?;
-        self.chown(file.path()).map(|()| file)
+    /// Atomically replaces a configuration, which the service account may only read.
+    pub(super) fn replace_config(&self, path: &Path, text: &str) -> io::Result<()> {
+        self.config_beside(path, &mut text.as_bytes())?.persist(path)?;
+        durable_file::sync_parent(path).map_err(io::Error::other)
+    }
+
+    fn config_beside(&self, path: &Path, content: &mut impl io::Read) -> io::Result<NamedTempFile> {
+        let mut copy = NamedTempFile::new_in(path.parent().unwrap_or(path))?;
+        io::copy(content, &mut copy)?;
+        fchown(&copy, None, Some(self.gid))?;
+        copy.as_file().set_permissions(Permissions::from_mode(0o640))?;
+        copy.as_file().sync_all().map(|()| copy)
     }
 
     /// Atomically replaces a file owned by the service account.
@@ -79,15 +86,15 @@ impl Account {
         let moved = || {
             // Do not follow symlinks: with one, the service account could make root copy any file for it.
             let mut source = File::from(rustix::fs::open(from, OFlags::RDONLY | OFlags::NOFOLLOW, Mode::empty())?);
-            let mut copy = NamedTempFile::new_in(to.parent().unwrap_or(to))?;
-            io::copy(&mut source, &mut copy)?;
-            fchown(&copy, None, Some(self.gid))?;
-            copy.as_file().set_permissions(Permissions::from_mode(0o640))?;
-            copy.as_file().sync_all()?;
-            copy.persist_noclobber(to)?;
+            self.config_beside(to, &mut source)?.persist_noclobber(to)?;
             durable_file::sync_parent(to).map_err(io::Error::other)?;
             fs::remove_file(from)
         };
         moved().map_err(|error| Failure::io(format!("move {} to {}", from.display(), to.display()), error))
     }
+}
+
+fn id(flag: &str) -> Option<u32> {
+    let output = Command::new("id").args([flag, NAME]).output().ok()?;
+    String::from_utf8_lossy(&output.stdout).trim().parse().ok()
 }

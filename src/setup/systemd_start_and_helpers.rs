@@ -1,4 +1,4 @@
-//! Starts a daemon's systemd unit, and provides the unit's helpers for disk ownership and required mounts.
+//! Waits for a started daemon, and provides its systemd unit's helpers for disk ownership and required mounts.
 
 use std::{
     fs,
@@ -22,15 +22,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Timeout of one health probe: a daemon that waits for the cluster accepts the connection and does not answer.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Enables and starts a daemon's systemd unit, and waits until the daemon reports healthy.
-pub(super) fn start(role: Role, settings: &Settings, timeout: Duration) -> Result<(), Failure> {
-    let (unit, started) = (role.unit(), Instant::now());
-    let failed = |exit, why: &str| {
-        Failure::new(exit, format!("start {unit}: {why}"))
-            .remedy(format!("see `journalctl -u {unit}`, fix the cause and run this command again"))
-    };
-    // `systemctl enable` also reloads systemd, which runs the generator that adds the unit's required mounts.
-    systemctl(&["enable", "--now", &unit]).map_err(|why| failed(Exit::Failed, &why))?;
+/// Waits until a daemon reports healthy.
+pub(super) fn wait_until_healthy(
+    role: Role,
+    settings: &Settings,
+    timeout: Duration,
+    is_running: impl Fn() -> bool,
+) -> Result<(), Failure> {
+    let (started, failed) = (Instant::now(), |exit, why: &str| Failure::new(exit, format!("start the {role}: {why}")));
     let Some((_, endpoint)) = settings.listener("api").or_else(|| settings.listener("management")) else {
         return Ok(());
     };
@@ -41,7 +40,9 @@ pub(super) fn start(role: Role, settings: &Settings, timeout: Duration) -> Resul
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| Failure::io("start the runtime", error))?;
     while !runtime.block_on(is_healthy(&endpoint.wildcard_to_loopback(), &tls)) {
-        systemctl(&["is-active", &unit]).map_err(|_| failed(Exit::Failed, "the daemon exited"))?;
+        if !is_running() {
+            return Err(failed(Exit::Failed, "the daemon exited"));
+        }
         if started.elapsed() > timeout {
             return Err(failed(
                 Exit::TimedOut,

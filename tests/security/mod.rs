@@ -5,3 +5,4 @@ mod encryption;
 mod hosts;
 mod io_tokens;
 mod per_io_tokens;
+mod three_hosts;

@@ -40,6 +40,16 @@ pub(super) fn finish(dir: &Path) -> Result<(), StoreError> {
     swap().map_err(StoreError::io("replace the store in", dir))
 }
 
+/// Moves the store in `dir` out of the way.
+pub(super) fn set_aside(dir: &Path) -> Result<(), StoreError> {
+    let previous = dir.join(PREVIOUS);
+    // Without the store's `STORE` file, the directory is from an interrupted move, which continues.
+    if previous.join(HEADER).exists() {
+        durable_fs::remove_dir(&previous).map_err(StoreError::io("remove", &previous))?;
+    }
+    move_store(dir, &previous).map_err(StoreError::io("move the store in", dir))
+}
+
 fn move_store(from: &Path, to: &Path) -> io::Result<()> {
     durable_fs::make_dir(to)?;
     for prefix in PARTS {

@@ -51,6 +51,9 @@ def setting_up(host, load):
     before = host.run(PIDS)
     host.run("pflex setup mgmt --join file:token; pflex config check --strict /etc/pflex/*.toml")
     assert host.run(PIDS) == before, "setting up twice changed something"
+    host.run("pflex setup init --address 10.0.0.1", 4)
+    host.run(f"pflex setup stop; if systemctl is-active {UNITS}; then exit 1; fi; pflex setup start")
+    host.wait("pflex status --check")
     host.run("pflex pool create default --domain default --copies 1; pflex volume create db --size 1GiB; pflex volume map db sdc1 --wait")
     with load:
         assert host.run("stat -c %U /dev/sdb /dev/sdc /proc/$(systemctl show -P MainPID pflex-sds)").split() == ["pflex", "root", "pflex"]

@@ -116,7 +116,7 @@ const fn default_size_bytes() -> u64 {
 }
 
 /// Smaller devices could not hold their journal and a few chunks.
-const MIN_SIZE_BYTES: u64 = 256 << 20;
+pub const MIN_SIZE_BYTES: u64 = 256 << 20;
 /// Maximum devices per server. Each has a thread; the limit matches PowerFlex's.
 const MAX_DEVICES: usize = 64;
 

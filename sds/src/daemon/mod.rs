@@ -33,8 +33,8 @@ use pflex_proto::ids::{ClusterGeneration, ClusterId, DeviceUuid, ProcessId, SdsI
 use tokio_util::sync::CancellationToken;
 use tracing::{error, warn};
 
-pub use config::{ConfigError, ConfigFile, DeviceFile, SdsConfig};
-pub use devices::hot_add::Reload;
+pub use config::{ConfigError, ConfigFile, DeviceFile, MIN_SIZE_BYTES, SdsConfig};
+pub use devices::{check_new_device, hot_add::Reload};
 
 use crate::{
     store::{MetaError, OpenError},

@@ -55,16 +55,19 @@ pub(super) struct RunningClient {
     pub(super) volume: Option<MappedVolumeInfo>,
 }
 
-/// Returns the client in `dir`, else the packaged one, else those of the local cluster; never none.
+/// Returns the client in `dir`, else the packaged one, else those of the local cluster or of `pflex setup`; never none.
 pub(super) fn find(env: &CommandEnv, what: &str, dir: Option<&Path>) -> Result<Vec<HostClient>, Failure> {
     if let Some(dir) = dir {
         let failed = |error| Failure::io(format!("{what}: --client-dir {}", dir.display()), error);
         return Ok(vec![HostClient::in_dir(dir.canonicalize().map_err(failed)?)]);
     }
-    let configs = match Role::Sdc.system_config() {
+    let mut configs = match Role::Sdc.system_config() {
         packaged if packaged.exists() => vec![packaged],
         _ => local::client_configs(env.target.members_under_sudo()?.as_deref()),
     };
+    if configs.is_empty() {
+        configs.extend(crate::setup::client_config());
+    }
     if configs.is_empty() {
         return Err(Failure::new(Exit::NotFound, format!("{what}: this host has no storage client")).remedy(
             "set one up with `pflex setup sdc`, start a local cluster with `pflex up`, or give a client's data \

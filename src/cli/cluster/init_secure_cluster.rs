@@ -8,6 +8,7 @@ use pflex_mdm::{
     certificate_authority::PublicKey,
     daemon::{BootstrapError, FIRST_MDM, InitialCredentials, MdmConfig, MdmConfigFile, MemberFile, bootstrap_secured},
 };
+use pflex_mdm_raft::RaftGroup;
 use pflex_proto::ids::{ClusterId, StoreUuid};
 use rand::RngExt as _;
 use toml::Table;
@@ -16,7 +17,7 @@ use uuid::Uuid;
 use super::CommandEnv;
 use crate::{
     contexts_and_cluster_selection::{self, ContextFile},
-    daemon::{Certificates, MDM_API_PORT, MDM_RAFT_PORT, make_private, set_certificate_dir},
+    daemon::{Certificates, MDM_API_PORT, MDM_RAFT_PORT, Settings, make_private, set_certificate_dir},
     error::{Exit, Failure},
     mdm_address_cache,
     output::{Document, Record},
@@ -73,6 +74,14 @@ async fn begin(env: &CommandEnv, address: &str, dir: &Path, user: String, for_se
             "the existing private key has an unsupported type for this MDM's TLS certificate".to_owned(),
         )
     })?;
+    // The configuration gets its name last. Under this one, it identifies the store of an interrupted run, which
+    // never served.
+    let unfinished = dir.join("mdm.toml.unfinished");
+    if unfinished.exists() {
+        let interrupted: MdmConfigFile = Settings::read("mdm", &unfinished)?.parse()?;
+        RaftGroup::abandon_store(&dir, interrupted.cluster).map_err(|error| refuse(Exit::Failed, error.to_string()))?;
+    }
+    write_config(&unfinished, &file)?;
     let password = generate_password();
     let founding = InitialCredentials { user: user.clone(), password: password.clone(), key };
     let given = bootstrap_secured(&config, founding).await.map_err(|error| {
@@ -81,8 +90,9 @@ async fn begin(env: &CommandEnv, address: &str, dir: &Path, user: String, for_se
     })?;
     certificates.write(&given)?;
 
-    // The MDM's configuration file is written last, because its presence marks the cluster's creation as complete.
-    write_config(&path, &file)?;
+    std::fs::rename(&unfinished, &path)
+        .and_then(|()| durable_file::sync_parent(&path).map_err(std::io::Error::other))
+        .map_err(|error| Failure::io(format!("write {}", path.display()), error))?;
     eprintln!("the password of {user} is shown only once");
     // Drop the cached MDM addresses and saved logins of an earlier cluster at this address.
     mdm_address_cache::forget_others(file.cluster, std::slice::from_ref(&api));
@@ -131,7 +141,7 @@ pub(super) fn single_member_config(cluster: ClusterId, address: &str, dir: &Path
 pub(super) fn write_config(path: &Path, file: &MdmConfigFile) -> Result<(), Failure> {
     let mut table = Table::try_from(file).map_err(|error| Failure::new(Exit::Failed, error.to_string()))?;
     set_certificate_dir(&mut table, &Certificates::in_data_dir(&file.data_dir));
-    let text = format!("# The cluster's first MDM. Add others with `pflex cluster join-token create`.\n{table}");
+    let text = format!("# The cluster's first MDM. Add other hosts with `pflex setup invite`.\n{table}");
     durable_file::replace_private(path, text.as_bytes()).map_err(|error| Failure::io(&error, error.io().kind().into()))
 }
 

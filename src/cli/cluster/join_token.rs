@@ -64,7 +64,8 @@ impl RoleArg {
 #[derive(Subcommand, Debug)]
 pub(in crate::cli) enum Verb {
     /// Create a join token. It is printed only once.
-    #[command(after_help = "The token lets exactly one process join, and only in the given role.\n\n\
+    #[command(after_help = "The token lets exactly one process join, and only in the given role.\n\
+        For whole hosts, see `pflex setup invite`.\n\n\
         Examples:\n  \
         pflex cluster join-token create --role sds\n  \
         pflex sds --join TOKEN@10.0.0.1:8001 --data-dir /var/lib/pflex/sds --device /dev/sdb     on the new host")]
@@ -94,7 +95,7 @@ pub(in crate::cli) enum Verb {
         #[command(flatten)]
         view: ViewArgs,
     },
-    /// Delete a join token. It can no longer be used, and a console that joined with it loses access.
+    /// Delete a join token. This revokes its whole invitation, and a console that joined with it.
     #[command(after_help = "Example:\n  pflex cluster join-token delete 17 --yes")]
     Delete {
         /// The join token's id, as shown by `list`.

@@ -317,7 +317,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
     }
 }
 
-pub(super) async fn fetch_status(session: &Session, fresh: Freshness) -> Result<ClusterStatus, Failure> {
+pub(crate) async fn fetch_status(session: &Session, fresh: Freshness) -> Result<ClusterStatus, Failure> {
     let request = ClusterStatusRequest { stale: fresh.is_stale() };
     let status = mdm_read!(session, "show the cluster status", fresh, Cluster.status(request))?;
     if fresh == Freshness::Linearizable {

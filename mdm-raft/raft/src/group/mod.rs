@@ -114,6 +114,17 @@ impl Group {
         startup::create_store(dir, identity)
     }
 
+    /// Moves the store in `dir` to `previous-store` if it is that of `cluster`, whose creation was interrupted.
+    ///
+    /// # Errors
+    /// When the directory cannot be read or written.
+    pub fn abandon_store(dir: &Path, cluster: pflex_proto::ids::ClusterId) -> Result<(), StoreError> {
+        match crate::store_identity::read(dir)? {
+            Some((identity, _)) if identity.cluster == cluster => crate::store_swap::set_aside(dir),
+            Some(_) | None => Ok(()),
+        }
+    }
+
     /// Creates the store of a single-member Raft group whose initial state is `restored` from a backup (safety rule
     /// S19).
     ///

@@ -21,7 +21,7 @@ use std::{
 use pflex_common::durable_file;
 use pflex_proto::ids::{ClusterId, DeviceId, DeviceUuid, Incarnation, SdsId};
 
-use super::{DeviceFile, SdsConfig, SdsError};
+use super::{DeviceFile, MIN_SIZE_BYTES, SdsConfig, SdsError};
 use crate::{
     device::{FileConfig, detect_thin_provisioning, raw_disk_claim},
     store::{
@@ -300,6 +300,32 @@ pub(super) fn open_one(
         return Err(refused(OpenError::Removed { device: superblock.device }));
     }
     Store::open_files(&files, Arc::clone(meta), context.store_config(superblock.uuid)).map_err(refused)
+}
+
+/// Checks, without writing, that a server would format this device: a blank disk that nothing uses, or a new file.
+///
+/// # Errors
+/// With the reason why it would not.
+pub fn check_new_device(device: &DeviceFile) -> Result<(), SdsError> {
+    let path = &device.path;
+    let refused = |source| SdsError::Device { path: path.clone(), source };
+    let not_ready = |what: &str| Err(refused(OpenError::NotReady { what: what.to_owned() }));
+    if raw_disk_claim::is_block_device(path) {
+        if !is_blank(path).map_err(refused)? {
+            return not_ready("it holds data; name a blank disk, or zero its first 4 MiB and its last MiB");
+        }
+        if !raw_disk_claim::is_unclaimed(path) {
+            return not_ready("it is in use, or cannot be opened for writing");
+        }
+        if File::open(path).and_then(|mut disk| disk.seek(SeekFrom::End(0))).is_ok_and(|end| end < MIN_SIZE_BYTES) {
+            return not_ready(&format!("it is smaller than {} MiB", MIN_SIZE_BYTES >> 20));
+        }
+    } else if path.exists() || FileConfig::default_layout(path).journal_path.is_some_and(|journal| journal.exists()) {
+        return not_ready("it or its journal exists already; name a disk, or a file that the server may create");
+    } else if path.is_symlink() || raw_disk_claim::is_among_device_nodes(path) {
+        return Err(refused(OpenError::Missing));
+    }
+    check_backing_storage(device)
 }
 
 /// Refuses to create a device on storage that cannot guarantee its space, unless `allow_thin` is set.

@@ -1,0 +1,72 @@
+//! Runs a host's daemons without systemd, as `pflex up` does: detached, with a pid file and a log in each directory.
+
+use std::{
+    net::TcpStream,
+    path::{Path, PathBuf},
+    time::{Duration, Instant},
+};
+
+use rustix::process::Signal;
+
+use crate::{
+    daemon::{PID_FILE, Role, RunningDaemon, Settings, join_flags::console_address},
+    error::{Exit, Failure},
+    local,
+    units::format_duration,
+};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+pub(super) fn find(dir: &Path) -> Result<Option<RunningDaemon>, Failure> {
+    RunningDaemon::find(&dir.join("pid"))
+}
+
+pub(super) fn log_file(dir: &Path) -> PathBuf {
+    dir.join("log")
+}
+
+/// Starts the daemon in `dir` unless it runs, and waits until it listens.
+pub(super) fn start(role: Role, config: &Path, dir: &Path, timeout: Duration) -> Result<(), Failure> {
+    if let Some(running) = find(dir)?
+        && !running.wait(local::EXIT_WAIT)?
+    {
+        return Ok(());
+    }
+    let settings = Settings::read(role.as_str(), config)?;
+    let port = match role {
+        Role::Mgmt => Some(console_address(&settings)),
+        Role::Mdm => settings.listener("api").map(|(_, api)| api),
+        Role::Sds | Role::Sdc => settings.listener("management").map(|(_, management)| management),
+    };
+    let (failed, log) = (|error| Failure::io(format!("start the {role}"), error), log_file(dir));
+    let (mut command, log_start) = local::daemon_command(role.as_str(), config, log.clone()).map_err(failed)?;
+    command.arg("--set").arg(format!("{PID_FILE}={}", dir.join("pid").display()));
+    let (mut child, started) = (command.spawn().map_err(failed)?, Instant::now());
+    let see_log = format!("its log is {}", log.display());
+    loop {
+        let listens =
+            port.as_ref().is_none_or(|port| TcpStream::connect(port.wildcard_to_loopback().to_string()).is_ok());
+        // The pause also lets a daemon exit whose port another process answers.
+        std::thread::sleep(POLL_INTERVAL);
+        if let Some(status) = child.try_wait().map_err(failed)? {
+            let words = local::last_error_line(&log, log_start).unwrap_or_else(|| status.to_string());
+            let why = format!("the {role} did not start: {words}");
+            return Err(Failure::new(local::exit_of(status.code()), why).remedy(see_log));
+        }
+        if listens && find(dir)?.is_some() {
+            return Ok(());
+        }
+        if started.elapsed() > timeout {
+            let why = format!("the {role} does not listen after {}", format_duration(timeout));
+            return Err(Failure::new(Exit::TimedOut, why).remedy(see_log));
+        }
+    }
+}
+
+pub(super) fn stop(role: Role, dir: &Path, timeout: Option<Duration>) -> Result<(), Failure> {
+    local::terminate(Vec::from_iter(find(dir)?.map(|found| (role, found))), timeout.unwrap_or(local::STOP_GRACE))
+}
+
+pub(super) fn reload(dir: &Path) -> Result<(), Failure> {
+    find(dir)?.map_or(Ok(()), |running| running.signal(Signal::HUP))
+}

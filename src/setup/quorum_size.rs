@@ -1,0 +1,120 @@
+//! Keeps the number of voters odd as hosts join.
+//!
+//! Two voters fail with either host, and four survive no more failures than three. So every MDM joins as a spare, which
+//! also means that a join that fails halfway cannot cost the quorum. Spares get their votes in pairs.
+
+use std::time::{Duration, Instant};
+
+use pflex_proto::pb::{AddNodeRequest, ClusterMember, ClusterStatus};
+
+use crate::{
+    cli::cluster::{MembershipChange, fetch_status},
+    error::{Exit, Failure},
+    mdm_client::{Freshness, Session},
+    units::format_duration,
+};
+
+/// Five voters survive two failures; more only slow every change.
+const MAX_VOTERS: usize = 5;
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Waits until the MDM at `host` is a member, and gives spares their votes where that makes the quorum safer.
+pub(super) async fn settle(session: &Session, host: &str, timeout: Duration) -> Result<ClusterStatus, Failure> {
+    let started = Instant::now();
+    loop {
+        let missing = match step(session, host).await {
+            Ok(Ok(status)) => return Ok(status),
+            Ok(Err(missing)) => missing,
+            // Hosts that join at the same time take turns at changing the members.
+            Err(failure) => failure.without_remedy(),
+        };
+        if started.elapsed() > timeout {
+            let why = format!("the quorum is not complete after {}: {missing}", format_duration(timeout));
+            return Err(Failure::new(Exit::TimedOut, why));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Takes one step. The inner error says what is still missing.
+async fn step(session: &Session, host: &str) -> Result<Result<ClusterStatus, String>, Failure> {
+    let status = fetch_status(session, Freshness::Linearizable).await?;
+    let api = |member: &ClusterMember| member.addresses.clone().unwrap_or_default().api;
+    let own = session.mdm().members().into_iter().find(|mdm| mdm.host() == host).map(|mdm| mdm.to_string());
+    let is_own = |member: &&ClusterMember| Some(api(member)) == own;
+    if !status.members.iter().filter(is_own).any(|own| is_up(own) && (is_voter(own) || own.spare)) {
+        return Ok(Err("this host's MDM is not a member yet".to_owned()));
+    }
+    let Some(spare) = next_voter(&status.members) else { return Ok(Ok(status)) };
+    let request = AddNodeRequest { id: spare.id, api_address: api(spare), ..AddNodeRequest::default() };
+    Ok(Err(MembershipChange::Add(request).step(session).await?.step))
+}
+
+/// Chooses the spare that gets a vote next. All hosts choose the same one.
+fn next_voter(members: &[ClusterMember]) -> Option<&ClusterMember> {
+    let voters = || members.iter().filter(|member| is_voter(member));
+    let spares = || members.iter().filter(|member| member.spare && is_up(member));
+    // While a voter is down, a spare is about to take its place.
+    let grows = voters().count() < MAX_VOTERS && spares().count() >= 2 && voters().all(is_up);
+    spares().min_by_key(|spare| spare.id).filter(|_| grows || voters().count().is_multiple_of(2))
+}
+
+/// Says how many failures the MDMs survive.
+pub(super) fn describe(members: &[ClusterMember]) -> String {
+    let voters = members.iter().filter(|member| is_voter(member)).count();
+    let spares = match members.iter().filter(|member| member.spare).count() {
+        0 => String::new(),
+        1 => ", and 1 is a spare".to_owned(),
+        spares => format!(", and {spares} are spares"),
+    };
+    match voters {
+        0 | 1 => format!("1 MDM votes{spares}: the cluster needs three hosts to survive the failure of one"),
+        _ => format!("{voters} MDMs vote{spares}: the quorum survives the failure of {}", (voters - 1) / 2),
+    }
+}
+
+fn is_voter(member: &ClusterMember) -> bool {
+    member.role != "learner"
+}
+
+fn is_up(member: &ClusterMember) -> bool {
+    member.state == "up"
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Promotes until nothing is due. `V` is a voter, `S` a spare and `L` a learner; in lower case it is down.
+    fn settled(members: &str) -> String {
+        let member = |(id, letter): (u64, char)| ClusterMember {
+            id,
+            role: if letter.eq_ignore_ascii_case(&'v') { "follower" } else { "learner" }.to_owned(),
+            state: if letter.is_uppercase() { "up" } else { "unreachable" }.to_owned(),
+            spare: letter.eq_ignore_ascii_case(&'s'),
+            ..ClusterMember::default()
+        };
+        let mut letters: Vec<char> = members.chars().collect();
+        while let Some(spare) = next_voter(&(0..).zip(letters.clone()).map(member).collect::<Vec<_>>()) {
+            letters[spare.id as usize] = 'V';
+        }
+        letters.into_iter().collect()
+    }
+
+    #[test]
+    fn voters_grow_in_pairs_up_to_five() {
+        let mut members = "V".to_owned();
+        for expected in ["VS", "VVV", "VVVS", "VVVVV", "VVVVVS", "VVVVVSS"] {
+            members = settled(&format!("{members}S"));
+            assert_eq!(members, expected);
+        }
+    }
+
+    #[test]
+    fn an_even_quorum_is_completed_and_no_vote_depends_on_a_member_that_is_down() {
+        assert_eq!(settled("VVS"), "VVV");
+        for unchanged in ["VsS", "VLS", "VVvSS", "VVs"] {
+            assert_eq!(settled(unchanged), unchanged);
+        }
+    }
+}

@@ -1,0 +1,448 @@
+//! `pflex setup init` and `join`: everything that one host of a cluster runs.
+//!
+//! A run checks all that it can before it changes anything, and keeps no state but the daemons' configurations. So a
+//! repeated run does what is missing: it applies a flag, or fails because a configuration says otherwise.
+
+use std::{
+    io::{self, IsTerminal as _},
+    path::PathBuf,
+    time::Duration,
+};
+
+use pflex_admin::{mdm_read, mdm_write};
+use pflex_common::{
+    certificate::{cluster_cas, fingerprint},
+    net::{Endpoint, TlsContext},
+    tls_pem_files::CA_CERTIFICATE,
+};
+use pflex_proto::pb::{CreateJoinTokenRequest, CreatePoolRequest, ListRequest, WritePolicy};
+use toml::{Table, Value};
+
+use super::{DirArg, STARTUP_TIMEOUT, block_on, installation::Installation, preflight, quorum_size};
+use crate::{
+    daemon::{
+        JoinTarget, MDM_API_PORT, Role, device_entry,
+        join_flags::{
+            JoinFlags, advertised_host, check_address, console_address, default_console, is_disk, is_same_device,
+        },
+    },
+    error::{Exit, Failure},
+    global_options::Options,
+    mdm_client::{DEFAULT_TIMEOUT, Freshness, Session},
+    read_text_file,
+    trace_context::Trace,
+    units::{parse_host, parse_size},
+};
+
+/// The protection domain that every new cluster has, and the name of its first pool.
+const DEFAULT: &str = "default";
+/// The first host's tokens are used at once.
+const OWN_TOKEN_MS: u64 = 60_000;
+/// The most hosts with one host name, which get the suffixes `-2`, `-3` and so on.
+const MAX_NAMESAKES: u32 = 32;
+
+#[derive(clap::Args, Debug)]
+pub(crate) struct InitArgs {
+    /// Address at which other hosts reach this one: a host name, or an IPv4 or IPv6 address.
+    #[arg(long, value_name = "HOST", value_parser = parse_host)]
+    address: String,
+    #[command(flatten)]
+    host: HostArgs,
+    /// Where the console listens [default: 127.0.0.1:5000].
+    #[arg(long, value_name = "HOST:PORT", requires = "device")]
+    console: Option<Endpoint>,
+}
+
+#[derive(clap::Args, Debug)]
+pub(crate) struct JoinArgs {
+    /// From `pflex setup invite`; file:PATH reads it from a file [default: ask for it, or read standard input].
+    invitation: Option<String>,
+    /// Address at which other hosts reach this one [default: the local address used to reach the MDM].
+    #[arg(long, value_name = "HOST", value_parser = parse_host)]
+    address: Option<String>,
+    #[command(flatten)]
+    host: HostArgs,
+    /// Run no MDM here, as on a host for applications. An MDM's host holds the cluster's keys.
+    #[arg(long)]
+    no_mdm: bool,
+}
+
+#[derive(clap::Args, Debug)]
+struct HostArgs {
+    /// A blank disk to format, or a file to create. Repeat for each device.
+    #[arg(long, value_name = "PATH")]
+    device: Vec<PathBuf>,
+    /// Size of newly created device files, like 100GiB [default: 16GiB].
+    #[arg(long, value_name = "SIZE", requires = "device", value_parser = parse_size)]
+    device_size: Option<u64>,
+    /// Name of this host's server and client [default: the host name].
+    #[arg(long)]
+    name: Option<String>,
+    #[command(flatten)]
+    dir: DirArg,
+}
+
+/// One run of `init` or `join`.
+struct Host {
+    installation: Installation,
+    args: HostArgs,
+    /// The daemons that an earlier run has configured.
+    configured: Vec<Role>,
+    timeout: Duration,
+    trace: Trace,
+    _lock: std::fs::File,
+}
+
+pub(super) fn init(args: InitArgs, options: &Options, trace: Trace) -> Result<(), Failure> {
+    let InitArgs { address, host, console } = args;
+    let host = Host::open(host, options, trace)?;
+    let is_whole = !host.args.device.is_empty();
+    if !is_whole && host.args.name.is_some() {
+        return Err(Failure::new(Exit::Usage, "--name needs --device: without one, only an MDM is set up"));
+    }
+    if !host.configured.is_empty() && !host.is_founder()? {
+        return Err(Failure::new(Exit::Conflict, "this host has already joined a cluster")
+            .remedy(format!("continue with {}", host.installation.verb("join"))));
+    }
+    host.compare_flags(Some(&address), console.as_ref())?;
+    check_address(&address)?;
+    let missing = host.missing(if is_whole { &Role::ALL } else { &[Role::Mdm] });
+    let (devices, console) = (host.new_devices()?, console.unwrap_or_else(default_console));
+    for role in &missing {
+        preflight::bind_ports(*role, &address)?;
+    }
+    if missing.contains(&Role::Mgmt) {
+        preflight::bind(Role::Mgmt, &console)?;
+    }
+
+    if missing.contains(&Role::Mdm) {
+        let words = ["cluster", "init", "--for-service", "--address", &address].map(ToOwned::to_owned);
+        host.installation.enrol(Role::Mdm, &words, None)?;
+    }
+    host.installation.add_context(Role::Mdm);
+    host.installation.start(Role::Mdm, host.timeout)?;
+    host.installation.wait_until_healthy(Role::Mdm, host.timeout)?;
+    if !is_whole {
+        eprintln!("only an MDM is set up; with --device, this host also gets a server, a client and a console");
+        host.say_how_it_runs();
+        return Ok(());
+    }
+    let name = host.name()?;
+    for role in missing.into_iter().filter(|role| *role != Role::Mdm) {
+        let token = host.with_cluster(&address, async |session| {
+            let (kind, valid_ms) = (role.kind().into(), OWN_TOKEN_MS);
+            let request = CreateJoinTokenRequest { kind, valid_ms, ..CreateJoinTokenRequest::default() };
+            mdm_write!(session, "create a join token", Joining.create_token(request))
+        })?;
+        let mut words = host.words(role, &address, &name, &devices);
+        words.extend((role == Role::Mgmt).then(|| format!("--console={console}")));
+        host.installation.enrol(role, &words, Some(&format!("{}@{}", token.token, token.mdm.join(","))))?;
+    }
+    host.with_cluster(&address, create_pool)?;
+    host.finish(&address, &devices)?;
+    let console = console_address(&host.installation.settings(Role::Mgmt)?);
+    eprintln!("the console is at https://{}/", console.wildcard_to_loopback());
+    eprintln!("next: `pflex setup invite`");
+    Ok(())
+}
+
+pub(super) fn join(args: JoinArgs, options: &Options, trace: Trace) -> Result<(), Failure> {
+    let JoinArgs { invitation, address, host, no_mdm } = args;
+    let host = Host::open(host, options, trace)?;
+    if no_mdm && host.configured.contains(&Role::Mdm) {
+        let why = format!("--no-mdm: this host has an MDM, in {}", host.installation.config(Role::Mdm).display());
+        return Err(Failure::new(Exit::Conflict, why).remedy("remove it with `pflex mdm remove`, and delete that file"));
+    }
+    host.compare_flags(address.as_deref(), None)?;
+    let address = address.map_or_else(|| host.configured_address(), |address| Ok(Some(address)))?;
+    address.as_deref().map(check_address).transpose()?;
+    let devices = host.new_devices()?;
+    // The MDM is last: an invalid name is then refused before any token is spent.
+    let wanted = [(Role::Sds, !host.args.device.is_empty()), (Role::Sdc, true), (Role::Mdm, !no_mdm)];
+    let mut missing = host.missing(&wanted.into_iter().filter_map(|(role, is)| is.then_some(role)).collect::<Vec<_>>());
+    if let (Some(address), None, true) = (&address, &invitation, missing.is_empty()) {
+        return host.finish(address, &devices);
+    }
+
+    let text = read_invitation(invitation.as_deref())?;
+    let target: JoinTarget = text.parse().map_err(|_| {
+        Failure::new(Exit::Usage, "this is not a whole invitation")
+            .remedy("copy the line that `pflex setup invite` prints")
+    })?;
+    host.check_same_cluster(&target)?;
+    let address = address.map_or_else(|| target.own_address(), Ok)?;
+    if Endpoint::new(&address, 0).is_local() && !target.mdm.iter().any(Endpoint::is_local) {
+        return Err(Failure::new(Exit::Usage, format!("--address: other hosts cannot reach {address}")));
+    }
+    let (mut name, admits_spare) = host.ask_leader(&target, &address, &missing)?;
+    if !admits_spare && missing.contains(&Role::Mdm) {
+        eprintln!("the cluster has enough MDMs, so this host runs none");
+        missing.retain(|role| *role != Role::Mdm);
+    }
+    for role in missing {
+        while let Err(failure) =
+            host.installation.enrol(role, &host.words(role, &address, &name, &devices), Some(&text))
+        {
+            // A host with the same host name may have taken the name since the check.
+            match (failure.exit() == Exit::Conflict).then(|| host.ask_leader(&target, &address, &[role])) {
+                Some(Ok((free, _))) if free != name && role != Role::Mdm => name = free,
+                Some(_) | None => return Err(failure),
+            }
+        }
+    }
+    // A token that an interrupted run has spent keeps the name of that run.
+    host.compare_name()?;
+    host.finish(&address, &devices)
+}
+
+impl Host {
+    fn open(args: HostArgs, options: &Options, trace: Trace) -> Result<Self, Failure> {
+        let installation = Installation::find(args.dir.dir.clone())?;
+        let (_lock, timeout) = (installation.lock()?, options.timeout.unwrap_or(STARTUP_TIMEOUT));
+        Ok(Self { configured: installation.roles()?, installation, args, timeout, trace, _lock })
+    }
+
+    fn missing(&self, wanted: &[Role]) -> Vec<Role> {
+        wanted.iter().copied().filter(|role| !self.configured.contains(role)).collect()
+    }
+
+    /// Whether this host has an MDM that did not join with a token.
+    fn is_founder(&self) -> Result<bool, Failure> {
+        Ok(self.configured.contains(&Role::Mdm) && !self.installation.settings(Role::Mdm)?.has_joined())
+    }
+
+    fn configured_address(&self) -> Result<Option<String>, Failure> {
+        let Some(role) = self.configured.first() else { return Ok(None) };
+        let path = self.installation.config(*role);
+        let address = advertised_host(*role, &path)?;
+        match address.as_deref().filter(|address| check_address(address).is_err()) {
+            Some(other) => {
+                let why = format!("{} is for {other}, which is not an address of this host", path.display());
+                Err(Failure::new(Exit::Conflict, why).remedy("correct that file, or give this host its own --dir"))
+            }
+            None => Ok(address),
+        }
+    }
+
+    /// Splits the named devices into those that the server's configuration lists and the others.
+    fn known_and_new_devices(&self) -> Result<(Vec<PathBuf>, Vec<PathBuf>), Failure> {
+        let has_server = self.configured.contains(&Role::Sds);
+        let known = if has_server { self.installation.settings(Role::Sds)?.devices() } else { Vec::new() };
+        Ok(self.args.device.iter().cloned().partition(|named| known.iter().any(|known| is_same_device(known, named))))
+    }
+
+    fn new_devices(&self) -> Result<Vec<PathBuf>, Failure> {
+        let HostArgs { device, device_size, .. } = &self.args;
+        if device_size.is_some() && device.iter().all(|path| is_disk(path)) {
+            return Err(Failure::new(Exit::Usage, "--device-size is for files: a disk is used whole"));
+        }
+        preflight::new_devices(&self.installation, &self.known_and_new_devices()?.1, *device_size)
+    }
+
+    /// Fails if a configuration of an earlier run contradicts a flag.
+    fn compare_flags(&self, address: Option<&str>, console: Option<&Endpoint>) -> Result<(), Failure> {
+        let (known, new) = self.known_and_new_devices()?;
+        // With a new file, the size is meant for that one.
+        let device_size = self.args.device_size.filter(|_| new.is_empty());
+        self.compare(JoinFlags { address, console, devices: &known, device_size, ..JoinFlags::default() }, &Role::ALL)?;
+        self.compare_name()
+    }
+
+    fn compare_name(&self) -> Result<(), Failure> {
+        self.compare(JoinFlags { name: self.args.name.as_deref(), ..JoinFlags::default() }, &[Role::Sds, Role::Sdc])
+    }
+
+    fn compare(&self, flags: JoinFlags<'_>, roles: &[Role]) -> Result<(), Failure> {
+        for (role, path) in roles.iter().map(|role| (*role, self.installation.config(*role))) {
+            if path.exists()
+                && let Some(flag) = flags.contradicted_by(role, &path)?.first()
+            {
+                let why = format!("{flag} cannot be applied: the {role} is set up otherwise, in {}", path.display());
+                return Err(Failure::new(Exit::Conflict, why)
+                    .remedy("repeat the earlier value, or see \"Changing a host\" in guides/several-hosts.md"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails if a daemon of this host does not trust the CA that the invitation names.
+    fn check_same_cluster(&self, target: &JoinTarget) -> Result<(), Failure> {
+        for role in &self.configured {
+            let settings = self.installation.settings(*role)?;
+            let cas = settings.tls_dir().map(|dir| read_text_file::read("certificate", &dir.join(CA_CERTIFICATE)));
+            let cas = cluster_cas(&cas.transpose()?.unwrap_or_default());
+            if !cas.values().any(|ca| fingerprint(ca) == Some(target.token.ca_fingerprint)) {
+                let path = self.installation.config(*role);
+                let why = format!("the invitation is for another cluster than the {role} in {}", path.display());
+                return Err(Failure::new(Exit::Conflict, why)
+                    .remedy("to leave that cluster, see \"Changing a host\" in guides/several-hosts.md"));
+            }
+        }
+        Ok(())
+    }
+
+    /// The name given, else that of the server or client that is already set up.
+    fn chosen_name(&self) -> Result<Option<String>, Failure> {
+        let named = self.configured.iter().find(|role| matches!(role, Role::Sds | Role::Sdc));
+        let configured = named.map(|role| self.installation.settings(*role)).transpose()?;
+        Ok(self.args.name.clone().or_else(|| configured?.name()))
+    }
+
+    fn name(&self) -> Result<String, Failure> {
+        let host_name = || name_from(&std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default());
+        Ok(self.chosen_name()?.unwrap_or_else(host_name))
+    }
+
+    /// Has the leader check each daemon. Returns a free name, and whether the cluster takes another MDM.
+    fn ask_leader(&self, target: &JoinTarget, address: &str, roles: &[Role]) -> Result<(String, bool), Failure> {
+        let base = self.name()?;
+        let attempts = if self.chosen_name()?.is_some() { 1 } else { MAX_NAMESAKES };
+        for number in 1..=attempts {
+            let name = if number == 1 { base.clone() } else { format!("{base}-{number}") };
+            let ask = |role: &Role| preflight::ask_leader(&self.installation, target, (*role, address, &name));
+            let replies = roles.iter().map(ask).collect::<Result<Vec<_>, _>>()?;
+            if !replies.iter().any(|reply| reply.name_taken) {
+                return Ok((name, replies.iter().all(|reply| reply.admits_spare)));
+            }
+        }
+        Err(Failure::new(Exit::Conflict, format!("the cluster already has a server or client named {base}"))
+            .remedy("give another --name"))
+    }
+
+    /// The arguments with which a daemon joins.
+    fn words(&self, role: Role, address: &str, name: &str, devices: &[PathBuf]) -> Vec<String> {
+        let mut words = vec![role.to_string(), "--no-start".to_owned(), format!("--address={address}")];
+        match role {
+            Role::Mdm => words.push("--spare".to_owned()),
+            Role::Sds | Role::Sdc => words.push(format!("--name={name}")),
+            Role::Mgmt => {}
+        }
+        if role == Role::Sds {
+            words.extend(devices.iter().map(|path| format!("--device={}", path.display())));
+            words.extend(self.args.device_size.map(|size| format!("--device-size={size}")));
+        }
+        words
+    }
+
+    /// Calls the cluster with the certificate of this host's MDM.
+    fn with_cluster<T>(
+        &self,
+        address: &str,
+        call: impl AsyncFnOnce(&Session) -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
+        let (settings, tls) = (self.installation.settings(Role::Mdm)?, TlsContext::plaintext());
+        if let Some(dir) = settings.tls_dir() {
+            tls.trust_ca(dir).map_err(|error| Failure::new(Exit::Failed, error.to_string()))?;
+        }
+        let mut members = settings.mdms();
+        let own = Endpoint::new(address, MDM_API_PORT);
+        members.extend(Some(own).filter(|own| !members.contains(own)));
+        block_on(async { call(&Session::new(members, DEFAULT_TIMEOUT, self.trace, &tls)).await })
+    }
+
+    /// Starts all daemons, and waits until they serve.
+    fn finish(&self, address: &str, new_devices: &[PathBuf]) -> Result<(), Failure> {
+        let (installation, roles) = (&self.installation, self.installation.roles()?);
+        let had_server = self.configured.contains(&Role::Sds);
+        if had_server {
+            self.add_devices(new_devices)?;
+        }
+        if let Some(role) = roles.first() {
+            installation.add_context(*role);
+        }
+        for role in &roles {
+            installation.start(*role, self.timeout)?;
+        }
+        let settle = async |session: &Session| quorum_size::settle(session, address, self.timeout).await;
+        let status = roles.contains(&Role::Mdm).then(|| self.with_cluster(address, settle)).transpose();
+        let status = status.map_err(|failure| failure.remedy(installation.see_log(Role::Mdm)))?;
+        for role in roles.iter().filter(|role| **role != Role::Mdm) {
+            installation.wait_until_healthy(*role, self.timeout)?;
+        }
+        // Only now, because a server that is still starting would die of the signal.
+        if had_server && !self.args.device.is_empty() {
+            installation.reload_server()?;
+        }
+        eprintln!("this host runs {} at {address}", Vec::from_iter(roles.iter().map(|role| role.as_str())).join(", "));
+        if !roles.contains(&Role::Sds) {
+            eprintln!("it stores no data, because no --device was named");
+        }
+        match status {
+            Some(status) => eprintln!("{}", quorum_size::describe(&status.members)),
+            None => eprintln!("commands on this host need `pflex login admin` first"),
+        }
+        self.say_how_it_runs();
+        Ok(())
+    }
+
+    /// Adds devices to the server's configuration. None is ever removed, because it may hold data.
+    fn add_devices(&self, new: &[PathBuf]) -> Result<(), Failure> {
+        let (named, config) = (&self.args.device, self.installation.config(Role::Sds));
+        for known in self.installation.settings(Role::Sds)?.devices() {
+            if !named.is_empty() && !named.iter().any(|named| is_same_device(named, &known)) {
+                eprintln!("the server keeps {}, which {} lists", known.display(), config.display());
+            }
+        }
+        if new.is_empty() {
+            return Ok(());
+        }
+        let entries = new.iter().map(|path| Value::Table(device_entry(path, self.args.device_size))).collect();
+        let table = Table::from_iter([("device".to_owned(), Value::Array(entries))]);
+        self.installation.append(Role::Sds, &table.to_string())?;
+        new.iter().for_each(|path| eprintln!("added {} to {}", path.display(), config.display()));
+        Ok(())
+    }
+
+    fn say_how_it_runs(&self) {
+        match &self.installation {
+            Installation::Services(_) => {
+                eprintln!("the services start at boot; their configurations are in /etc/pflex")
+            }
+            Installation::Directory(dir) => {
+                eprintln!(
+                    "the files are in {}; after a reboot, run {}",
+                    dir.display(),
+                    self.installation.verb("start")
+                );
+            }
+        }
+    }
+}
+
+/// Creates the first pool. It takes data once a second server has joined.
+async fn create_pool(session: &Session) -> Result<(), Failure> {
+    let request = ListRequest { stale: false, name: String::new() };
+    if !mdm_read!(session, "list pools", Freshness::Linearizable, Admin.list_pools(request))?.pools.is_empty() {
+        return Ok(());
+    }
+    let request = CreatePoolRequest {
+        name: DEFAULT.to_owned(),
+        domain: DEFAULT.to_owned(),
+        copies: 2,
+        write_policy: WritePolicy::Sync.into(),
+        if_not_exists: true,
+        ..CreatePoolRequest::default()
+    };
+    mdm_write!(session, "create pool default", Admin.create_pool(request))?;
+    eprintln!("created the pool {DEFAULT}, which keeps two copies and so needs a second host");
+    Ok(())
+}
+
+/// Without an argument the invitation stays out of the process list and the shell's history.
+fn read_invitation(given: Option<&str>) -> Result<String, Failure> {
+    if given.is_some() || !io::stdin().is_terminal() {
+        return read_text_file::secret(given.unwrap_or("-"));
+    }
+    eprint!("invitation: ");
+    let mut line = String::new();
+    io::stdin().read_line(&mut line).map_err(|error| Failure::io("read the invitation", error))?;
+    Ok(line.trim().to_owned())
+}
+
+/// Derives the name of a server and a client from the first label of a host name.
+fn name_from(host_name: &str) -> String {
+    let label = host_name.trim().split('.').next().unwrap_or_default();
+    // The cut leaves room for a suffix.
+    let name: String = label.chars().filter(|c| c.is_ascii_alphanumeric() || *c == '-').take(48).collect();
+    if name.starts_with(|c: char| c.is_ascii_alphanumeric()) { name } else { format!("host{name}") }
+}

@@ -1,0 +1,27 @@
+//! `pflex setup` without systemd, on hosts that are network namespaces on one bridge.
+
+use std::process::Command;
+
+/// The process namespace ends all daemons with the script.
+const NAMESPACES: [&str; 5] = ["--net", "--pid", "--fork", "--kill-child", "--mount-proc"];
+
+#[test]
+fn four_commands_set_up_three_hosts_and_mistakes_spend_nothing() {
+    let probe = Command::new("unshare").args(NAMESPACES).args(["ip", "link", "add", "type", "bridge"]).output();
+    if !probe.is_ok_and(|output| output.status.success()) {
+        return pflex_testing::skip("network namespaces with a bridge are unavailable");
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let output = Command::new("timeout")
+        .args(["--signal=KILL", "180", "unshare"])
+        .args(NAMESPACES)
+        .args(["bash", "-c", include_str!("three_hosts.sh")])
+        .current_dir(&dir)
+        .env_clear()
+        .env("PATH", std::env::var("PATH").unwrap() + ":/usr/sbin")
+        .env("PROGRAM", env!("CARGO_BIN_EXE_pflex"))
+        .output()
+        .unwrap();
+    let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    assert!(output.status.success() && stdout.ends_with("passed\n"), "{stdout}{stderr}");
+}
