@@ -62,7 +62,7 @@ codes! {
     /// One MDM failure loses the quorum.
     SingleMdm = "single-mdm", "run three or five MDMs";
     /// One disk failure loses data.
-    SingleCopy = "single-copy", "give the pool more copies with `pflex pool set`";
+    SingleCopy = "single-copy", "give the pool more copies with `pflex pool set-copies`";
     /// One host has a majority of the MDMs, or all servers of a pool.
     SingleHost = "single-host", "spread them over more hosts";
     /// The cluster or a pool waits for the end of a restore.
