@@ -52,7 +52,7 @@ clean: ## remove build output (the cached RocksDB library is kept)
 	@cargo clean --quiet
 
 ##@ Build
-.PHONY: build rocksdb library fio-engine ublk csi deb metrics-page
+.PHONY: build rocksdb library fio-engine ublk csi deb reference
 
 build: rocksdb $(if $(USE_PGO),setup) ## build the pflex binary; PGO=1 takes longer and produces a faster one
 ifdef USE_PGO
@@ -90,8 +90,8 @@ deb: library ## build the Debian packages (program and library, debug symbols) i
 	@scripts/build/setup.sh deb
 	@scripts/build/deb.sh $(ARGS)
 
-metrics-page: rocksdb ## regenerate docs/reference/metrics.md after changing a metric
-	@PFLEX_WRITE_METRICS_PAGE=1 cargo test --quiet --locked --package pflex --test control_plane metrics_page
+reference: rocksdb ## regenerate the pages of commands, gRPC methods, health codes and metrics in docs/reference
+	@PFLEX_WRITE_REFERENCE=1 cargo test --quiet --locked --workspace --test control_plane project::reference
 
 ##@ Run locally
 .PHONY: up down demo
@@ -132,7 +132,7 @@ deny: ## check the licenses, sources and advisories of all dependencies
 ##@ Test
 .PHONY: test test-quick test-stalls test-lint test-fio test-ublk test-telemetry test-powerflex test-deploy acceptance errands
 .PHONY: test-attach test-kernel test-offsite test-disaster test-kubernetes test-libvirt test-openapi
-.PHONY: test-mixed chaos chaos-variants partitions fuzz
+.PHONY: test-containers test-mixed chaos chaos-variants partitions fuzz
 
 test: export PFLEX_SKIPPED := $(abspath $(TARGET_DIR))/skipped-tests
 test: setup check ## run what CI runs: `make check` and all tests
@@ -144,6 +144,7 @@ test: setup check ## run what CI runs: `make check` and all tests
 	@echo "test: a real PowerFlex client"
 	@PFLEX=$(abspath $(TARGET_DIR)/debug/pflex) scripts/test/test-powerflex.sh quick
 	@echo "test: examples in the documentation"
+	@PFLEX=$(abspath $(TARGET_DIR)/debug/pflex) scripts/test/test-grpc-example.sh
 	@cargo test --quiet --locked --workspace --doc
 	@scripts/test/skipped.sh "$$PFLEX_SKIPPED"
 
@@ -203,6 +204,10 @@ test-openapi: setup $(BUILD_UNLESS_GIVEN) ## test the OpenAPI document with a ge
 test-deploy: library ## test packages, the install guide, containers and upgrades (root); PREVIOUS=BINARY skips a build
 	@scripts/build/setup.sh deploy
 	@PREVIOUS="$(PREVIOUS)" scripts/test/test-deploy.sh $(ARGS)
+
+test-containers: ## build the Dockerfile, and test compose.yaml in a private Docker engine (root); IMAGE=ARCHIVE skips the build
+	@scripts/build/setup.sh containers
+	@scripts/test/test-containers.sh
 
 test-mixed: setup rocksdb ## test a Raft group that is mixed with the previous release, PREVIOUS=BINARY
 	@PREVIOUS="$(abspath $(PREVIOUS))" cargo test --locked --workspace --test control_plane -- --ignored --nocapture quorum::mixed
