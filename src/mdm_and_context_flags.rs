@@ -62,7 +62,14 @@ impl Target {
         // Add cached MDM addresses only if a context selected the cluster; an explicit MDM list is used as given.
         let by_name =
             self.mdm.is_some() || (self.context.is_none() && variable("PFLEX_MDM").is_some_and(|it| !it.is_empty()));
-        Ok(if by_name { Members { mdm: named, cluster: None } } else { mdm_address_cache::complete(named) })
+        if by_name {
+            return Ok(Members { mdm: named, cluster: None });
+        }
+        let mut members = mdm_address_cache::complete(named);
+        if let Some((_, dir)) = self.tls_dir() {
+            crate::setup::add_known_mdms(&dir, &mut members.mdm);
+        }
+        Ok(members)
     }
 
     /// Returns the selected MDMs, from the contexts of the user who ran `sudo` if root's own select none. `None` if no

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use pflex_common::durable_file;
+use pflex_common::{durable_file, mdm::MdmClient, net::Endpoint};
 
 use super::{
     Account, detached_processes,
@@ -233,6 +233,21 @@ impl Installation {
             }
             Ok(None) => {}
             Err(failure) => eprintln!("cannot add the cluster to your context file: {failure}"),
+        }
+    }
+}
+
+/// Adds the MDMs that this host's server and client know, if they are of the same cluster. The context of the first host
+/// names only its own MDM, and must still find the others while that one is down. `tls_dir` is the context's, in the
+/// data directory of one of the host's daemons.
+pub(crate) fn add_known_mdms(tls_dir: &Path, mdms: &mut Vec<Endpoint>) {
+    let Some(host) = tls_dir.ancestors().nth(2) else { return };
+    for role in [Role::Sds, Role::Sdc] {
+        let saved = std::fs::read_to_string(host.join(role.as_str()).join(MdmClient::MEMBERS_FILE)).unwrap_or_default();
+        let mut known: Vec<Endpoint> = saved.lines().filter_map(|line| line.parse().ok()).collect();
+        if known.iter().any(|mdm| mdms.contains(mdm)) {
+            known.retain(|mdm| !mdms.contains(mdm));
+            mdms.extend(known);
         }
     }
 }

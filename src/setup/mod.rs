@@ -27,7 +27,7 @@ use crate::{
     units::{parse_host, parse_size},
 };
 use installation::Installation;
-pub(crate) use installation::client_config;
+pub(crate) use installation::{add_known_mdms, client_config};
 use service_account::Account;
 
 /// Time for a daemon to become healthy: a new server formats its disks, and a new MDM fetches the cluster's metadata.

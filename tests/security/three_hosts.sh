@@ -107,6 +107,10 @@ has_roles "voter voter voter spare"
 
 # All hosts restart, one after the other: the first has no quorum yet.
 for n in 4 3 2 1; do expect 0 "mdm stopped" setup $n stop; done
-for n in 1 2 3; do expect 0 "sdc is running" setup $n start; done
+for n in 2 3; do expect 0 "sdc is running" setup $n start; done
+# The first host finds the others although its own MDM is down, and no command has cached their addresses.
+rm -f 1/.config/pflex/members.toml
+await pflex 1 volume show db
+expect 0 "sdc is running" setup 1 start
 await on 1 qemu-io -f raw -c 'read -P 0x5a 0 4M' nbd://127.0.0.1:8005/db
 echo passed
