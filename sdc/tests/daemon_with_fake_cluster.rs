@@ -207,8 +207,11 @@ async fn an_unknown_snapshot_of_a_volume_is_err_unknown_with_its_reason_and_hagg
         ("demo@monday", "volume demo has no snapshot \"monday\""),
         ("demo@", "volume demo has no snapshot \"\""),
         ("demo@a@b", "volume demo has no snapshot \"a@b\""),
-        ("nothing@monday", "no export is named \"nothing@monday\""),
-        ("@monday", "no export is named \"@monday\""),
+        (
+            "nothing@monday",
+            "no export is named \"nothing@monday\"; map the volume to this client with `pflex volume map`",
+        ),
+        ("@monday", "no export is named \"@monday\"; map the volume to this client with `pflex volume map`"),
     ] {
         for kind in [nbd::OPT_INFO, nbd::OPT_GO] {
             let replies = client.option(kind, &nbd::export(name, &[])).await;

@@ -210,7 +210,7 @@ pub struct Export<B> {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OpenError {
     /// No volume with the requested export name is mapped to this client.
-    #[error("no export is named {name:?}")]
+    #[error("no export is named {name:?}; map the volume to this client with `pflex volume map`")]
     Unknown {
         /// The export name that the NBD client asked for.
         name: String,

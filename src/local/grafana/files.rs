@@ -42,7 +42,7 @@ pub(crate) fn dashboards(args: &DashboardsArgs) -> Result<(), Failure> {
     let failed = |error| Failure::io(format!("write the dashboards to {}", args.dir.display()), error);
     fs::create_dir_all(&args.dir).map_err(failed)?;
     FILES.iter().try_for_each(|(name, text)| fs::write(args.dir.join(name), text)).map_err(failed)?;
-    eprintln!("wrote the dashboards, provisioning.yml and the alert rules pflex-rules.yml to {}", args.dir.display());
+    eprintln!("wrote the dashboards, provisioning.yml, pflex-rules.yml and otlp-relabel.yml to {}", args.dir.display());
     Ok(())
 }
 

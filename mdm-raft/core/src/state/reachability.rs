@@ -72,7 +72,8 @@ impl State {
             None => format!("unreachable for {duration}, but no IO is stalled"),
         };
         format!(
-            "cannot reach {}{why}: {waits}; the server is active, so check the network between the two",
+            "cannot reach {}{why}: {waits}; the server is not marked down, so check its host and the network \
+             between the two",
             self.server_phrase(unreachable.sds)
         )
     }

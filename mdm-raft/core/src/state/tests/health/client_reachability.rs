@@ -50,7 +50,7 @@ fn a_client_that_does_not_reach_a_server_is_named_with_volume_server_and_time() 
     world.now = 22_000;
     world.ok(unreachable_report(1, &[2, 9], &[1]));
     let words = "cannot reach server s2 (no connection within 1s): IO to volume v has been stalled for 21 s; the \
-                 server is active, so check the network between the two";
+                 server is not marked down, so check its host and the network between the two";
     assert_eq!(recorded_events(&world), [(Severity::Warning, format!("sdc a {words}"))]);
     let why = world.state.why("volume v").remove(0);
     assert_eq!((why.state.as_str(), &why.causes[0].what), ("waiting", &format!("client a {words}")));
