@@ -3,8 +3,8 @@
 mod contexts;
 mod local_cluster;
 mod missing_data;
-mod names;
 mod monitoring;
+mod names;
 mod old_directories;
 mod support_bundle;
 mod traces;
