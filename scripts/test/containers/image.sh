@@ -51,8 +51,6 @@ RUN --mount=type=cache,target=/root/.cache/pflex --mount=type=bind,target=/mnt \
 END
 }
 
-# An interrupted build leaves its containers.
-buildah rm --all >/dev/null
 debian_image "$(base_of debian)" "$TMPDIR"
 rust_image "$(base_of rust)" >/dev/null
 share_rocksdb >/dev/null
@@ -60,4 +58,6 @@ say "containers: building the Dockerfile"
 build --layers --tag pflex:local "$root" >&2
 rm -f "$cache/pflex.tar"
 buildah push --quiet pflex:local "docker-archive:$cache/pflex.tar:pflex:local"
+# buildah leaves the container of the stage `binaries`, and those of an interrupted build.
+buildah rm --all >/dev/null
 buildah rmi --prune >/dev/null
