@@ -25,8 +25,8 @@ use pflex_proto::{
 use pflex_sds::{
     device::{self, Completion, Device, Done, FileConfig, FileDevice, Op, OpKind},
     store::{
-        Batch, BlockRange, Client, Geometry, Lane, LocalDb, MetaStore, OpenReport, OrderedWrite, Origin, Run, Store,
-        StoreConfig, Superblock, Table, inspect, zero_checksums,
+        Batch, BlockRange, Client, Lane, LocalDb, MetaStore, OpenReport, OrderedWrite, Origin, Run, Store, StoreConfig,
+        Superblock, Table, inspect, zero_checksums,
     },
 };
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
@@ -90,8 +90,8 @@ impl Filler {
         let config = StoreConfig::new(superblock.cluster, superblock.sds);
         // Real data that is still in the journal must reach the data area before writes are dropped.
         Store::open_files(files, Arc::clone(&meta), config)?.0.close().await?;
-        let (device, geometry) = (FileDevice::open(files)?, superblock.geometry);
-        let device = Arc::new(DroppingDevice { device, geometry, last_group: Mutex::default() });
+        let device = FileDevice::open(files)?;
+        let device = Arc::new(DroppingDevice { device, last_group: Mutex::default() });
         let (store, OpenReport { configs, .. }) = Store::open(device.clone(), meta, config)?;
         let only_copy = configs.iter().all(|(_, config)| config.replicas.len() == 1);
         ensure!(only_copy && configs.len().is_power_of_two(), "the device does not hold the only copy of one pool");
@@ -158,11 +158,10 @@ impl Filler {
     }
 }
 
-/// A device that reports success for every write, and performs only those of the superblocks. Closing the store
-/// checkpoints everything, so the journal is not replayed.
+/// A device that reports success for every write, and performs only those of superblocks and metadata. Closing the
+/// store checkpoints everything, so the journal is not replayed.
 struct DroppingDevice {
     device: FileDevice,
-    geometry: Geometry,
     /// The newest journal write. Without it, the next open would take the journal for rolled back.
     last_group: Mutex<Option<Op>>,
 }
@@ -176,10 +175,12 @@ impl Device for DroppingDevice {
         self.device.data_file_offset()
     }
 
+    fn run_now(&self, op: Op) -> device::Outcome {
+        self.device.run_now(op)
+    }
+
     fn submit(&self, op: Op, done: Completion) {
-        let (offset, length) = op.extent();
-        let is_superblock = length > 0 && [0, self.geometry.front_bytes()].contains(&offset);
-        if is_superblock || op.kind() == OpKind::Read {
+        if op.kind() == OpKind::Read {
             return self.device.submit(op, done);
         }
         if op.kind() == OpKind::WriteDurable {

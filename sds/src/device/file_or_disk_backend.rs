@@ -174,6 +174,19 @@ impl Device for FileDevice {
         lane.push((op, done));
     }
 
+    fn run_now(&self, op: Op) -> Outcome {
+        op.check(self.files.capacity)?;
+        match op {
+            Op::Sync => self
+                .files
+                .inline_syncs
+                .sync_data()
+                .map(|()| Done::Ok)
+                .map_err(|error| DeviceError::io(op.kind(), 0, 0, &error)),
+            op => self.files.execute(op),
+        }
+    }
+
     fn try_read(&self, offset: u64, buffer: &mut [u8]) -> bool {
         let Ok((file, at)) = self.files.locate(offset, buffer.len() as u64) else { return false };
         let length = buffer.len();
@@ -198,6 +211,9 @@ struct Files {
     /// `O_DSYNC` descriptor of the journal (front) file; `durable_data` is that of the data file.
     durable_front: Option<File>,
     durable_data: File,
+    /// The data file for [`Device::run_now`]. Linux reports a writeback error once per open file, and the syncs of
+    /// `data` must still see it.
+    inline_syncs: File,
     front_bytes: u64,
     capacity: u64,
     direct: bool,
@@ -239,7 +255,20 @@ impl Files {
         let capacity = front_bytes + data_bytes;
         let sparse = config.sparse;
         let uncached = DirectIo::open(&config.path)?;
-        Ok(Self { data, uncached, front, durable_front, durable_data, front_bytes, capacity, direct, sparse, disk })
+        let inline_syncs = OpenOptions::new().write(true).open(&config.path)?;
+        Ok(Self {
+            data,
+            uncached,
+            front,
+            durable_front,
+            durable_data,
+            inline_syncs,
+            front_bytes,
+            capacity,
+            direct,
+            sparse,
+            disk,
+        })
     }
 
     /// Maps a device range to its file and file offset. The range must not straddle the two files.

@@ -258,6 +258,14 @@ pub trait Device: Send + Sync + 'static {
     /// deadlock because workers never wait for the submitter.
     fn submit(&self, op: Op, done: Completion);
 
+    /// Runs an operation and waits for it, on the calling thread if the device can do that.
+    ///
+    /// # Errors
+    /// The operation's error.
+    fn run_now(&self, op: Op) -> Outcome {
+        run(self, op)
+    }
+
     /// Reads into `buffer` if the data is cached, without blocking. Returns whether it did.
     fn try_read(&self, _offset: u64, _buffer: &mut [u8]) -> bool {
         false
@@ -280,7 +288,7 @@ pub trait Device: Send + Sync + 'static {
 ///
 /// # Errors
 /// The operation's error.
-pub fn run(device: &dyn Device, op: Op) -> Outcome {
+pub fn run(device: &(impl Device + ?Sized), op: Op) -> Outcome {
     let (sender, receiver) = mpsc::channel();
     device.submit(op, Box::new(move |outcome| drop(sender.send(outcome))));
     receiver.recv().unwrap_or(Err(DeviceError::Closed))

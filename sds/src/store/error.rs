@@ -52,7 +52,7 @@ pub enum OpenError {
         /// The id of this server's cluster, which the device's superblock does not match.
         expected: ClusterId,
     },
-    /// The device was formatted for another server and has no row in this server's `sds_local.db`.
+    /// The device belongs to another server, and this one may not or cannot take it over.
     #[error(
         "the device belongs to server {found}, but this is server {expected}; attach it there, or drain and \
              remove it there before you reuse it"
@@ -152,12 +152,12 @@ pub enum OpenError {
     /// Disk IO failed while the device was being opened or formatted.
     #[error("the device failed while it was being opened")]
     Device(#[from] DeviceError),
-    /// The server's metadata database, `sds_local.db`, failed.
+    /// The device's metadata database failed.
     #[error(transparent)]
     Meta(#[from] MetaError),
 }
 
-/// An error of the server's metadata database, `sds_local.db`.
+/// An error of a metadata database: a device's own, or `sds_local.db`.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("the local metadata store failed: {message}")]
 pub struct MetaError {

@@ -1,6 +1,6 @@
 //! Formatting and opening. Everything is checked before anything is written: a device that is refused is untouched.
 //!
-//! Opening checks, in order: superblock -> the incarnation that the MDM knows -> generation of `sds_local.db` -> index
+//! Opening checks, in order: superblock -> the incarnation that the MDM knows -> generation of the metadata -> index
 //! -> journal replay, which must reach the recorded progress -> consistency. Only then is the incarnation raised and
 //! synced in both superblock copies (safety rule S2), and the store may be used.
 //!
@@ -28,9 +28,12 @@ use super::{
         checkpoint::{Checkpoint, device_row},
         replay::{Recovered, Recovery, codec, inconsistent, pg_of_key},
         ring_format_and_scan::{Position, Ring},
-        rollback_detection::ProgressCounters,
+        rollback_detection::{ProgressCounters, ProgressRecord},
     },
-    meta::{Batch, MetaStore, commit_blocking, pg_configs::PersistedConfig},
+    meta::{
+        Batch, MetaStore, commit_blocking, device_db::DeviceDb, location::Databases, pg_configs::PersistedConfig,
+        witness,
+    },
     pg_op_ids_and_versions::Pg,
     pg_split::{PoolPgCount, PoolSplits},
     read::ReadPins,
@@ -50,6 +53,8 @@ pub struct FormatConfig {
     pub uuid: DeviceUuid,
     /// Journal size in bytes, rounded up to a valid size. `None` derives it from the device's size.
     pub journal_bytes: Option<u64>,
+    /// Keep the metadata on the device. Otherwise it is in `sds_local.db`, as earlier releases need it.
+    pub self_contained: bool,
 }
 
 /// Parameters for opening a device.
@@ -67,6 +72,8 @@ pub struct StoreConfig {
     pub journal_groups: u64,
     /// What to do if the device lacks acknowledged writes.
     pub if_incomplete: IfIncomplete,
+    /// Take over a self-contained device that another server had. The caller must know that it has moved.
+    pub may_adopt: bool,
     /// The memory that the store may use beside its index.
     pub memory: MemoryBudget,
 }
@@ -81,6 +88,7 @@ impl StoreConfig {
             registered: Incarnation(0),
             journal_groups: 0,
             if_incomplete: IfIncomplete::Refuse,
+            may_adopt: false,
             memory: MemoryBudget::DEFAULT,
         }
     }
@@ -142,6 +150,7 @@ impl Store {
             }
         }
         let geometry = Geometry::for_size(size, config.journal_bytes.unwrap_or(Geometry::default_journal_bytes(size)))?;
+        let geometry = if config.self_contained { geometry.with_metadata()? } else { geometry };
         let device = FileDevice::create(files, geometry.front_bytes(), geometry.total_bytes(), preallocate)
             .map_err(|source| OpenError::File { action: "create", path: files.path.clone(), source })?;
         let formatted = Self::format(&device, geometry, meta, config);
@@ -152,7 +161,8 @@ impl Store {
         formatted
     }
 
-    /// Formats a device whose front part (superblock copy and journal) is all zeros.
+    /// Formats a device whose front part (superblock copy and journal) is all zeros. It is self-contained if
+    /// `geometry` has metadata units.
     ///
     /// # Errors
     /// If the device is already formatted or too small, or a write fails.
@@ -180,11 +190,14 @@ impl Store {
             incarnation: Incarnation(0),
             geometry,
             reinitialized: false,
-            layered: false,
+            layered: geometry.metadata_units > 0,
+            self_contained: geometry.metadata_units > 0,
         };
         // Write the device's row in the metadata database first: a superblock without that row would be opened as a
-        // reinitialised device.
-        clear_rows(meta, &superblock)?;
+        // reinitialised device. A self-contained device gets its database when it is first opened.
+        if !superblock.self_contained {
+            clear_rows(meta, &superblock)?;
+        }
         superblock.write(device)?;
         Ok(superblock)
     }
@@ -201,50 +214,61 @@ impl Store {
         Self::open(Arc::new(open_device(files)?), meta, config)
     }
 
-    /// Opens a device: replays the journal, then raises the incarnation. Blocks; not for the data thread's loop.
+    /// Opens a device: replays the journal, then raises the incarnation. `server` is `sds_local.db`. Blocks; not for
+    /// the data thread's loop.
     ///
     /// # Errors
     /// The device is refused and untouched.
     pub fn open(
         device: Arc<dyn Device>,
-        meta: Arc<dyn MetaStore>,
+        server: Arc<dyn MetaStore>,
         config: StoreConfig,
     ) -> Result<(Self, OpenReport), OpenError> {
-        let (mut superblock, mut recovered) = match Self::recover(device.as_ref(), meta.as_ref(), &config) {
+        let (mut superblock, databases, mut recovered) = match Self::recover(&device, &server, &config) {
             Err(OpenError::Incomplete { superblock, .. })
                 if config.if_incomplete == IfIncomplete::Reinitialize || !may_have_data(&superblock, &config) =>
             {
-                Self::reinitialize(device.as_ref(), meta.as_ref(), *superblock, &config)?
+                Self::reinitialize(&device, &server, *superblock, &config)?
             }
             recovered => recovered?,
         };
+        let meta = databases.rows();
         let configs = load_configs(meta.as_ref(), superblock.uuid)?;
         let trees = super::meta::snapshot_trees::load(meta.as_ref(), superblock.uuid)?;
         superblock.sequence += 1;
         // The new incarnation must exceed every one that the MDM has registered, even when the device continues with
         // outdated files.
         superblock.incarnation = superblock.incarnation.max(config.registered).next();
+        if superblock.self_contained {
+            superblock.sds = config.sds;
+        }
         superblock.write(device.as_ref())?;
         superblock.complete_label(device.as_ref())?;
+        if superblock.self_contained {
+            let progress = ProgressRecord { group: recovered.head.sequence - 1, ..recovered.progress };
+            databases.reset_witness(superblock.uuid, progress);
+        }
         if let Some(slots) = recovered.rebuilt.take() {
             let Recovered { saved_index, chunks, progress, .. } = &mut recovered;
             saved_index.save_rebuilt(meta.as_ref(), superblock.uuid, (&chunks.index, &slots), *progress)?;
         }
-        Ok(Self::assemble(device, meta, superblock, recovered, config.memory, (configs, trees)))
+        Ok(Self::assemble(databases, superblock, recovered, config.memory, (configs, trees)))
     }
 
-    /// Checks the device and recovers its state, without writing.
+    /// Checks the device and recovers its state. Writes only to a device that was never opened.
     fn recover(
-        device: &dyn Device,
-        meta: &dyn MetaStore,
+        device: &Arc<dyn Device>,
+        server: &Arc<dyn MetaStore>,
         config: &StoreConfig,
-    ) -> Result<(Superblock, Recovered), OpenError> {
-        let superblock = Superblock::read(device)?;
-        check_cluster_and_size(device, &superblock, config)?;
+    ) -> Result<(Superblock, Databases, Recovered), OpenError> {
+        let superblock = Superblock::read(device.as_ref())?;
+        check_cluster_and_size(device.as_ref(), &superblock, config)?;
         let incomplete = |what| OpenError::Incomplete { superblock: Box::new(superblock), what };
-        let row = device_row_of(meta, &superblock)?;
-        if row.is_none() && superblock.sds != config.sds {
-            // The device has no row in this server's database and was formatted for another server.
+        let may_open = || match superblock.self_contained {
+            true => Ok(config.may_adopt),
+            false => device_row_of(server.as_ref(), &superblock).map(|row| row.is_some()),
+        };
+        if superblock.sds != config.sds && !may_open()? {
             return Err(OpenError::OtherServer { found: superblock.sds, expected: config.sds });
         }
         let id = superblock.device;
@@ -256,27 +280,30 @@ impl Store {
                 superblock.incarnation, config.registered
             )));
         }
-        let Some(row) = row else {
+        let is_new = superblock.self_contained && superblock.incarnation == Incarnation(0);
+        let open = if is_new { create_empty } else { Databases::open };
+        let databases = open(device, server, &superblock)?;
+        let Some(row) = device_row_of(databases.rows().as_ref(), &superblock)? else {
             return Err(incomplete(format!(
                 "sds_local.db has no record of device {id}; check that the server's data directory is mounted"
             )));
         };
         if row.generation != superblock.generation {
             return Err(incomplete(format!(
-                "sds_local.db in the server's data directory has generation {} of device {id}, but the device \
-                     has {}: one of them is older; restore the newer one",
-                row.generation, superblock.generation
+                "{} has generation {} of device {id}, but its superblock has {}: one of them is older; restore the \
+                     newer one",
+                superblock.metadata_name(),
+                row.generation,
+                superblock.generation
             )));
         }
-        let recovered = Recovery {
-            device,
-            meta,
-            superblock: &superblock,
-            tail: row.tail,
-            splits: row.splits,
-            budget: config.memory,
+        let recovered = replay(&databases, &superblock, row, config)?;
+        if superblock.self_contained
+            && !may_be_older
+            && let Some(witness) = witness::read(server.as_ref(), superblock.uuid)
+        {
+            witness.check_device(superblock.generation, recovered.head.sequence - 1).map_err(incomplete)?;
         }
-        .run()?;
         if recovered.head.sequence < config.journal_groups && !may_be_older {
             return Err(incomplete(format!(
                 "its files are outdated and lack acknowledged writes: the journal of device {id} ends at group \
@@ -284,33 +311,34 @@ impl Store {
                 recovered.head.sequence, config.journal_groups
             )));
         }
-        Ok((superblock, recovered))
+        Ok((superblock, databases, recovered))
     }
 
     /// Reinitialises a device as empty under a new store generation, which invalidates the old journal. The device's
     /// metadata row is written before the superblock, so after a crash in between the device again counts as lacking
     /// data.
     fn reinitialize(
-        device: &dyn Device,
-        meta: &dyn MetaStore,
+        device: &Arc<dyn Device>,
+        server: &Arc<dyn MetaStore>,
         mut superblock: Superblock,
         config: &StoreConfig,
-    ) -> Result<(Superblock, Recovered), OpenError> {
-        check_cluster_and_size(device, &superblock, config)?;
-        let generation = device_row_of(meta, &superblock)?.map_or(0, |row| row.generation);
-        superblock.generation = superblock.generation.max(generation) + 1;
+    ) -> Result<(Superblock, Databases, Recovered), OpenError> {
+        check_cluster_and_size(device.as_ref(), &superblock, config)?;
+        let generation = match superblock.self_contained {
+            true => witness::read(server.as_ref(), superblock.uuid).map(|witness| witness.generation),
+            false => device_row_of(server.as_ref(), &superblock)?.map(|row| row.generation),
+        };
+        superblock.generation = superblock.generation.max(generation.unwrap_or(0)) + 1;
         superblock.incarnation = superblock.incarnation.max(config.registered);
         superblock.reinitialized = true;
-        clear_rows(meta, &superblock)?;
-        let (tail, splits) = (Position::START, PoolSplits::default());
-        let recovered =
-            Recovery { device, meta, superblock: &superblock, tail, splits, budget: config.memory }.run()?;
-        Ok((superblock, recovered))
+        let databases = create_empty(device, server, &superblock)?;
+        let row = DeviceRow { generation: superblock.generation, tail: Position::START, splits: PoolSplits::default() };
+        let recovered = replay(&databases, &superblock, row, config)?;
+        Ok((superblock, databases, recovered))
     }
 
     fn assemble(
-        device: Arc<dyn Device>,
-        meta: Arc<dyn MetaStore>,
+        databases: Databases,
         superblock: Superblock,
         recovered: Recovered,
         budget: MemoryBudget,
@@ -319,12 +347,13 @@ impl Store {
         let Recovered { chunks, saved_index, space, packed, pgs, splits, dirty, tail, head, .. } = recovered;
         let Recovered { next_record, groups, progress, .. } = recovered;
         let (sender, events) = Self::events();
-        let (device, meter) = TimedDevice::new(device);
+        let (device, meter) = TimedDevice::new(Arc::clone(&databases.device));
         let pgs: BTreeMap<_, _> = pgs.into_iter().map(|(id, (record, table))| (id, Pg::new(record, table))).collect();
         let mut store = Self {
             device,
             meter,
-            meta,
+            meta: databases.rows(),
+            databases,
             superblock,
             chunks,
             pager: Pager::default(),
@@ -403,9 +432,9 @@ impl Store {
         self.change_superblock(Superblock { layered: true, ..self.superblock })
     }
 
-    fn change_superblock(&mut self, superblock: Superblock) -> Result<(), OpenError> {
+    pub(super) fn change_superblock(&mut self, superblock: Superblock) -> Result<(), OpenError> {
         let superblock = Superblock { sequence: self.superblock.sequence + 1, ..superblock };
-        if let Err(error) = superblock.write(self.device.as_ref()) {
+        if let Err(error) = superblock.write(self.databases.device.as_ref()) {
             self.fail("writing the superblock", io::Error::other(error.to_string()));
             return Err(error);
         }
@@ -420,6 +449,17 @@ impl Store {
 /// As [`Store::open`] for superblocks.
 pub fn inspect(files: &FileConfig) -> Result<Superblock, OpenError> {
     Superblock::read(&open_device(files)?)
+}
+
+/// Reads the catalog of a device that is not open. Returns `None` unless the device is self-contained.
+///
+/// # Errors
+/// As [`Store::open_files`].
+pub fn read_catalog(files: &FileConfig) -> Result<Option<Vec<u8>>, OpenError> {
+    let device = Arc::new(open_device(files)?);
+    let superblock = Superblock::read(device.as_ref())?;
+    let has_database = superblock.self_contained && superblock.incarnation > Incarnation(0);
+    has_database.then(|| Ok(DeviceDb::open(device, &superblock, None)?.read_catalog())).transpose()
 }
 
 fn open_device(files: &FileConfig) -> Result<FileDevice, OpenError> {
@@ -456,11 +496,30 @@ fn device_row_of(meta: &dyn MetaStore, superblock: &Superblock) -> Result<Option
     row.map(|(_, row)| decode_device_row(&row)).transpose().map_err(codec("device row"))
 }
 
+/// Gives a device the metadata of an empty store.
+fn create_empty(
+    device: &Arc<dyn Device>,
+    server: &Arc<dyn MetaStore>,
+    superblock: &Superblock,
+) -> Result<Databases, OpenError> {
+    let databases = Databases::create(device, server, superblock)?;
+    clear_rows(databases.rows().as_ref(), superblock)?;
+    Ok(databases)
+}
+
+fn replay(
+    databases: &Databases,
+    superblock: &Superblock,
+    DeviceRow { tail, splits, .. }: DeviceRow,
+    config: &StoreConfig,
+) -> Result<Recovered, OpenError> {
+    let (device, meta, metadata_units) = (databases.device.as_ref(), databases.rows(), databases.units());
+    Recovery { device, meta: meta.as_ref(), superblock, tail, splits, budget: config.memory, metadata_units }.run()
+}
+
 fn clear_rows(meta: &dyn MetaStore, superblock: &Superblock) -> Result<(), OpenError> {
     let mut batch = Batch::default();
-    for table in MetaTable::ALL.into_iter().chain([MetaTable::Index]) {
-        batch.clear(meta, superblock.uuid, table)?;
-    }
+    batch.clear_all(meta, superblock.uuid)?;
     let row = device_row(superblock.generation, Position::START, &PoolSplits::default());
     batch.rows.push((MetaTable::Devices, Vec::new(), Some(row)));
     Ok(commit_blocking(meta, superblock.uuid, batch)?)

@@ -1,4 +1,4 @@
-//! The store of one device: superblock, journal ring, data area, and the metadata in `sds_local.db`.
+//! The store of one device: superblock, journal ring, data area, and metadata.
 //!
 //! The store has one owner on one thread. It blocks only to read a chunk's row that is neither cached nor prefetched
 //! ([`Store::prefetch`]). A change is visible to reads when the call returns, and durable when [`Store::poll_durable`]
@@ -7,7 +7,7 @@
 //! Write path: `Store::apply` validates a change and makes it visible -> it waits in a lane (client or replication
 //! queue) for ring space (S24) -> large data is written directly to unreferenced blocks and synced -> all queued
 //! records go to the journal in one durable write (group commit; the write is a *journal group*) -> the change is
-//! applied to the durable state and reported -> a checkpoint writes it to the data area and `sds_local.db` and frees
+//! applied to the durable state and reported -> a checkpoint writes it to the data area and the metadata and frees
 //! its ring space (S13).
 //!
 //! **Invariant (S13):** bytes that durable metadata references are overwritten only by bytes that the journal holds.
@@ -61,13 +61,16 @@ pub use self::meta::MemoryMeta;
 pub use self::{
     chunk_table::{ChunkFilter, ChunkSummary, MemoryBudget, end_of_tree, just_before},
     error::{ApplyError, MetaError, OpenError, Poison, ReadError},
-    format_and_open::{FormatConfig, IfIncomplete, OpenReport, StoreConfig, inspect},
+    format_and_open::{FormatConfig, IfIncomplete, OpenReport, StoreConfig, inspect, read_catalog},
     layers::{
         plain_usage::PlainChunks,
         usage_and_diff::{ChunkStack, VolumeAccumulator},
         write_and_merge::LayerSums,
     },
-    meta::{Batch, Committed, LocalDb, MetaStore, RowRead, RowResult, Rows, Table, pg_configs::PersistedConfig},
+    meta::{
+        Batch, Committed, LocalDb, MetaStore, RowRead, RowResult, Rows, Table, conversion::ConversionError,
+        device_db::DeviceCatalog, location::MetadataLocation, pg_configs::PersistedConfig,
+    },
     pg_split::{PoolPgCount, parent_pg},
     read::Read,
     superblock::{Geometry, Superblock},
@@ -76,7 +79,7 @@ pub use self::{
 use self::{
     chunk_table::{ChunkTable, paging::Pager, saved_index::SavedIndex},
     journal::ring_format_and_scan::{Position, Ring},
-    meta::Table as MetaTable,
+    meta::{Table as MetaTable, location::Databases},
     pg_op_ids_and_versions::Pg,
     pg_split::PoolSplits,
     space_allocator::UnitAllocator,
@@ -129,7 +132,9 @@ impl DirtyIndex {
 pub struct Store {
     device: Arc<dyn Device>,
     meter: Arc<LatencyMeter>,
+    /// The database that has the rows; one of `databases`, or both during a conversion.
     meta: Arc<dyn MetaStore>,
+    databases: Databases,
     superblock: Superblock,
     chunks: ChunkTable,
     pager: Pager,
@@ -198,7 +203,7 @@ const _: () = {
 /// A device store's counts and sizes, for metrics and for admitting requests.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Stats {
-    /// The total number of units (1 MiB extents) in the device's data area.
+    /// The total number of units (1 MiB extents) in the device's data area, without those of its metadata.
     pub units_total: u32,
     /// Units (1 MiB extents) that are not used, reserved or waiting to become reusable.
     pub units_available: u32,

@@ -337,7 +337,7 @@ impl Store {
     /// Returns the store's space, journal and checkpoint statistics.
     pub fn stats(&self) -> Stats {
         let mut stats = self.pipeline.stats();
-        stats.units_total = self.space.total();
+        stats.units_total = self.space.total() - self.units_of_metadata();
         stats.units_available = self.space.available() as u32;
         stats.units_unbacked = self.space.unbackable() as u32;
         stats.units_reserved = self.space.reserved() as u32;
@@ -405,6 +405,11 @@ impl Store {
         let limit = MAX_GROUP_BYTES - HEADER_BYTES;
         if bytes > limit || record.operations.entries.len() > MAX_OPERATIONS {
             return Err(ApplyError::TooLarge { bytes, limit });
+        }
+        let has_layer_runs = record.upper.as_ref().is_some_and(|above| !above.runs.is_empty());
+        let is_tombstone = || record.kind == Kind::Write && !record.has_data() && self.chunk(record.chunk).is_none();
+        if (has_layer_runs || is_tombstone()) && self.is_metadata_full() {
+            return Err(ApplyError::NoSpace { device: self.superblock.uuid });
         }
         if record.upper.is_some()
             && self.allow_layers().is_err()

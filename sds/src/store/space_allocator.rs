@@ -92,6 +92,11 @@ impl UnitAllocator {
         self.total
     }
 
+    /// Returns the number of units that are allocated.
+    pub(super) fn in_use(&self) -> usize {
+        self.total as usize - self.free.len() - self.unbacked.len() - self.preallocating()
+    }
+
     /// Estimates the memory that the allocator takes.
     pub(super) const fn bytes(&self) -> usize {
         (self.free.capacity() + self.unbacked.capacity()) * size_of::<UnitId>() + self.total as usize / 8
@@ -196,6 +201,11 @@ impl UnitAllocator {
         if self.available() <= keep { None } else { self.free.pop() }
     }
 
+    /// Allocates a unit for the device's metadata, which may use the spare ones.
+    pub(super) fn allocate_for_metadata(&mut self) -> Option<UnitId> {
+        if self.free.len() > self.reserved_count + self.for_slots { self.free.pop() } else { None }
+    }
+
     /// Frees a unit (1 MiB extent). `discarded` means that its space was returned to the file system.
     pub(super) fn deallocate(&mut self, unit: UnitId, discarded: bool) {
         let unbacked = self.used_unbacked.remove(&unit) | self.old.remove(unit);
@@ -214,7 +224,7 @@ impl UnitAllocator {
             return None;
         }
         let first = self.used_unbacked.first().copied();
-        let short = self.free.len() < self.reserved_count + PREALLOCATE_AHEAD;
+        let short = self.free.len() < self.reserved_count + self.for_slots + PREALLOCATE_AHEAD;
         let ahead = if first.is_none() && short { self.unbacked.pop() } else { None };
         let old = if first.is_none() && ahead.is_none() && self.old_batches > 0 { self.old.first() } else { None };
         self.in_use = ahead.is_none();

@@ -4,9 +4,10 @@
 //! after the other. The valid copy with the higher sequence wins, so a torn write loses nothing. Sequences more than
 //! one apart indicate files that do not belong together.
 //!
-//! A copy is 4,096 bytes, little-endian, the first 104 of which are used:
+//! A copy is 4,096 bytes, little-endian, the first 108 of which are used:
 //! magic 8, format u32, crc u32 (CRC32C of all 4,096 with this field zero), own address u64, sequence u64, cluster 16,
-//! device uuid 16, device id u32, sds id u32, generation u64, incarnation u64, journal bytes u64, units u32, flags u32.
+//! device uuid 16, device id u32, sds id u32, generation u64, incarnation u64, journal bytes u64, units u32, flags u32,
+//! metadata units u32 (0 before format 3).
 //! On a raw disk, copy 0 shares its block with the start of the disk's [`Label`], which the checksum covers too.
 
 use pflex_proto::{
@@ -25,19 +26,23 @@ const FORMAT: u32 = 1;
 /// On-disk format version of devices that may have snapshot layers. Makes older builds, which would read only the base
 /// layer, refuse the device.
 const LAYERED_FORMAT: u32 = 2;
+/// On-disk format version of self-contained devices, which may also have snapshot layers.
+const SELF_CONTAINED_FORMAT: u32 = 3;
 const CRC_AT: usize = 12;
 const UNIT: u64 = CHUNK_SIZE as u64;
 /// The smallest journal size: room for a few of the largest group commits.
 pub(super) const MIN_JOURNAL: u64 = 24 << 20;
 
-/// A device's layout: `[copy 0 | journal ring] [copy 1 | unit 0 | unit 1 ...]`. Each part starts with 1 MiB whose first
-/// block is the superblock copy. The first part may be a separate file.
+/// A device's layout: `[copy 0 | journal ring] [copy 1 | unit 0 | unit 1 ... | metadata units]`. Each part starts with
+/// 1 MiB whose first block is the superblock copy. The first part may be a separate file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Geometry {
     /// Size of the journal ring in bytes.
     pub journal_bytes: u64,
     /// The number of 1 MiB units in the data area.
     pub units: u32,
+    /// The units behind the data area that were set aside for metadata when the device was formatted.
+    pub metadata_units: u32,
 }
 
 impl Geometry {
@@ -71,7 +76,21 @@ impl Geometry {
             return Err(OpenError::TooSmall { bytes: total, needed });
         }
         let units = u32::try_from((total - front) / UNIT).unwrap_or(u32::MAX - 1);
-        Ok(Self { journal_bytes, units })
+        Ok(Self { journal_bytes, units, metadata_units: 0 })
+    }
+
+    /// Returns the layout of a self-contained device of the same size.
+    ///
+    /// # Errors
+    /// If that leaves no unit for data.
+    pub fn with_metadata(self) -> Result<Self, OpenError> {
+        let metadata_units = super::meta::location::initial_units(self.units);
+        match self.units.checked_sub(metadata_units) {
+            Some(units @ 1..) => Ok(Self { units, metadata_units, ..self }),
+            Some(0) | None => {
+                Err(OpenError::TooSmall { bytes: self.total_bytes(), needed: self.unit_offset(metadata_units + 1) })
+            }
+        }
     }
 
     /// Returns the device offset of the journal ring.
@@ -91,7 +110,7 @@ impl Geometry {
 
     /// Returns the minimum device size for this layout.
     pub const fn total_bytes(&self) -> u64 {
-        self.unit_offset(self.units)
+        self.unit_offset(self.units) + self.metadata_units as u64 * UNIT
     }
 }
 
@@ -106,10 +125,10 @@ pub struct Superblock {
     pub uuid: DeviceUuid,
     /// The device id; 0 until the MDM has assigned one.
     pub device: DeviceId,
-    /// The id of the server that the device was formatted for.
+    /// The id of the server that has the device.
     pub sds: SdsId,
     /// The store's generation, which changes when the device is reinitialised. Must match the device's row in
-    /// `sds_local.db` (safety rule S13).
+    /// its metadata (safety rule S13).
     pub generation: u64,
     /// The device's incarnation, raised each time that it is opened (safety rule S2).
     pub incarnation: Incarnation,
@@ -120,12 +139,27 @@ pub struct Superblock {
     pub reinitialized: bool,
     /// The device may hold snapshot layers, which need the newer on-disk format. Never reset.
     pub layered: bool,
+    /// The device's metadata is on the device, not in `sds_local.db`. Implies `layered`. Never reset.
+    pub self_contained: bool,
 }
 
 /// The bit of the superblock's flags that stores [`Superblock::reinitialized`].
 const REINITIALIZED: u32 = 1;
 
 impl Superblock {
+    /// Names the place of the device's metadata in messages.
+    pub(super) const fn metadata_name(&self) -> &'static str {
+        if self.self_contained { "the metadata on the device" } else { "sds_local.db" }
+    }
+
+    const fn format(&self) -> u32 {
+        match (self.self_contained, self.layered) {
+            (true, _) => SELF_CONTAINED_FORMAT,
+            (false, true) => LAYERED_FORMAT,
+            (false, false) => FORMAT,
+        }
+    }
+
     fn addresses(geometry: &Geometry) -> [u64; 2] {
         [0, geometry.front_bytes()]
     }
@@ -133,7 +167,7 @@ impl Superblock {
     fn encode(&self, address: u64, label: Option<&Label>) -> AlignedBuffer {
         let mut out = Vec::with_capacity(ALIGNMENT);
         out.extend_from_slice(&MAGIC);
-        (if self.layered { LAYERED_FORMAT } else { FORMAT }).encode(&mut out);
+        self.format().encode(&mut out);
         0_u32.encode(&mut out);
         address.encode(&mut out);
         self.sequence.encode(&mut out);
@@ -146,6 +180,7 @@ impl Superblock {
         self.geometry.journal_bytes.encode(&mut out);
         self.geometry.units.encode(&mut out);
         (if self.reinitialized { REINITIALIZED } else { 0 }).encode(&mut out);
+        self.geometry.metadata_units.encode(&mut out);
         debug_assert_eq!(out.len(), ENCODED_BYTES);
         let mut buffer = AlignedBuffer::padded(&out);
         if let Some(label) = label {
@@ -168,11 +203,11 @@ impl Superblock {
         if crc != crc32c::crc32c(&copy) {
             return Err(OpenError::Damaged { reason: format!("the copy at offset {address} has a wrong checksum") });
         }
-        if format > LAYERED_FORMAT {
-            return Err(OpenError::NewerFormat { found: format, known: LAYERED_FORMAT });
+        if format > SELF_CONTAINED_FORMAT {
+            return Err(OpenError::NewerFormat { found: format, known: SELF_CONTAINED_FORMAT });
         }
         let (mut superblock, own) = Self::decode_fields(&mut reader).map_err(fields)?;
-        superblock.layered = format == LAYERED_FORMAT;
+        (superblock.layered, superblock.self_contained) = (format >= LAYERED_FORMAT, format == SELF_CONTAINED_FORMAT);
         if own != address {
             return Err(OpenError::Misplaced { at: address, own });
         }
@@ -189,11 +224,13 @@ impl Superblock {
             sds: reader.get()?,
             generation: reader.get()?,
             incarnation: reader.get()?,
-            geometry: Geometry { journal_bytes: reader.get()?, units: reader.get()? },
+            geometry: Geometry { journal_bytes: reader.get()?, units: reader.get()?, metadata_units: 0 },
             reinitialized: false,
             layered: false,
+            self_contained: false,
         };
         superblock.reinitialized = reader.get::<u32>()? & REINITIALIZED != 0;
+        superblock.geometry.metadata_units = reader.get()?;
         Ok((superblock, own))
     }
 
@@ -271,7 +308,7 @@ impl Superblock {
         let label = self.label(device);
         for address in Self::addresses(&self.geometry) {
             let data = self.encode(address, label.as_ref().filter(|_| address == 0));
-            device::run(device, Op::WriteDurable { offset: address, data })?;
+            device.run_now(Op::WriteDurable { offset: address, data })?;
         }
         Ok(())
     }
@@ -287,5 +324,5 @@ impl Superblock {
     }
 }
 
-const ENCODED_BYTES: usize = 8 + 4 + 4 + 8 + 8 + 16 + 16 + 4 + 4 + 8 + 8 + 8 + 4 + 4;
-const _: () = assert!(ENCODED_BYTES == 104 && ENCODED_BYTES <= 440, "it fits the boot code area of an MBR");
+const ENCODED_BYTES: usize = 8 + 4 + 4 + 8 + 8 + 16 + 16 + 4 + 4 + 8 + 8 + 8 + 4 + 4 + 4;
+const _: () = assert!(ENCODED_BYTES == 108 && ENCODED_BYTES <= 440, "it fits the boot code area of an MBR");

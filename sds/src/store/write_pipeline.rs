@@ -26,6 +26,7 @@ use super::{
         ring_format_and_scan::{self, HEADER_BYTES, Identity, MAX_GROUP_BYTES, Position, Ring},
     },
     layers::compaction::Relocation,
+    meta::conversion::Cursor,
     types::{Durable, Lane, Run, Ticket},
 };
 use crate::device::{AlignedBuffer, DeviceError, Op, Outcome};
@@ -50,6 +51,7 @@ pub(super) enum Event {
     RelocationRead(Box<Relocation>),
     ReadFinished,
     RowsRead,
+    RowsCopied(Result<Option<Cursor>, MetaError>),
 }
 
 /// A change on its way through the write pipeline to the journal.
@@ -304,12 +306,14 @@ impl Store {
             }
             Event::RelocationRead(moving) => self.move_block(*moving),
             Event::RowsRead => self.receive_rows(),
+            Event::RowsCopied(Ok(next)) => self.copied(next),
             Event::ReadFinished | Event::WatermarksCommitted(Ok(())) | Event::ProgressCommitted(Ok(())) => {}
             Event::GroupWritten(Err(error)) => self.fail("a journal write", error),
             Event::Placed(_, Err(error)) => self.fail("a data write", error),
             Event::DataSynced(Err(error)) => self.fail("a data flush", error),
             Event::CheckpointWritten(Err(error)) => self.fail("a checkpoint write", error),
             Event::MetaCommitted(Err(error))
+            | Event::RowsCopied(Err(error))
             | Event::WatermarksCommitted(Err(error))
             | Event::ProgressCommitted(Err(error)) => self.fail("a metadata commit", error),
         }
@@ -323,6 +327,7 @@ impl Store {
         }
         self.awaits_readers.store(false, Ordering::SeqCst);
         self.release_quarantine();
+        self.advance_metadata();
         self.preallocate();
         self.admit(Lane::Replication);
         self.admit(Lane::Client);

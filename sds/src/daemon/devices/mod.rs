@@ -346,7 +346,7 @@ fn check_backing_storage(device: &DeviceFile) -> Result<(), SdsError> {
 
 fn new_format(device: &DeviceFile, cluster: ClusterId, sds: SdsId) -> FormatConfig {
     let uuid = DeviceUuid(uuid::Uuid::new_v4());
-    FormatConfig { cluster, sds, uuid, journal_bytes: device.journal_bytes }
+    FormatConfig { cluster, sds, uuid, journal_bytes: device.journal_bytes, self_contained: false }
 }
 
 /// Returns whether a block device's first 4 MiB and last MiB are zeros. Partition tables, file systems and volume

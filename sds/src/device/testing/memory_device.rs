@@ -12,7 +12,7 @@ use std::{
 use bytes::{Bytes, BytesMut};
 use rand::{Rng, RngExt};
 
-use crate::device::{ALIGNMENT, Completion, Device, Done, Op, OpKind};
+use crate::device::{ALIGNMENT, Completion, Device, Done, Op, OpKind, Outcome};
 
 /// The unit that disks write atomically.
 const SECTOR: usize = 512;
@@ -201,6 +201,15 @@ impl Device for MemoryDevice {
         let outcome = state.execute(op, covers);
         drop(state);
         done(Ok(outcome));
+    }
+
+    /// Runs the operation at once, also in manual mode.
+    fn run_now(&self, op: Op) -> Outcome {
+        op.check(self.capacity)?;
+        let mut state = self.state();
+        let covers = state.writes;
+        state.boundary += u64::from(op.kind() != OpKind::Read);
+        Ok(state.execute(op, covers))
     }
 }
 

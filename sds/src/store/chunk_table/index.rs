@@ -12,7 +12,7 @@ use pflex_proto::{
 
 use super::{
     column::Column,
-    summary::{ChunkFilter, ChunkSummary, FIELDS, LAYERS_FIELD, PG_FIELD, TOP_FIELD},
+    summary::{ChunkFilter, ChunkSummary, FIELDS, LAYER_BLOCKS_FIELD, LAYERS_FIELD, PG_FIELD, TOP_FIELD},
 };
 
 /// A leaf splits beyond this many chunks. Tests use small leaves, so that a few chunks exercise every path.
@@ -112,6 +112,7 @@ pub(in crate::store) struct SummaryIndex {
     leaves: BTreeMap<ChunkId, Box<Leaf>>,
     len: usize,
     layers: u64,
+    layer_blocks: u64,
     bytes: usize,
 }
 
@@ -123,6 +124,11 @@ impl SummaryIndex {
     /// Returns the number of layers above 0, summed over all chunks.
     pub(in crate::store) const fn layers(&self) -> u64 {
         self.layers
+    }
+
+    /// Returns the number of data blocks in those layers.
+    pub(in crate::store) const fn layer_blocks(&self) -> u64 {
+        self.layer_blocks
     }
 
     /// Returns the memory that the index takes.
@@ -154,6 +160,8 @@ impl SummaryIndex {
         let found = leaf.search(summary.id);
         self.layers -= found.map_or(0, |at| leaf.columns[LAYERS_FIELD].get(at));
         self.layers += u64::from(summary.upper_layers);
+        self.layer_blocks -= found.map_or(0, |at| leaf.columns[LAYER_BLOCKS_FIELD].get(at));
+        self.layer_blocks += u64::from(summary.upper_blocks);
         match (found, summary.exists()) {
             (Ok(at), true) => {
                 let values = leaf.columns.iter_mut().zip(summary.to_fields());
@@ -221,7 +229,9 @@ impl SummaryIndex {
             return false;
         }
         self.len += leaf.len;
-        self.layers += (0..leaf.len).map(|at| u64::from(leaf.columns[LAYERS_FIELD].get(at) as u32)).sum::<u64>();
+        let sum = |field: usize| (0..leaf.len).map(|at| u64::from(leaf.columns[field].get(at) as u32)).sum::<u64>();
+        self.layers += sum(LAYERS_FIELD);
+        self.layer_blocks += sum(LAYER_BLOCKS_FIELD);
         self.bytes += leaf.bytes();
         self.leaves.insert(leaf.id(0), Box::new(leaf));
         true

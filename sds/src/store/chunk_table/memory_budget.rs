@@ -49,8 +49,9 @@ impl Store {
     pub(in crate::store) fn resident_bytes(&self) -> u64 {
         /// The most that RocksDB's index and Bloom filter take for one row.
         const DATABASE_BYTES_PER_CHUNK: usize = 10;
-        let chunks = self.chunks.index.bytes() + self.chunks.len() * DATABASE_BYTES_PER_CHUNK;
-        (chunks + self.space.bytes() + self.packed.bytes()) as u64
+        let in_server = if self.superblock.self_contained { 0 } else { self.chunks.len() * DATABASE_BYTES_PER_CHUNK };
+        let in_own = self.databases.own.as_ref().map_or(0, |own| own.sizes().resident_bytes);
+        (self.chunks.index.bytes() + in_server + self.space.bytes() + self.packed.bytes()) as u64 + in_own
     }
 
     /// Whether changed rows take so much of the cache that a checkpoint is due.

@@ -15,6 +15,7 @@ use crate::store::{
 /// The number of integers in a summary. Their order is part of the saved index's format.
 pub(super) const FIELDS: usize = 14;
 pub(super) const PG_FIELD: usize = 4;
+pub(super) const LAYER_BLOCKS_FIELD: usize = 10;
 pub(super) const LAYERS_FIELD: usize = 11;
 pub(super) const TOP_FIELD: usize = 12;
 
@@ -170,7 +171,7 @@ impl ChunkSummary {
             },
             unit: field(8).checked_sub(1).map(|unit| UnitId(unit as u32)),
             base_blocks: field(9) as u16,
-            upper_blocks: field(10) as u32,
+            upper_blocks: field(LAYER_BLOCKS_FIELD) as u32,
             upper_layers: field(LAYERS_FIELD) as u32,
             top: LayerId(field(TOP_FIELD) as u32),
             mask: field(13) as u32,

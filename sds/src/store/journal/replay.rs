@@ -1,4 +1,4 @@
-//! Recovery at open: loads a device's index and PG rows from `sds_local.db`, and replays the journal over the rows of
+//! Recovery at open: loads a device's index and PG rows, and replays the journal over the rows of
 //! the chunks that it changes. Writes nothing.
 
 use std::{collections::BTreeMap, ops::Bound};
@@ -55,6 +55,8 @@ pub(in crate::store) struct Recovery<'a> {
     pub(in crate::store) tail: Position,
     pub(in crate::store) splits: PoolSplits,
     pub(in crate::store) budget: MemoryBudget,
+    /// The units of the device's own database.
+    pub(in crate::store) metadata_units: Vec<UnitId>,
 }
 
 impl Recovery<'_> {
@@ -78,7 +80,7 @@ impl Recovery<'_> {
         // Check before replay that the metadata database is not outdated: its journal tail could point at space that
         // has been overwritten.
         let incomplete = |what| OpenError::Incomplete { superblock: Box::new(*superblock), what };
-        progress.check_batches(replay.maxima.batches).map_err(incomplete)?;
+        progress.check_batches(replay.maxima.batches, superblock.metadata_name()).map_err(incomplete)?;
         let mut recovered = self.load_tables(progress, trusts_index)?;
         while let Some(group) = replay.next_group()? {
             recovered.groups += 1;
@@ -97,7 +99,8 @@ impl Recovery<'_> {
                 )));
             }
         }
-        progress.check_journal(replay.maxima.group.min(replay.next.sequence - 1)).map_err(incomplete)?;
+        let last = replay.maxima.group.min(replay.next.sequence - 1);
+        progress.check_journal(last, superblock.metadata_name()).map_err(incomplete)?;
         recovered.head = replay.next;
         (recovered.space, recovered.packed) = self.build_allocators(&recovered)?;
         Ok(recovered)
@@ -168,6 +171,7 @@ impl Recovery<'_> {
         if mapped != used_slots {
             return Err(inconsistent(format!("{mapped} blocks of snapshot layers are stored in {used_slots} slots")));
         }
+        units.extend(self.metadata_units.iter().filter(|unit| unit.0 < self.superblock.geometry.units));
         let space = UnitAllocator::new(self.superblock.geometry.units, self.device.is_thin(), units.into_iter())
             .map_err(|unit| inconsistent(format!("unit {} is used twice or outside the device", unit.0)))?;
         Ok((space, packed))

@@ -1,9 +1,9 @@
-//! Rollback detection between a device's journal and `sds_local.db`. Each records the other's progress, which reveals
+//! Rollback detection between a device's journal and its metadata. Each records the other's progress, which reveals
 //! that one of them was restored from a snapshot or lost writes that its disk had acknowledged.
 //!
 //! Every metadata batch includes a progress record (`ProgressRecord`): the batch's number and the newest durable
 //! journal group. While the journal is being written and no other batch is committed, a progress record is committed on
-//! its own about once a second. Every journal group's header records how many batches were durable when it was written,
+//! its own about once a second; that of a self-contained device goes to its `witness`. Every journal group's header records how many batches were durable when it was written,
 //! at no extra cost.
 //!
 //! So at open the journal must reach the group in the progress record, and no journal header may count more batches
@@ -60,24 +60,24 @@ impl ProgressRecord {
     }
 
     /// Fails if the journal, whose last valid group is `last`, ends before the recorded group.
-    pub(crate) fn check_journal(&self, last: u64) -> Result<(), String> {
+    pub(crate) fn check_journal(&self, last: u64, place: &str) -> Result<(), String> {
         if last >= self.group {
             return Ok(());
         }
         Err(format!(
-            "the device's files are older than sds_local.db, or its disk has lost writes: the journal ends at \
-                 group {last}, but sds_local.db recorded group {}",
+            "the device's files are older than {place}, or its disk has lost writes: the journal ends at \
+                 group {last}, but {place} recorded group {}",
             self.group
         ))
     }
 
-    /// Fails if the journal's batch count `known` exceeds the recorded one, which means that `sds_local.db` is stale.
-    pub(crate) fn check_batches(&self, known: u64) -> Result<(), String> {
+    /// Fails if the journal's batch count `known` exceeds the recorded one, which means that the metadata is stale.
+    pub(crate) fn check_batches(&self, known: u64, place: &str) -> Result<(), String> {
         if known <= self.batches {
             return Ok(());
         }
         Err(format!(
-            "sds_local.db is older than the device, or its disk has lost writes: it ends at batch {} for this \
+            "{place} is older than the device's journal, or its disk has lost writes: it ends at batch {} for this \
                  device, but the journal recorded batch {known}",
             self.batches
         ))
@@ -103,10 +103,15 @@ impl ProgressCounters {
     pub(crate) fn committed(&self) -> u64 {
         self.committed.load(Ordering::Acquire)
     }
+
+    /// Whether no batch is in flight.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.committed() == self.submitted.load(Ordering::Relaxed)
+    }
 }
 
 impl Store {
-    /// Commits a batch to `sds_local.db` together with a progress record. All rows of an open store go through here.
+    /// Commits a batch together with a progress record. All rows of an open store go through here.
     /// Batches commit in call order.
     pub(in crate::store) fn commit(&self, mut batch: Batch, done: Committed) {
         let group = self.durable_group();
@@ -128,7 +133,11 @@ impl Store {
     /// Records the journal's position in the metadata database if it has advanced, for rollback detection. Runs about
     /// once a second, from [`Self::housekeeping`].
     pub(in crate::store) fn record_journal_progress(&self) {
-        if self.poison().is_none() && self.durable_group() > self.progress.recorded_group.load(Ordering::Relaxed) {
+        let (generation, batches, group) =
+            (self.superblock.generation, self.progress.committed(), self.durable_group());
+        if self.superblock.self_contained {
+            self.databases.update_witness(self.superblock.uuid, ProgressRecord { generation, batches, group });
+        } else if self.poison().is_none() && group > self.progress.recorded_group.load(Ordering::Relaxed) {
             let sender = self.sender.clone();
             self.commit(Batch::default(), Box::new(move |result| drop(sender.send(Event::ProgressCommitted(result)))));
         }

@@ -143,7 +143,7 @@ impl Store {
     /// persisted.
     pub fn reserve_blocks(&mut self, pg: PgId, blocks: usize, keep: usize) -> bool {
         let more = self.packed.units_needed(blocks).saturating_sub(self.space.for_slots);
-        if more > 0 && self.space.available() < more + keep {
+        if (more > 0 && self.space.available() < more + keep) || self.is_metadata_full() {
             return false;
         }
         self.packed.reserve(pg, blocks);

@@ -1,10 +1,17 @@
-//! The part of `sds_local.db` that a device store needs: tables of rows, changed by atomic synced batches. RocksDB in
-//! daemons, a map in memory in crash tests.
+//! A device's metadata: tables of rows, changed by atomic synced batches.
+//!
+//! A self-contained device has them in its own database (`device_db`). An older one has them in the server's
+//! `sds_local.db` (`rocksdb_store`) until its `conversion`. Crash tests replace that with a map in memory.
 
+pub(super) mod conversion;
+pub(super) mod device_db;
+pub(super) mod location;
 pub(super) mod persist_watermarks_when_idle;
 pub(super) mod pg_configs;
+mod read_timer;
 mod rocksdb_store;
 pub(super) mod snapshot_trees;
+pub(super) mod witness;
 
 use std::ops::Range;
 
@@ -15,26 +22,28 @@ use super::error::MetaError;
 #[cfg(test)]
 pub use super::testing::memory_meta_store::MemoryMeta;
 
-/// A table of the server's metadata database. Each device has its own key space in it.
+/// A table of a device's metadata. Its number is stored on self-contained devices.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Table {
     /// The metadata table with one row for each device: its store generation and journal tail.
-    Devices,
+    Devices = 0,
     /// The metadata table with one row for each placement group on a device.
-    Pgs,
+    Pgs = 1,
     /// The metadata table with one row for each chunk on a device.
-    Chunks,
+    Chunks = 2,
     /// The metadata table with each placement group's newest configuration, for rebuilding lost MDMs (safety rule S19).
-    Configs,
+    Configs = 3,
     /// One progress record for each device (see `journal::rollback_detection`), and one row for each volume tree with
     /// layers (layer rule L13).
-    Notes,
+    Notes = 4,
     /// Rows derived from [`Self::Chunks`]; see `chunk_table::saved_index`.
-    Index,
+    Index = 5,
+    /// The catalog. Only a device's own database has this table.
+    Catalog = 6,
 }
 
 impl Table {
-    /// The tables that have a column family of their own: all but [`Self::Index`].
+    /// The tables that have a column family of their own in `sds_local.db`.
     pub const ALL: [Self; 5] = [Self::Devices, Self::Pgs, Self::Chunks, Self::Configs, Self::Notes];
 
     /// Returns the name of the metadata table's RocksDB column family.
@@ -46,7 +55,7 @@ impl Table {
             Self::Configs => "configs",
             // Every RocksDB database has this column family, so earlier releases can open the database and ignore these
             // rows.
-            Self::Notes | Self::Index => "default",
+            Self::Notes | Self::Index | Self::Catalog => "default",
         }
     }
 }
@@ -75,6 +84,11 @@ impl Batch {
             self.deleted.push((table, Vec::new()..BEYOND_ALL_KEYS.to_vec()));
             false
         })
+    }
+
+    /// Deletes all of a device's rows, except for its catalog.
+    pub(super) fn clear_all(&mut self, meta: &dyn MetaStore, device: DeviceUuid) -> Result<(), MetaError> {
+        Table::ALL.into_iter().chain([Table::Index]).try_for_each(|table| self.clear(meta, device, table))
     }
 }
 
@@ -110,6 +124,20 @@ pub trait MetaStore: Send + Sync + 'static {
         visit: &mut dyn FnMut(&[u8], &[u8]) -> bool,
     ) -> Result<(), MetaError>;
 
+    /// Like [`Self::scan`], for all rows from the key `from` on.
+    ///
+    /// # Errors
+    /// When the database fails.
+    fn scan_from(
+        &self,
+        device: DeviceUuid,
+        table: Table,
+        from: &[u8],
+        visit: &mut dyn FnMut(&[u8], &[u8]) -> bool,
+    ) -> Result<(), MetaError> {
+        self.scan(device, table, &[], &mut |key, row| key < from || visit(key, row))
+    }
+
     /// All rows of a small table of a device, in key order.
     ///
     /// # Errors
@@ -137,6 +165,12 @@ pub trait MetaStore: Send + Sync + 'static {
 
     /// Makes a batch durable; batches commit in the order of submission. Blocks at most while a bounded queue is full.
     fn commit(&self, device: DeviceUuid, batch: Batch, done: Committed);
+
+    /// Whether a test decides when commits and reads complete. A device's own database then follows this one's pace.
+    #[cfg(test)]
+    fn is_simulated(&self) -> bool {
+        false
+    }
 }
 
 /// Commits a metadata batch and waits for it; only for opening and formatting a device.

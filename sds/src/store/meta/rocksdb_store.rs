@@ -1,5 +1,5 @@
-//! `sds_local.db`: the SDS's local RocksDB, shared by the devices of one process. Other parts of the SDS that need rows
-//! can name extra column families at open.
+//! `sds_local.db`: the SDS's local RocksDB, shared by the devices of one process. It has the rows of devices that are
+//! not self-contained, and the `witness` of those that are.
 //!
 //! One thread writes all batches with the WAL synced, so that the data thread never waits for a disk. Batches commit in
 //! submission order. If synced data is missing at the next open ([`SyncMark`]), the database is refused and left
@@ -7,20 +7,15 @@
 
 use std::{
     path::Path,
-    sync::{
-        Arc,
-        atomic::{AtomicU32, Ordering},
-        mpsc,
-    },
+    sync::{Arc, mpsc},
     thread::{self, JoinHandle},
-    time::Instant,
 };
 
 use pflex_common::rocksdb_wal_checks::{self, SyncMark};
 use pflex_proto::ids::DeviceUuid;
 use rocksdb::{BlockBasedOptions, DB, DBRecoveryMode, Options, ReadOptions, WriteBatch, WriteOptions};
 
-use super::{Batch, Committed, MetaStore, RowRead, Table, toggled};
+use super::{Batch, Committed, MetaStore, RowRead, Table, read_timer::ReadTimer, toggled};
 use crate::{device::thread_pool::IoThreadPool, store::error::MetaError};
 
 /// Capacity of the metadata database's commit queue. Each device runs only one checkpoint at a time.
@@ -33,10 +28,6 @@ const ALL_WRITE_BUFFERS_BYTES: usize = 48 << 20;
 const FILE_BYTES: u64 = 128 << 20;
 /// Threads that read rows, which is also the number of reads that can wait for the disk at once.
 const READER_THREADS: usize = 8;
-/// Reads are fast while they take less than this on average: more than from the page cache, less than from an SSD.
-const FAST_READ_NANOS: u32 = 50_000;
-/// Longer reads count as this long, so that one preemption does not make reads seem slow.
-const LONGEST_SAMPLE_NANOS: u32 = 8 * FAST_READ_NANOS;
 /// Precedes the device's uuid in the keys of [`Table::Index`], so that earlier releases never see those rows. No random
 /// uuid starts with it, because its seventh byte holds its version.
 const INDEX_PREFIX: &[u8] = b"chunks\0";
@@ -55,18 +46,12 @@ pub struct LocalDb {
 /// Reads single rows, and measures how long that takes.
 struct Reader {
     db: Arc<DB>,
-    /// A moving average. Concurrent updates may lose a sample.
-    average_nanos: AtomicU32,
+    timer: ReadTimer,
 }
 
 impl Reader {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, MetaError> {
-        let started = Instant::now();
-        let row = self.db.get_cf(family(&self.db, table)?, key).map_err(to_meta_error);
-        let sample = started.elapsed().as_nanos().min(LONGEST_SAMPLE_NANOS.into()) as u32;
-        let average = self.average_nanos.load(Ordering::Relaxed);
-        self.average_nanos.store(average - average / 16 + sample / 16, Ordering::Relaxed);
-        row
+        self.timer.time(|| self.db.get_cf(family(&self.db, table)?, key).map_err(to_meta_error))
     }
 }
 
@@ -112,7 +97,7 @@ impl LocalDb {
             }
         };
         let no_thread = |error: std::io::Error| MetaError { message: error.to_string() };
-        let reader = Arc::new(Reader { db, average_nanos: 0.into() });
+        let reader = Arc::new(Reader { db, timer: ReadTimer::default() });
         let shared = Arc::clone(&reader);
         let read = move |(table, key, done): (Table, Vec<u8>, RowRead)| done(shared.get(table, &key));
         let readers = IoThreadPool::start("db-read", READER_THREADS, read).map_err(no_thread)?;
@@ -123,6 +108,24 @@ impl LocalDb {
     /// Returns the server's RocksDB handle, for code that keeps its own column family in it.
     pub fn db(&self) -> &Arc<DB> {
         &self.reader.db
+    }
+
+    fn scan_within(
+        &self,
+        device: DeviceUuid,
+        table: Table,
+        (prefix, from): (&[u8], &[u8]),
+        visit: &mut dyn FnMut(&[u8], &[u8]) -> bool,
+    ) -> Result<(), MetaError> {
+        let within = full_key(device, table, prefix);
+        let mut options = ReadOptions::default();
+        options.set_iterate_range(rocksdb::PrefixRange(within.as_slice()));
+        let mut rows = self.db().raw_iterator_cf_opt(family(self.db(), table)?, options);
+        rows.seek(full_key(device, table, from));
+        while rows.item().is_some_and(|(key, value)| visit(&key[within.len() - prefix.len()..], value)) {
+            rows.next();
+        }
+        rows.status().map_err(to_meta_error)
     }
 }
 
@@ -145,15 +148,17 @@ impl MetaStore for LocalDb {
         prefix: &[u8],
         visit: &mut dyn FnMut(&[u8], &[u8]) -> bool,
     ) -> Result<(), MetaError> {
-        let first = full_key(device, table, prefix);
-        let mut options = ReadOptions::default();
-        options.set_iterate_range(rocksdb::PrefixRange(first.as_slice()));
-        let mut rows = self.db().raw_iterator_cf_opt(family(self.db(), table)?, options);
-        rows.seek(&first);
-        while rows.item().is_some_and(|(key, value)| visit(&key[first.len() - prefix.len()..], value)) {
-            rows.next();
-        }
-        rows.status().map_err(to_meta_error)
+        self.scan_within(device, table, (prefix, prefix), visit)
+    }
+
+    fn scan_from(
+        &self,
+        device: DeviceUuid,
+        table: Table,
+        from: &[u8],
+        visit: &mut dyn FnMut(&[u8], &[u8]) -> bool,
+    ) -> Result<(), MetaError> {
+        self.scan_within(device, table, (&[], from), visit)
     }
 
     fn get(&self, device: DeviceUuid, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, MetaError> {
@@ -166,7 +171,7 @@ impl MetaStore for LocalDb {
     }
 
     fn has_fast_reads(&self) -> bool {
-        self.reader.average_nanos.load(Ordering::Relaxed) < FAST_READ_NANOS
+        self.reader.timer.is_fast()
     }
 
     fn commit(&self, device: DeviceUuid, batch: Batch, done: Committed) {

@@ -177,6 +177,10 @@ impl MetaStore for MemoryMeta {
         if self.has_fast_reads() { done(row) } else { self.state().reads.push((row, done)) }
     }
 
+    fn is_simulated(&self) -> bool {
+        true
+    }
+
     fn has_fast_reads(&self) -> bool {
         !self.state().manual_reads
     }

@@ -77,7 +77,7 @@ fn a_newer_format_is_refused() {
     block[12..16].copy_from_slice(&crc.to_le_bytes());
     device::run(device.as_ref(), Op::WriteDurable { offset: 0, data: AlignedBuffer::padded(&block) }).unwrap();
     let error = open(&device, &meta).map(drop).unwrap_err();
-    assert!(matches!(error, OpenError::NewerFormat { found: 99, known: 2 }), "{error}");
+    assert!(matches!(error, OpenError::NewerFormat { found: 99, known: 3 }), "{error}");
 }
 
 /// Creates a test device that has registered and holds one block, and its metadata database.
@@ -132,7 +132,7 @@ fn an_incomplete_device_is_reinitialized_if_allowed() {
     // The metadata database from before the reinitialisation returns. Its store generation is outdated, so the device
     // must be refused.
     let why = incomplete(open(&device, &meta));
-    assert!(why.contains("has generation 1 of device 12, but the device has 2"), "{why}");
+    assert!(why.contains("has generation 1 of device 12, but its superblock has 2"), "{why}");
     let (store, report) = Store::open(device, meta, REINITIALIZING).unwrap();
     assert!(report.reinitialized);
     assert_eq!((store.chunk(chunk(0)), report.superblock.generation), (None, 3));

@@ -10,10 +10,11 @@ mod paging;
 mod paging_workload;
 mod pg_split;
 mod power_loss_at_every_io;
-mod random_crash_simulation;
+pub(super) mod random_crash_simulation;
 mod rocksdb_power_loss;
 mod rollback_detection;
 mod saved_index;
+mod self_contained;
 mod snapshot_crash_simulation;
 mod snapshot_free_space;
 mod snapshot_layers;
@@ -55,6 +56,12 @@ pub(super) enum Bug {
     KeepInterruptedSnapshot,
     ReplayFromIndex,
     RebuildOverOldTable,
+    AnchorBeforeSync,
+    FreeBeforeAnchor,
+    TrimAtSweepStart,
+    SingleManifest,
+    CopyWithoutMirror,
+    SwitchWithBatchInFlight,
 }
 
 thread_local! {
@@ -68,16 +75,47 @@ pub(super) fn is_injected(bug: Bug) -> bool {
 const CLUSTER: ClusterId = ClusterId::from_bytes([1; 16]);
 const CONFIG: StoreConfig = StoreConfig::new(CLUSTER, SdsId(7));
 const REINITIALIZING: StoreConfig = StoreConfig { if_incomplete: IfIncomplete::Reinitialize, ..CONFIG };
-const FORMAT: FormatConfig =
-    FormatConfig { cluster: CLUSTER, sds: SdsId(7), uuid: DeviceUuid::from_bytes([2; 16]), journal_bytes: Some(0) };
+const FORMAT: FormatConfig = FormatConfig {
+    cluster: CLUSTER,
+    sds: SdsId(7),
+    uuid: DeviceUuid::from_bytes([2; 16]),
+    journal_bytes: Some(0),
+    self_contained: false,
+};
 
 fn geometry(units: u32) -> Geometry {
     let smallest = Geometry::for_size(1 << 30, 0).unwrap();
     Geometry { units, ..smallest }
 }
 
+/// Where the metadata of a simulated device is.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Layout {
+    Server,
+    Device,
+    /// In the server's database, until the workload converts the device.
+    Converting,
+}
+
+impl Layout {
+    const fn of(seed: u64) -> Self {
+        [Self::Server, Self::Device, Self::Converting][(seed % 3) as usize]
+    }
+
+    fn format(self, units: u32) -> (Arc<MemoryDevice>, Arc<MemoryMeta>) {
+        if self == Self::Device { formatted_self_contained(units) } else { formatted(units) }
+    }
+}
+
+pub(super) fn formatted_self_contained(units: u32) -> (Arc<MemoryDevice>, Arc<MemoryMeta>) {
+    formatted_as(Geometry { metadata_units: meta::location::initial_units(units), ..geometry(units) })
+}
+
 fn formatted(units: u32) -> (Arc<MemoryDevice>, Arc<MemoryMeta>) {
-    let geometry = geometry(units);
+    formatted_as(geometry(units))
+}
+
+fn formatted_as(geometry: Geometry) -> (Arc<MemoryDevice>, Arc<MemoryMeta>) {
     let (device, meta) = (MemoryDevice::new(geometry.total_bytes()), MemoryMeta::new());
     Store::format(device.as_ref(), geometry, meta.as_ref(), &FORMAT).unwrap();
     (device, meta)

@@ -24,7 +24,7 @@ fn with_cold_chunks(chunks: u64) -> (Store, Arc<MemoryDevice>, Arc<MemoryMeta>) 
 /// Writes round robin to `chunks` chunks while the database commits only when a change waits for it. Like the data
 /// thread, submits nothing while a change waits. Returns the peak sizes of the cache and the journal.
 fn peaks(budget: MemoryBudget, chunks: u64, blocks: u16) -> (u64, u64) {
-    let geometry = Geometry { journal_bytes: 2 * MIN_JOURNAL, units: chunks as u32 };
+    let geometry = Geometry { journal_bytes: 2 * MIN_JOURNAL, units: chunks as u32, metadata_units: 0 };
     let (device, meta) = (MemoryDevice::new(geometry.total_bytes()), MemoryMeta::new());
     Store::format(device.as_ref(), geometry, meta.as_ref(), &FORMAT).unwrap();
     let (mut store, _) = Store::open(device, meta.clone(), StoreConfig { memory: budget, ..CONFIG }).unwrap();

@@ -1,5 +1,5 @@
 //! What the crash simulations add for the chunk table: random memory budgets, short checkpoint rounds, late row reads
-//! that race with changes, downgrades, and checks of the derived state.
+//! that race with changes, downgrades, conversions, and checks of the derived state.
 
 use rand::{RngExt, SeedableRng, seq::IndexedRandom};
 use rand_chacha::ChaCha8Rng;
@@ -12,11 +12,11 @@ const BUDGETS: [MemoryBudget; 4] =
     [MemoryBudget::of(0), MemoryBudget::of(8 << 10), MemoryBudget::DEFAULT, MemoryBudget::of(1 << 30)];
 
 /// Has a generator of its own, so that it does not shift the random choices of the main workload.
-pub(super) struct PagingWorkload(ChaCha8Rng);
+pub(super) struct PagingWorkload(ChaCha8Rng, Layout);
 
 impl PagingWorkload {
     pub(super) fn new(seed: u64) -> Self {
-        Self(ChaCha8Rng::seed_from_u64(!seed))
+        Self(ChaCha8Rng::seed_from_u64(!seed), Layout::of(seed))
     }
 
     /// Chooses how a store that was just opened pages and checkpoints.
@@ -36,6 +36,8 @@ impl PagingWorkload {
             24..32 => _ = meta.step_any_read(&mut self.0),
             32 => store.set_memory_budget(*BUDGETS.choose(&mut self.0).unwrap()),
             33..37 => store.assert_matches_rows(),
+            // An older build, whose database is wrapped, cannot convert. A full device refuses.
+            37 if self.1 == Layout::Converting && store.databases.server.is_simulated() => _ = store.start_conversion(),
             _ => {}
         }
     }
@@ -64,6 +66,13 @@ pub(super) enum Build {
 /// Opens a store and checks its derived state. A saved index that is current must also have been used: a rebuild would
 /// hide its faults.
 pub(super) fn open_checked(device: &Arc<MemoryDevice>, meta: &Arc<MemoryMeta>, build: Build) -> (Store, OpenReport) {
+    if Superblock::read(device.as_ref()).unwrap().self_contained {
+        let commits = meta.commits();
+        let (store, report) = Store::open(device.clone(), meta.clone(), CONFIG).expect("the store opens");
+        assert_eq!(meta.commits(), commits + 1, "only the witness is written");
+        store.assert_matches_rows();
+        return (store, report);
+    }
     let get = |table, key: &[u8]| meta.get(FORMAT.uuid, table, key).unwrap();
     let progress = get(Table::Notes, &[]);
     let is_current = progress.is_some() && get(Table::Index, &Key::Stamp.with(&[])) == progress;

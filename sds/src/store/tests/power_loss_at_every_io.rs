@@ -18,7 +18,7 @@ use super::{
 use crate::device::{SECTORS, UnsyncedPage};
 
 /// Random workload actions per test run; each gives several points at which power is cut.
-const ACTIONS: usize = 160;
+const ACTIONS: usize = 180;
 /// Fewer workload actions with snapshot layers, because several volumes are read after each simulated power cut.
 const LAYERED_ACTIONS: usize = 30;
 
@@ -111,7 +111,7 @@ fn crash_everywhere(seed: u64, mut world: impl CrashModel, actions: usize) -> u6
 
 #[test]
 fn power_cut_at_every_boundary_loses_nothing_that_was_reported_durable() {
-    for seed in seeds(2) {
+    for seed in seeds(3) {
         let opened = std::panic::catch_unwind(|| {
             let mut layered = snapshot_crash_simulation::World::new(seed, None);
             // Warm up until snapshots and clones exist.

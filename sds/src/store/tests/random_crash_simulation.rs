@@ -2,7 +2,7 @@
 //! checks that each recovered chunk matches a prefix of its changes, with exactly their operation ids, and that the
 //! prefix includes everything reported durable. Data, versions and ids are compared, and so is every read in between.
 //!
-//! `PFLEX_SEED` runs one seed; `STORE_SEEDS` sets the number of seeds. The checker is shown to catch injected bugs and
+//! The seed also chooses the [`Layout`]. `PFLEX_SEED` runs one seed; `STORE_SEEDS` sets the number of seeds. The checker is shown to catch injected bugs and
 //! disks that acknowledge writes without persisting them.
 
 use std::{collections::BTreeMap, panic};
@@ -83,7 +83,7 @@ const MAX_PGS: u32 = 16;
 
 impl World {
     pub(super) fn new(seed: u64, durability_bug: Option<DurabilityBug>) -> Self {
-        let (device, meta) = formatted(UNITS);
+        let (device, meta) = Layout::of(seed).format(UNITS);
         let (store, _) = Store::open(device.clone(), meta.clone(), CONFIG).unwrap();
         let histories = (0..CHUNKS).map(|n| (chunk(n), History(vec![(Ticket(0), Image::absent())]))).collect();
         let mut world = Self {
@@ -417,7 +417,7 @@ fn simulate(seed: u64, disk_bug: Option<DurabilityBug>) -> [u64; 3] {
     [refused, checkpoints, splits]
 }
 
-pub(super) fn seeds(default: u64) -> std::ops::Range<u64> {
+pub(in crate::store) fn seeds(default: u64) -> std::ops::Range<u64> {
     let number = |name| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     let range = match pflex_proto::test_seed::seed_from_env() {
         Some(seed) => seed..seed + 1,
@@ -430,7 +430,7 @@ pub(super) fn seeds(default: u64) -> std::ops::Range<u64> {
 #[test]
 fn a_crash_at_any_point_loses_nothing_that_was_reported_durable() {
     let mut counts = [0; 3];
-    for seed in seeds(16) {
+    for seed in seeds(24) {
         let result = panic::catch_unwind(|| simulate(seed, None));
         let Ok(more) = result else { panic!("PFLEX_SEED={seed} fails") };
         counts = std::array::from_fn(|which| counts[which] + more[which]);
@@ -458,7 +458,11 @@ pub(super) fn assert_all_detected<T>(
 }
 
 /// Asserts that some seed detects each injected bug.
-pub(super) fn assert_bugs_detected<T>(seeds: u64, bugs: &[Bug], run: impl Fn(u64) -> T + panic::RefUnwindSafe) {
+pub(in crate::store) fn assert_bugs_detected<T>(
+    seeds: u64,
+    bugs: &[Bug],
+    run: impl Fn(u64) -> T + panic::RefUnwindSafe,
+) {
     for bug in bugs.iter().copied() {
         INJECTED_BUG.set(Some(bug));
         let noticed = some_seed_fails(seeds, &run);

@@ -105,7 +105,7 @@ pub(super) fn assert_no_leak(store: &Store) {
 
 impl World {
     pub(super) fn new(seed: u64, durability_bug: Option<DurabilityBug>) -> Self {
-        let (device, meta) = formatted(UNITS);
+        let (device, meta) = Layout::of(seed).format(UNITS);
         let (store, _) = Store::open(device.clone(), meta.clone(), CONFIG).unwrap();
         let image = Image { state: ChunkState::Absent, layers: BTreeMap::new(), is_new: true };
         let mut world = Self {
@@ -131,9 +131,6 @@ impl World {
     }
 
     fn set_manual(&mut self) {
-        // Upgrade the superblock now: the first write to a snapshot layer would do it, and would block on a device
-        // whose IO the test steps manually.
-        self.store.allow_layers().unwrap();
         self.device.set_manual(true);
         self.meta.set_manual(true);
         self.paging.configure(&mut self.store, &self.meta);
@@ -393,7 +390,11 @@ impl World {
                 self.device.set_manual(true);
             }
         }
-        assert_eq!(self.store.stats().units_available, UNITS, "deleting frees space on a full device");
+        assert_eq!(
+            self.store.stats().units_available,
+            UNITS - self.store.units_of_metadata(),
+            "deleting frees space on a full device"
+        );
         [self.refused, self.merged]
     }
 }
@@ -436,7 +437,7 @@ fn simulate(seed: u64, disk_bug: Option<DurabilityBug>) -> [u64; 2] {
 #[test]
 fn volumes_snapshots_and_clones_keep_their_content_through_merges_and_crashes() {
     let mut counts = [0; 2];
-    for seed in seeds(6) {
+    for seed in seeds(9) {
         let result = panic::catch_unwind(|| simulate(seed, None));
         let Ok(more) = result else { panic!("PFLEX_SEED={seed} fails") };
         counts = std::array::from_fn(|which| counts[which] + more[which]);
