@@ -230,14 +230,17 @@ chaos: rocksdb $(BUILD_UNLESS_GIVEN) ## inject faults into a new cluster and che
 	  --dir $(TARGET_DIR)/chaos/$$(date +%Y%m%d-%H%M%S) $(if $(NEMESIS),--nemesis "$(NEMESIS)") \
 	  $(if $(WORKLOAD),--workload "$(WORKLOAD)") $(if $(SEED),--seed "$(SEED)") $(if $(TIME),--time "$(TIME)") \
 	  $(if $(MDMS),--mdms "$(MDMS)") $(if $(OTLP),--otlp "$(OTLP)") $(if $(filter 1,$(TLS)),--tls) \
-	  $(if $(filter 1,$(ENCRYPTED)),--encrypted) $(if $(filter 1,$(WRITEBACK)),--writeback) $(ARGS)
+	  $(if $(filter 1,$(ENCRYPTED)),--encrypted) $(if $(filter 1,$(WRITEBACK)),--writeback) \
+	  $(if $(filter 1,$(CONVERTED)),--converted) $(if $(filter 1,$(MIXED)),--mixed) $(ARGS)
 
 # The inner runs inherit PFLEX, so they do not build it.
-chaos-variants: $(BUILD_UNLESS_GIVEN) ## chaos runs in turn: load alone, overlapping faults, TLS, encryption, writeback (root)
+chaos-variants: $(BUILD_UNLESS_GIVEN) ## chaos runs in turn: load alone, overlapping faults, TLS, encryption, writeback, older devices (root)
 	@$(MAKE) chaos WORKLOAD=saturation NEMESIS=none
 	@$(MAKE) chaos NEMESIS=overlap
 	@$(MAKE) chaos TLS=1
 	@$(MAKE) chaos ENCRYPTED=1
+	@$(MAKE) chaos CONVERTED=1
+	@$(MAKE) chaos MIXED=1
 	@$(MAKE) chaos WRITEBACK=1
 	@$(MAKE) chaos WRITEBACK=1 WORKLOAD=saturation,nvme NEMESIS=kill-all,power-cut,overlap
 	@cargo test --locked --workspace --test data_path -- --ignored saturation
@@ -254,6 +257,7 @@ fuzz: rocksdb ## fuzz the network parsers for an hour; ARGS="--minutes 5 nbd" fo
 ##@ Benchmark
 .PHONY: bench bench-cores bench-rebuild bench-snapshots bench-store bench-fair bench-nbd bench-tls bench-auth
 .PHONY: bench-telemetry bench-mdm bench-console bench-powerflex bench-backup bench-nvme bench-load bench-clones
+.PHONY: bench-placement
 
 bench: setup fio-engine ## six fio jobs; VITASTOR=BUILD-DIRECTORY and PEER="fio arguments" add other systems
 	@$(if $(VITASTOR),scripts/build/setup.sh peers)
@@ -310,6 +314,9 @@ bench-mdm: $(BUILD_UNLESS_GIVEN) ## MDMs compared with etcd: writes, reads, fail
 	@scripts/build/setup.sh peers
 	@cargo build --locked --profile $(PROFILE) --package pflex --package pflex-bench --bin bench-mdm
 	@BENCH_MDM=$${BENCH_MDM:-$(abspath $(TARGET_DIR))/$(PROFILE_DIR)/bench-mdm} scripts/bench/bench-mdm.sh --rounds 3 $(ARGS)
+
+bench-placement: rocksdb ## a simulated pool that grows to 800 disks: balance, disks in a rebuild, planning time
+	@cargo test --locked --profile $(PROFILE) --package pflex-mdm-core --lib -- --ignored --nocapture 100_servers
 
 bench-console: setup build ## console with 1,000 volumes and 200 viewers: first load, CPU, time to show a fault
 	@scripts/bench/bench-console.sh $(ARGS)

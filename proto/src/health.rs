@@ -87,6 +87,14 @@ codes! {
     DeviceDown = "device-down", "see `pflex why device`, and repair or replace it";
     /// A device is much slower than the others.
     DeviceSlow = "device-slow", "check or replace the disk";
+    /// A disk [predicts its own failure](../guides/disks-and-servers.md#disk-health).
+    DiskFailing = "disk-failing", "replace it with `pflex setup replace-disk` on its host";
+    /// A disk reports media errors or a critical temperature.
+    DiskWarning = "disk-warning", "check it with `smartctl -x`, and scrub its pool";
+    /// A disk has used 90 % of its rated endurance; a warning from 100 %.
+    DiskWorn = "disk-worn", "replace it with `pflex setup replace-disk` on its host";
+    /// Devices cannot be read without their server's data directory.
+    NotSelfContained = "not-self-contained", "run `pflex device convert --all` once no downgrade is needed";
     /// A client with mapped volumes sends no reports.
     ClientDown = "client-down", "check its process, host and network";
     /// A console sends no reports.
@@ -112,8 +120,12 @@ codes! {
     PgsLastReplica = "pgs-last-replica", "bring back what is down, or wait for the rebuild";
     /// Some data has fewer replicas than configured.
     PgsDegraded = "pgs-degraded", "bring back what is down, or wait for the rebuild";
+    /// Replicas of the same data share a server or fault set, because a disk was moved.
+    ReplicasColocated = "replicas-colocated", "wait until they have moved; see `pflex rebuild list`";
     /// A pool has too few devices to be placed.
     PgsUnassigned = "pgs-unassigned", "add servers or devices";
+    /// A pool's count of placement groups leaves devices idle, or gives each too few replicas.
+    TooFewPgs = "too-few-pgs", "run `pflex pool set-pgs POOL auto`";
     /// A forced promotion is in progress.
     PgFrozen = "pg-frozen", "finish it, or run `pflex pg unfreeze`";
     /// A server ignores the minimum of in-sync replicas.

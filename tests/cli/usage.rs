@@ -82,7 +82,7 @@ fn usage_errors_are_one_line_with_status_2() {
         ("volume list", &["no cluster", "--mdm", "pflex up"]),
         ("pool create p --domain d --pgs 3 --mdm a:1", &["power of two"]),
         ("pool set-pgs p 96 --mdm a:1", &["power of two"]),
-        ("pool set-pgs p 8192 --mdm a:1", &["at most 4096"]),
+        ("pool set-pgs p 32768 --mdm a:1", &["at most 16384"]),
         ("help volume frobnicate", &["frobnicate", "pflex volume --help"]),
         ("volume rm --yes --mdm a:1", &["<NAME>"]),
         ("volume ls -l tier= --mdm a:1", &["--selector", "KEY=VALUE"]),

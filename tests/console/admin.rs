@@ -222,6 +222,10 @@ fn pools(site: &Site) {
     site.submit("/pools/p", "pools/rename", &[("name", "fast")], "p was renamed to fast.");
     let page = "/pools/fast";
     site.submit(page, "pools/set-pgs", &[("placement_groups", "32")], "Pool fast has 32 placement groups.");
+    site.submit(page, "pools/auto-pgs", &[], "Pool fast is split automatically");
+    assert_eq!(site.json("pool show fast")["pg_mode"], "automatic");
+    site.submit(page, "pools/set-pgs", &[("placement_groups", "32")], "Pool fast has 32 placement groups.");
+    assert_eq!(site.json("pool show fast")["pg_mode"], "fixed");
     site.submit(page, "pools/set-thresholds", &[("filling_percent", "70")], "thresholds of pool fast were set.");
     assert_eq!(site.filled_in("pools/set-thresholds", "filling_percent"), "70");
     site.submit(page, "pools/set-rebuild-policy", &[("mode", "limit"), ("rate", "64MiB")], "policy of pool fast");

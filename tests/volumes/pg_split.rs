@@ -63,3 +63,22 @@ fn pgs_split_under_io_and_while_a_server_is_down() {
         assert_ne!(output.status.code(), Some(0), "{refused} PGs");
     }
 }
+
+#[test]
+fn a_pool_with_many_devices_is_split_automatically_unless_its_count_is_fixed() {
+    let cluster = Cluster::start_with("--mdm 1 --sds 3 --sdc 1 --devices 3");
+    let mut reader = disk(&cluster);
+    write_static_data(&mut reader, STATIC_CHUNKS);
+    under_io(&cluster, || {
+        wait_for_json(&cluster, "pool show default", |row| row["pgs"] == 256 && row["devices_to_follow"] == 0);
+        wait_for_json(&cluster, "pg list", all_pgs_active);
+    });
+    expect_static_data(&mut reader, STATIC_CHUNKS);
+    cluster.expect(0, "pool scrub default --wait");
+    assert!(cluster.json("event list -o json").to_string().contains("from 128 to 256 automatically"));
+
+    assert_eq!(cluster.json("pool show default -o json")["pg_mode"], "automatic");
+    assert_eq!(cluster.json("pool set-pgs default 256 -o json")["pg_mode"], "fixed");
+    assert_eq!(cluster.json("pool set-pgs default auto -o json")["pg_mode"], "automatic");
+    assert_eq!(cluster.json("pool create chosen --domain default --pgs 64 -o json")["pg_mode"], "fixed");
+}

@@ -160,6 +160,7 @@ def change(console: Console) -> None:
     post("pools/set-copies", pool="p", copies=3)
     post("pools/set-min-in-sync", pool="p", min_in_sync=1)
     post("pools/set-pgs", pool="p", placement_groups=16)
+    post("pools/auto-pgs", pool="p")
     post("pools/set-thresholds", pool="p", filling_percent=70, nearly_full_percent=85)
     post("pools/set-rebuild-policy", pool="p", mode="limit", rate="50MiB", concurrency=2)
     for verb in ["pause-rebuild", "resume-rebuild", "rebalance", "scrub"]:
@@ -170,6 +171,7 @@ def change(console: Console) -> None:
         post(f"servers/{verb}", server="sds3")
     for verb in ["drain", "keep"]:
         post(f"devices/{verb}", device="1")
+    post("devices/convert", device="1")
     post("devices/assign", 400, device="1", pool="p")  # The pool is in another domain.
     post("devices/remove", 409, device="1", again="1")  # The device holds replicas.
     for verb in ["disapprove", "approve"]:

@@ -59,7 +59,7 @@ pub(super) enum Verb {
         /// Writes wait while fewer replicas are in sync; 2 is recommended for 3 copies.
         #[arg(long, default_value_t = 1, value_name = "REPLICAS", value_parser = clap::value_parser!(u32).range(1..))]
         min_in_sync: u32,
-        /// Number of placement groups, a power of two [default: chosen by the MDM].
+        /// Number of placement groups, a power of two, which stays fixed [default: grows with the pool].
         #[arg(long, value_parser = parse_power_of_two)]
         pgs: Option<u32>,
         /// When a write is acknowledged.
@@ -90,19 +90,19 @@ pub(super) enum Verb {
         name: String,
         new_name: String,
     },
-    /// Increase a pool's number of placement groups by a power of two, while IO continues.
+    /// Fix a pool's number of placement groups, splitting them while IO continues, or make it automatic.
     #[command(
         after_help = "Each placement group splits into two on the same devices, so no data is copied; replicas are\n\
                       rebalanced automatically afterwards. A split cannot be undone. All servers and clients must\n\
                       run a release that supports splits; the error names those that do not.\n\n\
-                      Example:\n  pflex pool set-pgs default 128"
+                      Examples:\n  pflex pool set-pgs default 128\n  pflex pool set-pgs default auto"
     )]
     SetPgs {
         #[arg(add = NameKind::Pools.candidates())]
         name: String,
-        /// The new count: a power of two, at least the current count.
+        /// The new count: a power of two, at least the current count. With auto, the pool is split as it grows.
         #[arg(value_parser = pg_split::parse_pg_count)]
-        count: u32,
+        count: pg_split::PgCount,
     },
     /// Change a pool's number of copies, while IO continues.
     #[command(after_help = "Example:\n  pflex pool set-copies default 3 --wait")]
@@ -285,6 +285,7 @@ fn record(row: &PoolRow, domains: &Names) -> Record {
         .detail("nearly_full_percent", "NEARLY FULL AT %", threshold(row.nearly_full_percent))
         .detail("min_in_sync", "MIN IN SYNC", pool.min_in_sync.max(1))
         .detail("pgs_below_min_in_sync", "PGS BELOW MIN", row.pgs_below_min_in_sync)
+        .detail("pg_mode", "PG MODE", if row.automatic_pgs { "automatic" } else { "fixed" })
 }
 
 #[cfg(test)]

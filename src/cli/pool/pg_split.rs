@@ -1,4 +1,5 @@
-//! `pflex pool set-pgs`: splits a pool's placement groups online, doubling their count until it reaches the target.
+//! `pflex pool set-pgs`: splits a pool's placement groups online, doubling their count until it reaches the target,
+//! or leaves the count to the MDM.
 
 use std::time::{Duration, Instant};
 
@@ -17,15 +18,25 @@ use crate::{
 
 /// The MDM's limit on PGs per pool. Checked here too, because the MDM would reject a larger target only after all the
 /// splits up to the limit.
-const MAX_PG_COUNT: u32 = 4_096;
+const MAX_PG_COUNT: u32 = 16_384;
 /// Default timeout for the servers to apply one PG split; they normally need seconds.
 const STEP_TIMEOUT: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Parses a PG count: a power of two up to [`MAX_PG_COUNT`].
-pub(crate) fn parse_pg_count(text: &str) -> Result<u32, String> {
-    match super::parse_power_of_two(text)? {
-        count if count <= MAX_PG_COUNT => Ok(count),
+/// The PG count that an operator asks for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum PgCount {
+    Automatic,
+    Fixed(u32),
+}
+
+/// Parses a PG count: `auto`, or a power of two up to [`MAX_PG_COUNT`].
+pub(crate) fn parse_pg_count(text: &str) -> Result<PgCount, String> {
+    if text == "auto" {
+        return Ok(PgCount::Automatic);
+    }
+    match super::parse_power_of_two(text).map_err(|why| format!("{why}, or auto"))? {
+        count if count <= MAX_PG_COUNT => Ok(PgCount::Fixed(count)),
         _ => Err(format!("a pool has at most {MAX_PG_COUNT} placement groups")),
     }
 }
@@ -35,13 +46,17 @@ pub(crate) fn parse_pg_count(text: &str) -> Result<u32, String> {
 /// The next step waits until every in-service device of the pool has applied the new map, so no server is more than one
 /// split behind. It does not wait for the on-disk split, during which servers keep serving and can absorb further
 /// steps. The command is safe to interrupt, and resumes when run again.
-pub(crate) async fn run(env: &CommandEnv, session: &Session, name: &str, target: u32) -> Result<(), Failure> {
+pub(crate) async fn run(env: &CommandEnv, session: &Session, name: &str, target: PgCount) -> Result<(), Failure> {
     let what = format!("set the placement groups of pool {name}");
+    let request = |pg_count, automatic| SetPgCountRequest { request: None, pool: name.to_owned(), pg_count, automatic };
+    let PgCount::Fixed(target) = target else {
+        let request = request(0, true);
+        return mdm_write!(session, &what, Admin.set_pg_count(request)).map(drop);
+    };
     let limit = env.options.timeout.unwrap_or(STEP_TIMEOUT);
     let mut current = fetch_pool(session, &what, name).await?.pool.unwrap_or_default().pg_count;
     loop {
-        let request =
-            SetPgCountRequest { request: None, pool: name.to_owned(), pg_count: next_pg_count(current, target) };
+        let request = request(next_pg_count(current, target), false);
         let pool = mdm_write!(session, &what, Admin.set_pg_count(request))?;
         if pool.pg_count >= target {
             return Ok(());
@@ -98,8 +113,8 @@ mod tests {
 
     #[test]
     fn pg_count_has_an_upper_bound() {
-        assert_eq!(parse_pg_count("4096"), Ok(4_096));
-        assert!(parse_pg_count("8192").unwrap_err().contains("at most 4096"));
+        assert_eq!(parse_pg_count("16384"), Ok(PgCount::Fixed(16_384)));
+        assert!(parse_pg_count("32768").unwrap_err().contains("at most 16384"));
         assert!(parse_pg_count("3").unwrap_err().contains("power of two"));
     }
 }

@@ -22,6 +22,8 @@ pub fn wants_new_format(state: &State, body: &Body) -> bool {
             keys.filter(|key| !labels::is_run_history(key)).count() + labels::MAX_HISTORY_LABELS > MAX_LABELS
         }
         Body::UnmapVolume(_) | Body::SetAttributes(_) => true,
+        // A cluster without a pool has no data to take back to an older release.
+        Body::CreatePool(create) => create.automatic_pgs && state.all_pools().next().is_none(),
         // The second clone of a volume may do without a layer, and a large tree needs background flattens.
         Body::BeginCut(begin) => begin.targets.iter().any(|target| {
             let volume = state.volume_by_name(&state.resolve(EntityKind::Volume, &target.volume));
@@ -61,6 +63,7 @@ pub fn in_old_format(state: &State, body: Body) -> Body {
             });
             Body::SetLabels(proto::SetLabels { kind, name, labels })
         }
+        Body::CreatePool(create) => Body::CreatePool(proto::CreatePool { automatic_pgs: false, ..create }),
         Body::RecordEvent(proto::RecordEvent { object, what, who, .. }) => {
             let what = what + &who.map(|who| format!("\t{who}")).unwrap_or_default();
             Body::NoteRefusals(proto::NoteRefusals {

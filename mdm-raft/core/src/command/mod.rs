@@ -13,7 +13,10 @@ use std::fmt;
 use pflex_proto::ids::{ClientId, ClientSequence, Revision};
 
 pub use crate::pb::pflex::mdm::log::v1 as proto;
-use crate::pb::pflex::mdm::rows::v1 as rows;
+use crate::{
+    pb::pflex::mdm::rows::v1 as rows,
+    state::limits::{MAX_PGS_PER_POOL, OLD_MAX_PGS_PER_POOL},
+};
 pub use id_references::PROPERTIES_VERSION;
 use proto::nvme_command::Action as Nvme;
 pub use proto::{Command, ErrorCode, Outcome, command::Body, outcome::Result as Answer};
@@ -40,6 +43,8 @@ pub const SPARES_VERSION: u32 = 10;
 pub const ATTRIBUTES_VERSION: u32 = 10;
 /// The Raft command version that introduced background flattens, and clones that add no layer.
 const FLATTEN_VERSION: u32 = 10;
+/// The Raft command version that introduced automatic PG splits, and raised the maximum PG count.
+pub const AUTOMATIC_PGS_VERSION: u32 = 10;
 /// The Raft command version assumed for an MDM that reports none.
 pub const FIRST_VERSION: u32 = 2;
 
@@ -50,7 +55,8 @@ impl Body {
     /// The match has no catch-all arm, so a new command does not compile until it has a version here.
     pub fn since(&self) -> u32 {
         match self {
-            Self::RemoveConsole(_) => 10,
+            Self::RemoveConsole(_) | Self::AdoptDevice(_) => 10,
+            Self::MoveCopies(moves) if moves.kind() == proto::MoveKind::Separate => 10,
             Self::Nvme(proto::NvmeCommand { action: Some(Nvme::SetHostConnected(_) | Nvme::RetireNamespace(_)) }) => {
                 ATTRIBUTES_VERSION
             }
@@ -65,6 +71,15 @@ impl Body {
             Self::RecordMdms(record) if !record.spares.is_empty() => SPARES_VERSION,
             Self::ChangeSettings(change) if change.entries.iter().any(|entry| entry.key.starts_with("mdm.")) => {
                 SPARES_VERSION
+            }
+            Self::CreatePool(proto::CreatePool { automatic_pgs: true, .. })
+            | Self::DoubleGroups(proto::DoubleGroups { automatic: true, .. }) => AUTOMATIC_PGS_VERSION,
+            Self::CreatePool(proto::CreatePool { pg_count, .. })
+            | Self::DoubleGroups(proto::DoubleGroups { pg_count, .. })
+            | Self::ReportGroups(proto::ReportGroups { pg_count, .. })
+                if (OLD_MAX_PGS_PER_POOL + 1..=MAX_PGS_PER_POOL).contains(pg_count) =>
+            {
+                AUTOMATIC_PGS_VERSION
             }
             Self::SetMinInSync(_) => MIN_IN_SYNC_VERSION,
             Self::CreatePool(create) if create.min_in_sync > 1 => MIN_IN_SYNC_VERSION,

@@ -5,9 +5,12 @@ use std::time::Duration;
 use pflex_common::display::format_ms;
 
 use super::{Code, Finding, Observations, Severity, remote_host};
-use crate::state::{
-    PgState, State,
-    model::{Fullness, JobKind, JobState, Pool},
+use crate::{
+    planner::pg_count,
+    state::{
+        PgState, State,
+        model::{Fullness, JobKind, JobState, Pool},
+    },
 };
 
 /// A rebuild that waits this long is stuck: by default the cluster waits ten minutes for a server to return.
@@ -22,6 +25,7 @@ pub(super) fn findings(seen: &Observations<'_>, pool: &Pool) -> Vec<Finding> {
         Fullness::Full => Finding::critical(Code::PoolFull, object, level.describe()),
     }));
     found.extend(pool.placement_problem.map(|it| Finding::warning(Code::PlacementBlocked, object, it.describe())));
+    found.extend(colocation(seen, pool, object));
     for (index, freeze) in &pool.frozen {
         let cause = format!(
             "frozen for forced promotion of the replica on device {}; {object} gets no IO tokens meanwhile",
@@ -30,6 +34,7 @@ pub(super) fn findings(seen: &Observations<'_>, pool: &Pool) -> Vec<Finding> {
         let finding = Finding::critical(Code::PgFrozen, format!("pg {}.{index}", pool.id), cause);
         found.push(Finding { revision: Some(freeze.at), ..finding.with_remedy("cancel with `pflex pg unfreeze`") });
     }
+    found.extend(too_few_pgs(state, pool, object));
     found.extend(stuck_rebuild(seen, pool, object));
     found.extend(scrub(pool, object));
     found.extend(single_point_of_failure(state, pool, object));
@@ -70,6 +75,45 @@ fn redundancy(state: &State, pool: &Pool, object: &str) -> Vec<Finding> {
         found.push(Finding::warning(Code::PgsUnassigned, object, cause));
     }
     found
+}
+
+fn colocation(seen: &Observations<'_>, pool: &Pool, object: &str) -> Option<Finding> {
+    let state = seen.state;
+    let colocated: Vec<_> = state.colocated_in(pool.id).collect();
+    if colocated.is_empty() {
+        return None;
+    }
+    let targets = state.replica_targets(pool.id, seen.now);
+    let stuck = colocated.iter().filter(|(pg, from)| !state.can_separate(pg, *from, &targets)).count();
+    let cause = format!(
+        "{} of {} placement groups have several replicas on one server or fault set",
+        colocated.len(),
+        pool.pg_count
+    );
+    let finding = |cause| Finding::warning(Code::ReplicasColocated, object, cause);
+    Some(match stuck {
+        0 if pool.rebuild.paused => finding(cause).with_remedy("let them move with `pflex rebuild resume`"),
+        0 => finding(cause),
+        _ => finding(format!("{cause}, and for {stuck} no other has a device in service with free space"))
+            .with_remedy("move the disk back, or add a server or a device"),
+    })
+}
+
+fn too_few_pgs(state: &State, pool: &Pool, object: &str) -> Option<Finding> {
+    let (devices, replicas) = (pg_count::usable_devices(state, pool).count(), (pool.pg_count * pool.copies) as usize);
+    if !pg_count::is_too_low(pool, devices) {
+        return None;
+    }
+    let effect = match devices.saturating_sub(replicas) {
+        0 => format!("have only {replicas} replicas for {devices} devices, which slows rebuilds"),
+        idle => format!("leave {idle} of its {devices} devices idle"),
+    };
+    let (why, remedy) = match pool.automatic_pgs {
+        true => ("they cannot be split", state.missing_split_support(pool.id)?),
+        false => ("the count is fixed", format!("run `pflex pool set-pgs {} auto`", pool.name)),
+    };
+    let cause = format!("its {} placement groups {effect}, and {why}", pool.pg_count);
+    Some(Finding::notice(Code::TooFewPgs, object, cause).with_remedy(remedy))
 }
 
 /// Drains and rebalances are requested by an operator, and may wait for any time.

@@ -6,10 +6,13 @@
 //! little more than the minimum; the same input gives the same output.
 //!
 //! Reading order: `place` (initial placement), `quota` (each device's share), `rebalance` (moves from an
-//! existing placement), `rebalance_preview` (those moves with statistics), `rebuild_targets` (targets for lost replicas
-//! only), `primary_balance` (choice of primaries), `primary_reachability` (moving primaries off devices that clients
-//! cannot reach).
+//! existing placement), `bulk_moves` (their fast first pass in large pools), `rebalance_preview` (those moves with
+//! statistics), `rebuild_targets` (targets for lost replicas only), `primary_balance` (choice of primaries),
+//! `primary_reachability` (moving primaries off devices that clients cannot reach).
 
+mod bulk_moves;
+#[cfg(test)]
+mod growth_tests;
 mod primary_balance;
 mod primary_reachability;
 mod quota;
@@ -100,7 +103,7 @@ pub fn place(pool: PoolId, pg_count: u32, copies: usize, candidates: &[Candidate
         }
         replica_sets.push(chosen.into_iter().map(|at| devices[at].device).collect());
     }
-    for step in rebalance(&replica_sets, copies, &devices)? {
+    for step in rebalance::search_moves(&replica_sets, copies, &devices)? {
         if let Some(replica) = replica_sets[step.pg].iter_mut().find(|device| **device == step.from) {
             *replica = step.to;
         }

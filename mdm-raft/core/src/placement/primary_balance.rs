@@ -157,6 +157,7 @@ impl PrimaryShares {
         }
     }
 
+    /// `from` is sorted.
     fn path(
         &self,
         replica_sets: &[ReplicaSet],
@@ -170,7 +171,7 @@ impl PrimaryShares {
         while let Some(source) = queue.pop_front() {
             for pg in self.primary_of.get(&source).into_iter().flatten() {
                 for device in &replica_sets[*pg][1..] {
-                    if from.contains(device) || reached.contains_key(device) {
+                    if from.binary_search(device).is_ok() || reached.contains_key(device) {
                         continue;
                     }
                     reached.insert(*device, (*pg, source));

@@ -7,7 +7,11 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use pflex_proto::ids::DeviceId;
 
-use super::{Candidate, FaultDomain, ReplicaSet, count, pair, quota};
+use super::{Candidate, FaultDomain, ReplicaSet, bulk_moves, count, pair, quota};
+
+/// Above this many devices a rebalance begins with [`bulk_moves`]. The exhaustive search costs PGs per device times
+/// devices for each move.
+const MAX_DEVICES_FOR_SEARCH: usize = 32;
 
 /// The move of one PG's replica from one device to another.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -25,6 +29,16 @@ pub struct Move {
 ///
 /// Returns `None` if there are fewer fault domains than `copies`. Deterministic.
 pub fn rebalance(replica_sets: &[ReplicaSet], copies: usize, candidates: &[Candidate]) -> Option<Vec<Move>> {
+    plan_moves(replica_sets, copies, candidates, candidates.len() > MAX_DEVICES_FOR_SEARCH)
+}
+
+/// Like [`rebalance`], by exhaustive search alone. Commands apply this, so MDMs of all releases must get the same
+/// result.
+pub(super) fn search_moves(replica_sets: &[ReplicaSet], copies: usize, candidates: &[Candidate]) -> Option<Vec<Move>> {
+    plan_moves(replica_sets, copies, candidates, false)
+}
+
+fn plan_moves(replica_sets: &[ReplicaSet], copies: usize, candidates: &[Candidate], bulk: bool) -> Option<Vec<Move>> {
     let mut now = BTreeMap::new();
     for device in replica_sets.iter().flatten() {
         *now.entry(*device).or_default() += 1;
@@ -32,6 +46,11 @@ pub fn rebalance(replica_sets: &[ReplicaSet], copies: usize, candidates: &[Candi
     let quotas = quota::quotas(replica_sets.len() as u32, copies, candidates, &now)?;
     let mut planner = Planner::new(replica_sets, candidates, quotas, now);
     planner.separate_fault_domains();
+    if bulk {
+        for step in bulk_moves::plan(&planner.replica_sets, candidates, &planner.quotas) {
+            planner.apply(step);
+        }
+    }
     let mut stuck = BTreeSet::new();
     while let Some(from) = planner.most_overloaded(&stuck) {
         if !planner.relieve(from) {

@@ -5,6 +5,7 @@ pub mod barrier;
 pub mod flatten;
 pub mod maintenance;
 pub mod moves;
+pub mod pg_count;
 pub mod pool_alerts;
 pub mod primary_balance;
 pub mod reachability;

@@ -4,13 +4,14 @@
 //! Each poll plans from the state alone, as for rebuild targets, so a new leader simply continues. Rebuilds take
 //! priority: only fully redundant placement groups (PGs) move, and a pool is rebalanced only while no PG is degraded,
 //! no server is in maintenance, and every device has been up for a while. A drain takes priority over a rebalance. Only
-//! a few PGs move at a time (`rebalance.groups_per_device`), to leave bandwidth for clients.
+//! a few PGs move at a time (`rebalance.groups_per_device`), to leave bandwidth for clients. Replicas that share a
+//! fault domain, because a disk was moved, go before both.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use pflex_proto::ids::{DeviceId, Epoch, LogTime, PgIndex, PoolId, Revision};
 
-use super::{primary_balance::BalancerState, rebuild};
+use super::{pg_count, primary_balance::BalancerState, rebuild};
 use crate::{
     command::{Body, proto},
     placement::{self, Candidate, DisplacedReplica, FaultDomain, ReplicaSet},
@@ -42,6 +43,8 @@ pub struct MoveInputs {
     out_of_space: BTreeSet<DeviceId>,
     /// The replicas that must move because their devices are being drained.
     draining: Vec<DisplacedReplica>,
+    /// The replicas that must leave a fault domain that has another replica of their PG.
+    colocated: Vec<DisplacedReplica>,
     /// Set if the pool should be rebalanced once there is nothing to drain.
     pub balance: Option<PoolShape>,
     /// The number of moves that the open rebalance job has yet to start.
@@ -80,7 +83,7 @@ impl MoveInputs {
         }
         let drains = state.draining_in(id).next().is_some();
         let balance = Self::balance(state, balancer, pool, devices, now);
-        if !drains && balance.is_none() {
+        if !drains && balance.is_none() && state.colocated_in(id).next().is_none() {
             return None;
         }
         let targets = state.replica_targets(id, now);
@@ -96,6 +99,11 @@ impl MoveInputs {
             }
         }
         draining.sort();
+        let colocated = state.pgs_of(id).enumerate().filter_map(|(at, pg)| {
+            let from = state.colocated_replica(pg).filter(|from| state.may_separate_now(pg, *from, &targets))?;
+            Some(DisplacedReplica { pg: at, from })
+        });
+        let colocated = colocated.collect();
         Some(Self {
             pool: id,
             copies: pool.copies as usize,
@@ -106,6 +114,7 @@ impl MoveInputs {
             candidates: targets.candidates,
             out_of_space: targets.out_of_space,
             draining,
+            colocated,
             balance,
             planned: state.open_job(id, JobKind::Rebalance).map(|job| job.planned),
             resync_counts: resync_counts(state, id),
@@ -152,18 +161,20 @@ impl MoveInputs {
         }
         let is_stable = state.pgs_of(pool.id).all(|pg| pg.config.primary.is_some())
             && shape.1.iter().all(|(device, _)| balancer.is_stable(*device));
-        is_stable.then_some(shape)
+        // Splits come first: replicas moved before them would have to move again.
+        (is_stable && !pg_count::is_split_due(state, balancer, pool, now)).then_some(shape)
     }
 
     /// Returns the next command, or `None` if nothing can move now, and whether the pool is balanced.
     pub fn command(&self) -> (Option<Body>, bool) {
-        if !self.draining.is_empty() {
-            let Self { pool, copies, replica_sets, candidates, out_of_space, domains, draining, .. } = self;
+        let urgent = [(proto::MoveKind::Separate, &self.colocated), (proto::MoveKind::Drain, &self.draining)];
+        if let Some((kind, displaced)) = urgent.into_iter().find(|(_, displaced)| !displaced.is_empty()) {
+            let Self { pool, copies, replica_sets, candidates, out_of_space, domains, .. } = self;
             let has_space = |candidate: &&Candidate| !out_of_space.contains(&candidate.device);
             let candidates: Vec<Candidate> = candidates.iter().filter(has_space).copied().collect();
-            let moves = placement::choose_targets(*pool, replica_sets, *copies, &candidates, domains, draining);
+            let moves = placement::choose_targets(*pool, replica_sets, *copies, &candidates, domains, displaced);
             let moves = self.within_resync_limits(moves);
-            return (self.message(proto::MoveKind::Drain, &moves, 0), false);
+            return (self.message(kind, &moves, 0), false);
         }
         if self.balance.is_none() {
             return (None, false);

@@ -64,8 +64,11 @@ pub const MAX_JOB_REASON_BYTES: usize = 256;
 pub const MAX_MAPPINGS_PER_VOLUME: usize = 1_024;
 /// Maximum size of a volume: 1 PiB.
 pub const MAX_VOLUME_BYTES: u64 = 1 << 50;
-/// Placement groups (PGs) per pool. One command writes all their rows when the pool is placed.
-pub const MAX_PGS_PER_POOL: u32 = 4_096;
+/// Placement groups (PGs) per pool. One command writes all their rows when the pool is placed or split, and one map
+/// update of at most 4 MiB carries them.
+pub const MAX_PGS_PER_POOL: u32 = 16_384;
+/// PGs per pool up to command version 9.
+pub const OLD_MAX_PGS_PER_POOL: u32 = 4_096;
 /// Replica moves per command. Each briefly pauses its PG's IO, and the next command follows a second later.
 pub const MAX_MOVES: usize = 512;
 /// Maximum number of replicas per placement group.

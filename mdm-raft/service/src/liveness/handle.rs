@@ -13,13 +13,13 @@ use pflex_mdm_core::{
     planner::{rebuild::NoSpaceReplicas, scrub::ReportedScrub},
     state::{
         DeviceReports, State,
-        model::{DeviceFaults, Settings},
+        model::{DeviceFaults, Pool, Settings},
     },
 };
 use pflex_mdm_raft::watch::Watched;
 use pflex_proto::{
     ids::{DeviceId, Incarnation, KeyId, ProcessId, Revision, SdsId},
-    pb::DeviceCensus,
+    pb::{DeviceCensus, DeviceMetadata, DiskInfo},
 };
 use tokio::sync::watch;
 
@@ -33,6 +33,9 @@ use super::{
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct StreamId(pub(super) u64);
 
+/// Where each device last said that its metadata is; `None` if its server is too old to say.
+pub(crate) type MetadataReports = BTreeMap<DeviceId, Option<DeviceMetadata>>;
+
 /// The leader's heartbeat and failure detection state. Clones share it.
 #[derive(Clone)]
 pub struct Liveness(Arc<Inner>);
@@ -42,6 +45,10 @@ struct Inner {
     /// The last space usage report of each device. Not cleared when a leadership begins, because a server may already
     /// have sent its report by then.
     usage: Mutex<BTreeMap<DeviceId, Arc<DeviceCensus>>>,
+    /// Not cleared either, so that it is known of servers that are down.
+    metadata: Mutex<MetadataReports>,
+    /// Each device's disk, and when it was reported. Not cleared, because a dead disk is found by its serial number.
+    physical_disks: Mutex<BTreeMap<DeviceId, (Instant, DiskInfo)>>,
     next_stream: AtomicU64,
     /// Incremented on every server heartbeat, to wake those who wait for servers to apply a map revision.
     heartbeats: watch::Sender<u64>,
@@ -54,6 +61,8 @@ impl Default for Liveness {
         Self(Arc::new(Inner {
             tracker: Mutex::default(),
             usage: Mutex::default(),
+            metadata: Mutex::default(),
+            physical_disks: Mutex::default(),
             next_stream: AtomicU64::new(1),
             heartbeats: watch::channel(0).0,
             reset_term: watch::channel(0).0,
@@ -95,6 +104,18 @@ impl Liveness {
     /// Returns the newest map revision that this SDS process has reported as applied.
     pub(crate) fn applied(&self, sds: SdsId, process: ProcessId) -> Option<Revision> {
         self.tracker().applied(sds, process)
+    }
+
+    /// Counts the pool's live devices whose server, according to its heartbeats, has not applied the pool's newest PG
+    /// configurations. A server that has not yet sent this leader a heartbeat counts as lagging.
+    pub(crate) fn devices_pending_split(&self, state: &State, pool: &Pool) -> u32 {
+        let newest = state.pgs_of(pool.id).map(|pg| pg.since).max().unwrap_or_default();
+        let devices = state.all_devices().filter(|device| device.pool == Some(pool.id) && device.alive);
+        let lags = |sds: SdsId| {
+            let process = state.sds(sds).and_then(|sds| sds.registration.as_ref()).map(|start| start.process);
+            process.and_then(|process| self.applied(sds, process)).is_none_or(|at| at < newest)
+        };
+        devices.filter(|device| lags(device.sds)).count() as u32
     }
 
     /// Returns the names of the live SDSs that have not yet confirmed that they verify IO tokens with secret generation
@@ -152,6 +173,11 @@ impl Liveness {
         self.tracker().journals()
     }
 
+    /// Returns whether a server can no longer serve from a device (safety rule S37).
+    pub(crate) fn has_given_up(&self, sds: SdsId, process: Option<ProcessId>, device: DeviceId) -> bool {
+        self.tracker().has_given_up(Instant::now(), sds, process, device)
+    }
+
     pub(crate) fn disks(&self) -> BTreeMap<DeviceId, DiskLatency> {
         self.tracker().disks()
     }
@@ -192,6 +218,14 @@ impl Liveness {
         is_confirming: bool,
     ) -> ScanResult {
         self.tracker().scan(Instant::now(), registered, thresholds, is_confirming)
+    }
+
+    pub(crate) fn metadata(&self) -> MutexGuard<'_, MetadataReports> {
+        self.0.metadata.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn physical_disks(&self) -> MutexGuard<'_, BTreeMap<DeviceId, (Instant, DiskInfo)>> {
+        self.0.physical_disks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn usage(&self) -> MutexGuard<'_, BTreeMap<DeviceId, Arc<DeviceCensus>>> {

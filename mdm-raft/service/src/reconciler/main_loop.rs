@@ -15,11 +15,12 @@ use pflex_common::{monotonic_and_log_time::wall_ms, net::Endpoint, shutdown::Shu
 use pflex_mdm_core::{
     command::{Body, Command, proto},
     planner::{
-        maintenance, moves::MoveInputs, pool_alerts, primary_balance, reachability, rebuild::RebuildInputs, scrub,
+        maintenance, moves::MoveInputs, pg_count, pool_alerts, primary_balance, reachability, rebuild::RebuildInputs,
+        scrub,
     },
     state::{
         State,
-        model::{Device, Setting},
+        model::{Device, Pool, Setting},
     },
 };
 use pflex_mdm_raft::RaftGroup;
@@ -138,8 +139,8 @@ impl Reconciler {
         }
     }
 
-    /// Plans rebuilds, primary balancing, drains, rebalances and maintenance. Runs concurrently with `run_as_leader`,
-    /// so that planning never delays failure detection.
+    /// Plans rebuilds, primary balancing, PG splits, drains, rebalances and maintenance. Runs concurrently with
+    /// `run_as_leader`, so that planning never delays failure detection.
     async fn plan_placement(&self) {
         let mut polls = tokio::time::interval(PLAN_INTERVAL);
         polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -156,6 +157,8 @@ impl Reconciler {
                         .await;
                 }
                 self.propose_all(self.read(|state, now| balancer.commands(state, now))).await;
+                let has_followed = |state: &State, pool: &Pool| self.liveness.devices_pending_split(state, pool) == 0;
+                self.propose_all(self.read(|state, now| pg_count::commands(state, &balancer, now, has_followed))).await;
                 self.start_moves(&mut balancer).await;
                 self.propose_all(self.group.read_stale(maintenance::commands).1).await;
             }
@@ -347,6 +350,7 @@ fn describe(body: &Body) -> String {
                 proto::MoveKind::Lost | proto::MoveKind::Unspecified => "rebuilding",
                 proto::MoveKind::Drain => "draining",
                 proto::MoveKind::Balance => "rebalancing",
+                proto::MoveKind::Separate => "separating replicas that share a fault domain",
                 proto::MoveKind::NoRoom => "target device is full: retargeting",
             };
             format!("{why} {} replicas of pool #{}", moves.moves.len(), moves.pool_id)
@@ -359,6 +363,7 @@ fn describe(body: &Body) -> String {
             )
         }
         Body::MoveLeads(moves) => format!("rebalancing {} primaries of pool #{}", moves.moves.len(), moves.pool_id),
+        Body::DoubleGroups(split) => format!("splitting pool {} into {} placement groups", split.pool, split.pg_count),
         Body::Drain(drain) => format!("draining slow device {}", drain.device_id),
         Body::NoteDevice(note) => format!("recording disk faults of device {}", note.device_id),
         Body::StartScrub(start) => format!("starting a scrub of pool {}", start.pool),

@@ -21,7 +21,7 @@ use crate::{
 
 async fn set_pg_count(cluster: &Cluster, pool: &str, pg_count: u32) -> Result<Pool, MdmError> {
     let split = cluster.client.write(TIMEOUT, |connection, request| {
-        let message = SetPgCountRequest { request: Some(request), pool: pool.to_owned(), pg_count };
+        let message = SetPgCountRequest { request: Some(request), pool: pool.to_owned(), pg_count, automatic: false };
         async move { AdminClient::new(connection).set_pg_count(message).await }
     });
     split.await
@@ -74,7 +74,7 @@ async fn a_watcher_gets_the_pool_and_all_its_pgs_in_one_update() {
 
     // Repeat the PG split request in a new session, as a caller would that never got the first reply.
     assert_eq!(set_pg_count(&cluster, "p", 1_024).await.unwrap(), pool);
-    for (query, reason) in [(512, Reason::Invalid), (4_096, Reason::Invalid), (8_192, Reason::LimitReached)] {
+    for (query, reason) in [(512, Reason::Invalid), (4_096, Reason::Invalid), (32_768, Reason::LimitReached)] {
         assert_eq!(set_pg_count(&cluster, "p", query).await.unwrap_err().reason(), Some(reason), "{query}");
     }
     assert_eq!(set_pg_count(&cluster, "q", 16).await.unwrap_err().reason(), Some(Reason::NotFound));

@@ -68,6 +68,7 @@ rows! {
         "bytes_per_second", "Bandwidth": IF_KNOWN = bandwidth,
         "labels", "Labels": TEXT = context.labels.cell(pool.id),
         "min_in_sync", "Minimum in sync": INTEGER = pool.min_in_sync.max(1),
+        "pg_mode", "PG count": TEXT = if row.automatic_pgs { "automatic" } else { "fixed" },
     }
 
     pub(super) SERVER_COLUMNS, fn server(row: &SdsRow, sds: &Sds, context: &RowContext<'_>) {
@@ -94,17 +95,24 @@ rows! {
         let server = row.sds.as_ref().map(|sds| sds.name.as_str()).unwrap_or_default();
         let remark = if device.refused.is_empty() { &device.slow } else { &device.refused };
         let [iops, bandwidth] = context.io(Object::Device(device.id));
+        let disk = device.disk.clone().unwrap_or_default();
         "id", "Device": TEXT = link(List::Devices, &device.id.to_string()),
         "state", "State": TEXT = state(device_state(device)),
         "server", "Server": TEXT = link(List::Servers, server),
         "pool", "Pool": TEXT = pool_name(device.pool_id, context.poll),
         "capacity_bytes", "Capacity": INTEGER = Integer::Bytes(device.capacity_bytes),
         "path", "Path": TEXT = &device.path,
+        "metadata", "Metadata": TEXT = device.metadata_location().map_or("", |location| location.label()),
         "remark", "Details": TEXT = remark,
         "used_bytes", "Used": IF_KNOWN = context.usage(std::slice::from_ref(device)),
         "iops", "IOPS": IF_KNOWN = iops,
         "bytes_per_second", "Bandwidth": IF_KNOWN = bandwidth,
         "labels", "Labels": TEXT = context.labels.cell(device.id),
+        "model", "Model": TEXT = &disk.model,
+        "serial", "Serial number": TEXT = &disk.serial,
+        "disk_health", "Disk health": TEXT = device.disk_health().label(),
+        "wear_percent", "Wear %": IF_KNOWN = disk.wear_percent.map(Integer::from),
+        "disk_health_detail", "Disk report": TEXT = &disk.detail,
     }
 
     pub(super) CLIENT_COLUMNS, fn client(row: &SdcRow, sdc: &Sdc, context: &RowContext<'_>) {

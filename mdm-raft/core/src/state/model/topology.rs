@@ -59,6 +59,9 @@ pub struct Pool {
     pub pg_count: u32,
     /// The pool's PG count at creation, which a device's store without PG split support uses.
     pub first_pg_count: u32,
+    /// The leader splits the PGs as the pool grows. Not set where the count was chosen, or may have been: releases up
+    /// to 0.4.0 did not record that, and a split cannot be undone.
+    pub automatic_pgs: bool,
     /// When a write to the pool is acknowledged: once durable, or once in the replicas' memory.
     pub write_policy: WritePolicy,
     /// The pool has had a volume. Until then its PGs are empty and are placed again whenever a device is added.

@@ -88,6 +88,7 @@ impl Row for Pool {
             rebuild: Some(self.rebuild).filter(|policy| *policy != RebuildPolicy::default()).map(policy_row),
             scrub: self.scrub.map(scrub_row),
             left_alone: self.rebalance_cancelled,
+            automatic_pgs: self.automatic_pgs,
             filling: self.fullness.map(|filling| proto::Filling {
                 stage: filling.stage as u32,
                 percent: filling.percent,
@@ -133,6 +134,7 @@ impl Row for Pool {
             rebuild: row.rebuild.map(policy).transpose()?.unwrap_or_default(),
             scrub: row.scrub.map(scrub),
             rebalance_cancelled: row.left_alone,
+            automatic_pgs: row.automatic_pgs,
             thresholds: Thresholds { filling: row.filling_percent, nearly_full: row.nearly_full_percent },
             fullness: row.filling.and_then(|row| {
                 Some(FullnessWarning {

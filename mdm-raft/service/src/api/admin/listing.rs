@@ -50,7 +50,7 @@ impl Api {
         let name = request.name;
         let (device_reports, disks) = (self.device_reports(), self.liveness().faults());
         let row = |state: &State, pool: &Pool| pb::PoolRow {
-            devices_to_follow: self.devices_pending_split(state, pool),
+            devices_to_follow: self.liveness().devices_pending_split(state, pool),
             ..pool_row(state, pool, &device_reports, &disks)
         };
         let (_, rows) = self
@@ -67,18 +67,6 @@ impl Api {
         Ok(pb::ListPoolsReply { pools: rows? })
     }
 
-    /// Counts the pool's live devices whose server, according to its heartbeats, has not applied the pool's newest PG
-    /// configurations. A server that has not yet sent this leader a heartbeat counts as lagging.
-    fn devices_pending_split(&self, state: &State, pool: &Pool) -> u32 {
-        let newest = state.pgs_of(pool.id).map(|pg| pg.since).max().unwrap_or_default();
-        let devices = state.all_devices().filter(|device| device.pool == Some(pool.id) && device.alive);
-        let lags = |sds: SdsId| {
-            let process = state.sds(sds).and_then(|sds| sds.registration.as_ref()).map(|start| start.process);
-            process.and_then(|process| self.liveness().applied(sds, process)).is_none_or(|at| at < newest)
-        };
-        devices.filter(|device| lags(device.sds)).count() as u32
-    }
-
     pub(super) async fn sds_rows(&self, request: ListRequest) -> Result<pb::ListSdsReply, Status> {
         let (name, soft_state) = (request.name, self.soft_state());
         let (_, rows) = self
@@ -88,7 +76,12 @@ impl Api {
                     .map(|rows| rows.into_iter().map(|sds| sds_row(state, &soft_state, &pg_counts, sds)).collect())
             })
             .await?;
-        Ok(pb::ListSdsReply { sds: rows? })
+        let mut sds: Vec<pb::SdsRow> = rows?;
+        for device in sds.iter_mut().flat_map(|row| &mut row.devices) {
+            device.metadata = self.metadata_of(device.id.into());
+            device.disk = self.disk_of(device.id.into(), device.alive);
+        }
+        Ok(pb::ListSdsReply { sds })
     }
 
     pub(super) async fn sdc_rows(&self, request: ListRequest) -> Result<pb::ListSdcsReply, Status> {
@@ -179,6 +172,7 @@ fn pool_row(state: &State, pool: &Pool, device_reports: &DeviceReports, disks: &
         pgs_unassigned: usage.unassigned,
         scrub: pool.scrub.map(|scrub| scrub_status(state, pool, scrub, disks)),
         devices_to_follow: 0,
+        automatic_pgs: pool.automatic_pgs,
         writable_bytes: space.left.map(|left| left.writable.get()),
         full_percent: space.left.map(|left| left.percent),
         fullness: fullness.into(),

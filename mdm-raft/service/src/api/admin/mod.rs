@@ -8,8 +8,12 @@ pub(super) mod revocation;
 mod space;
 mod volumes;
 
-use pflex_mdm_core::command::{Answer, Body, proto};
+use pflex_mdm_core::{
+    command::{Answer, Body, proto},
+    planner::pg_count::FIRST_PG_COUNT,
+};
 use pflex_proto::{
+    grpc_error_status::{self, Reason},
     pb::{self, RequestId, admin_server::Admin},
     rpc::Reply,
 };
@@ -19,9 +23,6 @@ use super::{Api, convert, error};
 
 /// The number of replicas of a new pool, unless the request gives one.
 const DEFAULT_COPIES: u32 = 2;
-/// The default PG count of a pool: about twenty per device in a small cluster, so that data spreads evenly and all
-/// other devices take part in a rebuild.
-const DEFAULT_PGS: u32 = 64;
 
 impl Api {
     /// Creates an object and returns its id, or the existing object's id if the command has `if_not_exists`.
@@ -69,7 +70,8 @@ impl Admin for Api {
             domain: request.domain,
             copies: or_default(request.copies, DEFAULT_COPIES),
             min_in_sync: request.min_in_sync,
-            pg_count: or_default(request.pg_count, DEFAULT_PGS),
+            pg_count: or_default(request.pg_count, FIRST_PG_COUNT),
+            automatic_pgs: request.pg_count == 0,
             write_policy: request.write_policy,
             if_not_exists: request.if_not_exists,
         });
@@ -87,8 +89,12 @@ impl Admin for Api {
     }
 
     async fn set_pg_count(&self, request: Request<pb::SetPgCountRequest>) -> Reply<pb::Pool> {
-        let pb::SetPgCountRequest { request, pool: name, pg_count } = request.into_inner();
-        let body = Body::DoubleGroups(proto::DoubleGroups { pool: name.clone(), pg_count });
+        let pb::SetPgCountRequest { request, pool: name, pg_count, automatic } = request.into_inner();
+        if automatic && pg_count != 0 {
+            let what = format!("pool {name}: its count of placement groups cannot be both automatic and {pg_count}");
+            return Err(grpc_error_status::status(Reason::Invalid, what));
+        }
+        let body = Body::DoubleGroups(proto::DoubleGroups { pool: name.clone(), pg_count, automatic });
         let (_, answer) = self.propose_once(request, body).await?;
         let Answer::Done(proto::Done { id }) = answer else { return Err(error::unexpected_result()) };
         let id = id as u32;

@@ -26,7 +26,7 @@ use crate::{
 };
 
 /// The MDM's limit. Checked here too, because the MDM would reject a larger target only after the splits up to it.
-const MAX_PG_COUNT: u32 = 4_096;
+const MAX_PG_COUNT: u32 = 16_384;
 /// How long one request waits for servers between PG splits. Proxies commonly give up after a minute.
 const SPLIT_TIMEOUT: Duration = Duration::from_secs(40);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -57,7 +57,7 @@ pub(super) const ACTIONS: &[Action] = &[
         optional("min_in_sync", "Minimum of in-sync replicas", FieldKind::Number)
             .hint("Writes wait below it. 1 by default; 2 is recommended for 3 copies"),
         optional("placement_groups", "Placement groups", FieldKind::Number)
-            .hint("A power of two; chosen by the cluster if empty"),
+            .hint("A power of two, which stays fixed; if empty, it grows with the pool"),
         optional("write_policy", "Acknowledge a write", WRITE_POLICY),
     ])
     .prefill(|subject| Box::pin(defaults(subject)))
@@ -93,14 +93,28 @@ pub(super) const ACTIONS: &[Action] = &[
         "pools/set-pgs",
         HERE,
         "Split placement groups",
-        "More placement groups spread data over more devices. IO continues. A split cannot be undone.",
+        "More placement groups spread data over more devices. IO continues. A split cannot be undone, and the count \
+         is fixed afterwards.",
     )
-    .fields(&[POOL, field("placement_groups", "Placement groups", FieldKind::Number).hint("A larger power of two")])
-    .when(|subject| subject.cell("placement_groups") != MAX_PG_COUNT.to_string())
+    .fields(&[
+        POOL,
+        field("placement_groups", "Placement groups", FieldKind::Number)
+            .hint("A power of two, at least the present count"),
+    ])
     .prefill(|subject| {
         Box::pin(async { Ok(Prefill::default().value("placement_groups", subject.cell("placement_groups"))) })
     })
     .run(|call| Box::pin(split(call))),
+    Action::new(
+        "pools/auto-pgs",
+        HERE,
+        "Split automatically",
+        "Placement groups are split as the pool gains devices. A split cannot be undone. This setting rules out a \
+         downgrade to 0.4.0.",
+    )
+    .fields(&[POOL])
+    .when(|subject| subject.cell("pg_mode") == "fixed")
+    .run(|call| Box::pin(split_automatically(call))),
     Action::new(
         "pools/set-thresholds",
         HERE,
@@ -224,9 +238,13 @@ async fn split(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErro
         if count > target {
             return Err(ActionError::field("placement_groups", format!("cannot go below the present {count}")));
         } else if count == target {
+            if row.automatic_pgs {
+                let request = SetPgCountRequest { pool: pool.clone(), pg_count: count, ..Default::default() };
+                mdm_write!(caller, Admin.set_pg_count(request))?;
+            }
             return Ok(Done::new(format!("Pool {pool} has {count} placement groups.")));
         } else if row.devices_to_follow == 0 {
-            let request = SetPgCountRequest { request: None, pool: pool.clone(), pg_count: count * 2 };
+            let request = SetPgCountRequest { pool: pool.clone(), pg_count: count * 2, ..Default::default() };
             mdm_write!(caller, Admin.set_pg_count(request))?;
         } else if Instant::now() < deadline {
             sleep(POLL_INTERVAL).await;
@@ -238,6 +256,13 @@ async fn split(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErro
             )));
         }
     }
+}
+
+async fn split_automatically(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
+    let pool = params.text("pool")?;
+    let request = SetPgCountRequest { pool: pool.clone(), automatic: true, ..Default::default() };
+    mdm_write!(caller, Admin.set_pg_count(request))?;
+    Ok(Done::new(format!("Pool {pool} is split automatically as it grows.")))
 }
 
 async fn present_thresholds(subject: &Subject<'_>) -> Result<Prefill, ActionError> {

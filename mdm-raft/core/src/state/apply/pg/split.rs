@@ -18,11 +18,11 @@ use std::collections::BTreeSet;
 use pflex_proto::ids::{PgId, PgIndex, PoolId, SdcId};
 
 use crate::{
-    command::{ErrorCode, proto},
+    command::{AUTOMATIC_PGS_VERSION, ErrorCode, proto},
     state::{
         State,
         apply::{CommandRejection, Effect, audit::AuditEvent, done, validate},
-        limits::MAX_PGS_PER_POOL,
+        limits::{MAX_PGS_PER_POOL, OLD_MAX_PGS_PER_POOL},
         model::{Pg, PgReports, Pool, Registration},
     },
 };
@@ -31,14 +31,20 @@ use crate::{
 const MAX_LISTED: usize = 8;
 
 impl State {
-    /// Splits the PGs of a pool. Requesting the current PG count is a no-op, so the command is idempotent.
+    /// Splits the PGs of a pool, and records who decides on their count. Requesting the current count splits nothing,
+    /// so the command is idempotent.
     pub(in crate::state::apply) fn split_pgs(&mut self, split: &proto::DoubleGroups) -> Effect {
         let pool = self.named_pool(&split.pool)?;
         let (id, count, object) = (pool.id, pool.pg_count, format!("pool {}", pool.name));
-        if split.pg_count == count {
+        if split.automatic && split.pg_count != 0 && !pool.automatic_pgs {
+            let what = "its count of placement groups has been fixed";
+            return Err(CommandRejection::new(ErrorCode::Stale, object, what));
+        }
+        if split.pg_count == count || (split.automatic && split.pg_count == 0) {
+            self.set_automatic_pgs(id, split.automatic);
             return done(id.get());
         }
-        check_new_pg_count(&object, count, split.pg_count)?;
+        check_new_pg_count(&object, count, split.pg_count, self.max_pg_count())?;
         self.check_not_recovering(&object)?;
         if let Some((index, freeze)) = pool.frozen.first_key_value() {
             let what = format!(
@@ -50,12 +56,37 @@ impl State {
         }
         self.check_split_support(id)?;
         self.split_pool_once(id);
+        self.set_automatic_pgs(id, split.automatic);
         done(id.get())
     }
 
+    fn set_automatic_pgs(&mut self, id: PoolId, automatic: bool) {
+        if self.pools.get(id).is_some_and(|pool| pool.automatic_pgs != automatic) {
+            self.pools.update(id, |pool| pool.automatic_pgs = automatic);
+        }
+    }
+
+    /// Returns the maximum PG count. A log entry that an older release rejected must be rejected again on replay.
+    pub(in crate::state::apply) fn max_pg_count(&self) -> u32 {
+        match self.position().command_version_used >= AUTOMATIC_PGS_VERSION {
+            true => MAX_PGS_PER_POOL,
+            false => OLD_MAX_PGS_PER_POOL,
+        }
+    }
+
+    /// Returns why the pool's servers or clients prevent a split, if they do.
+    pub(crate) fn missing_split_support(&self, id: PoolId) -> Option<String> {
+        self.check_split_support(id).err().map(|rejection| rejection.what)
+    }
+
     pub(in crate::state::apply) fn split_pgs_event(&self, split: &proto::DoubleGroups) -> AuditEvent {
-        let what = self.describe_pg_splits().unwrap_or_default();
-        AuditEvent::new("pool.double", format!("pool {}", split.pool), what)
+        let (kind, what) = match (self.describe_pg_splits(), split.automatic) {
+            (Some(what), true) => ("pool.double", format!("{what} automatically, to suit its devices")),
+            (Some(what), false) => ("pool.double", what),
+            (None, true) => ("pool.pg-mode", "its count of placement groups is automatic".to_owned()),
+            (None, false) => ("pool.pg-mode", format!("its count of placement groups is fixed at {}", split.pg_count)),
+        };
+        AuditEvent::new(kind, format!("pool {}", split.pool), what)
     }
 
     /// Doubles the PG count of a pool.
@@ -162,8 +193,8 @@ pub(crate) fn lacks_split_support(object: impl Into<String>, pool: &Pool) -> Com
 }
 
 /// Checks that a pool with `count` PGs can be split into `asked` PGs.
-fn check_new_pg_count(object: &str, count: u32, asked: u32) -> Result<(), CommandRejection> {
-    if asked > MAX_PGS_PER_POOL {
+fn check_new_pg_count(object: &str, count: u32, asked: u32, max: u32) -> Result<(), CommandRejection> {
+    if asked > max {
         let what = format!("{asked} placement groups exceed the maximum of {MAX_PGS_PER_POOL} (it has {count})");
         return Err(CommandRejection::new(ErrorCode::Limit, object, what));
     }

@@ -50,6 +50,7 @@ impl State {
             write_policy: WritePolicy::Sync,
             used: true,
             rebalance_cancelled: false,
+            automatic_pgs: false,
             thresholds: Thresholds::default(),
             fullness: None,
             placement_problem: None,

@@ -1,5 +1,6 @@
 //! Creating and deleting domains, pools, SDSs and SDCs. Deleting is refused while anything uses the object.
 
+mod device_adoption;
 pub(super) mod device_registration;
 pub(super) mod device_reset;
 pub(super) mod fault_sets;
@@ -69,7 +70,7 @@ impl State {
                 format!("it can have 1 to {MAX_COPIES} copies, not {}", create.copies),
             ));
         }
-        if !create.pg_count.is_power_of_two() || create.pg_count > MAX_PGS_PER_POOL {
+        if !create.pg_count.is_power_of_two() || create.pg_count > self.max_pg_count() {
             let what = format!(
                 "the number of placement groups must be a power of two up to {MAX_PGS_PER_POOL}, got {}",
                 create.pg_count
@@ -97,6 +98,7 @@ impl State {
             min_in_sync,
             pg_count: create.pg_count,
             first_pg_count: create.pg_count,
+            automatic_pgs: create.automatic_pgs,
             write_policy,
             used: false,
             rebalance_cancelled: false,

@@ -1,6 +1,7 @@
 //! Tests of placement group (PG) reconfiguration after failures, restarts and proposals.
 
 pub(super) mod activation;
+pub(super) mod automatic_split;
 pub(super) mod forced_promotion;
 pub(super) mod min_in_sync;
 pub(super) mod primary_transfer;

@@ -99,20 +99,22 @@ fn both_children_equal_their_parent_one_epoch_later() {
 fn the_pool_and_all_pgs_are_in_one_update() {
     let mut world = World::new();
     world.ok(Body::CreateDomain(proto::CreateDomain { name: "d".into(), if_not_exists: false }));
-    world.ok(create_pool("p", 4, MAX_PGS_PER_POOL / 2));
+    world.ok(create_pool("p", 4, 64));
     for n in 1..=4 {
         world.ok(create_sds(&format!("s{n}")));
         world.ok(register_sds(n, n, 1));
     }
-    world.ok(split_pgs(MAX_PGS_PER_POOL));
+    for doublings in 7..=MAX_PGS_PER_POOL.ilog2() {
+        world.ok(split_pgs(1 << doublings));
+    }
     let events = &world.last.as_ref().unwrap().events;
     assert!(matches!(&events[0].change, MapChange::Pool(pool) if pool.pg_count == MAX_PGS_PER_POOL));
     let update = messages::update(Revision(world.revision), events);
     assert_eq!((update.pools.len(), update.pgs.len()), (1, MAX_PGS_PER_POOL as usize));
-    assert_eq!(update.pools[0].first_pg_count, MAX_PGS_PER_POOL / 2);
+    assert_eq!(update.pools[0].first_pg_count, 64);
     // The size limit of a map update is 4 MiB. In a restored cluster, ids and epochs are five bytes longer.
     let longer = 4 * (3 * 5 + 5) + 10;
-    assert!(update.encoded_len() + update.pgs.len() * longer < 1 << 20, "{} bytes", update.encoded_len());
+    assert!(update.encoded_len() + update.pgs.len() * longer < 4 << 20, "{} bytes", update.encoded_len());
 
     assert_eq!(world.refused(split_pgs(MAX_PGS_PER_POOL * 2)), ErrorCode::Limit);
 }
@@ -141,12 +143,12 @@ fn invalid_pg_counts_are_rejected_with_the_valid_ones() {
         (4, "cannot change to 4 placement groups: it has 8, and the count can only double; use 16"),
         (12, "cannot change to 12 placement groups: it has 8, and the count can only double; use 16"),
         (32, "cannot change to 32 placement groups: it has 8, and the count can only double; use 16"),
-        (8_192, "8192 placement groups exceed the maximum of 4096 (it has 8)"),
-        (u32::MAX, "4294967295 placement groups exceed the maximum of 4096 (it has 8)"),
+        (32_768, "32768 placement groups exceed the maximum of 16384 (it has 8)"),
+        (u32::MAX, "4294967295 placement groups exceed the maximum of 16384 (it has 8)"),
     ] {
         assert_eq!(rejection_text(&mut world, split_pgs(asked)), message);
     }
-    let strange = Body::DoubleGroups(proto::DoubleGroups { pool: "q".into(), pg_count: 16 });
+    let strange = Body::DoubleGroups(proto::DoubleGroups { pool: "q".into(), pg_count: 16, automatic: false });
     assert_eq!(world.refused(strange), ErrorCode::NotFound);
 }
 
@@ -448,7 +450,7 @@ fn a_report_that_causes_a_split_is_audited() {
     let words =
         "device 1 reported a change made after the backup: the placement groups of pool p were split from 8 to 32";
     assert!(event.kind == "cluster.report" && event.what.starts_with(words), "{event:?}");
-    for (pg_count, what) in [(33, "no power of two"), (8_192, "more than there may be")] {
+    for (pg_count, what) in [(33, "no power of two"), (MAX_PGS_PER_POOL * 2, "more than there may be")] {
         let bad = proto::ReportGroups { pg_count, ..message.clone() };
         assert_eq!(world.refused(Body::ReportGroups(bad)), ErrorCode::Invalid, "{what}");
     }

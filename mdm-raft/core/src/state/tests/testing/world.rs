@@ -245,7 +245,7 @@ pub(crate) fn register_sdc(name: &str, process: u8) -> Body {
 
 /// Splits pool `p` into `pg_count` placement groups.
 pub(crate) fn split_pgs(pg_count: u32) -> Body {
-    Body::DoubleGroups(proto::DoubleGroups { pool: "p".into(), pg_count })
+    Body::DoubleGroups(proto::DoubleGroups { pool: "p".into(), pg_count, automatic: false })
 }
 
 pub(crate) fn lost(n: u8, process: u8) -> Body {

@@ -70,6 +70,7 @@ impl State {
                 // Never lower the PG count: a device may have reported a PG split that is newer than this catalog.
                 pg_count: before.map_or(0, |it| it.pg_count).max(pool.pg_count),
                 first_pg_count: pool.first_pg_count,
+                automatic_pgs: before.is_some_and(|it| it.automatic_pgs),
                 write_policy: if pool.writeback { WritePolicy::Writeback } else { WritePolicy::Sync },
                 used: before.is_some_and(|it| it.used),
                 rebalance_cancelled: before.is_some_and(|it| it.rebalance_cancelled),
@@ -81,7 +82,7 @@ impl State {
                 scrub: before.and_then(|it| it.scrub),
             };
             if row.min_in_sync > 1 {
-                self.record_min_in_sync_version();
+                self.record_version_of_catalog();
             }
             self.pools.put(row);
         }
@@ -108,6 +109,14 @@ impl State {
             }
             if row.pool != device.pool {
                 (row.pool, row.draining, row.drain_is_temporary, row.needs_refill) = (device.pool, None, false, false);
+            }
+            if row.sds != device.sds && row.incarnation < device.incarnation && (row.awaited || adoption.recovering) {
+                // The disk has moved since, so whatever its former server has reported is from a stale copy (S37).
+                row.draining = row.draining.filter(|_| !row.drain_is_temporary);
+                (row.sds, row.awaited, row.reported_by, row.drain_is_temporary) = (device.sds, true, None, false);
+                row.set_in_service(false, context.log_time);
+                self.forget_reports_of(row.id);
+                self.record_version_of_catalog();
             }
             if row.awaited && row.incarnation < device.incarnation {
                 // The device may have been reset since the backup, which restarts its journal.
@@ -225,6 +234,9 @@ impl State {
                 let reported = self.pg_reports.get(id(index.checked_rem(placed).unwrap_or(index)));
                 let by = reported.map(|row| row.by.clone()).unwrap_or_default();
                 let PgConfig { epoch, primary, in_sync, replicas, volatility, .. } = config.clone();
+                if self.colocated_among(replicas.iter().copied().take(pool.copies as usize)).is_some() {
+                    self.record_version_of_catalog();
+                }
                 let base = KnownConfig { generation, epoch, primary, in_sync, replicas, volatility, served: false };
                 self.pgs.put(self.pg_without_primary(context, id(index), &base, pool.copies as usize));
                 self.pg_reports.put(PgReports { pg: id(index), base: Some(base), by });
@@ -236,8 +248,8 @@ impl State {
     /// Builds a placement group without a primary, with an epoch above all those used before the restore from backup. A
     /// replica move that was in progress is dropped.
     fn pg_without_primary(&self, context: Context, id: PgId, known: &KnownConfig, copies: usize) -> Pg {
-        let mut replicas =
-            self.in_distinct_fault_domains(id.pool, in_sync_devices_first(&known.in_sync, &known.replicas));
+        let devices = in_sync_devices_first(&known.in_sync, &known.replicas);
+        let mut replicas = self.replicas_to_keep(id.pool, &known.replicas, copies, devices);
         replicas.truncate(copies);
         let member = |member: &Member| {
             let present = self.current_member(member.device).filter(|_| replicas.contains(&member.device))?;

@@ -1,0 +1,201 @@
+//! Tests of the leader's PG splits, and of who decides on a pool's PG count.
+
+use std::time::Instant;
+
+use pflex_proto::ids::{DeviceId, LogTime};
+
+use crate::{
+    command::{Body, Command, ErrorCode, compat, proto},
+    planner::{moves::MoveInputs, pg_count, primary_balance::BalancerState, rebuild::RebuildInputs},
+    state::{
+        model::Setting,
+        tests::{
+            rebuild::{jobs::complete_all_resyncs, replica_moves::drain},
+            testing::{
+                leader_actions::{all_accepted, run_planner, set, settle},
+                world::{
+                    GIB, POOL, World, create_pool, create_sds, create_volume, lost, opened, register_sds, split_pgs,
+                },
+            },
+            topology::maintenance::enter,
+        },
+    },
+};
+
+fn automatic(pg_count: u32) -> Body {
+    Body::DoubleGroups(proto::DoubleGroups { pool: "p".into(), pg_count, automatic: true })
+}
+
+/// Returns a pool with a fixed count of 8 PGs that was placed on three servers, and then grew.
+fn grown_to(servers: u8) -> World {
+    let mut world = World::with_sds(3);
+    world.ok(create_volume("v", GIB));
+    world.ok(set(Setting::LeadReturn, 0));
+    for n in 4..=servers {
+        world.ok(create_sds(&format!("s{n}")));
+        world.ok(register_sds(n, n, 1));
+    }
+    world
+}
+
+fn automatic_with(servers: u8) -> World {
+    let mut world = grown_to(servers);
+    world.ok(automatic(0));
+    world
+}
+
+fn balancer(world: &World) -> BalancerState {
+    let mut balancer = BalancerState::default();
+    balancer.refresh(&world.state, LogTime(world.now));
+    balancer
+}
+
+fn planned(world: &World) -> Vec<Body> {
+    pg_count::commands(&world.state, &balancer(world), LogTime(world.now), |_, _| true)
+}
+
+fn notice(world: &World) -> Option<String> {
+    world.findings().into_iter().find(|text| text.contains("placement groups leave") || text.contains("slows rebuilds"))
+}
+
+#[test]
+fn the_count_follows_the_devices_between_64_and_the_maximum() {
+    let counts = [(3, 1), (8, 2), (9, 2), (16, 2), (17, 2), (800, 2), (800, 3), (16_384, 1)];
+    let counts = counts.map(|(devices, copies)| pg_count::wanted(devices, copies));
+    assert_eq!(counts, [64, 64, 256, 256, 512, 16_384, 16_384, 16_384]);
+}
+
+#[test]
+fn a_grown_pool_doubles_until_it_suits_its_devices_and_is_rebalanced_only_then() {
+    let mut world = automatic_with(9);
+    assert_eq!(world.state.event(world.last_revision).unwrap().kind, "pool.pg-mode");
+    for count in [16, 32, 64, 128, 256] {
+        assert!(MoveInputs::all(&world.state, &balancer(&world), LogTime(world.now)).is_empty());
+        assert_eq!(planned(&world), [automatic(count)]);
+        world.ok(automatic(count));
+    }
+    assert!(world.state.event(world.last_revision).unwrap().what.contains("from 128 to 256 automatically"));
+    assert_eq!(planned(&world), []);
+    assert_eq!(MoveInputs::all(&world.state, &balancer(&world), LogTime(world.now)).len(), 1);
+    assert!(world.reloaded() == world.state);
+}
+
+#[test]
+fn a_split_waits_for_a_healthy_and_quiet_pool() {
+    let Body::RegisterComponent(mut old) = register_sds(9, 19, 2) else { unreachable!() };
+    old.follows_doubling = false;
+    for obstacle in [lost(1, 1), drain("s1"), enter("s9"), set(Setting::LeadReturn, 1), Body::RegisterComponent(old)] {
+        let mut world = automatic_with(9);
+        world.ok(obstacle.clone());
+        assert_eq!(planned(&world), [], "{obstacle:?}");
+    }
+    let mut world = automatic_with(9);
+    assert_eq!(pg_count::commands(&world.state, &balancer(&world), LogTime(world.now), |_, _| false), []);
+    world.ok(lost(9, 9));
+    assert_eq!(planned(&world), [automatic(16)], "a dead device without replicas is no obstacle");
+
+    let mut world = World::with_sds(9);
+    world.ok(set(Setting::LeadReturn, 0));
+    world.ok(automatic(0));
+    assert_eq!(planned(&world), [], "the pool has no data");
+}
+
+#[test]
+fn a_split_waits_for_the_moves_in_flight() {
+    let mut world = grown_to(9);
+    let mut balancer = balancer(&world);
+    assert!((0..10).any(|_| run_planner(&mut world, &mut balancer) > 0));
+    world.ok(automatic(0));
+    assert_eq!(planned(&world), []);
+    complete_all_resyncs(&mut world);
+    assert_eq!(planned(&world), [automatic(16)]);
+}
+
+#[test]
+fn an_operators_count_is_fixed_even_against_a_split_that_was_already_planned() {
+    for count in [8, 16] {
+        let mut world = automatic_with(9);
+        assert_eq!(world.refused(split_pgs(64)), ErrorCode::Invalid);
+        assert!(world.state.pool(POOL).unwrap().automatic_pgs, "a rejected count changes nothing");
+        world.ok(split_pgs(count));
+        assert_eq!(planned(&world), []);
+        assert_eq!(world.refused(automatic(2 * count)), ErrorCode::Stale);
+    }
+}
+
+#[test]
+fn a_fixed_count_that_is_too_low_is_a_notice() {
+    assert_eq!(notice(&grown_to(8)), None);
+    assert!(notice(&grown_to(9)).unwrap().contains("only 16 replicas for 9 devices"));
+    assert!(notice(&grown_to(18)).unwrap().contains("leave 2 of its 18 devices idle, and the count is fixed"));
+    assert_eq!(notice(&automatic_with(18)), None);
+}
+
+#[test]
+fn an_upgrade_neither_splits_a_pool_nor_begins_a_new_format() {
+    let create = Body::CreatePool(proto::CreatePool {
+        name: "q".into(),
+        copies: 2,
+        pg_count: 64,
+        automatic_pgs: true,
+        ..Default::default()
+    });
+    assert!(compat::wants_new_format(&World::new().state, &create), "the first pool of a new cluster is automatic");
+
+    let mut world = grown_to(9);
+    assert_eq!(planned(&world), []);
+    assert!(!compat::wants_new_format(&world.state, &create));
+    assert_eq!(compat::in_old_format(&world.state, create), create_pool("q", 2, 64));
+    // Release 0.4.0 logged this request, and rejected it.
+    let logged = Command { version: 2, ..Command::internal(1, create_pool("q", 2, 8_192)) };
+    assert!(world.command(&logged).error().is_some());
+    assert!(!world.state.has_attributes());
+    world.ok(create_pool("q", 2, 8_192));
+    assert!(world.state.has_attributes());
+}
+
+#[test]
+fn the_leader_evens_out_a_large_pool_a_few_moves_at_a_time() {
+    let mut world = grown_to(40);
+    for count in [16, 32, 64] {
+        world.ok(split_pgs(count));
+    }
+    settle(&mut world, &mut BalancerState::default());
+    assert!((1..=40).all(|n| (3..=4).contains(&world.state.replicas_on(DeviceId(n)))));
+}
+
+#[expect(clippy::disallowed_methods, reason = "the time is only printed")]
+fn timed<T>(what: &str, work: impl FnOnce() -> T) -> T {
+    let (began, result) = (Instant::now(), work());
+    println!("{what}: {:.0?}", began.elapsed());
+    result
+}
+
+#[test]
+#[ignore = "a measurement; run by `make bench-placement`"]
+fn the_leader_splits_and_plans_for_100_servers() {
+    let mut world = automatic_with(3);
+    for n in 4..=100 {
+        let Body::RegisterComponent(mut server) = register_sds(n, n, 1) else { unreachable!() };
+        for disk in 1..8 {
+            let (uuid, path) = ([[n; 8], [200 + disk; 8]].concat(), format!("/dev/{n}-{disk}"));
+            server.devices.push(proto::OpenedDevice { uuid, path, ..opened(n, 1) });
+        }
+        world.ok(create_sds(&format!("s{n}")));
+        world.ok(Body::RegisterComponent(server));
+    }
+    while let Some(split) = planned(&world).pop() {
+        timed("split", || world.ok(split));
+    }
+    assert_eq!(world.state.all_pgs().len(), 16_384);
+    let (mut balancer, now) = (balancer(&world), LogTime(world.now));
+    timed("primaries", || balancer.commands(&world.state, now));
+    let inputs = timed("inputs of the rebalance", || MoveInputs::all(&world.state, &balancer, now));
+    let moves = timed("rebalance", || inputs[0].command().0.into_iter().collect());
+    assert!(timed("starting its moves", || all_accepted(&mut world, moves)) > 0);
+    timed("findings", || world.findings());
+    timed("server down", || world.ok(lost(1, 1)));
+    world.now += 3_600_000;
+    let inputs = RebuildInputs::all(&world.state, LogTime(world.now));
+    assert!(timed("rebuild", || inputs[0].command()).is_some());
+}
