@@ -20,7 +20,7 @@ use pflex_proto::{
 use super::{
     block_bitmap::{BlockSet, zero_crc, zeros},
     journal::record::{Kind, Record, UnitId, UpperChanges},
-    layers::{BlockMapping, BlockSlot, Layers},
+    layers::{BlockMapping, BlockSlot, Layers, extent_map::Extent, free_slot},
     types::{BlockRange, ChunkState, Ticket},
 };
 
@@ -41,6 +41,8 @@ pub(super) struct Stable {
     /// The chunk is being resynced and matches no version, regardless of `version` (safety rule S10).
     pub(super) unsynced: bool,
     pub(super) unit: Option<UnitId>,
+    /// Where layer 0 is if it is scattered, and so has no `unit`; otherwise empty.
+    pub(super) extents: Box<[Extent]>,
     /// The chunk's blocks that were written; the others read as zeros.
     pub(super) written: BlockSet,
     /// Checksums of the chunk's written blocks; `None` if no block was written.
@@ -78,12 +80,16 @@ impl Stable {
             }
             Kind::MarkUnsynced => self.unsynced = true,
             Kind::SetVersion => (self.version, self.unsynced) = (record.version, false),
-            Kind::Remove => {
+            Kind::Remove | Kind::Replace => {
                 self.free(freed);
                 if let Some(mut layers) = self.layers.take() {
                     layers.free(freed);
                 }
                 *self = Self { record: number, ..Self::default() };
+                if record.kind == Kind::Replace {
+                    (self.exists, self.version, self.unsynced) = (true, record.version, record.runs.is_empty());
+                    self.apply_runs(record, placed, number, freed);
+                }
             }
             Kind::ReplaceOperations | Kind::DropPg => {}
         }
@@ -113,32 +119,37 @@ impl Stable {
         self.layers = Some(layers);
     }
 
-    /// Converts the base layer's own 1 MiB unit into a packed unit, whose 4 KiB slots any chunk may use, so that the
-    /// layer can be merged. No block moves; unused slots are freed.
+    /// Turns layer 0 into a layer like the others, so that it can be merged. No block moves: its unit becomes a packed
+    /// one, and unused slots are freed.
     fn convert_to_packed(&mut self, layers: &mut Layers, freed: &mut Vec<Freed>) {
-        let (Some(unit), Some(checksums)) = (self.unit.take(), self.checksums.take()) else { return };
-        let written = std::mem::take(&mut self.written);
-        let held = |block: u16| BlockMapping {
-            unit,
-            checksum: checksums[usize::from(block)],
-            block: block as u8,
-            at: block as u8,
-        };
-        layers.adopt_base(written.iter().map(held).collect(), std::mem::take(&mut self.overlay), unit);
-        let free = written.complement();
-        if !free.is_empty() {
-            freed.push(Freed { unit, discard: true, slots: Some(Box::new(free)) });
+        #[cfg(test)]
+        if self.is_scattered() {
+            super::tests::reach(super::tests::Path::MergeScattered);
         }
+        let Some(checksums) = self.checksums.take().filter(|_| self.has_base()) else { return };
+        let (slots, written, mut mappings) = (self.take_base_slots(), std::mem::take(&mut self.written), Vec::new());
+        for (block, (slot, checksum)) in (0..=u8::MAX).zip(slots.iter().zip(*checksums)) {
+            if written.contains(block.into()) {
+                mappings.push(BlockMapping { unit: slot.unit, checksum, block, at: slot.at });
+            } else {
+                free_slot(*slot, freed);
+            }
+        }
+        let overlay = std::mem::take(&mut self.overlay).into_iter();
+        layers.adopt_base(mappings, overlay.map(|(block, dirty)| (slots[usize::from(block)], dirty)));
     }
 
     fn apply_runs(&mut self, record: &Record, placed: Option<UnitId>, number: u64, freed: &mut Vec<Freed>) {
-        if let Some(unit) = placed
+        if let Some(moved) = &record.moved {
+            self.move_base(moved, freed);
+        } else if let Some(unit) = placed
             && self.unit != Some(unit)
             && !record.runs.is_empty()
         {
-            // The whole chunk was written to a fresh unit (1 MiB extent). The old unit is reused soon, so a discard is
+            // The whole chunk was written to a fresh unit (1 MiB extent). The old space is reused soon, so a discard is
             // not worthwhile.
-            freed.extend(self.unit.replace(unit).map(|unit| Freed { unit, discard: false, slots: None }));
+            self.free_base(false, freed);
+            self.unit = Some(unit);
         }
         for run in &record.runs {
             let Some(data) = &run.data else {
@@ -152,12 +163,18 @@ impl Stable {
                 }
                 continue;
             };
-            self.unit = self.unit.or(record.unit);
+            if !self.has_base() {
+                self.unit = record.unit;
+            }
+            let is_placed = placed.is_some() && run.is_large();
+            #[cfg(test)]
+            let is_placed =
+                is_placed || (placed.is_some() && super::tests::is_injected(super::tests::Bug::ForgetJournaledEnds));
             let checksums = self.checksums.get_or_insert_with(|| Box::new([0; BLOCKS_PER_CHUNK as usize]));
             for (index, (block, checksum)) in run.blocks.blocks().zip(&run.checksums).enumerate() {
                 checksums[usize::from(block)] = *checksum;
                 self.written.insert(block);
-                if placed.is_some() {
+                if is_placed {
                     self.overlay.remove(&block);
                 } else {
                     self.overlay.insert(block, DirtyBlock { data: block_of(data, index), record: number });
@@ -167,7 +184,7 @@ impl Stable {
     }
 
     fn free(&mut self, freed: &mut Vec<Freed>) {
-        freed.extend(self.unit.take().map(|unit| Freed { unit, discard: true, slots: None }));
+        self.free_base(true, freed);
         self.written = BlockSet::default();
         self.checksums = None;
         self.overlay.clear();
@@ -175,9 +192,11 @@ impl Stable {
 
     /// Encodes the chunk's row in `sds_local.db`: format u8, pg 8, version 16, unsynced u8, unit u32, record u64,
     /// written 32 bytes, then the checksums of the written blocks. Format 2 appends [`Layers::encode`].
+    /// Formats 3 and 4 are 1 and 2 with [`Extent::encode_all`] after the checksums.
     pub(super) fn encode_row(&self, pg: PgId) -> Vec<u8> {
         let mut out = Vec::with_capacity(70 + 4 * BLOCKS_PER_CHUNK as usize);
-        out.push(if self.layers.is_some() { LAYERED_ROW_FORMAT } else { ROW_FORMAT });
+        let format = if self.layers.is_some() { LAYERED_ROW_FORMAT } else { ROW_FORMAT };
+        out.push(format + if self.is_scattered() { SCATTERED } else { 0 });
         pg.encode(&mut out);
         self.version.encode(&mut out);
         out.push(u8::from(self.unsynced));
@@ -188,6 +207,9 @@ impl Stable {
             // `Wire::encode` is not inlined here, and would cost a call for each of up to 256 checksums.
             self.written.iter().for_each(|block| out.extend_from_slice(&checksums[usize::from(block)].to_le_bytes()));
         }
+        if self.is_scattered() {
+            Extent::encode_all(&self.extents, &mut out);
+        }
         if let Some(layers) = &self.layers {
             layers.encode(&mut out);
         }
@@ -197,7 +219,7 @@ impl Stable {
     pub(super) fn decode_row(row: &[u8]) -> Result<(PgId, Self), CodecError> {
         let mut reader = Reader::new(row);
         let format: u8 = reader.get()?;
-        if format != ROW_FORMAT && format != LAYERED_ROW_FORMAT {
+        if !(ROW_FORMAT..=LAYERED_ROW_FORMAT + SCATTERED).contains(&format) {
             return Err(CodecError::BadTag { what: "chunk row format", value: format.into() });
         }
         let pg = reader.get()?;
@@ -217,21 +239,26 @@ impl Stable {
             }
             checksums = Some(all);
         }
+        let (format, extents) = match format {
+            ..=LAYERED_ROW_FORMAT => (format, Box::default()),
+            _ => (format - SCATTERED, Extent::decode_all(&mut reader, BLOCKS_PER_CHUNK as usize)?.into()),
+        };
         let layers = if format == LAYERED_ROW_FORMAT { Some(Box::new(Layers::decode(&mut reader)?)) } else { None };
         reader.finish()?;
         let unit = (unit != u32::MAX).then_some(UnitId(unit));
         let overlay = BTreeMap::new();
-        Ok((pg, Self { exists: true, version, unsynced, unit, written, checksums, overlay, record, layers }))
+        Ok((pg, Self { exists: true, version, unsynced, unit, extents, written, checksums, overlay, record, layers }))
     }
 
     pub(super) const fn state(&self) -> ChunkState {
         ChunkState::of(self.exists, self.unsynced, self.version)
     }
 
-    /// Lists the slots of all blocks in layers above 0, by layer and block.
+    /// Lists the chunk's slots in packed units, by layer and block.
     pub(super) fn slots(&self) -> Vec<BlockSlot> {
         let layers = self.layers.iter().flat_map(|layers| &layers.all);
-        layers.flat_map(|layer| layer.mappings()).map(BlockMapping::slot).collect()
+        let base = self.extents.iter().copied().flat_map(Extent::slots);
+        base.chain(layers.flat_map(|layer| layer.mappings()).map(BlockMapping::slot)).collect()
     }
 
     /// Returns where each base layer block in `range` is: in memory, on disk, or a hole.
@@ -250,6 +277,8 @@ impl Stable {
 
 const ROW_FORMAT: u8 = 1;
 const LAYERED_ROW_FORMAT: u8 = 2;
+/// Added to the format of a row that has extents.
+const SCATTERED: u8 = 2;
 
 pub(super) fn block_of(data: &Bytes, index: usize) -> Bytes {
     let block = BLOCK_SIZE as usize;
@@ -287,7 +316,7 @@ pub(super) enum BlockSource {
     Hole,
     /// The block's newest bytes are in memory.
     Memory { data: Bytes, checksum: u32 },
-    /// The block is on disk, in the chunk's unit (1 MiB extent).
+    /// The block is on disk.
     Disk { checksum: u32 },
 }
 
@@ -302,7 +331,7 @@ impl BlockSource {
 
 impl Chunk {
     pub(super) fn new(pg: PgId, stable: Stable) -> Self {
-        let claimed = stable.unit.is_some();
+        let claimed = stable.has_base();
         Self { pg, stable, pending: VecDeque::new(), claimed, placing: false, blocked: VecDeque::new(), visible: None }
     }
 
@@ -349,6 +378,9 @@ impl Chunk {
                     (exists, version, unsynced) = (true, pending.record.version, false);
                 }
                 Kind::MarkUnsynced => (exists, unsynced) = (true, true),
+                Kind::Replace => {
+                    (exists, version, unsynced) = (true, pending.record.version, pending.record.runs.is_empty());
+                }
                 Kind::Remove => {
                     (exists, version, unsynced) = (false, Version::ZERO, false);
                 }
@@ -365,7 +397,7 @@ impl Chunk {
         }
         let mut sources = self.stable.sources(range);
         for pending in &self.pending {
-            if pending.record.kind == Kind::Remove {
+            if pending.record.drops_content() {
                 sources.fill(BlockSource::Hole);
             }
             for run in &pending.record.runs {

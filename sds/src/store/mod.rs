@@ -19,11 +19,12 @@
 //! PG stands for placement group.
 //!
 //! Reading order: `types`, `error`, `superblock`, `journal`, `durable_and_pending_chunk`, `pg_op_ids_and_versions`,
-//! `space_allocator`, `meta`, `chunk_table`, `format_and_open`, `mutations`, `write_pipeline`, `read`, `pg_split`; then
-//! `layers` for snapshots.
+//! `space_allocator`, `meta`, `chunk_table`, `format_and_open`, `mutations`, `write_pipeline`, `direct_write`, `read`,
+//! `pg_split`; then `layers` for snapshots.
 
 mod block_bitmap;
 mod chunk_table;
+mod direct_write;
 mod durable_and_pending_chunk;
 mod error;
 mod format_and_open;
@@ -60,7 +61,7 @@ use tokio::sync::mpsc;
 pub use self::meta::MemoryMeta;
 pub use self::{
     chunk_table::{ChunkFilter, ChunkSummary, MemoryBudget, end_of_tree, just_before},
-    error::{ApplyError, MetaError, OpenError, Poison, ReadError},
+    error::{ApplyError, MetaError, OpenError, Poison, ReadError, RowError},
     format_and_open::{FormatConfig, IfIncomplete, OpenReport, StoreConfig, inspect, read_catalog},
     layers::{
         plain_usage::PlainChunks,
@@ -77,7 +78,7 @@ pub use self::{
     types::*,
 };
 use self::{
-    chunk_table::{ChunkTable, paging::Pager, saved_index::SavedIndex},
+    chunk_table::{ChunkTable, damage::Damage, paging::Pager, saved_index::SavedIndex},
     journal::ring_format_and_scan::{Position, Ring},
     meta::{Table as MetaTable, location::Databases},
     pg_op_ids_and_versions::Pg,
@@ -137,6 +138,7 @@ pub struct Store {
     databases: Databases,
     superblock: Superblock,
     chunks: ChunkTable,
+    damage: Damage,
     pager: Pager,
     saved_index: SavedIndex,
     budget: MemoryBudget,

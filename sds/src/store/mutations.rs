@@ -38,16 +38,31 @@ impl Store {
     /// Applies an ordered write. `below` is the set of blocks with data visible from lower layers; zero markers are
     /// recorded only for those.
     pub(super) fn apply_over(&mut self, write: OrderedWrite, below: &BlockSet) -> Result<Ticket, ApplyError> {
+        self.apply_as(Kind::Write, write, below)
+    }
+
+    /// Like [`Self::apply`], but a write of a whole damaged chunk replaces it. The caller must know that the chunk's
+    /// tree has no layer above 0.
+    ///
+    /// # Errors
+    /// The store is unchanged on error.
+    pub fn apply_or_replace(&mut self, write: OrderedWrite) -> Result<Ticket, ApplyError> {
+        let replaces = write.run.blocks.is_whole() && self.is_damaged(write.chunk);
+        self.apply_as(if replaces { Kind::Replace } else { Kind::Write }, write, &BlockSet::EMPTY.complement())
+    }
+
+    fn apply_as(&mut self, kind: Kind, write: OrderedWrite, below: &BlockSet) -> Result<Ticket, ApplyError> {
         let stack = stack_of(write.chunk);
         let state = self.chunk_state(write.pg, stack)?;
         match state {
+            ChunkState::Unsynced if kind == Kind::Replace => {}
             ChunkState::Unsynced => return Err(ApplyError::WrongState { chunk: write.chunk, needs: "synced" }),
             ChunkState::At(present) if present >= write.version => {
                 return Err(ApplyError::StaleVersion { chunk: write.chunk, present, offered: write.version });
             }
             ChunkState::At(_) | ChunkState::Absent => {}
         }
-        let mut record = Record::new(Kind::Write, write.pg, stack);
+        let mut record = Record::new(kind, write.pg, stack);
         record.version = write.version;
         record.watermark = write.watermark;
         record.volatility = write.volatility;
@@ -77,7 +92,10 @@ impl Store {
     /// The store is unchanged on error.
     pub fn mark_unsynced(&mut self, pg: PgId, chunk: ChunkId) -> Result<Ticket, ApplyError> {
         self.chunk_state(pg, chunk)?;
-        self.submit(Record::new(Kind::MarkUnsynced, pg, chunk), Lane::Replication)
+        match self.empty_as_reported(pg, chunk)? {
+            Some(ticket) => Ok(ticket),
+            None => self.submit(Record::new(Kind::MarkUnsynced, pg, chunk), Lane::Replication),
+        }
     }
 
     /// Writes blocks of an unsynced chunk. They become durable after the unsynced mark, even if the caller did not wait
@@ -100,6 +118,7 @@ impl Store {
     /// The store is unchanged on error.
     pub fn set_version(&mut self, pg: PgId, chunk: ChunkId, version: Option<Version>) -> Result<Ticket, ApplyError> {
         self.chunk_state(pg, chunk)?;
+        self.empty_as_reported(pg, chunk)?;
         let kind = if version.is_some() { Kind::SetVersion } else { Kind::Remove };
         let mut record = Record::new(kind, pg, chunk);
         record.version = version.unwrap_or(Version::ZERO);
@@ -160,7 +179,8 @@ impl Store {
     pub fn trim_tree(&mut self, vtree: VtreeId, limit: usize) -> Result<usize, ApplyError> {
         let of_tree = self.summaries_of_tree(ChunkId { vtree, ..ChunkId::default() }, ChunkFilter::All);
         let here = |pg: PgId| self.pgs.get(&pg).is_none_or(|pg| !pg.dropping);
-        let synced = of_tree.filter(|summary| matches!(summary.state, ChunkState::At(_)) && here(summary.pg));
+        let is_idle = |it: &ChunkSummary| matches!(it.state, ChunkState::At(_)) || self.is_damaged(it.id);
+        let synced = of_tree.filter(|summary| is_idle(summary) && here(summary.pg));
         let chunks: Vec<_> = synced.take(limit).collect();
         self.remove_without_blocking(&chunks)?;
         Ok(chunks.len())
@@ -243,7 +263,7 @@ impl Store {
     /// Removes those chunks that need no row or have it cached, and reads the rows of the others ahead.
     fn remove_without_blocking(&mut self, chunks: &[ChunkSummary]) -> Result<(), ApplyError> {
         for summary in chunks {
-            if summary.is_plain() || self.read_ahead(summary.id) {
+            if !summary.may_have_slots() || self.read_ahead(summary.id) {
                 self.remove_chunks(summary.pg, &[summary.id])?;
             }
         }
@@ -271,9 +291,9 @@ impl Store {
         self.pgs.get(&pg).is_some_and(|pg| pg.queued > 0)
     }
 
-    /// Whether the chunk has a unit (1 MiB extent) of its own, so that writing to it needs no space.
+    /// Whether layer 0 of the chunk has its MiB, as a unit or scattered, so that writing to it needs no space.
     pub fn has_unit(&self, chunk: ChunkId) -> bool {
-        self.chunks.status(chunk).is_some_and(|(.., has_unit)| has_unit)
+        self.chunks.status(chunk).is_some_and(|(.., has_unit)| has_unit) && !self.is_damaged(chunk)
     }
 
     /// Whether the store has any chunk of this volume tree.
@@ -393,7 +413,7 @@ impl Store {
         if !record.runs.iter().chain(above).all(Run::is_well_formed) {
             return Err(ApplyError::BadRun { chunk: record.chunk });
         }
-        if record.kind.is_chunk_change() && record.kind != Kind::Remove {
+        if record.kind.is_chunk_change() && !record.drops_content() {
             self.load(record.chunk)?;
         }
         if self.chunks.cache.get(&record.chunk).is_some_and(|entry| entry.is_emptied_by(&record)) {
@@ -406,9 +426,7 @@ impl Store {
         if bytes > limit || record.operations.entries.len() > MAX_OPERATIONS {
             return Err(ApplyError::TooLarge { bytes, limit });
         }
-        let has_layer_runs = record.upper.as_ref().is_some_and(|above| !above.runs.is_empty());
-        let is_tombstone = || record.kind == Kind::Write && !record.has_data() && self.chunk(record.chunk).is_none();
-        if (has_layer_runs || is_tombstone()) && self.is_metadata_full() {
+        if self.adds_metadata_only(&record) && self.is_metadata_exhausted() {
             return Err(ApplyError::NoSpace { device: self.superblock.uuid });
         }
         if record.upper.is_some()
@@ -417,7 +435,7 @@ impl Store {
         {
             return Err(poison.clone().into());
         }
-        if record.kind == Kind::Remove {
+        if record.drops_content() {
             self.load_for_removal(record.chunk)?;
         }
         if record.kind.is_chunk_change() {
@@ -426,6 +444,10 @@ impl Store {
                 self.free_slots(slots);
                 return Err(error);
             }
+            self.move_overwritten_base(&mut record);
+        }
+        if record.drops_content() {
+            self.drop_damaged_content(record.chunk);
         }
         let ticket = self.pipeline.next_ticket();
         let record = Arc::new(record);
@@ -437,9 +459,18 @@ impl Store {
         let lane = if pg.queued > 0 { pg.lane.unwrap_or(lane) } else { lane };
         pg.queued += 1;
         pg.lane = Some(lane);
-        self.pipeline.queue(Work { ticket, ring_bytes: Ring::cost(bytes), record, lane });
+        self.pipeline.queue(Work { ticket, ring_bytes: Ring::cost(record.encoded_bytes(false)), record, lane });
         self.advance();
         Ok(ticket)
+    }
+
+    /// Whether a write leaves a tombstone or zero markers, which no reservation of space covers.
+    fn adds_metadata_only(&self, record: &Record) -> bool {
+        let mut above = record.upper.iter().flat_map(|above| &above.runs);
+        record.kind == Kind::Write
+            && !record.has_data()
+            && above.clone().all(|change| change.run.data.is_none())
+            && (above.any(|change| change.is_zero_marker) || self.chunk(record.chunk).is_none())
     }
 
     /// Allocates a unit (1 MiB extent) for a chunk that gets its first data, or records that the chunk releases its

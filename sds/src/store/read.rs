@@ -24,7 +24,7 @@ use super::{
     Store,
     block_bitmap::{BlockSet, zeros},
     durable_and_pending_chunk::{BlockSource, assemble},
-    error::{Poison, ReadError},
+    error::{ReadError, RowError},
     journal::record::UnitId,
     types::{BlockRange, Checksums, ChunkState, ReadData, zero_checksums},
     write_pipeline::Event,
@@ -132,13 +132,16 @@ impl Store {
     /// exist reads as zeros without a version.
     pub fn read(&mut self, chunk: ChunkId, range: BlockRange) -> Read {
         let ready = |result| Read::ready(chunk, result);
-        if let Err(poison) = self.load(chunk) {
-            return ready(Err(poison.into()));
+        if let Err(error) = self.load(chunk) {
+            return ready(Err(error.into()));
         }
         let Some(entry) = self.chunks.cache.get(&chunk) else {
             let checksums = zero_checksums(usize::from(range.count()));
             return ready(Ok(ReadData { data: zeros(range.bytes()), checksums, version: None }));
         };
+        if entry.visible().is_scattered() {
+            return self.read_scattered(chunk, range);
+        }
         let sources = entry.sources(range);
         let checksums = sources.iter().map(BlockSource::checksum).collect();
         let version = entry.state().version();
@@ -204,7 +207,7 @@ impl Store {
     ///
     /// # Errors
     /// If the chunk's row cannot be read.
-    pub fn checksums(&self, chunk: ChunkId) -> Result<Option<Checksums>, Poison> {
+    pub fn checksums(&self, chunk: ChunkId) -> Result<Option<Checksums>, RowError> {
         let entry = self.row(chunk)?.filter(|entry| entry.state() != ChunkState::Absent);
         Ok(entry.map(|entry| Checksums {
             version: entry.state().version(),

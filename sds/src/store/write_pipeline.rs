@@ -1,4 +1,4 @@
-//! The write pipeline that makes visible changes durable: lanes, direct writes of large data, and group commit.
+//! The write pipeline that makes visible changes durable: lanes, then `direct_write`, then group commit.
 //!
 //! At most one journal write is in flight. Changes queued meanwhile go into the next one, so the write in flight is the
 //! batching window and no timer is needed. A write starts when the owner polls for durability, so it includes
@@ -11,28 +11,23 @@ use std::{
     task::{Context, Poll},
 };
 
-use pflex_proto::{
-    ids::{ChunkId, PgId},
-    sizes_and_chunk_to_pg::BLOCK_SIZE,
-};
+use pflex_proto::ids::PgId;
 use tokio::sync::mpsc;
 
 use super::{
     DirtyKey, Stats, Store,
-    block_bitmap::BlockSet,
+    direct_write::DirectWrites,
     error::{MetaError, Poison},
     journal::{
         record::{Kind, Record, UnitId},
-        ring_format_and_scan::{self, HEADER_BYTES, Identity, MAX_GROUP_BYTES, Position, Ring},
+        ring_format_and_scan::{self, HEADER_BYTES, Identity, MAX_GROUP_BYTES, Position},
     },
-    layers::compaction::Relocation,
+    layers::compaction::{ExtentRelocation, Relocation},
     meta::conversion::Cursor,
-    types::{Durable, Lane, Run, Ticket},
+    types::{Durable, Lane, Ticket},
 };
 use crate::device::{AlignedBuffer, DeviceError, Op, Outcome};
 
-/// Limit on large writes in flight that bypass the journal. Bounds memory and reserved journal space (1 MiB each).
-const MAX_DIRECT_WRITES: usize = 16;
 /// With more data than this on its way to the disk, the owner should accept no more.
 const MAX_PENDING_BYTES: usize = 16 << 20;
 
@@ -49,6 +44,7 @@ pub(super) enum Event {
     Discarded(UnitId),
     Preallocated(Result<(), DeviceError>),
     RelocationRead(Box<Relocation>),
+    ExtentRead(Box<ExtentRelocation>),
     ReadFinished,
     RowsRead,
     RowsCopied(Result<Option<Cursor>, MetaError>),
@@ -76,32 +72,15 @@ struct InFlight {
     works: Vec<(Work, Option<UnitId>)>,
 }
 
-/// A large write that goes directly to the data area and is not synced yet.
-struct DirectWrite {
-    work: Work,
-    unit: UnitId,
-    /// Device offset and length to evict from the page cache after the sync, if any.
-    to_evict: Option<(u64, u64)>,
-}
-
-/// A data sync in flight, and the writes that it makes durable.
-struct DataSync {
-    placed: Vec<Ticket>,
-    checkpoint: bool,
-}
-
 /// The queues and in-flight IO of changes that are not durable yet.
 pub(super) struct Pipeline {
     last_ticket: Ticket,
     next_record: u64,
     /// Changes that wait for journal space: the queue of client writes, then that of replication.
     lanes: [VecDeque<Work>; 2],
-    journal: VecDeque<(Work, Option<UnitId>)>,
+    pub(super) journal: VecDeque<(Work, Option<UnitId>)>,
     in_flight: Option<InFlight>,
-    placing: BTreeMap<Ticket, DirectWrite>,
-    /// Large writes that went directly to the data area and wait for the next sync.
-    placed: Vec<Ticket>,
-    sync: Option<DataSync>,
+    pub(super) direct: DirectWrites,
     /// The position after the last durable journal group. Earlier groups are needed only until they are checkpointed.
     pub(super) folded: Position,
     completed: BTreeMap<PgId, Ticket>,
@@ -121,9 +100,7 @@ impl Pipeline {
             lanes: Default::default(),
             journal: VecDeque::new(),
             in_flight: None,
-            placing: BTreeMap::new(),
-            placed: Vec::new(),
-            sync: None,
+            direct: DirectWrites::default(),
             folded: head,
             completed: BTreeMap::new(),
             pending: 0,
@@ -289,7 +266,7 @@ impl Store {
         }
         match event {
             Event::GroupWritten(Ok(())) => self.group_written(),
-            Event::Placed(ticket, Ok(())) => self.pipeline.placed.push(ticket),
+            Event::Placed(ticket, Ok(())) => self.pipeline.direct.placed.push(ticket),
             Event::DataSynced(Ok(())) => self.data_synced(),
             Event::CheckpointWritten(Ok(())) => self.checkpoint.written(),
             Event::MetaCommitted(Ok(())) => self.checkpoint_committed(),
@@ -305,6 +282,7 @@ impl Store {
                 }
             }
             Event::RelocationRead(moving) => self.move_block(*moving),
+            Event::ExtentRead(moving) => self.move_extent(*moving),
             Event::RowsRead => self.receive_rows(),
             Event::RowsCopied(Ok(next)) => self.copied(next),
             Event::ReadFinished | Event::WatermarksCommitted(Ok(())) | Event::ProgressCommitted(Ok(())) => {}
@@ -352,9 +330,7 @@ impl Store {
             // A PG-wide change waits until the PG's earlier changes are durable, to keep its order in the journal.
             let must_be_alone = !work.record.kind.is_chunk_change();
             let is_next = || self.pgs.get(&work.record.pg).and_then(|pg| pg.oldest()) == Some(work.ticket);
-            if (must_be_alone && !is_next())
-                || (work.record.large_run().is_some() && self.pipeline.placing.len() >= MAX_DIRECT_WRITES)
-            {
+            if (must_be_alone && !is_next()) || (work.record.large_run().is_some() && self.pipeline.direct.is_full()) {
                 return;
             }
             let (bytes, keep) = (work.ring_bytes, self.keep_bytes(work));
@@ -366,117 +342,6 @@ impl Store {
                 pg.queued -= 1;
             }
             self.dispatch_in_order(work);
-        }
-    }
-
-    fn dispatch_in_order(&mut self, work: Work) {
-        if work.record.kind.is_chunk_change()
-            && let Some(chunk) = self.chunks.cache.get_mut(&work.record.chunk)
-            && (chunk.placing || !chunk.blocked.is_empty())
-        {
-            return chunk.blocked.push_back(work);
-        }
-        self.dispatch(work);
-    }
-
-    fn dispatch(&mut self, work: Work) {
-        let Some(((unit, at), run)) = self.placement(&work).zip(work.record.large_run()) else {
-            return self.pipeline.journal.push_back((work, None));
-        };
-        let offset = self.superblock.geometry.unit_offset(unit.0) + u64::from(at) * u64::from(BLOCK_SIZE);
-        let (sender, ticket) = (self.sender.clone(), work.ticket);
-        let data = run.data.iter().cloned().collect();
-        if let Some(chunk) = self.chunks.cache.get_mut(&work.record.chunk) {
-            chunk.placing = true;
-        }
-        // Only primaries serve reads, so a secondary's data would just push useful pages out of the cache.
-        let to_evict = (work.lane == Lane::Replication).then(|| (offset, run.blocks.bytes() as u64));
-        self.pipeline.placing.insert(ticket, DirectWrite { work, unit, to_evict });
-        let done = move |outcome: Outcome| drop(sender.send(Event::Placed(ticket, outcome.map(drop))));
-        self.device.submit(Op::Write { offset, data }, Box::new(done));
-    }
-
-    /// Returns the unit and position to which a large run can be written directly, because no durable metadata
-    /// references them (S13). `None` means that the data goes through the journal.
-    fn placement(&mut self, work: &Work) -> Option<(UnitId, u16)> {
-        let record = &work.record;
-        let run = record.large_run()?;
-        if let Some(above) = &record.upper {
-            // These block slots were free until this change, so no read or checkpoint uses them: a direct write is
-            // safe.
-            return above.slots.first().map(|slot| (slot.unit, slot.at.into()));
-        }
-        self.direct_unit(work, run).map(|unit| (unit, run.blocks.first()))
-    }
-
-    /// Returns the unit (1 MiB extent) to which a base layer write can safely go, bypassing the journal, if any.
-    fn direct_unit(&mut self, work: &Work, run: &Run) -> Option<UnitId> {
-        let record = &work.record;
-        let chunk = self.chunks.cache.get(&record.chunk)?;
-        let earlier = || chunk.pending.iter().take_while(|pending| pending.ticket < work.ticket);
-        if run.blocks.is_whole() {
-            // No durable metadata references a unit allocated for this change, so a direct write to it is safe.
-            return record.unit.or_else(|| self.space.allocate_optional());
-        }
-        let blocks = BlockSet::from_range(run.blocks);
-        #[cfg(test)]
-        if super::tests::is_injected(super::tests::Bug::OverwriteReferenced) {
-            return chunk.stable.unit;
-        }
-        if earlier().next().is_some() || chunk.stable.written.intersects(&blocks) {
-            return None;
-        }
-        let unit = chunk.stable.unit.or(record.unit)?;
-        // Zeroed blocks could be written directly, unless an earlier read or the checkpoint still accesses them.
-        let busy = self.checkpoint.is_writing(unit, &blocks)
-            || self.readers.is_pinned(unit, Some(&blocks), &self.awaits_readers);
-        (!busy).then_some(unit)
-    }
-
-    /// Starts a data sync if one is needed and none is in flight. It covers all writes completed before it starts.
-    fn sync_data(&mut self) {
-        let checkpoint = self.checkpoint.wants_sync();
-        if self.pipeline.sync.is_some() || (self.pipeline.placed.is_empty() && !checkpoint) {
-            return;
-        }
-        if checkpoint {
-            self.checkpoint.sync_started();
-        }
-        let Pipeline { placed, placing, .. } = &self.pipeline;
-        for (offset, length) in placed.iter().filter_map(|ticket| placing.get(ticket)?.to_evict) {
-            self.device.evict_after_sync(offset, length);
-        }
-        self.pipeline.sync = Some(DataSync { placed: std::mem::take(&mut self.pipeline.placed), checkpoint });
-        let sender = self.sender.clone();
-        let done = move |outcome: Outcome| drop(sender.send(Event::DataSynced(outcome.map(drop))));
-        self.device.submit(Op::Sync, Box::new(done));
-    }
-
-    fn data_synced(&mut self) {
-        let Some(sync) = self.pipeline.sync.take() else { return };
-        for ticket in sync.placed {
-            let Some(DirectWrite { mut work, unit, .. }) = self.pipeline.placing.remove(&ticket) else { continue };
-            let cost = Ring::cost(work.record.encoded_bytes(true));
-            self.ring.unreserve(work.ring_bytes - cost);
-            work.ring_bytes = cost;
-            let id = work.record.chunk;
-            self.pipeline.journal.push_back((work, Some(unit)));
-            self.unblock(id);
-        }
-        if sync.checkpoint {
-            self.commit_checkpoint();
-        }
-    }
-
-    /// Dispatches the chunk's changes that waited behind a direct write, up to and including the next direct write.
-    fn unblock(&mut self, id: ChunkId) {
-        let Some(chunk) = self.chunks.cache.get_mut(&id) else { return };
-        chunk.placing = false;
-        while let Some(chunk) = self.chunks.cache.get_mut(&id)
-            && !chunk.placing
-            && let Some(work) = chunk.blocked.pop_front()
-        {
-            self.dispatch(work);
         }
     }
 
@@ -501,9 +366,7 @@ impl Store {
             head.clear();
             work.record.encode_head(*placed, &mut head);
             buffer.extend(&head);
-            if placed.is_none() {
-                work.record.data().for_each(|data| buffer.extend(data));
-            }
+            work.record.journaled_data(placed.is_some()).for_each(|data| buffer.extend(data));
         }
         debug_assert_eq!(buffer.len(), bytes, "encoded_bytes agrees with the encoding");
         let group_bytes = bytes.next_multiple_of(crate::device::ALIGNMENT) as u64;

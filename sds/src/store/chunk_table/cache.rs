@@ -16,7 +16,7 @@ use pflex_proto::{
 use super::ChunkSummary;
 use crate::store::{
     durable_and_pending_chunk::Chunk,
-    layers::{BlockMapping, BlockSlot, Layer},
+    layers::{BlockMapping, BlockSlot, Layer, extent_map::Extent},
 };
 
 /// The rows most recently loaded in the background are kept up to this size, so that they are still there when the
@@ -75,8 +75,12 @@ pub(super) fn cached_bytes(summary: &ChunkSummary) -> usize {
     let checksums = if summary.has_unit() { BLOCKS_PER_CHUNK as usize * size_of::<u32>() } else { 0 };
     let layers = summary.upper_layers as usize * size_of::<Layer>();
     let mappings = summary.upper_blocks as usize * size_of::<BlockMapping>();
+    let extents = match usize::from(summary.extents) {
+        0 => 0,
+        count => count * size_of::<Extent>() + BLOCKS_PER_CHUNK as usize * size_of::<BlockSlot>(),
+    };
     // A changed chunk also keeps a list of its slots, and growing lists have spare capacity.
-    size_of::<Entry>() + OVERHEAD + checksums + (layers + mappings) * 3 / 2
+    size_of::<Entry>() + OVERHEAD + checksums + extents + (layers + mappings) * 3 / 2
 }
 
 impl RowCache {

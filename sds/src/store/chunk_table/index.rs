@@ -12,7 +12,10 @@ use pflex_proto::{
 
 use super::{
     column::Column,
-    summary::{ChunkFilter, ChunkSummary, FIELDS, LAYER_BLOCKS_FIELD, LAYERS_FIELD, PG_FIELD, TOP_FIELD},
+    summary::{
+        BASE_FIELD, ChunkFilter, ChunkSummary, EXTENTS_SHIFT, FIELDS, LAYER_BLOCKS_FIELD, LAYERS_FIELD, PG_FIELD,
+        TOP_FIELD,
+    },
 };
 
 /// A leaf splits beyond this many chunks. Tests use small leaves, so that a few chunks exercise every path.
@@ -90,9 +93,18 @@ impl Leaf {
             ChunkFilter::All => (from < self.len).then_some(from),
             ChunkFilter::Pg(pg) => self.columns[PG_FIELD].find(from, self.len, pg.index.0.into(), pg.index.0.into()),
             ChunkFilter::LayerAtLeast(layer) => self.columns[TOP_FIELD].find(from, self.len, layer.0.into(), u64::MAX),
+            ChunkFilter::Packed => {
+                let layered = self.columns[TOP_FIELD].find(from, self.len, 1, u64::MAX);
+                let scattered = self.columns[BASE_FIELD].find(from, self.len, 1 << EXTENTS_SHIFT, u64::MAX);
+                layered.into_iter().chain(scattered).min()
+            }
         };
         let positions = std::iter::successors(find(from), move |at| find(at + 1));
         positions.map(|at| self.get(at)).filter(move |summary| filter.accepts(summary))
+    }
+
+    fn extents(&self, at: usize) -> u64 {
+        self.columns[BASE_FIELD].get(at) >> EXTENTS_SHIFT
     }
 
     fn split_off(&mut self, at: usize) -> Self {
@@ -113,6 +125,7 @@ pub(in crate::store) struct SummaryIndex {
     len: usize,
     layers: u64,
     layer_blocks: u64,
+    extents: u64,
     bytes: usize,
 }
 
@@ -129,6 +142,11 @@ impl SummaryIndex {
     /// Returns the number of data blocks in those layers.
     pub(in crate::store) const fn layer_blocks(&self) -> u64 {
         self.layer_blocks
+    }
+
+    /// Returns the number of extents of scattered base layers.
+    pub(in crate::store) const fn extents(&self) -> u64 {
+        self.extents
     }
 
     /// Returns the memory that the index takes.
@@ -162,6 +180,8 @@ impl SummaryIndex {
         self.layers += u64::from(summary.upper_layers);
         self.layer_blocks -= found.map_or(0, |at| leaf.columns[LAYER_BLOCKS_FIELD].get(at));
         self.layer_blocks += u64::from(summary.upper_blocks);
+        self.extents -= found.map_or(0, |at| leaf.extents(at));
+        self.extents += u64::from(summary.extents);
         match (found, summary.exists()) {
             (Ok(at), true) => {
                 let values = leaf.columns.iter_mut().zip(summary.to_fields());
@@ -232,6 +252,7 @@ impl SummaryIndex {
         let sum = |field: usize| (0..leaf.len).map(|at| u64::from(leaf.columns[field].get(at) as u32)).sum::<u64>();
         self.layers += sum(LAYERS_FIELD);
         self.layer_blocks += sum(LAYER_BLOCKS_FIELD);
+        self.extents += (0..leaf.len).map(|at| u64::from(leaf.extents(at) as u16)).sum::<u64>();
         self.bytes += leaf.bytes();
         self.leaves.insert(leaf.id(0), Box::new(leaf));
         true

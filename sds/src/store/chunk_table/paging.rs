@@ -1,8 +1,8 @@
-//! Reads chunk rows from `sds_local.db` on demand.
+//! Reads chunk rows from the database on demand.
 //!
 //! An operation that finds its row missing from the cache reads it synchronously, so no result depends on what is
-//! cached. To keep the data thread from blocking, the owner prefetches rows before it needs them. A failed read poisons
-//! the store.
+//! cached. To keep the data thread from blocking, the owner prefetches rows before it needs them. A row that cannot be
+//! read costs its chunk on a self-contained device (`damage`), and poisons any other store.
 
 use std::{
     collections::BTreeMap,
@@ -22,7 +22,7 @@ use super::{ChunkSummary, cache, saved_index};
 use crate::store::{
     MetaTable, Store,
     durable_and_pending_chunk::{Chunk, Stable, row_key},
-    error::{MetaError, Poison},
+    error::{MetaError, RowError},
     meta::RowResult,
     write_pipeline::Event,
 };
@@ -59,7 +59,7 @@ fn decode(row: RowResult) -> DecodedRow {
 }
 
 #[derive(Debug)]
-struct Load {
+pub(super) struct Load {
     /// Identifies the read. The result of any other read of this chunk may be stale.
     serial: u64,
     /// The row's size in the cache if it is read for background work; `None` if a request waits for it.
@@ -86,7 +86,7 @@ pub(in crate::store) struct Pager {
 }
 
 impl Pager {
-    fn forget(&mut self, id: ChunkId) -> Option<Load> {
+    pub(super) fn forget(&mut self, id: ChunkId) -> Option<Load> {
         let load = self.loads.remove(&id)?;
         if let Some(bytes) = load.read_ahead_bytes {
             self.read_ahead -= 1;
@@ -105,7 +105,8 @@ impl Store {
             self.pager.hits += 1;
             return true;
         }
-        let Some(summary) = self.chunks.index.get(id).filter(|_| self.poison().is_none()) else { return true };
+        let is_readable = self.poison().is_none() && !self.is_damaged(id);
+        let Some(summary) = self.chunks.index.get(id).filter(|_| is_readable) else { return true };
         self.pager.misses += 1;
         if self.is_loading(id) {
             return false;
@@ -125,7 +126,7 @@ impl Store {
     /// Starts loading the row of a chunk for background work, unless too many such reads are in flight. Returns whether
     /// the chunk can be used now without waiting for a disk.
     pub fn read_ahead(&mut self, id: ChunkId) -> bool {
-        if self.chunks.cache.get(&id).is_some() || self.poison().is_some() {
+        if self.chunks.cache.get(&id).is_some() || self.poison().is_some() || self.is_damaged(id) {
             return true;
         }
         let Some(summary) = self.chunks.index.get(id) else { return true };
@@ -144,10 +145,9 @@ impl Store {
     }
 
     /// Ensures that a chunk is cached if it exists. It stays so until another chunk is loaded or the store is polled.
-    /// Fails if the store is poisoned.
-    pub(in crate::store) fn load(&mut self, id: ChunkId) -> Result<(), Poison> {
+    pub(in crate::store) fn load(&mut self, id: ChunkId) -> Result<(), RowError> {
         if let Some(poison) = self.poison() {
-            return Err(poison.clone());
+            return Err(poison.clone().into());
         }
         if !self.chunks.cache.touch(id)
             && let Some(summary) = self.chunks.index.get(id)
@@ -160,19 +160,22 @@ impl Store {
 
     /// Like [`Self::load`], for a chunk whose removal is being submitted. That discards the checksums, so the summary
     /// of a plain chunk is enough. The removal pins the incomplete state and replaces it before a checkpoint sees it.
-    pub(in crate::store) fn load_for_removal(&mut self, id: ChunkId) -> Result<(), Poison> {
+    /// A damaged chunk is left to [`Self::drop_damaged_content`].
+    pub(in crate::store) fn load_for_removal(&mut self, id: ChunkId) -> Result<(), RowError> {
         if self.chunks.cache.get(&id).is_none()
-            && let Some(summary) = self.chunks.index.get(id).filter(ChunkSummary::is_plain)
+            && !self.is_damaged(id)
+            && let Some(summary) = self.chunks.index.get(id).filter(|summary| !summary.may_have_slots())
         {
-            let (version, unsynced) = summary.state.version().map_or((Default::default(), true), |at| (at, false));
-            let stable = Stable { exists: true, version, unsynced, unit: summary.unit, ..Stable::default() };
-            self.insert_loaded(id, Chunk::new(summary.pg, stable));
+            self.insert_loaded(id, Chunk::new(summary.pg, summary.without_content()));
         }
-        self.load(id)
+        match self.load(id) {
+            Ok(()) | Err(RowError::Damaged { .. }) => Ok(()),
+            Err(error @ RowError::Poisoned(_)) => Err(error),
+        }
     }
 
     /// Returns a chunk's full state without changing the cache; `None` if the store does not know the chunk.
-    pub(in crate::store) fn row(&self, id: ChunkId) -> Result<Option<Row<'_>>, Poison> {
+    pub(in crate::store) fn row(&self, id: ChunkId) -> Result<Option<Row<'_>>, RowError> {
         if let Some(chunk) = self.chunks.cache.get(&id) {
             return Ok(Some(Row::Cached(chunk)));
         }
@@ -199,7 +202,7 @@ impl Store {
     }
 
     /// Starts an asynchronous read. Returns `true` if it has finished already.
-    fn start_load(&mut self, id: ChunkId, read_ahead_bytes: Option<usize>) -> bool {
+    pub(super) fn start_load(&mut self, id: ChunkId, read_ahead_bytes: Option<usize>) -> bool {
         let pager = &mut self.pager;
         pager.last_serial += 1;
         let serial = pager.last_serial;
@@ -240,24 +243,37 @@ impl Store {
         true
     }
 
-    fn read_row(&self, summary: ChunkSummary) -> Result<Chunk, Poison> {
+    fn read_row(&self, summary: ChunkSummary) -> Result<Chunk, RowError> {
+        if self.is_damaged(summary.id) {
+            return Err(RowError::Damaged { chunk: summary.id });
+        }
         self.pager.blocking_loads.fetch_add(1, Ordering::Relaxed);
         self.check_row(summary, decode(self.meta.get(self.superblock.uuid, MetaTable::Chunks, &row_key(summary.id))))
     }
 
-    /// Checks a chunk's row against the index. Poisons the store on failure.
-    fn check_row(&self, summary: ChunkSummary, row: DecodedRow) -> Result<Chunk, Poison> {
+    /// Checks a chunk's row against the index. On failure the chunk is damaged, or the store is poisoned.
+    fn check_row(&self, summary: ChunkSummary, row: DecodedRow) -> Result<Chunk, RowError> {
         const DURING: &str = "a metadata read";
         let ChunkSummary { id, pg, .. } = summary;
-        let row = row.map_err(|error| self.poisoned_by(DURING, error))?;
         let problem = match row {
-            Some(Ok((_, stable))) if ChunkSummary::of(id, pg, &stable) == summary => return Ok(Chunk::new(pg, stable)),
-            Some(Ok(_)) => "differs from the chunk index".into(),
-            Some(Err(error)) => format!("is damaged ({error})"),
-            None => "is missing".into(),
+            Ok(Some(Ok((_, stable)))) if ChunkSummary::of(id, pg, &stable) == summary => {
+                self.note_readable(id);
+                return Ok(Chunk::new(pg, stable));
+            }
+            Ok(Some(Ok(_))) => "differs from the chunk index".into(),
+            Ok(None) => "is missing".into(),
+            Ok(Some(Err(error))) => match self.note_damage(summary, "is damaged") {
+                Some(damaged) => return Err(damaged),
+                None => format!("is damaged ({error})"),
+            },
+            Err(error) => {
+                let damaged = self.note_damage(summary, &format!("cannot be read: {}", error.message));
+                return Err(damaged.unwrap_or_else(|| self.poisoned_by(DURING, error).into()));
+            }
         };
         // The saved index may be at fault, so the next open rebuilds it and checks every row.
         self.commit(saved_index::invalidation(), Box::new(drop));
-        Err(self.poisoned_by(DURING, MetaError { message: format!("the row of chunk {id} in sds_local.db {problem}") }))
+        let message = format!("the row of chunk {id} in {} {problem}", self.superblock.metadata_name());
+        Err(self.poisoned_by(DURING, MetaError { message }).into())
     }
 }

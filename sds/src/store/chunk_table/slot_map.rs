@@ -1,4 +1,4 @@
-//! The saved bitmap of the 4 KiB slots that layers above 0 use, from which the slot allocator is built at open.
+//! The saved bitmap of the used 4 KiB slots of packed units, from which the slot allocator is built at open.
 //!
 //! **Invariant:** the saved bitmap is the XOR of the slots of all chunk rows. Each batch that replaces a row toggles
 //! the slots in which the old and the new row differ. A union would not do: rows are checkpointed at different times,
@@ -36,9 +36,10 @@ pub(in crate::store) struct SlotToggles {
 impl SlotToggles {
     /// Toggles the slots that are in only one of two lists.
     pub(in crate::store) fn toggle_difference(&mut self, old: &[BlockSlot], new: &[BlockSlot]) {
-        // Writes change the top layer, at the end of the lists. Equal slots elsewhere are toggled twice.
-        let same = old.iter().zip(new).take_while(|(old, new)| old == new).count();
-        for BlockSlot { unit, at } in old[same..].iter().chain(&new[same..]) {
+        // Most slots keep their place in the list. Equal slots in different places are toggled twice.
+        let differing = old.iter().zip(new).filter(|(old, new)| old != new).flat_map(|(old, new)| [old, new]);
+        let common = old.len().min(new.len());
+        for BlockSlot { unit, at } in differing.chain(&old[common..]).chain(&new[common..]) {
             let nth = unit.0 as usize % PAGE_UNITS;
             self.pages.entry(unit.0 - nth as u32).or_default()[nth].toggle((*at).into());
         }

@@ -15,6 +15,9 @@ use crate::store::{
 /// The number of integers in a summary. Their order is part of the saved index's format.
 pub(super) const FIELDS: usize = 14;
 pub(super) const PG_FIELD: usize = 4;
+/// Has the number of blocks of layer 0, and above [`EXTENTS_SHIFT`] bits that of its extents.
+pub(super) const BASE_FIELD: usize = 9;
+pub(super) const EXTENTS_SHIFT: u32 = 9;
 pub(super) const LAYER_BLOCKS_FIELD: usize = 10;
 pub(super) const LAYERS_FIELD: usize = 11;
 pub(super) const TOP_FIELD: usize = 12;
@@ -32,6 +35,8 @@ pub struct ChunkSummary {
     pub(in crate::store) state: ChunkState,
     pub(in crate::store) unit: Option<UnitId>,
     pub(in crate::store) base_blocks: u16,
+    /// The number of extents of a scattered layer 0, which has no `unit`; otherwise 0.
+    pub(in crate::store) extents: u16,
     /// The number of data blocks in all layers above 0, and the number of those layers.
     pub(super) upper_blocks: u32,
     pub(super) upper_layers: u32,
@@ -49,6 +54,8 @@ pub enum ChunkFilter {
     Pg(PgId),
     /// The chunks whose top layer is this one or a newer one.
     LayerAtLeast(LayerId),
+    /// The chunks that may have slots in packed units.
+    Packed,
 }
 
 impl ChunkFilter {
@@ -57,6 +64,7 @@ impl ChunkFilter {
             Self::All => true,
             Self::Pg(pg) => summary.pg == pg,
             Self::LayerAtLeast(layer) => summary.top >= layer,
+            Self::Packed => summary.may_have_slots(),
         }
     }
 }
@@ -71,6 +79,7 @@ impl ChunkSummary {
             state: stable.state(),
             unit: stable.unit,
             base_blocks: stable.written.len() as u16,
+            extents: stable.extents.len() as u16,
             upper_blocks: upper.iter().map(|layer| layer.mappings().len() as u32).sum(),
             upper_layers: upper.len() as u32,
             top,
@@ -78,14 +87,42 @@ impl ChunkSummary {
         }
     }
 
+    /// Returns the summary of a damaged chunk whose space was freed. It may have data in any layer, so every query
+    /// turns to its row, and fails.
+    pub(super) const fn given_up(id: ChunkId, pg: PgId, state: ChunkState) -> Self {
+        let (top, mask) = (LayerId(u32::MAX), 1 << OLDER);
+        Self { id, pg, state, unit: None, base_blocks: 0, extents: 0, upper_blocks: 1, upper_layers: 1, top, mask }
+    }
+
+    /// Whether this is a summary of [`Self::given_up`]. Any other has the bit of its top layer, or no bit at all.
+    pub(in crate::store) const fn is_given_up(&self) -> bool {
+        self.mask == 1 << OLDER
+    }
+
+    /// Returns a stand-in for the chunk's row, for a change that drops all its content.
+    pub(super) fn without_content(&self) -> Stable {
+        let (version, unsynced) = self.state.version().map_or((Version::ZERO, true), |at| (at, false));
+        Stable { exists: true, version, unsynced, unit: self.unit, ..Stable::default() }
+    }
+
     /// Returns the chunk's id and version, as listed for comparing replicas.
     pub const fn entry(&self) -> ChunkEntry {
         ChunkEntry { chunk: self.id, version: self.state.version() }
     }
 
-    /// Whether the base layer has a unit (1 MiB extent) of its own.
+    /// Whether the base layer has its MiB of the device: a unit of its own, or as many scattered slots.
     pub const fn has_unit(&self) -> bool {
-        self.unit.is_some()
+        self.unit.is_some() || self.extents > 0
+    }
+
+    /// Whether the chunk may have slots in packed units, which only its row names.
+    pub const fn may_have_slots(&self) -> bool {
+        !self.is_plain() || self.extents > 0
+    }
+
+    /// Returns the number of the chunk's slots in packed units.
+    pub(in crate::store) fn slots(&self) -> u64 {
+        u64::from(self.upper_blocks) + if self.extents > 0 { BLOCKS_PER_CHUNK.into() } else { 0 }
     }
 
     /// Whether the chunk has no layer above 0.
@@ -150,7 +187,7 @@ impl ChunkSummary {
             version.epoch.0,
             version.sequence.0,
             self.unit.map_or(0, |unit| u64::from(unit.0) + 1),
-            self.base_blocks.into(),
+            u64::from(self.base_blocks) | u64::from(self.extents) << EXTENTS_SHIFT,
             self.upper_blocks.into(),
             self.upper_layers.into(),
             self.top.0.into(),
@@ -170,7 +207,8 @@ impl ChunkSummary {
                 _ => ChunkState::At(Version { epoch: Epoch(field(6)), sequence: Sequence(field(7)) }),
             },
             unit: field(8).checked_sub(1).map(|unit| UnitId(unit as u32)),
-            base_blocks: field(9) as u16,
+            base_blocks: (field(BASE_FIELD) % (1 << EXTENTS_SHIFT)) as u16,
+            extents: (field(BASE_FIELD) >> EXTENTS_SHIFT) as u16,
             upper_blocks: field(LAYER_BLOCKS_FIELD) as u32,
             upper_layers: field(LAYERS_FIELD) as u32,
             top: LayerId(field(TOP_FIELD) as u32),

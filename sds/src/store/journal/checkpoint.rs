@@ -32,7 +32,7 @@ use crate::{
         DirtyKey, MetaTable, Store,
         block_bitmap::BlockSet,
         chunk_table::{ChunkSummary, slot_map::SlotToggles},
-        durable_and_pending_chunk::{self, Stable},
+        durable_and_pending_chunk::{self, DirtyBlock, Stable},
         layers::{BlockMapping, BlockSlot, Layer},
         meta::Batch,
         pg_op_ids_and_versions,
@@ -195,6 +195,7 @@ impl Store {
         // Does nothing if `persist_watermarks` just committed a batch, because every batch records the journal
         // position.
         self.record_journal_progress();
+        self.retry_damaged_row();
         self.advance();
     }
 
@@ -279,6 +280,7 @@ impl Store {
                         self.chunks.cache.begin_saving(id).expect("a changed chunk stays cached until it is saved");
                     let row = chunk.stable.exists.then(|| chunk.stable.encode_row(chunk.pg));
                     active.rows.rows.push((MetaTable::Chunks, durable_and_pending_chunk::row_key(id), row));
+                    active.rows.rows.extend(self.damage.unmark(id));
                     active.chunks.push(id);
                     summaries.push(ChunkSummary::of(id, chunk.pg, &chunk.stable));
                     slots.toggle_difference(&saved_slots, &chunk.stable.slots());
@@ -340,25 +342,10 @@ impl Store {
 impl ActiveRound {
     /// Adds a chunk's journaled base layer blocks to the checkpoint round. Returns their size in bytes.
     fn capture(&mut self, id: ChunkId, stable: &Stable) -> usize {
-        let Some(unit) = stable.unit else { return 0 };
         if stable.overlay.is_empty() {
             return 0;
         }
-        let writing = self.writing.entry(unit).or_default();
-        let mut current: Option<BlockWrite> = None;
-        for (&block, dirty) in &stable.overlay {
-            writing.insert(block);
-            match &mut current {
-                Some(write) if usize::from(block - write.first) == write.data.len() => {
-                    write.data.push(dirty.data.clone())
-                }
-                _ => {
-                    let next = BlockWrite { unit, first: block, data: vec![dirty.data.clone()] };
-                    self.writes.extend(current.replace(next));
-                }
-            }
-        }
-        self.writes.extend(current);
+        self.add_writes(stable.overlay.iter().filter_map(|(block, dirty)| Some((stable.base_slot(*block)?, dirty))));
         self.captured.push((id, stable.overlay.iter().map(|(block, dirty)| (*block, dirty.record)).collect()));
         stable.overlay.len() * BLOCK_SIZE as usize
     }
@@ -371,8 +358,20 @@ impl ActiveRound {
         if crate::store::tests::is_injected(crate::store::tests::Bug::SkipSlots) {
             return 0;
         }
+        self.add_writes(layers.overlay.iter().map(|(slot, dirty)| (*slot, dirty)));
+        if !layers.overlay.is_empty() {
+            self.slots.push((id, layers.overlay.iter().map(|(slot, dirty)| (*slot, dirty.record)).collect()));
+        }
+        let mapping_count: usize = layers.all.iter().map(|layer| layer.mappings().len()).sum();
+        layers.overlay.len() * BLOCK_SIZE as usize
+            + mapping_count * size_of::<BlockMapping>()
+            + layers.all.len() * size_of::<Layer>()
+    }
+
+    /// Adds the writes of some blocks, joining those in adjacent slots.
+    fn add_writes<'a>(&mut self, blocks: impl Iterator<Item = (BlockSlot, &'a DirtyBlock)>) {
         let mut current: Option<BlockWrite> = None;
-        for (slot, dirty) in &layers.overlay {
+        for (slot, dirty) in blocks {
             self.writing.entry(slot.unit).or_default().insert(slot.at.into());
             match &mut current {
                 Some(write)
@@ -388,13 +387,6 @@ impl ActiveRound {
             }
         }
         self.writes.extend(current);
-        if !layers.overlay.is_empty() {
-            self.slots.push((id, layers.overlay.iter().map(|(slot, dirty)| (*slot, dirty.record)).collect()));
-        }
-        let mapping_count: usize = layers.all.iter().map(|layer| layer.mappings().len()).sum();
-        layers.overlay.len() * BLOCK_SIZE as usize
-            + mapping_count * size_of::<BlockMapping>()
-            + layers.all.len() * size_of::<Layer>()
     }
 }
 

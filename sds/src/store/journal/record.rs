@@ -3,12 +3,15 @@
 //! The same value serves as the pending change in memory, is encoded into a journal group, and is applied by replay.
 //! Encoding, little-endian: length u32, kind u8, placed u8, pg 8, chunk 20, version 16, unit u32, watermark u64,
 //! volatility u64; then three lists, each after a u32 count: runs (first u16, count u16, has data u8, checksums),
-//! operations, low-water marks; then the data of all runs, unless `placed` says that it was written directly to the
-//! data area.
+//! operations, low-water marks; then the data of all runs, except that of a large run if `placed` says that it was
+//! written directly to the data area.
 //!
 //! A record that changes layers above 0 has `HAS_UPPER_LAYERS` set in its kind, and three more counted lists before the
 //! data: runs (layer u32, first u16, count u16, content tag u8, checksums), slots (unit u32, position u8), merges (from
 //! u32, into u32, end u16). The data of those runs comes last. Only devices of format 2 have such records.
+//!
+//! A record that moves blocks of layer 0 has `HAS_MOVE` set in its kind, and just before the data: first u16, count u16,
+//! and their new extents. Only devices of format 3 have such records, or placed ones with more than one run.
 
 use bytes::Bytes;
 use pflex_proto::{
@@ -19,7 +22,7 @@ use pflex_proto::{
 };
 
 use crate::store::{
-    layers::BlockSlot,
+    layers::{BlockSlot, extent_map::Extent},
     types::{BlockRange, Client, LayerRun, Operation, OperationSnapshot, Run},
 };
 
@@ -33,6 +36,8 @@ pub(crate) const LARGE_BLOCKS: usize = 16;
 const NO_UNIT: u32 = u32::MAX;
 /// Flag in the kind byte of a journal record that changes snapshot layers above 0 ([`UpperChanges`]).
 const HAS_UPPER_LAYERS: u8 = 0x40;
+/// Flag in the kind byte of a journal record that has a [`Move`].
+const HAS_MOVE: u8 = 0x20;
 /// Maximum client operation ids in one journal record: 2,048 clients with 32 in flight each.
 pub(crate) const MAX_OPERATIONS: usize = 1 << 16;
 
@@ -57,10 +62,13 @@ pub(crate) enum Kind {
     ReplaceOperations = 7,
     /// A journal record that removes a PG's remaining state after its chunks were removed.
     DropPg = 8,
+    /// Drops a chunk's content without needing its row. With a run it is then a `Write`, and otherwise `MarkUnsynced`.
+    /// Only self-contained devices have such records.
+    Replace = 9,
 }
 
 impl Kind {
-    const ALL: [Self; 8] = [
+    const ALL: [Self; 9] = [
         Self::Write,
         Self::Fix,
         Self::Blocks,
@@ -69,6 +77,7 @@ impl Kind {
         Self::Remove,
         Self::ReplaceOperations,
         Self::DropPg,
+        Self::Replace,
     ];
 
     /// Whether this kind of journal record changes one chunk; the others change a placement group.
@@ -92,6 +101,22 @@ pub(crate) struct Record {
     pub(crate) operations: OperationSnapshot,
     /// Changes to snapshot layers above 0. Boxed because few journal records have any.
     pub(crate) upper: Option<Box<UpperChanges>>,
+    pub(crate) moved: Option<Box<Move>>,
+}
+
+/// Fresh slots for some blocks of layer 0. The record's runs rewrite all of those blocks that have data, and a large
+/// run has exactly these blocks.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Move {
+    pub(crate) blocks: BlockRange,
+    pub(in crate::store) to: Vec<Extent>,
+}
+
+impl Run {
+    /// Whether the run has enough data to be written directly to the data area.
+    pub(crate) fn is_large(&self) -> bool {
+        self.data.is_some() && usize::from(self.blocks.count()) >= LARGE_BLOCKS
+    }
 }
 
 /// What a journal record changes in a chunk's snapshot layers above the base layer 0.
@@ -102,9 +127,9 @@ pub(crate) struct UpperChanges {
     pub(crate) slots: Vec<BlockSlot>,
     /// Merges of snapshot layers, which are applied before the block writes in `runs`.
     pub(crate) merges: Vec<Merge>,
-    /// The blocks' slots are newly allocated and contiguous, so the data can bypass the journal. Not journaled, because
-    /// replay does not need it.
-    pub(crate) is_contiguous: bool,
+    /// There is one large run and its slots are newly allocated, so its data can bypass the journal. Not journaled,
+    /// because replay does not need it.
+    pub(crate) is_fresh: bool,
 }
 
 impl UpperChanges {
@@ -191,23 +216,35 @@ impl Record {
             runs: Vec::new(),
             operations: OperationSnapshot::default(),
             upper: None,
+            moved: None,
         }
+    }
+
+    /// Whether nothing of the chunk's earlier content, in any layer, outlasts the record.
+    pub(crate) const fn drops_content(&self) -> bool {
+        matches!(self.kind, Kind::Remove | Kind::Replace)
     }
 
     /// Whether the record zeroes the whole chunk and so frees its unit (1 MiB extent).
     pub(crate) fn empties_chunk(&self) -> bool {
-        self.kind == Kind::Remove || self.runs.iter().any(|run| run.blocks.is_whole() && run.data.is_none())
+        self.drops_content() || self.runs.iter().any(|run| run.blocks.is_whole() && run.data.is_none())
     }
 
-    /// Returns the journal record's run of blocks if it is the only one and large enough to be written directly to the
-    /// data area.
+    /// Returns the run that may be written directly to the data area: a large one that is alone or has fresh slots.
     pub(crate) fn large_run(&self) -> Option<&Run> {
-        let run = match (self.runs.as_slice(), &self.upper) {
-            ([run], None) => run,
-            ([], Some(above)) if above.is_contiguous => &above.runs.first()?.run,
-            _ => return None,
+        let is_eligible = match &self.upper {
+            None => self.runs.len() == 1 || self.moved.is_some(),
+            Some(above) => self.runs.is_empty() && above.is_fresh,
         };
-        (run.data.is_some() && usize::from(run.blocks.count()) >= LARGE_BLOCKS).then_some(run)
+        self.all_runs().find(|run| run.is_large()).filter(|_| is_eligible)
+    }
+
+    /// Returns the slots of the large run if they were free until this change, so that no read or checkpoint uses them.
+    pub(in crate::store) fn fresh_extents(&self) -> Option<Vec<Extent>> {
+        let count = self.large_run()?.checksums.len();
+        let Some(above) = &self.upper else { return self.moved.as_ref().map(|moved| moved.to.clone()) };
+        let before: usize = self.all_runs().take_while(|run| !run.is_large()).map(|run| run.checksums.len()).sum();
+        Some(Extent::join(&above.slots[before..before + count]))
     }
 
     /// Whether the journal record merges the base layer into a snapshot layer, which turns its 1 MiB unit into a shared
@@ -224,7 +261,7 @@ impl Record {
     /// Returns the journal record's encoded size. It includes the block data unless that was written directly to the
     /// data area (`placed`).
     pub(crate) fn encoded_bytes(&self, placed: bool) -> usize {
-        let data: usize = if placed { 0 } else { self.data().map(Bytes::len).sum() };
+        let data: usize = self.journaled_data(placed).map(Bytes::len).sum();
         let runs: usize = self.runs.iter().map(|run| 2 + 2 + 1 + 4 + 4 * run.checksums.len()).sum();
         FIXED_BYTES
             + data
@@ -232,14 +269,15 @@ impl Record {
             + OPERATION_BYTES * self.operations.entries.len()
             + 20 * self.operations.low_waters.len()
             + self.upper.as_ref().map_or(0, |above| above.encoded_bytes())
+            + self.moved.as_ref().map_or(0, |moved| 2 + 2 + Extent::encoded_bytes(moved.to.len()))
     }
 
-    /// Encodes the journal record without its block data. The caller appends the data, unless it was written directly
-    /// to the data area (`placed`).
+    /// Encodes the journal record without its block data. The caller appends [`Self::journaled_data`].
     pub(crate) fn encode_head(&self, placed: Option<UnitId>, out: &mut Vec<u8>) {
         let start = out.len();
         0_u32.encode(out);
-        out.push(self.kind as u8 | if self.upper.is_some() { HAS_UPPER_LAYERS } else { 0 });
+        let flag = |flag, is_set| if is_set { flag } else { 0 };
+        out.push(self.kind as u8 | flag(HAS_UPPER_LAYERS, self.upper.is_some()) | flag(HAS_MOVE, self.moved.is_some()));
         out.push(u8::from(placed.is_some()));
         self.pg.encode(out);
         self.chunk.encode(out);
@@ -264,15 +302,28 @@ impl Record {
         if let Some(above) = &self.upper {
             above.encode(out);
         }
-        let inline: usize = if placed.is_some() { 0 } else { self.data().map(Bytes::len).sum() };
+        if let Some(moved) = &self.moved {
+            moved.blocks.first().encode(out);
+            moved.blocks.count().encode(out);
+            Extent::encode_all(&moved.to, out);
+        }
+        let inline: usize = self.journaled_data(placed.is_some()).map(Bytes::len).sum();
         let length = (out.len() - start + inline) as u32;
         out[start..start + 4].copy_from_slice(&length.to_le_bytes());
     }
 
     /// Iterates over the block data that the journal record carries.
     pub(crate) fn data(&self) -> impl Iterator<Item = &Bytes> {
-        let above = self.upper.iter().flat_map(|above| &above.runs).map(|change| &change.run);
-        self.runs.iter().chain(above).filter_map(|run| run.data.as_ref())
+        self.journaled_data(false)
+    }
+
+    /// Like [`Self::data`], without the large run if that was written directly to the data area (`placed`).
+    pub(crate) fn journaled_data(&self, placed: bool) -> impl Iterator<Item = &Bytes> {
+        self.all_runs().filter(move |run| !(placed && run.is_large())).filter_map(|run| run.data.as_ref())
+    }
+
+    fn all_runs(&self) -> impl Iterator<Item = &Run> {
+        self.runs.iter().chain(self.upper.iter().flat_map(|above| &above.runs).map(|change| &change.run))
     }
 
     /// Decodes one record from the front of `payload`, sharing its memory. Also returns the target unit if the data was
@@ -286,7 +337,8 @@ impl Record {
         let mut reader = Reader::new(&body);
         let (tag, placed): (u8, u8) = (reader.get()?, reader.get()?);
         let bad = || CodecError::BadTag { what: "journal record", value: tag.into() };
-        let kind = Kind::ALL.into_iter().find(|kind| *kind as u8 == tag & !HAS_UPPER_LAYERS).ok_or_else(bad)?;
+        let kind =
+            Kind::ALL.into_iter().find(|kind| *kind as u8 == tag & !(HAS_UPPER_LAYERS | HAS_MOVE)).ok_or_else(bad)?;
         let mut record = Self::new(kind, reader.get()?, reader.get()?);
         record.version = reader.get()?;
         let unit: u32 = reader.get()?;
@@ -314,6 +366,10 @@ impl Record {
             has_data.extend(more);
             record.upper = Some(Box::new(above));
         }
+        if tag & HAS_MOVE != 0 {
+            let blocks = range(reader.get()?, reader.get()?)?;
+            record.moved = Some(Box::new(Move { blocks, to: Extent::decode_all(&mut reader, blocks.count().into())? }));
+        }
         let mut at = body.len() - reader.remaining();
         let above = record.upper.iter_mut().flat_map(|above| &mut above.runs).map(|change| &mut change.run);
         for (run, has_data) in record.runs.iter_mut().chain(above).zip(has_data) {
@@ -322,7 +378,8 @@ impl Record {
             }
             // Blocks that bypassed the journal have only their checksums in the record. Empty `data`, as opposed to
             // `None`, distinguishes them from zeros.
-            let length = if placed == 1 { 0 } else { run.blocks.bytes() };
+            let is_placed = placed == 1 && usize::from(run.blocks.count()) >= LARGE_BLOCKS;
+            let length = if is_placed { 0 } else { run.blocks.bytes() };
             if body.len() - at < length {
                 return Err(CodecError::Truncated { at, missing: length - (body.len() - at) });
             }

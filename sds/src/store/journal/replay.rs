@@ -16,13 +16,19 @@ use super::{
 use crate::{
     device::Device,
     store::{
-        ChunkFilter, DirtyIndex, DirtyKey, MemoryBudget, MetaTable, Superblock,
+        ChunkFilter, ChunkSummary, DirtyIndex, DirtyKey, MemoryBudget, MetaTable, Superblock,
         block_bitmap::BlockSet,
-        chunk_table::{ChunkTable, saved_index::SavedIndex, slot_map::SlotToggles},
+        chunk_table::{
+            ChunkTable,
+            damage::{Damage, load_marks},
+            salvage::Salvage,
+            saved_index::SavedIndex,
+            slot_map::SlotToggles,
+        },
         durable_and_pending_chunk::{Chunk, Stable, row_key},
         error::OpenError,
         layers::slot_allocator::SlotAllocator,
-        meta::MetaStore,
+        meta::{Batch, MetaStore},
         pg_op_ids_and_versions::{self, Operations},
         pg_split::PoolSplits,
         space_allocator::UnitAllocator,
@@ -35,6 +41,10 @@ pub(crate) struct Recovered {
     pub(in crate::store) saved_index: SavedIndex,
     /// The slots of all chunk rows, if the index was rebuilt from the rows and has yet to be saved.
     pub(in crate::store) rebuilt: Option<SlotToggles>,
+    /// The marks and rows of damaged chunks, which are saved with the rebuilt index.
+    pub(in crate::store) salvaged: Batch,
+    pub(in crate::store) damage: Damage,
+    salvage: Salvage,
     pub(in crate::store) space: UnitAllocator,
     pub(in crate::store) packed: SlotAllocator,
     pub(in crate::store) pgs: BTreeMap<PgId, (u64, Operations)>,
@@ -57,6 +67,8 @@ pub(in crate::store) struct Recovery<'a> {
     pub(in crate::store) budget: MemoryBudget,
     /// The units of the device's own database.
     pub(in crate::store) metadata_units: Vec<UnitId>,
+    /// Chunks may be given up although the disk's errors in reading their rows may pass.
+    pub(in crate::store) may_give_up: bool,
 }
 
 impl Recovery<'_> {
@@ -65,6 +77,10 @@ impl Recovery<'_> {
         match self.attempt(true) {
             Err(error @ (OpenError::Inconsistent { .. } | OpenError::Codec { .. })) => {
                 tracing::warn!(device = %self.superblock.uuid, %error, "the saved chunk index is unusable; rebuilding it");
+                self.attempt(false)
+            }
+            Err(OpenError::Meta(error)) if self.superblock.self_contained => {
+                tracing::warn!(device = %self.superblock.uuid, %error, "cannot read a row; rebuilding the chunk index");
                 self.attempt(false)
             }
             recovered => recovered,
@@ -81,13 +97,14 @@ impl Recovery<'_> {
         // has been overwritten.
         let incomplete = |what| OpenError::Incomplete { superblock: Box::new(*superblock), what };
         progress.check_batches(replay.maxima.batches, superblock.metadata_name()).map_err(incomplete)?;
-        let mut recovered = self.load_tables(progress, trusts_index)?;
+        let mut marks = load_marks(meta, superblock.uuid)?;
+        let mut recovered = self.load_tables(progress, trusts_index, &marks)?;
         while let Some(group) = replay.next_group()? {
             recovered.groups += 1;
             let mut payload = group.payload;
             for number in (group.first_record..).take(group.records as usize) {
                 let (record, placed) = Record::decode(&mut payload).map_err(codec("journal record"))?;
-                if record.kind.is_chunk_change() {
+                if record.kind.is_chunk_change() && recovered.salvage.follow(&record) {
                     recovered.load_chunk(meta, superblock.uuid, record.chunk, record.pg)?;
                 }
                 recovered.replay(&record, placed, number, group.at);
@@ -102,16 +119,42 @@ impl Recovery<'_> {
         let last = replay.maxima.group.min(replay.next.sequence - 1);
         progress.check_journal(last, superblock.metadata_name()).map_err(incomplete)?;
         recovered.head = replay.next;
+        let Recovered { salvage, chunks, pgs, .. } = &mut recovered;
+        // Without its row and its summary, a chunk's PG is known only if the device has a single pool.
+        let only_pool = self.splits.last().filter(|split| pgs.keys().all(|pg| pg.pool == split.into.pool));
+        let pg_of = |id| only_pool.map(|split| split.into.pg_of(PgId { pool: split.into.pool, ..PgId::default() }, id));
+        let salvaged = std::mem::take(salvage).finish(chunks, &mut marks, pg_of, self.may_give_up);
+        let is_damaged = |id| chunks.cache.get(&id).is_none() && chunks.index.get(id).is_some();
+        let damage = Damage::new(marks.into_keys().collect(), is_damaged);
+        (recovered.salvaged, recovered.damage) = (salvaged.map_err(incomplete)?, damage);
         (recovered.space, recovered.packed) = self.build_allocators(&recovered)?;
         Ok(recovered)
     }
 
-    fn load_tables(&self, progress: ProgressRecord, trusts_index: bool) -> Result<Recovered, OpenError> {
+    fn load_tables(
+        &self,
+        progress: ProgressRecord,
+        trusts_index: bool,
+        marks: &BTreeMap<ChunkId, ChunkSummary>,
+    ) -> Result<Recovered, OpenError> {
         let (meta, uuid) = (self.meta, self.superblock.uuid);
         let saved = if trusts_index { SavedIndex::load(meta, uuid, progress)? } else { None };
+        let mut unreadable = Vec::new();
         let (saved_index, index, rebuilt) = match saved {
             Some((saved, index)) => (saved, index, None),
-            None => SavedIndex::rebuild(meta, uuid).map(|(saved, index, slots)| (saved, index, Some(slots)))?,
+            None => SavedIndex::rebuild(meta, uuid, &mut unreadable)
+                .map(|(saved, index, slots)| (saved, index, Some(slots)))?,
+        };
+        let salvage = match unreadable.first() {
+            None => Salvage::default(),
+            Some(id) if !self.superblock.self_contained => {
+                return Err(inconsistent(format!("the row of chunk {id} is empty")));
+            }
+            Some(_) => {
+                let saved = SavedIndex::load(meta, uuid, progress).ok().flatten();
+                let known = |id| saved.as_ref().and_then(|(_, index)| index.get(id)).or(marks.get(&id).copied());
+                Salvage::new(meta, uuid, unreadable, known)
+            }
         };
         let (mut pgs, mut last) = (BTreeMap::new(), saved_index.last_record().max(self.splits.newest_record()));
         for (key, row) in meta.rows(uuid, MetaTable::Pgs)? {
@@ -126,6 +169,9 @@ impl Recovery<'_> {
             chunks,
             saved_index,
             rebuilt,
+            salvaged: Batch::default(),
+            damage: Damage::default(),
+            salvage,
             space: UnitAllocator::default(),
             packed: SlotAllocator::default(),
             pgs,
@@ -158,13 +204,16 @@ impl Recovery<'_> {
         }
         let mut mapped = 0;
         for summary in chunks.index.range((Bound::Unbounded, Bound::Unbounded), ChunkFilter::All) {
+            if summary.is_given_up() {
+                continue;
+            }
             if summary.base_blocks > 0 && !summary.has_unit() {
                 return Err(inconsistent(format!(
                     "chunk {} has data but no space allocated on the device",
                     summary.id
                 )));
             }
-            mapped += summary.blocks() - u64::from(summary.base_blocks);
+            mapped += summary.slots();
             units.extend(summary.unit);
         }
         // A slot that two chunks use cancels out in the bitmap.
@@ -182,7 +231,8 @@ impl Recovered {
     /// Caches a chunk as its row describes it. The index is not consulted, because it may be newer than the row.
     fn load_chunk(&mut self, meta: &dyn MetaStore, uuid: DeviceUuid, id: ChunkId, pg: PgId) -> Result<(), OpenError> {
         if self.chunks.cache.get(&id).is_none() {
-            let row = meta.get(uuid, MetaTable::Chunks, &row_key(id))?;
+            // A chunk with an unreadable row gets here with a record that drops its content.
+            let row = if self.salvage.has(id) { None } else { meta.get(uuid, MetaTable::Chunks, &row_key(id))? };
             #[cfg(test)]
             let row = row.filter(|_| {
                 self.chunks.index.get(id).is_some()
@@ -205,7 +255,7 @@ impl Recovered {
             if self.chunks.cache.get(&record.chunk).is_some_and(|chunk| number > chunk.stable.record) {
                 self.chunks.change(record.chunk, |chunk| {
                     chunk.stable.apply(record, placed, number, &mut Vec::new());
-                    (chunk.pg, chunk.claimed) = (id, chunk.stable.unit.is_some());
+                    (chunk.pg, chunk.claimed) = (id, chunk.stable.has_base());
                 });
                 self.dirty.mark(DirtyKey::Chunk(record.chunk), at);
             }

@@ -2,24 +2,28 @@
 //! above 0 can reuse those holes, but new chunks of volumes without snapshots need whole units.
 //!
 //! When units run short, the emptiest packed units are chosen and their remaining blocks are rewritten elsewhere,
-//! through the journal like any small write. Versions and visible content do not change. The owner drives the scan over
-//! the chunk stacks, as it does for merging.
+//! through the journal like any small write; those of a scattered layer 0 move a granule at a time. Versions and
+//! visible content do not change. The owner drives the scan over the chunk stacks, as it does for merging.
 
 use std::{collections::VecDeque, ops::Bound};
 
 use bytes::Bytes;
-use pflex_proto::{
-    ids::{ChunkId, LayerId},
-    sizes_and_chunk_to_pg::BLOCK_SIZE,
-};
+use pflex_proto::ids::{ChunkId, LayerId};
 
-use super::{BlockMapping, BlockSlot, slot_allocator::UNIT_BLOCKS};
+use super::{
+    BlockMapping, BlockSlot,
+    extent_map::Extent,
+    overwrite::HOLES_DIVISOR,
+    slot_allocator::{GRANULE_BLOCKS, UNIT_BLOCKS},
+};
 use crate::{
     device::{DeviceError, Done, Op},
     store::{
         Store,
+        block_bitmap::BlockSet,
         chunk_table::{ChunkFilter, just_before, paging::MAX_READ_AHEAD},
-        journal::record::{Kind, Record, UpperChanges},
+        durable_and_pending_chunk::{BlockSource, block_of},
+        journal::record::{Kind, Move, Record, UpperChanges},
         types::{BlockRange, ChunkState, Lane, LayerRun, Run},
         write_pipeline::Event,
     },
@@ -51,6 +55,16 @@ pub(crate) struct Relocation {
     data: Result<Bytes, DeviceError>,
 }
 
+/// Blocks of a scattered layer 0, within one granule and adjacent on the device, that compaction has read.
+#[derive(Debug)]
+pub(crate) struct ExtentRelocation {
+    stack: ChunkId,
+    blocks: BlockRange,
+    /// The chunk's state when the read began.
+    state: ChunkState,
+    data: Result<Bytes, DeviceError>,
+}
+
 impl Store {
     /// Sets the number of spare units (1 MiB extents kept for rebuilds), which client writes may not use. Compaction
     /// must begin before only those are left.
@@ -76,7 +90,11 @@ impl Store {
         let urgent = self.is_compaction_urgent();
         if after.is_none() {
             let per_sweep = UNITS_PER_SWEEP.max(self.superblock.geometry.units as usize / SWEEP_DIVISOR);
-            let units = if self.space.is_below(LOW_SPACE_DIVISOR) { per_sweep } else { 0 };
+            // Large overwrites keep some holes in circulation, and would only make new ones.
+            let has_few_holes = self.superblock.self_contained
+                && self.packed.free() <= 2 * self.space.total() as usize * UNIT_BLOCKS / HOLES_DIVISOR;
+            let units =
+                if urgent || (self.space.is_below(LOW_SPACE_DIVISOR) && !has_few_holes) { per_sweep } else { 0 };
             let chosen = self.packed.select_for_compaction(units, if urgent { 1 } else { UNIT_BLOCKS / 4 });
             self.update_reserved_units();
             if chosen == 0 {
@@ -87,7 +105,7 @@ impl Store {
         for _ in 0..if urgent { limit * URGENT_SPEEDUP } else { limit } {
             if listed.is_empty() {
                 let rest = (last.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
-                let layered = self.summaries(rest, ChunkFilter::LayerAtLeast(LayerId(1)));
+                let layered = self.summaries(rest, ChunkFilter::Packed);
                 listed.extend(layered.take(MAX_READ_AHEAD).map(|summary| summary.id));
             }
             last = listed.pop_front();
@@ -106,6 +124,8 @@ impl Store {
                     .filter(|(_, mapping)| self.packed.is_compacting(mapping.unit))
                     .map(|(layer, mapping)| (id, layer, mapping)),
             );
+            scanned += entry.stable.extents.len();
+            self.read_extents_to_move(id);
         }
         for (stack, layer, mapping) in moving {
             self.read_to_move(stack, layer, mapping);
@@ -121,9 +141,34 @@ impl Store {
             let data = Ok(dirty.data.clone());
             return self.move_block(Relocation { stack, layer, mapping, data });
         }
-        let BlockSlot { unit, at } = mapping.slot();
-        let offset = self.superblock.geometry.unit_offset(unit.0) + u64::from(at) * u64::from(BLOCK_SIZE);
-        let (pin, sender) = (self.pin(unit, mapping.slot().as_set()), self.sender.clone());
+        let event = move |data| Event::RelocationRead(Box::new(Relocation { stack, layer, mapping, data }));
+        self.read_extent(Extent { first: mapping.slot(), count: 1 }, event);
+    }
+
+    /// Starts reading the parts of a scattered layer 0 that are in the units being emptied.
+    fn read_extents_to_move(&mut self, stack: ChunkId) {
+        let Some(entry) = self.chunks.cache.get(&stack) else { return };
+        let slots: Vec<_> = entry.stable.extents.iter().copied().flat_map(Extent::slots).collect();
+        let (state, mut next) = (entry.state(), 0);
+        for extent in slots.chunks(GRANULE_BLOCKS).flat_map(Extent::join) {
+            let blocks = BlockRange::new(next, extent.count).expect("the extents make up one chunk");
+            next += extent.count;
+            if self.packed.is_compacting(extent.first.unit) {
+                self.moving += usize::from(extent.count);
+                let event = move |data| Event::ExtentRead(Box::new(ExtentRelocation { stack, blocks, state, data }));
+                self.read_extent(extent, event);
+            }
+        }
+    }
+
+    fn read_extent(
+        &mut self,
+        extent: Extent,
+        event: impl FnOnce(Result<Bytes, DeviceError>) -> Event + Send + 'static,
+    ) {
+        let mut slots = BlockSet::EMPTY;
+        extent.slots().for_each(|slot| slots.insert(slot.at.into()));
+        let (pin, sender) = (self.pin(extent.first.unit, slots), self.sender.clone());
         let done = move |outcome| {
             drop(pin);
             let data = match outcome {
@@ -131,9 +176,50 @@ impl Store {
                 Ok(Done::Ok) => Err(DeviceError::Closed),
                 Err(error) => Err(error),
             };
-            drop(sender.send(Event::RelocationRead(Box::new(Relocation { stack, layer, mapping, data }))));
+            drop(sender.send(event(data)));
         };
-        self.device.submit(Op::Read { offset, length: BLOCK_SIZE as usize }, Box::new(done));
+        self.device.submit(Op::Read { offset: self.offset_of(extent.first), length: extent.bytes() }, Box::new(done));
+    }
+
+    /// Like [`Self::move_block`], for blocks of a scattered layer 0. Those without data move too.
+    pub(in crate::store) fn move_extent(&mut self, ExtentRelocation { stack, blocks, state, data }: ExtentRelocation) {
+        let count = usize::from(blocks.count());
+        self.moving -= count;
+        let loaded = self.load(stack).ok().and_then(|()| self.chunks.cache.get(&stack));
+        let unchanged = loaded.filter(|entry| entry.claimed && entry.state() == state && state.version().is_some());
+        let (Some(entry), Ok(read)) = (unchanged, data) else { return };
+        let sources = entry.sources(blocks);
+        let mut data = Vec::with_capacity(blocks.bytes());
+        for (index, source) in sources.iter().enumerate() {
+            match source {
+                BlockSource::Memory { data: newer, .. } => data.extend_from_slice(newer),
+                BlockSource::Disk { .. } | BlockSource::Hole => data.extend_from_slice(&block_of(&read, index)),
+            }
+        }
+        let (all, mut record, mut at) = (Run::data(blocks, data.into()), Record::new(Kind::Blocks, entry.pg, stack), 0);
+        let is_hole = |source: &BlockSource| matches!(source, BlockSource::Hole);
+        for alike in sources.chunk_by(|one, next| is_hole(one) == is_hole(next)) {
+            let run = all.part(at..at + alike.len()).filter(|_| !is_hole(&alike[0]));
+            if run.as_ref().is_some_and(|run| alike.iter().map(BlockSource::checksum).ne(run.checksums.iter().copied()))
+            {
+                return;
+            }
+            record.runs.extend(run);
+            at += alike.len();
+        }
+        if self.packed.unreserved() < count {
+            return;
+        }
+        let granule = if count == GRANULE_BLOCKS { self.packed.allocate_granules(1) } else { None };
+        let slots: Vec<BlockSlot> =
+            granule.unwrap_or_else(|| (0..count).filter_map(|_| self.packed.allocate()).collect());
+        record.moved = Some(Box::new(Move { blocks, to: Extent::join(&slots) }));
+        #[cfg(test)]
+        crate::store::tests::reach(crate::store::tests::Path::CompactScattered);
+        match self.submit(record, Lane::Replication) {
+            Ok(ticket) => self.last_moved = Some(ticket),
+            Err(_) => self.free_slots(slots),
+        }
     }
 
     /// Writes a block that compaction has read to a new slot. Skips it if it has changed since or is unreadable; a

@@ -1,15 +1,17 @@
 //! The layers above 0 of a chunk stack (one MiB of a volume tree). Chunks of volumes without snapshots have none.
 //!
-//! Layer 0 has its own unit, with block b at position b. Each block of another layer has a *block slot* (`BlockSlot`)
-//! in a packed unit, which holds blocks of many chunk stacks. So a block changed after a snapshot takes 4 KiB, and
-//! merging layers moves no data.
+//! Layer 0 has its own unit, with block b at position b, until an `overwrite` scatters it. Each block of another layer
+//! has a *block slot* (`BlockSlot`) in a packed unit, which holds blocks of many chunk stacks. So a block changed after
+//! a snapshot takes 4 KiB, and merging layers moves no data.
 //!
 //! For each block a layer has data, a zero marker, or no entry. Zero markers are kept only over data of a lower layer
 //! (layer rule L10); elsewhere no entry reads the same. A block gets its slot when its write is ordered, as a chunk
 //! gets its unit. So an ordered write always has space (S4), and replay finds the same slots.
 
 pub(super) mod compaction;
+pub(super) mod extent_map;
 mod free_slot_map;
+mod overwrite;
 pub(super) mod plain_usage;
 pub(super) mod read;
 pub(super) mod slot_allocator;
@@ -149,8 +151,8 @@ impl Layers {
         &mut self.all[at]
     }
 
-    /// Writes, zeroes or unmaps blocks of snapshot layers as a journal record says. `placed` means that the data
-    /// bypassed the journal and is already in its slots.
+    /// Writes, zeroes or unmaps blocks of snapshot layers as a journal record says. `placed` means that the large
+    /// run bypassed the journal and is already in its slots.
     pub(super) fn write(&mut self, above: &UpperChanges, placed: bool, record: u64, freed: &mut Vec<Freed>) {
         let mut slots = above.slots.iter();
         for change in &above.runs {
@@ -171,7 +173,7 @@ impl Layers {
                 let mapping = BlockMapping { unit: slot.unit, at: slot.at, checksum, block: block as u8 };
                 let before = layer.insert(mapping).filter(|before| before.slot() != *slot);
                 self.release(before, freed);
-                if !placed {
+                if !(placed && change.run.is_large()) {
                     self.overlay.insert(*slot, DirtyBlock { data: block_of(data, index), record });
                 }
             }
@@ -211,11 +213,14 @@ impl Layers {
 
     /// Inserts the base layer 0 into the list of snapshot layers so that it can be merged. Its 1 MiB unit becomes a
     /// shared (packed) one.
-    pub(super) fn adopt_base(&mut self, mappings: Vec<BlockMapping>, overlay: BTreeMap<u16, DirtyBlock>, unit: UnitId) {
+    pub(super) fn adopt_base(
+        &mut self,
+        mappings: Vec<BlockMapping>,
+        overlay: impl Iterator<Item = (BlockSlot, DirtyBlock)>,
+    ) {
         debug_assert!(self.find(LayerId(0)).is_none(), "layer 0 is in the list only during a merge");
         self.all.insert(0, Layer { mappings, filter: u32::MAX, ..Layer::new(LayerId(0)) });
-        let slot = |block| BlockSlot { unit, at: block as u8 };
-        self.overlay.extend(overlay.into_iter().map(|(block, dirty)| (slot(block), dirty)));
+        self.overlay.extend(overlay);
     }
 
     /// Drops empty snapshot layers, and zero markers that hide no data of a lower layer. `below` is the set of written

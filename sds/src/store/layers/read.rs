@@ -36,19 +36,29 @@ impl Store {
     /// Reads whole blocks of a chunk as a volume sees them through its snapshot layers (`view`), including all changes
     /// submitted before this call.
     pub fn read_through(&mut self, view: &View, stack: ChunkId, range: BlockRange) -> Read {
-        if let Err(poison) = self.load(stack) {
-            return Read::ready(stack, Err(poison.into()));
+        if let Err(error) = self.load(stack) {
+            return Read::ready(stack, Err(error.into()));
         }
         let Some(entry) = self.chunks.cache.get(&stack).filter(|entry| !is_plain(entry, view, stack, range)) else {
             return self.read(stack, range);
         };
         let (sources, slots) = visible_sources(entry, view, stack, range);
         let version = entry.state().version();
-        let pieces = pieces(&slots);
-        let job = ReadJob { stack, range, sources, version };
-        let offset = |piece: &Piece| {
-            self.superblock.geometry.unit_offset(piece.slot.unit.0) + u64::from(piece.slot.at) * u64::from(BLOCK_SIZE)
-        };
+        self.read_slots(ReadJob { stack, range, sources, version }, &slots)
+    }
+
+    /// Like [`Self::read`], for a cached chunk whose layer 0 is scattered.
+    pub(in crate::store) fn read_scattered(&mut self, stack: ChunkId, range: BlockRange) -> Read {
+        let entry = self.chunks.cache.get(&stack).expect("the caller has found the chunk");
+        let (sources, version) = (entry.sources(range), entry.state().version());
+        let slots = base_slots(entry, range, &sources);
+        self.read_slots(ReadJob { stack, range, sources, version }, &slots)
+    }
+
+    /// Runs a read, given the slot of each of its blocks that is on disk.
+    fn read_slots(&mut self, job: ReadJob, slots: &[Option<BlockSlot>]) -> Read {
+        let (stack, pieces) = (job.stack, pieces(slots));
+        let offset = |piece: &Piece| self.offset_of(piece.slot);
         let bytes: usize = pieces.iter().map(|piece| piece.count * BLOCK).sum();
         if pieces.len() <= INLINE_PIECES && bytes <= SMALL_READ_BYTES {
             let read = |piece: &Piece| {
@@ -106,15 +116,9 @@ fn visible_sources(
 ) -> (Vec<BlockSource>, Vec<Option<BlockSlot>>) {
     let shown = entry.visible();
     let mut sources = entry.sources(range);
-    let mut slots = vec![None; sources.len()];
     let end = view.blocks(LayerId(0), stack.index);
-    for (index, block) in range.blocks().enumerate() {
-        if block >= end {
-            sources[index] = BlockSource::Hole;
-        } else if matches!(sources[index], BlockSource::Disk { .. }) {
-            slots[index] = shown.unit.map(|unit| BlockSlot { unit, at: block as u8 });
-        }
-    }
+    sources.iter_mut().skip(end.saturating_sub(range.first()).into()).for_each(|source| *source = BlockSource::Hole);
+    let mut slots = base_slots(entry, range, &sources);
     let Some(layers) = &shown.layers else { return (sources, slots) };
     for (index, block) in range.blocks().enumerate() {
         let decides = |layer: &&Layer| layer.has_entry(block) && block < view.blocks(layer.number, stack.index);
@@ -128,6 +132,15 @@ fn visible_sources(
         };
     }
     (sources, slots)
+}
+
+/// Returns the slot of each block of layer 0 that `sources` has on disk.
+fn base_slots(entry: &Chunk, range: BlockRange, sources: &[BlockSource]) -> Vec<Option<BlockSlot>> {
+    let slot = |(block, source): (u16, &BlockSource)| match source {
+        BlockSource::Disk { .. } => entry.visible().base_slot(block),
+        BlockSource::Hole | BlockSource::Memory { .. } => None,
+    };
+    range.blocks().zip(sources).map(slot).collect()
 }
 
 /// An extent: blocks that are contiguous both in the requested range and on the device.

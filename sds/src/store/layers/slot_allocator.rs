@@ -8,9 +8,14 @@ use std::collections::BTreeMap;
 use pflex_proto::{ids::PgId, sizes_and_chunk_to_pg::BLOCKS_PER_CHUNK};
 
 use super::{BlockSlot, free_slot_map::FreeSlotMap};
-use crate::store::{block_bitmap::BlockSet, journal::record::UnitId};
+use crate::store::{
+    block_bitmap::BlockSet,
+    journal::record::{LARGE_BLOCKS, UnitId},
+};
 
 pub(crate) const UNIT_BLOCKS: usize = BLOCKS_PER_CHUNK as usize;
+/// The blocks of a granule, the aligned 64 KiB in which overwrites move; see `overwrite`.
+pub(crate) const GRANULE_BLOCKS: usize = LARGE_BLOCKS;
 
 /// Number of packed units (shared 1 MiB extents) searched for contiguous free slots. The search covers the
 /// highest-numbered units, which are usually the newest and emptiest.
@@ -54,7 +59,7 @@ impl SlotAllocator {
     }
 
     /// Returns the number of allocatable 4 KiB slots for snapshot layers that no PG has reserved.
-    const fn unreserved(&self) -> usize {
+    pub(super) const fn unreserved(&self) -> usize {
         self.count.saturating_sub(self.total_reserved)
     }
 
@@ -112,6 +117,35 @@ impl SlotAllocator {
         self.count -= count;
         self.free.set(unit, free);
         positions.map(|at| BlockSlot { unit, at: at as u8 }).collect()
+    }
+
+    /// Returns the number of allocatable granules.
+    pub(super) const fn granules(&self) -> usize {
+        self.free.granules()
+    }
+
+    pub(super) fn has_adjacent_granules(&self, count: usize) -> bool {
+        self.free.best_fit(count).is_some_and(|(_, granules)| granules.len() == count)
+    }
+
+    /// Allocates the slots of `count` granules, from as few holes as possible; `None` if too few are free.
+    pub(super) fn allocate_granules(&mut self, count: usize) -> Option<Vec<BlockSlot>> {
+        if self.granules() < count {
+            return None;
+        }
+        let (blocks, mut slots) = (count * GRANULE_BLOCKS, Vec::new());
+        while slots.len() < blocks {
+            let missing = (blocks - slots.len()) / GRANULE_BLOCKS;
+            let (unit, granules) = self.free.best_fit(missing).expect("enough granules are free");
+            let mut free = self.free.get(unit);
+            for at in granules.start * GRANULE_BLOCKS..granules.end * GRANULE_BLOCKS {
+                free.remove(at as u16);
+                slots.push(BlockSlot { unit, at: at as u8 });
+            }
+            self.free.set(unit, free);
+        }
+        self.count -= blocks;
+        Some(slots)
     }
 
     /// Allocates a 4 KiB slot for a snapshot layer's block; `None` if all free slots are reserved.

@@ -14,7 +14,7 @@ use pflex_proto::{
 };
 
 use crate::store::{
-    Store, block_bitmap::BlockSet, chunk_table::paging::Row, durable_and_pending_chunk::Stable, error::Poison,
+    Store, block_bitmap::BlockSet, chunk_table::paging::Row, durable_and_pending_chunk::Stable, error::RowError,
     types::BlockRange,
 };
 
@@ -95,7 +95,7 @@ impl Store {
     ///
     /// # Errors
     /// If the chunk's row cannot be read.
-    pub fn stack(&self, id: ChunkId) -> Result<Option<ChunkStack<'_>>, Poison> {
+    pub fn stack(&self, id: ChunkId) -> Result<Option<ChunkStack<'_>>, RowError> {
         Ok(self.row(id)?.filter(|row| !row.is_removed()).map(|row| match row {
             Row::Cached(chunk) => ChunkStack { id, pg: chunk.pg, stable: Cow::Borrowed(chunk.visible()) },
             Row::Read(chunk) => ChunkStack { id, pg: chunk.pg, stable: Cow::Owned(chunk.stable) },
@@ -177,7 +177,7 @@ impl ChunkStack<'_> {
     }
 
     fn unwritten_blocks(&self) -> u64 {
-        let has_unit = self.stable.unit.is_some();
+        let has_unit = self.stable.has_base();
         if has_unit { u64::from(BLOCKS_PER_CHUNK) - self.stable.written.len() as u64 } else { 0 }
     }
 

@@ -12,20 +12,16 @@ use pflex_proto::{
     layer_tree::{LayerResolution, Merge, Tree, View},
 };
 
-use super::{BlockMapping, BlockSlot};
+use super::{BlockMapping, BlockSlot, overwrite::CONTIGUOUS_ABOVE};
 use crate::store::{
     Store,
     block_bitmap::BlockSet,
     chunk_table::{ChunkFilter, end_of_tree, just_before},
     durable_and_pending_chunk::Stable,
-    error::{ApplyError, Poison},
+    error::{ApplyError, RowError},
     journal::record::{Kind, LARGE_BLOCKS, Record, UpperChanges},
     types::{BlockRange, ChunkState, Fix, Lane, LayerRun, OrderedWrite, Run, Ticket},
 };
-
-/// A large write to a snapshot layer gets a free 1 MiB unit instead of scattered slots while more than 1/n of the units
-/// are left for client writes.
-const CONTIGUOUS_ABOVE: usize = 16;
 
 /// Digest of one live snapshot layer of a chunk. Replicas with equal content have equal digests, however far each has
 /// got with merging layers.
@@ -195,10 +191,10 @@ impl Store {
         }
         let mut waiting = None;
         for (id, tree) in candidates {
-            if self.read_ahead(id) {
-                self.merge_stack(id, tree)?;
-            } else {
+            if !self.read_ahead(id) {
                 waiting.get_or_insert(just_before(id));
+            } else if !self.is_damaged(id) {
+                self.merge_stack(id, tree)?;
             }
         }
         Ok(waiting.or(last))
@@ -217,8 +213,9 @@ impl Store {
         let Some(entry) = synced else { return Ok(()) };
         let merges = merges(tree, entry.visible(), id.index);
         // Postpone merging the base layer while changes are pending: a write may still move the chunk to another unit
-        // (1 MiB extent).
-        let moves = merges.iter().any(|merge| merge.from == LayerId(0)) && !entry.pending.is_empty();
+        // (1 MiB extent). That merge also more than doubles the row, so it needs room in the metadata area.
+        let must_wait = !entry.pending.is_empty() || self.is_metadata_full();
+        let moves = merges.iter().any(|merge| merge.from == LayerId(0)) && must_wait;
         if merges.is_empty() || moves {
             return Ok(());
         }
@@ -231,7 +228,7 @@ impl Store {
     ///
     /// # Errors
     /// If the chunk's row cannot be read.
-    pub fn sums(&self, stack: ChunkId, tree: &Tree) -> Result<Vec<LayerSums>, Poison> {
+    pub fn sums(&self, stack: ChunkId, tree: &Tree) -> Result<Vec<LayerSums>, RowError> {
         let Some(entry) = self.row(stack)? else { return Ok(Vec::new()) };
         let mut all = entry.with_pending();
         let merges = merges(tree, &all, stack.index);
@@ -271,7 +268,7 @@ impl Store {
     ///
     /// # Errors
     /// If the chunk's row cannot be read.
-    pub fn layers_of(&self, stack: ChunkId) -> Result<Vec<LayerId>, Poison> {
+    pub fn layers_of(&self, stack: ChunkId) -> Result<Vec<LayerId>, RowError> {
         Ok(self.row(stack)?.map(|entry| entry.with_pending().layer_ids()).unwrap_or_default())
     }
 
@@ -280,19 +277,21 @@ impl Store {
     ///
     /// # Errors
     /// If the chunk's row cannot be read.
-    pub fn source_layer(&self, view: &View, stack: ChunkId, block: u16) -> Result<Option<(LayerId, u32)>, Poison> {
+    pub fn source_layer(&self, view: &View, stack: ChunkId, block: u16) -> Result<Option<(LayerId, u32)>, RowError> {
         Ok(self.row(stack)?.and_then(|entry| entry.with_pending().source_layer(view, stack.index, block)))
     }
 
     /// Assigns a 4 KiB slot on the device to each block that the journal record writes to a snapshot layer: its
-    /// existing slot, or a free one. Returns the newly allocated slots (safety rule S4).
+    /// existing slot, or a free one. Whole granules get free ones if possible. Returns the newly allocated slots (safety
+    /// rule S4).
     pub(in crate::store) fn assign_slots(&mut self, record: &mut Record) -> Result<Vec<BlockSlot>, ApplyError> {
+        let may_move = self.may_move(record) && record.runs.is_empty();
         let Some(above) = record.upper.as_mut().filter(|above| above.slots.is_empty()) else { return Ok(Vec::new()) };
         let no_space = ApplyError::NoSpace { device: self.superblock.uuid };
         let layers = self.chunks.cache.get(&record.chunk).and_then(|entry| entry.visible().layers.as_ref());
         let known = |layer| layers.and_then(|layers| layers.find(layer));
         let data = above.runs.iter().filter(|change| change.run.data.is_some());
-        let slots: Vec<_> = data
+        let mut slots: Vec<_> = data
             .flat_map(|change| {
                 let layer = known(change.layer);
                 change.run.blocks.blocks().map(move |block| layer?.find(block).map(BlockMapping::slot))
@@ -316,7 +315,30 @@ impl Store {
             self.packed.add(unit);
         }
         self.update_reserved_units();
-        if missing >= LARGE_BLOCKS && missing == slots.len() && above.runs.len() == 1 {
+        let (is_new, mut fresh) = (missing == slots.len(), Vec::with_capacity(missing));
+        // A run that is all new bypasses the journal as a whole, so it is not split.
+        if let [change] = above.runs.as_slice()
+            && let Some(middle) =
+                change.run.granules().filter(|middle| may_move && (!is_new || middle.len() == missing))
+        {
+            // The two ends come first, because the granules may take the slots that were just set aside for them.
+            for (_, slot) in slots.iter_mut().enumerate().filter(|(at, slot)| slot.is_none() && !middle.contains(at)) {
+                *slot = self.packed.allocate();
+                fresh.extend(*slot);
+            }
+            self.update_reserved_units();
+            if let Some(granules) = self.allocate_granules(middle.len()) {
+                #[cfg(test)]
+                if !is_new {
+                    crate::store::tests::reach(crate::store::tests::Path::MoveInLayer);
+                }
+                slots[middle.clone()].iter_mut().zip(&granules).for_each(|(slot, granule)| *slot = Some(*granule));
+                fresh.extend(granules);
+                let parts = change.run.split(middle).into_iter().map(|run| LayerRun { run, ..*change }).collect();
+                (above.runs, above.is_fresh) = (parts, true);
+            }
+        }
+        if missing >= LARGE_BLOCKS && is_new && above.runs.len() == 1 && !above.is_fresh {
             let mut stretch = self.packed.allocate_contiguous(missing);
             if stretch.is_empty()
                 && !self.space.is_below(CONTIGUOUS_ABOVE)
@@ -326,12 +348,11 @@ impl Store {
                 stretch = self.packed.allocate_contiguous(missing);
             }
             if !stretch.is_empty() {
-                (above.slots, above.is_contiguous) = (stretch.clone(), true);
+                (above.slots, above.is_fresh) = (stretch.clone(), true);
                 self.update_reserved_units();
                 return Ok(stretch);
             }
         }
-        let mut fresh = Vec::with_capacity(missing);
         for slot in slots {
             let slot = slot.or_else(|| {
                 let slot = self.packed.allocate()?;

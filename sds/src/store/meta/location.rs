@@ -22,6 +22,8 @@ const CHUNK_BYTES: u64 = 256;
 const UNIT_BYTES: u64 = 1024;
 const LAYER_BYTES: u64 = 96;
 const LAYER_BLOCK_BYTES: u64 = 10;
+/// What an extent of a scattered layer 0 takes in its row, and its share of the slot bitmap.
+const EXTENT_BYTES: u64 = 10;
 
 /// Where a device's metadata is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -45,6 +47,8 @@ pub(in crate::store) struct Databases {
     /// The database on the device, from the start of a conversion.
     pub(in crate::store) own: Option<Arc<DeviceDb>>,
     pub(in crate::store) conversion: Option<Conversion>,
+    /// The last conversion could not start because the device's file system was full.
+    pub(in crate::store) lacks_file_space: bool,
     pub(in crate::store) witness: Witness,
 }
 
@@ -88,7 +92,7 @@ impl Databases {
 
     fn new(device: &Arc<dyn Device>, server: &Arc<dyn MetaStore>, own: Option<Arc<DeviceDb>>) -> Self {
         let (device, server) = (Arc::clone(device), Arc::clone(server));
-        Self { device, server, own, conversion: None, witness: Witness::default() }
+        Self { device, server, own, conversion: None, lacks_file_space: false, witness: Witness::default() }
     }
 }
 
@@ -137,13 +141,23 @@ impl Store {
         missing - granted.len()
     }
 
-    /// Whether the rows must not grow, because the area is nearly full and the device has no unit for it.
+    /// Whether the area is nearly full and the device has no unit for it. Work that can wait, or be refused before it is
+    /// ordered, must then not add to the rows.
     pub(in crate::store) fn is_metadata_full(&self) -> bool {
+        self.is_area_below(|rows| 2 * rows)
+    }
+
+    /// Whether even an ordered write must not add to the rows, because a full area takes the device out of service.
+    pub(in crate::store) fn is_metadata_exhausted(&self) -> bool {
+        self.is_area_below(|rows| rows * 3 / 2)
+    }
+
+    fn is_area_below(&self, needed: impl Fn(u64) -> u64) -> bool {
         let is_in_use =
             self.superblock.self_contained || self.databases.conversion.as_ref().is_some_and(Conversion::mirrors);
-        self.databases.own.as_ref().filter(|_| is_in_use).map(|own| own.sizes()).is_some_and(|sizes| {
-            sizes.area_bytes < MIN_AREA_BYTES / 2 + 6 * sizes.inline_bytes + 2 * self.row_bytes()
-                && self.space.available() == 0
+        let own = self.databases.own.as_ref().filter(|_| is_in_use && self.space.available() == 0);
+        own.map(|own| own.sizes()).is_some_and(|sizes| {
+            sizes.area_bytes < MIN_AREA_BYTES / 2 + 6 * sizes.inline_bytes + needed(self.row_bytes())
         })
     }
 
@@ -154,5 +168,6 @@ impl Store {
             + self.space.in_use() as u64 * UNIT_BYTES
             + index.layers() * LAYER_BYTES
             + index.layer_blocks() * LAYER_BLOCK_BYTES
+            + index.extents() * EXTENT_BYTES
     }
 }

@@ -3,9 +3,11 @@
 mod basic_operations;
 mod checkpoint_and_cache_io;
 mod chunk_table_simulation;
+mod damaged_rows;
 mod format_and_open_refusals;
 mod full_file_system;
 mod golden_disk_format;
+mod large_overwrites;
 mod paging;
 mod paging_workload;
 mod pg_split;
@@ -62,9 +64,34 @@ pub(super) enum Bug {
     SingleManifest,
     CopyWithoutMirror,
     SwitchWithBatchInFlight,
+    JournalBeforeSync,
+    ForgetJournaledEnds,
+    ForgetDamage,
+    ReplayWithoutRow,
+}
+
+/// Paths of large overwrites, which the simulations must be shown to reach.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Path {
+    MoveInBase,
+    MoveInLayer,
+    WriteAhead,
+    MergeScattered,
+    CompactScattered,
+}
+
+pub(super) fn reach(path: Path) {
+    REACHED.set(REACHED.get() | 1 << path as u8);
+}
+
+/// Asserts that the test's thread has reached each of `paths`, unless it ran a single seed.
+fn assert_reached(paths: &[Path]) {
+    let missed: Vec<_> = paths.iter().filter(|path| REACHED.get() & 1 << **path as u8 == 0).collect();
+    assert!(missed.is_empty() || pflex_proto::test_seed::seed_from_env().is_some(), "never reached: {missed:?}");
 }
 
 thread_local! {
+    static REACHED: Cell<u8> = const { Cell::new(0) };
     static INJECTED_BUG: Cell<Option<Bug>> = const { Cell::new(None) };
 }
 
@@ -100,6 +127,11 @@ enum Layout {
 impl Layout {
     const fn of(seed: u64) -> Self {
         [Self::Server, Self::Device, Self::Converting][(seed % 3) as usize]
+    }
+
+    /// Maps any seed to one of [`Self::Device`].
+    const fn seed_of_device(seed: u64) -> u64 {
+        seed % (u64::MAX / 3) * 3 + 1
     }
 
     fn format(self, units: u32) -> (Arc<MemoryDevice>, Arc<MemoryMeta>) {

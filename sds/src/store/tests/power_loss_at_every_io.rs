@@ -12,7 +12,7 @@ use rand_chacha::ChaCha8Rng;
 use super::{
     Bug, MemoryDevice, MemoryMeta,
     paging_workload::Build,
-    random_crash_simulation::{World, assert_all_detected, seeds},
+    random_crash_simulation::{World, assert_all_detected, assert_bugs_detected, seeds},
     snapshot_crash_simulation,
 };
 use crate::device::{SECTORS, UnsyncedPage};
@@ -122,6 +122,13 @@ fn power_cut_at_every_boundary_loses_nothing_that_was_reported_durable() {
         println!("seed {seed}: {opened:?} images opened, those with layers last");
         assert!(opened[0] > 300 && opened[1] > 30, "too few IO boundaries: {opened:?}");
     }
+}
+
+#[test]
+fn power_cut_at_every_boundary_of_large_overwrites_loses_nothing() {
+    let run = |seed| crash_everywhere(seed, snapshot_crash_simulation::Overwrites::new(seed), LAYERED_ACTIONS);
+    seeds(1).for_each(|seed| assert!(run(seed) > 30, "too few IO boundaries"));
+    assert_bugs_detected(8, &[Bug::JournalBeforeSync], run);
 }
 
 #[test]

@@ -83,7 +83,16 @@ const MAX_PGS: u32 = 16;
 
 impl World {
     pub(super) fn new(seed: u64, durability_bug: Option<DurabilityBug>) -> Self {
-        let (device, meta) = Layout::of(seed).format(UNITS);
+        Self::with_units(seed, durability_bug, UNITS)
+    }
+
+    /// Returns a self-contained device with room for large overwrites.
+    fn roomy(seed: u64) -> Self {
+        Self::with_units(Layout::seed_of_device(seed), None, CHUNKS as u32 + 5)
+    }
+
+    fn with_units(seed: u64, durability_bug: Option<DurabilityBug>, units: u32) -> Self {
+        let (device, meta) = Layout::of(seed).format(units);
         let (store, _) = Store::open(device.clone(), meta.clone(), CONFIG).unwrap();
         let histories = (0..CHUNKS).map(|n| (chunk(n), History(vec![(Ticket(0), Image::absent())]))).collect();
         let mut world = Self {
@@ -398,7 +407,10 @@ fn pg_index_of(chunk: ChunkId, pg_count: u32) -> u32 {
 }
 
 fn simulate(seed: u64, disk_bug: Option<DurabilityBug>) -> [u64; 3] {
-    let mut world = World::new(seed, disk_bug);
+    simulate_in(World::new(seed, disk_bug))
+}
+
+fn simulate_in(mut world: World) -> [u64; 3] {
     for _ in 0..INCARNATIONS {
         world.live();
         world.crash();
@@ -443,6 +455,16 @@ fn a_crash_at_any_point_loses_nothing_that_was_reported_durable() {
             "the test reaches full devices, checkpoints and PG splits"
         );
     }
+}
+
+#[test]
+fn a_crash_at_any_point_of_large_overwrites_loses_nothing() {
+    for seed in seeds(3) {
+        assert!(panic::catch_unwind(|| simulate_in(World::roomy(seed))).is_ok(), "PFLEX_SEED={seed} fails");
+    }
+    assert_reached(&[Path::MoveInBase, Path::WriteAhead]);
+    let bugs = [Bug::JournalBeforeSync, Bug::ForgetJournaledEnds];
+    assert_bugs_detected(20, &bugs, |seed| simulate_in(World::roomy(seed)));
 }
 
 /// Asserts that some seed detects each kind of false disk acknowledgement and each injected bug.

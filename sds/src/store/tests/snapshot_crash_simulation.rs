@@ -16,7 +16,7 @@ use rand_chacha::ChaCha8Rng;
 use super::{
     paging_workload::{Build, PagingWorkload, open_checked},
     power_loss_at_every_io::CrashModel,
-    random_crash_simulation::{assert_all_detected, seeds},
+    random_crash_simulation::{assert_all_detected, assert_bugs_detected, seeds},
     *,
 };
 use crate::device::{DurabilityBug, OpKind};
@@ -91,7 +91,7 @@ pub(super) fn read_through(store: &mut Store, view: &View, stack: ChunkId) -> Ve
 /// Asserts that every block of the data area is accounted for exactly once, as used or free.
 pub(super) fn assert_no_leak(store: &Store) {
     let stats = store.stats();
-    let base_units = store.summaries(.., ChunkFilter::All).filter(ChunkSummary::has_unit).count();
+    let base_units = store.summaries(.., ChunkFilter::All).filter(|summary| summary.unit.is_some()).count();
     let slots = |summary: ChunkSummary| store.row(summary.id).unwrap().unwrap().stable.slots().len();
     let held: usize = store.summaries(.., ChunkFilter::All).map(slots).sum();
     let units = base_units + stats.units_available as usize + stats.units_reserved as usize;
@@ -127,6 +127,17 @@ impl World {
             compacted: None,
         };
         world.set_manual();
+        world
+    }
+
+    /// Returns a self-contained device on which overwrites have scattered layer 0, and whose compaction is due.
+    fn scattered(seed: u64) -> Self {
+        let mut world = Self::new(Layout::seed_of_device(seed), None);
+        for _ in 0..60 {
+            world.write();
+            world.drain();
+        }
+        world.store.set_spare_units(UNITS as usize);
         world
     }
 
@@ -413,12 +424,54 @@ impl CrashModel for World {
     }
 }
 
+/// A workload of only writes to layer 0, which begins with an overwrite on its way to fresh slots.
+pub(super) struct Overwrites(World);
+
+impl Overwrites {
+    pub(super) fn new(seed: u64) -> Self {
+        let mut world = World::scattered(seed);
+        world.store.set_spare_units(0);
+        let is_moving = (0..1000).any(|_| {
+            world.drain();
+            world.write();
+            let cached = world.stacks.keys().filter_map(|stack| world.store.chunks.cache.get(stack));
+            cached.flat_map(|chunk| &chunk.pending).any(|pending| pending.record.moved.is_some())
+        });
+        assert!(is_moving, "no overwrite gets fresh slots");
+        Self(world)
+    }
+}
+
+impl CrashModel for Overwrites {
+    fn act(&mut self) {
+        let world = &mut self.0;
+        match world.random.random_range(0..10) {
+            0..2 => world.write(),
+            2 => world.store.checkpoint.request(),
+            3 => drop(world.meta.step()),
+            4..7 => drop(world.device.step(&mut world.random)),
+            _ => world.poll(),
+        }
+    }
+
+    fn disks(&self) -> (&Arc<MemoryDevice>, &Arc<MemoryMeta>) {
+        self.0.disks()
+    }
+
+    fn open(&self, device: &Arc<MemoryDevice>, meta: &Arc<MemoryMeta>) {
+        self.0.open(device, meta);
+    }
+}
+
 fn state_of(store: &Store, stack: ChunkId) -> ChunkState {
     store.chunk(stack).map_or(ChunkState::Absent, |entry| entry.version.map_or(ChunkState::Unsynced, ChunkState::At))
 }
 
 fn simulate(seed: u64, disk_bug: Option<DurabilityBug>) -> [u64; 2] {
-    let mut world = World::new(seed, disk_bug);
+    simulate_in(World::new(seed, disk_bug))
+}
+
+fn simulate_in(mut world: World) -> [u64; 2] {
     for _ in 0..4 {
         let kinds = [None, Some(OpKind::WriteDurable), Some(OpKind::Write), Some(OpKind::Sync), Some(OpKind::Read)];
         world.device.set_slow(*kinds.choose(&mut world.random).unwrap());
@@ -444,6 +497,16 @@ fn volumes_snapshots_and_clones_keep_their_content_through_merges_and_crashes() 
     }
     println!("{} refused for space, {} merges", counts[0], counts[1]);
     assert!(pflex_proto::test_seed::seed_from_env().is_some() || counts.iter().all(|count| *count > 0));
+}
+
+#[test]
+fn large_overwrites_keep_their_content_through_merges_compaction_and_crashes() {
+    for seed in seeds(6) {
+        assert!(panic::catch_unwind(|| simulate_in(World::scattered(seed))).is_ok(), "PFLEX_SEED={seed} fails");
+    }
+    use Path::*;
+    assert_reached(&[MoveInBase, MoveInLayer, WriteAhead, MergeScattered, CompactScattered]);
+    assert_bugs_detected(20, &[Bug::JournalBeforeSync], |seed| simulate_in(World::scattered(seed)));
 }
 
 #[test]

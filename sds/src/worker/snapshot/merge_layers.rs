@@ -114,7 +114,7 @@ impl LayerMerger {
     /// Continues compacting partly used allocation units, or starts if wholly free ones are scarce.
     pub(crate) fn compact(&mut self, store: &mut Store, resync: &ResyncThrottle, split: &PgSplit) {
         store.set_spare_units(resync.device_spare_units(store));
-        if split.allows_background_work(store) && store.stats().layers > 0 {
+        if split.allows_background_work(store) && store.stats().blocks_packed > 0 {
             self.compacted_to = store.compact_some(self.compacted_to, COMPACTED_PER_STEP);
         } else {
             self.may_compact = false;

@@ -1,0 +1,199 @@
+//! Direct writes: large data goes to blocks that no durable metadata references and is synced, and only then is its
+//! record journaled, without the data (S13).
+//!
+//! A chunk's records reach the journal in call order, so its later changes wait behind a direct write. One that has
+//! fresh slots writes its data meanwhile; otherwise sequential writes would wait for a sync each.
+
+use std::collections::BTreeMap;
+
+use pflex_proto::{ids::ChunkId, sizes_and_chunk_to_pg::BLOCK_SIZE};
+
+#[cfg(test)]
+use super::tests::{Bug, Path, is_injected, reach};
+use super::{
+    Store,
+    block_bitmap::BlockSet,
+    journal::{record::UnitId, ring_format_and_scan::Ring},
+    layers::{BlockSlot, extent_map::Extent},
+    types::{Lane, Ticket},
+    write_pipeline::{Event, Work},
+};
+use crate::device::{Op, Outcome};
+
+/// Limit on large writes in flight that bypass the journal. Bounds memory and reserved journal space (1 MiB each).
+const MAX_DIRECT_WRITES: usize = 16;
+
+/// The direct writes whose records are not queued for the journal yet.
+#[derive(Default)]
+pub(super) struct DirectWrites {
+    placing: BTreeMap<Ticket, DirectWrite>,
+    /// Those that are written and wait for the next sync.
+    pub(super) placed: Vec<Ticket>,
+    sync: Option<DataSync>,
+}
+
+struct DirectWrite {
+    work: Work,
+    to: Vec<Extent>,
+    /// No earlier change of the chunk has yet to be queued for the journal.
+    is_next: bool,
+    is_synced: bool,
+}
+
+/// A data sync in flight, and the writes that it makes durable.
+struct DataSync {
+    placed: Vec<Ticket>,
+    checkpoint: bool,
+}
+
+impl DirectWrites {
+    pub(super) fn is_full(&self) -> bool {
+        self.placing.len() >= MAX_DIRECT_WRITES
+    }
+}
+
+impl Store {
+    /// Passes a change that has journal space on to the journal, after its direct write if it has one.
+    pub(super) fn dispatch_in_order(&mut self, work: Work) {
+        if let Some(to) = work.record.fresh_extents() {
+            self.write_directly(&work, to);
+        }
+        if work.record.kind.is_chunk_change()
+            && let Some(chunk) = self.chunks.cache.get_mut(&work.record.chunk)
+            && (chunk.placing || !chunk.blocked.is_empty())
+        {
+            #[cfg(test)]
+            if self.pipeline.direct.placing.contains_key(&work.ticket) {
+                reach(Path::WriteAhead);
+            }
+            return chunk.blocked.push_back(work);
+        }
+        self.dispatch(work);
+    }
+
+    fn dispatch(&mut self, work: Work) {
+        if !self.pipeline.direct.placing.contains_key(&work.ticket)
+            && let Some(to) = self.extent_in_own_unit(&work)
+        {
+            self.write_directly(&work, vec![to]);
+        }
+        let Some(write) = self.pipeline.direct.placing.get_mut(&work.ticket) else {
+            return self.pipeline.journal.push_back((work, None));
+        };
+        write.is_next = true;
+        #[cfg(test)]
+        if is_injected(Bug::JournalBeforeSync) && work.record.fresh_extents().is_some() {
+            write.is_synced = true;
+        }
+        if write.is_synced {
+            self.journal_placed(work.ticket);
+        } else if let Some(chunk) = self.chunks.cache.get_mut(&work.record.chunk) {
+            chunk.placing = true;
+        }
+    }
+
+    fn write_directly(&mut self, work: &Work, to: Vec<Extent>) {
+        let Some(mut rest) = work.record.large_run().and_then(|run| run.data.clone()) else { return };
+        let piece = |extent: &Extent| (self.offset_of(extent.first), vec![rest.split_to(extent.bytes())]);
+        let mut writes: Vec<_> = to.iter().map(piece).collect();
+        let op = match writes.as_mut_slice() {
+            [(offset, data)] => Op::Write { offset: *offset, data: std::mem::take(data) },
+            _ => Op::WriteMany { writes },
+        };
+        let (sender, ticket) = (self.sender.clone(), work.ticket);
+        let write = DirectWrite { work: work.clone(), to, is_next: false, is_synced: false };
+        self.pipeline.direct.placing.insert(ticket, write);
+        let done = move |outcome: Outcome| drop(sender.send(Event::Placed(ticket, outcome.map(drop))));
+        self.device.submit(op, Box::new(done));
+    }
+
+    /// Returns the position of a slot on the device.
+    pub(super) fn offset_of(&self, slot: BlockSlot) -> u64 {
+        self.superblock.geometry.unit_offset(slot.unit.0) + u64::from(slot.at) * u64::from(BLOCK_SIZE)
+    }
+
+    /// Returns where a large write to layer 0 can go in a unit that the chunk has or gets for itself. `None` means that
+    /// the data goes through the journal.
+    fn extent_in_own_unit(&mut self, work: &Work) -> Option<Extent> {
+        let record = &work.record;
+        let range = record.large_run()?.blocks;
+        let of = |unit: UnitId| Extent { first: BlockSlot { unit, at: range.first() as u8 }, count: range.count() };
+        let chunk = self.chunks.cache.get(&record.chunk)?;
+        if range.is_whole() {
+            // No durable metadata references a unit allocated for this change, so a direct write to it is safe.
+            return record.unit.or_else(|| self.space.allocate_optional()).map(of);
+        }
+        let blocks = BlockSet::from_range(range);
+        #[cfg(test)]
+        if is_injected(Bug::OverwriteReferenced) {
+            return chunk.stable.unit.map(of);
+        }
+        let has_earlier = chunk.pending.front().is_some_and(|pending| pending.ticket < work.ticket);
+        if has_earlier || chunk.stable.written.intersects(&blocks) {
+            return None;
+        }
+        let unit = chunk.stable.unit.or(record.unit)?;
+        // Zeroed blocks could be written directly, unless an earlier read or the checkpoint still accesses them.
+        let busy = self.checkpoint.is_writing(unit, &blocks)
+            || self.readers.is_pinned(unit, Some(&blocks), &self.awaits_readers);
+        (!busy).then(|| of(unit))
+    }
+
+    /// Starts a data sync if one is needed and none is in flight. It covers all writes completed before it starts.
+    pub(super) fn sync_data(&mut self) {
+        let checkpoint = self.checkpoint.wants_sync();
+        if self.pipeline.direct.sync.is_some() || (self.pipeline.direct.placed.is_empty() && !checkpoint) {
+            return;
+        }
+        if checkpoint {
+            self.checkpoint.sync_started();
+        }
+        let placed = std::mem::take(&mut self.pipeline.direct.placed);
+        let writes = placed.iter().filter_map(|ticket| self.pipeline.direct.placing.get(ticket));
+        // Only primaries serve reads, so a secondary's data would just push useful pages out of the cache.
+        for extent in writes.filter(|write| write.work.lane == Lane::Replication).flat_map(|write| &write.to) {
+            self.device.evict_after_sync(self.offset_of(extent.first), extent.bytes() as u64);
+        }
+        self.pipeline.direct.sync = Some(DataSync { placed, checkpoint });
+        let sender = self.sender.clone();
+        let done = move |outcome: Outcome| drop(sender.send(Event::DataSynced(outcome.map(drop))));
+        self.device.submit(Op::Sync, Box::new(done));
+    }
+
+    pub(super) fn data_synced(&mut self) {
+        let Some(sync) = self.pipeline.direct.sync.take() else { return };
+        for ticket in sync.placed {
+            let Some(write) = self.pipeline.direct.placing.get_mut(&ticket) else { continue };
+            write.is_synced = true;
+            if write.is_next {
+                let id = write.work.record.chunk;
+                self.journal_placed(ticket);
+                self.unblock(id);
+            }
+        }
+        if sync.checkpoint {
+            self.commit_checkpoint();
+        }
+    }
+
+    /// Queues the record of a synced direct write for the journal, and returns the journal space of its data.
+    fn journal_placed(&mut self, ticket: Ticket) {
+        let Some(DirectWrite { mut work, to, .. }) = self.pipeline.direct.placing.remove(&ticket) else { return };
+        let cost = Ring::cost(work.record.encoded_bytes(true));
+        self.ring.unreserve(work.ring_bytes - cost);
+        work.ring_bytes = cost;
+        self.pipeline.journal.push_back((work, Some(to[0].first.unit)));
+    }
+
+    /// Dispatches the chunk's changes that waited behind a direct write, up to the next one that is not synced.
+    fn unblock(&mut self, id: ChunkId) {
+        let Some(chunk) = self.chunks.cache.get_mut(&id) else { return };
+        chunk.placing = false;
+        while let Some(chunk) = self.chunks.cache.get_mut(&id)
+            && !chunk.placing
+            && let Some(work) = chunk.blocked.pop_front()
+        {
+            self.dispatch(work);
+        }
+    }
+}
