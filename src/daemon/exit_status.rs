@@ -70,6 +70,7 @@ fn is_device_conflict(error: &DeviceError) -> bool {
         | DeviceError::AlreadyFormatted { .. }
         | DeviceError::OtherCluster { .. }
         | DeviceError::OtherServer { .. }
+        | DeviceError::Foreign { .. }
         | DeviceError::Incomplete { .. }
         | DeviceError::Removed { .. }
         | DeviceError::NotReady { .. }

@@ -133,6 +133,7 @@ fn conflict(nemesis: &str, features: Features, workloads: &[workloads::WorkloadK
     let all_flush = workloads.iter().all(|kind| [workloads::SATURATION, "nvme", "metadata"].contains(&kind.name));
     match nemesis {
         "membership" | "restore" if features.tls => Some("with TLS, its new MDMs would need certificates"),
+        "lost-boot-disk" if features.tls => Some("with TLS, the server would need a new certificate"),
         "clock" if features.tls => Some("with TLS, it would expire the run's login"),
         "kill-all" | "power-cut" | "overlap" | "mixed" | "rough" if features.writeback && !all_flush => {
             Some("a writeback pool may lose unflushed writes, which only saturation, nvme and metadata allow for")

@@ -34,6 +34,8 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(240);
 const GAP_MS: std::ops::Range<u64> = 1_000..3_000;
 /// How long the saturating workload runs before the other workloads and the faults.
 const ALONE: Duration = Duration::from_secs(20);
+/// How long the workloads write before the devices are converted.
+const FILL: Duration = Duration::from_secs(10);
 /// How long after its end a fault may still evict a replica: the longest of the product's failure timeouts.
 const AFTERMATH: Duration = Duration::from_secs(5);
 
@@ -133,6 +135,7 @@ fn run_on(
         expectations: Vec::new(),
     };
     let result = start_workloads(&round, &mut running)
+        .and_then(|()| convert_devices(&round))
         .and_then(|()| inject(&mut round, nemeses, &mut verdict))
         .and_then(|()| read_each_replica(&mut round, &mut verdict.failures).map_err(|error| error.to_string()));
     verdict.failures.extend(blocked_io.finish());
@@ -191,6 +194,16 @@ fn start_workloads(round: &Round<'_>, running: &mut Vec<(&'static str, Box<dyn W
     let loaded = stability::watch_since(round, idle, ALONE, Elections::Forbidden)?;
     options.workloads.iter().filter(|kind| kind.name != SATURATION).try_for_each(start)?;
     stability::watch_since(round, loaded, together, Elections::Forbidden).map(drop)
+}
+
+/// Converts the devices under the workloads' load, if the run is to.
+fn convert_devices(round: &Round<'_>) -> Result<(), String> {
+    if !round.options.features.converted {
+        return Ok(());
+    }
+    round.hold(FILL);
+    round.journal.note("convert all devices");
+    round.cluster.convert_devices().map_err(|error| format!("the conversion failed: {error}"))
 }
 
 /// Runs rounds until the time is over. Returns an error if one fails, the cluster does not recover from it, or a

@@ -82,6 +82,14 @@ impl Cluster {
         self.signal(process, Signal::CONT)
     }
 
+    /// Has a server add the devices that are new in its configuration.
+    ///
+    /// # Errors
+    /// If the process is not running.
+    pub fn reload(&self, server: Process) -> Result<(), ClusterError> {
+        self.signal(server, Signal::HUP)
+    }
+
     fn signal(&self, process: Process, signal: Signal) -> Result<(), ClusterError> {
         let found = self.find(process).ok_or(ClusterError::NotRunning(process))?;
         found.signal(signal).map_err(failed(format!("signal {process}")))

@@ -23,6 +23,12 @@ pub struct Features {
     /// Give the default pool the write policy `writeback` (needs root).
     #[arg(long)]
     pub writeback: bool,
+    /// Create the devices in the layout of release 0.4, and convert them under load before the faults (needs root).
+    #[arg(long)]
+    pub converted: bool,
+    /// Keep every other server's device in the layout of release 0.4 (needs root).
+    #[arg(long, conflicts_with = "converted")]
+    pub mixed: bool,
 }
 
 /// What a gRPC client needs for a secured cluster.
@@ -35,8 +41,19 @@ pub(crate) struct Credentials {
 impl Features {
     /// Returns the names of the features in use.
     pub fn names(self) -> Vec<&'static str> {
-        let all = [("tls", self.tls), ("encrypted", self.encrypted), ("writeback", self.writeback)];
+        let all = [
+            ("tls", self.tls),
+            ("encrypted", self.encrypted),
+            ("writeback", self.writeback),
+            ("converted", self.converted),
+            ("mixed", self.mixed),
+        ];
         all.into_iter().filter_map(|(name, is_used)| is_used.then_some(name)).collect()
+    }
+
+    /// Whether a server's device has its metadata in `sds_local.db` throughout the run.
+    pub const fn keeps_old_layout(self, server: Process) -> bool {
+        self.mixed && server.index % 2 == 1
     }
 }
 
@@ -47,6 +64,14 @@ impl Cluster {
         let file = File::options().write(true).create_new(true).mode(0o600).open(&path);
         file.and_then(|mut file| file.write_all("5a".repeat(32).as_bytes())).map_err(failed("write the volume key"))?;
         Ok(format!("volume_key_file = {path:?}\n"))
+    }
+
+    /// Makes all devices self-contained.
+    ///
+    /// # Errors
+    /// If a device is not converted.
+    pub fn convert_devices(&self) -> Result<(), ClusterError> {
+        self.expect("device convert --all --yes --wait --timeout 4m", &[]).map(drop)
     }
 
     /// Migrates the running cluster to TLS, which also logs in the admin commands.

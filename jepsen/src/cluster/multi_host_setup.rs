@@ -13,6 +13,8 @@ use crate::network::{Host, Network, Rule};
 const SOCKET: &str = "nbd";
 /// The size of each device. The file is sparse, so it uses only the space that is written.
 const DEVICE_BYTES: u64 = 4 << 30;
+/// The last line of a `[[device]]` entry whose metadata goes to `sds_local.db`.
+const OLD_LAYOUT: &str = "self_contained = false\n";
 
 impl Cluster {
     /// Creates a simulated host (a network namespace) for each process and bootstraps the test cluster on them.
@@ -35,6 +37,9 @@ impl Cluster {
             let mut text = config(process, &processes, cluster.trim(), &dir);
             if process.role == Role::Sdc {
                 text.push_str(&key_setting);
+            }
+            if process.role == Role::Sds && (features.converted || features.keeps_old_layout(process)) {
+                text.push_str(OLD_LAYOUT);
             }
             fs::write(&file, text).map_err(failed(format!("write {}", file.display())))?;
         }

@@ -122,6 +122,7 @@ const TABLE: &[(RequiredAccess, &[&str])] = &[
             "Recovery/ReportGroups",
             "Recovery/ReportCatalog",
             "Recovery/RefuseDevice",
+            "Recovery/AdoptDevice",
         ],
     ),
     (
@@ -250,6 +251,7 @@ const TABLE: &[(RequiredAccess, &[&str])] = &[
             "Topology/EnterMaintenance",
             "Topology/ExitMaintenance",
             "Topology/StartScrub",
+            "Topology/ConvertDevice",
             "Relocation/MoveVolume",
             "Relocation/CancelMove",
             "Work/SetRebuildPolicy",

@@ -4,7 +4,10 @@
 use std::{
     collections::BTreeSet,
     convert::Infallible,
-    sync::atomic::{AtomicU64, Ordering},
+    sync::{
+        OnceLock,
+        atomic::{AtomicU64, Ordering},
+    },
     time::Duration,
 };
 
@@ -25,6 +28,7 @@ use super::{
     devices::{MdmDeviceRecord, OpenContext, OpenDevice},
     recovery::{map_catalog, report_pg_configs::Reporter},
 };
+use crate::store::DeviceCatalog;
 
 /// Delay between attempts to report to, and register with, a restored cluster.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -67,6 +71,8 @@ pub(super) struct Registration<'a> {
     /// The newest generation of a restored cluster that was offered this server's saved cluster map (the catalog); 0 if
     /// none.
     pub(super) offered_to: AtomicU64,
+    /// Set once the devices are open, and can no longer be read by their paths.
+    pub(super) open_catalogs: OnceLock<Vec<DeviceCatalog>>,
 }
 
 impl Registration<'_> {
@@ -92,9 +98,11 @@ impl Registration<'_> {
         Ok(OpenContext {
             cluster,
             sds: SdsId(reply.id),
+            generation: ClusterGeneration(reply.cluster_generation),
             mdm_records,
             removed_below,
             removed_above,
+            other_devices: reply.other_device_ids.into_iter().map(DeviceId).collect(),
             to_reinitialize: BTreeSet::new(),
             memory: None,
         })
@@ -107,6 +115,7 @@ impl Registration<'_> {
         identity: &mut Identity,
         open: &[OpenDevice],
     ) -> Result<RegisteredDevices, SdsError> {
+        self.open_catalogs.get_or_init(|| open.iter().filter_map(|device| device.store.catalog()).collect());
         let mut logged = String::new();
         loop {
             let why = match self.try_register_devices(identity, open).await {
@@ -128,16 +137,7 @@ impl Registration<'_> {
         open: &[OpenDevice],
     ) -> Result<Result<RegisteredDevices, SdsError>, RegistrationError> {
         let Registered { reply: introduced, .. } = self.introduction(identity).await?;
-        let generation = ClusterGeneration(introduced.cluster_generation);
-        if introduced.awaited {
-            let (client, name, process) = (self.client, self.config.name.as_str(), self.process);
-            let reporter = Reporter { client, name, process, generation };
-            for device in open {
-                let reported = reporter.report(device).await;
-                reported.map_err(|error| RegistrationError::ReportFirst { why: error.to_string() })?;
-            }
-            tracing::debug!(%generation, "reported the placement groups to the restored cluster");
-        }
+        self.prepare(&introduced, open).await?;
         let mut rows: Vec<_> = open.iter().map(row).collect();
         let Registered { cluster, reply } = self.register(identity, Some(rows.clone())).await?;
         if reply.device_ids.len() != open.len() {
@@ -155,6 +155,26 @@ impl Registration<'_> {
         Ok(Ok(RegisteredDevices { ids, registered: Revision(reply.revision), generation, rows }))
     }
 
+    /// Checks that the opened devices are still this server's, and sends the reports that a restored cluster awaits.
+    async fn prepare(&self, introduced: &pb::RegisterReply, open: &[OpenDevice]) -> Result<(), RegistrationError> {
+        let mut ids = open.iter().map(|device| device.opened.superblock.device);
+        if let Some(id) = ids.find(|id| introduced.other_device_ids.contains(&id.0)) {
+            let why = format!("device {id} belongs to another server now; remove it from the configuration");
+            return Err(RegistrationError::Refused { why });
+        }
+        if introduced.awaited {
+            let generation = ClusterGeneration(introduced.cluster_generation);
+            let (client, name, process) = (self.client, self.config.name.as_str(), self.process);
+            let reporter = Reporter { client, name, process, generation };
+            for device in open {
+                let reported = reporter.report(device).await;
+                reported.map_err(|error| RegistrationError::ReportFirst { why: error.to_string() })?;
+            }
+            tracing::debug!(%generation, "reported the placement groups to the restored cluster");
+        }
+        Ok(())
+    }
+
     /// Registers one more device alongside those that this process has already registered.
     pub(super) async fn register_added_device(
         &self,
@@ -162,6 +182,8 @@ impl Registration<'_> {
         rows: &mut Vec<RegisteredDevice>,
         open: &OpenDevice,
     ) -> Result<(DeviceId, Revision), SdsError> {
+        let introduced = self.introduction(identity).await.map_err(|error| self.to_sds_error(error))?.reply;
+        self.prepare(&introduced, std::slice::from_ref(open)).await.map_err(|error| self.to_sds_error(error))?;
         let all: Vec<_> = rows.iter().cloned().chain([row(open)]).collect();
         let registered = self.register(identity, Some(all.clone())).await;
         let Registered { reply, .. } = registered.map_err(|error| self.to_sds_error(error))?;
@@ -219,7 +241,8 @@ impl Registration<'_> {
 
     async fn offer_catalog(&self, identity: &Identity) -> Result<(), MdmError> {
         let followed = identity.generation().max(ClusterGeneration(self.offered_to.load(Ordering::Relaxed)));
-        if let Some(generation) = map_catalog::offer(self.config, self.client, self.process, followed).await? {
+        let copies = map_catalog::Copies { cluster: identity.cluster(), open: self.open_catalogs.get().cloned() };
+        if let Some(generation) = map_catalog::offer(self.config, copies, self.client, self.process, followed).await? {
             self.offered_to.store(generation.0, Ordering::Relaxed);
         }
         Ok(())

@@ -54,14 +54,22 @@ pub enum OpenError {
     },
     /// The device belongs to another server, and this one may not or cannot take it over.
     #[error(
-        "the device belongs to server {found}, but this is server {expected}; attach it there, or drain and \
-             remove it there before you reuse it"
+        "the device belongs to server {found}, but this is server {expected}; attach it there, and either \
+             convert it so that it can move (`pflex device convert`), or drain and remove it before you reuse it"
     )]
     OtherServer {
         /// The id of the other server that the device belongs to, according to its superblock.
         found: SdsId,
         /// The id of the server that tried to open the device.
         expected: SdsId,
+    },
+    /// The device is self-contained, and stays another server's until the MDM hands it over (safety rule S37).
+    #[error("{what}")]
+    Foreign {
+        /// The superblock of the device, which has not been opened.
+        superblock: Box<Superblock>,
+        /// Why it has not been handed over, and the remedy.
+        what: String,
     },
     /// The device's files or metadata are missing, incomplete or stale, so acknowledged writes are absent. Those writes
     /// may exist nowhere else, or may return once the right directory is mounted. So the device is reinitialised only
@@ -170,14 +178,46 @@ impl From<WalError> for MetaError {
         let message = match error {
             WalError::Damaged { .. } => {
                 format!(
-                    "{error}; if other servers have complete replicas, move sds_local.db aside: this server's \
-                         devices then rejoin empty"
+                    "{error}; if other servers have complete replicas, move sds_local.db aside: the devices \
+                         that need it then rejoin empty"
                 )
             }
             WalError::Io { ref source, .. } => format!("{error}: {source}"),
             WalError::Mark(ref source) => format!("{source}: {}", source.io()),
         };
         Self { message }
+    }
+}
+
+/// Why a chunk's row is not available.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum RowError {
+    /// The row is damaged or unreadable. The device's other chunks are unaffected.
+    #[error("the metadata of chunk {chunk} is unreadable")]
+    Damaged {
+        /// The chunk that the row describes.
+        chunk: ChunkId,
+    },
+    /// A fatal IO error has taken the device out of service.
+    #[error("the device is down after an IO error")]
+    Poisoned(#[from] Poison),
+}
+
+impl From<RowError> for ApplyError {
+    fn from(error: RowError) -> Self {
+        match error {
+            RowError::Damaged { chunk } => Self::WrongState { chunk, needs: "readable" },
+            RowError::Poisoned(poison) => Self::Poisoned(poison),
+        }
+    }
+}
+
+impl From<RowError> for ReadError {
+    fn from(error: RowError) -> Self {
+        match error {
+            RowError::Damaged { chunk } => Self::Damaged { chunk },
+            RowError::Poisoned(poison) => Self::Poisoned(poison),
+        }
     }
 }
 
@@ -258,6 +298,12 @@ pub enum ReadError {
         expected: u32,
         /// The checksum of the corrupt bytes that were read from disk.
         found: u32,
+    },
+    /// The chunk's row is damaged or unreadable.
+    #[error("the metadata of chunk {chunk} is unreadable")]
+    Damaged {
+        /// The chunk that the row describes.
+        chunk: ChunkId,
     },
     /// The disk returned an IO error for the read.
     #[error("chunk {chunk} cannot be read")]

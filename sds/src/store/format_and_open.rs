@@ -16,7 +16,7 @@ use std::{
 
 use pflex_proto::{
     codec::{CodecError, Reader},
-    ids::{ClusterId, DeviceId, DeviceUuid, Incarnation, PgId, SdsId},
+    ids::{ClusterGeneration, ClusterId, DeviceId, DeviceUuid, Incarnation, PgId, SdsId},
     pb::KnownTree,
 };
 
@@ -41,6 +41,10 @@ use super::{
     write_pipeline::Pipeline,
 };
 use crate::device::{Device, FileConfig, FileDevice, Label, LatencyMeter, TimedDevice};
+
+/// Incarnations that a device skips when it moves. A copy that stays behind may have been opened a few times without
+/// registering, and must still be older (safety rule S37).
+const ADOPTION_SKIP: u64 = 1_000;
 
 /// Parameters for formatting a device.
 #[derive(Clone, Copy, Debug)]
@@ -100,6 +104,7 @@ pub enum IfIncomplete {
     /// Refuse to open a device that lacks acknowledged writes, and leave it untouched.
     Refuse,
     /// Reinitialise the device, discarding its data. The caller must know that none of it is needed (safety rule S13).
+    /// If only the rows of some chunks are unreadable, only those chunks are discarded.
     Reinitialize,
     /// Use the device as it is if it is consistent but stale. An operator has accepted the loss of later writes (safety
     /// rule S26).
@@ -192,6 +197,7 @@ impl Store {
             reinitialized: false,
             layered: geometry.metadata_units > 0,
             self_contained: geometry.metadata_units > 0,
+            cluster_generation: ClusterGeneration(0),
         };
         // Write the device's row in the metadata database first: a superblock without that row would be opened as a
         // reinitialised device. A self-contained device gets its database when it is first opened.
@@ -212,6 +218,14 @@ impl Store {
         config: StoreConfig,
     ) -> Result<(Self, OpenReport), OpenError> {
         Self::open(Arc::new(open_device(files)?), meta, config)
+    }
+
+    /// Checks that [`Self::open_files`] would accept a device that has been opened before. Writes nothing.
+    ///
+    /// # Errors
+    /// As [`Self::open_files`].
+    pub fn check_files(files: &FileConfig, meta: &Arc<dyn MetaStore>, config: &StoreConfig) -> Result<(), OpenError> {
+        Self::recover(&(Arc::new(open_device(files)?) as Arc<dyn Device>), meta, config).map(drop)
     }
 
     /// Opens a device: replays the journal, then raises the incarnation. `server` is `sds_local.db`. Blocks; not for
@@ -239,8 +253,9 @@ impl Store {
         // The new incarnation must exceed every one that the MDM has registered, even when the device continues with
         // outdated files.
         superblock.incarnation = superblock.incarnation.max(config.registered).next();
-        if superblock.self_contained {
+        if superblock.self_contained && superblock.sds != config.sds {
             superblock.sds = config.sds;
+            superblock.incarnation.0 += ADOPTION_SKIP;
         }
         superblock.write(device.as_ref())?;
         superblock.complete_label(device.as_ref())?;
@@ -249,8 +264,9 @@ impl Store {
             databases.reset_witness(superblock.uuid, progress);
         }
         if let Some(slots) = recovered.rebuilt.take() {
-            let Recovered { saved_index, chunks, progress, .. } = &mut recovered;
-            saved_index.save_rebuilt(meta.as_ref(), superblock.uuid, (&chunks.index, &slots), *progress)?;
+            let Recovered { saved_index, chunks, progress, salvaged, .. } = &mut recovered;
+            let salvaged = std::mem::take(salvaged);
+            saved_index.save_rebuilt(meta.as_ref(), superblock.uuid, (&chunks.index, &slots), *progress, salvaged)?;
         }
         Ok(Self::assemble(databases, superblock, recovered, config.memory, (configs, trees)))
     }
@@ -345,7 +361,7 @@ impl Store {
         (configs, trees): (Vec<(PgId, PersistedConfig)>, Vec<KnownTree>),
     ) -> (Self, OpenReport) {
         let Recovered { chunks, saved_index, space, packed, pgs, splits, dirty, tail, head, .. } = recovered;
-        let Recovered { next_record, groups, progress, .. } = recovered;
+        let Recovered { next_record, groups, progress, damage, .. } = recovered;
         let (sender, events) = Self::events();
         let (device, meter) = TimedDevice::new(Arc::clone(&databases.device));
         let pgs: BTreeMap<_, _> = pgs.into_iter().map(|(id, (record, table))| (id, Pg::new(record, table))).collect();
@@ -356,6 +372,7 @@ impl Store {
             databases,
             superblock,
             chunks,
+            damage,
             pager: Pager::default(),
             saved_index,
             budget,
@@ -420,6 +437,19 @@ impl Store {
             return Ok(());
         }
         self.change_superblock(Superblock { device, reinitialized: false, ..self.superblock })
+    }
+
+    /// Records the cluster generation in which the device has registered. Blocks like [`Self::mark_registered`].
+    ///
+    /// # Errors
+    /// When writing fails; the store is out of service then.
+    pub fn mark_generation(&mut self, cluster_generation: ClusterGeneration) -> Result<(), OpenError> {
+        if self.superblock.self_contained && self.superblock.cluster_generation < cluster_generation {
+            return self.change_superblock(Superblock { cluster_generation, ..self.superblock });
+        }
+        // A conversion stores it.
+        self.superblock.cluster_generation = self.superblock.cluster_generation.max(cluster_generation);
+        Ok(())
     }
 
     /// Upgrades the superblock to the layered format, so that earlier builds refuse the device instead of reading only
@@ -514,7 +544,8 @@ fn replay(
     config: &StoreConfig,
 ) -> Result<Recovered, OpenError> {
     let (device, meta, metadata_units) = (databases.device.as_ref(), databases.rows(), databases.units());
-    Recovery { device, meta: meta.as_ref(), superblock, tail, splits, budget: config.memory, metadata_units }.run()
+    let (budget, may_give_up) = (config.memory, config.if_incomplete != IfIncomplete::Refuse);
+    Recovery { device, meta: meta.as_ref(), superblock, tail, splits, budget, metadata_units, may_give_up }.run()
 }
 
 fn clear_rows(meta: &dyn MetaStore, superblock: &Superblock) -> Result<(), OpenError> {

@@ -5,7 +5,7 @@
 //! (`missing_data_wait_or_reset`). So is a disk that was missing or busy, once it is available.
 //!
 //! A device that was removed from the cluster is closed, because the MDM would refuse to register any other device
-//! alongside it.
+//! alongside it. So is one that has moved to another server, and one that has moved here is added (`adoption`).
 //!
 //! All other configuration changes need a restart. A device whose entry is gone stays in service while the cluster
 //! still has it, until it is drained and removed (`pflex device drain`) or lost.
@@ -17,23 +17,23 @@ use pflex_common::{
     monotonic_and_log_time::MonotonicTime,
 };
 use pflex_proto::{
-    ids::{DeviceId, DeviceUuid, Revision},
+    ids::{DeviceId, DeviceUuid, Revision, SdsId},
     pb::RegisteredDevice,
 };
 use tokio::{sync::mpsc, task::JoinSet};
 use tracing::{error, info, warn};
 
 use super::{
-    OpenContext, OpenDevice, RefusedDevice,
+    OpenContext, OpenDevice, RefusedDevice, adoption,
+    data_dir::ServerDatabase,
     missing_data_wait_or_reset::{self, RefusedDeviceWatch},
     start_data_thread::{DataThreadSettings, feed_maps, track_map_revision},
 };
 use crate::{
     daemon::{
-        DeviceFile, SdsConfig, SdsError, Server, cluster_id_and_generation::Identity, devices,
-        registration::Registration,
+        DeviceFile, SdsConfig, SdsError, Server, cluster_id_and_generation::Identity, registration::Registration,
     },
-    store::{MetaStore, OpenError},
+    store::{OpenError, Superblock},
     worker::Report,
 };
 
@@ -66,8 +66,7 @@ impl Reload {
 pub(crate) struct HotAdd<'a> {
     pub(crate) server: &'a Arc<Server>,
     pub(crate) config: &'a SdsConfig,
-    /// The shared metadata store; `None` if no device is open and the store on disk may be the wrong one.
-    pub(crate) meta: Option<Arc<dyn MetaStore>>,
+    pub(crate) database: ServerDatabase,
     pub(crate) registration: Registration<'a>,
     pub(crate) identity: &'a mut Identity,
     /// The server's devices as last registered with the MDM. `registered` is the first cluster map revision that has
@@ -86,7 +85,7 @@ pub(crate) struct HotAdd<'a> {
 
 impl HotAdd<'_> {
     /// Handles configuration reloads and polls the devices that could not be opened. Returns, with the reason, only if
-    /// no device is open and all should be reopened.
+    /// all devices should be reopened.
     pub(crate) async fn run(mut self, reload: &mut Reload) -> String {
         let mut feeds = JoinSet::new();
         feeds.spawn(track_map_revision(Arc::clone(self.server), self.watcher.clone()));
@@ -114,25 +113,31 @@ impl HotAdd<'_> {
     /// Adds the refused devices that have become usable or may be reinitialised. Returns a reason if all devices must
     /// be reopened instead.
     async fn poll_refused(&mut self, incomplete: &mut RefusedDeviceWatch, feeds: &mut JoinSet<()>) -> Option<String> {
+        self.close_where(|owner, own| owner.is_some_and(|owner| owner != own)).await;
         let refused = self.server.refused();
         let polled = incomplete.poll(self.server, self.config, &refused).await;
         let may_begin =
             |device: &RefusedDevice| device.incomplete.is_some_and(|uuid| polled.to_reinitialize.contains(&uuid));
         self.to_reinitialize.extend(&polled.to_reinitialize);
-        if self.meta.is_none() {
-            if polled.changed {
-                return Some("the missing files of the devices may be back".to_owned());
-            }
-            // While any device's data is still needed, wait for the real data directory and create nothing in its
-            // place.
-            let all = refused.iter().filter(|device| device.incomplete.is_some()).all(may_begin);
-            return (all && !polled.to_reinitialize.is_empty())
-                .then(|| "the data on the devices is no longer needed".to_owned());
+        let waits = |device: &RefusedDevice| device.needs_database && !self.database.is_open();
+        let (waiting, refused): (Vec<_>, Vec<_>) = refused.into_iter().partition(waits);
+        // Devices that serve are reopened only for a new database.
+        let is_worth_reopening = polled.database_changed || (polled.changed && self.server.devices().is_empty());
+        if !waiting.is_empty() && is_worth_reopening {
+            return Some("the missing files of the devices may be back".to_owned());
+        }
+        // While any device's data is still needed, wait for the real data directory and create nothing in its place.
+        let with_data: Vec<_> = waiting.iter().filter(|device| device.incomplete.is_some()).collect();
+        if !with_data.is_empty() && with_data.into_iter().all(may_begin) {
+            return Some("the data on the devices is no longer needed".to_owned());
         }
         for device in refused.iter().filter(|device| device.incomplete.is_some()) {
             if polled.changed || may_begin(device) {
                 self.add_device(device.file.clone(), feeds).await;
             }
+        }
+        for device in refused.iter().filter(|device| device.foreign) {
+            self.add_device(device.file.clone(), feeds).await;
         }
         let available = move || refused.into_iter().filter(RefusedDevice::has_become_available).collect::<Vec<_>>();
         for device in tokio::task::spawn_blocking(available).await.expect("probing does not panic") {
@@ -160,12 +165,19 @@ impl HotAdd<'_> {
     }
 
     async fn close_removed(&mut self) {
+        self.close_where(|owner, own| owner != Some(own)).await;
+    }
+
+    /// Closes the devices for which `is_gone` holds, given their server in the map, if any, and this server.
+    async fn close_where(&mut self, is_gone: fn(Option<SdsId>, SdsId) -> bool) {
         // A cluster restored from a backup may not know a device added after that backup. The device was not removed:
         // it must be reported to the MDM, not closed (safety rule S19).
         let is_newer =
             |map: &Arc<ClusterMap>| map.generation == self.server.generation && map.revision >= self.registered;
         let Some(map) = self.watcher.borrow().clone().filter(is_newer) else { return };
-        let is_removed = |row: &RegisteredDevice| map.devices.get(&DeviceId(row.device_id)).is_none();
+        let own = self.server.id;
+        let is_removed =
+            |row: &RegisteredDevice| is_gone(map.devices.get(&DeviceId(row.device_id)).map(|it| it.sds), own);
         let removed: Vec<_> = self.rows.extract_if(.., |row| is_removed(row)).collect();
         for RegisteredDevice { device_id, path, .. } in removed {
             let device = DeviceId(device_id);
@@ -181,14 +193,14 @@ impl HotAdd<'_> {
                     warn!(%device, "a removed device is hung; its files will be closed when it responds");
                 }
             }
-            info!(%device, path, "closed a device that was removed from the cluster");
+            info!(%device, path, "closed a device that was removed from the cluster, or has moved to another server");
         }
     }
 
-    /// Stops waiting for missing or busy disks whose configuration entry was deleted. Otherwise a disk that appears
+    /// Stops waiting for refused disks whose configuration entry was deleted. Otherwise a disk that appears
     /// under that path would be opened, or formatted.
     fn stop_waiting_for_unconfigured(&mut self, fresh: &SdsConfig) {
-        for device in self.server.refused().iter().filter(|device| device.missing || device.busy) {
+        for device in &self.server.refused() {
             let path = &device.file.path;
             if fresh.devices.iter().all(|entry| entry.path != *path) {
                 self.server.inventory.forget_refused(path);
@@ -214,7 +226,11 @@ impl HotAdd<'_> {
     }
 
     async fn add_device(&mut self, device: DeviceFile, feeds: &mut JoinSet<()>) {
-        if let Err(error) = self.open_and_start(device.clone(), feeds).await {
+        let mut added = self.open_and_start(device.clone(), feeds).await;
+        if let Err(SdsError::Device { source: OpenError::Foreign { superblock, .. }, .. }) = &added {
+            added = self.adopt_and_start(device.clone(), **superblock, feeds).await;
+        }
+        if let Err(error) = added {
             let refused = RefusedDevice::new(device, &error);
             let is_known = |known: &RefusedDevice| known.file.path == refused.file.path && known.why == refused.why;
             if !self.server.refused().iter().any(is_known) {
@@ -228,12 +244,19 @@ impl HotAdd<'_> {
         }
     }
 
+    async fn adopt_and_start(
+        &mut self,
+        file: DeviceFile,
+        superblock: Superblock,
+        feeds: &mut JoinSet<()>,
+    ) -> Result<(), SdsError> {
+        if let Some(meta) = self.database.rows() {
+            adoption::adopt(self.server, &file, superblock, meta).await?;
+        }
+        self.open_and_start(file, feeds).await
+    }
+
     async fn open_and_start(&mut self, file: DeviceFile, feeds: &mut JoinSet<()>) -> Result<(), SdsError> {
-        let Some(meta) = self.meta.clone() else {
-            let what = "no device can be added while the other devices of this server are waiting for missing files"
-                .to_owned();
-            return Err(SdsError::Device { path: file.path, source: OpenError::NotReady { what } });
-        };
         // Fetch the MDM's device records again, to include devices that have registered since this process started.
         let context = OpenContext {
             to_reinitialize: self.to_reinitialize.clone(),
@@ -241,7 +264,8 @@ impl HotAdd<'_> {
             ..self.registration.introduce(self.identity).await?
         };
         let (cluster, sds, wanted) = (context.cluster, context.sds, file.clone());
-        let opening = tokio::task::spawn_blocking(move || devices::open_one(&wanted, &context, &meta));
+        let database = self.database.clone();
+        let opening = tokio::task::spawn_blocking(move || database.open_device(&wanted, &context));
         let opened_at = MonotonicTime::now();
         let (store, opened) = opening.await.expect("opening a device does not panic")?;
         let open = OpenDevice { file, store, opened };
@@ -252,6 +276,7 @@ impl HotAdd<'_> {
         let common = DataThreadSettings {
             cluster,
             sds,
+            generation: self.server.generation,
             opened_at,
             registered,
             busy_poll: self.config.busy_poll,

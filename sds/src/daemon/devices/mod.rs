@@ -1,6 +1,10 @@
 //! Opens the configured devices, formatting new ones. A refused device is reported and left untouched while the others
 //! serve. Devices that have lost acknowledged data are handled in `missing_data_wait_or_reset`.
 
+mod adoption;
+pub(super) mod content;
+pub(super) mod data_dir;
+pub(super) mod disk_health;
 pub(super) mod file_watch;
 pub(super) mod hot_add;
 pub(super) mod hung_data_thread_watchdog;
@@ -19,13 +23,14 @@ use std::{
 };
 
 use pflex_common::durable_file;
-use pflex_proto::ids::{ClusterId, DeviceId, DeviceUuid, Incarnation, SdsId};
+use pflex_proto::ids::{ClusterGeneration, ClusterId, DeviceId, DeviceUuid, Incarnation, SdsId};
 
+use self::data_dir::ServerDatabase;
 use super::{DeviceFile, MIN_SIZE_BYTES, SdsConfig, SdsError};
 use crate::{
     device::{FileConfig, detect_thin_provisioning, raw_disk_claim},
     store::{
-        self, FormatConfig, IfIncomplete, LocalDb, MemoryBudget, MetaStore, OpenError, OpenReport, Store, StoreConfig,
+        self, FormatConfig, IfIncomplete, MemoryBudget, MetaStore, OpenError, OpenReport, Store, StoreConfig,
         Superblock,
     },
 };
@@ -52,6 +57,10 @@ pub(crate) struct RefusedDevice {
     pub(super) busy: bool,
     /// The device could not be opened because its disk is not attached.
     pub(super) missing: bool,
+    /// The device may open once `sds_local.db` is back or replaced.
+    pub(super) needs_database: bool,
+    /// The device is another server's, until the MDM hands it over.
+    pub(super) foreign: bool,
 }
 
 impl RefusedDevice {
@@ -61,7 +70,12 @@ impl RefusedDevice {
             _ => None,
         };
         let busy = matches!(error, SdsError::Device { source: OpenError::Busy { .. }, .. });
-        Self { file, why: describe(error), incomplete, busy, missing: is_missing(error) }
+        let foreign = matches!(error, SdsError::Device { source: OpenError::Foreign { .. }, .. });
+        let needs_database = match error {
+            SdsError::Device { source: OpenError::Incomplete { superblock, .. }, .. } => !superblock.self_contained,
+            _ => matches!(error, SdsError::Device { source: OpenError::Meta(_), .. }),
+        };
+        Self { file, why: describe(error), incomplete, busy, missing: is_missing(error), needs_database, foreign }
     }
 
     /// Whether a missing disk has appeared, or a busy one was released. May block.
@@ -90,6 +104,8 @@ pub(super) struct MdmDeviceRecord {
 pub(super) struct OpenContext {
     pub(super) cluster: ClusterId,
     pub(super) sds: SdsId,
+    /// The generation of the MDMs that this context comes from.
+    pub(super) generation: ClusterGeneration,
     /// The MDM's record of each device.
     pub(super) mdm_records: BTreeMap<DeviceUuid, MdmDeviceRecord>,
     /// A device with an id below this that the MDM has no record of was removed from the cluster.
@@ -97,6 +113,8 @@ pub(super) struct OpenContext {
     /// In a cluster restored from a backup, a device with an id above this that the MDM has no record of was removed
     /// too. Ids between the two bounds may have been assigned after the backup (safety rule S19).
     pub(super) removed_above: Option<DeviceId>,
+    /// The devices of the other servers.
+    pub(super) other_devices: BTreeSet<DeviceId>,
     /// Devices to reinitialise as empty if they lack acknowledged data, because that data was given up or is not
     /// needed.
     pub(super) to_reinitialize: BTreeSet<DeviceUuid>,
@@ -124,7 +142,8 @@ impl OpenContext {
         };
         let default = StoreConfig::new(self.cluster, self.sds);
         let memory = self.memory.unwrap_or(default.memory);
-        StoreConfig { registered, journal_groups, if_incomplete, memory, ..default }
+        let may_adopt = self.mdm_records.contains_key(&device);
+        StoreConfig { registered, journal_groups, if_incomplete, may_adopt, memory, ..default }
     }
 }
 
@@ -132,34 +151,37 @@ impl OpenContext {
 pub(super) struct Devices {
     pub(super) open: Vec<OpenDevice>,
     pub(super) refused: Vec<RefusedDevice>,
-    /// The metadata store that the devices share. `None` if all devices are waiting for missing files, which may
-    /// include this store.
-    pub(super) meta: Option<Arc<dyn MetaStore>>,
+    pub(super) database: ServerDatabase,
 }
 
 /// Opens the configured devices concurrently, and formats those that do not exist.
 ///
 /// # Errors
 /// If no device can be opened and none is merely incomplete: an operator must fix the configuration or the disks.
-pub(super) async fn open_all(config: &SdsConfig, context: &OpenContext) -> Result<Devices, SdsError> {
+pub(super) async fn open_all(
+    config: &SdsConfig,
+    context: &OpenContext,
+    is_database_missing: bool,
+) -> Result<Devices, SdsError> {
     let path = local_db(config);
     // Opening blocks (a format writes the whole journal, an open replays it), so keep it off the runtime's threads.
-    let opening = tokio::task::spawn_blocking(move || {
-        LocalDb::open(&path, &[]).map_err(|source| SdsError::Meta { path, source })
+    let opening = tokio::task::spawn_blocking(move || match is_database_missing {
+        true => ServerDatabase::Missing(path),
+        false => ServerDatabase::open(&path),
     });
-    let meta: Arc<dyn MetaStore> = opening.await.expect("opening a device does not panic")?;
+    let database = opening.await.expect("opening the database does not panic");
     let opening: Vec<_> = config
         .devices
         .iter()
         .map(|device| {
-            let (device, meta, context) = (device.clone(), Arc::clone(&meta), context.clone());
+            let (device, database, context) = (device.clone(), database.clone(), context.clone());
             tokio::task::spawn_blocking(move || {
-                let opened = open_one(&device, &context, &meta);
+                let opened = database.open_device(&device, &context);
                 (device, opened)
             })
         })
         .collect();
-    let mut devices = Devices { open: Vec::new(), refused: Vec::new(), meta: Some(meta) };
+    let mut devices = Devices { open: Vec::new(), refused: Vec::new(), database };
     let mut first = None;
     for opening in opening {
         match opening.await.expect("opening a device does not panic") {
@@ -180,67 +202,27 @@ pub(super) async fn open_all(config: &SdsConfig, context: &OpenContext) -> Resul
             }
         }
     }
-    match first {
-        Some(_) if devices.open.is_empty() && devices.refused.iter().any(|device| device.incomplete.is_some()) => {
-            // Close the metadata database, which may be the wrong one, so that an operator can put the correct one in
-            // its place.
-            devices.meta = None;
-            Ok(devices)
+    let Some(first) = first.filter(|_| devices.open.is_empty()) else { return Ok(devices) };
+    let may_open_later = devices.refused.iter().any(|device| device.incomplete.is_some() || device.foreign);
+    let may_be_wrong = devices.refused.iter().any(|device| device.incomplete.is_some() && device.needs_database);
+    match &devices.database {
+        ServerDatabase::Unusable(source) if !may_open_later && !is_missing(&first) => {
+            return Err(SdsError::Meta { path: local_db(config), source: source.clone() });
         }
-        Some(error) if devices.open.is_empty() => Err(error),
-        Some(_) | None => Ok(devices),
+        _ if !may_open_later => return Err(first),
+        ServerDatabase::Open(_) if may_be_wrong => {
+            devices.database = ServerDatabase::Closed;
+            devices.refused.iter_mut().for_each(|device| device.needs_database = true);
+        }
+        ServerDatabase::Open(_) | ServerDatabase::Missing(_) | ServerDatabase::Unusable(_) | ServerDatabase::Closed => {
+        }
     }
+    Ok(devices)
 }
 
 /// Returns the path of the metadata database that a server's devices share.
 pub(super) fn local_db(config: &SdsConfig) -> PathBuf {
     config.data_dir.join("sds_local.db")
-}
-
-/// Detects a missing or unmounted data directory: `sds_local.db` is absent although devices have been used with one.
-/// Then nothing is created and all devices are refused, including new ones, whose metadata would be lost when the real
-/// directory returns. Returns `None` if the database exists, or is not needed because all used devices may be
-/// reinitialised.
-pub(super) fn without_data_dir(
-    config: &SdsConfig,
-    to_reinitialize: &BTreeSet<DeviceUuid>,
-) -> Option<(ClusterId, Devices)> {
-    let path = local_db(config);
-    if path.exists() {
-        return None;
-    }
-    let probe = |file: &DeviceFile| match store::inspect(&FileConfig::default_layout(&file.path)) {
-        Ok(superblock) => Some(superblock),
-        Err(OpenError::Incomplete { superblock, .. }) => Some(*superblock),
-        Err(_) => None,
-    };
-    let found: Vec<(&DeviceFile, Option<Superblock>)> = config.devices.iter().map(|file| (file, probe(file))).collect();
-    let used = |superblock: &Superblock| superblock.device != DeviceId(0) && !superblock.reinitialized;
-    let needs = found.iter().filter_map(|(_, superblock)| superblock.filter(used));
-    let cluster = needs.clone().find(|superblock| !to_reinitialize.contains(&superblock.uuid))?.cluster;
-    let refused = found.iter().map(|(file, superblock)| {
-        let what = format!(
-            "{} is missing, and the devices cannot be read without this metadata; check that the data \
-                 directory is mounted",
-            path.display()
-        );
-        let path = file.path.clone();
-        let error = match superblock.filter(used) {
-            Some(superblock) => {
-                SdsError::Device { path, source: OpenError::Incomplete { superblock: Box::new(superblock), what } }
-            }
-            None => SdsError::Device { path, source: OpenError::NotReady { what } },
-        };
-        RefusedDevice::new((*file).clone(), &error)
-    });
-    let refused: Vec<_> = refused.collect();
-    for device in &refused {
-        tracing::error!(
-            path = %device.file.path.display(), why = device.why,
-            "device refused and left untouched: this server cannot use it"
-        );
-    }
-    Some((cluster, Devices { open: Vec::new(), refused, meta: None }))
 }
 
 /// Formats an error and its causes on one line.
@@ -295,6 +277,14 @@ pub(super) fn open_one(
         Err(OpenError::Incomplete { superblock, .. }) => *superblock,
         Err(error) => return Err(refused(error)),
     };
+    if superblock.cluster == cluster && superblock.cluster_generation > context.generation {
+        let what = format!(
+            "it has served cluster generation {}, so the MDMs, with {}, are from before a restore; stop them",
+            superblock.cluster_generation, context.generation
+        );
+        return Err(refused(OpenError::NotReady { what }));
+    }
+    adoption::check_owner(context, &superblock).map_err(refused)?;
     if context.is_removed(&superblock) {
         // Registering a removed device would make the MDM refuse this server's other devices too.
         return Err(refused(OpenError::Removed { device: superblock.device }));
@@ -346,7 +336,8 @@ fn check_backing_storage(device: &DeviceFile) -> Result<(), SdsError> {
 
 fn new_format(device: &DeviceFile, cluster: ClusterId, sds: SdsId) -> FormatConfig {
     let uuid = DeviceUuid(uuid::Uuid::new_v4());
-    FormatConfig { cluster, sds, uuid, journal_bytes: device.journal_bytes, self_contained: false }
+    let self_contained = device.self_contained.unwrap_or(true);
+    FormatConfig { cluster, sds, uuid, journal_bytes: device.journal_bytes, self_contained }
 }
 
 /// Returns whether a block device's first 4 MiB and last MiB are zeros. Partition tables, file systems and volume
@@ -449,6 +440,7 @@ mod tests {
             sparse: false,
             format_if_blank: false,
             allow_thin: false,
+            self_contained: None,
         }
     }
 
@@ -521,52 +513,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn without_the_data_directory_devices_are_refused_and_nothing_is_created() {
-        let dir = tempfile::tempdir().unwrap();
-        let devices =
-            ["device0", "device1"].map(|name| DeviceFile { path: dir.path().join(name), ..device(dir.path()) });
-        let config = config(dir.path(), devices.to_vec());
-        std::fs::create_dir(&config.data_dir).unwrap();
-        let alone = SdsConfig { devices: devices[..1].to_vec(), ..config.clone() };
-        assert!(without_data_dir(&alone, &BTreeSet::new()).is_none(), "a new server creates the database");
-        let mut all = open_all(&alone, &open_context(1)).await.unwrap();
-        all.open[0].store.mark_registered(DeviceId(3)).unwrap();
-        let uuid = all.open[0].opened.superblock.uuid;
-        drop(all);
-        assert!(without_data_dir(&alone, &BTreeSet::new()).is_none());
-
-        let aside = dir.path().join("aside");
-        std::fs::rename(&config.data_dir, &aside).unwrap();
-        let (cluster, refused) = without_data_dir(&config, &BTreeSet::new()).expect("the missing database is detected");
-        assert_eq!((cluster, refused.open.len(), refused.meta.is_some()), (open_context(1).cluster, 0, false));
-        assert_eq!(refused.refused.iter().map(|device| device.incomplete).collect::<Vec<_>>(), [Some(uuid), None]);
-        assert!(refused.refused.iter().all(|device| device.why.contains("sds_local.db is missing")));
-        assert!(!config.data_dir.exists() && !devices[1].path.exists(), "nothing is created");
-        assert!(
-            without_data_dir(&config, &BTreeSet::from([uuid])).is_none(),
-            "devices whose data is not needed are reinitialized"
-        );
-
-        // Simulates another server's data directory: the database in it must be closed again, so that the correct one
-        // can replace it.
-        std::fs::create_dir(&config.data_dir).unwrap();
-        let others = SdsConfig { devices: devices[1..].to_vec(), ..config.clone() };
-        drop(open_all(&others, &open_context(1)).await.unwrap());
-        let refused = open_all(&alone, &open_context(1)).await.unwrap();
-        assert!(refused.meta.is_none() && refused.refused[0].incomplete == Some(uuid), "{:?}", refused.refused);
-        std::fs::remove_dir_all(&config.data_dir).unwrap();
-        std::fs::rename(&aside, &config.data_dir).unwrap();
-        assert!(!open_all(&alone, &open_context(1)).await.unwrap().open[0].opened.reinitialized);
-    }
-
-    #[tokio::test]
     async fn a_device_that_is_refused_does_not_keep_the_others_from_serving() {
         let dir = tempfile::tempdir().unwrap();
         let devices: Vec<_> =
             (0..3).map(|n| DeviceFile { path: dir.path().join(format!("device{n}")), ..device(dir.path()) }).collect();
         let config = config(dir.path(), devices);
         let context = open_context(1);
-        let open = || open_all(&config, &context);
+        let open = || open_all(&config, &context, false);
         let all = open().await.unwrap();
         assert_eq!((all.open.len(), all.refused.len()), (3, 0));
         drop(all);

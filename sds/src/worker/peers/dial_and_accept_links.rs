@@ -65,8 +65,8 @@ enum LinkKind {
     Move,
 }
 
-/// The devices being dialed, each with its address and the token that cancels the dialing.
-type Dialing = HashMap<DeviceId, (Endpoint, CancellationToken)>;
+/// The devices being dialed, each with its server and address, and the token that cancels the dialing.
+type Dialing = HashMap<DeviceId, ((SdsId, Endpoint), CancellationToken)>;
 
 /// The connections to peer devices that are up, and the tasks that dial them.
 #[derive(Debug)]
@@ -133,7 +133,7 @@ impl Links {
     ) -> Dialing {
         let mut dialing = Dialing::new();
         for (device, (sds, endpoint)) in wanted {
-            if before.get(device).is_some_and(|(known, _)| known == endpoint) {
+            if before.get(device).is_some_and(|((server, at), _)| server == sds && at == endpoint) {
                 dialing.extend(before.remove_entry(device));
                 continue;
             }
@@ -151,7 +151,7 @@ impl Links {
                 };
                 tokio::task::spawn_local(stop.clone().run_until_cancelled_owned(dialer.run()));
             }
-            dialing.insert(*device, (endpoint.clone(), stop));
+            dialing.insert(*device, ((*sds, endpoint.clone()), stop));
         }
         before.values().for_each(|(_, stop)| stop.cancel());
         dialing

@@ -1,6 +1,7 @@
-//! Finds, damages and restores blocks in a server's device file, without knowing the server's metadata.
+//! Finds, damages and restores blocks in a server's device file, without knowing which chunks they belong to.
 
 use std::{
+    collections::BTreeSet,
     fs::{File, OpenOptions},
     io,
     os::unix::fs::FileExt as _,
@@ -17,8 +18,11 @@ use super::failed;
 use crate::cluster::{Cluster, ClusterError, Process};
 
 pub(super) const BLOCK_BYTES: usize = 4096;
-/// A device file consists of units of this size. The first holds the superblock, and the others hold volume data.
+/// A device file consists of units of this size. The first holds the superblock, and the others hold volume data, or
+/// the metadata of a self-contained device.
 pub(super) const UNIT_BYTES: u64 = 1 << 20;
+/// Where the first unit lists those with metadata, as little-endian u32 that count from the second. Zeros follow.
+const UNIT_TABLE: std::ops::Range<u64> = 16 << 10..496 << 10;
 
 /// A block of a device file, with its content when it was read.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -44,6 +48,7 @@ impl DeviceFile {
     /// Returns a random block from each written extent of each data unit, unless it is all zeros.
     pub(super) fn sample(&self, random: &mut impl Rng) -> io::Result<Vec<Block>> {
         let (mut blocks, mut end) = (Vec::new(), UNIT_BYTES);
+        let metadata = self.metadata_units()?;
         loop {
             let start = match seek(&self.0, SeekFrom::Data(end)) {
                 Err(Errno::NXIO) => return Ok(blocks),
@@ -54,7 +59,7 @@ impl DeviceFile {
             end = end.min((start + 1).next_multiple_of(UNIT_BYTES));
             let offset = random.random_range(start..end) / BLOCK_BYTES as u64 * BLOCK_BYTES as u64;
             let content = self.read(offset)?;
-            if content != [0; BLOCK_BYTES] {
+            if content != [0; BLOCK_BYTES] && !metadata.contains(&(offset / UNIT_BYTES - 1)) {
                 blocks.push(Block { offset, content });
             }
         }
@@ -73,6 +78,15 @@ impl DeviceFile {
 
     pub(super) fn sync(&self) -> io::Result<()> {
         self.0.sync_data()
+    }
+
+    /// Returns the units that hold metadata. A scrub does not count damage there, and a whole device may be lost to it.
+    fn metadata_units(&self) -> io::Result<BTreeSet<u64>> {
+        let mut table = vec![0; (UNIT_TABLE.end - UNIT_TABLE.start) as usize];
+        self.0.read_exact_at(&mut table, UNIT_TABLE.start)?;
+        let units: BTreeSet<u64> = table.as_chunks().0.iter().map(|unit| u32::from_le_bytes(*unit).into()).collect();
+        // Unit 0 cannot be told from the padding, so it is spared unless there is no table.
+        Ok(if units.len() > 1 { units } else { BTreeSet::new() })
     }
 
     fn read(&self, offset: u64) -> io::Result<Vec<u8>> {
@@ -114,6 +128,15 @@ mod tests {
         let blocks = device().sample(&mut ChaCha8Rng::seed_from_u64(1)).unwrap();
         let found: Vec<_> = blocks.iter().map(|block| (block.offset / UNIT_BYTES, block.content[0])).collect();
         assert_eq!(found, [(3, 3), (4, 4)]);
+    }
+
+    #[test]
+    fn metadata_is_not_sampled() {
+        let device = device();
+        device.0.write_all_at(&vec![0; UNIT_BYTES as usize], 0).unwrap();
+        device.0.write_all_at(&2_u32.to_le_bytes(), UNIT_TABLE.start).unwrap();
+        let blocks = device.sample(&mut ChaCha8Rng::seed_from_u64(1)).unwrap();
+        assert_eq!(blocks.iter().map(|block| block.content[0]).collect::<Vec<_>>(), [4]);
     }
 
     #[test]

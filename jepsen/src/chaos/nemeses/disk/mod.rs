@@ -1,10 +1,13 @@
-//! The disk nemeses. All but `damaged-blocks` need root, to give each MDM and server a file system of its own.
+//! The disk nemeses. Those that fill, slow down or cut off a disk need root, to give each MDM and server a file system
+//! of its own.
 
 mod damaged_blocks;
 mod device_file;
 mod disks;
 mod file_system;
 mod full_disk;
+mod lost_boot_disk;
+mod moved_disk;
 mod power_cut;
 mod slow_disk;
 mod victims;
@@ -17,7 +20,8 @@ use std::{
 use super::NemesisKind;
 use crate::{cluster::ClusterError, command_line::is_interrupted};
 
-pub(super) const KINDS: &[NemesisKind] = &[full_disk::KIND, slow_disk::KIND, power_cut::KIND, damaged_blocks::KIND];
+pub(super) const KINDS: &[NemesisKind] =
+    &[full_disk::KIND, slow_disk::KIND, power_cut::KIND, damaged_blocks::KIND, lost_boot_disk::KIND, moved_disk::KIND];
 
 /// Timeout for every wait of a disk nemesis. Generous: only a step that never ends is a failure.
 const TIMEOUT: Duration = Duration::from_secs(180);

@@ -33,6 +33,13 @@ impl Victims {
     }
 }
 
+/// Returns the servers whose device holds its own metadata once the faults have begun.
+pub(super) fn self_contained_servers(round: &Round<'_>) -> Vec<Process> {
+    let mut servers = round.cluster.processes_of(Role::Sds);
+    servers.retain(|server| !round.options.features.keeps_old_layout(*server));
+    servers
+}
+
 /// Returns the leader, after waiting for an election that may be in progress.
 fn leader(round: &Round<'_>) -> Result<Process, ClusterError> {
     round.cluster.leader().or_else(|_| {

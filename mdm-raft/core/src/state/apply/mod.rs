@@ -231,6 +231,7 @@ impl State {
             Body::PromotePg(promote) => self.promote_pg(promote),
             Body::UnfreezePg(unfreeze) => self.unfreeze_pg(unfreeze),
             Body::RefuseDevice(refuse) => self.refuse_device(refuse),
+            Body::AdoptDevice(adopt) => self.adopt_device(context, adopt),
             Body::ResetDevice(reset) => self.reset_device(reset),
             Body::HoldEvictions(hold) => self.hold_evictions(context, hold),
             Body::ApproveSdc(approve) => self.approve_sdc(context, approve),

@@ -7,15 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use pflex_proto::ids::{ClientId, DeviceId, Member, PgId, PgIndex};
 
 use super::{State, name_index::NameIndex, pool_totals::PoolTotals};
-use crate::{
-    placement::FaultDomain,
-    state::{
-        limits::{
-            MAX_CREDENTIALS, MAX_HEARTBEAT_SAMPLES, MAX_JOIN_TOKENS, MAX_METRIC_SAMPLES, MAX_OUTCOMES_PER_SESSION,
-            MAX_PGS_PER_POOL, MAX_REGISTRATIONS_KEPT, MAX_REJECTION_SOURCES, MAX_TRUSTED_CAS,
-        },
-        model::{Component, Kind, MAX_FAILURES_KEPT, Pg, WritePolicy},
+use crate::state::{
+    limits::{
+        MAX_CREDENTIALS, MAX_HEARTBEAT_SAMPLES, MAX_JOIN_TOKENS, MAX_METRIC_SAMPLES, MAX_OUTCOMES_PER_SESSION,
+        MAX_PGS_PER_POOL, MAX_REGISTRATIONS_KEPT, MAX_REJECTION_SOURCES, MAX_TRUSTED_CAS,
     },
+    model::{Component, Kind, MAX_FAILURES_KEPT, Pg, WritePolicy},
 };
 
 /// Returns an error with the given message unless the condition holds.
@@ -207,21 +204,14 @@ impl State {
             hold!(pg.config.in_sync.len() <= pg.replica_count(), "pg {id} has too many in-sync replicas");
             self.check_move(pg)?;
 
-            // No two replicas of a PG share an SDS or fault set, except for the source of a replica move (invariant
-            // I5).
-            let mut domains: BTreeSet<FaultDomain> = BTreeSet::new();
-            let mut servers = BTreeSet::new();
+            // A moved disk can put replicas in one fault domain, so `check_step` checks invariant I5.
+            let mut devices = BTreeSet::new();
             for replica in &pg.replicas {
                 let Some(device) = self.devices.get(*replica) else {
                     return Err(format!("pg {id} has a replica on device {replica}, which does not exist"));
                 };
                 hold!(device.pool == Some(pool.id), "pg {id} has a replica on device {replica} of another pool");
-                if pg.leaving == Some(*replica) {
-                    continue;
-                }
-                hold!(servers.insert(device.sds), "pg {id} has two replicas on sds {}", device.sds);
-                let domain = self.sds.get(device.sds).map(super::model::Sds::fault_domain);
-                hold!(domain.is_some_and(|d| domains.insert(d)), "pg {id} has two replicas in one fault set");
+                hold!(devices.insert(device.id), "pg {id} has two replicas on device {replica}");
             }
 
             let config = &pg.config;

@@ -27,6 +27,9 @@ impl State {
         let holds_data =
             |id: PgId| !chosen && !is_reopened(id) && self.pools.get(id.pool).is_some_and(|pool| pool.used);
         for (id, before, now) in self.pgs.changes() {
+            if let Some(now) = now.filter(|_| !chosen && !is_reopened(id)) {
+                self.check_new_replicas(before, now)?;
+            }
             if let (Some(before), Some(now)) = (before, now) {
                 let reassigned = before.config.in_sync.iter().filter(|member| !now.replicas.contains(&member.device));
                 let come = now.config.in_sync.iter().filter(|member| before.config.member(member.device).is_none());
@@ -89,12 +92,12 @@ impl State {
                 hold!(now.incarnation >= before.incarnation, "device {id} went back to an older incarnation");
                 let lost = before.alive && !now.alive;
                 hold!(!lost || now.down_since.is_some(), "device {id} went down without a timestamp");
-                // `down_since` restarts when the SDS leaves maintenance.
+                // `down_since` restarts when the SDS leaves maintenance, or the device moves to another.
                 let (sds, missed) = (now.sds, Some(self.log_time()));
                 let left =
                     |sds: &crate::state::model::Sds| sds.maintenance.is_some() && !self.is_in_maintenance(sds.id);
                 let left = self.sds.changes().any(|(id, was, _)| id == sds && was.is_some_and(left));
-                if left && now.down_since == missed {
+                if (left || before.sds != now.sds) && now.down_since == missed {
                     continue;
                 }
                 let aged = !before.alive && !now.alive && before.down_since != now.down_since;
@@ -132,6 +135,20 @@ impl State {
             }
         }
         self.check_layers_step()
+    }
+
+    /// Checks that no replica is placed in a fault domain that keeps another replica of its PG (invariant I5).
+    fn check_new_replicas(&self, before: Option<&Pg>, now: &Pg) -> Result<(), String> {
+        // The child of a split has its parent's replicas, which `check_pg_split` checks.
+        if before.is_none() && self.pgs.changes().any(|(id, before, _)| id.pool == now.id.pool && before.is_some()) {
+            return Ok(());
+        }
+        let domain = |id: DeviceId| self.devices.get(id).map(|device| self.fault_domain_of(device));
+        for new in now.final_replicas().filter(|id| before.is_none_or(|before| !before.replicas.contains(id))) {
+            let sharing = now.final_replicas().filter(|other| domain(*other) == domain(new)).count();
+            hold!(sharing == 1, "pg {} got two replicas in one fault domain", now.id);
+        }
+        Ok(())
     }
 
     /// Checks that all PGs of a pool split at once, in a new epoch, and each child has the configuration of its parent

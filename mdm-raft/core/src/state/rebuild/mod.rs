@@ -1,5 +1,6 @@
 //! Missing replicas, their targets, replica moves, and the jobs that track them.
 
+mod colocation;
 pub(super) mod jobs;
 pub(super) mod missing_replicas;
 pub(super) mod moves;

@@ -102,6 +102,7 @@ impl Discovery for Api {
             devices: Vec::new(),
             removed_below: 0,
             removed_above: 0,
+            other_device_ids: Vec::new(),
         }))
     }
 
@@ -193,7 +194,9 @@ impl Api {
                 }
                 ComponentKind::Mdm | ComponentKind::Mgmt | ComponentKind::Unspecified => None,
             };
-            Some((generation, unknown, known))
+            let sds = state.sds_registering_as(name).filter(|_| kind == ComponentKind::Sds);
+            let others = state.all_devices().filter(|device| sds.is_some_and(|sds| sds.id != device.sds));
+            Some((generation, unknown, known, others.map(|device| device.id.get()).collect()))
         };
         let kind = match kind {
             ComponentKind::Sds => "sds",
@@ -210,7 +213,7 @@ impl Api {
         };
         // Linearizable: a stale read could miss a newly created SDS or return a removed one.
         let (revision, found) = self.read(false, find).await?;
-        let ((cluster_generation, recovering), (removed_below, removed_above), known) =
+        let ((cluster_generation, recovering), (removed_below, removed_above), known, other_device_ids) =
             found.ok_or_else(error::not_bootstrapped)?;
         let (id, registrations, awaited, devices) = known.ok_or_else(|| error::not_found(kind, name))?;
         Ok(RegisterReply {
@@ -225,6 +228,7 @@ impl Api {
             devices,
             removed_below,
             removed_above,
+            other_device_ids,
         })
     }
 }

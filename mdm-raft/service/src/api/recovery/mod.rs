@@ -1,5 +1,6 @@
 //! Disaster recovery: metadata backups, recovery after a restore, forced promotion and rollback detection.
 
+mod device_adoption;
 pub(super) mod metadata_backup;
 pub(super) mod promotion;
 pub(super) mod rollback_detection;

@@ -10,9 +10,10 @@ use pflex_proto::{
     grpc_error_status::{self, Reason},
     ids::{DeviceId, PgId, PgIndex, SdsId},
     pb::{
-        CatalogPart, ComponentKind, FreezePgRequest, FrozenPg, Pg as PgMessage, PromotePgReply, PromotePgRequest,
-        RefuseDeviceReply, RefuseDeviceRequest, ReportCatalogReply, ReportCatalogRequest, ReportGroupsReply,
-        ReportGroupsRequest, ResetDeviceReply, ResetDeviceRequest, UnfreezePgRequest, recovery_server::Recovery,
+        AdoptDeviceReply, AdoptDeviceRequest, CatalogPart, ComponentKind, FreezePgRequest, FrozenPg, Pg as PgMessage,
+        PromotePgReply, PromotePgRequest, RefuseDeviceReply, RefuseDeviceRequest, ReportCatalogReply,
+        ReportCatalogRequest, ReportGroupsReply, ReportGroupsRequest, ResetDeviceReply, ResetDeviceRequest,
+        UnfreezePgRequest, recovery_server::Recovery,
     },
     rpc::Reply,
 };
@@ -162,6 +163,10 @@ impl Recovery for Api {
         };
         let proto::DeviceRefused { device_id, empty, why_not, as_it_is } = answer;
         Ok(Response::new(RefuseDeviceReply { device_id, empty, why_not, as_it_is }))
+    }
+
+    async fn adopt_device(&self, request: Request<AdoptDeviceRequest>) -> Reply<AdoptDeviceReply> {
+        self.hand_over_device(request.into_inner()).await.map(Response::new)
     }
 
     async fn reset_device(&self, request: Request<ResetDeviceRequest>) -> Reply<ResetDeviceReply> {

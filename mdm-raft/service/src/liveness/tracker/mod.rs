@@ -10,6 +10,7 @@ use pflex_mdm_core::{
     planner::{rebuild::NoSpaceReplicas, scrub::ReportedScrub},
     state::{
         DeviceSpace,
+        limits::REVOKED_WITHIN_MS,
         model::{DeviceFaults, Setting, Settings},
     },
 };
@@ -130,6 +131,8 @@ struct Entry {
     process: ProcessId,
     /// When the link between the server and this MDM was last known to work in both directions.
     last_contact: Instant,
+    /// When the process may last have been sent a timestamp, without which it serves nothing for long (S20).
+    last_heard: Instant,
     /// A heartbeat of this SDS process has arrived since this MDM became the leader.
     has_heartbeat: bool,
     stream: Option<StreamId>,
@@ -151,7 +154,10 @@ struct Entry {
 pub(crate) struct Tracker {
     entries: BTreeMap<SdsId, Entry>,
     guard: MassFailureGuard,
+    first_tick: Option<Instant>,
     last_tick: Option<Instant>,
+    /// Each device's newest incarnation and journal position. They outlive the process, because a disk may move.
+    journals: BTreeMap<DeviceId, (Incarnation, u64)>,
 }
 
 impl Tracker {
@@ -165,6 +171,7 @@ impl Tracker {
         if entry.process != heartbeat.process {
             *entry = Entry::new(heartbeat.process, now);
         }
+        entry.last_heard = now;
         if entry.has_shut_down {
             return;
         }
@@ -180,6 +187,8 @@ impl Tracker {
         entry.devices.retain(|id, _| heartbeat.devices.iter().any(|device| device.device == *id));
         for device in &heartbeat.devices {
             entry.devices.entry(device.device).or_insert_with(|| DeviceEntry::new(device, now)).update(device, now);
+            let journal = self.journals.entry(device.device).or_default();
+            *journal = (device.incarnation, device.journal_groups).max(*journal);
         }
     }
 
@@ -278,8 +287,18 @@ impl Tracker {
     /// Returns each device's last reported incarnation and number of durable journal groups, even if it has since gone
     /// silent.
     pub(super) fn journals(&self) -> BTreeMap<DeviceId, (Incarnation, u64)> {
-        let devices = self.entries.values().flat_map(|entry| &entry.devices);
-        devices.map(|(id, device)| (*id, (device.incarnation, device.journal_groups))).collect()
+        self.journals.clone()
+    }
+
+    /// Returns whether a server can no longer serve from a device: its registered `process` does not have it open, or
+    /// has been silent for so long that it admits no IO (safety rule S37).
+    pub(super) fn has_given_up(&self, now: Instant, sds: SdsId, process: Option<ProcessId>, device: DeviceId) -> bool {
+        let entry = self.entries.get(&sds);
+        let is_closed = |entry: &Entry| {
+            Some(entry.process) == process && entry.has_heartbeat && !entry.devices.contains_key(&device)
+        };
+        let is_fenced = |since| now.saturating_duration_since(since) >= Duration::from_millis(REVOKED_WITHIN_MS);
+        entry.is_some_and(is_closed) || entry.map(|entry| entry.last_heard).or(self.first_tick).is_some_and(is_fenced)
     }
 
     /// Returns the last reported latency counters of each disk.
@@ -337,6 +356,12 @@ impl Tracker {
         let was_paused =
             self.last_tick.is_some_and(|last| now.saturating_duration_since(last) > LEADER_PAUSE_THRESHOLD);
         self.last_tick = Some(now);
+        self.first_tick.get_or_insert(now);
+        if self.journals.len() > servers.iter().map(|row| row.devices.len()).sum() {
+            let known: BTreeSet<DeviceId> =
+                servers.iter().flat_map(|row| &row.devices).map(|device| device.0).collect();
+            self.journals.retain(|device, _| known.contains(device));
+        }
         let registered: BTreeSet<SdsId> = servers.iter().map(|row| row.sds).collect();
         self.entries.retain(|sds, _| registered.contains(sds));
         let (mut verdicts, mut silent, mut near_timeout) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
@@ -386,6 +411,7 @@ impl Entry {
         Self {
             process,
             last_contact: now,
+            last_heard: now,
             has_heartbeat: false,
             stream: None,
             opened: None,

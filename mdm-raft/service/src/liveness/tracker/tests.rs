@@ -42,6 +42,28 @@ fn the_resync_rate_comes_from_heartbeats_and_expires_with_them() {
     assert!(tracker.resync(at(60)).is_empty(), "old statistics expire");
 }
 
+#[test]
+fn a_server_gives_up_a_device_by_closing_it_or_by_a_long_silence() {
+    let start = Instant::now();
+    let at = |s: u64| start + Duration::from_secs(s);
+    let mut tracker = Tracker::default();
+    let given_up = |tracker: &Tracker, s, n| tracker.has_given_up(at(s), SdsId(1), Some(process(n)), DeviceId(1));
+    assert!(!given_up(&tracker, 900, 1), "a leader that has not begun to listen knows nothing");
+    tracker.scan(at(0), &[], &Thresholds::from_settings(&Settings::default()), false);
+    assert_eq!([69, 70].map(|s| given_up(&tracker, s, 1)), [false, true]);
+
+    let mut heartbeat = ParsedHeartbeat { unanswered: Duration::from_secs(90), ..parsed_heartbeat(0, false) };
+    heartbeat.devices[0].journal_groups = 7;
+    tracker.record_heartbeat(at(100), ONE, &heartbeat);
+    tracker.stream_ended(at(100), SdsId(1), ONE);
+    tracker.record_connection_refused(SdsId(1), process(1));
+    assert_eq!([169, 170].map(|s| given_up(&tracker, s, 1)), [false, true], "a firewall may refuse connections");
+
+    tracker.record_heartbeat(at(200), ONE, &ParsedHeartbeat { process: process(2), devices: Vec::new(), ..heartbeat });
+    assert_eq!([2, 3].map(|n| given_up(&tracker, 200, n)), [true, false], "only the registered process counts");
+    assert_eq!(tracker.journals()[&DeviceId(1)], (Incarnation(1), 7));
+}
+
 fn parsed_heartbeat(completed_ios: u64, waiting: bool) -> ParsedHeartbeat {
     let device = DeviceHeartbeat {
         device: DeviceId(1),

@@ -179,6 +179,7 @@ impl State {
             Body::PromotePg(promote) => self.promote_pg_event(promote),
             Body::UnfreezePg(unfreeze) => self.unfreeze_pg_event(unfreeze),
             Body::RefuseDevice(_) => self.refuse_device_event()?,
+            Body::AdoptDevice(adopt) => self.adopt_device_event(adopt)?,
             Body::ResetDevice(reset) => self.reset_device_event(reset),
             Body::BootstrapCluster(bootstrap) => Self::bootstrap_event(bootstrap),
             Body::RegisterComponent(register) => self.register_event(register),

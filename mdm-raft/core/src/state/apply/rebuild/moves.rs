@@ -11,6 +11,8 @@
 //! (`state::rebuild::moves`). Only fully redundant PGs move this way: missing replicas are rebuilt
 //! first.
 //!
+//! **Separate**: likewise, for a replica that shares its fault domain with another (`state::rebuild::colocation`).
+//!
 //! **No room**: the primary reports that a live target device has no space for the resync. A move to that device is
 //! cancelled. A missing replica gets another target if one exists, and otherwise stays assigned and incomplete. The
 //! device receives no replicas for a backoff period (`OutOfSpaceBackoff`), which prevents an endless cycle of moves.
@@ -95,6 +97,7 @@ impl State {
             proto::MoveKind::Lost | proto::MoveKind::Unspecified => self.describe_reassigned_replicas(),
             proto::MoveKind::Drain => self.describe_started_moves("a drain"),
             proto::MoveKind::Balance => self.describe_started_moves("a rebalance"),
+            proto::MoveKind::Separate => self.describe_started_moves("separate fault domains"),
             proto::MoveKind::NoRoom => self.describe_out_of_space(moves),
         };
         AuditEvent::new("pg.move", format!("pool {pool}"), what)
@@ -193,7 +196,10 @@ impl State {
                     (false, false) => {}
                 }
             }
-            proto::MoveKind::Drain | proto::MoveKind::Balance | proto::MoveKind::Unspecified => {
+            proto::MoveKind::Drain
+            | proto::MoveKind::Balance
+            | proto::MoveKind::Separate
+            | proto::MoveKind::Unspecified => {
                 self.check_can_move(pg, kind, from)?;
             }
         }
@@ -222,7 +228,10 @@ impl State {
         let mut assignment = pg.assignment();
         match kind {
             proto::MoveKind::Lost | proto::MoveKind::NoRoom => assignment.replicas[position] = to,
-            proto::MoveKind::Drain | proto::MoveKind::Balance | proto::MoveKind::Unspecified => {
+            proto::MoveKind::Drain
+            | proto::MoveKind::Balance
+            | proto::MoveKind::Separate
+            | proto::MoveKind::Unspecified => {
                 assignment.replicas.push(to);
                 assignment.leaving = Some(from);
             }
@@ -288,6 +297,9 @@ impl State {
         }
         match (kind, self.is_draining(from)) {
             (proto::MoveKind::Drain, false) => Err(format!("device {from} is not draining")),
+            (proto::MoveKind::Separate, _) if self.colocated_replica(pg) != Some(from) => {
+                Err(format!("its replica on device {from} need not leave its fault domain"))
+            }
             (proto::MoveKind::Balance, true) => Err(format!("device {from} is draining")),
             _ => Ok(()),
         }

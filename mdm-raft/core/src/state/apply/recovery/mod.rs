@@ -4,6 +4,7 @@
 //! Until then no PG is served or placed. `in_sync` explains which configuration is chosen, and why.
 
 pub(super) mod catalog;
+mod fault_domains;
 pub(super) mod late_servers;
 pub(super) mod late_trees;
 pub(super) mod newer_pools;
@@ -23,7 +24,6 @@ use super::{
 };
 use crate::{
     command::{ErrorCode, proto},
-    placement::FaultDomain,
     state::{
         State,
         limits::{MAX_COPIES, MAX_PGS_PER_POOL, MAX_REPORTED_PGS, MAX_REPORTED_VOLUMES, MAX_UNKNOWN_PGS},
@@ -430,17 +430,20 @@ impl State {
             let more = pg.replicas.iter().copied().filter(|_| choice.newest.replicas.len() < copies);
             known
                 .map(|known| {
-                    self.in_distinct_fault_domains(
-                        id.pool,
-                        in_sync_devices_first(&known.in_sync, &known.replicas).chain(more),
-                    )
+                    let devices = in_sync_devices_first(&known.in_sync, &known.replicas).chain(more);
+                    self.replicas_to_keep(id.pool, &known.replicas, copies, devices)
                 })
                 .map(|apart| apart.into_iter().take(copies).collect::<Vec<_>>())
                 .filter(|apart| apart.len() == copies)
                 .unwrap_or_else(|| match pg.leaving {
                     None => pg.replicas.clone(),
                     Some(_) => self
-                        .in_distinct_fault_domains(id.pool, in_sync_devices_first(&pg.config.in_sync, &pg.replicas))
+                        .replicas_to_keep(
+                            id.pool,
+                            &pg.replicas,
+                            copies,
+                            in_sync_devices_first(&pg.config.in_sync, &pg.replicas),
+                        )
                         .into_iter()
                         .take(copies)
                         .collect(),
@@ -512,31 +515,12 @@ impl State {
         Some(Member { sds: device.sds, incarnation: member.incarnation.max(device.incarnation), ..*member })
     }
 
-    /// Returns whether a reported replica set is usable: `copies` devices of the pool, in distinct fault domains (I5).
+    /// Returns whether a reported replica set is usable: `copies` devices of the pool. After a disk was moved they may
+    /// share a fault domain.
     fn is_usable_replica_set(&self, pool: PoolId, known: &KnownConfig, copies: usize) -> bool {
-        let mut domains: BTreeSet<FaultDomain> = BTreeSet::new();
-        let mut servers = BTreeSet::new();
-        let fits = |id: &DeviceId, domains: &mut BTreeSet<FaultDomain>, servers: &mut BTreeSet<SdsId>| {
-            let Some(device) = self.devices.get(*id) else { return false };
-            let domain = self.sds.get(device.sds).map(Sds::fault_domain);
-            device.pool == Some(pool)
-                && servers.insert(device.sds)
-                && domain.is_some_and(|domain| domains.insert(domain))
-        };
         known.replicas.len() == copies
             && devices_of(known).len() == copies
-            && known.replicas.iter().all(|id| fits(id, &mut domains, &mut servers))
-    }
-
-    /// Filters `devices` to those in the pool, keeping only the first of each fault domain (I5).
-    pub(super) fn in_distinct_fault_domains(
-        &self,
-        pool: PoolId,
-        devices: impl Iterator<Item = DeviceId>,
-    ) -> Vec<DeviceId> {
-        let mut domains: BTreeSet<FaultDomain> = BTreeSet::new();
-        let of_pool = devices.filter(|id| self.devices.get(*id).is_some_and(|device| device.pool == Some(pool)));
-        of_pool.filter(|id| self.devices.get(*id).is_some_and(|d| domains.insert(self.fault_domain_of(d)))).collect()
+            && self.devices_of_pool(pool, known.replicas.iter().copied()).len() == copies
     }
 
     /// Drops what devices reported after the restore, except for PGs that still have no primary.

@@ -192,6 +192,9 @@ impl State {
             ids.push(id);
         }
         self.reconfigure_for_liveness(&touched, &restarted);
+        // No planner moves the replicas of a pool without data.
+        let pools = opened.iter().filter_map(|device| self.pools.get(device.pool?)).filter(|pool| !pool.used);
+        grown.extend(pools.map(|pool| pool.id).filter(|pool| self.colocated_in(*pool).next().is_some()));
         for pool in grown {
             self.resume_auto_rebalance(pool);
             self.place_pool(pool);

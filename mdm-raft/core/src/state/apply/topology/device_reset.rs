@@ -83,7 +83,7 @@ impl State {
 
     /// Records that a device was closed and lost its unflushed writes, which other replicas of a writeback pool may be
     /// waiting for (safety rule S14).
-    fn record_unflushed_writes_lost(&mut self, id: DeviceId) {
+    pub(super) fn record_unflushed_writes_lost(&mut self, id: DeviceId) {
         let Some(incarnation) = self.devices.get(id).map(|device| device.incarnation) else { return };
         let ended = Restarts::from([(id, Restart { before: incarnation, now: incarnation, lost_unflushed: true })]);
         self.reconfigure_for_liveness(&[id].into(), &ended);

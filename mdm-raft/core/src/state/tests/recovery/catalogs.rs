@@ -50,7 +50,7 @@ fn parts(world: &World, n: u8, catalog: &pb::ClusterMap) -> Vec<Body> {
     (0..).zip(bytes.chunks(bytes.len().div_ceil(3))).map(part).collect()
 }
 
-fn upload(world: &mut World, n: u8, catalog: &pb::ClusterMap) {
+pub(crate) fn upload(world: &mut World, n: u8, catalog: &pb::ClusterMap) {
     for part in parts(world, n, catalog) {
         world.ok(part);
         assert!(world.reloaded() == world.state);

@@ -1,0 +1,55 @@
+//! Hands a device over to the server that has found it, once its former server has given it up (safety rule S37).
+
+use pflex_common::{certificate::ProcessRole, display::format_ms};
+use pflex_mdm_core::{
+    command::{Body, proto},
+    state::{State, limits::REVOKED_WITHIN_MS},
+};
+use pflex_proto::{
+    grpc_error_status::{self, Reason},
+    pb::{AdoptDeviceReply, AdoptDeviceRequest, KnownDevice},
+};
+use tonic::Status;
+
+use crate::api::{Api, error};
+
+impl Api {
+    pub(super) async fn hand_over_device(&self, request: AdoptDeviceRequest) -> Result<AdoptDeviceReply, Status> {
+        let AdoptDeviceRequest { request, sds_id, process_id, device_uuid: uuid, incarnation, path, check_only } =
+            request;
+        self.check_caller_identity(ProcessRole::Sds, sds_id)?;
+        // Heartbeats of an earlier leadership say nothing about the time since.
+        let term = self.await_leader().await?;
+        self.liveness().wait_for_reset(term).await;
+        let adopt = proto::AdoptDevice { sds_id, process_id, uuid, incarnation, path, from_sds_id: 0 };
+        let find = |state: &State| {
+            state.adoptable_device(&adopt).map(|device| (device.clone(), state.sds(device.sds).cloned()))
+        };
+        let (device, owner) = self.read(false, find).await?.1.map_err(|error| error::from_rejection(&error))?;
+        if let Some(owner) = owner.filter(|owner| owner.id.get() != sds_id) {
+            let process = owner.registration.map(|registration| registration.process);
+            if !self.liveness().has_given_up(owner.id, process, device.id) {
+                let what = format!(
+                    "device {}: server {} may still have it open; it moves once that server runs without it, or has \
+                     been down for {}",
+                    device.id,
+                    owner.name,
+                    format_ms(REVOKED_WITHIN_MS)
+                );
+                return Err(grpc_error_status::status(Reason::Precondition, what));
+            }
+        }
+        let reported = self.liveness().journals().remove(&device.id).filter(|(of, _)| *of == device.incarnation);
+        if !check_only {
+            let adopt = proto::AdoptDevice { from_sds_id: device.sds.get(), ..adopt };
+            self.propose(request, Body::AdoptDevice(adopt)).await?;
+        }
+        let device = KnownDevice {
+            uuid: device.uuid.as_bytes().to_vec(),
+            incarnation: device.incarnation.get(),
+            journal_groups: device.journal_groups.max(reported.map_or(0, |(_, groups)| groups)),
+            as_it_is: false,
+        };
+        Ok(AdoptDeviceReply { device: Some(device) })
+    }
+}
