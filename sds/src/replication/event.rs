@@ -1,7 +1,7 @@
 //! Inputs of the replica state machine. The driver translates packets, I/O completions and timers into events, one at a
 //! time, and makes no decisions itself.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use pflex_proto::frame::TraceBytes;
 use pflex_proto::ids::{ChunkId, Epoch, Member, OperationId, Version, VolatilityId};
@@ -130,6 +130,9 @@ pub enum Event<D> {
         /// The store change failed only for lack of space.
         no_space: bool,
     },
+    /// All of this PG's chunks whose metadata the store cannot read (safety rule S13). Must precede the answer to any
+    /// effect that met such a chunk. `ReadSums` finds no blocks in it, `Verify` gets no answer, and other reads fail.
+    Damaged(BTreeSet<ChunkId>),
     /// The local store has finished reading for a client, in answer to `Effect::Read`.
     ReadDone {
         /// The client read that the local store has finished.

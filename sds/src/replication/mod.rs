@@ -30,6 +30,7 @@ macro_rules! planted {
 
 mod backoff;
 pub mod capacity;
+mod damage;
 pub mod effect;
 pub mod event;
 mod invariants;

@@ -63,6 +63,8 @@ impl<D: Clone> Pg<D> {
             no_space: base.no_space,
             caught_up: base.caught_up,
             behind: base.behind,
+            damaged: base.damaged.extract_if(.., |chunk| is_moved(*chunk)).collect(),
+            leaving: base.leaving,
             jitter: base.jitter,
             last_round: base.last_round,
             trees: Arc::clone(&base.trees),

@@ -2,7 +2,7 @@
 //!
 //! This module only dispatches; `primary`, `secondary` and `rebuild::joiner` implement the roles.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use pflex_proto::ids::{ChunkId, Epoch, Member, PgId, Version};
 
@@ -86,6 +86,8 @@ impl<D: Clone> Pg<D> {
             no_space: false,
             caught_up: false,
             behind: false,
+            damaged: BTreeSet::new(),
+            leaving: false,
             jitter: 0,
             // Rounds increase across incarnations, so a delayed message from an earlier one never matches.
             last_round: Round(own.incarnation.0 << 32),
@@ -213,12 +215,23 @@ impl<D: Clone> Pg<D> {
             }
             (Event::Durable { through }, _) => self.on_durable(cx, through),
             (Event::StoreFailed { no_space, .. }, _) => self.on_store_failed(cx, no_space),
+            (Event::Damaged(chunks), role) => {
+                base.damaged = chunks;
+                if let Role::Primary(primary) = role {
+                    primary.interrupt_scrub_of_damaged(base, cx);
+                }
+            }
             (Event::Listed { round, page }, role) => match role {
                 Role::Primary(primary) => primary.on_listed(base, cx, round, &page),
                 Role::Secondary(secondary) => secondary.on_listed(base, cx, round, page),
                 Role::Joiner(joiner) => joiner.on_listed(base, cx, round, page),
                 Role::Outside | Role::NoPrimary => {}
             },
+            (Event::SumsRead { chunk, .. }, Role::Secondary(secondary)) if base.damaged.contains(&chunk) => {
+                base.leaving |= !base.failed;
+                base.failed = true;
+                base.send(cx, secondary.primary(), Body::CannotApply);
+            }
             (Event::SumsRead { round, chunk, sums }, role) => {
                 let asked_by = match role {
                     Role::Secondary(secondary) if secondary.round() == round => Some(secondary.primary()),
@@ -317,6 +330,10 @@ impl<D: Clone> Pg<D> {
                 base.jitter = jitter;
                 primary.on_tick(base, cx);
             }
+            // The primary ignores this while another proposal is pending, and an idle PG has no message to answer.
+            (Event::Tick { .. }, Role::Secondary(secondary)) if base.leaving => {
+                base.send(cx, secondary.primary(), Body::CannotApply);
+            }
             // Ignore store completions and events that were meant for a role that this replica has left.
             (
                 Event::Cancel { .. }
@@ -335,6 +352,7 @@ impl<D: Clone> Pg<D> {
                 _,
             ) => {}
         }
+        self.leave_if_damaged(cx);
         self.assert_invariants();
     }
 
@@ -374,6 +392,9 @@ impl<D: Clone> Pg<D> {
         }
         base.clear_gates();
         base.config = Some(config);
+        if std::mem::take(&mut base.leaving) {
+            base.failed = false;
+        }
         let before = std::mem::replace(&mut self.role, Role::Outside);
         let window = leave_role(before, base, cx);
         return_leases(window.is_some(), base, cx);
@@ -435,7 +456,7 @@ impl<D: Clone> Pg<D> {
     /// S4: a replica that cannot apply an ordered write must leave before any later write is acknowledged.
     fn on_store_failed(&mut self, cx: &mut Cx<'_, D>, no_space: bool) {
         let base = &mut self.base;
-        (base.failed, base.no_space) = (true, no_space);
+        (base.failed, base.no_space, base.leaving) = (true, no_space, false);
         match &mut self.role {
             Role::Primary(primary) => primary.fail(base, cx),
             Role::Secondary(secondary) => base.send(cx, secondary.primary(), Body::CannotApply),

@@ -1,8 +1,8 @@
 //! State shared by all roles of a replica: identity, configuration, operation table, sequences and durability.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use pflex_proto::ids::{Epoch, Member, PgId, Sequence, Version, VolatilityId};
+use pflex_proto::ids::{ChunkId, Epoch, Member, PgId, Sequence, Version, VolatilityId};
 
 use super::{
     capacity::blocks::ReservedBlocks,
@@ -78,6 +78,10 @@ pub(super) struct ReplicaState<D> {
     /// This replica counts as `failed` because it restarted from older files that lack committed writes (safety rule
     /// S26).
     pub(super) behind: bool,
+    /// The chunks whose metadata the store cannot read (safety rule S13).
+    pub(super) damaged: BTreeSet<ChunkId>,
+    /// This replica counts as `failed` only in order to leave with damaged chunks, and only in this epoch.
+    pub(super) leaving: bool,
     /// The random number of the last timer tick, for retry jitter.
     pub(super) jitter: u16,
     pub(super) last_round: Round,

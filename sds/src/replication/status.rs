@@ -85,7 +85,7 @@ impl<D: Clone> Pg<D> {
             Role::Secondary(_) | Role::Joiner(_) | Role::Outside | Role::NoPrimary => None,
         };
         let ReplicaState { last, committed, .. } = self.base;
-        let failed = self.base.failed && !self.base.behind;
+        let failed = self.base.failed && !self.base.behind && !self.base.leaving;
         PgStatus { role, epoch: self.base.epoch(), last, committed, in_flight, joining, stall, failed }
     }
 }

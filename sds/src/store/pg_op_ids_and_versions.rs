@@ -38,7 +38,7 @@ impl Operations {
                 (self.watermark, self.volatility) = (record.watermark, record.volatility);
                 self.highest = highest(self.highest, record.version);
             }
-            Kind::Write | Kind::Blocks | Kind::MarkUnsynced | Kind::SetVersion | Kind::DropPg => {}
+            Kind::Write | Kind::Blocks | Kind::MarkUnsynced | Kind::SetVersion | Kind::Replace | Kind::DropPg => {}
         }
         for operation in &record.operations.entries {
             self.entries.insert((operation.client, operation.id), (operation.version, operation.chunk));

@@ -89,7 +89,7 @@ fn device(seen: &Observations<'_>, device: &Device) -> Vec<Finding> {
         found.push(Finding::warning(Code::DeviceSlow, object(), cause));
     }
     if let Some(chunks @ 1..) = seen.unreadable_chunks.get(&id) {
-        let cause = format!("{chunks} chunks of PGs for which it is primary are unreadable on every replica");
+        let cause = format!("{chunks} chunks of PGs for which it is primary are unreadable on every in-sync replica");
         let remedy = format!("see `pflex why device {id}` and `pflex event list`");
         found.push(
             Finding::critical(Code::DataUnreadable, object(), cause)

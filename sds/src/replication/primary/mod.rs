@@ -279,7 +279,10 @@ impl<D: Clone> Primary<D> {
                 }
             }
             // A primary cannot reconcile a chunk that it cannot read, so another replica should take over.
-            (Phase::Opening(_), None) => self.fail(base, cx),
+            (Phase::Opening(_), None) => {
+                base.leaving = base.damaged.contains(&chunk);
+                self.fail(base, cx);
+            }
             // Try to repair the chunk from a secondary. Failing that, defer it and continue with the other chunks.
             (Phase::Serving, None) => {
                 if self.resync.as_mut().is_some_and(|resync| resync.may_repair(round, chunk)) {
@@ -464,7 +467,7 @@ impl<D: Clone> Primary<D> {
         }
         match reconcile.lost_writes(base) {
             Some(member) if member == base.own => {
-                base.behind = true;
+                (base.behind, base.leaving) = (true, false);
                 self.fail(base, cx);
             }
             Some(member) => self.membership.lost_writes(base, cx, member),

@@ -225,14 +225,16 @@ impl Reconcile {
             OwnListing::Listing { round: own, above } if own == round => above,
             OwnListing::Waiting | OwnListing::Listing { .. } | OwnListing::Listed => return true,
         };
-        let unsynced = || page.entries.iter().filter(|entry| entry.version.is_none());
-        if unsynced().next().is_some() {
+        // A damaged chunk may have lost its version too. It is never read, so it does not keep the others from serving.
+        let is_unsynced = |entry: &&ChunkEntry| entry.version.is_none() && !base.damaged.contains(&entry.chunk);
+        let unsynced: Vec<_> = page.entries.iter().filter(is_unsynced).collect();
+        if !unsynced.is_empty() {
             if !base.config.as_ref().is_some_and(|config| config.forced) {
                 return false;
             }
             // After a forced promotion, accept each partly resynced chunk as it is, under a fresh version (safety rule
             // S12).
-            for entry in unsynced() {
+            for entry in unsynced {
                 base.last = base.last.next();
                 let version = Some(Version { epoch: base.epoch(), sequence: base.last });
                 let ticket = base.ticket();

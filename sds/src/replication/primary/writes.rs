@@ -40,6 +40,10 @@ impl<D: Clone> Primary<D> {
             }
             return;
         }
+        if base.needs_damaged_chunk(&write) {
+            cx.emit(Effect::Unreadable { chunk: write.chunk, extent: write.extent });
+            return cx.refuse(write.request, PgRejection::Unreadable);
+        }
         if self.window.is_full() {
             return cx.refuse(write.request, PgRejection::Busy);
         }

@@ -103,6 +103,10 @@ impl<D: Clone> Joiner<D> {
             Body::Write { round, previous, committed: _, write } if round == self.round => {
                 self.on_write(base, cx, primary, previous, write);
             }
+            // A chunk was found damaged after it had been compared, so the primary must start over.
+            Body::JoinEnd { round, .. } if round == self.round && !base.damaged.is_empty() => {
+                base.send(cx, primary, Body::Gap { round, after: self.received });
+            }
             Body::JoinEnd { round, last, watermark, operations } if round == self.round => {
                 base.last = base.last.max(last);
                 // Assign instead of raising: the watermark from this replica's earlier time in sync no longer applies.
@@ -173,8 +177,15 @@ impl<D: Clone> Joiner<D> {
         cx.emit(Effect::ListVersions { round, above: list_lower_bound(base.committed), range: ChunkRange::ALL });
     }
 
-    pub(crate) fn on_listed(&self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, round: Round, page: VersionPage) {
+    pub(crate) fn on_listed(
+        &self,
+        base: &mut ReplicaState<D>,
+        cx: &mut Cx<'_, D>,
+        round: Round,
+        mut page: VersionPage,
+    ) {
         let Some(primary) = self.primary.filter(|_| round == self.round) else { return };
+        base.list_damaged(&mut page);
         let watermark = base.committed;
         if self.paged {
             let VersionPage { range, entries, .. } = page;

@@ -82,6 +82,12 @@ impl<D: Clone> Primary<D> {
         if self.window.has_write_to(chunk) || self.locks.is_locked(chunk) {
             return cx.emit(Effect::Scrubbed { chunk, outcome: ScrubOutcome::Busy });
         }
+        // Only the last in-sync replica serves with damaged chunks.
+        if base.damaged.contains(&chunk) {
+            cx.emit(Effect::Unreadable { chunk, extent: Extent::CHUNK });
+            let found = ScrubFindings { bad_on_primary: 1, ..ScrubFindings::default() };
+            return cx.emit(Effect::Scrubbed { chunk, outcome: ScrubOutcome::Checked(found) });
+        }
         let (round, tree) = (base.next_round(), base.tree_of(chunk));
         cx.emit(Effect::Verify { round, chunk, tree: tree.clone() });
         for secondary in &self.secondaries {
@@ -327,6 +333,13 @@ impl<D: Clone> Primary<D> {
             }
         };
         if late {
+            self.end_scrub(base, cx, ScrubOutcome::Interrupted);
+        }
+    }
+
+    /// Interrupts the scrub if its chunk has turned out to be damaged, because the store will not answer.
+    pub(super) fn interrupt_scrub_of_damaged(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
+        if self.scrub.as_ref().is_some_and(|scrub| base.damaged.contains(&scrub.chunk)) {
             self.end_scrub(base, cx, ScrubOutcome::Interrupted);
         }
     }

@@ -11,6 +11,7 @@ use super::{
 };
 
 mod busy_peers;
+mod damage;
 mod invariants;
 mod large_resync;
 mod leases;

@@ -5,6 +5,7 @@
 //!   rows in `sds_local.db` on demand.
 //! - `change_log`: the chunks that usage accounting must count again.
 //! - `saved_index` and `slot_map`: tables derived from the rows, so that opening a device reads few rows.
+//! - `damage` and `salvage`: the chunks whose rows cannot be read, while the device serves and when it is opened.
 //!
 //! **Invariant:** the index describes the durable state. A chunk that is in the index but not in the cache equals its
 //! row. A chunk that is in neither does not exist, whatever its row says.
@@ -12,9 +13,11 @@
 mod cache;
 mod change_log;
 mod column;
+pub(super) mod damage;
 mod index;
 mod memory_budget;
 pub(super) mod paging;
+pub(super) mod salvage;
 pub(super) mod saved_index;
 pub(super) mod slot_map;
 mod summary;

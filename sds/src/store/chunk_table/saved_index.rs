@@ -160,14 +160,20 @@ impl SavedIndex {
         Ok(Some((Self { header, log_cost, next: None }, index)))
     }
 
-    /// Builds the index and the slot bitmap from all chunk rows, one row at a time. Writes nothing.
+    /// Builds the index and the slot bitmap from all chunk rows, one row at a time. Writes nothing. Adds the chunks
+    /// whose rows read as empty to `unreadable`.
     pub(in crate::store) fn rebuild(
         meta: &dyn MetaStore,
         device: DeviceUuid,
+        unreadable: &mut Vec<ChunkId>,
     ) -> Result<(Self, SummaryIndex, SlotToggles), OpenError> {
         let (mut saved, mut index, mut slots) = (Self::default(), SummaryIndex::default(), SlotToggles::default());
         let mut add = |key: &[u8], row: &[u8]| {
             let id = chunk_of_key(key).ok_or_else(|| inconsistent(format!("chunk key {key:?}")))?;
+            if row.is_empty() {
+                unreadable.push(id);
+                return Ok(());
+            }
             let (pg, stable) = Stable::decode_row(row).map_err(codec("chunk row"))?;
             saved.header.last_record = saved.header.last_record.max(stable.record);
             index.update(ChunkSummary::of(id, pg, &stable));
@@ -175,23 +181,24 @@ impl SavedIndex {
             Ok::<_, OpenError>(())
         };
         let mut result = Ok(());
-        meta.scan(device, MetaTable::Chunks, &[], &mut |key, row| {
+        meta.scan_unordered(device, MetaTable::Chunks, &mut |key, row| {
             result = add(key, row);
             result.is_ok()
         })?;
+        unreadable.sort_unstable();
         result.map(|()| (saved, index, slots))
     }
 
     /// Replaces the whole table with the result of [`Self::rebuild`]. `index` may include replayed changes; `slots`
-    /// must be those of the rows.
+    /// must be those of the rows. The first commit includes `batch`.
     pub(in crate::store) fn save_rebuilt(
         &mut self,
         meta: &dyn MetaStore,
         device: DeviceUuid,
         (index, slots): (&SummaryIndex, &SlotToggles),
         progress: ProgressRecord,
+        mut batch: Batch,
     ) -> Result<(), MetaError> {
-        let mut batch = Batch::default();
         batch.clear(meta, device, MetaTable::Index)?;
         #[cfg(test)]
         batch.deleted.retain(|_| !is_injected(Bug::RebuildOverOldTable));

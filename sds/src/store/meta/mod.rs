@@ -33,8 +33,8 @@ pub enum Table {
     Chunks = 2,
     /// The metadata table with each placement group's newest configuration, for rebuilding lost MDMs (safety rule S19).
     Configs = 3,
-    /// One progress record for each device (see `journal::rollback_detection`), and one row for each volume tree with
-    /// layers (layer rule L13).
+    /// One progress record for each device (see `journal::rollback_detection`), one row for each volume tree with
+    /// layers (layer rule L13), and one for each damaged chunk (see `chunk_table::damage`).
     Notes = 4,
     /// Rows derived from [`Self::Chunks`]; see `chunk_table::saved_index`.
     Index = 5,
@@ -136,6 +136,19 @@ pub trait MetaStore: Send + Sync + 'static {
         visit: &mut dyn FnMut(&[u8], &[u8]) -> bool,
     ) -> Result<(), MetaError> {
         self.scan(device, table, &[], &mut |key, row| key < from || visit(key, row))
+    }
+
+    /// Like [`Self::scan`], for all rows of a large table, in the order in which the database reads them fastest.
+    ///
+    /// # Errors
+    /// When the database fails.
+    fn scan_unordered(
+        &self,
+        device: DeviceUuid,
+        table: Table,
+        visit: &mut dyn FnMut(&[u8], &[u8]) -> bool,
+    ) -> Result<(), MetaError> {
+        self.scan(device, table, &[], visit)
     }
 
     /// All rows of a small table of a device, in key order.

@@ -12,7 +12,7 @@ use pflex_proto::{
 use prost::Message as _;
 
 use super::{MetaStore, Table};
-use crate::store::{error::OpenError, journal::replay::inconsistent};
+use crate::store::{durable_and_pending_chunk::chunk_of_key, error::OpenError, journal::replay::inconsistent};
 
 const ROW_FORMAT: u8 = 0x81;
 
@@ -29,5 +29,7 @@ pub(crate) fn load(meta: &dyn MetaStore, uuid: DeviceUuid) -> Result<Vec<KnownTr
             inconsistent(format!("the metadata row of volume tree {key:02x?} is damaged or of a newer format"))
         })
     };
-    meta.rows(uuid, Table::Notes)?.into_iter().filter(|(key, _)| !key.is_empty()).map(decode).collect()
+    // The table also has the progress record, and the marks of damaged chunks.
+    let is_tree = |key: &[u8]| !key.is_empty() && chunk_of_key(key).is_none();
+    meta.rows(uuid, Table::Notes)?.into_iter().filter(|(key, _)| is_tree(key)).map(decode).collect()
 }

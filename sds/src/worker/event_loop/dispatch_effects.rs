@@ -9,7 +9,7 @@ use super::Worker;
 use crate::{
     checksummed_payload::Payload,
     replication::{self, Body, Effect, Event, Sums},
-    store::BlockRange,
+    store::{BlockRange, RowError},
     worker::{
         commands_and_reports::Report,
         io::{
@@ -32,9 +32,7 @@ impl Worker {
             Effect::FixChunk { ticket, chunk, delta, operations } => {
                 self.store_writer().fix_chunk(pg, ticket, chunk, delta, operations);
             }
-            Effect::MarkUnsynced { ticket, chunk } => {
-                self.store_writer().submit(pg, ticket, |store| store.mark_unsynced(pg, chunk))
-            }
+            Effect::MarkUnsynced { ticket, chunk } => self.store_writer().mark_unsynced(pg, ticket, chunk),
             Effect::WriteBlocks { ticket, chunk, delta } => self.store_writer().write_blocks(pg, ticket, chunk, delta),
             Effect::SetVersion { ticket, chunk, version } => {
                 self.store_writer().submit(pg, ticket, |store| store.set_version(pg, chunk, version));
@@ -62,8 +60,14 @@ impl Worker {
                 self.lister.request(&self.store, &mut self.pgs, ListRequest { pg, round, above, range });
             }
             Effect::ReadSums { round, chunk, tree } => {
-                // A failed store gives no answer: every PG is about to get `StoreFailed`.
-                let Ok(sums) = checksums(&self.store, chunk, tree) else { return };
+                let sums = match checksums(&self.store, chunk, tree.clone()) {
+                    Ok(sums) => sums,
+                    // A joiner then gets the whole chunk, and a secondary leaves.
+                    Err(RowError::Damaged { .. }) => tree.map_or_else(Sums::default, |it| Sums::Layers(it, Vec::new())),
+                    // A failed store gives no answer: every PG is about to get `StoreFailed`.
+                    Err(RowError::Poisoned(_)) => return,
+                };
+                self.store.note_compared(chunk);
                 self.pgs.push(pg, Event::SumsRead { round, chunk, sums });
             }
             Effect::ReadDelta { round, chunk, theirs: Sums::Layers(tree, theirs) } => {

@@ -51,7 +51,7 @@ use super::{
         lease_renewal::LeaseRenewal,
         progress::ProgressReports,
     },
-    pg::{table::PgTable, version_lister::VersionLister},
+    pg::{damage_report::DamageReport, table::PgTable, version_lister::VersionLister},
     pg_split::PgSplit,
     resync_throttle::ResyncThrottle,
     scan_budget::ScanBudget,
@@ -103,6 +103,7 @@ pub(super) struct Worker {
     pub(super) split: PgSplit,
     pub(super) deleted_volumes: DeletedVolumeGc,
     pub(super) stale_replicas: StaleReplicaGc,
+    damage_report: DamageReport,
     purge_budget: ScanBudget,
     progress: ProgressReports,
     remote_jobs: RemoteJobs,
@@ -181,6 +182,7 @@ impl Worker {
             split: PgSplit::default(),
             deleted_volumes: DeletedVolumeGc::default(),
             stale_replicas,
+            damage_report: DamageReport::default(),
             purge_budget: ScanBudget::default(),
             progress: ProgressReports::default(),
             remote_jobs: RemoteJobs::default(),
@@ -304,6 +306,8 @@ impl Worker {
             Command::TreesInForce(reported) => self.merger.set_reported_revisions(reported),
             Command::Memory(budget) => self.store.set_memory_budget(budget),
             Command::Scrub(order) => self.scrub.set_order(order),
+            // Heartbeats report why a conversion cannot start.
+            Command::Convert => drop(self.store.start_conversion()),
             Command::ProposalRejected { pg, expected_epoch } => {
                 self.pgs.push(pg, Event::ProposalRejected { expected_epoch });
             }
@@ -432,6 +436,7 @@ impl Worker {
         self.merger.agree_on_trees(&self.env, &self.heads, &self.pgs);
         self.tick_scans();
         self.moves.tick(&self.env);
+        self.damage_report.update(&self.env, &self.pgs, &mut self.scrub);
         self.scrub.tick(&self.env, &mut self.store, &mut self.pgs, &self.split);
         self.publish();
     }
@@ -457,7 +462,9 @@ impl Worker {
     /// Passes all queued events to the PGs' replication state machines and executes the resulting actions.
     pub(super) fn run_cores(&mut self) {
         let mut effects: Vec<Effect<Payload>> = Vec::new();
-        while let Some((pg, demand)) = self.pgs.handle_next(|| self.env.time(), &mut effects) {
+        loop {
+            self.pgs.report_damage(&self.store);
+            let Some((pg, demand)) = self.pgs.handle_next(|| self.env.time(), &mut effects) else { return };
             for effect in effects.drain(..) {
                 self.execute(pg, effect);
             }

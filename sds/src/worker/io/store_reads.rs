@@ -1,7 +1,7 @@
 //! Reads the store for the PGs' replication state machines, and turns the results into their input events.
 //!
-//! If a chunk's row cannot be read, the store is out of service and every PG gets `StoreFailed`. Requests that need the
-//! row's checksums then get no answer.
+//! If a chunk's row cannot be read, its PG first gets `Damaged`, or every PG gets `StoreFailed`. A scrub then gets no
+//! answer, and other reads fail.
 
 use std::sync::Arc;
 
@@ -115,7 +115,7 @@ impl DiskReader<'_> {
     /// Reads the blocks whose checksums differ from those of another replica.
     pub(crate) fn read_difference(&mut self, pg: PgId, round: Round, chunk: ChunkId, theirs: Vec<u32>) {
         let version = self.store.chunk(chunk).and_then(|entry| entry.version);
-        let Ok(own) = self.store.checksums(chunk) else { return };
+        let Ok(own) = self.store.checksums(chunk) else { return self.fail_difference(pg, round, chunk) };
         let own = own.map(|sums| sums.blocks).unwrap_or_default();
         match differing_range(&own, &theirs) {
             Some(range) => {
@@ -126,6 +126,13 @@ impl DiskReader<'_> {
                 let delta = Some(ChunkDelta { version, tree: None, runs: Vec::new(), more: false });
                 self.pgs.push(pg, Event::DeltaRead { round, chunk, delta });
             }
+        }
+    }
+
+    /// Answers a request for a difference if the chunk is damaged. A failed store gives no answer.
+    pub(crate) fn fail_difference(&mut self, pg: PgId, round: Round, chunk: ChunkId) {
+        if self.store.is_damaged(chunk) {
+            self.pgs.push(pg, Event::DeltaRead { round, chunk, delta: None });
         }
     }
 
@@ -233,7 +240,7 @@ impl DiskReader<'_> {
         });
     }
 
-    fn version_and_checksums(&self, chunk: ChunkId) -> Result<(Option<Version>, Sums), store::Poison> {
+    fn version_and_checksums(&self, chunk: ChunkId) -> Result<(Option<Version>, Sums), store::RowError> {
         let stored = self.store.checksums(chunk)?;
         Ok(stored.map_or((None, Sums::default()), |sums| (sums.version, Sums::Plain(sums.blocks))))
     }

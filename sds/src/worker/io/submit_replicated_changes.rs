@@ -82,7 +82,10 @@ impl StoreWriter<'_> {
             volatility,
             lane: if serving { Lane::Client } else { Lane::Replication },
         };
+        let is_plain = |pgs: &PgTable| !pgs.trees().contains_key(&write.chunk.vtree);
+        let may_replace = serving && self.store.is_damaged(write.chunk) && is_plain(self.pgs);
         self.submit(pg, ticket, |store| match view {
+            None if may_replace => store.apply_or_replace(change),
             None => store.apply(change),
             Some(view) => store.apply_through(change, &view),
         });
@@ -126,6 +129,19 @@ impl StoreWriter<'_> {
                 ticket,
                 Err("the primary's data for reconciling a chunk is not block-aligned".into()),
             ),
+        }
+    }
+
+    /// Begins the resync of a chunk. A damaged one is emptied, now that the primary has sent its blocks.
+    pub(crate) fn mark_unsynced(&mut self, pg: PgId, ticket: EffectTicket, chunk: ChunkId) {
+        let damaged = self.store.summary(chunk).filter(|_| self.store.is_damaged(chunk));
+        self.submit(pg, ticket, |store| store.mark_unsynced(pg, chunk));
+        if let Some(summary) = damaged.filter(|_| !self.store.is_damaged(chunk)) {
+            tracing::warn!(
+                %pg, device = %self.env.own.device, %chunk,
+                "replacing a chunk with unreadable metadata from another replica"
+            );
+            self.env.counters.repaired_blocks.fetch_add(summary.blocks().max(1), Ordering::Relaxed);
         }
     }
 

@@ -27,6 +27,8 @@ pub(crate) struct LocalReplica {
     /// The store refused a change. No further changes of this PG are submitted until the core clears the failure
     /// (safety rule S4).
     pub(crate) failed: bool,
+    /// The store's revision of its damaged chunks that the core knows.
+    pub(crate) damage_revision: u64,
     pub(crate) last_core_ticket: EffectTicket,
     pub(crate) journal: JournalSpans,
 }
@@ -42,6 +44,7 @@ impl LocalReplica {
             last_submitted: store::Ticket::default(),
             durable: store::Ticket::default(),
             failed: false,
+            damage_revision: 0,
             last_core_ticket: EffectTicket::default(),
             journal: JournalSpans::default(),
         }

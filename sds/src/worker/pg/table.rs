@@ -133,6 +133,18 @@ impl PgTable {
         self.events.extend(events);
     }
 
+    /// Tells the core whose event is next about its damaged chunks first, if they may have changed.
+    pub(crate) fn report_damage(&mut self, store: &Store) {
+        let revision = store.damage_revision();
+        if revision > 0
+            && let Some(&(pg, _)) = self.events.front()
+            && let Some(replica) = self.replicas.get_mut(&pg)
+            && std::mem::replace(&mut replica.damage_revision, revision) != revision
+        {
+            self.events.push_front((pg, Event::Damaged(store.damaged_chunks(pg))));
+        }
+    }
+
     /// Passes the next queued event to its core, which appends to `effects`. Returns the PG and its resync demand;
     /// `None` if the queue is empty.
     pub(crate) fn handle_next(

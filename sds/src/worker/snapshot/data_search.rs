@@ -13,7 +13,7 @@ use pflex_proto::{
 };
 
 use crate::{
-    store::{ChunkFilter, Store},
+    store::{ChunkFilter, RowError, Store},
     worker::{io::candidate_query::may_have_data, row_queue::RowQueue},
 };
 
@@ -74,9 +74,13 @@ impl DataSearch {
         }
         let (first_index, first_offset) = locate(self.from);
         while let Some(chunk) = self.rows.pop(store) {
-            let Ok(stack) = store.stack(chunk) else { break };
             let first = if chunk.index == first_index { (first_offset / BLOCK_SIZE) as u16 } else { 0 };
-            if let Some(block) = stack.and_then(|stack| stack.first_data(view, first)) {
+            let found = match store.stack(chunk) {
+                Ok(stack) => stack.and_then(|stack| stack.first_data(view, first)),
+                Err(RowError::Damaged { .. }) => Some(first),
+                Err(RowError::Poisoned(_)) => break,
+            };
+            if let Some(block) = found {
                 return Poll::Ready(Some(
                     chunk.index.0 * u64::from(CHUNK_SIZE) + u64::from(block) * u64::from(BLOCK_SIZE),
                 ));

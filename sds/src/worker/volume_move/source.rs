@@ -24,7 +24,7 @@ use super::copy_round_progress::{CopyStep, MoveRound, NO_SPACE};
 use crate::{
     checksummed_payload::Payload,
     replication::{ClientKey, ClientRead, Event, Extent, Head, Outcome, RequestId, Time},
-    store::{ChunkFilter, Poison, Store, end_of_tree},
+    store::{ChunkFilter, RowError, Store, end_of_tree},
     worker::{
         data_thread_context::Env,
         io::in_flight_requests::is_zeros,
@@ -95,7 +95,7 @@ impl VolumeMoves {
                 self.awaits_rows = true;
                 return;
             }
-            // If the store has failed, this round must never end.
+            // Without the chunk's row, this round must not end.
             let Ok(layers) = layers.map_or_else(|| store.layers_of(stack.id), Ok) else { return };
             for layer in layers.into_iter().filter_map(|layer| round.copied_as(layer)).collect::<BTreeSet<_>>() {
                 round.add(stack.pg, stack.id, CopyStep::Layer(layer));
@@ -273,7 +273,7 @@ fn list_operations(heads: &HeadLayers, pgs: &PgTable, tree: VtreeId, round: &mut
 type BlockSource = (Extent, Option<Arc<View>>);
 
 /// Returns the block runs of a copy step.
-fn pieces_of(store: &Store, part: &Tree, stack: ChunkId, step: CopyStep) -> Result<Vec<BlockSource>, Poison> {
+fn pieces_of(store: &Store, part: &Tree, stack: ChunkId, step: CopyStep) -> Result<Vec<BlockSource>, RowError> {
     Ok(match step {
         CopyStep::TransferOperation(_, layer) => {
             vec![(Extent { offset: 0, length: BLOCK_SIZE }, Some(Arc::new(part.view(layer))))]

@@ -77,7 +77,9 @@ impl Writer {
         let mut changes = Changes::default();
         for (key, location) in live {
             let at = (location.address() - start) as usize;
-            let bytes = match content.get(at..at + location.bytes()) {
+            // A record that looks damaged is read again, or one bad transfer would damage it for good.
+            let is_intact = |bytes: &&[u8]| heap::value_of(self.shared.salt, key, bytes).is_some();
+            let bytes = match content.get(at..at + location.bytes()).filter(is_intact) {
                 Some(bytes) => bytes.to_vec(),
                 None => area.read(location.address(), location.bytes())?.to_vec(),
             };

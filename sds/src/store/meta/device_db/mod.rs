@@ -4,7 +4,8 @@
 //! (`tables`) and logged in the mirrored `manifest`. The `anchor` commits both. They live in the `segments` of an `area`
 //! of units that the store grants. The `writer` commits, and the `cleaner` frees segments.
 //!
-//! A row whose record is damaged or unreadable reads as empty, which no decoder accepts.
+//! A row whose record is damaged reads as empty, which no decoder accepts. One that the disk fails to read is an error
+//! when it is read alone, and empty in a scan.
 
 mod anchor;
 mod area;
@@ -15,6 +16,7 @@ mod executor;
 mod heap;
 mod key;
 mod manifest;
+mod segment_scan;
 mod segments;
 mod tables;
 #[cfg(test)]
@@ -181,13 +183,23 @@ impl MetaStore for DeviceDb {
         Ok(())
     }
 
+    fn scan_unordered(
+        &self,
+        _: DeviceUuid,
+        table: Table,
+        visit: &mut dyn FnMut(&[u8], &[u8]) -> bool,
+    ) -> Result<(), MetaError> {
+        self.shared.scan_segments(table, visit);
+        Ok(())
+    }
+
     fn get(&self, _: DeviceUuid, table: Table, key: &[u8]) -> RowResult {
-        Ok(self.shared.timer.time(|| self.shared.get(table, key)))
+        self.shared.timer.time(|| self.shared.get(table, key))
     }
 
     fn get_async(&self, _: DeviceUuid, table: Table, key: Vec<u8>, done: RowRead) {
         let shared = Arc::clone(&self.shared);
-        self.executor.read(self.has_fast_reads(), move || Ok(shared.timer.time(|| shared.get(table, &key))), done);
+        self.executor.read(self.has_fast_reads(), move || shared.timer.time(|| shared.get(table, &key)), done);
     }
 
     fn has_fast_reads(&self) -> bool {
@@ -230,12 +242,12 @@ impl Shared {
             .store((tables.inline_bytes() + tables.directory.resident_bytes()) as u64, Ordering::Relaxed);
     }
 
-    fn get(&self, table: Table, key: &[u8]) -> Option<Vec<u8>> {
+    fn get(&self, table: Table, key: &[u8]) -> RowResult {
         let tables = self.tables();
         if tables::is_inline(table, key) {
-            return tables.get_inline(table, key).cloned();
+            return Ok(tables.get_inline(table, key).cloned());
         }
-        self.read_row(&tables, Key::new(table, key)?)
+        Key::new(table, key).map_or(Ok(None), |key| self.read_row(&tables, key))
     }
 
     fn scan(&self, table: Table, prefix: &[u8], visit: &mut dyn FnMut(&[u8], &[u8]) -> bool) {
@@ -254,7 +266,7 @@ impl Shared {
             let mut rows = keys.filter(|key| key.is_first_part()).map(|key| (key, key.to_bytes()));
             let next = rows.find(|(_, bytes)| bytes.as_slice() >= prefix);
             let Some((key, bytes)) = next.filter(|(_, bytes)| bytes.starts_with(prefix)) else { return };
-            let row = self.read_row(&tables, key).unwrap_or_default();
+            let row = self.read_row(&tables, key).ok().flatten().unwrap_or_default();
             drop(rows);
             drop(tables);
             if !visit(&bytes, &row) {
@@ -265,23 +277,24 @@ impl Shared {
     }
 
     /// Reads all parts of a row. Holding `tables` keeps them from being overwritten.
-    fn read_row(&self, tables: &Tables, mut key: Key) -> Option<Vec<u8>> {
+    fn read_row(&self, tables: &Tables, mut key: Key) -> RowResult {
         let (mut row, mut location) = (Vec::new(), tables.directory.get(key));
-        location?;
+        if location.is_none() {
+            return Ok(None);
+        }
         while let Some(at) = location {
             let record = self.area.read(at.address(), at.bytes());
             let record = record.inspect_err(|error| tracing::warn!(device = %self.uuid, %error, "cannot read a row"));
-            let Some(part) = record.as_ref().ok().and_then(|record| heap::value_of(self.salt, key, record)) else {
-                break;
-            };
+            let record = record.map_err(|error| MetaError { message: error.to_string() })?;
+            let Some(part) = heap::value_of(self.salt, key, &record) else { break };
             row.extend_from_slice(part);
             if !at.has_more() {
-                return Some(row);
+                return Ok(Some(row));
             }
             key = key.next_part();
             location = tables.directory.get(key);
         }
-        Some(Vec::new())
+        Ok(Some(Vec::new()))
     }
 }
 

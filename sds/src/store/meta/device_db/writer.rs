@@ -112,11 +112,12 @@ impl Writer {
     fn resolve(&self, batch: Batch) -> Result<Changes, Failure> {
         let mut rows = batch.rows;
         for (key, toggles) in batch.toggles {
-            match self.shared.get(Table::Index, &key) {
-                // A damaged row stays so, and the next open rebuilds it.
-                Some(row) if row.is_empty() => {}
-                row => rows.push((Table::Index, key, toggled(row.as_deref(), toggles))),
-            }
+            let row = match self.shared.get(Table::Index, &key) {
+                Ok(row) if row.as_ref().is_none_or(|row| !row.is_empty()) => toggled(row.as_deref(), toggles),
+                // The row misses these toggles, so it must not turn readable again. The next open rebuilds it.
+                Ok(_) | Err(_) => Some(Vec::new()),
+            };
+            rows.push((Table::Index, key, row));
         }
         let (mut changes, tables) = (Changes::default(), self.shared.tables());
         for (table, range) in batch.deleted {

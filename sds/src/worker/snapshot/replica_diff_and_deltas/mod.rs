@@ -19,7 +19,7 @@ use crate::{
         BlockRun, ChunkDelta, Event, Extent, LayerBlock, LayerSums, LiveLayer, Round, RunContent, Sums, Trees,
         VerifiedChunk,
     },
-    store::{BlockRange, LayerRun, Poison, Read, Run, Store},
+    store::{BlockRange, LayerRun, Read, RowError, Run, Store},
     worker::{
         io::store_reads::{DiskReader, ReadCompletion},
         snapshot::write_layer_and_barrier_gate::HeadLayers,
@@ -62,7 +62,7 @@ pub(crate) struct BadBlockSearch {
 }
 
 /// Returns a chunk's local block checksums, for each snapshot layer in use if `tree` is given.
-pub(crate) fn checksums(store: &Store, stack: ChunkId, tree: Option<Arc<Tree>>) -> Result<Sums, Poison> {
+pub(crate) fn checksums(store: &Store, stack: ChunkId, tree: Option<Arc<Tree>>) -> Result<Sums, RowError> {
     Ok(match tree {
         None => Sums::Plain(store.checksums(stack)?.map(|sums| sums.blocks).unwrap_or_default()),
         Some(tree) => {
@@ -82,7 +82,7 @@ impl DiskReader<'_> {
         theirs: &[LayerSums],
     ) {
         let version = self.store.chunk(chunk).and_then(|entry| entry.version);
-        let Ok(own) = layer_sums(self.store, chunk, &tree) else { return };
+        let Ok(own) = layer_sums(self.store, chunk, &tree) else { return self.fail_difference(pg, round, chunk) };
         let (differs, more) = truncate_runs(compare(&own, theirs), MAX_DELTA_BLOCKS);
         let mut read = |part: &DifferingRun| {
             (part.content == BlockContent::Data)
@@ -110,7 +110,12 @@ impl DiskReader<'_> {
         verifies: bool,
     ) {
         let version = self.store.chunk(chunk).and_then(|entry| entry.version);
-        let Ok(sums) = layer_sums(self.store, chunk, &tree) else { return };
+        let Ok(sums) = layer_sums(self.store, chunk, &tree) else {
+            if !verifies && self.store.is_damaged(chunk) {
+                self.pgs.push(pg, Event::UnreadableFound { round, chunk, version: None, blocks: Vec::new() });
+            }
+            return;
+        };
         let remaining_layers = sums.iter().rev().map(|sums| sums.layer).collect();
         let sums = verifies.then(|| Sums::Layers(Arc::clone(&tree), sums));
         let (bad, by_block) = (Vec::new(), false);
@@ -217,7 +222,7 @@ pub(crate) fn find_stored_block(
     }
 }
 
-fn layer_sums(store: &Store, stack: ChunkId, tree: &Tree) -> Result<Vec<LayerSums>, Poison> {
+fn layer_sums(store: &Store, stack: ChunkId, tree: &Tree) -> Result<Vec<LayerSums>, RowError> {
     let convert_sums = |sums: crate::store::LayerSums| {
         let crate::store::LayerSums { layer, written, zeroed, sums } = sums;
         LayerSums { layer, written, zeroed, sums }

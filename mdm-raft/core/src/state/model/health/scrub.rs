@@ -85,7 +85,8 @@ impl DeviceFaults {
         let counters = [
             of(
                 self.unreadable_blocks,
-                "reads of blocks that are unreadable on every replica: their data is lost until it is rewritten",
+                "reads of blocks that are unreadable on every replica in sync: their data is lost unless another \
+                 replica returns with it, or it is rewritten",
             ),
             of(
                 self.scrub_mismatches,
