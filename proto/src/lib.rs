@@ -7,6 +7,8 @@
 pub mod auth;
 pub mod codec;
 pub mod data;
+mod device_metadata;
+mod disk_health;
 pub mod dry_run_path_prefix;
 pub mod frame;
 pub mod grpc_error_status;

@@ -2,11 +2,13 @@
 # Measures how a storage server's memory and restart time grow with its data, at two sizes ten times apart, and what
 # paging metadata costs 4 KiB random IO. One real server with one copy, through NBD. Takes 15 minutes and 10 GB of disk.
 # usage: bench-store.sh [--size 2TiB] [--memory-limit 224MiB] [--snapshot-blocks 2] [--seconds 2] [--rounds 5]
-#                       [--baseline BINARY]
+#                       [--old-layout] [--baseline BINARY]
 #   --size             the larger size
 #   --memory-limit     the server's. The default is the smallest, and gives a cache of 16 MiB
 #   --snapshot-blocks  blocks of each chunk that are rewritten, each after a random one of the 126 snapshots
-#   --baseline         also runs this older build as the server of the smaller store, in alternating turns
+#   --old-layout       keeps the metadata in sds_local.db, and also measures a rebuild of the index
+#   --baseline         also runs this older build as the server of the smaller store, in alternating turns; implies
+#                      --old-layout
 #
 # What is synthetic: `store-fill` writes the chunks and the snapshots' blocks while the server is stopped, through the
 # real store and database, in the order of their offsets. Every row is full (256 checksums), but the data is zeros that
@@ -14,15 +16,15 @@
 # For the conversion, `store-fill` deletes the derived tables, which leaves the store as release 0.3.0 writes it.
 #
 # The IO jobs touch equally many blocks, all with real data: one in each chunk of a wide range, or 32 in each chunk of
-# a range a 32nd as large. The device leaves the page cache before each job. The wide jobs run twice: with the
-# database's files in the page cache, and with those evicted too. A small limit also shortens the journal, so the
-# comparison with the baseline runs without a limit.
+# a range a 32nd as large. The device leaves the page cache before each job. With the old layout, the wide jobs run
+# twice: with the files of sds_local.db in the page cache, and with those evicted too. A small limit also shortens the
+# journal, so the comparison with the baseline runs without a limit.
 set -euo pipefail
 shopt -s inherit_errexit
 . "$(dirname "$0")/../lib/lib.sh"
 . "$(dirname "$0")/../lib/cluster.sh"
 
-size=2TiB memory_limit=224MiB snapshot_blocks=2 seconds=2 rounds=5 baseline=''
+size=2TiB memory_limit=224MiB snapshot_blocks=2 seconds=2 rounds=5 baseline='' layout=()
 while [ $# -gt 0 ]; do
   case $1 in
     --size) size=$2; shift 2 ;;
@@ -30,7 +32,8 @@ while [ $# -gt 0 ]; do
     --snapshot-blocks) snapshot_blocks=$2; shift 2 ;;
     --seconds) seconds=$2; shift 2 ;;
     --rounds) rounds=$2; shift 2 ;;
-    --baseline) baseline=$2; shift 2 ;;
+    --old-layout) layout=(--old-layout); shift ;;
+    --baseline) baseline=$2 layout=(--old-layout); shift 2 ;;
     *) die "unknown argument $1 (see the usage in scripts/bench/bench-store.sh)" ;;
   esac
 done
@@ -136,7 +139,7 @@ paged_io() {
     for _ in $(seq "$rounds"); do
       io "$rw" narrow "$narrow" 32
       io "$rw" wide "$wide" 1024
-      io "$rw" evicted "$wide" 1024
+      [ ${#layout[@]} = 0 ] || io "$rw" evicted "$wide" 1024
     done
   done
   stop
@@ -155,19 +158,24 @@ paged_io() {
 measure() (
   chunks=$1 build=current; shift
   say "bench-store: $((chunks >> 10)) GiB"
-  cluster_start store 24000 --mdm 1 --sds 1 --device-size "$((chunks * 3 / 2 + 4096))MiB"
+  cluster_start store 24000 --mdm 1 --sds 1 --device-size "$((chunks * 3 / 2 + 4096))MiB" "${layout[@]}"
   volume_ready data "${chunks}MiB" || die "the volume cannot be opened"
   read -r tree volume < <("$pflex" volume show data -o json | jq -r '"\(.vtree_id) \(.id)"')
   stop
   # By default the server would allocate each chunk's megabyte of the disk.
   sed -i '/^\[\[device\]\]/a sparse = true' "$cluster_dir/sds1/config.toml"
+  # The key has had its effect, and an older build rejects it.
+  sed -i '/^self_contained/d' "$cluster_dir/sds1/config.toml"
   offline chunks "$tree" "$volume" "$chunks"
   for build in "$@"; do restarts; done
   build=current
   [ "$chunks" = "$large" ] || paged_io
-  start; stop
-  offline forget-index
-  timed_start converted
+  start
+  if [ ${#layout[@]} -gt 0 ]; then
+    stop
+    offline forget-index
+    timed_start converted
+  fi
 
   for n in $(seq "$snapshots"); do "$pflex" snapshot create "data@s$n" >/dev/null; done
   stop
@@ -210,13 +218,14 @@ report() {
   growth "processor time of a restart, ms, medians of 3" clean 300
   growth "  after a kill, $writes_before_kill writes before it" killed 300
   growth "  with the snapshots" layered-clean 300
-  growth "  of the one-time conversion" converted
+  [ ${#layout[@]} = 0 ] || growth "  of the one-time conversion" converted
   echo
   caches=$(figure current "$small" times-the-cache)
   line "4 KiB random IO at depth 32, medians of $rounds" IOPS "if it fits" ratio "" aim
   for rw in read write; do
     compare "${rw}s over $caches times the cache" current "$rw-wide" current "$rw-narrow" 0.7
-    compare "  with the database evicted from the page cache" current "$rw-evicted" current "$rw-narrow"
+    [ ${#layout[@]} = 0 ] ||
+      compare "  with the database evicted from the page cache" current "$rw-evicted" current "$rw-narrow"
     [ -z "$baseline" ] || compare "${rw}s that fit, and the baseline's" unlimited "$rw-narrow" baseline "$rw-narrow" 1
   done
 }

@@ -179,7 +179,7 @@ SERVERS = [
     graph("Metadata in memory", "bytes", "The index stays resident. The cache fills up to its share of memory_limit.",
           ("max by (pflex_device_id) (pflex_sds_index_usage_bytes)", "device {{pflex_device_id}}, index"),
           ("max by (pflex_device_id) (pflex_sds_cache_usage_bytes)", "device {{pflex_device_id}}, cache")),
-    graph("Metadata cache", "ops", "Each miss reads sds_local.db. If misses slow down IO, raise memory_limit.",
+    graph("Metadata cache", "ops", "Each miss reads from disk. If misses slow down IO, raise memory_limit.",
           (per_second("pflex_sds_cache_hits_total", "pflex_device_id"), "device {{pflex_device_id}}, hits"),
           (per_second("pflex_sds_cache_misses_total", "pflex_device_id"), "device {{pflex_device_id}}, misses")),
     graph("Process memory", "bytes", "All processes that are scraped.",

@@ -61,11 +61,11 @@ pflex_common::instruments! {
     CACHE_USAGE: UpDownCounter = "pflex.sds.cache.usage", "By", ["pflex.device.id"];
     /// Lookups in the metadata cache that found the chunk.
     CACHE_HITS: Counter = "pflex.sds.cache.hits", "{lookup}", ["pflex.device.id"];
-    /// Lookups in the metadata cache that had to read `sds_local.db`.
+    /// Lookups in the metadata cache that had to read the device's metadata from disk.
     CACHE_MISSES: Counter = "pflex.sds.cache.misses", "{lookup}", ["pflex.device.id"];
-    /// Reads of `sds_local.db` that were not prefetched, and so paused all IO of the device.
+    /// Reads of metadata that were not prefetched, and so paused all IO of the device.
     CACHE_BLOCKING_LOADS: Counter = "pflex.sds.cache.blocking_loads", "{read}", ["pflex.device.id"];
-    /// Received requests that wait for a read of `sds_local.db`, or behind one that does.
+    /// Received requests that wait for a read of metadata, or behind one that does.
     CACHE_WAITING: UpDownCounter = "pflex.sds.cache.waiting", "{request}", ["pflex.device.id"];
 
     /// Placement groups with a replica on the device, by role: `primary`, `backup` (secondary), or `joining`

@@ -13,9 +13,9 @@
 //! stores = ["91d2...", ...]
 //! made = ["mdm1", "mdm2", ...]
 //! ```
-//! Optional keys are `otlp`, the collector's endpoint; `no_mgmt`; the table `grafana`, with its `engine` and `port`;
-//! `added_mdms`, the number of MDMs that joined the initial ones; and `removed`, the directories of processes that were
-//! removed from the cluster.
+//! Optional keys are `otlp`, the collector's endpoint; `no_mgmt`; `old_layout`; the table `grafana`, with its `engine`
+//! and `port`; `added_mdms`, the number of MDMs that joined the initial ones; and `removed`, the directories of
+//! processes that were removed from the cluster.
 //!
 //! `made` lists the directories of the processes whose store was created. It never shrinks: a listed store that is
 //! missing was lost, and a lost MDM store is never recreated (safety rule S18).
@@ -79,6 +79,9 @@ pub(super) struct ClusterFile {
     /// `pflex up --no-mgmt` was given, and no `--mgmt` since.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) no_mgmt: bool,
+    /// `pflex up --old-layout` was given.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) old_layout: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) grafana: Option<Grafana>,
 }
@@ -114,6 +117,7 @@ impl ClusterFile {
             removed: BTreeSet::new(),
             otlp: None,
             no_mgmt: false,
+            old_layout: false,
             grafana: None,
         }
     }

@@ -70,7 +70,9 @@ fn sds(layout: &Layout, cluster_file: &ClusterFile, process: Process) -> Table {
     let size = i64::try_from(cluster_file.device_size_bytes).expect("a size on this machine's disks fits");
     let device = |number| {
         let path = text(layout.device_file(process, number).display());
-        Value::Table(table([("path", path), ("size_bytes", Value::Integer(size))]))
+        let mut entry = table([("path", path), ("size_bytes", Value::Integer(size))]);
+        entry.extend(cluster_file.old_layout.then(|| ("self_contained".to_owned(), Value::Boolean(false))));
+        Value::Table(entry)
     };
     table([
         ("name", text(process.name())),

@@ -234,7 +234,7 @@ fn all_pgs(rows: &serde_json::Value, wanted: impl Fn(&serde_json::Value) -> bool
 /// because of that (safety rule S19). Data is given up only by an explicit forced promotion (S12).
 #[test]
 fn what_was_written_after_a_backup_survives_a_restore_and_a_loss_is_named() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_with(crate::kit::OLD_LAYOUT);
     let backup = cluster.dir().join("backup").display().to_string();
     cluster.write(1);
     cluster.expect(0, &format!("cluster backup {backup}"));

@@ -1,10 +1,10 @@
-//! Servers start without their data directory, as when it is not mounted yet. No data is lost, the problem is reported,
-//! and the devices return to service when the directory is back.
+//! Servers whose devices are not self-contained start without their data directory, as when it is not mounted yet. No
+//! data is lost, the problem is reported, and the devices return to service when the directory is back.
 
 use serde_json::Value;
 
 use crate::kit::{
-    Cluster,
+    Cluster, OLD_LAYOUT,
     io::{disk, expect_static_data, wait_for_json, write_static_data},
 };
 
@@ -27,7 +27,7 @@ fn is_in_service(devices: &Value) -> bool {
 
 #[test]
 fn servers_without_their_data_directories_lose_nothing_and_serve_when_these_are_back() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_with(OLD_LAYOUT);
     let mut reader = disk(&cluster);
     write_static_data(&mut reader, STATIC_CHUNKS);
     let data = |name: &str| cluster.dir().join(name).join("data");

@@ -24,6 +24,9 @@ use pflex_admin::{Admin, pb::EntityKind};
 use pflex_common::{mdm::MdmClient, net::TlsContext};
 use pflex_testing::Ports;
 
+/// The flags of [`Cluster::start`], with devices that keep their metadata in their servers' data directories.
+pub(crate) const OLD_LAYOUT: &str = "--mdm 1 --sds 2 --sdc 1 --old-layout";
+
 pub(crate) struct Cluster {
     home: tempfile::TempDir,
     ports: Ports,
@@ -186,12 +189,24 @@ impl Cluster {
 
     /// Starts a daemon from another binary, such as that of an earlier release.
     pub(crate) fn start_daemon_of(&self, binary: &str, process: &str, environment: &[(&str, &str)]) -> Daemon {
+        Daemon(self.daemon_command(binary, process).envs(environment.iter().copied()).spawn().expect("the binary runs"))
+    }
+
+    /// Like `start_daemon`, and also returns the file that gets the daemon's log.
+    pub(crate) fn start_daemon_with_log(&self, process: &str) -> (Daemon, PathBuf) {
+        let path = self.home().join(format!("{process}.log"));
+        let log = std::fs::File::create(&path).expect("the home directory is writable");
+        let mut command = self.daemon_command(env!("CARGO_BIN_EXE_pflex"), process);
+        (Daemon(command.stderr(log).spawn().expect("the binary runs")), path)
+    }
+
+    fn daemon_command(&self, binary: &str, process: &str) -> Command {
         self.wait_for_killed();
         let config = self.dir().join(process).join("config.toml");
         let kind = process.trim_end_matches(|c: char| c.is_ascii_digit());
         let mut command = Command::new(binary);
         command.arg(kind).arg("--config").arg(config).env_clear().stdin(Stdio::null()).stderr(Stdio::null());
-        Daemon(command.envs(environment.iter().copied()).spawn().expect("the binary runs"))
+        command
     }
 
     /// Does not wait for the exit, so that several processes can be killed at once.

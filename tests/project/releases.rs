@@ -84,7 +84,8 @@ impl Drop for Sample {
 }
 
 /// Starts a cluster written by an earlier release, and checks that it has all its data, upgrades to the current
-/// formats, and survives a restart. Its port offset is below those of the other tests.
+/// formats, survives a restart, and needs no `sds_local.db` once its devices are converted. Its port offset is below
+/// those of the other tests.
 fn check_upgrade(commit: &str, port_offset: u16, users: &str, release: &str) {
     let sample = Sample { home: tempfile::tempdir().unwrap(), dir: tempfile::tempdir().unwrap() };
     unpack(&format!("{commit}.tar.gz"), sample.dir.path());
@@ -126,6 +127,16 @@ fn check_upgrade(commit: &str, port_offset: u16, users: &str, release: &str) {
         let candidates = [store.to_owned(), store.replacen('1', "0", 1)].map(|store| sample.dir.path().join(store));
         assert_uncompressed(candidates.iter().find(|store| store.exists()).unwrap());
     }
+
+    sample.expect(0, "device convert --all --yes --wait");
+    sample.expect(4, "cluster upgrade-check --to 0.4.0");
+    sample.expect(0, "down --dir DIR");
+    let databases =
+        fs::read_dir(sample.dir.path()).unwrap().map(|entry| entry.unwrap().path().join("data/sds_local.db"));
+    assert!(databases.filter(|database| fs::remove_dir_all(database).is_ok()).count() > 0);
+    start_and_compare("demo", &written);
+    start_and_compare("demo@upgraded", &in_snapshot);
+    assert!(!sample.expect(0, "event list").contains("refused"), "every device opens with its data");
 }
 
 /// Asserts that an MDM store is not compressed: some builds of 0.1.0 could not read it, which would prevent a

@@ -1,5 +1,7 @@
 # shellcheck shell=bash
 join sds --address 10.99.0.1 --device disk --device-size 1GiB
+# A self-contained device would block the downgrade that is checked at the end.
+sed -i '/^\[\[device\]\]/a self_contained = false' sds/sds.toml
 join sdc --address 10.99.0.1
 start sds
 start sdc

@@ -504,7 +504,7 @@ fn certificates(dir: &Path) {
 }
 
 /// Runs a script in its own network namespace and returns its output, or `None` if namespaces are unavailable.
-fn run_script(script: &str, dir: &Path, logs: &[&str]) -> Option<String> {
+pub(super) fn run_script(script: &str, dir: &Path, logs: &[&str]) -> Option<String> {
     let has_namespaces =
         Command::new("unshare").args(["--net", "ip", "link"]).output().is_ok_and(|it| it.status.success());
     if !has_namespaces {

@@ -72,7 +72,7 @@ fn wait_for_snapshots(cluster: &Cluster, names: &[&str]) {
 #[test]
 fn outages_are_caught_up_and_a_lower_retention_names_what_it_deletes() {
     let Some(faketime) = faketime() else { return };
-    let cluster = Cluster::start_with(SMALL);
+    let cluster = Cluster::start_with(&format!("{SMALL} --old-layout"));
     stopped_with_schedule(&cluster, "--every 1h --keep 2,5");
     let mut names = Vec::new();
     for (hours, name) in [(3, "demo@s.180"), (4, "demo@s.240"), (5, "demo@s.300")] {
@@ -121,7 +121,7 @@ fn a_schedule_that_cannot_run_degrades_the_cluster_until_it_has_caught_up() {
 
 #[test]
 fn a_calendar_is_checked_shown_and_kept_by_other_changes() {
-    let cluster = Cluster::start_with(SMALL);
+    let cluster = Cluster::start_with(&format!("{SMALL} --old-layout"));
     let create = "schedule create s --keep 4 --at 2:30 --on Sat-Sun";
     refused(&cluster, 2, &format!("{create} --timezone Mars/Olympus"), "Mars/Olympus");
     refused(&cluster, 2, &format!("{create} --every 7m"), "divides a day");

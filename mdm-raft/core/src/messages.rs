@@ -78,6 +78,8 @@ pub fn device(device: &Device) -> pb::Device {
         slow: device.slow.clone().unwrap_or_default(),
         draining_since_ms: device.draining.map(|since| since.wall_ms),
         refused: device.refused.as_ref().map(|refused| refused.why.clone()).unwrap_or_default(),
+        metadata: None,
+        disk: None,
     }
 }
 

@@ -1,6 +1,8 @@
 //! `identity.json`: the cluster that a data directory belongs to, and the newest cluster generation that the server has
 //! followed (safety rule S19). The file is replaced when either changes. Version 1:
 //! `{"version":1,"cluster":UUID,"generation":N}`.
+//!
+//! Self-contained devices store both too, so a server that has one does not depend on the file.
 
 use std::path::{Path, PathBuf};
 
@@ -8,7 +10,7 @@ use pflex_common::durable_file;
 use pflex_proto::ids::{ClusterGeneration, ClusterId};
 use serde::{Deserialize, Serialize};
 
-use super::SdsError;
+use super::{SdsError, devices::data_dir::UsedDevices};
 
 const VERSION: u32 = 1;
 
@@ -22,19 +24,48 @@ struct Persisted {
     generation: ClusterGeneration,
 }
 
+/// Returns the cluster that a server's data directory belongs to, if it says so.
+pub fn cluster_of(data_dir: &Path) -> Option<ClusterId> {
+    let content = std::fs::read(data_dir.join("identity.json")).ok()?;
+    serde_json::from_slice::<Persisted>(&content).ok().map(|found| found.cluster)
+}
+
 /// The cluster id, once known, and the cluster generation of this data directory.
 #[derive(Debug)]
 pub(super) struct Identity {
     path: PathBuf,
     /// The data directory is missing or not the real one, so nothing is written to it.
     read_only: bool,
+    /// The file has `cluster` and `generation`, or cannot get them.
+    is_saved: bool,
+    /// The devices store them too, so a file that cannot be written is no error.
+    is_on_devices: bool,
     cluster: Option<ClusterId>,
     generation: ClusterGeneration,
 }
 
 impl Identity {
+    /// Reads the identity file, and completes it from the devices. With `read_only` the data directory is missing or
+    /// not mounted, and no file may get in the way of the real one.
+    pub(super) fn load(dir: &Path, devices: &UsedDevices, read_only: bool) -> Result<Self, SdsError> {
+        let empty = || Self::new(dir.join("identity.json"));
+        let found = match if read_only && !dir.exists() { Ok(empty()) } else { Self::open(dir) } {
+            Ok(found) => Self { read_only, ..found },
+            Err(error) if devices.cluster().and_then(|cluster| devices.generation(cluster)).is_some() => {
+                tracing::warn!(%error, "taking the server's cluster from its devices");
+                Self { read_only: true, ..empty() }
+            }
+            Err(error) => return Err(error),
+        };
+        let cluster = found.cluster.or_else(|| devices.cluster());
+        let on_devices = cluster.and_then(|cluster| devices.generation(cluster));
+        let generation = found.generation.max(on_devices.unwrap_or_default());
+        let is_saved = found.is_saved && generation == found.generation;
+        Ok(Self { cluster, generation, is_saved, is_on_devices: on_devices.is_some(), ..found })
+    }
+
     /// Reads the identity file if there is one. Creates the data directory if necessary.
-    pub(super) fn open(dir: &Path) -> Result<Self, SdsError> {
+    fn open(dir: &Path) -> Result<Self, SdsError> {
         durable_file::create_dir(dir)?;
         let path = dir.join("identity.json");
         let Some(content) = durable_file::read_if_exists(&path)? else { return Ok(Self::new(path)) };
@@ -46,18 +77,18 @@ impl Identity {
                 found.version
             )));
         }
-        Ok(Self { cluster: Some(found.cluster), generation: found.generation, ..Self::new(path) })
-    }
-
-    /// Returns a read-only identity for a missing or unmounted data directory, so that no file gets in the way of the
-    /// real one. `cluster` comes from the devices' superblocks.
-    pub(super) fn without_dir(dir: &Path, cluster: ClusterId) -> Result<Self, SdsError> {
-        let found = if dir.exists() { Self::open(dir)? } else { Self::new(dir.join("identity.json")) };
-        Ok(Self { cluster: found.cluster.or(Some(cluster)), read_only: true, ..found })
+        Ok(Self { cluster: Some(found.cluster), generation: found.generation, is_saved: true, ..Self::new(path) })
     }
 
     const fn new(path: PathBuf) -> Self {
-        Self { path, read_only: false, cluster: None, generation: ClusterGeneration(0) }
+        Self {
+            path,
+            read_only: false,
+            is_saved: false,
+            is_on_devices: false,
+            cluster: None,
+            generation: ClusterGeneration(0),
+        }
     }
 
     pub(super) const fn cluster(&self) -> Option<ClusterId> {
@@ -86,13 +117,16 @@ impl Identity {
     }
 
     fn replace(&mut self, cluster: ClusterId, generation: ClusterGeneration) -> Result<(), SdsError> {
-        if self.cluster != Some(cluster) || self.generation != generation {
+        if !self.is_saved || self.cluster != Some(cluster) || self.generation != generation {
             let persisted = Persisted { version: VERSION, cluster, generation };
             let content = serde_json::to_vec(&persisted).expect("plain data serialises");
-            if !self.read_only {
-                durable_file::replace(&self.path, &content)?;
+            match if self.read_only { Ok(()) } else { durable_file::replace(&self.path, &content) } {
+                Err(error) if self.is_on_devices => {
+                    tracing::warn!(%error, "only the devices store the server's cluster")
+                }
+                written => written?,
             }
-            (self.cluster, self.generation) = (Some(cluster), generation);
+            (self.cluster, self.generation, self.is_saved) = (Some(cluster), generation, true);
         }
         Ok(())
     }
@@ -108,8 +142,7 @@ mod tests {
         let dir = parent.path().join("data");
         let (ours, other) = (ClusterId::from_bytes([3; 16]), ClusterId::from_bytes([4; 16]));
         for exists in [false, true] {
-            let mut identity = Identity::without_dir(&dir, ours).unwrap();
-            assert_eq!(identity.cluster(), Some(ours));
+            let mut identity = Identity::load(&dir, &UsedDevices::default(), true).unwrap();
             identity.save_generation(ours, ClusterGeneration(7)).unwrap();
             assert_eq!(identity.generation(), ClusterGeneration(7));
             assert_eq!(dir.exists(), exists);
@@ -117,7 +150,8 @@ mod tests {
             assert_eq!(std::fs::read_dir(&dir).unwrap().count(), 0);
         }
         Identity::open(&dir).unwrap().save_cluster(other).unwrap();
-        assert_eq!(Identity::without_dir(&dir, ours).unwrap().cluster(), Some(other), "the existing file is used");
+        let identity = Identity::load(&dir, &UsedDevices::default(), true).unwrap();
+        assert_eq!(identity.cluster(), Some(other), "the existing file is used");
     }
 
     #[test]

@@ -21,7 +21,7 @@ pub struct ConfigFile {
     pub name: String,
     /// The addresses of the MDMs, as host:port.
     pub mdm: Vec<Endpoint>,
-    /// The server's directory for its metadata database (`sds_local.db`) and its identity file.
+    /// The server's directory for its identity file, and for the metadata of devices that are not self-contained.
     pub data_dir: PathBuf,
     /// The advertised address of the data plane, which carries client IO and replication.
     #[serde(default = "default_data")]
@@ -84,6 +84,10 @@ pub struct DeviceFile {
     /// Allows backing storage whose space is not guaranteed: a thin volume or a copy-on-write file system.
     #[serde(default)]
     pub allow_thin: bool,
+    /// `false` formats the device with its metadata in the data directory, so that release 0.4.0 can open it.
+    /// Serialised only if set, because that release rejects the key.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub self_contained: Option<bool>,
 }
 
 fn size<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u64>, D::Error> {
@@ -115,7 +119,7 @@ const fn default_size_bytes() -> u64 {
     16 << 30
 }
 
-/// Smaller devices could not hold their journal and a few chunks.
+/// Smaller devices could not hold their journal, their metadata and a few chunks.
 pub const MIN_SIZE_BYTES: u64 = 256 << 20;
 /// Maximum devices per server. Each has a thread; the limit matches PowerFlex's.
 const MAX_DEVICES: usize = 64;
@@ -237,6 +241,7 @@ mod tests {
             sparse: false,
             format_if_blank: false,
             allow_thin: false,
+            self_contained: None,
         }
     }
 

@@ -9,14 +9,19 @@ use pflex_common::{
     monotonic_and_log_time::{MonotonicTime, wall_ms},
     telemetry::{export_failure, http_pages::Health, latency_histogram::Snapshot},
 };
-use pflex_proto::pb::{
-    ComponentKind, DeviceStats, HealthReport, Latency, LatencyBucket, Metric, RefusedDevice, SdsStats, SdsStatsRequest,
-    liveness_client::LivenessClient, sds_management_server::SdsManagement,
+use pflex_proto::{
+    ids::DeviceId,
+    pb::{
+        ComponentKind, DeviceStats, DiskInfo, DiskReport, HealthReport, Latency, LatencyBucket, MetadataLocation,
+        Metric, RefusedDevice, SdsStats, SdsStatsRequest, liveness_client::LivenessClient,
+        sds_management_server::SdsManagement,
+    },
 };
+use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 use tracing::debug;
 
-use super::Server;
+use super::{Server, devices::disk_health::Disks};
 use crate::{io_authorization::MAX_TIMESTAMP_AGE, worker::DeviceHandle};
 
 /// Interval between the server's health reports to the MDM.
@@ -27,8 +32,10 @@ const RATES_INTERVAL: Duration = Duration::from_secs(1);
 const REPORT_TIMEOUT: CallTimeouts = CallTimeouts::within(Duration::from_secs(5));
 
 /// Sends the server's health reports to the MDM until the task is aborted.
-pub(super) async fn report(server: Arc<Server>) {
+pub(super) async fn report(server: Arc<Server>, mut disks: watch::Receiver<Disks>) {
     loop {
+        let row = |(id, disk): (&DeviceId, &DiskInfo)| DiskReport { device_id: id.0, disk: Some(disk.clone()) };
+        let disk_reports = disks.borrow_and_update().iter().map(row).collect();
         let request = HealthReport {
             kind: ComponentKind::Sds.into(),
             id: server.id.0,
@@ -36,6 +43,7 @@ pub(super) async fn report(server: Arc<Server>) {
             process_id: server.process.as_bytes().to_vec(),
             metrics: metrics(&server),
             export_failure: export_failure(),
+            disks: disk_reports,
             ..HealthReport::default()
         };
         let call = |connection| {
@@ -46,7 +54,10 @@ pub(super) async fn report(server: Arc<Server>) {
         if let Err(error) = server.client.read(REPORT_TIMEOUT, call).await {
             debug!(%error, "cannot send the health report to the MDM");
         }
-        tokio::time::sleep(INTERVAL).await;
+        tokio::select! {
+            () = tokio::time::sleep(INTERVAL) => {}
+            Ok(()) = disks.changed() => {}
+        }
     }
 }
 
@@ -98,6 +109,7 @@ fn stats(device: &DeviceHandle) -> DeviceStats {
         why: failure.or_else(|| service_limitation(device)).unwrap_or_default(),
         rates: Some(counters.current_rates()),
         bad_tokens: counters.bad_tokens.load(Relaxed),
+        self_contained: counters.metadata.report().location() != MetadataLocation::DataDir,
         latencies: [
             ("client.read", &counters.read_latency),
             ("client.write", &counters.write_latency),

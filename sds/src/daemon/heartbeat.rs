@@ -132,7 +132,8 @@ async fn run_stream(
         StopOnDrop(tokio::spawn(send_heartbeats(Arc::clone(server), heartbeats, Arc::clone(&answered))));
     server.leader.send_replace(Some(connection));
     while let Some(reply) = tokio::time::timeout(REPLY_TIMEOUT, replies.message()).await.map_err(timed_out)?? {
-        let BeatReply { log_time_ms, term, newest_key_id, key_ids, scrubs, beat_sent_ms, .. } = reply;
+        let BeatReply { log_time_ms, term, newest_key_id, key_ids, scrubs, convert_device_ids, beat_sent_ms, .. } =
+            reply;
         let at = MonotonicTime::now();
         if max_stamp_age(at, std::mem::replace(&mut last, at), beat_sent_ms) > MAX_STAMP_DELAY {
             return Err(Status::deadline_exceeded(
@@ -148,6 +149,9 @@ async fn run_stream(
             let order = scrubs.iter().find(|order| order.device_id == device.own.device.0);
             let order = order.map(|order| ScrubOrder { pass: order.pass, bytes_per_second: order.bytes_per_second });
             device.try_send(Command::Scrub(order));
+            if convert_device_ids.contains(&device.own.device.0) {
+                device.try_send(Command::Convert);
+            }
         }
         // Also refetch the token keys if a data thread's full queue dropped them: the MDM signs with a new key only
         // once all threads have it (safety rule S21).
@@ -280,6 +284,7 @@ fn device_heartbeat(device: &crate::worker::DeviceHandle) -> DeviceBeat {
         room_bytes: device.counters.usable_bytes.load(Ordering::Relaxed),
         used_bytes: Some(device.counters.used_bytes.load(Ordering::Relaxed)),
         unreadable_chunks: device.counters.unreadable_chunks.load(Ordering::Relaxed),
+        metadata: Some(device.counters.metadata.report()),
         no_room: {
             let blocked_resync =
                 |(pg, device): (PgId, DeviceId)| CopyWithoutRoom { pg: Some(pg.into()), device_id: device.0 };

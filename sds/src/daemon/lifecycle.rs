@@ -30,8 +30,8 @@ use super::{
     cluster_id_and_generation::Identity,
     data_port,
     devices::{
-        self, hot_add, hung_data_thread_watchdog, reopen_all_on_write_error, serving_and_refused_list,
-        start_data_thread,
+        self, data_dir::UsedDevices, hot_add, hung_data_thread_watchdog, reopen_all_on_write_error,
+        serving_and_refused_list, start_data_thread,
     },
     grpc_ports, health_report_and_stats, heartbeat, mdm_reports,
     memory::{self, MemoryLimit},
@@ -68,15 +68,25 @@ pub(super) async fn serve(
     let process = ProcessId(uuid::Uuid::new_v4());
     let ports = Ports::bind(&config).await?;
     pflex_common::readiness_signal::announce_listening();
-    let LocalState { mut identity, client, without_dir } = LocalState::load(&config, tls, to_reinitialize).await?;
+    let LocalState { mut identity, client, is_database_missing } = tokio::select! {
+        () = shutdown.cancelled() => return Ok(ExitReason::Stopped),
+        loaded = LocalState::load(&config, tls, to_reinitialize) => loaded?,
+    };
     let addresses = ports.addresses(&config);
-    let registration = Registration { config: &config, client: &client, process, addresses, offered_to: 0.into() };
+    let registration = Registration {
+        config: &config,
+        client: &client,
+        process,
+        addresses,
+        offered_to: 0.into(),
+        open_catalogs: Default::default(),
+    };
 
     let memory = MemoryLimit::detect(&config);
     let opened_at = MonotonicTime::now();
-    let (cluster, id, devices::Devices { open, refused, meta }, known) = tokio::select! {
+    let (cluster, id, devices::Devices { open, refused, database }, known) = tokio::select! {
         () = shutdown.cancelled() => return Ok(ExitReason::Stopped),
-        opened = open(&registration, &mut identity, without_dir, to_reinitialize, memory) => opened?,
+        opened = open(&registration, &mut identity, is_database_missing, to_reinitialize, memory) => opened?,
     };
     telemetry::set_attribute(telemetry::CLUSTER, cluster);
     let registration::RegisteredDevices { ids, registered, generation, rows } = known;
@@ -85,6 +95,7 @@ pub(super) async fn serve(
     let common = start_data_thread::DataThreadSettings {
         cluster,
         sds: id,
+        generation,
         opened_at,
         registered,
         busy_poll: config.busy_poll,
@@ -114,12 +125,15 @@ pub(super) async fn serve(
     let until = Shutdown::new();
     let watching = until.clone().drop_guard();
     let watcher = map::watch(server.client.clone(), ComponentKind::Sds, id.0, until);
-    let watcher = map_catalog::CatalogWriter::new(&config.data_dir, id, (generation, registered)).spawn(watcher);
+    let watcher = match is_database_missing {
+        true => watcher,
+        false => map_catalog::CatalogWriter::new(&config.data_dir, id, (generation, registered)).spawn(watcher),
+    };
     let tasks = start_tasks(&server, &config, &watcher, ports.data, report_queue);
     let device_adder = hot_add::HotAdd {
         server: &server,
         config: &config,
-        meta,
+        database,
         registration,
         identity: &mut identity,
         rows,
@@ -184,33 +198,23 @@ impl Ports {
 struct LocalState {
     identity: Identity,
     client: MdmClient,
-    /// If the server's data directory is missing: the configured devices, all of them refused.
-    without_dir: Option<devices::Devices>,
+    /// Devices wait for `sds_local.db`, so nothing is written to the data directory.
+    is_database_missing: bool,
 }
 
 impl LocalState {
     async fn load(config: &SdsConfig, tls: &TlsContext, reinitialize: &BTreeSet<DeviceUuid>) -> Result<Self, SdsError> {
-        let inspection = (config.clone(), reinitialize.clone());
-        let inspection = tokio::task::spawn_blocking(move || devices::without_data_dir(&inspection.0, &inspection.1));
-        let without_dir = inspection.await.expect("inspecting the devices does not panic");
-        let name = format!("sds {}", config.name);
-        let (identity, client) = match &without_dir {
+        let devices = UsedDevices::inspect(config).await;
+        let is_database_missing = devices.miss_database(config, reinitialize);
+        let identity = Identity::load(&config.data_dir, &devices, is_database_missing)?;
+        let (name, members) = (format!("sds {}", config.name), config.mdm.clone());
+        let client = match is_database_missing {
+            true => MdmClient::new(name, members, tls),
             // The MDM client persists the list of MDMs, because all configured ones may have been replaced by the next
             // start.
-            None => (
-                Identity::open(&config.data_dir)?,
-                MdmClient::with_members_file(
-                    name,
-                    config.mdm.clone(),
-                    config.data_dir.join(MdmClient::MEMBERS_FILE),
-                    tls,
-                ),
-            ),
-            Some((cluster, _)) => {
-                (Identity::without_dir(&config.data_dir, *cluster)?, MdmClient::new(name, config.mdm.clone(), tls))
-            }
+            false => MdmClient::with_members_file(name, members, config.data_dir.join(MdmClient::MEMBERS_FILE), tls),
         };
-        Ok(Self { identity, client, without_dir: without_dir.map(|(_, refused)| refused) })
+        Ok(Self { identity, client, is_database_missing })
     }
 }
 
@@ -218,7 +222,7 @@ impl LocalState {
 async fn open(
     registration: &Registration<'_>,
     identity: &mut Identity,
-    without_dir: Option<devices::Devices>,
+    is_database_missing: bool,
     reinitialize: &BTreeSet<DeviceUuid>,
     memory: MemoryLimit,
 ) -> Result<(ClusterId, SdsId, devices::Devices, registration::RegisteredDevices), SdsError> {
@@ -227,10 +231,7 @@ async fn open(
         memory: Some(memory.budget_at_open(registration.config.devices.len())),
         ..registration.introduce(identity).await?
     };
-    let devices = match without_dir {
-        None => devices::open_all(registration.config, &context).await?,
-        Some(refused) => refused,
-    };
+    let devices = devices::open_all(registration.config, &context, is_database_missing).await?;
     let known = registration.register_devices(identity, &devices.open).await?;
     Ok((context.cluster, context.sds, devices, known))
 }
@@ -269,7 +270,9 @@ fn start_tasks(
     tasks.spawn(data_port::run(Arc::clone(server), data, watcher.clone()));
     tasks.spawn(heartbeat::run(Arc::clone(server)));
     tasks.spawn(snapshot_barrier_relay::run(Arc::clone(server)));
-    tasks.spawn(health_report_and_stats::report(Arc::clone(server)));
+    let (disk_sender, disks) = tokio::sync::watch::channel(devices::disk_health::Disks::new());
+    tasks.spawn(devices::disk_health::run(Arc::clone(server), disk_sender));
+    tasks.spawn(health_report_and_stats::report(Arc::clone(server), disks));
     tasks.spawn(mdm_reports::run(Arc::clone(server), reports));
     tasks
 }

@@ -33,8 +33,10 @@ use pflex_proto::ids::{ClusterGeneration, ClusterId, DeviceUuid, ProcessId, SdsI
 use tokio_util::sync::CancellationToken;
 use tracing::{error, warn};
 
+pub use cluster_id_and_generation::cluster_of;
 pub use config::{ConfigError, ConfigFile, DeviceFile, MIN_SIZE_BYTES, SdsConfig};
-pub use devices::{check_new_device, hot_add::Reload};
+pub use devices::{check_new_device, content::DiskContent, hot_add::Reload};
+pub use recovery::map_catalog::read_device_catalog;
 
 use crate::{
     store::{MetaError, OpenError},

@@ -4,15 +4,15 @@
 //! after the other. The valid copy with the higher sequence wins, so a torn write loses nothing. Sequences more than
 //! one apart indicate files that do not belong together.
 //!
-//! A copy is 4,096 bytes, little-endian, the first 108 of which are used:
+//! A copy is 4,096 bytes, little-endian, the first 116 of which are used:
 //! magic 8, format u32, crc u32 (CRC32C of all 4,096 with this field zero), own address u64, sequence u64, cluster 16,
 //! device uuid 16, device id u32, sds id u32, generation u64, incarnation u64, journal bytes u64, units u32, flags u32,
-//! metadata units u32 (0 before format 3).
+//! metadata units u32, cluster generation u64 (both 0 before format 3).
 //! On a raw disk, copy 0 shares its block with the start of the disk's [`Label`], which the checksum covers too.
 
 use pflex_proto::{
     codec::{CodecError, Reader, Wire},
-    ids::{ClusterId, DeviceId, DeviceUuid, Incarnation, SdsId},
+    ids::{ClusterGeneration, ClusterId, DeviceId, DeviceUuid, Incarnation, SdsId},
     sizes_and_chunk_to_pg::CHUNK_SIZE,
 };
 
@@ -141,6 +141,9 @@ pub struct Superblock {
     pub layered: bool,
     /// The device's metadata is on the device, not in `sds_local.db`. Implies `layered`. Never reset.
     pub self_contained: bool,
+    /// The newest cluster generation in which the device has registered (safety rule S19). Stored only if the device is
+    /// self-contained.
+    pub cluster_generation: ClusterGeneration,
 }
 
 /// The bit of the superblock's flags that stores [`Superblock::reinitialized`].
@@ -181,6 +184,7 @@ impl Superblock {
         self.geometry.units.encode(&mut out);
         (if self.reinitialized { REINITIALIZED } else { 0 }).encode(&mut out);
         self.geometry.metadata_units.encode(&mut out);
+        (if self.self_contained { self.cluster_generation.0 } else { 0 }).encode(&mut out);
         debug_assert_eq!(out.len(), ENCODED_BYTES);
         let mut buffer = AlignedBuffer::padded(&out);
         if let Some(label) = label {
@@ -189,6 +193,11 @@ impl Superblock {
         let crc = crc32c::crc32c(buffer.as_slice());
         buffer.as_mut_slice()[CRC_AT..CRC_AT + 4].copy_from_slice(&crc.to_le_bytes());
         buffer
+    }
+
+    /// Decodes copy 0 alone, which may be one change behind.
+    pub(crate) fn from_first_block(block: &[u8]) -> Result<Self, OpenError> {
+        Self::decode(block, 0)
     }
 
     fn decode(block: &[u8], address: u64) -> Result<Self, OpenError> {
@@ -228,9 +237,11 @@ impl Superblock {
             reinitialized: false,
             layered: false,
             self_contained: false,
+            cluster_generation: ClusterGeneration(0),
         };
         superblock.reinitialized = reader.get::<u32>()? & REINITIALIZED != 0;
         superblock.geometry.metadata_units = reader.get()?;
+        superblock.cluster_generation = ClusterGeneration(reader.get()?);
         Ok((superblock, own))
     }
 
@@ -324,5 +335,5 @@ impl Superblock {
     }
 }
 
-const ENCODED_BYTES: usize = 8 + 4 + 4 + 8 + 8 + 16 + 16 + 4 + 4 + 8 + 8 + 8 + 4 + 4 + 4;
-const _: () = assert!(ENCODED_BYTES == 108 && ENCODED_BYTES <= 440, "it fits the boot code area of an MBR");
+const ENCODED_BYTES: usize = 8 + 4 + 4 + 8 + 8 + 16 + 16 + 4 + 4 + 8 + 8 + 8 + 4 + 4 + 4 + 8;
+const _: () = assert!(ENCODED_BYTES == 116 && ENCODED_BYTES <= 440, "it fits the boot code area of an MBR");

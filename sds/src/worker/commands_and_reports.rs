@@ -41,6 +41,8 @@ pub(crate) enum Command {
     Memory(MemoryBudget),
     /// The scrub pass that this device should run; `None` if no pass is running.
     Scrub(Option<ScrubOrder>),
+    /// Makes the device self-contained. The MDM repeats it until the conversion has started.
+    Convert,
     /// The MDM leader's order to pause or resume IO for a snapshot barrier, and the channel for the answers.
     Barrier(CutOrder, mpsc::Sender<LayersReport>),
     /// The MDM leader's query for where a volume has data, and the channel for the answer.

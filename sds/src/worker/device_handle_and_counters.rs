@@ -20,6 +20,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use super::{
     commands_and_reports::Command,
+    metadata_status::MetadataStatus,
     stats::io_rates::{RateSample, Rates},
 };
 use crate::device::LatencyMeter;
@@ -47,8 +48,11 @@ pub(crate) struct DeviceCounters {
     pub(crate) waiting: AtomicBool,
     /// Why the device's store failed. Never cleared once set.
     pub(crate) poison: OnceLock<String>,
+    /// The device's path in the configuration.
+    pub(crate) path: OnceLock<std::path::PathBuf>,
     /// The device's data and journal files; unset for a raw disk.
     pub(crate) files: OnceLock<[std::path::PathBuf; 2]>,
+    pub(crate) metadata: MetadataStatus,
     /// PGs whose only in-sync replica is here and could not apply a write (safety rule S4).
     pub(crate) stuck_pgs: AtomicU32,
     /// The device has no space for another chunk.
@@ -235,7 +239,7 @@ impl DeviceCounters {
         match self.hung_ms.load(Ordering::Relaxed) {
             0 => self.poison.get().cloned().or_else(|| {
                 let disk = self.meter.oldest_in_flight(now).unwrap_or_default();
-                let waits = [("a disk operation", disk), ("a read of sds_local.db", self.row_wait())];
+                let waits = [("a disk operation", disk), ("a read of its metadata", self.row_wait())];
                 let (what, hung) = waits.into_iter().find(|(_, age)| *age > DISK_HANG_TIMEOUT)?;
                 Some(format!("{what} has hung for {}", format_duration(Duration::from_secs(hung.as_secs()))))
             }),

@@ -29,6 +29,7 @@ mod event_loop;
 mod gc;
 mod io;
 mod mdm_recovery_records;
+mod metadata_status;
 mod network;
 mod pacer;
 mod peers;

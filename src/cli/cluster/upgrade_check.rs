@@ -7,15 +7,15 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pflex_admin::mdm_read;
+use pflex_admin::{mdm_read, probe};
 use pflex_mdm_core::command::releases::{LAST_UNRECORDED_VERSION, command_version_of};
-use pflex_proto::pb::{ClusterStatus, ComponentKind, NvmeGateway, NvmeHost, Pool};
+use pflex_proto::pb::{ClusterStatus, ComponentKind, Device, MetadataLocation, NvmeGateway, NvmeHost, Pool, SdsRow};
 
 use super::{CommandEnv, LONG_TIMEOUT, fetch_status};
 use crate::{
-    cli::{nvme::paths, shared::id_to_name_lookup::list_all},
+    cli::{nvme::paths, shared::id_to_name_lookup::list_all, topology::probe::for_table},
     error::{Exit, Failure},
-    mdm_client::Freshness,
+    mdm_client::{Freshness, Session},
     output::{Document, Record},
 };
 
@@ -24,6 +24,8 @@ const THIS_RELEASE: &str = env!("CARGO_PKG_VERSION");
 const MAX_LAG: u64 = 1_024;
 /// A finding of the upgrade check names at most this many objects and counts the rest.
 const MAX_NAMES: usize = 12;
+/// The command version of the first release that opens self-contained devices.
+const SELF_CONTAINED_VERSION: u32 = 10;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(clap::Args, Debug)]
@@ -70,6 +72,12 @@ pub(super) async fn run(args: Args, env: &CommandEnv) -> Result<(), Failure> {
         let pools = mdm_read!(session, "list pools", fresh, Admin.list_pools(list_all(fresh)))?.pools;
         let pools: Vec<_> = pools.into_iter().filter_map(|row| row.pool).collect();
         let mut findings = run_checks(&status, &pools, &to);
+        if to.command_version < SELF_CONTAINED_VERSION {
+            let servers = mdm_read!(session, "list devices", fresh, Admin.list_sds(list_all(fresh)))?.sds;
+            let layouts = futures::future::join_all(servers.iter().map(|row| device_layouts(&session, row))).await;
+            let (outcome, detail) = check_devices(&layouts.concat(), &to);
+            findings.push(Finding { check: "devices", outcome, detail });
+        }
         let gateways = paths::gateways(&session, fresh).await?;
         if !gateways.is_empty() {
             let (outcome, detail) = check_gateways(&gateways, &paths::connected_hosts(&session).await?);
@@ -134,6 +142,38 @@ fn check_formats(status: &ClusterStatus, to: &Release) -> (CheckOutcome, String)
     }
     let used = used.max(LAST_UNRECORDED_VERSION);
     (CheckOutcome::Ok, format!("nothing newer than format {used} is stored; {name} reads up to {command_version}"))
+}
+
+/// Returns each device of a server, and whether it is self-contained; `None` if nobody can tell.
+async fn device_layouts(session: &Session, row: &SdsRow) -> Vec<(u32, Option<bool>)> {
+    let is_older = row.component.as_ref().is_some_and(|it| command_version_of(&it.version).is_some());
+    let known = |device: &Device| match device.metadata_location() {
+        Some(location) => Some(location != MetadataLocation::DataDir),
+        None => is_older.then_some(false),
+    };
+    // An MDM leader of an older release does not know.
+    let stats = match &row.sds {
+        Some(sds) if sds.alive && row.devices.iter().any(|device| known(device).is_none()) => {
+            for_table(&format!("server {}", sds.name), sds.addresses.as_ref(), session.tls(), probe::server).await
+        }
+        Some(_) | None => None,
+    };
+    let reported = |id| Some(stats.as_ref()?.devices.iter().find(|it| it.device_id == id)?.self_contained);
+    row.devices.iter().map(|device| (device.id, known(device).or_else(|| reported(device.id)))).collect()
+}
+
+fn check_devices(layouts: &[(u32, Option<bool>)], to: &Release) -> (CheckOutcome, String) {
+    let ids = |wanted| {
+        let ids: Vec<_> = layouts.iter().filter(|(_, is)| *is == wanted).map(|(id, _)| id.to_string()).collect();
+        (!ids.is_empty()).then(|| format_names(&ids.iter().map(String::as_str).collect::<Vec<_>>()))
+    };
+    match (ids(Some(true)), ids(None)) {
+        (Some(ids), _) => {
+            (CheckOutcome::Incompatible, format!("{} cannot open self-contained devices: {ids}", to.name))
+        }
+        (None, Some(ids)) => (CheckOutcome::Wait, format!("devices that are down may be self-contained: {ids}")),
+        (None, None) => (CheckOutcome::Ok, "no device is self-contained".into()),
+    }
 }
 
 fn check_quorum(status: &ClusterStatus) -> (CheckOutcome, String) {
@@ -245,6 +285,13 @@ mod tests {
         change(&mut status);
         let findings = run_checks(&status, &[], &parse_release("0.1.0").unwrap());
         findings.iter().filter(|one| one.outcome != CheckOutcome::Ok).map(|one| (one.check, one.outcome)).collect()
+    }
+
+    #[test]
+    fn a_device_that_is_or_may_be_self_contained_blocks_a_downgrade() {
+        let outcome = |second| check_devices(&[(1, Some(false)), (2, second)], &parse_release("0.4.0").unwrap()).0;
+        let expected = [CheckOutcome::Ok, CheckOutcome::Wait, CheckOutcome::Incompatible];
+        assert_eq!([Some(false), None, Some(true)].map(outcome), expected);
     }
 
     #[test]

@@ -4,10 +4,10 @@ use clap::Subcommand;
 use pflex_admin::{mdm_read, mdm_write};
 use pflex_proto::{
     ids::DeviceUuid,
-    pb::{AssignDeviceRequest, Device, EntityKind, RemoveDeviceRequest, ResetDeviceRequest},
+    pb::{AssignDeviceRequest, Device, EntityKind, MetadataLocation, RemoveDeviceRequest, ResetDeviceRequest},
 };
 
-use super::{device_stats, drain};
+use super::{convert, device_stats, drain};
 use crate::{
     cli::{
         CommandEnv,
@@ -47,7 +47,7 @@ pub(crate) enum Verb {
         #[command(flatten)]
         view: ViewArgs,
     },
-    /// Add an empty device to a pool. A server registers the devices listed in its configuration.
+    /// Add an empty device to a pool. To give a server a new disk, run `pflex setup add-disk` on its host.
     #[command(after_help = "Example:\n  pflex device add 3 --pool fast")]
     Add {
         /// The device id, as shown by `device list`.
@@ -59,6 +59,11 @@ pub(crate) enum Verb {
         #[arg(long)]
         if_not_exists: bool,
     },
+    /// Move the metadata of devices from their servers' data directories onto the devices, while they serve.
+    #[command(after_help = "A converted device is self-contained: it survives the loss of its server's boot disk.\n\
+        Releases up to 0.4.0 cannot open it, so this prevents a downgrade.\n\n\
+        Examples:\n  pflex device convert --all --wait\n  pflex device convert 3 4 --yes")]
+    Convert(convert::Args),
     /// Move all replicas off a device so that it can be removed.
     #[command(after_help = "Refused if the other devices of its pool cannot hold its replicas.\n\n\
         Example:\n  pflex device drain 3 --wait\n  pflex device remove 3 --yes")]
@@ -110,6 +115,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             mdm_write!(session, &what, Topology.assign_device(request))?;
             env.print(&Document::One(find(&session, id).await?))
         }
+        Verb::Convert(args) => convert::run(env, &session, args).await,
         Verb::Drain { id, how } => {
             drain::run(env, &session, &drain::DrainTarget::Device(id), &how).await?;
             env.print(&Document::One(find(&session, id).await?))
@@ -191,6 +197,9 @@ async fn list(env: &CommandEnv, session: &Session, sds: Option<String>, view: &L
 }
 
 fn record(device: &Device, server: &str, pools: &Names) -> Record {
+    let converting = device.metadata.as_ref().filter(|it| it.location() == MetadataLocation::Converting);
+    let disk = device.disk.clone().unwrap_or_default();
+    let known = |text: String| Some(text).filter(|text| !text.is_empty());
     Record::new(device.id)
         .sorted_by(server)
         .column("id", "ID", device.id)
@@ -207,6 +216,13 @@ fn record(device: &Device, server: &str, pools: &Names) -> Record {
             "SLOW",
             Some(&device.slow).filter(|why| !why.is_empty()).map_or(Value::Null, |why| Value::from(why.as_str())),
         )
+        .column("metadata", "METADATA", device.metadata_location().map(MetadataLocation::label))
+        .wide("converted_percent", "CONVERTED %", converting.map(|metadata| metadata.percent))
+        .column("model", "MODEL", known(disk.model))
+        .column("serial", "SERIAL", known(disk.serial))
+        .column("disk_health", "HEALTH", device.disk_health().label())
+        .wide("wear_percent", "WEAR %", disk.wear_percent)
+        .wide("disk_health_detail", "DISK REPORT", known(disk.detail))
         .wide("refused", "REFUSED", Some(device.refused.as_str()).filter(|why| !why.is_empty()))
         .wide("uuid", "UUID", DeviceUuid::from_slice(&device.uuid).ok().map(|uuid| uuid.to_string()))
 }

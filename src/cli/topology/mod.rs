@@ -1,9 +1,10 @@
 //! Commands for protection domains, fault sets, servers, devices and clients.
 
+pub(super) mod convert;
 pub(super) mod device;
 pub(super) mod device_stats;
 pub(super) mod domain;
-pub(super) mod drain;
+pub(crate) mod drain;
 pub(super) mod fault_set;
 pub(super) mod maintenance;
 pub(super) mod probe;

@@ -107,6 +107,9 @@ pub(crate) struct UpArgs {
     /// Size of each device, a sparse file; rounded up to whole MiB [default: 16GiB].
     #[arg(long, value_name = "SIZE", value_parser = parse_device_size)]
     device_size: Option<u64>,
+    /// Keep the metadata of new devices in their servers' data directories, as release 0.4.0 does.
+    #[arg(long)]
+    old_layout: bool,
 }
 
 pub(crate) fn up(args: UpArgs, options: &Options, trace: Trace) -> Result<(), Failure> {
@@ -220,6 +223,7 @@ impl Up {
         }
         let alive = child_processes::running_processes(&layout, &processes)?;
         cluster_file.no_mgmt = args.no_mgmt || cluster_file.no_mgmt && !args.mgmt;
+        cluster_file.old_layout |= args.old_layout;
         let former_grafana = cluster_file.grafana;
         cluster_file.grafana = match &args.grafana {
             Some(port) => Some(Grafana::choose(&cluster_file, *port)?),
@@ -339,7 +343,7 @@ impl Up {
         let opened = self.waiter(deadline).until_answering(&started, &tls).await?;
         self.waiter(deadline).until_serving(&session, &servers, &opened).await?;
         if !complete {
-            provision_and_await_health::create_pool(&session, counts.sds).await?;
+            provision_and_await_health::create_pool(&session, counts.sds, self.cluster_file.old_layout).await?;
             provision_and_await_health::create_volume(&session, clients.first().cloned()).await?;
             provision_and_await_health::require_authentication(&session).await?;
         }

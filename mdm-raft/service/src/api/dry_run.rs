@@ -73,6 +73,7 @@ const METHODS: &[&str] = &[
     "Snapshots/SetSchedule",
     "Snapshots/Shrink",
     "Snapshots/Undelete",
+    "Topology/ConvertDevice",
     "Topology/DeleteFaultSet",
     "Topology/Rebalance",
     "Topology/RemoveDevice",

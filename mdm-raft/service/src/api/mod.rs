@@ -11,6 +11,7 @@ mod auth;
 mod cluster;
 pub(crate) mod context;
 pub(crate) mod convert;
+mod device_conversion;
 mod dry_run;
 mod error;
 mod health;

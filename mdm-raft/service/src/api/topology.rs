@@ -183,6 +183,12 @@ impl Topology for Api {
         Ok(Response::new(pb::MaintenanceReply::default()))
     }
 
+    async fn convert_device(&self, request: Request<pb::ConvertDeviceRequest>) -> Reply<pb::ConvertDeviceReply> {
+        let pb::ConvertDeviceRequest { request, device_id } = request.into_inner();
+        self.order_conversion(request, DeviceId(device_id)).await?;
+        Ok(Response::new(pb::ConvertDeviceReply {}))
+    }
+
     async fn start_scrub(&self, request: Request<pb::StartScrubRequest>) -> Reply<pb::StartScrubReply> {
         let pb::StartScrubRequest { request, pool } = request.into_inner();
         self.propose_once(request, Body::StartScrub(proto::StartScrub { pool })).await?;

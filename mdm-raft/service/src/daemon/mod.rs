@@ -11,6 +11,7 @@ mod config;
 mod joining_store;
 mod restore;
 mod restored_ca;
+mod restored_catalog;
 mod run;
 mod secure_bootstrap;
 
@@ -19,5 +20,6 @@ pub use address_change::{NewAddress, ReaddressError, Readdressed, readdress};
 pub use config::{ConfigError, JoinFile, MdmConfig, MdmConfigFile, MemberFile};
 pub use restore::{RestoreError, Restored, check_restore, check_restore_from_servers, restore, restore_from_servers};
 pub use restored_ca::recertify;
+pub use restored_catalog::adopt_catalog;
 pub use run::{DaemonError, init, run};
 pub use secure_bootstrap::{BootstrapError, FIRST_MDM, InitialCredentials, bootstrap_secured};

@@ -14,36 +14,53 @@ use super::{BootstrapError, DaemonError, MdmConfig, secure_bootstrap::own_certif
 use crate::certificate_authority::{PublicKey, Signer};
 
 /// Creates a new CA in a store just made by [`super::restore`], and returns the MDM's certificates. Returns
-/// `None` if the cluster never had its own CA.
+/// `None` if the store names no CA of the cluster's own, unless `is_ca_lost` is the reason.
 ///
 /// # Errors
 /// See [`BootstrapError`].
-pub async fn recertify(config: &MdmConfig, key: &PublicKey) -> Result<Option<Certificates>, BootstrapError> {
-    let loopback = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-    let group =
-        RaftGroup::open(&config.dir, GroupConfig::new(config.cluster, config.id, loopback, &TlsContext::plaintext()));
-    let group = group.await.map_err(DaemonError::from)?;
-    let certificates = create_ca(config, &group, key).await;
+pub async fn recertify(
+    config: &MdmConfig,
+    key: &PublicKey,
+    is_ca_lost: bool,
+) -> Result<Option<Certificates>, BootstrapError> {
+    let group = open_privately(config).await?;
+    let certificates = create_ca(config, &group, key, is_ca_lost).await;
     group.shutdown().await;
     certificates
+}
+
+/// Opens a restored store as a Raft group that no other host can reach.
+pub(super) async fn open_privately(config: &MdmConfig) -> Result<RaftGroup, DaemonError> {
+    let loopback = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
+    let group = GroupConfig::new(config.cluster, config.id, loopback, &TlsContext::plaintext());
+    Ok(RaftGroup::open(&config.dir, group).await?)
+}
+
+/// Waits until the only member leads, and applies these commands.
+pub(super) async fn apply(group: &RaftGroup, bodies: Vec<Body>) -> Result<(), BootstrapError> {
+    group.leader().wait_for(|view| view.is_leader).await.map_err(|_| BootstrapError::NoLeader)?;
+    for body in [new_leadership(None)].into_iter().chain(bodies) {
+        if let Some(error) = group.propose(Command::internal(wall_ms(), body)).await?.error() {
+            return Err(BootstrapError::Refused(error.to_string()));
+        }
+    }
+    Ok(())
 }
 
 async fn create_ca(
     config: &MdmConfig,
     group: &RaftGroup,
     key: &PublicKey,
+    is_ca_lost: bool,
 ) -> Result<Option<Certificates>, BootstrapError> {
     let (_, newest) = group.read_stale(|state| state.trusted_cas().next_back().map(|newest| newest.generation.0));
-    let Some(generation) = newest.map(|newest| newest.saturating_add(1)) else { return Ok(None) };
+    let Some(generation) = newest.or(is_ca_lost.then_some(0)).map(|newest| newest.saturating_add(1)) else {
+        return Ok(None);
+    };
     let signer = Signer::self_signed(config.cluster, generation)?;
-    group.leader().wait_for(|view| view.is_leader).await.map_err(|_| BootstrapError::NoLeader)?;
     let certificate = signer.certificate().to_owned();
     let make = proto::MakeAuthority { certificate, key: signer.key(), between: String::new(), generation };
-    for body in [new_leadership(None), Body::MakeAuthority(make)] {
-        if let Some(error) = group.propose(Command::internal(wall_ms(), body)).await?.error() {
-            return Err(BootstrapError::Refused(error.to_string()));
-        }
-    }
+    apply(group, vec![Body::MakeAuthority(make)]).await?;
     // Keep trusting the older CAs, whose certificates servers and clients still present.
     let (_, authorities) = group.read_stale(|state| state.trusted_cas().map(|ca| ca.certificate.as_str()).collect());
     Ok(Some(Certificates { authorities, ..own_certificates(config, &signer, key)? }))

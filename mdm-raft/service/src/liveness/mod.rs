@@ -22,7 +22,7 @@ pub use handle::Liveness;
 pub use health_reports::Reports;
 
 pub(crate) use device::{DeviceHeartbeat, Resync};
-pub(crate) use handle::StreamId;
+pub(crate) use handle::{MetadataReports, StreamId};
 pub(crate) use health_reports::MAX_METRICS;
 pub(crate) use progress::ProgressReport;
 pub(crate) use tracker::{ParsedHeartbeat, ProcessStatus};

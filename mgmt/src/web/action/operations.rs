@@ -2,8 +2,9 @@
 
 use pflex_admin::{mdm_read, mdm_write};
 use pflex_proto::pb::{
-    ApproveSdcRequest, ClusterStatusRequest, DrainRequest, ListRequest, MaintenanceRequest, PoolRow, RebalanceRequest,
-    SdsRow, SetRebuildPolicyRequest, StartScrubRequest, TransferLeaderRequest, UserRole,
+    ApproveSdcRequest, ClusterStatusRequest, ConvertDeviceRequest, DrainRequest, ListRequest, MaintenanceRequest,
+    MetadataLocation, PoolRow, RebalanceRequest, SdsRow, SetRebuildPolicyRequest, StartScrubRequest,
+    TransferLeaderRequest, UserRole,
 };
 
 use super::{
@@ -89,6 +90,18 @@ pub(super) const ACTIONS: &[Action] = &[
         .in_rows_when(|subject| device_draining_is(&subject.poll.servers, subject.name, true))
         .prefill(|subject| Box::pin(offer_if(subject, device_draining_is, true)))
         .run(|call| Box::pin(drain_device(call, true))),
+    Action::new(
+        "devices/convert",
+        DEVICES,
+        "Convert",
+        "Moves its metadata onto the device, so that it survives the loss of its server's boot disk. This prevents a \
+         downgrade to 0.4.0 or older.",
+    )
+    .fields(&[DEVICE])
+    .destructive()
+    .in_rows_when(|subject| device_convertible_is(&subject.poll.servers, subject.name, true))
+    .prefill(|subject| Box::pin(offer_if(subject, device_convertible_is, true)))
+    .run(|call| Box::pin(convert_device(call))),
     Action::new("clients/approve", CLIENTS, "Approve", "Allows the client to use its mapped volumes.")
         .fields(&[CLIENT])
         .in_rows()
@@ -158,6 +171,12 @@ fn device_draining_is(servers: &[SdsRow], id: &str, wanted: bool) -> bool {
     devices.any(|device| Some(device.id) == id && device.draining_since_ms.is_some() == wanted)
 }
 
+fn device_convertible_is(servers: &[SdsRow], id: &str, wanted: bool) -> bool {
+    let (id, mut devices) = (id.parse().ok(), servers.iter().flat_map(|row| &row.devices));
+    let in_data_dir = Some(MetadataLocation::DataDir);
+    devices.any(|device| Some(device.id) == id && (device.metadata_location() == in_data_dir) == wanted)
+}
+
 fn successors(subject: &Subject<'_>) -> Prefill {
     let status = &subject.poll.status;
     let others = status.members.iter().filter(|member| member.id != status.leader && member.role != "learner");
@@ -219,6 +238,12 @@ async fn drain(call: Call<'_>, request: DrainRequest) -> Result<Done, ActionErro
         true => Done::new(format!("Draining: {} replicas left to move.{waits}", reply.copies_left)),
         false => Done::new("The drain was cancelled."),
     })
+}
+
+async fn convert_device(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
+    let device_id = params.number("device")?;
+    mdm_write!(caller, Topology.convert_device(ConvertDeviceRequest { request: None, device_id }))?;
+    Ok(Done::new(format!("The conversion of device {device_id} was started.")))
 }
 
 async fn approve(Call { caller, params, .. }: Call<'_>, approved: bool) -> Result<Done, ActionError> {

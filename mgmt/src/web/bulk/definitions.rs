@@ -166,6 +166,15 @@ pub(super) const BULK_ACTIONS: &[BulkAction] = &[
     },
     BulkAction {
         list: List::Devices,
+        verb: "convert",
+        title: "Convert",
+        description: "Moves their metadata onto the devices. This prevents a downgrade to 0.4.0 or older.",
+        repeats: "devices/convert",
+        scope: Scope::Each("device"),
+        inputs: &[],
+    },
+    BulkAction {
+        list: List::Devices,
         verb: "drain",
         title: "Drain",
         description: "Permanently moves all their replicas to other devices.",

@@ -11,7 +11,9 @@ const fn keys(list: List) -> &'static str {
              bytes_per_second copies labels"
         }
         List::Servers => "name state used_bytes iops bytes_per_second devices joining address version labels",
-        List::Devices => "id state server pool used_bytes iops bytes_per_second path remark labels",
+        List::Devices => {
+            "id state server pool used_bytes iops bytes_per_second path model serial disk_health metadata remark labels"
+        }
         List::Clients => "name state approved volumes iops bytes_per_second address version labels",
         List::Schedules => "name state secure every_minutes at on time_zone keep next_at volumes failure labels",
         List::Alerts => "id state severity object text raised_at resolved_at acknowledged_by",

@@ -59,6 +59,8 @@ pub(crate) struct PollResult {
     /// Files of refused devices have changed, or an operator has accepted the stale ones: opening them is worth
     /// retrying.
     pub(crate) changed: bool,
+    /// `sds_local.db` is among the changed files.
+    pub(crate) database_changed: bool,
     /// Devices that the MDM allows to be reinitialised as empty.
     pub(crate) to_reinitialize: BTreeSet<DeviceUuid>,
 }
@@ -72,7 +74,8 @@ impl RefusedDeviceWatch {
     /// Reports the refused devices to the MDM, and checks whether any can be opened or reinitialised.
     pub(crate) async fn poll(&mut self, server: &Server, config: &SdsConfig, refused: &[RefusedDevice]) -> PollResult {
         let files = fingerprints(config, refused).await;
-        let mut polled = PollResult { changed: files != self.files, to_reinitialize: BTreeSet::new() };
+        let (changed, database_changed) = (files != self.files, files.first() != self.files.first());
+        let mut polled = PollResult { changed, database_changed, to_reinitialize: BTreeSet::new() };
         self.files = files;
         let may_reinitialize = MonotonicTime::now().since(self.since) >= REINITIALIZE_DELAY;
         for device in refused {
@@ -134,8 +137,8 @@ async fn report_refusal(
     server.client.write(REQUEST_TIMEOUT, call).await
 }
 
-/// Returns the fingerprints of all files of the refused devices. Uses a blocking thread, because their file system may
-/// hang.
+/// Returns the fingerprints of `sds_local.db`, and then of all files of the refused devices. Uses a blocking thread,
+/// because their file system may hang.
 async fn fingerprints(config: &SdsConfig, refused: &[RefusedDevice]) -> Vec<Fingerprint> {
     let of_device = |device: &RefusedDevice| {
         let FileConfig { path, journal_path, .. } = FileConfig::default_layout(&device.file.path);

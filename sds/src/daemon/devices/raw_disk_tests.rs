@@ -145,7 +145,8 @@ async fn a_server_without_any_device_reports_the_disk_that_may_still_appear() {
     let (foreign, late) = (device(dir.path()), DeviceFile { path: dir.path().join("late"), ..device(dir.path()) });
     std::fs::write(&foreign.path, [7; 4096]).unwrap();
     std::os::unix::fs::symlink(dir.path().join("absent"), &late.path).unwrap();
-    let error = open_all(&config(dir.path(), vec![foreign, late]), &open_context(1)).await.map(drop).unwrap_err();
+    let error =
+        open_all(&config(dir.path(), vec![foreign, late]), &open_context(1), false).await.map(drop).unwrap_err();
     assert!(matches!(error, SdsError::Device { source: OpenError::Missing, .. }), "{error}");
 }
 

@@ -3,20 +3,24 @@
 use std::{sync::Arc, time::Duration};
 
 use pflex_common::{map, monotonic_and_log_time::MonotonicTime, net::TlsContext};
-use pflex_proto::ids::{ClusterId, DeviceId, Member, Revision, SdsId};
+use pflex_proto::ids::{ClusterGeneration, ClusterId, DeviceId, Member, Revision, SdsId};
 use tokio::sync::mpsc;
 
 use super::OpenDevice;
 use crate::{
-    daemon::{SdsError, Server},
+    daemon::{SdsError, Server, recovery::map_catalog::DeviceCopy},
     device::FileConfig,
     worker::{self, Command, DeviceHandle, Report, WorkerConfig},
 };
+
+/// How often the catalog is offered to a device without a new map: it may have been converted, or found room.
+const CATALOG_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The settings shared by devices that were opened and registered together.
 pub(crate) struct DataThreadSettings {
     pub(crate) cluster: ClusterId,
     pub(crate) sds: SdsId,
+    pub(crate) generation: ClusterGeneration,
     pub(crate) opened_at: MonotonicTime,
     /// The revision of the first cluster map that has these devices' registration.
     pub(crate) registered: Revision,
@@ -30,7 +34,8 @@ impl DataThreadSettings {
     pub(crate) fn start(&self, device: DeviceId, open: OpenDevice) -> Result<DeviceHandle, SdsError> {
         let OpenDevice { file, mut store, opened } = open;
         let FileConfig { path, journal_path, .. } = FileConfig::default_layout(&file.path);
-        store.mark_registered(device).map_err(|source| SdsError::Device { path: file.path, source })?;
+        let marked = store.mark_generation(self.generation).and_then(|()| store.mark_registered(device));
+        marked.map_err(|source| SdsError::Device { path: file.path, source })?;
         let own = Member { device, sds: self.sds, incarnation: opened.superblock.incarnation };
         let worker = WorkerConfig {
             cluster: self.cluster,
@@ -45,6 +50,7 @@ impl DataThreadSettings {
             reports: self.reports.clone(),
         };
         let handle = worker::spawn(worker).map_err(SdsError::Threads)?;
+        handle.counters.path.get_or_init(|| path.clone());
         if let Some(journal) = journal_path {
             handle.counters.files.get_or_init(|| [path, journal]);
         }
@@ -52,16 +58,30 @@ impl DataThreadSettings {
     }
 }
 
-/// Forwards each cluster map to one device. Every device has its own task, so that a hung one cannot block the others.
+/// Forwards each cluster map to one device, after storing it there. Every device has its own task, so that a hung one
+/// cannot block the others.
 pub(crate) async fn feed_maps(server: Arc<Server>, device: DeviceHandle, mut watcher: map::Watcher) {
-    while watcher.changed().await.is_ok() {
-        let Some(map) = watcher.borrow_and_update().clone() else { continue };
+    let mut catalog = DeviceCopy::new(device.own);
+    loop {
+        let (map, is_new) = match tokio::time::timeout(CATALOG_INTERVAL, watcher.changed()).await {
+            Ok(Ok(())) => (watcher.borrow_and_update().clone(), true),
+            Ok(Err(_closed)) => return,
+            Err(_elapsed) => (watcher.borrow().clone(), false),
+        };
+        let Some(map) = map else { continue };
         if map.generation != server.generation {
             // The cluster was restored from a backup. No device may act on the restored map before this server has
             // reported its newer state to the MDM, so restart (safety rule S19).
             return server.restored.cancel();
         }
-        device.send(Command::Map(map)).await;
+        if let Some(medium) = device.counters.metadata.catalog().filter(|_| device.counters.poison.get().is_none())
+            && catalog.record(medium, &map).await
+        {
+            device.counters.metadata.note_catalog_stored();
+        }
+        if is_new {
+            device.send(Command::Map(map)).await;
+        }
     }
 }
 

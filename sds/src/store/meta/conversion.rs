@@ -19,7 +19,10 @@ use super::{
 };
 #[cfg(test)]
 use crate::store::tests::{Bug, is_injected};
-use crate::store::{Poison, Store, Superblock, error::MetaError, write_pipeline::Event};
+use crate::{
+    device::{DeviceError, OpKind},
+    store::{OpenError, Poison, Store, Superblock, error::MetaError, write_pipeline::Event},
+};
 
 /// The tables in the order in which they are copied.
 const TABLES: [Table; 6] = [Table::Devices, Table::Pgs, Table::Configs, Table::Notes, Table::Index, Table::Chunks];
@@ -83,6 +86,28 @@ impl Store {
     /// # Errors
     /// The device is unchanged on error.
     pub fn start_conversion(&mut self) -> Result<(), ConversionError> {
+        self.databases.lacks_file_space = false;
+        self.check_conversion()?;
+        if self.databases.own.is_some() {
+            return Ok(());
+        }
+        let databases = &self.databases;
+        let own = DeviceDb::create(Arc::clone(&databases.device), &self.superblock, &[], Some(&databases.server));
+        if let Err(OpenError::Device(DeviceError::Io { kind: OpKind::Allocate, .. })) = own {
+            self.databases.lacks_file_space = true;
+            return self.check_conversion();
+        }
+        self.databases.own = Some(own.map_err(|error| self.poisoned_by("creating the metadata area", error))?);
+        self.databases.conversion = Some(Conversion::Growing);
+        self.advance();
+        Ok(())
+    }
+
+    /// Checks whether [`Self::start_conversion`] would succeed.
+    ///
+    /// # Errors
+    /// With the reason why it would not.
+    pub fn check_conversion(&self) -> Result<(), ConversionError> {
         if let Some(poison) = self.poison() {
             return Err(poison.clone().into());
         }
@@ -91,15 +116,11 @@ impl Store {
         }
         let needed = DeviceDb::units_for(wanted_bytes(self.row_bytes(), Sizes::default()));
         let free = self.space.available().saturating_sub(self.space.spare);
+        let free = if self.databases.lacks_file_space { 0 } else { free };
         if free < needed {
             let bytes = |units| units as u64 * u64::from(CHUNK_SIZE);
             return Err(ConversionError::NoRoom { needed: bytes(needed), free: bytes(free) });
         }
-        let databases = &self.databases;
-        let own = DeviceDb::create(Arc::clone(&databases.device), &self.superblock, &[], Some(&databases.server));
-        self.databases.own = Some(own.map_err(|error| self.poisoned_by("creating the metadata area", error))?);
-        self.databases.conversion = Some(Conversion::Growing);
-        self.advance();
         Ok(())
     }
 
@@ -119,6 +140,11 @@ impl Store {
                     self.meta = Arc::clone(&self.databases.server);
                 }
                 self.copied(Some(Cursor::default()));
+            }
+            // Clients or the file system took the space that was free at the start. The area is still unused.
+            (Some(Conversion::Growing), Some(own)) if self.space.available() <= self.space.spare => {
+                own.units().into_iter().for_each(|unit| self.space.deallocate(unit, false));
+                (self.databases.own, self.databases.conversion) = (None, None);
             }
             (Some(Conversion::Copied), Some(own)) if is_idle => {
                 let own = Arc::clone(own);

@@ -67,6 +67,7 @@ pub(crate) fn publish(
     let stats = store.stats();
     let unit = u64::from(pflex_proto::sizes_and_chunk_to_pg::CHUNK_SIZE);
     let counters = &env.counters;
+    counters.metadata.publish(store);
     counters.stuck_pgs.store(stuck, Ordering::Relaxed);
     counters.pgs_primary.store(roles[0], Ordering::Relaxed);
     counters.pgs_secondary.store(roles[1], Ordering::Relaxed);

@@ -38,7 +38,7 @@ pub(in crate::cli) async fn restore(
     args: ConfirmArgs,
 ) -> Result<(), Failure> {
     let what = format!("restore {}", backup.display());
-    let (file, is_new) = flags.config(config)?;
+    let (file, is_new) = flags.config(config, None)?;
     let checked = verify(backup)?;
     ensure_no_leader(&file, &what).await?;
     if args.dry_run {
@@ -60,7 +60,7 @@ pub(in crate::cli) async fn restore(
         save_config(config, &file)?;
     }
     let restored = daemon::restore(&file.resolved, backup).map_err(|error| failure(&what, error))?;
-    finish(env, &file, config, &restored).await
+    finish(env, &file, config, &restored, false).await
 }
 
 pub(crate) async fn ensure_no_leader(file: &MdmFile, what: &str) -> Result<(), Failure> {
@@ -88,12 +88,13 @@ pub(crate) async fn finish(
     file: &MdmFile,
     config: &Path,
     restored: &Restored,
+    is_ca_lost: bool,
 ) -> Result<(), Failure> {
     // Check the MDM's certificate now: a backup has no CA key with which the MDM could renew an expired one.
     let is_unusable =
         |dir: &&Path| !dir.join(SERVER_CERTIFICATE).exists() || Certificates::at(dir.into()).is_out_of_date(wall_ms());
     if let Some(dir) = file.tls.as_deref().filter(is_unusable) {
-        replace_certificates(file, dir).await?;
+        replace_certificates(file, dir, is_ca_lost).await?;
     }
     eprintln!("restored; next: start the MDM with `pflex mdm --config {}`, start every server,", config.display());
     eprintln!("run `pflex cluster end-recovery`, and add other MDMs with `pflex cluster add-node`");
@@ -106,7 +107,7 @@ pub(crate) async fn finish(
 }
 
 /// Issues new certificates to an MDM whose own were lost with its store or have expired.
-async fn replace_certificates(file: &MdmFile, dir: &Path) -> Result<(), Failure> {
+async fn replace_certificates(file: &MdmFile, dir: &Path, is_ca_lost: bool) -> Result<(), Failure> {
     let failed = |why: String| {
         Failure::new(Exit::Failed, format!("create certificates in {}: {why}", dir.display()))
             .remedy("empty the data directory and restore again")
@@ -116,15 +117,17 @@ async fn replace_certificates(file: &MdmFile, dir: &Path) -> Result<(), Failure>
     let key = key.ok_or_else(|| {
         failed("the existing private key has an unsupported type for this MDM's TLS certificate".to_owned())
     })?;
-    match daemon::recertify(&file.resolved, &key).await.map_err(|error| failed(error.to_string()).cause(error))? {
+    let given = daemon::recertify(&file.resolved, &key, is_ca_lost).await;
+    match given.map_err(|error| failed(error.to_string()).cause(error))? {
         None => eprintln!("put the certificate and key from your own CA into {}", dir.display()),
         Some(given) => {
             certificates.write(&given)?;
             let ca_file = dir.join(CA_CERTIFICATE);
-            eprintln!(
-                "the cluster has a new CA: copy {} to every other process and restart that process",
-                ca_file.display()
-            );
+            let next = match is_ca_lost {
+                true => "let every other process join again, with `pflex cluster join-token create --name`".to_owned(),
+                false => format!("copy {} to every other process and restart that process", ca_file.display()),
+            };
+            eprintln!("the cluster has a new CA: {next}");
         }
     }
     Ok(())

@@ -8,6 +8,8 @@ use pflex_common::{
     tls_pem_files::CA_CERTIFICATE,
 };
 use pflex_mdm::daemon;
+use pflex_proto::ids::ClusterId;
+use pflex_sds::daemon::read_device_catalog;
 
 use super::restore::{ensure_no_leader, failure, finish};
 use crate::{
@@ -30,15 +32,19 @@ set up again: users and keys, snapshot schedules, labels, access limits, setting
 
 /// The flags of a restore without a backup, or without a configuration.
 #[derive(clap::Args, Clone, Debug)]
+#[command(group(clap::ArgGroup::new("cluster_id").multiple(true)))]
 pub(in crate::cli) struct FromServers {
     /// Rebuild the cluster from its storage servers alone, without a backup.
     #[arg(long, conflicts_with = "file")]
     from_servers: bool,
     /// With --from-servers and TLS, or with --address: `tls/ca-cert.pem` of any storage server.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", group = "cluster_id")]
     ca: Option<PathBuf>,
-    /// With --ca, if the configuration is lost too: write a new one for an MDM reachable at this address.
-    #[arg(long, value_name = "HOST", requires_all = ["ca", "data_dir"], value_parser = parse_host)]
+    /// With --from-servers and TLS, if the servers' certificates are lost too: a data disk that no server has open.
+    #[arg(long, value_name = "PATH", group = "cluster_id", conflicts_with = "file")]
+    device: Option<PathBuf>,
+    /// With --ca or --device, if the configuration is lost too: write a new one for an MDM reachable at this address.
+    #[arg(long, value_name = "HOST", requires_all = ["cluster_id", "data_dir"], value_parser = parse_host)]
     address: Option<String>,
     /// With --address: directory for that MDM's store and certificates.
     #[arg(long, value_name = "DIR", requires = "address")]
@@ -47,18 +53,29 @@ pub(in crate::cli) struct FromServers {
 
 impl FromServers {
     /// Returns the MDM's configuration, and whether it is a new one that [`save_config`] must write.
-    pub(super) fn config(&self, path: &Path) -> Result<(MdmFile, bool), Failure> {
-        match (&self.address, &self.data_dir, &self.ca) {
-            (Some(address), Some(dir), Some(ca)) => {
-                Ok((new_member_config(path, address, dir, &read_certificates(ca)?)?, true))
-            }
-            _ => Ok((MdmFile::load(path)?, false)),
-        }
+    pub(super) fn config(&self, path: &Path, of_device: Option<ClusterId>) -> Result<(MdmFile, bool), Failure> {
+        let (Some(address), Some(dir)) = (&self.address, &self.data_dir) else {
+            return Ok((MdmFile::load(path)?, false));
+        };
+        let pem = self.ca.as_deref().map(read_certificates).transpose()?;
+        let of_ca = pem.and_then(|pem| cluster_cas(&pem).into_keys().next()).map(|(cluster, _)| cluster);
+        // A CA that is not the cluster's own could not certify the new MDM.
+        Ok((new_member_config(path, address, dir, if self.ca.is_some() { of_ca } else { of_device })?, true))
     }
 
     pub(crate) async fn run(self, env: &CommandEnv, config: &Path, args: ConfirmArgs) -> Result<(), Failure> {
         let given = self.ca.as_deref().map(read_certificates).transpose()?;
-        let (file, new_config) = self.config(config)?;
+        let catalog = self.device.as_deref().map(read_device_catalog).transpose();
+        let catalog =
+            catalog.map_err(|error| Failure::new(Exit::Conflict, format!("{OPERATION}: {error}")).cause(error))?;
+        let of_device = catalog.as_ref().and_then(|(map, _)| ClusterId::from_slice(&map.cluster_id).ok());
+        let (file, new_config) = self.config(config, of_device)?;
+        if let Some(found) = of_device.filter(|found| *found != file.resolved.cluster()) {
+            let expected = file.resolved.cluster();
+            let why =
+                format!("{OPERATION}: the device belongs to cluster {found}, but the configuration has {expected}");
+            return Err(Failure::new(Exit::Conflict, why));
+        }
         let certificates = match (given, &file.tls) {
             (None, None) => None,
             (Some(_), None) => {
@@ -71,6 +88,7 @@ impl FromServers {
             (None, Some(dir)) if dir.join(CA_CERTIFICATE).exists() => {
                 Some(read_certificates(&dir.join(CA_CERTIFICATE))?)
             }
+            (None, Some(_)) if catalog.is_some() => Some(String::new()),
             (None, Some(_)) => return Err(missing_ca_error("the MDM's CA certificate is lost")),
         };
         ensure_no_leader(&file, OPERATION).await?;
@@ -85,7 +103,15 @@ impl FromServers {
             save_config(config, &file)?;
         }
         let restored = daemon::restore_from_servers(&file.resolved, certificates.as_deref());
-        finish(env, &file, config, &restored.map_err(|error| failure(OPERATION, error))?).await
+        let restored = restored.map_err(|error| failure(OPERATION, error))?;
+        if let Some((map, server)) = &catalog {
+            daemon::adopt_catalog(&file.resolved, restored.generation, server, map).await.map_err(|error| {
+                Failure::new(Exit::Failed, format!("{OPERATION}: the device cannot be used: {error}"))
+                    .remedy("empty the data directory, and restore again with another device")
+                    .cause(error)
+            })?;
+        }
+        finish(env, &file, config, &restored, certificates.is_some_and(|pem| pem.is_empty())).await
     }
 }
 
@@ -94,15 +120,15 @@ pub(super) fn save_config(path: &Path, file: &MdmFile) -> Result<(), Failure> {
     write_config(path, &file.file)
 }
 
-/// Builds a new MDM configuration for the cluster whose CA certificate is in `pem`.
-fn new_member_config(config: &Path, address: &str, dir: &Path, pem: &str) -> Result<MdmFile, Failure> {
+/// Builds a new MDM configuration for a cluster, if its id is known.
+fn new_member_config(config: &Path, address: &str, dir: &Path, cluster: Option<ClusterId>) -> Result<MdmFile, Failure> {
     if config.exists() {
         let why = format!("{OPERATION}: {} already exists", config.display());
         return Err(
             Failure::new(Exit::Conflict, why).remedy("leave out --address and --data-dir to use that configuration")
         );
     }
-    let Some((cluster, _)) = cluster_cas(pem).into_keys().next() else {
+    let Some(cluster) = cluster else {
         return Err(usage_error("the CA was not created by pflex, so it does not contain the cluster id")
             .remedy("write the configuration by hand; `cluster` is in identity.json of any storage server"));
     };
@@ -120,5 +146,7 @@ fn usage_error(why: &str) -> Failure {
 }
 
 fn missing_ca_error(why: &str) -> Failure {
-    usage_error(why).remedy(format!("copy tls/{CA_CERTIFICATE} from any storage server, and name it with --ca"))
+    usage_error(why).remedy(format!(
+        "copy tls/{CA_CERTIFICATE} from any storage server, and name it with --ca; if none has it, give --device"
+    ))
 }

@@ -49,10 +49,12 @@ impl properties_server::Properties for Api {
 
     async fn set_attributes(&self, request: Request<pb::SetAttributesRequest>) -> Reply<pb::SetLabelsReply> {
         let pb::SetAttributesRequest { request, kind, name, attributes } = request.into_inner();
-        if attributes.as_ref().is_some_and(|it| it.run_history.is_some() || !it.temporary_mappings.is_empty()) {
+        let is_reserved =
+            |it: &pb::Attributes| it.run_history.is_some() || !it.temporary_mappings.is_empty() || it.convert.is_some();
+        if attributes.as_ref().is_some_and(is_reserved) {
             return Err(grpc_error_status::status(
                 Reason::Invalid,
-                "only the MDM sets run histories and temporary mappings",
+                "only the MDM sets run histories, temporary mappings and conversions",
             ));
         }
         self.propose_once(request, Body::SetAttributes(proto::SetAttributes { kind, name, attributes })).await?;

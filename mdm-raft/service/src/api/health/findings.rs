@@ -79,6 +79,8 @@ impl Api {
                 [self.replication_findings(state), self.nvme_findings(state), limits::findings(state)].concat(),
             );
             reported.extend(telemetry::finding(state, self.reports()));
+            reported.extend(self.conversion_finding(state));
+            reported.extend(self.disk_findings(state));
             (health::assess(Observations { state, now, quorum, devices, unreadable_chunks, reported }), read(state))
         });
         self.first_seen().date(&mut findings, Instant::now());

@@ -26,7 +26,7 @@ use tonic::{Request, Response, Status, Streaming};
 use tracing::warn;
 
 use crate::{
-    api::{Api, auth::access_control::Caller, volume::keys},
+    api::{Api, auth::access_control::Caller, device_conversion, volume::keys},
     liveness::{DeviceHeartbeat, MAX_METRICS, ParsedHeartbeat, ProgressReport, StreamId},
 };
 
@@ -130,6 +130,9 @@ impl LivenessService for Api {
         if component.kind == Kind::Sdc {
             self.reports().record_reachability(component, unreachable_servers(report.unreached, self.log_time()));
         }
+        if component.kind == Kind::Sds {
+            self.record_disks(SdsId(component.id), report.disks);
+        }
         if report.wall_ms != 0 {
             self.reports().record_clock(component, report.wall_ms, arrived);
         }
@@ -203,6 +206,7 @@ async fn serve_heartbeats(
         api.check_caller_identity(ProcessRole::Sds, heartbeat.sds_id)?;
         let (reported_log_time, beat_sent_ms) = (LogTime(heartbeat.log_time_ms), heartbeat.sent_ms);
         let padding = vec![0; heartbeat.padding.len().min(MAX_PADDING)];
+        let metadata = device_conversion::reports_of(&heartbeat);
         let parsed = parse_heartbeat(heartbeat)?;
         let revision = api.feed().newest();
         let (registered, key_ids, void, scrubs) = api.read_local(|state| {
@@ -233,6 +237,7 @@ async fn serve_heartbeats(
         }
         *sender_sds = Some(parsed.sds);
         api.liveness().record_heartbeat(stream, &parsed);
+        let convert_device_ids = api.record_metadata(parsed.sds, metadata);
         // Advance this MDM's log time (the Raft log's clock) to the value that the server reports before replying, so
         // that later commands are not stamped earlier.
         if let Err(error) = api.group().catch_up(reported_log_time) {
@@ -240,7 +245,17 @@ async fn serve_heartbeats(
         }
         let (log_time_ms, revision) = (api.leader_log_time(term)?.get(), revision.get());
         let newest_key_id = key_ids.last().copied().unwrap_or(0);
-        let reply = BeatReply { log_time_ms, term, revision, newest_key_id, key_ids, scrubs, beat_sent_ms, padding };
+        let reply = BeatReply {
+            log_time_ms,
+            term,
+            revision,
+            newest_key_id,
+            key_ids,
+            scrubs,
+            convert_device_ids,
+            beat_sent_ms,
+            padding,
+        };
         // If the queue is full, drop the reply: the SDS keeps sending heartbeats, and the next reply supersedes it.
         if let Err(mpsc::error::TrySendError::Closed(_)) = sender.try_send(Ok(reply)) {
             return Ok(());

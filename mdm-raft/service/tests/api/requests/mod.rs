@@ -1,6 +1,7 @@
 //! Request handling: validation, overload, exactly-once execution, dry runs and pagination.
 
 pub(super) mod bad_input;
+pub(super) mod conversion;
 pub(super) mod dry_run;
 pub(super) mod errors;
 pub(super) mod exactly_once;

@@ -5,8 +5,9 @@
 //!
 //! File `catalog` in the data directory: [`HEADER`], then records of a length (u32 LE), a CRC32C (u32 LE) and a
 //! message. The first message is a `pflex.v1.ClusterMap`, the others are `MapUpdate`s. Reading stops at the first
-//! damaged record, which leaves an older, consistent map.
+//! damaged record, which leaves an older, consistent map. Each self-contained device has the same bytes.
 
+mod device_copy;
 mod upload;
 
 use std::{
@@ -14,6 +15,7 @@ use std::{
     io::{self, Write as _},
     path::{Path, PathBuf},
     sync::Arc,
+    time::Duration,
 };
 
 use pflex_common::{
@@ -25,14 +27,20 @@ use pflex_proto::{
     pb,
 };
 use prost::Message as _;
-use tokio::sync::watch;
+use tokio::{sync::watch, task::JoinSet};
 
-pub(in crate::daemon) use self::upload::offer;
+pub use self::device_copy::read_device_catalog;
+pub(in crate::daemon) use self::{
+    device_copy::DeviceCopy,
+    upload::{Copies, offer},
+};
 
 /// Magic and format version at the start of the catalog file, the server's durable copy of the cluster map.
 const HEADER: &[u8] = b"pflex catalog 1\n";
 /// The catalog file is rewritten when its appended updates are larger than both the full cluster map and this.
 const MIN_UPDATE_BYTES: usize = 1 << 20;
+/// How long a map waits for the file. A hung boot disk must not keep maps from self-contained devices.
+const MAX_DELAY: Duration = Duration::from_secs(5);
 
 fn path(data_dir: &Path) -> PathBuf {
     data_dir.join("catalog")
@@ -40,7 +48,10 @@ fn path(data_dir: &Path) -> PathBuf {
 
 /// Returns the newest cluster map that the server has persisted in its catalog file; `None` without a file.
 fn read(path: &Path) -> io::Result<Option<ClusterMap>> {
-    let Some(content) = durable_file::read_if_exists(path).map_err(io::Error::other)? else { return Ok(None) };
+    durable_file::read_if_exists(path).map_err(io::Error::other)?.as_deref().map(decode).transpose()
+}
+
+fn decode(content: &[u8]) -> io::Result<ClusterMap> {
     let damaged = || {
         io::Error::new(
             io::ErrorKind::InvalidData,
@@ -54,7 +65,7 @@ fn read(path: &Path) -> io::Result<Option<ClusterMap>> {
     for record in records {
         map.apply(pb::MapUpdate::decode(record)?).map_err(io::Error::other)?;
     }
-    Ok(Some(map))
+    Ok(map)
 }
 
 /// Writes the catalog, this server's durable copy of the cluster map, during one registration of the server.
@@ -80,34 +91,39 @@ impl CatalogWriter {
         Self { path: path(data_dir), sds, registered, open: None }
     }
 
-    /// Returns a watcher that yields each cluster map after it is written to the catalog file. The task ends when
-    /// `maps` closes.
-    pub(crate) fn spawn(mut self, mut maps: map::Watcher) -> map::Watcher {
+    /// Returns a watcher that yields each cluster map after it is written to the catalog file, or without waiting
+    /// while a write is overdue. The task ends when `maps` closes.
+    pub(crate) fn spawn(self, mut maps: map::Watcher) -> map::Watcher {
         let (sender, recorded) = watch::channel(None);
         tokio::spawn(async move {
-            while maps.changed().await.is_ok() {
+            let (mut idle, mut overdue) = (Some(self), JoinSet::new());
+            loop {
+                tokio::select! {
+                    changed = maps.changed() => if changed.is_err() { return },
+                    Some(writer) = overdue.join_next() => idle = writer.ok(),
+                }
                 let Some(map) = maps.borrow_and_update().clone() else { continue };
-                if self.needs_write(&map) {
+                if let Some(writer) = idle.take_if(|writer| writer.needs_write(&map)) {
                     let map = Arc::clone(&map);
-                    let writing = tokio::task::spawn_blocking(move || {
-                        // Client IO continues if the cluster map cannot be saved: the other servers have copies too,
-                        // and the next map retries.
-                        if let Err(error) = self.record(map) {
-                            let (path, cause) = (self.path.display(), std::error::Error::source(&error));
-                            tracing::error!(
-                                %path, %error, cause,
-                                "cannot write the catalog (saved cluster map); check its file system"
-                            );
-                        }
-                        self
-                    });
-                    let Ok(recorder) = writing.await else { return };
-                    self = recorder;
+                    overdue.spawn_blocking(move || writer.record_or_log(map));
+                    match tokio::time::timeout(MAX_DELAY, overdue.join_next()).await {
+                        Ok(writer) => idle = writer.and_then(Result::ok),
+                        Err(_elapsed) => tracing::warn!("the data directory does not respond; its catalog is outdated"),
+                    }
                 }
                 sender.send_replace(Some(map));
             }
         });
         recorded
+    }
+
+    /// Client IO continues if the cluster map cannot be saved: there are other copies, and the next map retries.
+    fn record_or_log(mut self, map: Arc<ClusterMap>) -> Self {
+        if let Err(error) = self.record(map) {
+            let (path, cause) = (self.path.display(), std::error::Error::source(&error));
+            tracing::error!(%path, %error, cause, "cannot write the catalog (saved cluster map); check its file system");
+        }
+        self
     }
 
     fn needs_write(&self, map: &ClusterMap) -> bool {
@@ -132,7 +148,7 @@ impl CatalogWriter {
                 return Ok(());
             }
         }
-        let content = [HEADER, &encode_record(&map.to_full())].concat();
+        let content = encode(&map);
         durable_file::replace_private(&self.path, &content).map_err(io::Error::other)?;
         let file = File::options().append(true).open(&self.path)?;
         self.open = Some(OpenCatalog { file, map, budget: content.len().max(MIN_UPDATE_BYTES) });
@@ -156,6 +172,10 @@ fn differs(now: &ClusterMap, before: &ClusterMap) -> bool {
         || now.pgs.len() != before.pgs.len()
         || servers.iter().any(|id| now.sds.get(id).map(server) != before.sds.get(id).map(server))
         || devices.iter().any(|id| now.devices.get(id).map(device) != before.devices.get(id).map(device))
+}
+
+fn encode(map: &ClusterMap) -> Vec<u8> {
+    [HEADER, &encode_record(&map.to_full())].concat()
 }
 
 fn encode_record(message: &impl prost::Message) -> Vec<u8> {

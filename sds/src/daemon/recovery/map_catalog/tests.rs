@@ -1,9 +1,12 @@
+use std::sync::Mutex;
+
 use pflex_proto::{
-    ids::{PoolId, VtreeId},
+    ids::{DeviceId, Incarnation, Member, PoolId, VtreeId},
     layer_tree::Tree,
 };
 
 use super::*;
+use crate::store::MetaError;
 
 fn volume(id: u64, size_bytes: u64) -> pb::Volume {
     let mapping = pb::Mapping { sdc_id: 1, access: pb::Access::ReadWrite.into(), iops_limit: 5, ..Default::default() };
@@ -127,4 +130,41 @@ fn failovers_recoveries_and_older_maps_are_not_recorded() {
     recorder.record(Arc::clone(&map)).unwrap();
     assert!(!recorder.needs_write(&after(&map, devices(pb::Device { incarnation: 2, ..device(true) }))));
     assert!(recorder.needs_write(&after(&map, devices(pb::Device { pool_id: 2, ..device(true) }))));
+}
+
+/// A device whose writes wait while a test holds its lock.
+#[derive(Clone, Default)]
+struct Disk(Arc<tokio::sync::Mutex<()>>, Arc<Mutex<Vec<u8>>>);
+
+impl device_copy::Medium for Disk {
+    fn write(&self, content: Vec<u8>, replaces: bool) -> Result<(), MetaError> {
+        let (_turn, mut stored) = (self.0.blocking_lock(), self.1.lock().unwrap());
+        *stored = if replaces { content } else { [stored.as_slice(), &content].concat() };
+        Ok(())
+    }
+}
+
+#[tokio::test]
+async fn a_hung_device_gets_its_maps_and_catches_up_when_it_responds() {
+    let (disk, first) = (Disk::default(), first_map());
+    let mut copy = DeviceCopy::new(Member { device: DeviceId(1), sds: SdsId(1), incarnation: Incarnation(0) });
+    let stored = || decode(&disk.1.lock().unwrap()).unwrap().to_full();
+    assert!(!copy.record(&disk, &Arc::new(ClusterMap { recovering: true, ..(*first).clone() })).await);
+    let reopened = pb::MapUpdate { devices: vec![pb::Device { incarnation: 2, ..device(true) }], ..Default::default() };
+    assert!(!copy.record(&disk, &after(&first, reopened)).await, "the map is not of this incarnation");
+    while !copy.record(&disk, &first).await {
+        tokio::task::yield_now().await;
+    }
+    assert_eq!(stored(), first.to_full());
+
+    let second = with_volumes(&first, vec![volume(3, 4096)]);
+    let third = with_volumes(&second, vec![volume(4, 4096)]);
+    let hung = disk.0.lock().await;
+    assert!(!copy.record(&disk, &second).await && !copy.record(&disk, &third).await);
+    assert_eq!(stored(), first.to_full());
+    drop(hung);
+    while !copy.record(&disk, &third).await {
+        tokio::task::yield_now().await;
+    }
+    assert_eq!(stored(), third.to_full());
 }

@@ -1,18 +1,22 @@
 //! Uploads the catalog, this server's copy of the cluster map, to MDMs that were restored with older metadata (safety
 //! rule S19).
 
-use std::time::Duration;
+use std::{io, time::Duration};
 
-use pflex_common::mdm::{CallTimeouts, MdmClient, MdmError};
+use pflex_common::{
+    map::ClusterMap,
+    mdm::{CallTimeouts, MdmClient, MdmError},
+};
 use pflex_proto::{
     grpc_error_status::Reason,
-    ids::{ClusterGeneration, ProcessId},
+    ids::{ClusterGeneration, ClusterId, ProcessId},
     pb::{CatalogPart, ReportCatalogReply, ReportCatalogRequest},
     rpc,
 };
 use prost::Message as _;
 
-use crate::daemon::SdsConfig;
+use super::device_copy;
+use crate::{daemon::SdsConfig, store::DeviceCatalog};
 
 /// Size of the parts in which the saved cluster map is uploaded to the MDM. Each part is one entry of the Raft log.
 const PART_BYTES: usize = 512 << 10;
@@ -20,13 +24,22 @@ const CALL_TIMEOUT: CallTimeouts = CallTimeouts::within(Duration::from_secs(10))
 /// Delay between attempts while another server is uploading its copy of the cluster map to the MDM.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 
-/// Uploads the catalog unless the cluster already has it or a newer one, and returns the cluster's generation. Returns
-/// `None` if the cluster was not restored since generation `followed`, or refuses catalogs from this server.
+/// Which copies of the catalog there are, beside the file.
+pub(in crate::daemon) struct Copies {
+    /// A disk from another cluster has that cluster's catalog.
+    pub(in crate::daemon) cluster: Option<ClusterId>,
+    /// Those of the open devices, or `None` before the devices are opened.
+    pub(in crate::daemon) open: Option<Vec<DeviceCatalog>>,
+}
+
+/// Uploads the newest copy unless the cluster already has it or a newer one, and returns the cluster's generation.
+/// Returns `None` if the cluster was not restored since generation `followed`, or refuses catalogs from this server.
 ///
 /// # Errors
 /// If no MDM leader answers.
 pub(in crate::daemon) async fn offer(
     config: &SdsConfig,
+    copies: Copies,
     client: &MdmClient,
     process: ProcessId,
     followed: ClusterGeneration,
@@ -38,7 +51,7 @@ pub(in crate::daemon) async fn offer(
         Err(error) => return Err(error),
     };
     let generation = ClusterGeneration(cluster.cluster_generation);
-    let Some((revision, bytes)) = load(config).await else { return Ok(Some(generation)) };
+    let Some((revision, bytes)) = load(config, copies).await else { return Ok(Some(generation)) };
     while revision > cluster.known_revision {
         let sent = async {
             let count = bytes.len().div_ceil(PART_BYTES);
@@ -62,20 +75,26 @@ pub(in crate::daemon) async fn offer(
     Ok(Some(generation))
 }
 
-/// Returns the catalog's revision and its map encoded as one message; `None` if it is missing or unreadable.
-async fn load(config: &SdsConfig) -> Option<(u64, Vec<u8>)> {
-    let path = super::path(&config.data_dir);
-    let reading = tokio::task::spawn_blocking(move || match super::read(&path) {
-        Ok(map) => map.map(|map| (map.revision.0, map.to_full().encode_to_vec())),
-        Err(error) => {
-            tracing::error!(
-                path = %path.display(), %error,
-                "cannot read the catalog (saved cluster map); other servers must supply it"
-            );
-            None
-        }
-    });
-    reading.await.ok().flatten()
+/// Returns the revision of the newest readable copy, and its map encoded as one message.
+async fn load(config: &SdsConfig, copies: Copies) -> Option<(u64, Vec<u8>)> {
+    let config = config.clone();
+    let reading = tokio::task::spawn_blocking(move || newest(&config, &copies));
+    reading.await.ok().flatten().map(|map| (map.revision.0, map.to_full().encode_to_vec()))
+}
+
+fn newest(config: &SdsConfig, copies: &Copies) -> Option<ClusterMap> {
+    let readable = |place: &dyn std::fmt::Display, read: io::Result<Option<ClusterMap>>| {
+        let warn =
+            |error: &io::Error| tracing::warn!(%place, %error, "cannot read a copy of the catalog (saved cluster map)");
+        read.inspect_err(warn).ok().flatten()
+    };
+    let file = super::path(&config.data_dir);
+    let closed = config.devices.iter().filter(|device| copies.open.is_none() && device.path.exists());
+    let closed = closed.filter_map(|device| readable(&device.path.display(), device_copy::read(&device.path)));
+    let open = copies.open.iter().flatten();
+    let open = open.filter_map(|catalog| readable(&"an open device", device_copy::decode_if_any(catalog.read())));
+    let all = readable(&file.display(), super::read(&file)).into_iter().chain(closed).chain(open);
+    all.filter(|map| Some(map.cluster) == copies.cluster).max_by_key(|map| map.revision)
 }
 
 /// Sends one part of the saved cluster map without an MDM session, which a server missing from the backup could not

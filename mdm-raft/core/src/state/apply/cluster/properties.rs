@@ -70,8 +70,13 @@ impl State {
         self.put_properties(row)
     }
 
-    /// Only a schedule's run history has events. Other attributes accompany commands that have their own.
+    /// Only a conversion and a schedule's run history have events. Other attributes accompany commands that have their
+    /// own.
     pub(in crate::state::apply) fn set_attributes_event(&self, set: &proto::SetAttributes) -> Option<AuditEvent> {
+        if set.attributes.as_ref()?.convert() {
+            let what = "its conversion to a self-contained device was ordered";
+            return Some(AuditEvent::new("device.convert", format!("device {}", set.name), what));
+        }
         let now = set.attributes.as_ref()?.run_history.as_ref()?;
         let before = self.properties.changes().find_map(|(_, before, _)| before?.attributes().run_history.clone());
         let (kind, what) = match before.unwrap_or_default().number == now.number {

@@ -65,7 +65,7 @@ impl Properties {
             };
         }
         merge!(import_target import_origin csi_source csi_iops_limit csi_bandwidth_limit csi_fence first_pool
-            kubernetes_release kubernetes_node ancestor_id source_vtree_id writable_snapshots run_history);
+            kubernetes_release kubernetes_node ancestor_id source_vtree_id writable_snapshots run_history convert);
         self.attributes.temporary_mappings.retain(|_, generation| *generation != 0);
     }
 }
