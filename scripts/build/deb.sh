@@ -62,7 +62,7 @@ done
 for role in mdm sds sdc; do
   put "lib/systemd/system/pflex-$role.service.d/15-io-path.conf" <"$deploy/systemd/io-path.conf"
 done
-for unit in pflex-attach.service pflex-unmount.service; do
+for unit in pflex-attach.service pflex-unmount.service pflex-smart.service pflex-smart.timer; do
   put "lib/systemd/system/$unit" <"$deploy/systemd/$unit"
 done
 put usr/libexec/pflex/unmount-attached 755 <"$deploy/systemd/unmount-attached"

@@ -34,6 +34,7 @@ use clap_complete::CompleteEnv;
 use pflex_common::net::TlsContext;
 use uuid::Uuid;
 
+pub(crate) use self::topology::drain;
 use crate::{
     daemon,
     error::{Exit, Failure},
@@ -187,7 +188,7 @@ enum Command {
     Completions(help::completion_script::Args),
     /// Write the manual pages.
     ManPages(help::man_pages::Args),
-    /// Set up a cluster on several hosts, and start or stop this host's daemons.
+    /// Set up a cluster on several hosts, and manage this host's daemons and disks.
     #[command(
         subcommand,
         after_help = "Examples:\n  pflex setup init --address 10.0.0.1 --device /dev/sdb     on the first host\n  \

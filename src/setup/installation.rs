@@ -9,6 +9,7 @@ use std::{
 };
 
 use pflex_common::{durable_file, mdm::MdmClient, net::Endpoint};
+use pflex_proto::ids::ClusterId;
 
 use super::{
     Account, detached_processes,
@@ -81,6 +82,13 @@ impl Installation {
         Settings::read(role.as_str(), &self.config(role))
     }
 
+    /// The cluster of this host's server, or else of its MDM.
+    pub(super) fn cluster(&self) -> Option<ClusterId> {
+        let of_server = || pflex_sds::daemon::cluster_of(&self.settings(Role::Sds).ok()?.data_dir()?);
+        let of_mdm = || self.settings(Role::Mdm).ok()?.parse::<toml::Table>().ok()?.remove("cluster")?.try_into().ok();
+        of_server().or_else(of_mdm)
+    }
+
     /// Whether the daemon has joined. Completes a join that was interrupted before its configuration was moved.
     pub(super) fn has(&self, role: Role) -> Result<bool, Failure> {
         if let Self::Services(account) = self
@@ -136,10 +144,13 @@ impl Installation {
 
     /// Appends to a daemon's configuration, which keeps the operator's comments.
     pub(super) fn append(&self, role: Role, more: &str) -> Result<(), Failure> {
+        self.write_config(role, &format!("{}\n{more}", read_text_file::read("configuration", &self.config(role))?))
+    }
+
+    pub(super) fn write_config(&self, role: Role, text: &str) -> Result<(), Failure> {
         let path = self.config(role);
-        let text = format!("{}\n{more}", read_text_file::read("configuration", &path)?);
         let written = match self {
-            Self::Services(account) => account.replace_config(&path, &text),
+            Self::Services(account) => account.replace_config(&path, text),
             Self::Directory(_) => durable_file::replace_private(&path, text.as_bytes()).map_err(io::Error::other),
         };
         written.map_err(|error| Failure::io(format!("write {}", path.display()), error))

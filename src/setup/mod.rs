@@ -4,6 +4,7 @@
 //! `/etc/pflex`, and starting the daemon. Completed steps are skipped, so an interrupted run can be repeated.
 
 mod detached_processes;
+mod disks;
 mod install_restored_ca;
 mod installation;
 mod invite;
@@ -52,6 +53,21 @@ pub(crate) enum Verb {
     /// Stop the daemons of this host. IO on its attached volumes waits until they start again.
     #[command(after_help = "Example:\n  pflex setup stop")]
     Stop(DirArg),
+    /// List this host's disks, and whether each can be added.
+    #[command(after_help = "Examples:\n  pflex setup disks\n  pflex setup disks --unused -o name")]
+    Disks(disks::ListArgs),
+    /// Add disks to this host's server, and wait until they are in service.
+    #[command(after_help = "Only a blank disk is formatted.\n\n\
+        Examples:\n  pflex setup add-disk /dev/sdc\n  pflex setup add-disk /dev/nvme1n1 /dev/nvme2n1 --pool fast")]
+    AddDisk(disks::AddArgs),
+    /// Add a disk to this host's server, then drain and remove an old or dead one.
+    #[command(after_help = "Waits for the drain, by default for 24h. After an interruption, run it again.\n\n\
+        Examples:\n  pflex setup replace-disk 3 /dev/sdd\n  pflex setup replace-disk /dev/sdb /dev/sdd --yes")]
+    ReplaceDisk(disks::ReplaceArgs),
+    /// Drain a disk of this host's server, and remove it from the cluster and the configuration.
+    #[command(after_help = "Waits for the drain, by default for 24h. After an interruption, run it again.\n\n\
+        Example:\n  pflex setup remove-disk 3")]
+    RemoveDisk(disks::RemoveArgs),
     /// Add only a metadata manager to a cluster, as a service.
     #[command(after_help = "Example:\n  pflex setup mdm --join TOKEN@10.0.0.1:8001")]
     Mdm {
@@ -66,7 +82,7 @@ pub(crate) enum Verb {
     Sds {
         #[command(flatten)]
         join: Join,
-        /// A blank disk, or a file to create in a directory writable by the user pflex. Repeat for each device.
+        /// A blank disk, a device of the cluster, or a file to create where the user pflex may write. Repeatable.
         #[arg(long, value_name = "PATH", required = true)]
         device: Vec<PathBuf>,
         /// Size of newly created device files, like 100GiB.
@@ -88,6 +104,9 @@ pub(crate) enum Verb {
     /// For pflex-sds.service: make the service account the owner of the configured raw disks.
     #[command(hide = true, after_help = "Example:\n  pflex setup grant-disks")]
     GrantDisks,
+    /// For pflex-smart.service: save what smartctl says about the configured disks, where the server reads it.
+    #[command(hide = true, after_help = "Example:\n  pflex setup check-disks")]
+    CheckDisks,
     /// For the systemd generator: print a drop-in with the mounts that a daemon needs.
     #[command(hide = true, after_help = "Example:\n  pflex setup mounts sds")]
     Mounts { role: Role },
@@ -117,6 +136,11 @@ pub(crate) fn run(verb: Verb, options: &Options, top: TopTarget, trace: Trace) -
         Verb::Join(args) => return whole_host::join(args, options, trace),
         Verb::Start(args) => return start(args, options),
         Verb::Stop(args) => return stop(args, options),
+        Verb::Disks(args) => return disks::list(args, options, top, trace),
+        Verb::AddDisk(args) => return disks::add(args, options, top, trace),
+        Verb::ReplaceDisk(args) => return disks::replace(args, options, top, trace),
+        Verb::RemoveDisk(args) => return disks::remove(args, options, top, trace),
+        Verb::CheckDisks => return block_on(systemd_start_and_helpers::check_disks()),
         Verb::Trust { file } => return install_restored_ca::install(&file),
         Verb::GrantDisks => return systemd_start_and_helpers::grant_disks(),
         Verb::Mounts { role } => return systemd_start_and_helpers::print_mounts(role),

@@ -9,13 +9,18 @@ use std::{
 
 use pflex_common::{mdm::CallTimeouts, monotonic_and_log_time::wall_ms, net::Endpoint, tls_pem_files::SERVER_KEY};
 use pflex_proto::{
+    ids::ClusterId,
     pb::{CheckJoinReply, CheckJoinRequest},
     rpc,
 };
-use pflex_sds::daemon::{DeviceFile, check_new_device};
+use pflex_sds::{
+    daemon::{DeviceFile, check_new_device},
+    device::FileConfig,
+    store,
+};
 use toml::Value;
 
-use super::installation::Installation;
+use super::{disks::survey, installation::Installation};
 use crate::{
     daemon::{
         Certificates, JoinTarget, Role, device_entry,
@@ -34,7 +39,7 @@ const MAX_CLOCK_SKEW_MS: u64 = 2_000;
 const CHECK_TIMEOUTS: CallTimeouts =
     CallTimeouts { deadline: Duration::from_secs(15), attempt: Duration::from_secs(5) };
 
-/// Fails unless the path exists where the daemon looks for it. Returns it as an absolute path.
+/// Fails unless the path exists where the daemon looks for it. Returns it as an absolute and stable path.
 pub(super) fn device_path(installation: &Installation, path: &Path) -> Result<PathBuf, Failure> {
     if let (Installation::Services(_), Ok(absolute)) = (installation, std::path::absolute(path))
         && let Some(dir) = FORBIDDEN_DEVICE_DIRS.into_iter().find(|dir| absolute.starts_with(dir))
@@ -42,10 +47,46 @@ pub(super) fn device_path(installation: &Installation, path: &Path) -> Result<Pa
         let why = format!("--device {}: the service does not see {dir}, or it is not persistent", path.display());
         return Err(Failure::new(Exit::Usage, why).remedy("use a disk, or a directory such as /var/lib/pflex/sds"));
     }
-    check_device_path(path)
+    let path = check_device_path(path)?;
+    if let Some(disk) = survey::labelled_disk(&path) {
+        let why = format!("{} is only the label of a device", path.display());
+        return Err(Failure::new(Exit::Conflict, why).remedy(format!("name the whole disk, {}", disk.display())));
+    }
+    Ok(survey::stable_path(path))
 }
 
-/// Fails unless the server would format each of these devices. Returns their absolute paths.
+pub(super) fn check_size_applies(named: &[PathBuf], size: Option<u64>) -> Result<(), Failure> {
+    if size.is_some() && named.iter().all(|path| is_disk(path)) {
+        return Err(Failure::new(Exit::Usage, "--device-size is for files: a disk is used whole"));
+    }
+    Ok(())
+}
+
+/// Fails if one of the disks holds a device of another cluster than `own`, which is `None` before it is created.
+pub(super) fn check_cluster(disks: &[PathBuf], own: Option<ClusterId>) -> Result<(), Failure> {
+    for path in disks {
+        if let Some(device) = survey::device_on(path).filter(|device| Some(device.cluster) != own) {
+            let why = format!("{} holds data of another cluster, {}", path.display(), device.cluster);
+            return Err(Failure::new(Exit::Conflict, why)
+                .remedy("join that cluster, or wipe the disk; see \"Raw disks\" in guides/disks-and-servers.md"));
+        }
+    }
+    Ok(())
+}
+
+/// Fails unless a server could open this device with its data, without the data directory of the former one.
+fn check_used_device(path: &Path) -> Result<(), Failure> {
+    let refused = |why: &str| Failure::new(Exit::Conflict, format!("device {} is refused: {why}", path.display()));
+    let device = store::inspect(&FileConfig::default_layout(path)).map_err(|error| refused(&error.to_string()))?;
+    if !device.self_contained {
+        return Err(refused("its metadata is in the data directory of its server")
+            .remedy("run `pflex device convert` while it is in service there"));
+    }
+    Ok(())
+}
+
+/// Fails unless the server would format each of these devices, or open it with its data; [`check_cluster`] must follow.
+/// Returns their paths for the configuration.
 pub(super) fn new_devices(
     installation: &Installation,
     named: &[PathBuf],
@@ -54,10 +95,15 @@ pub(super) fn new_devices(
     check_device_size(size)?;
     let mut devices: Vec<PathBuf> = Vec::new();
     for path in named {
-        let refused = |exit, why: &str| Failure::new(exit, format!("--device {}: {why}", path.display()));
+        let refused = |exit, why: &str| Failure::new(exit, format!("device {}: {why}", path.display()));
         let path = device_path(installation, path)?;
         if devices.iter().any(|other| is_same_device(other, &path)) {
             return Err(refused(Exit::Usage, "this device is named twice"));
+        }
+        if survey::device_on(&path).is_some() {
+            check_used_device(&path)?;
+            devices.push(path);
+            continue;
         }
         let entry = Value::Table(device_entry(&path, size)).try_into::<DeviceFile>();
         let entry = entry.map_err(|error| refused(Exit::Usage, error.message()))?;

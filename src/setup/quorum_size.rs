@@ -19,10 +19,16 @@ const MAX_VOTERS: usize = 5;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Waits until the MDM at `host` is a member, and gives spares their votes where that makes the quorum safer.
-pub(super) async fn settle(session: &Session, host: &str, timeout: Duration) -> Result<ClusterStatus, Failure> {
+/// `is_new` says that this run has set up that MDM.
+pub(super) async fn settle(
+    session: &Session,
+    host: &str,
+    is_new: bool,
+    timeout: Duration,
+) -> Result<ClusterStatus, Failure> {
     let started = Instant::now();
     loop {
-        let missing = match step(session, host).await {
+        let missing = match step(session, host, is_new).await {
             Ok(Ok(status)) => return Ok(status),
             Ok(Err(missing)) => missing,
             // Hosts that join at the same time take turns at changing the members.
@@ -37,7 +43,7 @@ pub(super) async fn settle(session: &Session, host: &str, timeout: Duration) -> 
 }
 
 /// Takes one step. The inner error says what is still missing.
-async fn step(session: &Session, host: &str) -> Result<Result<ClusterStatus, String>, Failure> {
+async fn step(session: &Session, host: &str, is_new: bool) -> Result<Result<ClusterStatus, String>, Failure> {
     let status = fetch_status(session, Freshness::Linearizable).await?;
     let api = |member: &ClusterMember| member.addresses.clone().unwrap_or_default().api;
     let own = session.mdm().members().into_iter().find(|mdm| mdm.host() == host).map(|mdm| mdm.to_string());
@@ -45,17 +51,19 @@ async fn step(session: &Session, host: &str) -> Result<Result<ClusterStatus, Str
     if !status.members.iter().filter(is_own).any(|own| is_up(own) && (is_voter(own) || own.spare)) {
         return Ok(Err("this host's MDM is not a member yet".to_owned()));
     }
-    let Some(spare) = next_voter(&status.members) else { return Ok(Ok(status)) };
+    // A repeated run on a voter, as for another disk, must not promote spares that the operator keeps.
+    let may_grow = is_new || status.members.iter().filter(is_own).any(|own| own.spare);
+    let Some(spare) = next_voter(&status.members, may_grow) else { return Ok(Ok(status)) };
     let request = AddNodeRequest { id: spare.id, api_address: api(spare), ..AddNodeRequest::default() };
     Ok(Err(MembershipChange::Add(request).step(session).await?.step))
 }
 
 /// Chooses the spare that gets a vote next. All hosts choose the same one.
-fn next_voter(members: &[ClusterMember]) -> Option<&ClusterMember> {
+fn next_voter(members: &[ClusterMember], may_grow: bool) -> Option<&ClusterMember> {
     let voters = || members.iter().filter(|member| is_voter(member));
     let spares = || members.iter().filter(|member| member.spare && is_up(member));
     // While a voter is down, a spare is about to take its place.
-    let grows = voters().count() < MAX_VOTERS && spares().count() >= 2 && voters().all(is_up);
+    let grows = may_grow && voters().count() < MAX_VOTERS && spares().count() >= 2 && voters().all(is_up);
     spares().min_by_key(|spare| spare.id).filter(|_| grows || voters().count().is_multiple_of(2))
 }
 
@@ -86,7 +94,7 @@ mod tests {
     use super::*;
 
     /// Promotes until nothing is due. `V` is a voter, `S` a spare and `L` a learner; in lower case it is down.
-    fn settled(members: &str) -> String {
+    fn settled(members: &str, may_grow: bool) -> String {
         let member = |(id, letter): (u64, char)| ClusterMember {
             id,
             role: if letter.eq_ignore_ascii_case(&'v') { "follower" } else { "learner" }.to_owned(),
@@ -95,7 +103,7 @@ mod tests {
             ..ClusterMember::default()
         };
         let mut letters: Vec<char> = members.chars().collect();
-        while let Some(spare) = next_voter(&(0..).zip(letters.clone()).map(member).collect::<Vec<_>>()) {
+        while let Some(spare) = next_voter(&(0..).zip(letters.clone()).map(member).collect::<Vec<_>>(), may_grow) {
             letters[spare.id as usize] = 'V';
         }
         letters.into_iter().collect()
@@ -105,16 +113,17 @@ mod tests {
     fn voters_grow_in_pairs_up_to_five() {
         let mut members = "V".to_owned();
         for expected in ["VS", "VVV", "VVVS", "VVVVV", "VVVVVS", "VVVVVSS"] {
-            members = settled(&format!("{members}S"));
+            members = settled(&format!("{members}S"), true);
             assert_eq!(members, expected);
         }
     }
 
     #[test]
     fn an_even_quorum_is_completed_and_no_vote_depends_on_a_member_that_is_down() {
-        assert_eq!(settled("VVS"), "VVV");
+        assert_eq!(settled("VVS", false), "VVV");
+        assert_eq!(settled("VVVSS", false), "VVVSS");
         for unchanged in ["VsS", "VLS", "VVvSS", "VVs"] {
-            assert_eq!(settled(unchanged), unchanged);
+            assert_eq!(settled(unchanged, true), unchanged);
         }
     }
 }

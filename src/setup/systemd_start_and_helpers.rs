@@ -1,6 +1,7 @@
-//! Waits for a started daemon, and provides its systemd unit's helpers for disk ownership and required mounts.
+//! Waits for a started daemon, and provides its systemd unit's helpers for disk ownership, SMART and mounts.
 
 use std::{
+    collections::BTreeMap,
     fs,
     os::unix::fs::FileTypeExt as _,
     path::Path,
@@ -9,6 +10,10 @@ use std::{
 };
 
 use pflex_common::net::{Endpoint, TlsContext, fetch_page};
+use pflex_sds::device::{
+    physical_disk::PhysicalDisk,
+    smart::{self, Smartctl},
+};
 
 use super::Account;
 use crate::{
@@ -68,6 +73,27 @@ pub(super) fn grant_disks() -> Result<(), Failure> {
         }
     }
     Ok(())
+}
+
+/// Saves smartctl's output for each disk of the server. Without an output, the server finds no file and says so.
+pub(super) async fn check_disks() -> Result<(), Failure> {
+    let paths = Settings::read(Role::Sds.as_str(), &Role::Sds.system_config())?.devices();
+    let disks = paths.iter().filter_map(|path| PhysicalDisk::behind(path));
+    let disks: BTreeMap<_, _> =
+        disks.map(|disk| (smart::saved_path(Path::new(smart::SAVED_DIR), &disk), disk)).collect();
+    let checks = disks.iter().map(async |(path, disk)| match Smartctl::default().run(disk).await {
+        Ok(output) => {
+            let unfinished = path.with_extension("unfinished");
+            fs::write(&unfinished, output).and_then(|()| fs::rename(&unfinished, path))
+        }
+        Err(why) => {
+            eprintln!("{}: {why}", disk.node().display());
+            drop(fs::remove_file(path));
+            Ok(())
+        }
+    });
+    let saved: std::io::Result<()> = futures::future::join_all(checks).await.into_iter().collect();
+    saved.map_err(|error| Failure::io(format!("write to {}", smart::SAVED_DIR), error))
 }
 
 /// Prints a systemd drop-in with the mounts that the daemon requires. Raw disks are left out, so that a server still

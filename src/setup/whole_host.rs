@@ -15,16 +15,17 @@ use pflex_common::{
     net::{Endpoint, TlsContext},
     tls_pem_files::CA_CERTIFICATE,
 };
-use pflex_proto::pb::{CreateJoinTokenRequest, CreatePoolRequest, ListRequest, WritePolicy};
+use pflex_proto::{
+    ids::ClusterId,
+    pb::{CreateJoinTokenRequest, CreatePoolRequest, ListRequest, WritePolicy},
+};
 use toml::{Table, Value};
 
 use super::{DirArg, STARTUP_TIMEOUT, block_on, installation::Installation, preflight, quorum_size};
 use crate::{
     daemon::{
         JoinTarget, MDM_API_PORT, Role, device_entry,
-        join_flags::{
-            JoinFlags, advertised_host, check_address, console_address, default_console, is_disk, is_same_device,
-        },
+        join_flags::{JoinFlags, advertised_host, check_address, console_address, default_console, is_same_device},
     },
     error::{Exit, Failure},
     global_options::Options,
@@ -69,7 +70,7 @@ pub(crate) struct JoinArgs {
 
 #[derive(clap::Args, Debug)]
 struct HostArgs {
-    /// A blank disk to format, or a file to create. Repeat for each device.
+    /// A blank disk to format, a file to create, or a device of the cluster, which keeps its data. Repeatable.
     #[arg(long, value_name = "PATH")]
     device: Vec<PathBuf>,
     /// Size of newly created device files, like 100GiB [default: 16GiB].
@@ -104,10 +105,16 @@ pub(super) fn init(args: InitArgs, options: &Options, trace: Trace) -> Result<()
         return Err(Failure::new(Exit::Conflict, "this host has already joined a cluster")
             .remedy(format!("continue with {}", host.installation.verb("join"))));
     }
-    host.compare_flags(Some(&address), console.as_ref())?;
+    if is_whole || console.is_some() {
+        host.compare_flags(Some(&address), console.as_ref())?;
+    } else {
+        // The host's other daemons may have joined by themselves, with another of its addresses.
+        host.compare(JoinFlags { address: Some(&address), ..JoinFlags::default() }, &[Role::Mdm])?;
+    }
     check_address(&address)?;
     let missing = host.missing(if is_whole { &Role::ALL } else { &[Role::Mdm] });
     let (devices, console) = (host.new_devices()?, console.unwrap_or_else(default_console));
+    preflight::check_cluster(&devices, host.installation.cluster())?;
     for role in &missing {
         preflight::bind_ports(*role, &address)?;
     }
@@ -157,6 +164,9 @@ pub(super) fn join(args: JoinArgs, options: &Options, trace: Trace) -> Result<()
     let address = address.map_or_else(|| host.configured_address(), |address| Ok(Some(address)))?;
     address.as_deref().map(check_address).transpose()?;
     let devices = host.new_devices()?;
+    if let Some(cluster) = host.installation.cluster() {
+        preflight::check_cluster(&devices, Some(cluster))?;
+    }
     // The MDM is last: an invalid name is then refused before any token is spent.
     let wanted = [(Role::Sds, !host.args.device.is_empty()), (Role::Sdc, true), (Role::Mdm, !no_mdm)];
     let mut missing = host.missing(&wanted.into_iter().filter_map(|(role, is)| is.then_some(role)).collect::<Vec<_>>());
@@ -164,6 +174,9 @@ pub(super) fn join(args: JoinArgs, options: &Options, trace: Trace) -> Result<()
         return host.finish(address, &devices);
     }
 
+    if missing == [Role::Mdm] && invitation.is_none() {
+        eprintln!("this host runs no MDM; give --no-mdm to keep it so, which needs no invitation");
+    }
     let text = read_invitation(invitation.as_deref())?;
     let target: JoinTarget = text.parse().map_err(|_| {
         Failure::new(Exit::Usage, "this is not a whole invitation")
@@ -233,9 +246,7 @@ impl Host {
 
     fn new_devices(&self) -> Result<Vec<PathBuf>, Failure> {
         let HostArgs { device, device_size, .. } = &self.args;
-        if device_size.is_some() && device.iter().all(|path| is_disk(path)) {
-            return Err(Failure::new(Exit::Usage, "--device-size is for files: a disk is used whole"));
-        }
+        preflight::check_size_applies(device, *device_size)?;
         preflight::new_devices(&self.installation, &self.known_and_new_devices()?.1, *device_size)
     }
 
@@ -301,6 +312,9 @@ impl Host {
             let name = if number == 1 { base.clone() } else { format!("{base}-{number}") };
             let ask = |role: &Role| preflight::ask_leader(&self.installation, target, (*role, address, &name));
             let replies = roles.iter().map(ask).collect::<Result<Vec<_>, _>>()?;
+            if let Some(cluster) = replies.iter().find_map(|reply| ClusterId::from_slice(&reply.cluster_id).ok()) {
+                preflight::check_cluster(&self.known_and_new_devices()?.1, Some(cluster))?;
+            }
             if !replies.iter().any(|reply| reply.name_taken) {
                 return Ok((name, replies.iter().all(|reply| reply.admits_spare)));
             }
@@ -353,7 +367,8 @@ impl Host {
         for role in &roles {
             installation.start(*role, self.timeout)?;
         }
-        let settle = async |session: &Session| quorum_size::settle(session, address, self.timeout).await;
+        let is_new = !self.configured.contains(&Role::Mdm);
+        let settle = async |session: &Session| quorum_size::settle(session, address, is_new, self.timeout).await;
         let status = roles.contains(&Role::Mdm).then(|| self.with_cluster(address, settle)).transpose();
         let status = status.map_err(|failure| failure.remedy(installation.see_log(Role::Mdm)))?;
         for role in roles.iter().filter(|role| **role != Role::Mdm) {

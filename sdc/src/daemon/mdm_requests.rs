@@ -392,6 +392,7 @@ impl HealthReportTask {
                 waiting: waiting_io(&self.volumes, &self.attachments),
                 failed: failed_io(&self.attachments),
                 disk: None,
+                disks: Vec::new(),
                 export_failure: pflex_common::telemetry::export_failure(),
                 volume_keys: Some(pb::VolumeKeyReport {
                     fingerprints: self.volumes.keys().fingerprints(),

@@ -16,7 +16,9 @@ mod gpt_label_writer;
 mod huge_page;
 mod large_io_cache_bypass;
 mod latency_metrics;
+pub mod physical_disk;
 pub mod raw_disk_claim;
+pub mod smart;
 #[cfg(test)]
 pub mod testing;
 pub(crate) mod thread_pool;

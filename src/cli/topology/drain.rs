@@ -61,19 +61,41 @@ impl DrainTarget {
 }
 
 pub(crate) async fn run(env: &CommandEnv, session: &Session, object: &DrainTarget, args: &Args) -> Result<(), Failure> {
-    let (label, (sds, device_id)) = (object.label(), object.request_fields());
-    let what = format!("drain {label}");
-    let request = DrainRequest { request: None, sds, device_id, cancel: args.cancel };
-    let mut reply = mdm_write!(session, &what, Topology.drain(request))?;
+    let (label, mut reply) = (object.label(), request(session, object, args.cancel).await?);
     if args.cancel {
         eprintln!("cancelled the drain of {label}; it holds {} replicas", reply.copies_left);
         return Ok(());
     }
-    let limit = env.options.timeout.unwrap_or(WAIT_TIMEOUT);
+    if args.wait {
+        reply = wait(session, object, reply, env.options.timeout).await?;
+    }
+    match reply.copies_left {
+        0 => eprintln!("{label} is empty; remove it with {}", object.remove_command()),
+        _ => eprintln!("{label} is draining: {}; follow the progress with `pflex rebuild list`", progress(&reply)),
+    }
+    Ok(())
+}
+
+/// Starts or cancels a drain.
+pub(crate) async fn request(session: &Session, object: &DrainTarget, cancel: bool) -> Result<DrainReply, Failure> {
+    let (what, (sds, device_id)) = (format!("drain {}", object.label()), object.request_fields());
+    let request = DrainRequest { request: None, sds, device_id, cancel };
+    mdm_write!(session, &what, Topology.drain(request))
+}
+
+/// Shows the progress until no replica is left.
+pub(crate) async fn wait(
+    session: &Session,
+    object: &DrainTarget,
+    mut reply: DrainReply,
+    timeout: Option<Duration>,
+) -> Result<DrainReply, Failure> {
+    let (label, limit) = (object.label(), timeout.unwrap_or(WAIT_TIMEOUT));
+    let what = format!("drain {label}");
     let deadline = Instant::now() + limit;
     let mut last_message = String::new();
     let (mut bar, mut total) = (Progress::new("drain", Unit::Count("replicas")), 0);
-    while args.wait && reply.copies_left > 0 {
+    while reply.copies_left > 0 {
         let missing = progress(&reply);
         if Instant::now() >= deadline {
             let why = format!("{what}: timed out after {}: {missing}", format_duration(limit));
@@ -99,12 +121,7 @@ pub(crate) async fn run(env: &CommandEnv, session: &Session, object: &DrainTarge
             return Err(Failure::new(Exit::Conflict, format!("{what}: the drain was cancelled")));
         }
     }
-    drop(bar);
-    match reply.copies_left {
-        0 => eprintln!("{label} is empty; remove it with {}", object.remove_command()),
-        _ => eprintln!("{label} is draining: {}; follow the progress with `pflex rebuild list`", progress(&reply)),
-    }
-    Ok(())
+    Ok(reply)
 }
 
 pub(crate) fn progress(reply: &DrainReply) -> String {

@@ -33,7 +33,8 @@ use crate::api::{
 const HOST_ROLES: [ProcessRole; 3] = [ProcessRole::Sds, ProcessRole::Sdc, ProcessRole::Mdm];
 /// Each token is a Raft command, and all are written within one call.
 const MAX_HOSTS: u32 = 32;
-/// No daemon has more ports, and a token must not turn the leader into a port scanner.
+/// The ports that `pflex setup` gives its daemons. A token must not make the leader probe any other.
+const DAEMON_PORTS: [u16; 7] = [8_001, 8_002, 8_003, 8_004, 9_100, 9_200, 9_700];
 const MAX_ADDRESSES: usize = 4;
 /// Covers one lost SYN.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -67,7 +68,7 @@ impl Api {
             // A retried call finds the tokens of its earlier attempt, and adds only the missing ones.
             let count = |state: &State| sharing(state, TokenHash(hash)).filter(|token| token.part == role).count();
             for _ in self.read_local(count)..request.hosts as usize {
-                self.propose(None, create(role)).await?;
+                self.propose_once(None, create(role)).await?;
             }
         }
         self.token_reply(Bearer::new(first, secret))
@@ -81,7 +82,7 @@ impl Api {
             all.filter(|token| token.id != id && token.used.is_none()).map(|token| token.id).collect()
         };
         for other in self.read(false, others).await?.1 {
-            self.propose(None, Body::DeleteJoinToken(proto::DeleteJoinToken { id: other.0 })).await?;
+            self.propose_once(None, Body::DeleteJoinToken(proto::DeleteJoinToken { id: other.0 })).await?;
         }
         Ok(())
     }
@@ -124,10 +125,9 @@ impl Api {
         let role = process_role(request.kind()).ok_or_else(|| invalid("the role must be mdm, sds, sdc or mgmt"))?;
         let token = self.admitting_token(&self.parse_join_secret(&request.token)?, role, &request.public_key)?;
         self.signer()?;
-        let endpoints: Result<Vec<Endpoint>, _> = request.addresses.iter().map(|address| address.parse()).collect();
-        let endpoints = endpoints.ok().filter(|endpoints| endpoints.len() <= MAX_ADDRESSES);
-        let endpoints =
-            endpoints.ok_or_else(|| invalid(&format!("give up to {MAX_ADDRESSES} addresses as HOST:PORT")))?;
+        let endpoints = daemon_endpoints(&request.addresses).ok_or_else(|| {
+            invalid(&format!("give up to {MAX_ADDRESSES} addresses as HOST:PORT, with one host and default ports"))
+        })?;
         let unreachable = futures::future::join_all(endpoints.iter().map(async |endpoint| {
             let connected = tokio::time::timeout(CONNECT_TIMEOUT, endpoint.connect()).await;
             (!matches!(connected, Ok(Ok(_)))).then(|| endpoint.to_string())
@@ -139,12 +139,19 @@ impl Api {
             name_taken: is_taken && token.used.is_none() && token.name.is_empty(),
             unreachable,
             admits_spare: self.admits_spare(),
+            cluster_id: self.cluster().as_bytes().to_vec(),
         })
     }
 
     fn refuse_join(&self, what: String) -> Status {
         self.audit_denial(&Caller::current().address, status(Reason::NotAllowed, what))
     }
+}
+
+fn daemon_endpoints(addresses: &[String]) -> Option<Vec<Endpoint>> {
+    let all: Vec<Endpoint> = addresses.iter().map(|address| address.parse().ok()).collect::<Option<_>>()?;
+    let is_allowed = |endpoint: &Endpoint| endpoint.host() == all[0].host() && DAEMON_PORTS.contains(&endpoint.port());
+    (all.len() <= MAX_ADDRESSES && all.iter().all(is_allowed)).then_some(all)
 }
 
 fn sharing(state: &State, hash: TokenHash) -> impl Iterator<Item = &JoinToken> {
@@ -165,4 +172,16 @@ fn choose(state: &State, presented: (JoinTokenId, TokenHash), role: ProcessRole,
     let rank = |token: &&JoinToken| token.used.as_ref().map_or(1, |used| if used.public_key == key { 0 } else { 2 });
     let best = sharing(state, presented.1).filter(|token| token.part == role).min_by_key(rank);
     best.map_or(presented.0, |token| token.id)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_default_ports_of_one_host_are_probed() {
+        let accepts = |list: &str| daemon_endpoints(&list.split(' ').map(Into::into).collect::<Vec<_>>()).is_some();
+        assert!(accepts("a:8001 a:8002"));
+        assert!(!accepts("a:22") && !accepts("a:8001 b:8002") && !accepts("a"));
+    }
 }

@@ -1,0 +1,177 @@
+//! Adds disks to the server's configuration, and waits until they are in service.
+
+use std::{
+    path::{Path, PathBuf},
+    time::{Duration, Instant},
+};
+
+use pflex_admin::mdm_read;
+use pflex_proto::pb::{ListRequest, SdsStats};
+use pflex_sds::daemon::DiskContent;
+use toml::{Table, Value};
+
+use super::{
+    AddArgs,
+    local_server::{LocalServer, POLL_INTERVAL},
+    survey::device_on,
+};
+use crate::{
+    daemon::{Role, device_entry, join_flags::is_disk},
+    error::{Exit, Failure},
+    global_options::Options,
+    mdm_and_context_flags::TopTarget,
+    mdm_client::{Freshness, Session},
+    setup::{STARTUP_TIMEOUT, block_on, preflight},
+    trace_context::Trace,
+    units::format_duration,
+};
+
+const MAY_FORMAT: &str = "format_if_blank";
+
+/// The checked entries of the named disks, including those that an earlier run has written.
+pub(super) struct Addition(Vec<(PathBuf, Table)>);
+
+pub(in crate::setup) fn add(args: AddArgs, options: &Options, top: TopTarget, trace: Trace) -> Result<(), Failure> {
+    let AddArgs { disks, pool, device_size, dir, target } = args;
+    let server = LocalServer::find(dir)?;
+    let _lock = server.installation.lock()?;
+    block_on(async {
+        if let Some(pool) = &pool {
+            check_pool(&server.session(&top.merge(target), trace)?, &server.file.name, pool).await?;
+        }
+        let addition = Addition::check(&server, &disks, device_size, pool.as_deref()).await?;
+        addition.apply(&server, options.timeout.unwrap_or(STARTUP_TIMEOUT)).await
+    })
+}
+
+/// A server waits for a pool that does not exist, and opens no other disk meanwhile.
+async fn check_pool(session: &Session, server: &str, pool: &str) -> Result<(), Failure> {
+    let (named, fresh) = (|name: &str| ListRequest { stale: false, name: name.to_owned() }, Freshness::Linearizable);
+    let pools = mdm_read!(session, &format!("find pool {pool}"), fresh, Admin.list_pools(named(pool)))?.pools;
+    let servers = mdm_read!(session, &format!("find server {server}"), fresh, Admin.list_sds(named(server)))?.sds;
+    let domain = servers.into_iter().find_map(|row| row.sds).map(|sds| sds.domain_id);
+    if !pools.into_iter().filter_map(|row| row.pool).any(|found| found.name == pool && Some(found.domain_id) == domain)
+    {
+        let why = format!("the protection domain of server {server} has no pool named {pool}");
+        return Err(Failure::new(Exit::NotFound, why).remedy("see `pflex pool list`"));
+    }
+    Ok(())
+}
+
+impl Addition {
+    /// Changes nothing, and fails if any of the disks cannot be added.
+    pub(super) async fn check(
+        server: &LocalServer,
+        named: &[PathBuf],
+        size: Option<u64>,
+        pool: Option<&str>,
+    ) -> Result<Self, Failure> {
+        preflight::check_size_applies(named, size)?;
+        let (mut entries, mut unknown) = (Vec::new(), Vec::new());
+        for disk in named {
+            match server.configured_path(disk)? {
+                Some(path) => entries.extend(server.entry(&path)?.map(|entry| (path, entry))),
+                None => unknown.push(disk.clone()),
+            }
+        }
+        let new = preflight::new_devices(&server.installation, &unknown, size)?;
+        preflight::check_cluster(&new, server.installation.cluster())?;
+        let (stats, mut config) = (server.stats().await.unwrap_or_default(), server.file.clone());
+        for path in new {
+            if let Some(id) = device_on(&path).map(|device| device.device.0).filter(|id| serves(&stats, *id)) {
+                let why = format!("{} is a copy of device {id}, or another path to it", path.display());
+                return Err(Failure::new(Exit::Conflict, why));
+            }
+            let entry = device_entry(&path, size);
+            config.device.extend(Value::Table(entry.clone()).try_into().ok());
+            entries.push((path, entry));
+        }
+        config.validate().map_err(|error| Failure::new(Exit::Conflict, format!("with these disks, {error}")))?;
+        for (path, entry) in &mut entries {
+            entry.remove(MAY_FORMAT);
+            if matches!(DiskContent::read(path), Ok(DiskContent::Blank)) {
+                entry.insert(MAY_FORMAT.to_owned(), Value::Boolean(true));
+            }
+            entry.extend(pool.map(|pool| ("pool".to_owned(), Value::from(pool))));
+        }
+        Ok(Self(entries))
+    }
+
+    /// The caller holds the installation's lock.
+    pub(super) async fn apply(self, server: &LocalServer, timeout: Duration) -> Result<(), Failure> {
+        let before = server.stats().await.unwrap_or_default();
+        for (path, entry) in &self.0 {
+            if server.entry(path)?.as_ref() != Some(entry) {
+                server.set_entry(path, Some(entry.clone()))?;
+            }
+        }
+        // A server exits when it has no disk left.
+        server.installation.start(Role::Sds, timeout)?;
+        let deadline = Instant::now() + timeout;
+        // One that is still starting would die of the signal.
+        while server.stats().await.is_none() {
+            if Instant::now() > deadline {
+                let why = format!("the server does not answer after {}", format_duration(timeout));
+                return Err(Failure::new(Exit::TimedOut, why).remedy(server.installation.see_log(Role::Sds)));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        server.installation.reload_server()?;
+        for (path, mut entry) in self.0 {
+            let id = wait_until_in_service(server, &path, &before, deadline).await?;
+            // Another blank disk may get this path one day, and nobody has named that one.
+            if is_disk(&path) && entry.remove(MAY_FORMAT).is_some() {
+                server.set_entry(&path, Some(entry))?;
+            }
+            eprintln!("{} is in service as device {id}", path.display());
+        }
+        Ok(())
+    }
+}
+
+async fn wait_until_in_service(
+    server: &LocalServer,
+    path: &Path,
+    before: &SdsStats,
+    deadline: Instant,
+) -> Result<u32, Failure> {
+    let failed = |exit, why: &str| {
+        let undo = server.installation.verb(&format!("remove-disk {}", path.display()));
+        Failure::new(exit, format!("{} is not in service: {why}", path.display()))
+            .remedy(format!("fix the cause and run this command again, or undo it with {undo}"))
+    };
+    let mut said = String::new();
+    loop {
+        let (stats, device) = (server.stats().await.unwrap_or_default(), device_on(path));
+        let open = device.and_then(|device| stats.devices.iter().find(|open| open.device_id == device.device.0));
+        match (refusal(&stats, path), open) {
+            (None, Some(open)) if open.failed => return Err(failed(Exit::Failed, &open.why)),
+            (None, Some(open)) => return Ok(open.device_id),
+            (None, None) => {}
+            (Some(why), _) => {
+                // A moved disk is refused until the MDMs hand it over, and an old refusal stays during the retry.
+                let is_moved = device.is_some_and(|device| device.sds.0 != stats.sds_id);
+                if !is_moved && refusal(before, path) != Some(why) {
+                    return Err(failed(Exit::Conflict, why));
+                }
+                if said != why {
+                    eprintln!("waiting: {why}");
+                    why.clone_into(&mut said);
+                }
+            }
+        }
+        if Instant::now() > deadline {
+            return Err(failed(Exit::TimedOut, if said.is_empty() { "the server has not opened it" } else { &said }));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+pub(super) fn refusal<'a>(stats: &'a SdsStats, path: &Path) -> Option<&'a str> {
+    stats.refused.iter().find(|refused| Path::new(&refused.path) == path).map(|refused| refused.why.as_str())
+}
+
+/// Whether the server has this device open, even if it has failed.
+pub(super) fn serves(stats: &SdsStats, id: u32) -> bool {
+    stats.devices.iter().any(|device| device.device_id == id)
+}

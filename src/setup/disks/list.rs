@@ -1,0 +1,203 @@
+//! Lists this host's disks, and says of each whether it can be added.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use pflex_admin::mdm_read;
+use pflex_common::net::TlsContext;
+use pflex_proto::{
+    ids::{ClusterId, DeviceId},
+    pb::{ListRequest, SdsRow, SdsStats},
+};
+use pflex_sds::{
+    daemon::DiskContent,
+    device::{detect_thin_provisioning, physical_disk::PhysicalDisk},
+    store::Superblock,
+};
+
+use super::{
+    ListArgs,
+    add::refusal,
+    local_server::LocalServer,
+    survey::{self, BlockDevice},
+};
+use crate::{
+    daemon::{Role, join_flags::is_same_device},
+    error::Failure,
+    global_options::Options,
+    mdm_address_cache::Members,
+    mdm_and_context_flags::{Target, TopTarget},
+    mdm_client::{Freshness, Session},
+    output::{self, Document, Format, Record, Value},
+    setup::{DirArg, block_on, installation::Installation},
+    trace_context::Trace,
+};
+
+/// The cluster only adds names to the list, which must work during an outage too.
+const CLUSTER_TIMEOUT: Duration = Duration::from_secs(3);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum State {
+    Blank,
+    /// A device that can be added with its data.
+    Device,
+    /// In the server's configuration.
+    Configured,
+    /// A device of another cluster.
+    Foreign,
+    Unusable,
+}
+
+/// What is known of this host's server and its cluster; nothing on a host that was just installed.
+#[derive(Default)]
+struct Host {
+    configured: Vec<PathBuf>,
+    stats: Option<SdsStats>,
+    cluster: Option<ClusterId>,
+    servers: Option<Vec<SdsRow>>,
+}
+
+pub(in crate::setup) fn list(args: ListArgs, options: &Options, top: TopTarget, trace: Trace) -> Result<(), Failure> {
+    let ListArgs { disks, unused, dir, target } = args;
+    let host = block_on(Host::ask(dir, &top.merge(target), trace))?;
+    let absolute = |path: PathBuf| std::path::absolute(&path).unwrap_or(path);
+    let paths = if disks.is_empty() { host.all_disks() } else { disks.into_iter().map(absolute).collect() };
+    let described = paths.into_iter().map(|path| host.describe(path));
+    let shown = described.filter(|(state, _)| !unused || matches!(state, State::Blank | State::Device));
+    let document = Document::List("disks", shown.map(|(_, record)| record).collect());
+    output::print(&document, options.output.unwrap_or(Format::Table))
+}
+
+impl Host {
+    async fn ask(dir: DirArg, target: &Target, trace: Trace) -> Result<Self, Failure> {
+        let installation = Installation::find(dir.dir.clone())?;
+        let mut host = Self { cluster: installation.cluster(), ..Self::default() };
+        if installation.config(Role::Sds).exists() {
+            let server = LocalServer::find(dir)?;
+            host.configured = server.file.device.iter().map(|device| device.path.clone()).collect();
+            host.stats = server.stats().await;
+        }
+        let tls = TlsContext::plaintext();
+        if let Ok(members) = target.members(&tls) {
+            let members = Members { cluster: host.cluster.or(members.cluster), ..members };
+            let (session, request) =
+                (Session::for_members(members, CLUSTER_TIMEOUT, trace, &tls), ListRequest::default());
+            let reply: Result<_, Failure> =
+                mdm_read!(session, "list devices", Freshness::Linearizable, Admin.list_sds(request));
+            host.servers = reply.ok().map(|reply| reply.sds);
+        }
+        Ok(host)
+    }
+
+    fn all_disks(&self) -> Vec<PathBuf> {
+        let with_partitions = |disk: BlockDevice| {
+            let partitions = disk.partitions().into_iter().map(|partition| partition.node());
+            let partitions: Vec<_> = partitions.filter(|path| survey::labelled_disk(path).is_none()).collect();
+            std::iter::once(disk.node()).chain(partitions)
+        };
+        let others = BlockDevice::all().into_iter().flat_map(with_partitions);
+        let others = others.filter(|path| self.configured_path(path).is_none());
+        self.configured.iter().cloned().chain(others).collect()
+    }
+
+    fn configured_path(&self, path: &Path) -> Option<&PathBuf> {
+        self.configured.iter().find(|known| is_same_device(known, path))
+    }
+
+    fn describe(&self, path: PathBuf) -> (State, Record) {
+        let (block, configured) = (BlockDevice::at(&path), self.configured_path(&path));
+        let path = configured.cloned().unwrap_or_else(|| survey::stable_path(path));
+        let content = match block.as_ref().and_then(BlockDevice::obstacle) {
+            Some(why) => Err(why),
+            None if !path.exists() => Err("it is missing".to_owned()),
+            None => DiskContent::read(&path).map_err(|error| cause_chain(&error)),
+        };
+        let device = if let Ok(DiskContent::Device(device)) = &content { Some(*device) } else { None };
+        let (state, detail) = match content {
+            _ if configured.is_some() => (State::Configured, self.service(&path, device.as_ref())),
+            Ok(DiskContent::Device(device)) => self.judge_device(&device, block.as_ref()),
+            Ok(DiskContent::Blank) => judge_blank(&path, block.as_ref()),
+            Ok(DiskContent::Other) if block.as_ref().is_some_and(|disk| !disk.partitions().is_empty()) => {
+                (State::Unusable, "it has partitions".to_owned())
+            }
+            Ok(DiskContent::Other) => (State::Unusable, "it holds data".to_owned()),
+            Err(why) => (State::Unusable, why),
+        };
+        let size = block.map(|disk| disk.size()).or_else(|| Some(fs::metadata(&path).ok()?.len()));
+        let (disk, text) =
+            (PhysicalDisk::behind(&path), |text: &str| Some(text.to_owned()).filter(|it| !it.is_empty()));
+        let record = Record::new(path.display())
+            .column("path", "PATH", path.display().to_string())
+            .column("size_bytes", "SIZE", size.map(Value::Bytes))
+            .column("model", "MODEL", disk.as_ref().and_then(|disk| text(&disk.model)))
+            .column("serial", "SERIAL", disk.as_ref().and_then(|disk| text(&disk.serial)))
+            .column("state", "STATE", state.label())
+            .column("device", "DEVICE", device.map(|device| device.device.0).filter(|id| *id != 0))
+            .column("sds", "SDS", device.and_then(|device| self.owner(&device)))
+            .wide("cluster", "CLUSTER", device.map(|device| device.cluster.to_string()))
+            .column("detail", "DETAIL", text(&detail));
+        (state, record)
+    }
+
+    /// The name of the server that the cluster lists this device on.
+    fn owner(&self, device: &Superblock) -> Option<&str> {
+        let has_it = |row: &&SdsRow| row.devices.iter().any(|known| known.uuid[..] == device.uuid.as_bytes()[..]);
+        Some(&self.servers.as_ref()?.iter().find(has_it)?.sds.as_ref()?.name)
+    }
+
+    fn service(&self, path: &Path, device: Option<&Superblock>) -> String {
+        let Some(stats) = &self.stats else { return "the server does not answer".to_owned() };
+        let open = device.and_then(|device| stats.devices.iter().find(|open| open.device_id == device.device.0));
+        match (refusal(stats, path), open) {
+            (Some(why), _) => why.to_owned(),
+            (None, Some(open)) if open.failed => format!("down: {}", open.why),
+            (None, Some(_)) => "in service".to_owned(),
+            (None, None) => "not in service".to_owned(),
+        }
+    }
+
+    fn judge_device(&self, device: &Superblock, block: Option<&BlockDevice>) -> (State, String) {
+        let (cluster, owner) = (device.cluster, self.owner(device));
+        let is_ours = self.cluster == Some(cluster) || owner.is_some();
+        let unusable = |why: &str| (State::Unusable, why.to_owned());
+        if !is_ours && self.cluster.is_some() {
+            (State::Foreign, format!("it belongs to cluster {cluster}"))
+        } else if block.is_some_and(BlockDevice::is_claimed) {
+            unusable("another server has it open")
+        } else if is_ours && owner.is_none() && self.servers.is_some() && device.device != DeviceId(0) {
+            unusable("it was removed from the cluster; wipe it to use it again")
+        } else if !device.self_contained {
+            unusable("its metadata is in the data directory of its server")
+        } else {
+            let server = owner.map_or_else(|| format!("#{}", device.sds), ToOwned::to_owned);
+            let cluster = if is_ours { "this cluster".to_owned() } else { format!("cluster {cluster}") };
+            (State::Device, format!("from server {server} of {cluster}; adding it keeps its data"))
+        }
+    }
+}
+
+impl State {
+    const fn label(self) -> &'static str {
+        match self {
+            Self::Blank => "blank",
+            Self::Device => "has-device",
+            Self::Configured => "configured",
+            Self::Foreign => "foreign",
+            Self::Unusable => "unusable",
+        }
+    }
+}
+
+fn judge_blank(path: &Path, block: Option<&BlockDevice>) -> (State, String) {
+    let label = || survey::labelled_disk(path).map(|disk| format!("it is the label of {}", disk.display()));
+    let claimed = || block.is_some_and(BlockDevice::is_claimed).then(|| "another program has it open".to_owned());
+    let thin = || Some(detect_thin_provisioning::device_risk(path).ok()??.to_string());
+    label().or_else(claimed).or_else(thin).map_or((State::Blank, String::new()), |why| (State::Unusable, why))
+}
+
+fn cause_chain(error: &dyn std::error::Error) -> String {
+    error.source().map_or_else(|| error.to_string(), |cause| format!("{error}: {cause}"))
+}

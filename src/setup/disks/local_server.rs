@@ -1,0 +1,89 @@
+//! This host's server: its configuration, and what it says about its devices.
+
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use pflex_admin::probe::{self, ProbeResult};
+use pflex_common::net::TlsContext;
+use pflex_proto::pb::SdsStats;
+use pflex_sds::daemon::ConfigFile;
+use toml::Table;
+
+use super::entries;
+use crate::{
+    daemon::{Role, Settings, join_flags::is_same_device},
+    error::{Exit, Failure},
+    mdm_address_cache::Members,
+    mdm_and_context_flags::Target,
+    mdm_client::{DEFAULT_TIMEOUT, Session},
+    read_text_file,
+    setup::{DirArg, installation::Installation},
+    trace_context::Trace,
+};
+
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub(super) struct LocalServer {
+    pub(super) installation: Installation,
+    /// The configuration when the command began.
+    pub(super) file: ConfigFile,
+    tls: TlsContext,
+}
+
+impl LocalServer {
+    pub(super) fn find(dir: DirArg) -> Result<Self, Failure> {
+        let installation = Installation::find(dir.dir)?;
+        if !installation.has(Role::Sds)? {
+            let why = format!("this host has no server: there is no {}", installation.config(Role::Sds).display());
+            return Err(Failure::new(Exit::NotFound, why)
+                .remedy("set one up with `pflex setup join --device DISK`, or give its --dir"));
+        }
+        let (settings, tls) = (installation.settings(Role::Sds)?, TlsContext::plaintext());
+        if let Some(dir) = settings.tls_dir() {
+            tls.trust_ca(dir).map_err(|error| Failure::new(Exit::Failed, error.to_string()))?;
+        }
+        Ok(Self { file: settings.parse()?, installation, tls })
+    }
+
+    fn settings(&self) -> Result<Settings, Failure> {
+        self.installation.settings(Role::Sds)
+    }
+
+    /// Returns the path under which the configuration lists this disk.
+    pub(super) fn configured_path(&self, disk: &Path) -> Result<Option<PathBuf>, Failure> {
+        Ok(self.settings()?.devices().into_iter().find(|known| is_same_device(known, disk)))
+    }
+
+    pub(super) fn entry(&self, path: &Path) -> Result<Option<Table>, Failure> {
+        Ok(entries::find(&self.settings()?.parse()?, path))
+    }
+
+    /// Adds, replaces or deletes an entry. The caller holds the installation's lock.
+    pub(super) fn set_entry(&self, path: &Path, entry: Option<Table>) -> Result<(), Failure> {
+        let config = self.installation.config(Role::Sds);
+        let text = entries::set(&read_text_file::read("configuration", &config)?, path, entry);
+        let text = text.map_err(|error| Failure::new(Exit::Usage, format!("{}: {error}", config.display())))?;
+        self.installation.write_config(Role::Sds, &text)
+    }
+
+    /// Connects to the server's cluster, with the user's login.
+    pub(super) fn session(&self, target: &Target, trace: Trace) -> Result<Session, Failure> {
+        let tls = TlsContext::plaintext();
+        let members = target.members(&tls)?;
+        // Another cluster may have a server of the same name.
+        let members = Members { cluster: self.installation.cluster().or(members.cluster), ..members };
+        Ok(Session::for_members(members, DEFAULT_TIMEOUT, trace, &tls))
+    }
+
+    /// Returns `None` while the server is stopped or starting.
+    pub(super) async fn stats(&self) -> Option<SdsStats> {
+        let endpoint = self.file.listen_management.as_ref().unwrap_or(&self.file.management);
+        match probe::server(endpoint.wildcard_to_loopback(), PROBE_TIMEOUT, &self.tls).await {
+            ProbeResult::Serving(stats) => Some(stats),
+            ProbeResult::Refused | ProbeResult::Unresponsive | ProbeResult::Unreachable => None,
+        }
+    }
+}

@@ -1,0 +1,75 @@
+//! `pflex setup disks`, `add-disk`, `replace-disk` and `remove-disk`: the disks of this host's server.
+//!
+//! Like the rest of `pflex setup`, they keep no state of their own. Each step is skipped if the configuration or the
+//! cluster shows that it is done, so an interrupted command can be repeated.
+
+mod add;
+mod entries;
+mod list;
+mod local_server;
+mod remove;
+pub(super) mod survey;
+
+use std::path::PathBuf;
+
+pub(super) use self::{
+    add::add,
+    list::list,
+    remove::{remove, replace},
+};
+use super::DirArg;
+use crate::{confirm::ConfirmArgs, mdm_and_context_flags::Target, units::parse_size};
+
+#[derive(clap::Args, Debug)]
+pub(crate) struct ListArgs {
+    /// Only these disks or files.
+    #[arg(value_name = "DISK")]
+    disks: Vec<PathBuf>,
+    /// Only disks that can be added: blank ones, and devices that keep their data.
+    #[arg(long)]
+    unused: bool,
+    #[command(flatten)]
+    dir: DirArg,
+    #[command(flatten)]
+    target: Target,
+}
+
+#[derive(clap::Args, Debug)]
+pub(crate) struct AddArgs {
+    /// A blank disk to format, a file to create, or a device of this cluster, which keeps its data.
+    #[arg(value_name = "DISK", required = true)]
+    disks: Vec<PathBuf>,
+    /// The pool of new devices [default: the first pool of the server's protection domain].
+    #[arg(long)]
+    pool: Option<String>,
+    /// Size of newly created device files, like 100GiB [default: 16GiB].
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    device_size: Option<u64>,
+    #[command(flatten)]
+    dir: DirArg,
+    #[command(flatten)]
+    target: Target,
+}
+
+#[derive(clap::Args, Debug)]
+pub(crate) struct RemoveArgs {
+    /// The disk to remove: its device id, or its path. It may be dead or missing.
+    old: String,
+    #[command(flatten)]
+    confirm: ConfirmArgs,
+    #[command(flatten)]
+    dir: DirArg,
+    #[command(flatten)]
+    target: Target,
+}
+
+#[derive(clap::Args, Debug)]
+pub(crate) struct ReplaceArgs {
+    #[command(flatten)]
+    old: RemoveArgs,
+    /// The disk to add, as for `add-disk`. It joins the pool of the old one.
+    new: PathBuf,
+    /// Size of a newly created device file, like 100GiB [default: 16GiB].
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    device_size: Option<u64>,
+}

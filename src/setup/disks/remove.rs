@@ -1,0 +1,208 @@
+//! Replaces or removes a disk: adds the new one, drains the old one, deletes its entry, removes it from the cluster,
+//! and has the server close it. The entry goes before the device, so that a repeated command finds both by the id.
+
+use std::{
+    path::{Path, PathBuf},
+    time::{Duration, Instant},
+};
+
+use pflex_admin::{mdm_read, mdm_write};
+use pflex_proto::pb::{Device, ListRequest, RemoveDeviceRequest};
+
+use super::{
+    RemoveArgs, ReplaceArgs,
+    add::{Addition, refusal, serves},
+    local_server::LocalServer,
+    survey::device_on,
+};
+use crate::{
+    cli::drain::{self, DrainTarget},
+    confirm::{confirm_local, dry_run},
+    daemon::{Role, join_flags::is_same_device},
+    error::{Exit, Failure},
+    global_options::Options,
+    mdm_and_context_flags::{Target, TopTarget},
+    mdm_client::{Freshness, Session},
+    setup::{STARTUP_TIMEOUT, block_on},
+    trace_context::Trace,
+};
+
+/// Interval between reloads: the server closes a device only once its cluster map shows the removal.
+const RELOAD_INTERVAL: Duration = Duration::from_millis(500);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
+
+struct Removal {
+    server: LocalServer,
+    session: Session,
+    /// `None` if the cluster does not have it on this server.
+    device: Option<Device>,
+    /// As given: an id or a path.
+    old: String,
+}
+
+pub(in crate::setup) fn replace(
+    args: ReplaceArgs,
+    options: &Options,
+    top: TopTarget,
+    trace: Trace,
+) -> Result<(), Failure> {
+    let ReplaceArgs { old: RemoveArgs { old, confirm, dir, target }, new, device_size } = args;
+    block_on(async {
+        let removal = Removal::find(LocalServer::find(dir)?, old, &top.merge(target), trace).await?;
+        let (server, lock) = (&removal.server, removal.server.installation.lock()?);
+        // An id that is gone is a typing error, unless an earlier run has added the new disk.
+        if removal.device.is_none() && removal.path()?.is_none() && server.configured_path(&new)?.is_none() {
+            return Err(removal.not_found());
+        }
+        removal.check_distinct(&new).await?;
+        let pool = removal.pool().await?;
+        let addition = Addition::check(server, std::slice::from_ref(&new), device_size, pool.as_deref()).await?;
+        let action = format!("add {}, then drain and remove {}", new.display(), removal.label());
+        if !confirm_local(confirm, &action, &removal.old)? {
+            return Ok(());
+        }
+        addition.apply(server, options.timeout.unwrap_or(STARTUP_TIMEOUT)).await?;
+        drop(lock);
+        removal.run(Some(&new), options).await
+    })
+}
+
+pub(in crate::setup) fn remove(
+    args: RemoveArgs,
+    options: &Options,
+    top: TopTarget,
+    trace: Trace,
+) -> Result<(), Failure> {
+    let RemoveArgs { old, confirm, dir, target } = args;
+    block_on(async {
+        let removal = Removal::find(LocalServer::find(dir)?, old, &top.merge(target), trace).await?;
+        let path = removal.path()?;
+        if removal.device.is_none() && path.is_none() {
+            return Err(removal.not_found());
+        }
+        if path.is_some() && removal.server.file.device.len() == 1 {
+            let name = &removal.server.file.name;
+            return Err(Failure::new(Exit::Conflict, format!("{} is the server's last disk", removal.label()))
+                .remedy(format!("replace it, or run `pflex sds drain {name}` and `pflex sds remove {name}`")));
+        }
+        if let Some(device) = removal.device.as_ref().filter(|_| confirm.dry_run) {
+            let target = DrainTarget::Device(device.id);
+            dry_run(&removal.session, async |session| drain::request(session, &target, false).await).await?;
+        }
+        if !confirm_local(confirm, &format!("drain and remove {}", removal.label()), &removal.old)? {
+            return Ok(());
+        }
+        removal.run(None, options).await
+    })
+}
+
+impl Removal {
+    async fn find(server: LocalServer, old: String, target: &Target, trace: Trace) -> Result<Self, Failure> {
+        let session = server.session(target, trace)?;
+        let mut removal = Self { server, session, device: None, old };
+        let (id, path) = (removal.old.parse::<u32>().ok(), Path::new(&removal.old));
+        let mut named = removal.devices().await?;
+        named.retain(|device| id.map_or_else(|| is_same_device(Path::new(&device.path), path), |id| id == device.id));
+        if let [one, other, ..] = named.as_slice() {
+            let why = format!("devices {} and {} both had the path {}", one.id, other.id, removal.old);
+            return Err(Failure::new(Exit::Conflict, why).remedy("name the old one by its id"));
+        }
+        removal.device = named.pop();
+        Ok(removal)
+    }
+
+    /// The server's devices in the cluster.
+    async fn devices(&self) -> Result<Vec<Device>, Failure> {
+        let request = ListRequest { stale: false, name: self.server.file.name.clone() };
+        let reply = mdm_read!(self.session, "list devices", Freshness::Linearizable, Admin.list_sds(request))?;
+        Ok(reply.sds.into_iter().flat_map(|row| row.devices).collect())
+    }
+
+    async fn pool(&self) -> Result<Option<String>, Failure> {
+        let Some(device) = &self.device else { return Ok(None) };
+        let request = ListRequest::default();
+        let reply = mdm_read!(self.session, "list pools", Freshness::Linearizable, Admin.list_pools(request))?;
+        Ok(reply.pools.into_iter().filter_map(|row| row.pool).find(|pool| pool.id == device.pool_id).map(|it| it.name))
+    }
+
+    /// The old disk's path in the configuration.
+    fn path(&self) -> Result<Option<PathBuf>, Failure> {
+        match &self.device {
+            Some(device) => self.server.configured_path(Path::new(&device.path)),
+            None if self.old.parse::<u32>().is_ok() => Ok(None),
+            None => self.server.configured_path(Path::new(&self.old)),
+        }
+    }
+
+    fn label(&self) -> String {
+        self.device.as_ref().map_or_else(|| self.old.clone(), |it| format!("device {} ({})", it.id, it.path))
+    }
+
+    fn not_found(&self) -> Failure {
+        Failure::new(Exit::NotFound, format!("server {} has no device {}", self.server.file.name, self.old))
+            .remedy(format!("see {}", self.server.installation.verb("disks")))
+    }
+
+    async fn check_distinct(&self, new: &Path) -> Result<(), Failure> {
+        let has_old_path = self.path()?.is_some_and(|path| is_same_device(&path, new));
+        let (found, stats) = (device_on(new), self.server.stats().await.unwrap_or_default());
+        let is_old = |old: &Device| found.is_some_and(|found| found.uuid.as_bytes()[..] == old.uuid[..]);
+        if self.device.as_ref().map_or(has_old_path, is_old) {
+            return Err(Failure::new(Exit::Usage, format!("{} is the disk to be replaced", new.display())));
+        }
+        if has_old_path && self.device.as_ref().is_some_and(|old| serves(&stats, old.id)) {
+            let why = format!("{} has the path of the old disk, which the server still has open", new.display());
+            return Err(Failure::new(Exit::Conflict, why).remedy("restart the server, and run this command again"));
+        }
+        Ok(())
+    }
+
+    async fn run(&self, new: Option<&Path>, options: &Options) -> Result<(), Failure> {
+        if let Some(device) = &self.device {
+            let target = DrainTarget::Device(device.id);
+            let reply = drain::request(&self.session, &target, false).await?;
+            let again = |failure: Failure| failure.add_remedy(Some("run this command again to finish".to_owned()));
+            drain::wait(&self.session, &target, reply, options.timeout).await.map_err(again)?;
+        }
+        let _lock = self.server.installation.lock()?;
+        let (id, devices) = (self.device.as_ref().map(|device| device.id), self.devices().await?);
+        // The path may be another disk's by now.
+        let others = devices.iter().filter(|device| Some(device.id) != id).map(|device| Path::new(&device.path));
+        let path = self.path()?.filter(|path| !others.chain(new).any(|other| is_same_device(other, path)));
+        let entry = path.as_deref().map(|path| self.server.entry(path)).transpose()?.flatten();
+        if let Some(path) = &path {
+            self.server.set_entry(path, None)?;
+        }
+        if let Some(device_id) = id {
+            let (what, request) =
+                (format!("remove device {device_id}"), RemoveDeviceRequest { request: None, device_id });
+            if let Err(failure) = mdm_write!(self.session, &what, Topology.remove_device(request)) {
+                // The drain may have been cancelled at the last moment.
+                path.iter().try_for_each(|path| self.server.set_entry(path, entry.clone()))?;
+                return Err(failure);
+            }
+        }
+        let kept: Vec<_> = devices.iter().map(|device| device.id).filter(|other| Some(*other) != id).collect();
+        self.close(path.as_deref(), &kept).await?;
+        eprintln!("{} is removed, and the disk can be taken out", self.label());
+        Ok(())
+    }
+
+    /// Waits until the server has only the `kept` devices open, and no longer waits for `path`.
+    async fn close(&self, path: Option<&Path>, kept: &[u32]) -> Result<(), Failure> {
+        let deadline = Instant::now() + CLOSE_TIMEOUT;
+        while let Some(stats) = self.server.stats().await {
+            let is_open = stats.devices.iter().any(|device| !kept.contains(&device.device_id));
+            if !is_open && path.is_none_or(|path| refusal(&stats, path).is_none()) {
+                break;
+            }
+            if Instant::now() > deadline {
+                let why = format!("{} is removed, but the server has not closed it", self.label());
+                return Err(Failure::new(Exit::TimedOut, why).remedy(self.server.installation.see_log(Role::Sds)));
+            }
+            self.server.installation.reload_server()?;
+            tokio::time::sleep(RELOAD_INTERVAL).await;
+        }
+        Ok(())
+    }
+}
