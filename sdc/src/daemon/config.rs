@@ -118,7 +118,7 @@ const fn default_busy_poll_us() -> u64 {
 }
 
 /// Upper limit of the SDC's block IO threads when `data_threads` is not configured.
-const MAX_DEFAULT_THREADS: usize = 4;
+const MAX_DEFAULT_THREADS: usize = 16;
 /// The most block IO threads that the SDC's `data_threads` setting may ask for.
 const MAX_THREADS: usize = 64;
 /// The highest `nbd_max_connections`. Each connection may hold 1 MiB outside the shared memory budget.

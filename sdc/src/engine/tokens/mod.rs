@@ -12,7 +12,8 @@ use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::Duration;
 
-use pflex_proto::auth::io_token::TokenKey;
+use pflex_proto::auth::io_token::{Token, TokenKey};
+use pflex_proto::codec::Reader;
 use pflex_proto::ids::VolumeId;
 use rand::RngExt;
 use tokio::sync::{Notify, watch};
@@ -27,6 +28,8 @@ use per_io_token_fetcher::{PerIoTokenQueue, Plan, TokenResult};
 const MIN_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum backoff after failed IO token requests: well below the 45 s for which the current token remains valid.
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
+/// A token that may expire within this time does not stand in for a newer one: that one may have arrived late.
+const EXPIRY_MARGIN: Duration = Duration::from_secs(10);
 
 /// An IO token, which authorises access to a volume, as the MDM issued it.
 #[derive(Clone, Debug)]
@@ -37,6 +40,20 @@ pub struct HeldToken {
     pub signed: Vec<u8>,
     /// The IO token's secret key, from which the MAC keys of IO sessions are derived.
     pub key: TokenKey,
+    /// The token's fields, if this release can decode them.
+    fields: Option<Token>,
+    received: Instant,
+}
+
+impl HeldToken {
+    /// Whether this token allows all that `newer` allows, and is sure to remain valid for a round trip.
+    pub fn can_stand_in_for(&self, newer: &Self, now: Instant) -> bool {
+        let terms = |token: &Token| (token.rights, token.from, token.to, token.volume_epoch, token.mode);
+        self.fields.as_ref().zip(newer.fields.as_ref()).is_some_and(|(own, fields)| {
+            let left = Duration::from_millis(own.expires.0.saturating_sub(fields.issued.0));
+            terms(own) == terms(fields) && now.saturating_duration_since(newer.received) + EXPIRY_MARGIN < left
+        })
+    }
 }
 
 /// Holds the current IO token of one volume.
@@ -111,7 +128,9 @@ impl VolumeAuth {
     /// Replaces the current IO token with a newly issued one.
     pub fn set_token(&self, signed: Vec<u8>, key: TokenKey) {
         let version = self.version() + 1;
-        *self.held.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(HeldToken { version, signed, key }));
+        let fields = Reader::new(&signed).get().ok();
+        let token = HeldToken { version, signed, key, fields, received: Instant::now() };
+        *self.held.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(token));
         self.versions.send_replace(version);
     }
 

@@ -3,19 +3,21 @@
 //!
 //! Each volume in use has a session. A new session always has a higher generation than all earlier ones, so opening it
 //! fences requests sent earlier on any connection (safety rule S9). A newer token renews the session under the same
-//! generation; requests wait for that round trip, because the session key changes. Frames are sent in sequence number
-//! order. If the device cannot accept the newer token yet (it has no time stamp from the MDM leader that issued it),
-//! the existing session stays in use until the device reports that its token has expired.
+//! generation. Requests use the old session meanwhile, and wait only if its token allows less or may have expired.
+//! Frames are sent in sequence number order. If the device cannot accept the newer token yet (it has no time stamp from
+//! the MDM leader that issued it), the existing session stays in use until the device reports that its token has
+//! expired.
 
+mod session;
 mod timeouts;
 
 use std::collections::HashMap;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use pflex_common::telemetry::trace::Context;
-use pflex_proto::auth::io_token::{SessionKey, TokenKey};
+use pflex_proto::auth::io_token::SessionKey;
 use pflex_proto::codec::Wire;
 use pflex_proto::data::{
     AllocationReply, AllocationRequest, BULK_DATA_SINCE, CANDIDATES_SINCE, CHANGES_SINCE, CandidatesRequest,
@@ -29,6 +31,7 @@ use pflex_proto::ids::{DeviceId, Generation, SessionId, VolumeId};
 use tokio::time::Instant;
 use tracing::debug;
 
+use self::session::{ActiveSession, PendingOpen, Session};
 use super::{AttemptError, CandidateQuery, DeviceReply, Operation, Submission, window::Window};
 use crate::{
     engine::{Generations, VolumeAuth, pg_routing_table::Routes},
@@ -45,51 +48,6 @@ struct SentRequest {
     submission: Submission,
     session: SessionId,
     at: Instant,
-}
-
-/// An `OpenSession` request in flight, which opens or renews a volume's IO session at a device.
-#[derive(Debug)]
-struct PendingOpen {
-    request_id: u64,
-    at: Instant,
-    generation: Generation,
-    /// Whether this only renews the IO token of an open session. A renewal keeps the session's generation, and so
-    /// fences no earlier request.
-    renews: bool,
-    key: TokenKey,
-    token_version: u64,
-}
-
-/// A volume's open IO session at the device.
-#[derive(Debug)]
-struct ActiveSession {
-    id: SessionId,
-    generation: Generation,
-    key: SessionKey,
-    sequence: u64,
-    token_version: u64,
-}
-
-/// The state of one volume's IO session at the device, created by its first request.
-#[derive(Debug, Default)]
-struct Session {
-    opened: Option<ActiveSession>,
-    opening: Option<PendingOpen>,
-    /// Requests that wait for the volume's IO session to be opened or renewed.
-    waiting: Vec<Submission>,
-    /// The earliest time to retry an IO token renewal that the device temporarily refused.
-    renew_after: Option<Instant>,
-    /// The volume's token holder, which is dropped once the volume is unmapped and its handles are closed.
-    auth: Weak<VolumeAuth>,
-}
-
-impl Session {
-    /// Whether requests can be sent immediately: the IO session is open, and either uses the newest IO token or its
-    /// renewal is postponed.
-    fn is_ready(&self, newest_token: u64, now: Instant) -> bool {
-        let is_postponed = self.renew_after.is_some_and(|after| now < after);
-        self.opened.as_ref().is_some_and(|opened| opened.token_version == newest_token || is_postponed)
-    }
 }
 
 /// Why the client must close its connection to a device.
@@ -183,21 +141,33 @@ impl LinkState {
         let wants_fence = matches!(submission.request.operation, Operation::Fence);
         let newest = submission.request.auth.version();
         let session = self.sessions.entry(volume).or_default();
+        if !wants_fence && session.opening.is_none() && session.is_ready(newest, now) {
+            return self.send(submission, now);
+        }
+        let auth = Arc::clone(&submission.request.auth);
+        let proceeds = !wants_fence && !submission.outcome.is_closed() && session.serves_during_renewal(&auth, now);
         match (&session.opening, &session.opened) {
             (Some(opening), _) if wants_fence && opening.renews => {
                 session.waiting.push(submission);
-                self.open(volume, None, now);
+                self.open(&auth, None, now);
             }
+            (Some(_), _) if proceeds => self.send(submission, now),
             (Some(_), _) => session.waiting.push(submission),
-            (None, Some(_)) if !wants_fence && session.is_ready(newest, now) => self.send(submission, now),
             (None, Some(opened)) => {
-                let renews = (!wants_fence).then_some((opened.id, opened.generation));
-                session.waiting.push(submission);
-                self.open(volume, renews, now);
+                // The device closes a renewed session at the first request in its successor. If that gets none, only a
+                // new generation closes both.
+                let is_used = proceeds || opened.sequence > 0;
+                let renews = (!wants_fence && is_used).then_some((opened.id, opened.generation));
+                if proceeds {
+                    self.send(submission, now);
+                } else {
+                    session.waiting.push(submission);
+                }
+                self.open(&auth, renews, now);
             }
             (None, None) => {
                 session.waiting.push(submission);
-                self.open(volume, None, now);
+                self.open(&auth, None, now);
                 self.drop_unmapped_sessions();
             }
         }
@@ -213,20 +183,19 @@ impl LinkState {
     }
 
     /// Sends the frame that opens a volume's IO session at the device, or renews its IO token.
-    fn open(&mut self, volume: VolumeId, renews: Option<(SessionId, Generation)>, now: Instant) {
+    fn open(&mut self, auth: &Arc<VolumeAuth>, renews: Option<(SessionId, Generation)>, now: Instant) {
+        let volume = auth.volume();
         let session = self.sessions.get_mut(&volume).expect("the caller created the session");
-        let Some(token) = session.waiting.first().and_then(|submission| submission.request.auth.token()) else {
+        let Some(token) = auth.token() else {
             return self.abandon(volume, &AttemptError::NoToken);
         };
-        session.auth = Arc::downgrade(&session.waiting[0].request.auth);
+        session.auth = Arc::downgrade(auth);
         let request_id = self.next_request_id;
         self.next_request_id += 1;
         let generation = renews.map_or_else(|| self.generations.next(), |(_, generation)| generation);
-        let (key, token_version) = (token.key.clone(), token.version);
-        session.opening =
-            Some(PendingOpen { request_id, at: now, generation, renews: renews.is_some(), key, token_version });
         let message =
             OpenSession { volume, generation, token: token.signed.clone(), renews: renews.map(|(session, _)| session) };
+        session.opening = Some(PendingOpen { request_id, at: now, generation, renews: renews.is_some(), token });
         self.scratch.clear();
         encode_frame(FrameKind::OpenSession, request_id, &message, 0, &mut self.scratch);
         self.output.put(&self.scratch);
@@ -466,10 +435,10 @@ impl LinkState {
                 | RefusalCode::TokenExpired
                 | RefusalCode::StaleGeneration
         );
-        if invalidates_session
-            && let Some(session) = self.sessions.get_mut(&volume)
-            && session.opened.as_ref().is_some_and(|opened| opened.id == refused)
-        {
+        let Some(session) = self.sessions.get_mut(&volume) else { return };
+        let Some(opened) = session.opened.as_mut().filter(|opened| opened.id == refused) else { return };
+        opened.was_insufficient |= code == RefusalCode::NotAllowed;
+        if invalidates_session {
             session.opened = None;
         }
     }
@@ -490,9 +459,10 @@ impl LinkState {
         session.opened = Some(ActiveSession {
             id: message.session,
             generation: opening.generation,
-            key: opening.key.session_key(&message.nonce, &opening.generation, self.device),
+            key: opening.token.key.session_key(&message.nonce, &opening.generation, self.device),
             sequence,
-            token_version: opening.token_version,
+            token: opening.token,
+            was_insufficient: false,
         });
         session.renew_after = None;
         let waiting = std::mem::take(&mut session.waiting);

@@ -1,3 +1,4 @@
+use pflex_proto::auth::io_token::{Rights, Token, TokenKey, TokenMode};
 use pflex_proto::data::Checksums;
 use pflex_proto::ids::{ChunkId, Epoch, LogTime, PgId, ProcessId};
 
@@ -54,9 +55,18 @@ fn answer_oldest(link: &mut LinkState) -> u64 {
     volume.0
 }
 
+fn set_token(auth: &VolumeAuth, issued_s: u64, rights: Rights) {
+    let (cluster, key, id, sdc, process, from, to, volume_epoch) = Default::default();
+    let (issued, expires) = (LogTime(issued_s * 1000), LogTime((issued_s + 60) * 1000));
+    let (volume, mode, plan) = (auth.volume(), TokenMode::Lease, None);
+    let token =
+        Token { cluster, key, id, sdc, process, volume, rights, from, to, volume_epoch, issued, expires, mode, plan };
+    auth.set_token(token.to_bytes(), TokenKey::from_bytes(Default::default()));
+}
+
 /// Opens a session for the volume, as its first request does.
 fn open_session(link: &mut LinkState, auth: Arc<VolumeAuth>) {
-    auth.set_token(Vec::new(), TokenKey::from_bytes(Default::default()));
+    set_token(&auth, 0, Rights::Read);
     let request_id = link.next_request_id;
     let mut reply = submit(link, request(auth, Operation::Fence, 1));
     let opened = SessionOpened { session: SessionId::default(), nonce: [0; 16], log_time: LogTime::default() };
@@ -153,4 +163,37 @@ async fn a_pause_holds_only_background_requests_until_it_is_ended_or_expires() {
         }
         assert_eq!(answer_oldest(&mut link), 1);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn requests_wait_for_a_renewal_only_if_the_old_token_allows_less_or_may_have_expired() {
+    for (issued_s, rights, idle_s, sent) in
+        [(15, Rights::Read, 0, 2), (15, Rights::ReadWrite, 0, 0), (55, Rights::Read, 0, 0), (15, Rights::Read, 40, 0)]
+    {
+        let (mut link, tokens) = link_with(1);
+        set_token(&tokens.auth(VolumeId(1)), issued_s, rights);
+        tokio::time::advance(Duration::from_secs(idle_s)).await;
+        let _first = read_chunks(&mut link, &tokens, 1, 2);
+        assert_eq!(link.sent.len(), sent, "{issued_s} {rights:?} {idle_s}");
+        let renewal = link.sessions[&VolumeId(1)].opening.as_ref().unwrap().request_id;
+        let opened = SessionOpened { session: SessionId(2), nonce: [0; 16], log_time: LogTime::default() };
+        receive(&mut link, FrameKind::SessionOpened, renewal, &opened);
+        let _last = read_chunks(&mut link, &tokens, 1, 1);
+        let in_new = link.sent.values().filter(|request| request.session == opened.session).count();
+        assert_eq!((link.sent.len(), in_new), (3, 3 - sent));
+    }
+}
+
+#[tokio::test]
+async fn a_session_that_no_request_has_used_is_replaced_and_not_renewed() {
+    let (mut link, tokens) = link_with(1);
+    let mut renews = |issued_s, session| {
+        set_token(&tokens.auth(VolumeId(1)), issued_s, Rights::Read);
+        let _reply = read_chunks(&mut link, &tokens, 1, 1);
+        let &PendingOpen { request_id, renews, .. } = link.sessions[&VolumeId(1)].opening.as_ref().unwrap();
+        let opened = SessionOpened { session: SessionId(session), nonce: [0; 16], log_time: LogTime::default() };
+        receive(&mut link, FrameKind::SessionOpened, request_id, &opened);
+        renews
+    };
+    assert_eq!([renews(15, 2), renews(90, 3), renews(180, 4)], [true, false, true]);
 }
