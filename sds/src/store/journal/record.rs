@@ -10,8 +10,8 @@
 //! data: runs (layer u32, first u16, count u16, content tag u8, checksums), slots (unit u32, position u8), merges (from
 //! u32, into u32, end u16). The data of those runs comes last. Only devices of format 2 have such records.
 //!
-//! A record that moves blocks of layer 0 has `HAS_MOVE` set in its kind, and just before the data: first u16, count u16,
-//! and their new extents. Only devices of format 3 have such records, or placed ones with more than one run.
+//! A record that moves blocks of layer 0 has `HAS_MOVE` set in its kind, and just before the data: first u16, count
+//! u16, and their new extents. Only devices of format 3 have such records, or placed ones with more than one run.
 
 use bytes::Bytes;
 use pflex_proto::{

@@ -3,8 +3,8 @@
 //!
 //! Every metadata batch includes a progress record (`ProgressRecord`): the batch's number and the newest durable
 //! journal group. While the journal is being written and no other batch is committed, a progress record is committed on
-//! its own about once a second; that of a self-contained device goes to its `witness`. Every journal group's header records how many batches were durable when it was written,
-//! at no extra cost.
+//! its own about once a second; that of a self-contained device goes to its `witness`. Every journal group's header
+//! records how many batches were durable when it was written, at no extra cost.
 //!
 //! So at open the journal must reach the group in the progress record, and no journal header may count more batches
 //! than that record. Two losses go undetected: journal groups since the last progress record (about one second), and

@@ -282,8 +282,8 @@ impl Store {
     }
 
     /// Assigns a 4 KiB slot on the device to each block that the journal record writes to a snapshot layer: its
-    /// existing slot, or a free one. Whole granules get free ones if possible. Returns the newly allocated slots (safety
-    /// rule S4).
+    /// existing slot, or a free one. Whole granules get free ones if possible. Returns the newly allocated slots
+    /// (safety rule S4).
     pub(in crate::store) fn assign_slots(&mut self, record: &mut Record) -> Result<Vec<BlockSlot>, ApplyError> {
         let may_move = self.may_move(record) && record.runs.is_empty();
         let Some(above) = record.upper.as_mut().filter(|above| above.slots.is_empty()) else { return Ok(Vec::new()) };

@@ -3,8 +3,8 @@
 //! The area grows to its size -> every batch goes to both databases, and the other rows are copied between batches ->
 //! the superblock says that the device is self-contained -> batches go to the device alone.
 //!
-//! **Invariant:** the device's database gets batches and copied rows in the order in which `sds_local.db` committed, and
-//! a batch is reported only when both have it. So once all rows are copied, a crash may continue with either.
+//! **Invariant:** the device's database gets batches and copied rows in the order in which `sds_local.db` committed,
+//! and a batch is reported only when both have it. So once all rows are copied, a crash may continue with either.
 //! **Invariant:** the superblock is the only commit point. After an earlier crash the area's units are free again.
 
 use std::sync::{Arc, Weak};

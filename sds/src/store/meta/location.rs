@@ -141,8 +141,8 @@ impl Store {
         missing - granted.len()
     }
 
-    /// Whether the area is nearly full and the device has no unit for it. Work that can wait, or be refused before it is
-    /// ordered, must then not add to the rows.
+    /// Whether the area is nearly full and the device has no unit for it. Work that can wait, or be refused before it
+    /// is ordered, must then not add to the rows.
     pub(in crate::store) fn is_metadata_full(&self) -> bool {
         self.is_area_below(|rows| 2 * rows)
     }

@@ -2,8 +2,8 @@
 //! checks that each recovered chunk matches a prefix of its changes, with exactly their operation ids, and that the
 //! prefix includes everything reported durable. Data, versions and ids are compared, and so is every read in between.
 //!
-//! The seed also chooses the [`Layout`]. `PFLEX_SEED` runs one seed; `STORE_SEEDS` sets the number of seeds. The checker is shown to catch injected bugs and
-//! disks that acknowledge writes without persisting them.
+//! The seed also chooses the [`Layout`]. `PFLEX_SEED` runs one seed; `STORE_SEEDS` sets the number of seeds. The
+//! checker is shown to catch injected bugs and disks that acknowledge writes without persisting them.
 
 use std::{collections::BTreeMap, panic};
 

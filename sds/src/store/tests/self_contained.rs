@@ -4,7 +4,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::{random_crash_simulation::assert_bugs_detected, *};
-use crate::device::SECTORS;
+use crate::device::{Fault, FaultEffect, FaultyDevice, OpKind, SECTORS};
 
 fn copy(device: &MemoryDevice) -> Arc<MemoryDevice> {
     device.after_power_loss(|_| [true; SECTORS])
@@ -164,6 +164,20 @@ fn a_full_device_is_not_converted() {
     (0..2).for_each(|index| put(&mut store, index, index as u32 + 1));
     assert!(matches!(store.start_conversion(), Err(ConversionError::NoRoom { free: 0, .. })));
     assert_eq!(store.metadata_location(), MetadataLocation::Server);
+}
+
+#[test]
+fn a_full_file_system_refuses_the_conversion_and_does_not_fail_the_device() {
+    let (device, meta) = formatted(4);
+    let device = FaultyDevice::new(device);
+    let (mut store, _) = Store::open(device.clone(), meta, CONFIG).unwrap();
+    put(&mut store, 0, 5);
+    poll_durable(&mut store).unwrap();
+    let within = Some(store.superblock().geometry.front_bytes()..store.superblock().geometry.unit_offset(0));
+    device.inject(Fault { kind: OpKind::Allocate, within, after: 0, effect: FaultEffect::Error });
+    assert!(matches!(store.start_conversion(), Err(ConversionError::NoRoom { .. })));
+    assert!(store.poison().is_none() && store.check_conversion().is_err());
+    convert(&mut store);
 }
 
 #[test]

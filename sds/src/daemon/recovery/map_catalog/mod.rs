@@ -121,7 +121,7 @@ impl CatalogWriter {
     fn record_or_log(mut self, map: Arc<ClusterMap>) -> Self {
         if let Err(error) = self.record(map) {
             let (path, cause) = (self.path.display(), std::error::Error::source(&error));
-            tracing::error!(%path, %error, cause, "cannot write the catalog (saved cluster map); check its file system");
+            tracing::error!(%path, %error, cause, "cannot write the catalog; check its file system");
         }
         self
     }

@@ -92,9 +92,12 @@ impl Area {
         units.truncate(count);
         for copy in COPIES {
             for (page, entries) in units.chunks(PAGE_ENTRIES).enumerate().skip(saved / PAGE_ENTRIES) {
-                let first = saved.saturating_sub(page * PAGE_ENTRIES);
+                // Whole blocks, because the kernel would first read a partial one, which may be the damaged one.
+                let first = saved.saturating_sub(page * PAGE_ENTRIES) / (ALIGNMENT / 4) * (ALIGNMENT / 4);
+                let mut bytes = encode(&entries[first..]);
+                bytes.resize(bytes.len().next_multiple_of(ALIGNMENT), 0);
                 let offset = self.page_offset(&units, page) + copy + 4 * first as u64;
-                self.write_device(offset, encode(&entries[first..]).into())?;
+                self.write_device(offset, bytes.into())?;
             }
             self.sync()?;
         }

@@ -19,8 +19,8 @@ impl DeviceCatalog {
     /// Replaces the content atomically, and blocks until that is durable.
     ///
     /// # Errors
-    /// If the device is closed, has failed, or has no room yet. The content is then the old or the new one. Lack of room
-    /// makes the metadata area grow within a second, if the device has free space.
+    /// If the device is closed, has failed, or has no room yet. The content is then the old or the new one. Lack of
+    /// room makes the metadata area grow within a second, if the device has free space.
     pub fn replace(&self, content: Vec<u8>) -> Result<(), MetaError> {
         self.write(content, true)
     }

@@ -1,8 +1,8 @@
 //! The heap: the records that hold large rows, appended to one segment after another and never changed.
 //!
-//! A record, little-endian: crc u32 (of the rest, continuing the salt), [`Key`], length of the value u16, value. It lies
-//! within one segment, and its header within one block. Each commit ends with zeros up to a block boundary, so no write
-//! touches a block with committed records.
+//! A record, little-endian: crc u32 (of the rest, continuing the salt), [`Key`], length of the value u16, value. It
+//! lies within one segment, and its header within one block. Each commit ends with zeros up to a block boundary, so no
+//! write touches a block with committed records.
 
 use pflex_proto::codec::{Reader, Wire as _};
 

@@ -1,8 +1,8 @@
 //! The database on a device, which makes the device self-contained. `docs/dev/store-design.md` has the design.
 //!
 //! Large rows are records in a log-structured `heap`. Small rows, and the `directory` of the records, are resident
-//! (`tables`) and logged in the mirrored `manifest`. The `anchor` commits both. They live in the `segments` of an `area`
-//! of units that the store grants. The `writer` commits, and the `cleaner` frees segments.
+//! (`tables`) and logged in the mirrored `manifest`. The `anchor` commits both. They live in the `segments` of an
+//! `area` of units that the store grants. The `writer` commits, and the `cleaner` frees segments.
 //!
 //! A row whose record is damaged reads as empty, which no decoder accepts. One that the disk fails to read is an error
 //! when it is read alone, and empty in a scan.

@@ -3,7 +3,8 @@
 //! An entry, little-endian, starts with its tag:
 //! - 1, an inline row: table u8, key length u8, key, value length u32, value
 //! - 2, the deletion of an inline row: table u8, key length u8, key
-//! - 3, locations in the heap: the group of their [`Key`]s 16, count u16, and for each the tail u64 and [`Location`] u64
+//! - 3, locations in the heap: the group of their [`Key`]s 16, count u16, and for each the tail u64 and [`Location`]
+//!   u64
 
 use std::collections::BTreeMap;
 

@@ -193,6 +193,14 @@ fn overwrite(device: &MemoryDevice, offset: u64, byte: u8) {
 fn damaged_rows(db: &dyn MetaStore, model: &dyn MetaStore) -> usize {
     let (found, expected) = (content(db), content(model));
     assert_eq!(found.len(), expected.len(), "no row is missing");
+    let mut unordered = Vec::new();
+    let mut add = |key: &[u8], row: &[u8]| {
+        unordered.push((key.to_vec(), row.to_vec()));
+        true
+    };
+    db.scan_unordered(UUID, Table::Chunks, &mut add).unwrap();
+    unordered.sort();
+    assert!(unordered == db.rows(UUID, Table::Chunks).unwrap(), "both scans find the same rows");
     let differing = found.iter().zip(&expected).filter(|(found, expected)| found != expected);
     differing
         .inspect(|((table, key, row), expected)| {
