@@ -18,6 +18,8 @@ row() { printf '%-10s %7s %11s %7s %14s %14s %7s\n' "$@"; }
 measure() (
   devices=$1 volumes=()
   cluster_start cores 22760 --devices "$devices" --device-size 4GiB
+  # An automatic split would make the rows incomparable.
+  "$pflex" pool set-pgs default 64 --yes >/dev/null
   # Disable busy polling, which would count as CPU time.
   for server in sds1 sds2 sds3; do
     process_stop $server

@@ -71,15 +71,16 @@ pub(super) async fn create_sdc(session: &Session, name: String) -> Result<(), Fa
     mdm_write!(session, &what, Admin.create_sdc(request)).map(drop)
 }
 
-/// Creates the pool. Its servers already exist, so its placement groups are assigned at once.
-pub(super) async fn create_pool(session: &Session, servers: u32) -> Result<(), Failure> {
+/// Creates the pool. Its servers already exist, so its placement groups are assigned at once. Automatic splits
+/// would close the way back that `old_layout` keeps open, so then the count is fixed.
+pub(super) async fn create_pool(session: &Session, servers: u32, old_layout: bool) -> Result<(), Failure> {
     let request = CreatePoolRequest {
         request: None,
         name: POOL.to_owned(),
         domain: DOMAIN.to_owned(),
         copies: COPIES.min(servers),
         min_in_sync: 1,
-        pg_count: 0,
+        pg_count: if old_layout { 64 } else { 0 },
         write_policy: WritePolicy::Sync.into(),
         if_not_exists: true,
     };

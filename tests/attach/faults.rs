@@ -182,7 +182,7 @@ fn a_forced_detach_and_an_unmap_end_waiting_io() {
 
 #[test]
 fn a_revocation_that_the_client_missed_fails_the_attachment() {
-    let Some(host) = Host::start(ONE_CLIENT) else { return };
+    let Some(host) = Host::start(crate::kit::OLD_LAYOUT) else { return };
     let blocks_downgrade = || {
         let checks = host.run("cluster upgrade-check --to 0.3.0", &[]).stdout;
         String::from_utf8_lossy(&checks).contains("has used features of format")

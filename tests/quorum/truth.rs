@@ -77,7 +77,7 @@ fn a_killed_leader_and_then_a_lost_quorum_are_told_and_recorded() {
 
 #[test]
 fn a_server_whose_files_are_deleted_is_out_of_service() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_with(crate::kit::OLD_LAYOUT);
     write_static_data(&mut disk(&cluster), 4);
     std::fs::remove_file(cluster.dir().join("sds1/device0")).expect("the device is a file");
     assert!(finding(&cluster, "device-down")["object"].to_string().contains("sds1"));

@@ -4,6 +4,7 @@
 //! fails before there is a quorum leaves nothing behind; one that fails later stops what it started, and the next `up`
 //! resumes it.
 
+mod args;
 mod quorum;
 mod telemetry;
 
@@ -18,6 +19,7 @@ use pflex_common::net::TlsContext;
 use pflex_proto::pb::ClusterStatus;
 use uuid::Uuid;
 
+pub(crate) use self::args::UpArgs;
 use super::{
     child_processes::{self, Children},
     cluster_dir,
@@ -31,7 +33,7 @@ use super::{
     port_check,
     provision_and_await_health::{self, StartupWaiter},
     start_console,
-    startup_plan::{Plan, UpFlags, parse_device_size, plan},
+    startup_plan::{Plan, UpFlags, plan},
 };
 use crate::{
     attach_service,
@@ -54,63 +56,6 @@ const STARTUP_TIMEOUT: Duration = Duration::from_secs(120);
 const MIN_FREE_BYTES: u64 = 1 << 30;
 /// How often `pflex up --foreground` checks whether its daemons are still running.
 const FOREGROUND_PERIOD: Duration = Duration::from_secs(1);
-
-#[derive(clap::Args, Debug)]
-#[command(
-    after_help = "Examples:\n  pflex up\n  pflex up --grafana\n  pflex up --dir /srv/pflex --sds 4 --port-offset 10000"
-)]
-pub(crate) struct UpArgs {
-    /// The cluster's directory [default: ~/.local/share/pflex/local].
-    #[arg(long)]
-    dir: Option<PathBuf>,
-    /// Number of voting metadata managers (MDMs): 1, 3 or 5; an existing cluster grows [default: 3].
-    #[arg(long, value_name = "COUNT")]
-    mdm: Option<u32>,
-    /// Number of spare MDMs, which take the place of voters that stay down [default: 0].
-    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(..=4))]
-    spares: Option<u32>,
-    /// Replace each MDM whose store is gone with a new one.
-    #[arg(long)]
-    replace_lost_mdms: bool,
-    /// Number of storage servers [default: 3].
-    #[arg(long, value_name = "COUNT")]
-    sds: Option<u32>,
-    /// Number of storage clients [default: 1].
-    #[arg(long, value_name = "COUNT")]
-    sdc: Option<u32>,
-    /// Do not start the console. Kept for later starts.
-    #[arg(long, overrides_with = "mgmt")]
-    no_mgmt: bool,
-    /// Start the console again after --no-mgmt.
-    #[arg(long)]
-    mgmt: bool,
-    /// Run Grafana with Docker or Podman, and send it the metrics; running daemons restart. Kept for later starts
-    /// [default port: 3000].
-    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
-    grafana: Option<Option<u16>>,
-    /// Remove Grafana and its stored metrics; running daemons restart.
-    #[arg(long, conflicts_with = "grafana")]
-    no_grafana: bool,
-    /// Send traces, metrics and logs to this OTLP endpoint (gRPC, or HTTP on port 4318 or with a path). Kept for later
-    /// starts; an empty value turns it off.
-    #[arg(long, value_name = "URL")]
-    otlp: Option<String>,
-    /// Stay in the foreground, and stop the cluster on Ctrl-C or SIGTERM.
-    #[arg(long)]
-    foreground: bool,
-    /// Add this offset to every port number.
-    #[arg(long, value_name = "NUMBER")]
-    port_offset: Option<u16>,
-    /// Number of devices per server [default: 1].
-    #[arg(long, value_name = "NUMBER")]
-    devices: Option<u32>,
-    /// Size of each device, a sparse file; rounded up to whole MiB [default: 16GiB].
-    #[arg(long, value_name = "SIZE", value_parser = parse_device_size)]
-    device_size: Option<u64>,
-    /// Keep the metadata of new devices in their servers' data directories, as release 0.4.0 does.
-    #[arg(long)]
-    old_layout: bool,
-}
 
 pub(crate) fn up(args: UpArgs, options: &Options, trace: Trace) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread()
