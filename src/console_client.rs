@@ -100,7 +100,7 @@ fn failure(what: &str, error: CallError) -> Failure {
         },
         CallError::TimedOut(_) => (Exit::TimedOut, Some("give a longer --timeout")),
         CallError::Unreachable { .. } => {
-            (Exit::Unreachable, Some("check that the console is running; for a local cluster, run `pflex up`"))
+            (Exit::Unreachable, Some("check that the console is running; for a local cluster, run `pflex up --mgmt`"))
         }
         CallError::Certificate { .. } => (
             Exit::Unreachable,

@@ -248,9 +248,9 @@ impl Installation {
     }
 }
 
-/// Adds the MDMs that this host's server and client know, if they are of the same cluster. The context of the first host
-/// names only its own MDM, and must still find the others while that one is down. `tls_dir` is the context's, in the
-/// data directory of one of the host's daemons.
+/// Adds the MDMs that this host's server and client know, if they are of the same cluster. The context of the first
+/// host names only its own MDM, and must still find the others while that one is down. `tls_dir` is the context's, in
+/// the data directory of one of the host's daemons.
 pub(crate) fn add_known_mdms(tls_dir: &Path, mdms: &mut Vec<Endpoint>) {
     let Some(host) = tls_dir.ancestors().nth(2) else { return };
     for role in [Role::Sds, Role::Sdc] {
