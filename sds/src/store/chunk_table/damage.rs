@@ -148,7 +148,9 @@ impl Store {
         let next = sets.damaged.range((after, Bound::Unbounded)).next().or(sets.damaged.first()).copied();
         drop(sets);
         self.damage.last_retried = next;
-        if let Some(id) = next.filter(|id| !self.is_loading(*id)) {
+        // An unsynced chunk must not reappear on a primary whose reconciliation has passed over it as damaged.
+        let is_synced = |id| self.chunks.index.get(id).is_some_and(|summary| summary.entry().version.is_some());
+        if let Some(id) = next.filter(|id| is_synced(*id) && !self.is_loading(*id)) {
             self.start_load(id, None);
         }
     }

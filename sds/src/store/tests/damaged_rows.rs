@@ -232,11 +232,16 @@ fn the_damage_simulation_detects_injected_bugs() {
 
 /// Returns a device with two checkpointed chunks, its store, and a way to make the next reads of chunk 0's row fail.
 fn with_read_errors() -> (Arc<FaultyDevice>, Store, impl Fn(usize)) {
+    with_read_errors_after(|_| {})
+}
+
+fn with_read_errors_after(change: fn(&mut Store)) -> (Arc<FaultyDevice>, Store, impl Fn(usize)) {
     let device = formatted_self_contained(UNITS).0;
     let mut store = open(device.clone(), CONFIG).unwrap();
     for index in 0..2 {
         store.apply(write(pg(0), chunk(index), index + 1, run(0, 2, 7))).unwrap();
     }
+    change(&mut store);
     close(store).unwrap();
     let faulty = FaultyDevice::new(device.clone());
     let store = open(faulty.clone(), CONFIG).unwrap();
@@ -251,6 +256,15 @@ fn first_tags(store: &mut Store, index: u64) -> Option<Vec<u32>> {
 
 fn retry_rows(store: &mut Store) {
     (0..RETRY_INTERVAL).for_each(|_| store.housekeeping());
+}
+
+#[test]
+fn an_unsynced_chunk_stays_damaged_when_its_read_error_passes() {
+    let (_, mut store, fail) = with_read_errors_after(|store| _ = store.mark_unsynced(pg(0), chunk(0)).unwrap());
+    fail(1);
+    assert_eq!(first_tags(&mut store, 0), None);
+    retry_rows(&mut store);
+    assert!(store.is_damaged(chunk(0)));
 }
 
 #[test]

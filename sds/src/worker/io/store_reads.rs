@@ -114,7 +114,7 @@ impl DiskReader<'_> {
 
     /// Reads the blocks whose checksums differ from those of another replica.
     pub(crate) fn read_difference(&mut self, pg: PgId, round: Round, chunk: ChunkId, theirs: Vec<u32>) {
-        let version = self.store.chunk(chunk).and_then(|entry| entry.version);
+        let Some(version) = self.source_version(pg, round, chunk) else { return };
         let Ok(own) = self.store.checksums(chunk) else { return self.fail_difference(pg, round, chunk) };
         let own = own.map(|sums| sums.blocks).unwrap_or_default();
         match differing_range(&own, &theirs) {
@@ -127,6 +127,16 @@ impl DiskReader<'_> {
                 self.pgs.push(pg, Event::DeltaRead { round, chunk, delta });
             }
         }
+    }
+
+    /// Returns the version for a difference, which is `None` for an absent chunk. An unsynced chunk would pass for an
+    /// absent one and be deleted on the other replica, so its request fails instead.
+    pub(crate) fn source_version(&mut self, pg: PgId, round: Round, chunk: ChunkId) -> Option<Option<Version>> {
+        let version = self.store.chunk(chunk).map_or(Some(None), |entry| entry.version.map(Some));
+        if version.is_none() {
+            self.pgs.push(pg, Event::DeltaRead { round, chunk, delta: None });
+        }
+        version
     }
 
     /// Answers a request for a difference if the chunk is damaged. A failed store gives no answer.

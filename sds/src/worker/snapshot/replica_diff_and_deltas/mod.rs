@@ -81,7 +81,7 @@ impl DiskReader<'_> {
         tree: Arc<Tree>,
         theirs: &[LayerSums],
     ) {
-        let version = self.store.chunk(chunk).and_then(|entry| entry.version);
+        let Some(version) = self.source_version(pg, round, chunk) else { return };
         let Ok(own) = layer_sums(self.store, chunk, &tree) else { return self.fail_difference(pg, round, chunk) };
         let (differs, more) = truncate_runs(compare(&own, theirs), MAX_DELTA_BLOCKS);
         let mut read = |part: &DifferingRun| {

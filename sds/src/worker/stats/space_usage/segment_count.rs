@@ -137,8 +137,16 @@ impl SegmentCount {
     }
 
     fn add_row(&mut self, store: &Store, basis: &Basis, chunk: ChunkId, budget: &mut Budget) {
-        // The chunk may have been removed since it was listed. After an error nothing more is reported.
-        let (Ok(Some(stack)), Volumes::Layered { layers, .. }) = (store.stack(chunk), &basis.volumes) else { return };
+        let stack = store.stack(chunk);
+        // A damaged chunk still has its space.
+        if let (Err(_), Some(summary)) = (&stack, store.summary(chunk)) {
+            if basis.placement.primary_pgs.contains(&summary.pg) {
+                self.add_primary(summary.blocks(), summary.allocated_blocks());
+            }
+            return self.add_replica(basis, Some(&summary), false);
+        }
+        // The chunk may have been removed since it was listed.
+        let (Ok(Some(stack)), Volumes::Layered { layers, .. }) = (stack, &basis.volumes) else { return };
         let mut pairs = 0;
         if basis.placement.primary_pgs.contains(&stack.pg) {
             self.add_primary(stack.blocks(), stack.allocated_blocks());
