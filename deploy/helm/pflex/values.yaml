@@ -43,7 +43,7 @@ mdm:
   resources: { requests: { cpu: 500m, memory: 1Gi } }
 sds:
   replicas: 3
-  # Holds the chunk metadata, which is read on cache misses: use an SSD class, and 2.5Gi per TiB of devices.
+  # Unconverted devices of release 0.4.0 keep their metadata here: they need an SSD class, and 2.5Gi per TiB.
   state: { size: 10Gi, storageClass: "" }
   # Raw block volumes of each server. They must be blank. `group` is the id of the group that may write to them on the
   # node, usually `disk`.

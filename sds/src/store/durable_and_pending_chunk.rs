@@ -190,7 +190,7 @@ impl Stable {
         self.overlay.clear();
     }
 
-    /// Encodes the chunk's row in `sds_local.db`: format u8, pg 8, version 16, unsynced u8, unit u32, record u64,
+    /// Encodes the chunk's row: format u8, pg 8, version 16, unsynced u8, unit u32, record u64,
     /// written 32 bytes, then the checksums of the written blocks. Format 2 appends [`Layers::encode`].
     /// Formats 3 and 4 are 1 and 2 with [`Extent::encode_all`] after the checksums.
     pub(super) fn encode_row(&self, pg: PgId) -> Vec<u8> {

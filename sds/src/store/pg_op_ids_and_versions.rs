@@ -112,7 +112,7 @@ impl Operations {
         }
     }
 
-    /// Encodes the PG's row in `sds_local.db`: format u8, last record u64, watermark u64, volatility u64, highest
+    /// Encodes the PG's row: format u8, last record u64, watermark u64, volatility u64, highest
     /// version 16, then the operations and the low-water marks, each after a u32 count.
     pub(super) fn encode_row(&self, record: u64) -> Vec<u8> {
         let mut out = vec![ROW_FORMAT];

@@ -1,6 +1,6 @@
 //! The cache of chunk rows, with CLOCK eviction.
 //!
-//! **Invariant (S13):** a chunk is evicted only while its row in `sds_local.db` equals it. So a chunk stays while it
+//! **Invariant (S13):** a chunk is evicted only while its row equals it. So a chunk stays while it
 //! has pending changes, and until the checkpoint that holds its last change has committed.
 
 use std::{
@@ -25,7 +25,7 @@ pub(super) const ARRIVED_BYTES: usize = 8 << 20;
 /// One search for a chunk to evict examines at most this many. If it finds none, the next search continues.
 const SEARCH_STEPS: usize = 128;
 
-/// How a cached chunk's durable state relates to its row in `sds_local.db`.
+/// How a cached chunk's durable state relates to its row.
 #[derive(Debug)]
 enum RowState {
     Saved,

@@ -2,7 +2,7 @@
 //!
 //! - `index`: the [`ChunkSummary`] of every chunk. Always resident.
 //! - `cache`: the full state of some chunks: bitmaps, checksums and layer maps. `paging` reads the others from their
-//!   rows in `sds_local.db` on demand.
+//!   rows on demand.
 //! - `change_log`: the chunks that usage accounting must count again.
 //! - `saved_index` and `slot_map`: tables derived from the rows, so that opening a device reads few rows.
 //! - `damage` and `salvage`: the chunks whose rows cannot be read, while the device serves and when it is opened.

@@ -1,4 +1,4 @@
-//! The copy of the index in `sds_local.db`, which lets a device open without reading its chunk rows.
+//! The saved copy of the index, which lets a device open without reading its chunk rows.
 //!
 //! It is a snapshot plus a log of deltas. Each checkpoint batch has one delta, with the summaries of the rows in that
 //! batch. When the log has grown to a fraction of the index, checkpoints also write the next snapshot, a segment each,

@@ -1,4 +1,4 @@
-//! Checkpoints: write journaled changes back to the data area and `sds_local.db`, then free ring space (safety rule
+//! Checkpoints: write journaled changes back to the data area and the metadata, then free ring space (safety rule
 //! S13).
 //!
 //! One round: capture durable state, oldest first -> write its blocks -> sync -> commit the rows and the new tail in

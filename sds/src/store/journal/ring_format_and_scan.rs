@@ -8,7 +8,7 @@
 //! A group is a 128-byte header, the records, and zero padding to a whole block. Header, little-endian: magic 8, header
 //! crc u32 (of the 128 bytes with this field zero), payload crc u32, device uuid 16, generation u64, incarnation u64,
 //! sequence u64, own lsn u64, payload bytes u32, records u32, number of the first record u64, count of durable
-//! `sds_local.db` batches u64 (see `rollback_detection`; 0 in earlier releases), zeros.
+//! metadata batches u64 (see `rollback_detection`; 0 in earlier releases), zeros.
 
 use bytes::Bytes;
 use pflex_proto::{
