@@ -144,7 +144,7 @@ fn check_formats(status: &ClusterStatus, to: &Release) -> (CheckOutcome, String)
     (CheckOutcome::Ok, format!("nothing newer than format {used} is stored; {name} reads up to {command_version}"))
 }
 
-/// Returns each device of a server, and whether it is self-contained; `None` if nobody can tell.
+/// Returns each device of a server, and whether it is self-contained; `None` if that is unknown.
 async fn device_layouts(session: &Session, row: &SdsRow) -> Vec<(u32, Option<bool>)> {
     let is_older = row.component.as_ref().is_some_and(|it| command_version_of(&it.version).is_some());
     let known = |device: &Device| match device.metadata_location() {

@@ -119,7 +119,7 @@ impl Addition {
         server.installation.reload_server()?;
         for (path, mut entry) in self.0 {
             let id = wait_until_in_service(server, &path, &before, deadline).await?;
-            // Another blank disk may get this path one day, and nobody has named that one.
+            // Another blank disk may later get this path, and must not be formatted.
             if is_disk(&path) && entry.remove(MAY_FORMAT).is_some() {
                 server.set_entry(&path, Some(entry))?;
             }

@@ -62,7 +62,7 @@ pub fn commands(
 pub(super) fn is_split_due(state: &State, balancer: &BalancerState, pool: &Pool, now: LogTime) -> bool {
     let is_settled = |device: &Device| match device.alive && device.draining.is_none() {
         true => balancer.is_stable(device.id),
-        // A large pool nearly always has a dead or drained device that nobody has removed yet.
+        // A large pool nearly always has a dead or drained device that has not been removed.
         false => state.replicas_on(device.id) == 0,
     };
     pool.automatic_pgs

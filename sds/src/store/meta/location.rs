@@ -63,7 +63,7 @@ impl Databases {
         Ok(Self::new(device, server, own.transpose()?))
     }
 
-    /// Like [`Self::open`] for a device whose data is discarded: its own database is created anew.
+    /// Like [`Self::open`] for a device whose data is discarded: its own database is recreated.
     pub(in crate::store) fn create(
         device: &Arc<dyn Device>,
         server: &Arc<dyn MetaStore>,
