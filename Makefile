@@ -259,9 +259,9 @@ fuzz: rocksdb ## fuzz the network parsers for an hour; ARGS="--minutes 5 nbd" fo
 .PHONY: bench-telemetry bench-mdm bench-console bench-powerflex bench-backup bench-nvme bench-load bench-clones
 .PHONY: bench-placement
 
-bench: setup fio-engine ## six fio jobs; VITASTOR=BUILD-DIRECTORY and PEER="fio arguments" add other systems
+bench: setup fio-engine ## fio jobs, 25 minutes; VITASTOR=BUILD-DIRECTORY and PEER="fio arguments" add other systems; ARGS=--help
 	@$(if $(VITASTOR),scripts/build/setup.sh peers)
-	@scripts/bench/bench.sh --rounds 3 --library --attached --costs $(if $(VITASTOR),--vitastor "$(VITASTOR)") $(if $(PEER),--peer "$(PEER)") $(ARGS)
+	@scripts/bench/bench.sh $(if $(VITASTOR),--vitastor "$(VITASTOR)") $(if $(PEER),--peer "$(PEER)") $(ARGS)
 
 bench-cores: setup build ## scaling over 1, 2 and 4 data threads
 	@scripts/bench/bench-cores.sh $(ARGS)

@@ -23,8 +23,9 @@ trap 'rm -rf "$scratch"' EXIT
 
 # run NAME BINARY TOKEN-MODE: one round; lines of job, variant, IOPS and mean microseconds
 run() {
-  PFLEX=$2 "$(dirname "$0")/bench.sh" --seconds "$seconds" --token-mode "$3" "${jobs[@]}" >"$scratch/out"
-  awk -v name="$1" '$2 == "pflex" && $1 != "fill" { print $1, name, $3, $5 }' "$scratch/out" >>"$scratch/all"
+  PFLEX=$2 "$(dirname "$0")/bench.sh" --targets nbd --size 1 --rounds 1 --cached --seconds "$seconds" --token-mode "$3" \
+    "${jobs[@]}" >"$scratch/out"
+  awk -v name="$1" '$2 == "nbd" && $1 != "fill" { print $1, name, $3, $5 }' "$scratch/out" >>"$scratch/all"
 }
 
 for round in $(seq "$rounds"); do

@@ -87,8 +87,8 @@ for round in $(seq "$rounds"); do
     for process in sds1 sds2 sdc1; do start "$process" --set "data_plane=$plane"; done
     wait_for 60 "the volume" qemu-img info nbd://127.0.0.1:8005/bench
     wait_for 120 "a healthy cluster" "$pflex" status --check
-    "$(dirname "$0")/bench.sh" --uri nbd://127.0.0.1:8005/bench --seconds "$seconds" "${jobs[@]}" |
-      awk -v plane="$plane" '$2 == "pflex" && $1 != "fill" { print $1, plane, $3, $6 }' >>"$dir/all"
+    "$(dirname "$0")/bench.sh" --uri nbd://127.0.0.1:8005/bench --rounds 1 --cached --seconds "$seconds" "${jobs[@]}" |
+      awk -v plane="$plane" '$2 == "nbd" && $1 != "fill" { print $1, plane, $3, $6 }' >>"$dir/all"
   done
 done
 

@@ -1,173 +1,329 @@
 #!/usr/bin/env bash
-# Runs six fio jobs on the first GiB of a prefilled volume: 4 KiB random writes and reads at depth 1 and 32, and 1 MiB
-# sequential writes and reads at depth 4. Targets alternate. Prints the medians of IOPS, MiB/s, mean and p99 latency,
-# system-wide CPU time per IO, and disk bytes read per byte of the job, plus the ratio of pflex to the fastest peer. Two
-# `cold` jobs repeat the small reads after dropping the pflex devices from the page cache. The first fill is
-# measured too: each round writes another part of the GiB.
-# usage: bench.sh [--seconds 8] [--rounds 1] [--token-mode lease|per-io] [--library] [--attached] [--costs]
-#                 [--vitastor BUILD-DIRECTORY] [--peer "FIO ARGUMENTS"]... [--uri NBD-URI [--dir CLUSTER-DIRECTORY]]
-#                 [JOB...]
-#   --library   measures the client library as well as NBD
-#   --attached  also measures a device of `pflex volume attach`, with direct IO; skipped without root or a driver
-#   --costs     also prints a breakdown of the time and bytes per write
-#   --vitastor  starts a Vitastor from that build as a peer
-#   --peer      any other target: --peer "--ioengine=rbd --clientname=admin --pool=rbd --rbdname=bench". Compare only results
-#               of the same run, because machines are noisy.
-#   --uri       measures and overwrites an existing export of at least 1 GiB; by default a temporary cluster
-#               is started. --dir is the directory of the export's cluster, for --costs and the cold jobs
+# Runs fio jobs on pflex and on other systems, in alternating rounds. The device files of pflex and Vitastor are written
+# beforehand, and those of pflex leave the page cache before each round. The default run takes about 25 minutes and
+# 35 GiB of disk.
+# usage: bench.sh [--seconds 15] [--rounds 3] [--size 6] [--variants LIST] [--targets LIST] [--cached] [--costs]
+#                 [--token-mode lease|per-io] [--vitastor BUILD-DIRECTORY] [--peer "FIO ARGUMENTS"]...
+#                 [--uri NBD-URI [--dir CLUSTER-DIRECTORY]] [JOB...]
+#   --size      of the volume, in GiB
+#   --variants  separated by commas; by default all, or only plain if jobs are named. Each starts new systems. Those
+#               after the first have three jobs, and a third of the size and of the seconds.
+#                 plain      all jobs
+#                 snapshot   each write job follows a new snapshot, and rewrites a block at most once
+#                 metadata   the metadata of pflex is ten times its cache
+#                 tls        pflex encrypts its data connections
+#                 checksums  Vitastor keeps checksums of data, as pflex always does
+#   --targets   of library, nbd, attached, vitastor and peer, separated by commas. By default the library and the other
+#               systems, and NBD in cold4k-qd1. An attached device needs root and a driver, and runs only in plain
+#   --library   measures both the library and NBD in all jobs
+#   --attached  adds the attached device
+#   --cached    keeps the page cache, except in the cold jobs
+#   --costs     also prints a breakdown of the time and bytes per write through NBD
+#   --vitastor  starts a Vitastor from that build
+#   --peer      any other target, for plain: --peer "--ioengine=rbd --clientname=admin --pool=rbd --rbdname=bench"
+#   --uri       measures and overwrites an existing export instead, by default its first GiB. --dir is the directory of
+#               its cluster, for --costs and for dropping the page cache
+# The columns are medians. cpu_us/io is the whole machine's; written and read are disk bytes per byte of the job. Both
+# include the checkpoint after the job. The ratios are to the fastest other system in the same round.
 set -euo pipefail
+shopt -s inherit_errexit
 . "$(dirname "$0")/../lib/lib.sh"
 . "$(dirname "$0")/../lib/cluster.sh"
+. "$(dirname "$0")/../lib/bench-cluster.sh"
 . "$(dirname "$0")/../lib/attached.sh"
 . "$(dirname "$0")/../lib/library.sh"
 . "$(dirname "$0")/../lib/vitastor.sh"
 
-# name, fio's rw, block size, depth. The fill comes first, so that all chunks are allocated.
+# name, fio's rw, block size, depth. The fill comes first, because holes read faster than data. The large reads show
+# what the overwrites between them cost later, and the last job is an overload.
 all_jobs='fill write 1m 4
 write4k-qd1 randwrite 4k 1
 write4k-qd32 randwrite 4k 32
 read4k-qd1 randread 4k 1
 read4k-qd32 randread 4k 32
-write1m-qd4 write 1m 4
-read1m-qd4 read 1m 4
 cold4k-qd1 randread 4k 1
-cold4k-qd32 randread 4k 32'
+cold4k-qd32 randread 4k 32
+mix16k-qd16 randrw 16k 16
+read1m-qd4 read 1m 4
+write128k-qd16 randwrite 128k 16
+reread1m-qd4 read 1m 4
+write1m-qd4 write 1m 4
+write1m-qd256 write 1m 256'
+only_if_named='read4k-qd1 cold4k-qd32'
+variant_jobs='write4k-qd32 read4k-qd32 write128k-qd16'
+all_variants='plain snapshot metadata tls checksums'
+fio_rounds=$root/scripts/bench/fio_rounds.py
 
-seconds=8 rounds=1 token_mode=lease library=false attached=false costs=false vitastor='' uri=''
-jobs=() ours=(pflex) peers=()
+# among WORD LIST
+among() { [[ " $2 " == *" $1 "* ]]; }
+
+plain_seconds=15 rounds=3 size='' token_mode=lease cached=false costs=false vitastor='' uri=''
+jobs='' variants='' wanted='' added='' peers=()
 declare -A fio_of # fio's arguments for each target, one a line
-add_peer() { peers+=("$1"); fio_of[$1]=$(xargs printf '%s\n' <<<"$2"); }
 while [ $# -gt 0 ]; do
   case $1 in
-    --seconds) seconds=$2; shift 2 ;;
+    --seconds) plain_seconds=$2; shift 2 ;;
     --rounds) rounds=$2; shift 2 ;;
+    --size) size=$2; shift 2 ;;
+    --variants) variants=${2//,/ }; shift 2 ;;
+    --targets) wanted=${2//,/ }; shift 2 ;;
     --token-mode) token_mode=$2; shift 2 ;;
-    --library) library=true; shift ;;
-    --attached) attached=true; shift ;;
+    --library) added+=' library nbd'; shift ;;
+    --attached) added+=' attached'; shift ;;
+    --cached) cached=true; shift ;;
     --costs) costs=true; shift ;;
-    --vitastor) vitastor=$2; shift 2 ;;
-    --peer) add_peer "peer${peers[0]:+$((${#peers[@]} + 1))}" "$2"; shift 2 ;;
+    --vitastor) vitastor=$(realpath "$2"); shift 2 ;;
+    --peer) peers+=("peer${peers[0]:+$((${#peers[@]} + 1))}"); fio_of[${peers[-1]}]=$(xargs printf '%s\n' <<<"$2"); shift 2 ;;
     --uri) uri=$2; shift 2 ;;
     --dir) cluster_dir=$2; shift 2 ;;
-    *) grep -q "^$1 " <<<"$all_jobs" || die "unknown job $1; the jobs are: $(cut -d' ' -f1 <<<"$all_jobs" | xargs)"
-      jobs+=("$1"); shift ;;
+    -h | --help) sed -n '2,/^set /s/^# \?//p' "$0"; exit ;;
+    *) grep -q -- "^$1 " <<<"$all_jobs" || die "unknown job $1; the jobs are: $(cut -d' ' -f1 <<<"$all_jobs" | xargs)"
+      jobs+=" $1"; shift ;;
   esac
 done
-chosen=$(awk -v jobs="${jobs[*]}" 'jobs == "" || index(" fill " jobs " ", " " $1 " ")' <<<"$all_jobs")
+if [ -n "$uri" ]; then
+  [ "${variants:=plain}" = plain ] || die "the variants need the temporary cluster, not --uri"
+  [ -n "$cluster_dir" ] || [[ $jobs != *cold* ]] || die "with --uri, the cold jobs need --dir"
+  : "${size:=1}" "${wanted:=nbd vitastor peer}"
+else
+  [ -z "$cluster_dir" ] || die "--dir needs --uri"
+fi
+[ -z "$jobs" ] || : "${variants:=plain}"
+nbd_when_cold=false
+[ -n "$wanted" ] || wanted='library vitastor peer' nbd_when_cold=true
+wanted+=$added
+: "${variants:=$all_variants}" "${size:=6}"
+for number in "$plain_seconds" "$rounds" "$size"; do
+  [[ $number =~ ^[1-9][0-9]*$ ]] || die "--seconds, --rounds and --size take positive whole numbers, not $number"
+done
+for name in $variants; do among "$name" "$all_variants" || die "unknown variant $name; the variants are: $all_variants"; done
+for name in $wanted; do among "$name" 'library nbd attached vitastor peer' || die "unknown target $name (see --help)"; done
+among vitastor "$wanted" || vitastor=''
+! among reread1m-qd4 "$jobs" || jobs+=' read1m-qd4 write128k-qd16'
 
-if [ -z "$uri" ]; then
-  cluster_start bench 22000
-  volume_ready bench 1GiB --token-mode "$token_mode" || die "the volume bench cannot be opened"
-  uri=$(nbd_uri bench)
-  if $library; then
-    ours+=(library)
-    fio_of[library]=$(library_volume direct 1GiB --token-mode "$token_mode")
-  fi
-fi
-if [ -z "$cluster_dir" ]; then
-  [[ ${jobs[*]} != *cold* ]] || die "with --uri, the cold jobs need --dir"
-  chosen=$(grep -v ^cold <<<"$chosen")
-fi
-fio_of[pflex]=$(printf '%s\n' --ioengine=nbd "--uri=$uri")
+# Stops both systems. After a failure their logs stay, but not their devices.
+systems_end() {
+  local status=$1
+  vitastor_end
+  attached_end
+  if [ "$port_offset" = 0 ] || [ -z "$cluster_dir" ]; then return 0; fi
+  (cluster_end "$status") || true
+  rm -f "$cluster_dir"/sds*/device*
+  port_offset=0
+}
+
+bench_end() {
+  trap '' INT TERM
+  systems_end "$1"
+  rm -rf "$scratch"/vitastor/{disk*,etcd}
+  if [ "$1" != 0 ] && [ -d "$scratch/vitastor" ]; then say "Vitastor's logs are in $scratch"; else rm -rf "$scratch"; fi
+  exit "$1"
+}
+
 mkdir -p "$target_dir/scratch"
 scratch=$(mktemp -d "$target_dir/scratch/jobs.XXXXXX")
-trap 'status=$?; vitastor_end; attached_end; rm -rf "$scratch"; [ "$port_offset" = 0 ] || cluster_end "$status"' EXIT
-if $attached && [ "$port_offset" = 0 ]; then
-  say "skipping the attached device: it needs the temporary cluster, not --uri"
-elif $attached && attached_start attached 1GiB --token-mode "$token_mode"; then
-  ours+=(attached)
-  # fio takes a colon in a file name for a separator.
-  fio_of[attached]=$(printf '%s\n' --ioengine=libaio --direct=1 --allow_file_create=0 \
-    "--filename=${attached_device//:/\\:}")
-fi
-if [ -n "$vitastor" ]; then
-  vitastor_start "$vitastor" "$scratch/vitastor" 24379
-  add_peer vitastor "$vitastor_fio"
-fi
-targets=("${ours[@]}" "${peers[@]}")
+cluster_exit=bench_end
+trap 'bench_end $?' EXIT
+trap 'exit 130' INT
+trap 'exit 143' TERM
 
-machine_cpu_us() { awk -v hz="$(getconf CLK_TCK)" '$1 == "cpu" { printf "%.0f", ($2 + $3 + $4 + $7 + $8) * 1e6 / hz }' /proc/stat; }
-read_kib() { awk '$1 == "pgpgin" { print $2 }' /proc/vmstat; }
-written_kib() { awk '$1 == "pgpgout" { print $2 }' /proc/vmstat; }
-disk_rests() { local before; before=$(written_kib); sleep 0.3; [ $(($(written_kib) - before)) -lt 1024 ]; }
+# Starts the systems for $variant, with a volume of $mib, and sets `ours` and `theirs` to their targets.
+systems_start() {
+  local data=$mib device_mib volume_mib=$mib options=()
+  ours=() theirs=()
+  [ "$variant" != snapshot ] || data=$((3 * mib))
+  # Two copies fill three devices to 73 %.
+  device_mib=$((data * 11 / 12 > 1536 ? data * 11 / 12 : 1536))
+  if [ -n "$uri" ]; then
+    ours=(nbd)
+  else
+    if [ "$variant" = metadata ]; then
+      volume_mib=$((300 << 10))
+      cluster_start bench 22000 --device-size 256GiB
+    else
+      cluster_start bench 22000 --device-size "${device_mib}MiB"
+      prewrite_devices
+    fi
+    if among library "$wanted"; then
+      fio_of[library]=$(library_volume bench "${volume_mib}MiB" --token-mode "$token_mode")
+      ours+=(library)
+    else
+      "$pflex" volume create bench --size "${volume_mib}MiB" --token-mode "$token_mode" >/dev/null
+    fi
+    "$pflex" volume map bench sdc1 --wait --timeout 60s >/dev/null
+    ! among nbd "$wanted" || ours+=(nbd)
+    if [ "$variant" = plain ] && among attached "$wanted" && attached_start bench; then
+      ours+=(attached)
+      # fio takes a colon in a file name for a separator.
+      fio_of[attached]=$(printf '%s\n' --ioengine=libaio --direct=1 --allow_file_create=0 \
+        "--filename=${attached_device//:/\\:}")
+    fi
+    [ "$variant" != tls ] || encrypt_data
+    [ "$variant" != metadata ] || shrink_caches
+    wait_for 60 "all PGs to be in sync" all_in_sync
+  fi
+  [ ${#ours[@]} -gt 0 ] || die "variant $variant has no target of pflex: add library or nbd to --targets"
+  fio_of[nbd]=$(printf '%s\n' --ioengine=nbd "--uri=${uri:-$(nbd_uri bench)}")
+  if [ -n "$vitastor" ]; then
+    [ "$variant" != checksums ] || options=(--data_csum_type crc32c)
+    vitastor_start "$vitastor" "$scratch/vitastor" 24379 "$device_mib" "${options[@]}"
+    fio_of[vitastor]=$(xargs printf '%s\n' <<<"$vitastor_fio")
+    theirs+=(vitastor)
+  fi
+  if [ "$variant" = plain ] && among peer "$wanted"; then theirs+=("${peers[@]}"); fi
+}
 
-# measure TARGET JOB RW BS DEPTH ROUND: adds a line of iops, MiB/s, mean us, p99 us, CPU us and disk reads to the
-# results of that job and target.
-measure() {
-  local target=$1 job=$2 rw=$3 bs=$4 depth=$5 round=$6 arguments cpu kib device from
-  local length=(--size=1g --runtime="$seconds" --time_based)
+# run RESULTS TARGET FIO-ARGUMENT...: one round.
+run() {
+  local arguments deferred=0
+  mapfile -t arguments <<<"${fio_of[$2]}"
+  # pflex checkpoints its journals after two idle seconds.
+  ! among "$2" 'library nbd attached' || deferred=2.5
+  "$fio_rounds" measure "$scratch/results/$1" "$2" "$deferred" "${arguments[@]}" --randseed="$RANDOM" "${@:3}"
+}
+
+# Writes one block of so many chunks that their metadata is ten times the caches, and sets `chunks`. A first few chunks,
+# which fit, show what one takes there.
+spread_chunks() {
+  local sample=4096 cache used one_block=(--rw=write:1020k --bs=4k --iodepth=32)
+  # fio counts bytes written, not bytes skipped, and would make many passes without a limit.
+  run setup "${ours[0]}" "${one_block[@]}" --size="${sample}m" --number_ios="$sample"
+  sleep 4 # the checkpoint, and then the metrics
+  cache=$(server_metric pflex_sds_cache_limit_bytes)
+  used=$(server_metric pflex_sds_cache_usage_bytes)
+  [ "$used" -gt 0 ] || die "the metadata caches are empty after $sample writes"
+  chunks=$((10 * cache * sample / used + 1))
+  chunks=$((chunks < 300 << 10 ? chunks : 300 << 10))
+  run setup "${ours[0]}" "${one_block[@]}" --offset="${sample}m" --size="$((chunks - sample))m" --number_ios=$((chunks - sample))
+  sleep 4
+  awk -v chunks="$chunks" -v row="$((used / sample))" -v cache="$cache" 'BEGIN {
+    printf "pflex has one block in each of %d chunks, on sparse files: %d MiB of metadata, %.1f times the caches of %d MiB.\n",
+      chunks, chunks * row / 2^20, chunks * row / cache, cache / 2^20 }'
+  echo "Its 128 KiB writes include the file system's allocation."
+  [ -z "$vitastor" ] || echo "Vitastor keeps all metadata in memory, and has a full volume of $mib MiB on written files."
+}
+
+# choose_extent JOB RW ROUND TARGET: sets `extent` to fio's arguments for where and how long a round runs.
+choose_extent() {
+  local job=$1 rw=$2 round=$3 target=$4
+  local from=$((mib * (round - 1) / rounds))
+  local part=(--offset="${from}m" --size="$((mib * round / rounds - from))m")
+  extent=(--size="${mib}m" --runtime="$seconds" --time_based --norandommap)
   if [ "$job" = fill ]; then
-    # Fill without a time limit, because holes read faster than data.
-    from=$((1024 * (round - 1) / rounds))
-    length=(--offset="${from}m" --size="$((1024 * round / rounds - from))m")
+    extent=("${part[@]}")
+  elif [[ $job == cold* ]]; then
+    # At most an eighth of the blocks, each once: with more, the kernel's readahead would have brought many of them.
+    extent=(--size="${mib}m" --runtime="$(((seconds + 2) / 3))" --io_size="$((mib / 8))m")
+  elif [ "$rw" = read ] && ! $cached; then
+    # A second pass could come from the page cache.
+    extent=(--size="${mib}m" --runtime="$seconds")
+  elif [ "$variant" = snapshot ] && [ "$rw" = randwrite ]; then
+    extent=("${part[@]}" --runtime="$seconds")
+  elif [ "$variant" = metadata ] && [ "$target" != vitastor ]; then
+    extent=(--size="${chunks}m" --blockalign=1m --norandommap --runtime="$seconds")
+    # This bounds the growth of the sparse files to 12 GiB.
+    [ "$job" != write128k-qd16 ] || extent+=(--io_size="$((6144 / rounds))m")
   fi
-  if [[ $job == cold* ]]; then
-    # An eighth of the blocks, each once: with more, the kernel's readahead would have brought many of them.
-    length=(--size=1g --runtime="$seconds" --io_size=128m)
-    for device in "$cluster_dir"/sds*/device*; do dd if="$device" iflag=nocache count=0 status=none; done
+}
+
+# run_job JOB RW BS DEPTH: runs all rounds, and prints their rows.
+run_job() {
+  local job=$1 rw=$2 targets=("${ours[@]}") count=$rounds round turn target epochs=''
+  # The targets of pflex share a volume, so only one can be the first to fill it.
+  [ "$job" != fill ] || targets=("${ours[0]}")
+  if [ "$job" = cold4k-qd1 ] && $nbd_when_cold && ! among nbd "${ours[*]}"; then targets+=(nbd); fi
+  targets+=("${theirs[@]}")
+  [ "$job" != write1m-qd256 ] || count=1
+  if [ "$variant" = snapshot ] && [ "$rw" = randwrite ]; then
+    "$pflex" snapshot create "bench@$job" >/dev/null
+    if [ -n "$vitastor" ]; then
+      vitastor_snapshot "$mib"
+      fio_of[vitastor]=$(xargs printf '%s\n' <<<"$vitastor_fio")
+    fi
   fi
-  mapfile -t arguments <<<"${fio_of[$target]}"
-  cpu=$(machine_cpu_us) kib=$(read_kib)
-  fio --name="$job" "${arguments[@]}" --rw="$rw" --bs="$bs" --iodepth="$depth" --randseed="$RANDOM" "${length[@]}" \
-    --output="$scratch/out" --output-format=json >/dev/null 2>"$scratch/err" ||
-    die "fio failed in job $job of $target: $(head -n 2 "$scratch/err" | tr '\n' ' ')"
-  cpu=$(($(machine_cpu_us) - cpu)) kib=$(($(read_kib) - kib))
-  # The kernel also counts the reads from the attached device itself.
-  sed -n '/^{/,$p' "$scratch/out" | jq -r --argjson cpu "$cpu" --argjson kib "$kib" --arg target "$target" '.jobs[0] |
-    ($kib - (if $target == "attached" then .read.io_kbytes else 0 end)) as $kib |
-    (if .write.total_ios > 0 then .write else .read end) |
-    ([.iops, .bw / 1024, .lat_ns.mean / 1000, (.clat_ns.percentile["99.000000"] // 0) / 1000, $cpu / .total_ios] | map(floor)) +
-    [(100 * $kib / .io_kbytes | round) / 100] | @tsv' >>"$scratch/$job.$target"
-  # pflex checkpoints its journals after two idle seconds, which must not overlap another target's run.
-  if [ "$rw" = randwrite ] && [[ " ${ours[*]} " == *" $target "* ]]; then
-    sleep 2
-    wait_for 10 "the disk to be idle" disk_rests || true
+  [ -n "$uri" ] || epochs=$(pg_epochs)
+  for round in $(seq "$count"); do
+    # Each round begins with another target.
+    for turn in "${!targets[@]}"; do
+      target=${targets[(turn + round - 1) % ${#targets[@]}]}
+      choose_extent "$job" "$rw" "$round" "$target"
+      if [ -n "$cluster_dir" ] && { ! $cached || [[ $job == cold* ]]; }; then drop_device_cache; fi
+      run "$job" "$target" --rw="$rw" --rwmixread=70 --bs="$3" --iodepth="$4" "${extent[@]}"
+    done
+  done
+  "$fio_rounds" report "$scratch/results/$job" "$job" "${targets[@]}"
+  [ -z "$uri" ] || return 0
+  # With a replica missing, a job would also seem faster than it is.
+  if ! all_in_sync || [ "$(pg_epochs)" != "$epochs" ]; then
+    echo "WARNING: a PG was reconfigured or out of sync during $job"
+    [ "$job" != write1m-qd256 ] || harmed=true
+    wait_for 300 "all PGs to be in sync" all_in_sync
+  elif [ "$job" = write1m-qd256 ]; then
+    echo "every PG stayed in sync during the overload (one round)"
   fi
+}
+
+is_chosen() {
+  if [ "$variant" != plain ] && ! among "$1" "$variant_jobs"; then return 1; fi
+  if [ -n "$jobs" ]; then among "$1" "fill $jobs"; return; fi
+  ! among "$1" "$only_if_named" && [[ -n $cluster_dir || $1 != cold* ]]
+}
+
+print_costs() {
+  local job rw bs depth
+  while read -r -u 4 job rw bs depth; do
+    if ! among "$job" 'write4k-qd1 write4k-qd32 write1m-qd4' || ! is_chosen "$job"; then continue; fi
+    printf '\n%s through NBD, %s s:\n' "$job" "$seconds"
+    "$root/scripts/bench/io_costs.py" write "$cluster_dir" --name="$job" --ioengine=nbd --uri="${uri:-$(nbd_uri bench)}" \
+      --rw="$rw" --bs="$bs" --iodepth="$depth" --size="${mib}m" --runtime="$seconds" --time_based
+  done 4<<<"$all_jobs"
+}
+
+run_variant() {
+  local job rw bs depth target hits misses
+  mib=$((size << 10)) seconds=$plain_seconds
+  [ "$variant" = plain ] || mib=$((((size + 2) / 3) << 10)) seconds=$(((seconds + 2) / 3))
+  mkdir "$scratch/results"
+  systems_start
+  printf '\n%s: %s MiB, medians of %s rounds of %s s%s\n' "$variant" "$mib" "$rounds" "$seconds" \
+    "${attached_volume:+, attached with ${attached_driver:-}}"
+  [ "$variant" != tls ] || echo "Every server of pflex refuses plaintext data connections. Vitastor does not encrypt."
+  if [ "$variant" != plain ]; then
+    for target in "${ours[0]}" "${theirs[@]}"; do
+      if [ "$variant" = metadata ] && [ "$target" != vitastor ]; then
+        spread_chunks
+        hits=$(server_metric pflex_sds_cache_hits_total)
+        misses=$(server_metric pflex_sds_cache_misses_total)
+      else
+        run setup "$target" --rw=write --bs=1m --iodepth=4 --size="${mib}m"
+      fi
+    done
+  fi
+  "$fio_rounds" header
+  while read -r -u 4 job rw bs depth; do
+    if is_chosen "$job"; then run_job "$job" "$rw" "$bs" "$depth"; fi
+  done 4<<<"$all_jobs"
+  if [ "$variant" = metadata ]; then
+    hits=$(($(server_metric pflex_sds_cache_hits_total) - hits))
+    misses=$(($(server_metric pflex_sds_cache_misses_total) - misses))
+    echo "lookups in the metadata caches: $hits hits, $misses misses"
+  fi
+  if $costs && [ "$variant" = plain ] && [ -n "$cluster_dir" ]; then print_costs; fi
+  systems_end 0
+  rm -rf "$scratch/vitastor" "$scratch/results"
 }
 
 # Baseline for the underlying disk: synced 4 KiB writes at depth 1.
 disk_iops() {
-  fio --name=disk --filename="$1/raw-disk-test" --rw=randwrite --bs=4k --size=64m --ioengine=psync --fdatasync=1 --runtime=3 \
-    --time_based --output-format=json 2>/dev/null | sed -n '/^{/,$p' | jq '.jobs[0].write.iops | floor'
+  fio --name=disk --filename="$scratch/disk" --unlink=1 --rw=randwrite --bs=4k --size=64m --ioengine=psync --fdatasync=1 \
+    --runtime=3 --time_based --output-format=json 2>/dev/null | sed -n '/^{/,$p' | jq '.jobs[0].write.iops | floor'
 }
 
-row() { printf '%-13s %-8s %9s %8s %9s %9s %9s %9s %8s %s\n' "$@"; }
-
-report() {
-  local job=$1 target column figures fastest beside
-  fastest=$(for target in "${peers[@]}"; do echo "$(cut -f1 "$scratch/$job.$target" | median) $target"; done | sort -n | tail -n 1)
-  for target in "${targets[@]}"; do
-    mapfile -t figures < <(for column in 1 2 3 4 5 6; do cut -f$column "$scratch/$job.$target" | median; done)
-    beside=()
-    if [ -n "$fastest" ] && [[ " ${ours[*]} " == *" $target "* ]]; then
-      beside=("$(awk -v a="${figures[0]}" -v b="${fastest% *}" 'BEGIN { printf "%.2f", a / b }')" "${fastest#* }")
-    fi
-    row "$job" "$target" "${figures[@]}" "${beside[@]}"
-  done
-}
-
-printf '%s cores, %s GiB memory, ' "$(nproc)" "$(awk '/^MemTotal/ { printf "%d", $2 / 1048576 }' /proc/meminfo)"
-if [ -n "$cluster_dir" ]; then printf 'disk: %s synced 4 KiB writes/s, ' "$(disk_iops "$cluster_dir")"; rm -f "$cluster_dir/raw-disk-test"; fi
-[ -z "$attached_volume" ] || printf 'attached with %s, ' "$attached_driver"
-printf 'medians of %s rounds of %s s\n' "$rounds" "$seconds"
-row job target iops MiB/s mean_us p99_us cpu_us/io from_disk ratio fastest_peer
-while read -r job rw bs depth; do
-  for round in $(seq "$rounds"); do
-    # Each round begins with another target.
-    for turn in "${!targets[@]}"; do
-      measure "${targets[(turn + round) % ${#targets[@]}]}" "$job" "$rw" "$bs" "$depth" "$round"
-    done
-  done
-  report "$job"
-done <<<"$chosen"
-
-if $costs && [ -n "$cluster_dir" ]; then
-  while read -r job rw bs depth; do
-    [[ $job == write* ]] || continue
-    # At depth 32, run three times as long so that the journals fill and checkpoints are included.
-    runtime=$((depth == 32 ? 3 * seconds : seconds))
-    printf '\n%s through NBD, %s s:\n' "$job" "$runtime"
-    "$root/scripts/bench/io_costs.py" write "$cluster_dir" --name="$job" --ioengine=nbd --uri="$uri" --rw="$rw" --bs="$bs" \
-      --iodepth="$depth" --size=1g --runtime="$runtime" --time_based
-  done < <(sort -k3,3 -k4n <<<"$chosen")
-fi
+printf '%s cores, %s GiB memory' "$(nproc)" "$(awk '/^MemTotal/ { printf "%d", $2 / 1048576 }' /proc/meminfo)"
+[ -n "$uri" ] || printf ', disk: %s synced 4 KiB writes/s' "$(disk_iops)"
+echo
+harmed=false
+for variant in $variants; do
+  if [ "$variant" = checksums ] && [ -z "$vitastor" ]; then say "skipping the variant checksums: it needs Vitastor"; else run_variant; fi
+done
+! $harmed || die "not every PG stayed in sync during the overload"

@@ -4,15 +4,14 @@
 
 attached_volume=''
 
-# attached_start NAME SIZE [CREATE-ARGUMENTS...]: creates and attaches a volume, and sets attached_device and
+# attached_start NAME: attaches a volume, which other clients may have too, and sets attached_device and
 # attached_driver. Prints the reason and fails if this host or user cannot attach it.
 # shellcheck disable=SC2034  # read by the script that sources this file
 attached_start() {
   [ "$(id -u)" = 0 ] || { say "skipping the attached device: attaching needs root"; return 1; }
   export PFLEX_ATTACH_ROOT=$cluster_dir/attach
-  "$pflex" volume create "$1" --size "$2" "${@:3}" >/dev/null || die "cannot create the volume $1"
   attached_volume=$1
-  attached_device=$("$pflex" volume attach "$1" --client-dir "$cluster_dir/sdc1/data" 2>"$cluster_dir/attach.log") ||
+  attached_device=$("$pflex" volume attach "$1" --shared --client-dir "$cluster_dir/sdc1/data" 2>"$cluster_dir/attach.log") ||
     { say "skipping the attached device: $(cat "$cluster_dir/attach.log")"; attached_end 2>/dev/null; return 1; }
   attached_driver=$("$pflex" volume attachments -o json | jq -r '.[0].driver')
 }

@@ -6,6 +6,8 @@
 
 pflex=${PFLEX:-$target_dir/release/pflex}
 cluster_dir='' port_offset=0
+# Runs at exit with the status. A script with more to clean up names its own function, which calls cluster_end.
+cluster_exit=cluster_end
 
 # cluster_start NAME PORT-OFFSET [UP-ARGUMENTS...]: starts the cluster and stops it when the script exits.
 cluster_start() {
@@ -17,7 +19,7 @@ cluster_start() {
   export XDG_CONFIG_HOME=$cluster_dir/client
   PFLEX_MDM=$(for k in 0 1 2; do printf '127.0.0.1:%d,' $((8001 + port_offset + 10 * k)); done)
   export PFLEX_MDM=${PFLEX_MDM%,}
-  trap 'cluster_end $?' EXIT
+  trap '"$cluster_exit" $?' EXIT
   trap 'exit 130' INT
   trap 'exit 143' TERM
   cluster_up "$@"

@@ -1,0 +1,146 @@
+#!/usr/bin/env python3
+"""Measures and reports the rounds of bench.sh.
+
+usage: fio_rounds.py measure FILE TARGET DEFERRED-SECONDS FIO-ARGUMENT...   appends one round to FILE
+       fio_rounds.py header
+       fio_rounds.py report FILE JOB TARGET...                             prints a row for each target
+
+Processor time is that of the whole machine, and disk bytes are those of the disk that holds FILE. After writes both
+include the work that a system defers: the round lasts DEFERRED-SECONDS longer, and then until the disk is idle.
+"""
+
+import json
+import os
+import subprocess
+import sys
+import time
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from statistics import median
+
+OURS = ("library", "nbd", "attached")
+SECTOR_BYTES = 512
+# An idle cluster writes less than this in half a second.
+IDLE_BYTES = 1 << 20
+IDLE_TIMEOUT_SECONDS = 30
+# Allowed beyond the job's own time limit, so that a cluster that hangs ends the run.
+FIO_TIMEOUT_SECONDS = 900
+ROW = "{:<15} {:<9} {:>7} {:>6} {:>8} {:>8} {:>9} {:>7} {:>6} {:>6} {:>9}  {}"
+
+
+@dataclass(frozen=True)
+class Round:
+    target: str
+    iops: float
+    mib_per_second: float
+    mean_us: float
+    p99_us: float
+    cpu_us: float
+    # Disk bytes for each byte that the job wrote, and read. A job with one direction has both for that direction.
+    disk_written: float
+    disk_read: float
+
+
+def cpu_us() -> float:
+    user, nice, system, _idle, _wait, irq, softirq = map(int, Path("/proc/stat").read_text().split()[1:8])
+    return (user + nice + system + irq + softirq) * 1e6 / os.sysconf("SC_CLK_TCK")
+
+
+def disk_bytes(directory: Path) -> tuple[int, int]:
+    """Returns the bytes read and written so far; by all disks if the file system has no single one."""
+    device = directory.stat().st_dev
+    for fields in map(str.split, Path("/proc/diskstats").read_text().splitlines()):
+        if (int(fields[0]), int(fields[1])) == (os.major(device), os.minor(device)):
+            return int(fields[5]) * SECTOR_BYTES, int(fields[9]) * SECTOR_BYTES
+    counters = dict(line.split() for line in Path("/proc/vmstat").read_text().splitlines())
+    return int(counters["pgpgin"]) << 10, int(counters["pgpgout"]) << 10
+
+
+def wait_for_idle_disk(directory: Path) -> None:
+    end = time.monotonic() + IDLE_TIMEOUT_SECONDS
+    while time.monotonic() < end:
+        _, before = disk_bytes(directory)
+        time.sleep(0.5)
+        if disk_bytes(directory)[1] - before < IDLE_BYTES:
+            return
+    print(f"warning: the disk is still busy {IDLE_TIMEOUT_SECONDS} s after a job", file=sys.stderr)
+
+
+def parse(target: str, output: str, cpu: float, disk_read: int, disk_written: int) -> Round:
+    # An engine may print before and after fio's report.
+    job = json.JSONDecoder().raw_decode(output, ("\n" + output).index("\n{"))[0]["jobs"][0]
+    sides = [side for side in (job["read"], job["write"]) if side["total_ios"]]
+    if not sides:
+        sys.exit(f"error: {target} completed no request")
+    requests = sum(side["total_ios"] for side in sides)
+    read, written = job["read"]["io_bytes"], job["write"]["io_bytes"]
+    return Round(
+        target=target,
+        iops=sum(side["iops"] for side in sides),
+        mib_per_second=sum(side["bw"] for side in sides) / 1024,
+        mean_us=sum(side["lat_ns"]["mean"] * side["total_ios"] for side in sides) / requests / 1000,
+        p99_us=max(side["clat_ns"].get("percentile", {}).get("99.000000", 0) for side in sides) / 1000,
+        cpu_us=cpu / requests,
+        disk_written=disk_written / (written or read),
+        disk_read=disk_read / (read or written),
+    )
+
+
+def measure(results: Path, target: str, deferred_seconds: float, arguments: list[str]) -> None:
+    directory, output = results.parent, results.parent / "fio.json"
+    # With threads, a timeout leaves no process of fio behind.
+    command = ["fio", "--thread", "--name=job", *arguments, "--output-format=json", f"--output={output}"]
+    limits = [int(argument.partition("=")[2]) for argument in arguments if argument.startswith("--runtime=")]
+    timeout = FIO_TIMEOUT_SECONDS + max(limits, default=0)
+    cpu, (read, written) = cpu_us(), disk_bytes(directory)
+    try:
+        fio = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=timeout)
+    except subprocess.TimeoutExpired:
+        sys.exit(f"error: job {results.name} of {target} did not end within {timeout} s")
+    if fio.returncode:
+        sys.exit(f"error: fio failed in job {results.name} of {target}: {' '.join(fio.stderr.splitlines()[:3])}")
+    if any(argument in ("--rw=write", "--rw=randwrite", "--rw=randrw") for argument in arguments):
+        time.sleep(deferred_seconds)
+        wait_for_idle_disk(directory)
+    read_after, written_after = disk_bytes(directory)
+    result = parse(target, output.read_text(), cpu_us() - cpu, read_after - read, written_after - written)
+    with results.open("a") as file:
+        print(json.dumps(asdict(result)), file=file)
+
+
+def compare(ours: list[Round], theirs: list[Round]) -> tuple[str, str, str]:
+    """Ratios are taken within a round, because the machine's speed drifts between rounds."""
+    pairs = list(zip(ours, theirs, strict=True))
+    speeds = [a.iops / b.iops for a, b in pairs]
+    tails = [a.p99_us / b.p99_us for a, b in pairs if b.p99_us]
+    each = " ".join(f"{speed:.2f}" for speed in speeds)
+    return f"{median(speeds):.2f}", f"{median(tails):.2f}" if tails else "", f"{theirs[0].target}: {each}"
+
+
+def report(results: Path, job: str, targets: list[str]) -> None:
+    everything = [Round(**json.loads(line)) for line in results.read_text().splitlines()]
+    rounds = {target: [one for one in everything if one.target == target] for target in targets}
+    peers = [rounds[target] for target in targets if target not in OURS]
+    fastest = max(peers, key=lambda peer: median(one.iops for one in peer), default=None)
+    for target, own in rounds.items():
+        figures = [(r.iops, r.mib_per_second, r.mean_us, r.p99_us, r.cpu_us, r.disk_written, r.disk_read) for r in own]
+        *whole, written, read = (median(column) for column in zip(*figures, strict=True))
+        ratios = compare(own, fastest) if fastest and target in OURS else ("", "", "")
+        print(ROW.format(job, target, *map(round, whole), f"{written:.2f}", f"{read:.2f}", *ratios).rstrip())
+
+
+def main() -> None:
+    match sys.argv[1:]:
+        case ["measure", results, target, deferred_seconds, *arguments]:
+            measure(Path(results), target, float(deferred_seconds), arguments)
+        case ["header"]:
+            figures = ("iops", "MiB/s", "mean_us", "p99_us", "cpu_us/io", "written", "read")
+            print(ROW.format("job", "target", *figures, "ratio", "p99_ratio", "ratio of each round"))
+        case ["report", results, job, *targets]:
+            report(Path(results), job, targets)
+        case _:
+            sys.exit(__doc__)
+
+
+if __name__ == "__main__":
+    main()
