@@ -68,6 +68,7 @@ if [[ ! ${1:-all} =~ ^(build|chaos|check|check-python|containers|deb|deploy|fio|
   tool openssl openssl
   tool nbdcopy libnbd-bin
   tool nbdkit nbdkit
+  tool fincore util-linux-extra
   tool qemu-img qemu-utils
   tool qemu-storage-daemon qemu-utils
   tool python3 python3

@@ -3,7 +3,18 @@
 
 use std::fmt;
 
+use bytes::{Buf as _, BytesMut};
+
 use super::ALIGNMENT;
+
+/// Returns an empty buffer with aligned room for a direct read of `length` bytes.
+pub(super) fn aligned_capacity(length: usize) -> BytesMut {
+    let mut buffer = BytesMut::with_capacity(length + ALIGNMENT);
+    let padding = buffer.as_ptr().align_offset(ALIGNMENT);
+    buffer.resize(padding, 0);
+    buffer.advance(padding);
+    buffer
+}
 
 /// A zero-padded byte buffer of fixed capacity, aligned to 4 KiB for direct IO.
 pub struct AlignedBuffer {

@@ -6,9 +6,8 @@
 //! us (median) with one file and 48 us with two. A raw block device has no such coupling and needs one path only.
 //!
 //! Durable writes use O_DIRECT and O_DSYNC where the file system supports them (50 us instead of 58 us for a buffered
-//! write and fdatasync, and no page cache used). Small data IO is buffered, so that recent data is served from memory;
-//! large IO mostly bypasses the cache (`large_io_cache_bypass`). Durable and buffered writes never touch the same
-//! bytes.
+//! write and fdatasync, and no page cache used). Most data IO bypasses the cache too (`large_io_cache_bypass`,
+//! `uring_reads`). Durable and buffered writes never touch the same bytes.
 
 use std::{
     fs::{File, OpenOptions},
@@ -127,9 +126,9 @@ impl FileDevice {
         self.files.direct
     }
 
-    /// Returns another descriptor of the data file, which does not hold the file's lock.
-    pub(super) fn data_file(&self) -> io::Result<File> {
-        self.files.data.try_clone()
+    /// Returns further descriptors of the data file, for buffered and for direct IO. They do not hold the file's lock.
+    pub(super) fn data_files(&self) -> io::Result<(File, Option<File>)> {
+        Ok((self.files.data.try_clone()?, self.files.uncached.descriptor()?))
     }
 
     /// Queues a sync. Evicts cached ranges after the completion, so that no acknowledgement waits for the eviction.
@@ -198,7 +197,7 @@ impl Device for FileDevice {
     }
 
     fn with_uring(self: Arc<Self>) -> io::Result<Arc<dyn Device>> {
-        Ok(Arc::new(UringDevice::start(self)?))
+        Ok(Arc::new(UringDevice::new(self)?))
     }
 }
 
@@ -291,12 +290,7 @@ impl Files {
         match op {
             Op::Read { offset, length } => return self.read(offset, length).map(Done::Read),
             Op::Write { offset, data } => self.write(offset, &data)?,
-            Op::WriteMany { writes } => {
-                writes.iter().try_for_each(|(offset, data)| self.write(*offset, data))?;
-                // Linux reports a writeback error once per open file, so write back through another descriptor: the
-                // syncs of `data` must still see the error.
-                write_back(&self.durable_data)?;
-            }
+            Op::WriteMany { writes } => self.write_many(&writes)?,
             Op::WriteDurable { offset, data } => self.write_durable(offset, &data)?,
             Op::Sync => {
                 // Only the data file needs a sync; all writes to the journal (front) file are already durable.
@@ -343,6 +337,20 @@ impl Files {
             return Ok(());
         }
         self.uncached.with_direct_writes_excluded(at, length, || write_pieces(file, at, data))
+    }
+
+    fn write_many(&self, writes: &[(u64, Vec<Bytes>)]) -> io::Result<()> {
+        let in_data_file: Option<Vec<_>> =
+            writes.iter().map(|(offset, data)| Some((offset.checked_sub(self.front_bytes)?, &data[..]))).collect();
+        if let Some(writes) = in_data_file
+            && self.uncached.try_write_many(&writes)?
+        {
+            return Ok(());
+        }
+        writes.iter().try_for_each(|(offset, data)| self.write(*offset, data))?;
+        // Linux reports a writeback error once per open file, so write back through another descriptor: the syncs of
+        // `data` must still see the error.
+        write_back(&self.durable_data)
     }
 
     /// Drops a range from the page cache. Only clean pages go, so no later write is lost; a failure only wastes memory.

@@ -12,7 +12,7 @@ use std::{
 };
 
 /// The size of a huge page where pages are 4 KiB.
-const HUGE_PAGE_BYTES: usize = 2 << 20;
+pub(super) const HUGE_PAGE_BYTES: usize = 2 << 20;
 /// Twice the page, so that an aligned one fits. The rest is never touched, and takes no memory.
 const MAPPED_BYTES: usize = 2 * HUGE_PAGE_BYTES;
 /// The kernel's settings for transparent huge pages.

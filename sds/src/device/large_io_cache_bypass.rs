@@ -1,8 +1,8 @@
-//! Direct IO for large reads and writes of a data file.
+//! Direct IO for the disk threads' reads and writes of a data file.
 //!
 //! Allocating pages for a megabyte, copying it there and writing it back costs several times the CPU time of the IO
-//! itself, and evicts hot data. Large writes therefore bypass the page cache, as does a large read whose first block is
-//! not cached. A range that is read again goes through the cache and stays there.
+//! itself, and evicts hot data. Large writes and batches of small ones therefore bypass the page cache, as does a large
+//! read whose first block is not cached. A range that is read again goes through the cache and stays there.
 //!
 //! **Invariant:** no buffered write runs concurrently with a nearby direct write. One page cache folio can span both.
 //! If it were dirty when the direct write ends, the kernel would keep its old bytes and fail the file's next sync.
@@ -13,19 +13,26 @@ use std::{
     io::{self, IoSliceMut, Write as _},
     os::unix::fs::{FileExt, OpenOptionsExt},
     path::Path,
-    sync::{PoisonError, RwLock},
+    sync::{PoisonError, RwLock, RwLockReadGuard},
 };
 
-use bytes::{Buf as _, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use rustix::{
     fs::{Advice, fadvise},
     io::{Errno, ReadWriteFlags, pread, preadv2, retry_on_intr},
 };
 
-use super::{ALIGNMENT, AlignedBuffer, file_or_disk_backend::keep_access_time, huge_page::with_huge_page, total_len};
+use super::{
+    ALIGNMENT, AlignedBuffer, SMALL_READ_BYTES,
+    aligned_buffer::aligned_capacity,
+    batched_writes,
+    file_or_disk_backend::keep_access_time,
+    huge_page::{HUGE_PAGE_BYTES, with_huge_page},
+    total_len,
+};
 
-/// Minimum size for direct IO. Each operation blocks a thread, so smaller ones would leave a high-latency disk idle.
-const MIN_DIRECT_BYTES: u64 = 256 << 10;
+/// Minimum size of a single direct write. Each blocks a thread, so smaller ones would leave a high-latency disk idle.
+const MIN_DIRECT_BYTES: u64 = 64 << 10;
 /// The range that one lock covers: the largest folio, and folios are aligned to their size. Other architectures may
 /// have 64 KiB pages, and 2,048 of them in a folio.
 const REGION_BYTES: u64 = if cfg!(target_arch = "x86_64") { 2 << 20 } else { 128 << 20 };
@@ -60,25 +67,40 @@ impl DirectIo {
     /// still needed.
     pub(super) fn try_write(&self, offset: u64, pieces: &[Bytes]) -> io::Result<bool> {
         let length = total_len(pieces);
-        let Some(file) = self.file_for(offset, length) else { return Ok(false) };
-        let write = |bytes: &[u8]| {
-            let locks = self.locks_of(offset, length);
-            let _shared: Vec<_> = locks.map(|lock| lock.read().unwrap_or_else(PoisonError::into_inner)).collect();
+        let Some(file) = self.file_for(offset, length).filter(|_| length >= MIN_DIRECT_BYTES) else { return Ok(false) };
+        with_aligned(&pieces.iter().collect::<Vec<_>>(), |bytes| {
+            let _shared = self.share([(offset, length)]);
             file.write_all_at(bytes, offset).map(|()| true)
-        };
-        with_huge_page(length as usize, |page| match (page, pieces) {
-            (Some(page), _) => {
-                let mut unfilled = &mut *page;
-                pieces.iter().try_for_each(|piece| unfilled.write_all(piece))?;
-                write(page)
-            }
-            (None, [piece]) if piece.as_ptr().addr().is_multiple_of(ALIGNMENT) => write(piece),
-            (None, _) => {
-                let mut copy = AlignedBuffer::with_capacity(length as usize);
-                pieces.iter().for_each(|piece| copy.extend(piece));
-                write(copy.as_slice())
-            }
         })
+    }
+
+    /// Like [`Self::try_write`], for writes of any number of blocks, which run concurrently.
+    pub(super) fn try_write_many(&self, writes: &[(u64, &[Bytes])]) -> io::Result<bool> {
+        let ranges: Vec<_> = writes.iter().map(|(offset, pieces)| (*offset, total_len(pieces))).collect();
+        let are_aligned = ranges.iter().all(|(offset, length)| self.file_for(*offset, *length).is_some());
+        let Some(file) = self.file.as_ref().filter(|_| are_aligned && batched_writes::is_available()) else {
+            return Ok(false);
+        };
+        let mut first = 0;
+        while first < writes.len() {
+            let batch = first..first + batch_len(&ranges[first..]);
+            let pieces: Vec<_> = writes[batch.clone()].iter().flat_map(|(_, pieces)| *pieces).collect();
+            with_aligned(&pieces, |mut rest| {
+                let take = |(offset, length): &(u64, u64)| {
+                    (*offset, rest.split_off(..*length as usize).expect("the copy has all pieces"))
+                };
+                let parts: Vec<_> = ranges[batch.clone()].iter().map(take).collect();
+                let _shared = self.share(ranges[batch.clone()].iter().copied());
+                batched_writes::write_all(file, &parts)
+            })?;
+            first = batch.end;
+        }
+        Ok(true)
+    }
+
+    /// Returns another descriptor for direct IO, if the file system supports that.
+    pub(super) fn descriptor(&self) -> io::Result<Option<File>> {
+        self.file.as_ref().map(File::try_clone).transpose()
     }
 
     /// Runs a buffered write of this range while no direct write is in flight in its regions.
@@ -88,8 +110,10 @@ impl DirectIo {
         length: u64,
         through_cache: impl FnOnce() -> T,
     ) -> T {
-        let _alone: Vec<_> =
-            self.locks_of(offset, length).map(|lock| lock.write().unwrap_or_else(PoisonError::into_inner)).collect();
+        let _alone: Vec<_> = self
+            .locks_of([(offset, length)])
+            .map(|lock| lock.write().unwrap_or_else(PoisonError::into_inner))
+            .collect();
         through_cache()
     }
 
@@ -97,13 +121,11 @@ impl DirectIo {
     /// buffered read, which includes the case that the file is too short.
     #[expect(unsafe_code, reason = "clearing the buffer first would cost as much as the read")]
     pub(super) fn try_read(&self, offset: u64, length: usize) -> io::Result<Option<BytesMut>> {
-        let Some(file) = self.file_for(offset, length as u64).filter(|_| self.misses_cache(offset)) else {
+        let file = self.file_for(offset, length as u64);
+        let Some(file) = file.filter(|_| length > SMALL_READ_BYTES && self.misses_cache(offset)) else {
             return Ok(None);
         };
-        let mut buffer = BytesMut::with_capacity(length + ALIGNMENT);
-        let padding = buffer.as_ptr().align_offset(ALIGNMENT);
-        buffer.resize(padding, 0);
-        buffer.advance(padding);
+        let mut buffer = aligned_capacity(length);
         let read = retry_on_intr(|| {
             pread(file, &mut buffer.spare_capacity_mut()[..length], offset).map(|(filled, _)| filled.len())
         })?;
@@ -114,13 +136,17 @@ impl DirectIo {
 
     fn file_for(&self, offset: u64, length: u64) -> Option<&File> {
         let is_whole = offset.is_multiple_of(ALIGNMENT as u64) && length.is_multiple_of(ALIGNMENT as u64);
-        self.file.as_ref().filter(|_| is_whole && length >= MIN_DIRECT_BYTES)
+        self.file.as_ref().filter(|_| is_whole)
     }
 
-    /// Returns the region locks for a range of the data file, deduplicated and ascending to prevent deadlock.
-    fn locks_of(&self, offset: u64, length: u64) -> impl Iterator<Item = &RwLock<()>> {
-        let regions = offset / REGION_BYTES..(offset + length).div_ceil(REGION_BYTES);
-        let indices: BTreeSet<_> = regions.map(|region| region as usize % LOCKS).collect();
+    fn share(&self, ranges: impl IntoIterator<Item = (u64, u64)>) -> Vec<RwLockReadGuard<'_, ()>> {
+        self.locks_of(ranges).map(|lock| lock.read().unwrap_or_else(PoisonError::into_inner)).collect()
+    }
+
+    /// Returns the region locks for (offset, length) ranges, deduplicated and ascending to prevent deadlock.
+    fn locks_of(&self, ranges: impl IntoIterator<Item = (u64, u64)>) -> impl Iterator<Item = &RwLock<()>> {
+        let regions = |(offset, length): (u64, u64)| offset / REGION_BYTES..(offset + length).div_ceil(REGION_BYTES);
+        let indices: BTreeSet<_> = ranges.into_iter().flat_map(regions).map(|region| region as usize % LOCKS).collect();
         indices.into_iter().map(|index| &self.locks[index])
     }
 
@@ -130,13 +156,41 @@ impl DirectIo {
     }
 }
 
+/// Returns how many of these (offset, length) ranges make the next batch: at least one, and no more than a huge page.
+fn batch_len(ranges: &[(u64, u64)]) -> usize {
+    let mut bytes = 0;
+    let fits = |(_, length): &&(u64, u64)| {
+        bytes += length;
+        bytes <= HUGE_PAGE_BYTES as u64
+    };
+    ranges.iter().take(batched_writes::DEPTH).take_while(fits).count().max(1)
+}
+
+/// Calls `write` with the pieces joined at an aligned address.
+fn with_aligned<T>(pieces: &[&Bytes], write: impl FnOnce(&[u8]) -> io::Result<T>) -> io::Result<T> {
+    let length = pieces.iter().map(|piece| piece.len()).sum();
+    with_huge_page(length, |page| match (page, pieces) {
+        (Some(page), _) => {
+            let mut unfilled = &mut *page;
+            pieces.iter().try_for_each(|piece| unfilled.write_all(piece))?;
+            write(page)
+        }
+        (None, [piece]) if piece.as_ptr().addr().is_multiple_of(ALIGNMENT) => write(piece),
+        (None, _) => {
+            let mut copy = AlignedBuffer::with_capacity(length);
+            pieces.iter().for_each(|piece| copy.extend(piece));
+            write(copy.as_slice())
+        }
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use std::{sync::mpsc, thread, time::Duration};
 
     use super::*;
 
-    const LARGE: usize = MIN_DIRECT_BYTES as usize;
+    const LARGE: usize = 2 * SMALL_READ_BYTES;
 
     /// Returns `None` if temporary files are on tmpfs, or do not support direct IO or `RWF_NOWAIT`.
     fn on_a_disk() -> Option<(tempfile::NamedTempFile, DirectIo)> {
@@ -168,9 +222,30 @@ mod tests {
                 assert!(std::fs::read(&file).unwrap() == pieces.concat(), "split at {boundaries:?}");
             }
         }
-        for (offset, length) in [(0, LARGE - ALIGNMENT), (512, LARGE), (0, LARGE + 512)] {
+        for (offset, length) in [(0, MIN_DIRECT_BYTES as usize - ALIGNMENT), (512, LARGE), (0, LARGE + 512)] {
             assert!(!direct.try_write(offset, &[bytes.slice(..length)]).unwrap(), "{length} bytes at {offset}");
         }
+    }
+
+    #[test]
+    fn many_writes_are_batched_only_if_all_are_whole_blocks() {
+        let Some((file, direct)) = on_a_disk() else { return };
+        if !batched_writes::is_available() {
+            return pflex_testing::skip("the kernel refuses AIO");
+        }
+        // More writes than a batch holds, and one that exceeds a huge page. Descending, and each in two pieces.
+        let (bytes, mut end) = (pattern(4 << 20), 4 << 20);
+        let lengths = std::iter::repeat_n(ALIGNMENT, 256).chain([3 << 20]);
+        let pieces = lengths.map(|length| {
+            end -= length;
+            (end as u64, [bytes.slice(end..end + 9), bytes.slice(end + 9..end + length)])
+        });
+        let pieces: Vec<_> = pieces.collect();
+        let mut writes: Vec<_> = pieces.iter().map(|(offset, pieces)| (*offset, &pieces[..])).collect();
+        assert!(direct.try_write_many(&writes).unwrap());
+        assert!(std::fs::read(&file).unwrap() == bytes);
+        writes[1].0 += 512;
+        assert!(!direct.try_write_many(&writes).unwrap());
     }
 
     #[test]

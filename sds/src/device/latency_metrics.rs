@@ -9,6 +9,7 @@ use std::{
         Arc, Mutex, PoisonError,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
+    task::Context,
     time::Duration,
 };
 
@@ -121,6 +122,10 @@ impl Device for TimedDevice {
 
     fn evict_after_sync(&self, offset: u64, length: u64) {
         self.inner.evict_after_sync(offset, length);
+    }
+
+    fn poll_reads(&self, context: &mut Context<'_>) {
+        self.inner.poll_reads(context);
     }
 
     fn with_uring(self: Arc<Self>) -> io::Result<Arc<dyn Device>> {

@@ -3,13 +3,14 @@
 //! This is the interface between the store (one thread, never blocking) and disks. Three implementations pass one suite
 //! (`conformance`): [`FileDevice`] on files and raw block devices, `MemoryDevice`, whose crashes lose and tear
 //! unsynced writes, and `FaultyDevice`, which wraps either and injects faults. [`TimedDevice`] measures the latency
-//! of any of them. Thread pools do the file IO, except for the reads that a data thread sends through its `io_uring`
+//! of any of them. Thread pools do the file IO, except for the small reads that a data thread sends through its `io_uring`
 //! ([`Device::with_uring`]).
 //!
 //! **Architecture Invariant:** this module does not interpret the store's bytes, and does not retry IO that a disk has
 //! failed.
 
 mod aligned_buffer;
+mod batched_writes;
 pub mod detect_thin_provisioning;
 mod file_or_disk_backend;
 mod gpt_label_writer;
@@ -27,6 +28,7 @@ mod uring_reads;
 use std::{
     io,
     sync::{Arc, mpsc},
+    task::Context,
 };
 
 use bytes::{Bytes, BytesMut};
@@ -276,8 +278,11 @@ pub trait Device: Send + Sync + 'static {
     /// Hints that this range will not be read soon, so it may leave the page cache after the next [`Op::Sync`].
     fn evict_after_sync(&self, _offset: u64, _length: u64) {}
 
-    /// Returns a second handle that does small reads through `io_uring`, in a local task of the calling thread. That
-    /// thread must therefore never block on a read of this handle, as [`read_blocking`] does.
+    /// Starts and completes the reads of a handle from [`Self::with_uring`]. The task is woken when more complete.
+    fn poll_reads(&self, _context: &mut Context<'_>) {}
+
+    /// Returns a second handle that does small reads through `io_uring`. They advance only in [`Self::poll_reads`] on
+    /// the calling thread, which must therefore never block on a read of this handle, as [`read_blocking`] does.
     ///
     /// # Errors
     /// If the device or the kernel does not support it. The original handle keeps working either way.

@@ -32,6 +32,7 @@ mod journal;
 mod layers;
 mod meta;
 mod mutations;
+mod pending_read;
 mod pg_op_ids_and_versions;
 mod pg_split;
 mod read;
@@ -72,8 +73,8 @@ pub use self::{
         Batch, Committed, LocalDb, MetaStore, RowRead, RowResult, Rows, Table, conversion::ConversionError,
         device_db::DeviceCatalog, location::MetadataLocation, pg_configs::PersistedConfig,
     },
+    pending_read::Read,
     pg_split::{PoolPgCount, parent_pg},
-    read::Read,
     superblock::{Geometry, Superblock},
     types::*,
 };

@@ -7,18 +7,15 @@
 
 use std::{
     collections::BTreeMap,
-    future::Future,
-    pin::Pin,
     sync::{
         Arc, Weak,
         atomic::{AtomicBool, Ordering},
     },
-    task::{Context, Poll},
 };
 
 use bytes::{Bytes, BytesMut};
 use pflex_proto::{data::BLOCK_WORDS, ids::ChunkId, sizes_and_chunk_to_pg::BLOCK_SIZE};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 
 use super::{
     Store,
@@ -26,6 +23,7 @@ use super::{
     durable_and_pending_chunk::{BlockSource, assemble},
     error::{ReadError, RowError},
     journal::record::UnitId,
+    pending_read::Read,
     types::{BlockRange, Checksums, ChunkState, ReadData, zero_checksums},
     write_pipeline::Event,
 };
@@ -35,44 +33,6 @@ const BLOCK: usize = BLOCK_SIZE as usize;
 /// How many units (1 MiB extents) whose reads have ended may stay in [`ReadPins`], so that it is not pruned at each
 /// read.
 const UNPRUNED_UNITS: usize = 32;
-
-/// The future of a read from a device's store. It may be dropped; the device IO completes regardless.
-#[derive(Debug)]
-pub struct Read {
-    chunk: ChunkId,
-    state: State,
-}
-
-impl Read {
-    pub(super) const fn ready(chunk: ChunkId, result: Result<ReadData, ReadError>) -> Self {
-        Self { chunk, state: State::Ready(Some(result)) }
-    }
-
-    pub(super) const fn waiting(chunk: ChunkId, result: oneshot::Receiver<Result<ReadData, ReadError>>) -> Self {
-        Self { chunk, state: State::Waiting(result) }
-    }
-}
-
-#[derive(Debug)]
-enum State {
-    Ready(Option<Result<ReadData, ReadError>>),
-    Waiting(oneshot::Receiver<Result<ReadData, ReadError>>),
-}
-
-impl Future for Read {
-    type Output = Result<ReadData, ReadError>;
-
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let chunk = self.chunk;
-        let closed = || ReadError::Device { chunk, source: DeviceError::Closed };
-        match &mut self.state {
-            State::Ready(result) => Poll::Ready(result.take().unwrap_or_else(|| Err(closed()))),
-            State::Waiting(receiver) => {
-                Pin::new(receiver).poll(context).map(|result| result.unwrap_or_else(|_| Err(closed())))
-            }
-        }
-    }
-}
 
 /// A guard that keeps disk blocks from being overwritten while a read of them is in flight.
 pub(super) struct ReadPin {
@@ -131,7 +91,7 @@ impl Store {
     /// Reads whole blocks with their checksums, including all changes submitted before this call. A chunk that does not
     /// exist reads as zeros without a version.
     pub fn read(&mut self, chunk: ChunkId, range: BlockRange) -> Read {
-        let ready = |result| Read::ready(chunk, result);
+        let ready = Read::ready;
         if let Err(error) = self.load(chunk) {
             return ready(Err(error.into()));
         }
@@ -167,7 +127,7 @@ impl Store {
             }
         }
         let pin = self.pin(unit, blocks);
-        let (sender, receiver) = oneshot::channel();
+        let (read, sender) = Read::pending(chunk);
         // Checksums are verified in the completion callback, which for a large read runs on an IO thread and not on the
         // data thread.
         let done = move |outcome| {
@@ -177,10 +137,10 @@ impl Store {
                 Err(source) => Err(ReadError::Device { chunk, source }),
             };
             drop(pin);
-            drop(sender.send(result));
+            sender.send(result);
         };
         self.device.submit(Op::Read { offset, length }, Box::new(done));
-        Read::waiting(chunk, receiver)
+        read
     }
 
     /// Pins blocks of a unit (1 MiB extent) for a read: they are not overwritten until the guard is dropped.

@@ -188,6 +188,7 @@ impl Store {
     fn poll_progress(&mut self, context: &mut Context<'_>, gathers: bool) -> Poll<Result<Vec<Durable>, Poison>> {
         let was_gathering = self.may_batch();
         self.pager.has_missed = false;
+        self.device.poll_reads(context);
         loop {
             while let Ok(event) = self.events.try_recv() {
                 self.on_event(event);
@@ -402,6 +403,7 @@ impl Store {
         let record = &work.record;
         self.pipeline.pending -= 1;
         self.pipeline.pending_bytes -= work.data_bytes();
+        self.checkpoint.on_durable(work.data_bytes());
         if record.kind.is_chunk_change() {
             self.stabilize_chunk(work, placed, number, at);
         }

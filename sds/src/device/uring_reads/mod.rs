@@ -1,47 +1,47 @@
 //! Small reads through an `io_uring` that belongs to the data thread.
 //!
-//! A task on that thread owns the ring. It submits all pending reads with one system call and runs the completions
-//! itself, so no other thread is woken. All other operations go to the thread pools of the [`FileDevice`].
+//! The event loop submits all pending reads with one system call and runs the completions itself
+//! ([`Device::poll_reads`]), so no other thread or task is woken. Most reads are direct (`admission`). All other
+//! operations go to the thread pools of the [`FileDevice`].
 //!
 //! Journal writes stay out of the ring, where they were only a few per cent faster. A write there outlives a killed
 //! process, and its submission can block the data thread on a file system's journal.
 
+mod admission;
 mod queue;
 #[cfg(test)]
 mod tests;
 
 use std::{
     io,
-    sync::{Arc, Weak},
-    time::Duration,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    task::Context,
 };
 
 use bytes::BytesMut;
-use tokio::sync::mpsc;
 
-use self::queue::{Queue, Read};
-use super::{Completion, Device, DeviceError, DiskLayout, Done, FileDevice, Op, OpKind, SMALL_READ_BYTES};
-
-/// Maximum reads waiting for a slot in the `io_uring`. Further reads go to the thread pool.
-const MAX_WAITING: usize = 1024;
-/// Retry delay when the kernel did not accept all `io_uring` submissions, for lack of memory.
-const SUBMIT_RETRY_DELAY: Duration = Duration::from_millis(1);
+use self::{
+    admission::Admission,
+    queue::{Queue, Read},
+};
+use super::{ALIGNMENT, Completion, Device, DeviceError, DiskLayout, Done, FileDevice, Op, OpKind, SMALL_READ_BYTES};
 
 /// A handle to a [`FileDevice`] that sends small reads through `io_uring`.
 pub(super) struct UringDevice {
     threads: Arc<FileDevice>,
-    reads: mpsc::Sender<Read>,
+    /// Only the data thread takes this lock.
+    state: Mutex<(Queue, Admission)>,
 }
 
 impl UringDevice {
-    /// Starts the task that drives the `io_uring` on this thread. It ends when the handle is dropped and all reads are
-    /// done.
-    pub(super) fn start(threads: Arc<FileDevice>) -> io::Result<Self> {
-        let (reads, waiting) = mpsc::channel(MAX_WAITING);
-        // The task holds only a weak reference to the device, so that the file lock is released with the device's last
-        // handle, not when the task ends.
-        tokio::task::spawn_local(drive(Queue::new(threads.data_file()?)?, waiting, Arc::downgrade(&threads)));
-        Ok(Self { threads, reads })
+    /// Creates the `io_uring`, which only this thread may poll.
+    pub(super) fn new(threads: Arc<FileDevice>) -> io::Result<Self> {
+        let (cached, direct) = threads.data_files()?;
+        Ok(Self { state: Mutex::new((Queue::new(cached, direct)?, Admission::new())), threads })
+    }
+
+    fn state(&self) -> MutexGuard<'_, (Queue, Admission)> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -66,58 +66,55 @@ impl Device for UringDevice {
         if let Op::Read { offset, length: length @ ..=SMALL_READ_BYTES } = op
             && op.check(self.capacity()).is_ok()
             && let Some(file_offset) = offset.checked_sub(self.data_file_offset().unwrap_or(0))
-            && let Ok(permit) = self.reads.try_reserve()
+            && let (queue, admission) = &mut *self.state()
+            && !queue.is_full()
         {
-            permit.send(Read { offset, file_offset, buffer: BytesMut::zeroed(length), done });
-        } else {
-            self.threads.submit(op, done);
+            let is_direct = is_direct(queue, admission, offset, length);
+            admission.record(offset, length, false);
+            return queue.push(Read { offset, file_offset, length, is_direct, done });
         }
+        self.threads.submit(op, done);
     }
 
     fn try_read(&self, offset: u64, buffer: &mut [u8]) -> bool {
-        self.threads.try_read(offset, buffer)
+        let (queue, admission) = &mut *self.state();
+        // Probing is not free: a miss starts a read into the cache.
+        let is_hit = !is_direct(queue, admission, offset, buffer.len()) && self.threads.try_read(offset, buffer);
+        if is_hit {
+            admission.record(offset, buffer.len(), true);
+        }
+        is_hit
     }
 
     fn evict_after_sync(&self, offset: u64, length: u64) {
         self.threads.evict_after_sync(offset, length);
     }
-}
 
-async fn drive(mut queue: Queue, mut waiting: mpsc::Receiver<Read>, threads: Weak<FileDevice>) {
-    let (mut batch, mut all_submitted) = (Vec::new(), true);
-    loop {
-        tokio::select! {
-            biased;
-            1.. = waiting.recv_many(&mut batch, queue.free_slots()), if queue.free_slots() > 0 => {}
-            Ok(()) = queue.wait(), if !queue.is_empty() => {}
-            () = tokio::time::sleep(SUBMIT_RETRY_DELAY), if !all_submitted => {}
-            else => return,
-        }
-        batch.drain(..).for_each(|read| queue.push(read));
-        all_submitted = queue.submit();
-        while let Some((read, result)) = queue.next_finished() {
-            finish(read, result, &threads);
+    fn poll_reads(&self, context: &mut Context<'_>) {
+        loop {
+            // A separate statement, so that the completion runs without the lock.
+            let next = self.state().0.poll_finished(context);
+            let Some((read, result)) = next else { return };
+            finish(read, result, &self.threads);
         }
     }
 }
 
-fn finish(Read { offset, buffer, done, .. }: Read, result: io::Result<usize>, threads: &Weak<FileDevice>) {
-    let length = buffer.len();
+fn is_direct(queue: &Queue, admission: &Admission, offset: u64, length: usize) -> bool {
+    let is_aligned = offset.is_multiple_of(ALIGNMENT as u64) && length.is_multiple_of(ALIGNMENT);
+    is_aligned && queue.supports_direct() && !admission.admits(offset)
+}
+
+fn finish(Read { offset, length, done, .. }: Read, result: io::Result<BytesMut>, threads: &FileDevice) {
     match result {
-        Ok(bytes) if bytes == length => done(Ok(Done::Read(buffer))),
-        Err(error) if !is_uring_error(&error) => {
-            done(Err(DeviceError::io(OpKind::Read, offset, length as u64, &error)))
-        }
-        // The `io_uring` read was short or failed. Retry with a plain system call, which either succeeds or returns the
-        // real error.
-        Ok(_) | Err(_) => match threads.upgrade() {
-            Some(threads) => threads.submit(Op::Read { offset, length }, done),
-            None => done(Err(DeviceError::Closed)),
-        },
+        Ok(buffer) if buffer.len() == length => done(Ok(Done::Read(buffer))),
+        Err(error) if is_disk_error(&error) => done(Err(DeviceError::io(OpKind::Read, offset, length as u64, &error))),
+        // Retry with a plain system call, which either succeeds or returns the real error.
+        Ok(_) | Err(_) => threads.submit(Op::Read { offset, length }, done),
     }
 }
 
-/// Returns whether the error is from `io_uring` itself, for example because it could not start a worker thread.
-fn is_uring_error(error: &io::Error) -> bool {
-    matches!(error.raw_os_error(), Some(libc::EAGAIN | libc::EINTR | libc::ECANCELED))
+/// Returns false if `io_uring` itself failed, for example to start a worker thread, or direct IO was refused.
+fn is_disk_error(error: &io::Error) -> bool {
+    !matches!(error.raw_os_error(), Some(libc::EAGAIN | libc::EINTR | libc::ECANCELED | libc::EINVAL))
 }

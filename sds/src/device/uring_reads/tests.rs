@@ -1,6 +1,9 @@
 //! Tests of the ring on real files. They are skipped with a message if the kernel refuses `io_uring`.
 
-use std::{fs::File, io::Write as _, os::fd::OwnedFd, thread};
+use std::{
+    fs::File, future::poll_fn, io::Write as _, os::fd::OwnedFd, pin::pin, process::Command, task::Waker, thread,
+    time::Duration,
+};
 
 use tempfile::TempDir;
 use tokio::{sync::oneshot, task::spawn_blocking};
@@ -35,7 +38,17 @@ fn submit(device: &dyn Device, op: Op) -> oneshot::Receiver<(Outcome, bool)> {
 }
 
 fn first_byte(done: Completion) -> Read {
-    Read { offset: FRONT, file_offset: 0, buffer: BytesMut::from("?"), done }
+    Read { offset: FRONT, file_offset: 0, length: 1, is_direct: false, done }
+}
+
+/// Awaits `future` in a task that polls the device, as the event loop does.
+async fn drive<T>(device: &dyn Device, future: impl Future<Output = T>) -> T {
+    let mut future = pin!(future);
+    poll_fn(|context| {
+        device.poll_reads(context);
+        future.as_mut().poll(context)
+    })
+    .await
 }
 
 #[tokio::test(flavor = "local")]
@@ -45,16 +58,22 @@ async fn it_conforms() {
     }
     let (_directory, _, threads) = files();
     let device = threads.with_uring().unwrap();
-    spawn_blocking(move || conformance::check(&device)).await.unwrap();
+    let checked = Arc::clone(&device);
+    let suite = spawn_blocking(move || conformance::check(&checked));
+    // The suite submits from another thread, which wakes no task.
+    while !suite.is_finished() {
+        drive(&*device, tokio::time::sleep(Duration::from_millis(1))).await;
+    }
+    suite.await.unwrap();
 }
 
 #[tokio::test(flavor = "local")]
-async fn a_flood_of_uncached_reads_overflows_to_the_threads_and_outlives_the_handle() {
+async fn a_flood_of_uncached_reads_overflows_to_the_threads() {
     if kernel_refuses() {
         return;
     }
-    let (_directory, config, threads) = files();
-    let count = MAX_WAITING as u64 + 100;
+    let (_directory, _, threads) = files();
+    let count = queue::DEPTH as u64 + 100;
     let sector = |number: u64| number.to_le_bytes().repeat(64);
     run(&*threads, Op::Write { offset: FRONT, data: (0..count).map(|number| sector(number).into()).collect() })
         .unwrap();
@@ -65,13 +84,36 @@ async fn a_flood_of_uncached_reads_overflows_to_the_threads_and_outlives_the_han
     let device = threads.with_uring().unwrap();
     let reads: Vec<_> =
         (0..count).map(|n| submit(&*device, Op::Read { offset: FRONT + n * 512, length: 512 })).collect();
-    drop(device);
-    FileDevice::open(&config).expect("in-flight reads do not hold the lock");
     for (number, read) in (0..).zip(reads) {
-        let (outcome, here) = read.await.unwrap();
+        let (outcome, here) = drive(&*device, read).await.unwrap();
         assert!(matches!(outcome, Ok(Done::Read(bytes)) if bytes == sector(number)), "read {number}");
-        assert_eq!(here, number < MAX_WAITING as u64, "read {number}");
+        assert_eq!(here, number < queue::DEPTH as u64, "read {number}");
     }
+}
+
+#[tokio::test(flavor = "local")]
+async fn a_first_read_leaves_nothing_in_the_page_cache_and_a_second_one_is_cached() {
+    if kernel_refuses() {
+        return;
+    }
+    let (directory, config, threads) = files();
+    if !threads.is_direct() || rustix::fs::statfs(directory.path()).unwrap().f_type == libc::TMPFS_MAGIC {
+        return pflex_testing::skip("TMPDIR is not on a disk with direct IO");
+    }
+    run(&*threads, Op::Write { offset: FRONT, data: vec![vec![7; 1 << 20].into()] }).unwrap();
+    let (device, offset) = (threads.with_uring().unwrap(), FRONT + 40_960);
+    let cached_bytes = || {
+        let mut fincore = Command::new("fincore");
+        let output = fincore.args(["--bytes", "--noheadings", "--output=RES"]).arg(&config.path).output().unwrap();
+        String::from_utf8(output.stdout).unwrap().trim().parse::<usize>().unwrap()
+    };
+    for is_repeated in [false, true] {
+        device.try_read(offset, &mut [0; ALIGNMENT]);
+        let (outcome, _) = drive(&*device, submit(&*device, Op::Read { offset, length: ALIGNMENT })).await.unwrap();
+        assert!(matches!(outcome, Ok(Done::Read(bytes)) if bytes == [7; ALIGNMENT][..]));
+        assert_eq!(cached_bytes() > 0, is_repeated);
+    }
+    assert!(device.try_read(offset, &mut [0; ALIGNMENT]));
 }
 
 #[tokio::test(flavor = "local")]
@@ -82,7 +124,7 @@ async fn a_short_read_fails() {
     let (_directory, config, threads) = files();
     let device = threads.with_uring().unwrap();
     File::options().write(true).open(&config.path).unwrap().set_len(100).unwrap();
-    let (outcome, _) = submit(&*device, Op::Read { offset: FRONT, length: 4096 }).await.unwrap();
+    let (outcome, _) = drive(&*device, submit(&*device, Op::Read { offset: FRONT, length: 4096 })).await.unwrap();
     assert!(matches!(outcome, Err(DeviceError::Io { error: io::ErrorKind::UnexpectedEof, .. })), "{outcome:?}");
 }
 
@@ -90,9 +132,14 @@ async fn a_short_read_fails() {
 async fn a_read_is_retried_after_a_uring_error_but_not_after_a_disk_error() {
     let (_directory, _, threads) = files();
     let error = |number| Err(io::Error::from_raw_os_error(number));
-    for (result, succeeds) in [(Ok(0), true), (error(libc::ECANCELED), true), (error(libc::EIO), false)] {
+    for (result, succeeds) in [
+        (Ok(BytesMut::new()), true),
+        (error(libc::ECANCELED), true),
+        (error(libc::EINVAL), true),
+        (error(libc::EIO), false),
+    ] {
         let (done, outcome) = completion();
-        finish(first_byte(done), result, &Arc::downgrade(&threads));
+        finish(first_byte(done), result, &threads);
         match outcome.await.unwrap().0 {
             Ok(done) => assert!(succeeds && matches!(done, Done::Read(bytes) if bytes[..] == [0])),
             Err(error) => assert!(!succeeds, "{error}"),
@@ -106,9 +153,9 @@ async fn a_dropped_queue_waits_for_the_kernel_to_finish_with_its_buffers() {
         return;
     }
     let (reader, mut writer) = io::pipe().unwrap();
-    let (mut queue, (done, mut outcome)) = (Queue::new(OwnedFd::from(reader).into()).unwrap(), completion());
+    let (mut queue, (done, mut outcome)) = (Queue::new(OwnedFd::from(reader).into(), None).unwrap(), completion());
     queue.push(first_byte(done));
-    assert!(queue.submit());
+    assert!(queue.poll_finished(&mut Context::from_waker(Waker::noop())).is_none());
     let slow_disk = thread::spawn(move || {
         // Pause, so that a drop of the queue that wrongly does not wait for this read would finish first.
         thread::sleep(Duration::from_millis(100));

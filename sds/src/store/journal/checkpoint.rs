@@ -11,8 +11,7 @@
 //! while more than half of the ring is used, or changed rows fill half of the cache. The rest is written back while the
 //! device is idle, so that a burst finds an empty ring and a restart has little to replay.
 //!
-//! Paced: a journal write queues behind earlier disk writes. So a round submits one slice of its blocks at a time, and
-//! the next when that slice has completed. Slices grow only when the ring is nearly full.
+//! Paced: a round submits one slice of its blocks at a time, when `pace` allows it.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -23,6 +22,7 @@ use bytes::Bytes;
 use pflex_proto::{codec::Wire, ids::ChunkId, sizes_and_chunk_to_pg::BLOCK_SIZE};
 
 use super::{
+    pace::{Pace, Pressure},
     record::UnitId,
     ring_format_and_scan::{MAX_GROUP_BYTES, Position},
 };
@@ -44,11 +44,8 @@ use crate::{
 /// Maximum data that one checkpoint round writes back. A round has one flush and one metadata commit.
 const ROUND_BYTES: usize = 8 << 20;
 /// Maximum metadata rows of one checkpoint round. Bounds the database batch (1.1 KiB per row) and the time that the
-/// data thread spends collecting them.
+/// data thread spends collecting them. While the journal has room, a round takes a quarter of this.
 const ROUND_KEYS: usize = 2048;
-/// Blocks that a checkpoint submits at a time (one slice) while the journal has room: about a millisecond of a
-/// solid-state disk's time.
-const SLICE_BLOCKS: usize = 64;
 
 /// Checkpoint scheduling state and the round in progress.
 #[derive(Default)]
@@ -79,6 +76,7 @@ struct ActiveRound {
     writing: BTreeMap<UnitId, BlockSet>,
     /// A batch (slice) of the checkpoint's block writes is in flight.
     in_flight: bool,
+    pace: Pace,
     stage: RoundStage,
     rows: Batch,
     /// The chunks whose rows are in `rows`.
@@ -158,26 +156,22 @@ impl Checkpoint {
         }
     }
 
-    const fn round_keys(&self) -> usize {
+    const fn round_keys(&self, pressure: Pressure) -> usize {
         #[cfg(test)]
         if let Some(keys) = self.round_keys {
             return keys;
         }
-        ROUND_KEYS
+        if matches!(pressure, Pressure::Low) { ROUND_KEYS / 4 } else { ROUND_KEYS }
     }
 
     const fn is_urgent(&self) -> bool {
         self.requested || self.forced || self.idle
     }
 
-    /// Returns how many blocks a checkpoint submits at a time, which grows as the journal fills. Client writes block at
-    /// 13/16 of the journal, counting the space kept for one maximum-size journal group.
-    const fn slice_blocks(&self, used: u64, ring_bytes: u64) -> usize {
-        match (used + MAX_GROUP_BYTES as u64) * 16 / ring_bytes {
-            _ if self.is_urgent() => 16 * SLICE_BLOCKS,
-            ..=10 => SLICE_BLOCKS,
-            11 => 2 * SLICE_BLOCKS,
-            12.. => 8 * SLICE_BLOCKS,
+    /// Lets the round in progress keep up with a change that has become durable.
+    pub(crate) fn on_durable(&mut self, data_bytes: usize) {
+        if let Some(active) = &mut self.active {
+            active.pace.earn(data_bytes / BLOCK_SIZE as usize);
         }
     }
 }
@@ -189,6 +183,9 @@ impl Store {
         let written = self.pipeline.records();
         self.checkpoint.idle = self.checkpoint.seen == written;
         self.checkpoint.seen = written;
+        if let Some(active) = &mut self.checkpoint.active {
+            active.pace.tick();
+        }
         if self.checkpoint.idle {
             self.persist_watermarks();
         }
@@ -204,12 +201,13 @@ impl Store {
         if self.checkpoint.active.is_none() {
             self.start_checkpoint();
         }
-        let slice_blocks = self.checkpoint.slice_blocks(self.ring.used(), self.ring.usable());
-        let Some(active) = &mut self.checkpoint.active else { return };
-        if active.stage != RoundStage::Writing {
+        if self.checkpoint.active.as_ref().is_none_or(|active| active.stage != RoundStage::Writing) {
             return;
         }
+        let pressure = self.checkpoint_pressure();
+        let Some(active) = &mut self.checkpoint.active else { return };
         if !active.in_flight {
+            let slice_blocks = active.pace.slice_blocks(pressure);
             let (mut writes, mut total) = (Vec::new(), 0);
             for _ in 0..active.writes.len() {
                 if total >= slice_blocks {
@@ -230,6 +228,7 @@ impl Store {
             }
             if !writes.is_empty() {
                 active.in_flight = true;
+                active.pace.spend(total, pressure);
                 let sender = self.sender.clone();
                 let done = move |outcome: Outcome| drop(sender.send(Event::CheckpointWritten(outcome.map(drop))));
                 self.device.submit(Op::WriteMany { writes }, Box::new(done));
@@ -244,6 +243,19 @@ impl Store {
         }
     }
 
+    /// Client writes block at 13/16 of the journal, counting the space kept for one journal group of maximum size.
+    fn checkpoint_pressure(&self) -> Pressure {
+        // A PG split, pinned rows and freed units all wait for the end of the round.
+        let is_awaited = self.checkpoint.paused || self.has_many_unsaved_rows() || self.space.quarantined > 0;
+        match (self.ring.used() + MAX_GROUP_BYTES as u64) * 16 / self.ring.usable() {
+            _ if self.checkpoint.is_urgent() => Pressure::Urgent,
+            12.. => Pressure::NearlyFull,
+            _ if is_awaited => Pressure::Awaited,
+            11 => Pressure::Rising,
+            ..=10 => Pressure::Low,
+        }
+    }
+
     fn start_checkpoint(&mut self) {
         let (used, bytes) = (self.ring.used(), self.ring.usable());
         let checkpoint = &mut self.checkpoint;
@@ -253,11 +265,13 @@ impl Store {
         if !due || paused || self.dirty.is_empty() {
             return;
         }
+        let keys = self.checkpoint.round_keys(self.checkpoint_pressure());
         self.checkpoint.requested = false;
         let mut active = ActiveRound {
             writes: VecDeque::new(),
             writing: BTreeMap::new(),
             in_flight: false,
+            pace: Pace::default(),
             stage: RoundStage::Writing,
             rows: Batch::default(),
             chunks: Vec::new(),
@@ -266,7 +280,7 @@ impl Store {
             tail: self.ring.tail,
         };
         let (mut bytes, mut summaries, mut slots) = (0, Vec::new(), SlotToggles::default());
-        for _ in 0..self.checkpoint.round_keys() {
+        for _ in 0..keys {
             if bytes + slots.bytes() >= ROUND_BYTES {
                 break;
             }

@@ -2,6 +2,7 @@
 //! S13).
 
 pub(super) mod checkpoint;
+mod pace;
 pub(super) mod record;
 pub(super) mod replay;
 pub(super) mod ring_format_and_scan;

@@ -13,7 +13,6 @@ use pflex_proto::{
     layer_tree::View,
     sizes_and_chunk_to_pg::BLOCK_SIZE,
 };
-use tokio::sync::oneshot;
 
 use super::{BlockSlot, Layer};
 use crate::{
@@ -23,7 +22,7 @@ use crate::{
         block_bitmap::BlockSet,
         durable_and_pending_chunk::{BlockSource, Chunk, assemble},
         error::ReadError,
-        read::Read,
+        pending_read::{Read, ReadSender},
         types::{BlockRange, ReadData},
     },
 };
@@ -37,7 +36,7 @@ impl Store {
     /// submitted before this call.
     pub fn read_through(&mut self, view: &View, stack: ChunkId, range: BlockRange) -> Read {
         if let Err(error) = self.load(stack) {
-            return Read::ready(stack, Err(error.into()));
+            return Read::ready(Err(error.into()));
         }
         let Some(entry) = self.chunks.cache.get(&stack).filter(|entry| !is_plain(entry, view, stack, range)) else {
             return self.read(stack, range);
@@ -66,11 +65,11 @@ impl Store {
                 self.device.try_read(offset(piece), &mut buffer).then_some((piece.first, buffer))
             };
             if let Some(buffers) = pieces.iter().map(read).collect() {
-                return Read::ready(stack, job.finish(buffers));
+                return Read::ready(job.finish(buffers));
             }
         }
         let ops: Vec<_> = pieces.iter().map(|piece| (*piece, offset(piece))).collect();
-        let (sender, receiver) = oneshot::channel();
+        let (read, sender) = Read::pending(stack);
         let gathered = PartialRead { job, buffers: Vec::new(), missing: ops.len(), sender };
         let gathered = Arc::new(Mutex::new(Some(gathered)));
         for (piece, offset) in ops {
@@ -84,7 +83,7 @@ impl Store {
             };
             self.device.submit(Op::Read { offset, length: piece.count * BLOCK }, Box::new(done));
         }
-        Read::waiting(stack, receiver)
+        read
     }
 
     /// Returns a bitmap of the blocks in `range` that have data in a volume's `view` of the snapshot layers; see
@@ -210,7 +209,7 @@ struct PartialRead {
     job: ReadJob,
     buffers: Vec<(usize, BytesMut)>,
     missing: usize,
-    sender: oneshot::Sender<Result<ReadData, ReadError>>,
+    sender: ReadSender,
 }
 
 impl PartialRead {
@@ -220,11 +219,11 @@ impl PartialRead {
         match outcome {
             Ok(Done::Read(buffer)) => self.buffers.push((first, buffer)),
             Ok(Done::Ok) => {
-                drop(self.sender.send(Err(ReadError::Device { chunk, source: DeviceError::Closed })));
+                self.sender.send(Err(ReadError::Device { chunk, source: DeviceError::Closed }));
                 return None;
             }
             Err(source) => {
-                drop(self.sender.send(Err(ReadError::Device { chunk, source })));
+                self.sender.send(Err(ReadError::Device { chunk, source }));
                 return None;
             }
         }
@@ -232,7 +231,7 @@ impl PartialRead {
         if self.missing > 0 {
             return Some(self);
         }
-        drop(self.sender.send(self.job.finish(self.buffers)));
+        self.sender.send(self.job.finish(self.buffers));
         None
     }
 }

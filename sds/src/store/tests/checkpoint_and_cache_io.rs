@@ -30,38 +30,73 @@ impl Device for RecordingDevice {
     }
 }
 
-fn recording_device() -> (Arc<RecordingDevice>, Store) {
-    let (memory, meta) = formatted(64);
+/// A `journal_bytes` of 0 gives the smallest journal.
+fn recording_device(journal_bytes: u64) -> (Arc<RecordingDevice>, Store) {
+    let (memory, meta) = formatted_as(Geometry { units: 64, ..Geometry::for_size(1 << 30, journal_bytes).unwrap() });
     let device = Arc::new(RecordingDevice { memory, slices: Mutex::default(), evicted: Mutex::default() });
     (Arc::clone(&device), Store::open(device, meta, CONFIG).unwrap().0)
 }
 
+/// Makes a block durable that is not adjacent to any other, so that a checkpoint writes it separately.
+fn write_block(store: &mut Store, sequence: &mut u64) {
+    *sequence += 1;
+    let block = run((*sequence % 128) as u16 * 2, 1, 7);
+    store.apply(write(pg(0), chunk(*sequence / 128), *sequence, block)).unwrap();
+    settle(store);
+}
+
+/// Completes the slice that is at the device, if there is one, and returns its number of blocks.
+fn complete_slice(device: &RecordingDevice, store: &mut Store) -> Option<usize> {
+    let (op, done) = device.slices.lock().unwrap().pop_front()?;
+    assert!(device.slices.lock().unwrap().is_empty(), "one slice at a time");
+    let Op::WriteMany { writes } = &op else { panic!("not a slice") };
+    let blocks = writes.len();
+    device.memory.submit(op, done);
+    poll_durable(store).unwrap();
+    Some(blocks)
+}
+
 #[test]
-fn a_checkpoint_has_one_slice_at_the_device_and_larger_ones_as_the_ring_fills() {
-    let (device, mut store) = recording_device();
-    let mut sequence = 0;
-    // Measure the checkpoint's write batches at three fill levels of the 24 MiB journal.
+fn a_checkpoint_that_falls_behind_writes_larger_slices_as_the_ring_fills() {
+    let ((device, mut store), mut sequence) = (recording_device(0), 0);
+    // Three fill levels of the 24 MiB journal.
     let blocks = [12_400, 13_000, 15_000].map(|used_kib| {
         while store.stats().journal_used_bytes < used_kib << 10 {
-            sequence += 1;
-            // The blocks are not adjacent, so each is a separate write.
-            let block = run((sequence % 128) as u16 * 2, 1, 7);
-            store.apply(write(pg(0), chunk(sequence / 128), sequence, block)).unwrap();
-            settle(&mut store);
+            write_block(&mut store, &mut sequence);
         }
-        let (op, done) = device.slices.lock().unwrap().pop_front().unwrap();
-        device.memory.submit(op, done);
-        poll_durable(&mut store).unwrap();
-        let mut slices = device.slices.lock().unwrap();
-        let [(Op::WriteMany { writes }, _)] = slices.make_contiguous() else { panic!("not one slice at a time") };
+        complete_slice(&device, &mut store).unwrap();
+        let [(Op::WriteMany { writes }, _)] = &device.slices.lock().unwrap().make_contiguous()[..] else { return 0 };
         writes.len()
     });
-    assert_eq!(blocks, [64, 128, 512]);
+    assert!(blocks[0] < blocks[1] && blocks[1] <= 128 && blocks[2] == 512, "{blocks:?}");
+}
+
+#[test]
+fn a_checkpoint_keeps_step_with_the_writes_and_ends_soon_without_them() {
+    let ((device, mut store), mut sequence) = (recording_device(64 << 20), 0);
+    let (mut written, mut largest) = (0, 0);
+    while device.slices.lock().unwrap().is_empty() {
+        write_block(&mut store, &mut sequence);
+    }
+    for _ in 0..400 {
+        let blocks = complete_slice(&device, &mut store).unwrap_or(0);
+        (written, largest) = (written + blocks, largest.max(blocks));
+        write_block(&mut store, &mut sequence);
+    }
+    assert!((480..=520).contains(&written) && largest <= 17, "{written} blocks, up to {largest} at a time");
+    assert_eq!(store.stats().checkpoints, 0);
+    for _ in 0..2 {
+        write_block(&mut store, &mut sequence);
+        store.housekeeping();
+    }
+    while store.stats().checkpoints == 0 {
+        complete_slice(&device, &mut store).expect("the round no longer waits for writes");
+    }
 }
 
 #[test]
 fn large_writes_are_evicted_from_the_page_cache_only_on_a_secondary() {
-    let (device, mut store) = recording_device();
+    let (device, mut store) = recording_device(0);
     for (tag, lane) in [(1, Lane::Client), (2, Lane::Replication)] {
         store.apply(OrderedWrite { lane, ..write(pg(tag), chunk(tag.into()), 1, run(0, WHOLE, tag)) }).unwrap();
     }

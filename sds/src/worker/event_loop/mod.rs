@@ -219,6 +219,7 @@ impl Worker {
             // cannot deadlock (safety rule S24).
             let store::Stats { waiting_changes, pending_changes, .. } = self.store.stats();
             let takes_clients = waiting_changes == 0;
+            self.busy_poll.set_load(self.requests.pending().ids().len(), pending_changes);
             let releases_peers = self.held.peers.has_loaded(&self.store);
             let releases_clients = takes_clients && self.held.clients.has_loaded(&self.store);
             let receives_peers = self.held.peers.has_capacity();
@@ -269,7 +270,7 @@ impl Worker {
                 () = tokio::time::sleep(pause.unwrap_or_default()), if pause.is_some() => {}
                 () = tokio::task::yield_now(), if self.has_background_work() || self.lister.has_work() => {}
                 () = gathering.read_sockets(), if may_gather => self.store.end_batching(),
-                () = self.busy_poll.keep_awake(pending_changes > 0) => {}
+                () = self.busy_poll.keep_awake() => {}
             }
             self.finish_iteration();
             self.renew_credit();

@@ -6,7 +6,6 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures::FutureExt as _;
 use pflex_proto::{
     codec::Wire as _,
     data::AllocationReply,
@@ -177,14 +176,12 @@ impl DiskReader<'_> {
 
     /// Completes a store read: immediately if the data is in memory or the page cache, otherwise when the disk answers.
     fn fetch(&mut self, pg: PgId, mut read: store::Read, purpose: ReadPurpose) {
-        match (&mut read).now_or_never() {
+        match read.take_outcome() {
             Some(result) => self.on_completion(ReadCompletion::Data { pg, purpose, result }),
             None => {
                 let fetched = self.completions.clone();
-                tokio::task::spawn_local(async move {
-                    // Sending the disk read's result fails only if the device's event loop has ended.
-                    drop(fetched.send(ReadCompletion::Data { pg, purpose, result: read.await }));
-                });
+                // Sending the disk read's result fails only if the device's event loop has ended.
+                read.when_done(move |result| drop(fetched.send(ReadCompletion::Data { pg, purpose, result })));
             }
         }
     }
