@@ -12,9 +12,9 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::PollSemaphore;
 
-/// The buffer memory that each connection may use outside the shared budget: a few hundred requests of 4 KiB with their
-/// headers.
-pub(super) const OWN_BYTES: usize = 1 << 20;
+/// The buffer memory that each connection may use outside the shared budget: a few hundred requests of 4 KiB, or an
+/// attached device's largest write, with their headers.
+pub(super) const OWN_BYTES: usize = (1 << 20) + 4096;
 /// How long a client may make too little progress while it holds memory that other connections wait for.
 pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -135,12 +135,15 @@ mod tests {
     async fn small_requests_never_wait_and_large_ones_wait_for_released_memory() {
         let budget = Budget::new(10 << 20, STALL_TIMEOUT);
         let (mut first, mut second) = (budget.account(), budget.account());
-        poll_fn(|context| first.poll_reserve(context, 11 << 20)).await;
+        poll_fn(|context| first.poll_reserve(context, OWN_BYTES + (10 << 20))).await;
+        let chunk_write = (1 << 20) + crate::nbd::request::EXTENDED_HEADER_SIZE;
+        assert!(poll_fn(|context| Poll::Ready(second.poll_reserve(context, chunk_write).is_ready())).await);
         poll_fn(|context| second.poll_reserve(context, OWN_BYTES)).await;
-        let waits = poll_fn(|context| Poll::Ready(second.poll_reserve(context, 3 << 20).is_pending())).await;
+        let large = OWN_BYTES + (2 << 20);
+        let waits = poll_fn(|context| Poll::Ready(second.poll_reserve(context, large).is_pending())).await;
         assert!(waits && budget.is_contended());
-        first.shrink(9 << 20);
-        poll_fn(|context| second.poll_reserve(context, 3 << 20)).await;
+        first.shrink(OWN_BYTES + (8 << 20));
+        poll_fn(|context| second.poll_reserve(context, large)).await;
         assert!(!budget.is_contended());
         assert_eq!((first.held(), second.held()), (8 << 20, 2 << 20));
         // A connection that closes while it waits for memory stops counting as a waiter.
