@@ -27,6 +27,7 @@ on_device() { job --ioengine=libaio --direct=1 --filename="$device" "$@"; }
 
 attach disk
 passes "the device has the volume's size" test "$(blockdev --getsize64 "$device")" = $((128 << 20))
+passes "requests end at chunk boundaries" test "$(<"/sys/block/${device##*/}/queue/chunk_sectors")" = 2048
 passes "more requests than the queue holds" on_device
 passes "the same data through NBD" job --ioengine=nbd "--uri=$(nbd_uri disk)" --verify_only
 blkdiscard --force --length 1MiB "$device" 2>/dev/null

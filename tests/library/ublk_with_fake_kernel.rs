@@ -31,9 +31,6 @@ struct FakeQueue {
 }
 
 impl KernelQueue for FakeQueue {
-    const DEPTH: usize = 5;
-    const MAX_IO_BYTES: usize = 4096;
-
     fn fd(&self) -> Option<BorrowedFd<'_>> {
         Some(self.doorbell.as_fd())
     }
@@ -50,8 +47,8 @@ impl KernelQueue for FakeQueue {
         Ok(true)
     }
 
-    fn copy_data(&mut self, request: &Request, into: &mut [u8]) -> io::Result<()> {
-        self.buffers[request.tag].as_slice().read_exact(into)
+    fn copy_data(&mut self, request: &Request, at: usize, into: &mut [u8]) -> io::Result<()> {
+        (&self.buffers[request.tag][at..]).read_exact(into)
     }
 
     fn complete(&mut self, request: &Request, outcome: Result<&[u8], Errno>) -> io::Result<()> {

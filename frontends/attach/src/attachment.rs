@@ -254,7 +254,7 @@ impl Change<'_> {
 
     fn try_create_device(&mut self, instance: &Instance) -> Result<(), Status> {
         let failed = |error: io::Error| Status::internal(format!("cannot create the device: {error}"));
-        self.update(|record| record.instance = Some(instance.clone())).map_err(failed)?;
+        self.update(|record| record.begin(instance.clone())).map_err(failed)?;
         let (record, link) = (self.attachment.record(), self.new_link(instance.id, instance.driver).map_err(failed)?);
         lock(&self.attachment.state).link = Some(Arc::clone(&link));
         let sockets = link.connect(instance.driver.connections()).ok_or_else(|| match link.condition() {

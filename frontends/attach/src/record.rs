@@ -14,8 +14,11 @@ use crate::{
     drivers::{Device, Driver},
 };
 
-/// The format version of a record; no other exists.
+/// The format version of a record.
 pub(crate) const VERSION: u32 = 1;
+/// The same format, for a ublk device that release 0.4.0 must leave alone. It would claim one queue and wait for the
+/// others, after which the kernel cannot recover the device.
+const VERSION_WITH_QUEUES: u32 = 2;
 
 /// What was asked for, and the device that was created for it.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
@@ -61,13 +64,22 @@ impl Instance {
 impl Record {
     pub(crate) fn load(file: &Path) -> io::Result<Self> {
         let record: Self = serde_json::from_slice(&std::fs::read(file)?)?;
-        if record.version != VERSION {
+        if ![VERSION, VERSION_WITH_QUEUES].contains(&record.version) {
             return Err(io::Error::other(format!("format version {} is not supported", record.version)));
         }
         if file.file_stem().is_none_or(|stem| stem != record.volume.as_str()) {
             return Err(io::Error::other(format!("it is the record of volume {:?}", record.volume)));
         }
         Ok(record)
+    }
+
+    /// Records a device that this release is about to create.
+    pub(crate) fn begin(&mut self, instance: Instance) {
+        self.version = match instance.driver {
+            Driver::Ublk => VERSION_WITH_QUEUES,
+            Driver::Nbd | Driver::Fuse => VERSION,
+        };
+        self.instance = Some(instance);
     }
 
     pub(crate) fn save(&self, paths: &Paths) -> io::Result<()> {
@@ -137,7 +149,20 @@ mod tests {
         assert_eq!(record.instance.as_ref().and_then(Instance::device).unwrap().name(), "nbd3p1");
         record.save(&paths).unwrap();
         assert_eq!(Record::load(&paths.record_file("db")).unwrap(), record);
-        assert!(load("db", &VERSION_1.replace("\"version\": 1", "\"version\": 2")).is_err());
+        assert!(load("db", &VERSION_1.replace("\"version\": 1", "\"version\": 3")).is_err());
         assert!(load("other", VERSION_1).is_err());
+    }
+
+    #[test]
+    fn only_a_new_ublk_device_is_hidden_from_release_0_4_0() {
+        let root = tempfile::tempdir().unwrap();
+        let paths = Paths::under(root.path());
+        std::fs::create_dir(paths.state_dir()).unwrap();
+        let mut record: Record = serde_json::from_str(VERSION_1).unwrap();
+        for (driver, version) in [(Driver::Ublk, 2), (Driver::Nbd, 1), (Driver::Fuse, 1)] {
+            record.begin(Instance { driver, ..record.instance.clone().unwrap() });
+            record.save(&paths).unwrap();
+            assert_eq!(Record::load(&paths.record_file("db")).unwrap().version, version);
+        }
     }
 }

@@ -24,7 +24,7 @@ pub fn serve(mut queue: impl KernelQueue, volume: &Volume<Request>) -> io::Resul
     while queue.fetch(|request| requests.push(request))? {
         let mut has_results = false;
         for request in requests.drain(..) {
-            let translated = translate(&request, |into| queue.copy_data(&request, into))?;
+            let translated = translate(&request, |into| queue.copy_data(&request, 0, into))?;
             if let Err(error) = volume.submit(translated, request) {
                 queue.complete(&request, Err(logged_errno(error)))?;
                 has_results = true;

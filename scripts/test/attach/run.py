@@ -27,6 +27,7 @@ from guest import RemoteServers, run_in_guest
 from kernel_log import KernelLog
 from load import Load
 from process import Failure, require, run
+from queues import queues
 from servers import Servers
 
 DRIVERS = ("fuse", "nbd", "ublk")
@@ -40,10 +41,11 @@ SINGLE_STEPS: dict[str, Callable[..., str]] = {
     function.__name__.replace("_", "-"): function
     for function in (
         *(steps.checker, steps.limits, steps.trim, steps.zeroes, steps.read_only, steps.force, steps.unmap),
-        *(steps.deadline, steps.throttle, steps.flusher, steps.memory, container, csi, numbers, lvm, steps.many),
+        *(steps.deadline, steps.throttle, steps.flusher, steps.memory, queues, container, csi, numbers, lvm),
+        steps.many,
     )
 }
-GUEST_ONLY = ("flusher", "memory", "container", "csi", "numbers", "lvm")
+GUEST_ONLY = ("flusher", "memory", "queues", "container", "csi", "numbers", "lvm")
 TARGET_DIR = Path(os.environ.get("CARGO_TARGET_DIR") or Path(__file__).resolve().parents[3] / "target").resolve()
 
 
@@ -63,7 +65,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("words", nargs="*", metavar="DRIVER|STEP", help="fuse (default), nbd or ublk; steps, or `all`")
     option("--pflex", "PFLEX", Path, TARGET_DIR / "release" / "pflex", "the binary")
     option("--pflex-csi", "PFLEX_CSI", Path, TARGET_DIR / "release" / "pflex-csi", "the binary for the step `csi`")
-    option("--previous", "PREVIOUS", Path, None, "the servers' binary before the upgrade")
+    option("--previous", "PREVIOUS", Path, None, "the servers' binary before `upgrade`, and attachd's in `queues`")
     option("--kills", "KILLS", int, 20, "the number of restarts")
     option("--outage", "OUTAGE", float, 180, "the outage in seconds")
     option("--count", "COUNT", int, 1000, "the number of volumes in the step `many`")
@@ -72,7 +74,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--postgres", action=argparse.BooleanOptionalAction, help="default: only without a guest")
     parser.add_argument("--kernel", type=Path, help="run the client in a guest; test-kernel.sh gives this")
     parser.add_argument("--memory", type=int, help="the guest's memory in MiB (default: 384, more for `many`)")
-    parser.add_argument("--cpus", type=int, default=1, help="the guest's processors (default: 1)")
+    parser.add_argument("--cpus", type=int, help="the guest's processors (default: 1, or 2 with `queues`)")
     parser.add_argument("--keep", action="store_true", help="keep the logs after a success too")
     parser.add_argument(
         "--script", type=Path, help="run this bash script as a step, with PFLEX, DRIVER, CLIENT_DIR and LOGS set"
@@ -165,6 +167,7 @@ class Runner:
         functions = SINGLE_STEPS | {
             "deadline": partial(steps.deadline, kernel_log=self.kernel_log),
             "csi": partial(csi, binary=self.arguments.pflex_csi),
+            "queues": partial(queues, previous=self.arguments.previous),
             "many": partial(steps.many, count=self.arguments.count),
         }
         chosen = [(name, function) for name, function in functions.items() if name in self.arguments.steps]
@@ -249,7 +252,10 @@ def run_on_host(arguments: argparse.Namespace, work: Path) -> bool:
         memory = arguments.memory or 384 + (4 * arguments.count if "many" in arguments.steps else 0)
         command = [__file__, *sys.argv[1:], *options, f"--pflex={binary}"]
         command.append(f"--pflex-csi={arguments.pflex_csi.resolve()}")
-        return run_in_guest(servers, arguments.kernel, memory, arguments.cpus, logs, command)
+        if arguments.previous:
+            command.append(f"--previous={arguments.previous.resolve()}")
+        cpus = arguments.cpus or (2 if "queues" in arguments.steps else 1)
+        return run_in_guest(servers, arguments.kernel, memory, cpus, logs, command)
     except Failure as failure:
         print(f"FAIL  {failure}")
         return False

@@ -25,7 +25,7 @@ use uuid::Uuid;
 use crate::{device_node, link::Link};
 
 /// Where the volume's partition starts. Not 0, where udev would find a second copy of the file system on the whole
-/// disk.
+/// disk. A whole chunk, so that the kernel's boundaries between requests are those of the volume's chunks.
 const PARTITION_START: u64 = 1 << 20;
 /// The logical block size of every device, so that a file system made with one driver mounts with the others.
 const SECTOR: u64 = 512;
@@ -91,11 +91,12 @@ impl Driver {
         }
     }
 
-    /// The number of connections to the SDC that a device has.
-    pub(crate) const fn connections(self) -> usize {
+    /// The number of connections to the SDC that a new device has.
+    pub(crate) fn connections(self) -> usize {
         match self {
             Self::Nbd => MAX_CONNECTIONS,
-            Self::Ublk | Self::Fuse => 1,
+            Self::Ublk => ublk::queue_count(),
+            Self::Fuse => 1,
         }
     }
 
@@ -113,12 +114,12 @@ impl Driver {
         spec: &DeviceSpec,
         size: u64,
         link: &Arc<Link>,
-        mut sockets: Vec<UnixStream>,
+        sockets: Vec<UnixStream>,
     ) -> io::Result<Device> {
         let index = match self {
-            Self::Ublk => ublk::create(spec, link, sockets.pop())?,
+            Self::Ublk => ublk::create(spec, link, sockets)?,
             Self::Nbd => nbd::create(spec, link, sockets)?,
-            Self::Fuse => fuse::create(spec, size, link, sockets.pop())?,
+            Self::Fuse => fuse::create(spec, size, link, sockets)?,
         };
         let device = Device { driver: self, index, id: spec.id };
         if self.data_offset() > 0 {

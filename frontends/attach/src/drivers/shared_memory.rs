@@ -19,12 +19,12 @@ pub(super) struct SharedMemory {
 unsafe impl Send for SharedMemory {}
 
 impl SharedMemory {
-    /// Maps the first `length` bytes of `file`. Nothing else may write to a writable mapping while it exists.
-    pub(super) fn map(file: impl AsFd, length: usize, is_writable: bool) -> io::Result<Self> {
+    /// Maps `length` bytes of `file` from `offset`. Nothing else may write to a writable mapping while it exists.
+    pub(super) fn map(file: impl AsFd, offset: u64, length: usize, is_writable: bool) -> io::Result<Self> {
         let protection = if is_writable { ProtFlags::READ | ProtFlags::WRITE } else { ProtFlags::READ };
         let flags = MapFlags::SHARED | MapFlags::POPULATE;
         // SAFETY: the kernel chooses the address, so no existing memory is affected.
-        let start = unsafe { rustix::mm::mmap(std::ptr::null_mut(), length, protection, flags, file, 0) }?;
+        let start = unsafe { rustix::mm::mmap(std::ptr::null_mut(), length, protection, flags, file, offset) }?;
         // SAFETY: the range was just mapped. Without the right to lock it, the pages can only be swapped out.
         let _ = unsafe { rustix::mm::mlock(start, length) };
         let start = NonNull::new(start.cast()).ok_or_else(|| io::Error::other("the mapping is at address 0"))?;

@@ -41,7 +41,7 @@ impl Journal {
         let length = file.metadata()?.len();
         let slot_bytes = [SLOT_BYTES, OLD_SLOT_BYTES].into_iter().find(|bytes| (SLOTS * bytes) as u64 == length);
         let slot_bytes = slot_bytes.ok_or_else(|| io::Error::other("its request journal has an unknown format"))?;
-        Ok(Self { memory: SharedMemory::map(&file, SLOTS * slot_bytes, true)?, file, slot_bytes })
+        Ok(Self { memory: SharedMemory::map(&file, 0, SLOTS * slot_bytes, true)?, file, slot_bytes })
     }
 
     pub(super) const fn file(&self) -> &File {

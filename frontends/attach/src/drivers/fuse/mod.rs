@@ -22,13 +22,15 @@ use uuid::Uuid;
 use self::{holder::Holder, journal::Journal, queue::Queue};
 use super::{
     Device, DeviceSpec, backend_name, block_ioctls, load_module,
-    relay::{self, KernelQueue},
+    relay::{self, Layout},
     spawn_server,
 };
 use crate::{device_node, link::Link, lock};
 
 /// How often another program may take the loop device that was just found to be free.
 const MAX_LOOP_RACES: usize = 100;
+/// A buffer holds the longest request, because FUSE takes a reply only in one piece.
+const LAYOUT: Layout = Layout { queues: 1, depth: journal::SLOTS, buffer_bytes: protocol::MAX_IO_BYTES };
 
 pub(super) fn probe() -> io::Result<()> {
     for (module, node) in [("fuse", "fuse"), ("loop", "loop-control")] {
@@ -41,11 +43,11 @@ pub(super) fn probe() -> io::Result<()> {
     Ok(())
 }
 
-pub(super) fn create(spec: &DeviceSpec, size: u64, link: &Arc<Link>, socket: Option<UnixStream>) -> io::Result<u32> {
+pub(super) fn create(spec: &DeviceSpec, size: u64, link: &Arc<Link>, sockets: Vec<UnixStream>) -> io::Result<u32> {
     let (connection, journal) = (open_control("fuse")?, Journal::create_file(&backend_name(spec.id))?);
     let root = mount(&connection)?;
     let holder = Holder::start(spec.id, &connection, &journal)?;
-    serve(spec, Queue::new(spec.id, connection, Journal::open(journal)?, holder), link, socket)?;
+    serve(spec, Queue::new(spec.id, connection, Journal::open(journal)?, holder), link, sockets)?;
 
     let path = format!("/proc/self/fd/{}/{}", root.as_raw_fd(), backend_name(spec.id));
     let file = OpenOptions::new().read(true).write(!spec.read_only).custom_flags(libc::O_DIRECT).open(path)?;
@@ -67,7 +69,7 @@ pub(super) fn adopt(spec: &DeviceSpec, link: &Arc<Link>) -> io::Result<()> {
     let lost = "the attach service and the process that holds its FUSE connection were both killed";
     let holder = Holder::find(spec.id)?.ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, lost))?;
     let (connection, journal) = holder.files()?;
-    serve(spec, Queue::new(spec.id, connection, Journal::open(journal)?, holder), link, None)
+    serve(spec, Queue::new(spec.id, connection, Journal::open(journal)?, holder), link, Vec::new())
 }
 
 pub(super) fn exists(device: &Device) -> bool {
@@ -94,10 +96,10 @@ pub(super) fn stop_holder(id: Uuid) {
     }
 }
 
-fn serve(spec: &DeviceSpec, queue: Queue, link: &Arc<Link>, socket: Option<UnixStream>) -> io::Result<()> {
+fn serve(spec: &DeviceSpec, queue: Queue, link: &Arc<Link>, sockets: Vec<UnixStream>) -> io::Result<()> {
     let DeviceSpec { id, io_deadline, .. } = *spec;
     spawn_server(link, move |link| {
-        let served = relay::serve(queue, link, socket, io_deadline);
+        let served = relay::serve(queue, LAYOUT, link, sockets, io_deadline);
         // Nothing answers the connection any more. Without the holder its IO fails instead of waiting.
         stop_holder(id);
         served
@@ -113,7 +115,7 @@ fn open_control(name: &str) -> io::Result<File> {
 /// it disappears with the loop device.
 fn mount(connection: &File) -> io::Result<std::os::fd::OwnedFd> {
     let context = fsopen("fuse", FsOpenFlags::FSOPEN_CLOEXEC)?;
-    let (fd, max_read) = (connection.as_raw_fd().to_string(), Queue::MAX_IO_BYTES.to_string());
+    let (fd, max_read) = (connection.as_raw_fd().to_string(), protocol::MAX_IO_BYTES.to_string());
     let options = [("fd", &*fd), ("rootmode", "40000"), ("user_id", "0"), ("group_id", "0"), ("max_read", &max_read)];
     for (key, value) in options {
         fsconfig_set_string(&context, key, value)?;

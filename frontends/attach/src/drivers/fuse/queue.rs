@@ -64,9 +64,6 @@ impl Queue {
 }
 
 impl KernelQueue for Queue {
-    const DEPTH: usize = SLOTS;
-    const MAX_IO_BYTES: usize = protocol::MAX_IO_BYTES;
-
     fn fd(&self) -> Option<BorrowedFd<'_>> {
         self.free_slot().map(|_| self.connection.as_fd())
     }
@@ -90,8 +87,8 @@ impl KernelQueue for Queue {
         Ok(true)
     }
 
-    fn copy_data(&mut self, request: &Request, into: &mut [u8]) -> io::Result<()> {
-        into.copy_from_slice(&self.journal.request(request.tag)[WRITE_DATA_START..][..into.len()]);
+    fn copy_data(&mut self, request: &Request, at: usize, into: &mut [u8]) -> io::Result<()> {
+        into.copy_from_slice(&self.journal.request(request.tag)[WRITE_DATA_START + at..][..into.len()]);
         Ok(())
     }
 
@@ -159,7 +156,7 @@ mod tests {
         second.holder.stop();
         assert_eq!(fetch(&mut second), [running]);
         let mut data = [0; 4];
-        second.copy_data(&running, &mut data).unwrap();
+        second.copy_data(&running, 0, &mut data).unwrap();
         assert_eq!(&data, b"data");
         for id in [2, 4] {
             let mut reply = [0; 24];

@@ -1,4 +1,5 @@
-//! The client's side of NBD's transmission phase, with simple replies, over two fixed buffers.
+//! The client's side of NBD's transmission phase, with simple replies, over two fixed buffers. Data that is
+//! longer than a buffer passes through it in pieces.
 
 use std::io::{self, Read, Write};
 use std::ops::Range;
@@ -17,54 +18,68 @@ const FLAG_NO_HOLE: u16 = 2;
 /// NBD's error for a server that is going away.
 const ESHUTDOWN: u32 = 108;
 
-/// A request with its data or error.
-type Reply<'a> = (Request, Result<&'a [u8], Errno>);
+/// What has arrived for a request.
+pub(super) enum Reply<'a> {
+    /// Data of a read from this byte on. More follows.
+    Piece(usize, &'a [u8]),
+    /// The rest of the data, or the error.
+    End(Result<&'a [u8], Errno>),
+}
+
+/// The place for the data of a write, from its byte `at`.
+pub(super) struct Room<'a> {
+    pub(super) at: usize,
+    pub(super) data: &'a mut [u8],
+    /// Whether the request ends here. If not, it must be the next one to be pushed.
+    pub(super) is_last: bool,
+}
 
 /// Requests that are being sent, and replies that are being received.
 pub(super) struct Buffers {
     output: Box<[u8]>,
     unsent: Range<usize>,
+    /// How much of its data the last write has pushed, if more follows.
+    pushed: Option<usize>,
     input: Box<[u8]>,
     unparsed: Range<usize>,
+    /// The read whose data continues in the input, and how much of it has been taken.
+    receiving: Option<(Request, usize)>,
 }
 
 impl Buffers {
-    pub(super) fn new(depth: usize, max_io_bytes: usize) -> Self {
+    pub(super) fn new(depth: usize, data_bytes: usize) -> Self {
         // Not zeros, which the allocator would provide without touching the pages.
-        let buffer = || vec![1; max_io_bytes + depth * REQUEST_HEADER].into_boxed_slice();
-        Self { output: buffer(), unsent: 0..0, input: buffer(), unparsed: 0..0 }
+        let buffer = || vec![1; data_bytes + depth * REQUEST_HEADER].into_boxed_slice();
+        Self { output: buffer(), unsent: 0..0, pushed: None, input: buffer(), unparsed: 0..0, receiving: None }
     }
 
     pub(super) fn clear(&mut self) {
-        (self.unsent, self.unparsed) = (0..0, 0..0);
+        (self.unsent, self.pushed, self.unparsed, self.receiving) = (0..0, None, 0..0, None);
     }
 
     pub(super) fn has_output(&self) -> bool {
         !self.unsent.is_empty()
     }
 
-    /// Appends a request if it fits, and returns the place for its data.
-    pub(super) fn push(&mut self, request: &Request) -> Option<&mut [u8]> {
+    /// Appends a request if it fits. An empty buffer takes as much of any request as it can.
+    pub(super) fn push(&mut self, request: &Request) -> Option<Room<'_>> {
         if self.unsent.is_empty() {
             self.unsent = 0..0;
         }
-        let (command, flags, data_length) = match request.operation {
-            Operation::Read => (0_u16, 0, 0),
-            Operation::Write => (1, 0, request.length as usize),
-            Operation::Flush => (3, 0, 0),
-            Operation::Discard => (4, 0, 0),
-            Operation::WriteZeroes { keep_allocated } => (6, if keep_allocated { FLAG_NO_HOLE } else { 0 }, 0),
-        };
-        let end = self.unsent.end + REQUEST_HEADER + data_length;
-        let (header, data) = self.output.get_mut(self.unsent.end..end)?.split_at_mut(REQUEST_HEADER);
-        header[0..4].copy_from_slice(&REQUEST_MAGIC.to_be_bytes());
-        header[4..6].copy_from_slice(&(flags | if request.fua { FLAG_FUA } else { 0 }).to_be_bytes());
-        header[6..8].copy_from_slice(&command.to_be_bytes());
-        header[8..16].copy_from_slice(&(request.tag as u64).to_be_bytes());
-        header[16..24].copy_from_slice(&request.offset.to_be_bytes());
-        header[24..28].copy_from_slice(&request.length.to_be_bytes());
-        self.unsent.end = end;
-        Some(data)
+        let length = if request.operation == Operation::Write { request.length as usize } else { 0 };
+        let (header_bytes, at) = self.pushed.map_or((REQUEST_HEADER, 0), |at| (0, at));
+        let (start, end) = (self.unsent.end, self.unsent.end + header_bytes + length - at);
+        let is_last = end <= self.output.len();
+        if !is_last && self.has_output() {
+            return None;
+        }
+        self.unsent.end = end.min(self.output.len());
+        let (header, data) = self.output[start..self.unsent.end].split_at_mut(header_bytes);
+        if self.pushed.is_none() {
+            encode(request, header);
+        }
+        self.pushed = (!is_last).then_some(at + data.len());
+        Some(Room { at, data, is_last })
     }
 
     /// Writes and reads once without blocking. Returns whether any bytes moved.
@@ -80,28 +95,63 @@ impl Buffers {
         Ok(sent + received > 0)
     }
 
-    /// Takes the next complete reply. `sent` finds its request by tag.
+    /// Takes the next complete reply, or a piece that fills the buffer. `sent` finds its request by tag.
     ///
     /// # Errors
     /// If the connection must be replaced.
-    pub(super) fn next_reply(&mut self, sent: impl Fn(usize) -> Option<Request>) -> io::Result<Option<Reply<'_>>> {
-        let Some((header, rest)) = self.input[self.unparsed.clone()].split_first_chunk::<REPLY_HEADER>() else {
-            return Ok(None);
+    pub(super) fn next_reply(
+        &mut self,
+        sent: impl Fn(usize) -> Option<Request>,
+    ) -> io::Result<Option<(Request, Reply<'_>)>> {
+        let input = &self.input[self.unparsed.clone()];
+        let (request, error, at, rest) = match (self.receiving, input.split_first_chunk()) {
+            (Some((request, at)), _) => (request, 0, at, input),
+            (None, Some((header, rest))) => {
+                let (request, error) = decode(*header, sent).ok_or(io::ErrorKind::InvalidData)?;
+                (request, error, 0, rest)
+            }
+            (None, None) => return Ok(None),
         };
-        let header = u128::from_be_bytes(*header);
-        let (magic, error, tag) = ((header >> 96) as u32, (header >> 64) as u32, header as u64);
-        let request = usize::try_from(tag).ok().and_then(sent).filter(|_| magic == REPLY_MAGIC && error != ESHUTDOWN);
-        let request = request.ok_or(io::ErrorKind::InvalidData)?;
         let length = if error == 0 && request.operation == Operation::Read { request.length as usize } else { 0 };
-        let Some(data) = rest.get(..length) else { return Ok(None) };
-        self.unparsed.start += REPLY_HEADER + length;
+        let Some((data, after)) = rest.split_at_checked(length - at) else {
+            if input.len() < self.input.len() {
+                return Ok(None);
+            }
+            (self.unparsed, self.receiving) = (0..0, Some((request, at + rest.len())));
+            return Ok(Some((request, Reply::Piece(at, rest))));
+        };
+        (self.unparsed.start, self.receiving) = (self.unparsed.end - after.len(), None);
         let outcome = match error as i32 {
             0 => Ok(data),
             libc::ENOSPC => Err(Errno::NOSPC),
             _ => Err(Errno::IO),
         };
-        Ok(Some((request, outcome)))
+        Ok(Some((request, Reply::End(outcome))))
     }
+}
+
+fn encode(request: &Request, header: &mut [u8]) {
+    let (command, flags) = match request.operation {
+        Operation::Read => (0_u16, 0),
+        Operation::Write => (1, 0),
+        Operation::Flush => (3, 0),
+        Operation::Discard => (4, 0),
+        Operation::WriteZeroes { keep_allocated } => (6, if keep_allocated { FLAG_NO_HOLE } else { 0 }),
+    };
+    header[0..4].copy_from_slice(&REQUEST_MAGIC.to_be_bytes());
+    header[4..6].copy_from_slice(&(flags | if request.fua { FLAG_FUA } else { 0 }).to_be_bytes());
+    header[6..8].copy_from_slice(&command.to_be_bytes());
+    header[8..16].copy_from_slice(&(request.tag as u64).to_be_bytes());
+    header[16..24].copy_from_slice(&request.offset.to_be_bytes());
+    header[24..28].copy_from_slice(&request.length.to_be_bytes());
+}
+
+/// Returns the request that a reply answers, and NBD's error.
+fn decode(header: [u8; REPLY_HEADER], sent: impl Fn(usize) -> Option<Request>) -> Option<(Request, u32)> {
+    let header = u128::from_be_bytes(header);
+    let (magic, error, tag) = ((header >> 96) as u32, (header >> 64) as u32, header as u64);
+    let request = usize::try_from(tag).ok().and_then(sent)?;
+    (magic == REPLY_MAGIC && error != ESHUTDOWN).then_some((request, error))
 }
 
 fn moved(outcome: io::Result<usize>) -> io::Result<usize> {

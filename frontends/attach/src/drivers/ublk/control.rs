@@ -9,12 +9,8 @@ use std::sync::Mutex;
 use io_uring::{IoUring, opcode::UringCmd80, squeue::Entry128, types::Fd};
 use rustix::ioctl::opcode;
 
-use super::queue::Queue;
-use crate::{
-    device_node,
-    drivers::{SECTOR, relay::KernelQueue},
-    lock,
-};
+use super::shape::{CHUNK_BYTES, Shape};
+use crate::{device_node, drivers::SECTOR, lock};
 
 /// The size of `struct ublksrv_ctrl_cmd` is part of each command's number.
 type Header = [u8; 32];
@@ -118,6 +114,10 @@ impl DeviceInfo {
     pub(super) const fn has_disk(&self) -> bool {
         self.state != STATE_DEAD
     }
+
+    pub(super) fn shape(&self) -> io::Result<Shape> {
+        Shape::reported(self.queues, self.depth, self.max_io_bytes)
+    }
 }
 
 impl Control {
@@ -129,7 +129,7 @@ impl Control {
     /// Opens the control device for a device without recovery, which works since Linux 6.0.
     pub(super) fn open_basic() -> io::Result<Self> {
         let mut control = Self::open()?;
-        control.features = Features(control.kernel_features() & CMD_IOCTL_ENCODE);
+        control.features = Features(control.kernel_features() & (CMD_IOCTL_ENCODE | USER_COPY));
         Ok(control)
     }
 
@@ -151,19 +151,19 @@ impl Control {
         self.run(GET_FEATURES, u32::MAX, &mut features).map_or(0, |()| features)
     }
 
-    /// Adds a device with one queue, and returns its number.
-    pub(super) fn add(&mut self, cookie: u64) -> io::Result<u32> {
+    /// Adds a device, and returns its number and shape. The kernel gives it at most one queue for each processor.
+    pub(super) fn add(&mut self, cookie: u64, wanted: Shape) -> io::Result<(u32, Shape)> {
         let mut info = DeviceInfo {
-            queues: 1,
-            depth: Queue::DEPTH as u16,
-            max_io_bytes: Queue::MAX_IO_BYTES as u32,
+            queues: wanted.queues as u16,
+            depth: wanted.depth as u16,
+            max_io_bytes: wanted.max_io_bytes as u32,
             index: u32::MAX,
             features: self.features.0,
             cookie,
             ..Default::default()
         };
         self.run(ADD_DEV, u32::MAX, &mut info)?;
-        Ok(info.index)
+        Ok((info.index, info.shape()?))
     }
 
     pub(super) fn info(&mut self, index: u32) -> io::Result<DeviceInfo> {
@@ -172,16 +172,17 @@ impl Control {
         Ok(info)
     }
 
-    pub(super) fn set_parameters(&mut self, index: u32, size: u64, read_only: bool) -> io::Result<()> {
+    pub(super) fn set_parameters(&mut self, index: u32, shape: Shape, size: u64, read_only: bool) -> io::Result<()> {
         let mut parameters = Parameters {
             length: size_of::<Parameters>() as u32,
             types: PARAM_TYPE_BASIC | if read_only { 0 } else { PARAM_TYPE_DISCARD },
             attributes: if read_only { ATTR_READ_ONLY } else { ATTRS_WRITE_CACHE },
             logical_block_shift: SECTOR.ilog2() as u8,
             physical_block_shift: 12,
-            optimal_io_shift: Queue::MAX_IO_BYTES.ilog2() as u8,
+            optimal_io_shift: shape.max_io_bytes.ilog2() as u8,
             minimum_io_shift: 12,
-            max_sectors: (Queue::MAX_IO_BYTES as u64 / SECTOR) as u32,
+            max_sectors: (shape.max_io_bytes as u64 / SECTOR) as u32,
+            chunk_sectors: (CHUNK_BYTES as u64 / SECTOR) as u32,
             sectors: size / SECTOR,
             discard_granularity: 4096,
             max_discard_sectors: MAX_ZERO_SECTORS,
@@ -192,7 +193,7 @@ impl Control {
         self.run(SET_PARAMS, index, &mut parameters)
     }
 
-    /// Creates the disk, once the queue is open.
+    /// Creates the disk, once the queues are open.
     pub(super) fn start(&mut self, index: u32) -> io::Result<()> {
         self.run(START_DEV, index, &mut ())
     }
@@ -215,7 +216,7 @@ impl Control {
         Ok(())
     }
 
-    /// Removes a device, whose queue must be served until its IO has drained, and waits until it is closed.
+    /// Removes a device, whose queues must be served until its IO has drained, and waits until it is closed.
     pub(super) fn delete_and_wait(mut self, index: u32) -> io::Result<()> {
         self.run(STOP_DEV, index, &mut ())?;
         self.run(DEL_DEV, index, &mut ())

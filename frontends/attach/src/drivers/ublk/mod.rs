@@ -6,8 +6,10 @@
 
 mod control;
 mod queue;
+mod shape;
 
 use std::io;
+use std::num::NonZero;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +18,8 @@ use pflex_common::attach::{MAX_ATTACHMENTS, PADDED_DISK_BYTES};
 use uuid::Uuid;
 
 use self::control::{Control, Features};
-pub use self::queue::Queue;
+pub use self::queue::Queues;
+use self::shape::Shape;
 use super::{Device, DeviceSpec, Driver, load_module, relay, spawn_server};
 use crate::{device_node, link::Link};
 
@@ -25,13 +28,15 @@ use crate::{device_node, link::Link};
 ///
 /// # Errors
 /// When the driver refuses the device.
-pub fn run(size: u64, read_only: bool, serve: impl FnOnce(Queue) + Send, wait: impl FnOnce(&str)) -> io::Result<()> {
+pub fn run(size: u64, read_only: bool, serve: impl FnOnce(Queues) + Send, wait: impl FnOnce(&str)) -> io::Result<()> {
     let mut control = Control::open_basic()?;
-    let (index, features) = (control.add(0)?, control.features);
+    let features = control.features;
+    // One queue, because the client library has one thread.
+    let (index, shape) = control.add(0, if features.has_user_copy() { Shape::new(1) } else { Shape::SMALL })?;
     let (opened, is_open) = std::sync::mpsc::sync_channel(1);
     std::thread::scope(|scope| {
-        let started = control.set_parameters(index, size, read_only).and_then(|()| {
-            scope.spawn(move || match Queue::open(index, features) {
+        let started = control.set_parameters(index, shape, size, read_only).and_then(|()| {
+            scope.spawn(move || match Queues::open(index, features, shape) {
                 Ok(queue) => {
                     drop(opened.send(Ok(())));
                     serve(queue);
@@ -61,25 +66,31 @@ pub(super) fn probe() -> io::Result<()> {
     if control.has_required_features() { make_room() } else { Err(io::Error::other("it needs Linux 6.5 or later")) }
 }
 
-pub(super) fn create(spec: &DeviceSpec, link: &Arc<Link>, socket: Option<UnixStream>) -> io::Result<u32> {
+/// The number of queues that a new device gets.
+pub(super) fn queue_count() -> usize {
+    shape::queue_count(std::thread::available_parallelism().map_or(1, NonZero::get), queue::page_bytes())
+}
+
+/// Creates a device with a queue for each socket.
+pub(super) fn create(spec: &DeviceSpec, link: &Arc<Link>, sockets: Vec<UnixStream>) -> io::Result<u32> {
     let mut control = Control::open()?;
-    let index = control.add(cookie(spec.id))?;
-    control.set_parameters(index, PADDED_DISK_BYTES, spec.read_only)?;
+    let (index, shape) = control.add(cookie(spec.id), Shape::new(sockets.len()))?;
+    control.set_parameters(index, shape, PADDED_DISK_BYTES, spec.read_only)?;
     let (opened, is_open) = std::sync::mpsc::sync_channel(1);
     let io_deadline = spec.io_deadline;
     spawn_server(link, move |link| {
         suppress_partition_scan()?;
-        // The kernel binds the queue to the thread that fetches from it.
-        let queue = Queue::open(index, Features::RECOVERY)?;
+        // The kernel binds a queue to the thread that fetches from it.
+        let queues = Queues::open(index, Features::RECOVERY, shape)?;
         let _ = opened.send(());
-        relay::serve(queue, link, socket, io_deadline)
+        relay::serve(queues, shape.layout(), link, sockets, io_deadline)
     })?;
     if is_open.recv().is_err() {
-        return Err(io::Error::other("cannot open the ublk queue"));
+        return Err(io::Error::other("cannot open the ublk queues"));
     }
     control.start(index)?;
-    // If every tag is in flight when this process dies, Linux before 6.15 notices only when a request times out. While
-    // the process lives, a timeout has no effect.
+    // If every tag of a queue is in flight when this process dies, Linux before 6.15 notices only when a request times
+    // out. While the process lives, a timeout has no effect.
     let disk = Device { driver: Driver::Ublk, index, id: spec.id }.disk();
     device_node::set_attribute(&disk, "queue/io_timeout", "250");
     Ok(index)
@@ -87,13 +98,15 @@ pub(super) fn create(spec: &DeviceSpec, link: &Arc<Link>, socket: Option<UnixStr
 
 pub(super) fn adopt(device: &Device, spec: &DeviceSpec, link: &Arc<Link>) -> io::Result<()> {
     let (index, io_deadline) = (device.index, spec.io_deadline);
-    if !Control::open()?.info(index)?.has_disk() {
+    let info = Control::open()?.info(index)?;
+    if !info.has_disk() {
         return Err(io::Error::new(io::ErrorKind::NotFound, "the ublk device has been stopped"));
     }
+    let shape = info.shape()?;
     spawn_server(link, move |link| {
         loop {
-            match recover(index) {
-                Ok(queue) => return relay::serve(queue, link, None, io_deadline),
+            match recover(index, shape) {
+                Ok(queues) => return relay::serve(queues, shape.layout(), link, Vec::new(), io_deadline),
                 Err(error) if link.has_failed() || error.raw_os_error() == Some(libc::ENODEV) => return Err(error),
                 // Usually the kernel has not finished with the previous process.
                 Err(error) => link.pause(format!("the ublk device cannot be recovered yet: {error}")),
@@ -136,16 +149,16 @@ fn make_room() -> io::Result<()> {
     Err(io::Error::other(format!("all {limit} devices are in use; load ublk_drv with ublks_max={MAX_ATTACHMENTS}")))
 }
 
-fn recover(index: u32) -> io::Result<Queue> {
+fn recover(index: u32, shape: Shape) -> io::Result<Queues> {
     let mut control = Control::open()?;
     match control.start_recovery(index) {
         // EINVAL: the previous process died after this same step.
         Err(error) if error.raw_os_error() != Some(libc::EINVAL) => return Err(error),
         Ok(()) | Err(_) => {}
     }
-    let queue = Queue::open(index, Features::RECOVERY)?;
+    let queues = Queues::open(index, Features::RECOVERY, shape)?;
     control.end_recovery(index)?;
-    Ok(queue)
+    Ok(queues)
 }
 
 /// Gives up this thread's CAP_SYS_ADMIN, because the kernel does not scan a disk whose server lacks it. A scan would
