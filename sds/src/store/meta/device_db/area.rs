@@ -4,7 +4,7 @@
 //! The first page is in the MiB of the second superblock copy; the last entry of a page names the unit that holds the
 //! next one. The anchor has the table's length and checksum.
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use bytes::{Bytes, BytesMut};
 use pflex_proto::sizes_and_chunk_to_pg::CHUNK_SIZE;
@@ -29,6 +29,8 @@ pub(super) struct Area {
     device: Arc<dyn Device>,
     geometry: Geometry,
     table: RwLock<Vec<UnitId>>,
+    /// How often each segment has been reused since the open.
+    generations: Mutex<Vec<u32>>,
 }
 
 /// Returns the number of segments in an area of so many units.
@@ -38,7 +40,7 @@ pub(super) const fn segments_of(units: usize) -> usize {
 
 impl Area {
     pub(super) fn new(device: Arc<dyn Device>, geometry: Geometry) -> Self {
-        Self { device, geometry, table: RwLock::default() }
+        Self { device, geometry, table: RwLock::default(), generations: Mutex::default() }
     }
 
     pub(super) fn units(&self) -> Vec<UnitId> {
@@ -59,9 +61,23 @@ impl Area {
         self.read_device(self.offset(address), length)
     }
 
-    /// Writes bytes to one segment.
+    /// Writes bytes to one segment. Every use of a segment begins with a write at its start.
     pub(super) fn write(&self, address: u64, data: Bytes) -> Result<(), DeviceError> {
+        if address.is_multiple_of(SEGMENT as u64) {
+            let segment = (address / SEGMENT as u64) as usize;
+            let mut generations = self.generations.lock().unwrap_or_else(PoisonError::into_inner);
+            if generations.len() <= segment {
+                generations.resize(segment + 1, 0);
+            }
+            generations[segment] = generations[segment].wrapping_add(1);
+        }
         self.write_device(self.offset(address), data)
+    }
+
+    /// Returns a number that changes before anything in the segment of `address` is overwritten.
+    pub(super) fn generation(&self, address: u64) -> u32 {
+        let generations = self.generations.lock().unwrap_or_else(PoisonError::into_inner);
+        generations.get((address / SEGMENT as u64) as usize).copied().unwrap_or(0)
     }
 
     /// Reads from the MiB of the second superblock copy.

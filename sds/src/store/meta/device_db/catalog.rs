@@ -8,7 +8,7 @@ use crate::store::{
     meta::{Batch, Table},
 };
 
-/// The size of one row, which bounds how long reading it keeps commits waiting.
+/// The size of one row, which bounds what damage to the row costs.
 const ROW_BYTES: usize = 1 << 20;
 
 /// Reads and writes the catalog of an open device, from any thread. It does not keep the device open.

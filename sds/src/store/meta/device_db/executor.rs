@@ -9,8 +9,9 @@ use crate::{
     store::{error::MetaError, meta::MetaStore},
 };
 
-/// Threads that read rows, which is also the number of reads that can wait for the disk at once.
-const READER_THREADS: usize = 4;
+/// Threads that read rows, which is also the number of reads that can wait for the disk at once. On a large
+/// device nearly every random request needs one, so this limits its rate.
+const READER_THREADS: usize = 16;
 
 type Job = Box<dyn FnOnce() + Send>;
 

@@ -2,7 +2,8 @@
 //!
 //! Large rows are records in a log-structured `heap`. Small rows, and the `directory` of the records, are resident
 //! (`tables`) and logged in the mirrored `manifest`. The `anchor` commits both. They live in the `segments` of an
-//! `area` of units that the store grants. The `writer` commits, and the `cleaner` frees segments.
+//! `area` of units that the store grants. The `writer` commits, the `cleaner` frees segments, and the `reader`
+//! waits for neither.
 //!
 //! A row whose record is damaged reads as empty, which no decoder accepts. One that the disk fails to read is an error
 //! when it is read alone, and empty in a scan.
@@ -16,6 +17,7 @@ mod executor;
 mod heap;
 mod key;
 mod manifest;
+mod reader;
 mod segment_scan;
 mod segments;
 mod tables;
@@ -240,61 +242,6 @@ impl Shared {
         self.inline_bytes.store(tables.inline_bytes() as u64, Ordering::Relaxed);
         self.resident_bytes
             .store((tables.inline_bytes() + tables.directory.resident_bytes()) as u64, Ordering::Relaxed);
-    }
-
-    fn get(&self, table: Table, key: &[u8]) -> RowResult {
-        let tables = self.tables();
-        if tables::is_inline(table, key) {
-            return Ok(tables.get_inline(table, key).cloned());
-        }
-        Key::new(table, key).map_or(Ok(None), |key| self.read_row(&tables, key))
-    }
-
-    fn scan(&self, table: Table, prefix: &[u8], visit: &mut dyn FnMut(&[u8], &[u8]) -> bool) {
-        let tables = self.tables();
-        let inline = tables.inline_from(table, prefix).take_while(|(key, _)| key.starts_with(prefix));
-        let inline: Vec<_> = inline.map(|(key, row)| (key.clone(), row.clone())).collect();
-        drop(tables);
-        // A table's inline rows have its shortest and lowest keys.
-        if !inline.iter().all(|(key, row)| visit(key, row)) {
-            return;
-        }
-        let mut from = Key::before(table, prefix);
-        loop {
-            let tables = self.tables();
-            let keys = tables.directory.from(from).map(|(key, _)| key).take_while(|key| key.is_in(table));
-            let mut rows = keys.filter(|key| key.is_first_part()).map(|key| (key, key.to_bytes()));
-            let next = rows.find(|(_, bytes)| bytes.as_slice() >= prefix);
-            let Some((key, bytes)) = next.filter(|(_, bytes)| bytes.starts_with(prefix)) else { return };
-            let row = self.read_row(&tables, key).ok().flatten().unwrap_or_default();
-            drop(rows);
-            drop(tables);
-            if !visit(&bytes, &row) {
-                return;
-            }
-            from = key.successor();
-        }
-    }
-
-    /// Reads all parts of a row. Holding `tables` keeps them from being overwritten.
-    fn read_row(&self, tables: &Tables, mut key: Key) -> RowResult {
-        let (mut row, mut location) = (Vec::new(), tables.directory.get(key));
-        if location.is_none() {
-            return Ok(None);
-        }
-        while let Some(at) = location {
-            let record = self.area.read(at.address(), at.bytes());
-            let record = record.inspect_err(|error| tracing::warn!(device = %self.uuid, %error, "cannot read a row"));
-            let record = record.map_err(|error| MetaError { message: error.to_string() })?;
-            let Some(part) = heap::value_of(self.salt, key, &record) else { break };
-            row.extend_from_slice(part);
-            if !at.has_more() {
-                return Ok(Some(row));
-            }
-            key = key.next_part();
-            location = tables.directory.get(key);
-        }
-        Ok(Some(Vec::new()))
     }
 }
 

@@ -12,7 +12,8 @@ use super::{
 use crate::store::meta::Table;
 
 impl Shared {
-    /// Passes each row of a table to `visit` once, until it returns `false`. Commits wait meanwhile.
+    /// Passes each row of a table to `visit` once, until it returns `false`. Commits wait meanwhile, so
+    /// this is only for an open.
     pub(super) fn scan_segments(&self, table: Table, visit: &mut dyn FnMut(&[u8], &[u8]) -> bool) {
         let tables = self.tables();
         if !tables.inline_from(table, &[]).all(|(key, row)| visit(key, row)) {
@@ -43,9 +44,8 @@ impl Shared {
             }
         }
         for (key, location) in entries().filter(|(key, _)| key.is_first_part()) {
-            if (location.has_more() || unread.contains_key(&segment_of(location)))
-                && !visit(&key.to_bytes(), &self.read_row(&tables, key).ok().flatten().unwrap_or_default())
-            {
+            let read = || self.read_parts(key, &self.locate(&tables, key)).ok().flatten().unwrap_or_default();
+            if (location.has_more() || unread.contains_key(&segment_of(location))) && !visit(&key.to_bytes(), &read()) {
                 return;
             }
         }

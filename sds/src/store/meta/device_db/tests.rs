@@ -32,6 +32,8 @@ type Content = Vec<(Table, Vec<u8>, Vec<u8>)>;
 struct Tap {
     device: Arc<MemoryDevice>,
     state: Mutex<TapState>,
+    /// Runs just before the next read.
+    before_read: Mutex<Option<Box<dyn FnOnce() + Send>>>,
 }
 
 struct TapState {
@@ -50,6 +52,10 @@ impl Device for Tap {
     }
 
     fn run_now(&self, op: Op) -> Outcome {
+        let hook = self.before_read.lock().unwrap().take_if(|_| op.kind() == OpKind::Read);
+        if let Some(hook) = hook {
+            hook();
+        }
         let TapState { random, images, written } = &mut *self.state.lock().unwrap();
         if let (Op::Sync, Some(images)) = (&op, images) {
             // Random pages, and random sectors of them.
@@ -75,7 +81,7 @@ fn scheduler() -> Arc<dyn MetaStore> {
 
 fn tap(device: Arc<MemoryDevice>, seed: u64) -> Arc<Tap> {
     let state = TapState { random: ChaCha8Rng::seed_from_u64(seed), images: None, written: 0 };
-    Arc::new(Tap { device, state: Mutex::new(state) })
+    Arc::new(Tap { device, state: Mutex::new(state), before_read: Mutex::default() })
 }
 
 fn content(db: &dyn MetaStore) -> Content {
@@ -340,4 +346,35 @@ fn the_threads_commit_in_order_while_rows_are_read() {
     }
     assert!(receiver.iter().take(600).all(|is_ok| is_ok));
     assert!(content(db.as_ref()) == content(world.model.as_ref()));
+}
+
+#[test]
+fn commits_overtake_a_slow_read_and_reuse_its_segment() {
+    for (length, commits) in [1100, 2 * PART_BYTES + 1].into_iter().flat_map(|length| (1..40).map(move |n| (length, n)))
+    {
+        let mut world = World::new(6);
+        // Later versions move within the segments, or take the very place of the first.
+        let version = move |number: u8| {
+            let before = (Table::Chunks, chunk_key(0), (number % 3 == 1).then(|| vec![0xff; 700]));
+            Batch::of(vec![before, (Table::Chunks, chunk_key(1), Some(vec![number; length]))])
+        };
+        world.commit(version(0));
+        let db = Arc::clone(&world.db);
+        *world.tap.before_read.lock().unwrap() = Some(Box::new(move || {
+            assert!(db.shared.tables.try_write().is_ok(), "the read holds no lock");
+            (1..=commits).for_each(|number| commit_blocking(db.as_ref(), UUID, version(number)).unwrap());
+        }));
+        let row = world.db.get(UUID, Table::Chunks, &chunk_key(1)).unwrap().unwrap();
+        assert!(row == vec![0; length] || row == vec![commits; length], "{length} bytes, {commits} commits");
+    }
+}
+
+#[test]
+fn concurrent_reads_return_the_rows_in_order() {
+    let mut world = World::new(7);
+    (0..10).for_each(|_| world.commit_any());
+    let keys: Vec<_> = (0..CHUNKS).map(chunk_key).collect();
+    let rows = world.db.shared.get_concurrently(Table::Chunks, &keys.iter().map(Vec::as_slice).collect::<Vec<_>>());
+    let expected = keys.iter().map(|key| world.model.get(UUID, Table::Chunks, key).unwrap());
+    assert!(rows.into_iter().map(Result::unwrap).eq(expected));
 }

@@ -34,6 +34,10 @@ const SWEEP_PACE: usize = if cfg!(test) { 1 } else { 4 };
 const MIN_SWEEP_STEP: usize = if cfg!(test) { 4 } else { 192 };
 /// No sweep begins until the manifest has this many blocks more than the last one needed.
 const MIN_SWEEP_BLOCKS: u64 = if cfg!(test) { 2 } else { 32 };
+/// Locations that become visible under one hold of the lock. A whole commit would keep reads waiting for milliseconds.
+const PUBLISH_STEP: usize = if cfg!(test) { 4 } else { 256 };
+/// So many rows to toggle are worth starting threads for, if they come from the disk.
+const MIN_CONCURRENT_TOGGLES: usize = 64;
 
 /// Why a commit failed.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -111,8 +115,13 @@ impl Writer {
     /// Turns a batch into changes of single keys.
     fn resolve(&self, batch: Batch) -> Result<Changes, Failure> {
         let mut rows = batch.rows;
-        for (key, toggles) in batch.toggles {
-            let row = match self.shared.get(Table::Index, &key) {
+        let keys: Vec<_> = batch.toggles.iter().map(|(key, _)| key.as_slice()).collect();
+        let before = match keys.len() < MIN_CONCURRENT_TOGGLES || self.shared.timer.is_fast() {
+            true => keys.iter().map(|key| self.shared.get(Table::Index, key)).collect(),
+            false => self.shared.get_concurrently(Table::Index, &keys),
+        };
+        for ((key, toggles), before) in batch.toggles.into_iter().zip(before) {
+            let row = match before {
                 Ok(row) if row.as_ref().is_none_or(|row| !row.is_empty()) => toggled(row.as_deref(), toggles),
                 // The row misses these toggles, so it must not turn readable again. The next open rebuilds it.
                 Ok(_) | Err(_) => Some(Vec::new()),
@@ -217,23 +226,41 @@ impl Writer {
         Ok(())
     }
 
-    /// Shows a durable commit to reads, and frees what it has replaced.
+    /// Shows a durable commit to reads, and frees what it has replaced. Rows change atomically, in several steps.
     fn publish(&mut self, inline: BTreeMap<InlineKey, Option<Vec<u8>>>, locations: Vec<(Key, Location)>) {
-        // This waits for the reads in flight, so none of them sees a segment that is reused.
-        let mut tables = self.shared.tables_mut();
-        inline.into_iter().for_each(|(key, value)| tables.set_inline(key, value));
-        for (key, location) in locations {
-            if location != Location::DELETED {
-                self.segments.add(location);
-            }
-            if let Some(replaced) = tables.directory.set(key, location) {
-                self.segments.remove(replaced);
+        let shared = Arc::clone(&self.shared);
+        let (whole_rows, parts): (Vec<_>, Vec<_>) =
+            locations.into_iter().partition(|(key, location)| key.is_first_part() && !location.has_more());
+        for step in whole_rows.chunks(PUBLISH_STEP) {
+            // Waiting reads proceed during this, and it takes the processor's cache misses.
+            self.count_live(&shared.tables(), step);
+            let mut tables = shared.tables_mut();
+            for (key, location) in step {
+                tables.directory.set(*key, *location);
             }
         }
-        self.shared.publish_sizes(&tables);
+        self.count_live(&shared.tables(), &parts);
+        let mut tables = shared.tables_mut();
+        for (key, location) in parts {
+            tables.directory.set(key, location);
+        }
+        inline.into_iter().for_each(|(key, value)| tables.set_inline(key, value));
+        shared.publish_sizes(&tables);
         drop(tables);
         self.heap.filled.drain(..).for_each(|segment| self.segments.close(segment));
         self.manifest.trim(&mut self.segments, &self.anchor);
+    }
+
+    /// Accounts for records that are about to replace those in `tables`.
+    fn count_live(&mut self, tables: &Tables, locations: &[(Key, Location)]) {
+        for (key, location) in locations {
+            if *location != Location::DELETED {
+                self.segments.add(*location);
+            }
+            if let Some(replaced) = tables.directory.get(*key) {
+                self.segments.remove(replaced);
+            }
+        }
     }
 
     #[cfg(test)]
