@@ -85,6 +85,8 @@ codes! {
     PacketsDropped = "packets-dropped", "check the MTU";
     /// A device is out of service.
     DeviceDown = "device-down", "see `pflex why device`, and repair or replace it";
+    /// A disk in a server's configuration is not in use, for example because it belongs to another cluster.
+    DeviceRefused = "device-refused", "correct or delete its entry in the configuration, and reload the server";
     /// A device is much slower than the others.
     DeviceSlow = "device-slow", "check or replace the disk";
     /// A disk [predicts its own failure](../guides/disks-and-servers.md#disk-health).
@@ -95,6 +97,8 @@ codes! {
     DiskWorn = "disk-worn", "replace it with `pflex setup replace-disk` on its host";
     /// Devices cannot be read without their server's data directory.
     NotSelfContained = "not-self-contained", "run `pflex device convert --all` once no downgrade is needed";
+    /// The catalog cannot be written to a device, so a restore from that disk would miss recent changes.
+    CatalogOutdated = "catalog-outdated", "free some space in its pool, or check the disk";
     /// A client with mapped volumes sends no reports.
     ClientDown = "client-down", "check its process, host and network";
     /// A console sends no reports.

@@ -40,9 +40,9 @@ fn expect_all_data(cluster: &Cluster) {
     }
 }
 
-/// Overwrites `length` aligned bytes at each row of a chunk, in every volume, on the stopped server sds1.
-fn damage(cluster: &Cluster, chunk: u64, length: usize) {
-    let path = cluster.dir().join("sds1/device0");
+/// Overwrites `length` aligned bytes at each row of a chunk, in every volume, on a stopped server.
+fn damage(cluster: &Cluster, server: &str, chunk: u64, length: usize) {
+    let path = cluster.dir().join(server).join("device0");
     let file = std::fs::OpenOptions::new().read(true).write(true).open(path).expect("a device is a file");
     let start = file.metadata().expect("the file exists").len() - TAIL_BYTES;
     let mut tail = vec![0; TAIL_BYTES as usize];
@@ -86,7 +86,7 @@ fn chunks_with_damaged_metadata_return_from_the_other_replica() {
 
     stop(&cluster, "sds1");
     wait_for_replicas(&cluster, 1);
-    damage(&cluster, 105, BLOCK as usize);
+    damage(&cluster, "sds1", 105, BLOCK as usize);
     cluster.up(0);
     wait_for_replicas(&cluster, 2);
     expect_all_data(&cluster);
@@ -95,14 +95,15 @@ fn chunks_with_damaged_metadata_return_from_the_other_replica() {
         cluster.expect(0, "pool scrub default --wait");
         wait_for_replicas(&cluster, 2);
     }
-    wait_for_json(&cluster, "event list", |events| events.to_string().contains("repaired from another replica"));
+    let has_repair = |events: &Value| events.to_string().contains("repaired from another replica");
+    wait_for_json(&cluster, "event list --limit 4096", has_repair);
     stop(&cluster, "sds2");
     expect_all_data(&cluster);
     wait_for_replicas(&cluster, 1);
 
     // The last replica serves all other chunks, and the damaged ones return with the second replica.
     stop(&cluster, "sds1");
-    damage(&cluster, 112, 4);
+    damage(&cluster, "sds1", 112, 4);
     let _sds1 = cluster.start_daemon("sds1");
     for volume in ["demo", "layered", "layered@before"] {
         assert_eq!(unreadable(&cluster, volume), [112], "{volume}");
@@ -113,4 +114,34 @@ fn chunks_with_damaged_metadata_return_from_the_other_replica() {
     eventually("the finding stays", || (!has_finding(&status(), "data-unreadable")).then_some(()));
     wait_for_replicas(&cluster, 2);
     expect_all_data(&cluster);
+}
+
+#[test]
+fn a_chunk_that_both_replicas_lose_is_named_until_it_is_overwritten_or_deleted() {
+    let cluster = Cluster::start_with("--mdm 1 --sds 2 --sdc 1");
+    cluster.expect(0, "volume create other --size 128MiB");
+    cluster.expect(0, "volume map other sdc1 --wait");
+    let write = |volume| disk_of(&cluster, volume).write(112 * MIB, &content(volume, 112), false).expect("it succeeds");
+    ["demo", "other"].into_iter().for_each(write);
+    for server in ["sds1", "sds2"] {
+        stop(&cluster, server);
+        damage(&cluster, server, 112, 4);
+    }
+    let _servers = ["sds1", "sds2"].map(|server| cluster.start_daemon(server));
+    let output = |words: &str| String::from_utf8_lossy(&cluster.run(words, &[]).stdout).into_owned();
+    for volume in ["demo", "other"] {
+        let mut disk = disk_of(&cluster, volume);
+        assert!(disk.read(112 * MIB, &mut [0; BLOCK as usize]).is_err());
+        for words in ["status".to_owned(), format!("why volume {volume}")] {
+            let is_told =
+                |text: &String| text.contains(&format!("volume {volume} at 112 MiB")) && text.contains("backup");
+            eventually("the volume is not named", || Some(output(&words)).filter(is_told));
+        }
+    }
+
+    write("demo");
+    cluster.expect(0, "volume unmap other sdc1 --yes --wait");
+    cluster.expect(0, "volume delete other --yes");
+    eventually("the finding stays", || cluster.run("status --check", &[]).status.success().then_some(()));
+    wait_for_replicas(&cluster, 2);
 }

@@ -8,7 +8,8 @@ use serde_json::Value;
 use crate::kit::{
     Cluster,
     io::{
-        BLOCK, MIB, TIMEOUT, block, disk, expect_block, expect_static_data, under_io, wait_for_json, write_static_data,
+        BLOCK, MIB, TIMEOUT, block, disk, expect_block, expect_static_data, has_finding, under_io, wait_for_json,
+        write_static_data,
     },
     stderr,
 };
@@ -121,9 +122,13 @@ fn writes_wait_below_the_minimum_until_a_replica_returns_or_the_minimum_is_lower
 
 /// Adds a device to the configuration of a running server, and sends SIGHUP.
 fn add_device(cluster: &Cluster, process: &str, path: &std::path::Path) {
+    add_device_with(cluster, process, path, "");
+}
+
+fn add_device_with(cluster: &Cluster, process: &str, path: &std::path::Path, settings: &str) {
     let file = cluster.dir().join(process).join("config.toml");
     let mut config = std::fs::read_to_string(&file).expect("`up` wrote the configuration");
-    config.push_str(&format!("\n[[device]]\npath = \"{}\"\nsize_bytes = {}\n", path.display(), 1 << 30));
+    config.push_str(&format!("\n[[device]]\npath = \"{}\"\nsize_bytes = {}\n{settings}", path.display(), 1 << 30));
     std::fs::write(&file, config).expect("the configuration is writable");
     cluster.signal(process, rustix::process::Signal::HUP);
 }
@@ -149,6 +154,7 @@ fn a_running_server_adds_a_device_and_refuses_a_bad_one() {
             assert!(Instant::now() < deadline, "the refused device is not reported: {messages}");
             std::thread::sleep(Duration::from_millis(200));
         }
+        wait_for_json(&cluster, "status", |status| has_finding(status, "device-refused"));
         add_device(&cluster, "sds1", &good);
         wait_for_json(&cluster, "device list --sds sds1", |rows| {
             rows.as_array().is_some_and(|rows| rows.len() == 2 && rows.iter().all(|row| row["in_service"] == true))
@@ -180,6 +186,29 @@ fn a_running_server_adds_a_device_and_refuses_a_bad_one() {
     });
     wait_for_json(&cluster, "pg list", |rows| is_redundant_without(rows, &[]));
     expect_static_data(&mut reader, STATIC_CHUNKS);
+}
+
+#[test]
+fn a_disk_for_an_unknown_pool_is_reported_and_holds_up_no_other() {
+    let cluster = Cluster::start_with("--mdm 1 --sds 2 --sdc 1");
+    let wait_until_serving = |count: usize| {
+        let serving = |rows: &Vec<Value>| rows.iter().filter(|row| row["in_service"] == true).count();
+        wait_for_json(&cluster, "device list --sds sds1", |rows| rows.as_array().map(serving) == Some(count));
+    };
+    add_device_with(&cluster, "sds1", &cluster.dir().join("sds1/early"), "pool = \"later\"\n");
+    wait_for_json(&cluster, "status", |status| has_finding(status, "device-refused"));
+    assert!(cluster.expect(0, "why sds sds1").contains("early cannot be registered"));
+    add_device(&cluster, "sds1", &cluster.dir().join("sds1/next"));
+    wait_until_serving(2);
+
+    let registrations = cluster.registrations("sds1");
+    cluster.kill("sds1");
+    let _again = cluster.start_daemon("sds1");
+    wait_for_json(&cluster, "health", |_| cluster.registrations("sds1") > registrations);
+    wait_until_serving(2);
+    cluster.expect(0, "pool create later --domain default --copies 1 --pgs 8");
+    wait_until_serving(3);
+    wait_for_json(&cluster, "status", |status| !has_finding(status, "device-refused"));
 }
 
 #[test]

@@ -393,6 +393,7 @@ impl HealthReportTask {
                 failed: failed_io(&self.attachments),
                 disk: None,
                 disks: Vec::new(),
+                problems: None,
                 export_failure: pflex_common::telemetry::export_failure(),
                 volume_keys: Some(pb::VolumeKeyReport {
                     fingerprints: self.volumes.keys().fingerprints(),

@@ -10,11 +10,11 @@ use pflex_common::{
     telemetry::{export_failure, http_pages::Health, latency_histogram::Snapshot},
 };
 use pflex_proto::{
-    ids::DeviceId,
+    ids::{ChunkId, DeviceId},
     pb::{
-        ComponentKind, DeviceStats, DiskInfo, DiskReport, HealthReport, Latency, LatencyBucket, MetadataLocation,
-        Metric, RefusedDevice, SdsStats, SdsStatsRequest, liveness_client::LivenessClient,
-        sds_management_server::SdsManagement,
+        CatalogFailure, ComponentKind, DeviceProblems, DeviceStats, DiskInfo, DiskReport, HealthReport, Latency,
+        LatencyBucket, MetadataLocation, Metric, RefusedDevice, SdsStats, SdsStatsRequest, UnreadableChunk, UnusedDisk,
+        liveness_client::LivenessClient, sds_management_server::SdsManagement,
     },
 };
 use tokio::sync::watch;
@@ -26,6 +26,8 @@ use crate::{io_authorization::MAX_TIMESTAMP_AGE, worker::DeviceHandle};
 
 /// Interval between the server's health reports to the MDM.
 const INTERVAL: Duration = Duration::from_secs(10);
+/// Interval between looks for a change of the devices' problems, which is reported at once.
+const PROBLEMS_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between samples of the devices' IO counters, from which IO rates are computed.
 const RATES_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for sending one health report to the MDM.
@@ -36,6 +38,7 @@ pub(super) async fn report(server: Arc<Server>, mut disks: watch::Receiver<Disks
     loop {
         let row = |(id, disk): (&DeviceId, &DiskInfo)| DiskReport { device_id: id.0, disk: Some(disk.clone()) };
         let disk_reports = disks.borrow_and_update().iter().map(row).collect();
+        let reported = problems(&server);
         let request = HealthReport {
             kind: ComponentKind::Sds.into(),
             id: server.id.0,
@@ -44,6 +47,7 @@ pub(super) async fn report(server: Arc<Server>, mut disks: watch::Receiver<Disks
             metrics: metrics(&server),
             export_failure: export_failure(),
             disks: disk_reports,
+            problems: Some(reported.clone()),
             ..HealthReport::default()
         };
         let call = |connection| {
@@ -54,11 +58,31 @@ pub(super) async fn report(server: Arc<Server>, mut disks: watch::Receiver<Disks
         if let Err(error) = server.client.read(REPORT_TIMEOUT, call).await {
             debug!(%error, "cannot send the health report to the MDM");
         }
+        let problems_changed = async {
+            while problems(&server) == reported {
+                tokio::time::sleep(PROBLEMS_INTERVAL).await;
+            }
+        };
         tokio::select! {
             () = tokio::time::sleep(INTERVAL) => {}
             Ok(()) = disks.changed() => {}
+            () = problems_changed => {}
         }
     }
+}
+
+fn problems(server: &Server) -> DeviceProblems {
+    let mut found = DeviceProblems::default();
+    for device in server.refused() {
+        found.refused.push(UnusedDisk { path: device.file.path.display().to_string(), why: device.why });
+    }
+    for device in server.devices().iter() {
+        let (device_id, counters) = (device.own.device.0, &device.counters);
+        found.catalogs.extend(counters.metadata.catalog_failure().map(|why| CatalogFailure { device_id, why }));
+        let row = |chunk: ChunkId| UnreadableChunk { device_id, vtree_id: chunk.vtree.0, index: chunk.index.0 };
+        found.unreadable.extend(counters.unreadable_examples().iter().copied().map(row));
+    }
+    found
 }
 
 /// Samples the devices' IO counters until the task is aborted.

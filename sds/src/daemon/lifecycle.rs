@@ -231,8 +231,8 @@ async fn open(
         memory: Some(memory.budget_at_open(registration.config.devices.len())),
         ..registration.introduce(identity).await?
     };
-    let devices = devices::open_all(registration.config, &context, is_database_missing).await?;
-    let known = registration.register_devices(identity, &devices.open).await?;
+    let mut devices = devices::open_all(registration.config, &context, is_database_missing).await?;
+    let known = registration.register_devices(identity, &mut devices).await?;
     Ok((context.cluster, context.sds, devices, known))
 }
 

@@ -17,6 +17,7 @@ use pflex_common::{
     registration::{self, Registered, RegistrationError},
 };
 use pflex_proto::{
+    grpc_error_status::Reason,
     ids::{ClusterGeneration, DeviceId, DeviceUuid, Incarnation, ProcessId, Revision, SdsId},
     pb::{self, ComponentKind, KnownDevice, RegisterRequest, RegisteredDevice},
     sizes_and_chunk_to_pg::CHUNK_SIZE,
@@ -25,7 +26,7 @@ use pflex_proto::{
 use super::{
     SdsConfig, SdsError,
     cluster_id_and_generation::Identity,
-    devices::{MdmDeviceRecord, OpenContext, OpenDevice},
+    devices::{Devices, MdmDeviceRecord, OpenContext, OpenDevice, RefusedDevice},
     recovery::{map_catalog, report_pg_configs::Reporter},
 };
 use crate::store::DeviceCatalog;
@@ -35,6 +36,9 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Interval between offers of this server's saved cluster map (the catalog) while the MDM has not answered the first
 /// registration step.
 const OFFER_INTERVAL: Duration = Duration::from_secs(1);
+/// Rejections that may be due to one device, such as an unknown pool. Waiting them out would hold up the other devices.
+const DEVICE_REJECTIONS: &[Reason] =
+    &[Reason::NotFound, Reason::AlreadyExists, Reason::InUse, Reason::Precondition, Reason::LimitReached];
 
 /// The result of registering a server's devices with the MDM.
 pub(super) struct RegisteredDevices {
@@ -60,6 +64,11 @@ fn row(OpenDevice { file, store, opened }: &OpenDevice) -> RegisteredDevice {
         pg_count: opened.pg_count.map_or(0, |count| count.pg_count),
         sorted_pool_id: opened.pg_count.map_or(0, |count| count.pool.0),
     }
+}
+
+/// Whether the MDM must find the pool that the device's entry names.
+fn needs_pool(device: &OpenDevice) -> bool {
+    device.opened.superblock.device == DeviceId(0) && !device.file.pool.is_empty()
 }
 
 /// The server process that registers, and its MDM client.
@@ -110,16 +119,26 @@ impl Registration<'_> {
 
     /// Registers the opened devices, after sending any reports that a restored cluster is waiting for. From then on the
     /// server follows that cluster generation and no older one.
+    ///
+    /// If the MDM rejects them, the new devices that name a pool are left to hot-add, so that the others can serve.
     pub(super) async fn register_devices(
         &self,
         identity: &mut Identity,
-        open: &[OpenDevice],
+        Devices { open, refused, .. }: &mut Devices,
     ) -> Result<RegisteredDevices, SdsError> {
         self.open_catalogs.get_or_init(|| open.iter().filter_map(|device| device.store.catalog()).collect());
         let mut logged = String::new();
         loop {
-            let why = match self.try_register_devices(identity, open).await {
+            let may_defer = open.iter().any(needs_pool) && !open.iter().all(needs_pool);
+            let final_reasons = if may_defer { DEVICE_REJECTIONS } else { &[] };
+            let why = match self.try_register_devices(identity, open, final_reasons).await {
                 Ok(registered) => return registered,
+                Err(RegistrationError::Refused { why }) if may_defer => {
+                    tracing::warn!(why, "registering without the new devices that name a pool");
+                    let deferred = open.extract_if(.., |device| needs_pool(device));
+                    refused.extend(deferred.map(|device| RefusedDevice::rejected(device.file, &why)));
+                    continue;
+                }
                 Err(RegistrationError::ReportFirst { why }) => why,
                 Err(error) => return Err(self.to_sds_error(error)),
             };
@@ -135,11 +154,12 @@ impl Registration<'_> {
         &self,
         identity: &mut Identity,
         open: &[OpenDevice],
+        final_reasons: &[Reason],
     ) -> Result<Result<RegisteredDevices, SdsError>, RegistrationError> {
         let Registered { reply: introduced, .. } = self.introduction(identity).await?;
         self.prepare(&introduced, open).await?;
         let mut rows: Vec<_> = open.iter().map(row).collect();
-        let Registered { cluster, reply } = self.register(identity, Some(rows.clone())).await?;
+        let Registered { cluster, reply } = self.register(identity, Some(rows.clone()), final_reasons).await?;
         if reply.device_ids.len() != open.len() {
             let why = format!("the MDM returned device ids for {} of {} devices", reply.device_ids.len(), open.len());
             return Ok(Err(SdsError::Refused { name: self.config.name.clone(), why }));
@@ -185,7 +205,7 @@ impl Registration<'_> {
         let introduced = self.introduction(identity).await.map_err(|error| self.to_sds_error(error))?.reply;
         self.prepare(&introduced, std::slice::from_ref(open)).await.map_err(|error| self.to_sds_error(error))?;
         let all: Vec<_> = rows.iter().cloned().chain([row(open)]).collect();
-        let registered = self.register(identity, Some(all.clone())).await;
+        let registered = self.register(identity, Some(all.clone()), DEVICE_REJECTIONS).await;
         let Registered { reply, .. } = registered.map_err(|error| self.to_sds_error(error))?;
         let Some(id) = reply.device_ids.last().copied().filter(|_| reply.device_ids.len() == all.len()) else {
             let why = format!("the MDM returned device ids for {} of {} devices", reply.device_ids.len(), all.len());
@@ -205,7 +225,7 @@ impl Registration<'_> {
             let offered_to = self.offered_to.load(Ordering::Relaxed);
             let introduced = tokio::select! {
                 biased;
-                introduced = self.register(identity, None) => introduced,
+                introduced = self.register(identity, None, &[]) => introduced,
                 never = self.keep_offering(identity) => match never {},
             };
             let is_final = match &introduced {
@@ -248,12 +268,13 @@ impl Registration<'_> {
         Ok(())
     }
 
-    /// Registers `devices`, or only introduces the server if that is `None`. Retries until success or a permanent
-    /// error.
+    /// Registers `devices`, or only introduces the server if that is `None`. Retries until success, a permanent
+    /// error, or a rejection for one of `final_reasons`.
     async fn register(
         &self,
         identity: &Identity,
         devices: Option<Vec<RegisteredDevice>>,
+        final_reasons: &[Reason],
     ) -> Result<Registered, RegistrationError> {
         let request = RegisterRequest {
             request: None,
@@ -271,7 +292,8 @@ impl Registration<'_> {
             follows_doubling: true,
             follows_layers: true,
         };
-        registration::register(self.client, identity.cluster(), identity.generation(), request).await
+        registration::register_unless(self.client, identity.cluster(), identity.generation(), request, final_reasons)
+            .await
     }
 
     fn to_sds_error(&self, error: RegistrationError) -> SdsError {

@@ -13,7 +13,7 @@ use pflex_common::{
     display::format_duration, monotonic_and_log_time::MonotonicTime, telemetry::latency_histogram::Histogram,
 };
 use pflex_proto::{
-    ids::{DeviceId, Member, PgId, Revision},
+    ids::{ChunkId, DeviceId, Member, PgId, Revision},
     pb::{DeviceCensus, DeviceLayers, DeviceRates},
 };
 use tokio::sync::{mpsc, oneshot, watch};
@@ -129,6 +129,8 @@ pub(crate) struct DeviceCounters {
     pub(crate) scrub_pass_mismatches: AtomicU64,
     /// Chunks, in PGs whose primary is here, with a block known to be unreadable on every replica.
     pub(crate) unreadable_chunks: AtomicU64,
+    /// The first of them in each of a few trees, so that the MDM can name the volumes.
+    unreadable_examples: Mutex<Vec<ChunkId>>,
     /// The cluster map revision up to which revocations of access have taken effect here: requests that were admitted
     /// earlier have been answered (safety rule S20).
     pub(crate) confirmed: AtomicU64,
@@ -196,6 +198,10 @@ impl DeviceCounters {
 
     pub(crate) fn confirmed(&self) -> Revision {
         Revision(self.confirmed.load(Ordering::Acquire))
+    }
+
+    pub(crate) fn unreadable_examples(&self) -> MutexGuard<'_, Vec<ChunkId>> {
+        self.unreadable_examples.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn set_resync_error(&self, error: Option<String>) {

@@ -16,6 +16,7 @@ pub(crate) struct MetadataStatus {
     catalog: OnceLock<DeviceCatalog>,
     /// The device was opened with the old layout, and has not stored a catalog since.
     lacks_catalog: AtomicBool,
+    catalog_failure: Mutex<Option<String>>,
 }
 
 impl MetadataStatus {
@@ -46,6 +47,15 @@ impl MetadataStatus {
     /// Returns the device's copy of the catalog, or `None` while the device needs `sds_local.db`.
     pub(crate) fn catalog(&self) -> Option<&DeviceCatalog> {
         self.catalog.get()
+    }
+
+    /// Returns why the catalog cannot be written, if that lasts.
+    pub(crate) fn catalog_failure(&self) -> Option<String> {
+        self.catalog_failure.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub(crate) fn set_catalog_failure(&self, why: Option<&str>) {
+        *self.catalog_failure.lock().unwrap_or_else(PoisonError::into_inner) = why.map(ToOwned::to_owned);
     }
 
     pub(crate) fn note_catalog_stored(&self) {

@@ -46,6 +46,8 @@ const UNREADABLE_RECHECK_INTERVAL: Duration = Duration::from_secs(600);
 const RECHECK_BYTES_PER_SECOND: u64 = 8 << 20;
 /// Maximum number of chunks tracked as unreadable; tracking more would not change the alarm.
 const MAX_UNREADABLE: usize = 4096;
+/// Maximum number of trees for which an unreadable chunk is reported.
+const MAX_UNREADABLE_EXAMPLES: usize = 8;
 
 /// The MDM's order for this device's part in a scrub of its pool.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -115,6 +117,10 @@ impl ScrubScheduler {
         if self.unreadable.len() < MAX_UNREADABLE {
             self.unreadable.insert(chunk, pg);
         }
+    }
+
+    pub(super) fn is_unreadable(&self, chunk: ChunkId) -> bool {
+        self.unreadable.contains_key(&chunk)
     }
 
     /// Forgets that a chunk was unreadable on every replica, for example after a repair.
@@ -302,6 +308,9 @@ impl ScrubScheduler {
         };
         let done = pass > 0 && self.remaining_chunks() == 0 && !map.pgs.iter().any(open);
         let counters = &env.counters;
+        let mut tree = None;
+        let examples = self.unreadable.keys().filter(|chunk| tree.replace(chunk.vtree) != Some(chunk.vtree));
+        *counters.unreadable_examples() = examples.take(MAX_UNREADABLE_EXAMPLES).copied().collect();
         counters.unreadable_chunks.store(self.unreadable.len() as u64, Ordering::Relaxed);
         counters.scrub_pass_bad_blocks.store(self.bad_blocks, Ordering::Relaxed);
         counters.scrub_pass_mismatches.store(self.mismatches, Ordering::Relaxed);

@@ -88,6 +88,20 @@ pub async fn register(
     generation: ClusterGeneration,
     request: RegisterRequest,
 ) -> Result<Registered, RegistrationError> {
+    register_unless(client, cluster, generation, request, &[]).await
+}
+
+/// Like [`register`], but does not wait out a rejection for one of `final_reasons`.
+///
+/// # Errors
+/// As [`register`], and [`RegistrationError::Refused`] for such a rejection.
+pub async fn register_unless(
+    client: &MdmClient,
+    cluster: Option<ClusterId>,
+    generation: ClusterGeneration,
+    request: RegisterRequest,
+    final_reasons: &[Reason],
+) -> Result<Registered, RegistrationError> {
     if let Some(cluster) = cluster {
         client.set_cluster(cluster);
         client.set_generation(generation);
@@ -103,6 +117,9 @@ pub async fn register(
         let why = match client.write(ATTEMPT_TIMEOUT, call).await {
             Ok(reply) if reply.cluster_generation >= generation.0 => return accept(client, cluster, reply),
             Ok(reply) => older_generation_message(reply.cluster_generation, generation),
+            Err(error) if error.reason().is_some_and(|reason| final_reasons.contains(&reason)) => {
+                return Err(RegistrationError::Refused { why: error.to_string() });
+            }
             Err(error) => {
                 if let Some(final_error) = permanent_error(cluster, &error) {
                     return Err(final_error);

@@ -1,6 +1,7 @@
 //! Findings about servers, devices, clients and consoles.
 
 use pflex_common::display::format_ms;
+use pflex_proto::ids::{DeviceId, VtreeId};
 
 use super::{Code, Finding, Observations};
 use crate::state::model::{Component, Device, Kind, Sds, Status, describe_clock_skew};
@@ -89,15 +90,31 @@ fn device(seen: &Observations<'_>, device: &Device) -> Vec<Finding> {
         found.push(Finding::warning(Code::DeviceSlow, object(), cause));
     }
     if let Some(chunks @ 1..) = seen.unreadable_chunks.get(&id) {
-        let cause = format!("{chunks} chunks of PGs for which it is primary are unreadable on every in-sync replica");
-        let remedy = format!("see `pflex why device {id}` and `pflex event list`");
-        found.push(
-            Finding::critical(Code::DataUnreadable, object(), cause)
-                .with_remedy(remedy)
-                .related_to(format!("device {id}")),
-        );
+        found.push(unreadable(seen, id, object(), *chunks));
     }
     found
+}
+
+fn unreadable(seen: &Observations<'_>, id: DeviceId, object: String, chunks: u64) -> Finding {
+    let (mut places, mut related) = (Vec::new(), vec![format!("device {id}")]);
+    for chunk in seen.unreadable_examples.iter().filter(|chunk| chunk.device_id == id.get()) {
+        // A chunk has all layers of its tree, so the tree's snapshots and clones may need it too.
+        let volumes: Vec<_> = seen.state.volumes_of_tree(VtreeId(chunk.vtree_id)).collect();
+        let Some(first) = volumes.iter().min_by_key(|volume| (volume.is_internal(), volume.frozen)) else { continue };
+        let others = if volumes.len() > 1 { ", with its snapshots and clones" } else { "" };
+        places.push(format!("volume {} at {} MiB{others}", first.name, chunk.index));
+        related.extend(volumes.iter().map(|volume| format!("volume {}", volume.name)));
+    }
+    let mut cause = format!("{chunks} chunks of PGs for which it is primary are unreadable on every in-sync replica");
+    let mut remedy = format!("see `pflex why device {id}` and `pflex event list`");
+    if !places.is_empty() {
+        cause += &format!(" (first in {})", places.join("; "));
+        remedy = "no resync of those PGs ends until that is repaired: bring back any replica that is down, or restore \
+                  the volume from a backup as a new one and delete the old one; without snapshots, overwriting each \
+                  whole MiB in one request also works"
+            .to_owned();
+    }
+    Finding { related, ..Finding::critical(Code::DataUnreadable, object, cause).with_remedy(remedy) }
 }
 
 /// Dates a finding by the component's last change of status.

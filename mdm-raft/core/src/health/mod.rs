@@ -15,7 +15,10 @@ use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
 pub use finding::Finding;
 pub use pflex_proto::health::{Code, Severity};
-use pflex_proto::ids::{DeviceId, LogTime};
+use pflex_proto::{
+    ids::{DeviceId, LogTime},
+    pb::UnreadableChunk,
+};
 
 use crate::{
     quorum::Quorum,
@@ -30,6 +33,8 @@ pub struct Observations<'a> {
     pub devices: &'a DeviceReports,
     /// For each primary's device, the chunks that no replica can read.
     pub unreadable_chunks: BTreeMap<DeviceId, u64>,
+    /// Some of those chunks. Servers up to release 0.4.0 name none.
+    pub unreadable_examples: Vec<UnreadableChunk>,
     /// From the parts with timers of their own: stall detection, rollback detection, schedules, backups, replication
     /// and NVMe.
     pub reported: Vec<Finding>,

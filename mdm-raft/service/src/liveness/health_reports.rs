@@ -207,6 +207,13 @@ impl Reports {
         failing.map(|(component, report)| (*component, report.progress.export_failure.clone())).collect()
     }
 
+    /// Returns the problems of devices in the health reports that are younger than `max_age`.
+    pub(crate) fn device_problems(&self, max_age: Duration) -> Vec<(Component, pflex_proto::pb::DeviceProblems)> {
+        let (table, now) = (self.table(), Instant::now());
+        let recent = table.0.iter().filter(|(_, report)| report.silence(now) < max_age);
+        recent.filter_map(|(component, report)| Some((*component, report.progress.problems.clone()?))).collect()
+    }
+
     /// The leader's latest stall warnings; none on other MDMs.
     pub(crate) fn stalls(&self) -> Vec<Finding> {
         self.stalls.lock().unwrap_or_else(PoisonError::into_inner).clone()

@@ -17,4 +17,6 @@ pub(crate) struct ProgressReport {
     pub(crate) volume_keys: Option<pb::VolumeKeyReport>,
     /// Why the OTLP export of the process keeps failing; empty if it does not.
     pub(crate) export_failure: String,
+    /// What a server reports about its devices.
+    pub(crate) problems: Option<pb::DeviceProblems>,
 }

@@ -2,7 +2,8 @@
 //! opened, registered and served, as at startup. A refused device is reported, and the others keep serving.
 //!
 //! Incomplete devices are added the same way once they are complete again or may be reinitialised
-//! (`missing_data_wait_or_reset`). So is a disk that was missing or busy, once it is available.
+//! (`missing_data_wait_or_reset`). So is a disk that was missing or busy, once it is available, and one that the MDM
+//! has rejected, for example until its pool exists.
 //!
 //! A device that was removed from the cluster is closed, because the MDM would refuse to register any other device
 //! alongside it. So is one that has moved to another server, and one that has moved here is added (`adoption`).
@@ -136,7 +137,7 @@ impl HotAdd<'_> {
                 self.add_device(device.file.clone(), feeds).await;
             }
         }
-        for device in refused.iter().filter(|device| device.foreign) {
+        for device in refused.iter().filter(|device| device.awaits_mdm) {
             self.add_device(device.file.clone(), feeds).await;
         }
         let available = move || refused.into_iter().filter(RefusedDevice::has_become_available).collect::<Vec<_>>();

@@ -59,23 +59,32 @@ pub(crate) struct RefusedDevice {
     pub(super) missing: bool,
     /// The device may open once `sds_local.db` is back or replaced.
     pub(super) needs_database: bool,
-    /// The device is another server's, until the MDM hands it over.
-    pub(super) foreign: bool,
+    /// The MDM may accept the device later: it is still another server's, or its registration was rejected.
+    pub(super) awaits_mdm: bool,
 }
 
 impl RefusedDevice {
     pub(super) fn new(file: DeviceFile, error: &SdsError) -> Self {
+        if let SdsError::Refused { why, .. } = error {
+            return Self::rejected(file, why);
+        }
         let incomplete = match error {
             SdsError::Device { source: OpenError::Incomplete { superblock, .. }, .. } => Some(superblock.uuid),
             _ => None,
         };
         let busy = matches!(error, SdsError::Device { source: OpenError::Busy { .. }, .. });
-        let foreign = matches!(error, SdsError::Device { source: OpenError::Foreign { .. }, .. });
+        let awaits_mdm = matches!(error, SdsError::Device { source: OpenError::Foreign { .. }, .. });
         let needs_database = match error {
             SdsError::Device { source: OpenError::Incomplete { superblock, .. }, .. } => !superblock.self_contained,
             _ => matches!(error, SdsError::Device { source: OpenError::Meta(_), .. }),
         };
-        Self { file, why: describe(error), incomplete, busy, missing: is_missing(error), needs_database, foreign }
+        Self { file, why: describe(error), incomplete, busy, missing: is_missing(error), needs_database, awaits_mdm }
+    }
+
+    /// Describes a device whose registration the MDM has rejected.
+    pub(super) fn rejected(file: DeviceFile, why: &str) -> Self {
+        let why = format!("device {} cannot be registered: {why}", file.path.display());
+        Self { file, why, incomplete: None, busy: false, missing: false, needs_database: false, awaits_mdm: true }
     }
 
     /// Whether a missing disk has appeared, or a busy one was released. May block.
@@ -203,7 +212,7 @@ pub(super) async fn open_all(
         }
     }
     let Some(first) = first.filter(|_| devices.open.is_empty()) else { return Ok(devices) };
-    let may_open_later = devices.refused.iter().any(|device| device.incomplete.is_some() || device.foreign);
+    let may_open_later = devices.refused.iter().any(|device| device.incomplete.is_some() || device.awaits_mdm);
     let may_be_wrong = devices.refused.iter().any(|device| device.incomplete.is_some() && device.needs_database);
     match &devices.database {
         ServerDatabase::Unusable(source) if !may_open_later && !is_missing(&first) => {

@@ -1,6 +1,9 @@
 //! Puts an opened and registered device into service: starts its data thread and feeds it cluster maps.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use pflex_common::{map, monotonic_and_log_time::MonotonicTime, net::TlsContext};
 use pflex_proto::ids::{ClusterGeneration, ClusterId, DeviceId, Member, Revision, SdsId};
@@ -75,10 +78,11 @@ pub(crate) async fn feed_maps(server: Arc<Server>, device: DeviceHandle, mut wat
             return server.restored.cancel();
         }
         if let Some(medium) = device.counters.metadata.catalog().filter(|_| device.counters.poison.get().is_none())
-            && catalog.record(medium, &map).await
+            && catalog.record(medium, &map, Instant::now()).await
         {
             device.counters.metadata.note_catalog_stored();
         }
+        device.counters.metadata.set_catalog_failure(catalog.lasting_failure());
         if is_new {
             device.send(Command::Map(map)).await;
         }

@@ -18,7 +18,8 @@ impl DamageReport {
         // A replica that serves with damaged chunks is the last one in sync.
         for (pg, replica) in pgs.iter().filter(|(_, replica)| replica.core.is_serving()) {
             for chunk in replica.core.damaged() {
-                let is_new = !self.0.contains(chunk);
+                // One that a resync or a request has reported is tracked too, so that its repair ends the report.
+                let is_new = !self.0.contains(chunk) && !scrub.is_unreadable(*chunk);
                 // A returning replica may have the chunk. If it does not, the resync reports that.
                 if is_new && !replica.joiners.is_empty() {
                     continue;

@@ -14,7 +14,7 @@ use pflex_mdm_core::{
 };
 use pflex_proto::pb;
 
-use super::{insight::cause_message, limits, telemetry};
+use super::{device_problems, insight::cause_message, limits, telemetry};
 use crate::api::Api;
 
 /// The object states in `pflex why` that mean healthy.
@@ -81,7 +81,10 @@ impl Api {
             reported.extend(telemetry::finding(state, self.reports()));
             reported.extend(self.conversion_finding(state));
             reported.extend(self.disk_findings(state));
-            (health::assess(Observations { state, now, quorum, devices, unreadable_chunks, reported }), read(state))
+            let (problems, unreadable_examples) = device_problems::collect(state, self.reports());
+            reported.extend(problems);
+            let seen = Observations { state, now, quorum, devices, unreadable_chunks, unreadable_examples, reported };
+            (health::assess(seen), read(state))
         });
         self.first_seen().date(&mut findings, Instant::now());
         (findings, value)

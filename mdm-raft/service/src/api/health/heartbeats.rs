@@ -123,7 +123,11 @@ impl LivenessService for Api {
                 ..ProgressReport::default()
             },
             Kind::Mdm => ProgressReport { disk: report.disk, ..ProgressReport::default() },
-            Kind::Sds | Kind::Mgmt => ProgressReport::default(),
+            Kind::Sds => ProgressReport {
+                problems: report.problems.map(super::device_problems::bounded),
+                ..ProgressReport::default()
+            },
+            Kind::Mgmt => ProgressReport::default(),
         };
         let export_failure = report.export_failure.chars().filter(|c| !c.is_control()).take(MAX_EXPORT_CHARS).collect();
         self.reports().record_progress(component, ProgressReport { export_failure, ..progress });

@@ -6,10 +6,10 @@ use pflex_common::{mdm::MdmError, monotonic_and_log_time::wall_ms};
 use pflex_proto::{
     grpc_error_status::Reason,
     pb::{
-        ChangeSettingsRequest, ClusterStatusRequest, Component, ComponentKind, HealthReport, HostInfo, Metric,
-        RegisterRequest, RegistrationsRequest, SamplesRequest, SettingChange, TopologyRequest, WhyRequest,
-        cluster_client::ClusterClient, discovery_client::DiscoveryClient, insight_client::InsightClient,
-        liveness_client::LivenessClient, vitals_client::VitalsClient,
+        CatalogFailure, ChangeSettingsRequest, ClusterStatusRequest, Component, ComponentKind, DeviceProblems,
+        HealthReport, HostInfo, Metric, RegisterRequest, RegistrationsRequest, SamplesRequest, SettingChange,
+        TopologyRequest, WhyRequest, cluster_client::ClusterClient, discovery_client::DiscoveryClient,
+        insight_client::InsightClient, liveness_client::LivenessClient, vitals_client::VitalsClient,
     },
 };
 
@@ -198,5 +198,29 @@ async fn a_client_and_a_server_whose_maps_lag_are_named_until_they_catch_up() {
     assert!(why.state == "degraded" && why.causes[0].what.starts_with("its cluster map has lagged"), "{why:?}");
     stuck.behavior.send_modify(|behavior| behavior.stuck = false);
     report_until(u64::MAX, &[]).await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_catalog_that_cannot_be_written_is_a_warning_while_its_own_server_reports_it() {
+    let cluster = Cluster::start(1).await;
+    let (sds, _other) = (FakeSds::create(&cluster, 1).await, FakeSds::create(&cluster, 2).await);
+    for (devices, expected) in [(&[1, 2][..], &["warning: device 1"][..]), (&[], &[])] {
+        let catalogs = devices.iter().map(|id| CatalogFailure { device_id: *id, why: "no room".into() }).collect();
+        let report = HealthReport {
+            kind: ComponentKind::Sds.into(),
+            id: sds.id,
+            process_id: sds.process.clone(),
+            problems: Some(DeviceProblems { catalogs, ..DeviceProblems::default() }),
+            ..HealthReport::default()
+        };
+        let send = |connection| {
+            let report = report.clone();
+            async move { LivenessClient::new(connection).report(report).await }
+        };
+        cluster.client.read(TIMEOUT, send).await.unwrap();
+        let found = cluster.status().await.reasons.into_iter().filter(|it| it.code == "catalog-outdated");
+        assert_eq!(found.map(|it| format!("{}: {}", it.severity, it.object)).collect::<Vec<_>>(), expected);
+    }
     cluster.stop().await;
 }

@@ -3,7 +3,12 @@
 //! Each device is written by the task that feeds it maps, so a slow disk delays only its own maps. It delays them by at
 //! most [`MAX_DELAY`], because even a hung device must learn that it has lost its roles.
 
-use std::{io, path::Path, sync::Arc, time::Duration};
+use std::{
+    io,
+    path::Path,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use pflex_common::map::ClusterMap;
 use pflex_proto::{ids::Member, pb};
@@ -21,6 +26,11 @@ const MAX_DELAY: Duration = Duration::from_secs(1);
 /// The catalog is rewritten when its updates are larger than both the full map and this. It is less than for the file,
 /// because a device's metadata area never shrinks.
 const MIN_UPDATE_BYTES: usize = 64 << 10;
+/// The delay after a failed write doubles within this range, because each retry encodes the whole map.
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(250);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
+/// Fewer failures in a row are not reported: the first ones make the metadata area grow.
+const REPORTED_FAILURES: u32 = 5;
 
 /// Where a catalog is written. Calls block until the content is durable.
 pub(crate) trait Medium: Clone + Send + 'static {
@@ -39,7 +49,14 @@ pub(crate) struct DeviceCopy {
     /// `None` if the next write must replace the content.
     stored: Option<Stored>,
     writing: Option<JoinHandle<Result<Stored, MetaError>>>,
-    has_failed: bool,
+    failure: Option<Failure>,
+}
+
+/// The failed writes since the last successful one.
+struct Failure {
+    count: u32,
+    why: String,
+    retry_at: Instant,
 }
 
 struct Stored {
@@ -50,35 +67,48 @@ struct Stored {
 
 impl DeviceCopy {
     pub(crate) const fn new(own: Member) -> Self {
-        Self { own, stored: None, writing: None, has_failed: false }
+        Self { own, stored: None, writing: None, failure: None }
     }
 
     /// Stores `map` if it matters, and returns whether the device has a current catalog. Returns at once while an
-    /// earlier write is overdue; a later call catches up.
-    pub(crate) async fn record(&mut self, medium: &impl Medium, map: &Arc<ClusterMap>) -> bool {
+    /// earlier write is overdue or has just failed; a later call catches up.
+    pub(crate) async fn record(&mut self, medium: &impl Medium, map: &Arc<ClusterMap>, now: Instant) -> bool {
         if self.writing.as_ref().is_some_and(|writing| !writing.is_finished()) {
             return false;
         }
-        self.finish().await;
+        self.finish(now).await;
+        if self.failure.as_ref().is_some_and(|failure| now < failure.retry_at) {
+            return false;
+        }
         // A map without this incarnation comes from a lagging MDM. During a recovery it may lack what only we know.
         let is_registered = map.devices.get(&self.own.device).is_some_and(|it| it.incarnation == self.own.incarnation);
         if is_registered && !map.recovering && self.stored.as_ref().is_none_or(|stored| differs(map, &stored.map)) {
             let (medium, before, map) = (medium.clone(), self.stored.take(), Arc::clone(map));
             self.writing = Some(tokio::task::spawn_blocking(move || write(&medium, before, map)));
-            if tokio::time::timeout(MAX_DELAY, self.finish()).await.is_err() {
+            if tokio::time::timeout(MAX_DELAY, self.finish(now)).await.is_err() {
                 tracing::debug!(device = %self.own.device, "the map goes to the device before its catalog is written");
             }
         }
         self.stored.is_some()
     }
 
-    async fn finish(&mut self) {
+    /// Returns why writes keep failing, if they do.
+    pub(crate) fn lasting_failure(&self) -> Option<&str> {
+        self.failure.as_ref().filter(|failure| failure.count >= REPORTED_FAILURES).map(|failure| failure.why.as_str())
+    }
+
+    async fn finish(&mut self, now: Instant) {
         let Some(writing) = &mut self.writing else { return };
         let written = writing.await.unwrap_or_else(|error| Err(MetaError { message: error.to_string() }));
-        if let (Err(error), false) = (&written, self.has_failed) {
-            tracing::warn!(device = %self.own.device, %error, "cannot write the catalog to the device; retrying");
+        let before = self.failure.take().map_or(0, |failure| failure.count);
+        if let Err(error) = &written {
+            if before == 0 {
+                tracing::warn!(device = %self.own.device, %error, "cannot write the catalog to the device; retrying");
+            }
+            let retry_at = now + MAX_RETRY_DELAY.min(MIN_RETRY_DELAY * 2_u32.saturating_pow(before));
+            self.failure = Some(Failure { count: before.saturating_add(1), why: error.message.clone(), retry_at });
         }
-        (self.writing, self.has_failed, self.stored) = (None, written.is_err(), written.ok());
+        (self.writing, self.stored) = (None, written.ok());
     }
 }
 

@@ -1,4 +1,10 @@
-use std::sync::Mutex;
+use std::{
+    sync::{
+        Mutex,
+        atomic::{AtomicU32, Ordering},
+    },
+    time::Instant,
+};
 
 use pflex_proto::{
     ids::{DeviceId, Incarnation, Member, PoolId, VtreeId},
@@ -146,13 +152,13 @@ impl device_copy::Medium for Disk {
 
 #[tokio::test]
 async fn a_hung_device_gets_its_maps_and_catches_up_when_it_responds() {
-    let (disk, first) = (Disk::default(), first_map());
+    let (disk, first, now) = (Disk::default(), first_map(), Instant::now());
     let mut copy = DeviceCopy::new(Member { device: DeviceId(1), sds: SdsId(1), incarnation: Incarnation(0) });
     let stored = || decode(&disk.1.lock().unwrap()).unwrap().to_full();
-    assert!(!copy.record(&disk, &Arc::new(ClusterMap { recovering: true, ..(*first).clone() })).await);
+    assert!(!copy.record(&disk, &Arc::new(ClusterMap { recovering: true, ..(*first).clone() }), now).await);
     let reopened = pb::MapUpdate { devices: vec![pb::Device { incarnation: 2, ..device(true) }], ..Default::default() };
-    assert!(!copy.record(&disk, &after(&first, reopened)).await, "the map is not of this incarnation");
-    while !copy.record(&disk, &first).await {
+    assert!(!copy.record(&disk, &after(&first, reopened), now).await, "the map is not of this incarnation");
+    while !copy.record(&disk, &first, now).await {
         tokio::task::yield_now().await;
     }
     assert_eq!(stored(), first.to_full());
@@ -160,11 +166,35 @@ async fn a_hung_device_gets_its_maps_and_catches_up_when_it_responds() {
     let second = with_volumes(&first, vec![volume(3, 4096)]);
     let third = with_volumes(&second, vec![volume(4, 4096)]);
     let hung = disk.0.lock().await;
-    assert!(!copy.record(&disk, &second).await && !copy.record(&disk, &third).await);
+    assert!(!copy.record(&disk, &second, now).await && !copy.record(&disk, &third, now).await);
     assert_eq!(stored(), first.to_full());
     drop(hung);
-    while !copy.record(&disk, &third).await {
+    while !copy.record(&disk, &third, now).await {
         tokio::task::yield_now().await;
     }
     assert_eq!(stored(), third.to_full());
+}
+
+/// A device that counts its writes, and fails the first eight.
+#[derive(Clone, Default)]
+struct FullDisk(Arc<AtomicU32>);
+
+impl device_copy::Medium for FullDisk {
+    fn write(&self, _: Vec<u8>, _: bool) -> Result<(), MetaError> {
+        if self.0.fetch_add(1, Ordering::Relaxed) < 8 { Err(MetaError { message: "no room".into() }) } else { Ok(()) }
+    }
+}
+
+#[tokio::test]
+async fn failing_writes_are_retried_less_and_less_often_and_reported_while_they_last() {
+    let (disk, map, start) = (FullDisk::default(), first_map(), Instant::now());
+    let mut copy = DeviceCopy::new(Member { device: DeviceId(1), sds: SdsId(1), incarnation: Incarnation(0) });
+    let (mut seconds, mut reported) = (0, Vec::new());
+    while !copy.record(&disk, &map, start + Duration::from_secs(seconds)).await {
+        reported.push(copy.lasting_failure().map(ToOwned::to_owned));
+        seconds += 1;
+    }
+    assert!(seconds > 60 && disk.0.load(Ordering::Relaxed) == 9, "stored after {seconds} s");
+    assert_eq!((reported[0].as_deref(), reported[reported.len() - 1].as_deref()), (None, Some("no room")));
+    assert_eq!(copy.lasting_failure(), None);
 }

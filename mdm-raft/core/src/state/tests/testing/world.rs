@@ -53,6 +53,7 @@ impl World {
             quorum: &Quorum::sample(&[MemberState::Up; 3], &[]),
             devices: &Default::default(),
             unreadable_chunks: Default::default(),
+            unreadable_examples: Vec::new(),
             reported: Vec::new(),
         };
         health::assess(seen).iter().map(health::Finding::text).collect()
