@@ -12,7 +12,7 @@ use pflex_proto::layer_tree::{Tree, View};
 use super::message::Message;
 use super::types::{
     ChunkDelta, ChunkRange, EffectTicket, Extent, LiveLayer, OperationEntry, OperationSnapshot, OrderedWrite, Outcome,
-    Proposal, RequestId, ReservationId, Round, ScrubOutcome, Sums,
+    Proposal, RequestId, ReservationId, Round, ScrubOutcome, Space, Sums,
 };
 
 /// An action that a PG replica's state machine, [`super::Pg::handle`], asks its caller to perform.
@@ -240,6 +240,20 @@ pub enum Effect<D> {
         /// The number of reserved blocks to release; `None` releases all of this PG's.
         blocks: Option<u32>,
     },
+    /// Hold space in advance for this PG's writes (safety rule S4); answered by `GrantHeld`.
+    HoldGrant {
+        /// Identifies the request.
+        id: Round,
+        /// The total to hold from now on.
+        space: Space,
+    },
+    /// Release a part of the grant, for the write that follows.
+    DrawGrant {
+        /// The most that the write can need.
+        space: Space,
+    },
+    /// Release all of this PG's grant.
+    ReleaseGrant,
     /// Send a message to another replica, `message.to`. Dropped when no connection to it is up.
     Send(Message<D>),
     /// Send a client the reply to its read, write or FLUSH.

@@ -35,9 +35,9 @@ pub struct ClientWrite<D> {
     pub kind: WriteKind<D>,
     /// The extent is not block-aligned, so the primary does a read-modify-write of the edge blocks (safety rule S15).
     pub merge: bool,
-    /// Space must be reserved before the write is ordered. In layer 0: the local store lacks the chunk, so every
-    /// secondary reserves one (safety rule S4). In a higher layer: some blocks may be new, so every replica, including
-    /// the primary, reserves block slots (L14).
+    /// The write needs a grant or a reservation. In layer 0: the local store lacks the chunk, so every secondary needs
+    /// space for one (safety rule S4). In a higher layer: some blocks may be new, so every replica, including the
+    /// primary, needs block slots (L14).
     pub creates_chunk: bool,
     /// The reservation may use the spare space kept for rebuilds, because a file system in a full pool must write in
     /// order to delete anything.
@@ -221,6 +221,15 @@ pub enum Event<D> {
         /// Whether the local store reserved space for the write's snapshot layer blocks.
         granted: bool,
     },
+    /// Whether the local store holds space in advance, in answer to `Effect::HoldGrant`.
+    GrantHeld {
+        /// The request that the local store is answering.
+        id: Round,
+        /// Whether the store holds the space. If not, it still holds what it had.
+        granted: bool,
+    },
+    /// The device wants this PG's grant back. Repeated until `Effect::ReleaseGrant`.
+    RecallGrant,
     /// A message from another replica. The driver has checked its `from` against the connection it arrived on.
     Message(Message<D>),
     /// A connection to this incarnation of a peer is up. Messages arrive in order until the connection breaks.

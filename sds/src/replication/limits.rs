@@ -9,6 +9,19 @@ pub const MAX_IN_FLIGHT: usize = 256;
 /// Maximum writes per PG that wait for a chunk lock or a reservation. Their data stays in memory.
 pub const MAX_QUEUED: usize = 256;
 
+/// New chunks that a PG's replicas hold space for in advance. Consecutive chunks belong to different PGs, so half of
+/// this outlasts a round trip.
+pub const GRANT_CHUNKS: u32 = 4;
+/// Like [`GRANT_CHUNKS`], for new blocks of layers above 0: four writes of the largest size.
+pub const GRANT_BLOCKS: u32 = 1024;
+
+/// A primary returns a grant that it has not used for this long. At 100 MiB/s, each of 256 PGs gets a new chunk every
+/// 2.6 s.
+pub const GRANT_IDLE: Duration = Duration::from_secs(10);
+
+/// How long a primary waits after a refusal before it requests a grant again.
+pub const GRANT_RETRY: Duration = Duration::from_secs(1);
+
 /// Maximum reads in flight per PG.
 pub const MAX_READS: usize = 1024;
 

@@ -10,7 +10,7 @@ use pflex_proto::layer_tree::Tree;
 
 use super::types::{
     ChunkDelta, ChunkEntry, ChunkRange, Extent, ListCursor, LiveLayer, OperationEntry, OperationSnapshot, OrderedWrite,
-    ReservationId, Round, Sums, VerifiedChunk,
+    ReservationId, Round, Space, Sums, VerifiedChunk,
 };
 
 /// A message between two replicas of a PG, with its sender, receiver and epoch.
@@ -313,6 +313,26 @@ pub enum Body<D> {
         round: Round,
         /// The space reservations that the secondary must keep, because their writes are waiting or in flight.
         wanted: Vec<ReservationId>,
+    },
+    /// The primary asks a secondary to hold space in advance (safety rule S4). Not sent to an older release.
+    HoldGrant {
+        /// The attempt in which the primary reconciled the secondary; messages of older attempts are ignored.
+        round: Round,
+        /// Increases with each request.
+        id: Round,
+        /// The last ordered write. The space is for later ones.
+        after: Sequence,
+        /// The total to hold. Nothing returns the grant, and gets no reply.
+        space: Space,
+    },
+    /// Reply to `HoldGrant`. A secondary that is short of space also sends a refusal unasked, to recall its grant.
+    GrantHeld {
+        /// The attempt in which the primary reconciled the secondary; messages of older attempts are ignored.
+        round: Round,
+        /// The request that this answers.
+        id: Round,
+        /// Whether the secondary holds the space. If not, it still holds what it had.
+        granted: bool,
     },
     /// From a former primary to the current one: the sender has stepped down and returns its leases (safety rule S6).
     ReturnLeases,

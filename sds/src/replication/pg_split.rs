@@ -69,6 +69,7 @@ impl<D: Clone> Pg<D> {
             last_round: base.last_round,
             trees: Arc::clone(&base.trees),
             reserved_blocks: ReservedBlocks::default(),
+            may_hold_grant: false,
             max_divergence: base.max_divergence,
             resync_backlog: base.resync_backlog,
         };

@@ -93,6 +93,7 @@ impl<D: Clone> Pg<D> {
             last_round: Round(own.incarnation.0 << 32),
             trees: Arc::default(),
             reserved_blocks: ReservedBlocks::default(),
+            may_hold_grant: false,
             max_divergence: MAX_DIVERGENCE,
             resync_backlog: RESYNC_BACKLOG,
         };
@@ -295,6 +296,14 @@ impl<D: Clone> Pg<D> {
                     }
                 }
             }
+            (Event::GrantHeld { id, granted }, Role::Primary(primary)) => {
+                primary.on_grant_held(base, cx, base.own, id, granted);
+            }
+            (Event::GrantHeld { id, granted }, Role::Secondary(secondary)) => {
+                secondary.on_grant_held(base, cx, id, granted);
+            }
+            (Event::RecallGrant, Role::Primary(primary)) => primary.on_grant_refused(base, cx),
+            (Event::RecallGrant, Role::Secondary(secondary)) => secondary.recall_grant(base, cx),
             (Event::PeerConnected(member), role) => {
                 if !base.connected.contains(&member) {
                     base.connected.push(member);
@@ -344,6 +353,8 @@ impl<D: Clone> Pg<D> {
                 | Event::BlocksRead { .. }
                 | Event::Verified { .. }
                 | Event::Reserved { .. }
+                | Event::GrantHeld { .. }
+                | Event::RecallGrant
                 | Event::ProposalRejected { .. }
                 | Event::Activated { .. }
                 | Event::ReplicaDeleted
@@ -477,6 +488,7 @@ pub(super) fn leave_role<D: Clone>(
     cx: &mut Cx<'_, D>,
 ) -> Option<WriteWindow<D>> {
     base.release_all_blocks(cx);
+    base.release_grant(cx);
     match role {
         Role::Primary(primary) => Some(primary.close(base, cx)),
         Role::Secondary(secondary) => {

@@ -24,6 +24,8 @@ pub(super) struct Secondary {
     received: Sequence,
     gap_reported: Option<Sequence>,
     reserved: bool,
+    /// The latest request for a grant that this replica has acted on.
+    grant: Round,
     /// The chunk that the primary has locked for a scrub repair. Cleared by the next write to the chunk or by a
     /// reconnect, so that a late `Fix` from a broken connection cannot undo later writes.
     repairing: Option<ChunkId>,
@@ -40,6 +42,7 @@ impl Secondary {
             received: Sequence(0),
             gap_reported: None,
             reserved: false,
+            grant: Round(0),
             repairing: None,
             compared: BTreeSet::new(),
         }
@@ -139,6 +142,13 @@ impl Secondary {
                 }
             }
             Body::KeepBlocks { round, wanted } if round == self.round && self.opened => base.keep_blocks(cx, &wanted),
+            // S4: a write that has yet to arrive may rely on the present grant, and a late request is out of date.
+            Body::HoldGrant { round, id, after, space }
+                if round == self.round && self.opened && id > self.grant && after == self.received =>
+            {
+                self.grant = id;
+                base.hold_grant(cx, id, space);
+            }
             Body::Verify { round, scrub, chunk, tree } if round == self.round && self.opened => {
                 cx.emit(Effect::Verify { round: scrub, chunk, tree });
             }
@@ -162,6 +172,8 @@ impl Secondary {
             | Body::ReserveBlocks { .. }
             | Body::BlocksReserved { .. }
             | Body::KeepBlocks { .. }
+            | Body::HoldGrant { .. }
+            | Body::GrantHeld { .. }
             | Body::Unreserve { .. }
             | Body::Verify { .. }
             | Body::Verified { .. }
@@ -218,6 +230,17 @@ impl Secondary {
         }
         base.apply(cx, write);
         base.acknowledge(cx, self.primary, round, sequence);
+    }
+
+    pub(super) fn on_grant_held<D: Clone>(&self, base: &ReplicaState<D>, cx: &mut Cx<'_, D>, id: Round, granted: bool) {
+        if id == self.grant {
+            base.send(cx, self.primary, Body::GrantHeld { round: self.round, id, granted });
+        }
+    }
+
+    /// Asks the primary to return the grant. The space stays held until it does.
+    pub(super) fn recall_grant<D: Clone>(&self, base: &ReplicaState<D>, cx: &mut Cx<'_, D>) {
+        self.on_grant_held(base, cx, self.grant, false);
     }
 
     pub(super) fn on_listed<D: Clone>(

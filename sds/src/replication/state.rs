@@ -12,7 +12,8 @@ use super::{
     operations::OperationTable,
     send_gate::SendGate,
     types::{
-        CoreConfig, EffectTicket, OperationSnapshot, OrderedWrite, Outcome, PgRejection, RequestId, Round, Time, Trees,
+        CoreConfig, EffectTicket, OperationSnapshot, OrderedWrite, Outcome, PgRejection, RequestId, ReservationId,
+        Round, Space, Time, Trees,
     },
 };
 
@@ -89,6 +90,8 @@ pub(super) struct ReplicaState<D> {
     pub(super) trees: Arc<Trees>,
     /// The space that this replica has reserved for blocks in snapshot layers above 0 (layer rule L14).
     pub(super) reserved_blocks: ReservedBlocks,
+    /// The store was asked for a grant, which has not been released since (safety rule S4).
+    pub(super) may_hold_grant: bool,
     /// The most blocks of one chunk, over all its snapshot layers, by which in-sync replicas may differ (layer rule
     /// L9).
     pub(super) max_divergence: u32,
@@ -221,6 +224,9 @@ impl<D: Clone> ReplicaState<D> {
         // Release the space reserved for this write, so that the write itself can use it (layer rule L14).
         if let Some(blocks) = write.reservation.and_then(|reservation| self.reserved_blocks.consume(reservation)) {
             cx.emit(Effect::ReleaseBlocks { blocks: Some(blocks) });
+        }
+        if self.may_hold_grant && write.reservation == Some(ReservationId::GRANT) {
+            cx.emit(Effect::DrawGrant { space: Space::of_write(write.layer, write.extent) });
         }
         let (ticket, view) = (self.ticket(), self.view_for_zeroing(&write));
         cx.emit(Effect::Apply { ticket, write, view, watermark: self.committed });

@@ -10,7 +10,7 @@ use pflex_proto::layer_tree::Tree;
 use pflex_proto::sizes_and_chunk_to_pg::{BLOCK_SIZE, CHUNK_SIZE};
 
 pub use super::{
-    capacity::blocks::ReservationId,
+    capacity::{blocks::ReservationId, grants::Space},
     layers::{Head, LayerBlock, LayerSums, LiveLayer, RunContent, Sums, Trees},
     version_lists::{ChunkRange, ListCursor, VersionPage},
 };
@@ -156,7 +156,7 @@ pub struct OrderedWrite<D> {
     pub extent: Extent,
     /// Whether this replicated write stores data or zeros.
     pub kind: WriteKind<D>,
-    /// The space reservation that every replica holds for this write (layer rule L14).
+    /// The space reservation that every replica holds for this write (layer rule L14), or [`ReservationId::GRANT`].
     pub reservation: Option<ReservationId>,
     /// The client that issued the write, which replicas record in order to detect resends (safety rule S7).
     pub client: ClientKey,

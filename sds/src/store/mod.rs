@@ -28,6 +28,7 @@ mod direct_write;
 mod durable_and_pending_chunk;
 mod error;
 mod format_and_open;
+mod grants;
 mod journal;
 mod layers;
 mod meta;
@@ -64,6 +65,7 @@ pub use self::{
     chunk_table::{ChunkFilter, ChunkSummary, MemoryBudget, end_of_tree, just_before},
     error::{ApplyError, MetaError, OpenError, Poison, ReadError, RowError},
     format_and_open::{FormatConfig, IfIncomplete, OpenReport, StoreConfig, inspect, read_catalog},
+    grants::Grant,
     layers::{
         plain_usage::PlainChunks,
         usage_and_diff::{ChunkStack, VolumeAccumulator},
@@ -208,7 +210,7 @@ const _: () = {
 pub struct Stats {
     /// The total number of units (1 MiB extents) in the device's data area, without those of its metadata.
     pub units_total: u32,
-    /// Units (1 MiB extents) that are not used, reserved or waiting to become reusable.
+    /// Units (1 MiB extents) that are not used, reserved or waiting to become reusable. Includes granted ones.
     pub units_available: u32,
     /// Unused units (1 MiB extents) for which the underlying file system has no space.
     pub units_unbacked: u32,

@@ -358,7 +358,7 @@ impl Store {
     pub fn stats(&self) -> Stats {
         let mut stats = self.pipeline.stats();
         stats.units_total = self.space.total() - self.units_of_metadata();
-        stats.units_available = self.space.available() as u32;
+        stats.units_available = self.space.available_with_grants() as u32;
         stats.units_unbacked = self.space.unbackable() as u32;
         stats.units_reserved = self.space.reserved() as u32;
         stats.units_quarantined = (self.space.quarantined + self.space.discarding) as u32;

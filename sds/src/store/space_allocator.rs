@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pflex_proto::ids::{ChunkId, PgId};
 
-use super::{durable_and_pending_chunk::Freed, journal::record::UnitId, unit_set::UnitSet};
+use super::{durable_and_pending_chunk::Freed, grants::Grant, journal::record::UnitId, unit_set::UnitSet};
 
 /// Free 1 MiB units to keep preallocated in the file system beyond the reserved ones. Exceeds the number of chunks
 /// created during one preallocation: the data thread takes 64 requests before it sees the completion.
@@ -57,6 +57,11 @@ pub(super) struct UnitAllocator {
     reserved_count: usize,
     /// Free units held for slot reservations of layers above 0 (see `layers::slot_allocator`).
     pub(super) for_slots: usize,
+    /// The part of `for_slots` that only grants need.
+    pub(super) for_granted_slots: usize,
+    /// The space held in advance for each PG (see `grants`); `granted` is the sum of their units.
+    pub(super) grants: BTreeMap<PgId, Grant>,
+    pub(super) granted: usize,
     pub(super) quarantine: Vec<Quarantined>,
     /// Number of whole units in `quarantine`. Cached because the data thread reads it in every loop iteration.
     pub(super) quarantined: usize,
@@ -102,10 +107,27 @@ impl UnitAllocator {
         (self.free.capacity() + self.unbacked.capacity()) * size_of::<UnitId>() + self.total as usize / 8
     }
 
-    /// Returns the number of units that are neither used nor reserved, and not known to lack file system space.
+    /// Returns the number of units that are not used, reserved or granted, and not known to lack file system space.
     pub(super) fn available(&self) -> usize {
-        let unconfirmed = if self.fs_full { 0 } else { self.unbacked.len() + self.preallocating() };
-        (self.free.len() + unconfirmed).saturating_sub(self.reserved_count + self.for_slots)
+        self.usable().saturating_sub(self.held())
+    }
+
+    /// Returns what would be available if all grants were returned.
+    pub(super) fn available_with_grants(&self) -> usize {
+        (self.usable() + self.granted + self.for_granted_slots).saturating_sub(self.held())
+    }
+
+    /// Whether the file system has already provided the space of all reservations and grants.
+    pub(super) const fn is_held_space_backed(&self) -> bool {
+        self.free.len() >= self.held()
+    }
+
+    const fn held(&self) -> usize {
+        self.reserved_count + self.for_slots + self.granted
+    }
+
+    fn usable(&self) -> usize {
+        self.free.len() + if self.fs_full { 0 } else { self.unbacked.len() + self.preallocating() }
     }
 
     /// Whether at most `1 / divisor` of the device's 1 MiB units are left for client writes, which may not use the
@@ -135,12 +157,12 @@ impl UnitAllocator {
         self.reserved_count
     }
 
-    /// Reserves a unit (1 MiB extent) for a chunk if more than `keep` are available. Idempotent per chunk.
+    /// Reserves a unit (1 MiB extent) for a chunk if more than `keep` are available or granted. Idempotent per chunk.
     pub(super) fn reserve(&mut self, pg: PgId, chunk: ChunkId, keep: usize) -> bool {
         if self.reserved.get(&pg).is_some_and(|chunks| chunks.contains(&chunk)) {
             return true;
         }
-        if self.available() <= keep {
+        if self.available() == 0 || self.available_with_grants() <= keep {
             return false;
         }
         self.reserved.entry(pg).or_default().insert(chunk);
@@ -203,7 +225,7 @@ impl UnitAllocator {
 
     /// Allocates a unit for the device's metadata, which may use the spare ones.
     pub(super) fn allocate_for_metadata(&mut self) -> Option<UnitId> {
-        if self.free.len() > self.reserved_count + self.for_slots { self.free.pop() } else { None }
+        if self.free.len() > self.held() { self.free.pop() } else { None }
     }
 
     /// Frees a unit (1 MiB extent). `discarded` means that its space was returned to the file system.
@@ -224,7 +246,7 @@ impl UnitAllocator {
             return None;
         }
         let first = self.used_unbacked.first().copied();
-        let short = self.free.len() < self.reserved_count + self.for_slots + PREALLOCATE_AHEAD;
+        let short = self.free.len() < self.held() + PREALLOCATE_AHEAD;
         let ahead = if first.is_none() && short { self.unbacked.pop() } else { None };
         let old = if first.is_none() && ahead.is_none() && self.old_batches > 0 { self.old.first() } else { None };
         self.in_use = ahead.is_none();

@@ -17,7 +17,7 @@ pub(super) mod writes;
 use pflex_proto::ids::{ChunkId, Member};
 
 use super::{
-    capacity::{blocks::BlockReservations, chunks::ChunkReservations},
+    capacity::{blocks::BlockReservations, chunks::ChunkReservations, grants::Grant},
     effect::Effect,
     message::Body,
     rebuild::source::Resync,
@@ -54,6 +54,7 @@ pub(super) struct Primary<D> {
     pub(super) repairs: Repairs,
     pub(super) chunk_reservations: ChunkReservations,
     pub(super) block_reservations: BlockReservations<D>,
+    pub(super) grant: Grant,
     pub(super) scrub: Option<Scrub>,
 }
 
@@ -95,6 +96,7 @@ impl<D: Clone> Primary<D> {
             repairs: Repairs::default(),
             chunk_reservations: ChunkReservations::default(),
             block_reservations: BlockReservations::default(),
+            grant: Grant::default(),
             scrub: None,
         }
     }
@@ -166,6 +168,7 @@ impl<D: Clone> Primary<D> {
                 if round == secondary.round && after >= secondary.acknowledged() =>
             {
                 resend(base, cx, secondary, &self.window, after);
+                self.return_grant(base, cx);
             }
             (Body::CannotApply, Some(_)) => self.membership.cannot_apply(base, cx, from),
             (Body::Reserved { round, chunk, granted }, Some(secondary)) if round == secondary.round => {
@@ -176,6 +179,9 @@ impl<D: Clone> Primary<D> {
             (Body::BlocksReserved { round, reservation, granted }, Some(secondary)) if round == secondary.round => {
                 secondary.on_reply(cx.now);
                 self.on_blocks_reserved(base, cx, from, reservation, granted);
+            }
+            (Body::GrantHeld { round, id, granted }, Some(secondary)) if round == secondary.round => {
+                self.on_grant_held(base, cx, from, id, granted);
             }
             (Body::Blocks { round, chunk, live_layer, extent, version, data }, Some(secondary))
                 if round == secondary.round =>
@@ -383,6 +389,7 @@ impl<D: Clone> Primary<D> {
             resend(base, cx, secondary, &self.window, acknowledged);
             self.resend_chunk_reservations(base, cx, member);
             self.resend_block_reservations(base, cx, member);
+            self.return_grant(base, cx);
         }
         self.start_resync(base, cx);
     }
@@ -401,6 +408,7 @@ impl<D: Clone> Primary<D> {
         }
         if let Some(secondary) = self.secondaries.iter_mut().find(|secondary| secondary.member == member) {
             secondary.set_down(Some(cx.now));
+            self.return_grant(base, cx);
         }
         self.chunk_reservations.disconnected(member);
         self.end_scrub(base, cx, ScrubOutcome::Interrupted);
@@ -447,6 +455,7 @@ impl<D: Clone> Primary<D> {
         self.scrub_on_tick(base, cx);
         self.release_unused(base, cx);
         self.release_unused_blocks(base, cx);
+        self.return_idle_grant(base, cx);
         self.propose_ready_joiner(base, cx);
         self.start_resync(base, cx);
         let mut sent_watermark = false;

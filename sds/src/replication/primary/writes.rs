@@ -22,7 +22,7 @@ use crate::replication::{
 };
 
 impl<D: Clone> Primary<D> {
-    pub(crate) fn on_write(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, write: ClientWrite<D>) {
+    pub(crate) fn on_write(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, mut write: ClientWrite<D>) {
         if let Some(refusal) = self.not_ready(base).or_else(|| base.below_min_in_sync()) {
             return cx.refuse(write.request, refusal);
         }
@@ -47,13 +47,18 @@ impl<D: Clone> Primary<D> {
         if self.window.is_full() {
             return cx.refuse(write.request, PgRejection::Busy);
         }
-        if write.creates_chunk && write.head.is_upper_layer() {
-            return self.reserve_blocks(base, cx, write);
-        }
-        if write.creates_chunk && !self.secondaries.is_empty() {
+        let would_diverge = self.window.would_diverge(write.chunk, write.head.layer, write.extent, base.max_divergence);
+        if write.creates_chunk && (write.head.is_upper_layer() || !self.secondaries.is_empty()) {
+            // A write that must wait anyway gets its own reservation, because the grant may be returned meanwhile.
+            if !would_diverge && !write.merge && self.draw_grant(cx.now, &mut write) {
+                return self.order(base, cx, write);
+            }
+            if write.head.is_upper_layer() {
+                return self.reserve_blocks(base, cx, write);
+            }
             return self.reserve(base, cx, write);
         }
-        if self.window.would_diverge(write.chunk, write.head.layer, write.extent, base.max_divergence) {
+        if would_diverge {
             return self.locks.lock(write.chunk, LockReason::DivergenceLimit(write));
         }
         if write.merge
@@ -179,6 +184,7 @@ impl<D: Clone> Primary<D> {
             self.durability.track(version.sequence, ticket);
         }
         self.window.push(write, ticket, request, fua);
+        self.renew_grant(base, cx);
     }
 
     /// Reserves space for a new chunk on every secondary before its first write is ordered (safety rule S4).

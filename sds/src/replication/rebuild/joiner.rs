@@ -129,6 +129,8 @@ impl<D: Clone> Joiner<D> {
             | Body::ReserveBlocks { .. }
             | Body::BlocksReserved { .. }
             | Body::KeepBlocks { .. }
+            | Body::HoldGrant { .. }
+            | Body::GrantHeld { .. }
             | Body::Unreserve { .. }
             | Body::Verify { .. }
             | Body::Verified { .. }

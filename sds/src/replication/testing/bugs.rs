@@ -65,6 +65,10 @@ pub(crate) enum Bug {
     RepairFromOtherVersion,
     /// Injected bug: the space reserved for writes that were never ordered is not released (safety rule S4).
     KeepReservations,
+    /// Injected bug: a renewed grant is not charged for the writes ordered while it was requested (safety rule S4).
+    OverdrawGrant,
+    /// Injected bug: an idle grant is not returned (safety rule S4).
+    KeepGrant,
     /// Injected bug: scrub overwrites a differing replica without locking the chunk (safety rule S13).
     FixWithoutLock,
     /// Injected bug: in the repair of an unreadable block, an unresponsive replica is assumed to lack it too (safety

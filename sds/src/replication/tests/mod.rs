@@ -12,6 +12,7 @@ use super::{
 
 mod busy_peers;
 mod damage;
+mod grants;
 mod invariants;
 mod large_resync;
 mod leases;

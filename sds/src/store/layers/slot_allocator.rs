@@ -40,6 +40,8 @@ pub(crate) struct SlotAllocator {
     /// lacks space (safety rule S4).
     reserved: BTreeMap<PgId, usize>,
     total_reserved: usize,
+    /// The slots held in advance for all PGs (see `grants`), in addition to the reserved ones.
+    pub(crate) granted: usize,
 }
 
 impl SlotAllocator {
@@ -60,11 +62,15 @@ impl SlotAllocator {
 
     /// Returns the number of allocatable 4 KiB slots for snapshot layers that no PG has reserved.
     pub(super) const fn unreserved(&self) -> usize {
-        self.count.saturating_sub(self.total_reserved)
+        self.count.saturating_sub(self.total_reserved + self.granted)
     }
 
-    /// Returns how many free 1 MiB units are needed to honour all reservations of 4 KiB slots plus `more` slots.
+    /// Returns how many free 1 MiB units are needed to honour all reservations and grants of slots, plus `more` slots.
     pub(crate) const fn units_needed(&self, more: usize) -> usize {
+        self.units_needed_without_grants(self.granted + more)
+    }
+
+    pub(crate) const fn units_needed_without_grants(&self, more: usize) -> usize {
         (self.total_reserved + more).saturating_sub(self.count).div_ceil(UNIT_BLOCKS)
     }
 

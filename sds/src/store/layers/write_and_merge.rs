@@ -139,7 +139,9 @@ impl Store {
     /// persisted.
     pub fn reserve_blocks(&mut self, pg: PgId, blocks: usize, keep: usize) -> bool {
         let more = self.packed.units_needed(blocks).saturating_sub(self.space.for_slots);
-        if (more > 0 && self.space.available() < more + keep) || self.is_metadata_full() {
+        let own = self.packed.units_needed_without_grants(blocks) - self.packed.units_needed_without_grants(0);
+        let takes_spare = own > 0 && self.space.available_with_grants() < own + keep;
+        if takes_spare || self.space.available() < more || self.is_metadata_full() {
             return false;
         }
         self.packed.reserve(pg, blocks);
@@ -157,6 +159,7 @@ impl Store {
     /// packed units.
     pub(in crate::store) const fn update_reserved_units(&mut self) {
         self.space.for_slots = self.packed.units_needed(0);
+        self.space.for_granted_slots = self.space.for_slots - self.packed.units_needed_without_grants(0);
     }
 
     /// Merges layers that `trees` treats as one, in up to `limit` chunk stacks after `after`. Returns the last stack

@@ -7,6 +7,7 @@ mod damaged_rows;
 mod format_and_open_refusals;
 mod full_file_system;
 mod golden_disk_format;
+mod grants;
 mod large_overwrites;
 mod paging;
 mod paging_workload;
@@ -65,17 +66,19 @@ pub(super) enum Bug {
     CopyWithoutMirror,
     SwitchWithBatchInFlight,
     JournalBeforeSync,
+    WriteOverPending,
     ForgetJournaledEnds,
     ForgetDamage,
     ReplayWithoutRow,
 }
 
-/// Paths of large overwrites, which the simulations must be shown to reach.
+/// Paths of large writes, which the simulations must be shown to reach.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Path {
     MoveInBase,
     MoveInLayer,
     WriteAhead,
+    FirstWriteAhead,
     MergeScattered,
     CompactScattered,
 }

@@ -8,8 +8,8 @@ use pflex_proto::ids::{ChunkId, PgId};
 use super::Worker;
 use crate::{
     checksummed_payload::Payload,
-    replication::{self, Body, Effect, Event, Sums},
-    store::{BlockRange, RowError},
+    replication::{self, Body, Effect, Event, Space, Sums},
+    store::{BlockRange, Grant, RowError},
     worker::{
         commands_and_reports::Report,
         io::{
@@ -124,6 +124,12 @@ impl Worker {
                 self.pgs.push(pg, Event::BlocksReserved { reservation, granted });
             }
             Effect::ReleaseBlocks { blocks } => self.store.release_blocks(pg, blocks.map(|blocks| blocks as usize)),
+            Effect::HoldGrant { id, space } => {
+                let granted = self.store.hold_grant(pg, to_store_grant(space));
+                self.pgs.push(pg, Event::GrantHeld { id, granted });
+            }
+            Effect::DrawGrant { space } => self.store.draw_grant(pg, to_store_grant(space)),
+            Effect::ReleaseGrant => self.store.release_grant(pg),
             Effect::Send(message) => {
                 if let Body::SumsRequest { chunk, .. } = message.body {
                     self.read_ahead_of_comparison(pg, chunk);
@@ -184,6 +190,10 @@ impl Worker {
         let Self { env, read_completions, store, pgs, heads, .. } = self;
         DiskReader { env, completions: read_completions, store, pgs, heads }
     }
+}
+
+const fn to_store_grant(space: Space) -> Grant {
+    Grant { units: space.chunks as usize, slots: space.blocks as usize }
 }
 
 #[cfg(test)]

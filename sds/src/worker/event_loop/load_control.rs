@@ -1,4 +1,4 @@
-//! Feeds flow control, progress reports and the pacer with what the event loop sees.
+//! Feeds flow control, progress reports, the pacer and the recall of grants with what the event loop sees.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use pflex_common::monotonic_and_log_time::MonotonicTime;
 use pflex_proto::internal_volume::is_internal;
 
 use super::Worker;
-use crate::{planted_bugs, worker::io::pending_requests::PendingRequest};
+use crate::{planted_bugs, replication::Event, worker::io::pending_requests::PendingRequest};
 
 impl Worker {
     /// Lets the connections read more data if the disk has caught up. Runs in every loop iteration.
@@ -44,5 +44,6 @@ impl Worker {
         let cluster_time = env.log_time.now(clock).map_or(clock.since_boot(), |time| Duration::from_millis(time.0));
         env.pacer.tick(now, cluster_time, self.resync.is_rescuing(now));
         self.remote_jobs.tick(connections, env.pacer.is_paused());
+        self.pgs.extend(store.grants_to_recall().map(|pg| (pg, Event::RecallGrant)));
     }
 }

@@ -411,14 +411,17 @@ impl Links {
             resync.record_sent(bytes);
         }
         let Some(connection) = connections.get_mut(id) else { return };
+        if wire::is_omitted(&message.body, connection.version) {
+            return;
+        }
+        let downgraded = wire::downgraded(message, connection.version);
+        let message = downgraded.as_ref().unwrap_or(message);
         if connection.version < wire::LAYERS_SINCE && wire::is_layered(&message.body) {
             // The peer is too old for snapshots. It gets no message, so it times out and is removed from the PG.
             return tracing::error!(peer = %message.to, pg = %message.pg, "cannot replicate a volume with snapshots: the peer runs a release without snapshot support; \
                  upgrade it");
         }
         let mut body = Vec::with_capacity(256);
-        let downgraded = wire::downgraded(message, connection.version);
-        let message = downgraded.as_ref().unwrap_or(message);
         let payload = wire::encode(message, &mut connection.trees, &mut body);
         let trace = if let Body::Write { write, .. } = &message.body { write.trace } else { None };
         connections.push_traced(id, (FrameKind::Replication, 0), trace, &Encoded(body), payload);

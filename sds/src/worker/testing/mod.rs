@@ -1,5 +1,6 @@
 //! A real data thread on an in-memory device, for tests of code that uses its handle.
 
+mod grants;
 mod large_pg;
 pub(super) mod many_chunks;
 pub(super) mod paged_device;

@@ -6,6 +6,7 @@
 
 mod client;
 mod faults;
+mod grants;
 mod invariants;
 mod linearizability;
 mod mdm;
@@ -23,6 +24,7 @@ mod world;
 mod zeros;
 
 use super::bugs::{Bug, PLANTED};
+use crate::replication::limits::GRANT_IDLE;
 use faults::{disk_rollback::run_with_disk_rollback, frozen_device::run_with_a_frozen_device};
 use invariants::Oracle;
 use world::{MS, World};
@@ -87,6 +89,23 @@ fn run_with_small_pages(seed: u64) -> Result<(u64, u64), String> {
     };
     let world = run_in(world.with_small_pages(seed), seed)?;
     Ok(world.small_pages.map_or((0, 0), |pages| pages.counts))
+}
+
+/// Runs one seed of one of the other scenarios with space granted in advance. Returns the number of writes that drew a
+/// chunk on a replica, and of those that drew blocks.
+fn run_with_grants(seed: u64) -> Result<(u64, u64), String> {
+    let world = match seed % 7 {
+        0 => World::new(seed, true),
+        1 => World::with_moves(seed),
+        2 => World::with_pg_split(seed),
+        3..=5 => World::with_layers(seed),
+        _ => World::new(seed, false),
+    };
+    let mut world = run_in(world.with_grants(), seed)?;
+    let idle = world.now + 2 * GRANT_IDLE.as_nanos() as u64;
+    world.run(idle, |world| world.check_no_grants().is_ok())?;
+    world.check_no_grants()?;
+    Ok(world.grants.map_or((0, 0), |grants| grants.drawn))
 }
 
 fn run_in(mut world: World, seed: u64) -> Result<World, String> {
@@ -287,6 +306,12 @@ fn lists_have_many_pages_and_no_seed_breaks_a_rule() {
 }
 
 #[test]
+fn space_is_granted_in_advance_and_no_seed_breaks_a_rule() {
+    let Totals { runs, counters: (chunks, blocks), is_default } = over_seeds(DEFAULT_RUNS / 5, run_with_grants);
+    assert!(!is_default || (chunks > runs * 10 && blocks > runs * 3), "{chunks}, {blocks} drawn in {runs} runs");
+}
+
+#[test]
 fn after_a_forced_promotion_the_old_replicas_are_stale() {
     let Totals { runs, counters: (promoted, partial), is_default } =
         over_seeds(DEFAULT_RUNS / 3, run_with_a_forced_promotion);
@@ -379,6 +404,11 @@ injected_bug_tests! { run_with_small_pages;
     s10_a_range_that_is_never_compared_is_noticed: SkipRestOfRange within 200,
     s10_a_forgotten_chunk_that_was_not_copied_is_noticed: ForgetSkippedChunks within 200,
     s10_a_write_missed_between_pages_is_noticed: ForgetDirtyDuringList within 200,
+}
+
+injected_bug_tests! { run_with_grants;
+    s4_an_overdrawn_grant_is_noticed: OverdrawGrant within 50,
+    s4_a_leaked_grant_is_noticed: KeepGrant within 50,
 }
 
 injected_bug_tests! { run_with_zeros;

@@ -259,6 +259,7 @@ impl World {
             true => stored.is_none_or(|stored| !stored.is_allocated(head.layer, extent)),
             false => stored.is_none(),
         };
+        let creates_chunk = creates_chunk || self.pretends_to_create();
         self.requests.insert((device, id), (client, pending, chunk));
         super::faults::media_errors::corrupt_before_request(self, device, pg, chunk);
         let event = match body.action {

@@ -8,6 +8,7 @@ use pflex_proto::ids::{ChunkId, DeviceId, Epoch, Incarnation, Member, PgId, PgIn
 
 use super::{
     client::Client,
+    grants::Grants,
     invariants::Oracle,
     linearizability::History,
     mdm::Mdm,
@@ -101,6 +102,7 @@ pub(super) struct World {
     /// The state of the zeroing workload, in simulations where clients zero chunks.
     pub(super) zeros: Option<Zeros>,
     pub(super) small_pages: Option<SmallPages>,
+    pub(super) grants: Option<Grants>,
     /// The volume with its snapshots and clones, in simulations that have them.
     pub(super) volumes: Option<Volumes>,
     /// The chunks that the simulation must still scrub, and how many times.
@@ -181,6 +183,7 @@ impl World {
             made: Vec::new(),
             zeros: None,
             small_pages: None,
+            grants: None,
             volumes: None,
             to_scrub: BTreeMap::new(),
             falsified: BTreeSet::new(),
@@ -289,6 +292,7 @@ impl World {
                 self.merge_some(device);
                 for pg in self.nodes[&device].pgs.keys().copied().collect::<Vec<_>>() {
                     super::faults::media_errors::scrub_sometimes(self, device, pg)?;
+                    self.recall_grant(device, pg)?;
                     // Derived from the simulated time, so that retry jitter does not consume random numbers.
                     let jitter = (self.now / MS % 65_521) as u16;
                     self.step(device, pg, Event::Tick { jitter })?;
@@ -409,6 +413,7 @@ impl World {
         pg: PgId,
         effect: Effect<Data>,
     ) -> Result<Option<Event<Data>>, String> {
+        let Some(effect) = self.execute_grant(device, pg, effect)? else { return Ok(None) };
         let mut delay = self.nodes[&device].disk_delay(self.now, &mut self.rng);
         if self.mdm.writeback && self.rng.percent(20) {
             delay += self.rng.below(60 * MS);
@@ -502,6 +507,7 @@ impl World {
                 let node = self.nodes.get_mut(&device).expect("known node");
                 node.stores.get_mut(&pg).expect("a replica has a store").reserved.clear();
             }
+            Effect::HoldGrant { .. } | Effect::DrawGrant { .. } | Effect::ReleaseGrant => unreachable!("done above"),
             Effect::Send(message) => self.send(device, message),
             Effect::Reply { request, outcome } => self.answer(device, pg, request, outcome)?,
             Effect::Propose(proposal) => {

@@ -25,7 +25,7 @@ use crate::{
     checksummed_payload::Payload,
     replication::{
         Body, ChunkEntry, ChunkRange, ClientKey, Extent, LeaseGrant, LeaseRequest, ListCursor, Message, OperationEntry,
-        OperationSnapshot, OrderedWrite, ReservationId, Round, Time, VerifiedChunk, WriteKind, limits,
+        OperationSnapshot, OrderedWrite, ReservationId, Round, Space, Time, VerifiedChunk, WriteKind, limits,
     },
 };
 
@@ -37,6 +37,9 @@ const SPARE_SINCE: u16 = 3;
 
 /// The first protocol version in which a primary requests a joiner's chunk list page by page.
 const PAGED_LISTS_SINCE: u16 = 6;
+
+/// The first protocol version in which a secondary holds space in advance.
+const GRANTS_SINCE: u16 = 7;
 
 /// Maximum number of a PG's writes with a block reservation: those waiting for one, those held, and those in flight.
 const MAX_RESERVATIONS: usize = 2 * limits::MAX_QUEUED + limits::MAX_IN_FLIGHT;
@@ -57,6 +60,11 @@ struct Encoder<'a> {
     pieces: Vec<Bytes>,
 }
 
+/// Returns whether `body` is optional and unknown to a peer with this protocol version, so that it is not sent.
+pub(crate) const fn is_omitted(body: &Body<Payload>, version: u16) -> bool {
+    version < GRANTS_SINCE && matches!(body, Body::HoldGrant { .. } | Body::GrantHeld { .. })
+}
+
 /// Returns what to send instead of `message` if a peer with this protocol version lacks one of its options.
 pub(crate) fn downgraded(message: &Message<Payload>, version: u16) -> Option<Message<Payload>> {
     let body = match message.body {
@@ -65,6 +73,12 @@ pub(crate) fn downgraded(message: &Message<Payload>, version: u16) -> Option<Mes
         }
         Body::JoinStart { round, paged: true } if version < PAGED_LISTS_SINCE => {
             Body::JoinStart { round, paged: false }
+        }
+        // Such a peer is a joiner, which holds no grant. The mark would give the write the encoding for layers.
+        Body::Write { round, previous, committed, ref write }
+            if version < LAYERS_SINCE && write.reservation == Some(ReservationId::GRANT) =>
+        {
+            Body::Write { round, previous, committed, write: OrderedWrite { reservation: None, ..write.clone() } }
         }
         _ => return None,
     };
@@ -144,6 +158,10 @@ impl Encoder<'_> {
             Body::KeepBlocks { round, wanted } => {
                 self.put(&35_u8).put(&round.0).list(wanted, |encoder, reservation| _ = encoder.put(&reservation.0))
             }
+            Body::HoldGrant { round, id, after, space } => {
+                self.put(&39_u8).put(&round.0).put(&id.0).put(after).put(&space.chunks).put(&space.blocks)
+            }
+            Body::GrantHeld { round, id, granted } => self.put(&40_u8).put(&round.0).put(&id.0).put(granted),
             Body::Unreserve { round, chunk } => self.put(&27_u8).put(&round.0).put(chunk),
             Body::Verify { round, scrub, chunk, tree: _ } => self.put(&28_u8).put(&round.0).put(&scrub.0).put(chunk),
             Body::Verified { round, scrub, chunk, verified } => {
@@ -342,6 +360,13 @@ impl Decoder<'_> {
                 round: self.round()?,
                 wanted: self.list(MAX_RESERVATIONS, |decoder| Ok(ReservationId(decoder.get()?)))?,
             },
+            39 => Body::HoldGrant {
+                round: self.round()?,
+                id: self.round()?,
+                after: self.get()?,
+                space: Space { chunks: self.get()?, blocks: self.get()? },
+            },
+            40 => Body::GrantHeld { round: self.round()?, id: self.round()?, granted: self.get()? },
             other => return Err(CodecError::BadTag { what: "replication message", value: other.into() }),
         };
         Ok(Message { from, to, pg, epoch, body })

@@ -164,13 +164,26 @@ fn paging_bodies() -> Vec<Body<Payload>> {
     ]
 }
 
+fn grant_bodies() -> Vec<Body<Payload>> {
+    let (round, id) = (Round(7), Round(8));
+    let Body::Write { previous, committed, write, .. } = bodies().swap_remove(0) else { panic!("it is the first one") };
+    let write = OrderedWrite { reservation: Some(ReservationId::GRANT), ..write };
+    vec![
+        Body::Write { round: Round(5), previous, committed, write },
+        Body::HoldGrant { round, id, after: Sequence(9), space: Space { chunks: 4, blocks: 1024 } },
+        Body::GrantHeld { round, id, granted: true },
+    ]
+}
+
 fn message(body: Body<Payload>) -> Message<Payload> {
     Message { from: member(1), to: member(2), pg: PgId::default(), epoch: Epoch(3), body }
 }
 
 #[test]
 fn every_message_arrives_as_sent_and_no_prefix_of_it_is_a_message() {
-    for message in bodies().into_iter().chain(layered_bodies()).chain(paging_bodies()).map(message) {
+    for message in
+        bodies().into_iter().chain(layered_bodies()).chain(paging_bodies()).chain(grant_bodies()).map(message)
+    {
         let (mut bytes, mut trees) = (Vec::new(), LastTrees::default());
         let payload = encode(&message, &mut trees, &mut bytes);
         let decode = |bytes: &[u8], payload| decode(bytes, payload, &mut LastTrees::default());
@@ -229,6 +242,14 @@ fn a_joiner_of_an_older_release_is_asked_for_its_whole_list() {
     let start = |paged| message(Body::JoinStart { round: Round(7), paged });
     assert_eq!(downgraded(&start(true), 5), Some(start(false)));
     assert_eq!(downgraded(&start(true), 6), None);
+}
+
+#[test]
+fn an_older_release_is_not_asked_for_a_grant() {
+    let omitted = |version| grant_bodies().iter().map(|body| is_omitted(body, version)).collect::<Vec<_>>();
+    assert_eq!([omitted(6), omitted(7)], [[false, true, true], [false; 3]]);
+    let granted = message(grant_bodies().swap_remove(0));
+    assert_eq!(downgraded(&granted, 3), Some(message(bodies().swap_remove(0))));
 }
 
 #[test]

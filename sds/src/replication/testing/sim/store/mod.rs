@@ -11,7 +11,7 @@ use pflex_proto::layer_tree::{Tree, View};
 use super::rng::Rng;
 use crate::replication::{
     BlockRun, ChunkDelta, ChunkEntry, ChunkRange, Effect, EffectTicket, Extent, ListCursor, OrderedWrite, Recovered,
-    RunContent, VersionPage, WriteKind, operations::OperationTable, testing::bugs::Bug,
+    RunContent, Space, VersionPage, WriteKind, operations::OperationTable, testing::bugs::Bug,
 };
 use layers::{Layers, blocks_of, stack_of};
 
@@ -63,6 +63,9 @@ pub(super) struct PgStore {
     /// The blocks that the simulated store has reserved space for; `taken` are those released for the next write.
     pub(super) reserved_slots: u32,
     pub(super) taken: u32,
+    /// The space held in advance; `drawn` is what was released from it for the next write.
+    pub(super) granted: Space,
+    pub(super) drawn: Space,
     /// The ticket of the first store change that failed; neither it nor later ones are executed.
     pub(super) failed: Option<EffectTicket>,
     /// The PG's configuration row is on disk. Without it, the data is a partly deleted replica (safety rule S19).
@@ -293,7 +296,7 @@ impl PgStore {
         }
         self.applied = self.durable.clone();
         self.reserved.clear();
-        (self.reserved_slots, self.taken) = (0, 0);
+        (self.reserved_slots, self.taken, self.granted) = (0, 0, Space::NONE);
         self.failed = None;
     }
 
