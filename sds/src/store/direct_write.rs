@@ -2,7 +2,8 @@
 //! record journaled, without the data (S13).
 //!
 //! A chunk's records reach the journal in call order, so its later changes wait behind a direct write. One that has
-//! fresh slots writes its data meanwhile; otherwise sequential writes would wait for a sync each.
+//! fresh slots, or blocks that were never written, writes its data meanwhile; otherwise sequential writes would wait
+//! for a sync each.
 
 use std::collections::BTreeMap;
 
@@ -13,9 +14,12 @@ use super::tests::{Bug, Path, is_injected, reach};
 use super::{
     Store,
     block_bitmap::BlockSet,
-    journal::{record::UnitId, ring_format_and_scan::Ring},
+    journal::{
+        record::{Record, UnitId},
+        ring_format_and_scan::Ring,
+    },
     layers::{BlockSlot, extent_map::Extent},
-    types::{Lane, Ticket},
+    types::{BlockRange, Lane, Ticket},
     write_pipeline::{Event, Work},
 };
 use crate::device::{Op, Outcome};
@@ -55,7 +59,7 @@ impl DirectWrites {
 impl Store {
     /// Passes a change that has journal space on to the journal, after its direct write if it has one.
     pub(super) fn dispatch_in_order(&mut self, work: Work) {
-        if let Some(to) = work.record.fresh_extents() {
+        if let Some(to) = work.record.fresh_extents().or_else(|| Some(vec![self.unwritten_extent(&work)?])) {
             self.write_directly(&work, to);
         }
         if work.record.kind.is_chunk_change()
@@ -117,26 +121,37 @@ impl Store {
     fn extent_in_own_unit(&mut self, work: &Work) -> Option<Extent> {
         let record = &work.record;
         let range = record.large_run()?.blocks;
-        let of = |unit: UnitId| Extent { first: BlockSlot { unit, at: range.first() as u8 }, count: range.count() };
-        let chunk = self.chunks.cache.get(&record.chunk)?;
-        if range.is_whole() {
-            // No durable metadata references a unit allocated for this change, so a direct write to it is safe.
-            return record.unit.or_else(|| self.space.allocate_optional()).map(of);
+        if !range.is_whole() {
+            return self.unwritten_extent(work);
         }
+        // No durable metadata references a unit allocated for this change, so a direct write to it is safe.
+        record.unit.or_else(|| self.space.allocate_optional()).map(|unit| extent_at(unit, range))
+    }
+
+    /// Returns the place in its chunk's unit of a large write to a part of layer 0, if neither the durable state nor an
+    /// earlier change has anything there. Those changes then need not be durable first.
+    fn unwritten_extent(&mut self, work: &Work) -> Option<Extent> {
+        let record = &work.record;
+        let range = record.large_run().map(|run| run.blocks).filter(|range| !range.is_whole())?;
+        let chunk = self.chunks.cache.get(&record.chunk)?;
         let blocks = BlockSet::from_range(range);
         #[cfg(test)]
         if is_injected(Bug::OverwriteReferenced) {
-            return chunk.stable.unit.map(of);
+            return chunk.stable.unit.map(|unit| extent_at(unit, range));
         }
-        let has_earlier = chunk.pending.front().is_some_and(|pending| pending.ticket < work.ticket);
-        if has_earlier || chunk.stable.written.intersects(&blocks) {
+        let earlier = || chunk.pending.iter().take_while(|pending| pending.ticket < work.ticket).map(|it| &it.record);
+        if chunk.stable.written.intersects(&blocks) || earlier().any(|earlier| may_affect(earlier, &blocks)) {
             return None;
         }
-        let unit = chunk.stable.unit.or(record.unit)?;
+        let unit = chunk.stable.unit.or_else(|| earlier().find_map(|earlier| earlier.unit)).or(record.unit)?;
+        #[cfg(test)]
+        if earlier().next().is_some() {
+            reach(Path::FirstWriteAhead);
+        }
         // Zeroed blocks could be written directly, unless an earlier read or the checkpoint still accesses them.
         let busy = self.checkpoint.is_writing(unit, &blocks)
             || self.readers.is_pinned(unit, Some(&blocks), &self.awaits_readers);
-        (!busy).then(|| of(unit))
+        (!busy).then(|| extent_at(unit, range))
     }
 
     /// Starts a data sync if one is needed and none is in flight. It covers all writes completed before it starts.
@@ -196,4 +211,16 @@ impl Store {
             self.dispatch(work);
         }
     }
+}
+
+fn extent_at(unit: UnitId, range: BlockRange) -> Extent {
+    Extent { first: BlockSlot { unit, at: range.first() as u8 }, count: range.count() }
+}
+
+/// Whether a change touches these blocks of layer 0, or may take layer 0 out of its unit.
+fn may_affect(record: &Record, blocks: &BlockSet) -> bool {
+    let overlaps = record.runs.iter().any(|run| BlockSet::from_range(run.blocks).intersects(blocks));
+    #[cfg(test)]
+    let overlaps = overlaps && !is_injected(Bug::WriteOverPending);
+    overlaps || record.drops_content() || record.moved.is_some() || record.merges_base_layer()
 }

@@ -22,6 +22,7 @@ struct CountingDevice {
     memory: Arc<MemoryDevice>,
     written_bytes: AtomicUsize,
     reads: AtomicUsize,
+    syncs: AtomicUsize,
 }
 
 impl Device for CountingDevice {
@@ -38,6 +39,7 @@ impl Device for CountingDevice {
         };
         self.written_bytes.fetch_add(bytes, Relaxed);
         self.reads.fetch_add(usize::from(matches!(op, Op::Read { .. })), Relaxed);
+        self.syncs.fetch_add(usize::from(matches!(op, Op::Sync)), Relaxed);
         self.memory.submit(op, done);
     }
 }
@@ -57,7 +59,7 @@ struct Volume {
 impl Volume {
     fn new(layout: Layout, has_snapshot: bool) -> Self {
         let (memory, meta) = layout.format(UNITS);
-        let device = Arc::new(CountingDevice { memory, written_bytes: 0.into(), reads: 0.into() });
+        let device = Arc::new(CountingDevice { memory, written_bytes: 0.into(), reads: 0.into(), syncs: 0.into() });
         let (store, _) = Store::open(device.clone(), meta.clone(), CONFIG).unwrap();
         let chunks = if has_snapshot { FULL / 2 } else { FULL };
         let (tags, random) = (vec![vec![0; WHOLE.into()]; chunks as usize], ChaCha8Rng::seed_from_u64(1));
@@ -170,6 +172,30 @@ fn large_overwrites_are_written_once() {
 #[test]
 fn large_rewrites_after_a_snapshot_are_written_once() {
     assert_written_once(true);
+}
+
+#[test]
+fn concurrent_first_writes_to_a_chunk_are_written_once_and_share_a_sync() {
+    for (layout, count) in [(Layout::Device, 16), (Layout::Device, 25), (Layout::Device, 128), (Layout::Server, 32)] {
+        let (memory, meta) = layout.format(4);
+        let device = Arc::new(CountingDevice { memory, written_bytes: 0.into(), reads: 0.into(), syncs: 0.into() });
+        let (mut store, _) = Store::open(device.clone(), meta.clone(), CONFIG).unwrap();
+        let (bytes, syncs) = (device.written_bytes.load(Relaxed), device.syncs.load(Relaxed));
+        let mut expected = vec![0; WHOLE.into()];
+        for nth in 0..WHOLE / count {
+            let tag = u32::from(nth) + 1;
+            store.apply(write(pg(0), chunk(0), tag.into(), run(nth * count, count, tag))).unwrap();
+            expected[(nth * count).into()..][..count.into()].fill(tag);
+        }
+        settle(&mut store);
+        let syncs = device.syncs.load(Relaxed) - syncs;
+        close(store).unwrap();
+        let data_bytes = range(0, WHOLE / count * count).bytes();
+        let cost = (device.written_bytes.load(Relaxed) - bytes) as f64 / data_bytes as f64;
+        assert!(cost < 1.15 && syncs <= 2, "{layout:?}, {count} blocks: {cost:.2} bytes for a byte, {syncs} syncs");
+        let (mut store, _) = Store::open(device, meta, CONFIG).unwrap();
+        assert_eq!(tags(&read_now(&mut store, chunk(0), BlockRange::WHOLE).unwrap().data), expected);
+    }
 }
 
 #[test]

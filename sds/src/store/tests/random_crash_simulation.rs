@@ -77,6 +77,8 @@ pub(super) struct World {
     /// The crash simulation is to cut the power in the middle of a PG split.
     crash_in_split: bool,
     splits: u64,
+    /// Most changes are large writes to a part of a chunk, and chunks are often emptied.
+    fills: bool,
 }
 
 const MAX_PGS: u32 = 16;
@@ -89,6 +91,11 @@ impl World {
     /// Returns a self-contained device with room for large overwrites.
     fn roomy(seed: u64) -> Self {
         Self::with_units(Layout::seed_of_device(seed), None, CHUNKS as u32 + 5)
+    }
+
+    /// Returns a device whose workload has many concurrent first writes to one chunk.
+    fn filling(seed: u64) -> Self {
+        Self { fills: true, ..Self::with_units(seed, None, CHUNKS as u32 + 5) }
     }
 
     fn with_units(seed: u64, durability_bug: Option<DurabilityBug>, units: u32) -> Self {
@@ -113,6 +120,7 @@ impl World {
             pg_count: 2,
             crash_in_split: false,
             splits: 0,
+            fills: false,
         };
         world.set_manual();
         world
@@ -252,14 +260,19 @@ impl World {
     }
 
     fn any_run(&mut self) -> (Run, u32) {
-        let range = self.any_range();
+        let mut range = self.any_range();
+        if self.fills && range.is_whole() {
+            return (Run::zeros(range), 0);
+        } else if self.fills && range.count() > 1 {
+            range = super::range(self.random.random_range(0..28) * 8, self.random.random_range(16..=32));
+        }
         self.tag += 1;
         let tag = if self.random.random_ratio(1, 6) { 0 } else { self.tag };
         (run(range.first(), range.count(), tag), tag)
     }
 
     fn change(&mut self) {
-        let id = chunk(self.random.random_range(0..CHUNKS));
+        let id = chunk(self.random.random_range(0..if self.fills { 3 } else { CHUNKS }));
         let pg_id = self.pg_of(id);
         let mut image = self.histories[&id].now().clone();
         let (run, tag) = self.any_run();
@@ -465,6 +478,15 @@ fn a_crash_at_any_point_of_large_overwrites_loses_nothing() {
     assert_reached(&[Path::MoveInBase, Path::WriteAhead]);
     let bugs = [Bug::JournalBeforeSync, Bug::ForgetJournaledEnds];
     assert_bugs_detected(20, &bugs, |seed| simulate_in(World::roomy(seed)));
+}
+
+#[test]
+fn a_crash_at_any_point_of_concurrent_first_writes_loses_nothing() {
+    for seed in seeds(6) {
+        assert!(panic::catch_unwind(|| simulate_in(World::filling(seed))).is_ok(), "PFLEX_SEED={seed} fails");
+    }
+    assert_reached(&[Path::FirstWriteAhead]);
+    assert_bugs_detected(20, &[Bug::WriteOverPending], |seed| simulate_in(World::filling(seed)));
 }
 
 /// Asserts that some seed detects each kind of false disk acknowledgement and each injected bug.
