@@ -111,7 +111,8 @@ fn a_status_that_trusts_open_ports_is_caught() {
         ..options(&scratch)
     };
     let failures = run(&options).failures.concat();
-    for view in ["status: missed that mdm", "why: missed that mdm", "the console: missed that mdm", "the guards: "] {
+    let guards = "the guards: they allow the removal";
+    for view in ["status: missed that mdm", "why: missed that mdm", "the console: missed that mdm", guards] {
         assert!(failures.contains(view), "{view}: {failures}");
     }
 }

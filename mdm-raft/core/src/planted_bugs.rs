@@ -18,7 +18,7 @@ pub(crate) fn forgets_outcome(state: &State, outcome: &Outcome) -> bool {
         && state.newest_leadership().is_some_and(|leadership| Revision(outcome.revision) < leadership.from)
 }
 
-/// `tcp-probe`: a member counts as up if its Raft port accepts a connection.
+/// `tcp-probe`: a member counts as up unless its Raft port refuses connections.
 pub fn trusts_open_ports() -> bool {
     *ACTIVE == "tcp-probe"
 }

@@ -53,7 +53,7 @@ impl BlockedIoWatch {
                         "violation of truth: operation {index} is blocked, and no finding names that"
                     ));
                 }
-                suspect = blocked.filter(|_| run(&access, "status").is_ok_and(|(_, status)| hides_blocked_io(&status)));
+                suspect = blocked.filter(|_| run(&access, "status").is_ok_and(|status| hides_blocked_io(&status)));
             }
             None
         };

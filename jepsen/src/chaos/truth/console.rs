@@ -46,7 +46,7 @@ impl Console {
         let (status, body) = get(self.address, "/api/v1/status", &format!("Authorization: Bearer {key}\r\n"))?;
         // The first call has no API key, and a restore of the MDMs loses it.
         if status == 401 {
-            let (_, created) = run(access, &format!("key create truth-{} --role monitor", seed_from_clock()))?;
+            let created = run(access, &format!("key create truth-{} --role monitor", seed_from_clock()))?;
             created["key"].as_str().unwrap_or_default().clone_into(&mut key);
         }
         serde_json::from_str(&body).ok().filter(|_| status == 200).ok_or_else(|| format!("it answers {status}: {body}"))

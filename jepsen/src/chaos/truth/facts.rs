@@ -6,6 +6,9 @@ use std::net::SocketAddr;
 
 use serde_json::Value;
 
+/// The exit status of a command that a guard has refused.
+const EXIT_REFUSED: i32 = 4;
+
 /// Each process, and whether it is down.
 #[derive(Default)]
 pub(super) struct Facts {
@@ -21,7 +24,7 @@ impl Facts {
     }
 
     /// Whether a quorum would be left without one of the healthy MDMs.
-    pub(super) fn survives_a_removal(&self) -> bool {
+    fn survives_a_removal(&self) -> bool {
         2 * down(&self.mdms) + 1 < self.mdms.len()
     }
 
@@ -81,9 +84,25 @@ impl Facts {
         self.judge_health(health == Some(0))
     }
 
+    /// Judges the dry run of removing a healthy MDM. A refusal counts only if it names the MDMs that are down.
+    pub(super) fn judge_removal(&self, status: i32, message: &str) -> Result<(), String> {
+        let names_the_cause = || self.down_mdms().all(|id| message.contains(&format!("MDM {id} (unreachable)")));
+        match status {
+            0 if self.survives_a_removal() => Ok(()),
+            0 => Err("they allow the removal of an MDM that the quorum needs".to_owned()),
+            _ if !self.has_quorum() => Ok(()),
+            EXIT_REFUSED if !self.survives_a_removal() && names_the_cause() => Ok(()),
+            _ => Err(format!("the dry run of removing a healthy MDM exits with {status}: {}", message.trim())),
+        }
+    }
+
     pub(super) fn judge_upgrade_check(&self, checks: &Value) -> Result<(), String> {
         let blocks = |check| row(checks, "check", check).map(|row| row["verdict"] == "blocks");
         agree("the quorum forbids an upgrade", down(&self.mdms) > 0, blocks("quorum")?)?;
+        // An MDM that lags blocks an upgrade too.
+        let detail = row(checks, "check", "quorum")?["detail"].as_str().unwrap_or_default();
+        let is_named = self.down_mdms().any(|id| detail.starts_with(&format!("mdm{id} is unreachable")));
+        agree("an unreachable MDM forbids an upgrade", down(&self.mdms) > 0, is_named)?;
         if down(&self.servers) > 0 {
             agree("a server forbids an upgrade", true, blocks("processes")?)?;
         }
@@ -92,6 +111,10 @@ impl Facts {
 
     fn judge_health(&self, is_ok: bool) -> Result<(), String> {
         if down(&self.mdms) + down(&self.servers) > 0 { agree("the cluster is hurt", true, !is_ok) } else { Ok(()) }
+    }
+
+    fn down_mdms(&self) -> impl Iterator<Item = u64> {
+        self.mdms.iter().filter(|(_, is_down)| *is_down).map(|(id, _)| *id)
     }
 
     /// Returns each MDM and server with the code and the object of the finding that says it is down.
@@ -140,6 +163,18 @@ mod tests {
         assert_eq!(facts(0).judge_findings(&status("degraded")).unwrap_err(), "false alarm that mdm 1 is down");
         assert_eq!(facts(2).judge_findings(&status("degraded")).unwrap_err(), "missed that mdm 2 is down");
         assert!(facts(0).judge_findings(&Value::Null).is_err(), "silence is no agreement");
+    }
+
+    #[test]
+    fn a_guard_must_refuse_for_the_right_reason() {
+        let (right, wrong) = ("restart or replace MDM 1 (unreachable) first", "MDM 3 is still being added");
+        let removals = [(0, 0, ""), (1, 4, right), (2, 6, ""), (0, 4, wrong), (1, 4, wrong), (1, 0, ""), (2, 0, "")];
+        let accepted = removals.map(|(down, status, message)| facts(down).judge_removal(status, message).is_ok());
+        assert_eq!(accepted, [true, true, true, false, false, false, false]);
+
+        let checks = |detail| json!([{"check": "quorum", "verdict": "blocks", "detail": detail}]);
+        let details = ["mdm1 is unreachable; start it", "mdm1 is catching up", "mdm2 is unreachable; start it"];
+        assert_eq!(details.map(|detail| facts(1).judge_upgrade_check(&checks(detail)).is_ok()), [true, false, false]);
     }
 
     #[test]

@@ -20,7 +20,7 @@ pub(in crate::chaos) struct Interruption {
 impl Interruption {
     pub(in crate::chaos) fn prepare(access: &Access, code: &'static str, object: String) -> Result<Self, String> {
         let after = until_deadline(|| {
-            let events = run(access, EVENTS)?.1;
+            let events = run(access, EVENTS)?;
             Ok(events.as_array().ok_or("no answer")?.iter().filter_map(|it| it["revision"].as_u64()).max())
         })?;
         Ok(Self { code, object, after: after.unwrap_or_default() })
@@ -28,7 +28,7 @@ impl Interruption {
 
     /// Waits until the finding and a new event exist, or until the finding is gone.
     pub(in crate::chaos) fn expect(&self, access: &Access, is_interrupted: bool) -> Result<(), String> {
-        until_deadline(|| self.judge(&run(access, "status")?.1, &run(access, EVENTS)?.1, is_interrupted))
+        until_deadline(|| self.judge(&run(access, "status")?, &run(access, EVENTS)?, is_interrupted))
     }
 
     fn judge(&self, status: &Value, events: &Value, is_interrupted: bool) -> Result<(), String> {

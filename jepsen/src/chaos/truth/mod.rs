@@ -11,6 +11,7 @@ mod hosts;
 use std::{
     io::{self, Read as _, Write as _},
     net::{SocketAddr, TcpStream},
+    process::Output,
     thread,
     time::{Duration, Instant},
 };
@@ -30,14 +31,12 @@ use crate::{
 const DEADLINE: Duration = Duration::from_secs(25);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const HTTP_TIMEOUT: Duration = Duration::from_secs(10);
-/// The exit status of a command that a guard has refused.
-const EXIT_REFUSED: i32 = 4;
 
 type View = fn(&Truth, &Facts) -> Result<(), String>;
 
 const VIEWS: [(&str, View); 5] = [
-    ("status", |truth, facts| facts.judge_status(&run(&truth.access, "status")?.1)),
-    ("why", |truth, facts| facts.judge_why(&run(&truth.access, "why cluster")?.1[0])),
+    ("status", |truth, facts| facts.judge_status(&run(&truth.access, "status")?)),
+    ("why", |truth, facts| facts.judge_why(&run(&truth.access, "why cluster")?[0])),
     ("the guards", Truth::guards),
     ("the metrics", Truth::metrics),
     ("the console", |truth, facts| {
@@ -82,30 +81,26 @@ impl Truth {
 
     fn wait_for(&self, view: View, facts: &Facts) -> Result<(), String> {
         self.access.enter_network().map_err(|error| error.to_string())?;
-        let started = Instant::now();
+        let (started, mut errors) = (Instant::now(), Vec::new());
         loop {
             let is_last = started.elapsed() >= DEADLINE || is_interrupted();
-            match view(self, facts) {
-                Err(_) if !is_last => thread::sleep(POLL_INTERVAL),
-                result => return result,
+            let Err(last) = view(self, facts) else { return Ok(()) };
+            if is_last {
+                return Err(summary(&errors, last));
             }
+            errors.push(last);
+            thread::sleep(POLL_INTERVAL);
         }
     }
 
     fn guards(&self, facts: &Facts) -> Result<(), String> {
         let (healthy, _) = facts.mdms.iter().find(|(_, is_down)| !is_down).ok_or("no MDM runs")?;
-        let (removal, _) = run(&self.access, &format!("mdm remove {healthy} --dry-run"))?;
-        let is_right = match facts.survives_a_removal() {
-            _ if !facts.has_quorum() => {
-                return if removal == 0 { Err("a removal passes without a quorum".to_owned()) } else { Ok(()) };
-            }
-            true => removal == 0,
-            false => removal == EXIT_REFUSED,
-        };
-        if !is_right {
-            return Err(format!("the dry run of removing the healthy MDM {healthy} exits with {removal}"));
+        let removal = output(&self.access, &format!("mdm remove {healthy} --dry-run"))?;
+        facts.judge_removal(removal.status.code().unwrap_or(-1), &String::from_utf8_lossy(&removal.stderr))?;
+        if !facts.has_quorum() {
+            return Ok(());
         }
-        facts.judge_upgrade_check(&run(&self.access, "cluster upgrade-check")?.1)
+        facts.judge_upgrade_check(&run(&self.access, "cluster upgrade-check")?)
     }
 
     fn metrics(&self, facts: &Facts) -> Result<(), String> {
@@ -117,11 +112,22 @@ impl Truth {
     }
 }
 
-/// Runs a command, and returns its exit status and its JSON. A failing command may print JSON too.
-fn run(access: &Access, words: &str) -> Result<(i32, Value), String> {
+/// Names a view's most frequent error first, because its last answer may just have timed out.
+fn summary(earlier: &[String], last: String) -> String {
+    match earlier.iter().max_by_key(|error| earlier.iter().filter(|other| other == error).count()) {
+        Some(usual) if *usual != last => format!("{usual} (finally: {last})"),
+        Some(_) | None => last,
+    }
+}
+
+/// Runs a command, and returns its JSON. A failing command may print JSON too.
+fn run(access: &Access, words: &str) -> Result<Value, String> {
+    Ok(serde_json::from_slice(&output(access, words)?.stdout).unwrap_or_default())
+}
+
+fn output(access: &Access, words: &str) -> Result<Output, String> {
     let output = access.command().args(words.split_whitespace()).args(["-o", "json", "--timeout", "5s"]).output();
-    let output = output.map_err(|error| format!("run pflex {words}: {error}"))?;
-    Ok((output.status.code().unwrap_or(-1), serde_json::from_slice(&output.stdout).unwrap_or_default()))
+    output.map_err(|error| format!("run pflex {words}: {error}"))
 }
 
 /// Returns the status and the body of a page. Each line of `headers` ends with CRLF.

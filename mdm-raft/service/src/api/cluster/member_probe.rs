@@ -36,16 +36,19 @@ impl Api {
     /// Returns the Raft group's state, with what this MDM can find out at once by asking.
     pub(in crate::api) async fn probed_quorum(&self) -> Quorum {
         let quorum = self.group().quorum();
-        if quorum.is_leaders_view() { self.probe_as_leader(quorum).await } else { self.probe_as_follower(quorum).await }
+        let quorum = match quorum.is_leaders_view() {
+            true => self.probe_as_leader(quorum).await,
+            false => self.probe_as_follower(quorum).await,
+        };
+        #[cfg(feature = "planted-bugs")]
+        let quorum = trust_open_ports(quorum).await;
+        quorum
     }
 
     /// A refused connection reveals a dead member seconds before its silence does. An accepted one proves nothing.
     async fn probe_as_leader(&self, before: Quorum) -> Quorum {
         let others = || before.members.iter().filter(|member| member.id != before.viewer && !member.is_down());
-        let probes = others().map(|member| async {
-            let error = connect(&member.node.raft_address).await.err()?;
-            (error.kind() == io::ErrorKind::ConnectionRefused).then_some(member.id)
-        });
+        let probes = others().map(|member| async { refuses_connections(&member.node).await.then_some(member.id) });
         let dead: BTreeSet<_> = join_all(probes).await.into_iter().flatten().collect();
         let unknown: BTreeSet<_> =
             others().filter(|it| !it.is_up() && !dead.contains(&it.id)).map(|it| it.id).collect();
@@ -56,10 +59,6 @@ impl Api {
         for member in &mut quorum.members {
             if dead.contains(&member.id) {
                 member.state = MemberState::Unreachable;
-            }
-            #[cfg(feature = "planted-bugs")]
-            if pflex_mdm_core::planted_bugs::trusts_open_ports() && connect(&member.node.raft_address).await.is_ok() {
-                member.state = MemberState::Up;
             }
         }
         quorum
@@ -112,6 +111,13 @@ impl Api {
         needed: usize,
         refusal: &str,
     ) -> Result<BTreeSet<MdmId>, Status> {
+        #[cfg(feature = "planted-bugs")]
+        if pflex_mdm_core::planted_bugs::trusts_open_ports() {
+            let quorum = trust_open_ports(self.group().quorum()).await;
+            if ids.iter().all(|id| quorum.member(*id).is_some_and(|member| member.is_up())) {
+                return Ok(ids.clone());
+            }
+        }
         let live = self.group().confirm_members(ids, needed).await;
         if live.len() >= needed {
             return Ok(live);
@@ -190,4 +196,20 @@ impl Api {
 pub(super) async fn connect(address: &str) -> io::Result<()> {
     let endpoint: Endpoint = address.parse().map_err(io::Error::other)?;
     tokio::time::timeout(CONNECT_TIMEOUT, endpoint.connect()).await?.map(drop)
+}
+
+async fn refuses_connections(node: &MdmNode) -> bool {
+    connect(&node.raft_address).await.is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
+}
+
+/// The planted bug `tcp-probe`. A timeout counts as an open port too: a frozen process accepts nothing, so the probes
+/// themselves fill its listen backlog, which would end the bug after 128 of them.
+#[cfg(feature = "planted-bugs")]
+async fn trust_open_ports(mut quorum: Quorum) -> Quorum {
+    for member in &mut quorum.members {
+        if pflex_mdm_core::planted_bugs::trusts_open_ports() && !refuses_connections(&member.node).await {
+            member.state = MemberState::Up;
+        }
+    }
+    quorum
 }
