@@ -44,7 +44,8 @@ type AppendResult = RpcResult<openraft::raft::AppendResult<TypeConfig>>;
 
 /// The window of Raft append requests that the peer has not answered yet, oldest first.
 struct InFlight {
-    sent: Mutex<VecDeque<Instant>>,
+    /// When each was sent, and whether it has entries.
+    sent: Mutex<VecDeque<(Instant, bool)>>,
     slots: Semaphore,
     /// Cancelled when the response stream is dropped. HTTP/2 would keep the request stream running, and openraft starts
     /// a new stream only after this one has released the log reader.
@@ -67,28 +68,27 @@ impl InFlight {
         }
     }
 
-    fn sent(&self) {
-        self.queue().push_back(Instant::now());
+    fn sent(&self, rpc: &AppendEntriesRequest<TypeConfig>) {
+        self.queue().push_back((Instant::now(), !rpc.entries.is_empty()));
     }
 
-    fn answered(&self) {
-        if self.queue().pop_front().is_some() {
-            self.slots.add_permits(1);
-        }
+    /// Frees the slot of the oldest request, and returns its record.
+    fn answered(&self) -> Option<(Instant, bool)> {
+        self.queue().pop_front().inspect(|_| self.slots.add_permits(1))
     }
 
     /// Returns the age of the oldest Raft append request that the peer has not answered.
     fn oldest(&self) -> Option<Duration> {
-        self.queue().front().map(Instant::elapsed)
+        self.queue().front().map(|(sent, _)| sent.elapsed())
     }
 
-    fn queue(&self) -> MutexGuard<'_, VecDeque<Instant>> {
+    fn queue(&self) -> MutexGuard<'_, VecDeque<(Instant, bool)>> {
         self.sent.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// Streams `input` to the peer and returns its responses in order. They end after an error, a conflict or a higher
-/// vote.
+/// vote. `deadline` applies until the peer has missed it.
 pub(super) async fn append<S>(peer: &Peer, mut input: S, deadline: Duration) -> RpcResult<BoxStream<'_, AppendResult>>
 where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
@@ -101,7 +101,7 @@ where
     let close_guard = in_flight.closed.clone().drop_guard();
     let requests = requests(peer.ends().clone(), input, in_flight.clone(), peer.fault_injector().clone());
     let call = |mut client: Client| async move { client.append_stream(requests).await };
-    let replies = peer.call(RPCTypes::AppendEntries, deadline, call).await?;
+    let replies = peer.call(RPCTypes::AppendEntries, peer.deadline_growth().apply(deadline), call).await?;
     let mut timeout_checks = tokio::time::interval(deadline / CHECKS_PER_DEADLINE);
     timeout_checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let answers = Responses { peer, replies, in_flight, timeout_checks, deadline, _close_on_drop: close_guard };
@@ -129,7 +129,6 @@ where
             let next = async {
                 in_flight.acquire_slot().await;
                 let rpc = input.next().await?;
-                in_flight.sent();
                 // Do not delay the first request, which is a heartbeat or probe.
                 let may_wait = rpc.entries.is_empty() && ends.is_none();
                 if may_wait && let Ok(Some(later)) = tokio::time::timeout(NOTICE_WAIT, input.next()).await {
@@ -138,6 +137,7 @@ where
                 Some(rpc)
             };
             let rpc = in_flight.closed.run_until_cancelled(next).await??;
+            in_flight.sent(&rpc);
             if fault_injector.is_partitioned() {
                 return None;
             }
@@ -174,7 +174,9 @@ impl Responses<'_> {
                 biased;
                 reply = self.replies.message() => return match reply {
                     Ok(Some(reply)) => {
-                        self.in_flight.answered();
+                        if let Some((sent, had_entries)) = self.in_flight.answered() {
+                            self.peer.deadline_growth().record_answer(had_entries, sent.elapsed(), self.deadline);
+                        }
                         Some(if self.peer.fault_injector().is_partitioned() { Err(Peer::partition_error()) } else { self.answer(reply) })
                     }
                     Ok(None) => None,
@@ -184,8 +186,9 @@ impl Responses<'_> {
                     if self.peer.fault_injector().is_partitioned() {
                         return Some(Err(Peer::partition_error()));
                     }
-                    if self.in_flight.oldest().is_some_and(|waited| waited > self.deadline) {
-                        return Some(Err(self.peer.timed_out(RPCTypes::AppendEntries, self.deadline)));
+                    let deadline = self.peer.deadline_growth().apply(self.deadline);
+                    if self.in_flight.oldest().is_some_and(|waited| waited > deadline) {
+                        return Some(Err(self.peer.timed_out(RPCTypes::AppendEntries, deadline)));
                     }
                 }
             }
@@ -227,8 +230,8 @@ mod tests {
         tests::harness::{entry, identity},
     };
 
-    /// A mock Raft peer that answers only the given number of append requests on each stream.
-    struct MockPeer(usize);
+    /// A mock Raft peer that answers only the given number of append requests on each stream, each after a delay.
+    struct MockPeer(usize, Duration);
 
     #[tonic::async_trait]
     impl RaftPeer for MockPeer {
@@ -238,9 +241,10 @@ mod tests {
             &self,
             requests: Request<Streaming<pb::AppendRequest>>,
         ) -> Result<Response<Self::AppendStreamStream>, Status> {
-            let answered = self.0;
+            let Self(answered, delay) = *self;
             let replies = requests.into_inner().enumerate().filter_map(move |(number, request)| async move {
                 let request = request.ok()?;
+                tokio::time::sleep(delay).await;
                 let last = request.entries.last().map_or(request.previous, |entry| entry.log_id)?;
                 let result = Some(pb::append_stream_reply::Result::Matches(last));
                 (number < answered).then_some(Ok(pb::AppendStreamReply { result }))
@@ -305,9 +309,13 @@ mod tests {
     }
 
     async fn peer(answers: usize) -> Peer {
+        peer_of(MockPeer(answers, Duration::ZERO)).await
+    }
+
+    async fn peer_of(mock: MockPeer) -> Peer {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let raft_address = listener.local_addr().unwrap().to_string();
-        let server = tonic::transport::Server::builder().add_service(RaftPeerServer::new(MockPeer(answers)));
+        let server = tonic::transport::Server::builder().add_service(RaftPeerServer::new(mock));
         tokio::spawn(server.serve_with_incoming(incoming_with_limits(
             listener,
             ConnectionLimits::new(9),
@@ -346,6 +354,29 @@ mod tests {
         assert!(answers.next().await.is_none());
         drop(answers);
         assert!(dropped.await.is_err());
+    }
+
+    #[tokio::test]
+    async fn a_peer_that_needs_longer_than_the_deadline_gets_its_entries() {
+        let mut peer = peer_of(MockPeer(usize::MAX, crate::network::APPEND_DEADLINE * 3 / 2)).await;
+        // openraft sends the same entries again after each timeout.
+        for _ in 0..5 {
+            let Ok(mut answers) = peer.stream_append(log(1).0, option()).await else { continue };
+            match answers.next().await.unwrap() {
+                Ok(answer) => return assert_eq!(answer.unwrap(), Some(log_id(1, 1))),
+                Err(error) => assert!(matches!(error, RPCError::Timeout(_)), "{error}"),
+            }
+        }
+        panic!("every attempt timed out");
+    }
+
+    #[tokio::test]
+    async fn the_deadline_of_heartbeats_does_not_grow() {
+        let mut factory =
+            PeerFactory::new(identity(1), FaultInjector::default(), RemovalNotice::default(), &TlsContext::plaintext());
+        let (peer, base) = (factory.new_heartbeat_client(MdmId(2), &MdmNode::default()).await, option().hard_ttl());
+        drop(peer.timed_out(RPCTypes::AppendEntries, base));
+        assert_eq!(peer.deadline_growth().apply(base), base);
     }
 
     /// Builds an append without entries, with commit index `committed` that follows entry `last`.

@@ -29,8 +29,9 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Response, Status, transport::Channel};
 
 use super::{
-    APPEND_DEADLINE, CONNECT_DEADLINE, MESSAGE_BYTES, SNAPSHOT_PART_BYTES, append_stream,
-    fault_injection::FaultInjector, leader_check::LeaderReport, removal::RemovalNotice, succession::Succession,
+    APPEND_DEADLINE, CONNECT_DEADLINE, MESSAGE_BYTES, SNAPSHOT_PART_BYTES, append_deadline::DeadlineGrowth,
+    append_stream, fault_injection::FaultInjector, leader_check::LeaderReport, removal::RemovalNotice,
+    succession::Succession,
 };
 use crate::{
     openraft_types::{MdmNode, TypeConfig, Vote},
@@ -121,6 +122,7 @@ impl PeerFactory {
             removal,
             succession: self.succession.clone(),
             timings,
+            deadline_growth: DeadlineGrowth::default(),
         }
     }
 
@@ -176,9 +178,14 @@ pub(crate) struct Peer {
     removal: RemovalNotice,
     succession: Succession,
     timings: StageTimings,
+    deadline_growth: DeadlineGrowth,
 }
 
 impl Peer {
+    pub(super) const fn deadline_growth(&self) -> &DeadlineGrowth {
+        &self.deadline_growth
+    }
+
     pub(super) const fn ends(&self) -> &pb::Ends {
         &self.ends
     }
@@ -219,7 +226,11 @@ impl Peer {
         RPCError::Unreachable(Unreachable::from_string("this MDM is partitioned by fault injection (a test feature)"))
     }
 
+    /// Returns the error for a timeout. The next append with entries gets more time.
     pub(super) fn timed_out(&self, action: RPCTypes, timeout: Duration) -> RPCError<TypeConfig> {
+        if action == RPCTypes::AppendEntries && self.purpose == Purpose::Replication {
+            self.deadline_growth.record_timeout();
+        }
         RPCError::Timeout(Timeout { action, id: self.me, target: self.target, timeout })
     }
 

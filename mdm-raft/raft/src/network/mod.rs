@@ -5,6 +5,7 @@
 //! call has a deadline. Replication is one long-lived stream with a deadline for each response (`append_stream`).
 //! Heartbeats, replication and snapshots use separate connections, so that a large message never delays a small one.
 
+mod append_deadline;
 mod append_stream;
 mod client;
 pub mod fault_injection;
@@ -30,8 +31,8 @@ const MESSAGE_BYTES: usize = 8 << 20;
 /// Bytes of a Raft snapshot in one message.
 const SNAPSHOT_PART_BYTES: usize = 1 << 20;
 
-/// Deadline of an append with entries. It is longer than openraft's (one heartbeat interval) because the response waits
-/// for the follower's sync, and a slow disk should not make the leader resend everything.
+/// The first deadline of an append with entries. It is longer than openraft's (one heartbeat interval) because the
+/// response waits for the follower's sync, and a slow disk should not make the leader resend everything.
 const APPEND_DEADLINE: Duration = Duration::from_secs(1);
 const CONNECT_DEADLINE: Duration = Duration::from_millis(300);
 /// Longest wait between two messages of a Raft snapshot.
