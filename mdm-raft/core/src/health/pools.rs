@@ -109,7 +109,7 @@ fn too_few_pgs(state: &State, pool: &Pool, object: &str) -> Option<Finding> {
         idle => format!("leave {idle} of its {devices} devices idle"),
     };
     let (why, remedy) = match pool.automatic_pgs {
-        true => ("they cannot be split", state.missing_split_support(pool.id)?),
+        true => pg_count::obstacle(state, pool)?,
         false => ("the count is fixed", format!("run `pflex pool set-pgs {} auto`", pool.name)),
     };
     let cause = format!("its {} placement groups {effect}, and {why}", pool.pg_count);

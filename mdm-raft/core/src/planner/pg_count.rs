@@ -41,10 +41,10 @@ pub fn commands(
     now: LogTime,
     has_followed: impl Fn(&State, &Pool) -> bool,
 ) -> Vec<Body> {
-    // A split would restart replica moves and snapshot barrier attempts.
+    // A split would restart replica moves and snapshot barrier attempts. No further move starts while it is due.
     let is_quiet = |pool: &&Pool| {
         state.pgs_of(pool.id).all(|pg| pg.leaving.is_none() && pg.is_activated())
-            && !state.has_running_barrier(pool.id)
+            && !balancer.waits_for_barrier(pool.id)
             && has_followed(state, pool)
     };
     let split = |pool: &Pool| {
@@ -60,22 +60,37 @@ pub fn commands(
 /// Returns whether the pool needs a split, and is healthy enough for one. It then waits only for work that ends by
 /// itself.
 pub(super) fn is_split_due(state: &State, balancer: &BalancerState, pool: &Pool, now: LogTime) -> bool {
-    let is_settled = |device: &Device| match device.alive && device.draining.is_none() {
-        true => balancer.is_stable(device.id),
-        // A large pool nearly always has a dead or drained device that has not been removed.
-        false => state.replicas_on(device.id) == 0,
-    };
     pool.automatic_pgs
         && pool.used
         && pool.pg_count < wanted(usable_devices(state, pool).count(), pool.copies)
-        && pool.frozen.is_empty()
-        && !pool.rebuild.paused
-        && !state.is_recovering()
         && !state.eviction_hold().is_some_and(|hold| hold.is_recent(now))
-        && state.missing_in(pool.id).is_none()
-        && state.colocated_in(pool.id).next().is_none()
-        && state.all_devices().filter(|device| device.pool == Some(pool.id)).all(is_settled)
-        && state.missing_split_support(pool.id).is_none()
+        && usable_devices(state, pool).all(|device| balancer.is_stable(device.id))
+        && obstacle(state, pool).is_none()
+}
+
+/// Returns what holds back a split and may need the operator, and the remedy.
+pub(crate) fn obstacle(state: &State, pool: &Pool) -> Option<(&'static str, String)> {
+    let devices = || state.all_devices().filter(|device| device.pool == Some(pool.id));
+    // A large pool nearly always has a dead or drained device that has not been removed.
+    let is_leaving = |device: &Device| (!device.alive || device.draining.is_some()) && state.replicas_on(device.id) > 0;
+    if let Some(remedy) = state.missing_split_support(pool.id) {
+        return Some(("they cannot be split", remedy));
+    }
+    let (why, remedy) = if state.is_recovering() || !pool.frozen.is_empty() {
+        ("their split waits for a restore or a forced promotion", "finish it")
+    } else if pool.rebuild.paused {
+        ("their split waits while rebuilds are paused", "run `pflex rebuild resume`")
+    } else if usable_devices(state, pool).any(|device| state.is_in_maintenance(device.sds)) {
+        ("their split waits while a server is in maintenance", "end the maintenance")
+    } else if state.missing_in(pool.id).is_some()
+        || state.colocated_in(pool.id).next().is_some()
+        || devices().any(is_leaving)
+    {
+        ("their split waits for a rebuild or a drain", "follow it with `pflex rebuild list`")
+    } else {
+        return None;
+    };
+    Some((why, remedy.to_owned()))
 }
 
 /// Returns whether more PGs are possible, and the pool has idle devices or under half the replicas that it should.

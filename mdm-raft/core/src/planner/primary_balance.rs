@@ -23,6 +23,9 @@ use crate::{
 /// The maximum number of primary moves per pool and poll, or one in `MOVE_FRACTION_DIVISOR` of its PGs if that is more.
 const MAX_MOVES_PER_POLL: usize = 16;
 const MOVE_FRACTION_DIVISOR: usize = 32;
+/// How long changes of primaries and PG splits wait for a pause between snapshot barriers, which a busy pool may never
+/// have. A failing barrier is retried for as long, so each loses about one attempt at most.
+const MAX_BARRIER_WAIT_MS: u64 = 30_000;
 
 /// What the leader remembers between polls to balance primaries and replicas across devices.
 #[derive(Debug, Default)]
@@ -39,6 +42,8 @@ pub struct BalancerState {
     replicas_balanced: BTreeMap<PoolId, PoolShape>,
     /// The history of which servers clients cannot reach, so that primaries avoid them.
     reachability: Reachability,
+    /// The pools that wait for a pause between snapshot barriers, and since when.
+    barrier_waits: BTreeMap<PoolId, LogTime>,
 }
 
 impl BalancerState {
@@ -60,6 +65,12 @@ impl BalancerState {
     /// Returns whether, at the last poll, the device had been up long enough to receive primaries or replicas.
     pub(super) fn is_stable(&self, device: DeviceId) -> bool {
         self.eligible.contains(&device)
+    }
+
+    /// Returns whether, at the last poll, the pool had to wait for a snapshot barrier. A change of primary or a PG split
+    /// would void its attempt (layer rule L4).
+    pub(super) fn waits_for_barrier(&self, pool: PoolId) -> bool {
+        self.barrier_waits.contains_key(&pool)
     }
 
     /// Returns whether the pool's replicas are known to be balanced for this `shape`: its last PG change and device
@@ -84,6 +95,11 @@ impl BalancerState {
         if self.reachability.refresh(state, now) {
             self.primaries_balanced.clear();
         }
+        // A wait that has run out is dropped for one poll, and then begins again.
+        let busy = state.all_pools().map(|pool| pool.id).filter(|pool| state.has_running_barrier(*pool));
+        let waits = busy.map(|pool| (pool, self.barrier_waits.get(&pool).copied().unwrap_or(now)));
+        let waits = waits.filter(|(_, since)| now.get().saturating_sub(since.get()) < MAX_BARRIER_WAIT_MS);
+        self.barrier_waits = waits.collect();
     }
 
     /// Returns the Raft commands that move PG primaries to other devices now.
@@ -93,12 +109,9 @@ impl BalancerState {
             return Vec::new();
         }
         let mut commands = Vec::new();
-        // Moving a primary aborts a running snapshot barrier attempt (layer rule L4), so wait for a pause between
-        // attempts.
-        for pool in state.all_pools().filter(|pool| pool.used && pool.copies > 1 && !state.has_running_barrier(pool.id))
-        {
+        for pool in state.all_pools().filter(|pool| pool.used && pool.copies > 1) {
             let changed = state.pgs_of(pool.id).map(|pg| pg.since).max().unwrap_or_default();
-            if self.primaries_balanced.get(&pool.id) == Some(&changed) {
+            if self.waits_for_barrier(pool.id) || self.primaries_balanced.get(&pool.id) == Some(&changed) {
                 continue;
             }
             let unreachable = self.reachability.unreachable_counts(state, pool.id);

@@ -5,12 +5,13 @@ use std::time::Instant;
 use pflex_proto::ids::{DeviceId, LogTime};
 
 use crate::{
-    command::{Body, Command, ErrorCode, compat, proto},
+    command::{Answer, Body, Command, ErrorCode, compat, proto},
     planner::{moves::MoveInputs, pg_count, primary_balance::BalancerState, rebuild::RebuildInputs},
     state::{
         model::Setting,
         tests::{
             rebuild::{jobs::complete_all_resyncs, replica_moves::drain},
+            snapshot::barrier::{begin, end, retry},
             testing::{
                 leader_actions::{all_accepted, run_planner, set, settle},
                 world::{
@@ -109,6 +110,36 @@ fn a_split_waits_for_the_moves_in_flight() {
     assert_eq!(planned(&world), []);
     complete_all_resyncs(&mut world);
     assert_eq!(planned(&world), [automatic(16)]);
+}
+
+#[test]
+fn constant_snapshots_delay_each_split_for_half_a_minute_and_lose_one_attempt_to_it() {
+    let (mut world, mut balancer, mut split_at) = (automatic_with(9), BalancerState::default(), Vec::new());
+    let began = world.now;
+    for poll in 0..9 {
+        world.now = began + poll * 10_000;
+        let Answer::Created(barrier) = world.ok(begin(&[("v", &format!("s{poll}"))])) else { unreachable!() };
+        let now = LogTime(began + poll * 10_000);
+        balancer.refresh(&world.state, now);
+        let mut attempt = 1;
+        for split in pg_count::commands(&world.state, &balancer, now, |_, _| true) {
+            world.ok(split);
+            world.ok(retry(barrier.id, attempt));
+            attempt += 1;
+            split_at.push(poll);
+        }
+        world.ok(end(barrier.id, attempt));
+    }
+    assert_eq!(split_at, [3, 7]);
+}
+
+#[test]
+fn a_split_that_is_held_back_is_a_notice() {
+    for (obstacle, why) in [(drain("s1"), "a drain"), (lost(1, 1), "a rebuild"), (enter("s9"), "in maintenance")] {
+        let mut world = automatic_with(18);
+        world.ok(obstacle);
+        assert!(notice(&world).is_some_and(|text| text.contains(why)), "{why}: {:?}", world.findings());
+    }
 }
 
 #[test]
