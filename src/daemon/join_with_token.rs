@@ -45,10 +45,6 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// Covers two lost SYNs.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The default MDM ports.
-pub(crate) const MDM_API_PORT: u16 = 8_001;
-pub(crate) const MDM_RAFT_PORT: u16 = 8_002;
-
 /// The single-use token with which a new daemon joins a cluster, and the MDMs to present it to.
 #[derive(Clone, Debug)]
 pub(crate) struct JoinTarget {

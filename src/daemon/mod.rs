@@ -32,10 +32,11 @@ use crate::{
 pub(crate) use attachd::{AttachdArgs, attachd};
 use exit_status::fatal_error;
 use join_with_token::{DeviceArgs, JoinArgs};
-pub(crate) use join_with_token::{JoinTarget, MDM_API_PORT, MDM_RAFT_PORT, device_entry, make_private};
+pub(crate) use join_with_token::{JoinTarget, device_entry, make_private};
 pub(crate) use load_config_with_overrides::{PID_FILE, Settings, set_certificate_dir};
 pub(crate) use pflex_credentials::{Certificates, RENEWAL_DUE};
 use pflex_mdm::daemon::{DaemonError, MdmConfig, MdmConfigFile};
+pub(crate) use pflex_mdm::daemon_ports::{MDM_API_PORT, MDM_RAFT_PORT};
 use pflex_mdm_raft::StoreError;
 pub(crate) use pid_file::{PidFile, RunningDaemon};
 pub(crate) use roles_and_package_paths::Role;

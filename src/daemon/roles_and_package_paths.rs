@@ -2,9 +2,8 @@
 
 use std::{fmt, path::PathBuf};
 
+use pflex_mdm::daemon_ports;
 use pflex_proto::pb::ComponentKind;
-
-use super::{MDM_API_PORT, MDM_RAFT_PORT};
 
 /// A kind of daemon.
 #[derive(clap::ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
@@ -43,9 +42,9 @@ impl Role {
     /// The configuration keys and numbers of the ports that a daemon that has joined offers to other hosts.
     pub(crate) const fn ports(self) -> &'static [(&'static str, u16)] {
         match self {
-            Self::Mdm => &[("api", MDM_API_PORT), ("raft", MDM_RAFT_PORT)],
-            Self::Sds => &[("data", 9_700), ("control", 9_100), ("management", 9_200)],
-            Self::Sdc => &[("control", 8_003), ("management", 8_004)],
+            Self::Mdm => daemon_ports::MDM,
+            Self::Sds => daemon_ports::SDS,
+            Self::Sdc => daemon_ports::SDC,
             Self::Mgmt => &[],
         }
     }

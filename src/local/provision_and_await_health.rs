@@ -12,6 +12,7 @@ use pflex_admin::{
     probe::{self, ProbeResult},
 };
 use pflex_common::{display::state_label, net::TlsContext};
+use pflex_mdm_core::planner::pg_count::FIRST_PG_COUNT;
 use pflex_proto::{
     health::Code,
     pb::{
@@ -80,7 +81,7 @@ pub(super) async fn create_pool(session: &Session, servers: u32, old_layout: boo
         domain: DOMAIN.to_owned(),
         copies: COPIES.min(servers),
         min_in_sync: 1,
-        pg_count: if old_layout { 64 } else { 0 },
+        pg_count: if old_layout { FIRST_PG_COUNT } else { 0 },
         write_policy: WritePolicy::Sync.into(),
         if_not_exists: true,
     };

@@ -8,7 +8,11 @@ use std::{
     time::Duration,
 };
 
-use pflex_common::{durable_file, mdm::MdmClient, net::Endpoint};
+use pflex_common::{
+    durable_file,
+    mdm::{MdmClient, load_members},
+    net::Endpoint,
+};
 use pflex_proto::ids::ClusterId;
 
 use super::{
@@ -254,8 +258,7 @@ impl Installation {
 pub(crate) fn add_known_mdms(tls_dir: &Path, mdms: &mut Vec<Endpoint>) {
     let Some(host) = tls_dir.ancestors().nth(2) else { return };
     for role in [Role::Sds, Role::Sdc] {
-        let saved = std::fs::read_to_string(host.join(role.as_str()).join(MdmClient::MEMBERS_FILE)).unwrap_or_default();
-        let mut known: Vec<Endpoint> = saved.lines().filter_map(|line| line.parse().ok()).collect();
+        let mut known = load_members(&host.join(role.as_str()).join(MdmClient::MEMBERS_FILE));
         if known.iter().any(|mdm| mdms.contains(mdm)) {
             known.retain(|mdm| !mdms.contains(mdm));
             mdms.extend(known);

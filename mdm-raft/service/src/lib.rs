@@ -6,6 +6,7 @@
 pub mod api;
 pub mod certificate_authority;
 pub mod daemon;
+pub mod daemon_ports;
 pub mod liveness;
 pub mod metrics;
 pub mod reconciler;

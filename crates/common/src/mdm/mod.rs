@@ -14,6 +14,6 @@ mod retry_policy;
 mod rollback_detection;
 
 pub use call_metadata::Connection;
-pub use client::{CallTimeouts, LeaderSearch, MdmClient};
+pub use client::{CallTimeouts, LeaderSearch, MdmClient, load_members};
 pub use error::MdmError;
 pub use pflex_proto::pb::RequestId;

@@ -556,8 +556,8 @@ impl MdmClient {
     }
 }
 
-/// Loads the MDM addresses that this process saved before its last restart.
-fn load_members(members_file: &Path) -> Vec<Endpoint> {
+/// Loads the MDM addresses that a daemon has saved; none if the file is unreadable.
+pub fn load_members(members_file: &Path) -> Vec<Endpoint> {
     let bytes = durable_file::read_if_exists(members_file).ok().flatten().unwrap_or_default();
     String::from_utf8_lossy(&bytes).lines().filter_map(|line| line.parse().ok()).collect()
 }

@@ -21,20 +21,21 @@ use pflex_proto::{
 use tonic::Status;
 
 use super::joining::{component_kind, process_role};
-use crate::api::{
-    Api,
-    auth::{
-        access_control::Caller,
-        users::{created_id, is_past},
+use crate::{
+    api::{
+        Api,
+        auth::{
+            access_control::Caller,
+            users::{created_id, is_past},
+        },
     },
+    daemon_ports,
 };
 
 /// The tokens of one host. The server's comes first, so that a wrong domain is refused before any token exists.
 const HOST_ROLES: [ProcessRole; 3] = [ProcessRole::Sds, ProcessRole::Sdc, ProcessRole::Mdm];
 /// Each token is a Raft command, and all are written within one call.
 const MAX_HOSTS: u32 = 32;
-/// The ports that `pflex setup` gives its daemons. A token must not make the leader probe any other.
-const DAEMON_PORTS: [u16; 7] = [8_001, 8_002, 8_003, 8_004, 9_100, 9_200, 9_700];
 const MAX_ADDRESSES: usize = 4;
 /// Covers one lost SYN.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -148,9 +149,10 @@ impl Api {
     }
 }
 
+/// A token must not make the leader probe any ports but those that `pflex setup` gives its daemons.
 fn daemon_endpoints(addresses: &[String]) -> Option<Vec<Endpoint>> {
     let all: Vec<Endpoint> = addresses.iter().map(|address| address.parse().ok()).collect::<Option<_>>()?;
-    let is_allowed = |endpoint: &Endpoint| endpoint.host() == all[0].host() && DAEMON_PORTS.contains(&endpoint.port());
+    let is_allowed = |endpoint: &Endpoint| endpoint.host() == all[0].host() && daemon_ports::contains(endpoint.port());
     (all.len() <= MAX_ADDRESSES && all.iter().all(is_allowed)).then_some(all)
 }
 
