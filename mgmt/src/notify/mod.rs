@@ -8,6 +8,7 @@ mod webhook;
 
 use std::{sync::Arc, time::Duration};
 
+use pflex_common::display::names::without_repeated_kind;
 use tokio::{sync::mpsc, task::JoinSet, time::sleep};
 
 use crate::{
@@ -93,7 +94,8 @@ impl Notification {
         match &self.alert {
             None => format!("This is a test notification from the console {}.", self.console),
             Some(Alert { finding, .. }) => {
-                format!("{}: {}: {}: {}", self.event, finding.severity.as_str(), finding.object, finding.text)
+                let severity = finding.severity.as_str();
+                without_repeated_kind(&format!("{}: {severity}: {}: {}", self.event, finding.object, finding.text))
             }
         }
     }
@@ -290,6 +292,13 @@ mod tests {
         };
         let alert = Alert { id: 3, finding, raised_at_ms: 0, acknowledged: None, resolved_at_ms: None };
         Notification { console: "mgmt1".into(), event: "raised", alert: Some(alert) }
+    }
+
+    #[test]
+    fn only_the_text_for_people_drops_a_repeated_kind() {
+        let message = webhook::message(&sample_notification("sds sds2"));
+        assert_eq!(message["text"], "raised: warning: sds2: it does not answer");
+        assert_eq!(message["alert"]["object"], "sds sds2");
     }
 
     #[tokio::test]
