@@ -119,7 +119,7 @@ fn converted_and_added_disks_alone_bring_back_volumes_and_snapshots() {
     let restarted = start_server(&cluster, "sds2");
     wait_for_reports(&cluster, "device");
     assert!(!has_finding(&cluster.json("status -o json"), "not-self-contained"));
-    assert!(cluster.expect(0, "event list -o json").contains("device.convert"));
+    assert!(cluster.expect(0, "event list --limit 4096 -o json").contains("device.convert"));
     cluster.expect(0, "device convert --all");
     wait_until_healthy(&cluster);
 

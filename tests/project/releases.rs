@@ -11,6 +11,8 @@ use std::{
 
 use pflex_jepsen::nbd::NbdClient;
 
+use crate::kit::io::eventually;
+
 /// The directory in which `scripts/test/released-sample.sh` created the sample clusters of earlier releases.
 const MADE_IN: &str = "/tmp/released";
 const MIB: usize = 1 << 20;
@@ -128,6 +130,10 @@ fn check_upgrade(commit: &str, port_offset: u16, users: &str, release: &str) {
         assert_uncompressed(candidates.iter().find(|store| store.exists()).unwrap());
     }
 
+    // A device is refused until its server has reported to the restarted MDM.
+    eventually("the devices can be converted", || {
+        sample.run("device convert --all --dry-run").status.success().then_some(())
+    });
     sample.expect(0, "device convert --all --yes --wait");
     sample.expect(4, "cluster upgrade-check --to 0.4.0");
     sample.expect(0, "down --dir DIR");

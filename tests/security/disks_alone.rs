@@ -39,7 +39,7 @@ until_so has '"incarnation": 2' 1
 until_so "$pflex" status --check
 has '"incarnation"' 2
 # A stolen disk has no certificate and no private key, although it has the catalog.
-grep -aq 'pflex catalog' disk1
+until_so grep -aq 'pflex catalog' disk1
 ! grep -aq -e '-----BEGIN' disk1 disk1.journal || { echo "a disk has a certificate or a key"; exit 1; }
 
 echo "only the data disks are left"

@@ -73,7 +73,7 @@ fn data_of_an_encrypted_volume_is_on_no_disk_and_only_clients_with_the_key_read_
             .then_some(())
     });
     // A stolen data disk has the catalog, and with it the volume's wrapped key, but not the key that opens that.
-    assert!(byte_search::in_files(&dir.join("sds1"), &[b"payroll".to_vec()]));
+    eventually("the catalog", || byte_search::in_files(&dir.join("sds1"), &[b"payroll".to_vec()]).then_some(()));
     assert!(!byte_search::in_files(&dir.join("sds1"), &byte_search::encodings(&[0x5a; 32])));
     for process in ["mdm1", "sds1", "sds2", "sdc1"] {
         assert!(

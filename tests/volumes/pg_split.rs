@@ -75,7 +75,7 @@ fn a_pool_with_many_devices_is_split_automatically_unless_its_count_is_fixed() {
     });
     expect_static_data(&mut reader, STATIC_CHUNKS);
     cluster.expect(0, "pool scrub default --wait");
-    assert!(cluster.json("event list -o json").to_string().contains("from 128 to 256 automatically"));
+    assert!(cluster.expect(0, "event list --limit 4096 -o json").contains("from 128 to 256 automatically"));
 
     assert_eq!(cluster.json("pool show default -o json")["pg_mode"], "automatic");
     assert_eq!(cluster.json("pool set-pgs default 256 -o json")["pg_mode"], "fixed");
