@@ -22,7 +22,12 @@ pub(super) const BLOCK_BYTES: usize = 4096;
 /// the metadata of a self-contained device.
 pub(super) const UNIT_BYTES: u64 = 1 << 20;
 /// Where the first unit lists those with metadata, as little-endian u32 that count from the second. Zeros follow.
-const UNIT_TABLE: std::ops::Range<u64> = 16 << 10..496 << 10;
+/// This is the second copy of that table, which is never damaged.
+const UNIT_TABLE: std::ops::Range<u64> = 528 << 10..1008 << 10;
+/// The first copies of the two anchors, and of the start of the unit table.
+const METADATA_ROOTS: [u64; 3] = [4 << 10, 8 << 10, 16 << 10];
+/// Metadata units consist of segments. The second half of one may be the copy of its first half.
+const SEGMENT_BYTES: u64 = 256 << 10;
 
 /// A block of a device file, with its content when it was read.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -65,6 +70,21 @@ impl DeviceFile {
         }
     }
 
+    /// Returns the blocks at the root of the metadata, and its other written blocks. None is a second copy, so the
+    /// device survives damage to any of them, also over several rounds.
+    pub(super) fn metadata(&self) -> io::Result<(Vec<Block>, Vec<Block>)> {
+        let block = |offset| self.read(offset).map(|content| Block { offset, content });
+        let mut blocks = Vec::new();
+        for start in self.metadata_units()?.into_iter().filter(|unit| *unit > 0).map(|unit| (unit + 1) * UNIT_BYTES) {
+            for offset in (start..start + UNIT_BYTES).step_by(BLOCK_BYTES) {
+                if offset % SEGMENT_BYTES < SEGMENT_BYTES / 2 {
+                    blocks.extend(Some(block(offset)?).filter(|block| block.content != [0; BLOCK_BYTES]));
+                }
+            }
+        }
+        Ok((METADATA_ROOTS.into_iter().map(block).collect::<io::Result<_>>()?, blocks))
+    }
+
     /// Replaces a block with `new`, unless its content has changed since it was read. Returns whether it did.
     ///
     /// The server must be paused: a write of its own between the comparison and the replacement would be lost.
@@ -80,7 +100,7 @@ impl DeviceFile {
         self.0.sync_data()
     }
 
-    /// Returns the units that hold metadata. A scrub does not count damage there, and a whole device may be lost to it.
+    /// Returns the units that hold metadata. A scrub does not count damage there.
     fn metadata_units(&self) -> io::Result<BTreeSet<u64>> {
         let mut table = vec![0; (UNIT_TABLE.end - UNIT_TABLE.start) as usize];
         self.0.read_exact_at(&mut table, UNIT_TABLE.start)?;
@@ -131,12 +151,14 @@ mod tests {
     }
 
     #[test]
-    fn metadata_is_not_sampled() {
+    fn metadata_is_not_sampled_and_has_only_its_first_copies_listed() {
         let device = device();
         device.0.write_all_at(&vec![0; UNIT_BYTES as usize], 0).unwrap();
         device.0.write_all_at(&2_u32.to_le_bytes(), UNIT_TABLE.start).unwrap();
         let blocks = device.sample(&mut ChaCha8Rng::seed_from_u64(1)).unwrap();
         assert_eq!(blocks.iter().map(|block| block.content[0]).collect::<Vec<_>>(), [4]);
+        let (_, metadata) = device.metadata().unwrap();
+        assert!(metadata.len() == 128 && metadata.iter().all(|block| block.content[0] == 3));
     }
 
     #[test]

@@ -2,6 +2,7 @@
 //! of its own.
 
 mod damaged_blocks;
+mod damaged_metadata;
 mod device_file;
 mod disks;
 mod file_system;
@@ -20,8 +21,15 @@ use std::{
 use super::NemesisKind;
 use crate::{cluster::ClusterError, command_line::is_interrupted};
 
-pub(super) const KINDS: &[NemesisKind] =
-    &[full_disk::KIND, slow_disk::KIND, power_cut::KIND, damaged_blocks::KIND, lost_boot_disk::KIND, moved_disk::KIND];
+pub(super) const KINDS: &[NemesisKind] = &[
+    full_disk::KIND,
+    slow_disk::KIND,
+    power_cut::KIND,
+    damaged_blocks::KIND,
+    damaged_metadata::KIND,
+    lost_boot_disk::KIND,
+    moved_disk::KIND,
+];
 
 /// Timeout for every wait of a disk nemesis. Generous: only a step that never ends is a failure.
 const TIMEOUT: Duration = Duration::from_secs(180);
