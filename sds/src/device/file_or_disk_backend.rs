@@ -251,6 +251,8 @@ impl Files {
         // changes may depend on what is read from here on.
         data.sync_data()?;
         front.as_ref().map_or(Ok(()), File::sync_data)?;
+        // After a failed writeback, Linux keeps the pages as if the disk had them. Recovery must see what it does have.
+        front.iter().chain([&data]).for_each(|file| _ = fadvise(file, 0, None, Advice::DontNeed));
         let capacity = front_bytes + data_bytes;
         let sparse = config.sparse;
         let uncached = DirectIo::open(&config.path)?;
@@ -494,6 +496,7 @@ fn zero_fill(file: &mut File, bytes: u64) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::device::testing::cached_bytes;
 
     /// O_SYNC is O_DSYNC plus one bit, which would make each journal write wait for the inode's timestamps as well.
     #[test]
@@ -504,6 +507,21 @@ mod tests {
         let (file, _) = open_durable(&path).unwrap();
         let flags = fcntl_getfl(&file).unwrap().bits().cast_signed();
         assert_eq!(flags & libc::O_SYNC, libc::O_DSYNC);
+    }
+
+    #[test]
+    fn an_open_forgets_cached_pages() {
+        let directory = tempfile::tempdir().unwrap();
+        if rustix::fs::statfs(directory.path()).unwrap().f_type == libc::TMPFS_MAGIC {
+            return pflex_testing::skip("TMPDIR is not on a disk");
+        }
+        let config = FileConfig::default_layout(&directory.path().join("device"));
+        let device = FileDevice::create(&config, 1 << 20, 8 << 20, false).unwrap();
+        device.run_now(Op::Write { offset: 1 << 20, data: vec![vec![7; 4096].into()] }).unwrap();
+        drop(device);
+        assert!(cached_bytes(&config.path) > 0);
+        let _device = FileDevice::open(&config).unwrap();
+        assert_eq!(cached_bytes(&config.path), 0);
     }
 
     #[test]

@@ -1,15 +1,15 @@
 //! Tests of the ring on real files. They are skipped with a message if the kernel refuses `io_uring`.
 
-use std::{
-    fs::File, future::poll_fn, io::Write as _, os::fd::OwnedFd, pin::pin, process::Command, task::Waker, thread,
-    time::Duration,
-};
+use std::{fs::File, future::poll_fn, io::Write as _, os::fd::OwnedFd, pin::pin, task::Waker, thread, time::Duration};
 
 use tempfile::TempDir;
 use tokio::{sync::oneshot, task::spawn_blocking};
 
 use super::*;
-use crate::device::{FileConfig, Outcome, run, testing::conformance};
+use crate::device::{
+    FileConfig, Outcome, run,
+    testing::{cached_bytes, conformance},
+};
 
 const FRONT: u64 = 1 << 20;
 
@@ -102,16 +102,11 @@ async fn a_first_read_leaves_nothing_in_the_page_cache_and_a_second_one_is_cache
     }
     run(&*threads, Op::Write { offset: FRONT, data: vec![vec![7; 1 << 20].into()] }).unwrap();
     let (device, offset) = (threads.with_uring().unwrap(), FRONT + 40_960);
-    let cached_bytes = || {
-        let mut fincore = Command::new("fincore");
-        let output = fincore.args(["--bytes", "--noheadings", "--output=RES"]).arg(&config.path).output().unwrap();
-        String::from_utf8(output.stdout).unwrap().trim().parse::<usize>().unwrap()
-    };
     for is_repeated in [false, true] {
         device.try_read(offset, &mut [0; ALIGNMENT]);
         let (outcome, _) = drive(&*device, submit(&*device, Op::Read { offset, length: ALIGNMENT })).await.unwrap();
         assert!(matches!(outcome, Ok(Done::Read(bytes)) if bytes == [7; ALIGNMENT][..]));
-        assert_eq!(cached_bytes() > 0, is_repeated);
+        assert_eq!(cached_bytes(&config.path) > 0, is_repeated);
     }
     assert!(device.try_read(offset, &mut [0; ALIGNMENT]));
 }

@@ -65,7 +65,8 @@ fn a_checkpoint_that_falls_behind_writes_larger_slices_as_the_ring_fills() {
             write_block(&mut store, &mut sequence);
         }
         complete_slice(&device, &mut store).unwrap();
-        let [(Op::WriteMany { writes }, _)] = &device.slices.lock().unwrap().make_contiguous()[..] else { return 0 };
+        let mut slices = device.slices.lock().unwrap();
+        let [(Op::WriteMany { writes }, _)] = &slices.make_contiguous()[..] else { return 0 };
         writes.len()
     });
     assert!(blocks[0] < blocks[1] && blocks[1] <= 128 && blocks[2] == 512, "{blocks:?}");
