@@ -245,8 +245,8 @@ impl Store {
 
     /// Client writes block at 13/16 of the journal, counting the space kept for one journal group of maximum size.
     fn checkpoint_pressure(&self) -> Pressure {
-        // A PG split, pinned rows and freed units all wait for the end of the round.
-        let is_awaited = self.checkpoint.paused || self.has_many_unsaved_rows() || self.space.quarantined > 0;
+        // A PG split, pinned rows and freed space all wait for the end of the round.
+        let is_awaited = self.checkpoint.paused || self.has_many_unsaved_rows() || !self.space.quarantine.is_empty();
         match (self.ring.used() + MAX_GROUP_BYTES as u64) * 16 / self.ring.usable() {
             _ if self.checkpoint.is_urgent() => Pressure::Urgent,
             12.. => Pressure::NearlyFull,
