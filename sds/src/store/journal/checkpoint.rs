@@ -265,13 +265,13 @@ impl Store {
         if !due || paused || self.dirty.is_empty() {
             return;
         }
-        let keys = self.checkpoint.round_keys(self.checkpoint_pressure());
+        let pressure = self.checkpoint_pressure();
         self.checkpoint.requested = false;
         let mut active = ActiveRound {
             writes: VecDeque::new(),
             writing: BTreeMap::new(),
             in_flight: false,
-            pace: Pace::default(),
+            pace: Pace::new(pressure),
             stage: RoundStage::Writing,
             rows: Batch::default(),
             chunks: Vec::new(),
@@ -280,7 +280,7 @@ impl Store {
             tail: self.ring.tail,
         };
         let (mut bytes, mut summaries, mut slots) = (0, Vec::new(), SlotToggles::default());
-        for _ in 0..keys {
+        for _ in 0..self.checkpoint.round_keys(pressure) {
             if bytes + slots.bytes() >= ROUND_BYTES {
                 break;
             }

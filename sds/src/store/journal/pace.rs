@@ -40,20 +40,25 @@ impl Pressure {
 }
 
 /// The credit of one round.
-#[derive(Default)]
 pub(super) struct Pace {
     credit: usize,
-    ticks: u8,
+    /// The ticks for which the round still needs credit.
+    ticks_left: u8,
 }
 
 impl Pace {
+    /// Returns the pace of a round that begins under this pressure. One that was urgent never waits.
+    pub(super) fn new(pressure: Pressure) -> Self {
+        Self { credit: 0, ticks_left: if pressure == Pressure::Urgent { 0 } else { MAX_TICKS } }
+    }
+
     /// Records a durable change with this many blocks of data. One without data takes journal space too.
     pub(super) fn earn(&mut self, blocks: usize) {
         self.credit = self.credit.saturating_add(CREDIT * blocks.max(1));
     }
 
     pub(super) const fn tick(&mut self) {
-        self.ticks = self.ticks.saturating_add(1);
+        self.ticks_left = self.ticks_left.saturating_sub(1);
     }
 
     /// Returns the size of the next slice, or 0 if it must wait.
@@ -64,7 +69,7 @@ impl Pace {
             Pressure::NearlyFull => 8 * SLICE_BLOCKS,
             Pressure::Urgent => 16 * SLICE_BLOCKS,
         };
-        match self.credit.checked_div(pressure.cost()).filter(|_| self.ticks < MAX_TICKS) {
+        match self.credit.checked_div(pressure.cost()).filter(|_| self.ticks_left > 0) {
             None => most,
             Some(earned) if earned < MIN_SLICE_BLOCKS => 0,
             Some(earned) => earned.min(most),
