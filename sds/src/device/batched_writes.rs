@@ -21,6 +21,15 @@ thread_local! {
     static CONTEXT: LazyCell<RefCell<Option<Context>>> = LazyCell::new(|| RefCell::new(Context::new()));
 }
 
+/// Returns whether the kernel drops a range from the page cache when an asynchronous direct write to it completes.
+/// On a raw disk it does not, and a concurrent buffered read could leave the old bytes there.
+pub(super) fn is_coherent(file: &File) -> bool {
+    /// ext4, XFS and btrfs.
+    const FILE_SYSTEMS: [u32; 3] = [0xef53, 0x5846_5342, 0x9123_683e];
+    file.metadata().is_ok_and(|metadata| metadata.is_file())
+        && rustix::fs::fstatfs(file).is_ok_and(|found| FILE_SYSTEMS.contains(&(found.f_type as u32)))
+}
+
 /// Returns whether this thread can run writes concurrently. A kernel or a sandbox may lack AIO.
 pub(super) fn is_available() -> bool {
     CONTEXT.with(|context| context.borrow().is_some())
@@ -131,6 +140,14 @@ mod tests {
         let results = Context::new().unwrap().write(file.as_file(), &[(4, b"ef"), (0, b"abcd")]);
         assert_eq!(results, [2, 4]);
         assert_eq!(std::fs::read(&file).unwrap(), b"abcdef");
+    }
+
+    #[test]
+    fn only_regular_files_of_known_file_systems_are_coherent() {
+        let directory = tempfile::tempdir().unwrap();
+        for path in [directory.path(), "/dev/zero".as_ref(), "/proc/version".as_ref()] {
+            assert!(!is_coherent(&File::open(path).unwrap()), "{path:?}");
+        }
     }
 
     #[test]

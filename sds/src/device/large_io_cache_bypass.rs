@@ -43,6 +43,7 @@ const LOCKS: usize = 256;
 pub(super) struct DirectIo {
     /// The data file, opened for direct IO; `None` if the file system does not support that.
     file: Option<File>,
+    may_batch: bool,
     /// A descriptor without readahead, for probing the page cache.
     probe: File,
     /// Locks for regions of the data file: direct writes take them shared, buffered writes exclusively.
@@ -60,7 +61,12 @@ impl DirectIo {
         file.iter().chain([&probe]).for_each(keep_access_time);
         // Turn off readahead. Ignore a failure: more reads then go through the page cache.
         let _ = fadvise(&probe, 0, None, Advice::Random);
-        Ok(Self { file, probe, locks: [const { RwLock::new(()) }; LOCKS] })
+        Ok(Self {
+            file,
+            may_batch: batched_writes::is_coherent(&probe),
+            probe,
+            locks: [const { RwLock::new(()) }; LOCKS],
+        })
     }
 
     /// Writes the buffers with direct IO if they are large and block-aligned, and returns whether it did. A sync is
@@ -78,7 +84,8 @@ impl DirectIo {
     pub(super) fn try_write_many(&self, writes: &[(u64, &[Bytes])]) -> io::Result<bool> {
         let ranges: Vec<_> = writes.iter().map(|(offset, pieces)| (*offset, total_len(pieces))).collect();
         let are_aligned = ranges.iter().all(|(offset, length)| self.file_for(*offset, *length).is_some());
-        let Some(file) = self.file.as_ref().filter(|_| are_aligned && batched_writes::is_available()) else {
+        let Some(file) = self.file.as_ref().filter(|_| are_aligned && self.may_batch && batched_writes::is_available())
+        else {
             return Ok(false);
         };
         let mut first = 0;
@@ -230,8 +237,8 @@ mod tests {
     #[test]
     fn many_writes_are_batched_only_if_all_are_whole_blocks() {
         let Some((file, direct)) = on_a_disk() else { return };
-        if !batched_writes::is_available() {
-            return pflex_testing::skip("the kernel refuses AIO");
+        if !direct.may_batch || !batched_writes::is_available() {
+            return pflex_testing::skip("TMPDIR is not on ext4, XFS or btrfs, or the kernel refuses AIO");
         }
         // More writes than a batch holds, and one that exceeds a huge page. Descending, and each in two pieces.
         let (bytes, mut end) = (pattern(4 << 20), 4 << 20);
