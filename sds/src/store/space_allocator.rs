@@ -117,9 +117,11 @@ impl UnitAllocator {
         (self.usable() + self.granted + self.for_granted_slots).saturating_sub(self.held())
     }
 
-    /// Whether the file system has already provided the space of all reservations and grants.
-    pub(super) const fn is_held_space_backed(&self) -> bool {
-        self.free.len() >= self.held()
+    /// Whether the file system has already provided the space of all reservations and grants, and of the reservations
+    /// that may come before the next preallocation ends.
+    pub(super) fn is_held_space_backed(&self) -> bool {
+        let unconfirmed = self.usable() - self.free.len();
+        self.free.len() >= self.held() + unconfirmed.min(PREALLOCATE_AHEAD / 2)
     }
 
     const fn held(&self) -> usize {
@@ -351,6 +353,16 @@ mod tests {
         );
         assert_eq!(space.allocate(PgId::default(), id(0)), Some(UnitId(0)));
         assert_eq!(space.available(), 298);
+    }
+
+    #[test]
+    fn grants_leave_preallocated_units_for_a_batch_of_reservations() {
+        let mut space = UnitAllocator::new(300, true, std::iter::empty()).unwrap();
+        preallocate(&mut space, 1000);
+        space.granted = space.free.len() - 64;
+        assert!(space.is_held_space_backed());
+        space.granted += 1;
+        assert!(!space.is_held_space_backed());
     }
 
     #[test]
