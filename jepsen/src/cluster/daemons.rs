@@ -143,6 +143,18 @@ impl Cluster {
         self.own_environment.insert(process, variables);
     }
 
+    /// Restarts the servers, and never starts them through `pflex up` again, which passes on no `PFLEX_SDS_*` variable.
+    ///
+    /// # Errors
+    /// If a server does not stop or start.
+    pub fn restart_servers_directly(&mut self) -> Result<(), ClusterError> {
+        for server in self.processes_of(super::Role::Sds) {
+            self.own_environment.entry(server).or_default();
+            self.terminate(server)?;
+        }
+        self.start_stopped()
+    }
+
     /// Polls `probe` until it succeeds, for at most `limit`. Gives up as soon as a process exits unexpectedly, because
     /// nothing would restart it.
     ///

@@ -234,9 +234,11 @@ impl Cluster {
         }
     }
 
-    /// Adds the telemetry settings. Admin commands get none: each would wait for its export before it exits.
+    /// Adds the settings of daemons. Admin commands get no telemetry: each would wait for its export before it exits.
     fn daemon_environment(&self, command: &mut Command) {
         self.environment(command);
+        // By default a restored cluster keeps garbage for a day, which would hide a leak.
+        command.env("PFLEX_SDS_RESTORE_GRACE_S", "60");
         let Some(url) = &self.spec.otlp else { return };
         // The caller's endpoints for single signals would take precedence over the URL.
         let is_setting = |name: &str| name.starts_with("OTEL_") && !name.ends_with("_ENDPOINT");

@@ -49,6 +49,10 @@ pub struct ConfigFile {
     /// cgroup and host. Serialised only if set, because release 0.3 rejects the key.
     #[serde(default, deserialize_with = "size", skip_serializing_if = "Option::is_none")]
     pub memory_limit: Option<u64>,
+    /// Seconds for which a cluster that was restored from a backup keeps stale replicas, and volumes whose deletion
+    /// this server missed. Serialised only if set, because release 0.4 rejects the key.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restore_grace_s: Option<u64>,
     /// The storage devices listed in the server's configuration file.
     #[serde(default)]
     pub device: Vec<DeviceFile>,
@@ -134,6 +138,7 @@ pub struct SdsConfig {
     pub(crate) control: Port,
     pub(crate) management: Port,
     pub(crate) busy_poll: Duration,
+    pub(crate) restore_grace: Duration,
     pub(crate) memory_limit: Option<u64>,
     pub(crate) devices: Vec<DeviceFile>,
 }
@@ -221,6 +226,7 @@ impl ConfigFile {
             control,
             management,
             busy_poll: Duration::from_micros(busy_poll_us),
+            restore_grace: self.restore_grace_s.map_or(crate::worker::RESTORE_GRACE, Duration::from_secs),
             memory_limit: self.memory_limit,
             devices: self.device,
         })
@@ -257,6 +263,7 @@ mod tests {
             listen_control: None,
             listen_management: None,
             busy_poll_us: None,
+            restore_grace_s: None,
             memory_limit: None,
             device: vec![device("/tmp/x/device0")],
         }

@@ -99,6 +99,7 @@ pub(super) async fn serve(
         opened_at,
         registered,
         busy_poll: config.busy_poll,
+        restore_grace: config.restore_grace,
         tls: tls.clone(),
         reports: reports.clone(),
     };

@@ -49,7 +49,7 @@ mod volume_move;
 
 pub(crate) use commands_and_reports::{Accepted, Command, Report};
 pub(crate) use device_handle_and_counters::{DeviceCounters, DeviceHandle};
-pub(crate) use gc::stale_replicas::GRACE as STALE_REPLICA_GRACE;
+pub(crate) use gc::{RESTORE_GRACE, stale_replicas::GRACE as STALE_REPLICA_GRACE};
 pub(crate) use scrub_scheduler::ScrubOrder;
 pub(crate) use spawn_thread::{WorkerConfig, spawn};
 

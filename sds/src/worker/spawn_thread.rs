@@ -33,6 +33,8 @@ pub(crate) struct WorkerConfig {
     pub(crate) registered: Revision,
     /// How long the device keeps its replica of a PG that was placed elsewhere, before deleting it.
     pub(crate) stale_replica_grace: Duration,
+    /// How long garbage is kept in a cluster that was restored from a backup.
+    pub(crate) restore_grace: Duration,
     /// How long the device's data thread busy-polls for the next event before it sleeps.
     pub(crate) busy_poll: Duration,
     pub(crate) tls: TlsContext,

@@ -24,14 +24,13 @@ use crate::{
 const TIMEOUT: Duration = Duration::from_secs(180);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// A check that passes only with a tolerance returns what it tolerated, which is added to its name.
-type Check = fn(&Cluster) -> Result<Option<String>, String>;
+type Check = fn(&Cluster) -> Result<(), String>;
 
 /// The checks in order. The first leaves a mapped volume with data, so that the others never run on an empty cluster.
 const CHECKS: [(&str, Check); 4] = [
-    ("every component follows the map", |cluster| map::check(cluster).map(|()| None)),
-    ("every unmap returns", |cluster| unmap::check(cluster).map(|()| None)),
-    ("a scrub ends clean", |cluster| scrub::check(cluster).map(|()| None)),
+    ("every component follows the map", map::check),
+    ("every unmap returns", unmap::check),
+    ("a scrub ends clean", scrub::check),
     ("deleting everything frees its space", space::check),
 ];
 
@@ -40,13 +39,7 @@ const CHECKS: [(&str, Check); 4] = [
 pub fn check(cluster: &Cluster, journal: &Journal) -> Vec<(String, Result<(), String>)> {
     let run = |(name, check): (&str, Check)| {
         journal.note(format!("liveness check: {name}"));
-        match check(cluster) {
-            Ok(Some(tolerated)) => {
-                journal.note(format!("the check tolerated {tolerated}"));
-                (format!("{name}, except {tolerated}"), Ok(()))
-            }
-            result => (name.to_owned(), result.map(drop)),
-        }
+        (name.to_owned(), check(cluster))
     };
     CHECKS.into_iter().map(run).take_while(|_| !is_interrupted()).collect()
 }

@@ -213,9 +213,19 @@ impl HotAdd<'_> {
     /// Warns about configuration changes that a reload does not apply.
     fn warn_unapplied(&self, fresh: &SdsConfig) {
         let of = |config: &SdsConfig| {
-            let SdsConfig { name, mdm, data_dir, data, control, management, busy_poll, memory_limit, devices: _ } =
-                config.clone();
-            (name, mdm, data_dir, data, control, management, busy_poll, memory_limit)
+            let SdsConfig {
+                name,
+                mdm,
+                data_dir,
+                data,
+                control,
+                management,
+                busy_poll,
+                restore_grace,
+                memory_limit,
+                devices: _,
+            } = config.clone();
+            (name, mdm, data_dir, data, control, management, busy_poll, restore_grace, memory_limit)
         };
         if of(fresh) != of(self.config) {
             warn!("a reload only adds devices; the other configuration changes take effect at the next restart");
@@ -281,6 +291,7 @@ impl HotAdd<'_> {
             opened_at,
             registered,
             busy_poll: self.config.busy_poll,
+            restore_grace: self.config.restore_grace,
             tls: self.server.client.tls().clone(),
             reports: self.reports.clone(),
         };

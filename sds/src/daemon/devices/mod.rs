@@ -510,6 +510,7 @@ mod tests {
     pub(super) fn config(dir: &Path, devices: Vec<DeviceFile>) -> SdsConfig {
         SdsConfig {
             busy_poll: std::time::Duration::ZERO,
+            restore_grace: crate::worker::RESTORE_GRACE,
             memory_limit: None,
             name: "s".to_owned(),
             mdm: Vec::new(),

@@ -28,6 +28,7 @@ pub(crate) struct DataThreadSettings {
     /// The revision of the first cluster map that has these devices' registration.
     pub(crate) registered: Revision,
     pub(crate) busy_poll: Duration,
+    pub(crate) restore_grace: Duration,
     pub(crate) tls: TlsContext,
     pub(crate) reports: mpsc::Sender<Report>,
 }
@@ -48,6 +49,7 @@ impl DataThreadSettings {
             opened_at: self.opened_at,
             registered: self.registered,
             stale_replica_grace: worker::STALE_REPLICA_GRACE,
+            restore_grace: self.restore_grace,
             busy_poll: self.busy_poll,
             tls: self.tls.clone(),
             reports: self.reports.clone(),

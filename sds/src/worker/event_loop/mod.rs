@@ -146,8 +146,13 @@ impl Worker {
         let data = config.opened.pgs.iter().map(|report| report.pg);
         let partially_deleted =
             stale_replicas::partially_deleted_pgs(data, config.opened.configs.iter().map(|(pg, _)| *pg));
-        let (stale_replicas, rows_deleted) =
-            StaleReplicaGc::new(config.own.device, config.registered, config.stale_replica_grace, partially_deleted);
+        let (stale_replicas, rows_deleted) = StaleReplicaGc::new(
+            config.own.device,
+            config.registered,
+            config.stale_replica_grace,
+            config.restore_grace,
+            partially_deleted,
+        );
         let opened_at = Time(u64::try_from(config.opened_at.since_boot().as_nanos()).unwrap_or(u64::MAX));
         Self {
             env: Env {
@@ -180,7 +185,7 @@ impl Worker {
             resync: ResyncThrottle::default(),
             scrub: ScrubScheduler::default(),
             split: PgSplit::default(),
-            deleted_volumes: DeletedVolumeGc::default(),
+            deleted_volumes: DeletedVolumeGc::new(config.restore_grace),
             stale_replicas,
             damage_report: DamageReport::default(),
             purge_budget: ScanBudget::default(),

@@ -3,3 +3,6 @@
 pub(super) mod purge_deleted_volumes;
 pub(super) mod select_deleted_volumes;
 pub(super) mod stale_replicas;
+
+/// The default of `restore_grace_s`: a day, because an operator may notice late that the wrong backup was restored.
+pub(crate) const RESTORE_GRACE: std::time::Duration = std::time::Duration::from_secs(24 * 3600);

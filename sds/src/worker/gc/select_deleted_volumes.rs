@@ -6,8 +6,8 @@
 //! however long this server was down.
 //!
 //! A tree found by the periodic scan is purged once maps have shown it as deleted for a minute ([`GRACE`]). In a
-//! cluster that was ever restored the delay is a day ([`GRACE_AFTER_RESTORE`]), because an operator may notice late
-//! that the wrong backup was restored. Nothing is purged during a restore (safety rule S19). Trees that the map neither
+//! cluster that was ever restored the delay is `restore_grace_s`, by default a day.
+//! Nothing is purged during a restore (safety rule S19). Trees that the map neither
 //! contains nor marks deleted are kept and reported ([`DeletedVolumeGc::unknown_volumes_warning`]).
 //!
 //! Space is freed in small batches ([`PURGE_BATCH`]), so that IO is not delayed.
@@ -31,8 +31,6 @@ pub(crate) const GC_SCAN_INTERVAL: Duration = Duration::from_secs(10);
 /// How long the cluster map must show a volume as deleted before its data is purged. Gives an operator time to notice a
 /// mistake.
 const GRACE: Duration = Duration::from_secs(60);
-/// How long a deleted volume's data is kept in a cluster that was ever restored from a backup.
-const GRACE_AFTER_RESTORE: Duration = Duration::from_secs(24 * 3600);
 /// Chunks removed in one event loop iteration. `BackgroundPace` limits the batches in a tick.
 pub(crate) const PURGE_BATCH: usize = 64;
 
@@ -45,9 +43,15 @@ pub(crate) struct DeletedVolumeGc {
     /// only when either changes.
     checked_volumes: Option<Table<VolumeId, Arc<VolumeInfo>>>,
     unaccounted: usize,
+    /// How long a deleted volume's data is kept in a cluster that was ever restored from a backup.
+    restore_grace: Duration,
 }
 
 impl DeletedVolumeGc {
+    pub(crate) fn new(restore_grace: Duration) -> Self {
+        Self { restore_grace, ..Self::default() }
+    }
+
     /// Scans the volume trees in the store (`held`), and schedules the purge of those that have been deleted for the
     /// grace period.
     pub(crate) fn scan(&mut self, now: MonotonicTime, map: &ClusterMap, held: &[VtreeId]) {
@@ -61,9 +65,10 @@ impl DeletedVolumeGc {
         let deleted: HashSet<VtreeId> = deleted.into_iter().collect();
         self.unaccounted = unknown.len();
         self.deleted_since.retain(|tree, _| deleted.contains(tree));
+        let grace = if map.generation <= FIRST_GENERATION { GRACE } else { GRACE.max(self.restore_grace) };
         for tree in deleted {
             let since = *self.deleted_since.entry(tree).or_insert(now);
-            if now.since(since) >= grace(map) {
+            if now.since(since) >= grace {
                 self.schedule_purge(tree);
             }
         }
@@ -119,10 +124,6 @@ pub(crate) fn is_map_trusted(map: &ClusterMap) -> bool {
     map.revision != Revision(0) && !map.recovering
 }
 
-fn grace(map: &ClusterMap) -> Duration {
-    if map.generation <= FIRST_GENERATION { GRACE } else { GRACE_AFTER_RESTORE }
-}
-
 #[cfg(test)]
 mod tests {
     use pflex_proto::pb;
@@ -151,7 +152,7 @@ mod tests {
     /// Scans against one map for two days. Returns the tree to purge and the number of unaccounted trees that are kept.
     fn purged(map: &ClusterMap, held: &[u64]) -> (Option<u64>, usize) {
         let (mut deleted_volumes, held) =
-            (DeletedVolumeGc::default(), held.iter().copied().map(VtreeId).collect::<Vec<_>>());
+            (DeletedVolumeGc::new(crate::worker::RESTORE_GRACE), held.iter().copied().map(VtreeId).collect::<Vec<_>>());
         (0..48).for_each(|hour| deleted_volumes.scan(at(hour * 3_600), map, &held));
         (deleted_volumes.next_to_purge(map).map(|tree| tree.0), deleted_volumes.unaccounted)
     }
@@ -169,7 +170,7 @@ mod tests {
     #[test]
     fn in_a_restored_cluster_deleted_volumes_stay_for_a_day() {
         let restored = map(2, Some(7), &[5]);
-        let mut deleted_volumes = DeletedVolumeGc::default();
+        let mut deleted_volumes = DeletedVolumeGc::new(crate::worker::RESTORE_GRACE);
         deleted_volumes.scan(at(0), &restored, &[VtreeId(7)]);
         deleted_volumes.scan(at(3_600), &restored, &[VtreeId(7)]);
         assert_eq!(deleted_volumes.next_to_purge(&restored), None);
@@ -178,8 +179,18 @@ mod tests {
     }
 
     #[test]
+    fn the_grace_period_after_a_restore_can_be_shortened_to_the_usual_one() {
+        let (restored, mut deleted_volumes) = (map(2, Some(7), &[5]), DeletedVolumeGc::new(Duration::ZERO));
+        let purged = [0, 59, 60].map(|second| {
+            deleted_volumes.scan(at(second), &restored, &[VtreeId(7)]);
+            deleted_volumes.next_to_purge(&restored)
+        });
+        assert_eq!(purged, [None, None, Some(VtreeId(7))]);
+    }
+
+    #[test]
     fn a_tree_that_reappears_or_a_restore_cancels_the_purge() {
-        let mut deleted_volumes = DeletedVolumeGc::default();
+        let mut deleted_volumes = DeletedVolumeGc::new(crate::worker::RESTORE_GRACE);
         let lacks = map(1, Some(7), &[5]);
         deleted_volumes.scan(at(0), &lacks, &[VtreeId(7)]);
         deleted_volumes.scan(at(59), &lacks, &[VtreeId(7)]);

@@ -39,8 +39,6 @@ use crate::{
 
 /// How long a stale replica is kept. If the PG returns to this device meanwhile, the resync reuses the data.
 pub(crate) const GRACE: Duration = Duration::from_secs(60);
-/// How long a stale replica is kept before deletion if it predates a restore of the MDM from backup.
-const GRACE_AFTER_RESTORE: Duration = Duration::from_secs(24 * 3600);
 /// With less than 1/16 of the device's units free, stale replicas are deleted even if their PG is degraded.
 const CRITICAL_FREE_DIVISOR: u32 = 16;
 /// With less than 1/4 of the units free beyond the spare space, redundant stale replicas are deleted at once. This is
@@ -92,6 +90,8 @@ pub(crate) struct StaleReplicaGc {
     /// The first cluster map revision that includes this process's registration; older maps justify no deletion.
     registered: Revision,
     grace: Duration,
+    /// The grace period of a stale replica that predates a restore of the MDM from backup.
+    restore_grace: Duration,
     stages: BTreeMap<PgId, RemovalStage>,
     /// Results of deleting PG configuration rows. Unbounded, but has one message per deletion in progress.
     row_deleted: mpsc::UnboundedSender<RowDeleted>,
@@ -103,11 +103,12 @@ impl StaleReplicaGc {
         own: DeviceId,
         registered: Revision,
         grace: Duration,
+        restore_grace: Duration,
         partially_deleted: Vec<PgId>,
     ) -> (Self, mpsc::UnboundedReceiver<RowDeleted>) {
         let stages = partially_deleted.into_iter().map(|pg| (pg, RemovalStage::DeletingData)).collect();
         let (row_deleted, receiver) = mpsc::unbounded_channel();
-        (Self { own, registered, grace, stages, row_deleted }, receiver)
+        (Self { own, registered, grace, restore_grace, stages, row_deleted }, receiver)
     }
 
     /// Returns whether the PG's configurations must be withheld because its replica here is partially deleted.
@@ -141,7 +142,7 @@ impl StaleReplicaGc {
             let RemovalStage::GracePeriod { since } = *stage else { continue };
             let whole = config.in_sync.len() >= config.replicas.len();
             let grace = match pressure {
-                _ if *generation < map.generation => self.grace.max(GRACE_AFTER_RESTORE),
+                _ if *generation < map.generation => self.grace.max(self.restore_grace),
                 SpacePressure::Low | SpacePressure::Critical if whole => Duration::ZERO,
                 SpacePressure::None | SpacePressure::Low | SpacePressure::Critical => self.grace,
             };
@@ -337,7 +338,7 @@ mod tests {
     }
 
     fn new_gc() -> StaleReplicaGc {
-        StaleReplicaGc::new(DeviceId(1), Revision(10), GRACE, Vec::new()).0
+        StaleReplicaGc::new(DeviceId(1), Revision(10), GRACE, crate::worker::RESTORE_GRACE, Vec::new()).0
     }
 
     fn held(generation: u64) -> BTreeMap<PgId, ClusterGeneration> {
@@ -449,6 +450,7 @@ mod tests {
             DeviceId(1),
             Revision(10),
             GRACE,
+            crate::worker::RESTORE_GRACE,
             partially_deleted_pgs([test_pg()].into_iter(), [].into_iter()),
         )
         .0;

@@ -79,6 +79,7 @@ pub(super) fn config_of(
         opened_at: MonotonicTime::now(),
         registered: Revision(1),
         stale_replica_grace: std::time::Duration::ZERO,
+        restore_grace: super::RESTORE_GRACE,
         busy_poll: std::time::Duration::from_micros(BUSY_POLL_US),
         tls: TlsContext::plaintext(),
         reports,

@@ -42,6 +42,9 @@ pub(super) const KINDS: &[NemesisKind] = &[
         description: "destroys all MDMs, and restores them from a backup",
         needs_hosts: false,
         unavailable: || None,
-        create: |_| Ok(Box::new(Stateless(restore::round))),
+        create: |cluster| {
+            cluster.restart_servers_directly()?;
+            Ok(Box::new(Stateless(restore::round)))
+        },
     },
 ];

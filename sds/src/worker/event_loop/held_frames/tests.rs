@@ -91,7 +91,8 @@ impl Fixture {
         let (own, counters, (commands, receiver)) = (config.own, Arc::<DeviceCounters>::default(), mpsc::channel(8));
         let mut worker = Worker::new(config, Arc::clone(&counters), receiver);
         // The PG has no configuration row, and would count as partially deleted.
-        worker.stale_replicas = StaleReplicaGc::new(own.device, Revision(1), Duration::ZERO, Vec::new()).0;
+        worker.stale_replicas =
+            StaleReplicaGc::new(own.device, Revision(1), Duration::ZERO, crate::worker::RESTORE_GRACE, Vec::new()).0;
         worker.usage = UsageAccounting::paused();
         let peer = pb::Device { id: 3, sds_id: 3, uuid: vec![3; 16], incarnation: 5, ..Default::default() };
         let with_peer = pb::ClusterMap { cluster_id: vec![1; 16], devices: vec![peer], ..Default::default() };

@@ -19,7 +19,14 @@ impl TestReplica {
         let (sender, fetched) = mpsc::unbounded_channel();
         worker.read_completions = sender;
         // The test has no map and so persists no configuration rows; do not treat the data as a stale replica.
-        worker.stale_replicas = StaleReplicaGc::new(worker.env.own.device, Revision(1), Duration::ZERO, Vec::new()).0;
+        worker.stale_replicas = StaleReplicaGc::new(
+            worker.env.own.device,
+            Revision(1),
+            Duration::ZERO,
+            crate::worker::RESTORE_GRACE,
+            Vec::new(),
+        )
+        .0;
         Self { worker, device, meta, fetched, _reports: reports }
     }
 
