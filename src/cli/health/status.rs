@@ -139,7 +139,7 @@ async fn probe_servers(servers: &[Sds], tls: &TlsContext) -> Vec<Reason> {
 /// Adds the servers that failed a direct probe to the health warnings, unless the MDM already reports them.
 fn add_probe_failures(status: &mut ClusterStatus, suspects: Vec<Reason>) {
     for suspect in suspects {
-        if !status.reasons.iter().any(|reason| reason.object == suspect.object) {
+        if !faults(status).any(|reason| reason.object == suspect.object) {
             status.add_reasons([suspect]);
         }
     }
@@ -279,7 +279,12 @@ fn server_names<'a>(servers: impl Iterator<Item = &'a Sds>) -> Vec<&'a str> {
 
 /// Whether one of the cluster's health warnings names this server.
 fn has_health_reason(status: &ClusterStatus, server: &Sds) -> bool {
-    status.reasons.iter().any(|reason| reason.object.strip_prefix("sds ") == Some(&server.name))
+    faults(status).any(|reason| reason.object.strip_prefix("sds ") == Some(&server.name))
+}
+
+/// Returns the findings that affect health. A notice says nothing about whether its object works.
+fn faults(status: &ClusterStatus) -> impl Iterator<Item = &Reason> {
+    status.reasons.iter().filter(|reason| reason.severity != Severity::Info.as_str())
 }
 
 fn render_health(status: &ClusterStatus, colours: bool) -> String {
@@ -430,6 +435,18 @@ mod tests {
         status.reasons[0].why = "it does not answer".into();
         let screen = super::render_status(&status, &[unresponsive, alive], &[], false);
         assert!(screen.contains("1 of 2 active; suspect: sds1"), "{screen}");
+    }
+
+    #[test]
+    fn a_notice_neither_makes_a_server_suspect_nor_hides_that_it_does_not_answer() {
+        let reason = |code, severity| Reason::new(code, severity, "sds sds1".to_owned(), "why".to_owned());
+        let server = Sds { name: "sds1".into(), alive: true, ..Sds::default() };
+        let mut status = ClusterStatus { health: "ok".into(), ..ClusterStatus::default() };
+        status.add_reasons([reason(Code::DeviceRefused, Severity::Info)]);
+        assert!(!has_health_reason(&status, &server));
+        add_probe_failures(&mut status, vec![reason(Code::ServerUnreachable, Severity::Warning)]);
+        assert!(has_health_reason(&status, &server));
+        assert_eq!(status.health, "degraded");
     }
 
     #[test]

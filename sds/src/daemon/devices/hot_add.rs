@@ -248,7 +248,7 @@ impl HotAdd<'_> {
                 let path = refused.file.path.display();
                 error!(
                     %path, why = refused.why,
-                    "device refused and left untouched: this server cannot use it; the others stay in service"
+                    "device refused: this server cannot use it; the others stay in service"
                 );
             }
             self.server.inventory.refuse(refused);
