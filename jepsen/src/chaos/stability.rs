@@ -37,7 +37,10 @@ pub(super) fn watch_since(
     loop {
         round.hold(POLL_INTERVAL);
         let after = Sample::take(round.cluster)?;
-        let found = violations(&before, &after, elections);
+        let mut found = violations(&before, &after, elections, 1);
+        if !found.is_empty() {
+            found = violations(&before, &after, elections, primary_passes(round.cluster, before.revision)?.max(1));
+        }
         if !found.is_empty() {
             let listed = found[..found.len().min(MAX_LISTED)].join("; ");
             let text = format!("violation: without a fault, {listed} ({} in all)", found.len());
@@ -55,6 +58,8 @@ pub(super) fn watch_since(
 #[derive(Debug)]
 pub(super) struct Sample {
     term: u64,
+    /// No later than the revision of `pgs`.
+    revision: u64,
     pgs: Vec<Pg>,
 }
 
@@ -73,19 +78,34 @@ impl Sample {
         #[derive(Deserialize)]
         struct Status {
             term: u64,
+            revision: u64,
         }
-        Ok(Self { pgs: query(cluster, "pg list")?, term: query::<Status>(cluster, "cluster status")?.term })
+        let Status { term, revision } = query(cluster, "cluster status")?;
+        Ok(Self { term, revision, pgs: query(cluster, "pg list")? })
     }
 }
 
-fn violations(before: &Sample, after: &Sample, elections: Elections) -> Vec<String> {
+/// Counts how often primaries were rebalanced after a revision. On a slow machine, two samples can be seconds apart.
+fn primary_passes(cluster: &Cluster, after: u64) -> Result<u64, String> {
+    #[derive(Deserialize)]
+    struct Event {
+        kind: String,
+        revision: u64,
+    }
+    let events: Vec<Event> = query(cluster, "event list --limit 1000")?;
+    Ok(events.iter().filter(|event| event.kind == "pg.lead" && event.revision > after).count() as u64)
+}
+
+/// Each PG may have changed its primary `transfers` times.
+fn violations(before: &Sample, after: &Sample, elections: Elections, transfers: u64) -> Vec<String> {
     let election = (elections == Elections::Forbidden && after.term != before.term)
         .then(|| format!("the MDMs held an election (term {} to {})", before.term, after.term));
-    let evictions = before.pgs.iter().filter_map(|old| eviction(old, after.pgs.iter().find(|new| new.id == old.id)?));
+    let evictions =
+        before.pgs.iter().filter_map(|old| eviction(old, after.pgs.iter().find(|new| new.id == old.id)?, transfers));
     election.into_iter().chain(evictions).collect()
 }
 
-fn eviction(old: &Pg, new: &Pg) -> Option<String> {
+fn eviction(old: &Pg, new: &Pg, transfers: u64) -> Option<String> {
     let pg = format!("PG {} (epoch {} to {})", old.id, old.epoch, new.epoch);
     // A replica that has moved to another device is no longer among the copies.
     if let Some(left) = old.in_sync.iter().find(|one| new.copies.contains(one) && !new.in_sync.contains(one)) {
@@ -93,7 +113,8 @@ fn eviction(old: &Pg, new: &Pg) -> Option<String> {
     }
     // Leaving and returning take an epoch each. A transfer of the primary role takes only one.
     let was_settled = old.in_sync.len() == old.copies.len() && old.copies == new.copies;
-    (was_settled && new.epoch >= old.epoch + 2).then(|| format!("a replica left and rejoined the in-sync set of {pg}"))
+    (was_settled && new.epoch > old.epoch + transfers)
+        .then(|| format!("a replica left and rejoined the in-sync set of {pg}"))
 }
 
 #[cfg(test)]
@@ -104,11 +125,11 @@ mod tests {
     fn sample(epoch: u64, in_sync: &str, copies: &str) -> Sample {
         let [in_sync, copies] = [in_sync, copies].map(|names| names.chars().map(String::from).collect::<Vec<_>>());
         let pg = Pg { id: "1.0".to_owned(), epoch, in_sync, copies };
-        Sample { term: 1, pgs: vec![pg] }
+        Sample { term: 1, revision: 1, pgs: vec![pg] }
     }
 
     fn found(after: &Sample) -> Vec<String> {
-        violations(&sample(5, "ab", "ab"), after, Elections::Forbidden)
+        violations(&sample(5, "ab", "ab"), after, Elections::Forbidden, 1)
     }
 
     #[test]
@@ -123,10 +144,16 @@ mod tests {
     }
 
     #[test]
+    fn each_pass_of_the_balancer_explains_one_epoch() {
+        let found = |epoch| violations(&sample(5, "ab", "ab"), &sample(epoch, "ab", "ab"), Elections::Forbidden, 2);
+        assert_eq!([7, 8].map(|epoch| found(epoch).len()), [0, 1]);
+    }
+
+    #[test]
     fn an_election_is_found_where_it_is_forbidden() {
         let after = Sample { term: 2, ..sample(5, "ab", "ab") };
         assert_eq!(found(&after), ["the MDMs held an election (term 1 to 2)"]);
-        assert!(violations(&sample(5, "ab", "ab"), &after, Elections::Allowed).is_empty());
+        assert!(violations(&sample(5, "ab", "ab"), &after, Elections::Allowed, 1).is_empty());
     }
 
     #[test]

@@ -534,5 +534,6 @@ const ALL_BUGS: [Bug; 6] = [
 
 #[test]
 fn the_checker_detects_lying_disks_and_injected_bugs() {
-    assert_all_detected(60, &ALL_BUGS, simulate);
+    // Few seeds reuse a freed unit early enough to show `SkipQuarantine`. The search ends at the first that does.
+    assert_all_detected(400, &ALL_BUGS, simulate);
 }

@@ -1,6 +1,6 @@
 //! A private attach service, which leaves no device or process behind.
 
-use std::{fs::File, path::PathBuf, process::Command};
+use std::{fs::File, path::PathBuf, process::Command, sync::mpsc, thread, time::Duration};
 
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -9,6 +9,9 @@ use super::{
     VOLUME,
 };
 use crate::command_line::print_note;
+
+/// Longer than a command's own timeout.
+const STUCK_AFTER: Duration = Duration::from_secs(30);
 
 /// The service that attaches the workload's volume. `pflex volume attach` starts its process.
 #[derive(Debug)]
@@ -40,7 +43,14 @@ impl AttachService {
     /// Removes the device even if it is in use or the cluster is dead. Its waiting IO fails.
     pub(super) fn force_detach(&self) -> Result<(), CliError> {
         let words = format!("volume detach {VOLUME} --force");
-        self.client.numbered(1).run_with(self.command(), "detach", &words).map(drop)
+        let detach = || self.client.numbered(1).run_with(self.command(), "detach", &words).map(drop);
+        // A new process inherits the workload's open files. If it is the last to close them, it unmounts the file
+        // system before it can run, which waits for IO that only a second detach ends.
+        thread::scope(|scope| {
+            let (sender, first) = mpsc::channel();
+            scope.spawn(move || drop(sender.send(detach())));
+            first.recv_timeout(STUCK_AFTER).unwrap_or_else(|_| detach())
+        })
     }
 
     fn command(&self) -> Command {
