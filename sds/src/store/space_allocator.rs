@@ -248,7 +248,8 @@ impl UnitAllocator {
             return None;
         }
         let first = self.used_unbacked.first().copied();
-        let short = self.free.len() < self.held() + PREALLOCATE_AHEAD;
+        // Only a preallocation that succeeds shows that the file system has space again.
+        let short = self.fs_full || self.free.len() < self.held() + PREALLOCATE_AHEAD;
         let ahead = if first.is_none() && short { self.unbacked.pop() } else { None };
         let old = if first.is_none() && ahead.is_none() && self.old_batches > 0 { self.old.first() } else { None };
         self.in_use = ahead.is_none();
@@ -363,6 +364,19 @@ mod tests {
         assert!(space.is_held_space_backed());
         space.granted += 1;
         assert!(!space.is_held_space_backed());
+    }
+
+    #[test]
+    fn a_file_system_that_was_full_is_tried_again_although_enough_units_are_preallocated() {
+        let mut space = UnitAllocator::new(1000, true, std::iter::empty()).unwrap();
+        preallocate(&mut space, 1000);
+        space.granted = 100;
+        assert!(preallocate(&mut space, 0));
+        space.granted = 0;
+        assert!(space.available() < 200);
+        space.allow_retry();
+        preallocate(&mut space, 1000);
+        assert_eq!(space.available(), 1000);
     }
 
     #[test]
