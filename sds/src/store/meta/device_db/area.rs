@@ -33,7 +33,7 @@ pub(super) struct Area {
     generations: Mutex<Vec<u32>>,
 }
 
-/// Returns the number of segments in an area of so many units.
+/// Returns the number of segments in an area with this number of units.
 pub(super) const fn segments_of(units: usize) -> usize {
     (units - units / PAGE_ENTRIES) * SEGMENTS_PER_UNIT
 }

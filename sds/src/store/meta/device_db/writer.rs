@@ -36,7 +36,7 @@ const MIN_SWEEP_STEP: usize = if cfg!(test) { 4 } else { 192 };
 const MIN_SWEEP_BLOCKS: u64 = if cfg!(test) { 2 } else { 32 };
 /// Locations that become visible under one hold of the lock. A whole commit would keep reads waiting for milliseconds.
 const PUBLISH_STEP: usize = if cfg!(test) { 4 } else { 256 };
-/// So many rows to toggle are worth starting threads for, if they come from the disk.
+/// The minimum number of uncached rows to toggle for which concurrent reads are worth starting threads.
 const MIN_CONCURRENT_TOGGLES: usize = 64;
 
 /// Why a commit failed.
