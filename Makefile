@@ -27,7 +27,7 @@ ARGS ?=
 PEER ?=
 
 # These targets build separate programs, which have no profile-guided build.
-WITHOUT_PGO := $(filter ublk test-ublk bench-nbd bench-nvme bench-auth,$(MAKECMDGOALS))
+WITHOUT_PGO := $(filter ublk test-ublk bench-nbd bench-nvme bench-auth bench-erasure,$(MAKECMDGOALS))
 $(if $(and $(USE_PGO),$(WITHOUT_PGO)),$(error $(WITHOUT_PGO) does not take PGO=1))
 
 ##@ General
@@ -257,7 +257,7 @@ fuzz: rocksdb ## fuzz the network parsers for an hour; ARGS="--minutes 5 nbd" fo
 ##@ Benchmark
 .PHONY: bench bench-cores bench-rebuild bench-snapshots bench-store bench-fair bench-nbd bench-tls bench-auth
 .PHONY: bench-telemetry bench-mdm bench-console bench-powerflex bench-backup bench-nvme bench-load bench-clones
-.PHONY: bench-placement
+.PHONY: bench-placement bench-erasure
 
 bench: setup fio-engine ## fio jobs, 25 minutes; VITASTOR=BUILD-DIRECTORY and PEER="fio arguments" add other systems; ARGS=--help
 	@$(if $(VITASTOR),scripts/build/setup.sh peers)
@@ -317,6 +317,11 @@ bench-mdm: $(BUILD_UNLESS_GIVEN) ## MDMs compared with etcd: writes, reads, fail
 
 bench-placement: rocksdb ## a simulated pool that grows to 800 disks: balance, disks in a rebuild, planning time
 	@cargo test --locked --profile $(PROFILE) --package pflex-mdm-core --lib -- --ignored --nocapture 100_servers
+
+bench-erasure: ## the erasure codec: encoding compared with ISA-L, and the time to decode 4 KiB
+	@scripts/build/setup.sh erasure
+	@cargo build --locked --profile $(PROFILE) --package pflex-erasure --example erasure_speed
+	@ERASURE_SPEED=$(TARGET_DIR)/$(PROFILE_DIR)/examples/erasure_speed scripts/bench/bench-erasure.sh $(ARGS)
 
 bench-console: setup build ## console with 1,000 volumes and 200 viewers: first load, CPU, time to show a fault
 	@scripts/bench/bench-console.sh $(ARGS)

@@ -6,6 +6,7 @@
 #   check             shellcheck, for `make check`
 #   check-python      Python with venv, for ruff and mypy
 #   deb, deploy, fio  for `make deb`, `make test-deploy` and `make fio-engine`
+#   erasure           ISA-L, which `make bench-erasure` compares against
 #   chaos             the tools of the faults that need root, libfaketime, and the S3 server seaweedfs
 #   containers        the image builder, Docker and Compose of `make test-containers`
 #   kubernetes        the container runtime, the image builder and etcd of `make test-kubernetes`
@@ -39,6 +40,7 @@ tool flock util-linux
 libclang
 if [[ ${1:-all} =~ ^(deb|deploy|fio)$ ]]; then tool dpkg-shlibdeps dpkg-dev; fi
 if [ "${1:-all}" = fio ]; then tool fio fio; fi
+if [ "${1:-all}" = erasure ] && [ ! -e /usr/include/isa-l.h ]; then missing+=(libisal-dev); fi
 if [[ ${1:-all} =~ ^(check|all)$ ]]; then tool shellcheck shellcheck; fi
 if [ "${1:-all}" = check-python ]; then
   python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
@@ -52,7 +54,7 @@ if [ "${1:-all}" = deploy ]; then
   tool lintian lintian
   python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
 fi
-if [[ ! ${1:-all} =~ ^(build|check|check-python|containers|deb|deploy|fio)$ ]]; then
+if [[ ! ${1:-all} =~ ^(build|check|check-python|containers|deb|deploy|erasure|fio)$ ]]; then
   tool mke2fs e2fsprogs
   tool mkfs.xfs xfsprogs
   tool mount mount
@@ -60,7 +62,7 @@ if [[ ! ${1:-all} =~ ^(build|check|check-python|containers|deb|deploy|fio)$ ]]; 
   tool ip iproute2
   tool nft nftables
 fi
-if [[ ! ${1:-all} =~ ^(build|chaos|check|check-python|containers|deb|deploy|fio|kubernetes)$ ]]; then
+if [[ ! ${1:-all} =~ ^(build|chaos|check|check-python|containers|deb|deploy|erasure|fio|kubernetes)$ ]]; then
   tool jq jq
   tool curl curl
   tool fio fio
@@ -78,7 +80,7 @@ if [[ ! ${1:-all} =~ ^(build|chaos|check|check-python|containers|deb|deploy|fio|
   tool chromedriver chromium-driver
 fi
 wants_s3=true
-if [[ ${1:-all} =~ ^(build|check|check-python|containers|deb|deploy|fio|kubernetes)$ || -n ${PFLEX_WEED:-} ]]; then wants_s3=false; fi
+if [[ ${1:-all} =~ ^(build|check|check-python|containers|deb|deploy|erasure|fio|kubernetes)$ || -n ${PFLEX_WEED:-} ]]; then wants_s3=false; fi
 if $wants_s3 && ! has micromamba; then
   tool curl curl
   tool unzip unzip
@@ -227,7 +229,7 @@ if [ "${1:-all}" = kernel-images ]; then
 fi
 
 has cargo || die "cargo is missing: install rustup (https://rustup.rs); it fetches the compiler that rust-toolchain.toml names"
-if [[ ! ${1:-all} =~ ^(build|chaos|check|check-python|containers|deb|deploy|fio|kubernetes)$ ]]; then
+if [[ ! ${1:-all} =~ ^(build|chaos|check|check-python|containers|deb|deploy|erasure|fio|kubernetes)$ ]]; then
   axe_core
   nginx_binary
 fi

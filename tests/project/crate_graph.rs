@@ -13,6 +13,7 @@ use serde_json::Value;
 const MAY_DEPEND_ON: &[(&str, &[&str])] = &[
     ("pflex-testing", &[]),
     ("pflex-proto", &[]),
+    ("pflex-erasure", &[]),
     ("pflex-common", &["pflex-proto"]),
     ("pflex-admin", &["pflex-proto", "pflex-common"]),
     ("pflex-credentials", &["pflex-proto", "pflex-common"]),
