@@ -6,7 +6,6 @@ use crate::format::coefficients;
 use crate::kernel::{Kernel, Row};
 use crate::scheme::{Scheme, ShardPosition};
 
-const MAX_SHARDS: usize = Scheme::MAX_DATA_SHARDS + Scheme::MAX_PARITY_SHARDS;
 const DATA_POSITIONS: [usize; Scheme::MAX_DATA_SHARDS] = [0, 1, 2, 3, 4, 5, 6, 7];
 /// Verification computes this many bytes of parity at a time, on the stack and within the first-level cache.
 const VERIFY_STEP: usize = 2048;
@@ -101,7 +100,7 @@ impl Scheme {
 
     /// Checks that the shards have distinct positions of this scheme and one length, and returns it.
     fn check_shards(self, shards: impl Iterator<Item = (ShardPosition, usize)>) -> Result<usize, CodecError> {
-        let (mut seen, mut first_length) = ([false; MAX_SHARDS], None);
+        let (mut seen, mut first_length) = ([false; Self::MAX_SHARDS], None);
         for (position, length) in shards {
             if position.index() >= self.total_shards() {
                 return Err(CodecError::NoSuchPosition { scheme: self, position });

@@ -1,5 +1,37 @@
-//! The erasure codec. A [`Scheme`] encodes, reconstructs and verifies shards in the caller's buffers, of any length and
-//! alignment, and never allocates. The stored format is defined in `format.rs`.
+//! The pure parts of erasure coding. `docs/dev/erasure-design.md` has the terms and the rules E1 to E18.
+//!
+//! | to | use |
+//! |---|---|
+//! | seal blocks | [`Stripe::build`], which gives a [`StripeHeader`] and the shards |
+//! | read them | [`ReadPlan::new`], then [`assemble`] |
+//! | rebuild a shard | [`ReadPlan::for_shard`], then [`rebuild_shard`] |
+//!
+//! ```
+//! use pflex_erasure::*;
+//!
+//! let format = StripeFormat { scheme: "4+2".parse()?, compression: Compression::Lz4, block_size: BlockSize::STANDARD };
+//! let data = bytes::Bytes::from(vec![7; 1 << 20]);
+//! let checksums: Vec<u32> = data.chunks(4096).map(crc32c::crc32c).collect();
+//! let id = StripeId { epoch: 3, counter: 1 };
+//! let Stripe { header, shards } = Stripe::build(format, id, BlockBitmap::FULL, &data, &checksums)?;
+//!
+//! // Block 5, while the first holder is down.
+//! let wanted = BlockBitmap::from_iter([5]);
+//! let plan = ReadPlan::new(&header, wanted, PositionSet::from_iter([ShardPosition::new(0)]))?;
+//! let fetch = |range: &ShardRange| Fragment {
+//!     position: range.position,
+//!     offset: range.offsets.start,
+//!     data: shards[range.position.index()].data.slice(range.bytes(header.block_size())),
+//! };
+//! let fragments: Vec<Fragment> = plan.fetches().iter().map(fetch).collect();
+//! assert_eq!(assemble(&header, wanted, &checksums[5..6], &fragments)?.value, data[5 * 4096..6 * 4096]);
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+//!
+//! # The codec
+//!
+//! A [`Scheme`] encodes, reconstructs and verifies shards in the caller's buffers, of any length and alignment, and
+//! never allocates. The stored format is defined in `format.rs`.
 //!
 //! No library fits: `reed-solomon-simd` has another format and slow small decodes, `rusty_erasure` allocates in each
 //! decode, others build C or lack NEON, and a SIMD crate (`fearless_simd`, 125,000 lines) would replace only 150.
@@ -22,8 +54,17 @@ mod codec;
 mod field;
 mod format;
 mod kernel;
+mod position_set;
+mod read;
 mod scheme;
+mod stripe;
 
 pub use codec::CodecError;
 pub use kernel::instruction_set;
+pub use position_set::PositionSet;
+pub use read::{Fragment, ReadError, ReadPlan, ShardRange, Verified, assemble, rebuild_shard};
 pub use scheme::{Scheme, ShardPosition, UnknownScheme};
+pub use stripe::{
+    BlockBitmap, BlockSize, BuildError, Compression, HeaderError, Shard, Stripe, StripeFormat, StripeHeader, StripeId,
+    UnknownCompression, shard_digest,
+};

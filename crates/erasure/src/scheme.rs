@@ -32,6 +32,8 @@ impl Scheme {
     pub const MAX_DATA_SHARDS: usize = 8;
     /// The largest m of any scheme.
     pub const MAX_PARITY_SHARDS: usize = 2;
+    /// The largest k+m of any scheme.
+    pub const MAX_SHARDS: usize = Self::MAX_DATA_SHARDS + Self::MAX_PARITY_SHARDS;
 
     /// Returns the scheme `data+parity`, if it is supported.
     pub fn new(data: usize, parity: usize) -> Result<Self, UnknownScheme> {
