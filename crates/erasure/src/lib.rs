@@ -5,6 +5,8 @@
 //! | seal blocks | [`Stripe::build`], which gives a [`StripeHeader`] and the shards |
 //! | read them | [`ReadPlan::new`], then [`assemble`] |
 //! | rebuild a shard | [`ReadPlan::for_shard`], then [`rebuild_shard`] |
+//! | decide what to seal | [`SealPolicy`], [`WriteAges`] |
+//! | admit and slow writes | [`WorkingSpace`], [`PgLimit`], [`Credit`] |
 //!
 //! ```
 //! use pflex_erasure::*;
@@ -54,16 +56,20 @@ mod codec;
 mod field;
 mod format;
 mod kernel;
+mod policy;
 mod position_set;
 mod read;
 mod scheme;
+mod space;
 mod stripe;
 
 pub use codec::CodecError;
 pub use kernel::instruction_set;
+pub use policy::{HolderSpace, LayerUsage, Pace, SealPolicy, WriteAges};
 pub use position_set::PositionSet;
 pub use read::{Fragment, ReadError, ReadPlan, ShardRange, Verified, assemble, rebuild_shard};
 pub use scheme::{Scheme, ShardPosition, UnknownScheme};
+pub use space::{Admission, Credit, PgLimit, Pressure, WorkingSpace};
 pub use stripe::{
     BlockBitmap, BlockSize, BuildError, Compression, HeaderError, Shard, Stripe, StripeFormat, StripeHeader, StripeId,
     UnknownCompression, shard_digest,

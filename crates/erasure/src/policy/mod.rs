@@ -1,0 +1,7 @@
+//! When a layer is worth sealing.
+
+mod ages;
+mod seal;
+
+pub use ages::WriteAges;
+pub use seal::{HolderSpace, LayerUsage, Pace, SealPolicy};
