@@ -11,7 +11,8 @@
 //! ```
 //! use pflex_erasure::*;
 //!
-//! let format = StripeFormat { scheme: "4+2".parse()?, compression: Compression::Lz4, block_size: BlockSize::STANDARD };
+//! let scheme = "4+2".parse()?;
+//! let format = StripeFormat { scheme, compression: Compression::Lz4, block_size: BlockSize::STANDARD };
 //! let data = bytes::Bytes::from(vec![7; 1 << 20]);
 //! let checksums: Vec<u32> = data.chunks(4096).map(crc32c::crc32c).collect();
 //! let id = StripeId { epoch: 3, counter: 1 };
