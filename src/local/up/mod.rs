@@ -299,7 +299,11 @@ impl Up {
             provision_and_await_health::check_all_active(status, &clients)?;
             match (whole, complete) {
                 (false, _) => Ok(()),
-                (true, false) => provision_and_await_health::check_healthy(status),
+                (true, false) => {
+                    let mdms: Vec<_> = status.members.iter().map(|member| format!("mdm{}", member.id)).collect();
+                    provision_and_await_health::check_all_active(status, &mdms)?;
+                    provision_and_await_health::check_healthy(status)
+                }
                 // An existing cluster may have faults that `pflex up` cannot fix, so it need not be fully healthy.
                 (true, true) => provision_and_await_health::check_own_health(status, &own, &undersized_pools),
             }

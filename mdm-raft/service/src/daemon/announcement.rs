@@ -22,6 +22,8 @@ use uuid::Uuid;
 const REPORT_EVERY: Duration = Duration::from_secs(10);
 /// The delay before this MDM retries its registration with the leader.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How often an MDM checks whether it has become a member. `pflex up` waits for the registration that follows.
+const MEMBERSHIP_POLL: Duration = Duration::from_millis(100);
 
 /// What this MDM needs to register with the leader: its identity, and the MDMs to contact.
 pub(super) struct Announcement {
@@ -128,7 +130,7 @@ async fn prefetch_names(group: &RaftGroup) {
 /// Waits until this MDM is a Raft member, then gives `client` the current member list.
 async fn wait_for_membership(group: &RaftGroup, client: &MdmClient) {
     while group.member_status() != MemberStatus::Member {
-        tokio::time::sleep(RETRY_DELAY).await;
+        tokio::time::sleep(MEMBERSHIP_POLL).await;
     }
     let members = group.members().get();
     client.learn_members(members.as_of, members.apis.iter().filter_map(|api| api.parse().ok()).collect()).await;

@@ -2,6 +2,7 @@
 
 use pflex_mdm_core::{
     command::{Body, proto},
+    quorum::Quorum,
     state::{
         State,
         model::{Event, Setting, Severity},
@@ -91,6 +92,10 @@ impl Insight for Api {
         if matches!(request.object.trim(), "cluster" | "cluster cluster") {
             explanations.insert(0, pb::Explanation { object: "cluster".to_owned(), ..Default::default() });
         }
+        let quorum = self.probed_quorum().await;
+        if explanations.is_empty() {
+            explanations.extend(unregistered_member(&quorum, &request.object));
+        }
         if explanations.is_empty() {
             let shown: String = request.object.chars().filter(|c| !c.is_control()).take(MAX_OBJECT_BYTES).collect();
             return Err(grpc_error_status::status(
@@ -98,7 +103,7 @@ impl Insight for Api {
                 format!("{shown}: no such object; examples are `volume db`, `sds sds1`, `device 3`, `pg 1.17`"),
             ));
         }
-        let findings = self.findings(&self.probed_quorum().await);
+        let findings = self.findings(&quorum);
         for explanation in &mut explanations {
             self.explain_findings(&findings, explanation);
         }
@@ -131,6 +136,18 @@ impl Insight for Api {
         self.propose_once(request.request, body).await?;
         Ok(Response::new(self.read_local(settings_of)))
     }
+}
+
+/// Explains a member of the Raft group that the state does not know, because it failed before it could register.
+fn unregistered_member(quorum: &Quorum, object: &str) -> Option<pb::Explanation> {
+    let words: Vec<_> = object.split_whitespace().collect();
+    let member = quorum.members.iter().find(|member| match words[..] {
+        [name] => name == member.name(),
+        ["mdm", name] => name == member.name() || name == member.id.to_string(),
+        _ => false,
+    })?;
+    let cause = pb::Cause { what: "it is a member, and has not registered yet".to_owned(), ..pb::Cause::default() };
+    Some(pb::Explanation { object: format!("mdm {}", member.name()), state: "unknown".to_owned(), causes: vec![cause] })
 }
 
 /// Converts an audit event for the API. If it covers several objects, uses the part about `object`.

@@ -56,7 +56,14 @@ fn member_message(quorum: &Quorum, member: &Member) -> ClusterMember {
 }
 
 /// The logged status of an MDM follows its state a moment later, and not at all without a quorum.
-fn update_mdm_rows(components: &mut [pb::Component], quorum: &Quorum) {
+fn update_mdm_rows(components: &mut Vec<pb::Component>, quorum: &Quorum) {
+    // A member that failed before it could register has no row in the state.
+    for member in quorum.members.iter().filter(|member| member.is_down()) {
+        let (kind, name) = (ComponentKind::Mdm.into(), member.name());
+        if !components.iter().any(|row| row.kind == kind && row.name == name) {
+            components.push(pb::Component { kind, name, ..pb::Component::default() });
+        }
+    }
     for row in components.iter_mut().filter(|row| row.kind() == ComponentKind::Mdm) {
         let Some(member) = quorum.members.iter().find(|member| member.name() == row.name) else { continue };
         let status = match member.state {

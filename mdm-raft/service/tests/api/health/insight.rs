@@ -1,5 +1,6 @@
 //! Events, `pflex why`, limits and settings, and how the mass-failure guard appears in them.
 
+use pflex_mdm::daemon::Limits;
 use pflex_proto::grpc_error_status::Reason;
 use pflex_proto::pb::{
     ChangeSettingsRequest, Event, LimitsRequest, ListEventsRequest, SettingChange, SettingsReply, WhyReply, WhyRequest,
@@ -73,6 +74,19 @@ async fn events_explanations_limits_and_settings_can_be_queried() {
     assert!(settings.iter().any(|row| row.key == "liveness.silence_ms" && row.value == 4_000));
     assert_eq!(set(&cluster, "liveness.silence_ms", 0).await.unwrap_err().reason(), Some(Reason::Invalid));
     assert_eq!(events(&cluster, "settings", "").await.len(), 1, "the refused one did not happen");
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_never_registered_is_listed_and_explained_as_down() {
+    let cluster = Cluster::start_first(2, 3, Limits::default()).await;
+    let rows = cluster.status().await.components;
+    assert!(rows.iter().any(|row| row.name == "mdm3" && row.status == "DOWN"), "{rows:#?}");
+    for object in ["mdm3", "mdm mdm3", "mdm 3"] {
+        let [explained] = why(&cluster, object).await.unwrap().explanations.try_into().unwrap();
+        assert_eq!((explained.object.as_str(), explained.state.as_str()), ("mdm mdm3", "DOWN"));
+    }
+    assert_eq!(why(&cluster, "mdm4").await.unwrap_err().reason(), Some(Reason::NotFound));
     cluster.stop().await;
 }
 

@@ -79,6 +79,11 @@ impl Cluster {
 
     /// Starts a test cluster of `n` MDMs with the given limits on concurrent API requests.
     pub(crate) async fn start_with_limits(n: u64, limits: Limits) -> Self {
+        Self::start_first(n, n, limits).await
+    }
+
+    /// Creates a cluster of `n` MDMs, and starts only the first `running` ones.
+    pub(crate) async fn start_first(running: u64, n: u64, limits: Limits) -> Self {
         let id = ClusterId(Uuid::new_v4());
         let ports: Vec<u16> = (0..2 * n).map(|_| ports::claim()).collect();
         let files: Vec<MemberFile> = (1..=n)
@@ -105,7 +110,9 @@ impl Cluster {
             };
             daemon::init(&MdmConfig::try_from(file.clone()).unwrap()).unwrap();
             let mut member = Member { file, fault_injector: FaultInjector::default(), _dir: dir, running: None };
-            member.start();
+            if member.file.id.get() <= running {
+                member.start();
+            }
             members.push(member);
         }
         let client =
@@ -113,7 +120,7 @@ impl Cluster {
         client.set_cluster(id);
         let cluster = Self { id, members: Mutex::new(members), client };
         cluster.create_domain("d").await.unwrap();
-        for member in &files {
+        for member in files.iter().filter(|member| member.id.get() <= running) {
             wait_for_domain(&member.api).await;
         }
         cluster
