@@ -55,7 +55,8 @@ fn server(seen: &Observations<'_>, sds: &Sds) -> Option<Finding> {
     } else if sds.awaited {
         Finding::warning(Code::ServerAwaited, object, "has not registered since the restore")
     } else {
-        let mut cause = health.map_or_else(|| "down".to_owned(), |health| format!("down ({})", health.why));
+        let mut cause =
+            state.sds_down_cause(component).map_or_else(|| "down".to_owned(), |why| format!("down ({why})"));
         if let Some(until) = state.sds_readmission_time(sds.id, seen.now) {
             let times = state.failure_counts(component, seen.now)[1];
             let wait = format_ms(until.get().saturating_sub(seen.now.get()).next_multiple_of(1_000));

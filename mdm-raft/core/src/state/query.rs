@@ -12,7 +12,7 @@ use super::{
     limits::OVERCOMMIT_RATIO,
     model::{
         ClusterMetrics, Component, Device, Domain, Event, FaultSet, Health, HeartbeatLog, IoToken, Kind, Mapping, Node,
-        NodeMetadata, Pg, Pool, Registration, RejectedTokens, Sdc, Sds, Secret, TokenChain, Volume,
+        NodeMetadata, Pg, Pool, Registration, RejectedTokens, Sdc, Sds, Secret, Status, TokenChain, Volume,
     },
 };
 use crate::placement::Candidate;
@@ -231,6 +231,19 @@ impl State {
     /// The last status transition of a component.
     pub fn health_of(&self, component: Component) -> Option<&Health> {
         self.health.get(component)
+    }
+
+    /// Returns why a registered server is down; `None` for any other component.
+    ///
+    /// A restore takes servers out of service without a status transition, so [`Self::health_of`] may still have the
+    /// status from the backup, or none.
+    pub fn sds_down_cause(&self, component: Component) -> Option<&str> {
+        let is_down = |sds: &Sds| !sds.alive && sds.registration.is_some();
+        if component.kind != Kind::Sds || !self.sds(component.id.into()).is_some_and(is_down) {
+            return None;
+        }
+        let logged = self.health_of(component).filter(|health| health.status == Status::Down);
+        Some(logged.map_or("it has not been in service since the restore", |health| health.why.as_str()))
     }
 
     /// Returns the pool's devices that may receive replicas: alive, not draining and not in maintenance.

@@ -20,6 +20,7 @@ use crate::liveness::{Liveness, Reports};
 /// has no process, and is always NVME-HOST.
 pub(crate) fn status_of(state: &State, component: Component, registered: bool) -> String {
     match state.health_of(component) {
+        _ if state.sds_down_cause(component).is_some() => Status::Down.to_string(),
         Some(health) => health.status.to_string(),
         None if component.kind == Kind::Sdc && state.host(component.id.into()).is_some() => "NVME-HOST".to_owned(),
         None if registered => Status::Active.to_string(),
@@ -79,6 +80,7 @@ fn component_row(
     registration: Option<&Registration>,
 ) -> pb::Component {
     let health = state.health_of(component);
+    let why = state.sds_down_cause(component).or(health.map(|health| health.why.as_str()));
     let [minute, hour, day] = state.failure_counts(component, soft_state.now);
     pb::Component {
         kind: kind(component.kind).into(),
@@ -89,7 +91,7 @@ fn component_row(
         status: status_of(state, component, registration.is_some()),
         registered_at_ms: registration.map_or(0, |r| r.at_wall_ms),
         registrations: registration.map_or(0, |r| r.count),
-        why: health.map(|health| health.why.clone()).unwrap_or_default(),
+        why: why.unwrap_or_default().to_owned(),
         since_log_ms: health.map_or(0, |health| health.since.get()),
         heard_ms_ago: soft_state.last_seen_ms_ago(component),
         oscillation: Some(pb::Oscillation { minute, hour, day }),

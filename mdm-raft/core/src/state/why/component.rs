@@ -63,7 +63,8 @@ impl State {
             cause_at(format!("server {name} is active (process {}): {health}", registration.process), revision)
         } else {
             let planned = sds.maintenance.map_or("", |_| "in maintenance and ");
-            cause_at(format!("server {name} is {planned}down: {health}"), revision)
+            let why = self.sds_down_cause(component).unwrap_or_default();
+            cause_at(format!("server {name} is {planned}down: {why}"), revision)
         }
     }
 

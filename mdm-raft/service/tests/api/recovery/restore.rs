@@ -133,6 +133,10 @@ async fn server_reports_override_the_backup_after_a_restore() {
     assert_eq!((after.health.as_str(), after.recovering), ("critical", true));
     assert!(after.cluster_generation > before.cluster_generation);
     assert_eq!(after.awaited_sds, ["s1", "s2"]);
+    // Both servers were active in the backup.
+    let servers = after.components.iter().filter(|row| row.kind() == ComponentKind::Sds);
+    let servers: Vec<_> = servers.map(|row| (row.status.as_str(), row.why.as_str())).collect();
+    assert_eq!(servers, [("DOWN", "it has not been in service since the restore"); 2]);
     // A running server exits if it is refused the keys as `NotAllowed`. Server 3 is newer than the backup.
     for sds_id in [1, 3] {
         let keys = client.read(TIMEOUT, |connection| async move {
