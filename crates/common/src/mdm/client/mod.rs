@@ -1,11 +1,11 @@
 //! The MDM client, which finds the Raft leader and follows it.
 
+mod attempt;
 mod leader_search;
 
 use std::{
     collections::HashMap,
     path::{Path, PathBuf},
-    pin::Pin,
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -32,6 +32,7 @@ use tonic::{
     transport::Channel,
 };
 
+use self::attempt::{Attempt, ReplySlot, WriteAttempt};
 pub use self::leader_search::LeaderSearch;
 use super::{
     MdmError,
@@ -141,37 +142,6 @@ enum CallKind {
 
 /// Maximum number of times that the per-attempt timeout of a read from the MDM is doubled.
 const MAX_TIMEOUT_DOUBLINGS: u32 = 6;
-
-/// One attempt at a request, type-erased so that the retry loops are compiled once rather than per request type. The
-/// reply is stored in a [`ReplySlot`].
-type AttemptFuture<'a> = Pin<Box<dyn Future<Output = Result<(), Status>> + Send + 'a>>;
-type Attempt<'a> = dyn Fn(Connection) -> AttemptFuture<'a> + Sync + 'a;
-type WriteAttempt<'a> = dyn Fn(Connection, RequestId) -> AttemptFuture<'a> + Sync + 'a;
-
-/// Holds the MDM's reply once an attempt of a retried call has succeeded.
-struct ReplySlot<T>(Mutex<Option<T>>);
-
-impl<T> Default for ReplySlot<T> {
-    fn default() -> Self {
-        Self(Mutex::new(None))
-    }
-}
-
-impl<T: Send> ReplySlot<T> {
-    fn capture<'a>(&'a self, call: impl Future<Output = Result<Response<T>, Status>> + Send + 'a) -> AttemptFuture<'a> {
-        Box::pin(async move {
-            let answer = call.await?.into_inner();
-            *self.0.lock().expect("no code panics while it holds this lock") = Some(answer);
-            Ok(())
-        })
-    }
-
-    /// Returns the MDM's reply; an attempt of the call must have succeeded.
-    fn take(self) -> T {
-        let answer = self.0.into_inner().expect("no code panics while it holds this lock");
-        answer.expect("a successful attempt stores its reply")
-    }
-}
 
 impl MdmClient {
     /// The file in a data directory that lists the last known MDMs.
