@@ -184,12 +184,16 @@ impl Installation {
         }
     }
 
-    pub(super) fn wait_until_healthy(&self, role: Role, timeout: Duration) -> Result<(), Failure> {
-        let is_running = || match self {
+    /// Whether the daemon runs as [`Self::start`] would start it. One that was started by hand does not count.
+    pub(super) fn is_running(&self, role: Role) -> bool {
+        match self {
             Self::Services(_) => systemctl(&["is-active", &role.unit()]).is_ok(),
             Self::Directory(_) => detached_processes::find(&self.data_dir(role)).is_ok_and(|found| found.is_some()),
-        };
-        systemd::wait_until_healthy(role, &self.settings(role)?, timeout, is_running)
+        }
+    }
+
+    pub(super) fn wait_until_healthy(&self, role: Role, timeout: Duration) -> Result<(), Failure> {
+        systemd::wait_until_healthy(role, &self.settings(role)?, timeout, || self.is_running(role))
             .map_err(|failure| failure.remedy(self.see_log(role)))
     }
 

@@ -212,6 +212,48 @@ fn a_disk_for_an_unknown_pool_is_reported_and_holds_up_no_other() {
 }
 
 #[test]
+fn a_new_server_whose_disks_all_name_pools_serves_those_of_known_pools() {
+    let cluster = Cluster::start();
+    cluster.expect(0, "sds add sds3 --domain default");
+    let dir = cluster.dir().join("sds3");
+    let mut text = std::fs::read_to_string(cluster.dir().join("sds2/config.toml")).unwrap().replace("sds2", "sds3");
+    for port in [9_701, 9_101, 9_201] {
+        text = text.replace(&cluster.at(port).to_string(), &cluster.at(port + 1).to_string());
+    }
+    let mut config: toml::Table = text.parse().unwrap();
+    let devices = [("early", "later"), ("one", "default"), ("two", "default")].map(|(file, pool)| {
+        let mut device = config["device"][0].as_table().unwrap().clone();
+        device.insert("path".into(), dir.join(file).display().to_string().into());
+        device.insert("pool".into(), pool.into());
+        toml::Value::Table(device)
+    });
+    config.insert("device".into(), toml::Value::Array(devices.into()));
+    std::fs::create_dir_all(&dir).unwrap();
+    std::fs::write(dir.join("config.toml"), config.to_string()).unwrap();
+    let _server = cluster.start_daemon("sds3");
+    wait_for_json(&cluster, "device list --sds sds3", |rows| {
+        rows.as_array().is_some_and(|rows| rows.len() == 2 && rows.iter().all(|row| row["in_service"] == true))
+    });
+    wait_for_json(&cluster, "status", |status| {
+        has_finding(status, "device-refused") && status.to_string().contains("early cannot be registered")
+    });
+}
+
+#[test]
+fn setup_adds_no_disk_to_a_server_that_it_did_not_start() {
+    let cluster = Cluster::start();
+    let host = cluster.home().join("host");
+    let (config, disk) = (host.join("sds/sds.toml"), host.join("disk"));
+    let before = std::fs::read_to_string(cluster.dir().join("sds1/config.toml")).unwrap();
+    std::fs::create_dir_all(host.join("sds")).unwrap();
+    std::fs::write(&config, &before).unwrap();
+    let output = cluster.run("setup add-disk", &[disk.to_str().unwrap(), "--dir", host.to_str().unwrap()]);
+    let said = stderr(&output);
+    assert!(output.status.code() == Some(4) && said.contains("did not start it; stop it"), "{said}");
+    assert_eq!(std::fs::read_to_string(&config).unwrap(), before);
+}
+
+#[test]
 fn a_removed_disk_that_is_still_configured_keeps_no_other_from_serving() {
     let cluster = Cluster::start_with("--mdm 1 --sds 3 --sdc 1");
     let both_serve = |what| {

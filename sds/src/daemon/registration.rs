@@ -12,6 +12,7 @@ use std::{
 };
 
 use pflex_common::{
+    display::names::without_repeated_kind,
     host_and_process_info,
     mdm::{MdmClient, MdmError},
     registration::{self, Registered, RegistrationError},
@@ -31,7 +32,7 @@ use super::{
 };
 use crate::store::DeviceCatalog;
 
-/// Delay between attempts to report to, and register with, a restored cluster.
+/// Delay between attempts to report to a restored cluster, or to register the devices.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Interval between offers of this server's saved cluster map (the catalog) while the MDM has not answered the first
 /// registration step.
@@ -120,7 +121,9 @@ impl Registration<'_> {
     /// Registers the opened devices, after sending any reports that a restored cluster is waiting for. From then on the
     /// server follows that cluster generation and no older one.
     ///
-    /// If the MDM rejects them, the new devices that name a pool are left to hot-add, so that the others can serve.
+    /// If the MDM rejects them, the new devices that name a pool are left to hot-add, so that the others can serve. If
+    /// that is all of them, one registers first. A registration without devices would not do: it could displace an
+    /// active server of the same name.
     pub(super) async fn register_devices(
         &self,
         identity: &mut Identity,
@@ -130,7 +133,8 @@ impl Registration<'_> {
         let mut logged = String::new();
         loop {
             let may_defer = open.iter().any(needs_pool) && !open.iter().all(needs_pool);
-            let final_reasons = if may_defer { DEVICE_REJECTIONS } else { &[] };
+            let may_choose = open.iter().all(needs_pool) && open.iter().any(|it| it.file.pool != open[0].file.pool);
+            let final_reasons = if may_defer || may_choose { DEVICE_REJECTIONS } else { &[] };
             let why = match self.try_register_devices(identity, open, final_reasons).await {
                 Ok(registered) => return registered,
                 Err(RegistrationError::Refused { why }) if may_defer => {
@@ -139,15 +143,43 @@ impl Registration<'_> {
                     refused.extend(deferred.map(|device| RefusedDevice::rejected(device.file, &why)));
                     continue;
                 }
+                Err(RegistrationError::Refused { why }) if may_choose => {
+                    if let Some(registered) = self.register_any(identity, open).await? {
+                        tracing::warn!(why, "registered one device; the others are added one by one");
+                        refused.extend(open.drain(1..).map(|device| RefusedDevice::rejected(device.file, &why)));
+                        return Ok(registered);
+                    }
+                    why
+                }
                 Err(RegistrationError::ReportFirst { why }) => why,
                 Err(error) => return Err(self.to_sds_error(error)),
             };
             if why != logged {
-                tracing::warn!(why, "cannot register with the restored cluster yet");
+                tracing::warn!(why = without_repeated_kind(&why), "cannot register the devices yet");
                 logged = why;
             }
             tokio::time::sleep(RETRY_DELAY).await;
         }
+    }
+
+    /// Registers only the first device that the MDM accepts, if any, and moves it to the front.
+    async fn register_any(
+        &self,
+        identity: &mut Identity,
+        open: &mut [OpenDevice],
+    ) -> Result<Option<RegisteredDevices>, SdsError> {
+        for index in 0..open.len() {
+            let outcome = self.try_register_devices(identity, &open[index..=index], DEVICE_REJECTIONS).await;
+            match outcome {
+                Ok(registered) => {
+                    open.swap(0, index);
+                    return registered.map(Some);
+                }
+                Err(RegistrationError::Refused { .. } | RegistrationError::ReportFirst { .. }) => {}
+                Err(error) => return Err(self.to_sds_error(error)),
+            }
+        }
+        Ok(None)
     }
 
     async fn try_register_devices(

@@ -44,7 +44,7 @@ pub(in crate::setup) fn add(args: AddArgs, options: &Options, top: TopTarget, tr
     })
 }
 
-/// A server waits for a pool that does not exist, and opens no other disk meanwhile.
+/// Catches a mistyped pool before the disk is formatted.
 async fn check_pool(session: &Session, server: &str, pool: &str) -> Result<(), Failure> {
     let (named, fresh) = (|name: &str| ListRequest { stale: false, name: name.to_owned() }, Freshness::Linearizable);
     let pools = mdm_read!(session, &format!("find pool {pool}"), fresh, Admin.list_pools(named(pool)))?.pools;
@@ -67,6 +67,7 @@ impl Addition {
         pool: Option<&str>,
     ) -> Result<Self, Failure> {
         preflight::check_size_applies(named, size)?;
+        server.check_not_started_by_hand().await?;
         let (mut entries, mut unknown) = (Vec::new(), Vec::new());
         for disk in named {
             match server.configured_path(disk)? {

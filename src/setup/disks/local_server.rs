@@ -78,12 +78,30 @@ impl LocalServer {
         Ok(Session::for_members(members, DEFAULT_TIMEOUT, trace, &tls))
     }
 
+    /// Fails if the server was started by hand: `pflex setup` can neither reload it nor start another beside it.
+    pub(super) async fn check_not_started_by_hand(&self) -> Result<(), Failure> {
+        let listens = matches!(self.probe().await, ProbeResult::Serving(_) | ProbeResult::Unresponsive);
+        if !listens || self.installation.is_running(Role::Sds) {
+            return Ok(());
+        }
+        let why = format!("server {} is running, but `pflex setup` did not start it", self.file.name);
+        let start = self.installation.verb("start");
+        Err(Failure::new(Exit::Conflict, why).remedy(format!(
+            "stop it, run {start} and repeat this command; or edit the [[device]] entries of its configuration and \
+             send it SIGHUP"
+        )))
+    }
+
     /// Returns `None` while the server is stopped or starting.
     pub(super) async fn stats(&self) -> Option<SdsStats> {
-        let endpoint = self.file.listen_management.as_ref().unwrap_or(&self.file.management);
-        match probe::server(endpoint.wildcard_to_loopback(), PROBE_TIMEOUT, &self.tls).await {
+        match self.probe().await {
             ProbeResult::Serving(stats) => Some(stats),
             ProbeResult::Refused | ProbeResult::Unresponsive | ProbeResult::Unreachable => None,
         }
+    }
+
+    async fn probe(&self) -> ProbeResult<SdsStats> {
+        let endpoint = self.file.listen_management.as_ref().unwrap_or(&self.file.management);
+        probe::server(endpoint.wildcard_to_loopback(), PROBE_TIMEOUT, &self.tls).await
     }
 }

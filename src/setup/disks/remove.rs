@@ -85,6 +85,7 @@ pub(in crate::setup) fn remove(
             return Err(Failure::new(Exit::Conflict, format!("{} is the server's last disk", removal.label()))
                 .remedy(format!("replace it, or run `pflex sds drain {name}` and `pflex sds remove {name}`")));
         }
+        removal.server.check_not_started_by_hand().await?;
         if let Some(device) = removal.device.as_ref().filter(|_| confirm.dry_run) {
             let target = DrainTarget::Device(device.id);
             dry_run(&removal.session, async |session| drain::request(session, &target, false).await).await?;
