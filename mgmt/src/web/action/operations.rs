@@ -242,8 +242,18 @@ async fn drain(call: Call<'_>, request: DrainRequest) -> Result<Done, ActionErro
 
 async fn convert_device(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let device_id = params.number("device")?;
+    // The MDM's reply does not say whether there was anything to convert.
+    let before = mdm_read!(caller, Admin.list_sds(ListRequest::default()))?.sds;
     mdm_write!(caller, Topology.convert_device(ConvertDeviceRequest { request: None, device_id }))?;
-    Ok(Done::new(format!("The conversion of device {device_id} was started.")))
+    Ok(Done::new(conversion_message(&before, device_id)))
+}
+
+fn conversion_message(before: &[SdsRow], id: u32) -> String {
+    let mut devices = before.iter().flat_map(|row| &row.devices);
+    match devices.any(|device| device.id == id && device.metadata_location() == Some(MetadataLocation::Device)) {
+        true => format!("Device {id} is already self-contained."),
+        false => format!("The conversion of device {id} was started."),
+    }
 }
 
 async fn approve(Call { caller, params, .. }: Call<'_>, approved: bool) -> Result<Done, ActionError> {
@@ -275,5 +285,24 @@ async fn acknowledge(call: Call<'_>) -> Result<Done, ActionError> {
         false => {
             Err(ActionError::InvalidValue("this alert is no longer open, so it needs no acknowledgement".to_owned()))
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pflex_proto::pb::{Device, DeviceMetadata};
+
+    use super::*;
+
+    #[test]
+    fn no_conversion_is_announced_for_a_self_contained_device() {
+        let device = |id, location: MetadataLocation| {
+            let metadata = DeviceMetadata { location: location.into(), ..DeviceMetadata::default() };
+            Device { id, metadata: Some(metadata), ..Device::default() }
+        };
+        let devices = vec![device(1, MetadataLocation::Device), device(2, MetadataLocation::DataDir)];
+        let servers = [SdsRow { devices, ..SdsRow::default() }];
+        assert_eq!(conversion_message(&servers, 1), "Device 1 is already self-contained.");
+        assert_eq!(conversion_message(&servers, 2), "The conversion of device 2 was started.");
     }
 }
