@@ -11,7 +11,7 @@ use pflex_admin::{
     mdm_read, mdm_write,
     probe::{self, ProbeResult},
 };
-use pflex_common::{display::state_label, net::TlsContext};
+use pflex_common::{display::state_phrase, net::TlsContext};
 use pflex_mdm_core::planner::pg_count::FIRST_PG_COUNT;
 use pflex_proto::{
     health::Code,
@@ -265,12 +265,12 @@ pub(super) fn check_quorum(status: &ClusterStatus) -> Result<(), String> {
     }
 }
 
-/// Startup check of `pflex up`: each named server or client is registered and active.
+/// Startup check of `pflex up`: each named process is registered and active.
 pub(super) fn check_all_active(status: &ClusterStatus, names: &[String]) -> Result<(), String> {
     for name in names {
         match status.components.iter().find(|component| component.name == *name) {
             Some(component) if component.status == "ACTIVE" => {}
-            Some(component) => return Err(format!("{name} is {}", state_label(&component.status))),
+            Some(component) => return Err(format!("{name} {}", state_phrase(&component.status))),
             None => return Err(format!("{name} has not registered")),
         }
     }
@@ -284,7 +284,7 @@ fn check_all_serving(rows: &[SdsRow], servers: &[String]) -> Result<(), String> 
             None => return Err(format!("{name} does not exist")),
             Some(row) if row.devices.is_empty() => return Err(format!("{name} has not registered a device")),
             Some(row) if row.sds.as_ref().is_none_or(|sds| !sds.alive) => {
-                return Err(format!("{name} is {}", state_label(&row.status)));
+                return Err(format!("{name} {}", state_phrase(&row.status)));
             }
             Some(_) => {}
         }

@@ -4,7 +4,7 @@
 //! A single-host cluster skips it.
 
 use pflex_admin::{mdm_read, mdm_write};
-use pflex_common::mdm::CallTimeouts;
+use pflex_common::{display::names::without_repeated_kind, mdm::CallTimeouts};
 use pflex_proto::{
     pb::{CreateUserRequest, ListUsersRequest, LoginRequest, SetAccessRequest, UserRole},
     rpc,
@@ -71,7 +71,7 @@ async fn set_access(session: &Session, undo: bool, dry_run: bool) -> Result<(), 
     let request = SetAccessRequest { request: None, open: undo, dry_run };
     let reply = mdm_write!(session, what, Users.set_access(request))?;
     for component in &reply.shut_out {
-        eprintln!("{component} would be locked out when the cluster requires authentication");
+        eprintln!("{} would be locked out when the cluster requires authentication", without_repeated_kind(component));
     }
     if dry_run {
         let request = SetAccessRequest { dry_run: false, ..request };

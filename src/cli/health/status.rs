@@ -16,7 +16,7 @@ use pflex_common::{
     display::{
         escape, format_ms,
         names::{natural_order, without_repeated_kind},
-        state_label,
+        state_phrase,
     },
     net::{Endpoint, TlsContext},
 };
@@ -246,7 +246,7 @@ fn render_status(status: &ClusterStatus, servers: &[Sds], io: &[ClientIo], colou
         let last_seen = if last_seen.is_empty() { last_seen } else { format!(", last seen {last_seen}") };
         line(
             "inactive",
-            format!("{} is {}{last_seen}", component_columns::display_name(component), state_label(&component.status)),
+            format!("{} {}{last_seen}", component_columns::display_name(component), state_phrase(&component.status)),
         );
     }
     for component in status.components.iter().filter(|component| component_columns::is_flapping(component)) {
@@ -428,6 +428,7 @@ mod tests {
         let awaits = ClusterStatus { components: vec![row], ..status.clone() };
         let awaits = super::render_status(&awaits, &[added, alive.clone()], &[], false);
         assert!(awaits.contains("1 of 2 active; never seen: sds3"), "{awaits}");
+        assert!(awaits.contains("server sds3 has never been seen"), "{awaits}");
         let unresponsive = Sds { name: "sds1".into(), ..alive.clone() };
         let in_maintenance = Sds { maintenance_since_ms: Some(1), ..alive.clone() };
         let in_maintenance = super::render_status(&status, &[in_maintenance], &[], false);

@@ -1,7 +1,7 @@
 //! `pflex why`: explains which rule, fault or limit put an object in its state, and at which revision.
 
 use pflex_admin::mdm_read;
-use pflex_common::display::{escape, names::without_repeated_kind, state_label};
+use pflex_common::display::{escape, names::without_repeated_kind, state_phrase};
 use pflex_proto::pb::{Cause, Explanation, WhyRequest};
 
 use crate::{
@@ -48,7 +48,7 @@ pub(crate) async fn run(args: Args, env: &CommandEnv) -> Result<(), Failure> {
 
 fn render_explanation(explanation: &Explanation) -> String {
     let object = without_repeated_kind(&explanation.object);
-    let mut text = format!("{object} is {}\n", escape::line(state_label(&explanation.state)));
+    let mut text = format!("{object} {}\n", escape::line(&state_phrase(&explanation.state)));
     for cause in &explanation.causes {
         text.push_str(&without_repeated_kind(&format!("  {}{}\n", escape::line(&cause.what), origin(cause))));
     }

@@ -45,6 +45,14 @@ pub fn state_label(api_value: &str) -> &str {
     }
 }
 
+/// Returns a state as the rest of a sentence about its object: `is down`, `has never been seen`.
+pub fn state_phrase(api_value: &str) -> String {
+    match state_label(api_value) {
+        "never seen" => "has never been seen".to_owned(),
+        label => format!("is {label}"),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -70,5 +78,11 @@ mod tests {
     fn both_spellings_of_a_state_have_one_label() {
         assert_eq!(["ACTIVE", "alive", "DOWN", "lost"].map(state_label), ["active", "active", "down", "down"]);
         assert_eq!(state_label("being drained"), "draining");
+    }
+
+    #[test]
+    fn a_state_continues_a_sentence() {
+        assert_eq!(["NEVER-SEEN", "never seen"].map(state_phrase), ["has never been seen"; 2]);
+        assert_eq!(state_phrase("DOWN"), "is down");
     }
 }

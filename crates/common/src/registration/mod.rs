@@ -23,6 +23,7 @@ use tracing::warn;
 pub use exit_when_superseded::Takeover;
 
 use crate::{
+    display::names::without_repeated_kind,
     mdm::{CallTimeouts, MdmClient, MdmError},
     net::{Endpoint, Port},
 };
@@ -129,7 +130,7 @@ pub async fn register_unless(
         };
         // Log each reason for a failed registration once, not at every attempt.
         if why != last_logged {
-            warn!(error = why, "cannot register with the MDM yet; retrying");
+            warn!(error = without_repeated_kind(&why), "cannot register with the MDM yet; retrying");
             last_logged = why;
         }
         let jitter = rand::rng().random_range(Duration::ZERO..RETRY_DELAY / 2);

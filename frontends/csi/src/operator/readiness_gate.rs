@@ -7,7 +7,7 @@ use std::{
 
 use pflex_admin::{Admin, mdm_list};
 use pflex_common::{
-    display::state_label,
+    display::state_phrase,
     monotonic_and_log_time::{rfc3339, wall_ms},
 };
 use pflex_proto::pb::{ClusterMember, ClusterStatus, ComponentKind, Device, ListPgsRequest, ListRequest, Member, Pg};
@@ -66,7 +66,7 @@ fn assess_server(view: &View, pod: &Pod, daemon: &Container) -> Result<String, S
     let name = pod.name();
     let server = view.component(ComponentKind::Sds, name).ok_or_else(|| format!("the cluster has no server {name}"))?;
     if server.status != ACTIVE {
-        return Err(format!("server {name} is {}", state_label(&server.status)));
+        return Err(format!("server {name} {}", state_phrase(&server.status)));
     }
     // The message names the container, so that the next leader's operator knows which process was confirmed.
     let redundant = format!("server {name} is active and its placement groups are in sync ({})", daemon.id);

@@ -1,6 +1,6 @@
 //! Why an action was refused or failed, worded for the HTTP API and for a form.
 
-use pflex_common::mdm::MdmError;
+use pflex_common::{display::names::without_repeated_kind, mdm::MdmError};
 use tonic::Code;
 
 use crate::notify::TestError;
@@ -101,7 +101,7 @@ impl ActionError {
         };
         let quoted =
             |(index, part): (usize, &str)| if index % 2 == 1 { format!("“{part}”") } else { part.to_owned() };
-        text.split('`').enumerate().map(quoted).collect()
+        without_repeated_kind(&text).split('`').enumerate().map(quoted).collect()
     }
 }
 
@@ -116,5 +116,12 @@ mod tests {
         assert_eq!(error.for_form(), "must be “monitor” or “admin”");
         assert_eq!(error.field_name(), Some("role"));
         assert_eq!(ActionError::InvalidValue("`role` is wrong".to_owned()).field_name(), None);
+    }
+
+    #[test]
+    fn a_form_does_not_repeat_a_kind_that_the_name_has() {
+        let error = ActionError::Precondition("sds sds3: it is down".to_owned());
+        assert_eq!(error.for_form(), "sds3: it is down");
+        assert_eq!(error.to_string(), "sds sds3: it is down");
     }
 }

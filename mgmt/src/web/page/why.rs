@@ -99,11 +99,19 @@ pub(crate) async fn render_explanation(viewer: &Viewer, object: &str) -> Result<
     };
     Ok(html! {
         @for explanation in &explanations {
-            p { strong { (without_repeated_kind(&explanation.object)) } " is " span class={ "state " (Tone::from_state(&explanation.state).class()) } { (formatting::state(&explanation.state)) } }
+            @let (verb, state) = verb_and_state(&explanation.state);
+            p { strong { (without_repeated_kind(&explanation.object)) } " " (verb) " " span class={ "state " (Tone::from_state(&explanation.state).class()) } { (state) } }
             ul { @for cause in explanation.causes.iter().take(MAX_CAUSES) { li { (prose(&cause.what)) (since(cause)) } } }
             @if explanation.causes.len() > MAX_CAUSES { p.hint { (explanation.causes.len() - MAX_CAUSES) " more causes" } }
         }
     })
+}
+
+fn verb_and_state(api_value: &str) -> (&'static str, &str) {
+    match formatting::state(api_value) {
+        "never seen" => ("has", "never been seen"),
+        label => ("is", label),
+    }
 }
 
 #[cfg(test)]
