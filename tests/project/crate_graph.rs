@@ -22,7 +22,7 @@ const MAY_DEPEND_ON: &[(&str, &[&str])] = &[
     ("pflex-mdm-core", &["pflex-proto", "pflex-common"]),
     ("pflex-mdm-raft", &["pflex-proto", "pflex-common", "pflex-mdm-core"]),
     ("pflex-mdm", &["pflex-proto", "pflex-common", "pflex-mdm-core", "pflex-mdm-raft"]),
-    ("pflex-sds", &["pflex-proto", "pflex-common"]),
+    ("pflex-sds", &["pflex-proto", "pflex-common", "pflex-erasure"]),
     ("pflex-sdc", &["pflex-proto", "pflex-common"]),
     ("pflex-mgmt", &["pflex-proto", "pflex-common", "pflex-admin", "pflex-support-bundle"]),
     ("pflex-attach", &["pflex-proto", "pflex-common"]),

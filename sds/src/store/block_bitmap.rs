@@ -68,6 +68,11 @@ impl BlockSet {
         })
     }
 
+    /// Returns the first `count` blocks.
+    pub(super) fn leading(count: u16) -> Self {
+        Self(std::array::from_fn(|word| !u64::MAX.unbounded_shl(u32::from(count).saturating_sub(64 * word as u32))))
+    }
+
     pub(super) fn from_range(range: BlockRange) -> Self {
         let mut set = Self::default();
         range.blocks().for_each(|block| set.insert(block));

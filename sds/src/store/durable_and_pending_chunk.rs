@@ -96,6 +96,9 @@ impl Stable {
         if let Some(above) = &record.upper {
             self.apply_upper(above, placed.is_some(), number, freed);
         }
+        if let Some(layers) = &mut self.layers {
+            layers.prune_stripes();
+        }
         // While the chunk is being resynced, keep the zero markers of its snapshot layers: the lower-layer data that
         // they hide may still arrive.
         let whole = !self.unsynced;
@@ -192,10 +195,12 @@ impl Stable {
 
     /// Encodes the chunk's row: format u8, pg 8, version 16, unsynced u8, unit u32, record u64,
     /// written 32 bytes, then the checksums of the written blocks. Format 2 appends [`Layers::encode`].
-    /// Formats 3 and 4 are 1 and 2 with [`Extent::encode_all`] after the checksums.
+    /// Formats 3 and 4 are 1 and 2 with [`Extent::encode_all`] after the checksums. Formats 6 and 8 are 2 and 4
+    /// with [`Stripes`](super::erasure::stripes::Stripes) at the end.
     pub(super) fn encode_row(&self, pg: PgId) -> Vec<u8> {
         let mut out = Vec::with_capacity(70 + 4 * BLOCKS_PER_CHUNK as usize);
         let format = if self.layers.is_some() { LAYERED_ROW_FORMAT } else { ROW_FORMAT };
+        let format = format + if self.stripes().is_some() { WITH_STRIPES } else { 0 };
         out.push(format + if self.is_scattered() { SCATTERED } else { 0 });
         pg.encode(&mut out);
         self.version.encode(&mut out);
@@ -213,12 +218,18 @@ impl Stable {
         if let Some(layers) = &self.layers {
             layers.encode(&mut out);
         }
+        if let Some(stripes) = self.stripes() {
+            stripes.encode(&mut out);
+        }
         out
     }
 
     pub(super) fn decode_row(row: &[u8]) -> Result<(PgId, Self), CodecError> {
         let mut reader = Reader::new(row);
         let format: u8 = reader.get()?;
+        let has_stripes =
+            [LAYERED_ROW_FORMAT, LAYERED_ROW_FORMAT + SCATTERED].contains(&format.wrapping_sub(WITH_STRIPES));
+        let format = if has_stripes { format - WITH_STRIPES } else { format };
         if !(ROW_FORMAT..=LAYERED_ROW_FORMAT + SCATTERED).contains(&format) {
             return Err(CodecError::BadTag { what: "chunk row format", value: format.into() });
         }
@@ -243,7 +254,10 @@ impl Stable {
             ..=LAYERED_ROW_FORMAT => (format, Box::default()),
             _ => (format - SCATTERED, Extent::decode_all(&mut reader, BLOCKS_PER_CHUNK as usize)?.into()),
         };
-        let layers = if format == LAYERED_ROW_FORMAT { Some(Box::new(Layers::decode(&mut reader)?)) } else { None };
+        let mut layers = if format == LAYERED_ROW_FORMAT { Some(Box::new(Layers::decode(&mut reader)?)) } else { None };
+        if has_stripes && let Some(layers) = &mut layers {
+            layers.stripes = Some(Box::new(reader.get()?));
+        }
         reader.finish()?;
         let unit = (unit != u32::MAX).then_some(UnitId(unit));
         let overlay = BTreeMap::new();
@@ -279,6 +293,8 @@ const ROW_FORMAT: u8 = 1;
 const LAYERED_ROW_FORMAT: u8 = 2;
 /// Added to the format of a row that has extents.
 const SCATTERED: u8 = 2;
+/// Added to the format of a layered row that has coded blocks or shards.
+const WITH_STRIPES: u8 = 4;
 
 pub(super) fn block_of(data: &Bytes, index: usize) -> Bytes {
     let block = BLOCK_SIZE as usize;

@@ -3,6 +3,7 @@
 use std::{io, path::PathBuf, sync::Arc};
 
 use pflex_common::{display::size::format_size, rocksdb_wal_checks::WalError};
+use pflex_erasure::StripeId;
 use pflex_proto::{
     codec::CodecError,
     ids::{ChunkId, ClusterId, DeviceId, DeviceUuid, PgId, SdsId, Version},
@@ -265,6 +266,26 @@ pub enum ApplyError {
         /// The chunk addressed by the write whose data or checksums do not match its block count.
         chunk: ChunkId,
     },
+    /// A shard does not match the digest in its header (E10), or the device has another shard of that stripe.
+    #[error("the shard does not match stripe {id} of chunk {chunk}")]
+    BadShard {
+        /// The chunk that the stripe belongs to.
+        chunk: ChunkId,
+        /// The stripe.
+        id: StripeId,
+    },
+    /// The row of a shard stack is damaged or unreadable.
+    #[error("the metadata of shard stack {stack} is unreadable")]
+    DamagedShards {
+        /// The shard stack.
+        stack: ChunkId,
+    },
+    /// Only a self-contained device stores coded blocks and shards.
+    #[error("device {device} has the old layout, which cannot store erasure-coded data; run `pflex device convert`")]
+    NotSelfContained {
+        /// The device whose metadata is in `sds_local.db`.
+        device: DeviceUuid,
+    },
     /// The change is refused because the device is removing its replica of the placement group.
     #[error("placement group {pg} is being dropped from this device")]
     Dropping {
@@ -304,6 +325,22 @@ pub enum ReadError {
     Damaged {
         /// The chunk that the row describes.
         chunk: ChunkId,
+    },
+    /// A block is in a stripe, and its bytes were not supplied (E11). The replica is not at fault.
+    #[error("block {block} of chunk {chunk} is erasure-coded and was not fetched from its stripe")]
+    Coded {
+        /// The chunk that was read.
+        chunk: ChunkId,
+        /// One of the coded blocks.
+        block: u16,
+    },
+    /// The device lacks a shard, or the shard lacks the requested offsets.
+    #[error("the device does not have these blocks of stripe {id} of chunk {chunk}")]
+    NoShard {
+        /// The chunk that the stripe belongs to.
+        chunk: ChunkId,
+        /// The stripe.
+        id: StripeId,
     },
     /// The disk returned an IO error for the read.
     #[error("chunk {chunk} cannot be read")]

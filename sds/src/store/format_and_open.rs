@@ -23,6 +23,7 @@ use pflex_proto::{
 use super::{
     Geometry, MemoryBudget, MetaTable, Store, Superblock,
     chunk_table::paging::Pager,
+    erasure::shard_stack::shard_pg,
     error::OpenError,
     journal::{
         checkpoint::{Checkpoint, device_row},
@@ -197,6 +198,7 @@ impl Store {
             reinitialized: false,
             layered: geometry.metadata_units > 0,
             self_contained: geometry.metadata_units > 0,
+            coded: false,
             cluster_generation: ClusterGeneration(0),
         };
         // Write the device's row in the metadata database first: a superblock without that row would be opened as a
@@ -397,15 +399,16 @@ impl Store {
         };
         store.apply_budget(budget);
         store.assign_chunks_to_pgs(|pg, chunk| splits.pg_of(pg, chunk));
-        let pgs = store.pgs.iter().map(|(id, pg)| pg_report(*id, pg)).collect();
+        let pgs = store.pg_ids().filter_map(|pg| store.report(pg)).collect();
         let pg_count = store.pg_count();
         let reinitialized = superblock.reinitialized;
         (store, OpenReport { superblock, reinitialized, replayed_groups: groups, pgs, configs, trees, pg_count })
     }
 
-    /// Returns the stored state of a PG, or `None` if the store does not have the PG.
+    /// Returns the stored state of a PG, or `None` if the store has neither the PG nor its shard PG.
     pub fn report(&self, pg: PgId) -> Option<PgReport> {
-        self.pgs.get(&pg).map(|entry| pg_report(pg, entry))
+        let of_holder = || self.pgs.contains_key(&shard_pg(pg)).then(|| pg_report(pg, &Pg::default()));
+        self.pgs.get(&pg).map(|entry| pg_report(pg, entry)).or_else(of_holder)
     }
 
     /// Switches the device to `io_uring`; see [`Device::with_uring`]. The store must stay on this thread.

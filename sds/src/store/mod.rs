@@ -20,12 +20,13 @@
 //!
 //! Reading order: `types`, `error`, `superblock`, `journal`, `durable_and_pending_chunk`, `pg_op_ids_and_versions`,
 //! `space_allocator`, `meta`, `chunk_table`, `format_and_open`, `mutations`, `write_pipeline`, `direct_write`, `read`,
-//! `pg_split`; then `layers` for snapshots.
+//! `pg_split`; then `layers` for snapshots, and `erasure` for coded pools.
 
 mod block_bitmap;
 mod chunk_table;
 mod direct_write;
 mod durable_and_pending_chunk;
+mod erasure;
 mod error;
 mod format_and_open;
 mod grants;
@@ -63,6 +64,14 @@ use tokio::sync::mpsc;
 pub use self::meta::MemoryMeta;
 pub use self::{
     chunk_table::{ChunkFilter, ChunkSummary, MemoryBudget, end_of_tree, just_before},
+    erasure::{
+        dropped::{DroppedStripe, DroppedStripes},
+        read::{CodedRead, IncompleteData, LocatedRead},
+        shard_stack::{SHARD_WINDOW_CHUNKS, is_shard_stack, owner_pg, shard_pg, shard_stack_of},
+        shards::{ListedShard, ShardPage},
+        stripes::{CodedBlocks, CodedRun},
+        write::CodedWrite,
+    },
     error::{ApplyError, MetaError, OpenError, Poison, ReadError, RowError},
     format_and_open::{FormatConfig, IfIncomplete, OpenReport, StoreConfig, inspect, read_catalog},
     grants::Grant,
@@ -193,7 +202,7 @@ impl Store {
 pub enum DropProgress {
     /// Removal of some of the PG replica's chunks was submitted; call again to continue.
     Some,
-    /// Removal of the PG itself was submitted and is not durable yet.
+    /// Removal of the PG itself, or of its shard PG, was submitted and is not durable yet.
     Last,
     /// The PG's replica is completely and durably removed from the device.
     All,

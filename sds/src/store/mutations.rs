@@ -13,15 +13,14 @@ use super::{
     block_bitmap::BlockSet,
     chunk_table::{ChunkFilter, ChunkSummary, end_of_tree},
     durable_and_pending_chunk::{Chunk, Pending, Stable},
+    erasure::shard_stack::{owner_tree, shard_pg, shard_tree},
     error::ApplyError,
     journal::{
         record::{Kind, MAX_OPERATIONS, Record},
         ring_format_and_scan::{HEADER_BYTES, MAX_GROUP_BYTES, Ring},
     },
     layers::write_and_merge::stack_of,
-    types::{
-        BlockRange, ChunkEntry, ChunkState, Client, Fix, Lane, Operation, OperationSnapshot, OrderedWrite, Run, Ticket,
-    },
+    types::{BlockRange, ChunkEntry, ChunkState, Client, Fix, Lane, OperationSnapshot, OrderedWrite, Run, Ticket},
     write_pipeline::Work,
 };
 
@@ -52,28 +51,24 @@ impl Store {
     }
 
     fn apply_as(&mut self, kind: Kind, write: OrderedWrite, below: &BlockSet) -> Result<Ticket, ApplyError> {
-        let stack = stack_of(write.chunk);
-        let state = self.chunk_state(write.pg, stack)?;
-        match state {
-            ChunkState::Unsynced if kind == Kind::Replace => {}
-            ChunkState::Unsynced => return Err(ApplyError::WrongState { chunk: write.chunk, needs: "synced" }),
-            ChunkState::At(present) if present >= write.version => {
-                return Err(ApplyError::StaleVersion { chunk: write.chunk, present, offered: write.version });
-            }
-            ChunkState::At(_) | ChunkState::Absent => {}
-        }
-        let mut record = Record::new(kind, write.pg, stack);
+        self.check_order(kind, write.pg, write.chunk, write.version)?;
+        let mut record = Record::new(kind, write.pg, stack_of(write.chunk));
         record.version = write.version;
         record.watermark = write.watermark;
         record.volatility = write.volatility;
         record.write(write.chunk, write.run, below);
-        let Client { sdc, volume } = write.origin.client;
-        let client = Client { sdc, volume };
-        record.operations = OperationSnapshot {
-            entries: vec![Operation { client, id: write.origin.operation, version: write.version, chunk: stack }],
-            low_waters: vec![(client, write.origin.low_water)],
-        };
+        record.set_origin(write.origin);
         self.submit(record, write.lane)
+    }
+
+    /// Checks that a chunk can take an ordered write with the version `offered`.
+    pub(super) fn check_order(&self, kind: Kind, pg: PgId, chunk: ChunkId, offered: Version) -> Result<(), ApplyError> {
+        match self.chunk_state(pg, stack_of(chunk))? {
+            ChunkState::Unsynced if kind == Kind::Replace => Ok(()),
+            ChunkState::Unsynced => Err(ApplyError::WrongState { chunk, needs: "synced" }),
+            ChunkState::At(present) if present >= offered => Err(ApplyError::StaleVersion { chunk, present, offered }),
+            ChunkState::At(_) | ChunkState::Absent => Ok(()),
+        }
     }
 
     /// Makes a chunk of an in-sync replica equal to the primary's, operation ids included, in one atomic step (safety
@@ -129,11 +124,18 @@ impl Store {
     /// does not change.
     ///
     /// # Errors
-    /// [`ApplyError::WrongState`] if the chunk is not at `version`. The store is unchanged on error.
+    /// [`ApplyError::WrongState`] if the chunk is not at `version`, or a block is coded. The store is unchanged on
+    /// error.
     pub fn repair(&mut self, pg: PgId, chunk: ChunkId, version: Version, run: Run) -> Result<Ticket, ApplyError> {
         let stack = stack_of(chunk);
         if self.chunk_state(pg, stack)? != ChunkState::At(version) {
             return Err(ApplyError::WrongState { chunk, needs: "at the version of the repair" });
+        }
+        // The block would become local on this replica alone (E5).
+        self.load(stack)?;
+        let coded = self.chunks.cache.get(&stack).map(|entry| entry.visible().coded_in(chunk.layer));
+        if coded.is_some_and(|coded| run.blocks.blocks().any(|block| coded.contains(block))) {
+            return Err(ApplyError::WrongState { chunk, needs: "stored on the replica" });
         }
         let mut record = Record::new(Kind::Blocks, pg, stack);
         record.write(chunk, run, &BlockSet::EMPTY.complement());
@@ -160,7 +162,7 @@ impl Store {
     }
 
     /// Removes all chunks of a deleted volume tree from a PG, without tombstones. Returns the last ticket, or `None` if
-    /// there were no chunks.
+    /// there were no chunks. Leaves shards to [`Self::trim_tree`].
     ///
     /// # Errors
     /// Only when the store is poisoned or the PG is being dropped.
@@ -172,12 +174,13 @@ impl Store {
 
     /// Removes up to `limit` chunks of a deleted volume tree, in any PG, without tombstones. Returns the number
     /// found, including those whose rows are still being read; 0 means that none are left. Skips unsynced chunks,
-    /// because a resync is writing them.
+    /// because a resync is writing them. The tree's shard stacks count as its chunks.
     ///
     /// # Errors
     /// Only when the store is poisoned.
     pub fn trim_tree(&mut self, vtree: VtreeId, limit: usize) -> Result<usize, ApplyError> {
-        let of_tree = self.summaries_of_tree(ChunkId { vtree, ..ChunkId::default() }, ChunkFilter::All);
+        let all = |vtree| self.summaries_of_tree(ChunkId { vtree, ..ChunkId::default() }, ChunkFilter::All);
+        let of_tree = all(vtree).chain(all(shard_tree(vtree)));
         let here = |pg: PgId| self.pgs.get(&pg).is_none_or(|pg| !pg.dropping);
         let is_idle = |it: &ChunkSummary| matches!(it.state, ChunkState::At(_)) || self.is_damaged(it.id);
         let synced = of_tree.filter(|summary| is_idle(summary) && here(summary.pg));
@@ -197,10 +200,14 @@ impl Store {
     }
 
     /// Removes a PG: chunks, operation ids and watermark. Changes to the PG are refused until the removal is durable.
+    /// Its shard PG is removed too, but possibly later.
     ///
     /// # Errors
     /// Only when the store is poisoned or the PG is already being dropped.
     pub fn drop_pg(&mut self, pg: PgId) -> Result<Ticket, ApplyError> {
+        if shard_pg(pg) != pg && self.pgs.get(&shard_pg(pg)).is_some_and(|shards| !shards.dropping) {
+            self.drop_pg(shard_pg(pg))?;
+        }
         let chunks: Vec<_> = self.versions(pg, None).into_iter().map(|entry| entry.chunk).collect();
         self.remove_chunks(pg, &chunks)?;
         self.space.release(pg);
@@ -213,11 +220,13 @@ impl Store {
     }
 
     /// Removes up to `limit` chunks of a PG without tombstones, or the PG itself once it has no chunks. Call
-    /// [`Self::delete_config`] first, then repeat this call until it returns [`DropProgress::All`].
+    /// [`Self::delete_config`] first, then repeat this call until it returns [`DropProgress::All`]. The PG's shard
+    /// PG is removed first.
     ///
     /// # Errors
     /// Only when the store is poisoned.
     pub fn drop_some(&mut self, pg: PgId, limit: usize) -> Result<DropProgress, ApplyError> {
+        let pg = if self.pgs.contains_key(&shard_pg(pg)) { shard_pg(pg) } else { pg };
         let Some(entry) = self.pgs.get(&pg) else { return Ok(DropProgress::All) };
         if entry.dropping {
             return Ok(DropProgress::Last);
@@ -378,12 +387,16 @@ impl Store {
         stats
     }
 
-    /// Lists the volume trees that have chunks in this store.
+    /// Lists the volume trees that have chunks or shards in this store, in ascending order.
     pub fn vtrees(&self) -> Vec<VtreeId> {
         let first =
             |from| self.summaries((from, Bound::Unbounded), ChunkFilter::All).next().map(|first| first.id.vtree);
         // Skip from tree to tree: each may have millions of chunks.
-        std::iter::successors(first(Bound::Unbounded), |tree| first(Bound::Excluded(end_of_tree(*tree)))).collect()
+        let trees = std::iter::successors(first(Bound::Unbounded), |tree| first(Bound::Excluded(end_of_tree(*tree))));
+        let mut trees: Vec<_> = trees.map(owner_tree).collect();
+        trees.sort_unstable();
+        trees.dedup();
+        trees
     }
 
     /// Returns the chunk's visible state, or an error if the chunk belongs to another PG. A chunk belongs to its PG
@@ -429,6 +442,9 @@ impl Store {
         if self.adds_metadata_only(&record) && self.is_metadata_exhausted() {
             return Err(ApplyError::NoSpace { device: self.superblock.uuid });
         }
+        if record.has_stripes() {
+            self.allow_coding()?;
+        }
         if record.upper.is_some()
             && self.allow_layers().is_err()
             && let Some(poison) = self.poison()
@@ -468,6 +484,7 @@ impl Store {
     fn adds_metadata_only(&self, record: &Record) -> bool {
         let mut above = record.upper.iter().flat_map(|above| &above.runs);
         record.kind == Kind::Write
+            && !record.has_stripes()
             && !record.has_data()
             && above.clone().all(|change| change.run.data.is_none())
             && (above.any(|change| change.is_zero_marker) || self.chunk(record.chunk).is_none())

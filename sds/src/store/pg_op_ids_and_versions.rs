@@ -11,6 +11,7 @@ use pflex_proto::{
 };
 
 use super::{
+    erasure::shard_stack::is_shard_stack,
     journal::record::{Kind, MAX_OPERATIONS, Record},
     types::{ChunkEntry, ChunkState, Client, Lane, Operation, OperationSnapshot, Ticket},
 };
@@ -209,6 +210,8 @@ impl Pg {
             ChunkState::Absent => {}
         }
         match new {
+            // All have version zero, so they would stay in the list of recent chunks.
+            ChunkState::At(version) if is_shard_stack(chunk) => self.floor = Some(version.sequence),
             ChunkState::At(version) if Some(version.sequence) > self.floor => {
                 self.recent.insert((version.sequence, version.epoch, chunk));
             }
@@ -253,6 +256,11 @@ impl Pg {
     /// Returns the ticket (submission number) of the PG's oldest change that is not durable.
     pub(super) fn oldest(&self) -> Option<Ticket> {
         self.outstanding.front().map(|(ticket, _)| *ticket)
+    }
+
+    /// Returns the ticket of the PG's newest change, unless that was reported as durable.
+    pub(super) fn newest(&self) -> Option<Ticket> {
+        self.outstanding.back().map(|(ticket, _)| *ticket)
     }
 
     /// Marks a change as durable. Returns the ticket up to which all of the PG's changes are now durable, if that has

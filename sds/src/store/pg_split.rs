@@ -6,7 +6,7 @@
 //! The split is one metadata batch, committed while no change is pending and no checkpoint runs. It holds the row of
 //! every PG of the pool, the configurations of the new PGs (data without a configuration counts as a partial replica),
 //! and the PG count in the device row. Chunk rows and journal records are not rewritten: the count determines a chunk's
-//! PG, whichever PG they name.
+//! PG, whichever PG they name. A shard PG splits like its PG.
 
 use std::{
     collections::BTreeMap,
@@ -15,14 +15,14 @@ use std::{
 
 use pflex_proto::{
     codec::{CodecError, Reader, Wire},
-    ids::{ChunkId, PgId, PgIndex, PoolId},
-    sizes_and_chunk_to_pg::pg_of,
+    ids::{ChunkId, PgId, PoolId},
     wire_fields,
 };
 use tokio::sync::oneshot;
 
 use super::{
     Store,
+    erasure::shard_stack::{owner_pg, pg_of_stack, sibling_pg},
     error::Poison,
     journal::checkpoint::device_row,
     meta::{Batch, Table, pg_configs::PersistedConfig},
@@ -45,17 +45,15 @@ impl PoolPgCount {
         if pg.pool != self.pool {
             return pg;
         }
-        PgId { pool: pg.pool, index: pg_of(chunk.vtree, chunk.index, self.pg_count) }
+        PgId { pool: pg.pool, index: pg_of_stack(chunk, self.pg_count) }
     }
 
     /// Returns the new PGs that split off `pg` when the count grew from `from`, excluding `pg` itself.
     pub fn children(&self, pg: PgId, from: u32) -> impl Iterator<Item = PgId> + use<> {
-        let (pool, to) = (self.pool, self.pg_count);
-        let others = (1..).map_while(move |step: u32| from.checked_mul(step)?.checked_add(pg.index.0));
+        let (pool, to, parent) = (self.pool, self.pg_count, owner_pg(pg).index.0);
+        let others = (1..).map_while(move |step: u32| from.checked_mul(step)?.checked_add(parent));
         let others = others.take_while(move |index| *index < to);
-        others
-            .filter(move |_| pg.pool == pool && pg.index.0 < from)
-            .map(move |index| PgId { pool, index: PgIndex(index) })
+        others.filter(move |_| pg.pool == pool && parent < from).map(move |index| sibling_pg(pg, index))
     }
 }
 
@@ -166,9 +164,13 @@ impl Store {
         self.splits.get(pool).map(|split| split.into)
     }
 
-    /// Iterates over the PGs that have any state in this store.
+    /// Iterates over the PGs that have any state in this store. A shard PG counts as its PG.
     pub fn pg_ids(&self) -> impl Iterator<Item = PgId> {
-        self.pgs.keys().copied()
+        self.pgs
+            .keys()
+            .filter(|pg| owner_pg(**pg) == **pg || !self.pgs.contains_key(&owner_pg(**pg)))
+            .copied()
+            .map(owner_pg)
     }
 
     /// Sets whether a PG split is pending. While it is, a checkpoint starts only if a change waits for journal space.
@@ -301,5 +303,5 @@ impl Store {
 
 /// Returns the PG from which `pg` was split: its ancestor when the pool had `from` PGs.
 pub fn parent_pg(pg: PgId, from: u32) -> PgId {
-    PgId { index: PgIndex(pg.index.0 & (from - 1)), ..pg }
+    sibling_pg(pg, pg.index.0 & (from - 1))
 }

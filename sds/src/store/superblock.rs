@@ -28,6 +28,8 @@ const FORMAT: u32 = 1;
 const LAYERED_FORMAT: u32 = 2;
 /// On-disk format version of self-contained devices, which may also have snapshot layers.
 const SELF_CONTAINED_FORMAT: u32 = 3;
+/// On-disk format version of self-contained devices that may have coded blocks or shards.
+const CODED_FORMAT: u32 = 4;
 const CRC_AT: usize = 12;
 const UNIT: u64 = CHUNK_SIZE as u64;
 /// The smallest journal size: room for a few of the largest group commits.
@@ -141,6 +143,8 @@ pub struct Superblock {
     pub layered: bool,
     /// The device's metadata is on the device, not in `sds_local.db`. Implies `layered`. Never reset.
     pub self_contained: bool,
+    /// The device may hold coded blocks or shards. Implies `self_contained`. Never reset.
+    pub coded: bool,
     /// The newest cluster generation in which the device has registered (safety rule S19). Stored only if the device is
     /// self-contained.
     pub cluster_generation: ClusterGeneration,
@@ -157,6 +161,7 @@ impl Superblock {
 
     const fn format(&self) -> u32 {
         match (self.self_contained, self.layered) {
+            (true, _) if self.coded => CODED_FORMAT,
             (true, _) => SELF_CONTAINED_FORMAT,
             (false, true) => LAYERED_FORMAT,
             (false, false) => FORMAT,
@@ -212,11 +217,12 @@ impl Superblock {
         if crc != crc32c::crc32c(&copy) {
             return Err(OpenError::Damaged { reason: format!("the copy at offset {address} has a wrong checksum") });
         }
-        if format > SELF_CONTAINED_FORMAT {
-            return Err(OpenError::NewerFormat { found: format, known: SELF_CONTAINED_FORMAT });
+        if format > CODED_FORMAT {
+            return Err(OpenError::NewerFormat { found: format, known: CODED_FORMAT });
         }
         let (mut superblock, own) = Self::decode_fields(&mut reader).map_err(fields)?;
-        (superblock.layered, superblock.self_contained) = (format >= LAYERED_FORMAT, format == SELF_CONTAINED_FORMAT);
+        (superblock.layered, superblock.self_contained) = (format >= LAYERED_FORMAT, format >= SELF_CONTAINED_FORMAT);
+        superblock.coded = format == CODED_FORMAT;
         if own != address {
             return Err(OpenError::Misplaced { at: address, own });
         }
@@ -237,6 +243,7 @@ impl Superblock {
             reinitialized: false,
             layered: false,
             self_contained: false,
+            coded: false,
             cluster_generation: ClusterGeneration(0),
         };
         superblock.reinitialized = reader.get::<u32>()? & REINITIALIZED != 0;

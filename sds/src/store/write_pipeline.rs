@@ -17,6 +17,7 @@ use tokio::sync::mpsc;
 use super::{
     DirtyKey, Stats, Store,
     direct_write::DirectWrites,
+    erasure::shard_stack::is_shard_stack,
     error::{MetaError, Poison},
     journal::{
         record::{Kind, Record, UnitId},
@@ -429,7 +430,7 @@ impl Store {
             debug_assert_eq!(first, Some(work.ticket), "changes become durable in call order");
             is_overwrite = blocks.is_some() && blocks == chunk.stable.blocks_if_only_written(&work.record);
         });
-        if !is_overwrite {
+        if !is_overwrite && !is_shard_stack(id) {
             self.chunks.changes.add(id);
         }
         self.dirty.mark(DirtyKey::Chunk(id), at);

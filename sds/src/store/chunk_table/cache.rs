@@ -80,7 +80,7 @@ pub(super) fn cached_bytes(summary: &ChunkSummary) -> usize {
         count => count * size_of::<Extent>() + BLOCKS_PER_CHUNK as usize * size_of::<BlockSlot>(),
     };
     // A changed chunk also keeps a list of its slots, and growing lists have spare capacity.
-    size_of::<Entry>() + OVERHEAD + checksums + extents + (layers + mappings) * 3 / 2
+    size_of::<Entry>() + OVERHEAD + checksums + extents + (layers + mappings + summary.stripes.cached_bytes()) * 3 / 2
 }
 
 impl RowCache {

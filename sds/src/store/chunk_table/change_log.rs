@@ -26,13 +26,13 @@ impl ChangeLog {
 }
 
 impl Stable {
-    /// Returns the chunk's number of data blocks if `record` only writes data. If that number is the same after the
+    /// Returns the chunk's number of local blocks if `record` only writes data. If that number is the same after the
     /// record, the record has only overwritten blocks, as most writes do.
     pub(in crate::store) fn blocks_if_only_written(&self, record: &Record) -> Option<usize> {
         let upper = record.upper.iter().flat_map(|upper| &upper.runs).map(|change| &change.run);
         let only_writes = matches!(record.kind, Kind::Write | Kind::Blocks)
             && record.runs.iter().chain(upper).all(|run| run.data.is_some())
-            && record.upper.as_ref().is_none_or(|upper| upper.merges.is_empty());
+            && record.upper.as_ref().is_none_or(|upper| upper.merges.is_empty() && upper.stripes.is_none());
         let layers = self.layers.iter().flat_map(|layers| &layers.all);
         (only_writes && self.exists && !self.unsynced)
             .then(|| self.written.len() + layers.map(|layer| layer.mappings().len()).sum::<usize>())
@@ -42,6 +42,7 @@ impl Stable {
 impl Store {
     /// Returns the chunks whose blocks, layers or PG have durably changed since the last call, with duplicates and
     /// without those that were only overwritten. `None` means that any chunk may have changed, as in the first call.
+    /// Shard stacks are not listed.
     pub fn take_changed_chunks(&mut self) -> Option<Vec<ChunkId>> {
         self.chunks.changes.0.replace(Vec::new())
     }

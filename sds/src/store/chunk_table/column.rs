@@ -75,6 +75,10 @@ impl Column {
                 let wanted = low as u16..=narrow(u16::MAX.into())? as u16;
                 position(rest.as_chunks().0, |value| wanted.contains(&u16::from_le_bytes(*value)))
             }
+            4 => {
+                let wanted = low as u32..=narrow(u32::MAX.into())? as u32;
+                position(rest.as_chunks().0, |value| wanted.contains(&u32::from_le_bytes(*value)))
+            }
             _ => (from..len).position(|at| (low..=high).contains(&self.get(at))),
         };
         found.map(|at| from + at)

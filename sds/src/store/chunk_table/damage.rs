@@ -5,7 +5,7 @@
 //! in use until the next open, which finds more slots than blocks and rebuilds the bitmap.
 //!
 //! A *mark* keeps a chunk damaged across restarts. It is a row in [`MetaTable::Notes`] under the chunk's key: format
-//! u8, then the fields of its summary as u64.
+//! u8, then the fields of its summary as u64, and those of its stripes if it has any.
 //!
 //! **Invariant:** a damaged chunk is not cached.
 //! **Invariant:** a mark describes the chunk's row, because the batch that replaces the row deletes the mark.
@@ -25,6 +25,7 @@ use super::{ChunkSummary, summary::FIELDS};
 use crate::store::{
     MetaTable, Store,
     durable_and_pending_chunk::{chunk_of_key, row_key},
+    erasure::counts::{STRIPE_FIELDS, StripeCounts},
     error::{ApplyError, OpenError, RowError},
     journal::{
         record::{Kind, Record},
@@ -187,7 +188,8 @@ impl Store {
 }
 
 pub(in crate::store) fn mark(summary: ChunkSummary) -> BatchRow {
-    let fields = summary.to_fields().into_iter().flat_map(u64::to_le_bytes);
+    let stripes = summary.stripes.to_fields().into_iter().filter(|_| !summary.stripes.is_empty());
+    let fields = summary.to_fields().into_iter().chain(stripes).flat_map(u64::to_le_bytes);
     (MetaTable::Notes, row_key(summary.id), Some(std::iter::once(MARK_FORMAT).chain(fields).collect()))
 }
 
@@ -203,9 +205,12 @@ pub(in crate::store) fn load_marks(
     let mut marks = BTreeMap::new();
     for (key, row) in meta.rows(device, MetaTable::Notes)? {
         let Some(id) = chunk_of_key(&key) else { continue };
-        let fields = row.strip_prefix(&[MARK_FORMAT]).filter(|fields| fields.len() == FIELDS * size_of::<u64>());
+        let lengths = [FIELDS, FIELDS + STRIPE_FIELDS].map(|fields| fields * size_of::<u64>());
+        let fields = row.strip_prefix(&[MARK_FORMAT]).filter(|fields| lengths.contains(&fields.len()));
         let fields = fields.ok_or_else(|| inconsistent(format!("the damage mark of chunk {id} has another format")))?;
-        marks.insert(id, ChunkSummary::from_fields(|field| u64::from_le_bytes(fields.as_chunks().0[field])));
+        let field = |at: usize| fields.as_chunks().0.get(at).copied().map_or(0, u64::from_le_bytes);
+        let stripes = StripeCounts::from_fields(|at| field(FIELDS + at));
+        marks.insert(id, ChunkSummary { stripes, ..ChunkSummary::from_fields(field) });
     }
     Ok(marks)
 }

@@ -17,17 +17,22 @@ use super::{
         TOP_FIELD,
     },
 };
+use crate::store::erasure::counts::{STRIPE_FIELDS, StripeCounts};
 
 /// A leaf splits beyond this many chunks. Tests use small leaves, so that a few chunks exercise every path.
 const LEAF_CHUNKS: usize = if cfg!(test) { 4 } else { 512 };
 /// Decoding limit for the chunks of one leaf. The largest leaf written is a checkpoint round's delta.
 const MAX_DECODED_CHUNKS: usize = 1 << 16;
+/// Flag in the encoded length of a leaf that has the columns of [`StripeCounts`].
+const HAS_STRIPES: u32 = 1 << 31;
 
 /// Summaries in ascending order of id.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Leaf {
     len: usize,
     columns: [Column; FIELDS],
+    /// Absent until a summary has stripes, so that replicated pools do not pay for them.
+    stripes: Option<Box<[Column; STRIPE_FIELDS]>>,
 }
 
 impl Leaf {
@@ -40,30 +45,73 @@ impl Leaf {
     }
 
     pub(super) fn get(&self, at: usize) -> ChunkSummary {
-        ChunkSummary::from_fields(|field| self.columns[field].get(at))
+        ChunkSummary {
+            stripes: self.stripe_counts(at),
+            ..ChunkSummary::from_fields(|field| self.columns[field].get(at))
+        }
     }
 
     pub(super) fn insert(&mut self, at: usize, summary: ChunkSummary) {
         let values = self.columns.iter_mut().zip(summary.to_fields());
         values.for_each(|(column, value)| column.insert(at, value, self.len));
+        let len = self.len;
+        if let Some(columns) = self.columns_for(summary.stripes) {
+            columns
+                .iter_mut()
+                .zip(summary.stripes.to_fields())
+                .for_each(|(column, value)| column.insert(at, value, len));
+        }
         self.len += 1;
     }
 
-    /// Encodes the number of chunks as a u32, then each column.
+    /// Encodes the number of chunks as a u32, then each column. Those of the stripes are last; see [`HAS_STRIPES`].
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        (self.len as u32).encode(out);
-        self.columns.iter().for_each(|column| column.encode(out));
+        (self.len as u32 | if self.stripes.is_some() { HAS_STRIPES } else { 0 }).encode(out);
+        self.columns.iter().chain(self.stripe_columns()).for_each(|column| column.encode(out));
     }
 
     pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
-        let mut leaf = Self { len: reader.get::<u32>()? as usize, ..Self::default() };
+        let len: u32 = reader.get()?;
+        let stripes = (len & HAS_STRIPES != 0).then(Box::default);
+        let mut leaf = Self { len: (len & !HAS_STRIPES) as usize, stripes, ..Self::default() };
         if leaf.len > MAX_DECODED_CHUNKS {
             return Err(CodecError::TooLong { count: leaf.len, limit: MAX_DECODED_CHUNKS });
         }
-        for column in &mut leaf.columns {
+        for column in leaf.columns.iter_mut().chain(leaf.stripes.iter_mut().flat_map(|columns| columns.iter_mut())) {
             *column = Column::decode(reader, leaf.len)?;
         }
         Ok(leaf)
+    }
+
+    fn set(&mut self, at: usize, summary: ChunkSummary) {
+        let len = self.len;
+        self.columns.iter_mut().zip(summary.to_fields()).for_each(|(column, value)| column.set(at, value, len));
+        if let Some(columns) = self.columns_for(summary.stripes) {
+            columns.iter_mut().zip(summary.stripes.to_fields()).for_each(|(column, value)| column.set(at, value, len));
+        }
+    }
+
+    fn remove(&mut self, at: usize) {
+        let stripes = self.stripes.iter_mut().flat_map(|columns| columns.iter_mut());
+        self.columns.iter_mut().chain(stripes).for_each(|column| column.remove(at));
+        self.len -= 1;
+    }
+
+    fn stripe_columns(&self) -> &[Column] {
+        self.stripes.as_deref().map_or(&[], |columns| columns)
+    }
+
+    /// Returns the columns of the stripes, which are added if `counts` needs them.
+    fn columns_for(&mut self, counts: StripeCounts) -> Option<&mut [Column; STRIPE_FIELDS]> {
+        if !counts.is_empty() {
+            self.stripes.get_or_insert_default();
+        }
+        self.stripes.as_deref_mut()
+    }
+
+    fn stripe_counts(&self, at: usize) -> StripeCounts {
+        let counts = self.stripes.as_ref().map(|columns| StripeCounts::from_fields(|field| columns[field].get(at)));
+        counts.unwrap_or_default()
     }
 
     /// Returns the position of the first chunk that is within `from`.
@@ -94,7 +142,7 @@ impl Leaf {
             ChunkFilter::Pg(pg) => self.columns[PG_FIELD].find(from, self.len, pg.index.0.into(), pg.index.0.into()),
             ChunkFilter::LayerAtLeast(layer) => self.columns[TOP_FIELD].find(from, self.len, layer.0.into(), u64::MAX),
             ChunkFilter::Packed => {
-                let layered = self.columns[TOP_FIELD].find(from, self.len, 1, u64::MAX);
+                let layered = self.columns[LAYER_BLOCKS_FIELD].find(from, self.len, 1, u64::MAX);
                 let scattered = self.columns[BASE_FIELD].find(from, self.len, 1 << EXTENTS_SHIFT, u64::MAX);
                 layered.into_iter().chain(scattered).min()
             }
@@ -109,11 +157,14 @@ impl Leaf {
 
     fn split_off(&mut self, at: usize) -> Self {
         let columns = self.columns.each_mut().map(|column| column.split_off(at));
-        Self { len: std::mem::replace(&mut self.len, at) - at, columns }
+        let stripes =
+            self.stripes.as_mut().map(|columns| Box::new(columns.each_mut().map(|column| column.split_off(at))));
+        Self { len: std::mem::replace(&mut self.len, at) - at, columns, stripes }
     }
 
     fn bytes(&self) -> usize {
-        size_of::<Self>() + self.columns.iter().map(Column::heap_bytes).sum::<usize>()
+        let stripes: usize = self.stripe_columns().iter().map(|column| size_of::<Column>() + column.heap_bytes()).sum();
+        size_of::<Self>() + self.columns.iter().map(Column::heap_bytes).sum::<usize>() + stripes
     }
 }
 
@@ -126,6 +177,7 @@ pub(in crate::store) struct SummaryIndex {
     layers: u64,
     layer_blocks: u64,
     extents: u64,
+    stripe_bytes: u64,
     bytes: usize,
 }
 
@@ -147,6 +199,11 @@ impl SummaryIndex {
     /// Returns the number of extents of scattered base layers.
     pub(in crate::store) const fn extents(&self) -> u64 {
         self.extents
+    }
+
+    /// Returns the most that coded blocks and the headers of shards take in the rows.
+    pub(in crate::store) const fn stripe_bytes(&self) -> u64 {
+        self.stripe_bytes
     }
 
     /// Returns the memory that the index takes.
@@ -182,15 +239,11 @@ impl SummaryIndex {
         self.layer_blocks += u64::from(summary.upper_blocks);
         self.extents -= found.map_or(0, |at| leaf.extents(at));
         self.extents += u64::from(summary.extents);
+        self.stripe_bytes -= found.map_or(0, |at| leaf.stripe_counts(at).row_bytes());
+        self.stripe_bytes += summary.stripes.row_bytes();
         match (found, summary.exists()) {
-            (Ok(at), true) => {
-                let values = leaf.columns.iter_mut().zip(summary.to_fields());
-                values.for_each(|(column, value)| column.set(at, value, leaf.len));
-            }
-            (Ok(at), false) => {
-                leaf.columns.iter_mut().for_each(|column| column.remove(at));
-                leaf.len -= 1;
-            }
+            (Ok(at), true) => leaf.set(at, summary),
+            (Ok(at), false) => leaf.remove(at),
             (Err(at), true) => leaf.insert(at, summary),
             (Err(_), false) => {}
         }
@@ -253,6 +306,7 @@ impl SummaryIndex {
         self.layers += sum(LAYERS_FIELD);
         self.layer_blocks += sum(LAYER_BLOCKS_FIELD);
         self.extents += (0..leaf.len).map(|at| u64::from(leaf.extents(at) as u16)).sum::<u64>();
+        self.stripe_bytes += (0..leaf.len).map(|at| leaf.stripe_counts(at).row_bytes()).sum::<u64>();
         self.bytes += leaf.bytes();
         self.leaves.insert(leaf.id(0), Box::new(leaf));
         true

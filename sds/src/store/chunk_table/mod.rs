@@ -16,6 +16,8 @@ mod column;
 pub(super) mod damage;
 mod index;
 mod memory_budget;
+#[cfg(test)]
+mod memory_tests;
 pub(super) mod paging;
 pub(super) mod salvage;
 pub(super) mod saved_index;
@@ -37,6 +39,7 @@ pub use self::{
 use super::{
     Store,
     durable_and_pending_chunk::{Chunk, Pending},
+    erasure::dropped::DroppedStripes,
     types::ChunkState,
 };
 
@@ -46,6 +49,7 @@ pub(super) struct ChunkTable {
     pub(super) index: SummaryIndex,
     pub(super) cache: RowCache,
     pub(super) changes: ChangeLog,
+    pub(super) dropped: DroppedStripes,
     /// The chunks with pending changes, for which the index is outdated. All of them are cached.
     busy: BTreeSet<ChunkId>,
     /// The number of busy chunks that are not in the index.
@@ -77,7 +81,11 @@ impl ChunkTable {
         if self.busy.insert(id) {
             self.unindexed += usize::from(!chunk.stable.exists);
         }
+        let stripes = chunk.visible().stripes().is_some().then(|| chunk.visible().stripe_ids());
         chunk.push_pending(pending);
+        if let Some(stripes) = stripes {
+            self.dropped.add(id, chunk, stripes);
+        }
         Some((before, chunk.state()))
     }
 

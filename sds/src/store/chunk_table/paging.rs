@@ -159,8 +159,8 @@ impl Store {
     }
 
     /// Like [`Self::load`], for a chunk whose removal is being submitted. That discards the checksums, so the summary
-    /// of a plain chunk is enough. The removal pins the incomplete state and replaces it before a checkpoint sees it.
-    /// A damaged chunk is left to [`Self::drop_damaged_content`].
+    /// of a chunk without slots is enough. The removal pins the incomplete state and replaces it before a
+    /// checkpoint sees it. A damaged chunk is left to [`Self::drop_damaged_content`].
     pub(in crate::store) fn load_for_removal(&mut self, id: ChunkId) -> Result<(), RowError> {
         if self.chunks.cache.get(&id).is_none()
             && !self.is_damaged(id)

@@ -1,5 +1,6 @@
 //! What the store knows about a chunk without reading its row.
 
+use pflex_erasure::LayerUsage;
 use pflex_proto::{
     ids::{ChunkId, ChunkIndex, Epoch, LayerId, PgId, PgIndex, PoolId, Sequence, Version, VtreeId},
     layer_tree::Tree,
@@ -8,11 +9,12 @@ use pflex_proto::{
 
 use crate::store::{
     durable_and_pending_chunk::Stable,
+    erasure::counts::StripeCounts,
     journal::record::UnitId,
     types::{ChunkEntry, ChunkState},
 };
 
-/// The number of integers in a summary. Their order is part of the saved index's format.
+/// The number of integers in a summary, without its [`StripeCounts`]. Their order is part of the saved index's format.
 pub(super) const FIELDS: usize = 14;
 pub(super) const PG_FIELD: usize = 4;
 /// Has the number of blocks of layer 0, and above [`EXTENTS_SHIFT`] bits that of its extents.
@@ -37,12 +39,13 @@ pub struct ChunkSummary {
     pub(in crate::store) base_blocks: u16,
     /// The number of extents of a scattered layer 0, which has no `unit`; otherwise 0.
     pub(in crate::store) extents: u16,
-    /// The number of data blocks in all layers above 0, and the number of those layers.
+    /// The number of local data blocks in all layers above 0, and the number of those layers.
     pub(super) upper_blocks: u32,
     pub(super) upper_layers: u32,
     pub(super) top: LayerId,
     /// Bit `n` is set if the chunk has the layer `top - n` and that is not layer 0; see also [`OLDER`].
     pub(super) mask: u32,
+    pub(super) stripes: StripeCounts,
 }
 
 /// Selects chunks in [`Store::summaries`](crate::store::Store::summaries).
@@ -84,14 +87,27 @@ impl ChunkSummary {
             upper_layers: upper.len() as u32,
             top,
             mask: upper.iter().fold(0, |mask, layer| mask | 1 << (top.0 - layer.number.0).min(OLDER)),
+            stripes: stable.stripes().map(StripeCounts::of).unwrap_or_default(),
         }
     }
 
     /// Returns the summary of a damaged chunk whose space was freed. It may have data in any layer, so every query
     /// turns to its row, and fails.
-    pub(super) const fn given_up(id: ChunkId, pg: PgId, state: ChunkState) -> Self {
-        let (top, mask) = (LayerId(u32::MAX), 1 << OLDER);
-        Self { id, pg, state, unit: None, base_blocks: 0, extents: 0, upper_blocks: 1, upper_layers: 1, top, mask }
+    pub(super) fn given_up(id: ChunkId, pg: PgId, state: ChunkState) -> Self {
+        let (top, mask, stripes) = (LayerId(u32::MAX), 1 << OLDER, StripeCounts::default());
+        Self {
+            id,
+            pg,
+            state,
+            unit: None,
+            base_blocks: 0,
+            extents: 0,
+            upper_blocks: 1,
+            upper_layers: 1,
+            top,
+            mask,
+            stripes,
+        }
     }
 
     /// Whether this is a summary of [`Self::given_up`]. Any other has the bit of its top layer, or no bit at all.
@@ -117,7 +133,7 @@ impl ChunkSummary {
 
     /// Whether the chunk may have slots in packed units, which only its row names.
     pub const fn may_have_slots(&self) -> bool {
-        !self.is_plain() || self.extents > 0
+        self.upper_blocks > 0 || self.extents > 0
     }
 
     /// Returns the number of the chunk's slots in packed units.
@@ -130,15 +146,27 @@ impl ChunkSummary {
         self.upper_layers == 0
     }
 
-    /// Returns the number of blocks with data in all layers.
+    /// Returns the number of blocks with data in all layers, local or coded.
     pub fn blocks(&self) -> u64 {
-        u64::from(self.base_blocks) + u64::from(self.upper_blocks)
+        u64::from(self.base_blocks) + u64::from(self.upper_blocks) + u64::from(self.stripes.coded_blocks)
     }
 
     /// Returns the device blocks allocated to the chunk. The base layer occupies a whole MiB, however little of it is
-    /// written.
+    /// written. A coded block counts as one; [`Self::usage`] has what this device alone allocates.
     pub fn allocated_blocks(&self) -> u64 {
-        u64::from(self.upper_blocks) + if self.has_unit() { BLOCKS_PER_CHUNK.into() } else { 0 }
+        let usage = self.usage();
+        u64::from(usage.allocated_blocks) + u64::from(usage.coded_blocks)
+    }
+
+    /// Returns the local and coded blocks of all layers together, for the policy of sealing.
+    pub fn usage(&self) -> LayerUsage {
+        LayerUsage {
+            local_blocks: u32::from(self.base_blocks) + self.upper_blocks,
+            allocated_blocks: self.upper_blocks + if self.has_unit() { BLOCKS_PER_CHUNK } else { 0 },
+            coded_blocks: self.stripes.coded_blocks,
+            stripe_blocks: self.stripes.stripe_blocks,
+            stripe_widths: self.stripes.widths,
+        }
     }
 
     /// Returns the chunk's newest layer, or 0 for a plain chunk.
@@ -195,7 +223,8 @@ impl ChunkSummary {
         ]
     }
 
-    /// Builds a summary from `field`, which returns the integers of [`Self::to_fields`] by position.
+    /// Builds a summary from `field`, which returns the integers of [`Self::to_fields`] by position. It has no
+    /// stripes.
     #[inline]
     pub(super) fn from_fields(field: impl Fn(usize) -> u64) -> Self {
         Self {
@@ -213,6 +242,7 @@ impl ChunkSummary {
             upper_layers: field(LAYERS_FIELD) as u32,
             top: LayerId(field(TOP_FIELD) as u32),
             mask: field(13) as u32,
+            stripes: StripeCounts::default(),
         }
     }
 

@@ -380,6 +380,7 @@ impl ActiveRound {
         layers.overlay.len() * BLOCK_SIZE as usize
             + mapping_count * size_of::<BlockMapping>()
             + layers.all.len() * size_of::<Layer>()
+            + layers.stripes.as_ref().map_or(0, |stripes| stripes.encoded_bytes())
     }
 
     /// Adds the writes of some blocks, joining those in adjacent slots.

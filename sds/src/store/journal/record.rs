@@ -12,6 +12,9 @@
 //!
 //! A record that moves blocks of layer 0 has `HAS_MOVE` set in its kind, and just before the data: first u16, count
 //! u16, and their new extents. Only devices of format 3 have such records, or placed ones with more than one run.
+//!
+//! A record that adds coded blocks or a shard has `HAS_STRIPES` and `HAS_UPPER_LAYERS` set, and its [`Stripes`] after
+//! the merges. Only devices of format 4 have such records.
 
 use bytes::Bytes;
 use pflex_proto::{
@@ -22,8 +25,9 @@ use pflex_proto::{
 };
 
 use crate::store::{
+    erasure::stripes::Stripes,
     layers::{BlockSlot, extent_map::Extent},
-    types::{BlockRange, Client, LayerRun, Operation, OperationSnapshot, Run},
+    types::{BlockRange, Client, LayerRun, Operation, OperationSnapshot, Origin, Run},
 };
 
 /// Index of a unit: a 1 MiB extent of the data area.
@@ -38,6 +42,8 @@ const NO_UNIT: u32 = u32::MAX;
 const HAS_UPPER_LAYERS: u8 = 0x40;
 /// Flag in the kind byte of a journal record that has a [`Move`].
 const HAS_MOVE: u8 = 0x20;
+/// Flag in the kind byte of a journal record that has [`Stripes`].
+const HAS_STRIPES: u8 = 0x80;
 /// Maximum client operation ids in one journal record: 2,048 clients with 32 in flight each.
 pub(crate) const MAX_OPERATIONS: usize = 1 << 16;
 
@@ -127,6 +133,8 @@ pub(crate) struct UpperChanges {
     pub(crate) slots: Vec<BlockSlot>,
     /// Merges of snapshot layers, which are applied before the block writes in `runs`.
     pub(crate) merges: Vec<Merge>,
+    /// Coded blocks or a shard, which are added after the block writes in `runs`.
+    pub(crate) stripes: Option<Box<Stripes>>,
     /// There is one large run and its slots are newly allocated, so its data can bypass the journal. Not journaled,
     /// because replay does not need it.
     pub(crate) is_fresh: bool,
@@ -140,7 +148,8 @@ impl UpperChanges {
 
     fn encoded_bytes(&self) -> usize {
         let runs: usize = self.runs.iter().map(|change| 4 + 2 + 2 + 1 + 4 + 4 * change.run.checksums.len()).sum();
-        3 * 4 + runs + 5 * self.blocks() + 10 * self.merges.len()
+        let stripes = self.stripes.as_deref().map_or(0, Stripes::encoded_bytes);
+        3 * 4 + runs + 5 * self.blocks() + 10 * self.merges.len() + stripes
     }
 
     fn encode(&self, out: &mut Vec<u8>) {
@@ -162,6 +171,9 @@ impl UpperChanges {
             merge.from.encode(out);
             merge.into.map_or(NO_LAYER, |into| into.0).encode(out);
             merge.end.encode(out);
+        }
+        if let Some(stripes) = &self.stripes {
+            stripes.encode(out);
         }
     }
 
@@ -218,6 +230,19 @@ impl Record {
             upper: None,
             moved: None,
         }
+    }
+
+    /// Records the client operation that caused this write (safety rule S7).
+    pub(crate) fn set_origin(&mut self, Origin { client, operation, low_water }: Origin) {
+        self.operations = OperationSnapshot {
+            entries: vec![Operation { client, id: operation, version: self.version, chunk: self.chunk }],
+            low_waters: vec![(client, low_water)],
+        };
+    }
+
+    /// Whether the record adds coded blocks or a shard.
+    pub(crate) fn has_stripes(&self) -> bool {
+        self.upper.as_ref().is_some_and(|above| above.stripes.is_some())
     }
 
     /// Whether nothing of the chunk's earlier content, in any layer, outlasts the record.
@@ -277,7 +302,8 @@ impl Record {
         let start = out.len();
         0_u32.encode(out);
         let flag = |flag, is_set| if is_set { flag } else { 0 };
-        out.push(self.kind as u8 | flag(HAS_UPPER_LAYERS, self.upper.is_some()) | flag(HAS_MOVE, self.moved.is_some()));
+        let layers = flag(HAS_UPPER_LAYERS, self.upper.is_some()) | flag(HAS_STRIPES, self.has_stripes());
+        out.push(self.kind as u8 | layers | flag(HAS_MOVE, self.moved.is_some()));
         out.push(u8::from(placed.is_some()));
         self.pg.encode(out);
         self.chunk.encode(out);
@@ -337,8 +363,8 @@ impl Record {
         let mut reader = Reader::new(&body);
         let (tag, placed): (u8, u8) = (reader.get()?, reader.get()?);
         let bad = || CodecError::BadTag { what: "journal record", value: tag.into() };
-        let kind =
-            Kind::ALL.into_iter().find(|kind| *kind as u8 == tag & !(HAS_UPPER_LAYERS | HAS_MOVE)).ok_or_else(bad)?;
+        let flags = HAS_MOVE | if tag & HAS_UPPER_LAYERS != 0 { HAS_UPPER_LAYERS | HAS_STRIPES } else { 0 };
+        let kind = Kind::ALL.into_iter().find(|kind| *kind as u8 == tag & !flags).ok_or_else(bad)?;
         let mut record = Self::new(kind, reader.get()?, reader.get()?);
         record.version = reader.get()?;
         let unit: u32 = reader.get()?;
@@ -362,7 +388,10 @@ impl Record {
             record.operations.low_waters.push((reader.get()?, reader.get()?));
         }
         if tag & HAS_UPPER_LAYERS != 0 {
-            let (above, more) = UpperChanges::decode(&mut reader)?;
+            let (mut above, more) = UpperChanges::decode(&mut reader)?;
+            if tag & HAS_STRIPES != 0 {
+                above.stripes = Some(Box::new(reader.get()?));
+            }
             has_data.extend(more);
             record.upper = Some(Box::new(above));
         }

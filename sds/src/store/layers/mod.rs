@@ -7,7 +7,10 @@
 //! For each block a layer has data, a zero marker, or no entry. Zero markers are kept only over data of a lower layer
 //! (layer rule L10); elsewhere no entry reads the same. A block gets its slot when its write is ordered, as a chunk
 //! gets its unit. So an ordered write always has space (S4), and replay finds the same slots.
+//!
+//! In a coded pool, data may also be in a stripe instead of a slot; see `coded`.
 
+mod coded;
 pub(super) mod compaction;
 pub(super) mod extent_map;
 mod free_slot_map;
@@ -29,6 +32,7 @@ use pflex_proto::{
 use super::{
     block_bitmap::BlockSet,
     durable_and_pending_chunk::{DirtyBlock, Freed, block_of},
+    erasure::stripes::{Stripes, coded_in},
     journal::record::{UnitId, UpperChanges},
 };
 
@@ -71,7 +75,7 @@ pub(super) struct Layer {
     pub(super) number: LayerId,
     /// The blocks that were zeroed in this snapshot layer (zero markers), which hide the data of lower layers.
     pub(super) zeroed: BlockSet,
-    /// Where this snapshot layer's data blocks are stored, sorted by block index.
+    /// Where this snapshot layer's local data blocks are stored, sorted by block index.
     mappings: Vec<BlockMapping>,
     /// Has the [`filter_bit`] of every block in `mappings`, and possibly more. Lets a read skip most layers without a
     /// cache miss for each list. Fits in the struct's padding.
@@ -90,6 +94,8 @@ pub(super) struct Layers {
     /// Blocks whose newest bytes are in the journal and in memory, but not yet checkpointed to their slot on the
     /// device.
     pub(super) overlay: BTreeMap<BlockSlot, DirtyBlock>,
+    /// The coded blocks or the shards, if there are any.
+    pub(super) stripes: Option<Box<Stripes>>,
 }
 
 impl Layer {
@@ -108,13 +114,14 @@ impl Layer {
         &self.mappings
     }
 
+    /// Returns the local data blocks.
     pub(super) fn written(&self) -> BlockSet {
         let mut written = BlockSet::EMPTY;
         self.mappings.iter().for_each(|mapping| written.insert(mapping.block.into()));
         written
     }
 
-    /// Whether this snapshot layer has data for the block or marks it as zeroed.
+    /// Whether this snapshot layer has local data for the block or marks it as zeroed.
     pub(super) fn has_entry(&self, block: u16) -> bool {
         self.zeroed.contains(block) || self.find(block).is_some()
     }
@@ -156,6 +163,9 @@ impl Layers {
     pub(super) fn write(&mut self, above: &UpperChanges, placed: bool, record: u64, freed: &mut Vec<Freed>) {
         let mut slots = above.slots.iter();
         for change in &above.runs {
+            if self.stripes.is_some() {
+                self.remove_coded(change.layer, &BlockSet::from_range(change.run.blocks));
+            }
             for (index, block) in change.run.blocks.blocks().enumerate() {
                 let layer = self.get_or_insert(change.layer);
                 let Some(data) = &change.run.data else {
@@ -178,11 +188,15 @@ impl Layers {
                 }
             }
         }
+        if let Some(added) = &above.stripes {
+            self.add_stripes(added, freed);
+        }
     }
 
     /// Removes layer `merge.from`. Layer `merge.into`, if any, inherits the blocks below `merge.end` for which it has
     /// no entry; the other blocks are freed.
     pub(super) fn merge(&mut self, merge: &Merge, freed: &mut Vec<Freed>) {
+        let coded = self.merge_coded(merge);
         let Ok(at) = self.all.binary_search_by_key(&merge.from, |layer| layer.number) else { return };
         let from = self.all.remove(at);
         let Some(number) = merge.into else {
@@ -191,7 +205,7 @@ impl Layers {
         let into = self.get_or_insert(number);
         let mut superseded = Vec::new();
         for block in from.zeroed.iter().filter(|block| *block < merge.end) {
-            if !into.has_entry(block) {
+            if !into.has_entry(block) && !coded.contains(block) {
                 into.zeroed.insert(block);
             }
         }
@@ -202,7 +216,7 @@ impl Layers {
                 superseded.extend(into.insert(mapping));
                 continue;
             }
-            if block >= merge.end || into.has_entry(block) {
+            if block >= merge.end || into.has_entry(block) || coded.contains(block) {
                 superseded.push(mapping);
             } else {
                 into.insert(mapping);
@@ -226,12 +240,18 @@ impl Layers {
     /// Drops empty snapshot layers, and zero markers that hide no data of a lower layer. `below` is the set of written
     /// blocks of layer 0.
     pub(super) fn prune(&mut self, below: &BlockSet) {
-        let mut below = *below;
+        let (mut below, coded) = (*below, self.stripes.as_ref().map_or(&[][..], |stripes| &stripes.coded));
         for layer in &mut self.all {
             layer.zeroed.intersect(&below);
             layer.mappings.iter().for_each(|mapping| below.insert(mapping.block.into()));
+            #[cfg(test)]
+            if super::tests::is_injected(super::tests::Bug::PruneOverCoded) {
+                continue;
+            }
+            below.add(&coded_in(coded, layer.number));
         }
-        self.all.retain(|layer| !layer.mappings.is_empty() || !layer.zeroed.is_empty());
+        let has_coded = |layer: &Layer| coded.iter().any(|run| run.layer == layer.number);
+        self.all.retain(|layer| !layer.mappings.is_empty() || !layer.zeroed.is_empty() || has_coded(layer));
     }
 
     /// Frees the spare memory of the lists that describe a chunk's snapshot layers.

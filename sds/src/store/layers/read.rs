@@ -14,13 +14,14 @@ use pflex_proto::{
     sizes_and_chunk_to_pg::BLOCK_SIZE,
 };
 
-use super::{BlockSlot, Layer};
+use super::{BlockMapping, BlockSlot, Layer, Layers};
 use crate::{
     device::{DeviceError, Done, Op, SMALL_READ_BYTES},
     store::{
         Store,
         block_bitmap::BlockSet,
         durable_and_pending_chunk::{BlockSource, Chunk, assemble},
+        erasure::stripes::CodedBlocks,
         error::ReadError,
         pending_read::{Read, ReadSender},
         types::{BlockRange, ReadData},
@@ -33,7 +34,7 @@ const INLINE_PIECES: usize = 4;
 
 impl Store {
     /// Reads whole blocks of a chunk as a volume sees them through its snapshot layers (`view`), including all changes
-    /// submitted before this call.
+    /// submitted before this call. Fails if one of them is coded; see [`Self::read_located`].
     pub fn read_through(&mut self, view: &View, stack: ChunkId, range: BlockRange) -> Read {
         if let Err(error) = self.load(stack) {
             return Read::ready(Err(error.into()));
@@ -41,9 +42,46 @@ impl Store {
         let Some(entry) = self.chunks.cache.get(&stack).filter(|entry| !is_plain(entry, view, stack, range)) else {
             return self.read(stack, range);
         };
+        if entry.visible().stripes().is_some()
+            && let Some(block) = coded_set(entry, view, stack, range).iter().next()
+        {
+            return Read::ready(Err(ReadError::Coded { chunk: stack, block }));
+        }
         let (sources, slots) = visible_sources(entry, view, stack, range);
         let version = entry.state().version();
         self.read_slots(ReadJob { stack, range, sources, version }, &slots)
+    }
+
+    /// Like [`Self::read_through`], for a cached chunk. Returns zeros for the blocks in `coded`.
+    pub(in crate::store) fn read_around(
+        &mut self,
+        view: &View,
+        stack: ChunkId,
+        range: BlockRange,
+        coded: &[CodedBlocks],
+    ) -> Read {
+        let entry = self.chunks.cache.get(&stack).expect("the caller has found the chunk");
+        let (mut sources, mut slots) = visible_sources(entry, view, stack, range);
+        for block in coded.iter().flat_map(|coded| coded.blocks.iter()) {
+            let index = usize::from(u16::from(block) - range.first());
+            (sources[index], slots[index]) = (BlockSource::Hole, None);
+        }
+        let version = entry.state().version();
+        self.read_slots(ReadJob { stack, range, sources, version }, &slots)
+    }
+
+    /// Reads from one layer of a cached chunk. Returns `None` unless that layer has a slot for each block.
+    pub(in crate::store) fn read_of_layer(
+        &mut self,
+        stack: ChunkId,
+        layer: LayerId,
+        range: BlockRange,
+    ) -> Option<Read> {
+        let layers = self.chunks.cache.get(&stack)?.visible().layers.as_ref()?;
+        let layer = layers.find(layer)?;
+        let found = range.blocks().map(|block| Some(source_of(layers, layer.find(block)?)));
+        let (sources, slots): (Vec<_>, Vec<_>) = found.collect::<Option<_>>()?;
+        Some(self.read_slots(ReadJob { stack, range, sources, version: None }, &slots))
     }
 
     /// Like [`Self::read`], for a cached chunk whose layer 0 is scattered.
@@ -92,7 +130,7 @@ impl Store {
         let (None, Ok(row)) = (self.poison(), self.row(stack)) else { return BlockSet::from_range(range).0 };
         let Some(entry) = row else { return BlockSet::EMPTY.0 };
         let (sources, _) = visible_sources(&entry, view, stack, range);
-        let mut written = BlockSet::EMPTY;
+        let mut written = coded_set(&entry, view, stack, range);
         let data = range.blocks().zip(&sources).filter(|(_, source)| !matches!(source, BlockSource::Hole));
         data.for_each(|(block, _)| written.insert(block));
         written.0
@@ -105,8 +143,15 @@ fn is_plain(entry: &Chunk, view: &View, stack: ChunkId, range: BlockRange) -> bo
     entry.visible().layers.is_none() && view.blocks(LayerId(0), stack.index) >= range.blocks().end
 }
 
+/// Returns the blocks in `range` that a volume with `view` reads from stripes.
+fn coded_set(entry: &Chunk, view: &View, stack: ChunkId, range: BlockRange) -> BlockSet {
+    let mut blocks = BlockSet::EMPTY;
+    entry.visible().coded_through(view, stack.index, range).iter().for_each(|coded| blocks.add(&coded.as_set()));
+    blocks
+}
+
 /// Returns where each block that a volume sees in `view` is (memory, disk or hole), and the slot of each block that is
-/// on disk.
+/// on disk. What it returns for the blocks in [`coded_set`] is wrong.
 fn visible_sources(
     entry: &Chunk,
     view: &View,
@@ -124,13 +169,18 @@ fn visible_sources(
         let Some(newest) = layers.all.iter().rfind(decides) else { continue };
         (sources[index], slots[index]) = match newest.find(block) {
             None => (BlockSource::Hole, None),
-            Some(held) => match layers.overlay.get(&held.slot()) {
-                Some(dirty) => (BlockSource::Memory { data: dirty.data.clone(), checksum: held.checksum }, None),
-                None => (BlockSource::Disk { checksum: held.checksum }, Some(held.slot())),
-            },
+            Some(held) => source_of(layers, held),
         };
     }
     (sources, slots)
+}
+
+#[inline]
+fn source_of(layers: &Layers, held: &BlockMapping) -> (BlockSource, Option<BlockSlot>) {
+    match layers.overlay.get(&held.slot()) {
+        Some(dirty) => (BlockSource::Memory { data: dirty.data.clone(), checksum: held.checksum }, None),
+        None => (BlockSource::Disk { checksum: held.checksum }, Some(held.slot())),
+    }
 }
 
 /// Returns the slot of each block of layer 0 that `sources` has on disk.

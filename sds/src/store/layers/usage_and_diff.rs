@@ -104,14 +104,15 @@ impl Store {
 }
 
 impl ChunkStack<'_> {
-    /// Returns the number of blocks with data in all snapshot layers of this chunk.
+    /// Returns the number of blocks with data in all snapshot layers of this chunk, local or coded.
     pub fn blocks(&self) -> u64 {
         let above = self.stable.layers.iter().flat_map(|layers| &layers.all);
-        (self.stable.written.len() + above.map(|layer| layer.mappings().len()).sum::<usize>()) as u64
+        let coded: usize = self.stable.coded().iter().map(|run| run.coded.checksums.len()).sum();
+        (self.stable.written.len() + above.map(|layer| layer.mappings().len()).sum::<usize>() + coded) as u64
     }
 
     /// Returns the device blocks allocated to this chunk and its snapshot layers. The base layer occupies a whole MiB,
-    /// however little of it is written.
+    /// however little of it is written. A coded block counts as one.
     pub fn allocated_blocks(&self) -> u64 {
         self.blocks() + self.unwritten_blocks()
     }
@@ -217,11 +218,12 @@ impl ChunkStack<'_> {
     /// Returns the written and zeroed blocks of each snapshot layer of this chunk, newest first.
     fn bitmaps(&self) -> Vec<LayerBitmaps> {
         let above = self.stable.layers.iter().flat_map(|layers| layers.all.iter().rev());
-        let above =
-            above.map(|layer| LayerBitmaps { layer: layer.number, written: layer.written(), zeroed: layer.zeroed });
-        above
-            .chain([LayerBitmaps { layer: LayerId(0), written: self.stable.written, zeroed: BlockSet::EMPTY }])
-            .collect()
+        let above = above.map(|layer| (layer.number, layer.written(), layer.zeroed));
+        let with_coded = |(layer, mut written, zeroed): (LayerId, BlockSet, BlockSet)| {
+            written.add(&self.stable.coded_in(layer));
+            LayerBitmaps { layer, written, zeroed }
+        };
+        above.chain([(LayerId(0), self.stable.written, BlockSet::EMPTY)]).map(with_coded).collect()
     }
 
     /// For each snapshot layer, the blocks that a volume with this `view` reads from it.

@@ -4,7 +4,7 @@
 //! which has the id of its layer 0 chunk (layer rule L8). Merging does not change what any volume sees, so each replica
 //! merges independently, with one record per chunk stack (L11).
 
-use std::ops::Bound;
+use std::{borrow::Cow, ops::Bound};
 
 use pflex_proto::{
     data::BLOCK_WORDS,
@@ -17,14 +17,15 @@ use crate::store::{
     Store,
     block_bitmap::BlockSet,
     chunk_table::{ChunkFilter, end_of_tree, just_before},
-    durable_and_pending_chunk::Stable,
+    durable_and_pending_chunk::{Chunk, Stable},
+    erasure::{shard_stack::is_shard_stack, stripes::CodedRun},
     error::{ApplyError, RowError},
     journal::record::{Kind, LARGE_BLOCKS, Record, UpperChanges},
     types::{BlockRange, ChunkState, Fix, Lane, LayerRun, OrderedWrite, Run, Ticket},
 };
 
 /// Digest of one live snapshot layer of a chunk. Replicas with equal content have equal digests, however far each has
-/// got with merging layers.
+/// got with merging layers. It does not tell coded blocks from local ones; [`Store::stripes_in_use`] does (E5).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LayerSums {
     /// The live snapshot layer that the digest describes. A layer that the snapshot tree does not know yet keeps its
@@ -99,6 +100,19 @@ impl Store {
     /// # Errors
     /// The store is unchanged on error.
     pub fn fix_stack(&mut self, fix: Fix, above: Vec<LayerRun>) -> Result<Ticket, ApplyError> {
+        self.fix_coded_stack(fix, above, Vec::new())
+    }
+
+    /// Like [`Self::fix_stack`], with the differing blocks that the primary has in stripes.
+    ///
+    /// # Errors
+    /// The store is unchanged on error.
+    pub fn fix_coded_stack(
+        &mut self,
+        fix: Fix,
+        above: Vec<LayerRun>,
+        coded: Vec<CodedRun>,
+    ) -> Result<Ticket, ApplyError> {
         self.chunk_state(fix.pg, fix.chunk)?;
         let kind = if fix.version.is_some() { Kind::Fix } else { Kind::Remove };
         let mut record = Record::new(kind, fix.pg, fix.chunk);
@@ -106,6 +120,7 @@ impl Store {
             record.version = version;
             record.runs = fix.runs;
             above.into_iter().for_each(|change| record.put(change));
+            record.put_coded(coded)?;
         }
         record.operations.entries = fix.operations;
         self.submit(record, Lane::Replication)
@@ -116,15 +131,31 @@ impl Store {
     /// # Errors
     /// The store is unchanged on error.
     pub fn write_layers(&mut self, pg: PgId, stack: ChunkId, runs: Vec<LayerRun>) -> Result<Ticket, ApplyError> {
+        self.write_coded_layers(pg, stack, runs, Vec::new())
+    }
+
+    /// Like [`Self::write_layers`], with the blocks that the primary has in stripes.
+    ///
+    /// # Errors
+    /// The store is unchanged on error.
+    pub fn write_coded_layers(
+        &mut self,
+        pg: PgId,
+        stack: ChunkId,
+        runs: Vec<LayerRun>,
+        coded: Vec<CodedRun>,
+    ) -> Result<Ticket, ApplyError> {
         if self.chunk_state(pg, stack)? != ChunkState::Unsynced {
             return Err(ApplyError::WrongState { chunk: stack, needs: "unsynced" });
         }
         let mut record = Record::new(Kind::Blocks, pg, stack);
         runs.into_iter().for_each(|change| record.put(change));
+        record.put_coded(coded)?;
         self.submit(record, Lane::Replication)
     }
 
-    /// Whether these blocks of a chunk can be written without allocating space (safety rule S4).
+    /// Whether these blocks of a chunk can be written without allocating space (safety rule S4). A coded block
+    /// has no slot.
     pub fn is_allocated(&self, chunk: ChunkId, range: BlockRange) -> bool {
         if chunk.layer == LayerId(0) {
             return self.has_unit(chunk);
@@ -179,7 +210,8 @@ impl Store {
         while scanned < limit {
             let from = last.map_or(Bound::Unbounded, Bound::Excluded);
             let mut rest = self.summaries((from, Bound::Unbounded), ChunkFilter::All).peekable();
-            last = rest.peek().map(|first| end_of_tree(first.id.vtree));
+            // Shard stacks come after all chunks, and no tree describes their layers.
+            last = rest.peek().filter(|first| !is_shard_stack(first.id)).map(|first| end_of_tree(first.id.vtree));
             let Some(ChunkId { vtree, .. }) = last else { break };
             let Some(tree) = trees(vtree).filter(|tree| !tree.retired.is_empty()) else { continue };
             for summary in rest.take_while(|summary| summary.id.vtree == vtree).take(limit - scanned) {
@@ -213,7 +245,7 @@ impl Store {
             self.load(id)?;
         }
         let synced = self.chunks.cache.get(&id).filter(|entry| matches!(entry.state(), ChunkState::At(_)));
-        let Some(entry) = synced else { return Ok(()) };
+        let Some(entry) = synced.filter(|_| !is_shard_stack(id)) else { return Ok(()) };
         let merges = merges(tree, entry.visible(), id.index);
         // Postpone merging the base layer while changes are pending: a write may still move the chunk to another unit
         // (1 MiB extent). That merge also more than doubles the row, so it needs room in the metadata area.
@@ -233,17 +265,7 @@ impl Store {
     /// If the chunk's row cannot be read.
     pub fn sums(&self, stack: ChunkId, tree: &Tree) -> Result<Vec<LayerSums>, RowError> {
         let Some(entry) = self.row(stack)? else { return Ok(Vec::new()) };
-        let mut all = entry.with_pending();
-        let merges = merges(tree, &all, stack.index);
-        if !merges.is_empty() {
-            let mut record = Record::new(Kind::Blocks, entry.pg, stack);
-            record.upper = Some(Box::new(UpperChanges { merges, ..UpperChanges::default() }));
-            all.to_mut().apply(&record, None, 0, &mut Vec::new());
-        }
-        let live = |layer| match tree.resolve(layer) {
-            LayerResolution::Live(live) => live,
-            LayerResolution::Unreferenced | LayerResolution::Newer => layer,
-        };
+        let (all, live) = (merged(&entry, stack, tree), |layer| live_number(tree, layer));
         let base = all.checksums.iter().map(|checksums| LayerSums {
             layer: live(LayerId(0)),
             written: all.written.0,
@@ -259,7 +281,8 @@ impl Store {
                 zeroed.intersect(&all.written_below(&tree.view(live), layer.number, stack.index));
             }
             let sums = layer.mappings().iter().map(|held| held.checksum).collect();
-            LayerSums { layer: live, written: layer.written().0, zeroed: zeroed.0, sums }
+            let (written, sums) = all.with_coded(layer.number, layer.written(), sums);
+            LayerSums { layer: live, written: written.0, zeroed: zeroed.0, sums }
         });
         let has_entries = |sums: &LayerSums| (sums.written, sums.zeroed) != ([0; BLOCK_WORDS], [0; BLOCK_WORDS]);
         let mut sums: Vec<_> = base.chain(above).filter(has_entries).collect();
@@ -387,10 +410,13 @@ impl Stable {
 
     fn source_layer(&self, view: &View, index: ChunkIndex, block: u16) -> Option<(LayerId, u32)> {
         let sees = |layer| block < view.blocks(layer, index);
-        let mut above =
-            self.layers.iter().flat_map(|layers| layers.all.iter().rev()).filter(|layer| sees(layer.number));
-        if let Some(layer) = above.find(|layer| layer.has_entry(block)) {
-            return Some((layer.number, layer.find(block)?.checksum));
+        for layer in self.layers.iter().flat_map(|layers| layers.all.iter().rev()).filter(|layer| sees(layer.number)) {
+            if layer.has_entry(block) {
+                return Some((layer.number, layer.find(block)?.checksum));
+            }
+            if let Some(checksum) = self.coded_checksum(layer.number, block) {
+                return Some((layer.number, checksum));
+            }
         }
         let here = self.written.contains(block) && sees(LayerId(0));
         Some((LayerId(0), self.checksums.as_ref().filter(|_| here)?[usize::from(block)]))
@@ -404,12 +430,33 @@ impl Stable {
         let layers = self.layers.iter().flat_map(|layers| &layers.all);
         for lower in layers.take_while(|lower| lower.number < layer) {
             let (mut written, mut zeroed) = (lower.written(), lower.zeroed);
+            written.add(&self.coded_in(lower.number));
             written.intersect(&seen(lower.number));
             zeroed.intersect(&seen(lower.number));
             below.intersect(&zeroed.complement());
             below.add(&written);
         }
         below
+    }
+}
+
+/// Returns a chunk's state after its pending changes and all merges that `tree` allows.
+pub(in crate::store) fn merged<'a>(entry: &'a Chunk, stack: ChunkId, tree: &Tree) -> Cow<'a, Stable> {
+    let mut all = entry.with_pending();
+    let merges = merges(tree, &all, stack.index);
+    if !merges.is_empty() {
+        let mut record = Record::new(Kind::Blocks, entry.pg, stack);
+        record.upper = Some(Box::new(UpperChanges { merges, ..UpperChanges::default() }));
+        all.to_mut().apply(&record, None, 0, &mut Vec::new());
+    }
+    all
+}
+
+/// Returns the live layer that a stored one counts as, or else its own number.
+pub(in crate::store) fn live_number(tree: &Tree, layer: LayerId) -> LayerId {
+    match tree.resolve(layer) {
+        LayerResolution::Live(live) => live,
+        LayerResolution::Unreferenced | LayerResolution::Newer => layer,
     }
 }
 

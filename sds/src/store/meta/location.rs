@@ -169,5 +169,6 @@ impl Store {
             + index.layers() * LAYER_BYTES
             + index.layer_blocks() * LAYER_BLOCK_BYTES
             + index.extents() * EXTENT_BYTES
+            + index.stripe_bytes()
     }
 }

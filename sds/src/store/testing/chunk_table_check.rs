@@ -42,7 +42,7 @@ impl Store {
         for layer in all.iter().map(ChunkSummary::top_layer).chain([LayerId(1)]).collect::<BTreeSet<_>>() {
             assert_eq!(list(ChunkFilter::LayerAtLeast(layer)), select(&|summary| summary.top_layer() >= layer));
         }
-        for pg in self.pg_ids().chain(all.iter().map(|summary| summary.pg)).collect::<BTreeSet<_>>() {
+        for pg in self.pgs.keys().copied().chain(all.iter().map(|summary| summary.pg)).collect::<BTreeSet<_>>() {
             let of_pg = select(&|summary| summary.pg == pg);
             assert_eq!(list(ChunkFilter::Pg(pg)), of_pg);
             assert_eq!(self.pgs[&pg].chunks(), of_pg.len(), "the chunk count of {pg}");

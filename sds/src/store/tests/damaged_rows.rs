@@ -29,7 +29,12 @@ fn row(store: &Store, index: u64) -> Option<Vec<u8>> {
 
 /// Returns where the device has a chunk's row, and copies of it.
 fn places_of_row(device: &MemoryDevice, store: &Store, index: u64) -> Vec<Range<u64>> {
-    let Some(row) = row(store, index).filter(|row| !row.is_empty()) else { return Vec::new() };
+    places_of_stack(device, store, chunk(index))
+}
+
+pub(super) fn places_of_stack(device: &MemoryDevice, store: &Store, id: ChunkId) -> Vec<Range<u64>> {
+    let row = store.meta.get(FORMAT.uuid, Table::Chunks, &row_key(id)).unwrap();
+    let Some(row) = row.filter(|row| !row.is_empty()) else { return Vec::new() };
     let geometry = store.superblock().geometry;
     let start = geometry.unit_offset(geometry.units);
     let area = crate::device::read_blocking(device, start, (geometry.total_bytes() - start) as usize).unwrap();
@@ -39,7 +44,7 @@ fn places_of_row(device: &MemoryDevice, store: &Store, index: u64) -> Vec<Range<
     found.map(|at| start + at as u64..start + (at + row.len()) as u64).collect()
 }
 
-fn checkpoint(store: &mut Store) {
+pub(super) fn checkpoint(store: &mut Store) {
     store.checkpoint.request();
     store.advance();
     while store.checkpoint.is_active() {

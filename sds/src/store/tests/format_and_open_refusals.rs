@@ -77,7 +77,7 @@ fn a_newer_format_is_refused() {
     block[12..16].copy_from_slice(&crc.to_le_bytes());
     device::run(device.as_ref(), Op::WriteDurable { offset: 0, data: AlignedBuffer::padded(&block) }).unwrap();
     let error = open(&device, &meta).map(drop).unwrap_err();
-    assert!(matches!(error, OpenError::NewerFormat { found: 99, known: 3 }), "{error}");
+    assert!(matches!(error, OpenError::NewerFormat { found: 99, known: 4 }), "{error}");
 }
 
 /// Creates a test device that has registered and holds one block, and its metadata database.

@@ -4,6 +4,7 @@ mod basic_operations;
 mod checkpoint_and_cache_io;
 mod chunk_table_simulation;
 mod damaged_rows;
+mod erasure;
 mod format_and_open_refusals;
 mod full_file_system;
 mod golden_disk_format;
@@ -70,6 +71,9 @@ pub(super) enum Bug {
     ForgetJournaledEnds,
     ForgetDamage,
     ReplayWithoutRow,
+    MergeOverCoded,
+    PruneOverCoded,
+    ListPendingShards,
 }
 
 /// Paths of large writes, which the simulations must be shown to reach.

@@ -83,7 +83,7 @@ impl Survival {
 }
 
 /// Runs a random workload and checks a power cut at every IO boundary. Returns how many crash images were opened.
-fn crash_everywhere(seed: u64, mut world: impl CrashModel, actions: usize) -> u64 {
+pub(super) fn crash_everywhere(seed: u64, mut world: impl CrashModel, actions: usize) -> u64 {
     let mut random = ChaCha8Rng::seed_from_u64(seed);
     let (mut last, mut opened) = (None, 0);
     for _ in 0..actions {

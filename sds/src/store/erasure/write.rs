@@ -1,0 +1,130 @@
+//! Coded writes, and the queries that sealing and the audit make of a replica's rows.
+
+use pflex_erasure::Compression;
+use pflex_proto::{
+    ids::{ChunkId, LayerId, PgId, Sequence, Version, VolatilityId},
+    layer_tree::Tree,
+};
+
+use super::{
+    shard_stack::is_shard_stack,
+    stripes::{CodedBlocks, CodedRun},
+};
+use crate::store::{
+    Store, Superblock,
+    error::{ApplyError, RowError},
+    journal::record::{Kind, Record},
+    layers::write_and_merge::{live_number, merged, stack_of},
+    types::{BlockRange, Lane, Origin, Ticket},
+};
+
+/// An ordered write of blocks whose bytes are in a stripe. The other fields are those of an
+/// [`OrderedWrite`](crate::store::OrderedWrite).
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct CodedWrite {
+    /// The placement group whose primary has ordered the write.
+    pub pg: PgId,
+    /// The chunk and the layer that the write changes.
+    pub chunk: ChunkId,
+    /// Must be higher than the chunk's current version.
+    pub version: Version,
+    /// The blocks. All their shards must be durable (E1).
+    pub coded: CodedBlocks,
+    /// The client operation that caused the write; `None` for a seal.
+    pub origin: Option<Origin>,
+    /// The PG's commit watermark.
+    pub watermark: Sequence,
+    /// The PG's volatility id.
+    pub volatility: VolatilityId,
+    /// Whether the write uses the client or the replication share of the journal.
+    pub lane: Lane,
+}
+
+impl Record {
+    /// Adds coded blocks to a record that has all its other runs. They are applied last.
+    pub(in crate::store) fn put_coded(&mut self, runs: Vec<CodedRun>) -> Result<(), ApplyError> {
+        for run in runs {
+            if !run.coded.is_well_formed() || is_shard_stack(self.chunk) || run.layer == LayerId(0) {
+                return Err(ApplyError::BadRun { chunk: self.chunk });
+            }
+            self.upper.get_or_insert_default().stripes.get_or_insert_default().coded.push(run);
+        }
+        Ok(())
+    }
+}
+
+impl Store {
+    /// Like [`Self::apply`], but the blocks become coded, and the slots that the layer has for them are freed. Needs no
+    /// space. Blocks that are still stored in a retired layer are freed by the next merge.
+    ///
+    /// # Errors
+    /// The store is unchanged on error.
+    pub fn apply_coded(&mut self, write: CodedWrite) -> Result<Ticket, ApplyError> {
+        self.check_order(Kind::Write, write.pg, write.chunk, write.version)?;
+        let mut record = Record::new(Kind::Write, write.pg, stack_of(write.chunk));
+        (record.version, record.watermark, record.volatility) = (write.version, write.watermark, write.volatility);
+        record.put_coded(vec![CodedRun { layer: write.chunk.layer, coded: write.coded }])?;
+        if let Some(origin) = write.origin {
+            // A seal replaces mappings and must work on a full device (E18), but this write may add to the rows.
+            if self.is_metadata_exhausted() {
+                return Err(ApplyError::NoSpace { device: self.superblock.uuid });
+            }
+            record.set_origin(origin);
+        }
+        self.submit(record, write.lane)
+    }
+
+    /// Lists the coded blocks that a chunk's row names, including pending changes, by the layers that store them. Only
+    /// a stripe that is not among them may be deleted (E8).
+    ///
+    /// # Errors
+    /// If the chunk's row cannot be read.
+    pub fn named_stripes(&self, stack: ChunkId) -> Result<Vec<CodedRun>, RowError> {
+        Ok(self.row(stack)?.map(|entry| entry.visible().coded().to_vec()).unwrap_or_default())
+    }
+
+    /// Lists the coded blocks of the layers in [`Self::sums`], by layer and stripe. These are the stripes in use (E8).
+    /// Replicas with the same locations have the same list, however far each has got with merging (E5).
+    ///
+    /// # Errors
+    /// If the chunk's row cannot be read.
+    pub fn stripes_in_use(&self, stack: ChunkId, tree: &Tree) -> Result<Vec<CodedRun>, RowError> {
+        let Some(entry) = self.row(stack)?.filter(|entry| !entry.visible().coded().is_empty()) else {
+            return Ok(Vec::new());
+        };
+        let mut runs = merged(&entry, stack, tree).coded().to_vec();
+        runs.iter_mut().for_each(|run| run.layer = live_number(tree, run.layer));
+        runs.sort_by_key(|run| run.layer);
+        Ok(runs)
+    }
+
+    /// Returns how many blocks a write would add to the sealed size of a layer (E17): those that it lacks, or has in a
+    /// compressed stripe. That is all of them if the row cannot be read.
+    pub fn added_blocks(&self, chunk: ChunkId, range: BlockRange) -> usize {
+        let Ok(Some(entry)) = self.row(stack_of(chunk)) else { return range.count().into() };
+        let all = entry.with_pending();
+        let layer = all.layers.as_ref().and_then(|layers| layers.find(chunk.layer));
+        let is_local = |block| match layer {
+            Some(layer) => layer.find(block).is_some(),
+            None => chunk.layer == LayerId(0) && all.written.contains(block),
+        };
+        let uncompressed =
+            || all.stripes_in(chunk.layer).filter(|coded| coded.header.compression() == Compression::None);
+        let is_added = |block: &u16| !is_local(*block) && !uncompressed().any(|coded| coded.as_set().contains(*block));
+        range.blocks().filter(is_added).count()
+    }
+
+    /// Upgrades the superblock before the first coded block or shard, so that earlier builds refuse the device instead
+    /// of reading zeros. Blocks like [`Self::mark_registered`], once per device.
+    pub(in crate::store) fn allow_coding(&mut self) -> Result<(), ApplyError> {
+        if !self.superblock.self_contained {
+            return Err(ApplyError::NotSelfContained { device: self.superblock.uuid });
+        }
+        if !self.superblock.coded
+            && let Err(error) = self.change_superblock(Superblock { coded: true, ..self.superblock })
+        {
+            return Err(self.poisoned_by("writing the superblock", error).into());
+        }
+        Ok(())
+    }
+}
