@@ -51,7 +51,7 @@ pub(super) struct Stable {
     /// Number of the last journal record applied to the chunk. Replay skips records up to this number.
     pub(super) record: u64,
     /// The snapshot layers above the base layer 0, if any. `unit`, `written`, `checksums` and `overlay` describe layer
-    /// 0.
+    /// 0, except for its coded blocks, which are here too.
     pub(super) layers: Option<Box<Layers>>,
 }
 
@@ -106,7 +106,7 @@ impl Stable {
         let whole = whole || super::tests::is_injected(super::tests::Bug::PruneUnsynced);
         if whole && let Some(layers) = &mut self.layers {
             layers.prune(&self.written);
-            self.layers.take_if(|layers| layers.all.is_empty());
+            self.layers.take_if(|layers| layers.all.is_empty() && layers.stripes.is_none());
         }
     }
 
@@ -143,6 +143,9 @@ impl Stable {
     }
 
     fn apply_runs(&mut self, record: &Record, placed: Option<UnitId>, number: u64, freed: &mut Vec<Freed>) {
+        if let Some(layers) = self.layers.as_mut().filter(|layers| layers.stripes.is_some()) {
+            layers.remove_coded(LayerId(0), &record.base_blocks());
+        }
         if let Some(moved) = &record.moved {
             self.move_base(moved, freed);
         } else if let Some(unit) = placed
@@ -275,7 +278,7 @@ impl Stable {
         base.chain(layers.flat_map(|layer| layer.mappings()).map(BlockMapping::slot)).collect()
     }
 
-    /// Returns where each base layer block in `range` is: in memory, on disk, or a hole.
+    /// Returns where each base layer block in `range` is: in memory, on disk, or a hole. A coded one is a hole.
     pub(super) fn sources(&self, range: BlockRange) -> Vec<BlockSource> {
         let checksum = |block: u16| self.checksums.as_ref().map_or(0, |all| all[usize::from(block)]);
         range
@@ -433,7 +436,7 @@ impl Chunk {
         sources
     }
 
-    /// Whether `record`, applied after all pending changes, zeroes the last blocks with data without covering the whole
+    /// Whether `record`, applied after all pending changes, zeroes the last local blocks without covering the whole
     /// chunk.
     pub(super) fn is_emptied_by(&self, record: &Record) -> bool {
         if !self.claimed || record.runs.is_empty() || record.has_data() || record.empties_chunk() {

@@ -429,9 +429,10 @@ impl Store {
         if record.kind.is_chunk_change() && !record.drops_content() {
             self.load(record.chunk)?;
         }
-        if self.chunks.cache.get(&record.chunk).is_some_and(|entry| entry.is_emptied_by(&record)) {
+        if let Some(entry) = self.chunks.cache.get(&record.chunk).filter(|entry| entry.is_emptied_by(&record)) {
             // The change zeroes the chunk's last data, so rewrite it as zeroing the whole chunk, which frees the
             // chunk's 1 MiB unit.
+            record.keep_coded_base(entry.visible());
             record.runs = vec![Run::zeros(BlockRange::WHOLE)];
         }
         let bytes = record.encoded_bytes(false);

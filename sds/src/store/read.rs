@@ -14,13 +14,17 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
-use pflex_proto::{data::BLOCK_WORDS, ids::ChunkId, sizes_and_chunk_to_pg::BLOCK_SIZE};
+use pflex_proto::{
+    data::BLOCK_WORDS,
+    ids::{ChunkId, LayerId},
+    sizes_and_chunk_to_pg::BLOCK_SIZE,
+};
 use tokio::sync::mpsc;
 
 use super::{
     Store,
     block_bitmap::{BlockSet, zeros},
-    durable_and_pending_chunk::{BlockSource, assemble},
+    durable_and_pending_chunk::{BlockSource, Chunk, assemble},
     error::{ReadError, RowError},
     journal::record::UnitId,
     pending_read::Read,
@@ -89,7 +93,7 @@ impl ReadPins {
 
 impl Store {
     /// Reads whole blocks with their checksums, including all changes submitted before this call. A chunk that does not
-    /// exist reads as zeros without a version.
+    /// exist reads as zeros without a version. Fails if a block is coded; see [`Self::read_located`].
     pub fn read(&mut self, chunk: ChunkId, range: BlockRange) -> Read {
         let ready = Read::ready;
         if let Err(error) = self.load(chunk) {
@@ -99,6 +103,11 @@ impl Store {
             let checksums = zero_checksums(usize::from(range.count()));
             return ready(Ok(ReadData { data: zeros(range.bytes()), checksums, version: None }));
         };
+        if entry.visible().stripes().is_some()
+            && let Some(block) = coded_base(entry, range).iter().next()
+        {
+            return ready(Err(ReadError::Coded { chunk, block }));
+        }
         if entry.visible().is_scattered() {
             return self.read_scattered(chunk, range);
         }
@@ -156,6 +165,7 @@ impl Store {
         let (None, Ok(row)) = (self.poison(), self.row(chunk)) else { return BlockSet::from_range(range).0 };
         let mut written = BlockSet::default();
         if let Some(entry) = row {
+            written = coded_base(&entry, range);
             let sources = entry.sources(range);
             let data = range.blocks().zip(&sources).filter(|(_, source)| !matches!(source, BlockSource::Hole));
             data.for_each(|(block, _)| written.insert(block));
@@ -169,11 +179,21 @@ impl Store {
     /// If the chunk's row cannot be read.
     pub fn checksums(&self, chunk: ChunkId) -> Result<Option<Checksums>, RowError> {
         let entry = self.row(chunk)?.filter(|entry| entry.state() != ChunkState::Absent);
-        Ok(entry.map(|entry| Checksums {
-            version: entry.state().version(),
-            blocks: entry.sources(BlockRange::WHOLE).iter().map(BlockSource::checksum).collect(),
+        Ok(entry.map(|entry| {
+            let mut blocks: Vec<_> = entry.sources(BlockRange::WHOLE).iter().map(BlockSource::checksum).collect();
+            let coded = entry.visible().stripes_in(LayerId(0)).flat_map(|coded| coded.iter());
+            coded.for_each(|(block, checksum)| blocks[usize::from(block)] = checksum);
+            Checksums { version: entry.state().version(), blocks }
         }))
     }
+}
+
+/// Returns the coded blocks of layer 0 in `range`.
+fn coded_base(entry: &Chunk, range: BlockRange) -> BlockSet {
+    let mut coded = entry.visible().coded_in(LayerId(0));
+    coded.intersect(&BlockSet::leading(range.blocks().end));
+    coded.intersect(&BlockSet::leading(range.first()).complement());
+    coded
 }
 
 /// The state needed to verify and assemble a read once the disk IO completes.

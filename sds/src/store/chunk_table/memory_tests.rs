@@ -45,7 +45,13 @@ fn bytes_for_a_tib(scheme: Scheme) -> u64 {
             let (epoch, sequence) = (Epoch(random.random_range(1..200)), Sequence(random.random_range(0..1 << 30)));
             let (state, local) = (ChunkState::At(Version { epoch, sequence }), random.random_range(0..4));
             let coded = 256 - random.random_range(0..4_u32);
-            let stripes = StripeCounts { headers: 1, coded_blocks: coded - local, stripe_blocks: coded, widths: width };
+            let stripes = StripeCounts {
+                headers: 1,
+                coded_blocks: coded - local,
+                stripe_blocks: coded,
+                widths: width,
+                has_base: false,
+            };
             rows.push(ChunkSummary { state, upper_blocks: local, stripes, ..summary(id) });
         }
     }

@@ -141,9 +141,9 @@ impl ChunkSummary {
         u64::from(self.upper_blocks) + if self.extents > 0 { BLOCKS_PER_CHUNK.into() } else { 0 }
     }
 
-    /// Whether the chunk has no layer above 0.
+    /// Whether the chunk has no layer above 0 and no coded block.
     pub const fn is_plain(&self) -> bool {
-        self.upper_layers == 0
+        self.upper_layers == 0 && self.stripes.is_empty()
     }
 
     /// Returns the number of blocks with data in all layers, local or coded.
@@ -177,14 +177,14 @@ impl ChunkSummary {
     /// Whether the chunk may have data or zero markers in `layer`. `false` is always exact.
     pub fn may_have(&self, layer: LayerId) -> bool {
         if layer == LayerId(0) {
-            return self.base_blocks > 0;
+            return self.base_blocks > 0 || self.stripes.has_base;
         }
         self.top.0.checked_sub(layer.0).is_some_and(|below| self.mask >> below.min(OLDER) & 1 == 1)
     }
 
     /// Returns the chunk's layers in ascending order, or `None` if only its row can tell.
     pub fn layers(&self) -> Option<Vec<LayerId>> {
-        let base = (self.base_blocks > 0).then_some(LayerId(0));
+        let base = self.may_have(LayerId(0)).then_some(LayerId(0));
         let upper = (0..OLDER).rev().filter(|below| self.mask >> below & 1 == 1);
         let upper = upper.map(|below| LayerId(self.top.0.wrapping_sub(below)));
         (self.mask >> OLDER == 0).then(|| base.into_iter().chain(upper).collect())

@@ -1,11 +1,12 @@
 //! What the index knows about the stripes of a row.
 
 use pflex_erasure::StripeHeader;
+use pflex_proto::ids::LayerId;
 
 use super::stripes::{CodedRun, MAX_ENTRY_BYTES, Stripes};
 
 /// The number of integers in [`StripeCounts`]. Their order is part of the saved index's format.
-pub(in crate::store) const STRIPE_FIELDS: usize = 4;
+pub(in crate::store) const STRIPE_FIELDS: usize = 5;
 
 /// All zero for a row without coded blocks and shards.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -17,6 +18,8 @@ pub(in crate::store) struct StripeCounts {
     /// All blocks of their stripes, the dead ones too, and the sum of those stripes' widths.
     pub(in crate::store) stripe_blocks: u32,
     pub(in crate::store) widths: u32,
+    /// Whether layer 0 has coded blocks.
+    pub(in crate::store) has_base: bool,
 }
 
 impl StripeCounts {
@@ -29,6 +32,7 @@ impl StripeCounts {
             coded_blocks: stripes.coded.iter().map(|run| run.coded.checksums.len() as u32).sum(),
             stripe_blocks: distinct.iter().map(|header| header.blocks().len() as u32).sum(),
             widths: distinct.iter().map(|header| u32::from(header.width())).sum(),
+            has_base: stripes.coded.iter().any(|run| run.layer == LayerId(0)),
         }
     }
 
@@ -47,12 +51,12 @@ impl StripeCounts {
     }
 
     pub(in crate::store) fn to_fields(self) -> [u64; STRIPE_FIELDS] {
-        [self.headers, self.coded_blocks, self.stripe_blocks, self.widths].map(u64::from)
+        [self.headers, self.coded_blocks, self.stripe_blocks, self.widths, self.has_base.into()].map(u64::from)
     }
 
     /// The inverse of [`Self::to_fields`].
     pub(in crate::store) fn from_fields(field: impl Fn(usize) -> u64) -> Self {
-        let [headers, coded_blocks, stripe_blocks, widths] = std::array::from_fn(|at| field(at) as u32);
-        Self { headers, coded_blocks, stripe_blocks, widths }
+        let [headers, coded_blocks, stripe_blocks, widths, base] = std::array::from_fn(|at| field(at) as u32);
+        Self { headers, coded_blocks, stripe_blocks, widths, has_base: base != 0 }
     }
 }

@@ -8,14 +8,16 @@ use pflex_proto::{
 
 use super::{
     shard_stack::is_shard_stack,
-    stripes::{CodedBlocks, CodedRun},
+    stripes::{CodedBlocks, CodedRun, coded_in},
 };
 use crate::store::{
     Store, Superblock,
+    block_bitmap::BlockSet,
+    durable_and_pending_chunk::Stable,
     error::{ApplyError, RowError},
     journal::record::{Kind, Record},
     layers::write_and_merge::{live_number, merged, stack_of},
-    types::{BlockRange, Lane, Origin, Ticket},
+    types::{BlockRange, Lane, Origin, Run, Ticket},
 };
 
 /// An ordered write of blocks whose bytes are in a stripe. The other fields are those of an
@@ -43,13 +45,45 @@ pub struct CodedWrite {
 impl Record {
     /// Adds coded blocks to a record that has all its other runs. They are applied last.
     pub(in crate::store) fn put_coded(&mut self, runs: Vec<CodedRun>) -> Result<(), ApplyError> {
-        for run in runs {
-            if !run.coded.is_well_formed() || is_shard_stack(self.chunk) || run.layer == LayerId(0) {
-                return Err(ApplyError::BadRun { chunk: self.chunk });
-            }
-            self.upper.get_or_insert_default().stripes.get_or_insert_default().coded.push(run);
+        if runs.is_empty() {
+            return Ok(());
         }
+        let in_base = coded_in(&runs, LayerId(0));
+        let is_well_formed =
+            runs.iter().all(|run| run.coded.is_well_formed()) && !self.base_blocks().intersects(&in_base);
+        if !is_well_formed || is_shard_stack(self.chunk) {
+            return Err(ApplyError::BadRun { chunk: self.chunk });
+        }
+        // Blocks leave layer 0's unit as zeroed ones do, so the unit is freed with the last of them.
+        let in_base: Vec<_> = in_base.iter().collect();
+        let ranges = in_base.chunk_by(|one, next| one + 1 == *next);
+        self.runs.extend(ranges.filter_map(|blocks| BlockRange::new(blocks[0], blocks.len() as u16)).map(Run::zeros));
+        self.add_coded(runs);
         Ok(())
+    }
+
+    /// Adds the coded blocks of layer 0 that the record does not change, because it is about to zero all of that layer.
+    pub(in crate::store) fn keep_coded_base(&mut self, present: &Stable) {
+        #[cfg(test)]
+        if crate::store::tests::is_injected(crate::store::tests::Bug::ForgetCodedBase) {
+            return;
+        }
+        let kept = present.stripes_in(LayerId(0)).filter_map(|coded| coded.only(&self.base_blocks().complement()));
+        let kept = kept.map(|coded| CodedRun { layer: LayerId(0), coded }).collect();
+        self.add_coded(kept);
+    }
+
+    /// Returns the blocks of layer 0 that the record writes or zeroes.
+    pub(in crate::store) fn base_blocks(&self) -> BlockSet {
+        let mut blocks = BlockSet::EMPTY;
+        self.runs.iter().for_each(|run| blocks.add(&BlockSet::from_range(run.blocks)));
+        blocks
+    }
+
+    fn add_coded(&mut self, runs: Vec<CodedRun>) {
+        if !runs.is_empty() {
+            self.upper.get_or_insert_default().stripes.get_or_insert_default().coded.extend(runs);
+        }
     }
 }
 

@@ -1,7 +1,7 @@
 //! How the layers of a row gain and lose coded blocks and shards; see `erasure`.
 //!
 //! Coded blocks are kept beside the layers' mappings, so whatever allocates, frees or moves slots never sees them. A
-//! layer above 0 that has only coded blocks is in the list of layers, without mappings.
+//! layer above 0 that has only coded blocks is in the list of layers, without mappings. Layer 0 is never in it.
 
 use pflex_proto::{
     ids::{ChunkIndex, LayerId},
@@ -34,6 +34,13 @@ impl Stable {
         coded_in(self.coded(), layer)
     }
 
+    /// Returns the blocks of layer 0 that have data, local or coded.
+    pub(super) fn base_data(&self) -> BlockSet {
+        let mut blocks = self.coded_in(LayerId(0));
+        blocks.add(&self.written);
+        blocks
+    }
+
     /// Iterates over the stripes of a layer.
     pub(in crate::store) fn stripes_in(&self, layer: LayerId) -> impl Iterator<Item = &CodedBlocks> {
         self.coded().iter().filter(move |run| run.layer == layer).map(|run| &run.coded)
@@ -63,6 +70,8 @@ impl Stable {
             }
             seen.iter().filter(|block| layer.has_entry(*block)).for_each(|block| undecided.remove(block));
         }
+        undecided.intersect(&BlockSet::leading(view.blocks(LayerId(0), index)));
+        found.extend(self.stripes_in(LayerId(0)).filter_map(|coded| coded.only(&undecided)));
         found
     }
 
@@ -85,11 +94,15 @@ impl Layers {
         for CodedRun { layer: number, coded } in &added.coded {
             let blocks = coded.as_set();
             self.remove_coded(*number, &blocks);
+            self.insert_coded(*number, coded.clone());
+            if *number == LayerId(0) {
+                // The record has zeroed these blocks.
+                continue;
+            }
             let layer = self.get_or_insert(*number);
             layer.zeroed.intersect(&blocks.complement());
             let local: Vec<_> = layer.mappings.extract_if(.., |held| blocks.contains(held.block.into())).collect();
             local.into_iter().for_each(|mapping| self.release(Some(mapping), freed));
-            self.insert_coded(*number, coded.clone());
         }
         for shard in &added.shards {
             let shards = &mut self.stripes.get_or_insert_default().shards;

@@ -237,10 +237,11 @@ impl Layers {
         self.overlay.extend(overlay);
     }
 
-    /// Drops empty snapshot layers, and zero markers that hide no data of a lower layer. `below` is the set of written
+    /// Drops empty snapshot layers, and zero markers that hide no data of a lower layer. `below` is the set of local
     /// blocks of layer 0.
     pub(super) fn prune(&mut self, below: &BlockSet) {
         let (mut below, coded) = (*below, self.stripes.as_ref().map_or(&[][..], |stripes| &stripes.coded));
+        below.add(&coded_in(coded, LayerId(0)));
         for layer in &mut self.all {
             layer.zeroed.intersect(&below);
             layer.mappings.iter().for_each(|mapping| below.insert(mapping.block.into()));

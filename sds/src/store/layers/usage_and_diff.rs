@@ -119,7 +119,7 @@ impl ChunkStack<'_> {
 
     /// Returns the snapshot layers present in this chunk, in ascending order.
     pub fn layers(&self) -> impl Iterator<Item = LayerId> {
-        let base = (!self.stable.written.is_empty()).then_some(LayerId(0));
+        let base = (!self.stable.base_data().is_empty()).then_some(LayerId(0));
         base.into_iter().chain(self.stable.layers.iter().flat_map(|layers| &layers.all).map(|layer| layer.number))
     }
 

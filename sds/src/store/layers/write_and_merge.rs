@@ -266,12 +266,11 @@ impl Store {
     pub fn sums(&self, stack: ChunkId, tree: &Tree) -> Result<Vec<LayerSums>, RowError> {
         let Some(entry) = self.row(stack)? else { return Ok(Vec::new()) };
         let (all, live) = (merged(&entry, stack, tree), |layer| live_number(tree, layer));
-        let base = all.checksums.iter().map(|checksums| LayerSums {
-            layer: live(LayerId(0)),
-            written: all.written.0,
-            zeroed: [0; BLOCK_WORDS],
-            sums: all.written.iter().map(|block| checksums[usize::from(block)]).collect(),
-        });
+        let local =
+            all.checksums.as_ref().map(|sums| all.written.iter().map(|block| sums[usize::from(block)]).collect());
+        let (written, sums) = all.with_coded(LayerId(0), all.written, local.unwrap_or_default());
+        let base =
+            std::iter::once(LayerSums { layer: live(LayerId(0)), written: written.0, zeroed: [0; BLOCK_WORDS], sums });
         let above = all.layers.iter().flat_map(|layers| &layers.all).map(|layer| {
             let live = live(layer.number);
             // Replicas that merged at other times may have extra zero markers, so count only those that hide data. For
@@ -404,7 +403,7 @@ impl Store {
 
 impl Stable {
     fn layer_ids(&self) -> Vec<LayerId> {
-        let base = (!self.written.is_empty()).then_some(LayerId(0));
+        let base = (!self.base_data().is_empty()).then_some(LayerId(0));
         base.into_iter().chain(self.layers.iter().flat_map(|layers| &layers.all).map(|layer| layer.number)).collect()
     }
 
@@ -418,6 +417,9 @@ impl Stable {
                 return Some((layer.number, checksum));
             }
         }
+        if let Some(checksum) = self.coded_checksum(LayerId(0), block).filter(|_| sees(LayerId(0))) {
+            return Some((LayerId(0), checksum));
+        }
         let here = self.written.contains(block) && sees(LayerId(0));
         Some((LayerId(0), self.checksums.as_ref().filter(|_| here)?[usize::from(block)]))
     }
@@ -425,7 +427,7 @@ impl Stable {
     /// Returns the blocks with data that `view` would show if `layer` and all layers above it were empty.
     fn written_below(&self, view: &View, layer: LayerId, index: ChunkIndex) -> BlockSet {
         let seen = |layer| BlockRange::new(0, view.blocks(layer, index)).map_or(BlockSet::EMPTY, BlockSet::from_range);
-        let mut below = self.written;
+        let mut below = self.base_data();
         below.intersect(&seen(LayerId(0)));
         let layers = self.layers.iter().flat_map(|layers| &layers.all);
         for lower in layers.take_while(|lower| lower.number < layer) {

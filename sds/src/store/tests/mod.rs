@@ -74,6 +74,7 @@ pub(super) enum Bug {
     MergeOverCoded,
     PruneOverCoded,
     ListPendingShards,
+    ForgetCodedBase,
 }
 
 /// Paths of large writes, which the simulations must be shown to reach.

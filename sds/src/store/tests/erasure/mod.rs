@@ -1,5 +1,6 @@
 //! Coded blocks and shards: a crash simulation, the ordinary cases by name, and the stored formats.
 
+mod base_layer;
 mod coded_blocks;
 mod formats;
 mod shards;

@@ -74,7 +74,8 @@ impl World {
         let (device, meta) = formatted_self_contained(UNITS);
         let (store, _) = Store::open(device.clone(), meta.clone(), CONFIG).unwrap();
         let (mut tree, sharded) = (Tree::new(), [chunk(0), neighbour(), chunk(1)]);
-        let head = tree.add_layer(LayerId(0)).unwrap();
+        // A new volume starts in layer 1, and a moved one in layer 0.
+        let head = if seed.is_multiple_of(2) { tree.add_layer(LayerId(0)).unwrap() } else { LayerId(0) };
         let mut world = Self {
             random: ChaCha8Rng::seed_from_u64(seed),
             device,
@@ -528,6 +529,23 @@ fn coded_blocks_and_shards_keep_their_content_and_place_through_merges_and_crash
 fn the_simulation_of_coding_detects_injected_bugs() {
     let bugs = [Bug::MergeOverCoded, Bug::PruneOverCoded, Bug::ListPendingShards, Bug::SkipSlots];
     assert_bugs_detected(12, &bugs, simulate);
+}
+
+#[test]
+fn the_seal_that_frees_layer_0_keeps_the_blocks_of_earlier_seals() {
+    let run = |seed: u64| {
+        let mut world = World::new(seed | 1);
+        world.write(chunk(0), BLOCKS, false);
+        let tag = world.last as u32;
+        for parity in 0..2 {
+            let coded = world.holders.code((parity..BLOCKS as u8).step_by(2).map(|block| (block, tag)));
+            world.apply_coded(chunk(0), LayerId(0), coded, false);
+        }
+        world.drain();
+        world.crash();
+    };
+    run(0);
+    assert_bugs_detected(1, &[Bug::ForgetCodedBase], run);
 }
 
 #[test]
