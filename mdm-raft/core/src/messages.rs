@@ -113,7 +113,7 @@ pub fn pg(pg: &Pg) -> pb::Pg {
         volatility: pg.config.volatility.get(),
         forced: pg.forced,
         leaving_device_id: pg.leaving.map_or(0, DeviceId::get),
-        fallback_device_ids: pg.holders.iter().map(|member| member.device.get()).collect(),
+        fallback_device_ids: pg.fallbacks.iter().map(|member| member.device.get()).collect(),
     }
 }
 

@@ -227,23 +227,23 @@ impl State {
                     "pg {id}: {member} is an incarnation that its device never had"
                 );
             }
-            for holder in &pg.holders {
+            for fallback in &pg.fallbacks {
                 hold!(
-                    pg.replicas.contains(&holder.device),
-                    "pg {id}: {holder} can become primary but is not assigned a replica"
+                    pg.replicas.contains(&fallback.device),
+                    "pg {id}: {fallback} can become primary but is not assigned a replica"
                 );
-                let device = self.devices.get(holder.device);
+                let device = self.devices.get(fallback.device);
                 hold!(
-                    device.is_some_and(|d| d.sds == holder.sds && d.incarnation >= holder.incarnation),
-                    "pg {id}: {holder} is an incarnation that its device never had"
+                    device.is_some_and(|d| d.sds == fallback.sds && d.incarnation >= fallback.incarnation),
+                    "pg {id}: {fallback} is an incarnation that its device never had"
                 );
             }
             hold!(
-                pg.is_activated() || config.in_sync.iter().all(|member| pg.holders.contains(member)),
+                pg.is_activated() || config.in_sync.iter().all(|member| pg.fallbacks.contains(member)),
                 "pg {id} has an in-sync replica that is not recorded as having all writes"
             );
             hold!(
-                pg.is_activated() || pg.holders.len() > config.in_sync.len(),
+                pg.is_activated() || pg.fallbacks.len() > config.in_sync.len(),
                 "pg {id} awaits an unnecessary activation of its epoch"
             );
             if pool.frozen.contains_key(&id.index) {

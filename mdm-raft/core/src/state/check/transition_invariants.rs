@@ -53,11 +53,11 @@ impl State {
                 // Without a new epoch, a PG may change only by activation of its configuration or by a restart of its
                 // fallback replicas (safety rule S11).
                 let same = Pg {
-                    holders: before.holders.clone(),
+                    fallbacks: before.fallbacks.clone(),
                     lost_unflushed: before.lost_unflushed.clone(),
                     ..now.clone()
                 } == *before;
-                let devices = |pg: &Pg| pg.holders.iter().map(|member| member.device).collect::<Vec<_>>();
+                let devices = |pg: &Pg| pg.fallbacks.iter().map(|member| member.device).collect::<Vec<_>>();
                 if same && (now.is_activated() || devices(now) == devices(before)) {
                     continue;
                 }

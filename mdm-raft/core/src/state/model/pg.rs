@@ -47,9 +47,9 @@ pub struct Pg {
     /// The replicas that have every acknowledged write until this configuration is activated, which its primary
     /// requests before it serves; a superset of the in-sync set. Empty if the configuration is activated or needs no
     /// activation (`state::pg_activation`).
-    pub holders: Vec<Member>,
-    /// In a writeback pool: in-sync replicas or holders that restarted and lost their unflushed writes. They do not
+    pub fallbacks: Vec<Member>,
+    /// In a writeback pool: in-sync replicas or fallbacks that restarted and lost their unflushed writes. They do not
     /// serve while another replica may still have those writes (safety rules S2, S14). While there is a primary, this
-    /// contains only out-of-sync holders.
+    /// contains only out-of-sync fallbacks.
     pub lost_unflushed: BTreeSet<DeviceId>,
 }

@@ -42,7 +42,7 @@ impl Row for Pg {
             since: self.since.get(),
             forced: self.forced,
             leaving: self.leaving.map_or(0, DeviceId::get),
-            holders: self.holders.iter().map(member_row).collect(),
+            holders: self.fallbacks.iter().map(member_row).collect(),
             forgot: self.lost_unflushed.iter().map(|device| device.get()).collect(),
         })
     }
@@ -68,7 +68,7 @@ impl Row for Pg {
             since: Revision(row.since),
             forced: row.forced,
             leaving: optional(row.leaving),
-            holders: row.holders.iter().map(member).collect(),
+            fallbacks: row.holders.iter().map(member).collect(),
             lost_unflushed: row.forgot.into_iter().map(DeviceId).collect(),
         })
     }

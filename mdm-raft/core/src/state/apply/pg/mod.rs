@@ -56,8 +56,7 @@ impl State {
     ///   id;
     /// - dead replicas leave the in-sync set, provided that a live one remains;
     /// - if none is alive, the set is unchanged and there is no primary: a stale replica is never promoted;
-    /// - if no in-sync replica is alive but a holder of all acknowledged writes is, the live holders become the in-sync
-    ///   set (S11);
+    /// - if no in-sync replica is alive but a fallback is, the live fallbacks become the in-sync set (S11);
     /// - a live primary stays; otherwise the live in-sync replica with the fewest primary roles takes over;
     /// - a replica move is cancelled if its target is lost or the PG has no primary
     ///   (`state::rebuild::moves`);
@@ -82,7 +81,7 @@ impl State {
         };
         for id in hit {
             let lost_unflushed = self.record_lost_unflushed(id, restarted);
-            self.change_holders(id, follow);
+            self.change_fallbacks(id, follow);
             let Some(pg) = self.pgs.get(id) else { continue };
             let config = &pg.config;
             let mut in_sync = config.in_sync.clone();
@@ -108,7 +107,7 @@ impl State {
             self.open_epoch_with_assignment(id, assignment, in_sync, primary);
             // A replica that restarted and left the in-sync set still has all durable writes, so it stays a fallback
             // for the PG.
-            self.change_holders(id, follow);
+            self.change_fallbacks(id, follow);
             if primary.is_some() {
                 // An in-sync replica is back, so a pending forced promotion is unnecessary (safety rule S12).
                 self.clear_freeze(id);
@@ -116,9 +115,9 @@ impl State {
         }
     }
 
-    fn change_holders(&mut self, id: PgId, follow: impl Fn(&mut Member)) {
+    fn change_fallbacks(&mut self, id: PgId, follow: impl Fn(&mut Member)) {
         if self.pgs.get(id).is_some_and(|pg| !pg.is_activated()) {
-            self.pgs.update(id, |pg| pg.holders.iter_mut().for_each(follow));
+            self.pgs.update(id, |pg| pg.fallbacks.iter_mut().for_each(follow));
         }
     }
 
@@ -132,24 +131,24 @@ impl State {
         let alive = |members: &[Member]| -> Vec<Member> {
             members.iter().copied().filter(|member| self.is_alive(member)).collect()
         };
-        // If no in-sync replica can serve, fall back to the holders: the last in-sync set that may have acknowledged
+        // If no in-sync replica can serve, fall back to the fallbacks: the last in-sync set that may have acknowledged
         // writes (safety rule S11).
-        let choices = [alive(in_sync), alive(&pg.holders)];
+        let choices = [alive(in_sync), alive(&pg.fallbacks)];
         let knows = |member: &Member| !lost_unflushed.contains(&member.device);
         for choice in &choices {
             if choice.iter().any(knows) {
                 return choice.iter().copied().filter(knows).collect();
             }
         }
-        let mut all = in_sync.iter().chain(&pg.holders);
+        let mut all = in_sync.iter().chain(&pg.fallbacks);
         if !lost_unflushed.is_empty() && all.any(|member| knows(member) && self.may_have_unflushed_writes(member)) {
             // An absent replica may still have the unflushed writes. The first replica to return must not discard them.
             return Vec::new();
         }
-        // All replicas lost their unflushed writes, and each holder has all durable ones. Keeping several lets them
+        // All replicas lost their unflushed writes, and each fallback has all durable ones. Keeping several lets them
         // detect one whose files were rolled back (safety rule S26).
-        let [in_sync, holders] = choices;
-        if holders.len() > in_sync.len() { holders } else { in_sync }
+        let [in_sync, fallbacks] = choices;
+        if fallbacks.len() > in_sync.len() { fallbacks } else { in_sync }
     }
 
     /// Adds the `restarted` replicas of a writeback PG to those that lost unflushed writes, and returns the whole set.
@@ -190,7 +189,7 @@ impl State {
             let knows = |member: &&Member| {
                 !pg.lost_unflushed.contains(&member.device) && self.may_have_unflushed_writes(member)
             };
-            pg.config.in_sync.iter().chain(&pg.holders).filter(knows).map(|member| member.sds)
+            pg.config.in_sync.iter().chain(&pg.fallbacks).filter(knows).map(|member| member.sds)
         });
         away.filter(|sds| self.sds.get(*sds).is_some_and(|sds| !sds.alive)).collect()
     }
@@ -246,13 +245,14 @@ impl State {
             if !in_sync.iter().any(kept) {
                 config.volatility = config.volatility.next();
             }
-            let before = if pg.holders.is_empty() { config.in_sync.clone() } else { std::mem::take(&mut pg.holders) };
+            let before =
+                if pg.fallbacks.is_empty() { config.in_sync.clone() } else { std::mem::take(&mut pg.fallbacks) };
             config.epoch = config.epoch.next();
             config.in_sync = in_sync;
             config.primary = primary;
             pg.replicas = assignment.replicas;
             pg.leaving = assignment.leaving;
-            pg.update_holders(before);
+            pg.update_fallbacks(before);
             pg.prune_lost_unflushed();
         });
     }
@@ -284,7 +284,7 @@ impl State {
             match self.pgs.get(id) {
                 None => {
                     let config = ServingSet { epoch: Epoch(1), primary, in_sync, volatility: VolatilityId(1) };
-                    let (since, holders, lost_unflushed) = (Revision(0), Vec::new(), BTreeSet::new());
+                    let (since, fallbacks, lost_unflushed) = (Revision(0), Vec::new(), BTreeSet::new());
                     self.pgs.put(Pg {
                         id,
                         replicas,
@@ -292,7 +292,7 @@ impl State {
                         since,
                         forced: false,
                         leaving: None,
-                        holders,
+                        fallbacks,
                         lost_unflushed,
                     });
                 }

@@ -1,7 +1,7 @@
 //! Excludes a replica that returned without committed writes because its files were rolled back (safety rule S26).
 //!
 //! The primary, which may be that replica itself, detects this by comparing the replicas and reports it. The replica
-//! leaves the in-sync set even if no other is alive, and stops being a holder (S11), so it can never be chosen as
+//! leaves the in-sync set even if no other is alive, and stops being a fallback (S11), so it can never be chosen as
 //! primary. It is then resynced. If no other replica is alive, the placement group waits for one that has the writes,
 //! or for an operator to force-promote the stale one (S12).
 
@@ -26,11 +26,11 @@ impl State {
             return Err(format!("device {older} is not in sync"));
         }
         let in_sync = Some(others(&pg.config.in_sync)).filter(|others| !others.is_empty());
-        let rest = in_sync.unwrap_or_else(|| others(&pg.holders));
+        let rest = in_sync.unwrap_or_else(|| others(&pg.fallbacks));
         if rest.is_empty() {
             return Err(format!("device {older} has the only in-sync replica"));
         }
-        self.pgs.update(id, |pg| pg.remove_holder(older));
+        self.pgs.update(id, |pg| pg.remove_fallback(older));
         let Some(pg) = self.pgs.get(id) else { return Ok(()) };
         let alive = self.next_in_sync_set(pg, &rest, &pg.lost_unflushed);
         let stays = pg.config.primary.filter(|device| alive.iter().any(|member| member.device == *device));
@@ -39,7 +39,7 @@ impl State {
         self.open_epoch_with_assignment(id, assignment, if alive.is_empty() { rest } else { alive }, primary);
         // The new epoch recorded all previously in-sync replicas as having every write, which the rolled-back one does
         // not.
-        self.pgs.update(id, |pg| pg.remove_holder(older));
+        self.pgs.update(id, |pg| pg.remove_fallback(older));
         Ok(())
     }
 }

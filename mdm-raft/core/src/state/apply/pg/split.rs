@@ -1,7 +1,7 @@
 //! Placement group (PG) split (safety rule S25): in a pool with n PGs, PG i becomes PGs i and i + n.
 //!
 //! A chunk's PG is its hash modulo the PG count, so each chunk of PG i belongs to one of the two children, whenever it
-//! was written. Both children inherit the parent's replicas, in-sync set, primary, holders (S11), volatility id (S14)
+//! was written. Both children inherit the parent's replicas, in-sync set, primary, fallbacks (S11), volatility id (S14)
 //! and replica move in progress. So every complete replica of the parent is complete for both children, and no chunk
 //! changes device. An activated PG needs no new activation, because the in-sync set is unchanged. Both children get the
 //! parent's epoch plus one, so any request, proposal or lease for the parent is rejected as stale. The map revision

@@ -292,9 +292,9 @@ impl State {
             self.open_epoch(id, in_sync, primary);
             self.pgs.update(id, |pg| {
                 // A replica that lost data must not be recorded as having all acknowledged writes (S11).
-                let mut others = std::mem::take(&mut pg.holders);
-                others.retain(|holder| holder.device != device);
-                pg.update_holders(others);
+                let mut others = std::mem::take(&mut pg.fallbacks);
+                others.retain(|fallback| fallback.device != device);
+                pg.update_fallbacks(others);
                 pg.prune_lost_unflushed();
             });
         }

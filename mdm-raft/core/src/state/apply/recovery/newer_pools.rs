@@ -113,8 +113,8 @@ impl State {
             // restore is reused.
             let (epoch, volatility) = (Epoch(Self::RESTORE_SKIP), VolatilityId(Self::RESTORE_SKIP));
             let config = ServingSet { epoch, primary: None, in_sync, volatility };
-            let (since, holders, lost_unflushed) = (Revision(0), Vec::new(), BTreeSet::new());
-            self.pgs.put(Pg { id, replicas, config, since, forced: false, leaving: None, holders, lost_unflushed });
+            let (since, fallbacks, lost_unflushed) = (Revision(0), Vec::new(), BTreeSet::new());
+            self.pgs.put(Pg { id, replicas, config, since, forced: false, leaving: None, fallbacks, lost_unflushed });
             self.adopt_reported_config(id);
         }
     }

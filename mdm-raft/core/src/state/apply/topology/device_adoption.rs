@@ -98,7 +98,7 @@ impl State {
                 if pg.config.member(device).is_some() {
                     pg.config.epoch = pg.config.epoch.next();
                 }
-                pg.config.in_sync.iter_mut().chain(&mut pg.holders).for_each(follow);
+                pg.config.in_sync.iter_mut().chain(&mut pg.fallbacks).for_each(follow);
             });
         }
     }

@@ -44,7 +44,7 @@ impl State {
         // During a recovery the PGs are those of the backup, and any server may have a newer configuration (S19).
         let mut down: BTreeSet<_> =
             self.all_sds().filter(|sds| !sds.alive && !self.is_recovering()).map(|sds| sds.id).collect();
-        for member in self.pgs.values().flat_map(|pg| pg.config.in_sync.iter().chain(&pg.holders)) {
+        for member in self.pgs.values().flat_map(|pg| pg.config.in_sync.iter().chain(&pg.fallbacks)) {
             down.remove(&member.sds);
             if down.is_empty() {
                 break;

@@ -41,7 +41,7 @@ fn emptied(n: u8, process: u8, incarnation: u64) -> Body {
 }
 
 fn devices(pg: &Pg) -> Vec<DeviceId> {
-    pg.holders.iter().map(|holder| holder.device).collect()
+    pg.fallbacks.iter().map(|fallback| fallback.device).collect()
 }
 
 #[test]
@@ -125,7 +125,7 @@ fn a_change_that_excludes_no_replica_needs_no_activation() {
     // The PG neither waits for the other replica nor readmits it without a resync.
     world.ok(register_sds(1, 13, 3));
     assert_eq!(world.pg(pg).config.in_sync, [member(2, 2)]);
-    assert_eq!(world.pg(pg).holders, [member(1, 3), member(2, 2)], "in its new incarnation");
+    assert_eq!(world.pg(pg).fallbacks, [member(1, 3), member(2, 2)], "in its new incarnation");
     world.ok(lost(2, 12));
     assert_eq!(world.pg(pg).config.primary, Some(DeviceId(1)));
 }

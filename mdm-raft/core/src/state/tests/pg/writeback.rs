@@ -191,7 +191,7 @@ fn unactivated() -> (World, u32) {
 }
 
 #[test]
-fn a_holder_with_unflushed_writes_is_awaited_before_activation() {
+fn a_fallback_with_unflushed_writes_is_awaited_before_activation() {
     let (mut world, pg) = unactivated();
     world.ok(lost(1, 1));
     assert_eq!(present(&world, pg), (vec![(2, 1)], Some(2), 1));
@@ -205,12 +205,12 @@ fn a_holder_with_unflushed_writes_is_awaited_before_activation() {
 }
 
 #[test]
-fn a_restarted_holder_is_chosen_last_with_a_new_volatility_id() {
+fn a_restarted_fallback_is_chosen_last_with_a_new_volatility_id() {
     for (proven, expected) in [(true, (vec![(1, 2)], Some(1), 2)), (false, (vec![(2, 1)], None, 1))] {
         let (mut world, pg) = unactivated();
         world.ok(register_sds(1, 11, 2));
         assert_eq!(present(&world, pg), (vec![(2, 1)], Some(2), 1));
-        assert_eq!(world.pg(pg).holders, [member(1, 2), member(2, 1)]);
+        assert_eq!(world.pg(pg).fallbacks, [member(1, 2), member(2, 1)]);
         assert!(world.pg(pg).lost_unflushed.contains(&DeviceId(1)), "it lacks what was not flushed");
         world.ok(if proven { proven_dead(2, 2) } else { lost(2, 2) });
         assert_eq!(present(&world, pg), expected, "2 is proven dead: {proven}");

@@ -269,8 +269,8 @@ impl State {
             in_sync,
             volatility: VolatilityId(known.volatility.get().saturating_add(Self::RESTORE_SKIP)).max(before.1),
         };
-        let (holders, lost_unflushed) = (Vec::new(), BTreeSet::new());
-        Pg { id, replicas, config, since: context.revision, forced: false, leaving: None, holders, lost_unflushed }
+        let (fallbacks, lost_unflushed) = (Vec::new(), BTreeSet::new());
+        Pg { id, replicas, config, since: context.revision, forced: false, leaving: None, fallbacks, lost_unflushed }
     }
 
     fn adopt_clients(&mut self, adoption: &Adoption<'_>) -> Result<(), String> {
