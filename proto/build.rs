@@ -10,6 +10,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let descriptors = protox::compile(
         [
             "pflex/mdm.proto",
+            "pflex/erasure.proto",
             "pflex/errors.proto",
             "pflex/attachments.proto",
             "pflex/attach_socket.proto",

@@ -19,7 +19,7 @@ const MAY_DEPEND_ON: &[(&str, &[&str])] = &[
     ("pflex-credentials", &["pflex-proto", "pflex-common"]),
     ("pflex-support-bundle", &["pflex-proto", "pflex-common"]),
     ("pflex-backup", &["pflex-proto", "pflex-common"]),
-    ("pflex-mdm-core", &["pflex-proto", "pflex-common"]),
+    ("pflex-mdm-core", &["pflex-proto", "pflex-erasure", "pflex-common"]),
     ("pflex-mdm-raft", &["pflex-proto", "pflex-common", "pflex-mdm-core"]),
     ("pflex-mdm", &["pflex-proto", "pflex-common", "pflex-mdm-core", "pflex-mdm-raft"]),
     ("pflex-sds", &["pflex-proto", "pflex-common", "pflex-erasure"]),

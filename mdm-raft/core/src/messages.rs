@@ -4,6 +4,7 @@ use crate::{
     command::proto,
     state::{
         MapChange, MapEvent, ObjectRef, State,
+        erasure::scheme_message,
         model::{
             Access, Addresses, BarrierPurpose, Device, Domain, Mapping, OpenBarrier, Pg, Pool, Sdc, Sds, TokenMode,
             Volume, VolumeData, VolumeTree, WritePolicy,
@@ -43,6 +44,8 @@ pub fn pool(pool: &Pool) -> pb::Pool {
             .collect(),
         rebuild: Some(pool.rebuild.into()),
         first_pg_count: pool.first_pg_count,
+        erasure: pool.erasure.map(scheme_message),
+        compression: pool.compression.into(),
     }
 }
 
@@ -114,6 +117,8 @@ pub fn pg(pg: &Pg) -> pb::Pg {
         forced: pg.forced,
         leaving_device_id: pg.leaving.map_or(0, DeviceId::get),
         fallback_device_ids: pg.fallbacks.iter().map(|member| member.device.get()).collect(),
+        erasure: pg.scheme().map(scheme_message),
+        complete_device_ids: pg.complete_holders().map(DeviceId::get).collect(),
     }
 }
 
@@ -134,8 +139,10 @@ pub fn pg_config(config: &proto::PgConfig) -> pb::Pg {
         // `forced` is always false here: only an active primary receives this message, and by then the PG's
         // configuration is no longer that of a forced promotion.
         forced: false,
-        leaving_device_id: 0,
+        leaving_device_id: config.leaving_device_id,
         fallback_device_ids: Vec::new(),
+        erasure: config.erasure,
+        complete_device_ids: config.complete_device_ids.clone(),
     }
 }
 

@@ -545,6 +545,7 @@ mod tests {
             volatility: VolatilityId(1),
             forced: false,
             to_activate: true,
+            coding: None,
         };
         let refusal = Refusal { code: RefusalCode::WrongEpoch, config: Some(config), why: "epoch 3 is over".into() };
         assert_eq!(Refusal::from_bytes(&refusal.to_bytes()), Ok(refusal));

@@ -129,6 +129,7 @@ mod tests {
             volatility,
             forced: false,
             to_activate: false,
+            coding: None,
         }
     }
 

@@ -38,6 +38,10 @@ pub struct PoolInfo {
     pub frozen: Vec<(PgIndex, DeviceId)>,
     /// The pool's policy that limits the rate at which replicas are resynced.
     pub rebuild: RebuildPolicy,
+    /// The scheme of a coded pool. It is not validated here, because a client can use a pool of any scheme.
+    pub erasure: Option<pb::ErasureScheme>,
+    /// How a coded pool compresses new stripes.
+    pub compression: pb::Compression,
 }
 
 /// A storage server, as the cluster map describes it.
@@ -197,6 +201,8 @@ impl TryFrom<pb::Pool> for PoolInfo {
         Ok(Self {
             id: PoolId(pool.id),
             writeback: pool.write_policy() == pb::WritePolicy::Writeback,
+            erasure: pool.erasure,
+            compression: pool.compression(),
             name: pool.name,
             domain: DomainId(pool.domain_id),
             copies: pool.copies,

@@ -88,6 +88,8 @@ impl From<&PoolInfo> for pb::Pool {
             frozen: frozen.map(|(index, device_id)| pb::Frozen { index, device_id, revision: 0 }).collect(),
             rebuild: Some(pool.rebuild.into()),
             first_pg_count: pool.first_pg_count,
+            erasure: pool.erasure,
+            compression: pool.compression.into(),
         }
     }
 }

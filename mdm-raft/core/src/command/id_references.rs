@@ -36,6 +36,7 @@ macro_rules! references {
             Body::UnmapVolume(it) => vec![(Volume, $($borrow)+ it.volume), (Sdc, $($borrow)+ it.sdc)],
             Body::SetCopies(it) => vec![(Pool, $($borrow)+ it.pool)],
             Body::SetMinInSync(it) => vec![(Pool, $($borrow)+ it.pool)],
+            Body::SetCompression(it) => vec![(Pool, $($borrow)+ it.pool)],
             Body::SetPoolThresholds(it) => vec![(Pool, $($borrow)+ it.pool)],
             Body::BeginCut(it) => {
                 let volumes = ($($borrow)+ it.targets).into_iter().map(|target| $($borrow)+ target.volume);

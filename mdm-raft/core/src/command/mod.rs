@@ -45,6 +45,8 @@ pub const ATTRIBUTES_VERSION: u32 = 10;
 const FLATTEN_VERSION: u32 = 10;
 /// The Raft command version that introduced automatic PG splits, and raised the maximum PG count.
 pub const AUTOMATIC_PGS_VERSION: u32 = 10;
+/// The Raft command version that introduced erasure-coded pools.
+pub const ERASURE_VERSION: u32 = 10;
 /// The Raft command version assumed for an MDM that reports none.
 pub const FIRST_VERSION: u32 = 2;
 
@@ -56,6 +58,12 @@ impl Body {
     pub fn since(&self) -> u32 {
         match self {
             Self::RemoveConsole(_) | Self::AdoptDevice(_) => 10,
+            Self::SetCompression(_) | Self::DiscardDevice(_) => ERASURE_VERSION,
+            Self::CreatePool(create) if create.erasure.is_some() || create.compression != 0 => ERASURE_VERSION,
+            Self::ReconfigurePgs(command) if command.proposals.iter().any(proto::Proposal::changes_holders) => {
+                ERASURE_VERSION
+            }
+            Self::ReportGroups(report) if report.groups.iter().any(|pg| pg.erasure.is_some()) => ERASURE_VERSION,
             Self::MoveCopies(moves) if moves.kind() == proto::MoveKind::Separate => 10,
             Self::Nvme(proto::NvmeCommand { action: Some(Nvme::SetHostConnected(_) | Nvme::RetireNamespace(_)) }) => {
                 ATTRIBUTES_VERSION
@@ -210,6 +218,13 @@ impl Body {
             | Self::Drain(_)
             | Self::Rebalance(_) => FIRST_VERSION,
         }
+    }
+}
+
+impl proto::Proposal {
+    /// Returns whether the proposal makes holders of a coded PG complete or incomplete.
+    pub fn changes_holders(&self) -> bool {
+        !self.complete_holders.is_empty() || !self.incomplete_device_ids.is_empty()
     }
 }
 

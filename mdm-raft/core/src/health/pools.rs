@@ -45,8 +45,9 @@ fn redundancy(state: &State, pool: &Pool, object: &str) -> Vec<Finding> {
     let (usage, all, mut found) = (state.usage_of(pool), pool.pg_count, Vec::new());
     if usage.unavailable > 0 {
         let cause = format!(
-            "{} of {all} placement groups are unavailable (no in-sync replica is in service), so their IO is blocked",
-            usage.unavailable
+            "{} of {all} placement groups are unavailable ({}), so their IO is blocked",
+            usage.unavailable,
+            pool.describe_unavailability()
         );
         found.push(Finding::critical(Code::PgsUnavailable, object, cause));
     }
@@ -55,7 +56,9 @@ fn redundancy(state: &State, pool: &Pool, object: &str) -> Vec<Finding> {
     found.extend(
         state.describe_unenforced_minimum(pool).map(|cause| Finding::warning(Code::MinimumUnenforced, object, cause)),
     );
-    if usage.degraded > 0 {
+    if usage.degraded > 0 && pool.erasure.is_some() {
+        found.push(degraded_coded_pgs(state, pool, object, usage.degraded));
+    } else if usage.degraded > 0 {
         let cause = format!("{} of {all} placement groups are degraded", usage.degraded);
         let degraded = state.pgs_of(pool.id).filter(|pg| state.pg_state(pg) == PgState::Degraded);
         found.push(match degraded.filter(|pg| pg.config.in_sync.len() == 1).count() {
@@ -69,12 +72,23 @@ fn redundancy(state: &State, pool: &Pool, object: &str) -> Vec<Finding> {
     }
     if usage.unassigned > 0 {
         let cause = format!(
-            "placement groups are unassigned: {0} copies need devices in service on {0} servers (or fault sets)",
-            pool.copies
+            "placement groups are unassigned: {} need devices in service on {} servers (or fault sets)",
+            pool.describe_redundancy(),
+            pool.width()
         );
         found.push(Finding::warning(Code::PgsUnassigned, object, cause));
     }
     found
+}
+
+fn degraded_coded_pgs(state: &State, pool: &Pool, object: &str, count: u32) -> Finding {
+    let degraded = state.pgs_of(pool.id).filter(|pg| state.pg_state(pg) == PgState::Degraded);
+    let (code, outlook) = match degraded.map(|pg| state.failures_survived(pg)).min().flatten() {
+        None => (Code::PgsLastReplica, "some have too few complete holders to know that all data can be read"),
+        Some(0) => (Code::PgsLastReplica, "some survive no further failure"),
+        Some(_) => (Code::PgsDegraded, "all survive another failure"),
+    };
+    Finding::warning(code, object, format!("{count} of {} placement groups are degraded, and {outlook}", pool.pg_count))
 }
 
 fn colocation(seen: &Observations<'_>, pool: &Pool, object: &str) -> Option<Finding> {
@@ -100,7 +114,7 @@ fn colocation(seen: &Observations<'_>, pool: &Pool, object: &str) -> Option<Find
 }
 
 fn too_few_pgs(state: &State, pool: &Pool, object: &str) -> Option<Finding> {
-    let (devices, replicas) = (pg_count::usable_devices(state, pool).count(), (pool.pg_count * pool.copies) as usize);
+    let (devices, replicas) = (pg_count::usable_devices(state, pool).count(), pool.pg_count as usize * pool.width());
     if !pg_count::is_too_low(pool, devices) {
         return None;
     }

@@ -112,6 +112,16 @@ pub fn place(pool: PoolId, pg_count: u32, copies: usize, candidates: &[Candidate
     Some(replica_sets)
 }
 
+/// Reorders the lists that [`place`] made for a coded pool, so that each device gets its share of every position, and
+/// so of the replicas and of the reads. The primaries stay first.
+pub fn spread_positions(lists: &mut [ReplicaSet]) {
+    for position in 1..lists.first().map_or(0, Vec::len) {
+        let mut tails: Vec<ReplicaSet> = lists.iter_mut().map(|list| list.split_off(position)).collect();
+        primary_balance::spread_primaries(&mut tails);
+        lists.iter_mut().zip(tails).for_each(|(list, tail)| list.extend(tail));
+    }
+}
+
 /// Returns the number of distinct fault domains among `candidates`.
 pub fn fault_domains(candidates: &[Candidate]) -> usize {
     candidates.iter().map(|candidate| candidate.domain).collect::<std::collections::BTreeSet<_>>().len()

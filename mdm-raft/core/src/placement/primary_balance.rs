@@ -11,8 +11,8 @@ use pflex_proto::ids::DeviceId;
 
 use super::{ReplicaSet, count};
 
-/// One PG's primary role in fixed-point units: divisible by every replica count from one to five.
-const PRIMARY_UNIT: u32 = 60;
+/// One PG's primary role in fixed-point units: divisible by every number of devices from one to ten.
+const PRIMARY_UNIT: u32 = 2_520;
 
 /// Plans primary changes, as (PG index, new primary), that bring devices to their shares. Each PG lists its current
 /// primary first, then the replicas eligible to take over. Plans about `max_moves` changes; call again for the rest.

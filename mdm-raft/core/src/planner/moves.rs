@@ -106,10 +106,10 @@ impl MoveInputs {
         let colocated = colocated.collect();
         Some(Self {
             pool: id,
-            copies: pool.copies as usize,
+            copies: pool.width(),
             pgs: state.pgs_of(id).map(|pg| (pg.id.index, pg.config.epoch, pg.config.primary)).collect(),
             replica_sets: state.pgs_of(id).map(|pg| pg.final_replicas().collect()).collect(),
-            can_move: state.pgs_of(id).map(|pg| pg.leaving.is_none() && pg.is_fully_redundant()).collect(),
+            can_move: state.pgs_of(id).map(|pg| pg.leaving.is_none() && !state.is_degraded(pg)).collect(),
             domains: devices.iter().filter_map(|d| Some((d.id, state.sds(d.sds)?.fault_domain()))).collect(),
             candidates: targets.candidates,
             out_of_space: targets.out_of_space,
@@ -143,7 +143,7 @@ impl MoveInputs {
                 && state.pgs_of(pool.id).any(|pg| pg.final_replicas().any(|target| target == device.id))
         };
         if remaining().any(|device| state.is_in_maintenance(device.sds))
-            || state.missing_in(pool.id).is_some()
+            || state.has_degraded_pgs(pool.id)
             || devices.iter().any(|device| leaves(&device))
         {
             return None;
@@ -227,7 +227,7 @@ impl MoveInputs {
 fn resync_counts(state: &State, pool: PoolId) -> BTreeMap<DeviceId, u32> {
     let mut resyncs = BTreeMap::new();
     let mut count_resyncs = |pg: &Pg| {
-        for device in state.joiners(pg) {
+        for device in state.unfilled_devices(pg) {
             for id in pg.config.primary.into_iter().chain([device.id]) {
                 *resyncs.entry(id).or_default() += 1;
             }

@@ -62,7 +62,7 @@ pub fn commands(
 pub(super) fn is_split_due(state: &State, balancer: &BalancerState, pool: &Pool, now: LogTime) -> bool {
     pool.automatic_pgs
         && pool.used
-        && pool.pg_count < wanted(usable_devices(state, pool).count(), pool.copies)
+        && pool.pg_count < wanted(usable_devices(state, pool).count(), pool.width() as u32).min(pool.max_pg_count())
         && !state.eviction_hold().is_some_and(|hold| hold.is_recent(now))
         && usable_devices(state, pool).all(|device| balancer.is_stable(device.id))
         && obstacle(state, pool).is_none()
@@ -96,7 +96,7 @@ pub(crate) fn obstacle(state: &State, pool: &Pool) -> Option<(&'static str, Stri
 /// Returns whether more PGs are possible, and the pool has idle devices or under half the replicas that it should.
 pub(crate) fn is_too_low(pool: &Pool, devices: usize) -> bool {
     let least = if devices <= SMALL_POOL_DEVICES { 1 } else { REPLICAS_PER_DEVICE / 2 };
-    pool.pg_count < MAX_PGS_PER_POOL && ((pool.pg_count * pool.copies) as usize) < devices * least
+    pool.pg_count < pool.max_pg_count() && pool.pg_count as usize * pool.width() < devices * least
 }
 
 /// Returns the pool's devices that can hold replicas.

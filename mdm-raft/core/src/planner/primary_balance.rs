@@ -188,13 +188,13 @@ fn plan(
     plan(&replica_sets, limit).into_iter().map(step).collect()
 }
 
-/// Returns a PG's primary, followed by the candidates to replace it. There are none during a resync, which a move would
-/// restart.
+/// Returns a PG's primary, followed by the candidates to replace it. There are none during a resync or an audit,
+/// which a move would restart.
 fn primary_candidates(state: &State, pg: &Pg, eligible: &BTreeSet<DeviceId>) -> ReplicaSet {
     let primary = pg.config.primary;
     let others = pg.config.in_sync.iter().filter(|member| Some(member.device) != primary);
     let is_eligible = |device: &DeviceId| {
-        eligible.contains(device) && !state.is_draining(*device) && state.joiners(pg).next().is_none()
+        eligible.contains(device) && !state.is_draining(*device) && state.unfilled_devices(pg).next().is_none()
     };
     primary.into_iter().chain(others.map(|member| member.device).filter(is_eligible)).collect()
 }

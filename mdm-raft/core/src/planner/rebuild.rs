@@ -15,7 +15,7 @@ use pflex_proto::ids::{DeviceId, Epoch, LogTime, PgId, PgIndex, PoolId};
 use crate::{
     command::{Body, proto},
     placement::{self, Candidate, DisplacedReplica, FaultDomain, ReplicaSet},
-    state::{RebuildOutlook, ReplicaTargets, State, limits::MAX_MOVES},
+    state::{RebuildOutlook, ReplicaTargets, State, limits::MAX_MOVES, model::Pg},
 };
 
 /// Replicas that cannot be resynced because their device is full.
@@ -26,13 +26,13 @@ pub type NoSpaceReplicas = BTreeSet<(PgId, DeviceId)>;
 pub struct RebuildInputs {
     pool: PoolId,
     copies: usize,
-    /// Index, epoch and in-sync count of each PG, in the order of `replica_sets`.
+    /// Index, epoch and remaining redundancy of each PG, in the order of `replica_sets`.
     pgs: Vec<(PgIndex, Epoch, usize)>,
     replica_sets: Vec<ReplicaSet>,
     domains: BTreeMap<DeviceId, FaultDomain>,
     candidates: Vec<Candidate>,
     displaced: Vec<DisplacedReplica>,
-    /// Only for `out_of_space`: targets of live moves, which are cancelled and not retargeted.
+    /// Only for `out_of_space`: targets of live moves, which are cancelled and not retargeted, and holders that stay.
     to_cancel: Vec<DisplacedReplica>,
     known_full: BTreeSet<DeviceId>,
     kind: proto::MoveKind,
@@ -44,7 +44,11 @@ impl RebuildInputs {
         // Find the pools with degraded PGs; usually there are none, and this costs one lookup per pool.
         let degraded = state.all_pools().filter(|pool| {
             let lost = |device: &DeviceId| state.device(*device).is_some_and(|device| !device.alive);
-            state.missing_in(pool.id).is_some_and(|missing| missing.by_device.keys().any(lost))
+            match pool.erasure {
+                None => state.missing_in(pool.id).is_some_and(|missing| missing.by_device.keys().any(lost)),
+                // A holder that is down may still be whole.
+                Some(_) => state.all_devices().any(|device| device.pool == Some(pool.id) && !device.alive),
+            }
         });
         degraded.filter_map(|pool| Self::for_pool(state, pool.id, now)).collect()
     }
@@ -77,11 +81,17 @@ impl RebuildInputs {
         }
         // A device that was too full to resync one replica is no rebuild target for other replicas either.
         targets.out_of_space.extend(refused.iter().map(|(_, device)| *device));
+        // Report a full device only once: skip those already recorded as full.
+        let known = |from: DeviceId| state.device(from).is_some_and(|row| row.out_of_space_until(now).is_some());
         let (mut displaced, mut without_target) = (Vec::new(), Vec::new());
         for (pg_index, pg) in state.pgs_of(pool).enumerate() {
-            for from in state.joiners(pg).map(|device| device.id).filter(|from| refused.contains(&(pg.id, *from))) {
-                let is_move_target = pg.move_target() == Some(from);
-                let list = if is_move_target { &mut without_target } else { &mut displaced };
+            let unfilled = state.unfilled_devices(pg).map(|device| device.id);
+            for from in unfilled.filter(|from| refused.contains(&(pg.id, *from))) {
+                let stays = pg.coding.is_some() && !state.may_leave_when_full(pg, from);
+                if stays && known(from) {
+                    continue;
+                }
+                let list = if stays || pg.move_target() == Some(from) { &mut without_target } else { &mut displaced };
                 list.push(DisplacedReplica { pg: pg_index, from });
             }
         }
@@ -89,8 +99,6 @@ impl RebuildInputs {
             return None;
         }
         let mut planned = Self::with_displaced(state, pool, &targets, displaced, proto::MoveKind::NoRoom)?;
-        // Report a full device only once: skip those already recorded as full.
-        let known = |from: DeviceId| state.device(from).is_some_and(|row| row.out_of_space_until(now).is_some());
         planned.to_cancel = without_target;
         planned.known_full = planned.displaced.iter().map(|replica| replica.from).filter(|from| known(*from)).collect();
         Some(planned)
@@ -104,10 +112,14 @@ impl RebuildInputs {
         kind: proto::MoveKind,
     ) -> Option<Self> {
         let devices = state.all_devices().filter(|device| device.pool == Some(pool));
+        let redundancy = |pg: &Pg| match pg.coding {
+            None => pg.config.in_sync.len(),
+            Some(_) => state.failures_survived(pg).unwrap_or(0),
+        };
         Some(Self {
             pool,
-            copies: state.pool(pool)?.copies as usize,
-            pgs: state.pgs_of(pool).map(|pg| (pg.id.index, pg.config.epoch, pg.config.in_sync.len())).collect(),
+            copies: state.pool(pool)?.width(),
+            pgs: state.pgs_of(pool).map(|pg| (pg.id.index, pg.config.epoch, redundancy(pg))).collect(),
             replica_sets: state.pgs_of(pool).map(|pg| pg.replicas.clone()).collect(),
             domains: devices.filter_map(|d| Some((d.id, state.sds(d.sds)?.fault_domain()))).collect(),
             candidates: targets.with_space(),

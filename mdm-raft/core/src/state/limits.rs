@@ -69,6 +69,8 @@ pub const MAX_VOLUME_BYTES: u64 = 1 << 50;
 pub const MAX_PGS_PER_POOL: u32 = 16_384;
 /// PGs per pool up to command version 9.
 pub const OLD_MAX_PGS_PER_POOL: u32 = 4_096;
+/// PGs per coded pool. A further split would separate shards that share a row on their holders.
+pub const MAX_PGS_PER_CODED_POOL: u32 = 4_096;
 /// Replica moves per command. Each briefly pauses its PG's IO, and the next command follows a second later.
 pub const MAX_MOVES: usize = 512;
 /// Maximum number of replicas per placement group.

@@ -2,7 +2,7 @@
 //!
 //! Reading order: `model` (domain types), `table` and `rows` (storage format), `tracked_table` (a table that records
 //! its changes), `apply` (commands), `check` (invariants), `query`, `why` and `map_events` (read access),
-//! `limits`, and `recovery` (restoring from a backup, and the leadership history). `auth`, `capacity`,
+//! `limits`, and `recovery` (restoring from a backup, and the leadership history). `auth`, `capacity`, `erasure`,
 //! `rebuild` and `snapshot` have the queries and derived state of their features.
 //!
 //! Invariants:
@@ -15,6 +15,7 @@ mod apply;
 mod auth;
 mod capacity;
 mod check;
+pub(crate) mod erasure;
 pub mod limits;
 mod map_events;
 mod min_in_sync;

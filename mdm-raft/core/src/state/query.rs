@@ -22,17 +22,17 @@ use crate::placement::Candidate;
 pub enum PgState {
     /// Every replica of the PG is in sync and alive.
     Active,
-    /// The PG serves IO with fewer replicas than it should have.
+    /// The PG serves IO with fewer replicas or complete holders than it should have.
     Degraded,
-    /// The PG has no primary or no live in-sync replica.
+    /// The PG has no primary, no live in-sync replica, or fewer than k holders in service.
     Unavailable,
 }
 
 /// A pool's provisioning totals and PG counts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct PoolUsage {
-    /// Bytes of its devices divided by its copies. Only the over-commit limit uses this, and every release must compute
-    /// that alike. CAPACITY is in [`State::pool_space`].
+    /// The data that fits into the raw bytes of its devices. Only the over-commit limit uses this, and every release
+    /// must compute that alike. CAPACITY is in [`State::pool_space`].
     capacity: ByteCount,
     /// Sum of the sizes of the pool's volumes.
     pub provisioned: ByteCount,
@@ -291,9 +291,10 @@ impl State {
     /// Returns the health of a PG.
     pub fn pg_state(&self, pg: &Pg) -> PgState {
         let alive = pg.config.in_sync.iter().filter(|member| self.is_alive(member)).count();
-        if pg.config.primary.is_none() || alive == 0 {
+        let lacks_holders = pg.scheme().is_some_and(|it| self.positions_in_service(pg, |_| true) < it.data_shards());
+        if pg.config.primary.is_none() || alive == 0 || lacks_holders {
             PgState::Unavailable
-        } else if alive < pg.replica_count() {
+        } else if alive < pg.replica_count() || (pg.coding.is_some() && self.is_degraded(pg)) {
             PgState::Degraded
         } else {
             PgState::Active
@@ -304,7 +305,7 @@ impl State {
     pub fn joiners<'a>(&'a self, pg: &'a Pg) -> impl Iterator<Item = &'a Device> {
         pg.replicas
             .iter()
-            .filter(|device| pg.config.member(**device).is_none())
+            .filter(|device| pg.config.member(**device).is_none() && pg.has_replica_on(**device))
             .filter_map(|device| self.devices.get(*device))
             .filter(|device| device.alive)
     }
@@ -351,7 +352,7 @@ impl State {
     pub(super) fn space_of(&self, pool: &Pool) -> PoolUsage {
         let sum = |sums: &BTreeMap<PoolId, u64>| sums.get(&pool.id).copied().unwrap_or_default();
         PoolUsage {
-            capacity: ByteCount(sum(&self.totals.capacity) / u64::from(pool.copies)),
+            capacity: ByteCount(pool.data_bytes(sum(&self.totals.capacity))),
             provisioned: ByteCount(sum(&self.totals.provisioned)),
             ..PoolUsage::default()
         }

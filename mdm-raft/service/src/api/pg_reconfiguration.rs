@@ -15,6 +15,11 @@ impl Placement for Api {
     async fn reconfigure(&self, request: Request<ReconfigureRequest>) -> Result<Response<ReconfigureReply>, Status> {
         let request = request.into_inner();
         self.check_caller_identity(ProcessRole::Sds, request.sds_id)?;
+        let member = |member: pb::Member| proto::Member {
+            device_id: member.device_id,
+            sds_id: member.sds_id,
+            incarnation: member.incarnation,
+        };
         let proposals = request
             .proposals
             .into_iter()
@@ -24,19 +29,13 @@ impl Placement for Api {
                     pool_id: pg.pool_id,
                     index: pg.index,
                     expected_epoch: proposal.expected_epoch,
-                    in_sync: proposal
-                        .in_sync
-                        .into_iter()
-                        .map(|member| proto::Member {
-                            device_id: member.device_id,
-                            sds_id: member.sds_id,
-                            incarnation: member.incarnation,
-                        })
-                        .collect(),
+                    in_sync: proposal.in_sync.into_iter().map(member).collect(),
                     primary_device_id: proposal.primary_device_id,
                     activate: proposal.activate,
                     lost_writes_device_id: proposal.lost_writes_device_id,
                     unheard_device_id: proposal.unheard_device_id,
+                    complete_holders: proposal.complete_holders.into_iter().map(member).collect(),
+                    incomplete_device_ids: proposal.incomplete_device_ids,
                 }
             })
             .collect();

@@ -214,7 +214,7 @@ impl RebalanceInputs {
         Self {
             pgs: state.pgs_of(pool.id).map(|pg| pg.id).collect(),
             replica_sets: state.pgs_of(pool.id).map(|pg| pg.final_replicas().collect()).collect(),
-            copies: pool.copies as usize,
+            copies: pool.width(),
             out_of_service: state
                 .all_devices()
                 .filter(|device| device.pool == Some(pool.id) && !eligible.contains(&device.id))
@@ -235,7 +235,7 @@ impl RebalanceInputs {
 fn pool_usage(state: &State, device_reports: &DeviceReports) -> Vec<proto::PoolUse> {
     let row = |pool: &Pool| {
         let space = state.pool_space(pool, device_reports);
-        let bytes = space.used.get().saturating_mul(pool.copies.into());
+        let bytes = pool.raw_bytes(space.used.get());
         space.is_measured.then_some(proto::PoolUse { pool_id: pool.id.get(), bytes })
     };
     state.all_pools().filter_map(row).collect()

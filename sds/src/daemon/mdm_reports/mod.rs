@@ -245,5 +245,7 @@ fn to_proto(device: DeviceId, proposal: &Proposal) -> PgProposal {
         activate: proposal.reason == ProposalReason::Activation,
         lost_writes_device_id: lost_writes,
         unheard_device_id: unreachable,
+        complete_holders: Vec::new(),
+        incomplete_device_ids: Vec::new(),
     }
 }

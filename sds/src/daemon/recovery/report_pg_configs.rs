@@ -104,5 +104,7 @@ fn pg_report((pg, known): &(PgId, PersistedConfig)) -> GroupReport {
         replica_device_ids: known.replicas.iter().map(|device| device.0).collect(),
         volatility: known.volatility.0,
         served: known.served,
+        erasure: None,
+        leaving_device_id: 0,
     }
 }

@@ -115,6 +115,7 @@ async fn a_scrub_checks_every_chunk_once_and_many_in_one_tick() {
             volatility: VolatilityId(1),
             forced: false,
             to_activate: false,
+            coding: None,
         };
         Arc::make_mut(&mut node.worker.env.map).pgs.insert(pg(0), Arc::new(config));
         node.configure(own, Vec::new());

@@ -4,6 +4,7 @@ mod accounts;
 mod audit;
 mod auth;
 mod cluster;
+mod erasure;
 mod health;
 mod internal_volumes;
 mod nvme;
@@ -143,6 +144,7 @@ impl State {
         let command = &*self.with_names(command);
         let answer = match self.dispatch(context, command) {
             Ok(answer) => {
+                self.cancel_stalled_holder_moves();
                 if let Some(body) = &command.body {
                     self.record_event(context, command, body);
                 }
@@ -259,6 +261,8 @@ impl State {
             Body::SetPoolThresholds(set) => self.set_pool_thresholds(set),
             Body::SetClusterName(set) => self.set_cluster_name(set),
             Body::SetMinInSync(set) => self.set_min_in_sync(set),
+            Body::SetCompression(set) => self.set_compression(set),
+            Body::DiscardDevice(discard) => self.discard_device(discard),
             Body::SetCopies(set) => self.set_copies(set),
             Body::RetryCut(retry) => self.retry_barrier(context, retry),
             Body::EndCut(end) => self.end_barrier(context, end),

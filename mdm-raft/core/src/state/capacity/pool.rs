@@ -4,6 +4,8 @@
 //!   space.
 //! - USED is what one copy of its data allocates. Missing, partial and stale replicas do not change it.
 //! - LEFT is what can be written, with the replicas where they are now, before the first device is full.
+//!
+//! A coded pool's figures take all that its devices allocate for shards, so USED is too high while data is unsealed.
 
 use std::{
     cmp::Reverse,
@@ -78,13 +80,14 @@ impl State {
         let in_service = || loads.iter().filter(|(id, _)| self.device(**id).is_some_and(|device| device.alive));
         let reporters: Vec<Reporter<'_>> = in_service()
             .filter_map(|(id, load)| {
-                let is_settled = load.is_settled(replica_count(pool, device_reports, *id));
+                let is_settled = pool.erasure.is_some() || load.is_settled(replica_count(pool, device_reports, *id));
                 Some(Reporter { id: *id, space: *device_reports.spaces.get(id)?, load, is_settled })
             })
             .collect();
         let is_steady = reporters.len() == loads.len() && reporters.iter().all(|reporter| reporter.is_settled);
         let counted = self.counted_pg_bytes(pool, device_reports);
         let used = match &counted {
+            _ if pool.erasure.is_some() => extrapolated_from_shards(pool, &reporters).unwrap_or(0),
             Some(pgs) if is_steady => {
                 with_changes_since_count(sum(pgs.values().copied()), pool, &reporters, device_reports)
             }
@@ -124,9 +127,9 @@ impl State {
         // A fault domain holds at most one copy of the data. If it has more space than that, the other domains share
         // the remaining copies.
         let mut total = sum(sizes.iter().copied());
-        for (size, copies) in sizes.into_iter().zip((1..=u64::from(pool.copies)).rev()) {
+        for (size, copies) in sizes.into_iter().zip((1..=pool.width() as u64).rev()) {
             if size <= total / copies {
-                return ByteCount(total / copies);
+                return ByteCount((total / copies).saturating_mul(pool.data_shards()));
             }
             total = total.saturating_sub(size);
         }
@@ -235,6 +238,13 @@ fn extrapolated<'a>(pool: &Pool, reporters: impl Iterator<Item = &'a Reporter<'a
     scaled(sum(reporters.map(|reporter| reporter.space.used.get())), pool.pg_count.into(), replicas)
 }
 
+/// Like [`extrapolated`] for a coded pool, where a device has 1/k of the data of each of its PGs.
+fn extrapolated_from_shards(pool: &Pool, reporters: &[Reporter<'_>]) -> Option<u64> {
+    let positions = sum(reporters.iter().map(|reporter| reporter.load.assigned.len() as u64));
+    let used = sum(reporters.iter().map(|reporter| reporter.space.used.get()));
+    scaled(used, u64::from(pool.pg_count) * pool.data_shards(), positions)
+}
+
 fn headroom(pool: &Pool, reporters: &[Reporter<'_>], pg_bytes: impl Fn(u32) -> u64) -> Option<PoolHeadroom> {
     let targets: Vec<Target> = reporters.iter().map(|reporter| reporter.target(&pg_bytes)).collect();
     let (first, _) = reporters
@@ -244,7 +254,7 @@ fn headroom(pool: &Pool, reporters: &[Reporter<'_>], pg_bytes: impl Fn(u32) -> u
     Some(PoolHeadroom {
         device: first.id,
         percent: reporters.iter().map(Reporter::percent_full).max()?,
-        writable: ByteCount(writable_estimate::writable(&targets, pool.pg_count)),
+        writable: ByteCount(writable_estimate::writable(&targets, pool.pg_count).saturating_mul(pool.data_shards())),
     })
 }
 

@@ -26,6 +26,7 @@ macro_rules! hold {
 
 // These invariant checks are declared after the `hold!` macro, which they use.
 mod backup_invariants;
+mod erasure_invariants;
 mod replication_invariants;
 mod snapshot_invariants;
 mod transition_invariants;
@@ -39,6 +40,7 @@ impl State {
         self.check_names()?;
         self.check_topology()?;
         self.check_pgs()?;
+        self.check_coded_pools()?;
         self.check_recovery()?;
         self.check_volumes()?;
         self.check_components()?;
@@ -200,8 +202,10 @@ impl State {
             let Some(pool) = self.pools.get(id.pool) else { return Err(format!("pg {id} is in no pool")) };
             *placed.entry(id.pool).or_default() += 1;
             hold!(id.index.get() < pool.pg_count, "pg {id} has an index beyond its pool's PG count");
-            hold!(pg.replica_count() == pool.copies as usize, "pg {id} has {} replicas", pg.replicas.len());
-            hold!(pg.config.in_sync.len() <= pg.replica_count(), "pg {id} has too many in-sync replicas");
+            hold!(pg.width() == pool.width(), "pg {id} has {} replicas", pg.replicas.len());
+            // In a coded PG, the target of a move may be in sync long before it has its shards.
+            let most = pg.replica_count() + usize::from(pg.coding.is_some() && pg.leaving.is_some());
+            hold!(pg.config.in_sync.len() <= most, "pg {id} has too many in-sync replicas");
             self.check_move(pg)?;
 
             // A moved disk can put replicas in one fault domain, so `check_step` checks invariant I5.
@@ -220,7 +224,7 @@ impl State {
             let mut members: BTreeSet<DeviceId> = BTreeSet::new();
             for member in &config.in_sync {
                 hold!(members.insert(member.device), "pg {id} has device {} in sync twice", member.device);
-                hold!(pg.replicas.contains(&member.device), "pg {id}: {member} is in sync but not assigned a replica");
+                hold!(pg.has_replica_on(member.device), "pg {id}: {member} is in sync but not assigned a replica");
                 let device = self.devices.get(member.device);
                 hold!(
                     device.is_some_and(|d| d.sds == member.sds && d.incarnation >= member.incarnation),
@@ -229,7 +233,7 @@ impl State {
             }
             for fallback in &pg.fallbacks {
                 hold!(
-                    pg.replicas.contains(&fallback.device),
+                    pg.has_replica_on(fallback.device),
                     "pg {id}: {fallback} can become primary but is not assigned a replica"
                 );
                 let device = self.devices.get(fallback.device);
@@ -289,10 +293,11 @@ impl State {
         hold!(pg.replicas.contains(&leaving), "pg {id} moves a replica from device {leaving}, which has none");
         let others = pg.replicas.iter().filter(|device| **device == move_target).count();
         hold!(others == 1, "pg {id} moves a replica to a device that has one");
-        let there = pg.is_complete_on(move_target) || self.devices.get(move_target).is_some_and(|d| d.alive);
+        let must_stay = pg.is_complete_on(move_target) || self.needs_holder(pg, move_target);
+        let there = must_stay || self.devices.get(move_target).is_some_and(|d| d.alive);
         hold!(there || self.is_recovering(), "pg {id} moves a replica to device {move_target}, which is down");
         hold!(
-            self.is_recovering() || pg.config.primary.is_some() || pg.is_complete_on(move_target),
+            self.is_recovering() || pg.config.primary.is_some() || must_stay,
             "pg {id} moves a replica and has no primary"
         );
         Ok(())

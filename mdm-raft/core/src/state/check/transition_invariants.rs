@@ -31,22 +31,26 @@ impl State {
                 self.check_new_replicas(before, now)?;
             }
             if let (Some(before), Some(now)) = (before, now) {
+                if holds_data(id) {
+                    self.check_holders_step(before, now)?;
+                }
                 let reassigned = before.config.in_sync.iter().filter(|member| !now.replicas.contains(&member.device));
                 let come = now.config.in_sync.iter().filter(|member| before.config.member(member.device).is_none());
-                // When the replica count is lowered, a full in-sync set of the new size remains.
-                let surplus =
-                    now.replica_count() < before.replica_count() && now.config.in_sync.len() == now.replica_count();
+                // When the replica count is lowered, or a coded PG's move ends, a full in-sync set remains.
+                let is_coded_move = before.coding.is_some() && before.leaving.is_some();
+                let surplus = (now.replica_count() < before.replica_count() || is_coded_move)
+                    && now.config.in_sync.len() == now.replica_count();
                 hold!(
-                    !holds_data(id) || surplus || reassigned.count() <= come.count(),
+                    !holds_data(id) || surplus || (is_coded_move && now.forced) || reassigned.count() <= come.count(),
                     "pg {id} reassigned an in-sync replica"
                 );
                 // The source of a replica move leaves only if that does not reduce redundancy.
-                let gone = before.leaving.filter(|device| !now.replicas.contains(device));
+                let gone = before.leaving.filter(|id| before.has_replica_on(*id) && !now.replicas.contains(id));
                 hold!(
                     gone.is_none()
                         || !holds_data(id)
                         || now.forced
-                        || now.config.in_sync.len() >= before.config.in_sync.len(),
+                        || now.config.in_sync.len() >= before.config.in_sync.len().min(before.replica_count()),
                     "pg {id} has fewer replicas after a move"
                 );
                 let (old, new) = (&before.config, &now.config);
@@ -87,6 +91,7 @@ impl State {
             }
         }
         self.check_pg_split()?;
+        self.check_holder_absences()?;
         for (id, before, now) in self.devices.changes() {
             if let (Some(before), Some(now)) = (before, now) {
                 hold!(now.incarnation >= before.incarnation, "device {id} went back to an older incarnation");

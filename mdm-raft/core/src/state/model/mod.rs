@@ -34,7 +34,7 @@ pub use health::{
     metric_history::{ClusterMetrics, HeartbeatLog, Heartbeats},
     scrub::{DeviceFaults, PoolScrub, ScrubFindings},
 };
-pub use pg::{Pg, ServingSet};
+pub use pg::{Coding, Pg, ServingSet};
 pub use rebuild_job::{Job, JobId, JobKind, JobState, Moment};
 pub use recovery::{
     catalog::{CatalogPart, CatalogRecovery},

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use pflex_erasure::Scheme;
 use pflex_proto::ids::{DeviceId, Epoch, Member, PgId, Revision, VolatilityId};
 
 /// The configuration of a placement group (PG): its primary and in-sync set. Changes only by compare-and-set on the
@@ -26,13 +27,31 @@ impl ServingSet {
     }
 }
 
+/// What erasure coding adds to a placement group (`state::erasure::holders`).
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Coding {
+    /// The scheme of the PG's pool.
+    pub scheme: Scheme,
+    /// The holders, in service or not, that have their shard of every stripe in use, except lost ones. Changes only
+    /// with the epoch.
+    pub complete: BTreeSet<DeviceId>,
+}
+
+impl Coding {
+    /// Returns the coding of a PG in which no holder is complete.
+    pub const fn unaudited(scheme: Scheme) -> Self {
+        Self { scheme, complete: BTreeSet::new() }
+    }
+}
+
 /// A placement group. Resyncing replicas are not stored explicitly: they are the replicas that are alive but not in
 /// sync.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Pg {
     /// The PG's id.
     pub id: PgId,
-    /// The devices assigned to hold the PG's replicas, with one extra during a replica move.
+    /// The devices assigned to hold the PG's replicas, with one extra during a replica move. In a coded pool:
+    /// the holders, by position.
     pub replicas: Vec<DeviceId>,
     /// The PG's current configuration: its epoch, primary and in-sync set.
     pub config: ServingSet,
@@ -52,4 +71,6 @@ pub struct Pg {
     /// serve while another replica may still have those writes (safety rules S2, S14). While there is a primary, this
     /// contains only out-of-sync fallbacks.
     pub lost_unflushed: BTreeSet<DeviceId>,
+    /// Set in a coded pool.
+    pub coding: Option<Coding>,
 }

@@ -2,11 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use pflex_erasure::Scheme;
 use pflex_proto::{
     ids::{
         ByteCount, DeviceId, DeviceUuid, DomainId, FaultSetId, Incarnation, LogTime, PgIndex, PoolId, ProcessId,
         Revision, SdcId, SdsId,
     },
+    pb::Compression,
     rebuild_policy::RebuildPolicy,
 };
 
@@ -51,8 +53,12 @@ pub struct Pool {
     pub domain: DomainId,
     /// The pool's name, unique in the cluster because volumes name only their pool.
     pub name: String,
-    /// Number of replicas that the pool keeps of each chunk.
+    /// Number of replicas that the pool keeps of each chunk; m+1 in a coded pool.
     pub copies: u32,
+    /// The scheme of a coded pool, fixed at creation; `None` for a replicated pool.
+    pub erasure: Option<Scheme>,
+    /// How a coded pool compresses new stripes.
+    pub compression: Compression,
     /// Writes wait in a PG with fewer in-sync replicas (safety rule S29). From 1 to `copies`.
     pub min_in_sync: u32,
     /// Number of placement groups (PGs): a power of two that can only double (safety rule S25).

@@ -86,6 +86,12 @@ impl State {
         self.totals.missing.get(&pool)
     }
 
+    /// Returns whether some PG of a pool [is degraded](Self::is_degraded).
+    pub fn has_degraded_pgs(&self, pool: PoolId) -> bool {
+        let is_coded = self.pools.get(pool).is_some_and(|pool| pool.erasure.is_some());
+        self.missing_in(pool).is_some() || (is_coded && self.pgs_of(pool).any(|pg| self.is_degraded(pg)))
+    }
+
     /// Returns the distinct reasons why a pool's missing replicas cannot be resynced.
     pub fn rebuild_waits_for(&self, pool: PoolId, now: LogTime) -> Vec<String> {
         let Some(missing) = self.missing_in(pool) else { return Vec::new() };
@@ -283,7 +289,7 @@ impl State {
     fn balance_waits_for(&self, pool: PoolId, now: LogTime) -> Vec<String> {
         let mut waits: Vec<String> =
             self.replica_targets(pool, now).suspension().iter().map(ToString::to_string).collect();
-        if self.missing_in(pool).is_some() {
+        if self.has_degraded_pgs(pool) {
             waits.push("missing replicas are rebuilt first".to_owned());
         }
         if self.open_job(pool, JobKind::Drain).is_some_and(|job| job.state == JobState::Running) {
@@ -475,7 +481,8 @@ fn describe_wait(who: &str, outlooks: &BTreeMap<RebuildOutlook, u32>) -> String 
             RebuildOutlook::Due
             | RebuildOutlook::Suspended(_)
             | RebuildOutlook::Delayed(_)
-            | RebuildOutlook::NoPrimary => texts.push(outlook.to_string()),
+            | RebuildOutlook::NoPrimary
+            | RebuildOutlook::ShardsNeeded => texts.push(outlook.to_string()),
         }
     }
     texts.join("; ")

@@ -2,6 +2,8 @@
 //!
 //! A PG is fully redundant when all its replicas are in sync, alive or not: a sole replica that is down has no source
 //! to resync from. The counts depend only on PG rows, so an apply costs time in proportion to its changes.
+//!
+//! In a coded PG, each device that is not whole counts as a missing replica.
 
 use std::collections::BTreeMap;
 
@@ -38,7 +40,7 @@ impl Pg {
     /// Returns the replicas that are not in sync. During a replica move only the target counts, and only once the
     /// source is out of sync.
     pub(in crate::state) fn missing_replicas(&self) -> impl Iterator<Item = DeviceId> {
-        let has = |device: DeviceId| self.config.member(device).is_some();
+        let has = |device: DeviceId| self.is_whole_on(device);
         let stands_in = self.move_target().filter(|_| self.leaving.is_some_and(has));
         let counts = move |device: &DeviceId| Some(*device) != self.leaving && Some(*device) != stands_in;
         self.replicas.iter().copied().filter(counts).filter(move |device| !has(*device))

@@ -5,6 +5,9 @@
 //! it also removes the source, so the PG never has fewer in-sync replicas than before. Until then the source is a full
 //! member, alive or not: if it fails the resync continues, and if it returns first nothing is lost. If the target
 //! fails, the move is cancelled at once.
+//!
+//! In a coded PG the target must also become complete, and needs no resync at a position without a replica. A move is
+//! not cancelled while stripes may need the target's shards (E12).
 
 use std::fmt;
 
@@ -12,6 +15,7 @@ use pflex_proto::ids::{DeviceId, Member, PoolId, SdsId};
 
 use crate::state::{
     MoveSuspension, ReplicaTargets, State,
+    erasure::{bugs::Bug, copies_of},
     model::{Device, Pg},
 };
 
@@ -32,7 +36,7 @@ impl From<Vec<DeviceId>> for ReplicaAssignment {
 impl Pg {
     /// Returns the intended replica count, not counting the extra replica of a move.
     pub fn replica_count(&self) -> usize {
-        self.replicas.len() - usize::from(self.leaving.is_some())
+        self.scheme().map_or_else(|| self.width(), |scheme| copies_of(scheme) as usize)
     }
 
     /// Returns the target device of the PG's replica move in progress, if any.
@@ -40,23 +44,16 @@ impl Pg {
         self.leaving.and(self.replicas.last().copied())
     }
 
-    /// Returns a PG's replica devices as they will be after its replica move.
+    /// Returns a PG's replica devices as they will be after its replica move. In a coded PG the target takes the
+    /// source's place.
     pub fn final_replicas(&self) -> impl Iterator<Item = DeviceId> {
-        self.replicas.iter().copied().filter(|device| Some(*device) != self.leaving)
+        let in_place = self.move_target().filter(|_| self.coding.is_some());
+        let listed = self.replicas.iter().copied().filter(move |device| Some(*device) != in_place);
+        listed.filter_map(move |device| if Some(device) == self.leaving { in_place } else { Some(device) })
     }
 
     pub(in crate::state) fn assignment(&self) -> ReplicaAssignment {
         ReplicaAssignment { replicas: self.replicas.clone(), leaving: self.leaving }
-    }
-
-    /// Returns a PG's replica devices with its replica move cancelled. A target that has all acknowledged writes is
-    /// kept, because it can still be chosen as primary even if it is down (safety rule S11).
-    pub(in crate::state) fn assignment_after_cancel(&self) -> ReplicaAssignment {
-        let Some(move_target) = self.move_target() else { return self.assignment() };
-        if self.is_complete_on(move_target) {
-            return self.assignment();
-        }
-        self.without_move_target(move_target)
     }
 
     pub(in crate::state) fn without_move_target(&self, move_target: DeviceId) -> ReplicaAssignment {
@@ -71,8 +68,10 @@ impl Pg {
         // Whether the source of the replica move is in sync is irrelevant: it stays assigned while any other replica is
         // missing.
         let others = in_sync.iter().filter(|member| member.device != leaving).count();
-        let over = has(move_target) && others >= self.replica_count();
-        over.then(|| self.final_replicas().collect::<Vec<_>>().into())
+        let has_replica = !self.has_replica_on(move_target) || (has(move_target) && others >= self.replica_count());
+        let has_shards =
+            self.coding.is_none() || self.is_complete_holder(move_target) || Bug::SourceLeavesEarly.is_planted();
+        (has_replica && has_shards).then(|| self.final_replicas().collect::<Vec<_>>().into())
     }
 }
 
@@ -107,6 +106,16 @@ impl fmt::Display for DrainBlocker {
 }
 
 impl State {
+    /// Returns a PG's replica devices with its replica move cancelled. A target that has all acknowledged writes is
+    /// kept, because it can still be chosen as primary even if it is down (safety rule S11). So is one whose shards may
+    /// be needed (E12).
+    pub(in crate::state) fn assignment_after_cancel(&self, pg: &Pg) -> ReplicaAssignment {
+        match pg.move_target().filter(|target| !pg.is_complete_on(*target) && !self.needs_holder(pg, *target)) {
+            Some(target) => pg.without_move_target(target),
+            None => pg.assignment(),
+        }
+    }
+
     /// Returns whether a device is draining or drained, and so receives no replicas.
     pub fn is_draining(&self, id: DeviceId) -> bool {
         self.devices.get(id).is_some_and(|device| device.draining.is_some())
@@ -148,7 +157,7 @@ impl State {
             DrainBlocker::DeviceDown
         } else if self.is_in_maintenance(device.sds) {
             DrainBlocker::Maintenance
-        } else if !pg.is_fully_redundant() {
+        } else if self.is_degraded(pg) {
             DrainBlocker::Degraded
         } else if !self.has_spare_fault_domain(pg, device.id, replica_targets) {
             DrainBlocker::NoFaultDomain

@@ -34,6 +34,8 @@ pub enum RebuildOutlook {
     /// The replica's device is in service but recently ran out of space. A new target is assigned once another device
     /// has space.
     NoSpace,
+    /// The device is not replaced, because stripes may need its shards (E12).
+    ShardsNeeded,
 }
 
 /// Why all replica moves are suspended.
@@ -76,6 +78,9 @@ impl fmt::Display for RebuildOutlook {
             Self::NoSpaceElsewhere => f.write_str("no other device has free space"),
             Self::NoPrimary => f.write_str("its placement group has no primary"),
             Self::NoSpace => f.write_str("its device recently ran out of space, and no other eligible device has any"),
+            Self::ShardsNeeded => {
+                f.write_str("not replaced, because too few other holders are complete and in service")
+            }
         }
     }
 }
@@ -139,6 +144,8 @@ impl State {
             RebuildOutlook::NoPrimary
         } else if self.is_in_maintenance(lost.sds) {
             RebuildOutlook::Maintenance
+        } else if self.needs_holder(pg, device) {
+            RebuildOutlook::ShardsNeeded
         } else if !self.has_spare_fault_domain(pg, device, replica_targets) {
             match self.has_spare_fault_domain_in(pg, device, &replica_targets.all_domains) {
                 true => RebuildOutlook::NoSpaceElsewhere,
@@ -197,7 +204,8 @@ impl State {
                         | RebuildOutlook::Suspended(_)
                         | RebuildOutlook::Delayed(_)
                         | RebuildOutlook::Maintenance
-                        | RebuildOutlook::NoPrimary,
+                        | RebuildOutlook::NoPrimary
+                        | RebuildOutlook::ShardsNeeded,
                     )
                     | None => {}
                 }

@@ -16,6 +16,7 @@ use crate::{
     command::{ATTRIBUTES_VERSION, CATALOG_VERSION},
     state::{
         LoadError, State, StoredRow, Table,
+        erasure::bugs::Bug,
         model::{
             CatalogRecovery, Cluster, Counters, Event, Kind, KnownConfig, MdmStores, Moment, PgReports, Position,
             Secret, SecretRow, Severity, TrustedCa, VolumeData,
@@ -240,6 +241,10 @@ impl State {
                 pg.config.volatility = VolatilityId(pg.config.volatility.get() + SKIP);
                 pg.config.primary = None;
                 pg.lost_unflushed.clear();
+                // Seals since the backup may have skipped any holder (E13).
+                if let Some(coding) = pg.coding.as_mut().filter(|_| !Bug::RestoreKeepsCompleteHolders.is_planted()) {
+                    coding.complete.clear();
+                }
             });
         }
         let pools: Vec<_> = self.pools.values().map(|pool| pool.id).collect();
@@ -320,6 +325,8 @@ impl State {
                 replicas: pg.replicas.clone(),
                 volatility: pg.config.volatility,
                 served: false,
+                erasure: pg.scheme(),
+                leaving: pg.scheme().and(pg.leaving),
             };
             self.pg_reports.put(PgReports { pg: pg.id, base: Some(base), by: BTreeMap::new() });
         }

@@ -1,6 +1,10 @@
 //! Rows of placement groups.
 
-use pflex_proto::ids::{DeviceId, Epoch, Incarnation, Member, PgId, PgIndex, PoolId, Revision, SdsId, VolatilityId};
+use pflex_erasure::Scheme;
+use pflex_proto::{
+    ids::{DeviceId, Epoch, Incarnation, Member, PgId, PgIndex, PoolId, Revision, SdsId, VolatilityId},
+    pb,
+};
 
 use super::{
     Row, RowError, decode_value, encode_value, invalid_field,
@@ -8,7 +12,8 @@ use super::{
     optional, proto,
 };
 use crate::state::{
-    model::{Pg, ServingSet},
+    erasure::{scheme_message, scheme_of},
+    model::{Coding, Pg, ServingSet},
     table::Table,
 };
 
@@ -18,6 +23,10 @@ pub(super) fn member_row(member: &Member) -> proto::Member {
 
 pub(super) fn member(row: &proto::Member) -> Member {
     Member { device: DeviceId(row.device), sds: SdsId(row.sds), incarnation: Incarnation(row.incarnation) }
+}
+
+pub(super) fn scheme(row: Option<pb::ErasureScheme>) -> Result<Option<Scheme>, RowError> {
+    scheme_of(row).map_err(|why| invalid_field("erasure scheme", why))
 }
 
 impl Row for Pg {
@@ -44,6 +53,8 @@ impl Row for Pg {
             leaving: self.leaving.map_or(0, DeviceId::get),
             holders: self.fallbacks.iter().map(member_row).collect(),
             forgot: self.lost_unflushed.iter().map(|device| device.get()).collect(),
+            erasure: self.scheme().map(scheme_message),
+            complete: self.complete_holders().map(DeviceId::get).collect(),
         })
     }
 
@@ -70,6 +81,8 @@ impl Row for Pg {
             leaving: optional(row.leaving),
             fallbacks: row.holders.iter().map(member).collect(),
             lost_unflushed: row.forgot.into_iter().map(DeviceId).collect(),
+            coding: scheme(row.erasure)?
+                .map(|scheme| Coding { scheme, complete: row.complete.into_iter().map(DeviceId).collect() }),
         })
     }
 }

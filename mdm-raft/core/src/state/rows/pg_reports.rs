@@ -6,10 +6,11 @@ use super::{
     Row, RowError, decode_value, encode_value,
     key_encoding::{KeyWriter, two_u32},
     optional,
-    pg::{member, member_row},
+    pg::{member, member_row, scheme},
     proto,
 };
 use crate::state::{
+    erasure::scheme_message,
     model::{KnownConfig, PgReports},
     table::Table,
 };
@@ -38,8 +39,12 @@ impl Row for PgReports {
         let row: proto::GroupReports = decode_value(value)?;
         Ok(Self {
             pg: PgId { pool: PoolId(pool), index: PgIndex(index) },
-            base: row.base.as_ref().map(known),
-            by: row.by.iter().map(|(device, row)| (DeviceId(*device), known(row))).collect(),
+            base: row.base.as_ref().map(known).transpose()?,
+            by: row
+                .by
+                .iter()
+                .map(|(device, row)| Ok((DeviceId(*device), known(row)?)))
+                .collect::<Result<_, RowError>>()?,
         })
     }
 }
@@ -53,11 +58,13 @@ fn known_row(known: &KnownConfig) -> proto::KnownConfig {
         replicas: known.replicas.iter().map(|device| device.get()).collect(),
         volatility: known.volatility.get(),
         served: known.served,
+        erasure: known.erasure.map(scheme_message),
+        leaving: known.leaving.map_or(0, DeviceId::get),
     }
 }
 
-fn known(row: &proto::KnownConfig) -> KnownConfig {
-    KnownConfig {
+fn known(row: &proto::KnownConfig) -> Result<KnownConfig, RowError> {
+    Ok(KnownConfig {
         generation: ClusterGeneration(row.generation),
         epoch: Epoch(row.epoch),
         primary: optional(row.primary),
@@ -65,5 +72,7 @@ fn known(row: &proto::KnownConfig) -> KnownConfig {
         replicas: row.replicas.iter().copied().map(DeviceId).collect(),
         volatility: VolatilityId(row.volatility),
         served: row.served,
-    }
+        erasure: scheme(row.erasure)?,
+        leaving: optional(row.leaving),
+    })
 }

@@ -13,10 +13,13 @@ use super::{
     health::{failures, failures_message},
     invalid_field,
     key_encoding::{KeyWriter, one_u32},
-    optional, proto,
+    optional,
+    pg::scheme,
+    proto,
     rebuild_job::{moment, moment_row},
 };
 use crate::state::{
+    erasure::scheme_message,
     model::{
         Addresses, Device, DeviceFaults, DeviceRefusal, Domain, FaultSet, Freeze, Fullness, FullnessWarning,
         OutOfSpaceBackoff, PlacementProblem, Pool, PoolScrub, Registration, ScrubFindings, Sdc, Sds, Thresholds,
@@ -75,6 +78,8 @@ impl Row for Pool {
             domain: self.domain.get(),
             name: self.name.clone(),
             copies: self.copies,
+            erasure: self.erasure.map(scheme_message),
+            compression: self.compression.into(),
             // The default is not stored, so that the row equals that of an older MDM.
             min_in_sync: if self.min_in_sync > 1 { self.min_in_sync } else { 0 },
             pg_count: self.pg_count,
@@ -121,6 +126,8 @@ impl Row for Pool {
             domain: DomainId(row.domain),
             name: row.name,
             copies: row.copies,
+            erasure: scheme(row.erasure)?,
+            compression: row.compression.try_into().map_err(|_| invalid_field("compression", row.compression))?,
             min_in_sync: row.min_in_sync.max(1),
             pg_count: row.pg_count,
             first_pg_count,

@@ -30,8 +30,8 @@ impl State {
         self.trees.values()
     }
 
-    /// Returns whether there are rows of volume trees, snapshot barriers or schedules, which older builds cannot read.
-    /// If so, all MDMs support layers.
+    /// Returns whether there are rows of volume trees, snapshot barriers, schedules or coded pools, which older builds
+    /// cannot read. If so, all MDMs support layers.
     pub fn has_layers(&self) -> bool {
         // Snapshot barriers need no check: an open one implies a stored volume tree.
         !self.trees.is_empty()
@@ -39,6 +39,7 @@ impl State {
             || !self.reported_trees.is_empty()
             || !self.peers.clusters().is_empty()
             || !self.backups.is_empty()
+            || self.coded_pools().next().is_some()
     }
 
     /// Returns whether a pool has a volume with layers or is the target of a volume move.

@@ -3,6 +3,7 @@
 mod auth;
 mod capacity;
 mod cluster;
+mod erasure;
 mod health;
 mod invariant_checks;
 mod nvme;

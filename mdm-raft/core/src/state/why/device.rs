@@ -29,14 +29,16 @@ impl State {
         if let Some(faults) = &device.faults {
             causes.push(cause(format!("disk faults in incarnation {}: {}", faults.incarnation, faults.describe())));
         }
-        let (mut in_sync, mut joining) = (0, 0);
+        let (mut in_sync, mut joining, mut coded, mut complete) = (0, 0, 0, 0);
         let replica_targets = device.pool.map(|pool| self.replica_targets(pool, now));
         let mut outlooks: BTreeMap<RebuildOutlook, u32> = BTreeMap::new();
         for pg in self.pgs.values().filter(|pg| pg.replicas.contains(&device.id)) {
             match pg.config.member(device.id) {
                 Some(_) => in_sync += 1,
-                None => joining += 1,
+                None => joining += u32::from(pg.has_replica_on(device.id)),
             }
+            coded += u32::from(pg.coding.is_some());
+            complete += u32::from(pg.is_complete_holder(device.id));
             if let Some(outlook) = replica_targets
                 .as_ref()
                 .and_then(|replica_targets| self.rebuild_outlook(pg, device.id, replica_targets))
@@ -45,6 +47,9 @@ impl State {
             }
         }
         causes.push(cause(format!("it holds {in_sync} in-sync and {joining} out-of-sync replicas")));
+        if coded > 0 {
+            causes.push(cause(format!("it holds shards of {coded} placement groups, and is complete in {complete}")));
+        }
         causes.extend(outlooks.iter().map(|(outlook, copies)| match copies {
             1 => cause(format!("for 1 replica on it: {outlook}")),
             copies => cause(format!("for {copies} replicas on it: {outlook}")),

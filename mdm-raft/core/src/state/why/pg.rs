@@ -67,10 +67,16 @@ impl State {
                 (Some(leaving), Some(to)) if leaving == *device => format!(", and is moving to device {to}"),
                 _ => String::new(),
             };
-            causes.push(Cause {
-                what: format!("its replica on device {device} is {role}{moves}; {what}{outlook}"),
-                revision,
-            });
+            let standing = match pg.position_of(*device).filter(|_| pg.coding.is_some()) {
+                None => format!("its replica on device {device} is {role}"),
+                Some(position) => {
+                    let shards = if pg.is_complete_holder(*device) { "complete" } else { "incomplete" };
+                    let replica =
+                        if pg.has_replica_on(*device) { format!(", and its replica is {role}") } else { String::new() };
+                    format!("its holder of position {position} on device {device} is {shards}{replica}")
+                }
+            };
+            causes.push(Cause { what: format!("{standing}{moves}; {what}{outlook}"), revision });
         }
         Explanation { object: format!("pg {}", pg.id), state: state.to_owned(), causes }
     }

@@ -71,11 +71,15 @@ impl State {
         let (name, all) = (&pool.name, pool.pg_count);
         match self.pool_state(pool) {
             "unavailable" => cause(format!(
-                "{} of {all} placement groups of pool {name} are unavailable: no in-sync replica is in service; start \
-                 the servers that are down",
-                usage.unavailable
+                "{} of {all} placement groups of pool {name} are unavailable: {}; start the servers that are down",
+                usage.unavailable,
+                pool.describe_unavailability()
             )),
             "unplaced" => cause(self.describe_unplaced(pool)),
+            "degraded" if pool.erasure.is_some() => cause(format!(
+                "{} of {all} placement groups of pool {name} are degraded: they lack replicas or shards",
+                usage.degraded
+            )),
             "degraded" => cause(format!(
                 "{} of {all} placement groups of pool {name} are degraded: they have fewer than {} in-sync replicas",
                 usage.degraded, pool.copies
@@ -86,10 +90,10 @@ impl State {
 
     /// Explains why a pool has no PGs yet.
     pub(in crate::state) fn describe_unplaced(&self, pool: &Pool) -> String {
-        let (name, copies) = (&pool.name, pool.copies);
+        let (name, width, redundancy) = (&pool.name, pool.width(), pool.describe_redundancy());
         let domains = placement::fault_domains(&self.candidates(pool.id));
         format!(
-            "pool {name} needs devices in service on {copies} servers (or fault sets) for {copies} copies, and has \
+            "pool {name} needs devices in service on {width} servers (or fault sets) for {redundancy}, and has \
              them on {domains}"
         )
     }

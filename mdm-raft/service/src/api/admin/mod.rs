@@ -74,6 +74,8 @@ impl Admin for Api {
             automatic_pgs: request.pg_count == 0,
             write_policy: request.write_policy,
             if_not_exists: request.if_not_exists,
+            erasure: None,
+            compression: pb::Compression::None.into(),
         });
         let id = self.create(request.request, body).await? as u32;
         let row = self.read_local(|state| state.pool(id.into()).map(convert::pool));

@@ -225,5 +225,7 @@ fn report(report: pflex_proto::pb::GroupReport) -> proto::GroupReport {
         replica_device_ids: report.replica_device_ids,
         volatility: report.volatility,
         served: report.served,
+        erasure: report.erasure,
+        leaving_device_id: report.leaving_device_id,
     }
 }

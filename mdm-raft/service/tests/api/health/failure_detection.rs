@@ -48,10 +48,7 @@ async fn a_dead_process_is_proven_dead_and_rejoins_as_a_new_incarnation() {
         pg: Some(PgId { pool_id: pg.pg.pool.get(), index: pg.pg.index.get() }),
         expected_epoch: pg.epoch.get(),
         in_sync,
-        primary_device_id: 0,
-        activate: false,
-        unheard_device_id: 0,
-        lost_writes_device_id: 0,
+        ..Default::default()
     };
     let (process_id, sds_id) = (two.process.clone(), two.id);
     let message = ReconfigureRequest { request: None, sds_id, process_id, proposals: vec![proposal] };

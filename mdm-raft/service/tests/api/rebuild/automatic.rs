@@ -61,10 +61,7 @@ async fn complete_resyncs(cluster: &Cluster, sds: &[FakeSds], map: &ClusterMap) 
                 pg: Some(PgId { pool_id: pg.pg.pool.get(), index: pg.pg.index.get() }),
                 expected_epoch: pg.epoch.get(),
                 in_sync,
-                primary_device_id: 0,
-                activate: false,
-                unheard_device_id: 0,
-                lost_writes_device_id: 0,
+                ..Default::default()
             });
         }
         done += proposals.len();

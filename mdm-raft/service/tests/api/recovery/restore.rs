@@ -73,7 +73,7 @@ fn pg_reports(map: &ClusterMap, n: u32) -> Vec<GroupReport> {
         in_sync: pg.in_sync.iter().copied().map(Into::into).collect(),
         replica_device_ids: pg.replicas.iter().map(|device| device.get()).collect(),
         volatility: pg.volatility.get(),
-        served: false,
+        ..Default::default()
     })
     .collect()
 }

@@ -121,6 +121,7 @@ fn request(
     }
 }
 
+#[allow(clippy::result_large_err, reason = "a refusal is sent at once")]
 fn open(
     message: &OpenSession,
     device: DeviceId,

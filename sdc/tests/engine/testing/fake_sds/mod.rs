@@ -122,6 +122,7 @@ impl FakeCluster {
             volatility: VolatilityId(1),
             forced: false,
             to_activate: false,
+            coding: None,
         };
         let shared = Shared {
             chunks: HashMap::new(),
@@ -267,6 +268,7 @@ impl Shared {
     }
 
     /// Checks that this device may execute the request now, as its PG's primary; otherwise returns the refusal.
+    #[allow(clippy::result_large_err, reason = "a refusal is sent at once")]
     fn may_order(&self, device: DeviceId, io: &IoHeader, generation: &Generation) -> Result<(), Refusal> {
         let is_flush = io.length == 0;
         if !is_flush && pg_of(io.chunk.vtree, io.chunk.index, self.pg_count) != io.pg.index {

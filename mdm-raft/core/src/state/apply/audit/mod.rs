@@ -202,6 +202,8 @@ impl State {
             Body::DeleteSnapshots(_) => self.delete_snapshots_event(),
             Body::SetPoolThresholds(set) => Self::set_pool_thresholds_event(set),
             Body::SetClusterName(set) => Self::set_cluster_name_event(set),
+            Body::SetCompression(set) => Self::set_compression_event(set),
+            Body::DiscardDevice(discard) => Self::discard_device_event(discard),
             Body::SetMinInSync(set) => self.set_min_in_sync_event(set),
             Body::SetCopies(set) => Self::set_copies_event(set),
             Body::EndCut(_) | Body::AbandonCut(_) if self.has_ended_move_barrier() => return None,

@@ -148,7 +148,7 @@ impl State {
         }
         let device = DeviceId(wanted.device_id);
         let device = self.devices.get(device).ok_or_else(|| format!("there is no device {device}"))?;
-        let serves = |pg: &Pg| pg.replicas.contains(&device.id);
+        let serves = |pg: &Pg| pg.has_replica_on(device.id);
         // The device must have a replica of the chunk, or a client could fill any device's table of used per-io tokens.
         if !self.pg_of_chunk(volume, ChunkIndex(from / chunk)).is_some_and(serves) {
             return Err(format!("device {} has no replica of the chunk that contains bytes {from} to {to}", device.id));

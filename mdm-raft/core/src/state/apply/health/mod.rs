@@ -188,14 +188,17 @@ impl State {
     pub fn sds_readmission_time(&self, id: SdsId, now: LogTime) -> Option<LogTime> {
         let health = self.health.get(Component { kind: Kind::Sds, id: id.get() })?;
         let until = self.readmission_time(&health.failures, now)?;
-        (!self.any_pg_lacks_live_replica(|pg| pg.complete_replicas().iter().any(|member| member.sds == id)))
-            .then_some(until)
+        let is_needed = self.any_pg_lacks_live_replica(|pg| pg.complete_replicas().iter().any(|it| it.sds == id))
+            || self.has_needed_holder(|device| self.sds_of(device) == Some(id));
+        (!is_needed).then_some(until)
     }
 
     /// Returns the end of a device's readmission delay, or `None` if it may be readmitted now.
     pub fn device_readmission_time(&self, id: DeviceId, now: LogTime) -> Option<LogTime> {
         let until = self.readmission_time(&self.devices.get(id)?.failures, now)?;
-        (!self.any_pg_lacks_live_replica(|pg| pg.is_complete_on(id))).then_some(until)
+        let is_needed =
+            self.any_pg_lacks_live_replica(|pg| pg.is_complete_on(id)) || self.has_needed_holder(|device| device == id);
+        (!is_needed).then_some(until)
     }
 
     fn readmission_time(&self, failures: &FailureHistory, now: LogTime) -> Option<LogTime> {

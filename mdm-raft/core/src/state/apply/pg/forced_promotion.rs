@@ -66,6 +66,8 @@ impl State {
         let Some(member) = self.current_member(device) else { return done(0_u64) };
         let in_sync = vec![member];
         let assignment = match self.pgs.get(id) {
+            // The source and the target of a move may each have shards that the other lacks (E12).
+            Some(pg) if pg.coding.is_some() => pg.assignment(),
             Some(pg) if pg.move_target() == Some(device) => pg.final_replicas().collect::<Vec<_>>().into(),
             Some(pg) => {
                 pg.move_target().map_or_else(|| pg.assignment(), |move_target| pg.without_move_target(move_target))
@@ -148,8 +150,9 @@ impl State {
         if let Some(primary) = pg.config.primary {
             return refuse(format!("it needs no promotion: its replica on device {primary} is in sync and in service"));
         }
-        if !pg.replicas.contains(&device) {
-            let replicas: Vec<String> = pg.replicas.iter().map(ToString::to_string).collect();
+        if !pg.has_replica_on(device) {
+            let replicas = pg.replicas.iter().filter(|other| pg.has_replica_on(**other));
+            let replicas: Vec<String> = replicas.map(ToString::to_string).collect();
             return refuse(format!(
                 "device {device} has no replica of it; its replicas are on devices {}",
                 replicas.join(", ")

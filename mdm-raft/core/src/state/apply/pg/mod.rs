@@ -23,8 +23,9 @@ use crate::{
     placement,
     state::{
         State,
+        erasure::scheme_message,
         limits::MAX_BATCH,
-        model::{Pg, ServingSet, Severity, WritePolicy},
+        model::{Coding, Pg, ServingSet, Severity, WritePolicy},
         rebuild::moves::ReplicaAssignment,
     },
 };
@@ -103,7 +104,7 @@ impl State {
             }
             let is_there = |device| self.devices.get(device).is_some_and(|device| device.alive);
             let move_continues = primary.is_some() && pg.move_target().is_none_or(is_there);
-            let assignment = if move_continues { pg.assignment() } else { pg.assignment_after_cancel() };
+            let assignment = if move_continues { pg.assignment() } else { self.assignment_after_cancel(pg) };
             self.open_epoch_with_assignment(id, assignment, in_sync, primary);
             // A replica that restarted and left the in-sync set still has all durable writes, so it stays a fallback
             // for the PG.
@@ -252,6 +253,9 @@ impl State {
             config.primary = primary;
             pg.replicas = assignment.replicas;
             pg.leaving = assignment.leaving;
+            if let Some(coding) = &mut pg.coding {
+                coding.complete.retain(|device| pg.replicas.contains(device));
+            }
             pg.update_fallbacks(before);
             pg.prune_lost_unflushed();
         });
@@ -269,16 +273,21 @@ impl State {
     }
 
     /// Places a pool's PGs on its live devices, but only before the pool's first volume. All replicas are empty and so
-    /// start in sync. With too few fault domains the pool is left unchanged.
+    /// start in sync, and all holders complete. With too few fault domains the pool is left unchanged.
     pub(super) fn place_pool(&mut self, id: PoolId) {
         let Some(pool) = self.pools.get(id) else { return };
         if pool.used || self.is_recovering() {
             return;
         }
         let candidates = self.candidates(id);
-        let Some(groups) = placement::place(id, pool.pg_count, pool.copies as usize, &candidates) else { return };
+        let Some(mut groups) = placement::place(id, pool.pg_count, pool.width(), &candidates) else { return };
+        let (copies, scheme) = (pool.copies as usize, pool.erasure);
+        if scheme.is_some() {
+            placement::spread_positions(&mut groups);
+        }
         for (index, replicas) in (0..).map(PgIndex).zip(groups) {
-            let in_sync: Vec<Member> = replicas.iter().filter_map(|device| self.current_member(*device)).collect();
+            let in_sync: Vec<Member> = replicas.iter().take(copies).filter_map(|id| self.current_member(*id)).collect();
+            let coding = scheme.map(|scheme| Coding { scheme, complete: replicas.iter().copied().collect() });
             let id = PgId { pool: id, index };
             let primary = replicas.first().copied();
             match self.pgs.get(id) {
@@ -294,11 +303,15 @@ impl State {
                         leaving: None,
                         fallbacks,
                         lost_unflushed,
+                        coding,
                     });
                 }
                 Some(_) => {
                     self.open_epoch_with_assignment(id, replicas.into(), in_sync, primary);
                     self.activate_pg(id);
+                    if let Some(coding) = coding {
+                        self.pgs.update(id, |pg| pg.set_complete_holders(coding.complete));
+                    }
                 }
             }
         }
@@ -331,6 +344,9 @@ impl State {
             .iter()
             .map(|proposal| {
                 let id = PgId { pool: PoolId(proposal.pool_id), index: PgIndex(proposal.index) };
+                if let Err(why) = self.check_holder_changes(id, proposal) {
+                    return self.proposal_result(id, Err(why));
+                }
                 if proposal.activate {
                     let verdict = self.check_proposer(sds, id, proposal.expected_epoch).map(drop);
                     if verdict.is_ok() {
@@ -345,15 +361,17 @@ impl State {
                 }
                 let verdict = self.check_proposal(sds, id, proposal);
                 if let Ok((in_sync, primary)) = &verdict {
-                    let before = self.pgs.get(id).map_or(0, |pg| pg.config.in_sync.len());
-                    let swaps = self.adds_replica(id, in_sync);
-                    let (assignment, in_sync, primary) =
-                        self.config_after_proposal(id, in_sync, *primary, &mut primaries);
-                    let swaps = swaps && in_sync.len() >= before;
-                    self.open_epoch_with_assignment(id, assignment, in_sync, Some(primary));
-                    if swaps {
-                        self.activate_pg(id);
-                    }
+                    self.with_holder_changes(id, proposal, |state| {
+                        let before = state.pgs.get(id).map_or(0, |pg| pg.config.in_sync.len());
+                        let swaps = state.adds_replica(id, in_sync);
+                        let (assignment, in_sync, primary) =
+                            state.config_after_proposal(id, in_sync, *primary, &mut primaries);
+                        let swaps = swaps && in_sync.len() >= before;
+                        state.open_epoch_with_assignment(id, assignment, in_sync, Some(primary));
+                        if swaps {
+                            state.activate_pg(id);
+                        }
+                    });
                     // The force-promoted primary is serving, so it has made its data consistent.
                     let expected = Epoch(proposal.expected_epoch);
                     if self.pgs.get(id).is_some_and(|pg| pg.forced && pg.config.epoch > expected) {
@@ -372,9 +390,10 @@ impl State {
             Some(what) => AuditEvent::new("device.older", object.clone(), what).with_severity(Severity::Critical),
             None => {
                 let what = format!(
-                    "{}{}",
+                    "{}{}{}",
                     self.describe_in_sync_changes(),
-                    self.describe_unreachable_secondaries(reconfigure)
+                    self.describe_unreachable_secondaries(reconfigure),
+                    self.describe_holder_changes()
                 );
                 AuditEvent::new("pg.reconfigure", object.clone(), what)
             }
@@ -453,15 +472,7 @@ impl State {
     fn check_proposal(&self, sds: SdsId, id: PgId, raw: &proto::Proposal) -> Result<(Vec<Member>, DeviceId), String> {
         let pg = self.check_proposer(sds, id, raw.expected_epoch)?;
         let config = &pg.config;
-        let in_sync: Vec<Member> = raw
-            .in_sync
-            .iter()
-            .map(|member| Member {
-                device: DeviceId(member.device_id),
-                sds: SdsId(member.sds_id),
-                incarnation: Incarnation(member.incarnation),
-            })
-            .collect();
+        let in_sync: Vec<Member> = raw.in_sync.iter().map(member_of).collect();
         for (position, member) in in_sync.iter().enumerate() {
             if in_sync[..position].iter().any(|other| other.device == member.device) {
                 return Err(format!("device {} is named twice in the proposed in-sync set", member.device));
@@ -469,7 +480,7 @@ impl State {
             if config.in_sync.contains(member) {
                 continue;
             }
-            if !pg.replicas.contains(&member.device) {
+            if !pg.has_replica_on(member.device) {
                 return Err(format!("device {} is not assigned a replica", member.device));
             }
             // A primary serves nothing before its configuration is activated, so it cannot have resynced a replica
@@ -533,6 +544,10 @@ pub(super) fn count_move(primaries: &mut PrimaryCounts, from: Option<DeviceId>, 
     }
 }
 
+pub(super) const fn member_of(raw: &proto::Member) -> Member {
+    Member { device: DeviceId(raw.device_id), sds: SdsId(raw.sds_id), incarnation: Incarnation(raw.incarnation) }
+}
+
 pub(super) fn config_message(pg: &Pg) -> proto::PgConfig {
     proto::PgConfig {
         pool_id: pg.id.pool.get(),
@@ -551,5 +566,8 @@ pub(super) fn config_message(pg: &Pg) -> proto::PgConfig {
             .collect(),
         replica_device_ids: pg.replicas.iter().map(|device| device.get()).collect(),
         volatility: pg.config.volatility.get(),
+        erasure: pg.scheme().map(scheme_message),
+        leaving_device_id: pg.scheme().and(pg.leaving).map_or(0, DeviceId::get),
+        complete_device_ids: pg.complete_holders().map(DeviceId::get).collect(),
     }
 }

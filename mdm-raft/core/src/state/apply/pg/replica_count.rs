@@ -26,6 +26,11 @@ impl State {
     pub(in crate::state::apply) fn set_copies(&mut self, set: &proto::SetCopies) -> Effect {
         let before = self.named_pool(&set.pool)?;
         let (id, object) = (before.id, format!("pool {}", before.name));
+        if let Some(scheme) = before.erasure {
+            let what =
+                format!("its scheme, {scheme}, is fixed; move its volumes to another pool with `pflex volume move`");
+            return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
+        }
         if set.copies == 0 || set.copies > MAX_COPIES {
             return Err(validate::invalid(object, format!("it can have 1 to {MAX_COPIES} copies, not {}", set.copies)));
         }
@@ -107,7 +112,12 @@ impl State {
     }
 
     /// Returns the least loaded device that shares no fault domain with `replicas` (invariant I5).
-    fn pick_extra_target(&self, replicas: &[DeviceId], candidates: &[Candidate], load: &Load) -> Option<DeviceId> {
+    pub(in crate::state::apply) fn pick_extra_target(
+        &self,
+        replicas: &[DeviceId],
+        candidates: &[Candidate],
+        load: &Load,
+    ) -> Option<DeviceId> {
         let taken: Vec<_> =
             replicas.iter().filter_map(|id| self.devices.get(*id)).map(|row| self.fault_domain_of(row)).collect();
         let apart = candidates.iter().filter(|candidate| !taken.contains(&candidate.domain));

@@ -35,7 +35,7 @@ impl State {
         let alive = self.next_in_sync_set(pg, &rest, &pg.lost_unflushed);
         let stays = pg.config.primary.filter(|device| alive.iter().any(|member| member.device == *device));
         let primary = stays.or_else(|| self.pick_next_primary(&alive, &self.primary_counts()));
-        let assignment = if primary.is_some() { pg.assignment() } else { pg.assignment_after_cancel() };
+        let assignment = if primary.is_some() { pg.assignment() } else { self.assignment_after_cancel(pg) };
         self.open_epoch_with_assignment(id, assignment, if alive.is_empty() { rest } else { alive }, primary);
         // The new epoch recorded all previously in-sync replicas as having every write, which the rolled-back one does
         // not.

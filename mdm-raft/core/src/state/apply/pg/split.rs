@@ -21,7 +21,7 @@ use crate::{
     command::{AUTOMATIC_PGS_VERSION, ErrorCode, proto},
     state::{
         State,
-        apply::{CommandRejection, Effect, audit::AuditEvent, done, validate},
+        apply::{CommandRejection, Effect, audit::AuditEvent, done, erasure, validate},
         limits::{MAX_PGS_PER_POOL, OLD_MAX_PGS_PER_POOL},
         model::{Pg, PgReports, Pool, Registration},
     },
@@ -43,6 +43,9 @@ impl State {
         if split.pg_count == count || (split.automatic && split.pg_count == 0) {
             self.set_automatic_pgs(id, split.automatic);
             return done(id.get());
+        }
+        if pool.erasure.is_some() {
+            erasure::pool::check_pg_count(&object, split.pg_count)?;
         }
         check_new_pg_count(&object, count, split.pg_count, self.max_pg_count())?;
         self.check_not_recovering(&object)?;

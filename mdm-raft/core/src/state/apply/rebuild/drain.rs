@@ -170,7 +170,7 @@ impl State {
         let Some(first) = held.first() else { return Ok(()) };
         let before = self.draining_in(pool).any(|device| self.replicas_on(device.id) > 0);
         let or_elsewhere = if before { " or on devices that are already draining" } else { "" };
-        let (domains, copies) = (placement::fault_domains(rest), row.copies as usize);
+        let (domains, copies) = (placement::fault_domains(rest), row.width());
         if domains < copies {
             let named = held.iter().take(MAX_LISTED_PGS).map(ToString::to_string).collect::<Vec<_>>().join(", ");
             let more = match held.len().saturating_sub(MAX_LISTED_PGS) {
@@ -195,7 +195,7 @@ impl State {
             ));
         }
         let (limit, provisioned_bytes) =
-            ((capacity / u64::from(row.copies)).saturating_mul(OVERCOMMIT_RATIO), self.space_of(row).provisioned.get());
+            (row.data_bytes(capacity).saturating_mul(OVERCOMMIT_RATIO), self.space_of(row).provisioned.get());
         if provisioned_bytes > limit {
             return Err(format!(
                 "pool {} has {} provisioned, and its over-commit limit would drop to {}; add a device first",
@@ -224,10 +224,10 @@ impl State {
         }
     }
 
-    fn cancel_replica_move(&mut self, id: PgId) {
+    pub(in crate::state::apply) fn cancel_replica_move(&mut self, id: PgId) {
         let Some(pg) = self.pgs.get(id) else { return };
         let (assignment, in_sync, primary) =
-            (pg.assignment_after_cancel(), pg.config.in_sync.clone(), pg.config.primary);
+            (self.assignment_after_cancel(pg), pg.config.in_sync.clone(), pg.config.primary);
         self.open_epoch_with_assignment(id, assignment, in_sync, primary);
     }
 }

@@ -16,6 +16,9 @@
 //! **No room**: the primary reports that a live target device has no space for the resync. A move to that device is
 //! cancelled. A missing replica gets another target if one exists, and otherwise stays assigned and incomplete. The
 //! device receives no replicas for a backoff period (`OutOfSpaceBackoff`), which prevents an endless cycle of moves.
+//!
+//! The holders of a coded PG move in the same ways, and a new device takes the position of the old one. None is
+//! replaced while stripes may need its shards (E12).
 
 use pflex_proto::ids::{DeviceId, Epoch, PgId, PgIndex, PoolId};
 
@@ -78,8 +81,10 @@ impl State {
                 self.start_out_of_space_backoff(context, DeviceId(step.from_device_id));
             }
             if let Ok(assignment) = &verdict
-                && let Some(config) = self.pgs.get(id).map(|pg| pg.config.clone())
+                && let Some(mut config) = self.pgs.get(id).map(|pg| pg.config.clone())
             {
+                // The target of a move may have joined before it ran out of space for its shards.
+                config.in_sync.retain(|member| assignment.replicas.contains(&member.device));
                 self.open_epoch_with_assignment(id, assignment.clone(), config.in_sync, config.primary);
             }
             proto::ProposalResult {
@@ -190,9 +195,12 @@ impl State {
             proto::MoveKind::NoRoom => {
                 self.check_needs_resync(pg, from)?;
                 match (pg.move_target() == Some(from), to == DeviceId(0)) {
-                    (true, true) => return Ok(pg.assignment_after_cancel()),
-                    (false, true) => return Ok(pg.assignment()),
+                    (true, true) if self.may_leave_when_full(pg, from) => return Ok(pg.without_move_target(from)),
+                    (_, true) => return Ok(pg.assignment()),
                     (true, false) => return Err(format!("its replica on device {from} is already part of a move")),
+                    (false, false) if pg.is_complete_on(from) => {
+                        return Err(format!("its replica on device {from} has all acknowledged writes"));
+                    }
                     (false, false) => {}
                 }
             }
@@ -227,6 +235,11 @@ impl State {
         }
         let mut assignment = pg.assignment();
         match kind {
+            proto::MoveKind::Lost | proto::MoveKind::NoRoom if self.needs_holder(pg, from) => {
+                return Err(format!(
+                    "too few other holders are complete and in service to replace device {from} (E12)"
+                ));
+            }
             proto::MoveKind::Lost | proto::MoveKind::NoRoom => assignment.replicas[position] = to,
             proto::MoveKind::Drain
             | proto::MoveKind::Balance
@@ -260,9 +273,9 @@ impl State {
         Ok(())
     }
 
-    /// Checks that the replica on `from` is on a live device and still needs a resync.
+    /// Checks that the replica on `from` is on a live device and still needs a resync, or its holder an audit.
     fn check_needs_resync(&self, pg: &Pg, from: DeviceId) -> Result<(), String> {
-        if pg.config.member(from).is_some() || pg.is_complete_on(from) {
+        if pg.is_whole_on(from) || (pg.coding.is_none() && pg.is_complete_on(from)) {
             return Err(format!("its replica on device {from} has all acknowledged writes"));
         }
         if pg.leaving == Some(from) {
@@ -289,10 +302,10 @@ impl State {
         if pg.leaving.is_some() {
             return Err("another of its replicas is moving".to_owned());
         }
-        if !pg.config.member(from).is_some_and(|member| self.is_alive(member)) {
+        if pg.has_replica_on(from) && !pg.config.member(from).is_some_and(|member| self.is_alive(member)) {
             return Err(format!("its replica on device {from} is out of sync or down"));
         }
-        if !pg.is_fully_redundant() {
+        if self.is_degraded(pg) {
             return Err("it lacks a replica, which is rebuilt first".to_owned());
         }
         match (kind, self.is_draining(from)) {

@@ -53,10 +53,7 @@ impl State {
     pub(in crate::state::apply) fn close_incomplete_pools(&mut self) {
         let away = |pg: &Pg| -> Vec<Member> {
             let silent = self.choice_for(pg.id).into_iter().flat_map(|choice| choice.unreported);
-            silent
-                .filter(|it| pg.replicas.contains(&it.device))
-                .filter_map(|it| self.current_member(it.device))
-                .collect()
+            silent.filter(|it| pg.has_replica_on(it.device)).filter_map(|it| self.current_member(it.device)).collect()
         };
         let incomplete = self.pgs.values().filter(|pg| self.is_unserved(pg) && !away(pg).is_empty());
         let incomplete: BTreeSet<PoolId> =

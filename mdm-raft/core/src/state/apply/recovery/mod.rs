@@ -5,6 +5,7 @@
 
 pub(super) mod catalog;
 mod fault_domains;
+mod holders;
 pub(super) mod late_servers;
 pub(super) mod late_trees;
 pub(super) mod newer_pools;
@@ -19,16 +20,18 @@ use pflex_proto::ids::{
 
 use super::{
     CommandRejection, Effect, done,
-    pg::split::listed,
+    pg::{member_of, split::listed},
     validate::{self, invalid, not_found},
 };
 use crate::{
     command::{ErrorCode, proto},
     state::{
         State,
+        erasure::scheme_of,
         limits::{MAX_COPIES, MAX_PGS_PER_POOL, MAX_REPORTED_PGS, MAX_REPORTED_VOLUMES, MAX_UNKNOWN_PGS},
         model::{Cluster, KnownConfig, Pg, PgReports, Sds, Volume, VolumeData},
-        recovery::in_sync::{ReplicaChoice, choose, devices_of, is_still_valid},
+        rebuild::moves::ReplicaAssignment,
+        recovery::in_sync::{ReplicaChoice, choose, is_still_valid},
         rows::config::ConfigRow,
     },
 };
@@ -361,6 +364,7 @@ impl State {
         let split_pools: Vec<PoolId> = self.pools.values().filter(|pool| pool.is_split()).map(|pool| pool.id).collect();
         split_pools.into_iter().try_for_each(|pool| self.check_split_support(pool))?;
         self.check_layer_support_for_reports()?;
+        self.check_recovered_pools_have_holders()?;
         // Must precede `adopt_reported_config`, which treats the replicas of a never-used pool differently.
         self.mark_reported_pools_used();
         let groups: Vec<PgId> = self.pgs.values().map(|pg| pg.id).collect();
@@ -420,36 +424,12 @@ impl State {
         let epoch = device_configs().map(|known| known.epoch).max().unwrap_or_default().max(pg.config.epoch);
         let volatility =
             device_configs().map(|known| known.volatility).max().unwrap_or_default().max(pg.config.volatility);
-        // A PG with a move in progress has one extra replica. Keep the in-sync replicas first.
-        let copies = pg.replica_count();
-        let replicas = if self.is_usable_replica_set(id.pool, &choice.newest, copies) {
-            choice.newest.replicas.clone()
-        } else {
-            let known = Some(&choice.newest).filter(|known| known.replicas.len() != copies);
-            // The replica count was lowered after the backup: fill up with the backup's replicas.
-            let more = pg.replicas.iter().copied().filter(|_| choice.newest.replicas.len() < copies);
-            known
-                .map(|known| {
-                    let devices = in_sync_devices_first(&known.in_sync, &known.replicas).chain(more);
-                    self.replicas_to_keep(id.pool, &known.replicas, copies, devices)
-                })
-                .map(|apart| apart.into_iter().take(copies).collect::<Vec<_>>())
-                .filter(|apart| apart.len() == copies)
-                .unwrap_or_else(|| match pg.leaving {
-                    None => pg.replicas.clone(),
-                    Some(_) => self
-                        .replicas_to_keep(
-                            id.pool,
-                            &pg.replicas,
-                            copies,
-                            in_sync_devices_first(&pg.config.in_sync, &pg.replicas),
-                        )
-                        .into_iter()
-                        .take(copies)
-                        .collect(),
-                })
+        let ReplicaAssignment { replicas, leaving } = match pg.scheme() {
+            None => self.replicas_as_reported(&pg, &choice.newest).into(),
+            Some(scheme) => self.holders_as_reported(id.pool, scheme, Some(&choice.newest), &pg.replicas),
         };
-        let here = |device: &DeviceId| replicas.contains(device);
+        let assigned = Pg { replicas: replicas.clone(), leaving, ..pg.clone() };
+        let here = |device: &DeviceId| assigned.has_replica_on(*device);
 
         let mut in_sync: Vec<Member> = match untouched {
             true => pg.config.in_sync.iter().filter(|member| here(&member.device)).copied().collect(),
@@ -485,7 +465,7 @@ impl State {
         }
         self.pgs.update(id, |pg| {
             pg.replicas = replicas;
-            pg.leaving = None;
+            pg.leaving = leaving;
             pg.lost_unflushed.clear();
             pg.config.epoch = epoch.next();
             pg.config.in_sync = in_sync;
@@ -513,14 +493,6 @@ impl State {
     fn awaited_member(&self, member: &Member) -> Option<Member> {
         let device = self.devices.get(member.device)?;
         Some(Member { sds: device.sds, incarnation: member.incarnation.max(device.incarnation), ..*member })
-    }
-
-    /// Returns whether a reported replica set is usable: `copies` devices of the pool. After a disk was moved they may
-    /// share a fault domain.
-    fn is_usable_replica_set(&self, pool: PoolId, known: &KnownConfig, copies: usize) -> bool {
-        known.replicas.len() == copies
-            && devices_of(known).len() == copies
-            && self.devices_of_pool(pool, known.replicas.iter().copied()).len() == copies
     }
 
     /// Drops what devices reported after the restore, except for PGs that still have no primary.
@@ -555,23 +527,24 @@ pub(super) fn invalidate_incarnation(member: &mut Member) {
 
 fn known_config(object: &str, raw: &proto::GroupReport) -> Result<(PgId, KnownConfig), CommandRejection> {
     let most = MAX_COPIES as usize * 2;
-    if raw.index >= MAX_PGS_PER_POOL || raw.in_sync.len() > most || raw.replica_device_ids.len() > most {
+    let erasure = scheme_of(raw.erasure).map_err(|why| invalid(object, why.to_string()))?;
+    let leaving = erasure.and((raw.leaving_device_id != 0).then_some(DeviceId(raw.leaving_device_id)));
+    let devices = raw.replica_device_ids.len();
+    let fits = erasure.map_or(devices <= most, |it| devices == it.total_shards() + usize::from(leaving.is_some()));
+    if raw.index >= MAX_PGS_PER_POOL || raw.in_sync.len() > most || !fits {
         return Err(invalid(object, format!("its report of placement group {}.{} is invalid", raw.pool_id, raw.index)));
     }
     let pg = PgId { pool: PoolId(raw.pool_id), index: PgIndex(raw.index) };
-    let member = |member: &proto::Member| Member {
-        device: DeviceId(member.device_id),
-        sds: SdsId(member.sds_id),
-        incarnation: Incarnation(member.incarnation),
-    };
     let known = KnownConfig {
         generation: ClusterGeneration(raw.generation),
         epoch: Epoch(raw.epoch),
         primary: (raw.primary_device_id != 0).then_some(DeviceId(raw.primary_device_id)),
-        in_sync: raw.in_sync.iter().map(member).collect(),
+        in_sync: raw.in_sync.iter().map(member_of).collect(),
         replicas: raw.replica_device_ids.iter().copied().map(DeviceId).collect(),
         volatility: VolatilityId(raw.volatility),
         served: raw.served,
+        erasure,
+        leaving,
     };
     Ok((pg, known))
 }

@@ -2,22 +2,30 @@
 //!
 //! A volume from the backup may have been moved to such a pool, leaving no data in its old pool. Devices know their
 //! pool's id and placement groups (PGs), but not its name or settings. So the pool is recreated as `restored-ID`, with
-//! write policy `sync`.
+//! write policy `sync`. The reports of a coded pool name its scheme.
 //!
 //! **Invariant:** a replica is in sync only if the reports say so. A PG without reports stays unavailable.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use pflex_erasure::Scheme;
 use pflex_proto::{
     ids::{DeviceId, Epoch, Member, PgId, PgIndex, PoolId, Revision, SdsId, VolatilityId},
+    pb::Compression,
     rebuild_policy::RebuildPolicy,
 };
 
 use super::{in_sync_devices_first, invalidate_incarnation};
-use crate::state::{
-    State,
-    limits::{MAX_COPIES, MAX_POOLS},
-    model::{KnownConfig, Pg, Pool, ServingSet, Thresholds, WritePolicy},
+use crate::{
+    command::ErrorCode,
+    state::{
+        State,
+        apply::CommandRejection,
+        erasure::{copies_of, first_min_in_sync},
+        limits::{MAX_COPIES, MAX_POOLS},
+        model::{Coding, KnownConfig, Pg, Pool, ServingSet, Thresholds, WritePolicy},
+        rebuild::moves::ReplicaAssignment,
+    },
 };
 
 impl State {
@@ -44,6 +52,8 @@ impl State {
             domain,
             name,
             copies: 1,
+            erasure: None,
+            compression: Compression::None,
             min_in_sync: 1,
             pg_count,
             first_pg_count: pg_count,
@@ -64,6 +74,28 @@ impl State {
     /// but have no PGs.
     pub(in crate::state::apply) fn pool_being_recovered(&self, id: PoolId) -> Option<&Pool> {
         self.pools.get(id).filter(|pool| pool.used && self.pgs_of(id).next().is_none())
+    }
+
+    /// Rejects ending the recovery while a coded pool whose PGs only the reports know has too few devices for them. A
+    /// replicated pool does with fewer copies instead.
+    pub(in crate::state::apply) fn check_recovered_pools_have_holders(&self) -> Result<(), CommandRejection> {
+        let unplaced = self.pools_with_reported_volumes().into_iter().filter(|id| self.pgs_of(*id).next().is_none());
+        for pool in unplaced.filter_map(|id| self.pools.get(id)) {
+            let found = self.devices_in(pool.id).len();
+            if let Some(scheme) = self.reported_scheme(pool).filter(|scheme| found < scheme.total_shards()) {
+                let what = format!(
+                    "its scheme, {scheme}, needs {} devices, and it has {found}; start its servers, or add devices",
+                    scheme.total_shards()
+                );
+                return Err(CommandRejection::new(ErrorCode::Precondition, format!("pool {}", pool.name), what));
+            }
+        }
+        Ok(())
+    }
+
+    fn reported_scheme(&self, pool: &Pool) -> Option<Scheme> {
+        let reports = self.pg_reports.values().filter(|row| row.pg.pool == pool.id);
+        pool.erasure.or_else(|| reports.flat_map(|row| row.by.values()).find_map(|known| known.erasure))
     }
 
     /// Creates the PGs of pools that the backup lacked and devices reported. Must run after the backup's PGs are
@@ -94,19 +126,29 @@ impl State {
         let spare = self.in_distinct_fault_domains(pool.id, self.devices_in(pool.id).into_iter());
         // Infer the pool's replica count from the smallest report: a PG with a replica move has one extra.
         let reported = newest.values().map(|known| known.replicas.len()).min().unwrap_or(0);
-        let copies = reported.min(spare.len()).min(MAX_COPIES as usize);
-        if copies == 0 {
+        let scheme = self.reported_scheme(pool);
+        let copies = scheme.map_or(reported.min(spare.len()).min(MAX_COPIES as usize), |it| copies_of(it) as usize);
+        if copies == 0 || scheme.is_some_and(|scheme| self.devices_in(pool.id).len() < scheme.total_shards()) {
             return;
         }
         self.pools.update(pool.id, |pool| {
             (pool.copies, pool.used) = (copies as u32, true);
             pool.min_in_sync = pool.min_in_sync.min(pool.copies);
+            if let Some(scheme) = scheme.filter(|_| pool.erasure.is_none()) {
+                (pool.erasure, pool.min_in_sync) = (Some(scheme), first_min_in_sync(scheme));
+            }
         });
         for id in groups {
             let known =
                 newest.get(&id).into_iter().flat_map(|known| in_sync_devices_first(&known.in_sync, &known.replicas));
-            let mut replicas = self.in_distinct_fault_domains(pool.id, known.chain(spare.iter().copied()));
-            replicas.truncate(copies);
+            let ReplicaAssignment { replicas, leaving } = match scheme {
+                Some(scheme) => self.holders_as_reported(pool.id, scheme, newest.get(&id), &[]),
+                None => {
+                    let mut replicas = self.in_distinct_fault_domains(pool.id, known.chain(spare.iter().copied()));
+                    replicas.truncate(copies);
+                    replicas.into()
+                }
+            };
             let mut in_sync: Vec<Member> = replicas.iter().filter_map(|it| self.current_member(*it)).take(1).collect();
             in_sync.iter_mut().for_each(invalidate_incarnation);
             // Advance the epoch and volatility id as far as those of the backup's PGs, so that no value from before the
@@ -114,7 +156,8 @@ impl State {
             let (epoch, volatility) = (Epoch(Self::RESTORE_SKIP), VolatilityId(Self::RESTORE_SKIP));
             let config = ServingSet { epoch, primary: None, in_sync, volatility };
             let (since, fallbacks, lost_unflushed) = (Revision(0), Vec::new(), BTreeSet::new());
-            self.pgs.put(Pg { id, replicas, config, since, forced: false, leaving: None, fallbacks, lost_unflushed });
+            let coding = scheme.map(Coding::unaudited);
+            self.pgs.put(Pg { id, replicas, config, since, forced: false, leaving, fallbacks, lost_unflushed, coding });
             self.adopt_reported_config(id);
         }
     }

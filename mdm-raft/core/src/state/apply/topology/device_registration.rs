@@ -16,6 +16,7 @@ use crate::{
             snapshot::barrier,
             validate::{self, invalid},
         },
+        erasure::bugs::Bug,
         limits::MAX_DEVICES,
         model::{Device, FailureHistory, Severity},
     },
@@ -164,6 +165,12 @@ impl State {
                     if !device.empty || never_used {
                         let (now, lost_unflushed) = (device.incarnation, device.incarnation > before);
                         restarted.insert(id, Restart { before, now, lost_unflushed });
+                    }
+                    let refusal = self.devices.get(id).and_then(|known| known.refused.as_ref());
+                    let is_rolled_back = refusal.is_some_and(|refused| refused.use_older_files);
+                    let is_emptied = device.empty && device.incarnation > before;
+                    if is_rolled_back || (is_emptied && !Bug::EmptyHolderStaysComplete.is_planted()) {
+                        self.mark_incomplete(id);
                     }
                     self.devices.update(id, |known| {
                         known.incarnation = device.incarnation;

@@ -5,7 +5,8 @@
 //! MDM for permission to reinitialise it. Permission is granted once every PG on the device is served by another
 //! replica and no longer needs this one ([`State::pgs_depending_on`]). The check runs within one command. If two
 //! servers lose the same data at once, at most one gets permission, because a PG with both replicas out of service has
-//! no primary. An operator can override the check.
+//! no primary. A holder of shards also needs k others that are complete and in service (E12). An operator can override
+//! the check.
 
 use pflex_proto::ids::{DeviceId, DeviceUuid, PgId, SdsId};
 
@@ -78,6 +79,9 @@ impl State {
         if before.as_ref() != Some(&now) {
             self.devices.update(id, |device| device.refused = Some(now));
         }
+        if answer.empty {
+            self.mark_incomplete(id);
+        }
         Ok(Answer::DeviceRefused(answer))
     }
 
@@ -133,7 +137,11 @@ impl State {
         } else if self.is_recovering() {
             "the cluster is recovering from a backup".to_owned()
         } else {
-            describe_dependent_pgs(&self.pgs_depending_on(device.id)).unwrap_or_default()
+            let lack = match self.is_in_coded_pool(device.id) {
+                true => "too few other replicas or complete holders serve",
+                false => "no other replica serves",
+            };
+            describe_dependent_pgs(lack, &self.pgs_depending_on(device.id)).unwrap_or_default()
         };
         proto::DeviceRefused { device_id, empty: discard_approved || (asks && why_not.is_empty()), why_not, as_it_is }
     }
@@ -146,11 +154,12 @@ impl State {
     }
 
     /// Returns the PGs that need the replica on an out-of-service device: they have no primary, or the replica can
-    /// still become their primary (safety rule S11).
+    /// still become their primary (safety rule S11). Or they need its shards (E12).
     pub fn pgs_depending_on(&self, id: DeviceId) -> Vec<PgId> {
         let holds_data = |pg: PgId| self.pools.get(pg.pool).is_some_and(|pool| pool.used);
         let here = self.pgs.values().filter(|pg| pg.replicas.contains(&id) || pg.is_complete_on(id));
-        let needed = here.filter(|pg| pg.config.primary.is_none() || pg.is_complete_on(id));
+        let needed =
+            here.filter(|pg| pg.config.primary.is_none() || pg.is_complete_on(id) || self.needs_holder(pg, id));
         needed.map(|pg| pg.id).filter(|pg| holds_data(*pg)).collect()
     }
 
@@ -185,6 +194,9 @@ impl State {
         let needed = self.pgs_depending_on(id).len();
         let (lost, severity) = match needed {
             0 => ("no placement group needs it".to_owned(), Severity::Warning),
+            needed if self.is_in_coded_pool(id) => {
+                (format!("{} needed its replica or its shards", counted(needed, "placement group")), Severity::Critical)
+            }
             needed => {
                 (format!("{} had no other usable replica", counted(needed, "placement group")), Severity::Critical)
             }
@@ -192,13 +204,17 @@ impl State {
         let what = format!("its data was discarded, and it is reinitialized empty: {lost}");
         AuditEvent::new("device.reset", self.device_label(id), what).with_severity(severity)
     }
+
+    fn is_in_coded_pool(&self, id: DeviceId) -> bool {
+        self.devices.get(id).and_then(|device| self.pools.get(device.pool?)).is_some_and(|pool| pool.erasure.is_some())
+    }
 }
 
-fn describe_dependent_pgs(needed: &[PgId]) -> Option<String> {
+fn describe_dependent_pgs(lack: &str, needed: &[PgId]) -> Option<String> {
     let named = needed.iter().take(MAX_LISTED_PGS).map(ToString::to_string).collect::<Vec<_>>().join(", ");
     let more = match needed.len().saturating_sub(MAX_LISTED_PGS) {
         0 => String::new(),
         more => format!(" and {more} more"),
     };
-    (!needed.is_empty()).then(|| format!("no other replica serves placement groups {named}{more}"))
+    (!needed.is_empty()).then(|| format!("{lack} placement groups {named}{more}"))
 }

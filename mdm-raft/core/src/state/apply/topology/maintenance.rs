@@ -4,7 +4,7 @@
 //! with an in-sync replica on the SDS keeps its pool's minimum of them on live SDSs not in maintenance. The same
 //! command moves the SDS's primary roles away; the SDS returns its leases itself. During maintenance its replicas stay
 //! assigned however long it is down (`state::rebuild::replacement`), it receives no new replicas, and its
-//! outages do not count as flapping (safety rule S23).
+//! outages do not count as flapping (safety rule S23). A coded PG must also keep enough complete holders to seal (E9).
 //!
 //! Protected maintenance keeps full redundancy. The devices are first drained temporarily (`drain_is_temporary`), so
 //! all replicas move elsewhere (`planner::moves`). The SDS enters maintenance when it is empty, which
@@ -64,6 +64,9 @@ impl State {
             return Err(CommandRejection::new(ErrorCode::Precondition, object, describe_dependent_pgs(&alone)));
         }
         if let Some(why) = here.iter().find_map(|pg| self.describe_shortage_without(pg, id)) {
+            return Err(CommandRejection::new(ErrorCode::Precondition, object, why));
+        }
+        if let Some(why) = self.describe_holder_shortage_without(id) {
             return Err(CommandRejection::new(ErrorCode::Precondition, object, why));
         }
         let primary_pgs =

@@ -18,6 +18,7 @@ use crate::{
     command::{ErrorCode, proto},
     state::{
         State,
+        erasure::{copies_of, first_min_in_sync, scheme_of},
         limits::{MAX_COPIES, MAX_DOMAINS, MAX_PGS_PER_POOL, MAX_POOLS, MAX_SDCS, MAX_SDS},
         model::{Component, Domain, Kind, Pool, Sdc, Sds, Setting, Thresholds},
     },
@@ -64,11 +65,10 @@ impl State {
         }
         let object = format!("pool {name}");
         let domain = self.domain_or_only(&create.domain)?.id;
-        if create.copies == 0 || create.copies > MAX_COPIES {
-            return Err(validate::invalid(
-                object,
-                format!("it can have 1 to {MAX_COPIES} copies, not {}", create.copies),
-            ));
+        let (erasure, compression) = self.check_coding(&object, domain, create)?;
+        let copies = erasure.map_or(create.copies, copies_of);
+        if copies == 0 || copies > MAX_COPIES {
+            return Err(validate::invalid(object, format!("it can have 1 to {MAX_COPIES} copies, not {copies}")));
         }
         if !create.pg_count.is_power_of_two() || create.pg_count > self.max_pg_count() {
             let what = format!(
@@ -78,9 +78,10 @@ impl State {
             return Err(validate::invalid(object, what));
         }
         let write_policy = validate::write_policy(create.write_policy)?;
-        let min_in_sync = create.min_in_sync.max(1);
+        let min_in_sync =
+            if create.min_in_sync == 0 { erasure.map_or(1, first_min_in_sync) } else { create.min_in_sync };
         if min_in_sync > 1 {
-            super::pg::min_in_sync::check_range(&object, min_in_sync, create.copies)?;
+            super::pg::min_in_sync::check_range(&object, min_in_sync, copies)?;
             self.check_servers_enforce_minimum(&object, domain)?;
         }
         if self.pools.len() >= MAX_POOLS {
@@ -94,7 +95,9 @@ impl State {
             id,
             domain,
             name,
-            copies: create.copies,
+            copies,
+            erasure,
+            compression,
             min_in_sync,
             pg_count: create.pg_count,
             first_pg_count: create.pg_count,
@@ -123,9 +126,10 @@ impl State {
     }
 
     pub(super) fn create_pool_event(create: &proto::CreatePool) -> AuditEvent {
-        let what = match create.min_in_sync {
-            0 | 1 => format!("created with {} copies", create.copies),
-            minimum => format!("created with {} copies, of which writes need {minimum} in sync", create.copies),
+        let what = match (scheme_of(create.erasure).ok().flatten(), create.min_in_sync) {
+            (Some(scheme), _) => format!("created with erasure coding {scheme}"),
+            (None, 0 | 1) => format!("created with {} copies", create.copies),
+            (None, minimum) => format!("created with {} copies, of which writes need {minimum} in sync", create.copies),
         };
         AuditEvent::new("pool.create", format!("pool {}", create.name), what)
     }

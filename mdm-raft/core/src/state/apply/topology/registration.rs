@@ -165,6 +165,7 @@ impl State {
         if let Some(pool) = layered.and_then(|pool| self.pools.get(pool)) {
             return Err(barrier::lacks_layer_support(name, pool));
         }
+        self.check_supports_erasure(name, &registration)?;
         self.check_device_limit(&opened)?;
         self.check_has_reported(sds, registration.process, opened.iter().filter_map(OpenedDevice::known))?;
         self.check_pool_not_waiting(name, opened.iter().filter_map(OpenedDevice::known))?;

@@ -69,7 +69,7 @@ impl State {
         // From now on the pool may hold data, so its placement groups are never placed from scratch again.
         self.pools.update(pool, |pool| pool.used = true);
         let id = self.counters().volume.next();
-        self.add_volume(Volume {
+        let id = self.add_volume(Volume {
             id,
             name,
             pool,
@@ -89,7 +89,9 @@ impl State {
             policy: None,
             tick: None,
             protected: None,
-        })
+        });
+        self.skip_base_layer(context, id);
+        id
     }
 
     /// Adds a volume under the next id, which it returns.
@@ -121,9 +123,10 @@ impl State {
         if total <= usage.limit().get() {
             return Ok(());
         }
+        let redundancy = if pool.erasure.is_some() { "less the parity" } else { "divided by the copies" };
         let what = format!(
             "pool {} would have {} of volumes, above its over-commit limit of {} ({OVERCOMMIT_RATIO} times its disks, \
-             divided by the copies); add devices or choose a smaller size",
+             {redundancy}); add devices or choose a smaller size",
             pool.name,
             format_size(total),
             format_size(usage.limit().get())

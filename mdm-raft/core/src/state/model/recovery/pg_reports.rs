@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use pflex_erasure::Scheme;
 use pflex_proto::ids::{ClusterGeneration, DeviceId, Epoch, Member, PgId, VolatilityId};
 
 /// A PG configuration from the backup, or the last one that a device knew.
@@ -22,6 +23,10 @@ pub struct KnownConfig {
     /// The reporting device was the primary and may have served IO in this configuration. Informational only: recovery
     /// relies on devices persisting a configuration before they act on it.
     pub served: bool,
+    /// The scheme of a coded PG, whose `replicas` are its holders by position.
+    pub erasure: Option<Scheme>,
+    /// The source of a move in a coded PG. The last of `replicas` has its position.
+    pub leaving: Option<DeviceId>,
 }
 
 impl KnownConfig {

@@ -88,7 +88,7 @@ fn a_stale_replica_is_promoted_only_after_a_freeze_and_the_loss_is_reported() {
             primary_device_id: 0,
             activate: false,
             lost_writes_device_id: 0,
-            unheard_device_id: 0,
+            ..Default::default()
         },
     );
     assert!(accepted.accepted, "{}", accepted.why);

@@ -27,7 +27,7 @@ fn proposal(index: u32, epoch: u64, in_sync: &[(u32, u64)], primary: u32) -> pro
         primary_device_id: primary,
         activate: false,
         lost_writes_device_id: 0,
-        unheard_device_id: 0,
+        ..Default::default()
     }
 }
 

@@ -51,7 +51,7 @@ fn a_restarted_replica_resyncs_while_another_has_the_unflushed_writes() {
         primary_device_id: 0,
         activate: false,
         lost_writes_device_id: 0,
-        unheard_device_id: 0,
+        ..Default::default()
     };
     assert!(world.propose(2, 2, joins).accepted);
     assert_eq!(present(&world, pg), (vec![(2, 1), (1, 2)], Some(2), 1), "a join keeps the volatility id");

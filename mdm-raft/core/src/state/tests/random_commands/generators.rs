@@ -84,7 +84,7 @@ fn random_proposal(rng: &mut ChaCha8Rng, world: &World) -> Option<Body> {
             primary_device_id: 0,
             activate: false,
             lost_writes_device_id: older.map_or(0, |member| member.device.get()),
-            unheard_device_id: 0,
+            ..Default::default()
         }],
     }))
 }

@@ -61,7 +61,7 @@ pub(crate) fn complete_resync(world: &mut World, id: PgId) {
         primary_device_id: 0,
         activate: false,
         lost_writes_device_id: 0,
-        unheard_device_id: 0,
+        ..Default::default()
     };
     let result = world.propose(primary.sds.get() as u8, process.as_bytes()[0], proposal);
     assert!(result.accepted, "{}", result.why);

@@ -183,7 +183,7 @@ fn a_move_does_not_complete_while_another_replica_is_missing() {
         primary_device_id: 4,
         activate: false,
         lost_writes_device_id: 0,
-        unheard_device_id: 0,
+        ..Default::default()
     };
     let result = world.propose(1, 1, proposal);
     assert!(result.accepted, "{}", result.why);

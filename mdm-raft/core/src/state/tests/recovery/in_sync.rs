@@ -199,6 +199,8 @@ fn config(epoch: u64, in_sync: &[Member]) -> KnownConfig {
         replicas: in_sync.iter().map(|member| member.device).collect(),
         volatility: VolatilityId(1),
         served: false,
+        erasure: None,
+        leaving: None,
     }
 }
 

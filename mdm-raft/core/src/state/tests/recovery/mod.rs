@@ -12,6 +12,7 @@ use crate::{
     command::{Answer, Body, ErrorCode, proto},
     state::{
         PgState, RestoredState, State, StoredRow,
+        erasure::scheme_message,
         model::{Cluster, Pg, VolumeData},
         rows::config::ConfigRow,
     },
@@ -82,7 +83,7 @@ pub(super) fn report(world: &World, known: &State, n: u8, process: u8, incarnati
     })
 }
 
-fn pg_report(pg: &Pg) -> proto::GroupReport {
+pub(super) fn pg_report(pg: &Pg) -> proto::GroupReport {
     proto::GroupReport {
         pool_id: pg.id.pool.get(),
         index: pg.id.index.get(),
@@ -93,6 +94,8 @@ fn pg_report(pg: &Pg) -> proto::GroupReport {
         replica_device_ids: pg.replicas.iter().map(|device| device.get()).collect(),
         volatility: pg.config.volatility.get(),
         served: false,
+        erasure: pg.scheme().map(scheme_message),
+        leaving_device_id: pg.scheme().and(pg.leaving).map_or(0, DeviceId::get),
     }
 }
 

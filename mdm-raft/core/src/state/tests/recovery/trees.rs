@@ -28,7 +28,7 @@ use crate::{
 };
 
 /// Returns the volume trees as a device would have persisted them from the map.
-fn persisted_trees(state: &State) -> Vec<Vec<u8>> {
+pub(crate) fn persisted_trees(state: &State) -> Vec<Vec<u8>> {
     let volume = |row: &crate::state::model::Volume| pb::Volume {
         id: row.id.get(),
         name: row.name.clone(),

@@ -43,7 +43,7 @@ fn start_with(n: u8, process: u8, device: proto::OpenedDevice) -> Body {
 }
 
 #[track_caller]
-fn ask(world: &mut World, n: u8, process: u8) -> (bool, String) {
+pub(crate) fn ask(world: &mut World, n: u8, process: u8) -> (bool, String) {
     match world.ok(refuse(n, process)) {
         Answer::DeviceRefused(answer) => (answer.empty, answer.why_not),
         other => panic!("{other:?}"),

@@ -153,6 +153,7 @@ impl Api {
                 | Body::RunTick(_)
                 | Body::Backup(_)
                 | Body::Replication(_)
+                | Body::CreatePool(proto::CreatePool { erasure: Some(_), .. })
         ) {
             return None;
         }

@@ -12,7 +12,7 @@ use pflex_proto::{
         ClusterGeneration, DeviceId, DomainId, Epoch, FaultSetId, Member, PgId, PgIndex, PoolId, SdcId, SdsId,
         VolatilityId,
     },
-    pg_config::PgConfig,
+    pg_config::{PgConfig, position_in},
 };
 
 use super::{Adoption, claim_name};
@@ -23,11 +23,13 @@ use crate::state::{
         recovery::{in_sync_devices_first, invalidate_incarnation},
         validate,
     },
+    erasure::scheme_of,
     limits::{MAX_COPIES, MAX_PGS_PER_POOL},
     model::{
-        Component, Device, Domain, FailureHistory, FaultSet, Kind, KnownConfig, Pg, PgReports, Pool, Registration, Sdc,
-        Sds, ServingSet, WritePolicy,
+        Coding, Component, Device, Domain, FailureHistory, FaultSet, Kind, KnownConfig, Pg, PgReports, Pool,
+        Registration, Sdc, Sds, ServingSet, WritePolicy,
     },
+    rebuild::moves::ReplicaAssignment,
 };
 
 impl State {
@@ -61,11 +63,17 @@ impl State {
                 return Err(format!("pool {id} has {} copies and {} placement groups", pool.copies, pool.pg_count));
             }
             let before = self.pools.get(id);
+            let erasure = scheme_of(pool.erasure).map_err(|why| format!("pool {id} has an {why}"))?;
+            if before.is_some_and(|it| it.erasure.is_some() && it.erasure != erasure) {
+                return Err(format!("it lacks the erasure scheme of pool {id}"));
+            }
             let row = Pool {
                 id,
                 domain: pool.domain,
                 name: claim_name(&mut taken, checked_name(&pool.name)?, id.get()),
                 copies: pool.copies,
+                erasure,
+                compression: pool.compression,
                 min_in_sync: pool.min_in_sync.min(pool.copies),
                 // Never lower the PG count: a device may have reported a PG split that is newer than this catalog.
                 pg_count: before.map_or(0, |it| it.pg_count).max(pool.pg_count),
@@ -81,7 +89,7 @@ impl State {
                 rebuild: pool.rebuild,
                 scrub: before.and_then(|it| it.scrub),
             };
-            if row.min_in_sync > 1 {
+            if row.min_in_sync > 1 || row.erasure.is_some() {
                 self.record_version_of_catalog();
             }
             self.pools.put(row);
@@ -233,11 +241,22 @@ impl State {
                 // After a PG split, what devices reported about the parent PG applies to both children.
                 let reported = self.pg_reports.get(id(index.checked_rem(placed).unwrap_or(index)));
                 let by = reported.map(|row| row.by.clone()).unwrap_or_default();
-                let PgConfig { epoch, primary, in_sync, replicas, volatility, .. } = config.clone();
+                let PgConfig { epoch, primary, in_sync, replicas, volatility, coding, .. } = config.clone();
+                let erasure = self.pools.get(PoolId(pool.id)).and_then(|pool| pool.erasure);
                 if self.colocated_among(replicas.iter().copied().take(pool.copies as usize)).is_some() {
                     self.record_version_of_catalog();
                 }
-                let base = KnownConfig { generation, epoch, primary, in_sync, replicas, volatility, served: false };
+                let base = KnownConfig {
+                    generation,
+                    epoch,
+                    primary,
+                    in_sync,
+                    replicas,
+                    volatility,
+                    served: false,
+                    erasure,
+                    leaving: coding.and_then(|coding| coding.leaving),
+                };
                 self.pgs.put(self.pg_without_primary(context, id(index), &base, pool.copies as usize));
                 self.pg_reports.put(PgReports { pg: id(index), base: Some(base), by });
             }
@@ -246,13 +265,20 @@ impl State {
     }
 
     /// Builds a placement group without a primary, with an epoch above all those used before the restore from backup. A
-    /// replica move that was in progress is dropped.
+    /// replica move that was in progress is dropped, except in a coded pool.
     fn pg_without_primary(&self, context: Context, id: PgId, known: &KnownConfig, copies: usize) -> Pg {
-        let devices = in_sync_devices_first(&known.in_sync, &known.replicas);
-        let mut replicas = self.replicas_to_keep(id.pool, &known.replicas, copies, devices);
-        replicas.truncate(copies);
+        let ReplicaAssignment { replicas, leaving } = match known.erasure {
+            Some(scheme) => self.holders_as_reported(id.pool, scheme, Some(known), &[]),
+            None => {
+                let devices = in_sync_devices_first(&known.in_sync, &known.replicas);
+                let mut replicas = self.replicas_to_keep(id.pool, &known.replicas, copies, devices);
+                replicas.truncate(copies);
+                replicas.into()
+            }
+        };
         let member = |member: &Member| {
-            let present = self.current_member(member.device).filter(|_| replicas.contains(&member.device))?;
+            position_in(&replicas, leaving, member.device).filter(|position| *position < copies)?;
+            let present = self.current_member(member.device)?;
             Some(Member { incarnation: member.incarnation.min(present.incarnation), ..present })
         };
         let mut in_sync: Vec<Member> = known.in_sync.iter().filter_map(member).collect();
@@ -270,7 +296,8 @@ impl State {
             volatility: VolatilityId(known.volatility.get().saturating_add(Self::RESTORE_SKIP)).max(before.1),
         };
         let (fallbacks, lost_unflushed) = (Vec::new(), BTreeSet::new());
-        Pg { id, replicas, config, since: context.revision, forced: false, leaving: None, fallbacks, lost_unflushed }
+        let (since, coding) = (context.revision, known.erasure.map(Coding::unaudited));
+        Pg { id, replicas, config, since, forced: false, leaving, fallbacks, lost_unflushed, coding }
     }
 
     fn adopt_clients(&mut self, adoption: &Adoption<'_>) -> Result<(), String> {

@@ -1,0 +1,86 @@
+//! Erasure-coded pools (`docs/dev/erasure-design.md`): their sizes here, and the holders of their PGs in `holders`.
+//! The MDM knows no stripes.
+
+pub(super) mod bugs;
+mod holders;
+
+use pflex_erasure::{Scheme, UnknownScheme};
+use pflex_proto::pb;
+
+use super::{
+    State,
+    limits::{MAX_PGS_PER_CODED_POOL, MAX_PGS_PER_POOL},
+    model::Pool,
+};
+
+pub(crate) fn scheme_message(scheme: Scheme) -> pb::ErasureScheme {
+    pb::ErasureScheme { data_shards: scheme.data_shards() as u32, parity_shards: scheme.parity_shards() as u32 }
+}
+
+pub(super) fn scheme_of(message: Option<pb::ErasureScheme>) -> Result<Option<Scheme>, UnknownScheme> {
+    message.map(|it| Scheme::new(it.data_shards as usize, it.parity_shards as usize)).transpose()
+}
+
+/// Returns the number of replicas, which survive as many failures as the stripes.
+pub(super) const fn copies_of(scheme: Scheme) -> u32 {
+    scheme.parity_shards() as u32 + 1
+}
+
+/// Returns the minimum of in-sync replicas that a coded pool starts with (safety rule S29).
+pub(super) const fn first_min_in_sync(scheme: Scheme) -> u32 {
+    scheme.parity_shards() as u32
+}
+
+impl Pool {
+    /// Returns the number of devices of each PG, and so of the fault domains that the pool needs.
+    pub fn width(&self) -> usize {
+        self.erasure.map_or(self.copies as usize, Scheme::total_shards)
+    }
+
+    /// Returns how many bytes of data a PG stores for each byte on one of its devices: k, or 1 if it is replicated.
+    pub fn data_shards(&self) -> u64 {
+        self.erasure.map_or(1, |scheme| scheme.data_shards() as u64)
+    }
+
+    /// Returns how much data fits into `raw` bytes of devices, once it is sealed.
+    pub fn data_bytes(&self, raw: u64) -> u64 {
+        raw / self.width() as u64 * self.data_shards()
+    }
+
+    /// Returns the bytes of devices that `data` takes, once it is sealed.
+    pub fn raw_bytes(&self, data: u64) -> u64 {
+        (data / self.data_shards()).saturating_mul(self.width() as u64)
+    }
+
+    /// Returns how many holders of a coded PG must be complete and in service for its primary to seal (E9).
+    pub fn holders_to_seal(&self) -> usize {
+        self.data_shards() as usize + self.min_in_sync as usize - 1
+    }
+
+    /// Returns the most PGs that the pool can be split into.
+    pub const fn max_pg_count(&self) -> u32 {
+        if self.erasure.is_some() { MAX_PGS_PER_CODED_POOL } else { MAX_PGS_PER_POOL }
+    }
+
+    /// Names what each PG keeps in distinct fault domains: "3 copies" or "4+2 shards".
+    pub fn describe_redundancy(&self) -> String {
+        self.erasure.map_or_else(|| format!("{} copies", self.copies), |scheme| format!("{scheme} shards"))
+    }
+
+    /// Says why PGs of the pool are unavailable.
+    pub(crate) fn describe_unavailability(&self) -> String {
+        match self.erasure {
+            None => "no in-sync replica is in service".to_owned(),
+            Some(scheme) => {
+                format!("no in-sync replica is in service, or fewer than {} holders of shards", scheme.data_shards())
+            }
+        }
+    }
+}
+
+impl State {
+    /// Returns the erasure-coded pools.
+    pub fn coded_pools(&self) -> impl Iterator<Item = &Pool> {
+        self.pools.values().filter(|pool| pool.erasure.is_some())
+    }
+}
