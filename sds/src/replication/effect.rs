@@ -9,6 +9,7 @@ use std::sync::Arc;
 use pflex_proto::ids::{ChunkId, Epoch, PgId, Sequence, Version};
 use pflex_proto::layer_tree::{Tree, View};
 
+use super::erasure::CodedEffect;
 use super::message::Message;
 use super::types::{
     ChunkDelta, ChunkRange, EffectTicket, Extent, LiveLayer, OperationEntry, OperationSnapshot, OrderedWrite, Outcome,
@@ -140,8 +141,8 @@ pub enum Effect<D> {
         /// The snapshot layer tree that says which layers count as merged; `None` if there is only layer 0.
         tree: Option<Arc<Tree>>,
     },
-    /// Read the chunk's version and those blocks whose checksums differ from these, a mebibyte of them at most;
-    /// answered by `DeltaRead`. A driver that limits resync memory delays these.
+    /// Read the chunk's version and those blocks whose checksums or stripes (E5) differ from these, a mebibyte of data
+    /// at most; answered by `DeltaRead`. A driver that limits resync memory delays these.
     ReadDelta {
         /// The reconciliation, resync, repair or scrub attempt that this belongs to; older attempts are ignored.
         round: Round,
@@ -275,4 +276,6 @@ pub enum Effect<D> {
     },
     /// Request read leases from the other replicas for the new epoch now, instead of at the next periodic renewal.
     RenewLeases,
+    /// An action that only coded PGs have. Boxed, so that it does not enlarge the others.
+    Coded(Box<CodedEffect<D>>),
 }

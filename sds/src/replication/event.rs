@@ -6,6 +6,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use pflex_proto::frame::TraceBytes;
 use pflex_proto::ids::{ChunkId, Epoch, Member, OperationId, Version, VolatilityId};
 
+use super::erasure::CodedEvent;
 use super::message::Message;
 use super::types::{
     ChunkDelta, ClientKey, CoreConfig, EffectTicket, Extent, Head, LayerBlock, LiveLayer, RequestId, ReservationId,
@@ -79,7 +80,8 @@ pub struct ClientRead {
 #[derive(Clone, Debug)]
 pub enum Event<D> {
     /// The PG's configuration from the MDM, and the running out-of-sync replicas that may be resynced (joiners).
-    /// Repeated with the same epoch, in order, when only the joiners change. Older epochs are ignored.
+    /// Repeated with the same epoch, in order, when only the joiners or the holders in service change.
+    /// Older epochs are ignored.
     Config {
         /// The PG's epoch, primary and in-sync set.
         config: CoreConfig,
@@ -251,6 +253,8 @@ pub enum Event<D> {
     /// Lets the primary resync one more chunk, in response to [`super::ResyncDemand::wants_permit`]. Ignored if there
     /// is no resync.
     SyncPermit,
+    /// An input that only coded PGs have. Boxed, so that it does not enlarge the others.
+    Coded(Box<CodedEvent<D>>),
     /// The timer tick that drives a replica's timeouts and retries; sent at least every `limits::TICK`.
     Tick {
         /// A random value, supplied with each timer tick, with which the replica jitters its retry delays.

@@ -9,6 +9,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use pflex_erasure::{BlockBitmap, StripeId};
 use pflex_proto::data::BLOCK_WORDS;
 use pflex_proto::ids::{ChunkId, LayerId, VtreeId};
 use pflex_proto::layer_tree::{LayerResolution, Tree, View};
@@ -16,6 +17,7 @@ use pflex_proto::sizes_and_chunk_to_pg::BLOCKS_PER_CHUNK;
 
 use super::{
     capacity::blocks::ReservationId,
+    erasure::CodedBlocks,
     primary::window::WriteWindow,
     state::ReplicaState,
     types::{Extent, OrderedWrite, WriteKind},
@@ -48,7 +50,7 @@ impl Head {
     }
 }
 
-/// What consecutive blocks hold in one snapshot layer: data, zeros or nothing.
+/// What consecutive blocks hold in one snapshot layer: data, zeros, nothing, or references to a stripe.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum RunContent<D> {
     /// The snapshot layer stores these bytes for the run of blocks.
@@ -57,14 +59,16 @@ pub enum RunContent<D> {
     Zeros,
     /// The blocks are absent from this layer, so lower layers show through.
     Absent,
+    /// These blocks are in a stripe. The run is their span, whose other blocks it does not change.
+    Coded(Arc<CodedBlocks>),
 }
 
 impl<D> RunContent<D> {
-    /// Returns the bytes of a run of blocks, unless the blocks are zeros or absent from their snapshot layer.
+    /// Returns the bytes of a run of blocks, unless the blocks are zeros, absent from their snapshot layer, or coded.
     pub const fn data(&self) -> Option<&D> {
         match self {
             Self::Data(data) => Some(data),
-            Self::Zeros | Self::Absent => None,
+            Self::Zeros | Self::Absent | Self::Coded(_) => None,
         }
     }
 }
@@ -106,6 +110,8 @@ pub struct LayerSums {
     pub zeroed: [u64; BLOCK_WORDS],
     /// The CRC32C of each block that has data in this snapshot layer of the chunk.
     pub sums: Vec<u32>,
+    /// Which of the `written` blocks are in which stripe, by ascending id. Equal replicas agree on this too (E5).
+    pub stripes: Vec<(StripeId, BlockBitmap)>,
 }
 
 /// The block checksums by which replicas compare a chunk and all its snapshot layers.
@@ -184,10 +190,10 @@ impl<D: Clone> ReplicaState<D> {
         self.trees.get(&stack.vtree).cloned()
     }
 
-    /// Returns the view for a zeroing write, so that zero markers are stored only over data. Returns `None` for data
+    /// Returns the view for a zeroing write, so that zero markers are stored only over data. Returns `None` for other
     /// writes, for layer 0, and if the layer is not live in the local tree; markers are then always stored.
     pub(super) fn view_for_zeroing(&self, write: &OrderedWrite<D>) -> Option<Arc<View>> {
-        if write.layer == LayerId(0) || matches!(write.kind, WriteKind::Data(_)) {
+        if write.layer == LayerId(0) || !matches!(write.kind, WriteKind::Zeroes) {
             return None;
         }
         let tree = self.trees.get(&write.chunk.vtree)?;

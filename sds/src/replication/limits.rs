@@ -103,3 +103,52 @@ pub const LEASE_RENEWAL: Duration = Duration::from_millis(500);
 /// Read lease renewal interval for replicas that do not reply. It is longer because each request that a replica
 /// receives extends the next primary's wait for old leases, even if the grant is lost.
 pub const LEASE_UNANSWERED: Duration = Duration::from_secs(1);
+
+/// Maximum layers that one PG seals at once: as many as its device may. Each holds up to 3 MiB.
+pub const MAX_SEALS: usize = 8;
+
+/// Maximum writes of whole chunks per PG that wait for their shards. More are replicated. Consecutive chunks belong to
+/// different PGs, so one has few.
+pub const MAX_WHOLE_CHUNKS: usize = 16;
+
+/// A seal that is not ordered by then ends. It delays only merges (E4).
+pub const SEAL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A whole chunk that is not ordered by then is replicated. Its client waits meanwhile.
+pub const WHOLE_CHUNK_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A request to a holder counts as refused after this long. Above `SEAL_TIMEOUT`, so that a seal sees who is late.
+pub const HOLDER_TIMEOUT: Duration = Duration::from_secs(6);
+
+/// A read decodes around a holder that has not answered for this long, which is far above a busy disk's latency.
+pub const SLOW_HOLDER: Duration = Duration::from_millis(100);
+
+/// How long later reads avoid such a holder.
+pub const SLOW_HOLDER_AVOIDED: Duration = Duration::from_secs(1);
+
+/// How long a holder has to reconnect before a seal has it marked incomplete, which costs an epoch and an audit (E9).
+pub const HOLDER_GRACE: Duration = Duration::from_secs(1);
+
+/// The delay before a deletion or a list is requested again from a holder that refused it: time for its map to arrive.
+pub const HOLDER_RETRY: Duration = Duration::from_millis(250);
+
+/// How often an audit repeats a page for such a holder before it goes on without it.
+pub const AUDIT_PAGE_RETRIES: u32 = 4;
+
+/// Maximum shard stacks in a page of a holder's list. Each is a row to read.
+pub const AUDIT_PAGE_STACKS: usize = 64;
+
+/// Maximum shards in such a page: at up to 180 bytes each, they fit a frame.
+pub const AUDIT_PAGE_SHARDS: usize = 16 << 10;
+
+/// Maximum stripes per PG in each stage of deletion, and for each holder. An audit finds the others.
+pub const MAX_DELETIONS: usize = 1024;
+
+/// Maximum stripes in one request to delete shards. Each may be a row to read.
+pub const DELETION_BATCH: usize = 64;
+
+/// Maximum shards per PG that reads found bad and that wait for their rebuild. Later reads find the others again.
+pub const MAX_SUSPECT_SHARDS: usize = 64;
+
+/// A scrub encodes one in this many stripes again. That reads k shards across the network, and finds a faulty codec.
+pub const PARITY_SAMPLE: u64 = 64;

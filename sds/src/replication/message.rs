@@ -8,6 +8,7 @@ use std::sync::Arc;
 use pflex_proto::ids::{ChunkId, Epoch, Member, PgId, Sequence, Version};
 use pflex_proto::layer_tree::Tree;
 
+use super::erasure::ShardMessage;
 use super::types::{
     ChunkDelta, ChunkEntry, ChunkRange, Extent, ListCursor, LiveLayer, OperationEntry, OperationSnapshot, OrderedWrite,
     ReservationId, Round, Space, Sums, VerifiedChunk,
@@ -336,4 +337,6 @@ pub enum Body<D> {
     },
     /// From a former primary to the current one: the sender has stepped down and returns its leases (safety rule S6).
     ReturnLeases,
+    /// Between the primary of a coded PG and a holder, which need not have a replica.
+    Shard(Box<ShardMessage<D>>),
 }

@@ -6,7 +6,7 @@
 //! caller, called the driver, owns sockets, timers and the store. `testing::sim` runs whole clusters from a seed.
 //!
 //! Reading order: [`types`], [`event`], [`effect`], [`message`], then [`replica`] and the roles it
-//! dispatches to. `invariants` asserts what holds after every event.
+//! dispatches to. `invariants` asserts what holds after every event. [`erasure`] has what coded pools add.
 //!
 //! **Invariant:** this module uses no socket, file, clock or randomness.
 //!
@@ -32,6 +32,7 @@ mod backoff;
 pub mod capacity;
 mod damage;
 pub mod effect;
+pub mod erasure;
 pub mod event;
 mod invariants;
 pub mod layers;

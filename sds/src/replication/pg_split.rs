@@ -31,6 +31,7 @@ impl<D: Clone> Pg<D> {
             Primary::abandon(window, &self.base, cx);
         }
         self.base.clear_gates();
+        self.drive_coder(cx);
     }
 
     /// Returns the state machine of PG `into`, which takes the chunks for which `is_moved` is true. All of this PG's
@@ -72,8 +73,9 @@ impl<D: Clone> Pg<D> {
             may_hold_grant: false,
             max_divergence: base.max_divergence,
             resync_backlog: base.resync_backlog,
+            chunk_blocks: base.chunk_blocks,
         };
-        Self { base: child, role: Role::Outside, early: None }
+        Self { base: child, role: Role::Outside, early: None, coder: None }
     }
 
     /// Takes over the message that a placeholder replica of this PG buffered: peers that split sooner may write to the

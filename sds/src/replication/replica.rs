@@ -5,10 +5,12 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use pflex_proto::ids::{ChunkId, Epoch, Member, PgId, Version};
+use pflex_proto::sizes_and_chunk_to_pg::BLOCKS_PER_CHUNK;
 
 use super::{
     capacity::blocks::ReservedBlocks,
     effect::Effect,
+    erasure::{Coder, Scope},
     event::Event,
     layers::MAX_DIVERGENCE,
     leases::{Leases, failover_wait::LeaseWaits},
@@ -44,6 +46,8 @@ pub struct Pg<D> {
     pub(super) role: Role<D>,
     /// The latest `Collect`, `JoinStart` or `ReturnLeases` from a future epoch; handled when its configuration arrives.
     pub(super) early: Option<Message<D>>,
+    /// Only while this is the primary of a coded PG.
+    pub(super) coder: Option<Box<Coder<D>>>,
 }
 
 #[derive(Debug)]
@@ -96,8 +100,9 @@ impl<D: Clone> Pg<D> {
             may_hold_grant: false,
             max_divergence: MAX_DIVERGENCE,
             resync_backlog: RESYNC_BACKLOG,
+            chunk_blocks: BLOCKS_PER_CHUNK,
         };
-        Self { base, role: Role::Outside, early: None }
+        Self { base, role: Role::Outside, early: None, coder: None }
     }
 
     /// Returns the epoch to list for this PG in lease grants; `None` if no lease may be granted (S2).
@@ -188,9 +193,10 @@ impl<D: Clone> Pg<D> {
             (Event::Config { config, joiners }, _) => self.on_config(cx, config, joiners),
             (Event::Message(message), _) => self.on_message(cx, message),
             (Event::Trees(trees), _) => base.trees = trees,
-            (Event::Write(write), Role::Primary(primary)) if write.epoch == base.epoch() => {
-                primary.on_write(base, cx, write);
-            }
+            (Event::Write(write), Role::Primary(primary)) if write.epoch == base.epoch() => match &mut self.coder {
+                None => primary.on_write(base, cx, write),
+                Some(coder) => coder.on_write(&mut Scope { primary, base, cx }, write),
+            },
             (Event::Read(read), Role::Primary(primary)) if read.epoch == base.epoch() => {
                 primary.on_read(base, cx, read);
             }
@@ -200,7 +206,13 @@ impl<D: Clone> Pg<D> {
             (Event::Flush(flush), _) => self.refuse_request(cx, flush.request, flush.epoch),
             (Event::Write(write), _) => self.refuse_request(cx, write.request, write.epoch),
             (Event::Read(read), _) => self.refuse_request(cx, read.request, read.epoch),
-            (Event::Cancel { request }, Role::Primary(primary)) => primary.on_cancel(cx, request),
+            (Event::Cancel { request }, Role::Primary(primary)) => {
+                primary.on_cancel(cx, request);
+                if let Some(coder) = &mut self.coder {
+                    coder.on_cancel(&mut Scope { primary, base, cx }, request);
+                }
+            }
+            (Event::Coded(event), _) => self.on_coded(cx, *event),
             (Event::Merged { request, merged }, Role::Primary(primary)) => {
                 primary.on_merged(base, cx, request, merged);
             }
@@ -313,12 +325,14 @@ impl<D: Clone> Pg<D> {
                     Role::Secondary(secondary) => secondary.reconnected(base, cx),
                     Role::Joiner(_) | Role::Outside | Role::NoPrimary => {}
                 }
+                self.sweep_coder();
             }
             (Event::PeerDisconnected(member), role) => {
                 base.connected.retain(|connected| *connected != member);
                 if let Role::Primary(primary) = role {
                     primary.on_disconnected(base, cx, member);
                 }
+                self.sweep_coder();
             }
             (Event::ProposalRejected { expected_epoch }, Role::Primary(primary)) => {
                 if expected_epoch == base.epoch() {
@@ -338,6 +352,7 @@ impl<D: Clone> Pg<D> {
             (Event::Tick { jitter }, Role::Primary(primary)) => {
                 base.jitter = jitter;
                 primary.on_tick(base, cx);
+                self.sweep_coder();
             }
             // The primary ignores this while another proposal is pending, and an idle PG has no message to answer.
             (Event::Tick { .. }, Role::Secondary(secondary)) if base.leaving => {
@@ -364,6 +379,7 @@ impl<D: Clone> Pg<D> {
             ) => {}
         }
         self.leave_if_damaged(cx);
+        self.drive_coder(cx);
         self.assert_invariants();
     }
 
@@ -379,12 +395,13 @@ impl<D: Clone> Pg<D> {
     }
 
     fn on_config(&mut self, cx: &mut Cx<'_, D>, config: CoreConfig, joiners: Vec<Member>) {
+        self.sweep_coder();
         let base = &mut self.base;
         if config.epoch < base.epoch() {
             return;
         }
         if let Some(known) = base.config.as_mut().filter(|known| known.epoch == config.epoch) {
-            known.min_in_sync = config.min_in_sync;
+            (known.min_in_sync, known.coding) = (config.min_in_sync, config.coding);
             if let Role::Primary(primary) = &mut self.role {
                 primary.on_joiners(base, cx, joiners);
             }
@@ -420,6 +437,9 @@ impl<D: Clone> Pg<D> {
         let base = &mut self.base;
         if message.pg != base.id {
             return;
+        }
+        if let Body::Shard(body) = message.body {
+            return self.on_shard_message(cx, (message.from, message.to, message.epoch), *body);
         }
         let refused = matches!(message.body, Body::Refused);
         if message.epoch > base.epoch() {

@@ -198,6 +198,7 @@ impl Secondary {
             | Body::FetchBlocks { .. }
             | Body::Blocks { .. }
             | Body::ReturnLeases
+            | Body::Shard(_)
             | Body::Refused => {}
         }
     }

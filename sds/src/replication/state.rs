@@ -7,6 +7,7 @@ use pflex_proto::ids::{ChunkId, Epoch, Member, PgId, Sequence, Version, Volatili
 use super::{
     capacity::blocks::ReservedBlocks,
     effect::Effect,
+    erasure::Coding,
     leases::{Leases, failover_wait::LeaseWaits},
     message::{Body, Message},
     operations::OperationTable,
@@ -97,6 +98,8 @@ pub(super) struct ReplicaState<D> {
     pub(super) max_divergence: u32,
     /// `limits::RESYNC_BACKLOG`, or less in tests.
     pub(super) resync_backlog: usize,
+    /// The blocks of a write that is coded at once: those of a chunk, which has fewer in the simulator.
+    pub(super) chunk_blocks: u32,
 }
 
 impl<D: Clone> ReplicaState<D> {
@@ -114,6 +117,10 @@ impl<D: Clone> ReplicaState<D> {
     /// Returns whether writes are acknowledged once they are in memory on every in-sync replica (safety rule S14).
     pub(super) fn is_writeback(&self) -> bool {
         self.config.as_ref().is_some_and(|config| config.writeback)
+    }
+
+    pub(super) fn coding(&self) -> Option<&Coding> {
+        self.config.as_ref()?.coding.as_deref()
     }
 
     /// Returns whether `a` and `b` are the same incarnation of the same device (safety rule S2).

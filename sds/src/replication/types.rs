@@ -9,6 +9,7 @@ use pflex_proto::ids::{
 use pflex_proto::layer_tree::Tree;
 use pflex_proto::sizes_and_chunk_to_pg::{BLOCK_SIZE, CHUNK_SIZE};
 
+use super::erasure::{CodedBlocks, Coding};
 pub use super::{
     capacity::{blocks::ReservationId, grants::Space},
     layers::{Head, LayerBlock, LayerSums, LiveLayer, RunContent, Sums, Trees},
@@ -69,6 +70,8 @@ pub struct CoreConfig {
     pub forced: bool,
     /// The primary must not serve until the MDM has committed its activation (safety rule S11).
     pub needs_activation: bool,
+    /// The scheme and the holders, in a coded pool.
+    pub coding: Option<Arc<Coding>>,
 }
 
 impl CoreConfig {
@@ -134,13 +137,16 @@ impl Extent {
     }
 }
 
-/// What a client write stores: data or zeros.
+/// What a write stores: data, zeros, or references to a stripe.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum WriteKind<D> {
     /// The write stores these bytes, with their checksums.
     Data(D),
     /// Zeros: TRIM and WRITE_ZEROES are ordered writes too (safety rule S13).
     Zeroes,
+    /// These blocks are in a stripe from now on. The extent is their span, whose other blocks do not change. Only the
+    /// primary makes such a write.
+    Coded(Arc<CodedBlocks>),
 }
 
 /// A write that has a sequence number. Every replica applies, journals and records it in one step.
@@ -154,7 +160,7 @@ pub struct OrderedWrite<D> {
     pub layer: LayerId,
     /// The byte range within the chunk that this replicated write covers.
     pub extent: Extent,
-    /// Whether this replicated write stores data or zeros.
+    /// What this replicated write stores.
     pub kind: WriteKind<D>,
     /// The space reservation that every replica holds for this write (layer rule L14), or [`ReservationId::GRANT`].
     pub reservation: Option<ReservationId>,
@@ -311,6 +317,10 @@ pub enum ProposalReason {
     /// This replica restarted without committed writes (safety rule S26). It is removed even if it is the last one, and
     /// is not made primary again.
     LostWrites(Member),
+    /// This incarnation of a holder has passed an audit, and is complete; the in-sync set stays the same (E2).
+    HolderComplete(Member),
+    /// This holder lacks a shard, or seals must skip it, so it is incomplete; the in-sync set stays the same (E9).
+    HolderIncomplete(DeviceId),
 }
 
 /// Why a request was not executed. The client may retry under the same operation id, except after `OldOperation` and
@@ -378,7 +388,7 @@ pub enum PgRejection {
     /// The client's request fails because no in-sync replica can read the data.
     #[error("the data is unreadable on every in-sync replica")]
     Unreadable,
-    /// The local read failed, but another in-sync replica may have the data (see `scrub::repair`).
+    /// The local read failed, but another in-sync replica may have the data (see `scrub::repair`), or a holder (E11).
     #[error("the data is unreadable on the primary; another replica may still have it")]
     Unrepaired,
     /// A FLUSH named an old volatility id: unflushed writes acknowledged under that id may be lost (safety rule S14).

@@ -376,6 +376,7 @@ mod stuck_tests {
             writeback: false,
             forced: false,
             needs_activation: false,
+            coding: None,
         };
         worker.pgs.push(pg, Event::Config { config: config(&[]), joiners: Vec::new() });
         worker.run_cores();

@@ -179,7 +179,9 @@ fn deliver_decision(server: &Server, device: DeviceId, proposal: &Proposal, resu
             }
             // Do not announce the new epoch early: the resynced replica must answer in it, and learns of it only from
             // the cluster map. Until then the old epoch continues.
-            ProposalReason::JoinerSynced(_) => {}
+            ProposalReason::JoinerSynced(_)
+            | ProposalReason::HolderComplete(_)
+            | ProposalReason::HolderIncomplete(_) => {}
             ProposalReason::SecondaryTimedOut(_)
             | ProposalReason::SecondaryCannotApply(_)
             | ProposalReason::PrimaryCannotApply(_)
@@ -235,8 +237,12 @@ fn to_proto(device: DeviceId, proposal: &Proposal) -> PgProposal {
         ProposalReason::SecondaryCannotApply(_)
         | ProposalReason::JoinerSynced(_)
         | ProposalReason::PrimaryCannotApply(_)
+        | ProposalReason::HolderComplete(_)
+        | ProposalReason::HolderIncomplete(_)
         | ProposalReason::Activation => (primary, 0, 0),
     };
+    let complete = if let ProposalReason::HolderComplete(holder) = proposal.reason { Some(holder) } else { None };
+    let incomplete = if let ProposalReason::HolderIncomplete(holder) = proposal.reason { Some(holder) } else { None };
     PgProposal {
         pg: Some(proposal.pg.into()),
         expected_epoch: proposal.expected_epoch.0,
@@ -245,7 +251,7 @@ fn to_proto(device: DeviceId, proposal: &Proposal) -> PgProposal {
         activate: proposal.reason == ProposalReason::Activation,
         lost_writes_device_id: lost_writes,
         unheard_device_id: unreachable,
-        complete_holders: Vec::new(),
-        incomplete_device_ids: Vec::new(),
+        complete_holders: complete.into_iter().map(Into::into).collect(),
+        incomplete_device_ids: incomplete.into_iter().map(|holder| holder.0).collect(),
     }
 }

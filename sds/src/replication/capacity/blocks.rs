@@ -8,7 +8,10 @@
 //! omits it. The primary sends `KeepBlocks` on the tick after a write is abandoned, and after a reconnect, because
 //! messages may have been lost.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    num::NonZeroU64,
+};
 
 use pflex_proto::ids::{Member, Sequence};
 
@@ -25,7 +28,19 @@ use crate::replication::{
 
 /// The id of a block reservation. Increases within one incarnation of the primary's device.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct ReservationId(pub u64);
+pub struct ReservationId(NonZeroU64);
+
+impl ReservationId {
+    /// Returns the id with this number. It is stored plus one, so that an optional id takes one word in every write.
+    pub const fn new(number: u64) -> Self {
+        Self(NonZeroU64::MIN.saturating_add(number))
+    }
+
+    /// Returns the id's number.
+    pub const fn get(self) -> u64 {
+        self.0.get() - 1
+    }
+}
 
 /// The space that this replica, in any role, has reserved for writes to snapshot layers.
 #[derive(Clone, Debug, Default)]
@@ -185,7 +200,7 @@ impl<D: Clone> Primary<D> {
         if self.block_reservations.waiting.len() >= MAX_QUEUED {
             return cx.refuse(write.request, PgRejection::Busy);
         }
-        let (reservation, needed, spare) = (ReservationId(base.next_round().0), blocks(write.extent), write.spare);
+        let (reservation, needed, spare) = (ReservationId::new(base.next_round().0), blocks(write.extent), write.spare);
         let mut missing = vec![base.own];
         base.reserve_blocks(cx, reservation, needed, spare);
         for secondary in &mut self.secondaries {

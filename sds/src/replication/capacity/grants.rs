@@ -57,7 +57,7 @@ impl Space {
 
 impl ReservationId {
     /// Marks a write that draws on the grant. The ids of reservations start at 1.
-    pub const GRANT: Self = Self(0);
+    pub const GRANT: Self = Self::new(0);
 }
 
 impl<D: Clone> ReplicaState<D> {

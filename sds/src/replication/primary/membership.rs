@@ -4,7 +4,7 @@
 //! acknowledgements and leases (safety rule S3), and nothing else is proposed. Rejections cause exponential backoff,
 //! which a map update resets: the cause of a rejection will not change sooner.
 
-use pflex_proto::ids::Member;
+use pflex_proto::ids::{DeviceId, Member};
 
 use crate::replication::{
     backoff::Backoff,
@@ -62,6 +62,22 @@ impl Membership {
 
     pub(crate) fn proposed_joiner(&self) -> Option<Member> {
         if let ProposalReason::JoinerSynced(joiner) = self.pending.as_ref()?.reason { Some(joiner) } else { None }
+    }
+
+    /// Returns the holder that is proposed as complete. Until that is decided, every seal needs it (E2).
+    pub(crate) fn proposed_holder(&self) -> Option<DeviceId> {
+        let ProposalReason::HolderComplete(holder) = self.pending.as_ref()?.reason else { return None };
+        Some(holder.device)
+    }
+
+    /// Proposes that a holder is complete, or incomplete.
+    pub(crate) fn change_holder<D: Clone>(
+        &mut self,
+        base: &ReplicaState<D>,
+        cx: &mut Cx<'_, D>,
+        reason: ProposalReason,
+    ) {
+        self.propose(base, cx, in_sync(base), reason);
     }
 
     pub(crate) fn rejected<D: Clone>(&mut self, base: &ReplicaState<D>, now: Time) {

@@ -13,7 +13,7 @@ use crate::replication::{
 impl<D: Clone> ReplicaState<D> {
     /// Returns the refusal for writes and FLUSHes if too few replicas are in sync. A joiner does not count: it cannot
     /// become primary.
-    pub(super) fn below_min_in_sync(&self) -> Option<PgRejection> {
+    pub(crate) fn below_min_in_sync(&self) -> Option<PgRejection> {
         let config = self.config.as_ref()?;
         let minimum = config.min_in_sync;
         (config.in_sync.len() < minimum as usize).then_some(PgRejection::BelowMinInSync { minimum })

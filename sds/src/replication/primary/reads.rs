@@ -152,6 +152,20 @@ impl<D: Clone> Primary<D> {
         }
     }
 
+    /// Repeats a read whose coded blocks have moved to another stripe.
+    pub(crate) fn read_again(&self, cx: &mut Cx<'_, D>, request: RequestId) {
+        if let Some(PendingRead { chunk, head, extent, .. }) = self.reads.reading.get(&request) {
+            cx.emit(Effect::Read { request, chunk: *chunk, view: head.view.clone(), extent: *extent });
+        }
+    }
+
+    /// Fails a read of coded blocks. The secondaries have only the same references, so there is no repair.
+    pub(crate) fn refuse_read(&mut self, cx: &mut Cx<'_, D>, request: RequestId, refusal: PgRejection) {
+        if self.reads.reading.remove(&request).is_some() {
+            cx.refuse(request, refusal);
+        }
+    }
+
     pub(crate) fn release_reads(&mut self, base: &ReplicaState<D>, cx: &mut Cx<'_, D>) {
         let answered = self.last_acknowledged(base);
         while let Some((request, data)) = self.reads.release(answered) {

@@ -270,6 +270,21 @@ impl<D: Clone> Primary<D> {
         self.readmit(base, cx, waiting.into());
     }
 
+    /// Fails a read-modify-write whose coded edge blocks could not be fetched.
+    pub(crate) fn refuse_merge(
+        &mut self,
+        base: &mut ReplicaState<D>,
+        cx: &mut Cx<'_, D>,
+        request: RequestId,
+        refusal: PgRejection,
+    ) {
+        let Some(chunk) = self.locks.merged(request) else { return };
+        let Some(ChunkLock { waiting, cancelled, .. }) = self.locks.unlock(chunk) else { return };
+        cx.refuse(request, if cancelled { PgRejection::Cancelled } else { refusal });
+        self.lock_for_repair(base, cx, chunk);
+        self.readmit(base, cx, waiting.into());
+    }
+
     /// Unlocks a chunk and readmits the writes that waited for it.
     pub(crate) fn unlock(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, chunk: ChunkId, reserved: bool) {
         let Some(lock) = self.locks.unlock(chunk) else { return };
@@ -300,7 +315,7 @@ impl<D: Clone> Primary<D> {
         let mut emptied = false;
         for mut write in writes {
             match write.kind {
-                WriteKind::Zeroes => emptied = true,
+                WriteKind::Zeroes | WriteKind::Coded(_) => emptied = true,
                 // Blocks that existed when the write arrived may have been freed while it waited, so it must reserve
                 // space (layer rule L14). A reservation that it already holds stays valid.
                 WriteKind::Data(_) if write.head.is_upper_layer() => {

@@ -11,6 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use pflex_proto::ids::{ChunkId, LayerId, Member, Sequence};
+use pflex_proto::layer_tree::LayerResolution;
 
 use crate::replication::{
     effect::Effect,
@@ -18,7 +19,10 @@ use crate::replication::{
     replica::clear_failure,
     secondary::send_list,
     state::{Cx, ReplicaState},
-    types::{ChunkDelta, ChunkRange, EffectTicket, OrderedWrite, ReservationId, Round, RunContent, Sums, VersionPage},
+    types::{
+        ChunkDelta, ChunkRange, EffectTicket, OrderedWrite, ReservationId, Round, RunContent, Sums, VersionPage,
+        WriteKind,
+    },
 };
 
 /// The state of a replica under resync (a joiner) in one epoch.
@@ -152,6 +156,7 @@ impl<D: Clone> Joiner<D> {
             | Body::FetchBlocks { .. }
             | Body::Blocks { .. }
             | Body::ReturnLeases
+            | Body::Shard(_)
             | Body::Refused => {}
         }
     }
@@ -215,7 +220,7 @@ impl<D: Clone> Joiner<D> {
         let round = self.round;
         planted!(AcceptGap => let previous = self.received);
         // A missing write is never skipped (safety rule S4). Nor is it resent during a resync: the primary starts over.
-        if previous != self.received {
+        if previous != self.received || is_outdated_seal(base, &write) {
             return base.send(cx, primary, Body::Gap { round, after: self.received });
         }
         let through = write.version.sequence;
@@ -250,7 +255,7 @@ impl<D: Clone> Joiner<D> {
         if blocks == 0 {
             return self.begin_chunk(base, cx, chunk, delta);
         }
-        let reservation = ReservationId(base.next_round().0);
+        let reservation = ReservationId::new(base.next_round().0);
         self.unreserved.insert(chunk, delta);
         self.block_reservations.insert(chunk, reservation);
         base.reserve_blocks(cx, reservation, blocks, true);
@@ -339,6 +344,16 @@ impl<D: Clone> Joiner<D> {
             base.send_when_durable(cx, primary, Body::ChunkSynced { round: self.round, chunk });
         }
     }
+}
+
+/// Returns whether this is a coded write to a layer that the joiner may have merged. That would leave the blocks where
+/// they were, under the primary's version. E4 rules it out only for a joiner that the primary still waits for.
+fn is_outdated_seal<D>(base: &ReplicaState<D>, write: &OrderedWrite<D>) -> bool {
+    matches!(write.kind, WriteKind::Coded(_))
+        && base
+            .trees
+            .get(&write.chunk.vtree)
+            .is_some_and(|tree| matches!(tree.resolve(write.layer), LayerResolution::Live(live) if live != write.layer))
 }
 
 /// Returns the lower bound for listing chunks; `None`, which lists all, if there is no watermark.

@@ -5,8 +5,9 @@
 //! zero marker on the first replica and nothing on the second, and merges carry both differences into upper layers.
 //!
 //! **Invariant:** zeros in a layer count, in either form, exactly where they hide other data of a lower layer (L10).
-//! Everything else must match layer by layer.
+//! Everything else must match layer by layer, and so must the stripe of each coded block (E5).
 
+use pflex_erasure::{BlockBitmap, StripeId};
 use pflex_proto::data::BLOCK_WORDS;
 use pflex_proto::ids::{ChunkIndex, LayerId};
 use pflex_proto::layer_tree::{LayerResolution, Tree};
@@ -23,11 +24,17 @@ impl Sums {
         match (self, other) {
             _ if self == other => true,
             (Self::Layers(tree, own), Self::Layers(their_tree, theirs)) => {
-                tree == their_tree && normalized(tree, index, own) == normalized(tree, index, theirs)
+                tree == their_tree
+                    && locations(own).eq(locations(theirs))
+                    && normalized(tree, index, own) == normalized(tree, index, theirs)
             }
             (Self::Plain(_), _) | (_, Self::Plain(_)) => false,
         }
     }
+}
+
+fn locations(layers: &[LayerSums]) -> impl Iterator<Item = (LayerId, (StripeId, BlockBitmap))> {
+    layers.iter().flat_map(|sums| sums.stripes.iter().map(move |stripe| (sums.layer, *stripe)))
 }
 
 /// Returns the layers' checksums for comparison: without zeros that hide no data, and without layers left empty.
@@ -75,12 +82,12 @@ mod tests {
     /// One character for block 0 of each layer: `-` nothing, `z` a zero marker, `0` written zeros, any other one data.
     fn sums(tree: &Tree, layers: [LayerId; 3], blocks: &str) -> Sums {
         let layer = |(layer, block): (LayerId, u8)| {
-            let (set, clear) = ([1, 0, 0, 0], [0; 4]);
+            let (set, clear, stripes) = ([1, 0, 0, 0], [0; 4], Vec::new());
             let checksum = crc32c::crc32c(&[block.wrapping_sub(b'0'); BLOCK_SIZE as usize]);
             match block {
                 b'-' => None,
-                b'z' => Some(LayerSums { layer, written: clear, zeroed: set, sums: Vec::new() }),
-                _ => Some(LayerSums { layer, written: set, zeroed: clear, sums: vec![checksum] }),
+                b'z' => Some(LayerSums { layer, written: clear, zeroed: set, sums: Vec::new(), stripes }),
+                _ => Some(LayerSums { layer, written: set, zeroed: clear, sums: vec![checksum], stripes }),
             }
         };
         Sums::Layers(Arc::new(tree.clone()), layers.into_iter().zip(blocks.bytes()).filter_map(layer).collect())
@@ -126,6 +133,20 @@ mod tests {
         let (mut shrunk, layers) = chain();
         shrunk.shrink(layers[2], ByteOffset(0)).unwrap();
         assert!(same(&shrunk, layers, "1-0", "1--"), "the data is beyond the end");
+    }
+
+    #[test]
+    fn equal_blocks_differ_if_they_are_in_different_places() {
+        let (tree, layers) = chain();
+        let in_stripe = |counter: Option<u64>| {
+            let Sums::Layers(tree, mut all) = sums(&tree, layers, "-1-") else { panic!("it has layers") };
+            all[0].stripes.extend(counter.map(|counter| (StripeId { epoch: 1, counter }, BlockBitmap::from_iter([0]))));
+            Sums::Layers(tree, all)
+        };
+        let places = [None, Some(1), Some(2)];
+        for (one, other) in places.into_iter().flat_map(|one| places.map(|other| (one, other))) {
+            assert_eq!(in_stripe(one).has_same_content(&in_stripe(other), ChunkIndex(0)), one == other);
+        }
     }
 
     #[test]

@@ -44,6 +44,8 @@ pub(crate) enum Requester {
     Merge,
     /// The repair is for a scrub that found unreadable blocks on the primary.
     Scrub,
+    /// The repair is for a seal, which has ended and is tried again later.
+    Seal,
     /// The repair is for this attempt to resync a replica, which could not read the primary's chunk.
     Joiner(Round),
 }
@@ -169,7 +171,7 @@ impl<D: Clone> Primary<D> {
         }
         match wanted {
             Requester::Read(request) => repair.reads.push(request),
-            Requester::Merge | Requester::Scrub => {}
+            Requester::Merge | Requester::Scrub | Requester::Seal => {}
             Requester::Joiner(round) => repair.joiner = Some(round),
         }
         self.start_repair(base, cx, chunk);

@@ -126,6 +126,46 @@ pub(crate) enum Bug {
     SplitForgetsGrants,
     /// Injected bug: a replica keeps its role (primary or secondary) during a PG split (safety rule S25).
     SplitKeepsRole,
+    /// E1: a coded write is ordered as soon as its shards are sent.
+    OrderBeforeShardsAreDurable,
+    /// E2: the audit of a holder goes on although a seal has skipped it.
+    SkipAuditedHolder,
+    /// E2: a holder is proposed as complete while a write that the audit saw may still be undone.
+    CompleteBeforeWatermark,
+    /// E3: a seal includes the blocks that were written after it read them.
+    SealOverWrites,
+    /// E4: a seal is ordered although the tree has changed since its read.
+    SealAcrossTrees,
+    /// E4: a device reports a new tree while a seal that it ordered under the old one is in flight.
+    MergeBeforeSealCommits,
+    /// E5: replicas are compared by their checksums alone.
+    IgnoreLocations,
+    /// E6: a stripe is deleted as soon as it has left the primary's row.
+    DeleteBeforeWatermark,
+    /// E7: an audit takes the shards of a seal in progress for orphans.
+    AuditDeletesYoungStripes,
+    /// E8: a stripe that only an unmerged layer names counts as in use.
+    RebuildUnusedStripes,
+    /// E8: an unreadable row counts as naming no stripe.
+    DamagedRowIsEmpty,
+    /// E9: a seal does without a complete holder.
+    SkipCompleteHolder,
+    /// E9: the source and the target of a move count as two holders.
+    CountSourceAndTarget,
+    /// E10: fetched blocks are not checked against the replica's checksums.
+    TrustShards,
+    /// E11: a holder that has not answered counts as lacking its shard.
+    SilenceIsLoss,
+    /// E13: a holder's new incarnation is not audited.
+    NoAuditAfterRestart,
+    /// E14: an audit deletes orphans beside a stripe in use that has fewer than k shards.
+    DeleteBesideWeakStripe,
+    /// E15: a whole chunk is ordered without the checks of a write, such as that for a resend.
+    OrderWholeChunkUnchecked,
+    /// E15: a whole chunk that waits for its shards cannot be cancelled.
+    IgnoreCancelOfWholeChunk,
+    /// E18: every seal may use the seal reserve.
+    AnySealUsesReserve,
 }
 
 impl Bug {

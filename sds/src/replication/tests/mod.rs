@@ -12,6 +12,7 @@ use super::{
 
 mod busy_peers;
 mod damage;
+mod erasure;
 mod grants;
 mod invariants;
 mod large_resync;
@@ -155,6 +156,7 @@ fn config(epoch: u64, in_sync: Vec<Member>) -> CoreConfig {
         writeback,
         forced,
         needs_activation,
+        coding: None,
     }
 }
 

@@ -84,14 +84,22 @@ fn a_queued_write_always_requests_a_reservation() {
 fn a_secondary_keeps_a_reservation_until_the_primary_releases_it() {
     let mut secondary = Harness::secondary();
     let round = Round(1);
-    let reserve =
-        |reservation| Body::ReserveBlocks { round, reservation: ReservationId(reservation), blocks: 3, spare: false };
+    let reserve = |reservation| Body::ReserveBlocks {
+        round,
+        reservation: ReservationId::new(reservation),
+        blocks: 3,
+        spare: false,
+    };
     for reservation in [1, 2, 3] {
         let out = secondary.receive(member(2), reserve(reservation));
-        assert_eq!(out, [Effect::ReserveBlocks { reservation: ReservationId(reservation), blocks: 3, spare: false }]);
+        assert_eq!(
+            out,
+            [Effect::ReserveBlocks { reservation: ReservationId::new(reservation), blocks: 3, spare: false }]
+        );
     }
     for reservation in [1, 2] {
-        let out = secondary.handle(Event::BlocksReserved { reservation: ReservationId(reservation), granted: true });
+        let out =
+            secondary.handle(Event::BlocksReserved { reservation: ReservationId::new(reservation), granted: true });
         assert!(matches!(sent_messages(&out)[..], [Body::BlocksReserved { granted: true, .. }]));
     }
     let out = secondary.receive(member(2), reserve(1));
@@ -101,9 +109,9 @@ fn a_secondary_keeps_a_reservation_until_the_primary_releases_it() {
     );
     assert_eq!(out.len(), 1);
     // The secondary releases space reservation 2 at once, and reservation 3 once its store has replied.
-    let out = secondary.receive(member(2), Body::KeepBlocks { round, wanted: vec![ReservationId(1)] });
+    let out = secondary.receive(member(2), Body::KeepBlocks { round, wanted: vec![ReservationId::new(1)] });
     assert_eq!(out, [Effect::ReleaseBlocks { blocks: Some(3) }]);
-    let out = secondary.handle(Event::BlocksReserved { reservation: ReservationId(3), granted: true });
+    let out = secondary.handle(Event::BlocksReserved { reservation: ReservationId::new(3), granted: true });
     assert_eq!(out, [Effect::ReleaseBlocks { blocks: Some(3) }]);
     let next = Event::Config { config: config(2, vec![member(2)]), joiners: Vec::new() };
     assert!(secondary.handle(next).contains(&Effect::ReleaseBlocks { blocks: None }), "the role has ended");
@@ -276,7 +284,8 @@ fn a_merge_by_a_newer_tree_during_a_scrub_is_not_a_mismatch() {
             sums: Sums::Layers(Arc::clone(&tree), sums),
             bad: Vec::new(),
         };
-        let layer = LayerSums { layer: LayerId(1), written: [1, 0, 0, 0], zeroed: [0; 4], sums: vec![7] };
+        let layer =
+            LayerSums { layer: LayerId(1), written: [1, 0, 0, 0], zeroed: [0; 4], sums: vec![7], stripes: Vec::new() };
         harness.handle(Event::Verified { round, chunk: chunk(0), verified: healthy(vec![layer]) });
         if newer {
             let mut tree = Tree::clone(&tree);
@@ -306,7 +315,13 @@ fn a_scrub_treats_only_written_zeros_as_equal_to_a_hole() {
             version: Some(Version { epoch: Epoch(1), sequence: Sequence(1) }),
             sums: Sums::Layers(
                 Arc::clone(&tree),
-                vec![LayerSums { layer: LayerId(0), written: [written, 0, 0, 0], zeroed: [0; 4], sums }],
+                vec![LayerSums {
+                    layer: LayerId(0),
+                    written: [written, 0, 0, 0],
+                    zeroed: [0; 4],
+                    sums,
+                    stripes: Vec::new(),
+                }],
             ),
             bad: Vec::new(),
         };

@@ -162,6 +162,7 @@ impl Worker {
                 tracing::debug!(%pg, epoch = %at_least, "waiting for a newer PG configuration from the MDM")
             }
             Effect::RenewLeases => self.renewal.schedule(),
+            Effect::Coded(_) => tracing::error!(%pg, "ignoring an action of erasure coding in a replicated pool"),
         }
     }
 

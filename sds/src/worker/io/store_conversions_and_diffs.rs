@@ -72,6 +72,7 @@ pub(crate) fn to_store_run(extent: Extent, kind: WriteKind<Payload>) -> Option<R
     let blocks = BlockRange::from_bytes(extent.offset, extent.length)?;
     Some(match kind {
         WriteKind::Zeroes => Run::zeros(blocks),
+        WriteKind::Coded(_) => return None,
         WriteKind::Data(payload) => Run { blocks, checksums: payload.checksums.to_vec(), data: Some(payload.data) },
     })
 }
@@ -80,6 +81,7 @@ pub(crate) fn block_run_to_store_run(run: BlockRun<Payload>) -> Option<Run> {
     let blocks = BlockRange::new(run.first_block, run.blocks)?;
     Some(match run.content {
         RunContent::Zeros | RunContent::Absent => Run::zeros(blocks),
+        RunContent::Coded(_) => return None,
         RunContent::Data(payload) => Run { blocks, checksums: payload.checksums.to_vec(), data: Some(payload.data) },
     })
 }

@@ -120,6 +120,7 @@ pub(super) mod tests {
             writeback: false,
             forced: false,
             needs_activation: false,
+            coding: None,
         };
         worker.pgs.push(PG, Event::Config { config, joiners: Vec::new() });
         // Advance the test's clock until any read lease from before the device was opened has expired.

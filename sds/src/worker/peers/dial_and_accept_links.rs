@@ -440,6 +440,9 @@ impl Links {
         let decoded = (frame.header.kind == FrameKind::Replication)
             .then(|| wire::decode(&frame.body, copied_if_small(&frame.payload), &mut connection.trees));
         let mut message = match decoded {
+            Some(Ok(message)) if wire::is_coded(&message.body) => {
+                return self.drop_peer(env, connections, pgs, id, member, "erasure coding in a replicated pool");
+            }
             Some(Ok(message))
                 if message.from == member && wire::payloads(&message).into_iter().all(Payload::checksums_match) =>
             {

@@ -91,6 +91,7 @@ impl ConfigStager<'_> {
             writeback,
             forced: config.forced,
             needs_activation: config.to_activate,
+            coding: None,
         };
         let own = self.env.own;
         let has_other_incarnation = new.in_sync.iter().any(|member| member.device == own.device && *member != own);

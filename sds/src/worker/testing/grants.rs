@@ -36,6 +36,7 @@ fn pair() -> [Worker; 2] {
         writeback: false,
         forced: false,
         needs_activation: false,
+        coding: None,
     };
     for (worker, peer) in workers.iter_mut().zip(members.into_iter().rev()) {
         worker.links.tap = Some(Vec::new());

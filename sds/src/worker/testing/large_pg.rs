@@ -48,6 +48,7 @@ impl Node {
             writeback: false,
             forced: false,
             needs_activation: false,
+            coding: None,
         };
         self.worker.pgs.push(pg(0), Event::Config { config, joiners });
     }

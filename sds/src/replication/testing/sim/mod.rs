@@ -2,9 +2,11 @@
 //! clocks and processes. The real state machine runs inside; only its environment is modelled.
 //!
 //! `PFLEX_SEED` runs one seed; `PFLEX_SIM_RUNS` sets how many consecutive seeds to run. A failing run prints its
-//! seed.
+//! seed and its last events; `PFLEX_SIM_TRACE` prints all. `coded` has the simulations of coded pools.
 
 mod client;
+mod coded;
+mod effects;
 mod faults;
 mod grants;
 mod invariants;
@@ -18,6 +20,7 @@ mod rng;
 mod small_pages;
 mod snapshots;
 mod store;
+mod trace;
 mod traffic;
 mod workload;
 mod world;
@@ -31,6 +34,8 @@ use world::{MS, World};
 
 /// The number of random seeds simulated by default: under a minute in an unoptimised build.
 const DEFAULT_RUNS: u64 = 150;
+/// A test reports this many failing seeds at most.
+const MAX_FAILURES: usize = 12;
 /// How long each simulation runs with client load and injected faults.
 const FAULT_PHASE: u64 = 25_000 * MS;
 /// How long the simulated cluster may take to recover fully after the injected faults end.
@@ -243,19 +248,31 @@ struct Totals {
     is_default: bool,
 }
 
-/// Runs the seeds that the environment asks for, or the first `runs`, and panics at the first violation.
+fn caught(run: Run, seed: u64) -> Result<(u64, u64), String> {
+    std::panic::catch_unwind(|| run(seed)).unwrap_or_else(|_| Err("an assertion failed".to_owned()))
+}
+
+/// Runs the seeds that the environment asks for, or the first `runs`, and panics with the violations.
 fn over_seeds(runs: u64, run: Run) -> Totals {
     let environment = |name| std::env::var(name).ok().map(|value| value.parse().expect("a whole number"));
     let (first, requested) = (pflex_proto::test_seed::seed_from_env(), environment("PFLEX_SIM_RUNS"));
     let start = first.unwrap_or(1);
     let runs = requested.unwrap_or(if first.is_some() { 1 } else { runs });
     assert!(runs > 0, "there is no seed to run");
-    let mut counters = (0, 0);
+    let (mut counters, mut failures) = ((0, 0), Vec::new());
     for seed in start..start + runs {
-        match std::panic::catch_unwind(|| run(seed)).unwrap_or_else(|_| Err("an assertion failed".to_owned())) {
+        match caught(run, seed) {
             Ok((one, other)) => counters = (counters.0 + one, counters.1 + other),
-            Err(broken) => panic!("seed {seed} (PFLEX_SEED={seed}): {broken}"),
+            Err(broken) => failures.push((seed, broken)),
         }
+        if failures.len() == MAX_FAILURES {
+            break;
+        }
+    }
+    if let Some((first, _)) = failures.first() {
+        let events = trace::last_events(|| drop(caught(run, *first)));
+        let line = |(seed, broken): &(u64, String)| format!("seed {seed} (PFLEX_SEED={seed}): {broken}\n");
+        panic!("{}the last events of seed {first}:\n{events}", failures.iter().map(line).collect::<String>());
     }
     println!("seeds {start}..{}: {counters:?}", start + runs);
     Totals { runs, counters, is_default: first.is_none() }

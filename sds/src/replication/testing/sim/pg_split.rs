@@ -60,6 +60,11 @@ impl World {
         }
     }
 
+    /// Returns the PG in which a device has a chunk, which depends on whether it has split.
+    pub(super) fn pg_on(&self, device: DeviceId, chunk: ChunkId) -> PgId {
+        PgLayout { is_split: self.nodes[&device].is_split, ..self.layout }.pg_of(chunk)
+    }
+
     /// Splits the PGs of one simulated device.
     pub(super) fn split_on(&mut self, device: DeviceId) -> Result<(), String> {
         let layout = PgLayout { is_split: true, ..self.layout };

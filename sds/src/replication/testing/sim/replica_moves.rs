@@ -167,6 +167,7 @@ impl World {
         if is_assigned && !is_partial {
             node.stores.get_mut(&pg).expect("seen above").row = true;
         }
+        self.drop_foreign_shards(device, &config);
         self.step(device, pg, Event::Config { config, joiners })
     }
 

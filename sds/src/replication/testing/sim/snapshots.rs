@@ -21,7 +21,7 @@ use super::{
     store::{BLOCKS, Data, layers::blocks_of},
     world::{Item, MS, SimEvent, World},
 };
-use crate::replication::{Effect, Event, Head, Trees, testing::bugs::Bug};
+use crate::replication::{Effect, Event, Head, Trees, WriteKind, testing::bugs::Bug};
 
 /// The bit position at which a simulated block's value encodes the number of the volume that wrote it.
 const VOLUME: u32 = 42;
@@ -69,6 +69,10 @@ impl Volumes {
         Arc::new(self.tree.clone())
     }
 
+    pub(super) fn tree_at(&self, revision: usize) -> &Tree {
+        &self.trees[revision][&VtreeId(1)]
+    }
+
     pub(super) fn newest(&self) -> usize {
         self.trees.len() - 1
     }
@@ -89,9 +93,15 @@ impl World {
     /// Creates a simulation with snapshots and clones. Every third seed uses a writeback pool.
     pub(super) fn with_layers(seed: u64) -> Self {
         let mut world = Self::new(seed, seed.is_multiple_of(3));
-        let tree = Tree::new();
-        let first = Volume { head: LayerId(0), frozen: false, taken_at: None };
-        world.volumes = Some(Volumes {
+        world.add_volume(seed, Tree::new(), LayerId(0));
+        world.after(MS, SimEvent::Volumes);
+        world
+    }
+
+    /// Gives the volume a tree of layers. `SimEvent::Volumes` starts its snapshots and clones.
+    pub(super) fn add_volume(&mut self, seed: u64, tree: Tree, head: LayerId) {
+        let first = Volume { head, frozen: false, taken_at: None };
+        self.volumes = Some(Volumes {
             rng: Rng::new(seed ^ 0x001a_7e25),
             trees: vec![trees_of(&tree)],
             tree,
@@ -101,11 +111,9 @@ impl World {
             sent: BTreeMap::new(),
             counts: (0, 0),
         });
-        world.after(MS, SimEvent::Volumes);
-        for device in world.nodes.keys().copied().collect::<Vec<_>>() {
-            world.give_trees(device);
+        for device in self.nodes.keys().copied().collect::<Vec<_>>() {
+            self.give_trees(device);
         }
-        world
     }
 
     /// Returns whether other devices may merge snapshot layers by a tree that this device does not know yet.
@@ -124,6 +132,7 @@ impl World {
         let (clock, trees) = (node.clock(now), &volumes.trees[node.trees]);
         for core in node.pgs.values_mut() {
             core.base.max_divergence = if Bug::NoDivergenceLimit.is_planted() { u32::MAX } else { BLOCKS as u32 };
+            core.base.chunk_blocks = BLOCKS as u32;
             core.handle(clock, &node.leases, Event::Trees(Arc::clone(trees)), &mut Vec::new());
         }
     }
@@ -167,9 +176,7 @@ impl World {
             }
             4..6 => {
                 let Some(number) = volumes.pick(|_| true) else { return Ok(()) };
-                volumes.all.remove(&number);
-                self.cancel_unordered()?;
-                self.forget_volume(number);
+                return self.delete_volume(number);
             }
             6 if self.faulty => {
                 self.crash_primary(self.mdm.pgs()[0]);
@@ -189,7 +196,15 @@ impl World {
         Ok(())
     }
 
-    fn take_snapshot(&mut self) -> Result<(), String> {
+    pub(super) fn delete_volume(&mut self, number: u32) -> Result<(), String> {
+        self.volumes.as_mut().expect("a world with layers").all.remove(&number);
+        self.cancel_unordered()?;
+        self.forget_volume(number);
+        self.volumes.as_mut().expect("seen above").settle();
+        Ok(())
+    }
+
+    pub(super) fn take_snapshot(&mut self) -> Result<(), String> {
         // An unresponsive simulated node could not pause its writes, so the snapshot would fail.
         if self.nodes.values().any(|node| node.up && self.now < node.paused_until) {
             return Ok(());
@@ -233,7 +248,7 @@ impl World {
             self.requests.iter().map(|((device, request), (.., chunk))| (*device, *request, *chunk)).collect();
         open.sort_unstable();
         for (device, request, chunk) in open {
-            let pg = self.layout.pg_of(chunk);
+            let pg = self.pg_on(device, chunk);
             if self.nodes[&device].up && self.nodes[&device].pgs.contains_key(&pg) {
                 self.step(device, pg, Event::Cancel { request })?;
             }
@@ -283,6 +298,11 @@ impl World {
         for pg in self.mdm.pgs() {
             for member in &self.mdm.config(pg).in_sync {
                 in_force = in_force.min(self.nodes[&member.device].trees);
+                in_force = self
+                    .coded
+                    .iter()
+                    .flat_map(|coded| coded.unanswered(&self.mdm, member.device))
+                    .fold(in_force, usize::min);
             }
         }
         if in_force > volumes.permission.tree {
@@ -331,8 +351,12 @@ impl World {
 
     /// Merges the snapshot layers of some of a device's chunks. Called on each tick.
     pub(super) fn merge_some(&mut self, device: DeviceId) {
+        if self.coded.as_ref().is_some_and(|coded| coded.never_merges == Some(device)) {
+            return;
+        }
         let Some(volumes) = &mut self.volumes else { return };
         let node = self.nodes.get_mut(&device).expect("known node");
+        let mut merged = Vec::new();
         let permission = Arc::clone(&node.may_merge);
         let revision = if Bug::MergeUnknown.is_planted() { node.trees } else { permission.tree };
         let tree = Arc::clone(&volumes.trees[revision][&VtreeId(1)]);
@@ -344,10 +368,18 @@ impl World {
             }
             let compared = |chunk| node.pgs.get(pg).is_some_and(|core| !core.may_merge(chunk));
             for chunk in store.applied.chunks.keys().copied().collect::<Vec<_>>() {
-                if volumes.rng.percent(40) && !compared(chunk) && store.merge(chunk, &tree) {
+                if !volumes.rng.percent(40) || compared(chunk) {
+                    continue;
+                }
+                let named = store.applied.stripes(chunk);
+                if store.merge(chunk, &tree) {
                     volumes.counts.1 += 1;
+                    merged.push((*pg, chunk, named));
                 }
             }
+        }
+        for (pg, chunk, before) in merged {
+            self.on_row_changed(device, pg, chunk, &before);
         }
     }
 
@@ -358,7 +390,7 @@ impl World {
         let serves = node.pgs[&pg].is_serving();
         let store = node.stores.get_mut(&pg).expect("a replica has a store");
         let taken = std::mem::take(&mut store.taken);
-        if write.layer == LayerId(0) || !serves {
+        if write.layer == LayerId(0) || !serves || matches!(write.kind, WriteKind::Coded(_)) {
             return Ok(());
         }
         let stored = store.applied.chunks.get(&write.chunk);

@@ -9,7 +9,7 @@ use super::{
     store::Data,
     world::{Item, MS, SimEvent, World},
 };
-use crate::replication::{Event, LeaseRequest, Message, Proposal, ProposalReason};
+use crate::replication::{CoreConfig, Event, LeaseRequest, Message, Proposal, ProposalReason};
 
 impl World {
     pub(super) fn send(&mut self, device: DeviceId, mut message: Message<Data>) {
@@ -89,6 +89,7 @@ impl World {
         self.after(100 * MS, SimEvent::MdmRound);
         self.mdm.detect_failures(self.now);
         self.plan_moves();
+        self.disturb_holders();
         self.send_trees();
         for device in self.nodes.keys().copied().collect::<Vec<_>>() {
             let (up, incarnation) = (self.nodes[&device].up, self.nodes[&device].incarnation);
@@ -99,7 +100,7 @@ impl World {
             for pg in self.mdm.pgs() {
                 let joiners = self.mdm.joiners(pg);
                 let trusted = self.mdm.is_registered(super::mdm::member(device, incarnation));
-                let state = (self.mdm.config(pg).epoch, joiners, trusted);
+                let state = (self.mdm.config(pg).epoch, joiners, trusted, self.mdm.coding(pg));
                 let concerned = self.mdm.replicas(pg).contains(&device) || self.nodes[&device].pgs.contains_key(&pg);
                 if up && self.sent_configs.get(&(device, pg)) != Some(&state) && concerned {
                     self.sent_configs.insert((device, pg), state);
@@ -112,7 +113,8 @@ impl World {
 
     /// Sends a PG's configuration from the simulated MDM to a device. It may be stale by the time it arrives.
     pub(super) fn send_config(&mut self, device: DeviceId, incarnation: Incarnation, pg: PgId) {
-        let (config, joiners) = (self.mdm.config(pg).clone(), self.mdm.joiners(pg));
+        let (config, joiners) =
+            (CoreConfig { coding: self.mdm.coding(pg), ..self.mdm.config(pg).clone() }, self.mdm.joiners(pg));
         let delay = self.mdm_delay(device) + if self.rng.percent(10) { self.rng.below(1000 * MS) } else { 0 };
         // Each device has one watch stream from the MDM, so cluster map updates arrive in order.
         let arrives = self.watch_ends.entry(device).or_default();

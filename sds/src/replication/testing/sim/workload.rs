@@ -261,6 +261,9 @@ impl World {
         };
         let creates_chunk = creates_chunk || self.pretends_to_create();
         self.requests.insert((device, id), (client, pending, chunk));
+        if matches!(body.action, Action::Write(..)) {
+            self.open_write(device, pg, id);
+        }
         super::faults::media_errors::corrupt_before_request(self, device, pg, chunk);
         let event = match body.action {
             Action::Read => Event::Read(ClientRead { request: id, epoch, chunk, head, extent }),
@@ -292,6 +295,7 @@ impl World {
         request: RequestId,
         outcome: Outcome<Data>,
     ) -> Result<(), String> {
+        let Some(outcome) = self.answer_coded(device, request, outcome) else { return Ok(()) };
         let Some((client, pending, chunk)) = self.requests.remove(&(device, request)) else {
             return Err(format!("request {request:?} was answered twice"));
         };
@@ -396,7 +400,7 @@ impl World {
     }
 }
 
-fn chunk(pg: PgId, index: u64) -> ChunkId {
+pub(super) fn chunk(pg: PgId, index: u64) -> ChunkId {
     ChunkId {
         vtree: VtreeId(1),
         layer: LayerId(0),

@@ -4,10 +4,12 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, HashMap, VecDeque};
 use std::sync::Arc;
 
+use pflex_erasure::{Scheme, StripeId};
 use pflex_proto::ids::{ChunkId, DeviceId, Epoch, Incarnation, Member, PgId, PgIndex, PoolId};
 
 use super::{
     client::Client,
+    coded::CodedPool,
     grants::Grants,
     invariants::Oracle,
     linearizability::History,
@@ -20,11 +22,13 @@ use super::{
     small_pages::SmallPages,
     snapshots::{MergePermit, Volumes},
     store::{BLOCKS, Data},
+    trace,
     workload::SimRequest,
     zeros::Zeros,
 };
 use crate::replication::{
-    ChunkDelta, Effect, Event, LeaseGrant, LeaseRequest, Message, Outcome, Pg, Proposal, Recovered, RequestId, RoleName,
+    ChunkDelta, Effect, Event, LeaseGrant, LeaseRequest, Message, Outcome, Pg, Proposal, Recovered, RequestId,
+    RoleName, erasure::Coding,
 };
 
 pub(super) const MS: u64 = 1_000_000;
@@ -51,6 +55,8 @@ pub(super) enum Item {
     /// Tells a simulated device that this incarnation of another device is proven dead.
     Ended(DeviceId, Incarnation),
     Request(SimRequest),
+    /// These stripes have left a row of the device's store.
+    Released(PgId, ChunkId, Vec<StripeId>),
 }
 
 pub(super) enum SimEvent {
@@ -71,6 +77,9 @@ pub(super) enum SimEvent {
     PgSplit,
     Volumes,
 }
+
+/// What a device was last told of a PG: the epoch, the joiners, whether it may trust the map, and the holders.
+type SentConfig = (Epoch, Vec<Member>, bool, Option<Arc<Coding>>);
 
 /// The complete state of one simulation run.
 pub(super) struct World {
@@ -105,6 +114,8 @@ pub(super) struct World {
     pub(super) grants: Option<Grants>,
     /// The volume with its snapshots and clones, in simulations that have them.
     pub(super) volumes: Option<Volumes>,
+    /// The holders' shards, in simulations of a coded pool.
+    pub(super) coded: Option<CodedPool>,
     /// The chunks that the simulation must still scrub, and how many times.
     pub(super) to_scrub: BTreeMap<(PgId, ChunkId), u32>,
     /// The chunks whose replicas the simulation made differ on purpose, for a scrub to find.
@@ -113,9 +124,9 @@ pub(super) struct World {
     pub(super) faulty: bool,
     /// Disables the simulator's random faults, leaving the client load and explicitly injected faults.
     pub(super) no_faults: bool,
-    pub(super) sent_configs: BTreeMap<(DeviceId, PgId), (Epoch, Vec<Member>, bool)>,
+    pub(super) sent_configs: BTreeMap<(DeviceId, PgId), SentConfig>,
     pub(super) watch_ends: BTreeMap<DeviceId, u64>,
-    /// `PFLEX_SIM_TRACE`: print every event and effect.
+    /// Whether to pass every event and effect to `trace`.
     trace: bool,
     pub(super) finished_operations: u64,
     /// How often, in this simulation, all replicas of a PG lost their unflushed writes at once (safety rule S14).
@@ -153,11 +164,29 @@ impl World {
             let replicas = (0..copies).map(|replica| devices[((index + replica) % count) as usize]).collect();
             mdm.create(PgId { pool: PoolId(1), index: PgIndex(index) }, replicas, Incarnation(1));
         }
+        Self::start(seed, rng, mdm, devices)
+    }
+
+    /// Creates a cluster with a coded pool of `pgs` PGs and one spare device. Any device may come to hold shards of any
+    /// PG, so each has a state machine for all.
+    pub(super) fn with_scheme(seed: u64, writeback: bool, scheme: Scheme, pgs: u32) -> Self {
+        let mut mdm = Mdm::new(writeback);
+        let devices: Vec<DeviceId> = (1..=scheme.total_shards() as u32 + 1).map(DeviceId).collect();
+        for index in 0..pgs {
+            let mut rotated = devices.clone();
+            rotated.rotate_left(index as usize);
+            mdm.create_coded(PgId { pool: PoolId(1), index: PgIndex(index) }, scheme, &rotated);
+        }
+        Self::start(seed, Rng::new(seed), mdm, devices)
+    }
+
+    fn start(seed: u64, mut rng: Rng, mdm: Mdm, devices: Vec<DeviceId>) -> Self {
         let layout = PgLayout { initial: mdm.pgs().len() as u32, is_split: false };
         let mut nodes: BTreeMap<DeviceId, Node> =
             devices.iter().map(|device| (*device, Node::new(*device, &mut rng))).collect();
         for pg in mdm.pgs() {
-            for device in mdm.replicas(pg) {
+            let with_store = if mdm.config(pg).coding.is_some() { &devices[..] } else { mdm.replicas(pg) };
+            for device in with_store {
                 nodes.get_mut(device).expect("made above").stores.entry(pg).or_default();
             }
         }
@@ -185,13 +214,14 @@ impl World {
             small_pages: None,
             grants: None,
             volumes: None,
+            coded: None,
             to_scrub: BTreeMap::new(),
             falsified: BTreeSet::new(),
             faulty: true,
             no_faults: false,
             sent_configs: BTreeMap::new(),
             watch_ends: BTreeMap::new(),
-            trace: std::env::var_os("PFLEX_SIM_TRACE").is_some(),
+            trace: trace::is_on(),
             finished_operations: 0,
             memory_losses: 0,
         };
@@ -250,7 +280,10 @@ impl World {
             SimEvent::Reconnect(pair) => self.reconnect(pair),
             SimEvent::MdmRound => self.mdm_round(),
             SimEvent::Heartbeat(device, incarnation) => self.mdm.heartbeat(self.now, device, incarnation),
-            SimEvent::Register(device, incarnation) => self.mdm.register(self.now, device, incarnation),
+            SimEvent::Register(device, incarnation) => {
+                self.register_reset_holder(device, incarnation);
+                self.mdm.register(self.now, device, incarnation);
+            }
             SimEvent::Propose(device, incarnation, proposal) => self.propose(device, incarnation, &proposal),
             SimEvent::Fetch(device, incarnation, pg) => self.send_config(device, incarnation, pg),
             SimEvent::Call(client) => self.call(client),
@@ -260,6 +293,7 @@ impl World {
             SimEvent::PgSplit => self.split_pgs(),
             SimEvent::Volumes => self.change_volumes()?,
         }
+        self.after_coded_event()?;
         self.memory_lost()
     }
 
@@ -293,6 +327,7 @@ impl World {
                 for pg in self.nodes[&device].pgs.keys().copied().collect::<Vec<_>>() {
                     super::faults::media_errors::scrub_sometimes(self, device, pg)?;
                     self.recall_grant(device, pg)?;
+                    self.seal_sometimes(device, pg)?;
                     // Derived from the simulated time, so that retry jitter does not consume random numbers.
                     let jitter = (self.now / MS % 65_521) as u16;
                     self.step(device, pg, Event::Tick { jitter })?;
@@ -359,6 +394,7 @@ impl World {
                 node.leases.on_grant(clock, grant);
             }
             Item::Request(request) => self.serve(device, request)?,
+            Item::Released(pg, chunk, stripes) => self.report_released(device, pg, chunk, stripes)?,
         }
         Ok(())
     }
@@ -376,9 +412,10 @@ impl World {
     }
 
     pub(super) fn step(&mut self, device: DeviceId, pg: PgId, event: Event<Data>) -> Result<(), String> {
+        // While nothing is being reconciled, a delta is a late one of a resync, which L9 does not bound.
         if let Event::DeltaRead { delta: Some(ChunkDelta { more, runs, .. }), chunk, .. } = &event
             && (*more || runs.len() > BLOCKS)
-            && matches!(self.nodes[&device].pgs[&pg].status().role, RoleName::Opening { .. })
+            && matches!(self.nodes[&device].pgs[&pg].status().role, RoleName::Opening { remaining: 1.. })
             && !self.mdm.writeback
         {
             return Err(format!("L9: pg {pg}: a replica differs from {device}'s by more than the size of {chunk}"));
@@ -387,12 +424,12 @@ impl World {
         let told = (self.trace && !quiet).then(|| format!("{event:?}"));
         let effects = self.nodes.get_mut(&device).expect("known node").handle(self.now, pg, event);
         if let Some(told) = told {
-            println!("{:>12} pg {pg} device {device} <- {told}", self.now / 1000);
+            trace::note(format!("{:>12} pg {pg} device {device} <- {told}", self.now / 1000));
         }
         let mut failed = None;
         for effect in effects {
             if self.trace {
-                println!("{:>12} pg {pg} device {device} -> {effect:?}", self.now / 1000);
+                trace::note(format!("{:>12} pg {pg} device {device} -> {effect:?}", self.now / 1000));
             }
             failed = failed.or(self.execute(device, pg, effect)?);
         }
@@ -403,128 +440,8 @@ impl World {
         if self.nodes[&device].pgs[&pg].resync_demand().wants_permit && self.decay.percent(50) {
             self.node_after(MS, device, Item::Pg(pg, Event::SyncPermit));
         }
+        self.after_coded_step(device, pg, quiet);
         self.oracle.check_watermark(&self.nodes, device, pg)
-    }
-
-    /// Executes an effect. Returns `StoreFailed` if the store failed; it must be the next event delivered.
-    pub(super) fn execute(
-        &mut self,
-        device: DeviceId,
-        pg: PgId,
-        effect: Effect<Data>,
-    ) -> Result<Option<Event<Data>>, String> {
-        let Some(effect) = self.execute_grant(device, pg, effect)? else { return Ok(None) };
-        let mut delay = self.nodes[&device].disk_delay(self.now, &mut self.rng);
-        if self.mdm.writeback && self.rng.percent(20) {
-            delay += self.rng.below(60 * MS);
-        }
-        match effect {
-            Effect::Apply { ticket, .. }
-            | Effect::FixChunk { ticket, .. }
-            | Effect::MarkUnsynced { ticket, .. }
-            | Effect::WriteBlocks { ticket, .. }
-            | Effect::SetVersion { ticket, .. }
-            | Effect::Repair { ticket, .. }
-            | Effect::ReplaceOperations { ticket, .. }
-            | Effect::ClearFailure { ticket } => {
-                self.check_reserved(device, pg, &effect)?;
-                let node = self.nodes.get_mut(&device).expect("known node");
-                let fails = node.full && matches!(effect, Effect::Apply { .. });
-                node.full &= !fails;
-                let volatility = node.pgs[&pg].config().map(|config| config.volatility).unwrap_or_default();
-                let store = node.stores.get_mut(&pg).expect("a replica has a store");
-                let (stack, tree) = (super::store::affected_chunk(&effect), self.volumes.as_ref().map(Volumes::tree));
-                let failed = store.change(ticket, effect, volatility, fails);
-                if let Some(chunk) = stack {
-                    self.oracle.check_versions(pg, &store.applied, chunk, tree.as_deref())?;
-                }
-                let ends = node.flush_ends.entry(pg).or_default();
-                *ends = (*ends).max(self.now + delay);
-                let delay = *ends - self.now;
-                let held = !failed && !store.has_failed();
-                if held && self.mdm.writeback && self.rng.percent(90) {
-                    self.node_after(MS / 50, device, Item::Pg(pg, Event::Applied { through: ticket }));
-                }
-                if failed {
-                    return Ok(Some(Event::StoreFailed { ticket, no_space: fails }));
-                }
-                self.node_after(delay, device, Item::Flush(pg, ticket));
-            }
-            Effect::Read { .. }
-            | Effect::ListVersions { .. }
-            | Effect::ReadSums { .. }
-            | Effect::FindUnreadable { .. }
-            | Effect::ReadBlocks { .. }
-            | Effect::Verify { .. }
-            | Effect::ReadDelta { .. } => {
-                // A store read may return the state of any moment between request and completion.
-                let item = if self.rng.percent(50) {
-                    Item::Pg(pg, self.sample(device, pg, effect))
-                } else {
-                    Item::Sample(pg, effect)
-                };
-                self.node_after(delay, device, item);
-            }
-            Effect::Merge { request, chunk, view, extent, data } => {
-                let read = self.nodes[&device].stores[&pg].read(chunk, view.as_deref(), extent);
-                let merged = read.map(|_| (extent, data));
-                self.node_after(delay, device, Item::Pg(pg, Event::Merged { request, merged }));
-            }
-            Effect::Scrubbed { chunk, outcome } => super::faults::media_errors::check_scrub(self, pg, chunk, outcome)?,
-            Effect::Unreadable { chunk, .. } => self.oracle.check_unreadable(&self.nodes, device, pg, chunk)?,
-            Effect::NoteWatermark { watermark } => {
-                let node = self.nodes.get_mut(&device).expect("known node");
-                let volatility = node.pgs[&pg].config().map(|config| config.volatility).unwrap_or_default();
-                node.stores.get_mut(&pg).expect("a replica has a store").applied.raise_watermark(watermark, volatility);
-            }
-            Effect::Reserve { chunk, .. } => {
-                let granted = self.rng.percent(self.reservation_chance(device, pg));
-                let store = self.nodes.get_mut(&device).and_then(|node| node.stores.get_mut(&pg));
-                let store = store.expect("a replica has a store");
-                if granted && !store.applied.chunks.contains_key(&chunk) {
-                    store.reserved.insert(chunk);
-                }
-                self.node_after(delay, device, Item::Pg(pg, Event::Reserved { chunk, granted }));
-            }
-            Effect::Unreserve { chunk } => {
-                let node = self.nodes.get_mut(&device).expect("known node");
-                node.stores.get_mut(&pg).expect("a replica has a store").reserved.remove(&chunk);
-            }
-            Effect::ReserveBlocks { reservation, blocks, .. } => {
-                let granted = self.rng.percent(97);
-                let store = self.nodes.get_mut(&device).and_then(|node| node.stores.get_mut(&pg));
-                store.expect("a replica has a store").reserved_slots += if granted { blocks } else { 0 };
-                self.node_after(delay, device, Item::Pg(pg, Event::BlocksReserved { reservation, granted }));
-            }
-            Effect::ReleaseBlocks { blocks } => {
-                let node = self.nodes.get_mut(&device).expect("known node");
-                let store = node.stores.get_mut(&pg).expect("a replica has a store");
-                store.taken = blocks.unwrap_or(store.reserved_slots);
-                store.reserved_slots =
-                    store.reserved_slots.checked_sub(store.taken).ok_or("L14: more released than reserved")?;
-            }
-            Effect::ReleaseReservations => {
-                let node = self.nodes.get_mut(&device).expect("known node");
-                node.stores.get_mut(&pg).expect("a replica has a store").reserved.clear();
-            }
-            Effect::HoldGrant { .. } | Effect::DrawGrant { .. } | Effect::ReleaseGrant => unreachable!("done above"),
-            Effect::Send(message) => self.send(device, message),
-            Effect::Reply { request, outcome } => self.answer(device, pg, request, outcome)?,
-            Effect::Propose(proposal) => {
-                let delay = self.mdm_delay(device) + if self.rng.percent(10) { 1500 * MS } else { 0 };
-                let incarnation = self.nodes[&device].incarnation;
-                // The primary's proposal is already on its way to the MDM, so the injected partition must not delay it.
-                super::faults::partition_on_proposal(self, device, &proposal);
-                self.after(delay, SimEvent::Propose(device, incarnation, proposal));
-            }
-            Effect::FetchConfig { pg, .. } => {
-                let delay = self.mdm_delay(device);
-                let incarnation = self.nodes[&device].incarnation;
-                self.after(delay, SimEvent::Fetch(device, incarnation, pg));
-            }
-            Effect::RenewLeases => self.request_leases(device),
-        }
-        Ok(None)
     }
 
     pub(super) fn next_fault_after(&mut self, delay: u64) {
@@ -545,6 +462,7 @@ impl World {
             }
         }
         self.nodes.get_mut(&device).expect("known node").crash(&mut self.rng);
+        self.crash_holder(device);
         self.waiting.remove(&device);
         self.prove_dead(device, 400);
         self.after(back_after, SimEvent::Restart(device));

@@ -113,6 +113,7 @@ impl Fixture {
             writeback: false,
             forced: false,
             needs_activation: false,
+            coding: None,
         };
         worker.pgs.push(PG, Event::Config { config, joiners: Vec::new() });
         worker.run_cores();
@@ -408,4 +409,21 @@ fn time_held_with_the_row_cached_does_not_count_as_a_hung_read() {
     let mut again = with_uncached_row();
     assert!(!again.worker.store.read_ahead(chunk(0)));
     assert_eq!(held.longest_wait(&again.worker.store, later), Duration::ZERO);
+}
+
+#[tokio::test]
+async fn a_message_of_erasure_coding_closes_the_link_of_a_replicated_pool() {
+    use replication::erasure::{ShardMessage, ShardRequest};
+    run(async {
+        let device = Fixture::start(false).await;
+        let mut link = device.connect(Peer::Replication(PEER)).await;
+        let list = ShardMessage::Request(Round(1), ShardRequest::List(replication::ListCursor::Start));
+        device.replicate(&mut link, Body::Shard(Box::new(list))).await;
+        while let Ok(Some(frame)) = link.0.next().await {
+            assert_eq!(frame.header.kind, FrameKind::Progress);
+        }
+        // The data thread goes on.
+        device.client().await;
+    })
+    .await;
 }

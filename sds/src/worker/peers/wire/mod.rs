@@ -6,6 +6,7 @@
 //!
 //! A message about layers above 0 has the tag [`LAYERED`] and a tree before its own tag, and its lists name layers
 //! ([`snapshot_layer_fields`]). All other messages are encoded as in protocol versions without layers.
+//! [`coded_fields`] has what coded pools add.
 
 use std::sync::Arc;
 
@@ -18,6 +19,7 @@ use pflex_proto::{
 };
 
 pub(in crate::worker) use self::{
+    coded_fields::is_coded,
     peek_chunk::peek_chunk,
     snapshot_layer_fields::{LAYERS_SINCE, LastTrees, is_layered},
 };
@@ -29,6 +31,7 @@ use crate::{
     },
 };
 
+mod coded_fields;
 mod peek_chunk;
 mod snapshot_layer_fields;
 
@@ -51,12 +54,20 @@ const MAX_OPERATIONS: usize = 64 << 10;
 /// The byte that precedes the type tag of a replication message that refers to snapshot layers.
 const LAYERED: u8 = 32;
 
+/// Takes the place of [`LAYERED`] if the message's sums list stripes.
+const WITH_STRIPES: u8 = 43;
+
+/// The kind of a coded write. Zeros are 0, and data is 1.
+const CODED_WRITE: u8 = 2;
+
 /// Encodes a replication message's body, and gathers its data for the frame's payload.
 struct Encoder<'a> {
     out: &'a mut Vec<u8>,
     trees: &'a mut LastTrees,
     /// The message refers to snapshot layers above 0, so its lists include layer ids.
     layered: bool,
+    /// The sums of each layer are followed by its stripes.
+    with_stripes: bool,
     pieces: Vec<Bytes>,
 }
 
@@ -87,7 +98,7 @@ pub(crate) fn downgraded(message: &Message<Payload>, version: u16) -> Option<Mes
 
 /// Encodes a message's body into `out` and returns its payload. A single piece of data is not copied.
 pub(crate) fn encode(message: &Message<Payload>, trees: &mut LastTrees, out: &mut Vec<u8>) -> Bytes {
-    let mut encoder = Encoder { out, trees, layered: false, pieces: Vec::new() };
+    let mut encoder = Encoder { out, trees, layered: false, with_stripes: false, pieces: Vec::new() };
     encoder.message(message);
     match encoder.pieces.as_slice() {
         [] => Bytes::new(),
@@ -150,18 +161,19 @@ impl Encoder<'_> {
                 self.put(&25_u8).put(&round.0).put(chunk).live_layer(live_layer).put(&extent.offset).put(&extent.length)
             }
             Body::ReserveBlocks { round, reservation, blocks, spare } => {
-                self.put(&33_u8).put(&round.0).put(&reservation.0).put(blocks).put(spare)
+                self.put(&33_u8).put(&round.0).put(&reservation.get()).put(blocks).put(spare)
             }
             Body::BlocksReserved { round, reservation, granted } => {
-                self.put(&34_u8).put(&round.0).put(&reservation.0).put(granted)
+                self.put(&34_u8).put(&round.0).put(&reservation.get()).put(granted)
             }
             Body::KeepBlocks { round, wanted } => {
-                self.put(&35_u8).put(&round.0).list(wanted, |encoder, reservation| _ = encoder.put(&reservation.0))
+                self.put(&35_u8).put(&round.0).list(wanted, |encoder, reservation| _ = encoder.put(&reservation.get()))
             }
             Body::HoldGrant { round, id, after, space } => {
                 self.put(&39_u8).put(&round.0).put(&id.0).put(after).put(&space.chunks).put(&space.blocks)
             }
             Body::GrantHeld { round, id, granted } => self.put(&40_u8).put(&round.0).put(&id.0).put(granted),
+            Body::Shard(message) => self.shard_message(message),
             Body::Unreserve { round, chunk } => self.put(&27_u8).put(&round.0).put(chunk),
             Body::Verify { round, scrub, chunk, tree: _ } => self.put(&28_u8).put(&round.0).put(&scrub.0).put(chunk),
             Body::Verified { round, scrub, chunk, verified } => {
@@ -216,9 +228,10 @@ impl Encoder<'_> {
         match &write.kind {
             WriteKind::Data(payload) => self.data(Some(payload)),
             WriteKind::Zeroes => self.data(None),
+            WriteKind::Coded(coded) => self.put(&CODED_WRITE).coded_blocks(coded),
         }
         if self.layered {
-            self.put(&write.layer).put(&write.reservation.map(|id| id.0));
+            self.put(&write.layer).put(&write.reservation.map(ReservationId::get));
         }
         self
     }
@@ -242,6 +255,7 @@ struct Decoder<'a> {
     trees: &'a mut LastTrees,
     /// `Some` if the message names layers; the inner value is the tree, if the message has one.
     layered: Option<Option<Arc<Tree>>>,
+    with_stripes: bool,
     payload: Bytes,
 }
 
@@ -250,7 +264,7 @@ struct Decoder<'a> {
 /// # Errors
 /// If the body and payload are not exactly one valid message.
 pub(crate) fn decode(body: &[u8], payload: Bytes, trees: &mut LastTrees) -> Result<Message<Payload>, CodecError> {
-    let mut decoder = Decoder { body: Reader::new(body), trees, layered: None, payload };
+    let mut decoder = Decoder { body: Reader::new(body), trees, layered: None, with_stripes: false, payload };
     let message = decoder.message()?;
     decoder.body.finish()?;
     match decoder.payload.len() {
@@ -347,18 +361,18 @@ impl Decoder<'_> {
             },
             33 => Body::ReserveBlocks {
                 round: self.round()?,
-                reservation: ReservationId(self.get()?),
+                reservation: ReservationId::new(self.get()?),
                 blocks: self.get()?,
                 spare: self.get()?,
             },
             34 => Body::BlocksReserved {
                 round: self.round()?,
-                reservation: ReservationId(self.get()?),
+                reservation: ReservationId::new(self.get()?),
                 granted: self.get()?,
             },
             35 => Body::KeepBlocks {
                 round: self.round()?,
-                wanted: self.list(MAX_RESERVATIONS, |decoder| Ok(ReservationId(decoder.get()?)))?,
+                wanted: self.list(MAX_RESERVATIONS, |decoder| Ok(ReservationId::new(decoder.get()?)))?,
             },
             39 => Body::HoldGrant {
                 round: self.round()?,
@@ -367,6 +381,8 @@ impl Decoder<'_> {
                 space: Space { chunks: self.get()?, blocks: self.get()? },
             },
             40 => Body::GrantHeld { round: self.round()?, id: self.round()?, granted: self.get()? },
+            coded_fields::REQUEST => self.shard_request()?,
+            coded_fields::REPLY => self.shard_reply()?,
             other => return Err(CodecError::BadTag { what: "replication message", value: other.into() }),
         };
         Ok(Message { from, to, pg, epoch, body })
@@ -420,10 +436,15 @@ impl Decoder<'_> {
         let extent = self.extent()?;
         let client = ClientKey { sdc: self.get()?, volume: self.get()? };
         let (operation, low_water): (OperationId, OperationId) = (self.get()?, self.get()?);
-        let kind = self.data()?.map_or(WriteKind::Zeroes, WriteKind::Data);
+        let kind = match self.get::<u8>()? {
+            0 => WriteKind::Zeroes,
+            1 => WriteKind::Data(self.piece()?),
+            CODED_WRITE => WriteKind::Coded(self.coded_blocks(extent)?),
+            other => return Err(CodecError::BadTag { what: "kind of write", value: other.into() }),
+        };
         let (layer, reservation) = match self.layered {
             None => (LayerId(0), None),
-            Some(_) => (self.get()?, self.get::<Option<u64>>()?.map(ReservationId)),
+            Some(_) => (self.get()?, self.get::<Option<u64>>()?.map(ReservationId::new)),
         };
         // The trace context is not in the body; the caller fills it in from the frame.
         let trace = None;
@@ -453,6 +474,7 @@ pub(crate) fn payloads(message: &Message<Payload>) -> Vec<&Payload> {
         Body::Fix { delta, .. } | Body::SyncChunk { delta, .. } => {
             delta.runs.iter().filter_map(|run| run.content.data()).collect()
         }
+        Body::Shard(message) => coded_fields::payload(message).into_iter().collect(),
         _ => Vec::new(),
     }
 }

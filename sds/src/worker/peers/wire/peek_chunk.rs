@@ -6,7 +6,7 @@ use pflex_proto::{
     layer_tree::Tree,
 };
 
-use super::LAYERED;
+use super::{LAYERED, WITH_STRIPES};
 
 /// Returns the chunk whose row the receiver of this message body needs; `None` if it needs none or is malformed.
 pub(in crate::worker) fn peek_chunk(body: &[u8]) -> Option<ChunkId> {
@@ -16,7 +16,7 @@ pub(in crate::worker) fn peek_chunk(body: &[u8]) -> Option<ChunkId> {
 fn peek(body: &mut Reader<'_>) -> Result<Option<ChunkId>, CodecError> {
     let _: (Member, Member, PgId, Epoch) = (body.get()?, body.get()?, body.get()?, body.get()?);
     let mut tag: u8 = body.get()?;
-    if tag == LAYERED {
+    if tag == LAYERED || tag == WITH_STRIPES {
         // Only a change of tree is decoded twice. A write never carries one.
         if body.get::<u8>()? == 1 {
             body.get::<Tree>()?;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use pflex_proto::{codec::CodecError, data::BLOCK_WORDS, layer_tree::Tree, sizes_and_chunk_to_pg::BLOCKS_PER_CHUNK};
 
-use super::{Decoder, Encoder, LAYERED};
+use super::{Decoder, Encoder, LAYERED, WITH_STRIPES, coded_fields};
 use crate::{
     checksummed_payload::Payload,
     replication::{BlockRun, Body, ChunkDelta, LayerBlock, LayerSums, LiveLayer, RunContent, Sums},
@@ -25,6 +25,7 @@ const MAX_RUNS: usize = 64 << 10;
 const ZEROS: u8 = 0;
 const DATA: u8 = 1;
 const ABSENT: u8 = 2;
+const CODED: u8 = 3;
 
 /// The snapshot layer trees last sent and received on a connection, cached so that each is sent only once.
 #[derive(Debug, Default)]
@@ -66,8 +67,9 @@ impl Encoder<'_> {
     /// last sent.
     pub(super) fn begin_layers(&mut self, body: &Body<Payload>) {
         let Some(tree) = tree_of(body) else { return };
-        self.layered = true;
-        self.put(&LAYERED);
+        (self.layered, self.with_stripes) = (true, coded_fields::lists_stripes(body));
+        let prefix = if self.with_stripes { WITH_STRIPES } else { LAYERED };
+        self.put(&prefix);
         match tree {
             None => self.put(&0_u8),
             Some(tree) if self.trees.sent.as_ref() == Some(tree) => self.put(&2_u8),
@@ -85,6 +87,9 @@ impl Encoder<'_> {
                 encoder.put(&entry.layer);
                 entry.written.iter().chain(&entry.zeroed).for_each(|word| _ = encoder.put(word));
                 encoder.put(&entry.sums);
+                if encoder.with_stripes {
+                    encoder.locations(&entry.stripes);
+                }
             }),
         }
     }
@@ -107,7 +112,12 @@ impl Encoder<'_> {
         self.put(&delta.version);
         if !self.layered {
             return self.list(&delta.runs, |encoder, run| {
-                encoder.put(&run.first_block).put(&run.blocks).data(run.content.data());
+                encoder.put(&run.first_block).put(&run.blocks);
+                match &run.content {
+                    // Coded blocks need a tree. No receiver accepts this, and so none takes them for zeros.
+                    RunContent::Coded(_) => _ = encoder.put(&CODED),
+                    RunContent::Data(_) | RunContent::Zeros | RunContent::Absent => encoder.data(run.content.data()),
+                }
             });
         }
         self.put(&delta.more);
@@ -117,6 +127,7 @@ impl Encoder<'_> {
                 RunContent::Zeros => _ = encoder.put(&ZEROS),
                 RunContent::Absent => _ = encoder.put(&ABSENT),
                 RunContent::Data(payload) => encoder.put(&DATA).payload(payload),
+                RunContent::Coded(coded) => encoder.put(&CODED).coded_blocks(coded),
             }
         })
     }
@@ -126,7 +137,8 @@ impl Decoder<'_> {
     /// Decodes a replication message's snapshot layer prefix, if it has one, and returns its type tag.
     pub(super) fn tag(&mut self) -> Result<u8, CodecError> {
         let tag = self.get::<u8>()?;
-        if tag != LAYERED {
+        self.with_stripes = tag == WITH_STRIPES;
+        if tag != LAYERED && !self.with_stripes {
             return Ok(tag);
         }
         self.layered = Some(match self.get::<u8>()? {
@@ -159,7 +171,9 @@ impl Decoder<'_> {
             for word in written.iter_mut().chain(&mut zeroed) {
                 *word = decoder.get()?;
             }
-            Ok(LayerSums { layer, written, zeroed, sums: decoder.body.list(BLOCKS_PER_CHUNK as usize)? })
+            let sums = decoder.body.list(BLOCKS_PER_CHUNK as usize)?;
+            let stripes = if decoder.with_stripes { decoder.locations(written)? } else { Vec::new() };
+            Ok(LayerSums { layer, written, zeroed, sums, stripes })
         })?;
         Ok(Sums::Layers(tree, layers))
     }
@@ -193,6 +207,7 @@ impl Decoder<'_> {
                 ZEROS => RunContent::Zeros,
                 ABSENT => RunContent::Absent,
                 DATA => RunContent::Data(decoder.piece()?),
+                CODED => RunContent::Coded(decoder.coded_blocks(coded_fields::extent_of_run(first_block, blocks))?),
                 other => return Err(CodecError::BadTag { what: "content of a block run", value: other.into() }),
             };
             Ok(BlockRun { layer, first_block, blocks, content })

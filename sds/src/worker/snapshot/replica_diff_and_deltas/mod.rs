@@ -225,14 +225,14 @@ pub(crate) fn find_stored_block(
 fn layer_sums(store: &Store, stack: ChunkId, tree: &Tree) -> Result<Vec<LayerSums>, RowError> {
     let convert_sums = |sums: crate::store::LayerSums| {
         let crate::store::LayerSums { layer, written, zeroed, sums } = sums;
-        LayerSums { layer, written, zeroed, sums }
+        LayerSums { layer, written, zeroed, sums, stripes: Vec::new() }
     };
     Ok(store.sums(stack, tree)?.into_iter().map(convert_sums).collect())
 }
 
 /// Converts a delta into store changes, using the tree that the delta was made with (layer rule L11): a block marked
 /// `Absent` is removed from every layer that counted as the named layer in that tree, whatever was merged since.
-/// Returns `None` for an invalid block range, or if the store has failed.
+/// Returns `None` for an invalid block range, for coded blocks, or if the store has failed.
 pub(crate) fn delta_to_changes(store: &Store, stack: ChunkId, delta: ChunkDelta<Payload>) -> Option<Vec<LayerRun>> {
     let present = store.layers_of(stack).ok()?;
     let mut changes = Vec::with_capacity(delta.runs.len());
@@ -244,6 +244,7 @@ pub(crate) fn delta_to_changes(store: &Store, stack: ChunkId, delta: ChunkDelta<
                 changes.push(LayerRun { layer, run, is_zero_marker: true });
             }
             RunContent::Zeros => changes.push(LayerRun { layer, run: Run::zeros(blocks), is_zero_marker: true }),
+            RunContent::Coded(_) => return None,
             RunContent::Absent => {
                 let counts = |known: &LayerId| delta.tree.as_ref().map(|tree| tree.resolve(*known));
                 let same = |known: &&LayerId| **known == layer || counts(known) == Some(LayerResolution::Live(layer));

@@ -192,6 +192,7 @@ impl Pair {
                     writeback,
                     forced,
                     needs_activation,
+                    coding: None,
                 };
                 let worker = &mut self.replicas[replica].worker;
                 worker.pgs.get_or_create(&worker.links, pg_id);

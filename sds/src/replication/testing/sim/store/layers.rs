@@ -8,8 +8,13 @@ use std::collections::BTreeMap;
 use pflex_proto::ids::{ChunkId, ChunkIndex, LayerId};
 use pflex_proto::layer_tree::{LayerResolution, Merge, Tree, View};
 
-use super::{BLOCK, BLOCKS, Chunk, Data, Image, PgStore};
-use crate::replication::{BlockRun, ChunkDelta, Extent, LayerBlock, LayerSums, LiveLayer, RunContent, Sums};
+use super::{
+    BLOCK, BLOCKS, Chunk, Data, Image, PgStore,
+    coded::{self, checksum, is_coded},
+};
+use crate::replication::{
+    BlockRun, ChunkDelta, Extent, LayerBlock, LayerSums, LiveLayer, RunContent, Sums, testing::bugs::Bug,
+};
 
 /// A simulated chunk's block values in each snapshot layer. Layers without any value are omitted.
 pub(crate) type Layers = BTreeMap<LayerId, [Option<u64>; BLOCKS]>;
@@ -84,10 +89,10 @@ impl Chunk {
         merges
     }
 
-    /// Returns whether `layer` has all these blocks, so that writing them needs no reservation.
+    /// Returns whether `layer` has all these blocks locally, so that writing them needs no reservation.
     pub(crate) fn is_allocated(&self, layer: LayerId, extent: Extent) -> bool {
         let blocks = self.above.get(&layer).copied().unwrap_or_default();
-        blocks_of(extent).all(|block| blocks[block].is_some())
+        blocks_of(extent).all(|block| blocks[block].is_some_and(|value| !is_coded(value)))
     }
 }
 
@@ -114,7 +119,7 @@ impl Image {
     /// Applies another replica's differing blocks, using the snapshot layer tree by which they were computed (layer
     /// rule L11).
     pub(crate) fn put_layers(&mut self, id: ChunkId, image: &ChunkDelta<Data>, tree: &Tree) {
-        let (chunk, bad) = (self.chunks.entry(id).or_default(), &mut self.bad);
+        let (chunk, bad, headers) = (self.chunks.entry(id).or_default(), &mut self.bad, &mut self.headers);
         let present: Vec<LayerId> = chunk.all().into_keys().collect();
         let mut put = |layer, block, value| {
             bad.remove(&(ChunkId { layer, ..id }, block));
@@ -124,6 +129,11 @@ impl Image {
             for (index, block) in (usize::from(*first_block)..).take(usize::from(*blocks)).enumerate() {
                 match content {
                     RunContent::Data(data) => put(*layer, block, Some(data[index])),
+                    RunContent::Coded(of) => {
+                        if let Some(cell) = coded::cell(headers, of, block) {
+                            put(*layer, block, Some(cell));
+                        }
+                    }
                     RunContent::Zeros => panic!("the model stores zeros as values"),
                     RunContent::Absent => {
                         let same = |of: &&LayerId| *of == layer || tree.resolve(**of) == LayerResolution::Live(*layer);
@@ -193,6 +203,7 @@ impl PgStore {
     pub(crate) fn corrupt_layer(&mut self, chunk: ChunkId, tree: &Tree, at: LayerBlock) {
         let block = usize::from(at.block);
         let value = self.live_layers(chunk, tree).get(&at.layer).and_then(|blocks| blocks[block]);
+        let value = value.filter(|value| !is_coded(*value));
         let all = self.applied.chunks.get(&chunk).map(Chunk::all).unwrap_or_default();
         let holder = all.iter().find(|(_, blocks)| value.is_some() && blocks[block] == value);
         for image in [&mut self.applied, &mut self.durable] {
@@ -209,7 +220,7 @@ impl PgStore {
             .collect()
     }
 
-    fn live_layers(&self, chunk: ChunkId, tree: &Tree) -> Layers {
+    pub(super) fn live_layers(&self, chunk: ChunkId, tree: &Tree) -> Layers {
         self.applied.chunks.get(&chunk).map(|stored| stored.live_layers(tree, chunk.index)).unwrap_or_default()
     }
 
@@ -221,7 +232,8 @@ impl PgStore {
                 layer,
                 written,
                 zeroed: [0; 4],
-                sums: blocks.iter().flatten().map(|value| *value as u32).collect(),
+                sums: blocks.iter().flatten().map(|value| checksum(*value)).collect(),
+                stripes: self.applied.coded(blocks).iter().map(|of| (of.header().id(), of.blocks())).collect(),
             }
         };
         self.live_layers(chunk, tree).into_iter().map(of).collect()
@@ -236,10 +248,14 @@ impl PgStore {
         top_first: bool,
     ) -> Option<ChunkDelta<Data>> {
         let own = self.live_layers(chunk, tree);
+        let compares_locations = !Bug::IgnoreLocations.is_planted();
         let sum = |layer: LayerId, block: usize| {
             let of = theirs.iter().find(|sums| sums.layer == layer)?;
             let position = (of.written[0] & ((1 << block) - 1)).count_ones() as usize;
-            (of.written[0] >> block & 1 == 1).then(|| of.sums[position])
+            (of.written[0] >> block & 1 == 1).then(|| {
+                let stripe = of.stripes.iter().find(|(_, blocks)| blocks.contains(block as u8));
+                (of.sums[position], stripe.map(|(id, _)| *id).filter(|_| compares_locations))
+            })
         };
         let mut layers: Vec<LayerId> = own.keys().copied().chain(theirs.iter().map(|sums| sums.layer)).collect();
         layers.sort_unstable();
@@ -251,7 +267,14 @@ impl PgStore {
         let bad = self.bad_layers(chunk, tree);
         for (layer, block) in layers.into_iter().flat_map(|layer| (0..BLOCKS).map(move |block| (layer, block))) {
             let value = own.get(&layer).and_then(|blocks| blocks[block]);
-            if value.map(|value| value as u32) == sum(layer, block) {
+            let coded = value.and_then(|value| self.applied.coded_block(block, value));
+            let stripe = coded.as_ref().map(|coded| coded.header().id()).filter(|_| compares_locations);
+            if value.map(|value| (checksum(value), stripe)) == sum(layer, block) {
+                continue;
+            }
+            if let Some(coded) = coded {
+                let content = RunContent::Coded(std::sync::Arc::new(coded));
+                runs.push(BlockRun { layer, first_block: block as u16, blocks: 1, content });
                 continue;
             }
             if value.is_some() && budget == 0 {
@@ -269,13 +292,15 @@ impl PgStore {
         Some(ChunkDelta { version, tree: Some(std::sync::Arc::clone(tree)), runs, more })
     }
 
-    /// Reads blocks of one snapshot layer from the simulated store; `None` if any is absent or unreadable.
+    /// Reads blocks of one snapshot layer from the simulated store; `None` if any is absent, coded or unreadable.
     pub(crate) fn read_layer(&self, chunk: ChunkId, of: &LiveLayer, extent: Extent) -> Option<Data> {
         let tree = of.tree.as_ref().expect("a chunk stack with layers");
         let blocks = self.live_layers(chunk, tree).remove(&of.layer)?;
         let bad = self.bad_layers(chunk, tree);
         let read = |block: usize| {
-            blocks[block].filter(|_| !bad.contains(&LayerBlock { layer: of.layer, block: block as u16 }))
+            blocks[block].filter(|value| {
+                !is_coded(*value) && !bad.contains(&LayerBlock { layer: of.layer, block: block as u16 })
+            })
         };
         blocks_of(extent).map(read).collect()
     }

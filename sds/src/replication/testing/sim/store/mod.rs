@@ -1,10 +1,13 @@
 //! A model of one device's store for one PG: applied state, durable state, and what survives a crash.
 
+mod coded;
 pub(super) mod layers;
 pub(super) mod reads;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 
+use pflex_erasure::StripeHeader;
 use pflex_proto::ids::{ChunkId, LayerId, Sequence, Version, VolatilityId};
 use pflex_proto::layer_tree::{Tree, View};
 
@@ -50,6 +53,8 @@ pub(super) struct Image {
     pub(super) floor: Sequence,
     /// The simulated store's unreadable blocks; their stored checksums are still known.
     pub(super) bad: BTreeSet<(ChunkId, usize)>,
+    /// The stripes that coded blocks have ever named, by their tags (see `coded`).
+    headers: BTreeMap<u64, Arc<StripeHeader>>,
 }
 
 /// The simulator's in-memory model of one PG replica's store.
@@ -125,11 +130,13 @@ impl Image {
             self.chunks.entry(write.chunk).or_insert(Chunk { version: Some(Version::ZERO), ..Chunk::default() });
         let first = (write.extent.offset / BLOCK) as usize;
         for block in 0..(write.extent.length / BLOCK) as usize {
-            self.bad.remove(&(ChunkId { layer: write.layer, ..write.chunk }, first + block));
             let value = match &write.kind {
-                WriteKind::Data(data) => data[block],
-                WriteKind::Zeroes => 0,
+                WriteKind::Data(data) => Some(data[block]),
+                WriteKind::Zeroes => Some(0),
+                WriteKind::Coded(blocks) => coded::cell(&mut self.headers, blocks, first + block),
             };
+            let Some(value) = value else { continue };
+            self.bad.remove(&(ChunkId { layer: write.layer, ..write.chunk }, first + block));
             chunk.put(write.layer, first + block, Some(value));
         }
         // A partly resynced chunk stays without a version: one write does not validate its other blocks.

@@ -8,6 +8,7 @@ use super::{
 };
 use crate::replication::{
     Effect, Event, Extent, Sums, VerifiedChunk,
+    erasure::CodedEvent,
     testing::{bugs::Bug, sim::world::World},
 };
 
@@ -16,8 +17,13 @@ impl World {
         let store = &self.nodes[&device].stores[&pg];
         match effect {
             Effect::Read { request, chunk, view, extent } => {
-                Event::ReadDone { request, data: store.read(chunk, view.as_deref(), extent) }
+                let data = store.read(chunk, view.as_deref(), extent);
+                match data.as_ref().and_then(|cells| store.applied.partial_read(extent, cells)) {
+                    Some(read) => Event::Coded(Box::new(CodedEvent::ReadDone(request, chunk, extent, read))),
+                    None => Event::ReadDone { request, data },
+                }
             }
+            Effect::Coded(effect) => Event::Coded(Box::new(self.sample_coded(device, pg, *effect))),
             Effect::ListVersions { round, above, range } => {
                 let limit = self.small_pages.as_ref().map_or(usize::MAX, |pages| pages.chunks);
                 Event::Listed { round, page: store.list(above, range, limit) }

@@ -6,6 +6,8 @@ use proptest::prelude::*;
 use super::*;
 use crate::replication::{BlockRun, ChunkDelta, LayerBlock, LayerSums, LiveLayer, RunContent, Sums};
 
+mod coded;
+
 fn member(n: u32) -> Member {
     Member { device: DeviceId(n), sds: SdsId(n), incarnation: Incarnation(7) }
 }
@@ -125,13 +127,19 @@ fn layered_bodies() -> Vec<Body<Payload>> {
         run(LayerId(0), RunContent::Zeros),
     ];
     let image = ChunkDelta { version, tree: tree.clone(), runs, more: true };
-    let of = LayerSums { layer: head, written: [3, 0, 0, 0], zeroed: [0, 1 << 63, 0, 0], sums: vec![7, 8] };
+    let of = LayerSums {
+        layer: head,
+        written: [3, 0, 0, 0],
+        zeroed: [0, 1 << 63, 0, 0],
+        sums: vec![7, 8],
+        stripes: Vec::new(),
+    };
     let sums = Sums::Layers(tree.clone().unwrap(), vec![of]);
     let bad = vec![LayerBlock { layer: head, block: 9 }];
     let verified = VerifiedChunk { version, sums: sums.clone(), bad };
     let live = LiveLayer { layer: head, tree: tree.clone() };
     let Body::Write { write, .. } = bodies().swap_remove(0) else { panic!("it is the first one") };
-    let write = OrderedWrite { layer: head, reservation: Some(ReservationId(77)), ..write };
+    let write = OrderedWrite { layer: head, reservation: Some(ReservationId::new(77)), ..write };
     let (previous, committed) = (Sequence(1), Sequence(1));
     vec![
         Body::Write { round, previous, committed, write },
@@ -144,9 +152,9 @@ fn layered_bodies() -> Vec<Body<Payload>> {
         Body::Verified { round, scrub: round, chunk, verified },
         Body::FetchBlocks { round, chunk, live_layer: live.clone(), extent: Extent::block(9) },
         Body::Blocks { round, chunk, live_layer: live, extent: Extent::block(9), version, data: Some(data(1, 5)) },
-        Body::ReserveBlocks { round, reservation: ReservationId(77), blocks: 9, spare: true },
-        Body::BlocksReserved { round, reservation: ReservationId(77), granted: false },
-        Body::KeepBlocks { round, wanted: vec![ReservationId(77), ReservationId(78)] },
+        Body::ReserveBlocks { round, reservation: ReservationId::new(77), blocks: 9, spare: true },
+        Body::BlocksReserved { round, reservation: ReservationId::new(77), granted: false },
+        Body::KeepBlocks { round, wanted: vec![ReservationId::new(77), ReservationId::new(78)] },
     ]
 }
 
@@ -181,9 +189,8 @@ fn message(body: Body<Payload>) -> Message<Payload> {
 
 #[test]
 fn every_message_arrives_as_sent_and_no_prefix_of_it_is_a_message() {
-    for message in
-        bodies().into_iter().chain(layered_bodies()).chain(paging_bodies()).chain(grant_bodies()).map(message)
-    {
+    let all = [bodies(), layered_bodies(), paging_bodies(), grant_bodies(), coded::bodies()];
+    for message in all.into_iter().flatten().map(message) {
         let (mut bytes, mut trees) = (Vec::new(), LastTrees::default());
         let payload = encode(&message, &mut trees, &mut bytes);
         let decode = |bytes: &[u8], payload| decode(bytes, payload, &mut LastTrees::default());
@@ -200,7 +207,7 @@ fn every_message_arrives_as_sent_and_no_prefix_of_it_is_a_message() {
 #[test]
 fn peeking_finds_the_chunk_of_each_message_that_needs_its_row() {
     let wanted = ChunkId { index: pflex_proto::ids::ChunkIndex(0x0102_0304), ..ChunkId::default() };
-    for mut message in bodies().into_iter().chain(layered_bodies()).map(message) {
+    for mut message in bodies().into_iter().chain(layered_bodies()).chain(coded::bodies()).map(message) {
         let chunk = match &mut message.body {
             Body::Write { write: OrderedWrite { chunk, .. }, .. }
             | Body::SumsRequest { chunk, .. }
@@ -235,6 +242,22 @@ fn messages_without_layers_keep_their_original_encoding() {
     }
     assert_eq!((all.len(), crc32c::crc32c(&all)), (48044, 0x7077_4e1b));
     assert!(layered_bodies().iter().all(is_layered));
+}
+
+#[test]
+fn sums_without_stripes_keep_their_encoding() {
+    let Body::Sums { sums: Sums::Layers(tree, layers), .. } = layered_bodies().swap_remove(3) else {
+        panic!("it is the fourth one")
+    };
+    let (mut bytes, sent) = (Vec::new(), message(layered_bodies().swap_remove(3)));
+    encode(&sent, &mut LastTrees::default(), &mut bytes);
+    let mut expected = [sent.from.to_bytes(), sent.to.to_bytes(), sent.pg.to_bytes(), sent.epoch.to_bytes()].concat();
+    expected.extend([32, 1].into_iter().chain(tree.to_bytes()).chain([10]).chain(5_u64.to_le_bytes()));
+    expected
+        .extend(ChunkId::default().to_bytes().into_iter().chain(1_u32.to_le_bytes()).chain(layers[0].layer.to_bytes()));
+    expected.extend(layers[0].written.iter().chain(&layers[0].zeroed).flat_map(|word| word.to_le_bytes()));
+    expected.extend(layers[0].sums.to_bytes());
+    assert_eq!(bytes, expected);
 }
 
 #[test]
@@ -287,7 +310,7 @@ proptest! {
 
     #[test]
     fn damaged_messages_never_panic(which: prop::sample::Index, at: prop::sample::Index, value: u8) {
-        let mut all: Vec<_> = bodies().into_iter().chain(layered_bodies()).chain(paging_bodies()).collect();
+        let mut all = [bodies(), layered_bodies(), paging_bodies(), coded::bodies()].concat();
         let message = message(all.swap_remove(which.index(all.len())));
         let mut bytes = Vec::new();
         let payload = encode(&message, &mut LastTrees::default(), &mut bytes);

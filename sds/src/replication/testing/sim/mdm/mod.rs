@@ -4,6 +4,8 @@
 //! omits pools, maintenance, recovery and proof of death. A rule that differs here hides real bugs and reports false
 //! ones.
 
+mod holders;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use pflex_proto::ids::{DeviceId, Epoch, Incarnation, Member, PgId, SdsId, VolatilityId};
@@ -86,6 +88,7 @@ impl Mdm {
             writeback: self.writeback,
             forced: false,
             needs_activation: false,
+            coding: None,
         };
         // Only registered devices get replicas.
         self.devices.extend(replicas.iter().map(|device| (*device, (incarnation, 0))));
@@ -316,6 +319,12 @@ impl Mdm {
         let current = config.epoch == proposal.expected_epoch && config.primary_member() == Some(from);
         if !current || !self.is_alive(from) {
             return false;
+        }
+        if let ProposalReason::HolderComplete(holder) = proposal.reason {
+            return self.complete_holder(pg, holder);
+        }
+        if let ProposalReason::HolderIncomplete(holder) = proposal.reason {
+            return self.mark_incomplete(pg, holder);
         }
         if let ProposalReason::LostWrites(member) = proposal.reason {
             return self.exclude(pg, member.device);

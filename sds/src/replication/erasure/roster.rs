@@ -1,0 +1,192 @@
+//! The primary's record of the holders, and its proposals that change which of them are complete (E2, E9, E13).
+
+use pflex_erasure::{PositionSet, Scheme};
+use pflex_proto::ids::{DeviceId, Member, Sequence};
+
+use super::{coder::Scope, deletion::DeletionQueue, types::Holder};
+use crate::replication::{
+    limits::HOLDER_GRACE,
+    state::ReplicaState,
+    types::{ProposalReason, Time},
+};
+
+/// The holders of the primary's PG, in the order of the configuration.
+#[derive(Debug)]
+pub(super) struct Roster {
+    pub(super) scheme: Scheme,
+    pub(super) holders: Vec<HolderState>,
+}
+
+/// What the primary knows of one holder.
+#[derive(Debug)]
+pub(super) struct HolderState {
+    pub(super) config: Holder,
+    /// Its incarnation, while it is in service and has a link.
+    pub(super) reachable: Option<Member>,
+    /// When it last became reachable or unreachable.
+    changed_at: Time,
+    /// Until then reads prefer other holders.
+    pub(super) slow_until: Time,
+    pub(super) standing: Standing,
+    /// The running audit lists its shards.
+    pub(super) is_in_audit: bool,
+    /// It needs an audit although its standing may be good: it may have orphans, or a scrub is due.
+    pub(super) wants_audit: bool,
+    /// It was found without a shard, so it must not count as complete until it has passed an audit.
+    lacks_shard: bool,
+    pub(super) deletions: DeletionQueue,
+}
+
+/// What the audits have shown of a holder's incarnation.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Standing {
+    /// It may lack shards, so it needs an audit from the start.
+    Unknown,
+    /// It has its shards up to the audit's cursor, and of all stripes sealed since the audit began.
+    Auditing,
+    /// It has its shards of all stripes that are in use after this write.
+    Passed(Sequence),
+}
+
+impl HolderState {
+    fn new(config: Holder, now: Time) -> Self {
+        Self {
+            config,
+            reachable: None,
+            changed_at: now,
+            slow_until: Time(0),
+            standing: Standing::Unknown,
+            is_in_audit: false,
+            wants_audit: false,
+            lacks_shard: false,
+            deletions: DeletionQueue::default(),
+        }
+    }
+
+    /// Forgets what the audits have shown.
+    pub(super) fn start_over(&mut self) {
+        self.standing = Standing::Unknown;
+    }
+
+    /// Leaves the running audit, which cannot tell anything of this holder any more.
+    pub(super) fn leave_audit(&mut self) {
+        (self.is_in_audit, self.wants_audit) = (false, true);
+        if self.standing == Standing::Auditing {
+            self.start_over();
+        }
+    }
+
+    /// Notes that a shard of a stripe in use is absent. Others may be too, unless an audit is looking for them.
+    pub(super) fn found_lacking(&mut self) {
+        self.lacks_shard = true;
+        if self.standing != Standing::Auditing {
+            self.start_over();
+        }
+    }
+
+    pub(super) fn end_audit(&mut self, last: Sequence) {
+        self.is_in_audit = false;
+        if self.standing == Standing::Auditing {
+            (self.standing, self.lacks_shard) = (Standing::Passed(last), false);
+        }
+    }
+
+    fn follow(&mut self, config: Holder) {
+        let has_restarted = config.member != self.config.member;
+        planted!(NoAuditAfterRestart => let has_restarted = false);
+        if has_restarted {
+            self.leave_audit();
+            self.start_over();
+        }
+        // It was marked for seals to skip it, so it must not be proposed again before they can.
+        if self.config.is_complete && !config.is_complete && self.standing != Standing::Auditing {
+            self.start_over();
+        }
+        self.config = config;
+    }
+
+    fn proposal(&self, watermark: Sequence) -> Option<ProposalReason> {
+        if self.config.is_complete {
+            return self.lacks_shard.then_some(ProposalReason::HolderIncomplete(self.config.device));
+        }
+        let Standing::Passed(last) = self.standing else { return None };
+        planted!(CompleteBeforeWatermark => let last = Sequence(0));
+        // A write that is undone may bring back a stripe that the audit did not see (E2).
+        self.reachable.filter(|_| last <= watermark).map(ProposalReason::HolderComplete)
+    }
+}
+
+impl Roster {
+    pub(super) const fn new(scheme: Scheme) -> Self {
+        Self { scheme, holders: Vec::new() }
+    }
+
+    /// Follows the configuration and the links. Returns whether a holder has become reachable.
+    pub(super) fn refresh<D: Clone>(&mut self, base: &ReplicaState<D>, now: Time) -> bool {
+        let Some(coding) = base.coding() else { return false };
+        let place = |holder: &Holder| (holder.device, holder.position);
+        if !self.holders.iter().map(|holder| place(&holder.config)).eq(coding.holders.iter().map(place)) {
+            let mut before = std::mem::take(&mut self.holders);
+            for config in &coding.holders {
+                let known = before.iter().position(|holder| place(&holder.config) == place(config));
+                self.holders.push(known.map_or_else(|| HolderState::new(*config, now), |at| before.swap_remove(at)));
+            }
+        }
+        let mut has_arrivals = false;
+        for (holder, config) in self.holders.iter_mut().zip(&coding.holders) {
+            holder.follow(*config);
+            let reachable = config.member.filter(|member| *member == base.own || base.is_connected(*member));
+            if reachable != holder.reachable {
+                (holder.reachable, holder.changed_at) = (reachable, now);
+                has_arrivals |= reachable.is_some();
+            }
+        }
+        has_arrivals
+    }
+
+    pub(super) fn reaches(&self, member: Member) -> bool {
+        self.holders.iter().any(|holder| holder.reachable == Some(member))
+    }
+
+    pub(super) fn reaches_all(&self) -> bool {
+        self.holders.iter().all(|holder| holder.reachable.is_some())
+    }
+
+    pub(super) fn get_mut(&mut self, device: DeviceId) -> Option<&mut HolderState> {
+        self.holders.iter_mut().find(|holder| holder.config.device == device)
+    }
+
+    /// Returns whether the complete holders for which `counts` is true suffice for a seal (E9).
+    pub(super) fn has_enough<D>(&self, base: &ReplicaState<D>, counts: impl Fn(&HolderState) -> bool) -> bool {
+        let complete = self.holders.iter().filter(|holder| holder.config.is_complete && counts(holder));
+        let count = complete.clone().map(|holder| holder.config.position).collect::<PositionSet>().len();
+        planted!(CountSourceAndTarget => let count = complete.count());
+        let min_in_sync = base.config.as_ref().map_or(1, |config| config.min_in_sync.max(1));
+        count >= self.scheme.data_shards() + min_in_sync as usize - 1
+    }
+
+    /// Returns a complete holder that has been unreachable for longer than a reconnect takes.
+    pub(super) fn absent(&self, now: Time) -> Option<DeviceId> {
+        let is_absent = |holder: &&HolderState| {
+            holder.config.is_complete && holder.reachable.is_none() && now.since(holder.changed_at) > HOLDER_GRACE
+        };
+        self.holders.iter().find(is_absent).map(|holder| holder.config.device)
+    }
+
+    /// Has the MDM mark a complete holder incomplete, if seals can then go on without it (E9).
+    pub(super) fn propose_to_skip<D: Clone>(&self, scope: &mut Scope<'_, '_, D>, device: DeviceId) {
+        if self.has_enough(scope.base, |holder| holder.reachable.is_some() && holder.config.device != device) {
+            scope.primary.membership.change_holder(scope.base, scope.cx, ProposalReason::HolderIncomplete(device));
+        }
+    }
+
+    /// Proposes what the audits have found. That ends the epoch, so it waits for a resync that is making progress.
+    pub(super) fn propose<D: Clone>(&self, scope: &mut Scope<'_, '_, D>) {
+        if scope.primary.resync.as_ref().is_some_and(|resync| resync.stall_reason().is_none()) {
+            return;
+        }
+        if let Some(reason) = self.holders.iter().find_map(|holder| holder.proposal(scope.base.committed)) {
+            scope.primary.membership.change_holder(scope.base, scope.cx, reason);
+        }
+    }
+}
