@@ -201,6 +201,10 @@ impl<D: Clone> Coder<D> {
         // The stripes in use of which fewer than k shards were seen, by chunk stack, and their shard stacks.
         let (mut weak, mut weak_stacks) = (BTreeMap::<ChunkId, Vec<StripeId>>::new(), BTreeSet::new());
         for row in &rows {
+            // The lists may be older than a young stripe, so nothing shows that it can spare a shard.
+            if row.stripes_in_use().any(|header| is_young(header.id())) {
+                weak_stacks.insert(row.shard_stack);
+            }
             for header in row.stripes_in_use().filter(|header| !is_young(header.id())) {
                 let found = listed.get(&StripeKey { chunk: row.chunk, id: header.id() });
                 if found.is_none_or(|found| found.positions.len() < k) {

@@ -313,7 +313,8 @@ impl<D: Clone> Coder<D> {
         let is_tree_new =
             matches!(&seal.origin, Origin::Layer(_, _, tree) if base.trees.get(&seal.chunk.vtree) != Some(tree));
         planted!(SealAcrossTrees => let is_tree_new = false);
-        if is_tree_new {
+        // The minimum of replicas may have risen since the seal began (E9).
+        if is_tree_new || !self.roster.has_enough(base, |_| true) {
             return Verdict::End(PgRejection::Busy);
         }
         let is_late = scope.cx.now > seal.deadline;
