@@ -21,7 +21,7 @@ impl Seeds {
         Self::new(count - count / 2).and(&Vec::from_iter(0..count / 2))
     }
 
-    /// Returns seeds for a test that asserts only a heuristic's typical quality; see [`is_fixed`].
+    /// Returns seeds for a test that asserts coverage, or a heuristic's typical quality; see [`is_fixed`].
     pub fn fixed(count: u64) -> Self {
         Self::new(0).and(&Vec::from_iter(0..count))
     }

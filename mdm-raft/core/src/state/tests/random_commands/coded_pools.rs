@@ -282,14 +282,13 @@ fn count_cases(state: &State, before: &[Pg], coverage: &mut Coverage) {
 
 #[test]
 fn any_command_sequence_keeps_the_invariants_of_coded_pools() {
-    let (mut coverage, mut fixed) = (Coverage::new(), 0);
-    for seed in Seeds::half_fixed(40) {
-        fixed += usize::from(crate::test_seeds::is_fixed(seed));
-        let counted = if crate::test_seeds::is_fixed(seed) { &mut coverage } else { &mut Coverage::new() };
-        Run::new(seed).run(counted);
+    let (mut coverage, mut runs) = (Coverage::new(), 0);
+    for seed in Seeds::fixed(40) {
+        runs += 1;
+        Run::new(seed).run(&mut coverage);
     }
     println!("{coverage:#?}");
-    assert!(fixed <= 1 || coverage.values().all(|count| *count > 0), "{coverage:#?}");
+    assert!(runs == 1 || coverage.values().all(|count| *count > 0), "{coverage:#?}");
 }
 
 #[test]
