@@ -63,7 +63,7 @@ impl Mdm {
         true
     }
 
-    /// Starts moving the shards of `from` to a device that holds none, unless a move is under way.
+    /// Starts moving the shards of `from` to a device that holds none, unless a move is in progress.
     pub(crate) fn move_holder(&mut self, pg: PgId, from: Holder, to: DeviceId) {
         if self.may_receive(pg, to) {
             let target = Holder { device: to, is_complete: false, ..from };
