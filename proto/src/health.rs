@@ -124,6 +124,14 @@ codes! {
     PgsLastReplica = "pgs-last-replica", "bring back what is down, or wait for the rebuild";
     /// Some data has fewer replicas than configured.
     PgsDegraded = "pgs-degraded", "bring back what is down, or wait for the rebuild";
+    /// Some coded data has fewer shards in service than reading it needs.
+    ShardsUnavailable = "shards-unavailable", "bring back the servers or devices that are down";
+    /// A coded pool has no spare server or fault set on which to rebuild the shards of a lost one.
+    CannotHeal = "cannot-heal", "add a server";
+    /// Writes to a coded pool wait for sealing to free space.
+    WritersSlowed = "writers-slowed", "add devices, or move volumes with random writes to a replicated pool";
+    /// A coded pool needs to seal data for space, but too few of its devices are in service.
+    SealingBlocked = "sealing-blocked", "bring back what is down, or wait for the rebuild";
     /// Replicas of the same data share a server or fault set, because a disk was moved.
     ReplicasColocated = "replicas-colocated", "wait until they have moved; see `pflex rebuild list`";
     /// A pool has too few devices to be placed.

@@ -10,6 +10,7 @@ pub mod data;
 mod device_metadata;
 mod disk_health;
 pub mod dry_run_path_prefix;
+mod erasure;
 pub mod frame;
 pub mod grpc_error_status;
 pub mod health;

@@ -84,6 +84,7 @@ pub(super) async fn create_pool(session: &Session, servers: u32, old_layout: boo
         pg_count: if old_layout { FIRST_PG_COUNT } else { 0 },
         write_policy: WritePolicy::Sync.into(),
         if_not_exists: true,
+        ..CreatePoolRequest::default()
     };
     mdm_write!(session, "create pool default", Admin.create_pool(request)).map(drop)
 }

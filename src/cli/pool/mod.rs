@@ -189,6 +189,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
                 pg_count: pgs.unwrap_or(0),
                 write_policy: write_policy.into(),
                 if_not_exists,
+                ..CreatePoolRequest::default()
             };
             let pool = mdm_write!(session, &what, Admin.create_pool(request))?;
             if let Some(why) = safety_warnings::min_in_sync_ignored(&pool, min_in_sync) {

@@ -75,6 +75,7 @@ const METHODS: &[&str] = &[
     "Snapshots/Undelete",
     "Topology/ConvertDevice",
     "Topology/DeleteFaultSet",
+    "Topology/DiscardDevice",
     "Topology/Rebalance",
     "Topology/RemoveDevice",
     "Users/DeleteKey",

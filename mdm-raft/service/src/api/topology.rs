@@ -77,6 +77,12 @@ impl Topology for Api {
         Ok(Response::new(pb::RemoveDeviceReply {}))
     }
 
+    async fn discard_device(&self, request: Request<pb::RemoveDeviceRequest>) -> Reply<pb::RemoveDeviceReply> {
+        let pb::RemoveDeviceRequest { request, device_id } = request.into_inner();
+        self.propose_once(request, Body::DiscardDevice(proto::DiscardDevice { device_id })).await?;
+        Ok(Response::new(pb::RemoveDeviceReply {}))
+    }
+
     async fn plan_rebalance(&self, request: Request<pb::PlanRebalanceRequest>) -> Reply<pb::PlanRebalanceReply> {
         let pb::PlanRebalanceRequest { stale, pool } = request.into_inner();
         let device_reports = self.device_reports();

@@ -1,4 +1,4 @@
-//! Changing a pool's number of copies, its minimum of in-sync replicas and its capacity thresholds.
+//! Changing a pool's number of copies, minimum of in-sync replicas, compression and capacity thresholds.
 
 use pflex_mdm_core::{
     command::{Answer, Body, proto},
@@ -21,6 +21,12 @@ impl Api {
         let pb::SetMinInSyncRequest { request, pool: name, min_in_sync } = request;
         let body = Body::SetMinInSync(proto::SetMinInSync { pool: name.clone(), min_in_sync });
         self.change_pool(request, body, pb::Pool { name, min_in_sync, ..pb::Pool::default() }).await
+    }
+
+    pub(super) async fn change_compression(&self, request: pb::SetCompressionRequest) -> Result<pb::Pool, Status> {
+        let pb::SetCompressionRequest { request, pool: name, compression } = request;
+        let body = Body::SetCompression(proto::SetCompression { pool: name.clone(), compression });
+        self.change_pool(request, body, pb::Pool { name, compression, ..pb::Pool::default() }).await
     }
 
     pub(super) async fn change_thresholds(&self, request: pb::SetPoolThresholdsRequest) -> Result<pb::Pool, Status> {

@@ -178,6 +178,7 @@ fn pool_row(state: &State, pool: &Pool, device_reports: &DeviceReports, disks: &
         fullness: fullness.into(),
         filling_percent: thresholds.filling,
         nearly_full_percent: thresholds.nearly_full,
+        coding: None,
     }
 }
 

@@ -112,6 +112,10 @@ impl Admin for Api {
         self.change_min_in_sync(request.into_inner()).await.map(Response::new)
     }
 
+    async fn set_compression(&self, request: Request<pb::SetCompressionRequest>) -> Reply<pb::Pool> {
+        self.change_compression(request.into_inner()).await.map(Response::new)
+    }
+
     async fn set_pool_thresholds(&self, request: Request<pb::SetPoolThresholdsRequest>) -> Reply<pb::Pool> {
         self.change_thresholds(request.into_inner()).await.map(Response::new)
     }
