@@ -106,7 +106,10 @@ fn unreadable(seen: &Observations<'_>, id: DeviceId, object: String, chunks: u64
         places.push(format!("volume {} at {} MiB{others}", first.name, chunk.index));
         related.extend(volumes.iter().map(|volume| format!("volume {}", volume.name)));
     }
-    let mut cause = format!("{chunks} chunks of PGs for which it is primary are unreadable on every in-sync replica");
+    let is_coded = seen.state.device(id).and_then(|device| seen.state.pool(device.pool?)?.erasure).is_some();
+    let or_lost = if is_coded { ", or have lost too many shards" } else { "" };
+    let mut cause =
+        format!("{chunks} chunks of PGs for which it is primary are unreadable on every in-sync replica{or_lost}");
     let mut remedy = format!("see `pflex why device {id}` and `pflex event list`");
     if !places.is_empty() {
         cause += &format!(" (first in {})", places.join("; "));

@@ -4,6 +4,7 @@
 
 pub mod backups;
 mod components;
+mod erasure;
 mod finding;
 mod pools;
 mod quorum;
@@ -71,6 +72,7 @@ pub fn cluster_state(findings: &[Finding], is_recovering: bool) -> &'static str 
         None => "ok",
         Some(_) if is_recovering => "recovering",
         Some(_) if has(Code::NoQuorum) || has(Code::IoStopped) || has(Code::PgsUnavailable) => "unavailable",
+        Some(_) if has(Code::ShardsUnavailable) => "unavailable",
         Some(_) if has(Code::PgsUnassigned) => "unplaced",
         Some(_) if has(Code::PoolFull) => "full",
         Some(_) => {

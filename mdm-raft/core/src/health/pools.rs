@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use pflex_common::display::format_ms;
 
-use super::{Code, Finding, Observations, Severity, remote_host};
+use super::{Code, Finding, Observations, Severity, erasure, remote_host};
 use crate::{
     planner::pg_count,
     state::{
-        PgState, State,
+        PgState, State, describe_survival,
         model::{Fullness, JobKind, JobState, Pool},
     },
 };
@@ -37,7 +37,10 @@ pub(super) fn findings(seen: &Observations<'_>, pool: &Pool) -> Vec<Finding> {
     found.extend(too_few_pgs(state, pool, object));
     found.extend(stuck_rebuild(seen, pool, object));
     found.extend(scrub(pool, object));
-    found.extend(single_point_of_failure(state, pool, object));
+    match pool.erasure {
+        None => found.extend(single_point_of_failure(state, pool, object)),
+        Some(_) => found.extend(erasure::findings(seen, pool, object)),
+    }
     found
 }
 
@@ -56,9 +59,7 @@ fn redundancy(state: &State, pool: &Pool, object: &str) -> Vec<Finding> {
     found.extend(
         state.describe_unenforced_minimum(pool).map(|cause| Finding::warning(Code::MinimumUnenforced, object, cause)),
     );
-    if usage.degraded > 0 && pool.erasure.is_some() {
-        found.push(degraded_coded_pgs(state, pool, object, usage.degraded));
-    } else if usage.degraded > 0 {
+    if usage.degraded > 0 && pool.erasure.is_none() {
         let cause = format!("{} of {all} placement groups are degraded", usage.degraded);
         let degraded = state.pgs_of(pool.id).filter(|pg| state.pg_state(pg) == PgState::Degraded);
         found.push(match degraded.filter(|pg| pg.config.in_sync.len() == 1).count() {
@@ -81,16 +82,6 @@ fn redundancy(state: &State, pool: &Pool, object: &str) -> Vec<Finding> {
     found
 }
 
-fn degraded_coded_pgs(state: &State, pool: &Pool, object: &str, count: u32) -> Finding {
-    let degraded = state.pgs_of(pool.id).filter(|pg| state.pg_state(pg) == PgState::Degraded);
-    let (code, outlook) = match degraded.map(|pg| state.failures_survived(pg)).min().flatten() {
-        None => (Code::PgsLastReplica, "some have too few complete holders to know that all data can be read"),
-        Some(0) => (Code::PgsLastReplica, "some survive no further failure"),
-        Some(_) => (Code::PgsDegraded, "all survive another failure"),
-    };
-    Finding::warning(code, object, format!("{count} of {} placement groups are degraded, and {outlook}", pool.pg_count))
-}
-
 fn colocation(seen: &Observations<'_>, pool: &Pool, object: &str) -> Option<Finding> {
     let state = seen.state;
     let colocated: Vec<_> = state.colocated_in(pool.id).collect();
@@ -99,11 +90,15 @@ fn colocation(seen: &Observations<'_>, pool: &Pool, object: &str) -> Option<Find
     }
     let targets = state.replica_targets(pool.id, seen.now);
     let stuck = colocated.iter().filter(|(pg, from)| !state.can_separate(pg, *from, &targets)).count();
-    let cause = format!(
-        "{} of {} placement groups have several replicas on one server or fault set",
+    let what = if pool.erasure.is_some() { "shards" } else { "replicas" };
+    let mut cause = format!(
+        "{} of {} placement groups have several {what} on one server or fault set",
         colocated.len(),
         pool.pg_count
     );
+    if pool.erasure.is_some() {
+        cause += &format!(" ({})", describe_survival(state.failures_survived_by_pool(pool)));
+    }
     let finding = |cause| Finding::warning(Code::ReplicasColocated, object, cause);
     Some(match stuck {
         0 if pool.rebuild.paused => finding(cause).with_remedy("let them move with `pflex rebuild resume`"),
@@ -149,8 +144,9 @@ fn scrub(pool: &Pool, object: &str) -> Option<Finding> {
         (0, ..) => (Code::ScrubErrors, Severity::Info),
         _ => (Code::ScrubErrors, Severity::Warning),
     };
+    let lost = if pool.erasure.is_some() { "neither replicas nor shards can supply" } else { "no replica can read" };
     let cause = format!(
-        "the last scrub found {} unreadable blocks, {} replica mismatches and {} chunks that no replica can read",
+        "the last scrub found {} unreadable blocks, {} replica mismatches and {} chunks that {lost}",
         found.bad_blocks, found.mismatches, found.unreadable_chunks
     );
     Some(Finding::new(code, severity, object, cause))

@@ -42,14 +42,15 @@ mod why;
 
 use pflex_proto::ids::{LogTime, Revision};
 
-pub use apply::SnapshotObstacle;
+pub use apply::{SnapshotObstacle, listed};
 pub use auth::{
     bearer::{AuthenticatedCaller, BearerRejection},
     joining::{JoinApplicant, JoinRejection},
 };
 pub use capacity::{
-    Allocation, DeviceReports, DeviceSpace, DoesNotFit, Operation, PoolHeadroom, PoolSpace, VolumeUsage,
+    Allocation, CodedReports, DeviceReports, DeviceSpace, DoesNotFit, Operation, PoolHeadroom, PoolSpace, VolumeUsage,
 };
+pub(crate) use erasure::describe_survival;
 pub use map_events::{MapChange, MapEvent, ObjectRef};
 pub use query::{PgState, PoolUsage};
 pub use rebuild::{

@@ -3,11 +3,18 @@
 //! Heartbeats say where each device's metadata is. The operator's order is an attribute of the device, and is repeated
 //! in the heartbeat replies while that metadata is in the data directory. So a conversion outlasts restarts of the
 //! server and changes of the leader.
+//!
+//! Only a self-contained device stores shards, so the leader keeps the others out of coded pools where it can.
 
 use pflex_mdm_core::{
     command::{Body, proto},
     health::{Code, Finding},
-    state::{State, limits::MAX_DEVICES_PER_SDS, model::Device},
+    state::{
+        State,
+        limits::MAX_DEVICES_PER_SDS,
+        listed,
+        model::{Device, Pool},
+    },
 };
 use pflex_proto::{
     grpc_error_status::{self, Reason},
@@ -74,6 +81,54 @@ impl Api {
         Some(Finding::notice(Code::NotSelfContained, "cluster", cause))
     }
 
+    /// Finds the devices that joined a coded pool before their layout was known. They refuse its shards.
+    pub(super) fn coded_layout_findings(&self, state: &State) -> Vec<Finding> {
+        let finding = |pool: &Pool| {
+            let (cause, remedy) = self.old_layouts(state, |device| device.pool == Some(pool.id))?;
+            let finding = Finding::warning(Code::NotSelfContained, format!("pool {}", pool.name), cause);
+            Some(Finding { remedy: Some(remedy), ..finding })
+        };
+        state.coded_pools().filter_map(finding).collect()
+    }
+
+    /// Refuses a coded pool that would take an unassigned device with the old layout. A retry passes.
+    pub(super) async fn check_layouts_for_new_pool(&self, name: &str, domain: &str) -> Result<(), Status> {
+        let check = |state: &State| {
+            let domain = match domain {
+                "" => state.all_domains().next().filter(|_| state.all_domains().len() == 1)?,
+                name => state.domain_by_name(&state.resolve(EntityKind::Domain, name))?,
+            };
+            let joins = |it: &Device| it.pool.is_none() && state.sds(it.sds).is_some_and(|sds| sds.domain == domain.id);
+            self.old_layouts(state, joins).filter(|_| state.pool_by_name(name).is_none())
+        };
+        self.read(false, check).await?.1.map_or(Ok(()), |found| Err(layout_refusal(name, found)))
+    }
+
+    /// Refuses to assign a device with the old layout to a coded pool. A retry passes.
+    pub(super) async fn check_layout_for_pool(&self, id: DeviceId, name: &str) -> Result<(), Status> {
+        let check = |state: &State| {
+            let pool = state.pool_by_name(&state.resolve(EntityKind::Pool, name)).filter(|it| it.erasure.is_some())?;
+            self.old_layouts(state, |device| device.id == id && device.pool != Some(pool.id))
+        };
+        self.read(false, check).await?.1.map_or(Ok(()), |found| Err(layout_refusal(name, found)))
+    }
+
+    /// Returns the cause and the remedy if devices that match `which` are known to have the old layout.
+    fn old_layouts(&self, state: &State, which: impl Fn(&Device) -> bool) -> Option<(String, String)> {
+        let reports = self.liveness().metadata();
+        let is_old = |it: &&Device| which(it) && is_in_data_dir(reports.get(&it.id).and_then(Option::as_ref));
+        let ids: Vec<String> = state.all_devices().filter(is_old).map(|device| device.id.to_string()).collect();
+        let first = ids.first()?;
+        let (which, each) = match ids.len() {
+            1 => (format!("device {first} is"), ""),
+            _ => (format!("devices {} are", listed(&ids)), ", and likewise for the others"),
+        };
+        Some((
+            format!("{which} not self-contained, which erasure coding needs to store shards"),
+            format!("run `pflex device convert {first}`{each}"),
+        ))
+    }
+
     /// Fails if the device cannot be converted now. Returns whether the order is still needed.
     fn check_conversion(&self, state: &State, id: DeviceId) -> Result<bool, Status> {
         let device = state.device(id).ok_or_else(|| error::not_found("device", &id.to_string()))?;
@@ -96,6 +151,10 @@ pub(super) fn reports_of(heartbeat: &pb::Beat) -> MetadataReports {
     };
     let devices = heartbeat.devices.iter().take(MAX_DEVICES_PER_SDS);
     devices.map(|device| (DeviceId(device.device_id), device.metadata.as_ref().map(bounded))).collect()
+}
+
+fn layout_refusal(pool: &str, (cause, remedy): (String, String)) -> Status {
+    grpc_error_status::status(Reason::Precondition, format!("pool {pool}: {cause}; {remedy}"))
 }
 
 fn is_in_data_dir(metadata: Option<&DeviceMetadata>) -> bool {

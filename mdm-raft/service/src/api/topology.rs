@@ -65,6 +65,7 @@ impl Topology for Api {
 
     async fn assign_device(&self, request: Request<pb::AssignDeviceRequest>) -> Reply<pb::Device> {
         let pb::AssignDeviceRequest { request, device_id, pool, if_not_exists } = request.into_inner();
+        self.check_layout_for_pool(DeviceId(device_id), &pool).await?;
         let body = Body::AssignDevice(proto::AssignDevice { device_id, pool, if_not_exists });
         self.propose_once(request, body).await?;
         let row = self.read_local(|state| state.device(DeviceId(device_id)).map(convert::device));
@@ -90,7 +91,8 @@ impl Topology for Api {
             .read(stale, |state| {
                 let row = state.pool_by_name(&pool).ok_or_else(|| error::not_found("pool", &pool))?;
                 let space = state.pool_space(row, &device_reports);
-                let bytes_per_replica = space.is_measured.then(|| space.used.get() / u64::from(row.pg_count));
+                let bytes_per_replica =
+                    space.is_measured.then(|| space.used.get() / u64::from(row.pg_count) / row.data_shards());
                 Ok::<_, Status>(RebalanceInputs { bytes_per_replica, ..RebalanceInputs::read(state, row) })
             })
             .await?;
@@ -104,7 +106,7 @@ impl Topology for Api {
             plan.map_err(|why| grpc_error_status::status(Reason::Internal, why.to_string()))?.ok_or_else(|| {
                 let what = format!(
                     "cannot plan a rebalance of pool {pool}: it has fewer servers (or fault sets) with a device in \
-                     service than copies"
+                     service than copies or shards"
                 );
                 grpc_error_status::status(Reason::Precondition, what)
             })?;

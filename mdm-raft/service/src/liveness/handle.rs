@@ -12,7 +12,7 @@ use std::{
 use pflex_mdm_core::{
     planner::{rebuild::NoSpaceReplicas, scrub::ReportedScrub},
     state::{
-        DeviceReports, State,
+        CodedReports, DeviceReports, State,
         model::{DeviceFaults, Pool, Settings},
     },
 };
@@ -49,6 +49,7 @@ struct Inner {
     metadata: Mutex<MetadataReports>,
     /// Each device's disk, and when it was reported. Not cleared, because a dead disk is found by its serial number.
     physical_disks: Mutex<BTreeMap<DeviceId, (Instant, DiskInfo)>>,
+    coded_pgs: Mutex<CodedReports>,
     next_stream: AtomicU64,
     /// Incremented on every server heartbeat, to wake those who wait for servers to apply a map revision.
     heartbeats: watch::Sender<u64>,
@@ -63,6 +64,7 @@ impl Default for Liveness {
             usage: Mutex::default(),
             metadata: Mutex::default(),
             physical_disks: Mutex::default(),
+            coded_pgs: Mutex::default(),
             next_stream: AtomicU64::new(1),
             heartbeats: watch::channel(0).0,
             reset_term: watch::channel(0).0,
@@ -154,7 +156,8 @@ impl Liveness {
     /// Returns the devices' reported free space and usage, from which pool capacity is computed.
     pub(crate) fn device_reports(&self) -> DeviceReports {
         let spaces = self.tracker().free_space(Instant::now());
-        DeviceReports { spaces, counts: self.usage().clone() }
+        let coded = self.coded_pgs().clone();
+        DeviceReports { spaces, counts: self.usage().clone(), coded }
     }
 
     /// Keeps the space usage report of a device, if it comes from the device's own server.
@@ -194,6 +197,7 @@ impl Liveness {
 
     pub(crate) fn reset(&self, term: u64) {
         self.tracker().reset();
+        *self.coded_pgs() = CodedReports::default();
         self.0.reset_term.send_replace(term);
     }
 
@@ -226,6 +230,10 @@ impl Liveness {
 
     pub(crate) fn physical_disks(&self) -> MutexGuard<'_, BTreeMap<DeviceId, (Instant, DiskInfo)>> {
         self.0.physical_disks.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn coded_pgs(&self) -> MutexGuard<'_, CodedReports> {
+        self.0.coded_pgs.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn usage(&self) -> MutexGuard<'_, BTreeMap<DeviceId, Arc<DeviceCensus>>> {

@@ -10,7 +10,7 @@ use pflex_mdm_core::state::{DeviceReports, State};
 use pflex_mdm_raft::RaftGroup;
 use pflex_proto::{
     health::Code,
-    pb::{ClusterStatus, ComponentKind},
+    pb::{ClusterStatus, CodingStatus, ComponentKind},
 };
 
 use crate::api::Api;
@@ -73,8 +73,8 @@ pflex_common::instruments! {
     POOL_GROUPS: UpDownCounter = "pflex.pool.group.count", "{group}", ["pflex.pool.name", "pflex.state"];
     /// CAPACITY: the data that a pool can store with each replica in a different fault domain, excluding spare space.
     POOL_LIMIT: UpDownCounter = "pflex.pool.limit", "By", ["pflex.pool.name"];
-    /// USED: the space allocated by the pool's volumes and snapshots, counting one replica. Absent until the pool's
-    /// devices have reported to this leader.
+    /// USED: the space allocated by the pool's volumes and snapshots, counting one replica, or its data shards once
+    /// sealed. Absent until the pool's devices have reported to this leader.
     POOL_USAGE: UpDownCounter = "pflex.pool.usage", "By", ["pflex.pool.name"];
     /// LEFT: the data that can be written before the pool's first device is full.
     POOL_AVAILABLE: UpDownCounter = "pflex.pool.available", "By", ["pflex.pool.name"];
@@ -83,6 +83,20 @@ pflex_common::instruments! {
     POOL_FULLNESS: Gauge = "pflex.pool.fullness", "1", ["pflex.pool.name"];
     /// Total size of the pool's volumes.
     POOL_PROVISIONED: UpDownCounter = "pflex.pool.provisioned", "By", ["pflex.pool.name"];
+    /// Data of an erasure-coded pool that is in stripes, before compression. This and the next four are absent until
+    /// the pool's primaries have reported to this leader.
+    POOL_CODED: UpDownCounter = "pflex.pool.coded", "By", ["pflex.pool.name"];
+    /// Data of an erasure-coded pool that is still replicated.
+    POOL_UNSEALED: UpDownCounter = "pflex.pool.unsealed", "By", ["pflex.pool.name"];
+    /// Data of an erasure-coded pool that was overwritten or deleted, but is still in stripes.
+    POOL_DEAD: UpDownCounter = "pflex.pool.dead", "By", ["pflex.pool.name"];
+    /// All that the devices of an erasure-coded pool allocate.
+    POOL_STORED: UpDownCounter = "pflex.pool.stored", "By", ["pflex.pool.name"];
+    /// Bytes that an erasure-coded pool stores for a byte of data. Absent without data.
+    POOL_OVERHEAD: Gauge = "pflex.pool.overhead", "1", ["pflex.pool.name"];
+    /// How many more servers or fault sets an erasure-coded pool can lose. Absent while some of its data is not known
+    /// to be readable.
+    POOL_FAILURES_SURVIVED: Gauge = "pflex.pool.failures.survived", "{failure}", ["pflex.pool.name"];
 
     /// 1 if a backup target can be used, 0 while `pflex backup target list` shows a problem. Only the leader exports
     /// the metrics of backups, peers and replications.
@@ -247,6 +261,23 @@ fn rows(readings: &mut Readings<'_>, state: &State, device_reports: &DeviceRepor
             readings.put(&POOL_FULLNESS, [&pool.name], f64::from(left.percent) / 100.0);
         }
         readings.put(&POOL_PROVISIONED, [&pool.name], to_gauge_value(usage.provisioned.get()));
+        if let Some(status) = state.coding_status(pool, device_reports) {
+            coding(readings, &pool.name, &status);
+        }
+    }
+}
+
+fn coding(readings: &mut Readings<'_>, pool: &str, status: &CodingStatus) {
+    if let Some(failures) = status.failures_survived {
+        readings.put(&POOL_FAILURES_SURVIVED, [&pool], f64::from(failures));
+    }
+    let Some(space) = &status.space else { return };
+    readings.put(&POOL_CODED, [&pool], to_gauge_value(space.coded_bytes));
+    readings.put(&POOL_UNSEALED, [&pool], to_gauge_value(space.unsealed_bytes));
+    readings.put(&POOL_DEAD, [&pool], to_gauge_value(space.dead_bytes));
+    readings.put(&POOL_STORED, [&pool], to_gauge_value(space.stored_bytes));
+    if let Some(overhead) = space.overhead() {
+        readings.put(&POOL_OVERHEAD, [&pool], overhead);
     }
 }
 

@@ -23,8 +23,8 @@ use pflex_proto::{
     pb::ErrorCause,
 };
 
-pub use self::snapshot::schedule::SnapshotObstacle;
 pub(super) use self::{accounts::Accounts, replication::peers::Peers, volume_backup::BackupTables};
+pub use self::{pg::split::listed, snapshot::schedule::SnapshotObstacle};
 use super::{
     Applied, MapEvent, State, each_table,
     model::{Counters, Moment, Position, TokenChain},

@@ -5,8 +5,10 @@
 //!
 //! Reading order: `pool` (CAPACITY, USED, LEFT), `writable_estimate` (when the first device fills up),
 //! `fullness_warnings` (warning levels), `volumes` (who takes the space), `fit` (whether the data still fits
-//! after an operation).
+//! after an operation). `coded_pool` has USED and LEFT of a coded pool, from `coded_reports`.
 
+mod coded_pool;
+mod coded_reports;
 mod fit;
 pub(super) mod fullness_warnings;
 mod pool;
@@ -22,6 +24,7 @@ use pflex_proto::{
 };
 
 pub use self::{
+    coded_reports::CodedReports,
     fit::{DoesNotFit, Operation},
     pool::{PoolHeadroom, PoolSpace},
     volumes::{Allocation, VolumeUsage},
@@ -35,6 +38,8 @@ pub struct DeviceReports {
     /// Each device's last count of the space that its replicas and volumes use, also for devices that are down.
     /// Counting takes about a minute for each TiB.
     pub counts: BTreeMap<DeviceId, Arc<DeviceCensus>>,
+    /// The primaries' counts of coded PGs.
+    pub coded: CodedReports,
 }
 
 /// One device's free, usable and used bytes, as reported to the MDM leader.

@@ -5,7 +5,7 @@
 //! - USED is what one copy of its data allocates. Missing, partial and stale replicas do not change it.
 //! - LEFT is what can be written, with the replicas where they are now, before the first device is full.
 //!
-//! A coded pool's figures take all that its devices allocate for shards, so USED is too high while data is unsealed.
+//! A coded pool's CAPACITY also excludes the parity and the working space. `coded_pool` has its other figures.
 
 use std::{
     cmp::Reverse,
@@ -19,7 +19,9 @@ use pflex_proto::{
 };
 
 use super::{
-    DeviceReports, DeviceSpace, bytes_of, scaled, sum,
+    DeviceReports, DeviceSpace, bytes_of,
+    coded_pool::without_working_space,
+    scaled, sum,
     writable_estimate::{self, Target},
 };
 use crate::{
@@ -76,18 +78,20 @@ struct Reporter<'a> {
 impl State {
     /// Returns a pool's capacity, used space and writable space.
     pub fn pool_space(&self, pool: &Pool, device_reports: &DeviceReports) -> PoolSpace {
+        if pool.erasure.is_some() {
+            return self.coded_pool_space(pool, device_reports);
+        }
         let loads = self.loads(pool);
         let in_service = || loads.iter().filter(|(id, _)| self.device(**id).is_some_and(|device| device.alive));
         let reporters: Vec<Reporter<'_>> = in_service()
             .filter_map(|(id, load)| {
-                let is_settled = pool.erasure.is_some() || load.is_settled(replica_count(pool, device_reports, *id));
+                let is_settled = load.is_settled(replica_count(pool, device_reports, *id));
                 Some(Reporter { id: *id, space: *device_reports.spaces.get(id)?, load, is_settled })
             })
             .collect();
         let is_steady = reporters.len() == loads.len() && reporters.iter().all(|reporter| reporter.is_settled);
         let counted = self.counted_pg_bytes(pool, device_reports);
         let used = match &counted {
-            _ if pool.erasure.is_some() => extrapolated_from_shards(pool, &reporters).unwrap_or(0),
             Some(pgs) if is_steady => {
                 with_changes_since_count(sum(pgs.values().copied()), pool, &reporters, device_reports)
             }
@@ -120,7 +124,8 @@ impl State {
         let mut domains: BTreeMap<FaultDomain, u64> = BTreeMap::new();
         for device in self.all_devices().filter(|device| device.pool == Some(pool.id) && counts(device)) {
             let bytes = domains.entry(self.fault_domain_of(device)).or_default();
-            *bytes = bytes.saturating_add(without_spare(device.capacity, pool.rebuild.spare_percent));
+            let usable = without_spare(device.capacity, pool.rebuild.spare_percent);
+            *bytes = bytes.saturating_add(without_working_space(pool, usable));
         }
         let mut sizes: Vec<u64> = domains.into_values().collect();
         sizes.sort_unstable_by_key(|size| Reverse(*size));
@@ -238,13 +243,6 @@ fn extrapolated<'a>(pool: &Pool, reporters: impl Iterator<Item = &'a Reporter<'a
     scaled(sum(reporters.map(|reporter| reporter.space.used.get())), pool.pg_count.into(), replicas)
 }
 
-/// Like [`extrapolated`] for a coded pool, where a device has 1/k of the data of each of its PGs.
-fn extrapolated_from_shards(pool: &Pool, reporters: &[Reporter<'_>]) -> Option<u64> {
-    let positions = sum(reporters.iter().map(|reporter| reporter.load.assigned.len() as u64));
-    let used = sum(reporters.iter().map(|reporter| reporter.space.used.get()));
-    scaled(used, u64::from(pool.pg_count) * pool.data_shards(), positions)
-}
-
 fn headroom(pool: &Pool, reporters: &[Reporter<'_>], pg_bytes: impl Fn(u32) -> u64) -> Option<PoolHeadroom> {
     let targets: Vec<Target> = reporters.iter().map(|reporter| reporter.target(&pg_bytes)).collect();
     let (first, _) = reporters
@@ -254,7 +252,7 @@ fn headroom(pool: &Pool, reporters: &[Reporter<'_>], pg_bytes: impl Fn(u32) -> u
     Some(PoolHeadroom {
         device: first.id,
         percent: reporters.iter().map(Reporter::percent_full).max()?,
-        writable: ByteCount(writable_estimate::writable(&targets, pool.pg_count).saturating_mul(pool.data_shards())),
+        writable: ByteCount(writable_estimate::writable(&targets, pool.pg_count)),
     })
 }
 

@@ -90,6 +90,15 @@ impl State {
             .then(|| by_replicas.min(domains.saturating_sub(scheme.data_shards())))
     }
 
+    /// Returns whether reads of a coded PG wait for holders that are down. Incomplete holders are no evidence of that:
+    /// after a restore all are, and have their shards.
+    pub(crate) fn lacks_shards(&self, pg: &Pg) -> bool {
+        let Some(needed) = pg.scheme().map(Scheme::data_shards) else { return false };
+        self.complete_positions(pg) < needed
+            && (self.positions_in_service(pg, |_| true) < needed
+                || pg.complete_holders().any(|id| !self.device_alive(id)))
+    }
+
     /// Returns the devices in service that the PG's primary must fill: by a resync, an audit, or both.
     pub fn unfilled_devices<'a>(&'a self, pg: &'a Pg) -> impl Iterator<Item = &'a Device> {
         let unfilled = pg.replicas.iter().filter(|id| !pg.is_whole_on(**id));

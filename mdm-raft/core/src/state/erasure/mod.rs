@@ -12,6 +12,7 @@ use super::{
     limits::{MAX_PGS_PER_CODED_POOL, MAX_PGS_PER_POOL},
     model::Pool,
 };
+use crate::placement;
 
 pub(crate) fn scheme_message(scheme: Scheme) -> pb::ErasureScheme {
     pb::ErasureScheme { data_shards: scheme.data_shards() as u32, parity_shards: scheme.parity_shards() as u32 }
@@ -29,6 +30,16 @@ pub(super) const fn copies_of(scheme: Scheme) -> u32 {
 /// Returns the minimum of in-sync replicas that a coded pool starts with (safety rule S29).
 pub(super) const fn first_min_in_sync(scheme: Scheme) -> u32 {
     scheme.parity_shards() as u32
+}
+
+/// Says how many more failures some PGs survive, given the least of their [`State::failures_survived`].
+pub(crate) fn describe_survival(failures: Option<usize>) -> String {
+    match failures {
+        None => "some have too few complete holders to know that all data can be read".to_owned(),
+        Some(0) => "some survive no further failure".to_owned(),
+        Some(1) => "all survive another failure".to_owned(),
+        Some(failures) => format!("all survive {failures} failures"),
+    }
 }
 
 impl Pool {
@@ -82,5 +93,15 @@ impl State {
     /// Returns the erasure-coded pools.
     pub fn coded_pools(&self) -> impl Iterator<Item = &Pool> {
         self.pools.values().filter(|pool| pool.erasure.is_some())
+    }
+
+    /// Returns how many more fault domains the pool's worst PG can lose; `None` if it has no PGs, or if some data is
+    /// not known to be readable.
+    pub(crate) fn failures_survived_by_pool(&self, pool: &Pool) -> Option<usize> {
+        self.pgs_of(pool.id).map(|pg| self.failures_survived(pg)).min().flatten()
+    }
+
+    pub(in crate::state) fn fault_domains_in_service(&self, pool: &Pool) -> usize {
+        placement::fault_domains(&self.candidates(pool.id))
     }
 }

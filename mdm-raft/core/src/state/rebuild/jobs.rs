@@ -129,10 +129,30 @@ impl State {
                 if unserved == 1 { "1 replica belongs".to_owned() } else { format!("{unserved} replicas belong") };
             waits.push(format!("{copies} to placement groups without a primary"));
         }
+        let is_coded = self.pools.get(pool).is_some_and(|pool| pool.erasure.is_some());
+        let undecodable = |pg: &&Pg| !pg.is_fully_redundant() && self.lacks_shards(pg);
+        if let count @ 1.. = if is_coded { self.pgs_of(pool).filter(undecodable).count() } else { 0 } {
+            waits.push(format!("{count} placement groups have too few holders in service to rebuild shards from"));
+        }
         waits
     }
 
-    fn device_alive(&self, id: DeviceId) -> bool {
+    /// Names the holders that are down but still complete, and their outlook. No rebuild job covers them yet.
+    pub(in crate::state) fn describe_absent_holders(&self, pool: PoolId, now: LogTime) -> Vec<String> {
+        let replica_targets = self.replica_targets(pool, now);
+        let mut absent: BTreeMap<String, BTreeMap<RebuildOutlook, u32>> = BTreeMap::new();
+        for pg in self.pgs_of(pool) {
+            for device in pg.complete_holders().filter(|id| pg.is_whole_on(*id) && !self.device_alive(*id)) {
+                let outlooks = absent.entry(self.describe_down_device(device)).or_default();
+                if let Some(outlook) = self.rebuild_outlook(pg, device, &replica_targets) {
+                    *outlooks.entry(outlook).or_default() += 1;
+                }
+            }
+        }
+        absent.iter().map(|(who, outlooks)| describe_wait(who, outlooks)).collect()
+    }
+
+    pub(in crate::state) fn device_alive(&self, id: DeviceId) -> bool {
         self.devices.get(id).is_some_and(|device| device.alive)
     }
 

@@ -22,6 +22,16 @@ impl State {
         if let Some(pool) = self.pool(pg.id.pool).filter(|_| self.is_below_min_in_sync(pg)) {
             causes.extend(self.describe_waiting_writes(pool).map(|why| cause(format!("it serves only reads: {why}"))));
         }
+        if let Some(scheme) = pg.scheme() {
+            let outlook = match self.failures_survived(pg) {
+                None => "its data is not known to be readable".to_owned(),
+                Some(0) => "it survives no further failure".to_owned(),
+                Some(1) => "it survives another failure".to_owned(),
+                Some(failures) => format!("it survives {failures} failures"),
+            };
+            let complete = self.complete_positions(pg);
+            causes.push(cause(format!("{complete} of its {scheme} holders are complete and in service; {outlook}")));
+        }
         if let Some(freeze) = self.freeze_of(pg.id) {
             let what = format!("it is frozen for a forced promotion of its replica on device {}", freeze.device);
             causes.push(cause_at(what, freeze.at));

@@ -6,13 +6,11 @@ use pflex_common::display::size::format_size;
 use pflex_proto::ids::{LogTime, Revision};
 
 use super::{Cause, Explanation, MAX_LISTED_PGS, cause, cause_at};
-use crate::{
-    placement,
-    state::{
-        PgState, State,
-        capacity::fullness_warnings::capacity_causes,
-        model::{JobKind, Pg, Pool},
-    },
+use crate::state::{
+    PgState, State,
+    capacity::fullness_warnings::capacity_causes,
+    describe_survival,
+    model::{JobKind, Pg, Pool},
 };
 
 impl State {
@@ -20,6 +18,7 @@ impl State {
         let mut causes: Vec<Cause> = capacity_causes(pool).chain([self.pool_cause(pool)]).collect();
         causes.splice(0..0, self.describe_waiting_writes(pool).map(cause));
         causes.extend(self.describe_unenforced_minimum(pool).map(cause));
+        causes.extend(self.absent_holder_causes(pool, now));
         for job in JobKind::ALL.into_iter().filter_map(|kind| self.open_job(pool.id, kind)) {
             let waits = self.job_waits_for(job, now).into_iter().map(|wait| format!(": {wait}"));
             let what = format!("its {} {} is {}{}", job.kind, job.id, job.state, waits.collect::<String>());
@@ -33,11 +32,12 @@ impl State {
         }
         causes.extend(self.unhealthy_pg_causes(pool));
         if let Some(scrub) = &pool.scrub {
+            let or_shards = if pool.erasure.is_some() { " or from their shards" } else { "" };
             let how = match scrub.ended {
                 None => "is running".to_owned(),
                 Some(_) => format!(
                     "compared {} chunks and found {} unreadable blocks, {} replicas that differed despite valid \
-                     checksums and {} chunks not fully readable on any replica",
+                     checksums and {} chunks not fully readable on any replica{or_shards}",
                     scrub.found.chunks, scrub.found.bad_blocks, scrub.found.mismatches, scrub.found.unreadable_chunks
                 ),
             };
@@ -77,21 +77,32 @@ impl State {
             )),
             "unplaced" => cause(self.describe_unplaced(pool)),
             "degraded" if pool.erasure.is_some() => cause(format!(
-                "{} of {all} placement groups of pool {name} are degraded: they lack replicas or shards",
-                usage.degraded
+                "{} of {all} placement groups of pool {name} are degraded: they lack replicas or shards, and {}",
+                usage.degraded,
+                describe_survival(self.failures_survived_by_pool(pool))
             )),
             "degraded" => cause(format!(
                 "{} of {all} placement groups of pool {name} are degraded: they have fewer than {} in-sync replicas",
                 usage.degraded, pool.copies
             )),
+            _ if pool.erasure.is_some() => cause(format!(
+                "all {all} placement groups of pool {name} have their {} and {} in-sync replicas, and {}",
+                pool.describe_redundancy(),
+                pool.copies,
+                describe_survival(self.failures_survived_by_pool(pool))
+            )),
             _ => cause(format!("all {all} placement groups of pool {name} have {} in-sync replicas", pool.copies)),
         }
+    }
+
+    pub(super) fn absent_holder_causes(&self, pool: &Pool, now: LogTime) -> impl Iterator<Item = Cause> {
+        pool.erasure.map(|_| self.describe_absent_holders(pool.id, now)).into_iter().flatten().map(cause)
     }
 
     /// Explains why a pool has no PGs yet.
     pub(in crate::state) fn describe_unplaced(&self, pool: &Pool) -> String {
         let (name, width, redundancy) = (&pool.name, pool.width(), pool.describe_redundancy());
-        let domains = placement::fault_domains(&self.candidates(pool.id));
+        let domains = self.fault_domains_in_service(pool);
         format!(
             "pool {name} needs devices in service on {width} servers (or fault sets) for {redundancy}, and has \
              them on {domains}"
@@ -101,7 +112,9 @@ impl State {
     /// Lists the pool's unhealthy PGs, grouped by the command that last changed them, newest first.
     pub(super) fn unhealthy_pg_causes(&self, pool: &Pool) -> Vec<Cause> {
         let mut by_command: BTreeMap<Revision, Vec<&Pg>> = BTreeMap::new();
-        for pg in self.pgs_of(pool.id).filter(|pg| self.pg_state(pg) != PgState::Active) {
+        // A holder that goes down does not change its PGs, so their last command is not the cause.
+        let has_changed = |pg: &&Pg| pg.coding.is_none() || pg.config.primary.is_none() || !pg.is_fully_redundant();
+        for pg in self.pgs_of(pool.id).filter(|pg| self.pg_state(pg) != PgState::Active).filter(has_changed) {
             by_command.entry(pg.since).or_default().push(pg);
         }
         let mut causes: Vec<Cause> = by_command

@@ -18,6 +18,7 @@ impl State {
                 state = self.pool_state(pool);
                 causes.extend(self.describe_waiting_writes(pool).map(cause));
                 causes.push(self.pool_cause(pool));
+                causes.extend(self.absent_holder_causes(pool, now));
                 causes.extend(self.unhealthy_pg_causes(pool));
             }
             None => causes.push(cause("its pool no longer exists")),

@@ -178,7 +178,7 @@ fn pool_row(state: &State, pool: &Pool, device_reports: &DeviceReports, disks: &
         fullness: fullness.into(),
         filling_percent: thresholds.filling,
         nearly_full_percent: thresholds.nearly_full,
-        coding: None,
+        coding: state.coding_status(pool, device_reports),
     }
 }
 
@@ -207,7 +207,7 @@ fn scrub_status(state: &State, pool: &Pool, scrub: PoolScrub, disks: &DiskReport
     }
 }
 
-/// The number of placement groups of a server, by replica role.
+/// The number of placement groups of a server, by replica role. In a coded pool its shards count too.
 #[derive(Clone, Copy, Default)]
 struct PgCounts {
     primary: u32,
@@ -224,9 +224,15 @@ fn pg_counts_by_server(state: &State) -> BTreeMap<SdsId, PgCounts> {
             pg_counts.entry(sds).or_default().primary += 1;
         }
         // A server counts once per PG, however many of its devices hold a replica of it.
-        let in_sync: BTreeSet<SdsId> = pg.config.in_sync.iter().map(|member| member.sds).collect();
+        let in_sync: BTreeSet<SdsId> = match pg.coding {
+            None => pg.config.in_sync.iter().map(|member| member.sds).collect(),
+            Some(_) => {
+                let whole = pg.complete_holders().filter(|id| pg.is_whole_on(*id)).filter_map(|id| state.device(id));
+                whole.filter(|device| device.alive).map(|device| device.sds).collect()
+            }
+        };
         in_sync.into_iter().for_each(|sds| pg_counts.entry(sds).or_default().in_sync += 1);
-        let joining: BTreeSet<SdsId> = state.joiners(pg).map(|device| device.sds).collect();
+        let joining: BTreeSet<SdsId> = state.unfilled_devices(pg).map(|device| device.sds).collect();
         joining.into_iter().for_each(|sds| pg_counts.entry(sds).or_default().joining += 1);
     }
     pg_counts

@@ -65,17 +65,20 @@ impl Admin for Api {
         let request = request.into_inner();
         let name = request.name.clone();
         let or_default = |value: u32, default: u32| if value == 0 { default } else { value };
+        if request.erasure.is_some() {
+            self.check_layouts_for_new_pool(&name, &request.domain).await?;
+        }
         let body = Body::CreatePool(proto::CreatePool {
             name: request.name,
             domain: request.domain,
-            copies: or_default(request.copies, DEFAULT_COPIES),
+            copies: if request.erasure.is_some() { request.copies } else { or_default(request.copies, DEFAULT_COPIES) },
             min_in_sync: request.min_in_sync,
             pg_count: or_default(request.pg_count, FIRST_PG_COUNT),
             automatic_pgs: request.pg_count == 0,
             write_policy: request.write_policy,
             if_not_exists: request.if_not_exists,
-            erasure: None,
-            compression: pb::Compression::None.into(),
+            erasure: request.erasure,
+            compression: request.compression,
         });
         let id = self.create(request.request, body).await? as u32;
         let row = self.read_local(|state| state.pool(id.into()).map(convert::pool));

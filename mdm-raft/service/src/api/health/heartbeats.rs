@@ -199,7 +199,7 @@ async fn serve_heartbeats(
 ) -> Result<(), Status> {
     let mut leader = api.group().leader();
     loop {
-        let heartbeat = tokio::select! {
+        let mut heartbeat = tokio::select! {
             () = api.shutdown().cancelled() => return Ok(()),
             _ = leader.wait_for(|view| !view.is_leader || view.term != term) => return Err(api.not_leader()),
             heartbeat = heartbeats.message() => match heartbeat {
@@ -211,6 +211,8 @@ async fn serve_heartbeats(
         let (reported_log_time, beat_sent_ms) = (LogTime(heartbeat.log_time_ms), heartbeat.sent_ms);
         let padding = vec![0; heartbeat.padding.len().min(MAX_PADDING)];
         let metadata = device_conversion::reports_of(&heartbeat);
+        let coded = heartbeat.devices.iter_mut().filter(|device| !device.coded_pgs.is_empty());
+        let coded: Vec<_> = coded.map(|it| (DeviceId(it.device_id), std::mem::take(&mut it.coded_pgs))).collect();
         let parsed = parse_heartbeat(heartbeat)?;
         let revision = api.feed().newest();
         let (registered, key_ids, void, scrubs) = api.read_local(|state| {
@@ -241,6 +243,9 @@ async fn serve_heartbeats(
         }
         *sender_sds = Some(parsed.sds);
         api.liveness().record_heartbeat(stream, &parsed);
+        for (device, reports) in coded {
+            api.read_local(|state| api.liveness().coded_pgs().record(state, parsed.sds, device, &reports));
+        }
         let convert_device_ids = api.record_metadata(parsed.sds, metadata);
         // Advance this MDM's log time (the Raft log's clock) to the value that the server reports before replying, so
         // that later commands are not stamped earlier.

@@ -10,10 +10,10 @@ use pflex_common::{
 use pflex_proto::{
     grpc_error_status::{self, Reason},
     pb::{
-        Addresses, Beat, ComponentKind, CreateSdsRequest, DeviceBeat, GroupReport, PgProposal, ReconfigureRequest,
-        RegisterRequest, RegisteredDevice, ReportGroupsRequest, admin_client::AdminClient,
-        discovery_client::DiscoveryClient, liveness_client::LivenessClient, placement_client::PlacementClient,
-        recovery_client::RecoveryClient,
+        Addresses, Beat, CodedPgReport, ComponentKind, CreateSdsRequest, DeviceBeat, DeviceMetadata, GroupReport,
+        MetadataLocation, PgProposal, ReconfigureRequest, RegisterRequest, RegisteredDevice, ReportGroupsRequest,
+        admin_client::AdminClient, discovery_client::DiscoveryClient, liveness_client::LivenessClient,
+        placement_client::PlacementClient, recovery_client::RecoveryClient,
     },
     pg_config::PgConfig,
 };
@@ -54,6 +54,11 @@ pub(crate) struct Behavior {
     pub(crate) resync: (u64, u64),
     /// The latency of the disk operations that the fake server reports; `None` for an idle disk.
     pub(crate) disk_latency_us: Option<u64>,
+    pub(crate) metadata: Option<MetadataLocation>,
+    /// What the device allocates; `None` if it reports no space.
+    pub(crate) used_bytes: Option<u64>,
+    /// What the device reports for each PG of which it is primary.
+    pub(crate) coded_pgs: Option<CodedPgReport>,
 }
 
 impl FakeSds {
@@ -205,6 +210,14 @@ struct HeartbeatTask {
     stamped: watch::Sender<(u64, u64)>,
 }
 
+impl HeartbeatTask {
+    fn for_each_served_pg(&self, report: CodedPgReport) -> Vec<CodedPgReport> {
+        let map = self.map.borrow();
+        let served = map.iter().flat_map(|map| map.pgs.values()).filter(|pg| pg.primary == Some(self.device.into()));
+        served.map(|pg| CodedPgReport { index: pg.pg.index.get(), epoch: pg.epoch.get(), ..report }).collect()
+    }
+}
+
 /// Sends heartbeats to the current leader until aborted.
 async fn send_heartbeats(task: HeartbeatTask) {
     let (mut disk_ios, mut disk_us) = (0, 0);
@@ -256,6 +269,10 @@ async fn send_heartbeats(task: HeartbeatTask) {
                         resync_sent_bytes: behavior.resync.1,
                         disk_ios,
                         disk_us,
+                        metadata: behavior.metadata.map(|it| DeviceMetadata { location: it.into(), ..Default::default() }),
+                        used_bytes: behavior.used_bytes,
+                        room_bytes: behavior.used_bytes.map_or(0, |_| 90 * GIB),
+                        coded_pgs: behavior.coded_pgs.map_or_else(Vec::new, |report| task.for_each_served_pg(report)),
                         ..Default::default()
                     };
                     let heartbeat = Beat {

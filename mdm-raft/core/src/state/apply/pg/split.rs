@@ -166,7 +166,7 @@ impl State {
 }
 
 /// Formats names for an error message: lists the first few and counts the rest.
-pub(crate) fn listed(names: &[String]) -> String {
+pub fn listed(names: &[String]) -> String {
     let first = names.iter().take(MAX_LISTED).map(String::as_str).collect::<Vec<_>>().join(", ");
     match names.len().saturating_sub(MAX_LISTED) {
         0 => first,

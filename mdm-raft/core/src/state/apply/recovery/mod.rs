@@ -332,8 +332,9 @@ impl State {
             return Err(CommandRejection::new(ErrorCode::Precondition, "cluster", what));
         }
         let mut awaited = self.awaited_sds();
+        let mut unknown_holders = self.unknown_holders();
         let without: BTreeSet<&String> = end.without.iter().collect();
-        for name in without {
+        for name in without.into_iter().filter(|name| !unknown_holders.remove(*name)) {
             let sds = self.sds_by_name(name).ok_or_else(|| not_found("sds", name))?.id;
             if !awaited.remove(&sds) {
                 let what = "it has reported with all its devices; leave it out of --without";
@@ -365,6 +366,7 @@ impl State {
         split_pools.into_iter().try_for_each(|pool| self.check_split_support(pool))?;
         self.check_layer_support_for_reports()?;
         self.check_recovered_pools_have_holders()?;
+        Self::check_holders_known(unknown_holders)?;
         // Must precede `adopt_reported_config`, which treats the replicas of a never-used pool differently.
         self.mark_reported_pools_used();
         let groups: Vec<PgId> = self.pgs.values().map(|pg| pg.id).collect();

@@ -129,6 +129,7 @@ impl Cluster {
         DeviceReports {
             spaces: devices().map(|device| (device.id, self.device_space(device))).collect(),
             counts: devices().map(|device| (device.id, Arc::new(self.count(device)))).collect(),
+            ..DeviceReports::default()
         }
     }
 

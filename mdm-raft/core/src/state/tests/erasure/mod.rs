@@ -1,5 +1,7 @@
 //! Tests of erasure-coded pools, and their fixture. `random_commands::coded_pools` has the random ones.
 
+mod capacity;
+mod health;
 mod holders;
 mod moves;
 mod pools;
@@ -13,7 +15,8 @@ use pflex_proto::{
 use super::testing::world::{GIB, World, create_sds, create_volume, lost, register_sds, returned};
 use crate::{
     command::{Answer, Body, proto},
-    state::{State, model::Pg},
+    health::{Code, Severity},
+    state::{DeviceReports, State, model::Pg},
 };
 
 /// The command that creates the coded pool `p`.
@@ -137,6 +140,11 @@ fn fill_all(world: &mut World) {
         });
         body.into_iter().for_each(|body| drop(world.ok(body)));
     }
+}
+
+/// Returns the findings about the pool, the most severe first.
+fn codes(world: &World, reports: &DeviceReports) -> Vec<(Code, Severity)> {
+    world.assess(reports).iter().filter(|it| it.object == "pool p").map(|it| (it.code, it.severity)).collect()
 }
 
 #[track_caller]

@@ -6,7 +6,7 @@ use pflex_common::map::ClusterMap;
 use pflex_erasure::Scheme;
 use pflex_proto::{
     codec::Wire as _,
-    ids::{ByteCount, LayerId},
+    ids::LayerId,
     layer_tree::LayerResolution,
     pb::{self, Compression},
     pg_config::PgConfig,
@@ -18,7 +18,7 @@ use crate::{
     messages::{self, full_map},
     planner::pg_count,
     state::{
-        DeviceReports, DeviceSpace, PgState,
+        PgState,
         model::Pool,
         tests::{
             pg::replica_count::set_copies,
@@ -234,17 +234,4 @@ fn a_volume_moves_into_a_coded_pool_and_back() {
         assert_eq!(volume(&world, "w").pool, world.state.pool_by_name(to).unwrap().id);
         assert!(volume(&world, "w").head > LayerId(0));
     }
-}
-
-#[test]
-fn capacity_counts_the_parity_and_not_the_replicas() {
-    let world = coded((4, 2), 6, 8);
-    let (free, usable, used) = (ByteCount(7 * GIB), ByteCount(8 * GIB), ByteCount(GIB));
-    let spaces = (1..=6).map(|n| (id(n), DeviceSpace { free, usable, used })).collect();
-    let space = world.state.pool_space(pool(&world), &DeviceReports { spaces, ..Default::default() });
-    let spare_percent = u64::from(pool(&world).rebuild.spare_percent);
-    assert_eq!(space.capacity.get(), 40 * GIB * (100 - spare_percent) / 100);
-    assert_eq!(space.used.get(), 4 * GIB);
-    assert!((27 * GIB..=28 * GIB).contains(&space.left.unwrap().writable.get()), "{space:?}");
-    assert_eq!(world.state.usage_of(pool(&world)).limit().get(), 40 * GIB * crate::state::limits::OVERCOMMIT_RATIO);
 }

@@ -104,7 +104,7 @@ fn a_report_whose_list_does_not_fit_its_scheme_is_refused() {
 }
 
 #[test]
-fn a_holder_that_the_restored_cluster_never_sees_leaves_the_other_positions_alone() {
+fn a_holder_that_the_restored_cluster_never_sees_is_replaced_only_if_the_operator_gives_it_up() {
     for is_source in [false, true] {
         let (mut lost, devices) = one_pg((4, 2), 7);
         let backup = lost.state.dump();
@@ -117,7 +117,9 @@ fn a_holder_that_the_restored_cluster_never_sees_leaves_the_other_positions_alon
         }
         let mut world = restored(&backup);
         (1..=7).for_each(|n| comes_back(&mut world, &lost.state, n));
-        world.ok(end(&[]));
+        refused(&mut world, end(&[]), ErrorCode::Precondition, "give up their shards with --without device:8");
+        assert_eq!(world.refused(end(&["device:7", "device:8"])), ErrorCode::NotFound);
+        world.ok(end(&["device:8"]));
         let mut expected = devices[..6].to_vec();
         expected[3] = if is_source { devices[6] } else { devices[3] };
         assert_eq!((listed(&world), world.pg(0).leaving), (expected, None));

@@ -47,16 +47,20 @@ impl World {
 
     /// Returns the texts of the health findings, given a healthy quorum.
     pub(crate) fn findings(&self) -> Vec<String> {
+        self.assess(&Default::default()).iter().map(health::Finding::text).collect()
+    }
+
+    pub(crate) fn assess(&self, devices: &crate::state::DeviceReports) -> Vec<health::Finding> {
         let seen = health::Observations {
             state: &self.state,
             now: self.state.log_time(),
             quorum: &Quorum::sample(&[MemberState::Up; 3], &[]),
-            devices: &Default::default(),
+            devices,
             unreadable_chunks: Default::default(),
             unreadable_examples: Vec::new(),
             reported: Vec::new(),
         };
-        health::assess(seen).iter().map(health::Finding::text).collect()
+        health::assess(seen)
     }
 
     /// Returns a cluster with domain `d`, pool `p` (two replicas, eight placement groups) and `n` SDSs `s1`.. with one

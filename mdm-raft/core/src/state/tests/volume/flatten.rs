@@ -135,6 +135,7 @@ fn reports(free: u64, written: Option<u64>) -> DeviceReports {
     DeviceReports {
         spaces: [1, 2].map(|id| (DeviceId(id), DeviceSpace { free, usable, used })).into(),
         counts: written.map(|gib| (DeviceId(1), Arc::new(census(gib * GIB / 4096)))).into_iter().collect(),
+        ..DeviceReports::default()
     }
 }
 

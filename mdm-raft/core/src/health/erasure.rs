@@ -1,0 +1,92 @@
+//! Findings about a coded pool: what it survives, whether it can heal, and whether its sealing keeps up.
+
+use std::collections::BTreeMap;
+
+use super::{Code, Finding, Observations, remote_host};
+use crate::{
+    placement,
+    state::{
+        PgState, State, describe_survival, listed,
+        model::{Pg, Pool, Volume},
+    },
+};
+
+pub(super) fn findings(seen: &Observations<'_>, pool: &Pool, object: &str) -> Vec<Finding> {
+    let (state, all) = (seen.state, pool.pg_count);
+    let mut found = Vec::from_iter(unavailable_shards(state, pool, object));
+    if let blocked @ 1.. = state.count_coded_pgs(pool, seen.devices, |report| report.sealing_blocked) {
+        let cause = format!(
+            "{blocked} of {all} placement groups need to seal data for space, but have too few replicas or fewer than \
+             {} complete holders in service, so overwrites wait when the space runs out",
+            pool.holders_to_seal()
+        );
+        found.push(Finding::warning(Code::SealingBlocked, object, cause));
+    }
+    if let slowed @ 1.. = state.count_coded_pgs(pool, seen.devices, |report| report.writers_slowed) {
+        let cause = format!("writes to {slowed} of {all} placement groups are slowed until sealing has freed space");
+        found.push(Finding::warning(Code::WritersSlowed, object, cause));
+    }
+    for finding in &mut found {
+        finding.related = volumes_of(state, pool).map(|volume| format!("volume {}", volume.name)).collect();
+    }
+    found.extend(degraded_pgs(state, pool, object));
+    found.extend(cannot_heal(state, pool, object));
+    found.extend(shared_host(state, pool, object));
+    found
+}
+
+/// A hash spreads each volume over the placement groups (PGs), so this names all volumes of the pool.
+fn unavailable_shards(state: &State, pool: &Pool, object: &str) -> Option<Finding> {
+    let count = Some(state.pgs_of(pool.id).filter(|pg| state.lacks_shards(pg)).count()).filter(|count| *count > 0)?;
+    let names: Vec<String> = volumes_of(state, pool).filter(|it| !it.frozen).map(|it| it.name.clone()).collect();
+    let volumes = if names.is_empty() { String::new() } else { format!(", in volumes {}", listed(&names)) };
+    let cause = format!(
+        "{count} of {} placement groups have fewer than {} complete holders of shards in service, so reads of sealed \
+         data wait{volumes}",
+        pool.pg_count,
+        pool.data_shards()
+    );
+    let remedy = "bring back the servers or devices that are down; if they are gone for good, `pflex device discard` \
+                  gives up their data";
+    Some(Finding::critical(Code::ShardsUnavailable, object, cause).with_remedy(remedy))
+}
+
+fn degraded_pgs(state: &State, pool: &Pool, object: &str) -> Option<Finding> {
+    let degraded: Vec<&Pg> = state.pgs_of(pool.id).filter(|pg| state.pg_state(pg) == PgState::Degraded).collect();
+    let survived = degraded.iter().map(|pg| state.failures_survived(pg)).min()?;
+    let code = if survived > Some(0) { Code::PgsDegraded } else { Code::PgsLastReplica };
+    let (count, all, outlook) = (degraded.len(), pool.pg_count, describe_survival(survived));
+    Some(Finding::warning(code, object, format!("{count} of {all} placement groups are degraded, and {outlook}")))
+}
+
+/// A warning only when something is lost that cannot be rebuilt. A server in maintenance is expected back.
+fn cannot_heal(state: &State, pool: &Pool, object: &str) -> Option<Finding> {
+    let (domains, width) = (placement::fault_domains(&state.candidates_after_maintenance(pool.id)), pool.width());
+    if domains > width || state.pgs_of(pool.id).next().is_none() {
+        return None;
+    }
+    let cause = format!("its {} have devices on {domains} servers or fault sets", pool.describe_redundancy());
+    Some(if domains == width {
+        Finding::notice(Code::CannotHeal, object, format!("{cause}, so those of a lost one could not be rebuilt"))
+    } else {
+        Finding::warning(Code::CannotHeal, object, format!("{cause}, and a rebuild needs {width}"))
+            .with_remedy("bring back what is down, or add a server")
+    })
+}
+
+/// Finds a host with more holders of one PG than the scheme can lose.
+fn shared_host(state: &State, pool: &Pool, object: &str) -> Option<Finding> {
+    let host_of = |id| remote_host(&state.sds(state.device(id)?.sds)?.registration.as_ref()?.addresses.data);
+    let parity = pool.erasure?.parity_shards();
+    let (host, count) = state.pgs_of(pool.id).find_map(|pg| {
+        let mut hosts: BTreeMap<&str, usize> = BTreeMap::new();
+        pg.final_replicas().filter_map(host_of).for_each(|host| *hosts.entry(host).or_default() += 1);
+        hosts.into_iter().find(|(_, count)| *count > parity)
+    })?;
+    let cause = format!("{count} of its {} are on host {host}, whose loss would lose data", pool.describe_redundancy());
+    Some(Finding::notice(Code::SingleHost, object, cause))
+}
+
+fn volumes_of<'a>(state: &'a State, pool: &'a Pool) -> impl Iterator<Item = &'a Volume> {
+    state.user_volumes().filter(|volume| volume.pool == pool.id)
+}

@@ -1,0 +1,201 @@
+//! Tests of the capacity of coded pools, and of the findings about their sealing.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use pflex_proto::{
+    ids::{ByteCount, SdsId},
+    pb::{CodedPgReport, CodedSpace, CodingStatus, DeviceCensus},
+};
+
+use super::{coded, codes, id, stop};
+use crate::{
+    command::{Body, proto},
+    health::{Code, Severity},
+    state::{
+        DeviceReports, DeviceSpace, Operation, PoolSpace,
+        limits::OVERCOMMIT_RATIO,
+        model::Fullness,
+        tests::{
+            snapshot::lifecycle::volume,
+            testing::world::{GIB, POOL, World, create_pool, create_sds, register_sds, split_pgs},
+        },
+    },
+};
+
+const MIB: u64 = 1 << 20;
+const BLOCKS_PER_MIB: u64 = 256;
+/// What the fixture's devices of 10 GiB have beside their spare space, and of that beside their working space.
+const USABLE: u64 = 9 * GIB;
+const FOR_SHARDS: u64 = USABLE / 16 * 15;
+
+/// A PG whose holders each store `mib` once it is sealed.
+fn sealed(mib: u64) -> CodedPgReport {
+    CodedPgReport { sealed_blocks: mib * BLOCKS_PER_MIB, ..Default::default() }
+}
+
+/// Returns the reports of the devices in service, which each allocate `used`, without those of PGs.
+fn spaces(world: &World, used: u64) -> DeviceReports {
+    let space = DeviceSpace { free: ByteCount(USABLE - used), usable: ByteCount(USABLE), used: ByteCount(used) };
+    let spaces = world.state.all_devices().filter(|device| device.alive).map(|device| (device.id, space)).collect();
+    DeviceReports { spaces, ..Default::default() }
+}
+
+fn tell(world: &World, reports: &mut DeviceReports, index: u32, report: CodedPgReport) {
+    let config = &world.pg(index).config;
+    let (primary, report) = (config.primary.unwrap(), CodedPgReport { index, epoch: config.epoch.get(), ..report });
+    reports.coded.record(&world.state, SdsId(primary.get()), primary, &[report]);
+}
+
+fn reports(world: &World, used: u64, each_pg: CodedPgReport) -> DeviceReports {
+    let mut reports = spaces(world, used);
+    world.state.pgs_of(POOL).for_each(|pg| tell(world, &mut reports, pg.id.index.get(), each_pg));
+    reports
+}
+
+fn space(world: &World, reports: &DeviceReports) -> PoolSpace {
+    world.state.pool_space(world.state.pool(POOL).unwrap(), reports)
+}
+
+fn status(world: &World, reports: &DeviceReports) -> CodingStatus {
+    world.state.coding_status(world.state.pool(POOL).unwrap(), reports).unwrap()
+}
+
+#[test]
+fn capacity_omits_parity_spare_and_working_space_and_used_is_the_sealed_size() {
+    let world = coded((4, 2), 6, 8);
+    let space = space(&world, &reports(&world, 3 * GIB, sealed(128)));
+    assert_eq!((space.capacity.get(), space.used.get(), space.is_measured), (4 * FOR_SHARDS, 4 * GIB, true));
+    // The last chunk is admitted while the other seven PGs have room for one too.
+    let left = space.left.unwrap();
+    assert_eq!((left.writable.get(), left.percent), (4 * FOR_SHARDS - 4 * GIB - 7 * MIB, 11));
+    assert_eq!(world.state.usage_of(world.state.pool(POOL).unwrap()).limit().get(), 40 * GIB * OVERCOMMIT_RATIO);
+}
+
+#[test]
+fn only_the_sealed_size_fills_a_pool() {
+    let world = coded((4, 2), 6, 8);
+    let stage = |used, mib| space(&world, &reports(&world, used, sealed(mib))).fullness.map(|it| it.stage);
+    let most = FOR_SHARDS / 8 / MIB;
+    assert_eq!(stage(USABLE, most / 3), None, "the devices are full of unsealed data");
+    assert_eq!(stage(USABLE, most - 1), Some(Fullness::NearlyFull));
+    assert_eq!(stage(FOR_SHARDS, most), Some(Fullness::Full), "the working space takes no new data");
+}
+
+#[test]
+fn the_smallest_holder_in_service_sets_the_limit() {
+    let mut world = coded((2, 1), 3, 1);
+    let mut reports = reports(&world, 0, sealed(100));
+    reports.spaces.get_mut(&id(2)).unwrap().usable = ByteCount(264 * MIB);
+    let left = space(&world, &reports).left.unwrap();
+    assert_eq!((left.device, left.writable.get(), left.percent), (id(2), 200 * MIB, 50));
+    stop(&mut world, &[2]);
+    assert_eq!(space(&world, &reports).left.unwrap().writable.get(), 2 * (FOR_SHARDS - 100 * MIB));
+}
+
+#[test]
+fn figures_are_unknown_until_primaries_report_and_hold_through_failovers_and_splits() {
+    let mut world = coded((2, 1), 3, 2);
+    let mut reports = spaces(&world, GIB);
+    let figures = |world: &World, reports: &DeviceReports| {
+        let space = space(world, reports);
+        assert_eq!(status(world, reports).space.is_some(), space.is_measured);
+        (space.used.get() / MIB, space.is_measured, space.left.is_some())
+    };
+    assert_eq!(figures(&world, &reports), (0, false, false));
+    tell(&world, &mut reports, 0, sealed(100));
+    assert_eq!(figures(&world, &reports), (400, false, true), "the other PG counts as an average one");
+    tell(&world, &mut reports, 1, sealed(60));
+    assert_eq!(figures(&world, &reports), (320, true, true));
+
+    let before = world.pg(0).config.clone();
+    world.ok(split_pgs(4));
+    assert_eq!(figures(&world, &reports), (320, true, true));
+    let primary = before.primary.unwrap();
+    let late = CodedPgReport { epoch: before.epoch.get(), ..sealed(100) };
+    reports.coded.record(&world.state, SdsId(primary.get()), primary, &[late]);
+    assert_eq!(figures(&world, &reports), (320, true, true), "a report from before the split is ignored");
+    tell(&world, &mut reports, 0, sealed(55));
+    assert_eq!(figures(&world, &reports), (330, true, true), "its sibling keeps half of the parent");
+
+    stop(&mut world, &[primary.get() as u8]);
+    assert_eq!(figures(&world, &reports), (330, true, true));
+}
+
+#[test]
+fn only_a_primarys_own_server_reports_a_pg() {
+    let world = coded((2, 1), 3, 1);
+    let (pg, mut reports) = (world.pg(0), spaces(&world, 0));
+    let report = CodedPgReport { epoch: pg.config.epoch.get(), ..sealed(1) };
+    let (primary, other) = (pg.config.primary.unwrap(), pg.replicas[2]);
+    reports.coded.record(&world.state, SdsId(other.get()), other, &[report]);
+    reports.coded.record(&world.state, SdsId(other.get()), primary, &[report]);
+    reports.coded.record(&world.state, SdsId(primary.get()), primary, &[CodedPgReport { index: u32::MAX, ..report }]);
+    assert!(!space(&world, &reports).is_measured);
+
+    let huge = CodedPgReport { sealed_blocks: u64::MAX, coded_blocks: u64::MAX, ..report };
+    tell(&world, &mut reports, 0, huge);
+    assert_eq!(space(&world, &reports).left.unwrap().percent, 100);
+}
+
+#[test]
+fn a_pool_shows_how_its_data_is_stored_also_while_a_holder_is_down() {
+    let mut world = coded((4, 2), 7, 1);
+    let [unsealed_blocks, coded_blocks, dead_blocks, shard_blocks] = [0, 390, 10, 100].map(|it| it * BLOCKS_PER_MIB);
+    let report = CodedPgReport { unsealed_blocks, coded_blocks, dead_blocks, shard_blocks, ..sealed(98) };
+    let mut reports = reports(&world, 100 * MIB, report);
+    let space =
+        Some(CodedSpace { coded_bytes: 390 * MIB, unsealed_bytes: 0, dead_bytes: 10 * MIB, stored_bytes: 700 * MIB });
+    let healthy = CodingStatus { failures_survived: Some(2), fault_domains: 7, can_heal: true, space, pgs_slowed: 0 };
+    assert_eq!(status(&world, &reports), healthy);
+    let holder = world.pg(0).replicas[5];
+    stop(&mut world, &[holder.get() as u8]);
+    reports.spaces.remove(&holder);
+    let degraded = CodingStatus { failures_survived: Some(1), fault_domains: 6, can_heal: false, ..healthy };
+    assert_eq!(status(&world, &reports), degraded);
+}
+
+#[test]
+fn slowed_writers_and_blocked_sealing_are_findings_while_their_primary_reports_them() {
+    let mut world = coded((2, 1), 4, 1);
+    let reports = reports(&world, 0, CodedPgReport { writers_slowed: true, sealing_blocked: true, ..sealed(1) });
+    let expected = [Code::SealingBlocked, Code::WritersSlowed];
+    assert_eq!(codes(&world, &reports), expected.map(|code| (code, Severity::Warning)));
+    assert!(world.assess(&reports).iter().any(|finding| finding.related == ["volume v"]));
+    assert_eq!(status(&world, &reports).pgs_slowed, 1);
+    let primary = world.pg(0).config.primary.unwrap();
+    stop(&mut world, &[primary.get() as u8]);
+    assert!(codes(&world, &reports).iter().all(|(code, _)| !expected.contains(code)));
+}
+
+#[test]
+fn a_drain_must_leave_room_for_the_shards_and_the_working_space() {
+    let world = coded((2, 1), 4, 8);
+    let drain = Operation::Evacuate { sds: "s4", device: id(0) };
+    let most = FOR_SHARDS / 8 / MIB;
+    assert_eq!(world.state.admit(drain, &reports(&world, 0, sealed(most))), Ok(()));
+    assert!(world.state.admit(drain, &reports(&world, 0, sealed(most + 1))).is_err());
+}
+
+#[test]
+fn a_move_needs_room_for_the_sealed_size_in_a_coded_pool_and_for_the_whole_data_outside() {
+    let mut world = coded((2, 1), 3, 1);
+    world.ok(create_pool("q", 1, 1));
+    world.ok(create_sds("s4"));
+    let Body::RegisterComponent(mut register) = register_sds(4, 4, 1) else { unreachable!() };
+    register.devices[0].pool = "q".into();
+    world.ok(Body::RegisterComponent(register));
+    let create = proto::CreateVolume { name: "w".into(), pool: "q".into(), size_bytes: GIB, ..Default::default() };
+    world.ok(Body::CreateVolume(create));
+    let fits = |name: &str, pool: &str, mib: u64| {
+        // The coded pool has 200 MiB left, although its devices have only 100 MiB free, like the other pool's.
+        let mut reports = reports(&world, USABLE - 100 * MIB, sealed(FOR_SHARDS / MIB - 100));
+        let volume = volume(&world, name);
+        let primary = world.state.pgs_of(volume.pool).next().unwrap().config.primary.unwrap();
+        let volumes = [(volume.id.get(), mib * BLOCKS_PER_MIB)].into();
+        let census = DeviceCensus { pgs: 1, pool_pg_count: 1, volumes, ..Default::default() };
+        reports.counts.insert(primary, Arc::new(census));
+        world.state.admit(Operation::Move { volume: name, pool, copied: &BTreeMap::new() }, &reports).is_ok()
+    };
+    assert_eq!([fits("w", "p", 200), fits("w", "p", 201)], [true, false]);
+    assert_eq!([fits("v", "q", 100), fits("v", "q", 101)], [true, false]);
+}

@@ -1,0 +1,86 @@
+//! Tests of the findings about coded pools, and of `pflex why`.
+
+use super::{assert_found, coded, codes, one_pg, resume, seal_without, stop};
+use crate::{
+    command::Body,
+    health::{self, Code, Severity},
+    state::{
+        DeviceReports,
+        tests::{
+            testing::world::{POOL, World, register_sds},
+            topology::maintenance::enter,
+        },
+    },
+};
+
+fn found(world: &World) -> Vec<(Code, Severity)> {
+    codes(world, &DeviceReports::default())
+}
+
+#[track_caller]
+fn assert_why(world: &World, object: &str, words: &str) {
+    let why = world.state.why(object).remove(0);
+    assert!(why.causes.iter().any(|cause| cause.what.contains(words)), "{words:?}: {why:#?}");
+}
+
+#[test]
+fn a_holder_that_is_down_or_incomplete_is_a_warning_that_counts_the_failures_left() {
+    let (mut world, devices) = one_pg((4, 2), 8);
+    assert_eq!(found(&world), []);
+    assert_why(&world, "pool p", "have their 4+2 shards and 3 in-sync replicas, and all survive 2 failures");
+    stop(&mut world, &devices[5..6]);
+    assert_eq!(found(&world), [(Code::PgsDegraded, Severity::Warning)]);
+    for object in ["pool p", "volume v"] {
+        assert_why(&world, object, "they lack replicas or shards, and all survive another failure");
+        assert_why(&world, object, &format!("server s{} is down; rebuild on other devices starts in", devices[5]));
+    }
+    seal_without(&mut world, devices[4]);
+    assert_eq!(found(&world), [(Code::PgsLastReplica, Severity::Warning)]);
+    assert_why(&world, "pg 1.0", "4 of its 4+2 holders are complete and in service; it survives no further failure");
+    resume(&mut world, &devices[5..6]);
+    assert_eq!(found(&world), [(Code::PgsDegraded, Severity::Warning)]);
+}
+
+#[test]
+fn too_few_shards_are_critical_and_name_the_volumes() {
+    let (mut world, devices) = one_pg((4, 2), 9);
+    seal_without(&mut world, devices[3]);
+    stop(&mut world, &devices[4..6]);
+    assert_eq!(found(&world)[0], (Code::ShardsUnavailable, Severity::Critical), "the fourth holder is incomplete");
+    assert_found(
+        &world,
+        "fewer than 4 complete holders of shards in service, so reads of sealed data wait, in volumes v",
+    );
+    assert_eq!(health::cluster_state(&world.assess(&DeviceReports::default()), false), "unavailable");
+    let waits = world.state.rebuild_waits_for(POOL, world.state.log_time());
+    assert_eq!(waits, ["1 placement groups have too few holders in service to rebuild shards from"]);
+
+    // Incomplete holders alone, as after a restore, may have all their shards.
+    resume(&mut world, &devices[4..6]);
+    devices[4..6].iter().for_each(|n| seal_without(&mut world, *n));
+    assert_eq!(found(&world), [(Code::PgsLastReplica, Severity::Warning)]);
+}
+
+#[test]
+fn a_pool_that_cannot_heal_is_a_notice_until_something_is_lost() {
+    let (mut world, devices) = one_pg((4, 2), 6);
+    assert_eq!(found(&world), [(Code::CannotHeal, Severity::Info)]);
+    stop(&mut world, &devices[5..]);
+    assert!(found(&world).contains(&(Code::CannotHeal, Severity::Warning)));
+    resume(&mut world, &devices[5..]);
+    world.ok(enter(&format!("s{}", devices[5])));
+    stop(&mut world, &devices[5..]);
+    assert!(found(&world).contains(&(Code::CannotHeal, Severity::Info)), "a server in maintenance returns");
+}
+
+#[test]
+fn a_host_with_more_holders_than_parity_shards_is_a_notice() {
+    let mut world = coded((2, 2), 4, 1);
+    for (n, is_found) in [(2, false), (3, true)] {
+        let Body::RegisterComponent(mut register) = register_sds(n, 50 + n, 2) else { unreachable!() };
+        register.addresses.as_mut().unwrap().data = format!("10.0.0.1:970{n}");
+        world.ok(Body::RegisterComponent(register));
+        assert_eq!(found(&world).contains(&(Code::SingleHost, Severity::Info)), is_found);
+    }
+    assert_found(&world, "3 of its 2+2 shards are on host 10.0.0.1");
+}
