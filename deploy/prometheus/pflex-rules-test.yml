@@ -65,6 +65,7 @@ tests:
       - { series: 'pflex_mdm_raft_leading{instance="mdm1"}', values: "0x60" }
       - { series: 'pflex_cluster_health', values: "2x60" }
       - { series: 'pflex_cluster_stall_count', values: "1x60" }
+      - { series: 'pflex_cluster_finding_count{pflex_finding_code="writers-slowed"}', values: "1x60" }
       - { series: 'pflex_cluster_schedule_count{pflex_state="failing"}', values: "1x60" }
       - { series: 'pflex_cluster_device_count{pflex_state="slow"}', values: "1x60" }
       - { series: 'pflex_pool_group_count{pflex_pool_name="p", pflex_state="degraded"}', values: "43x60" }
@@ -110,6 +111,7 @@ tests:
           - { labels: '{alertname="PflexReplicationBehind"}', value: 1 }
           - { labels: '{alertname="PflexRequestsFail"}', value: 1 }
           - { labels: '{alertname="PflexScheduleFailing"}', value: 1 }
+          - { labels: '{alertname="PflexSealingBehind"}', value: 1 }
           - { labels: '{alertname="PflexServerUnreached"}', value: 1 }
           - { labels: '{alertname="PflexSplitBrain"}', value: 1 }
           - { labels: '{alertname="PflexWritesSlow"}', value: 1 }

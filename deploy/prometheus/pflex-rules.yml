@@ -47,6 +47,14 @@ groups:
           summary: "Pool {{ $labels.pflex_pool_name }} is {{ $value | humanizePercentage }} full; allocating writes fail once a device is full"
           runbook: docs/runbooks/PflexPoolFilling.md
 
+      - alert: PflexSealingBehind
+        expr: max(pflex_cluster_finding_count{pflex_finding_code=~"writers-slowed|sealing-blocked"}) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "Writes to an erasure-coded pool wait for sealing to free space; `pflex status` names the pool"
+          runbook: docs/runbooks/PflexSealingBehind.md
+
       - alert: PflexScheduleFailing
         expr: max(pflex_cluster_schedule_count{pflex_state="failing"}) > 0
         for: 2m

@@ -209,6 +209,24 @@ REBUILD = [
           ("sum by (pflex_device_id) (pflex_sds_group_stuck)", "device {{pflex_device_id}}")),
 ]
 
+ERASURE = [
+    graph("Failures survived", "short",
+          "How many more servers or fault sets each erasure-coded pool can lose. A gap: some data may be unreadable.",
+          ("min by (pflex_pool_name) (pflex_pool_failures_survived)", "{{pflex_pool_name}}")),
+    graph("Overhead", "short", "Bytes stored for a byte of data. Unsealed and dead data raise it; compression lowers it.",
+          ("max by (pflex_pool_name) (pflex_pool_overhead_ratio)", "{{pflex_pool_name}}")),
+    graph("Coded and stored", "bytes", "Data in stripes before compression, and all that the pool's devices allocate.",
+          ("max by (pflex_pool_name) (pflex_pool_coded_bytes)", "{{pflex_pool_name}} coded"),
+          ("max by (pflex_pool_name) (pflex_pool_stored_bytes)", "{{pflex_pool_name}} stored")),
+    graph("Left to seal", "bytes", "Data that is still replicated, and overwritten data that is still in stripes.",
+          ("max by (pflex_pool_name) (pflex_pool_unsealed_bytes)", "{{pflex_pool_name}} unsealed"),
+          ("max by (pflex_pool_name) (pflex_pool_dead_bytes)", "{{pflex_pool_name}} dead")),
+    graph("Pools with findings", "short", "`pflex status` names the pools, and the remedies.",
+          ("max by (pflex_finding_code) (pflex_cluster_finding_count"
+           '{pflex_finding_code=~"shards-unavailable|cannot-heal|writers-slowed|sealing-blocked"})',
+           "{{pflex_finding_code}}"), width=24),
+]
+
 ONE_VOLUME = [
     graph("Latency, p99", "s", "Request latency as applications see it.",
           (p99("pflex_sdc_io_duration_seconds", "pflex_operation", VOLUME), "{{pflex_operation}}")),
@@ -283,6 +301,7 @@ DASHBOARDS = {
     "io": ("pflex: IO", "IO latency by layer, retries and errors.", IO),
     "servers": ("pflex: servers and devices", "State, usage and journals of servers and devices.", SERVERS),
     "rebuild": ("pflex: rebuild and health", "Rebuild progress and scrub results.", REBUILD),
+    "erasure": ("pflex: erasure coding", "Redundancy, overhead and sealing of erasure-coded pools.", ERASURE),
     "offsite": ("pflex: backups and replication", "Replication lag, backup age and failed jobs.", OFFSITE),
     "tokens": ("pflex: tokens", "IO tokens issued, denied and rejected.", TOKENS),
     "volume": ("pflex: one volume", "Latency, throughput and errors of one volume.", ONE_VOLUME),
