@@ -5,6 +5,8 @@
 
 mod call;
 pub mod mapping;
+pub mod pg;
+pub mod pool;
 pub mod probe;
 mod properties;
 pub mod usage;

@@ -1,0 +1,196 @@
+//! Creating a pool, and describing what an erasure-coded one protects against.
+
+pub use pflex_erasure::Scheme;
+use pflex_proto::{
+    grpc_error_status::{self, Reason},
+    pb::{
+        ClusterStatus, ClusterStatusRequest, ComponentKind, Compression, CreatePoolRequest, ErasureScheme, Pool,
+        PoolRow,
+    },
+};
+
+use crate::{Admin, MdmError, mdm_read, mdm_write};
+
+/// The major and minor number of the first release with coded pools.
+const FIRST_CODING_RELEASE: (u32, u32) = (0, 5);
+
+impl Admin {
+    /// Creates a pool, and fails unless the result has the requested scheme.
+    ///
+    /// An MDM up to release 0.4.0 ignores the scheme, and would create a replicated pool. So a coded one is refused
+    /// here while any MDM is that old, because it may be the leader by the time the request arrives.
+    pub async fn create_pool(&self, request: CreatePoolRequest) -> Result<Pool, MdmError> {
+        let (object, wanted) = (format!("pool {}", request.name), request.erasure);
+        let refusal =
+            |why| MdmError::Refused(grpc_error_status::status(Reason::Precondition, format!("{object}: {why}")).into());
+        if wanted.is_some() {
+            check_mdms(&mdm_read!(self, Cluster.status(ClusterStatusRequest::default()))?).map_err(refusal)?;
+        }
+        let pool = mdm_write!(self, Admin.create_pool(request))?;
+        check_scheme(&pool, wanted).map_err(refusal)?;
+        Ok(pool)
+    }
+}
+
+/// What the creator of a coded pool is told. Each text continues a sentence that begins with the pool.
+#[derive(PartialEq, Eq, Debug)]
+pub struct Protection {
+    /// What the scheme survives and costs.
+    pub scheme: String,
+    /// Whether the pool can heal. An error is a warning with its remedy.
+    pub healing: Result<String, String>,
+}
+
+impl Protection {
+    /// Returns `None` for a replicated pool.
+    pub fn of(row: &PoolRow) -> Option<Self> {
+        let (pool, coding) = (row.pool.as_ref()?, row.coding.as_ref()?);
+        let (name, erasure, needed) = (&pool.name, pool.erasure?, width(pool));
+        let scheme = format!(
+            "is erasure-coded {erasure}: it survives the loss of any {}, and stores {} bytes for a byte of sealed data",
+            fault_domains(erasure.parity_shards),
+            f64::from(needed) / f64::from(erasure.data_shards.max(1))
+        );
+        let (found, to_heal) = (coding.fault_domains, needed + 1);
+        let healing = if coding.can_heal {
+            Ok(format!("can heal: its devices are on {}", fault_domains(found)))
+        } else if row.pgs_unassigned > 0 && found < needed {
+            Err(format!(
+                "takes no data yet: it needs devices on {} ({to_heal} to heal), and has them on {found}; add disks \
+                 with `pflex setup add-disk DISK --pool {name}`, or take devices from another pool with `pflex device \
+                 drain ID --wait` and `pflex device add ID --pool {name}`; see docs/guides/erasure-coding.md",
+                fault_domains(needed)
+            ))
+        } else {
+            Err(format!(
+                "cannot heal: its devices in service are on {}, and rebuilding a lost one needs {to_heal}; add a \
+                 server",
+                fault_domains(found)
+            ))
+        };
+        Some(Self { scheme, healing })
+    }
+}
+
+/// Converts a scheme for a request.
+pub fn scheme_message(scheme: Scheme) -> ErasureScheme {
+    ErasureScheme { data_shards: scheme.data_shards() as u32, parity_shards: scheme.parity_shards() as u32 }
+}
+
+/// Parses `none`, `lz4` or `zstd`.
+pub fn parse_compression(text: &str) -> Result<Compression, String> {
+    let found = Compression::ALL.into_iter().find(|known| known.label() == text);
+    found.ok_or_else(|| "unknown compression: use none, lz4 or zstd".to_owned())
+}
+
+/// Returns on how many servers or fault sets each of the pool's PGs lies.
+pub fn width(pool: &Pool) -> u32 {
+    pool.erasure.map_or(pool.copies, |scheme| scheme.data_shards + scheme.parity_shards)
+}
+
+/// Returns what `bytes` of data take on the pool's devices; in a coded pool, once sealed and without compression.
+pub fn raw_bytes(pool: &Pool, bytes: u64) -> u64 {
+    let data_shards = pool.erasure.map_or(1, |scheme| scheme.data_shards.max(1));
+    bytes.saturating_mul(width(pool).into()) / u64::from(data_shards)
+}
+
+/// Describes a pool's redundancy: "2 copies" or "erasure coding 4+2".
+pub fn redundancy(pool: &Pool) -> String {
+    pool.erasure.map_or_else(|| format!("{} copies", pool.copies), |scheme| format!("erasure coding {scheme}"))
+}
+
+fn fault_domains(count: u32) -> String {
+    if count == 1 { "1 server or fault set".to_owned() } else { format!("{count} servers or fault sets") }
+}
+
+fn check_mdms(status: &ClusterStatus) -> Result<(), String> {
+    let mdms = status.components.iter().filter(|it| it.kind() == ComponentKind::Mdm);
+    let older: Vec<_> = mdms.filter(|mdm| predates_coding(&mdm.version)).map(|mdm| mdm.name.as_str()).collect();
+    let names = match (older.is_empty(), status.has_codes) {
+        (true, true) => return Ok(()),
+        // A leader that was just downgraded may still be registered with the newer release.
+        (true, false) => "the MDM leader".to_owned(),
+        (false, _) => older.join(", "),
+    };
+    Err(format!("erasure coding is not supported by the release on {names}; upgrade all MDMs first"))
+}
+
+fn predates_coding(release: &str) -> bool {
+    let mut numbers = release.split('.').map_while(|number| number.parse::<u32>().ok());
+    numbers.next().zip(numbers.next()).is_some_and(|release| release < FIRST_CODING_RELEASE)
+}
+
+/// With `if_not_exists`, the reply is whichever pool has the name. One without copies was deleted meanwhile.
+fn check_scheme(pool: &Pool, wanted: Option<ErasureScheme>) -> Result<(), String> {
+    if pool.erasure == wanted || pool.copies == 0 {
+        return Ok(());
+    }
+    Err(format!(
+        "it exists with {}, and a pool's scheme cannot change; choose another name, and convert volumes with `pflex \
+         volume move`",
+        redundancy(pool)
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use pflex_proto::pb::{CodingStatus, Component};
+
+    use super::*;
+
+    fn pool(scheme: Option<&str>) -> Pool {
+        let erasure = scheme.map(|scheme| scheme_message(scheme.parse().unwrap()));
+        Pool { name: "ec".into(), copies: 2, erasure, ..Pool::default() }
+    }
+
+    #[test]
+    fn a_coded_pool_is_refused_while_any_mdm_would_ignore_its_scheme() {
+        let check = |has_codes, versions: [&str; 2]| {
+            let component = |kind: ComponentKind, name: &str, version: &str| Component {
+                kind: kind.into(),
+                name: name.into(),
+                version: version.into(),
+                ..Component::default()
+            };
+            let components = vec![
+                component(ComponentKind::Mdm, "mdm1", versions[0]),
+                component(ComponentKind::Mdm, "mdm2", versions[1]),
+                component(ComponentKind::Sdc, "sdc1", "0.4.0"),
+            ];
+            check_mdms(&ClusterStatus { has_codes, components, ..ClusterStatus::default() })
+        };
+        assert_eq!(check(true, [env!("CARGO_PKG_VERSION"), "0.10.0"]), Ok(()));
+        assert!(check(true, ["1.0.0", "0.4.0"]).unwrap_err().contains("the release on mdm2; upgrade"));
+        assert!(check(false, ["0.5.0", "0.5.0"]).unwrap_err().contains("the MDM leader"));
+    }
+
+    #[test]
+    fn an_existing_pool_must_have_the_requested_scheme() {
+        let check = |has, wanted| check_scheme(&pool(has), pool(wanted).erasure);
+        assert_eq!((check(None, None), check(Some("4+2"), Some("4+2"))), (Ok(()), Ok(())));
+        assert!(check(None, Some("4+2")).unwrap_err().starts_with("it exists with 2 copies"));
+        assert!(check(Some("2+1"), Some("4+2")).unwrap_err().starts_with("it exists with erasure coding 2+1"));
+        assert!(check(Some("2+1"), None).is_err());
+    }
+
+    #[test]
+    fn the_creator_learns_what_the_pool_survives_and_what_it_lacks() {
+        let told = |scheme, fault_domains, can_heal, pgs_unassigned| {
+            let coding = Some(CodingStatus { fault_domains, can_heal, ..CodingStatus::default() });
+            Protection::of(&PoolRow { pool: Some(pool(Some(scheme))), coding, pgs_unassigned, ..PoolRow::default() })
+                .unwrap()
+        };
+        let Protection { scheme, healing } = told("4+2", 7, true, 0);
+        assert!(scheme.contains("any 2 servers or fault sets, and stores 1.5 bytes"), "{scheme}");
+        assert_eq!(healing.unwrap(), "can heal: its devices are on 7 servers or fault sets");
+        assert!(told("4+1", 5, false, 0).scheme.contains("any 1 server or fault set, and stores 1.25 bytes"));
+        assert!(told("4+2", 6, false, 0).healing.unwrap_err().ends_with("needs 7; add a server"));
+        assert!(told("4+2", 0, false, 64).healing.unwrap_err().contains("`pflex device add ID --pool ec`"));
+        assert_eq!(Protection::of(&PoolRow { pool: Some(pool(None)), ..PoolRow::default() }), None);
+    }
+
+    #[test]
+    fn raw_space_follows_the_scheme_and_not_the_copies_of_unsealed_data() {
+        assert_eq!([None, Some("4+2"), Some("8+2")].map(|scheme| raw_bytes(&pool(scheme), 800)), [1_600, 1_200, 1_000]);
+    }
+}
