@@ -56,6 +56,8 @@ rules! {
     NoRoom = "no-room",
     /// Replicas are missing and the rebuild makes no progress.
     Rebuild = "rebuild-stuck",
+    /// A coded pool cannot seal, or too slowly for its writers.
+    Sealing = "sealing",
     Scrub = "scrub-errors",
     Audit = "audit-chain-broken",
     /// A component's clock differs from the MDM leader's.
@@ -111,7 +113,9 @@ fn rule_of(reason: &Reason) -> Option<(Rule, Severity)> {
         Some(Code::QuorumAtRisk | Code::NoQuorum) => (Rule::Quorum, Severity::Critical),
         Some(Code::ServerDown | Code::ServerStale | Code::ServerAwaited) => (Rule::Server, Severity::Warning),
         Some(Code::ClientDown) => (Rule::Client, Severity::Warning),
-        Some(Code::PgsUnavailable | Code::WritesBlocked) => (Rule::Unavailable, Severity::Critical),
+        Some(Code::PgsUnavailable | Code::ShardsUnavailable | Code::WritesBlocked) => {
+            (Rule::Unavailable, Severity::Critical)
+        }
         Some(Code::PgsLastReplica) => (Rule::Redundancy, Severity::Critical),
         Some(Code::PgsDegraded) => (Rule::Degraded, Severity::Warning),
         Some(Code::PoolFilling) => (Rule::Capacity, Severity::Warning),
@@ -125,6 +129,7 @@ fn rule_of(reason: &Reason) -> Option<(Rule, Severity)> {
         // It is settled within seconds.
         Some(Code::MdmUnknown) => return None,
         Some(_) | None if reason.level() == health::Severity::Info => return None,
+        Some(Code::WritersSlowed | Code::SealingBlocked) => (Rule::Sealing, Severity::parse(&reason.severity)),
         Some(_) | None => (Rule::Reason, Severity::parse(&reason.severity)),
     })
 }

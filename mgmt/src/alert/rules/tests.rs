@@ -230,3 +230,15 @@ fn alerts_follow_the_codes_and_not_the_words() {
         ]
     );
 }
+
+#[test]
+fn the_findings_of_coded_pools_have_their_rules() {
+    let alerts = |code, severity| {
+        let found = from_reasons(&[Reason::new(code, severity, "pool ec".into(), "why".into())]);
+        found.iter().map(|it| (it.rule, it.severity)).collect::<Vec<_>>()
+    };
+    assert_eq!(alerts(Code::ShardsUnavailable, health::Severity::Critical), [(Rule::Unavailable, Severity::Critical)]);
+    assert_eq!(alerts(Code::WritersSlowed, health::Severity::Warning), [(Rule::Sealing, Severity::Warning)]);
+    assert_eq!(alerts(Code::SealingBlocked, health::Severity::Critical), [(Rule::Sealing, Severity::Critical)]);
+    assert_eq!(alerts(Code::CannotHeal, health::Severity::Info), []);
+}

@@ -171,11 +171,11 @@ impl StatisticsSource {
             "netUnusedCapacityInKb": kib(PoolRow::writable_bytes),
             "netCapacityInUseInKb": kib(PoolRow::allocated_bytes),
             "netProvisionedAddressesInKb": kib(PoolRow::allocated_bytes),
-            "maxCapacityInKb": kib(|row| row.capacity_bytes * copies(row)),
-            "capacityLimitInKb": kib(|row| row.capacity_bytes * copies(row)),
-            "capacityInUseInKb": kib(|row| row.allocated_bytes() * copies(row)),
-            "thinCapacityInUseInKb": kib(|row| row.allocated_bytes() * copies(row)),
-            "unusedCapacityInKb": kib(|row| row.writable_bytes() * copies(row)),
+            "maxCapacityInKb": kib(|row| raw(row, row.capacity_bytes)),
+            "capacityLimitInKb": kib(|row| raw(row, row.capacity_bytes)),
+            "capacityInUseInKb": kib(|row| raw(row, row.allocated_bytes())),
+            "thinCapacityInUseInKb": kib(|row| raw(row, row.allocated_bytes())),
+            "unusedCapacityInKb": kib(|row| raw(row, row.writable_bytes())),
             // PowerFlex always has two copies, so clients halve these values regardless of the pool's replica count.
             "thinCapacityAllocatedInKb": 2 * kib(|row| row.provisioned_bytes),
             "snapshotCapacityInKb": 2 * frozen_kib,
@@ -236,8 +236,8 @@ fn members(kind: Kind, system: Id, pools: &[PoolRow], volumes: &[pb::Volume]) ->
     members
 }
 
-fn copies(row: &PoolRow) -> u64 {
-    row.pool.as_ref().map_or(1, |pool| pool.copies.into())
+fn raw(row: &PoolRow, bytes: u64) -> u64 {
+    row.pool.as_ref().map_or(bytes, |pool| pflex_admin::pool::raw_bytes(pool, bytes))
 }
 
 fn merged(mut object: Value, more: Value) -> Value {

@@ -22,8 +22,8 @@ use pflex_proto::pb::{
     ListPgsRequest, ListRebuildsRequest, ListRequest, ListTokensRequest, ListUsersRequest, UserRole,
 };
 use rows::{
-    alert_row, client_names, event_row, job_row, key_row, limit_row, mapping_row, member_row, pg_row,
-    refused_token_row, servers_of_devices, token_row, user_row,
+    alert_row, client_names, devices_by_id, event_row, job_row, key_row, limit_row, mapping_row, member_row, pg_row,
+    refused_token_row, token_row, user_row,
 };
 use storage_rows::RowContext;
 use table::Table;
@@ -385,8 +385,8 @@ impl List {
             }
             Self::PlacementGroups => {
                 let pgs = mdm_read!(caller, Admin.list_pgs(ListPgsRequest::default()))?.pgs;
-                let servers = servers_of_devices(&poll);
-                pgs.iter().map(|group| pg_row(group, &servers, &poll)).collect()
+                let devices = devices_by_id(&poll);
+                pgs.iter().map(|group| pg_row(group, &devices, &poll)).collect()
             }
             Self::Schedules => {
                 let schedules = mdm_read!(caller, Snapshots.list_schedules(list))?.schedules;

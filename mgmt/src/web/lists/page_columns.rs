@@ -8,7 +8,7 @@ const fn keys(list: List) -> &'static str {
         List::Volumes => "name health size_bytes allocated_bytes iops bytes_per_second pool mapped_to labels",
         List::Pools => {
             "name state fullness used_bytes writable_bytes provisioned_bytes filling_percent nearly_full_percent iops \
-             bytes_per_second copies labels"
+             bytes_per_second copies erasure failures_survived overhead labels"
         }
         List::Servers => "name state used_bytes iops bytes_per_second devices joining address version labels",
         List::Devices => {

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 
+use pflex_admin::pg::{self, PgState};
 use pflex_proto::{
     auth::roles::Role,
     pb::{
@@ -88,11 +89,11 @@ pub(crate) const fn role_name(role: UserRole) -> &'static str {
     }
 }
 
-/// Maps device ids to server names. Built once per table rather than searched per row, because there are many placement
-/// groups.
-pub(crate) fn servers_of_devices(poll: &ClusterPoll) -> HashMap<u32, &str> {
+/// Maps device ids to the devices and their servers' names. Built once per table rather than searched per row, because
+/// there are many placement groups.
+pub(super) fn devices_by_id(poll: &ClusterPoll) -> HashMap<u32, (&str, &Device)> {
     let servers = poll.servers.iter().filter_map(|row| Some((row.sds.as_ref()?.name.as_str(), &row.devices)));
-    servers.flat_map(|(name, devices)| devices.iter().map(move |device| (device.id, name))).collect()
+    servers.flat_map(|(name, devices)| devices.iter().map(move |device| (device.id, (name, device)))).collect()
 }
 
 rows! {
@@ -169,15 +170,14 @@ rows! {
         "created_at", "Created": TIME = key.created_at_ms,
     }
 
-    pub(super) PG_COLUMNS, fn pg_row(pg: &Pg, servers: &HashMap<u32, &str>, poll: &ClusterPoll) {
+    pub(super) PG_COLUMNS, fn pg_row(pg: &Pg, known: &HashMap<u32, (&str, &Device)>, poll: &ClusterPoll) {
         let id = pg.id.unwrap_or_default();
-        let device = |device: u32| format!("{}/{device}", servers.get(&device).copied().unwrap_or_default());
+        let device = |device: u32| format!("{}/{device}", known.get(&device).map_or("", |(server, _)| server));
         let devices = |ids: &mut dyn Iterator<Item = u32>| ids.map(device).collect::<Vec<_>>().join(", ");
-        let belong = pg.replica_device_ids.len() - usize::from(pg.leaving_device_id != 0);
-        let word = match pg.primary_device_id {
-            0 => "unavailable",
-            _ if pg.in_sync.len() == belong => "ok",
-            _ => "degraded",
+        let word = match pg::state(pg, |device| known.get(&device).is_some_and(|(_, device)| device.alive)) {
+            PgState::Active => "ok",
+            PgState::Degraded => "degraded",
+            PgState::Unavailable => "unavailable",
         };
         let name = format!("{}.{}", id.pool_id, id.index);
         let explained = crate::web::page::why::explanation_url(&format!("pg {name}")).unwrap_or_default();
@@ -186,7 +186,9 @@ rows! {
         "pool", "Pool": TEXT = pool_name(id.pool_id, poll),
         "primary_device", "Primary": TEXT = devices(&mut Some(pg.primary_device_id).filter(|id| *id != 0).into_iter()),
         "in_sync", "In sync": TEXT = devices(&mut pg.in_sync.iter().map(|member| member.device_id)),
-        "copies", "Replicas": TEXT = devices(&mut pg.replica_device_ids.iter().copied()),
+        "copies", "Replicas": TEXT = devices(&mut pg::replicas(pg)),
+        "holders", "Shard holders": TEXT = devices(&mut pg::holders(pg)),
+        "complete", "Complete": TEXT = devices(&mut pg::complete_holders(pg)),
     }
 
     pub(super) LIMIT_COLUMNS, fn limit_row(limit: &Limit) {
@@ -230,7 +232,7 @@ rows! {
 
 #[cfg(test)]
 mod tests {
-    use pflex_proto::pb::{Member, PgId, Sds};
+    use pflex_proto::pb::{ErasureScheme, Member, PgId, Sds};
 
     use super::*;
     use crate::web::lists::table::Cell;
@@ -253,11 +255,33 @@ mod tests {
                 leaving_device_id: leaving,
                 ..Default::default()
             };
-            pg_row(&pg, &servers_of_devices(&poll), &poll).iter().map(Cell::text).collect::<Vec<_>>()
+            pg_row(&pg, &devices_by_id(&poll), &poll).iter().map(Cell::text).collect::<Vec<_>>()
         };
-        assert_eq!(row(1, &[1, 2], &[1, 2], 0), ["1.17", "ok", "#1", "s1/1", "s1/1, s2/2", "s1/1, s2/2"]);
+        assert_eq!(row(1, &[1, 2], &[1, 2], 0), ["1.17", "ok", "#1", "s1/1", "s1/1, s2/2", "s1/1, s2/2", "", ""]);
         assert_eq!(row(1, &[1], &[1, 2], 0)[1], "degraded");
         assert_eq!(row(0, &[1], &[1, 2], 0)[1..4], ["unavailable", "#1", ""]);
         assert_eq!(row(1, &[1, 2], &[1, 2, 3], 2)[1], "ok");
+    }
+
+    #[test]
+    fn a_coded_pg_lists_its_holders_apart_and_is_degraded_without_one() {
+        let row = |complete: &[u32], down| {
+            let devices = (1..=3).map(|id| Device { id, alive: id != down, ..Default::default() }).collect();
+            let sds = Some(Sds { name: "s".into(), ..Default::default() });
+            let poll =
+                ClusterPoll { servers: vec![SdsRow { sds, devices, ..Default::default() }], ..Default::default() };
+            let pg = Pg {
+                primary_device_id: 1,
+                in_sync: [1, 2].map(|device_id| Member { device_id, ..Default::default() }).into(),
+                replica_device_ids: vec![1, 2, 3],
+                erasure: Some(ErasureScheme { data_shards: 2, parity_shards: 1 }),
+                complete_device_ids: complete.to_vec(),
+                ..Default::default()
+            };
+            pg_row(&pg, &devices_by_id(&poll), &poll).iter().map(Cell::text).collect::<Vec<_>>()
+        };
+        assert_eq!(row(&[1, 3], 0)[5..], ["s/1, s/2", "s/1, s/2, s/3", "s/1, s/3"]);
+        let states = [row(&[1, 2, 3], 0), row(&[1, 3], 0), row(&[1, 2, 3], 3)].map(|row| row[1].clone());
+        assert_eq!(states, ["ok", "degraded", "degraded"]);
     }
 }

@@ -5,7 +5,7 @@
 
 use std::collections::HashMap;
 
-use pflex_proto::pb::{Access, Device, Pool, PoolFullness, PoolRow, Sdc, SdcRow, Sds, SdsRow, Volume};
+use pflex_proto::pb::{Access, CodedSpace, Device, Pool, PoolFullness, PoolRow, Sdc, SdcRow, Sds, SdsRow, Volume};
 
 use super::{
     List,
@@ -52,6 +52,9 @@ rows! {
             PoolFullness::Full => Text::State("full".to_owned(), Tone::Bad),
         };
         let [iops, bandwidth] = context.io(Object::Pool(pool.id));
+        let coding = row.coding.as_ref();
+        let space = coding.and_then(|coding| coding.space.as_ref());
+        let bytes = |field: fn(&CodedSpace) -> u64| space.map(field).map(Integer::Bytes);
         "name", "Name": TEXT = link(List::Pools, &pool.name),
         "state", "State": TEXT = state(pool_state(row)),
         "used_bytes", "Used": INTEGER =
@@ -69,6 +72,17 @@ rows! {
         "labels", "Labels": TEXT = context.labels.cell(pool.id),
         "min_in_sync", "Minimum in sync": INTEGER = pool.min_in_sync.max(1),
         "pg_mode", "PG count": TEXT = if row.automatic_pgs { "automatic" } else { "fixed" },
+        "erasure", "Erasure coding": TEXT = pool.erasure.map(|scheme| scheme.to_string()).unwrap_or_default(),
+        "compression", "Compression": TEXT = if pool.erasure.is_some() { pool.compression().label() } else { "" },
+        "failures_survived", "Failures survived": IF_KNOWN =
+            coding.and_then(|coding| coding.failures_survived).map(Integer::from),
+        "can_heal", "Can heal": TEXT = coding.map_or_else(|| Text::from(""), |coding| yes_or_no(coding.can_heal)),
+        "coded_bytes", "Coded": IF_KNOWN = bytes(|space| space.coded_bytes),
+        "unsealed_bytes", "Unsealed": IF_KNOWN = bytes(|space| space.unsealed_bytes),
+        "dead_bytes", "Dead": IF_KNOWN = bytes(|space| space.dead_bytes),
+        "stored_bytes", "Stored": IF_KNOWN = bytes(|space| space.stored_bytes),
+        "overhead", "Overhead": TEXT =
+            space.and_then(CodedSpace::overhead).map(|overhead| format!("{overhead:.2}")).unwrap_or_default(),
     }
 
     pub(super) SERVER_COLUMNS, fn server(row: &SdsRow, sds: &Sds, context: &RowContext<'_>) {

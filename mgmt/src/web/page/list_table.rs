@@ -18,7 +18,7 @@ pub(crate) const ROWS_PER_PAGE: usize = 100;
 /// Maximum labels in a row; the object's page has them all.
 const MAX_LABELS: usize = 3;
 /// Columns that are left out while no row has a value.
-const OPTIONAL: [&str; 10] = [
+const OPTIONAL: [&str; 15] = [
     LABELS,
     "remark",
     "failure",
@@ -29,6 +29,11 @@ const OPTIONAL: [&str; 10] = [
     "schedule",
     "local_written_bytes",
     "peer_written_bytes",
+    "erasure",
+    "failures_survived",
+    "overhead",
+    "holders",
+    "complete",
 ];
 
 /// How the rows of a list are shown.

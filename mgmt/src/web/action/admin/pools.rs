@@ -2,12 +2,16 @@
 
 use std::time::Duration;
 
-use pflex_admin::{mdm_read, mdm_write};
+use pflex_admin::{
+    mdm_read, mdm_write,
+    pool::{Protection, Scheme, parse_compression, scheme_message},
+};
 use pflex_common::display::safety_warnings;
 use pflex_proto::{
     pb::{
-        CreatePoolRequest, DeleteRequest, ListRequest, PoolRow, RenameKind, SetCopiesRequest, SetMinInSyncRequest,
-        SetPgCountRequest, SetPoolThresholdsRequest, SetRebuildPolicyRequest, WritePolicy,
+        Compression, CreatePoolRequest, DeleteRequest, ListRequest, PoolRow, RenameKind, SetCompressionRequest,
+        SetCopiesRequest, SetMinInSyncRequest, SetPgCountRequest, SetPoolThresholdsRequest, SetRebuildPolicyRequest,
+        WritePolicy,
     },
     rebuild_policy::{RebuildMode, RebuildPolicy},
 };
@@ -37,6 +41,15 @@ const WRITE_POLICY: FieldKind = FieldKind::Choice(&[
     ("sync", "sync: once it is on disk"),
     ("writeback", "writeback: once it is in memory; a flush makes it durable"),
 ]);
+const ERASURE: FieldKind = FieldKind::Choice(&[
+    ("none", "none: keep copies"),
+    ("2+1", "2+1: survives 1 failure, stores 1.5 times the data, needs 3 servers"),
+    ("2+2", "2+2: survives 2 failures, stores 2 times the data, needs 4 servers"),
+    ("4+1", "4+1: survives 1 failure, stores 1.25 times the data, needs 5 servers"),
+    ("4+2", "4+2: survives 2 failures, stores 1.5 times the data, needs 6 servers"),
+    ("8+2", "8+2: survives 2 failures, stores 1.25 times the data, needs 10 servers"),
+]);
+const COMPRESSION: FieldKind = FieldKind::Choice(&[("none", "none"), ("lz4", "lz4: fast"), ("zstd", "zstd: smaller")]);
 const MODE: FieldKind = FieldKind::Choice(&[
     ("favor-app-io", "adaptively; with changed limits, while clients have IO"),
     ("limit", "always"),
@@ -53,9 +66,11 @@ pub(super) const ACTIONS: &[Action] = &[
     .fields(&[
         NAME,
         field("domain", "Protection domain", FieldKind::Existing),
-        optional("copies", "Copies", FieldKind::Number).hint("1 to 3; 2 by default"),
+        optional("copies", "Copies", FieldKind::Number).hint("1 to 3; 2 by default. Empty with erasure coding"),
+        optional("erasure", "Erasure coding", ERASURE).hint("It cannot be changed. Healing needs one more server"),
+        optional("compression", "Compression", COMPRESSION).hint("Only with erasure coding"),
         optional("min_in_sync", "Minimum of in-sync replicas", FieldKind::Number)
-            .hint("Writes wait below it. 1 by default; 2 is recommended for 3 copies"),
+            .hint("Writes wait below it. 1 by default, or the parity shards; 2 is recommended for 3 copies"),
         optional("placement_groups", "Placement groups", FieldKind::Number)
             .hint("A power of two, which stays fixed; if empty, it grows with the pool"),
         optional("write_policy", "Acknowledge a write", WRITE_POLICY),
@@ -78,8 +93,19 @@ pub(super) const ACTIONS: &[Action] = &[
         field("copies", "Copies", FieldKind::Number),
         optional("again", "To confirm fewer copies, type the pool's name", FieldKind::Optional),
     ])
+    .when(|subject| subject.cell("erasure").is_empty())
     .prefill(|subject| Box::pin(async { Ok(Prefill::default().value("copies", subject.cell("copies"))) }))
     .run(|call| Box::pin(set_copies(call))),
+    Action::new(
+        "pools/set-compression",
+        HERE,
+        "Compression",
+        "It applies to the data that the pool seals from now on. Incompressible data is stored as it is.",
+    )
+    .fields(&[POOL, field("compression", "Compression", COMPRESSION)])
+    .when(|subject| !subject.cell("erasure").is_empty())
+    .prefill(|subject| Box::pin(async { Ok(Prefill::default().value("compression", subject.cell("compression"))) }))
+    .run(|call| Box::pin(set_compression(call))),
     Action::new(
         "pools/set-min-in-sync",
         HERE,
@@ -172,32 +198,82 @@ fn minimum(params: &ActionParams, name: &str, copies: u32) -> Result<u32, Action
     }
 }
 
-async fn defaults(subject: &Subject<'_>) -> Result<Prefill, ActionError> {
-    Ok(placement_choices(subject).await?.value("copies", 2).value("write_policy", "sync"))
+fn scheme(params: &ActionParams, name: &str) -> Result<Option<Scheme>, ActionError> {
+    params.parsed(name, |text| match text {
+        "none" => Ok(None),
+        _ => text.parse::<Scheme>().map(Some).map_err(|unknown| unknown.to_string()),
+    })
 }
 
-async fn create(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
+fn compression(params: &ActionParams, name: &str) -> Result<Compression, ActionError> {
+    params.parsed(name, parse_compression)
+}
+
+async fn defaults(subject: &Subject<'_>) -> Result<Prefill, ActionError> {
+    Ok(placement_choices(subject).await?.value("write_policy", "sync"))
+}
+
+fn create_request(params: &ActionParams) -> Result<CreatePoolRequest, ActionError> {
     let name = params.text("name")?;
-    let copies = params.optional("copies", ActionParams::number)?.unwrap_or(2);
-    if !(1..=3).contains(&copies) {
-        return Err(ActionError::field("copies", "must be 1, 2 or 3"));
-    }
-    let min_in_sync = params.optional("min_in_sync", |params, name| minimum(params, name, copies))?.unwrap_or(1);
+    let erasure = params.optional("erasure", scheme)?.flatten().map(scheme_message);
+    let compression = params.optional("compression", compression)?.unwrap_or_default();
+    // In a request for a coded pool, 0 leaves the value to the scheme.
+    let (copies, default_minimum) = match (erasure, params.optional("copies", ActionParams::number::<u32>)?) {
+        (Some(_), Some(_)) => return Err(ActionError::field("copies", "must be empty with erasure coding")),
+        (Some(_), None) => (0, 0),
+        (None, _) if compression != Compression::None => {
+            return Err(ActionError::field("compression", "must be `none` without erasure coding"));
+        }
+        (None, None) => (2, 1),
+        (None, Some(copies @ 1..=3)) => (copies, 1),
+        (None, Some(_)) => return Err(ActionError::field("copies", "must be 1, 2 or 3")),
+    };
+    let replicas = erasure.map_or(copies, |scheme| scheme.parity_shards + 1);
+    let min_in_sync = params.optional("min_in_sync", |params, name| minimum(params, name, replicas))?;
     let is_writeback = params.optional("write_policy", |params, name| params.choice(name, "writeback", "sync"))?;
-    let request = CreatePoolRequest {
-        name: name.clone(),
+    Ok(CreatePoolRequest {
+        name,
         domain: params.text("domain")?,
         copies,
-        min_in_sync,
+        min_in_sync: min_in_sync.unwrap_or(default_minimum),
+        erasure,
+        compression: compression.into(),
         pg_count: params.optional("placement_groups", pg_count)?.unwrap_or(0),
         write_policy: if is_writeback == Some(true) { WritePolicy::Writeback } else { WritePolicy::Sync }.into(),
         ..Default::default()
-    };
-    let pool = mdm_write!(caller, Admin.create_pool(request))?;
+    })
+}
+
+async fn create(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
+    let request = create_request(params)?;
+    let (name, min_in_sync) = (request.name.clone(), request.min_in_sync);
+    let pool = caller.create_pool(request).await?;
     if let Some(why) = safety_warnings::min_in_sync_ignored(&pool, min_in_sync) {
         return Err(ActionError::Precondition(why));
     }
-    Ok(Done::new(format!("Pool {name} was created.")).object(name).warning(safety_warnings::min_in_sync(&pool)))
+    let mut done = Done::new(format!("Pool {name} was created.")).warning(safety_warnings::min_in_sync(&pool));
+    // The pool exists, so a failure to describe it must not look like a failure to create it.
+    let row = if pool.erasure.is_some() { fetch(caller, &name).await.ok() } else { None };
+    if let Some(Protection { scheme, healing }) = row.as_ref().and_then(Protection::of) {
+        done.text += &format!(" It {scheme}.");
+        match healing {
+            Ok(text) => done.text += &format!(" It {text}."),
+            Err(text) => done.warnings.push(format!("pool {name} {text}")),
+        }
+    }
+    Ok(done.object(name))
+}
+
+async fn set_compression(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
+    let (pool, compression) = (params.text("pool")?, compression(params, "compression")?);
+    let request = SetCompressionRequest { request: None, pool: pool.clone(), compression: compression.into() };
+    mdm_write!(caller, Admin.set_compression(request)).map_err(ActionError::or_upgrade)?;
+    Ok(Done::new(match compression {
+        Compression::None => format!("Pool {pool} does not compress new stripes."),
+        Compression::Lz4 | Compression::Zstd => {
+            format!("Pool {pool} compresses new stripes with {}.", compression.label())
+        }
+    }))
 }
 
 async fn set_copies(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
@@ -325,4 +401,37 @@ async fn delete(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErr
     params.confirm(&name)?;
     mdm_write!(caller, Admin.delete_pool(DeleteRequest { request: None, name: name.clone() }))?;
     Ok(Done::new(format!("Pool {name} was deleted.")))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn request(mut fields: Value) -> Result<CreatePoolRequest, ActionError> {
+        (fields["name"], fields["domain"]) = (json!("ec"), json!("default"));
+        create_request(&ActionParams::from_json(fields).unwrap())
+    }
+
+    #[test]
+    fn the_form_offers_every_scheme_and_each_makes_a_request() {
+        let FieldKind::Choice(choices) = ERASURE else { panic!("the field is a drop-down list") };
+        let requested = choices.iter().map(|(value, _)| request(json!({"erasure": value})).unwrap());
+        let requested: Vec<_> = requested.map(|it| (it.erasure, it.copies, it.min_in_sync)).collect();
+        assert_eq!(requested[0], (None, 2, 1));
+        assert_eq!(requested[1..], Scheme::ALL.map(|scheme| (Some(scheme_message(scheme)), 0, 0)));
+    }
+
+    #[test]
+    fn a_conflict_is_shown_at_its_field() {
+        for (fields, at) in [
+            (json!({"erasure": "3+3"}), "erasure"),
+            (json!({"erasure": "4+2", "copies": 2}), "copies"),
+            (json!({"erasure": "2+1", "min_in_sync": 3}), "min_in_sync"),
+            (json!({"compression": "lz4"}), "compression"),
+        ] {
+            assert_eq!(request(fields).unwrap_err().field_name(), Some(at));
+        }
+    }
 }

@@ -64,6 +64,17 @@ pub(super) const ACTIONS: &[Action] = &[
     .when(|subject| subject.cell("pool").is_empty() || matches!(subject.cell("state").as_str(), "draining" | "lost"))
     .in_rows()
     .run(|call| Box::pin(remove_device(call))),
+    Action::new(
+        "devices/discard",
+        FormLocation::Object(List::Devices),
+        "Discard",
+        "Gives up a device of an erasure-coded pool that will never return. Other devices take its place at once, and \
+         data that needs its shards is lost. Start every server that can still start first.",
+    )
+    .fields(&[DEVICE, field("again", "Type its number", FieldKind::ConfirmName)])
+    .admin()
+    .when(is_down_in_coded_pool)
+    .run(|call| Box::pin(discard_device(call))),
     Action::new("clients/create", FormLocation::List(List::Clients), "Add a client by name", BY_NAME)
         .fields(&[NAME])
         .creates(List::Clients)
@@ -88,6 +99,11 @@ pub(super) const ACTIONS: &[Action] = &[
 fn looks_drained(subject: &Subject<'_>) -> bool {
     let is_empty = subject.cell("in_sync") == "0" && subject.cell("joining") == "0";
     subject.cell("devices") == "0" || (is_empty && subject.cell("state") != "ACTIVE")
+}
+
+fn is_down_in_coded_pool(subject: &Subject<'_>) -> bool {
+    let (own, mut pools) = (subject.cell("pool"), subject.poll.pools.iter().flat_map(|row| &row.pool));
+    subject.cell("state") == "lost" && pools.any(|pool| pool.name == own && pool.erasure.is_some())
 }
 
 async fn is_drained(subject: &Subject<'_>) -> Result<Prefill, ActionError> {
@@ -134,6 +150,14 @@ async fn remove_device(Call { caller, params, .. }: Call<'_>) -> Result<Done, Ac
     params.confirm(&device_id.to_string())?;
     mdm_write!(caller, Topology.remove_device(RemoveDeviceRequest { request: None, device_id }))?;
     Ok(Done::new(format!("Device {device_id} was removed.")))
+}
+
+async fn discard_device(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
+    let device_id: u32 = params.number("device")?;
+    params.confirm(&device_id.to_string())?;
+    let request = RemoveDeviceRequest { request: None, device_id };
+    mdm_write!(caller, Topology.discard_device(request)).map_err(ActionError::or_upgrade)?;
+    Ok(Done::new(format!("Device {device_id} was discarded.")).go_to(List::Devices.path()))
 }
 
 async fn create_client(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
