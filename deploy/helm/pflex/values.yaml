@@ -72,8 +72,8 @@ operator:
   enabled: true
   resources: { requests: { cpu: 10m, memory: 32Mi } }
 
-# The first pool. An empty name creates none.
-pool: { name: default, copies: 2 }
+# The first pool. An empty name creates none. A scheme like "4+2" in `erasure` replaces the copies.
+pool: { name: default, copies: 2, erasure: "" }
 
 csi:
   enabled: true

@@ -22,7 +22,13 @@
 {{- include "pflex.checkNodes" . }}
 {{- include "pflex.checkShrinking" . }}
 {{- $servers := include "pflex.replicas" (list . "sds") | int }}
-{{- if and ($values.pool).name (gt (int $values.pool.copies) $servers) }}
+{{- if and ($values.pool).name ($values.pool).erasure }}
+{{- $scheme := splitList "+" $values.pool.erasure }}
+{{- $shards := add (first $scheme) (last $scheme) | int }}
+{{- if gt $shards $servers }}
+{{- fail (printf "pool.erasure: %s needs %d servers, and there are %d" $values.pool.erasure $shards $servers) }}
+{{- end }}
+{{- else if and ($values.pool).name (gt (int $values.pool.copies) $servers) }}
 {{- fail (printf "pool.copies: %d copies need as many servers, and there are %d" (int $values.pool.copies) $servers) }}
 {{- end }}
 {{- if and $csi .Release.IsInstall $values.storageClass.create $values.storageClass.default (not $values.nodes) }}

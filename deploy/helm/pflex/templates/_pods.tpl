@@ -105,7 +105,11 @@ args:
   - --in-mdm-pod
   {{- with (.Values.pool).name }}
   - --pool={{ . }}
+  {{- if $.Values.pool.erasure }}
+  - --pool-erasure={{ $.Values.pool.erasure }}
+  {{- else }}
   - --pool-copies={{ $.Values.pool.copies | default 2 }}
+  {{- end }}
   {{- end }}
   {{- if include "pflex.hasCsi" . }}
   - --csi-secret

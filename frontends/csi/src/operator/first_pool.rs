@@ -5,7 +5,10 @@
 
 use std::time::{Duration, Instant};
 
-use pflex_admin::{Admin, mdm_list, mdm_write};
+use pflex_admin::{
+    Admin, mdm_list,
+    pool::{Scheme, redundancy, scheme_message},
+};
 use pflex_proto::pb::{Attributes, CreatePoolRequest, EntityKind, ListRequest, SdsRow};
 
 use super::{
@@ -30,6 +33,7 @@ impl FirstPool {
         view: &View,
         name: &str,
         copies: u32,
+        erasure: Option<Scheme>,
     ) -> Result<Warnings, Error> {
         // A restored cluster may not have found its pools yet.
         if self.is_done || view.status.recovering {
@@ -40,19 +44,28 @@ impl FirstPool {
             self.is_done = true;
             return Ok(Warnings::new());
         }
+        let (needed, copies, parts) = match erasure {
+            Some(scheme) => (scheme.total_shards() as u32, 0, "shards"),
+            None => (copies, copies, "copies"),
+        };
         let pool = match mdm_list!(mdm, pools(ListRequest::default()))?.into_iter().find_map(|row| row.pool) {
             Some(pool) => pool,
-            None if view.servers.spec.replicas < copies => {
-                return Ok(vec![format!("pool {name} needs {copies} servers for its copies; increase sds.replicas")]);
+            None if view.servers.spec.replicas < needed => {
+                return Ok(vec![format!("pool {name} needs {needed} servers for its {parts}; increase sds.replicas")]);
             }
             None => {
-                if !self.is_due(view, &mdm_list!(mdm, sds(ListRequest::default()))?, copies, Instant::now()) {
+                if !self.is_due(view, &mdm_list!(mdm, sds(ListRequest::default()))?, needed, Instant::now()) {
                     return Ok(Warnings::new());
                 }
-                let request =
-                    CreatePoolRequest { name: name.to_owned(), copies, if_not_exists: true, ..Default::default() };
-                let pool = mdm_write!(mdm, Admin.create_pool(request))?;
-                tracing::info!("created pool {name} with {copies} copies");
+                let request = CreatePoolRequest {
+                    name: name.to_owned(),
+                    copies,
+                    erasure: erasure.map(scheme_message),
+                    if_not_exists: true,
+                    ..Default::default()
+                };
+                let pool = mdm.create_pool(request).await?;
+                tracing::info!("created pool {name} with {}", redundancy(&pool));
                 pool
             }
         };
@@ -62,10 +75,10 @@ impl FirstPool {
         Ok(Warnings::new())
     }
 
-    fn is_due(&mut self, view: &View, servers: &[SdsRow], copies: u32, now: Instant) -> bool {
+    fn is_due(&mut self, view: &View, servers: &[SdsRow], needed: u32, now: Instant) -> bool {
         let with_devices = servers.iter().filter(|row| row.devices.iter().any(|device| device.alive));
         let names: Vec<_> = with_devices.filter_map(|row| Some(&row.sds.as_ref()?.name)).collect();
-        if names.len() < copies as usize {
+        if names.len() < needed as usize {
             self.enough_servers_since = None;
             return false;
         }

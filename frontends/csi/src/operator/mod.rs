@@ -23,6 +23,7 @@ mod view;
 
 use std::path::PathBuf;
 
+use pflex_admin::pool::Scheme;
 use pflex_common::shutdown::Shutdown;
 
 use self::{kubernetes::Kubernetes, objects::COMPONENT_LABEL, reconciler::Reconciler};
@@ -53,6 +54,9 @@ pub struct Options {
     /// The number of copies of that pool.
     #[arg(long, value_name = "N", default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..))]
     pub pool_copies: u32,
+    /// The erasure scheme of that pool, in place of copies.
+    #[arg(long, value_name = "K+M", conflicts_with = "pool_copies")]
+    pub pool_erasure: Option<Scheme>,
     /// Keep a working API key and the CA certificates in the Secret RELEASE-csi.
     #[arg(long, requires = "in_mdm_pod")]
     pub csi_secret: bool,

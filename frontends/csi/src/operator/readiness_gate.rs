@@ -5,7 +5,10 @@ use std::{
     time::Duration,
 };
 
-use pflex_admin::{Admin, mdm_list};
+use pflex_admin::{
+    Admin, mdm_list,
+    pg::{self, PgState},
+};
 use pflex_common::{
     display::state_phrase,
     monotonic_and_log_time::{rfc3339, wall_ms},
@@ -102,9 +105,8 @@ fn degraded_servers(pgs: &[Pg], devices: &[Device]) -> BTreeSet<u32> {
         devices.get(&replica.device_id).is_some_and(|device| device.alive && device.incarnation == replica.incarnation)
     };
     let is_degraded = |pg: &&Pg| {
-        // While a replica moves, both its source and its destination are listed.
-        let wanted = pg.replica_device_ids.len().saturating_sub(usize::from(pg.leaving_device_id != 0));
-        pg.primary_device_id == 0 || pg.in_sync.iter().filter(is_in_service).count() < wanted
+        pg::state(pg, |id| devices.get(&id).is_some_and(|device| device.alive)) != PgState::Active
+            || pg.in_sync.iter().filter(is_in_service).count() < pg::replica_count(pg)
     };
     let mut servers = BTreeSet::new();
     for pg in pgs.iter().filter(is_degraded) {
@@ -142,6 +144,8 @@ pub(super) async fn reconcile(kubernetes: &Kubernetes, view: &View) -> Result<Wa
 
 #[cfg(test)]
 mod tests {
+    use pflex_proto::pb::ErasureScheme;
+
     use super::{
         super::{objects::Condition, testing::healthy},
         *,
@@ -225,5 +229,24 @@ mod tests {
         assert_eq!(degraded(&[1, 2], &[1, 2], |_, devices| devices[1].alive = false), [10, 20]);
         assert_eq!(degraded(&[1, 2], &[1, 2], |_, devices| devices[1].incarnation = 2), [10, 20]);
         assert_eq!(degraded(&[1], &[1], |pg, _| pg.primary_device_id = 0), [10]);
+    }
+
+    #[test]
+    fn a_coded_placement_group_holds_back_all_its_servers_until_it_is_whole() {
+        let degraded = |complete: &[u32], down| {
+            let device = |id| Device { id, sds_id: id * 10, incarnation: 1, alive: id != down, ..Device::default() };
+            let pg = Pg {
+                primary_device_id: 1,
+                in_sync: [1, 2].map(|id| Member { device_id: id, sds_id: id * 10, incarnation: 1 }).into(),
+                replica_device_ids: vec![1, 2, 3],
+                erasure: Some(ErasureScheme { data_shards: 2, parity_shards: 1 }),
+                complete_device_ids: complete.to_vec(),
+                ..Pg::default()
+            };
+            Vec::from_iter(degraded_servers(&[pg], &[1, 2, 3, 4].map(device)))
+        };
+        assert!(degraded(&[1, 2, 3], 4).is_empty(), "the third device needs no replica");
+        assert_eq!(degraded(&[1, 2, 3], 3), [10, 20, 30], "a holder stays complete while it is down");
+        assert_eq!(degraded(&[1, 3], 0), [10, 20, 30], "the replica is back, but its shards are not");
     }
 }

@@ -173,7 +173,8 @@ impl Reconciler {
     async fn manage_mdms_and_servers(&mut self, mdm: &Admin, view: &View, observed: Instant) -> bool {
         // The pool comes before the gates, so that it exists once all servers are ready.
         if let Some(pool) = &self.options.pool {
-            let outcome = self.first_pool.reconcile(mdm, view, pool, self.options.pool_copies).await;
+            let outcome =
+                self.first_pool.reconcile(mdm, view, pool, self.options.pool_copies, self.options.pool_erasure).await;
             self.problems.report("create the first pool", outcome);
         }
         self.problems.report("set a readiness gate", readiness_gate::reconcile(&self.kubernetes, view).await);
