@@ -86,8 +86,8 @@ fn options(args: &Args, skipped: &mut Vec<(String, String)>) -> Result<Options, 
     }
     let (mut parameters, mut workloads) = (Parameters { fault_at: args.fault_at, ..Parameters::default() }, Vec::new());
     if let Some(check) = args.nemesis.iter().find(|name| acceptance::is_check(name)) {
-        if args.nemesis.len() > 1 || !args.workload.is_empty() || !args.features.names().is_empty() || args.mdms != "3"
-        {
+        let has_variant = !args.features.names().is_empty() || args.features.erasure.is_some();
+        if args.nemesis.len() > 1 || !args.workload.is_empty() || has_variant || args.mdms != "3" {
             return Err(format!("{check} has its own load and cluster; give no other nemesis, workload or variant"));
         }
         if args.fault_at >= args.time {
@@ -98,19 +98,22 @@ fn options(args: &Args, skipped: &mut Vec<(String, String)>) -> Result<Options, 
         let kinds = [&workloads::ALL[..], &workloads::OPTIONAL];
         workloads = select("workload", kinds, &args.workload, |kind| kind.name, |kind| (kind.unavailable)(), skipped)?;
     }
+    let (mut default, mut optional) = (nemeses::all(), nemeses::optional());
+    if let Some(scheme) = args.features.erasure {
+        parameters.servers = scheme.servers();
+        default.extend(nemeses::for_coded_pools());
+        if workloads.iter().all(|kind| kind.name != workloads::cold::KIND.name) {
+            workloads.push(workloads::cold::KIND);
+        }
+    } else {
+        optional.extend(nemeses::for_coded_pools());
+    }
     let unavailable = |kind: &nemeses::NemesisKind| {
         conflict(kind.name, args.features, &workloads).map(str::to_owned).or_else(kind.unavailable)
     };
     let nemeses = match args.nemesis == [NO_NEMESIS] {
         true => Vec::new(),
-        false => select(
-            "nemesis",
-            [&nemeses::all(), &nemeses::optional()],
-            &args.nemesis,
-            |kind| kind.name,
-            unavailable,
-            skipped,
-        )?,
+        false => select("nemesis", [&default, &optional], &args.nemesis, |kind| kind.name, unavailable, skipped)?,
     };
     fs::create_dir_all(&dir).map_err(|error| format!("cannot create {}: {error}", dir.display()))?;
     Ok(Options {
@@ -130,13 +133,15 @@ fn options(args: &Args, skipped: &mut Vec<(String, String)>) -> Result<Options, 
 
 /// Returns why a nemesis cannot be combined with these features and workloads, if so.
 fn conflict(nemesis: &str, features: Features, workloads: &[workloads::WorkloadKind]) -> Option<&'static str> {
-    let all_flush = workloads.iter().all(|kind| [workloads::SATURATION, "nvme", "metadata"].contains(&kind.name));
+    let all_flush =
+        workloads.iter().all(|kind| [workloads::SATURATION, "nvme", "metadata", "cold"].contains(&kind.name));
     match nemesis {
         "membership" | "restore" if features.tls => Some("with TLS, its new MDMs would need certificates"),
-        "lost-boot-disk" if features.tls => Some("with TLS, the server would need a new certificate"),
+        "servers-down" | "lost-disks" if features.erasure.is_none() => Some("it needs --erasure"),
+        "lost-boot-disk" | "lost-disks" if features.tls => Some("with TLS, the server would need a new certificate"),
         "clock" if features.tls => Some("with TLS, it would expire the run's login"),
         "kill-all" | "power-cut" | "overlap" | "mixed" | "rough" if features.writeback && !all_flush => {
-            Some("a writeback pool may lose unflushed writes, which only saturation, nvme and metadata allow for")
+            Some("a writeback pool may lose unflushed writes, which only saturation, nvme, metadata and cold allow for")
         }
         _ if scenarios::KINDS.iter().any(|kind| kind.name == nemesis) => {
             workloads.iter().all(|kind| kind.name != "registers").then_some("it needs the workload registers")
@@ -178,7 +183,9 @@ fn select<T: Copy>(
 fn repeat_command(options: &Options, with_sudo: bool) -> String {
     let workloads: Vec<_> = options.workloads.iter().map(|kind| kind.name).collect();
     let nemeses: Vec<_> = options.nemeses.iter().map(|kind| kind.name).collect();
-    let features: String = options.features.names().iter().map(|name| name.to_uppercase() + "=1 ").collect();
+    let mut features: String = options.features.names().iter().map(|name| name.to_uppercase() + "=1 ").collect();
+    features.extend(options.features.erasure.map(|scheme| format!("ERASURE={scheme} ")));
+    features.extend(options.features.compression.map(|compression| format!("COMPRESSION={} ", compression.name())));
     let load = match nemeses.iter().any(|name| acceptance::is_check(name)) {
         true => format!("ARGS=--fault-at={}s", options.parameters.fault_at.as_secs()),
         false => format!("WORKLOAD={}", workloads.join(",")),
@@ -198,10 +205,11 @@ fn catalog() -> String {
     let workloads =
         |all: &[workloads::WorkloadKind]| all.iter().map(|kind| line(kind.name, kind.description)).collect();
     let nemeses = |all: Vec<nemeses::NemesisKind>| all.iter().map(|kind| line(kind.name, kind.description)).collect();
-    let sections: [(_, String); 4] = [
+    let sections: [(_, String); 5] = [
         ("Workloads", workloads(&workloads::ALL)),
         ("Workloads that run only if named", workloads(&workloads::OPTIONAL)),
         ("Nemeses", nemeses(nemeses::all())),
+        ("Further nemeses with --erasure", nemeses(nemeses::for_coded_pools())),
         ("Nemeses that run only if named", nemeses(nemeses::optional())),
     ];
     sections.map(|(title, lines)| format!("{title}:\n{lines}")).join("\n")

@@ -16,7 +16,7 @@ use super::{
     journal::{self, Event, Journal},
     leader_watch::LeaderWatch,
     liveness,
-    nemeses::{Nemesis, Round, acceptance, steps},
+    nemeses::{Nemesis, Round, acceptance, coded, steps},
     stability::{self, Elections, Sample},
     truth::{BlockedIoWatch, Truth},
     workloads::{Checked, Context, SATURATION, Workload, WorkloadKind},
@@ -39,6 +39,9 @@ const FILL: Duration = Duration::from_secs(10);
 /// How long after its end a fault may still evict a replica: the longest of the product's failure timeouts.
 const AFTERMATH: Duration = Duration::from_secs(5);
 
+/// On one host, a cluster has ports for this many servers.
+const MAX_SERVERS_ON_ONE_HOST: u32 = 8;
+
 /// Why a run could not be carried out.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
@@ -59,7 +62,10 @@ pub fn run(options: &Options, stop: &dyn Fn() -> bool) -> Result<Verdict, RunErr
     let dir = std::path::absolute(&options.dir)?;
     fs::create_dir_all(&dir)?;
     let Parameters { servers, sdcs, device_gib, hosts, .. } = options.parameters;
-    let hosts = hosts || options.nemeses.iter().any(|kind| kind.needs_hosts) || !options.features.names().is_empty();
+    let hosts = hosts
+        || servers > MAX_SERVERS_ON_ONE_HOST
+        || options.nemeses.iter().any(|kind| kind.needs_hosts)
+        || !options.features.names().is_empty();
     let mut cluster = Cluster::start(ClusterSpec {
         pflex: std::path::absolute(&options.pflex)?,
         dir: dir.join("cluster"),
@@ -79,6 +85,9 @@ pub fn run(options: &Options, stop: &dyn Fn() -> bool) -> Result<Verdict, RunErr
         let placement = if hosts { "each on its own host" } else { "on one host" };
         verdict.cluster =
             format!("{}: {} MDMs, {servers} servers and {sdcs} clients, {placement}", version.trim(), options.mdms);
+        if let Some(scheme) = options.features.erasure {
+            verdict.cluster += &format!(", with a {scheme} pool");
+        }
         verdict.failures.extend(cluster.panics());
     }
     if !result.as_ref().is_ok_and(|verdict| verdict.problems().is_empty()) {
@@ -115,6 +124,7 @@ fn run_on(
         dir: dir.to_owned(),
         parameters: options.parameters,
         registers: Arc::default(),
+        cold: Arc::default(),
         pflex: std::path::absolute(&options.pflex)?,
     };
     let leader_watch = LeaderWatch::start(&context.access, &journal);
@@ -134,9 +144,11 @@ fn run_on(
         truth: &truth,
         expectations: Vec::new(),
     };
-    let result = start_workloads(&round, &mut running)
+    let result = seal_archive(&round)
+        .and_then(|()| start_workloads(&round, &mut running))
         .and_then(|()| convert_devices(&round))
         .and_then(|()| inject(&mut round, nemeses, &mut verdict))
+        .and_then(|()| read_without_parity(&mut round, &mut verdict.failures))
         .and_then(|()| read_each_replica(&mut round, &mut verdict.failures).map_err(|error| error.to_string()));
     verdict.failures.extend(blocked_io.finish());
     let healthy = match result {
@@ -168,6 +180,14 @@ fn run_on(
     drop(leader_watch);
     journal.flush()?;
     Ok(verdict)
+}
+
+/// In a coded pool, proves that data is sealed before any fault.
+fn seal_archive(round: &Round<'_>) -> Result<(), String> {
+    if round.options.features.erasure.is_none() {
+        return Ok(());
+    }
+    coded::create_archive(round).map_err(|error| format!("before any fault: {error}"))
 }
 
 /// Starts the workloads and runs the fault-free phase, which is the whole run if there is no nemesis.
@@ -253,6 +273,20 @@ fn inject(
     Ok(())
 }
 
+/// In a coded pool, reads the data with m servers down. It precedes the final scrub, which would replace lost shards.
+fn read_without_parity(round: &mut Round<'_>, failures: &mut Vec<String>) -> Result<(), String> {
+    if round.options.features.erasure.is_none() || round.is_last() {
+        return Ok(());
+    }
+    print_note("reading the data with as many servers down as the pool survives");
+    round.journal.record(Event::FaultBegin { nemesis: "servers-down".to_owned() });
+    round.context.faults_have_begun.store(true, Ordering::SeqCst);
+    let result = coded::final_reads(round);
+    round.journal.record(Event::FaultEnd);
+    failures.extend(result.map_err(|error| format!("the final reads: {error}"))?);
+    recover(round, failures).map_err(|error| format!("the cluster did not recover from the final reads: {error}"))
+}
+
 /// Kills each server in turn and reads every register. The clients stop first: a write would repair a stale replica.
 fn read_each_replica(round: &mut Round<'_>, failures: &mut Vec<String>) -> Result<(), ClusterError> {
     let is_wanted = round.options.parameters.read_each_replica && !round.is_last();
@@ -313,7 +347,10 @@ fn save_status(cluster: &Cluster, dir: &Path) {
         let text = cluster.expect(command, &["--timeout", "5s"]).unwrap_or_else(|error| error.to_string());
         format!("$ pflex {command}\n{text}\n")
     };
-    let text = ["status", "cluster status", "health", "device list", "event list"].map(output).concat();
+    let text =
+        ["status", "cluster status", "health", "device list", "pool show default", "pg list -o json", "event list"]
+            .map(output)
+            .concat();
     if let Err(error) = fs::write(dir.join("status.txt"), text) {
         print_note(format!("warning: cannot save the cluster's status: {error}"));
     }

@@ -71,6 +71,11 @@ struct Pg {
     in_sync: Vec<String>,
     /// All replicas, whether in sync or not.
     copies: Vec<String>,
+    /// The devices with shards, in a coded pool, and those of them that have all.
+    #[serde(default)]
+    holders: Vec<String>,
+    #[serde(default)]
+    complete: Vec<String>,
 }
 
 impl Sample {
@@ -111,9 +116,13 @@ fn eviction(old: &Pg, new: &Pg, transfers: u64) -> Option<String> {
     if let Some(left) = old.in_sync.iter().find(|one| new.copies.contains(one) && !new.in_sync.contains(one)) {
         return Some(format!("{left} left the in-sync set of {pg}"));
     }
+    if let Some(left) = old.complete.iter().find(|one| new.holders.contains(one) && !new.complete.contains(one)) {
+        return Some(format!("{left} became an incomplete holder of {pg}"));
+    }
     // Leaving and returning take an epoch each. A transfer of the primary role takes only one.
     let was_settled = old.in_sync.len() == old.copies.len() && old.copies == new.copies;
-    (was_settled && new.epoch > old.epoch + transfers)
+    let were_holders_settled = old.complete.len() == old.holders.len() && old.holders == new.holders;
+    (was_settled && were_holders_settled && new.epoch > old.epoch + transfers)
         .then(|| format!("a replica left and rejoined the in-sync set of {pg}"))
 }
 
@@ -124,7 +133,7 @@ mod tests {
     /// Each letter is a replica.
     fn sample(epoch: u64, in_sync: &str, copies: &str) -> Sample {
         let [in_sync, copies] = [in_sync, copies].map(|names| names.chars().map(String::from).collect::<Vec<_>>());
-        let pg = Pg { id: "1.0".to_owned(), epoch, in_sync, copies };
+        let pg = Pg { id: "1.0".to_owned(), epoch, in_sync, copies, holders: Vec::new(), complete: Vec::new() };
         Sample { term: 1, revision: 1, pgs: vec![pg] }
     }
 
@@ -141,6 +150,19 @@ mod tests {
     #[test]
     fn an_eviction_that_healed_between_two_samples_is_found() {
         assert_eq!(found(&sample(7, "ab", "ab")).len(), 1);
+    }
+
+    #[test]
+    fn an_incomplete_holder_is_found_but_a_moved_one_is_not() {
+        let coded = |epoch, complete: &str, holders: &str| {
+            let mut sample = sample(epoch, "ab", "ab");
+            [sample.pgs[0].complete, sample.pgs[0].holders] =
+                [complete, holders].map(|it| it.chars().map(String::from).collect());
+            sample
+        };
+        let found = |after| violations(&coded(5, "abc", "abc"), &after, Elections::Forbidden, 1);
+        assert_eq!(found(coded(6, "ab", "abc")), ["c became an incomplete holder of PG 1.0 (epoch 5 to 6)"]);
+        assert!(found(coded(8, "abd", "abd")).is_empty());
     }
 
     #[test]

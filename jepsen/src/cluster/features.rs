@@ -6,12 +6,13 @@ use std::{
     os::unix::fs::OpenOptionsExt as _,
 };
 
-use super::{Cluster, ClusterError, Process, Role, failed};
+use super::{Cluster, ClusterError, Process, Role, Scheme, failed};
 
 /// The volume key file, in the cluster's directory.
 pub(super) const KEY_FILE: &str = "volumes.key";
 
-/// The features to use. They need separate hosts: `pflex up` sets up none of them, and the loopback has no TLS.
+/// The features to use. All but erasure coding need separate hosts: `pflex up` sets up none of them, and the loopback
+/// has no TLS.
 #[derive(clap::Args, Clone, Copy, Default, Debug)]
 pub struct Features {
     /// Secure the cluster: TLS between all processes, and authenticated requests (needs root).
@@ -29,6 +30,31 @@ pub struct Features {
     /// Keep every other server's device in the layout of release 0.4 (needs root).
     #[arg(long, conflicts_with = "converted")]
     pub mixed: bool,
+    /// Make the default pool a coded one, on k+2m servers, and add the workload `cold`.
+    #[arg(long, value_name = "K+M", conflicts_with_all = ["converted", "mixed"])]
+    pub erasure: Option<Scheme>,
+    /// Compress the coded pool's stripes.
+    #[arg(long, requires = "erasure")]
+    pub compression: Option<Compression>,
+}
+
+/// How a coded pool compresses.
+#[derive(clap::ValueEnum, Clone, Copy, Debug)]
+pub enum Compression {
+    /// The faster one.
+    Lz4,
+    /// The stronger one.
+    Zstd,
+}
+
+impl Compression {
+    /// Returns the value of the flag.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Lz4 => "lz4",
+            Self::Zstd => "zstd",
+        }
+    }
 }
 
 /// What a gRPC client needs for a secured cluster.
@@ -39,7 +65,7 @@ pub(crate) struct Credentials {
 }
 
 impl Features {
-    /// Returns the names of the features in use.
+    /// Returns the names of the features in use that need separate hosts.
     pub fn names(self) -> Vec<&'static str> {
         let all = [
             ("tls", self.tls),

@@ -30,7 +30,7 @@ pub enum Peers {
     },
 }
 
-/// One side of a two-way partition, as a bitmask of process indices for each role.
+/// One side of a two-way partition, as a bitmask of process indices, modulo 8, for each role.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Side {
     /// The metadata managers on this side of the partition, one bit each.
@@ -48,7 +48,7 @@ impl Side {
             Role::Sds => self.servers,
             Role::Sdc => self.clients,
         };
-        bits >> process.index & 1 == 1
+        bits >> (process.index % u8::BITS) & 1 == 1
     }
 }
 

@@ -10,6 +10,7 @@ mod access;
 mod admin_cli_runner;
 mod daemons;
 pub mod default_ports;
+mod erasure;
 mod error;
 mod features;
 pub mod links;
@@ -30,10 +31,11 @@ use std::{
 
 pub use access::Access;
 pub use admin_cli_runner::Admin;
+pub use erasure::Scheme;
 pub use error::ClusterError;
 pub(crate) use error::failed;
 pub(crate) use features::Credentials;
-pub use features::Features;
+pub use features::{Compression, Features};
 use otlp_relay::OtlpRelay;
 pub use otlp_relay::probe_otlp_endpoint;
 use pflex_testing::Ports;
@@ -64,7 +66,7 @@ pub struct ClusterSpec {
     pub device_gib: u64,
     /// Whether each process gets its own network namespace, so that links between them can be broken.
     pub hosts: bool,
-    /// The optional features, which need `hosts`.
+    /// The optional features. All but erasure coding need `hosts`.
     pub features: Features,
     /// The OTLP endpoint to which the daemons send their telemetry, if any.
     pub otlp: Option<String>,
@@ -120,19 +122,23 @@ impl Cluster {
             credentials: None,
         };
         if cluster.spec.hosts {
-            let bootstrapped = cluster.bootstrap_on_hosts().and_then(|()| cluster.cap_readmission_backoff());
+            let bootstrapped = cluster.bootstrap_on_hosts().and_then(|()| cluster.configure());
             // If the test network was never created, the failed cluster has no logs worth keeping.
             cluster.keep = bootstrapped.is_err() && cluster.network.is_some();
             return bootstrapped.map(|()| cluster);
         }
-        let started = cluster.up().and_then(|()| cluster.cap_readmission_backoff());
+        let started = cluster.up().and_then(|()| cluster.configure());
         cluster.keep = started.is_err();
         started.map(|()| cluster)
     }
 
-    /// Caps how long the MDM keeps a flapping server out. In a long run every server looks like a flapping one, and
-    /// would be kept out for longer than a round of faults may take to heal.
-    fn cap_readmission_backoff(&self) -> Result<(), ClusterError> {
+    /// Applies the settings of a new cluster.
+    fn configure(&self) -> Result<(), ClusterError> {
+        if let Some(compression) = self.spec.features.compression {
+            self.expect("pool set-compression default", &[compression.name()])?;
+        }
+        // In a long run every server looks like a flapping one, and would be kept out for longer than a round of faults
+        // may take to heal.
         self.expect("settings set readmission.most_ms=5000", &[]).map(drop)
     }
 
@@ -182,6 +188,8 @@ impl Cluster {
         let (dir, size) = (dir.display().to_string(), format!("{}GiB", self.spec.device_gib));
         let mut flags = vec!["--dir", &dir, "--device-size", &size];
         flags.extend(otlp.iter().flat_map(|url| ["--otlp", url]));
+        let scheme = self.spec.features.erasure.map(|scheme| scheme.to_string());
+        flags.extend(scheme.iter().flat_map(|scheme| ["--erasure", scheme]));
         let mut command = Command::new(&self.spec.pflex);
         self.daemon_environment(&mut command);
         output_of(command, &up, &flags).map(drop)
@@ -239,6 +247,9 @@ impl Cluster {
         self.environment(command);
         // By default a restored cluster keeps garbage for a day, which would hide a leak.
         command.env("PFLEX_SDS_RESTORE_GRACE_S", "60");
+        if self.spec.features.erasure.is_some() {
+            command.env("PFLEX_SEAL_AGE_MS", erasure::SEAL_AGE_MS);
+        }
         let Some(url) = &self.spec.otlp else { return };
         // The caller's endpoints for single signals would take precedence over the URL.
         let is_setting = |name: &str| name.starts_with("OTEL_") && !name.ends_with("_ENDPOINT");

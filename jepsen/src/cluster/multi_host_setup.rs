@@ -66,7 +66,8 @@ impl Cluster {
             self.secure()?;
         }
         let policy = if features.writeback { "writeback" } else { "sync" };
-        self.expect("pool create default --domain default --write-policy", &[policy])?;
+        let coding = features.erasure.map(|scheme| format!("--erasure {scheme}")).unwrap_or_default();
+        self.expect(&format!("pool create default --domain default {coding} --write-policy"), &[policy])?;
         self.wait_while_running(UP_TIMEOUT, || self.health())
     }
 

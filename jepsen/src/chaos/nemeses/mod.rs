@@ -5,6 +5,7 @@
 
 pub mod acceptance;
 mod cluster_changes;
+pub(super) mod coded;
 mod disk;
 pub mod mixed;
 mod outages;
@@ -31,6 +32,11 @@ const TICK: Duration = Duration::from_millis(50);
 /// Returns all nemeses of a default run.
 pub fn all() -> Vec<NemesisKind> {
     [outages::KINDS, cluster_changes::KINDS, disk::KINDS].concat()
+}
+
+/// Returns the nemeses that need a coded pool. They are part of its default run.
+pub fn for_coded_pools() -> Vec<NemesisKind> {
+    coded::KINDS.to_vec()
 }
 
 /// Returns the nemeses that run only if they are named.
@@ -122,6 +128,11 @@ mod tests {
     #[test]
     fn each_nemesis_has_a_name_of_its_own() {
         let mut names = std::collections::BTreeSet::new();
-        assert!(super::all().iter().chain(&super::optional()).all(|kind| names.insert(kind.name)));
+        assert!(
+            [super::all(), super::for_coded_pools(), super::optional()]
+                .concat()
+                .iter()
+                .all(|kind| names.insert(kind.name))
+        );
     }
 }

@@ -12,6 +12,10 @@ use crate::{
 /// Timeout for a step that the cluster must complete. Generous: only a step that never completes is a failure.
 pub(crate) const STEP_TIMEOUT: Duration = Duration::from_secs(240);
 
+/// `lead.return_ms` is added for each recent failure, so in a long run no server could receive replicas for minutes.
+pub(crate) const SHORTEN_DELAYS: &str = "settings set rebuild.delay_ms=1000 lead.return_ms=0";
+pub(crate) const RESET_DELAYS: &str = "settings reset rebuild.delay_ms lead.return_ms";
+
 pub(crate) const FIRST_CLIENT: Process = Process { role: Role::Sdc, index: 0 };
 
 /// A shorter fault is undone unchecked, because faults that end before they are detected must be tested too.
@@ -120,6 +124,26 @@ pub(crate) fn resume(round: &Round<'_>, process: Process) -> Result<(), ClusterE
 pub(crate) fn start(round: &mut Round<'_>, process: Process) -> Result<(), ClusterError> {
     round.journal.note(format!("start {process}"));
     round.cluster.start_one(process)
+}
+
+/// Waits until a server has a replica or shards of some PG.
+pub(crate) fn wait_until_used(round: &Round<'_>, server: Process) -> Result<(), ClusterError> {
+    round.cluster.wait_while_running(STEP_TIMEOUT, || match round.cluster.pgs_on(server)? {
+        0 => Err(ClusterError::Unexpected(format!("{server} is running, but receives no PGs"))),
+        _ => Ok(()),
+    })
+}
+
+/// Waits until the replicas and shards of a server that is down were rebuilt on the others.
+pub(crate) fn wait_until_rebuilt(round: &Round<'_>, server: Process) -> Result<(), ClusterError> {
+    round.cluster.wait_while_running(STEP_TIMEOUT, || match round.cluster.pgs_on(server)? {
+        left if left > 0 && !(round.stop)() => {
+            Err(ClusterError::Unexpected(format!("{left} PGs of {server} were not rebuilt on other servers")))
+        }
+        _ => Ok(()),
+    })?;
+    round.journal.note(format!("{server} is in no PG any more"));
+    Ok(())
 }
 
 /// Runs `restart`, which stops and starts these processes, and waits until the cluster has noticed their return. Before

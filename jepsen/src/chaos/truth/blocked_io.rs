@@ -20,12 +20,14 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The workload whose operations are single block requests.
 const WORKLOAD: &str = "registers";
 /// The findings that say that IO waits.
-const CODES: [&str; 11] = [
+const CODES: [&str; 13] = [
     "io-blocked",
     "io-stopping",
     "io-stopped",
     "no-leader",
     "pgs-unavailable",
+    "shards-unavailable",
+    "sealing-blocked",
     "writes-blocked",
     "server-unreachable",
     "client-down",

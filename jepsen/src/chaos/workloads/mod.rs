@@ -3,6 +3,7 @@
 //! A workload names its volumes with its own name as a prefix, and leaves other volumes alone.
 
 mod backup;
+pub mod cold;
 mod filesystem;
 mod lifecycle;
 mod metadata;
@@ -12,11 +13,11 @@ mod replication;
 mod revocation;
 mod saturation;
 pub mod snapshots;
-mod support;
+pub(super) mod support;
 
 use std::{
     path::PathBuf,
-    sync::{Arc, OnceLock, atomic::AtomicBool},
+    sync::{Arc, Mutex, OnceLock, Weak, atomic::AtomicBool},
 };
 
 pub use saturation::NAME as SATURATION;
@@ -38,8 +39,8 @@ pub const ALL: [WorkloadKind; 9] = [
     replication::KIND,
 ];
 
-/// The workloads that run only if they are named.
-pub const OPTIONAL: [WorkloadKind; 1] = [snapshots::KIND];
+/// The workloads that run only if they are named, or in the case of `cold` if the pool is coded.
+pub const OPTIONAL: [WorkloadKind; 2] = [snapshots::KIND, cold::KIND];
 
 /// A workload that a run can select.
 #[derive(Clone, Copy, Debug)]
@@ -75,6 +76,8 @@ pub struct Context {
     pub parameters: Parameters,
     /// Set by the `registers` workload, through which the run and the scenarios observe block IO.
     pub(super) registers: Arc<OnceLock<Arc<registers::Registers>>>,
+    /// Set by the `cold` workload, which pauses while the run holds the lock.
+    pub(super) cold: Arc<OnceLock<Weak<Mutex<cold::Session>>>>,
 }
 
 /// A workload whose clients are running.

@@ -2,14 +2,14 @@
 //!
 //! The blocks are chosen from all data on the device. Some of them are garbage, or have a newer version in the journal,
 //! so the nemesis also damages a volume of its own, the canary. A client must read the canary's even chunks correctly,
-//! and the scrub must find the damage in the odd ones.
+//! and the scrub must find the damage in the odd ones. In a coded pool the canary's blocks are in data shards.
 //!
 //! A scrub does not see stale replicas, and skips chunks that are written constantly. So after a clean scrub the
 //! nemesis undoes the damage that is left, which could otherwise meet a later fault of the other replica.
 
 use std::{fs, time::Duration};
 
-use rand::{RngExt as _, SeedableRng as _, seq::SliceRandom as _};
+use rand::{Rng as _, RngExt as _, SeedableRng as _, seq::SliceRandom as _};
 use rand_chacha::ChaCha8Rng;
 
 use super::{
@@ -38,13 +38,16 @@ const CANARY_CHUNKS: u64 = 8;
 const MAX_BLOCKS: usize = 64;
 /// Maximum scrubs per round. Two are enough, unless one skips a busy chunk.
 const MAX_SCRUBS: usize = 6;
+/// The smallest shard of a whole chunk, that of 8+2. One block of each is a candidate for damage.
+const SHARD_BYTES: u64 = UNIT_BYTES / 8;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 struct DamagedBlocks {
     client: Address,
 }
 
-/// The content of the canary in one round. Each block repeats a word that identifies the round and the chunk.
+/// The content of the canary in one round. Each block begins with a word that identifies the round and the chunk.
+/// The rest is random, so that a pool that compresses stores it as it is.
 #[derive(Clone, Copy)]
 struct Canary(u64);
 
@@ -61,10 +64,11 @@ impl Nemesis for DamagedBlocks {
         let mut disk = self.open_canary()?;
         // A write of a whole chunk bypasses the journal, so it is in the device file when it is acknowledged.
         (0..CANARY_CHUNKS)
-            .try_for_each(|chunk| disk.write(chunk * UNIT_BYTES, &canary.content(chunk, UNIT_BYTES as usize), true))
+            .try_for_each(|chunk| disk.write(chunk * UNIT_BYTES, &canary.content(chunk), true))
             .map_err(failed("write the canary"))?;
 
-        let (server, device, blocks) = choose(round.cluster, canary, &mut random)?;
+        let stride = if round.options.features.erasure.is_some() { SHARD_BYTES } else { UNIT_BYTES };
+        let (server, device, blocks) = choose(round.cluster, canary, stride, &mut random)?;
         let damage: Vec<_> = blocks.into_iter().map(|block| (block.damaged(&mut random), block)).collect();
         let count = replace(round.cluster, server, &device, damage.iter().map(|(bad, good)| (good, bad)))?;
         round.journal.note(format!("damage {count} blocks on {server}"));
@@ -86,12 +90,19 @@ impl DamagedBlocks {
 }
 
 impl Canary {
-    fn content(self, chunk: u64, bytes: usize) -> Vec<u8> {
-        (self.0 ^ chunk).to_le_bytes().repeat(bytes / size_of::<u64>())
+    fn content(self, chunk: u64) -> Vec<u8> {
+        let (mut data, word) = (vec![0; UNIT_BYTES as usize], self.word(chunk));
+        ChaCha8Rng::seed_from_u64(self.0 ^ chunk).fill_bytes(&mut data);
+        data.chunks_mut(BLOCK_BYTES).for_each(|block| block[..word.len()].copy_from_slice(&word));
+        data
+    }
+
+    const fn word(self, chunk: u64) -> [u8; 8] {
+        (self.0 ^ chunk).to_le_bytes()
     }
 
     fn chunk_of(self, block: &Block) -> Option<u64> {
-        (0..CANARY_CHUNKS).find(|chunk| block.content == self.content(*chunk, BLOCK_BYTES))
+        (0..CANARY_CHUNKS).find(|chunk| block.content.starts_with(&self.word(*chunk)))
     }
 
     fn verify(self, disk: &mut NbdClient, chunks: impl Iterator<Item = u64>) -> Result<(), ClusterError> {
@@ -99,7 +110,7 @@ impl Canary {
         for chunk in chunks {
             let what = format!("read chunk {chunk} of volume {CANARY}");
             disk.read(chunk * UNIT_BYTES, &mut data).map_err(failed(&what))?;
-            if data != self.content(chunk, data.len()) {
+            if data != self.content(chunk) {
                 return Err(failed(what)("the cluster returned damaged data"));
             }
         }
@@ -111,6 +122,7 @@ impl Canary {
 fn choose(
     cluster: &Cluster,
     canary: Canary,
+    stride: u64,
     random: &mut ChaCha8Rng,
 ) -> Result<(Process, DeviceFile, Vec<Block>), ClusterError> {
     let mut servers: Vec<_> = cluster.processes().into_iter().filter(|process| process.role == Role::Sds).collect();
@@ -118,7 +130,7 @@ fn choose(
     for server in servers {
         let what = format!("read the device of {server}");
         let device = DeviceFile::open(&device_file::path(cluster, server)?).map_err(failed(&what))?;
-        let sample = device.sample(random).map_err(failed(what))?;
+        let sample = device.sample(stride, random).map_err(failed(what))?;
         let (mut blocks, mut others): (Vec<_>, Vec<_>) =
             sample.into_iter().partition(|block| canary.chunk_of(block).is_some());
         if blocks.iter().any(|block| canary.chunk_of(block).is_some_and(|chunk| chunk % 2 == 1)) {

@@ -40,7 +40,7 @@ pub(super) struct Block {
 pub(super) struct DeviceFile(File);
 
 /// Returns the path of a server's only device, whose name depends on how the cluster was set up.
-pub(super) fn path(cluster: &Cluster, server: Process) -> Result<PathBuf, ClusterError> {
+pub(crate) fn path(cluster: &Cluster, server: Process) -> Result<PathBuf, ClusterError> {
     let mut paths = ["device", "device0"].into_iter().map(|name| cluster.process_dir(server).join(name));
     paths.find(|path| path.exists()).ok_or_else(|| failed(format!("find the device of {server}"))("no such file"))
 }
@@ -50,8 +50,8 @@ impl DeviceFile {
         OpenOptions::new().read(true).write(true).open(path).map(Self)
     }
 
-    /// Returns a random block from each written extent of each data unit, unless it is all zeros.
-    pub(super) fn sample(&self, random: &mut impl Rng) -> io::Result<Vec<Block>> {
+    /// Returns a random block from each written extent of each `stride` bytes of data, unless it is all zeros.
+    pub(super) fn sample(&self, stride: u64, random: &mut impl Rng) -> io::Result<Vec<Block>> {
         let (mut blocks, mut end) = (Vec::new(), UNIT_BYTES);
         let metadata = self.metadata_units()?;
         loop {
@@ -61,7 +61,7 @@ impl DeviceFile {
             };
             // The server may have freed the extent since it was found.
             end = seek(&self.0, SeekFrom::Hole(start))?.max(start + 1).next_multiple_of(BLOCK_BYTES as u64);
-            end = end.min((start + 1).next_multiple_of(UNIT_BYTES));
+            end = end.min((start + 1).next_multiple_of(stride));
             let offset = random.random_range(start..end) / BLOCK_BYTES as u64 * BLOCK_BYTES as u64;
             let content = self.read(offset)?;
             if content != [0; BLOCK_BYTES] && !metadata.contains(&(offset / UNIT_BYTES - 1)) {
@@ -145,7 +145,7 @@ mod tests {
 
     #[test]
     fn only_written_data_is_sampled() {
-        let blocks = device().sample(&mut ChaCha8Rng::seed_from_u64(1)).unwrap();
+        let blocks = device().sample(UNIT_BYTES, &mut ChaCha8Rng::seed_from_u64(1)).unwrap();
         let found: Vec<_> = blocks.iter().map(|block| (block.offset / UNIT_BYTES, block.content[0])).collect();
         assert_eq!(found, [(3, 3), (4, 4)]);
     }
@@ -155,7 +155,7 @@ mod tests {
         let device = device();
         device.0.write_all_at(&vec![0; UNIT_BYTES as usize], 0).unwrap();
         device.0.write_all_at(&2_u32.to_le_bytes(), UNIT_TABLE.start).unwrap();
-        let blocks = device.sample(&mut ChaCha8Rng::seed_from_u64(1)).unwrap();
+        let blocks = device.sample(UNIT_BYTES, &mut ChaCha8Rng::seed_from_u64(1)).unwrap();
         assert_eq!(blocks.iter().map(|block| block.content[0]).collect::<Vec<_>>(), [4]);
         let (_, metadata) = device.metadata().unwrap();
         assert!(metadata.len() == 128 && metadata.iter().all(|block| block.content[0] == 3));
@@ -164,7 +164,7 @@ mod tests {
     #[test]
     fn damage_is_undone_only_where_the_server_has_not_written_since() {
         let (device, mut random) = (device(), ChaCha8Rng::seed_from_u64(1));
-        let blocks = device.sample(&mut random).unwrap();
+        let blocks = device.sample(UNIT_BYTES, &mut random).unwrap();
         let damaged: Vec<_> = blocks.iter().map(|block| block.damaged(&mut random)).collect();
         for (block, damaged) in blocks.iter().zip(&damaged) {
             assert!(device.replace(block, damaged).unwrap());

@@ -3,7 +3,7 @@
 
 mod damaged_blocks;
 mod damaged_metadata;
-mod device_file;
+pub(super) mod device_file;
 mod disks;
 mod file_system;
 mod full_disk;

@@ -3,7 +3,7 @@
 //! The first server is restarted with a stale copy in its place, which it must not use. The cluster is healthy again
 //! only when it has separated the replicas that the move put on one server.
 
-use std::{fs, path::Path, process::Command};
+use std::{collections::BTreeSet, fs, path::Path, process::Command};
 
 use super::{
     super::{
@@ -77,11 +77,17 @@ fn wait_until_on(round: &Round<'_>, id: u64, server: Process) -> Result<(), Clus
     })
 }
 
-/// Checks that a cluster that calls itself healthy has each PG on at least two servers.
+/// Checks that a cluster that calls itself healthy has each PG on at least two servers, and a coded one on k+m.
 fn check_separated(round: &mut Round<'_>) -> Result<(), ClusterError> {
     let pgs = round.cluster.wait_while_running(TIMEOUT, || round.cluster.rows("pg list -o json --timeout 5s", &[]))?;
     let colocated = pgs.iter().filter(|pg| is_on_one_server(&pg["copies"])).count();
     round.expect(colocated == 0, format!("{colocated} PGs of the healthy cluster have all replicas on one server"));
+    if let Some(scheme) = round.options.features.erasure {
+        let mut pgs = round.cluster.wait_while_running(TIMEOUT, || round.cluster.placements())?;
+        let width = (scheme.data + scheme.parity) as usize;
+        pgs.retain(|pg| (1..width).contains(&pg.holding_servers().collect::<BTreeSet<_>>().len()));
+        round.expect(pgs.is_empty(), format!("{} PGs of the healthy cluster have two shards on one server", pgs.len()));
+    }
     Ok(())
 }
 

@@ -68,6 +68,11 @@ impl Disk {
         Ok(())
     }
 
+    /// Makes the acknowledged writes durable.
+    pub(crate) fn flush(&mut self) -> Result<(), String> {
+        self.nbd.flush().map_err(|error| format!("flush {} on {}: {error}", self.volume, self.sdc))
+    }
+
     /// Reads the values of `blocks`. The outer error is a failed request, the inner one corrupt data.
     pub(crate) fn read(&mut self, blocks: Range<u64>) -> Result<Result<Vec<u64>, String>, String> {
         self.invoke("read", &blocks, None);
