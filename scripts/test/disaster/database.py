@@ -30,6 +30,7 @@ class Database:
         self._root = mount_root / name
         self._mounts = dict(zip(volumes, (self._root / "data", self._root / "wal"), strict=True))
         self._data = self._root / "data" / "postgres"
+        self.ballast = self._root / "data" / "ballast"
         self._connection = ("--host", self._root, "postgres")
         options = (f"--{setting}" for setting in SETTINGS + PRIVATE_MEMORY)
         server = self._command("postgres", "-D", self._data, "-k", self._root, *options)
@@ -50,7 +51,7 @@ class Database:
         # A relative link, so that a copy of the volumes never uses the WAL of the original.
         (self._data / "pg_wal").unlink()
         (self._data / "pg_wal").symlink_to("../../wal/postgres")
-        (self._root / "data" / "ballast").write_bytes(os.urandom(ballast_bytes))
+        self.ballast.write_bytes(os.urandom(ballast_bytes))
         run("sync", "--file-system", *self._mounts.values())
         self._start()
         run(*self._command("pgbench", "--initialize", "--quiet", *self._connection))

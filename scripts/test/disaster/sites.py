@@ -4,6 +4,7 @@ import contextlib
 import fcntl
 import json
 import os
+import shutil
 import signal
 from pathlib import Path
 from typing import Any
@@ -13,15 +14,15 @@ from network import Host
 from process import Daemon, attempt, require, run, wait_for
 
 CLIENT = "sdc1"
-PROCESSES = ("mdm1", "mdm2", "mdm3", "sds1", "sds2", "sds3", CLIENT)
 MDMS = "127.0.0.1:8001,127.0.0.1:8011,127.0.0.1:8021"
 # Long enough for a job of any size that the test or the benchmark starts.
 JOB_SECONDS = 1800.0
 
 
 class Site:
-    def __init__(self, host: Host, binary: Path, work: Path, logs: Path) -> None:
+    def __init__(self, host: Host, binary: Path, work: Path, logs: Path, servers: int = 3) -> None:
         self.name = host.name
+        self._servers = servers
         self.host = host
         self._directory = work / self.name
         self._attach_root = self._directory / "attach"
@@ -31,7 +32,7 @@ class Site:
         self.command = (*host.prefix, "env", *variables, f"PFLEX_MDM={MDMS}", binary)
         self._daemons = [
             Daemon(f"{self.name}-{name}", logs, *self._program, name[:3], "--config", self._config(name))
-            for name in PROCESSES
+            for name in ("mdm1", "mdm2", "mdm3", *(f"sds{n + 1}" for n in range(servers)), CLIENT)
         ]
         self._attachd = Daemon(f"{self.name}-attachd", logs, *self._program, "attachd")
         self._devices: dict[str, Device] = {}
@@ -39,10 +40,11 @@ class Site:
         self._earlier_disks = set(os.listdir("/sys/block"))
         self._used_disks: set[str] = set()
 
-    def create(self, device_size: str = "16GiB") -> None:
+    def create(self, device_size: str = "16GiB", *options: str) -> None:
         """Lets `pflex up` create the cluster, then runs the daemons as children, whose exit statuses are known."""
+        sizes = ("--sds", self._servers, "--device-size", device_size)
         try:
-            run(*self._program, "up", "--dir", self._cluster, "--no-mgmt", "--device-size", device_size)
+            run(*self._program, "up", "--dir", self._cluster, "--no-mgmt", *sizes, *options)
         finally:
             attempt(*self._program, "down", "--dir", self._cluster)
         # A peer reaches a worker at the host of its control address.
@@ -71,6 +73,19 @@ class Site:
         wait_for(f"site {self.name} to end", lambda: all(process.poll() is not None for process in processes))
         for daemon in self._daemons:
             daemon.process = None
+
+    def kill_servers(self, *servers: str) -> None:
+        for daemon in self._daemons:
+            if daemon.name.removeprefix(f"{self.name}-") in servers:
+                daemon.stop()
+
+    def erase_server(self, server: str) -> None:
+        """Deletes the device and all other files of a server that is not running."""
+        shutil.rmtree(self._cluster / server)
+
+    def status(self) -> str:
+        """Returns the output of `pflex status`, healthy or not."""
+        return attempt(*self.command, "status")[1]
 
     def check(self) -> None:
         for daemon in (*self._daemons, self._attachd):
@@ -112,7 +127,8 @@ class Site:
 
     def describe(self) -> str:
         """Returns what a running cluster says about itself."""
-        commands = ("status", "peer list -ojson", "replication list -ojson", "backup job list -ojson", "event list")
+        commands = ["status", "pool list -ojson", "rebuild list", "event list"]
+        commands += ["peer list -ojson", "replication list -ojson", "backup job list -ojson"]
         if not any(daemon.process for daemon in self._daemons):
             return "the cluster is not running\n"
         outputs = ((words, attempt(*self.command, *words.split(), "--timeout=5s")) for words in commands)
