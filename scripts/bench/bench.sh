@@ -5,6 +5,7 @@
 # usage: bench.sh [--seconds 15] [--rounds 3] [--size 6] [--variants LIST] [--targets LIST] [--cached] [--costs]
 #                 [--token-mode lease|per-io] [--vitastor BUILD-DIRECTORY] [--peer "FIO ARGUMENTS"]...
 #                 [--uri NBD-URI [--dir CLUSTER-DIRECTORY]] [JOB...]
+#        bench.sh --erasure K+M ...    compares coded pools instead; add --help for its rows
 #   --size      of the volume, in GiB
 #   --variants  separated by commas; by default all, or only plain if jobs are named. Each starts new systems. Those
 #               after the first have three jobs, and a third of the size and of the seconds.
@@ -54,8 +55,7 @@ variant_jobs='write4k-qd32 read4k-qd32 write128k-qd16'
 all_variants='plain snapshot metadata tls checksums'
 fio_rounds=$root/scripts/bench/fio_rounds.py
 
-# among WORD LIST
-among() { [[ " $2 " == *" $1 "* ]]; }
+! among --erasure "$*" || exec "$root/scripts/bench/bench-coded.sh" "$@"
 
 plain_seconds=15 rounds=3 size='' token_mode=lease cached=false costs=false vitastor='' uri=''
 jobs='' variants='' wanted='' added='' peers=()
@@ -114,6 +114,7 @@ systems_end() {
 
 bench_end() {
   trap '' INT TERM
+  interrupt
   systems_end "$1"
   rm -rf "$scratch"/vitastor/{disk*,etcd}
   if [ "$1" != 0 ] && [ -d "$scratch/vitastor" ]; then say "Vitastor's logs are in $scratch"; else rm -rf "$scratch"; fi
@@ -179,7 +180,7 @@ run() {
   mapfile -t arguments <<<"${fio_of[$2]}"
   # pflex checkpoints its journals after two idle seconds.
   ! among "$2" 'library nbd attached' || deferred=2.5
-  "$fio_rounds" measure "$scratch/results/$1" "$2" "$deferred" "${arguments[@]}" --randseed="$RANDOM" "${@:3}"
+  interruptible "$fio_rounds" measure "$scratch/results/$1" "$2" "$deferred" "${arguments[@]}" --randseed="$RANDOM" "${@:3}"
 }
 
 # Writes one block of so many chunks that their metadata is ten times the caches, and sets `chunks`. A first few chunks,

@@ -4,6 +4,7 @@
 usage: fio_rounds.py measure FILE TARGET DEFERRED-SECONDS FIO-ARGUMENT...   appends one round to FILE
        fio_rounds.py header
        fio_rounds.py report FILE JOB TARGET...                             prints a row for each target
+       fio_rounds.py ratio FILE TARGET FILE TARGET                         the first one's speed over the second's
 
 Processor time is that of the whole machine, and disk bytes are those of the disk that holds FILE. After writes both
 include the work that a system defers: the round lasts DEFERRED-SECONDS longer, and then until the disk is idle.
@@ -11,6 +12,7 @@ include the work that a system defers: the round lasts DEFERRED-SECONDS longer, 
 
 import json
 import os
+import signal
 import subprocess
 import sys
 import time
@@ -18,14 +20,14 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from statistics import median
 
-OURS = ("library", "nbd", "attached")
+OURS = ("library", "nbd", "attached", "coded", "replicated")
 SECTOR_BYTES = 512
 # An idle cluster writes less than this in half a second.
 IDLE_BYTES = 1 << 20
 IDLE_TIMEOUT_SECONDS = 30
 # Allowed beyond the job's own time limit, so that a cluster that hangs ends the run.
 FIO_TIMEOUT_SECONDS = 900
-ROW = "{:<15} {:<9} {:>7} {:>6} {:>8} {:>8} {:>9} {:>7} {:>6} {:>6} {:>9}  {}"
+ROW = "{:<15} {:<10} {:>7} {:>6} {:>8} {:>8} {:>9} {:>7} {:>6} {:>6} {:>9}  {}"
 
 
 @dataclass(frozen=True)
@@ -66,7 +68,7 @@ def wait_for_idle_disk(directory: Path) -> None:
     print(f"warning: the disk is still busy {IDLE_TIMEOUT_SECONDS} s after a job", file=sys.stderr)
 
 
-def parse(target: str, output: str, cpu: float, disk_read: int, disk_written: int) -> Round:
+def parse(target: str, output: str, cpu: float, disk_read: float, disk_written: float) -> Round:
     # An engine may print before and after fio's report.
     job = json.JSONDecoder().raw_decode(output, ("\n" + output).index("\n{"))[0]["jobs"][0]
     sides = [side for side in (job["read"], job["write"]) if side["total_ios"]]
@@ -86,12 +88,18 @@ def parse(target: str, output: str, cpu: float, disk_read: int, disk_written: in
     )
 
 
+def seconds_of(option: str, arguments: list[str]) -> int:
+    return max((int(value) for name, _, value in (a.partition("=") for a in arguments) if name == option), default=0)
+
+
 def measure(results: Path, target: str, deferred_seconds: float, arguments: list[str]) -> None:
     directory, output = results.parent, results.parent / "fio.json"
     # With threads, a timeout leaves no process of fio behind.
     command = ["fio", "--thread", "--name=job", *arguments, "--output-format=json", f"--output={output}"]
-    limits = [int(argument.partition("=")[2]) for argument in arguments if argument.startswith("--runtime=")]
-    timeout = FIO_TIMEOUT_SECONDS + max(limits, default=0)
+    runtime, ramp = seconds_of("--runtime", arguments), seconds_of("--ramp_time", arguments)
+    timeout = FIO_TIMEOUT_SECONDS + runtime + ramp
+    # As an exception, the signal makes subprocess.run kill fio.
+    signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
     cpu, (read, written) = cpu_us(), disk_bytes(directory)
     try:
         fio = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=timeout)
@@ -103,7 +111,10 @@ def measure(results: Path, target: str, deferred_seconds: float, arguments: list
         time.sleep(deferred_seconds)
         wait_for_idle_disk(directory)
     read_after, written_after = disk_bytes(directory)
-    result = parse(target, output.read_text(), cpu_us() - cpu, read_after - read, written_after - written)
+    # fio does not count the requests of the ramp.
+    share = runtime / (runtime + ramp) if ramp else 1.0
+    costs = (cpu_us() - cpu, read_after - read, written_after - written)
+    result = parse(target, output.read_text(), *(cost * share for cost in costs))
     with results.open("a") as file:
         print(json.dumps(asdict(result)), file=file)
 
@@ -117,9 +128,13 @@ def compare(ours: list[Round], theirs: list[Round]) -> tuple[str, str, str]:
     return f"{median(speeds):.2f}", f"{median(tails):.2f}" if tails else "", f"{theirs[0].target}: {each}"
 
 
+def load(results: Path, target: str) -> list[Round]:
+    everything = (Round(**json.loads(line)) for line in results.read_text().splitlines())
+    return [one for one in everything if one.target == target]
+
+
 def report(results: Path, job: str, targets: list[str]) -> None:
-    everything = [Round(**json.loads(line)) for line in results.read_text().splitlines()]
-    rounds = {target: [one for one in everything if one.target == target] for target in targets}
+    rounds = {target: load(results, target) for target in targets}
     peers = [rounds[target] for target in targets if target not in OURS]
     fastest = max(peers, key=lambda peer: median(one.iops for one in peer), default=None)
     for target, own in rounds.items():
@@ -138,6 +153,9 @@ def main() -> None:
             print(ROW.format("job", "target", *figures, "ratio", "p99_ratio", "ratio of each round"))
         case ["report", results, job, *targets]:
             report(Path(results), job, targets)
+        case ["ratio", results, target, other_results, other]:
+            speed, _, each = compare(load(Path(results), target), load(Path(other_results), other))
+            print(f"{speed} (rounds{each.removeprefix(other)})")
         case _:
             sys.exit(__doc__)
 

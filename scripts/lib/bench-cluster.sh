@@ -19,7 +19,8 @@ drop_device_cache() {
 }
 
 all_in_sync() {
-  "$pflex" pg list -o json | jq -e 'length > 0 and all(.[]; (.in_sync | sort) == (.copies | sort))' >/dev/null
+  "$pflex" pg list -o json | jq -e 'length > 0 and all(.[]; (.in_sync | sort) == (.copies | sort) and
+    (.complete | length) == (.holders | length))' >/dev/null
 }
 
 # Grows when a replica leaves a PG, even if it has returned since.

@@ -11,6 +11,21 @@ say() { printf '%s\n' "$*" >&2; }
 die() { printf 'error: %s\n' "$*" >&2; exit 1; }
 has() { command -v "$1" >/dev/null 2>&1; }
 
+# among WORD LIST
+among() { [[ " $2 " == *" $1 "* ]]; }
+
+# interruptible COMMAND...: runs it so that a signal's trap runs at once, and not only when the command has ended. The
+# script calls `interrupt` at exit, which ends the command with SIGTERM.
+interruptible_pid=''
+interruptible() {
+  local status=0
+  "$@" & interruptible_pid=$!
+  wait "$interruptible_pid" || status=$?
+  interruptible_pid=''
+  return "$status"
+}
+interrupt() { [ -z "$interruptible_pid" ] || { kill "$interruptible_pid" && wait "$interruptible_pid"; } 2>/dev/null || true; }
+
 # skip TEST REASON: reports a test that cannot run here, like `pflex_testing::skip`. Fails under CI.
 skip() {
   [ -z "${CI:-}" ] || die "no test may be skipped under CI: $1: $2"
