@@ -53,6 +53,8 @@ expect_data() {
   while IFS=$'\t' read -r where query; do
     # The `up` metric exists only in a store that scrapes.
     if [ "$store" != "$scraped" ] && [[ $query == "up{"* ]]; then continue; fi
+    # These figures exist only for a coded pool, which this cluster lacks.
+    if [[ $where == pflex-erasure:* && $query == *'(pflex_pool_'* ]]; then continue; fi
     count=$((count + 1))
     wait_for 20 "$where" answers "$store" "$query" || { say "no data: $query"; missing=$((missing + 1)); }
   done < <(queries "$volume")

@@ -15,6 +15,7 @@ from schemathesis.specs.openapi.checks import content_type_conformance, response
 ADMIN_ONLY = re.compile(
     r"(users|keys|settings|join-tokens|backup-targets|peers|hosts|gateways)/.*|.*/join|alerts/(?!acknowledge).*"
     r"|cluster/(?!transfer).*|backups/(create-metadata|delete)|backup-schedules/set|replications/(failover|demote)"
+    r"|devices/discard"
 )
 # These contact an address from a request, or need several MDMs or an open alert. Only their roles are checked.
 NOT_PERFORMED = re.compile(r"alerts/.*|cluster/(add|replace|remove)")
@@ -159,6 +160,7 @@ def change(console: Console) -> None:
     post("schedules/secure", schedule="h", again="h")
     post("pools/set-copies", pool="p", copies=3)
     post("pools/set-min-in-sync", pool="p", min_in_sync=1)
+    post("pools/set-compression", 400, pool="p", compression="lz4")  # The pool is replicated.
     post("pools/set-pgs", pool="p", placement_groups=16)
     post("pools/auto-pgs", pool="p")
     post("pools/set-thresholds", pool="p", filling_percent=70, nearly_full_percent=85)
@@ -174,6 +176,7 @@ def change(console: Console) -> None:
     post("devices/convert", device="1")
     post("devices/assign", 400, device="1", pool="p")  # The pool is in another domain.
     post("devices/remove", 409, device="1", again="1")  # The device holds replicas.
+    post("devices/discard", 400, device="1", again="1")  # Its pool is replicated.
     for verb in ["disapprove", "approve"]:
         post(f"clients/{verb}", client="c")
     post("users/set-password", name="u", password="another long test password")
