@@ -131,7 +131,7 @@ deny: ## check the licenses, sources and advisories of all dependencies
 
 ##@ Test
 .PHONY: test test-quick test-stalls test-lint test-fio test-ublk test-telemetry test-powerflex test-deploy acceptance errands
-.PHONY: test-attach test-kernel test-offsite test-disaster test-kubernetes test-libvirt test-openapi
+.PHONY: test-attach test-kernel test-offsite test-disaster test-erasure test-kubernetes test-libvirt test-openapi
 .PHONY: test-containers test-mixed chaos chaos-variants partitions fuzz
 
 test: export PFLEX_SKIPPED := $(abspath $(TARGET_DIR))/skipped-tests
@@ -183,6 +183,11 @@ test-disaster: $(BUILD_UNLESS_GIVEN) ## PostgreSQL loses its cluster, and return
 	@scripts/build/setup.sh postgres
 	@scripts/test/disaster/run.py $(ARGS)
 
+# Also takes PFLEX=BINARY.
+test-erasure: $(BUILD_UNLESS_GIVEN) ## PostgreSQL on a 4+2 pool loses two servers for good, and after healing two more (root)
+	@scripts/build/setup.sh postgres
+	@scripts/test/disaster/erasure.py $(ARGS)
+
 # Also takes PFLEX=BINARY, PFLEX_CSI=BINARY, KUBERNETES=DIRECTORY and LAB=DIRECTORY; ARGS=--help lists the steps.
 test-kubernetes: $(BUILD_UNLESS_GIVEN) $(CSI_UNLESS_GIVEN) ## test the chart and the CSI driver on two Kubernetes nodes (root); SIDECARS=DIRECTORY
 	@scripts/build/setup.sh kubernetes
@@ -218,9 +223,9 @@ acceptance: setup build ## kill processes under load and measure IO stalls (abou
 errands: setup build ## run random operator tasks for an hour and verify `pflex status` throughout (root)
 	@scripts/test/errands.py $(ARGS)
 
-# Also takes MDMS=5, SEED=N, TLS=1, ENCRYPTED=1, WRITEBACK=1, OTLP=URL and SUDO=sudo; ARGS=--help lists the workloads
-# and nemeses. Naming the package pflex makes the harness share its build of the dependencies. The runs' parent
-# directory is created without sudo, so that later runs without root can write to it.
+# Also takes MDMS=5, SEED=N, TLS=1, ENCRYPTED=1, WRITEBACK=1, ERASURE=4+2, COMPRESSION=lz4, OTLP=URL and SUDO=sudo;
+# ARGS=--help lists the workloads and nemeses. Naming the package pflex makes the harness share its build of the
+# dependencies. The runs' parent directory is created without sudo, so that later runs without root can write to it.
 chaos: rocksdb $(BUILD_UNLESS_GIVEN) ## inject faults into a new cluster and check it; NEMESIS=, WORKLOAD= and TIME= select
 	@scripts/build/setup.sh chaos || echo "chaos: the faults that need these packages will be skipped"
 	@cargo build --locked --profile $(PROFILE) --package pflex --package pflex-jepsen --bin chaos
@@ -231,10 +236,11 @@ chaos: rocksdb $(BUILD_UNLESS_GIVEN) ## inject faults into a new cluster and che
 	  $(if $(WORKLOAD),--workload "$(WORKLOAD)") $(if $(SEED),--seed "$(SEED)") $(if $(TIME),--time "$(TIME)") \
 	  $(if $(MDMS),--mdms "$(MDMS)") $(if $(OTLP),--otlp "$(OTLP)") $(if $(filter 1,$(TLS)),--tls) \
 	  $(if $(filter 1,$(ENCRYPTED)),--encrypted) $(if $(filter 1,$(WRITEBACK)),--writeback) \
-	  $(if $(filter 1,$(CONVERTED)),--converted) $(if $(filter 1,$(MIXED)),--mixed) $(ARGS)
+	  $(if $(filter 1,$(CONVERTED)),--converted) $(if $(filter 1,$(MIXED)),--mixed) \
+	  $(if $(ERASURE),--erasure "$(ERASURE)") $(if $(COMPRESSION),--compression "$(COMPRESSION)") $(ARGS)
 
 # The inner runs inherit PFLEX, so they do not build it.
-chaos-variants: $(BUILD_UNLESS_GIVEN) ## chaos runs in turn: load alone, overlapping faults, TLS, encryption, writeback, older devices (root)
+chaos-variants: $(BUILD_UNLESS_GIVEN) ## chaos runs in turn: load alone, overlapping faults, TLS, encryption, writeback, older devices, coded pools (root)
 	@$(MAKE) chaos WORKLOAD=saturation NEMESIS=none
 	@$(MAKE) chaos NEMESIS=overlap
 	@$(MAKE) chaos TLS=1
@@ -243,6 +249,10 @@ chaos-variants: $(BUILD_UNLESS_GIVEN) ## chaos runs in turn: load alone, overlap
 	@$(MAKE) chaos MIXED=1
 	@$(MAKE) chaos WRITEBACK=1
 	@$(MAKE) chaos WRITEBACK=1 WORKLOAD=saturation,nvme NEMESIS=kill-all,power-cut,overlap
+	@$(MAKE) chaos ERASURE=2+1
+	@$(MAKE) chaos ERASURE=4+2
+	@$(MAKE) chaos ERASURE=2+1 COMPRESSION=lz4 WORKLOAD=registers,lifecycle NEMESIS=damaged-blocks,servers-down,lost-disks
+	@$(MAKE) chaos ERASURE=2+2 COMPRESSION=zstd WRITEBACK=1 WORKLOAD=cold NEMESIS=kill-all,power-cut,overlap
 	@cargo test --locked --workspace --test data_path -- --ignored saturation
 
 partitions: setup build ## inject network partitions (root); ARGS="--hosts --seconds 600" for random ones
@@ -259,7 +269,7 @@ fuzz: rocksdb ## fuzz the network parsers for an hour; ARGS="--minutes 5 nbd" fo
 .PHONY: bench-telemetry bench-mdm bench-console bench-powerflex bench-backup bench-nvme bench-load bench-clones
 .PHONY: bench-placement bench-erasure
 
-bench: setup fio-engine ## fio jobs, 25 minutes; VITASTOR=BUILD-DIRECTORY and PEER="fio arguments" add other systems; ARGS=--help
+bench: setup fio-engine ## fio jobs, 25 minutes; VITASTOR=BUILD-DIRECTORY and PEER="fio arguments" add other systems; ARGS="--erasure 4+2" for coded pools; ARGS=--help
 	@$(if $(VITASTOR),scripts/build/setup.sh peers)
 	@scripts/bench/bench.sh $(if $(VITASTOR),--vitastor "$(VITASTOR)") $(if $(PEER),--peer "$(PEER)") $(ARGS)
 
