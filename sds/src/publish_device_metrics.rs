@@ -89,6 +89,17 @@ pflex_common::instruments! {
     BLOCKS_UNREADABLE: Counter = "pflex.sds.block.unreadable", "{block}", ["pflex.device.id"];
     /// Chunks with data that no replica can read, in placement groups whose primary is on the device.
     CHUNKS_LOST: UpDownCounter = "pflex.sds.chunk.unreadable", "{chunk}", ["pflex.device.id"];
+    /// Seals of a coded pool's layers by their result: `sealed`, or `abandoned` and left to a later one. Whole chunks
+    /// that are coded as they are written do not count.
+    SEALS: Counter = "pflex.sds.seal.completed", "{seal}", ["pflex.device.id", "pflex.result"];
+    /// Reads that the device has served from its shards.
+    SHARD_READS: Counter = "pflex.sds.shard.reads", "{read}", ["pflex.device.id"];
+    /// Reads of coded blocks that needed parity, because a holder was down, slow or lacked its shard.
+    DEGRADED_READS: Counter = "pflex.sds.shard.degraded_reads", "{read}", ["pflex.device.id"];
+    /// Shards that the device has rebuilt for the holders of its placement groups.
+    SHARDS_REBUILT: Counter = "pflex.sds.shard.rebuilt", "{shard}", ["pflex.device.id"];
+    /// Writes to a coded pool that had to wait for space.
+    WRITE_WAITS: Counter = "pflex.sds.seal.write_waits", "{request}", ["pflex.device.id"];
 }
 
 /// Publishes the counters of a server's devices for as long as the returned observer is kept.
@@ -156,6 +167,13 @@ fn read(readings: &mut Readings<'_>, device: DeviceId, counters: &DeviceCounters
     readings.put(&BLOCKS_REPAIRED, [id], count(&counters.repaired_blocks));
     readings.put(&BLOCKS_UNREADABLE, [id], count(&counters.unreadable_blocks));
     readings.put(&CHUNKS_LOST, [id], level(&counters.unreadable_chunks));
+    let erasure = &counters.erasure;
+    readings.put(&SEALS, [id, &"sealed"], count(&erasure.seals));
+    readings.put(&SEALS, [id, &"abandoned"], count(&erasure.abandoned_seals));
+    readings.put(&SHARD_READS, [id], count(&erasure.shard_reads));
+    readings.put(&DEGRADED_READS, [id], count(&erasure.degraded_reads));
+    readings.put(&SHARDS_REBUILT, [id], count(&erasure.rebuilt_shards));
+    readings.put(&WRITE_WAITS, [id], count(&erasure.write_waits));
 }
 
 fn saturating_i64(value: impl TryInto<i64>) -> i64 {

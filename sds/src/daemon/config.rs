@@ -53,6 +53,10 @@ pub struct ConfigFile {
     /// this server missed. Serialised only if set, because release 0.4 rejects the key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore_grace_s: Option<u64>,
+    /// Milliseconds that a new chunk of a coded pool rests before it is sealed; 0 seals whatever gains space. The
+    /// variable `PFLEX_SEAL_AGE_MS` overrides it. Serialised only if set, because release 0.4 rejects the key.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub seal_age_ms: Option<u64>,
     /// The storage devices listed in the server's configuration file.
     #[serde(default)]
     pub device: Vec<DeviceFile>,
@@ -139,6 +143,7 @@ pub struct SdsConfig {
     pub(crate) management: Port,
     pub(crate) busy_poll: Duration,
     pub(crate) restore_grace: Duration,
+    pub(crate) seal_age: Duration,
     pub(crate) memory_limit: Option<u64>,
     pub(crate) devices: Vec<DeviceFile>,
 }
@@ -169,6 +174,9 @@ pub enum ConfigError {
     /// The busy-polling time (`busy_poll_us`) in the server's configuration file is too large.
     #[error("`busy_poll_us` is {0}; give at most {MAX_BUSY_POLL_US}")]
     BusyPoll(u64),
+    /// The variable that overrides `seal_age_ms` is no number.
+    #[error("PFLEX_SEAL_AGE_MS is {}; give a whole number of milliseconds", quoted(.0))]
+    SealAge(String),
     /// The configured `memory_limit` is too small for the server's devices, even while they are empty.
     #[error("`memory_limit` is {}; give at least {} for these devices", format_size(*limit), format_size(*minimum))]
     MemoryLimit {
@@ -209,6 +217,10 @@ impl ConfigFile {
         if busy_poll_us > MAX_BUSY_POLL_US {
             return Err(ConfigError::BusyPoll(busy_poll_us));
         }
+        let seal_age_ms = match std::env::var("PFLEX_SEAL_AGE_MS") {
+            Ok(text) if !text.is_empty() => Some(text.parse().map_err(|_| ConfigError::SealAge(text.clone()))?),
+            Ok(_) | Err(_) => self.seal_age_ms,
+        };
         let minimum = memory::minimum_bytes(self.device.len());
         if let Some(limit) = self.memory_limit.filter(|limit| *limit < minimum) {
             return Err(ConfigError::MemoryLimit { limit, minimum });
@@ -227,6 +239,7 @@ impl ConfigFile {
             management,
             busy_poll: Duration::from_micros(busy_poll_us),
             restore_grace: self.restore_grace_s.map_or(crate::worker::RESTORE_GRACE, Duration::from_secs),
+            seal_age: seal_age_ms.map_or(crate::worker::SEAL_AGE, Duration::from_millis),
             memory_limit: self.memory_limit,
             devices: self.device,
         })
@@ -264,6 +277,7 @@ mod tests {
             listen_management: None,
             busy_poll_us: None,
             restore_grace_s: None,
+            seal_age_ms: None,
             memory_limit: None,
             device: vec![device("/tmp/x/device0")],
         }

@@ -285,7 +285,7 @@ fn device_heartbeat(device: &crate::worker::DeviceHandle) -> DeviceBeat {
         used_bytes: Some(device.counters.used_bytes.load(Ordering::Relaxed)),
         unreadable_chunks: device.counters.unreadable_chunks.load(Ordering::Relaxed),
         metadata: Some(device.counters.metadata.report()),
-        coded_pgs: Vec::new(),
+        coded_pgs: device.counters.erasure.pgs().clone(),
         no_room: {
             let blocked_resync =
                 |(pg, device): (PgId, DeviceId)| CopyWithoutRoom { pg: Some(pg.into()), device_id: device.0 };

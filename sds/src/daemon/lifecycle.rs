@@ -100,6 +100,7 @@ pub(super) async fn serve(
         registered,
         busy_poll: config.busy_poll,
         restore_grace: config.restore_grace,
+        seal_age: config.seal_age,
         tls: tls.clone(),
         reports: reports.clone(),
     };

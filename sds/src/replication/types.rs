@@ -94,6 +94,8 @@ pub struct ClientKey {
 impl ClientKey {
     /// Reserved client id for volume moves. Their writes are idempotent and always use operation 0 (layer rule L16).
     pub const MOVE: SdcId = SdcId(0);
+    /// The client of seals. A seal has no operation id: like a move's, its writes share one record (S7).
+    pub const SEALER: Self = Self { sdc: Self::MOVE, volume: VolumeId(0) };
 }
 
 /// A byte range within a chunk.

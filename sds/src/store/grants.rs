@@ -55,7 +55,7 @@ impl Store {
 
     fn must_recall_grants(&self) -> bool {
         let units = self.space.granted + self.packed.granted.div_ceil(UNIT_BLOCKS);
-        units > self.space.spare / 2 || self.space.is_below(SHORT_DIVISOR)
+        units > self.space.spare / 2 || self.is_short_of_space(SHORT_DIVISOR)
     }
 
     fn grant_of(&self, pg: PgId) -> Grant {

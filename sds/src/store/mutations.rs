@@ -234,6 +234,15 @@ impl Store {
         if entry.chunks() == 0 {
             return self.drop_pg(pg).map(|_| DropProgress::Last);
         }
+        self.remove_some(pg, limit).map(|()| DropProgress::Some)
+    }
+
+    /// Removes up to `limit` chunks of a PG without tombstones. The PG and its shards stay.
+    ///
+    /// # Errors
+    /// Only when the store is poisoned.
+    pub fn remove_some(&mut self, pg: PgId, limit: usize) -> Result<(), ApplyError> {
+        let Some(entry) = self.pgs.get(&pg) else { return Ok(()) };
         // Continue where the last batch ended, because a search from the start passes the chunks of all other PGs.
         let (from, filter) = (entry.drop_from, ChunkFilter::Pg(pg));
         let mut chunks: Vec<_> = self.summaries(from.., filter).take(limit.min(entry.chunks())).collect();
@@ -243,7 +252,7 @@ impl Store {
         if let Some((entry, first)) = self.pgs.get_mut(&pg).zip(chunks.first()) {
             entry.drop_from = first.id;
         }
-        self.remove_without_blocking(&chunks).map(|()| DropProgress::Some)
+        self.remove_without_blocking(&chunks)
     }
 
     /// Purges tombstones with a sequence up to `through`. Every replica of the PG must be past that sequence; a lagging
@@ -291,7 +300,9 @@ impl Store {
     /// is no space. Idempotent. The reservation lasts until the chunk is written or [`Self::release_reservations`] is
     /// called, and is not persisted. For layers above 0 use [`Self::reserve_blocks`].
     pub fn reserve(&mut self, pg: PgId, chunk: ChunkId, keep: usize) -> bool {
-        self.has_unit(chunk) || self.space.reserve(pg, chunk, keep)
+        let is_reserved = self.has_unit(chunk) || self.space.reserve(pg, chunk, keep);
+        self.space.has_refused_unit |= !is_reserved;
+        is_reserved
     }
 
     /// Whether a change of this PG is waiting for journal space. Reads already see such a change, but it may not become

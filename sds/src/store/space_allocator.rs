@@ -31,6 +31,10 @@ pub(super) struct UnitAllocator {
     total: u32,
     /// The number of 1 MiB units that client writes may not use, so that rebuilds have space.
     pub(super) spare: usize,
+    /// In a coded pool, the free units beside those below which its writers are slowed.
+    pub(super) pressure_units: Option<usize>,
+    /// A chunk has found no unit since there were last plenty.
+    pub(super) has_refused_unit: bool,
     /// Free 1 MiB units whose space the file system has already provided. Allocated from the end of the list, where the
     /// low-numbered units are.
     free: Vec<UnitId>,

@@ -20,6 +20,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use super::{
     commands_and_reports::Command,
+    erasure::counters::ErasureCounters,
     metadata_status::MetadataStatus,
     stats::io_rates::{RateSample, Rates},
 };
@@ -53,6 +54,7 @@ pub(crate) struct DeviceCounters {
     /// The device's data and journal files; unset for a raw disk.
     pub(crate) files: OnceLock<[std::path::PathBuf; 2]>,
     pub(crate) metadata: MetadataStatus,
+    pub(crate) erasure: ErasureCounters,
     /// PGs whose only in-sync replica is here and could not apply a write (safety rule S4).
     pub(crate) stuck_pgs: AtomicU32,
     /// The device has no space for another chunk.

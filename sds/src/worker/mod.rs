@@ -8,6 +8,7 @@
 //! - client IO: `ClientIo` (sessions) and `Requests`;
 //! - peers: `Links`, `LeaseRenewal`, `ProgressReports` and `DeadPeerDetector`;
 //! - snapshots: `HeadLayers`, `Barriers` and `LayerMerger`;
+//! - coded pools: those in `Erasure`;
 //! - garbage collection: `DeletedVolumeGc` and `StaleReplicaGc`;
 //! - `PersistedConfigs`, `VersionLister`, `ResyncThrottle`, `ScrubScheduler`, `PgSplit`, `VolumeMoves` and
 //!   `UsageAccounting`.
@@ -25,6 +26,7 @@
 mod commands_and_reports;
 mod data_thread_context;
 mod device_handle_and_counters;
+mod erasure;
 mod event_loop;
 mod gc;
 mod io;
@@ -49,6 +51,7 @@ mod volume_move;
 
 pub(crate) use commands_and_reports::{Accepted, Command, Report};
 pub(crate) use device_handle_and_counters::{DeviceCounters, DeviceHandle};
+pub(crate) use erasure::SEAL_AGE;
 pub(crate) use gc::{RESTORE_GRACE, stale_replicas::GRACE as STALE_REPLICA_GRACE};
 pub(crate) use scrub_scheduler::ScrubOrder;
 pub(crate) use spawn_thread::{WorkerConfig, spawn};

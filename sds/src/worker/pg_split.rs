@@ -260,6 +260,7 @@ mod tests {
             replicas: vec![DeviceId(1), DeviceId(2)],
             volatility: VolatilityId(1),
             served: true,
+            coding: None,
         };
         store.persist_configs(&[(pg(0), known)], Box::new(|result| result.unwrap()));
         store.close().await.unwrap();

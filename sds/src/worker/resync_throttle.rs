@@ -11,6 +11,7 @@
 
 use std::{collections::HashMap, time::Duration};
 
+use pflex_erasure::WorkingSpace;
 use pflex_proto::{
     ids::PgId,
     rebuild_policy::{RebuildMode, RebuildPolicy},
@@ -40,6 +41,8 @@ const RESCUE_PRIORITY: Duration = Duration::from_secs(1);
 #[derive(Debug, Default)]
 pub(super) struct ResyncThrottle {
     policy: RebuildPolicy,
+    /// The pool is coded, so the device keeps a seal reserve.
+    is_coded: bool,
     /// PGs that have a chunk to resync and wait for a permit to copy it, each with its number of in-sync replicas.
     waiting: HashMap<PgId, usize>,
     /// When a PG with one replica left last got a permit that no limit restricted.
@@ -83,10 +86,40 @@ impl ResyncThrottle {
         self.spare_units(store.stats().units_total)
     }
 
-    /// Returns how many of the store's allocation units a client write must leave free for rebuilds.
+    /// Returns how many of the store's allocation units a client write must leave free for rebuilds and seals.
     pub(super) fn units_withheld_from_clients(&self, store: &Store, may_use_spare: bool) -> usize {
         let spare = self.device_spare_units(store);
-        if may_use_spare { spare / 2 } else { spare }
+        self.seal_reserve_units(store) + if may_use_spare { spare / 2 } else { spare }
+    }
+
+    pub(super) const fn set_coded(&mut self, is_coded: bool) {
+        self.is_coded = is_coded;
+    }
+
+    /// Returns the device's space beside the spare space.
+    pub(super) fn usable_bytes(&self, store: &Store) -> u64 {
+        let total = store.stats().units_total;
+        u64::from(total).saturating_sub(self.spare_units(total) as u64) * u64::from(CHUNK_SIZE)
+    }
+
+    /// Returns the space that the device keeps for unsealed and dead blocks; none in a replicated pool.
+    pub(super) fn working_space(&self, store: &Store) -> WorkingSpace {
+        if self.is_coded { WorkingSpace::of_device(self.usable_bytes(store)) } else { WorkingSpace::from_bytes(0) }
+    }
+
+    /// Returns the units that only seals for space may use (E18).
+    pub(super) fn seal_reserve_units(&self, store: &Store) -> usize {
+        (self.working_space(store).seal_reserve() / u64::from(CHUNK_SIZE)) as usize
+    }
+
+    /// Returns the free units beside the spare ones below which a coded pool's writers are slowed.
+    pub(super) fn pressure_units(&self, store: &Store) -> Option<usize> {
+        self.is_coded.then(|| (self.working_space(store).bytes() / 2 / u64::from(CHUNK_SIZE)) as usize)
+    }
+
+    /// Charges bytes against the rate limit.
+    pub(super) fn charge(&mut self, bytes: u64) {
+        self.credit -= bytes as f64;
     }
 
     /// Records that a client read or write was executed, so that resyncs are throttled in favor of clients.
@@ -110,7 +143,7 @@ impl ResyncThrottle {
 
     /// Charges the bytes that were sent to resync one chunk against the rate limit.
     pub(super) fn record_sent(&mut self, bytes: u64) {
-        self.credit -= bytes as f64;
+        self.charge(bytes);
         let cost = self.bytes_per_chunk.get_or_insert(bytes as f64);
         *cost += (bytes as f64 - *cost) / 32.0;
     }

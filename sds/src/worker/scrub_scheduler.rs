@@ -3,7 +3,7 @@
 //! The MDM orders passes. A pass checks every chunk once, one chunk at a time across all PGs. It is rate-limited,
 //! follows the pacer, and slows down while a resync is running, but never stops. Progress is kept in memory
 //! only, so a PG whose primary changes is scrubbed again. The replication core does the comparing and repairing
-//! (`replication::scrub`).
+//! (`replication::scrub`). A coded PG's shards are verified after its chunks, by an audit.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -16,9 +16,19 @@ use pflex_proto::{
     sizes_and_chunk_to_pg::{BLOCK_SIZE, CHUNK_SIZE},
 };
 
-use super::{data_thread_context::Env, pg::table::PgTable, pg_split::PgSplit, scrub_cursor::ScrubCursor};
+use super::{
+    data_thread_context::Env,
+    erasure::{
+        coded_event,
+        config::{holders_of, rebuilding_holders},
+        lost_stripes::LostStripes,
+    },
+    pg::table::PgTable,
+    pg_split::PgSplit,
+    scrub_cursor::ScrubCursor,
+};
 use crate::{
-    replication::{Event, ScrubOutcome, Time, limits::TICK},
+    replication::{Event, ScrubOutcome, Time, erasure::CodedEvent, limits::TICK},
     store::{PoolPgCount, Store, parent_pg},
 };
 
@@ -75,6 +85,8 @@ pub(super) struct ScrubScheduler {
     done: BTreeSet<PgId>,
     /// The position in the PG being scrubbed.
     current: Option<ScrubCursor>,
+    /// The audit that verifies its shards was requested.
+    has_audit: bool,
     in_flight: Option<ChunkCheck>,
     /// Chunks to scrub again, each with the earliest time for that.
     retries: VecDeque<(ChunkCheck, Time)>,
@@ -83,6 +95,7 @@ pub(super) struct ScrubScheduler {
     bad_blocks: u64,
     mismatches: u64,
     unreadable: BTreeMap<ChunkId, PgId>,
+    pub(super) lost: LostStripes,
     last_recheck_at: Time,
     last_rechecked: Option<ChunkId>,
 }
@@ -128,6 +141,24 @@ impl ScrubScheduler {
         self.unreadable.remove(&chunk);
     }
 
+    /// Returns the PG that is being scrubbed, and the rate limit.
+    pub(super) fn current(&self) -> Option<(PgId, u64)> {
+        Some((self.current.as_ref()?.pg(), self.order?.bytes_per_second))
+    }
+
+    /// Counts a bad shard as one bad block, if its PG is being scrubbed.
+    pub(super) fn record_bad_shard(&mut self, env: &Env, pg: PgId) {
+        if self.current().is_some_and(|(scrubbed, _)| scrubbed == pg) {
+            self.bad_blocks += 1;
+            env.counters.scrub_bad_blocks.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    pub(super) fn record_inconsistent_stripe(&mut self, env: &Env) {
+        self.mismatches += 1;
+        env.counters.scrub_mismatches.fetch_add(1, Ordering::Relaxed);
+    }
+
     /// Periodically queues one unreadable chunk for a recheck: it may have been rewritten, or another replica may be
     /// back.
     fn queue_recheck(&mut self, now: Time) {
@@ -147,8 +178,8 @@ impl ScrubScheduler {
     /// Applies the MDM's scrub order. A new pass number resets the progress; the rate may change within a pass.
     pub(super) fn set_order(&mut self, order: Option<ScrubOrder>) {
         if self.order.map(|order| order.pass) != order.map(|order| order.pass) {
-            let unreadable = std::mem::take(&mut self.unreadable);
-            *self = Self { unreadable, in_flight: self.in_flight, ..Self::default() };
+            let (unreadable, lost) = (std::mem::take(&mut self.unreadable), std::mem::take(&mut self.lost));
+            *self = Self { unreadable, lost, in_flight: self.in_flight, ..Self::default() };
         }
         self.order = order;
     }
@@ -158,6 +189,8 @@ impl ScrubScheduler {
     pub(super) fn on_pg_split(&mut self, into: PoolPgCount, from: u32) {
         let done: Vec<PgId> = self.done.iter().flat_map(|pg| into.children(*pg, from)).collect();
         self.done.extend(done);
+        self.lost.on_pg_split(into);
+        self.has_audit = false;
         self.unreadable.iter_mut().for_each(|(chunk, pg)| *pg = into.pg_of(*pg, *chunk));
         self.retries.iter_mut().for_each(|(check, _)| check.pg = into.pg_of(check.pg, check.chunk));
         if let Some(cursor) = &mut self.current {
@@ -215,7 +248,7 @@ impl ScrubScheduler {
         let picked = self.next_check(store, now);
         let Some(check) = picked.filter(|check| !check.confirmed || is_in_use(env, check.chunk)) else { return };
         let ChunkCheck { pg, chunk, confirmed, .. } = check;
-        let blocks = store.summary(chunk).map_or(0, |summary| summary.blocks());
+        let blocks = store.summary(chunk).map_or(0, |summary| u64::from(summary.usage().local_blocks));
         let unit = if store.has_unit(chunk) { u64::from(CHUNK_SIZE) } else { 0 };
         let bytes = (blocks.max(1) * u64::from(BLOCK_SIZE)).max(unit);
         self.pace.record_start(due, bytes, self.order.map_or(RECHECK_BYTES_PER_SECOND, |order| order.bytes_per_second));
@@ -225,12 +258,15 @@ impl ScrubScheduler {
 
     /// Selects the next PG once the current one is finished. If a PG's primary moves in mid-scrub, the new primary
     /// scrubs all of it, and this device starts over if the role returns.
-    fn choose_pg(&mut self, env: &Env, store: &mut Store, pgs: &PgTable) {
+    fn choose_pg(&mut self, env: &Env, store: &mut Store, pgs: &mut PgTable) {
         if let Some(pg) = self.current.as_ref().map(ScrubCursor::pg).filter(|pg| !is_primary(env, *pg)) {
             self.current = None;
             self.retries.retain(|(check, _)| check.pg != pg);
         }
         if self.current.as_ref().is_some_and(|cursor| cursor.remaining() > 0) || !self.retries.is_empty() {
+            return;
+        }
+        if self.awaits_shards(pgs) {
             return;
         }
         if let Some(cursor) = self.current.take() {
@@ -241,7 +277,31 @@ impl ScrubScheduler {
         };
         if let Some(pg) = pgs.iter().filter_map(is_primary_here).min() {
             self.current = Some(ScrubCursor::new(store, pg));
+            self.has_audit = false;
         }
+    }
+
+    /// Has the shards of the current PG verified, and returns whether that is still going on. A rebuild may never end,
+    /// so the scrub does not wait for an audit that has one to do.
+    fn awaits_shards(&mut self, pgs: &mut PgTable) -> bool {
+        let Some(pg) = self.current.as_ref().map(ScrubCursor::pg) else { return false };
+        let Some(core) = pgs.get(&pg).map(|it| &it.core).filter(|core| !holders_of(core).is_empty()) else {
+            return false;
+        };
+        let Some(status) = core.coded_status() else {
+            // The primary has lost its audit, as in a PG split.
+            self.has_audit = false;
+            return true;
+        };
+        if !std::mem::replace(&mut self.has_audit, true) {
+            self.lost.begin_scrub(pg);
+            pgs.push(pg, coded_event(CodedEvent::Audit { verify: true }));
+            return true;
+        }
+        if !status.is_auditing && holders_of(core).iter().all(|holder| holder.member.is_some()) {
+            self.lost.end_scrub(pg);
+        }
+        status.is_auditing && rebuilding_holders(core) == 0
     }
 
     pub(super) fn on_checked(&mut self, env: &Env, store: &Store, pg: PgId, chunk: ChunkId, outcome: ScrubOutcome) {
@@ -298,6 +358,7 @@ impl ScrubScheduler {
         let Env { map, own, .. } = env;
         let is_primary = |config: &std::sync::Arc<pflex_proto::pg_config::PgConfig>| config.primary == Some(own.device);
         self.unreadable.retain(|_, pg| map.pgs.get(pg).is_none_or(is_primary));
+        self.lost.retain(|pg, chunk| map.pgs.get(&pg).is_none_or(is_primary) && store.chunk(chunk).is_some());
         let pass = self.order.map_or(0, |order| order.pass);
         // Until the store has been split as the map says, look up the parent PG.
         let whole = |pg: PgId| store.pg_count_of(pg.pool).map_or(pg, |known| parent_pg(pg, known.pg_count));
@@ -309,9 +370,10 @@ impl ScrubScheduler {
         let done = pass > 0 && self.remaining_chunks() == 0 && !map.pgs.iter().any(open);
         let counters = &env.counters;
         let mut tree = None;
-        let examples = self.unreadable.keys().filter(|chunk| tree.replace(chunk.vtree) != Some(chunk.vtree));
+        let unreadable: BTreeSet<ChunkId> = self.unreadable.keys().copied().chain(self.lost.chunks()).collect();
+        let examples = unreadable.iter().filter(|chunk| tree.replace(chunk.vtree) != Some(chunk.vtree));
         *counters.unreadable_examples() = examples.take(MAX_UNREADABLE_EXAMPLES).copied().collect();
-        counters.unreadable_chunks.store(self.unreadable.len() as u64, Ordering::Relaxed);
+        counters.unreadable_chunks.store(unreadable.len() as u64, Ordering::Relaxed);
         counters.scrub_pass_bad_blocks.store(self.bad_blocks, Ordering::Relaxed);
         counters.scrub_pass_mismatches.store(self.mismatches, Ordering::Relaxed);
         counters.scrubbed_chunks.store(self.checked, Ordering::Relaxed);

@@ -37,6 +37,8 @@ pub(crate) struct WorkerConfig {
     pub(crate) restore_grace: Duration,
     /// How long the device's data thread busy-polls for the next event before it sleeps.
     pub(crate) busy_poll: Duration,
+    /// The least score at which a layer of a coded pool is sealed.
+    pub(crate) seal_age: Duration,
     pub(crate) tls: TlsContext,
     pub(crate) reports: mpsc::Sender<Report>,
 }

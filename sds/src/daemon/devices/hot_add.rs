@@ -222,10 +222,11 @@ impl HotAdd<'_> {
                 management,
                 busy_poll,
                 restore_grace,
+                seal_age,
                 memory_limit,
                 devices: _,
             } = config.clone();
-            (name, mdm, data_dir, data, control, management, busy_poll, restore_grace, memory_limit)
+            (name, mdm, data_dir, data, control, management, busy_poll, restore_grace, seal_age, memory_limit)
         };
         if of(fresh) != of(self.config) {
             warn!("a reload only adds devices; the other configuration changes take effect at the next restart");
@@ -292,6 +293,7 @@ impl HotAdd<'_> {
             registered,
             busy_poll: self.config.busy_poll,
             restore_grace: self.config.restore_grace,
+            seal_age: self.config.seal_age,
             tls: self.server.client.tls().clone(),
             reports: self.reports.clone(),
         };

@@ -511,6 +511,7 @@ mod tests {
         SdsConfig {
             busy_poll: std::time::Duration::ZERO,
             restore_grace: crate::worker::RESTORE_GRACE,
+            seal_age: crate::worker::SEAL_AGE,
             memory_limit: None,
             name: "s".to_owned(),
             mdm: Vec::new(),

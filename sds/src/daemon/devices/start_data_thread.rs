@@ -29,6 +29,7 @@ pub(crate) struct DataThreadSettings {
     pub(crate) registered: Revision,
     pub(crate) busy_poll: Duration,
     pub(crate) restore_grace: Duration,
+    pub(crate) seal_age: Duration,
     pub(crate) tls: TlsContext,
     pub(crate) reports: mpsc::Sender<Report>,
 }
@@ -50,6 +51,7 @@ impl DataThreadSettings {
             registered: self.registered,
             stale_replica_grace: worker::STALE_REPLICA_GRACE,
             restore_grace: self.restore_grace,
+            seal_age: self.seal_age,
             busy_poll: self.busy_poll,
             tls: self.tls.clone(),
             reports: self.reports.clone(),

@@ -9,7 +9,7 @@ use std::time::Duration;
 use pflex_common::mdm::{CallTimeouts, MdmClient, MdmError};
 use pflex_proto::{
     ids::{ClusterGeneration, DeviceId, PgId, ProcessId},
-    pb::{GroupReport, KnownTree, ReportGroupsRequest, recovery_client::RecoveryClient},
+    pb::{ErasureScheme, GroupReport, KnownTree, ReportGroupsRequest, recovery_client::RecoveryClient},
 };
 
 use crate::{daemon::devices::OpenDevice, store::PersistedConfig};
@@ -104,7 +104,7 @@ fn pg_report((pg, known): &(PgId, PersistedConfig)) -> GroupReport {
         replica_device_ids: known.replicas.iter().map(|device| device.0).collect(),
         volatility: known.volatility.0,
         served: known.served,
-        erasure: None,
-        leaving_device_id: 0,
+        erasure: known.coding.map(|it| ErasureScheme { data_shards: it.data_shards, parity_shards: it.parity_shards }),
+        leaving_device_id: known.coding.and_then(|coding| coding.leaving).map_or(0, |device| device.0),
     }
 }

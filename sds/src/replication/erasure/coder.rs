@@ -72,6 +72,11 @@ impl<D: Clone> Pg<D> {
         self.coder.as_ref().is_some_and(|coder| self.is_serving() && (coder.rebuilds.may_start() || coder.may_audit()))
     }
 
+    /// Returns the number of shards that are being checked or rebuilt. Any event may change this.
+    pub fn running_rebuilds(&self) -> usize {
+        self.coder.as_ref().map_or(0, |coder| coder.rebuilds.running())
+    }
+
     /// Makes the coder look at its timeouts, its links and the configuration after this event.
     pub(in crate::replication) fn sweep_coder(&mut self) {
         if let Some(coder) = &mut self.coder {

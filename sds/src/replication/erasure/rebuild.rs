@@ -78,6 +78,10 @@ impl Rebuilds {
         self.suspected.len() + self.audited.len() + self.running.len()
     }
 
+    pub(super) fn running(&self) -> usize {
+        self.running.len()
+    }
+
     pub(super) fn may_start(&self) -> bool {
         self.running.len() < SYNC_PARALLEL && self.count() > self.running.len()
     }

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use pflex_erasure::{BlockBitmap, StripeId};
-use pflex_proto::ids::{ChunkId, DeviceId, LayerId, Member, OperationId, VolumeId};
+use pflex_proto::ids::{ChunkId, DeviceId, LayerId, Member, OperationId};
 use pflex_proto::layer_tree::{LayerResolution, Tree};
 use pflex_proto::sizes_and_chunk_to_pg::BLOCK_SIZE;
 
@@ -29,9 +29,6 @@ use crate::replication::{
     scrub::repair::{RepairSource, Requester},
     types::{ClientKey, Extent, Head, LiveLayer, PgRejection, RequestId, Round, Time, WriteKind},
 };
-
-/// A seal has no operation id. Like a move's, its writes share one record (S7).
-const SEALER: ClientKey = ClientKey { sdc: ClientKey::MOVE, volume: VolumeId(0) };
 
 /// A stripe on its way to a coded write. The seal's id is the counter in the stripe's.
 #[derive(Debug)]
@@ -354,7 +351,7 @@ impl<D: Clone> Coder<D> {
             Origin::Layer(request, ..) => ClientWrite {
                 request,
                 epoch: self.epoch,
-                client: SEALER,
+                client: ClientKey::SEALER,
                 operation: OperationId(0),
                 low_water: OperationId(0),
                 chunk,

@@ -17,7 +17,10 @@ use super::{
         TOP_FIELD,
     },
 };
-use crate::store::erasure::counts::{STRIPE_FIELDS, StripeCounts};
+use crate::store::erasure::{
+    counts::{STRIPE_FIELDS, StripeCounts},
+    usage::UsageTable,
+};
 
 /// A leaf splits beyond this many chunks. Tests use small leaves, so that a few chunks exercise every path.
 const LEAF_CHUNKS: usize = if cfg!(test) { 4 } else { 512 };
@@ -178,6 +181,8 @@ pub(in crate::store) struct SummaryIndex {
     layer_blocks: u64,
     extents: u64,
     stripe_bytes: u64,
+    /// Only in a coded pool.
+    usage: Option<UsageTable>,
     bytes: usize,
 }
 
@@ -204,6 +209,18 @@ impl SummaryIndex {
     /// Returns the most that coded blocks and the headers of shards take in the rows.
     pub(in crate::store) const fn stripe_bytes(&self) -> u64 {
         self.stripe_bytes
+    }
+
+    pub(in crate::store) const fn usage(&self) -> Option<&UsageTable> {
+        self.usage.as_ref()
+    }
+
+    pub(in crate::store) fn count_usage(&mut self) {
+        if self.usage.is_none() {
+            let mut usage = UsageTable::default();
+            self.range((Bound::Unbounded, Bound::Unbounded), ChunkFilter::All).for_each(|summary| usage.add(&summary));
+            self.usage = Some(usage);
+        }
     }
 
     /// Returns the memory that the index takes.
@@ -241,6 +258,12 @@ impl SummaryIndex {
         self.extents += u64::from(summary.extents);
         self.stripe_bytes -= found.map_or(0, |at| leaf.stripe_counts(at).row_bytes());
         self.stripe_bytes += summary.stripes.row_bytes();
+        if let Some(usage) = &mut self.usage {
+            found.iter().for_each(|at| usage.subtract(&leaf.get(*at)));
+            if summary.exists() {
+                usage.add(&summary);
+            }
+        }
         match (found, summary.exists()) {
             (Ok(at), true) => leaf.set(at, summary),
             (Ok(at), false) => leaf.remove(at),
@@ -283,6 +306,10 @@ impl SummaryIndex {
                 let summary = leaf.get(at);
                 let pg = pg_of(summary.pg, summary.id);
                 leaf.columns[PG_FIELD].set(at, pg.index.0.into(), leaf.len);
+                if let Some(usage) = self.usage.as_mut().filter(|_| pg != summary.pg) {
+                    usage.subtract(&summary);
+                    usage.add(&ChunkSummary { pg, ..summary });
+                }
                 visit(ChunkSummary { pg, ..summary });
             }
             self.bytes += leaf.bytes();

@@ -169,6 +169,16 @@ impl ChunkSummary {
         }
     }
 
+    /// Returns the number of the row's coded runs, or of its shards.
+    pub const fn stripe_count(&self) -> u32 {
+        self.stripes.headers
+    }
+
+    /// Returns the number of the chunk's layers above 0.
+    pub const fn upper_layer_count(&self) -> u32 {
+        self.upper_layers
+    }
+
     /// Returns the chunk's newest layer, or 0 for a plain chunk.
     pub const fn top_layer(&self) -> LayerId {
         self.top

@@ -68,6 +68,17 @@ impl Store {
     }
 }
 
+impl LocatedRead {
+    /// Returns the read of the local blocks, and the blocks for which that has zeros. The caller must replace those
+    /// before it uses the bytes (E11).
+    pub fn into_parts(self) -> (Read, Vec<CodedBlocks>) {
+        match self {
+            Self::Local(read) => (read, Vec::new()),
+            Self::Coded(CodedRead { local, coded, .. }) => (local, coded),
+        }
+    }
+}
+
 impl CodedRead {
     /// Returns the blocks to fetch, which need not wait for the local ones.
     pub fn coded(&self) -> &[CodedBlocks] {

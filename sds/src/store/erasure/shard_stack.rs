@@ -38,6 +38,17 @@ pub const fn owner_pg(pg: PgId) -> PgId {
     PgId { pool: pg.pool, index: PgIndex(pg.index.0 & !SHARD_PG) }
 }
 
+/// Returns the lowest shard stack of the window that `stack` is in.
+pub(super) const fn first_stack_of_window(stack: ChunkId) -> ChunkId {
+    ChunkId { index: ChunkIndex(stack.index.0 - stack.index.0 % CLASSES as u64), ..stack }
+}
+
+/// Returns the lowest chunk of that window.
+pub(super) const fn first_chunk_of_window(stack: ChunkId) -> ChunkId {
+    let index = ChunkIndex((stack.index.0 / CLASSES as u64).saturating_mul(SHARD_WINDOW_CHUNKS));
+    ChunkId { vtree: owner_tree(stack.vtree), layer: LayerId(0), index }
+}
+
 pub(in crate::store) const fn shard_tree(vtree: VtreeId) -> VtreeId {
     VtreeId(vtree.0 | SHARD_TREE)
 }

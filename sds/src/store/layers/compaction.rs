@@ -72,9 +72,24 @@ impl Store {
         self.space.spare = spare;
     }
 
+    /// Sets the free units beside the spare ones below which a coded pool's writers are slowed; `None` in a
+    /// replicated pool.
+    pub fn set_pressure_units(&mut self, units: Option<usize>) {
+        self.space.pressure_units = units;
+        self.space.has_refused_unit &= units.is_some_and(|units| self.space.available() <= self.space.spare + units);
+    }
+
+    /// Whether at most `1 / divisor` of the units are left for clients. That is the steady state of a coded pool, and
+    /// free slots serve it as well as units. So it is short only under pressure, or when a volume move lacks units.
+    pub(in crate::store) fn is_short_of_space(&self, divisor: usize) -> bool {
+        let Some(units) = self.space.pressure_units else { return self.space.is_below(divisor) };
+        let free = self.space.available_with_grants() + self.packed.free() / UNIT_BLOCKS;
+        self.space.has_refused_unit || free < self.space.spare + units
+    }
+
     /// Returns whether space is so low that writes may be waiting for compaction.
     pub fn is_compaction_urgent(&self) -> bool {
-        self.space.is_below(URGENT_DIVISOR)
+        self.is_short_of_space(URGENT_DIVISOR)
     }
 
     /// Returns whether the disk has kept up with the blocks of earlier compaction steps.
@@ -94,7 +109,7 @@ impl Store {
             let has_few_holes = self.superblock.self_contained
                 && self.packed.free() <= 2 * self.space.total() as usize * UNIT_BLOCKS / HOLES_DIVISOR;
             let units =
-                if urgent || (self.space.is_below(LOW_SPACE_DIVISOR) && !has_few_holes) { per_sweep } else { 0 };
+                if urgent || (self.is_short_of_space(LOW_SPACE_DIVISOR) && !has_few_holes) { per_sweep } else { 0 };
             let chosen = self.packed.select_for_compaction(units, if urgent { 1 } else { UNIT_BLOCKS / 4 });
             self.update_reserved_units();
             if chosen == 0 {

@@ -12,7 +12,7 @@ use pflex_proto::{
     layer_tree::{LayerResolution, Merge, Tree, View},
 };
 
-use super::{BlockMapping, BlockSlot, overwrite::CONTIGUOUS_ABOVE};
+use super::{BlockMapping, BlockSlot, overwrite::CONTIGUOUS_ABOVE, slot_allocator::UNIT_BLOCKS};
 use crate::store::{
     Store,
     block_bitmap::BlockSet,
@@ -172,7 +172,11 @@ impl Store {
         let more = self.packed.units_needed(blocks).saturating_sub(self.space.for_slots);
         let own = self.packed.units_needed_without_grants(blocks) - self.packed.units_needed_without_grants(0);
         let takes_spare = own > 0 && self.space.available_with_grants() < own + keep;
-        if takes_spare || self.space.available() < more || self.is_metadata_full() {
+        // Seals turn the seal reserve's units into free slots, which must be kept too (E18).
+        let takes_reserve = self.space.pressure_units.is_some()
+            && self.space.available_with_grants() * UNIT_BLOCKS + self.packed.unreserved()
+                < keep * UNIT_BLOCKS + blocks;
+        if takes_spare || takes_reserve || self.space.available() < more || self.is_metadata_full() {
             return false;
         }
         self.packed.reserve(pg, blocks);

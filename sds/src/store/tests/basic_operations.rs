@@ -342,6 +342,7 @@ fn persisted_config() -> PersistedConfig {
         replicas: vec![],
         volatility: VolatilityId(1),
         served: false,
+        coding: None,
     }
 }
 

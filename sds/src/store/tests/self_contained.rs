@@ -28,7 +28,16 @@ fn tag_of(store: &mut Store, index: u64) -> u32 {
 
 fn config(epoch: u64) -> PersistedConfig {
     let (generation, volatility, in_sync, replicas) = Default::default();
-    PersistedConfig { generation, epoch: Epoch(epoch), primary: None, in_sync, replicas, volatility, served: false }
+    PersistedConfig {
+        generation,
+        epoch: Epoch(epoch),
+        primary: None,
+        in_sync,
+        replicas,
+        volatility,
+        served: false,
+        coding: None,
+    }
 }
 
 fn convert(store: &mut Store) {

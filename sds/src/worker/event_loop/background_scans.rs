@@ -30,6 +30,7 @@ impl Worker {
             || self.purge_budget.has_work()
             || self.merger.has_work(&self.store)
             || self.usage.has_work()
+            || self.has_erasure_work()
     }
 }
 

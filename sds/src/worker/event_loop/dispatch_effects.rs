@@ -8,7 +8,7 @@ use pflex_proto::ids::{ChunkId, PgId};
 use super::Worker;
 use crate::{
     checksummed_payload::Payload,
-    replication::{self, Body, Effect, Event, Space, Sums},
+    replication::{self, Body, Effect, Event, Outcome, PgRejection, Space, Sums, erasure::ShardMessage},
     store::{BlockRange, Grant, RowError},
     worker::{
         commands_and_reports::Report,
@@ -26,7 +26,9 @@ impl Worker {
     pub(crate) fn execute(&mut self, pg: PgId, effect: Effect<Payload>) {
         match effect {
             Effect::Apply { ticket, write, view, watermark } => {
-                self.resync.record_client_io();
+                if write.client != replication::ClientKey::SEALER {
+                    self.resync.record_client_io();
+                }
                 self.store_writer().apply(pg, ticket, write, view, watermark);
             }
             Effect::FixChunk { ticket, chunk, delta, operations } => {
@@ -133,17 +135,30 @@ impl Worker {
             Effect::Send(message) => {
                 if let Body::SumsRequest { chunk, .. } = message.body {
                     self.read_ahead_of_comparison(pg, chunk);
+                } else if let Body::Shard(shard) = &message.body
+                    && let ShardMessage::Request(_, request) = &**shard
+                {
+                    self.count_rebuilt_shard(pg, message.to.device, request);
                 }
                 self.links.send(&self.env, &mut self.connections, &mut self.resync, &message)
             }
             Effect::Reply { request, outcome } => match self.requests.remove(request) {
                 Some(pending) => {
-                    if !matches!(outcome, replication::Outcome::Refused(_)) {
+                    let outcome = match outcome {
+                        Outcome::Refused(PgRejection::NoSpace { .. })
+                            if self.erasure.space.defers_refusal(self.env.time(), pg) =>
+                        {
+                            Outcome::Refused(PgRejection::Busy)
+                        }
+                        outcome => outcome,
+                    };
+                    if !matches!(outcome, Outcome::Refused(_)) {
                         self.record_load(&pending);
                     }
                     let (_, requests, mut cx) = self.client_io();
                     requests.reply(&mut cx, &pending, outcome);
                 }
+                None if self.erasure.sealer.on_reply(&self.env, &mut self.erasure.space, request, &outcome) => {}
                 None => self.moves.on_piece_read(&self.env, &mut self.links, &mut self.connections, request, outcome),
             },
             Effect::Propose(proposal) => {
@@ -162,7 +177,7 @@ impl Worker {
                 tracing::debug!(%pg, epoch = %at_least, "waiting for a newer PG configuration from the MDM")
             }
             Effect::RenewLeases => self.renewal.schedule(),
-            Effect::Coded(_) => tracing::error!(%pg, "ignoring an action of erasure coding in a replicated pool"),
+            Effect::Coded(effect) => self.execute_coded(pg, *effect),
         }
     }
 
@@ -175,11 +190,15 @@ impl Worker {
     }
 
     /// Returns how many spare units a reservation must leave free. Client writes respect the spare space; a resyncing
-    /// replica may use all of it.
+    /// replica may use all of it. Neither may use the seal reserve (E18).
     fn units_to_keep_free(&self, pg: PgId, spare: bool) -> usize {
         let role = self.pgs.get(&pg).map(|replica| replica.core.status().role);
         let joins = matches!(role, Some(replication::RoleName::Joiner));
-        if joins { 0 } else { self.resync.units_withheld_from_clients(&self.store, spare) }
+        if joins {
+            self.resync.seal_reserve_units(&self.store)
+        } else {
+            self.resync.units_withheld_from_clients(&self.store, spare)
+        }
     }
 
     fn store_writer(&mut self) -> StoreWriter<'_> {

@@ -20,6 +20,7 @@ use crate::{
     replication::Event,
     store::{MetaError, PoolPgCount},
     worker::{
+        gc::former_replicas,
         mdm_recovery_records::persist_pg_configs::ConfigUpdate,
         pg::configs_from_cluster_map::{ConfigStager, may_apply_early, peer_addresses},
         pg_split::{PgCountComparison, SplitPlan, SplitStep, compare_pg_counts},
@@ -69,6 +70,7 @@ impl Worker {
 
     /// Applies the map's configurations of the local PGs, and dials their peers.
     fn apply_configurations(&mut self) {
+        self.follow_coding();
         let peers = peer_addresses(&self.env);
         self.config_stager().stage_all();
         // All PGs of a device belong to one pool.
@@ -167,8 +169,8 @@ impl Worker {
         self.barriers.advance(&self.env, &mut self.store, &self.heads, &self.pgs);
     }
 
-    /// Resubmits all requests held for a snapshot or a volume move; those that must still wait are held again.
-    fn release_gate(&mut self) {
+    /// Resubmits all requests held for a snapshot, a volume move or space; those that must still wait are held again.
+    pub(super) fn release_gate(&mut self) {
         for (request, admitted) in self.requests.take_held() {
             let (_, requests, mut cx) = self.client_io();
             if requests.resubmit(&mut cx, request, admitted) {
@@ -205,6 +207,9 @@ impl Worker {
             return false;
         }
         if self.deleted_volumes.purge_batch(&self.env, &mut self.store) {
+            return true;
+        }
+        if self.erasure.policy.is_some() && former_replicas::purge_batch(&self.env, &mut self.store, &mut self.pgs) {
             return true;
         }
         let Some(pg) = self.stale_replicas.purge_batch(&self.env, &mut self.store, &mut self.pgs) else {
@@ -254,6 +259,7 @@ impl Worker {
             // The PG split failed: the PGs stay paused, and the device is out of service.
             Err(poison) => return self.on_durable(Err(poison)),
         }
+        self.split_erasure();
         self.run_cores();
         let Self { env, links, pgs, configs, stale_replicas, moves, store, scrub, .. } = self;
         plan.split_pgs(store, scrub, ConfigStager { env, links, pgs, configs, stale_replicas, moves });

@@ -4,6 +4,7 @@
 mod background_scans;
 pub(super) mod busy_poll;
 pub(super) mod dispatch_effects;
+mod erasure_steps;
 pub(super) mod group_commit_wait;
 mod held_frames;
 mod load_control;
@@ -29,6 +30,7 @@ use super::{
     commands_and_reports::Command,
     data_thread_context::Env,
     device_handle_and_counters::DeviceCounters,
+    erasure::{Erasure, audits::AuditPacer, space_report::LinkReport},
     gc::{
         select_deleted_volumes::{DeletedVolumeGc, GC_SCAN_INTERVAL},
         stale_replicas::{self, RowDeleted, StaleReplicaGc},
@@ -103,6 +105,7 @@ pub(super) struct Worker {
     pub(super) split: PgSplit,
     pub(super) deleted_volumes: DeletedVolumeGc,
     pub(super) stale_replicas: StaleReplicaGc,
+    pub(super) erasure: Erasure,
     damage_report: DamageReport,
     purge_budget: ScanBudget,
     progress: ProgressReports,
@@ -187,6 +190,7 @@ impl Worker {
             split: PgSplit::default(),
             deleted_volumes: DeletedVolumeGc::new(config.restore_grace),
             stale_replicas,
+            erasure: Erasure::new(config.seal_age),
             damage_report: DamageReport::default(),
             purge_budget: ScanBudget::default(),
             progress: ProgressReports::default(),
@@ -392,11 +396,14 @@ impl Worker {
                     reply.send(&mut self.connections);
                 }
             }
-            RemoteEnd::Replication(_)
+            RemoteEnd::Replication(member)
                 if frame.header.kind == FrameKind::Progress
-                    && let Ok(report) = frame.message() =>
+                    && let Ok(LinkReport { progress, space }) = frame.message() =>
             {
-                self.progress.on_report(&self.store, id, report);
+                self.progress.on_report(&self.store, id, progress);
+                if let Some(space) = space {
+                    self.erasure.space.on_report(member, space);
+                }
             }
             RemoteEnd::Replication(member) => {
                 self.links.on_frame(&self.env, &mut self.connections, &mut self.pgs, id, member, &frame)
@@ -438,7 +445,8 @@ impl Worker {
             self.stale_replicas.scan(&self.env, &mut self.store, &self.pgs, &mut self.configs, &self.resync, now);
             self.merger.compact(&mut self.store, &self.resync, &self.split);
         }
-        self.merger.report_trees(&self.env, &self.heads, &mut self.requests);
+        let seal = self.erasure.sealer.oldest_request(&self.env);
+        self.merger.report_trees(&self.env, &self.heads, &mut self.requests, seal);
         self.merger.agree_on_trees(&self.env, &self.heads, &self.pgs);
         self.tick_scans();
         self.moves.tick(&self.env);
@@ -453,8 +461,10 @@ impl Worker {
         self.advance_barriers();
         self.advance_moves();
         self.advance_scans();
+        self.advance_erasure();
         self.run_cores();
         self.answer_list_requests();
+        self.grant_audit_permits();
         self.grant_resync_permits();
         if self.renewal.is_scheduled() {
             let now = MonotonicTime::now();
@@ -475,6 +485,11 @@ impl Worker {
                 self.execute(pg, effect);
             }
             self.resync.set_demand(pg, demand);
+            if let Some(policy) = self.erasure.policy
+                && let Some(replica) = self.pgs.get(&pg)
+            {
+                self.erasure.audits.set_demand(pg, &replica.core, policy.scheme);
+            }
         }
     }
 
@@ -489,8 +504,12 @@ impl Worker {
     fn grant_resync_permits(&mut self) {
         let now = self.env.time();
         while let Some(pg) = self.resync.grant(now, &self.env.pacer) {
-            self.pgs.push(pg, Event::SyncPermit);
-            self.run_cores();
+            if pg == AuditPacer::throttle_id() {
+                self.grant_rebuild_permit();
+            } else {
+                self.pgs.push(pg, Event::SyncPermit);
+                self.run_cores();
+            }
             // Waiting client requests take priority over resyncing the next chunk.
             if !self.receivers.incoming.clients.is_empty() {
                 return;
@@ -499,8 +518,9 @@ impl Worker {
     }
 
     pub(super) fn on_durable(&mut self, durable: Result<Vec<store::Durable>, store::Poison>) {
-        if durable.is_ok() {
+        if let Ok(durable) = &durable {
             self.busy_poll.note_event();
+            self.erasure.holder.on_durable(&mut self.pgs, durable);
         }
         self.moves.on_store_progress();
         self.pgs.on_durable(durable);
@@ -517,13 +537,15 @@ impl Worker {
             &self.requests,
             &mut self.resync,
             &self.deleted_volumes,
+            &self.erasure,
         );
     }
 
     /// Borrows the parts of the data thread that are needed to handle client requests.
     pub(super) fn client_io(&mut self) -> (&mut ClientIo, &mut Requests, RequestContext<'_>) {
-        let Self { clients, requests, env, resync, store, pgs, connections, heads, moves, .. } = self;
-        (clients, requests, RequestContext { env, resync, store, pgs, connections, heads, moves })
+        let Self { clients, requests, env, resync, store, pgs, connections, heads, moves, erasure, .. } = self;
+        let space = &mut erasure.space;
+        (clients, requests, RequestContext { env, resync, store, pgs, connections, heads, moves, space })
     }
 
     /// Borrows the components needed to register a new connection to a peer device.

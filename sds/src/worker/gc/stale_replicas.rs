@@ -32,7 +32,8 @@ use crate::{
     replication::{Event, RoleName},
     store::{DropProgress, MetaError, Store},
     worker::{
-        data_thread_context::Env, mdm_recovery_records::persist_pg_configs::PersistedConfigs, pg::table::PgTable,
+        data_thread_context::Env, erasure::config::complete_positions,
+        mdm_recovery_records::persist_pg_configs::PersistedConfigs, pg::table::PgTable,
         resync_throttle::ResyncThrottle,
     },
 };
@@ -140,13 +141,14 @@ impl StaleReplicaGc {
             let Some(config) = map.pgs.get(pg).filter(|config| !is_placed_here(own, config)) else { continue };
             let stage = self.stages.entry(*pg).or_insert(RemovalStage::GracePeriod { since: now });
             let RemovalStage::GracePeriod { since } = *stage else { continue };
-            let whole = config.in_sync.len() >= config.replicas.len();
+            let (whole, may_be_needed) = redundancy(map, config);
             let grace = match pressure {
                 _ if *generation < map.generation => self.grace.max(self.restore_grace),
                 SpacePressure::Low | SpacePressure::Critical if whole => Duration::ZERO,
                 SpacePressure::None | SpacePressure::Low | SpacePressure::Critical => self.grace,
             };
-            if config.primary.is_some() && (whole || pressure == SpacePressure::Critical) && now.since(since) >= grace {
+            let is_dispensable = whole || (pressure == SpacePressure::Critical && !may_be_needed);
+            if config.primary.is_some() && is_dispensable && now.since(since) >= grace {
                 *stage = RemovalStage::DeletingRow;
                 due.push(*pg);
             }
@@ -208,6 +210,14 @@ impl StaleReplicaGc {
     }
 }
 
+/// Returns whether a PG has all its replicas and shards, and whether its stripes may need a former holder's (E12).
+fn redundancy(map: &ClusterMap, config: &PgConfig) -> (bool, bool) {
+    let Some(coding) = &config.coding else { return (config.in_sync.len() >= config.replicas.len(), false) };
+    let (k, m) = (coding.scheme.data_shards as usize, coding.scheme.parity_shards as usize);
+    let complete = complete_positions(map, config);
+    (config.in_sync.len() > m && complete >= k + m, complete < k)
+}
+
 fn is_placed_here(own: DeviceId, config: &PgConfig) -> bool {
     config.replicas.contains(&own) || config.member(own).is_some()
 }
@@ -235,8 +245,13 @@ impl StaleReplicaGc {
         let held = rows.into_iter().collect::<BTreeMap<_, _>>();
         let stats = store.stats();
         let free_units = (stats.free_bytes(0) / u64::from(pflex_proto::sizes_and_chunk_to_pg::CHUNK_SIZE)) as u32;
-        let pressure =
-            SpacePressure::from_units(stats.units_total, free_units, resync.device_spare_units(store) as u32);
+        let spare = resync.device_spare_units(store) as u32;
+        let pressure = match resync.seal_reserve_units(store) as u32 {
+            0 => SpacePressure::from_units(stats.units_total, free_units, spare),
+            // A coded pool may be nearly full in its steady state, but is in trouble once its writers stop.
+            reserve if free_units <= spare + reserve => SpacePressure::Critical,
+            _ => SpacePressure::from_units(stats.units_total, free_units, spare).min(SpacePressure::Low),
+        };
         let map = &env.map;
         for pg in self.select_due(now, map, &held, pressure) {
             let epoch = map.pgs.get(&pg).map(|config| config.epoch);
@@ -498,6 +513,7 @@ mod tests {
             replicas: vec![DeviceId(1), DeviceId(3)],
             volatility: VolatilityId(1),
             served: true,
+            coding: None,
         };
         if row {
             store.persist_configs(&[(test_pg(), known)], Box::new(|result| result.unwrap()));

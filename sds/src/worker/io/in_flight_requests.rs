@@ -27,6 +27,7 @@ use crate::{
     store::{self, BlockRange, Store},
     worker::{
         data_thread_context::Env,
+        erasure::space::{PoolSpace, Verdict},
         network::connection_table::Connections,
         pg::table::PgTable,
         resync_throttle::ResyncThrottle,
@@ -49,6 +50,8 @@ pub(crate) struct RequestContext<'a> {
     pub(crate) heads: &'a mut HeadLayers,
     /// Throttles the writes to a volume that is being moved.
     pub(crate) moves: &'a mut VolumeMoves,
+    /// Admits the writes of a coded pool.
+    pub(crate) space: &'a mut PoolSpace,
 }
 
 /// The requests that were admitted and not yet answered, and the IO token usage of those that were.
@@ -104,25 +107,16 @@ impl Requests {
         let (io, writes) = (admitted.io, admitted.write.is_some());
         let Some(head) = cx.heads.head_for(&cx.env.map, &io, writes).filter(|_| !writes || cx.moves.admits_write(&io))
         else {
-            if !self.gate.hold(request, admitted) {
-                self.reject(
-                    cx,
-                    request,
-                    RefusalCode::Busy,
-                    "too many requests are waiting for a snapshot or a volume move".into(),
-                );
-            } else if let Some(held) = self.pending.get(request)
-                && let Some(connection) = cx.connections.get(held.connection)
-            {
-                // The gate has its own bound. Other volumes need the credit, and so does the move that it waits for.
-                connection.outgoing.spend(held.frame_request_id);
-            }
-            return;
+            return self.hold(cx, request, admitted);
         };
         // Replication identifies a chunk by its layer 0 id, whatever snapshot layer the request names (layer rule L8).
         let chunk = ChunkId { layer: LayerId(0), ..io.chunk };
         match admitted.write {
-            Some(write) => self.submit_write(cx, io.pg, ClientWrite { chunk, head, ..write }),
+            Some(write) => {
+                if let Some(write) = self.submit_write(cx, io.pg, ClientWrite { chunk, head, ..write }) {
+                    self.hold(cx, request, AdmittedRequest { io, write: Some(write) });
+                }
+            }
             None => {
                 let extent = Extent { offset: io.offset, length: io.length };
                 let read = ClientRead { request, epoch: io.epoch, chunk, head, extent };
@@ -131,16 +125,50 @@ impl Requests {
         }
     }
 
-    /// Reserves space for a write whose head layer is decided, and passes the write to its replication core.
-    pub(crate) fn submit_write(&mut self, cx: &mut RequestContext<'_>, pg: PgId, mut write: ClientWrite<Payload>) {
+    fn hold(&mut self, cx: &mut RequestContext<'_>, request: RequestId, admitted: AdmittedRequest) {
+        if !self.gate.hold(request, admitted) {
+            self.reject(
+                cx,
+                request,
+                RefusalCode::Busy,
+                "too many requests are waiting for a snapshot, a volume move or space".into(),
+            );
+        } else if let Some(held) = self.pending.get(request)
+            && let Some(connection) = cx.connections.get(held.connection)
+        {
+            // The gate has its own bound. Other volumes need the credit, and so does the move that it waits for.
+            connection.outgoing.spend(held.frame_request_id);
+        }
+    }
+
+    /// Reserves space for a write whose head layer is decided, and passes the write to its replication core. Returns
+    /// the write if it must wait for space in a coded pool.
+    #[must_use]
+    pub(crate) fn submit_write(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        pg: PgId,
+        mut write: ClientWrite<Payload>,
+    ) -> Option<ClientWrite<Payload>> {
         let (request, stack, layer) = (write.request, write.chunk, write.head.layer);
         let serves = cx.pgs.get(&pg).is_some_and(|replica| replica.core.is_serving());
         let range = BlockRange::covering(write.extent.offset, write.extent.length).unwrap_or(BlockRange::WHOLE);
         let needs_space = serves && matches!(write.kind, WriteKind::Data(_));
-        if needs_space && !self.pending.admit_write(request, pg, write.extent.length) {
-            return self.refuse_for_core(cx, request, replication::PgRejection::Busy);
-        }
         write.creates_chunk = needs_space && !cx.store.is_allocated(ChunkId { layer, ..stack }, range);
+        if write.creates_chunk && cx.space.is_coded() {
+            match cx.space.admit(cx.env, cx.store, (pg, self.pending.added_blocks(pg)), &write, range) {
+                Verdict::Admit(added) => self.pending.set_added_blocks(request, added),
+                Verdict::Wait => return Some(write),
+                Verdict::Full(device) => {
+                    self.refuse_for_core(cx, request, replication::PgRejection::NoSpace { device });
+                    return None;
+                }
+            }
+        }
+        if needs_space && !self.pending.admit_write(request, pg, write.extent.length) {
+            self.refuse_for_core(cx, request, replication::PgRejection::Busy);
+            return None;
+        }
         write.spare = write.spare && write.creates_chunk && cx.store.has_chunk_of(stack.vtree);
         // S4: reserve a local unit before the core orders the write. The core itself reserves on the other replicas
         // and, for blocks of layers above 0, on all replicas (layer rule L14).
@@ -151,11 +179,15 @@ impl Requests {
                     "device {} has no space for another chunk; {spare} are kept spare for rebuilds",
                     cx.env.own.device
                 );
-                return self.reject(cx, request, RefusalCode::NoSpace, why);
+                let code =
+                    if cx.space.defers_refusal(cx.env.time(), pg) { RefusalCode::Busy } else { RefusalCode::NoSpace };
+                self.reject(cx, request, code, why);
+                return None;
             }
             self.pending.set_reserved_chunk(request, stack);
         }
         self.dispatch(cx, pg, request, Event::Write(write));
+        None
     }
 
     /// Queues a request's event for its replication core, or refuses the request if the PG has no replica here.
@@ -254,7 +286,7 @@ impl Requests {
     }
 
     /// Refuses a client request that has not been passed to its PG's replication state machine.
-    fn reject(&mut self, cx: &mut RequestContext<'_>, request: RequestId, code: RefusalCode, why: String) {
+    pub(crate) fn reject(&mut self, cx: &mut RequestContext<'_>, request: RequestId, code: RefusalCode, why: String) {
         let Some(pending) = self.pending.remove(request) else { return };
         pending.span.end(cx.env.own.device, &pending, || Some(why.clone()));
         cx.connections.refuse(pending.connection, pending.frame_request_id, code, why);

@@ -73,6 +73,9 @@ pub(crate) struct PendingRequests {
     written_bytes: u64,
     /// The number of pending requests that share each chunk's space reservation.
     reservation_users: HashMap<(PgId, ChunkId), usize>,
+    /// In a coded pool, the blocks that each admitted write adds to its PG's data, and their sum for each PG (E17).
+    added: HashMap<RequestId, u32>,
+    added_to_pg: HashMap<PgId, u64>,
     /// For each cluster map that revoked access of pending requests: the revision of the previous map, and those
     /// requests. Maps skip revisions, and the revocation may be in any of the skipped ones.
     drains: VecDeque<(Revision, HashSet<RequestId>)>,
@@ -117,6 +120,18 @@ impl PendingRequests {
         true
     }
 
+    pub(crate) fn set_added_blocks(&mut self, id: RequestId, blocks: u32) {
+        if let Some(request) = self.open.get(&id).filter(|_| blocks > 0) {
+            self.added.insert(id, blocks);
+            *self.added_to_pg.entry(request.pg).or_default() += u64::from(blocks);
+        }
+    }
+
+    /// Returns the blocks that the unanswered writes add to a coded PG.
+    pub(crate) fn added_blocks(&self, pg: PgId) -> u64 {
+        self.added_to_pg.get(&pg).copied().unwrap_or(0)
+    }
+
     pub(crate) fn mark_recalled(&mut self, id: RequestId) {
         self.open.entry(id).and_modify(|request| request.recalled = true);
     }
@@ -127,6 +142,11 @@ impl PendingRequests {
         }
         let request = self.open.remove(&id)?;
         self.written_bytes -= u64::from(request.written_bytes);
+        if !self.added.is_empty()
+            && let Some(blocks) = self.added.remove(&id)
+        {
+            self.added_to_pg.entry(request.pg).and_modify(|sum| *sum -= u64::from(blocks));
+        }
         if let Some(chunk) = request.reserved_chunk
             && let Some(count) = self.reservation_users.get_mut(&(request.pg, chunk))
         {

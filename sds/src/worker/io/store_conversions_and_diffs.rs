@@ -86,6 +86,10 @@ pub(crate) fn block_run_to_store_run(run: BlockRun<Payload>) -> Option<Run> {
     })
 }
 
+pub(crate) fn to_store_coded(coded: &replication::erasure::CodedBlocks) -> store::CodedBlocks {
+    store::CodedBlocks { header: coded.header().clone(), blocks: coded.blocks(), checksums: coded.checksums().to_vec() }
+}
+
 pub(crate) fn to_store_client(key: replication::ClientKey) -> store::Client {
     store::Client { sdc: key.sdc, volume: key.volume }
 }

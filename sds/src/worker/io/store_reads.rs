@@ -21,10 +21,13 @@ use super::{
 };
 use crate::{
     checksummed_payload::Payload,
-    replication::{ChunkDelta, Event, Extent, LayerBlock, LiveLayer, RequestId, Round, Sums, VerifiedChunk},
-    store::{self, BlockRange, ReadData, ReadError, Store},
+    replication::{
+        ChunkDelta, Event, Extent, LayerBlock, LiveLayer, RequestId, Round, Sums, VerifiedChunk, erasure::CodedEvent,
+    },
+    store::{self, BlockRange, CodedBlocks, ReadData, ReadError, Store},
     worker::{
         data_thread_context::Env,
+        erasure::{codec::partial_read, coded_event},
         pg::table::PgTable,
         snapshot::{
             replica_diff_and_deltas::{BadBlockSearch, can_supply, changed_blocks, read_layer},
@@ -50,13 +53,37 @@ pub(crate) enum ReadCompletion {
     ChunkUnreadable { pg: PgId, round: Round, chunk: ChunkId },
 }
 
-/// What a store read is for.
+/// What a store read is for. Its data has zeros in place of the `coded` blocks.
 #[derive(Debug)]
 pub(crate) enum ReadPurpose {
-    Read { request: RequestId, range: BlockRange, extent: Extent },
-    Merge { request: RequestId, range: BlockRange, extent: Extent, data: Payload },
-    Blocks { round: Round, chunk: ChunkId, live_layer: LiveLayer, extent: Extent },
-    Difference { round: Round, chunk: ChunkId, version: Option<Version>, range: BlockRange, theirs: Vec<u32> },
+    Read {
+        request: RequestId,
+        chunk: ChunkId,
+        range: BlockRange,
+        extent: Extent,
+        coded: Vec<CodedBlocks>,
+    },
+    Merge {
+        request: RequestId,
+        chunk: ChunkId,
+        range: BlockRange,
+        extent: Extent,
+        coded: Vec<CodedBlocks>,
+        data: Payload,
+    },
+    Blocks {
+        round: Round,
+        chunk: ChunkId,
+        live_layer: LiveLayer,
+        extent: Extent,
+    },
+    Difference {
+        round: Round,
+        chunk: ChunkId,
+        version: Option<Version>,
+        range: BlockRange,
+        theirs: Vec<u32>,
+    },
 }
 
 /// A read of a byte range of a chunk, on behalf of a request.
@@ -91,8 +118,8 @@ impl DiskReader<'_> {
                 changed_blocks(self.store, self.heads, chunk, view.as_deref(), since)
             }
             (Some(RequestKind::Read | RequestKind::Write | RequestKind::Flush) | None, view) => {
-                let read = self.read_through(view.as_deref(), chunk, range);
-                return self.fetch(pg, read, ReadPurpose::Read { request, range, extent });
+                let (read, coded) = self.store.read_located(view.as_deref(), chunk, range).into_parts();
+                return self.fetch(pg, read, ReadPurpose::Read { request, chunk, range, extent, coded });
             }
         };
         let data = Some(Payload::verified(Bytes::from(AllocationReply { written }.to_bytes()), []));
@@ -104,8 +131,8 @@ impl DiskReader<'_> {
         let RangeRead { request, chunk, view, extent } = read;
         match BlockRange::covering(extent.offset, extent.length) {
             Some(range) => {
-                let read = self.read_through(view.as_deref(), chunk, range);
-                self.fetch(pg, read, ReadPurpose::Merge { request, range, extent, data });
+                let (read, coded) = self.store.read_located(view.as_deref(), chunk, range).into_parts();
+                self.fetch(pg, read, ReadPurpose::Merge { request, chunk, range, extent, coded, data });
             }
             None => self.pgs.push(pg, Event::Merged { request, merged: None }),
         }
@@ -116,7 +143,9 @@ impl DiskReader<'_> {
         let Some(version) = self.source_version(pg, round, chunk) else { return };
         let Ok(own) = self.store.checksums(chunk) else { return self.fail_difference(pg, round, chunk) };
         let own = own.map(|sums| sums.blocks).unwrap_or_default();
-        match differing_range(&own, &theirs) {
+        // Coded blocks can be sent only by their tree. Those of a deleted one wait to be purged.
+        let has_stripes = || self.store.summary(chunk).is_some_and(|summary| summary.stripe_count() > 0);
+        match differing_range(&own, &theirs).filter(|_| !(self.env.map.is_tree_deleted(chunk.vtree) && has_stripes())) {
             Some(range) => {
                 let read = self.store.read(chunk, range);
                 self.fetch(pg, read, ReadPurpose::Difference { round, chunk, version, range, theirs });
@@ -164,13 +193,6 @@ impl DiskReader<'_> {
                 let none = Event::BlocksRead { round, chunk, live_layer, extent, version: None, data: None };
                 self.pgs.push(pg, none);
             }
-        }
-    }
-
-    fn read_through(&mut self, view: Option<&View>, chunk: ChunkId, range: BlockRange) -> store::Read {
-        match view {
-            None => self.store.read(chunk, range),
-            Some(view) => self.store.read_through(view, chunk, range),
         }
     }
 
@@ -263,10 +285,22 @@ impl DiskReader<'_> {
             .inspect_err(|error| tracing::error!(%pg, device = %self.env.own.device, %error, "disk read failed"))
             .ok();
         let event = match purpose {
-            ReadPurpose::Read { request, range, extent } => {
+            ReadPurpose::Read { request, chunk, extent, coded, .. } if !coded.is_empty() => {
+                let read = data.and_then(|local| partial_read(local, coded, &[]));
+                read.map_or(Event::ReadDone { request, data: None }, |read| {
+                    coded_event(CodedEvent::ReadDone(request, chunk, extent, read))
+                })
+            }
+            ReadPurpose::Merge { request, chunk, extent, coded, data: new, .. } if !coded.is_empty() => {
+                let read = data.and_then(|local| partial_read(local, coded, &new.data));
+                read.map_or(Event::Merged { request, merged: None }, |read| {
+                    coded_event(CodedEvent::Merged(request, chunk, extent, read))
+                })
+            }
+            ReadPurpose::Read { request, range, extent, .. } => {
                 Event::ReadDone { request, data: data.map(|read| extract_extent(&read, range, extent)) }
             }
-            ReadPurpose::Merge { request, range, extent, data: new } => {
+            ReadPurpose::Merge { request, range, extent, data: new, .. } => {
                 let at = extent.offset - u32::from(range.first()) * BLOCK_SIZE;
                 let merged = data.and_then(|read| store::patch_blocks(&read.data, at as usize, &new.data));
                 let offset = u32::from(range.first()) * BLOCK_SIZE;

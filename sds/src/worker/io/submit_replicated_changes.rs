@@ -9,12 +9,14 @@ use pflex_proto::{
 };
 
 use super::{
-    store_conversions_and_diffs::{block_run_to_store_run, to_store_client, to_store_operation, to_store_run},
+    store_conversions_and_diffs::{
+        block_run_to_store_run, to_store_client, to_store_coded, to_store_operation, to_store_run,
+    },
     trace_spans::JournalSpans,
 };
 use crate::{
     checksummed_payload::Payload,
-    replication::{self, ChunkDelta, EffectTicket, Event, Extent, LiveLayer, WriteKind},
+    replication::{self, ChunkDelta, ClientKey, EffectTicket, Event, Extent, LiveLayer, WriteKind},
     store::{self, Lane, Store},
     worker::{
         data_thread_context::Env,
@@ -59,36 +61,41 @@ impl StoreWriter<'_> {
         view: Option<Arc<View>>,
         watermark: Sequence,
     ) {
-        let Some(run) = to_store_run(write.extent, write.kind) else {
-            return self.record_outcome(pg, ticket, Err("a replicated write is not block-aligned".into()));
-        };
         let serving = self.pgs.get(&pg).is_some_and(|replica| replica.core.is_serving());
-        if !serving && write.layer != LayerId(0) && write.reservation.is_none() && run.data.is_some() {
+        // A coded write frees the slots only of the layer that it names.
+        if !serving
+            && write.layer != LayerId(0)
+            && write.reservation.is_none()
+            && !matches!(write.kind, WriteKind::Zeroes)
+        {
             self.merger.merge_before_write(self.store, self.pgs, write.chunk);
         }
-        let volatility = self.pgs.volatility(pg);
+        let (volatility, version) = (self.pgs.volatility(pg), write.version);
         let span = JournalSpans::begin(write.trace);
-        let change = store::OrderedWrite {
-            pg,
-            chunk: ChunkId { layer: write.layer, ..write.chunk },
-            version: write.version,
-            run,
-            origin: store::Origin {
-                client: to_store_client(write.client),
-                operation: write.operation,
-                low_water: write.low_water,
-            },
-            watermark,
-            volatility,
-            lane: if serving { Lane::Client } else { Lane::Replication },
+        let chunk = ChunkId { layer: write.layer, ..write.chunk };
+        let origin = store::Origin {
+            client: to_store_client(write.client),
+            operation: write.operation,
+            low_water: write.low_water,
         };
-        let is_plain = |pgs: &PgTable| !pgs.trees().contains_key(&write.chunk.vtree);
-        let may_replace = serving && self.store.is_damaged(write.chunk) && is_plain(self.pgs);
-        self.submit(pg, ticket, |store| match view {
-            None if may_replace => store.apply_or_replace(change),
-            None => store.apply(change),
-            Some(view) => store.apply_through(change, &view),
-        });
+        let lane = if serving { Lane::Client } else { Lane::Replication };
+        if let WriteKind::Coded(coded) = &write.kind {
+            let (coded, origin) = (to_store_coded(coded), (write.client != ClientKey::SEALER).then_some(origin));
+            let change = store::CodedWrite { pg, chunk, version, coded, origin, watermark, volatility, lane };
+            self.submit(pg, ticket, |store| store.apply_coded(change));
+        } else {
+            let Some(run) = to_store_run(write.extent, write.kind) else {
+                return self.record_outcome(pg, ticket, Err("a replicated write is not block-aligned".into()));
+            };
+            let change = store::OrderedWrite { pg, chunk, version, run, origin, watermark, volatility, lane };
+            let is_plain = |pgs: &PgTable| !pgs.trees().contains_key(&write.chunk.vtree);
+            let may_replace = serving && self.store.is_damaged(write.chunk) && is_plain(self.pgs);
+            self.submit(pg, ticket, |store| match view {
+                None if may_replace => store.apply_or_replace(change),
+                None => store.apply(change),
+                Some(view) => store.apply_through(change, &view),
+            });
+        }
         if let Some(replica) = self.pgs.get_mut(&pg) {
             replica.journal.push(ticket, span);
             if replica.failed {
@@ -111,7 +118,7 @@ impl StoreWriter<'_> {
         if delta.tree.is_some() {
             let fix = store::Fix { pg, chunk, version, runs: Vec::new(), operations };
             return match delta_to_changes(self.store, chunk, delta) {
-                Some(changes) => self.submit(pg, ticket, |store| store.fix_stack(fix, changes)),
+                Some((changes, coded)) => self.submit(pg, ticket, |store| store.fix_coded_stack(fix, changes, coded)),
                 None => self.record_outcome(
                     pg,
                     ticket,
@@ -149,7 +156,9 @@ impl StoreWriter<'_> {
     pub(crate) fn write_blocks(&mut self, pg: PgId, ticket: EffectTicket, chunk: ChunkId, delta: ChunkDelta<Payload>) {
         if delta.tree.is_some() {
             return match delta_to_changes(self.store, chunk, delta) {
-                Some(changes) => self.submit(pg, ticket, |store| store.write_layers(pg, chunk, changes)),
+                Some((changes, coded)) => {
+                    self.submit(pg, ticket, |store| store.write_coded_layers(pg, chunk, changes, coded))
+                }
                 None => self.record_outcome(pg, ticket, Err("resync data is not block-aligned".into())),
             };
         }

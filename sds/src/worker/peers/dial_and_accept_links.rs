@@ -440,9 +440,6 @@ impl Links {
         let decoded = (frame.header.kind == FrameKind::Replication)
             .then(|| wire::decode(&frame.body, copied_if_small(&frame.payload), &mut connection.trees));
         let mut message = match decoded {
-            Some(Ok(message)) if wire::is_coded(&message.body) => {
-                return self.drop_peer(env, connections, pgs, id, member, "erasure coding in a replicated pool");
-            }
             Some(Ok(message))
                 if message.from == member && wire::payloads(&message).into_iter().all(Payload::checksums_match) =>
             {
@@ -487,6 +484,17 @@ impl Links {
     pub(crate) fn close_target(&mut self, connections: &mut Connections, id: ConnectionId) {
         if connections.close(id).is_some() {
             self.targets.retain(|_, known| *known != id);
+        }
+    }
+
+    /// Makes the simulator's replication link to `member` come up or go down.
+    #[cfg(test)]
+    pub(crate) fn simulate_link(&mut self, pgs: &mut PgTable, member: Member, is_up: bool) {
+        if is_up {
+            self.replication.insert(member.device, (member, ConnectionId(0)));
+            pgs.broadcast(|| Event::PeerConnected(member));
+        } else if self.replication_down(member, ConnectionId(0)) {
+            pgs.broadcast(|| Event::PeerDisconnected(member));
         }
     }
 

@@ -9,17 +9,20 @@ use std::{
     time::Duration,
 };
 
-use pflex_proto::{data::Progress, frame::FrameKind};
+use pflex_proto::{data::Progress, frame::FrameKind, ids::DeviceId};
 
 use super::dial_and_accept_links::Links;
 use crate::{
     io_authorization::ConnectionId,
     replication::{LinkProgress, PeerProgress, Time, limits::TICK},
     store::{Store, Ticket},
-    worker::network::connection_table::Connections,
+    worker::{
+        erasure::space_report::{LinkReport, SpaceReport},
+        network::connection_table::Connections,
+    },
 };
 
-const REPORT_INTERVAL: Duration = Duration::from_millis(200);
+pub(crate) const REPORT_INTERVAL: Duration = Duration::from_millis(200);
 /// A link without input for this long has missed two reports. An event loop without a tick for this long was paused.
 const SILENCE: Duration = Duration::from_millis(500);
 /// A disk counts as working until it has been stuck at one change for this long. Healthy disks pause for a second or
@@ -57,7 +60,8 @@ impl ProgressReports {
     }
 
     /// Sends the reports that are due, and returns the peers' progress. `is_held` tells whether received frames of a
-    /// link wait in the event loop, and `is_inbox_blocked` whether it takes no more from any link.
+    /// link wait in the event loop, and `is_inbox_blocked` whether it takes no more from any link. The reports of
+    /// `space` are sent at once.
     pub(crate) fn tick(
         &mut self,
         now: Time,
@@ -65,11 +69,12 @@ impl ProgressReports {
         links: &Links,
         connections: &mut Connections,
         (is_held, is_inbox_blocked): (impl Fn(ConnectionId) -> bool, bool),
+        mut space: HashMap<DeviceId, SpaceReport>,
     ) -> PeerProgress {
         let was_paused = now.since(std::mem::replace(&mut self.ticked_at, now)) > SILENCE;
         let oldest = store.oldest_pending();
         let is_disk_working = self.is_disk_working(now, oldest) && store.poison().is_none();
-        let is_due = now.since(self.reported_at) >= REPORT_INTERVAL;
+        let is_due = now.since(self.reported_at) >= REPORT_INTERVAL || !space.is_empty();
         if is_due {
             self.reported_at = now;
         }
@@ -83,7 +88,11 @@ impl ProgressReports {
             link.observe(now, has_received, was_paused || tasks.is_throttled() || is_held(id) || link.is_in_inbox);
             progress.0.insert(member, link.peer);
             if is_due {
-                connections.notify(id, FrameKind::Progress, &link.report(now, oldest, is_disk_working));
+                let report = LinkReport {
+                    progress: link.report(now, oldest, is_disk_working),
+                    space: space.remove(&member.device),
+                };
+                connections.notify(id, FrameKind::Progress, &report);
             }
         }
         progress

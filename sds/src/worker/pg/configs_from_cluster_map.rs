@@ -11,9 +11,9 @@ use pflex_proto::{
 use super::table::PgTable;
 use crate::{
     replication::{self, Event},
-    store::PersistedConfig,
+    store::{PersistedCoding, PersistedConfig},
     worker::{
-        data_thread_context::Env, gc::stale_replicas::StaleReplicaGc,
+        data_thread_context::Env, erasure::config::coding_of, gc::stale_replicas::StaleReplicaGc,
         mdm_recovery_records::persist_pg_configs::PersistedConfigs, peers::dial_and_accept_links::Links,
         volume_move::VolumeMoves,
     },
@@ -59,7 +59,7 @@ impl ConfigStager<'_> {
     fn configure(&mut self, pg: PgId, config: &Arc<PgConfig>, mine: bool) {
         let outside = config.replicas.iter().filter(|device| config.member(**device).is_none());
         let joiners: Vec<Member> = outside
-            .filter(|device| self.env.map.is_device_up(**device))
+            .filter(|device| config.has_replica_on(**device) && self.env.map.is_device_up(**device))
             .filter_map(|device| self.env.member_of(*device))
             .collect();
         let new = self.persisted_part(config);
@@ -69,7 +69,8 @@ impl ConfigStager<'_> {
         let replica = self.pgs.get_or_create(self.links, pg);
         let known = replica.config.as_ref().map(|known| known.epoch);
         let min_in_sync = self.env.map.pools.get(&pg.pool).map_or(1, |pool| pool.min_in_sync);
-        let is_unchanged = replica.joiners == joiners && replica.min_in_sync == min_in_sync;
+        let coding = coding_of(self.env, config);
+        let is_unchanged = replica.joiners == joiners && replica.min_in_sync == min_in_sync && replica.coding == coding;
         // The map's epoch can be older if the MDM's reply to a proposal arrived first.
         if known > Some(config.epoch) || (known == Some(config.epoch) && is_unchanged) {
             return;
@@ -77,6 +78,7 @@ impl ConfigStager<'_> {
         replica.config = Some(Arc::clone(config));
         replica.joiners.clone_from(&joiners);
         replica.min_in_sync = min_in_sync;
+        replica.coding.clone_from(&coding);
         if config.primary != Some(self.env.own.device) {
             self.moves.on_primary_lost(pg);
         }
@@ -91,7 +93,7 @@ impl ConfigStager<'_> {
             writeback,
             forced: config.forced,
             needs_activation: config.to_activate,
-            coding: None,
+            coding,
         };
         let own = self.env.own;
         let has_other_incarnation = new.in_sync.iter().any(|member| member.device == own.device && *member != own);
@@ -111,6 +113,11 @@ impl ConfigStager<'_> {
             replicas: config.replicas.clone(),
             volatility: config.volatility,
             served: config.primary == Some(self.env.own.device),
+            coding: config.coding.as_ref().map(|coding| PersistedCoding {
+                data_shards: coding.scheme.data_shards,
+                parity_shards: coding.scheme.parity_shards,
+                leaving: coding.leaving,
+            }),
         }
     }
 }

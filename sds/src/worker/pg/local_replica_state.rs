@@ -6,7 +6,7 @@ use pflex_proto::pg_config::PgConfig;
 
 use crate::{
     checksummed_payload::Payload,
-    replication::{EffectTicket, Pg},
+    replication::{EffectTicket, Pg, erasure::Coding},
     store,
     worker::io::trace_spans::JournalSpans,
 };
@@ -20,6 +20,8 @@ pub(crate) struct LocalReplica {
     pub(crate) joiners: Vec<pflex_proto::ids::Member>,
     /// The pool's minimum of in-sync replicas that was last sent to the core.
     pub(crate) min_in_sync: u32,
+    /// The holders that were last sent to the core.
+    pub(crate) coding: Option<Arc<Coding>>,
     /// The replica's in-flight store changes, each with the store's serial number and the state machine's.
     pub(crate) tickets: VecDeque<(store::Ticket, EffectTicket)>,
     pub(crate) last_submitted: store::Ticket,
@@ -40,6 +42,7 @@ impl LocalReplica {
             config: None,
             joiners: Vec::new(),
             min_in_sync: 1,
+            coding: None,
             tickets: VecDeque::new(),
             last_submitted: store::Ticket::default(),
             durable: store::Ticket::default(),

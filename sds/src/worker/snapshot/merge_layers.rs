@@ -114,6 +114,7 @@ impl LayerMerger {
     /// Continues compacting partly used allocation units, or starts if wholly free ones are scarce.
     pub(crate) fn compact(&mut self, store: &mut Store, resync: &ResyncThrottle, split: &PgSplit) {
         store.set_spare_units(resync.device_spare_units(store));
+        store.set_pressure_units(resync.pressure_units(store));
         if split.allows_background_work(store) && store.stats().blocks_packed > 0 {
             self.compacted_to = store.compact_some(self.compacted_to, COMPACTED_PER_STEP);
         } else {
@@ -161,13 +162,19 @@ impl LayerMerger {
     }
 
     /// Reports new snapshot layer trees as applied, once earlier requests have drained (steps 1 and 2). Runs every
-    /// tick.
-    pub(crate) fn report_trees(&mut self, env: &Env, heads: &HeadLayers, requests: &mut Requests) {
+    /// tick. The oldest `seal` counts as such a request (E4).
+    pub(crate) fn report_trees(
+        &mut self,
+        env: &Env,
+        heads: &HeadLayers,
+        requests: &mut Requests,
+        seal: Option<RequestId>,
+    ) {
         if self.draining.is_none() && std::mem::take(&mut self.has_new_trees) {
             self.draining = Some((heads.map().revision, requests.next_id()));
         }
         let Some((revision, last)) = self.draining else { return };
-        if requests.pending().ids().all(|request| request > last || requests.gate().holds(request)) {
+        if requests.pending().ids().chain(seal).all(|request| request > last || requests.gate().holds(request)) {
             self.draining = None;
             env.counters.layers.send_modify(|layers| layers.trees_revision = revision.0);
         }

@@ -7,15 +7,17 @@ use pflex_proto::{ids::PgId, pg_config::PgConfig};
 
 use crate::{
     replication::ResyncStall,
-    store::Store,
+    store::{MetadataLocation, Store},
     worker::{
-        data_thread_context::Env, gc::select_deleted_volumes::DeletedVolumeGc, io::in_flight_requests::Requests,
-        pg::table::PgTable, resync_throttle::ResyncThrottle,
+        data_thread_context::Env, erasure::Erasure, gc::select_deleted_volumes::DeletedVolumeGc,
+        io::in_flight_requests::Requests, pg::table::PgTable, resync_throttle::ResyncThrottle,
     },
 };
 
 /// Maximum number of out-of-space resyncs reported per heartbeat. The rest are reported once these are resolved.
 const MAX_BLOCKED_RESYNCS: usize = 64;
+const OLD_LAYOUT: &str =
+    "refusing erasure-coded data: the device keeps its metadata in the data directory; run `pflex device convert`";
 
 pub(crate) fn publish(
     env: &Env,
@@ -24,6 +26,7 @@ pub(crate) fn publish(
     requests: &Requests,
     resync: &mut ResyncThrottle,
     deleted_volumes: &DeletedVolumeGc,
+    erasure: &Erasure,
 ) {
     use crate::replication::RoleName;
     let mut roles = [0_u32; 3];
@@ -50,7 +53,7 @@ pub(crate) fn publish(
             RoleName::Secondary { .. } | RoleName::NoPrimary => roles[1] += 1,
             // A stale replica that awaits deletion has the joiner role too, but is not being resynced.
             RoleName::Joiner => {
-                let joins = |config: &Arc<PgConfig>| config.replicas.contains(&env.own.device);
+                let joins = |config: &Arc<PgConfig>| config.has_replica_on(env.own.device);
                 roles[2] += u32::from(replica.config.as_ref().is_some_and(joins));
             }
             RoleName::Outside => {}
@@ -59,8 +62,10 @@ pub(crate) fn publish(
     if joins == 0 {
         resync.reset_estimate();
     }
-    let resync_error = first_stall
-        .map(|(pg, why)| describe_resync_error(pg, why, stalled_pgs - 1))
+    let is_unusable = erasure.policy.is_some() && store.metadata_location() != MetadataLocation::Device;
+    let resync_error = is_unusable
+        .then(|| OLD_LAYOUT.to_owned())
+        .or_else(|| first_stall.map(|(pg, why)| describe_resync_error(pg, why, stalled_pgs - 1)))
         .or_else(|| deleted_volumes.unknown_volumes_warning());
     env.counters.set_resync_error(resync_error);
     env.counters.set_blocked_resyncs(blocked_resyncs);
@@ -72,15 +77,15 @@ pub(crate) fn publish(
     counters.pgs_primary.store(roles[0], Ordering::Relaxed);
     counters.pgs_secondary.store(roles[1], Ordering::Relaxed);
     counters.pgs_joining.store(roles[2], Ordering::Relaxed);
-    counters.resync_left_bytes.store(resync.estimate(resync_chunks), Ordering::Relaxed);
+    let shards = erasure.audits.left_bytes(store, pgs, &erasure.space);
+    counters.resync_left_bytes.store(resync.estimate(resync_chunks) + shards, Ordering::Relaxed);
     counters.capacity_bytes.store(u64::from(stats.units_total) * unit, Ordering::Relaxed);
     let free = (stats.units_available + stats.units_unbacked).min(stats.units_total);
     let used = u64::from(stats.units_total - free);
     // Blocks that merging snapshot layers has freed inside shared allocation units count as free space.
     let unpacked = stats.blocks_packed * u64::from(pflex_proto::sizes_and_chunk_to_pg::BLOCK_SIZE);
     counters.used_bytes.store((used * unit).saturating_sub(unpacked), Ordering::Relaxed);
-    let spare = resync.device_spare_units(store) as u64;
-    counters.usable_bytes.store(u64::from(stats.units_total).saturating_sub(spare) * unit, Ordering::Relaxed);
+    counters.usable_bytes.store(resync.usable_bytes(store), Ordering::Relaxed);
     let free_bytes = stats.free_bytes(resync.device_spare_units(store));
     counters.free_bytes.store(free_bytes, Ordering::Relaxed);
     counters.journal_bytes.store(stats.journal_bytes, Ordering::Relaxed);

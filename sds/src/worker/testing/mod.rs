@@ -1,5 +1,6 @@
 //! A real data thread on an in-memory device, for tests of code that uses its handle.
 
+mod coded_pool;
 mod grants;
 mod large_pg;
 pub(super) mod many_chunks;
@@ -80,6 +81,7 @@ pub(super) fn config_of(
         registered: Revision(1),
         stale_replica_grace: std::time::Duration::ZERO,
         restore_grace: super::RESTORE_GRACE,
+        seal_age: super::SEAL_AGE,
         busy_poll: std::time::Duration::from_micros(BUSY_POLL_US),
         tls: TlsContext::plaintext(),
         reports,

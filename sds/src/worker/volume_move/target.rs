@@ -100,7 +100,10 @@ pub(in crate::worker) fn on_copy(
         fua: true,
         trace: None,
     };
-    requests.submit_write(cx, copy.pg, write);
+    if requests.submit_write(cx, copy.pg, write).is_some() {
+        // The source repeats it.
+        requests.reject(cx, request, RefusalCode::Busy, "the target pool is sealing data to free space".into());
+    }
 }
 
 impl VolumeMoves {

@@ -16,7 +16,7 @@ use super::{Decoder, Encoder};
 use crate::{
     checksummed_payload::Payload,
     replication::{
-        Body, Extent, RunContent, Sums, VerifiedChunk, WriteKind,
+        Body, Extent, Sums, VerifiedChunk,
         erasure::{CodedBlocks, ListedStack, ShardError, ShardMessage, ShardPage, ShardReply, ShardRequest, StripeKey},
         limits::{AUDIT_PAGE_SHARDS, AUDIT_PAGE_STACKS, DELETION_BATCH},
     },
@@ -35,18 +35,6 @@ const ERRORS: [ShardError; 6] = [
     ShardError::NoSpace,
     ShardError::TreeDeleted,
 ];
-
-/// Returns whether only a coded pool has such a message.
-pub(in crate::worker) fn is_coded(body: &Body<Payload>) -> bool {
-    match body {
-        Body::Shard(_) => true,
-        Body::Write { write, .. } => matches!(write.kind, WriteKind::Coded(_)),
-        Body::Fix { delta, .. } | Body::SyncChunk { delta, .. } => {
-            delta.runs.iter().any(|run| matches!(run.content, RunContent::Coded(_)))
-        }
-        _ => lists_stripes(body),
-    }
-}
 
 pub(super) fn lists_stripes(body: &Body<Payload>) -> bool {
     let (Body::Sums { sums, .. } | Body::Verified { verified: VerifiedChunk { sums, .. }, .. }) = body else {

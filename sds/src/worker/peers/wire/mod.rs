@@ -19,7 +19,6 @@ use pflex_proto::{
 };
 
 pub(in crate::worker) use self::{
-    coded_fields::is_coded,
     peek_chunk::peek_chunk,
     snapshot_layer_fields::{LAYERS_SINCE, LastTrees, is_layered},
 };

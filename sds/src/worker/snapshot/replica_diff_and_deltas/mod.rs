@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use pflex_erasure::{BlockBitmap, StripeId};
 use pflex_proto::{
     data::BLOCK_WORDS,
     ids::{ChunkId, LayerId, PgId, Version, VolumeId},
@@ -17,11 +18,14 @@ use crate::{
     checksummed_payload::Payload,
     replication::{
         BlockRun, ChunkDelta, Event, Extent, LayerBlock, LayerSums, LiveLayer, Round, RunContent, Sums, Trees,
-        VerifiedChunk,
+        VerifiedChunk, erasure::CodedBlocks,
     },
-    store::{BlockRange, LayerRun, Read, RowError, Run, Store},
+    store::{BlockRange, CodedRun, LayerRun, Read, RowError, Run, Store},
     worker::{
-        io::store_reads::{DiskReader, ReadCompletion},
+        io::{
+            store_conversions_and_diffs::to_store_coded,
+            store_reads::{DiskReader, ReadCompletion},
+        },
         snapshot::write_layer_and_barrier_gate::HeadLayers,
     },
 };
@@ -42,6 +46,8 @@ enum BlockContent {
     Data,
     Zeros,
     Absent,
+    /// Replicas with the same bytes in different places differ (E5).
+    Coded(StripeId),
 }
 
 /// A search for unreadable blocks. It reads one layer at a time, because a whole chunk stack may hold 127 MiB.
@@ -84,6 +90,8 @@ impl DiskReader<'_> {
         let Some(version) = self.source_version(pg, round, chunk) else { return };
         let Ok(own) = layer_sums(self.store, chunk, &tree) else { return self.fail_difference(pg, round, chunk) };
         let (differs, more) = truncate_runs(compare(&own, theirs), MAX_DELTA_BLOCKS);
+        let Ok(coded) = stripes_in_use(self.store, chunk, &tree) else { return self.fail_difference(pg, round, chunk) };
+        let coded: Vec<_> = coded.iter().filter_map(|run| differing_part(run, &differs)).collect();
         let mut read = |part: &DifferingRun| {
             (part.content == BlockContent::Data)
                 .then(|| self.store.read_through(&tree.layer_view(part.layer), chunk, part.blocks))
@@ -91,7 +99,11 @@ impl DiskReader<'_> {
         let parts: Vec<(DifferingRun, Option<Read>)> = differs.into_iter().map(|part| (part, read(&part))).collect();
         let fetched = self.completions.clone();
         tokio::task::spawn_local(async move {
-            let runs = read_runs(parts).await;
+            let runs = read_runs(parts).await.map(|mut runs| {
+                runs.extend(coded);
+                runs.sort_by_key(|run| (run.layer, run.first_block));
+                runs
+            });
             let delta = runs.map(|runs| ChunkDelta { version, tree: Some(tree), runs, more });
             let found = Event::DeltaRead { round, chunk, delta };
             // Sending the disk read's result fails only if the device's event loop has ended.
@@ -146,8 +158,9 @@ impl DiskReader<'_> {
         let (view, range) = (search.tree.layer_view(layer), search.range);
         let one = |block| BlockRange::new(block, 1);
         let parts = if search.by_block { range.blocks().filter_map(one).collect() } else { vec![range] };
-        let reads: Vec<_> =
-            parts.into_iter().map(|part| (part, self.store.read_through(&view, search.chunk, part))).collect();
+        // The audit verifies coded blocks.
+        let mut read_local = |part| self.store.read_located(Some(&view), search.chunk, part).into_parts().0;
+        let reads: Vec<_> = parts.into_iter().map(|part| (part, read_local(part))).collect();
         let fetched = self.completions.clone();
         tokio::task::spawn_local(async move {
             let mut failed = Vec::new();
@@ -196,6 +209,13 @@ pub(crate) fn read_layer(store: &mut Store, live_layer: &LiveLayer, chunk: Chunk
 /// another layer.
 pub(crate) fn can_supply(store: &Store, trees: &Trees, live_layer: &LiveLayer, stack: ChunkId, extent: Extent) -> bool {
     let Some(tree) = &live_layer.tree else { return true };
+    let has_block =
+        |run: &CodedRun| u8::try_from(extent.offset / BLOCK_SIZE).is_ok_and(|block| run.coded.blocks.contains(block));
+    if stripes_in_use(store, stack, tree)
+        .is_ok_and(|runs| runs.iter().any(|run| run.layer == live_layer.layer && has_block(run)))
+    {
+        return false;
+    }
     let reads_zeros =
         |block| store.source_layer(&tree.view(live_layer.layer), stack, block).is_ok_and(|it| it.is_none());
     find_stored_block(store, live_layer, stack, extent).is_some()
@@ -223,19 +243,45 @@ pub(crate) fn find_stored_block(
 }
 
 fn layer_sums(store: &Store, stack: ChunkId, tree: &Tree) -> Result<Vec<LayerSums>, RowError> {
+    let coded = stripes_in_use(store, stack, tree)?;
     let convert_sums = |sums: crate::store::LayerSums| {
         let crate::store::LayerSums { layer, written, zeroed, sums } = sums;
-        LayerSums { layer, written, zeroed, sums, stripes: Vec::new() }
+        let of_layer = coded.iter().filter(|run| run.layer == layer);
+        let mut stripes: Vec<_> = of_layer.map(|run| (run.coded.header.id(), run.coded.blocks)).collect();
+        stripes.sort_unstable_by_key(|(id, _)| *id);
+        LayerSums { layer, written, zeroed, sums, stripes }
     };
     Ok(store.sums(stack, tree)?.into_iter().map(convert_sums).collect())
 }
 
+/// Needs the row only if the chunk has stripes.
+fn stripes_in_use(store: &Store, stack: ChunkId, tree: &Tree) -> Result<Vec<CodedRun>, RowError> {
+    let has_stripes = store.summary(stack).is_some_and(|summary| summary.stripe_count() > 0);
+    if has_stripes { store.stripes_in_use(stack, tree) } else { Ok(Vec::new()) }
+}
+
+/// Returns those blocks of a layer's stripe in which another replica differs, if there are any.
+fn differing_part(run: &CodedRun, differs: &[DifferingRun]) -> Option<BlockRun<Payload>> {
+    let content = BlockContent::Coded(run.coded.header.id());
+    let parts = differs.iter().filter(|part| (part.layer, part.content) == (run.layer, content));
+    let blocks: BlockBitmap = parts.flat_map(|part| part.blocks.blocks()).map(|block| block as u8).collect();
+    let checksums = run.coded.iter().filter(|(block, _)| blocks.contains(*block)).map(|(_, checksum)| checksum);
+    let coded = CodedBlocks::new(Arc::clone(&run.coded.header), blocks, checksums.collect())?;
+    let Extent { offset, length } = coded.span();
+    let (first_block, blocks) = ((offset / BLOCK_SIZE) as u16, (length / BLOCK_SIZE) as u16);
+    Some(BlockRun { layer: run.layer, first_block, blocks, content: RunContent::Coded(Arc::new(coded)) })
+}
+
 /// Converts a delta into store changes, using the tree that the delta was made with (layer rule L11): a block marked
 /// `Absent` is removed from every layer that counted as the named layer in that tree, whatever was merged since.
-/// Returns `None` for an invalid block range, for coded blocks, or if the store has failed.
-pub(crate) fn delta_to_changes(store: &Store, stack: ChunkId, delta: ChunkDelta<Payload>) -> Option<Vec<LayerRun>> {
+/// Returns `None` for an invalid block range, or if the store has failed.
+pub(crate) fn delta_to_changes(
+    store: &Store,
+    stack: ChunkId,
+    delta: ChunkDelta<Payload>,
+) -> Option<(Vec<LayerRun>, Vec<CodedRun>)> {
     let present = store.layers_of(stack).ok()?;
-    let mut changes = Vec::with_capacity(delta.runs.len());
+    let (mut changes, mut coded) = (Vec::with_capacity(delta.runs.len()), Vec::new());
     for BlockRun { layer, first_block, blocks, content } in delta.runs {
         let blocks = BlockRange::new(first_block, blocks)?;
         match content {
@@ -244,7 +290,7 @@ pub(crate) fn delta_to_changes(store: &Store, stack: ChunkId, delta: ChunkDelta<
                 changes.push(LayerRun { layer, run, is_zero_marker: true });
             }
             RunContent::Zeros => changes.push(LayerRun { layer, run: Run::zeros(blocks), is_zero_marker: true }),
-            RunContent::Coded(_) => return None,
+            RunContent::Coded(blocks) => coded.push(CodedRun { layer, coded: to_store_coded(&blocks) }),
             RunContent::Absent => {
                 let counts = |known: &LayerId| delta.tree.as_ref().map(|tree| tree.resolve(*known));
                 let same = |known: &&LayerId| **known == layer || counts(known) == Some(LayerResolution::Live(layer));
@@ -257,7 +303,7 @@ pub(crate) fn delta_to_changes(store: &Store, stack: ChunkId, delta: ChunkDelta<
             }
         }
     }
-    Some(changes)
+    Some((changes, coded))
 }
 
 /// Awaits the reads of the blocks in which another replica differs. Returns `None` if any read fails.
@@ -270,6 +316,7 @@ async fn read_runs(parts: Vec<(DifferingRun, Option<Read>)>) -> Option<Vec<Block
                 RunContent::Data(Payload::verified(read.data, read.checksums))
             }
             (BlockContent::Absent, None) => RunContent::Absent,
+            (BlockContent::Coded(_), None) => continue,
             (BlockContent::Data | BlockContent::Zeros, None) => RunContent::Zeros,
         };
         runs.push(BlockRun { layer, first_block: blocks.first(), blocks: blocks.count(), content });
@@ -277,10 +324,10 @@ async fn read_runs(parts: Vec<(DifferingRun, Option<Read>)>) -> Option<Vec<Block
     Some(runs)
 }
 
-/// Returns whether each block of a snapshot layer is data, zeros or absent, with the checksum for data.
+/// Returns whether each block of a snapshot layer is data, coded, zeros or absent, with the checksum for data.
 fn block_contents(sums: Option<&LayerSums>) -> Vec<(BlockContent, u32)> {
     let has = |words: &[u64], block: usize| words[block / 64] >> (block % 64) & 1 == 1;
-    let Some(LayerSums { written, zeroed, sums, .. }) = sums else {
+    let Some(LayerSums { written, zeroed, sums, stripes, .. }) = sums else {
         return vec![(BlockContent::Absent, 0); usize::from(BlockRange::WHOLE.count())];
     };
     let mut sums = sums.iter().copied();
@@ -289,7 +336,11 @@ fn block_contents(sums: Option<&LayerSums>) -> Vec<(BlockContent, u32)> {
         (false, true) => (BlockContent::Zeros, 0),
         (false, false) => (BlockContent::Absent, 0),
     };
-    (0..usize::from(BlockRange::WHOLE.count())).map(block_state).collect()
+    let mut contents: Vec<_> = (0..usize::from(BlockRange::WHOLE.count())).map(block_state).collect();
+    for (id, blocks) in stripes {
+        blocks.iter().for_each(|block| contents[usize::from(block)].0 = BlockContent::Coded(*id));
+    }
+    contents
 }
 
 /// Returns the runs in which two replicas differ, lowest layer first, each with its state in `own`.

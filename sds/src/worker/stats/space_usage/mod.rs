@@ -20,7 +20,7 @@ use std::{
 
 use pflex_common::map::ClusterMap;
 use pflex_proto::{
-    ids::{DeviceId, VtreeId},
+    ids::{DeviceId, PgId, VtreeId},
     pb::DeviceCensus,
 };
 
@@ -57,6 +57,8 @@ pub(crate) struct UsageAccounting {
     /// The trees with segments to count. The first one has the turn.
     turns: VecDeque<VtreeId>,
     rows: RowQueue,
+    /// The blocks of the shards of each PG, when the current round began.
+    shards: Vec<(PgId, u64)>,
     budget: Budget,
     /// Whether the scan can continue without waiting for a row or a tick.
     has_work: bool,
@@ -84,7 +86,10 @@ impl UsageAccounting {
         self.note_changes(store);
         self.pause_ticks = self.pause_ticks.saturating_sub(1);
         let is_new_map = self.map.as_ref().is_none_or(|known| !Arc::ptr_eq(known, map));
-        if self.pause_ticks == 0 && (self.needs_round || is_new_map) {
+        if self.pause_ticks == 0
+            && (self.needs_round || is_new_map || store.shard_blocks().ne(self.shards.iter().copied()))
+        {
+            self.shards = store.shard_blocks().collect();
             if self.is_report_due {
                 self.report(env, merger);
             }
@@ -187,13 +192,25 @@ impl UsageAccounting {
     /// the MDM plans rebuilds by the sizes of the replicas.
     fn census(&mut self, device: DeviceId) -> Option<DeviceCensus> {
         let map = self.map.as_ref()?;
-        let in_sync = map.pgs.values().filter(|config| config.member(device).is_some());
+        // In a coded pool a complete holder counts too, with its shards.
+        let in_sync = map.pgs.values().filter(|config| {
+            config.member(device).is_some() || config.coding.as_ref().is_some_and(|it| it.complete.contains(&device))
+        });
         let mut census = DeviceCensus {
             revision: map.revision.0,
             pool_pg_count: self.placement.pg_count,
             replica_blocks: in_sync.map(|config| (config.pg.index.0, 0)).collect(),
             ..DeviceCensus::default()
         };
+        for (pg, blocks) in &self.shards {
+            let holds = map
+                .pgs
+                .get(pg)
+                .and_then(|config| config.coding.as_ref())
+                .is_some_and(|it| it.complete.contains(&device));
+            let counted = census.replica_blocks.get_mut(&pg.index.0).filter(|_| holds);
+            *counted.unwrap_or(&mut census.other_blocks) += blocks;
+        }
         let mut has_same_primaries = true;
         for (id, tree) in &self.trees {
             let count = tree.published().filter(|count| count.basis.placement.has_pgs_of(&self.placement))?;

@@ -193,7 +193,7 @@ impl SegmentCount {
         let (ChunkId { vtree, index, .. }, placement) = (summary.id, &basis.placement);
         let is_own = Some(summary.pg.pool) == placement.pool;
         let pg = if is_own { pg_of(vtree, index, placement.pg_count).0 } else { OTHER_POOL };
-        *self.counts.replica(pg) += summary.allocated_blocks();
+        *self.counts.replica(pg) += u64::from(summary.usage().allocated_blocks);
         if is_unmerged {
             self.counts.tree.unmerged_chunks += 1;
             let (first, last) = self.unmerged.take().map_or((index, index), RangeInclusive::into_inner);

@@ -94,12 +94,6 @@ pub(super) fn bodies() -> Vec<Body<Payload>> {
 }
 
 #[test]
-fn exactly_the_messages_of_coded_pools_count_as_coded() {
-    assert!(bodies().iter().all(is_coded));
-    assert!(![super::bodies(), layered_bodies(), paging_bodies(), grant_bodies()].iter().flatten().any(is_coded));
-}
-
-#[test]
 fn the_data_of_shards_is_checked_like_any_other() {
     let with_data = bodies().into_iter().map(message).filter(|message| !payloads(message).is_empty());
     assert_eq!(with_data.count(), 2, "a stored shard and a fetched one");

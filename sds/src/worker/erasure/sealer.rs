@@ -1,0 +1,274 @@
+//! Starts the seals of a device's primaries: of the stacks that the walk picks, and of stripes that need a repair.
+
+use std::{
+    collections::{BTreeMap, HashMap, VecDeque},
+    sync::atomic::Ordering::Relaxed,
+    time::Duration,
+};
+
+use pflex_erasure::{BlockBitmap, LayerUsage, Pace, SealPolicy, StripeId};
+use pflex_proto::{
+    ids::{ChunkId, Epoch, LayerId, PgId},
+    sizes_and_chunk_to_pg::BLOCKS_PER_CHUNK,
+};
+
+use super::{
+    coded_event,
+    lost_stripes::LostStripes,
+    seal_walk::SealWalk,
+    space::{Outlook, PoolSpace},
+};
+use crate::{
+    checksummed_payload::Payload,
+    replication::{
+        Outcome, PgRejection, RequestId, Time,
+        erasure::{CodedEvent, Salvage, SealReason, StripeKey},
+        limits::MAX_SEALS,
+    },
+    store::{CodedRun, LayerSums, Store},
+    worker::{data_thread_context::Env, io::in_flight_requests::Requests, pg::table::PgTable},
+};
+
+/// How long a PG starts no seal after one has failed, because the next would fail too.
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+/// Rows in a tick that turn out to have no layer worth sealing.
+const FUTILE_ROWS_PER_TICK: u32 = 64;
+/// Maximum repairs that wait. Later audits and scrubs find the others again.
+const MAX_REPAIRS: usize = 1024;
+const REPAIR_ATTEMPTS: u32 = 20;
+
+/// The components that starting a seal needs.
+pub(crate) struct SealContext<'a> {
+    pub(crate) env: &'a Env,
+    pub(crate) store: &'a mut Store,
+    pub(crate) pgs: &'a mut PgTable,
+    pub(crate) requests: &'a mut Requests,
+    pub(crate) space: &'a PoolSpace,
+    pub(crate) lost: &'a LostStripes,
+    pub(crate) policy: SealPolicy,
+}
+
+/// A reason to seal the layers that have certain stripes, whatever that gains.
+#[derive(Clone, Debug)]
+pub(crate) enum Repair {
+    Reseal(StripeKey),
+    Salvage(Salvage),
+}
+
+/// The seals of one device.
+#[derive(Debug, Default)]
+pub(crate) struct Sealer {
+    walk: SealWalk,
+    stacks: VecDeque<ChunkId>,
+    /// Each with the attempts that are left.
+    repairs: VecDeque<(Repair, u32)>,
+    /// The due layers of the last stack.
+    ready: VecDeque<Seal>,
+    running: BTreeMap<RequestId, Seal>,
+    /// The seals that may still commit in their epoch (E4).
+    abandoned: Vec<(RequestId, PgId, Epoch)>,
+    failed_at: HashMap<PgId, Time>,
+    futile_rows: u32,
+    has_work: bool,
+}
+
+#[derive(Debug)]
+struct Seal {
+    pg: PgId,
+    epoch: Epoch,
+    chunk: ChunkId,
+    layer: LayerId,
+    reason: SealReason,
+    local_blocks: u32,
+    repair: Option<(Repair, u32)>,
+}
+
+impl Repair {
+    const fn chunk(&self) -> ChunkId {
+        match self {
+            Self::Reseal(StripeKey { chunk, .. }) | Self::Salvage(Salvage { chunk, .. }) => *chunk,
+        }
+    }
+
+    fn concerns(&self, id: StripeId) -> bool {
+        match self {
+            Self::Reseal(stripe) => stripe.id == id,
+            Self::Salvage(salvage) => salvage.lost.contains(&id),
+        }
+    }
+}
+
+impl Sealer {
+    pub(crate) fn new(seal_age: Duration) -> Self {
+        Self { walk: SealWalk::new(seal_age), ..Self::default() }
+    }
+
+    pub(crate) fn tick(&mut self, env: &Env, pgs: &PgTable, space: &PoolSpace) {
+        let now = env.time();
+        self.walk.tick(now, pgs, space);
+        self.futile_rows = 0;
+        self.failed_at.retain(|_, at| now.since(*at) < RETRY_DELAY);
+    }
+
+    pub(crate) const fn outlook(&self) -> Outlook {
+        self.walk.outlook()
+    }
+
+    /// Returns whether the walk can continue, so that the event loop should not sleep.
+    pub(crate) const fn has_work(&self) -> bool {
+        self.has_work
+    }
+
+    /// Returns the oldest seal that counts as an unanswered request (L11, E4).
+    pub(crate) fn oldest_request(&mut self, env: &Env) -> Option<RequestId> {
+        self.abandoned.retain(|(_, pg, epoch)| env.map.pgs.get(pg).is_some_and(|config| config.epoch <= *epoch));
+        self.abandoned.iter().map(|(request, ..)| *request).chain(self.running.keys().next().copied()).min()
+    }
+
+    pub(crate) fn repair(&mut self, repair: Repair) {
+        if self.repairs.len() < MAX_REPAIRS {
+            self.repairs.push_back((repair, REPAIR_ATTEMPTS));
+        }
+    }
+
+    /// Forgets the seals that have not started, because their chunks may be in other PGs now.
+    pub(crate) fn on_pg_split(&mut self) {
+        self.ready.clear();
+    }
+
+    /// Starts seals as far as the limits allow, with at most one step of the walk. Runs in every loop iteration.
+    pub(crate) fn advance(&mut self, cx: &mut SealContext<'_>) {
+        self.has_work = false;
+        if cx.env.pacer.is_paused() && !cx.space.is_short() {
+            return;
+        }
+        let mut may_step = self.walk.has_steps();
+        while self.running.len() < MAX_SEALS && self.futile_rows < FUTILE_ROWS_PER_TICK {
+            if let Some(seal) = self.ready.pop_front() {
+                self.start(cx, seal);
+            } else if let Some(repair) = self.next_repair(cx.store) {
+                self.plan(cx, repair.0.chunk(), Some(repair));
+            } else if let Some(chunk) = self.stacks.pop_front_if(|chunk| cx.store.read_ahead(*chunk)) {
+                self.plan(cx, chunk, None);
+            } else if self.stacks.is_empty() && std::mem::take(&mut may_step) {
+                self.stacks = self.walk.step(cx.env.time(), cx.store, (cx.policy, cx.space), !self.running.is_empty());
+            } else {
+                self.stacks.iter().take(MAX_SEALS).for_each(|chunk| _ = cx.store.read_ahead(*chunk));
+                self.has_work = self.stacks.is_empty() && self.walk.has_steps();
+                return;
+            }
+        }
+    }
+
+    /// Handles a core's reply. Returns `false` if the request is no seal.
+    pub(crate) fn on_reply(
+        &mut self,
+        env: &Env,
+        space: &mut PoolSpace,
+        request: RequestId,
+        outcome: &Outcome<Payload>,
+    ) -> bool {
+        let Some(seal) = self.running.remove(&request) else { return false };
+        self.walk.repeat();
+        let Outcome::Refused(refusal) = outcome else {
+            env.counters.erasure.seals.fetch_add(1, Relaxed);
+            space.on_sealed(env.time(), seal.local_blocks);
+            if seal.reason == SealReason::Space {
+                self.walk.on_freed();
+            }
+            return true;
+        };
+        tracing::debug!(pg = %seal.pg, chunk = %seal.chunk, layer = %seal.layer, %refusal, "a seal has failed");
+        env.counters.erasure.abandoned_seals.fetch_add(1, Relaxed);
+        if let PgRejection::OutcomeUnknown { epoch } = refusal {
+            self.abandoned.push((request, seal.pg, *epoch));
+        }
+        // These concern only the one layer.
+        if !matches!(refusal, PgRejection::Cancelled | PgRejection::Unreadable) {
+            self.failed_at.insert(seal.pg, env.time());
+            let retry = seal.repair.filter(|(_, attempts)| *attempts > 1 && self.repairs.len() < MAX_REPAIRS);
+            self.repairs.extend(retry.map(|(repair, attempts)| (repair, attempts - 1)));
+        }
+        true
+    }
+
+    fn next_repair(&mut self, store: &mut Store) -> Option<(Repair, u32)> {
+        self.repairs.pop_front_if(|(repair, _)| {
+            let is_delayed = store.summary(repair.chunk()).is_some_and(|stack| self.failed_at.contains_key(&stack.pg));
+            !is_delayed && store.read_ahead(repair.chunk())
+        })
+    }
+
+    /// Queues those layers of a stack that the policy or the repair picks.
+    fn plan(&mut self, cx: &SealContext<'_>, chunk: ChunkId, repair: Option<(Repair, u32)>) {
+        let Some((stack, tree)) = cx.store.summary(chunk).zip(cx.pgs.trees().get(&chunk.vtree)) else { return };
+        let epoch = cx.pgs.get(&stack.pg).and_then(|replica| replica.core.epoch());
+        let Some((epoch, space)) = epoch.zip(cx.space.of_pg(stack.pg)) else { return };
+        let (Ok(Some(row)), Ok(layers), Ok(runs)) =
+            (cx.store.stack(chunk), cx.store.sums(chunk, tree), cx.store.stripes_in_use(chunk, tree))
+        else {
+            return;
+        };
+        let is_busy = self.failed_at.contains_key(&stack.pg) || self.running.values().any(|seal| seal.chunk == chunk);
+        // Merging comes first, and may free as much.
+        if repair.is_none() && (is_busy || row.is_unmerged(tree)) {
+            if space.holders.is_short {
+                self.walk.on_tried();
+            }
+            self.futile_rows += 1;
+            return self.walk.repeat();
+        }
+        let age = self.walk.age(cx.env.time(), &stack);
+        for sums in layers {
+            let runs: Vec<&CodedRun> = runs.iter().filter(|run| run.layer == sums.layer).collect();
+            let mut stripes = runs.iter().map(|run| run.coded.header.id());
+            let usage = usage_of(&sums, &runs);
+            let pace = match &repair {
+                Some((repair, _)) => stripes.any(|id| repair.concerns(id)).then_some(Pace::Paced),
+                None if stripes.any(|id| cx.lost.contains(StripeKey { chunk, id })) => None,
+                None => self.walk.decide(cx.policy, usage, age, space.holders),
+            };
+            self.ready.extend(pace.map(|pace| Seal {
+                pg: stack.pg,
+                epoch,
+                chunk,
+                layer: sums.layer,
+                reason: if pace == Pace::Urgent { SealReason::Space } else { SealReason::Age },
+                local_blocks: usage.local_blocks,
+                repair: repair.clone(),
+            }));
+        }
+        self.futile_rows += u32::from(self.ready.is_empty());
+    }
+
+    fn start(&mut self, cx: &mut SealContext<'_>, seal: Seal) {
+        self.walk.repeat();
+        if cx.pgs.get(&seal.pg).and_then(|replica| replica.core.epoch()) != Some(seal.epoch) {
+            return;
+        }
+        if seal.reason == SealReason::Space {
+            self.walk.on_tried();
+        }
+        let (request, Seal { chunk, layer, reason, .. }) = (cx.requests.next_id(), &seal);
+        let event = match &seal.repair {
+            Some((Repair::Salvage(salvage), _)) => CodedEvent::Salvage(request, *layer, salvage.clone()),
+            Some((Repair::Reseal(_), _)) | None => {
+                CodedEvent::Seal { request, chunk: *chunk, layer: *layer, reason: *reason }
+            }
+        };
+        cx.pgs.push(seal.pg, coded_event(event));
+        self.running.insert(request, seal);
+    }
+}
+
+fn usage_of(sums: &LayerSums, runs: &[&CodedRun]) -> LayerUsage {
+    let coded_blocks: u32 = runs.iter().map(|run| run.coded.blocks.len() as u32).sum();
+    let local_blocks = (BlockBitmap::from_words(sums.written).len() as u32).saturating_sub(coded_blocks);
+    LayerUsage {
+        local_blocks,
+        allocated_blocks: if sums.layer == LayerId(0) && local_blocks > 0 { BLOCKS_PER_CHUNK } else { local_blocks },
+        coded_blocks,
+        stripe_blocks: runs.iter().map(|run| run.coded.header.blocks().len() as u32).sum(),
+        stripe_widths: runs.iter().map(|run| u32::from(run.coded.header.width())).sum(),
+    }
+}
