@@ -80,8 +80,9 @@ pub(super) fn create(spec: &DeviceSpec, link: &Arc<Link>, sockets: Vec<UnixStrea
     let index = reply.u32(ATTR_INDEX).ok_or_else(|| io::Error::other("the kernel named no device"))?;
     let device = Device { driver: Driver::Nbd, index, id: spec.id };
     spawn_server(link, move |link| supervise(&device, link, sockets))?;
-    // The default is 128 KiB. This size still fits the memory that the SDC reserves for each connection.
-    device_node::set_attribute(&device.disk(), "queue/max_sectors_kb", "512");
+    // The default is 128 KiB. A whole chunk, which a coded pool codes at once, still fits the memory that the SDC
+    // reserves for each connection.
+    device_node::set_attribute(&device.disk(), "queue/max_sectors_kb", "1024");
     // While IO is slow, the data of every request in flight is sent again each second. The default is 128 per queue.
     device_node::set_attribute(&device.disk(), "queue/nr_requests", "32");
     Ok(index)
