@@ -13,6 +13,7 @@ use super::header::{StripeHeader, width_of};
 use super::id::StripeId;
 use super::shard::{Shard, shard_digest};
 use super::stream::Stream;
+use crate::field::multiply;
 use crate::scheme::Scheme;
 
 /// How a pool makes its stripes.
@@ -35,7 +36,7 @@ pub struct Stripe {
     pub shards: Vec<Shard>,
 }
 
-/// Why a stripe was not built. The last three are damage in memory, or to the blocks before the call (E16).
+/// Why a stripe was not built. The last four are damage in memory, or to the blocks before the call (E16).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs, reason = "the messages explain the variants and their fields")]
 pub enum BuildError {
@@ -49,6 +50,8 @@ pub enum BuildError {
     PaddingMismatch,
     #[error("the parity of the new stripe does not match its data at offset {offset}")]
     ParityMismatch { offset: usize },
+    #[error("the second parity shard of the new stripe does not match its data")]
+    SecondParityMismatch,
 }
 
 impl Stripe {
@@ -112,6 +115,7 @@ impl Unchecked {
             Compression::Lz4 | Compression::Zstd => check_frames(data, &header, checksums)?,
         }
         check_p(data, &parity[0], zero_checksum)?;
+        parity.get(1).map_or(Ok(()), |q| check_q(data, q))?;
         Ok(Stripe { header, shards })
     }
 }
@@ -148,6 +152,21 @@ fn check_p(data: &[Shard], p: &Shard, zero_checksum: u32) -> Result<(), BuildErr
     wrong.map_or(Ok(()), |offset| Err(BuildError::ParityMismatch { offset }))
 }
 
+/// Checksums do not commute with multiplication, but XOR does: the fold of Q is the Q of the data's folds. That is
+/// computed without the vector kernel. It misses only errors that cancel out, at distances of a multiple of 16 bytes.
+fn check_q(data: &[Shard], q: &Shard) -> Result<(), BuildError> {
+    let double = |sum: u128| u128::from_ne_bytes(sum.to_ne_bytes().map(|byte| multiply(2, byte)));
+    let expected = data.iter().rev().fold(0, |sum, shard| double(sum) ^ fold(&shard.data));
+    if fold(&q.data) == expected { Ok(()) } else { Err(BuildError::SecondParityMismatch) }
+}
+
+/// Returns the XOR of all pieces of 16 bytes, the last one padded with zeros.
+fn fold(bytes: &[u8]) -> u128 {
+    let ((pieces, rest), mut last) = (bytes.as_chunks::<16>(), [0; 16]);
+    last[..rest.len()].copy_from_slice(rest);
+    pieces.iter().fold(u128::from_ne_bytes(last), |sum, piece| sum ^ u128::from_ne_bytes(*piece))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -178,6 +197,9 @@ mod tests {
                 assert_eq!(build_damaged(format, 0, 1, before_parity), BuildError::BlockMismatch { block: 0 });
             }
             assert_eq!(build_damaged(format, k, 9, false), BuildError::ParityMismatch { offset: 0 });
+            for byte in [0, 77, usize::MAX].into_iter().filter(|_| scheme.parity_shards() == 2) {
+                assert_eq!(build_damaged(format, k + 1, byte, false), BuildError::SecondParityMismatch);
+            }
             if compression == Compression::None {
                 assert_eq!(build_damaged(format, k - 1, usize::MAX, true), BuildError::PaddingMismatch);
             }
