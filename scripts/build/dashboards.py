@@ -221,6 +221,13 @@ ERASURE = [
     graph("Left to seal", "bytes", "Data that is still replicated, and overwritten data that is still in stripes.",
           ("max by (pflex_pool_name) (pflex_pool_unsealed_bytes)", "{{pflex_pool_name}} unsealed"),
           ("max by (pflex_pool_name) (pflex_pool_dead_bytes)", "{{pflex_pool_name}} dead")),
+    graph("Seals", "ops", "Stripes sealed or abandoned, and writes that waited for sealing to free space.",
+          (per_second("pflex_sds_seal_completed_total", "pflex_result"), "{{pflex_result}}"),
+          ("sum(rate(pflex_sds_seal_write_waits_total[$__rate_interval]))", "writes that waited")),
+    graph("Shards", "ops", "Degraded reads decode around a holder that is down, slow or incomplete.",
+          ("sum(rate(pflex_sds_shard_reads_total[$__rate_interval]))", "reads"),
+          ("sum(rate(pflex_sds_shard_degraded_reads_total[$__rate_interval]))", "degraded reads"),
+          ("sum(rate(pflex_sds_shard_rebuilt_total[$__rate_interval]))", "rebuilt")),
     graph("Pools with findings", "short", "`pflex status` names the pools, and the remedies.",
           ("max by (pflex_finding_code) (pflex_cluster_finding_count"
            '{pflex_finding_code=~"shards-unavailable|cannot-heal|writers-slowed|sealing-blocked"})',

@@ -3,12 +3,9 @@
 use std::collections::BTreeMap;
 
 use super::{Code, Finding, Observations, remote_host};
-use crate::{
-    placement,
-    state::{
-        PgState, State, describe_survival, listed,
-        model::{Pg, Pool, Volume},
-    },
+use crate::state::{
+    PgState, State, describe_survival, listed,
+    model::{Pg, Pool, Volume},
 };
 
 pub(super) fn findings(seen: &Observations<'_>, pool: &Pool, object: &str) -> Vec<Finding> {
@@ -46,8 +43,8 @@ fn unavailable_shards(state: &State, pool: &Pool, object: &str) -> Option<Findin
         pool.pg_count,
         pool.data_shards()
     );
-    let remedy = "bring back the servers or devices that are down; if they are gone for good, `pflex device discard` \
-                  gives up their data";
+    let remedy = "bring back the servers or devices that are down; if they are gone for good, add others, and \
+                  give up their data with `pflex device discard`";
     Some(Finding::critical(Code::ShardsUnavailable, object, cause).with_remedy(remedy))
 }
 
@@ -61,10 +58,10 @@ fn degraded_pgs(state: &State, pool: &Pool, object: &str) -> Option<Finding> {
 
 /// A warning only when something is lost that cannot be rebuilt. A server in maintenance is expected back.
 fn cannot_heal(state: &State, pool: &Pool, object: &str) -> Option<Finding> {
-    let (domains, width) = (placement::fault_domains(&state.candidates_after_maintenance(pool.id)), pool.width());
-    if domains > width || state.pgs_of(pool.id).next().is_none() {
+    if state.can_heal(pool) || state.pgs_of(pool.id).next().is_none() {
         return None;
     }
+    let (domains, width) = (state.fault_domains_for_rebuilds(pool), pool.width());
     let cause = format!("its {} have devices on {domains} servers or fault sets", pool.describe_redundancy());
     Some(if domains == width {
         Finding::notice(Code::CannotHeal, object, format!("{cause}, so those of a lost one could not be rebuilt"))

@@ -291,8 +291,7 @@ impl State {
     /// Returns the health of a PG.
     pub fn pg_state(&self, pg: &Pg) -> PgState {
         let alive = pg.config.in_sync.iter().filter(|member| self.is_alive(member)).count();
-        let lacks_holders = pg.scheme().is_some_and(|it| self.positions_in_service(pg, |_| true) < it.data_shards());
-        if pg.config.primary.is_none() || alive == 0 || lacks_holders {
+        if pg.config.primary.is_none() || alive == 0 || self.lacks_shards(pg) {
             PgState::Unavailable
         } else if alive < pg.replica_count() || (pg.coding.is_some() && self.is_degraded(pg)) {
             PgState::Degraded

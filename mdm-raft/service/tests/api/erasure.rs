@@ -11,9 +11,9 @@ use pflex_proto::{
     grpc_error_status::Reason,
     id_in_place_of_name::by_id,
     pb::{
-        AssignDeviceRequest, CodedPgReport, Compression, CreatePoolRequest, DeleteRequest, ErasureScheme, ListRequest,
-        MetadataLocation, PlanRebalanceRequest, PoolRow, RemoveDeviceRequest, SdsRow, SetCompressionRequest,
-        admin_client::AdminClient, topology_client::TopologyClient,
+        AssignDeviceRequest, CodedPgReport, Compression, CreatePoolRequest, DeleteRequest, DeviceMetadata,
+        ErasureScheme, ListRequest, MetadataLocation, PlanRebalanceRequest, PoolRow, RemoveDeviceRequest, SdsRow,
+        SetCompressionRequest, admin_client::AdminClient, topology_client::TopologyClient,
     },
 };
 use tonic::transport::Uri;
@@ -89,12 +89,11 @@ async fn a_coded_pool_is_created_or_refused_with_the_remedy() {
     assert_refused(create(CreatePoolRequest { copies: 3, ..good.clone() }).await, Reason::Invalid, "omit the copies");
     assert_refused(create(CreatePoolRequest { erasure: None, ..good.clone() }).await, Reason::Invalid, "compressed");
 
-    let set_layout = async |location| {
+    let set_layout = async |location: MetadataLocation| {
         servers[0].behavior.send_modify(|behavior| behavior.metadata = Some(location));
-        let is_known = async || {
-            let rows = sds_rows(&cluster).await;
-            rows.iter().any(|row| row.devices[0].metadata_location() == Some(location))
-        };
+        // A server that names no layout has an obstacle.
+        let reported = Some(DeviceMetadata { location: location.into(), ..Default::default() });
+        let is_known = async || sds_rows(&cluster).await.iter().any(|row| row.devices[0].metadata == reported);
         until("the layout is reported", is_known).await;
     };
     set_layout(MetadataLocation::DataDir).await;
@@ -114,9 +113,9 @@ async fn a_coded_pool_is_created_or_refused_with_the_remedy() {
     for row in sds_rows(&cluster).await {
         let assign = AssignDeviceRequest { device_id: row.devices[0].id, pool: "q".into(), ..Default::default() };
         let outcome = change!(cluster, TopologyClient.assign_device(assign));
-        match row.devices[0].metadata_location() {
-            Some(MetadataLocation::DataDir) => assert_refused(outcome, Reason::Precondition, "pflex device convert"),
-            _ => drop(outcome.unwrap()),
+        match row.sds.unwrap().id == servers[0].id {
+            true => assert_refused(outcome, Reason::Precondition, "pflex device convert"),
+            false => drop(outcome.unwrap()),
         }
     }
     cluster.stop().await;

@@ -43,12 +43,11 @@ impl State {
     /// Returns the redundancy and the stored bytes of a coded pool; `None` for a replicated one.
     pub fn coding_status(&self, pool: &Pool, reports: &DeviceReports) -> Option<CodingStatus> {
         pool.erasure?;
-        let fault_domains = self.fault_domains_in_service(pool);
         let census = self.census(pool, reports).filter(|census| census.is_measured);
         Some(CodingStatus {
             failures_survived: self.failures_survived_by_pool(pool).map(|failures| failures as u32),
-            fault_domains: fault_domains as u32,
-            can_heal: fault_domains > pool.width(),
+            fault_domains: self.fault_domains_in_service(pool) as u32,
+            can_heal: self.can_heal(pool),
             space: census.map(|census| self.coded_space(pool, &census, reports)),
             pgs_slowed: self.count_coded_pgs(pool, reports, |report| report.writers_slowed),
         })

@@ -4,13 +4,15 @@
 pub(super) mod bugs;
 mod holders;
 
+use std::collections::BTreeSet;
+
 use pflex_erasure::{Scheme, UnknownScheme};
 use pflex_proto::pb;
 
 use super::{
     State,
     limits::{MAX_PGS_PER_CODED_POOL, MAX_PGS_PER_POOL},
-    model::Pool,
+    model::{Pg, Pool},
 };
 use crate::placement;
 
@@ -99,6 +101,22 @@ impl State {
     /// not known to be readable.
     pub(crate) fn failures_survived_by_pool(&self, pool: &Pool) -> Option<usize> {
         self.pgs_of(pool.id).map(|pg| self.failures_survived(pg)).min().flatten()
+    }
+
+    /// Returns the number of fault domains that have a device for the pool's shards now, or after a maintenance.
+    pub(crate) fn fault_domains_for_rebuilds(&self, pool: &Pool) -> usize {
+        placement::fault_domains(&self.candidates_after_maintenance(pool.id))
+    }
+
+    /// Returns whether the shards of a lost fault domain can be rebuilt in another. One that is down counts until its
+    /// shards are assigned elsewhere, because it is the one being healed.
+    pub(crate) fn can_heal(&self, pool: &Pool) -> bool {
+        let domains = self.fault_domains_for_rebuilds(pool);
+        let devices = self.pgs_of(pool.id).flat_map(Pg::final_replicas).filter_map(|id| self.devices.get(id));
+        let staying = devices.filter(|device| device.draining.is_none()).map(|device| self.fault_domain_of(device));
+        let candidates = || self.candidates_after_maintenance(pool.id).into_iter().map(|candidate| candidate.domain);
+        domains > pool.width()
+            || (domains == pool.width() && staying.chain(candidates()).collect::<BTreeSet<_>>().len() > domains)
     }
 
     pub(in crate::state) fn fault_domains_in_service(&self, pool: &Pool) -> usize {

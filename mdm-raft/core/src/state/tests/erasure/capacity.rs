@@ -150,7 +150,7 @@ fn a_pool_shows_how_its_data_is_stored_also_while_a_holder_is_down() {
     let holder = world.pg(0).replicas[5];
     stop(&mut world, &[holder.get() as u8]);
     reports.spaces.remove(&holder);
-    let degraded = CodingStatus { failures_survived: Some(1), fault_domains: 6, can_heal: false, ..healthy };
+    let degraded = CodingStatus { failures_survived: Some(1), fault_domains: 6, ..healthy };
     assert_eq!(status(&world, &reports), degraded);
 }
 

@@ -1,6 +1,10 @@
 //! Tests of the findings about coded pools, and of `pflex why`.
 
-use super::{assert_found, coded, codes, one_pg, resume, seal_without, stop};
+use super::{
+    assert_found, coded, codes, fill_all,
+    moves::{HOUR_MS, replace_lost},
+    one_pg, resume, seal_without, stop,
+};
 use crate::{
     command::Body,
     health::{self, Code, Severity},
@@ -46,7 +50,9 @@ fn too_few_shards_are_critical_and_name_the_volumes() {
     let (mut world, devices) = one_pg((4, 2), 9);
     seal_without(&mut world, devices[3]);
     stop(&mut world, &devices[4..6]);
-    assert_eq!(found(&world)[0], (Code::ShardsUnavailable, Severity::Critical), "the fourth holder is incomplete");
+    let critical = [Code::PgsUnavailable, Code::ShardsUnavailable].map(|code| (code, Severity::Critical));
+    assert_eq!(found(&world), critical, "the fourth holder is incomplete");
+    assert_eq!(world.state.why("volume v")[0].state, "unavailable");
     assert_found(
         &world,
         "fewer than 4 complete holders of shards in service, so reads of sealed data wait, in volumes v",
@@ -71,6 +77,17 @@ fn a_pool_that_cannot_heal_is_a_notice_until_something_is_lost() {
     world.ok(enter(&format!("s{}", devices[5])));
     stop(&mut world, &devices[5..]);
     assert!(found(&world).contains(&(Code::CannotHeal, Severity::Info)), "a server in maintenance returns");
+}
+
+#[test]
+fn a_pool_can_heal_until_its_spare_server_has_taken_over() {
+    let (mut world, devices) = one_pg((4, 2), 7);
+    stop(&mut world, &devices[5..6]);
+    assert_eq!(found(&world), [(Code::PgsDegraded, Severity::Warning)]);
+    world.now += HOUR_MS;
+    assert_eq!(replace_lost(&mut world), 1);
+    fill_all(&mut world);
+    assert_eq!(found(&world), [(Code::CannotHeal, Severity::Info)]);
 }
 
 #[test]

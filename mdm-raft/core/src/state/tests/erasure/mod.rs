@@ -142,9 +142,14 @@ fn fill_all(world: &mut World) {
     }
 }
 
-/// Returns the findings about the pool, the most severe first.
+/// Returns the findings about the pool, the most severe first. Most fixtures have too few PGs on purpose.
 fn codes(world: &World, reports: &DeviceReports) -> Vec<(Code, Severity)> {
-    world.assess(reports).iter().filter(|it| it.object == "pool p").map(|it| (it.code, it.severity)).collect()
+    world
+        .assess(reports)
+        .iter()
+        .filter(|it| it.object == "pool p" && it.code != Code::TooFewPgs)
+        .map(|it| (it.code, it.severity))
+        .collect()
 }
 
 #[track_caller]

@@ -22,7 +22,7 @@ use crate::{
     },
 };
 
-const HOUR_MS: u64 = 3_600_000;
+pub(super) const HOUR_MS: u64 = 3_600_000;
 
 fn move_of(world: &World, kind: proto::MoveKind, from: u8, to: u8) -> Body {
     move_live(kind, vec![step(world.pg(0), from.into(), to.into())])
@@ -34,7 +34,7 @@ pub(super) fn start_move(world: &mut World, from: u8, to: u8) {
 }
 
 /// Applies the replacements that the leader plans now, and returns their number.
-fn replace_lost(world: &mut World) -> usize {
+pub(super) fn replace_lost(world: &mut World) -> usize {
     let planned = RebuildInputs::all(&world.state, LogTime(world.now));
     all_accepted(world, planned.iter().filter_map(RebuildInputs::command).collect())
 }
@@ -96,7 +96,7 @@ fn no_holder_is_replaced_while_fewer_than_k_complete_ones_are_in_service() {
     assert_eq!(replace_lost(&mut world), 0);
     let targets = world.state.replica_targets(POOL, LogTime(world.now));
     assert_eq!(world.state.rebuild_outlook(world.pg(0), id(devices[5]), &targets), Some(RebuildOutlook::ShardsNeeded));
-    assert_found(&world, "too few complete holders");
+    assert_found(&world, "fewer than 4 complete holders of shards in service");
     for (kind, from) in [(proto::MoveKind::Lost, devices[5]), (proto::MoveKind::NoRoom, devices[3])] {
         let body = move_of(&world, kind, from, devices[6]);
         leader_actions::refused(&mut world, body, "(E12)");
