@@ -34,7 +34,7 @@ use clap_complete::CompleteEnv;
 use pflex_common::net::TlsContext;
 use uuid::Uuid;
 
-pub(crate) use self::topology::drain;
+pub(crate) use self::{pool::create::report_protection, topology::drain};
 use crate::{
     daemon,
     error::{Exit, Failure},

@@ -26,8 +26,8 @@ pub(crate) const EXIT_WAIT: Duration = Duration::from_millis(150);
 const LOG_TAIL_BYTES: u64 = 16 << 10;
 /// The `PFLEX_*` variables that daemons inherit. All others are removed, so that they cannot override the configuration
 /// files.
-const INHERITED_VARIABLES: [&str; 4] =
-    ["PFLEX_LOG", "PFLEX_LOG_FORMAT", "PFLEX_METRICS_EVERY_VOLUME", "PFLEX_TRACE_SLOW_MS"];
+const INHERITED_VARIABLES: [&str; 5] =
+    ["PFLEX_LOG", "PFLEX_LOG_FORMAT", "PFLEX_METRICS_EVERY_VOLUME", "PFLEX_SEAL_AGE_MS", "PFLEX_TRACE_SLOW_MS"];
 
 /// A daemon that this run of `pflex up` started.
 struct ChildProcess {

@@ -13,9 +13,9 @@
 //! stores = ["91d2...", ...]
 //! made = ["mdm1", "mdm2", ...]
 //! ```
-//! Optional keys are `otlp`, the collector's endpoint; `no_mgmt`; `old_layout`; the table `grafana`, with its `engine`
-//! and `port`; `added_mdms`, the number of MDMs that joined the initial ones; and `removed`, the directories of
-//! processes that were removed from the cluster.
+//! Optional keys are `otlp`, the collector's endpoint; `no_mgmt`; `old_layout`; `erasure`, the scheme of the first
+//! pool; the table `grafana`, with its `engine` and `port`; `added_mdms`, the number of MDMs that joined the initial
+//! ones; and `removed`, the directories of processes that were removed from the cluster.
 //!
 //! `made` lists the directories of the processes whose store was created. It never shrinks: a listed store that is
 //! missing was lost, and a lost MDM store is never recreated (safety rule S18).
@@ -30,6 +30,7 @@ use std::{
 };
 
 use pflex_common::{durable_file, net::Endpoint};
+use pflex_erasure::Scheme;
 use pflex_proto::ids::{ClusterId, StoreUuid};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -82,6 +83,9 @@ pub(super) struct ClusterFile {
     /// `pflex up --old-layout` was given.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) old_layout: bool,
+    /// The `--erasure` of the first `pflex up`, which a later one needs if that was interrupted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    erasure: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) grafana: Option<Grafana>,
 }
@@ -100,7 +104,7 @@ struct FormatOnly {
 impl ClusterFile {
     /// Builds the `cluster.toml` of a new local cluster; `new_uuid` generates its cluster and store ids.
     pub(super) fn new(plan: &Plan, new_uuid: impl Fn() -> Uuid) -> Self {
-        let Plan { counts: Counts { mdm, sds, sdc }, port_offset, device_size_bytes, devices } = *plan;
+        let Plan { counts: Counts { mdm, sds, sdc }, port_offset, device_size_bytes, devices, erasure } = *plan;
         Self {
             format: FORMAT,
             cluster_id: ClusterId(new_uuid()),
@@ -118,12 +122,17 @@ impl ClusterFile {
             otlp: None,
             no_mgmt: false,
             old_layout: false,
+            erasure: erasure.map(|scheme| scheme.to_string()),
             grafana: None,
         }
     }
 
     pub(super) fn counts(&self) -> Counts {
         Counts { mdm: self.mdm.saturating_add(self.added_mdms.unwrap_or(0)), sds: self.sds, sdc: self.sdc }
+    }
+
+    pub(super) fn erasure(&self) -> Option<Scheme> {
+        self.erasure.as_ref()?.parse().ok()
     }
 
     pub(super) fn set_counts(&mut self, counts: Counts) {
@@ -194,6 +203,9 @@ impl ClusterFile {
         if cluster_file.stores.len() != cluster_file.mdm as usize {
             return Err(damaged(serde::de::Error::custom("`stores` does not name one store for each MDM")));
         }
+        if let Some(Err(unknown)) = cluster_file.erasure.as_deref().map(str::parse::<Scheme>) {
+            return Err(damaged(serde::de::Error::custom(unknown)));
+        }
         Ok(cluster_file)
     }
 
@@ -211,7 +223,7 @@ mod tests {
 
     fn sample_file() -> ClusterFile {
         let counts = Counts { mdm: 3, sds: 2, sdc: 1 };
-        let plan = Plan { counts, port_offset: 5, device_size_bytes: 1 << 30, devices: 2 };
+        let plan = Plan { counts, port_offset: 5, device_size_bytes: 1 << 30, devices: 2, erasure: "2+1".parse().ok() };
         ClusterFile::new(&plan, Uuid::new_v4)
     }
 

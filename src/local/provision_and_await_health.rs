@@ -9,6 +9,7 @@ use std::{
 
 use pflex_admin::{
     mdm_read, mdm_write,
+    pool::{scheme_message, width},
     probe::{self, ProbeResult},
 };
 use pflex_common::{display::state_phrase, net::TlsContext};
@@ -25,9 +26,10 @@ use pflex_proto::{
 use super::{
     child_processes::Children,
     names_dirs_ports::{Kind, Layout, Process},
+    startup_plan::Plan,
 };
 use crate::{
-    cli::transfer::nbd_client,
+    cli::{report_protection, transfer::nbd_client},
     error::{Exit, Failure, one_line},
     mdm_client::{Freshness, Session},
     units::format_duration,
@@ -74,19 +76,23 @@ pub(super) async fn create_sdc(session: &Session, name: String) -> Result<(), Fa
 
 /// Creates the pool. Its servers already exist, so its placement groups are assigned at once. Automatic splits
 /// would close the way back that `old_layout` keeps open, so then the count is fixed.
-pub(super) async fn create_pool(session: &Session, servers: u32, old_layout: bool) -> Result<(), Failure> {
+pub(super) async fn create_pool(session: &Session, plan: &Plan, old_layout: bool) -> Result<(), Failure> {
+    // A coded pool's scheme decides both.
+    let (copies, min_in_sync) = if plan.erasure.is_some() { (0, 0) } else { (COPIES.min(plan.counts.sds), 1) };
     let request = CreatePoolRequest {
         request: None,
         name: POOL.to_owned(),
         domain: DOMAIN.to_owned(),
-        copies: COPIES.min(servers),
-        min_in_sync: 1,
+        copies,
+        min_in_sync,
+        erasure: plan.erasure.map(scheme_message),
         pg_count: if old_layout { FIRST_PG_COUNT } else { 0 },
         write_policy: WritePolicy::Sync.into(),
         if_not_exists: true,
         ..CreatePoolRequest::default()
     };
-    mdm_write!(session, "create pool default", Admin.create_pool(request)).map(drop)
+    session.leader().await?.create_pool(request).await.map_err(session.unchanged("create pool default"))?;
+    if plan.erasure.is_some() { report_protection(session, POOL).await } else { Ok(()) }
 }
 
 /// Creates the demo volume of `pflex up` and maps it to `client`, if given.
@@ -335,8 +341,8 @@ pub(super) async fn existing_components(session: &Session) -> Result<BTreeSet<St
     Ok(servers.chain(clients.into_iter().filter_map(|row| Some(row.sdc?.name))).collect())
 }
 
-/// Returns the pools that waiting cannot make healthy: they have fewer servers than copies, or unassigned placement
-/// groups.
+/// Returns the pools that waiting cannot make healthy: they have fewer servers than copies or shards, or unassigned
+/// placement groups.
 pub(super) async fn unrecoverable_pools(session: &Session) -> Result<BTreeSet<String>, Failure> {
     let request = ListRequest { stale: false, name: String::new() };
     let servers = mdm_read!(session, "list servers", Freshness::Linearizable, Admin.list_sds(request.clone()))?.sds;
@@ -347,7 +353,7 @@ pub(super) async fn unrecoverable_pools(session: &Session) -> Result<BTreeSet<St
     };
     let pools = mdm_read!(session, "list pools", Freshness::Linearizable, Admin.list_pools(request))?.pools;
     let is_short = |row: &PoolRow| {
-        row.pgs_unassigned > 0 || row.pool.as_ref().is_some_and(|pool| serving(pool.domain_id) < pool.copies as usize)
+        row.pgs_unassigned > 0 || row.pool.as_ref().is_some_and(|pool| serving(pool.domain_id) < width(pool) as usize)
     };
     Ok(pools.iter().filter(|row| is_short(row)).filter_map(|row| Some(row.pool.as_ref()?.name.clone())).collect())
 }

@@ -1,5 +1,7 @@
 //! Computes what `pflex up` starts, from its flags and the directory's existing cluster. Does no IO.
 
+use pflex_erasure::Scheme;
+
 use super::{
     cluster_file::ClusterFile,
     names_dirs_ports::{self, Counts, MAX_OFFSET},
@@ -33,6 +35,8 @@ pub(super) struct UpFlags {
     pub(super) port_offset: Option<u16>,
     pub(super) device_size_bytes: Option<u64>,
     pub(super) devices: Option<u32>,
+    pub(super) erasure: Option<Scheme>,
+    pub(super) old_layout: bool,
 }
 
 /// The daemon counts, devices and ports that the local cluster has after this `pflex up`.
@@ -43,6 +47,8 @@ pub(super) struct Plan {
     pub(super) device_size_bytes: u64,
     /// The number of devices that each storage server has after this `pflex up`.
     pub(super) devices: u32,
+    /// The scheme of the first pool, if that is coded.
+    pub(super) erasure: Option<Scheme>,
 }
 
 /// Computes and validates what `pflex up` starts. An existing cluster may gain servers and clients here, and MDMs
@@ -73,21 +79,43 @@ pub(super) fn plan(existing: Option<&ClusterFile>, flags: UpFlags) -> Result<Pla
         )
         .remedy("give another number"));
     }
+    if let Some(scheme) = plan.erasure {
+        check_erasure(scheme, plan.counts.sds, flags.old_layout)?;
+    }
     // The count of an existing cluster includes its spares and its former MDMs.
     names_dirs_ports::check_counts(Counts { mdm: flags.mdm.unwrap_or(DEFAULT_COUNTS.mdm), ..plan.counts })?;
     Ok(plan)
 }
 
+fn check_erasure(scheme: Scheme, servers: u32, old_layout: bool) -> Result<(), Failure> {
+    let needed = scheme.total_shards() as u32;
+    if servers < needed {
+        return Err(Failure::new(
+            Exit::Usage,
+            format!("--sds {servers}: erasure coding {scheme} needs {needed} servers"),
+        )
+        .remedy(format!("give at least {needed}, or {} so that the pool can heal", needed + 1)));
+    }
+    if old_layout {
+        return Err(Failure::new(Exit::Usage, "--old-layout: an erasure-coded pool needs self-contained devices")
+            .remedy("leave out --old-layout"));
+    }
+    Ok(())
+}
+
 fn plan_new(flags: UpFlags) -> Plan {
+    // One server more than the shards lets a coded pool heal.
+    let servers = flags.erasure.map_or(DEFAULT_COUNTS.sds, |scheme| scheme.total_shards() as u32 + 1);
     Plan {
         counts: Counts {
             mdm: flags.mdm.unwrap_or(DEFAULT_COUNTS.mdm),
-            sds: flags.sds.unwrap_or(DEFAULT_COUNTS.sds),
+            sds: flags.sds.unwrap_or(servers),
             sdc: flags.sdc.unwrap_or(DEFAULT_COUNTS.sdc),
         },
         port_offset: flags.port_offset.unwrap_or(0),
         device_size_bytes: flags.device_size_bytes.unwrap_or(DEFAULT_DEVICE_SIZE_BYTES),
         devices: flags.devices.unwrap_or(1),
+        erasure: flags.erasure,
     }
 }
 
@@ -113,6 +141,14 @@ fn plan_existing(cluster_file: &ClusterFile, flags: UpFlags) -> Result<Plan, Fai
             "leave out --devices, or add a [[device]] to a server's configuration and restart it",
         ));
     }
+    let erasure = cluster_file.erasure();
+    if let Some(scheme) = flags.erasure.filter(|scheme| Some(*scheme) != erasure) {
+        let first = erasure.map_or_else(|| "a replicated pool".to_owned(), |first| format!("--erasure {first}"));
+        return Err(settled(
+            format!("--erasure {scheme}: this cluster was created with {first}"),
+            "leave out --erasure, or give another --dir; `pflex pool create --erasure` adds a pool to this cluster",
+        ));
+    }
     let grown = |flag: &str, requested: Option<u32>, has: u32| match requested {
         Some(requested) if requested < has => Err(settled(
             format!("--{flag} {requested}: this cluster has {has}, and `up` never removes servers or clients"),
@@ -127,6 +163,7 @@ fn plan_existing(cluster_file: &ClusterFile, flags: UpFlags) -> Result<Plan, Fai
         port_offset: cluster_file.port_offset,
         device_size_bytes: cluster_file.device_size_bytes,
         devices: cluster_file.devices,
+        erasure,
     })
 }
 
@@ -138,7 +175,7 @@ mod tests {
 
     fn sample_file() -> ClusterFile {
         let counts = Counts { mdm: 1, sds: 2, sdc: 1 };
-        let plan = Plan { counts, port_offset: 100, device_size_bytes: 2 << 30, devices: 1 };
+        let plan = Plan { counts, port_offset: 100, device_size_bytes: 2 << 30, devices: 1, erasure: None };
         ClusterFile::new(&plan, Uuid::new_v4)
     }
 
@@ -159,10 +196,26 @@ mod tests {
         let same = plan(Some(&sample_file()), UpFlags::default()).unwrap();
         assert_eq!(
             same,
-            Plan { counts: sample_file().counts(), port_offset: 100, device_size_bytes: 2 << 30, devices: 1 }
+            Plan {
+                counts: sample_file().counts(),
+                port_offset: 100,
+                device_size_bytes: 2 << 30,
+                devices: 1,
+                erasure: None
+            }
         );
         let more = plan(Some(&sample_file()), UpFlags { sds: Some(4), ..UpFlags::default() }).unwrap();
         assert_eq!(more.counts.sds, 4);
+    }
+
+    #[test]
+    fn a_coded_cluster_can_heal_by_default_and_keeps_its_scheme() {
+        let coded = |scheme: &str| UpFlags { erasure: scheme.parse().ok(), ..UpFlags::default() };
+        let first = plan(None, coded("4+2")).unwrap();
+        assert_eq!(first.counts.sds, 7);
+        let file = ClusterFile::new(&first, Uuid::new_v4);
+        assert_eq!([UpFlags::default(), coded("4+2")].map(|flags| plan(Some(&file), flags).unwrap()), [first; 2]);
+        assert_eq!(plan(Some(&file), coded("2+1")).unwrap_err().exit(), Exit::Conflict);
     }
 
     #[test]
@@ -173,6 +226,7 @@ mod tests {
             UpFlags { port_offset: Some(0), ..UpFlags::default() },
             UpFlags { device_size_bytes: Some(1 << 30), ..UpFlags::default() },
             UpFlags { devices: Some(2), ..UpFlags::default() },
+            UpFlags { erasure: "2+1".parse().ok(), ..UpFlags::default() },
         ] {
             assert_eq!(plan(Some(&sample_file()), flags).unwrap_err().exit(), Exit::Conflict, "{flags:?}");
         }
@@ -182,6 +236,8 @@ mod tests {
     fn impossible_values_are_usage_errors() {
         for flags in [
             UpFlags { mdm: Some(4), ..UpFlags::default() },
+            UpFlags { erasure: "4+2".parse().ok(), sds: Some(5), ..UpFlags::default() },
+            UpFlags { erasure: "4+2".parse().ok(), old_layout: true, ..UpFlags::default() },
             UpFlags { port_offset: Some(60_000), ..UpFlags::default() },
             UpFlags { device_size_bytes: Some(1), ..UpFlags::default() },
         ] {

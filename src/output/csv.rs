@@ -18,6 +18,7 @@ fn raw(value: &Value) -> String {
         Value::Bool(value) => value.to_string(),
         Value::Text(text) | Value::State { value: text, .. } => text.clone(),
         Value::Count(number) | Value::Bytes(number) => number.to_string(),
+        Value::Thousandths(count) => (*count as f64 / 1e3).to_string(),
         Value::Time(ms) => format_time(*ms),
         Value::List(values) => values.iter().map(raw).collect::<Vec<_>>().join(" "),
         Value::Object(fields) => fields.iter().map(|(_, value)| raw(value)).collect::<Vec<_>>().join(":"),

@@ -20,6 +20,8 @@ pub(crate) enum Value {
         label: String,
     },
     Count(u64),
+    /// A ratio in thousandths, which tables round to two decimals.
+    Thousandths(u64),
     /// A number of bytes: a bare number in JSON, YAML and CSV, with a unit in a table.
     Bytes(u64),
     /// A time in milliseconds since 1970, printed as RFC 3339 in every format.
@@ -39,6 +41,10 @@ impl Value {
     /// A state that is `value` in JSON, YAML and CSV, and `label` in tables for people.
     pub(crate) fn labelled_state(value: &str, label: &str) -> Self {
         Self::State { value: value.to_owned(), label: label.to_owned() }
+    }
+
+    pub(crate) fn ratio(ratio: f64) -> Self {
+        Self::Thousandths((ratio * 1e3).round() as u64)
     }
 
     /// A set of names, which tables print in natural order.
@@ -67,6 +73,7 @@ impl Value {
             | Self::Text(_)
             | Self::State { .. }
             | Self::Count(_)
+            | Self::Thousandths(_)
             | Self::Bytes(_)
             | Self::Time(_) => self.clone(),
         }
@@ -83,6 +90,7 @@ impl Value {
             }
             Self::Text(text) | Self::State { label: text, .. } | Self::Labelled(_, text) => text.clone(),
             Self::Count(count) => count.to_string(),
+            Self::Thousandths(count) => format!("{:.2}", *count as f64 / 1e3),
             Self::Bytes(bytes) => format_size(*bytes),
             Self::Time(ms) => format_time(*ms),
             Self::List(values) if values.is_empty() => "-".to_owned(),
@@ -101,6 +109,7 @@ impl Serialize for Value {
             Self::Bool(value) => serializer.serialize_bool(*value),
             Self::Text(text) | Self::State { value: text, .. } => serializer.serialize_str(text),
             Self::Count(number) | Self::Bytes(number) => serializer.serialize_u64(*number),
+            Self::Thousandths(count) => serializer.serialize_f64(*count as f64 / 1e3),
             Self::Time(ms) => serializer.serialize_str(&format_time(*ms)),
             Self::List(values) => {
                 let mut sequence = serializer.serialize_seq(Some(values.len()))?;
@@ -209,6 +218,16 @@ impl Record {
     #[must_use]
     pub(crate) fn hidden(self, key: &'static str, value: impl Into<Value>) -> Self {
         self.field(key, "", value.into(), Visibility::Never)
+    }
+
+    /// Adds the fields of `add`, but hides them from tables unless `is_shown`. All rows of a list must agree on that.
+    #[must_use]
+    pub(crate) fn shown_if(self, is_shown: bool, add: impl FnOnce(Self) -> Self) -> Self {
+        let (first, mut record) = (self.fields.len(), add(self));
+        if !is_shown {
+            record.fields[first..].iter_mut().for_each(|field| field.show = Visibility::Never);
+        }
+        record
     }
 
     fn field(mut self, key: &'static str, title: &'static str, value: Value, show: Visibility) -> Self {

@@ -47,6 +47,7 @@ fn block(value: &Value, depth: usize, text: &mut String) {
         | Value::State { .. }
         | Value::Labelled(..)
         | Value::Count(_)
+        | Value::Thousandths(_)
         | Value::Bytes(_)
         | Value::Time(_) => {}
     }
@@ -65,6 +66,7 @@ fn scalar(value: &Value) -> Option<String> {
         | Value::Text(_)
         | Value::State { .. }
         | Value::Count(_)
+        | Value::Thousandths(_)
         | Value::Bytes(_)
         | Value::Time(_) => Some(serde_json::to_string(value).expect("scalars are JSON")),
     }

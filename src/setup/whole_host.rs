@@ -440,6 +440,10 @@ async fn create_pool(session: &Session) -> Result<(), Failure> {
     };
     mdm_write!(session, "create pool default", Admin.create_pool(request))?;
     eprintln!("created the pool {DEFAULT}, which keeps two copies and so needs a second host");
+    eprintln!(
+        "for erasure coding, replace it once the hosts have joined: `pflex pool delete {DEFAULT}`, then `pflex pool \
+         create {DEFAULT} --erasure K+M`"
+    );
     Ok(())
 }
 

@@ -18,9 +18,8 @@ pub enum PgState {
 
 /// Returns the PG's state. It needs `is_in_service` for devices, because a holder stays complete while it is down.
 pub fn state(pg: &Pg, is_in_service: impl Fn(u32) -> bool) -> PgState {
-    let lacks_holders = pg.erasure.is_some_and(|it| count_positions(pg, &is_in_service) < it.data_shards as usize);
     let lacks_shards = pg.erasure.is_some() && complete_positions(pg, &is_in_service) < width(pg);
-    if pg.primary_device_id == 0 || lacks_holders {
+    if pg.primary_device_id == 0 || reads_wait(pg, &is_in_service) {
         PgState::Unavailable
     } else if pg.in_sync.len() < replica_count(pg) || lacks_shards {
         PgState::Degraded
@@ -55,6 +54,14 @@ pub fn complete_holders(pg: &Pg) -> impl Iterator<Item = u32> {
 pub fn needs_holder(pg: &Pg, device: u32, is_in_service: impl Fn(u32) -> bool) -> bool {
     let others = complete_positions(pg, |other| other != device && is_in_service(other));
     pg.replica_device_ids.contains(&device) && pg.erasure.is_some_and(|scheme| others < scheme.data_shards as usize)
+}
+
+/// Returns whether reads of stripes wait for holders that are down. Incomplete holders alone are no evidence of that:
+/// after a restore all are, and have their shards.
+fn reads_wait(pg: &Pg, is_in_service: impl Fn(u32) -> bool) -> bool {
+    let Some(needed) = pg.erasure.map(|scheme| scheme.data_shards as usize) else { return false };
+    complete_positions(pg, &is_in_service) < needed
+        && (count_positions(pg, &is_in_service) < needed || !complete_holders(pg).all(&is_in_service))
 }
 
 fn width(pg: &Pg) -> usize {
@@ -113,6 +120,8 @@ mod tests {
         assert_eq!(state_of(coded(&[1, 2, 3], &all[..5], 0), &[]), PgState::Degraded);
         assert_eq!(state_of(coded(&[1, 2, 3], &all, 0), &[5, 6]), PgState::Degraded);
         assert_eq!(state_of(coded(&[1, 2, 3], &all, 0), &[4, 5, 6]), PgState::Unavailable);
+        assert_eq!(state_of(coded(&[1, 2, 3], &all[..4], 0), &[4]), PgState::Unavailable);
+        assert_eq!(state_of(coded(&[1, 2, 3], &[], 0), &[]), PgState::Degraded, "after a restore");
         assert_eq!(state_of(coded(&[1, 2, 3], &all, 5), &[]), PgState::Active, "the target is still being filled");
         assert_eq!(state_of(coded(&[1, 2, 3], &[1, 2, 3, 4, 5, 7], 5), &[]), PgState::Degraded, "5 and 7 count once");
     }

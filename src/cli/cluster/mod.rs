@@ -185,7 +185,8 @@ pub(super) enum Verb {
                       serve the data that is available.\n\n\
                       Examples:\n  pflex cluster end-recovery\n  pflex cluster end-recovery --without sds3 --yes")]
     EndRecovery {
-        /// A permanently lost server; metadata and data that only it holds are abandoned. Repeatable.
+        /// A permanently lost server; metadata and data that only it holds are abandoned. Or device:ID, for a
+        /// lost device of an erasure-coded pool that the restored cluster does not know. Repeatable.
         #[arg(long, value_name = "SDS", add = NameKind::Servers.candidates())]
         without: Vec<String>,
         #[command(flatten)]

@@ -9,7 +9,9 @@ use std::{
 
 use pflex_admin::{mdm_read, probe};
 use pflex_mdm_core::command::releases::{LAST_UNRECORDED_VERSION, command_version_of};
-use pflex_proto::pb::{ClusterStatus, ComponentKind, Device, MetadataLocation, NvmeGateway, NvmeHost, Pool, SdsRow};
+use pflex_proto::pb::{
+    ClusterStatus, ComponentKind, Device, MetadataLocation, NvmeGateway, NvmeHost, Pool, PoolRow, SdsRow,
+};
 
 use super::{CommandEnv, LONG_TIMEOUT, fetch_status};
 use crate::{
@@ -70,7 +72,6 @@ pub(super) async fn run(args: Args, env: &CommandEnv) -> Result<(), Failure> {
     loop {
         let status = fetch_status(&session, fresh).await?;
         let pools = mdm_read!(session, "list pools", fresh, Admin.list_pools(list_all(fresh)))?.pools;
-        let pools: Vec<_> = pools.into_iter().filter_map(|row| row.pool).collect();
         let mut findings = run_checks(&status, &pools, &to);
         if to.command_version < SELF_CONTAINED_VERSION {
             let servers = mdm_read!(session, "list devices", fresh, Admin.list_sds(list_all(fresh)))?.sds;
@@ -114,7 +115,7 @@ fn parse_release(name: &str) -> Result<Release, String> {
     }
 }
 
-fn run_checks(status: &ClusterStatus, pools: &[Pool], to: &Release) -> Vec<Finding> {
+fn run_checks(status: &ClusterStatus, pools: &[PoolRow], to: &Release) -> Vec<Finding> {
     let checks = [
         ("versions", check_versions(status)),
         ("formats", check_formats(status, to)),
@@ -211,10 +212,11 @@ fn check_processes(status: &ClusterStatus) -> (CheckOutcome, String) {
     (CheckOutcome::Ok, "all servers and clients are running".into())
 }
 
-fn check_pgs(status: &ClusterStatus, pools: &[Pool]) -> (CheckOutcome, String) {
+fn check_pgs(status: &ClusterStatus, rows: &[PoolRow]) -> (CheckOutcome, String) {
     let ClusterStatus { pgs, pgs_degraded, pgs_unavailable, .. } = status;
     let note = |what: &str, applies: fn(&Pool) -> bool| {
-        let names: Vec<_> = pools.iter().filter(|pool| applies(pool)).map(|pool| pool.name.as_str()).collect();
+        let names: Vec<_> =
+            rows.iter().flat_map(|row| &row.pool).filter(|pool| applies(pool)).map(|pool| pool.name.as_str()).collect();
         (!names.is_empty()).then(|| format!("{what}: {}", format_names(&names)))
     };
     let single = note("IO waits during each restart in pools with one copy", |pool| pool.copies == 1);
@@ -222,10 +224,16 @@ fn check_pgs(status: &ClusterStatus, pools: &[Pool]) -> (CheckOutcome, String) {
         pool.copies > 1 && pool.min_in_sync == pool.copies
     });
     let notes: Vec<_> = single.into_iter().chain(strict).collect();
+    // After a disk was moved, a coded PG can be whole and yet have two shards on one server.
+    let exposed = rows.iter().filter(|row| row.coding.as_ref().is_some_and(|it| it.failures_survived == Some(0)));
+    let exposed: Vec<_> = exposed.flat_map(|row| &row.pool).map(|pool| pool.name.as_str()).collect();
     if pgs_degraded + pgs_unavailable > 0 {
         let counts =
             format!("of {pgs} placement groups {pgs_degraded} are degraded and {pgs_unavailable} are unavailable");
         (CheckOutcome::Wait, format!("{counts}; see `pflex pg list --unhealthy`"))
+    } else if !exposed.is_empty() {
+        let names = format_names(&exposed);
+        (CheckOutcome::Wait, format!("erasure-coded pools that survive no failure: {names}; see `pflex status`"))
     } else if notes.is_empty() {
         (CheckOutcome::Ok, format!("all {pgs} placement groups are active"))
     } else {
@@ -266,7 +274,7 @@ fn record(finding: &Finding) -> Record {
 
 #[cfg(test)]
 mod tests {
-    use pflex_proto::pb::{ClusterMember, Component};
+    use pflex_proto::pb::{ClusterMember, CodingStatus, Component, ErasureScheme};
 
     use super::*;
 
@@ -297,10 +305,23 @@ mod tests {
     #[test]
     fn a_pool_without_a_replica_to_spare_is_noted() {
         let outcome = |(copies, min_in_sync)| {
-            check_pgs(&ClusterStatus::default(), &[Pool { copies, min_in_sync, ..Pool::default() }]).0
+            let pool = Some(Pool { copies, min_in_sync, ..Pool::default() });
+            check_pgs(&ClusterStatus::default(), &[PoolRow { pool, ..PoolRow::default() }]).0
         };
         assert_eq!([(2, 0), (2, 1), (3, 2)].map(outcome), [CheckOutcome::Ok; 3]);
         assert_eq!([(1, 1), (2, 2), (3, 3)].map(outcome), [CheckOutcome::Note; 3]);
+    }
+
+    #[test]
+    fn a_coded_pool_blocks_until_it_is_whole_and_survives_a_failure() {
+        let outcome = |(pgs_degraded, survived)| {
+            let erasure = Some(ErasureScheme { data_shards: 4, parity_shards: 2 });
+            let pool = Some(Pool { copies: 3, min_in_sync: 2, erasure, ..Pool::default() });
+            let coding = Some(CodingStatus { failures_survived: Some(survived), ..CodingStatus::default() });
+            let status = ClusterStatus { pgs_degraded, ..ClusterStatus::default() };
+            check_pgs(&status, &[PoolRow { pool, coding, ..PoolRow::default() }]).0
+        };
+        assert_eq!([(0, 2), (1, 1), (0, 0)].map(outcome), [CheckOutcome::Ok, CheckOutcome::Wait, CheckOutcome::Wait]);
     }
 
     #[test]

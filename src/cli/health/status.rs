@@ -25,10 +25,13 @@ use pflex_proto::{
     pb::{ClusterStatus, Component, ComponentKind, Reason, SdcStats, Sds},
 };
 
-use super::{component_columns, transfer_status::Transfers};
+use super::{
+    component_columns,
+    transfer_status::{Transfers, first_lines, optional},
+};
 use crate::{
     cli::{
-        CommandEnv, Target, cluster,
+        CommandEnv, Target, cluster, pool,
         shared::{id_to_name_lookup, watch_and_stale_flags::ViewArgs},
     },
     error::{Exit, Failure},
@@ -82,7 +85,8 @@ pub(crate) async fn run(args: Args, env: &CommandEnv) -> Result<Exit, Failure> {
                 Format::Table | Format::Wide => {
                     let mut text = render_status(&status, &servers, &io, output::colours());
                     let warning = local::directory_warning(&cluster::cluster_id(&status));
-                    for (key, value) in transfers.lines().into_iter().chain(warning.map(|it| ("processes:", it))) {
+                    let lines = coded_pool_lines(&session, fresh).await.into_iter().chain(transfers.lines());
+                    for (key, value) in lines.chain(warning.map(|it| ("processes:", it))) {
                         writeln!(text, "{key:<10} {}", escape::line(&value))
                             .expect("writing to a string does not fail");
                     }
@@ -107,6 +111,15 @@ pub(crate) fn is_healthy(status: &ClusterStatus) -> bool {
 async fn servers(session: &Session, fresh: Freshness) -> Result<Vec<Sds>, Failure> {
     let reply = mdm_read!(session, "list servers", fresh, Admin.list_sds(id_to_name_lookup::list_all(fresh)))?;
     Ok(reply.sds.into_iter().filter_map(|row| row.sds).collect())
+}
+
+/// Returns the key and the text of a line for each coded pool, those that survive the fewest failures first.
+async fn coded_pool_lines(session: &Session, fresh: Freshness) -> Vec<(&'static str, String)> {
+    let read = async { mdm_read!(session, "list pools", fresh, Admin.list_pools(id_to_name_lookup::list_all(fresh))) };
+    let mut rows = optional(fresh, read).await.unwrap_or_default().pools;
+    rows.sort_by_key(|row| row.coding.as_ref().map(|coding| coding.failures_survived));
+    let lines: Vec<String> = rows.iter().filter_map(pool::erasure::summary).collect();
+    first_lines("erasure:", lines.into_iter(), "pool list")
 }
 
 /// Probes the servers that the MDM considers active, and returns a warning for each that does not answer.

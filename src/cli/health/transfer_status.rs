@@ -76,12 +76,13 @@ impl Transfers {
     }
 }
 
-async fn optional<T>(fresh: Freshness, read: impl Future<Output = Result<T, Failure>>) -> Option<T> {
+/// Returns `None` if the read fails or is slow, so that it cannot hold up the status.
+pub(super) async fn optional<T>(fresh: Freshness, read: impl Future<Output = Result<T, Failure>>) -> Option<T> {
     let timeout = if fresh.is_stale() { STALE_TIMEOUT } else { LEADER_TIMEOUT };
     tokio::time::timeout(timeout, read).await.ok()?.ok()
 }
 
-fn first_lines(
+pub(super) fn first_lines(
     key: &'static str,
     mut texts: impl Iterator<Item = String>,
     command: &str,

@@ -1,5 +1,7 @@
 //! `pflex pool`: manages storage pools, which provide volumes with capacity and redundancy.
 
+pub(super) mod create;
+pub(super) mod erasure;
 pub(super) mod pg_list_and_promote;
 pub(super) mod pg_split;
 pub(super) mod rebalance;
@@ -9,12 +11,12 @@ pub(super) mod scrub;
 pub(super) mod set_copies;
 mod thresholds;
 
-use clap::{Subcommand, ValueEnum};
-use pflex_admin::{mdm_read, mdm_write};
+use clap::Subcommand;
+use pflex_admin::{mdm_read, mdm_write, pool::parse_compression};
 use pflex_common::display::safety_warnings;
 use pflex_proto::pb::{
-    CreatePoolRequest, DeleteRequest, EntityKind, ListRequest, Pool, PoolRow, RenameKind, SetMinInSyncRequest,
-    WritePolicy,
+    Compression, DeleteRequest, EntityKind, ListRequest, Pool, PoolRow, RenameKind, SetCompressionRequest,
+    SetMinInSyncRequest, WritePolicy,
 };
 
 use super::{
@@ -29,46 +31,22 @@ use super::{
 };
 use crate::{
     confirm::ConfirmArgs,
-    error::{Exit, Failure},
+    error::Failure,
     mdm_client::Session,
     output::{Record, Value},
 };
 
-/// When a write is acknowledged.
-#[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Policy {
-    /// Acknowledge a write when every in-sync replica has it on disk.
-    Sync,
-    /// Acknowledge a write when every in-sync replica has it in memory; a flush makes it durable.
-    Writeback,
-}
-
 #[derive(Subcommand, Debug)]
 pub(super) enum Verb {
-    /// Create a pool.
-    #[command(after_help = "Examples:\n  pflex pool create fast --domain default --copies 2\n  \
-                            pflex pool create safe --domain default --copies 3 --min-in-sync 2")]
-    Create {
-        name: String,
-        /// The protection domain whose servers provide the capacity.
-        #[arg(long, add = NameKind::Domains.candidates())]
-        domain: String,
-        /// Number of copies of the data.
-        #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..=3))]
-        copies: u32,
-        /// Writes wait while fewer replicas are in sync; 2 is recommended for 3 copies.
-        #[arg(long, default_value_t = 1, value_name = "REPLICAS", value_parser = clap::value_parser!(u32).range(1..))]
-        min_in_sync: u32,
-        /// Number of placement groups, a power of two, which stays fixed [default: grows with the pool].
-        #[arg(long, value_parser = parse_power_of_two)]
-        pgs: Option<u32>,
-        /// When a write is acknowledged.
-        #[arg(long, value_enum, default_value_t = Policy::Sync)]
-        write_policy: Policy,
-        /// Succeed if the pool already exists.
-        #[arg(long)]
-        if_not_exists: bool,
-    },
+    /// Create a pool, which keeps copies or is erasure-coded.
+    #[command(
+        after_help = "A new pool takes the devices of its protection domain that have no pool. An erasure-coded\n\
+                            pool needs devices on K+M servers or fault sets, and on one more to heal.\n\n\
+                            Examples:\n  pflex pool create fast --domain default --copies 2\n  \
+                            pflex pool create safe --domain default --copies 3 --min-in-sync 2\n  \
+                            pflex pool create bulk --erasure 4+2 --compression lz4"
+    )]
+    Create(create::Args),
     /// List the pools.
     #[command(after_help = "Example:\n  pflex pool list -o wide")]
     List {
@@ -111,6 +89,15 @@ pub(super) enum Verb {
         name: String,
         #[command(flatten)]
         how: set_copies::Args,
+    },
+    /// Set how an erasure-coded pool compresses the data that it seals from now on.
+    #[command(after_help = "Example:\n  pflex pool set-compression bulk lz4")]
+    SetCompression {
+        #[arg(add = NameKind::Pools.candidates())]
+        name: String,
+        /// The method: none, lz4 (fast) or zstd (smaller).
+        #[arg(value_parser = parse_compression)]
+        compression: Compression,
     },
     /// Set how many replicas must be in sync for a write. With fewer, writes wait and reads continue.
     #[command(after_help = "Example:\n  pflex pool set-min-in-sync default 2")]
@@ -174,28 +161,9 @@ pub(super) fn parse_power_of_two(text: &str) -> Result<u32, String> {
 pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
     let session = env.session()?;
     match verb {
-        Verb::Create { name, domain, copies, min_in_sync, pgs, write_policy, if_not_exists } => {
-            let what = format!("create pool {name}");
-            let write_policy = match write_policy {
-                Policy::Sync => WritePolicy::Sync,
-                Policy::Writeback => WritePolicy::Writeback,
-            };
-            let request = CreatePoolRequest {
-                request: None,
-                name: name.clone(),
-                domain,
-                copies,
-                min_in_sync,
-                pg_count: pgs.unwrap_or(0),
-                write_policy: write_policy.into(),
-                if_not_exists,
-                ..CreatePoolRequest::default()
-            };
-            let pool = mdm_write!(session, &what, Admin.create_pool(request))?;
-            if let Some(why) = safety_warnings::min_in_sync_ignored(&pool, min_in_sync) {
-                return Err(Failure::new(Exit::Conflict, why));
-            }
-            warn_of_min_in_sync(&pool);
+        Verb::Create(args) => {
+            let name = args.name.clone();
+            create::run(&session, args).await?;
             generic_subcommands::print::<Pools>(env, &session, &name).await
         }
         Verb::List { view } => generic_subcommands::list::<Pools>(env, &session, &view).await,
@@ -209,6 +177,11 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         }
         Verb::SetCopies { name, how } => {
             set_copies::run(env, &session, &name, how).await?;
+            generic_subcommands::print::<Pools>(env, &session, &name).await
+        }
+        Verb::SetCompression { name, compression } => {
+            let request = SetCompressionRequest { request: None, pool: name.clone(), compression: compression.into() };
+            mdm_write!(session, &format!("set the compression of pool {name}"), Admin.set_compression(request))?;
             generic_subcommands::print::<Pools>(env, &session, &name).await
         }
         Verb::SetMinInSync { name, replicas } => {
@@ -248,7 +221,9 @@ impl ObjectKind for Pools {
         let fresh = freshness(&request);
         let domains = Names::domains(session, fresh).await?;
         let reply = mdm_read!(session, what, fresh, Admin.list_pools(request))?;
-        Ok(reply.pools.iter().map(|row| record(row, &domains)).collect())
+        let has_coded = reply.pools.iter().flat_map(|row| &row.pool).any(|pool| pool.erasure.is_some());
+        let record = |row: &PoolRow| record(row, &domains).shown_if(has_coded, |record| erasure::columns(record, row));
+        Ok(reply.pools.iter().map(record).collect())
     }
 
     async fn remove(session: &Session, what: &str, request: DeleteRequest) -> Result<(), Failure> {
@@ -262,11 +237,15 @@ fn record(row: &PoolRow, domains: &Names) -> Record {
         WritePolicy::Sync | WritePolicy::Unspecified => "sync",
         WritePolicy::Writeback => "writeback",
     };
+    let copies = match pool.erasure {
+        Some(_) => Value::from(pool.copies).labelled(format!("{} until sealed", pool.copies)),
+        None => pool.copies.into(),
+    };
     let record = Record::named(&pool.name)
         .column("name", "NAME", &pool.name)
         .wide("id", "ID", pool.id)
         .column("domain", "DOMAIN", domains.name_of(pool.domain_id))
-        .column("copies", "COPIES", pool.copies)
+        .column("copies", "COPIES", copies)
         .column("write_policy", "WRITE POLICY", policy)
         .column("capacity_bytes", "CAPACITY", Value::Bytes(row.capacity_bytes))
         .column("provisioned_bytes", "PROVISIONED", Value::Bytes(row.provisioned_bytes))

@@ -1,10 +1,16 @@
 //! `pflex pg`: lists placement groups (PGs), and force-promotes an out-of-sync replica when the in-sync ones are gone.
 //! That loses writes, so only an operator may do it (safety rule S12).
 
-use std::{collections::BTreeMap, time::Instant};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Instant,
+};
 
 use clap::Subcommand;
-use pflex_admin::{mdm_read, mdm_write};
+use pflex_admin::{
+    mdm_read, mdm_write,
+    pg::{self, PgState},
+};
 use pflex_proto::pb::{FreezePgRequest, ListPgsRequest, Pg, Pool, PromotePgRequest, UnfreezePgRequest};
 
 use crate::{
@@ -36,7 +42,7 @@ pub(crate) enum Verb {
         /// Only PGs of this pool.
         #[arg(long, add = NameKind::Pools.candidates())]
         pool: Option<String>,
-        /// Only PGs whose replicas are not all in sync.
+        /// Only PGs that lack a replica or shards.
         #[arg(long)]
         unhealthy: bool,
         #[command(flatten)]
@@ -87,7 +93,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         Verb::List { pool, unhealthy, view } => {
             view.show(env, async || {
                 let table = PgTable::load(&session, view.freshness(), pool.clone().unwrap_or_default()).await?;
-                let rows = table.pgs.iter().filter(|pg| !unhealthy || !table.is_healthy(pg));
+                let rows = table.pgs.iter().filter(|pg| !unhealthy || table.health(pg) != PgState::Active);
                 Ok(Document::List("pgs", rows.map(|pg| table.record(pg)).collect()))
             })
             .await
@@ -172,6 +178,8 @@ struct PgTable {
     pgs: Vec<Pg>,
     pools: BTreeMap<u32, Pool>,
     devices: Names,
+    in_service: BTreeSet<u32>,
+    has_coded_pgs: bool,
 }
 
 impl PgTable {
@@ -181,7 +189,10 @@ impl PgTable {
         let pgs = mdm_read!(session, "list placement groups", fresh, Admin.list_pgs(request))?.pgs;
         let rows = mdm_read!(session, "list pools", fresh, Admin.list_pools(list_all(fresh)))?.pools;
         let pools = rows.into_iter().filter_map(|row| row.pool).map(|pool| (pool.id, pool)).collect();
-        Ok(Self { pgs, pools, devices: Names::devices(session, fresh).await? })
+        let servers = mdm_read!(session, "list servers", fresh, Admin.list_sds(list_all(fresh)))?.sds;
+        let in_service = servers.iter().flat_map(|row| &row.devices).filter(|it| it.alive).map(|it| it.id).collect();
+        let has_coded_pgs = pgs.iter().any(|pg| pg.erasure.is_some());
+        Ok(Self { pgs, pools, devices: Names::of_devices(&servers), in_service, has_coded_pgs })
     }
 
     fn find(&self, name: &str) -> Result<(&Pool, &Pg), Failure> {
@@ -199,21 +210,19 @@ impl PgTable {
 
     /// Resolves `--copy` (a device id, `SERVER/ID` or a server name) to the device of one of the PG's replicas.
     fn find_replica(&self, pg: &Pg, copy: &str) -> Result<u32, Failure> {
-        let on = |device: &&u32| {
-            let (name, number) = (self.devices.name_of(**device), device.to_string());
+        let on = |device: &u32| {
+            let (name, number) = (self.devices.name_of(*device), device.to_string());
             number == copy || name == copy || name.split_once('/').is_some_and(|(server, _)| server == copy)
         };
-        pg.replica_device_ids.iter().find(on).copied().ok_or_else(|| {
-            let replicas: Vec<String> =
-                pg.replica_device_ids.iter().map(|device| self.devices.name_of(*device)).collect();
+        pg::replicas(pg).find(on).ok_or_else(|| {
+            let replicas: Vec<String> = pg::replicas(pg).map(|device| self.devices.name_of(device)).collect();
             Failure::new(Exit::NotFound, format!("pg {} has no replica on {copy}", id(pg)))
                 .remedy(format!("its replicas are on {}", replicas.join(", ")))
         })
     }
 
-    fn is_healthy(&self, pg: &Pg) -> bool {
-        pg.primary_device_id != 0
-            && pg.in_sync.len() == pg.replica_device_ids.len() - usize::from(pg.leaving_device_id != 0)
+    fn health(&self, pg: &Pg) -> PgState {
+        pg::state(pg, |device| self.in_service.contains(&device))
     }
 
     /// The device whose replica an operator is forcibly promoting to primary of this PG, if any.
@@ -223,11 +232,11 @@ impl PgTable {
     }
 
     fn state(&self, pg: &Pg) -> &'static str {
-        match pg.primary_device_id {
-            0 if self.promotion_target(pg).is_some() => "frozen",
-            0 => "unavailable",
-            _ if self.is_healthy(pg) => "active",
-            _ => "degraded",
+        match self.health(pg) {
+            PgState::Unavailable if self.promotion_target(pg).is_some() => "frozen",
+            PgState::Unavailable => "unavailable",
+            PgState::Degraded => "degraded",
+            PgState::Active => "active",
         }
     }
 
@@ -239,7 +248,15 @@ impl PgTable {
         let primary =
             Some(pg.primary_device_id).filter(|device| *device != 0).map(|device| self.devices.name_of(device));
         let in_sync = names(&mut pg.in_sync.iter().map(|member| member.device_id));
-        let replicas = names(&mut pg.replica_device_ids.iter().copied());
+        let replicas = names(&mut pg::replicas(pg));
+        let (holders, complete) = (names(&mut pg::holders(pg)), names(&mut pg::complete_holders(pg)));
+        // A table names the exceptions, or a row would list ten devices twice.
+        let incomplete: Vec<&str> = holders.iter().filter(|it| !complete.contains(it)).map(String::as_str).collect();
+        let complete_text = match (holders.is_empty(), incomplete.is_empty()) {
+            (true, _) => String::new(),
+            (false, true) => "all".to_owned(),
+            (false, false) => format!("not {}", incomplete.join(", ")),
+        };
         let list = |names: &[String]| Value::List(names.iter().map(|name| Value::from(name.as_str())).collect());
         Record::new(id(pg))
             .column("id", "ID", id(pg))
@@ -259,6 +276,10 @@ impl PgTable {
             .hidden("may_yet_serve", list(&names(&mut fallback_replicas(pg))))
             .hidden("frozen_for", self.promotion_target(pg).map(|device| self.devices.name_of(device)))
             .hidden("forced", pg.forced)
+            .shown_if(self.has_coded_pgs, |record| {
+                let record = record.column("holders", "HOLDERS", list(&holders).labelled(holders.join(", ")));
+                record.column("complete", "COMPLETE", list(&complete).labelled(complete_text))
+            })
     }
 }
 

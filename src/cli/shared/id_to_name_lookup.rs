@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use pflex_admin::mdm_read;
-use pflex_proto::pb::ListRequest;
+use pflex_proto::pb::{ListRequest, SdsRow};
 
 use crate::{
     error::Failure,
@@ -47,12 +47,16 @@ impl Names {
     /// Fetches the devices, and names each `SERVER/ID`.
     pub(crate) async fn devices(session: &Session, freshness: Freshness) -> Result<Self, Failure> {
         let reply = mdm_read!(session, "list servers", freshness, Admin.list_sds(list_all(freshness)))?;
+        Ok(Self::of_devices(&reply.sds))
+    }
+
+    pub(crate) fn of_devices(servers: &[SdsRow]) -> Self {
         let mut names = HashMap::new();
-        for row in reply.sds {
-            let server = row.sds.map(|sds| sds.name).unwrap_or_default();
+        for row in servers {
+            let server = row.sds.as_ref().map_or("", |sds| &sds.name);
             names.extend(row.devices.iter().map(|device| (device.id, format!("{server}/{}", device.id))));
         }
-        Ok(Self(names))
+        Self(names)
     }
 }
 

@@ -1,10 +1,15 @@
 //! `pflex device`: manages the disks that storage servers have registered.
 
+use std::collections::BTreeSet;
+
 use clap::Subcommand;
-use pflex_admin::{mdm_read, mdm_write};
+use pflex_admin::{mdm_read, mdm_write, pg::needs_holder};
 use pflex_proto::{
     ids::DeviceUuid,
-    pb::{AssignDeviceRequest, Device, EntityKind, MetadataLocation, RemoveDeviceRequest, ResetDeviceRequest},
+    pb::{
+        AssignDeviceRequest, Device, EntityKind, ListPgsRequest, MetadataLocation, RemoveDeviceRequest,
+        ResetDeviceRequest,
+    },
 };
 
 use super::{convert, device_stats, drain};
@@ -94,6 +99,20 @@ pub(crate) enum Verb {
         #[command(flatten)]
         confirm: ConfirmArgs,
     },
+    /// Give up a dead device of an erasure-coded pool, even if data needs its shards.
+    #[command(
+        after_help = "A device that stays down is replaced automatically while enough other shards are in service.\n\
+                      Otherwise its placement groups wait for it. Use this command if it will never return: other\n\
+                      devices take its place at once, and data that needs its shards is lost. Start every server\n\
+                      that can still start first, and add servers until the pool has devices on K+M.\n\n\
+                      Example:\n  pflex device discard 3 --dry-run\n  pflex device discard 3 --yes"
+    )]
+    Discard {
+        /// The device id, as shown by `device list`.
+        id: u32,
+        #[command(flatten)]
+        confirm: ConfirmArgs,
+    },
     /// Remove a device that holds no replicas. It must be formatted before a server can use it again.
     #[command(after_help = "Example:\n  pflex device remove 3 --yes")]
     Remove {
@@ -121,6 +140,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             env.print(&Document::One(find(&session, id).await?))
         }
         Verb::Reset { id, as_it_is, confirm } => reset(&session, id, as_it_is, confirm).await,
+        Verb::Discard { id, confirm } => discard(&session, id, confirm).await,
         Verb::Remove { id, confirm } => {
             find(&session, id).await?;
             let (what, request) = (format!("remove device {id}"), RemoveDeviceRequest { request: None, device_id: id });
@@ -160,6 +180,26 @@ async fn reset(session: &Session, id: u32, as_it_is: bool, confirm: ConfirmArgs)
             "device {id} {becomes} once server {} applies the reset, within seconds if it is running",
             impact.sds
         );
+    }
+    Ok(())
+}
+
+/// Removes a device of a coded pool with its shards, after showing what is at risk and asking for confirmation.
+async fn discard(session: &Session, id: u32, confirm: ConfirmArgs) -> Result<(), Failure> {
+    let (what, fresh) = (format!("discard device {id}"), Freshness::Linearizable);
+    find(session, id).await?;
+    let servers = mdm_read!(session, &what, fresh, Admin.list_sds(list_all(fresh)))?.sds;
+    let in_service: BTreeSet<u32> =
+        servers.iter().flat_map(|row| &row.devices).filter(|device| device.alive).map(|device| device.id).collect();
+    let pgs = mdm_read!(session, &what, fresh, Admin.list_pgs(ListPgsRequest::default()))?.pgs;
+    let risk = match pgs.iter().filter(|pg| needs_holder(pg, id, |other| in_service.contains(&other))).count() {
+        0 => "no placement group needs its shards".to_owned(),
+        count => format!("data may be lost: {count} of its placement groups have too few other shards in service"),
+    };
+    let request = RemoveDeviceRequest { request: None, device_id: id };
+    let discard = async |session: &Session| mdm_write!(session, &what, Topology.discard_device(request));
+    if run_confirmed(session, confirm, &format!("{what} ({risk})"), &id.to_string(), discard).await?.is_some() {
+        eprintln!("device {id} is discarded; follow the rebuild with `pflex rebuild list`");
     }
     Ok(())
 }

@@ -51,11 +51,14 @@ impl DrainTarget {
         }
     }
 
-    /// The command that removes the server or device once it is drained.
-    fn remove_command(&self) -> String {
+    /// What to do with the server or device once it is drained.
+    fn next_step(&self) -> String {
         match self {
-            Self::Sds(name) => format!("`pflex sds remove {name}`"),
-            Self::Device(id) => format!("`pflex device remove {id}`"),
+            Self::Sds(name) => format!("remove it with `pflex sds remove {name}`"),
+            Self::Device(id) => format!(
+                "remove it with `pflex device remove {id}`, or give it to another pool with `pflex device add {id} \
+                 --pool POOL`"
+            ),
         }
     }
 }
@@ -70,7 +73,7 @@ pub(crate) async fn run(env: &CommandEnv, session: &Session, object: &DrainTarge
         reply = wait(session, object, reply, env.options.timeout).await?;
     }
     match reply.copies_left {
-        0 => eprintln!("{label} is empty; remove it with {}", object.remove_command()),
+        0 => eprintln!("{label} is empty; {}", object.next_step()),
         _ => eprintln!("{label} is draining: {}; follow the progress with `pflex rebuild list`", progress(&reply)),
     }
     Ok(())

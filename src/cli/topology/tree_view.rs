@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use pflex_admin::mdm_read;
+use pflex_admin::{mdm_read, pool::redundancy};
 use pflex_common::display::{
     escape,
     names::{natural_order, without_repeated_kind},
@@ -140,7 +140,7 @@ async fn tree(session: &Session, fresh: Freshness) -> Result<Node, Failure> {
         for row in pools.iter().filter(|row| row.pool.as_ref().is_some_and(|pool| pool.domain_id == domain.id)) {
             let Some(pool) = &row.pool else { continue };
             let capacity = format_size(row.capacity_bytes);
-            let details = |unit: &str| format!("{} copies, {} {unit}, {capacity}", pool.copies, pool.pg_count);
+            let details = |unit: &str| format!("{}, {} {unit}, {capacity}", redundancy(pool), pool.pg_count);
             let mut pool_node = Node::new("pool", &pool.name, details("groups")).with_label(details("PGs"));
             let inside: Vec<_> =
                 volumes.iter().filter(|volume| volume.pool_id == pool.id && volume.snapshot_of == 0).collect();

@@ -3,7 +3,10 @@
 
 use std::collections::HashMap;
 
-use pflex_admin::mdm_read;
+use pflex_admin::{
+    mdm_read,
+    pg::{holders, replicas},
+};
 use pflex_proto::{
     ids::{ChunkIndex, VtreeId},
     pb::{ListPgsRequest, ListRequest, Pg, Pool, Volume},
@@ -85,8 +88,9 @@ fn records(
         let primary = pg.map(|pg| pg.primary_device_id).filter(|device| *device != 0);
         let in_sync =
             pg.map(|pg| pg.in_sync.iter().map(|member| devices.name_of(member.device_id)).collect::<Vec<_>>());
-        let replicas =
-            pg.map(|pg| pg.replica_device_ids.iter().map(|device| devices.name_of(*device)).collect::<Vec<_>>());
+        let name = |device| devices.name_of(device);
+        let replicas = pg.map(|pg| replicas(pg).map(name).collect::<Vec<_>>());
+        let holders = pg.map(|pg| holders(pg).map(name).collect::<Vec<_>>());
         Record::new(chunk)
             .column("chunk", "CHUNK", chunk)
             .column("offset_bytes", "OFFSET", Value::Bytes(chunk * u64::from(CHUNK_SIZE)))
@@ -95,6 +99,7 @@ fn records(
             .column("primary", "PRIMARY", primary.map(|device| devices.name_of(device)))
             .column("in_sync", "IN SYNC", in_sync)
             .wide("replicas", "REPLICAS", replicas)
+            .shown_if(pool.erasure.is_some(), |record| record.wide("holders", "HOLDERS", holders))
     };
     Ok((first..end).map(record).collect())
 }

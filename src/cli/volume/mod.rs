@@ -136,7 +136,7 @@ pub(super) enum Verb {
         #[command(flatten)]
         confirm: ConfirmArgs,
     },
-    /// Move a volume and its snapshots to another pool, online.
+    /// Move a volume and its snapshots to another pool, online. This also converts between copies and erasure coding.
     #[command(after_help = "Example:\n  pflex volume move db --pool fast --wait")]
     Move(move_and_flatten::MoveArgs),
     /// Give a clone its own copy of the data that it shares with other volumes, online.

@@ -14,6 +14,7 @@ macro_rules! embed {
 }
 
 const FILES: &[(&str, &str)] = embed![
+    "grafana/" "erasure.json",
     "grafana/" "io.json",
     "grafana/" "offsite.json",
     "grafana/" "overview.json",

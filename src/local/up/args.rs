@@ -2,12 +2,13 @@
 
 use std::path::PathBuf;
 
+use pflex_erasure::Scheme;
+
 use crate::local::startup_plan::parse_device_size;
 
 #[derive(clap::Args, Debug)]
-#[command(
-    after_help = "Examples:\n  pflex up\n  pflex up --grafana\n  pflex up --dir /srv/pflex --sds 4 --port-offset 10000"
-)]
+#[command(after_help = "Examples:\n  pflex up\n  pflex up --grafana\n  pflex up --erasure 4+2\n  \
+                  pflex up --dir /srv/pflex --sds 4 --port-offset 10000")]
 pub(crate) struct UpArgs {
     /// The cluster's directory [default: ~/.local/share/pflex/local].
     #[arg(long)]
@@ -21,12 +22,15 @@ pub(crate) struct UpArgs {
     /// Replace each MDM whose store is gone with a new one.
     #[arg(long)]
     pub(super) replace_lost_mdms: bool,
-    /// Number of storage servers [default: 3].
+    /// Number of storage servers [default: 3, or K+M+1 with --erasure].
     #[arg(long, value_name = "COUNT")]
     pub(super) sds: Option<u32>,
     /// Number of storage clients [default: 1].
     #[arg(long, value_name = "COUNT")]
     pub(super) sdc: Option<u32>,
+    /// Make the pool of a new cluster erasure-coded, with K data and M parity shards: 2+1, 2+2, 4+1, 4+2 or 8+2.
+    #[arg(long, value_name = "K+M")]
+    pub(super) erasure: Option<Scheme>,
     /// Do not start the console. Kept for later starts.
     #[arg(long, overrides_with = "mgmt")]
     pub(super) no_mgmt: bool,

@@ -75,6 +75,8 @@ async fn run(args: UpArgs, options: &Options, trace: Trace) -> Result<(), Failur
         port_offset: args.port_offset,
         device_size_bytes: args.device_size,
         devices: args.devices,
+        erasure: args.erasure,
+        old_layout: args.old_layout,
     };
     let mut up = match Up::prepare(dir, flags, &args, options, trace) {
         Ok(up) => up,
@@ -288,7 +290,7 @@ impl Up {
         let opened = self.waiter(deadline).until_answering(&started, &tls).await?;
         self.waiter(deadline).until_serving(&session, &servers, &opened).await?;
         if !complete {
-            provision_and_await_health::create_pool(&session, counts.sds, self.cluster_file.old_layout).await?;
+            provision_and_await_health::create_pool(&session, &self.plan, self.cluster_file.old_layout).await?;
             provision_and_await_health::create_volume(&session, clients.first().cloned()).await?;
             provision_and_await_health::require_authentication(&session).await?;
         }
