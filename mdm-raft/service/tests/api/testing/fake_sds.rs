@@ -269,7 +269,9 @@ async fn send_heartbeats(task: HeartbeatTask) {
                         resync_sent_bytes: behavior.resync.1,
                         disk_ios,
                         disk_us,
-                        metadata: behavior.metadata.map(|it| DeviceMetadata { location: it.into(), ..Default::default() }),
+                        metadata: behavior
+                            .metadata
+                            .map(|it| DeviceMetadata { location: it.into(), ..Default::default() }),
                         used_bytes: behavior.used_bytes,
                         room_bytes: behavior.used_bytes.map_or(0, |_| 90 * GIB),
                         coded_pgs: behavior.coded_pgs.map_or_else(Vec::new, |report| task.for_each_served_pg(report)),
