@@ -298,10 +298,11 @@ impl ScrubScheduler {
             pgs.push(pg, coded_event(CodedEvent::Audit { verify: true }));
             return true;
         }
-        if !status.is_auditing && holders_of(core).iter().all(|holder| holder.member.is_some()) {
+        if !status.is_scrubbing {
             self.lost.end_scrub(pg);
         }
-        status.is_auditing && rebuilding_holders(core) == 0
+        // A holder that is down verifies its shards when it returns.
+        status.is_scrubbing && status.is_auditing && rebuilding_holders(core) == 0
     }
 
     pub(super) fn on_checked(&mut self, env: &Env, store: &Store, pg: PgId, chunk: ChunkId, outcome: ScrubOutcome) {

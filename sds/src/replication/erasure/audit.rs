@@ -4,6 +4,9 @@
 //! For each page the holders list first, and then the primary reads its rows. Stripes whose seal had not ended when the
 //! page began are *young*, and are left to their seals. Any other stripe that is in use afterwards was in use before
 //! the lists were made, and one that no row names will never be named again.
+//!
+//! A scrub reads every shard, which takes hours. So each of its pages is a pass of its own, and runs only while no
+//! audit can: a rebuild never waits for more than one such page.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,7 +21,7 @@ use super::{
     coder::{Coder, Scope},
     effect::CodedEffect,
     message::{ShardPage, ShardReply, ShardRequest},
-    roster::{HolderState, Standing},
+    roster::HolderState,
     types::{Salvage, StripeKey, StripeRow},
 };
 use crate::replication::{
@@ -31,15 +34,14 @@ use crate::replication::{
 #[derive(Debug, Default)]
 pub(super) struct Audit {
     pass: Option<Pass>,
-    /// The next pass is a scrub.
-    verifies_next: bool,
     /// Counts the stripes that scrubs have verified.
     verified: u64,
+    /// The backoff after an audit that left work. Scrubs go on meanwhile.
     paused_until: Option<Time>,
     backoff: Backoff,
 }
 
-/// One run over all shard stacks.
+/// One run over all shard stacks, or one page of a scrub.
 #[derive(Debug)]
 struct Pass {
     /// The shard stacks up to here are done.
@@ -48,6 +50,8 @@ struct Pass {
     verifies: bool,
     /// How often the current page was repeated for a holder that did not list it.
     retries: u32,
+    /// When it is repeated.
+    retry_at: Option<Time>,
     page: Option<Page>,
 }
 
@@ -71,6 +75,10 @@ struct Listed {
 }
 
 impl Audit {
+    pub(super) fn is_verifying(&self) -> bool {
+        self.pass.as_ref().is_some_and(|pass| pass.verifies)
+    }
+
     pub(super) fn repeat_page(&mut self) {
         if let Some(pass) = &mut self.pass {
             (pass.page, pass.retries) = (None, 0);
@@ -83,23 +91,45 @@ impl Audit {
 
     pub(super) fn on_tick(&mut self, now: Time) {
         self.paused_until = self.paused_until.filter(|until| now < *until);
+        if let Some(pass) = &mut self.pass {
+            pass.retry_at = pass.retry_at.filter(|at| now < *at);
+        }
     }
 }
 
 impl<D: Clone> Coder<D> {
     pub(super) fn request_audit(&mut self, verify: bool) {
-        self.audit.verifies_next |= verify;
-        self.roster.holders.iter_mut().for_each(|holder| holder.wants_audit = true);
+        for holder in &mut self.roster.holders {
+            holder.wants_audit = true;
+            planted!(ScrubSkipsAbsentHolder => let verify = verify && holder.reachable.is_some());
+            if verify {
+                holder.scrub.request();
+            }
+        }
     }
 
     pub(super) fn is_auditing(&self) -> bool {
-        let is_due = |holder: &HolderState| holder.wants_audit || holder.standing == Standing::Unknown;
-        self.audit.pass.is_some() || self.roster.holders.iter().any(|it| it.reachable.is_some() && is_due(it))
+        self.audit.pass.is_some() || self.is_audit_due() || self.next_to_scrub().is_some()
     }
 
     pub(super) fn may_audit(&self) -> bool {
-        let is_between_pages = self.audit.pass.as_ref().is_none_or(|pass| pass.page.is_none());
-        self.audit.paused_until.is_none() && is_between_pages && self.is_auditing()
+        match &self.audit.pass {
+            Some(pass) => pass.page.is_none() && pass.retry_at.is_none(),
+            None => self.may_start_audit() || self.next_to_scrub().is_some(),
+        }
+    }
+
+    fn is_audit_due(&self) -> bool {
+        self.roster.holders.iter().any(HolderState::is_due_for_audit)
+    }
+
+    fn may_start_audit(&self) -> bool {
+        self.audit.paused_until.is_none() && self.is_audit_due()
+    }
+
+    /// The holders that are ahead go first, so one that has fallen behind delays no other.
+    fn next_to_scrub(&self) -> Option<ListCursor> {
+        self.roster.holders.iter().filter_map(HolderState::next_to_scrub).max()
     }
 
     pub(super) fn start_page(&mut self, scope: &mut Scope<'_, '_, D>) {
@@ -114,7 +144,7 @@ impl<D: Clone> Coder<D> {
             awaited.push(member);
         }
         if awaited.is_empty() {
-            return self.end_pass(scope);
+            return self.end_pass(scope, pass.verifies);
         }
         let sealing = self.seals.keys().map(|seal| self.stripe_id(*seal)).collect();
         pass.page = Some(Page { id, sealing, awaited, silent: Vec::new(), lists: Vec::new(), compared_to: None });
@@ -122,20 +152,25 @@ impl<D: Clone> Coder<D> {
     }
 
     fn start_pass(&mut self) -> Pass {
-        for holder in self.roster.holders.iter_mut().filter(|holder| holder.reachable.is_some()) {
-            (holder.is_in_audit, holder.wants_audit) = (true, false);
-            if holder.standing == Standing::Unknown {
-                holder.standing = Standing::Auditing;
+        let audits = self.may_start_audit();
+        planted!(ScrubBeforeAudit => let audits = false);
+        if let Some(cursor) = self.next_to_scrub().filter(|_| !audits) {
+            for holder in &mut self.roster.holders {
+                holder.is_in_audit = holder.next_to_scrub() == Some(cursor);
             }
+            return Pass { cursor, verifies: true, retries: 0, retry_at: None, page: None };
         }
-        let verifies = std::mem::take(&mut self.audit.verifies_next);
-        Pass { cursor: ListCursor::Start, verifies, retries: 0, page: None }
+        self.roster.holders.iter_mut().filter(|holder| holder.reachable.is_some()).for_each(HolderState::join_audit);
+        Pass { cursor: ListCursor::Start, verifies: false, retries: 0, retry_at: None, page: None }
     }
 
-    fn end_pass(&mut self, scope: &Scope<'_, '_, D>) {
+    fn end_pass(&mut self, scope: &Scope<'_, '_, D>, is_scrub: bool) {
         self.audit.pass = None;
+        if is_scrub {
+            return self.roster.holders.iter_mut().for_each(|holder| holder.is_in_audit = false);
+        }
         self.roster.holders.iter_mut().for_each(|holder| holder.end_audit(scope.base.last));
-        if self.is_auditing() {
+        if self.is_audit_due() {
             self.audit.paused_until = Some(scope.cx.now.plus(self.audit.backoff.next_delay(scope.base.jitter)));
         } else {
             self.audit.end_backoff();
@@ -162,7 +197,7 @@ impl<D: Clone> Coder<D> {
         // A holder usually refuses because its map is late. Going on without it would cost it a whole pass.
         if !page.silent.is_empty() && pass.retries < AUDIT_PAGE_RETRIES {
             (pass.page, pass.retries) = (None, pass.retries + 1);
-            self.audit.paused_until = Some(scope.cx.now.plus(HOLDER_RETRY));
+            pass.retry_at = Some(scope.cx.now.plus(HOLDER_RETRY));
             return;
         }
         for member in &page.silent {
@@ -235,15 +270,15 @@ impl<D: Clone> Coder<D> {
         self.discard_damaged(scope, &lists, |stack| have_all_answered || !weak_stacks.contains(&stack));
     }
 
-    /// Queues the shards of a stripe in use that were not listed, or in a scrub all of them.
+    /// Queues the shards of a stripe in use that were not listed or are known to be bad, or in a scrub all of them.
     fn check_shards(&mut self, chunk: ChunkId, header: &Arc<StripeHeader>, found: Option<&Listed>, verifies: bool) {
         let is_sample = verifies && self.audit.verified.is_multiple_of(PARITY_SAMPLE);
         self.audit.verified += u64::from(verifies);
-        let last = self.roster.scheme.positions().last();
+        let (key, last) = (StripeKey { chunk, id: header.id() }, self.roster.scheme.positions().last());
         for holder in self.roster.holders.iter().filter(|holder| holder.is_in_audit) {
             let has_it = found.zip(holder.config.member).is_some_and(|(it, member)| it.holders.contains(&member));
-            if verifies || !has_it {
-                // P was checked when the stripe was built (E16), so the sample is of Q if there is one.
+            if verifies || !has_it || holder.bad_shards.contains(&key) {
+                // The check of Q is the weaker one when a stripe is built (E16), so the sample is of Q if there is one.
                 self.rebuilds.add_for_audit(chunk, header, holder, is_sample && Some(holder.config.position) == last);
             }
         }
@@ -293,8 +328,12 @@ impl<D: Clone> Coder<D> {
             return;
         }
         (pass.cursor, pass.page, pass.retries) = (end, None, 0);
-        if end == ListCursor::End {
-            self.end_pass(scope);
+        let is_scrub = pass.verifies;
+        for holder in self.roster.holders.iter_mut().filter(|holder| is_scrub && holder.is_in_audit) {
+            holder.scrub.advance(end);
+        }
+        if is_scrub || end == ListCursor::End {
+            self.end_pass(scope, is_scrub);
         }
     }
 }

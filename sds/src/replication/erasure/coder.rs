@@ -62,6 +62,8 @@ impl<D: Clone> Pg<D> {
             seals: coder.seals.len(),
             is_sealing_blocked: !coder.roster.has_enough(&self.base, |holder| holder.reachable.is_some()),
             is_auditing: coder.is_auditing(),
+            is_scrubbing: coder.roster.holders.iter().any(|holder| holder.scrub.next().is_some()),
+            is_verifying: coder.audit.is_verifying(),
             rebuilds: coder.rebuilds.count(),
             is_deleting: coder.is_deleting(),
         })

@@ -64,7 +64,7 @@ pub enum CodedEvent<D> {
     Served(Caller, ShardReply<D>),
     /// Requests an audit, for a scrub or because a holder has a damaged shard stack.
     Audit {
-        /// Every holder also reads its shards of the stripes in use.
+        /// Every holder also reads its shards of the stripes in use. One that is absent does so when it returns.
         verify: bool,
     },
     /// Lets the primary audit one page, or check and rebuild one shard, in response to `Pg::wants_shard_permit`.

@@ -3,7 +3,8 @@
 //!
 //! Any device of the PG may be a `holder`, which keeps no state here. The primary has a `Coder`: it turns layers and
 //! whole chunks into stripes (`seal`), reads them (`fetch`), deletes them (`deletion`), and compares them with the
-//! holders' shards (`audit`, `rebuild`). `roster` is its record of the holders, and `calls` has its requests to them.
+//! holders' shards (`audit`, `rebuild`, `scrub`). `roster` is its record of the holders, and `calls` has its requests
+//! to them.
 //!
 //! The coder sits beside the primary role and acts after each event, so a replicated PG only tests that it has none. It
 //! orders coded writes as a client would, and never queues one behind a lock.
@@ -22,6 +23,7 @@ mod holder;
 mod message;
 mod rebuild;
 mod roster;
+mod scrub;
 mod seal;
 mod sources;
 mod types;

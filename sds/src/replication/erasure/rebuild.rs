@@ -160,7 +160,7 @@ impl<D: Clone> Coder<D> {
             Err(FetchError::Replaced | FetchError::Lost | FetchError::Inconsistent) => {
                 return self.end_rebuild(id, |_| {});
             }
-            Err(FetchError::Unavailable) => return self.end_rebuild(id, not_rebuilt),
+            Err(FetchError::Unavailable) => return self.fail_rebuild(id, true),
         };
         let put =
             ShardRequest::Put { chunk, header: Arc::clone(&rebuild.header), position, data, may_use_reserve: false };
@@ -178,9 +178,18 @@ impl<D: Clone> Coder<D> {
             return self.end_rebuild(id, |_| {});
         }
         // A holder that is full or silent would fail the other shards too, each after k were read.
-        let takes_others = matches!(reply, ShardReply::Failed(ShardError::DamagedStack));
+        self.fail_rebuild(id, matches!(reply, ShardReply::Failed(ShardError::DamagedStack)));
+    }
+
+    /// Ends a rebuild that leaves the holder without a good shard.
+    fn fail_rebuild(&mut self, id: Round, takes_others: bool) {
+        let bad = self.rebuilds.running.get(&id).filter(|it| it.finding == Finding::Bad).map(Rebuild::key);
         self.end_rebuild(id, |holder| {
-            not_rebuilt(holder);
+            holder.found_lacking();
+            holder.start_over();
+            if let Some(stripe) = bad {
+                holder.keeps_bad_shard(stripe);
+            }
             if !takes_others {
                 holder.leave_audit();
             }
@@ -192,9 +201,4 @@ impl<D: Clone> Coder<D> {
             note(holder);
         }
     }
-}
-
-fn not_rebuilt(holder: &mut HolderState) {
-    holder.found_lacking();
-    holder.start_over();
 }

@@ -3,11 +3,16 @@
 use pflex_erasure::{PositionSet, Scheme};
 use pflex_proto::ids::{DeviceId, Member, Sequence};
 
-use super::{coder::Scope, deletion::DeletionQueue, types::Holder};
+use super::{
+    coder::Scope,
+    deletion::DeletionQueue,
+    scrub::ScrubCursor,
+    types::{Holder, StripeKey},
+};
 use crate::replication::{
-    limits::HOLDER_GRACE,
+    limits::{HOLDER_GRACE, MAX_SUSPECT_SHARDS},
     state::ReplicaState,
-    types::{ProposalReason, Time},
+    types::{ListCursor, ProposalReason, Time},
 };
 
 /// The holders of the primary's PG, in the order of the configuration.
@@ -30,10 +35,15 @@ pub(super) struct HolderState {
     pub(super) standing: Standing,
     /// The running audit lists its shards.
     pub(super) is_in_audit: bool,
-    /// It needs an audit although its standing may be good: it may have orphans, or a scrub is due.
+    /// It needs an audit although its standing may be good: it may have orphans.
     pub(super) wants_audit: bool,
+    /// It dropped out of the last audit, or of a scrub since.
+    has_left_audit: bool,
     /// It was found without a shard, so it must not count as complete until it has passed an audit.
     lacks_shard: bool,
+    /// Its bad shards that could not be replaced. Its lists show them like good ones, so audits check them again.
+    pub(super) bad_shards: Vec<StripeKey>,
+    pub(super) scrub: ScrubCursor,
     pub(super) deletions: DeletionQueue,
 }
 
@@ -58,8 +68,28 @@ impl HolderState {
             standing: Standing::Unknown,
             is_in_audit: false,
             wants_audit: false,
+            has_left_audit: false,
             lacks_shard: false,
+            bad_shards: Vec::new(),
+            scrub: ScrubCursor::DONE,
             deletions: DeletionQueue::default(),
+        }
+    }
+
+    pub(super) fn is_due_for_audit(&self) -> bool {
+        self.reachable.is_some() && (self.wants_audit || self.standing == Standing::Unknown)
+    }
+
+    /// Returns where its scrub goes on, if it can now. A holder that keeps failing must not hold up the others.
+    pub(super) fn next_to_scrub(&self) -> Option<ListCursor> {
+        let has_passed = !self.has_left_audit && self.standing != Standing::Unknown;
+        self.scrub.next().filter(|_| self.reachable.is_some() && has_passed)
+    }
+
+    pub(super) fn join_audit(&mut self) {
+        (self.is_in_audit, self.wants_audit, self.has_left_audit) = (true, false, false);
+        if self.standing == Standing::Unknown {
+            self.standing = Standing::Auditing;
         }
     }
 
@@ -70,7 +100,7 @@ impl HolderState {
 
     /// Leaves the running audit, which cannot tell anything of this holder any more.
     pub(super) fn leave_audit(&mut self) {
-        (self.is_in_audit, self.wants_audit) = (false, true);
+        (self.is_in_audit, self.wants_audit, self.has_left_audit) = (false, true, true);
         if self.standing == Standing::Auditing {
             self.start_over();
         }
@@ -84,10 +114,24 @@ impl HolderState {
         }
     }
 
+    /// Notes a bad shard that is still there. A scrub finds those that do not fit the list.
+    pub(super) fn keeps_bad_shard(&mut self, stripe: StripeKey) {
+        planted!(ForgetBadShard => return);
+        if self.bad_shards.contains(&stripe) {
+            return;
+        }
+        if self.bad_shards.len() < MAX_SUSPECT_SHARDS {
+            self.bad_shards.push(stripe);
+        } else {
+            self.scrub.request();
+        }
+    }
+
     pub(super) fn end_audit(&mut self, last: Sequence) {
         self.is_in_audit = false;
         if self.standing == Standing::Auditing {
             (self.standing, self.lacks_shard) = (Standing::Passed(last), false);
+            self.bad_shards.clear();
         }
     }
 
@@ -105,14 +149,15 @@ impl HolderState {
         self.config = config;
     }
 
-    fn proposal(&self, watermark: Sequence) -> Option<ProposalReason> {
-        if self.config.is_complete {
-            return self.lacks_shard.then_some(ProposalReason::HolderIncomplete(self.config.device));
-        }
+    fn as_incomplete(&self) -> Option<ProposalReason> {
+        (self.config.is_complete && self.lacks_shard).then_some(ProposalReason::HolderIncomplete(self.config.device))
+    }
+
+    fn as_complete(&self, watermark: Sequence) -> Option<ProposalReason> {
         let Standing::Passed(last) = self.standing else { return None };
         planted!(CompleteBeforeWatermark => let last = Sequence(0));
         // A write that is undone may bring back a stripe that the audit did not see (E2).
-        self.reachable.filter(|_| last <= watermark).map(ProposalReason::HolderComplete)
+        self.reachable.filter(|_| !self.config.is_complete && last <= watermark).map(ProposalReason::HolderComplete)
     }
 }
 
@@ -180,12 +225,14 @@ impl Roster {
         }
     }
 
-    /// Proposes what the audits have found. That ends the epoch, so it waits for a resync that is making progress.
+    /// Proposes what the audits have found. That ends the epoch, so a complete holder waits for a resync that is making
+    /// progress. An incomplete one cannot: findings and maintenance count on it meanwhile.
     pub(super) fn propose<D: Clone>(&self, scope: &mut Scope<'_, '_, D>) {
-        if scope.primary.resync.as_ref().is_some_and(|resync| resync.stall_reason().is_none()) {
-            return;
-        }
-        if let Some(reason) = self.holders.iter().find_map(|holder| holder.proposal(scope.base.committed)) {
+        let is_resyncing = scope.primary.resync.as_ref().is_some_and(|resync| resync.stall_reason().is_none());
+        let incomplete = self.holders.iter().find_map(HolderState::as_incomplete);
+        planted!(StayCompleteDuringResync => let incomplete = incomplete.filter(|_| !is_resyncing));
+        let complete = self.holders.iter().find_map(|holder| holder.as_complete(scope.base.committed));
+        if let Some(reason) = incomplete.or(complete.filter(|_| !is_resyncing)) {
             scope.primary.membership.change_holder(scope.base, scope.cx, reason);
         }
     }

@@ -311,13 +311,16 @@ impl<D: Clone> Coder<D> {
             matches!(&seal.origin, Origin::Layer(_, _, tree) if base.trees.get(&seal.chunk.vtree) != Some(tree));
         planted!(SealAcrossTrees => let is_tree_new = false);
         // The minimum of replicas may have risen since the seal began (E9).
-        if is_tree_new || !self.roster.has_enough(base, |_| true) {
+        let has_enough = self.roster.has_enough(base, |_| true);
+        planted!(KeepOldMinimum => let has_enough = true);
+        if is_tree_new || !has_enough {
             return Verdict::End(PgRejection::Busy);
         }
         let is_late = scope.cx.now > seal.deadline;
         let not_yet = if is_late { Verdict::End(PgRejection::Busy) } else { Verdict::Wait };
         let Some(shards) = &seal.shards else { return not_yet };
         let proposed = primary.membership.proposed_holder();
+        planted!(SkipProposedHolder => let proposed = None);
         for holder in self.roster.holders.iter().filter(|holder| !shards.is_on(holder)) {
             let is_needed = holder.config.is_complete || proposed == Some(holder.config.device) || !seal.is_for_space();
             planted!(SkipCompleteHolder => let is_needed = false);

@@ -152,8 +152,12 @@ pub struct CodedStatus {
     pub seals: usize,
     /// Too few holders are complete and reachable for any seal (E9).
     pub is_sealing_blocked: bool,
-    /// An audit is running, or is due for a reachable holder.
+    /// An audit or a scrub is running, or is due for a reachable holder.
     pub is_auditing: bool,
+    /// A holder, perhaps one that is down, has yet to verify shards for a scrub.
+    pub is_scrubbing: bool,
+    /// The page in progress is a scrub's, so its shards are expected to be good.
+    pub is_verifying: bool,
     /// The shards that are known to need a check or a rebuild.
     pub rebuilds: usize,
     /// Whether shards wait to be deleted.

@@ -152,6 +152,12 @@ impl Reconcile {
         all.then(|| self.peers.iter().map(|peer| (peer.member, peer.round)).collect())
     }
 
+    /// Returns whether this reconciliation has asked the store for that delta.
+    #[cfg(test)]
+    pub(crate) fn awaits_delta(&self, round: Round, chunk: ChunkId) -> bool {
+        self.peers.iter().any(|peer| peer.round == round && peer.fixing.contains_key(&chunk))
+    }
+
     /// Returns the number of chunks that the new primary has yet to compare with its secondaries.
     pub(crate) fn remaining(&self) -> usize {
         self.peers.iter().map(|peer| peer.to_fix.len() + peer.fixing.len()).sum()

@@ -132,6 +132,8 @@ pub(crate) enum Bug {
     SkipAuditedHolder,
     /// E2: a holder is proposed as complete while a write that the audit saw may still be undone.
     CompleteBeforeWatermark,
+    /// E2: a seal does without the holder that is proposed as complete.
+    SkipProposedHolder,
     /// E3: a seal includes the blocks that were written after it read them.
     SealOverWrites,
     /// E4: a seal is ordered although the tree has changed since its read.
@@ -152,6 +154,8 @@ pub(crate) enum Bug {
     SkipCompleteHolder,
     /// E9: the source and the target of a move count as two holders.
     CountSourceAndTarget,
+    /// E9: a seal is ordered although the minimum of replicas has risen above what its holders allow.
+    KeepOldMinimum,
     /// E10: fetched blocks are not checked against the replica's checksums.
     TrustShards,
     /// E11: a holder that has not answered counts as lacking its shard.
@@ -166,6 +170,14 @@ pub(crate) enum Bug {
     IgnoreCancelOfWholeChunk,
     /// E18: every seal may use the seal reserve.
     AnySealUsesReserve,
+    /// A holder that lacks a shard stays complete until a resync ends.
+    StayCompleteDuringResync,
+    /// A holder passes an audit with a bad shard that could not be replaced.
+    ForgetBadShard,
+    /// A scrub leaves out the holders that are absent when it starts.
+    ScrubSkipsAbsentHolder,
+    /// A rebuild waits until a scrub ends.
+    ScrubBeforeAudit,
 }
 
 impl Bug {

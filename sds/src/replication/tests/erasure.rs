@@ -9,8 +9,8 @@ use pflex_proto::layer_tree::Tree;
 use super::*;
 use crate::replication::{
     erasure::{
-        CodedBlocks, CodedEffect, CodedEvent, Coding, Holder, PartialRead, SealReason, ShardError, ShardMessage,
-        ShardPage, ShardReply, ShardRequest, StripeRow,
+        CodedBlocks, CodedEffect, CodedEvent, Coding, Holder, ListedStack, PartialRead, SealReason, ShardError,
+        ShardMessage, ShardPage, ShardReply, ShardRequest, StripeRow,
     },
     limits::{DELETION_BATCH, HOLDER_RETRY, MAX_DELETIONS},
     testing::bugs::{Bug, PLANTED},
@@ -171,6 +171,27 @@ fn deletions_that_fit_no_queue_are_left_to_an_audit() {
     assert_eq!((keys.len(), harness.pg.wants_shard_permit()), (DELETION_BATCH, false));
     harness.release(5000..5001, &[]);
     assert!(harness.pg.wants_shard_permit());
+}
+
+#[test]
+fn a_damaged_shard_stack_stays_beside_a_stripe_that_is_newer_than_the_lists() {
+    let discards = |in_use| {
+        let mut harness = primary_with(&[(2, 0, true), (3, 1, true), (4, 2, true)]);
+        harness.handle(Event::PeerDisconnected(member(4)));
+        let mut out = Out::new();
+        for effect in harness.coded(CodedEvent::Permit) {
+            let Effect::Send(Message { to, body: Body::Shard(list), .. }) = effect else { continue };
+            let ShardMessage::Request(id, ShardRequest::List(_)) = *list else { continue };
+            let stacks = vec![ListedStack { stack: chunk(0), is_damaged: to == member(2), shards: Vec::new() }];
+            out = harness.shard_reply(to.device.0, id, ShardReply::Page(ShardPage { end: ListCursor::End, stacks }));
+        }
+        let [CodedEffect::ListRows(id, _)] = coded_effects(&out)[..] else { panic!("expected a listing: {out:?}") };
+        let row = StripeRow { chunk: chunk(0), shard_stack: chunk(0), is_damaged: false, in_use, unused: Vec::new() };
+        let out = harness.coded(CodedEvent::RowsListed { id, end: ListCursor::End, rows: vec![row] });
+        matches!(shard_messages(&out)[..], [ShardMessage::Request(_, ShardRequest::Discard(_))])
+    };
+    assert!(discards(Vec::new()));
+    assert!(!discards(vec![header(u64::MAX)]), "device 4 may lack the stripe, and then it needs the damaged shard");
 }
 
 #[test]

@@ -28,7 +28,7 @@ use super::{
 };
 use crate::replication::{
     ChunkDelta, Effect, Event, LeaseGrant, LeaseRequest, Message, Outcome, Pg, Proposal, Recovered, RequestId,
-    RoleName, erasure::Coding,
+    erasure::Coding, primary::Phase, replica::Role,
 };
 
 pub(super) const MS: u64 = 1_000_000;
@@ -412,10 +412,14 @@ impl World {
     }
 
     pub(super) fn step(&mut self, device: DeviceId, pg: PgId, event: Event<Data>) -> Result<(), String> {
-        // While nothing is being reconciled, a delta is a late one of a resync, which L9 does not bound.
-        if let Event::DeltaRead { delta: Some(ChunkDelta { more, runs, .. }), chunk, .. } = &event
+        if matches!(event, Event::SyncPermit) && self.coded.as_ref().is_some_and(|pool| pool.pauses_resyncs) {
+            return Ok(());
+        }
+        // L9 bounds only the deltas of a reconciliation. A late one of a resync may arrive during it.
+        if let Event::DeltaRead { delta: Some(ChunkDelta { more, runs, .. }), chunk, round } = &event
             && (*more || runs.len() > BLOCKS)
-            && matches!(self.nodes[&device].pgs[&pg].status().role, RoleName::Opening { remaining: 1.. })
+            && let Role::Primary(primary) = &self.nodes[&device].pgs[&pg].role
+            && matches!(&primary.phase, Phase::Opening(reconcile) if reconcile.awaits_delta(*round, *chunk))
             && !self.mdm.writeback
         {
             return Err(format!("L9: pg {pg}: a replica differs from {device}'s by more than the size of {chunk}"));

@@ -64,6 +64,8 @@ pub(super) struct CodedPool {
     salvages: Vec<Salvage>,
     /// How many more permits audits and rebuilds get.
     permits: u64,
+    /// Resyncs get no permits.
+    pub(super) pauses_resyncs: bool,
     /// A device that does not get round to merging.
     pub(super) never_merges: Option<DeviceId>,
     /// A chunk stack whose row the audit cannot read.
@@ -108,6 +110,7 @@ impl World {
             inconsistent: Vec::new(),
             salvages: Vec::new(),
             permits: u64::MAX,
+            pauses_resyncs: false,
             never_merges: None,
             damaged_row: None,
             crash_in: None,

@@ -40,6 +40,18 @@ impl World {
         is_done.then_some(()).ok_or_else(|| format!("not recovered: waited in vain until {what}"))
     }
 
+    /// Like `wait_until`, where waiting in vain breaks a rule.
+    pub(super) fn require(&mut self, done: impl Fn(&Self) -> bool, otherwise: &str) -> Result<(), String> {
+        self.run(self.now + RECOVERY, done)?.then_some(()).ok_or_else(|| otherwise.to_owned())
+    }
+
+    /// Writes a whole chunk, and returns its stripe.
+    pub(super) fn write_stripe(&mut self, chunk: ChunkId) -> Result<StripeKey, String> {
+        self.write(chunk, 0, BLOCKS)?;
+        let primary = self.mdm.config(PG).primary.expect("it has just answered");
+        self.stripes_on(primary, chunk).pop().ok_or_else(|| format!("{chunk} is not coded at once"))
+    }
+
     /// Writes new values as a client. All blocks at once are a whole chunk.
     pub(super) fn write(&mut self, chunk: ChunkId, first: usize, blocks: usize) -> Result<(), String> {
         self.begin(0, (0, chunk), first, blocks, false);

@@ -26,6 +26,8 @@ pub(super) struct ShardStore {
     /// Is added to the time that storing a shard takes.
     pub(super) put_delay: u64,
     pub(super) behaviour: Behaviour,
+    /// The shards that it was asked to verify.
+    pub(super) verified: BTreeSet<StripeKey>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -109,7 +111,10 @@ impl ShardStore {
             ShardRequest::Get(key, offsets) => {
                 ShardReply::Data(self.read(key, now)?[usize::from(offsets.start)..usize::from(offsets.end)].to_vec())
             }
-            ShardRequest::Verify(key) => ShardReply::Digest(digest(&self.read(key, now)?)),
+            ShardRequest::Verify(key) => {
+                self.verified.insert(key);
+                ShardReply::Digest(digest(&self.read(key, now)?))
+            }
             ShardRequest::List(from) => {
                 ShardReply::Page(self.list(ChunkRange::after(from), now, is_in_pg, page_stacks))
             }

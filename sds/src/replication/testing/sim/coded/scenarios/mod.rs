@@ -56,7 +56,13 @@ macro_rules! scenarios {
     )*};
 }
 
+// After the macro, which they use.
+mod crashes;
+mod holders;
+
 scenarios! {
+    e1_e3_a_seal_waits_for_its_shards_and_omits_newer_writes: write_during_a_seal
+        detects OrderBeforeShardsAreDurable SealOverWrites;
     e2_a_seal_that_skips_a_holder_restarts_its_audit: seal_behind_the_audit detects SkipAuditedHolder;
     e2_e6_holders_and_deletions_wait_for_the_watermark: write_that_may_be_undone
         detects CompleteBeforeWatermark DeleteBeforeWatermark;
@@ -83,38 +89,6 @@ fn every_erasure_pattern_is_read_and_rebuilt_or_else_fails() {
     assert_passes(erasure_patterns, Scheme::ALL.len() as u64);
     assert_detects(Bug::TrustShards, 1, 1, erasure_patterns);
     assert_detects(Bug::SilenceIsLoss, 1, 1, erasure_patterns);
-}
-
-#[test]
-fn a_crash_at_any_step_loses_nothing_and_leaves_no_orphan() {
-    let all = vec![A, B, H];
-    for (victims, writeback) in
-        [(vec![A], false), (vec![B], false), (vec![H], false), (all.clone(), false), (all, true)]
-    {
-        let mut step = 1;
-        while crash_at(step, &victims, writeback).unwrap_or_else(|broken| {
-            let events = trace::last_events(|| drop(crash_at(step, &victims, writeback)));
-            panic!("{victims:?} crash at step {step}, writeback {writeback}: {broken}\nthe last events:\n{events}")
-        }) {
-            step += 1;
-        }
-        assert!(step > 60, "the script has only {step} steps");
-    }
-}
-
-/// Seals, overwrites, reseals, and replaces the stripe by a whole chunk. Returns `false` if that has fewer steps.
-fn crash_at(step: u64, victims: &[DeviceId], writeback: bool) -> Result<bool, String> {
-    let mut world = World::scripted(1, Scheme::ALL[0], writeback)?;
-    world.write(chunk(0), 0, 3)?;
-    world.pool_mut().crash_in = Some((step, victims.to_vec()));
-    world.try_seal(chunk(0), SealReason::Age)?;
-    world.write(chunk(0), 2, 2)?;
-    world.try_seal(chunk(0), SealReason::Space)?;
-    world.write(chunk(0), 0, BLOCKS)?;
-    world.wait(50)?;
-    let has_crashed = world.pool_mut().crash_in.take().is_none();
-    world.wait(500)?;
-    world.finish().map(|_| has_crashed)
 }
 
 /// The seed chooses the scheme. Up to m holders fail in each way, and m + 1 lose their shards or refuse.
@@ -161,6 +135,17 @@ fn erasure_patterns(seed: u64) -> Ended {
         }
     }
     world.pool_mut().permits = u64::MAX;
+    world.finish()
+}
+
+fn write_during_a_seal(seed: u64) -> Ended {
+    let mut world = two_plus_one(seed)?;
+    world.write(chunk(0), 0, 3)?;
+    world.holder_mut(H).put_delay = 2_000 * MS;
+    world.begin_seal(chunk(0), world.head(), SealReason::Age)?;
+    world.wait(100)?;
+    world.write(chunk(0), 1, 1)?;
+    world.wait_until("the seal is ordered", |world| !world.stripes_on(A, chunk(0)).is_empty())?;
     world.finish()
 }
 
@@ -274,7 +259,7 @@ fn rolled_back_holder(seed: u64) -> Ended {
     world.settle_shards()?;
     world.wipe(H, 50 * MS, false);
     world.wait(8_000)?;
-    ensure(!world.holder_mut(H).shards.is_empty(), || "E13: nobody notices that a holder lost its shards".to_owned())?;
+    ensure(!world.holder_mut(H).shards.is_empty(), || "E13: the lost shards of a holder are not rebuilt".to_owned())?;
     world.finish()
 }
 
