@@ -8,4 +8,5 @@ mod ransomware;
 mod restores;
 mod round_trip;
 mod schedules;
-mod volume_model;
+
+use crate::kit::volume_model;

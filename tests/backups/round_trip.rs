@@ -92,3 +92,13 @@ fn a_group_restores_from_the_bucket_alone_after_its_base_and_its_cluster_are_gon
     cluster.expect(0, "backup target set offsite --metadata-every 1d");
     wait_for_json(&cluster, "backup list", |backups| backups[0]["metadata"] == true);
 }
+
+#[test]
+fn the_comparison_finds_a_flipped_bit_and_a_wrong_size() {
+    let model = Model { name: "db", content: noise(1, MIB) };
+    let mut actual = model.content.clone();
+    assert_eq!(model.difference(&actual), None);
+    assert!(model.difference(&actual[..4096]).is_some());
+    actual[MIB as usize - 1] ^= 1;
+    assert_eq!(model.difference(&actual).unwrap(), "block 255 differs");
+}

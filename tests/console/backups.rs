@@ -14,8 +14,8 @@ const KEY: &str = "6b1f0e5d2c4a39788796a5b4c3d2e1f00112233445566778899aabbccddee
 const CHUNKS: u64 = 4;
 
 /// A cluster with a console, and an administrator's session in it.
-struct Site {
-    cluster: Cluster,
+pub(crate) struct Site {
+    pub(crate) cluster: Cluster,
     agent: ureq::Agent,
     cookie: String,
     csrf: String,
@@ -23,9 +23,13 @@ struct Site {
 
 impl Site {
     fn start() -> Self {
+        Self::on(Cluster::start())
+    }
+
+    pub(crate) fn on(cluster: Cluster) -> Self {
         let config = ureq::Agent::config_builder().http_status_as_error(false).proxy(None).max_redirects(0);
         let (cookie, csrf) = Default::default();
-        let mut site = Self { cluster: Cluster::start(), agent: config.build().new_agent(), cookie, csrf };
+        let mut site = Self { cluster, agent: config.build().new_agent(), cookie, csrf };
         let login = site.agent.get(site.login_link()).call().unwrap();
         site.cookie = between(login.headers()["set-cookie"].to_str().unwrap(), "", ";");
         site.csrf = between(&site.page("/"), "name=\"csrf\" value=\"", "\"");
@@ -41,7 +45,7 @@ impl Site {
     }
 
     #[track_caller]
-    fn page(&self, path: &str) -> String {
+    pub(crate) fn page(&self, path: &str) -> String {
         let mut response = self.agent.get(self.url(path)).header("cookie", &self.cookie).call().unwrap();
         let body = response.body_mut().read_to_string().unwrap();
         assert_eq!(response.status(), 200, "{path}: {body}");
@@ -55,7 +59,7 @@ impl Site {
     }
 
     /// Submits a form, and returns the page that the browser would show next.
-    fn submit(&self, action: &str, fields: &[(&str, &str)]) -> String {
+    pub(crate) fn submit(&self, action: &str, fields: &[(&str, &str)]) -> String {
         let request = self.agent.post(self.url(&format!("/do/{action}"))).header("cookie", &self.cookie);
         let mut response = request.send_form([fields, &[("csrf", &self.csrf)]].concat()).unwrap();
         match response.headers().get("location") {
@@ -64,7 +68,7 @@ impl Site {
         }
     }
 
-    fn get(&self, path: &str) -> Value {
+    pub(crate) fn get(&self, path: &str) -> Value {
         serde_json::from_str(&self.page(&format!("/api/v1/{path}"))).unwrap()
     }
 
@@ -73,7 +77,7 @@ impl Site {
     }
 
     #[track_caller]
-    fn post(&self, action: &str, body: Value) -> Value {
+    pub(crate) fn post(&self, action: &str, body: Value) -> Value {
         let request = self.agent.post(self.url(&format!("/api/v1/{action}"))).header("cookie", &self.cookie);
         let request = request.header("x-csrf-token", &self.csrf).content_type("application/json");
         let mut response = request.send(body.to_string()).unwrap();

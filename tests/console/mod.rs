@@ -1,7 +1,7 @@
 //! The console, mostly through a browser.
 
 mod admin;
-mod backups;
+pub(crate) mod backups;
 mod basics;
 mod charts;
 mod errands;

@@ -13,8 +13,11 @@ pub(crate) mod relay;
 pub(crate) mod s3;
 pub(crate) mod second_pool;
 pub(crate) mod secrets;
+pub(crate) mod sites;
+pub(crate) mod volume_model;
 
 use std::{
+    collections::BTreeMap,
     path::{Path, PathBuf},
     process::{Child, Command, Output, Stdio},
     sync::Mutex,
@@ -32,6 +35,8 @@ pub(crate) struct Cluster {
     ports: Ports,
     /// The pids that got SIGKILL, and may still hold their ports and locks.
     killed: Mutex<Vec<i32>>,
+    /// The variables that every command and daemon gets from now on.
+    pub(crate) environment: BTreeMap<&'static str, String>,
 }
 
 /// A daemon that a test started directly instead of through `pflex up`; killed on drop.
@@ -70,8 +75,17 @@ impl Cluster {
 
     /// Like `start_with`, but first calls `prepare` with the cluster's directory and port offset.
     pub(crate) fn start_prepared(counts: &str, prepare: impl Fn(&Path, u16)) -> Self {
+        Self::start_in(BTreeMap::new(), counts, prepare)
+    }
+
+    /// Like `start_prepared`, with variables for every command and daemon.
+    pub(crate) fn start_in(
+        environment: BTreeMap<&'static str, String>,
+        counts: &str,
+        prepare: impl Fn(&Path, u16),
+    ) -> Self {
         let home = tempfile::tempdir().expect("a temporary directory");
-        let cluster = Self { home, ports: Ports::for_cluster(), killed: Mutex::default() };
+        let cluster = Self { home, ports: Ports::for_cluster(), killed: Mutex::default(), environment };
         let (dir, offset) = (cluster.dir(), cluster.ports.base());
         prepare(&dir, offset);
         let size = if counts.contains("--device-size") { "" } else { "--device-size 1GiB" };
@@ -103,7 +117,7 @@ impl Cluster {
         command.args(words.split_whitespace()).args(more).env_clear().env("HOME", self.home.path());
         // A test with a stand-in for a container engine must never find the host's.
         let stand_ins = Some(self.home().join("bin")).filter(|bin| bin.join("containers").exists());
-        command.envs(stand_ins.map(|bin| ("PATH", bin))).envs(environment.iter().copied());
+        command.envs(stand_ins.map(|bin| ("PATH", bin))).envs(&self.environment).envs(environment.iter().copied());
         command.env("PFLEX_ATTACH_ROOT", self.attach_root()).stdin(Stdio::null()).output().expect("the binary runs")
     }
 
@@ -205,7 +219,8 @@ impl Cluster {
         let config = self.dir().join(process).join("config.toml");
         let kind = process.trim_end_matches(|c: char| c.is_ascii_digit());
         let mut command = Command::new(binary);
-        command.arg(kind).arg("--config").arg(config).env_clear().stdin(Stdio::null()).stderr(Stdio::null());
+        command.arg(kind).arg("--config").arg(config).env_clear().envs(&self.environment);
+        command.stdin(Stdio::null()).stderr(Stdio::null());
         command
     }
 

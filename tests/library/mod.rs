@@ -95,7 +95,7 @@ fn an_application_needs_the_key_of_an_encrypted_volume_and_is_fenced_by_its_succ
     program.start("read", &successor).expect_success();
 }
 
-fn write_config(cluster: &Cluster) -> PathBuf {
+pub(crate) fn write_config(cluster: &Cluster) -> PathBuf {
     let (path, dir) = (cluster.dir().join("app.toml"), cluster.dir().join("app"));
     fs::write(&path, format!("name = 'app'\nmdm = ['{}']\ndata_dir = {dir:?}\n", cluster.at(8001))).unwrap();
     path

@@ -3,7 +3,7 @@
 mod bad_input;
 mod commands;
 mod connections;
-mod fabric;
+pub(crate) mod fabric;
 mod limits;
 mod other_features;
 mod paths;

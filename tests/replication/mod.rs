@@ -5,5 +5,6 @@ mod outages;
 mod pairing;
 mod protection;
 mod role_changes;
-mod sites;
 mod volume_changes;
+
+use crate::kit::sites;

@@ -19,10 +19,10 @@ use std::{
 const USABLE: Range<u16> = 15_000..32_768;
 /// The ports per lock, so that a cluster needs few file descriptors.
 const BLOCK: u16 = 16;
-/// The default ports of the console, of Grafana and its store, of eight MDMs, clients and servers, and of a client that
-/// a test adds by hand.
+/// The default ports of the console, of Grafana and its store, of eight MDMs and clients, of ten servers, and of a
+/// client that a test adds by hand.
 const CLUSTER: [Range<u16>; 8] =
-    [3000..3001, 5000..5002, 8000..8080, 8300..8310, 8428..8429, 9100..9108, 9200..9208, 9700..9708];
+    [3000..3001, 5000..5002, 8000..8080, 8300..8310, 8428..8429, 9100..9110, 9200..9210, 9700..9710];
 /// Each attempt is random, so this many fail only if nearly all ports are taken.
 const MAX_ATTEMPTS: u32 = 10_000;
 

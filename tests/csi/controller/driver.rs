@@ -18,8 +18,8 @@ use tonic::{Code, Status, transport::Channel};
 
 use crate::{csi::plugin::Plugin, kit::Cluster};
 
-pub(super) const MIB: i64 = 1 << 20;
-pub(super) const GIB: i64 = 1 << 30;
+pub(crate) const MIB: i64 = 1 << 20;
+pub(crate) const GIB: i64 = 1 << 30;
 
 /// Makes a call whose other fields are empty: `call!(driver.delete_volume(DeleteVolumeRequest { volume_id }))`. The
 /// calls of the GroupController service begin with `driver.groups`.
@@ -33,23 +33,23 @@ macro_rules! call {
         $driver.$service.clone().$method(request).await.map(tonic::Response::into_inner)
     }};
 }
-pub(super) use call;
+pub(crate) use call;
 
 /// Dropping it kills the plugin.
-pub(super) struct Driver {
-    pub(super) controller: ControllerClient<Channel>,
-    pub(super) groups: GroupControllerClient<Channel>,
+pub(crate) struct Driver {
+    pub(crate) controller: ControllerClient<Channel>,
+    pub(crate) groups: GroupControllerClient<Channel>,
     _plugin: Plugin,
     _dir: tempfile::TempDir,
 }
 
 impl Driver {
     /// Starts a plugin with the rights of the cluster's owner.
-    pub(super) fn start(cluster: &Cluster, mdms: u16) -> Self {
+    pub(crate) fn start(cluster: &Cluster, mdms: u16) -> Self {
         Self::start_with(cluster, mdms, None, None)
     }
 
-    pub(super) fn start_with(cluster: &Cluster, mdms: u16, key_file: Option<PathBuf>, tls: Option<PathBuf>) -> Self {
+    pub(crate) fn start_with(cluster: &Cluster, mdms: u16, key_file: Option<PathBuf>, tls: Option<PathBuf>) -> Self {
         let mdm = (0..mdms).map(|n| cluster.at(8001 + 10 * n).to_string().parse().unwrap()).collect();
         let (cluster, dir) = (ClusterOptions { mdm, tls, key_file }, tempfile::tempdir().unwrap());
         let plugin = Plugin::start(dir.path().join("csi.sock"), |server, shutdown| {
@@ -60,25 +60,25 @@ impl Driver {
         Self { controller, groups, _plugin: plugin, _dir: dir }
     }
 
-    pub(super) async fn create(&self, request: CreateVolumeRequest) -> Result<Volume, Status> {
+    pub(crate) async fn create(&self, request: CreateVolumeRequest) -> Result<Volume, Status> {
         Ok(self.controller.clone().create_volume(request).await?.into_inner().volume.unwrap())
     }
 
     /// Creates a small raw block volume, and returns its id.
-    pub(super) async fn volume(&self, name: &str) -> String {
+    pub(crate) async fn volume(&self, name: &str) -> String {
         self.create(request(name, 8 * MIB)).await.unwrap().volume_id
     }
 
-    pub(super) async fn delete(&self, id: &str) -> Result<(), Status> {
+    pub(crate) async fn delete(&self, id: &str) -> Result<(), Status> {
         call!(self.delete_volume(DeleteVolumeRequest { volume_id: id.into() })).map(drop)
     }
 
-    pub(super) async fn status(&self, id: &str) -> Result<controller_get_volume_response::VolumeStatus, Status> {
+    pub(crate) async fn status(&self, id: &str) -> Result<controller_get_volume_response::VolumeStatus, Status> {
         Ok(call!(self.controller_get_volume(ControllerGetVolumeRequest { volume_id: id.into() }))?.status.unwrap())
     }
 
     /// Returns the publish context's `readOnly`.
-    pub(super) async fn publish(&self, id: &str, node: &str, mode: Mode) -> Result<String, Status> {
+    pub(crate) async fn publish(&self, id: &str, node: &str, mode: Mode) -> Result<String, Status> {
         let reply = call!(self.controller_publish_volume(ControllerPublishVolumeRequest {
             volume_id: id.into(),
             node_id: node.into(),
@@ -87,23 +87,23 @@ impl Driver {
         Ok(reply?.publish_context["readOnly"].clone())
     }
 
-    pub(super) async fn unpublish(&self, id: &str, node: &str) -> Result<(), Status> {
+    pub(crate) async fn unpublish(&self, id: &str, node: &str) -> Result<(), Status> {
         let (volume_id, node_id) = (id.into(), node.into());
         call!(self.controller_unpublish_volume(ControllerUnpublishVolumeRequest { volume_id, node_id })).map(drop)
     }
 
-    pub(super) async fn snapshot(&self, name: &str, source: &str) -> Result<Snapshot, Status> {
+    pub(crate) async fn snapshot(&self, name: &str, source: &str) -> Result<Snapshot, Status> {
         let (name, source_volume_id) = (name.into(), source.into());
         Ok(call!(self.create_snapshot(CreateSnapshotRequest { name, source_volume_id }))?.snapshot.unwrap())
     }
 
-    pub(super) async fn delete_snapshot(&self, id: &str) -> Result<(), Status> {
+    pub(crate) async fn delete_snapshot(&self, id: &str) -> Result<(), Status> {
         call!(self.delete_snapshot(DeleteSnapshotRequest { snapshot_id: id.into() })).map(drop)
     }
 }
 
 /// Returns a request for a raw block volume.
-pub(super) fn request(name: &str, required_bytes: i64) -> CreateVolumeRequest {
+pub(crate) fn request(name: &str, required_bytes: i64) -> CreateVolumeRequest {
     CreateVolumeRequest {
         name: name.into(),
         capacity_range: Some(CapacityRange { required_bytes, limit_bytes: 0 }),
@@ -112,61 +112,61 @@ pub(super) fn request(name: &str, required_bytes: i64) -> CreateVolumeRequest {
     }
 }
 
-pub(super) fn restore(name: &str, bytes: i64, snapshot: &str) -> CreateVolumeRequest {
+pub(crate) fn restore(name: &str, bytes: i64, snapshot: &str) -> CreateVolumeRequest {
     let source = Some(Type::Snapshot(SnapshotSource { snapshot_id: snapshot.into() }));
     CreateVolumeRequest { volume_content_source: Some(VolumeContentSource { r#type: source }), ..request(name, bytes) }
 }
 
-pub(super) fn clone(name: &str, bytes: i64, volume: &str) -> CreateVolumeRequest {
+pub(crate) fn clone(name: &str, bytes: i64, volume: &str) -> CreateVolumeRequest {
     let source = Some(Type::Volume(VolumeSource { volume_id: volume.into() }));
     CreateVolumeRequest { volume_content_source: Some(VolumeContentSource { r#type: source }), ..request(name, bytes) }
 }
 
-pub(super) fn with(parameters: &[(&str, &str)], request: CreateVolumeRequest) -> CreateVolumeRequest {
+pub(crate) fn with(parameters: &[(&str, &str)], request: CreateVolumeRequest) -> CreateVolumeRequest {
     CreateVolumeRequest { parameters: map(parameters), ..request }
 }
 
-pub(super) fn limited(limit_bytes: i64, mut request: CreateVolumeRequest) -> CreateVolumeRequest {
+pub(crate) fn limited(limit_bytes: i64, mut request: CreateVolumeRequest) -> CreateVolumeRequest {
     request.capacity_range.get_or_insert_default().limit_bytes = limit_bytes;
     request
 }
 
-pub(super) fn block(mode: Mode) -> VolumeCapability {
+pub(crate) fn block(mode: Mode) -> VolumeCapability {
     let access_mode = Some(AccessMode { mode: mode.into() });
     VolumeCapability { access_type: Some(AccessType::Block(BlockVolume {})), access_mode }
 }
 
-pub(super) fn mount(file_system: &str, mode: Mode) -> VolumeCapability {
+pub(crate) fn mount(file_system: &str, mode: Mode) -> VolumeCapability {
     let mount = MountVolume { fs_type: file_system.into(), ..Default::default() };
     VolumeCapability { access_type: Some(AccessType::Mount(mount)), ..block(mode) }
 }
 
-pub(super) fn map(entries: &[(&str, &str)]) -> BTreeMap<String, String> {
+pub(crate) fn map(entries: &[(&str, &str)]) -> BTreeMap<String, String> {
     entries.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
 }
 
 /// Returns the same id in another cluster.
-pub(super) fn foreign(id: &str) -> String {
+pub(crate) fn foreign(id: &str) -> String {
     format!("{}:{}", uuid::Uuid::from_u128(1), id.split_once(':').unwrap().1)
 }
 
 #[track_caller]
-pub(super) fn refused<T: Debug>(result: Result<T, Status>, code: Code, words: &str) {
+pub(crate) fn refused<T: Debug>(result: Result<T, Status>, code: Code, words: &str) {
     let status = result.unwrap_err();
     assert!(status.code() == code && status.message().contains(words), "expected {code:?} with {words:?}: {status:?}");
 }
 
-pub(super) fn show(cluster: &Cluster, volume: &str) -> Value {
+pub(crate) fn show(cluster: &Cluster, volume: &str) -> Value {
     cluster.json(&format!("volume show {volume} -o json"))
 }
 
-pub(super) fn exists(cluster: &Cluster, volume: &str) -> bool {
+pub(crate) fn exists(cluster: &Cluster, volume: &str) -> bool {
     let status = cluster.run("volume show", &[volume]).status.code();
     assert!(matches!(status, Some(0 | 3)), "{status:?}");
     status == Some(0)
 }
 
-pub(super) fn label(cluster: &Cluster, volume: &str, key: &str) -> Option<String> {
+pub(crate) fn label(cluster: &Cluster, volume: &str, key: &str) -> Option<String> {
     let rows = cluster.json(&format!("label list volume {volume} -o json"));
     let row = rows.as_array().unwrap().iter().find(|row| row["key"] == key)?;
     row["value"].as_str().map(ToOwned::to_owned)

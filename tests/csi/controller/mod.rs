@@ -1,6 +1,6 @@
 //! The controller plugin. Cases that do not disturb each other share a cluster.
 
-mod driver;
+pub(crate) mod driver;
 mod fencing;
 mod full_pool;
 mod interruptions;

@@ -5,7 +5,7 @@ use std::time::Instant;
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 use serde_json::Value;
 
-use crate::kit::{
+use super::{
     Cluster,
     io::{MIB, disk_of, eventually, number, wait_for_json},
     stderr,

@@ -3,12 +3,12 @@
 use pflex_jepsen::nbd::NbdClient;
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 
-use crate::kit::{
+use super::{
     Cluster,
-    io::{MIB, disk_of},
+    io::{MIB, disk_of, eventually},
 };
 
-/// A volume that is mapped to `sdc1`, and its expected content. A clone is the expectation for a backup.
+/// A volume that is mapped to `sdc1`, and its expected content. A clone is the expectation for a backup or a snapshot.
 #[derive(Clone)]
 pub(crate) struct Model {
     pub(crate) name: &'static str,
@@ -38,9 +38,7 @@ impl Model {
 
     pub(crate) fn resize(&mut self, cluster: &Cluster, size: u64) {
         cluster.expect(0, &format!("volume resize {} --size {size}B --discard-data --yes", self.name));
-        crate::kit::io::eventually("the client has the new size", || {
-            (disk_of(cluster, self.name).size() == size).then_some(())
-        });
+        eventually("the client has the new size", || (disk_of(cluster, self.name).size() == size).then_some(()));
         self.content.resize(size as usize, 0);
     }
 
@@ -73,14 +71,4 @@ fn read_all(mut disk: NbdClient) -> Vec<u8> {
         disk.read(at, piece).unwrap();
     }
     data
-}
-
-#[test]
-fn the_comparison_finds_a_flipped_bit_and_a_wrong_size() {
-    let model = Model { name: "db", content: noise(1, MIB) };
-    let mut actual = model.content.clone();
-    assert_eq!(model.difference(&actual), None);
-    assert!(model.difference(&actual[..4096]).is_some());
-    actual[MIB as usize - 1] ^= 1;
-    assert_eq!(model.difference(&actual).unwrap(), "block 255 differs");
 }
