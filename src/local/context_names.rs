@@ -119,8 +119,10 @@ mod tests {
     fn found(dir: &Path, port_offset: u16) -> Vec<Endpoint> {
         fs::create_dir_all(dir).unwrap();
         let counts = Counts { mdm: 1, sds: 1, sdc: 0 };
-        let cluster_file =
-            ClusterFile::new(&Plan { counts, port_offset, device_size_bytes: 1 << 30, devices: 1 }, Uuid::new_v4);
+        let cluster_file = ClusterFile::new(
+            &Plan { counts, port_offset, device_size_bytes: 1 << 30, devices: 1, erasure: None },
+            Uuid::new_v4,
+        );
         cluster_file.save(dir).unwrap();
         cluster_file.layout(dir.to_owned()).mdm_members(1)
     }

@@ -140,7 +140,7 @@ mod tests {
     fn written(kind: Kind) -> Table {
         let dir = tempfile::tempdir().unwrap();
         let counts = Counts { mdm: 3, sds: 3, sdc: 1 };
-        let plan = Plan { counts, port_offset: 0, device_size_bytes: 1 << 30, devices: 2 };
+        let plan = Plan { counts, port_offset: 0, device_size_bytes: 1 << 30, devices: 2, erasure: None };
         let cluster_file = ClusterFile::new(&plan, Uuid::new_v4);
         let layout = cluster_file.layout(dir.path().to_owned());
         let process = layout.process(kind, 1);
