@@ -39,12 +39,13 @@ const MAX_COMPUTED: usize = 64;
 pub(crate) struct AuditPacer {
     /// The PGs that want a permit or have shards in flight.
     demands: BTreeMap<PgId, Demand>,
-    /// The PG that is being scrubbed, and the rate in bytes a second; 0 is no limit.
-    scrub: Option<(PgId, u64)>,
+    /// The last scrub's rate in bytes a second; 0 is no limit. A holder that was down verifies after that has ended.
+    scrub_rate: u64,
     /// What this tick may still do; negative after an overrun.
     rows: i64,
     scrub_bytes: i64,
     last_page: PgId,
+    last_verified: PgId,
     /// The blocks on one holder that each PG's pass has compared.
     compared: HashMap<PgId, u64>,
     damage_audits: HashMap<PgId, Time>,
@@ -72,14 +73,12 @@ impl AuditPacer {
         shard_pg(PgId::default())
     }
 
-    pub(crate) fn tick(&mut self, env: &Env, pgs: &mut PgTable, space: &PoolSpace, scrub: Option<(PgId, u64)>) {
-        self.scrub = scrub;
+    pub(crate) fn tick(&mut self, env: &Env, pgs: &mut PgTable, space: &PoolSpace, scrub_rate: Option<u64>) {
+        self.scrub_rate = scrub_rate.unwrap_or(self.scrub_rate);
         self.rows = self.rows.min(0) + ROWS_PER_TICK;
-        self.scrub_bytes = match scrub {
-            Some((_, rate @ 1..)) => {
-                self.scrub_bytes.min(0).saturating_add((rate as f64 * TICK.as_secs_f64()).ceil() as i64)
-            }
-            Some(_) | None => i64::MAX,
+        self.scrub_bytes = match self.scrub_rate {
+            0 => i64::MAX,
+            rate => self.scrub_bytes.min(0).saturating_add((rate as f64 * TICK.as_secs_f64()).ceil() as i64),
         };
         let now = env.time();
         self.compared.retain(|pg, _| space.of_pg(*pg).is_some());
@@ -99,9 +98,10 @@ impl AuditPacer {
             self.demands.remove(&pg);
             return;
         }
-        let work = if core.coded_status().is_none_or(|status| status.rebuilds == running) {
+        let status = core.coded_status();
+        let work = if status.is_none_or(|status| status.rebuilds == running) {
             Work::Page
-        } else if self.scrub.is_some_and(|(scrubbed, _)| scrubbed == pg) && rebuilding_holders(core) == 0 {
+        } else if status.is_some_and(|status| status.is_verifying) && rebuilding_holders(core) == 0 {
             Work::Verification
         } else {
             Work::Rebuild
@@ -114,16 +114,16 @@ impl AuditPacer {
 
     /// Returns a PG that may list its next page, or verify its next shard for a scrub.
     pub(crate) fn grant(&mut self, env: &Env, store: &Store, scheme: Scheme) -> Option<PgId> {
-        let listing = self.wanting(Work::Page).filter(|_| self.rows > 0);
-        if let Some(pg) = listing.map(|(pg, _)| pg).min_by_key(|pg| (*pg <= self.last_page, *pg)) {
+        if let Some(pg) = self.next_after(self.last_page, Work::Page).filter(|_| self.rows > 0) {
             (self.last_page, self.rows) = (pg, self.rows - PAGE_COST);
             return self.take(pg);
         }
-        let (pg, _) =
-            self.wanting(Work::Verification).next().filter(|_| self.scrub_bytes > 0 && !env.pacer.is_paused())?;
+        let pg = self
+            .next_after(self.last_verified, Work::Verification)
+            .filter(|_| self.scrub_bytes > 0 && !env.pacer.is_paused())?;
         // The k+m shards of a stripe together cost its data, as the replicas of a chunk do.
         let bytes = mean_shard_bytes(store, pg) * scheme.data_shards() as u64 / scheme.total_shards() as u64;
-        self.scrub_bytes -= bytes as i64;
+        (self.last_verified, self.scrub_bytes) = (pg, self.scrub_bytes - bytes as i64);
         self.take(pg)
     }
 
@@ -180,6 +180,11 @@ impl AuditPacer {
 
     fn wanting(&self, work: Work) -> impl Iterator<Item = (PgId, &Demand)> {
         self.demands.iter().filter(move |(_, demand)| demand.wants == Some(work)).map(|(pg, demand)| (*pg, demand))
+    }
+
+    /// The PGs take turns.
+    fn next_after(&self, last: PgId, work: Work) -> Option<PgId> {
+        self.wanting(work).map(|(pg, _)| pg).min_by_key(|pg| (*pg <= last, *pg))
     }
 
     fn take(&mut self, pg: PgId) -> Option<PgId> {

@@ -115,7 +115,7 @@ impl Worker {
         let cx = SpaceContext { env, store, pgs, links, resync, pending: requests.pending(), scheme: policy.scheme };
         let reports = erasure.space.tick(&cx, erasure.sealer.outlook());
         erasure.sealer.tick(env, pgs, &erasure.space);
-        erasure.audits.tick(env, pgs, &erasure.space, scrub.current());
+        erasure.audits.tick(env, pgs, &erasure.space, scrub.current().map(|(_, rate)| rate));
         reports
     }
 

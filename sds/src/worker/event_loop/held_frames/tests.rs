@@ -412,16 +412,23 @@ fn time_held_with_the_row_cached_does_not_count_as_a_hung_read() {
 }
 
 #[tokio::test]
-async fn a_message_of_erasure_coding_closes_the_link_of_a_replicated_pool() {
-    use replication::erasure::{ShardMessage, ShardRequest};
+async fn a_replicated_pool_refuses_a_request_to_a_holder() {
+    use replication::erasure::{ShardError, ShardMessage, ShardReply, ShardRequest};
     run(async {
         let device = Fixture::start(false).await;
         let mut link = device.connect(Peer::Replication(PEER)).await;
         let list = ShardMessage::Request(Round(1), ShardRequest::List(replication::ListCursor::Start));
         device.replicate(&mut link, Body::Shard(Box::new(list))).await;
-        while let Ok(Some(frame)) = link.0.next().await {
-            assert_eq!(frame.header.kind, FrameKind::Progress);
-        }
+        let reply = loop {
+            let frame = link.0.next().await.unwrap().unwrap();
+            if frame.header.kind != FrameKind::Progress {
+                break wire::decode(&frame.body, frame.payload.clone(), &mut wire::LastTrees::default()).unwrap();
+            }
+        };
+        assert_eq!(
+            reply.body,
+            Body::Shard(Box::new(ShardMessage::Reply(Round(1), ShardReply::Failed(ShardError::Refused))))
+        );
         // The data thread goes on.
         device.client().await;
     })
