@@ -133,7 +133,7 @@ fn compression_shrinks_text_and_costs_nothing_for_noise() {
 
 #[test]
 fn a_full_pool_overwrites_seals_trims_and_deletes() {
-    let cluster = Fixture::start("--sds 3", ONLY_FOR_SPACE);
+    let mut cluster = Fixture::start("--sds 3", ONLY_FOR_SPACE);
     add_coded_pool(&cluster, "small", "2+1", 1..=3);
     let empty = wait_for_pool(&cluster, "small", "its devices have reported", |row| row["writable_bytes"].is_u64());
     let [capacity, left] = ["capacity_bytes", "writable_bytes"].map(|key| number(&empty, key) / MIB);

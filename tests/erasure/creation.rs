@@ -62,7 +62,7 @@ fn creation_says_what_a_pool_survives_and_refusals_say_what_to_do() {
 
 #[test]
 fn the_other_schemes_take_their_share_of_space_and_survive_their_failures() {
-    let cluster = Fixture::start("--erasure 8+2 --sds 10 --device-size 512MiB", AT_ONCE);
+    let cluster = Fixture::start("--erasure 8+2 --sds 10", AT_ONCE);
     add_coded_pool(&cluster, "four", "4+1", 2..=6);
     add_coded_pool(&cluster, "two", "2+2", 1..=4);
     let pools = [("default", 1.25), ("four", 1.25), ("two", 2.0)];

@@ -62,13 +62,14 @@ impl Fixture {
     }
 
     /// Restarts `sdc1` with a line added to its configuration, or without the one that was added last.
-    pub(super) fn configure_client(&self, line: Option<&str>) {
+    pub(super) fn configure_client(&mut self, line: Option<&str>) {
         let path = self.dir().join("sdc1/config.toml");
         let old = fs::read_to_string(&path).unwrap();
         let new = line.map_or_else(|| old.split_once('\n').unwrap().1.to_owned(), |line| format!("{line}\n{old}"));
         fs::write(path, new).unwrap();
         self.kill("sdc1");
-        self.up(0);
+        self.revive("sdc1");
+        drop(open(self, "demo"));
     }
 }
 

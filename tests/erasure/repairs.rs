@@ -12,7 +12,7 @@ use crate::kit::{
 
 #[test]
 fn a_4_2_pool_heals_after_a_loss_for_good_and_then_survives_two_more() {
-    let cluster = Fixture::start("--erasure 4+2 --device-size 512MiB", AT_ONCE);
+    let cluster = Fixture::start("--erasure 4+2", AT_ONCE);
     let mut db = sealed_volume(&cluster, 8);
     assert!(cluster.expect(0, "status --check").contains("survives 2 more failures, can heal"));
     under_writes(&cluster, &mut db, || {
@@ -31,7 +31,7 @@ fn a_4_2_pool_heals_after_a_loss_for_good_and_then_survives_two_more() {
 
 #[test]
 fn a_scrub_repairs_corrupt_shards_and_a_discarded_device_is_rebuilt() {
-    let cluster = Fixture::start("--erasure 2+1 --device-size 512MiB", AT_ONCE);
+    let cluster = Fixture::start("--erasure 2+1", AT_ONCE);
     let db = sealed_volume(&cluster, 8);
     // A block of a data shard, and one of parity, which no healthy read touches. P is the XOR of the data shards.
     let block = |number: u64| &db.content[(number * BLOCK) as usize..][..BLOCK as usize];

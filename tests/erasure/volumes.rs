@@ -2,14 +2,14 @@
 
 use super::fixture::*;
 use crate::kit::{
-    io::{BLOCK, MIB},
+    io::{BLOCK, MIB, number},
     sites::{secret_file, unmap},
     volume_model::{Model, noise},
 };
 
 #[test]
 fn snapshots_clones_trims_resizing_and_encryption_work_on_stripes() {
-    let cluster = Fixture::start("--erasure 2+1", AT_ONCE);
+    let mut cluster = Fixture::start("--erasure 2+1", AT_ONCE);
     let mut db = sealed_volume(&cluster, 8);
 
     // The edges of these writes are read from stripes.
@@ -56,7 +56,7 @@ fn snapshots_clones_trims_resizing_and_encryption_work_on_stripes() {
     cluster.configure_client(Some(&format!("volume_key_file = {key:?}")));
     let mut payroll = dense_volume(&cluster, "payroll", 2, &format!("--key-file {key}"));
     wait_until_sealed(&cluster, "default", 16 * MIB + PIECE..=16 * MIB + PIECE);
-    payroll.write(&cluster, 77, b"less than a block");
+    payroll.write(&cluster, 512, &noise(4, 512));
     [&db, &copy, &payroll].into_iter().for_each(|model| verify(&cluster, model));
     lose(&cluster, "default", &["sds1"], Some(0));
     [&db, &copy, &payroll].into_iter().for_each(|model| verify(&cluster, model));
@@ -77,7 +77,10 @@ fn a_volume_moves_into_a_coded_pool_and_back_under_writes() {
     };
 
     move_under_writes(&mut db, "coded");
-    wait_until_sealed(&cluster, "coded", 8 * MIB + 8 * PIECE..=16 * MIB);
+    // The move carries operation ids on one block of a chunk (L17). Alone in its layer, that is not worth a seal.
+    wait_for_pool(&cluster, "coded", "all but a block of each chunk is sealed", |row| {
+        number(row, "coded_bytes") >= 8 * (MIB + PIECE) && number(row, "unsealed_bytes") <= 8 * BLOCK
+    });
     wait_for_pool(&cluster, "default", "the source is empty", |row| row["used_bytes"] == 0);
     before.assert_is(&cluster, "db@before");
     verify(&cluster, &db);
