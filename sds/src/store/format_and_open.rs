@@ -399,9 +399,7 @@ impl Store {
         };
         store.apply_budget(budget);
         store.assign_chunks_to_pgs(|pg, chunk| splits.pg_of(pg, chunk));
-        if store.superblock.coded {
-            store.count_usage();
-        }
+        store.count_usage_if_coded();
         let pgs = store.pg_ids().filter_map(|pg| store.report(pg)).collect();
         let pg_count = store.pg_count();
         let reinitialized = superblock.reinitialized;

@@ -76,6 +76,12 @@ impl Store {
         self.chunks.index.count_usage();
     }
 
+    pub(in crate::store) fn count_usage_if_coded(&mut self) {
+        if self.superblock.coded {
+            self.count_usage();
+        }
+    }
+
     /// Returns the totals of a PG or shard PG; none before [`Self::count_usage`].
     pub fn usage(&self, pg: PgId) -> PgUsage {
         self.chunks.index.usage().and_then(|table| table.0.get(&pg)).copied().unwrap_or_default()

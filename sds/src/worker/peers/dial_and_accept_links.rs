@@ -14,7 +14,6 @@ use pflex_common::{
     telemetry::trace::Context,
 };
 use pflex_proto::{
-    codec::{CodecError, Reader, Wire},
     data::{Hello, HelloReply, OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION, Peer, Refusal},
     frame::FrameKind,
     ids::{ClusterId, DeviceId, Incarnation, Member, SdsId},
@@ -199,19 +198,6 @@ impl Links {
         if self.leases.get(&member.device).is_some_and(|(_, known)| *known == id) {
             self.leases.remove(&member.device);
         }
-    }
-}
-
-/// The body of a frame for a peer device, already encoded.
-struct Encoded(Vec<u8>);
-
-impl Wire for Encoded {
-    fn encode(&self, out: &mut Vec<u8>) {
-        out.extend_from_slice(&self.0);
-    }
-
-    fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
-        Ok(Self(reader.take(reader.remaining())?.to_vec()))
     }
 }
 
@@ -424,7 +410,7 @@ impl Links {
         let mut body = Vec::with_capacity(256);
         let payload = wire::encode(message, &mut connection.trees, &mut body);
         let trace = if let Body::Write { write, .. } = &message.body { write.trace } else { None };
-        connections.push_traced(id, (FrameKind::Replication, 0), trace, &Encoded(body), payload);
+        connections.push_traced(id, (FrameKind::Replication, 0), trace, &wire::Encoded(body), payload);
     }
 
     pub(crate) fn on_frame(

@@ -478,6 +478,19 @@ pub(crate) fn payloads(message: &Message<Payload>) -> Vec<&Payload> {
     }
 }
 
+/// The body of a frame for a peer device, already encoded.
+pub(super) struct Encoded(pub(super) Vec<u8>);
+
+impl Wire for Encoded {
+    fn encode(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&self.0);
+    }
+
+    fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
+        Ok(Self(reader.take(reader.remaining())?.to_vec()))
+    }
+}
+
 /// A read lease request or grant, sent on the connection that two devices keep for leases.
 #[derive(Debug)]
 pub(crate) enum LeaseMessage {
