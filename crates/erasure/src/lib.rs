@@ -66,7 +66,7 @@ mod stripe;
 
 pub use codec::CodecError;
 pub use kernel::instruction_set;
-pub use policy::{HolderSpace, LayerUsage, Pace, SealPolicy, WriteAges};
+pub use policy::{HolderSpace, LayerUsage, Pace, SealPolicy, WriteAges, settled_blocks};
 pub use position_set::PositionSet;
 pub use read::{Fragment, ReadError, ReadPlan, ShardRange, Verified, assemble, rebuild_shard};
 pub use scheme::{Scheme, ShardPosition, UnknownScheme};
@@ -75,3 +75,7 @@ pub use stripe::{
     BlockBitmap, BlockSize, BuildError, Compression, HeaderError, Shard, Stripe, StripeFormat, StripeHeader, StripeId,
     UnknownCompression, shard_digest,
 };
+
+/// The most trees with lost stripes that a device reports, the lowest first. A list of this length counts as cut. The
+/// lists of a server's 64 devices fit one request.
+pub const MAX_DAMAGED_TREES: usize = 2048;

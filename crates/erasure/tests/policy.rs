@@ -66,3 +66,20 @@ fn ages_are_never_too_high_and_stay_close() {
         assert!((2 * (now - version) / 3..=now - version).contains(&age(version)), "{version}: {}", age(version));
     }
 }
+
+#[test]
+fn a_new_layer_settles_at_the_size_that_is_counted_for_it_and_is_never_sealed_at_a_loss() {
+    let short = HolderSpace { is_short: true, fullest_is_replica: true, any_is_down: false };
+    for scheme in Scheme::ALL {
+        let policy = SealPolicy { scheme, compression: Compression::None };
+        for blocks in 1..=256 {
+            let replicated = u64::from(blocks) * (scheme.parity_shards() as u64 + 1);
+            let taken =
+                policy.decide(unsealed(blocks), YEAR, short).map_or(replicated, |_| policy.cost(unsealed(blocks)));
+            assert!(taken <= replicated, "{scheme}: {blocks}");
+            assert_eq!(settled_blocks(scheme, blocks.into(), 1), taken, "{scheme}: {blocks}");
+        }
+    }
+    let scheme = policy(Compression::None).scheme;
+    assert_eq!([(0, 0), (2, 5), (9, 2)].map(|(blocks, layers)| settled_blocks(scheme, blocks, layers)), [0, 6, 18]);
+}

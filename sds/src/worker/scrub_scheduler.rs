@@ -11,6 +11,7 @@ use std::{
     time::Duration,
 };
 
+use pflex_erasure::MAX_DAMAGED_TREES;
 use pflex_proto::{
     ids::{ChunkId, PgId},
     sizes_and_chunk_to_pg::{BLOCK_SIZE, CHUNK_SIZE},
@@ -20,7 +21,7 @@ use super::{
     data_thread_context::Env,
     erasure::{
         coded_event,
-        config::{holders_of, rebuilding_holders},
+        config::{holders_of, policy_of, rebuilding_holders},
         lost_stripes::LostStripes,
     },
     pg::table::PgTable,
@@ -56,7 +57,7 @@ const UNREADABLE_RECHECK_INTERVAL: Duration = Duration::from_secs(600);
 const RECHECK_BYTES_PER_SECOND: u64 = 8 << 20;
 /// Maximum number of chunks tracked as unreadable; tracking more would not change the alarm.
 const MAX_UNREADABLE: usize = 4096;
-/// Maximum number of trees for which an unreadable chunk is reported.
+/// Maximum number of trees for which an unreadable chunk is reported in a replicated pool.
 const MAX_UNREADABLE_EXAMPLES: usize = 8;
 
 /// The MDM's order for this device's part in a scrub of its pool.
@@ -87,6 +88,8 @@ pub(super) struct ScrubScheduler {
     current: Option<ScrubCursor>,
     /// The audit that verifies its shards was requested.
     has_audit: bool,
+    /// The PGs whose shards are verified after a rebuild. That may take long, so other PGs are scrubbed meanwhile.
+    deferred: BTreeSet<PgId>,
     in_flight: Option<ChunkCheck>,
     /// Chunks to scrub again, each with the earliest time for that.
     retries: VecDeque<(ChunkCheck, Time)>,
@@ -148,7 +151,7 @@ impl ScrubScheduler {
 
     /// Counts a bad shard as one bad block, if its PG is being scrubbed.
     pub(super) fn record_bad_shard(&mut self, env: &Env, pg: PgId) {
-        if self.current().is_some_and(|(scrubbed, _)| scrubbed == pg) {
+        if self.current().is_some_and(|(scrubbed, _)| scrubbed == pg) || self.deferred.contains(&pg) {
             self.bad_blocks += 1;
             env.counters.scrub_bad_blocks.fetch_add(1, Ordering::Relaxed);
         }
@@ -190,6 +193,7 @@ impl ScrubScheduler {
         let done: Vec<PgId> = self.done.iter().flat_map(|pg| into.children(*pg, from)).collect();
         self.done.extend(done);
         self.lost.on_pg_split(into);
+        self.deferred.clear();
         self.has_audit = false;
         self.unreadable.iter_mut().for_each(|(chunk, pg)| *pg = into.pg_of(*pg, *chunk));
         self.retries.iter_mut().for_each(|(check, _)| check.pg = into.pg_of(check.pg, check.chunk));
@@ -227,6 +231,7 @@ impl ScrubScheduler {
             self.in_flight = None;
         }
         self.queue_recheck(now);
+        self.finish_deferred(pgs);
         self.pace.started_in_tick = 0;
         self.start_next(env, store, pgs, split);
         self.publish(env, store);
@@ -273,7 +278,7 @@ impl ScrubScheduler {
             self.done.insert(cursor.pg());
         }
         let is_primary_here = |(pg, replica): (&PgId, &super::pg::local_replica_state::LocalReplica)| {
-            (replica.core.is_serving() && !self.done.contains(pg)).then_some(*pg)
+            (replica.core.is_serving() && !self.done.contains(pg) && !self.deferred.contains(pg)).then_some(*pg)
         };
         if let Some(pg) = pgs.iter().filter_map(is_primary_here).min() {
             self.current = Some(ScrubCursor::new(store, pg));
@@ -281,8 +286,7 @@ impl ScrubScheduler {
         }
     }
 
-    /// Has the shards of the current PG verified, and returns whether that is still going on. A rebuild may never end,
-    /// so the scrub does not wait for an audit that has one to do.
+    /// Has the shards of the current PG verified, and returns whether the next PG must wait for that.
     fn awaits_shards(&mut self, pgs: &mut PgTable) -> bool {
         let Some(pg) = self.current.as_ref().map(ScrubCursor::pg) else { return false };
         let Some(core) = pgs.get(&pg).map(|it| &it.core).filter(|core| !holders_of(core).is_empty()) else {
@@ -301,8 +305,27 @@ impl ScrubScheduler {
         if !status.is_scrubbing {
             self.lost.end_scrub(pg);
         }
+        if status.delays_scrub && rebuilding_holders(core) > 0 {
+            self.deferred.insert(pg);
+            self.current = None;
+            return false;
+        }
         // A holder that is down verifies its shards when it returns.
-        status.is_scrubbing && status.is_auditing && rebuilding_holders(core) == 0
+        status.delays_scrub
+    }
+
+    /// Ends the deferred PGs whose shards are verified. One whose primary has lost its audit is scrubbed again.
+    fn finish_deferred(&mut self, pgs: &PgTable) {
+        self.deferred.retain(|pg| {
+            let Some(status) = pgs.get(pg).and_then(|replica| replica.core.coded_status()) else { return false };
+            if !status.is_scrubbing {
+                self.lost.end_scrub(*pg);
+            }
+            if !status.delays_scrub {
+                self.done.insert(*pg);
+            }
+            status.delays_scrub
+        });
     }
 
     pub(super) fn on_checked(&mut self, env: &Env, store: &Store, pg: PgId, chunk: ChunkId, outcome: ScrubOutcome) {
@@ -373,7 +396,9 @@ impl ScrubScheduler {
         let mut tree = None;
         let unreadable: BTreeSet<ChunkId> = self.unreadable.keys().copied().chain(self.lost.chunks()).collect();
         let examples = unreadable.iter().filter(|chunk| tree.replace(chunk.vtree) != Some(chunk.vtree));
-        *counters.unreadable_examples() = examples.take(MAX_UNREADABLE_EXAMPLES).copied().collect();
+        let policy = map.devices.get(&own.device).and_then(|device| policy_of(map, device.pool?));
+        let most = if policy.is_some() { MAX_DAMAGED_TREES } else { MAX_UNREADABLE_EXAMPLES };
+        *counters.unreadable_examples() = examples.take(most).copied().collect();
         counters.unreadable_chunks.store(unreadable.len() as u64, Ordering::Relaxed);
         counters.scrub_pass_bad_blocks.store(self.bad_blocks, Ordering::Relaxed);
         counters.scrub_pass_mismatches.store(self.mismatches, Ordering::Relaxed);

@@ -4,4 +4,4 @@ mod ages;
 mod seal;
 
 pub use ages::WriteAges;
-pub use seal::{HolderSpace, LayerUsage, Pace, SealPolicy};
+pub use seal::{HolderSpace, LayerUsage, Pace, SealPolicy, settled_blocks};

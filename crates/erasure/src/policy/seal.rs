@@ -60,7 +60,9 @@ impl SealPolicy {
     /// Returns whether to seal a layer whose stack was last written `age` ago, and how fast.
     pub fn decide(self, usage: LayerUsage, age: Duration, holders: HolderSpace) -> Option<Pace> {
         if holders.is_short {
-            return (self.freed_on_holder(usage, holders.fullest_is_replica) > 0).then_some(Pace::Urgent);
+            // A seal at a loss would take space that the admission of the data has not counted (E17).
+            let relieves = self.freed_on_holder(usage, holders.fullest_is_replica) > 0 && self.gain(usage) >= 0;
+            return relieves.then_some(Pace::Urgent);
         }
         let gain = self.gain(usage);
         let is_worth_it = gain >= MIN_GAIN && gain * MAX_COST_PER_GAIN >= self.cost(usage) as i64;
@@ -102,4 +104,13 @@ impl SealPolicy {
         let micros = weighted.checked_div(self.cost(usage).into()).unwrap_or(0);
         Duration::from_micros(micros.try_into().unwrap_or(u64::MAX))
     }
+}
+
+/// Returns what new `blocks`, spread evenly over `layers`, take in the whole pool once the policy is done with them.
+/// Each layer is padded to whole shards, or stays on the replicas if that is smaller.
+pub fn settled_blocks(scheme: Scheme, blocks: u64, layers: u64) -> u64 {
+    let (k, m, layers) = (scheme.data_shards() as u64, scheme.parity_shards() as u64, layers.max(1));
+    let of_layer = |blocks: u64| (blocks * (m + 1)).min(blocks.div_ceil(k) * (k + m));
+    let (each, larger) = (blocks / layers, blocks % layers);
+    of_layer(each) * (layers - larger) + of_layer(each + 1) * larger
 }

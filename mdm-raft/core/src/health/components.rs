@@ -3,8 +3,11 @@
 use pflex_common::display::format_ms;
 use pflex_proto::ids::{DeviceId, VtreeId};
 
-use super::{Code, Finding, Observations};
+use super::{Code, Finding, MAX_DAMAGED_TREES, Observations};
 use crate::state::model::{Component, Device, Kind, Sds, Status, describe_clock_skew};
+
+/// The damaged places that one finding spells out.
+const MAX_PLACES: usize = 8;
 
 pub(super) fn findings(seen: &Observations<'_>) -> Vec<Finding> {
     let state = seen.state;
@@ -98,7 +101,8 @@ fn device(seen: &Observations<'_>, device: &Device) -> Vec<Finding> {
 
 fn unreadable(seen: &Observations<'_>, id: DeviceId, object: String, chunks: u64) -> Finding {
     let (mut places, mut related) = (Vec::new(), vec![format!("device {id}")]);
-    for chunk in seen.unreadable_examples.iter().filter(|chunk| chunk.device_id == id.get()) {
+    let examples: Vec<_> = seen.unreadable_examples.iter().filter(|chunk| chunk.device_id == id.get()).collect();
+    for chunk in &examples {
         // A chunk has all layers of its tree, so the tree's snapshots and clones may need it too.
         let volumes: Vec<_> = seen.state.volumes_of_tree(VtreeId(chunk.vtree_id)).collect();
         let Some(first) = volumes.iter().min_by_key(|volume| (volume.is_internal(), volume.frozen)) else { continue };
@@ -106,11 +110,21 @@ fn unreadable(seen: &Observations<'_>, id: DeviceId, object: String, chunks: u64
         places.push(format!("volume {} at {} MiB{others}", first.name, chunk.index));
         related.extend(volumes.iter().map(|volume| format!("volume {}", volume.name)));
     }
-    let is_coded = seen.state.device(id).and_then(|device| seen.state.pool(device.pool?)?.erasure).is_some();
+    let pool = seen.state.device(id).and_then(|device| seen.state.pool(device.pool?));
+    let is_coded = pool.is_some_and(|pool| pool.erasure.is_some());
     let or_lost = if is_coded { ", or have lost too many shards" } else { "" };
     let mut cause =
         format!("{chunks} chunks of PGs for which it is primary are unreadable on every in-sync replica{or_lost}");
     let mut remedy = format!("see `pflex why device {id}` and `pflex event list`");
+    if let more @ 1.. = places.len().saturating_sub(MAX_PLACES) {
+        places.truncate(MAX_PLACES);
+        places.push(format!("and in {more} more volumes, for which `pflex why volume NAME` shows this finding"));
+    }
+    if let Some((last, pool)) = examples.get(MAX_DAMAGED_TREES - 1).zip(pool) {
+        let unknown = seen.state.user_volumes().filter(|it| it.pool == pool.id && it.vtree.get() > last.vtree_id);
+        related.extend(unknown.map(|volume| format!("volume {}", volume.name)));
+        places.push(format!("the list is cut at {MAX_DAMAGED_TREES}, so all newer volumes count as damaged too"));
+    }
     if !places.is_empty() {
         cause += &format!(" (first in {})", places.join("; "));
         remedy = "no resync of those PGs ends until that is repaired: bring back any replica that is down, or restore \

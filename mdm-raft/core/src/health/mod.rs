@@ -15,6 +15,7 @@ mod trees;
 use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
 pub use finding::Finding;
+pub use pflex_erasure::MAX_DAMAGED_TREES;
 pub use pflex_proto::health::{Code, Severity};
 use pflex_proto::{
     ids::{DeviceId, LogTime},

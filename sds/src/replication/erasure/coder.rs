@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use pflex_proto::ids::{Epoch, Sequence};
+use pflex_proto::ids::{DeviceId, Epoch, Sequence};
 
 use super::{
     audit::Audit,
@@ -12,7 +12,7 @@ use super::{
     event::{CodedEvent, SealReason},
     fetch::{Fetch, Reader},
     rebuild::Rebuilds,
-    roster::Roster,
+    roster::{HolderState, Roster},
     seal::Seal,
     types::{CodedStatus, Coding},
 };
@@ -63,10 +63,17 @@ impl<D: Clone> Pg<D> {
             is_sealing_blocked: !coder.roster.has_enough(&self.base, |holder| holder.reachable.is_some()),
             is_auditing: coder.is_auditing(),
             is_scrubbing: coder.roster.holders.iter().any(|holder| holder.scrub.next().is_some()),
+            delays_scrub: coder.roster.holders.iter().any(HolderState::delays_scrub),
             is_verifying: coder.audit.is_verifying(),
             rebuilds: coder.rebuilds.count(),
             is_deleting: coder.is_deleting(),
         })
+    }
+
+    /// Iterates over the holders whose rebuild is stuck because they have no space.
+    pub fn full_holders(&self) -> impl Iterator<Item = DeviceId> {
+        let holders = self.coder.iter().flat_map(|coder| &coder.roster.holders);
+        holders.filter(|holder| holder.is_full && holder.reachable.is_some()).map(|holder| holder.config.device)
     }
 
     /// Returns whether an audit or a rebuild waits for `CodedEvent::Permit`. Any event may change this.

@@ -174,6 +174,11 @@ impl<D: Clone> Coder<D> {
         let Some(key) = self.rebuilds.running.get(&id).map(Rebuild::key) else { return };
         // The stripe's deletion may have reached the holder before the shard.
         self.delete_unless_named(scope, key.chunk, vec![key.id]);
+        if let Some(holder) = self.rebuilds.running.get(&id).and_then(|it| self.roster.get_mut(it.holder.device)) {
+            // A smaller shard may still fit after the one that made it leave the audit.
+            holder.is_full &= !(holder.is_in_audit && matches!(reply, ShardReply::Done));
+            holder.is_full |= matches!(reply, ShardReply::Failed(ShardError::NoSpace));
+        }
         if matches!(reply, ShardReply::Done | ShardReply::Failed(ShardError::TreeDeleted)) {
             return self.end_rebuild(id, |_| {});
         }

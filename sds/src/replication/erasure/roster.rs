@@ -41,6 +41,8 @@ pub(super) struct HolderState {
     has_left_audit: bool,
     /// It was found without a shard, so it must not count as complete until it has passed an audit.
     lacks_shard: bool,
+    /// It had no space for a rebuilt shard, and has taken none in a later audit.
+    pub(super) is_full: bool,
     /// Its bad shards that could not be replaced. Its lists show them like good ones, so audits check them again.
     pub(super) bad_shards: Vec<StripeKey>,
     pub(super) scrub: ScrubCursor,
@@ -70,6 +72,7 @@ impl HolderState {
             wants_audit: false,
             has_left_audit: false,
             lacks_shard: false,
+            is_full: false,
             bad_shards: Vec::new(),
             scrub: ScrubCursor::DONE,
             deletions: DeletionQueue::default(),
@@ -84,6 +87,13 @@ impl HolderState {
     pub(super) fn next_to_scrub(&self) -> Option<ListCursor> {
         let has_passed = !self.has_left_audit && self.standing != Standing::Unknown;
         self.scrub.next().filter(|_| self.reachable.is_some() && has_passed)
+    }
+
+    /// Returns whether a scrub must wait for it. The rebuild of an incomplete one may never end, so that counts only
+    /// while it keeps up with the audits.
+    pub(super) fn delays_scrub(&self) -> bool {
+        let is_counted_on = self.config.is_complete && self.config.member.is_some();
+        self.next_to_scrub().is_some() || (is_counted_on && self.scrub.next().is_some())
     }
 
     pub(super) fn join_audit(&mut self) {
@@ -130,7 +140,7 @@ impl HolderState {
     pub(super) fn end_audit(&mut self, last: Sequence) {
         self.is_in_audit = false;
         if self.standing == Standing::Auditing {
-            (self.standing, self.lacks_shard) = (Standing::Passed(last), false);
+            (self.standing, self.lacks_shard, self.is_full) = (Standing::Passed(last), false, false);
             self.bad_shards.clear();
         }
     }
@@ -139,6 +149,7 @@ impl HolderState {
         let has_restarted = config.member != self.config.member;
         planted!(NoAuditAfterRestart => let has_restarted = false);
         if has_restarted {
+            self.is_full = false;
             self.leave_audit();
             self.start_over();
         }

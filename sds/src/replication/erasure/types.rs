@@ -156,6 +156,8 @@ pub struct CodedStatus {
     pub is_auditing: bool,
     /// A holder, perhaps one that is down, has yet to verify shards for a scrub.
     pub is_scrubbing: bool,
+    /// One of those is in service, and is complete or can verify now. So the scrub must not end yet.
+    pub delays_scrub: bool,
     /// The page in progress is a scrub's, so its shards are expected to be good.
     pub is_verifying: bool,
     /// The shards that are known to need a check or a rebuild.

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use pflex_erasure::Scheme;
-use pflex_proto::ids::PgId;
+use pflex_erasure::{Scheme, settled_blocks};
+use pflex_proto::ids::{LayerId, PgId};
 
 use super::shard_stack::owner_pg;
 use crate::store::{ChunkSummary, Store};
@@ -25,6 +25,9 @@ pub struct PgUsage {
     stripe_blocks: u64,
     /// The share of `stripe_widths` that is not dead, in [`PARTS`].
     live_widths: u64,
+    /// What the local blocks will take on the average holder, in [`PARTS`]. The store does not know the pool's scheme,
+    /// so this has a figure for each.
+    local_widths: [u64; Scheme::ALL.len()],
 }
 
 /// The totals of the PGs that have blocks.
@@ -37,9 +40,11 @@ impl PgUsage {
         self.stripe_blocks.saturating_sub(self.coded_blocks)
     }
 
-    /// Returns what each holder would store if everything were sealed. Coded blocks count at their stripes' ratio.
-    pub const fn sealed_width(&self, scheme: Scheme) -> u64 {
-        (self.live_widths + self.local_blocks * PARTS / scheme.data_shards() as u64).div_ceil(PARTS)
+    /// Returns what the average holder will store once sealing is done. Coded blocks count at their stripes' ratio, and
+    /// layers that are too small to seal with their replicas.
+    pub fn sealed_width(&self, scheme: Scheme) -> u64 {
+        let local = Scheme::ALL.into_iter().zip(self.local_widths).find(|(known, _)| *known == scheme);
+        (self.live_widths + local.map_or(0, |(_, widths)| widths)).div_ceil(PARTS)
     }
 }
 
@@ -63,11 +68,28 @@ impl UsageTable {
             stripe_widths: apply(total.stripe_widths, widths),
             stripe_blocks: apply(total.stripe_blocks, blocks),
             live_widths: apply(total.live_widths, (widths * coded * PARTS).checked_div(blocks).unwrap_or(0)),
+            local_widths: std::array::from_fn(|at| {
+                apply(total.local_widths[at], local_width(summary, Scheme::ALL[at]))
+            }),
         };
         if *total == PgUsage::default() {
             self.0.remove(&summary.pg);
         }
     }
+}
+
+/// Estimates what a stack's local blocks will take on the average holder, in [`PARTS`]. The index has only their sum.
+/// As many as are dead count as overwrites, and the others as spread over the layers that have no stripe.
+fn local_width(summary: &ChunkSummary, scheme: Scheme) -> u64 {
+    let usage = summary.usage();
+    if usage.local_blocks == 0 {
+        return 0;
+    }
+    let overwrites = usage.local_blocks.min(usage.stripe_blocks.saturating_sub(usage.coded_blocks));
+    let layers = summary.upper_layer_count() + u32::from(summary.may_have(LayerId(0)));
+    let (new, uncoded_layers) = (usage.local_blocks - overwrites, layers.saturating_sub(summary.stripe_count()));
+    u64::from(overwrites) * PARTS / scheme.data_shards() as u64
+        + settled_blocks(scheme, new.into(), uncoded_layers.into()) * PARTS / scheme.total_shards() as u64
 }
 
 impl Store {

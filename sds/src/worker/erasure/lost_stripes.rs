@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use pflex_proto::ids::{ChunkId, PgId};
+use pflex_erasure::StripeId;
+use pflex_proto::ids::{ChunkId, PgId, VtreeId};
 
 use crate::{replication::erasure::StripeKey, store::PoolPgCount};
 
-/// Tracking more would not change the alarm.
+/// Beyond this, only the first stripe of each tree is tracked, so that the alarm still names every volume.
 const MAX_STRIPES: usize = 4096;
 
 /// A stripe stays until it leaves its row, is rebuilt, or passes a scrub.
@@ -23,7 +24,7 @@ struct Loss {
 impl LostStripes {
     /// Returns whether the stripe was added.
     pub(crate) fn insert(&mut self, pg: PgId, stripe: StripeKey) -> bool {
-        let fits = self.0.len() < MAX_STRIPES || self.0.contains_key(&stripe);
+        let fits = self.0.len() < MAX_STRIPES || self.0.contains_key(&stripe) || !self.has_tree(stripe.chunk.vtree);
         fits && self.0.insert(stripe, Loss { pg, is_confirmed: true }).is_none()
     }
 
@@ -57,5 +58,34 @@ impl LostStripes {
         for (stripe, loss) in &mut self.0 {
             *loss = Loss { pg: into.pg_of(loss.pg, stripe.chunk), is_confirmed: true };
         }
+    }
+
+    /// A stripe that the running scrub may still clear does not count.
+    fn has_tree(&self, vtree: VtreeId) -> bool {
+        let first = StripeKey { chunk: ChunkId { vtree, ..ChunkId::default() }, id: StripeId { epoch: 0, counter: 0 } };
+        self.0.range(first..).take_while(|(stripe, _)| stripe.chunk.vtree == vtree).any(|(_, loss)| loss.is_confirmed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_volume_with_many_lost_stripes_hides_no_other() {
+        let (mut lost, pg) = (LostStripes::default(), PgId::default());
+        let stripe = |tree, counter| StripeKey {
+            chunk: ChunkId { vtree: VtreeId(tree), ..ChunkId::default() },
+            id: StripeId { epoch: 1, counter },
+        };
+        assert!((0..MAX_STRIPES as u64).all(|counter| lost.insert(pg, stripe(2, counter))));
+        assert!(!lost.insert(pg, stripe(2, u64::MAX)));
+        for tree in [3, 1] {
+            assert_eq!([1, 2].map(|counter| lost.insert(pg, stripe(tree, counter))), [true, false]);
+        }
+        lost.begin_scrub(pg);
+        lost.insert(pg, stripe(3, 2));
+        lost.end_scrub(pg);
+        assert_eq!(Vec::from_iter(lost.chunks()), [stripe(3, 2).chunk]);
     }
 }

@@ -35,8 +35,10 @@ pub(crate) fn publish(
     let (mut first_stall, mut stalled_pgs, mut blocked_resyncs) = (None, 0_usize, Vec::new());
     for (pg, replica) in pgs.iter() {
         let status = replica.core.status();
-        if let Some(why) = status.stall {
-            stalled_pgs += 1;
+        let full_holders = replica.core.full_holders().map(|device| ResyncStall::NoSpace { device });
+        let mut stalls = status.stall.into_iter().chain(full_holders.filter(|it| Some(*it) != status.stall)).peekable();
+        stalled_pgs += usize::from(stalls.peek().is_some());
+        for why in stalls {
             if let ResyncStall::NoSpace { device } = why
                 && blocked_resyncs.len() < MAX_BLOCKED_RESYNCS
             {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use pflex_mdm_core::{
-    health::{Code, Finding},
+    health::{Code, Finding, MAX_DAMAGED_TREES},
     state::{State, limits::MAX_DEVICES_PER_SDS},
 };
 use pflex_proto::{
@@ -16,7 +16,7 @@ use crate::liveness::Reports;
 /// Three report intervals. A server that has been silent for longer has another finding.
 const MAX_AGE: Duration = Duration::from_secs(30);
 const MAX_TEXT_CHARS: usize = 1_000;
-const MAX_UNREADABLE: usize = 8 * MAX_DEVICES_PER_SDS;
+const MAX_UNREADABLE: usize = MAX_DAMAGED_TREES * MAX_DEVICES_PER_SDS;
 
 pub(super) fn bounded(DeviceProblems { refused, catalogs, unreadable }: DeviceProblems) -> DeviceProblems {
     let cut = |text: &str| text.chars().filter(|c| !c.is_control()).take(MAX_TEXT_CHARS).collect();

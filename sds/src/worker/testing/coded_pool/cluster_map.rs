@@ -11,6 +11,7 @@ use pflex_proto::{
     ids::{LayerId, Member, PoolId, Revision, VtreeId},
     layer_tree::Tree,
     pb,
+    rebuild_policy::RebuildPolicy,
 };
 
 use super::CLUSTER;
@@ -23,6 +24,7 @@ pub(super) const VOLUME: u64 = 1;
 pub(super) struct Mdm {
     scheme: Scheme,
     compression: pb::Compression,
+    rebuild: RebuildPolicy,
     devices: BTreeMap<u32, (Member, bool)>,
     pub(super) pgs: Vec<pb::Pg>,
     first_pg_count: u32,
@@ -39,9 +41,9 @@ impl Mdm {
         let mut tree = Tree::new();
         let head = tree.add_layer(LayerId(0)).unwrap();
         tree.retire_unused(&BTreeSet::from([head]));
-        let (compression, devices, pgs, deleted, first_pg_count, revision, map) = Default::default();
+        let (compression, rebuild, devices, pgs, deleted, first_pg_count, revision, map) = Default::default();
         let heads = BTreeMap::from([(VOLUME, head)]);
-        Self { scheme, compression, devices, pgs, first_pg_count, tree, heads, deleted, revision, map }
+        Self { scheme, compression, rebuild, devices, pgs, first_pg_count, tree, heads, deleted, revision, map }
     }
 
     pub(super) fn place(&mut self, lists: &[&[u32]]) {
@@ -132,6 +134,10 @@ impl Mdm {
         (self.compression, self.map) = (compression, None);
     }
 
+    pub(super) fn pause_rebuilds(&mut self, paused: bool) {
+        (self.rebuild.paused, self.map) = (paused, None);
+    }
+
     pub(super) fn is_compressed(&self) -> bool {
         self.compression != pb::Compression::None
     }
@@ -194,6 +200,7 @@ impl Mdm {
             write_policy: pb::WritePolicy::Sync.into(),
             erasure: Some(self.erasure()),
             compression: self.compression.into(),
+            rebuild: Some(self.rebuild.into()),
             ..Default::default()
         };
         let tree =

@@ -7,7 +7,7 @@ use std::{
 
 use pflex_proto::{
     data::RefusalCode,
-    ids::{PgId, PgIndex},
+    ids::{DeviceId, PgId, PgIndex},
     pb::{CodedPgReport, Compression},
 };
 
@@ -87,10 +87,14 @@ impl Pool {
         self.worker(holder).store.delete_shard(stack.pg, stack.id, id).unwrap();
     }
 
-    async fn scrub(&mut self, pass: u64) {
+    fn order_scrub(&mut self, pass: u64) {
         self.running
             .values_mut()
             .for_each(|node| node.worker.scrub.set_order(Some(ScrubOrder { pass, bytes_per_second: 4 << 20 })));
+    }
+
+    async fn scrub(&mut self, pass: u64) {
+        self.order_scrub(pass);
         let is_done = |it: &DeviceCounters| it.scrub_pass.load(Relaxed) == pass && it.scrub_done.load(Relaxed);
         self.until("the scrub ends", |pool| pool.workers().all(|worker| is_done(&worker.env.counters))).await;
     }
@@ -231,6 +235,98 @@ fn a_scrub_replaces_a_missing_shard_and_names_a_lost_stripe() {
         pool.settle().await;
         assert_eq!(pool.count(|it| &it.unreadable_chunks), 0);
         pool.verify().await;
+    });
+}
+
+#[test]
+fn a_scrub_goes_on_during_a_rebuild_but_ends_only_when_the_shards_are_verified() {
+    run(async {
+        let mut pool = Pool::new("2+1", &[128; 4], &[&[1, 2, 3], &[1, 2, 3]], AT_ONCE).await;
+        pool.write_samples().await;
+        pool.settle().await;
+        pool.cut_power(3);
+        pool.mdm.pause_rebuilds(true);
+        pool.mdm.replace(3, 4);
+        pool.order_scrub(1);
+        pool.until("both PGs' chunks are checked", |pool| pool.count(|it| &it.scrubbed_chunks) >= 8).await;
+        for _ in 0..20 {
+            pool.tick().await;
+            assert!(!pool.worker(1).env.counters.scrub_done.load(Relaxed));
+        }
+        pool.mdm.pause_rebuilds(false);
+        pool.scrub(1).await;
+        assert!(pool.worker(1).pgs.replicas().all(|it| !it.core.coded_status().unwrap().is_scrubbing));
+    });
+}
+
+#[test]
+fn a_holder_without_space_for_its_shards_is_reported_and_holds_up_no_scrub() {
+    run(async {
+        let mut pool = Pool::new("2+1", &[128, 128, 128, 16, 128], LISTS, AT_ONCE).await;
+        assert!(pool.worker(4).store.stats().units_total <= 16, "it has no more than its seal reserve");
+        pool.write_samples().await;
+        pool.settle().await;
+        pool.cut_power(3);
+        pool.mdm.replace(3, 4);
+        let blocked = |pool: &Pool| Vec::from_iter(pool.workers().flat_map(|it| it.env.counters.blocked_resyncs()));
+        let both = [0, 1].map(|index| (PgId { pool: POOL, index: PgIndex(index) }, DeviceId(4)));
+        pool.until("the holder is reported", |pool| blocked(pool) == both).await;
+        assert!(pool.worker(1).env.counters.warning().unwrap().contains("no space on device 4"));
+        pool.scrub(1).await;
+        pool.mdm.replace(4, 5);
+        pool.settle().await;
+        assert_eq!(blocked(&pool), []);
+    });
+}
+
+#[test]
+fn layers_that_are_too_small_to_seal_count_with_their_replicas() {
+    run(async {
+        let mut pool = Pool::new("2+1", &[128; 3], &[&[1, 2, 3]], AT_ONCE).await;
+        pool.write(0, Extent::CHUNK).await.unwrap();
+        for snapshot in 2..5 {
+            pool.snapshot(snapshot);
+            for index in 0..3 {
+                pool.write(index, blocks(7, 1)).await.unwrap();
+            }
+        }
+        pool.until("the writes are counted", |pool| pool.total(|pg| pg.unsealed_blocks) == 9).await;
+        assert_eq!(pool.total(|pg| pg.sealed_blocks), 128 + 9 * 2 / 3, "three holders share two replicas");
+    });
+}
+
+#[test]
+fn writers_that_outrun_sealing_wait_for_credit_and_are_reported() {
+    run(async {
+        let mut pool = Pool::new("2+1", &[128; 3], LISTS, ONLY_FOR_SPACE).await;
+        pool.fill(0, 200, &[Extent::CHUNK]).await;
+        let is_slowed = |pool: &Pool| pool.reports().iter().any(|pg| pg.writers_slowed);
+        // These take more than half of the working space, which the primaries notice only at a tick.
+        for index in 0..44 {
+            pool.write(index, blocks(10, 220)).await.unwrap();
+        }
+        pool.tick().await;
+        assert!(!is_slowed(&pool));
+        // An overwrite adds no data, so it waits for nothing but credit, of which a device saves 1,024 blocks.
+        let waits = pool.count(|it| &it.erasure.write_waits);
+        for index in 44..56 {
+            pool.write(index, blocks(10, 220)).await.unwrap();
+        }
+        assert!(pool.count(|it| &it.erasure.write_waits) > waits && is_slowed(&pool));
+        pool.until("the report ends", |pool| !is_slowed(pool)).await;
+    });
+}
+
+#[test]
+fn sealing_is_reported_as_blocked_while_space_is_short_and_too_few_holders_are_left() {
+    run(async {
+        // The devices are smaller than a working space, so space is always short.
+        let mut pool = Pool::new("2+1", &[64; 3], LISTS, ONLY_FOR_SPACE).await;
+        let blocked = |pool: &Pool| Vec::from_iter(pool.reports().iter().map(|pg| pg.sealing_blocked));
+        [2, 3].into_iter().for_each(|n| pool.cut_power(n));
+        pool.until("sealing is blocked", |pool| blocked(pool) == [true; 2]).await;
+        pool.start(3);
+        pool.until("k holders suffice", |pool| blocked(pool) == [false; 2]).await;
     });
 }
 

@@ -1,5 +1,7 @@
 //! Tests of the findings about coded pools, and of `pflex why`.
 
+use pflex_proto::pb::UnreadableChunk;
+
 use super::{
     assert_found, coded, codes, fill_all,
     moves::{HOUR_MS, replace_lost},
@@ -7,11 +9,13 @@ use super::{
 };
 use crate::{
     command::Body,
-    health::{self, Code, Severity},
+    health::{self, Code, MAX_DAMAGED_TREES, Severity},
+    quorum::{MemberState, Quorum},
     state::{
         DeviceReports,
         tests::{
-            testing::world::{POOL, World, register_sds},
+            snapshot::lifecycle::volume,
+            testing::world::{GIB, POOL, World, create_volume, register_sds},
             topology::maintenance::enter,
         },
     },
@@ -100,4 +104,33 @@ fn a_host_with_more_holders_than_parity_shards_is_a_notice() {
         assert_eq!(found(&world).contains(&(Code::SingleHost, Severity::Info)), is_found);
     }
     assert_found(&world, "3 of its 2+2 shards are on host 10.0.0.1");
+}
+
+#[test]
+fn lost_stripes_concern_every_damaged_volume_in_a_short_finding() {
+    let mut world = coded((2, 1), 3, 1);
+    (1..=21).for_each(|n| drop(world.ok(create_volume(&format!("v{n}"), GIB))));
+    let trees: Vec<u64> = (1..=20).map(|n| volume(&world, &format!("v{n}")).vtree.get()).collect();
+    let finding = |trees: &[u64]| {
+        let example = |tree: &u64| UnreadableChunk { device_id: 1, vtree_id: *tree, index: 5 };
+        let found = health::assess(health::Observations {
+            state: &world.state,
+            now: world.state.log_time(),
+            quorum: &Quorum::sample(&[MemberState::Up; 3], &[]),
+            devices: &DeviceReports::default(),
+            unreadable_chunks: [(super::id(1), 9_000)].into(),
+            unreadable_examples: trees.iter().map(example).collect(),
+            reported: Vec::new(),
+        });
+        let found = found.into_iter().find(|finding| finding.code == Code::DataUnreadable).unwrap();
+        (["v", "v20", "v21"].map(|name| found.related.contains(&format!("volume {name}"))), found.cause)
+    };
+    let (related, cause) = finding(&trees);
+    assert_eq!(related, [false, true, false]);
+    assert!(cause.contains("volume v8 at 5 MiB; and in 12 more volumes") && !cause.contains("cut"), "{cause}");
+
+    // No volume has tree 0.
+    let (related, cause) = finding(&[vec![0; MAX_DAMAGED_TREES - trees.len()], trees].concat());
+    assert_eq!(related, [false, true, true]);
+    assert!(cause.contains("the list is cut"), "{cause}");
 }

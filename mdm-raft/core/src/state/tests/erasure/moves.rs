@@ -199,6 +199,14 @@ fn a_holder_without_space_is_replaced_unless_its_replica_is_in_sync() {
 }
 
 #[test]
+fn a_move_of_shards_alone_is_cancelled_when_its_target_is_full() {
+    let (mut world, devices) = one_pg((4, 2), 7);
+    start_move(&mut world, devices[5], devices[6]);
+    assert_eq!(report_full(&mut world, devices[6]), 1);
+    assert_eq!((listed(&world), world.pg(0).leaving), (devices[..6].to_vec(), None));
+}
+
+#[test]
 fn a_pg_with_a_holder_down_starts_no_move() {
     let (mut world, devices) = one_pg((4, 2), 8);
     stop(&mut world, &devices[5..6]);
