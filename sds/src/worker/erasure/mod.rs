@@ -1,7 +1,7 @@
 //! What the data thread does for a coded pool (`docs/dev/erasure-design.md`, whose rules the comments cite).
 //!
 //! For the replication cores it runs the `codec`, reads `rows`, and serves as a `holder`. It also makes the decisions
-//! that span PGs: what to seal (`seal_walk`, `sealer`), which writes to admit (`space`), and how fast to audit and
+//! that span PGs: what to seal (`seal_walk`, `seal_rate`, `sealer`), which writes to admit (`space`), and how fast to audit and
 //! rebuild (`audits`). `event_loop::erasure_steps` connects these. In a replicated pool none of them runs.
 
 pub(super) mod audits;
@@ -11,6 +11,7 @@ pub(super) mod counters;
 pub(super) mod holder;
 pub(super) mod lost_stripes;
 pub(super) mod rows;
+mod seal_rate;
 mod seal_walk;
 pub(super) mod sealer;
 pub(super) mod space;

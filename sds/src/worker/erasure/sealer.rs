@@ -15,6 +15,7 @@ use pflex_proto::{
 use super::{
     coded_event,
     lost_stripes::LostStripes,
+    seal_rate::SealRate,
     seal_walk::SealWalk,
     space::{Outlook, PoolSpace},
 };
@@ -59,6 +60,7 @@ pub(crate) enum Repair {
 #[derive(Debug, Default)]
 pub(crate) struct Sealer {
     walk: SealWalk,
+    rate: SealRate,
     stacks: VecDeque<ChunkId>,
     /// Each with the attempts that are left.
     repairs: VecDeque<(Repair, u32)>,
@@ -76,6 +78,7 @@ pub(crate) struct Sealer {
 struct Seal {
     pg: PgId,
     epoch: Epoch,
+    started_at: Time,
     chunk: ChunkId,
     layer: LayerId,
     reason: SealReason,
@@ -106,6 +109,7 @@ impl Sealer {
     pub(crate) fn tick(&mut self, env: &Env, pgs: &PgTable, space: &PoolSpace) {
         let now = env.time();
         self.walk.tick(now, pgs, space);
+        self.rate.set_shortage(space.shortage().filter(|_| env.pacer.is_busy()));
         self.futile_rows = 0;
         self.failed_at.retain(|_, at| now.since(*at) < RETRY_DELAY);
     }
@@ -143,7 +147,7 @@ impl Sealer {
             return;
         }
         let mut may_step = self.walk.has_steps();
-        while self.running.len() < MAX_SEALS && self.futile_rows < FUTILE_ROWS_PER_TICK {
+        while self.rate.allows(cx.env.time(), self.running.len()) && self.futile_rows < FUTILE_ROWS_PER_TICK {
             if let Some(seal) = self.ready.pop_front() {
                 self.start(cx, seal);
             } else if let Some(repair) = self.next_repair(cx.store) {
@@ -170,6 +174,7 @@ impl Sealer {
     ) -> bool {
         let Some(seal) = self.running.remove(&request) else { return false };
         self.walk.repeat();
+        self.rate.on_end(seal.started_at, env.time());
         let Outcome::Refused(refusal) = outcome else {
             env.counters.erasure.seals.fetch_add(1, Relaxed);
             space.on_sealed(env.time(), seal.local_blocks);
@@ -231,6 +236,7 @@ impl Sealer {
             self.ready.extend(pace.map(|pace| Seal {
                 pg: stack.pg,
                 epoch,
+                started_at: Time(0),
                 chunk,
                 layer: sums.layer,
                 reason: if pace == Pace::Urgent { SealReason::Space } else { SealReason::Age },
@@ -257,7 +263,7 @@ impl Sealer {
             }
         };
         cx.pgs.push(seal.pg, coded_event(event));
-        self.running.insert(request, seal);
+        self.running.insert(request, Seal { started_at: cx.env.time(), ..seal });
     }
 }
 

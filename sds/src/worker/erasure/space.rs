@@ -79,6 +79,8 @@ pub(super) struct PgSpace {
     /// The lowest limit and its holder, for large and for small writes.
     limits: [Option<(PgLimit, DeviceId)>; 2],
     pressure: Pressure,
+    /// The free space of the fullest holder, as a multiple of its working space.
+    least_free: f64,
     pub(super) holders: HolderSpace,
     /// It serves, and has the replicas and holders that a seal needs (S29, E9).
     pub(super) may_seal: bool,
@@ -239,6 +241,12 @@ impl PoolSpace {
         self.is_short
     }
 
+    /// Returns how short the fullest such holder is: 0 with its whole working space free, and 1 with half or less.
+    pub(super) fn shortage(&self) -> Option<f64> {
+        let least_free = self.pgs.values().map(|space| space.least_free).reduce(f64::min);
+        least_free.filter(|_| self.is_short).map(|free| (2.0 * (1.0 - free)).clamp(0.0, 1.0))
+    }
+
     pub(super) const fn fingerprint(&self) -> [u64; 4] {
         self.fingerprint
     }
@@ -311,20 +319,21 @@ impl PoolSpace {
         let mut space = PgSpace {
             limits: [None; 2],
             pressure: Pressure::NONE,
+            least_free: f64::MAX,
             holders: HolderSpace::default(),
             may_seal: replica.core.is_serving() && has_replicas && has_holders,
             has_damaged_holder: false,
         };
-        let (sealed, mut least_free) = (sealed_bytes(cx.store, cx.scheme, pg, cx.pending.added_blocks(pg)), f64::MAX);
+        let sealed = sealed_bytes(cx.store, cx.scheme, pg, cx.pending.added_blocks(pg));
         for holder in holders_of(&replica.core) {
             let Some(report) = holder.member.and_then(|member| self.reports.get(&member)) else {
                 space.holders.any_is_down = true;
                 continue;
             };
             let free = report.free as f64 / report.working_space.max(1) as f64;
-            if free < least_free {
+            if free < space.least_free {
                 let working_space = WorkingSpace::from_bytes(report.working_space);
-                (least_free, space.pressure) = (free, working_space.pressure(report.free));
+                (space.least_free, space.pressure) = (free, working_space.pressure(report.free));
                 space.holders.is_short = working_space.is_short(report.free);
                 space.holders.fullest_is_replica = holder.position.index() <= cx.scheme.parity_shards();
             }
