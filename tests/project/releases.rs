@@ -60,6 +60,36 @@ fn upgrades_from_the_last_release() {
     check_upgrade("b1f8cd7", 4_231, "ada\n", "0.4.0");
 }
 
+/// Superblock 4, and the rows of coded blocks and of shards. `scripts/test/released-coded-sample.sh` wrote them.
+#[test]
+fn opens_the_first_coded_pool() {
+    let sample = Sample { home: tempfile::tempdir().unwrap(), dir: tempfile::tempdir().unwrap() };
+    unpack("2ac8a6f3-coded.tar.gz", sample.dir.path());
+    let mut in_snapshot = [0x41, 0x51, 0x42, 0x52, 0x43, 0x53, 0].map(|byte| vec![byte; MIB / 2]).concat();
+    in_snapshot[2 * MIB..][..4096].fill(0x61);
+    let mut written = in_snapshot.clone();
+    written[MIB..2 * MIB].fill(0x62);
+    written[..4096].fill(0x63);
+    let compare = || {
+        for (export, expected) in [("demo", &written), ("demo@released", &in_snapshot)] {
+            let address = SocketAddr::from(([127, 0, 0, 1], 8_005 + 4_201));
+            let mut read = vec![0; expected.len()];
+            NbdClient::open(address, export, Duration::from_secs(60)).unwrap().read(0, &mut read).unwrap();
+            assert!(read == *expected, "{export} does not read back");
+        }
+    };
+    sample.expect(0, "up --no-mgmt --dir DIR");
+    compare();
+    // The scrub compares every shard, parity too, with its stored digest.
+    let scrubbed = sample.expect(0, "pool scrub default --wait --timeout 2m -o json");
+    let pool: serde_json::Value = serde_json::from_str(&scrubbed).unwrap();
+    assert!(pool["erasure"] == "2+1" && pool["scrub_bad_blocks"] == 0 && pool["scrub_mismatches"] == 0, "{pool}");
+
+    let pid = fs::read_to_string(sample.dir.path().join("sds1/pid")).unwrap().trim().parse().unwrap();
+    rustix::process::kill_process(rustix::process::Pid::from_raw(pid).unwrap(), rustix::process::Signal::KILL).unwrap();
+    compare();
+}
+
 struct Sample {
     home: tempfile::TempDir,
     dir: tempfile::TempDir,
