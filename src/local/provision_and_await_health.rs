@@ -18,7 +18,7 @@ use pflex_proto::{
     health::Code,
     pb::{
         Access, ClusterStatus, ClusterStatusRequest, CreateDomainRequest, CreatePoolRequest, CreateSdcRequest,
-        CreateSdsRequest, CreateVolumeRequest, ListRequest, MapVolumeRequest, PoolRow, SdsRow, SdsStats,
+        CreateSdsRequest, CreateVolumeRequest, ListRequest, MapVolumeRequest, PoolRow, Reason, SdsRow, SdsStats,
         SetAccessRequest, TokenMode, WritePolicy,
     },
 };
@@ -358,6 +358,17 @@ pub(super) async fn unrecoverable_pools(session: &Session) -> Result<BTreeSet<St
     Ok(pools.iter().filter(|row| is_short(row)).filter_map(|row| Some(row.pool.as_ref()?.name.clone())).collect())
 }
 
+/// Findings that no wait ends: they need an operator, another scrub, or the host of an attachment or a path.
+const LASTING: &[Code] = &[
+    Code::AttachmentFailed,
+    Code::DataUnreadable,
+    Code::HostNoPath,
+    Code::LimitReached,
+    Code::PoolFull,
+    Code::PoolNearlyFull,
+    Code::ScrubErrors,
+];
+
 /// Checks health, ignoring faults that this directory's processes cannot fix. `own` are their names, `undersized_pools`
 /// the pools that lack servers.
 pub(super) fn check_own_health(
@@ -381,9 +392,8 @@ pub(super) fn check_own_health(
         let is_off_site = ["peer ", "replication ", "backup "].iter().any(|kind| object.starts_with(kind));
         pool || is_off_site || others(object)
     };
-    // Only another scrub clears what the last one found, and only its host an attachment or a path.
-    let lasting = [Code::ScrubErrors, Code::AttachmentFailed, Code::HostNoPath].map(Some);
-    match faults().find(|reason| !excused(&reason.object) && !lasting.contains(&reason.known_code())) {
+    let lasts = |reason: &Reason| reason.known_code().is_some_and(|code| LASTING.contains(&code));
+    match faults().find(|reason| !excused(&reason.object) && !lasts(reason)) {
         Some(reason) => Err(format!("{}: {}: {}", status.health, reason.object, reason.why)),
         None => Ok(()),
     }
@@ -415,7 +425,7 @@ mod tests {
     fn faults_of_other_hosts_are_not_waited_for() {
         let own = ["sds1".to_owned(), "sdc1".to_owned()];
         let check = |reasons: &[(&str, &str)], undersized_pools: &[&str]| {
-            let reason = |(object, severity): &(&str, &str)| pflex_proto::pb::Reason {
+            let reason = |(object, severity): &(&str, &str)| Reason {
                 object: (*object).into(),
                 severity: (*severity).into(),
                 why: "x".into(),
@@ -433,6 +443,17 @@ mod tests {
         assert!(check(&[("pool a", "warning")], &["empty"]).is_err(), "a resync is waited for");
         assert!(check(&[("sdc c9", "warning"), ("pool a", "warning")], &[]).is_err());
         assert!(check(&[("sds sds9", "warning"), ("device 1 of sds sds1", "warning")], &[]).is_err());
+    }
+
+    #[test]
+    fn a_full_pool_is_not_waited_for() {
+        let check = |code| {
+            let reason = Reason::new(code, pflex_proto::health::Severity::Critical, "pool a".into(), "x".into());
+            let status = ClusterStatus { reasons: vec![reason], ..ClusterStatus::default() };
+            check_own_health(&status, &[], &BTreeSet::new())
+        };
+        assert_eq!(check(Code::PoolFull), Ok(()));
+        assert!(check(Code::PgsUnavailable).is_err());
     }
 
     #[test]
