@@ -132,8 +132,8 @@ async fn force_promote(
     let id = id(pg);
     let lost: Vec<String> = pg.in_sync.iter().map(|member| table.devices.name_of(member.device_id)).collect();
     let action = format!(
-        "promote the replica of pg {id} on {}, permanently lose the writes held only by {}, and pause IO on \
-             every volume of pool {} meanwhile",
+        "promote the replica of pg {id} on {}, permanently lose the writes held only by {} (their blocks then read \
+         as older data or zeros, without an error), and pause IO on every volume of pool {} meanwhile",
         table.devices.name_of(device_id),
         lost.join(", "),
         pool.name
@@ -156,6 +156,10 @@ async fn force_promote(
                 table.devices.name_of(device_id),
                 lost.join(", ")
             );
+            if !frozen.volumes.is_empty() {
+                let volumes = frozen.volumes.join(", ");
+                eprintln!("verify or restore these volumes, which may now have older data or zeros: {volumes}");
+            }
             let table = PgTable::load(session, Freshness::Linearizable, String::new()).await?;
             return env.print(&Document::One(table.record(&reply.pg.unwrap_or_default())));
         }
