@@ -15,7 +15,7 @@ const MAY_DEPEND_ON: &[(&str, &[&str])] = &[
     ("pflex-proto", &[]),
     ("pflex-erasure", &[]),
     ("pflex-common", &["pflex-proto"]),
-    ("pflex-admin", &["pflex-proto", "pflex-common"]),
+    ("pflex-admin", &["pflex-proto", "pflex-erasure", "pflex-common"]),
     ("pflex-credentials", &["pflex-proto", "pflex-common"]),
     ("pflex-support-bundle", &["pflex-proto", "pflex-common"]),
     ("pflex-backup", &["pflex-proto", "pflex-common"]),
@@ -31,6 +31,7 @@ const MAY_DEPEND_ON: &[(&str, &[&str])] = &[
         "pflex",
         &[
             "pflex-proto",
+            "pflex-erasure",
             "pflex-common",
             "pflex-credentials",
             "pflex-support-bundle",
