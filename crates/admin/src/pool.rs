@@ -54,6 +54,8 @@ impl Protection {
         let (found, to_heal) = (coding.fault_domains, needed + 1);
         let healing = if coding.can_heal {
             Ok(format!("can heal: its devices are on {}", fault_domains(found)))
+        } else if row.pgs_unavailable > 0 {
+            Err("cannot heal while placement groups are unavailable; see `pflex status`".to_owned())
         } else if row.pgs_unassigned > 0 && found < needed {
             Err(format!(
                 "takes no data yet: it needs devices on {} ({to_heal} to heal), and has them on {found}; add disks \
@@ -187,6 +189,13 @@ mod tests {
         assert!(told("4+2", 6, false, 0).healing.unwrap_err().ends_with("needs 7; add a server"));
         assert!(told("4+2", 0, false, 64).healing.unwrap_err().contains("`pflex device add ID --pool ec`"));
         assert_eq!(Protection::of(&PoolRow { pool: Some(pool(None)), ..PoolRow::default() }), None);
+    }
+
+    #[test]
+    fn unavailable_pgs_are_not_blamed_on_a_lack_of_servers() {
+        let coding = Some(CodingStatus { fault_domains: 9, ..CodingStatus::default() });
+        let row = PoolRow { pool: Some(pool(Some("4+2"))), coding, pgs_unavailable: 1, ..PoolRow::default() };
+        assert!(Protection::of(&row).unwrap().healing.unwrap_err().starts_with("cannot heal while placement groups"));
     }
 
     #[test]

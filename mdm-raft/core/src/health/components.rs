@@ -111,10 +111,13 @@ fn unreadable(seen: &Observations<'_>, id: DeviceId, object: String, chunks: u64
         related.extend(volumes.iter().map(|volume| format!("volume {}", volume.name)));
     }
     let pool = seen.state.device(id).and_then(|device| seen.state.pool(device.pool?));
+    related.extend(pool.map(|pool| format!("pool {}", pool.name)));
     let is_coded = pool.is_some_and(|pool| pool.erasure.is_some());
-    let or_lost = if is_coded { ", or have lost too many shards" } else { "" };
-    let mut cause =
-        format!("{chunks} chunks of PGs for which it is primary are unreadable on every in-sync replica{or_lost}");
+    let or_shards = if is_coded { " or from their shards" } else { "" };
+    // A server knows only the damage that it has come across, and tracks a bounded number of chunks.
+    let mut cause = format!(
+        "at least {chunks} of the chunks for which it is primary cannot be read from any in-sync replica{or_shards}"
+    );
     let mut remedy = format!("see `pflex why device {id}` and `pflex event list`");
     if let more @ 1.. = places.len().saturating_sub(MAX_PLACES) {
         places.truncate(MAX_PLACES);
@@ -127,11 +130,17 @@ fn unreadable(seen: &Observations<'_>, id: DeviceId, object: String, chunks: u64
     }
     if !places.is_empty() {
         cause += &format!(" (first in {})", places.join("; "));
-        remedy = "no resync of those PGs ends until that is repaired: bring back any replica that is down, or restore \
-                  the volume from a backup as a new one and delete the old one; without snapshots, overwriting each \
-                  whole MiB in one request also works"
-            .to_owned();
+        // A rebuild of shards skips lost stripes, and ends.
+        let first = match is_coded {
+            true => "bring back any device that is down",
+            false => "no resync of those PGs ends until that is repaired: bring back any replica that is down",
+        };
+        remedy = format!(
+            "{first}, or restore the volume from a backup as a new one and delete the old one; without snapshots, \
+             overwriting each whole MiB in one request also works"
+        );
     }
+    cause += "; reads and scrubs may find more";
     Finding { related, ..Finding::critical(Code::DataUnreadable, object, cause).with_remedy(remedy) }
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::{Code, Finding, Observations, remote_host};
 use crate::state::{
-    PgState, State, describe_survival, listed,
+    PgState, State, describe_fault_domains, describe_survival, listed,
     model::{Pg, Pool, Volume},
 };
 
@@ -32,10 +32,9 @@ pub(super) fn findings(seen: &Observations<'_>, pool: &Pool, object: &str) -> Ve
     found
 }
 
-/// A hash spreads each volume over the placement groups (PGs), so this names all volumes of the pool.
 fn unavailable_shards(state: &State, pool: &Pool, object: &str) -> Option<Finding> {
     let count = Some(state.pgs_of(pool.id).filter(|pg| state.lacks_shards(pg)).count()).filter(|count| *count > 0)?;
-    let names: Vec<String> = volumes_of(state, pool).filter(|it| !it.frozen).map(|it| it.name.clone()).collect();
+    let names = state.volumes_at_risk(pool.id);
     let volumes = if names.is_empty() { String::new() } else { format!(", in volumes {}", listed(&names)) };
     let cause = format!(
         "{count} of {} placement groups have fewer than {} complete holders of shards in service, so reads of sealed \
@@ -58,11 +57,11 @@ fn degraded_pgs(state: &State, pool: &Pool, object: &str) -> Option<Finding> {
 
 /// A warning only when something is lost that cannot be rebuilt. A server in maintenance is expected back.
 fn cannot_heal(state: &State, pool: &Pool, object: &str) -> Option<Finding> {
-    if state.can_heal(pool) || state.pgs_of(pool.id).next().is_none() {
+    if state.has_domain_to_heal_in(pool) || state.pgs_of(pool.id).next().is_none() {
         return None;
     }
     let (domains, width) = (state.fault_domains_for_rebuilds(pool), pool.width());
-    let cause = format!("its {} have devices on {domains} servers or fault sets", pool.describe_redundancy());
+    let cause = format!("its {} have devices on {}", pool.describe_redundancy(), describe_fault_domains(domains));
     Some(if domains == width {
         Finding::notice(Code::CannotHeal, object, format!("{cause}, so those of a lost one could not be rebuilt"))
     } else {

@@ -54,6 +54,11 @@ impl Finding {
         self
     }
 
+    /// Returns whether reads of some data wait or fail, which makes its volume, pool and cluster unavailable.
+    pub const fn stops_reads(&self) -> bool {
+        matches!(self.code, Code::IoStopped | Code::PgsUnavailable | Code::ShardsUnavailable | Code::DataUnreadable)
+    }
+
     /// Returns the finding as one line, without its object.
     pub fn text(&self) -> String {
         self.remedy.as_ref().map_or_else(|| self.cause.clone(), |remedy| format!("{}; {remedy}", self.cause))

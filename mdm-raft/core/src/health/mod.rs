@@ -72,7 +72,7 @@ pub fn cluster_state(findings: &[Finding], is_recovering: bool) -> &'static str 
     match faults.peek() {
         None => "ok",
         Some(_) if is_recovering => "recovering",
-        Some(_) if has(Code::NoQuorum) || has(Code::IoStopped) || has(Code::PgsUnavailable) => "unavailable",
+        Some(_) if has(Code::NoQuorum) || findings.iter().any(Finding::stops_reads) => "unavailable",
         Some(_) if has(Code::PgsUnassigned) => "unplaced",
         Some(_) if has(Code::PoolFull) => "full",
         Some(_) => {

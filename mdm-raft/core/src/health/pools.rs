@@ -8,7 +8,7 @@ use super::{Code, Finding, Observations, Severity, erasure, remote_host};
 use crate::{
     planner::pg_count,
     state::{
-        PgState, State, describe_survival,
+        PgState, State, describe_fault_domains, describe_survival,
         model::{Fullness, JobKind, JobState, Pool},
     },
 };
@@ -73,9 +73,9 @@ fn redundancy(state: &State, pool: &Pool, object: &str) -> Vec<Finding> {
     }
     if usage.unassigned > 0 {
         let cause = format!(
-            "placement groups are unassigned: {} need devices in service on {} servers (or fault sets)",
-            pool.describe_redundancy(),
-            pool.width()
+            "placement groups are unassigned: it needs devices in service on {} for {}",
+            describe_fault_domains(pool.width()),
+            pool.describe_redundancy()
         );
         found.push(Finding::warning(Code::PgsUnassigned, object, cause));
     }

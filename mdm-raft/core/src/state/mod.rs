@@ -50,7 +50,7 @@ pub use auth::{
 pub use capacity::{
     Allocation, CodedReports, DeviceReports, DeviceSpace, DoesNotFit, Operation, PoolHeadroom, PoolSpace, VolumeUsage,
 };
-pub(crate) use erasure::describe_survival;
+pub(crate) use erasure::{describe_fault_domains, describe_survival};
 pub use map_events::{MapChange, MapEvent, ObjectRef};
 pub use query::{PgState, PoolUsage};
 pub use rebuild::{

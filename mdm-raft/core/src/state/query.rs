@@ -300,6 +300,17 @@ impl State {
         }
     }
 
+    pub(crate) fn has_unavailable_pgs(&self, pool: PoolId) -> bool {
+        self.pgs_of(pool).any(|pg| self.pg_state(pg) == PgState::Unavailable)
+    }
+
+    /// Names the volumes that the loss of one PG may damage: all of its pool, because a hash spreads each over the PGs.
+    /// Read-only snapshots are left out.
+    pub(crate) fn volumes_at_risk(&self, pool: PoolId) -> Vec<String> {
+        let volumes = self.user_volumes().filter(|it| it.pool == pool && (!it.frozen || it.is_standby()));
+        volumes.map(|volume| volume.name.clone()).collect()
+    }
+
     /// Returns the devices of a PG's replicas that are alive but not in sync, and so need a resync.
     pub fn joiners<'a>(&'a self, pg: &'a Pg) -> impl Iterator<Item = &'a Device> {
         pg.replicas

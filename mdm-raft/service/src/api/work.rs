@@ -124,7 +124,7 @@ fn rebuild_row(state: &State, job: &Job, now: LogTime, progress: Option<Resync>)
         },
         bytes_left: progress.map(|progress| progress.left_bytes),
         bytes_per_second: progress.map(|progress| progress.bytes_per_second),
-        eta_ms: by_bytes.or_else(|| job.eta_ms(now)).filter(|_| !paused),
+        eta_ms: state.job_eta_ms(job, now, by_bytes),
     }
 }
 

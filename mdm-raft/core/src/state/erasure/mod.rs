@@ -44,6 +44,11 @@ pub(crate) fn describe_survival(failures: Option<usize>) -> String {
     }
 }
 
+/// Formats a number of fault domains for people.
+pub(crate) fn describe_fault_domains(count: usize) -> String {
+    if count == 1 { "1 server or fault set".to_owned() } else { format!("{count} servers or fault sets") }
+}
+
 impl Pool {
     /// Returns the number of devices of each PG, and so of the fault domains that the pool needs.
     pub fn width(&self) -> usize {
@@ -77,7 +82,11 @@ impl Pool {
 
     /// Names what each PG keeps in distinct fault domains: "3 copies" or "4+2 shards".
     pub fn describe_redundancy(&self) -> String {
-        self.erasure.map_or_else(|| format!("{} copies", self.copies), |scheme| format!("{scheme} shards"))
+        match (self.erasure, self.copies) {
+            (Some(scheme), _) => format!("{scheme} shards"),
+            (None, 1) => "1 copy".to_owned(),
+            (None, copies) => format!("{copies} copies"),
+        }
     }
 
     /// Says why PGs of the pool are unavailable.
@@ -108,9 +117,14 @@ impl State {
         placement::fault_domains(&self.candidates_after_maintenance(pool.id))
     }
 
-    /// Returns whether the shards of a lost fault domain can be rebuilt in another. One that is down counts until its
-    /// shards are assigned elsewhere, because it is the one being healed.
+    /// Returns whether the pool becomes whole again by itself. An unavailable PG has nothing to rebuild from.
     pub(crate) fn can_heal(&self, pool: &Pool) -> bool {
+        self.has_domain_to_heal_in(pool) && !self.has_unavailable_pgs(pool.id)
+    }
+
+    /// Returns whether the shards of a lost fault domain have another to be rebuilt in. One that is down counts until
+    /// its shards are assigned elsewhere, because it is the one being healed.
+    pub(crate) fn has_domain_to_heal_in(&self, pool: &Pool) -> bool {
         let domains = self.fault_domains_for_rebuilds(pool);
         let devices = self.pgs_of(pool.id).flat_map(Pg::final_replicas).filter_map(|id| self.devices.get(id));
         let staying = devices.filter(|device| device.draining.is_none()).map(|device| self.fault_domain_of(device));

@@ -76,6 +76,13 @@ impl State {
         self.describe_pause(job.pool).into_iter().chain(waits).collect()
     }
 
+    /// Returns a job's remaining time: `by_bytes` if that is known, or else by its PGs. There is none while the pool's
+    /// rebuilds are paused, or while it has unavailable PGs, whose work no rate covers.
+    pub fn job_eta_ms(&self, job: &Job, now: LogTime, by_bytes: Option<u64>) -> Option<u64> {
+        let is_blocked = || self.describe_pause(job.pool).is_some() || self.has_unavailable_pgs(job.pool);
+        by_bytes.or_else(|| job.eta_ms(now)).filter(|_| !is_blocked())
+    }
+
     fn describe_pause(&self, pool: PoolId) -> Option<String> {
         let paused = self.pools.get(pool).is_some_and(|pool| pool.rebuild.paused);
         paused.then(|| "rebuilds are paused (`pflex rebuild resume`)".to_owned())
@@ -132,7 +139,8 @@ impl State {
         let is_coded = self.pools.get(pool).is_some_and(|pool| pool.erasure.is_some());
         let undecodable = |pg: &&Pg| !pg.is_fully_redundant() && self.lacks_shards(pg);
         if let count @ 1.. = if is_coded { self.pgs_of(pool).filter(undecodable).count() } else { 0 } {
-            waits.push(format!("{count} placement groups have too few holders in service to rebuild shards from"));
+            let pgs = if count == 1 { "placement group has" } else { "placement groups have" };
+            waits.push(format!("{count} {pgs} too few holders in service to rebuild shards from"));
         }
         waits
     }

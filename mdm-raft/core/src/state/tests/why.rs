@@ -47,7 +47,7 @@ fn a_down_server_explains_its_devices_pgs_pools_volumes_and_the_cluster() {
 #[test]
 fn unregistered_unplaced_and_unmapped_objects_say_what_is_missing() {
     let mut world = World::with_sds(1);
-    cause_revision(&explain(&world, "pool p"), "on 2 servers (or fault sets) for 2 copies, and has them on 1");
+    cause_revision(&explain(&world, "pool p"), "on 2 servers or fault sets for 2 copies, and has them on 1");
     world.ok(create_sds("s9"));
     assert_eq!(explain(&world, "s9").state, "never seen");
     world.ok(create_sdc("c"));

@@ -1,15 +1,15 @@
 //! Explains the state of a pool.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use pflex_common::display::size::format_size;
 use pflex_proto::ids::{LogTime, Revision};
 
-use super::{Cause, Explanation, MAX_LISTED_PGS, cause, cause_at};
+use super::{Cause, Explanation, MAX_LISTED_PGS, cause, cause_at, pg_id};
 use crate::state::{
     PgState, State,
     capacity::fullness_warnings::capacity_causes,
-    describe_survival,
+    describe_fault_domains, describe_survival, listed,
     model::{JobKind, Pg, Pool},
 };
 
@@ -17,11 +17,13 @@ impl State {
     pub(super) fn why_pool(&self, pool: &Pool, now: LogTime) -> Explanation {
         let mut causes: Vec<Cause> = capacity_causes(pool).chain([self.pool_cause(pool)]).collect();
         causes.splice(0..0, self.describe_waiting_writes(pool).map(cause));
+        causes.extend(self.forced_promotion_cause(pool, Revision(0)));
         causes.extend(self.describe_unenforced_minimum(pool).map(cause));
         causes.extend(self.absent_holder_causes(pool, now));
         for job in JobKind::ALL.into_iter().filter_map(|kind| self.open_job(pool.id, kind)) {
-            let waits = self.job_waits_for(job, now).into_iter().map(|wait| format!(": {wait}"));
-            let what = format!("its {} {} is {}{}", job.kind, job.id, job.state, waits.collect::<String>());
+            let waits = self.job_waits_for(job, now).join("; ");
+            let colon = if waits.is_empty() { "" } else { ": " };
+            let what = format!("its {} {} is {}{colon}{waits}", job.kind, job.id, job.state);
             causes.push(cause_at(what, job.opened.revision));
         }
         if pool.rebalance_cancelled {
@@ -99,14 +101,32 @@ impl State {
         pool.erasure.map(|_| self.describe_absent_holders(pool.id, now)).into_iter().flatten().map(cause)
     }
 
+    /// Names the pool's PGs that were promoted by force after `revision`. Once they are whole again, only the events
+    /// record the loss.
+    pub(super) fn forced_promotion_cause(&self, pool: &Pool, revision: Revision) -> Option<Cause> {
+        let promotions: Vec<_> = self
+            .events_after(revision)
+            .filter(|event| event.kind == "pg.promote")
+            .filter_map(|event| Some((pg_id(event.object.strip_prefix("pg ")?)?, event.revision)))
+            .filter(|(pg, _)| pg.pool == pool.id)
+            .collect();
+        let &(_, newest) = promotions.last()?;
+        let pgs: BTreeSet<_> = promotions.iter().map(|(pg, _)| pg).collect();
+        let pgs: Vec<String> = pgs.iter().map(ToString::to_string).collect();
+        let what = format!(
+            "a forced promotion lost writes in pool {} (PG {}): data from before it may read as older data or zeros, \
+             unless it was restored since",
+            pool.name,
+            listed(&pgs)
+        );
+        Some(cause_at(what, newest))
+    }
+
     /// Explains why a pool has no PGs yet.
     pub(in crate::state) fn describe_unplaced(&self, pool: &Pool) -> String {
-        let (name, width, redundancy) = (&pool.name, pool.width(), pool.describe_redundancy());
+        let (name, width, redundancy) = (&pool.name, describe_fault_domains(pool.width()), pool.describe_redundancy());
         let domains = self.fault_domains_in_service(pool);
-        format!(
-            "pool {name} needs devices in service on {width} servers (or fault sets) for {redundancy}, and has \
-             them on {domains}"
-        )
+        format!("pool {name} needs devices in service on {width} for {redundancy}, and has them on {domains}")
     }
 
     /// Lists the pool's unhealthy PGs, grouped by the command that last changed them, newest first.

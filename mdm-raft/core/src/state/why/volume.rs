@@ -1,6 +1,6 @@
 //! Explains the state of a volume.
 
-use pflex_proto::ids::LogTime;
+use pflex_proto::ids::{LogTime, Revision};
 
 use super::{Cause, Explanation, cause};
 use crate::state::{
@@ -12,12 +12,15 @@ use crate::state::{
 impl State {
     pub(super) fn why_volume(&self, volume: &Volume, now: LogTime) -> Explanation {
         let mut causes = Vec::new();
-        let mut state = "ok";
+        let (object, mut state) = (format!("volume {}", volume.name), "ok");
         match self.pool(volume.pool) {
             Some(pool) => {
                 state = self.pool_state(pool);
                 causes.extend(self.describe_waiting_writes(pool).map(cause));
                 causes.push(self.pool_cause(pool));
+                // A clone has no such event, and rightly so: its data is older than itself.
+                let created = self.last_event(&object, &["volume.create"]).map_or(Revision(0), |event| event.revision);
+                causes.extend(self.forced_promotion_cause(pool, created));
                 causes.extend(self.absent_holder_causes(pool, now));
                 causes.extend(self.unhealthy_pg_causes(pool));
             }
@@ -47,7 +50,7 @@ impl State {
                 "no server had data for it after the restore: it was never written, or was deleted after the backup",
             ));
         }
-        causes.extend(self.last_change(&format!("volume {}", volume.name)));
-        Explanation { object: format!("volume {}", volume.name), state: state.to_owned(), causes }
+        causes.extend(self.last_change(&object));
+        Explanation { object, state: state.to_owned(), causes }
     }
 }

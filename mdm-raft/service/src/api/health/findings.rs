@@ -93,26 +93,15 @@ impl Api {
 
     /// Puts the findings about an object at the top of its explanation, and corrects its state by them.
     pub(super) fn explain_findings(&self, findings: &[Finding], explanation: &mut pb::Explanation) {
-        let (object, is_cluster) = (&explanation.object, explanation.object == "cluster");
+        let (object, is_cluster) = (&explanation.object.clone(), explanation.object == "cluster");
         let concerns = |it: &&Finding| {
             is_cluster || it.object == *object || it.related.contains(object) || GLOBAL.contains(&it.code)
         };
         let own = || findings.iter().filter(concerns);
         if is_cluster {
             explanation.state = health::cluster_state(findings, self.read_local(State::is_recovering)).to_owned();
-        } else if own().any(|finding| finding.code == Code::IoStopped)
-            && matches!(object.split_once(' '), Some(("volume" | "pool", _)))
-        {
-            explanation.state = "unavailable".to_owned();
-        } else if own().any(|finding| matches!(finding.code, Code::MdmDown | Code::MdmStalled)) {
-            if explanation.state != "DOWN" {
-                // The log does not have it yet, or cannot without a quorum.
-                (explanation.state, explanation.causes) = ("DOWN".to_owned(), Vec::new());
-            }
-        } else if own().any(|finding| finding.severity > Severity::Info)
-            && HEALTHY_STATES.contains(&explanation.state.as_str())
-        {
-            explanation.state = "degraded".to_owned();
+        } else {
+            correct_state(explanation, &own().collect::<Vec<_>>());
         }
         let cause = |finding: &Finding| {
             let what = if finding.object == *object {
@@ -128,5 +117,41 @@ impl Api {
             let what = "all MDMs and registered servers are active, and all replicas are in sync".to_owned();
             explanation.causes.push(pb::Cause { what, ..pb::Cause::default() });
         }
+    }
+}
+
+/// Corrects a state that follows from the replicated state alone, by the findings that concern its object.
+fn correct_state(explanation: &mut pb::Explanation, findings: &[&Finding]) {
+    let has_data = matches!(explanation.object.split_once(' '), Some(("volume" | "pool", _)));
+    if has_data && findings.iter().any(|finding| finding.stops_reads()) {
+        explanation.state = "unavailable".to_owned();
+    } else if findings.iter().any(|finding| matches!(finding.code, Code::MdmDown | Code::MdmStalled)) {
+        if explanation.state != "DOWN" {
+            // The log does not have it yet, or cannot without a quorum.
+            (explanation.state, explanation.causes) = ("DOWN".to_owned(), Vec::new());
+        }
+    } else if findings.iter().any(|finding| finding.severity > Severity::Info)
+        && HEALTHY_STATES.contains(&explanation.state.as_str())
+    {
+        explanation.state = "degraded".to_owned();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_volume_or_pool_with_unreadable_data_is_unavailable() {
+        let corrected = |object: &str, state: &str, code| {
+            let mut explanation = pb::Explanation { object: object.into(), state: state.into(), causes: Vec::new() };
+            correct_state(&mut explanation, &[&Finding::critical(code, "device 1 of sds s1", "")]);
+            explanation.state
+        };
+        assert_eq!(corrected("volume v", "ok", Code::DataUnreadable), "unavailable");
+        assert_eq!(corrected("pool p", "degraded", Code::DataUnreadable), "unavailable");
+        assert_eq!(corrected("device 1", "in service", Code::DataUnreadable), "in service");
+        assert_eq!(corrected("volume v", "ok", Code::IoStopped), "unavailable");
+        assert_eq!(corrected("volume v", "ok", Code::WritersSlowed), "degraded");
     }
 }

@@ -11,8 +11,15 @@ use crate::{
     command::{ErrorCode, proto},
     state::{
         State,
-        apply::{CommandRejection, Effect, audit::AuditEvent, done, pg::member_of, validate},
+        apply::{
+            CommandRejection, Effect,
+            audit::{AuditEvent, object_names::counted},
+            done,
+            pg::member_of,
+            validate,
+        },
         erasure::bugs::Bug,
+        listed,
         model::{Device, Pg, Pool, Severity},
         rebuild::moves::ReplicaAssignment,
     },
@@ -163,27 +170,30 @@ impl State {
         if gone.alive {
             return Err(format!("it is in service; move its shards away with `pflex device drain {}`", gone.id));
         }
+        let unique = self.pgs_of(pool.id).filter(|pg| pg.position_of(gone.id).is_some() && pg.is_complete_on(gone.id));
+        let unique: Vec<String> = unique.map(|pg| pg.id.to_string()).collect();
+        if !unique.is_empty() {
+            return Err(format!(
+                "its replicas may have writes that no other has, in {}; for each, start another in-sync replica, or \
+                 give them up with `pflex pg force-promote`; see `pflex pg list --unhealthy`",
+                describe_pgs(&unique)
+            ));
+        }
         let (candidates, mut load) = (self.candidates(pool.id), BTreeMap::new());
         self.pgs_of(pool.id).flat_map(|pg| &pg.replicas).for_each(|id| *load.entry(*id).or_insert(0_u64) += 1);
-        let mut assignments = Vec::new();
+        let (mut assignments, mut unplaced) = (Vec::new(), Vec::new());
         for pg in self.pgs_of(pool.id) {
             let Some(position) = pg.position_of(gone.id) else { continue };
-            if pg.is_complete_on(gone.id) {
-                return Err(format!(
-                    "its replica may have writes of placement group {} that no other has; start another in-sync \
-                     replica, or give them up with `pflex pg force-promote`",
-                    pg.id
-                ));
-            }
             let assignment = if pg.move_target() == Some(gone.id) {
                 pg.without_move_target(gone.id)
             } else if pg.leaving == Some(gone.id) {
                 pg.final_replicas().collect::<Vec<_>>().into()
             } else {
                 let others: Vec<DeviceId> = pg.replicas.iter().copied().filter(|id| *id != gone.id).collect();
-                let successor = self.pick_extra_target(&others, &candidates, &load).ok_or_else(|| {
-                    format!("no device can take its position in placement group {}; add a device or a server", pg.id)
-                })?;
+                let Some(successor) = self.pick_extra_target(&others, &candidates, &load) else {
+                    unplaced.push(pg.id.to_string());
+                    continue;
+                };
                 *load.entry(successor).or_default() += 1;
                 let mut assignment = pg.assignment();
                 assignment.replicas[position] = successor;
@@ -191,10 +201,18 @@ impl State {
             };
             assignments.push((pg.id, assignment));
         }
+        if !unplaced.is_empty() {
+            let pgs = describe_pgs(&unplaced);
+            return Err(format!("no device can take its position in {pgs}; add a device or a server"));
+        }
         Ok(assignments)
     }
 
     fn coded_pgs(&self) -> impl Iterator<Item = &Pg> {
         self.coded_pools().flat_map(|pool| self.pgs_of(pool.id))
     }
+}
+
+fn describe_pgs(ids: &[String]) -> String {
+    format!("{} ({})", counted(ids.len(), "placement group"), listed(ids))
 }

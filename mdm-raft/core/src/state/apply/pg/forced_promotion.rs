@@ -14,6 +14,7 @@ use crate::{
     state::{
         State,
         apply::{CommandRejection, Context, Effect, audit::AuditEvent, done, validate},
+        listed,
         model::{Freeze, Pg, Severity},
     },
 };
@@ -83,10 +84,14 @@ impl State {
 
     pub(in crate::state::apply) fn promote_pg_event(&self, promote: &proto::PromotePg) -> AuditEvent {
         let object = self.pg_label(&promote.pool, promote.index);
+        let names = self.pool_by_name(&promote.pool).map(|pool| self.volumes_at_risk(pool.id)).unwrap_or_default();
+        let volumes = if names.is_empty() { String::new() } else { format!(" ({})", listed(&names)) };
         let what = format!(
-            "forced promotion of the replica on {}: writes that only {} had are lost; {}",
+            "forced promotion of the replica on {}: writes that only {} had are lost, so all volumes of pool \
+             {}{volumes} and their snapshots may have older data or zeros; {}",
             self.device_phrase(DeviceId(promote.device_id)),
             self.previous_in_sync_devices(),
+            promote.pool,
             promote.why_safe
         );
         AuditEvent::new("pg.promote", object, what).with_severity(Severity::Critical)

@@ -19,6 +19,7 @@ use crate::{
     state::{
         State,
         apply::{CommandRejection, Context, Effect, audit::AuditEvent, done, validate},
+        describe_fault_domains,
         limits::OVERCOMMIT_RATIO,
         model::{Moment, Pg},
     },
@@ -178,9 +179,10 @@ impl State {
                 more => format!(" and {more} more"),
             };
             return Err(format!(
-                "pool {} needs devices in service on {copies} servers or fault sets, and {domains} would be \
+                "pool {} needs devices in service on {}, and {domains} would be \
                      left (placement groups {named}{more} have a replica there{or_elsewhere}); add a server first",
-                row.name
+                row.name,
+                describe_fault_domains(copies)
             ));
         }
         let capacity: u64 = rest.iter().map(|candidate| candidate.capacity.get()).sum();

@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{
     command::Body,
-    health::{self, Code, MAX_DAMAGED_TREES, Severity},
+    health::{self, Code, Finding, MAX_DAMAGED_TREES, Severity},
     quorum::{MemberState, Quorum},
     state::{
         DeviceReports,
@@ -23,6 +23,21 @@ use crate::{
 
 fn found(world: &World) -> Vec<(Code, Severity)> {
     codes(world, &DeviceReports::default())
+}
+
+/// Returns the finding for 9,000 unreadable chunks on device 1, in these trees.
+fn unreadable(world: &World, trees: &[u64]) -> Finding {
+    let example = |tree: &u64| UnreadableChunk { device_id: 1, vtree_id: *tree, index: 5 };
+    let found = health::assess(health::Observations {
+        state: &world.state,
+        now: world.state.log_time(),
+        quorum: &Quorum::sample(&[MemberState::Up; 3], &[]),
+        devices: &DeviceReports::default(),
+        unreadable_chunks: [(super::id(1), 9_000)].into(),
+        unreadable_examples: trees.iter().map(example).collect(),
+        reported: Vec::new(),
+    });
+    found.into_iter().find(|finding| finding.code == Code::DataUnreadable).unwrap()
 }
 
 #[track_caller]
@@ -63,12 +78,37 @@ fn too_few_shards_are_critical_and_name_the_volumes() {
     );
     assert_eq!(health::cluster_state(&world.assess(&DeviceReports::default()), false), "unavailable");
     let waits = world.state.rebuild_waits_for(POOL, world.state.log_time());
-    assert_eq!(waits, ["1 placement groups have too few holders in service to rebuild shards from"]);
+    assert_eq!(waits, ["1 placement group has too few holders in service to rebuild shards from"]);
 
     // Incomplete holders alone, as after a restore, may have all their shards.
     resume(&mut world, &devices[4..6]);
     devices[4..6].iter().for_each(|n| seal_without(&mut world, *n));
     assert_eq!(found(&world), [(Code::PgsLastReplica, Severity::Warning)]);
+}
+
+#[test]
+fn a_pool_with_unavailable_pgs_cannot_heal_and_its_rebuild_has_no_eta() {
+    let (mut world, devices) = one_pg((4, 2), 9);
+    let outlook = |world: &World| {
+        let (state, pool) = (&world.state, world.state.pool(POOL).unwrap());
+        let eta_ms = state.job_eta_ms(state.open_rebuild(POOL).unwrap(), state.log_time(), Some(5_000));
+        (state.coding_status(pool, &DeviceReports::default()).unwrap().can_heal, eta_ms)
+    };
+    seal_without(&mut world, devices[3]);
+    stop(&mut world, &devices[4..5]);
+    assert_eq!(outlook(&world), (true, Some(5_000)));
+    stop(&mut world, &devices[5..6]);
+    assert_eq!(outlook(&world), (false, None));
+    resume(&mut world, &devices[5..6]);
+    assert_eq!(outlook(&world), (true, Some(5_000)));
+}
+
+#[test]
+fn the_texts_of_a_pool_with_one_server_left_are_well_formed() {
+    let (mut world, devices) = one_pg((2, 1), 3);
+    stop(&mut world, &devices[1..]);
+    assert_found(&world, "have devices on 1 server or fault set, and a rebuild needs 3");
+    assert_why(&world, "pool p", "; 1 placement group has too few holders");
 }
 
 #[test]
@@ -112,17 +152,7 @@ fn lost_stripes_concern_every_damaged_volume_in_a_short_finding() {
     (1..=21).for_each(|n| drop(world.ok(create_volume(&format!("v{n}"), GIB))));
     let trees: Vec<u64> = (1..=20).map(|n| volume(&world, &format!("v{n}")).vtree.get()).collect();
     let finding = |trees: &[u64]| {
-        let example = |tree: &u64| UnreadableChunk { device_id: 1, vtree_id: *tree, index: 5 };
-        let found = health::assess(health::Observations {
-            state: &world.state,
-            now: world.state.log_time(),
-            quorum: &Quorum::sample(&[MemberState::Up; 3], &[]),
-            devices: &DeviceReports::default(),
-            unreadable_chunks: [(super::id(1), 9_000)].into(),
-            unreadable_examples: trees.iter().map(example).collect(),
-            reported: Vec::new(),
-        });
-        let found = found.into_iter().find(|finding| finding.code == Code::DataUnreadable).unwrap();
+        let found = unreadable(&world, trees);
         (["v", "v20", "v21"].map(|name| found.related.contains(&format!("volume {name}"))), found.cause)
     };
     let (related, cause) = finding(&trees);
@@ -133,4 +163,18 @@ fn lost_stripes_concern_every_damaged_volume_in_a_short_finding() {
     let (related, cause) = finding(&[vec![0; MAX_DAMAGED_TREES - trees.len()], trees].concat());
     assert_eq!(related, [false, true, true]);
     assert!(cause.contains("the list is cut"), "{cause}");
+}
+
+#[test]
+fn unreadable_data_is_a_lower_bound_and_blocks_resyncs_only_in_a_replicated_pool() {
+    let mut replicated = World::with_sds(2);
+    replicated.ok(create_volume("v", GIB));
+    for (world, blocks_resyncs) in [(coded((2, 1), 3, 1), false), (replicated, true)] {
+        let finding = unreadable(&world, &[volume(&world, "v").vtree.get()]);
+        let text = finding.text();
+        assert!(text.starts_with("at least 9000 ") && text.contains("restore the volume"), "{text}");
+        assert_eq!(text.contains("resync"), blocks_resyncs, "{text}");
+        assert!(finding.related.contains(&"pool p".to_owned()), "{finding:?}");
+        assert_eq!(health::cluster_state(&[finding], false), "unavailable");
+    }
 }

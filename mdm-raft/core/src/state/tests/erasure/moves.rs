@@ -122,6 +122,21 @@ fn the_operator_discards_holders_that_are_gone_for_good() {
 }
 
 #[test]
+fn a_refused_discard_names_all_pgs_that_block_it() {
+    let mut world = coded((2, 1), 3, 4);
+    stop(&mut world, &[1]);
+    world.activate_all();
+    refused(&mut world, discard(1), ErrorCode::Precondition, "position in 4 placement groups (1.0, 1.1, 1.2, 1.3)");
+
+    let mut world = coded((2, 1), 3, 8);
+    stop(&mut world, &[1, 2, 3]);
+    let ids: Vec<_> = world.state.all_pgs().filter(|pg| pg.is_complete_on(id(3))).map(|pg| pg.id.to_string()).collect();
+    assert!(ids.len() > 1, "{ids:?}");
+    let words = format!("no other has, in {} placement groups ({})", ids.len(), ids.join(", "));
+    refused(&mut world, discard(3), ErrorCode::Precondition, &words);
+}
+
+#[test]
 fn a_source_leaves_when_its_target_is_whole_in_either_order() {
     for (position, is_audit_first) in [(0, false), (0, true), (2, false), (3, true), (5, true)] {
         let (mut world, devices) = one_pg((4, 2), 7);

@@ -89,12 +89,7 @@ fn creation_is_refused_with_the_remedy() {
 
     world.ok(Body::CreatePool(proto::CreatePool { min_in_sync: 1, ..valid() }));
     assert_eq!(pool(&world).min_in_sync, 1);
-    refused(
-        &mut world,
-        create_volume("v", GIB),
-        ErrorCode::Precondition,
-        "on 4 servers (or fault sets) for 2+2 shards",
-    );
+    refused(&mut world, create_volume("v", GIB), ErrorCode::Precondition, "on 4 servers or fault sets for 2+2 shards");
     refused(&mut world, set_copies(2), ErrorCode::Precondition, "pflex volume move");
     refused(&mut world, split_pgs(8_192), ErrorCode::Limit, "at most 4096 placement groups");
 }

@@ -97,6 +97,27 @@ fn a_stale_replica_is_promoted_only_after_a_freeze_and_the_loss_is_reported() {
 }
 
 #[test]
+fn a_promotion_names_the_volumes_and_stays_in_why_for_those_that_are_older() {
+    let (mut world, pg) = in_sync_replica_down();
+    let promoted_at = |world: &World, object: &str| {
+        let words = format!("a forced promotion lost writes in pool p (PG 1.{pg})");
+        world.state.why(object).remove(0).causes.into_iter().find(|cause| cause.what.starts_with(&words))?.revision
+    };
+    world.ok(create_volume("w", GIB));
+    world.ok(freeze(pg, 2));
+    assert_eq!(promoted_at(&world, "volume v"), None);
+    world.ok(promote(&world, pg, 2));
+    let revision = world.state.revision();
+    let what = &world.state.event(revision).unwrap().what;
+    assert!(what.contains("volumes of pool p (v, w) and their snapshots may have older data or zeros"), "{what}");
+
+    world.ok(returned(1, 1, 1));
+    world.ok(create_volume("later", GIB));
+    let told = ["pool p", "volume v", "volume later"].map(|object| promoted_at(&world, object));
+    assert_eq!(told, [Some(revision), Some(revision), None]);
+}
+
+#[test]
 fn a_returning_in_sync_replica_cancels_the_promotion() {
     let (mut world, pg) = in_sync_replica_down();
     world.ok(freeze(pg, 2));
