@@ -79,8 +79,9 @@ fn assess_server(view: &View, pod: &Pod, daemon: &Container) -> Result<String, S
     if !was_confirmed && !has_reported {
         return Err(format!("server {name} has sent no heartbeat since its container started"));
     }
-    if view.status.recovering {
-        return Err("a restore is unfinished; see `pflex cluster end-recovery`".to_owned());
+    // This closes every server's gate, because a budget allows the eviction of its only unready pod.
+    if let Some(obstacle) = view.server_restart_obstacle() {
+        return Err(obstacle.to_owned());
     }
     if view.degraded_servers.contains(&server.id) {
         return Err(format!("placement groups of server {name} are degraded; see `pflex pg list --unhealthy`"));
@@ -188,6 +189,11 @@ mod tests {
         assert_eq!(closed_after(|view| view.degraded_servers = [1, 3].into()), ["r-sds-0", "r-sds-2"]);
         assert_eq!(closed_after(|view| view.status.recovering = true).len(), 3);
         assert_eq!(closed_after(|view| view.pod_mut("r-sds-1").status.container_statuses.clear()), ["r-sds-1"]);
+    }
+
+    #[test]
+    fn shards_that_share_a_server_hold_back_all_servers() {
+        assert_eq!(closed_after(View::colocate_shards), ["r-sds-0", "r-sds-1", "r-sds-2"]);
     }
 
     #[test]

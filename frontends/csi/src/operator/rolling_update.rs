@@ -81,8 +81,8 @@ fn cluster_obstacle(view: &View) -> Option<String> {
     if let Some(server) = servers.find(|server| server.status != ACTIVE) {
         return Some(format!("server {} is not active; start it, or drain and remove it", server.name));
     }
-    if status.recovering {
-        return Some("a restore is unfinished; see `pflex cluster end-recovery`".to_owned());
+    if let Some(obstacle) = view.server_restart_obstacle() {
+        return Some(obstacle.to_owned());
     }
     let is_degraded = status.pgs_degraded > 0 || status.pgs_unavailable > 0;
     is_degraded.then(|| "placement groups are degraded; see `pflex pg list --unhealthy`".to_owned())
@@ -150,7 +150,8 @@ mod tests {
     #[test]
     fn each_obstacle_stops_the_update() {
         assert_eq!(step_after(|_| {}), "evict r-mdm-2");
-        let obstacles: [fn(&mut View); 10] = [
+        let obstacles: [fn(&mut View); 11] = [
+            View::colocate_shards,
             |view| view.status.pgs_degraded = 1,
             |view| view.status.pgs_unavailable = 1,
             |view| view.status.recovering = true,

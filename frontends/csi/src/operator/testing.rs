@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use pflex_proto::pb::{Addresses, ClusterMember, ClusterStatus, Component, ComponentKind};
+use pflex_proto::{
+    health::{Code, Severity},
+    pb::{Addresses, ClusterMember, ClusterStatus, Component, ComponentKind, Reason},
+};
 use serde_json::json;
 
 use super::{
@@ -62,6 +65,12 @@ pub(super) fn healthy() -> View {
 impl View {
     pub(super) fn pod_mut(&mut self, name: &str) -> &mut Pod {
         self.pods.iter_mut().find(|pod| pod.name() == name).unwrap()
+    }
+
+    /// Reports what follows the move of a disk to another server. All placement groups stay whole.
+    pub(super) fn colocate_shards(&mut self) {
+        let finding = Reason::new(Code::ReplicasColocated, Severity::Warning, "pool ec".into(), String::new());
+        self.status.add_reasons([finding]);
     }
 
     /// Stops a pod's daemon, as both the kubelet and the cluster see it.

@@ -2,7 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use pflex_proto::pb::{ClusterMember, ClusterStatus, Component, ComponentKind};
+use pflex_proto::{
+    health::Code,
+    pb::{ClusterMember, ClusterStatus, Component, ComponentKind},
+};
 
 use super::objects::{Pod, Role, StatefulSet};
 
@@ -45,6 +48,16 @@ impl View {
         let candidates = self.status.members.iter().filter(has_operator);
         let first = candidates.min_by_key(|&member| (member.id != self.status.leader, pod_of(member)));
         first.is_some_and(|member| member.id == id)
+    }
+
+    /// Returns why no server may restart, even if all placement groups are whole.
+    pub(super) fn server_restart_obstacle(&self) -> Option<&'static str> {
+        if self.status.recovering {
+            return Some("a restore is unfinished; see `pflex cluster end-recovery`");
+        }
+        // One restart would take several of them away.
+        let is_colocated = self.status.has(Code::ReplicasColocated);
+        is_colocated.then_some("replicas or shards share a server or fault set; see `pflex status`")
     }
 
     /// Whether the cluster has contact with the MDM or server of this pod.
