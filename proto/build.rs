@@ -12,6 +12,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             "pflex/mdm.proto",
             "pflex/erasure.proto",
             "pflex/errors.proto",
+            "pflex/host_record.proto",
             "pflex/attachments.proto",
             "pflex/attach_socket.proto",
             "pflex/users.proto",

@@ -31,7 +31,8 @@ pub struct ConfigFile {
     /// A file with an API key for the console's own polling. Not needed if the cluster requires no authentication.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_file: Option<PathBuf>,
-    /// The version that the console's PowerFlex-compatible REST API reports; 3.6 if not set.
+    /// The version that the console's PowerFlex-compatible REST API reports. If not set: 3.6, or 4.5 while the host
+    /// policy is on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub powerflex_version: Option<String>,
 }
@@ -61,7 +62,7 @@ pub struct MgmtConfig {
     pub(crate) tls_proxy: Option<IpAddr>,
     pub(crate) idle_timeout: Duration,
     pub(crate) key_file: Option<PathBuf>,
-    pub(crate) powerflex_version: String,
+    pub(crate) powerflex_version: Option<String>,
 }
 
 /// An invalid setting in the web console's configuration file; the message names it and the fix.
@@ -104,9 +105,10 @@ impl ConfigFile {
             Ok(_) | Err(_) => Err(ConfigError::TlsProxy(text)),
         };
         let tls_proxy = self.tls_proxy.map(address).transpose()?;
-        let powerflex_version = self.powerflex_version.unwrap_or_else(|| "3.6".to_owned());
-        if !matches!(powerflex_version.as_bytes(), [b'3', b'.', b'5'..=b'9'] | [b'4', b'.', b'0'..=b'9']) {
-            return Err(ConfigError::PowerflexVersion(powerflex_version));
+        if let Some(version) = &self.powerflex_version
+            && !matches!(version.as_bytes(), [b'3', b'.', b'5'..=b'9'] | [b'4', b'.', b'0'..=b'9'])
+        {
+            return Err(ConfigError::PowerflexVersion(version.clone()));
         }
         Ok(MgmtConfig {
             name: self.name,
@@ -116,7 +118,7 @@ impl ConfigFile {
             tls_proxy,
             idle_timeout: Duration::from_secs(self.idle_timeout_s),
             key_file: self.key_file,
-            powerflex_version,
+            powerflex_version: self.powerflex_version,
         })
     }
 }

@@ -182,6 +182,8 @@ codes! {
     SplitBrain = "split-brain", "run `pflex replication demote` on one side";
     /// An NVMe gateway does not work.
     GatewayDown = "gateway-down", "see `pflex gateway list`";
+    /// The release of an NVMe gateway cannot serve hosts with networks or PowerFlex's identifiers.
+    GatewayOutdated = "gateway-outdated", "upgrade its client";
     /// An NVMe host cannot connect.
     HostBlocked = "host-blocked", "see `pflex host show`";
     /// An NVMe host has lost all its paths without disconnecting.

@@ -2,7 +2,8 @@
 //!
 //! Reading order: [`ids`], [`sizes_and_chunk_to_pg`], [`mdm_history_position`], [`pg_config`], [`rebuild_policy`],
 //! [`codec`], [`frame`], [`data`], [`auth::io_token`], [`layer_tree`], [`grpc_error_status`], [`dry_run_path_prefix`],
-//! [`auth::bearer`], [`auth::join_token`], [`id_in_place_of_name`], [`auth::roles`], [`nvme`], [`pb`].
+//! [`auth::bearer`], [`auth::join_token`], [`id_in_place_of_name`], [`auth::roles`], [`network`], [`powerflex_ids`],
+//! [`nvme`], [`pb`].
 
 pub mod auth;
 pub mod codec;
@@ -19,9 +20,11 @@ pub mod ids;
 pub mod internal_volume;
 pub mod layer_tree;
 pub mod mdm_history_position;
+pub mod network;
 pub mod nvme;
 pub mod pb;
 pub mod pg_config;
+pub mod powerflex_ids;
 pub mod rebuild_policy;
 pub mod rpc;
 pub mod sizes_and_chunk_to_pg;

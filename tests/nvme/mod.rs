@@ -5,6 +5,7 @@ mod commands;
 mod connections;
 pub(crate) mod fabric;
 mod limits;
+mod networks;
 mod other_features;
 mod paths;
 mod restore;

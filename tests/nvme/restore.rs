@@ -1,20 +1,30 @@
 //! A connected host during a restore of the MDMs from an older backup.
 
-use pflex_jepsen::nvme::{Command, Controller};
+use pflex_jepsen::nvme::{Command, Controller, Host};
+use serde_json::json;
 
 use crate::{
     kit::{
         io::{MIB, block, eventually, wait_for_json},
         mdm_restore::{back_up, end_recovery, restore},
     },
-    nvme::fabric::{Fabric, namespaces, retrying},
+    nvme::fabric::{Fabric, create_host, namespaces, retrying, status},
 };
 
 #[test]
-fn namespaces_keep_their_ids_and_sizes() {
+fn hosts_keep_their_namespaces_identifiers_and_networks() {
     let fabric = Fabric::start();
     let cluster = &fabric.cluster;
+    create_host(cluster, "early", "--no-auth");
     let backup = back_up(cluster);
+    cluster.expect(0, "host set early --network 127.0.45.1");
+    let late = create_host(cluster, "late", "--no-auth --identifiers powerflex --network 127.0.45.1");
+    cluster.expect(0, "volume map db late");
+    let properties = |name: &str| {
+        let host = cluster.json(&format!("host show {name} -o json"));
+        json!(["nqn", "requires_authentication", "networks", "subsystem_nqn", "devices"].map(|key| &host[key]))
+    };
+    let before = ["early", "late"].map(properties);
 
     // The NSIDs get a gap, and another order than the volumes' ids.
     for name in ["older", "newer", "gone"] {
@@ -39,6 +49,13 @@ fn namespaces_keep_their_ids_and_sizes() {
     }
     let changed = path.admin(Command::get_log(0x04, 4096)).unwrap().data;
     assert!(changed == [0; 4096], "the host saw a namespace change");
+
+    assert_eq!(["early", "late"].map(properties), before);
+    let connect = |host: &Host| Controller::connect(fabric.address(2), host, before[1][3].as_str().unwrap());
+    let inside = Host { source: Some([127, 0, 45, 1].into()), ..late.clone() };
+    let mut second = eventually("a host that is newer than the backup connects", || connect(&inside).ok());
+    assert!(retrying(|| second.io.read(1, 0, 4096)) == block(1));
+    assert_eq!(status(connect(&late)), 0x184);
 
     wait_for_json(cluster, "host show web", |host| host["problem"].as_str().is_some_and(|it| it.contains("secrets")));
     cluster.expect(0, "volume map gone web");

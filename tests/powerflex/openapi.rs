@@ -146,6 +146,15 @@ fn responses_match_the_openapi_document() {
     assert_eq!(api.post("volumes/map", json!({"volume": "demo", "client": "web", "access": "default"})).0, 200);
     assert!(api.post("hosts/authentication", json!({"host": "web"})).1.to_string().contains("dhchap_secret"));
     assert!(text(&api.post("hosts/connect-command", json!({"host": "web"})).1["command"]).starts_with("nvme "));
+    assert_eq!(api.post("hosts/networks", json!({"host": "web", "networks": "192.0.2.7, ::1"})).0, 200);
+    assert_eq!(api.post("hosts/networks", json!({"host": "web", "networks": ""})).0, 400);
+    assert_eq!(cluster.json("host show web -o json")["networks"], json!(["192.0.2.7/32", "::1/128"]));
+    let host = json!({"name": "nova", "nqn": "nqn.nova", "identifiers": "powerflex", "networks": "192.0.2.0/24"});
+    assert_eq!(api.post("hosts/create", host).0, 200);
+    assert_eq!(api.post("volumes/map", json!({"volume": "db", "client": "nova", "access": "default"})).0, 200);
+    eventually("its device", || api.get("attachments").1.to_string().contains("nvme-eui.f7").then_some(()));
+    assert_eq!(api.post("hosts/policy", json!({"networks": "192.0.2.0/24"})).0, 200);
+    assert_eq!(cluster.json("host policy -o json")["networks"], json!(["192.0.2.0/24"]));
     cluster.kill("sds2");
     check_every_get(&api);
 

@@ -6,7 +6,7 @@ mod queue;
 
 use std::{
     io,
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     sync::mpsc::{self, RecvTimeoutError},
     thread::JoinHandle,
     time::Duration,
@@ -59,6 +59,8 @@ pub struct Host {
     pub keep_alive_ms: u32,
     /// How long to wait for the controller; two minutes by default.
     pub timeout: Option<Duration>,
+    /// The local address to connect from; by default the kernel chooses.
+    pub source: Option<IpAddr>,
 }
 
 /// Returns the subsystem's NQN and the address of each of a host's paths.

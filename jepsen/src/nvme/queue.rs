@@ -3,10 +3,12 @@
 use std::{
     collections::HashMap,
     io::{self, BufReader, Read as _, Write as _},
-    net::{SocketAddr, TcpStream},
+    net::{IpAddr, SocketAddr, TcpStream},
     sync::Arc,
     time::Duration,
 };
+
+use rustix::net::{self, AddressFamily, SocketFlags, SocketType};
 
 use super::{BLOCK, EVENT_REQUEST, EVENT_REQUEST_ID, Host, NvmeError, authentication};
 
@@ -114,7 +116,10 @@ impl Queue {
     /// Initialises a connection, without connecting its queue.
     pub fn open(address: SocketAddr, host: &Host) -> Result<Self, NvmeError> {
         let (digests, timeout) = (host.digests, host.timeout.unwrap_or(TIMEOUT));
-        let stream = TcpStream::connect_timeout(&address, timeout)?;
+        let stream = match host.source {
+            Some(source) => connect_from(source, address)?,
+            None => TcpStream::connect_timeout(&address, timeout)?,
+        };
         stream.set_nodelay(true)?;
         stream.set_read_timeout(Some(timeout))?;
         let stream = BufReader::new(stream);
@@ -317,4 +322,12 @@ impl Queue {
         }
         Ok((header, data))
     }
+}
+
+fn connect_from(source: IpAddr, address: SocketAddr) -> io::Result<TcpStream> {
+    let family = if source.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
+    let socket = net::socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
+    net::bind(&socket, &SocketAddr::new(source, 0))?;
+    net::connect(&socket, &address)?;
+    Ok(socket.into())
 }

@@ -98,7 +98,13 @@ pub fn sdc(sdc: &Sdc) -> pb::Sdc {
     let nvme = host.or(sdc.nvme_gateway.as_ref().map(|_| pb::NvmeRole { is_gateway: true, ..Default::default() }));
     let namespaces = sdc.nvme_host.iter().flat_map(|host| &host.namespaces);
     let namespaces = namespaces.map(|(&id, &volume_id)| pb::NamespaceId { id, volume_id }).collect();
-    pb::Sdc { id: sdc.id.get(), name: sdc.name.clone(), addresses, approved: sdc.approved, nvme, namespaces }
+    let host = sdc.nvme_host.as_ref().map(|host| pb::HostRecord {
+        nqn: host.nqn.clone(),
+        requires_authentication: host.requires_authentication,
+        identifiers: host.identifiers,
+        networks: host.networks.clone(),
+    });
+    pb::Sdc { id: sdc.id.get(), name: sdc.name.clone(), addresses, approved: sdc.approved, nvme, namespaces, host }
 }
 
 pub fn pg(pg: &Pg) -> pb::Pg {

@@ -6,7 +6,9 @@ use pflex_admin::{mdm_read, mdm_write};
 use pflex_common::mdm::CallTimeouts;
 use pflex_proto::{
     grpc_error_status::Reason,
+    ids::ClusterId,
     pb::{self, ListRequest, UserRole},
+    powerflex_ids,
 };
 use tokio::sync::OwnedRwLockReadGuard;
 
@@ -150,12 +152,15 @@ impl RequestContext {
         Ok(self.caller.set_attributes(id.kind.entity(), id.number, change).await?)
     }
 
-    /// Returns the id of the PowerFlex System object, which is the first half of the cluster id.
     pub(super) async fn system_id(&self) -> Result<Id> {
+        Ok(Kind::System.id(powerflex_ids::system(self.cluster_id().await?)))
+    }
+
+    pub(super) async fn cluster_id(&self) -> Result<ClusterId> {
         let read = || async {
-            let first = self.status().await?.cluster_id.first_chunk().copied().map(u64::from_be_bytes);
-            first.map(|number| Kind::System.id(number)).ok_or_else(|| Error::unavailable("The cluster has no id yet"))
+            let id = ClusterId::from_slice(&self.status().await?.cluster_id);
+            id.map_err(|_| Error::unavailable("The cluster has no id yet"))
         };
-        self.app.gateway.system_id.get_or_try_init(read).await.copied()
+        self.app.gateway.cluster_id.get_or_try_init(read).await.copied()
     }
 }

@@ -2,8 +2,8 @@
 //! (`docs/guides/powerflex.md`).
 //!
 //! Reading order: without I/O [`error`], [`object_id`], [`base64_names`], [`params`], [`route`] and
-//! [`signed_login_token`]; then [`login_cache`], [`context`] (one request of one user), [`read`] and
-//! [`change`].
+//! [`signed_login_token`]; then [`login_cache`], [`context`] (one request of one user), [`version`],
+//! [`read`] and [`change`].
 //!
 //! Invariants:
 //! - Objects are read from the MDM leader and changed by id, with the token of the user. The gateway keeps no copy of
@@ -23,6 +23,7 @@ mod read;
 mod route;
 mod secure_copy;
 mod signed_login_token;
+mod version;
 
 use std::sync::Arc;
 
@@ -32,6 +33,7 @@ use axum::{
     http::StatusCode,
     response::{IntoResponse as _, Response},
 };
+use pflex_proto::ids::ClusterId;
 use serde_json::json;
 use tokio::sync::{OnceCell, Semaphore};
 
@@ -51,19 +53,19 @@ const MAX_REQUESTS: usize = 1_024;
 
 /// The in-memory state of the console's PowerFlex-compatible REST API.
 pub(crate) struct Gateway {
-    /// The PowerFlex version that `/api/version` reports.
-    version: String,
-    /// The id of the PowerFlex System object (the cluster), cached after the first read.
-    system_id: OnceCell<object_id::Id>,
+    /// The PowerFlex version to report, if the configuration names one.
+    version: Option<String>,
+    /// Cached after the first read.
+    cluster_id: OnceCell<ClusterId>,
     logins: login_cache::Logins,
     requests: Semaphore,
 }
 
 impl Gateway {
-    pub(crate) fn new(version: String) -> Self {
+    pub(crate) fn new(version: Option<String>) -> Self {
         Self {
             version,
-            system_id: OnceCell::new(),
+            cluster_id: OnceCell::new(),
             logins: login_cache::Logins::new(),
             requests: Semaphore::new(MAX_REQUESTS),
         }
@@ -86,7 +88,7 @@ async fn handle_request(app: Arc<App>, client: RemoteClient, request: Request) -
             crate::formatting::size(MAX_BODY_BYTES as u64)
         ))
     })?;
-    let Gateway { version, logins, requests, .. } = &app.gateway;
+    let Gateway { logins, requests, .. } = &app.gateway;
     let _place = requests.try_acquire().map_err(|_| Error::unavailable("Too many requests at once; try again"))?;
     let route = Route::parse(&head.method, head.uri.path())?;
     // goscaleio, Dell's Go client, sends a body with some GETs; it is ignored.
@@ -110,7 +112,7 @@ async fn handle_request(app: Arc<App>, client: RemoteClient, request: Request) -
             logins.logout(&app, &params.get("refresh_token")?.unwrap_or_else(|| secret.clone())).await?;
             return Ok(StatusCode::NO_CONTENT.into_response());
         }
-        Route::Version => admit().await.map(|_| json!(version))?,
+        Route::Version => json!(admit().await?.version().await?),
         Route::Read(query) => admit().await?.read(query, &params).await?,
         Route::Change(change) => {
             let call = admit().await?;

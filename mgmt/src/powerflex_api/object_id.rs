@@ -7,15 +7,18 @@
 use std::fmt;
 
 use pflex_common::registration::quoted;
-use pflex_proto::{id_in_place_of_name, pb::EntityKind};
+use pflex_proto::{
+    id_in_place_of_name,
+    pb::EntityKind,
+    powerflex_ids::{self, NUMBER_BITS},
+};
 use serde::{Serialize, Serializer};
 
 use super::{Error, Result, error::Code};
 
-const NUMBER_BITS: u32 = 56;
-
 /// A type of PowerFlex object, spelled as in URL paths.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[repr(u8)]
 pub(super) enum Kind {
     System = 0xf0,
     ProtectionDomain = 0xf1,
@@ -24,7 +27,7 @@ pub(super) enum Kind {
     Sds = 0xf4,
     Device = 0xf5,
     Sdc = 0xf6,
-    Volume = 0xf7,
+    Volume = powerflex_ids::VOLUME_KIND,
     VTree = 0xf8,
     SnapshotPolicy = 0xf9,
     SnapshotGroup = 0xfa,
@@ -129,8 +132,8 @@ impl Id {
 
 impl fmt::Display for Id {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let tag = if self.kind == Kind::System { 0 } else { self.kind as u64 };
-        write!(f, "{:016x}", tag << NUMBER_BITS | self.number)
+        let tag = if self.kind == Kind::System { 0 } else { self.kind as u8 };
+        write!(f, "{:016x}", powerflex_ids::object(tag, self.number))
     }
 }
 

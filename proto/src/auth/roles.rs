@@ -197,6 +197,7 @@ const TABLE: &[(RequiredAccess, &[&str])] = &[
             "Backups/ListNewest",
             "Hosts/List",
             "Hosts/ListGateways",
+            "Hosts/GetPolicy",
             "Replications/ListPeers",
             "Replications/List",
             "SdsManagement/Stats",
@@ -228,6 +229,8 @@ const TABLE: &[(RequiredAccess, &[&str])] = &[
             "Admin/CreateSdc",
             "Admin/DeleteSdc",
             "Admin/ApproveSdc",
+            // The administrator's policy decides everything but the name and the NQN.
+            "Hosts/CreateByPolicy",
             "Admin/CreateVolume",
             "Admin/RenameVolume",
             "Admin/ResizeVolume",
@@ -304,6 +307,9 @@ const TABLE: &[(RequiredAccess, &[&str])] = &[
             // Its retention deletes backups.
             "Backups/SetSchedule",
             "Hosts/Create",
+            "Hosts/CreateWithOptions",
+            "Hosts/SetNetworks",
+            "Hosts/SetPolicy",
             "Hosts/SetAuthentication",
             "Hosts/GetConnection",
             "Hosts/EnableGateway",

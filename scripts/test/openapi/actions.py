@@ -139,6 +139,8 @@ def serve_nvme(console: Console) -> None:
     post("hosts/create", name="web", nqn="nqn.2014-08.com.example:web")
     post("hosts/authentication", host="web")
     post("hosts/connect-command", host="web")
+    post("hosts/networks", host="web", networks="192.0.2.0/24")
+    post("hosts/policy", networks="192.0.2.0/24")
 
 
 def change(console: Console) -> None:

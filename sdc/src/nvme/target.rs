@@ -7,7 +7,10 @@ use std::{
 };
 
 use pflex_common::net::ConnectionSlots;
-use pflex_proto::pb::{GatewayAssignment, GatewayHost};
+use pflex_proto::{
+    nvme::MAX_REFUSALS,
+    pb::{GatewayAssignment, GatewayHost, HostRefusal},
+};
 use tokio::{net::TcpListener, sync::watch};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing::{debug, warn};
@@ -25,6 +28,8 @@ const CONTROLLER_IDS: u16 = 1_000;
 const MAX_ASSIGNMENT_AGE: Duration = Duration::from_secs(10);
 /// How long an orderly disconnect is reported: until the leader has heard from the host's other gateways, or given up.
 const DISCONNECT_NEWS: Duration = Duration::from_secs(8);
+/// How long a refusal is reported, unless the host's networks change or it connects. Long enough to look it up.
+const REFUSAL_NEWS: Duration = Duration::from_secs(600);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// An NVMe target, from when a client becomes a gateway until its address changes or it stops.
@@ -58,6 +63,8 @@ struct Host {
     controllers: Vec<Arc<Controller>>,
     /// Set when it shuts down a controller, until it connects one.
     disconnect: Option<Disconnect>,
+    /// When and why it was last refused for its address or subsystem.
+    refusal: Option<(Instant, String)>,
 }
 
 /// An orderly disconnect. Time without the MDMs does not age it.
@@ -137,6 +144,7 @@ impl Target {
             let host = known.remove(&new.nqn).filter(|host| host.description.borrow().id == new.id);
             let mut host = host.unwrap_or_default();
             host.disconnect.iter_mut().for_each(|it| it.note_poll(polled_at, Instant::now()));
+            host.refusal.take_if(|_| host.description.borrow().networks != new.networks);
             if **host.description.borrow() != *new {
                 host.description.send_replace(Arc::new(new.clone()));
             }
@@ -172,6 +180,21 @@ impl Target {
         hosts.map(|host| host.description.borrow().id).collect()
     }
 
+    /// Returns the hosts that were recently refused for their address or subsystem.
+    pub(crate) fn refusals(&self) -> Vec<HostRefusal> {
+        let refusal = |host: &Host| {
+            let (_, why) = host.refusal.as_ref().filter(|(at, _)| at.elapsed() < REFUSAL_NEWS)?;
+            Some(HostRefusal { host_id: host.description.borrow().id, why: why.clone() })
+        };
+        self.directory().hosts.values().filter_map(refusal).take(MAX_REFUSALS).collect()
+    }
+
+    pub(super) fn note_refusal(&self, host_nqn: &str, why: &str) {
+        if let Some(host) = self.directory().hosts.get_mut(host_nqn) {
+            host.refusal = Some((Instant::now(), why.to_owned()));
+        }
+    }
+
     pub(super) fn assignment(&self) -> Arc<GatewayAssignment> {
         Arc::clone(&self.directory().assignment)
     }
@@ -190,10 +213,11 @@ impl Target {
 
     pub(super) fn add_controller(&self, controller: &Arc<Controller>) {
         let mut directory = self.directory();
-        let Some(Host { controllers, disconnect, .. }) = directory.hosts.get_mut(&controller.host().nqn) else {
+        let Some(Host { controllers, disconnect, refusal, .. }) = directory.hosts.get_mut(&controller.host().nqn)
+        else {
             return;
         };
-        *disconnect = None;
+        (*disconnect, *refusal) = (None, None);
         let is_full = controllers.len() >= MAX_CONTROLLERS;
         if let Some(old) = controllers.iter().position(|other| other.id == controller.id).or(is_full.then_some(0)) {
             controllers.remove(old).ended.cancel();

@@ -3,11 +3,16 @@
 use clap::Subcommand;
 use pflex_admin::{mdm_read, mdm_write};
 use pflex_common::display::safety_warnings;
-use pflex_proto::pb::{
-    CreateHostRequest, DeleteRequest, EntityKind, GetHostConnectionRequest, HostConnection, HostNamespace, ListRequest,
-    NvmeHost, RenameKind, SetHostAuthenticationRequest,
+use pflex_proto::{
+    network::Network,
+    pb::{
+        CreateHostRequest, CreateHostWithOptionsRequest, DeleteRequest, EntityKind, GetHostConnectionRequest,
+        HostConnection, HostIdentifiers, HostNamespace, ListRequest, NvmeHost, RenameKind,
+        SetHostAuthenticationRequest, SetHostNetworksRequest,
+    },
 };
 
+use super::{policy, texts};
 use crate::{
     cli::{
         CommandEnv, Target,
@@ -21,7 +26,7 @@ use crate::{
         },
     },
     confirm::ConfirmArgs,
-    error::Failure,
+    error::{Exit, Failure},
     mdm_client::{Freshness, Session},
     output::{Document, Format, Record, Value, write_out},
 };
@@ -37,41 +42,62 @@ pub(in crate::cli) struct Args {
     pub(in crate::cli) verb: Verb,
 }
 
+#[derive(clap::Args, Debug)]
+pub(in crate::cli) struct CreateArgs {
+    name: String,
+    /// The host's NVMe qualified name, from its /etc/nvme/hostnqn.
+    #[arg(long)]
+    nqn: String,
+    /// Require no secret. Anyone in the host's networks who knows the NQN can then use its volumes.
+    #[arg(long)]
+    no_auth: bool,
+    /// Admit the host only from this network or address; may be repeated. By default it connects from anywhere.
+    #[arg(long = "network", value_name = "CIDR", value_delimiter = ',')]
+    networks: Vec<Network>,
+    /// How its subsystem and devices are named, for good: pflex (the default), or powerflex for OpenStack.
+    #[arg(long, value_name = "KIND")]
+    identifiers: Option<HostIdentifiers>,
+    /// Succeed if a host with this name and NQN exists, and has any networks and identifiers that are given.
+    #[arg(long)]
+    if_not_exists: bool,
+}
+
 #[derive(Subcommand, Debug)]
 pub(in crate::cli) enum Verb {
     /// Create a host. Map volumes to it with `pflex volume map`.
     #[command(after_help = "Example:\n  pflex host create web1 --nqn nqn.2014-08.com.example:web1")]
-    Create {
-        name: String,
-        /// The host's NVMe qualified name, from its /etc/nvme/hostnqn.
-        #[arg(long)]
-        nqn: String,
-        /// Require no secret. Anyone who reaches a gateway and knows the NQN can then use the host's volumes.
-        #[arg(long)]
-        no_auth: bool,
-        /// Succeed if a host with this name and NQN exists.
-        #[arg(long)]
-        if_not_exists: bool,
-    },
+    Create(CreateArgs),
     /// Print the command with which a host connects to all gateways. It contains the host's secrets.
     #[command(after_help = "Example:\n  pflex host connect-command web1")]
     ConnectCommand {
         #[arg(add = NameKind::Hosts.candidates())]
         name: String,
     },
-    /// Change how a host authenticates. Its connections stay, but new ones need the new connect command.
-    #[command(after_help = "Example:\n  pflex host set web1 --new-secrets")]
-    #[command(group = clap::ArgGroup::new("change").args(["new_secrets", "no_auth"]).required(true))]
+    /// Change how a host authenticates, or where it may connect from.
+    #[command(
+        after_help = "Examples:\n  pflex host set web1 --new-secrets\n  pflex host set web1 --network 192.0.2.0/24"
+    )]
+    #[command(group = clap::ArgGroup::new("change").required(true))]
     Set {
         #[arg(add = NameKind::Hosts.candidates())]
         name: String,
-        /// Require authentication, with new secrets.
-        #[arg(long)]
+        /// Require authentication, with new secrets. Connections stay, but new ones need the new connect command.
+        #[arg(long, group = "change")]
         new_secrets: bool,
         /// Require no secret.
-        #[arg(long)]
+        #[arg(long, group = "change")]
         no_auth: bool,
+        /// Replace its networks; may be repeated. Connections from elsewhere end.
+        #[arg(long = "network", value_name = "CIDR", value_delimiter = ',', group = "change")]
+        networks: Vec<Network>,
+        /// Admit it from anywhere.
+        #[arg(long, group = "change")]
+        any_network: bool,
     },
+    /// Show or change the policy for OpenStack: hosts that the PowerFlex API creates, also for an operator, get
+    /// PowerFlex's identifiers and no secret, and connect only from the policy's networks.
+    #[command(after_help = "Examples:\n  pflex host policy --network 192.0.2.0/24\n  pflex host policy --off")]
+    Policy(policy::Args),
     /// List the hosts and their paths.
     #[command(after_help = "Example:\n  pflex host list")]
     List(ListArgs),
@@ -103,29 +129,19 @@ pub(in crate::cli) enum Verb {
 pub(in crate::cli) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
     let session = env.session()?;
     match verb {
-        Verb::Create { name, nqn, no_auth, if_not_exists } => {
-            // An NQN that was read from a file may end in a carriage return.
-            let nqn = nqn.trim().to_owned();
-            let what = format!("create host {name}");
-            let existing = match if_not_exists {
-                true => mdm_read!(session, &what, FRESH, Hosts.list(list_named(FRESH, &name))).ok(),
-                false => None,
-            };
-            let host = match existing.and_then(|mut reply| reply.hosts.pop()).filter(|host| host.nqn == nqn) {
-                Some(host) => host,
-                None => {
-                    let request = CreateHostRequest { request: None, name, nqn, without_authentication: no_auth };
-                    mdm_write!(session, &what, Hosts.create(request))?
-                }
-            };
-            env.print(&Document::One(record(&host)))
-        }
+        Verb::Create(args) => env.print(&Document::One(record(&create(args, &session).await?))),
         Verb::ConnectCommand { name } => {
             let (what, request) =
                 (format!("get the connect command of host {name}"), GetHostConnectionRequest { name });
             print_connection(env, &mdm_read!(session, &what, FRESH, Hosts.get_connection(request))?)
         }
-        Verb::Set { name, new_secrets, no_auth: _ } => {
+        Verb::Policy(args) => policy::run(args, env, &session).await,
+        Verb::Set { name, new_secrets: false, no_auth: false, networks, any_network: _ } => {
+            let what = format!("change host {name}");
+            let request = SetHostNetworksRequest { request: None, name, networks: texts(&networks) };
+            env.print(&Document::One(record(&mdm_write!(session, &what, Hosts.set_networks(request))?)))
+        }
+        Verb::Set { name, new_secrets, .. } => {
             let what = format!("change host {name}");
             let request = SetHostAuthenticationRequest { request: None, name, required: new_secrets };
             let host = mdm_write!(session, &what, Hosts.set_authentication(request))?;
@@ -141,6 +157,41 @@ pub(in crate::cli) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Fail
             generic_subcommands::rename::<Hosts>(env, &session, RenameKind::Sdc, &name, &new_name).await
         }
         Verb::Remove { name, confirm } => generic_subcommands::remove::<Hosts>(&session, &name, confirm).await,
+    }
+}
+
+async fn create(args: CreateArgs, session: &Session) -> Result<NvmeHost, Failure> {
+    let CreateArgs { name, nqn, no_auth: without_authentication, networks, identifiers, if_not_exists } = args;
+    // An NQN that was read from a file may end in a carriage return.
+    let (what, nqn, networks) = (format!("create host {name}"), nqn.trim().to_owned(), texts(&networks));
+    let existing = match if_not_exists {
+        true => mdm_read!(session, &what, FRESH, Hosts.list(list_named(FRESH, &name))).ok(),
+        false => None,
+    };
+    if let Some(host) = existing.and_then(|mut reply| reply.hosts.pop()).filter(|host| host.nqn == nqn) {
+        let differs = identifiers.is_some_and(|it| it != host.identifiers())
+            || (!networks.is_empty() && networks != host.networks);
+        let why = format!("{what}: it exists with other networks or identifiers; see `pflex host show {name}`");
+        return if differs { Err(Failure::new(Exit::Conflict, why)) } else { Ok(host) };
+    }
+    match identifiers.unwrap_or_default() {
+        // An MDM of release 0.4.0 has only this call.
+        HostIdentifiers::Pflex if networks.is_empty() => {
+            let request = CreateHostRequest { request: None, name, nqn, without_authentication };
+            mdm_write!(session, &what, Hosts.create(request))
+        }
+        identifiers => {
+            let identifiers = identifiers.into();
+            let request = CreateHostWithOptionsRequest {
+                request: None,
+                name,
+                nqn,
+                without_authentication,
+                identifiers,
+                networks,
+            };
+            mdm_write!(session, &what, Hosts.create_with_options(request))
+        }
     }
 }
 
@@ -176,11 +227,15 @@ fn record(host: &NvmeHost) -> Record {
     };
     let devices = host.namespaces.iter().filter(|it| !it.path.is_empty());
     let devices: Vec<_> = devices.map(|it| format!("{}={}", it.volume, it.path)).collect();
+    let networks = Value::from(host.networks.clone());
     Record::named(&host.name)
         .column("name", "NAME", &host.name)
         .wide("id", "ID", host.id)
         .column("nqn", "NQN", &host.nqn)
         .column("requires_authentication", "AUTHENTICATES", host.requires_authentication)
+        .column("networks", "NETWORKS", if host.networks.is_empty() { networks.labelled("any") } else { networks })
+        .wide("identifiers", "IDENTIFIERS", host.identifiers().label())
+        .detail("subsystem_nqn", "SUBSYSTEM", fields::text(&host.subsystem_nqn))
         .column("namespaces", "NAMESPACES", Value::List(host.namespaces.iter().map(namespace).collect()))
         .detail("devices", "DEVICES", devices)
         .column("connected_gateways", "PATHS", host.connected_gateways.clone())

@@ -99,6 +99,8 @@ pub struct SdcInfo {
     pub nvme: Option<pb::NvmeRole>,
     /// The NSIDs of an NVMe host's volumes.
     pub namespaces: Vec<pb::NamespaceId>,
+    /// The properties of an NVMe host, which servers keep for a restore of the MDMs.
+    pub host: Option<pb::HostRecord>,
 }
 
 /// What a volume's mapping allows its client to do.
@@ -262,6 +264,7 @@ impl TryFrom<pb::Sdc> for SdcInfo {
             approved: sdc.approved,
             nvme: sdc.nvme,
             namespaces: sdc.namespaces,
+            host: sdc.host,
         })
     }
 }

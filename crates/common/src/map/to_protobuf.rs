@@ -135,6 +135,7 @@ impl From<&SdcInfo> for pb::Sdc {
             addresses: None,
             nvme: sdc.nvme,
             namespaces: sdc.namespaces.clone(),
+            host: sdc.host.clone(),
         }
     }
 }

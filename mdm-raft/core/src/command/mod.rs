@@ -47,6 +47,8 @@ const FLATTEN_VERSION: u32 = 10;
 pub const AUTOMATIC_PGS_VERSION: u32 = 10;
 /// The Raft command version that introduced erasure-coded pools.
 pub const ERASURE_VERSION: u32 = 10;
+/// The Raft command version that introduced the networks and identifiers of NVMe hosts, and the host policy.
+pub const HOST_OPTIONS_VERSION: u32 = 10;
 /// The Raft command version assumed for an MDM that reports none.
 pub const FIRST_VERSION: u32 = 2;
 
@@ -67,6 +69,14 @@ impl Body {
             Self::MoveCopies(moves) if moves.kind() == proto::MoveKind::Separate => 10,
             Self::Nvme(proto::NvmeCommand { action: Some(Nvme::SetHostConnected(_) | Nvme::RetireNamespace(_)) }) => {
                 ATTRIBUTES_VERSION
+            }
+            Self::Nvme(proto::NvmeCommand { action: Some(Nvme::SetHostNetworks(_) | Nvme::SetHostPolicy(_)) }) => {
+                HOST_OPTIONS_VERSION
+            }
+            Self::Nvme(proto::NvmeCommand { action: Some(Nvme::CreateHost(create)) })
+                if create.by_policy || create.identifiers != 0 || !create.networks.is_empty() =>
+            {
+                HOST_OPTIONS_VERSION
             }
             Self::EndCut(end) if end.unwritten_from_layer != 0 => FLATTEN_VERSION,
             Self::BeginMove(begin) if !begin.background_volume_ids.is_empty() => FLATTEN_VERSION,

@@ -16,6 +16,8 @@ pub const MAX_DEVICES: usize = 16_384;
 pub const MAX_SDCS: usize = 8_192;
 /// NVMe hosts, which also count as clients. Every gateway knows all of them.
 pub const MAX_HOSTS: usize = 1_024;
+/// Networks of one NVMe host. The cluster map carries those of all hosts.
+pub const MAX_HOST_NETWORKS: usize = 32;
 /// NVMe gateways. Each has 1,000 of a host's 65,520 controller ids.
 pub const MAX_GATEWAYS: usize = 64;
 /// Claims of one NVMe host. The count has 24 bits in the ids of writes.

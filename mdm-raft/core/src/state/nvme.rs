@@ -2,11 +2,15 @@
 
 use std::{collections::BTreeSet, fmt};
 
-use pflex_proto::ids::{SdcId, SdsId, VolumeId};
+use pflex_proto::{
+    ids::{SdcId, SdsId, VolumeId},
+    pb::HostIdentifiers,
+};
 
 use super::{
     State,
     model::{NvmeGateway, NvmeHost, Sdc},
+    rows::config::{ConfigKey, ConfigRow},
 };
 use crate::command::proto::HostKeys;
 
@@ -29,6 +33,28 @@ impl State {
     /// Returns the NVMe host with this client id.
     pub fn host(&self, id: SdcId) -> Option<&NvmeHost> {
         self.sdcs.get(id)?.nvme_host.as_ref()
+    }
+
+    /// Returns the NVMe host with this NQN.
+    pub fn host_by_nqn(&self, nqn: &str) -> Option<(&Sdc, &NvmeHost)> {
+        self.all_hosts().find(|(_, host)| host.nqn == nqn)
+    }
+
+    /// Returns the networks of the hosts that operators may create; none while the policy is off.
+    pub fn host_policy(&self) -> &[String] {
+        match self.config.get(ConfigKey::HostPolicy) {
+            Some(ConfigRow::HostPolicy(networks)) => networks,
+            _ => &[],
+        }
+    }
+
+    /// Returns the hosts of the kind that the policy creates whose networks are not the policy's.
+    pub fn hosts_differing_from_policy(&self) -> impl Iterator<Item = &Sdc> {
+        let differs = |host: &NvmeHost| {
+            let is_of_its_kind = host.identifiers() == HostIdentifiers::Powerflex && !host.requires_authentication;
+            is_of_its_kind && host.networks != self.host_policy()
+        };
+        self.all_hosts().filter(move |(_, host)| differs(host)).map(|(sdc, _)| sdc)
     }
 
     /// Returns a host's secrets. A restore of the MDMs loses them.
@@ -58,6 +84,11 @@ impl NvmeHost {
     /// Whether the host has done IO, and is not known to have disconnected in order since.
     pub fn may_be_connected(&self) -> bool {
         self.is_connected.unwrap_or(self.claims > 0)
+    }
+
+    /// Whether it has networks or identifiers, which a gateway of release 0.4.0 would ignore.
+    pub fn has_options(&self) -> bool {
+        self.identifiers() != HostIdentifiers::Pflex || !self.networks.is_empty()
     }
 }
 

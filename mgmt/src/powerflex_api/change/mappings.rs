@@ -24,9 +24,7 @@ impl RequestContext {
         let sdc = self.requested_sdc(params).await?;
         let request = self.prepare_mapping(id, volume, sdc, read_only).await?;
         let request = pb::MapVolumeIfRequest { exclusive, exists: Some(false), ..request };
-        mdm_write!(self.caller, Properties.map_volume_if(request))
-            .map(drop)
-            .map_err(|error| self.with_mapping_code(error))
+        self.with_mapping_code(mdm_write!(self.caller, Properties.map_volume_if(request))).await
     }
 
     pub(super) async fn set_access_mode(&self, id: Id, volume: &Value, params: &Params) -> Result<()> {
@@ -34,13 +32,13 @@ impl RequestContext {
         let sdc = self.requested_sdc(params).await?;
         let request = self.prepare_mapping(id, volume, sdc, read_only).await?;
         let old = self.volume(id).await?.mappings.into_iter().find(|mapping| sdc.has_number(mapping.sdc_id));
-        let old = old.ok_or_else(|| self.not_mapped())?;
+        let Some(old) = old else { return self.not_mapped().await };
         if old.access == request.access {
             return Ok(());
         }
         self.caller.mark_for_old_mdms(id.number).await?;
         let request = pb::MapVolumeIfRequest { exists: Some(true), ..request };
-        mdm_write!(self.caller, Properties.map_volume_if(request)).map_err(|error| self.with_mapping_code(error))?;
+        self.with_mapping_code(mdm_write!(self.caller, Properties.map_volume_if(request))).await?;
         in_time(self.caller.fence(id.number)).await
     }
 
@@ -52,7 +50,7 @@ impl RequestContext {
             iops_limit: params.get::<u32>("iopsLimit")?.map(u64::from),
             bandwidth_limit: params.get::<u32>("bandwidthLimitInKbps")?.map(|kib| u64::from(kib) * 1_024),
         };
-        mdm_write!(self.caller, Admin.limit_mapping(request)).map(drop).map_err(|error| self.with_mapping_code(error))
+        self.with_mapping_code(mdm_write!(self.caller, Admin.limit_mapping(request))).await
     }
 
     /// Unmaps a volume from one or all clients. Succeeds only once no storage server accepts IO for the removed
@@ -66,7 +64,7 @@ impl RequestContext {
         let clients: Vec<_> = volume.mappings.iter().map(|mapping| mapping.sdc_id).filter(is_meant).collect();
         in_time(self.caller.unmap_and_fence(id.number, &clients)).await?;
         let is_repeated = volume.revocations.iter().any(|pending| is_meant(&pending.sdc_id));
-        if clients.is_empty() && only.is_some() && !is_repeated { Err(self.not_mapped()) } else { Ok(()) }
+        if clients.is_empty() && only.is_some() && !is_repeated { self.not_mapped().await } else { Ok(()) }
     }
 
     /// Builds the MDM request that maps a volume. First waits until its old mappings are revoked, and makes a snapshot
@@ -95,21 +93,25 @@ impl RequestContext {
         }
     }
 
-    fn with_mapping_code(&self, error: MdmError) -> Error {
-        let (already_mapped, not_mapped) = self.mapping_error_codes();
-        Error::from(error).code_for(Reason::AlreadyExists, already_mapped).code_for(Reason::NotFound, not_mapped)
-    }
-
-    fn not_mapped(&self) -> Error {
-        Error::refused("The volume is not mapped to this SDC").with_code(self.mapping_error_codes().1)
-    }
-
-    fn mapping_error_codes(&self) -> (Code, Code) {
-        if self.app.gateway.version.starts_with('3') {
-            (Code::AlreadyMapped, Code::NotMapped)
-        } else {
-            (Code::AlreadyMappedV4, Code::NotMappedV4)
+    async fn with_mapping_code<T>(&self, answer: std::result::Result<T, MdmError>) -> Result<()> {
+        match answer.map(drop) {
+            Err(error) if matches!(error.reason(), Some(Reason::AlreadyExists | Reason::NotFound)) => {
+                let (mapped, not_mapped) = self.mapping_error_codes().await?;
+                Err(Error::from(error).code_for(Reason::AlreadyExists, mapped).code_for(Reason::NotFound, not_mapped))
+            }
+            other => Ok(other?),
         }
+    }
+
+    async fn not_mapped(&self) -> Result<()> {
+        Err(Error::refused("The volume is not mapped to this SDC").with_code(self.mapping_error_codes().await?.1))
+    }
+
+    async fn mapping_error_codes(&self) -> Result<(Code, Code)> {
+        Ok(match self.version().await?.starts_with('3') {
+            true => (Code::AlreadyMapped, Code::NotMapped),
+            false => (Code::AlreadyMappedV4, Code::NotMappedV4),
+        })
     }
 }
 

@@ -11,7 +11,7 @@ mod volumes;
 
 use axum::http::StatusCode;
 use pflex_admin::mdm_write;
-use pflex_proto::pb::{CreateHostRequest, UserRole};
+use pflex_proto::pb::{CreateHostByPolicyRequest, CreateHostRequest, UserRole};
 use serde_json::{Value, json};
 
 use super::{
@@ -71,10 +71,22 @@ impl RequestContext {
         }
         let (given, nqn) = (params.name("name")?, params.require("nqn")?);
         let name = given.clone().unwrap_or_else(base64_names::provisional);
-        let request = CreateHostRequest { request: None, name, nqn, without_authentication: false };
-        let id = Kind::Sdc.id(mdm_write!(self.caller, Hosts.create(request))?.id);
-        if given.is_none() {
-            self.name_after_id(id).await?;
+        let host = if self.has_host_policy().await? {
+            mdm_write!(self.caller, Hosts.create_by_policy(CreateHostByPolicyRequest { request: None, name, nqn }))?
+        } else if self.role < UserRole::Admin {
+            let why = "Creating a host requires the role admin while `pflex host policy` is off";
+            return Err(Error::new(StatusCode::FORBIDDEN, why));
+        } else {
+            let request = CreateHostRequest { request: None, name, nqn, without_authentication: false };
+            mdm_write!(self.caller, Hosts.create(request))?
+        };
+        let id = Kind::Sdc.id(host.id);
+        match given {
+            None => self.name_after_id(id).await?,
+            Some(name) if name != host.name => {
+                drop(self.warning.set(Some(format!("the name {name} is in use, so the host is called {}", host.name))));
+            }
+            Some(_) => {}
         }
         Ok(id)
     }

@@ -2,6 +2,7 @@
 
 use pflex_admin::mdm_read;
 use pflex_proto::pb::{self};
+use rand::seq::SliceRandom as _;
 use serde_json::{Value, json};
 
 use super::topology::host_and_port;
@@ -13,11 +14,16 @@ impl RequestContext {
     }
 
     pub(super) async fn sdt_objects(&self) -> Result<Vec<Value>> {
-        let gateways = match mdm_read!(self.caller, Hosts.list_gateways(pb::ListRequest::default())) {
+        let mut gateways = match mdm_read!(self.caller, Hosts.list_gateways(pb::ListRequest::default())) {
             // An MDM of release 0.3.0 has no gateways.
             Err(error) if error.code() == Some(tonic::Code::Unimplemented) => Vec::new(),
             listed => listed?.gateways,
         };
+        // OpenStack connects in this order, and a machine's first path does all its IO.
+        if gateways.len() > 1 && self.has_host_policy().await? {
+            gateways.shuffle(&mut rand::rng());
+            gateways.sort_by_key(|gateway| gateway.is_outdated || !gateway.problem.is_empty());
+        }
         let system = self.system_id().await?;
         let sdt = |gateway: &pb::NvmeGateway| {
             let (ip, port) = host_and_port(&gateway.address);

@@ -1,7 +1,7 @@
 //! The PowerFlex System object and its MDM cluster. In PowerFlex terms the Raft leader is the master, other voters are
 //! slaves, and learners are standby MDMs.
 
-use pflex_proto::pb::ClusterMember;
+use pflex_proto::{nvme, pb::ClusterMember};
 use serde_json::{Value, json};
 
 use super::topology::host_and_port;
@@ -10,12 +10,14 @@ use crate::powerflex_api::{Result, context::RequestContext, object_id::Kind};
 impl RequestContext {
     pub(super) async fn system(&self) -> Result<Value> {
         let (id, cluster, settings) = tokio::try_join!(self.system_id(), self.mdm_cluster(), self.settings())?;
+        let (release, nqn) = (self.release().await?, nvme::system_nqn(self.cluster_id().await?));
         let restricted = settings.get("sdc.approval") == Some(&1);
         Ok(json!({
             "id": id,
             "name": "pflex",
             "installId": id,
-            "systemVersionName": format!("pflex {} Version: {}", env!("CARGO_PKG_VERSION"), self.release()),
+            "systemVersionName": format!("pflex {} Version: {release}", env!("CARGO_PKG_VERSION")),
+            "systemNqn": nqn,
             "mdmCluster": cluster,
             "perfProfile": "HighPerformance",
             "restrictedSdcModeEnabled": restricted,
@@ -30,7 +32,7 @@ impl RequestContext {
     }
 
     pub(super) async fn mdm_cluster(&self) -> Result<Value> {
-        let (id, status) = (self.system_id().await?, self.status().await?);
+        let (id, status, release) = (self.system_id().await?, self.status().await?, self.release().await?);
         let (learners, voters): (Vec<_>, Vec<_>) = status.members.iter().partition(|member| member.role == "learner");
         let good = voters.iter().filter(|member| member.state == "up").count();
         let mode = match voters.len() {
@@ -38,7 +40,7 @@ impl RequestContext {
             3..=4 => "ThreeNodes",
             _ => "FiveNodes",
         };
-        let object = |member: &&ClusterMember| self.mdm(member);
+        let object = |member: &&ClusterMember| mdm(member, &release);
         Ok(json!({
             "id": id,
             "name": "pflex",
@@ -58,26 +60,21 @@ impl RequestContext {
         let hosts: Vec<String> = addresses.filter_map(|addresses| host_and_port(&addresses.api).0).collect();
         Ok(json!({ "mdmAddresses": hosts, "systemId": self.system_id().await? }))
     }
+}
 
-    /// Returns the emulated PowerFlex version in the form that clients parse, like `R3_6.0.0`.
-    pub(super) fn release(&self) -> String {
-        format!("R{}.0.0", self.app.gateway.version.replace('.', "_"))
-    }
-
-    fn mdm(&self, member: &ClusterMember) -> Value {
-        let (host, port) = host_and_port(member.addresses.as_ref().map_or("", |addresses| &addresses.api));
-        json!({
-            "id": Kind::Mdm.id(member.id),
-            "name": format!("mdm{}", member.id),
-            "ips": host.as_slice(),
-            "managementIPs": host.as_slice(),
-            "port": port,
-            "role": "Manager",
-            "status": if member.state == "up" { "Normal" } else { "Disconnected" },
-            "versionInfo": self.release(),
-            "virtualInterfaces": [],
-        })
-    }
+fn mdm(member: &ClusterMember, release: &str) -> Value {
+    let (host, port) = host_and_port(member.addresses.as_ref().map_or("", |addresses| &addresses.api));
+    json!({
+        "id": Kind::Mdm.id(member.id),
+        "name": format!("mdm{}", member.id),
+        "ips": host.as_slice(),
+        "managementIPs": host.as_slice(),
+        "port": port,
+        "role": "Manager",
+        "status": if member.state == "up" { "Normal" } else { "Disconnected" },
+        "versionInfo": release,
+        "virtualInterfaces": [],
+    })
 }
 
 pub(super) fn limits() -> Value {

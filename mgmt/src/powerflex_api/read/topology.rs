@@ -33,8 +33,9 @@ impl RequestContext {
     }
 
     pub(super) async fn sds_objects(&self) -> Result<Vec<Value>> {
-        let (rows, labels) = tokio::try_join!(self.servers(), self.properties(Kind::Sds, None))?;
-        Ok(rows.iter().filter_map(|row| sds(row, &labels, &self.release())).collect())
+        let (rows, labels, release) =
+            tokio::try_join!(self.servers(), self.properties(Kind::Sds, None), self.release())?;
+        Ok(rows.iter().filter_map(|row| sds(row, &labels, &release)).collect())
     }
 
     pub(super) async fn device_objects(&self) -> Result<Vec<Value>> {

@@ -2,20 +2,27 @@
 
 use pflex_admin::{mdm_read, mdm_write};
 use pflex_common::display::safety_warnings;
-use pflex_proto::pb::{
-    CreateHostRequest, DisableGatewayRequest, EnableGatewayRequest, GetHostConnectionRequest,
-    SetHostAuthenticationRequest,
+use pflex_proto::{
+    network::Network,
+    pb::{
+        CreateHostRequest, CreateHostWithOptionsRequest, DisableGatewayRequest, EnableGatewayRequest,
+        GetHostConnectionRequest, GetHostPolicyRequest, HostIdentifiers, SetHostAuthenticationRequest,
+        SetHostNetworksRequest, SetHostPolicyRequest,
+    },
 };
+use tonic::Code;
 
 use super::{
     Action, ActionError, ActionParams, Call, Done, Field, FieldKind, FormLocation, Prefill, Subject, field, optional,
 };
-use crate::web::lists::List;
+use crate::web::lists::{List, nvme::ANY_NETWORK};
 
 const HOST_ROW: FormLocation = FormLocation::Object(List::Hosts);
 const HOST: Field = field("host", "Host", FieldKind::Object);
 const NO_AUTHENTICATION: Field = field("no_authentication", "Require no secret", FieldKind::Flag)
     .hint("Anyone who reaches a gateway and knows the NQN can then use the host's volumes");
+const IDENTIFIERS: FieldKind =
+    FieldKind::Choice(&[("pflex", "pflex"), ("powerflex", "powerflex: for OpenStack and other PowerFlex clients")]);
 
 pub(super) const ACTIONS: &[Action] = &[
     Action::new("hosts/create", FormLocation::List(List::Hosts), "Add a host", "Map volumes to it as to any client.")
@@ -24,8 +31,28 @@ pub(super) const ACTIONS: &[Action] = &[
             field("name", "Name", FieldKind::NewName),
             field("nqn", "NQN", FieldKind::Text).hint("From /etc/nvme/hostnqn on the host"),
             NO_AUTHENTICATION,
+            optional("networks", "Networks", FieldKind::Text)
+                .hint("It connects only from these, like 192.0.2.0/24, 2001:db8::/64; if empty, from anywhere"),
+            optional("identifiers", "Identifiers", IDENTIFIERS).hint("They name its devices, and cannot be changed"),
         ])
         .run(|call| Box::pin(create(call))),
+    Action::new(
+        "hosts/policy",
+        FormLocation::List(List::Hosts),
+        "Policy for OpenStack",
+        "Hosts that the PowerFlex API creates, also for operators, connect from these networks without a secret.",
+    )
+    .admin()
+    .fields(&[optional("networks", "Networks", FieldKind::Optional)
+        .hint("Like 192.0.2.0/24, 2001:db8::/64; empty turns the policy off. Existing hosts keep theirs")])
+    .prefill(|subject| Box::pin(present_policy(subject)))
+    .run(|call| Box::pin(set_policy(call))),
+    Action::new("hosts/networks", HOST_ROW, "Change the networks", "The host's connections from elsewhere end.")
+        .admin()
+        .fields(&[HOST, field("networks", "Networks", FieldKind::Text).hint("Separated by commas; or any")])
+        .in_rows()
+        .prefill(|subject| Box::pin(async { Ok(Prefill::default().value("networks", subject.cell("networks"))) }))
+        .run(|call| Box::pin(set_networks(call))),
     Action::new("hosts/connect-command", HOST_ROW, "Connect command", "Shows the command to run on the host.")
         .admin()
         .fields(&[HOST])
@@ -66,10 +93,59 @@ pub(super) const ACTIONS: &[Action] = &[
 
 async fn create(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let (name, nqn) = (params.text("name")?, params.text("nqn")?.trim().to_owned());
-    let request =
-        CreateHostRequest { request: None, name, nqn, without_authentication: params.flag("no_authentication")? };
-    let host = mdm_write!(caller, Hosts.create(request)).map_err(ActionError::or_upgrade)?;
+    let without_authentication = params.flag("no_authentication")?;
+    let networks = params.optional("networks", networks_or_any)?.unwrap_or_default();
+    let identifiers =
+        params.optional("identifiers", |params, name| params.parsed(name, str::parse::<HostIdentifiers>))?;
+    let identifiers = identifiers.unwrap_or_default();
+    let created = if networks.is_empty() && identifiers == HostIdentifiers::Pflex {
+        mdm_write!(caller, Hosts.create(CreateHostRequest { request: None, name, nqn, without_authentication }))
+    } else {
+        let identifiers = identifiers.into();
+        let request =
+            CreateHostWithOptionsRequest { request: None, name, nqn, without_authentication, identifiers, networks };
+        mdm_write!(caller, Hosts.create_with_options(request))
+    };
+    let host = created.map_err(ActionError::or_upgrade)?;
     Ok(Done::new(format!("Host {} was added. Map volumes to it, and run its connect command there.", host.name)))
+}
+
+async fn set_networks(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
+    let (name, networks) = (params.text("host")?, networks_or_any(params, "networks")?);
+    let request = SetHostNetworksRequest { request: None, name, networks };
+    let host = mdm_write!(caller, Hosts.set_networks(request)).map_err(ActionError::or_upgrade)?;
+    Ok(Done::new(match host.networks.is_empty() {
+        true => format!("Host {} connects from any network.", host.name),
+        false => format!("Host {} connects only from {}.", host.name, host.networks.join(", ")),
+    }))
+}
+
+async fn present_policy(subject: &Subject<'_>) -> Result<Prefill, ActionError> {
+    match mdm_read!(subject.viewer.caller, Hosts.get_policy(GetHostPolicyRequest::default())) {
+        Err(error) if error.code() == Some(Code::Unimplemented) => Ok(Prefill::withheld()),
+        policy => Ok(Prefill::default().value("networks", policy?.networks.join(", "))),
+    }
+}
+
+async fn set_policy(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
+    let networks = params.optional("networks", networks)?.unwrap_or_default();
+    let policy = mdm_write!(caller, Hosts.set_policy(SetHostPolicyRequest { request: None, networks }))
+        .map_err(ActionError::or_upgrade)?;
+    let done = Done::new(match policy.networks.is_empty() {
+        true => "The host policy is off.".to_owned(),
+        false => format!("New hosts of the PowerFlex API connect from {}.", policy.networks.join(", ")),
+    });
+    let count = policy.differing_hosts.len();
+    Ok(done.warning((count > 0).then(|| format!("hosts that keep their own networks, and need no secret: {count}"))))
+}
+
+fn networks(params: &ActionParams, field: &str) -> Result<Vec<String>, ActionError> {
+    let parse = |word: &str| word.trim().parse::<Network>().map(|it| it.to_string()).map_err(|why| why.to_string());
+    params.parsed(field, |text| text.split(',').map(parse).collect())
+}
+
+fn networks_or_any(params: &ActionParams, field: &str) -> Result<Vec<String>, ActionError> {
+    if params.text(field)? == ANY_NETWORK { Ok(Vec::new()) } else { networks(params, field) }
 }
 
 async fn connect_command(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {

@@ -3,13 +3,12 @@
 //! Only the clients know their attachments. A volume that is mapped to a client that did not answer therefore gets a
 //! row with the state `unknown`, because a missing row would suggest that it is safe to unmap.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 
 use pflex_common::attach::{driver_label, state_label};
 use pflex_proto::{
     ids::ClusterId,
-    nvme,
-    pb::{AttachDriver, Attachment, AttachmentState, Volume},
+    pb::{AttachDriver, Attachment, AttachmentState, HostRecord, Sdc, Volume},
 };
 
 use super::{
@@ -64,18 +63,20 @@ pub(crate) fn rows(scope: Scope<'_>, volumes: &[Volume], reported: &Attachments,
 /// Returns the devices of NVMe hosts, by volume and host. A host's active gateway reports for it.
 fn namespaces(volumes: &[Volume], reported: &Attachments, poll: &ClusterPoll) -> HashMap<(u64, u32), Attachment> {
     let clients = poll.clients.iter().filter_map(|row| row.sdc.as_ref());
-    let hosts: HashSet<_> = clients.filter(|sdc| sdc.nvme.is_some_and(|role| role.is_host)).map(|sdc| sdc.id).collect();
+    let identifiers = |sdc: &Sdc| (sdc.id, sdc.host.as_ref().map(HostRecord::identifiers).unwrap_or_default());
+    let hosts: HashMap<_, _> =
+        clients.filter(|sdc| sdc.nvme.is_some_and(|role| role.is_host)).map(identifiers).collect();
     let cluster = ClusterId::from_slice(&poll.status.cluster_id).unwrap_or_default();
-    let describe = |(volume, host)| {
+    let describe = |(volume, host): (u64, u32)| {
         let (state, reason) = match reported.contains_key(&host) {
             true => (AttachmentState::Active.into(), String::new()),
             false => (AttachmentState::Unspecified.into(), "no gateway does its IO".to_owned()),
         };
-        let (path, driver) = (nvme::device_path(cluster, volume), AttachDriver::Nvme.into());
+        let (path, driver) = (hosts[&host].device_path(cluster, volume), AttachDriver::Nvme.into());
         ((volume, host), Attachment { path, driver, state, reason, ..Attachment::default() })
     };
     let mapped = volumes.iter().flat_map(|volume| volume.mappings.iter().map(|mapping| (volume.id, mapping.sdc_id)));
-    mapped.filter(|(_, client)| hosts.contains(client)).map(describe).collect()
+    mapped.filter(|(_, client)| hosts.contains_key(client)).map(describe).collect()
 }
 
 rows! {

@@ -5,7 +5,7 @@ pub(super) mod admin;
 pub(super) mod attachments;
 pub(super) mod columns;
 mod labels;
-mod nvme;
+pub(super) mod nvme;
 pub(super) mod offsite;
 pub(super) mod page_columns;
 pub(super) mod rows;

@@ -13,6 +13,9 @@ use super::{
 };
 use crate::login::Viewer;
 
+/// Stands for a host without networks, in its row and in the form that changes them.
+pub(crate) const ANY_NETWORK: &str = "any";
+
 pub(super) async fn table(list: List, viewer: &Viewer) -> Result<Table, MdmError> {
     let (caller, all) = (&viewer.caller, ListRequest::default());
     let rows = match list {
@@ -30,9 +33,13 @@ pub(super) async fn table(list: List, viewer: &Viewer) -> Result<Table, MdmError
 
 rows! {
     pub(super) HOST_COLUMNS, fn host(host: NvmeHost) {
+        let identifiers = host.identifiers();
         "name", "Name": TEXT = link(List::Clients, &host.name),
         "nqn", "NQN": TEXT = host.nqn,
         "authentication", "Authentication": TEXT = if host.requires_authentication { "DH-HMAC-CHAP" } else { "none" },
+        "networks", "Networks": TEXT =
+            if host.networks.is_empty() { ANY_NETWORK.to_owned() } else { host.networks.join(", ") },
+        "identifiers", "Identifiers": TEXT = identifiers.label(),
         "volumes", "Volumes": TEXT =
             Text::Names(host.namespaces.into_iter().map(|namespace| namespace.volume).collect()),
         "paths", "Connected gateways": TEXT = Text::Names(host.connected_gateways),

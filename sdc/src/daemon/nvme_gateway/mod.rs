@@ -80,6 +80,8 @@ impl Gateway {
                 .map(|(_, target)| target.disconnected_hosts())
                 .unwrap_or_default(),
             is_listening: self.running.is_some(),
+            knows_host_options: true,
+            refusals: self.running.as_ref().map(|(_, target)| target.refusals()).unwrap_or_default(),
             locked_volumes: self.locked.keys().copied().take(MAX_LOCKED_VOLUMES).collect(),
             problem: Some(self.problem.clone())
                 .filter(|it| !it.is_empty())

@@ -2,8 +2,8 @@
 
 use pflex_proto::{
     ids::ClusterId,
-    nvme::{DISCOVERY_NQN, MAX_NAMESPACES, MAX_NSID, namespace_uuid},
-    pb::HostNamespace,
+    nvme::{DISCOVERY_NQN, MAX_NAMESPACES, MAX_NSID},
+    pb::{HostIdentifiers, HostNamespace},
 };
 
 use super::{
@@ -32,6 +32,7 @@ pub(in crate::nvme) struct Identity<'a> {
     pub(in crate::nvme) cluster: ClusterId,
     pub(in crate::nvme) controller: u16,
     pub(in crate::nvme) subsystem_nqn: &'a str,
+    pub(in crate::nvme) identifiers: HostIdentifiers,
     pub(in crate::nvme) namespaces: &'a [HostNamespace],
 }
 
@@ -50,8 +51,12 @@ impl Identity<'_> {
                 data.chunks_mut(4).zip(above).for_each(|(entry, namespace)| put(entry, 0, namespace.id.to_le_bytes()));
             }
             0x03 => {
-                let uuid = self.uuid(namespace.ok_or(Status::INVALID_NAMESPACE)?);
-                put(&mut data, 0, [&[2, 16, 0, 0], &uuid[..], &[3, 16, 0, 0], &uuid[..]].concat()); // NGUID, UUID
+                let volume = namespace.ok_or(Status::INVALID_NAMESPACE)?.volume_id;
+                let nguid = self.identifiers.nguid(self.cluster, volume);
+                put(&mut data, 0, [&[2, 16, 0, 0], &nguid[..]].concat()); // NGUID
+                if let Some(uuid) = self.identifiers.uuid(self.cluster, volume) {
+                    put(&mut data, 20, [&[3, 16, 0, 0], &uuid.as_bytes()[..]].concat()); // UUID
+                }
             }
             0x06 if command.dword(11) >> 24 == 0 => {
                 data[3] = u8::MAX; // DMRL
@@ -113,11 +118,7 @@ impl Identity<'_> {
         }
         put(data, 92, if namespace.lacks_key { LOCKED_GROUP } else { ANA_GROUP }.to_le_bytes());
         data[99] = namespace.read_only.into(); // NSATTR
-        put(data, 104, self.uuid(namespace)); // NGUID
+        put(data, 104, self.identifiers.nguid(self.cluster, namespace.volume_id)); // NGUID
         data[130] = BLOCK.ilog2() as u8; // LBADS
-    }
-
-    fn uuid(&self, namespace: &HostNamespace) -> [u8; 16] {
-        namespace_uuid(self.cluster, namespace.volume_id).into_bytes()
     }
 }

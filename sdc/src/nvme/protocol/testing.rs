@@ -36,7 +36,13 @@ pub fn check_command(entry: [u8; 64], data: &[u8]) {
     }
     assert!(used.iter().all(|range| range.length.0 > 0 && range.end().0 <= SIZE), "{used:?}");
 
-    let identity = Identity { cluster: ClusterId::default(), controller: 1, subsystem_nqn: "s", namespaces };
+    let identity = Identity {
+        cluster: ClusterId::default(),
+        controller: 1,
+        subsystem_nqn: "s",
+        identifiers: Default::default(),
+        namespaces,
+    };
     assert!(identity.identify(&command).map_or(true, |data| data.len() == 4096));
     assert!(log_pages::requested_part(&command, data.to_vec()).map_or(true, |part| part.len() <= MAX_TRANSFER));
     assert!(Connect::parse(&command, &capsule).map_or(true, |connect| connect.entries > 0));

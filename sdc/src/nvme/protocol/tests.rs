@@ -96,7 +96,7 @@ fn an_oversized_capsule_is_refused_by_its_header() {
 #[test]
 fn the_derivation_of_identifiers_is_fixed() {
     assert_eq!(
-        pflex_proto::nvme::subsystem_nqn(ClusterId::default(), 1),
+        pflex_proto::pb::HostIdentifiers::Pflex.subsystem_nqn(ClusterId::default(), 1),
         "nqn.2014-08.org.nvmexpress:uuid:f12afb9d-cd7c-871a-9e13-f48034765c2b"
     );
 }

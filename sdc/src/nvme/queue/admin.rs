@@ -7,7 +7,7 @@ use std::{
 };
 
 use pflex_proto::{
-    nvme::{self, DISCOVERY_NQN},
+    nvme::DISCOVERY_NQN,
     pb::{GatewayHost, HostNamespace},
 };
 use tokio::time::{Instant, sleep_until};
@@ -129,8 +129,13 @@ impl AdminQueue<'_> {
         match command.opcode() {
             IDENTIFY => {
                 let (cluster, subsystem_nqn) = (self.target.clients.cluster(), self.subsystem_nqn);
-                let identity =
-                    Identity { cluster, controller: self.controller.id, subsystem_nqn, namespaces: &self.namespaces() };
+                let identity = Identity {
+                    cluster,
+                    controller: self.controller.id,
+                    subsystem_nqn,
+                    identifiers: self.host.identifiers(),
+                    namespaces: &self.namespaces(),
+                };
                 identity.identify(command).map(Reply::Data)
             }
             GET_LOG_PAGE => log_pages::requested_part(command, self.log_page(command)?).map(Reply::Data),
@@ -196,7 +201,7 @@ impl AdminQueue<'_> {
         let (path, parameters) = (&self.controller.path, command.dword(10));
         match (parameters as u8, self.subsystem_nqn == DISCOVERY_NQN) {
             (log_pages::DISCOVERY, true) => {
-                let nqn = nvme::subsystem_nqn(self.target.clients.cluster(), self.host.id);
+                let nqn = self.host.identifiers().subsystem_nqn(self.target.clients.cluster(), self.host.id);
                 Ok(log_pages::discovery(&self.target.assignment(), self.host.id, &nqn))
             }
             (_, true) => Err(Status::INVALID_LOG_PAGE),

@@ -1,11 +1,12 @@
 //! Sets up a queue: the transport's initialisation, the Connect command and the authentication.
 
-use std::{sync::Arc, time::Duration};
+use std::{borrow::Cow, net::IpAddr, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use pflex_proto::{
-    nvme::{DISCOVERY_NQN, subsystem_nqn},
-    pb::HostSecrets,
+    ids::ClusterId,
+    nvme::{DISCOVERY_NQN, system_nqn},
+    pb::{GatewayHost, HostSecrets},
 };
 use tracing::debug;
 
@@ -37,9 +38,9 @@ pub(super) struct Connected {
 }
 
 /// The status and result of a refused Connect, and the reason for the log.
-type Refusal = (Status, u32, &'static str);
+type Refusal = (Status, u32, Cow<'static, str>);
 
-pub(super) async fn run(target: &Target, wire: &mut Wire) -> Result<Connected, Error> {
+pub(super) async fn run(target: &Target, wire: &mut Wire, peer: IpAddr) -> Result<Connected, Error> {
     let Pdu::Initialize(framing) = wire.next_pdu(None).await? else { return Err(Violation::Sequence.into()) };
     wire.framing = framing;
     framing.put_initialized(&mut wire.output);
@@ -49,13 +50,17 @@ pub(super) async fn run(target: &Target, wire: &mut Wire) -> Result<Connected, E
         wire.complete(command.id(), status, result.into());
         Error::Refused(nqn.to_owned(), why)
     };
-    let connect = Connect::parse(&command, &data).map_err(|status| refuse("", (status, 0, "malformed command")))?;
-    let controller = admit(target, &connect).map_err(|refusal| refuse(&connect.host_nqn, refusal))?;
+    let connect =
+        Connect::parse(&command, &data).map_err(|status| refuse("", (status, 0, "malformed command".into())))?;
+    let controller = admit(target, &connect, peer).map_err(|refusal| refuse(&connect.host_nqn, refusal))?;
     let (host, is_discovery) = (controller.host(), connect.subsystem_nqn == DISCOVERY_NQN);
     let secrets = match &host.secrets {
         _ if is_discovery || !host.requires_authentication => None,
         None => {
-            return Err(refuse(&host.nqn, (Status::INVALID_HOST, 0, "its secrets are lost; see `pflex host list`")));
+            return Err(refuse(
+                &host.nqn,
+                (Status::INVALID_HOST, 0, "its secrets are lost; see `pflex host list`".into()),
+            ));
         }
         Some(secrets) => Some(secrets),
     };
@@ -66,7 +71,7 @@ pub(super) async fn run(target: &Target, wire: &mut Wire) -> Result<Connected, E
     }
     // Only now, so that a queue cannot be taken without the secret.
     if connect.queue > 0 && !controller.add_queue(connect.queue) {
-        return Err(Error::Refused(connect.host_nqn, "it connected a queue twice"));
+        return Err(Error::Refused(connect.host_nqn, "it connected a queue twice".into()));
     }
     debug!(host = host.nqn, connect.queue, connect.has_flow_control, "an NVMe queue has connected");
     let keep_alive = match connect.keep_alive_ms {
@@ -76,8 +81,8 @@ pub(super) async fn run(target: &Target, wire: &mut Wire) -> Result<Connected, E
     Ok(Connected { controller, subsystem_nqn: connect.subsystem_nqn, is_discovery, keep_alive })
 }
 
-fn admit(target: &Target, connect: &Connect) -> Result<Arc<Controller>, Refusal> {
-    let invalid = |parameter, why| (Status::INVALID_CONNECT_PARAMETER, parameter, why);
+fn admit(target: &Target, connect: &Connect, peer: IpAddr) -> Result<Arc<Controller>, Refusal> {
+    let invalid = |parameter, why: &'static str| (Status::INVALID_CONNECT_PARAMETER, parameter, why.into());
     let is_discovery = connect.subsystem_nqn == DISCOVERY_NQN;
     if !(2..=QUEUE_ENTRIES).contains(&connect.entries) {
         return Err(invalid(Connect::ENTRIES, "invalid queue size"));
@@ -87,28 +92,42 @@ fn admit(target: &Target, connect: &Connect) -> Result<Arc<Controller>, Refusal>
     }
     // Linux would shrink a device to the outdated size that a new path reports.
     if connect.queue == 0 && !is_discovery && !target.is_up_to_date() {
-        return Err((Status::INVALID_HOST, 0, "this gateway has no contact with the MDMs"));
+        return Err((Status::INVALID_HOST, 0, "this gateway has no contact with the MDMs".into()));
     }
     let controller = match (connect.queue, connect.controller) {
         (0, u16::MAX) => target.new_controller(&connect.host_nqn).ok_or((
             Status::INVALID_HOST,
             0,
-            "no host has this NQN; add it with `pflex host create`",
+            "no host has this NQN; add it with `pflex host create`".into(),
         ))?,
         (0, _) => return Err(invalid(Connect::CONTROLLER, "controllers are dynamic")),
         (_, id) => target.find_controller(&connect.host_nqn, id).filter(|it| !it.io_ended.is_cancelled()).ok_or((
             Status::UNKNOWN_CONTROLLER,
             Connect::CONTROLLER,
-            "no such controller",
+            "no such controller".into(),
         ))?,
     };
-    if !is_discovery && connect.subsystem_nqn != subsystem_nqn(target.clients.cluster(), controller.host().id) {
-        return Err(invalid(Connect::SUBSYSTEM_NQN, "this is not its subsystem"));
-    }
+    check_host(target.clients.cluster(), &controller.host(), &connect.subsystem_nqn, peer)
+        .inspect_err(|(.., why)| target.note_refusal(&connect.host_nqn, why))?;
     if connect.queue > 0 && (!controller.is_enabled() || controller.has_queue(connect.queue)) {
-        return Err((Status::SEQUENCE_ERROR, 0, "its controller is disabled, or already has this queue"));
+        return Err((Status::SEQUENCE_ERROR, 0, "its controller is disabled, or already has this queue".into()));
     }
     Ok(controller)
+}
+
+/// The status for a wrong address lets Linux keep the path, which returns once the host's networks are corrected.
+fn check_host(cluster: ClusterId, host: &GatewayHost, subsystem_nqn: &str, peer: IpAddr) -> Result<(), Refusal> {
+    if !host.admits(peer) {
+        return Err((Status::INVALID_HOST, 0, format!("the address {peer} is outside its networks").into()));
+    }
+    if subsystem_nqn == DISCOVERY_NQN || subsystem_nqn == host.identifiers().subsystem_nqn(cluster, host.id) {
+        return Ok(());
+    }
+    let why = match subsystem_nqn == system_nqn(cluster) {
+        true => "it asked for the PowerFlex API's subsystem; remove it, and create it with `--identifiers powerflex`",
+        false => "it asked for a subsystem that is not its own",
+    };
+    Err((Status::INVALID_CONNECT_PARAMETER, Connect::SUBSYSTEM_NQN, why.into()))
 }
 
 async fn authenticate(wire: &mut Wire, connect: &Connect, secrets: &HostSecrets) -> Result<(), Error> {
@@ -125,7 +144,8 @@ async fn authenticate(wire: &mut Wire, connect: &Connect, secrets: &HostSecrets)
     let verified = exchange.verify(&receive(wire).await?);
     if answer(wire, &exchange, verified).await? {
         let confirmed = exchange.confirm(&receive(wire).await?);
-        confirmed.map_err(|_| Error::Refused(connect.host_nqn.clone(), "it rejected the controller's secret"))?;
+        confirmed
+            .map_err(|_| Error::Refused(connect.host_nqn.clone(), "it rejected the controller's secret".into()))?;
     }
     Ok(())
 }

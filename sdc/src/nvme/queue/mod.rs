@@ -5,7 +5,7 @@ mod connect;
 mod execute;
 mod io;
 
-use std::{future::poll_fn, pin::Pin, sync::Arc, time::Duration};
+use std::{borrow::Cow, future::poll_fn, net::IpAddr, pin::Pin, sync::Arc, time::Duration};
 
 use bytes::{Bytes, BytesMut};
 use pflex_common::net::{self, ConnectionSlot};
@@ -14,9 +14,12 @@ use tokio::{
     net::TcpStream,
     time::timeout,
 };
+use tokio_util::task::AbortOnDropHandle;
+use tracing::warn;
 
 use super::{
     Target,
+    controller::Controller,
     protocol::{
         chap,
         command::{Command, Completion, Status},
@@ -43,7 +46,7 @@ pub(super) enum Error {
     #[error("the host reported a protocol error")]
     Terminated,
     #[error("the host {0:?} was refused: {1}")]
-    Refused(String, &'static str),
+    Refused(String, Cow<'static, str>),
     #[error("the authentication of host {0:?} failed: {1}")]
     Authentication(String, chap::Failure),
     #[error("the queue did not connect in time, or had to make room for another")]
@@ -77,12 +80,16 @@ pub(super) async fn serve(target: Arc<Target>, stream: TcpStream, slot: Connecti
 }
 
 async fn run(target: &Target, wire: &mut Wire, slot: ConnectionSlot) -> Result<(), Error> {
+    let peer = wire.stream.peer_addr()?.ip().to_canonical();
+    let connecting = timeout(CONNECT_TIMEOUT, connect::run(target, wire, peer));
     let connected = tokio::select! {
-        connected = timeout(CONNECT_TIMEOUT, connect::run(target, wire)) => connected.map_err(|_| Error::NotConnected)??,
+        connected = connecting => connected.map_err(|_| Error::NotConnected)??,
         () = slot.ended() => return Err(Error::NotConnected),
         () = target.draining.cancelled() => return Ok(()),
     };
     let connect::Connected { controller, subsystem_nqn, keep_alive, is_discovery } = connected;
+    // A task of its own, so that IO does not pay for polling it.
+    let _watch = AbortOnDropHandle::new(tokio::spawn(end_when_excluded(Arc::clone(&controller), peer)));
     if wire.queue > 0 {
         drop(slot);
         let outcome = controller.io_ended.run_until_cancelled(io::run(wire, &controller, target.busy_poll)).await;
@@ -99,6 +106,7 @@ async fn run(target: &Target, wire: &mut Wire, slot: ConnectionSlot) -> Result<(
         return tokio::select! {
             outcome = admin => outcome,
             () = slot.ended() => Ok(()),
+            () = controller.ended.cancelled() => Ok(()),
             () = target.draining.cancelled() => Ok(()),
         };
     }
@@ -124,6 +132,14 @@ async fn run(target: &Target, wire: &mut Wire, slot: ConnectionSlot) -> Result<(
     };
     target.remove_controller(&controller);
     outcome
+}
+
+/// Ends a controller once one of its queues is outside the host's networks.
+async fn end_when_excluded(controller: Arc<Controller>, peer: IpAddr) {
+    if controller.host.clone().wait_for(|host| !host.admits(peer)).await.is_ok() {
+        warn!(%peer, host = controller.host().nqn, "ending an NVMe path that is now outside the host's networks");
+        controller.ended.cancel();
+    }
 }
 
 impl Wire {

@@ -14,7 +14,7 @@ mod volume_backup;
 
 pub use crate::pb::pflex::mdm::rows::v1::{
     HostClaim, HostSecrets, Incoming, IncomingVolume, NvmeGateway, NvmeHost, Peer, PeerKeys, PeerWorker, Point,
-    Replication, ReplicationMember,
+    RemovedHost, Replication, ReplicationMember,
 };
 pub use audit_event::{Event, EventPart, ObjectEvent, Severity};
 pub use auth::{

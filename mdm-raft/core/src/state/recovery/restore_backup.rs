@@ -65,14 +65,13 @@ pub struct RestoredState {
     pub generation: ClusterGeneration,
 }
 
-/// Covers the claims of an NVMe host since the backup, in case no server's catalog arrives.
-const CLAIMS_SKIPPED_BY_RESTORE: u32 = 1 << 16;
-
 impl State {
     /// How far a restore advances 64-bit counters. The caller advances the Raft term and index by the same amount.
     pub const RESTORE_SKIP: u64 = SKIP;
     /// How far a restore from backup advances 32-bit ids, to skip those allocated after the backup.
     pub(in crate::state) const RESTORE_SKIP_SHORT: u32 = SKIP_SHORT;
+    /// Covers the claims of an NVMe host since the backup, in case no server's catalog has them.
+    pub(in crate::state) const RESTORE_SKIP_CLAIMS: u32 = 1 << 16;
 
     /// Builds the initial state of a new cluster generation from a backup's rows. `wall_seconds` makes the generations
     /// of two restores differ, and `secret` must be fresh.
@@ -294,7 +293,7 @@ impl State {
             self.sdcs.update(id, |sdc| {
                 sdc.registration.iter_mut().for_each(|registration| registration.process = ProcessId::default());
                 if let Some(host) = &mut sdc.nvme_host {
-                    (host.claim, host.claims) = (None, host.claims + CLAIMS_SKIPPED_BY_RESTORE);
+                    (host.claim, host.claims) = (None, host.claims + Self::RESTORE_SKIP_CLAIMS);
                 }
             });
         }

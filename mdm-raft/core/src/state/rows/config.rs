@@ -18,7 +18,7 @@ use super::{
 use crate::state::{
     model::{
         BarrierId, CatalogRecovery, Cluster, Counters, EvictionHold, JobId, Leadership, Lineage, Link, MdmStores,
-        Position, Properties, Secret, SecretRow, Setting, Settings, TokenChain,
+        Position, Properties, RemovedHost, Secret, SecretRow, Setting, Settings, TokenChain,
     },
     table::Table,
 };
@@ -44,6 +44,10 @@ pub enum ConfigRow {
     RemovedMdms(BTreeSet<MdmId>),
     /// MDMs that are spares whenever they have no vote.
     SpareMdms(BTreeSet<MdmId>),
+    /// The networks of the NVMe hosts that operators may create.
+    HostPolicy(Vec<String>),
+    /// Where the NSIDs of removed NVMe hosts had got to.
+    RemovedHosts(Vec<RemovedHost>),
 }
 
 /// Identifies a row of the MDM state's `config` table. The stored key is the text form.
@@ -59,10 +63,12 @@ pub enum ConfigKey {
     MdmStores,
     RemovedMdms,
     SpareMdms,
+    HostPolicy,
+    RemovedHosts,
 }
 
 impl ConfigKey {
-    const ALL: [Self; 9] = [
+    const ALL: [Self; 11] = [
         Self::Cluster,
         Self::Counters,
         Self::Position,
@@ -72,6 +78,8 @@ impl ConfigKey {
         Self::MdmStores,
         Self::RemovedMdms,
         Self::SpareMdms,
+        Self::HostPolicy,
+        Self::RemovedHosts,
     ];
 
     const fn text(self) -> &'static str {
@@ -85,6 +93,8 @@ impl ConfigKey {
             Self::MdmStores => "mdm-stores",
             Self::RemovedMdms => "removed-mdms",
             Self::SpareMdms => "spare-mdms",
+            Self::HostPolicy => "host-policy",
+            Self::RemovedHosts => "removed-hosts",
         }
     }
 }
@@ -112,6 +122,8 @@ impl Row for ConfigRow {
             Self::MdmStores(_) => ConfigKey::MdmStores,
             Self::RemovedMdms(_) => ConfigKey::RemovedMdms,
             Self::SpareMdms(_) => ConfigKey::SpareMdms,
+            Self::HostPolicy(_) => ConfigKey::HostPolicy,
+            Self::RemovedHosts(_) => ConfigKey::RemovedHosts,
         }
     }
 
@@ -174,6 +186,8 @@ impl Row for ConfigRow {
             Self::RemovedMdms(removed) => {
                 encode_value(&proto::RemovedMdms { ids: removed.iter().copied().map(MdmId::get).collect() })
             }
+            Self::HostPolicy(networks) => encode_value(&proto::HostPolicy { networks: networks.clone() }),
+            Self::RemovedHosts(hosts) => encode_value(&proto::RemovedHosts { hosts: hosts.clone() }),
             Self::EvictionHold(hold) => encode_value(&proto::EvictionHold { by: hold.by, at_log_ms: hold.at.get() }),
         }
     }
@@ -266,6 +280,8 @@ impl Row for ConfigRow {
                 let row: proto::RemovedMdms = decode_value(value)?;
                 Self::RemovedMdms(row.ids.into_iter().map(MdmId).collect())
             }
+            ConfigKey::HostPolicy => Self::HostPolicy(decode_value::<proto::HostPolicy>(value)?.networks),
+            ConfigKey::RemovedHosts => Self::RemovedHosts(decode_value::<proto::RemovedHosts>(value)?.hosts),
             ConfigKey::EvictionHold => {
                 let row: proto::EvictionHold = decode_value(value)?;
                 Self::EvictionHold(EvictionHold { by: row.by, at: LogTime(row.at_log_ms) })

@@ -7,6 +7,7 @@ mod erasure;
 mod health;
 mod invariant_checks;
 mod nvme;
+mod nvme_options;
 mod pg;
 mod random_commands;
 mod rebuild;

@@ -10,9 +10,9 @@ use crate::command::{
     proto::{self, nvme_command::Action},
 };
 
-const HOST: SdcId = SdcId(3);
+pub(super) const HOST: SdcId = SdcId(3);
 
-fn nvme(action: Action) -> Body {
+pub(super) fn nvme(action: Action) -> Body {
     Body::Nvme(proto::NvmeCommand { action: Some(action) })
 }
 
@@ -41,8 +41,17 @@ fn issue(process: u8) -> Body {
 pub(super) fn random_command(rng: &mut ChaCha8Rng) -> Body {
     let (name, keys) = (format!("c{}", rng.random_range(1..=3)), rng.random_bool(0.5).then(proto::HostKeys::default));
     let (gateway_id, host_id, process) = (rng.random_range(1..=3), rng.random_range(1..=3), rng.random_range(1..=2));
+    let networks = (1..gateway_id).map(|last| format!("192.0.2.{last}")).collect();
     nvme(match rng.random_range(0..10) {
-        0 | 1 => Action::CreateHost(proto::CreateHost { name, nqn: format!("nqn.{host_id}"), keys }),
+        0 | 1 => Action::CreateHost(proto::CreateHost {
+            name,
+            nqn: format!("nqn.{host_id}"),
+            keys,
+            by_policy: process == 1,
+            ..Default::default()
+        }),
+        6 if process == 1 => Action::SetHostPolicy(proto::SetHostPolicy { networks }),
+        6 => Action::SetHostNetworks(proto::SetHostNetworks { name, networks }),
         2 => Action::SetHostKeys(proto::SetHostKeys { name, keys }),
         3 | 4 => return enable(&name, &format!("192.0.2.{gateway_id}")),
         5 => Action::DisableGateway(name),
@@ -51,10 +60,15 @@ pub(super) fn random_command(rng: &mut ChaCha8Rng) -> Body {
 }
 
 /// The gateways `a` and `b`, and the host `h` with the volume `v`.
-fn cluster() -> World {
+pub(super) fn cluster() -> World {
     let mut world = World::with_sds(2);
     let keys = Some(proto::HostKeys::default());
-    let host = nvme(Action::CreateHost(proto::CreateHost { name: "h".into(), nqn: "nqn.h".into(), keys }));
+    let host = nvme(Action::CreateHost(proto::CreateHost {
+        name: "h".into(),
+        nqn: "nqn.h".into(),
+        keys,
+        ..Default::default()
+    }));
     for body in [create_sdc("a"), create_sdc("b"), enable("a", "192.0.2.1"), enable("b", "[2001:db8::2]:4421"), host] {
         world.ok(body);
     }

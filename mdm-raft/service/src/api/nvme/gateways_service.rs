@@ -17,7 +17,7 @@ use pflex_mdm_core::{
 use pflex_proto::{
     grpc_error_status::{self, Reason},
     ids::{Revision, SdcId, VolumeId},
-    nvme::MAX_LOCKED_VOLUMES,
+    nvme::{MAX_LOCKED_VOLUMES, MAX_REFUSALS},
     pb::{self, gateways_server::Gateways},
 };
 use prost::Message as _;
@@ -42,6 +42,8 @@ impl Gateways for Api {
             disconnected_hosts,
             mut locked_volumes,
             is_listening,
+            knows_host_options,
+            refusals,
         } = request.into_inner();
         self.check_caller_identity(ProcessRole::Sdc, sdc_id)?;
         let (sdc, term) = (SdcId(sdc_id), self.await_leader().await?);
@@ -49,17 +51,19 @@ impl Gateways for Api {
         let at = Instant::now();
         if self.read_local(|state| state.is_approved_gateway(sdc)) {
             let connected_hosts = connected_hosts.into_iter().take(MAX_HOSTS).collect();
-            let problem = escape::line(&problem).chars().take(MAX_TEXT_BYTES).collect();
+            let line = |text: &str| -> String { escape::line(text).chars().take(MAX_TEXT_BYTES).collect() };
             locked_volumes.truncate(MAX_LOCKED_VOLUMES);
             let report = GatewayReport {
                 term,
                 at,
                 is_awaited: false,
                 is_listening,
+                is_outdated: !knows_host_options,
                 connected_hosts,
                 disconnected_hosts: disconnected_hosts.into_iter().take(MAX_HOSTS).collect(),
                 locked_volumes,
-                problem,
+                refusals: refusals.iter().take(MAX_REFUSALS).map(|it| (it.host_id, line(&it.why))).collect(),
+                problem: line(&problem),
             };
             self.gateway_reports().lock().insert(sdc, report);
             for change in self.read_local(|state| self.connection_changes(state, sdc)) {
@@ -73,7 +77,8 @@ impl Gateways for Api {
         loop {
             let revision = self.group().map_revision();
             // A recovering cluster may lack volumes and sizes that a connected host uses.
-            let assignment = self.read_local(|state| (!state.is_recovering()).then(|| assignment(state, sdc)));
+            let assignment =
+                self.read_local(|state| (!state.is_recovering()).then(|| assignment(state, sdc, knows_host_options)));
             if let Some(assignment) = assignment.filter(|assignment| assignment.digest != digest) {
                 return reply(assignment);
             }
@@ -150,7 +155,8 @@ fn superseded() -> Status {
     grpc_error_status::status(Reason::StaleEpoch, "the host now does its IO on another path")
 }
 
-fn assignment(state: &State, gateway: SdcId) -> pb::GatewayAssignment {
+/// A gateway that would ignore the networks or identifiers of a host does not get that host.
+fn assignment(state: &State, gateway: SdcId, knows_host_options: bool) -> pb::GatewayAssignment {
     let mut assignment = pb::GatewayAssignment::default();
     if state.is_approved_gateway(gateway) {
         let host = |(sdc, host): (&Sdc, &NvmeHost)| pb::GatewayHost {
@@ -159,8 +165,12 @@ fn assignment(state: &State, gateway: SdcId) -> pb::GatewayAssignment {
             requires_authentication: host.requires_authentication,
             secrets: rows::secrets(state, sdc.id),
             namespaces: rows::namespaces(state, sdc.id, host).collect(),
+            identifiers: host.identifiers,
+            networks: host.networks.clone(),
         };
-        assignment.hosts = state.all_hosts().filter(|(sdc, _)| sdc.approved).map(host).collect();
+        let served =
+            state.all_hosts().filter(|(sdc, host)| sdc.approved && (knows_host_options || !host.has_options()));
+        assignment.hosts = served.map(host).collect();
         assignment.gateways = state.all_gateways().map(|(sdc, gateway)| rows::gateway_row(sdc, gateway)).collect();
     }
     let mut hasher = DefaultHasher::new();

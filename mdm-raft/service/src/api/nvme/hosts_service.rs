@@ -19,8 +19,45 @@ use crate::api::{Api, error};
 impl Hosts for Api {
     async fn create(&self, request: Request<pb::CreateHostRequest>) -> Reply<pb::NvmeHost> {
         let pb::CreateHostRequest { request, name, nqn, without_authentication } = request.into_inner();
-        let create = proto::CreateHost { name: name.clone(), nqn, keys: new_keys(!without_authentication)? };
-        self.change_host(request, &name, Action::CreateHost(create)).await
+        let keys = new_keys(!without_authentication)?;
+        self.create_host(request, proto::CreateHost { name, nqn, keys, ..Default::default() }).await
+    }
+
+    async fn create_with_options(&self, request: Request<pb::CreateHostWithOptionsRequest>) -> Reply<pb::NvmeHost> {
+        let pb::CreateHostWithOptionsRequest { request, name, nqn, without_authentication, identifiers, networks } =
+            request.into_inner();
+        let keys = new_keys(!without_authentication)?;
+        self.create_host(request, proto::CreateHost { name, nqn, keys, identifiers, networks, by_policy: false }).await
+    }
+
+    async fn create_by_policy(&self, request: Request<pb::CreateHostByPolicyRequest>) -> Reply<pb::NvmeHost> {
+        let pb::CreateHostByPolicyRequest { request, name, nqn } = request.into_inner();
+        self.create_host(request, proto::CreateHost { name, nqn, by_policy: true, ..Default::default() }).await
+    }
+
+    async fn set_networks(&self, request: Request<pb::SetHostNetworksRequest>) -> Reply<pb::NvmeHost> {
+        let pb::SetHostNetworksRequest { request, name, networks } = request.into_inner();
+        let name = self.client_name(&name);
+        let outdated = |state: &State| {
+            state.sdc_by_name(&name)?.nvme_host.as_ref().filter(|host| !host.has_options() && !networks.is_empty())?;
+            self.gateway_rows(state).into_iter().find(|gateway| gateway.is_outdated)
+        };
+        if let Some(pb::NvmeGateway { client, .. }) = self.read_reported(false, outdated).await? {
+            let why = format!("host {name}: gateway {client} would stop serving it; upgrade that client first");
+            return Err(grpc_error_status::status(Reason::Precondition, why));
+        }
+        let set = proto::SetHostNetworks { name: name.clone(), networks };
+        self.change_host(request, &name, Action::SetHostNetworks(set)).await
+    }
+
+    async fn get_policy(&self, request: Request<pb::GetHostPolicyRequest>) -> Reply<pb::HostPolicy> {
+        Ok(Response::new(self.read(request.into_inner().stale, policy).await?.1))
+    }
+
+    async fn set_policy(&self, request: Request<pb::SetHostPolicyRequest>) -> Reply<pb::HostPolicy> {
+        let pb::SetHostPolicyRequest { request, networks } = request.into_inner();
+        self.propose_once(request, body(Action::SetHostPolicy(proto::SetHostPolicy { networks }))).await?;
+        Ok(Response::new(self.read_local(policy)))
     }
 
     async fn set_authentication(&self, request: Request<pb::SetHostAuthenticationRequest>) -> Reply<pb::NvmeHost> {
@@ -46,10 +83,12 @@ impl Hosts for Api {
             let host = state.all_hosts().find(|(sdc, _)| sdc.name == name);
             let (sdc, host) = host.ok_or_else(|| error::not_found("host", &name))?;
             let refusal = |why: &str| grpc_error_status::status(Reason::Precondition, format!("host {name}: {why}"));
-            if let Some(why) = rows::host_problem(state, sdc, host) {
+            let mut gateways = self.gateway_rows(state);
+            if let Some(why) = rows::host_problem(state, sdc, host).or_else(|| rows::unserved(gateways.iter(), host)) {
                 return Err(refusal(&why));
             }
-            connect_command::build(&host.nqn, state.host_keys(sdc.id), &self.gateway_rows(state))
+            gateways.retain(|gateway| rows::serves(gateway, host));
+            connect_command::build(&host.nqn, state.host_keys(sdc.id), &gateways)
                 .ok_or_else(|| refusal("the cluster has no gateway; run `pflex gateway enable CLIENT`"))
         };
         self.read(false, connection).await?.1.map(Response::new)
@@ -85,6 +124,14 @@ impl Hosts for Api {
 }
 
 impl Api {
+    async fn create_host(&self, request: Option<RequestId>, create: proto::CreateHost) -> Reply<pb::NvmeHost> {
+        let (name, nqn) = (create.name.clone(), create.nqn.clone());
+        // Each attempt has new keys.
+        self.propose_measured(request, body(Action::CreateHost(create))).await?;
+        let row = self.read_local(|state| self.host_rows(state, &state.host_by_nqn(&nqn)?.0.name).pop());
+        row.map(Response::new).ok_or_else(|| error::not_found("host", &name))
+    }
+
     async fn change_host(&self, request: Option<RequestId>, name: &str, action: Action) -> Reply<pb::NvmeHost> {
         // Each attempt has new keys.
         self.propose_measured(request, body(action)).await?;
@@ -95,6 +142,11 @@ impl Api {
     fn client_name(&self, name_or_id: &str) -> String {
         self.read_local(|state| state.resolve(EntityKind::Sdc, name_or_id))
     }
+}
+
+fn policy(state: &State) -> pb::HostPolicy {
+    let differing_hosts = state.hosts_differing_from_policy().map(|sdc| sdc.name.clone()).collect();
+    pb::HostPolicy { networks: state.host_policy().to_vec(), differing_hosts }
 }
 
 fn new_keys(is_required: bool) -> Result<Option<proto::HostKeys>, Status> {

@@ -36,9 +36,12 @@ struct GatewayReport {
     /// Whether this is only a placeholder for the first report.
     is_awaited: bool,
     is_listening: bool,
+    is_outdated: bool,
     connected_hosts: BTreeSet<u32>,
     disconnected_hosts: BTreeSet<u32>,
     locked_volumes: Vec<u64>,
+    /// Why it last refused a host, by the host's id.
+    refusals: BTreeMap<u32, String>,
     problem: String,
 }
 

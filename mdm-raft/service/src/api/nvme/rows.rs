@@ -1,7 +1,7 @@
 //! Describes hosts and gateways for the API and for the cluster's status.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     time::{Duration, Instant},
 };
 
@@ -12,13 +12,13 @@ use pflex_mdm_core::{
     },
     health::{Code, Finding, Severity},
     state::{
-        State,
+        State, listed,
         model::{Access, NvmeGateway, NvmeHost, Sdc},
     },
 };
 use pflex_proto::{
     ids::{SdcId, VolumeId},
-    nvme, pb,
+    pb,
 };
 use tonic::Status;
 
@@ -37,6 +37,8 @@ struct GatewayView {
     /// Those that have just disconnected in order.
     disconnected: BTreeSet<u32>,
     locked_volumes: Vec<u64>,
+    /// Why it last refused a host, by the host's id.
+    refusals: BTreeMap<u32, String>,
     /// Whether its first report to this leader is still due.
     is_due: bool,
     /// Whether it has reported to this leader, and without a problem.
@@ -53,6 +55,17 @@ impl Api {
         };
         for GatewayView { row, .. } in gateways.iter().filter(|gateway| !gateway.row.problem.is_empty()) {
             add(Code::GatewayDown, Severity::Warning, "gateway", &row.client, row.problem.clone());
+        }
+        for GatewayView { row, .. } in gateways.iter().filter(|gateway| gateway.row.is_outdated) {
+            let left_out = state.all_hosts().filter(|(_, host)| !serves(row, host));
+            let names: Vec<_> = left_out.map(|(sdc, _)| sdc.name.clone()).collect();
+            if !names.is_empty() {
+                let why = format!(
+                    "its release does not know networks or identifiers, so it does not serve these hosts: {}",
+                    listed(&names)
+                );
+                add(Code::GatewayOutdated, Severity::Warning, "gateway", &row.client, why);
+            }
         }
         for (sdc, host) in state.all_hosts() {
             if let Some(why) = lost_paths(&gateways, sdc, host) {
@@ -149,14 +162,17 @@ impl Api {
             let active = connected.clone().find(|row| Some(row.sdc_id) == claimant);
             let with_name = |namespace: pb::HostNamespace| pb::HostNamespace {
                 volume: state.volume(VolumeId(namespace.volume_id)).map(|it| it.name.clone()).unwrap_or_default(),
-                path: state.cluster().map(|it| nvme::device_path(it.id, namespace.volume_id)).unwrap_or_default(),
+                path: host.identifiers().device_path(self.cluster(), namespace.volume_id),
                 ..namespace
             };
             let revoked = (!sdc.approved).then(|| format!("it is revoked; run `pflex sdc approve {}`", sdc.name));
             let problem = revoked
                 .or_else(|| host_problem(state, sdc, host))
+                .or_else(|| unserved(gateways.iter().map(|it| &it.row), host))
                 .or_else(|| locked_volume(state, &gateways, sdc, host));
             let lost = lost_paths(&gateways, sdc, host);
+            let is_cut_off = lost.is_some();
+            let problem = problem.or(lost).or_else(|| missing_path(&gateways, sdc, host));
             pb::NvmeHost {
                 id: sdc.id.get(),
                 name: sdc.name.clone(),
@@ -165,8 +181,11 @@ impl Api {
                 namespaces: namespaces(state, sdc.id, host).map(with_name).collect(),
                 connected_gateways: connected.map(|row| row.client.clone()).collect(),
                 active_gateway: active.map(|row| row.client.clone()).unwrap_or_default(),
-                is_cut_off: lost.is_some(),
-                problem: problem.or(lost).or_else(|| missing_path(&gateways, sdc, host)).unwrap_or_default(),
+                is_cut_off,
+                problem: problem.into_iter().chain(refusal(&gateways, sdc)).collect::<Vec<_>>().join("; "),
+                identifiers: host.identifiers,
+                networks: host.networks.clone(),
+                subsystem_nqn: host.identifiers().subsystem_nqn(self.cluster(), sdc.id.get()),
             }
         };
         state.all_hosts().filter(|(sdc, _)| name.is_empty() || sdc.name == name).map(row).collect()
@@ -183,6 +202,8 @@ impl Api {
                 at: Instant::now(),
                 is_awaited: sdc.approved,
                 is_listening: false,
+                is_outdated: false,
+                refusals: BTreeMap::new(),
                 disconnected_hosts: BTreeSet::new(),
                 locked_volumes: Vec::new(),
                 connected_hosts,
@@ -197,7 +218,12 @@ impl Api {
                 (report.connected_hosts.clone(), report.problem.clone())
             };
             let is_working = !report.is_awaited && problem.is_empty();
-            let row = pb::NvmeGateway { connected_hosts: hosts.len() as u32, problem, ..gateway_row(sdc, gateway) };
+            let row = pb::NvmeGateway {
+                connected_hosts: hosts.len() as u32,
+                problem,
+                is_outdated: report.is_outdated,
+                ..gateway_row(sdc, gateway)
+            };
             let is_recent = report.at.elapsed() < SILENCE;
             let disconnected = if is_recent { report.disconnected_hosts.clone() } else { BTreeSet::new() };
             GatewayView {
@@ -205,6 +231,7 @@ impl Api {
                 hosts,
                 disconnected,
                 locked_volumes: report.locked_volumes.clone(),
+                refusals: if is_recent { report.refusals.clone() } else { BTreeMap::new() },
                 is_due: report.is_awaited && is_recent,
                 is_working,
                 is_listening: report.is_listening,
@@ -254,11 +281,27 @@ pub(super) fn host_problem(state: &State, sdc: &Sdc, host: &NvmeHost) -> Option<
         .then(|| format!("its secrets were not restored with the metadata; {remedy}"))
 }
 
+pub(super) fn serves(gateway: &pb::NvmeGateway, host: &NvmeHost) -> bool {
+    !(gateway.is_outdated && host.has_options())
+}
+
+/// Describes a host for which all gateways are too old.
+pub(super) fn unserved<'a>(gateways: impl Iterator<Item = &'a pb::NvmeGateway>, host: &NvmeHost) -> Option<String> {
+    let is_served = gateways.map(|gateway| serves(gateway, host)).max()?;
+    (!is_served).then(|| "no gateway's release knows its networks or identifiers; upgrade the gateways".to_owned())
+}
+
+/// Not a health finding, because anyone who knows the NQN can cause it.
+fn refusal(gateways: &[GatewayView], sdc: &Sdc) -> Option<String> {
+    let (gateway, why) = gateways.iter().find_map(|it| Some((&it.row.client, it.refusals.get(&sdc.id.get())?)))?;
+    Some(format!("gateway {gateway} refused it: {why}"))
+}
+
 /// Describes a host with volumes that has one path, although another gateway works.
 fn missing_path(gateways: &[GatewayView], sdc: &Sdc, host: &NvmeHost) -> Option<String> {
     let (connected, others): (Vec<_>, Vec<_>) = gateways.iter().partition(|it| it.hosts.contains(&sdc.id.get()));
     let [only] = connected[..] else { return None };
-    (!host.namespaces.is_empty() && others.iter().any(|gateway| gateway.is_working)).then(|| {
+    (!host.namespaces.is_empty() && others.iter().any(|it| it.is_working && serves(&it.row, host))).then(|| {
         format!(
             "its only path is gateway {}; if it does not reconnect, run the output of `pflex host connect-command {}` \
              on it",

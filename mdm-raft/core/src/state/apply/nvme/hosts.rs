@@ -8,6 +8,7 @@ use pflex_proto::{
     pb,
 };
 
+use super::options::{canonical_networks, check_limited};
 use crate::{
     command::{ErrorCode, proto},
     state::{
@@ -23,8 +24,32 @@ const MAX_NQN_BYTES: usize = 223;
 
 impl State {
     pub(super) fn create_host(&mut self, create: &proto::CreateHost) -> Effect {
-        let (name, nqn) = (validate::name("host", &create.name)?, &create.nqn);
+        let name = validate::name("host", &create.name)?;
         let object = format!("host {name}");
+        let (name, keys, identifiers, networks) = match create.by_policy {
+            false => (name, create.keys.clone(), create.identifiers, &create.networks[..]),
+            true if self.host_policy().is_empty() => {
+                let what = "the host policy is off; an administrator turns it on with `pflex host policy --network`";
+                return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
+            }
+            true => (self.free_client_name(name), None, pb::HostIdentifiers::Powerflex.into(), self.host_policy()),
+        };
+        let host = self.new_host(&object, &create.nqn, identifiers, networks)?;
+        check_limited(&object, host.identifiers(), keys.is_some(), &host.networks)?;
+        let id = self.add_sdc(name)?;
+        // An administrator has named the host or set the policy, which is what an approval would confirm.
+        self.sdcs.update(id, |sdc| (sdc.approved, sdc.nvme_host) = (true, Some(host)));
+        self.store_keys(id, keys)
+    }
+
+    /// Validates the row of a further host.
+    pub(super) fn new_host(
+        &self,
+        object: &str,
+        nqn: &str,
+        identifiers: i32,
+        networks: &[String],
+    ) -> Result<NvmeHost, CommandRejection> {
         let is_safe = |c: u8| c.is_ascii_alphanumeric() || b".:-_".contains(&c);
         if !nqn.starts_with("nqn.") || nqn.len() > MAX_NQN_BYTES || !nqn.bytes().all(is_safe) {
             let what = format!(
@@ -36,23 +61,32 @@ impl State {
         if nqn == DISCOVERY_NQN {
             return Err(validate::invalid(object, "this is the NQN of discovery; see /etc/nvme/hostnqn on the host"));
         }
-        if let Some((other, _)) = self.all_hosts().find(|(_, host)| host.nqn == *nqn) {
+        if let Some((other, _)) = self.host_by_nqn(nqn) {
             let what = format!("host {} already has this NQN", other.name);
             return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
         }
         if self.all_hosts().count() >= MAX_HOSTS {
             return Err(validate::limit(object, MAX_HOSTS, "NVMe hosts"));
         }
-        let id = self.add_sdc(name)?;
-        let host = NvmeHost { nqn: nqn.clone(), ..NvmeHost::default() };
-        // An administrator has named the host, which is what an approval would confirm.
-        self.sdcs.update(id, |sdc| (sdc.approved, sdc.nvme_host) = (true, Some(host)));
-        self.store_keys(id, create.keys.clone())
+        let last_namespace = match pb::HostIdentifiers::try_from(identifiers) {
+            Ok(pb::HostIdentifiers::Pflex) => 0,
+            Ok(pb::HostIdentifiers::Powerflex) => self.last_namespace_of_removed(nqn),
+            Err(_) => return Err(validate::invalid(object, "this release does not know its kind of identifiers")),
+        };
+        let networks = canonical_networks(object, networks)?;
+        Ok(NvmeHost { nqn: nqn.to_owned(), identifiers, networks, last_namespace, ..NvmeHost::default() })
+    }
+
+    pub(super) fn named_host(&self, name: &str) -> Result<SdcId, CommandRejection> {
+        let host = self.sdc_by_name(name).filter(|sdc| sdc.nvme_host.is_some());
+        Ok(host.ok_or_else(|| validate::not_found("host", name))?.id)
     }
 
     pub(super) fn set_host_keys(&mut self, set: &proto::SetHostKeys) -> Effect {
-        let host = self.sdc_by_name(&set.name).filter(|sdc| sdc.nvme_host.is_some());
-        let id = host.ok_or_else(|| validate::not_found("host", &set.name))?.id;
+        let id = self.named_host(&set.name)?;
+        if let Some(host) = self.host(id) {
+            check_limited(&format!("host {}", set.name), host.identifiers(), set.keys.is_some(), &host.networks)?;
+        }
         self.store_keys(id, set.keys.clone())
     }
 

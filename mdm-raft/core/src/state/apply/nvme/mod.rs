@@ -2,8 +2,9 @@
 
 mod gateways;
 mod hosts;
+mod options;
 
-use pflex_proto::ids::SdcId;
+use pflex_proto::{ids::SdcId, pb::HostIdentifiers};
 
 use super::{Context, Effect, audit::AuditEvent, validate};
 use crate::{
@@ -16,6 +17,8 @@ impl State {
         match command.action.as_ref().ok_or_else(|| validate::invalid("host", "the command is empty"))? {
             Action::CreateHost(create) => self.create_host(create),
             Action::SetHostKeys(set) => self.set_host_keys(set),
+            Action::SetHostNetworks(set) => self.set_host_networks(set),
+            Action::SetHostPolicy(set) => self.set_host_policy(set),
             Action::EnableGateway(enable) => self.enable_gateway(enable),
             Action::DisableGateway(client) => self.disable_gateway(client),
             Action::ClaimHost(claim) => self.claim_host(context, claim),
@@ -27,20 +30,44 @@ impl State {
     pub(super) fn follow_nvme(&mut self) {
         self.assign_namespaces();
         self.release_claims_of_former_gateways();
+        self.remember_removed_hosts();
         for (id, ..) in self.sdcs.changes().filter(|(.., now)| now.is_none()) {
             self.host_secrets.remove(id.get().into());
         }
     }
 
     pub(super) fn nvme_event(&self, command: &proto::NvmeCommand) -> Option<AuditEvent> {
-        let authentication = |keys: &Option<_>| if keys.is_some() { "new secrets" } else { "no authentication" };
+        let authentication = |has_keys| if has_keys { "new secrets" } else { "no authentication" };
+        let origin = |networks: &[String]| match networks {
+            [] => "connects from any network".to_owned(),
+            _ => format!("connects only from {}", networks.join(", ")),
+        };
         Some(match command.action.as_ref()? {
-            Action::CreateHost(proto::CreateHost { name, nqn, keys }) => {
-                let what = format!("created with the NQN {nqn} and {}", authentication(keys));
-                AuditEvent::new("host.create", format!("sdc {name}"), what)
+            Action::CreateHost(proto::CreateHost { nqn, .. }) => {
+                let (sdc, host) = self.host_by_nqn(nqn)?;
+                let mut what =
+                    format!("created with the NQN {nqn} and {}", authentication(host.requires_authentication));
+                if host.identifiers() == HostIdentifiers::Powerflex {
+                    what += "; has PowerFlex's identifiers";
+                }
+                if !host.networks.is_empty() {
+                    what += &format!("; {}", origin(&host.networks));
+                }
+                AuditEvent::new("host.create", format!("sdc {}", sdc.name), what)
+            }
+            Action::SetHostNetworks(set) => {
+                let host = self.sdc_by_name(&set.name)?.nvme_host.as_ref()?;
+                AuditEvent::new("host.set-networks", format!("sdc {}", set.name), origin(&host.networks))
+            }
+            Action::SetHostPolicy(_) => {
+                let what = match self.host_policy() {
+                    [] => "turned the host policy off".to_owned(),
+                    networks => format!("operators may create hosts without secrets in {}", networks.join(", ")),
+                };
+                AuditEvent::new("host.set-policy", "settings", what)
             }
             Action::SetHostKeys(proto::SetHostKeys { name, keys }) => {
-                let what = format!("connects with {}", authentication(keys));
+                let what = format!("connects with {}", authentication(keys.is_some()));
                 AuditEvent::new("host.set-authentication", format!("sdc {name}"), what)
             }
             Action::EnableGateway(enable) => {

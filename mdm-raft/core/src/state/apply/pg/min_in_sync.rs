@@ -59,7 +59,8 @@ impl State {
         Err(CommandRejection::new(ErrorCode::Precondition, object, what))
     }
 
-    /// Rules out a downgrade after a minimum, a scheme or a moved disk came from a catalog, whose command is older.
+    /// Rules out a downgrade after something that only command version 10 knows came from a catalog, whose command is
+    /// older.
     pub(in crate::state::apply) fn record_version_of_catalog(&mut self) {
         let mut position = self.position();
         position.command_version_used = position.command_version_used.max(MIN_IN_SYNC_VERSION);

@@ -190,6 +190,7 @@ impl State {
         let adoption = Adoption { catalog, recovering, pools, restores: restores_before(catalog)? };
         self.raise_counters(adoption.restores);
         self.adopt_topology(context, &adoption)?;
+        catalog.sdcs.iter().try_for_each(|sdc| self.adopt_host(sdc, recovering))?;
         let too_late = self.adopt_volumes(context, &adoption)?;
         catalog.sdcs.iter().for_each(|sdc| self.adopt_namespaces(sdc, recovering));
         let last_device = catalog.devices.iter().map(|device| DeviceId(device.id)).max().filter(|_| recovering);
