@@ -191,6 +191,11 @@ impl Change<'_> {
         })
     }
 
+    /// Drops the device's cached data, which another host may have overwritten.
+    pub(crate) fn drop_cache(&self) -> io::Result<()> {
+        self.attachment.record().instance.as_ref().and_then(Instance::device).map_or(Ok(()), helper::drop_cache)
+    }
+
     /// Makes the attachment return at each boot.
     pub(crate) fn make_persistent(&mut self, no_activation: bool) -> io::Result<()> {
         self.update(|record| (record.persistent, record.no_activation) = (true, no_activation))?;
@@ -317,7 +322,7 @@ impl Change<'_> {
         let device = record.instance.as_ref().and_then(Instance::device);
         device_node::withdraw(&self.attachment.paths, &record.volume, device.map(|device| device.name()).as_deref())?;
         // A failed device is removed at once, so that its IO cannot start to wait again when this process exits.
-        device.map_or(Ok(()), |device| device.remove())?;
+        device.map_or(Ok(()), remove_from_kernel)?;
         self.update(|record| record.instance.iter_mut().for_each(|instance| instance.failure = Some(reason.clone())))?;
         self.report_failure();
         Ok(())
@@ -339,7 +344,7 @@ impl Change<'_> {
         self.attachment.fail_io("the volume was detached");
         let device = instance.device().or_else(|| Device::find(instance.driver, instance.id));
         device_node::withdraw(&self.attachment.paths, &record.volume, device.map(|device| device.name()).as_deref())?;
-        device.map_or(Ok(()), |device| device.remove())?;
+        device.map_or(Ok(()), remove_from_kernel)?;
         instance.driver.remove_leftovers(instance.id);
         self.release(&record, &instance);
         let mut state = lock(&self.attachment.state);
@@ -371,6 +376,18 @@ impl Change<'_> {
 }
 
 const REMOVED: &str = "another program removed the device";
+
+/// A device that is still open stays until it is closed. Its reads must fail, instead of returning cached data.
+fn remove_from_kernel(device: Device) -> io::Result<()> {
+    device.remove()?;
+    if device.exists()
+        && device.size().is_some()
+        && let Err(error) = helper::purge_cache(device)
+    {
+        warn!(device = device.name(), %error, "cannot drop the page cache of a removed device");
+    }
+    Ok(())
+}
 
 fn spec(record: &Record, id: Uuid) -> DeviceSpec {
     let io_deadline = (record.io_deadline_ms > 0).then(|| Duration::from_millis(record.io_deadline_ms));

@@ -1,11 +1,11 @@
-//! Finds out whether a block device can be removed without failing anyone's IO.
+//! Finds out whether a block device can be removed without failing anyone's IO, and drops what its users have cached.
 
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-use rustix::fs::{AtFlags, Dev, FileType, StatxFlags, major, makedev, minor};
+use rustix::fs::{Advice, AtFlags, Dev, FileType, StatxFlags, major, makedev, minor};
 
 use crate::{
     device_node,
@@ -36,6 +36,22 @@ pub(crate) fn find(device: &str) -> io::Result<Option<String>> {
     // A process that is closing the device no longer has it open, but its writes may not be done.
     block_ioctls::write_back_dirty_pages(&file)?;
     Ok(None)
+}
+
+/// Drops the clean pages of `device`, which the kernel does only at the last close. Dirty pages are this host's own
+/// writes: they are submitted, which blocks only while the device's queue is full.
+pub(crate) fn drop_cache(device: &str) -> io::Result<()> {
+    let mounts = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
+    // That would not help a file system, which has caches of its own.
+    if mount_point(&mounts, device_node::number("block", device)?).is_some() {
+        return Ok(());
+    }
+    Ok(rustix::fs::fadvise(File::open(device_node::ensure("block", device)?)?, 0, None, Advice::DontNeed)?)
+}
+
+/// Drops all pages of a device that has failed. Its dirty pages do not wait, because their writes fail.
+pub(crate) fn purge_cache(device: &str) -> io::Result<()> {
+    block_ioctls::write_back_dirty_pages(&File::open(device_node::ensure("block", device)?)?)
 }
 
 /// Names a device-mapper or RAID device on top of the device.

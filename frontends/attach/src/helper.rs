@@ -14,11 +14,15 @@ use crate::{device_users, drivers::Device};
 
 /// The program name by which a child knows that it is a helper.
 const NAME: &str = "pflex-device-helper";
+/// How long a device's dirty pages may take to be written.
+const WRITEBACK_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Debug, Deserialize, Serialize)]
 enum Step {
     Resize(Device, u64),
     FindUser(Device),
+    DropCache(Device),
+    PurgeCache(Device),
 }
 
 type Outcome = Result<Option<String>, String>;
@@ -31,6 +35,8 @@ pub fn run_if_helper() -> Option<ExitCode> {
     let outcome = match serde_json::from_slice(arguments.next().unwrap_or_default().as_encoded_bytes()) {
         Ok(Step::Resize(device, size)) => device.resize(size).map(|()| None),
         Ok(Step::FindUser(device)) => device_users::find(&device.name()),
+        Ok(Step::DropCache(device)) => device_users::drop_cache(&device.name()).map(|()| None),
+        Ok(Step::PurgeCache(device)) => device_users::purge_cache(&device.name()).map(|()| None),
         Err(error) => Err(error.into()),
     };
     let outcome: Outcome = outcome.map_err(|error| error.to_string());
@@ -44,11 +50,28 @@ pub(crate) fn resize(device: Device, size: u64) -> io::Result<()> {
 
 /// Returns why a device is in use, as the predicate of a sentence, or `None` if it is idle.
 pub(crate) fn find_user(device: Device) -> io::Result<Option<String>> {
-    /// How long the device's dirty pages may take to be written.
-    const TIMEOUT: Duration = Duration::from_secs(20);
+    run_with_writeback(Step::FindUser(device))
+}
+
+/// Drops the clean pages of a device that is not mounted.
+pub(crate) fn drop_cache(device: Device) -> io::Result<()> {
+    complete(Step::DropCache(device))
+}
+
+/// Drops all pages of a device that has failed.
+pub(crate) fn purge_cache(device: Device) -> io::Result<()> {
+    complete(Step::PurgeCache(device))
+}
+
+fn complete(step: Step) -> io::Result<()> {
+    let obstacle = run_with_writeback(step)?;
+    obstacle.map_or(Ok(()), |obstacle| Err(io::Error::other(format!("the device {obstacle}"))))
+}
+
+fn run_with_writeback(step: Step) -> io::Result<Option<String>> {
     let (sender, receiver) = std::sync::mpsc::sync_channel(1);
-    std::thread::Builder::new().spawn(move || drop(sender.send(run(&Step::FindUser(device)))))?;
-    receiver.recv_timeout(TIMEOUT).unwrap_or_else(|_| Ok(Some("has writes that are waiting".to_owned())))
+    std::thread::Builder::new().spawn(move || drop(sender.send(run(&step))))?;
+    receiver.recv_timeout(WRITEBACK_TIMEOUT).unwrap_or_else(|_| Ok(Some("has writes that are waiting".to_owned())))
 }
 
 fn run(step: &Step) -> io::Result<Option<String>> {

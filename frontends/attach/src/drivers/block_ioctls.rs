@@ -59,7 +59,8 @@ struct LoopConfig {
 
 const _: () = assert!(size_of::<LoopInfo>() == 232 && size_of::<LoopConfig>() == 304);
 
-/// Writes a block device's dirty pages. Unlike `fsync` it returns during a pause if there are none.
+/// Writes a block device's dirty pages and drops its clean ones. Unlike `fsync` it returns during a pause if none is
+/// dirty.
 pub(crate) fn write_back_dirty_pages(device: &File) -> io::Result<()> {
     without_argument(device, BLKFLSBUF).map(drop)
 }

@@ -111,7 +111,8 @@ impl Registry {
         while let Some(existing) = self.insert(&attachment)? {
             let known = existing.record();
             if existing.to_message().state() == AttachmentState::Failed {
-                self.remove(&existing, false)?;
+                // A process that has the failed device open keeps it, and gets only errors.
+                self.remove(&existing, true)?;
             } else if !is_same_volume(&known, &record) {
                 return Err(name_is_taken(&existing.to_message()));
             } else if known.client != record.client {
@@ -361,6 +362,7 @@ fn reuse(existing: &Attachment, request: &AttachRequest) -> Result<Option<pb::At
         return Err(Status::failed_precondition(message));
     }
     change.publish().map_err(internal)?;
+    change.drop_cache().map_err(internal)?;
     if (request.persistent && !known.persistent) || (known.persistent && request.no_activation) {
         change.make_persistent(request.no_activation).map_err(internal)?;
     }
