@@ -14,7 +14,7 @@ use crate::{
     replication::{ClientWrite, RequestId, WriteKind},
 };
 
-/// Memory limit for queued requests: what a fast device receives during the longest snapshot pause.
+/// Memory limit for queued requests: what a fast device receives during a snapshot's first pause.
 const MAX_BYTES: usize = 64 << 20;
 /// Memory charged, in addition to its data, for each request that is queued while IO is paused for a snapshot.
 const OVERHEAD_BYTES: usize = 1 << 10;

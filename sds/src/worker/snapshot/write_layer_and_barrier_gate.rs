@@ -25,15 +25,25 @@ use pflex_proto::{
 
 use crate::replication::{Head, Time};
 
-/// After this time IO paused for a snapshot resumes by itself and the attempt fails, so that a dead MDM leader cannot
-/// stall applications.
-pub(crate) const GATE_TIMEOUT: Duration = Duration::from_millis(40);
+/// After this time IO paused for a snapshot's first attempt resumes by itself and the attempt fails, so that a dead MDM
+/// leader cannot stall applications.
+const FIRST_GATE_TIMEOUT: Duration = Duration::from_millis(40);
+/// The limit for later attempts. The MDM leader waits longer than this for the gates to close.
+const MAX_GATE_TIMEOUT: Duration = Duration::from_millis(640);
 
 /// Identifies one attempt to pause a volume's IO on all primaries for a snapshot (a snapshot barrier).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct BarrierAttempt {
     pub(crate) barrier: u64,
     pub(crate) number: u32,
+}
+
+impl BarrierAttempt {
+    /// Doubles with each attempt. A gate must outlast the leader's round trip to the slowest primary, so with a fixed
+    /// timeout a busy or distant cluster would never get a snapshot.
+    fn gate_timeout(self) -> Duration {
+        FIRST_GATE_TIMEOUT.saturating_mul(2_u32.saturating_pow(self.number.saturating_sub(1))).min(MAX_GATE_TIMEOUT)
+    }
 }
 
 /// The state of the gate that pauses IO for a snapshot attempt, after the MDM leader's order to close it.
@@ -118,8 +128,8 @@ impl HeadLayers {
         }
         // If the cluster map already holds this IO (restore, shrink or move, L15), the gate need not block it.
         let is_held = self.volumes_of(attempt).all(|volume| held_from(volume).is_some());
-        let gate = if is_held { GateState::Opened } else { GateState::Closed { until: now.plus(GATE_TIMEOUT) } };
-        self.gates.insert(attempt, gate);
+        let until = now.plus(attempt.gate_timeout());
+        self.gates.insert(attempt, if is_held { GateState::Opened } else { GateState::Closed { until } });
         self.views.retain(|id, _| !volumes.contains(id));
         for volume in volumes.iter().filter_map(|id| self.map.volumes.get(id)) {
             self.unwritten.entry(volume.id).or_insert(volume.layers.head);
@@ -287,6 +297,20 @@ pub(crate) mod tests {
         heads.expire(later);
         heads.close_gate(ATTEMPT, later);
         assert_eq!((layers(&mut heads, 0), heads.open_gate(ATTEMPT)), ([Some(1), Some(1)], false));
+    }
+
+    #[test]
+    fn later_attempts_wait_longer_for_a_slow_primary_up_to_a_limit() {
+        let is_unbroken_after = |number, round_trip_ms| {
+            let attempt = BarrierAttempt { number, ..ATTEMPT };
+            let barrier = pb::OpenCut { id: attempt.barrier, attempt: number, ..Default::default() };
+            let mut heads = heads(pb::Volume { head_layer_id: Some(1), cut: Some(barrier), ..Default::default() });
+            heads.close_gate(attempt, Time(0));
+            heads.expire(Time(0).plus(Duration::from_millis(round_trip_ms)));
+            heads.open_gate(attempt)
+        };
+        let first_success = |round_trip_ms| (1..100).find(|number| is_unbroken_after(*number, round_trip_ms));
+        assert_eq!([39, 40, 200, 639, 640].map(first_success), [Some(1), Some(2), Some(4), Some(5), None]);
     }
 
     #[test]

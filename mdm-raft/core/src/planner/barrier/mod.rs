@@ -31,8 +31,8 @@ const MAX_BACKOFF_MS: u64 = 2_000;
 /// A snapshot barrier that still fails after this long is abandoned; the cause needs an operator.
 const GIVE_UP_MS: u64 = 30_000;
 /// How long the leader waits for primaries to confirm that writes are paused for a snapshot barrier. Writes resume by
-/// themselves after 40 ms, so a later reply is useless.
-const CLOSE_TIMEOUT_MS: u64 = 200;
+/// themselves after 40 to 640 ms, depending on the attempt, so a later reply is useless.
+const CLOSE_TIMEOUT_MS: u64 = 1_000;
 /// The timeout of a snapshot barrier's phases other than pausing writes, which allows for slow disks. A silent server
 /// ends the attempt sooner: after 3 s it is declared down and its PGs fail over.
 const STEP_TIMEOUT_MS: u64 = 10_000;

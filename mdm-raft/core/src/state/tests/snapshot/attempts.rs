@@ -166,6 +166,21 @@ fn failed_attempts_are_retried_with_backoff_until_the_deadline() {
 }
 
 #[test]
+fn the_leader_waits_for_a_slow_primary_as_long_as_the_other_gates_can_stay_closed() {
+    let mut world = World::with_sds(3);
+    world.ok(create_volume("v", GIB));
+    let mut leader = Leader::new(&world);
+    world.ok(begin(&[("v", "a")]));
+    let at = world.now;
+    leader.scan(&mut world, at);
+    (1..=3).for_each(|n| drop(leader.barriers.handle_reply(ID, AttemptInput::Prepared(SdsId(n)))));
+    leader.scan(&mut world, at);
+    leader.scan(&mut world, at + 640);
+    let orders = primaries().map(|primary| leader.barriers.handle_reply(ID, AttemptInput::Closed(primary)));
+    assert_eq!(orders.concat(), primaries().map(|primary| (ID, Order::Open(primary))));
+}
+
+#[test]
 fn a_void_attempt_is_retried_and_a_valid_one_commits() {
     let mut world = World::with_sds(3);
     world.ok(create_volume("v", GIB));
