@@ -14,6 +14,7 @@ mod pg_split;
 mod rebuild;
 mod recovery;
 mod registration;
+mod replication;
 mod requests;
 mod testing;
 mod topology;

@@ -38,6 +38,8 @@ const MAX_RETRY: Duration = Duration::from_secs(3);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// The MDM abandons a snapshot barrier after 30 s.
 const POINT_TIMEOUT: Duration = Duration::from_secs(35);
+/// A snapshot barrier that takes longer is shown as the replication's problem.
+const SLOW_POINT: Duration = Duration::from_secs(8);
 const POINT_POLL: Duration = Duration::from_millis(25);
 /// The pause between two counts of the changes in a split brain.
 const DIVERGENCE_INTERVAL: Duration = Duration::from_secs(10);
@@ -253,14 +255,22 @@ impl Driver {
 
     async fn take_point(&self, remote: &PeerSide) -> Result<(ReplicationSide, pb::RecoveryPoint), Error> {
         let (id, started) = (rand::rng().random_range(1..=u64::MAX), Instant::now());
+        let mut is_slow = false;
         while started.elapsed() < POINT_TIMEOUT {
             let local = self.peer.mdm.take_point(&self.uuid, id, remote.point_ids()).await?;
             if let Some(point) = local.points.iter().find(|point| point.id == id).cloned() {
+                if is_slow {
+                    self.status.clear_problem();
+                }
                 return Ok((local, point));
+            }
+            is_slow = started.elapsed() >= SLOW_POINT;
+            if is_slow {
+                self.status.set_problem("a recovery point's snapshot is waiting for the storage servers");
             }
             tokio::time::sleep(POINT_POLL.max(started.elapsed() / 10)).await;
         }
-        Err(Error::Other("cannot take a recovery point: the snapshot timed out; see `pflex status`".to_owned()))
+        Err(Error::Other("cannot take a recovery point: the snapshot timed out; see `pflex event list`".to_owned()))
     }
 
     /// A count that is no longer renewed must not be shown: the operator decides by it which side to discard.

@@ -71,10 +71,12 @@ impl ReplicationWorkers for Api {
         let pb::TakePointRequest { replication, point_id, peer_point_ids } = request.into_inner();
         let (call, volumes) = self.volumes_of_call(replication)?;
         {
-            let _turn = self.internal_turn(&volumes).await?;
-            // The wait may have been for this point's own barrier.
+            let turn = self.internal_turn(&volumes).await;
+            self.require_leader()?;
+            // The wait may have been for this point's own barrier. If that is still open, the worker asks again. After
+            // an error it would ask for a new point instead, which discards this one as soon as it is complete.
             let known = self.read_local(|state| current_side(state, &call))?;
-            if known.points.iter().any(|point| point.id == point_id) {
+            if turn.is_err() || known.points.iter().any(|point| point.id == point_id) {
                 return Ok(Response::new(known));
             }
             self.step(Some(call.clone()), point_id, Step::TakePoint(proto::TakePoint { peer_point_ids })).await?;
