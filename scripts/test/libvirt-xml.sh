@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Validates each XML example of docs/guides/libvirt.md, as a device of a domain, against libvirt's schema.
+# Validates each XML example of docs/guides/libvirt.md, as a part of a domain, against libvirt's schema.
 # Needs xmllint (libxml2-utils). Unless libvirt 9.2 or newer is installed, downloads the schema into the user's cache.
 # usage: libvirt-xml.sh [PAGE]
 set -euo pipefail
@@ -39,13 +39,15 @@ fi
 
 # Validates the page on stdin, and prints the number of its examples.
 validate() {
-  local dir example count=0
+  local dir example part count=0
   dir=$(mktemp -d -p "$work")
   awk -v dir="$dir" '/^```/ { file = /^```xml$/ ? dir "/line-" NR : ""; next } file { print >file }'
   for example in "$dir"/line-*; do
     [ -e "$example" ] || { say "the page has no XML" && return 1; }
+    part=$(cat "$example")
+    [[ $part = '<memoryBacking>'* ]] || part="<devices>$part</devices>"
     printf "<domain type='kvm'><name>vm</name><memory>1048576</memory><os><type>hvm</type></os>%s</domain>" \
-      "<devices>$(cat "$example")</devices>" | xmllint --noout --quiet --relaxng "$schemas/domain.rng" - ||
+      "$part" | xmllint --noout --quiet --relaxng "$schemas/domain.rng" - ||
       { say "the example at ${example##*/} is invalid" && return 1; }
     count=$((count + 1))
   done
