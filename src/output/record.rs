@@ -55,6 +55,12 @@ impl Value {
         Self::from(names).labelled(label)
     }
 
+    /// A list of sentences, which tables separate by semicolons.
+    pub(crate) fn sentences(sentences: Vec<String>) -> Self {
+        let label = sentences.join("; ");
+        Self::from(sentences).labelled(label)
+    }
+
     /// Makes tables print `label` in place of this value.
     pub(crate) fn labelled(self, label: impl Into<String>) -> Self {
         Self::Labelled(Box::new(self), label.into())

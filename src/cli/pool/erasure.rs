@@ -35,7 +35,11 @@ pub(crate) fn summary(row: &PoolRow) -> Option<String> {
         Some(1) => line += ", survives 1 more failure",
         Some(count) => line += &format!(", survives {count} more failures"),
     }
-    line += if coding.can_heal { ", can heal" } else { ", cannot heal" };
+    line += match (coding.can_heal, row.pgs_unavailable) {
+        (true, _) => ", can heal",
+        (false, 0) => ", cannot heal",
+        (false, _) => ", cannot heal while PGs are unavailable",
+    };
     if let Some(space) = &coding.space {
         let [coded, unsealed, dead] = [space.coded_bytes, space.unsealed_bytes, space.dead_bytes].map(format_size);
         line += &format!("; {coded} coded, {unsealed} unsealed, {dead} dead");
@@ -67,6 +71,8 @@ mod tests {
         let expected = "pool ec is 4+2, survives 2 more failures, cannot heal; 7 GiB coded, 1 GiB unsealed, 0 B dead, \
                         overhead 1.75";
         assert_eq!(summary(&coded()).unwrap(), expected);
+        let unavailable = summary(&PoolRow { pgs_unavailable: 1, ..coded() }).unwrap();
+        assert!(unavailable.contains(", cannot heal while PGs are unavailable;"), "{unavailable}");
         assert_eq!(summary(&PoolRow { pool: Some(Pool::default()), ..PoolRow::default() }), None);
     }
 

@@ -266,7 +266,7 @@ fn record(row: &RebuildRow) -> Record {
         .hidden("bytes_per_second", row.bytes_per_second)
         .column("eta", "ETA", row.eta_ms.map_or_else(String::new, |ms| format!("about {}", age(ms))))
         .hidden("eta_ms", row.eta_ms)
-        .column("waits_for", "WAITS FOR", row.waits_for.clone())
+        .column("waits_for", "WAITS FOR", Value::sentences(row.waits_for.clone()))
         .column("took", "DURATION", age(row.duration_ms))
         .hidden("duration_ms", row.duration_ms)
         .detail("why", "WHY", &row.why)
@@ -305,16 +305,17 @@ mod tests {
     #[test]
     fn a_table_is_short_and_data_has_numbers() {
         let mut row = row(7, "default");
-        row.waits_for = vec!["sds3 is down".into()];
+        row.waits_for = vec!["sds3 is down".into(), "sds4 is down".into()];
         row.bytes_per_second = Some(3 << 20);
         row.bytes_left = Some(30 << 20);
         row.eta_ms = Some(10_000);
         row.duration_ms = 61_000;
         let table = render(&Document::List("rebuilds", vec![record(&row)]), Format::Table);
-        for part in ["running", "12 of 40", "30 MiB", "3 MiB/s", "about 10 s", "sds3 is down", "61 s"] {
+        for part in ["running", "12 of 40", "30 MiB", "3 MiB/s", "about 10 s", "sds3 is down; sds4 is down", "61 s"] {
             assert!(table.contains(part), "no {part:?} in {table}");
         }
         let json = render(&Document::One(record(&row)), Format::Json);
+        assert!(json.contains("\"sds3 is down\","), "{json}");
         for part in ["\"groups_left\": 28", "\"bytes_left\": 31457280", "\"eta_ms\": 10000", "\"finished_at\": null"] {
             assert!(json.contains(part), "no {part:?} in {json}");
         }

@@ -194,7 +194,7 @@ fn record(row: &SdsRow, domains: &Names, sets: &Names) -> Record {
             "CAPACITY",
             Value::Bytes(row.devices.iter().map(|device| device.capacity_bytes).sum()),
         )
-        .detail("refused", "REFUSED", refused_devices(row))
+        .detail("refused", "REFUSED", Value::sentences(refused_devices(row)))
         .column("pgs_primary", "PRIMARY", row.pgs_primary)
         .column("pgs_in_sync", "IN SYNC", row.pgs_in_sync)
         .column("pgs_joining", "RESYNCING", row.pgs_joining);
