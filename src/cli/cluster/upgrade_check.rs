@@ -9,8 +9,9 @@ use std::{
 
 use pflex_admin::{mdm_read, probe};
 use pflex_mdm_core::command::releases::{LAST_UNRECORDED_VERSION, command_version_of};
-use pflex_proto::pb::{
-    ClusterStatus, ComponentKind, Device, MetadataLocation, NvmeGateway, NvmeHost, Pool, PoolRow, SdsRow,
+use pflex_proto::{
+    health::Code,
+    pb::{ClusterStatus, ComponentKind, Device, MetadataLocation, NvmeGateway, NvmeHost, Pool, PoolRow, SdsRow},
 };
 
 use super::{CommandEnv, LONG_TIMEOUT, fetch_status};
@@ -234,6 +235,8 @@ fn check_pgs(status: &ClusterStatus, rows: &[PoolRow]) -> (CheckOutcome, String)
     } else if !exposed.is_empty() {
         let names = format_names(&exposed);
         (CheckOutcome::Wait, format!("erasure-coded pools that survive no failure: {names}; see `pflex status`"))
+    } else if status.has(Code::ReplicasColocated) {
+        (CheckOutcome::Wait, "replicas or shards share a server or fault set; see `pflex status`".into())
     } else if notes.is_empty() {
         (CheckOutcome::Ok, format!("all {pgs} placement groups are active"))
     } else {
@@ -243,13 +246,20 @@ fn check_pgs(status: &ClusterStatus, rows: &[PoolRow]) -> (CheckOutcome, String)
 
 /// A restarted gateway helps only once its hosts have connected again.
 fn check_gateways(gateways: &[NvmeGateway], hosts: &[NvmeHost]) -> (CheckOutcome, String) {
-    let exposed: Vec<_> =
-        hosts.iter().filter(|it| it.connected_gateways.len() == 1).map(|it| it.name.as_str()).collect();
+    // Only the upgrade itself can give a second path to a host that the other gateways are too old for.
+    let are_too_old = gateways.iter().filter(|gateway| !gateway.is_outdated).count() < 2;
+    let has_options = |host: &NvmeHost| host.identifiers != 0 || !host.networks.is_empty();
+    let single = hosts.iter().filter(|it| it.connected_gateways.len() == 1);
+    let (excused, exposed): (Vec<_>, Vec<_>) = single.partition(|host| are_too_old && has_options(host));
+    let exposed: Vec<_> = exposed.iter().map(|it| it.name.as_str()).collect();
     match gateways.iter().find(|gateway| !gateway.problem.is_empty()) {
         _ if gateways.len() == 1 => {
             (CheckOutcome::Note, "the IO of NVMe hosts waits while the only gateway restarts".into())
         }
         Some(gateway) => (CheckOutcome::Wait, format!("gateway {}: {}", gateway.client, gateway.problem)),
+        None if exposed.is_empty() && !excused.is_empty() => {
+            (CheckOutcome::Note, "some NVMe hosts have one path until a second gateway is upgraded".into())
+        }
         None if exposed.is_empty() => (CheckOutcome::Ok, "each connected NVMe host has several paths".into()),
         None => (CheckOutcome::Wait, format!("NVMe hosts with only one path: {}", format_names(&exposed))),
     }
@@ -274,7 +284,7 @@ fn record(finding: &Finding) -> Record {
 
 #[cfg(test)]
 mod tests {
-    use pflex_proto::pb::{ClusterMember, CodingStatus, Component, ErasureScheme};
+    use pflex_proto::pb::{ClusterMember, CodingStatus, Component, ErasureScheme, Reason};
 
     use super::*;
 
@@ -346,7 +356,22 @@ mod tests {
             findings_after(|status| status.components[1].status = "DOWN".into()),
             [("processes", CheckOutcome::Note)]
         );
+        let colocate = |status: &mut ClusterStatus| {
+            status.reasons.push(Reason { code: Code::ReplicasColocated.as_str().into(), ..Reason::default() });
+        };
+        assert_eq!(findings_after(colocate), [("groups", CheckOutcome::Wait)]);
         assert_eq!(findings_after(|status| status.pgs_degraded = 1), [("groups", CheckOutcome::Wait)]);
         assert_eq!(findings_after(|status| status.pgs_unavailable = 1), [("groups", CheckOutcome::Wait)]);
+    }
+
+    #[test]
+    fn a_path_that_only_the_upgrade_can_add_is_not_awaited() {
+        let outcome = |is_outdated, networks| {
+            let gateways = [NvmeGateway::default(), NvmeGateway { is_outdated, ..NvmeGateway::default() }];
+            let host = NvmeHost { connected_gateways: vec!["sdc1".into()], networks, ..NvmeHost::default() };
+            check_gateways(&gateways, &[host]).0
+        };
+        assert_eq!(outcome(true, vec!["::1/128".into()]), CheckOutcome::Note);
+        assert_eq!([outcome(false, vec!["::1/128".into()]), outcome(true, Vec::new())], [CheckOutcome::Wait; 2]);
     }
 }
