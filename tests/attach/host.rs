@@ -88,13 +88,7 @@ impl Host {
 
     /// Signals the attach service, if it runs, and waits until it has exited.
     pub(crate) fn signal_service(&self, signal: Signal) {
-        let Ok(lock) = File::open(self.attach_root().join("run/pid")) else { return };
-        let pid = std::io::read_to_string(&lock).ok().and_then(|pid| Pid::from_raw(pid.trim().parse().ok()?));
-        // The service holds the lock while it runs, so the pid is not another process's.
-        if let (Err(_), Some(pid)) = (lock.try_lock(), pid) {
-            let _ = kill_process(pid, signal);
-            lock.lock().expect("the lock is released");
-        }
+        signal_service_in(&self.attach_root(), signal);
     }
 
     /// Returns the process that holds the FUSE connection of an attached volume.
@@ -130,6 +124,16 @@ impl Drop for Mount {
         } else {
             format!("umount {path}")
         });
+    }
+}
+
+pub(super) fn signal_service_in(root: &Path, signal: Signal) {
+    let Ok(lock) = File::open(root.join("run/pid")) else { return };
+    let pid = std::io::read_to_string(&lock).ok().and_then(|pid| Pid::from_raw(pid.trim().parse().ok()?));
+    // The service holds the lock while it runs, so the pid is not another process's.
+    if let (Err(_), Some(pid)) = (lock.try_lock(), pid) {
+        let _ = kill_process(pid, signal);
+        lock.lock().expect("the lock is released");
     }
 }
 

@@ -4,6 +4,7 @@
 mod allocation_model;
 mod basic_operations;
 mod capacity;
+mod cleanup;
 mod content_model;
 mod dry_runs;
 mod golden_images;

@@ -19,6 +19,8 @@ use crate::{
 const DISPLAY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long to wait for clients whose answer decides on a warning.
 pub const WARNING_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long to wait for clients whose silence refuses an operation, so that a busy one gets enough time.
+pub const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Keeps the connections well below the usual limit of 1,024 open files.
 const MAX_CONCURRENT_PROBES: usize = 256;
 

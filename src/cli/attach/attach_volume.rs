@@ -11,7 +11,7 @@ use pflex_proto::{
     id_in_place_of_name::{by_id, id_of},
     pb::{
         Access, AttachDriver, AttachRequest, Attachment, AttachmentState, DetachRequest, EntityKind,
-        MapVolumeIfRequest, Sdc, Volume,
+        MapVolumeIfRequest, Mapping, Sdc, Volume,
     },
 };
 
@@ -19,7 +19,7 @@ use super::{
     AttachArgs, conflict,
     detach_volume::{unmap, warn_still_mapped},
     host_client::{self, HostClient, RunningClient},
-    notes, output_record,
+    notes, output_record, take_over,
 };
 use crate::{
     attach_service::AttachService,
@@ -35,12 +35,12 @@ use crate::{
 };
 
 const FRESH: Freshness = Freshness::Linearizable;
-/// Delay between attempts while the client has not yet learned of its mapping.
-const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+/// Delay between attempts while the client has not yet learned of a change of its mapping.
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// How long udev may keep a new device open.
 const UDEV_PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often mapping is tried while other commands change the volume's mappings.
-const MAX_MAP_ATTEMPTS: u32 = 3;
+pub(super) const MAX_MAP_ATTEMPTS: u32 = 3;
 
 pub(in crate::cli) async fn attach(args: AttachArgs, env: &CommandEnv) -> Result<(), Failure> {
     let what = format!("attach volume {}", args.volume);
@@ -60,18 +60,27 @@ pub(in crate::cli) async fn attach(args: AttachArgs, env: &CommandEnv) -> Result
 }
 
 /// One run of the command.
-struct Attach<'a> {
+pub(super) struct Attach<'a> {
     args: &'a AttachArgs,
-    env: &'a CommandEnv,
-    what: &'a str,
-    service: &'a AttachService,
+    pub(super) env: &'a CommandEnv,
+    pub(super) what: &'a str,
+    pub(super) service: &'a AttachService,
 }
 
 /// The volume and this host's client, as the MDMs know them.
-struct Target {
-    session: Session,
-    volume: Volume,
-    sdc: Sdc,
+pub(super) struct Target {
+    pub(super) session: Session,
+    pub(super) volume: Volume,
+    pub(super) sdc: Sdc,
+    pub(super) client: HostClient,
+    /// Whether the volume was attached through this client when the command began.
+    pub(super) was_attached: bool,
+}
+
+impl Target {
+    pub(super) fn own_mapping(&self) -> Option<&Mapping> {
+        self.volume.mappings.iter().find(|mapping| mapping.sdc_id == self.sdc.id)
+    }
 }
 
 impl Attach<'_> {
@@ -81,11 +90,13 @@ impl Attach<'_> {
         let clients = host_client::find(env, what, args.client_dir.as_deref())?;
         let (failed, live): (Vec<_>, Vec<_>) =
             service.list(what).await?.into_iter().partition(|it| it.state() == AttachmentState::Failed);
-        // A repeated attach involves only the service, so that it works while the client and the cluster are down.
+        // A repeated attach needs only the service, so that it works while the client and the cluster are down.
         let is_named = |it: &&Attachment| it.volume == args.volume || Some(it.volume_id) == id_of(&args.volume);
-        if let Some(existing) = live.iter().find(is_named)
+        if !args.take_over
+            && let Some(existing) = live.iter().find(is_named)
             && args.sdc.as_ref().is_none_or(|sdc| *sdc == existing.client)
             && let Some(client) = clients.iter().find(|it| it.name.as_ref().is_none_or(|name| *name == existing.client))
+            && !self.is_revoked(client, existing).await
         {
             return Ok((self.repeat(client, existing).await?, false));
         }
@@ -94,20 +105,31 @@ impl Attach<'_> {
         let volume_id = running.volume.as_ref().map(|volume| volume.volume_id);
         let is_same = |it: &&Attachment| Some(it.volume_id) == volume_id && it.client == running.name;
         // The volume may have been renamed since it was attached.
-        if let Some(existing) = live.iter().find(is_same) {
-            return Ok((self.repeat(&running.client, existing).await?, false));
+        if let Some(existing) = live.iter().find(is_same)
+            && !self.is_revoked(&running.client, existing).await
+        {
+            // Also before a take-over, which must not revoke anything if the options differ.
+            let attachment = self.repeat(&running.client, existing).await?;
+            if !args.take_over {
+                return Ok((attachment, false));
+            }
         }
         let owns_mapping = failed.iter().filter(is_named).find(is_same).is_some_and(|replaced| replaced.owns_mapping);
         let request = AttachRequest { owns_mapping, ..self.request(&running.client) };
-        let attachment = match self.find_target(&running).await {
-            Ok(target) => self.map_and_attach(target, &running.name, request).await?,
-            Err(failure) if !matches!(failure.exit(), Exit::Unreachable | Exit::TimedOut | Exit::NotAllowed) => {
-                return Err(failure);
+        let is_mdm_optional = running.may_be_mapped && !args.take_over && !live.iter().any(|it| is_same(&it));
+        match self.find_target(&running, &live, is_mdm_optional).await {
+            Ok(target) => {
+                if args.take_over {
+                    take_over::check_path_is_free(what, &live, &target.volume, &running.name)?;
+                }
+                self.map_and_attach(target, &running.name, request).await
             }
-            Err(_) if running.may_be_mapped => self.attach_without_mdm(&running, request).await?,
-            Err(failure) => return Err(self.suggest_mapping(failure, &running.name)),
-        };
-        Ok((attachment, true))
+            Err(failure) if !matches!(failure.exit(), Exit::Unreachable | Exit::TimedOut | Exit::NotAllowed) => {
+                Err(failure)
+            }
+            Err(_) if is_mdm_optional => Ok((self.attach_without_mdm(&running, request).await?, true)),
+            Err(failure) => Err(self.suggest_mapping(failure, &running.name)),
+        }
     }
 
     fn request(&self, client: &HostClient) -> AttachRequest {
@@ -143,32 +165,41 @@ impl Attach<'_> {
         self.attach_once_mapped(&AttachRequest { read_only, ..request }).await
     }
 
-    async fn find_target(&self, running: &RunningClient) -> Result<Target, Failure> {
+    async fn find_target(
+        &self,
+        running: &RunningClient,
+        live: &[Attachment],
+        is_optional: bool,
+    ) -> Result<Target, Failure> {
         let session = running.client.session(self.env, running.cluster)?;
-        let first = match running.may_be_mapped {
+        let first = match is_optional {
             true => host_client::for_optional_step(&session).await?,
             false => session.clone(),
         };
         let volume = self.find_volume(&first, &self.args.volume).await?;
         let sdc = running.client.find_record(&first, self.what, &running.name).await?;
-        Ok(Target { session, volume, sdc })
+        let was_attached = live.iter().any(|it| it.volume_id == volume.id && it.client == running.name);
+        Ok(Target { session, volume, sdc, client: running.client.clone(), was_attached })
     }
 
-    async fn find_volume(&self, session: &Session, name: &str) -> Result<Volume, Failure> {
+    pub(super) async fn find_volume(&self, session: &Session, name: &str) -> Result<Volume, Failure> {
         let reply = mdm_read!(session, self.what, FRESH, Admin.list_volumes(list_named(FRESH, name)))?;
         expect_one(reply.volumes, "volume", name)
     }
 
-    /// Maps and attaches the volume; a failure undoes both.
+    /// Maps and attaches the volume; a failure undoes both. Also returns whether the attachment is new.
     async fn map_and_attach(
         &self,
         mut target: Target,
         client: &str,
         request: AttachRequest,
-    ) -> Result<Attachment, Failure> {
+    ) -> Result<(Attachment, bool), Failure> {
         let read_only = request.read_only || target.volume.frozen;
+        // Signals still end the command during this long wait: whoever comes next takes it up.
+        let has_taken_over = self.args.take_over && self.take_over(&mut target, read_only).await?;
         let mut signals = Signals::listen()?;
-        let has_mapped = self.map(&mut target, read_only).await?;
+        let has_mapped = if self.args.take_over { has_taken_over } else { self.map(&mut target, read_only).await? };
+        let is_new = has_mapped || !target.was_attached;
         let request = AttachRequest {
             volume: by_id(target.volume.id),
             read_only,
@@ -177,7 +208,9 @@ impl Attach<'_> {
             ..request
         };
         let outcome = match signals.interrupt(self.attach_once_mapped(&request)).await {
-            Ok(attachment) => self.check_again(&target, attachment).await,
+            Ok(attachment) => self.check_again(&target, attachment, is_new).await,
+            // The mapping never reached the client, or has been revoked already.
+            Err(failure) if self.args.take_over => self.check_others(&target, read_only).await.and(Err(failure)),
             Err(failure) => Err(failure),
         };
         match &outcome {
@@ -185,18 +218,16 @@ impl Attach<'_> {
             Err(_) if has_mapped => self.undo_mapping(&target, client).await,
             Ok(_) | Err(_) => {}
         }
-        outcome
+        Ok((outcome?, is_new))
     }
 
     /// Checks for conflicts and maps the volume if need be. Returns whether it made the mapping.
     async fn map(&self, target: &mut Target, read_only: bool) -> Result<bool, Failure> {
         let mut attempts = 0;
         loop {
-            let Target { session, volume, sdc: Sdc { id: sdc_id, name: client, .. } } = &*target;
-            let own = volume.mappings.iter().find(|mapping| mapping.sdc_id == *sdc_id);
-            if !read_only && own.is_some_and(|own| own.access() == Access::ReadOnly) {
-                return Err(self.mapped_read_only(client));
-            }
+            let access = self.prepare_mapping(target, read_only).await?;
+            let Target { session, volume, sdc: Sdc { id: sdc_id, name: client, .. }, .. } = &*target;
+            let own = target.own_mapping();
             if !self.args.shared {
                 conflict::check(session, self.what, (volume, *sdc_id), read_only).await?;
             }
@@ -204,7 +235,6 @@ impl Attach<'_> {
             if own.is_some() && !self.is_temporary(target).await {
                 return Ok(false);
             }
-            let access = if read_only { Access::ReadOnly } else { Access::ReadWrite };
             let request = MapVolumeIfRequest {
                 volume: by_id(volume.id),
                 sdc: by_id(*sdc_id),
@@ -229,7 +259,16 @@ impl Attach<'_> {
         }
     }
 
-    async fn is_temporary(&self, Target { session, volume, sdc }: &Target) -> bool {
+    /// Returns the access of a new mapping, once this host is ready for one.
+    pub(super) async fn prepare_mapping(&self, target: &mut Target, read_only: bool) -> Result<Access, Failure> {
+        self.await_revocation_here(target).await?;
+        if !read_only && target.own_mapping().is_some_and(|own| own.access() == Access::ReadOnly) {
+            return Err(self.mapped_read_only(&target.sdc.name));
+        }
+        Ok(if read_only { Access::ReadOnly } else { Access::ReadWrite })
+    }
+
+    pub(super) async fn is_temporary(&self, Target { session, volume, sdc, .. }: &Target) -> bool {
         let Ok(admin) = session.leader().await else { return false };
         admin
             .attributes(EntityKind::Volume, volume.id)
@@ -253,16 +292,23 @@ impl Attach<'_> {
         }
     }
 
-    /// Removes the new attachment if another host has attached the volume meanwhile.
-    async fn check_again(&self, target: &Target, attachment: Attachment) -> Result<Attachment, Failure> {
+    async fn check_others(&self, target: &Target, read_only: bool) -> Result<(), Failure> {
+        let volume = self.find_volume(&target.session, &by_id(target.volume.id)).await?;
+        match self.args.take_over {
+            true => take_over::check(self.what, &volume, target.sdc.id),
+            false => conflict::check(&target.session, self.what, (&volume, target.sdc.id), read_only).await,
+        }
+    }
+
+    /// Fails if another host has attached the volume meanwhile, and then removes a new attachment.
+    async fn check_again(&self, target: &Target, attachment: Attachment, is_new: bool) -> Result<Attachment, Failure> {
         if self.args.shared {
             return Ok(attachment);
         }
-        let check = async {
-            let volume = self.find_volume(&target.session, &by_id(target.volume.id)).await?;
-            conflict::check(&target.session, self.what, (&volume, target.sdc.id), attachment.read_only).await
-        };
-        let Err(failure) = check.await else { return Ok(attachment) };
+        let Err(failure) = self.check_others(target, attachment.read_only).await else { return Ok(attachment) };
+        if !is_new {
+            return Err(failure);
+        }
         // Never forced: a concurrent command on this host may have returned the same device to its user.
         let request = DetachRequest { volume: attachment.volume.clone(), ..Default::default() };
         let (what, deadline) = (format!("detach {} again", attachment.path), Instant::now() + UDEV_PROBE_TIMEOUT);
@@ -296,7 +342,7 @@ impl Attach<'_> {
     /// Root often has no login, while the user who ran `sudo` has one.
     fn suggest_mapping(&self, failure: Failure, client: &str) -> Failure {
         let remedy = format!("or have an operator run `pflex volume map {} {client}` first", self.args.volume);
-        let is_refused = failure.exit() == Exit::NotAllowed;
+        let is_refused = failure.exit() == Exit::NotAllowed && !self.args.take_over;
         failure.add_remedy(is_refused.then_some(remedy))
     }
 }

@@ -1,8 +1,6 @@
 //! Refuses to attach a volume that another client uses, if one of the two can write.
 
-use std::time::Duration;
-
-use pflex_admin::usage::ClientUsage;
+use pflex_admin::usage::{ClientUsage, PROBE_TIMEOUT};
 use pflex_proto::pb::{Access, Volume};
 
 use crate::{
@@ -10,8 +8,6 @@ use crate::{
     mdm_client::Session,
 };
 
-/// How long other clients have to answer. Silence refuses the attachment, so a busy client gets enough time.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 const SHARED: &str = "give --shared if the hosts coordinate their writes";
 
 /// Fails if a client other than `own_id` conflicts with attaching the volume here.
@@ -42,7 +38,9 @@ fn conflict(volume: &str, read_only: bool, other: &ClientUsage) -> Option<(Strin
     let Some(usage) = &other.answer else {
         return Some((
             format!("it is mapped to client {client}, which does not answer and may have it attached"),
-            format!("revoke that client's access with `pflex volume unmap {volume} {client}`, or {SHARED}"),
+            format!(
+                "revoke that client's access with --take-over or `pflex volume unmap {volume} {client}`, or {SHARED}"
+            ),
         ));
     };
     if usage.is_nvme_host && usage.attachment.is_some() {

@@ -1,23 +1,18 @@
 //! `pflex volume detach`: removes the device, and the mapping if `attach` made it.
 
-use std::time::Duration;
-
 use pflex_admin::mdm_read;
 use pflex_attach::{Paths, client_dirs_of};
 use pflex_proto::{id_in_place_of_name::by_id, pb::DetachRequest};
 
 use super::{
     DetachArgs,
-    host_client::{self, HostClient},
+    host_client::{self, HostClient, IDENTIFY_TIMEOUT},
 };
 use crate::{
     cli::{CommandEnv, cluster, shared::id_to_name_lookup::list_named},
     error::{Exit, Failure},
     mdm_client::{Freshness, Session},
 };
-
-/// How long the client has to name its cluster and the volume. A frozen client must not hold up `detach --force`.
-const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(in crate::cli) async fn detach(args: DetachArgs, env: &CommandEnv) -> Result<(), Failure> {
     let DetachArgs { volume, force } = args;
@@ -82,10 +77,11 @@ fn is_of_selected_cluster(env: &CommandEnv, volume: &str) -> bool {
 }
 
 async fn remove_mapping(session: &Session, (client, name): (&HostClient, &str), volume_id: u64) -> Result<(), Failure> {
-    let session = host_client::for_optional_step(session).await?;
+    // Fails early if no MDM answers. Otherwise the whole timeout applies: nothing else would remove the mapping.
+    host_client::for_optional_step(session).await?;
     let (what, fresh) = ("unmap it", Freshness::Linearizable);
-    let failure = match client.find_record(&session, what, name).await {
-        Ok(sdc) => return unmap(&session, volume_id, sdc.id).await,
+    let failure = match client.find_record(session, what, name).await {
+        Ok(sdc) => return unmap(session, volume_id, sdc.id).await,
         Err(failure) if failure.exit() == Exit::NotFound => failure,
         Err(failure) => return Err(failure),
     };

@@ -31,7 +31,9 @@ use crate::{
 };
 
 /// How long a step that a command can do without waits for the MDMs: longer than a Raft election.
-const OPTIONAL_STEP_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const OPTIONAL_STEP_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the client has to name its cluster and a volume, for a step that can do without the answer.
+pub(super) const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A storage client on this host, as far as its configuration describes it. It need not be running.
 #[derive(Clone, Default, Debug)]

@@ -9,10 +9,13 @@ mod detach_volume;
 mod host_client;
 mod notes;
 mod output_record;
+mod revocation;
+mod size;
+mod take_over;
 
 use std::{path::PathBuf, time::Duration};
 
-use pflex_proto::pb::{AttachDriver, Volume};
+use pflex_proto::pb::{AttachDriver, Attachment, AttachmentState, Volume};
 
 use super::{CommandEnv, help::name_completion::NameKind, shared::watch_and_stale_flags::WatchArgs};
 use crate::{
@@ -25,6 +28,7 @@ use crate::{
 pub(super) use attach_volume::attach;
 pub(super) use detach_volume::detach;
 pub(super) use output_record::with_attachments;
+pub(super) use size::SizeWait;
 
 #[derive(clap::Args, Debug)]
 pub(super) struct AttachArgs {
@@ -48,6 +52,10 @@ pub(super) struct AttachArgs {
     /// Attach even if another client uses the volume. Ordinary file systems do not survive that.
     #[arg(long)]
     shared: bool,
+    /// Revoke the access of all other clients first, and wait until no server accepts their IO. If a server is
+    /// unreachable, that takes up to 70 s, whatever the --timeout.
+    #[arg(long, conflicts_with = "shared")]
+    take_over: bool,
     /// The client to use, if this host has several [default: one that the volume is mapped to, else the first].
     #[arg(long, value_name = "NAME", add = NameKind::Clients.candidates())]
     sdc: Option<String>,
@@ -107,6 +115,11 @@ fn service(env: &CommandEnv, what: &str) -> Result<AttachService, Failure> {
         return Err(Failure::new(Exit::NotAllowed, format!("{what}: this requires root")).remedy("run it with sudo"));
     }
     Ok(AttachService::new(env.options.timeout))
+}
+
+/// Whether the attachment has a device that has not failed. A persistent one may still be waiting for its device.
+fn has_device(attachment: &Attachment) -> bool {
+    attachment.state() != AttachmentState::Failed && !attachment.device.is_empty()
 }
 
 fn timeout(env: &CommandEnv) -> Duration {

@@ -10,9 +10,12 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use pflex_admin::{mdm_read, mdm_write};
-use pflex_proto::pb::{
-    DeleteSnapshotsRequest, EntityKind, MakeWritableRequest, ProtectSnapshotRequest, RestoreVolumeRequest,
-    SnapshotsReply, SnapshotsRequest, Volume,
+use pflex_proto::{
+    id_in_place_of_name::by_id,
+    pb::{
+        DeleteSnapshotsRequest, EntityKind, MakeWritableRequest, ProtectSnapshotRequest, RestoreVolumeRequest,
+        SnapshotsReply, SnapshotsRequest, Volume,
+    },
 };
 
 use super::{
@@ -112,6 +115,9 @@ pub(super) struct RestoreArgs {
     /// The name of the safety snapshot [default: before-restore.N].
     #[arg(long, value_name = "NAME")]
     safety_name: Option<String>,
+    /// Delete the safety snapshot after the restore. The volume's previous content is then lost.
+    #[arg(long, conflicts_with = "safety_name")]
+    no_safety_snapshot: bool,
     /// Restore even if the volume is attached or mapped read-write. Unmount its file system first.
     #[arg(long)]
     while_mapped: bool,
@@ -177,6 +183,17 @@ pub(super) async fn list(
     group: Option<u64>,
 ) -> Result<Vec<Volume>, Failure> {
     Ok(fetch_all_pages(session, fresh, volume, group).await?.snapshots)
+}
+
+/// The snapshots of a volume, their snapshots, and so on.
+pub(super) async fn descendants(session: &Session, volume: &Volume) -> Result<Vec<Volume>, Failure> {
+    let (mut found, mut parents) = (Vec::new(), vec![volume.id]);
+    while let Some(parent) = parents.pop() {
+        let children = list(session, FRESH, &by_id(parent), None).await?;
+        parents.extend(children.iter().map(|child| child.id));
+        found.extend(children);
+    }
+    Ok(found)
 }
 
 /// Fetches all pages of the snapshot list and merges them.
@@ -245,7 +262,7 @@ async fn delete(
 }
 
 async fn restore(args: RestoreArgs, env: &CommandEnv, session: &Session) -> Result<(), Failure> {
-    let RestoreArgs { snapshot, to, safety_name, while_mapped, confirm } = args;
+    let RestoreArgs { snapshot, to, safety_name, no_safety_snapshot, while_mapped, confirm } = args;
     let found = find(session, FRESH, &snapshot).await?;
     if to.is_none() && restore_deleted_volume::is_volume_deleted(session, &found).await? {
         return restore_deleted_volume::run(env, session, found, confirm).await;
@@ -263,7 +280,8 @@ async fn restore(args: RestoreArgs, env: &CommandEnv, session: &Session) -> Resu
         eprintln!("warning: {why}; it must be unmounted and closed there first");
     }
     let attached = attached.map(|places| format!(" ({places})")).unwrap_or_default();
-    let action = format!("replace the content of volume {target}{attached} with that of {snapshot}");
+    let irreversibly = if no_safety_snapshot { "irreversibly " } else { "" };
+    let action = format!("{irreversibly}replace the content of volume {target}{attached} with that of {snapshot}");
     let (volume, safety_name) = (to.unwrap_or_default(), safety_name.unwrap_or_default());
     let request = RestoreVolumeRequest { request: None, snapshot, volume, safety_name, while_mapped };
     let restore = async |session: &Session| mdm_write!(session, &what, Snapshots.restore(request));
@@ -271,7 +289,17 @@ async fn restore(args: RestoreArgs, env: &CommandEnv, session: &Session) -> Resu
     else {
         return Ok(());
     };
-    print_restored(env, &reply.volume.unwrap_or_default(), found, reply.safety_snapshot)
+    let mut safety = reply.safety_snapshot;
+    if let Some(unwanted) = safety.as_ref().filter(|_| no_safety_snapshot) {
+        let what = format!("delete the safety snapshot {}", unwanted.name);
+        let request = DeleteSnapshotsRequest { snapshots: vec![by_id(unwanted.id)], ..Default::default() };
+        // The restore has succeeded, and the exit status must say so.
+        match mdm_write!(session, &what, Snapshots.delete(request)) {
+            Ok(_) => safety = None,
+            Err(failure) => eprintln!("warning: {failure}"),
+        }
+    }
+    print_restored(env, &reply.volume.unwrap_or_default(), found, safety)
 }
 
 /// Says where a volume is attached. If there is no such volume, the request that follows reports that.

@@ -3,55 +3,79 @@
 use std::collections::HashSet;
 
 use pflex_admin::mdm_write;
-use pflex_proto::pb::DeleteRequest;
+use pflex_proto::{
+    id_in_place_of_name::by_id,
+    pb::{DeleteRequest, DeleteSnapshotsRequest},
+};
 
 use super::find;
 use crate::{
     cli::snapshot,
-    confirm::{ConfirmArgs, confirm_local, run_confirmed},
+    confirm::{ConfirmArgs, confirm_local, dry_run, run_confirmed},
     error::{Exit, Failure},
     mdm_client::{Freshness, Session},
     units::format_size,
 };
 
-pub(super) async fn run(session: &Session, names: &[String], args: ConfirmArgs) -> Result<(), Failure> {
+/// The deletion of one volume.
+struct Deletion<'a> {
+    name: &'a str,
+    /// What the user confirms.
+    action: String,
+    /// The snapshots that go with it, as `id:N`.
+    snapshots: Vec<String>,
+}
+
+pub(super) async fn run(
+    session: &Session,
+    names: &[String],
+    with_snapshots: bool,
+    args: ConfirmArgs,
+) -> Result<(), Failure> {
     let (mut ids, mut volumes) = (HashSet::new(), Vec::new());
     for name in names {
         let found = find(session, Freshness::Linearizable, "delete", name).await;
         let outcome = (names.len() > 1).then(|| "no volume was deleted".to_owned());
         let volume = found.map_err(|failure| failure.add_remedy(outcome))?;
         if ids.insert(volume.id) {
-            let action = format!("remove volume {name} ({}) and its data", format_size(volume.size_bytes));
-            volumes.push((name.as_str(), action));
+            let snapshots = if with_snapshots { snapshot::descendants(session, &volume).await? } else { Vec::new() };
+            let also = match snapshots.len() {
+                0 => String::new(),
+                1 => ", its snapshot".to_owned(),
+                count => format!(", its {count} snapshots"),
+            };
+            let action = format!("remove volume {name} ({}){also} and its data", format_size(volume.size_bytes));
+            let snapshots = snapshots.iter().map(|snapshot| by_id(snapshot.id)).collect();
+            volumes.push(Deletion { name, action, snapshots });
         }
     }
-    if let [(name, action)] = volumes.as_slice() {
-        return delete(session, name, action, args).await;
+    if let [volume] = volumes.as_slice() {
+        return delete(session, volume, args).await;
     }
     if !args.dry_run {
-        for (name, action) in &volumes {
-            confirm_local(args, action, name)?;
+        for volume in &volumes {
+            confirm_local(args, &volume.action, volume.name)?;
         }
     }
     delete_each(session, &volumes, ConfirmArgs { yes: true, ..args }).await
 }
 
 /// Reports each failure and continues. The exit status is that of the first failure.
-async fn delete_each(session: &Session, volumes: &[(&str, String)], args: ConfirmArgs) -> Result<(), Failure> {
+async fn delete_each(session: &Session, volumes: &[Deletion<'_>], args: ConfirmArgs) -> Result<(), Failure> {
     let (mut first_exit, mut failed) = (None, Vec::new());
     let mut pending = volumes.iter();
-    for (name, action) in pending.by_ref() {
-        let Err(failure) = delete(session, name, action, args).await else { continue };
+    for volume in pending.by_ref() {
+        let Err(failure) = delete(session, volume, args).await else { continue };
         eprintln!("error: {failure}");
         first_exit.get_or_insert(failure.exit());
-        failed.push(*name);
+        failed.push(volume.name);
         // Without a leader, each further volume would wait for the whole timeout.
         if matches!(failure.exit(), Exit::Unreachable | Exit::TimedOut) {
             break;
         }
     }
     let Some(exit) = first_exit else { return Ok(()) };
-    let skipped: Vec<_> = pending.map(|(name, _)| *name).collect();
+    let skipped: Vec<_> = pending.map(|volume| volume.name).collect();
     let skipped = if skipped.is_empty() { String::new() } else { format!("; not tried: {}", skipped.join(", ")) };
     let (count, total, outcome) = (failed.len(), volumes.len(), if args.dry_run { "would fail" } else { "failed" });
     Err(Failure::new(
@@ -60,9 +84,21 @@ async fn delete_each(session: &Session, volumes: &[(&str, String)], args: Confir
     ))
 }
 
-async fn delete(session: &Session, name: &str, action: &str, args: ConfirmArgs) -> Result<(), Failure> {
+async fn delete(session: &Session, volume: &Deletion<'_>, args: ConfirmArgs) -> Result<(), Failure> {
+    let Deletion { name, ref action, ref snapshots } = *volume;
     let (what, request) = (format!("delete volume {name}"), DeleteRequest { request: None, name: name.to_owned() });
-    let delete = async |session: &Session| mdm_write!(session, &what, Admin.delete_volume(request));
+    let delete_volume = async |session: &Session| mdm_write!(session, &what, Admin.delete_volume(request.clone()));
+    let delete = async |session: &Session| {
+        // The volume goes last, so that an interrupted command can be repeated.
+        if !snapshots.is_empty() {
+            if !args.dry_run {
+                dry_run(session, delete_volume).await?;
+            }
+            let request = DeleteSnapshotsRequest { snapshots: snapshots.clone(), ..Default::default() };
+            mdm_write!(session, &what, Snapshots.delete(request))?;
+        }
+        delete_volume(session).await
+    };
     if run_confirmed(session, args, action, name, delete).await?.is_some() {
         eprintln!("volume {name} is deleted");
         if snapshot::list(session, Freshness::Linearizable, name, None).await.is_ok_and(|left| !left.is_empty()) {

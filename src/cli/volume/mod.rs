@@ -11,6 +11,7 @@ pub(super) mod protection_columns;
 mod rotate_key;
 pub(super) mod space_usage_columns;
 mod unmap;
+mod unused_mappings;
 mod wait_until_mapped;
 
 use std::{
@@ -133,6 +134,9 @@ pub(super) enum Verb {
         /// Shrink even if data was written beyond the new size, and discard that data.
         #[arg(long)]
         discard_data: bool,
+        /// Wait until this host's device of the volume, if it has one, has the new size. Requires root.
+        #[arg(long)]
+        wait: bool,
         #[command(flatten)]
         confirm: ConfirmArgs,
     },
@@ -178,6 +182,7 @@ pub(super) enum Verb {
     /// waits while the client restarts or the cluster is unreachable. Requires root.
     #[command(after_help = "Examples:\n  sudo pflex volume attach db\n  \
                             sudo pflex volume attach db --persistent --io-deadline 5m\n  \
+                            sudo pflex volume attach db --take-over\n  \
                             sudo pflex volume attach db@monday --read-only")]
     Attach(attach::AttachArgs),
     /// Remove a volume's block device from this host, and the mapping if `attach` made it. Requires root.
@@ -209,12 +214,14 @@ pub(super) enum Verb {
         bandwidth: Option<u64>,
     },
     /// Unmap a volume from a client. Returns once no server accepts that client's IO on it.
-    #[command(after_help = "Example:\n  pflex volume unmap db sdc1 --wait")]
+    #[command(after_help = "Examples:\n  pflex volume unmap db sdc1 --wait\n  pflex volume unmap db --unused")]
     Unmap {
         #[arg(add = NameKind::Volumes.candidates())]
         volume: String,
-        #[arg(add = NameKind::Clients.candidates())]
-        sdc: String,
+        #[arg(required_unless_present = "unused", add = NameKind::Clients.candidates())]
+        sdc: Option<String>,
+        #[command(flatten)]
+        all: unused_mappings::Args,
         /// If a server is unreachable, wait beyond --timeout until the client's last token has expired: at most a
         /// little over a minute.
         #[arg(long)]
@@ -228,6 +235,9 @@ pub(super) enum Verb {
     Delete {
         #[arg(required = true, value_name = "NAME", add = NameKind::Volumes.candidates())]
         names: Vec<String>,
+        /// Also delete each volume's snapshots. If it or one of them cannot be deleted, they all stay.
+        #[arg(long)]
+        with_snapshots: bool,
         #[command(flatten)]
         confirm: ConfirmArgs,
     },
@@ -335,8 +345,8 @@ async fn run_on_cluster(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             let volume = mdm_write!(session, &what, Admin.rename_volume(request))?;
             print(env, &session, &volume).await
         }
-        Verb::Resize { name, size, discard_data, confirm: args } => {
-            resize(env, &session, name, size, discard_data, args).await
+        Verb::Resize { name, size, discard_data, wait, confirm: args } => {
+            resize(env, &session, name, size, (discard_data, wait), args).await
         }
         Verb::Map { volume, sdc, access, iops, bandwidth, exclusive, wait } => {
             if access == Some(Rights::Ro) {
@@ -370,8 +380,11 @@ async fn run_on_cluster(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             let volume = mdm_write!(session, &what, Admin.limit_mapping(request))?;
             print(env, &session, &volume).await
         }
-        Verb::Unmap { volume, sdc, wait, yes } => unmap::run(env, &session, volume, sdc, (wait, yes)).await,
-        Verb::Delete { names, confirm } => delete::run(&session, &names, confirm).await,
+        Verb::Unmap { volume, sdc, all, wait, yes } => match sdc {
+            Some(sdc) => unmap::run(env, &session, volume, sdc, (wait, yes)).await,
+            None => unused_mappings::run(env, &session, &volume, all, wait).await,
+        },
+        Verb::Delete { names, with_snapshots, confirm } => delete::run(&session, &names, with_snapshots, confirm).await,
         Verb::Export(args) => export::run(args, &session).await,
         Verb::Import(args) => {
             print(env, &session, &import::run(args, &snapshot::with_barrier_timeout(env, &session)).await?).await
@@ -387,7 +400,7 @@ async fn resize(
     session: &Session,
     name: String,
     size: NewSize,
-    discard_data: bool,
+    (discard_data, wait): (bool, bool),
     args: ConfirmArgs,
 ) -> Result<(), Failure> {
     let current = find(session, Freshness::Linearizable, "resize", &name).await?;
@@ -395,6 +408,7 @@ async fn resize(
     let size = size.resolve(before);
     let (old, new) = (format_size(before), format_size(size));
     let what = format!("resize volume {name}");
+    let wait = wait.then(|| attach::SizeWait::new(env, &what)).transpose()?;
     let volume = if size < before {
         let attached = attach::where_attached(session, &current).await?;
         let attached = attached.map(|places| format!(" ({places})")).unwrap_or_default();
@@ -413,6 +427,9 @@ async fn resize(
         run_confirmed(session, ConfirmArgs { yes: true, ..args }, &action, &name, grow).await?
     };
     let Some(volume) = volume else { return Ok(()) };
+    if let Some(wait) = wait {
+        wait.run(session, &volume).await?;
+    }
     if size > before {
         overcommit_and_sharing_warnings::warn_if_overcommitted(session, &volume).await;
         if let Ok(Some(places)) = attach::where_attached(session, &volume).await {

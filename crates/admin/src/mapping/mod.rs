@@ -4,12 +4,13 @@
 //! stops waiting endangers nothing, and any other can take up the wait.
 
 mod compat;
+mod take_over;
 
 use std::time::Duration;
 
 use pflex_proto::{grpc_error_status::Reason, id_in_place_of_name::by_id, pb};
 
-pub use self::compat::REVOKED_WITHIN_MS;
+pub use self::{compat::REVOKED_WITHIN_MS, take_over::is_sole_client};
 use crate::{Admin, MdmError, mdm_read, mdm_write};
 
 /// Avoids a busy loop: the MDM answers at once if all pending servers are down.
@@ -35,13 +36,19 @@ impl Admin {
 
     /// Unmaps the volume from these clients, and waits for that and for its earlier revocations.
     pub async fn unmap_and_fence(&self, volume: u64, clients: &[u32]) -> Result<(), MdmError> {
+        self.begin_fence(volume, clients).await?;
+        self.fence(volume).await
+    }
+
+    /// Unmaps the volume from these clients, so that [`fence`](Self::fence) waits for that.
+    pub async fn begin_fence(&self, volume: u64, clients: &[u32]) -> Result<(), MdmError> {
         if !clients.is_empty() {
             unless_deleted(self.mark_for_old_mdms(volume).await)?;
         }
         for &client in clients {
             self.ensure_unmapped(volume, client).await?;
         }
-        self.fence(volume).await
+        Ok(())
     }
 
     /// Waits until the revocations that the volume has now have ended, whoever began them.
