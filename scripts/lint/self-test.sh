@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Plants bugs in a temporary tree and verifies that check-shell.sh and check-python.sh report them.
+# Plants bugs in a temporary tree and verifies that check-shell.sh, check-python.sh and check-perl.sh report them.
 set -euo pipefail
 . "$(dirname "$0")/../lib/lib.sh"
 
@@ -40,3 +40,9 @@ printf 'def double(n: int) -> str:\n    return 2 * n\n' >"$tree/new.py"
 fails "mypy finds a wrong type" python return-value
 printf 'def double(n: int) -> int:\n    return 2 * n\n' >"$tree/new.py"
 passes "a correct Python file passes" python
+
+fails "an empty list of Perl files fails" perl "no Perl files"
+printf 'package Plugin;\nuse strict;\nuse warnings;\n1;\n' >"$tree/Plugin.pm"
+passes "a correct Perl module passes" perl
+printf 'use strict;\nuse warnings;\nopen(my %sfile, "<@ARGV") or exit;\n' '$' >"$tree/tests/new.t"
+fails "perlcritic finds an open that could run a command" perl ProhibitTwoArgOpen
