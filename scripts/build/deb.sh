@@ -1,27 +1,20 @@
 #!/usr/bin/env bash
-# Packs the built binary ($PFLEX) and the libpflex.so beside it as pflex_VERSION_ARCH.deb, and their debug data as pflex-dbgsym. Needs no root.
+# Packs the built binary ($PFLEX) and the libpflex.so beside it as pflex_VERSION_ARCH.deb, their debug data as pflex-dbgsym,
+# and the plugin for Proxmox VE as pflex-proxmox. Needs no root.
 # usage: deb.sh [DIR [REVISION]]      default: deb/ beside the build, and revision 1
 set -euo pipefail
 . "$(dirname "$0")/../lib/lib.sh"
-umask 022
+. "$(dirname "$0")/../lib/debian.sh"
 
-binary=$(realpath "${PFLEX:-$target_dir/release/pflex}") out=$(realpath -m "${1:-$target_dir/deb}") deploy=$root/deploy
+binary=$(realpath "${PFLEX:-$target_dir/release/pflex}") deploy=$root/deploy
 library=${binary%/*}/libpflex.so
 [ -e "$library" ] || die "$library is missing: run 'make library'"
 version=$("$binary" --version | cut -d ' ' -f 2)-${2:-1}
-SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git -C "$root" log -1 --format=%ct 2>/dev/null || date +%s)}
-export SOURCE_DATE_EPOCH
-mkdir -p "$out"
-work=$(mktemp -d "$out/.work.XXXXXX")
-trap 'rm -rf "$work"' EXIT
-cd "$work"
+"$root/scripts/build/deb-proxmox.sh" "$@"
+source_tree "${1:-$target_dir/deb}" "$version"
 
-# Debian's tools expect this layout.
 main=debian/pflex debug=debian/pflex-dbgsym
 mkdir -p $main/{DEBIAN,etc/pflex,usr/bin} $debug/{DEBIAN,usr/share/doc}
-cp "$deploy/debian/control" debian/
-printf 'pflex (%s) unstable; urgency=medium\n\n  * See /usr/share/doc/pflex/docs/guides/upgrades.md.\n\n -- %s  %s\n' \
-  "$version" "$(sed -n 's/^Maintainer: //p' debian/control)" "$(date -uRd "@$SOURCE_DATE_EPOCH")" >debian/changelog
 
 # put PATH [MODE]: writes stdin to that file of the main package.
 put() { mkdir -p "$main/${1%/*}" && cat >"$main/$1" && chmod "${2:-644}" "$main/$1"; }
@@ -83,10 +76,4 @@ cp -r --no-preserve=mode "$root/docs" $main/$doc
 ln -s examples $main/$doc/deploy # the target of links in the documentation
 
 dpkg-shlibdeps $main/usr/bin/pflex "$main/$lib/libpflex.so.1"
-for package in pflex pflex-dbgsym; do
-  (cd debian/$package && find . -type f ! -path './DEBIAN/*' ! -path './etc/*' -printf '%P\n' | sort | xargs md5sum >DEBIAN/md5sums)
-  dpkg-gencontrol -p$package -Pdebian/$package
-  file=$out/${package}_${version}_$(dpkg --print-architecture).deb
-  dpkg-deb --root-owner-group --build debian/$package "$file" >/dev/null
-  say "deb: $file ($(du -h "$file" | cut -f 1))"
-done
+for package in pflex pflex-dbgsym; do build_package $package "$(dpkg --print-architecture)"; done

@@ -21,7 +21,8 @@ def test(lab):
 
 def installation(host, _):
     package = host.lab.package()
-    run(f"lintian --allow-root --fail-on error '{package}'")
+    plugin = next(package.parent.glob("pflex-proxmox_*"))
+    run(f"lintian --allow-root --fail-on error '{package}' '{plugin}'")
     host.install(package)
     host.install(next(package.parent.glob("pflex-dbgsym_*")))
     described = run(f"readelf --sections --notes '{host.root}/usr/bin/pflex'")
