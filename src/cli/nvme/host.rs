@@ -234,7 +234,7 @@ fn record(host: &NvmeHost) -> Record {
         .column("nqn", "NQN", &host.nqn)
         .column("requires_authentication", "AUTHENTICATES", host.requires_authentication)
         .column("networks", "NETWORKS", if host.networks.is_empty() { networks.labelled("any") } else { networks })
-        .wide("identifiers", "IDENTIFIERS", host.identifiers().label())
+        .detail("identifiers", "IDENTIFIERS", host.identifiers().label())
         .detail("subsystem_nqn", "SUBSYSTEM", fields::text(&host.subsystem_nqn))
         .column("namespaces", "NAMESPACES", Value::List(host.namespaces.iter().map(namespace).collect()))
         .detail("devices", "DEVICES", devices)
