@@ -84,7 +84,7 @@ nft 'table ip forward_ports {
 fi
 
 cat >"$work/guest" <<EOF
-$(export -p | grep -E '^declare -x (PATH|PFLEX|CARGO_TARGET_DIR)=')
+$(export -p | grep -E '^declare -x (PATH|PYTHONPATH|PFLEX|CARGO_TARGET_DIR)=')
 export MODPROBE_OPTIONS=--dirname=${kernel@Q} TMPDIR=${target_dir@Q}/scratch
 mount -t proc proc /proc; mount -t sysfs sys /sys; mount -t devtmpfs dev /dev; mount -t tmpfs run /run
 ln -s /proc/self/fd /dev/fd

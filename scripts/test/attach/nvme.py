@@ -50,15 +50,20 @@ class Cluster(Servers):
 
     def create(self) -> None:
         super().create()
-        for number, (name, (port, discovery)) in enumerate(GATEWAYS.items()):
+        for number, name in enumerate(GATEWAYS):
             config = self._directory / f"{name}.toml"
             lines = [f'name = "{name}"', f'data_dir = "{self._directory / name}"', f"mdm = {self.mdm_addresses()}"]
             lines += [f'{key} = "127.0.0.1:{base + PORT_OFFSET + 10 * number}"' for key, base in SDC_PORTS.items()]
             config.write_text("\n".join(lines))
             self.pflex("sdc", "add", name)
-            self.pflex("gateway", "enable", name, f"--address=127.0.0.1:{port}", f"--discovery-port={discovery}")
             self._daemons[name] = Daemon(name, self._logs, self._installed, "sdc", "--config", config)
+        self._prepare()
         self.start()
+
+    def _prepare(self) -> None:
+        """Runs before the gateways start."""
+        for name, (port, discovery) in GATEWAYS.items():
+            self.pflex("gateway", "enable", name, f"--address=127.0.0.1:{port}", f"--discovery-port={discovery}")
 
     def ports(self) -> list[int]:
         return [port for ports in GATEWAYS.values() for port in ports]
@@ -76,23 +81,65 @@ class Cluster(Servers):
         self._daemons[name].start()
 
 
-class Guest:
+class Initiator:
+    """The guest's kernel as an NVMe host of both gateways."""
+
     def __init__(self, cluster: Cluster, seed: int) -> None:
         self.cluster = cluster
         self.log = KernelLog(LOGS / "kernel.log")
         self.load = Load(0.01, seed)
 
-    def run(self) -> None:
+    def run_steps(self, steps: list[Callable[[], str]]) -> None:
         since = self.log.mark("start")
-        steps = [self.connect, self.discard, self.mount, self.kill, self.kill, self.freeze, self.freeze]
-        steps += [self.lose_quorum, self.new_secrets, self.upgrade, self.revoke, self.resize, self.second_volume]
-        steps += [self.limit, self.map_again, self.missing_key, self.discovery_notice]
-        for step in [*steps, self.finish, self.connect_as_at_boot]:
+        for step in steps:
             self.log.mark(step.__name__)
             print(f"{step.__name__}: {step()}", flush=True)
             self.log.require_no_bug(since)
             errors = [line for line in (LOGS / "kernel.log").read_text().splitlines() if IO_ERROR.search(line)]
             require(not errors, f"the kernel logged {len(errors)} errors: {errors[:3]}")
+
+    def kill(self) -> str:
+        gateway = self.active_gateway()
+        pause = self.longest_pause(lambda: self.cluster.kill(gateway))
+        self.cluster.restart(gateway)
+        self.wait_for_both_paths()
+        return f"{gateway}; IO continued after {pause:.1f} s"
+
+    def namespace_paths(self) -> int:
+        return len(list(Path("/sys/block").glob("nvme*c*n*")))
+
+    def identifiers(self) -> list[str]:
+        """Returns the names from which udev makes the links in /dev/disk/by-id."""
+        return [(Path("/sys/block") / it.name / "wwid").read_text().strip() for it in Path("/dev").glob("nvme*n*")]
+
+    def longest_pause(self, fault: Callable[[], None]) -> float:
+        for writer in self.load.writers:
+            writer.longest_pause = 0
+        fault()
+        self.load.make_progress()
+        return max(writer.longest_pause for writer in self.load.writers)
+
+    def host(self) -> dict[str, object]:
+        return cast(dict[str, object], json.loads(self.cluster.pflex("host", "show", "guest", "-o", "json")))
+
+    def active_gateway(self) -> str:
+        wait_for("an active gateway", lambda: self.host()["active_gateway"], 0.5)
+        return str(self.host()["active_gateway"])
+
+    def wait_for_both_paths(self) -> None:
+        def states() -> list[str]:
+            return [file.read_text().strip() for file in Path("/sys/class/nvme").glob("*/state")]
+
+        wait_for("both gateways to see the host", lambda: self.host()["connected_gateways"] == list(GATEWAYS), 0.5)
+        wait_for("two live paths", lambda: states() == ["live", "live"], 0.2)
+
+
+class Guest(Initiator):
+    def run(self) -> None:
+        steps = [self.connect, self.discard, self.mount, self.kill, self.kill, self.freeze, self.freeze]
+        steps += [self.lose_quorum, self.new_secrets, self.upgrade, self.revoke, self.resize, self.second_volume]
+        steps += [self.limit, self.map_again, self.missing_key, self.discovery_notice]
+        self.run_steps([*steps, self.finish, self.connect_as_at_boot])
 
     def connect(self) -> str:
         run("modprobe", "--all", "nvme-tcp", "crc32c", "hmac", "sha256")
@@ -138,13 +185,6 @@ class Guest:
         self.load.add(MOUNT)
         self.load.make_progress()
         return "the load runs"
-
-    def kill(self) -> str:
-        gateway = self.active_gateway()
-        pause = self.longest_pause(lambda: self.cluster.kill(gateway))
-        self.cluster.restart(gateway)
-        self.wait_for_both_paths()
-        return f"{gateway}; IO continued after {pause:.1f} s"
 
     def freeze(self) -> str:
         gateway, since = self.active_gateway(), time.monotonic()
@@ -288,9 +328,6 @@ class Guest:
         run("nvme", "disconnect", "--nqn=nqn.2014-08.org.nvmexpress.discovery")
         return "the kernel announced a new gateway to udev"
 
-    def namespace_paths(self) -> int:
-        return len(list(Path("/sys/block").glob("nvme*c*n*")))
-
     def finish(self) -> str:
         self.load.finish()
         run("umount", MOUNT)
@@ -335,31 +372,6 @@ class Guest:
         require(not self.host()["problem"], "an orderly disconnect is a problem")
         require(f"/dev/disk/by-id/nvme-{before[0]}" in str(self.host()), "`host show` has another device path")
         return f"the namespace is {before[0]} again"
-
-    def identifiers(self) -> list[str]:
-        """Returns the names from which udev makes the links in /dev/disk/by-id."""
-        return [(Path("/sys/block") / it.name / "wwid").read_text().strip() for it in Path("/dev").glob("nvme*n*")]
-
-    def longest_pause(self, fault: Callable[[], None]) -> float:
-        for writer in self.load.writers:
-            writer.longest_pause = 0
-        fault()
-        self.load.make_progress()
-        return max(writer.longest_pause for writer in self.load.writers)
-
-    def host(self) -> dict[str, object]:
-        return cast(dict[str, object], json.loads(self.cluster.pflex("host", "show", "guest", "-o", "json")))
-
-    def active_gateway(self) -> str:
-        wait_for("an active gateway", lambda: self.host()["active_gateway"], 0.5)
-        return str(self.host()["active_gateway"])
-
-    def wait_for_both_paths(self) -> None:
-        def states() -> list[str]:
-            return [file.read_text().strip() for file in Path("/sys/class/nvme").glob("*/state")]
-
-        wait_for("both gateways to see the host", lambda: self.host()["connected_gateways"] == list(GATEWAYS), 0.5)
-        wait_for("two live paths", lambda: states() == ["live", "live"], 0.2)
 
 
 def main() -> int:
