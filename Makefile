@@ -86,7 +86,7 @@ csi: rocksdb ## build pflex-csi, the Kubernetes driver and operator
 	@cargo build --locked --profile $(PROFILE) --package pflex --package pflex-csi --bin pflex --bin pflex-csi
 
 deb: export CARGO_PROFILE_RELEASE_DEBUG := line-tables-only
-deb: library ## build the Debian packages (program and library, debug symbols) in target/deb
+deb: library ## build the Debian packages (program and library, debug symbols, Proxmox VE plugin) in target/deb
 	@scripts/build/setup.sh deb
 	@scripts/build/deb.sh $(ARGS)
 
@@ -110,13 +110,15 @@ demo: setup build ## copy a file system over NBD while the MDM leader and an SDS
 ##@ Lint
 .PHONY: check fix deny
 
-check: setup-check rocksdb ## run rustfmt, shellcheck, ruff, mypy and clippy without changing files
+check: setup-check rocksdb ## run rustfmt, shellcheck, ruff, mypy, perlcritic and clippy without changing files
 	@echo "check: format"
 	@cargo fmt --all --check
 	@echo "check: shell scripts"
 	@scripts/lint/check-shell.sh
 	@echo "check: Python"
 	@scripts/lint/check-python.sh
+	@echo "check: Perl"
+	@scripts/lint/check-perl.sh
 	@echo "check: clippy"
 	@cargo clippy --quiet --locked --workspace --all-targets -- -D warnings
 
@@ -132,7 +134,7 @@ deny: ## check the licenses, sources and advisories of all dependencies
 ##@ Test
 .PHONY: test test-quick test-stalls test-lint test-fio test-ublk test-telemetry test-powerflex test-deploy acceptance errands
 .PHONY: test-attach test-kernel test-offsite test-disaster test-erasure test-kubernetes test-libvirt test-openapi
-.PHONY: test-containers test-mixed chaos chaos-variants partitions fuzz
+.PHONY: test-containers test-proxmox test-openstack test-migration test-mixed chaos chaos-variants partitions fuzz
 
 test: export PFLEX_SKIPPED := $(abspath $(TARGET_DIR))/skipped-tests
 test: setup check ## run what CI runs: `make check` and all tests
@@ -155,7 +157,7 @@ test-quick: setup rocksdb ## run the unit tests without the long simulations, an
 test-stalls: setup rocksdb ## find timing-dependent tests by pausing them at random
 	@cargo nextest run --locked --workspace --profile stalls --config "target.'cfg(unix)'.runner='$(CURDIR)/scripts/test/stall.sh'" $(ARGS)
 
-test-lint: setup-check ## verify that the shell and Python linters report planted bugs
+test-lint: setup-check ## verify that the shell, Python and Perl linters report planted bugs
 	@scripts/lint/self-test.sh
 
 test-fio: fio-engine ## verify data with fio through the client library
@@ -196,6 +198,19 @@ test-kubernetes: $(BUILD_UNLESS_GIVEN) $(CSI_UNLESS_GIVEN) ## test the chart and
 test-libvirt: ## validate the XML in docs/guides/libvirt.md against libvirt's schema
 	@scripts/build/setup.sh libvirt
 	@scripts/test/libvirt-xml.sh
+
+# These three also take PFLEX=BINARY.
+test-proxmox: $(BUILD_UNLESS_GIVEN) ## test the Proxmox VE plugin on the real PVE::Storage (root); PVE=DIRECTORY
+	@scripts/build/setup.sh proxmox
+	@scripts/test/proxmox/run.sh "$(PVE)" $(ARGS)
+
+test-openstack: $(BUILD_UNLESS_GIVEN) ## test Cinder's PowerFlex NVMe driver and os-brick in a virtual machine (root)
+	@scripts/build/setup.sh $(if $(KERNEL),kernel,kernel-images)
+	@scripts/test/openstack/run.sh $(ARGS)
+
+test-migration: $(BUILD_UNLESS_GIVEN) ## migrate and recover a QEMU guest, by the Proxmox VE plugin and by libvirt (root)
+	@scripts/build/setup.sh migration
+	@scripts/test/migration/run.py $(ARGS)
 
 test-telemetry: setup build ## test dashboards and alerts against a real cluster with injected faults
 	@scripts/test/test-telemetry.sh $(ARGS)

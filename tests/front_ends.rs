@@ -10,3 +10,4 @@ mod kit;
 mod library;
 mod nvme;
 mod powerflex;
+mod proxmox;

@@ -3,7 +3,7 @@
 # Packages are detected by the files they provide, so tools from other sources count and a second run does not call apt.
 # usage: setup.sh [SET]      default: all. Every set includes `build`.
 #   build             the compiler toolchain
-#   check             shellcheck, for `make check`
+#   check             shellcheck and perlcritic, for `make check`
 #   check-python      Python with venv, for ruff and mypy
 #   deb, deploy, fio  for `make deb`, `make test-deploy` and `make fio-engine`
 #   erasure           ISA-L, which `make bench-erasure` compares against
@@ -15,6 +15,8 @@
 #   telemetry         the package clients with which `make test-telemetry` fetches its tools
 #   postgres          the database of `make acceptance ARGS=postgres` and `make test-attach`
 #   libvirt           the XML validator of `make test-libvirt`
+#   proxmox           the libraries of Proxmox's modules, for `make test-proxmox`
+#   migration         QEMU, Linux 6.12 and libvirt for `make test-migration`; the last two are not installed
 #   kernel            the virtual machine of with-kernel.sh
 #   kernel-images     the same, and Debian's Linux 6.1 and 6.12 for `make test-kernel`: downloaded, not installed
 set -euo pipefail
@@ -22,6 +24,12 @@ set -euo pipefail
 
 missing=()
 tool() { has "$1" || [ -x "/usr/sbin/$1" ] || [ -x "/sbin/$1" ] || missing+=("$2"); }
+libraries() {
+  local package
+  for package; do
+    [ "$(dpkg-query --show --showformat '${db:Status-Status}' "$package" 2>/dev/null)" = installed ] || missing+=("$package")
+  done
+}
 
 # bindgen loads libclang at build time and reads the compiler's own headers beside it.
 libclang() {
@@ -38,10 +46,13 @@ tool g++ g++
 tool strip binutils
 tool flock util-linux
 libclang
-if [[ ${1:-all} =~ ^(deb|deploy|fio)$ ]]; then tool dpkg-shlibdeps dpkg-dev; fi
+if [[ ${1:-all} =~ ^(deb|deploy|fio|proxmox)$ ]]; then tool dpkg-shlibdeps dpkg-dev; fi
 if [ "${1:-all}" = fio ]; then tool fio fio; fi
 if [ "${1:-all}" = erasure ] && [ ! -e /usr/include/isa-l.h ]; then missing+=(libisal-dev); fi
-if [[ ${1:-all} =~ ^(check|all)$ ]]; then tool shellcheck shellcheck; fi
+if [[ ${1:-all} =~ ^(check|all)$ ]]; then
+  tool shellcheck shellcheck
+  tool perlcritic libperl-critic-perl
+fi
 if [ "${1:-all}" = check-python ]; then
   python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
 fi
@@ -78,6 +89,7 @@ if [[ ! ${1:-all} =~ ^(build|chaos|check|check-python|containers|deb|deploy|eras
   tool npm npm
   tool chromium chromium
   tool chromedriver chromium-driver
+  perl -MJSON -MJSON::XS -MTest::More -e1 2>/dev/null || missing+=(perl libjson-perl libjson-xs-perl)
 fi
 wants_s3=true
 if [[ ${1:-all} =~ ^(build|check|check-python|containers|deb|deploy|erasure|fio|kubernetes)$ || -n ${PFLEX_WEED:-} ]]; then wants_s3=false; fi
@@ -105,8 +117,15 @@ if [ "${1:-all}" = containers ]; then
   tool qemu-img qemu-utils
 fi
 if [ "${1:-all}" = libvirt ]; then tool xmllint libxml2-utils; fi
+if [ "${1:-all}" = proxmox ]; then
+  libraries lib{anyevent,clone,devel-cycle,file-chdir,filesys-df,linux-inotify2,net-dbus,net-ip,netaddr-ip}-perl \
+    lib{posix-strptime,string-shellquote,timedate,uri,www,xml-libxml}-perl
+fi
+if [ "${1:-all}" = migration ]; then
+  libraries lib{apparmor1,curl3-gnutls,json-c5,nl-3-200,numa1,sasl2-2,ssh-4,ssh2-1,tirpc3,xml2} # of libvirt
+fi
 qemu_from_backports=false
-if [[ ${1:-all} =~ ^kernel(-images)?$ ]]; then
+if [[ ${1:-all} =~ ^(kernel|kernel-images|migration)$ ]]; then
   # Bookworm's own emulator conflicts with a qemu-utils from backports.
   if ! has qemu-system-x86_64 && [[ $(dpkg-query --show qemu-utils 2>/dev/null) = *~bpo12* ]]; then
     qemu_from_backports=true
@@ -114,12 +133,14 @@ if [[ ${1:-all} =~ ^kernel(-images)?$ ]]; then
     tool qemu-system-x86_64 qemu-system-x86
   fi
   tool depmod kmod
+fi
+if [[ ${1:-all} =~ ^kernel(-images)?$ ]]; then
   tool nvme nvme-cli
   tool partprobe parted
   tool vgcreate lvm2
   tool udevadm udev
 fi
-if [[ ${1:-all} =~ ^(kernel|kernel-images|kubernetes)$ ]]; then
+if [[ ${1:-all} =~ ^(kernel|kernel-images|kubernetes|migration)$ ]]; then
   if ! has busybox || ldd "$(command -v busybox)" &>/dev/null; then missing+=(busybox-static); fi
 fi
 if [ "${1:-all}" = postgres ] && ! compgen -G '/usr/lib/postgresql/*/bin/postgres' >/dev/null; then missing+=(postgresql); fi
@@ -204,6 +225,19 @@ kernel_image() {
   mv "$file.partial" "$file"
 }
 
+# libvirt_programs: unpacked and not installed, which would start daemons. From the backports, for <reconnect>.
+libvirt_programs() {
+  local dir=${XDG_CACHE_HOME:-$HOME/.cache}/pflex/libvirt package
+  [ ! -d "$dir" ] || return 0
+  use_bookworm_sources
+  say "setup: unpacking libvirt into $dir"
+  (cd "$apt_dir" && apt-get "${bookworm[@]}" -o APT::Sandbox::User="$(id -un)" download -qq -t bookworm-backports \
+    libvirt0 libvirt-{common,clients,daemon,daemon-common,daemon-driver-qemu}) || die "apt-get could not download libvirt"
+  mkdir -p "$dir.partial"
+  for package in "$apt_dir"/libvirt*.deb; do dpkg-deb -x "$package" "$dir.partial"; done
+  mv -T "$dir.partial" "$dir"
+}
+
 as_root=() apt_dir=''
 if [ "$(id -u)" != 0 ]; then as_root=(sudo -n); fi
 if [ ${#missing[@]} -gt 0 ]; then
@@ -226,6 +260,10 @@ fi
 if [ "${1:-all}" = kernel-images ]; then
   kernel_image 6.1
   kernel_image 6.12
+fi
+if [ "${1:-all}" = migration ]; then
+  kernel_image 6.12
+  libvirt_programs
 fi
 
 has cargo || die "cargo is missing: install rustup (https://rustup.rs); it fetches the compiler that rust-toolchain.toml names"
