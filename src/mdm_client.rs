@@ -225,7 +225,7 @@ impl Session {
             }
             MdmError::NoLeader { ref members, .. } => Failure::new(
                 Exit::Unreachable,
-                format!("{what}: no MDM leader among {members} within {waited}{assurance}"),
+                format!("{what}: no MDM leader among {members} answered within {waited}{assurance}"),
             )
             .remedy("start a majority of the MDMs; `pflex cluster status --stale` shows their last known state")
             .cause(error),

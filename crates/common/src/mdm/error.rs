@@ -6,7 +6,7 @@ use pflex_proto::{
     grpc_error_status::{self, Reason},
     pb::ErrorCause,
 };
-use tonic::Status;
+use tonic::{Code, Status};
 
 use crate::{compat, display::format_duration, net::CertificateProblem};
 
@@ -66,7 +66,7 @@ impl MdmError {
     }
 
     /// Returns the gRPC code, if the MDM leader refused the request.
-    pub fn code(&self) -> Option<tonic::Code> {
+    pub fn code(&self) -> Option<Code> {
         match self {
             Self::Refused(status) => Some(status.code()),
             Self::NoLeader { .. } | Self::Unknown { .. } => None,
@@ -81,6 +81,11 @@ fn certificate_problem(status: &Status) -> Option<&CertificateProblem> {
 fn no_leader(members: &str, waited: Duration, last: Option<&Status>) -> String {
     match last.and_then(certificate_problem) {
         Some(problem) => problem.to_string(),
+        // A slow leader cannot be told from a frozen one.
+        None if last.is_some_and(|last| matches!(last.code(), Code::DeadlineExceeded | Code::Cancelled)) => format!(
+            "no answer from the MDMs at {members} after {}; their leader is slow or unreachable",
+            format_duration(waited)
+        ),
         None => format!(
             "no MDM leader among {members} after {}; check that a majority of the MDMs is running",
             format_duration(waited)

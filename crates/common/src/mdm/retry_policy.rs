@@ -48,6 +48,11 @@ pub(super) fn classify(error: &Status, pause: Duration) -> FailureKind {
     }
 }
 
+/// Whether an MDM answered that it is too busy for the call.
+pub(super) fn is_overloaded(error: &Status) -> bool {
+    grpc_error_status::reason(error) == Some(Reason::Overloaded)
+}
+
 /// Whether an MDM call failed before a connection was made, so that nothing was sent.
 fn is_connect_failure(error: &Status) -> bool {
     let mut source = std::error::Error::source(error);

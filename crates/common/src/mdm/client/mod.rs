@@ -39,7 +39,7 @@ use super::{
     call_metadata::{CallMetadata, Connection},
     exactly_once_session::Session,
     plaintext_secret_guard::SecretGuard,
-    retry_policy::{FailureKind, classify},
+    retry_policy::{FailureKind, classify, is_overloaded},
     rollback_detection::History,
 };
 use crate::{
@@ -419,7 +419,7 @@ impl MdmClient {
         let started = Instant::now();
         let mut search = LeaderSearch::for_call(self);
         let mut ambiguous = false;
-        let mut last = None;
+        let mut last: Option<Box<Status>> = None;
         let mut silent = 0_u32;
         let mut asked = Vec::new();
         let mut leaderless = false;
@@ -450,6 +450,10 @@ impl MdmClient {
             // The channel and the MDM enforce the same timeout, and report "cancelled" if their timer fires first.
             if matches!(error.code(), tonic::Code::DeadlineExceeded | tonic::Code::Cancelled) {
                 silent = (silent + 1).min(MAX_TIMEOUT_DOUBLINGS);
+                // The deadline cut this attempt short, so it does not contradict the leader's last answer.
+                if kind == CallKind::Read && within < timeouts.attempt && last.as_deref().is_some_and(is_overloaded) {
+                    break;
+                }
             }
             let failure_kind = classify(&error, OVERLOAD_PAUSE);
             // Once an earlier attempt may have been executed, "session expired" no longer means "not executed".
@@ -494,9 +498,11 @@ impl MdmClient {
             return Err(MdmError::NoLeader { members: self.member_list(), waited, last: Some(last) });
         }
         match last {
-            Some(last) if ambiguous => Err(MdmError::Unknown { waited, last }),
             // The call timed out although the MDM leader was reachable: it was overloaded.
-            Some(last) if grpc_error_status::reason(&last) == Some(Reason::Overloaded) => Err(MdmError::Refused(last)),
+            Some(last) if is_overloaded(&last) && (kind == CallKind::Read || !ambiguous) => {
+                Err(MdmError::Refused(last))
+            }
+            Some(last) if ambiguous => Err(MdmError::Unknown { waited, last }),
             last => Err(MdmError::NoLeader { members: self.member_list(), waited, last }),
         }
     }

@@ -79,6 +79,19 @@ async fn an_overloaded_leader_is_asked_again_after_its_pause_and_not_others() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_leader_that_does_not_finish_a_read_is_not_reported_as_missing() {
+    let (client, timeouts) = (client(&[1]), CallTimeouts::within(Duration::from_secs(8)));
+    let busy = |_| async {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        Err::<Response<()>, _>(grpc_error_status::overloaded("busy", 1))
+    };
+    let error = client.read(timeouts, busy).await.unwrap_err();
+    assert_eq!(error.reason(), Some(Reason::Overloaded), "the deadline falls into the eighth attempt: {error:?}");
+    let error = client.read::<(), _, _>(timeouts, |_| std::future::pending()).await.unwrap_err();
+    assert!(error.to_string().contains("slow or unreachable"), "{error}");
+}
+
 #[tokio::test]
 async fn a_cancelled_write_abandons_its_session() {
     let client = client(&[1]);
