@@ -10,6 +10,7 @@ use std::{
 };
 
 use pflex_admin::mapping::REVOKED_WITHIN_MS;
+use pflex_proto::pb::AttachDriver;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
@@ -31,6 +32,10 @@ const OBSERVATION: Duration = Duration::from_secs(17);
 
 fn volume(host: &Host) -> Value {
     host.json("volume show db -o json")
+}
+
+fn has_driver(name: &str) -> bool {
+    pflex_attach::check_driver(if name == "ublk" { AttachDriver::Ublk } else { AttachDriver::Nbd }).is_ok()
 }
 
 /// Reads the first block through the page cache.
@@ -72,7 +77,14 @@ fn a_live_or_frozen_host_is_fenced_and_its_old_device_never_works_again() {
     eventually("the cached block is dropped", || cached_block(&cached).err());
     assert_eq!(one.try_attach("").status.code(), Some(4));
 
+    // Only a take-over replaces a failed device that is still open.
+    assert_eq!(one.try_attach("--shared").status.code(), Some(4));
+    one.expect(0, "volume detach db --force");
+
     // Options that cannot be met revoke nothing.
+    for driver in ["ublk", "nbd"].into_iter().filter(|name| !has_driver(name)) {
+        one.expect(4, &format!("volume attach db --take-over --sdc sdc1 --driver {driver}"));
+    }
     let third = continue_on(&one, "--shared", 2);
     assert_eq!(one.try_attach("--take-over --read-only").status.code(), Some(4));
     one.expect(4, "volume attach db --take-over --sdc sdc2");

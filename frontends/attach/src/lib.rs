@@ -22,6 +22,7 @@ mod service;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 pub use drivers::{
+    check_driver,
     relay::{KernelQueue, Operation, Request},
     ublk,
 };

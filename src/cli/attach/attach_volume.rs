@@ -121,6 +121,7 @@ impl Attach<'_> {
             Ok(target) => {
                 if args.take_over {
                     take_over::check_path_is_free(what, &live, &target.volume, &running.name)?;
+                    take_over::check_driver(what, request.driver())?;
                 }
                 self.map_and_attach(target, &running.name, request).await
             }
@@ -144,6 +145,7 @@ impl Attach<'_> {
             io_deadline_ms: args.io_deadline.map_or(0, |deadline| deadline.as_millis().max(1) as u64),
             shared: args.shared,
             owns_mapping: false,
+            replace_failed: args.take_over,
         }
     }
 

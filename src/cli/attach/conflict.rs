@@ -54,7 +54,7 @@ fn conflict(volume: &str, read_only: bool, other: &ClientUsage) -> Option<(Strin
         let access = if attachment.read_only { "read-only" } else { "read-write" };
         return Some((
             format!("client {client} has it attached {access} at {}", attachment.path),
-            format!("run `pflex volume detach {volume}` on that host, or {SHARED}"),
+            format!("run `pflex volume detach {volume}` on that host, fence it with --take-over, or {SHARED}"),
         ));
     }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use pflex_admin::mapping::{REVOKED_WITHIN_MS, is_sole_client};
 use pflex_proto::{
     id_in_place_of_name::by_id,
-    pb::{Attachment, Volume},
+    pb::{AttachDriver, Attachment, Volume},
 };
 
 use super::attach_volume::{Attach, MAX_MAP_ATTEMPTS, Target};
@@ -66,6 +66,11 @@ pub(super) fn check_path_is_free(
     let Some(Attachment { path, volume_id, client, .. }) = live.iter().find(is_in_the_way) else { return Ok(()) };
     let why = format!("{what}: {path} is volume id:{volume_id}, attached through client {client}");
     Err(Failure::new(Exit::Conflict, why).remedy("detach it first"))
+}
+
+/// Likewise for a driver that this host lacks.
+pub(super) fn check_driver(what: &str, driver: AttachDriver) -> Result<(), Failure> {
+    pflex_attach::check_driver(driver).map_err(|why| Failure::new(Exit::Conflict, format!("{what}: {why}")))
 }
 
 /// Fails if the volume has passed to another client since the take-over, or is shared with one.

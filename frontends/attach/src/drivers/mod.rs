@@ -220,6 +220,11 @@ impl Device {
     }
 }
 
+/// Says why this host cannot make a device with `driver`, if it cannot.
+pub fn check_driver(driver: AttachDriver) -> Result<(), String> {
+    Driver::choose(Driver::from_message(driver)).map(drop)
+}
+
 /// The name under which the kernel knows a device's volume.
 fn backend_name(id: Uuid) -> String {
     format!("pflex-{id}")

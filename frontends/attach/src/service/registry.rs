@@ -111,8 +111,7 @@ impl Registry {
         while let Some(existing) = self.insert(&attachment)? {
             let known = existing.record();
             if existing.to_message().state() == AttachmentState::Failed {
-                // A process that has the failed device open keeps it, and gets only errors.
-                self.remove(&existing, true)?;
+                self.remove(&existing, request.replace_failed)?;
             } else if !is_same_volume(&known, &record) {
                 return Err(name_is_taken(&existing.to_message()));
             } else if known.client != record.client {
