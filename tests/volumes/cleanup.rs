@@ -46,6 +46,7 @@ fn a_volume_is_unmapped_restored_and_deleted_with_its_snapshots_or_not_at_all() 
 
     let restored = cluster.json("snapshot restore v@a --no-safety-snapshot --yes -o json");
     assert!(restored["safety_snapshot"].is_null(), "{restored}");
+    refused(&cluster, 4, "volume delete v --with-snapshots --dry-run", "v@try@first");
     refused(&cluster, 4, "volume delete v --with-snapshots --yes", "v@try@first");
     cluster.expect(0, "volume map v sdc1 --wait");
     expect_block(&mut disk_of(&cluster, "v"), 0, 1);
