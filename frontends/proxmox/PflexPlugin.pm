@@ -119,7 +119,10 @@ sub on_delete_hook {
 sub _check_new_storage {
     my ($class, $storeid, $scfg) = @_;
     my $prefix = prefix($storeid, $scfg);
-    return if $scfg->{disable} || ($scfg->{nodes} && !$scfg->{nodes}{ PVE::INotify::nodename() });
+    if ($scfg->{disable} || ($scfg->{nodes} && !$scfg->{nodes}{ PVE::INotify::nodename() })) {
+        return if defined $scfg->{'pflex-prefix'};
+        die "this node cannot check that the prefix '$prefix' is unused; give --pflex-prefix\n";
+    }
     pflex($storeid, $scfg, ['pool', 'show', pool($scfg)]);
     return if defined $scfg->{'pflex-prefix'} || !@{ $class->list_images($storeid, $scfg) };
     die "pflex already has disks with the prefix '$prefix'; give --pflex-prefix $prefix to adopt them\n";
@@ -257,9 +260,12 @@ sub activate_volume {
         pflex($storeid, $scfg, [@attach, '--take-over'], overrun => $TAKE_OVER_OVERRUN_S, notes => 1);
 
         # This node may have been frozen meanwhile, and must then not start a guest that HA has recovered.
-        is_owner($storeid, $volname);
+        is_owner($storeid, $volname) or die "the guest of $storeid:$volname has moved meanwhile\n";
     } else {
         pflex($storeid, $scfg, [@attach, '--shared']);
+
+        # Likewise: this dies if HA has recovered the migrating guest elsewhere.
+        is_owner($storeid, $volname);
     }
     return 1;
 }

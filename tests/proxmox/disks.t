@@ -163,7 +163,7 @@ subtest 'templates and linked clones' => sub {
     is_deeply volids($node->call(vdisk_list => 'pve', 106)->{pve}), \@clones, 'and finds in the list';
     ok write_stamp(hold($node, $clones[0]), 'c'), 'a clone is writable';
     is_deeply [map { stamp_of($node, $_) } $base, @clones], [qw(t c t)], 'and has its own data';
-    like error_of(sub { $node->call(vdisk_free  => $base) }),           qr/in use by linked clones/, 'the base stays';
+    like error_of(sub { $node->call(vdisk_free  => $base) }),           qr/linked clones/, 'the base stays';
     like error_of(sub { $node->call(vdisk_clone => $clones[0], 107) }), qr/only a base image/, 'no clone of a disk';
 
     my $moved = $node->call(rename_volume => $clones[1], 107);

@@ -86,7 +86,7 @@ subtest 'a node with an old view takes nothing over' => sub {
     for my $quorum (qw(lost unnoticed)) {
         no warnings 'once';    ## no critic (ProhibitNoWarnings): the module is loaded later
         local $PVE::Cluster::QUORUM = $quorum;
-        like error_of(sub { $one->call(activate_volumes => [$disk]) }), qr/no quorum/, "with the quorum $quorum";
+        like error_of(sub { $one->call(activate_volumes => [$disk]) }), qr/quorum/, "with the quorum $quorum";
     }
     PVE::Cluster::cfs_update();
     guest($two, 'qemu-server/100', $line);
@@ -101,6 +101,8 @@ subtest 'a node with an old view takes nothing over' => sub {
     local *{ qualify_to_ref('PVE::Tools::run_command') } =
         sub { guest($two, 'qemu-server/100', $line); goto &$run_command };
     like error_of($start), qr/guest on node pve2/, 'a start fails if the guest is recovered in the middle of it';
+    guest($two, 'qemu-server/100', $line, 'lock: migrate');
+    like error_of($start), qr/guest on node pve2/, 'and so does that of a migration target';
     deactivate($disk);
 };
 

@@ -59,6 +59,8 @@ subtest 'a storage that cannot work is not added' => sub {
     like error_of(sub { add('bad', 'pflex-context' => 'nowhere') }),       qr/context.*nowhere/,  'an unknown context';
     like error_of(sub { add('a.b') }),                                     qr/needs a pflex-prefix/, 'an ID with a dot';
     like error_of(sub { add('bad', 'pflex-prefix' => 'pve') }),            qr/same pflex-prefix/,    'a prefix in use';
+    like error_of(sub { add('bad', @$_) }), qr/cannot check that the prefix/, "an unchecked prefix: @$_"
+        for [disable => 1], [nodes => 'pve2'];
     is_deeply [storages(), glob state_dir() . '/priv/storage/*'], [['pve']], 'nothing is left of them';
 };
 

@@ -30,7 +30,7 @@ sub cfs_update {
 sub get_vmlist { return $vmlist }
 
 sub check_cfs_quorum {
-    die "cluster not ready - no quorum?\n" if $QUORUM eq 'lost';
+    die "this node has no quorum\n" if $QUORUM eq 'lost';
     return 1;
 }
 
@@ -69,7 +69,7 @@ sub cfs_lock_storage { my ($name, undef, @call) = @_; return _locked("storage-$n
 sub _locked {
     my ($name, $code, @arguments) = @_;
     my $result = eval {
-        die "cfs-lock '$name' error: no quorum!\n" if $QUORUM ne 'present';
+        die "the lock $name needs a quorum\n" if $QUORUM ne 'present';
         open my $lock, '>', "$DIR/$name.lock" or die "cannot open the lock $name: $!\n";
         flock $lock, LOCK_EX or die "cannot take the lock $name: $!\n";
         cfs_update();

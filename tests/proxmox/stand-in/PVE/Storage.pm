@@ -48,7 +48,7 @@ sub vdisk_free {
     my ($cfg, $volid) = @_;
     my ($scfg, $storeid, $volname) = _find($cfg, $volid);
     my $name = $volname =~ s{.*/}{}r;
-    die "base volume '$volname' is still in use by linked clones\n"
+    die "$volname has linked clones\n"
         if $name =~ /\Abase-/ && grep { $_->{volid} =~ m{:\Q$name\E/} } @{ $PLUGIN->list_images($storeid, $scfg) };
     return _locked($storeid, 'free_image', $storeid, $scfg, $volname);
 }
@@ -139,7 +139,7 @@ sub _parse_config {
 sub _find {
     my ($cfg, $volid) = @_;
     my ($storeid, $volname) = split /:/, $volid, 2;
-    return ($cfg->{ids}{$storeid} // die("storage '$storeid' does not exist\n"), $storeid, $volname);
+    return ($cfg->{ids}{$storeid} // die("there is no storage $storeid\n"), $storeid, $volname);
 }
 
 sub _locked {

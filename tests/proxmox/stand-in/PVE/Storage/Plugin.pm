@@ -9,8 +9,8 @@ use List::Util qw(first);
 sub check_config {
     my ($class, $storeid, $config, $create) = @_;
     for my $key (grep { $_ ne 'type' } keys %$config) {
-        my $option = $class->options->{$key} or die "unexpected property '$key'\n";
-        die "can't change value of fixed parameter '$key'\n" if $option->{fixed} && !$create;
+        my $option = $class->options->{$key} or die "$key is no option of the plugin\n";
+        die "$key is fixed\n" if $option->{fixed} && !$create;
     }
     return { %$config, type => $class->type };
 }
