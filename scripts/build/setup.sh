@@ -83,7 +83,7 @@ if [[ ! ${1:-all} =~ ^(build|chaos|check|check-python|containers|deb|deploy|eras
   tool nbdkit nbdkit
   tool fincore util-linux-extra
   tool qemu-img qemu-utils
-  tool qemu-storage-daemon qemu-utils
+  tool qemu-storage-daemon qemu-system-common # later versions of qemu-utils have it
   tool python3 python3
   python3 -m pip --version >/dev/null 2>&1 || missing+=(python3-pip)
   tool npm npm
