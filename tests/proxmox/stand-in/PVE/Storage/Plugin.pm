@@ -12,7 +12,9 @@ sub check_config {
         my $option = $class->options->{$key} or die "$key is no option of the plugin\n";
         die "$key is fixed\n" if $option->{fixed} && !$create;
     }
-    return { %$config, type => $class->type };
+    my %decoded = (%$config, type => $class->type);
+    $decoded{nodes} = { map { $_ => 1 } split /,/, $decoded{nodes} } if defined $decoded{nodes};
+    return \%decoded;
 }
 
 sub find_free_diskname {
