@@ -38,7 +38,8 @@ mv "$tree/tests/new.py" "$tree/new.py"
 fails "mypy requires annotations" python no-untyped-def
 printf 'def double(n: int) -> str:\n    return 2 * n\n' >"$tree/new.py"
 fails "mypy finds a wrong type" python return-value
-printf 'def double(n: int) -> int:\n    return 2 * n\n' >"$tree/new.py"
+# mypy's cache would take a file of the same size, written in the same second, for the previous one.
+printf 'def double(n: int) -> float:\n    return 2 * n\n' >"$tree/new.py"
 passes "a correct Python file passes" python
 
 fails "an empty list of Perl files fails" perl "no Perl files"
