@@ -74,7 +74,7 @@ impl FromStr for HostIdentifiers {
 }
 
 impl GatewayHost {
-    /// Returns whether the host may connect from `address`. A network that does not parse admits nobody.
+    /// Returns whether the host may connect from `address`. A network that does not parse matches no address.
     pub fn admits(&self, address: IpAddr) -> bool {
         let contains = |text: &String| text.parse().is_ok_and(|network: Network| network.contains(address));
         self.networks.is_empty() || self.networks.iter().any(contains)

@@ -197,7 +197,7 @@ impl Attach<'_> {
         request: AttachRequest,
     ) -> Result<(Attachment, bool), Failure> {
         let read_only = request.read_only || target.volume.frozen;
-        // Signals still end the command during this long wait: whoever comes next takes it up.
+        // Signals still end the command during this long wait, which the next take-over resumes.
         let has_taken_over = self.args.take_over && self.take_over(&mut target, read_only).await?;
         let mut signals = Signals::listen()?;
         let has_mapped = if self.args.take_over { has_taken_over } else { self.map(&mut target, read_only).await? };
