@@ -56,15 +56,29 @@ fn upgrades_from_the_last_release_without_a_chunk_index() {
 }
 
 #[test]
-fn upgrades_from_the_last_release() {
+fn upgrades_from_the_last_release_without_self_contained_devices() {
     check_upgrade("b1f8cd7", 4_231, "ada\n", "0.4.0");
 }
 
-/// Superblock 4, and the rows of coded blocks and of shards. `scripts/test/released-coded-sample.sh` wrote them.
+#[test]
+fn upgrades_from_the_last_release() {
+    check_upgrade("506f2963", 4_171, "ada\n", "0.5.0");
+}
+
 #[test]
 fn opens_the_first_coded_pool() {
+    check_coded_pool("2ac8a6f3", 4_201);
+}
+
+#[test]
+fn opens_a_coded_pool_of_the_last_release() {
+    check_coded_pool("506f2963", 4_141);
+}
+
+/// Superblock 4, and the rows of coded blocks and of shards. `scripts/test/released-coded-sample.sh` wrote them.
+fn check_coded_pool(commit: &str, port_offset: u16) {
     let sample = Sample { home: tempfile::tempdir().unwrap(), dir: tempfile::tempdir().unwrap() };
-    unpack("2ac8a6f3-coded.tar.gz", sample.dir.path());
+    unpack(&format!("{commit}-coded.tar.gz"), sample.dir.path());
     let mut in_snapshot = [0x41, 0x51, 0x42, 0x52, 0x43, 0x53, 0].map(|byte| vec![byte; MIB / 2]).concat();
     in_snapshot[2 * MIB..][..4096].fill(0x61);
     let mut written = in_snapshot.clone();
@@ -72,7 +86,7 @@ fn opens_the_first_coded_pool() {
     written[..4096].fill(0x63);
     let compare = || {
         for (export, expected) in [("demo", &written), ("demo@released", &in_snapshot)] {
-            let address = SocketAddr::from(([127, 0, 0, 1], 8_005 + 4_201));
+            let address = SocketAddr::from(([127, 0, 0, 1], 8_005 + port_offset));
             let mut read = vec![0; expected.len()];
             NbdClient::open(address, export, Duration::from_secs(60)).unwrap().read(0, &mut read).unwrap();
             assert!(read == *expected, "{export} does not read back");
@@ -149,7 +163,8 @@ fn check_upgrade(commit: &str, port_offset: u16, users: &str, release: &str) {
     sample.expect(0, "down --dir DIR");
     start_and_compare("demo", &written);
     start_and_compare("demo@upgraded", &in_snapshot);
-    assert!(sample.expect(4, "cluster upgrade-check --to 0.1.0").contains("features of format 8"));
+    let format = if release == "0.5.0" { 10 } else { 8 };
+    assert!(sample.expect(4, "cluster upgrade-check --to 0.1.0").contains(&format!("features of format {format}")));
     assert!(sample.dir.path().join("sds1/data/catalog").exists(), "the upgrade writes the catalog");
     if release != "0.1.0" {
         sample.expect(0, &format!("cluster upgrade-check --to {release} --wait"));

@@ -16,7 +16,7 @@ from process import attempt, require, run
 from release import CHART, IMAGE, ROOT, SMALL, Release
 from workload import Pod, claim
 
-PREVIOUS_COMMIT = "b1f8cd7"
+PREVIOUS_COMMIT = "506f2963"
 # How long to watch for something that must not happen. The operator acts within a few seconds.
 WATCH_SECONDS = 20
 

@@ -148,7 +148,7 @@ fn check_formats(status: &ClusterStatus, to: &Release) -> (CheckOutcome, String)
 
 /// Returns each device of a server, and whether it is self-contained; `None` if that is unknown.
 async fn device_layouts(session: &Session, row: &SdsRow) -> Vec<(u32, Option<bool>)> {
-    let is_older = row.component.as_ref().is_some_and(|it| command_version_of(&it.version).is_some());
+    let is_older = row.component.as_ref().is_some_and(|it| predates_self_contained_devices(&it.version));
     let known = |device: &Device| match device.metadata_location() {
         Some(location) => Some(location != MetadataLocation::DataDir),
         None => is_older.then_some(false),
@@ -162,6 +162,10 @@ async fn device_layouts(session: &Session, row: &SdsRow) -> Vec<(u32, Option<boo
     };
     let reported = |id| Some(stats.as_ref()?.devices.iter().find(|it| it.device_id == id)?.self_contained);
     row.devices.iter().map(|device| (device.id, known(device).or_else(|| reported(device.id)))).collect()
+}
+
+fn predates_self_contained_devices(release: &str) -> bool {
+    command_version_of(release).is_some_and(|version| version < SELF_CONTAINED_VERSION)
 }
 
 fn check_devices(layouts: &[(u32, Option<bool>)], to: &Release) -> (CheckOutcome, String) {
@@ -310,6 +314,7 @@ mod tests {
         let outcome = |second| check_devices(&[(1, Some(false)), (2, second)], &parse_release("0.4.0").unwrap()).0;
         let expected = [CheckOutcome::Ok, CheckOutcome::Wait, CheckOutcome::Incompatible];
         assert_eq!([Some(false), None, Some(true)].map(outcome), expected);
+        assert_eq!(["0.4.0", "0.5.0", THIS_RELEASE].map(predates_self_contained_devices), [true, false, false]);
     }
 
     #[test]
