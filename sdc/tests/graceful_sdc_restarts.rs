@@ -66,8 +66,10 @@ async fn write_through_restarts(restarts: u64, with_tls: bool) {
         ca.sign(&certificates, "client");
         config.nbd_tls = Some(NbdTls { certificates: certificates.clone(), verify_clients: true });
     }
+    // While the SDC is down, another test could take an ephemeral port.
+    let port = pflex_testing::Ports::consecutive(1);
+    config.nbd = Endpoint::new("127.0.0.1", port.base()).into();
     let (mut running, address) = Running::start(config.clone(), &mdm).await;
-    config.nbd = address.clone().into();
     let image = format!(
         "driver=nbd,server.type=inet,server.host={},server.port={},export=demo,reconnect-delay=60",
         address.host(),

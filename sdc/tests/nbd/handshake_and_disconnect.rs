@@ -86,6 +86,22 @@ async fn a_server_that_ends_answers_what_runs_and_nothing_else() {
     server.task.await.unwrap();
 }
 
+/// A client that reconnects to a closing port can be left with a connection that no process has.
+#[tokio::test]
+async fn a_server_that_ends_closes_its_port_before_any_connection() {
+    let server = Server::with_defaults().await;
+    let (mut idle, mut busy) = (server.open(Form::Structured).await, server.open(Form::Structured).await);
+    server.hold();
+    busy.send(READ, 0, 0, 512, &[]).await;
+    server.wait_for_requests(1).await;
+    server.shutdown.cancel();
+    assert!(is_closed(&mut idle.stream).await);
+    let reconnected = tokio::net::TcpStream::connect(server.address).await;
+    assert_eq!(reconnected.unwrap_err().kind(), std::io::ErrorKind::ConnectionRefused);
+    server.release();
+    assert_eq!(busy.answer().await.1.error, 0);
+}
+
 #[tokio::test]
 async fn requests_waiting_for_memory_are_not_started_at_shutdown() {
     let server = Server::with_defaults().await;

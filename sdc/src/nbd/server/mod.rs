@@ -196,6 +196,7 @@ impl<E: Exports> NbdServer<E> {
 
     async fn serve(self, listener: impl Accept, shutdown: CancellationToken) {
         let mut connections = JoinSet::new();
+        let closing = CancellationToken::new();
         loop {
             let accepted = tokio::select! {
                 () = shutdown.cancelled() => break,
@@ -203,13 +204,17 @@ impl<E: Exports> NbdServer<E> {
                 accepted = listener.accept_one() => accepted,
             };
             match accepted {
-                Ok((stream, peer)) => self.admit(&mut connections, stream, peer, &shutdown),
+                Ok((stream, peer)) => self.admit(&mut connections, stream, peer, &closing),
                 Err(error) => {
                     warn!(%error, "accepting an NBD connection failed");
                     tokio::time::sleep(ACCEPT_RETRY).await;
                 }
             }
         }
+        // The port closes before any connection does, because QEMU reconnects at once. Linux can drop a connection
+        // that arrives while its listener closes, without a reset; the client would wait forever for the greeting.
+        drop(listener);
+        closing.cancel();
         let drained = async { while connections.join_next().await.is_some() {} };
         if tokio::time::timeout(self.limits.drain_timeout, drained).await.is_err() {
             warn!("NBD requests were still running when the shutdown timeout expired");
