@@ -89,8 +89,7 @@ fn is_root() -> bool {
 }
 
 async fn check_file_system(kind: &str) {
-    if let Some(why) = skip_reason().await {
-        pflex_testing::skip(why);
+    if pflex_testing::skip_for(skip_reason().await) {
         return;
     }
     let cluster = FakeCluster::start(2, 1).await;

@@ -83,13 +83,12 @@ async fn peers_give_the_same_answers_but_for_those_that_are_listed() {
 async fn start(peer: &str, arguments: &[String], socket: &PathBuf) -> Option<Child> {
     let mut command = Command::new(peer);
     command.args(arguments).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).kill_on_drop(true);
-    let child = match command.spawn() {
-        Ok(child) => child,
-        Err(error) => {
-            pflex_testing::skip(format!("{peer} cannot be run ({error}); `make setup` installs it"));
-            return None;
-        }
-    };
+    let child = command.spawn();
+    let reason = child.as_ref().err().map(|error| format!("{peer} cannot be run ({error}); `make setup` installs it"));
+    if pflex_testing::skip_for(reason) {
+        return None;
+    }
+    let child = child.unwrap();
     for _ in 0..500 {
         if UnixStream::connect(socket).await.is_ok() {
             return Some(child);

@@ -51,11 +51,11 @@ impl Drop for Host {
 impl Host {
     pub(crate) fn start(counts: &str) -> Option<Self> {
         let opens = |node: &str| OpenOptions::new().read(true).write(true).open(node).is_ok();
-        if rustix::process::geteuid().is_root() && opens("/dev/fuse") && opens("/dev/loop-control") {
-            return Some(Self(Cluster::start_with(counts)));
+        let can_attach = rustix::process::geteuid().is_root() && opens("/dev/fuse") && opens("/dev/loop-control");
+        if pflex_testing::skip_if(!can_attach, "attaching needs root, /dev/fuse and loop devices") {
+            return None;
         }
-        pflex_testing::skip("attaching needs root, /dev/fuse and loop devices");
-        None
+        Some(Self(Cluster::start_with(counts)))
     }
 
     /// Attaches a volume, with more flags if `words` has them, and returns the path that is printed.

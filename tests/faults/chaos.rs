@@ -79,7 +79,7 @@ fn short_run(is_selected: impl Fn(&str) -> bool) {
 }
 
 fn can_run(name: &str, unavailable: fn() -> Option<String>) -> bool {
-    unavailable().inspect(|why| pflex_testing::skip(format!("{name}: {why}"))).is_none()
+    !pflex_testing::skip_for(unavailable().map(|why| format!("{name}: {why}")))
 }
 
 #[test]

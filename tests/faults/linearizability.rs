@@ -85,8 +85,7 @@ fn what_clients_of_two_sdcs_saw_of_one_volume_is_linearizable() {
 /// Each process has its own host, and links between hosts break. `make partitions` also runs the slow scenarios.
 #[test]
 fn io_continues_under_network_partitions() {
-    if let Err(why) = Network::is_allowed() {
-        pflex_testing::skip(why);
+    if pflex_testing::skip_for(Network::is_allowed().err()) {
         return;
     }
     let nemeses =

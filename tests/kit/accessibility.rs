@@ -12,8 +12,11 @@ fn axe_core() -> Option<String> {
 impl Browser {
     /// Asserts that axe-core finds no violations on the current page, in either theme.
     pub(crate) fn assert_accessible(&self) {
-        let Some(axe) = axe_core() else {
-            return pflex_testing::skip("the accessibility checks need axe-core, which `make setup` fetches");
+        let Some(axe) = pflex_testing::found_or_skip(
+            axe_core(),
+            "the accessibility checks need axe-core, which `make setup` fetches",
+        ) else {
+            return;
         };
         self.script(&axe, &[]);
         // Expand the page's collapsed sections, so that they are checked too.

@@ -5,8 +5,10 @@
 use std::{env::var, process::Command};
 
 fn run(script: &str) {
-    if !Command::new("unshare").args(["--net", "ip", "link"]).output().is_ok_and(|it| it.status.success()) {
-        return pflex_testing::skip("network namespaces are unavailable");
+    let is_missing =
+        !Command::new("unshare").args(["--net", "ip", "link"]).output().is_ok_and(|it| it.status.success());
+    if pflex_testing::skip_if(is_missing, "network namespaces are unavailable") {
+        return;
     }
     let dir = tempfile::tempdir().unwrap();
     let script = format!("{}{script}echo passed", include_str!("setup.sh"));
@@ -47,9 +49,9 @@ fn without_loopback_trust_root_needs_credentials_and_the_cluster_still_works() {
 
 #[test]
 fn a_joined_console_serves_browsers_the_command_line_and_the_documented_proxy() {
-    if Command::new("nginx").arg("-v").env("PATH", path_with_nginx()).output().is_err() {
-        pflex_testing::skip("the proxy needs nginx, which `make setup` unpacks");
-    }
+    // Without nginx, the script leaves out only the proxy.
+    let nginx = Command::new("nginx").arg("-v").env("PATH", path_with_nginx()).output().ok();
+    pflex_testing::found_or_skip(nginx, "the proxy needs nginx, which `make setup` unpacks");
     run(include_str!("console.sh"));
 }
 

@@ -36,8 +36,7 @@ impl Cluster {
 
 #[test]
 fn other_users_of_the_host_must_log_in_and_are_limited_by_their_role() {
-    if !rustix::process::geteuid().is_root() {
-        pflex_testing::skip("switching users needs root");
+    if pflex_testing::skip_if(!rustix::process::geteuid().is_root(), "switching users needs root") {
         return;
     }
     let cluster = Cluster::start_with("--mdm 1 --sds 1 --sdc 1");

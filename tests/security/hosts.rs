@@ -507,8 +507,7 @@ fn certificates(dir: &Path) {
 pub(super) fn run_script(script: &str, dir: &Path, logs: &[&str]) -> Option<String> {
     let has_namespaces =
         Command::new("unshare").args(["--net", "ip", "link"]).output().is_ok_and(|it| it.status.success());
-    if !has_namespaces {
-        pflex_testing::skip("network namespaces are unavailable");
+    if pflex_testing::skip_if(!has_namespaces, "network namespaces are unavailable") {
         return None;
     }
     let output = Command::new("timeout")
@@ -567,10 +566,8 @@ fn with_faketime(script: &str) -> Option<String> {
     let mut libraries =
         fs::read_dir("/usr/lib").unwrap().map(|dir| dir.unwrap().path().join("faketime/libfaketimeMT.so.1"));
     let found = libraries.find(|library| library.exists());
-    if found.is_none() {
-        pflex_testing::skip("libfaketime is not installed");
-    }
-    found.map(|library| format!("faketime={}{script}", library.display()))
+    pflex_testing::found_or_skip(found, "libfaketime is not installed")
+        .map(|library| format!("faketime={}{script}", library.display()))
 }
 
 #[test]

@@ -100,8 +100,10 @@ fn images_keep_their_bytes_and_stay_sparse_through_files_pipes_and_devices() {
     assert_eq!(fs::metadata(&copy).unwrap().permissions().mode() & 0o777, 0o600);
 
     fs::write(&disk, vec![9; 41 * MIB as usize]).unwrap();
-    let Some(device) = LoopDevice::attach(&disk) else {
-        return pflex_testing::skip("block devices need root and a loop device");
+    let Some(device) =
+        pflex_testing::found_or_skip(LoopDevice::attach(&disk), "block devices need root and a loop device")
+    else {
+        return;
     };
     let export = format!("volume export file@a {} --format raw", device.0);
     refused(&cluster, 2, &export, "--yes");

@@ -44,10 +44,7 @@ fn faketime() -> Option<PathBuf> {
     let mut paths =
         std::fs::read_dir("/usr/lib").unwrap().map(|dir| dir.unwrap().path().join("faketime/libfaketimeMT.so.1"));
     let found = paths.find(|path| path.exists());
-    if found.is_none() {
-        pflex_testing::skip("libfaketime is not installed");
-    }
-    found
+    pflex_testing::found_or_skip(found, "libfaketime is not installed")
 }
 
 /// Creates snapshot schedule `s` for volume `demo`, and stops the MDM once it has recorded the current time.

@@ -4,4 +4,4 @@ mod ports;
 mod skip;
 
 pub use ports::Ports;
-pub use skip::skip;
+pub use skip::{found_or_skip, skip_for, skip_if};

@@ -168,8 +168,7 @@ mod tests {
 
     #[test]
     fn a_host_reaches_the_endpoint_under_any_outside_address() {
-        if let Err(why) = Network::is_allowed() {
-            pflex_testing::skip(why);
+        if pflex_testing::skip_for(Network::is_allowed().err()) {
             return;
         }
         let collector = net::TcpListener::bind("127.0.0.1:0").unwrap();

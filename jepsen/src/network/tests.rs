@@ -67,8 +67,7 @@ impl Drop for Peer {
 
 /// Creates hosts a and b with a peer on each. Returns `None` where namespaces are not allowed.
 fn two_hosts() -> Option<(Network, Peer, Peer)> {
-    if let Err(why) = Network::is_allowed() {
-        pflex_testing::skip(why);
+    if pflex_testing::skip_for(Network::is_allowed().err()) {
         return None;
     }
     let network = Network::create(vec!["a".to_owned(), "b".to_owned()]).expect("namespaces are allowed");

@@ -133,8 +133,8 @@ mod tests {
 
     #[test]
     fn each_buffer_lands_at_its_offset() {
-        if !is_available() {
-            return pflex_testing::skip("the kernel refuses AIO");
+        if pflex_testing::skip_if(!is_available(), "the kernel refuses AIO") {
+            return;
         }
         let file = tempfile::NamedTempFile::new().unwrap();
         let results = Context::new().unwrap().write(file.as_file(), &[(4, b"ef"), (0, b"abcd")]);

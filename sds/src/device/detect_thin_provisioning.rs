@@ -164,8 +164,7 @@ mod tests {
             let is_root = std::fs::metadata("/proc/self").is_ok_and(|process| process.uid() == 0);
             let known =
                 Command::new(make[0]).arg("--version").output().or_else(|_| Command::new(make[0]).arg("-V").output());
-            if !is_root || known.is_err() {
-                pflex_testing::skip(format!("needs root and {}", make[0]));
+            if pflex_testing::skip_if(!is_root || known.is_err(), format!("needs root and {}", make[0])) {
                 return None;
             }
             let dir = tempfile::tempdir().unwrap();

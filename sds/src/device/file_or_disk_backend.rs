@@ -512,8 +512,9 @@ mod tests {
     #[test]
     fn an_open_forgets_cached_pages() {
         let directory = tempfile::tempdir().unwrap();
-        if rustix::fs::statfs(directory.path()).unwrap().f_type == libc::TMPFS_MAGIC {
-            return pflex_testing::skip("TMPDIR is not on a disk");
+        let is_missing = rustix::fs::statfs(directory.path()).unwrap().f_type == libc::TMPFS_MAGIC;
+        if pflex_testing::skip_if(is_missing, "TMPDIR is not on a disk") {
+            return;
         }
         let config = FileConfig::default_layout(&directory.path().join("device"));
         let device = FileDevice::create(&config, 1 << 20, 8 << 20, false).unwrap();

@@ -67,7 +67,7 @@ mod tests {
     #[test]
     fn each_thread_has_its_own_aligned_page_and_a_larger_request_gets_none() {
         let address = || with_huge_page(HUGE_PAGE_BYTES, |page| page.map(|page| page.as_ptr().addr()));
-        let Some(own) = address() else { return pflex_testing::skip("the kernel provides no huge pages") };
+        let Some(own) = pflex_testing::found_or_skip(address(), "the kernel provides no huge pages") else { return };
         assert!(own.is_multiple_of(HUGE_PAGE_BYTES));
         assert_eq!(address(), Some(own));
         assert_ne!(std::thread::spawn(address).join().unwrap(), Some(own));

@@ -205,8 +205,8 @@ mod tests {
         let direct = DirectIo::open(file.path()).unwrap();
         let is_memory = rustix::fs::fstatfs(&file).unwrap().f_type == libc::TMPFS_MAGIC;
         let supports_nowait = preadv2(&file, &mut [IoSliceMut::new(&mut [0])], 0, ReadWriteFlags::NOWAIT).is_ok();
-        if direct.file.is_none() || is_memory || !supports_nowait {
-            pflex_testing::skip("TMPDIR is not on a disk with direct IO and RWF_NOWAIT");
+        let is_missing = direct.file.is_none() || is_memory || !supports_nowait;
+        if pflex_testing::skip_if(is_missing, "TMPDIR is not on a disk with direct IO and RWF_NOWAIT") {
             return None;
         }
         Some((file, direct))
@@ -237,8 +237,9 @@ mod tests {
     #[test]
     fn many_writes_are_batched_only_if_all_are_whole_blocks() {
         let Some((file, direct)) = on_a_disk() else { return };
-        if !direct.may_batch || !batched_writes::is_available() {
-            return pflex_testing::skip("TMPDIR is not on ext4, XFS or btrfs, or the kernel refuses AIO");
+        let is_missing = !direct.may_batch || !batched_writes::is_available();
+        if pflex_testing::skip_if(is_missing, "TMPDIR is not on ext4, XFS or btrfs, or the kernel refuses AIO") {
+            return;
         }
         // More writes than a batch holds, and one that exceeds a huge page. Descending, and each in two pieces.
         let (bytes, mut end) = (pattern(4 << 20), 4 << 20);

@@ -28,8 +28,7 @@ struct Disk {
 impl Disk {
     /// Creates a loop device; `None` if the test does not run as root.
     fn new(bytes: u64, sector_bytes: u32) -> Option<Self> {
-        if std::fs::metadata("/proc/self").unwrap().uid() != 0 {
-            pflex_testing::skip("a loop device needs root");
+        if pflex_testing::skip_if(std::fs::metadata("/proc/self").unwrap().uid() != 0, "a loop device needs root") {
             return None;
         }
         let dir = tempfile::tempdir().unwrap();

@@ -22,7 +22,7 @@ fn files() -> (TempDir, FileConfig, Arc<FileDevice>) {
 
 fn kernel_refuses() -> bool {
     let ring = io_uring::IoUring::<io_uring::squeue::Entry>::builder().setup_single_issuer().build(1);
-    ring.inspect_err(|error| pflex_testing::skip(format!("the kernel refuses io_uring: {error}"))).is_err()
+    pflex_testing::skip_for(ring.err().map(|error| format!("the kernel refuses io_uring: {error}")))
 }
 
 /// Returns a completion and a receiver for its outcome and for whether it ran on this thread.
@@ -97,8 +97,9 @@ async fn a_first_read_leaves_nothing_in_the_page_cache_and_a_second_one_is_cache
         return;
     }
     let (directory, config, threads) = files();
-    if !threads.is_direct() || rustix::fs::statfs(directory.path()).unwrap().f_type == libc::TMPFS_MAGIC {
-        return pflex_testing::skip("TMPDIR is not on a disk with direct IO");
+    let is_missing = !threads.is_direct() || rustix::fs::statfs(directory.path()).unwrap().f_type == libc::TMPFS_MAGIC;
+    if pflex_testing::skip_if(is_missing, "TMPDIR is not on a disk with direct IO") {
+        return;
     }
     run(&*threads, Op::Write { offset: FRONT, data: vec![vec![7; 1 << 20].into()] }).unwrap();
     let (device, offset) = (threads.with_uring().unwrap(), FRONT + 40_960);

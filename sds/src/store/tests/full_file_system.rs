@@ -62,7 +62,7 @@ struct Mounted<'a>(&'a Path);
 impl<'a> Mounted<'a> {
     fn new(at: &'a Path, size: &str) -> Option<Self> {
         let mount = Command::new("mount").args(["-t", "tmpfs", "-o", &format!("size={size}"), "none"]).arg(at).output();
-        mount.is_ok_and(|output| output.status.success()).then_some(Self(at))
+        mount.is_ok_and(|output| output.status.success()).then(|| Self(at))
     }
 }
 
@@ -76,8 +76,10 @@ impl Drop for Mounted<'_> {
 #[tokio::test]
 async fn a_full_file_system_is_a_full_device() {
     let directory = tempfile::tempdir().unwrap();
-    let Some(_mounted) = Mounted::new(directory.path(), "128m") else {
-        return pflex_testing::skip("only root may mount a file system");
+    let Some(_mounted) =
+        pflex_testing::found_or_skip(Mounted::new(directory.path(), "128m"), "only root may mount a file system")
+    else {
+        return;
     };
     let files = FileConfig::default_layout(&directory.path().join("device"));
     let meta = MemoryMeta::new();

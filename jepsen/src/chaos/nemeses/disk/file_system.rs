@@ -219,8 +219,7 @@ mod tests {
 
     /// Returns a file system in `dir`, or `None` if this machine or user cannot create one.
     fn create(dir: &Path) -> Option<FileSystem> {
-        if let Some(why) = FileSystem::unavailable() {
-            pflex_testing::skip(why);
+        if pflex_testing::skip_for(FileSystem::unavailable()) {
             return None;
         }
         Some(FileSystem::create(&dir.join("disk"), 64 << 20, dir).unwrap())
