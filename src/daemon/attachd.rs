@@ -5,7 +5,7 @@ use std::time::Duration;
 use pflex_attach::Paths;
 use pflex_common::telemetry;
 
-use super::{io_flusher, raise_file_limit, run_until_stopped};
+use super::{io_flusher, run_until_stopped};
 use crate::error::{Exit, Failure};
 
 /// The arguments of `pflex attachd`.
@@ -40,7 +40,7 @@ pub(crate) fn attachd(args: &AttachdArgs) -> Result<(), Failure> {
              Linux 5.6 and CAP_SYS_RESOURCE"
         );
     }
-    raise_file_limit();
+    pflex_common::net::raise_file_limit();
     // No grace period: threads may be blocked on IO that continues only once the next service runs.
     run_until_stopped("attachd", Duration::ZERO, async |shutdown| {
         pflex_attach::run(Paths::from_env(), args.exit_when_idle, shutdown).await

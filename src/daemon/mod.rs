@@ -23,7 +23,6 @@ use pflex_common::{
     shutdown::{self, Shutdown},
     telemetry::{self, Telemetry},
 };
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::{
     error::{Exit, Failure},
@@ -198,19 +197,11 @@ fn start(args: &DaemonArgs, settings: &Settings) -> Result<(TlsContext, (Telemet
     for variable in &settings.ignored {
         tracing::warn!("the variable {variable} is ignored: pflex {} has no such setting", settings.kind);
     }
-    raise_file_limit();
+    pflex_common::net::raise_file_limit();
     let tls = pflex_credentials::tls_context(settings.kind, settings.tls.as_ref(), settings.data_plane);
     let tls = tls.map_err(|error| settings.invalid(error))?;
     // Drop order matters: telemetry stops before the pid file is released.
     Ok((tls, (telemetry, settings.pid_file.as_deref().map(PidFile::acquire).transpose()?)))
-}
-
-/// Raises the open file limit to the hard limit. An MDM or SDS has thousands of connections; the usual soft limit of
-/// 1,024 exists for programs that use `select`.
-fn raise_file_limit() {
-    let limit = getrlimit(Resource::Nofile);
-    // If raising the open-file limit fails, connections beyond the soft limit are refused, which the listeners log.
-    let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
 }
 
 /// Grace period for tasks that are still running after the daemon has stopped.

@@ -18,7 +18,7 @@ use std::{
     task::Context,
 };
 
-use rustix::process::{Resource, getrlimit};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 /// One listener's unauthenticated connections get at most a quarter of the process's file descriptors. An SDS has three
@@ -62,6 +62,17 @@ struct Table {
 
 /// A source address's eviction rank: its number of unauthenticated connections, the oldest of them, and the address.
 type Rank = (usize, Reverse<u64>, IpAddr);
+
+/// Raises the process's limit on open files to the hard limit. An MDM or SDS has thousands of connections; the usual
+/// soft limit of 1,024 exists for programs that use `select`. A listener takes its share of the limit when it starts.
+///
+/// Returns the limit that now applies.
+pub fn raise_file_limit() -> u64 {
+    let limit = getrlimit(Resource::Nofile);
+    // If this fails, connections beyond the soft limit are refused, which the listeners log.
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
+    getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
+}
 
 impl ConnectionSlots {
     /// Creates the slots of a listener that allows at most `max_open` connections.

@@ -24,7 +24,7 @@ mod trust_store_and_verifiers;
 
 pub use accept::{AcceptedConnection, ConnectionLimits, Https, Incoming};
 pub use certificate_problem::CertificateProblem;
-pub use connection_slots::{ConnectionSlot, ConnectionSlots};
+pub use connection_slots::{ConnectionSlot, ConnectionSlots, raise_file_limit};
 pub use endpoint::{ConnectError, Endpoint, ParseEndpointError, connect_data, server_name, set_data_socket_options};
 pub use fetch_health_or_metrics::fetch_page;
 pub use grpc_channel::connect_lazy;

@@ -11,7 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pflex_common::net::TlsContext;
+use pflex_common::net::{TlsContext, raise_file_limit};
 use pflex_mdm::daemon::Limits;
 use pflex_proto::{
     grpc_error_status::{self, Reason},
@@ -33,6 +33,11 @@ impl Cluster {
         let files = &members[0].file.members;
         files.iter().map(|m| [&m.api, &m.raft].map(|endpoint| endpoint.to_string().parse().unwrap())).collect()
     }
+}
+
+/// Both ends of thousands of connections are in this process.
+fn lacks_open_files() -> bool {
+    pflex_testing::skip_if(raise_file_limit() < 8_192, "the hard limit on open files is below 8,192")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -81,6 +86,9 @@ async fn a_flood_gets_retry_delays_and_does_not_disturb_raft() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connections_without_a_handshake_are_limited_and_time_out() {
     const SLOTS: usize = 40;
+    if lacks_open_files() {
+        return;
+    }
     let limits = Limits { connections: SLOTS, ..Limits::default() };
     let cluster = Cluster::start_with_limits(3, limits).await;
     let before = cluster.status().await;
@@ -128,6 +136,9 @@ async fn idle_connections_are_evicted_for_active_callers() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn thousands_of_idle_connections_and_garbage_on_every_port_disturb_nobody() {
+    if lacks_open_files() {
+        return;
+    }
     let cluster = Cluster::start(3).await;
     let before = cluster.status().await;
     let seed = pflex_proto::test_seed::seed_from_env().unwrap_or_else(rand::random);

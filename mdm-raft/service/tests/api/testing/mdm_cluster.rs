@@ -36,6 +36,7 @@ pub(crate) struct Member {
 
 impl Member {
     pub(crate) fn start(&mut self) {
+        pflex_common::net::raise_file_limit();
         let shutdown = Shutdown::new();
         let config = MdmConfig::try_from(self.file.clone()).unwrap().with_fault_injector(self.fault_injector.clone());
         // A test may end, and delete the directories, while its MDMs still run.
