@@ -29,6 +29,7 @@ use std::{
     },
 };
 
+use futures::future::BoxFuture;
 use openraft::Raft;
 use pflex_common::net::TlsContext;
 use tokio::{
@@ -162,8 +163,9 @@ impl Group {
     ///
     /// # Errors
     /// When the store is missing, belongs to another MDM, is damaged or in use, or the Raft port is taken.
-    pub async fn open(dir: &Path, config: GroupConfig) -> Result<Self, OpenError> {
-        startup::open(dir, config).await
+    pub fn open(dir: &Path, config: GroupConfig) -> BoxFuture<'_, Result<Self, OpenError>> {
+        // Boxed, so that openraft's core is compiled once, in this crate, and not again in each caller's.
+        Box::pin(startup::open(dir, config))
     }
 
     /// Returns this MDM's cluster, id and store uuid.
