@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# Installs missing Debian packages with apt, as root or through passwordless sudo; otherwise lists them and fails.
+# Installs missing Debian packages with apt, as root or through sudo; otherwise lists them and fails.
 # Packages are detected by the files they provide, so tools from other sources count and a second run does not call apt.
 # usage: setup.sh [SET]      default: all. Every set includes `build`.
 #   build             the compiler toolchain
-#   check             shellcheck and perlcritic, for `make check`
+#   check             shellcheck, perlcritic and check-python, for `make check`
 #   check-python      Python with venv, for ruff and mypy
 #   deb, deploy, fio  for `make deb`, `make test-deploy` and `make fio-engine`
 #   erasure           ISA-L, which `make bench-erasure` compares against
@@ -53,7 +53,7 @@ if [[ ${1:-all} =~ ^(check|all)$ ]]; then
   tool shellcheck shellcheck
   tool perlcritic libperl-critic-perl
 fi
-if [ "${1:-all}" = check-python ]; then
+if [[ ${1:-all} =~ ^(check|check-python|all)$ ]]; then
   python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
 fi
 if [ "${1:-all}" = deploy ]; then
@@ -93,7 +93,7 @@ if [[ ! ${1:-all} =~ ^(build|chaos|check|check-python|containers|deb|deploy|eras
 fi
 wants_s3=true
 if [[ ${1:-all} =~ ^(build|check|check-python|containers|deb|deploy|erasure|fio|kubernetes)$ || -n ${PFLEX_WEED:-} ]]; then wants_s3=false; fi
-if $wants_s3 && ! has micromamba; then
+if { $wants_s3 || [ "${1:-all}" = all ]; } && ! has micromamba; then
   tool curl curl
   tool unzip unzip
   tool zstd zstd
@@ -172,7 +172,7 @@ nginx_binary() {
     say "setup: apt-get could not fetch nginx, so THE MANUAL'S PROXY WILL NOT BE TESTED"
 }
 
-# conda_program NAME PROGRAM VERSION BUILD SHA256: a static binary from conda-forge, which Debian lacks.
+# conda_program NAME PROGRAM VERSION BUILD SHA256: a self-contained binary from conda-forge, which Debian lacks.
 conda_program() {
   local name=$1 program=bin/$2 version=$3 package=$1-$3-$4 sha256=$5
   local dir=${XDG_CACHE_HOME:-$HOME/.cache}/pflex/$name
@@ -192,6 +192,16 @@ conda_program() {
     return 1
   fi
   echo "$version" >"$dir/version"
+}
+
+# nextest: the test runner, in the same version for users and CI. The Makefile and cargo.sh put it first in PATH.
+nextest() {
+  local version=0.9.132 dir=${XDG_CACHE_HOME:-$HOME/.cache}/pflex/cargo-nextest
+  if conda_program cargo-nextest cargo-nextest $version hb17b654_0 \
+    a77214b86490ccf69d3f3fe90cdd25fb537d9b55a717b9ba86cc1b7ade0e45a1 || has cargo-nextest; then return; fi
+  say "setup: cannot fetch cargo-nextest, so cargo compiles it"
+  cargo install --locked --root "$dir" cargo-nextest@$version
+  echo $version >"$dir/version"
 }
 
 # use_bookworm_sources: sets $bookworm to the options with which apt sees Debian 12 and its backports. The sources and
@@ -238,12 +248,21 @@ libvirt_programs() {
   mv -T "$dir.partial" "$dir"
 }
 
+# can_install PACKAGE...: whether $as_root works. On a terminal, sudo may ask for a password.
+can_install() {
+  has apt-get || return 1
+  if "${as_root[@]}" true 2>/dev/null; then return 0; fi
+  [ -t 0 ] && has sudo || return 1
+  say "setup: sudo needs your password to run: apt-get install $*"
+  as_root=(sudo)
+  sudo true
+}
+
 as_root=() apt_dir=''
 if [ "$(id -u)" != 0 ]; then as_root=(sudo -n); fi
 if [ ${#missing[@]} -gt 0 ]; then
-  if ! has apt-get || ! "${as_root[@]}" true 2>/dev/null; then
+  can_install "${missing[@]}" ||
     die "these packages are missing and installing them needs root: apt-get install ${missing[*]}"
-  fi
   say "setup: installing ${missing[*]}"
   install=("${as_root[@]}" env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${missing[@]}")
   # Package lists may be missing or outdated; update them only if the first attempt fails.
@@ -252,7 +271,7 @@ if [ ${#missing[@]} -gt 0 ]; then
 fi
 if $qemu_from_backports; then
   say "setup: installing qemu-system-x86 from bookworm-backports"
-  "${as_root[@]}" true 2>/dev/null || die "installing needs root: apt-get install -t bookworm-backports qemu-system-x86"
+  can_install qemu-system-x86 || die "installing needs root: apt-get install -t bookworm-backports qemu-system-x86"
   use_bookworm_sources
   "${as_root[@]}" env DEBIAN_FRONTEND=noninteractive apt-get "${bookworm[@]}" install -y -qq --no-install-recommends \
     -t bookworm-backports qemu-system-x86 >/dev/null || die "apt-get install qemu-system-x86 failed"
@@ -279,6 +298,7 @@ if $wants_s3 && ! conda_program seaweedfs weed 4.18 hfc2019e_0 \
   9267bfd6eaa3b3c0fd8278f28cca98b8f63c8593b1ab02b309aad26043445288; then
   say "setup: cannot fetch seaweedfs, so THE BACKUP TESTS WILL FAIL; install it, and set PFLEX_WEED to its \`weed\` binary"
 fi
+if [ "${1:-all}" = all ]; then nextest; fi
 # Debian 12 has only Compose 1, which cannot read compose.yaml.
 if [ "${1:-all}" = containers ]; then
   conda_program docker-compose docker-compose 2.40.1 h280c20c_0 \
