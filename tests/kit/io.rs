@@ -83,13 +83,14 @@ pub(crate) fn under_io<T: Send>(cluster: &Cluster, what: impl FnOnce() -> T + Se
 
 /// Polls `found` until it returns a value. Panics with `what` on timeout.
 pub(crate) fn eventually<T>(what: &str, mut found: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + TIMEOUT;
+    let started = Instant::now();
     loop {
         if let Some(found) = found() {
             return found;
         }
-        assert!(Instant::now() < deadline, "{what}");
-        std::thread::sleep(Duration::from_millis(50));
+        assert!(started.elapsed() < TIMEOUT, "{what}");
+        // Most polls start a process, so a long wait polls less often.
+        std::thread::sleep((started.elapsed() / 8).clamp(Duration::from_millis(50), Duration::from_millis(250)));
     }
 }
 
