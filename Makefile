@@ -10,6 +10,8 @@ MAKEFLAGS += --no-print-directory
 
 # Outside a login shell, the directories of rustup and of tools like mkfs may be missing from PATH.
 export PATH := $(PATH):$(HOME)/.cargo/bin:/usr/sbin:/sbin
+# `make setup` puts the test runner there.
+PATH := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/pflex/cargo-nextest/bin:$(PATH)
 
 # Shortens the build of jemalloc, the one dependency that runs make.
 export MAKEFILES := $(CURDIR)/scripts/build/jemalloc.mk
@@ -37,7 +39,7 @@ help: ## list the targets
 	@awk -F ':.*## ' '/^##@ / { printf "%s%s\n", groups++ ? "\n" : "", substr($$0, 5) } \
 	  /^[a-z-]+:.*## / { printf "  make %-16s %s\n", $$1, $$2 }' Makefile
 
-setup: ## install missing Debian packages (lists them if root or sudo is unavailable)
+setup: ## install missing Debian packages and test tools (lists the packages if root or sudo is unavailable)
 	@echo "setup: checking the build, test and benchmark dependencies"
 	@scripts/build/setup.sh all
 
@@ -120,12 +122,12 @@ check: setup-check rocksdb ## run rustfmt, shellcheck, ruff, mypy, perlcritic an
 	@echo "check: Perl"
 	@scripts/lint/check-perl.sh
 	@echo "check: clippy"
-	@cargo clippy --quiet --locked --workspace --all-targets -- -D warnings
+	@cargo clippy --locked --workspace --all-targets -- -D warnings
 
 fix: rocksdb ## format the Rust code and apply clippy's fixes
 	@echo "fix: rustfmt and clippy"
 	@cargo fmt --all
-	@cargo clippy --quiet --locked --workspace --all-targets --fix --allow-dirty --allow-staged -- -D warnings
+	@cargo clippy --locked --workspace --all-targets --fix --allow-dirty --allow-staged -- -D warnings
 	@cargo fmt --all
 
 deny: ## check the licenses, sources and advisories of all dependencies
@@ -134,28 +136,19 @@ deny: ## check the licenses, sources and advisories of all dependencies
 ##@ Test
 .PHONY: test test-quick test-stalls test-lint test-fio test-ublk test-telemetry test-powerflex test-deploy acceptance errands
 .PHONY: test-attach test-kernel test-offsite test-disaster test-erasure test-kubernetes test-libvirt test-openapi
-.PHONY: test-containers test-proxmox test-openstack test-migration test-mixed chaos chaos-variants partitions fuzz
+.PHONY: test-unprivileged test-containers test-proxmox test-openstack test-migration test-mixed chaos chaos-variants partitions fuzz
 
-test: export PFLEX_SKIPPED := $(abspath $(TARGET_DIR))/skipped-tests
-test: setup check ## run what CI runs: `make check` and all tests
-	@echo "test: all crates"
-	@: >"$$PFLEX_SKIPPED"
-	@if cargo nextest --version >/dev/null 2>&1; \
-	  then cargo nextest run --locked --workspace $(ARGS); \
-	  else cargo test --quiet --locked --workspace $(ARGS); fi
-	@echo "test: a real PowerFlex client"
-	@PFLEX=$(abspath $(TARGET_DIR)/debug/pflex) scripts/test/test-powerflex.sh quick
-	@echo "test: examples in the documentation"
-	@PFLEX=$(abspath $(TARGET_DIR)/debug/pflex) scripts/test/test-grpc-example.sh
-	@cargo test --quiet --locked --workspace --doc
-	@scripts/test/skipped.sh "$$PFLEX_SKIPPED"
+test: setup rocksdb ## run the linters and all tests
+	@scripts/test/test.sh $(ARGS)
+
+test-unprivileged: ## after `make test` as root: repeat the tests that can skip as an ordinary user
+	@scripts/test/test-unprivileged.sh $(ARGS)
 
 test-quick: setup rocksdb ## run the unit tests without the long simulations, and one test of a real cluster
-	@cargo nextest --version >/dev/null 2>&1 || cargo install --locked cargo-nextest
 	@cargo nextest run --locked --workspace --lib --test control_plane --profile quick $(ARGS)
 
 test-stalls: setup rocksdb ## find timing-dependent tests by pausing them at random
-	@cargo nextest run --locked --workspace --profile stalls --config "target.'cfg(unix)'.runner='$(CURDIR)/scripts/test/stall.sh'" $(ARGS)
+	@scripts/test/cargo.sh nextest run --locked --workspace --profile stalls --config "target.'cfg(unix)'.runner='$(CURDIR)/scripts/test/stall.sh'" $(ARGS)
 
 test-lint: setup-check ## verify that the shell, Python and Perl linters report planted bugs
 	@scripts/lint/self-test.sh
@@ -177,7 +170,7 @@ test-kernel: $(BUILD_UNLESS_GIVEN) $(CSI_UNLESS_GIVEN) ## the same in virtual ma
 	@scripts/test/test-kernel.sh $(ARGS)
 
 test-offsite: setup rocksdb ## run the slow tests of backups and replication: kills, outages, schedules, chaos
-	@cargo test --locked --workspace --test offsite --test data_path --no-fail-fast \
+	@scripts/test/cargo.sh test --locked --workspace --test offsite --test data_path --no-fail-fast \
 	  -- --ignored --skip saturation --test-threads 1 $(or $(ARGS),backups:: replication:: faults::chaos::)
 
 # Also takes PFLEX=BINARY.
@@ -230,7 +223,7 @@ test-containers: ## build the Dockerfile, and test compose.yaml in a private Doc
 	@scripts/test/test-containers.sh
 
 test-mixed: setup rocksdb ## test a Raft group that is mixed with the previous release, PREVIOUS=BINARY
-	@PREVIOUS="$(abspath $(PREVIOUS))" cargo test --locked --workspace --test control_plane -- --ignored --nocapture quorum::mixed
+	@PREVIOUS="$(abspath $(PREVIOUS))" scripts/test/cargo.sh test --locked --workspace --test control_plane -- --ignored --nocapture quorum::mixed
 
 acceptance: setup build ## kill processes under load and measure IO stalls (about nine minutes)
 	@scripts/test/acceptance.sh $(ARGS)

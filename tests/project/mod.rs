@@ -4,3 +4,4 @@ mod crate_graph;
 mod documents;
 mod reference;
 mod releases;
+mod scripts;
