@@ -179,9 +179,9 @@ kill -0 $mdm
 /// it.
 fn run_isolated(script: &str) {
     const NAMESPACES: [&str; 6] = ["--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"];
-    let is_missing =
+    let is_refused =
         !Command::new("unshare").args(NAMESPACES).args(["ip", "link"]).output().is_ok_and(|it| it.status.success());
-    if pflex_testing::skip_if(is_missing, "namespaces need root") {
+    if pflex_testing::skip_if(is_refused, "namespaces need root") {
         return;
     }
     let dir = tempfile::tempdir().unwrap();

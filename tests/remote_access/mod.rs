@@ -5,9 +5,9 @@
 use std::{env::var, process::Command};
 
 fn run(script: &str) {
-    let is_missing =
+    let is_refused =
         !Command::new("unshare").args(["--net", "ip", "link"]).output().is_ok_and(|it| it.status.success());
-    if pflex_testing::skip_if(is_missing, "network namespaces are unavailable") {
+    if pflex_testing::skip_if(is_refused, "network namespaces are unavailable") {
         return;
     }
     let dir = tempfile::tempdir().unwrap();

@@ -8,8 +8,8 @@ const NAMESPACES: [&str; 6] = ["--net", "--mount", "--pid", "--fork", "--kill-ch
 #[test]
 fn disks_are_listed_added_replaced_and_moved_without_losing_data() {
     let probe = Command::new("unshare").args(NAMESPACES).args(["ip", "link", "add", "type", "bridge"]).output();
-    let is_missing = !probe.is_ok_and(|output| output.status.success()) || !Path::new("/dev/loop-control").exists();
-    if pflex_testing::skip_if(is_missing, "loop devices or network namespaces with a bridge are unavailable") {
+    let is_refused = !probe.is_ok_and(|output| output.status.success()) || !Path::new("/dev/loop-control").exists();
+    if pflex_testing::skip_if(is_refused, "loop devices or network namespaces with a bridge are unavailable") {
         return;
     }
     let dir = tempfile::tempdir().unwrap();

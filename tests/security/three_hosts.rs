@@ -8,8 +8,8 @@ const NAMESPACES: [&str; 5] = ["--net", "--pid", "--fork", "--kill-child", "--mo
 #[test]
 fn four_commands_set_up_three_hosts_and_mistakes_spend_nothing() {
     let probe = Command::new("unshare").args(NAMESPACES).args(["ip", "link", "add", "type", "bridge"]).output();
-    let is_missing = !probe.is_ok_and(|output| output.status.success());
-    if pflex_testing::skip_if(is_missing, "network namespaces with a bridge are unavailable") {
+    let is_refused = !probe.is_ok_and(|output| output.status.success());
+    if pflex_testing::skip_if(is_refused, "network namespaces with a bridge are unavailable") {
         return;
     }
     let dir = tempfile::tempdir().unwrap();
