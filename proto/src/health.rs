@@ -39,12 +39,22 @@ codes! {
     IoStopping = "io-stopping", "restore the quorum";
     /// The IO tokens have expired for lack of a quorum.
     IoStopped = "io-stopped", "restore the quorum";
+    /// The MDM that answered cannot tell whether IO has stopped.
+    IoUnknown = "io-unknown", "ask another MDM, or restore the quorum";
     /// A voter is down, and one more failure loses the quorum.
     QuorumAtRisk = "quorum-at-risk", "start or replace the MDMs that are down";
+    /// The group has fewer voters than it should have.
+    VotersMissing = "voters-missing", "add an MDM, or start a spare";
     /// An MDM does not acknowledge the leader.
     MdmDown = "mdm-down", "check its process, log and network, or run `pflex mdm replace`";
     /// An MDM answers, but stores no log entries.
     MdmStalled = "mdm-stalled", "check its disk";
+    /// An MDM takes long to store log entries.
+    MdmSlow = "mdm-slow", "check its disk, or run `pflex mdm replace`";
+    /// An MDM has failed repeatedly.
+    MdmUnstable = "mdm-unstable", "check its log, or run `pflex mdm replace`";
+    /// Two running MDMs cannot reach each other.
+    MdmLinkDown = "mdm-link-down", "check the network between them";
     /// A new leader has not heard from an MDM yet.
     MdmUnknown = "mdm-unknown", "wait a few seconds";
     /// The log of an MDM stays behind.
@@ -57,6 +67,10 @@ codes! {
     MembershipChanging = "membership-changing", "wait until the leader finishes it";
     /// The MDMs' files are older than the cluster.
     HistoryMissing = "history-missing", "put the current files back, or restore the MDMs";
+    /// The cluster was [restored](../guides/mdm-backup-and-restore.md#former-mdms) without the MDM that answered.
+    MdmSuperseded = "mdm-superseded", "stop this MDM, and ask those of the restored cluster";
+    /// An MDM from before a restore is running.
+    FormerMdm = "former-mdm", "stop it, and delete its data directory";
     /// A follower answered, which does not know all findings.
     StaleView = "stale-view", "ask the leader";
     /// One MDM failure loses the quorum.
@@ -152,6 +166,8 @@ codes! {
     PoolFull = "pool-full", "add devices or delete volumes";
     /// No replica can read some chunks.
     DataUnreadable = "data-unreadable", "overwrite them, or restore the volume";
+    /// Volumes [have lost writes](health.md#lost-data), or may have.
+    DataLost = "data-lost", "check or restore the volumes, then run `pflex cluster acknowledge-loss`";
     /// The last scrub found unreadable blocks.
     ScrubBadBlocks = "scrub-bad-blocks", "check the disks, and scrub again";
     /// The last scrub found replicas that differ, or unreadable chunks.
@@ -165,6 +181,8 @@ codes! {
     LimitNear = "limit-near", "see `pflex limits`, and delete what is no longer needed";
     /// A limit refuses new objects; a warning if clones share it, and otherwise a notice.
     LimitReached = "limit-reached", "see `pflex limits`, and delete what is no longer needed";
+    /// A user or key has used up its share of a limit.
+    ShareReached = "share-reached", "correct the program that uses it, or delete the key";
     /// A snapshot that is due cannot be taken.
     ScheduleFailing = "schedule-failing", "see `pflex why schedule`";
     /// A backup target is unusable, or backups fail or are overdue.
@@ -180,6 +198,8 @@ codes! {
     ReplicationBehind = "replication-behind", "see `pflex why replication`";
     /// Both sides of a replication are primaries.
     SplitBrain = "split-brain", "run `pflex replication demote` on one side";
+    /// Both sides of a replication are standbys.
+    NoPrimary = "no-primary", "run `pflex replication failover` on one side";
     /// An NVMe gateway does not work.
     GatewayDown = "gateway-down", "see `pflex gateway list`";
     /// The release of an NVMe gateway cannot serve hosts with networks or PowerFlex's identifiers.

@@ -22,7 +22,7 @@ use proto::nvme_command::Action as Nvme;
 pub use proto::{Command, ErrorCode, Outcome, command::Body, outcome::Result as Answer};
 
 /// The newest version of the Raft command set that this MDM binary can apply.
-pub const COMMAND_VERSION: u32 = 10;
+pub const COMMAND_VERSION: u32 = 11;
 /// The command version that introduced volumes with several snapshot layers.
 pub const LAYERS_VERSION: u32 = 7;
 /// The command version that introduced user requests for snapshots, restores and shrinking.
