@@ -6,6 +6,7 @@
 //! - Disk: [`durable_file`], [`rocksdb_wal_checks`] (RocksDB recovery after a power loss).
 //! - Network: [`net`] (all sockets), [`frame_io`] (data-plane framing), [`attach`] (the socket for block devices).
 //! - Cluster: [`mdm`] (the leader-following client), [`registration`], [`map`] (the cluster map and its watch).
+//! - Tables: [`cow_map`] (an ordered map with cheap copies), [`scan_probe`].
 //! - Keys: [`tls_pem_files`] (certificate files), [`certificate`] (identities in certificates),
 //!   [`volume_wrapping_keys`].
 //! - Users: [`input`] parses what they type, and [`display`] formats what they read.
@@ -15,6 +16,7 @@ pub mod busy_poll;
 pub mod certificate;
 pub mod claim;
 pub mod compat;
+pub mod cow_map;
 pub mod display;
 pub mod durable_file;
 pub mod frame_io;
@@ -29,6 +31,7 @@ pub mod readiness_signal;
 pub mod registration;
 pub mod retention;
 pub mod rocksdb_wal_checks;
+pub mod scan_probe;
 pub mod shutdown;
 pub mod telemetry;
 pub mod testing;
