@@ -230,7 +230,7 @@ impl MappedVolumes {
         let mapped =
             |volume: &VolumeInfo| self.mapped_volume(map, volume).map(|mapped| (mapped.spec.name.clone(), mapped));
         if !map.pools.is_same(&before.pools) {
-            return map.volumes.values().filter_map(|volume| mapped(volume)).collect();
+            return map.volumes.mapped_to(self.sdc).filter_map(mapped).collect();
         }
         let changed: HashSet<_> = map.volumes.changed_since(&before.volumes).into_iter().collect();
         let mut present = self.read().clone();

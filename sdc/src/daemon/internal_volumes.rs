@@ -92,7 +92,7 @@ impl InternalVolumes {
         let changed: Vec<VolumeId> = if map.pools.is_same(&before.pools) {
             map.volumes.changed_since(&before.volumes).into_iter().collect()
         } else {
-            map.volumes.values().map(|volume| volume.id).collect()
+            map.volumes.mapped_to(self.sdc).map(|volume| volume.id).collect()
         };
         self.mapped.send_if_modified(|mapped| {
             let count = mapped.len();

@@ -7,8 +7,9 @@
 //! **Invariant:** nothing here applies to a volume tree that has only layer 0; its chunks are compared by plain
 //! checksums.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::sync::Arc;
 
+use pflex_common::cow_map::CowMap;
 use pflex_erasure::{BlockBitmap, StripeId};
 use pflex_proto::data::BLOCK_WORDS;
 use pflex_proto::ids::{ChunkId, LayerId, VtreeId};
@@ -24,7 +25,7 @@ use super::{
 };
 
 /// The snapshot layer trees that have layers above 0, from the current cluster map.
-pub type Trees = BTreeMap<VtreeId, Arc<Tree>>;
+pub type Trees = CowMap<VtreeId, Arc<Tree>>;
 
 /// A volume's writable layer and its view of lower layers, passed in with each request. The default describes a volume
 /// without layers and allocates nothing.

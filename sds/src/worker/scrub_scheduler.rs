@@ -429,7 +429,7 @@ fn is_primary(env: &Env, pg: PgId) -> bool {
 /// Returns whether any volume still uses the chunk's tree. Replicas purge a deleted tree at their own pace, so
 /// differences between them are expected and harmless.
 fn is_in_use(env: &Env, chunk: ChunkId) -> bool {
-    env.map.volumes.values().any(|volume| volume.vtree == chunk.vtree)
+    env.map.volumes.any_of_tree(chunk.vtree)
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ impl ClusterMap {
     /// Returns the volumes mapped to `sdc` and their routing data. The revision is 0, so a watch that starts from it
     /// fetches a full map.
     pub fn subset_for(&self, sdc: SdcId) -> pb::ClusterMap {
-        let volumes: Vec<_> = self.volumes.values().filter_map(|volume| client_volume(volume, sdc)).collect();
+        let volumes: Vec<_> = self.volumes.mapped_to(sdc).filter_map(|volume| client_volume(volume, sdc)).collect();
         let is_used = |pool: u32| volumes.iter().any(|volume| volume.pool_id == pool);
         let pools = self.pools.values().filter(|pool| is_used(pool.id.0)).map(|pool| pb::Pool {
             id: pool.id.0,

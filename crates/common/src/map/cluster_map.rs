@@ -12,7 +12,7 @@ use pflex_proto::{
     sizes_and_chunk_to_pg::pg_of,
 };
 
-use super::{DeviceInfo, PoolInfo, SdcInfo, SdsInfo, Table, TableKey, TreeInfo, VolumeInfo, id_ranges};
+use super::{DeviceInfo, PoolInfo, SdcInfo, SdsInfo, Table, TableKey, Trees, VolumeInfo, Volumes, id_ranges};
 
 /// Everything an SDS or SDC must know, as of one revision. Tables are shared between versions of the map: an update
 /// copies only the part of them that it changes.
@@ -39,9 +39,9 @@ pub struct ClusterMap {
     /// The cluster's client hosts, by id.
     pub sdcs: Table<SdcId, SdcInfo>,
     /// The cluster's volumes, by id.
-    pub volumes: Table<VolumeId, Arc<VolumeInfo>>,
+    pub volumes: Volumes,
     /// The cluster's snapshot trees (volumes and snapshots that share data), by id.
-    pub trees: Table<VtreeId, Arc<TreeInfo>>,
+    pub trees: Trees,
     /// The highest volume id allocated; `None` if the MDM cannot tell whether ids missing from `volumes` were deleted.
     pub last_volume: Option<VolumeId>,
     /// Sorted inclusive ranges of ids up to `last_volume` that are neither in `volumes` nor known to be deleted.
@@ -97,10 +97,14 @@ impl ClusterMap {
         let newest = update.volumes.iter().map(|volume| volume.id).chain(targets).max().map(VolumeId);
         self.last_volume = self.last_volume.map(|last| last.max(newest.unwrap_or_default()));
         self.account_for(update.volumes.iter().map(|volume| VolumeId(volume.id)));
-        insert_all(&mut self.volumes, update.volumes, |volume: VolumeInfo| (volume.id, Arc::new(volume)))?;
-        insert_all(&mut self.trees, update.trees, |tree: TreeInfo| (tree.id, Arc::new(tree)))?;
+        for volume in update.volumes {
+            self.volumes.insert(volume.try_into()?);
+        }
+        for tree in update.trees {
+            self.trees.insert(tree.try_into()?);
+        }
         for tree in update.removed_tree_ids {
-            self.trees.remove(&VtreeId(tree));
+            self.trees.remove(VtreeId(tree));
         }
         for pg in &update.pgs {
             let config = PgConfig::try_from(pg)?;
@@ -142,7 +146,7 @@ impl ClusterMap {
             pb::ObjectKind::Sds => self.sds.remove(&SdsId(small)),
             pb::ObjectKind::Device => self.devices.remove(&DeviceId(small)),
             pb::ObjectKind::Sdc => self.sdcs.remove(&SdcId(small)),
-            pb::ObjectKind::Volume => self.volumes.remove(&VolumeId(removed.id)),
+            pb::ObjectKind::Volume => self.volumes.remove(VolumeId(removed.id)),
             pb::ObjectKind::Domain => self.domains.remove(&DomainId(small)),
             pb::ObjectKind::Unspecified => {}
         }
@@ -163,7 +167,7 @@ impl ClusterMap {
 
     /// Finds a volume in the cluster map by its name.
     pub fn volume_named(&self, name: &str) -> Option<&VolumeInfo> {
-        self.volumes.values().find(|volume| volume.name == name).map(AsRef::as_ref)
+        self.volumes.named(name)
     }
 
     /// Returns whether the MDM considers both `device` and its server up.

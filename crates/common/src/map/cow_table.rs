@@ -58,6 +58,7 @@ impl<K: TableKey, V: Clone> Table<K, V> {
 
     /// Iterates over the rows of a table of the cluster map, in no particular order.
     pub fn iter(&self) -> impl Iterator<Item = (&K, &V)> {
+        crate::scan_probe::record(self.len);
         self.buckets.iter().flatten().flat_map(|bucket| bucket.iter()).map(|(key, value)| (key, value))
     }
 

@@ -8,11 +8,13 @@ mod object_types;
 mod snapshot_trees;
 mod to_protobuf;
 mod update_stream;
+mod volumes;
 mod watcher;
 
 pub use cluster_map::ClusterMap;
 pub use cow_table::{Table, TableKey};
 pub use object_types::{Access, DeviceInfo, Limits, Mapping, MappingIdentity, PoolInfo, SdcInfo, SdsInfo, VolumeInfo};
-pub use snapshot_trees::{TreeInfo, VolumeLayers};
+pub use snapshot_trees::{TreeInfo, Trees, VolumeLayers};
 pub use update_stream::{StreamError, UpdateSink, stream_updates};
+pub use volumes::{VolumeCounts, Volumes};
 pub use watcher::{Watcher, watch, watch_from};

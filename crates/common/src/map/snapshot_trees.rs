@@ -1,7 +1,7 @@
 //! Snapshot trees in the cluster map, and each volume's position in its tree. Only SDSs use these; client requests
 //! never name a head layer.
 
-use std::sync::Arc;
+use std::{ops::Deref, sync::Arc};
 
 use pflex_proto::{
     ids::{LayerId, PoolId, Revision, VolumeId, VtreeId},
@@ -10,7 +10,17 @@ use pflex_proto::{
     pg_config::MalformedMessage,
 };
 
-use super::ClusterMap;
+use super::{ClusterMap, Table};
+use crate::cow_map::{CowMap, CowSet};
+
+/// The cluster's snapshot trees by id, with what servers would otherwise derive from all of them at each change.
+#[derive(Clone, Debug, Default)]
+pub struct Trees {
+    table: Table<VtreeId, Arc<TreeInfo>>,
+    by_change: CowSet<(Revision, VtreeId)>,
+    moving: CowSet<VtreeId>,
+    layers: CowMap<VtreeId, Arc<Tree>>,
+}
 
 /// A snapshot tree (volumes and snapshots that share data) that has, or had, more than one copy-on-write layer.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -82,10 +92,51 @@ impl TryFrom<pb::Tree> for TreeInfo {
     }
 }
 
+impl Trees {
+    /// Returns the revision at which any of the trees last changed.
+    pub fn newest_change(&self) -> Revision {
+        self.by_change.iter().next_back().map_or(Revision(0), |(changed, _)| *changed)
+    }
+
+    pub(super) fn insert(&mut self, tree: TreeInfo) {
+        self.remove(tree.id);
+        self.by_change.insert((tree.changed, tree.id));
+        self.moving.set(tree.id, tree.moving.is_some());
+        self.layers.insert(tree.id, Arc::clone(&tree.layers));
+        self.table.insert(tree.id, Arc::new(tree));
+    }
+
+    pub(super) fn remove(&mut self, id: VtreeId) {
+        let Some(tree) = self.table.get(&id) else { return };
+        self.by_change.remove(&(tree.changed, id));
+        self.moving.remove(&id);
+        self.layers.remove(&id);
+        self.table.remove(&id);
+    }
+}
+
+impl Deref for Trees {
+    type Target = Table<VtreeId, Arc<TreeInfo>>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.table
+    }
+}
+
 impl ClusterMap {
+    /// Returns the layers of each snapshot tree. The target tree of a volume move has those of the source tree.
+    pub fn tree_layers(&self) -> CowMap<VtreeId, Arc<Tree>> {
+        let mut layers = self.trees.layers.clone();
+        for (tree, moving) in self.moves() {
+            layers.insert(moving.to_tree, Arc::clone(&tree.layers));
+        }
+        layers
+    }
+
     /// Returns the volume moves in progress, each with its source snapshot tree.
     pub fn moves(&self) -> impl Iterator<Item = (&TreeInfo, &Move)> {
-        self.trees.values().filter_map(|tree| Some((tree.as_ref(), tree.moving.as_ref()?)))
+        let trees = self.trees.moving.iter().map(|id| self.trees[id].as_ref());
+        trees.filter_map(|tree| Some((tree, tree.moving.as_ref()?)))
     }
 
     /// Returns whether a snapshot tree was emptied by deleting or moving its volumes, or by cancelling the move into

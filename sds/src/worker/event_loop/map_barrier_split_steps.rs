@@ -112,10 +112,7 @@ impl Worker {
         self.recall_writes(&raised);
         self.barriers.retain_running(&self.heads);
         if has_other_trees {
-            // The target tree of a volume move has the same layers as the source tree.
-            let targets = map.moves().map(|(tree, moving)| (moving.to_tree, Arc::clone(&tree.layers)));
-            let trees = map.trees.values().map(|tree| (tree.id, Arc::clone(&tree.layers)));
-            self.pgs.set_trees(Arc::new(trees.chain(targets).collect()));
+            self.pgs.set_trees(Arc::new(map.tree_layers()));
         }
         // After this device joins a pool, the pool's other devices also wait for it to report its tree revision.
         if has_other_trees || (has_other_pool && !map.trees.is_empty()) {

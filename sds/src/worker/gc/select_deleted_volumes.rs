@@ -14,15 +14,14 @@
 
 use std::{
     collections::{BTreeSet, HashMap, HashSet},
-    sync::Arc,
     time::Duration,
 };
 
 use pflex_common::{
-    map::{ClusterMap, Table, VolumeInfo},
+    map::{ClusterMap, Volumes},
     monotonic_and_log_time::MonotonicTime,
 };
-use pflex_proto::ids::{ClusterGeneration, Revision, VolumeId, VtreeId};
+use pflex_proto::ids::{ClusterGeneration, Revision, VtreeId};
 
 /// The cluster generation, which each restore from backup raises, of a cluster that was never restored.
 const FIRST_GENERATION: ClusterGeneration = ClusterGeneration(1);
@@ -39,9 +38,8 @@ pub(crate) const PURGE_BATCH: usize = 64;
 pub(crate) struct DeletedVolumeGc {
     deleted_since: HashMap<VtreeId, MonotonicTime>,
     to_purge: BTreeSet<VtreeId>,
-    /// The volume table against which `to_purge` was last checked. The check visits every volume, so it is repeated
-    /// only when either changes.
-    checked_volumes: Option<Table<VolumeId, Arc<VolumeInfo>>>,
+    /// The volume table against which `to_purge` was last checked. The check is repeated only when either changes.
+    checked_volumes: Option<Volumes>,
     unaccounted: usize,
     /// How long a deleted volume's data is kept in a cluster that was ever restored from a backup.
     restore_grace: Duration,
@@ -58,9 +56,8 @@ impl DeletedVolumeGc {
         if !is_map_trusted(map) {
             return;
         }
-        let move_targets = map.moves().map(|(_, moving)| moving.to_tree);
-        let alive: HashSet<VtreeId> = map.volumes.values().map(|volume| volume.vtree).chain(move_targets).collect();
-        let missing = held.iter().copied().filter(|tree| !alive.contains(tree));
+        let targets: HashSet<VtreeId> = map.moves().map(|(_, moving)| moving.to_tree).collect();
+        let missing = held.iter().copied().filter(|tree| !map.volumes.any_of_tree(*tree) && !targets.contains(tree));
         let (deleted, unknown): (Vec<_>, Vec<_>) = missing.partition(|tree| map.is_tree_deleted(*tree));
         let deleted: HashSet<VtreeId> = deleted.into_iter().collect();
         self.unaccounted = unknown.len();
@@ -105,9 +102,7 @@ impl DeletedVolumeGc {
             self.checked_volumes = None;
         } else if !self.checked_volumes.as_ref().is_some_and(|checked| checked.is_same(&map.volumes)) {
             self.checked_volumes = Some(map.volumes.clone());
-            for volume in map.volumes.values() {
-                self.to_purge.remove(&volume.vtree);
-            }
+            self.to_purge.retain(|tree| !map.volumes.any_of_tree(*tree));
         }
         self.to_purge.first().copied()
     }

@@ -24,6 +24,8 @@ const MAX_TOMBSTONES: usize = 1024;
 pub(crate) struct PersistedTrees {
     /// The snapshot layer tree records that are on disk or being written.
     records: BTreeMap<VtreeId, KnownTree>,
+    /// The records without volumes, oldest first.
+    tombstones: BTreeSet<(Revision, VtreeId)>,
     /// The cluster map that the persisted layer trees were last compared with.
     map: Arc<ClusterMap>,
 }
@@ -31,7 +33,9 @@ pub(crate) struct PersistedTrees {
 impl PersistedTrees {
     pub(crate) fn new(records: Vec<KnownTree>) -> Self {
         let by_id = records.into_iter().filter_map(|record| Some((VtreeId(record.tree.as_ref()?.id), record)));
-        Self { records: by_id.collect(), map: Arc::default() }
+        let mut trees = Self { records: BTreeMap::new(), tombstones: BTreeSet::new(), map: Arc::default() };
+        by_id.for_each(|(id, record)| trees.put(id, record));
+        trees
     }
 
     /// Returns the layer tree records that `map` changes. `None` means that the tree's record is to be deleted.
@@ -51,7 +55,7 @@ impl PersistedTrees {
         let mut rows = Vec::new();
         for (id, record) in self.records_of(changed, pool(map)) {
             if self.records.get(&id).is_none_or(|kept| supersedes(&record, kept)) {
-                self.records.insert(id, record.clone());
+                self.put(id, record.clone());
                 rows.push((id, Some(record)));
             }
         }
@@ -72,26 +76,26 @@ impl PersistedTrees {
                     map.is_tree_deleted(id).then(|| Tree::new().to_message(id, pool, map.revision))
                 }
             };
-            Some((id, KnownTree { tree: Some(tree?), volumes: Vec::new() }))
+            let volumes = map.volumes.of_tree(id).filter_map(|volume| volume.layers.record.as_deref().cloned());
+            Some((id, KnownTree { tree: Some(tree?), volumes: volumes.collect() }))
         };
-        let mut records: BTreeMap<_, _> = trees.into_iter().filter_map(record).collect();
-        if records.is_empty() {
-            return records;
+        trees.into_iter().filter_map(record).collect()
+    }
+
+    fn put(&mut self, id: VtreeId, record: KnownTree) {
+        if let Some(before) = self.records.get(&id) {
+            self.tombstones.remove(&(revision(before), id));
         }
-        for volume in map.volumes.values() {
-            if let Some(record) = records.get_mut(&volume.vtree) {
-                record.volumes.extend(volume.layers.record.as_deref().cloned());
-            }
+        if record.volumes.is_empty() {
+            self.tombstones.insert((revision(&record), id));
         }
-        records
+        self.records.insert(id, record);
     }
 
     fn drop_oldest_tombstones(&mut self) -> Vec<VtreeId> {
-        let deleted = self.records.iter().filter(|(_, record)| record.volumes.is_empty());
-        let mut deleted: Vec<_> = deleted.map(|(id, record)| (revision(record), *id)).collect();
-        deleted.sort_unstable();
-        deleted.truncate(deleted.len().saturating_sub(MAX_TOMBSTONES));
-        deleted.into_iter().filter_map(|(_, id)| self.records.remove(&id).map(|_| id)).collect()
+        let excess = self.tombstones.len().saturating_sub(MAX_TOMBSTONES);
+        let oldest = std::iter::from_fn(|| self.tombstones.pop_first()).take(excess);
+        oldest.filter_map(|(_, id)| self.records.remove(&id).map(|_| id)).collect()
     }
 }
 

@@ -187,8 +187,7 @@ impl LayerMerger {
         // its layer trees (layer rule L13).
         let is_served = || pgs.ids().any(|pg| map.pgs.get(pg).is_some_and(|it| it.primary.is_some()));
         if self.candidate.is_none() && !map.trees.is_same(&self.agreed.trees) && is_served() {
-            let newest = map.trees.values().map(|tree| tree.changed).max().unwrap_or_default();
-            self.candidate = Some((Arc::clone(map), newest));
+            self.candidate = Some((Arc::clone(map), map.trees.newest_change()));
         }
         let pool = map.devices.get(&env.own.device).and_then(|device| device.pool);
         let of_pool = map.devices.values().filter(|device| device.pool == pool).map(|device| device.id);

@@ -1,11 +1,8 @@
 //! The figures of usage accounting, and the parts of the cluster map that they depend on. Pure.
 
-use std::{
-    collections::{HashMap, HashSet},
-    sync::Arc,
-};
+use std::{collections::HashSet, sync::Arc};
 
-use pflex_common::map::{ClusterMap, VolumeInfo};
+use pflex_common::map::ClusterMap;
 use pflex_proto::{
     ids::{DeviceId, LayerId, PgId, PoolId, Revision, VolumeId, VtreeId},
     layer_tree::Tree,
@@ -39,13 +36,6 @@ pub(super) enum Volumes {
     Plain,
     /// The volumes, oldest first, and for each its head layer and whether it is read-only.
     Layered { layers: Arc<Tree>, ids: Arc<[VolumeId]>, heads: Arc<[(LayerId, bool)]> },
-}
-
-/// Looks up the bases of many trees in one map.
-pub(super) struct Bases<'a> {
-    map: &'a ClusterMap,
-    placement: Arc<Placement>,
-    layered: HashMap<VtreeId, Vec<&'a VolumeInfo>>,
 }
 
 /// The figures of some chunks of one tree, in blocks unless named otherwise.
@@ -87,22 +77,12 @@ impl Placement {
     }
 }
 
-impl<'a> Bases<'a> {
-    pub(super) fn new(map: &'a ClusterMap, placement: &Arc<Placement>) -> Self {
-        let mut layered: HashMap<VtreeId, Vec<&VolumeInfo>> = HashMap::new();
-        let volumes = map.volumes.values().take_while(|_| !map.trees.is_empty());
-        for volume in volumes.filter(|volume| !volume.layers.is_plain()) {
-            layered.entry(volume.vtree).or_default().push(volume);
-        }
-        Self { map, placement: Arc::clone(placement), layered }
-    }
-
-    /// Returns the basis of tree `id`. Call at most once for each tree.
-    pub(super) fn take(&mut self, id: VtreeId) -> Basis {
-        let volumes = match self.map.trees.get(&id) {
+impl Basis {
+    /// Returns the basis of tree `id`.
+    pub(super) fn of(map: &ClusterMap, placement: &Arc<Placement>, id: VtreeId) -> Self {
+        let volumes = match map.trees.get(&id) {
             Some(tree) => {
-                let mut volumes = self.layered.remove(&id).unwrap_or_default();
-                volumes.sort_unstable_by_key(|volume| volume.id);
+                let volumes: Vec<_> = map.volumes.of_tree(id).filter(|volume| !volume.layers.is_plain()).collect();
                 Volumes::Layered {
                     layers: Arc::clone(&tree.layers),
                     ids: volumes.iter().map(|volume| volume.id).collect(),
@@ -110,10 +90,10 @@ impl<'a> Bases<'a> {
                 }
             }
             // A volume move may have taken the tree's volume away.
-            None if self.map.volumes.get(&VolumeId(id.0)).is_some_and(|volume| volume.vtree == id) => Volumes::Plain,
+            None if map.volumes.get(&VolumeId(id.0)).is_some_and(|volume| volume.vtree == id) => Volumes::Plain,
             None => Volumes::None,
         };
-        Basis { placement: Arc::clone(&self.placement), volumes }
+        Self { placement: Arc::clone(placement), volumes }
     }
 }
 

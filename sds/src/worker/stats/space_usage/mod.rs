@@ -25,7 +25,7 @@ use pflex_proto::{
 };
 
 use self::{
-    counts::{Bases, Placement},
+    counts::{Basis, Placement},
     segment_count::Budget,
     tree_usage::{Progress, TreeUsage},
 };
@@ -161,12 +161,12 @@ impl UsageAccounting {
             if placement != *self.placement {
                 self.placement = Arc::new(placement);
             }
-            let mut bases = Bases::new(map, &self.placement);
+            let basis = |id| Basis::of(map, &self.placement, id);
             for (id, tree) in &mut self.trees {
-                tree.follow_map(bases.take(*id), map.revision, &mut self.rows);
+                tree.follow_map(basis(*id), map.revision, &mut self.rows);
             }
             for id in std::mem::take(&mut self.new_trees) {
-                self.trees.entry(id).or_insert_with(|| TreeUsage::new(id, bases.take(id), map.revision, before));
+                self.trees.entry(id).or_insert_with(|| TreeUsage::new(id, basis(id), map.revision, before));
             }
         }
         self.turns.extend(self.trees.iter_mut().filter_map(|(id, tree)| tree.begin_pass().then_some(*id)));
