@@ -26,11 +26,18 @@ pub type Inventory = (Revision, pb::Inventory);
 /// The id and the time of each volume's newest good backup.
 pub type Held<'a> = BTreeMap<VolumeId, (&'a str, u64)>;
 
-/// Returns what a target holds. The cluster's own records count only where they are newer than the inventory.
-pub fn held<'a>(state: &'a State, target: &BackupTarget, inventory: Option<&'a Inventory>) -> Held<'a> {
+/// Returns what a target holds of one volume, or of all. The cluster's own records count only where they are newer than
+/// the inventory.
+pub fn held<'a>(
+    state: &'a State,
+    target: &BackupTarget,
+    inventory: Option<&'a Inventory>,
+    only: Option<VolumeId>,
+) -> Held<'a> {
     let listed = inventory.iter().flat_map(|(_, it)| &it.backups);
     let mut held: Held<'a> = listed
         .flat_map(|it| it.volume_ids.iter().map(|id| (VolumeId(*id), (it.id.as_str(), it.taken_at_ms))))
+        .filter(|(id, _)| only.is_none_or(|only| only == *id))
         .collect();
     let since = |kind| -> BTreeSet<&str> {
         let jobs = state.finished_backup_jobs().filter(|job| inventory.is_some_and(|(asked, _)| job.revision > *asked));
@@ -40,7 +47,11 @@ pub fn held<'a>(state: &'a State, target: &BackupTarget, inventory: Option<&'a I
     };
     let (made, deleted) = (since(BackupJobKind::Backup), since(BackupJobKind::Delete));
     held.retain(|_, (id, _)| !deleted.contains(id) && !target.damaged.contains_key(*id));
-    for row in state.all_volume_backups().filter(|row| row.target == target.id) {
+    let rows: Vec<_> = match only {
+        Some(volume) => state.backups_of_volume(volume).collect(),
+        None => state.all_volume_backups().collect(),
+    };
+    for row in rows.into_iter().filter(|row| row.target == target.id) {
         let newest = row.newest.iter().filter(|it| inventory.is_none() || made.contains(it.base.backup.as_str()));
         held.extend(newest.map(|it| (row.volume, (it.base.backup.as_str(), it.taken_wall_ms))));
     }
@@ -48,7 +59,7 @@ pub fn held<'a>(state: &'a State, target: &BackupTarget, inventory: Option<&'a I
 }
 
 pub fn findings(state: &State, target: &BackupTarget, inventory: Option<&Inventory>, wall_ms: u64) -> Vec<Finding> {
-    let (held, object) = (held(state, target, inventory), target.object());
+    let (held, object) = (held(state, target, inventory, None), target.object());
     let problems = inventory.iter().flat_map(|(_, it)| it.problems.clone()).chain(failed_verification(state, target));
     let mut found: Vec<_> = problems.map(|why| Finding::warning(Code::BackupFailing, &object, why)).collect();
     let vanished = state.all_volume_backups().filter(|row| row.target == target.id && !held.contains_key(&row.volume));

@@ -124,7 +124,7 @@ fn unreadable(seen: &Observations<'_>, id: DeviceId, object: String, chunks: u64
         places.push(format!("and in {more} more volumes, for which `pflex why volume NAME` shows this finding"));
     }
     if let Some((last, pool)) = examples.get(MAX_DAMAGED_TREES - 1).zip(pool) {
-        let unknown = seen.state.user_volumes().filter(|it| it.pool == pool.id && it.vtree.get() > last.vtree_id);
+        let unknown = seen.state.user_volumes_in(pool.id).filter(|it| it.vtree.get() > last.vtree_id);
         related.extend(unknown.map(|volume| format!("volume {}", volume.name)));
         places.push(format!("the list is cut at {MAX_DAMAGED_TREES}, so all newer volumes count as damaged too"));
     }

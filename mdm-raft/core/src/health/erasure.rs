@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::{Code, Finding, Observations, remote_host};
 use crate::state::{
     PgState, State, describe_fault_domains, describe_survival, listed,
-    model::{Pg, Pool, Volume},
+    model::{Pg, Pool},
 };
 
 pub(super) fn findings(seen: &Observations<'_>, pool: &Pool, object: &str) -> Vec<Finding> {
@@ -24,7 +24,7 @@ pub(super) fn findings(seen: &Observations<'_>, pool: &Pool, object: &str) -> Ve
         found.push(Finding::warning(Code::WritersSlowed, object, cause));
     }
     for finding in &mut found {
-        finding.related = volumes_of(state, pool).map(|volume| format!("volume {}", volume.name)).collect();
+        finding.related = state.user_volumes_in(pool.id).map(|volume| format!("volume {}", volume.name)).collect();
     }
     found.extend(degraded_pgs(state, pool, object));
     found.extend(cannot_heal(state, pool, object));
@@ -81,8 +81,4 @@ fn shared_host(state: &State, pool: &Pool, object: &str) -> Option<Finding> {
     })?;
     let cause = format!("{count} of its {} are on host {host}, whose loss would lose data", pool.describe_redundancy());
     Some(Finding::notice(Code::SingleHost, object, cause))
-}
-
-fn volumes_of<'a>(state: &'a State, pool: &'a Pool) -> impl Iterator<Item = &'a Volume> {
-    state.user_volumes().filter(|volume| volume.pool == pool.id)
 }

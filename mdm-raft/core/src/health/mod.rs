@@ -54,7 +54,7 @@ pub fn assess(seen: Observations<'_>) -> Vec<Finding> {
     found.extend(recovery::findings(seen.state));
     found.extend(components::findings(&seen));
     found.extend(seen.state.all_pools().flat_map(|pool| pools::findings(&seen, pool)));
-    found.extend(seen.state.all_trees().filter_map(|tree| trees::finding(&seen, tree)));
+    found.extend(seen.state.large_trees().filter_map(|tree| trees::finding(&seen, tree)));
     for finding in seen.reported {
         // The lag of an MDM that is down adds nothing.
         if finding.code != Code::MdmLagging || !found.iter().any(|known| known.object == finding.object) {

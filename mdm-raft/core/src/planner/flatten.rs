@@ -149,7 +149,7 @@ impl FlattenPlanner {
     }
 
     fn unchecked<'a>(&self, state: &'a State) -> impl Iterator<Item = &'a VolumeTree> {
-        state.all_trees().filter(move |tree| is_large(tree) && self.checked.get(&tree.id) != Some(&tree.changed))
+        state.large_trees().filter(move |tree| self.checked.get(&tree.id) != Some(&tree.changed))
     }
 }
 

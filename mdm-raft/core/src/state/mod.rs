@@ -1,7 +1,7 @@
 //! The replicated state and what commands do to it: pure, no clock, no randomness, no I/O.
 //!
 //! Reading order: `model` (domain types), `table` and `rows` (storage format), `tracked_table` (a table that records
-//! its changes), `apply` (commands), `check` (invariants), `query`, `why` and `map_events` (read access),
+//! its changes), `tag` (indexes), `apply` (commands), `check` (invariants), `query`, `why` and `map_events` (reads),
 //! `limits`, and `recovery` (restoring from a backup, and the leadership history). `auth`, `capacity`, `erasure`,
 //! `rebuild` and `snapshot` have the queries and derived state of their features.
 //!
@@ -34,9 +34,12 @@ pub mod rows;
 mod slow_disks;
 mod snapshot;
 pub mod table;
+mod tag;
+mod tag_lookup;
 #[cfg(test)]
 mod tests;
 mod tracked_table;
+mod transfer_index;
 mod volume_backup;
 mod why;
 
@@ -59,6 +62,7 @@ pub use rebuild::{
 };
 pub use recovery::restore_backup::{RestoreError, RestoredState};
 pub use table::{RowChange, Table};
+pub use tag::{Checksum, Tag};
 pub use tracked_table::Tracked;
 pub use volume_backup::JobWait;
 pub use why::{Cause, Explanation};
@@ -109,7 +113,7 @@ pub struct LoadError {
 /// A row of the MDM state as it is stored on disk: table, key, value.
 pub type StoredRow = (Table, Box<[u8]>, Box<[u8]>);
 
-/// The replicated state of the cluster.
+/// The replicated state of the cluster. A clone shares its rows, so a long read can work on one without a lock.
 #[derive(Clone, Default)]
 pub struct State {
     config: Tracked<ConfigRow>,

@@ -1,29 +1,29 @@
 //! Lookups by name and by device uuid: derived from the tables, never stored.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use pflex_common::cow_map::{CowMap, CowSet};
 use pflex_proto::{
     ids::{DeviceId, DeviceUuid, DomainId, FaultSetId, PoolId, SdcId, SdsId, VolumeId, VtreeId},
     internal_volume,
 };
 
-use super::{State, model::Volume};
+use super::{State, model::Volume, transfer_index::TransferIndex};
 
 /// Indexes from name to id. Names are unique per kind in the whole cluster.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub(super) struct NameIndex {
-    pub(super) domains: BTreeMap<String, DomainId>,
-    pub(super) pools: BTreeMap<String, PoolId>,
-    pub(super) fault_sets: BTreeMap<String, FaultSetId>,
-    pub(super) sds: BTreeMap<String, SdsId>,
-    pub(super) sdcs: BTreeMap<String, SdcId>,
+    pub(super) domains: CowMap<String, DomainId>,
+    pub(super) pools: CowMap<String, PoolId>,
+    pub(super) fault_sets: CowMap<String, FaultSetId>,
+    pub(super) sds: CowMap<String, SdsId>,
+    pub(super) sdcs: CowMap<String, SdcId>,
     /// Without the internal volumes, so that no command can name one.
-    pub(super) volumes: BTreeMap<String, VolumeId>,
+    pub(super) volumes: CowMap<String, VolumeId>,
     /// The internal volumes, by the suffix of their name.
-    pub(super) internal: BTreeSet<(String, VolumeId)>,
-    pub(super) devices: BTreeMap<DeviceUuid, DeviceId>,
+    pub(super) internal: CowSet<(String, VolumeId)>,
+    pub(super) devices: CowMap<DeviceUuid, DeviceId>,
     /// The volumes of each volume tree, except the one that shares the tree's id. Most trees have no others.
-    pub(super) trees: BTreeSet<(VtreeId, VolumeId)>,
+    pub(super) trees: CowSet<(VtreeId, VolumeId)>,
+    pub(super) transfers: TransferIndex,
 }
 
 impl NameIndex {
@@ -39,6 +39,7 @@ impl NameIndex {
             internal: state.volumes.values().filter_map(by_suffix).collect(),
             devices: state.devices.values().map(|row| (row.uuid, row.id)).collect(),
             trees: state.volumes.values().filter_map(in_tree).collect(),
+            transfers: TransferIndex::build(state),
         }
     }
 

@@ -97,8 +97,9 @@ fn capacity(device: &Device) -> Option<(PoolId, u64)> {
 }
 
 impl State {
-    /// Updates the per-pool totals from the rows that the current command changed.
+    /// Updates the per-pool totals and the index of transfers from the rows that the current command changed.
     pub(super) fn refresh_totals(&mut self) {
+        self.refresh_transfers();
         for (_, before, now) in self.devices.changes() {
             update_total(&mut self.totals.capacity, before.and_then(capacity), now.and_then(capacity));
             self.totals.update_draining(before, now);

@@ -307,7 +307,7 @@ impl State {
     /// Names the volumes that the loss of one PG may damage: all of its pool, because a hash spreads each over the PGs.
     /// Read-only snapshots are left out.
     pub(crate) fn volumes_at_risk(&self, pool: PoolId) -> Vec<String> {
-        let volumes = self.user_volumes().filter(|it| it.pool == pool && (!it.frozen || it.is_standby()));
+        let volumes = self.user_volumes_in(pool).filter(|it| !it.frozen || it.is_standby());
         volumes.map(|volume| volume.name.clone()).collect()
     }
 
@@ -332,18 +332,8 @@ impl State {
             .filter(move |snapshot| snapshot.snapshot_of == Some(id) && !snapshot.is_internal())
     }
 
-    /// Every snapshot except the internal ones, the oldest first.
-    pub fn all_snapshots(&self) -> impl Iterator<Item = &Volume> {
-        self.user_volumes().filter(|volume| volume.snapshot_of.is_some())
-    }
-
-    /// Every mapping except those of internal volumes to their workers.
-    pub fn user_mappings(&self) -> impl Iterator<Item = &Mapping> {
-        self.mappings.values().filter(|mapping| !self.volumes.get(mapping.volume).is_some_and(Volume::is_internal))
-    }
-
     /// The mappings of a volume.
-    pub fn mappings_of(&self, volume: VolumeId) -> impl Iterator<Item = &Mapping> {
+    pub fn mappings_of(&self, volume: VolumeId) -> impl ExactSizeIterator<Item = &Mapping> {
         self.mappings.range((volume, SdcId(0))..=(volume, SdcId(u32::MAX)))
     }
 

@@ -42,17 +42,10 @@ impl State {
     /// Returns each client that has mapped volumes and is stale or down, with descriptions of its volumes and its
     /// status.
     pub fn inactive_clients_with_volumes(&self) -> impl Iterator<Item = (&Sdc, String, String)> {
-        let health = |id: SdcId| self.health_of(Component { kind: Kind::Sdc, id: id.get() });
-        let silent = |id: &SdcId| health(*id).is_some_and(|health| health.status != Status::Active);
-        let silent: BTreeSet<SdcId> = self.sdcs.values().map(|sdc| sdc.id).filter(silent).collect();
-        // Scan the mappings once, and not at all if every client is healthy: there may be millions.
-        let mappings = (!silent.is_empty()).then(|| self.mappings.values()).into_iter().flatten();
-        let mut mapped: BTreeMap<SdcId, Vec<VolumeId>> = BTreeMap::new();
-        for mapping in mappings.filter(|mapping| silent.contains(&mapping.sdc)) {
-            mapped.entry(mapping.sdc).or_default().push(mapping.volume);
-        }
-        mapped.into_iter().filter_map(move |(id, volumes)| {
-            let (sdc, health) = (self.sdc(id)?, health(id)?);
+        self.sdcs.values().filter_map(|sdc| {
+            let health = self.health_of(Component { kind: Kind::Sdc, id: sdc.id.get() });
+            let health = health.filter(|health| health.status != Status::Active)?;
+            let volumes: Vec<_> = self.mappings_to(sdc.id).map(|mapping| mapping.volume).collect();
             Some((sdc, self.describe_volumes(&volumes)?, format!("it is {}: {}", health.status.label(), health.why)))
         })
     }
@@ -97,12 +90,8 @@ impl State {
     pub fn unreachable_counts(&self, pool: PoolId, pairs: &BTreeSet<(SdcId, SdsId)>) -> BTreeMap<SdsId, usize> {
         let clients: BTreeSet<SdcId> = pairs.iter().map(|(sdc, _)| *sdc).collect();
         let is_of_pool = |volume| self.volume(volume).is_some_and(|volume| volume.pool == pool);
-        let users: BTreeSet<SdcId> = self
-            .mappings
-            .values()
-            .filter(|mapping| clients.contains(&mapping.sdc) && is_of_pool(mapping.volume))
-            .map(|mapping| mapping.sdc)
-            .collect();
+        let uses_pool = |sdc: &SdcId| self.mappings_to(*sdc).any(|mapping| is_of_pool(mapping.volume));
+        let users: BTreeSet<SdcId> = clients.into_iter().filter(uses_pool).collect();
         let mut count = BTreeMap::new();
         for (_, sds) in pairs.iter().filter(|(sdc, _)| users.contains(sdc)) {
             *count.entry(*sds).or_default() += 1;

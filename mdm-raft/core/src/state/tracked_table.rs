@@ -1,27 +1,29 @@
 //! An in-memory table that tracks the changes of the current apply. Stored rows, events and transition checks all
 //! derive from this one record, so none can miss a change.
 
-use std::{
-    collections::{BTreeMap, btree_map},
-    ops::RangeBounds,
-};
+use std::{collections::BTreeMap, ops::RangeBounds};
+
+use pflex_common::cow_map::{self, CowMap, CowSet};
 
 use super::{
     rows::{Row, RowError},
     table::{RowChange, Table},
+    tag::Tag,
 };
 
 /// The rows of one table of the MDM state, ordered by key, with the current command's changes tracked.
 #[derive(Clone)]
 pub struct Tracked<R: Row> {
-    rows: BTreeMap<R::Key, R>,
+    rows: CowMap<R::Key, R>,
+    /// Each row under each of its tags.
+    index: CowSet<(Tag, R::Key)>,
     /// Each changed row as it was before the current command first touched it.
     before: BTreeMap<R::Key, Option<R>>,
 }
 
 impl<R: Row> Default for Tracked<R> {
     fn default() -> Self {
-        Self { rows: BTreeMap::new(), before: BTreeMap::new() }
+        Self { rows: CowMap::default(), index: CowSet::default(), before: BTreeMap::new() }
     }
 }
 
@@ -43,18 +45,57 @@ impl<R: Row> Tracked<R> {
     }
 
     /// Returns every row of this table of the MDM state, in key order.
-    pub fn values(&self) -> btree_map::Values<'_, R::Key, R> {
+    pub fn values(&self) -> cow_map::Values<'_, R::Key, R> {
         self.rows.values()
     }
 
     /// Returns every key of this table of the MDM state, in order.
     pub fn keys(&self) -> impl Iterator<Item = R::Key> {
-        self.rows.keys().copied()
+        self.rows.iter().map(|(key, _)| *key)
     }
 
     /// Returns the rows of this table of the MDM state whose keys are in a range.
-    pub fn range(&self, keys: impl RangeBounds<R::Key>) -> impl DoubleEndedIterator<Item = &R> {
+    pub fn range(&self, keys: impl RangeBounds<R::Key>) -> impl DoubleEndedIterator<Item = &R> + ExactSizeIterator {
         self.rows.range(keys).map(|(_, row)| row)
+    }
+
+    /// Returns the rows with a tag, in key order.
+    pub(super) fn tagged(&self, tag: Tag) -> impl DoubleEndedIterator<Item = &R> + ExactSizeIterator {
+        self.index.between(move |entry| entry.0 < tag, move |entry| entry.0 <= tag).map(|entry| self.indexed(entry))
+    }
+
+    /// Returns the rows with a tag whose keys are above `key`.
+    pub(super) fn tagged_after(&self, tag: Tag, key: R::Key) -> impl DoubleEndedIterator<Item = &R> {
+        let entries = self.index.between(move |entry| *entry <= (tag, key), move |entry| entry.0 <= tag);
+        entries.map(|entry| self.indexed(entry))
+    }
+
+    /// Returns the last row with the highest tag from `low` to `high`.
+    pub(super) fn last_up_to(&self, low: Tag, high: Tag) -> Option<&R> {
+        self.index.between(|entry| entry.0 < low, |entry| entry.0 <= high).next_back().map(|it| self.indexed(it))
+    }
+
+    /// Returns every `step`th row, without visiting the others.
+    pub(super) fn every(&self, step: usize) -> impl Iterator<Item = &R> {
+        self.rows.iter().step_by(step).map(|(_, row)| row)
+    }
+
+    fn indexed(&self, (_, key): &(Tag, R::Key)) -> &R {
+        self.rows.get(key).expect("every write of a row updates the index")
+    }
+
+    /// Compares the index with a scan of the rows.
+    pub(super) fn has_correct_index(&self) -> bool {
+        let mut scanned: Vec<_> = self.values().flat_map(index_entries).collect();
+        scanned.sort_unstable();
+        scanned.dedup();
+        self.index.iter().eq(&scanned)
+    }
+
+    /// Lets a test plant a violation of an invariant.
+    #[cfg(test)]
+    pub(super) fn clear_index(&mut self) {
+        self.index = CowSet::default();
     }
 
     /// Returns the number of rows in this table of the MDM state.
@@ -68,23 +109,30 @@ impl<R: Row> Tracked<R> {
     }
 
     pub(super) fn put(&mut self, row: R) {
-        let key = row.key();
-        self.save_before(key);
-        self.rows.insert(key, row);
+        self.save_before(row.key());
+        self.insert(row);
+    }
+
+    fn insert(&mut self, row: R) {
+        let now = index_entries(&row);
+        let before = self.rows.insert(row.key(), row);
+        self.index.replace(&before.as_ref().map(index_entries).unwrap_or_default(), &now);
     }
 
     /// Changes a row of the MDM state in place, if it exists.
     pub(super) fn update(&mut self, key: R::Key, change: impl FnOnce(&mut R)) {
         self.save_before(key);
         if let Some(row) = self.rows.get_mut(&key) {
+            let before = index_entries(row);
             change(row);
             debug_assert!(row.key() == key, "an update never changes a key");
+            self.index.replace(&before, &index_entries(row));
         }
     }
 
     pub(super) fn remove(&mut self, key: R::Key) -> Option<R> {
         self.save_before(key);
-        self.rows.remove(&key)
+        self.rows.remove(&key).inspect(|row| self.index.replace(&index_entries(row), &[]))
     }
 
     fn save_before(&mut self, key: R::Key) {
@@ -99,6 +147,11 @@ impl<R: Row> Tracked<R> {
             .filter(|(_, before, now)| before != now)
     }
 
+    /// Returns the keys that the current apply has written, also those whose change it has undone since.
+    pub(super) fn touched(&self) -> impl Iterator<Item = R::Key> {
+        self.before.keys().copied()
+    }
+
     /// Appends the table's encoded row changes to `into` and resets the change tracking.
     pub(super) fn drain(&mut self, into: &mut Vec<RowChange>) {
         into.extend(self.changes().map(|(key, _, now)| RowChange {
@@ -111,8 +164,7 @@ impl<R: Row> Tracked<R> {
 
     /// Inserts a stored row, without tracking it as a change; `None` if it is not of this type.
     pub(super) fn load(&mut self, table: Table, key: &[u8], value: &[u8]) -> Option<Result<(), RowError>> {
-        (table == R::TABLE && R::is_key(key))
-            .then(|| R::decode(key, value).map(|row| drop(self.rows.insert(row.key(), row))))
+        (table == R::TABLE && R::is_key(key)).then(|| R::decode(key, value).map(|row| self.insert(row)))
     }
 
     pub(super) fn has_effects(&self) -> bool {
@@ -123,6 +175,10 @@ impl<R: Row> Tracked<R> {
     pub(super) fn dump(&self) -> impl Iterator<Item = (Table, Box<[u8]>, Box<[u8]>)> {
         self.rows.iter().map(|(key, row)| (R::TABLE, R::encode_key(*key).into(), row.encode().into()))
     }
+}
+
+fn index_entries<R: Row>(row: &R) -> Vec<(Tag, R::Key)> {
+    row.tags().into_iter().map(|tag| (tag, row.key())).collect()
 }
 
 /// Declares the tables that a feature owns. Only the declaring module can change them; others get read access.

@@ -386,6 +386,18 @@ impl Api {
         self.0.group.read_stale(f).1
     }
 
+    /// Like [`read`](Self::read), but `f` gets a copy of the state and does not block apply. For every read whose cost
+    /// grows with the cluster.
+    pub(crate) async fn read_copy<T>(&self, stale: bool, f: impl FnOnce(&State) -> T) -> Result<(Revision, T), Status> {
+        let (revision, state) = self.read(stale, State::clone).await?;
+        Ok((revision, f(&state)))
+    }
+
+    /// Like [`read_local`](Self::read_local), but on a copy, as [`read_copy`](Self::read_copy) is.
+    pub(crate) fn read_local_copy<T>(&self, f: impl FnOnce(&State) -> T) -> T {
+        f(&self.read_local(State::clone))
+    }
+
     /// Returns the term if this MDM is the leader and in contact with a quorum; otherwise a not-leader error.
     pub(crate) fn require_leader(&self) -> Result<u64, Status> {
         self.0.group.leader_term().ok_or_else(|| self.not_leader())

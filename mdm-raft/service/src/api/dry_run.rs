@@ -153,7 +153,7 @@ impl Api {
         self.read(false, |_| ()).await?;
         let bodies: Vec<Body> = self.unrecorded_layer_support(body).into_iter().chain([body.clone()]).collect();
         let api = self.clone();
-        // The dry run's copy of a large metadata state takes too long to make and drop on an async worker thread.
+        // A command that changes many rows takes too long for an async worker thread.
         let applied = tokio::task::spawn_blocking(move || {
             let (_one_copy, mut state) = (one_copy, api.read_local(State::clone));
             bodies.into_iter().fold(None, |_, body| {

@@ -80,7 +80,7 @@ impl Work for Api {
     async fn list_snapshots(&self, request: Request<ListSnapshotsRequest>) -> Reply<ListSnapshotsReply> {
         let ListSnapshotsRequest { stale, volume } = request.into_inner();
         let (_, rows) = self
-            .read(stale, |state| match volume.as_str() {
+            .read_copy(stale, |state| match volume.as_str() {
                 "" => Ok(state.all_snapshots().map(snapshot_row).collect()),
                 name => {
                     let volume = state.volume_by_name(name).ok_or_else(|| error::not_found("volume", name))?;

@@ -168,8 +168,8 @@ pub(crate) fn publish(api: Api) -> Observer {
             readings.put(&SCHEDULES, [&"ok"], to_gauge_value(all.saturating_sub(failing)));
             readings.put(&SCHEDULES, [&"failing"], to_gauge_value(failing));
             let device_reports = api.device_reports();
-            api.read_local(|state| rows(readings, state, &device_reports));
-            api.read_local(|state| offsite::read(readings, &api, state));
+            api.read_local_copy(|state| rows(readings, state, &device_reports));
+            api.read_local_copy(|state| offsite::read(readings, &api, state));
         }
     })
 }
@@ -244,7 +244,7 @@ fn rows(readings: &mut Readings<'_>, state: &State, device_reports: &DeviceRepor
     readings.put(&DEVICES, [&"in_service"], in_service);
     readings.put(&DEVICES, [&"slow"], slow);
     readings.put(&DEVICES, [&"out_of_service"], down);
-    readings.put(&VOLUMES, [], to_gauge_value(state.user_volumes().count()));
+    readings.put(&VOLUMES, [], to_gauge_value(state.user_volume_count()));
     for pool in state.all_pools() {
         let usage = state.usage_of(pool);
         readings.put(&POOL_GROUPS, [&pool.name, &"active"], i64::from(usage.active));

@@ -52,7 +52,7 @@ pub(super) fn read(readings: &mut Readings<'_>, api: &Api, state: &State) {
             readings.put(&BACKUP_SCHEDULE_AGE, [&row.target, &row.schedule], age);
         }
     }
-    for row in api.newest_backup_rows(state) {
+    for row in api.newest_backup_rows(state, None) {
         readings.put(&BACKUP_VOLUME_AGE, [&row.target, &row.volume_id], seconds(row.age_ms));
     }
     api.peer_rows(state).iter().for_each(|row| peer(readings, row));

@@ -122,8 +122,9 @@ pub fn open_tick(state: &State, policy: &Policy) -> Option<Minute> {
 /// Records the level of every snapshot of the schedule, and forgets the entries that have none. If they do not all fit,
 /// those of volumes that have left the schedule are forgotten too: nothing deletes their snapshots.
 pub fn pin_levels(state: &State, policy: &Policy, history: &mut RunHistory) {
-    let members: Vec<_> =
-        state.all_snapshots().filter_map(|snapshot| scheduled_snapshot(policy, history, snapshot)).collect();
+    let names = policy.former_names.iter().map(|former| &former.name).chain([&policy.name]);
+    let named = names.flat_map(|name| state.snapshots_named_after(name));
+    let members: Vec<_> = named.filter_map(|snapshot| scheduled_snapshot(policy, history, snapshot)).collect();
     let open = open_tick(state, policy).map(|minute| minute.0);
     let pin = |history: &mut RunHistory, members: &mut dyn Iterator<Item = &ScheduledSnapshot<'_>>| {
         let mut used: BTreeSet<_> =

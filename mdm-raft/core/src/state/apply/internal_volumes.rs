@@ -132,7 +132,8 @@ impl State {
         if self.names.internal.is_empty() || self.is_recovering() || !self.may_affect_internal_volumes() {
             return;
         }
-        for entry @ (_, id) in &self.names.internal.clone() {
+        self.refresh_transfers();
+        for entry @ (_, id) in &self.internal_volumes_in_play() {
             let Some(volume) = self.volumes.get(*id) else { continue };
             let used = self.internal_use(volume, &entry.0);
             let is_orphan = volume.snapshot_of.is_some_and(|owner| !self.volumes.contains(owner));
@@ -149,6 +150,21 @@ impl State {
         }
     }
 
+    /// Checks that [`Self::sync_internal_volumes`] would leave alone each volume that it does not visit.
+    pub(in crate::state) fn check_resting_bases(&self) -> Result<(), String> {
+        let visited = self.internal_volumes_in_play();
+        for (suffix, id) in self.names.internal.iter().filter(|entry| !visited.contains(entry)) {
+            let is_kept = self.volumes.get(*id).is_some_and(|volume| {
+                self.internal_use(volume, suffix) == InternalUse::Kept
+                    && volume.snapshot_of.is_some_and(|owner| self.volumes.contains(owner))
+            });
+            if !is_kept || self.mappings_of(*id).next().is_some() {
+                return Err(format!("internal volume {id} counts as resting, but is in use or must be deleted"));
+            }
+        }
+        Ok(())
+    }
+
     fn internal_use(&self, volume: &Volume, suffix: &str) -> InternalUse {
         if suffix.starts_with("backup-") || suffix.starts_with("restore-") {
             self.backup_volume_use(volume, suffix)
@@ -157,7 +173,7 @@ impl State {
         }
     }
 
-    /// Spares ordinary commands the scan of all internal volumes.
+    /// Spares ordinary commands the scan of the internal volumes that are in use.
     fn may_affect_internal_volumes(&self) -> bool {
         let matters = |(_, before, now): (_, Option<&Volume>, Option<&Volume>)| {
             now.is_none_or(Volume::is_internal) || before.is_some_and(Volume::is_internal)

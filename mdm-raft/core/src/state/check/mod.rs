@@ -38,6 +38,7 @@ impl State {
     /// A message that names the violated invariant and the object.
     pub fn check(&self) -> Result<(), String> {
         self.check_names()?;
+        self.check_indexes()?;
         self.check_topology()?;
         self.check_pgs()?;
         self.check_coded_pools()?;
@@ -123,6 +124,20 @@ impl State {
             "a CA that no longer signs still has its private key"
         );
         Ok(())
+    }
+
+    fn check_indexes(&self) -> Result<(), String> {
+        hold!(self.volumes.has_correct_index(), "the index of volumes differs from the table");
+        hold!(self.trees.has_correct_index(), "the index of trees differs from the table");
+        hold!(self.mappings.has_correct_index(), "the index of mappings differs from the table");
+        hold!(self.properties.has_correct_index(), "the index of properties differs from the table");
+        hold!(self.backups.volumes().has_correct_index(), "the index of backups differs from the table");
+        // The logs grow with every command, so comparing them each time would make long tests quadratic.
+        if self.revision().get().is_power_of_two() {
+            hold!(self.tokens.has_correct_index(), "the index of IO tokens differs from the table");
+            hold!(self.events.has_correct_index(), "the index of events differs from the table");
+        }
+        self.check_resting_bases()
     }
 
     fn check_names(&self) -> Result<(), String> {

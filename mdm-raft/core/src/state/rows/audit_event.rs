@@ -10,11 +10,16 @@ use super::{
 use crate::state::{
     model::{Event, EventPart, Severity},
     table::Table,
+    tag::{self, Tag},
 };
 
 impl Row for Event {
     const TABLE: Table = Table::Events;
     type Key = Revision;
+
+    fn tags(&self) -> Vec<Tag> {
+        tag::of_event(self)
+    }
 
     fn is_bookkeeping(_: Self::Key) -> bool {
         true

@@ -19,11 +19,16 @@ use super::{
 use crate::state::{
     model::{IoToken, TokenUse},
     table::Table,
+    tag::Tag,
 };
 
 impl Row for IoToken {
     const TABLE: Table = Table::IoTokens;
     type Key = TokenId;
+
+    fn tags(&self) -> Vec<Tag> {
+        vec![Tag::TokenFor(self.volume)]
+    }
 
     fn key(&self) -> TokenId {
         self.id

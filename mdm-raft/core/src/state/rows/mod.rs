@@ -26,7 +26,7 @@ pub(super) mod volume_backup;
 
 use prost::Message;
 
-use super::table::Table;
+use super::{table::Table, tag::Tag};
 pub use crate::pb::pflex::mdm::rows::v1 as proto;
 
 /// The format byte of every row that this version writes.
@@ -57,6 +57,10 @@ pub trait Row: Clone + PartialEq {
     /// Whether the row changes even with commands that have no effect.
     fn is_bookkeeping(_key: Self::Key) -> bool {
         false
+    }
+    /// What the table's index finds this row by.
+    fn tags(&self) -> Vec<Tag> {
+        Vec::new()
     }
 }
 

@@ -13,6 +13,7 @@ use super::{
 use crate::state::{
     model::{Entity, Properties},
     table::Table,
+    tag::{self, Tag},
 };
 
 const PREFIX: u8 = 0;
@@ -20,6 +21,10 @@ const PREFIX: u8 = 0;
 impl Row for Properties {
     const TABLE: Table = Table::Config;
     type Key = Entity;
+
+    fn tags(&self) -> Vec<Tag> {
+        tag::of_properties(self)
+    }
 
     fn is_key(key: &[u8]) -> bool {
         key.first() == Some(&PREFIX)

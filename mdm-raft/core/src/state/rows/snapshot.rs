@@ -21,6 +21,7 @@ use crate::state::{
         Tick, VolumeTree,
     },
     table::Table,
+    tag::{self, Tag},
 };
 
 /// In the `snapshots` table, the first byte of a key gives the kind of row.
@@ -40,6 +41,10 @@ pub(super) fn id_after(kind: u8, key: &[u8]) -> Result<u64, RowError> {
 impl Row for VolumeTree {
     const TABLE: Table = Table::DataProtection;
     type Key = VtreeId;
+
+    fn tags(&self) -> Vec<Tag> {
+        tag::of_tree(self)
+    }
 
     fn is_key(key: &[u8]) -> bool {
         key.first() == Some(&TREE)

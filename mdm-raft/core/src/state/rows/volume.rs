@@ -12,6 +12,7 @@ use super::{
 use crate::state::{
     model::{Access, BarrierId, Mapping, PolicyId, Protection, TokenMode, Volume, VolumeData},
     table::Table,
+    tag::{self, Tag},
 };
 
 pub(super) const fn mode_code(mode: TokenMode) -> u32 {
@@ -64,6 +65,10 @@ fn data_of(code: u32) -> Result<VolumeData, RowError> {
 impl Row for Volume {
     const TABLE: Table = Table::Volumes;
     type Key = VolumeId;
+
+    fn tags(&self) -> Vec<Tag> {
+        tag::of_volume(self)
+    }
 
     fn key(&self) -> VolumeId {
         self.id
@@ -141,6 +146,10 @@ pub(super) fn volume_of(id: VolumeId, row: proto::Volume) -> Result<Volume, RowE
 impl Row for Mapping {
     const TABLE: Table = Table::VolumeMappings;
     type Key = (VolumeId, SdcId);
+
+    fn tags(&self) -> Vec<Tag> {
+        vec![Tag::MappedTo(self.sdc)]
+    }
 
     fn key(&self) -> (VolumeId, SdcId) {
         (self.volume, self.sdc)

@@ -18,6 +18,7 @@ use crate::state::{
         VolumeBackups,
     },
     table::Table,
+    tag::{self, Tag},
 };
 
 /// The first byte of a key gives the kind of row. Kinds 6 to 15 of the table `snapshots` are reserved for backups.
@@ -151,6 +152,10 @@ impl Row for BackupSchedule {
 impl Row for VolumeBackups {
     const TABLE: Table = Table::DataProtection;
     type Key = (VolumeId, TargetId);
+
+    fn tags(&self) -> Vec<Tag> {
+        tag::of_backups(self)
+    }
 
     fn is_key(key: &[u8]) -> bool {
         key.first() == Some(&VOLUME)

@@ -74,6 +74,13 @@ fn assert_detected(plant: impl FnOnce(&mut State), words: &str) {
 }
 
 #[test]
+fn check_finds_an_index_that_differs_from_its_table() {
+    assert_detected(|s| s.volumes.clear_index(), "the index of volumes");
+    assert_detected(|s| s.trees.clear_index(), "the index of trees");
+    assert_detected(|s| s.mappings.clear_index(), "the index of mappings");
+}
+
+#[test]
 fn check_finds_bad_sources_of_refused_tokens() {
     let row = |sdc: u32, reported_at| RejectedTokens {
         source: RejectionSource { sdc: SdcId(sdc), address: [10, 0, 0, 1].into() },

@@ -64,7 +64,7 @@ impl State {
     }
 
     /// Returns the newest backup and the last failure of each volume in each target.
-    pub fn all_volume_backups(&self) -> impl Iterator<Item = &VolumeBackups> {
+    pub fn all_volume_backups(&self) -> impl ExactSizeIterator<Item = &VolumeBackups> {
         self.backups.volumes().values()
     }
 

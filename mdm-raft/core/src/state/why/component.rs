@@ -82,7 +82,7 @@ impl State {
         explanation
             .causes
             .extend(unreachable.map(|(_, one)| cause(format!("it {}", self.describe_unreachable(one, now)))));
-        let volumes = self.user_mappings().filter(|mapping| mapping.sdc == sdc.id).count();
+        let volumes = self.mapped_volume_count(sdc.id);
         explanation.causes.push(cause(format!("mapped volumes: {volumes}")));
         explanation
     }

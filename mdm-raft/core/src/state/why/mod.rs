@@ -12,7 +12,10 @@ mod volume;
 use pflex_common::display::format_ms;
 use pflex_proto::ids::{DeviceId, LogTime, PgId, PgIndex, PoolId, Revision};
 
-use super::{State, model::ObjectEvent};
+use super::{
+    State,
+    model::{ObjectEvent, Severity},
+};
 
 /// One reason for an object's state, as `pflex why` shows it.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -111,7 +114,8 @@ impl State {
     }
 
     fn last_event(&self, object: &str, kinds: &[&str]) -> Option<ObjectEvent<'_>> {
-        let mut events = self.events.values().rev().filter_map(|event| event.for_object(object));
+        let mut events =
+            self.find_events(Revision(0), Severity::Info, Some(object)).filter_map(|event| event.for_object(object));
         events.find(|events| kinds.is_empty() || kinds.contains(&events.kind))
     }
 

@@ -105,8 +105,8 @@ impl State {
     /// record the loss.
     pub(super) fn forced_promotion_cause(&self, pool: &Pool, revision: Revision) -> Option<Cause> {
         let promotions: Vec<_> = self
-            .events_after(revision)
-            .filter(|event| event.kind == "pg.promote")
+            .events
+            .tagged_after(crate::state::Tag::Promotion, revision)
             .filter_map(|event| Some((pg_id(event.object.strip_prefix("pg ")?)?, event.revision)))
             .filter(|(pg, _)| pg.pool == pool.id)
             .collect();

@@ -10,7 +10,7 @@ use pflex_mdm_core::{
     },
 };
 use pflex_proto::{
-    ids::{DeviceId, SdcId, SdsId},
+    ids::{DeviceId, SdsId},
     pb::{self, EntityKind, ListRequest},
 };
 use tonic::Status;
@@ -33,7 +33,7 @@ impl Api {
     pub(super) async fn domain_rows(&self, request: ListRequest) -> Result<pb::ListDomainsReply, Status> {
         let name = request.name;
         let (_, rows) = self
-            .read(request.stale, |state| {
+            .read_copy(request.stale, |state| {
                 select_by_name(
                     "domain",
                     &name,
@@ -54,7 +54,7 @@ impl Api {
             ..pool_row(state, pool, &device_reports, &disks)
         };
         let (_, rows) = self
-            .read(request.stale, |state| {
+            .read_copy(request.stale, |state| {
                 select_by_name(
                     "pool",
                     &name,
@@ -70,7 +70,7 @@ impl Api {
     pub(super) async fn sds_rows(&self, request: ListRequest) -> Result<pb::ListSdsReply, Status> {
         let (name, soft_state) = (request.name, self.soft_state());
         let (_, rows) = self
-            .read(request.stale, |state| {
+            .read_copy(request.stale, |state| {
                 let pg_counts = pg_counts_by_server(state);
                 select_by_name("sds", &name, state.sds_by_name(&state.resolve(EntityKind::Sds, &name)), state.all_sds())
                     .map(|rows| rows.into_iter().map(|sds| sds_row(state, &soft_state, &pg_counts, sds)).collect())
@@ -87,16 +87,13 @@ impl Api {
     pub(super) async fn sdc_rows(&self, request: ListRequest) -> Result<pb::ListSdcsReply, Status> {
         let (name, soft_state) = (request.name, self.soft_state());
         let (_, rows) = self
-            .read(request.stale, |state| {
+            .read_copy(request.stale, |state| {
                 let rows = select_by_name(
                     "sdc",
                     &name,
                     state.sdc_by_name(&state.resolve(EntityKind::Sdc, &name)),
                     state.all_sdcs(),
                 )?;
-                // Count the mapped volumes of all clients in one pass, because there may be millions of mappings.
-                let mut volumes: BTreeMap<SdcId, u32> = BTreeMap::new();
-                state.user_mappings().for_each(|mapping| *volumes.entry(mapping.sdc).or_default() += 1);
                 let row = |sdc: &pflex_mdm_core::state::model::Sdc| pb::SdcRow {
                     sdc: Some(convert::sdc(sdc)),
                     status: convert::status_of(
@@ -105,7 +102,7 @@ impl Api {
                         sdc.registration.is_some(),
                     ),
                     component: Some(convert::sdc_component(state, &soft_state, sdc)),
-                    volumes: volumes.get(&sdc.id).copied().unwrap_or_default(),
+                    volumes: state.mapped_volume_count(sdc.id) as u32,
                 };
                 Ok::<_, Status>(rows.into_iter().map(row).collect())
             })
@@ -116,7 +113,7 @@ impl Api {
     pub(super) async fn volume_rows(&self, request: ListRequest) -> Result<pb::ListVolumesReply, Status> {
         let name = request.name;
         let (_, rows) = self
-            .read(request.stale, |state| {
+            .read_copy(request.stale, |state| {
                 select_by_name(
                     "volume",
                     &name,
@@ -134,7 +131,7 @@ impl Api {
     pub(super) async fn pg_rows(&self, request: pb::ListPgsRequest) -> Result<pb::ListPgsReply, Status> {
         let name = request.pool;
         let (_, rows) = self
-            .read(request.stale, |state| {
+            .read_copy(request.stale, |state| {
                 let pools = select_by_name(
                     "pool",
                     &name,

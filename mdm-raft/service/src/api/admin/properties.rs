@@ -3,7 +3,10 @@
 use pflex_common::compat::labels;
 use pflex_mdm_core::{
     command::{Body, proto},
-    state::{State, model::Properties},
+    state::{
+        State,
+        model::{Entity, Properties},
+    },
 };
 use pflex_proto::{
     grpc_error_status::{self, Reason},
@@ -13,7 +16,7 @@ use pflex_proto::{
 };
 use tonic::{Request, Response, Status};
 
-use crate::api::{Api, error};
+use crate::api::{Api, error, snapshot::schedules};
 
 #[tonic::async_trait]
 impl properties_server::Properties for Api {
@@ -27,11 +30,18 @@ impl properties_server::Properties for Api {
             let entity = state.entity(kind, name).ok_or_else(|| error::not_found(kind.label(), name))?;
             Ok(state.properties_of(entity).into_iter().filter_map(|properties| row(state, properties)).collect())
         };
-        let (_, rows) = self.read(request.stale, rows).await?;
+        let (_, rows) = self.read_copy(request.stale, rows).await?;
         Ok(Response::new(pb::ListPropertiesReply {
             rows: rows?,
             records_revocations: self.read_local(State::has_attributes),
         }))
+    }
+
+    async fn select_volumes(&self, request: Request<pb::SelectVolumesRequest>) -> Reply<pb::SelectVolumesReply> {
+        let request = request.into_inner();
+        let mut reply = self.read_copy(request.stale, |state| select_volumes(state, &request)).await?.1?;
+        self.add_allocations(&mut reply.volumes);
+        Ok(Response::new(reply))
     }
 
     async fn set_labels(&self, request: Request<pb::SetLabelsRequest>) -> Reply<pb::SetLabelsReply> {
@@ -91,6 +101,28 @@ impl properties_server::Properties for Api {
         let waiting_for = self.await_fence(revision, &[volume_id.into()]).await;
         Ok(Response::new(pb::AwaitRevocationReply { revision: revision.get(), waiting_for }))
     }
+}
+
+fn select_volumes(state: &State, request: &pb::SelectVolumesRequest) -> Result<pb::SelectVolumesReply, Status> {
+    let (kind, name) = (request.kind(), request.name.as_str());
+    let limit = if request.limit == 0 { usize::MAX } else { request.limit as usize };
+    let (resolved, not_found) = (state.resolve(kind, name), || error::not_found(kind.label(), name));
+    let (count, volumes): (_, Vec<_>) = if kind == pb::EntityKind::Sdc {
+        let sdc = state.sdc_by_name(&resolved).ok_or_else(not_found)?.id;
+        let mapped = state.mappings_to(sdc).filter_map(|mapping| state.volume(mapping.volume));
+        (state.mapped_volume_count(sdc), mapped.filter(|volume| !volume.is_internal()).take(limit).collect())
+    } else if kind == pb::EntityKind::Pool {
+        let pool = state.pool_by_name(&resolved).ok_or_else(not_found)?.id;
+        (state.volumes_in(pool).len(), state.volumes_in(pool).chain(state.snapshots_in(pool)).take(limit).collect())
+    } else {
+        return Err(grpc_error_status::status(Reason::Invalid, "volumes can be selected by client or by pool"));
+    };
+    let entities = volumes.iter().map(|volume| Entity { kind: pb::EntityKind::Volume, id: volume.id.get() });
+    Ok(pb::SelectVolumesReply {
+        volumes: volumes.iter().map(|volume| schedules::listed_volume(state, volume)).collect(),
+        properties: entities.filter_map(|entity| row(state, state.properties_of(entity)?)).collect(),
+        omitted: count.saturating_sub(limit) as u64,
+    })
 }
 
 /// Converts an object's properties for the API; `None` if it has none that callers see.

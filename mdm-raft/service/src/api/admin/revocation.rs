@@ -74,8 +74,7 @@ pub(in crate::api) async fn run(api: Api) {
             tokio::time::sleep(SWEEP_INTERVAL).await;
             let mut pools: BTreeMap<_, Vec<_>> = BTreeMap::new();
             let (revision, ()) = api.group().read_stale(|state| {
-                let pending = state.properties_of_kind(EntityKind::Volume).filter(|row| !row.revocations.is_empty());
-                for volume in pending.filter_map(|row| state.volume(row.of.id.into())) {
+                for volume in state.volumes_with_revocations() {
                     pools.entry(volume.pool).or_default().push(volume.id);
                 }
             });

@@ -27,7 +27,7 @@ impl Api {
     /// Adds the allocated and reclaimable space to volumes of a list.
     pub(in crate::api) fn add_allocations(&self, rows: &mut [pb::Volume]) {
         let device_reports = self.device_reports();
-        let allocations = self.read_local(|state| {
+        let allocations = self.read_local_copy(|state| {
             state.allocations(rows.iter().filter_map(|row| state.volume(row.id.into())), &device_reports)
         });
         for row in rows {

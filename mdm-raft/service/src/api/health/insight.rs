@@ -47,13 +47,10 @@ impl Insight for Api {
             limit => limit.min(MAX_EVENTS_PER_REPLY),
         };
         let (revision, (mut events, more)) = self
-            .read(request.stale, |state| {
-                let wanted = |event: &&Event| {
-                    event.severity >= least
-                        && event.at_wall_ms >= request.since_ms
-                        && (request.object.is_empty() || event.for_object(&request.object).is_some())
-                };
-                let mut newest = state.events_after(Revision(request.after_revision)).rev().filter(wanted);
+            .read_copy(request.stale, |state| {
+                let object = Some(request.object.as_str()).filter(|object| !object.is_empty());
+                let found = state.find_events(Revision(request.after_revision), least, object);
+                let mut newest = found.filter(|event| event.at_wall_ms >= request.since_ms);
                 let events: Vec<_> =
                     newest.by_ref().take(limit).map(|event| event_message(event, &request.object)).collect();
                 (events, newest.next().is_some())
@@ -73,7 +70,7 @@ impl Insight for Api {
         }
         let now = self.log_time();
         let (_, mut explanations) = self
-            .read(request.stale, |state| {
+            .read_copy(request.stale, |state| {
                 let explain = |explanation: pflex_mdm_core::state::Explanation| pb::Explanation {
                     object: explanation.object,
                     state: explanation.state,
@@ -111,7 +108,7 @@ impl Insight for Api {
     }
 
     async fn limits(&self, request: Request<LimitsRequest>) -> Reply<LimitsReply> {
-        let (_, mut limits) = self.read(request.into_inner().stale, limits_of).await?;
+        let (_, mut limits) = self.read_copy(request.into_inner().stale, limits_of).await?;
         limits.extend(self.read_local(|state| client_limits::rows(state, self.reports())));
         Ok(Response::new(LimitsReply { limits }))
     }

@@ -44,9 +44,8 @@ fn is_near(used: u64, limit: u64) -> bool {
     limit > 0 && u128::from(used) * 100 >= u128::from(limit) * NEAR_PERCENT
 }
 
-/// With `only_near`, skips each scan of the volumes that cannot lead to a finding.
+/// With `only_near`, visits only the volumes and trees that can lead to a finding.
 fn measure(state: &State, only_near: bool) -> Vec<pb::Limit> {
-    let is_wanted = |at_most: u64, limit: u64| !only_near || is_near(at_most, limit);
     let cluster_limit = |name: &str, used: usize, limit: usize| pb::Limit {
         name: name.to_owned(),
         used: used as u64,
@@ -82,20 +81,13 @@ fn measure(state: &State, only_near: bool) -> Vec<pb::Limit> {
     };
     let devices = state.all_sds().map(|sds| (format!("sds {}", sds.name), state.devices_of(sds.id).count() as u64));
     limits.push(fullest("devices of one sds", max::MAX_DEVICES_PER_SDS as u64, devices.max_by_key(|(_, n)| *n)));
-    let mut mapped = std::collections::BTreeMap::new();
-    if is_wanted((usage.sdcs + state.all_hosts().count()) as u64, max::MAX_MAPPINGS_PER_VOLUME as u64) {
-        for mapping in state.user_mappings() {
-            *mapped.entry(mapping.volume).or_insert(0_u64) += 1;
-        }
-    }
-    let mapped = mapped.into_iter().max_by_key(|(_, n)| *n);
-    let mapped = mapped.and_then(|(id, n)| Some((format!("volume {}", state.volume(id)?.name), n)));
+    let least = if only_near { max::MAX_MAPPINGS_PER_VOLUME * NEAR_PERCENT as usize / 100 } else { 1 };
+    let mapped = state.most_mapped_volume(least).map(|(volume, n)| (format!("volume {}", volume.name), n as u64));
     limits.push(fullest("mappings of one volume", max::MAX_MAPPINGS_PER_VOLUME as u64, mapped));
     let mut snapshots = std::collections::BTreeMap::new();
-    // Each snapshot has a layer of its own.
-    let trees =
-        state.all_trees().filter(|it| is_wanted(it.layers.live.len() as u64, max::MAX_SNAPSHOTS_PER_VOLUME as u64));
-    let volumes = trees.flat_map(|tree| state.volumes_of_tree(tree.id));
+    // Each snapshot has a layer of its own, so only a large tree can have many.
+    let trees: Vec<_> = if only_near { state.large_trees().collect() } else { state.all_trees().collect() };
+    let volumes = trees.iter().flat_map(|tree| state.volumes_of_tree(tree.id));
     for snapshot in volumes.filter(|it| it.snapshot_of.is_some() && !it.is_internal()) {
         *snapshots.entry(snapshot.snapshot_of.unwrap_or_default()).or_insert(0_u64) += 1;
     }
@@ -109,7 +101,7 @@ fn measure(state: &State, only_near: bool) -> Vec<pb::Limit> {
     let trees = if only_near { None } else { trees.max_by_key(|(_, n)| *n) };
     limits.push(fullest(TREE_VOLUMES, max::MAX_TREE_VOLUMES as u64, trees));
     let records =
-        state.all_trees().map(|tree| (tree.layers.retired.len() + tree.layers.boundaries.len(), tree.id)).max();
+        state.tree_with_most_records().map(|it| (it.layers.retired.len() + it.layers.boundaries.len(), it.id));
     let records =
         records.and_then(|(n, id)| Some((format!("volume {}", state.volumes_of_tree(id).next()?.name), n as u64)));
     limits.push(fullest(TREE_RECORDS, MAX_RECORDS as u64, records));
@@ -119,10 +111,7 @@ fn measure(state: &State, only_near: bool) -> Vec<pb::Limit> {
         max::MAX_REPLICATED_VOLUMES as u64,
         members.max_by_key(|(_, n)| *n),
     ));
-    let provisioned = state.all_pools().map(|pool| state.usage_of(pool).provisioned.get()).max().unwrap_or(0);
-    let largest = is_wanted(provisioned, max::MAX_VOLUME_BYTES).then(|| state.user_volumes());
-    let largest = largest.and_then(|volumes| volumes.max_by_key(|volume| volume.size));
-    let largest = largest.map(|volume| (format!("volume {}", volume.name), volume.size.get()));
+    let largest = state.largest_volume().map(|volume| (format!("volume {}", volume.name), volume.size.get()));
     limits.push(fullest("bytes of one volume", max::MAX_VOLUME_BYTES, largest));
     limits.extend(state.all_pools().map(|pool| {
         let usage = state.usage_of(pool);

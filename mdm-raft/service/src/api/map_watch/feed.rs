@@ -12,7 +12,7 @@ use std::{
 
 use bytes::Bytes;
 use pflex_common::shutdown::Shutdown;
-use pflex_mdm_core::state::{MapChange, MapEvent};
+use pflex_mdm_core::state::{MapChange, MapEvent, State};
 use pflex_mdm_raft::{RaftGroup, group::Committed, watch::Watched};
 use pflex_proto::{
     grpc_error_status,
@@ -237,7 +237,8 @@ impl MapFeed {
         if let Some(full) = cached.as_ref().filter(|full| is_usable(full).is_some()) {
             return full.clone();
         }
-        let (revision, map) = group.read_stale(|state| convert::full_map(state, state.revision()));
+        let (revision, state) = group.read_stale(State::clone);
+        let map = convert::full_map(&state, state.revision());
         let full = EncodedUpdate { revision, bytes: encode(Event::Full(map), None) };
         *cached = Some(full.clone());
         full

@@ -140,7 +140,16 @@ impl Snapshots for Api {
                 Some(self.schedule_rows(state, [policy].into_iter()))
             }
         };
-        let schedules = self.read(stale, list).await?.1.ok_or_else(|| error::not_found("schedule", &name))?;
+        let schedules = self.read_copy(stale, list).await?.1.ok_or_else(|| error::not_found("schedule", &name))?;
+        Ok(Response::new(pb::ListSchedulesReply { schedules }))
+    }
+
+    async fn list_schedules_of_tree(&self, request: Request<pb::ListRequest>) -> Reply<pb::ListSchedulesReply> {
+        let pb::ListRequest { stale, name } = request.into_inner();
+        let list = |state: &State| {
+            Some(self.schedule_rows_of_tree(state, state.volume_by_name(&state.resolve(EntityKind::Volume, &name))?))
+        };
+        let schedules = self.read(stale, list).await?.1.ok_or_else(|| error::not_found("volume", &name))?;
         Ok(Response::new(pb::ListSchedulesReply { schedules }))
     }
 
@@ -228,13 +237,9 @@ fn page(state: &State, request: &pb::SnapshotsRequest) -> Result<pb::SnapshotsRe
         "" => None,
         name => Some(find_origin_volume(state, name).ok_or_else(|| error::not_found("volume", name))?),
     };
-    let wanted = |snapshot: &&Volume| {
-        snapshot.id.get() > request.after_id
-            && (origin_id.is_none() || snapshot.snapshot_of == origin_id)
-            && (request.group_id == 0 || snapshot.created_by_barrier == Some(BarrierId(request.group_id)))
-    };
+    let group = (request.group_id != 0).then_some(BarrierId(request.group_id));
     let limit = if request.limit == 0 { PAGE_SIZE } else { PAGE_SIZE.min(request.limit as usize) };
-    let mut found = state.all_snapshots().filter(wanted);
+    let mut found = state.snapshots_after(VolumeId(request.after_id), origin_id, group);
     let rows: Vec<&Volume> = found.by_ref().take(limit).collect();
     Ok(pb::SnapshotsReply {
         snapshots: rows.iter().map(|row| schedules::listed_volume(state, row)).collect(),
@@ -245,9 +250,8 @@ fn page(state: &State, request: &pb::SnapshotsRequest) -> Result<pb::SnapshotsRe
 
 /// Finds the volume called `name`, or a deleted volume whose snapshots still carry that name.
 fn find_origin_volume(state: &State, name: &str) -> Option<VolumeId> {
-    let carries = |snapshot: &&Volume| snapshot.name.rsplit_once('@').is_some_and(|(volume, _)| volume == name);
     state
         .volume_by_name(&state.resolve(EntityKind::Volume, name))
         .map(|volume| volume.id)
-        .or_else(|| state.all_snapshots().find(carries)?.snapshot_of)
+        .or_else(|| state.first_snapshot_under(name)?.snapshot_of)
 }

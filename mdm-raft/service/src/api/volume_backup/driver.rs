@@ -19,6 +19,7 @@ use pflex_proto::ids::SdcId;
 use super::{
     probe::{self, Probes},
     queries::Queries,
+    review_pause,
 };
 use crate::api::Api;
 
@@ -42,13 +43,13 @@ pub(in crate::api) async fn run(api: Api) {
 /// Every command here is guarded in the state machine, so a decision from an outdated state is merely refused.
 async fn run_as_leader(api: &Api) {
     *api.backups().leader_since() = Some(Instant::now());
-    let mut schedules_checked = Instant::now();
+    let (mut schedules_checked, mut pause) = (Instant::now(), Duration::ZERO);
     loop {
-        if schedules_checked.elapsed() >= IDLE_INTERVAL {
-            schedules_checked = Instant::now();
-            api.backups().queries().expire(schedules_checked);
+        api.backups().queries().expire(Instant::now());
+        if schedules_checked.elapsed() >= IDLE_INTERVAL + pause {
+            (schedules_checked, pause) = (Instant::now(), api.read_local(review_pause));
             let clocks = Clocks { log: api.log_time(), wall_ms: wall_ms() };
-            for action in api.read_local(|state| due::due_backups(state, clocks)) {
+            for action in api.read_local_copy(|state| due::due_backups(state, clocks)) {
                 propose(api, action).await;
             }
         }

@@ -10,7 +10,7 @@ use pflex_mdm_core::{
         model::{BackupJob, BackupSchedule, BackupTarget, FinishedBackupJob, JobId},
     },
 };
-use pflex_proto::pb;
+use pflex_proto::{ids::VolumeId, pb};
 
 use crate::api::Api;
 
@@ -35,10 +35,11 @@ impl Api {
         rows
     }
 
-    pub(crate) fn newest_backup_rows(&self, state: &State) -> Vec<pb::NewestBackup> {
-        let (now_ms, probes, mut rows) = (wall_ms(), self.backups().probes(), Vec::new());
+    pub(crate) fn newest_backup_rows(&self, state: &State, only: Option<VolumeId>) -> Vec<pb::NewestBackup> {
+        let (now_ms, mut rows) = (wall_ms(), Vec::new());
         for target in state.all_backup_targets() {
-            for (id, (backup, taken_at_ms)) in held(state, target, probes.inventory(target.id)) {
+            let inventory = self.backups().probes().inventory(target.id);
+            for (id, (backup, taken_at_ms)) in held(state, target, inventory.as_deref(), only) {
                 let recorded = state.backups_of_volume(id).find(|row| row.target == target.id);
                 rows.extend(state.volume(id).map(|volume| pb::NewestBackup {
                     volume_id: id.get(),

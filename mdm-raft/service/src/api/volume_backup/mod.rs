@@ -14,9 +14,10 @@ mod workers;
 
 use std::{
     sync::{Mutex, MutexGuard, PoisonError},
-    time::Instant,
+    time::{Duration, Instant},
 };
 
+use pflex_mdm_core::{health::Finding, state::State};
 use tokio::sync::Notify;
 
 pub(in crate::api) use self::{
@@ -25,6 +26,12 @@ pub(in crate::api) use self::{
 };
 
 use self::{probe::Probes, queries::Queries};
+
+/// Up to this many volumes with backups or backup schedules, a review of them all is cheap enough for every call.
+const FEW_VOLUMES: usize = 1_000;
+/// Each further volume lengthens the pause between reviews, so that they take a constant share of the leader's time:
+/// 100,000 volumes are reviewed every 20 s.
+const PAUSE_PER_VOLUME: Duration = Duration::from_micros(200);
 
 /// The soft state of volume backups. Lock order: the replicated state first.
 #[derive(Default)]
@@ -35,6 +42,8 @@ pub(crate) struct BackupState {
     job_queued: Notify,
     /// When this MDM became the leader; `None` on a follower.
     leader_since: Mutex<Option<Instant>>,
+    /// The findings of the last review of the volumes, and when it ended.
+    reviewed: Mutex<Option<(Instant, Vec<Finding>)>>,
 }
 
 impl BackupState {
@@ -49,4 +58,15 @@ impl BackupState {
     fn leader_since(&self) -> MutexGuard<'_, Option<Instant>> {
         self.leader_since.lock().unwrap_or_else(PoisonError::into_inner)
     }
+
+    fn reviewed(&self) -> MutexGuard<'_, Option<(Instant, Vec<Finding>)>> {
+        self.reviewed.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Returns the pause between two passes over all volumes that have, or should have, backups.
+fn review_pause(state: &State) -> Duration {
+    let scheduled: usize = state.all_backup_schedules().map(|it| state.volumes_assigned_to(it.policy).len()).sum();
+    let further = scheduled.max(state.all_volume_backups().len()).saturating_sub(FEW_VOLUMES);
+    PAUSE_PER_VOLUME.saturating_mul(u32::try_from(further).unwrap_or(u32::MAX))
 }

@@ -3,6 +3,7 @@
 
 use std::{
     collections::BTreeMap,
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -51,7 +52,7 @@ struct Probe {
 struct Survey {
     next: Option<Instant>,
     asked: Revision,
-    inventory: Option<Inventory>,
+    inventory: Option<Arc<Inventory>>,
     /// The number of failures in a row, and the last one.
     failures: (u32, String),
 }
@@ -72,8 +73,10 @@ impl Probes {
             && self.first_working(target).is_some()
     }
 
-    pub(super) fn inventory(&self, target: TargetId) -> Option<&Inventory> {
-        self.surveys.get(&target)?.inventory.as_ref()
+    /// The inventory is shared, so that a pass over all volumes does not hold the lock of the probes: others wait for
+    /// that one while they block apply.
+    pub(super) fn inventory(&self, target: TargetId) -> Option<Arc<Inventory>> {
+        self.surveys.get(&target)?.inventory.clone()
     }
 
     pub(super) fn inventory_failure(&self, target: TargetId) -> Option<&str> {
@@ -102,12 +105,11 @@ impl Probes {
             let survey = self.surveys.entry(target).or_default();
             if answer.inventory_failure.is_empty() {
                 // A worker of release 0.4.0 takes none.
-                (survey.inventory, survey.failures.0) = (answer.inventory.map(|inventory| (asked, inventory)), 0);
-                survey
-                    .inventory
-                    .iter_mut()
-                    .flat_map(|(_, it)| &mut it.problems)
-                    .for_each(|problem| *problem = printable(problem));
+                let inventory = answer.inventory.map(|mut inventory| {
+                    inventory.problems.iter_mut().for_each(|problem| *problem = printable(problem));
+                    Arc::new((asked, inventory))
+                });
+                (survey.inventory, survey.failures.0) = (inventory, 0);
             } else {
                 survey.failures = (survey.failures.0.saturating_add(1), printable(&answer.inventory_failure));
             }

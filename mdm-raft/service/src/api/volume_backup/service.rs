@@ -59,7 +59,7 @@ impl Backups for Api {
 
     async fn list_targets(&self, request: Request<pb::ListRequest>) -> Reply<pb::ListBackupTargetsReply> {
         let pb::ListRequest { stale, name } = request.into_inner();
-        let (_, mut targets) = self.read(stale, |state| self.backup_target_rows(state)).await?;
+        let (_, mut targets) = self.read_copy(stale, |state| self.backup_target_rows(state)).await?;
         targets.retain(|target| name.is_empty() || target.name == name);
         if targets.is_empty() && !name.is_empty() {
             return Err(error::not_found("backup target", &name));
@@ -193,11 +193,12 @@ impl Backups for Api {
 
     async fn list_newest(&self, request: Request<pb::ListRequest>) -> Reply<pb::ListNewestBackupsReply> {
         let pb::ListRequest { stale, name } = request.into_inner();
-        let list = |state: &State| {
-            let (name, rows) = (state.resolve(EntityKind::Volume, &name), self.newest_backup_rows(state));
-            rows.into_iter().filter(|row| name.is_empty() || row.volume == name).collect()
+        let list = |state: &State| match (name.as_str(), state.entity(EntityKind::Volume, &name)) {
+            ("", _) => self.newest_backup_rows(state, None),
+            (_, Some(volume)) => self.newest_backup_rows(state, Some(volume.id.into())),
+            (_, None) => Vec::new(),
         };
-        Ok(Response::new(pb::ListNewestBackupsReply { backups: self.read(stale, list).await?.1 }))
+        Ok(Response::new(pb::ListNewestBackupsReply { backups: self.read_copy(stale, list).await?.1 }))
     }
 }
 

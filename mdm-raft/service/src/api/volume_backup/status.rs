@@ -1,6 +1,6 @@
 //! Volume backups in `pflex status`, `pflex why` and `pflex limits`.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use pflex_common::{display::format_ms, monotonic_and_log_time::wall_ms};
 use pflex_mdm_core::{
@@ -14,21 +14,27 @@ use pflex_mdm_core::{
 };
 use pflex_proto::pb;
 
-use super::messages::worker_names;
+use super::{messages::worker_names, review_pause};
 use crate::api::Api;
 
 /// How long a new leader waits for the workers before it reports them as not running.
 const WORKER_GRACE: Duration = Duration::from_secs(10);
 
 impl Api {
-    /// Returns the warnings about backups, for `pflex status` and `pflex why`.
+    /// Returns the warnings about backups, for `pflex status` and `pflex why`. With many volumes they may be as old as
+    /// [`review_pause`].
     pub(in crate::api) fn backup_findings(&self) -> Vec<Finding> {
-        let now_ms = wall_ms();
-        self.read_local(|state| {
-            let targets = state.all_backup_targets().flat_map(|target| self.target_findings(state, target, now_ms));
-            let schedules = state.all_backup_schedules().filter_map(|it| self.schedule_finding(state, it, now_ms));
-            targets.chain(schedules).collect()
-        })
+        let (now_ms, state) = (wall_ms(), &self.read_local(State::clone));
+        if let Some((_, findings)) =
+            self.backups().reviewed().as_ref().filter(|it| it.0.elapsed() < review_pause(state))
+        {
+            return findings.clone();
+        }
+        let targets = state.all_backup_targets().flat_map(|target| self.target_findings(state, target, now_ms));
+        let schedules = state.all_backup_schedules().filter_map(|it| self.schedule_finding(state, it, now_ms));
+        let findings: Vec<_> = targets.chain(schedules).collect();
+        *self.backups().reviewed() = (!review_pause(state).is_zero()).then(|| (Instant::now(), findings.clone()));
+        findings
     }
 
     /// Returns why a target cannot be used now. Only the leader knows whether its workers run.
@@ -84,10 +90,10 @@ impl Api {
         let unknown = probes.inventory_failure(target.id).map(|why| {
             Finding::warning(Code::BackupFailing, target.object(), format!("what it holds is not known: {why}"))
         });
-        workers
-            .chain(unknown)
-            .chain(health::backups::findings(state, target, probes.inventory(target.id), now_ms))
-            .collect()
+        let (mut findings, inventory) = (Vec::from_iter(workers.chain(unknown)), probes.inventory(target.id));
+        drop(probes);
+        findings.extend(health::backups::findings(state, target, inventory.as_deref(), now_ms));
+        findings
     }
 
     fn schedule_finding(&self, state: &State, schedule: &BackupSchedule, now_ms: u64) -> Option<Finding> {

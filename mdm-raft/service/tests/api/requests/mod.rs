@@ -7,3 +7,4 @@ pub(super) mod errors;
 pub(super) mod exactly_once;
 pub(super) mod overload;
 pub(super) mod pagination;
+mod scale;

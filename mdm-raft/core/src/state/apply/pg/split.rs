@@ -120,10 +120,8 @@ impl State {
             self.devices.values().filter(|device| device.pool == Some(id)).map(|device| device.sds).collect();
         let servers =
             servers.into_iter().filter_map(|sds| self.sds.get(sds)).filter(|sds| lacks_support(&sds.registration));
-        let mapped = self.mappings.values().filter(|mapping| self.pool_of(mapping.volume) == Some(id));
-        let clients: BTreeSet<SdcId> = mapped.map(|mapping| mapping.sdc).collect();
-        let clients =
-            clients.into_iter().filter_map(|sdc| self.sdcs.get(sdc)).filter(|sdc| lacks_support(&sdc.registration));
+        let uses_pool = |sdc: SdcId| self.mappings_to(sdc).any(|mapping| self.pool_of(mapping.volume) == Some(id));
+        let clients = self.sdcs.values().filter(|sdc| lacks_support(&sdc.registration) && uses_pool(sdc.id));
         let names: Vec<String> = servers
             .map(|sds| format!("server {}", sds.name))
             .chain(clients.map(|sdc| format!("client {}", sdc.name)))
@@ -141,8 +139,7 @@ impl State {
 
     /// Returns a pool whose PGs have been split and that has a volume mapped to the SDC, if any.
     pub(in crate::state::apply) fn split_pool_used_by(&self, sdc: SdcId) -> Option<&Pool> {
-        let mapped = self.mappings.values().filter(|mapping| mapping.sdc == sdc);
-        let pools = mapped.filter_map(|mapping| self.pools.get(self.pool_of(mapping.volume)?));
+        let pools = self.mappings_to(sdc).filter_map(|mapping| self.pools.get(self.pool_of(mapping.volume)?));
         pools.into_iter().find(|pool| pool.is_split())
     }
 

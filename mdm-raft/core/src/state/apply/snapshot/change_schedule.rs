@@ -41,8 +41,8 @@ impl State {
         policy.former_names.push(FormerName { name: old_name, last_barrier: self.counters().barrier });
         let is_carried = |former: &FormerName| {
             let part = format!("@{}.", former.name);
-            let being_taken = self.barriers.values().flat_map(|barrier| &barrier.volumes).map(|one| &one.name);
-            self.all_snapshots().map(|snapshot| &snapshot.name).chain(being_taken).any(|name| name.contains(&part))
+            let mut being_taken = self.barriers.values().flat_map(|barrier| &barrier.volumes).map(|one| &one.name);
+            self.snapshots_named_after(&former.name).next().is_some() || being_taken.any(|name| name.contains(&part))
         };
         policy.former_names.retain(is_carried);
         if policy.former_names.len() > MAX_FORMER_NAMES {

@@ -165,9 +165,7 @@ impl State {
     ) -> Effect {
         let mut snapshots: Vec<&Volume> = Vec::new();
         if delete.cut_id != 0 {
-            snapshots.extend(
-                self.all_snapshots().filter(|snapshot| snapshot.created_by_barrier == Some(BarrierId(delete.cut_id))),
-            );
+            snapshots.extend(self.snapshots_after(VolumeId(0), None, Some(BarrierId(delete.cut_id))));
             if snapshots.is_empty() {
                 return Err(CommandRejection::new(
                     ErrorCode::NotFound,

@@ -66,7 +66,7 @@ impl State {
 
     /// Returns the volumes that are assigned to a snapshot schedule. A standby volume is skipped until it is promoted.
     pub fn volumes_on_policy(&self, policy: PolicyId) -> impl Iterator<Item = &Volume> {
-        self.volumes.values().filter(move |volume| volume.policy == Some(policy) && !volume.frozen)
+        self.volumes_assigned_to(policy).filter(|volume| !volume.frozen)
     }
 
     /// Creates a snapshot schedule, or updates the one with this name. A new schedule first runs at its next due time.
@@ -146,8 +146,7 @@ impl State {
     /// Deletes a snapshot schedule. Its snapshots remain as ordinary snapshots.
     pub(in crate::state::apply) fn delete_policy(&mut self, delete: &proto::DeletePolicy) -> Effect {
         let id = self.named_policy(&delete.name)?.id;
-        let assigned: Vec<VolumeId> =
-            self.volumes.values().filter(|volume| volume.policy == Some(id)).map(|volume| volume.id).collect();
+        let assigned: Vec<VolumeId> = self.volumes_assigned_to(id).map(|volume| volume.id).collect();
         assigned.into_iter().for_each(|volume| self.volumes.update(volume, |volume| volume.policy = None));
         self.policies.remove(id);
         done(id.0)

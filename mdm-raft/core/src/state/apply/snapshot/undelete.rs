@@ -39,7 +39,7 @@ impl State {
         self.check_not_dormant(snapshot.pool)?;
         let id = self.add_clone(context, &snapshot, name.to_owned())?;
         let siblings: Vec<VolumeId> = self
-            .all_snapshots()
+            .snapshots_after(VolumeId(0), snapshot.snapshot_of, None)
             .filter(|other| other.snapshot_of == snapshot.snapshot_of)
             .map(|other| other.id)
             .collect();

@@ -266,7 +266,7 @@ impl State {
     /// Deletes a pool and its placement groups, whose ids are never reused. Its devices remain, unassigned.
     fn delete_pool(&mut self, name: &str) -> Effect {
         let id = self.named_pool(name)?.id;
-        if let Some(volume) = self.volumes.values().find(|volume| volume.pool == id) {
+        if let Some(volume) = self.first_volume_in(id) {
             return Err(in_use("pool", name, format!("it contains volume {}; delete that first", volume.name)));
         }
         if let Some((_, moving)) = self.all_moves().find(|(_, moving)| moving.to_pool == id) {
@@ -312,12 +312,12 @@ impl State {
     fn delete_sdc(&mut self, name: &str) -> Effect {
         let id = self.named_sdc(name)?.id;
         let is_internal = |volume| self.volumes.get(volume).is_some_and(|volume| volume.is_internal());
-        if let Some(mapping) = self.mappings.values().find(|it| it.sdc == id && !is_internal(it.volume)) {
+        if let Some(mapping) = self.mappings_to(id).find(|it| !is_internal(it.volume)) {
             let volume = self.volumes.get(mapping.volume).map_or_else(String::new, |volume| volume.name.clone());
             return Err(in_use("sdc", name, format!("volume {volume} is mapped to it; unmap it first")));
         }
-        let transferred: Vec<_> = self.mappings.keys().filter(|(_, sdc)| *sdc == id).collect();
-        transferred.into_iter().for_each(|(volume, _)| self.map_only_to(volume, None));
+        let transferred: Vec<_> = self.mappings_to(id).map(|mapping| mapping.volume).collect();
+        transferred.into_iter().for_each(|volume| self.map_only_to(volume, None));
         self.sdcs.remove(id);
         self.remove_component_rows(Component { kind: Kind::Sdc, id: id.get() });
         done(id.get())

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::{
     command::proto,
     state::{
-        State,
+        Checksum, State, Tag,
         apply::{Context, Effect, audit::AuditEvent, done, snapshot::barrier::merge_events, validate},
         limits::{MAX_REWRAPPED_KEYS, MAX_WRAPPED_KEY_BYTES},
         model::Volume,
@@ -39,7 +39,8 @@ impl State {
         self.check_not_recovering("volume keys")?;
         let new_of: BTreeMap<_, _> = rewrap.keys.iter().map(|key| (&key.old, &key.new)).collect();
         let mut changes = Vec::new();
-        for volume in self.volumes.values() {
+        let tags: BTreeSet<_> = new_of.keys().map(|old| Tag::WrappedKey(Checksum::of(old))).collect();
+        for volume in tags.into_iter().flat_map(|tag| self.volumes.tagged(tag)) {
             if let Some(new) =
                 new_of.get(&volume.wrapped_key).filter(|_| self.check_not_protected(context, volume).is_ok())
             {

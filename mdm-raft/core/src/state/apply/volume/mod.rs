@@ -305,8 +305,7 @@ impl State {
             return done(u64::from(id.get()));
         }
         if had {
-            let mapped: Vec<VolumeId> =
-                self.mappings.values().filter(|mapping| mapping.sdc == id).map(|mapping| mapping.volume).collect();
+            let mapped: Vec<VolumeId> = self.mappings_to(id).map(|mapping| mapping.volume).collect();
             for volume in mapped {
                 self.volumes.update(volume, |volume| volume.epoch = volume.epoch.next());
             }

@@ -19,7 +19,7 @@ use crate::{
         proto::{self, MoveStep},
     },
     state::{
-        State,
+        State, Tag,
         apply::{
             CommandRejection, Context, Effect, audit::AuditEvent, created, done, snapshot::barrier::StagedBarrier,
             validate,
@@ -35,7 +35,7 @@ const MAX_CONCURRENT_MOVES: usize = 16;
 impl State {
     /// Returns the volume moves in progress, each with its source volume tree.
     pub fn all_moves(&self) -> impl Iterator<Item = (&VolumeTree, &Move)> {
-        self.trees.values().filter_map(|tree| Some((tree, tree.moving.as_ref()?)))
+        self.trees.tagged(Tag::Moving).filter_map(|tree| Some((tree, tree.moving.as_ref()?)))
     }
 
     /// Returns the volume move that includes this volume, if any.

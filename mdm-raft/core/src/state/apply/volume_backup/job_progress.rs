@@ -92,8 +92,7 @@ impl State {
         });
         self.backups.update_known_damage(&job, finish);
         if job.kind.removes() {
-            let deleted: BTreeSet<&str> = finish.deleted_backups.iter().map(String::as_str).collect();
-            self.backups.forget_newest_backups(job.target, |_, backup| deleted.contains(backup));
+            finish.deleted_backups.iter().for_each(|backup| self.backups.forget_backup(job.target, backup));
             self.backups.forget_possibly_deleted(&job);
         } else if matches!(job.kind, BackupJobKind::Verify | BackupJobKind::Restore) {
             self.stop_building_on_damage(context, &job, &finish.damaged_volumes);
@@ -253,7 +252,7 @@ impl State {
         if self.has_attributes() {
             self.verify_successors(context, job, &damaged);
         }
-        self.backups.forget_newest_backups(job.target, |row, _| damaged.contains(&row.volume));
+        self.backups.forget_newest_backups(job.target, damaged.iter().copied());
         let builds_on_damage =
             |other: &&BackupJob| other.volumes.iter().any(|it| it.base.is_some() && damaged.contains(&it.origin));
         for other in self.backup_jobs_of(job.target).filter(builds_on_damage).cloned().collect::<Vec<_>>() {
@@ -266,7 +265,9 @@ impl State {
     /// Queues a verification of the newest backups of `volumes`, which would otherwise pass for good.
     fn verify_successors(&mut self, context: Context, job: &BackupJob, volumes: &BTreeSet<VolumeId>) {
         let mut successors = BTreeMap::<_, Vec<_>>::new();
-        for row in self.all_volume_backups().filter(|row| row.target == job.target) {
+        let newest = volumes.iter().filter_map(|id| self.backups.volumes.get((*id, job.target))?.newest.as_ref());
+        let backups: BTreeSet<&str> = newest.map(|newest| newest.base.backup.as_str()).collect();
+        for row in backups.into_iter().flat_map(|backup| self.backups.with_newest(job.target, backup)) {
             let Some(BackupBase { backup, name, schedule, .. }) = row.newest.clone().map(|it| it.base) else {
                 continue;
             };
@@ -335,7 +336,7 @@ impl BackupTables {
     /// A delete that has run may have removed its backup, however it ended.
     fn forget_possibly_deleted(&mut self, job: &BackupJob) {
         if job.kind == BackupJobKind::Delete && job.worker.is_some() {
-            self.forget_newest_backups(job.target, |_, backup| backup == job.backup);
+            self.forget_backup(job.target, &job.backup);
         }
     }
 

@@ -8,6 +8,8 @@ mod schedule;
 mod start_job;
 mod target;
 
+use pflex_proto::ids::VolumeId;
+
 use super::{CommandRejection, Context, Effect, internal_volumes::InternalUse};
 use crate::{
     command::{
@@ -15,7 +17,7 @@ use crate::{
         proto::{self, backup_command::Action},
     },
     state::{
-        State, Tracked,
+        Checksum, State, Tag, Tracked,
         model::{
             BackupJob, BackupJobResult, BackupSchedule, BackupTarget, FinishedBackupJob, Policy, Sdc, TargetId,
             TargetSecrets, Volume, VolumeBackups,
@@ -121,12 +123,23 @@ impl BackupTables {
         }
     }
 
-    /// Forgets the newest backups in a target for which `matches` holds, so that the next ones are full backups.
-    fn forget_newest_backups(&mut self, target: TargetId, matches: impl Fn(&VolumeBackups, &str) -> bool) {
-        let is_affected = |row: &&VolumeBackups| {
-            row.target == target && row.newest.as_ref().is_some_and(|newest| matches(row, &newest.base.backup))
-        };
-        for row in self.volumes.values().filter(is_affected).cloned().collect::<Vec<_>>() {
+    /// Returns the records of the volumes whose newest backup in a target is `backup`.
+    fn with_newest(&self, target: TargetId, backup: &str) -> Vec<&VolumeBackups> {
+        let is_newest = |row: &&VolumeBackups| row.newest.as_ref().is_some_and(|it| it.base.backup == backup);
+        let rows = self.volumes.tagged(Tag::NewestBackup(Checksum::of(backup)));
+        rows.filter(|row| row.target == target).filter(is_newest).collect()
+    }
+
+    /// Forgets a backup, so that the next ones of its volumes are full backups.
+    fn forget_backup(&mut self, target: TargetId, backup: &str) {
+        let volumes: Vec<_> = self.with_newest(target, backup).into_iter().map(|row| row.volume).collect();
+        self.forget_newest_backups(target, volumes);
+    }
+
+    /// Forgets the newest backups of these volumes in a target, so that the next ones are full backups.
+    fn forget_newest_backups(&mut self, target: TargetId, volumes: impl IntoIterator<Item = VolumeId>) {
+        let rows = volumes.into_iter().filter_map(|volume| self.volumes.get((volume, target)));
+        for row in rows.filter(|row| row.newest.is_some()).cloned().collect::<Vec<_>>() {
             if row.failure.is_empty() {
                 self.volumes.remove((row.volume, target));
             } else {

@@ -80,7 +80,9 @@ impl State {
         }
         if old.as_ref().is_some_and(|old| old.encrypted != target.encrypted) {
             // An encrypted backup must not refer to the unencrypted objects of an earlier one.
-            self.backups.forget_newest_backups(id, |_, _| true);
+            let volumes: Vec<_> =
+                self.all_volume_backups().filter(|row| row.target == id).map(|row| row.volume).collect();
+            self.backups.forget_newest_backups(id, volumes);
         }
         // The change may have removed the cause of a failure, so scheduled backups are retried at once.
         target.metadata.not_before = LogTime(0);

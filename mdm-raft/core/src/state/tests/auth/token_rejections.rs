@@ -51,7 +51,7 @@ fn a_source_gets_one_event_a_minute_across_all_servers() {
         "the next event includes them"
     );
     assert_eq!(recorded_events(&world).len(), 2);
-    assert_eq!(world.state.events.values().last().unwrap().who, "sds s1");
+    assert_eq!(world.state.events.values().next_back().unwrap().who, "sds s1");
     assert_eq!(world.reloaded(), world.state);
 }
 
@@ -77,7 +77,7 @@ fn several_sources_of_a_report_are_one_event_and_one_source_named_twice_is_one()
     let sources = vec![source(1, [10, 0, 0, 1], 1), source(2, [10, 0, 0, 2], 1), source(1, [10, 0, 0, 1], 1)];
     world.ok(Body::NoteBadTokens(proto::NoteBadTokens { sds_id: 1, sources }));
     assert_eq!(recorded_events(&world).len(), 1);
-    let event = world.state.events.values().last().unwrap();
+    let event = world.state.events.values().next_back().unwrap();
     let parts: Vec<_> = event.parts.iter().map(|part| part.what.as_str()).collect();
     let texts =
         ["from 10.0.0.1, IO tokens were rejected: 2 forged", "from 10.0.0.2, IO tokens were rejected: 1 forged"];

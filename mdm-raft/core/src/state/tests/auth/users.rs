@@ -175,8 +175,12 @@ fn user_changes_are_audited_without_hashes() {
     assert_eq!(events[0].severity, Severity::Warning);
     assert_eq!(events[2].who, "user alice");
     assert!(
-        !format!("{:?} {:?}", create_user("x", proto::Role::Admin), world.state.accounts.passwords().values())
-            .contains("argon2")
+        !format!(
+            "{:?} {:?}",
+            create_user("x", proto::Role::Admin),
+            Vec::from_iter(world.state.accounts.passwords().values())
+        )
+        .contains("argon2")
     );
 }
 

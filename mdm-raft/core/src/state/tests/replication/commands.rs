@@ -46,7 +46,9 @@ fn users_cannot_name_internal_volumes_or_change_standby_volumes() {
     refused(&mut standby.world, command(Action::Failover("app".into())), Precondition, "no usable data");
     standby.world.ok(standby.commit_command(1));
     let internal = primary.world.state.all_volumes().find(|volume| volume.is_internal()).unwrap().clone();
-    assert_eq!((primary.world.state.all_mappings().count(), primary.world.state.user_mappings().count()), (2, 0));
+    let state = &primary.world.state;
+    let of_users: usize = state.all_sdcs().map(|sdc| state.mapped_volume_count(sdc.id)).sum();
+    assert_eq!((state.all_mappings().count(), of_users), (2, 0));
     for name in [internal.name.clone(), format!("id:{}", internal.id)] {
         refused(&mut primary.world, delete_volume(&name), NotFound, "no volume");
         refused(&mut primary.world, clone(&name, "copy"), NotFound, "no volume");

@@ -3,6 +3,7 @@
 mod jobs;
 pub(super) mod random;
 mod restore;
+mod scale;
 mod schedules;
 mod targets;
 
@@ -154,6 +155,6 @@ fn internal_volumes(world: &World) -> Vec<String> {
 }
 
 fn last_event(world: &World) -> (&str, &str) {
-    let event = world.state.events.values().last().expect("there are events");
+    let event = world.state.events.values().next_back().expect("there are events");
     (&event.kind, &event.what)
 }

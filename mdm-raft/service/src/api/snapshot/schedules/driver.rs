@@ -38,8 +38,8 @@ async fn run_as_leader(api: &Api) {
 /// Polls each snapshot schedule once. Fails if the outcome of a Raft command is unknown.
 async fn poll_schedules(api: &Api, schedulers: &mut BTreeMap<PolicyId, Scheduler>) -> Result<(), Status> {
     let ids: Vec<PolicyId> = api.read_local(|state| state.all_policies().map(|policy| policy.id).collect());
-    schedulers.retain(|id, _| ids.contains(id));
-    api.schedules().failures().retain(|id, _| ids.contains(id));
+    schedulers.retain(|id, _| ids.binary_search(id).is_ok());
+    api.schedules().failures().retain(|id, _| ids.binary_search(id).is_ok());
     for id in ids {
         let scheduler = schedulers.entry(id).or_default();
         // The scheduler proposes no barrier that would be refused, so layer support must be recorded here, before the

@@ -113,9 +113,28 @@ impl Api {
         state: &State,
         policies: impl Iterator<Item = &'a Policy>,
     ) -> Vec<pb::Schedule> {
+        policies.map(|policy| self.schedule_row(state, policy, state.volumes_assigned_to(policy.id))).collect()
+    }
+
+    /// Returns the schedules of the volumes and snapshots in the tree of `volume`, with only that tree's volumes.
+    pub(in crate::api) fn schedule_rows_of_tree(&self, state: &State, volume: &Volume) -> Vec<pb::Schedule> {
+        let members = || state.volumes_of_tree(volume.vtree);
+        let assigned = members().filter_map(|member| state.policy(member.policy?));
+        let owners = members().filter_map(|member| Some(retention::owner(state, member)?.0));
+        let policies: BTreeMap<_, _> = assigned.chain(owners).map(|policy| (policy.id, policy)).collect();
+        let row = |(id, policy)| self.schedule_row(state, policy, members().filter(move |it| it.policy == Some(id)));
+        policies.into_iter().map(row).collect()
+    }
+
+    fn schedule_row<'a>(
+        &self,
+        state: &State,
+        policy: &Policy,
+        volumes: impl Iterator<Item = &'a Volume>,
+    ) -> pb::Schedule {
         let clocks = self.clocks();
         let calendar = |it: &Calendar| pb::Calendar { at: it.at(), on: it.on(), time_zone: it.time_zone.clone() };
-        let row = |policy: &Policy| pb::Schedule {
+        pb::Schedule {
             id: policy.id.0,
             name: policy.name.clone(),
             every_minutes: policy.every_minutes,
@@ -125,15 +144,8 @@ impl Api {
             paused: policy.paused,
             secure: policy.secure,
             failure: self.schedules().failures().get(&policy.id).map(|it| it.why.clone()).unwrap_or_default(),
-            ..pb::Schedule::default()
-        };
-        let mut rows: BTreeMap<_, _> = policies.map(|policy| (policy.id, row(policy))).collect();
-        for volume in state.all_volumes() {
-            if let Some(row) = volume.policy.and_then(|policy| rows.get_mut(&policy)) {
-                row.volumes.insert(volume.id.get(), volume.name.clone());
-            }
+            volumes: volumes.map(|volume| (volume.id.get(), volume.name.clone())).collect(),
         }
-        rows.into_values().collect()
     }
 
     /// The failing snapshot schedules, as warnings for `pflex cluster status` and `pflex why`.

@@ -231,7 +231,7 @@ fn mark(state: &State, (volume, sdc): MappingKey) -> Option<u64> {
 /// All mappings that are marked as temporary, including marks from before a restore.
 fn marked_mappings(state: &State) -> Vec<MappingKey> {
     let mut keys = Vec::new();
-    for row in state.properties_of_kind(EntityKind::Volume) {
+    for row in state.properties_with_temporary_mappings().filter(|row| row.of.kind == EntityKind::Volume) {
         keys.extend(row.attributes().temporary_mappings.keys().map(|sdc| (VolumeId(row.of.id), SdcId(*sdc))));
     }
     keys
