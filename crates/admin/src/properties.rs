@@ -14,12 +14,21 @@ impl Admin {
     pub async fn properties(&self, kind: EntityKind, name: &str) -> Result<pb::ListPropertiesReply, MdmError> {
         let request = pb::ListPropertiesRequest { stale: self.is_stale, kind: kind.into(), name: name.to_owned() };
         let mut reply = mdm_read!(self, Properties.list(request))?;
-        for row in &mut reply.rows {
-            let mut own = row.labels.drain().collect();
-            let found = labels::take_attributes(row.kind(), &mut own);
-            row.attributes.get_or_insert(found);
-            row.labels.extend(own);
-        }
+        reply.rows.iter_mut().for_each(separate_attributes);
+        Ok(reply)
+    }
+
+    /// Lists the first `limit` volumes of a client or a pool, or all if that is 0. The labels are only the users'.
+    pub async fn volumes_of(
+        &self,
+        kind: EntityKind,
+        name: &str,
+        limit: u32,
+    ) -> Result<pb::SelectVolumesReply, MdmError> {
+        let request =
+            pb::SelectVolumesRequest { stale: self.is_stale, kind: kind.into(), name: name.to_owned(), limit };
+        let mut reply = mdm_read!(self, Properties.select_volumes(request))?;
+        reply.properties.iter_mut().for_each(separate_attributes);
         Ok(reply)
     }
 
@@ -43,4 +52,12 @@ impl Admin {
             result => result.map(drop),
         }
     }
+}
+
+/// Takes the attributes out of the labels, where release 0.4.0 has them.
+fn separate_attributes(row: &mut pb::PropertiesRow) {
+    let mut own = row.labels.drain().collect();
+    let found = labels::take_attributes(row.kind(), &mut own);
+    row.attributes.get_or_insert(found);
+    row.labels.extend(own);
 }

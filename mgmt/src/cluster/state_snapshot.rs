@@ -3,13 +3,13 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use pflex_admin::mdm_read;
-use pflex_common::{map::ClusterMap, mdm::MdmError};
-use pflex_proto::{
-    internal_volume,
-    pb::{
-        ClusterStatus, ClusterStatusRequest, Domain, Event, FaultSetRow, ListEventsRequest, ListRebuildsRequest,
-        ListRequest, PoolRow, RebuildRow, SdcRow, SdsRow,
-    },
+use pflex_common::{
+    map::{ClusterMap, VolumeCounts},
+    mdm::MdmError,
+};
+use pflex_proto::pb::{
+    ClusterStatus, ClusterStatusRequest, Domain, Event, FaultSetRow, ListEventsRequest, ListRebuildsRequest,
+    ListRequest, PoolRow, RebuildRow, SdcRow, SdsRow,
 };
 
 use super::{Caller, Certificates, Offsite, VolumeMove, recent_events, volume_moves};
@@ -97,14 +97,12 @@ impl ClusterPoll {
     /// Adds the state of backups and replications, or keeps that of the `previous` poll if it cannot be read.
     pub(crate) async fn fetch_offsite(&mut self, caller: &Caller, previous: Option<Arc<Self>>) {
         let previous = previous.map(|poll| Arc::clone(&poll.offsite));
-        self.offsite = Offsite::fetch(caller).await.map(Arc::new).or(previous).unwrap_or_default();
+        self.offsite = Offsite::fetch(caller, previous.as_deref()).await.map(Arc::new).or(previous).unwrap_or_default();
     }
 
     /// Counts what only the cluster map shows: volumes, snapshots, and placement groups with one in-sync replica.
     pub(crate) fn count_from_map(&mut self, map: &ClusterMap) {
-        let visible = || map.volumes.values().filter(|volume| !internal_volume::is_internal(&volume.name));
-        self.snapshots = visible().filter(|volume| volume.layers.snapshot_of.is_some()).count();
-        self.volumes = visible().count() - self.snapshots;
+        VolumeCounts { volumes: self.volumes, snapshots: self.snapshots } = map.volumes.counts();
         self.has_map = true;
         self.map = map.clone();
         self.single_replica_pgs.clear();

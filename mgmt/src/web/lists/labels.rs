@@ -21,12 +21,16 @@ impl Labels {
             Err(error) if matches!(error.code(), Some(Code::Unimplemented | Code::InvalidArgument)) => Vec::new(),
             reply => reply?.rows,
         };
+        Ok(Self::new(rows))
+    }
+
+    pub(super) fn new(rows: Vec<PropertiesRow>) -> Self {
         let labels = |row: PropertiesRow| {
             let mut labels: Vec<_> = row.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
             labels.sort_unstable();
             (row.id, labels)
         };
-        Ok(Self(rows.into_iter().map(labels).collect()))
+        Self(rows.into_iter().map(labels).collect())
     }
 
     pub(super) fn cell(&self, id: impl Into<u64>) -> Text {

@@ -9,6 +9,7 @@ pub(super) mod nvme;
 pub(super) mod offsite;
 pub(super) mod page_columns;
 pub(super) mod rows;
+pub(super) mod selection;
 pub(super) mod snapshot_schedules;
 mod storage_rows;
 pub(super) mod table;
@@ -314,10 +315,7 @@ impl List {
             Self::Hosts | Self::Gateways => return nvme::table(self, viewer).await,
             Self::Volumes => {
                 let mut volumes = mdm_read!(caller, Admin.list_volumes(list))?.volumes;
-                // The volume list omits snapshots whose source volume still exists, because that volume's page lists
-                // them.
-                let ids: std::collections::HashSet<u64> = volumes.iter().map(|volume| volume.id).collect();
-                volumes.retain(|volume| !ids.contains(&volume.snapshot_of));
+                selection::omit_snapshots(&mut volumes);
                 let empty = volumes.iter().filter(|volume| volume.without_data).map(|volume| volume.name.as_str());
                 warning = pflex_common::display::safety_warnings::without_data(&empty.collect::<Vec<_>>());
                 let context = with_labels(Labels::fetch(caller, EntityKind::Volume, name).await?);

@@ -9,7 +9,7 @@ use crate::{
     login::Viewer,
     web::{
         App,
-        lists::{List, offsite, table::Cell},
+        lists::{List, offsite, selection, table::Cell},
         percent_encode,
     },
 };
@@ -26,7 +26,12 @@ pub(crate) async fn section(list: List, name: &str, app: &App, viewer: &Viewer) 
         List::PEERS => (List::REPLICATIONS, "peer"),
         _ => return None,
     };
+    let mut omitted = 0;
     let table = match list {
+        List::Volumes => selection::of_pool(app, viewer, name).await.map(|(table, more)| {
+            omitted = more;
+            table
+        }),
         List::BACKUPS => offsite::backups(app, viewer, name).await,
         _ => list.sorted_table(app, viewer).await,
     };
@@ -35,26 +40,27 @@ pub(crate) async fn section(list: List, name: &str, app: &App, viewer: &Viewer) 
         let problem = table.warning.filter(|_| list == List::BACKUPS);
         html! {
             @if problem.is_none() || !table.rows.is_empty() {
-                (render(&ListTable { list, without, is_selectable: false, menu: &menu }, table.rows, name))
+                (render(&ListTable { list, without, is_selectable: false, menu: &menu }, table.rows, name, omitted))
             }
             @if let Some(problem) = problem { p.notice.bad { "Warning: " (prose(&problem)) } }
         }
     }))
 }
 
-/// Renders the rows that have `owner` in the column that the table leaves out.
-fn render(table: &ListTable<'_>, mut rows: Vec<Vec<Cell>>, owner: &str) -> Markup {
+/// Renders the rows that have `owner` in the column that the table leaves out. The owner has `omitted` further rows.
+fn render(table: &ListTable<'_>, mut rows: Vec<Vec<Cell>>, owner: &str, omitted: usize) -> Markup {
     let list = table.list;
     let at = list.columns().iter().position(|column| column.key == table.without);
     rows.retain(|row| at.is_some_and(|at| row[at].text() == owner));
+    let more = rows.len().saturating_sub(MAX_ROWS) + omitted;
     let filter = percent_encode(&format!("{}={owner}", table.without));
     html! {
         h2 { (list.title()) }
         @if rows.is_empty() { p.hint { "No " (list.title().to_lowercase()) "." } } @else {
             (table.table(&rows[..rows.len().min(MAX_ROWS)], None))
         }
-        @if rows.len() > MAX_ROWS {
-            p.hint { a href={ (list.path()) "?q=" (filter) } { (rows.len() - MAX_ROWS) " more" } }
+        @if more > 0 {
+            p.hint { a href={ (list.path()) "?q=" (filter) } { (more) " more" } }
         }
     }
 }
@@ -73,7 +79,7 @@ mod tests {
             row
         };
         let table = ListTable { list, without: "pool", is_selectable: false, menu: &|_| RowMenu::default() };
-        let page = |pool| render(&table, (0..29).map(row).collect(), pool).into_string();
+        let page = |pool| render(&table, (0..29).map(row).collect(), pool, 0).into_string();
         let fast = page("fast");
         assert!(fast.contains(">25<") && !fast.contains(">0<") && !fast.contains(">26<"), "{fast}");
         assert!(fast.contains("href=\"/volumes?q=pool%3Dfast\">3 more") && !fast.contains("Pool"), "{fast}");

@@ -15,6 +15,7 @@ use crate::{
             List,
             attachments::{self, Scope},
             rows::client_name,
+            selection,
         },
         percent_encode,
     },
@@ -31,14 +32,19 @@ pub(crate) async fn section(
     known: &ClusterPoll,
     reported: &Attachments,
 ) -> Option<Result<Markup, MdmError>> {
-    let (title, wanted, scope, own_column) = match list {
-        List::Volumes => ("Mapped to clients", name, Scope::Volumes, "volume"),
-        List::Clients => ("Mapped volumes", "", Scope::Client(name), "client"),
+    let (title, scope, own_column, volumes) = match list {
+        List::Volumes => {
+            let request = ListRequest { stale: false, name: name.to_owned() };
+            let volumes = mdm_read!(viewer.caller, Admin.list_volumes(request)).map(|reply| reply.volumes);
+            ("Mapped to clients", Scope::Volumes, "volume", volumes)
+        }
+        List::Clients => {
+            ("Mapped volumes", Scope::Client(name), "client", selection::of_client(&viewer.caller, name).await)
+        }
         _ => return None,
     };
-    let request = ListRequest { stale: false, name: wanted.to_owned() };
-    let volumes = match mdm_read!(viewer.caller, Admin.list_volumes(request)) {
-        Ok(reply) => reply.volumes,
+    let volumes = match volumes {
+        Ok(volumes) => volumes,
         Err(error) => return Some(Err(error)),
     };
     let mappings = volumes.iter().flat_map(|volume| volume.mappings.iter().map(move |mapping| (volume, mapping)));

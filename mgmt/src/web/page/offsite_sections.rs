@@ -63,8 +63,7 @@ pub(super) fn reasons(object: &str, all: &[Reason]) -> Markup {
 
 /// Renders a volume's newest backup and its replication as entries of its facts, if the cluster uses these features.
 pub(super) fn volume_facts(volume: &Volume, offsite: &Offsite, role: UserRole) -> Markup {
-    let backups = offsite.newest.iter().filter(|backup| backup.volume_id == volume.id);
-    let newest = backups.max_by_key(|backup| backup.taken_at_ms);
+    let newest = offsite.newest_of(volume.id);
     let replication = offsite.replication_of(&volume.name);
     let pinned = replication.and_then(|it| it.volumes.iter().find(|it| it.name == volume.name && it.pinned_at_ms != 0));
     html! {
@@ -104,7 +103,7 @@ pub(super) fn cards(offsite: &Offsite) -> Markup {
 
 fn backup_card(offsite: &Offsite) -> Markup {
     let mut ages = HashMap::new();
-    for backup in &offsite.newest {
+    for backup in offsite.newest.iter() {
         let age_ms = ages.entry(backup.volume.as_str()).or_insert(u64::MAX);
         *age_ms = backup.age_ms.min(*age_ms);
     }
@@ -174,7 +173,8 @@ mod tests {
                 backup(1, "db", "far", 900_000),
                 backup(1, "db", "near", 5_000),
                 backup(2, "logs", "far", 600_000),
-            ],
+            ]
+            .into(),
             replications: vec![replication],
             ..Offsite::default()
         }

@@ -34,7 +34,7 @@ pub(crate) struct SnapshotTree {
 
 pub(crate) async fn render(volume: &Volume, viewer: &Viewer, poll: &ClusterPoll) -> Result<SnapshotTree, MdmError> {
     let members = members(volume, viewer, poll).await?;
-    let schedules = mdm_read!(viewer.caller, Snapshots.list_schedules(ListRequest::default()))?.schedules;
+    let schedules = schedules(volume, viewer).await?;
     let (plain, known) = (Tree::new(), poll.map.trees.get(&VtreeId(volume.vtree_id)));
     let lineage = Lineage::new(&members, known.map_or(&plain, |tree| &*tree.layers));
     let rows = lineage.around(volume);
@@ -95,12 +95,24 @@ async fn members(volume: &Volume, viewer: &Viewer, poll: &ClusterPoll) -> Result
     let mut members = mdm_read!(viewer.caller, Snapshots.list(request))?.snapshots;
     members.push(volume.clone());
     let fresh: HashSet<_> = members.iter().map(|member| member.id).collect();
-    let records = poll.map.volumes.values().filter_map(|info| info.layers.record.as_deref());
-    let others =
-        records.filter(|it| it.vtree_id == volume.vtree_id && it.snapshot_of != volume.id && !is_internal(&it.name));
+    let records = poll.map.volumes.of_tree(VtreeId(volume.vtree_id)).filter_map(|info| info.layers.record.as_deref());
+    let others = records.filter(|it| it.snapshot_of != volume.id && !is_internal(&it.name));
     // Only the MDM's lists tell whether a snapshot still belongs to the schedule that took it.
     members.extend(others.filter(|it| !fresh.contains(&it.id)).map(|it| Volume { policy_id: 0, ..it.clone() }));
     Ok(members)
+}
+
+/// Returns at least the schedules of `volume`'s tree.
+async fn schedules(volume: &Volume, viewer: &Viewer) -> Result<Vec<Schedule>, MdmError> {
+    let request = ListRequest { stale: false, name: volume.name.clone() };
+    let reply = match mdm_read!(viewer.caller, Snapshots.list_schedules_of_tree(request)) {
+        // MDMs up to release 0.5.0 can only list all.
+        Err(error) if error.code() == Some(tonic::Code::Unimplemented) => {
+            mdm_read!(viewer.caller, Snapshots.list_schedules(ListRequest::default()))
+        }
+        reply => reply,
+    };
+    Ok(reply?.schedules)
 }
 
 const fn kind(volume: &Volume, has_parent: bool) -> &'static str {
