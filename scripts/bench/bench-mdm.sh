@@ -8,12 +8,15 @@
 #            writes: only the writes of load, and the empty calls that show what gRPC alone allows
 #            elections: counts the elections under writes while busy loops occupy every core
 #            churn: the memory of one MDM while snapshots are created and deleted
+#            scale: each process's processor time, idle and for operations on one object, at 1,000 volumes and at
+#            --volumes; fails if the idle leader needs 5 % of a core, a cost triples, or there is an election
 #            table: failover, frozen, fleet and elections, which are the rows of the failover table
 #   --seconds 8, --rounds 1     of load, in which the systems take turns; it prints medians
 #   --kills 50, --freezes 10, --shutdowns 10
 #   --attempt-ms MS             of failover and frozen: the same timeout per attempt for both systems' clients
 #   --minutes 30, --hogs N      of elections; two busy loops per core by default
 #   --volumes 100000, --pools 1000                  of fill
+#   --schedules 100, --scheduled 1                  of scale: backup schedules, and the volumes on each
 #   --sds 512, --sdc 2048, --fleet-kills 2          of fleet
 #   --operations 400000         of churn
 #   --no-etcd                   measures only pflex
@@ -26,7 +29,7 @@ pflex=${PFLEX:-$target_dir/release/pflex}
 bench=${BENCH_MDM:-$(dirname "$pflex")/bench-mdm}
 [ -n "${BENCH_MDM:-}" ] || [ -x "$bench" ] || bench=$target_dir/release/bench-mdm
 seconds=8 rounds=1 kills=50 freezes=10 shutdowns=10 minutes=30 hogs=$((2 * $(nproc))) attempt=()
-volumes=100000 pools=1000 sds=512 sdc=2048 fleet_kills=2 operations=400000 systems='pflex etcd' parts=()
+volumes=100000 pools=1000 sds=512 sdc=2048 fleet_kills=2 operations=400000 schedules=100 scheduled=1 systems='pflex etcd' parts=()
 while [ $# -gt 0 ]; do
   case $1 in
     --seconds) seconds=$2; shift 2 ;;
@@ -43,13 +46,16 @@ while [ $# -gt 0 ]; do
     --sds) sds=$2; shift 2 ;;
     --sdc) sdc=$2; shift 2 ;;
     --operations) operations=$2; shift 2 ;;
+    --schedules) schedules=$2; shift 2 ;;
+    --scheduled) scheduled=$2; shift 2 ;;
     --no-etcd) systems=pflex; shift ;;
-    load | writes | failover | frozen | shutdown | fill | fleet | elections | churn) parts+=("$1"); shift ;;
+    load | writes | failover | frozen | shutdown | fill | fleet | elections | churn | scale) parts+=("$1"); shift ;;
     table) parts+=(failover frozen fleet elections); shift ;;
     *) die "unknown argument $1; $(sed -n '/^# usage: /,/^# PFLEX/s/^# //p' "$0")" ;;
   esac
 done
 [ ${#parts[@]} -gt 0 ] || parts=(load failover frozen shutdown fill fleet)
+[ "${parts[*]}" != scale ] || systems=pflex
 for program in "$pflex" "$bench"; do [ -x "$program" ] || die "$program is missing: run 'make bench-mdm'"; done
 [ "$systems" = pflex ] || has etcd || die "etcd is missing: 'make setup' installs etcd-server and etcd-client; or --no-etcd"
 
@@ -60,13 +66,15 @@ scratch=$(mktemp -d "$target_dir/scratch/bench-mdm.XXXXXX")
 base=21000
 declare -A pids=()
 
-stop_churn() { [ ! -d "$scratch/churn" ] || "$pflex" down --dir "$scratch/churn" >/dev/null 2>&1 || true; }
+# stop_own PART: stops the cluster of a part that has its own.
+stop_own() { [ ! -d "$scratch/$1" ] || "$pflex" down --dir "$scratch/$1" >/dev/null 2>&1 || true; }
 finish() {
   local status=$1 name
   trap - EXIT
   for name in "${!pids[@]}"; do kill -KILL "${pids[$name]}" 2>/dev/null || true; done
   wait 2>/dev/null || true
-  stop_churn
+  stop_own churn
+  stop_own scale
   if [ "$status" = 0 ]; then rm -rf "$scratch"; else say "logs and data are in $scratch"; fi
   exit "$status"
 }
@@ -324,9 +332,40 @@ part_churn() {
     >"$scratch/churn.log" 2>&1 || die "the cluster for churn did not start"
   series=$("$bench" churn --at "127.0.0.1:$((8001 + offset))" --pid "$(cat "$scratch/churn/mdm1/pid")" \
     --operations "$operations")
-  stop_churn
+  stop_own churn
   printf '%10s %13s %14s\n' operations resident_mib anonymous_mib
   field '.series[] | "\(.operations) \(.resident_mib) \(.anonymous_mib)"' "$series" | xargs printf '%10s %13s %14s\n'
+}
+
+# Needs real servers, a client and a console, so this part has a cluster of its own too.
+part_scale() {
+  local offset=14500 dir=$scratch/scale count link term n
+  local -x PFLEX_MDM=127.0.0.1:$((8001 + offset)),127.0.0.1:$((8011 + offset)),127.0.0.1:$((8021 + offset))
+  scale_up() { "$pflex" up --dir "$dir" --port-offset "$offset" -o json "$@" 2>>"$scratch/scale.log"; }
+  scale_up --mdm 3 --sds 2 --sdc 1 --device-size 4GiB --no-mgmt >/dev/null || die "the cluster did not start"
+  # The operations are about the first volume, which `up` has created and mapped.
+  "$pflex" volume rename "$("$pflex" volume list -o name)" subject >>"$scratch/scale.log" 2>&1
+  mkdir "$scratch/backups"
+  "$pflex" backup target add nas "$scratch/backups" >>"$scratch/scale.log" 2>&1
+  for ((n = 0; n < schedules; n++)); do
+    # No schedule is due during the measurement.
+    "$pflex" schedule create "team-$n" --at "$(date -u -d '+6 hours' +%H:%M)" --keep 7
+    "$pflex" backup schedule set "team-$n"
+  done >>"$scratch/scale.log" 2>&1
+  term=$(pflex_term)
+  for count in 1000 "$volumes"; do
+    link=$(scale_up --mgmt | jq -er .console) || die "the cluster has no console"
+    "$bench" scale --at "$PFLEX_MDM" --dir "$dir" --console "$link" --volumes "$count" --schedules "$schedules" \
+      --scheduled "$scheduled" >>"$scratch/scale.json"
+  done
+  n=$(($(pflex_term) - term))
+  stop_own scale
+  jq -rs '. as [$few, $many] | ["processor time", "process", $few.volumes, $many.volumes, "ratio"],
+    ([$few.rows, $many.rows] | transpose[] | [.[0].what, .[0].process, .[].cost, .[1].cost / .[0].cost]
+      | .[2:] |= map(. * 100 | round / 100)) | @tsv' "$scratch/scale.json" |
+    awk -F '\t' -v elections="$n" '{ printf "%-44s %-9s %9s %9s %6s\n", $1, $2, $3, $4, $5 }
+      NR > 1 && ($1 ~ /^idle/ ? $2 == "leader" && $4 >= 5 : $5 > 3) { missed++ }
+      END { printf "elections: %d; rows that miss their limit: %d\n", elections, missed; exit elections + missed > 0 }'
 }
 
 # fleet_asks N PID: the fleet has requested the N-th leader kill, or has exited.

@@ -6,7 +6,8 @@
 //! Reading order: `pflex_or_etcd_client` (the operations on either system), `closed_loop_load` (clients that each have
 //! one operation in flight), `latency`, `failover_time` (the cost of a leader's death), `failover_gap` (the longest
 //! stall of writes), `bulk_create` (many objects), `fleet` (many servers and clients that send heartbeats and renew
-//! tokens), `snapshot_churn` (memory over many operations).
+//! tokens), `snapshot_churn` (memory over many operations), `scale` (the cost of one object among many), which
+//! uses `processor_time`.
 
 mod bulk_create;
 mod closed_loop_load;
@@ -15,6 +16,8 @@ mod failover_time;
 mod fleet;
 mod latency;
 mod pflex_or_etcd_client;
+mod processor_time;
+mod scale;
 mod snapshot_churn;
 
 use std::time::Duration;
@@ -65,6 +68,8 @@ enum Command {
     Fleet(fleet::FleetArgs),
     /// Creates and deletes snapshots, and samples an MDM's memory. Needs real storage servers.
     Churn(snapshot_churn::ChurnArgs),
+    /// Adds volumes, and measures the processor time of idling and of operations on one object. Needs a real cluster.
+    Scale(scale::ScaleArgs),
 }
 
 #[derive(clap::Args, Debug)]
@@ -97,6 +102,7 @@ async fn main() -> anyhow::Result<()> {
         Command::Fill(fill) => bulk_create::run(&fill, args.at).await?,
         Command::Fleet(fleet) => fleet::run(&fleet, args.at).await?,
         Command::Churn(churn) => snapshot_churn::run(&churn, args.at).await?,
+        Command::Scale(scale) => scale::run(&scale, args.at).await?,
     };
     println!("{line}");
     Ok(())
