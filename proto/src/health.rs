@@ -117,7 +117,7 @@ codes! {
     ClientDown = "client-down", "check its process, host and network";
     /// A console sends no reports.
     ConsoleDown = "console-down", "start it, or run `pflex mgmt remove`";
-    /// A clock differs from the leader's.
+    /// A clock differs from those of most components.
     ClockSkew = "clock-skew", "check NTP on its host";
     /// The OTLP export of a process keeps failing.
     TelemetryFailing = "telemetry-failing", "check the collector, and the OTLP endpoint of the process";

@@ -295,9 +295,10 @@ fn has_health_reason(status: &ClusterStatus, server: &Sds) -> bool {
     faults(status).any(|reason| reason.object.strip_prefix("sds ") == Some(&server.name))
 }
 
-/// Returns the findings that affect health. A notice says nothing about whether its object works.
+/// Returns the findings that doubt whether their object works. A notice or a wrong clock does not.
 fn faults(status: &ClusterStatus) -> impl Iterator<Item = &Reason> {
-    status.reasons.iter().filter(|reason| reason.severity != Severity::Info.as_str())
+    let reasons = status.reasons.iter().filter(|reason| reason.severity != Severity::Info.as_str());
+    reasons.filter(|reason| reason.known_code() != Some(Code::ClockSkew))
 }
 
 fn render_health(status: &ClusterStatus, colours: bool) -> String {
@@ -461,6 +462,13 @@ mod tests {
         add_probe_failures(&mut status, vec![reason(Code::ServerUnreachable, Severity::Warning)]);
         assert!(has_health_reason(&status, &server));
         assert_eq!(status.health, "degraded");
+    }
+
+    #[test]
+    fn a_wrong_clock_does_not_make_a_server_suspect() {
+        let mut status = ClusterStatus::default();
+        status.add_reasons([Reason::new(Code::ClockSkew, Severity::Warning, "sds sds1".to_owned(), String::new())]);
+        assert!(!has_health_reason(&status, &Sds { name: "sds1".into(), alive: true, ..Sds::default() }));
     }
 
     #[test]

@@ -18,13 +18,7 @@ pub(super) fn findings(seen: &Observations<'_>) -> Vec<Finding> {
             Finding::warning(Code::ClientDown, format!("sdc {}", sdc.name), format!("{why}; it has {volumes} mapped"));
         found.push(dated(seen, Component { kind: Kind::Sdc, id: sdc.id.get() }, finding));
     }
-    for (component, ahead) in state.skewed_clocks() {
-        found.extend(
-            state
-                .component_label(component)
-                .map(|object| Finding::warning(Code::ClockSkew, object, describe_clock_skew(ahead))),
-        );
-    }
+    found.extend(clocks(seen));
     for (sdc, server) in state.unreachable_servers() {
         let cause = state.describe_unreachable(server, seen.now);
         found.push(
@@ -42,6 +36,29 @@ pub(super) fn findings(seen: &Observations<'_>) -> Vec<Finding> {
         }
     }
     found
+}
+
+/// A skew is recorded relative to the majority of the clocks, which as a rule includes the leader's.
+fn clocks(seen: &Observations<'_>) -> Vec<Finding> {
+    let leader = seen.quorum.leader.and_then(|id| seen.quorum.member(id));
+    let leader = leader.and_then(|member| seen.state.component_named(Kind::Mdm, &member.name()));
+    let is_leader_skewed = seen.state.skewed_clocks().any(|(component, _)| Some(component) == leader);
+    let finding = |(component, ahead): (Component, i64)| {
+        let (skew, side) = (format_ms(ahead.unsigned_abs()), if ahead > 0 { "ahead of" } else { "behind" });
+        let effect = match Some(component) == leader {
+            true => "it is the leader, so the times of events, schedules and logins are off",
+            false => "its log timestamps are off",
+        };
+        let cause = match is_leader_skewed {
+            true => format!(
+                "its clock is {skew} {side} those of most components; IO is not affected, but {effect}; check NTP on \
+                 its host"
+            ),
+            false => describe_clock_skew(ahead),
+        };
+        Some(Finding::warning(Code::ClockSkew, seen.state.component_label(component)?, cause))
+    };
+    seen.state.skewed_clocks().filter_map(finding).collect()
 }
 
 fn server(seen: &Observations<'_>, sds: &Sds) -> Option<Finding> {

@@ -1,9 +1,12 @@
-//! Detects wall clock skew between each component and the leader. Pure.
+//! Detects the components whose wall clock differs from that of the majority. Pure.
 //!
 //! Data safety never depends on a wall clock: log time follows the leader's monotonic clock (safety rule S17), and
 //! leases and timeouts are monotonic (S6). But logs and events show wall-clock times, so a large skew deserves a
 //! warning. Skew is measured from the timestamps in health reports. Network delay makes a clock appear behind, never
 //! ahead, so the fastest of the last [`SAMPLES`] reports is used.
+//!
+//! All samples are relative to the leader's clock, which may itself be the wrong one. So each component, the leader
+//! included, is compared with the median.
 
 use std::collections::VecDeque;
 
@@ -27,14 +30,25 @@ impl ClockSamples {
         self.0.push_back(ahead);
     }
 
-    /// Compares the component's clock skew with the last recorded value, `recorded`. Returns `Some(Some(ms))` for a new
+    /// Returns the samples of the leader itself.
+    pub(super) fn of_leader() -> Self {
+        Self([0; SAMPLES].into())
+    }
+
+    /// Returns how far the clock is ahead of the leader's; `None` until delay is ruled out as the cause of a skew.
+    pub(super) fn estimate(&self, tolerance_ms: u64) -> Option<i64> {
+        let ahead = self.0.iter().copied().max()?;
+        (ahead > 0 || ahead.unsigned_abs() <= tolerance_ms || self.0.len() == SAMPLES).then_some(ahead)
+    }
+
+    /// Compares the component's skew from `reference` with the last recorded value, `recorded`. Returns `Some(Some(ms))` for a new
     /// skew, `Some(None)` if the clock is correct again, and `None` if nothing changed. A tolerance of 0 disables the
     /// check.
-    pub(super) fn skew_change(&self, tolerance_ms: u64, recorded: Option<i64>) -> Option<Option<i64>> {
+    pub(super) fn skew_change(&self, reference: i64, tolerance_ms: u64, recorded: Option<i64>) -> Option<Option<i64>> {
         if tolerance_ms == 0 {
             return recorded.map(|_| None);
         }
-        let ahead = self.0.iter().copied().max()?;
+        let ahead = self.0.iter().copied().max()?.saturating_sub(reference);
         let skew = ahead.unsigned_abs();
         let is_sure = ahead > 0 || self.0.len() == SAMPLES;
         if skew > tolerance_ms && is_sure {
@@ -44,6 +58,19 @@ impl ClockSamples {
         let is_correct = skew <= tolerance_ms.saturating_mul(CLEAR_THRESHOLD_QUARTERS) / 4 && self.0.len() == SAMPLES;
         (is_correct && recorded.is_some()).then_some(None)
     }
+}
+
+/// Returns how far the majority's clocks are ahead of the leader's, given the estimates of all running components and
+/// the leader. Without a majority the leader's clock counts. `None` while missing estimates could change the result.
+pub(super) fn majority_clock(estimates: &[Option<i64>], tolerance_ms: u64) -> Option<i64> {
+    let median = |missing: i64| {
+        let mut sorted: Vec<i64> = estimates.iter().map(|ahead| ahead.unwrap_or(missing)).collect();
+        sorted.sort_unstable();
+        let upper = *sorted.get(sorted.len() / 2)?;
+        Some(0.clamp(sorted[(sorted.len() - 1) / 2], upper))
+    };
+    let (low, high) = (median(i64::MIN)?, median(i64::MAX)?);
+    (low.abs_diff(high) <= tolerance_ms).then_some(0.clamp(low, high))
 }
 
 #[cfg(test)]
@@ -58,7 +85,7 @@ mod tests {
         let (mut samples, mut recorded) = (ClockSamples::default(), None);
         let record = |ahead: &i64| {
             samples.record(NOW.checked_add_signed(*ahead).unwrap(), NOW);
-            let change = samples.skew_change(TOLERANCE, recorded);
+            let change = samples.skew_change(0, TOLERANCE, recorded);
             recorded = change.unwrap_or(recorded);
             change
         };
@@ -91,11 +118,24 @@ mod tests {
     }
 
     #[test]
+    fn the_majority_decides_and_a_tie_goes_to_the_leader() {
+        let majority = |estimates: &[Option<i64>]| majority_clock(estimates, TOLERANCE);
+        let (leader, ahead, behind) = (Some(0), Some(9_000), Some(-9_000));
+        assert_eq!(majority(&[leader, ahead, Some(9_100)]), ahead);
+        assert_eq!(majority(&[leader, leader, behind, behind, behind]), behind);
+        for tie in [&[leader, ahead][..], &[leader, None], &[leader, ahead, behind], &[leader, leader, ahead, None]] {
+            assert_eq!(majority(tie), Some(0), "{tie:?}");
+        }
+        assert_eq!(majority(&[leader, ahead, None]), None, "either of the two may be wrong");
+        assert_eq!(majority(&[leader, ahead, ahead, ahead, None]), ahead);
+    }
+
+    #[test]
     fn no_skew_is_reported_without_a_tolerance() {
         let mut samples = ClockSamples::default();
         samples.record(u64::MAX, 0);
-        assert_eq!(samples.skew_change(0, None), None);
-        assert_eq!(samples.skew_change(0, Some(7)), Some(None));
-        assert_eq!(samples.skew_change(u64::MAX, Some(7)), None);
+        assert_eq!(samples.skew_change(0, 0, None), None);
+        assert_eq!(samples.skew_change(0, 0, Some(7)), Some(None));
+        assert_eq!(samples.skew_change(0, u64::MAX, Some(7)), None);
     }
 }

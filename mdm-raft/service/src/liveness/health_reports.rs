@@ -15,10 +15,17 @@ use pflex_mdm_core::{
 };
 use pflex_proto::ids::{ProcessId, SdcId};
 
-use super::{ProgressReport, clock_skew::ClockSamples};
+use super::{
+    ProgressReport,
+    clock_skew::{ClockSamples, majority_clock},
+};
 
 /// The maximum number of metrics kept per health report; components send about a dozen.
 pub(crate) const MAX_METRICS: usize = 256;
+/// A component that has missed three health reports has no say about the right time.
+const MAX_CLOCK_SILENCE: Duration = Duration::from_secs(35);
+/// A larger difference between the leader's wall clock and its monotonic clock means that the former was set.
+const CLOCK_STEP_MS: u64 = 1_000;
 
 /// A component's status according to its health reports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -67,6 +74,8 @@ impl ReportTimeouts {
 pub struct Reports {
     table: Arc<Mutex<ReportTable>>,
     stalls: Arc<Mutex<Vec<Finding>>>,
+    /// The leader's monotonic and wall time at the last clock sample.
+    last_sample: Arc<Mutex<Option<(Instant, u64)>>>,
 }
 
 #[derive(Default)]
@@ -173,7 +182,13 @@ impl ReportTable {
 impl Reports {
     /// Records a clock sample: a report stamped `theirs` arrived at the local wall time `ours`.
     pub(crate) fn record_clock(&self, component: Component, theirs: u64, ours: u64) {
-        if let Some(report) = self.table().0.get_mut(&component) {
+        let (mut table, now) = (self.table(), Instant::now());
+        let last = self.last_sample.lock().unwrap_or_else(PoisonError::into_inner).replace((now, ours));
+        // After a step of the leader's clock, the first component to report would seem to be the only one that differs.
+        if last.is_some_and(|(at, wall)| ours.abs_diff(wall + (now - at).as_millis() as u64) > CLOCK_STEP_MS) {
+            table.0.values_mut().for_each(|report| report.clock = ClockSamples::default());
+        }
+        if let Some(report) = table.0.get_mut(&component) {
             report.clock.record(theirs, ours);
         }
     }
@@ -233,14 +248,21 @@ impl Reports {
     /// Returns the components whose clock skew status has changed; see [`ClockSamples::skew_change`].
     pub(crate) fn clock_skew_changes(
         &self,
+        leader: Option<Component>,
         tolerance_ms: u64,
         known: impl Fn(Component) -> Option<i64>,
     ) -> Vec<(Component, Option<i64>)> {
-        let table = self.table();
-        let change = |(component, report): (&Component, &Report)| {
-            Some((*component, report.clock.skew_change(tolerance_ms, known(*component))?))
+        let (table, now, own) = (self.table(), Instant::now(), ClockSamples::of_leader());
+        let others = || table.0.iter().filter(|(component, _)| Some(**component) != leader);
+        let running = others().filter(|(_, report)| report.silence(now) < MAX_CLOCK_SILENCE);
+        let estimates: Vec<_> = running.map(|(_, it)| it.clock.estimate(tolerance_ms)).chain([Some(0)]).collect();
+        let reference = if tolerance_ms == 0 { Some(0) } else { majority_clock(&estimates, tolerance_ms) };
+        let Some(reference) = reference else { return Vec::new() };
+        let change = |(component, samples): (Component, &ClockSamples)| {
+            Some((component, samples.skew_change(reference, tolerance_ms, known(component))?))
         };
-        table.0.iter().filter_map(change).collect()
+        let clocks = others().map(|(component, report)| (*component, &report.clock));
+        clocks.chain(leader.map(|leader| (leader, &own))).filter_map(change).collect()
     }
 
     /// Stores a health report, replacing the component's previous one.

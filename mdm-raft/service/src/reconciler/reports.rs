@@ -48,7 +48,8 @@ pub(super) fn transitions(group: &RaftGroup, reports: &Reports) -> Option<Body> 
 pub(super) fn clock_skew_command(group: &RaftGroup, reports: &Reports) -> Option<Body> {
     let (_, changes) = group.read_stale(|state| {
         let tolerance = state.settings().get(Setting::ClockTolerance);
-        reports.clock_skew_changes(tolerance, |component| {
+        let leader = state.component_named(Kind::Mdm, &format!("mdm{}", group.identity().node));
+        reports.clock_skew_changes(leader, tolerance, |component| {
             state.health_of(component).and_then(|health| health.clock_ahead_ms)
         })
     });

@@ -11,6 +11,7 @@ use pflex_proto::{
         TopologyRequest, WhyRequest, cluster_client::ClusterClient, discovery_client::DiscoveryClient,
         insight_client::InsightClient, liveness_client::LivenessClient, vitals_client::VitalsClient,
     },
+    rpc,
 };
 
 use crate::testing::{
@@ -154,6 +155,41 @@ async fn clock_skew_is_reported_until_it_is_corrected() {
     reported_until(0, "").await;
     reported_until(-3_600_000, " behind the leader's").await;
     assert_eq!(sdc(&cluster).await.status, "ACTIVE", "clock skew does not change the status");
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_whose_clock_differs_from_all_others_names_itself() {
+    let cluster = Cluster::start(1).await;
+    let mut reports = Vec::new();
+    for name in ["a", "b", "c"] {
+        let (id, kind, process_id) = (cluster.create_sdc(name).await, ComponentKind::Sdc.into(), vec![1; 16]);
+        let register = RegisterRequest { kind, name: name.into(), process_id: vec![1; 16], ..Default::default() };
+        cluster.client.call(TIMEOUT, rpc::Discovery::register, &register).await.unwrap();
+        reports.push(HealthReport { kind, id, process_id, ..HealthReport::default() });
+    }
+    let report_until = async |ahead_ms: i64, wanted: &str| {
+        let waited = async {
+            loop {
+                for report in &reports {
+                    let wall_ms = wall_ms().checked_add_signed(ahead_ms).unwrap();
+                    let report = HealthReport { wall_ms, ..report.clone() };
+                    cluster.client.call(TIMEOUT, rpc::Liveness::report, &report).await.unwrap();
+                }
+                let skews = cluster.status().await.reasons.into_iter().filter(|reason| reason.code == "clock-skew");
+                let skews: Vec<_> = skews.map(|reason| format!("{}: {}", reason.object, reason.why)).collect();
+                match skews.as_slice() {
+                    [] if wanted.is_empty() => return,
+                    [only] if !wanted.is_empty() && only.starts_with("mdm mdm1: ") && only.contains(wanted) => return,
+                    _ => tokio::time::sleep(Duration::from_millis(50)).await,
+                }
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(30), waited).await.unwrap_or_else(|_| panic!("at {ahead_ms}"));
+    };
+    report_until(3_600_000, " behind those of most components").await;
+    report_until(-3_600_000, " ahead of those of most components").await;
+    report_until(0, "").await;
     cluster.stop().await;
 }
 

@@ -56,7 +56,7 @@ settings! {
     MdmReplaceAfter = "mdm.replace_after_ms", 30_000, 0..=86_400_000,
         "a spare MDM takes the place of a voter that has been down for this long; 0: never";
     ClockTolerance = "clock.tolerance_ms", 2_000, 0..=3_600_000,
-        "warn if a component's wall clock differs from the leader's by more than this; 0: never warn";
+        "warn if a component's wall clock differs from most others by more than this; 0: never warn";
     HealthSample = "health.sample_ms", 60_000, 0..=3_600_000,
         "interval between samples of health and cluster metrics (at least 10 s); 0: no samples";
     ReadmissionMost = "readmission.most_ms", 300_000, 0..=3_600_000,
