@@ -5,7 +5,7 @@ use rustix::process::Signal;
 use crate::{
     kit::{
         Cluster,
-        io::{BLOCK, MIB, number},
+        io::{BLOCK, MIB, number, wait_for_json},
     },
     replication::sites::*,
 };
@@ -71,4 +71,42 @@ fn a_split_brain_overwrites_nothing_until_a_demotion_and_failback_sends_only_dif
     write(&b, "db", 3 * MIB, BLOCK, 4);
     switch_over(&b, &a);
     assert_eq!(number(&show(&a), "last_transfer_bytes"), BLOCK);
+}
+
+#[test]
+fn two_demoted_sides_report_that_there_is_no_primary_until_one_fails_over() {
+    let (a, b) = start("--mdm 1 --sds 2 --sdc 2", "--worker sdc2");
+    create_mapped(&a, "db", 4);
+    write(&a, "db", 0, MIB, 1);
+    a.expect(0, "replication create shop db --rpo 1h --wait");
+    write(&a, "db", MIB, BLOCK, 2);
+    let on_a = read(&a, "db");
+    unmap(&a, "db");
+    b.expect(0, "replication failover shop --yes");
+    map(&b, "db");
+    write(&b, "db", 2 * MIB, BLOCK, 3);
+    unmap(&b, "db");
+    for side in [&a, &b] {
+        wait_for(side, |row| row["state"] == "split-brain");
+    }
+
+    b.signal("sdc2", Signal::STOP);
+    for side in [&a, &b] {
+        side.expect(0, "replication demote shop --discard-changes --yes");
+    }
+    b.signal("sdc2", Signal::CONT);
+    let names_the_way_out = |reason: &serde_json::Value| {
+        let why = reason["why"].as_str().unwrap();
+        reason["code"] == "no-primary" && reason["severity"] == "warning" && why.contains("replication failover shop")
+    };
+    for side in [&a, &b] {
+        wait_for(side, |row| row["state"] == "no-primary");
+        wait_for_json(side, "status", |status| status["reasons"].as_array().unwrap().iter().any(names_the_way_out));
+    }
+
+    a.expect(0, "replication failover shop --yes");
+    for side in [&a, &b] {
+        wait_for(side, |row| row["state"] == "replicating");
+        assert!(map_and_read(side, "db") == on_a);
+    }
 }

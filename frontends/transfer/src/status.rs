@@ -37,6 +37,7 @@ struct State {
     progress: Option<Progress>,
     problem: String,
     divergence: Option<Divergence>,
+    without_primary: Vec<Vec<u8>>,
 }
 
 #[derive(Debug)]
@@ -68,7 +69,8 @@ impl StatusBoard {
             };
             let mut state = lock(&state);
             let progress = state.progress.as_mut().map(|progress| progress.report(Instant::now()));
-            list.push(WorkerStatus { id, progress, problem: state.problem.clone(), divergence: state.divergence });
+            let (problem, without_primary) = (state.problem.clone(), state.without_primary.clone());
+            list.push(WorkerStatus { id, progress, problem, divergence: state.divergence, without_primary });
             true
         });
         poll
@@ -120,6 +122,11 @@ impl Status {
     /// Reports the bytes written on each side of a split brain.
     pub fn set_divergence(&self, divergence: Option<Divergence>) {
         lock(&self.0).divergence = divergence;
+    }
+
+    /// Reports the UUIDs of the standbys for which a peer is not the primary.
+    pub fn set_without_primary(&self, uuids: Vec<Vec<u8>>) {
+        lock(&self.0).without_primary = uuids;
     }
 }
 

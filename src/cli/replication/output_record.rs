@@ -47,6 +47,7 @@ pub(in crate::cli) const fn state_name(state: ReplicationState) -> &'static str 
         ReplicationState::SwitchingOver => "switching-over",
         ReplicationState::SplitBrain => "split-brain",
         ReplicationState::FailedOver => "failed-over",
+        ReplicationState::NoPrimary => "no-primary",
     }
 }
 

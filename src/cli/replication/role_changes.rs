@@ -57,10 +57,15 @@ pub(super) async fn failover(
     let before = find(session, FRESH, name).await?;
     let what = format!("fail over replication {name}");
     let is_standby = before.role() == ReplicationRole::Standby;
+    let has_no_primary = before.state() == ReplicationState::NoPrimary;
     let action = match before.lag_ms.filter(|_| is_standby) {
         _ if before.state() == ReplicationState::SwitchingOver => {
             format!("cancel the switchover of replication {name} and make this cluster its primary")
         }
+        _ if has_no_primary => format!(
+            "make this cluster the primary of replication {name}, whose data replaces that of a standby on peer {}",
+            before.peer
+        ),
         Some(age) => format!(
             "make this cluster the primary of replication {name}, with data that is {} old (from {})",
             format_age(age),
@@ -68,7 +73,10 @@ pub(super) async fn failover(
         ),
         None => format!("make this cluster the primary of replication {name}"),
     };
-    if is_standby && peer::find(session, FRESH, &before.peer).await.is_ok_and(|it| it.state() == PeerState::Connected) {
+    if is_standby
+        && !has_no_primary
+        && peer::find(session, FRESH, &before.peer).await.is_ok_and(|it| it.state() == PeerState::Connected)
+    {
         eprintln!(
             "note: peer {} was reachable just now; `pflex replication switchover` there loses no data",
             before.peer

@@ -16,7 +16,7 @@ use super::{
     link::{
         connection::Connection,
         frame,
-        message::{Hello, Message},
+        message::{Hello, Message, Show},
         tls,
     },
     mdm::Mdm,
@@ -110,6 +110,7 @@ impl Peer {
             } else {
                 let status = status.get_or_insert_with(|| self.context.status.register(Subject::Peer(assignment.id)));
                 status.set_problem(problem.clone().unwrap_or_default());
+                status.set_without_primary(without_primary(&mut connection, &assignment.idle_standbys).await);
                 if logged.as_ref() != Some(&problem) {
                     match &problem {
                         Some(problem) => tracing::warn!(peer = assignment.name, "the link to a peer fails: {problem}"),
@@ -172,6 +173,21 @@ impl Peer {
     fn hello(&self) -> Hello {
         Hello::new(&self.assignment(), self.context.assignments.borrow().cluster_id.clone())
     }
+}
+
+/// Asks the peer about these standbys, and returns those for which it is not the primary. A failure closes the
+/// connection, and the next check of the link reports it.
+async fn without_primary(connection: &mut Option<Connection>, standbys: &[Vec<u8>]) -> Vec<Vec<u8>> {
+    let mut found = Vec::new();
+    for uuid in standbys {
+        let Some(open) = connection else { break };
+        match within(HANDSHAKE_TIMEOUT, open.call(Show::message(uuid.clone(), false))).await {
+            // A standby that is switching over is about to make this side the primary.
+            Ok(Message::Side(side)) => found.extend((!side.is_primary && !side.switching_over).then(|| uuid.clone())),
+            Ok(_) | Err(_) => *connection = None,
+        }
+    }
+    found
 }
 
 /// Limits the time of an exchange with the peer.

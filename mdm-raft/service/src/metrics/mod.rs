@@ -124,7 +124,7 @@ pflex_common::instruments! {
     /// 1 if a peer cluster is connected, otherwise 0. Absent while an invitation waits to be used.
     PEER_REACHABLE: UpDownCounter = "pflex.peer.reachable", "{peer}", ["pflex.peer.name"];
     /// 1 for a replication's present state and 0 for the others: `initial_sync`, `replicating`, `behind`, `paused`,
-    /// `switching_over`, `split_brain` or `failed_over`.
+    /// `switching_over`, `split_brain`, `failed_over` or `no_primary`.
     REPLICATION_STATE: UpDownCounter = "pflex.replication.state", "{replication}", ["pflex.replication.name", "pflex.state"];
     /// 1 if this cluster is the replication's primary, 0 if it is the standby.
     REPLICATION_PRIMARY: UpDownCounter = "pflex.replication.primary", "{replication}", ["pflex.replication.name"];

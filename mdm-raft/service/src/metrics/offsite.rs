@@ -19,7 +19,7 @@ use crate::api::Api;
 const FAILURE_WINDOW_MS: u64 = 3_600_000;
 
 /// Each value and its label. All are exported, because a store keeps a pushed series for minutes after it ends.
-const REPLICATION_STATES: [(ReplicationState, &str); 7] = [
+const REPLICATION_STATES: [(ReplicationState, &str); 8] = [
     (ReplicationState::InitialSync, "initial_sync"),
     (ReplicationState::Replicating, "replicating"),
     (ReplicationState::Behind, "behind"),
@@ -27,6 +27,7 @@ const REPLICATION_STATES: [(ReplicationState, &str); 7] = [
     (ReplicationState::SwitchingOver, "switching_over"),
     (ReplicationState::SplitBrain, "split_brain"),
     (ReplicationState::FailedOver, "failed_over"),
+    (ReplicationState::NoPrimary, "no_primary"),
 ];
 const JOB_STATES: [(BackupJobState, &str); 2] =
     [(BackupJobState::Queued, "queued"), (BackupJobState::Running, "running")];

@@ -14,6 +14,7 @@ use pflex_proto::{
     pb::{self, PeerState, ReplicationState},
 };
 
+use super::worker_messages::is_idle_standby;
 use crate::api::Api;
 
 impl Api {
@@ -89,12 +90,18 @@ impl Api {
         let recovery_point_at_ms = replication.confirmed.map(|point| point.taken_at_ms);
         let lag_ms = recovery_point_at_ms.map(|at| super::age_ms(at, wall_ms()));
         let role = if replication.is_standby { pb::ReplicationRole::Standby } else { pb::ReplicationRole::Primary };
+        let mut links = peer.iter().flat_map(|peer| &peer.workers);
+        let has_no_primary = is_idle_standby(replication, wall_ms())
+            && links.any(|worker| {
+                let link = self.workers().peer_status(SdcId(worker.sdc_id), replication.peer_id);
+                link.is_some_and(|link| link.without_primary.contains(&replication.uuid))
+            });
         pb::Replication {
             id: replication.id,
             name: replication.name.clone(),
             peer: peer.map(|peer| peer.name.clone()).unwrap_or_default(),
             role: role.into(),
-            state: state_of(replication, lag_ms).into(),
+            state: if has_no_primary { ReplicationState::NoPrimary } else { state_of(replication, lag_ms) }.into(),
             volumes: volume_rows(state, replication),
             rpo_ms: replication.rpo_ms,
             bandwidth_limit: replication.bandwidth_limit,
@@ -209,6 +216,15 @@ fn finding(row: &pb::Replication) -> Option<Finding> {
         ReplicationState::FailedOver => {
             (Severity::Warning, format!("failed over; new writes are not replicated until peer {peer} returns"))
         }
+        ReplicationState::NoPrimary => {
+            // A standby without a first recovery point has no data that it could serve.
+            let remedy = match row.volumes.iter().any(|volume| volume.volume_id != 0) {
+                true => format!("run `pflex replication failover {}` on the side whose data is to be kept", row.name),
+                false => format!("run `pflex replication delete {}`", row.name),
+            };
+            let cause = format!("no primary: this cluster is a standby, and peer {peer} is not the primary");
+            (Severity::Warning, format!("{cause}; {remedy}"))
+        }
         ReplicationState::SplitBrain => {
             let remedy =
                 format!("run `pflex replication demote {}` on the side whose changes can be discarded", row.name);
@@ -216,6 +232,7 @@ fn finding(row: &pb::Replication) -> Option<Finding> {
         }
     };
     let why = if row.problem.is_empty() { why } else { format!("{why} ({})", row.problem) };
-    let code = if row.state() == ReplicationState::SplitBrain { Code::SplitBrain } else { Code::ReplicationBehind };
+    let own_codes = [(ReplicationState::SplitBrain, Code::SplitBrain), (ReplicationState::NoPrimary, Code::NoPrimary)];
+    let code = own_codes.iter().find(|(state, _)| *state == row.state()).map_or(Code::ReplicationBehind, |it| it.1);
     Some(Finding::new(code, severity, format!("replication {}", row.name), why))
 }

@@ -15,7 +15,7 @@ pub(in crate::api) fn assignments(
     sdc: SdcId,
     now_ms: u64,
 ) -> (Vec<pb::PeerAssignment>, Vec<pb::ReplicationSide>) {
-    let peers = state.all_peers().filter_map(|peer| peer_assignment(state, peer, sdc)).collect();
+    let peers = state.all_peers().filter_map(|peer| peer_assignment(state, peer, sdc, now_ms)).collect();
     let is_paired = |it: &&Replication| {
         state.peer(it.peer_id).is_some_and(|peer| peer.is_paired && state.keys_of_peer(peer.id).is_some())
     };
@@ -23,9 +23,10 @@ pub(in crate::api) fn assignments(
     (peers, driven.map(|replication| side(state, replication, now_ms, false)).collect())
 }
 
-fn peer_assignment(state: &State, peer: &Peer, sdc: SdcId) -> Option<pb::PeerAssignment> {
+fn peer_assignment(state: &State, peer: &Peer, sdc: SdcId, now_ms: u64) -> Option<pb::PeerAssignment> {
     let own = peer.workers.iter().find(|worker| worker.sdc_id == sdc.get())?;
     let keys = state.keys_of_peer(peer.id)?;
+    let standbys = state.all_replications().filter(|it| it.peer_id == peer.id && is_idle_standby(it, now_ms));
     Some(pb::PeerAssignment {
         id: peer.id,
         name: peer.name.clone(),
@@ -37,7 +38,15 @@ fn peer_assignment(state: &State, peer: &Peer, sdc: SdcId) -> Option<pb::PeerAss
         listen: state.address_of_worker(own)?,
         own_addresses: peer.workers.iter().filter_map(|worker| state.address_of_worker(worker)).collect(),
         peer_addresses: peer.addresses.clone(),
+        idle_standbys: standbys.map(|it| it.uuid.clone()).collect(),
     })
+}
+
+/// Whether this side is a standby that may have no primary. Only primaries start conversations, so two standbys would
+/// never learn of each other.
+pub(super) fn is_idle_standby(replication: &Replication, now_ms: u64) -> bool {
+    let is_late = replication.confirmed.is_none_or(|it| super::age_ms(it.taken_at_ms, now_ms) > replication.rpo_ms);
+    !replication.is_driven_here() && is_late
 }
 
 /// Only a transfer needs the settings, which would make every poll large.

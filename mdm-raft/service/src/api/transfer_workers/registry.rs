@@ -65,6 +65,7 @@ impl Workers {
             statuses.truncate(MAX_STATUSES);
             statuses.iter_mut().for_each(|it| it.problem = it.problem.chars().take(MAX_PROBLEM_CHARS).collect());
         }
+        report.peers.iter_mut().for_each(|peer| peer.without_primary.truncate(MAX_STATUSES));
         report.opens = report.opens.into_iter().take(MAX_STATUSES).collect();
         let (sdc, now, mut table) = (SdcId(report.sdc_id), Instant::now(), self.table());
         if table.leadership.is_none_or(|(known, _)| known != term) {

@@ -4,7 +4,8 @@ use pflex_admin::{mdm_read, mdm_write};
 use pflex_proto::{
     grpc_error_status::split_remedy,
     pb::{
-        CloneStandbyRequest, DemoteRequest, ErrorCause, ListRequest, Replication, ReplicationReference, ReplicationRole,
+        CloneStandbyRequest, DemoteRequest, ErrorCause, ListRequest, Replication, ReplicationReference,
+        ReplicationRole, ReplicationState,
     },
 };
 
@@ -58,7 +59,7 @@ pub(super) const ACTIONS: &[Action] = &[
     )
     .admin()
     .fields(&[REPLICATION, CONFIRM])
-    .when(|subject| is_usable_standby(subject) || subject.cell("state") == "switching-over")
+    .when(|subject| is_usable_standby(subject) || matches!(subject.cell("state").as_str(), "switching-over" | "no-primary"))
     .in_rows()
     .ask(|call| Box::pin(async move { find(call).await.as_ref().map(failover_loss) }))
     .returns(&[("recovery_point_at", "The time of the data; later writes on the peer are missing")])
@@ -94,6 +95,9 @@ fn failover_loss(replication: &Replication) -> String {
     let loss = match replication.lag_ms {
         _ if replication.role() == ReplicationRole::Primary => {
             format!("this cancels the switchover to peer {peer}, and this cluster stays the primary")
+        }
+        _ if replication.state() == ReplicationState::NoPrimary => {
+            format!("the data here will replace that of a standby on peer {peer}")
         }
         Some(lag_ms) => format!(
             "the data here is {} old, and what was written on peer {peer} since then will be missing. If the peer \

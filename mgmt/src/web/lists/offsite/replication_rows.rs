@@ -60,6 +60,7 @@ pub(crate) fn replication_state(replication: &Replication) -> Text {
         ReplicationState::SwitchingOver => ("switching-over", Tone::Busy),
         ReplicationState::SplitBrain => ("split-brain", Tone::Bad),
         ReplicationState::FailedOver => ("failed-over", Tone::Warning),
+        ReplicationState::NoPrimary => ("no-primary", Tone::Bad),
     };
     Text::State(state.to_owned(), tone)
 }
