@@ -45,8 +45,9 @@ use crate::engine::{
 };
 use crate::nbd::NbdServer;
 
-/// Timeout for one token request: far below the 45 s that tokens have left when it is made (safety rule S21).
-const TOKEN_TIMEOUT: CallTimeouts = CallTimeouts::within(Duration::from_secs(5));
+/// Timeout for one token request. It outlasts the commits of MDMs with slow disks, because a request that times out
+/// also costs its session. It fits twice into the 45 s that tokens have left when it is made (safety rule S21).
+const TOKEN_TIMEOUT: CallTimeouts = CallTimeouts::within(Duration::from_secs(20));
 /// Interval between the SDC's health reports to the MDM.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 /// How long the SDC waits before it retries a failed request to the MDM.

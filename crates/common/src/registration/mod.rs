@@ -28,8 +28,8 @@ use crate::{
     net::{Endpoint, Port},
 };
 
-/// Timeout for one attempt to register with the MDM.
-const ATTEMPT_TIMEOUT: CallTimeouts = CallTimeouts::within(Duration::from_secs(10));
+/// Timeout for one attempt to register with the MDM. It outlasts the commits of MDMs with slow disks.
+const ATTEMPT_TIMEOUT: CallTimeouts = CallTimeouts::within(Duration::from_secs(20));
 /// Delay between attempts. Up to half as much is added as jitter, because all components of a cluster may start
 /// together.
 const RETRY_DELAY: Duration = Duration::from_millis(300);

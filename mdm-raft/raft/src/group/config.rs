@@ -44,7 +44,7 @@ pub struct GroupConfig {
     pub snapshot_after: u64,
     /// The maximum number of Raft proposals that this MDM has in flight.
     pub proposals: usize,
-    /// The timeout of a Raft proposal, after which its outcome is unknown.
+    /// How long a Raft proposal waits while nothing commits, after which its outcome is unknown.
     pub propose_timeout: Duration,
     /// Timeout of a linearizable read.
     pub read_timeout: Duration,

@@ -14,6 +14,7 @@ use super::{Group, LeaderInfo, check_quorum::QuorumState};
 use crate::{
     network::COMMAND_BYTES,
     openraft_types::{EncodedCommand, Proposal, TypeConfig},
+    watch::pick,
 };
 
 /// Default limit on proposals in flight. One sync covers a few hundred; a longer queue would only make clients time
@@ -138,7 +139,17 @@ impl Group {
     async fn write(&self, command: EncodedCommand) -> (Option<u64>, Result<Outcome, ProposeError>) {
         let proposal = Proposal { log_time: self.log_time(), command };
         let unknown = |reason: &str| ProposeError::Unknown { reason: reason.to_owned() };
-        match tokio::time::timeout(self.0.config.propose_timeout, self.0.batcher.write(proposal)).await {
+        let applied = || pick(&self.0.raft.data_metrics(), |metrics| metrics.last_applied);
+        let mut written = std::pin::pin!(self.0.batcher.write(proposal));
+        let written = loop {
+            let before = applied();
+            let result = tokio::time::timeout(self.0.config.propose_timeout, &mut written).await;
+            // On a slow disk an entry first waits for the sync in progress, so only a log that stands still times out.
+            if result.is_ok() || applied() == before || self.leader_term().is_none() {
+                break result;
+            }
+        };
+        match written {
             Ok(Some(Ok(written))) => {
                 (Some(written.log_id.index), written.response.ok_or_else(|| unknown("applied, but without an outcome")))
             }

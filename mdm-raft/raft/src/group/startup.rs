@@ -119,7 +119,7 @@ pub(super) async fn open(dir: &Path, config: GroupConfig) -> Result<Group, OpenE
             if DiskSpace::measure(&dir).is_ok_and(|space| space.level() == SpaceLevel::Full) {
                 drop(DiskSpace::adjust_reserve(&dir));
             }
-            let log = LogStore::open(&dir, identity, fatal.clone())?;
+            let log = LogStore::open_with(&dir, identity, fatal.clone(), |sync| fault_injector.wrap_sync(sync))?;
             let state = StateStore::open(&dir, identity, fatal)?
                 .with_fault_injector(fault_injector)
                 .with_timings(log.timings());

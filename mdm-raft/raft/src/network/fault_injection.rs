@@ -6,9 +6,12 @@ use std::{
         Arc,
         atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering},
     },
+    time::Duration,
 };
 
 use pflex_proto::ids::MdmId;
+
+use crate::log_store::WalSync;
 
 /// Number of steps of a Raft snapshot installation after which a failure can be injected.
 pub const INSTALL_STEPS: u32 = 4;
@@ -25,6 +28,20 @@ struct Faults {
     /// The step of a Raft snapshot installation after which to inject a failure; 0 disables the fault.
     install_fails_at: AtomicU32,
     partition_in_joint_consensus: AtomicBool,
+    sync_delay_ms: AtomicU64,
+}
+
+/// A Raft log's sync, with the injected delay.
+struct DelayedSync(Box<dyn WalSync>, FaultInjector);
+
+impl WalSync for DelayedSync {
+    fn sync(&mut self) -> io::Result<()> {
+        match self.1.0.sync_delay_ms.load(Ordering::Relaxed) {
+            0 => {}
+            ms => std::thread::sleep(Duration::from_millis(ms)),
+        }
+        self.0.sync()
+    }
 }
 
 impl FaultInjector {
@@ -50,6 +67,15 @@ impl FaultInjector {
 
     pub(crate) fn is_partitioned(&self) -> bool {
         self.0.partitioned.load(Ordering::Relaxed)
+    }
+
+    /// Makes each sync of the Raft log take this much longer, as on a slow disk.
+    pub fn delay_syncs(&self, delay: Duration) {
+        self.0.sync_delay_ms.store(delay.as_millis() as u64, Ordering::Relaxed);
+    }
+
+    pub(crate) fn wrap_sync(&self, sync: Box<dyn WalSync>) -> Box<dyn WalSync> {
+        Box::new(DelayedSync(sync, self.clone()))
     }
 
     /// Makes snapshot installations fail after `step`, as if the process crashed there. 0 disables the fault.

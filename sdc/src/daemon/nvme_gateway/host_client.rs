@@ -30,8 +30,9 @@ use crate::{
     nvme::Claim,
 };
 
-/// Outlasts an election. After that, another gateway may have a better connection to the MDMs.
-const CLAIM_TIMEOUTS: CallTimeouts = CallTimeouts { deadline: Duration::from_secs(5), attempt: Duration::from_secs(3) };
+/// Outlasts an election or a slow commit. After that, another gateway may have a better connection to the MDMs.
+const CLAIM_TIMEOUTS: CallTimeouts =
+    CallTimeouts { deadline: Duration::from_secs(10), attempt: Duration::from_secs(3) };
 const CLAIM_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// How long the cluster map may take to show a namespace's volume.
 const MAP_TIMEOUT: Duration = Duration::from_secs(5);
