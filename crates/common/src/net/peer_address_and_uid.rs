@@ -7,6 +7,7 @@
 //! Only a socket that a process still holds has an owner. Once it is closed the kernel reports inode 0 and often uid 0.
 
 use std::{
+    any::Any,
     fs, io,
     net::{IpAddr, SocketAddr},
     sync::{Arc, OnceLock},
@@ -60,6 +61,8 @@ pub struct Peer {
     is_forbidden_plaintext: bool,
     /// The connection's slot in its listener's connection limit.
     slot: Option<SlotHandle>,
+    /// What the server has charged for the connection; dropped with it.
+    permit: Arc<OnceLock<Box<dyn Any + Send + Sync>>>,
 }
 
 impl Peer {
@@ -74,6 +77,7 @@ impl Peer {
             identity: None,
             is_forbidden_plaintext: false,
             slot: None,
+            permit: Arc::default(),
         }
     }
 
@@ -92,6 +96,18 @@ impl Peer {
     pub fn mark_authenticated(&self) {
         if let Some(slot) = &self.slot {
             slot.mark_authenticated();
+        }
+    }
+
+    /// Like [`mark_authenticated`](Self::mark_authenticated), but only if the connection gets a permit, which it holds
+    /// until it closes.
+    pub fn mark_authenticated_with<T: Any + Send + Sync>(&self, acquire: impl FnOnce() -> Option<T>) {
+        if self.permit.get().is_none()
+            && let Some(permit) = acquire()
+        {
+            // Of two concurrent first requests, one keeps its permit.
+            drop(self.permit.set(Box::new(permit)));
+            self.mark_authenticated();
         }
     }
 

@@ -12,5 +12,6 @@ pub mod reachability;
 pub mod rebuild;
 pub mod schedules;
 pub mod scrub;
+pub mod sessions;
 pub mod standby_keys;
 pub mod volume_backup;

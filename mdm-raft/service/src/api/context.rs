@@ -12,7 +12,7 @@ use pflex_common::{
     telemetry::logs::Reporter,
 };
 use pflex_mdm_core::{
-    command::{ATTRIBUTES_VERSION, Answer, Body, Command, FIRST_VERSION, Request, compat, proto},
+    command::{ATTRIBUTES_VERSION, Answer, Body, Command, FIRST_VERSION, Outcome, Request, compat, proto},
     state::State,
 };
 use pflex_mdm_raft::{EncodedCommand, ProposeError, RaftGroup, ReadError, group::MAX_PROPOSALS};
@@ -27,7 +27,7 @@ use tokio::{sync::Semaphore, time::Instant};
 use tonic::{Status, service::Interceptor};
 
 use super::{
-    auth::{denials::DeniedRequests, login_throttle::LoginThrottle},
+    auth::{access_control::Caller, denials::DeniedRequests, login_throttle::LoginThrottle},
     convert::SoftState,
     dry_run, error,
     health::findings::FirstSeen,
@@ -35,6 +35,8 @@ use super::{
     middleware,
     nvme::GatewayReports,
     recovery::{promotion::Freezes, rollback_detection::RollbackDetector},
+    sessions::SessionPermits,
+    shares::ShareTables,
     snapshot::{barrier::ServerStreams, schedules::Schedules},
     tls::migration_state::TlsMigration,
     transfer_workers::Workers,
@@ -48,6 +50,8 @@ use crate::liveness::{Liveness, Reports};
 const ELECTION_WAIT: Duration = Duration::from_millis(300);
 /// The initial backoff, doubled on each retry, while a new leader waits for a quorum to acknowledge its first append.
 const QUORUM_ACK_BACKOFF: Duration = Duration::from_millis(3);
+/// How often a request whose commit is slow looks for the outcome of an earlier attempt.
+const JOIN_POLL: Duration = Duration::from_millis(100);
 
 /// Concurrency limits of one MDM. Excess requests are refused with a retry delay. Raft has its own port and threads and
 /// is not affected.
@@ -62,11 +66,15 @@ pub struct Limits {
     pub proposals: usize,
     /// The maximum number of metadata reads that an MDM's API serves concurrently.
     pub reads: usize,
+    /// Caps the size from which the shares of sessions, credentials and map watches follow. Not a setting: only tests
+    /// lower it, to reach a share cheaply.
+    #[serde(skip)]
+    pub shared_rows: usize,
 }
 
 impl Default for Limits {
     fn default() -> Self {
-        Self { connections: 8_192, proposals: MAX_PROPOSALS, reads: 8_192 }
+        Self { connections: 8_192, proposals: MAX_PROPOSALS, reads: 8_192, shared_rows: usize::MAX }
     }
 }
 
@@ -85,6 +93,8 @@ struct Inner {
     log_reporter: Reporter,
     /// Limits the number of metadata reads that this MDM's API serves concurrently.
     reads: Semaphore,
+    shares: ShareTables,
+    session_permits: SessionPermits,
     /// Serializes Raft membership changes.
     membership_lock: tokio::sync::Mutex<()>,
     freezes: Freezes,
@@ -130,6 +140,8 @@ impl Api {
             addresses,
             log_reporter,
             reads,
+            shares: ShareTables::new(limits),
+            session_permits: SessionPermits::default(),
             membership_lock,
             freezes,
             rollback_detector,
@@ -186,6 +198,14 @@ impl Api {
     pub(crate) fn soft_state(&self) -> SoftState<'_> {
         let is_leader = self.0.group.leader().get().is_leader;
         SoftState { reports: &self.0.reports, liveness: &self.0.liveness, now: self.log_time(), is_leader }
+    }
+
+    pub(super) fn shares(&self) -> &ShareTables {
+        &self.0.shares
+    }
+
+    pub(super) fn session_permits(&self) -> &SessionPermits {
+        &self.0.session_permits
     }
 
     pub(super) fn first_seen(&self) -> &FirstSeen {
@@ -303,10 +323,11 @@ impl Api {
             Some(_) | None => Command::internal(wall_ms(), body),
         };
         let command = EncodedCommand::from(command);
+        let _share = self.0.shares.proposals.take(Caller::current_holder().as_ref())?;
         let deadline = Instant::now() + ELECTION_WAIT;
         let outcome = loop {
             middleware::check_deadline()?;
-            match self.0.group.propose(command.clone()).await {
+            match self.propose_or_join(&command).await {
                 Ok(outcome) => break outcome,
                 // No leader is known and the command was not appended to the Raft log, so a retry is safe.
                 Err(ProposeError::NotLeader { leader: None, .. }) => {
@@ -323,6 +344,24 @@ impl Api {
                 Reason::Internal,
                 "internal error: the command was applied but returned no result",
             )),
+        }
+    }
+
+    /// Proposes `command`, but returns as soon as an earlier attempt of it is applied. If a retry waited for its own log
+    /// entry, a caller whose attempts are shorter than a commit would never get an answer.
+    async fn propose_or_join(&self, command: &EncodedCommand) -> Result<Outcome, ProposeError> {
+        let earlier = || {
+            let is_leader = command.client_id != 0 && self.0.group.leader().get().is_leader;
+            is_leader.then(|| self.read_local(|state| state.outcome_of_retry(command).cloned())).flatten()
+        };
+        let mut proposal = std::pin::pin!(self.0.group.propose(command.clone()));
+        loop {
+            if let Some(outcome) = earlier() {
+                return Ok(outcome);
+            }
+            if let Ok(result) = tokio::time::timeout(JOIN_POLL, &mut proposal).await {
+                return result;
+            }
         }
     }
 
@@ -360,6 +399,7 @@ impl Api {
 
     /// Reads the cluster metadata: linearizably, or from this MDM's local copy if `stale` is set.
     pub(crate) async fn read<T>(&self, stale: bool, f: impl FnOnce(&State) -> T) -> Result<(Revision, T), Status> {
+        let _share = self.0.shares.reads.take(Caller::current_holder().as_ref())?;
         let Ok(_slot) = self.0.reads.try_acquire() else { return Err(error::too_many_reads()) };
         if stale {
             return Ok(self.0.group.read_stale(f));

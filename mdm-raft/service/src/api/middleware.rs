@@ -76,7 +76,8 @@ where
             Err(refusal) => return Box::pin(std::future::ready(Ok(refusal.into_http()))),
         };
         if let Some(peer) = request.extensions().get::<Peer>().filter(|_| caller.role().is_some()) {
-            peer.mark_authenticated();
+            // A connection beyond its caller's share stays evictable.
+            peer.mark_authenticated_with(|| self.1.shares().connections.take(caller.holder().as_ref()).ok());
         }
         let given = request.headers().get(TIMEOUT_HEADER).and_then(|value| parse_grpc_timeout(value.to_str().ok()?));
         let deadline = given.and_then(|timeout| Instant::now().checked_add(timeout));

@@ -23,6 +23,7 @@ mod pg_reconfiguration;
 mod recovery;
 mod replication;
 mod sessions;
+mod shares;
 mod snapshot;
 mod tls;
 mod topology;
@@ -85,6 +86,7 @@ pub async fn routes(api: &Api) -> Result<Routes, tonic_reflection::server::Error
     let unlisted = roles::unlisted_methods();
     assert!(unlisted.is_empty(), "`pflex_proto::auth::roles` does not say who may call {unlisted:?}");
     tokio::spawn(auth::denials::flush_periodically(api.clone(), api.shutdown().clone()));
+    tokio::spawn(sessions::close_surplus(api.clone()));
     tokio::spawn(admin::revocation::run(api.clone()));
     tokio::spawn(snapshot::barrier::run(api.clone()));
     tokio::spawn(snapshot::schedules::run(api.clone()));

@@ -3,25 +3,51 @@
 //! A change without a request id runs in a session that the leader opens for it, and closes afterwards. The session
 //! names the caller in the audit log and holds the result of a snapshot barrier. It needs no new command, so MDMs of
 //! every release apply it alike.
+//!
+//! Each session is charged to its caller's share. Only the leader that opened it knows the caller, so a later leader
+//! closes it only to keep a part of the table free.
 
-use std::time::Duration;
+use std::{
+    collections::BTreeMap,
+    sync::{Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
 
+use futures::future::join_all;
 use pflex_common::monotonic_and_log_time::wall_ms;
 use pflex_mdm_core::{
-    command::{Answer, Body, Command, proto},
-    state::limits::SESSION_IDLE_MS,
+    command::{Answer, Body, proto},
+    planner::sessions::{self, OpenSession},
+    state::{limits::SESSION_IDLE_MS, model::Session},
 };
 use pflex_proto::{
     grpc_error_status::{self, Reason},
+    ids::ClientId,
     pb::{OpenClientReply, OpenClientRequest, RequestId, sessions_server::Sessions},
 };
 use tokio::{runtime::Handle, time::Instant};
 use tonic::{Request, Response, Status};
 
-use super::{Api, auth::access_control::Caller, context::request_of, dry_run, error};
+use super::{Api, auth::access_control::Caller, dry_run, error, shares::Permit};
 
 /// How long a call without a request id waits for the storage servers. A snapshot barrier ends within about 30 s.
 const UNREPEATABLE_WAIT: Duration = Duration::from_secs(60);
+/// How often the leader looks for sessions to close.
+const CLOSE_INTERVAL: Duration = Duration::from_secs(1);
+/// The sessions that are closed at once: one log sync's worth.
+const CLOSE_BATCH: usize = 256;
+/// The retry delay while the leader makes room in the table.
+const FULL_RETRY_MS: u64 = 200;
+
+/// The permits of the sessions that this leader has opened for callers with a share.
+#[derive(Default)]
+pub(super) struct SessionPermits(Mutex<BTreeMap<ClientId, Permit>>);
+
+impl SessionPermits {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<ClientId, Permit>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
 
 /// The session in which one change runs. Dropping it closes the session, unless that is the caller's own.
 pub(super) struct ChangeSession {
@@ -62,21 +88,71 @@ impl Api {
 
     async fn open_session(&self, name: String) -> Result<u64, Status> {
         let user_id = Caller::current().user().map_or(0, |user| user.0);
-        match self.propose(None, Body::OpenClientSession(proto::OpenClientSession { name, user_id })).await? {
-            (_, Answer::SessionOpened(opened)) => Ok(opened.client_id),
-            _ => Err(error::unexpected_result()),
+        let (holder, shares) = (Caller::current_holder(), &self.shares().sessions);
+        let permit = shares.take(holder.as_ref())?;
+        let full = || grpc_error_status::overloaded("the MDM is closing old sessions; retry later", FULL_RETRY_MS);
+        // The shares do not count the sessions from before this leader's term.
+        let reserve = if holder.is_some_and(|holder| !holder.is_reserved()) { shares.capacity() / 8 } else { 0 };
+        if self.read_local(|state| state.all_sessions().len()) + reserve >= shares.capacity() {
+            return Err(self.require_leader().err().unwrap_or_else(full));
         }
+        let opened = match self.propose(None, Body::OpenClientSession(proto::OpenClientSession { name, user_id })).await
+        {
+            Ok((_, Answer::SessionOpened(opened))) => opened.client_id,
+            Ok(_) => return Err(error::unexpected_result()),
+            Err(refusal) if grpc_error_status::reason(&refusal) == Some(Reason::LimitReached) => return Err(full()),
+            Err(refusal) => return Err(refusal),
+        };
+        if permit.holder().is_some() {
+            self.session_permits().lock().insert(ClientId(opened), permit);
+        }
+        Ok(opened)
+    }
+
+    /// Returns the permits of the sessions that have ended, and lists the sessions to close.
+    fn surplus_sessions(&self) -> Vec<ClientId> {
+        let row = |it: &Session| OpenSession {
+            client: it.client,
+            last_seen: it.last_seen,
+            stored_weight: it.stored_weight,
+            holder: None,
+        };
+        // Taken first, so that no permit is newer than the copy of the table.
+        let mut permits = self.session_permits().lock();
+        let mut open: Vec<_> = self.read_local(|state| state.all_sessions().map(row).collect());
+        permits.retain(|client, permit| {
+            let at = open.binary_search_by_key(client, |session| session.client);
+            at.map(|at| open[at].holder = permit.holder().cloned()).is_ok()
+        });
+        drop(permits);
+        sessions::surplus(open, self.shares().sessions.capacity(), self.log_time())
     }
 }
 
 impl Drop for ChangeSession {
     fn drop(&mut self) {
         let (Some((api, runtime)), Some(id)) = (self.opened_by.take(), self.request) else { return };
-        let next = request_of(RequestId { sequence: id.sequence + 1, ..id });
-        let close = Command::once(next, wall_ms(), Body::CloseClientSession(proto::CloseClientSession {}));
+        api.session_permits().lock().remove(&ClientId(id.client_id));
+        let close = sessions::close(ClientId(id.client_id), wall_ms());
         // If this fails, the session expires like any idle one.
         runtime.spawn(async move { drop(api.group().propose(close).await) });
     }
+}
+
+/// Closes surplus sessions while this MDM is the leader, until it shuts down.
+pub(super) async fn close_surplus(api: Api) {
+    let lead = || async {
+        loop {
+            for batch in api.surplus_sessions().chunks(CLOSE_BATCH) {
+                let closing = batch.iter().map(|client| api.group().propose(sessions::close(*client, wall_ms())));
+                if join_all(closing).await.iter().all(Result::is_err) {
+                    break;
+                }
+            }
+            tokio::time::sleep(CLOSE_INTERVAL).await;
+        }
+    };
+    api.while_leader(lead, || api.session_permits().lock().clear()).await;
 }
 
 /// Returns until when a call waits for the storage servers: for `each_attempt` if a retry can continue the wait.

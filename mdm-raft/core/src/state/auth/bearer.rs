@@ -26,6 +26,8 @@ pub struct AuthenticatedCaller {
     pub user: Option<UserId>,
     /// The id of the stored credential that the API caller's bearer token matched.
     pub credential: CredentialId,
+    /// The name of the API key; `None` for a login.
+    pub key: Option<String>,
     /// When the caller's bearer token expires; `None` if it is valid until deleted.
     pub until: Option<LogTime>,
     /// When the login or API key was created, by the wall clock.
@@ -127,15 +129,16 @@ impl State {
                 None => return Err(BearerRejection::Unknown),
             },
         };
-        let (name, role) = match &credential.kind {
-            CredentialKind::Key { name: key, role } => (format!("key {key} of {name}"), (*role).min(most)),
-            CredentialKind::Login { .. } | CredentialKind::Code => (name, most),
+        let (name, role, key) = match &credential.kind {
+            CredentialKind::Key { name: key, role } => (format!("key {key} of {name}"), (*role).min(most), Some(key)),
+            CredentialKind::Login { .. } | CredentialKind::Code => (name, most, None),
         };
         Ok(AuthenticatedCaller {
             name,
             role,
             user: credential.user,
             credential: credential.id,
+            key: key.cloned(),
             until: credential.until,
             created_at_ms: credential.created_at_ms,
         })

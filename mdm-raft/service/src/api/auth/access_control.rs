@@ -8,9 +8,12 @@ use pflex_common::{
     certificate::{ProcessIdentity, ProcessRole},
     net::Peer,
 };
-use pflex_mdm_core::state::{
-    AuthenticatedCaller, BearerRejection, State,
-    model::{CredentialId, TokenHash, UserId},
+use pflex_mdm_core::{
+    planner::sessions::CLOSING_SEQUENCE,
+    state::{
+        AuthenticatedCaller, BearerRejection, State,
+        model::{CredentialId, TokenHash, UserId},
+    },
 };
 use pflex_proto::{
     auth::{
@@ -27,7 +30,11 @@ use tonic::{
 };
 
 use super::users::is_past;
-use crate::api::{Api, tls::joining::removed_message};
+use crate::api::{
+    Api,
+    shares::{Holder, HolderClass},
+    tls::joining::removed_message,
+};
 
 tokio::task_local! {
     /// The caller of the current request.
@@ -71,6 +78,25 @@ impl Caller {
         CALLER
             .try_with(Clone::clone)
             .unwrap_or_else(|_| Self { identity: CallerIdentity::Host, address: String::new() })
+    }
+
+    /// Returns who is charged for the current request; `None` outside a request.
+    pub(crate) fn current_holder() -> Option<Holder> {
+        CALLER.try_with(Self::holder).ok().flatten()
+    }
+
+    /// Returns who is charged for this caller's use of bounded tables; `None` if it has no share.
+    pub(crate) fn holder(&self) -> Option<Holder> {
+        let (name, class) = match &self.identity {
+            CallerIdentity::OpenAccess | CallerIdentity::Host => return None,
+            CallerIdentity::Unauthenticated => return Some(Holder::address(&self.address)),
+            CallerIdentity::Process { name, .. } => (name.clone(), HolderClass::Reserved),
+            CallerIdentity::Bearer(AuthenticatedCaller { name, key, role, .. }) => (
+                key.as_ref().map_or_else(|| format!("user {name}"), |key| format!("key {key}")),
+                if *role == Role::Admin { HolderClass::Reserved } else { HolderClass::Ordinary },
+            ),
+        };
+        Some(Holder { name: name.into(), class })
     }
 
     /// Runs the API handler `request` with `self` as its task-local caller.
@@ -289,6 +315,9 @@ impl Api {
     /// Refuses a request in another user's exactly-once session, which would be audited under that user's name.
     pub(in crate::api) fn check_session_owner(&self, request: Option<RequestId>) -> Result<(), Status> {
         let Some(id) = request.filter(|id| id.client_id != 0) else { return Ok(()) };
+        if id.sequence == CLOSING_SEQUENCE.get() {
+            return Err(grpc_error_status::status(Reason::Invalid, "the highest request sequence number is reserved"));
+        }
         let caller = Caller::current();
         match self.read_local(|state| state.session_user(id.client_id.into())) {
             Some(user) if user != caller.user() => {

@@ -15,7 +15,7 @@ use tonic::Status;
 /// The maximum number of concurrent password hashes; each occupies a core.
 const MAX_CONCURRENT: usize = 2;
 /// The maximum number of password hashes running or queued. Further requests are refused as overloaded.
-const MAX_QUEUED: usize = 32;
+pub(in crate::api) const MAX_QUEUED: usize = 32;
 const MAX_PASSWORD_BYTES: usize = 1_024;
 
 static QUEUE_SLOTS: Semaphore = Semaphore::const_new(MAX_QUEUED);

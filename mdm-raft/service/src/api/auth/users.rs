@@ -28,7 +28,7 @@ use super::{
     access_control::{Caller, CallerIdentity, credential_error_text},
     password_hashing,
 };
-use crate::api::{Api, error};
+use crate::api::{Api, error, shares::Holder};
 
 #[tonic::async_trait]
 impl Users for Api {
@@ -47,7 +47,7 @@ impl Users for Api {
                 Some((user.clone(), state.password_of(user.id)?.to_owned()))
             });
             let (found, stored) = found.unzip();
-            let is_match = password_hashing::verify(password, stored).await?;
+            let is_match = self.verify_password(Some(Holder::address(&from)), password, stored).await?;
             // Check the login throttle again: concurrent attempts all passed the first check.
             self.check_login_throttle(&user, address)?;
             let Some(found) = found.filter(|found| is_match && !found.disabled) else {
@@ -169,6 +169,7 @@ impl Users for Api {
         }
         let user =
             caller.credential_owner().map_err(|refusal| self.audit_denial(&caller.name(String::new()), refusal))?;
+        self.check_credential_share(&caller)?;
         let secret = rand::random::<[u8; 32]>();
         let (user_id, hash) = (user_id_or_zero(user), bearer::hash(&secret).to_vec());
         let body = Body::CreateLoginCode(proto::CreateLoginCode { user_id, hash });
@@ -221,7 +222,7 @@ impl Users for Api {
                 self.require_admin(&caller)?;
             }
             let stored = self.read_local(|state| state.password_of(user.id).map(ToOwned::to_owned));
-            let is_match = password_hashing::verify(old_password, stored).await?;
+            let is_match = self.verify_password(caller.holder(), old_password, stored).await?;
             // Throttle here too, so that a stolen login cannot be used to brute-force the password.
             self.check_login_throttle(&user.name, address)?;
             if !is_match {
@@ -235,6 +236,7 @@ impl Users for Api {
         }
         let password_hash = match password {
             Some(password) => {
+                let _share = self.shares().password_checks.take(caller.holder().as_ref())?;
                 let salt = self.derive_secret(request, "password")?;
                 password_hashing::hash(
                     password,
@@ -261,6 +263,13 @@ impl Users for Api {
         let caller = Caller::current();
         let user =
             caller.credential_owner().map_err(|refusal| self.audit_denial(&caller.name(String::new()), refusal))?;
+        // The retry of the request that has filled the share must get its key.
+        let stored = |id: RequestId| {
+            self.read_local(|state| state.stored_outcome(id.client_id.into(), id.sequence.into()).is_some())
+        };
+        if !request.is_some_and(stored) {
+            self.check_credential_share(&caller)?;
+        }
         let secret = self.derive_secret(request, "key")?;
         let secret = if valid_ms == 0 { secret } else { bearer::with_lifetime(secret, valid_ms) };
         // The state machine knows only log time (the Raft log's clock, which stops during an outage). An API key that
@@ -321,6 +330,30 @@ impl Users for Api {
 }
 
 impl Api {
+    async fn verify_password(
+        &self,
+        holder: Option<Holder>,
+        password: String,
+        stored: Option<String>,
+    ) -> Result<bool, Status> {
+        let _share = self.shares().password_checks.take(holder.as_ref())?;
+        password_hashing::verify(password, stored).await
+    }
+
+    /// Refuses a further login code or API key of a user who has a share of all credentials. Logins need no check: a
+    /// user has only a few.
+    fn check_credential_share(&self, caller: &Caller) -> Result<(), Status> {
+        let (Some(holder), user, now) = (caller.holder(), caller.user(), self.log_time()) else { return Ok(()) };
+        let (held, total) = self.read_local(|state| {
+            let credentials = state.unexpired_credentials(now);
+            credentials.fold((0, 0), |(held, total), one| (held + usize::from(one.user == user), total + 1))
+        });
+        self.shares().credentials.check_rows(&holder, held, total).map_err(|why| {
+            let what = format!("{why}; delete unused API keys, or wait until login codes expire");
+            grpc_error_status::status(Reason::LimitReached, what)
+        })
+    }
+
     /// Refuses a password attempt while its user or source address is throttled after failed logins.
     fn check_login_throttle(&self, user: &str, address: Option<IpAddr>) -> Result<(), Status> {
         let wait = self.login_throttle().remaining_delay(user, address, Instant::now());

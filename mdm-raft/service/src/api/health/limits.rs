@@ -14,6 +14,11 @@ const REJECTION_SOURCES: &str = "sources of refused tokens";
 const EVENTS: &str = "events recorded";
 const TREE_VOLUMES: &str = "volumes that come from one another by snapshots and clones";
 const TREE_RECORDS: &str = "records of deletions and shrinks in one tree";
+const SESSIONS: &str = "sessions";
+const CREDENTIALS: &str = "logins, login codes and API keys";
+const JOIN_TOKENS: &str = "join tokens";
+/// At these limits, callers are refused for what others have used.
+const SHARED: [&str; 4] = [TREE_RECORDS, SESSIONS, CREDENTIALS, JOIN_TOKENS];
 /// Logs drop their oldest entries, and `health::trees` reports the trees.
 const UNREPORTED: [&str; 4] = [TOKENS, REJECTION_SOURCES, EVENTS, TREE_VOLUMES];
 
@@ -25,8 +30,8 @@ pub(super) fn limits_of(state: &State) -> Vec<pb::Limit> {
     measure(state, false)
 }
 
-/// A limit that clones share is a warning. The others are notices: nothing that exists is harmed, and a schedule or
-/// backup that fails has a warning of its own.
+/// A limit that clones share, or that keeps callers out, is a warning. The others are notices: nothing that exists is
+/// harmed, and a schedule or backup that fails has a warning of its own.
 fn finding(pb::Limit { name, used, limit, object }: pb::Limit) -> Option<Finding> {
     if !is_near(used, limit) || UNREPORTED.contains(&name.as_str()) {
         return None;
@@ -34,7 +39,7 @@ fn finding(pb::Limit { name, used, limit, object }: pb::Limit) -> Option<Finding
     let object = if object.is_empty() { "cluster".to_owned() } else { object };
     let reached = format!("the limit of {limit} {name} is reached");
     Some(match used >= limit {
-        true if name == TREE_RECORDS => Finding::warning(Code::LimitReached, object, reached),
+        true if SHARED.contains(&name.as_str()) => Finding::warning(Code::LimitReached, object, reached),
         true => Finding::notice(Code::LimitReached, object, reached),
         false => Finding::notice(Code::LimitNear, object, format!("{used} of at most {limit} {name} are in use")),
     })
@@ -53,6 +58,7 @@ fn measure(state: &State, only_near: bool) -> Vec<pb::Limit> {
         object: String::new(),
     };
     let usage = state.row_counts();
+    let join_tokens = state.all_join_tokens().filter(|token| token.until > state.log_time());
     let mut limits = vec![
         cluster_limit("domains", usage.domains, max::MAX_DOMAINS),
         cluster_limit("pools", usage.pools, max::MAX_POOLS),
@@ -68,7 +74,9 @@ fn measure(state: &State, only_near: bool) -> Vec<pb::Limit> {
         cluster_limit("policies", state.all_policies().len(), max::MAX_POLICIES),
         cluster_limit("peers", state.all_peers().len(), max::MAX_PEERS),
         cluster_limit("replications", state.all_replications().len(), max::MAX_REPLICATIONS),
-        cluster_limit("sessions", usage.sessions, max::MAX_SESSIONS),
+        cluster_limit(SESSIONS, usage.sessions, max::MAX_SESSIONS),
+        cluster_limit(CREDENTIALS, state.unexpired_credentials(state.log_time()).count(), max::MAX_CREDENTIALS),
+        cluster_limit(JOIN_TOKENS, join_tokens.count(), max::MAX_JOIN_TOKENS),
         cluster_limit(TOKENS, usage.tokens, max::MAX_TOKENS),
         cluster_limit(REJECTION_SOURCES, usage.bad_sources, max::MAX_REJECTION_SOURCES),
         cluster_limit(EVENTS, usage.events, max::MAX_EVENTS),
@@ -132,7 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_limit_is_a_warning_only_if_it_is_reached_and_clones_share_it() {
+    fn a_limit_is_a_warning_only_if_it_is_reached_and_shared() {
         let at = |name: &str, used| {
             let limit = pb::Limit { name: name.to_owned(), used, limit: 100, object: String::new() };
             finding(limit).map(|it| (it.code, it.severity))
@@ -140,7 +148,9 @@ mod tests {
         assert_eq!([at("volumes", 89), at(EVENTS, 100)], [None, None]);
         assert_eq!(at(TREE_RECORDS, 90), Some((Code::LimitNear, Severity::Info)));
         assert_eq!(at("volumes", 100), Some((Code::LimitReached, Severity::Info)));
-        assert_eq!(at(TREE_RECORDS, 100), Some((Code::LimitReached, Severity::Warning)));
+        for name in [TREE_RECORDS, "sessions", CREDENTIALS, JOIN_TOKENS] {
+            assert_eq!(at(name, 100), Some((Code::LimitReached, Severity::Warning)), "{name}");
+        }
         assert!(findings(&State::default()).is_empty());
     }
 }

@@ -34,9 +34,9 @@ const RING_CAPACITY: usize = 4_096;
 const RING_BYTES: usize = 64 << 20;
 /// The maximum number of cluster map watchers per MDM: four times the maximum of SDSs and SDCs, divided over three
 /// MDMs, plus a second stream for those that reconnect before their old stream is seen to be dead.
-const MAX_WATCHERS: usize = 16_384;
+pub(in crate::api) const MAX_WATCHERS: usize = 16_384;
 /// The maximum number of full cluster maps being sent at once. Each stream holds its own copy, of up to tens of MiB.
-const MAX_FULL_MAPS: usize = 16;
+pub(in crate::api) const MAX_FULL_MAPS: usize = 16;
 /// The pause after draining the commit queue, so that a burst of commands does not cause one wake-up each.
 const PAUSE: Duration = Duration::from_millis(1);
 

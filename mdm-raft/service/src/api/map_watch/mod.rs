@@ -17,8 +17,9 @@ use pflex_proto::{
 };
 use tonic::{Request, Response, Status};
 
-use super::{Api, error};
+use super::{Api, auth::access_control::Caller, error};
 pub use feed::MapFeed;
+pub(super) use feed::{MAX_FULL_MAPS, MAX_WATCHERS};
 pub(super) use service::MapService;
 use service::Replies;
 use watcher::Watcher;
@@ -57,6 +58,7 @@ impl Api {
             // Fail before the stream starts if the updates were evicted; the watcher then fetches the full map.
             self.feed().after(from, 0)?;
         }
+        let share = self.shares().watchers.take(Caller::current_holder().as_ref())?;
         let Some(slot) = self.feed().reserve_watcher_slot() else {
             return Err(grpc_error_status::overloaded(
                 "this MDM has reached its limit of cluster map watchers; try another MDM",
@@ -64,7 +66,7 @@ impl Api {
             ));
         };
         let (sender, replies) = service::channel();
-        tokio::spawn(Watcher::new(sender, self.clone(), from, is_server, slot).run());
+        tokio::spawn(Watcher::new(sender, self.clone(), from, is_server, (slot, share)).run());
         Ok(Response::new(replies))
     }
 

@@ -17,7 +17,7 @@ use super::{
     feed::encode,
     service::{MAX_QUEUED_REPLIES, Reply, Sender},
 };
-use crate::api::Api;
+use crate::api::{Api, shares::Permit};
 
 /// The interval of progress messages, by which a client detects a dead connection and knows that an unchanged map is
 /// current.
@@ -30,6 +30,8 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// quiet period is sent at once.
 const BATCH_INTERVAL: Duration = Duration::from_millis(20);
 const BATCH_INTERVAL_PER_WATCHER: Duration = Duration::from_micros(250);
+/// How often a watcher asks for its turn while its caller's share of the full maps is in use.
+const SHARE_POLL: Duration = Duration::from_millis(200);
 /// The size limit of a batch, well below the 4 MiB default limit of gRPC clients. A single update may exceed it.
 const MAX_BATCH_BYTES: usize = 1 << 20;
 
@@ -44,14 +46,21 @@ pub(super) struct Watcher {
     /// Whether the client is an SDS, which gets snapshot tree changes without the batching delay.
     is_server: bool,
     _slot: OwnedSemaphorePermit,
+    share: Permit,
 }
 
 /// Why a cluster map watch ends: a status for the client, or `None` to close the stream without one.
 type StreamEnd = Option<Status>;
 
 impl Watcher {
-    pub(super) fn new(sender: Sender, api: Api, from: Revision, is_server: bool, slot: OwnedSemaphorePermit) -> Self {
-        Self { sender, api, sent: from, next_batch_at: Instant::now(), is_server, _slot: slot }
+    pub(super) fn new(
+        sender: Sender,
+        api: Api,
+        from: Revision,
+        is_server: bool,
+        (slot, share): (OwnedSemaphorePermit, Permit),
+    ) -> Self {
+        Self { sender, api, sent: from, next_batch_at: Instant::now(), is_server, _slot: slot, share }
     }
 
     /// Sends cluster map updates to one client until it disconnects or this MDM shuts down.
@@ -113,7 +122,16 @@ impl Watcher {
         // Send progress messages while the client waits its turn for a full map. Otherwise thousands of clients would
         // time out and queue again at another MDM.
         let send_progress = || self.send(self.progress(&members.get()));
-        let permit = wait_with_progress(PROGRESS_EVERY, feed.acquire_full_map_permit(), send_progress).await?;
+        let turn = async {
+            // Without a share, watchers that never read would each block the common queue for `STALL_TIMEOUT`.
+            loop {
+                match self.api.shares().full_maps.try_take(self.share.holder()) {
+                    Some(share) => return Some((share, feed.acquire_full_map_permit().await?)),
+                    None => tokio::time::sleep(SHARE_POLL).await,
+                }
+            }
+        };
+        let permit = wait_with_progress(PROGRESS_EVERY, turn, send_progress).await?;
         let _permit = permit.ok_or(None)?;
         let full = feed.full_map(self.api.group()).await;
         self.sent = full.revision;

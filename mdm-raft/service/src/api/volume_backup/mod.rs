@@ -22,6 +22,7 @@ use tokio::sync::Notify;
 
 pub(in crate::api) use self::{
     driver::run,
+    queries::MAX_QUERIES,
     status::{explain, limits},
 };
 

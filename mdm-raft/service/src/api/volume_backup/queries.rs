@@ -17,10 +17,10 @@ use pflex_proto::{
 };
 use tonic::Status;
 
-use crate::api::Api;
+use crate::api::{Api, auth::access_control::Caller, shares::Permit};
 
 /// The maximum number of queries. Each holds an answer of up to 4 MiB.
-const MAX_QUERIES: usize = 32;
+pub(in crate::api) const MAX_QUERIES: usize = 32;
 /// How long one call waits. Below the client's timeout per attempt.
 const CALL_WAIT: Duration = Duration::from_secs(1);
 /// How long one worker has to answer.
@@ -72,6 +72,7 @@ struct Query {
     /// The calls that are waiting now.
     callers: usize,
     answer: Option<Answer>,
+    _share: Permit,
 }
 
 /// The leader's running queries.
@@ -123,7 +124,7 @@ impl Queries {
     }
 
     /// Returns the id of the query with this question, which it starts if necessary; `None` if there are too many.
-    fn join(&mut self, question: Question, now: Instant) -> Option<u64> {
+    fn join(&mut self, question: Question, now: Instant, share: impl FnOnce() -> Option<Permit>) -> Option<u64> {
         self.expire(now);
         if let Some((id, query)) = self.running.iter_mut().find(|(_, query)| query.question == question) {
             query.callers += 1;
@@ -132,10 +133,20 @@ impl Queries {
         if self.running.len() >= MAX_QUERIES {
             return None;
         }
+        let _share = share()?;
         self.next_id += 1;
         let (worker, tried, first_failure, answer) = (None, Vec::new(), None, None);
-        let query =
-            Query { question, worker, tried, first_failure, started: now, last_polled: now, callers: 1, answer };
+        let query = Query {
+            question,
+            worker,
+            tried,
+            first_failure,
+            started: now,
+            last_polled: now,
+            callers: 1,
+            answer,
+            _share,
+        };
         self.running.insert(self.next_id, query);
         Some(self.next_id)
     }
@@ -218,7 +229,8 @@ impl Api {
         };
         let retry =
             |what: &str| grpc_error_status::overloaded(format!("{}: {what}; try again", target.object()), RETRY_MS);
-        let id = self.backups().queries().join(question, Instant::now());
+        let share = || self.shares().backup_queries.try_take(Caller::current_holder().as_ref());
+        let id = self.backups().queries().join(question, Instant::now(), share);
         let id = id.ok_or_else(|| retry("too many requests are waiting for backup workers"))?;
         let (mut waiting, deadline) = (Waiting { api: self, id, has_answer: false }, Instant::now() + CALL_WAIT);
         while Instant::now() < deadline {
@@ -260,6 +272,10 @@ mod tests {
         Question { target: pb::TargetAccess::default(), request: Request::Check, workers, last_job: Revision(last_job) }
     }
 
+    fn share() -> Option<Permit> {
+        Some(Permit::default())
+    }
+
     fn answer(sdc_id: u32, query_id: u64, failure: &str) -> pb::TargetAnswer {
         pb::TargetAnswer { sdc_id, query_id, failure: failure.into(), ..Default::default() }
     }
@@ -267,22 +283,22 @@ mod tests {
     #[test]
     fn a_retry_joins_the_query_and_a_later_request_starts_another() {
         let (mut queries, now) = (Queries::default(), Instant::now());
-        let id = queries.join(question(0), now).unwrap();
+        let id = queries.join(question(0), now, share).unwrap();
         assert_eq!(queries.poll(id, |sdc| sdc != SdcId(1), now, || ()), None);
         queries.leave(id, false);
         assert!(!queries.answer(answer(1, id, "")), "only the assigned worker may answer");
         assert!(queries.answer(answer(2, id, "")) && queries.assigned_to(SdcId(2)).is_empty());
-        assert_ne!(queries.join(question(1), now), Some(id), "a job has finished since");
-        assert_eq!(queries.join(question(0), now), Some(id));
+        assert_ne!(queries.join(question(1), now, share), Some(id), "a job has finished since");
+        assert_eq!(queries.join(question(0), now, share), Some(id));
         assert_eq!(queries.poll(id, |_| true, now, || ()), Some(Ok(pb::ListBackupsReply::default())));
         queries.leave(id, true);
-        assert_ne!(queries.join(question(0), now), Some(id));
+        assert_ne!(queries.join(question(0), now, share), Some(id));
     }
 
     #[test]
     fn each_live_worker_is_tried_once_and_the_first_failure_is_reported() {
         let (mut queries, now) = (Queries::default(), Instant::now());
-        let id = queries.join(question(0), now).unwrap();
+        let id = queries.join(question(0), now, share).unwrap();
         queries.poll(id, |_| true, now, || ());
         queries.answer(answer(1, id, "access denied"));
         queries.poll(id, |_| true, now, || ());
@@ -296,11 +312,13 @@ mod tests {
     #[test]
     fn queries_are_bounded_and_end_without_workers_or_callers() {
         let (mut queries, now) = (Queries::default(), Instant::now());
-        let ids: Vec<u64> = (0..100).filter_map(|n| queries.join(question(n), now)).collect();
+        let ids: Vec<u64> = (0..100).filter_map(|n| queries.join(question(n), now, share)).collect();
         assert_eq!(ids.len(), MAX_QUERIES);
         assert_eq!(queries.poll(ids[0], |_| false, now, || ()), None);
         assert_eq!(queries.poll(ids[0], |_| false, now + NO_WORKER_TIMEOUT, || ()), Some(Err(Failure::NoWorker)));
         queries.expire(now + ABANDONED_AFTER);
         assert_eq!(queries.running.len(), 1);
+        assert_eq!(queries.join(question(1), now, || None), None, "a new query needs a share");
+        assert_eq!(queries.join(question(0), now, || None), Some(ids[0]));
     }
 }

@@ -22,7 +22,7 @@ use crate::testing::mdm_cluster::{Cluster, TIMEOUT};
 const PASSWORD: &str = "correct horse";
 
 impl Cluster {
-    async fn create_user(&self, name: &str, role: UserRole) {
+    pub(crate) async fn create_user(&self, name: &str, role: UserRole) {
         let created = self.client.write(TIMEOUT, |connection, request| {
             let (name, password, role) = (name.to_owned(), PASSWORD.to_owned(), role.into());
             let request = CreateUserRequest { request: Some(request), name, password, role };
@@ -39,14 +39,14 @@ impl Cluster {
         login.await
     }
 
-    async fn login_as(&self, user: &str) -> LoginReply {
+    pub(crate) async fn login_as(&self, user: &str) -> LoginReply {
         self.login(LoginRequest { user: user.into(), password: PASSWORD.into(), ..LoginRequest::default() })
             .await
             .unwrap()
     }
 
     /// Returns a new client that authenticates with `token`.
-    async fn with_token(&self, token: &str) -> MdmClient {
+    pub(crate) async fn with_token(&self, token: &str) -> MdmClient {
         let client = MdmClient::new("a program", self.client.members(), &TlsContext::plaintext());
         client.set_token(Some(&token.parse().unwrap())).await;
         client

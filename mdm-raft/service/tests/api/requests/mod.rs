@@ -7,4 +7,6 @@ pub(super) mod errors;
 pub(super) mod exactly_once;
 pub(super) mod overload;
 pub(super) mod pagination;
+pub(super) mod shares;
+pub(super) mod slow_commits;
 mod scale;

@@ -105,6 +105,21 @@ impl State {
         self.outcomes.get((client, sequence)).map(|kept| &kept.outcome)
     }
 
+    /// Returns the outcome of `command` if an earlier attempt of it has been applied.
+    pub fn outcome_of_retry(&self, command: &Command) -> Option<&Outcome> {
+        let kept = self.outcomes.get((ClientId(command.client_id), ClientSequence(command.client_sequence)))?;
+        #[cfg(feature = "planted-bugs")]
+        if crate::planted_bugs::forgets_outcome(self, &kept.outcome) {
+            return None;
+        }
+        (kept.fingerprint == fingerprint(command)).then_some(&kept.outcome)
+    }
+
+    /// Returns every exactly-once session in id order, including expired ones that are not purged yet.
+    pub fn all_sessions(&self) -> impl ExactSizeIterator<Item = &Session> {
+        self.sessions.values()
+    }
+
     /// Replaces a stored outcome when the operation that the request started has finished. Does nothing if none is
     /// stored.
     pub(in crate::state::apply) fn replace_outcome(&mut self, request: (ClientId, ClientSequence), outcome: Outcome) {

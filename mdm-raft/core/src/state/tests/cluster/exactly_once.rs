@@ -152,3 +152,29 @@ fn a_closed_session_is_gone() {
     assert_eq!(code(&world.apply_once(request(client, 3, 2), create_sdc("b"))), Some(ErrorCode::SessionExpired));
     assert_eq!(world.reloaded(), world.state);
 }
+
+#[test]
+fn the_leader_can_close_a_session_that_refuses_its_own_requests() {
+    let mut world = World::new();
+    let client = open(&mut world);
+    let last = (1..=u64::from(MAX_OUTCOMES_PER_SESSION) + 1)
+        .map(|sequence| world.apply_once(request(client, sequence, 0), create_sdc("c")))
+        .last();
+    assert_eq!(last.as_ref().and_then(code), Some(ErrorCode::Limit));
+    let close = crate::planner::sessions::close(client, 0);
+    assert!(close.version <= crate::command::FIRST_VERSION, "an upgrade alone must not rule out a downgrade");
+    assert_eq!(code(&world.command(&close)), None);
+    assert_eq!((world.state.sessions.len(), world.state.outcomes.len()), (0, 0));
+    assert_eq!(code(&world.apply_once(request(client, 1, 0), create_sdc("c"))), Some(ErrorCode::SessionExpired));
+}
+
+#[test]
+fn only_the_same_request_finds_its_outcome_without_a_log_entry() {
+    let mut world = World::new();
+    let client = open(&mut world);
+    let command = |name| crate::command::Command::once(request(client, 1, 0), 0, create_sdc(name));
+    assert_eq!(world.state.outcome_of_retry(&command("c")), None);
+    let first = world.command(&command("c"));
+    assert_eq!(world.state.outcome_of_retry(&command("c")), Some(&first));
+    assert_eq!(world.state.outcome_of_retry(&command("other")), None);
+}
