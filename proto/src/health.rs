@@ -41,10 +41,10 @@ codes! {
     IoStopped = "io-stopped", "restore the quorum";
     /// The MDM that answered cannot tell whether IO has stopped.
     IoUnknown = "io-unknown", "ask another MDM, or restore the quorum";
-    /// A voter is down, and one more failure loses the quorum.
-    QuorumAtRisk = "quorum-at-risk", "start or replace the MDMs that are down";
-    /// The group has fewer voters than it should have.
-    VotersMissing = "voters-missing", "add an MDM, or start a spare";
+    /// A voter or a link between voters is down, and one more failure may lose the quorum.
+    QuorumAtRisk = "quorum-at-risk", "start or replace the MDMs that are down, or repair the network";
+    /// An even number of MDMs votes, and a spare could make it odd.
+    VotersMissing = "voters-missing", "start a spare, or give it a vote with `pflex mdm add`";
     /// An MDM does not acknowledge the leader.
     MdmDown = "mdm-down", "check its process, log and network, or run `pflex mdm replace`";
     /// An MDM answers, but stores no log entries.
@@ -282,7 +282,8 @@ impl ClusterStatus {
     /// Records that the caller reached no leader, so that an old or a follower's status cannot pass for `ok`.
     pub fn mark_leader_unreachable(&mut self) {
         if !self.has(Code::NoQuorum) && !self.has(Code::NoLeader) {
-            let cause = "no leader answers, so this state may be outdated; without a leader, IO stops within a minute";
+            // The caller may be the only one that is cut off, so this says nothing about IO.
+            let cause = "no leader can be reached from here, so this state may be outdated";
             self.add_reasons([Reason::new(Code::NoLeader, Severity::Critical, "mdm".to_owned(), cause.to_owned())]);
         }
     }

@@ -5,6 +5,7 @@
 
 use std::time::{Duration, Instant};
 
+use pflex_mdm_core::planner::voters::{wanted_voters, wanted_voters_after_join};
 use pflex_proto::pb::{AddNodeRequest, ClusterMember, ClusterStatus};
 
 use crate::{
@@ -14,8 +15,6 @@ use crate::{
     units::format_duration,
 };
 
-/// Five voters survive two failures; more only slow every change.
-const MAX_VOTERS: usize = 5;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Waits until the MDM at `host` is a member, and gives spares their votes where that makes the quorum safer.
@@ -53,22 +52,26 @@ async fn step(session: &Session, host: &str, is_new: bool) -> Result<Result<Clus
     }
     // A repeated run on a voter, as for another disk, must not promote spares that the operator keeps.
     let may_grow = is_new || status.members.iter().filter(is_own).any(|own| own.spare);
-    let Some(spare) = next_voter(&status.members, may_grow) else { return Ok(Ok(status)) };
+    let Some(spare) = next_voter(&status.members, status.next_voter, may_grow) else { return Ok(Ok(status)) };
     let request = AddNodeRequest { id: spare.id, api_address: api(spare), ..AddNodeRequest::default() };
     Ok(Err(MembershipChange::Add(request).step(session).await?.step))
 }
 
-/// Chooses the spare that gets a vote next. All hosts choose the same one.
-fn next_voter(members: &[ClusterMember], may_grow: bool) -> Option<&ClusterMember> {
+/// Returns the spare that gets a vote next: the one that the leader has `chosen`, or else the same for all hosts.
+fn next_voter(members: &[ClusterMember], chosen: u64, may_grow: bool) -> Option<&ClusterMember> {
     let voters = || members.iter().filter(|member| is_voter(member));
     let spares = || members.iter().filter(|member| member.spare && is_up(member));
     // While a voter is down, a spare is about to take its place.
-    let grows = may_grow && voters().count() < MAX_VOTERS && spares().count() >= 2 && voters().all(is_up);
-    spares().min_by_key(|spare| spare.id).filter(|_| grows || voters().count().is_multiple_of(2))
+    let wanted = match may_grow && voters().all(is_up) {
+        true => wanted_voters_after_join(voters().count(), spares().count()),
+        false => wanted_voters(voters().count(), spares().count()),
+    };
+    spares().min_by_key(|spare| (spare.id != chosen, spare.id)).filter(|_| wanted > voters().count())
 }
 
 /// Says how many failures the MDMs survive.
-pub(super) fn describe(members: &[ClusterMember]) -> String {
+pub(super) fn describe(status: &ClusterStatus) -> String {
+    let members = &status.members;
     let voters = members.iter().filter(|member| is_voter(member)).count();
     let spares = match members.iter().filter(|member| member.spare).count() {
         0 => String::new(),
@@ -77,7 +80,11 @@ pub(super) fn describe(members: &[ClusterMember]) -> String {
     };
     match voters {
         0 | 1 => format!("1 MDM votes{spares}: the cluster needs three hosts to survive the failure of one"),
-        _ => format!("{voters} MDMs vote{spares}: the quorum survives the failure of {}", (voters - 1) / 2),
+        _ => {
+            let up = members.iter().filter(|member| is_voter(member) && is_up(member)).count();
+            let failures = status.failures_survived.map_or(up.saturating_sub(voters / 2 + 1), |count| count as usize);
+            format!("{voters} MDMs vote{spares}: the quorum survives the failure of {failures}")
+        }
     }
 }
 
@@ -103,7 +110,7 @@ mod tests {
             ..ClusterMember::default()
         };
         let mut letters: Vec<char> = members.chars().collect();
-        while let Some(spare) = next_voter(&(0..).zip(letters.clone()).map(member).collect::<Vec<_>>(), may_grow) {
+        while let Some(spare) = next_voter(&(0..).zip(letters.clone()).map(member).collect::<Vec<_>>(), 0, may_grow) {
             letters[spare.id as usize] = 'V';
         }
         letters.into_iter().collect()

@@ -383,7 +383,7 @@ impl Host {
             eprintln!("it stores no data, because no --device was named");
         }
         match status {
-            Some(status) => eprintln!("{}", quorum_size::describe(&status.members)),
+            Some(status) => eprintln!("{}", quorum_size::describe(&status)),
             None => eprintln!("commands on this host need `pflex login admin` first"),
         }
         self.say_how_it_runs();

@@ -7,7 +7,7 @@
 use std::{
     collections::{BTreeMap, VecDeque},
     sync::{Arc, Mutex, PoisonError},
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use pflex_common::telemetry::{
@@ -39,6 +39,8 @@ struct Stages {
     /// When Raft log entries were applied, just before their proposers are answered.
     applied: Milestones,
     latencies: StageLatencies,
+    /// The durations of the last two syncs, the latest first.
+    last_syncs: Mutex<[Duration; 2]>,
 }
 
 /// Latency histograms of the stages of this MDM's Raft log.
@@ -92,6 +94,12 @@ impl StageTimings {
         if let Some(index) = index {
             self.0.synced.reached(index, now);
         }
+        let mut last = self.0.last_syncs.lock().unwrap_or_else(PoisonError::into_inner);
+        *last = [now.duration_since(from), last[0]];
+    }
+
+    pub(super) fn last_syncs(&self) -> [Duration; 2] {
+        *self.0.last_syncs.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn acknowledged(&self, peer: MdmId, index: u64) {

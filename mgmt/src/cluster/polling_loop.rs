@@ -206,8 +206,9 @@ impl Monitor {
         {
             let mut tracker = self.tracker.lock().await;
             let is_long = now_ms.saturating_sub(since_ms) >= ALERT_AFTER_MS;
-            let text =
-                format!("{why}; no changes are possible, IO stops within a minute, and this data may be outdated");
+            let text = format!(
+                "{why}; the console can make no changes, cannot tell whether IO continues, and may show old data"
+            );
             let finding = Finding { rule: Rule::Silent, object: "cluster".into(), severity: Severity::Critical, text };
             let change = if is_long { tracker.raise_or_update(finding, now_ms) } else { None };
             self.update_view(|view| {

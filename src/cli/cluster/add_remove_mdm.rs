@@ -101,7 +101,10 @@ pub(super) async fn remove(env: &CommandEnv, remove: RemoveNodeRequest, args: Co
             .remedy("list the MDMs with `pflex mdm list`"));
     }
     let (name, left) = (format!("mdm{}", remove.id), status.members.len() - 1);
-    let action = format!("permanently remove {name} and leave {left} MDMs");
+    let is_voter = status.members.iter().any(|member| member.id == remove.id && member.role != "learner");
+    let loses_vote = is_voter && (remove.shrink || status.next_voter == 0);
+    let vote = if loses_vote { ", with no spare taking its vote," } else { "" };
+    let action = format!("permanently remove {name}{vote} and leave {left} MDMs");
     if args.dry_run {
         change.check(&env.session()?).await?;
     }

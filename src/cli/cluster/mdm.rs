@@ -46,7 +46,7 @@ pub(in crate::cli) enum Verb {
                             Example:\n  pflex mdm add mdm4 10.0.0.4:8001 --spare"
     )]
     Add(Add),
-    /// Remove an MDM. A leader transfers its leadership first.
+    /// Remove an MDM. A spare takes its vote, and a leader transfers its leadership first.
     #[command(after_help = "Example:\n  pflex mdm remove mdm4 --yes")]
     Remove(Remove),
     /// Replace an MDM, running or not, with a new one or a spare.
@@ -94,6 +94,9 @@ pub(in crate::cli) struct Remove {
     /// Remove the MDM even if no majority of the remaining MDMs is up. The cluster then has no quorum.
     #[arg(long)]
     force: bool,
+    /// Give its vote to no spare. If there are spares, a second voter becomes one where that keeps the number odd.
+    #[arg(long)]
+    shrink: bool,
     #[command(flatten)]
     confirm: ConfirmArgs,
 }
@@ -136,8 +139,8 @@ pub(in crate::cli) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Fail
                 AddNodeRequest { if_not_member: if_not_exists, ..addresses.request(&session, id, spare).await? };
             add_remove_mdm::run(env, MembershipChange::Add(request), dry_run).await
         }
-        Verb::Remove(Remove { id, force, confirm }) => {
-            add_remove_mdm::remove(env, RemoveNodeRequest { id, force }, confirm).await
+        Verb::Remove(Remove { id, force, shrink, confirm }) => {
+            add_remove_mdm::remove(env, RemoveNodeRequest { id, force, shrink }, confirm).await
         }
         Verb::Replace(Replace { old, new, addresses, dry_run }) => {
             let request = ReplaceNodeRequest { old, new: Some(addresses.request(&session, new, false).await?) };

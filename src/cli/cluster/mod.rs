@@ -361,6 +361,7 @@ pub(super) fn record(status: &ClusterStatus) -> Record {
     summary(status)
         .hidden("members", Value::List(status.members.iter().map(|row| member_record(row).value()).collect()))
         .hidden("keys", Value::List(status.keys.iter().map(|row| key_record(row).value()).collect()))
+        .hidden("failures_survived", status.failures_survived)
 }
 
 /// The output row for one version of the secret that signs IO tokens.

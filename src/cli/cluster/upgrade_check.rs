@@ -201,6 +201,9 @@ fn check_quorum(status: &ClusterStatus) -> (CheckOutcome, String) {
             (CheckOutcome::Wait, "a restore is unfinished; see `pflex cluster end-recovery`".into())
         }
         ..3 => (CheckOutcome::Note, "with fewer than three MDMs, metadata changes wait while one MDM restarts".into()),
+        _ if status.failures_survived == Some(0) => {
+            (CheckOutcome::Wait, "links between the MDMs are down, so a restart may lose the quorum".into())
+        }
         count => (CheckOutcome::Ok, format!("all {count} MDMs are up to date")),
     }
 }

@@ -71,7 +71,9 @@ impl Up {
             match self.member(members, mdm).map(|member| (member.id, member.role_label() == "learner")) {
                 // An interrupted `up` left it half added, where it would block the next addition.
                 Some((id, true)) if !self.cluster_file.is_created(mdm) => {
-                    MembershipChange::Remove(RemoveNodeRequest { id, force: false }).step(&self.session).await?;
+                    MembershipChange::Remove(RemoveNodeRequest { id, force: false, shrink: false })
+                        .step(&self.session)
+                        .await?;
                     members.retain(|member| member.id != id);
                     self.retire(mdm)?;
                 }

@@ -1,6 +1,6 @@
 //! Replaces outdated MDM and server pods one at a time, under the conditions of `pflex cluster upgrade-check`.
 
-use pflex_proto::pb::ComponentKind;
+use pflex_proto::{health::Code, pb::ComponentKind};
 
 use super::{
     error::Error,
@@ -76,6 +76,9 @@ fn cluster_obstacle(view: &View) -> Option<String> {
         .find(|member| !is_up(member) || readiness_gate::is_behind(member))
     {
         return Some(format!("mdm{} is down or catching up", member.id));
+    }
+    if status.has(Code::QuorumAtRisk) {
+        return Some("the quorum may not survive a restart; see `pflex status`".to_owned());
     }
     let mut servers = status.components.iter().filter(|one| one.kind() == ComponentKind::Sds && one.registrations > 0);
     if let Some(server) = servers.find(|server| server.status != ACTIVE) {

@@ -20,10 +20,11 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The workload whose operations are single block requests.
 const WORKLOAD: &str = "registers";
 /// The findings that say that IO waits.
-const CODES: [&str; 13] = [
+const CODES: [&str; 14] = [
     "io-blocked",
     "io-stopping",
     "io-stopped",
+    "io-unknown",
     "no-leader",
     "pgs-unavailable",
     "shards-unavailable",

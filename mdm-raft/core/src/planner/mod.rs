@@ -15,3 +15,5 @@ pub mod scrub;
 pub mod sessions;
 pub mod standby_keys;
 pub mod volume_backup;
+#[allow(missing_docs, reason = "the names say it")]
+pub mod voters;

@@ -4,7 +4,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     future::Future,
     sync::atomic::{AtomicUsize, Ordering},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use openraft::{
@@ -256,18 +256,7 @@ impl Group {
     /// Returns the time since the last contact with a quorum: a leader's message or, on the leader, a majority's
     /// acknowledgement. The applied state may be stale by that much.
     pub fn since_quorum_contact(&self) -> Duration {
-        let now = Instant::now();
-        let seen = pick(&self.0.raft.metrics(), Clone::clone);
-        if seen.state.is_leader() {
-            let voters = seen.membership_config.membership().get_joint_config();
-            if voters.iter().all(|voters| voters.iter().eq([&seen.id])) {
-                // A sole Raft voter is its own majority, so it is always in contact with a quorum.
-                self.0.quorum_contact.record(now);
-            } else if let Some(at) = seen.last_quorum_acked.and_then(|acked| now.checked_sub(acked.elapsed())) {
-                self.0.quorum_contact.record(at);
-            }
-        }
-        self.0.quorum_contact.elapsed(now)
+        self.0.quorum_contact.silence(&self.0.raft)
     }
 
     /// On the leader: returns the time since each other member last answered, or `None` if it has not answered in this

@@ -54,7 +54,8 @@ use pflex_mdm_core::state::{RestoredState, State};
 use super::{
     log_store::{SyncCount, SyncCounter},
     network::{
-        quorum_contact::QuorumContact, removal::RemovalNotice, succession::Succession, vote_guard::RollbackCheck,
+        link_probes::LinkProbes, quorum_contact::QuorumContact, removal::RemovalNotice, succession::Succession,
+        vote_guard::RollbackCheck,
     },
     openraft_types::{MdmNode, TypeConfig, log_id},
     restore::{self, InitialPosition},
@@ -82,6 +83,7 @@ struct Inner {
     leader: Watched<LeaderView>,
     members: Watched<Members>,
     quorum_contact: QuorumContact,
+    link_probes: LinkProbes,
     succession: Succession,
     member_timers: Mutex<quorum::Timers>,
     /// Set while this MDM, as a leader without a quorum, sends no heartbeats (`silence`).

@@ -9,16 +9,29 @@ use std::{
     time::{Duration, Instant},
 };
 
+use openraft::network::RaftNetworkFactory as _;
+use pflex_common::monotonic_and_log_time::wall_ms;
 use pflex_mdm_core::{
-    quorum::{MAX_SILENCE, Member, MemberRole, MemberState, Quorum},
+    quorum::{LogPosition, MAX_SILENCE, Member, MemberRole, MemberState, Quorum, SLOW_SYNC, stability::Stability},
     state::State,
 };
 use pflex_proto::ids::MdmId;
 
 use super::{Group, MemberStatus};
+use crate::{
+    network::{PeerFactory, removal::RemovalNotice},
+    openraft_types::{LogId, MdmNode},
+    watch::pick,
+};
 
 /// A member that stores none of its missing entries for this long is stalled.
 const MAX_STALL: Duration = Duration::from_secs(5);
+/// A slow member has time for this many of its syncs on top: an append that times out is sent and synced again.
+const STALL_SYNCS: u32 = 4;
+/// The most time that slow syncs add, so that a disk that hung once does not hide its next stall.
+const MAX_STALL_EXTENSION: Duration = Duration::from_secs(20);
+/// How long to wait for the end of a log. Raft's queue may be blocked by a disk that hangs.
+const LAST_LOG_TIMEOUT: Duration = Duration::from_millis(250);
 /// How long one call waits for fresh acknowledgements; below the clients' 1.5 s timeout per attempt.
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(600);
 const CONFIRM_POLL: Duration = Duration::from_millis(5);
@@ -39,11 +52,13 @@ struct Timer {
     matched: u64,
     /// When the member last stored an entry, or had none that it could have stored.
     progressed: Instant,
+    /// How long the member says that its syncs take.
+    sync_time: Duration,
 }
 
 impl Timer {
     const fn new(now: Instant) -> Self {
-        Self { started: now, observed: now, last_up: now, matched: 0, progressed: now }
+        Self { started: now, observed: now, last_up: now, matched: 0, progressed: now, sync_time: Duration::ZERO }
     }
 
     fn observe(&mut self, now: Instant, last_contact: Option<Duration>, matched: u64, lag: u64) -> MemberState {
@@ -52,10 +67,11 @@ impl Timer {
         if std::mem::replace(&mut self.matched, matched) != matched || lag == 0 || is_silent || was_paused {
             self.progressed = now;
         }
+        let max_stall = MAX_STALL + self.sync_time.saturating_mul(STALL_SYNCS).min(MAX_STALL_EXTENSION);
         match last_contact {
             _ if is_silent => MemberState::Unreachable,
             None => MemberState::Unknown,
-            Some(_) if now - self.progressed >= MAX_STALL => MemberState::Stalled,
+            Some(_) if now - self.progressed >= max_stall => MemberState::Stalled,
             Some(_) => {
                 self.last_up = now;
                 MemberState::Up
@@ -67,7 +83,7 @@ impl Timer {
 impl Group {
     /// Returns the group as this MDM sees it. Unless it leads, the state of the others is unknown.
     pub fn quorum(&self) -> Quorum {
-        let spares = self.read_stale(State::spare_mdms).1;
+        let (spares, links) = (self.read_stale(State::spare_mdms).1, self.0.link_probes.links());
         let mut timers = self.0.member_timers.lock().unwrap_or_else(PoisonError::into_inner);
         let (term, status, contacts, now) =
             (self.leader_term(), self.status(), self.since_peer_contact(), Instant::now());
@@ -81,11 +97,14 @@ impl Group {
                 false => MemberRole::Learner,
             };
             let state = if id == status.id { MemberState::Up } else { MemberState::Unknown };
-            let mut member =
-                Member { id, node: node.clone(), role, state, lag: 0, last_contact: None, down_for: Duration::ZERO };
+            let mut member = Member::new(id, node.clone(), role, state);
+            let own_syncs = (id == status.id).then(|| self.0.timings.last_syncs());
+            let [last, previous] = own_syncs.or(links.report(id).map(|report| report.syncs)).unwrap_or_default();
+            member.slow_sync = Some(last.min(previous)).filter(|sync| *sync >= SLOW_SYNC);
             if term.is_some() {
                 let matched = status.matched.get(&id).copied().flatten().map_or(0, |log| log.index);
                 let timer = timers.members.entry(id).or_insert_with(|| Timer::new(now));
+                timer.sync_time = last.max(previous);
                 member.lag = status.last_log.unwrap_or(0).saturating_sub(matched);
                 member.last_contact =
                     if id == status.id { Some(Duration::ZERO) } else { contacts.get(&id).copied().flatten() };
@@ -94,13 +113,18 @@ impl Group {
             }
             members.push(member);
         }
+        drop(timers);
+        let log_time = self.log_time();
+        let (_, stabilities) = self.read_stale(|state| Stability::of(state, &members, log_time, wall_ms()));
+        members.iter_mut().zip(stabilities).for_each(|(member, stability)| member.stability = stability);
         let (standing, silence) = (self.member_status(), self.since_quorum_contact());
+        let has_had_quorum = self.0.quorum_contact.has_happened();
         // openraft keeps naming the last leader, however long ago that was.
         let is_current = |leader: &MdmId| {
             if *leader == status.id {
                 term.is_some()
             } else {
-                silence < MAX_SILENCE && standing != MemberStatus::Removed
+                has_had_quorum && silence < MAX_SILENCE && standing != MemberStatus::Removed
             }
         };
         let leader = status.leader.filter(is_current);
@@ -110,10 +134,53 @@ impl Group {
             leader,
             term: status.term,
             silence,
+            has_had_quorum,
             is_cut_off: false,
             voter_sets: status.voters,
             members,
+            cut_links: links.cut(status.id),
         }
+    }
+
+    /// Returns the time since this MDM's last contact with a quorum or, if that is longer, its leader's: a leader that
+    /// has lost its quorum still sends heartbeats. The leader's figure may be a second old. Takes no lock of the state.
+    pub fn outage(&self) -> Duration {
+        let links = self.0.link_probes.links();
+        let leaders = self.status().leader.and_then(|leader| links.report(leader)).map(|report| report.silence);
+        self.since_quorum_contact().max(leaders.unwrap_or_default())
+    }
+
+    /// Whether this MDM has been in contact with a quorum since its start.
+    pub fn has_had_quorum(&self) -> bool {
+        self.0.quorum_contact.has_happened()
+    }
+
+    /// Whether it is known of each link between `id` and `others` whether it works. A new member's are not, at first.
+    pub fn knows_links(&self, id: MdmId, mut others: impl Iterator<Item = MdmId>) -> bool {
+        let links = self.0.link_probes.links();
+        others.all(|other| links.is_known(self.0.identity.node, id, other))
+    }
+
+    /// Returns the end of this MDM's log, or its last applied entry if Raft does not answer.
+    pub async fn last_log_position(&self) -> Option<LogPosition> {
+        // Callers are often cancelled, which `with_raft_state` would log as an error.
+        let (sender, receiver) = tokio::sync::oneshot::channel();
+        let ask = async {
+            let request = self.0.raft.external_request(move |state| {
+                let _ = sender.send(state.log_ids.last().copied());
+            });
+            request.await.ok()?;
+            receiver.await.ok()?
+        };
+        tokio::time::timeout(LAST_LOG_TIMEOUT, ask).await.ok().flatten().or_else(|| self.status().applied).map(position)
+    }
+
+    /// Asks another member for the end of its log on its Raft port, the only place where release 0.5.0 tells it.
+    pub async fn last_log_position_of(&self, id: MdmId, node: &MdmNode) -> Option<LogPosition> {
+        let faults = self.0.config.fault_injector.clone();
+        let mut peers = PeerFactory::new(self.0.identity, faults, RemovalNotice::default(), self.tls());
+        let vote = pick(&self.0.raft.server_metrics(), |seen| seen.vote);
+        peers.new_client(id, node).await.check_leader(&vote, LAST_LOG_TIMEOUT).await.ok()?.last_log.map(position)
     }
 
     /// On the leader: waits briefly until `needed` of `ids` have acknowledged a message sent after this call and keep
@@ -139,6 +206,10 @@ impl Group {
             tokio::time::sleep(CONFIRM_POLL).await;
         }
     }
+}
+
+fn position(id: LogId) -> LogPosition {
+    LogPosition { term: id.committed_leader_id().term, index: id.index }
 }
 
 /// Whether a member whose log grew from `then` to `now` keeps up with a leader whose log ended at `end`. Under constant
@@ -170,6 +241,15 @@ mod tests {
         assert_eq!(states(|second| (Some(second), 9, 0)), [Up, Unreachable, Unreachable], "frozen");
         assert_eq!(states(|_| (None, 0, 9)), [Unknown, Unreachable, Unreachable], "never heard");
         assert_eq!(states(|_| (Some(0), 9, 1)), [Up, Up, Stalled], "hung disk");
+    }
+
+    #[test]
+    fn a_member_with_slow_syncs_has_longer_to_store_an_entry() {
+        let start = Instant::now();
+        let mut timer = Timer { sync_time: Duration::from_secs(2), ..Timer::new(start) };
+        let is_stalled =
+            |second: &u64| timer.observe(start + Duration::from_secs(*second), Some(Duration::ZERO), 0, 1) == Stalled;
+        assert_eq!((0..60).find(is_stalled), Some(13));
     }
 
     #[test]

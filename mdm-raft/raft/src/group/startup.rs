@@ -24,7 +24,7 @@ use crate::{
     DiskSpace, SpaceLevel, durable_fs,
     log_store::LogStore,
     network::{
-        PeerFactory, PeerService, leader_check::LeaderCheck, leader_streams::LeaderStreams,
+        PeerFactory, PeerService, leader_check::LeaderCheck, leader_streams::LeaderStreams, link_probes::LinkProbes,
         quorum_contact::QuorumContact, removal::RemovalNotice, succession::Succession, vote_guard::RollbackCheck,
     },
     state_store::StateStore,
@@ -152,9 +152,10 @@ pub(super) async fn open(dir: &Path, config: GroupConfig) -> Result<Group, OpenE
         rollback_check: rollback_check.clone(),
         succession: succession.clone(),
     };
+    let link_probes = LinkProbes::new(timings.clone());
     let service = PeerService::new(
         identity,
-        check.clone(),
+        (check.clone(), link_probes.clone()),
         snapshots.clone(),
         config.fault_injector.clone(),
         quorum_contact.clone(),
@@ -204,6 +205,7 @@ pub(super) async fn open(dir: &Path, config: GroupConfig) -> Result<Group, OpenE
     let elections = Elections::new(raft.clone(), shared.clone(), (removal.clone(), rollback_check.clone()), peers());
     runtime.handle().spawn(elections.run(stop.clone()));
     runtime.handle().spawn(EarlyElection { check, peers: peers(), peer_wait: config.peer_wait() }.run(stop.clone()));
+    runtime.handle().spawn(link_probes.clone().run(raft.clone(), peers(), removal.clone(), stop.clone()));
     let is_silent = Arc::default();
     runtime.handle().spawn(silence::run(raft.clone(), config.silence(), Arc::clone(&is_silent), stop.clone()));
     let proposals = config.proposals;
@@ -220,6 +222,7 @@ pub(super) async fn open(dir: &Path, config: GroupConfig) -> Result<Group, OpenE
         leader,
         members,
         quorum_contact,
+        link_probes,
         succession,
         member_timers: Mutex::default(),
         is_silent,

@@ -271,6 +271,10 @@ mod tests {
             Err(Status::unimplemented(""))
         }
 
+        async fn probe(&self, _: Request<pb::Ends>) -> Result<Response<pb::ProbeReply>, Status> {
+            Err(Status::unimplemented(""))
+        }
+
         async fn check_leader(
             &self,
             _: Request<pb::CheckLeaderRequest>,

@@ -126,6 +126,11 @@ impl PeerFactory {
         }
     }
 
+    /// Closes the cached connections to all members but those that `keeps` accepts.
+    pub(super) fn retain(&mut self, keeps: impl Fn(MdmId) -> bool) {
+        self.channels.retain(|(id, ..), _| keeps(*id));
+    }
+
     /// Returns the cached channel, which connects on first use and reconnects after a failure.
     fn channel(&mut self, target: MdmId, address: &str, purpose: Purpose) -> Result<Channel, String> {
         let key = (target, address.to_owned(), purpose);

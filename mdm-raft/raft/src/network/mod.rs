@@ -11,6 +11,7 @@ mod client;
 pub mod fault_injection;
 pub(crate) mod leader_check;
 pub(crate) mod leader_streams;
+pub(crate) mod link_probes;
 pub(crate) mod quorum_contact;
 pub(crate) mod removal;
 mod server;

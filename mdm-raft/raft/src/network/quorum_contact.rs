@@ -2,24 +2,56 @@
 //! member keeps that value indefinitely because pre-vote stops it from starting a new term.
 
 use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
     time::{Duration, Instant},
 };
 
+use openraft::{Instant as _, Raft};
+
+use crate::{openraft_types::TypeConfig, state_store::StateStore, watch::pick};
+
 /// When this MDM was last in contact with a Raft quorum. Clones share it.
 #[derive(Clone, Debug)]
-pub(crate) struct QuorumContact(Arc<Mutex<Instant>>);
+pub(crate) struct QuorumContact {
+    last: Arc<Mutex<Instant>>,
+    has_happened: Arc<AtomicBool>,
+}
 
 impl QuorumContact {
     /// Counts the MDM's startup as its last contact with a Raft quorum.
     pub(crate) fn new(now: Instant) -> Self {
-        Self(Arc::new(Mutex::new(now)))
+        Self { last: Arc::new(Mutex::new(now)), has_happened: Arc::default() }
     }
 
     /// Records that at `at` this MDM accepted a leader's message, or a quorum accepted one of its own.
     pub(crate) fn record(&self, at: Instant) {
         let mut last = self.last();
         *last = at.max(*last);
+        self.has_happened.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether there was any contact since the startup.
+    pub(crate) fn has_happened(&self) -> bool {
+        self.has_happened.load(Ordering::Relaxed)
+    }
+
+    /// Like [`elapsed`](Self::elapsed), but first records a leader's latest acknowledgement by a majority.
+    pub(crate) fn silence(&self, raft: &Raft<TypeConfig, StateStore>) -> Duration {
+        let now = Instant::now();
+        let seen = pick(&raft.metrics(), Clone::clone);
+        if seen.state.is_leader() {
+            let voters = seen.membership_config.membership().get_joint_config();
+            if voters.iter().all(|voters| voters.iter().eq([&seen.id])) {
+                // A sole Raft voter is its own majority, so it is always in contact with a quorum.
+                self.record(now);
+            } else if let Some(at) = seen.last_quorum_acked.and_then(|acked| now.checked_sub(acked.elapsed())) {
+                self.record(at);
+            }
+        }
+        self.elapsed(now)
     }
 
     /// Returns the time since this MDM's last contact with a Raft quorum.
@@ -28,6 +60,6 @@ impl QuorumContact {
     }
 
     fn last(&self) -> MutexGuard<'_, Instant> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.last.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -21,8 +21,8 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::{
     MESSAGE_BYTES, SERVE_DEADLINE, SNAPSHOT_IDLE, fault_injection::FaultInjector, leader_check::LeaderCheck,
-    leader_streams::LeaderStreams, quorum_contact::QuorumContact, removal::RemovalNotice, succession::Succession,
-    vote_guard::RollbackCheck,
+    leader_streams::LeaderStreams, link_probes::LinkProbes, quorum_contact::QuorumContact, removal::RemovalNotice,
+    succession::Succession, vote_guard::RollbackCheck,
 };
 use crate::{
     openraft_types::{TypeConfig, Vote, first_hole},
@@ -64,6 +64,7 @@ pub(crate) struct PeerService {
     validator: PeerValidator,
     raft: Raft<TypeConfig, StateStore>,
     leader_check: LeaderCheck,
+    link_probes: LinkProbes,
     snapshots: Arc<SnapshotStore>,
     // Receive one Raft snapshot at a time; two would only compete for the disk.
     receiving: tokio::sync::Mutex<()>,
@@ -201,7 +202,7 @@ impl PeerValidator {
 impl PeerService {
     pub(crate) fn new(
         identity: StoreIdentity,
-        leader_check: LeaderCheck,
+        (leader_check, link_probes): (LeaderCheck, LinkProbes),
         snapshots: Arc<SnapshotStore>,
         fault_injector: FaultInjector,
         quorum_contact: QuorumContact,
@@ -221,7 +222,8 @@ impl PeerService {
             state,
             caller: None,
         };
-        let service = Self { validator, raft, leader_check, snapshots, receiving: tokio::sync::Mutex::new(()) };
+        let service =
+            Self { validator, raft, leader_check, link_probes, snapshots, receiving: tokio::sync::Mutex::new(()) };
         RaftPeerServer::new(service).max_decoding_message_size(MESSAGE_BYTES).max_encoding_message_size(MESSAGE_BYTES)
     }
     /// Returns the log id of the applied membership if it excludes the caller and the caller's log ends before it. A
@@ -379,6 +381,11 @@ impl RaftPeer for PeerService {
         }
         let response = within(SERVE_DEADLINE, self.raft.pre_vote(vote_request(request, self.own_vote())?)).await?;
         Ok(Response::new(self.vote_reply(response)))
+    }
+
+    async fn probe(&self, request: Request<pb::Ends>) -> Result<Response<pb::ProbeReply>, Status> {
+        self.validator.for_request(&request).check(Some(request.get_ref()))?;
+        Ok(Response::new(self.link_probes.reply(self.validator.quorum_contact.silence(&self.raft))))
     }
 
     async fn check_leader(

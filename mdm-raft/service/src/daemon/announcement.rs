@@ -107,8 +107,7 @@ async fn disk_shortage(group: &RaftGroup) -> Option<DiskShortage> {
     Some(DiskShortage { free_bytes: space.free_bytes, total_bytes: space.total_bytes, full })
 }
 
-/// Resolves the other members ahead of need. Followers do not connect to one another until an election, when DNS may be
-/// down.
+/// Resolves the other members ahead of need. Their APIs are first needed in an outage, when DNS may be down too.
 async fn prefetch_names(group: &RaftGroup) {
     let mut changes = group.members();
     loop {

@@ -11,6 +11,7 @@ mod maintenance;
 mod map_watch;
 mod membership;
 mod pg_split;
+mod quorum;
 mod rebuild;
 mod recovery;
 mod registration;

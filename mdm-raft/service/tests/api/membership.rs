@@ -43,7 +43,7 @@ impl Cluster {
     pub(crate) async fn remove(&self, id: u64, force: bool) -> Result<(), MdmError> {
         self.repeat_until_done(async || {
             let call = self.client.read(TIMEOUT, |connection| async move {
-                ClusterClient::new(connection).remove_node(RemoveNodeRequest { id, force }).await
+                ClusterClient::new(connection).remove_node(RemoveNodeRequest { id, force, shrink: false }).await
             });
             call.await
         })
@@ -63,7 +63,7 @@ impl Cluster {
         .await
     }
 
-    async fn repeat_until_done(
+    pub(crate) async fn repeat_until_done(
         &self,
         call: impl AsyncFn() -> Result<ChangeMembersReply, MdmError>,
     ) -> Result<(), MdmError> {

@@ -2,7 +2,10 @@
 //! has a symbol and a text besides its colour. Pure.
 
 use maud::{Markup, html};
-use pflex_proto::pb::{ClusterMember, ClusterStatus};
+use pflex_proto::{
+    health::Code,
+    pb::{ClusterMember, ClusterStatus},
+};
 
 use crate::web::lists::table::Tone;
 
@@ -46,12 +49,19 @@ struct Node<'a> {
 /// are not drawn.
 pub(super) fn diagram(status: &ClusterStatus, is_answering: bool) -> Markup {
     let votes = Votes::count(status);
-    let spare = votes.active.checked_sub(votes.needed());
+    let by_count = votes.active.checked_sub(votes.needed());
+    // Only the leader knows the links between the voters, and up to release 0.5.0 not even it.
+    let spare = by_count.map(|count| status.failures_survived.map_or(count, |failures| count.min(failures as usize)));
     let nodes = status.members.iter().map(|member| node(member, status, is_answering, spare.is_some()));
     let (leader, others): (Vec<_>, Vec<_>) = nodes.partition(|node| node.role == "leader");
     let (tone, verdict) = match spare {
+        None if status.has(Code::IoUnknown) || status.members.iter().all(|member| !is_up(member)) => (
+            Tone::Bad,
+            format!("No quorum in reach: start or reconnect {} more of the MDMs", votes.needed() - votes.active),
+        ),
         None => (Tone::Bad, format!("No quorum: start {} more of the MDMs", votes.needed() - votes.active)),
         Some(_) if !is_answering => (Tone::Bad, "No leader is answering".to_owned()),
+        Some(0) if by_count > spare => (Tone::Bad, "Links are down: one MDM failure may lose quorum".to_owned()),
         Some(0) if votes.active == votes.all => (Tone::Quiet, "Survives no MDM failure; that takes 3 MDMs".to_owned()),
         Some(0) => (Tone::Bad, "One more MDM failure loses quorum".to_owned()),
         Some(1) => (Tone::Good, "Survives 1 MDM failure".to_owned()),
@@ -129,6 +139,10 @@ mod tests {
     const LEARNER: (&str, &str, u64) = ("learner", "up", 0);
 
     fn page(members: &[(&str, &str, u64)], is_answering: bool) -> String {
+        diagram(&status(members), is_answering).into_string()
+    }
+
+    fn status(members: &[(&str, &str, u64)]) -> ClusterStatus {
         let member = |(&(role, state, lag), id): (&(&str, &str, u64), u64)| ClusterMember {
             id,
             role: role.into(),
@@ -137,8 +151,13 @@ mod tests {
             addresses: None,
             ..ClusterMember::default()
         };
-        let status = ClusterStatus { members: members.iter().zip(1..).map(member).collect(), ..Default::default() };
-        diagram(&status, is_answering).into_string()
+        ClusterStatus { members: members.iter().zip(1..).map(member).collect(), ..Default::default() }
+    }
+
+    #[test]
+    fn the_leaders_figure_overrides_the_count_of_voters() {
+        let status = ClusterStatus { failures_survived: Some(0), ..status(&[LEADER, FOLLOWER, FOLLOWER]) };
+        assert!(diagram(&status, true).into_string().contains("Links are down"));
     }
 
     #[test]

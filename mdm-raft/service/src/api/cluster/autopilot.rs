@@ -1,14 +1,14 @@
-//! The leader's care of the Raft group: records its election, and lets a spare replace a voter that stays down.
+//! The leader's care of the Raft group: records its election, and gives spares the votes that the planner assigns.
 //!
-//! A replacement is one joint-consensus change, in which a member that is down and one that is up swap roles. So it
-//! needs a quorum, keeps the number of voters, and at no step has fewer live ones.
+//! A swap is one joint-consensus change, in which a voter and a spare exchange roles. So it needs a quorum, keeps the
+//! number of voters, and at no step has fewer live ones.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use pflex_common::display::format_duration;
 use pflex_mdm_core::{
     command::proto,
-    quorum::{MemberRole, Quorum},
+    planner::voters::{Promotion, VoterPlanner, Weakness},
     state::model::{Kind, Setting},
 };
 use pflex_proto::ids::MdmId;
@@ -24,8 +24,9 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Runs until this MDM shuts down.
 pub(in crate::api) async fn run(api: Api) {
     let tend = || async {
+        let (mut planner, started) = (VoterPlanner::default(), Instant::now());
         loop {
-            if let Err(error) = api.tend_group().await {
+            if let Err(error) = api.tend_group(&mut planner, started).await {
                 tracing::info!("cannot maintain the MDM membership now: {}", error.message());
                 tokio::time::sleep(RETRY_DELAY).await;
             }
@@ -36,10 +37,10 @@ pub(in crate::api) async fn run(api: Api) {
 }
 
 impl Api {
-    async fn tend_group(&self) -> Result<(), Status> {
+    async fn tend_group(&self, planner: &mut VoterPlanner, started: Instant) -> Result<(), Status> {
         self.group().record_leadership().await.map_err(error::from_propose)?;
         let delay = Duration::from_millis(self.read_local(|state| state.settings().get(Setting::MdmReplaceAfter)));
-        if due_swap(&self.group().quorum(), delay).is_none() && self.former_member().is_none() {
+        if planner.plan(&self.group().quorum(), delay, started.elapsed()).is_none() && self.former_member().is_none() {
             return Ok(());
         }
         // Decide again under the lock: an operator's change may have been running.
@@ -48,20 +49,19 @@ impl Api {
         if let Some(id) = self.former_member() {
             self.record_removal(&group, id, format!("MDM {id} was removed")).await?;
         }
-        let Some((old, spare)) = due_swap(&quorum, delay) else { return Ok(()) };
-        if old == quorum.viewer {
+        let Some(promotion) = planner.plan(&quorum, delay, started.elapsed()) else { return Ok(()) };
+        let (old, voters) = (promotion.replaces.map(|(old, _)| old), promotion.voters(&quorum));
+        self.require_new_voter(promotion.spare, &voters).await?;
+        self.require_strength(promotion.spare, &voters).await?;
+        if old == Some(quorum.viewer) {
             self.group().transfer_leadership_away().await;
             return Ok(());
         }
-        let voters = quorum.voters().map(|member| member.id).filter(|id| *id != old).chain([spare]).collect();
-        self.require_new_voter(spare, &voters).await?;
-        let what = format!(
-            "spare MDM {spare} takes the vote of MDM {old}, which has been down for {}",
-            format_duration(delay)
-        );
+        let what = describe(promotion, delay);
         tracing::warn!("{what}");
-        self.record_members(&group, None, proto::RecordMdms { spares: vec![old.get()], what, ..Default::default() })
-            .await?;
+        // Naming the promoted member, which is a spare already, only leaves the event.
+        let spares = vec![old.unwrap_or(promotion.spare).get()];
+        self.record_members(&group, None, proto::RecordMdms { spares, what, ..Default::default() }).await?;
         self.group().set_voters(voters, true).await.map_err(membership_error)
     }
 
@@ -76,33 +76,16 @@ impl Api {
     }
 }
 
-/// Returns the voter that has been down longest, if for at least `delay`, and the spare that should take its place.
-fn due_swap(quorum: &Quorum, delay: Duration) -> Option<(MdmId, MdmId)> {
-    let [voters] = quorum.voter_sets.as_slice() else { return None };
-    if delay.is_zero() || quorum.voters().filter(|member| member.is_up()).count() <= voters.len() / 2 {
-        return None;
-    }
-    let old = quorum.voters().filter(|it| it.is_down() && it.down_for >= delay).max_by_key(|it| it.down_for)?;
-    let spare =
-        quorum.members.iter().filter(|it| it.role == MemberRole::Spare && it.is_up()).min_by_key(|it| it.lag)?;
-    Some((old.id, spare.id))
-}
-
-#[cfg(test)]
-mod tests {
-    use pflex_mdm_core::quorum::MemberState::*;
-
-    use super::*;
-
-    #[test]
-    fn only_a_live_spare_replaces_a_voter_that_stayed_down_and_only_with_a_quorum() {
-        let swap = |voters, spares, delay| due_swap(&Quorum::sample(voters, spares), Duration::from_secs(delay));
-        assert_eq!(swap(&[Up, Unreachable, Up], &[Stalled, Up], 30), Some((MdmId(2), MdmId(5))));
-        assert_eq!(swap(&[Up, Up, Stalled], &[Up], 30), Some((MdmId(3), MdmId(4))));
-        assert_eq!(swap(&[Up, Unreachable, Up], &[Up], 90), None, "too early");
-        assert_eq!(swap(&[Up, Unreachable, Up], &[Up], 0), None, "turned off");
-        assert_eq!(swap(&[Up, Unknown, Up], &[Up], 30), None, "the voter may be up");
-        assert_eq!(swap(&[Up, Unreachable, Up], &[Unknown], 30), None, "the spare may be down");
-        assert_eq!(swap(&[Up, Stalled, Stalled], &[Up], 30), None, "no quorum");
-    }
+fn describe(Promotion { spare, replaces }: Promotion, delay: Duration) -> String {
+    let Some((old, weakness)) = replaces else {
+        return format!("spare MDM {spare} gets a vote, which makes the number of voters odd");
+    };
+    let delay = format_duration(delay);
+    let why = match weakness {
+        Weakness::Down => format!("has been down for {delay}"),
+        Weakness::Unstable => "keeps failing".to_owned(),
+        Weakness::Slow => format!("has had a slow disk for {delay}"),
+        Weakness::CutLink => format!("has not reached all voters for {delay}"),
+    };
+    format!("spare MDM {spare} takes the vote of MDM {old}, which {why}")
 }

@@ -1,6 +1,10 @@
 //! Questions to the other MDMs, for the status and for the guards of changes.
 
-use std::{collections::BTreeSet, io, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    time::Duration,
+};
 
 use futures::future::join_all;
 use pflex_common::{
@@ -10,13 +14,17 @@ use pflex_common::{
 };
 use pflex_mdm_core::{
     command::{FIRST_VERSION, LAYERS_VERSION, releases::command_version_of},
-    quorum::{MAX_SILENCE, MemberState, Quorum},
+    planner::voters::weakens,
+    quorum::{
+        LogPosition, Member, MemberState, Quorum,
+        survey::{Answer, PeerView},
+    },
     state::{
         State,
-        model::{self, Kind},
+        model::{self, Kind, Setting},
     },
 };
-use pflex_mdm_raft::MdmNode;
+use pflex_mdm_raft::{MdmNode, group::Role};
 use pflex_proto::{
     grpc_error_status,
     ids::MdmId,
@@ -65,23 +73,81 @@ impl Api {
     }
 
     async fn probe_as_follower(&self, mut quorum: Quorum) -> Quorum {
-        let answers = self.identities(STATUS_TIMEOUT).await;
-        let answer = |id: MdmId| answers.iter().find(|(other, _)| *other == id)?.1.as_ref();
-        // A leader that has lost its quorum still sends heartbeats to the followers that it has left.
-        let leaders_silence = quorum.leader.and_then(|leader| answer(leader)?.quorum_silence_ms).unwrap_or(0);
-        quorum.silence = quorum.silence.max(Duration::from_millis(leaders_silence));
-        quorum.leader = quorum.leader.filter(|_| quorum.silence < MAX_SILENCE);
-        let silences = quorum.voters().filter_map(|member| answer(member.id)?.quorum_silence_ms);
-        let in_contact = silences.filter(|ms| Duration::from_millis(*ms) < MAX_SILENCE).count();
-        quorum.is_cut_off = quorum.silence >= MAX_SILENCE && in_contact > quorum.voters().count() / 2;
-        for member in quorum.members.iter_mut().filter(|member| member.id != quorum.viewer) {
+        let others = quorum.members.iter().filter(|member| member.id != quorum.viewer);
+        let asked = join_all(others.map(|member| async { (member.id, self.ask(&quorum, member).await) }));
+        let (answers, last_log) = tokio::join!(asked, self.group().last_log_position());
+        let answers = BTreeMap::from_iter(answers);
+        // The leader's own answer is fresher than what this MDM last heard of its silence.
+        if quorum.leader.is_none_or(|leader| answers.get(&leader).and_then(|answer| answer.view()).is_none()) {
+            quorum.silence = quorum.silence.max(self.group().outage());
+        }
+        if let Some(me) = quorum.members.iter_mut().find(|member| member.id == quorum.viewer) {
+            me.last_log = last_log;
+        }
+        // A leader stops serving a second after its last acknowledgement, which one slow follower can cause. Like any
+        // other member, it reports a lost quorum only after `MAX_SILENCE`.
+        let is_late_leader = self.group().status().role == Role::Leader && quorum.has_had_quorum;
+        quorum.leader = quorum.leader.or(is_late_leader.then_some(quorum.viewer));
+        let probed_cuts = quorum.cut_links.clone();
+        let mut quorum = quorum.with_answers(&answers, |member| {
             let logged = self
                 .read_local(|state| Some(state.health_of(state.component_named(Kind::Mdm, &member.name())?)?.status));
-            let is_down =
-                answer(member.id).is_none() || (quorum.leader.is_some() && logged == Some(model::Status::Down));
-            member.state = if is_down { MemberState::Unreachable } else { MemberState::Up };
+            logged.map(|status| status == model::Status::Down)
+        });
+        if quorum.is_leaders_view() {
+            // A follower that is slow to answer is no cut link.
+            quorum.cut_links = probed_cuts;
+            quorum.leader = quorum.failures_survived().and(quorum.leader);
         }
         quorum
+    }
+
+    async fn ask(&self, quorum: &Quorum, member: &Member) -> Answer {
+        let (identity, is_refusing) =
+            tokio::join!(self.identity_of(member.id, &member.node, STATUS_TIMEOUT), refuses_connections(&member.node));
+        let Some(identity) = identity else {
+            let is_proof = is_refusing && self.read_local(|state| state.settings().get(Setting::ProofOfDeath)) != 0;
+            return if is_proof { Answer::Refused } else { Answer::Silent };
+        };
+        let silence = Duration::from_millis(identity.quorum_silence_ms.unwrap_or(0));
+        let (leader, last_log) = match identity.leader {
+            Some(leader) => {
+                let last_log = LogPosition { term: identity.last_log_term, index: identity.last_log_index };
+                (Some(MdmId(leader)).filter(|_| leader != 0), Some(last_log))
+            }
+            None if identity.quorum_silence_ms.is_none() => (None, None),
+            // A member of release 0.5.0 names no leader, so a short silence is taken to mean the last known one.
+            None if quorum.leader.is_some() => (quorum.leader, None),
+            None => (self.group().status().leader, self.group().last_log_position_of(member.id, &member.node).await),
+        };
+        Answer::Given(PeerView { leader, silence, has_had_quorum: identity.has_had_quorum, last_log })
+    }
+
+    /// Refuses to make `voters`, with the newcomer `id`, the voters if they would survive fewer failures.
+    pub(super) async fn require_strength(&self, id: MdmId, voters: &BTreeSet<MdmId>) -> Result<(), Status> {
+        let quorum = self.probed_quorum().await;
+        let Some(before) = quorum.failures_survived().filter(|failures| *failures > 0) else { return Ok(()) };
+        let up = voters.iter().copied().filter(|voter| quorum.member(*voter).is_some_and(Member::is_up));
+        // The links are read again below, so that the verdict cannot predate this answer.
+        if !self.group().knows_links(id, up) {
+            let what = format!("it is not known yet whether MDM {id} and the voters reach each other");
+            return Err(grpc_error_status::overloaded(what, BUSY_RETRY_MS));
+        }
+        let quorum = Quorum { cut_links: self.group().quorum().cut_links, ..quorum };
+        if !weakens(&quorum, voters) {
+            return Ok(());
+        }
+        let remedy = match quorum.cut_links.iter().find(|(a, b)| voters.contains(a) && voters.contains(b)) {
+            Some((a, b)) => format!("repair the link between MDM {a} and MDM {b} first"),
+            None if voters.len() < quorum.voters().count() => {
+                format!("MDM {id} has a vote already; name a spare or a new MDM, or use `pflex mdm remove`")
+            }
+            None => format!("wait until MDM {id} is up"),
+        };
+        let after = quorum.failures_survived_by(voters).unwrap_or(0);
+        Err(precondition_error(format!(
+            "the change would lower the MDM failures that the quorum survives from {before} to {after}; {remedy}"
+        )))
     }
 
     /// Refuses a change after which no majority of `voters` would be up.

@@ -11,6 +11,7 @@ use std::{collections::BTreeSet, time::Duration};
 use pflex_common::net::Endpoint;
 use pflex_mdm_core::{
     command::{Body, SPARES_VERSION, proto},
+    planner::voters::{MAX_VOTERS, voters_after_removal},
     state::State,
 };
 use pflex_mdm_raft::{MdmNode, group::GroupStatus};
@@ -28,8 +29,6 @@ use super::{
 };
 use crate::api::{Api, dry_run};
 
-/// Each voter adds replication work to every write, and seven already tolerate three failures.
-const MAX_VOTERS: usize = 7;
 /// The leader sends every entry to each spare too.
 const MAX_SPARES: usize = 4;
 /// A learner within this many Raft log entries of the leader counts as caught up; under load the lag never reaches
@@ -85,6 +84,7 @@ impl Api {
             }
             if !request.spare {
                 self.require_new_voter(id, &voters).await?;
+                self.require_strength(id, &voters).await?;
                 self.change_voters(voters).await?;
             }
         }
@@ -115,15 +115,41 @@ impl Api {
         if remaining.is_empty() {
             return Err(precondition_error(format!("MDM {id} is the only one; add another first")));
         }
-        if !request.force {
-            self.require_live_majority(&remaining).await?;
+        let mut target = voters_after_removal(&self.probed_quorum().await, id, request.shrink);
+        let confirmed = match target.difference(&remaining).next() {
+            Some(spare) => self.require_new_voter(*spare, &target).await,
+            None if request.force => Ok(()),
+            None => self.require_live_majority(&target).await,
+        };
+        match confirmed {
+            Err(_) if request.force => target.clone_from(&remaining),
+            confirmed => confirmed?,
         }
         if id == group.id {
             return self.step_down(&remaining).await;
         }
-        self.change_voters(remaining).await?;
-        self.record_removal(&group, id, format!("MDM {id} was removed")).await?;
-        Ok(done_reply(&self.group().status(), format!("MDM {id} was removed")))
+        let mut what = format!("MDM {id} was removed");
+        if let Some(spare) = target.difference(&remaining).next() {
+            what += &format!(", and spare MDM {spare} took its vote");
+        }
+        if let Some(&demoted) = remaining.difference(&target).next() {
+            // Raft keeps either all former voters as learners or none, so the removed one is a spare for a moment.
+            let (spares, shrinks) = (vec![id.get(), demoted.get()], format!("the voters shrink to {}", target.len()));
+            self.record_members(&group, None, proto::RecordMdms { spares, what: shrinks, ..Default::default() })
+                .await?;
+            self.group().set_voters(target, true).await.map_err(membership_error)?;
+            self.remove_learner(id).await?;
+            what += &format!(", and MDM {demoted} became a spare");
+        } else {
+            self.change_voters(target).await?;
+        }
+        self.record_removal(&group, id, what.clone()).await?;
+        let survived = match self.group().quorum().failures_survived() {
+            None | Some(0) => "no MDM failure".to_owned(),
+            Some(1) => "1 MDM failure".to_owned(),
+            Some(failures) => format!("{failures} MDM failures"),
+        };
+        Ok(done_reply(&self.group().status(), format!("{what}; the quorum survives {survived}")))
     }
 
     /// Replaces an MDM with a new one in a single joint-consensus change, so that the number of voters stays the same.
@@ -178,10 +204,13 @@ impl Api {
                 self.change_voters(both).await?;
                 return Ok(progress_reply(group, format!("MDM {id} is a voting member alongside MDM {old}"), 0));
             }
+            self.require_new_voter(id, &target).await?;
+            self.require_strength(id, &target).await?;
             return self.step_down(&remaining).await;
         }
         if target != voters(group) {
             self.require_new_voter(id, &target).await?;
+            self.require_strength(id, &target).await?;
             self.change_voters(target).await?;
         }
         if group.members.contains_key(&old) {

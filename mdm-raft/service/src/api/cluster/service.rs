@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use pflex_mdm_core::{
     command::{Body, COMMAND_VERSION, proto},
-    quorum::MemberRole,
+    quorum::{MAX_SILENCE, MemberRole},
     state::model::{Volume, VolumeData},
 };
 use pflex_mdm_raft::group::MembershipError;
@@ -78,7 +78,9 @@ impl Cluster for Api {
     }
 
     async fn identify(&self, _: Request<IdentifyRequest>) -> Reply<Identity> {
-        let identity = self.group().identity();
+        let group = self.group();
+        let (identity, last_log, outage) = (group.identity(), group.last_log_position().await, group.outage());
+        let leader = group.leader().get().leader.filter(|_| group.has_had_quorum() && outage < MAX_SILENCE);
         Ok(Response::new(Identity {
             cluster_id: identity.cluster.as_bytes().to_vec(),
             id: identity.node.get(),
@@ -87,7 +89,11 @@ impl Cluster for Api {
             standing: self.group().member_status().text().to_owned(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             command_version: COMMAND_VERSION,
-            quorum_silence_ms: Some(self.group().since_quorum_contact().as_millis() as u64),
+            quorum_silence_ms: Some(outage.as_millis() as u64),
+            last_log_term: last_log.map_or(0, |last| last.term),
+            last_log_index: last_log.map_or(0, |last| last.index),
+            leader: Some(leader.map_or(0, |leader| leader.id.get())),
+            has_had_quorum: group.has_had_quorum(),
         }))
     }
 

@@ -20,7 +20,8 @@ use crate::api::Api;
 /// The object states in `pflex why` that mean healthy.
 const HEALTHY_STATES: [&str; 3] = ["ok", "alive", "ACTIVE"];
 /// Findings that concern every object.
-const GLOBAL: [Code; 5] = [Code::NoQuorum, Code::NoLeader, Code::IoStopping, Code::IoStopped, Code::NotAMember];
+const GLOBAL: [Code; 6] =
+    [Code::NoQuorum, Code::NoLeader, Code::IoStopping, Code::IoStopped, Code::IoUnknown, Code::NotAMember];
 /// Findings that `state::why` explains in more detail for their own object.
 const DETAILED: [Code; 17] = [
     Code::ServerNeverSeen,

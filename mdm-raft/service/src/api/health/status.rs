@@ -2,6 +2,7 @@
 
 use pflex_common::monotonic_and_log_time::wall_ms;
 use pflex_mdm_core::{
+    planner::voters::next_voter,
     quorum::{Member, MemberRole, MemberState, Quorum},
     state::{
         DeviceReports, State,
@@ -30,6 +31,10 @@ impl Api {
             has_codes: true,
             ..totals(state, &device_reports)
         });
+        if quorum.is_leaders_view() {
+            status.failures_survived = quorum.failures_survived().map(|failures| failures as u32);
+            status.next_voter = next_voter(quorum).map_or(0, MdmId::get);
+        }
         update_mdm_rows(&mut status.components, quorum);
         let now_ms = wall_ms();
         status.add_reasons(findings.into_iter().map(|finding| finding.into_message(now_ms)));

@@ -53,7 +53,7 @@ async fn a_dry_run_changes_neither_members_nor_leader() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     for id in 1..=3 {
-        dry!(cluster, ClusterClient.remove_node(RemoveNodeRequest { id, force: false })).unwrap();
+        dry!(cluster, ClusterClient.remove_node(RemoveNodeRequest { id, force: false, shrink: false })).unwrap();
         dry!(cluster, ClusterClient.replace_node(ReplaceNodeRequest { old: id, new: Some(new.clone()) })).unwrap();
     }
     let misnamed = AddNodeRequest { id: 5, ..new };

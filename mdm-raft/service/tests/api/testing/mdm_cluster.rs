@@ -251,7 +251,7 @@ impl Cluster {
         self.members.lock().unwrap().remove(at)
     }
 
-    fn index_of(&self, id: u64) -> usize {
+    pub(crate) fn index_of(&self, id: u64) -> usize {
         self.members.lock().unwrap().iter().position(|member| member.file.id == MdmId(id)).unwrap()
     }
 

@@ -25,6 +25,7 @@ const ID: Field =
     field("id", "Number of the new MDM", FieldKind::Number).hint("The id in its configuration; never used before");
 const ADDRESS: Field = field("address", "Its API address", FieldKind::Text).hint("Like 10.0.0.4:8001");
 const SPARE: Field = optional("spare", "As a spare", FieldKind::Flag).hint("It votes only in place of a failed MDM");
+const SHRINK: Field = optional("shrink", "Shrink the quorum", FieldKind::Flag).hint("No spare takes its vote");
 const RAFT_ADDRESS: Field =
     optional("raft_address", "Its Raft address", FieldKind::Optional).hint("As the new MDM reports it if empty");
 
@@ -53,10 +54,11 @@ pub(super) const ACTIONS: &[Action] = &[
         "cluster/remove",
         OF_MDM,
         "Remove MDM",
-        "Its number can never be used again. Refused if the remaining MDMs would have no quorum.",
+        "Its number can never be used again. Unless a spare takes its vote, the quorum may survive fewer failures. \
+         Refused if the remaining MDMs would have no quorum.",
     )
     .admin()
-    .fields(&[MDM, AGAIN])
+    .fields(&[MDM, AGAIN, SHRINK])
     .in_rows()
     .when(|subject| subject.poll.status.members.len() != 1)
     .run(|call| Box::pin(remove(call))),
@@ -104,8 +106,8 @@ async fn replace(call: Call<'_>) -> Result<Done, ActionError> {
 }
 
 async fn remove(call: Call<'_>) -> Result<Done, ActionError> {
-    let (caller, id) = (call.caller, old_member(call).await?);
-    let step = || async move { mdm_read!(caller, Cluster.remove_node(RemoveNodeRequest { id, force: false })) };
+    let (caller, shrink, id) = (call.caller, call.params.flag("shrink")?, old_member(call).await?);
+    let step = || async move { mdm_read!(caller, Cluster.remove_node(RemoveNodeRequest { id, force: false, shrink })) };
     complete(format!("MDM {id} was removed."), step).await
 }
 

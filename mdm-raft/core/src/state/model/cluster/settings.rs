@@ -54,7 +54,7 @@ settings! {
     HealthDown = "health.down_ms", 60_000, 20_000..=3_600_000,
         "a component is down after this long without a health report";
     MdmReplaceAfter = "mdm.replace_after_ms", 30_000, 0..=86_400_000,
-        "a spare MDM takes the place of a voter that has been down for this long; 0: never";
+        "a spare MDM gets a vote when a voter has been down, slow, cut off or missing for this long; 0: never";
     ClockTolerance = "clock.tolerance_ms", 2_000, 0..=3_600_000,
         "warn if a component's wall clock differs from most others by more than this; 0: never warn";
     HealthSample = "health.sample_ms", 60_000, 0..=3_600_000,

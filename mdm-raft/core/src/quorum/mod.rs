@@ -1,11 +1,33 @@
 //! The Raft group as one MDM sees it. The Raft layer fills this in; health and the guards judge it.
 
+pub mod links;
+pub mod stability;
+pub mod survey;
+mod tolerance;
+
 use std::{collections::BTreeSet, time::Duration};
 
 use pflex_proto::ids::{MdmId, StoreUuid};
+use stability::Stability;
 
 /// A member without contact for this long is unreachable. Longer than an election, which takes about 1 s.
 pub const MAX_SILENCE: Duration = Duration::from_millis(2_500);
+/// A member is slow if its last two log syncs each took this long. A disk that works needs milliseconds.
+pub const SLOW_SYNC: Duration = Duration::from_secs(1);
+
+/// Two members, the lower id first.
+pub type Link = (MdmId, MdmId);
+
+pub fn link(a: MdmId, b: MdmId) -> Link {
+    (a.min(b), a.max(b))
+}
+
+/// The end of a Raft log. The more advanced log compares as greater.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct LogPosition {
+    pub term: u64,
+    pub index: u64,
+}
 
 /// The Raft group as one MDM sees it.
 #[derive(Clone, Debug)]
@@ -16,11 +38,15 @@ pub struct Quorum {
     pub term: u64,
     /// The time since the viewer's last contact with a quorum, or since its start.
     pub silence: Duration,
-    /// Whether the other voters say that they have a quorum, which the viewer does not hear.
+    /// False if `silence` counts from the start, so that the outage may be of any age.
+    pub has_had_quorum: bool,
+    /// Whether the viewer knows of the leader only from the other members.
     pub is_cut_off: bool,
     /// One set of voters, or two during joint consensus.
     pub voter_sets: Vec<BTreeSet<MdmId>>,
     pub members: Vec<Member>,
+    /// The pairs of running members that do not reach each other.
+    pub cut_links: BTreeSet<Link>,
 }
 
 /// One member. Only the leader knows its lag and times.
@@ -34,6 +60,12 @@ pub struct Member {
     pub last_contact: Option<Duration>,
     /// How long this leader has not seen the member up.
     pub down_for: Duration,
+    pub stability: Stability,
+    /// How long its log syncs take, if at least [`SLOW_SYNC`].
+    pub slow_sync: Option<Duration>,
+    /// Whether its port refuses connections. Only [`Quorum::with_answers`] knows this and `last_log`.
+    pub is_refusing: bool,
+    pub last_log: Option<LogPosition>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -74,6 +106,23 @@ impl MemberState {
 }
 
 impl Member {
+    /// Returns a member of which nothing else is known.
+    pub fn new(id: MdmId, node: MdmNode, role: MemberRole, state: MemberState) -> Self {
+        Self {
+            id,
+            node,
+            role,
+            state,
+            lag: 0,
+            last_contact: None,
+            down_for: Duration::ZERO,
+            stability: Stability::default(),
+            slow_sync: None,
+            is_refusing: false,
+            last_log: None,
+        }
+    }
+
     pub fn is_up(&self) -> bool {
         self.state == MemberState::Up
     }
@@ -92,6 +141,10 @@ impl Member {
 impl Quorum {
     pub fn voters(&self) -> impl Iterator<Item = &Member> {
         self.members.iter().filter(|member| member.role == MemberRole::Voter)
+    }
+
+    pub fn spares(&self) -> impl Iterator<Item = &Member> {
+        self.members.iter().filter(|member| member.role == MemberRole::Spare)
     }
 
     pub fn member(&self, id: MdmId) -> Option<&Member> {
@@ -141,14 +194,11 @@ impl MemberStatus {
 impl Quorum {
     /// Returns the view of MDM 1 as the leader. Members that are not up have been so for a minute.
     pub fn sample(voters: &[MemberState], spares: &[MemberState]) -> Self {
-        let member = |(id, &state): (u64, &MemberState)| Member {
-            id: MdmId(id),
-            node: MdmNode { api_address: format!("10.0.0.{id}:8001"), ..MdmNode::default() },
-            role: if id <= voters.len() as u64 { MemberRole::Voter } else { MemberRole::Spare },
-            state,
-            lag: 0,
-            last_contact: None,
-            down_for: Duration::from_secs(if state == MemberState::Up { 0 } else { 60 }),
+        let member = |(id, &state): (u64, &MemberState)| {
+            let node = MdmNode { api_address: format!("10.0.0.{id}:8001"), ..MdmNode::default() };
+            let role = if id <= voters.len() as u64 { MemberRole::Voter } else { MemberRole::Spare };
+            let down_for = Duration::from_secs(if state == MemberState::Up { 0 } else { 60 });
+            Member { down_for, ..Member::new(MdmId(id), node, role, state) }
         };
         Self {
             viewer: MdmId(1),
@@ -156,7 +206,9 @@ impl Quorum {
             leader: Some(MdmId(1)),
             term: 1,
             silence: Duration::ZERO,
+            has_had_quorum: true,
             is_cut_off: false,
+            cut_links: BTreeSet::new(),
             voter_sets: vec![(1..=voters.len() as u64).map(MdmId).collect()],
             members: (1..).zip(voters.iter().chain(spares)).map(member).collect(),
         }
