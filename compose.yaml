@@ -15,7 +15,7 @@ x-pflex: &pflex
     PFLEX_TLS: /var/lib/pflex/data/tls
     PFLEX_DEVICE_SIZE: 4GiB
     OTEL_EXPORTER_OTLP_ENDPOINT: http://collector:4317
-    OTEL_METRIC_EXPORT_INTERVAL: "10000"
+    OTEL_METRIC_EXPORT_INTERVAL: "2000"
     OTEL_TRACES_EXPORTER: none
     OTEL_LOGS_EXPORTER: none
 
@@ -83,22 +83,27 @@ services:
     image: docker.io/otel/opentelemetry-collector:0.120.0
     restart: unless-stopped
     ports: ["127.0.0.1:4317:4317"]   # for `pflex up --otlp`
-    volumes: ["./deploy/container/collector.yaml:/etc/otelcol/config.yaml:ro"]
+    volumes: ["./deploy/container/collector.yaml:/etc/otelcol/config.yaml:ro,z"]
   store:
     image: docker.io/victoriametrics/victoria-metrics:v1.112.0
     restart: unless-stopped
-    command: [-storageDataPath=/storage, -opentelemetry.usePrometheusNaming, -relabelConfig=/etc/otlp-relabel.yml]
-    volumes: ["store:/storage", "./deploy/prometheus/otlp-relabel.yml:/etc/otlp-relabel.yml:ro"]
+    command:
+      - -storageDataPath=/storage
+      - -opentelemetry.usePrometheusNaming
+      - -relabelConfig=/etc/otlp-relabel.yml
+      - -search.latencyOffset=2s
+    volumes: ["store:/storage", "./deploy/prometheus/otlp-relabel.yml:/etc/otlp-relabel.yml:ro,z"]
   grafana:
-    image: docker.io/grafana/grafana:11.6.0
+    image: docker.io/grafana/grafana:13.2.3
     restart: unless-stopped
     environment:
       GF_AUTH_ANONYMOUS_ENABLED: "true"
       GF_DASHBOARDS_DEFAULT_HOME_DASHBOARD_PATH: /var/lib/grafana/dashboards/pflex/overview.json
+      GF_PLUGINS_PREINSTALL_AUTO_UPDATE: "false"
     ports: ["127.0.0.1:3000:3000"]
     volumes:
-      - ./deploy/container/datasource.yaml:/etc/grafana/provisioning/datasources/pflex.yaml:ro
-      - ./deploy/grafana/provisioning.yml:/etc/grafana/provisioning/dashboards/pflex.yaml:ro
-      - ./deploy/grafana:/var/lib/grafana/dashboards/pflex:ro
+      - ./deploy/container/datasource.yaml:/etc/grafana/provisioning/datasources/pflex.yaml:ro,z
+      - ./deploy/grafana/provisioning.yml:/etc/grafana/provisioning/dashboards/pflex.yaml:ro,z
+      - ./deploy/container/dashboards:/var/lib/grafana/dashboards/pflex:ro,z
 
 volumes: { mdm1: {}, mdm2: {}, mdm3: {}, sds1: {}, sds2: {}, sds3: {}, sdc1: {}, console: {}, join: {}, store: {} }

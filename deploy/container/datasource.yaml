@@ -6,3 +6,6 @@ datasources:
     access: proxy
     url: http://store:8428
     isDefault: true
+    jsonData:
+      # The export interval. Grafana's shortest step is otherwise 15 s.
+      timeInterval: 2s

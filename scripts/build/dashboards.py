@@ -1,14 +1,21 @@
 #!/usr/bin/env python3
-"""Writes the Grafana dashboards of deploy/grafana/ from the tables below.
+"""Writes the Grafana dashboards of deploy/grafana/ from the tables below, and their presets in deploy/container/dashboards/.
 
 A panel is its question, its unit and its queries; what Grafana wants around that is alike for all of them. With --check
 nothing is written, and the exit status is 1 if a file is not what this script would write.
 """
 import json
+import re
 import sys
+from collections.abc import Callable
 from pathlib import Path
 
 OUT = Path(__file__).resolve().parents[2] / "deploy" / "grafana"
+CONTAINER_OUT = OUT.parent / "container" / "dashboards"
+# The export interval of compose.yaml and `pflex up --grafana`.
+CONTAINER_INTERVAL = "2s"
+# A metric's name and its matchers. The first alternative passes over lists of labels, whose names look the same.
+SELECTOR = re.compile(r"\b(?:by|on) \([^)]*\)|\b((?:pflex|process|rpc)_\w+)(?:\{([^}]*)\})?")
 SOURCE = {"type": "prometheus", "uid": "${datasource}"}
 VOLUME = '{pflex_volume_id=~"$volume"}'
 # Grafana makes $__rate_interval at least four times a query's min step, or else four times the data source's 15 s. That
@@ -47,18 +54,28 @@ def graph(title, unit, description, *queries, width=12, kind="timeseries"):
     return {"title": title, "unit": unit, "description": description, "queries": queries, "width": width, "kind": kind}
 
 
-def fresh(metric):
-    """The series with a sample in the last interval plus 30 s, since a pushed series outlives its process."""
-    # Prometheus 2 cannot add durations, but it reads `1m30000ms` and `10s30000ms`.
-    return f"({metric} unless timestamp({metric}) == timestamp({metric} offset ${{sample_interval}}30000ms))"
+def each_selector(expr: str, rewrite: Callable[[re.Match[str]], str]) -> str:
+    return SELECTOR.sub(lambda match: rewrite(match) if match[1] else match[0], expr)
 
 
-LIVE_LEADER = f"topk(1, pflex_mdm_raft_term * {fresh('pflex_mdm_raft_leading')} > 0)"
+def fresh(expr: str) -> str:
+    """Evaluates on the last samples of the past two intervals and 15 s, however long the store itself keeps a series.
+
+    That spans an election: an interval from the old leader's last sample to its end, and one to the new leader's first.
+    """
+    # Prometheus 2 cannot add durations, but it reads `1m15000ms` and `10s15000ms`.
+    last = "last_over_time({0}[${{sample_interval}}15000ms]{1})"
+    return each_selector(expr, lambda match: (
+        f"({last.format(match[0], '')} or {last.format(match[0], ' offset ${sample_interval}')})"))
 
 
-def of_leader(series):
-    """Leaves out the values of former leaders. Empty while there is no leader."""
-    return f"({series}) and on (instance) {LIVE_LEADER}"
+# Orders the MDMs by term, and the leader first within a term. The window exceeds that of `fresh` at every interval.
+RANK = "(last_over_time(pflex_mdm_raft_term[15m]) + last_over_time(pflex_mdm_raft_leading[15m]) / 2)"
+
+
+def of_leader(expr: str) -> str:
+    """The values of the newest leader that has any, so that the former leader's stay until its successor's arrive."""
+    return f"({fresh(expr)}) and on (instance) topk(1, {RANK} and on (instance) ({fresh(expr)}))"
 
 
 def number(title, description, query, unit="short", width=4, levels=((1, "red"),), words=None, optional=False):
@@ -68,7 +85,7 @@ def number(title, description, query, unit="short", width=4, levels=((1, "red"),
     """
     words = {str(value): {"text": word} for value, word in enumerate(words or ())}
     if optional:
-        query += f" or -count({LIVE_LEADER})"
+        query += f" or -count(max({fresh('pflex_cluster_health')}))"
         words["-1"] = {"text": "n/a", "color": "blue"}
     panel = graph(title, unit, description, (query, ""), width=width, kind="stat")
     return panel | {"levels": ((0, "green"), *levels), "words": words}
@@ -107,9 +124,12 @@ OVERVIEW = [
           ("max by (pflex_pool_name) (pflex_pool_fullness_ratio)", "{{pflex_pool_name}}")),
 ]
 
+LEADING = f"(pflex_mdm_raft_leading and {fresh('pflex_mdm_raft_leading')})"
+
 QUORUM = [
     graph("Leader", "short", "1 for the leader. While no member is the leader, the cluster accepts no changes.",
-          ("max by (instance) (pflex_mdm_raft_leading)", "{{instance}}")),
+          (f"max by (instance) ({LEADING} * (pflex_mdm_raft_term >= bool scalar(max(pflex_mdm_raft_term * {LEADING}))))",
+           "{{instance}}")),
     graph("Term", "short", "Each step is an election. Steps without a restart mean a slow disk or network between MDMs.",
           ("max by (instance) (pflex_mdm_raft_term)", "{{instance}}")),
     graph("Leader changes", "short", "Leader changes seen by each member since it started.",
@@ -348,7 +368,9 @@ def dashboard(name, title, description, specs):
         height = 4 if spec["kind"] == "stat" else 8
         panels.append(panel(len(panels) + 1, spec, x, y, height))
         x += spec["width"]
-    variables = [{"name": "datasource", "label": "Data source", "type": "datasource", "query": "prometheus"}]
+    # Without `current`, Grafana takes the first data source.
+    variables = [{"name": "datasource", "label": "Data source", "type": "datasource", "query": "prometheus",
+                  "current": {"text": "default", "value": "default", "selected": True}}]
     variables.append(SAMPLE_INTERVAL)
     if name == "volume":
         query = "label_values(pflex_sdc_io_duration_seconds_count, pflex_volume_id)"
@@ -358,19 +380,37 @@ def dashboard(name, title, description, specs):
               "includeVars": True, "targetBlank": False, "icon": "", "tooltip": ""}]
     annotations = [one | {"datasource": SOURCE, "enable": True, "step": "15s"} for one in ANNOTATIONS]
     return {"uid": f"pflex-{name}", "title": title, "description": description, "tags": ["pflex"], "schemaVersion": 39,
-            "editable": True, "refresh": "10s", "time": {"from": "now-1h", "to": "now"}, "links": links,
+            "editable": True, "refresh": "5s", "time": {"from": "now-1h", "to": "now"}, "links": links,
             "templating": {"list": variables}, "annotations": {"list": annotations}, "panels": panels}
+
+
+def for_containers(text: str) -> str:
+    """Presets a dashboard for the shipped store. Grafana cannot take a variable's value from its provisioning."""
+    board = json.loads(text)
+    # In a longer range, Grafana's step would exceed the interval.
+    board["time"]["from"] = "now-15m"
+    for variable in board["templating"]["list"]:
+        if variable["name"] == "sample_interval":
+            variable["current"] |= {"text": CONTAINER_INTERVAL, "value": CONTAINER_INTERVAL}
+    for annotation in board["annotations"]["list"]:
+        annotation["step"] = CONTAINER_INTERVAL
+    # VictoriaMetrics caches the series of a selector for 10 s, which hides a new leader's, and no flag turns that off.
+    # This matcher is true of every series, and differs at each refresh.
+    for query in board["annotations"]["list"] + [target for one in board["panels"] for target in one["targets"]]:
+        query["expr"] = each_selector(query["expr"], lambda match: (
+            match[1] + "{" + (f"{match[2]}, " if match[2] else "") + 'refresh!="$__to"}'))
+    return json.dumps(board) + "\n"
 
 
 def main():
     stale = []
     for name, (title, description, specs) in DASHBOARDS.items():
-        file = OUT / f"{name}.json"
-        text = json.dumps(dashboard(name, title, description, specs), indent=1) + "\n"
-        if "--check" not in sys.argv:
-            file.write_text(text)
-        elif not file.exists() or file.read_text() != text:
-            stale.append(file.name)
+        general = json.dumps(dashboard(name, title, description, specs), indent=1) + "\n"
+        for file, text in ((OUT / f"{name}.json", general), (CONTAINER_OUT / f"{name}.json", for_containers(general))):
+            if "--check" not in sys.argv:
+                file.write_text(text)
+            elif not file.exists() or file.read_text() != text:
+                stale.append(str(file.relative_to(OUT.parent)))
     if stale:
         sys.exit(f"error: not what scripts/build/dashboards.py writes: {', '.join(stale)}")
 

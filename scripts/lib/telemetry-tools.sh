@@ -4,7 +4,7 @@
 
 tools=${XDG_CACHE_HOME:-$HOME/.cache}/pflex/telemetry
 debian_release=trixie # the first whose VictoriaMetrics accepts OTLP; its binaries also run on bookworm
-rotel_version=0.0.1a15 schema_version=13.2.3 typescript_version=5.9.3
+rotel_version=0.0.1a15 grafana_version=13.2.3 typescript_version=5.9.3
 react_version=19.2.0 eslint_version=10.17.0 eslint_rules_version=10.0.1
 
 # telemetry_tools: puts prometheus, promtool, victoria-metrics, vmagent and rotel-agent on the PATH.
@@ -60,32 +60,59 @@ rotel() {
   LD_LIBRARY_PATH=${LD_LIBRARY_PATH:+$LD_LIBRARY_PATH:}$library exec rotel-agent "$@"
 }
 
-# tile_tools: fetches Grafana's display code, and lints tiles.mjs beside it.
+# collector_start GRPC-ADDRESS HTTP-ADDRESS STORE: passes metrics on to VictoriaMetrics, and drops the other signals.
+collector_start() {
+  ROTEL_EXPORTER_STORE_PROTOCOL=http ROTEL_EXPORTER_STORE_METRICS_ENDPOINT=http://$3/opentelemetry/v1/metrics \
+    rotel start --pid-file "$cluster_dir/rotel.pid" --otlp-grpc-endpoint "$1" --otlp-http-endpoint "$2" \
+    --exporters store:otlp,nowhere:blackhole --exporters-metrics store --exporters-traces nowhere \
+    --exporters-logs nowhere >"$cluster_dir/rotel.log" 2>&1 & started+=($!)
+}
+
+# store_start ADDRESS RELABEL-FILE FLAG...: VictoriaMetrics with a container's flags. Only their paths are changed.
+store_start() {
+  local flags=("${@:3}")
+  flags=("${flags[@]/%=\/storage/=$cluster_dir/victoria}")
+  flags=("${flags[@]/%=\/etc\/otlp-relabel.yml/=$2}")
+  victoria-metrics -httpListenAddr="$1" "${flags[@]}" 2>"$cluster_dir/victoria.log" & started+=($!)
+  wait_for 30 VictoriaMetrics curl -sf "http://$1/health"
+}
+
+# compose_mount TARGET: prints the file that compose.yaml mounts there.
+compose_mount() { echo "$root/$(grep -oP "\./\Kdeploy/[^:]*(?=:$1:)" "$root/compose.yaml")"; }
+
+# compose_store_start ADDRESS: VictoriaMetrics as compose.yaml runs it.
+compose_store_start() {
+  local flags
+  mapfile -t flags < <(sed -n '/^  store:/,/^    volumes:/p' "$root/compose.yaml" | grep -oP '[ []\K-\w[^], ]*')
+  store_start "$1" "$(compose_mount /etc/otlp-relabel.yml)" "${flags[@]}"
+}
+
+# tile_tools: fetches Grafana's display code, and lints the scripts of grafana/ beside it.
 tile_tools() {
-  local dir=$tools/tiles-$schema_version
+  local dir=$tools/tiles-$grafana_version
   if [ ! -e "$dir/node_modules/.package-lock.json" ]; then
     say "telemetry: fetching Grafana's display code and ESLint into $tools"
     mkdir -p "$dir"
-    npm install --silent --no-audit --no-fund --ignore-scripts --prefix "$dir" "@grafana/data@$schema_version" \
+    npm install --silent --no-audit --no-fund --ignore-scripts --prefix "$dir" "@grafana/data@$grafana_version" \
       "react@$react_version" "react-dom@$react_version" "eslint@$eslint_version" "@eslint/js@$eslint_rules_version" >&2 ||
       die "npm could not install Grafana's display code"
   fi
-  cp "$root/scripts/lib/tiles.mjs" "$dir/"
+  cp "$root/scripts/lib/grafana"/*.mjs "$dir/"
   echo 'import js from "@eslint/js"; export default [js.configs.recommended];' >"$dir/eslint.config.mjs"
-  (cd "$dir" && node node_modules/eslint/bin/eslint.js --max-warnings 0 tiles.mjs) >&2 || die "ESLint rejects tiles.mjs"
+  (cd "$dir" && node node_modules/eslint/bin/eslint.js --max-warnings 0 ./*.mjs) >&2 || die "ESLint rejects a script"
 }
 
 # tiles STORE SAMPLE-INTERVAL FILE...: prints what each stat panel displays now. Needs tile_tools.
-tiles() { node "$tools/tiles-$schema_version/tiles.mjs" "$@"; }
+tiles() { node "$tools/tiles-$grafana_version/tiles.mjs" "$@"; }
 
 # check_dashboards FILE...: type-checks each dashboard, including panel options, against Grafana's schema.
 check_dashboards() {
-  local dir=$tools/schema file name
+  local dir=$tools/schema-$grafana_version file name
   if [ ! -e "$dir/node_modules/typescript" ]; then
     say "telemetry: fetching Grafana's types into $tools"
     mkdir -p "$dir"
     npm install --silent --no-audit --no-fund --ignore-scripts --prefix "$dir" \
-      "@grafana/schema@$schema_version" "typescript@$typescript_version" >&2 || die "npm could not install Grafana's types"
+      "@grafana/schema@$grafana_version" "typescript@$typescript_version" >&2 || die "npm could not install Grafana's types"
   fi
   rm -f "$dir"/*.ts
   cp "$root/scripts/lib/dashboard-types.ts" "$dir/types.ts"

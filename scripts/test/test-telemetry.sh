@@ -3,7 +3,7 @@
 # scrapes the cluster. The cluster pushes its metrics at the default interval: first by gRPC through a collector to
 # VictoriaMetrics, then by http/protobuf to a second Prometheus. Every panel and alert query must return data
 # from each store, and each fault must trigger its alerts and annotations. The overview dashboard is rendered as an SVG.
-# test-tiles.sh and test-alerts.sh run first, and cover the stat panels and the remaining alerts.
+# test-tiles.sh, test-grafana.sh and test-alerts.sh run first: the stat panels, the shipped Grafana, the other alerts.
 # usage: test-telemetry.sh [PICTURE]      default: telemetry.svg beside the build. As root a disk fails, too.
 set -euo pipefail
 . "$(dirname "$0")/../lib/lib.sh"
@@ -94,6 +94,7 @@ expect_alert() { wait_for 60 "the alert $1" raised "$1" || failed=$((failed + 1)
 telemetry_tools
 "$root/scripts/build/dashboards.py" --check
 check_dashboards "$dashboards"/*.json
+check_dashboards "$root/deploy/container/dashboards"/*.json
 promtool check rules "$rules/pflex-rules.yml" >&2
 promtool check config "$rules/prometheus.yml" >/dev/null
 promtool test rules "$rules/pflex-rules-test.yml" >&2
@@ -101,20 +102,17 @@ annotation_rules >"$tools/annotations.yml"
 cp "$root/scripts/test/annotations-test.yml" "$tools/"
 promtool test rules "$tools/annotations-test.yml" >&2
 "$root/scripts/test/test-tiles.sh"
+"$root/scripts/test/test-grafana.sh" up
+"$root/scripts/test/test-grafana.sh" compose
 "$root/scripts/test/test-alerts.sh"
 
 unset "${!OTEL_@}"
 cluster_start telemetry $offset --otlp "http://$collector"
 trap 'end $?' EXIT
 say "telemetry: the cluster is up"
-mkdir "$cluster_dir/stores"
 
-victoria-metrics -storageDataPath="$cluster_dir/stores/victoria" -httpListenAddr="$victoria" -opentelemetry.usePrometheusNaming \
-  -relabelConfig="$rules/otlp-relabel.yml" -search.latencyOffset=1ms 2>"$cluster_dir/stores/victoria.log" & started+=($!)
-export ROTEL_EXPORTER_STORE_PROTOCOL=http ROTEL_EXPORTER_STORE_METRICS_ENDPOINT=http://$victoria/opentelemetry/v1/metrics
-rotel start --pid-file "$cluster_dir/stores/rotel.pid" --otlp-grpc-endpoint "$collector" \
-  --otlp-http-endpoint "$collector_http" --exporters store:otlp,nowhere:blackhole \
-  --exporters-metrics store --exporters-traces nowhere --exporters-logs nowhere >"$cluster_dir/stores/rotel.log" 2>&1 & started+=($!)
+compose_store_start "$victoria"
+collector_start "$collector" "$collector_http" "$victoria"
 scrape_start 127.0.0.1:$((9090 + offset))
 volume_ready measured 256MiB || die "the volume cannot be opened"
 start_load

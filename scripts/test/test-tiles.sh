@@ -32,10 +32,17 @@ end() {
   cluster_end "$1"
 }
 
+# Prints the queries of three panels as recording rules, at the default sample interval.
+panel_rules() {
+  jq -s '{groups: [{name: "panels", rules: [.[].panels[] | select(.title | IN("Health", "Devices down", "Leader"))
+    | {record: (.title | gsub(" "; "_")), expr: (.targets[0].expr | gsub("\\$\\{sample_interval\\}"; "1m"))}]}]}' \
+    "$dashboards"/{overview,quorum}.json
+}
+
 # displays STORE TILES FILE...
 displays() { diff <(echo "$2") <(tiles "$1" 2s "${@:3}"); }
 
-# expect STATE TILES: pushed series take a sample interval and 30 s to expire.
+# expect STATE TILES: series take two sample intervals and 15 s to expire.
 expect() {
   local store
   for store in "$scraped" "$pushed"; do
@@ -55,6 +62,9 @@ expect_planted() {
 "$root/scripts/build/setup.sh" telemetry
 telemetry_tools
 tile_tools
+panel_rules >"$tools/panels.yml"
+cp "$root/scripts/test/elections-test.yml" "$tools/"
+promtool test rules "$tools/elections-test.yml" >&2
 
 unset "${!OTEL_@}"
 cluster_start tiles $offset --device-size 1GiB

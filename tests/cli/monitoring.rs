@@ -47,7 +47,7 @@ fn grafana_joins_a_running_cluster_and_follows_up_and_down() {
     assert!(sources.len() == 4 && sources.iter().all(|path| fs::exists(format!("/{path}")).unwrap()), "{commands}");
     let read = |name: &str| fs::read_to_string(files.join(name)).unwrap();
     assert!(read("datasource.yaml").contains("url: http://127.0.0.1:8428\n"));
-    assert!(read("quorum.json").contains(r#""value":"5s""#));
+    assert_eq!(read("quorum.json"), include_str!("../../deploy/container/dashboards/quorum.json"));
     let exporting = cluster.pid("sds1");
     cluster.json(&up(&cluster, "--grafana"));
     assert_eq!(cluster.pid("sds1"), exporting, "only a change restarts the daemons");

@@ -10,23 +10,24 @@ use std::{
 use crate::error::Failure;
 
 macro_rules! embed {
-    ($($dir:literal $name:literal,)*) => { &[$(($name, include_str!(concat!("../../../deploy/", $dir, $name))),)*] };
+    ($dir:literal: $($name:literal),*) => { &[$(($name, include_str!(concat!("../../../deploy/", $dir, $name)))),*] };
 }
 
-const FILES: &[(&str, &str)] = embed![
-    "grafana/" "erasure.json",
-    "grafana/" "io.json",
-    "grafana/" "offsite.json",
-    "grafana/" "overview.json",
-    "grafana/" "quorum.json",
-    "grafana/" "rebuild.json",
-    "grafana/" "servers.json",
-    "grafana/" "tokens.json",
-    "grafana/" "volume.json",
-    "grafana/" "provisioning.yml",
-    "prometheus/" "otlp-relabel.yml",
-    "prometheus/" "pflex-rules.yml",
-];
+macro_rules! embed_dashboards {
+    ($dir:literal) => {
+        embed!($dir: "erasure.json", "io.json", "offsite.json", "overview.json", "quorum.json", "rebuild.json",
+            "servers.json", "tokens.json", "volume.json")
+    };
+}
+
+/// The name and text of each file.
+type Files = &'static [(&'static str, &'static str)];
+
+const DASHBOARDS: Files = embed_dashboards!("grafana/");
+/// Preset for the containers' store and export interval.
+const CONTAINER_DASHBOARDS: Files = embed_dashboards!("container/dashboards/");
+const PROVISIONING: Files = embed!("grafana/": "provisioning.yml");
+const RULES: Files = embed!("prometheus/": "otlp-relabel.yml", "pflex-rules.yml");
 const DATA_SOURCE: &str = include_str!("../../../deploy/container/datasource.yaml");
 
 #[derive(clap::Args, Debug)]
@@ -42,32 +43,23 @@ pub(crate) struct DashboardsArgs {
 pub(crate) fn dashboards(args: &DashboardsArgs) -> Result<(), Failure> {
     let failed = |error| Failure::io(format!("write the dashboards to {}", args.dir.display()), error);
     fs::create_dir_all(&args.dir).map_err(failed)?;
-    FILES.iter().try_for_each(|(name, text)| fs::write(args.dir.join(name), text)).map_err(failed)?;
+    let files = [DASHBOARDS, PROVISIONING, RULES].concat();
+    files.iter().try_for_each(|(name, text)| fs::write(args.dir.join(name), text)).map_err(failed)?;
     eprintln!("wrote the dashboards, provisioning.yml, pflex-rules.yml and otlp-relabel.yml to {}", args.dir.display());
     Ok(())
 }
 
 /// Writes what the containers mount. They run as other users, so all of it is readable whatever the umask is.
-pub(super) fn write_for_containers(dir: &Path, sample_interval: &str) -> io::Result<()> {
+pub(super) fn write_for_containers(dir: &Path) -> io::Result<()> {
     fs::create_dir_all(dir)?;
     fs::set_permissions(dir, Permissions::from_mode(0o755))?;
     // The containers share their network namespace.
-    let data_source = ("datasource.yaml", DATA_SOURCE.replace("//store:", "//127.0.0.1:"));
-    let files = FILES.iter().map(|(name, text)| (*name, with_sample_interval(text, sample_interval)));
-    files.chain([data_source]).try_for_each(|(name, text)| {
+    let data_source = DATA_SOURCE.replace("//store:", "//127.0.0.1:");
+    let files = [CONTAINER_DASHBOARDS, PROVISIONING, RULES, &[("datasource.yaml", data_source.as_str())]].concat();
+    files.iter().try_for_each(|(name, text)| {
         fs::write(dir.join(name), text)?;
         fs::set_permissions(dir.join(name), Permissions::from_mode(0o644))
     })
-}
-
-/// Presets a dashboard's **Sample interval**, and returns any other file as it is.
-fn with_sample_interval(text: &str, interval: &str) -> String {
-    let Ok(mut dashboard) = serde_json::from_str::<serde_json::Value>(text) else { return text.to_owned() };
-    let variables = dashboard["templating"]["list"].as_array_mut().into_iter().flatten();
-    for variable in variables.filter(|variable| variable["name"] == "sample_interval") {
-        variable["current"] = serde_json::json!({ "text": interval, "value": interval, "selected": true });
-    }
-    dashboard.to_string()
 }
 
 #[cfg(test)]

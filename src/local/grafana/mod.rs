@@ -24,14 +24,21 @@ use super::{
 use crate::error::{Exit, Failure};
 
 const STORE_IMAGE: &str = "docker.io/victoriametrics/victoria-metrics:v1.112.0";
-const STORE_FLAGS: [&str; 3] =
-    ["-storageDataPath=/storage", "-opentelemetry.usePrometheusNaming", "-relabelConfig=/etc/otlp-relabel.yml"];
+const STORE_FLAGS: [&str; 4] = [
+    "-storageDataPath=/storage",
+    "-opentelemetry.usePrometheusNaming",
+    "-relabelConfig=/etc/otlp-relabel.yml",
+    // By default, queries ignore the last 30 s.
+    "-search.latencyOffset=2s",
+];
 const STORE_MOUNTS: [(&str, &str); 1] = [("otlp-relabel.yml", "/etc/otlp-relabel.yml")];
 const STORE_PORT: u16 = 8428;
-const GRAFANA_IMAGE: &str = "docker.io/grafana/grafana:11.6.0";
-const GRAFANA_VARIABLES: [&str; 2] = [
+const GRAFANA_IMAGE: &str = "docker.io/grafana/grafana:13.2.3";
+const GRAFANA_VARIABLES: [&str; 3] = [
     "GF_AUTH_ANONYMOUS_ENABLED=true",
     "GF_DASHBOARDS_DEFAULT_HOME_DASHBOARD_PATH=/var/lib/grafana/dashboards/pflex/overview.json",
+    // The Prometheus data source is a plugin, which Grafana would replace with the newest one at each start.
+    "GF_PLUGINS_PREINSTALL_AUTO_UPDATE=false",
 ];
 const GRAFANA_MOUNTS: [(&str, &str); 3] = [
     ("datasource.yaml", "/etc/grafana/provisioning/datasources/pflex.yaml"),
@@ -39,8 +46,8 @@ const GRAFANA_MOUNTS: [(&str, &str); 3] = [
     ("", "/var/lib/grafana/dashboards/pflex"),
 ];
 const GRAFANA_PORT: u16 = 3000;
-/// Short, so that a newcomer sees the effect of a command. It is one of the dashboards' sample intervals.
-const EXPORT_SECONDS: u32 = 5;
+/// Short enough that a change shows within 15 s: the store adds up to 4 s, and Grafana's refresh 5 s.
+const EXPORT_SECONDS: u32 = 2;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -106,7 +113,7 @@ pub(super) struct Containers {
 impl Containers {
     /// Starts the containers unless both run, and waits until they answer.
     pub(super) async fn start(&self, timeout: Duration) -> Result<(), Failure> {
-        files::write_for_containers(&self.dir, &format!("{EXPORT_SECONDS}s"))
+        files::write_for_containers(&self.dir)
             .map_err(|error| Failure::io(format!("write {}", self.dir.display()), error))?;
         if self.list(&[])? != self.names() {
             self.stop()?;
@@ -196,10 +203,14 @@ impl Containers {
 mod tests {
     use super::*;
 
+    const COMPOSE: &str = include_str!("../../../compose.yaml");
+
     #[test]
     fn compose_runs_the_same_images_with_the_same_settings() {
-        let compose = include_str!("../../../compose.yaml").replace('"', "");
-        let mut expected = vec![format!("command: [{}]", STORE_FLAGS.join(", "))];
+        let compose = COMPOSE.replace('"', "");
+        let flags: Vec<_> = compose.lines().filter_map(|line| line.trim().strip_prefix("- ")).collect();
+        assert_eq!(flags.into_iter().filter(|item| item.starts_with('-')).collect::<Vec<_>>(), STORE_FLAGS);
+        let mut expected = vec![format!("OTEL_METRIC_EXPORT_INTERVAL: {}\n", EXPORT_SECONDS * 1_000)];
         expected.extend([STORE_IMAGE, GRAFANA_IMAGE].map(|image| format!("image: {image}\n")));
         expected.extend(GRAFANA_VARIABLES.map(|variable| variable.replace('=', ": ")));
         expected.extend(STORE_MOUNTS.iter().chain(&GRAFANA_MOUNTS).map(|(file, target)| format!("{file}:{target}:ro")));
@@ -207,5 +218,31 @@ mod tests {
             assert!(compose.contains(&line), "compose.yaml lacks {line}");
         }
         assert_eq!(compose.matches(" GF_").count(), GRAFANA_VARIABLES.len());
+    }
+
+    #[test]
+    fn compose_labels_its_bind_mounts_for_selinux() {
+        let mounts: Vec<_> = COMPOSE.lines().filter(|line| line.contains("./deploy/")).collect();
+        assert!(!mounts.is_empty() && mounts.iter().all(|line| line.contains(":ro,z")), "{mounts:#?}");
+    }
+
+    #[test]
+    fn the_dashboards_are_checked_against_the_release_that_users_get() {
+        let (_, release) = GRAFANA_IMAGE.rsplit_once(':').unwrap();
+        let tools = include_str!("../../../scripts/lib/telemetry-tools.sh");
+        assert!(tools.split_whitespace().any(|word| word == format!("grafana_version={release}")));
+    }
+
+    #[test]
+    fn the_store_the_data_source_and_the_dashboards_expect_the_export_interval() {
+        let (dir, interval) = (tempfile::tempdir().unwrap(), format!("{EXPORT_SECONDS}s"));
+        files::write_for_containers(dir.path()).unwrap();
+        let read = |name: &str| std::fs::read_to_string(dir.path().join(name)).unwrap();
+        assert!(STORE_FLAGS.contains(&format!("-search.latencyOffset={interval}").as_str()));
+        assert!(read("datasource.yaml").contains(&format!("timeInterval: {interval}\n")));
+        let dashboard: serde_json::Value = serde_json::from_str(&read("overview.json")).unwrap();
+        let variables = dashboard["templating"]["list"].as_array().unwrap();
+        let variable = variables.iter().find(|variable| variable["name"] == "sample_interval").unwrap();
+        assert_eq!(variable["current"]["value"], interval);
     }
 }
