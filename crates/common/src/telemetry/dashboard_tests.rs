@@ -15,28 +15,38 @@ fn export_interval() -> u64 {
 }
 
 fn seconds(duration: &str) -> u64 {
-    let (number, unit) = duration.split_at(duration.len() - 1);
-    let (_, factor) = [("s", 1), ("m", 60), ("h", 3_600)].into_iter().find(|(name, _)| *name == unit).expect(duration);
-    number.parse::<u64>().expect(duration) * factor
+    let part = |part: &str| {
+        let (number, unit) = part.split_at(part.len() - 1);
+        let (_, factor) = [("s", 1), ("m", 60), ("h", 3_600)].into_iter().find(|it| it.0 == unit).expect(duration);
+        number.parse::<u64>().expect(duration) * factor
+    };
+    duration.replace("000ms", "s").split_inclusive(char::is_alphabetic).map(part).sum()
 }
 
 /// Returns whether a PromQL expression has a window that one late sample would leave without a result. A rate needs two
-/// samples, other functions one.
+/// samples, other functions one. In `f(x[W]) or f(x[W] offset D)`, the two windows together reach back W + D.
 fn has_short_window(expr: &str) -> bool {
     let needed = if expr.contains("rate(") || expr.contains("increase(") { 3 } else { 2 };
-    let mut windows = expr.split('[').skip(1).map(|rest| seconds(rest.split_once(']').expect(expr).0));
-    windows.any(|window| window < needed * export_interval())
+    let windows: Vec<_> = expr.split('[').skip(1).map(|rest| rest.split_once(']').expect(expr)).collect();
+    let offset = |at: usize| Some(seconds(windows.get(at)?.1.strip_prefix(" offset ")?.split_once(')')?.0));
+    let offset_of_pair = |first: usize| windows[first].1.starts_with(") or ").then(|| offset(first + 1)).flatten();
+    windows.iter().enumerate().any(|(at, (window, _))| {
+        let paired = offset_of_pair(at).or_else(|| offset_of_pair(at.checked_sub(1)?));
+        seconds(window) + paired.unwrap_or(0) < needed * export_interval()
+    })
 }
 
 /// Returns a query's expression with Grafana's shortest `$__rate_interval`: max(step + interval, 4 x interval), with a
 /// step of one interval. The query's min step replaces the data source's interval; the panel's min interval does not.
 fn interpolate(dashboard: &Value, query: &Value) -> String {
-    let interval = query["interval"].as_str().unwrap_or(GRAFANA_INTERVAL);
-    let interval = interval.strip_prefix('$').map_or(interval, |name| {
+    let default = |name: &str| {
         let variable = list(&dashboard["templating"]["list"]).find(|variable| variable["name"] == name);
-        variable.and_then(|variable| variable["current"]["value"].as_str()).expect("the variable has a default")
-    });
-    query["expr"].as_str().unwrap().replace("$__rate_interval", &format!("{}s", 4 * seconds(interval)))
+        variable.and_then(|variable| variable["current"]["value"].as_str())
+    };
+    let interval = query["interval"].as_str().unwrap_or(GRAFANA_INTERVAL);
+    let interval = interval.strip_prefix('$').map_or(Some(interval), default).expect("the variable has a default");
+    let expr = query["expr"].as_str().unwrap().replace("$__rate_interval", &format!("{}s", 4 * seconds(interval)));
+    expr.replace("${sample_interval}", default("sample_interval").unwrap_or("undefined"))
 }
 
 fn list(value: &Value) -> impl Iterator<Item = &Value> {
@@ -83,9 +93,10 @@ fn the_check_finds_planted_short_windows() {
         "panels": [
             {"title": "no min step", "interval": "1m", "targets": [{"expr": rate}]},
             {"title": "short variable", "targets": [{"expr": rate, "interval": "$short"}]},
+            {"title": "short fallback", "targets": [{"expr": "f(x[1m15000ms]) or f(x[1m15000ms] offset 30s)"}]},
             {"title": "good", "targets": [{"expr": rate, "interval": "1m"}, {"expr": "max_over_time(x[2m])"}]},
         ],
         "annotations": {"list": [{"name": "fixed window", "expr": "max_over_time(x[1m])"}]},
     });
-    assert_eq!(too_short(&dashboard), ["no min step", "short variable", "fixed window"]);
+    assert_eq!(too_short(&dashboard), ["no min step", "short variable", "short fallback", "fixed window"]);
 }

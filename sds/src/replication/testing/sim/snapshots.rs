@@ -70,7 +70,7 @@ impl Volumes {
     }
 
     pub(super) fn tree_at(&self, revision: usize) -> &Tree {
-        &self.trees[revision][&VtreeId(1)]
+        self.trees[revision].get(&VtreeId(1)).expect("every revision has the tree")
     }
 
     pub(super) fn newest(&self) -> usize {
@@ -359,7 +359,7 @@ impl World {
         let mut merged = Vec::new();
         let permission = Arc::clone(&node.may_merge);
         let revision = if Bug::MergeUnknown.is_planted() { node.trees } else { permission.tree };
-        let tree = Arc::clone(&volumes.trees[revision][&VtreeId(1)]);
+        let tree = Arc::clone(volumes.trees[revision].get(&VtreeId(1)).expect("every revision has the tree"));
         for (pg, store) in &mut node.stores {
             let epoch = node.pgs.get(pg).and_then(|core| core.epoch());
             let in_force = node.trees >= revision && epoch >= permission.epochs.get(pg).copied();
