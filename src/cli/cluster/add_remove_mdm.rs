@@ -8,6 +8,7 @@ use std::{
 
 use pflex_admin::mdm_read;
 use pflex_common::net::Endpoint;
+use pflex_mdm_core::planner::voters::wanted_voters;
 use pflex_proto::pb::{AddNodeRequest, ChangeMembersReply, RemoveNodeRequest, ReplaceNodeRequest};
 
 use super::{CommandEnv, LONG_TIMEOUT, fetch_status};
@@ -104,7 +105,13 @@ pub(super) async fn remove(env: &CommandEnv, remove: RemoveNodeRequest, args: Co
     let is_voter = status.members.iter().any(|member| member.id == remove.id && member.role != "learner");
     let loses_vote = is_voter && (remove.shrink || status.next_voter == 0);
     let vote = if loses_vote { ", with no spare taking its vote," } else { "" };
-    let action = format!("permanently remove {name}{vote} and leave {left} MDMs");
+    let mut action = format!("permanently remove {name}{vote} and leave {left} MDMs");
+    let spares = status.members.iter().filter(|member| member.spare).count();
+    if loses_vote && spares > 0 {
+        let rest = status.members.iter().filter(|member| member.role != "learner").count() - 1;
+        let is_demoting = remove.shrink && wanted_voters(rest, spares) != rest;
+        action += &format!(", only {} of them with a vote", rest.saturating_sub(usize::from(is_demoting)));
+    }
     if args.dry_run {
         change.check(&env.session()?).await?;
     }

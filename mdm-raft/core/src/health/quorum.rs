@@ -99,6 +99,11 @@ fn cut_links(quorum: &Quorum) -> Vec<Finding> {
         (!others.is_empty()).then_some(finding)
     };
     let mut found: Vec<_> = up().filter_map(finding).collect();
+    let unreachable = quorum.members.iter().filter(|member| member.state == MemberState::Unreachable);
+    for member in unreachable.filter(|it| !it.is_refusing && quorum.cut_links.contains(&link(quorum.viewer, it.id))) {
+        let cause = format!("it runs and answers other MDMs, but its link to MDM {} is down", quorum.viewer);
+        found.push(about(member, Code::MdmLinkDown, Severity::Warning, cause));
+    }
     if let Some(leader) = quorum.leader.filter(|_| quorum.is_cut_off) {
         let cause = format!(
             "MDM {} does not hear the leader, MDM {leader}, but other MDMs do: it is cut off, or was removed",
@@ -280,6 +285,12 @@ mod tests {
         assert_eq!(codes(&cut(&[Up; 3])), [MdmLinkDown, QuorumAtRisk]);
         assert_eq!(codes(&cut(&[Up; 5])), [MdmLinkDown]);
         assert_eq!(cut(&[Up; 5]).failures_survived(), Some(1));
+    }
+
+    #[test]
+    fn the_leader_names_its_own_cut_link_to_a_member_that_it_counts_as_down() {
+        let quorum = Quorum { cut_links: [(MdmId(1), MdmId(3))].into(), ..Quorum::sample(&[Up, Up, Unreachable], &[]) };
+        assert_eq!(codes(&quorum), [MdmDown, MdmLinkDown, QuorumAtRisk]);
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //! probes.
 //!
 //! A member that is down also fails every probe, and reports about it are outdated for a moment after its return. So
-//! a link counts as cut only while both of its ends have been answering this member for some time.
+//! a link counts as cut only while both of its ends have been answering for some time, this member or another one.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -49,22 +49,36 @@ struct Streak {
     length: Duration,
     probes: u32,
     last: ProbeResult,
+    /// While the probes fail: the streak's length since which other members have reached the peer.
+    reached_by_others_since: Option<Duration>,
 }
 
 impl ProbeResult {
     pub const fn is_answer(&self) -> bool {
         matches!(self, Self::Answered(_))
     }
+
+    const fn report(&self) -> Option<&ProbeReport> {
+        match self {
+            Self::Answered(report) => report.as_ref(),
+            Self::Failed => None,
+        }
+    }
 }
 
 impl Links {
     /// Records one probe of each other member, at `now` on any monotonic clock.
     pub fn record(&mut self, now: Duration, round: impl IntoIterator<Item = (MdmId, ProbeResult)>) {
-        let before = std::mem::take(&mut self.0);
+        let (before, round) = (std::mem::take(&mut self.0), Vec::from_iter(round));
+        let reports = round.iter().filter_map(|(_, result)| result.report());
+        let reached_by_others: BTreeSet<_> = reports.flat_map(|report| report.reached.iter().copied()).collect();
         for (id, last) in round {
             let continued = before.get(&id).filter(|streak| streak.last.is_answer() == last.is_answer());
             let (began, probes) = continued.map_or((now, 1), |streak| (streak.began, streak.probes.saturating_add(1)));
-            self.0.insert(id, Streak { began, length: now.saturating_sub(began), probes, last });
+            let length = now.saturating_sub(began);
+            let reached_by_others_since = (!last.is_answer() && reached_by_others.contains(&id))
+                .then(|| continued.and_then(|streak| streak.reached_by_others_since).unwrap_or(length));
+            self.0.insert(id, Streak { began, length, probes, last, reached_by_others_since });
         }
     }
 
@@ -79,10 +93,7 @@ impl Links {
 
     /// Returns the report with which `id` answered the last probe.
     pub fn report(&self, id: MdmId) -> Option<&ProbeReport> {
-        match &self.0.get(&id)?.last {
-            ProbeResult::Answered(report) => report.as_ref(),
-            ProbeResult::Failed => None,
-        }
+        self.0.get(&id)?.last.report()
     }
 
     /// Returns the links that fail in at least one direction. `me` is the member that probes.
@@ -90,8 +101,12 @@ impl Links {
         let is_settled =
             |id: &MdmId| *id == me || self.0.get(id).is_some_and(|it| it.last.is_answer() && it.length >= SETTLE_TIME);
         let reports = self.0.keys().copied().filter(is_settled).filter_map(|id| Some((id, self.report(id)?)));
+        let runs_behind_a_cut = |(_, streak): &(&MdmId, &Streak)| {
+            streak.reached_by_others_since.is_some_and(|since| streak.length.saturating_sub(since) >= SETTLE_TIME)
+        };
         reports
             .flat_map(|(id, report)| report.unreachable.iter().copied().filter(is_settled).map(move |to| link(id, to)))
+            .chain(self.0.iter().filter(runs_behind_a_cut).map(|(id, _)| link(me, *id)))
             .collect()
     }
 
@@ -139,6 +154,12 @@ mod tests {
             let seen = seconds_with_a_cut(|second, ends| ends != direction || !(10..17).contains(&second));
             assert_eq!(seen, [14, 15, 16, 17], "{direction:?}");
         }
+    }
+
+    #[test]
+    fn a_member_that_answers_only_the_others_is_behind_a_cut_link() {
+        let seen = seconds_with_a_cut(|second, ends| ends.contains(&3) || !(10..17).contains(&second));
+        assert_eq!(seen, [15, 16]);
     }
 
     #[test]

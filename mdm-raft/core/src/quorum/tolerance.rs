@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use pflex_proto::ids::MdmId;
 
-use super::{Member, Quorum, link};
+use super::{Link, Member, Quorum, link};
 
 impl Quorum {
     /// Returns how many more voters may fail, whichever they are, or `None` if no majority is up.
@@ -19,6 +19,13 @@ impl Quorum {
     /// Like [`failures_survived`](Self::failures_survived), if `voters` had the votes.
     pub fn failures_survived_by(&self, voters: &BTreeSet<MdmId>) -> Option<usize> {
         self.margin_of(voters, Member::is_up)
+    }
+
+    /// Returns a cut link among `voters`, if such links could keep them from electing a leader.
+    pub fn link_that_splits(&self, voters: &BTreeSet<MdmId>) -> Option<Link> {
+        let up: Vec<_> = voters.iter().copied().filter(|id| self.member(*id).is_some_and(|it| !it.is_down())).collect();
+        let cut = self.cut_links.iter().find(|(a, b)| up.contains(a) && up.contains(b))?;
+        (!self.elects_after(&up, voters.len() / 2 + 1, 0)).then_some(*cut)
     }
 
     /// Like [`failures_survived`](Self::failures_survived), if the members that `count` are up.

@@ -149,6 +149,17 @@ async fn cut_links_count_against_the_quorum_and_against_a_new_voter() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_leader_is_not_removed_while_the_others_do_not_reach_each_other() {
+    let cluster = Cluster::start(3).await;
+    let [leader, first, second] = cluster.roles().await;
+    cluster.cut(second, first);
+    cluster.status_when(None, |status| status.has(Code::MdmLinkDown)).await;
+    let refused = cluster.remove(leader, false).await.unwrap_err();
+    assert!(refused.to_string().contains("repair the link"), "{refused}");
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_voter_that_keeps_restarting_becomes_a_spare() {
     let cluster = Cluster::start(3).await;
     cluster.add_spare(4).await;
@@ -169,6 +180,7 @@ async fn a_follower_that_is_cut_from_the_leader_names_it_and_raises_no_alarm() {
     cluster.cut(follower, leader);
     let status = cluster.status_when(Some(follower), |status| status.has(Code::MdmLinkDown)).await;
     assert_eq!((status.leader, status.health.as_str()), (leader, "degraded"), "{:?}", status.reasons);
+    cluster.status_when(None, |status| status.has(Code::MdmLinkDown)).await;
     cluster.stop().await;
 }
 

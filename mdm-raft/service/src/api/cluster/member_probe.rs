@@ -150,8 +150,13 @@ impl Api {
         )))
     }
 
-    /// Refuses a change after which no majority of `voters` would be up.
+    /// Refuses a change after which no majority of `voters` would be up and connected.
     pub(super) async fn require_live_majority(&self, voters: &BTreeSet<MdmId>) -> Result<(), Status> {
+        if let Some((a, b)) = self.group().quorum().link_that_splits(voters) {
+            return Err(precondition_error(format!(
+                "the remaining MDMs could not elect a leader; repair the link between MDM {a} and MDM {b} first"
+            )));
+        }
         let refusal = format!("the reachable part of the {} remaining MDMs is not a quorum", voters.len());
         self.require_live(voters, voters.len() / 2 + 1, &refusal).await.map(drop)
     }
