@@ -76,9 +76,14 @@ impl Login {
     }
 }
 
+/// Returns the API key, or the reference to its file, that the environment gives.
+pub(crate) fn given_key() -> Option<String> {
+    env::var(TOKEN_VARIABLE).ok().filter(|key| !key.is_empty())
+}
+
 /// Returns the bearer token for these MDMs, renewed if needed; `None` without a key or login.
 pub(crate) async fn token(mdm: &MdmClient, timeouts: CallTimeouts) -> Result<Option<Bearer>, Failure> {
-    if let Some(key) = env::var(TOKEN_VARIABLE).ok().filter(|key| !key.is_empty()) {
+    if let Some(key) = given_key() {
         let key = crate::read_text_file::secret(&key)?
             .parse()
             .map_err(|error| Failure::new(Exit::Usage, format!("{TOKEN_VARIABLE}: {error}")))?;

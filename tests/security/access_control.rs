@@ -120,8 +120,10 @@ fn other_users_of_the_host_must_log_in_and_are_limited_by_their_role() {
     let key = cluster.expect(0, "key create backup --role monitor -o name");
     assert_eq!(run(Some(key.trim()), "volume list", "").0, 0);
     assert_eq!(run(Some(key.trim()), "volume create y --size 1GiB", "").0, 5);
+    assert_eq!(run(Some(key.trim()), "whoami", "").0, 0);
     cluster.expect(0, "key delete backup --yes");
     assert_eq!(run(Some(key.trim()), "volume list", "").0, 5);
+    assert_eq!(run(Some(key.trim()), "whoami", "").0, 5);
 
     // Users and API keys survive a restart of the whole cluster.
     let key = cluster.expect(0, "key create later --role monitor -o name");

@@ -3,7 +3,7 @@
 use pflex_admin::mdm_read;
 use pflex_common::mdm::MdmError;
 use pflex_proto::{
-    pb::{LoginRequest, LogoutRequest, WhoAmIReply, WhoAmIRequest},
+    pb::{LoginRequest, LogoutRequest, UserRole, WhoAmIReply, WhoAmIRequest},
     rpc,
 };
 
@@ -94,7 +94,13 @@ pub(crate) async fn whoami(env: &CommandEnv) -> Result<(), Failure> {
             .column("role", "ROLE", role_name(role))
             .column("cluster_open", "CLUSTER OPEN", open)
             .hidden("access_ms", access_ms),
-    ))
+    ))?;
+    // The call needs no credential, so the MDM answers it even for a refused one.
+    if role == i32::from(UserRole::Unspecified) && saved_logins::given_key().is_some() {
+        let refused = Failure::new(Exit::NotAllowed, "the cluster refuses the API key in PFLEX_TOKEN");
+        return Err(refused.remedy("it has expired or was deleted; create another with `pflex key create`"));
+    }
+    Ok(())
 }
 
 fn failure(what: &str, error: MdmError) -> Failure {
