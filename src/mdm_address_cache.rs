@@ -1,6 +1,7 @@
 //! A cache of each cluster's last known MDMs: `pflex cluster init` writes only the first to the context, and membership
 //! changes. Commands that select a cluster by context try these too, and then send the cluster id, because an address
-//! may have been reused.
+//! may have been reused. They also send the generation of a restored cluster, so that they never use the MDMs from before
+//! it (safety rule S39).
 //!
 //! The cache is `~/.config/pflex/members.toml`, apart from the user-edited contexts. Any error in it counts as an empty
 //! cache.
@@ -8,7 +9,7 @@
 use std::path::PathBuf;
 
 use pflex_common::{durable_file, net::Endpoint};
-use pflex_proto::ids::ClusterId;
+use pflex_proto::ids::{ClusterGeneration, ClusterId};
 use serde::{Deserialize, Serialize};
 
 use crate::{contexts_and_cluster_selection, sudo_user};
@@ -31,14 +32,18 @@ struct Cluster {
     /// The addresses of MDMs that have left. A context that names only those must still find the cluster.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     former: Vec<Endpoint>,
+    /// Set once the cluster was restored.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    generation: Option<ClusterGeneration>,
 }
 
 /// The addresses of the MDMs that a `pflex` command contacts.
 #[derive(PartialEq, Eq, Clone, Debug)]
 pub(crate) struct Members {
     pub(crate) mdm: Vec<Endpoint>,
-    /// The cluster id that the contacted MDMs must have; set if some of their addresses come from the cache.
+    /// The cluster id that the contacted MDMs must have; set if an address or the generation comes from the cache.
     pub(crate) cluster: Option<ClusterId>,
+    pub(crate) generation: Option<ClusterGeneration>,
 }
 
 impl MdmCache {
@@ -48,17 +53,26 @@ impl MdmCache {
         let known = known.or_else(|| self.clusters.iter().find(|cluster| overlap(&cluster.former, &named)));
         let others = known.into_iter().flat_map(|cluster| &cluster.mdm).filter(|member| !named.contains(member));
         let others: Vec<_> = others.cloned().collect();
-        let cluster = known.filter(|_| !others.is_empty()).map(|cluster| cluster.id);
-        Members { mdm: named.into_iter().chain(others).collect(), cluster }
+        let generation = known.and_then(|cluster| cluster.generation);
+        let cluster = known.filter(|_| !others.is_empty() || generation.is_some()).map(|cluster| cluster.id);
+        Members { mdm: named.into_iter().chain(others).collect(), cluster, generation }
     }
 
-    fn record(&mut self, id: ClusterId, members: Vec<Endpoint>) {
+    fn record(&mut self, id: ClusterId, generation: Option<ClusterGeneration>, members: Vec<Endpoint>) {
+        let is_superseded_by = |cluster: &Cluster| {
+            cluster.id == id
+                && cluster.generation > generation
+                && (overlap(&cluster.mdm, &members) || overlap(&cluster.former, &members))
+        };
+        if self.clusters.iter().any(is_superseded_by) {
+            return;
+        }
         // Only an entry that shares an MDM: a backup restored on other hosts has the same id, but is another cluster.
         let before = self.clusters.iter().filter(|cluster| cluster.id == id && overlap(&cluster.mdm, &members));
         let former = before.flat_map(|cluster| cluster.former.iter().chain(&cluster.mdm));
         let former = former.filter(|address| !members.contains(address)).take(MAX_FORMER).cloned().collect();
         self.forget(&members, None);
-        self.clusters.insert(0, Cluster { id, mdm: members, former });
+        self.clusters.insert(0, Cluster { id, mdm: members, former, generation });
         self.clusters.truncate(MAX_CLUSTERS);
     }
 
@@ -99,13 +113,14 @@ pub(crate) fn complete(named: Vec<Endpoint>) -> Members {
     load().complete(named)
 }
 
-/// Caches a cluster's MDM addresses, as reported by its leader.
-pub(crate) fn remember(id: ClusterId, members: Vec<Endpoint>) {
-    let mut cache = load();
-    if members.is_empty() || cache.clusters.iter().any(|cluster| cluster.id == id && cluster.mdm == members) {
+/// Caches a cluster's generation and MDM addresses, as reported by its leader.
+pub(crate) fn remember(id: ClusterId, generation: u64, members: Vec<Endpoint>) {
+    let (mut cache, generation) = (load(), (generation > 1).then_some(ClusterGeneration(generation)));
+    let is_known = |cluster: &Cluster| cluster.id == id && cluster.mdm == members && cluster.generation == generation;
+    if members.is_empty() || cache.clusters.iter().any(is_known) {
         return;
     }
-    cache.record(id, members);
+    cache.record(id, generation, members);
     save(&cache);
 }
 
@@ -137,20 +152,20 @@ mod tests {
     #[test]
     fn one_address_expands_to_the_members_of_its_own_cluster() {
         let cluster = |n| ClusterId::from_bytes([n; 16]);
-        let knows = |ports: &[u16], cluster| Members { mdm: members(ports), cluster };
+        let knows = |ports: &[u16], cluster| Members { mdm: members(ports), cluster, generation: None };
         let mut cache = MdmCache::default();
         assert_eq!(cache.complete(members(&[1])), knows(&[1], None));
-        cache.record(cluster(1), members(&[1, 2, 3]));
-        cache.record(cluster(2), members(&[7, 8]));
+        cache.record(cluster(1), None, members(&[1, 2, 3]));
+        cache.record(cluster(2), None, members(&[7, 8]));
         assert_eq!(cache.complete(members(&[3])), knows(&[3, 1, 2], Some(cluster(1))));
         assert_eq!(cache.complete(members(&[9])), knows(&[9], None));
         assert_eq!(cache.complete(members(&[8, 7])), knows(&[8, 7], None), "nothing by hearsay");
         // One MDM of the cluster was replaced.
-        cache.record(cluster(1), members(&[2, 3, 4]));
+        cache.record(cluster(1), None, members(&[2, 3, 4]));
         assert_eq!(cache.complete(members(&[2])), knows(&[2, 3, 4], Some(cluster(1))));
         assert_eq!(cache.complete(members(&[1])), knows(&[1, 2, 3, 4], Some(cluster(1))), "a context may name it");
         // Only one MDM survived, and another cluster took a former address.
-        cache.record(cluster(1), members(&[4]));
+        cache.record(cluster(1), None, members(&[4]));
         assert_eq!(cache.complete(members(&[1])), knows(&[1, 4], Some(cluster(1))));
         cache.forget(&members(&[1]), Some(cluster(3)));
         assert_eq!(cache.complete(members(&[1])), knows(&[1], None));
@@ -158,5 +173,16 @@ mod tests {
         cache.forget(&members(&[4]), None);
         assert_eq!(cache.complete(members(&[2])), knows(&[2], None));
         assert_eq!(cache.clusters.len(), 1);
+    }
+
+    #[test]
+    fn a_context_never_returns_to_the_mdms_from_before_a_restore() {
+        let (id, generation) = (ClusterId::from_bytes([1; 16]), Some(ClusterGeneration(9)));
+        let mut cache = MdmCache::default();
+        cache.record(id, None, members(&[1, 2, 3]));
+        cache.record(id, generation, members(&[3]));
+        cache.record(id, None, members(&[1, 2]));
+        let all = members(&[1, 2, 3]);
+        assert_eq!(cache.complete(all.clone()), Members { mdm: all, cluster: Some(id), generation });
     }
 }

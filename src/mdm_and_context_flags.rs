@@ -63,7 +63,7 @@ impl Target {
         let by_name =
             self.mdm.is_some() || (self.context.is_none() && variable("PFLEX_MDM").is_some_and(|it| !it.is_empty()));
         if by_name {
-            return Ok(Members { mdm: named, cluster: None });
+            return Ok(Members { mdm: named, cluster: None, generation: None });
         }
         let mut members = mdm_address_cache::complete(named);
         if let Some((_, dir)) = self.tls_dir() {

@@ -14,6 +14,7 @@ use pflex_common::{
 use pflex_proto::{
     auth::bearer::Bearer,
     grpc_error_status::{self, Reason},
+    pb::ErrorCause,
     rpc::Method,
 };
 use prost::Message;
@@ -98,6 +99,7 @@ impl Session {
         let session = Self::new(members.mdm, timeout, trace, tls);
         if let Some(cluster) = members.cluster {
             session.mdm.set_cluster(cluster);
+            session.mdm.set_generation(members.generation.unwrap_or_default());
         }
         session
     }
@@ -222,6 +224,15 @@ impl Session {
                     mdm_address_cache::forget(&self.mdm.members());
                 }
                 Failure::status(what, *status)
+            }
+            MdmError::NoLeader { ref members, last: Some(ref last), .. }
+                if grpc_error_status::reason(last) == Some(Reason::OlderGeneration)
+                    || grpc_error_status::cause(last) == Some(ErrorCause::Superseded) =>
+            {
+                let why = grpc_error_status::split_remedy(last.message()).0;
+                Failure::new(Exit::Unreachable, format!("{what}: no MDM leader among {members}{assurance}: {why}"))
+                    .remedy("start the MDMs of the restored cluster, or add their addresses to the context or to --mdm")
+                    .cause(error)
             }
             MdmError::NoLeader { ref members, .. } => Failure::new(
                 Exit::Unreachable,

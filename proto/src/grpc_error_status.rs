@@ -85,8 +85,8 @@ reasons! {
     /// The cluster was restored from a backup: the SDS must report its earlier state before it registers (safety rule
     /// S19).
     ReportFirst = "report-first" / FailedPrecondition,
-    /// The caller has seen a newer cluster generation than this MDM has, so the MDM predates a restore from backup
-    /// (safety rule S19).
+    /// The caller has seen a newer cluster generation than this MDM has, so the MDM predates a restore (safety rules S19
+    /// and S39).
     OlderGeneration = "older-generation" / FailedPrecondition,
     /// The caller has seen changes that this MDM's history lacks: the MDM's files were rolled back (safety rule S18).
     OlderHistory = "older-history" / FailedPrecondition,

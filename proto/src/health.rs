@@ -67,9 +67,8 @@ codes! {
     MembershipChanging = "membership-changing", "wait until the leader finishes it";
     /// The MDMs' files are older than the cluster.
     HistoryMissing = "history-missing", "put the current files back, or restore the MDMs";
-    /// The cluster was [restored](../guides/mdm-backup-and-restore.md#former-mdms) without the MDM that answered.
-    MdmSuperseded = "mdm-superseded", "stop this MDM, and ask those of the restored cluster";
-    /// An MDM from before a restore is running.
+    /// An MDM from [before a restore](../guides/mdm-backup-and-restore.md#former-mdms) is running; a warning if it may
+    /// still serve.
     FormerMdm = "former-mdm", "stop it, and delete its data directory";
     /// A follower answered, which does not know all findings.
     StaleView = "stale-view", "ask the leader";

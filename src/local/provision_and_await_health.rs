@@ -361,7 +361,9 @@ pub(super) async fn unrecoverable_pools(session: &Session) -> Result<BTreeSet<St
 /// Findings that no wait ends: they need an operator, another scrub, or the host of an attachment or a path.
 const LASTING: &[Code] = &[
     Code::AttachmentFailed,
+    Code::DataLost,
     Code::DataUnreadable,
+    Code::FormerMdm,
     Code::HostNoPath,
     Code::LimitReached,
     Code::PoolFull,

@@ -293,6 +293,10 @@ fn what_was_written_after_a_backup_survives_a_restore_and_a_loss_is_named() {
     assert_eq!(cluster.read(), 2, "only the writes that the promoted replica missed are lost");
     let events = cluster.expect(0, "event list --severity critical");
     assert!(events.contains("forced promotion of the replica on device"), "{events}");
+    assert!(cluster.expect(0, "why volume demo").contains("acknowledged writes may be missing from demo"));
+    cluster.expect(2, "cluster acknowledge-loss");
+    cluster.expect(0, "cluster acknowledge-loss --yes");
+    assert!(!cluster.expect(0, "why volume demo").contains("may be missing"));
     cluster.write(4);
     cluster.wait_for_json(&format!("pg show {pg}"), |pg| pg["state"] == "active");
     drop(old);

@@ -2,6 +2,7 @@
 
 use std::{fs, path::PathBuf};
 
+use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::kit::{
@@ -211,17 +212,21 @@ fn a_reinstalled_server_does_not_obey_an_mdm_from_before_a_restore() {
         let aside = cluster.dir().join("aside");
         [(&data, &aside), (&lost, &data), (&aside, &lost)].into_iter().for_each(|(a, b)| fs::rename(a, b).unwrap());
     };
+    // On the MDM's host, the client's word would stop the MDM too.
+    cluster.signal("sdc1", Signal::STOP);
     swap();
     let leftover = cluster.start_daemon("mdm1");
-    wait_for_json(&cluster, "device list", |_| true);
-    let before = cluster.incarnation("sds1");
+    let at_leftover = format!("device list --timeout 1s --mdm {}", cluster.at(8001));
+    eventually("the MDM serves", || cluster.run(&at_leftover, &[]).status.success().then_some(()));
     let (_server, log) = cluster.start_daemon_with_log("sds1");
     let has_refused = || fs::read_to_string(&log).unwrap().contains("cannot register with the MDM yet");
     eventually("the server refuses the MDM", || has_refused().then_some(()));
-    assert_eq!(cluster.incarnation("sds1"), before);
+    let has_stopped = || crate::kit::stderr(&cluster.run(&at_leftover, &[])).contains("is superseded");
+    eventually("the server's word stops the MDM", || has_stopped().then_some(()));
 
     drop(leftover);
     swap();
+    cluster.signal("sdc1", Signal::CONT);
     let _mdm = cluster.start_daemon("mdm1");
     expect_static_data(&mut disk(&cluster), CHUNKS);
 }

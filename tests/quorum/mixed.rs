@@ -1,6 +1,6 @@
 //! A Raft group of this build and the previous release. Even-numbered MDMs run the previous release.
 
-use std::{collections::BTreeMap, fs, process::Command, time::Instant};
+use std::{collections::BTreeMap, fs, path::Path, process::Command, time::Instant};
 
 use crate::{
     kit::{
@@ -24,18 +24,22 @@ struct Group<'a> {
 #[ignore = "needs the previous release; run by `make test-mixed`"]
 fn each_release_leads_through_kills_transfers_snapshots_and_membership_changes() {
     let previous = std::env::var("PREVIOUS").ok().filter(|path| !path.is_empty()).expect("PREVIOUS names a binary");
-    // This build would begin its own format with the first pool, so the previous release creates the cluster.
+    let run_previous = |dir: &Path, words: &str| {
+        let mut command = Command::new(&previous);
+        command.args(words.split_whitespace());
+        command.env_clear().env("HOME", dir.parent().expect("the cluster is in a home directory"));
+        let output = command.output().expect("the previous release runs");
+        assert!(output.status.success(), "{words}: {output:?}");
+    };
+    // This build may begin its own format with the first pool or a restore, so the previous release does both.
     let cluster = Cluster::start_prepared(COUNTS, |dir, offset| {
         for words in [format!("up --no-mgmt {COUNTS} --device-size 1GiB --port-offset {offset}"), "down".to_owned()] {
-            let mut command = Command::new(&previous);
-            command.args(words.split_whitespace()).arg("--dir").arg(dir);
-            command.env_clear().env("HOME", dir.parent().expect("the cluster is in a home directory"));
-            let output = command.output().expect("the previous release runs");
-            assert!(output.status.success(), "{words}: {output:?}");
+            run_previous(dir, &format!("{words} --dir {}", dir.display()));
         }
     });
     // The log of a restored cluster lacks its beginning, so every member that joins is sent a snapshot.
-    let first = mdm_restore::restore(&cluster, &mdm_restore::back_up(&cluster));
+    let backup = mdm_restore::back_up(&cluster);
+    let first = mdm_restore::restore_by(&cluster, &backup, |words| run_previous(&cluster.dir(), words));
     mdm_restore::end_recovery(&cluster);
     let mut group = Group { cluster: &cluster, previous, daemons: [(1, first)].into(), volumes: 1 };
     under_io(&cluster, || {

@@ -4,6 +4,7 @@ mod healing;
 mod map_watch;
 mod mixed;
 mod readme;
+mod recovery;
 mod truth;
 mod without_session;
 

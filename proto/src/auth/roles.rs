@@ -94,6 +94,8 @@ const TABLE: &[(RequiredAccess, &[&str])] = &[
             "Users/Logout",
             "Users/WhoAmI",
             "Cluster/Identify",
+            // The method checks its caller: an MDM from before a restore does not know the restored cluster's MDMs.
+            "Cluster/Supersede",
             "Joining/Join",
             "Joining/CheckJoin",
             "Joining/Reissue",
@@ -301,6 +303,7 @@ const TABLE: &[(RequiredAccess, &[&str])] = &[
             "Cluster/RotateSecret",
             "Cluster/SetName",
             "Cluster/Recover",
+            "Cluster/AcknowledgeLoss",
             "Cluster/RemoveConsole",
             "VolumeKeys/Rewrap",
             "Backups/SetTarget",

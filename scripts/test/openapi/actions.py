@@ -189,6 +189,7 @@ def change(console: Console) -> None:
     post("settings/reset", setting="rebuild.delay_ms")
     post("gateways/disable", client="sdc1", again="sdc1")
     post("cluster/rename", name="lab")
+    post("cluster/acknowledge-loss")
     post("cluster/transfer", to=1)  # To the leader itself, which must keep accepting the changes that follow.
 
 

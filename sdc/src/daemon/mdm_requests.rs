@@ -161,6 +161,7 @@ fn register_request(config: &SdcConfig, state: &State, process: ProcessId, addre
         registrations_seen: state.registrations(),
         follows_doubling: true,
         follows_layers: true,
+        followed_ms_ago: None,
     }
 }
 

@@ -323,6 +323,7 @@ impl Registration<'_> {
             cluster_generation: 0,
             follows_doubling: true,
             follows_layers: true,
+            followed_ms_ago: None,
         };
         registration::register_unless(self.client, identity.cluster(), identity.generation(), request, final_reasons)
             .await

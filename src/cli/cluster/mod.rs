@@ -192,6 +192,13 @@ pub(super) enum Verb {
         #[command(flatten)]
         confirm: ConfirmArgs,
     },
+    /// Acknowledge the data loss that `pflex status` reports, which ends its findings.
+    #[command(after_help = "Check or restore the volumes first; `pflex why volume` shows whether one is affected.\n\n\
+                      Example:\n  pflex cluster acknowledge-loss --yes")]
+    AcknowledgeLoss {
+        #[command(flatten)]
+        confirm: ConfirmArgs,
+    },
     /// Rotate the secret that signs IO tokens.
     #[command(after_help = "The new secret is used once every active server has it. The old one is dropped a minute\n\
                       later, when its last token has expired. IO is not interrupted. `pflex cluster status` shows\n\
@@ -300,6 +307,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             env.print(&Document::One(record.column("bytes", "BYTES", reply.bytes)))
         }
         Verb::EndRecovery { without, confirm } => recovery::restore::end_recovery(env, without, confirm).await,
+        Verb::AcknowledgeLoss { confirm } => recovery::losses::acknowledge(&session, confirm).await,
         Verb::Backup { file, stale } => {
             let fresh = if stale { Freshness::Stale } else { Freshness::Linearizable };
             recovery::backup::back_up(env, &file, fresh).await
@@ -324,7 +332,7 @@ pub(crate) async fn fetch_status(session: &Session, fresh: Freshness) -> Result<
     if fresh == Freshness::Linearizable {
         let addresses = status.members.iter().filter_map(|member| member.addresses.as_ref()?.api.parse().ok());
         if let Ok(id) = ClusterId::from_slice(&status.cluster_id) {
-            members_file::remember(id, addresses.collect());
+            members_file::remember(id, status.cluster_generation, addresses.collect());
         }
     }
     Ok(status)

@@ -102,7 +102,7 @@ impl MapPublisher<'_> {
                         return Err(StreamError::Behind { theirs: map.revision, ours: known.revision });
                     }
                 }
-                self.mdms.set_generation(map.generation);
+                self.mdms.raise_generation(map.generation).await;
                 self.sender.send_replace(Some(Arc::new(map)));
             }
             Some(Event::Progress(progress)) => {

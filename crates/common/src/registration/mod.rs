@@ -112,11 +112,12 @@ pub async fn register_unless(
     let mut last_logged = String::new();
     loop {
         let call = |connection, id| {
-            let request = RegisterRequest { request: Some(id), ..request.clone() };
+            let followed_ms_ago = client.since_generation_before(ClusterGeneration(generation.0.saturating_add(1)));
+            let request = RegisterRequest { request: Some(id), followed_ms_ago, ..request.clone() };
             async move { DiscoveryClient::new(connection).register(request).await }
         };
         let why = match client.write(ATTEMPT_TIMEOUT, call).await {
-            Ok(reply) if reply.cluster_generation >= generation.0 => return accept(client, cluster, reply),
+            Ok(reply) if reply.cluster_generation >= generation.0 => return accept(client, cluster, reply).await,
             Ok(reply) => older_generation_message(reply.cluster_generation, generation),
             Err(error) if error.reason().is_some_and(|reason| final_reasons.contains(&reason)) => {
                 return Err(RegistrationError::Refused { why: error.to_string() });
@@ -145,14 +146,18 @@ fn older_generation_message(theirs: u64, ours: ClusterGeneration) -> String {
     )
 }
 
-fn accept(client: &MdmClient, ours: Option<ClusterId>, reply: RegisterReply) -> Result<Registered, RegistrationError> {
+async fn accept(
+    client: &MdmClient,
+    ours: Option<ClusterId>,
+    reply: RegisterReply,
+) -> Result<Registered, RegistrationError> {
     let theirs = ClusterId::from_slice(&reply.cluster_id);
     let cluster = theirs.map_err(|error| RegistrationError::Refused { why: error.to_string() })?;
     match ours {
         Some(ours) if ours != cluster => Err(RegistrationError::OtherCluster { ours, theirs: cluster.to_string() }),
         Some(_) | None => {
             client.set_cluster(cluster);
-            client.set_generation(ClusterGeneration(reply.cluster_generation));
+            client.raise_generation(ClusterGeneration(reply.cluster_generation)).await;
             Ok(Registered { cluster, reply })
         }
     }

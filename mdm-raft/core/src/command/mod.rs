@@ -49,6 +49,8 @@ pub const AUTOMATIC_PGS_VERSION: u32 = 10;
 pub const ERASURE_VERSION: u32 = 10;
 /// The Raft command version that introduced the networks and identifiers of NVMe hosts, and the host policy.
 pub const HOST_OPTIONS_VERSION: u32 = 10;
+/// The Raft command version from which the state records data losses, and the MDMs from before a restore.
+pub const LOSSES_VERSION: u32 = 11;
 /// The Raft command version assumed for an MDM that reports none.
 pub const FIRST_VERSION: u32 = 2;
 
@@ -59,6 +61,10 @@ impl Body {
     /// The match has no catch-all arm, so a new command does not compile until it has a version here.
     pub fn since(&self) -> u32 {
         match self {
+            Self::TrackLosses(_)
+            | Self::AcknowledgeLosses(_)
+            | Self::RegisterComponent(proto::RegisterComponent { followed_former_mdms: true, .. })
+            | Self::ReportGroups(proto::ReportGroups { followed_former_mdms: true, .. }) => LOSSES_VERSION,
             Self::RemoveConsole(_) | Self::AdoptDevice(_) => 10,
             Self::SetCompression(_) | Self::DiscardDevice(_) => ERASURE_VERSION,
             Self::CreatePool(create) if create.erasure.is_some() || create.compression != 0 => ERASURE_VERSION,

@@ -19,6 +19,7 @@ mod silence;
 mod standing;
 mod startup;
 mod store_watch;
+mod superseded;
 mod view;
 
 use std::{
@@ -30,11 +31,11 @@ use std::{
 };
 
 use futures::future::BoxFuture;
-use openraft::Raft;
+use openraft::{EntryPayload, Raft};
 use pflex_common::net::TlsContext;
 use tokio::{
     runtime::Runtime,
-    sync::{Semaphore, broadcast},
+    sync::{Semaphore, broadcast, watch},
     task::JoinHandle,
 };
 use tokio_util::sync::CancellationToken;
@@ -49,10 +50,13 @@ pub use propose::{MAX_PROPOSALS, ProposeError, new_leadership};
 pub use startup::OpenError;
 pub use view::{LeaderInfo, LeaderView, Members};
 
-use pflex_mdm_core::state::{RestoredState, State};
+use pflex_mdm_core::{
+    command::Command,
+    state::{RestoredState, State},
+};
 
 use super::{
-    log_store::{SyncCount, SyncCounter},
+    log_store::{SyncCount, SyncCounter, WeakLogStore},
     network::{
         link_probes::LinkProbes, quorum_contact::QuorumContact, removal::RemovalNotice, succession::Succession,
         vote_guard::RollbackCheck,
@@ -89,6 +93,8 @@ struct Inner {
     /// Set while this MDM, as a leader without a quorum, sends no heartbeats (`silence`).
     is_silent: Arc<AtomicBool>,
     removal: RemovalNotice,
+    superseded: (watch::Sender<Option<ClusterGeneration>>, Watched<Option<ClusterGeneration>>),
+    log: WeakLogStore,
     rollback_check: RollbackCheck,
     syncs: SyncCounter,
     timings: StageTimings,
@@ -151,6 +157,21 @@ impl Group {
     pub fn prepare_next_store(&self, node: MdmNode, restored: &RestoredState) -> Result<(), StoreError> {
         let identity = StoreIdentity { store: node.store, ..self.identity() };
         store_swap::prepare(&self.0.dir, |dir| Self::restore_store(dir, identity, node, restored))
+    }
+
+    /// Returns the commands in the log after `applied`, which may not be committed. Blocks.
+    ///
+    /// # Errors
+    /// When the log cannot be read.
+    pub fn commands_after(&self, applied: Revision) -> Result<Vec<(Revision, LogTime, Command)>, StoreError> {
+        let commands =
+            self.0.log.entries_from(applied.get() + 1)?.into_iter().filter_map(|entry| match entry.payload {
+                EntryPayload::Normal(it) => {
+                    Some((Revision(entry.log_id.index), it.log_time, Command::clone(&it.command)))
+                }
+                EntryPayload::Blank | EntryPayload::Membership(_) => None,
+            });
+        Ok(commands.collect())
     }
 
     /// Refuses a directory as [`restore_store`](Self::restore_store) does, without writing to it.

@@ -16,7 +16,7 @@ impl Group {
     pub fn member_status(&self) -> MemberStatus {
         let seen = pick(&self.0.raft.metrics(), Clone::clone);
         let membership = seen.membership_config;
-        if self.0.removal.removed_at().is_some() {
+        if self.0.removal.removed_at().is_some() || self.superseded_by().get().is_some() {
             MemberStatus::Removed
         } else if membership.get_node(&self.0.identity.node).is_some() {
             MemberStatus::Member

@@ -2,7 +2,7 @@
 
 use std::{
     io,
-    net::SocketAddr,
+    net::{Ipv4Addr, SocketAddr},
     path::Path,
     sync::{
         Arc, Mutex,
@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     Group, GroupConfig, Inner, batcher::Batcher, early_election::EarlyElection, election_eligibility::Elections,
-    joint_consensus, shutdown, silence, store_watch, view,
+    joint_consensus, shutdown, silence, store_watch, superseded, view,
 };
 use crate::{
     DiskSpace, SpaceLevel, durable_fs,
@@ -106,7 +106,10 @@ pub(super) async fn open(dir: &Path, config: GroupConfig) -> Result<Group, OpenE
     durable_fs::make_private(dir);
     let runtime = RuntimeGuard(Some(build_runtime().map_err(OpenError::Runtime)?));
 
-    let address = config.listen;
+    // No peer may reach a superseded member, even for the moment until it is stopped.
+    let superseded_by = superseded::read(dir)?;
+    let address = if superseded_by.is_some() { (Ipv4Addr::LOCALHOST, 0).into() } else { config.listen };
+    let (superseded, superseded_by) = tokio::sync::watch::channel(superseded_by);
     let bind = runtime.handle().spawn(async move { TcpListener::bind(address).await });
     let listener = joined(bind).await?.map_err(|source| OpenError::Listen { address, source })?;
     let listen_address = listener.local_addr().map_err(|source| OpenError::Listen { address, source })?;
@@ -127,6 +130,7 @@ pub(super) async fn open(dir: &Path, config: GroupConfig) -> Result<Group, OpenE
         }
     }))
     .await??;
+    let weak_log = log.downgrade();
     let log_at_start = log.clone().get_log_state().await.map_err(|error| OpenError::Raft(error.to_string()))?;
     let log_at_start = log_at_start.last_log_id.map_or(0, |last| last.index);
     let (shared, snapshots, syncs, timings) = (state.shared(), state.snapshots(), log.counter(), log.timings());
@@ -227,6 +231,8 @@ pub(super) async fn open(dir: &Path, config: GroupConfig) -> Result<Group, OpenE
         member_timers: Mutex::default(),
         is_silent,
         removal,
+        superseded: (superseded, superseded_by.into()),
+        log: weak_log,
         rollback_check,
         syncs,
         timings,

@@ -24,7 +24,7 @@ mod wal_sync;
 
 use std::{
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
 };
 
 use pflex_common::rocksdb_wal_checks::SyncMark;
@@ -32,7 +32,7 @@ use rocksdb::{BoundColumnFamily, DBWithThreadMode, MultiThreaded};
 
 use super::{
     fatal::FatalHook,
-    openraft_types::{LogId, Vote},
+    openraft_types::{Entry, LogId, Vote},
     store_error::StoreError,
     store_identity::StoreIdentity,
     timings::StageTimings,
@@ -48,6 +48,9 @@ const META: &str = "meta";
 /// A handle on the Raft log's database, `raft.db`; clones share it. Also openraft's log reader.
 #[derive(Clone)]
 pub struct LogStore(Arc<Inner>);
+
+/// A handle that does not keep the database open.
+pub(crate) struct WeakLogStore(Weak<Inner>, PathBuf);
 
 struct Inner {
     reclaimer: reclaim::Reclaimer,
@@ -137,6 +140,10 @@ impl LogStore {
         self
     }
 
+    pub(crate) fn downgrade(&self) -> WeakLogStore {
+        WeakLogStore(Arc::downgrade(&self.0), self.0.path.clone())
+    }
+
     /// Returns the recorder of when Raft log entries are written, synced, committed and applied.
     pub(super) fn timings(&self) -> StageTimings {
         self.0.flusher.timings().clone()
@@ -145,6 +152,14 @@ impl LogStore {
     /// Returns the counters of the Raft log's durable writes and disk syncs.
     pub fn counter(&self) -> SyncCounter {
         self.0.flusher.counter()
+    }
+}
+
+impl WeakLogStore {
+    /// Returns all stored entries from `start` on.
+    pub(crate) fn entries_from(&self, start: u64) -> Result<Vec<Entry>, StoreError> {
+        let closed = || StoreError::io("read", self.1.clone())(std::io::Error::other("Raft has stopped"));
+        self.0.upgrade().ok_or_else(closed)?.entries(start, u64::MAX, usize::MAX)
     }
 }
 

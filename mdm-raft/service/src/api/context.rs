@@ -24,7 +24,7 @@ use pflex_proto::{
 use ring::hmac;
 use serde::{Deserialize, Serialize};
 use tokio::{sync::Semaphore, time::Instant};
-use tonic::{Status, service::Interceptor};
+use tonic::Status;
 
 use super::{
     auth::{access_control::Caller, denials::DeniedRequests, login_throttle::LoginThrottle},
@@ -34,7 +34,7 @@ use super::{
     map_watch::MapFeed,
     middleware,
     nvme::GatewayReports,
-    recovery::{promotion::Freezes, rollback_detection::RollbackDetector},
+    recovery::{former_mdms::FormerMdms, promotion::Freezes, rollback_detection::RollbackDetector},
     sessions::SessionPermits,
     shares::ShareTables,
     snapshot::{barrier::ServerStreams, schedules::Schedules},
@@ -98,6 +98,7 @@ struct Inner {
     /// Serializes Raft membership changes.
     membership_lock: tokio::sync::Mutex<()>,
     freezes: Freezes,
+    former_mdms: FormerMdms,
     first_seen: FirstSeen,
     restart: Shutdown,
     rollback_detector: RollbackDetector,
@@ -145,6 +146,7 @@ impl Api {
             membership_lock,
             freezes,
             rollback_detector,
+            former_mdms: FormerMdms::default(),
             first_seen: FirstSeen::default(),
             restart: Shutdown::new(),
             denied_requests: DeniedRequests::default(),
@@ -215,6 +217,10 @@ impl Api {
     /// Returns the signal that this MDM must restart, to open a new store.
     pub(crate) fn restart(&self) -> &Shutdown {
         &self.0.restart
+    }
+
+    pub(super) fn former_mdms(&self) -> &FormerMdms {
+        &self.0.former_mdms
     }
 
     pub(crate) fn freezes(&self) -> &Freezes {
@@ -499,25 +505,6 @@ impl Api {
         *backoff *= 2;
         Ok(())
     }
-
-    /// Refuses a caller that has seen a newer cluster generation (the number that each restore from backup raises): an
-    /// MDM from before a restore must not undo that restore (safety rule S19).
-    pub(crate) fn check_generation(&self, theirs: u64) -> Result<(), Status> {
-        let ours = self.0.group.generation().get();
-        if ours == 0 || theirs <= ours {
-            return Ok(());
-        }
-        let what = format!(
-            "this MDM predates a restore of the cluster's metadata: it has cluster generation {ours} and the \
-                 caller has seen {theirs}; stop this MDM"
-        );
-        Err(grpc_error_status::status(Reason::OlderGeneration, what))
-    }
-
-    /// Returns the interceptor that checks that a caller belongs to this cluster.
-    pub(crate) fn cluster_guard(&self) -> ClusterGuard {
-        ClusterGuard { cluster: self.0.cluster.to_string(), api: self.clone() }
-    }
 }
 
 pub(super) fn request_of(id: RequestId) -> Request {
@@ -525,33 +512,5 @@ pub(super) fn request_of(id: RequestId) -> Request {
         client: ClientId(id.client_id),
         sequence: ClientSequence(id.sequence),
         low_water: ClientSequence(id.low_water),
-    }
-}
-
-/// Refuses callers that claim another cluster id, a newer cluster generation, or metadata revisions that this MDM
-/// lacks.
-#[derive(Clone)]
-pub(crate) struct ClusterGuard {
-    cluster: String,
-    api: Api,
-}
-
-impl Interceptor for ClusterGuard {
-    fn call(&mut self, request: tonic::Request<()>) -> Result<tonic::Request<()>, Status> {
-        match request.metadata().get(grpc_error_status::CLUSTER_ID) {
-            Some(theirs) if theirs.as_bytes() != self.cluster.as_bytes() => {
-                let theirs = String::from_utf8_lossy(theirs.as_bytes()).chars().take(40).collect::<String>();
-                let what =
-                    format!("wrong cluster: this is cluster {}, but the caller belongs to {theirs}", self.cluster);
-                Err(grpc_error_status::status(Reason::WrongCluster, what))
-            }
-            Some(_) | None => {
-                let generation = request.metadata().get(grpc_error_status::CLUSTER_GENERATION);
-                let generation = generation.and_then(|value| value.to_str().ok()?.parse().ok());
-                self.api.check_generation(generation.unwrap_or(0))?;
-                self.api.check_caller_history(request.metadata())?;
-                Ok(request)
-            }
-        }
     }
 }

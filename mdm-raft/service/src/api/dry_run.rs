@@ -51,6 +51,7 @@ const METHODS: &[&str] = &[
     "Backups/Delete",
     "Backups/RemoveSchedule",
     "Backups/RemoveTarget",
+    "Cluster/AcknowledgeLoss",
     "Cluster/AddNode",
     "Cluster/EndRecovery",
     "Cluster/RemoveConsole",

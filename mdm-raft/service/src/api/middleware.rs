@@ -71,7 +71,9 @@ where
     }
 
     fn call(&mut self, request: http::Request<B>) -> Self::Future {
-        let caller = match self.1.admit(request.uri().path(), request.headers(), request.extensions()) {
+        let (path, headers, extensions) = (request.uri().path(), request.headers(), request.extensions());
+        let checked = self.1.check_cluster(path, headers, extensions.get());
+        let caller = match checked.and_then(|()| self.1.admit(path, headers, extensions)) {
             Ok(caller) => caller,
             Err(refusal) => return Box::pin(std::future::ready(Ok(refusal.into_http()))),
         };

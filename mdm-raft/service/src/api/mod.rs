@@ -37,6 +37,7 @@ use dry_run::DryRuns;
 pub use map_watch::MapFeed;
 use map_watch::MapService;
 use middleware::RequestMiddleware;
+pub(crate) use recovery::generation::superseded_message;
 
 use pflex_proto::{
     auth::roles,
@@ -59,7 +60,7 @@ use tonic::{
     body::Body,
     codegen::http,
     server::NamedService as _,
-    service::{Routes, RoutesBuilder, interceptor::InterceptedService},
+    service::{Routes, RoutesBuilder},
 };
 use tonic_health::ServingStatus;
 use tower::{ServiceExt as _, util::BoxCloneSyncService};
@@ -91,6 +92,7 @@ pub async fn routes(api: &Api) -> Result<Routes, tonic_reflection::server::Error
     tokio::spawn(snapshot::barrier::run(api.clone()));
     tokio::spawn(snapshot::schedules::run(api.clone()));
     tokio::spawn(cluster::autopilot::run(api.clone()));
+    tokio::spawn(recovery::former_mdms::run(api.clone()));
     tokio::spawn(health::stalls::run(api.clone()));
     tokio::spawn(volume::temporary_mappings::run(api.clone()));
     tokio::spawn(volume_backup::run(api.clone()));
@@ -144,7 +146,7 @@ pub async fn routes(api: &Api) -> Result<Routes, tonic_reflection::server::Error
     let mut router = Routes::default().into_axum_router();
     for (name, service) in services {
         reporter.set_service_status(name, ServingStatus::Serving).await;
-        let guarded = InterceptedService::new(RequestMiddleware::new(service, api.clone()), api.cluster_guard());
+        let guarded = RequestMiddleware::new(service, api.clone());
         router = router.route_service(
             &format!("/{name}/{{*method}}"),
             guarded.map_request(|request: http::Request<_>| request.map(Body::new)),

@@ -14,6 +14,7 @@ mod restored_ca;
 mod restored_catalog;
 mod run;
 mod secure_bootstrap;
+mod supersession;
 
 pub use crate::api::Limits;
 pub use address_change::{NewAddress, ReaddressError, Readdressed, readdress};

@@ -105,7 +105,7 @@ pub struct Restored {
 /// See [`RestoreError`]. No startable store is left behind.
 pub fn restore(config: &MdmConfig, path: &Path) -> Result<Restored, RestoreError> {
     let (restored, revision) = state_of_backup(config, path)?;
-    make_store(config, &restored, revision)
+    make_store(config, restored, revision)
 }
 
 /// The dry run of [`restore`].
@@ -148,7 +148,7 @@ fn state_of_backup(config: &MdmConfig, path: &Path) -> Result<(RestoredState, Re
 ///
 /// See [`RestoreError`]. No startable store is left behind.
 pub fn restore_from_servers(config: &MdmConfig, certificates: Option<&str>) -> Result<Restored, RestoreError> {
-    make_store(config, &empty_state(config, certificates)?, Revision(0))
+    make_store(config, empty_state(config, certificates)?, Revision(0))
 }
 
 /// The dry run of [`restore_from_servers`].
@@ -182,14 +182,15 @@ fn empty_state(config: &MdmConfig, certificates: Option<&str>) -> Result<Restore
 
 fn make_store(
     config: &MdmConfig,
-    restored: &RestoredState,
+    restored: RestoredState,
     backup_revision: Revision,
 ) -> Result<Restored, RestoreError> {
+    let restored = restored.with_former_mdms(config.apis.iter().map(ToString::to_string));
     let store = config.store.unwrap_or_else(|| StoreUuid(Uuid::new_v4()));
     let identity = StoreIdentity { cluster: config.cluster, node: config.id, store };
     let node =
         MdmNode { raft_address: config.addresses.raft.clone(), api_address: config.addresses.api.clone(), store };
-    RaftGroup::restore_store(&config.dir, identity, node, restored)?;
+    RaftGroup::restore_store(&config.dir, identity, node, &restored)?;
     Ok(Restored { cluster: config.cluster, generation: restored.generation, backup_revision, store })
 }
 

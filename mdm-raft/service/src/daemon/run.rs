@@ -21,10 +21,10 @@ use pflex_proto::pb::ComponentKind;
 use super::{
     MdmConfig, address_change, admission,
     announcement::{Announcement, announce},
-    certificate, joining_store,
+    certificate, joining_store, supersession,
 };
 use crate::{
-    api::{self, Api, MapFeed},
+    api::{self, Api, MapFeed, superseded_message},
     liveness::Liveness,
     metrics, reconciler,
 };
@@ -156,13 +156,21 @@ async fn open(config: &MdmConfig, tls: &TlsContext) -> Result<RaftGroup, DaemonE
 }
 
 async fn serve(config: &MdmConfig, group: &RaftGroup, shutdown: Shutdown) -> Result<(), DaemonError> {
+    if group.superseded_by().get().is_none() && group.generation().get() > 0 {
+        supersession::ask_all(config, group).await;
+    }
+    let is_superseded = group.stop_if_superseded().await;
     let listener = listen("client API", &config.listen_api).await?;
     pflex_common::readiness_signal::announce_listening();
-    bootstrap_if_needed(config, group).await?;
-    address_change::warn_on_address_mismatch(config, group).await;
+    if !is_superseded {
+        bootstrap_if_needed(config, group).await?;
+        address_change::warn_on_address_mismatch(config, group).await;
+    }
 
     // The API's shutdown signal. It fires only after the leadership transfer, so that clients are served without a gap.
-    let serving = Shutdown::new();
+    let listening = Shutdown::new();
+    // Ends the streams and the background tasks. A superseded MDM keeps its port, to tell callers why it refuses them.
+    let serving = listening.child_token();
     let feed = MapFeed::start(group.clone(), serving.clone());
     let liveness = Liveness::default();
     let (name, own) =
@@ -185,7 +193,7 @@ async fn serve(config: &MdmConfig, group: &RaftGroup, shutdown: Shutdown) -> Res
     tokio::spawn(announce(announcement(config), group.clone(), serving.clone()));
     tokio::spawn(admission::request_membership(config.clone(), group.clone(), serving.clone()));
 
-    let _published = metrics::publish(api.clone());
+    let published = metrics::publish(api.clone());
     let connections = ConnectionLimits::new(config.limits.connections);
     let member = group.clone();
     let audit = api.clone();
@@ -202,16 +210,25 @@ async fn serve(config: &MdmConfig, group: &RaftGroup, shutdown: Shutdown) -> Res
         .http2_max_header_list_size(MAX_HEADER_BYTES)
         .layer(ServerLayer::default())
         .add_routes(routes)
-        .serve_with_incoming_shutdown(incoming, serving.clone().cancelled_owned());
+        .serve_with_incoming_shutdown(incoming, listening.clone().cancelled_owned());
     tracing::info!(mdm = %config.id, api = %config.listen_api, raft = %config.listen_raft, "serving");
     let mut server = tokio::spawn(server);
+    let retire = async {
+        supersession::wait(config, group).await;
+        serving.cancel();
+        drop(published);
+        group.stop_if_superseded().await;
+        tracing::error!("{}", superseded_message(config.id, group.superseded_by().get().unwrap_or_default()));
+        std::future::pending().await
+    };
     tokio::select! {
+        () = retire => {}
         ended = &mut server => return ended.map_or(Ok(()), |served| Ok(served?)),
         () = shutdown.cancelled() => {}
         () = api.restart().cancelled() => {}
     }
     group.transfer_leadership_away().await;
-    serving.cancel();
+    listening.cancel();
     // Wait only briefly for requests in flight, so that an open client connection cannot block shutdown.
     match tokio::time::timeout(DRAIN_TIMEOUT, &mut server).await {
         Ok(ended) => ended.unwrap_or(Ok(()))?,
@@ -222,6 +239,9 @@ async fn serve(config: &MdmConfig, group: &RaftGroup, shutdown: Shutdown) -> Res
 
 /// Answers `GET /health`: healthy if this MDM is a member and in contact with a quorum.
 fn health(group: &RaftGroup) -> Health {
+    if let Some(generation) = group.superseded_by().get() {
+        return Health::default().check("membership", false, superseded_message(group.identity().node, generation));
+    }
     let (member_status, silence, failed) = (group.member_status(), group.since_quorum_contact(), group.status().failed);
     let quorum = match &failed {
         Some(why) => format!("Raft has stopped: {why}"),

@@ -1,10 +1,11 @@
 //! Day-to-day actions on pools, servers, devices, clients, the MDM leader and alerts.
 
 use pflex_admin::{mdm_read, mdm_write};
+use pflex_proto::health::Code;
 use pflex_proto::pb::{
-    ApproveSdcRequest, ClusterStatusRequest, ConvertDeviceRequest, DrainRequest, ListRequest, MaintenanceRequest,
-    MetadataLocation, PoolRow, RebalanceRequest, SdsRow, SetRebuildPolicyRequest, StartScrubRequest,
-    TransferLeaderRequest, UserRole,
+    AcknowledgeLossRequest, ApproveSdcRequest, ClusterStatusRequest, ConvertDeviceRequest, DrainRequest, ListRequest,
+    MaintenanceRequest, MetadataLocation, PoolRow, RebalanceRequest, SdsRow, SetRebuildPolicyRequest,
+    StartScrubRequest, TransferLeaderRequest, UserRole,
 };
 
 use super::{
@@ -127,6 +128,16 @@ pub(super) const ACTIONS: &[Action] = &[
     .fields(&[field("to", "New leader", FieldKind::Number).hint("An MDM's number; 0 picks the most up-to-date")])
     .prefill(|subject| Box::pin(async { Ok(successors(subject)) }))
     .run(|call| Box::pin(transfer(call))),
+    Action::new(
+        "cluster/acknowledge-loss",
+        FormLocation::List(List::Members),
+        "Acknowledge data loss",
+        "Ends the findings about lost writes. Check or restore the volumes that they name first.",
+    )
+    .admin()
+    .destructive()
+    .when(|subject| subject.poll.status.has(Code::DataLost))
+    .run(|call| Box::pin(acknowledge_loss(call))),
     Action::new(
         "alerts/acknowledge",
         FormLocation::Alert,
@@ -272,6 +283,17 @@ async fn transfer(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionE
     }
     let reply = mdm_read!(caller, Cluster.transfer_leader(TransferLeaderRequest { to }))?;
     Ok(Done::new(format!("MDM {} is now the leader.", reply.leader)))
+}
+
+async fn acknowledge_loss(Call { caller, .. }: Call<'_>) -> Result<Done, ActionError> {
+    let status = mdm_read!(caller, Cluster.status(ClusterStatusRequest::default()))?;
+    let losses = status.reasons.iter().filter(|reason| reason.known_code() == Some(Code::DataLost));
+    let causes: Vec<_> = losses.map(|reason| reason.cause.as_str()).collect();
+    if causes.is_empty() {
+        return Ok(Done::new("No data loss is reported."));
+    }
+    mdm_write!(caller, Cluster.acknowledge_loss(AcknowledgeLossRequest { request: None, revision: status.revision }))?;
+    Ok(Done::new(format!("Acknowledged: {}.", causes.join("; "))))
 }
 
 async fn acknowledge(call: Call<'_>) -> Result<Done, ActionError> {

@@ -68,6 +68,7 @@ impl Reporter<'_> {
                     vtree_ids: trees.to_vec(),
                     names_vtrees: true,
                     trees: layered.get(number).cloned().unwrap_or_default(),
+                    followed_ms_ago: self.client.since_generation_before(self.generation),
                 };
                 async move { RecoveryClient::new(connection).report_groups(request).await }
             };

@@ -254,6 +254,7 @@ impl MdmClient {
     pub fn set_cluster(&self, cluster: ClusterId) {
         self.state().cluster = Some(cluster);
         self.shared.history.set_cluster(cluster);
+        self.set_generation(self.shared.history.generation());
     }
 
     /// Records a cluster revision reported by an MDM of this generation. Later calls carry it, and MDMs that were
@@ -271,6 +272,18 @@ impl MdmClient {
     pub fn set_generation(&self, generation: ClusterGeneration) {
         let mut state = self.state();
         state.generation = state.generation.max(generation);
+    }
+
+    /// Like [`set_generation`](Self::set_generation), for one that an MDM has reported. A daemon keeps it through
+    /// restarts (safety rule S39).
+    pub async fn raise_generation(&self, generation: ClusterGeneration) {
+        self.set_generation(generation);
+        self.shared.history.raise_generation(generation).await;
+    }
+
+    /// Returns how many milliseconds ago this process last followed MDMs from before `generation`, if it knows.
+    pub fn since_generation_before(&self, generation: ClusterGeneration) -> Option<u64> {
+        self.shared.history.since_generation_before(generation)
     }
 
     /// Returns the newest cluster generation seen, which each restore from backup raises; 0 if none.

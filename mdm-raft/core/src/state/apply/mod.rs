@@ -135,6 +135,7 @@ impl State {
         self.sync_internal_volumes();
         self.follow_nvme();
         self.update_barriers(revision);
+        self.extend_losses_to_clones();
         self.refresh_totals();
         self.update_jobs(Moment { revision, at: log_time, wall_ms: wall_time_ms });
     }
@@ -208,7 +209,8 @@ impl State {
             Body::SetAccessLimit(set) => self.set_access_limit(set),
             Body::SetLabels(set) => self.set_labels(set),
             Body::SetAttributes(set) => self.set_attributes(set),
-            Body::AdoptFormat(_) => done(0_u64),
+            Body::AdoptFormat(_) | Body::TrackLosses(_) => done(0_u64),
+            Body::AcknowledgeLosses(acknowledge) => self.acknowledge_losses(acknowledge),
             Body::EndRevocations(end) => self.end_revocations(end),
             Body::RecordEvent(event) => self.record_warning(context, event),
             Body::UnmapVolume(unmap) => self.unmap_volume(context, unmap),

@@ -8,17 +8,17 @@
 use std::collections::BTreeMap;
 
 use pflex_proto::ids::{
-    ClusterGeneration, ClusterId, Epoch, KeyId, LogTime, MdmId, ProcessId, Revision, SdsId, StoreUuid, VolatilityId,
-    VolumeEpoch,
+    ClusterGeneration, ClusterId, Epoch, KeyId, LogTime, MdmId, PgId, PgIndex, ProcessId, Revision, SdsId, StoreUuid,
+    VolatilityId, VolumeEpoch,
 };
 
 use crate::{
-    command::{ATTRIBUTES_VERSION, CATALOG_VERSION},
+    command::{ATTRIBUTES_VERSION, CATALOG_VERSION, Command},
     state::{
         LoadError, State, StoredRow, Table,
         erasure::bugs::Bug,
         model::{
-            CatalogRecovery, Cluster, Counters, Event, Kind, KnownConfig, MdmStores, Moment, PgReports, Position,
+            CatalogRecovery, Cluster, Counters, Event, Kind, KnownConfig, MdmStores, Moment, Pg, PgReports, Position,
             Secret, SecretRow, Severity, TrustedCa, VolumeData,
         },
         rows::config::{ConfigKey, ConfigRow},
@@ -63,6 +63,8 @@ pub struct RestoredState {
     pub log_time: LogTime,
     /// The cluster generation after the restore from backup, higher than the backup's.
     pub generation: ClusterGeneration,
+    /// The API addresses of the MDMs before the restore.
+    pub(super) registered_mdms: Vec<String>,
 }
 
 impl State {
@@ -109,18 +111,38 @@ impl State {
     /// has the passwords, API keys and the CA's key. The `survivor` has a new store, and the `abandoned` MDMs can
     /// never rejoin.
     ///
+    /// `tail` is the rest of the survivor's log, whose commands may have been acknowledged. They may also have been
+    /// replaced under a later leader, so they take effect, but never outrank what a server reports.
+    ///
     /// # Errors
     /// See [`RestoreError`].
     pub fn into_restored(
-        self,
+        mut self,
+        tail: &[(Revision, LogTime, Command)],
         survivor: (MdmId, StoreUuid),
         abandoned: &[MdmId],
         wall_seconds: u64,
         secret: [u8; 32],
     ) -> Result<RestoredState, RestoreError> {
+        let (committed, configs) = (self.revision(), self.known_configs());
+        let pg_counts: BTreeMap<_, _> = self.pools.values().map(|pool| (pool.id, pool.pg_count)).collect();
+        for (revision, log_time, command) in tail {
+            self.apply(*revision, *log_time, command);
+        }
         // The lost MDMs may have revoked IO tokens that the old secrets would verify.
         let rows = self.dump().into_iter().filter(|(table, ..)| *table != Table::Secrets);
         let mut restored = Self::restored(rows, wall_seconds, secret)?;
+        for pg in restored.state.pgs.keys().collect::<Vec<_>>() {
+            // The tail may have split the pool.
+            let parent = pg_counts.get(&pg.pool).and_then(|count| pg.index.get().checked_rem(*count));
+            if let Some(config) = parent.and_then(|index| configs.get(&PgId { index: PgIndex(index), ..pg })) {
+                restored.state.pg_reports.update(pg, |reports| reports.base = Some(config.clone()));
+            }
+        }
+        if let Some(cluster) = restored.state.cluster().cloned() {
+            let revision_of_backup = cluster.revision_of_backup.min(committed);
+            restored.state.config.put(ConfigRow::Cluster(Cluster { revision_of_backup, ..cluster }));
+        }
         let mut former = self.mdm_stores();
         former.extend(abandoned.iter().map(|id| (*id, StoreUuid::default())));
         former.remove(&survivor.0);
@@ -164,10 +186,11 @@ impl State {
 
         let Counters { device: last_device, sds: last_server, volume: last_volume, .. } = state.counters();
         let devices_of_backup = Some(last_device);
-        state.save_baseline_configs(cluster.generation);
+        state.save_baseline_configs();
         state.skip_ahead(floor)?;
         let lineage = state.lineage_after_restore(last_volume);
         state.take_out_of_service();
+        let registered_mdms = state.registered_mdm_addresses();
         state.drop_sessions_and_mdms();
         state.await_volume_reports();
         state.drop_barriers();
@@ -212,7 +235,13 @@ impl State {
         let (revision, at, wall_ms) = (position.revision, position.log_time, wall_seconds.saturating_mul(1_000));
         state.update_jobs(Moment { revision, at, wall_ms });
         state.check().map_err(RestoreError::Inconsistent)?;
-        Ok(RestoredState { state, revision: position.revision, log_time: position.log_time, generation })
+        Ok(RestoredState {
+            state,
+            revision: position.revision,
+            log_time: position.log_time,
+            generation,
+            registered_mdms,
+        })
     }
 
     fn skip_ahead(&mut self, floor: u64) -> Result<(), RestoreError> {
@@ -309,14 +338,21 @@ impl State {
     }
 
     /// Saves the backup's PG configurations as the baseline for device reports. Must run before epochs skip ahead.
-    fn save_baseline_configs(&mut self, generation: ClusterGeneration) {
+    fn save_baseline_configs(&mut self) {
         let before: Vec<_> = self.pg_reports.values().map(|row| row.pg).collect();
         before.into_iter().for_each(|pg| drop(self.pg_reports.remove(pg)));
         let before: Vec<_> = self.reported_trees.keys().collect();
         before.into_iter().for_each(|tree| drop(self.reported_trees.remove(tree)));
         self.take_catalog_parts();
-        for pg in self.pgs.values() {
-            let base = KnownConfig {
+        for (pg, base) in self.known_configs() {
+            self.pg_reports.put(PgReports { pg, base: Some(base), by: BTreeMap::new() });
+        }
+    }
+
+    fn known_configs(&self) -> BTreeMap<PgId, KnownConfig> {
+        let generation = self.cluster().map(|cluster| cluster.generation).unwrap_or_default();
+        let known = |pg: &Pg| {
+            let config = KnownConfig {
                 generation,
                 epoch: pg.config.epoch,
                 primary: pg.config.primary,
@@ -327,8 +363,9 @@ impl State {
                 erasure: pg.scheme(),
                 leaving: pg.scheme().and(pg.leaving),
             };
-            self.pg_reports.put(PgReports { pg: pg.id, base: Some(base), by: BTreeMap::new() });
-        }
+            (pg.id, config)
+        };
+        self.pgs.values().map(known).collect()
     }
 
     /// Drops exactly-once sessions, whose later outcomes are lost (safety rule S17), and the old MDMs, which are not in

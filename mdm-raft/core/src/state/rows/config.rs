@@ -17,8 +17,8 @@ use super::{
 };
 use crate::state::{
     model::{
-        BarrierId, CatalogRecovery, Cluster, Counters, EvictionHold, JobId, Leadership, Lineage, Link, MdmStores,
-        Position, Properties, RemovedHost, Secret, SecretRow, Setting, Settings, TokenChain,
+        BarrierId, CatalogRecovery, Cluster, Counters, DataLoss, EvictionHold, JobId, Leadership, Lineage, Link,
+        MdmStores, Position, Properties, RemovedHost, Secret, SecretRow, Setting, Settings, TokenChain,
     },
     table::Table,
 };
@@ -48,6 +48,10 @@ pub enum ConfigRow {
     HostPolicy(Vec<String>),
     /// Where the NSIDs of removed NVMe hosts had got to.
     RemovedHosts(Vec<RemovedHost>),
+    /// The API addresses of the MDMs from before restores.
+    FormerMdms(Vec<String>),
+    /// The data losses that no administrator has acknowledged.
+    DataLosses(Vec<DataLoss>),
 }
 
 /// Identifies a row of the MDM state's `config` table. The stored key is the text form.
@@ -65,10 +69,12 @@ pub enum ConfigKey {
     SpareMdms,
     HostPolicy,
     RemovedHosts,
+    FormerMdms,
+    DataLosses,
 }
 
 impl ConfigKey {
-    const ALL: [Self; 11] = [
+    const ALL: [Self; 13] = [
         Self::Cluster,
         Self::Counters,
         Self::Position,
@@ -80,6 +86,8 @@ impl ConfigKey {
         Self::SpareMdms,
         Self::HostPolicy,
         Self::RemovedHosts,
+        Self::FormerMdms,
+        Self::DataLosses,
     ];
 
     const fn text(self) -> &'static str {
@@ -95,6 +103,8 @@ impl ConfigKey {
             Self::SpareMdms => "spare-mdms",
             Self::HostPolicy => "host-policy",
             Self::RemovedHosts => "removed-hosts",
+            Self::FormerMdms => "former-mdms",
+            Self::DataLosses => "data-losses",
         }
     }
 }
@@ -124,6 +134,8 @@ impl Row for ConfigRow {
             Self::SpareMdms(_) => ConfigKey::SpareMdms,
             Self::HostPolicy(_) => ConfigKey::HostPolicy,
             Self::RemovedHosts(_) => ConfigKey::RemovedHosts,
+            Self::FormerMdms(_) => ConfigKey::FormerMdms,
+            Self::DataLosses(_) => ConfigKey::DataLosses,
         }
     }
 
@@ -188,6 +200,8 @@ impl Row for ConfigRow {
             }
             Self::HostPolicy(networks) => encode_value(&proto::HostPolicy { networks: networks.clone() }),
             Self::RemovedHosts(hosts) => encode_value(&proto::RemovedHosts { hosts: hosts.clone() }),
+            Self::FormerMdms(addresses) => encode_value(&proto::FormerMdms { addresses: addresses.clone() }),
+            Self::DataLosses(losses) => encode_value(&proto::DataLosses { losses: losses.clone() }),
             Self::EvictionHold(hold) => encode_value(&proto::EvictionHold { by: hold.by, at_log_ms: hold.at.get() }),
         }
     }
@@ -282,6 +296,8 @@ impl Row for ConfigRow {
             }
             ConfigKey::HostPolicy => Self::HostPolicy(decode_value::<proto::HostPolicy>(value)?.networks),
             ConfigKey::RemovedHosts => Self::RemovedHosts(decode_value::<proto::RemovedHosts>(value)?.hosts),
+            ConfigKey::FormerMdms => Self::FormerMdms(decode_value::<proto::FormerMdms>(value)?.addresses),
+            ConfigKey::DataLosses => Self::DataLosses(decode_value::<proto::DataLosses>(value)?.losses),
             ConfigKey::EvictionHold => {
                 let row: proto::EvictionHold = decode_value(value)?;
                 Self::EvictionHold(EvictionHold { by: row.by, at: LogTime(row.at_log_ms) })

@@ -32,6 +32,7 @@ use tonic::{
 use super::users::is_past;
 use crate::api::{
     Api,
+    recovery::generation::ACROSS_GENERATIONS,
     shares::{Holder, HolderClass},
     tls::joining::removed_message,
 };
@@ -206,6 +207,7 @@ impl Api {
             None => match peer.and_then(Peer::identity) {
                 Some(member) => match self.identify_process(member, path) {
                     Some(process) => process,
+                    None if ACROSS_GENERATIONS.contains(&path) => CallerIdentity::Unauthenticated,
                     // The certificate may belong to a process that has only just joined, so only a caught-up leader may
                     // reject it as unknown.
                     None if self.require_caught_up_leader().is_err() => return Err(self.not_leader()),

@@ -124,9 +124,7 @@ impl Tokens for Api {
         let (_, tokens) = self
             .read(request.stale, |state| {
                 state
-                    .tokens_newest_first()
-                    .filter(|token| request.volume_id == 0 || token.volume.get() == request.volume_id)
-                    .filter(|token| request.token_id == 0 || token.id.get() == request.token_id)
+                    .find_tokens(request.volume_id.into(), request.token_id.into())
                     .take(limit)
                     .map(|token| row(token, token.expires <= now))
                     .collect()
@@ -136,7 +134,7 @@ impl Tokens for Api {
     }
 
     async fn audit(&self, request: Request<AuditTokensRequest>) -> Result<Response<AuditTokensReply>, Status> {
-        let (revision, (chain, records)) = self.read(request.into_inner().stale, State::token_records).await?;
+        let (revision, (chain, records)) = self.read_copy(request.into_inner().stale, State::token_records).await?;
         let audit = move || AuditTokensReply {
             records: records.len() as u64,
             oldest_id: records.first().map_or(0, |token| token.id.get()),

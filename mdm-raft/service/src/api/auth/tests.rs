@@ -163,6 +163,32 @@ async fn a_server_certificate_cannot_create_an_owner_login() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_an_mdm_or_a_server_of_the_cluster_can_supersede_an_mdm() {
+    let cluster = Secured::start().await;
+    cluster.apply(Body::CreateSdc(proto::CreateSdc { name: "sdc1".into(), ..Default::default() })).await;
+    cluster.record_mdm3(true).await;
+    let request = pflex_proto::pb::SupersedeRequest { cluster_id: CLUSTER.as_bytes().to_vec(), cluster_generation: 9 };
+    let mut headers = HeaderMap::new();
+    headers.insert(grpc_error_status::CLUSTER_ID, CLUSTER.to_string().parse().unwrap());
+    headers.insert(grpc_error_status::CLUSTER_GENERATION, 9.into());
+    // A client, an unknown server, a removed MDM, and a caller without a certificate.
+    let certified =
+        [(ProcessRole::Sdc, 1), (ProcessRole::Sds, 5), (ProcessRole::Mdm, 3)].map(|(role, id)| cluster.peer(role, id));
+    for peer in certified.into_iter().chain([Peer::new(None, None)]) {
+        cluster.api.accept_supersession(&request, Some(&peer)).unwrap_err();
+        cluster.api.check_cluster("/pflex.v1.Discovery/Register", &headers, Some(&peer)).unwrap_err();
+        cluster.api.check_generation(0).unwrap();
+    }
+    cluster.api.accept_supersession(&request, Some(&cluster.peer(ProcessRole::Mdm, 4))).unwrap();
+    let refused = cluster.api.check_generation(0).unwrap_err();
+    assert_eq!(
+        grpc_error_status::reason(&refused),
+        Some(Reason::NotLeader),
+        "programs must try another MDM: {refused}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_removed_mdm_is_unauthenticated_until_it_is_added_again() {
     let cluster = Secured::start().await;
     cluster.record_mdm3(false).await;

@@ -60,6 +60,8 @@ impl Discovery for Api {
             return Err(grpc_error_status::status(Reason::Precondition, what));
         }
         let follows_layers = request.follows_layers && self.all_members_support_layers().await;
+        let is_new_generation = (1..self.group().generation().get()).contains(&request.cluster_generation);
+        let followed_former_mdms = is_new_generation && self.followed_former_mdms(request.followed_ms_ago);
         // The API's and the Raft command's component kinds use the same numbers; the state machine rejects an invalid
         // kind.
         let body = Body::RegisterComponent(proto::RegisterComponent {
@@ -72,6 +74,7 @@ impl Discovery for Api {
             registrations_seen: request.registrations_seen,
             follows_doubling: request.follows_doubling,
             follows_layers,
+            followed_former_mdms,
             devices: request
                 .devices
                 .into_iter()

@@ -89,6 +89,8 @@ impl Cluster for Api {
             standing: self.group().member_status().text().to_owned(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             command_version: COMMAND_VERSION,
+            cluster_generation: Some(self.group().generation().get()),
+            superseded_by: self.group().superseded_by().get().unwrap_or_default().get(),
             quorum_silence_ms: Some(outage.as_millis() as u64),
             last_log_term: last_log.map_or(0, |last| last.term),
             last_log_index: last_log.map_or(0, |last| last.index),
@@ -123,7 +125,7 @@ impl Cluster for Api {
         self.propose_once(request, Body::EndRecovery(proto::EndRecovery { without })).await?;
         let is_empty = |volume: &&Volume| volume.data == VolumeData::Missing;
         let without_data =
-            self.read_local(|state| state.user_volumes().filter(is_empty).map(|row| row.name.clone()).collect());
+            self.read_local_copy(|state| state.user_volumes().filter(is_empty).map(|row| row.name.clone()).collect());
         Ok(Response::new(EndRecoveryReply { without_data }))
     }
 
@@ -140,6 +142,16 @@ impl Cluster for Api {
     async fn recover(&self, request: Request<pb::RecoverRequest>) -> Reply<pb::RecoverReply> {
         let (api, request) = (self.clone(), request.into_inner());
         run_to_completion(async move { api.continue_alone(request).await }).await
+    }
+
+    async fn supersede(&self, request: Request<pb::SupersedeRequest>) -> Reply<pb::SupersedeReply> {
+        self.accept_supersession(request.get_ref(), request.extensions().get())?;
+        Ok(Response::new(pb::SupersedeReply {}))
+    }
+
+    async fn acknowledge_loss(&self, request: Request<pb::AcknowledgeLossRequest>) -> Reply<pb::AcknowledgeLossReply> {
+        self.acknowledge_losses(request.into_inner()).await?;
+        Ok(Response::new(pb::AcknowledgeLossReply {}))
     }
 
     async fn remove_console(&self, request: Request<pb::RemoveConsoleRequest>) -> Reply<pb::RemoveConsoleReply> {

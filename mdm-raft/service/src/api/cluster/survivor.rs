@@ -1,6 +1,6 @@
-//! `pflex mdm recover`: a member that has outlived its quorum restores the cluster from its own state.
+//! `pflex mdm recover`: a member that has outlived its quorum restores the cluster from its own log.
 //!
-//! That state may lack committed entries, so shrinking the membership in place could name an outdated replica as in
+//! That log may lack committed entries, so shrinking the membership in place could name an outdated replica as in
 //! sync. A restore takes the newest configurations from the servers, and fences the old MDMs (safety rule S19).
 
 use std::time::Duration;
@@ -37,22 +37,20 @@ impl Api {
             return Err(precondition_error(format!("{why}; with a quorum, use `pflex mdm replace`")));
         }
         if let Some((id, _)) = others.iter().find(|(_, identity)| identity.is_some()) {
-            let remedy = "stop all MDMs but the one with the highest revision in `pflex cluster status --stale`";
+            let remedy = "stop all MDMs but the one that `pflex status` advises";
             return Err(precondition_error(format!("MDM {id} is still running; {remedy}")));
         }
-        let revision = self.group().read_stale(|_| ()).0.get();
+        let revision = self.group().status().last_log.unwrap_or_default();
         if !request.dry_run {
             // Under a new store uuid this MDM refuses the Raft requests of old members that return after all.
             let (group, node) = (self.group().clone(), MdmNode { store: StoreUuid(Uuid::new_v4()), ..me.node.clone() });
             let (survivor, abandoned) = ((me.id, node.store), Vec::from_iter(others.iter().map(|(id, _)| *id)));
+            let former = group.members().get().apis;
             let prepare = move || {
-                let restored = group.read_stale(State::clone).1.into_restored(
-                    survivor,
-                    &abandoned,
-                    wall_ms() / 1_000,
-                    rand::random(),
-                );
-                group.prepare_next_store(node, &restored.map_err(failed)?).map_err(failed)
+                let (applied, state) = group.read_stale(State::clone);
+                let tail = group.commands_after(applied).map_err(failed)?;
+                let restored = state.into_restored(&tail, survivor, &abandoned, wall_ms() / 1_000, rand::random());
+                group.prepare_next_store(node, &restored.map_err(failed)?.with_former_mdms(former)).map_err(failed)
             };
             tokio::task::spawn_blocking(prepare).await.map_err(failed)??;
             tracing::warn!(revision, "abandoning the other MDMs; restarting as the only member of a restored cluster");

@@ -72,6 +72,7 @@ impl Api {
         reported.retain(|finding| finding.code != Code::VolumeKeyMissing);
         reported.extend([self.missing_keys(), self.failing_schedules(), self.backup_findings()].concat());
         reported.extend(self.missing_history().map(|cause| Finding::critical(Code::HistoryMissing, "cluster", cause)));
+        reported.extend(self.former_mdms().findings().iter().cloned());
         reported.extend(self.shares().findings(Instant::now()));
         let scrubs = self.liveness().faults().into_iter();
         let unreadable_chunks = scrubs.map(|(id, (_, scrub))| (id, scrub.found.unreadable_chunks)).collect();

@@ -16,7 +16,7 @@ use pflex_proto::{
     ids::Revision,
     mdm_history_position::{HistoryPosition, LeadershipMark},
 };
-use tonic::{Status, metadata::MetadataMap};
+use tonic::{Status, codegen::http::HeaderMap};
 
 use crate::api::Api;
 
@@ -91,8 +91,8 @@ impl RollbackDetector {
 impl Api {
     /// Refuses a caller that has seen metadata revisions that this MDM lacks, a sign that the MDM's files were rolled
     /// back.
-    pub(crate) fn check_caller_history(&self, metadata: &MetadataMap) -> Result<(), Status> {
-        let text = |key| metadata.get(key).and_then(|value| value.to_str().ok());
+    pub(crate) fn check_caller_history(&self, headers: &HeaderMap) -> Result<(), Status> {
+        let text = |key: &str| headers.get(key).and_then(|value| value.to_str().ok());
         let Some(point) =
             text(grpc_error_status::HISTORY_POSITION).and_then(|text| text.parse::<HistoryPosition>().ok())
         else {

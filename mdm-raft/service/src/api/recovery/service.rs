@@ -40,6 +40,7 @@ impl Recovery for Api {
             vtrees: request.vtree_ids,
             names_vtrees: request.names_vtrees,
             trees: request.trees.iter().map(prost::Message::encode_to_vec).collect(),
+            followed_former_mdms: self.followed_former_mdms(request.followed_ms_ago),
         });
         self.propose(request.request, body).await?;
         Ok(Response::new(ReportGroupsReply {}))
@@ -73,7 +74,7 @@ impl Recovery for Api {
                 let sds = state.sds(member.sds).map_or_else(|| member.sds.to_string(), |sds| sds.name.clone());
                 format!("device {} of sds {sds}", member.device)
             });
-            let volumes = state.user_volumes().filter(|volume| volume.pool == pg.id.pool);
+            let volumes = state.user_volumes_in(pg.id.pool);
             Some(FrozenPg {
                 pg: Some(convert::pg(pg)),
                 lost: lost.collect(),
@@ -114,6 +115,7 @@ impl Recovery for Api {
             let what = format!("pg {index} of pool {pool} is frozen for the promotion of device {}", freeze.device);
             return Err(grpc_error_status::status(Reason::Precondition, what));
         }
+        self.track_losses().await?;
         let body = Body::PromotePg(proto::PromotePg {
             pool: pool.clone(),
             index,
@@ -171,8 +173,11 @@ impl Recovery for Api {
 
     async fn reset_device(&self, request: Request<ResetDeviceRequest>) -> Reply<ResetDeviceReply> {
         let ResetDeviceRequest { request, device_id, dry_run, as_it_is } = request.into_inner();
-        let (_, found) = self.read(false, |state| reset_impact(state, DeviceId(device_id))).await?;
+        let (_, found) = self.read_copy(false, |state| reset_impact(state, DeviceId(device_id))).await?;
         if !dry_run {
+            if as_it_is && found.as_ref().is_ok_and(|impact| !impact.needed.is_empty()) {
+                self.track_losses().await?;
+            }
             self.propose_once(request, Body::ResetDevice(proto::ResetDevice { device_id, as_it_is })).await?;
         }
         found.map(Response::new)

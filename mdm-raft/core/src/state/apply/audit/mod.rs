@@ -159,6 +159,7 @@ impl State {
             | Body::NoteRefusals(_)
             | Body::RecordEvent(_)
             | Body::AdoptFormat(_)
+            | Body::TrackLosses(_)
             | Body::EndRevocations(_)
             | Body::RetryCut(_)
             | Body::NoteLayerSupport(_)
@@ -253,6 +254,7 @@ impl State {
             Body::RecordMdms(record) => Self::record_mdms_event(record),
             Body::RemoveConsole(remove) => AuditEvent::new("mgmt.remove", format!("mgmt {}", remove.name), "removed"),
             Body::EndRecovery(end) => self.end_recovery_event(end),
+            Body::AcknowledgeLosses(acknowledge) => Self::acknowledge_losses_event(acknowledge),
             Body::RotateSecret(_) => self.rotate_secret_event(),
             Body::SignWithSecret(sign) => Self::sign_with_secret_event(sign),
             Body::DropSecret(drop) => Self::drop_secret_event(drop),

@@ -7,6 +7,7 @@
 pub(super) mod client_reachability;
 mod disk_faults;
 pub(super) mod failure_detection;
+mod losses;
 mod mass_failure;
 pub(super) mod pool_alerts;
 pub(super) mod scrub;

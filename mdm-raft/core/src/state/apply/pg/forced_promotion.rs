@@ -15,7 +15,7 @@ use crate::{
         State,
         apply::{CommandRejection, Context, Effect, audit::AuditEvent, done, validate},
         listed,
-        model::{Freeze, Pg, Severity},
+        model::{Freeze, LossCause, Pg, Severity},
     },
 };
 
@@ -78,6 +78,7 @@ impl State {
         self.open_epoch_with_assignment(id, assignment, in_sync, Some(device));
         self.activate_pg(id);
         self.pgs.update(id, |pg| pg.forced = true);
+        self.record_loss(LossCause::ForcedPromotion, &promote.pool, &self.volumes_at_risk(id.pool));
         self.clear_freeze(id);
         done(u64::from(device.get()))
     }

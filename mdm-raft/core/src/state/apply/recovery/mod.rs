@@ -3,6 +3,7 @@
 //!
 //! Until then no PG is served or placed. `in_sync` explains which configuration is chosen, and why.
 
+mod abandoned;
 pub(super) mod catalog;
 mod fault_domains;
 mod holders;
@@ -110,7 +111,7 @@ impl State {
                 self.split_pool_once(pool);
             }
         }
-        for (pg, known) in groups {
+        for (pg, known) in self.screen_late_report(report, device, groups) {
             if !self.pg_reports.contains(pg) {
                 self.pg_reports.put(PgReports { pg, base: None, by: BTreeMap::new() });
             }

@@ -21,7 +21,7 @@ use crate::{
             pg::{Restart, Restarts},
             validate,
         },
-        model::{Device, DeviceRefusal, Severity},
+        model::{Device, DeviceRefusal, LossCause, Severity},
     },
 };
 
@@ -172,6 +172,10 @@ impl State {
             return Err(CommandRejection::new(ErrorCode::NotFound, object, "no device has this id"));
         };
         device.check_resettable().map_err(|what| CommandRejection::new(ErrorCode::Precondition, object, what))?;
+        // Discarded data is no silent loss: it stays unavailable until a forced promotion.
+        if let Some(pg) = self.pgs_depending_on(id).first().filter(|_| reset.as_it_is) {
+            self.record_loss(LossCause::OlderFiles, &id.to_string(), &self.volumes_at_risk(pg.pool));
+        }
         self.devices.update(id, |device| {
             if let Some(refused) = &mut device.refused {
                 (refused.discard_approved, refused.use_older_files) = (!reset.as_it_is, reset.as_it_is);

@@ -59,6 +59,9 @@ impl State {
         .inspect(|answer| {
             if let Answer::Registered(registered) = answer {
                 self.record_host(Component { kind, id: registered.id }, host);
+                if kind == Kind::Sdc && command.followed_former_mdms {
+                    self.fence_abandoned_client(context, registered.id.into());
+                }
             }
         })
     }
@@ -100,7 +103,8 @@ impl State {
             }
             Some(_) | None => String::new(),
         };
-        let what = format!("started{on}, version {}{devices}{readmission}", register.version);
+        let former = if register.followed_former_mdms { "; it had followed MDMs from before the restore" } else { "" };
+        let what = format!("started{on}, version {}{devices}{readmission}{former}", register.version);
         AuditEvent::new("component.register", object.clone(), what).by(object)
     }
 

@@ -7,8 +7,11 @@ use crate::{
     state::{
         PgState,
         model::Severity,
-        tests::testing::world::{
-            GIB, POOL, World, create_sdc, create_volume, lost, map, member, register_sdc, register_sds, returned,
+        tests::{
+            snapshot::{barrier::take_snapshots, lifecycle::clone},
+            testing::world::{
+                GIB, POOL, World, create_sdc, create_volume, lost, map, member, register_sdc, register_sds, returned,
+            },
         },
     },
 };
@@ -172,4 +175,40 @@ fn an_emptied_device_proves_that_its_old_replica_is_dead() {
     world.ok(freeze(pg, 2));
     world.ok(promote(&world, pg, 2));
     assert_eq!(world.pg(pg).config.in_sync, [member(2, 1)]);
+}
+
+#[test]
+fn a_promotion_is_a_finding_until_it_is_acknowledged() {
+    let is_reported = |world: &World| world.findings().iter().any(|text| text.contains("may be missing from v"));
+    let acknowledge = |revision| Body::AcknowledgeLosses(proto::AcknowledgeLosses { revision });
+    for is_tracked in [false, true] {
+        let (mut world, pg) = in_sync_replica_down();
+        if is_tracked {
+            world.ok(Body::TrackLosses(proto::TrackLosses {}));
+        }
+        world.ok(freeze(pg, 2));
+        let before = world.revision;
+        world.ok(promote(&world, pg, 2));
+        world.ok(returned(1, 1, 1));
+        assert_eq!(is_reported(&world), is_tracked, "an MDM of release 0.5.0 would have other rows");
+        world.ok(acknowledge(before));
+        assert_eq!(is_reported(&world), is_tracked, "the administrator has not seen this loss");
+        assert!(world.reloaded() == world.state);
+        world.ok(acknowledge(world.revision));
+        assert!(!is_reported(&world) && world.reloaded() == world.state);
+    }
+}
+
+#[test]
+fn a_clone_inherits_the_loss_of_its_origin_but_a_new_volume_does_not() {
+    let (mut world, pg) = in_sync_replica_down();
+    world.ok(Body::TrackLosses(proto::TrackLosses {}));
+    world.ok(freeze(pg, 2));
+    world.ok(promote(&world, pg, 2));
+    world.ok(returned(1, 1, 1));
+    take_snapshots(&mut world, &[("v", "later")]);
+    world.ok(clone("v@later", "copy"));
+    world.ok(create_volume("new", GIB));
+    let ids = ["v", "copy"].map(|name| world.state.volume_by_name(name).unwrap().id.get());
+    assert_eq!(world.state.data_losses()[0].volume_ids, ids);
 }

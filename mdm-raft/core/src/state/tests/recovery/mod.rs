@@ -1,8 +1,10 @@
 //! Tests of recovery from a backup (safety rule S19): the configurations that devices report override the backup.
 
+mod abandoned;
 pub(super) mod catalogs;
 pub(super) mod in_sync;
 pub(super) mod leadership_history;
+mod survivor;
 pub(super) mod trees;
 
 use pflex_proto::ids::{DeviceId, Member};
@@ -80,6 +82,7 @@ pub(super) fn report(world: &World, known: &State, n: u8, process: u8, incarnati
         vtrees: Vec::new(),
         names_vtrees: true,
         trees: Vec::new(),
+        followed_former_mdms: false,
     })
 }
 

@@ -159,7 +159,9 @@ fn an_operator_may_use_older_files_if_there_are_no_others() {
     world.ok(start_without(1, 11));
     world.ok(start_without(2, 12));
     assert!(!ask(&mut world, 1, 11).0, "no other replica has the data");
+    world.ok(Body::TrackLosses(proto::TrackLosses {}));
     world.ok(Body::ResetDevice(proto::ResetDevice { device_id: 1, as_it_is: true }));
+    assert!(world.findings().iter().any(|text| text.contains("device 1 continues from older files")));
     assert_eq!(world.state.event(world.last_revision).unwrap().severity, Severity::Critical);
     let Answer::DeviceRefused(answer) = world.ok(refuse(1, 11)) else { panic!("unexpected answer") };
     assert!(answer.as_it_is && !answer.empty, "{answer:?}");

@@ -30,7 +30,7 @@ use crate::{
             validate,
         },
         limits::MAX_CATALOG_PARTS,
-        model::{CatalogPart, CatalogRecovery, Cluster, Severity},
+        model::{CatalogPart, CatalogRecovery, Cluster, LossCause, Severity},
         rows::config::ConfigRow,
     },
 };
@@ -130,7 +130,7 @@ impl State {
         });
         if part.last {
             let bytes = self.take_catalog_parts();
-            let (what, severity) = self.adopt_catalog(context, revision, &bytes).unwrap_or_else(|why| {
+            let (what, severity) = self.adopt_catalog(context, &part.sds, revision, &bytes).unwrap_or_else(|why| {
                 let what = format!(
                     "its catalog (saved cluster map) cannot be used: {why}; changes since the backup may be missing"
                 );
@@ -155,6 +155,7 @@ impl State {
     fn adopt_catalog(
         &mut self,
         context: Context,
+        sds: &str,
         revision: Revision,
         bytes: &[u8],
     ) -> Result<(String, Severity), String> {
@@ -176,6 +177,7 @@ impl State {
         if too_late.is_empty() {
             return Ok((what, Severity::Info));
         }
+        self.record_loss(LossCause::LateServer, sds, &too_late);
         let names = listed(&too_late);
         let what = format!("{what}; it arrived after its pools resumed service, so writes may be missing from {names}");
         Ok((what, Severity::Critical))
