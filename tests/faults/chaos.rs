@@ -78,6 +78,19 @@ fn short_run(is_selected: impl Fn(&str) -> bool) {
     fs::remove_dir_all(dir).expect("the run's files can be removed");
 }
 
+#[test]
+fn an_abandoned_half_stops_when_it_meets_the_recovered_cluster() {
+    let scratch = scratch();
+    let mut nemeses = nemeses::all();
+    nemeses.retain(|kind| kind.name == "recover-split" && can_run(kind.name, kind.unavailable));
+    let Some(nemesis) = nemeses.pop() else { return };
+    let workloads = workloads::ALL.into_iter().filter(|kind| kind.name == "registers").collect();
+    let parameters = chaos::Parameters { liveness: false, ..Default::default() };
+    let verdict = run(&Options { workloads, nemeses: vec![nemesis], parameters, ..options(&scratch) });
+    assert_eq!(verdict.problems(), Vec::<String>::new());
+    assert!(!verdict.expectations.is_empty());
+}
+
 fn can_run(name: &str, unavailable: fn() -> Option<String>) -> bool {
     !pflex_testing::skip_for(unavailable().map(|why| format!("{name}: {why}")))
 }

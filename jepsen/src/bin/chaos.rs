@@ -136,7 +136,9 @@ fn conflict(nemesis: &str, features: Features, workloads: &[workloads::WorkloadK
     let all_flush =
         workloads.iter().all(|kind| [workloads::SATURATION, "nvme", "metadata", "cold"].contains(&kind.name));
     match nemesis {
-        "membership" | "restore" if features.tls => Some("with TLS, its new MDMs would need certificates"),
+        "membership" | "restore" | "recover" | "recover-split" if features.tls => {
+            Some("with TLS, its new MDMs would need certificates")
+        }
         "servers-down" | "lost-disks" if features.erasure.is_none() => Some("it needs --erasure"),
         "lost-boot-disk" | "lost-disks" if features.tls => Some("with TLS, the server would need a new certificate"),
         "clock" if features.tls => Some("with TLS, it would expire the run's login"),

@@ -105,13 +105,22 @@ impl Access {
 impl Cluster {
     /// Returns a handle with which other threads can reach the cluster.
     pub fn access(&self) -> Access {
+        self.access_on(self.admin_host())
+    }
+
+    /// Like [`Self::access`], with the host of `process` as the admin host.
+    pub fn access_beside(&self, process: Process) -> Access {
+        self.access_on(self.host(process))
+    }
+
+    fn access_on(&self, host: network::Host) -> Access {
         self.publish_mdms();
         let client = |index| (self.nbd_address(index), self.process_dir(Process { role: Role::Sdc, index }));
         Access {
-            admin: Arc::new(self.admin()),
+            admin: Arc::new(self.admin_on(host)),
             mdms: Arc::clone(&self.mdms),
             clients: (0..self.spec.sdc).map(client).collect(),
-            namespace: self.network.as_ref().map(|network| network.namespace_file(self.admin_host())),
+            namespace: self.network.as_ref().map(|network| network.namespace_file(host)),
             credentials: self.credentials.clone(),
             encrypted: self.spec.features.encrypted,
         }

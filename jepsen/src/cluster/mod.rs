@@ -210,7 +210,11 @@ impl Cluster {
 
     /// Returns a handle with which another thread can run `pflex` commands against the test cluster.
     pub fn admin(&self) -> Admin {
-        let mut command = self.binary(|| self.admin_host());
+        self.admin_on(self.admin_host())
+    }
+
+    fn admin_on(&self, host: Host) -> Admin {
+        let mut command = self.binary(|| host);
         self.environment(&mut command);
         command.env("PFLEX_MDM", self.mdm_seeds().join(","));
         // Commands are split at whitespace, which an absolute path may contain.

@@ -1,5 +1,5 @@
 //! Sets up a cluster with one host (network namespace) per process, using configuration files like the samples in
-//! `deploy/` and an operator's commands. Commands run on an additional admin host, which is never partitioned.
+//! `deploy/` and an operator's commands. Commands run on an additional admin host, which stays with the cluster.
 
 use std::{
     fmt::Write as _,
@@ -8,7 +8,7 @@ use std::{
 };
 
 use super::{Cluster, ClusterError, OtlpRelay, Process, Role, UP_TIMEOUT, default_ports, failed, links::Link};
-use crate::network::{Host, Network, Rule};
+use crate::network::{Host, Network, PacketAction, Rule};
 
 const SOCKET: &str = "nbd";
 /// The size of each device. The file is sparse, so it uses only the space that is written.
@@ -86,6 +86,19 @@ impl Cluster {
                 action: link.action,
             })
             .collect();
+        Ok(network.set_rules(&rules)?)
+    }
+
+    /// Cuts the hosts of these processes off from all others, the admin host too, and heals all other links.
+    ///
+    /// # Errors
+    /// As for [`Self::set_broken`].
+    pub fn isolate(&self, processes: &[Process], action: PacketAction) -> Result<(), ClusterError> {
+        let network = self.network.as_ref().ok_or(ClusterError::NoHosts)?;
+        let is_inside = |host: &Host| processes.iter().any(|process| self.host(*process) == *host);
+        let hosts = || (0..=self.admin_host().0).map(Host);
+        let rules = hosts().flat_map(|from| hosts().map(move |to| Rule { from, to, port: None, action }));
+        let rules: Vec<_> = rules.filter(|rule| is_inside(&rule.from) != is_inside(&rule.to)).collect();
         Ok(network.set_rules(&rules)?)
     }
 

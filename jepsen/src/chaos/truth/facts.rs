@@ -54,7 +54,9 @@ impl Facts {
             agree(&format!("{object} is down"), is_down, has(code, &object))?;
         }
         agree("there is no quorum", !self.has_quorum(), has("no-quorum", "mdm"))?;
-        agree("IO stops", !self.has_quorum(), has("io-stopping", "mdm") || has("io-stopped", "mdm"))?;
+        // An MDM cannot tell a frozen majority from one that works without it.
+        let warns_of_io = ["io-stopping", "io-stopped", "io-unknown"].iter().any(|code| has(code, "mdm"));
+        agree("IO stops", !self.has_quorum(), warns_of_io)?;
         self.judge_health(status["health"] == "ok")
     }
 

@@ -1,8 +1,10 @@
 //! Nemeses that do what operators and their hosts do to a cluster: replace, restart, restore, and set clocks.
 
+mod abandoned_half;
 mod clock;
 mod late_return;
 mod membership;
+mod recover;
 mod restore;
 mod rolling_restart;
 
@@ -46,5 +48,22 @@ pub(super) const KINDS: &[NemesisKind] = &[
             cluster.restart_servers_directly()?;
             Ok(Box::new(Stateless(restore::round)))
         },
+    },
+    NemesisKind {
+        name: "recover",
+        description: "recovers from one MDM, and starts the others again",
+        needs_hosts: false,
+        unavailable: || None,
+        create: |cluster| {
+            cluster.restart_servers_directly()?;
+            Ok(Box::new(Stateless(recover::round)))
+        },
+    },
+    NemesisKind {
+        name: "recover-split",
+        description: "recovers from one MDM while the others run on, cut off with a server and a client",
+        needs_hosts: true,
+        unavailable: super::hosts_unavailable,
+        create: |_| Ok(Box::new(Stateless(abandoned_half::round))),
     },
 ];

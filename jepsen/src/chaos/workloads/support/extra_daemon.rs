@@ -1,6 +1,6 @@
 //! An SDS or SDC that belongs to one workload, so that the workload can use it without disturbing the others.
 //!
-//! It runs on the admin host, and no nemesis aims at it.
+//! It runs on its client's admin host, and no other nemesis aims at it.
 
 use std::{
     fs::{self, File},
