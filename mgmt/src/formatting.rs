@@ -4,7 +4,7 @@
 
 use pflex_common::display::{format_ms, state_label};
 pub(crate) use pflex_common::{
-    display::size::format_size as size,
+    display::{format_us as latency, size::format_size as size},
     monotonic_and_log_time::{rfc3339 as time, wall_ms as now_ms},
 };
 
@@ -26,15 +26,6 @@ pub(crate) fn state(api_value: &str) -> &str {
 pub(crate) fn percent(part: u64, whole: u64) -> u64 {
     let percent = u128::from(part) * 100 / u128::from(whole.max(1));
     u64::try_from(percent).unwrap_or(u64::MAX)
-}
-
-/// Formats a latency given in microseconds: `850 µs`, `3.2 ms`, `1.5 s`.
-pub(crate) fn latency(us: f64) -> String {
-    match us {
-        us if us < 1_000.0 => format!("{us:.0} µs"),
-        us if us < 1_000_000.0 => format!("{:.1} ms", us / 1_000.0),
-        us => format!("{:.1} s", us / 1_000_000.0),
-    }
 }
 
 #[cfg(test)]

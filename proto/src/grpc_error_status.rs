@@ -39,6 +39,13 @@ pub const HISTORY_POSITION: &str = "pflex-followed";
 pub const CALLER: &str = "pflex-caller";
 /// The metadata key for the id of the SDS that opens a heartbeat stream.
 pub const SDS_ID: &str = "pflex-sds-id";
+/// The metadata key for the addresses of the MDMs that the caller cannot reach, separated by commas. A follower relays
+/// the call if its leader is among them.
+pub const UNREACHABLE: &str = "pflex-unreachable";
+/// The metadata key by which a follower tells the leader who made a call that it relays.
+pub const RELAYED_FOR: &str = "pflex-relayed-for";
+/// The metadata key that marks the leader's reply to a relayed call.
+pub const RELAYED: &str = "pflex-relayed";
 
 macro_rules! reasons {
     ($($(#[doc = $doc:literal])* $name:ident = $text:literal / $code:ident,)*) => {

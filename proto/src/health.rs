@@ -94,6 +94,11 @@ codes! {
     ServerMaintenance = "server-maintenance", "start it, then run `pflex sds maintenance exit`";
     /// A client, or the command line, cannot reach a server.
     ServerUnreachable = "server-unreachable", "check the server and the network path to it";
+    /// Two running processes [cannot reach each other](../troubleshooting/network.md); a notice once the link works
+    /// again, until it is trusted.
+    LinkDown = "link-down", "see `pflex links`, and repair the network";
+    /// A link [loses packets](../troubleshooting/network.md); a notice once it is clean again, until it is trusted.
+    LinkLossy = "link-lossy", "see `pflex links`, and check the cable, the network card and the switch";
     /// A link drops large packets.
     PacketsDropped = "packets-dropped", "check the MTU";
     /// A device is out of service.

@@ -19,6 +19,7 @@ pub mod id_in_place_of_name;
 pub mod ids;
 pub mod internal_volume;
 pub mod layer_tree;
+mod link_state;
 pub mod mdm_history_position;
 pub mod network;
 pub mod nvme;

@@ -156,6 +156,8 @@ enum Command {
     Why(health::why::Args),
     /// Show the cluster's limits and their current usage.
     Limits(health::limit_usage::Args),
+    /// Show packet loss and round-trip time between servers, clients and MDMs.
+    Links(health::links::Args),
     /// Measure IOPS, bandwidth and latency on a temporary volume.
     Bench(bench::Args),
     /// Show and change runtime settings.
@@ -322,6 +324,9 @@ fn run(cli: Cli, trace: Trace) -> Result<Exit, Failure> {
             done(env(args.target).block_on(async |env| health::alert::run(args.verb, args.console, env).await))
         }
         Command::Why(args) => done(env(args.target.clone()).block_on(async |env| health::why::run(args, env).await)),
+        Command::Links(args) => {
+            done(env(args.target.clone()).block_on(async |env| health::links::run(args, env).await))
+        }
         Command::Limits(args) => {
             done(env(args.target.clone()).block_on(async |env| health::limit_usage::run(args, env).await))
         }

@@ -33,7 +33,7 @@ fn check_accessibility(browser: &Browser, url: &str, paths: &[&str]) {
 }
 
 /// The web console's pages that an administrator can open.
-const PAGES: [&str; 26] = [
+const PAGES: [&str; 27] = [
     "/",
     "/alerts",
     "/pools",
@@ -56,6 +56,7 @@ const PAGES: [&str; 26] = [
     "/keys",
     "/groups",
     "/limits",
+    "/links",
     "/tokens",
     "/refused-tokens",
     "/why",

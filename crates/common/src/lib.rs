@@ -4,7 +4,8 @@
 //! - Process: [`monotonic_and_log_time`], [`readiness_signal`], [`shutdown`], [`host_and_process_info`], [`busy_poll`],
 //!   [`telemetry`].
 //! - Disk: [`durable_file`], [`rocksdb_wal_checks`] (RocksDB recovery after a power loss).
-//! - Network: [`net`] (all sockets), [`frame_io`] (data-plane framing), [`attach`] (the socket for block devices).
+//! - Network: [`net`] (all sockets), [`frame_io`] (data-plane framing), [`attach`] (the socket for block devices),
+//!   [`links`] (probes of the peers).
 //! - Cluster: [`mdm`] (the leader-following client), [`registration`], [`map`] (the cluster map and its watch).
 //! - Tables: [`cow_map`] (an ordered map with cheap copies), [`scan_probe`].
 //! - Keys: [`tls_pem_files`] (certificate files), [`certificate`] (identities in certificates),
@@ -23,6 +24,7 @@ pub mod frame_io;
 pub mod gpt;
 pub mod host_and_process_info;
 pub mod input;
+pub mod links;
 pub mod map;
 pub mod mdm;
 pub mod monotonic_and_log_time;

@@ -38,7 +38,7 @@ pub use group::{
     Committed, Group as RaftGroup, GroupConfig, GroupStatus, LeaderInfo, LeaderView, MemberStatus, MembershipError,
     OpenError, ProposeError, ReadError, Role,
 };
-pub use network::fault_injection::FaultInjector;
+pub use network::{fault_injection::FaultInjector, relayed_calls::RelayedCall};
 pub use offline::OfflineStore;
 pub use openraft_types::EncodedCommand;
 pub use openraft_types::MdmNode;

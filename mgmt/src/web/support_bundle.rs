@@ -34,7 +34,7 @@ const TIMEOUT: Duration = Duration::from_secs(45);
 /// How far the metrics go back; the command line's default.
 const HISTORY_S: u64 = 6 * 3_600;
 /// The lists in a bundle. Users, keys and tokens are left out, as on the command line.
-const LISTS: [List; 21] = [
+const LISTS: [List; 22] = [
     List::Members,
     List::Events,
     List::DOMAINS,
@@ -48,6 +48,7 @@ const LISTS: [List; 21] = [
     List::Rebuilds,
     List::SETTINGS,
     List::Limits,
+    List::Links,
     List::Schedules,
     List::BACKUP_TARGETS,
     List::BACKUP_JOBS,

@@ -185,6 +185,7 @@ const TABLE: &[(RequiredAccess, &[&str])] = &[
             "Joining/Authorities",
             "Insight/Why",
             "Insight/Limits",
+            "Insight/Links",
             "Insight/Settings",
             "Vitals/Samples",
             "Vitals/Registrations",

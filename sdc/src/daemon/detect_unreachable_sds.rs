@@ -2,16 +2,18 @@
 //!
 //! Only the client can notice this, since such a server still answers the MDM and its peers. When IO stalls on a
 //! server, it is probed on a separate connection. A failure is reported to the MDM, which alerts operators and moves
-//! primaries to other replicas; probing continues until the server answers. Servers that IO does not need are not
-//! probed, which would be too costly in a large cluster.
+//! primaries to other replicas; probing continues until the server answers. Unlike the link probes, which the
+//! server's kernel answers, these show whether the server accepts this client, for example its certificate.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
+use pflex_common::links::Prober;
 use pflex_common::map::{ClusterMap, Watcher};
 use pflex_common::shutdown::Shutdown;
+use pflex_links::Node;
 use pflex_proto::ids::{DeviceId, SdsId, VolumeId};
 use pflex_proto::pb;
 use tokio::sync::watch;
@@ -59,6 +61,7 @@ pub(super) fn report(unreachable: &UnreachableServers) -> Vec<pb::UnreachedSds> 
 pub(super) async fn monitor(
     engine: Arc<Engine>,
     map: Watcher,
+    links: Prober,
     unreachable: watch::Sender<UnreachableServers>,
     shutdown: Shutdown,
 ) {
@@ -69,7 +72,10 @@ pub(super) async fn monitor(
         loop {
             ticks.tick().await;
             let Some(map) = map.borrow().clone() else { continue };
-            let suspects = probe_results.suspects(&engine.stalls().current(Instant::now()), &map, Instant::now());
+            let stalls = engine.stalls().current(Instant::now());
+            let stalled = stalls.iter().filter_map(|stall| map.devices.get(&stall.device));
+            stalled.for_each(|device| links.suspect(Node::Server(device.sds)));
+            let suspects = probe_results.suspects(&stalls, &map, Instant::now());
             let tries = stream::iter(suspects).map(|(sds, suspect)| {
                 let engine = &engine;
                 async move { (sds, engine.probe(suspect.device).await, suspect) }

@@ -399,7 +399,7 @@ impl TaskInputs {
             async move { keeper.run(source, idle).await }
         });
         let (unreachable_sender, unreachable) = watch::channel(detect_unreachable_sds::UnreachableServers::default());
-        let is_leaderless = Arc::default();
+        let (is_leaderless, links) = (Arc::default(), pflex_common::links::Prober::default());
         let reporting = mdm_requests::HealthReportTask {
             is_leaderless: Arc::clone(&is_leaderless),
             client: client.clone(),
@@ -409,6 +409,7 @@ impl TaskInputs {
             attachments,
             nbd,
             unreachable: unreachable.clone(),
+            links: links.clone(),
             map: watcher.clone(),
         };
         let registrations = mdm_requests::Reregistration {
@@ -428,6 +429,7 @@ impl TaskInputs {
         let reachability_task = tokio::spawn(detect_unreachable_sds::monitor(
             engine,
             watcher.clone(),
+            links,
             unreachable_sender,
             shutdown.clone(),
         ));

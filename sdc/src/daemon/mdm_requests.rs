@@ -8,12 +8,14 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use pflex_common::host_and_process_info;
+use pflex_common::links::{self, Prober};
 use pflex_common::map;
 use pflex_common::mdm::{CallTimeouts, MdmClient, MdmError};
 use pflex_common::monotonic_and_log_time::{MonotonicTime, wall_ms};
 use pflex_common::net::Endpoint;
 use pflex_common::registration::{self, RegistrationError, Takeover, advertised_address};
 use pflex_common::shutdown::Shutdown;
+use pflex_links::Node;
 use pflex_proto::auth::io_token::{KEY_SIZE, Rights, TokenKey};
 use pflex_proto::grpc_error_status::Reason;
 use pflex_proto::ids::{ClusterGeneration, ClusterId, ProcessId, Revision, SdcId, VolumeId};
@@ -355,13 +357,25 @@ pub(super) struct HealthReportTask {
     pub(super) attachments: Arc<Attachments>,
     pub(super) nbd: NbdServer<MappedVolumes>,
     pub(super) unreachable: watch::Receiver<UnreachableServers>,
+    pub(super) links: Prober,
     pub(super) map: map::Watcher,
 }
 
 impl HealthReportTask {
-    /// Reports health until `shutdown`: periodically, and immediately when the unreachable servers or missing volume
-    /// keys change.
-    pub(super) async fn run(mut self, shutdown: Shutdown) {
+    /// Probes the servers and reports health until `shutdown`: periodically, and immediately when links, unreachable
+    /// servers or missing volume keys change.
+    pub(super) async fn run(self, shutdown: Shutdown) {
+        let probing = links::follow_map(self.links.clone(), Node::Client(self.identity.sdc), self.map.clone());
+        tokio::join!(self.report(shutdown.clone()), async {
+            tokio::select! {
+                () = shutdown.cancelled() => {}
+                () = probing => {}
+            }
+        });
+    }
+
+    async fn report(mut self, shutdown: Shutdown) {
+        let mut trouble = self.links.trouble();
         // The delay until the next health report. MDM leaders of older releases do not specify one.
         let mut next = Duration::ZERO;
         // Promise only an interval that the leader requested: a client that misses its promise is considered stale.
@@ -372,10 +386,12 @@ impl HealthReportTask {
                 () = shutdown.cancelled() => return,
                 () = tokio::time::sleep(next) => {}
                 Ok(()) = self.unreachable.changed() => {}
+                () = link_report_due(&mut trouble, next / 4) => {}
                 () = self.volumes.locked_changed(&locked) => {}
                 () = self.attachments.report_due() => {}
             }
             let unreachable = self.unreachable.borrow_and_update().clone();
+            trouble.mark_unchanged();
             let before = std::mem::replace(&mut locked, self.volumes.locked());
             for (volume, why) in locked.iter().filter(|(volume, _)| !before.contains_key(volume)) {
                 warn!(%volume, "cannot open a mapped volume: {why}");
@@ -390,6 +406,7 @@ impl HealthReportTask {
                 next_ms: promised_ms,
                 follows_layers: true,
                 unreached: Vec::new(),
+                links: Vec::new(),
                 map_revision: self.map.borrow().as_ref().map(|map| map.revision.0),
                 waiting: waiting_io(&self.volumes, &self.attachments),
                 failed: failed_io(&self.attachments),
@@ -409,6 +426,7 @@ impl HealthReportTask {
                 let report = HealthReport {
                     wall_ms: wall_ms(),
                     unreached: detect_unreachable_sds::report(&unreachable),
+                    links: [self.client.link_reports(), self.links.messages()].concat(),
                     ..report.clone()
                 };
                 async move { LivenessClient::new(connection).report(report).await }
@@ -419,12 +437,21 @@ impl HealthReportTask {
                     let is_asked = outcome.is_ok();
                     let is_answered = is_asked || matches!(outcome, Err(MdmError::Refused(_)));
                     self.is_leaderless.store(!is_answered, Ordering::Relaxed);
+                    if let Ok(reply) = &outcome {
+                        self.links.share_with(reply.clients);
+                    }
                     next = next_report_delay(outcome);
                     promised_ms = if is_asked && next < REPORT_INTERVAL { next.as_millis() as u64 } else { 0 };
                 }
             }
         }
     }
+}
+
+/// Waits until the state of a link has changed, but at least for `gap`.
+async fn link_report_due<T>(trouble: &mut watch::Receiver<T>, gap: Duration) {
+    tokio::time::sleep(gap).await;
+    drop(trouble.changed().await);
 }
 
 /// Returns the delay until the next health report. IO does not depend on reports, so a failure is only logged at debug

@@ -20,6 +20,7 @@ use std::{
 use pflex_common::{
     mdm::{CallTimeouts, LeaderSearch, MdmError},
     monotonic_and_log_time::{LogTimeFollower, MonotonicTime},
+    net::Endpoint,
 };
 use pflex_proto::{
     auth::io_token::{KEY_SIZE, Secret},
@@ -46,6 +47,10 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const REPLY_DUE: Duration = Duration::from_millis(140);
 /// Timeout for a heartbeat reply, after which the MDM leader is presumed down.
 const REPLY_TIMEOUT: Duration = MAX_STAMP_DELAY;
+/// After this long without a reply, a probe checks whether the MDM can be reached at all. A stream through a follower
+/// then opens before the leader declares this server down.
+const PROBE_AFTER: Duration = Duration::from_millis(1_300);
+const PROBE_OPENING_AFTER: Duration = Duration::from_millis(300);
 /// Heartbeats are padded beyond an MTU of 1,500 bytes to detect links that drop large packets, as with Ceph's
 /// `osd_heartbeat_min_size`.
 const PADDING_BYTES: usize = 2_000;
@@ -91,10 +96,8 @@ async fn stream_with_retry(server: Arc<Server>) {
     let (mut keys, mut search) = (Vec::new(), LeaderSearch::for_stream(&server.client));
     loop {
         let (endpoint, connection) = server.client.leader_guess();
-        let error = match run_stream(&server, connection, &mut keys, || search.record_success(&endpoint)).await {
-            Ok(()) => Status::unavailable("the MDM closed the heartbeat stream"),
-            Err(error) => error,
-        };
+        let on_reply = || search.record_success(&endpoint);
+        let Err(error) = run_stream(&server, &endpoint, connection, &mut keys, on_reply).await else { continue };
         debug!(%endpoint, error = error.message(), "heartbeat stream to the MDM ended");
         if grpc_error_status::reason(&error) == Some(Reason::StaleEpoch) && is_superseded(&server).await {
             server.takeover.declare(error.message().to_owned());
@@ -111,8 +114,10 @@ async fn is_superseded(server: &Server) -> bool {
     matches!(keys(server).await, Err(error) if error.reason() == Some(Reason::NotAllowed))
 }
 
+/// Returns `Ok` if a follower has relayed the stream, and the leader may be reachable again.
 async fn run_stream(
     server: &Arc<Server>,
+    mdm: &Endpoint,
     connection: pflex_common::mdm::Connection,
     keys: &mut Vec<u32>,
     mut on_reply: impl FnMut(),
@@ -120,18 +125,19 @@ async fn run_stream(
     let mut client = LivenessClient::new(connection.clone());
     let (heartbeats, queue) = mpsc::channel(4);
     let answered = Arc::new(LastAnswered(AtomicU64::new(now_ms())));
-    let timed_out = |_| Status::deadline_exceeded("the MDM leader did not respond in time");
+    let unreachable = server.client.unreachable_members();
     let mut last = MonotonicTime::now();
     // Name this server in the request that opens the stream. That request is sent on its own, so the MDM leader learns
     // of the server even if no heartbeat gets through.
     let mut request = tonic::Request::new(ReceiverStream::new(queue));
     request.metadata_mut().insert(grpc_error_status::SDS_ID, server.id.0.into());
-    let opened = tokio::time::timeout(REPLY_TIMEOUT, client.beats(request)).await.map_err(timed_out)?;
-    let mut replies = opened?.into_inner();
+    let opened = await_reply(server, mdm, PROBE_OPENING_AFTER, client.beats(request)).await?;
+    let is_relayed = opened.metadata().contains_key(grpc_error_status::RELAYED);
+    let mut replies = opened.into_inner();
     let _stops_with_us =
         StopOnDrop(tokio::spawn(send_heartbeats(Arc::clone(server), heartbeats, Arc::clone(&answered))));
     server.leader.send_replace(Some(connection));
-    while let Some(reply) = tokio::time::timeout(REPLY_TIMEOUT, replies.message()).await.map_err(timed_out)?? {
+    while let Some(reply) = await_reply(server, mdm, PROBE_AFTER, replies.message()).await? {
         let BeatReply { log_time_ms, term, newest_key_id, key_ids, scrubs, convert_device_ids, beat_sent_ms, .. } =
             reply;
         let at = MonotonicTime::now();
@@ -158,8 +164,26 @@ async fn run_stream(
         if (*keys != key_ids || server.newest_key() < newest_key_id) && fetch_keys(server).await {
             *keys = key_ids;
         }
+        if is_relayed && server.client.unreachable_members() != unreachable {
+            return Ok(());
+        }
     }
-    Ok(())
+    Err(Status::unavailable("the MDM closed the heartbeat stream"))
+}
+
+async fn await_reply<T>(
+    server: &Server,
+    mdm: &Endpoint,
+    patience: Duration,
+    reply: impl Future<Output = Result<T, Status>>,
+) -> Result<T, Status> {
+    tokio::select! {
+        biased;
+        reply = tokio::time::timeout(REPLY_TIMEOUT, reply) => {
+            reply.map_err(|_| Status::deadline_exceeded("the MDM leader did not respond in time"))?
+        }
+        error = server.client.until_unreachable(mdm, patience) => Err(error),
+    }
 }
 
 /// Returns the maximum age of an MDM timestamp received at `now`. Token revocation relies on this bound, since a
@@ -199,11 +223,13 @@ impl LastAnswered {
     }
 }
 
-/// Sends a heartbeat every second, and immediately when a revocation is newly confirmed or a device fails, since its
-/// PGs wait for that report. Sends one extra when a reply is overdue.
+/// Sends a heartbeat every second, and immediately when a revocation is newly confirmed or a device or a link fails,
+/// since PGs wait for that report. Sends one extra when a reply is overdue.
 async fn send_heartbeats(server: Arc<Server>, heartbeats: mpsc::Sender<Beat>, answered: Arc<LastAnswered>) {
     let (mut before, mut complained, mut next_padded_ms) = (0, false, 0);
+    let mut trouble = server.links.trouble();
     loop {
+        trouble.mark_unchanged();
         let (confirmed, down) = (server.confirmed_revision(), server.down_devices());
         let sent_ms = now_ms();
         // Only the regular heartbeats are padded. The extra ones, which confirm cluster map changes up to fifty times a
@@ -224,6 +250,7 @@ async fn send_heartbeats(server: Arc<Server>, heartbeats: mpsc::Sender<Beat>, an
             sent_ms,
             unanswered_ms: answered.unanswered_ms(before, sent_ms),
             padding,
+            links: server.link_reports(),
         };
         before = sent_ms;
         if heartbeats.send(heartbeat).await.is_err() {
@@ -238,7 +265,8 @@ async fn send_heartbeats(server: Arc<Server>, heartbeats: mpsc::Sender<Beat>, an
                     break;
                 }
                 () = tokio::time::sleep(CONFIRM_POLL) => {
-                    if server.confirmed_revision() > confirmed || server.down_devices() != down {
+                    let has_news = server.down_devices() != down || trouble.has_changed().unwrap_or(false);
+                    if has_news || server.confirmed_revision() > confirmed {
                         break;
                     }
                     let overdue = u128::from(now_ms().saturating_sub(sent_ms)) >= REPLY_DUE.as_millis();
@@ -441,6 +469,7 @@ mod tests {
             restored: Default::default(),
             stopping: Default::default(),
             leader: Default::default(),
+            links: Default::default(),
         });
         let ended = tokio::time::timeout(Duration::from_secs(10), run(Arc::clone(&server))).await;
         assert!(ended.is_ok(), "the server kept retrying");

@@ -16,6 +16,7 @@ use pflex_common::{
     shutdown::Shutdown,
     telemetry,
 };
+use pflex_links::Node;
 use pflex_proto::{
     ids::{ClusterId, DeviceId, DeviceUuid, ProcessId, SdsId},
     pb::{Addresses, ComponentKind, LeaveRequest},
@@ -119,6 +120,7 @@ pub(super) async fn serve(
         restored: CancellationToken::new(),
         stopping: CancellationToken::new(),
         leader: Default::default(),
+        links: Default::default(),
     });
 
     let _published = publish_device_metrics::publish(&server);
@@ -270,12 +272,13 @@ fn start_tasks(
     tasks.spawn(health_report_and_stats::sample_rates(Arc::clone(server)));
     tasks.spawn(memory::redistribute(Arc::clone(server)));
     tasks.spawn(data_port::run(Arc::clone(server), data, watcher.clone()));
+    tasks.spawn(pflex_common::links::follow_map(server.links.clone(), Node::Server(server.id), watcher.clone()));
     tasks.spawn(heartbeat::run(Arc::clone(server)));
     tasks.spawn(snapshot_barrier_relay::run(Arc::clone(server)));
     let (disk_sender, disks) = tokio::sync::watch::channel(devices::disk_health::Disks::new());
     tasks.spawn(devices::disk_health::run(Arc::clone(server), disk_sender));
     tasks.spawn(health_report_and_stats::report(Arc::clone(server), disks));
-    tasks.spawn(mdm_reports::run(Arc::clone(server), reports));
+    tasks.spawn(mdm_reports::run(Arc::clone(server), reports, watcher.clone()));
     tasks
 }
 

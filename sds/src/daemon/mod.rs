@@ -147,9 +147,16 @@ pub(crate) struct Server {
     pub(crate) stopping: CancellationToken,
     /// The connection on which an MDM leader last accepted the heartbeat stream.
     pub(crate) leader: tokio::sync::watch::Sender<Option<pflex_common::mdm::Connection>>,
+    /// The probes of the other servers.
+    pub(crate) links: pflex_common::links::Prober,
 }
 
 impl Server {
+    /// Returns the state of this server's links, for the leader (safety rule S40).
+    pub(crate) fn link_reports(&self) -> Vec<pflex_proto::pb::LinkReport> {
+        [self.client.link_reports(), self.links.messages()].concat()
+    }
+
     /// Returns the server's open devices.
     pub(crate) fn devices(&self) -> Arc<[DeviceHandle]> {
         self.inventory.open()

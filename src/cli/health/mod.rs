@@ -1,10 +1,11 @@
-//! Commands that show and explain the cluster's health: status, components, alerts, events and limits.
+//! Commands that show and explain the cluster's health: status, components, alerts, events, limits and links.
 
 pub(super) mod alert;
 pub(super) mod audit_events;
 pub(super) mod component_columns;
 pub(super) mod component_status;
 pub(super) mod limit_usage;
+pub(super) mod links;
 pub(super) mod status;
 mod transfer_status;
 pub(super) mod why;

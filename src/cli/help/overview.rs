@@ -21,6 +21,7 @@ const GROUPS: &[(&str, &[&str])] = &[
             "topology",
             "rebuild",
             "pg",
+            "links",
             "limits",
             "bench",
             "log-level",

@@ -68,7 +68,9 @@ pub(super) async fn collect(archive: &mut Archive, since: Duration, env: &Comman
         ("cluster/events.json".to_owned(), format!("event list --limit 4096 --since {}ms", since.as_millis())),
         ("metrics/history.json".to_owned(), format!("health history --limit {samples}")),
     ];
-    for (name, words) in state.into_iter().chain(history) {
+    // Only the leader knows the links.
+    let links = (!fresh.is_stale()).then(|| ("cluster/links.json".to_owned(), "links --limit 4096".to_owned()));
+    for (name, words) in state.into_iter().chain(history).chain(links) {
         archive.add(&name, run_subcommand(&words, fresh, env).await)?;
     }
 

@@ -30,6 +30,15 @@ pub fn format_ms(ms: u64) -> String {
     format_duration(Duration::from_millis(ms))
 }
 
+/// Formats a latency given in microseconds: `850 µs`, `3.2 ms`, `1.5 s`.
+pub fn format_us(us: f64) -> String {
+    match us {
+        us if us < 1_000.0 => format!("{us:.0} µs"),
+        us if us < 1_000_000.0 => format!("{:.1} ms", us / 1_000.0),
+        us => format!("{:.1} s", us / 1_000_000.0),
+    }
+}
+
 /// Returns the one word that people read for the state of a server, client or device.
 ///
 /// The API spells some states in two ways, which programs compare and which therefore stay.

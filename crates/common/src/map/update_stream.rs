@@ -21,6 +21,8 @@ use crate::{
 
 /// Stream idle timeout. MDMs send a message every second, so a silent one is stuck and the next is tried.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
+/// After this long without a message, a probe checks whether the MDM can be reached at all.
+const PROBE_AFTER: Duration = Duration::from_millis(1_300);
 /// Initial timeout for opening a map stream, short so that an unreachable MDM costs little. It doubles with each
 /// consecutive timeout, so a slow MDM eventually succeeds.
 const OPEN_TIMEOUT: Duration = Duration::from_millis(500);
@@ -97,7 +99,7 @@ pub async fn stream_updates(client: &MdmClient, kind: ComponentKind, id: u32, si
         UpdateStream { kind, id, begin: StartMode::Resume, open_timeout: OPEN_TIMEOUT, backoff: Backoff::STREAM };
     loop {
         let (endpoint, connection) = client.any_member();
-        let Err(error) = stream.follow(connection, sink).await;
+        let Err(error) = stream.follow(connection, sink, || client.until_unreachable(&endpoint, PROBE_AFTER)).await;
         tracing::debug!(%endpoint, %error, "the stream of cluster map updates ended; trying the next MDM");
         sink.disconnected(&error);
         if let StreamError::Status(status) = &error {
@@ -146,7 +148,12 @@ struct UpdateStream {
 }
 
 impl UpdateStream {
-    async fn follow(&mut self, connection: Connection, sink: &impl UpdateSink) -> Result<Infallible, StreamError> {
+    async fn follow<F: Future<Output = Status>>(
+        &mut self,
+        connection: Connection,
+        sink: &impl UpdateSink,
+        until_unreachable: impl Fn() -> F,
+    ) -> Result<Infallible, StreamError> {
         // A full map holds 131,072 volumes at the limit; tonic's default of 4 MiB would not.
         let mut client = MapClient::new(connection).max_decoding_message_size(1 << 30);
         let (from_revision, cluster_generation) = match self.begin {
@@ -164,7 +171,11 @@ impl UpdateStream {
         self.open_timeout = OPEN_TIMEOUT;
         let mut stream = opened?.into_inner();
         loop {
-            let next = tokio::time::timeout(IDLE_TIMEOUT, stream.message()).await;
+            let next = tokio::select! {
+                biased;
+                next = tokio::time::timeout(IDLE_TIMEOUT, stream.message()) => next,
+                error = until_unreachable() => return Err(error.into()),
+            };
             let reply = next.map_err(|_| StreamError::IdleTimeout(IDLE_TIMEOUT))??.ok_or(StreamError::Ended)?;
             let is_full = matches!(reply.event, Some(Event::Full(_)));
             sink.receive(reply).await?;

@@ -33,6 +33,8 @@ pub struct CallMetadata {
     pub(super) history_position: Option<(HistoryPosition, Arc<str>)>,
     /// The caller's credential: a login token or an API key.
     pub(super) token: Option<MetadataValue<Ascii>>,
+    /// The MDMs that the caller cannot reach, so that a follower relays the call if one of them leads.
+    pub(super) unreachable: Option<MetadataValue<Ascii>>,
 }
 
 impl Interceptor for CallMetadata {
@@ -49,6 +51,9 @@ impl Interceptor for CallMetadata {
         }
         if let Some(token) = &self.token {
             request.metadata_mut().insert(AUTHORIZATION, token.clone());
+        }
+        if let Some(unreachable) = &self.unreachable {
+            request.metadata_mut().insert(grpc_error_status::UNREACHABLE, unreachable.clone());
         }
         if let Some((position, name)) = &self.history_position {
             let value = MetadataValue::try_from(position.to_string()).expect("numbers and dots are ASCII");

@@ -162,6 +162,16 @@ impl Endpoint {
         }
     }
 
+    /// Returns the socket addresses that [`connect`](Self::connect) would try.
+    pub(crate) async fn resolve(&self) -> io::Result<Vec<SocketAddr>> {
+        if let Some(address) = self.literal() {
+            return Ok(vec![address]);
+        }
+        let mut addresses = resolver::SYSTEM.resolve(&self.host).await?.addresses;
+        addresses.iter_mut().for_each(|address| address.set_port(self.port));
+        Ok(addresses)
+    }
+
     fn literal(&self) -> Option<SocketAddr> {
         self.to_string().parse().ok()
     }

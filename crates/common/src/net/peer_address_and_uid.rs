@@ -149,6 +149,29 @@ impl Peer {
             && self.identity.is_none_or(|identity| matches!(identity.role, ProcessRole::Mdm | ProcessRole::Mgmt))
     }
 
+    /// Describes this peer to the leader, in a call that a follower relays.
+    pub fn describe(&self) -> Option<String> {
+        let ((remote, local), is_process) = (self.socket_addresses()?, self.is_cluster_process());
+        Some(format!("{remote} {local} {is_process} {}", self.identity.map(|it| it.to_string()).unwrap_or_default()))
+    }
+
+    /// Returns the caller of a call that this peer relays, from its [description](Self::describe). Only an MDM for
+    /// whose id `is_member` holds is believed. The caller never inherits this peer's rights.
+    #[must_use]
+    pub fn relayed_caller(&self, description: &str, is_member: impl Fn(u64) -> bool) -> Self {
+        let is_mdm =
+            self.is_cluster_process() && self.identity.is_none_or(|it| it.role == ProcessRole::Mdm && is_member(it.id));
+        let parse = || {
+            let mut words = description.split_whitespace();
+            let caller = Self::new(Some(words.next()?.parse().ok()?), Some(words.next()?.parse().ok()?));
+            let has_certificate = words.next()?.parse().ok()?;
+            Some(Self { has_certificate, identity: words.next().map(str::parse).transpose().ok()?, ..caller })
+        };
+        let caller = parse().filter(|_| is_mdm).unwrap_or_else(|| Self::new(self.remote, self.local));
+        // The caller's socket is on another host.
+        Self { owner: Arc::new(OnceLock::from(None)), is_forbidden_plaintext: self.is_forbidden_plaintext, ..caller }
+    }
+
     /// Returns the remote and the local address of the connection.
     pub fn socket_addresses(&self) -> Option<(SocketAddr, SocketAddr)> {
         self.remote.zip(self.local)
@@ -287,6 +310,25 @@ mod tests {
             assert!(Peer::new(Some(remote), Some(local)).trusting_loopback(true).is_trusted_local_user());
             assert!(!Peer::new(Some(remote), Some(local)).is_trusted_local_user(), "without loopback trust");
         }
+    }
+
+    #[test]
+    fn a_relayed_caller_has_its_own_rights_and_only_an_mdm_can_vouch_for_them() {
+        let peer = |host: u8, role: Option<ProcessRole>| Peer {
+            has_certificate: role.is_some(),
+            identity: role.map(|role| ProcessIdentity { cluster: Default::default(), role, id: host.into() }),
+            ..Peer::new(Some(([192, 0, 2, host], 1).into()), Some(([192, 0, 2, 99], 2).into()))
+        };
+        let seen = |peer: Peer| (peer.address(), peer.is_cluster_process(), peer.identity);
+        let (mdm, server, stranger) = (peer(1, Some(ProcessRole::Mdm)), peer(2, Some(ProcessRole::Sds)), peer(3, None));
+        for caller in [&mdm, &server, &stranger] {
+            let description = caller.describe().unwrap();
+            assert_eq!(seen(mdm.relayed_caller(&description, |_| true)), seen(caller.clone()));
+            assert_eq!(seen(mdm.relayed_caller(&description, |_| false)), seen(peer(1, None)), "a removed MDM");
+            assert_eq!(seen(server.relayed_caller(&description, |_| true)), seen(peer(2, None)));
+            assert_eq!(seen(stranger.relayed_caller(&description, |_| true)), seen(peer(3, None)));
+        }
+        assert_eq!(seen(mdm.relayed_caller("garbage", |_| true)), seen(peer(1, None)));
     }
 
     #[test]

@@ -30,8 +30,8 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 const COMMAND_FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Returns the definitions of the metrics that every process exports.
-pub fn tables() -> [metrics::Table; 4] {
-    [process_metrics::TABLE, rpc::TABLE, logs::TABLE, export::TABLE]
+pub fn tables() -> [metrics::Table; 5] {
+    [process_metrics::TABLE, rpc::TABLE, logs::TABLE, export::TABLE, crate::links::TABLE]
 }
 
 /// A guard that keeps telemetry export running. Dropping it flushes what is queued, with a timeout.

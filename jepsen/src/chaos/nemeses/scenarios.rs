@@ -26,7 +26,7 @@ pub const KINDS: &[NemesisKind] = &[
     kind!("one-way-machines", one_way_machines, needs_hosts: true,
         "a machine with an MDM and a server receives nothing from the leader and its server: IO continues"),
     kind!("data-rejected", data_rejected, needs_hosts: true,
-        "a firewall rejects the data port between two servers: no server is declared down, and IO continues"),
+        "a firewall rejects the data port between two servers: one of them is kept down, and IO continues"),
     kind!("client-reaches-one", client_reaches_one, needs_hosts: true,
         "a client reaches one server: IO continues where that server has a replica, and status names the client"),
     kind!("server-without-mdms", server_without_mdms, needs_hosts: true,
@@ -74,8 +74,11 @@ fn data_rejected(round: &mut Round<'_>) -> Result<(), ClusterError> {
     let (port, action) = (Some(default_ports::DATA), PacketAction::Refused);
     let fault = NetworkFault { port, action, ..NetworkFault::from(Peers::One(server(2))) };
     let since = partition(round, &[server(1)], fault)?;
-    expect_servers_active(round, SHORT);
-    finish(round, since, Some(1))
+    let is_one_end = |down: Vec<String>| down == ["sds2"] || down == ["sds3"];
+    expect_eventually(round, "one of the two is down", |cluster| cluster.down_servers().is_ok_and(is_one_end));
+    round.hold(SHORT);
+    // Two stalls: until the leader has heard both sides, then until the leases of the server have run out.
+    finish(round, since, Some(2))
 }
 
 fn client_reaches_one(round: &mut Round<'_>) -> Result<(), ClusterError> {

@@ -2,19 +2,20 @@
 //!
 //! A PG's primary should be the replica that is unreachable for the fewest clients. A role moves only if that number
 //! strictly decreases, so the process converges: two clients that each reach a different replica cause no flapping.
+//! Availability comes before balance, so a device may take all the roles that it has replicas for.
 
 use std::collections::BTreeMap;
 
+use pflex_links::Penalty;
 use pflex_proto::ids::DeviceId;
 
 use super::ReplicaSet;
 
-/// A device takes at most this multiple of its share of primary roles, because its extra load slows all clients.
-const MAX_SHARE_MULTIPLE: usize = 2;
-
 /// How many clients cannot reach a device.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub struct UnreachableCount {
+    /// What the plan for the network's faults has against the device's server.
+    pub penalty: Penalty,
     /// Clients that cannot reach the device at present; their IO is stalled.
     pub now: usize,
     /// Clients that recently could not reach the device. No IO is stalled, but primary roles do not return to it yet.
@@ -33,26 +34,15 @@ pub fn reachable_primaries(
 ) -> Vec<(usize, DeviceId)> {
     let unreachable_count = |device: &DeviceId| unreachable.get(device).copied().unwrap_or_default();
     let mut primary_counts: BTreeMap<DeviceId, usize> = BTreeMap::new();
-    let mut replica_counts: BTreeMap<DeviceId, usize> = BTreeMap::new();
-    for replicas in replica_sets {
-        if let Some(primary) = replicas.first() {
-            *primary_counts.entry(*primary).or_default() += 1;
-        }
-        replicas.iter().for_each(|device| *replica_counts.entry(*device).or_default() += 1);
+    for primary in replica_sets.iter().filter_map(|replicas| replicas.first()) {
+        *primary_counts.entry(*primary).or_default() += 1;
     }
-    let copies = replica_sets.iter().map(Vec::len).max().unwrap_or(1).max(1);
+    let harm = |device: &DeviceId| (unreachable_count(device).penalty, unreachable_count(device).now);
     let mut moves = Vec::new();
     for (at, replicas) in replica_sets.iter().enumerate() {
         let Some((primary, others)) = replicas.split_first() else { continue };
         let primary_count = |device: &DeviceId| primary_counts.get(device).copied().unwrap_or(0);
-        let is_below_limit = |device: &&DeviceId| {
-            let share = replica_counts.get(device).copied().unwrap_or(0).div_ceil(copies);
-            primary_count(device) < MAX_SHARE_MULTIPLE * share
-        };
-        let better = others
-            .iter()
-            .filter(|device| unreachable_count(device).now < unreachable_count(primary).now)
-            .filter(is_below_limit);
+        let better = others.iter().filter(|device| harm(device) < harm(primary));
         let Some(to) =
             better.min_by_key(|device| (unreachable_count(device), primary_count(device), **device)).copied()
         else {
@@ -78,7 +68,7 @@ mod tests {
 
     fn unreachable_counts(of: &[(u32, usize)]) -> UnreachableCounts {
         of.iter()
-            .map(|(device, clients)| (DeviceId(*device), UnreachableCount { now: *clients, recently: 0 }))
+            .map(|(device, clients)| (DeviceId(*device), UnreachableCount { now: *clients, ..Default::default() }))
             .collect()
     }
 
@@ -116,8 +106,8 @@ mod tests {
             "a client that reaches no server moves no primary"
         );
         let again = UnreachableCounts::from([
-            (DeviceId(2), UnreachableCount { now: 1, recently: 0 }),
-            (DeviceId(3), UnreachableCount { now: 0, recently: 1 }),
+            (DeviceId(2), UnreachableCount { now: 1, ..Default::default() }),
+            (DeviceId(3), UnreachableCount { recently: 1, ..Default::default() }),
         ]);
         assert_eq!(
             reachable_primaries(&sets, &again, 9),
@@ -141,12 +131,12 @@ mod tests {
     }
 
     #[test]
-    fn no_device_gets_more_than_twice_its_share_of_primaries() {
+    fn the_only_reachable_device_takes_every_role_that_it_can() {
         // Twelve PGs with three replicas on four devices: each device has nine replicas and three primary roles.
         let mut replica_sets: Vec<ReplicaSet> =
             (0..12_u32).map(|n| (0..3).map(|replica| DeviceId((n + replica) % 4 + 1)).collect()).collect();
         converge(&mut replica_sets, &unreachable_counts(&[(2, 1), (3, 1), (4, 1)]));
         let primary_count = replica_sets.iter().filter(|replicas| replicas[0] == DeviceId(1)).count();
-        assert_eq!(primary_count, 6, "out of its nine replicas");
+        assert_eq!(primary_count, 9);
     }
 }

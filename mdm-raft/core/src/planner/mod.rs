@@ -3,6 +3,7 @@
 
 pub mod barrier;
 pub mod flatten;
+pub mod links;
 pub mod maintenance;
 pub mod moves;
 pub mod pg_count;

@@ -6,8 +6,12 @@
 //! (`reachability`), and moving them off slow disks comes next. Each move pauses its placement group (PG)
 //! while leases are handed back, so only a few move at a time.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
+use pflex_links::Plan;
 use pflex_proto::ids::{DeviceId, Incarnation, LogTime, Member, PoolId, Revision};
 
 use super::{moves::PoolShape, reachability::Reachability};
@@ -16,6 +20,7 @@ use crate::{
     placement::{self, ReplicaSet, UnreachableCounts},
     state::{
         State,
+        limits::MAX_MOVES,
         model::{Device, Pg, Pool, Setting},
     },
 };
@@ -84,6 +89,14 @@ impl BalancerState {
         self.replicas_balanced.insert(pool, shape);
     }
 
+    /// Makes the primaries follow the plan for the network's faults.
+    pub fn set_links(&mut self, plan: Arc<Plan>) {
+        if plan != self.reachability.plan {
+            self.primaries_balanced.clear();
+            self.reachability.plan = plan;
+        }
+    }
+
     /// Refreshes device eligibility and reachability. A change to either invalidates the cached primary balance.
     pub fn refresh(&mut self, state: &State, now: LogTime) {
         let eligible = self.stable_devices(state, now);
@@ -105,25 +118,28 @@ impl BalancerState {
     /// Returns the Raft commands that move PG primaries to other devices now.
     pub fn commands(&mut self, state: &State, now: LogTime) -> Vec<Body> {
         self.refresh(state, now);
-        if state.is_recovering() || state.eviction_hold().is_some_and(|hold| hold.is_recent(now)) {
+        if state.is_recovering() {
             return Vec::new();
         }
+        let is_held = state.eviction_hold().is_some_and(|hold| hold.is_recent(now));
         let mut commands = Vec::new();
         for pool in state.all_pools().filter(|pool| pool.used && pool.copies > 1) {
             let changed = state.pgs_of(pool.id).map(|pg| pg.since).max().unwrap_or_default();
-            if self.waits_for_barrier(pool.id) || self.primaries_balanced.get(&pool.id) == Some(&changed) {
+            if self.primaries_balanced.get(&pool.id) == Some(&changed) {
                 continue;
             }
             let unreachable = self.reachability.unreachable_counts(state, pool.id);
             let (moves, into_reach) = match reachability_moves(state, pool, &unreachable) {
-                moves if moves.is_empty() => (balancing_moves(state, pool, self, &unreachable), false),
-                moves => (moves, true),
+                moves if !moves.is_empty() => (moves, true),
+                _ if is_held || self.waits_for_barrier(pool.id) => continue,
+                _ => (balancing_moves(state, pool, self, &unreachable), false),
             };
             if moves.is_empty() {
                 self.primaries_balanced.insert(pool.id, changed);
                 continue;
             }
-            commands.push(Body::MoveLeads(proto::MoveLeads { pool_id: pool.id.get(), moves, into_reach }));
+            let command = |moves: &[_]| proto::MoveLeads { pool_id: pool.id.get(), moves: moves.to_vec(), into_reach };
+            commands.extend(moves.chunks(MAX_MOVES).map(command).map(Body::MoveLeads));
         }
         commands
     }
@@ -152,14 +168,13 @@ fn balancing_moves(
     })
 }
 
-/// Plans moves of primaries to servers that clients can reach. IO is at stake, so this waits neither for resyncs nor
-/// for device uptime.
+/// Plans moves of primaries to servers that clients can reach. IO is at stake, so all move at once, and wait neither
+/// for resyncs nor for device uptime or snapshots.
 fn reachability_moves(state: &State, pool: &Pool, unreachable: &UnreachableCounts) -> Vec<proto::LeadMove> {
     if unreachable.is_empty() {
         return Vec::new();
     }
-    let in_reach =
-        |replica_sets: &[ReplicaSet], limit| placement::reachable_primaries(replica_sets, unreachable, limit);
+    let in_reach = |sets: &[ReplicaSet], _| placement::reachable_primaries(sets, unreachable, usize::MAX);
     plan(state, pool, in_reach, |pg| {
         let serves = |member: &&Member| {
             state.is_alive(member) && !state.is_in_maintenance(member.sds) && !state.is_draining(member.device)

@@ -4,8 +4,12 @@
 //! reachable again stays penalized for a time that doubles with each outage, so that primaries do not follow a flapping
 //! link.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
+use pflex_links::Plan;
 use pflex_proto::ids::{LogTime, PoolId, SdcId, SdsId};
 
 use crate::{
@@ -75,6 +79,7 @@ struct OutageHistory {
 pub(super) struct Reachability {
     outages: BTreeMap<(SdcId, SdsId), OutageHistory>,
     unreachable_pairs: UnreachablePairs,
+    pub(super) plan: Arc<Plan>,
 }
 
 /// The client-server pairs that are unreachable now, and those that were recently.
@@ -114,14 +119,16 @@ impl Reachability {
     /// Counts, for each device of the pool, the pool's clients that cannot reach it now or could not recently.
     pub(super) fn unreachable_counts(&self, state: &State, pool: PoolId) -> UnreachableCounts {
         let UnreachablePairs { now, recently } = &self.unreachable_pairs;
-        if now.is_empty() && recently.is_empty() {
+        let penalties = self.plan.penalties(pool);
+        if now.is_empty() && recently.is_empty() && penalties.is_empty() {
             return UnreachableCounts::new();
         }
         let (now, recently) = (state.unreachable_counts(pool, now), state.unreachable_counts(pool, recently));
         let of = |count: &BTreeMap<SdsId, usize>, sds| count.get(&sds).copied().unwrap_or(0);
         let devices = state.all_devices().filter(|device| device.pool == Some(pool));
         let counts = devices.map(|device| {
-            (device.id, UnreachableCount { now: of(&now, device.sds), recently: of(&recently, device.sds) })
+            let penalty = penalties.get(&device.sds).copied().unwrap_or_default();
+            (device.id, UnreachableCount { penalty, now: of(&now, device.sds), recently: of(&recently, device.sds) })
         });
         counts.filter(|(_, counts)| *counts != UnreachableCount::default()).collect()
     }

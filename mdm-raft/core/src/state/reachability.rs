@@ -72,7 +72,7 @@ impl State {
     }
 
     /// Formats `volume a` or `volumes a, b and 3 more`. Returns `None` if none of the volumes exists.
-    pub(super) fn describe_volumes(&self, volumes: &[VolumeId]) -> Option<String> {
+    pub fn describe_volumes(&self, volumes: &[VolumeId]) -> Option<String> {
         let mut names: Vec<_> =
             volumes.iter().filter_map(|id| self.volume(*id)).map(|volume| volume.name.clone()).collect();
         names.sort();

@@ -108,6 +108,7 @@ struct Inner {
     log_at_start: u64,
     /// The number of changes of the Raft voters in progress on this MDM.
     changes: AtomicUsize,
+    relayed: Mutex<Option<tokio::sync::mpsc::Receiver<crate::RelayedCall>>>,
     server: Mutex<Option<JoinHandle<()>>>,
     stop: CancellationToken,
     runtime: Mutex<Option<Runtime>>,
@@ -204,6 +205,11 @@ impl Group {
     /// Returns the bound address of the Raft port, which is useful when the configured port is 0.
     pub fn raft_address(&self) -> std::net::SocketAddr {
         self.0.listen_address
+    }
+
+    /// Returns the API calls that other MDMs relay to the Raft port; `None` after the first time.
+    pub fn take_relayed_calls(&self) -> Option<tokio::sync::mpsc::Receiver<crate::RelayedCall>> {
+        self.0.relayed.lock().ok()?.take()
     }
 
     /// Returns a watch on the current leader, as this MDM knows it.

@@ -15,6 +15,7 @@ use openraft::{Raft, storage::RaftLogStorage as _};
 use pflex_common::net::{ConnectionLimits, incoming_with_limits};
 use tokio::{net::TcpListener, runtime::Runtime, sync::Semaphore, task::JoinHandle};
 use tokio_util::sync::CancellationToken;
+use tonic::{body::Body, codegen::http};
 
 use super::{
     Group, GroupConfig, Inner, batcher::Batcher, early_election::EarlyElection, election_eligibility::Elections,
@@ -25,7 +26,8 @@ use crate::{
     log_store::LogStore,
     network::{
         PeerFactory, PeerService, leader_check::LeaderCheck, leader_streams::LeaderStreams, link_probes::LinkProbes,
-        quorum_contact::QuorumContact, removal::RemovalNotice, succession::Succession, vote_guard::RollbackCheck,
+        quorum_contact::QuorumContact, relayed_calls, removal::RemovalNotice, succession::Succession,
+        vote_guard::RollbackCheck,
     },
     state_store::StateStore,
     store_error::StoreError,
@@ -38,8 +40,9 @@ use crate::{
 /// 50 % more context switches and a sixth more CPU for a single write.
 const RAFT_THREADS: usize = 1;
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
-/// openraft has at most one append, one vote and one leadership transfer in flight per peer.
-const REQUESTS_PER_CONNECTION: usize = 16;
+/// openraft has at most one append, one vote and one leadership transfer in flight per peer. The rest is
+/// for relayed calls.
+const REQUESTS_PER_CONNECTION: usize = 128;
 /// Limit on requests that a peer cancelled while this process was paused. h2 treats more than 20 as a rapid-reset
 /// attack and closes the connection. Peers disconnect after seconds of silence, long before reaching this limit.
 const MAX_PENDING_RESETS: usize = 1_024;
@@ -169,12 +172,9 @@ pub(super) async fn open(dir: &Path, config: GroupConfig) -> Result<Group, OpenE
         let shared = shared.clone();
         move || shared.read(pflex_mdm_core::state::State::requires_authentication).1
     };
-    // Without a message, a client would take this port for the API of an older release.
-    let not_the_api = || async {
-        let message = "this is an MDM's Raft port; give the address of its API, by default on port 8001";
-        tonic::Status::unimplemented(message).into_http::<tonic::body::Body>()
-    };
-    let routes = tonic::service::Routes::new(service).into_axum_router().fallback(not_the_api);
+    let (api, relayed) = tokio::sync::mpsc::channel(relayed_calls::MAX_QUEUED);
+    let to_api = move |request: http::Request<_>| relayed_calls::serve(api.clone(), request.map(Body::new));
+    let routes = tonic::service::Routes::new(service).into_axum_router().fallback_service(tower::service_fn(to_api));
     let serve = tonic::transport::Server::builder()
         // Keepalives drop the connections of vanished peers, and the request limit bounds memory.
         .http2_keepalive_interval(Some(KEEP_ALIVE))
@@ -242,6 +242,7 @@ pub(super) async fn open(dir: &Path, config: GroupConfig) -> Result<Group, OpenE
         marker_lock: tokio::sync::Mutex::default(),
         log_at_start,
         changes: AtomicUsize::new(0),
+        relayed: Mutex::new(Some(relayed)),
         server: Mutex::new(Some(server)),
         stop: stop.clone(),
         runtime: Mutex::new(runtime.into_runtime()),

@@ -13,6 +13,7 @@ pub(crate) mod leader_check;
 pub(crate) mod leader_streams;
 pub(crate) mod link_probes;
 pub(crate) mod quorum_contact;
+pub(crate) mod relayed_calls;
 pub(crate) mod removal;
 mod server;
 pub(super) mod succession;

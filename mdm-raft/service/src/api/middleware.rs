@@ -19,7 +19,10 @@ use tonic::{
     server::NamedService,
 };
 
-use super::{Api, auth::stream_expiry::end_on_expiry};
+use super::{
+    Api,
+    auth::{access_control::Caller, stream_expiry::end_on_expiry},
+};
 
 /// The request timeout. Longer than the slowest request, a Raft snapshot of the largest cluster. Streams respond at
 /// once and are not limited.
@@ -40,6 +43,24 @@ pub(super) fn check_deadline() -> Result<(), Status> {
             Err(grpc_error_status::status(Reason::DeadlinePassed, what))
         }
         Some(_) | None => Ok(()),
+    }
+}
+
+impl Api {
+    /// Checks the caller's cluster and rights, and protects its connection from eviction.
+    pub(super) fn admit_request(
+        &self,
+        path: &str,
+        headers: &http::HeaderMap,
+        extensions: &http::Extensions,
+    ) -> Result<Caller, Status> {
+        self.check_cluster(path, headers, extensions.get())?;
+        let caller = self.admit(path, headers, extensions)?;
+        if let Some(peer) = extensions.get::<Peer>().filter(|_| caller.role().is_some()) {
+            // A connection beyond its caller's share stays evictable.
+            peer.mark_authenticated_with(|| self.shares().connections.take(caller.holder().as_ref()).ok());
+        }
+        Ok(caller)
     }
 }
 
@@ -71,16 +92,10 @@ where
     }
 
     fn call(&mut self, request: http::Request<B>) -> Self::Future {
-        let (path, headers, extensions) = (request.uri().path(), request.headers(), request.extensions());
-        let checked = self.1.check_cluster(path, headers, extensions.get());
-        let caller = match checked.and_then(|()| self.1.admit(path, headers, extensions)) {
+        let caller = match self.1.admit_request(request.uri().path(), request.headers(), request.extensions()) {
             Ok(caller) => caller,
             Err(refusal) => return Box::pin(std::future::ready(Ok(refusal.into_http()))),
         };
-        if let Some(peer) = request.extensions().get::<Peer>().filter(|_| caller.role().is_some()) {
-            // A connection beyond its caller's share stays evictable.
-            peer.mark_authenticated_with(|| self.1.shares().connections.take(caller.holder().as_ref()).ok());
-        }
         let given = request.headers().get(TIMEOUT_HEADER).and_then(|value| parse_grpc_timeout(value.to_str().ok()?));
         let deadline = given.and_then(|timeout| Instant::now().checked_add(timeout));
         let credential = caller.credential();

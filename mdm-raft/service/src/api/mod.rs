@@ -21,6 +21,7 @@ mod nvme;
 mod pagination;
 mod pg_reconfiguration;
 mod recovery;
+pub(crate) mod relay;
 mod replication;
 mod sessions;
 mod shares;

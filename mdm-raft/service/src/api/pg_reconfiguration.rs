@@ -1,9 +1,12 @@
 //! The `Placement` service, through which primaries propose new placement group configurations.
 
+use std::collections::BTreeMap;
+
 use pflex_common::certificate::ProcessRole;
+use pflex_links::Node;
 use pflex_mdm_core::command::{Answer, Body, proto};
 use pflex_proto::{
-    ids::{PgId, PgIndex, PoolId},
+    ids::{DeviceId, PgId, PgIndex, PoolId, ProcessId, SdsId},
     pb::{self, PgProposalResult, ReconfigureReply, ReconfigureRequest, placement_server::Placement},
 };
 use tonic::{Request, Response, Status};
@@ -20,10 +23,19 @@ impl Placement for Api {
             sds_id: member.sds_id,
             incarnation: member.incarnation,
         };
+        let ids: Vec<PgId> = request.proposals.iter().map(|it| (&it.pg.unwrap_or_default()).into()).collect();
+        let deferred = self.deferred_evictions(&request);
+        if !deferred.is_empty() && deferred.iter().all(|is_deferred| *is_deferred) {
+            let revision = self.read_local(|state| state.revision().get());
+            let results = ids.into_iter().map(|id| self.deferral(id)).collect();
+            return Ok(Response::new(ReconfigureReply { revision, results }));
+        }
         let proposals = request
             .proposals
             .into_iter()
-            .map(|proposal| {
+            .zip(deferred)
+            .filter(|(_, is_deferred)| !is_deferred)
+            .map(|(proposal, _)| {
                 let pg = proposal.pg.unwrap_or_default();
                 proto::Proposal {
                     pool_id: pg.pool_id,
@@ -46,7 +58,7 @@ impl Placement for Api {
         });
         let (revision, answer) = self.propose(request.request, body).await?;
         let Answer::Reconfigured(reconfigured) = answer else { return Err(error::unexpected_result()) };
-        let results = reconfigured
+        let mut results: Vec<_> = reconfigured
             .results
             .into_iter()
             .map(|result| PgProposalResult {
@@ -56,11 +68,56 @@ impl Placement for Api {
                 current: result.current.as_ref().map(convert::pg_config),
             })
             .collect();
+        // Not by `deferred`: a retry gets the stored results of its first attempt, which may have deferred others.
+        if results.len() != ids.len() {
+            let mut decided = results.into_iter().peekable();
+            let is_of = |id: PgId, result: &PgProposalResult| match &result.current {
+                Some(current) => current.id == Some(id.into()),
+                None => self.read_local(|state| state.pg(id).is_none()),
+            };
+            let result = |id| decided.next_if(|it| is_of(id, it)).unwrap_or_else(|| self.deferral(id));
+            results = ids.into_iter().map(result).collect();
+        }
         Ok(Response::new(ReconfigureReply { revision: revision.get(), results }))
     }
 }
 
 impl Api {
+    /// Returns for each proposal whether it evicts a replica or a holder that does not answer, before it is known which
+    /// side of their link is cut off (safety rule S40).
+    fn deferred_evictions(&self, request: &ReconfigureRequest) -> Vec<bool> {
+        let proposer = SdsId(request.sds_id);
+        let is_registered =
+            |process: &ProcessId| self.read_local(|it| it.sds(proposer).is_some_and(|it| it.runs(*process)));
+        let process = ProcessId::from_slice(&request.process_id).ok().filter(is_registered);
+        let Some(process) = process.filter(|_| self.require_leader().is_ok()) else {
+            return vec![false; request.proposals.len()];
+        };
+        if !request.links.is_empty() {
+            self.record_links(Node::Server(proposer), process, &request.links);
+        }
+        self.read_local(|state| {
+            let (mut arbiter, now) = self.liveness().links();
+            let mut verdicts = BTreeMap::new();
+            let is_deferred = |proposal: &pb::PgProposal| {
+                let pg = proposal.pg.as_ref().and_then(|id| state.pg(id.into()));
+                let is_current = pg.is_some_and(|pg| pg.config.epoch.get() == proposal.expected_epoch);
+                let devices = proposal.incomplete_device_ids.iter().chain([&proposal.unheard_device_id]);
+                let mut devices = devices.filter_map(|id| state.device(DeviceId(*id))).filter(|device| device.alive);
+                let mut may_evict = |sds| *verdicts.entry(sds).or_insert_with(|| arbiter.may_evict(now, proposer, sds));
+                is_current && devices.any(|device| !may_evict(device.sds))
+            };
+            request.proposals.iter().map(is_deferred).collect()
+        })
+    }
+
+    /// Returns a rejection, after which the primary proposes again.
+    fn deferral(&self, id: PgId) -> PgProposalResult {
+        let why = "the leader is finding out which server is cut off".to_owned();
+        let current = self.read_local(|state| state.pg(id).map(convert::pg));
+        PgProposalResult { accepted: false, why, current, made: None }
+    }
+
     /// Returns the full PG row for the partial configuration in a command's result, or `None` if a newer epoch has
     /// replaced it.
     fn pg_if_current(&self, config: &proto::PgConfig) -> Option<pb::Pg> {

@@ -4,15 +4,17 @@ use std::{collections::BTreeSet, time::Duration};
 
 use pflex_common::{
     host_and_process_info,
+    links::{Prober, Target},
     mdm::{CallTimeouts, MdmClient},
     monotonic_and_log_time::wall_ms,
     net::Endpoint,
     shutdown::Shutdown,
     telemetry::export_failure,
 };
+use pflex_links::{Candidate, Node, Report};
 use pflex_mdm_raft::{MemberStatus, RaftGroup, SpaceLevel};
 use pflex_proto::{
-    ids::{ClusterId, ProcessId},
+    ids::{ClusterId, MdmId, ProcessId},
     pb::{Addresses, ComponentKind, DiskShortage, HealthReport, RegisterRequest, liveness_client::LivenessClient},
     rpc,
 };
@@ -57,6 +59,7 @@ pub(super) async fn announce(announcement: Announcement, group: RaftGroup, shutd
         ..HealthReport::default()
     };
     let timeouts = CallTimeouts::within(Duration::from_secs(5));
+    let links = Prober::default();
     let work = async {
         wait_for_membership(&group, &client).await;
         // Registering this MDM twice is harmless, so the retries need no exactly-once session.
@@ -73,6 +76,7 @@ pub(super) async fn announce(announcement: Announcement, group: RaftGroup, shutd
                     wall_ms: wall_ms(),
                     disk,
                     export_failure: export_failure(),
+                    links: links.messages(),
                     ..report.clone()
                 };
                 async move { LivenessClient::new(connection).report(report).await }
@@ -80,11 +84,14 @@ pub(super) async fn announce(announcement: Announcement, group: RaftGroup, shutd
             if let Err(error) = sent.await {
                 tracing::debug!(%error, "cannot send a health report to the leader");
             }
-            // Report a disk space shortage every second, so that the leader, also a new one, learns promptly of its
-            // start and end.
+            // Report a disk space shortage or a bad link every second, so that the leader, also a new one, learns
+            // promptly of its start and end.
+            let has_bad_link = || links.reports().iter().any(Report::is_bad);
+            let (had_bad_link, term) = (has_bad_link(), group.leader().get().term);
             for _ in 0..REPORT_EVERY.as_secs() {
                 tokio::time::sleep(Duration::from_secs(1)).await;
-                if disk.is_some() || disk_shortage(&group).await.is_some() {
+                let has_news = had_bad_link || has_bad_link() || group.leader().get().term != term;
+                if has_news || disk.is_some() || disk_shortage(&group).await.is_some() {
                     break;
                 }
             }
@@ -93,7 +100,8 @@ pub(super) async fn announce(announcement: Announcement, group: RaftGroup, shutd
     tokio::select! {
         () = shutdown.cancelled() => {}
         () = work => {}
-        () = prefetch_names(&group) => {}
+        () = follow_members(&group, &links) => {}
+        () = links.run() => {}
     }
 }
 
@@ -107,12 +115,15 @@ async fn disk_shortage(group: &RaftGroup) -> Option<DiskShortage> {
     Some(DiskShortage { free_bytes: space.free_bytes, total_bytes: space.total_bytes, full })
 }
 
-/// Resolves the other members ahead of need. Their APIs are first needed in an outage, when DNS may be down too.
-async fn prefetch_names(group: &RaftGroup) {
+/// Gives the other members to the prober, and resolves them ahead of need. Their APIs are first needed in an outage,
+/// when DNS may be down too.
+async fn follow_members(group: &RaftGroup, links: &Prober) {
     let mut changes = group.members();
     loop {
         changes.get_and_update();
         let members = group.status().members;
+        let others = members.iter().filter(|(id, _)| **id != group.identity().node);
+        links.set_targets(others.filter_map(|(id, node)| target(*id, &node.raft_address)).collect());
         let addresses: Vec<String> =
             members.into_values().flat_map(|node| [node.raft_address, node.api_address]).collect();
         for address in addresses {
@@ -124,6 +135,13 @@ async fn prefetch_names(group: &RaftGroup) {
             tokio::time::sleep(RETRY_DELAY).await;
         }
     }
+}
+
+/// A Raft port on the loopback is not probed, because it warns of each connection whose user it cannot find.
+fn target(id: MdmId, raft_address: &str) -> Option<Target> {
+    let address = raft_address.parse::<Endpoint>().ok().filter(|address| !address.is_local())?;
+    let candidate = Candidate { peer: Node::Mdm(id), life: 0, is_down: false, is_local: false };
+    Some(Target { candidate, name: format!("mdm{id}"), address })
 }
 
 /// Waits until this MDM is a Raft member, then gives `client` the current member list.

@@ -24,7 +24,7 @@ use super::{
     certificate, joining_store, supersession,
 };
 use crate::{
-    api::{self, Api, MapFeed, superseded_message},
+    api::{self, Api, MapFeed, relay, superseded_message},
     liveness::Liveness,
     metrics, reconciler,
 };
@@ -187,6 +187,7 @@ async fn serve(config: &MdmConfig, group: &RaftGroup, shutdown: Shutdown) -> Res
         serving.clone(),
     );
     let routes = api::routes(&api).await?;
+    tokio::spawn(relay::serve_relayed(api.clone(), routes.clone()));
     tokio::spawn(certificate::run(config.clone(), api.clone(), serving.clone()));
     let reconciling = reconciler::run(config.cluster, group.clone(), liveness, api.reports().clone(), serving.clone());
     tokio::spawn(reconciling);
@@ -196,7 +197,7 @@ async fn serve(config: &MdmConfig, group: &RaftGroup, shutdown: Shutdown) -> Res
     let published = metrics::publish(api.clone());
     let connections = ConnectionLimits::new(config.limits.connections);
     let member = group.clone();
-    let audit = api.clone();
+    let (audit, relaying) = (api.clone(), api.clone());
     let incoming = incoming_with_limits(listener, connections, group.tls())
         .reporting_handshake_failures(move |peer, why| audit.audit_denied_connection(peer, why))
         .with_pages(Pages::new(move || health(&member)));
@@ -209,6 +210,7 @@ async fn serve(config: &MdmConfig, group: &RaftGroup, shutdown: Shutdown) -> Res
         .http2_max_pending_accept_reset_streams(Some(MAX_STREAMS as usize))
         .http2_max_header_list_size(MAX_HEADER_BYTES)
         .layer(ServerLayer::default())
+        .layer(tower::layer::layer_fn(move |routes| relay::Relay::new(routes, relaying.clone())))
         .add_routes(routes)
         .serve_with_incoming_shutdown(incoming, listening.clone().cancelled_owned());
     tracing::info!(mdm = %config.id, api = %config.listen_api, raft = %config.listen_raft, "serving");

@@ -9,6 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use pflex_links::Arbiter;
 use pflex_mdm_core::{
     planner::{rebuild::NoSpaceReplicas, scrub::ReportedScrub},
     state::{
@@ -50,6 +51,8 @@ struct Inner {
     /// Each device's disk, and when it was reported. Not cleared, because a dead disk is found by its serial number.
     physical_disks: Mutex<BTreeMap<DeviceId, (Instant, DiskInfo)>>,
     coded_pgs: Mutex<CodedReports>,
+    /// The links between the processes, and the moment from which their times count.
+    links: (Mutex<Arbiter>, Instant),
     next_stream: AtomicU64,
     /// Incremented on every server heartbeat, to wake those who wait for servers to apply a map revision.
     heartbeats: watch::Sender<u64>,
@@ -65,6 +68,7 @@ impl Default for Liveness {
             metadata: Mutex::default(),
             physical_disks: Mutex::default(),
             coded_pgs: Mutex::default(),
+            links: (Mutex::default(), Instant::now()),
             next_stream: AtomicU64::new(1),
             heartbeats: watch::channel(0).0,
             reset_term: watch::channel(0).0,
@@ -181,6 +185,10 @@ impl Liveness {
         self.tracker().has_given_up(Instant::now(), sds, process, device)
     }
 
+    pub(crate) fn working_devices(&self, settings: &Settings, sds: SdsId) -> Vec<DeviceId> {
+        self.tracker().working_devices(Instant::now(), sds, &Thresholds::from_settings(settings))
+    }
+
     pub(crate) fn disks(&self) -> BTreeMap<DeviceId, DiskLatency> {
         self.tracker().disks()
     }
@@ -198,6 +206,7 @@ impl Liveness {
     pub(crate) fn reset(&self, term: u64) {
         self.tracker().reset();
         *self.coded_pgs() = CodedReports::default();
+        *self.links().0 = Arbiter::default();
         self.0.reset_term.send_replace(term);
     }
 
@@ -222,6 +231,12 @@ impl Liveness {
         is_confirming: bool,
     ) -> ScanResult {
         self.tracker().scan(Instant::now(), registered, thresholds, is_confirming)
+    }
+
+    /// Returns the leader's knowledge of the network, and the present time on its scale. Lock the state first, if at all.
+    pub(crate) fn links(&self) -> (MutexGuard<'_, Arbiter>, Duration) {
+        let (arbiter, started) = &self.0.links;
+        (arbiter.lock().unwrap_or_else(PoisonError::into_inner), started.elapsed())
     }
 
     pub(crate) fn metadata(&self) -> MutexGuard<'_, MetadataReports> {

@@ -12,6 +12,7 @@ mod clock_skew;
 mod device;
 mod handle;
 pub(crate) mod health_reports;
+pub(crate) mod links;
 pub(crate) mod mass_failure;
 mod progress;
 pub(crate) mod slow_disks;

@@ -26,10 +26,11 @@ use pflex_mdm_core::{
 use pflex_mdm_raft::RaftGroup;
 use pflex_proto::ids::{ClusterId, DeviceId, LogTime, SdsId};
 use ring::rand::{SecureRandom as _, SystemRandom};
-use tokio::time::MissedTickBehavior;
+use tokio::{sync::Notify, time::MissedTickBehavior};
 
 use super::{
     leadership_mark::MarkRenewal,
+    links::LinkReconciler,
     reports,
     verdicts::{describe_verdicts, log_results, verdict_commands},
 };
@@ -44,6 +45,8 @@ use crate::liveness::{
 const PLAN_INTERVAL: Duration = Duration::from_secs(1);
 /// The leader's failure detection interval: well below `Thresholds::refused_delay`, to fail over promptly.
 const TICK: Duration = Duration::from_millis(50);
+/// How often the leader looks for new faults in the reported links.
+const LINK_TICK: Duration = Duration::from_millis(200);
 /// Health reports arrive every 10 s, so checking them once a second is enough.
 const REPORT_TICKS: u32 = 20;
 /// The length, in reconciler ticks, of the window over which disk latencies are compared.
@@ -65,10 +68,12 @@ pub async fn run(cluster: ClusterId, group: RaftGroup, liveness: Liveness, repor
                 reports: reports.clone(),
                 probing: Arc::default(),
                 is_guard_holding: AtomicBool::new(false),
+                links_planned: Notify::new(),
             };
             tokio::select! {
                 () = worker.run_as_leader() => {}
                 () = worker.plan_placement() => {}
+                () = worker.plan_for_links() => {}
                 _ = leader.wait_for(|view| !view.is_leader || view.term != term) => {}
             }
         }
@@ -88,6 +93,8 @@ struct Reconciler {
     probing: Arc<Mutex<BTreeSet<SdsId>>>,
     /// Whether the mass-failure guard delayed declaring servers down in the last failure detection scan.
     is_guard_holding: AtomicBool,
+    /// Notified when the plan for the network's faults has changed, so that primaries move at once.
+    links_planned: Notify,
 }
 
 impl Reconciler {
@@ -108,8 +115,12 @@ impl Reconciler {
             self.propose_all(mark_renewal.command_if_due(&self.group).into_iter().collect()).await;
             self.probe();
             let now = self.group.log_time();
-            let (_, (servers, settings, hold)) =
+            let (_, (mut servers, settings, hold)) =
                 self.group.read_stale(|state| (registered_sds(state, now), state.settings(), state.eviction_hold()));
+            for server in servers.iter_mut().filter(|server| !server.alive) {
+                let (arbiter, now) = self.liveness.links();
+                server.is_damped |= arbiter.withholds(now, server.sds);
+            }
             let is_confirming = !held_here && hold.is_some_and(|hold| hold.caused_leadership(began, now));
             let findings = self.liveness.scan(&servers, &Thresholds::from_settings(&settings), is_confirming);
             self.is_guard_holding.store(findings.held.is_some(), Ordering::Relaxed);
@@ -139,6 +150,19 @@ impl Reconciler {
         }
     }
 
+    async fn plan_for_links(&self) {
+        let mut links = LinkReconciler::new(&self.group, &self.liveness);
+        loop {
+            tokio::time::sleep(LINK_TICK).await;
+            let before = Arc::clone(self.liveness.links().0.plan());
+            let Some(verdicts) = links.poll().await else { continue };
+            self.propose_all(verdicts).await;
+            if *self.liveness.links().0.plan() != before {
+                self.links_planned.notify_one();
+            }
+        }
+    }
+
     /// Plans rebuilds, primary balancing, PG splits, drains, rebalances and maintenance. Runs concurrently with
     /// `run_as_leader`, so that planning never delays failure detection.
     async fn plan_placement(&self) {
@@ -146,7 +170,11 @@ impl Reconciler {
         polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut balancer = primary_balance::BalancerState::default();
         loop {
-            polls.tick().await;
+            tokio::select! {
+                _ = polls.tick() => {}
+                () = self.links_planned.notified() => {}
+            }
+            balancer.set_links(Arc::clone(self.liveness.links().0.plan()));
             // Plan nothing while the mass-failure guard holds: silent servers may be down, or this leader may be
             // partitioned.
             if !self.is_guard_holding.load(Ordering::Relaxed) {

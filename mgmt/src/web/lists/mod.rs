@@ -19,12 +19,12 @@ use labels::Labels;
 use pflex_admin::mdm_read;
 use pflex_common::mdm::MdmError;
 use pflex_proto::pb::{
-    ClusterStatusRequest, EntityKind, LimitsRequest, ListBadTokensRequest, ListEventsRequest, ListKeysRequest,
-    ListPgsRequest, ListRebuildsRequest, ListRequest, ListTokensRequest, ListUsersRequest, UserRole,
+    ClusterStatusRequest, EntityKind, LimitsRequest, LinksRequest, ListBadTokensRequest, ListEventsRequest,
+    ListKeysRequest, ListPgsRequest, ListRebuildsRequest, ListRequest, ListTokensRequest, ListUsersRequest, UserRole,
 };
 use rows::{
-    alert_row, client_names, devices_by_id, event_row, job_row, key_row, limit_row, mapping_row, member_row, pg_row,
-    refused_token_row, token_row, user_row,
+    alert_row, client_names, devices_by_id, event_row, job_row, key_row, limit_row, link_row, mapping_row, member_row,
+    pg_row, refused_token_row, token_row, user_row,
 };
 use storage_rows::RowContext;
 use table::Table;
@@ -35,6 +35,7 @@ use crate::login::Viewer;
 /// Row limits for the console's lists that grow without bound, such as events.
 const MAX_EVENTS: u32 = 4_096;
 const MAX_ALERTS: u32 = 5_000;
+const MAX_LINKS: u32 = 4_096;
 const MAX_TOKENS: u32 = 1_000;
 
 /// Identifies one of the console's object lists, such as volumes or pools.
@@ -54,6 +55,7 @@ pub(crate) enum List {
     PlacementGroups,
     Mappings,
     Limits,
+    Links,
     Tokens,
     RefusedTokens,
     Schedules,
@@ -65,7 +67,7 @@ pub(crate) enum List {
 }
 
 impl List {
-    pub(crate) const ALL: [Self; 31] = [
+    pub(crate) const ALL: [Self; 32] = [
         Self::Alerts,
         Self::Volumes,
         Self::Pools,
@@ -80,6 +82,7 @@ impl List {
         Self::PlacementGroups,
         Self::Mappings,
         Self::Limits,
+        Self::Links,
         Self::Tokens,
         Self::RefusedTokens,
         Self::Schedules,
@@ -115,6 +118,7 @@ impl List {
             Self::PlacementGroups => "/groups",
             Self::Mappings => "/mappings",
             Self::Limits => "/limits",
+            Self::Links => "/links",
             Self::Tokens => "/tokens",
             Self::RefusedTokens => "/refused-tokens",
             Self::Schedules => "/schedules",
@@ -142,6 +146,7 @@ impl List {
             Self::PlacementGroups => "Placement groups",
             Self::Mappings => "Mappings",
             Self::Limits => "Limits",
+            Self::Links => "Network links",
             Self::Tokens => "Tokens",
             Self::RefusedTokens => "Refused tokens",
             Self::Schedules => "Schedules",
@@ -172,6 +177,7 @@ impl List {
             | Self::PlacementGroups
             | Self::Mappings
             | Self::Limits
+            | Self::Links
             | Self::Tokens
             | Self::Attachments
             | Self::Hosts
@@ -189,6 +195,7 @@ impl List {
                 | Self::PlacementGroups
                 | Self::Mappings
                 | Self::Limits
+                | Self::Links
                 | Self::Tokens
                 | Self::RefusedTokens
                 | Self::Schedules
@@ -211,10 +218,11 @@ impl List {
         match self {
             Self::Pools => &[Self::PlacementGroups, Self::Rebuilds],
             Self::PlacementGroups | Self::Rebuilds => &[Self::Pools],
-            Self::Members => &[Self::JOIN_TOKENS, Self::Tokens, Self::Limits],
+            Self::Members => &[Self::JOIN_TOKENS, Self::Tokens, Self::Limits, Self::Links],
             Self::Tokens => &[Self::RefusedTokens, Self::Members],
             Self::RefusedTokens => &[Self::Tokens],
             Self::Limits => &[Self::Members],
+            Self::Links => &[Self::Servers, Self::Clients, Self::Members],
             Self::Users => &[Self::Keys],
             Self::Keys => &[Self::Users],
             Self::Volumes => &[Self::Mappings, Self::Attachments, Self::Schedules],
@@ -223,7 +231,7 @@ impl List {
             Self::Gateways => &[Self::Hosts, Self::Clients],
             Self::Schedules => &[Self::Volumes, Self::BACKUP_SCHEDULES],
             Self::Mappings | Self::Attachments => &[Self::Volumes, Self::Clients],
-            Self::Servers => &[Self::DOMAINS, Self::FAULT_SETS, Self::JOIN_TOKENS],
+            Self::Servers => &[Self::DOMAINS, Self::FAULT_SETS, Self::JOIN_TOKENS, Self::Links],
             Self::Admin(list) => list.related(),
             Self::Offsite(list) => list.related(),
             Self::Devices | Self::Alerts | Self::Events => &[],
@@ -247,6 +255,7 @@ impl List {
             | Self::PlacementGroups
             | Self::Mappings
             | Self::Limits
+            | Self::Links
             | Self::Tokens
             | Self::Schedules
             | Self::Attachments
@@ -278,6 +287,7 @@ impl List {
             Self::Hosts => nvme::HOST_COLUMNS,
             Self::Gateways => nvme::GATEWAY_COLUMNS,
             Self::Limits => rows::LIMIT_COLUMNS,
+            Self::Links => rows::LINK_COLUMNS,
             Self::Tokens => rows::TOKEN_COLUMNS,
             Self::RefusedTokens => rows::REFUSED_TOKEN_COLUMNS,
             Self::Events => rows::EVENT_COLUMNS,
@@ -394,6 +404,12 @@ impl List {
             Self::Limits => {
                 let limits = mdm_read!(caller, Insight.limits(LimitsRequest::default()))?.limits;
                 limits.iter().map(limit_row).collect()
+            }
+            Self::Links => {
+                let request = LinksRequest { limit: MAX_LINKS, ..Default::default() };
+                let reply = mdm_read!(caller, Insight.links(request))?;
+                warning = (reply.total > MAX_LINKS).then(|| format!("These are the worst of {} links.", reply.total));
+                reply.links.iter().map(link_row).collect()
             }
             Self::Tokens => {
                 let request = ListTokensRequest { limit: MAX_TOKENS, ..Default::default() };

@@ -6,8 +6,8 @@ use pflex_admin::pg::{self, PgState};
 use pflex_proto::{
     auth::roles::Role,
     pb::{
-        Access, BadTokensRow, ClusterMember, Device, Event, KeyRow, Limit, Mapping, Pg, RebuildRow, SdsRow, TokenRow,
-        UserRole, UserRow, Volume,
+        Access, BadTokensRow, ClusterMember, Device, Event, KeyRow, Limit, Link, LinkState, Mapping, Pg, RebuildRow,
+        SdsRow, TokenRow, UserRole, UserRow, Volume,
     },
 };
 
@@ -198,6 +198,22 @@ rows! {
         "used", "Used": INTEGER = used,
         "limit", "Limit": INTEGER = max,
         "object", "Closest to the limit": TEXT = &limit.object,
+    }
+
+    pub(super) LINK_COLUMNS, fn link_row(link: &Link) {
+        let tone = match link.state() {
+            LinkState::Ok if link.avoided => Tone::Busy,
+            LinkState::Ok => Tone::Good,
+            LinkState::Lossy | LinkState::DropsLarge => Tone::Warning,
+            LinkState::Down => Tone::Bad,
+        };
+        "from", "From": TEXT = &link.from,
+        "to", "To": TEXT = &link.to,
+        "address", "Address": TEXT = &link.address,
+        "state", "State": TEXT = Text::State(link.state_label().to_owned(), tone),
+        "loss_percent", "Loss": INTEGER = Integer::Percent(link.loss_percent()),
+        "rtt_us", "Round trip": IF_KNOWN = link.rtt_us.map(|us| Integer::Micros(us.into())),
+        "probes", "Probes in 10 s": INTEGER = u64::from(link.probes),
     }
 
     /// Builds an IO token's table row. Its expiry is in Raft log time, not wall-clock time, so the remaining lifetime

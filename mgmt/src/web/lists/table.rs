@@ -69,6 +69,7 @@ pub(crate) enum Integer {
     Bandwidth(u64),
     /// A duration that is always known.
     Millis(u64),
+    Micros(u64),
 }
 
 /// The severity that colours an object's state in the console. Always shown with text, for colour-blind users.
@@ -257,7 +258,7 @@ impl Cell {
                 Integer::Usage(..) | Integer::PoolUsage(..) | Integer::Allocated(..) | Integer::Progress(..) => {
                     Some("fill")
                 }
-                Integer::Millis(_) => None,
+                Integer::Millis(_) | Integer::Micros(_) => None,
             },
             Self::Text(Text::Link(..) | Text::Id(_)) => Some("name"),
             Self::Text(Text::Plain(_) | Text::State(..) | Text::Names(_)) | Self::Time(_) | Self::Duration(_) => None,
@@ -311,7 +312,11 @@ impl<T: Into<String>> From<T> for Text {
 impl Integer {
     const fn value(&self) -> u64 {
         match *self {
-            Self::Number(value) | Self::Bytes(value) | Self::Limit(value, _) | Self::Millis(value) => value,
+            Self::Number(value)
+            | Self::Bytes(value)
+            | Self::Limit(value, _)
+            | Self::Millis(value)
+            | Self::Micros(value) => value,
             Self::Percent(value) | Self::Iops(value) | Self::Bandwidth(value) | Self::Progress(value, _) => value,
             Self::Usage(part, _) | Self::PoolUsage(part, ..) | Self::Allocated(part, _) => part,
         }
@@ -339,6 +344,7 @@ impl Integer {
                 Self::Iops(iops) => (iops),
                 Self::Bandwidth(bytes) => { (formatting::size(*bytes)) "/s" },
                 Self::Millis(ms) => (formatting::duration(*ms)),
+                Self::Micros(us) => (formatting::latency(*us as f64)),
             }
         }
     }

@@ -6,7 +6,11 @@ pub(super) mod rejected_tokens;
 
 use std::{sync::Arc, time::Duration};
 
-use pflex_common::mdm::{CallTimeouts, MdmError};
+use pflex_common::{
+    map::Watcher,
+    mdm::{CallTimeouts, MdmError},
+};
+use pflex_links::Node;
 use pflex_proto::{
     grpc_error_status::Reason,
     ids::DeviceId,
@@ -50,7 +54,7 @@ const ACK_BATCH: usize = 4096;
 const ACK_TIMEOUT: CallTimeouts = CallTimeouts::within(Duration::from_secs(10));
 
 /// Forwards the data threads' reports to the MDM until all those threads have ended.
-pub(super) async fn run(server: Arc<Server>, mut reports: mpsc::Receiver<Report>) {
+pub(super) async fn run(server: Arc<Server>, mut reports: mpsc::Receiver<Report>, map: Watcher) {
     let mut batch = Vec::new();
     let mut acking: Option<JoinHandle<()>> = None;
     let mut asking: Option<JoinHandle<()>> = None;
@@ -64,7 +68,8 @@ pub(super) async fn run(server: Arc<Server>, mut reports: mpsc::Receiver<Report>
         for report in batch.drain(..) {
             match report {
                 Report::Propose { device, proposal } => {
-                    drop(proposals.send(ProposalRequest::Submit(device, proposal)).await)
+                    suspect_link(&server, &map, &proposal);
+                    drop(proposals.send(ProposalRequest::Submit(device, proposal)).await);
                 }
                 Report::JoinerDisconnected { device, joiner } => {
                     drop(proposals.send(ProposalRequest::Withdraw(device, joiner)).await);
@@ -95,6 +100,18 @@ pub(super) async fn run(server: Arc<Server>, mut reports: mpsc::Receiver<Report>
     }
     drop(proposals);
     drop(proposing.await);
+}
+
+/// Probes the server of a replica that does not answer, so that the leader learns whether the link is at fault.
+fn suspect_link(server: &Server, map: &Watcher, proposal: &Proposal) {
+    let device = match proposal.reason {
+        ProposalReason::SecondaryTimedOut(replica) => replica.device,
+        ProposalReason::HolderIncomplete(holder) => holder,
+        _ => return,
+    };
+    if let Some(device) = map.borrow().as_ref().and_then(|map| map.devices.get(&device)) {
+        server.links.suspect(Node::Server(device.sds));
+    }
 }
 
 async fn ack(server: Arc<Server>, uses: Vec<TokenUse>) {
@@ -219,6 +236,7 @@ async fn propose(server: &Server, submitted: &[(DeviceId, Proposal)]) -> Result<
             sds_id: server.id.0,
             process_id: server.process.as_bytes().to_vec(),
             proposals: submitted.iter().map(|(device, proposal)| to_proto(*device, proposal)).collect(),
+            links: server.link_reports(),
         };
         async move { PlacementClient::new(connection).reconfigure(request).await }
     };

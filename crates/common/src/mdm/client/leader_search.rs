@@ -17,6 +17,8 @@ use crate::{
 
 /// After this long without a leader the configured MDMs are tried too, even though a learned one still answers.
 const WIDEN_AFTER: Duration = Duration::from_secs(1);
+/// A leader that is still named after refusing connections for this long has not died: a firewall rejects them.
+const SUSPECT_FIREWALL_AFTER: Duration = Duration::from_millis(500);
 
 /// Paces the attempts of one call or stream to reach the MDM leader, at [`MdmClient::leader_guess`].
 #[derive(Debug)]
@@ -56,7 +58,17 @@ impl<'a> LeaderSearch<'a> {
         let stream_broke = std::mem::take(&mut self.was_connected);
         let is_leaderless = grpc_error_status::reason(error) == Some(Reason::NotLeader);
         let continues = match hinted_leader(error) {
-            Some(leader) => !self.round.contains(&leader) && self.round.len() <= members,
+            Some(leader) if self.round.contains(&leader) => {
+                if outage >= SUSPECT_FIREWALL_AFTER && !self.client.unreachable_members().contains(&leader) {
+                    let client = self.client.clone();
+                    tokio::spawn(async move { client.is_cut_from(&leader).await });
+                }
+                false
+            }
+            Some(leader) => {
+                self.prefer_relay(&leader);
+                self.round.len() <= members
+            }
             None => !is_leaderless && !stream_broke && self.round.len() < members,
         };
         if continues {
@@ -68,6 +80,15 @@ impl<'a> LeaderSearch<'a> {
         self.round.clear();
         jittered(self.backoff.pause(now))
     }
+
+    /// A leader that drops this process's packets is tried only after all MDMs that might relay to it.
+    fn prefer_relay(&self, leader: &Endpoint) {
+        let is_silent = |mdm: &Endpoint| self.client.shared.detours.is_silent(mdm);
+        let mut untried = self.client.members().into_iter().filter(|mdm| !self.round.contains(mdm));
+        if let Some(relay) = untried.find(|mdm| is_silent(leader) && !is_silent(mdm)) {
+            self.client.state().leader = Some(relay);
+        }
+    }
 }
 
 #[cfg(test)]
@@ -75,7 +96,7 @@ mod tests {
     use pflex_proto::grpc_error_status::LeaderHint;
 
     use super::*;
-    use crate::{mdm::client::SKIP_UNREACHABLE_FOR, net::TlsContext};
+    use crate::{mdm::client::routing::SKIP_UNREACHABLE_FOR, net::TlsContext};
 
     fn mdm(port: u16) -> Endpoint {
         Endpoint::new("127.0.0.1", port)

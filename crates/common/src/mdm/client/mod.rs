@@ -1,7 +1,9 @@
 //! The MDM client, which finds the Raft leader and follows it.
 
 mod attempt;
+mod detours;
 mod leader_search;
+mod routing;
 
 use std::{
     collections::HashMap,
@@ -28,32 +30,30 @@ use tonic::{
     client::Grpc,
     codegen::http::uri::PathAndQuery,
     metadata::{Ascii, MetadataValue},
-    service::interceptor::InterceptedService,
     transport::Channel,
 };
 
-use self::attempt::{Attempt, ReplySlot, WriteAttempt};
 pub use self::leader_search::LeaderSearch;
+use self::{
+    attempt::{Attempt, ReplySlot, WriteAttempt},
+    detours::Detours,
+};
 use super::{
     MdmError,
-    call_metadata::{CallMetadata, Connection},
+    call_metadata::Connection,
     exactly_once_session::Session,
-    plaintext_secret_guard::SecretGuard,
     retry_policy::{FailureKind, classify, is_overloaded},
     rollback_detection::History,
 };
 use crate::{
-    certificate::ProcessRole,
     durable_file,
-    net::{Endpoint, ExpectedPeer, TlsContext},
-    telemetry::rpc::InstrumentedChannel,
+    net::{Endpoint, TlsContext},
 };
 
 /// The pause after an overloaded MDM's reply that specifies none.
 const OVERLOAD_PAUSE: Duration = Duration::from_millis(20);
-/// How long the search for the leader skips an MDM that did not answer: about one election. Each attempt on a frozen
-/// leader costs a whole timeout.
-const SKIP_UNREACHABLE_FOR: Duration = Duration::from_secs(1);
+/// After this long without a reply, a probe checks whether the MDM can be reached at all.
+const PROBE_AFTER: Duration = Duration::from_millis(300);
 
 /// The overall and per-attempt timeouts of a call to the MDMs.
 #[derive(Clone, Copy, Debug)]
@@ -91,6 +91,7 @@ struct Shared {
     state: Mutex<State>,
     /// The newest cluster revision that this process has seen, by which rolled-back MDMs are detected.
     history: History,
+    detours: Detours,
     /// The MDM session that deduplicates retried writes. Locked across the await, so that concurrent first writes open
     /// one session, not many.
     session: tokio::sync::Mutex<Option<Session>>,
@@ -178,7 +179,8 @@ impl MdmClient {
         let session = tokio::sync::Mutex::default();
         let history =
             History::open(members_file.as_deref().map(|members_file| members_file.with_file_name("followed")));
-        Self { shared: Arc::new(Shared { name: name.into(), tls, configured, members_file, state, history, session }) }
+        let (name, detours) = (name.into(), Detours::default());
+        Self { shared: Arc::new(Shared { name, tls, configured, members_file, state, history, detours, session }) }
     }
 
     /// Like [`read`](Self::read), with the same request in each attempt.
@@ -364,53 +366,6 @@ impl MdmClient {
         }
     }
 
-    /// Returns a connection to an MDM other than the last one tried, for streams that followers serve too.
-    pub fn any_member(&self) -> (Endpoint, Connection) {
-        let mut state = self.state();
-        let endpoint = state.next_member();
-        let connection = state.connection(&endpoint, None, self.history_position(), self.tls());
-        (endpoint, connection)
-    }
-
-    /// Reports an error from an [`any_member`](Self::any_member) connection, so that a rolled-back MDM is logged once.
-    pub(crate) fn report_refusal(&self, endpoint: &Endpoint, error: &Status) {
-        self.shared.history.log_refusal(endpoint, error);
-    }
-
-    fn history_position(&self) -> Option<(HistoryPosition, Arc<str>)> {
-        Some((self.shared.history.newest()?, Arc::clone(&self.shared.name)))
-    }
-
-    /// Returns a connection to the last known MDM leader, else to the next MDM. Report a wrong guess with
-    /// [`Self::report_not_leader`].
-    pub fn leader_guess(&self) -> (Endpoint, Connection) {
-        self.leader_guess_within(None)
-    }
-
-    fn leader_guess_within(&self, timeout: Option<Duration>) -> (Endpoint, Connection) {
-        let mut state = self.state();
-        let endpoint = match &state.leader {
-            Some(leader) => leader.clone(),
-            None => state.next_reachable_member(),
-        };
-        let connection = state.connection(&endpoint, timeout, self.history_position(), self.tls());
-        (endpoint, connection)
-    }
-
-    /// Records that `endpoint` failed or is not the leader, and follows any leader hint in `error`.
-    pub fn report_not_leader(&self, endpoint: &Endpoint, error: &Status) {
-        self.shared.history.log_refusal(endpoint, error);
-        let mut state = self.state();
-        if grpc_error_status::reason(error).is_none() {
-            state.unreachable = Some((endpoint.clone(), Instant::now()));
-        }
-        match hinted_leader(error) {
-            Some(leader) if leader != *endpoint => state.leader = Some(leader),
-            _ if state.leader.as_ref() == Some(endpoint) => state.leader = None,
-            _ => {}
-        }
-    }
-
     async fn begin_request(&self, timeouts: CallTimeouts) -> Result<RequestId, MdmError> {
         let mut session = self.shared.session.lock().await;
         let abandoned = self.state().abandoned.take();
@@ -449,9 +404,12 @@ impl MdmClient {
             };
             let within = (timeouts.attempt * longer).min(left);
             let (endpoint, connection) = self.leader_guess_within(Some(within));
-            let answer = match tokio::time::timeout(within, call(connection)).await {
-                Ok(answer) => answer,
-                Err(_) => Err(Status::deadline_exceeded(format!("{endpoint} did not answer"))),
+            let answer = tokio::select! {
+                biased;
+                answer = tokio::time::timeout(within, call(connection)) => {
+                    answer.unwrap_or_else(|_| Err(Status::deadline_exceeded(format!("{endpoint} did not answer"))))
+                }
+                error = self.until_unreachable(&endpoint, PROBE_AFTER) => Err(error),
             };
             let error = match answer {
                 Ok(()) => {
@@ -563,41 +521,6 @@ fn union(mut members: Vec<Endpoint>, more: &[Endpoint]) -> Vec<Endpoint> {
         }
     }
     members
-}
-
-impl State {
-    /// Returns the MDM after the last one asked, round-robin.
-    fn next_member(&mut self) -> Endpoint {
-        self.next_index = self.next_index.wrapping_add(1);
-        self.members[self.next_index % self.members.len()].clone()
-    }
-
-    /// Like [`Self::next_member`], but skips an MDM that has just failed to answer, unless it is the only one.
-    fn next_reachable_member(&mut self) -> Endpoint {
-        let next = self.next_member();
-        match &self.unreachable {
-            Some((member, at)) if *member == next && at.elapsed() < SKIP_UNREACHABLE_FOR => self.next_member(),
-            Some(_) | None => next,
-        }
-    }
-
-    fn connection(
-        &mut self,
-        endpoint: &Endpoint,
-        timeout: Option<Duration>,
-        history_position: Option<(HistoryPosition, Arc<str>)>,
-        tls: &TlsContext,
-    ) -> Connection {
-        let channel = self
-            .channels
-            .entry(endpoint.clone())
-            .or_insert_with(|| endpoint.channel_to(ExpectedPeer::role(ProcessRole::Mdm), tls))
-            .clone();
-        let token = self.token.clone();
-        let name =
-            CallMetadata { cluster: self.cluster, generation: self.generation, timeout, history_position, token };
-        InterceptedService::new(InstrumentedChannel::new(SecretGuard::new(channel, endpoint, tls)), name)
-    }
 }
 
 #[cfg(test)]

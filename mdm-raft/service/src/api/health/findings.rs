@@ -85,6 +85,7 @@ impl Api {
             reported.extend(self.conversion_finding(state));
             reported.extend(self.coded_layout_findings(state));
             reported.extend(self.disk_findings(state));
+            reported.extend(self.link_findings(state));
             let (problems, unreadable_examples) = device_problems::collect(state, self.reports());
             reported.extend(problems);
             let seen = Observations { state, now, quorum, devices, unreadable_chunks, unreadable_examples, reported };

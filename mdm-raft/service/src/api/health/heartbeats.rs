@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use pflex_common::{certificate::ProcessRole, monotonic_and_log_time::wall_ms};
+use pflex_links::Node;
 use pflex_mdm_core::{
     command::{Body, proto},
     planner::scrub::ReportedScrub,
@@ -137,14 +138,22 @@ impl LivenessService for Api {
         if component.kind == Kind::Sds {
             self.record_disks(SdsId(component.id), report.disks);
         }
+        let mdm = || self.group().status().members.into_keys().find(|id| format!("mdm{id}") == report.name);
+        match component.kind {
+            Kind::Sdc => self.record_links(Node::Client(component.id.into()), process, &report.links),
+            Kind::Mdm => mdm().into_iter().for_each(|id| self.record_links(Node::Mdm(id), process, &report.links)),
+            // A server's links are in its heartbeats.
+            Kind::Sds | Kind::Mgmt => {}
+        }
         if report.wall_ms != 0 {
             self.reports().record_clock(component, report.wall_ms, arrived);
         }
+        let clients = self.read_local(|state| state.all_sdcs().len()) as u32;
         let next_ms = match component.kind {
-            Kind::Sdc => MIN_REPORT_MS.max(self.read_local(|state| state.all_sdcs().len()) as u64),
+            Kind::Sdc => MIN_REPORT_MS.max(clients.into()),
             Kind::Mdm | Kind::Sds | Kind::Mgmt => 0,
         };
-        Ok(Response::new(HealthReportReply { log_time_ms: self.leader_log_time(term)?.get(), next_ms }))
+        Ok(Response::new(HealthReportReply { log_time_ms: self.leader_log_time(term)?.get(), next_ms, clients }))
     }
 
     async fn leave(&self, request: Request<LeaveRequest>) -> Result<Response<LeaveReply>, Status> {
@@ -213,6 +222,7 @@ async fn serve_heartbeats(
         let metadata = device_conversion::reports_of(&heartbeat);
         let coded = heartbeat.devices.iter_mut().filter(|device| !device.coded_pgs.is_empty());
         let coded: Vec<_> = coded.map(|it| (DeviceId(it.device_id), std::mem::take(&mut it.coded_pgs))).collect();
+        let links = std::mem::take(&mut heartbeat.links);
         let parsed = parse_heartbeat(heartbeat)?;
         let revision = api.feed().newest();
         let (registered, key_ids, void, scrubs) = api.read_local(|state| {
@@ -242,6 +252,8 @@ async fn serve_heartbeats(
             return Err(grpc_error_status::status(Reason::StaleEpoch, what));
         }
         *sender_sds = Some(parsed.sds);
+        // The links come first, so that a server that is still cut off is not readmitted in between.
+        api.record_links(Node::Server(parsed.sds), parsed.process, &links);
         api.liveness().record_heartbeat(stream, &parsed);
         for (device, reports) in coded {
             api.read_local(|state| api.liveness().coded_pgs().record(state, parsed.sds, device, &reports));

@@ -1,4 +1,4 @@
-//! The `Insight` service: events, `pflex why` explanations, limits and settings.
+//! The `Insight` service: events, `pflex why` explanations, limits, links and settings.
 
 use pflex_mdm_core::{
     command::{Body, proto},
@@ -111,6 +111,11 @@ impl Insight for Api {
         let (_, mut limits) = self.read_copy(request.into_inner().stale, limits_of).await?;
         limits.extend(self.read_local(|state| client_limits::rows(state, self.reports())));
         Ok(Response::new(LimitsReply { limits }))
+    }
+
+    async fn links(&self, request: Request<pb::LinksRequest>) -> Reply<pb::LinksReply> {
+        self.await_leader().await?;
+        Ok(Response::new(self.list_links(&request.into_inner())))
     }
 
     async fn settings(&self, request: Request<SettingsRequest>) -> Reply<SettingsReply> {

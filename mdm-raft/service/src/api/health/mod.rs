@@ -7,6 +7,7 @@ pub(super) mod findings;
 pub(super) mod heartbeats;
 pub(super) mod insight;
 mod limits;
+mod links;
 pub(super) mod stalls;
 mod status;
 mod telemetry;

@@ -85,7 +85,7 @@ pub(crate) struct RegisteredSds {
     pub(crate) is_awaited: bool,
     /// Each device with its current incarnation and whether it is in service.
     pub(crate) devices: Vec<(DeviceId, Incarnation, bool)>,
-    /// The SDS has gone down repeatedly and must wait out a delay before it is declared active again.
+    /// The SDS must not be declared active yet: it has gone down repeatedly, or is cut off from others.
     pub(crate) is_damped: bool,
     /// The server's devices that have gone down repeatedly and must wait before they return to service.
     pub(crate) damped_devices: Vec<DeviceId>,
@@ -299,6 +299,16 @@ impl Tracker {
         };
         let is_fenced = |since| now.saturating_duration_since(since) >= Duration::from_millis(REVOKED_WITHIN_MS);
         entry.is_some_and(is_closed) || entry.map(|entry| entry.last_heard).or(self.first_tick).is_some_and(is_fenced)
+    }
+
+    /// Returns the devices that work according to a server's last heartbeat.
+    pub(super) fn working_devices(&self, now: Instant, sds: SdsId, thresholds: &Thresholds) -> Vec<DeviceId> {
+        let devices =
+            self.entries.get(&sds).filter(|entry| entry.stream.is_some()).into_iter().flat_map(|it| &it.devices);
+        devices
+            .filter(|(_, it)| it.failure_reason(now, thresholds.stall_timeout).is_none())
+            .map(|(id, _)| *id)
+            .collect()
     }
 
     /// Returns the last reported latency counters of each disk.

@@ -51,7 +51,8 @@ async fn a_dead_process_is_proven_dead_and_rejoins_as_a_new_incarnation() {
         ..Default::default()
     };
     let (process_id, sds_id) = (two.process.clone(), two.id);
-    let message = ReconfigureRequest { request: None, sds_id, process_id, proposals: vec![proposal] };
+    let message =
+        ReconfigureRequest { request: None, sds_id, process_id, proposals: vec![proposal], links: Vec::new() };
     let reply = cluster.client.read(TIMEOUT, |connection| {
         let message = message.clone();
         async move { PlacementClient::new(connection).reconfigure(message).await }

@@ -7,6 +7,7 @@ pub(super) mod errors;
 pub(super) mod exactly_once;
 pub(super) mod overload;
 pub(super) mod pagination;
+mod relay;
 mod scale;
 pub(super) mod shares;
 pub(super) mod slow_commits;

@@ -20,6 +20,7 @@ use pflex_proto::{
 use tokio::{net::TcpListener, sync::watch, task::JoinHandle};
 use uuid::Uuid;
 
+use crate::health::links::link_down;
 use crate::testing::mdm_cluster::{Cluster, GIB, TIMEOUT};
 
 /// Shorter than the real heartbeat interval of one second, to keep tests short.
@@ -59,6 +60,8 @@ pub(crate) struct Behavior {
     pub(crate) used_bytes: Option<u64>,
     /// What the device reports for each PG of which it is primary.
     pub(crate) coded_pgs: Option<CodedPgReport>,
+    /// The servers whose links the fake server reports as down.
+    pub(crate) cannot_reach: Option<[u32; 2]>,
 }
 
 impl FakeSds {
@@ -180,7 +183,7 @@ impl FakeSds {
     /// Proposes PG configurations to the MDM as their primary; each must be accepted.
     pub(crate) async fn propose(&self, cluster: &Cluster, proposals: Vec<PgProposal>) {
         let (sds_id, process_id) = (self.id, self.process.clone());
-        let message = ReconfigureRequest { request: None, sds_id, process_id, proposals };
+        let message = ReconfigureRequest { request: None, sds_id, process_id, proposals, links: Vec::new() };
         let reply = cluster.client.read(TIMEOUT, |connection| {
             let message = message.clone();
             async move { PlacementClient::new(connection).reconfigure(message).await }
@@ -284,6 +287,7 @@ async fn send_heartbeats(task: HeartbeatTask) {
                         devices: vec![device],
                         log_time_ms: behavior.log_time_ms,
                         newest_key_id: if behavior.no_keys { 0 } else { newest_key_id },
+                        links: behavior.cannot_reach.into_iter().flatten().map(link_down).collect(),
                         ..Default::default()
                     };
                     if sender.send(heartbeat).await.is_err() {

@@ -1,4 +1,4 @@
-//! Records an event when a finding says that the IO of an application waits or fails.
+//! Records an event when a finding says that the IO of an application waits or fails, or that a link is bad.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -13,6 +13,8 @@ use pflex_mdm_core::{
 
 /// A client that is down or cannot reach a server has events of its own.
 const CODES: [Code; 4] = [Code::IoBlocked, Code::AttachmentFailed, Code::VolumeKeyMissing, Code::HostNoPath];
+/// The faults of links. IO may go on, so their events lack the usual prefix.
+const LINK_CODES: [Code; 3] = [Code::LinkDown, Code::LinkLossy, Code::PacketsDropped];
 /// A finding that returns within this time is the same interruption.
 const SAME_WITHIN: Duration = Duration::from_secs(10);
 /// Further events wait for the next sample.
@@ -28,10 +30,12 @@ impl IoEvents {
     pub(super) fn observe<'a>(&mut self, now: Duration, findings: impl Iterator<Item = &'a Finding>) -> Vec<Body> {
         self.0.retain(|_, seen| now - *seen < SAME_WITHIN);
         let mut events = Vec::new();
-        for finding in findings.filter(|it| CODES.contains(&it.code) && it.severity > Severity::Info) {
+        let has_event = |it: &&Finding| CODES.contains(&it.code) || LINK_CODES.contains(&it.code);
+        for finding in findings.filter(has_event).filter(|it| it.severity > Severity::Info) {
             let key = (finding.code, finding.object.clone());
             if (events.len() < MAX_PER_SAMPLE || self.0.contains_key(&key)) && self.0.insert(key, now).is_none() {
-                let what = IO_INTERRUPTED.chars().chain(finding.cause.chars().take(MAX_CHARS)).collect();
+                let prefix = if CODES.contains(&finding.code) { IO_INTERRUPTED } else { "" };
+                let what = prefix.chars().chain(finding.cause.chars().take(MAX_CHARS)).collect();
                 events.push(Body::RecordEvent(RecordEvent {
                     kind: Kind::IoInterruption.into(),
                     object: finding.object.clone(),

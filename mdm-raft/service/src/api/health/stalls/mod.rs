@@ -55,8 +55,8 @@ pub(crate) async fn run(api: Api) {
                 let sample = Sample { last_log: group.last_log.unwrap_or(0), members, ..api.sample(state) };
                 detector.observe(now, state, &sample)
             });
-            let of_hosts = api.read_local(|state| api.nvme_findings(state));
-            for event in events.observe(now, stalls.iter().chain(&of_hosts)) {
+            let others = api.read_local(|state| [api.nvme_findings(state), api.link_findings(state)].concat());
+            for event in events.observe(now, stalls.iter().chain(&others)) {
                 let api = api.clone();
                 // Sampling must go on without a quorum. The next leader records the events again.
                 tokio::spawn(async move { drop(api.propose(None, event).await) });

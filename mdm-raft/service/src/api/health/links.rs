@@ -1,0 +1,182 @@
+//! The links between the processes: takes their reports, lists them, and names their faults (safety rule S40).
+
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use pflex_common::display::format_duration;
+use pflex_links::{Fault, MAX_REPORTS, Node, Pair, Plan, Report, State as LinkState};
+use pflex_mdm_core::{
+    health::{Code, Finding, Severity},
+    quorum::MdmNode,
+    state::{State, model::Component},
+};
+use pflex_proto::{
+    ids::{MdmId, ProcessId, VolumeId},
+    pb::{self, LinksReply, LinksRequest},
+};
+
+use super::stalls::REPORT_VALID;
+use crate::{
+    api::Api,
+    liveness::{
+        ProgressReport,
+        links::{describe_peers, label},
+    },
+};
+
+const DEFAULT_ROWS: usize = 256;
+const MAX_ROWS: usize = 4_096;
+/// A network that has split in two has a fault for every server. `pflex links` lists the rest.
+const MAX_FINDINGS: usize = 32;
+
+impl Api {
+    pub(in crate::api) fn record_links(&self, from: Node, process: ProcessId, links: &[pb::LinkReport]) {
+        let parse = |link: &pb::LinkReport| {
+            let report = Report::from_message(link)?;
+            if link.address.is_empty() {
+                return Some(report);
+            }
+            let mut members = self.group().status().members.into_iter();
+            let (id, _) = members.find(|(_, node)| node.api_address == link.address)?;
+            Some(Report { peer: Node::Mdm(id), ..report })
+        };
+        let reports = links.iter().take(MAX_REPORTS).filter_map(parse).collect();
+        let (mut arbiter, now) = self.liveness().links();
+        match from {
+            // An MDM's acknowledgements show its restarts sooner than its reports do.
+            Node::Mdm(_) => {
+                arbiter.table.record_contact(now, from);
+                arbiter.table.record(now, from, 0, reports);
+            }
+            Node::Client(_) | Node::Server(_) => arbiter.table.record(now, from, process.0.as_u128(), reports),
+        }
+    }
+
+    pub(super) fn list_links(&self, request: &LinksRequest) -> LinksReply {
+        let mut links: Vec<_> = {
+            let (arbiter, now) = self.liveness().links();
+            let is_avoided = |from, to| arbiter.table.fault(now, from, to).is_some();
+            arbiter.table.links(now).map(|(from, link)| (is_avoided(from, link.peer), from, *link)).collect()
+        };
+        links.sort_by_key(|(is_avoided, _, link)| {
+            Reverse((*is_avoided, link.state, link.lost * 100 / link.probes.max(1)))
+        });
+        let limit = if request.limit == 0 { DEFAULT_ROWS } else { MAX_ROWS.min(request.limit as usize) };
+        let mdms = self.group().status().members;
+        self.read_local_copy(|state| {
+            let is_named = |node| label(state, node).is_some_and(|it| it.split(' ').nth(1) == Some(&request.name));
+            links.retain(|(_, from, link)| request.name.is_empty() || is_named(*from) || is_named(link.peer));
+            let rows = links.iter().filter_map(|(avoided, from, link)| row(state, &mdms, *avoided, *from, link));
+            LinksReply { links: rows.take(limit).collect(), total: links.len() as u32 }
+        })
+    }
+
+    pub(super) fn link_findings(&self, state: &State) -> Vec<Finding> {
+        let (faults, plan, now) = {
+            let (arbiter, now) = self.liveness().links();
+            (arbiter.table.faults(now).collect::<Vec<_>>(), arbiter.plan().clone(), now)
+        };
+        if faults.is_empty() || self.group().leader_term().is_none() {
+            return Vec::new();
+        }
+        Faults { state, plan: &plan, reports: &self.reports().progress_reports(REPORT_VALID), now }.findings(faults)
+    }
+}
+
+fn row(state: &State, mdms: &BTreeMap<MdmId, MdmNode>, avoided: bool, from: Node, link: &Report) -> Option<pb::Link> {
+    let address = match (from, link.peer) {
+        (Node::Mdm(_), Node::Mdm(id)) => mdms.get(&id)?.raft_address.clone(),
+        (_, Node::Mdm(id)) => mdms.get(&id)?.api_address.clone(),
+        (_, Node::Server(id)) => state.sds(id)?.registration.as_ref()?.addresses.data.clone(),
+        (_, Node::Client(_)) => return None,
+    };
+    let pb::LinkReport { state: link_state, probes, lost, rtt_us, .. } = link.to_message();
+    let (from, to) = (label(state, from)?, label(state, link.peer)?);
+    Some(pb::Link { from, to, address, state: link_state, avoided, probes, lost, rtt_us })
+}
+
+/// What the findings about links are made from.
+struct Faults<'a> {
+    state: &'a State,
+    plan: &'a Plan,
+    reports: &'a BTreeMap<Component, ProgressReport>,
+    now: Duration,
+}
+
+impl Faults<'_> {
+    /// Gives each link to the end that has more faults, because that is the host whose cable is the likely cause.
+    fn findings(&self, mut faults: Vec<(Pair, Fault)>) -> Vec<Finding> {
+        let refused = self.state.unreachable_servers().map(|(sdc, it)| (Node::Client(sdc.id), Node::Server(it.sds)));
+        let refused: BTreeSet<Pair> = refused.collect();
+        // `server-unreachable` and `mdm-link-down` name those.
+        faults.retain(|(ends, fault)| match ends {
+            (Node::Mdm(_), _) => fault.state != LinkState::Down,
+            (Node::Client(_) | Node::Server(_), _) => !refused.contains(ends),
+        });
+        let mut counts: BTreeMap<Node, usize> = BTreeMap::new();
+        faults.iter().flat_map(|((a, b), _)| [*a, *b]).for_each(|end| *counts.entry(end).or_default() += 1);
+        let is_cut_off = |node| matches!(node, Node::Server(id) if self.plan.cut_off.contains(&id));
+        let mut groups: BTreeMap<_, Vec<(Node, Fault)>> = BTreeMap::new();
+        for ((a, b), fault) in faults {
+            let blame = |end| (is_cut_off(end), counts[&end]);
+            let (own, peer) = if blame(b) > blame(a) { (b, a) } else { (a, b) };
+            let code = match fault.state {
+                LinkState::Down => Code::LinkDown,
+                LinkState::DropsLarge => Code::PacketsDropped,
+                LinkState::Lossy | LinkState::Good => Code::LinkLossy,
+            };
+            groups.entry((!fault.is_current, Reverse(blame(own)), own, code)).or_default().push((peer, fault));
+        }
+        let finding = |((_, _, own, code), peers): (_, Vec<_>)| self.finding(own, code, &peers);
+        groups.into_iter().filter_map(finding).take(MAX_FINDINGS).collect()
+    }
+
+    fn finding(&self, own: Node, code: Code, peers: &[(Node, Fault)]) -> Option<Finding> {
+        let is_current = peers.iter().any(|(_, fault)| fault.is_current);
+        let mut cause = describe_peers(self.state, peers);
+        let mut related: Vec<_> = peers.iter().filter_map(|(peer, _)| label(self.state, *peer)).collect();
+        if is_current {
+            let waiting = self.waiting_volumes(own, peers);
+            cause.extend(self.state.describe_volumes(&waiting).map(|volumes| format!("; IO to {volumes} waits")));
+            let volumes = waiting.iter().filter_map(|id| self.state.volume(*id));
+            related.extend(volumes.map(|volume| format!("volume {}", volume.name)));
+            cause += self.effect(own, peers);
+        } else {
+            let left = peers.iter().map(|(_, fault)| fault.held_until.saturating_sub(self.now)).max()?;
+            cause += &format!(" for another {}", format_duration(Duration::from_secs(left.as_secs() + 1)));
+        }
+        let severity = if is_current { Severity::Warning } else { Severity::Info };
+        let age = self.now.saturating_sub(peers.iter().map(|(_, fault)| fault.since).min()?);
+        Some(Finding { related, ..Finding::new(code, severity, label(self.state, own)?, cause).with_age(age) })
+    }
+
+    fn effect(&self, own: Node, peers: &[(Node, Fault)]) -> &'static str {
+        let is_mdm = |node: &Node| matches!(node, Node::Mdm(_));
+        match own {
+            Node::Server(id) if self.plan.down.contains(&id) => "; it is kept down, so that the others can serve",
+            Node::Server(id) if self.plan.cut_off.contains(&id) => "; it stays active, because some PGs need it",
+            Node::Client(id) if self.plan.unserved.contains(&id) => "; it cannot be given all its data",
+            _ if peers.iter().all(|(peer, _)| is_mdm(peer) != is_mdm(&own)) => "; other MDMs relay the calls",
+            Node::Client(_) | Node::Server(_) | Node::Mdm(_) => "",
+        }
+    }
+
+    /// Returns the waiting volumes of the pools of these links' servers: on the clients at their ends, or on any client
+    /// if they join servers that are both in use.
+    fn waiting_volumes(&self, own: Node, peers: &[(Node, Fault)]) -> Vec<VolumeId> {
+        let ends = || peers.iter().map(|(peer, _)| *peer).chain([own]);
+        let servers: Vec<_> =
+            ends().filter_map(|end| if let Node::Server(id) = end { Some(id) } else { None }).collect();
+        let pools: BTreeSet<_> = servers.iter().flat_map(|id| self.state.devices_of(*id)).map(|it| it.pool).collect();
+        let concerns_all = servers.len() > 1 && matches!(own, Node::Server(id) if !self.plan.down.contains(&id));
+        let is_end = |client: Node| ends().any(|end| end == client);
+        let reports = self.reports.iter().filter(|(sdc, _)| concerns_all || is_end(Node::Client(sdc.id.into())));
+        let volumes =
+            reports.flat_map(|(_, it)| &it.waiting).filter_map(|io| self.state.volume(VolumeId(io.volume_id)));
+        let volumes = volumes.filter(|volume| pools.contains(&Some(volume.pool))).map(|volume| volume.id);
+        Vec::from_iter(volumes.collect::<BTreeSet<_>>())
+    }
+}
