@@ -137,6 +137,7 @@ deny: ## check the licenses, sources and advisories of all dependencies
 .PHONY: test test-quick test-stalls test-lint test-fio test-ublk test-telemetry test-powerflex test-deploy acceptance errands
 .PHONY: test-attach test-kernel test-offsite test-disaster test-erasure test-kubernetes test-libvirt test-openapi
 .PHONY: test-unprivileged test-containers test-proxmox test-openstack test-migration test-mixed chaos chaos-variants partitions fuzz
+.PHONY: test-links
 
 test: setup rocksdb ## run the linters and all tests
 	@scripts/test/test.sh $(ARGS)
@@ -262,6 +263,10 @@ chaos-variants: $(BUILD_UNLESS_GIVEN) ## chaos runs in turn: load alone, overlap
 	@$(MAKE) chaos ERASURE=2+1 COMPRESSION=lz4 WORKLOAD=registers,lifecycle NEMESIS=damaged-blocks,servers-down,lost-disks
 	@$(MAKE) chaos ERASURE=2+2 COMPRESSION=zstd WRITEBACK=1 WORKLOAD=cold NEMESIS=kill-all,power-cut,overlap
 	@cargo test --locked --workspace --test data_path -- --ignored saturation
+
+test-links: setup rocksdb ## simulate every graph of cuts on five hosts, and random faults on nine
+	@PFLEX_SIM_RUNS=1024 cargo test --locked --package pflex-sds --lib no_cut_between_five_hosts
+	@PFLEX_SIM_RUNS=200 cargo test --locked --package pflex-sds --lib no_changing_fault_between_nine_hosts
 
 partitions: setup build ## inject network partitions (root); ARGS="--hosts --seconds 600" for random ones
 	@mkdir -p $(TARGET_DIR)/scratch

@@ -91,6 +91,20 @@ fn an_abandoned_half_stops_when_it_meets_the_recovered_cluster() {
     assert!(!verdict.expectations.is_empty());
 }
 
+#[test]
+fn a_generated_fault_of_links_costs_no_more_than_switching_hosts_off() {
+    let scratch = scratch();
+    let mut nemeses = nemeses::optional();
+    nemeses.retain(|kind| kind.name == "links" && can_run(kind.name, kind.unavailable));
+    let Some(nemesis) = nemeses.pop() else { return };
+    // Without a plan, a client would wait for as long as the fault lasts.
+    let parameters = chaos::Parameters { liveness: false, stall_limit: STEP_TIMEOUT, sdcs: 3, ..Default::default() };
+    let options = Options { workloads: Vec::new(), nemeses: vec![nemesis], seed: 1, parameters, ..options(&scratch) };
+    let verdict = run(&options);
+    assert_eq!(verdict.problems(), Vec::<String>::new());
+    assert!(!verdict.expectations.is_empty());
+}
+
 fn can_run(name: &str, unavailable: fn() -> Option<String>) -> bool {
     !pflex_testing::skip_for(unavailable().map(|why| format!("{name}: {why}")))
 }

@@ -98,6 +98,10 @@ fn options(args: &Args, skipped: &mut Vec<(String, String)>) -> Result<Options, 
         let kinds = [&workloads::ALL[..], &workloads::OPTIONAL];
         workloads = select("workload", kinds, &args.workload, |kind| kind.name, |kind| (kind.unavailable)(), skipped)?;
     }
+    if args.nemesis.iter().any(|name| name == "links") {
+        // Clients on most machines make the choice between two sides matter.
+        parameters.sdcs = 4;
+    }
     let (mut default, mut optional) = (nemeses::all(), nemeses::optional());
     if let Some(scheme) = args.features.erasure {
         parameters.servers = scheme.servers();

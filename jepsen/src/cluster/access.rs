@@ -145,7 +145,7 @@ impl Cluster {
         (Ipv4Addr::LOCALHOST, self.ports.base() + port + 10 * index as u16).into()
     }
 
-    pub(super) fn nbd_address(&self, index: u32) -> Address {
+    pub(crate) fn nbd_address(&self, index: u32) -> Address {
         match self.network {
             None => Address::Tcp(self.loopback_address(default_ports::NBD, index)),
             Some(_) => Address::Unix(self.nbd_socket(index)),

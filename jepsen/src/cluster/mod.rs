@@ -149,6 +149,11 @@ impl Cluster {
         all
     }
 
+    /// Returns the optional features that the cluster uses.
+    pub const fn features(&self) -> Features {
+        self.spec.features
+    }
+
     /// Returns the processes of one role, running or not.
     pub fn processes_of(&self, role: Role) -> Vec<Process> {
         self.processes().into_iter().filter(|process| process.role == role).collect()

@@ -7,6 +7,7 @@ pub mod acceptance;
 mod cluster_changes;
 pub(super) mod coded;
 mod disk;
+mod links;
 pub mod mixed;
 mod outages;
 pub mod scenarios;
@@ -41,7 +42,7 @@ pub fn for_coded_pools() -> Vec<NemesisKind> {
 
 /// Returns the nemeses that run only if they are named.
 pub fn optional() -> Vec<NemesisKind> {
-    [mixed::KINDS, scenarios::KINDS, acceptance::KINDS].concat()
+    [&[links::KIND], mixed::KINDS, scenarios::KINDS, acceptance::KINDS].concat()
 }
 
 /// A nemesis that a run can select.

@@ -20,7 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The workload whose operations are single block requests.
 const WORKLOAD: &str = "registers";
 /// The findings that say that IO waits.
-const CODES: [&str; 14] = [
+const CODES: [&str; 15] = [
     "io-blocked",
     "io-stopping",
     "io-stopped",
@@ -31,6 +31,7 @@ const CODES: [&str; 14] = [
     "sealing-blocked",
     "writes-blocked",
     "server-unreachable",
+    "link-down",
     "client-down",
     "pool-full",
     "pg-frozen",

@@ -2,7 +2,8 @@
 //! clocks and processes. The real state machine runs inside; only its environment is modelled.
 //!
 //! `PFLEX_SEED` runs one seed; `PFLEX_SIM_RUNS` sets how many consecutive seeds to run. A failing run prints its
-//! seed and its last events; `PFLEX_SIM_TRACE` prints all. `coded` has the simulations of coded pools.
+//! seed and its last events; `PFLEX_SIM_TRACE` prints all. `coded` has the simulations of coded pools,
+//! and `links` those of half-working networks.
 
 mod client;
 mod coded;
@@ -11,6 +12,7 @@ mod faults;
 mod grants;
 mod invariants;
 mod linearizability;
+mod links;
 mod mdm;
 mod network;
 mod node;

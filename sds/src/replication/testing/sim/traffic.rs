@@ -129,7 +129,8 @@ impl World {
     }
 
     pub(super) fn propose(&mut self, device: DeviceId, incarnation: Incarnation, proposal: &Proposal) {
-        let accepted = self.mdm.propose(proposal, super::mdm::member(device, incarnation));
+        let accepted =
+            !self.is_deferred(device, proposal) && self.mdm.propose(proposal, super::mdm::member(device, incarnation));
         if !accepted {
             let delay = self.mdm_delay(device);
             let event = Event::ProposalRejected { expected_epoch: proposal.expected_epoch };

@@ -225,7 +225,7 @@ impl World {
         let request = SimRequest { client, pending, epoch, body, low_water };
         let copies = if self.rng.percent(5) { 2 } else { 1 };
         for _ in 0..copies {
-            if !self.faulty || !self.rng.percent(3) {
+            if self.reaches(client, to) && (!self.faulty || !self.rng.percent(3)) {
                 let delay = self.client_delay();
                 self.node_after(delay, to, Item::Request(request.clone()));
             }

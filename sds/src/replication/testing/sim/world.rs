@@ -13,6 +13,7 @@ use super::{
     grants::Grants,
     invariants::Oracle,
     linearizability::History,
+    links::Links,
     mdm::Mdm,
     network::{Network, Pair},
     node::Node,
@@ -75,6 +76,7 @@ pub(super) enum SimEvent {
     Reply(usize, u64, Outcome<Data>),
     Fault,
     PgSplit,
+    Links,
     Volumes,
 }
 
@@ -116,6 +118,8 @@ pub(super) struct World {
     pub(super) volumes: Option<Volumes>,
     /// The holders' shards, in simulations of a coded pool.
     pub(super) coded: Option<CodedPool>,
+    /// The probes and the plan, in simulations of a half-working network.
+    pub(super) links: Option<Box<Links>>,
     /// The chunks that the simulation must still scrub, and how many times.
     pub(super) to_scrub: BTreeMap<(PgId, ChunkId), u32>,
     /// The chunks whose replicas the simulation made differ on purpose, for a scrub to find.
@@ -180,7 +184,7 @@ impl World {
         Self::start(seed, Rng::new(seed), mdm, devices)
     }
 
-    fn start(seed: u64, mut rng: Rng, mdm: Mdm, devices: Vec<DeviceId>) -> Self {
+    pub(super) fn start(seed: u64, mut rng: Rng, mdm: Mdm, devices: Vec<DeviceId>) -> Self {
         let layout = PgLayout { initial: mdm.pgs().len() as u32, is_split: false };
         let mut nodes: BTreeMap<DeviceId, Node> =
             devices.iter().map(|device| (*device, Node::new(*device, &mut rng))).collect();
@@ -215,6 +219,7 @@ impl World {
             grants: None,
             volumes: None,
             coded: None,
+            links: None,
             to_scrub: BTreeMap::new(),
             falsified: BTreeSet::new(),
             faulty: true,
@@ -291,6 +296,7 @@ impl World {
             SimEvent::Reply(client, pending, outcome) => self.reply(client, pending, outcome)?,
             SimEvent::Fault => super::faults::inject(self),
             SimEvent::PgSplit => self.split_pgs(),
+            SimEvent::Links => self.tick_links(),
             SimEvent::Volumes => self.change_volumes()?,
         }
         self.after_coded_event()?;

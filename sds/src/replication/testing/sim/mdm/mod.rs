@@ -56,6 +56,8 @@ pub(super) struct Mdm {
     /// Each device's registered incarnation and last heartbeat.
     devices: BTreeMap<DeviceId, (Incarnation, u64)>,
     lost: BTreeSet<DeviceId>,
+    /// The devices that stay lost although their heartbeats arrive (safety rule S40).
+    pub(super) withheld: BTreeSet<DeviceId>,
     /// The pool acknowledges writes from memory (safety rule S14).
     pub(super) writeback: bool,
     /// PGs whose replicas all lost their unflushed writes, not yet recorded in the linearizability history.
@@ -223,7 +225,17 @@ impl Mdm {
     pub(super) fn heartbeat(&mut self, now: u64, device: DeviceId, incarnation: Incarnation) {
         let Some(known) = self.devices.get_mut(&device).filter(|known| known.0 == incarnation) else { return };
         known.1 = now;
-        if self.lost.remove(&device) {
+        if !self.withheld.contains(&device) && self.lost.remove(&device) {
+            self.settle(&BTreeSet::from([device]), None);
+        }
+    }
+
+    pub(super) fn is_down(&self, device: DeviceId) -> bool {
+        self.lost.contains(&device)
+    }
+
+    pub(super) fn mark_down(&mut self, device: DeviceId) {
+        if self.lost.insert(device) {
             self.settle(&BTreeSet::from([device]), None);
         }
     }
