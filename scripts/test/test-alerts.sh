@@ -81,7 +81,7 @@ scrape_start 127.0.0.1:$((9090 + offset))
 if [ "$(id -u)" = 0 ]; then small_disk_add sds1 || die "sds1 has no second disk"; fi
 volume_ready measured 64MiB || die "the volume cannot be opened"
 volume_ready precious 8MiB || die "the volume cannot be opened"
-"$pflex" settings set scrub.rate_mib_s=0 >/dev/null
+"$pflex" settings set scrub.rate_mib_s=0 slow_disk.recovery_ms=30000 >/dev/null
 
 head -c 1M /dev/urandom >"$cluster_dir/noise"
 nbdcopy --request-size=1048576 "$cluster_dir/noise" "$(nbd_uri precious)"
@@ -106,6 +106,8 @@ if [ -n "$small_disk" ]; then
   small_disk_slow
   raises
   small_disk_quick
+  # Under this light load the mark outlasts slow_disk.recovery_ms several times.
+  wait_for 400 "the disk to recover" "$pflex" status --check || die "the disk is still marked slow"
 fi
 
 fault "sds3 hangs, and the MDMs' failure timeouts are raised" PflexServerUnreached PflexClusterStalled
