@@ -60,12 +60,14 @@ impl Recovery {
         let (id, seconds) = (round.cluster.mdm_id(self.survivor)?, round.random.random_range(1..4));
         round.journal.note(format!("pflex mdm recover {id}, on {}", self.survivor));
         let cluster = &*round.cluster;
-        cluster.wait_while_running(STEP_TIMEOUT, || {
+        let recover = || {
             if own_status(cluster, self.survivor)?["generation"] != self.generation {
                 return Ok(());
             }
             self.run(cluster, &format!("mdm recover {id} --yes --timeout {seconds}s")).map(drop)
-        })
+        };
+        // The survivor restarts itself, and has no pid file meanwhile.
+        cluster.wait_for(STEP_TIMEOUT, recover, round.stop)
     }
 
     /// Ends the recovery once all servers but `without` have reported.
