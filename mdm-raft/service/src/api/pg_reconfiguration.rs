@@ -33,8 +33,8 @@ impl Placement for Api {
         let proposals = request
             .proposals
             .into_iter()
-            .zip(deferred)
-            .filter(|(_, is_deferred)| !is_deferred)
+            .zip(&deferred)
+            .filter(|(_, is_deferred)| !**is_deferred)
             .map(|(proposal, _)| {
                 let pg = proposal.pg.unwrap_or_default();
                 proto::Proposal {
@@ -58,26 +58,14 @@ impl Placement for Api {
         });
         let (revision, answer) = self.propose(request.request, body).await?;
         let Answer::Reconfigured(reconfigured) = answer else { return Err(error::unexpected_result()) };
-        let mut results: Vec<_> = reconfigured
-            .results
-            .into_iter()
-            .map(|result| PgProposalResult {
-                accepted: result.accepted,
-                why: result.why,
-                made: result.current.as_ref().filter(|_| result.accepted).and_then(|config| self.pg_if_current(config)),
-                current: result.current.as_ref().map(convert::pg_config),
-            })
-            .collect();
-        // Not by `deferred`: a retry gets the stored results of its first attempt, which may have deferred others.
-        if results.len() != ids.len() {
-            let mut decided = results.into_iter().peekable();
-            let is_of = |id: PgId, result: &PgProposalResult| match &result.current {
-                Some(current) => current.id == Some(id.into()),
-                None => self.read_local(|state| state.pg(id).is_none()),
-            };
-            let result = |id| decided.next_if(|it| is_of(id, it)).unwrap_or_else(|| self.deferral(id));
-            results = ids.into_iter().map(result).collect();
-        }
+        let mut decided = reconfigured.results.into_iter().map(|result| PgProposalResult {
+            accepted: result.accepted,
+            why: result.why,
+            made: result.current.as_ref().filter(|_| result.accepted).and_then(|config| self.pg_if_current(config)),
+            current: result.current.as_ref().map(convert::pg_config),
+        });
+        let result = |(id, is_deferred)| if is_deferred { Some(self.deferral(id)) } else { decided.next() };
+        let results = ids.into_iter().zip(deferred).map_while(result).collect();
         Ok(Response::new(ReconfigureReply { revision: revision.get(), results }))
     }
 }

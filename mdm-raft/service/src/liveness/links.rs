@@ -25,7 +25,7 @@ pub(crate) fn describe_peers(state: &State, peers: &[(Node, Fault)]) -> String {
     let worst = peers.iter().map(|(_, fault)| (fault.is_current, fault.state, fault.loss_percent)).max();
     let fault = match worst {
         Some((true, LinkState::Down, _)) => format!("{are} down"),
-        Some((true, LinkState::DropsLarge, _)) => format!("drop{s} large packets"),
+        Some((true, LinkState::DropsLarge, _)) => format!("drop{s} large packets (check the MTU)"),
         Some((true, LinkState::Lossy, percent)) => format!("lose{s} packets ({percent} % of the probes)"),
         Some((true, LinkState::Good, _) | (false, ..)) | None => format!("failed lately, and {are} not yet trusted"),
     };

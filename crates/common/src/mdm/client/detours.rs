@@ -131,6 +131,8 @@ impl MdmClient {
             let is_clean = prober.reports().first().is_some_and(|it: &Report| !it.is_bad());
             let is_unlisted = since.elapsed() > MAX_UNLISTED && !client.members().contains(&mdm);
             if is_unlisted || (is_clean && (!is_silent || since.elapsed() >= MIN_AVOIDED)) {
+                // TCP's backoff would hold up the old connection for longer than the heartbeat timeout.
+                client.state().channels.remove(&mdm);
                 client.shared.detours.avoided().remove(&mdm);
                 return;
             }
@@ -141,5 +143,38 @@ impl MdmClient {
                 () = until_reachable(&prober) => {}
             }
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use socket2::{Domain, Socket, Type};
+
+    use super::*;
+    use crate::net::TlsContext;
+
+    /// Returns a port that refuses connections until its socket listens.
+    fn port() -> (Socket, Endpoint) {
+        let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
+        socket.bind(&std::net::SocketAddr::from(([127, 0, 0, 1], 0)).into()).unwrap();
+        let port = socket.local_addr().unwrap().as_socket().unwrap().port();
+        (socket, Endpoint::new("127.0.0.1", port))
+    }
+
+    #[tokio::test]
+    async fn an_mdm_is_avoided_only_while_another_answers_and_then_gets_a_new_connection() {
+        let ((leader_socket, leader), (follower_socket, follower)) = (port(), port());
+        let client = MdmClient::new("test", vec![leader.clone(), follower.clone()], &TlsContext::plaintext());
+        client.state().leader = Some(leader.clone());
+        drop(client.leader_guess());
+        assert_eq!(client.check(&leader).await, None, "this host may be the one that is cut off");
+        follower_socket.listen(128).unwrap();
+        assert_eq!(client.check(&leader).await, Some(()));
+        assert_eq!((client.unreachable_members(), client.leader_guess().0), (vec![leader.clone()], follower));
+        leader_socket.listen(128).unwrap();
+        while !client.unreachable_members().is_empty() {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        assert!(!client.state().channels.contains_key(&leader));
     }
 }

@@ -115,7 +115,7 @@ impl Insight for Api {
 
     async fn links(&self, request: Request<pb::LinksRequest>) -> Reply<pb::LinksReply> {
         self.await_leader().await?;
-        Ok(Response::new(self.list_links(&request.into_inner())))
+        self.list_links(&request.into_inner()).map(Response::new)
     }
 
     async fn settings(&self, request: Request<SettingsRequest>) -> Reply<SettingsReply> {

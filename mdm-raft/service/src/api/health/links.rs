@@ -6,17 +6,22 @@ use std::{
     time::Duration,
 };
 
-use pflex_common::display::format_duration;
+use pflex_common::{display::format_duration, registration::quoted};
 use pflex_links::{Fault, MAX_REPORTS, Node, Pair, Plan, Report, State as LinkState};
 use pflex_mdm_core::{
     health::{Code, Finding, Severity},
     quorum::MdmNode,
-    state::{State, model::Component},
+    state::{
+        State,
+        model::{Component, Kind},
+    },
 };
 use pflex_proto::{
+    grpc_error_status::{self, Reason},
     ids::{MdmId, ProcessId, VolumeId},
     pb::{self, LinksReply, LinksRequest},
 };
+use tonic::Status;
 
 use super::stalls::REPORT_VALID;
 use crate::{
@@ -55,7 +60,12 @@ impl Api {
         }
     }
 
-    pub(super) fn list_links(&self, request: &LinksRequest) -> LinksReply {
+    pub(super) fn list_links(&self, request: &LinksRequest) -> Result<LinksReply, Status> {
+        let is_known = |kind| self.read_local(|state| state.component_named(kind, &request.name).is_some());
+        if !request.name.is_empty() && ![Kind::Sds, Kind::Sdc, Kind::Mdm].into_iter().any(is_known) {
+            let what = format!("no server, client or MDM is named {}", quoted(&request.name));
+            return Err(grpc_error_status::status(Reason::NotFound, what));
+        }
         let mut links: Vec<_> = {
             let (arbiter, now) = self.liveness().links();
             let is_avoided = |from, to| arbiter.table.fault(now, from, to).is_some();
@@ -70,7 +80,7 @@ impl Api {
             let is_named = |node| label(state, node).is_some_and(|it| it.split(' ').nth(1) == Some(&request.name));
             links.retain(|(_, from, link)| request.name.is_empty() || is_named(*from) || is_named(link.peer));
             let rows = links.iter().filter_map(|(avoided, from, link)| row(state, &mdms, *avoided, *from, link));
-            LinksReply { links: rows.take(limit).collect(), total: links.len() as u32 }
+            Ok(LinksReply { links: rows.take(limit).collect(), total: links.len() as u32 })
         })
     }
 
@@ -156,9 +166,13 @@ impl Faults<'_> {
     fn effect(&self, own: Node, peers: &[(Node, Fault)]) -> &'static str {
         let is_mdm = |node: &Node| matches!(node, Node::Mdm(_));
         match own {
-            Node::Server(id) if self.plan.down.contains(&id) => "; it is kept down, so that the others can serve",
-            Node::Server(id) if self.plan.cut_off.contains(&id) => "; it stays active, because some PGs need it",
-            Node::Client(id) if self.plan.unserved.contains(&id) => "; it cannot be given all its data",
+            Node::Server(id) if self.plan.down.contains(&id) => {
+                "; the server is kept down, so that the others can serve"
+            }
+            Node::Server(id) if self.plan.cut_off.contains(&id) => {
+                "; the server stays active, because some PGs need it"
+            }
+            Node::Client(id) if self.plan.unserved.contains(&id) => "; the client cannot be given all its data",
             _ if peers.iter().all(|(peer, _)| is_mdm(peer) != is_mdm(&own)) => "; other MDMs relay the calls",
             Node::Client(_) | Node::Server(_) | Node::Mdm(_) => "",
         }
