@@ -265,8 +265,8 @@ chaos-variants: $(BUILD_UNLESS_GIVEN) ## chaos runs in turn: load alone, overlap
 	@cargo test --locked --workspace --test data_path -- --ignored saturation
 
 test-links: setup rocksdb ## simulate every graph of cuts on five hosts, and random faults on nine
-	@PFLEX_SIM_RUNS=1024 cargo test --locked --package pflex-sds --lib no_cut_between_five_hosts
-	@PFLEX_SIM_RUNS=200 cargo test --locked --package pflex-sds --lib no_changing_fault_between_nine_hosts
+	@PFLEX_SIM_RUNS=1024 scripts/test/cargo.sh test --locked --workspace --lib --quiet no_cut_between_five_hosts
+	@PFLEX_SIM_RUNS=200 scripts/test/cargo.sh test --locked --workspace --lib --quiet no_changing_fault_between_nine_hosts
 
 partitions: setup build ## inject network partitions (root); ARGS="--hosts --seconds 600" for random ones
 	@mkdir -p $(TARGET_DIR)/scratch

@@ -26,7 +26,8 @@ async fn three_servers() -> (Cluster, [FakeSds; 3]) {
         [FakeSds::create(&cluster, 1).await, FakeSds::create(&cluster, 2).await, FakeSds::create(&cluster, 3).await];
     cluster.create_volume("v", GIB).await.unwrap();
     for server in &servers {
-        server.wait_for_map(|map| map.pgs.values().count() == 16).await;
+        // The pool is placed again until its first volume exists.
+        server.wait_for_map(|map| map.volume_named("v").is_some()).await;
     }
     (cluster, servers)
 }
@@ -56,7 +57,7 @@ async fn a_server_that_misses_both_others_is_kept_down_and_named_until_its_links
 #[tokio::test(flavor = "multi_thread")]
 async fn an_eviction_over_a_bad_link_is_deferred_and_the_others_of_its_batch_are_decided() {
     let (cluster, [one, two, three]) = three_servers().await;
-    let map = one.wait_for_map(|map| map.pgs.values().count() == 16).await;
+    let map = one.wait_for_map(|_| true).await;
     one.activate(&cluster, &map).await;
     let evict = |pg: &PgConfig| {
         let own = pg.primary_member().filter(|primary| primary.sds.get() == one.id)?;
