@@ -53,13 +53,15 @@ fn create(cluster: &mut Cluster) -> Result<Box<dyn Nemesis>, ClusterError> {
         // With two copies, few faults would leave a choice.
         cluster.expect("pool set-copies default 3 --wait --timeout 240s", &[])?;
     }
-    let start = |client: Process| Ok((client, Application::start(cluster, client)?));
-    let applications = cluster.processes_of(Role::Sdc).into_iter().map(start).collect::<Result<_, ClusterError>>()?;
-    Ok(Box::new(Links { applications, data_shards }))
+    Ok(Box::new(Links { applications: Vec::new(), data_shards }))
 }
 
 impl Nemesis for Links {
     fn round(&mut self, round: &mut Round<'_>) -> Result<(), ClusterError> {
+        // Not sooner, because a coded run first waits until the whole pool is sealed.
+        for client in round.cluster.processes_of(Role::Sdc).into_iter().skip(self.applications.len()) {
+            self.applications.push((client, Application::start(round.cluster, client)?));
+        }
         if self.data_shards.is_none() {
             let minimum = steps::pick(round, &["1", "2"]);
             round.cluster.expect("pool set-min-in-sync default", &[minimum])?;
