@@ -17,6 +17,7 @@ use crate::{
     kit::{
         io::{MIB, eventually, has_finding, wait_for_json},
         second_pool::add_pool,
+        send_signal,
     },
 };
 
@@ -271,7 +272,7 @@ fn a_frozen_service_is_reported() {
     host.attach("demo");
     let pid = std::fs::read_to_string(host.attach_root().join("run/pid")).unwrap();
     let service = Pid::from_raw(pid.trim().parse().unwrap()).unwrap();
-    kill_process(service, Signal::STOP).unwrap();
+    send_signal(service.as_raw_pid(), Signal::STOP);
     let expect = || expect_interruption(&host, "io-blocked", "the attach service does not respond");
     // The host can remove its device only through a running service.
     let reported = std::panic::catch_unwind(std::panic::AssertUnwindSafe(expect));

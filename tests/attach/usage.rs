@@ -6,14 +6,14 @@ use std::{
     process::Command,
 };
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use serde_json::json;
 
 use crate::{
     attach::host::{Host, Mount, has_block, open_direct, sh, size_of, write_block},
     kit::{
         io::{BLOCK, MIB, disk_of, eventually, expect_block, wait_for_json},
-        stderr,
+        send_signal, stderr,
     },
 };
 
@@ -116,10 +116,10 @@ fn bad_input_is_refused_and_leaves_nothing() {
     says(0, "--yes --while-mapped", "must be unmounted");
 
     let pid = std::fs::read_to_string(host.attach_root().join("run/pid")).unwrap();
-    let service = Pid::from_raw(pid.trim().parse().unwrap()).unwrap();
-    kill_process(service, Signal::STOP).unwrap();
+    let service = pid.trim().parse().unwrap();
+    send_signal(service, Signal::STOP);
     let outputs = ["attach db", "detach none"].map(|words| host.run(&format!("volume {words} --timeout 1s"), &[]));
-    kill_process(service, Signal::CONT).unwrap();
+    send_signal(service, Signal::CONT);
     for output in &outputs {
         assert!(output.status.code() == Some(7) && stderr(output).contains("within 1 s"), "{}", stderr(output));
     }

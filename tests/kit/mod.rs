@@ -241,8 +241,22 @@ impl Cluster {
     }
 
     pub(crate) fn signal(&self, process: &str, signal: rustix::process::Signal) {
-        let pid = self.pid(process).and_then(rustix::process::Pid::from_raw).expect("the process has a pid");
-        rustix::process::kill_process(pid, signal).expect("the signal is sent");
+        send_signal(self.pid(process).expect("the process has a pid"), signal);
+    }
+}
+
+/// Also waits until SIGSTOP has taken effect: threads keep running for a moment, long enough to execute a write.
+pub(crate) fn send_signal(pid: i32, signal: rustix::process::Signal) {
+    let process = rustix::process::Pid::from_raw(pid).expect("a pid is positive");
+    rustix::process::kill_process(process, signal).expect("the signal is sent");
+    if signal == rustix::process::Signal::STOP {
+        // The main thread of a process that has exited is a zombie, and other threads vanish.
+        let runs = |task: std::fs::DirEntry| {
+            let status = std::fs::read_to_string(task.path().join("status"));
+            status.is_ok_and(|status| !status.contains("State:\tT") && !status.contains("State:\tZ"))
+        };
+        let tasks = || std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+        io::eventually(&format!("all threads of process {pid} stop"), || (!tasks().any(runs)).then_some(()));
     }
 }
 

@@ -3,14 +3,14 @@
 use std::time::{Duration, Instant};
 
 use pflex_jepsen::nvme::{Command, Controller, Queue};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 
 use crate::{
     kit::{
         Cluster,
         io::{MIB, TIMEOUT, block, eventually, wait_for_json},
         second_pool::add_pool,
-        stderr,
+        send_signal, stderr,
     },
     nvme::fabric::{Fabric, ana_state, retrying},
 };
@@ -47,20 +47,8 @@ fn a_gateway_without_fencing_between_paths_is_caught() {
     fabric.cluster.kill("sdc1");
     fabric.cluster.wait_until_dead("sdc1");
     let gateway = fabric.cluster.start_daemon_with("sdc1", &[("PLANTED_SDC_BUG", "no-fencing-between-paths")]);
-    let signal = |signal| signal_and_wait(gateway.pid().cast_signed(), signal);
+    let signal = |signal| send_signal(gateway.pid().cast_signed(), signal);
     assert_eq!(freeze_active_gateway(&fabric, &mut fabric.connect(2), signal), (0, true));
-}
-
-/// A process's threads keep running for a moment after SIGSTOP is sent, long enough to execute a write.
-fn signal_and_wait(pid: i32, signal: Signal) {
-    kill_process(Pid::from_raw(pid).unwrap(), signal).unwrap();
-    if signal == Signal::STOP {
-        let tasks = format!("/proc/{pid}/task");
-        let is_stopped = |task: std::fs::DirEntry| {
-            std::fs::read_to_string(task.path().join("status")).is_ok_and(|status| status.contains("State:\tT"))
-        };
-        eventually("all threads stop", || std::fs::read_dir(&tasks).ok()?.flatten().all(is_stopped).then_some(()));
-    }
 }
 
 #[test]
@@ -68,7 +56,7 @@ fn a_write_that_a_frozen_gateway_still_holds_never_lands() {
     let fabric = Fabric::start();
     let mut second = fabric.connect(2);
 
-    let signal = |signal| signal_and_wait(fabric.cluster.pid("sdc1").unwrap(), signal);
+    let signal = |signal| send_signal(fabric.cluster.pid("sdc1").unwrap(), signal);
     assert_eq!(freeze_active_gateway(&fabric, &mut second, signal), (0x303, false));
 
     // The frozen gateway is a standby, which could claim the host for the write.
@@ -105,7 +93,7 @@ fn the_wait_for_a_frozen_server_ends_although_the_host_keeps_replacing_its_contr
     let server = add_pool(&fabric.cluster, "sync", 256 * MIB);
     fabric.cluster.expect(0, "volume create single --size 4MiB --pool other");
     fabric.cluster.expect(0, "volume map single web");
-    kill_process(Pid::from_raw(server.pid().cast_signed()).unwrap(), Signal::STOP).unwrap();
+    send_signal(server.pid().cast_signed(), Signal::STOP);
 
     // Each attempt is shorter than the 70 s for which the server may accept the tokens of an earlier path.
     fabric.host.timeout = Some(Duration::from_secs(25));

@@ -7,13 +7,14 @@ use std::{
 };
 
 use pflex_admin::pb::EntityKind;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use serde_json::json;
 
 use crate::{
     kit::{
         Cluster,
         io::{BLOCK, MIB, block, eventually, expect_block},
+        send_signal,
     },
     volumes::{attach, refused},
 };
@@ -56,7 +57,7 @@ impl Running {
     }
 
     pub(crate) fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_child(&self.0), signal).unwrap();
+        send_signal(self.0.id().cast_signed(), signal);
     }
 
     /// Waits for the command to exit while its input stays open, and returns its status.

@@ -7,7 +7,7 @@ use std::{
 };
 
 use pflex_jepsen::nbd::{NbdClient, NbdError};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 
 use crate::kit::Cluster;
 
@@ -72,10 +72,6 @@ fn concurrent_sector_writes_are_all_kept_and_a_read_only_mapping_cannot_write() 
     cluster.expect(0, "volume map shared sdc1 --wait");
     cluster.expect(0, "volume map shared sdc2 --wait");
     let stop = AtomicBool::new(false);
-    let signal = |process: &str, signal| {
-        let pid = cluster.pid(process).and_then(Pid::from_raw).expect("the process has a pid");
-        kill_process(pid, signal).expect("the signal is sent");
-    };
     let written = std::thread::scope(|scope| {
         let write = |writer: usize| {
             let (cluster, stop) = (&cluster, &stop);
@@ -99,9 +95,9 @@ fn concurrent_sector_writes_are_all_kept_and_a_read_only_mapping_cannot_write() 
         // Pause each process in turn, and so also the PG's primary, for longer than a failover takes.
         for process in ["sds1", "sds2", "sds3", "sdc2"] {
             std::thread::sleep(Duration::from_millis(500));
-            signal(process, Signal::STOP);
+            cluster.signal(process, Signal::STOP);
             std::thread::sleep(Duration::from_millis(4_500));
-            signal(process, Signal::CONT);
+            cluster.signal(process, Signal::CONT);
             let deadline = Instant::now() + TIMEOUT;
             while !cluster.run("status --check", &[]).status.success() {
                 assert!(Instant::now() < deadline, "the cluster is healthy again after {process}");
