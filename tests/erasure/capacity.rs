@@ -101,17 +101,24 @@ fn compression_shrinks_text_and_costs_nothing_for_noise() {
         });
         stored = number(&row, "stored_bytes");
     };
-    for (compression, [random, lines]) in [("lz4", ["noise-l", "text-l"]), ("zstd", ["noise-z", "text-z"])] {
+    let set_compression = |compression: &str| {
         let changed = cluster.json(&format!("pool set-compression default {compression} -o json"));
         assert_eq!(changed["compression"], compression);
-        let mut model = Model::create(&cluster, lines, 2 * MIB, "");
+    };
+    // Noise comes first. Its size is exact, whereas the figure for text may still lack the report of a server.
+    for (compression, name) in [("lz4", "noise-l"), ("zstd", "noise-z")] {
+        set_compression(compression);
+        models.push(dense_volume(&cluster, name, 2, ""));
+        expect_growth(name, 3 * MIB..=3 * MIB);
+    }
+    for (compression, name) in [("lz4", "text-l"), ("zstd", "text-z")] {
+        set_compression(compression);
+        let mut model = Model::create(&cluster, name, 2 * MIB, "");
         let data = text(2 * MIB);
         model.write(&cluster, 0, &data[..MIB as usize]);
         write_in_parts(&cluster, &mut model, MIB, &data[MIB as usize..]);
         models.push(model);
-        expect_growth(lines, 1..=MIB);
-        models.push(dense_volume(&cluster, random, 2, ""));
-        expect_growth(random, 2 * MIB..=3 * MIB);
+        expect_growth(name, 1..=MIB);
     }
 
     // Stripes stay readable under another setting. These writes read their edges from compressed frames.
