@@ -2,7 +2,7 @@
 # A test run of several steps that continues after a failure, and ends with one line of totals.
 # Source this file, without `set -e`.
 
-passed=0 failures=()
+passed=0 failures=() messages=''
 trap 'exit 130' INT
 
 # step NAME COMMAND...: counts as one test. Returns whether COMMAND succeeded.
@@ -29,7 +29,17 @@ suite() {
     /^ *<testcase / { test = $4 " " $2; verdict[test] = "ok" }
     /^ *<(failure|error)[ >\/]/ { verdict[test] = "failed" }
     END { for (test in verdict) print verdict[test], test }' "$2" | sort)
+  messages+=$(failure_messages "$2")
   [ "$status" = 0 ] || [ ${#failures[@]} != "$before" ] || step_failed "$1"
+}
+
+# The start of each failure's message in a JUnit file. The runner has printed it, but thousands of lines earlier.
+failure_messages() {
+  awk '
+    /^ *<(failure|error)[ >]/ { left = 6 }
+    left-- > 0 { line = $0; gsub(/<[^>]*>/, "", line); print substr(line, 1, 1000) }
+    /<\/(failure|error)>|<(failure|error)[^>]*\/>/ { left = 0 }' "$1" |
+    sed "s/&quot;/\"/g; s/&apos;/'/g; s/&lt;/</g; s/&gt;/>/g; s/&amp;/\\&/g"
 }
 
 # Names the skipped tests, which $PFLEX_SKIPPED has, and the failed ones. Fails if there was a failure.
@@ -37,6 +47,7 @@ totals() {
   local skipped
   # A test that skips a part can still fail.
   skipped=$(cut -f 1 "$PFLEX_SKIPPED" | sort -u | grep -cvxFf <(printf '%s\n' "${failures[@]}"))
+  [ -z "$messages" ] || printf '%s\n' "$messages"
   sort -u "$PFLEX_SKIPPED" | sed 's/^/SKIPPED /; s/\t/: /'
   [ ${#failures[@]} = 0 ] || printf 'FAILED %s\n' "${failures[@]}"
   echo "test: $((passed - skipped)) passed, ${#failures[@]} failed, $skipped skipped"

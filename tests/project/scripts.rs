@@ -52,6 +52,8 @@ fn without_a_terminal_or_the_password_the_set_up_lists_the_packages() {
 fn the_totals_count_every_failure() {
     const PASSED: &str = r#"<testcase name="passes" classname="crate"/>"#;
     const FAILED: &str = "<testcase name=\"fails\" classname=\"crate\">\n<failure type=\"test failure\"/>";
+    const EXPLAINED: &str =
+        "<testcase name=\"fails\" classname=\"crate\">\n<failure type=\"t\">at a.rs:1:\n&quot;a&quot; &lt; b</failure>";
     let suite =
         |report: &str, status: u8| format!("run() {{ echo '{report}' >xml; return {status}; }}; suite s xml run");
     let skip = |test: &str| format!("; printf 'crate {test}\\tneeds root\\n' >skipped");
@@ -61,6 +63,7 @@ fn the_totals_count_every_failure() {
         (suite(PASSED, 0), "test: 1 passed, 0 failed, 0"),
         (suite(PASSED, 0) + &skip("passes"), "SKIPPED crate passes: needs root\ntest: 0 passed, 0 failed, 1"),
         (suite(&both, 100) + &skip("fails"), "FAILED crate fails\ntest: 1 passed, 1 failed, 0"),
+        (suite(EXPLAINED, 100), "at a.rs:1:\n\"a\" < b\nFAILED crate fails\ntest: 0 passed, 1 failed, 0"),
         // The runner itself fails, or leaves only the report of an earlier run.
         (suite(PASSED, 1), "FAILED s\ntest: 1 passed, 1 failed, 0"),
         (format!("echo '{PASSED}' >xml; suite s xml true"), "FAILED s\ntest: 0 passed, 1 failed, 0"),
