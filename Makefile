@@ -250,7 +250,7 @@ chaos: rocksdb $(BUILD_UNLESS_GIVEN) ## inject faults into a new cluster and che
 
 # The inner runs inherit PFLEX, so they do not build it.
 chaos-variants: $(BUILD_UNLESS_GIVEN) ## chaos runs in turn: load alone, overlapping faults, TLS, encryption, writeback, older devices, coded pools (root)
-	@$(MAKE) chaos WORKLOAD=saturation NEMESIS=none
+	@$(MAKE) chaos WORKLOAD=saturation NEMESIS=none ARGS=--hosts
 	@$(MAKE) chaos NEMESIS=overlap
 	@$(MAKE) chaos TLS=1
 	@$(MAKE) chaos ENCRYPTED=1

@@ -47,6 +47,9 @@ struct Args {
     /// Comma-separated nemeses, or `none` [default: all that this machine and user can run].
     #[arg(long, value_delimiter = ',', value_name = "NAMES")]
     nemesis: Vec<String>,
+    /// Give each process a network namespace of its own, even if no nemesis needs that (needs root).
+    #[arg(long)]
+    hosts: bool,
     #[command(flatten)]
     features: Features,
     /// Send the cluster's traces, metrics and logs to this OTLP endpoint.
@@ -84,7 +87,11 @@ fn options(args: &Args, skipped: &mut Vec<(String, String)>) -> Result<Options, 
     {
         return Err(format!("--{feature} cannot be used here: {why}"));
     }
-    let (mut parameters, mut workloads) = (Parameters { fault_at: args.fault_at, ..Parameters::default() }, Vec::new());
+    if let Some(why) = args.hosts.then(nemeses::hosts_unavailable).flatten() {
+        return Err(format!("--hosts cannot be used here: {why}"));
+    }
+    let mut parameters = Parameters { fault_at: args.fault_at, hosts: args.hosts, ..Parameters::default() };
+    let mut workloads = Vec::new();
     if let Some(check) = args.nemesis.iter().find(|name| acceptance::is_check(name)) {
         let has_variant = !args.features.names().is_empty() || args.features.erasure.is_some();
         if args.nemesis.len() > 1 || !args.workload.is_empty() || has_variant || args.mdms != "3" {
@@ -194,6 +201,7 @@ fn repeat_command(options: &Options, with_sudo: bool) -> String {
     features.extend(options.features.compression.map(|compression| format!("COMPRESSION={} ", compression.name())));
     let load = match nemeses.iter().any(|name| acceptance::is_check(name)) {
         true => format!("ARGS=--fault-at={}s", options.parameters.fault_at.as_secs()),
+        false if options.parameters.hosts => format!("ARGS=--hosts WORKLOAD={}", workloads.join(",")),
         false => format!("WORKLOAD={}", workloads.join(",")),
     };
     format!(

@@ -4,6 +4,7 @@
 //! namespace of its own, and a fault between two machines breaks the links between all their processes.
 
 mod application;
+mod repair;
 mod status;
 
 use std::{
@@ -67,7 +68,7 @@ impl Nemesis for Links {
             round.cluster.expect("pool set-min-in-sync default", &[minimum])?;
         }
         let (count, machines) = deal(round);
-        let mut so_far = Vec::new();
+        let (mut so_far, mut served) = (Vec::new(), Hosts::new());
         for _ in 0..steps::pick(round, &[1, 1, 2]) {
             // Without a quorum the replicas are unknown, and the oracle would demand nothing.
             let Ok(site) = self.site(round.cluster, count, &machines) else { break };
@@ -77,7 +78,8 @@ impl Nemesis for Links {
             let choices = site.choices(&so_far);
             round.journal.note(format!("break {}", describe(&faults)));
             round.cluster.set_broken(&links(&machines, &faults))?;
-            let (served, longest) = self.watch(round, &machines, &choices);
+            let longest;
+            (served, longest) = self.watch(round, &machines, &choices);
             if !choices.is_empty() && !(round.stop)() {
                 let text =
                     format!("the clients on {served:?} are served, within {longest:.1?}; due are any of {choices:?}");
@@ -86,7 +88,7 @@ impl Nemesis for Links {
                 round.expect(named.is_ok(), named.unwrap_or_else(|why| why));
             }
         }
-        network::heal(round)?;
+        self.heal(round, &machines, &served)?;
         let failed = self.applications.iter().find_map(|(client, it)| Some(format!("{client}: {}", it.failure()?)));
         failed.map_or(Ok(()), |why| Err(ClusterError::Unexpected(why)))
     }
@@ -109,9 +111,27 @@ impl Links {
         Ok(Site { hosts, mdms: of(Role::Mdm), servers: of(Role::Sds), clients: of(Role::Sdc), data })
     }
 
+    /// The repair must not stop the clients that were `served`, nor take a server down.
+    fn heal(&self, round: &mut Round<'_>, machines: &Machines, served: &Hosts) -> Result<(), ClusterError> {
+        self.applications.iter().for_each(|(_, application)| application.reset());
+        network::heal(round)?;
+        // A run that allows longer stalls is on a loaded machine, where the times below would say nothing.
+        if round.options.parameters.stall_limit >= repair::WATCHED {
+            return Ok(());
+        }
+        let returned = repair::watch_servers(round);
+        let continuing = self.applications.iter().filter(|(client, _)| served.contains(&machines[client]));
+        let longest = continuing.map(|(_, application)| application.longest_wait()).max().unwrap_or_default();
+        if !(round.stop)() {
+            round.expect(returned.is_ok(), returned.unwrap_or_else(|why| why));
+            round.expect(longest <= max_wait(round), format!("the repair makes served clients wait {longest:.1?}"));
+        }
+        Ok(())
+    }
+
     /// Returns the machines whose clients are served, and the longest wait among those.
     fn watch(&self, round: &Round<'_>, machines: &Machines, choices: &[Hosts]) -> (Hosts, Duration) {
-        let (began, limit) = (Instant::now(), MAX_WAIT.max(round.options.parameters.stall_limit));
+        let (began, limit) = (Instant::now(), max_wait(round));
         self.applications.iter().for_each(|(_, application)| application.reset());
         round.hold(SETTLED);
         let marks: Vec<_> = self.applications.iter().map(|(_, application)| application.operations()).collect();
@@ -127,6 +147,10 @@ impl Links {
             }
         }
     }
+}
+
+fn max_wait(round: &Round<'_>) -> Duration {
+    MAX_WAIT.max(round.options.parameters.stall_limit)
 }
 
 /// Returns the number of machines, and the machine of each process. No machine has two processes of one role.
