@@ -188,7 +188,7 @@ impl Schedule {
         }
         // Some room is left for new suspects.
         let mut watched: Vec<_> = before.into_iter().filter(|(_, link)| link.is_watched(now)).collect();
-        // A peer that is kept down for this link would return if nobody probed it.
+        // A peer that is kept down for this link would return if the probes stopped.
         watched.sort_by_key(|(_, link)| link.candidate.is_down);
         self.links.extend(watched.into_iter().take(MAX_TROUBLED * 3 / 4));
     }

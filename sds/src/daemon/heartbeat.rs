@@ -174,7 +174,7 @@ async fn run_stream(
 async fn await_reply<T>(
     server: &Server,
     mdm: &Endpoint,
-    patience: Duration,
+    probe_after: Duration,
     reply: impl Future<Output = Result<T, Status>>,
 ) -> Result<T, Status> {
     tokio::select! {
@@ -182,7 +182,7 @@ async fn await_reply<T>(
         reply = tokio::time::timeout(REPLY_TIMEOUT, reply) => {
             reply.map_err(|_| Status::deadline_exceeded("the MDM leader did not respond in time"))?
         }
-        error = server.client.until_unreachable(mdm, patience) => Err(error),
+        error = server.client.until_unreachable(mdm, probe_after) => Err(error),
     }
 }
 

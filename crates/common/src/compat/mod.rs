@@ -38,6 +38,8 @@ pub fn lacks_encryption(message: &str) -> bool {
 
 /// The start of the text of an event `io.interrupt`.
 pub const IO_INTERRUPTED: &str = "IO is interrupted: ";
+/// The same for a bad link, during which IO may go on.
+pub const NETWORK_FAULT: &str = "network fault: ";
 
 /// Gives its real kind to an event that was stored as a denied request or a change of labels, before command version 10.
 pub fn decode_event(event: pb::Event) -> pb::Event {
@@ -48,7 +50,7 @@ pub fn decode_event(event: pb::Event) -> pb::Event {
     let (kind, text) = match event.what.strip_prefix("was refused: ") {
         Some(text) if text.starts_with(LOG_FILTER_SET) => ("log.filter", text),
         Some(text) if is_schedule && text.starts_with(SNAPSHOTS_MISSING) => ("schedule.fail", text),
-        Some(text) if text.starts_with(IO_INTERRUPTED) => ("io.interrupt", text),
+        Some(text) if text.starts_with(IO_INTERRUPTED) || text.starts_with(NETWORK_FAULT) => ("io.interrupt", text),
         _ if keys().any(|key| key == labels::DUE) => ("schedule.tick", "its snapshots are due"),
         _ if keys().any(labels::is_run_history) => ("schedule.progress", "its progress was recorded"),
         _ => return event,

@@ -219,7 +219,10 @@ impl tokio_stream::Stream for Incoming {
                 Ok((stream, peer)) => {
                     let Some(connection) = self.admit(stream, peer) else { continue };
                     if self.is_refused_local_user(&connection.peer) {
-                        tracing::warn!(%peer, "connection refused: the peer is another user of this host");
+                        // A probe has closed its socket by now, and is not worth a warning.
+                        if let Some(uid) = connection.peer.local_user() {
+                            tracing::warn!(%peer, uid, "connection refused: the peer is another user of this host");
+                        }
                         continue;
                     }
                     // Cluster-only ports do not authenticate single requests, so a trusted local user's connection

@@ -189,15 +189,19 @@ impl Peer {
 
     /// Whether root or this process's user holds the other end, whether or not that counts as authentication.
     pub(super) fn is_local_owner(&self) -> bool {
-        let owner = *self.owner.get_or_init(|| {
+        self.local_user().is_some_and(|owner| owner == 0 || owner == process::geteuid().as_raw())
+    }
+
+    /// Returns the uid of a peer on this host, unless the peer has closed its socket already.
+    pub(super) fn local_user(&self) -> Option<u32> {
+        *self.owner.get_or_init(|| {
             let (remote, local) =
                 self.socket_addresses().filter(|(remote, _)| remote.ip().to_canonical().is_loopback())?;
             socket_owner(remote, local)
                 .inspect_err(|error| tracing::warn!(%remote, %error, "cannot determine the user of a local connection"))
                 .ok()
                 .flatten()
-        });
-        owner.is_some_and(|owner| owner == 0 || owner == process::geteuid().as_raw())
+        })
     }
 }
 
@@ -320,13 +324,14 @@ mod tests {
             ..Peer::new(Some(([192, 0, 2, host], 1).into()), Some(([192, 0, 2, 99], 2).into()))
         };
         let seen = |peer: Peer| (peer.address(), peer.is_cluster_process(), peer.identity);
-        let (mdm, server, stranger) = (peer(1, Some(ProcessRole::Mdm)), peer(2, Some(ProcessRole::Sds)), peer(3, None));
-        for caller in [&mdm, &server, &stranger] {
+        let (mdm, server, unauthenticated) =
+            (peer(1, Some(ProcessRole::Mdm)), peer(2, Some(ProcessRole::Sds)), peer(3, None));
+        for caller in [&mdm, &server, &unauthenticated] {
             let description = caller.describe().unwrap();
             assert_eq!(seen(mdm.relayed_caller(&description, |_| true)), seen(caller.clone()));
             assert_eq!(seen(mdm.relayed_caller(&description, |_| false)), seen(peer(1, None)), "a removed MDM");
             assert_eq!(seen(server.relayed_caller(&description, |_| true)), seen(peer(2, None)));
-            assert_eq!(seen(stranger.relayed_caller(&description, |_| true)), seen(peer(3, None)));
+            assert_eq!(seen(unauthenticated.relayed_caller(&description, |_| true)), seen(peer(3, None)));
         }
         assert_eq!(seen(mdm.relayed_caller("garbage", |_| true)), seen(peer(1, None)));
     }

@@ -70,10 +70,10 @@ impl MdmClient {
         self.shared.detours.avoided().iter().filter_map(report).collect()
     }
 
-    /// Waits for `patience`, and then until `mdm` turns out to be unreachable while another MDM is not. Callers race it
-    /// against the reply that they expect from `mdm`.
-    pub async fn until_unreachable(&self, mdm: &Endpoint, patience: Duration) -> Status {
-        tokio::time::sleep(patience).await;
+    /// Waits for `probe_after`, and then until `mdm` turns out to be unreachable while another MDM is not. Callers race
+    /// this against the reply that they expect from `mdm`.
+    pub async fn until_unreachable(&self, mdm: &Endpoint, probe_after: Duration) -> Status {
+        tokio::time::sleep(probe_after).await;
         while !self.is_cut_from(mdm).await {
             tokio::time::sleep(CHECK_GAP).await;
         }

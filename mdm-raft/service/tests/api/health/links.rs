@@ -45,7 +45,7 @@ async fn a_server_that_misses_both_others_is_kept_down_and_named_until_its_links
     assert!(matches!(named[..], [one] if one.object == format!("sds {name}")), "{named:?}");
     let links = cluster.client.call(TIMEOUT, rpc::Insight::links, &LinksRequest { name, limit: 1 }).await.unwrap();
     assert_eq!((links.total, links.links.len(), links.links[0].state_label()), (2, 1, "down"));
-    let unknown = LinksRequest { name: "nobody".to_owned(), limit: 0 };
+    let unknown = LinksRequest { name: "unknown".to_owned(), limit: 0 };
     let unknown = cluster.client.call(TIMEOUT, rpc::Insight::links, &unknown).await.unwrap_err();
     assert_eq!(unknown.reason(), Some(pflex_proto::grpc_error_status::Reason::NotFound));
 

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use pflex_common::compat::IO_INTERRUPTED;
+use pflex_common::compat::{IO_INTERRUPTED, NETWORK_FAULT};
 use pflex_mdm_core::{
     command::{
         Body,
@@ -13,7 +13,6 @@ use pflex_mdm_core::{
 
 /// A client that is down or cannot reach a server has events of its own.
 const CODES: [Code; 4] = [Code::IoBlocked, Code::AttachmentFailed, Code::VolumeKeyMissing, Code::HostNoPath];
-/// The faults of links. IO may go on, so their events lack the usual prefix.
 const LINK_CODES: [Code; 3] = [Code::LinkDown, Code::LinkLossy, Code::PacketsDropped];
 /// A finding that returns within this time is the same interruption.
 const SAME_WITHIN: Duration = Duration::from_secs(10);
@@ -34,7 +33,7 @@ impl IoEvents {
         for finding in findings.filter(has_event).filter(|it| it.severity > Severity::Info) {
             let key = (finding.code, finding.object.clone());
             if (events.len() < MAX_PER_SAMPLE || self.0.contains_key(&key)) && self.0.insert(key, now).is_none() {
-                let prefix = if CODES.contains(&finding.code) { IO_INTERRUPTED } else { "" };
+                let prefix = if CODES.contains(&finding.code) { IO_INTERRUPTED } else { NETWORK_FAULT };
                 let what = prefix.chars().chain(finding.cause.chars().take(MAX_CHARS)).collect();
                 events.push(Body::RecordEvent(RecordEvent {
                     kind: Kind::IoInterruption.into(),
