@@ -188,7 +188,10 @@ impl<'a> Problem<'a> {
         let candidates = covers::candidates(&self.conflicts, &self.layout.servers, &before.cut_off);
         let ((damage, .., Reverse(cut_off)), unserved) =
             candidates.into_iter().map(judge).min().expect("every graph has a cover");
-        let mut down = cut_off.clone();
+        // A link that works again keeps a server down, but takes none down: that would only interrupt its resync.
+        let bad = self.evidence.servers.iter().filter(|(_, is_current)| **is_current);
+        let may_be_down: Servers = bad.flat_map(|((a, b), _)| [*a, *b]).chain(before.down.iter().copied()).collect();
+        let mut down = &cut_off & &may_be_down;
         for (pg, _) in self.pgs.iter().filter(|(pg, _)| !pg.serves(&cut_off)) {
             pg.servers().for_each(|server| _ = down.remove(server));
         }

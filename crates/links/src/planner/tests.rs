@@ -78,7 +78,9 @@ fn clients_that_exclude_each_other_are_not_both_left_with_half_of_their_data() {
 fn a_link_that_works_again_is_avoided_only_while_that_costs_nothing() {
     let mut held = evidence(&[(1, 2)], &[]);
     held.servers.values_mut().for_each(|is_current| *is_current = false);
-    assert_eq!(choice(&pairs(1), &held), [[2], [2]]);
+    let before = plan(&pairs(1), &evidence(&[(1, 2)], &[]), &Plan::default());
+    assert_eq!(plan(&pairs(1), &held, &before).down, [SdsId(2)].into());
+    assert_eq!(choice(&pairs(1), &held), [vec![2], vec![]], "a server that was needed meanwhile stays active");
     held.servers.extend(evidence(&[(1, 3), (2, 3)], &[]).servers);
     assert_eq!(choice(&pairs(1), &held), [[3], [3]]);
 }
