@@ -82,6 +82,12 @@ impl Clients {
         self.operations.is_empty()
     }
 
+    /// Whether a restore or a shrink has zeroed a block that an unanswered write zeroes too. The stores then cannot show
+    /// whether that write has run, which the model would have to know for another restore.
+    pub(super) fn has_invisible_write(&self) -> bool {
+        self.operations.values().any(|it| it.writes && !it.has_run && it.value == self.content(it.volume)[it.cell])
+    }
+
     pub(super) fn content(&self, volume: VolumeId) -> Content {
         std::array::from_fn(|cell| {
             self.blocks.get(&(volume, cell)).and_then(|all| all.last()).map_or(0, |last| last.value)

@@ -226,7 +226,7 @@ impl Leader {
 
 impl World {
     pub(super) fn begin_command(&mut self) {
-        if !self.leader.is_idle() {
+        if !self.leader.is_idle() || self.clients.has_invisible_write() {
             return;
         }
         let (leader, random) = (&mut self.leader, &mut self.random);
