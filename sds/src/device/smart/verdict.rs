@@ -20,9 +20,14 @@ const ATA_ERRORS: [(&str, &str); 3] = [
     ("Offline_Uncorrectable", "uncorrectable sectors"),
     ("Reported_Uncorrect", "uncorrected errors"),
 ];
-/// Their normalized value is the percentage of life left. From release 7.5, smartctl does this itself.
-const ATA_LIFE_LEFT: [&str; 4] =
-    ["Media_Wearout_Indicator", "Percent_Lifetime_Remain", "SSD_Life_Left", "Wear_Leveling_Count"];
+/// Their normalized value is the percentage of life left.
+const ATA_LIFE_LEFT: [&str; 3] = ["Percent_Lifetime_Remain", "SSD_Life_Left", "Wear_Leveling_Count"];
+/// So is this one's, but only under this number. WD's attribute 230 has the same name, and counts the life used.
+const ATA_WEAROUT: (&str, u64) = ("Media_Wearout_Indicator", 233);
+/// SCSI's additional sense code for warnings, such as of temperature.
+const SCSI_WARNING: u64 = 0x0b;
+/// Its qualifiers for a failed self-test and for a cache that has become volatile.
+const SCSI_FAILURES: [u64; 2] = [0x03, 0x06];
 
 /// What a disk says about itself.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -67,11 +72,11 @@ impl Verdict {
 fn failures(json: &Value) -> Vec<String> {
     let (status, bits) = (&json["smart_status"], nvme_warning(json));
     let mut found: Vec<_> = NVME_FAILURES.iter().filter(|(bit, _)| bits & bit != 0).map(|it| it.1.to_owned()).collect();
-    found.extend(status["scsi"]["ie_string"].as_str().map(ToOwned::to_owned));
+    found.extend(scsi_exception(json).filter(|_| !is_scsi_warning(json)));
     // Other attributes than the prefailure ones only measure age or temperature.
     let failed = ata_attributes(json).filter(|it| it["when_failed"] == "now" && it["flags"]["prefailure"] == true);
     found.extend(failed.map(|it| format!("{} is below its threshold", it["name"].as_str().unwrap_or("an attribute"))));
-    if found.is_empty() && status["passed"] == false && bits != NVME_TEMPERATURE {
+    if found.is_empty() && status["passed"] == false && bits != NVME_TEMPERATURE && !is_scsi_warning(json) {
         found.push("it fails its own health assessment".to_owned());
     }
     found
@@ -88,7 +93,16 @@ fn warnings(json: &Value) -> Vec<String> {
     }
     let counted = counts.into_iter().filter_map(|(what, count)| Some(format!("{what}: {}", count.filter(|n| *n > 0)?)));
     let hot = (nvme_warning(json) & NVME_TEMPERATURE != 0).then(|| "its temperature is critical".to_owned());
-    hot.into_iter().chain(counted).collect()
+    hot.into_iter().chain(scsi_exception(json).filter(|_| is_scsi_warning(json))).chain(counted).collect()
+}
+
+fn scsi_exception(json: &Value) -> Option<String> {
+    json["smart_status"]["scsi"]["ie_string"].as_str().map(ToOwned::to_owned)
+}
+
+fn is_scsi_warning(json: &Value) -> bool {
+    let sense = &json["smart_status"]["scsi"];
+    sense["asc"] == SCSI_WARNING && !SCSI_FAILURES.iter().any(|qualifier| sense["ascq"] == *qualifier)
 }
 
 fn wear_percent(json: &Value) -> Option<u32> {
@@ -98,7 +112,9 @@ fn wear_percent(json: &Value) -> Option<u32> {
         &json["scsi_percentage_used_endurance_indicator"],
     ];
     let by_attribute = || {
-        let left = ata_attributes(json).find(|it| ATA_LIFE_LEFT.iter().any(|name| it["name"] == *name))?;
+        let is_wearout = |it: &Value| it["name"] == ATA_WEAROUT.0 && it["id"] == ATA_WEAROUT.1;
+        let left =
+            ata_attributes(json).find(|it| is_wearout(it) || ATA_LIFE_LEFT.iter().any(|name| it["name"] == *name))?;
         Some(100_u64.saturating_sub(left["value"].as_u64()?))
     };
     used.into_iter().find_map(Value::as_u64).or_else(by_attribute)?.try_into().ok()
@@ -178,6 +194,20 @@ mod tests {
             },
         });
         assert_eq!(judge(errors), "warning Some(12) uncorrected errors: 3");
+    }
+
+    #[test]
+    fn a_new_wd_ssd_is_not_worn_and_a_warm_disk_is_not_failing() {
+        let wearout = |id: u8| {
+            let table = json!([{"id": id, "name": "Media_Wearout_Indicator", "value": 1}]);
+            judge(json!({"smart_status": {"passed": true}, "ata_smart_attributes": {"table": table}}))
+        };
+        assert_eq!([230, 233].map(wearout), ["ok None", "worn Some(99) it has used 99 % of its rated endurance"]);
+        let exception = |(asc, ascq): (u8, u8)| {
+            judge(json!({"smart_status": {"passed": false, "scsi": {"asc": asc, "ascq": ascq, "ie_string": "text"}}}))
+        };
+        let found = [(0x0b, 0x01), (0x0b, 0x06), (0x5d, 0x01)].map(exception);
+        assert_eq!(found, ["warning None text", "failing None text", "failing None text"]);
     }
 
     #[test]
