@@ -273,12 +273,12 @@ fn render_status(status: &ClusterStatus, servers: &[Sds], io: &[ClientIo], colou
 /// Summarizes the running and waiting rebuilds, if there are any.
 fn rebuild_summary(status: &ClusterStatus) -> Option<String> {
     let (running, waiting) = (status.rebuilds_running, status.rebuilds_waiting);
-    let pools = |n: u32| if n == 1 { "1 pool".to_owned() } else { format!("{n} pools") };
+    let jobs = |n: u32| if n == 1 { "1 job".to_owned() } else { format!("{n} jobs") };
     let who = match (running, waiting) {
         (0, 0) => return None,
-        (running, 0) => format!("{} running", pools(running)),
-        (0, waiting) => format!("{} waiting", pools(waiting)),
-        (running, waiting) => format!("{} running, {waiting} waiting", pools(running)),
+        (running, 0) => format!("{} running", jobs(running)),
+        (0, waiting) => format!("{} waiting", jobs(waiting)),
+        (running, waiting) => format!("{} running, {waiting} waiting", jobs(running)),
     };
     let (left, done) = (status.rebuild_groups_left, status.rebuild_groups_done);
     Some(format!("{who}; {done} of {} PGs done (`pflex rebuild list`)", left + done))
@@ -500,11 +500,11 @@ mod tests {
         (status.rebuilds_running, status.rebuilds_waiting) = (1, 0);
         (status.rebuild_groups_left, status.rebuild_groups_done) = (40, 24);
         let shown = render_status(&status, &[], &[], false);
-        assert!(shown.contains("rebuild:   1 pool running; 24 of 64 PGs done"), "{shown}");
+        assert!(shown.contains("rebuild:   1 job running; 24 of 64 PGs done"), "{shown}");
         status.rebuilds_waiting = 2;
-        assert!(render_status(&status, &[], &[], false).contains("1 pool running, 2 waiting; "));
+        assert!(render_status(&status, &[], &[], false).contains("1 job running, 2 waiting; "));
         status.rebuilds_running = 0;
-        assert!(render_status(&status, &[], &[], false).contains("2 pools waiting; "));
+        assert!(render_status(&status, &[], &[], false).contains("2 jobs waiting; "));
     }
 
     #[test]
