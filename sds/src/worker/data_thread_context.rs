@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use pflex_common::{
-    map::ClusterMap,
+    map::{ClusterMap, PoolInfo},
     monotonic_and_log_time::{LogTimeFollower, MonotonicTime},
 };
 use pflex_proto::ids::{ClusterId, DeviceId, Member};
@@ -42,6 +42,11 @@ impl Env {
 
     pub(super) fn auth_context(&self) -> AuthContext<'_> {
         AuthContext { map: &self.map, leader_time: LeaderTime::latest(&self.log_time, MonotonicTime::now()) }
+    }
+
+    /// Returns the device's present pool. It may still have stale replicas of former ones.
+    pub(super) fn pool(&self) -> Option<&PoolInfo> {
+        self.map.pools.get(&self.map.devices.get(&self.own.device)?.pool?)
     }
 
     /// Returns a device's SDS and incarnation according to the map.

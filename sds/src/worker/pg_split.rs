@@ -9,7 +9,6 @@
 
 use std::{collections::BTreeSet, time::Instant};
 
-use pflex_common::map::PoolInfo;
 use pflex_proto::ids::PgId;
 
 use super::{
@@ -121,25 +120,28 @@ pub(super) enum SplitStep {
     AwaitQuiescence,
 }
 
-/// Compares PG counts for the device's pool, and for former pools whose replicas it still stores, since it may
-/// rejoin them.
+/// Compares the PG counts of the device's pool.
 pub(super) fn compare_pg_counts(env: &Env, store: &Store) -> PgCountComparison {
-    let in_map = |pool: &PoolInfo| PoolPgCount { pool: pool.id, pg_count: pool.pg_count };
-    let others = env
-        .map
-        .pools
-        .values()
-        .map(in_map)
-        .filter(|into| store.pg_count_of(into.pool).is_some_and(|known| known.pg_count < into.pg_count));
-    let pool = env.map.devices.get(&env.own.device).and_then(|device| device.pool);
-    let Some(pool) = pool.and_then(|pool| env.map.pools.get(&pool)) else { return PgCountComparison::Equal };
-    let into = in_map(pool);
-    match (store.pg_count_of(pool.id), others.min_by_key(|other| other.pool == pool.id)) {
-        (Some(known), _) if known.pg_count > into.pg_count => PgCountComparison::OldMap,
-        (_, Some(first)) => PgCountComparison::Split(first),
-        (Some(known), None) if known == into && store.pg_count() == Some(into) => PgCountComparison::Equal,
-        (Some(_) | None, None) => PgCountComparison::Split(into),
+    let Some(pool) = env.pool() else { return PgCountComparison::Equal };
+    let into = PoolPgCount { pool: pool.id, pg_count: pool.pg_count };
+    match store.pg_count_of(pool.id) {
+        Some(known) if known.pg_count > into.pg_count => PgCountComparison::OldMap,
+        Some(known) if known == into && store.pg_count() == Some(into) => PgCountComparison::Equal,
+        Some(_) | None => PgCountComparison::Split(into),
     }
+}
+
+/// If `pg` is of a former pool that has split since this device left it, returns the PGs that have split off `pg`.
+///
+/// A split here would pause the PGs of the present pool, which get no new epoch to resume in. So such a replica stays
+/// as it is, without a role or a newer configuration, until it is deleted or the device rejoins the pool.
+pub(super) fn missed_split(env: &Env, store: &Store, pg: PgId) -> Option<impl Iterator<Item = PgId> + use<>> {
+    if env.pool().is_some_and(|own| own.id == pg.pool) {
+        return None;
+    }
+    let into = PoolPgCount { pool: pg.pool, pg_count: env.map.pools.get(&pg.pool)?.pg_count };
+    let from = store.pg_count_of(pg.pool)?.pg_count;
+    (from < into.pg_count).then(|| into.children(pg, from))
 }
 
 /// A PG split that this device is executing.
@@ -170,9 +172,9 @@ impl SplitPlan {
     }
 
     /// Gives each child PG its parent's state, after the store has been split.
-    pub(super) fn split_pgs(self, store: &Store, scrub: &mut ScrubScheduler, placement: ConfigStager<'_>) {
+    pub(super) fn split_pgs(self, scrub: &mut ScrubScheduler, placement: ConfigStager<'_>) {
         let Self { into, from, existing, child_rows, begun, chunks } = self;
-        let ConfigStager { env, links, pgs, configs, stale_replicas, .. } = placement;
+        let ConfigStager { env, store, links, pgs, configs, stale_replicas, .. } = placement;
         configs.add_persisted_rows(child_rows);
         let parents = pgs.ids().chain(pgs.recovered_ids()).copied().chain(stale_replicas.pgs());
         let parents: BTreeSet<PgId> = parents.filter(|pg| pg.pool == into.pool && pg.index.0 < from).collect();
@@ -205,7 +207,7 @@ mod tests {
 
     use bytes::Bytes;
     use futures::FutureExt as _;
-    use pflex_common::map::ClusterMap;
+    use pflex_common::{map::ClusterMap, monotonic_and_log_time::MonotonicTime};
     use pflex_proto::{
         ids::{DeviceId, Member, SdsId, Sequence, VolatilityId, *},
         pb,
@@ -269,6 +271,10 @@ mod tests {
 
     /// Returns a map in which all PGs are in sync on devices 1 and 2 in this epoch, with device 1 as primary.
     fn map(count: u32, epoch: u64, own: Member) -> ClusterMap {
+        ClusterMap::from_full(message(count, epoch, own)).unwrap()
+    }
+
+    fn message(count: u32, epoch: u64, own: Member) -> pb::ClusterMap {
         let member = |device: u32, incarnation| pb::Member { device_id: device, sds_id: device, incarnation };
         let pg_message = |index| pb::Pg {
             id: Some(pg(index).into()),
@@ -281,7 +287,7 @@ mod tests {
         };
         let device =
             |id: u32| pb::Device { id, sds_id: id, uuid: vec![9; 16], pool_id: 1, alive: true, ..Default::default() };
-        ClusterMap::from_full(pb::ClusterMap {
+        pb::ClusterMap {
             cluster_id: vec![1; 16],
             cluster_generation: 1,
             revision: epoch,
@@ -289,8 +295,7 @@ mod tests {
             devices: vec![device(1), device(2)],
             pgs: (0..count).map(pg_message).collect(),
             ..Default::default()
-        })
-        .unwrap()
+        }
     }
 
     async fn apply_map(worker: &mut Worker, map: ClusterMap) {
@@ -438,6 +443,67 @@ mod tests {
             worker.on_configs_persisted(Ok(()));
             worker.run_cores();
             assert_eq!((count(&worker), worker.pgs[&pg(0)].core.status().epoch), (Some(8), Epoch(6)));
+        };
+        tokio::task::LocalSet::new().run_until(run_split).await;
+    }
+
+    #[tokio::test]
+    async fn a_split_of_a_former_pool_pauses_no_pg_of_the_present_one() {
+        let run_split = async {
+            let (device, meta) = disk().await;
+            let (config, _reports) = testing::config(device, &meta);
+            let (_commands, commands) = tokio::sync::mpsc::channel(1);
+            let mut worker = Worker::new(config, Arc::default(), commands);
+            let (own, present) = (worker.env.own, PgId { pool: PoolId(2), index: PgIndex(0) });
+            apply_map(&mut worker, map(2, 4, own)).await;
+            // Pool 1 is on other devices, and one of its PGs may be degraded. Pool 2 stays in epoch 1.
+            let handed_over = |count, epoch, degraded: u32| {
+                let (mut message, other) = (message(count, epoch, own), message(1, 1, own));
+                for (index, pg) in (0..).zip(&mut message.pgs) {
+                    pg.in_sync[0] = pb::Member { device_id: 3, sds_id: 3, incarnation: 1 };
+                    pg.in_sync.truncate(if index == degraded { 1 } else { 2 });
+                    (pg.primary_device_id, pg.replica_device_ids) = (3, vec![3, 2]);
+                }
+                message.devices[0].pool_id = 2;
+                message.pools.push(pb::Pool { id: 2, first_pg_count: 1, ..other.pools[0].clone() });
+                message.pgs.push(pb::Pg { id: Some(present.into()), ..other.pgs[0].clone() });
+                ClusterMap::from_full(message).unwrap()
+            };
+            let is_primary =
+                |worker: &Worker, pg| matches!(worker.pgs[&pg].core.status().role, RoleName::Opening { .. });
+            let is_kept = |worker: &mut Worker| {
+                let Worker { stale_replicas, env, store, pgs, configs, resync, .. } = worker;
+                stale_replicas.scan(env, store, pgs, configs, resync, MonotonicTime::now());
+                configs.has_row(pg(0))
+            };
+            apply_map(&mut worker, handed_over(2, 5, 0)).await;
+            assert!(is_primary(&worker, present));
+            apply_map(&mut worker, handed_over(8, 6, 4)).await;
+            assert!(is_primary(&worker, present));
+            assert!(is_kept(&mut worker), "the stale replica has chunks of the degraded PG 4");
+            apply_map(&mut worker, handed_over(8, 7, 1)).await;
+            assert!(!is_kept(&mut worker));
+        };
+        tokio::task::LocalSet::new().run_until(run_split).await;
+    }
+
+    #[tokio::test]
+    async fn a_device_that_rejoins_a_pool_makes_up_for_its_splits() {
+        let run_split = async {
+            let (device, meta) = disk().await;
+            let (config, _reports) = testing::config(device, &meta);
+            let (_commands, commands) = tokio::sync::mpsc::channel(1);
+            let mut worker = Worker::new(config, Arc::default(), commands);
+            let own = worker.env.own;
+            apply_map(&mut worker, map(2, 4, own)).await;
+            let mut left = message(8, 9, own);
+            left.devices[0].pool_id = 0;
+            apply_map(&mut worker, ClusterMap::from_full(left).unwrap()).await;
+            let status = worker.pgs[&pg(0)].core.status();
+            assert_eq!((status.epoch, status.role), (Epoch(4), RoleName::Outside));
+            apply_map(&mut worker, map(8, 10, own)).await;
+            assert_eq!(worker.store.pg_count().unwrap().pg_count, 8);
+            assert_eq!([0, 4].map(|index| worker.pgs[&pg(index)].core.status().epoch), [Epoch(10); 2]);
         };
         tokio::task::LocalSet::new().run_until(run_split).await;
     }

@@ -17,13 +17,16 @@ use tokio::sync::mpsc;
 use super::Worker;
 use crate::{
     checksummed_payload::Payload,
-    replication::Event,
+    replication::{Event, RoleName},
     store::{MetaError, PoolPgCount},
     worker::{
         gc::former_replicas,
         mdm_recovery_records::persist_pg_configs::ConfigUpdate,
-        pg::configs_from_cluster_map::{ConfigStager, may_apply_early, peer_addresses},
-        pg_split::{PgCountComparison, SplitPlan, SplitStep, compare_pg_counts},
+        pg::{
+            configs_from_cluster_map::{ConfigStager, may_apply_early, peer_addresses},
+            local_replica_state::LocalReplica,
+        },
+        pg_split::{PgCountComparison, SplitPlan, SplitStep, compare_pg_counts, missed_split},
         snapshot::write_layer_and_barrier_gate::BarrierAttempt,
         volume_move::MoveContext,
     },
@@ -72,9 +75,11 @@ impl Worker {
     fn apply_configurations(&mut self) {
         self.follow_coding();
         let peers = peer_addresses(&self.env);
+        let has_role = |(_, replica): &(&PgId, &LocalReplica)| replica.core.status().role != RoleName::Outside;
+        let former = self.pgs.iter().filter(|(pg, _)| missed_split(&self.env, &self.store, **pg).is_some());
+        self.end_roles(former.filter(has_role).map(|(pg, _)| *pg).collect());
         self.config_stager().stage_all();
-        // All PGs of a device belong to one pool.
-        if let Some(pool) = self.pgs.ids().next().and_then(|pg| self.env.map.pools.get(&pg.pool)) {
+        if let Some(pool) = self.env.pool() {
             self.resync.set_policy(pool.rebuild);
         }
         self.dead_peers.end_leases_of_dead_peers(&self.env, &mut self.pgs);
@@ -237,8 +242,12 @@ impl Worker {
     /// configurations that are still being persisted: a child PG must not act in its parent's.
     fn pause_pgs(&mut self) {
         self.configs.discard_uncommitted();
+        self.end_roles(self.pgs.ids().copied().collect());
+    }
+
+    fn end_roles(&mut self, pgs: Vec<PgId>) {
         let mut effects = Vec::new();
-        for pg in self.pgs.ids().copied().collect::<Vec<_>>() {
+        for pg in pgs {
             self.moves.on_primary_lost(pg);
             let Some(demand) = self.pgs.pause(pg, self.env.time(), &mut effects) else { continue };
             for effect in effects.drain(..) {
@@ -259,7 +268,7 @@ impl Worker {
         self.split_erasure();
         self.run_cores();
         let Self { env, links, pgs, configs, stale_replicas, moves, store, scrub, .. } = self;
-        plan.split_pgs(store, scrub, ConfigStager { env, links, pgs, configs, stale_replicas, moves });
+        plan.split_pgs(scrub, ConfigStager { env, store, links, pgs, configs, stale_replicas, moves });
         match compare_pg_counts(&self.env, &self.store) {
             PgCountComparison::Equal => self.apply_configurations(),
             PgCountComparison::Split(next) => self.split.schedule_paused(&mut self.store, next),
@@ -268,7 +277,7 @@ impl Worker {
     }
 
     fn config_stager(&mut self) -> ConfigStager<'_> {
-        let Self { env, links, pgs, configs, stale_replicas, moves, .. } = self;
-        ConfigStager { env, links, pgs, configs, stale_replicas, moves }
+        let Self { env, store, links, pgs, configs, stale_replicas, moves, .. } = self;
+        ConfigStager { env, store, links, pgs, configs, stale_replicas, moves }
     }
 }

@@ -11,11 +11,11 @@ use pflex_proto::{
 use super::table::PgTable;
 use crate::{
     replication::{self, Event},
-    store::{PersistedCoding, PersistedConfig},
+    store::{PersistedCoding, PersistedConfig, Store},
     worker::{
         data_thread_context::Env, erasure::config::coding_of, gc::stale_replicas::StaleReplicaGc,
         mdm_recovery_records::persist_pg_configs::PersistedConfigs, peers::dial_and_accept_links::Links,
-        volume_move::VolumeMoves,
+        pg_split::missed_split, volume_move::VolumeMoves,
     },
 };
 
@@ -23,6 +23,7 @@ use crate::{
 /// one map or one configuration.
 pub(crate) struct ConfigStager<'a> {
     pub(crate) env: &'a Env,
+    pub(crate) store: &'a Store,
     pub(crate) links: &'a Links,
     pub(crate) pgs: &'a mut PgTable,
     pub(crate) configs: &'a mut PersistedConfigs,
@@ -40,6 +41,9 @@ impl ConfigStager<'_> {
 
     /// Prepares a PG's configuration to be persisted and then applied, if this device has or had a replica of the PG.
     pub(crate) fn stage(&mut self, pg: PgId, config: &Arc<PgConfig>) {
+        if missed_split(self.env, self.store, pg).is_some() {
+            return;
+        }
         let mine = config.replicas.contains(&self.env.own.device) || config.member(self.env.own.device).is_some();
         if mine {
             self.stale_replicas.cancel_removal(pg);
