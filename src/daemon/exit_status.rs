@@ -81,9 +81,9 @@ fn is_device_conflict(error: &DeviceError) -> bool {
         // A missing disk may appear late, so it must not get the conflict exit status, after which systemd does not
         // restart the daemon.
         DeviceError::Missing
+        | DeviceError::Replaced
         | DeviceError::File { .. }
         | DeviceError::Damaged { .. }
-        | DeviceError::JournalCorrupt { .. }
         | DeviceError::Inconsistent { .. }
         | DeviceError::Codec { .. }
         | DeviceError::Device(_)

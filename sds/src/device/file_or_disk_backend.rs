@@ -72,6 +72,8 @@ pub struct FileDevice {
     writes: IoThreadPool,
     /// Syncs have their own thread, because one takes milliseconds and data writes continue meanwhile.
     syncs: IoThreadPool,
+    /// So do discards, which the store paces by the time that they take.
+    discards: IoThreadPool,
     /// The (offset, length) ranges to evict from the page cache after the next sync ([`Device::evict_after_sync`]): at
     /// most one for each write since the last sync.
     to_evict: Mutex<Vec<(u64, u64)>>,
@@ -109,6 +111,7 @@ impl FileDevice {
             reads: start("read", READ_THREADS)?,
             writes: start("write", WRITE_THREADS)?,
             syncs: start("sync", 1)?,
+            discards: start("discard", 1)?,
             to_evict: Mutex::default(),
             files,
         })
@@ -166,7 +169,8 @@ impl Device for FileDevice {
         }
         let lane = match op {
             Op::Read { .. } => &self.reads,
-            Op::Write { .. } | Op::WriteMany { .. } | Op::Allocate { .. } | Op::Discard { .. } => &self.writes,
+            Op::Write { .. } | Op::WriteMany { .. } | Op::Allocate { .. } => &self.writes,
+            Op::Discard { .. } => &self.discards,
             Op::WriteDurable { .. } => &self.journal,
             Op::Sync => return self.sync(done),
         };

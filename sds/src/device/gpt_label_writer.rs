@@ -1,5 +1,5 @@
 //! The label that shows other programs that a raw disk is in use: a GPT (UEFI specification, chapter 5) with one
-//! partition, named `pflex` and of our own type. The server never reads it and goes on using the whole disk.
+//! partition, named `pflex` and of our own type. The server ignores it and goes on using the whole disk.
 //!
 //! It takes only bytes that the store leaves free: the first MiB from byte 446 on, and the sectors after the last unit.
 //! Three cases need care:
@@ -65,6 +65,15 @@ impl Label {
     pub fn fill_first_block(&self, block: &mut [u8]) {
         let end = self.head.len().min(ALIGNMENT);
         block[MBR_TABLE_AT..end].copy_from_slice(&self.head[MBR_TABLE_AT..end]);
+    }
+
+    /// Returns the first `length` bytes of a disk that has only this label.
+    pub fn image(&self, length: usize) -> Vec<u8> {
+        let mut image = vec![0; length];
+        for (offset, bytes) in self.rest.iter().map(|(offset, bytes)| (*offset, bytes)).chain([(0, &self.head)]) {
+            image.iter_mut().skip(offset as usize).zip(bytes).for_each(|(to, from)| *to = *from);
+        }
+        image
     }
 
     /// Writes and syncs the parts of the GPT label after the disk's first block. Blocks the thread.

@@ -78,7 +78,18 @@ impl ClaimedDisk {
 
 /// Returns whether the path, or the target of a symbolic link there, is a block device.
 pub fn is_block_device(path: &Path) -> bool {
-    std::fs::metadata(path).is_ok_and(|metadata| metadata.file_type().is_block_device())
+    disk_number(path).is_some()
+}
+
+/// Returns the kernel's number of the block device at this path, which is the same for all its names.
+pub fn disk_number(path: &Path) -> Option<u64> {
+    std::fs::metadata(path).ok().filter(|metadata| metadata.file_type().is_block_device()).map(|it| it.rdev())
+}
+
+/// Returns whether another block device is built on this one, as a multipath disk is on its paths.
+pub fn has_holders(number: u64) -> bool {
+    let holders = std::fs::read_dir(format!("/sys/dev/block/{}:{}/holders", major(number), minor(number)));
+    holders.is_ok_and(|mut holders| holders.next().is_some())
 }
 
 /// Returns whether the path is a block device that could be opened exclusively at this moment.

@@ -39,6 +39,12 @@ pub enum OpenError {
     /// The device cannot be opened because it has no superblock.
     #[error("not a pflex device: no superblock found")]
     NotFormatted,
+    /// The path leads to a blank disk, in place of the one that its entry has had in service.
+    #[error(
+        "the disk that was here is missing, and the blank one in its place is not formatted; attach the former, or run \
+             `pflex setup add-disk` to use the blank one"
+    )]
+    Replaced,
     /// The device has a superblock, so formatting would destroy data.
     #[error("the device is already formatted for cluster {cluster}")]
     AlreadyFormatted {
@@ -133,16 +139,6 @@ pub enum OpenError {
         bytes: u64,
         /// The size in bytes that the undersized device would need.
         needed: u64,
-    },
-    /// A part of the journal that was acknowledged cannot be replayed.
-    #[error(
-        "the journal is corrupt: journal group {sequence} at offset {offset} is unreadable, but later groups exist"
-    )]
-    JournalCorrupt {
-        /// Sequence number of the unreadable journal group.
-        sequence: u64,
-        /// The device offset at which the unreadable journal group should be.
-        offset: u64,
     },
     /// Journal records or metadata rows violate an invariant.
     #[error("the store's metadata is inconsistent: {reason}")]

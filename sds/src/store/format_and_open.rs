@@ -15,7 +15,6 @@ use std::{
 };
 
 use pflex_proto::{
-    codec::{CodecError, Reader},
     ids::{ClusterGeneration, ClusterId, DeviceId, DeviceUuid, Incarnation, PgId, SdsId},
     pb::KnownTree,
 };
@@ -26,9 +25,10 @@ use super::{
     erasure::shard_stack::shard_pg,
     error::OpenError,
     journal::{
-        checkpoint::{Checkpoint, device_row},
+        checkpoint::Checkpoint,
+        device_row::{DeviceRow, device_row},
         replay::{Recovered, Recovery, codec, inconsistent, pg_of_key},
-        ring_format_and_scan::{Position, Ring},
+        ring_format_and_scan::{self, Position, Ring},
         rollback_detection::{ProgressCounters, ProgressRecord},
     },
     meta::{
@@ -261,6 +261,7 @@ impl Store {
         }
         superblock.write(device.as_ref())?;
         superblock.complete_label(device.as_ref())?;
+        ring_format_and_scan::rewrite(device.as_ref(), &superblock, &recovered.unreadable)?;
         if superblock.self_contained {
             let progress = ProgressRecord { group: recovered.head.sequence - 1, ..recovered.progress };
             databases.reset_witness(superblock.uuid, progress);
@@ -527,7 +528,7 @@ fn may_have_data(superblock: &Superblock, config: &StoreConfig) -> bool {
 
 fn device_row_of(meta: &dyn MetaStore, superblock: &Superblock) -> Result<Option<DeviceRow>, OpenError> {
     let row = meta.rows(superblock.uuid, MetaTable::Devices)?.pop();
-    row.map(|(_, row)| decode_device_row(&row)).transpose().map_err(codec("device row"))
+    row.map(|(_, row)| DeviceRow::decode(&row)).transpose().map_err(codec("device row"))
 }
 
 /// Gives a device the metadata of an empty store.
@@ -549,7 +550,9 @@ fn replay(
 ) -> Result<Recovered, OpenError> {
     let (device, meta, metadata_units) = (databases.device.as_ref(), databases.rows(), databases.units());
     let (budget, may_give_up) = (config.memory, config.if_incomplete != IfIncomplete::Refuse);
-    Recovery { device, meta: meta.as_ref(), superblock, tail, splits, budget, metadata_units, may_give_up }.run()
+    let may_lose_end = config.if_incomplete == IfIncomplete::AcceptStale || !may_have_data(superblock, config);
+    let meta = meta.as_ref();
+    Recovery { device, meta, superblock, tail, splits, budget, metadata_units, may_give_up, may_lose_end }.run()
 }
 
 fn clear_rows(meta: &dyn MetaStore, superblock: &Superblock) -> Result<(), OpenError> {
@@ -558,22 +561,6 @@ fn clear_rows(meta: &dyn MetaStore, superblock: &Superblock) -> Result<(), OpenE
     let row = device_row(superblock.generation, Position::START, &PoolSplits::default());
     batch.rows.push((MetaTable::Devices, Vec::new(), Some(row)));
     Ok(commit_blocking(meta, superblock.uuid, batch)?)
-}
-
-struct DeviceRow {
-    generation: u64,
-    tail: Position,
-    splits: PoolSplits,
-}
-
-fn decode_device_row(row: &[u8]) -> Result<DeviceRow, CodecError> {
-    let mut reader = Reader::new(row);
-    let format: u8 = reader.get()?;
-    let generation = reader.get()?;
-    let tail = Position { lsn: reader.get()?, sequence: reader.get()? };
-    let splits = PoolSplits::decode(format, &mut reader)?;
-    reader.finish()?;
-    Ok(DeviceRow { generation, tail, splits })
 }
 
 fn load_configs(meta: &dyn MetaStore, uuid: DeviceUuid) -> Result<Vec<(PgId, PersistedConfig)>, OpenError> {

@@ -25,6 +25,7 @@
 mod block_bitmap;
 mod chunk_table;
 mod direct_write;
+mod discards;
 mod durable_and_pending_chunk;
 mod erasure;
 mod error;

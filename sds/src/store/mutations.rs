@@ -381,7 +381,7 @@ impl Store {
         stats.units_available = self.space.available_with_grants() as u32;
         stats.units_unbacked = self.space.unbackable() as u32;
         stats.units_reserved = self.space.reserved() as u32;
-        stats.units_quarantined = (self.space.quarantined + self.space.discarding) as u32;
+        stats.units_quarantined = (self.space.quarantined + self.space.discarding()) as u32;
         stats.journal_bytes = self.ring.bytes();
         stats.journal_used_bytes = self.ring.used();
         stats.blocks_packed = self.packed.free() as u64;

@@ -24,7 +24,7 @@ use super::{
     Store,
     erasure::shard_stack::{owner_pg, pg_of_stack, sibling_pg},
     error::Poison,
-    journal::checkpoint::device_row,
+    journal::device_row::device_row,
     meta::{Batch, Table, pg_configs::PersistedConfig},
     pg_op_ids_and_versions,
     types::{ChunkState, Durable},

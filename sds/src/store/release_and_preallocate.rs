@@ -1,8 +1,10 @@
 //! The IO of the unit allocator: discards released units, and preallocates free ones on a file system.
 
+use std::time::Instant;
+
 use pflex_proto::sizes_and_chunk_to_pg::CHUNK_SIZE;
 
-use super::{Store, durable_and_pending_chunk::Freed, write_pipeline::Event};
+use super::{Store, discards::Pace, durable_and_pending_chunk::Freed, write_pipeline::Event};
 use crate::device::{Op, Outcome};
 
 impl Store {
@@ -27,19 +29,29 @@ impl Store {
             } else if slots.as_ref().is_some_and(|slots| !self.packed.deallocate(unit, slots)) {
                 // Only some slots were freed; the rest of the 1 MiB unit is in use, so it is not discarded.
             } else if discard {
-                self.space.discarding += 1;
-                let offset = self.superblock.geometry.unit_offset(unit.0);
-                let sender = self.sender.clone();
-                // A discard that fails costs nothing but space on a sparse file.
-                let done = move |_: Outcome| drop(sender.send(Event::Discarded(unit)));
-                let length = u64::from(CHUNK_SIZE);
-                self.device.submit(Op::Discard { offset, length }, Box::new(done));
+                self.space.discard(unit);
             } else {
                 self.space.deallocate(unit, false);
             }
         }
         (self.space.quarantine, self.space.quarantined) = (waiting, units);
         self.update_reserved_units();
+    }
+
+    /// Stops discarding freed space.
+    pub const fn disable_discards(&mut self) {
+        self.space.discards.pace = Pace::Never;
+    }
+
+    /// Discards the next run of freed units, if one is due.
+    pub(super) fn discard(&mut self) {
+        let Some(units) = self.space.next_discard() else { return };
+        let offset = self.superblock.geometry.unit_offset(units.start);
+        let length = units.len() as u64 * u64::from(CHUNK_SIZE);
+        let (sender, began) = (self.sender.clone(), Instant::now());
+        // A discard that fails costs nothing but space on a sparse file.
+        let done = move |_: Outcome| drop(sender.send(Event::Discarded(began.elapsed())));
+        self.device.submit(Op::Discard { offset, length }, Box::new(done));
     }
 
     /// Asks the file system to preallocate the next batch of units, if one is due.

@@ -1,7 +1,8 @@
 //! The unit allocator: free units, space reservations (safety rule S4), and quarantine.
 //!
 //! A released unit is not reusable at once, because a running checkpoint may still write to it and reads may still be
-//! in flight. It stays in quarantine until both have finished.
+//! in flight. It stays in quarantine until both have finished. While it then waits for its discard it may be
+//! reused, which drops the discard, except on a thin device, where the file system may not have its space.
 //!
 //! On a thin device (a file that takes its space from a file system) free units are preallocated, or *backed*, ahead of
 //! their use. So a full file system is detected before a write that needs the space is ordered, and the device then
@@ -9,11 +10,21 @@
 //! preallocated in the background, a few batches per second ([`OLD_BATCHES`]); a failure there also makes the device
 //! full.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+    time::Duration,
+};
 
 use pflex_proto::ids::{ChunkId, PgId};
 
-use super::{durable_and_pending_chunk::Freed, grants::Grant, journal::record::UnitId, unit_set::UnitSet};
+use super::{
+    discards::{Discards, Pace},
+    durable_and_pending_chunk::Freed,
+    grants::Grant,
+    journal::record::UnitId,
+    unit_set::UnitSet,
+};
 
 /// Free 1 MiB units to keep preallocated in the file system beyond the reserved ones. Exceeds the number of chunks
 /// created during one preallocation: the data thread takes 64 requests before it sees the completion.
@@ -69,8 +80,7 @@ pub(super) struct UnitAllocator {
     pub(super) quarantine: Vec<Quarantined>,
     /// Number of whole units in `quarantine`. Cached because the data thread reads it in every loop iteration.
     pub(super) quarantined: usize,
-    /// The number of freed units whose discard (TRIM) is in flight.
-    pub(super) discarding: usize,
+    pub(super) discards: Discards,
 }
 
 /// A unit (1 MiB extent), or some of its slots, that was released but that a checkpoint or read may still access.
@@ -103,7 +113,7 @@ impl UnitAllocator {
 
     /// Returns the number of units that are allocated.
     pub(super) fn in_use(&self) -> usize {
-        self.total as usize - self.free.len() - self.unbacked.len() - self.preallocating()
+        self.total as usize - self.backed() - self.unbacked.len() - self.preallocating()
     }
 
     /// Estimates the memory that the allocator takes.
@@ -124,8 +134,8 @@ impl UnitAllocator {
     /// Whether the file system has already provided the space of all reservations and grants, and of the reservations
     /// that may come before the next preallocation ends.
     pub(super) fn is_held_space_backed(&self) -> bool {
-        let unconfirmed = self.usable() - self.free.len();
-        self.free.len() >= self.held() + unconfirmed.min(PREALLOCATE_AHEAD / 2)
+        let unconfirmed = self.usable() - self.backed();
+        self.backed() >= self.held() + unconfirmed.min(PREALLOCATE_AHEAD / 2)
     }
 
     const fn held(&self) -> usize {
@@ -133,7 +143,38 @@ impl UnitAllocator {
     }
 
     fn usable(&self) -> usize {
-        self.free.len() + if self.fs_full { 0 } else { self.unbacked.len() + self.preallocating() }
+        self.backed() + if self.fs_full { 0 } else { self.unbacked.len() + self.preallocating() }
+    }
+
+    /// Returns the number of units that can be written at once.
+    const fn backed(&self) -> usize {
+        self.free.len() + if self.thin { 0 } else { self.discards.waiting() }
+    }
+
+    fn take_backed(&mut self) -> Option<UnitId> {
+        if self.thin { self.free.pop() } else { self.discards.take().or_else(|| self.free.pop()) }
+    }
+
+    /// Returns the number of freed units that are not reusable before a discard has ended.
+    pub(super) fn discarding(&self) -> usize {
+        self.discards.in_flight() + if self.thin { self.discards.waiting() } else { 0 }
+    }
+
+    /// Frees a unit whose content should be discarded.
+    pub(super) fn discard(&mut self, unit: UnitId) {
+        match self.discards.pace {
+            Pace::File | Pace::Disk => self.discards.add(unit),
+            Pace::Never => self.deallocate(unit, false),
+        }
+    }
+
+    /// Returns the units of the next discard, if one is due. It leaves half of the space that writes could still use.
+    pub(super) fn next_discard(&mut self) -> Option<Range<u32>> {
+        self.discards.start(if self.thin { usize::MAX } else { self.available().saturating_sub(self.spare) / 2 })
+    }
+
+    pub(super) fn on_discarded(&mut self, took: Duration) {
+        self.discards.finish(took).rev().for_each(|unit| self.deallocate(UnitId(unit), true));
     }
 
     /// Whether at most `1 / divisor` of the device's 1 MiB units are left for client writes, which may not use the
@@ -203,7 +244,7 @@ impl UnitAllocator {
         } else if self.available() == 0 {
             return None;
         }
-        self.free.pop().or_else(|| self.allocate_unbacked())
+        self.take_backed().or_else(|| self.allocate_unbacked())
     }
 
     /// Allocates a unit that is not preallocated yet, when demand outruns preallocation. The next preallocation covers
@@ -226,12 +267,12 @@ impl UnitAllocator {
     /// chunks.
     pub(super) fn allocate_optional(&mut self) -> Option<UnitId> {
         let keep = (self.total as usize / 64).max(1);
-        if self.available() <= keep { None } else { self.free.pop() }
+        if self.available() <= keep { None } else { self.take_backed() }
     }
 
     /// Allocates a unit for the device's metadata, which may use the spare ones.
     pub(super) fn allocate_for_metadata(&mut self) -> Option<UnitId> {
-        if self.free.len() > self.held() { self.free.pop() } else { None }
+        if self.backed() > self.held() { self.take_backed() } else { None }
     }
 
     /// Frees a unit (1 MiB extent). `discarded` means that its space was returned to the file system.
@@ -488,6 +529,20 @@ mod tests {
         assert_eq!(taken.count(), 4, "only reservations with preallocated units remain");
         assert!(space.used_unbacked.is_empty());
         assert_eq!((space.reserved(), space.reserved.len()), (0, 0));
+    }
+
+    #[test]
+    fn a_backlog_of_discards_holds_back_no_space_of_a_disk() {
+        let mut space = UnitAllocator::new(100, false, (0..100).map(UnitId)).unwrap();
+        space.discards.pace = Pace::Disk;
+        (0..100).for_each(|unit| space.discard(UnitId(unit)));
+        assert_eq!((space.available(), space.in_use(), space.discarding()), (100, 0, 0));
+        (0..80).for_each(|index| assert!(space.reserve(PgId::default(), id(index), 0)));
+        assert_eq!(space.next_discard(), Some(0..10));
+        let taken: BTreeSet<_> = (0..100).filter_map(|index| space.allocate(PgId::default(), id(index))).collect();
+        assert_eq!(taken, (10..100).map(UnitId).collect(), "no unit is written during its discard");
+        space.on_discarded(Duration::ZERO);
+        assert_eq!((space.available(), space.next_discard()), (10, None), "a reused unit is not discarded");
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //!
 //! There are two copies, at the start of the front (journal) part and of the data part. A change rewrites and syncs one
 //! after the other. The valid copy with the higher sequence wins, so a torn write loses nothing. Sequences more than
-//! one apart indicate files that do not belong together.
+//! one apart indicate files that do not belong together. An unreadable copy counts as a torn one.
 //!
 //! A copy is 4,096 bytes, little-endian, the first 116 of which are used:
 //! magic 8, format u32, crc u32 (CRC32C of all 4,096 with this field zero), own address u64, sequence u64, cluster 16,
@@ -16,7 +16,7 @@ use pflex_proto::{
     sizes_and_chunk_to_pg::CHUNK_SIZE,
 };
 
-use super::error::OpenError;
+use super::{error::OpenError, journal::ring_format_and_scan::header_owner};
 use crate::device::{self, ALIGNMENT, AlignedBuffer, Device, Label, Op};
 
 /// The magic number that starts each copy of a device's superblock.
@@ -97,7 +97,7 @@ impl Geometry {
 
     /// Returns the device offset of the journal ring.
     pub const fn journal_offset(&self) -> u64 {
-        UNIT
+        Superblock::JOURNAL_OFFSET
     }
 
     /// Returns the size of the device's front (journal) part, which is also the offset of the second superblock copy.
@@ -154,6 +154,9 @@ pub struct Superblock {
 const REINITIALIZED: u32 = 1;
 
 impl Superblock {
+    /// Where the journal of every device begins.
+    pub(crate) const JOURNAL_OFFSET: u64 = UNIT;
+
     /// Names the place of the device's metadata in messages.
     pub(super) const fn metadata_name(&self) -> &'static str {
         if self.self_contained { "the metadata on the device" } else { "sds_local.db" }
@@ -259,21 +262,15 @@ impl Superblock {
         if capacity < 2 * UNIT {
             return Err(OpenError::TooSmall { bytes: capacity, needed: 2 * UNIT });
         }
-        let first_block = device::read_blocking(device, 0, ALIGNMENT)?;
-        let first = Self::decode(&first_block, 0);
-        let second_at = match (&first, front_bytes) {
-            (_, Some(front)) => Some(front),
-            (Ok(superblock), None) => Some(superblock.geometry.front_bytes()),
-            // Superblock copy 0 is damaged, so search for copy 1, which follows the journal, at MiB boundaries: journal
-            // sizes are whole MiB.
-            (Err(OpenError::Damaged { .. }), None) => Self::find_second(device, &first_block)?,
-            (Err(_), None) => None,
-        };
-        let second = match second_at {
-            Some(at) if at + ALIGNMENT as u64 <= capacity => {
-                Self::decode(&device::read_blocking(device, at, ALIGNMENT)?, at)
-            }
-            _ => Err(OpenError::NotFormatted),
+        let first_block = device::read_blocking(device, 0, ALIGNMENT);
+        let first = first_block.clone().map_err(OpenError::from).and_then(|block| Self::decode(&block, 0));
+        let second = match (&first, front_bytes) {
+            (_, Some(front)) => Self::read_copy(device, front),
+            (Ok(superblock), None) => Self::read_copy(device, superblock.geometry.front_bytes()),
+            (Err(OpenError::Damaged { .. }), None) => Self::find_second(device, first_block.as_deref().ok()),
+            (Err(OpenError::NotFormatted), None) => Self::without_first(device, 0).ok_or(OpenError::NotFormatted),
+            (Err(OpenError::Device(_)), None) => Self::without_first(device, ALIGNMENT).ok_or(OpenError::NotFormatted),
+            (Err(_), None) => Err(OpenError::NotFormatted),
         };
         match (first, second) {
             (Ok(a), Ok(b)) if a.uuid != b.uuid => Err(OpenError::Damaged {
@@ -305,20 +302,47 @@ impl Superblock {
         }
     }
 
-    /// Searches for superblock copy 1, starting at the offset that the damaged copy 0 gives. If only the GPT label was
-    /// changed, as by `wipefs`, that offset is still right.
-    fn find_second(device: &dyn Device, damaged: &[u8]) -> Result<Option<u64>, OpenError> {
+    fn read_copy(device: &dyn Device, at: u64) -> Result<Self, OpenError> {
+        if at.saturating_add(ALIGNMENT as u64) > device.capacity() {
+            return Err(OpenError::NotFormatted);
+        }
+        Self::decode(&device::read_blocking(device, at, ALIGNMENT)?, at)
+    }
+
+    /// Searches for copy 1, which follows the journal at a MiB boundary. The search starts at the offset that the
+    /// damaged copy 0 gives, which is still right if only the GPT label was changed, as by `wipefs`.
+    fn find_second(device: &dyn Device, damaged: Option<&[u8]>) -> Result<Self, OpenError> {
         const MAX_JOURNAL_UNITS: u64 = 4096;
+        // A disk that has failed as a whole must not be asked thousands of times.
+        const MAX_ERRORS: usize = 4;
         let units = device.capacity() / UNIT;
-        let fields = Self::decode_fields(&mut Reader::new(&damaged[CRC_AT + 4..])).ok();
+        let fields = damaged.and_then(|block| Self::decode_fields(&mut Reader::new(&block[CRC_AT + 4..])).ok());
         let named = fields.map(|(superblock, _)| superblock.geometry.journal_bytes / UNIT + 1);
+        let mut errors = 0;
         for unit in named.filter(|unit| *unit < units).into_iter().chain(1..units.min(MAX_JOURNAL_UNITS)) {
-            let block = device::read_blocking(device, unit * UNIT, ALIGNMENT)?;
-            if Self::decode(&block, unit * UNIT).is_ok() {
-                return Ok(Some(unit * UNIT));
+            match Self::read_copy(device, unit * UNIT) {
+                Err(OpenError::Device(_)) if errors < MAX_ERRORS => errors += 1,
+                found @ (Ok(_) | Err(OpenError::Device(_) | OpenError::NewerFormat { .. })) => return found,
+                Err(_) => {}
             }
         }
-        Ok(None)
+        Err(OpenError::NotFormatted)
+    }
+
+    /// Returns copy 1 of a disk whose start is unreadable, or was zeroed as by `sgdisk --zap-all`. A disk that was wiped
+    /// or reused on purpose may have that copy too. So the journal must be the same device's, and the first MiB must
+    /// have nothing but zeros and the remains of the label from offset `readable` on.
+    fn without_first(device: &dyn Device, readable: usize) -> Option<Self> {
+        let owner = header_owner(&device::read_blocking(device, Self::JOURNAL_OFFSET, ALIGNMENT).ok()?)?;
+        let copy = Self::find_second(device, None).ok().filter(|copy| copy.uuid == owner)?;
+        let start = device::read_blocking(device, readable as u64, UNIT as usize - readable).ok()?;
+        let own = copy.label(device).map_or_else(|| vec![0; UNIT as usize], |label| label.image(UNIT as usize));
+        start.iter().zip(&own[readable..]).all(|(found, own)| *found == 0 || found == own).then_some(copy)
+    }
+
+    /// Returns the device that has written the block at [`Self::JOURNAL_OFFSET`], if any has.
+    pub(crate) fn journal_owner(block: &[u8]) -> Option<DeviceUuid> {
+        header_owner(block)
     }
 
     /// Writes both superblock copies, each durable before the other is touched.

@@ -8,6 +8,7 @@ pub(super) struct UnitSet {
     words: Vec<u64>,
     /// All words before this one are zero.
     start: usize,
+    len: usize,
 }
 
 impl UnitSet {
@@ -20,6 +21,7 @@ impl UnitSet {
         let is_new = self.words[word] & bit == 0;
         self.words[word] |= bit;
         self.start = self.start.min(word);
+        self.len += usize::from(is_new);
         is_new
     }
 
@@ -28,6 +30,7 @@ impl UnitSet {
         let ((word, bit), had) = (locate(unit), self.contains(unit));
         if had {
             self.words[word] &= !bit;
+            self.len -= 1;
         }
         had
     }
@@ -39,15 +42,17 @@ impl UnitSet {
 
     /// Returns the lowest unit in the set.
     pub(super) fn first(&mut self) -> Option<UnitId> {
+        if self.len == 0 {
+            self.start = self.words.len();
+        }
         while *self.words.get(self.start)? == 0 {
             self.start += 1;
         }
         Some(UnitId(self.start as u32 * u64::BITS + self.words[self.start].trailing_zeros()))
     }
 
-    #[cfg(test)]
-    pub(super) fn len(&self) -> usize {
-        self.words.iter().map(|word| word.count_ones() as usize).sum()
+    pub(super) const fn len(&self) -> usize {
+        self.len
     }
 }
 

@@ -42,7 +42,8 @@ pub(super) enum Event {
     MetaCommitted(Result<(), MetaError>),
     WatermarksCommitted(Result<(), MetaError>),
     ProgressCommitted(Result<(), MetaError>),
-    Discarded(UnitId),
+    /// With the time that the discard took.
+    Discarded(std::time::Duration),
     Preallocated(Result<(), DeviceError>),
     RelocationRead(Box<Relocation>),
     ExtentRead(Box<ExtentRelocation>),
@@ -272,10 +273,7 @@ impl Store {
             Event::DataSynced(Ok(())) => self.data_synced(),
             Event::CheckpointWritten(Ok(())) => self.checkpoint.written(),
             Event::MetaCommitted(Ok(())) => self.checkpoint_committed(),
-            Event::Discarded(unit) => {
-                self.space.discarding -= 1;
-                self.space.deallocate(unit, true);
-            }
+            Event::Discarded(took) => self.space.on_discarded(took),
             Event::Preallocated(outcome) => {
                 if self.space.on_preallocated(outcome.is_ok())
                     && let Err(error) = outcome
@@ -313,6 +311,7 @@ impl Store {
         self.admit(Lane::Client);
         self.advance_checkpoint();
         self.sync_data();
+        self.discard();
     }
 
     /// Returns the journal bytes that a change must leave free for changes of higher priority (S24).

@@ -93,8 +93,17 @@ struct Sources<'a> {
 }
 
 impl Sources<'_> {
-    /// Returns the range as it was fetched, or else decodes it from the k lowest positions that have its offsets.
+    /// Reads the range at once if that is possible. Shards with bad sectors come in pieces, so that each block may need
+    /// other positions.
     fn read(&self, range: &ShardRange) -> Result<Bytes, ReadError> {
+        self.read_whole(range).or_else(|_| {
+            let block = |offset| self.read_whole(&ShardRange { position: range.position, offsets: offset..offset + 1 });
+            Ok(range.offsets.clone().map(block).collect::<Result<Vec<_>, _>>()?.concat().into())
+        })
+    }
+
+    /// Returns the range as it was fetched, or else decodes it from the k lowest positions that have its offsets.
+    fn read_whole(&self, range: &ShardRange) -> Result<Bytes, ReadError> {
         if let Some(fetched) = self.fetched(range) {
             return Ok(fetched);
         }

@@ -5,14 +5,14 @@
 //! which covers lost, torn and reordered writes. Operations that were submitted but not run may take partial effect.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
 use bytes::{Bytes, BytesMut};
 use rand::{Rng, RngExt};
 
-use crate::device::{ALIGNMENT, Completion, Device, Done, Op, OpKind, Outcome};
+use crate::device::{ALIGNMENT, Completion, Device, DeviceError, Done, Op, OpKind, Outcome};
 
 /// The unit that disks write atomically.
 const SECTOR: usize = 512;
@@ -56,6 +56,8 @@ struct State {
     visible: BTreeMap<u64, Page>,
     /// Page images since the last sync, oldest first, each with the number of the write that made it.
     unsynced: Vec<(u64, u64, Page)>,
+    /// The pages whose reads fail until they are written.
+    unreadable: BTreeSet<u64>,
     writes: u64,
     boundary: u64,
     manual: bool,
@@ -111,7 +113,7 @@ impl MemoryDevice {
         let (op, covers, done) = state.queue.remove(choice);
         let outcome = state.execute(op, covers);
         drop(state);
-        done(Ok(outcome));
+        done(outcome);
         true
     }
 
@@ -143,6 +145,7 @@ impl MemoryDevice {
         for (op, ..) in &state.queue {
             surviving.execute_as_unsynced(op);
         }
+        let unreadable = state.unreadable.clone();
         drop(state);
         let total = surviving.unsynced.len();
         for (number, (_, page, content)) in surviving.unsynced.into_iter().enumerate() {
@@ -156,7 +159,7 @@ impl MemoryDevice {
         }
         Arc::new(Self {
             capacity: self.capacity,
-            state: Mutex::new(State { durable: surviving.durable, ..State::default() }),
+            state: Mutex::new(State { durable: surviving.durable, unreadable, ..State::default() }),
         })
     }
 
@@ -173,6 +176,17 @@ impl MemoryDevice {
         state.read(offset, &mut byte);
         let number = state.write(offset, &[byte[0] ^ 0x40]);
         state.make_durable(number);
+    }
+
+    /// Makes the page at `offset` a bad sector: reads fail until it is written.
+    pub fn spoil(&self, offset: u64) {
+        self.state().unreadable.insert(offset / ALIGNMENT as u64);
+    }
+
+    /// Returns the offset of each page that was written, and whose durable content `is_wanted`.
+    pub fn find_pages(&self, is_wanted: impl Fn(&[u8]) -> bool) -> Vec<u64> {
+        let state = self.state();
+        state.durable.iter().filter(|(_, page)| is_wanted(&page[..])).map(|(at, _)| at * ALIGNMENT as u64).collect()
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -200,7 +214,7 @@ impl Device for MemoryDevice {
         }
         let outcome = state.execute(op, covers);
         drop(state);
-        done(Ok(outcome));
+        done(outcome);
     }
 
     /// Runs the operation at once, also in manual mode.
@@ -209,17 +223,22 @@ impl Device for MemoryDevice {
         let mut state = self.state();
         let covers = state.writes;
         state.boundary += u64::from(op.kind() != OpKind::Read);
-        Ok(state.execute(op, covers))
+        state.execute(op, covers)
     }
 }
 
 impl State {
-    fn execute(&mut self, op: Op, covers: u64) -> Done {
+    fn execute(&mut self, op: Op, covers: u64) -> Outcome {
+        let (offset, length) = op.extent();
+        let pages = offset / ALIGNMENT as u64..(offset + length).div_ceil(ALIGNMENT as u64);
         match op {
+            Op::Read { .. } if self.unreadable.range(pages).next().is_some() => {
+                return Err(DeviceError::io(OpKind::Read, offset, length, &std::io::Error::other("a bad sector")));
+            }
             Op::Read { offset, length } => {
                 let mut buffer = BytesMut::zeroed(length);
                 self.read(offset, &mut buffer);
-                return Done::Read(buffer);
+                return Ok(Done::Read(buffer));
             }
             Op::WriteDurable { .. } if self.durability_bug == Some(DurabilityBug::WriteDurable) => {
                 self.execute_as_unsynced(&op)
@@ -242,7 +261,7 @@ impl State {
             Op::Allocate { .. } => {}
             other @ (Op::Write { .. } | Op::WriteMany { .. } | Op::Discard { .. }) => self.execute_as_unsynced(&other),
         }
-        Done::Ok
+        Ok(Done::Ok)
     }
 
     fn execute_as_unsynced(&mut self, op: &Op) {
@@ -309,6 +328,7 @@ impl State {
             let mut content = self.page(page).cloned().unwrap_or_else(|| Box::new([0; ALIGNMENT]));
             content[inside..inside + length].copy_from_slice(&bytes[done..done + length]);
             self.visible.insert(page, content.clone());
+            self.unreadable.remove(&page);
             self.unsynced.push((self.writes, page, content));
             self.writes += 1;
             done += length;

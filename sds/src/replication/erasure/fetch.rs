@@ -15,7 +15,7 @@ use super::{
     event::{Assembled, PartialRead},
     message::{ShardReply, ShardRequest},
     sources::{Sources, Step, Wanted},
-    types::{StripeKey, StripeRow},
+    types::{Salvage, StripeKey, StripeRow},
 };
 use crate::replication::types::{Extent, PgRejection, RequestId, Round};
 
@@ -67,6 +67,12 @@ pub(super) enum FetchError {
     Inconsistent,
 }
 
+impl<D> Fetch<D> {
+    const fn is_salvage(&self) -> bool {
+        matches!(self.goal, Goal::Blocks(Layout::Coded, _))
+    }
+}
+
 impl FetchError {
     const fn new(is_lost: bool) -> Self {
         if is_lost { Self::Lost } else { Self::Unavailable }
@@ -104,9 +110,10 @@ impl<D: Clone> Coder<D> {
         (id, reader): (Round, Reader),
         (chunk, header): (ChunkId, Arc<StripeHeader>),
         (target, position): (Member, ShardPosition),
+        has_bad_sector: bool,
     ) {
         let mut sources = Sources::new(Arc::clone(&header), Wanted::Shard(position));
-        sources.exclude(target, position);
+        sources.exclude(target, position, has_bad_sector);
         let goal = Goal::Shard(header, position);
         self.fetches.insert(id, Fetch { chunk, reader, goal, stripes: vec![sources], stage: Stage::Fetching });
         self.advance_fetch(scope, id);
@@ -117,7 +124,10 @@ impl<D: Clone> Coder<D> {
         if let Some(sources) = fetch.stripes.iter_mut().find(|sources| sources.calls().any(|of| of == call)) {
             sources.on_reply(call, reply);
         }
-        self.advance_fetch(scope, id);
+        // A salvage has a plan for each block, which must not all be made again after each reply.
+        if !(fetch.is_salvage() && fetch.stripes.iter().any(Sources::is_waiting)) {
+            self.advance_fetch(scope, id);
+        }
     }
 
     pub(super) fn advance_fetch(&mut self, scope: &mut Scope<'_, '_, D>, id: Round) {
@@ -125,11 +135,16 @@ impl<D: Clone> Coder<D> {
             return;
         };
         let (chunk, now, mut is_ready) = (fetch.chunk, scope.cx.now, true);
-        for sources in &mut fetch.stripes {
+        let (is_salvage, mut lost) = (fetch.is_salvage(), Vec::new());
+        for (index, sources) in fetch.stripes.iter_mut().enumerate() {
             let key = StripeKey { chunk, id: sources.header.id() };
             let requests = match sources.step(&mut self.roster, now) {
                 Step::Ready => continue,
                 Step::Ask(requests) => requests,
+                Step::Fail { is_lost: true } if is_salvage => {
+                    lost.push(index);
+                    continue;
+                }
                 Step::Fail { is_lost } => return self.check_row(scope, id, key.id, Err(FetchError::new(is_lost))),
             };
             is_ready = false;
@@ -138,6 +153,13 @@ impl<D: Clone> Coder<D> {
                     scope.call(holder, Purpose::Fetch(id), ShardRequest::Get(key, range.offsets.clone()));
                 self.calls.insert(call, record);
                 sources.on_request(call, holder, range, now);
+            }
+        }
+        // A salvage fetches each block by itself, and takes those that it can get.
+        if let Goal::Blocks(_, read) = &mut fetch.goal {
+            for index in lost.into_iter().rev() {
+                read.coded.remove(index);
+                fetch.stripes.remove(index);
             }
         }
         if !is_ready {
@@ -228,6 +250,11 @@ impl<D: Clone> Coder<D> {
         };
         if matches!(result, Err(FetchError::Lost)) && !matches!(reader, Reader::Sample) {
             scope.emit(CodedEffect::Lost(key));
+            // No shard can be rebuilt across a bad sector. The other blocks regain their redundancy in a new stripe.
+            if let Some(sources) = fetch.stripes.iter().find(|sources| is_rebuild && sources.has_bad_sector()) {
+                let orphan = Arc::clone(&sources.header);
+                scope.emit(CodedEffect::Salvage(Salvage { chunk: key.chunk, lost: vec![key.id], orphan }));
+            }
         } else if matches!(result, Err(FetchError::Inconsistent)) {
             scope.emit(CodedEffect::Inconsistent(key));
         }

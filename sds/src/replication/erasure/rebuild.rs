@@ -147,7 +147,8 @@ impl<D: Clone> Coder<D> {
         };
         let (stripe, target) = ((rebuild.chunk, Arc::clone(&rebuild.header)), (rebuild.holder, rebuild.position));
         let reader = if rebuild.finding == Finding::Good { Reader::Sample } else { Reader::Rebuild };
-        self.fetch_shard(scope, (id, reader), stripe, target);
+        let has_bad_sector = matches!(reply, ShardReply::Failed(ShardError::Unreadable));
+        self.fetch_shard(scope, (id, reader), stripe, target, has_bad_sector);
     }
 
     pub(super) fn on_shard_rebuilt(&mut self, scope: &mut Scope<'_, '_, D>, id: Round, shard: Result<D, FetchError>) {

@@ -1,4 +1,7 @@
 //! Chooses the holders to ask for one stripe of a fetch, by what they have answered so far.
+//!
+//! A holder that cannot read a range is avoided. If too few are left, such ranges are halved until only the bad blocks
+//! remain, because bad sectors at different offsets of several shards lose nothing.
 
 use std::{ops::Range, sync::Arc};
 
@@ -45,8 +48,10 @@ enum Answer<D> {
         since: Time,
     },
     Data(D),
-    /// The holder has no readable shard.
+    /// The holder has no such shard.
     Lacks,
+    /// The holder cannot read some block of the range.
+    Unreadable,
     /// A refusal or a timeout, which says nothing of the shard (E11).
     Silent,
 }
@@ -70,10 +75,12 @@ impl<D: Clone> Sources<D> {
         self.requests.push(Request { call, holder, range, answer: Answer::Awaited { since: now } });
     }
 
-    /// Records that a holder is known to have no good shard, so that it is not asked.
-    pub(super) fn exclude(&mut self, holder: Member, position: ShardPosition) {
-        let range = ShardRange { position, offsets: 0..0 };
-        self.requests.push(Request { call: Round(0), holder, range, answer: Answer::Lacks });
+    /// Records that a holder is known to have no good shard. If that only `has_bad_sector`, its other blocks may be
+    /// asked for.
+    pub(super) fn exclude(&mut self, holder: Member, position: ShardPosition, has_bad_sector: bool) {
+        let range = ShardRange { position, offsets: 0..self.header.width() };
+        let answer = if has_bad_sector { Answer::Unreadable } else { Answer::Lacks };
+        self.requests.push(Request { call: Round(0), holder, range, answer });
     }
 
     pub(super) fn calls(&self) -> impl Iterator<Item = Round> {
@@ -84,9 +91,8 @@ impl<D: Clone> Sources<D> {
         let Some(request) = self.requests.iter_mut().find(|request| request.call == call) else { return };
         request.answer = match reply {
             ShardReply::Data(data) => Answer::Data(data),
-            ShardReply::Failed(ShardError::Missing | ShardError::Unreadable | ShardError::DamagedStack) => {
-                Answer::Lacks
-            }
+            ShardReply::Failed(ShardError::Missing | ShardError::DamagedStack) => Answer::Lacks,
+            ShardReply::Failed(ShardError::Unreadable) => Answer::Unreadable,
             ShardReply::Failed(ShardError::Refused | ShardError::NoSpace | ShardError::TreeDeleted)
             | ShardReply::Done
             | ShardReply::Digest(_)
@@ -105,9 +111,18 @@ impl<D: Clone> Sources<D> {
     /// Returns the holders that lacked their shard, or whose pieces were among the `wrong` ones.
     pub(super) fn bad_holders(&self, wrong: PositionSet) -> impl Iterator<Item = Member> {
         let is_bad = move |request: &&Request<D>| {
-            matches!(request.answer, Answer::Lacks) || wrong.contains(request.range.position)
+            matches!(request.answer, Answer::Lacks | Answer::Unreadable) || wrong.contains(request.range.position)
         };
         self.requests.iter().filter(is_bad).map(|request| request.holder)
+    }
+
+    pub(super) fn is_waiting(&self) -> bool {
+        self.requests.iter().any(|request| matches!(request.answer, Answer::Awaited { .. }))
+    }
+
+    /// Returns whether a holder has found a bad sector.
+    pub(super) fn has_bad_sector(&self) -> bool {
+        self.requests.iter().any(|request| matches!(request.answer, Answer::Unreadable))
     }
 
     /// Has every position asked, after pieces that do not match. Returns `false` if that was done already.
@@ -136,6 +151,9 @@ impl<D: Clone> Sources<D> {
         let unusable = self.avoided(roster, is_usable);
         let Some(patient) = self.plan(unusable) else {
             planted!(SilenceIsLoss => return Step::Fail { is_lost: true });
+            if self.has_bad_sector() {
+                return self.step_around_bad_sectors(roster);
+            }
             return Step::Fail { is_lost: self.plan(self.lacking(roster)).is_none() };
         };
         let is_fetched = |plan: &ReadPlan| plan.fetches().iter().all(|range| self.has(range));
@@ -161,6 +179,67 @@ impl<D: Clone> Sources<D> {
             (!is_asked).then(|| (member, range.clone()))
         };
         Step::Ask(plan.fetches().iter().filter(|range| !self.has(range)).filter_map(request).collect())
+    }
+
+    /// Goes in rounds: asks every holder for the needed offsets, and then for both halves of each unreadable range.
+    fn step_around_bad_sectors(&self, roster: &Roster) -> Step {
+        if self.is_waiting() {
+            return Step::Ask(Vec::new());
+        }
+        let Some(plan) = self.plan(PositionSet::EMPTY) else { return Step::Fail { is_lost: true } };
+        let mut requests = Vec::new();
+        for whole in plan.widened(PositionSet::EMPTY).fetches() {
+            let there = roster.holders.iter().filter(|holder| holder.config.position == whole.position);
+            for member in there.filter_map(|holder| holder.reachable) {
+                requests.extend(self.next_ranges(member, whole).into_iter().map(|range| (member, range)));
+            }
+        }
+        if !requests.is_empty() {
+            return Step::Ask(requests);
+        }
+        let suffice = |is_there: &dyn Fn(&ShardRange) -> bool| {
+            let block = |position, offset: u16| is_there(&ShardRange { position, offsets: offset..offset + 1 });
+            let sources = |offset| roster.scheme.positions().filter(|position| block(*position, offset)).count();
+            plan.fetches().iter().all(|ShardRange { position, offsets }| {
+                offsets.clone().all(|offset| block(*position, offset) || sources(offset) >= roster.scheme.data_shards())
+            })
+        };
+        if suffice(&|block| self.has(block)) {
+            return Step::Ready;
+        }
+        let may_have = |holder: &HolderState, block: &ShardRange| {
+            let rules_out = |it: &Request<D>| match it.answer {
+                Answer::Lacks => true,
+                Answer::Unreadable => it.range == *block,
+                Answer::Awaited { .. } | Answer::Data(_) | Answer::Silent => false,
+            };
+            holder.config.position == block.position && !self.requests_to(holder.config.device).any(rules_out)
+        };
+        let may_exist = |block: &ShardRange| self.has(block) || roster.holders.iter().any(|it| may_have(it, block));
+        Step::Fail { is_lost: !suffice(&may_exist) }
+    }
+
+    /// Returns the parts of `whole` that a holder should be asked for next.
+    fn next_ranges(&self, holder: Member, whole: &ShardRange) -> Vec<ShardRange> {
+        let asked = || self.requests.iter().filter(|request| request.holder == holder);
+        if asked().any(|request| matches!(request.answer, Answer::Lacks | Answer::Silent)) {
+            return Vec::new();
+        }
+        let mut ranges = Vec::from_iter((!asked().any(|request| request.covers(whole))).then(|| whole.clone()));
+        for request in asked().filter(|it| matches!(it.answer, Answer::Unreadable) && it.range.offsets.len() > 1) {
+            let Range { start, end } = request.range.offsets;
+            for offsets in [start..start.midpoint(end), start.midpoint(end)..end] {
+                let half = ShardRange { position: whole.position, offsets };
+                if !asked().any(|request| request.range == half) && !ranges.contains(&half) {
+                    ranges.push(half);
+                }
+            }
+        }
+        ranges
+    }
+
+    fn requests_to(&self, device: DeviceId) -> impl Iterator<Item = &Request<D>> {
+        self.requests.iter().filter(move |request| request.holder.device == device)
     }
 
     /// Makes this and the next reads avoid the holders that are late, so that a frozen one delays few of them.
@@ -190,16 +269,18 @@ impl<D: Clone> Sources<D> {
     }
 
     fn is_usable(&self, holder: &HolderState) -> bool {
-        let has_failed = |request: &Request<D>| matches!(request.answer, Answer::Lacks | Answer::Silent);
+        let has_failed =
+            |request: &Request<D>| matches!(request.answer, Answer::Lacks | Answer::Unreadable | Answer::Silent);
         holder.reachable.is_some_and(|member| !self.requests.iter().any(|it| it.holder == member && has_failed(it)))
     }
 
-    /// Returns the positions of which every holder has answered that it lacks the shard.
+    /// Returns the positions of which every holder has answered that it lacks the shard, or some of it.
     fn lacking(&self, roster: &Roster) -> PositionSet {
         self.avoided(roster, |holder| {
-            let lacks =
-                |it: &Request<D>| it.holder.device == holder.config.device && matches!(it.answer, Answer::Lacks);
-            !self.requests.iter().any(lacks)
+            let answers = || self.requests_to(holder.config.device).map(|request| &request.answer);
+            // A holder that fell silent after a bad sector may have other blocks.
+            let has_said_all = holder.reachable.is_some() && !answers().any(|it| matches!(it, Answer::Silent));
+            !answers().any(|it| matches!(it, Answer::Lacks) || (has_said_all && matches!(it, Answer::Unreadable)))
         })
     }
 

@@ -128,7 +128,7 @@ pub struct Salvage {
     pub chunk: ChunkId,
     /// Its lost stripes.
     pub lost: Vec<StripeId>,
-    /// The orphan.
+    /// The orphan; or the lost stripe itself, if only some of its blocks are lost.
     pub orphan: Arc<StripeHeader>,
 }
 

@@ -112,6 +112,18 @@ impl Store {
         Ok((position, read.ok_or_else(missing)?))
     }
 
+    /// Has all changes checkpointed, and then returns the device offset of a block of a shard.
+    #[cfg(test)]
+    pub(crate) fn place_of_shard_block(&mut self, chunk: ChunkId, id: StripeId, offset: u16) -> u64 {
+        while !self.dirty.is_empty() {
+            crate::store::tests::checkpoint(self);
+        }
+        let stack = shard_stack_of(chunk);
+        let layer = find(self.load_shards(stack).unwrap(), chunk, id).unwrap().layer;
+        let layers = self.chunks.cache.get(&stack).unwrap().visible().layers.as_ref().unwrap();
+        self.offset_of(layers.find(layer).unwrap().find(offset).unwrap().slot())
+    }
+
     /// Reads a whole shard, and returns its position and the digest of what was read.
     ///
     /// # Errors

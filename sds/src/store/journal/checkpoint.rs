@@ -19,9 +19,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use pflex_proto::{codec::Wire, ids::ChunkId, sizes_and_chunk_to_pg::BLOCK_SIZE};
+use pflex_proto::{ids::ChunkId, sizes_and_chunk_to_pg::BLOCK_SIZE};
 
 use super::{
+    device_row::device_row,
     pace::{Pace, Pressure},
     record::UnitId,
     ring_format_and_scan::{MAX_GROUP_BYTES, Position},
@@ -36,7 +37,6 @@ use crate::{
         layers::{BlockMapping, BlockSlot, Layer},
         meta::Batch,
         pg_op_ids_and_versions,
-        pg_split::PoolSplits,
         write_pipeline::Event,
     },
 };
@@ -193,6 +193,7 @@ impl Store {
         // position.
         self.record_journal_progress();
         self.retry_damaged_row();
+        self.space.discards.tick();
         self.advance();
     }
 
@@ -403,18 +404,6 @@ impl ActiveRound {
         }
         self.writes.extend(current);
     }
-}
-
-/// Encodes the device row: format u8, generation u64, tail lsn u64, tail sequence u64. Format 2 appends one
-/// `PoolSplit` (pool u32, PG count u32, record number u64); format 3 appends a u32 count and that many.
-pub(crate) fn device_row(generation: u64, tail: Position, splits: &PoolSplits) -> Vec<u8> {
-    let mut end = Vec::new();
-    let mut out = vec![splits.encode(&mut end)];
-    generation.encode(&mut out);
-    tail.lsn.encode(&mut out);
-    tail.sequence.encode(&mut out);
-    out.extend(end);
-    out
 }
 
 #[cfg(not(test))]

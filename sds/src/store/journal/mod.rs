@@ -2,6 +2,7 @@
 //! S13).
 
 pub(super) mod checkpoint;
+pub(super) mod device_row;
 mod pace;
 pub(super) mod record;
 pub(super) mod replay;

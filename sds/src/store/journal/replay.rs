@@ -10,7 +10,7 @@ use pflex_proto::{
 
 use super::{
     record::{Kind, Record, UnitId},
-    ring_format_and_scan::{Identity, Position, Replay},
+    ring_format_and_scan::{Position, Replay},
     rollback_detection::ProgressRecord,
 };
 use crate::{
@@ -25,6 +25,7 @@ use crate::{
             saved_index::SavedIndex,
             slot_map::SlotToggles,
         },
+        discards::Pace,
         durable_and_pending_chunk::{Chunk, Stable, row_key},
         error::OpenError,
         layers::slot_allocator::SlotAllocator,
@@ -55,6 +56,8 @@ pub(crate) struct Recovered {
     pub(in crate::store) next_record: u64,
     pub(in crate::store) groups: u64,
     pub(in crate::store) progress: ProgressRecord,
+    /// The device offsets of the journal's unreadable blocks, none of which is needed.
+    pub(in crate::store) unreadable: Vec<u64>,
 }
 
 /// What a device is recovered from.
@@ -69,6 +72,8 @@ pub(in crate::store) struct Recovery<'a> {
     pub(in crate::store) metadata_units: Vec<UnitId>,
     /// Chunks may be given up although the disk's errors in reading their rows may pass.
     pub(in crate::store) may_give_up: bool,
+    /// The journal may end at an unreadable block, although that may hide an acknowledged group.
+    pub(in crate::store) may_lose_end: bool,
 }
 
 impl Recovery<'_> {
@@ -89,9 +94,7 @@ impl Recovery<'_> {
 
     fn attempt(&self, trusts_index: bool) -> Result<Recovered, OpenError> {
         let &Self { device, meta, superblock, tail, .. } = self;
-        let identity =
-            Identity { uuid: superblock.uuid, generation: superblock.generation, incarnation: superblock.incarnation };
-        let mut replay = Replay::new(device, superblock.geometry, &identity, tail)?;
+        let mut replay = Replay::new(device, superblock, tail, self.may_lose_end)?;
         let progress = load_progress(meta, superblock)?;
         // Check before replay that the metadata database is not outdated: its journal tail could point at space that
         // has been overwritten.
@@ -118,7 +121,7 @@ impl Recovery<'_> {
         }
         let last = replay.maxima.group.min(replay.next.sequence - 1);
         progress.check_journal(last, superblock.metadata_name()).map_err(incomplete)?;
-        recovered.head = replay.next;
+        (recovered.head, recovered.unreadable) = (replay.next, replay.unreadable);
         let Recovered { salvage, chunks, pgs, .. } = &mut recovered;
         // Without its row and its summary, a chunk's PG is known only if the device has a single pool.
         let only_pool = self.splits.last().filter(|split| pgs.keys().all(|pg| pg.pool == split.into.pool));
@@ -182,6 +185,7 @@ impl Recovery<'_> {
             next_record: last + 1,
             groups: 0,
             progress,
+            unreadable: Vec::new(),
         })
     }
 
@@ -221,8 +225,9 @@ impl Recovery<'_> {
             return Err(inconsistent(format!("{mapped} blocks of snapshot layers are stored in {used_slots} slots")));
         }
         units.extend(self.metadata_units.iter().filter(|unit| unit.0 < self.superblock.geometry.units));
-        let space = UnitAllocator::new(self.superblock.geometry.units, self.device.is_thin(), units.into_iter())
+        let mut space = UnitAllocator::new(self.superblock.geometry.units, self.device.is_thin(), units.into_iter())
             .map_err(|unit| inconsistent(format!("unit {} is used twice or outside the device", unit.0)))?;
+        space.discards.pace = if self.device.disk_layout().is_some() { Pace::Disk } else { Pace::File };
         Ok((space, packed))
     }
 }

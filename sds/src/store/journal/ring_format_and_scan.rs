@@ -3,22 +3,25 @@
 //! Positions are byte counts that never wrap (`lsn`). A group is stored at `lsn` modulo the ring's size, starts on a
 //! block boundary and is contiguous: if it does not fit before the end of the ring, it starts the next lap. At most one
 //! group is in flight, so a crash can tear only the last one, and a valid group with a higher sequence after a bad one
-//! proves corruption.
+//! proves corruption. An unreadable block matters only where a group is expected.
 //!
 //! A group is a 128-byte header, the records, and zero padding to a whole block. Header, little-endian: magic 8, header
 //! crc u32 (of the 128 bytes with this field zero), payload crc u32, device uuid 16, generation u64, incarnation u64,
 //! sequence u64, own lsn u64, payload bytes u32, records u32, number of the first record u64, count of durable
 //! metadata batches u64 (see `rollback_detection`; 0 in earlier releases), zeros.
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use pflex_proto::{
     codec::{CodecError, Reader, Wire},
     ids::{DeviceUuid, Incarnation},
 };
 
 use crate::{
-    device::{self, ALIGNMENT, AlignedBuffer, Device},
-    store::{error::OpenError, superblock::Geometry},
+    device::{self, ALIGNMENT, AlignedBuffer, Device, DeviceError},
+    store::{
+        error::OpenError,
+        superblock::{Geometry, Superblock},
+    },
 };
 
 /// The magic number that starts the header of every journal group (group commit).
@@ -29,6 +32,8 @@ const CRC_AT: usize = 8;
 /// The largest journal group (one group commit): bounds both the latency of one durable write and the space wasted
 /// where the ring wraps around.
 pub(crate) const MAX_GROUP_BYTES: usize = 4 << 20;
+/// A disk whose journal has more unreadable blocks is refused. It is failing as a whole, and each error takes seconds.
+const MAX_UNREADABLE_BLOCKS: usize = 256;
 
 /// A journal position: the group with this sequence starts at `lsn`, or at the start of the next lap.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -208,6 +213,12 @@ impl Header {
     }
 }
 
+/// Returns the device that has written the group header in `block`, if it has one.
+pub(crate) fn header_owner(block: &[u8]) -> Option<DeviceUuid> {
+    let (_, header) = Header::fields(block.get(MAGIC.len()..HEADER_BYTES)?).ok()?;
+    Header::decode(block, header.uuid, header.generation).map(|header| header.uuid)
+}
+
 /// The highest counters found in any group header of the journal ring, including headers before the tail.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct HeaderMaxima {
@@ -227,91 +238,145 @@ pub(crate) struct JournalGroup {
     pub(crate) first_record: u64,
 }
 
+/// What the ring has at the place of a group.
+enum Found {
+    Group(JournalGroup),
+    /// An older group, or a torn one.
+    Nothing,
+    Unreadable,
+}
+
 /// Reads journal groups in order, starting at a given position.
 pub(crate) struct Replay<'a> {
     device: &'a dyn Device,
-    geometry: Geometry,
-    uuid: DeviceUuid,
-    generation: u64,
+    superblock: &'a Superblock,
+    may_lose_end: bool,
     pub(crate) maxima: HeaderMaxima,
+    /// The device offsets of the ring's unreadable blocks.
+    pub(crate) unreadable: Vec<u64>,
     /// The journal position at which replay expects the next group commit.
     pub(crate) next: Position,
 }
 
 impl<'a> Replay<'a> {
-    /// Scans the whole journal ring for group headers and prepares to replay from `tail`.
+    /// Scans the whole journal ring for group headers and prepares to replay from `tail`. With `may_lose_end`, an
+    /// unreadable last group counts as a torn one.
     pub(crate) fn new(
         device: &'a dyn Device,
-        geometry: Geometry,
-        identity: &Identity,
+        superblock: &'a Superblock,
         tail: Position,
+        may_lose_end: bool,
     ) -> Result<Self, OpenError> {
-        let (uuid, generation) = (identity.uuid, identity.generation);
-        let mut replay = Self { device, geometry, uuid, generation, maxima: HeaderMaxima::default(), next: tail };
-        replay.maxima = replay.scan_headers()?;
+        let (maxima, unreadable) = Default::default();
+        let mut replay = Self { device, superblock, may_lose_end, maxima, unreadable, next: tail };
+        replay.scan_headers()?;
         Ok(replay)
     }
 
     /// Returns the next group commit to replay, or `None` at the end of the journal.
     pub(crate) fn next_group(&mut self) -> Result<Option<JournalGroup>, OpenError> {
-        let ring = self.geometry.journal_bytes;
+        let (ring, mut is_hidden) = (self.superblock.geometry.journal_bytes, false);
         for lsn in [self.next.lsn, self.next.lsn.next_multiple_of(ring)] {
             let at = Position { lsn, sequence: self.next.sequence };
-            if let Some(group) = self.group_at(at)? {
-                let bytes = (HEADER_BYTES + group.payload.len()).next_multiple_of(ALIGNMENT) as u64;
-                self.next = Position { lsn: lsn + bytes, sequence: at.sequence + 1 };
-                return Ok(Some(group));
+            match self.group_at(at)? {
+                Found::Group(group) => {
+                    let bytes = (HEADER_BYTES + group.payload.len()).next_multiple_of(ALIGNMENT) as u64;
+                    self.next = Position { lsn: lsn + bytes, sequence: at.sequence + 1 };
+                    return Ok(Some(group));
+                }
+                // Only a group that does not fit before the end of the ring starts the next lap.
+                Found::Unreadable => is_hidden |= lsn - self.next.lsn < MAX_GROUP_BYTES as u64,
+                Found::Nothing => {}
             }
         }
-        self.check_end()?;
+        self.check_end(is_hidden)?;
         Ok(None)
     }
 
-    fn group_at(&self, at: Position) -> Result<Option<JournalGroup>, OpenError> {
-        let inside = at.lsn % self.geometry.journal_bytes;
-        let offset = self.geometry.journal_offset() + inside;
+    fn group_at(&self, at: Position) -> Result<Found, OpenError> {
+        let Superblock { geometry, uuid, generation, .. } = *self.superblock;
+        let inside = at.lsn % geometry.journal_bytes;
+        let offset = geometry.journal_offset() + inside;
+        if self.unreadable.contains(&offset) {
+            return Ok(Found::Unreadable);
+        }
         let block = device::read_blocking(self.device, offset, HEADER_BYTES)?;
-        let Some(header) = Header::decode(&block, self.uuid, self.generation) else { return Ok(None) };
-        let end = inside + HEADER_BYTES as u64 + u64::from(header.payload_bytes);
-        if header.at != at || end > self.geometry.journal_bytes {
-            return Ok(None);
+        let Some(header) = Header::decode(&block, uuid, generation) else { return Ok(Found::Nothing) };
+        let bytes = HEADER_BYTES as u64 + u64::from(header.payload_bytes);
+        if header.at != at || inside + bytes > geometry.journal_bytes {
+            return Ok(Found::Nothing);
+        }
+        if self.unreadable.iter().any(|block| (offset..offset + bytes).contains(block)) {
+            return Ok(Found::Unreadable);
         }
         let payload = device::read_blocking(self.device, offset + HEADER_BYTES as u64, header.payload_bytes as usize)?;
         if crc32c::crc32c(&payload) != header.payload_crc {
-            return Ok(None);
+            return Ok(Found::Nothing);
         }
         let (records, first_record) = (header.records, header.first_record);
-        Ok(Some(JournalGroup { at, payload: payload.freeze(), records, first_record }))
+        Ok(Found::Group(JournalGroup { at, payload: payload.freeze(), records, first_record }))
     }
 
-    /// Fails if a later group follows the unreadable one. A torn last group is normal, but a gap means that
-    /// acknowledged writes are lost, and the device must not start without them.
-    const fn check_end(&self) -> Result<(), OpenError> {
-        if self.maxima.group > self.next.sequence {
-            let offset = self.geometry.journal_offset() + self.next.lsn % self.geometry.journal_bytes;
-            return Err(OpenError::JournalCorrupt { sequence: self.next.sequence, offset });
+    /// A torn last group is normal. But a gap before later groups means that acknowledged writes are lost, and so may
+    /// an unreadable last group. The device must not start without them (safety rule S26).
+    fn check_end(&self, is_hidden: bool) -> Result<(), OpenError> {
+        let geometry = &self.superblock.geometry;
+        let offset = geometry.journal_offset() + self.next.lsn % geometry.journal_bytes;
+        let group = format!("group {} at offset {offset}", self.next.sequence);
+        let what = if self.maxima.group > self.next.sequence {
+            format!("the journal is corrupt: {group} is unreadable, but later groups exist")
+        } else if is_hidden && !self.may_lose_end {
+            format!("the journal ends at a bad sector, in place of {group}, so the last writes may be missing")
+        } else {
+            return Ok(());
+        };
+        Err(OpenError::Incomplete { superblock: Box::new(*self.superblock), what })
+    }
+
+    fn scan_headers(&mut self) -> Result<(), OpenError> {
+        const SCAN_BYTES: usize = 1 << 20;
+        let Superblock { geometry, uuid, generation, .. } = *self.superblock;
+        let start = geometry.journal_offset();
+        for offset in (start..start + geometry.journal_bytes).step_by(SCAN_BYTES) {
+            let bytes = match device::read_blocking(self.device, offset, SCAN_BYTES) {
+                Err(DeviceError::Io { .. }) => self.read_by_block(offset, SCAN_BYTES)?,
+                read => read?,
+            };
+            for (at, block) in (offset - start..).step_by(ALIGNMENT).zip(bytes.chunks_exact(ALIGNMENT)) {
+                let Some(header) = Header::decode(block, uuid, generation) else { continue };
+                if header.at.lsn % geometry.journal_bytes != at {
+                    // Not a real journal group header, but user data that looks like one.
+                    continue;
+                }
+                self.maxima.group = self.maxima.group.max(header.at.sequence);
+                self.maxima.batches = self.maxima.batches.max(header.batches);
+            }
         }
         Ok(())
     }
 
-    fn scan_headers(&self) -> Result<HeaderMaxima, OpenError> {
-        const SCAN_BYTES: u64 = 1 << 20;
-        let start = self.geometry.journal_offset();
-        let mut seen = HeaderMaxima::default();
-        for offset in (start..start + self.geometry.journal_bytes).step_by(SCAN_BYTES as usize) {
-            let bytes = device::read_blocking(self.device, offset, SCAN_BYTES as usize)?;
-            for (at, block) in (offset - start..).step_by(ALIGNMENT).zip(bytes.chunks_exact(ALIGNMENT)) {
-                let Some(header) = Header::decode(block, self.uuid, self.generation) else { continue };
-                if header.at.lsn % self.geometry.journal_bytes != at {
-                    // Not a real journal group header, but user data that looks like one.
-                    continue;
+    /// Returns zeros for the blocks that cannot be read, and records them.
+    fn read_by_block(&mut self, offset: u64, length: usize) -> Result<BytesMut, DeviceError> {
+        let mut bytes = BytesMut::zeroed(length);
+        for (at, block) in (offset..).step_by(ALIGNMENT).zip(bytes.chunks_exact_mut(ALIGNMENT)) {
+            match device::read_blocking(self.device, at, ALIGNMENT) {
+                Err(DeviceError::Io { .. }) if self.unreadable.len() < MAX_UNREADABLE_BLOCKS => {
+                    self.unreadable.push(at)
                 }
-                seen.group = seen.group.max(header.at.sequence);
-                seen.batches = seen.batches.max(header.batches);
+                read => block.copy_from_slice(&read?),
             }
         }
-        Ok(seen)
+        Ok(bytes)
     }
+}
+
+/// Overwrites unreadable blocks that the journal does not need, which makes the disk remap their sectors.
+pub(crate) fn rewrite(device: &dyn Device, superblock: &Superblock, blocks: &[u64]) -> Result<(), DeviceError> {
+    for &offset in blocks {
+        tracing::warn!(device = %superblock.uuid, offset, "rewriting an unreadable sector of the journal");
+        device.run_now(device::Op::WriteDurable { offset, data: AlignedBuffer::padded(&[0; ALIGNMENT]) })?;
+    }
+    Ok(())
 }
 
 const _: () = assert!(8 + 4 + 4 + 16 + 8 + 8 + 8 + 8 + 4 + 4 + 8 + 8 <= HEADER_BYTES, "the header's fields fit");

@@ -44,7 +44,7 @@ pub(super) fn places_of_stack(device: &MemoryDevice, store: &Store, id: ChunkId)
     found.map(|at| start + at as u64..start + (at + row.len()) as u64).collect()
 }
 
-pub(super) fn checkpoint(store: &mut Store) {
+pub(in crate::store) fn checkpoint(store: &mut Store) {
     store.checkpoint.request();
     store.advance();
     while store.checkpoint.is_active() {

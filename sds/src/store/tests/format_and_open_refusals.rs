@@ -184,6 +184,7 @@ fn a_device_that_has_never_registered_has_nothing_to_lose() {
 fn a_corrupt_journal_group_in_the_middle_is_refused() {
     let (device, meta) = formatted(4);
     let (mut store, _) = open(&device, &meta).unwrap();
+    store.mark_registered(DeviceId(12)).unwrap();
     for sequence in 1..=3 {
         store.apply(write(pg(0), chunk(0), sequence, run(0, 1, 5))).unwrap();
         settle(&mut store);
@@ -191,8 +192,8 @@ fn a_corrupt_journal_group_in_the_middle_is_refused() {
     drop(store);
     // Each journal group takes two blocks. Corrupt the payload of the second group.
     device.corrupt(geometry(4).journal_offset() + 8192 + 1000);
-    let error = open(&device, &meta).map(drop).unwrap_err();
-    assert!(matches!(error, OpenError::JournalCorrupt { sequence: 2, .. }), "{error}");
+    let what = incomplete(open(&device, &meta));
+    assert!(what.contains("the journal is corrupt: group 2 "), "{what}");
 }
 
 #[test]

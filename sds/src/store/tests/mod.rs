@@ -3,6 +3,7 @@
 mod basic_operations;
 mod checkpoint_and_cache_io;
 mod chunk_table_simulation;
+mod damage_sweep;
 mod damaged_rows;
 mod erasure;
 mod format_and_open_refusals;
@@ -36,6 +37,7 @@ use pflex_proto::{
     sizes_and_chunk_to_pg::{BLOCK_SIZE, CHUNK_SIZE},
 };
 
+pub(super) use self::damaged_rows::checkpoint;
 use super::*;
 use crate::device::MemoryDevice;
 

@@ -1,6 +1,7 @@
 //! A coded pool of real data threads and stores, without their event loops, sockets and clocks. The MDM is a model
 //! that accepts every proposal, and one client checks what it reads.
 
+mod bad_sectors;
 mod client;
 mod cluster_map;
 mod tests;

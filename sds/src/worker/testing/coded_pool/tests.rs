@@ -38,12 +38,12 @@ impl Pool {
         self.reports().iter().map(figure).sum()
     }
 
-    fn count(&self, counter: impl Fn(&DeviceCounters) -> &AtomicU64) -> u64 {
+    pub(super) fn count(&self, counter: impl Fn(&DeviceCounters) -> &AtomicU64) -> u64 {
         self.workers().map(|worker| counter(&worker.env.counters).load(Relaxed)).sum()
     }
 
     /// Waits until all data is sealed, the pool is whole, and each holder has exactly the shards in use.
-    async fn settle(&mut self) {
+    pub(super) async fn settle(&mut self) {
         let is_tidy = |pool: &Self, report: &CodedPgReport| {
             let (id, pg) = (PgId { pool: POOL, index: PgIndex(report.index) }, &pool.mdm.pgs[report.index as usize]);
             let shards = |n: &u32| pool.running[n].worker.store.usage(shard_pg(id)).local_blocks;
@@ -93,7 +93,7 @@ impl Pool {
             .for_each(|node| node.worker.scrub.set_order(Some(ScrubOrder { pass, bytes_per_second: 4 << 20 })));
     }
 
-    async fn scrub(&mut self, pass: u64) {
+    pub(super) async fn scrub(&mut self, pass: u64) {
         self.order_scrub(pass);
         let is_done = |it: &DeviceCounters| it.scrub_pass.load(Relaxed) == pass && it.scrub_done.load(Relaxed);
         self.until("the scrub ends", |pool| pool.workers().all(|worker| is_done(&worker.env.counters))).await;
