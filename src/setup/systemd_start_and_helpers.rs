@@ -4,15 +4,18 @@ use std::{
     collections::BTreeMap,
     fs,
     os::unix::fs::FileTypeExt as _,
-    path::Path,
+    path::{Path, PathBuf},
     process::Command,
     time::{Duration, Instant},
 };
 
 use pflex_common::net::{Endpoint, TlsContext, fetch_page};
-use pflex_sds::device::{
-    physical_disk::PhysicalDisk,
-    smart::{self, Smartctl},
+use pflex_sds::{
+    daemon::{ConfigFile, KnownDisks},
+    device::{
+        physical_disk::PhysicalDisk,
+        smart::{self, Smartctl},
+    },
 };
 
 use super::Account;
@@ -63,7 +66,7 @@ pub(super) fn wait_until_healthy(
 /// the system's. A failure for one disk is only reported, so that the others still serve.
 pub(super) fn grant_disks() -> Result<(), Failure> {
     let account = Account::find()?;
-    for path in Settings::read(Role::Sds.as_str(), &Role::Sds.system_config())?.devices() {
+    for path in device_paths()? {
         // Only paths in /dev: elsewhere the service account could replace its file with a symlink to another disk.
         let is_disk = path.starts_with("/dev")
             && !path.starts_with("/dev/shm")
@@ -75,9 +78,16 @@ pub(super) fn grant_disks() -> Result<(), Failure> {
     Ok(())
 }
 
+/// Returns where the server's devices are now. A record of the server can only lead to a disk with a pflex superblock.
+fn device_paths() -> Result<Vec<PathBuf>, Failure> {
+    let settings = Settings::read(Role::Sds.as_str(), &Role::Sds.system_config())?;
+    let Ok(file) = settings.parse::<ConfigFile>() else { return Ok(settings.devices()) };
+    Ok(KnownDisks::in_data_dir(&file.data_dir).locate(&file.device).into_iter().map(|entry| entry.path).collect())
+}
+
 /// Saves smartctl's output for each disk of the server. Without an output, the server finds no file and says so.
 pub(super) async fn check_disks() -> Result<(), Failure> {
-    let paths = Settings::read(Role::Sds.as_str(), &Role::Sds.system_config())?.devices();
+    let paths = device_paths()?;
     let disks = paths.iter().filter_map(|path| PhysicalDisk::behind(path));
     let disks: BTreeMap<_, _> =
         disks.map(|disk| (smart::saved_path(Path::new(smart::SAVED_DIR), &disk), disk)).collect();

@@ -35,7 +35,7 @@ mkdir -p dev/disk/by-id
 cp -a /dev/{null,zero,urandom,fd,stdin} dev
 mount -t tmpfs none /sys/block
 mount -t tmpfs none /sys/dev/block
-for disk in a b c d e g; do
+for disk in a b c d e f g; do
   truncate -s 400M $disk.img
   loop=$(losetup --find --show $disk.img)
   # A detached loop device goes with its last descriptor, however this script ends.
@@ -147,5 +147,27 @@ setup 3 join --device /dev/sdd --name three --no-mdm <invitation >output 2>&1
 is d sds three
 is d uuid "$moved"
 await pflex 1 status --check
+io read >output
+
+# A disk fails its writes for a moment, and returns without a restart.
+blockdev --setro /dev/sde
+io write >output
+await is e in_service false
+blockdev --setrw /dev/sde
+await is e in_service true
+await pflex 1 status --check
+
+# A disk gets another name, and a blank one gets the name with which the host was set up.
+setup 1 stop >output 2>&1
+mv /dev/disk/by-id/{ata,wwn}-Model_a
+mv /dev/disk/by-id/ata-Model_{f,a}
+setup 1 start >output 2>&1
+await is a path /dev/disk/by-id/wwn-Model_a
+await pflex 1 status --check
+expect 0 "^configured one in service" listed 1 a
+expect 0 "^blank" listed 1 f
+expect 0 "in service as device" setup 1 add-disk /dev/sdf
+expect 0 "^configured one in service" listed 1 a
+expect 0 "^configured one in service" listed 1 f
 io read >output
 echo passed

@@ -1,6 +1,9 @@
 //! The SDS configuration: its file format and its validation.
 
-use std::{path::PathBuf, time::Duration};
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use pflex_common::{
     busy_poll::{BUSY_POLL_US, MAX_BUSY_POLL_US},
@@ -9,9 +12,10 @@ use pflex_common::{
     net::{Endpoint, Port, PortConfig, resolve_ports},
     registration::{is_legal_name, quoted},
 };
+use pflex_proto::pb::RegisteredDevice;
 use serde::{Deserialize, Deserializer, Serialize, de::Error as _};
 
-use super::memory;
+use super::{KnownDisk, memory};
 
 /// The configuration file before validation. `name`, `mdm`, `data_dir` and one device are required.
 #[derive(Clone, Debug, Deserialize, Serialize)]
@@ -86,7 +90,7 @@ pub struct DeviceFile {
     #[serde(default)]
     pub sparse: bool,
     /// Format a blank raw block device, so that a new disk comes into use at the next start. A disk with any content is
-    /// never formatted.
+    /// never formatted, nor is a second disk for the same entry.
     #[serde(default)]
     pub format_if_blank: bool,
     /// Allows backing storage whose space is not guaranteed: a thin volume or a copy-on-write file system.
@@ -96,6 +100,31 @@ pub struct DeviceFile {
     /// Serialised only if set, because that release rejects the key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub self_contained: Option<bool>,
+    /// `false` never discards freed space. Serialised only if set, because release 0.5 rejects the key.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub discard: Option<bool>,
+    /// Set by [`KnownDisks::locate`](super::KnownDisks::locate) if this entry has had a raw disk in service. `path` is
+    /// then where that disk is now.
+    #[serde(skip)]
+    pub known: Option<KnownDisk>,
+}
+
+impl DeviceFile {
+    /// Returns the path as the configuration gives it.
+    pub fn configured_path(&self) -> &Path {
+        self.known.as_ref().map_or(&self.path, |known| &known.configured_path)
+    }
+
+    /// Whether both are the same entry of the configuration, whatever their disks are called now.
+    pub(super) fn is_same_entry(&self, other: &Self) -> bool {
+        self.configured_path() == other.configured_path()
+    }
+
+    /// Whether `row` is the device that this entry has open. A failed disk may have lost its name to another.
+    pub(super) fn is_registered_as(&self, row: &RegisteredDevice) -> bool {
+        let uuid = self.known.as_ref().and_then(|known| known.uuid);
+        row.path == self.path.display().to_string() && uuid.is_none_or(|uuid| row.uuid == uuid.as_bytes())
+    }
 }
 
 fn size<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u64>, D::Error> {
@@ -261,6 +290,8 @@ mod tests {
             format_if_blank: false,
             allow_thin: false,
             self_contained: None,
+            discard: None,
+            known: None,
         }
     }
 

@@ -146,6 +146,7 @@ pub(super) async fn serve(
         watcher,
         entries,
         to_reinitialize,
+        reopenings: Default::default(),
     };
     let reporter = telemetry::logs::Reporter::new(ComponentKind::Sds, config.name.clone(), server.client.clone());
     let grpc = grpc_ports::serve(Arc::clone(&server), reporter, ports.control, ports.management).await;

@@ -35,7 +35,12 @@ use tracing::{error, warn};
 
 pub use cluster_id_and_generation::cluster_of;
 pub use config::{ConfigError, ConfigFile, DeviceFile, MIN_SIZE_BYTES, SdsConfig};
-pub use devices::{check_new_device, content::DiskContent, hot_add::Reload};
+pub use devices::{
+    check_new_device,
+    content::DiskContent,
+    hot_add::Reload,
+    known_disks::{KnownDisk, KnownDisks},
+};
 pub use recovery::map_catalog::read_device_catalog;
 
 use crate::{
@@ -209,7 +214,9 @@ pub fn run(
             to_reinitialize: BTreeSet::new(),
             backoff: devices::reopen_all_on_write_error::ReopenBackoff::default(),
         };
+        KnownDisks::in_data_dir(&config.data_dir).retain(&config.devices);
         loop {
+            reopen_state.entries = devices::locate(&config, reopen_state.entries).await;
             config.devices.clone_from(&reopen_state.entries);
             match lifecycle::serve(config.clone(), &tls, &mut reload, shutdown.clone(), &mut reopen_state).await? {
                 ExitReason::Stopped => return Ok(()),

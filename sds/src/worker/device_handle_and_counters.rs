@@ -294,6 +294,11 @@ impl DeviceHandle {
         drop(ended.await);
     }
 
+    /// Whether the device's data thread has ended.
+    pub(crate) fn has_ended(&self) -> bool {
+        self.commands.is_closed()
+    }
+
     /// Waits until a stopped thread has released its device and database.
     pub(crate) async fn join(&self) {
         let thread = self.thread.lock().unwrap_or_else(PoisonError::into_inner).take();

@@ -12,6 +12,7 @@ use toml::{Table, Value};
 
 use super::{
     AddArgs,
+    entries::MAY_FORMAT,
     local_server::{LocalServer, POLL_INTERVAL},
     survey::device_on,
 };
@@ -26,15 +27,14 @@ use crate::{
     units::format_duration,
 };
 
-const MAY_FORMAT: &str = "format_if_blank";
-
 /// The checked entries of the named disks, including those that an earlier run has written.
 pub(super) struct Addition(Vec<(PathBuf, Table)>);
 
 pub(in crate::setup) fn add(args: AddArgs, options: &Options, top: TopTarget, trace: Trace) -> Result<(), Failure> {
     let AddArgs { disks, pool, device_size, dir, target } = args;
-    let server = LocalServer::find(dir)?;
+    let mut server = LocalServer::find(dir)?;
     let _lock = server.installation.lock()?;
+    server.follow_disks()?;
     block_on(async {
         if let Some(pool) = &pool {
             check_pool(&server.session(&top.merge(target), trace)?, &server.file.name, pool).await?;
@@ -101,7 +101,13 @@ impl Addition {
     /// The caller holds the installation's lock.
     pub(super) async fn apply(self, server: &LocalServer, timeout: Duration) -> Result<(), Failure> {
         let before = server.stats().await.unwrap_or_default();
+        // Read now, because the server may take a moved disk over at any moment.
+        let owners: Vec<_> = self.0.iter().map(|(path, _)| device_on(path).map(|device| device.sds.0)).collect();
         for (path, entry) in &self.0 {
+            if entry.contains_key(MAY_FORMAT) {
+                let failed = |error| Failure::io(format!("forget the former disk at {}", path.display()), error);
+                server.known_disks().forget(path).map_err(failed)?;
+            }
             if server.entry(path)?.as_ref() != Some(entry) {
                 server.set_entry(path, Some(entry.clone()))?;
             }
@@ -118,8 +124,8 @@ impl Addition {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         server.installation.reload_server()?;
-        for (path, mut entry) in self.0 {
-            let id = wait_until_in_service(server, &path, &before, deadline).await?;
+        for ((path, mut entry), owner) in self.0.into_iter().zip(owners) {
+            let id = wait_until_in_service(server, (&path, owner), &before, deadline).await?;
             // Another blank disk may later get this path, and must not be formatted.
             if is_disk(&path) && entry.remove(MAY_FORMAT).is_some() {
                 server.set_entry(&path, Some(entry))?;
@@ -130,9 +136,10 @@ impl Addition {
     }
 }
 
+/// `owner` is the server that had the disk's device when the command began.
 async fn wait_until_in_service(
     server: &LocalServer,
-    path: &Path,
+    (path, owner): (&Path, Option<u32>),
     before: &SdsStats,
     deadline: Instant,
 ) -> Result<u32, Failure> {
@@ -146,12 +153,14 @@ async fn wait_until_in_service(
         let (stats, device) = (server.stats().await.unwrap_or_default(), device_on(path));
         let open = device.and_then(|device| stats.devices.iter().find(|open| open.device_id == device.device.0));
         match (refusal(&stats, path), open) {
+            // The reload makes the server open a failed disk again.
+            (None, Some(open)) if open.failed && has_failed(before, open.device_id) => said.clone_from(&open.why),
             (None, Some(open)) if open.failed => return Err(failed(Exit::Failed, &open.why)),
             (None, Some(open)) => return Ok(open.device_id),
             (None, None) => {}
             (Some(why), _) => {
                 // A moved disk is refused until the MDMs hand it over, and an old refusal stays during the retry.
-                let is_moved = device.is_some_and(|device| device.sds.0 != stats.sds_id);
+                let is_moved = owner.is_some_and(|owner| owner != stats.sds_id);
                 if !is_moved && refusal(before, path) != Some(why) {
                     return Err(failed(Exit::Conflict, why));
                 }
@@ -166,6 +175,10 @@ async fn wait_until_in_service(
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+fn has_failed(stats: &SdsStats, id: u32) -> bool {
+    stats.devices.iter().any(|device| device.device_id == id && device.failed)
 }
 
 pub(super) fn refusal<'a>(stats: &'a SdsStats, path: &Path) -> Option<&'a str> {

@@ -2,9 +2,11 @@
 
 use std::path::Path;
 
+use pflex_sds::daemon::DeviceFile;
 use toml::{Table, Value};
 
 const KEY: &str = "device";
+pub(super) const MAY_FORMAT: &str = "format_if_blank";
 
 /// Returns the entry with this path.
 pub(super) fn find(config: &Table, path: &Path) -> Option<Table> {
@@ -28,6 +30,22 @@ pub(super) fn set(text: &str, path: &Path, entry: Option<Table>) -> Result<Strin
     // TOML has other ways to write an array, which an edit by lines gets wrong. Those lose their comments.
     let is_right = |edited: &String| edited.parse::<Table>().is_ok_and(|found| found == wanted);
     Ok(edited.filter(is_right).unwrap_or_else(|| wanted.to_string()))
+}
+
+/// Returns the text in which these located entries have the paths of their disks.
+pub(super) fn rename(text: &str, located: &[&DeviceFile]) -> Result<String, toml::de::Error> {
+    let (config, mut text) = (text.parse()?, text.to_owned());
+    // All go before any returns, because two disks may have swapped their names.
+    for device in located {
+        text = set(&text, device.configured_path(), None)?;
+    }
+    for device in located {
+        let mut entry = find(&config, device.configured_path()).unwrap_or_default();
+        entry.insert("path".to_owned(), Value::from(device.path.display().to_string()));
+        entry.remove(MAY_FORMAT);
+        text = set(&text, &device.path, Some(entry))?;
+    }
+    Ok(text)
 }
 
 fn has_path(entry: &Value, path: &Path) -> bool {

@@ -77,7 +77,7 @@ impl Host {
         let mut host = Self { cluster: installation.cluster(), ..Self::default() };
         if installation.config(Role::Sds).exists() {
             let server = LocalServer::find(dir)?;
-            host.configured = server.file.device.iter().map(|device| device.path.clone()).collect();
+            host.configured = server.located()?.into_iter().map(|device| device.path).collect();
             host.stats = server.stats().await;
         }
         let tls = TlsContext::plaintext();

@@ -8,7 +8,7 @@ use std::{
 use pflex_admin::probe::{self, ProbeResult};
 use pflex_common::net::TlsContext;
 use pflex_proto::pb::SdsStats;
-use pflex_sds::daemon::ConfigFile;
+use pflex_sds::daemon::{ConfigFile, DeviceFile, KnownDisks};
 use toml::Table;
 
 use super::entries;
@@ -50,6 +50,32 @@ impl LocalServer {
 
     fn settings(&self) -> Result<Settings, Failure> {
         self.installation.settings(Role::Sds)
+    }
+
+    pub(super) fn known_disks(&self) -> KnownDisks {
+        KnownDisks::in_data_dir(&self.file.data_dir)
+    }
+
+    /// Returns the entries, with the paths that their disks have now.
+    pub(super) fn located(&self) -> Result<Vec<DeviceFile>, Failure> {
+        Ok(self.known_disks().locate(&self.settings()?.parse::<ConfigFile>()?.device))
+    }
+
+    /// Writes the present paths of disks that have changed their names to the configuration, so that the former names
+    /// are free for other disks. The caller holds the installation's lock.
+    pub(super) fn follow_disks(&mut self) -> Result<(), Failure> {
+        let located = self.located()?;
+        let moved: Vec<_> = located.iter().filter(|entry| entry.path != entry.configured_path()).collect();
+        if moved.is_empty() {
+            return Ok(());
+        }
+        let config = self.installation.config(Role::Sds);
+        let text = entries::rename(&read_text_file::read("configuration", &config)?, &moved);
+        let text = text.map_err(|error| Failure::new(Exit::Usage, format!("{}: {error}", config.display())))?;
+        self.installation.write_config(Role::Sds, &text)?;
+        self.known_disks().rename(&moved).map_err(|error| Failure::io("rename the records of the disks", error))?;
+        self.file = self.settings()?.parse()?;
+        Ok(())
     }
 
     /// Returns the path under which the configuration lists this disk.

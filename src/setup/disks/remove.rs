@@ -8,6 +8,7 @@ use std::{
 
 use pflex_admin::{mdm_read, mdm_write};
 use pflex_proto::pb::{Device, ListRequest, RemoveDeviceRequest};
+use pflex_sds::daemon::KnownDisk;
 
 use super::{
     RemoveArgs, ReplaceArgs,
@@ -23,7 +24,7 @@ use crate::{
     global_options::Options,
     mdm_and_context_flags::{Target, TopTarget},
     mdm_client::{Freshness, Session},
-    setup::{STARTUP_TIMEOUT, block_on},
+    setup::{DirArg, STARTUP_TIMEOUT, block_on},
     trace_context::Trace,
 };
 
@@ -48,7 +49,7 @@ pub(in crate::setup) fn replace(
 ) -> Result<(), Failure> {
     let ReplaceArgs { old: RemoveArgs { old, confirm, dir, target }, new, device_size } = args;
     block_on(async {
-        let removal = Removal::find(LocalServer::find(dir)?, old, &top.merge(target), trace).await?;
+        let removal = Removal::find(local_server(dir, confirm.dry_run)?, old, &top.merge(target), trace).await?;
         let (server, lock) = (&removal.server, removal.server.installation.lock()?);
         // An id that is gone is a typing error, unless an earlier run has added the new disk.
         if removal.device.is_none() && removal.path()?.is_none() && server.configured_path(&new)?.is_none() {
@@ -75,7 +76,7 @@ pub(in crate::setup) fn remove(
 ) -> Result<(), Failure> {
     let RemoveArgs { old, confirm, dir, target } = args;
     block_on(async {
-        let removal = Removal::find(LocalServer::find(dir)?, old, &top.merge(target), trace).await?;
+        let removal = Removal::find(local_server(dir, confirm.dry_run)?, old, &top.merge(target), trace).await?;
         let path = removal.path()?;
         if removal.device.is_none() && path.is_none() {
             return Err(removal.not_found());
@@ -95,6 +96,15 @@ pub(in crate::setup) fn remove(
         }
         removal.run(None, options).await
     })
+}
+
+fn local_server(dir: DirArg, is_dry_run: bool) -> Result<LocalServer, Failure> {
+    let mut server = LocalServer::find(dir)?;
+    if !is_dry_run {
+        let _lock = server.installation.lock()?;
+        server.follow_disks()?;
+    }
+    Ok(server)
 }
 
 impl Removal {
@@ -129,7 +139,13 @@ impl Removal {
     /// The old disk's path in the configuration.
     fn path(&self) -> Result<Option<PathBuf>, Failure> {
         match &self.device {
-            Some(device) => self.server.configured_path(Path::new(&device.path)),
+            Some(device) => {
+                let has_it = |known: &KnownDisk| known.uuid.is_some_and(|uuid| uuid.as_bytes()[..] == device.uuid[..]);
+                match self.server.located()?.into_iter().filter_map(|entry| entry.known).find(has_it) {
+                    Some(known) => Ok(Some(known.configured_path)),
+                    None => self.server.configured_path(Path::new(&device.path)),
+                }
+            }
             None if self.old.parse::<u32>().is_ok() => Ok(None),
             None => self.server.configured_path(Path::new(&self.old)),
         }

@@ -130,7 +130,10 @@ fn best_link(dir: &Path, disk: &Path) -> Option<PathBuf> {
     let is_bare = |name: &str| ["wwn-", "nvme-eui.", "nvme-nvme.", "dm-uuid-"].iter().any(|it| name.starts_with(it));
     // A link that is named after the content goes when the disk is formatted.
     let links = children(dir).into_iter().filter(|link| !name(link).starts_with("lvm-pv-"));
-    links.filter(|link| is_same_device(link, disk)).min_by_key(|link| (is_bare(&name(link)), Reverse(name(link).len())))
+    // The udev rules of sg3_utils 1.48 no longer create these.
+    let is_obsolete = |name: &str| ["scsi-0", "scsi-1", "scsi-S"].iter().any(|it| name.starts_with(it));
+    let rank = |name: String| (is_obsolete(&name), is_bare(&name), Reverse(name.len()));
+    links.filter(|link| is_same_device(link, disk)).min_by_key(|link| rank(name(link)))
 }
 
 fn children(dir: &Path) -> Vec<PathBuf> {
@@ -155,7 +158,9 @@ mod tests {
             best_link(&links, &disk)
         };
         assert_eq!(with("lvm-pv-uuid-0123456789"), None);
-        for name in ["nvme-eui.0025388a01234567", "nvme-Model_S1", "nvme-Model_S1_1"] {
+        for name in
+            ["scsi-1ATA_A_Model_With_A_Long_Name", "nvme-eui.0025388a01234567", "nvme-Model_S1", "nvme-Model_S1_1"]
+        {
             assert_eq!(with(name), Some(links.join(name)));
         }
     }

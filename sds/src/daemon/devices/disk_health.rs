@@ -9,10 +9,13 @@ use std::{
 };
 
 use pflex_proto::{
-    ids::DeviceId,
+    ids::{DeviceId, Member},
     pb::{DiskHealth, DiskInfo},
 };
-use tokio::{sync::watch, task::JoinSet};
+use tokio::{
+    sync::watch,
+    task::{AbortHandle, JoinSet},
+};
 
 use crate::{
     daemon::Server,
@@ -31,16 +34,17 @@ const SAVED_INTERVAL: Duration = Duration::from_secs(10);
 pub(crate) type Disks = BTreeMap<DeviceId, DiskInfo>;
 
 pub(crate) async fn run(server: Arc<Server>, disks: watch::Sender<Disks>) {
-    let (mut tasks, mut watched) = (JoinSet::new(), BTreeMap::new());
+    let (mut tasks, mut watched) = (JoinSet::new(), BTreeMap::<Member, AbortHandle>::new());
     loop {
         let devices = server.devices();
+        // A device that was reopened may have another name.
+        for (member, task) in watched.extract_if(.., |member, _| devices.iter().all(|device| device.own != *member)) {
+            task.abort();
+            disks.send_if_modified(|disks| disks.remove(&member.device).is_some());
+        }
         for device in devices.iter() {
             let (id, Some(path)) = (device.own.device, device.counters.path.get()) else { continue };
-            watched.entry(id).or_insert_with(|| tasks.spawn(watch_disk(id, path.clone(), disks.clone())));
-        }
-        for (id, task) in watched.extract_if(.., |id, _| devices.iter().all(|device| device.own.device != *id)) {
-            task.abort();
-            disks.send_if_modified(|disks| disks.remove(&id).is_some());
+            watched.entry(device.own).or_insert_with(|| tasks.spawn(watch_disk(id, path.clone(), disks.clone())));
         }
         while tasks.try_join_next().is_some() {}
         drop(devices);

@@ -3,7 +3,7 @@
 //!
 //! Incomplete devices are added the same way once they are complete again or may be reinitialised
 //! (`missing_data_wait_or_reset`). So is a disk that was missing or busy, once it is available, and one that the MDM
-//! has rejected, for example until its pool exists.
+//! has rejected, for example until its pool exists, and one that has failed (`reopen`).
 //!
 //! A device that was removed from the cluster is closed, because the MDM would refuse to register any other device
 //! alongside it. So is one that has moved to another server, and one that has moved here is added (`adoption`).
@@ -27,7 +27,9 @@ use tracing::{error, info, warn};
 use super::{
     OpenContext, OpenDevice, RefusedDevice, adoption,
     data_dir::ServerDatabase,
+    known_disks::{KnownDisk, KnownDisks},
     missing_data_wait_or_reset::{self, RefusedDeviceWatch},
+    reopen::Reopenings,
     start_data_thread::{DataThreadSettings, feed_maps, track_map_revision},
 };
 use crate::{
@@ -82,6 +84,7 @@ pub(crate) struct HotAdd<'a> {
     pub(crate) entries: &'a mut Vec<DeviceFile>,
     /// Devices to reinitialise as empty if they lack acknowledged data, kept for when the process reopens its devices.
     pub(crate) to_reinitialize: &'a mut BTreeSet<DeviceUuid>,
+    pub(crate) reopenings: Reopenings,
 }
 
 impl HotAdd<'_> {
@@ -92,6 +95,7 @@ impl HotAdd<'_> {
         feeds.spawn(track_map_revision(Arc::clone(self.server), self.watcher.clone()));
         let mut incomplete = RefusedDeviceWatch::watch(self.config, &self.server.refused()).await;
         let mut may_be_asked = true;
+        self.remember_disks().await;
         loop {
             tokio::select! {
                 asked = reload.requests.recv(), if may_be_asked => match asked {
@@ -115,6 +119,10 @@ impl HotAdd<'_> {
     /// be reopened instead.
     async fn poll_refused(&mut self, incomplete: &mut RefusedDeviceWatch, feeds: &mut JoinSet<()>) -> Option<String> {
         self.close_where(|owner, own| owner.is_some_and(|owner| owner != own)).await;
+        if self.reopen_returned(false, feeds).await {
+            // A device that now lacks data gets the full delay before it is reinitialised.
+            *incomplete = RefusedDeviceWatch::watch(self.config, &self.server.refused()).await;
+        }
         let refused = self.server.refused();
         let polled = incomplete.poll(self.server, self.config, &refused).await;
         let may_begin =
@@ -149,8 +157,11 @@ impl HotAdd<'_> {
 
     async fn reload_config(&mut self, reload: &Reload, feeds: &mut JoinSet<()>) {
         match (reload.read)() {
-            Ok(fresh) => {
+            Ok(mut fresh) => {
+                KnownDisks::in_data_dir(&self.config.data_dir).retain(&fresh.devices);
+                fresh.devices = super::locate(self.config, fresh.devices).await;
                 self.close_removed().await;
+                self.follow_entries(&mut fresh.devices);
                 self.warn_unapplied(&fresh);
                 self.stop_waiting_for_unconfigured(&fresh);
                 let known = |device: &DeviceFile| self.entries.iter().any(|entry| entry.path == device.path);
@@ -160,41 +171,90 @@ impl HotAdd<'_> {
                 for device in new {
                     self.add_device(device, feeds).await;
                 }
+                self.reopen_returned(true, feeds).await;
+                self.remember_disks().await;
             }
             Err(why) => error!(why, "cannot reload the configuration; keeping the current one"),
         }
     }
 
-    async fn close_removed(&mut self) {
+    /// Matches the entries of a reloaded configuration with the open devices by their disks. Such an entry keeps the
+    /// path under which its disk was opened.
+    fn follow_entries(&mut self, fresh: &mut [DeviceFile]) {
+        for device in fresh {
+            let Some(uuid) = device.known.as_ref().and_then(|known| known.uuid) else { continue };
+            let Some(row) = self.rows.iter().find(|row| row.uuid == uuid.as_bytes()) else { continue };
+            device.path = row.path.clone().into();
+            let open = self.entries.iter_mut().filter(|entry| entry.path == device.path);
+            open.for_each(|entry| entry.known.clone_from(&device.known));
+        }
+    }
+
+    /// Records the raw disks in service, unless the data directory may be an empty mount point.
+    async fn remember_disks(&mut self) {
+        if matches!(self.database, ServerDatabase::Missing(_)) {
+            return;
+        }
+        for entry in self.entries.iter_mut() {
+            // The newest, because a failed disk may have lost its name to another.
+            let by_path = || self.rows.iter().rfind(|row| row.path == entry.path.display().to_string());
+            let row = self.rows.iter().rfind(|row| entry.is_registered_as(row)).or_else(by_path);
+            let Some(uuid) = row.and_then(|row| DeviceUuid::from_slice(&row.uuid).ok()) else { continue };
+            if entry.known.as_ref().is_some_and(|known| known.uuid == Some(uuid)) {
+                continue;
+            }
+            let (disks, file, sds) = (KnownDisks::in_data_dir(&self.config.data_dir), entry.clone(), self.server.id);
+            let remembering = tokio::task::spawn_blocking(move || disks.remember(&file, uuid, sds));
+            match remembering.await.expect("writing a file does not panic") {
+                Ok(false) => {}
+                Ok(true) => {
+                    entry.known =
+                        Some(KnownDisk { configured_path: entry.configured_path().to_owned(), uuid: Some(uuid) });
+                }
+                Err(error) => warn!(path = %entry.path.display(), %error, "cannot record which disk this is"),
+            }
+        }
+    }
+
+    pub(super) async fn close_removed(&mut self) {
         self.close_where(|owner, own| owner != Some(own)).await;
     }
 
     /// Closes the devices for which `is_gone` holds, given their server in the map, if any, and this server.
     async fn close_where(&mut self, is_gone: fn(Option<SdsId>, SdsId) -> bool) {
-        // A cluster restored from a backup may not know a device added after that backup. The device was not removed:
-        // it must be reported to the MDM, not closed (safety rule S19).
-        let is_newer =
-            |map: &Arc<ClusterMap>| map.generation == self.server.generation && map.revision >= self.registered;
-        let Some(map) = self.watcher.borrow().clone().filter(is_newer) else { return };
+        let Some(map) = self.current_map() else { return };
         let own = self.server.id;
         let is_removed =
             |row: &RegisteredDevice| is_gone(map.devices.get(&DeviceId(row.device_id)).map(|it| it.sds), own);
         let removed: Vec<_> = self.rows.extract_if(.., |row| is_removed(row)).collect();
         for RegisteredDevice { device_id, path, .. } in removed {
             let device = DeviceId(device_id);
-            let open = self.server.devices().iter().find(|open| open.own.device == device).cloned();
-            self.server.inventory.remove(device);
             self.entries.retain(|entry| entry.path.display().to_string() != path);
-            if let Some(open) = open {
-                let closing = async {
-                    open.stop().await;
-                    open.join().await;
-                };
-                if tokio::time::timeout(CLOSE_TIMEOUT, closing).await.is_err() {
-                    warn!(%device, "a removed device is hung; its files will be closed when it responds");
-                }
-            }
+            self.close(device).await;
             info!(%device, path, "closed a device that was removed from the cluster, or has moved to another server");
+        }
+    }
+
+    /// Returns the cluster map, unless it may lack this server's last registration.
+    pub(super) fn current_map(&self) -> Option<Arc<ClusterMap>> {
+        // A cluster restored from a backup may not know a device added after that backup. The device was not removed:
+        // it must be reported to the MDM, not closed (safety rule S19).
+        let is_newer =
+            |map: &Arc<ClusterMap>| map.generation == self.server.generation && map.revision >= self.registered;
+        self.watcher.borrow().clone().filter(is_newer)
+    }
+
+    /// Takes a device off the server's list, and waits until its files are closed.
+    pub(super) async fn close(&self, device: DeviceId) {
+        let open = self.server.devices().iter().find(|open| open.own.device == device).cloned();
+        self.server.inventory.remove(device);
+        let Some(open) = open else { return };
+        let closing = async {
+            open.stop().await;
+            open.join().await;
+        };
+        if tokio::time::timeout(CLOSE_TIMEOUT, closing).await.is_err() {
+            warn!(%device, "a device is hung; its files will be closed when it responds");
         }
     }
 
@@ -237,7 +297,7 @@ impl HotAdd<'_> {
         }
     }
 
-    async fn add_device(&mut self, device: DeviceFile, feeds: &mut JoinSet<()>) {
+    pub(super) async fn add_device(&mut self, device: DeviceFile, feeds: &mut JoinSet<()>) {
         let mut added = self.open_and_start(device.clone(), feeds).await;
         if let Err(SdsError::Device { source: OpenError::Foreign { superblock, .. }, .. }) = &added {
             added = self.adopt_and_start(device.clone(), **superblock, feeds).await;
@@ -281,7 +341,10 @@ impl HotAdd<'_> {
         let opened_at = MonotonicTime::now();
         let (store, opened) = opening.await.expect("opening a device does not panic")?;
         let open = OpenDevice { file, store, opened };
-        let (id, registered) = self.registration.register_added_device(self.identity, &mut self.rows, &open).await?;
+        // A registration puts all its devices in service, which would postpone the rebuild of those that have failed.
+        let (failed, mut rows): (Vec<_>, Vec<_>) = self.rows.iter().cloned().partition(|row| self.has_failed(row));
+        let (id, registered) = self.registration.register_added_device(self.identity, &mut rows, &open).await?;
+        self.rows = [failed, rows].concat();
         self.registered = registered;
         let (file, opened_uuid) = (open.file.clone(), open.opened.superblock.uuid);
         let path = file.path.clone();
@@ -303,8 +366,9 @@ impl HotAdd<'_> {
         // inventory.
         self.server.inventory.add(handle, &path);
         self.to_reinitialize.remove(&opened_uuid);
-        self.entries.retain(|entry| entry.path != path);
+        self.entries.retain(|entry| !entry.is_same_entry(&file));
         self.entries.push(file);
+        self.remember_disks().await;
         info!(sds = %self.server.name, device = %id, path = %path.display(), "a newly added device is in service");
         Ok(())
     }

@@ -8,7 +8,9 @@ pub(super) mod disk_health;
 pub(super) mod file_watch;
 pub(super) mod hot_add;
 pub(super) mod hung_data_thread_watchdog;
+pub(super) mod known_disks;
 pub(super) mod missing_data_wait_or_reset;
+mod reopen;
 pub(super) mod reopen_all_on_write_error;
 pub(super) mod serving_and_refused_list;
 pub(super) mod start_data_thread;
@@ -25,7 +27,7 @@ use std::{
 use pflex_common::durable_file;
 use pflex_proto::ids::{ClusterGeneration, ClusterId, DeviceId, DeviceUuid, Incarnation, SdsId};
 
-use self::data_dir::ServerDatabase;
+use self::{data_dir::ServerDatabase, known_disks::KnownDisks};
 use super::{DeviceFile, MIN_SIZE_BYTES, SdsConfig, SdsError};
 use crate::{
     device::{FileConfig, detect_thin_provisioning, raw_disk_claim},
@@ -61,6 +63,8 @@ pub(crate) struct RefusedDevice {
     pub(super) needs_database: bool,
     /// The MDM may accept the device later: it is still another server's, or its registration was rejected.
     pub(super) awaits_mdm: bool,
+    /// The disk has failed a read or a write, or another disk has its name.
+    pub(super) may_pass: bool,
 }
 
 impl RefusedDevice {
@@ -78,13 +82,19 @@ impl RefusedDevice {
             SdsError::Device { source: OpenError::Incomplete { superblock, .. }, .. } => !superblock.self_contained,
             _ => matches!(error, SdsError::Device { source: OpenError::Meta(_), .. }),
         };
-        Self { file, why: describe(error), incomplete, busy, missing: is_missing(error), needs_database, awaits_mdm }
+        let may_pass = match error {
+            SdsError::Device { source: OpenError::NotFormatted, .. } => file.known.is_some(),
+            _ => matches!(error, SdsError::Device { source: OpenError::Device(_) | OpenError::Replaced, .. }),
+        };
+        let (why, missing) = (describe(error), is_missing(error));
+        Self { file, why, incomplete, busy, missing, needs_database, awaits_mdm, may_pass }
     }
 
     /// Describes a device whose registration the MDM has rejected.
     pub(super) fn rejected(file: DeviceFile, why: &str) -> Self {
         let why = format!("device {} cannot be registered: {why}", file.path.display());
-        Self { file, why, incomplete: None, busy: false, missing: false, needs_database: false, awaits_mdm: true }
+        let (busy, missing, needs_database, may_pass) = Default::default();
+        Self { file, why, incomplete: None, busy, missing, needs_database, awaits_mdm: true, may_pass }
     }
 
     /// Whether a missing disk has appeared, or a busy one was released. May block.
@@ -229,6 +239,12 @@ pub(super) async fn open_all(
     Ok(devices)
 }
 
+/// Gives the entries the paths that their disks have now.
+pub(super) async fn locate(config: &SdsConfig, entries: Vec<DeviceFile>) -> Vec<DeviceFile> {
+    let disks = KnownDisks::in_data_dir(&config.data_dir);
+    tokio::task::spawn_blocking(move || disks.locate(&entries)).await.expect("locating disks does not panic")
+}
+
 /// Returns the path of the metadata database that a server's devices share.
 pub(super) fn local_db(config: &SdsConfig) -> PathBuf {
     config.data_dir.join("sds_local.db")
@@ -257,13 +273,16 @@ pub(super) fn open_one(
     // A missing file is created. A raw block device is formatted only if its configuration entry allows that and it is
     // blank: a wrong path must never destroy data.
     if !device.path.exists() {
-        if device.path.is_symlink() || raw_disk_claim::is_among_device_nodes(&device.path) {
+        if device.known.is_some() || device.path.is_symlink() || raw_disk_claim::is_among_device_nodes(&device.path) {
             return Err(refused(OpenError::Missing));
         }
         check_backing_storage(device)?;
         tracing::info!(path = %device.path.display(), bytes = device.size_bytes, "formatting a new device");
         create_file_device(device, cluster, sds, meta.as_ref())?;
-    } else if is_block && device.format_if_blank && is_blank(&device.path).map_err(refused)? {
+    } else if is_block && device.format_if_blank && is_blank(&device.path).is_ok_and(|is_blank| is_blank) {
+        if device.known.is_some() {
+            return Err(refused(OpenError::Replaced));
+        }
         check_backing_storage(device)?;
         tracing::info!(path = %device.path.display(), "formatting a blank block device");
         let format = new_format(device, cluster, sds);
@@ -432,136 +451,4 @@ fn remove_if_exists(path: &Path) -> io::Result<()> {
 mod raw_disk_tests;
 
 #[cfg(test)]
-mod tests {
-    use pflex_common::net::Endpoint;
-
-    use super::*;
-    use crate::store::MemoryMeta;
-
-    pub(super) fn device(dir: &Path) -> DeviceFile {
-        let path = dir.join("device0");
-        DeviceFile {
-            path,
-            size_bytes: 64 << 20,
-            journal_bytes: Some(0),
-            pool: String::new(),
-            preallocate: false,
-            sparse: false,
-            format_if_blank: false,
-            allow_thin: false,
-            self_contained: None,
-        }
-    }
-
-    #[test]
-    fn a_restored_cluster_remembers_the_devices_of_its_backup_and_those_since_the_restore() {
-        let context = OpenContext { removed_below: DeviceId(4), removed_above: Some(DeviceId(100)), ..open_context(1) };
-        let remembered = [0, 3, 4, 100, 101].map(|id| context.was_id_assigned(DeviceId(id)));
-        assert_eq!(remembered, [false, true, false, false, true]);
-    }
-
-    pub(super) fn open_context(cluster: u8) -> OpenContext {
-        OpenContext { cluster: ClusterId::from_bytes([cluster; 16]), sds: SdsId(1), ..OpenContext::default() }
-    }
-
-    pub(super) fn open(device: &DeviceFile, meta: &Arc<dyn MetaStore>) -> Result<(Store, OpenReport), SdsError> {
-        open_one(device, &open_context(1), meta)
-    }
-
-    #[test]
-    fn a_format_that_was_interrupted_is_done_again() {
-        let dir = tempfile::tempdir().unwrap();
-        let meta: Arc<dyn MetaStore> = MemoryMeta::new();
-        let device = device(dir.path());
-        for leftover in ["device0.unfinished", "device0.unfinished.journal", "device0.journal"] {
-            std::fs::write(dir.path().join(leftover), b"half").unwrap();
-        }
-        let (_, report) = open(&device, &meta).unwrap();
-        assert!(!report.reinitialized);
-        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 2, "only the data file and the journal exist");
-    }
-
-    #[test]
-    fn a_device_that_is_missing_beside_its_journal_is_not_replaced() {
-        let dir = tempfile::tempdir().unwrap();
-        let meta: Arc<dyn MetaStore> = MemoryMeta::new();
-        let device = device(dir.path());
-        let (mut store, _) = open(&device, &meta).unwrap();
-        store.mark_registered(DeviceId(3)).unwrap();
-        drop(store);
-        std::fs::remove_file(&device.path).unwrap();
-        let error = open(&device, &meta).map(drop).unwrap_err();
-        assert!(error.to_string().contains("check that its disk is mounted"), "{error}");
-    }
-
-    #[test]
-    fn a_missing_directory_is_reported_and_not_created() {
-        let dir = tempfile::tempdir().unwrap();
-        let meta: Arc<dyn MetaStore> = MemoryMeta::new();
-        let mount = dir.path().join("disk7");
-        let error = open(&device(&mount), &meta).map(drop).unwrap_err();
-        let message = describe(&error);
-        assert!(
-            message.contains(&format!("directory {} does not exist", mount.display())) && !mount.exists(),
-            "{message}"
-        );
-    }
-
-    pub(super) fn config(dir: &Path, devices: Vec<DeviceFile>) -> SdsConfig {
-        SdsConfig {
-            busy_poll: std::time::Duration::ZERO,
-            restore_grace: crate::worker::RESTORE_GRACE,
-            seal_age: crate::worker::SEAL_AGE,
-            memory_limit: None,
-            name: "s".to_owned(),
-            mdm: Vec::new(),
-            data_dir: dir.join("data"),
-            data: Endpoint::new("127.0.0.1", 0).into(),
-            control: Endpoint::new("127.0.0.1", 0).into(),
-            management: Endpoint::new("127.0.0.1", 0).into(),
-            devices,
-        }
-    }
-
-    #[tokio::test]
-    async fn a_device_that_is_refused_does_not_keep_the_others_from_serving() {
-        let dir = tempfile::tempdir().unwrap();
-        let devices: Vec<_> =
-            (0..3).map(|n| DeviceFile { path: dir.path().join(format!("device{n}")), ..device(dir.path()) }).collect();
-        let config = config(dir.path(), devices);
-        let context = open_context(1);
-        let open = || open_all(&config, &context, false);
-        let all = open().await.unwrap();
-        assert_eq!((all.open.len(), all.refused.len()), (3, 0));
-        drop(all);
-        let garbage = vec![7; 64 << 20];
-        std::fs::write(&config.devices[1].path, &garbage).unwrap();
-        let some = open().await.unwrap();
-        let paths: Vec<_> = some.open.iter().map(|device| &device.file.path).collect();
-        assert_eq!(paths, [&config.devices[0].path, &config.devices[2].path]);
-        assert_eq!(some.refused[0].file.path, config.devices[1].path);
-        assert!(some.refused[0].why.contains("is refused: "), "{}", some.refused[0].why);
-        assert!(std::fs::read(&config.devices[1].path).unwrap() == garbage, "the refused device is untouched");
-        drop(some);
-        for device in &config.devices {
-            std::fs::write(&device.path, &garbage).unwrap();
-        }
-        assert!(matches!(open().await.map(drop), Err(SdsError::Device { path, .. }) if path == config.devices[0].path));
-    }
-
-    #[test]
-    fn a_data_file_of_another_device_is_refused() {
-        for (other_size, other_journal) in [(64 << 20, 0), (80 << 20, 0), (96 << 20, 32 << 20)] {
-            let (here, there) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-            let meta: Arc<dyn MetaStore> = MemoryMeta::new();
-            let ours = device(here.path());
-            let theirs =
-                DeviceFile { size_bytes: other_size, journal_bytes: Some(other_journal), ..device(there.path()) };
-            drop(open(&ours, &meta).unwrap());
-            drop(open_one(&theirs, &open_context(2), &meta).unwrap());
-            std::fs::copy(&theirs.path, &ours.path).unwrap();
-            let error = open(&ours, &meta).map(drop).unwrap_err();
-            assert!(error.to_string().contains("is refused"), "{error}");
-        }
-    }
-}
+mod tests;

@@ -8,6 +8,7 @@ use std::{
 use rustix::fs::{FlockOperation, flock};
 
 use super::{
+    content::DiskContent,
     tests::{config, device, open, open_context},
     *,
 };
@@ -115,6 +116,80 @@ fn a_raw_disk_is_formatted_if_it_is_blank_and_that_is_wanted() {
     disk.tool("blkdiscard --force --zeroout --length 4MiB");
     disk.tool(&format!("blkdiscard --force --zeroout --offset {}", DISK_BYTES - MIB));
     assert_ne!(disk.open().unwrap().1.superblock.uuid, report.superblock.uuid);
+}
+
+/// Gives disks names in a directory, as the kernel does in `/dev`.
+fn name_disks(dir: &Path, disks: &[&Disk]) {
+    for (nth, name) in ["sda", "sdb", "sdc"].into_iter().enumerate() {
+        remove_if_exists(&dir.join(name)).unwrap();
+        if let Some(disk) = disks.get(nth) {
+            std::os::unix::fs::symlink(&disk.entry.path, dir.join(name)).unwrap();
+        }
+    }
+}
+
+#[test]
+fn entries_follow_their_disks_and_format_no_other() {
+    let [Some(one), Some(two), Some(blank)] = [(); 3].map(|()| Disk::new(DISK_BYTES, 512)) else { return };
+    let (dir, meta) = (one.dir.path(), &one.meta);
+    let (known, named) =
+        (KnownDisks::in_data_dir(dir), |name| DeviceFile { path: dir.join(name), ..one.entry.clone() });
+    let entries = ["sda", "sdb"].map(named);
+    name_disks(dir, &[&one, &two]);
+    for entry in &entries {
+        assert!(known.remember(entry, open(entry, meta).unwrap().1.superblock.uuid, SdsId(1)).unwrap());
+    }
+    let locate = |disks: &[&Disk]| {
+        name_disks(dir, disks);
+        let located = known.locate(&entries);
+        let names: Vec<_> = located.iter().map(|entry| entry.path.file_name().unwrap().to_str().unwrap()).collect();
+        (names.join(" "), open(&located[0], meta).map(drop))
+    };
+    assert!(matches!(locate(&[&blank, &two, &one]), (names, Ok(())) if names == "sdc sdb"));
+    assert!(matches!(locate(&[&two, &one]), (names, Ok(())) if names == "sdb sda"));
+    let (names, opened) = locate(&[&two]);
+    assert_eq!(names, "sda.absent sda");
+    assert!(is_missing(&opened.unwrap_err()));
+    assert!(matches!(locate(&[&blank, &two]).1, Err(SdsError::Device { source: OpenError::Replaced, .. })));
+    assert!(is_blank(&blank.entry.path).unwrap());
+
+    // A copy of the disk leaves the choice to the operator.
+    blank.write(0, &one.read(0, 4096));
+    assert_eq!(locate(&[&two, &one, &blank]).0, "sda.absent sda");
+    blank.write(0, &[0; 4096]);
+    known.forget(&entries[0].path).unwrap();
+    locate(&[&blank, &two]).1.unwrap();
+}
+
+#[test]
+fn a_disk_survives_the_loss_of_its_partition_table_but_not_a_new_owner() {
+    for sector_bytes in [512, 4096] {
+        let Some(disk) = Disk::new(DISK_BYTES, sector_bytes) else { return };
+        let (mut store, report) = disk.open().unwrap();
+        store
+            .replace_operations(
+                Default::default(),
+                Default::default(),
+                Default::default(),
+                Default::default(),
+                Default::default(),
+            )
+            .unwrap();
+        futures::executor::block_on(store.close()).unwrap();
+        // What `sgdisk --zap-all` does, and what `dd` is often used for.
+        for length in [34 * 512, 512, MIB as usize] {
+            disk.write(0, &vec![0; length]);
+            disk.write(DISK_BYTES - 33 * 512, &[0; 33 * 512]);
+            assert!(matches!(DiskContent::read(&disk.entry.path), Ok(DiskContent::Device(_))), "{length}");
+            assert_eq!(disk.open().unwrap().1.superblock.uuid, report.superblock.uuid, "{length}");
+            assert!(disk.tool("blkid --probe").contains(r#"PTTYPE="gpt""#), "the label is restored");
+        }
+        disk.tool("wipefs --all --force");
+        disk.write(0, &[0; 512]);
+        disk.tool("mkswap --force");
+        assert!(matches!(DiskContent::read(&disk.entry.path), Ok(DiskContent::Other)));
+        assert!(matches!(disk.open(), Err(SdsError::Device { source: OpenError::NotFormatted, .. })));
+    }
 }
 
 #[test]

@@ -41,6 +41,9 @@ impl DataThreadSettings {
         let FileConfig { path, journal_path, .. } = FileConfig::default_layout(&file.path);
         let marked = store.mark_generation(self.generation).and_then(|()| store.mark_registered(device));
         marked.map_err(|source| SdsError::Device { path: file.path, source })?;
+        if file.discard == Some(false) {
+            store.disable_discards();
+        }
         let own = Member { device, sds: self.sds, incarnation: opened.superblock.incarnation };
         let worker = WorkerConfig {
             cluster: self.cluster,
@@ -69,7 +72,7 @@ impl DataThreadSettings {
 /// cannot block the others.
 pub(crate) async fn feed_maps(server: Arc<Server>, device: DeviceHandle, mut watcher: map::Watcher) {
     let mut catalog = DeviceCopy::new(device.own);
-    loop {
+    while !device.has_ended() {
         let (map, is_new) = match tokio::time::timeout(CATALOG_INTERVAL, watcher.changed()).await {
             Ok(Ok(())) => (watcher.borrow_and_update().clone(), true),
             Ok(Err(_closed)) => return,

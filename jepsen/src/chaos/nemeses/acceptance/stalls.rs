@@ -79,10 +79,8 @@ impl Nemesis for FailingDisk {
         expect_stall_under(round, load, 1_000)?;
         let log = fs::read_to_string(round.cluster.log_file(SERVER)).map_err(failed("read the server's log"))?;
         round.expect(log.contains("the device is down until it is reopened"), "the device went down");
-        self.0.run(round, "disk_repair")?;
-        // A server reopens a failed disk when it restarts.
-        steps::kill(round, SERVER)?;
-        steps::start(round, SERVER)
+        // The disk must now return by itself.
+        self.0.run(round, "disk_repair").map(drop)
     }
 }
 

@@ -1,0 +1,131 @@
+//! Devices in files: formatting, and which ones are refused.
+
+use pflex_common::net::Endpoint;
+
+use super::*;
+use crate::store::MemoryMeta;
+
+pub(super) fn device(dir: &Path) -> DeviceFile {
+    let path = dir.join("device0");
+    DeviceFile {
+        path,
+        size_bytes: 64 << 20,
+        journal_bytes: Some(0),
+        pool: String::new(),
+        preallocate: false,
+        sparse: false,
+        format_if_blank: false,
+        allow_thin: false,
+        self_contained: None,
+        discard: None,
+        known: None,
+    }
+}
+
+#[test]
+fn a_restored_cluster_remembers_the_devices_of_its_backup_and_those_since_the_restore() {
+    let context = OpenContext { removed_below: DeviceId(4), removed_above: Some(DeviceId(100)), ..open_context(1) };
+    let remembered = [0, 3, 4, 100, 101].map(|id| context.was_id_assigned(DeviceId(id)));
+    assert_eq!(remembered, [false, true, false, false, true]);
+}
+
+pub(super) fn open_context(cluster: u8) -> OpenContext {
+    OpenContext { cluster: ClusterId::from_bytes([cluster; 16]), sds: SdsId(1), ..OpenContext::default() }
+}
+
+pub(super) fn open(device: &DeviceFile, meta: &Arc<dyn MetaStore>) -> Result<(Store, OpenReport), SdsError> {
+    open_one(device, &open_context(1), meta)
+}
+
+#[test]
+fn a_format_that_was_interrupted_is_done_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let meta: Arc<dyn MetaStore> = MemoryMeta::new();
+    let device = device(dir.path());
+    for leftover in ["device0.unfinished", "device0.unfinished.journal", "device0.journal"] {
+        std::fs::write(dir.path().join(leftover), b"half").unwrap();
+    }
+    let (_, report) = open(&device, &meta).unwrap();
+    assert!(!report.reinitialized);
+    assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 2, "only the data file and the journal exist");
+}
+
+#[test]
+fn a_device_that_is_missing_beside_its_journal_is_not_replaced() {
+    let dir = tempfile::tempdir().unwrap();
+    let meta: Arc<dyn MetaStore> = MemoryMeta::new();
+    let device = device(dir.path());
+    let (mut store, _) = open(&device, &meta).unwrap();
+    store.mark_registered(DeviceId(3)).unwrap();
+    drop(store);
+    std::fs::remove_file(&device.path).unwrap();
+    let error = open(&device, &meta).map(drop).unwrap_err();
+    assert!(error.to_string().contains("check that its disk is mounted"), "{error}");
+}
+
+#[test]
+fn a_missing_directory_is_reported_and_not_created() {
+    let dir = tempfile::tempdir().unwrap();
+    let meta: Arc<dyn MetaStore> = MemoryMeta::new();
+    let mount = dir.path().join("disk7");
+    let error = open(&device(&mount), &meta).map(drop).unwrap_err();
+    let message = describe(&error);
+    assert!(message.contains(&format!("directory {} does not exist", mount.display())) && !mount.exists(), "{message}");
+}
+
+pub(super) fn config(dir: &Path, devices: Vec<DeviceFile>) -> SdsConfig {
+    SdsConfig {
+        busy_poll: std::time::Duration::ZERO,
+        restore_grace: crate::worker::RESTORE_GRACE,
+        seal_age: crate::worker::SEAL_AGE,
+        memory_limit: None,
+        name: "s".to_owned(),
+        mdm: Vec::new(),
+        data_dir: dir.join("data"),
+        data: Endpoint::new("127.0.0.1", 0).into(),
+        control: Endpoint::new("127.0.0.1", 0).into(),
+        management: Endpoint::new("127.0.0.1", 0).into(),
+        devices,
+    }
+}
+
+#[tokio::test]
+async fn a_device_that_is_refused_does_not_keep_the_others_from_serving() {
+    let dir = tempfile::tempdir().unwrap();
+    let devices: Vec<_> =
+        (0..3).map(|n| DeviceFile { path: dir.path().join(format!("device{n}")), ..device(dir.path()) }).collect();
+    let config = config(dir.path(), devices);
+    let context = open_context(1);
+    let open = || open_all(&config, &context, false);
+    let all = open().await.unwrap();
+    assert_eq!((all.open.len(), all.refused.len()), (3, 0));
+    drop(all);
+    let garbage = vec![7; 64 << 20];
+    std::fs::write(&config.devices[1].path, &garbage).unwrap();
+    let some = open().await.unwrap();
+    let paths: Vec<_> = some.open.iter().map(|device| &device.file.path).collect();
+    assert_eq!(paths, [&config.devices[0].path, &config.devices[2].path]);
+    assert_eq!(some.refused[0].file.path, config.devices[1].path);
+    assert!(some.refused[0].why.contains("is refused: "), "{}", some.refused[0].why);
+    assert!(std::fs::read(&config.devices[1].path).unwrap() == garbage, "the refused device is untouched");
+    drop(some);
+    for device in &config.devices {
+        std::fs::write(&device.path, &garbage).unwrap();
+    }
+    assert!(matches!(open().await.map(drop), Err(SdsError::Device { path, .. }) if path == config.devices[0].path));
+}
+
+#[test]
+fn a_data_file_of_another_device_is_refused() {
+    for (other_size, other_journal) in [(64 << 20, 0), (80 << 20, 0), (96 << 20, 32 << 20)] {
+        let (here, there) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let meta: Arc<dyn MetaStore> = MemoryMeta::new();
+        let ours = device(here.path());
+        let theirs = DeviceFile { size_bytes: other_size, journal_bytes: Some(other_journal), ..device(there.path()) };
+        drop(open(&ours, &meta).unwrap());
+        drop(open_one(&theirs, &open_context(2), &meta).unwrap());
+        std::fs::copy(&theirs.path, &ours.path).unwrap();
+        let error = open(&ours, &meta).map(drop).unwrap_err();
+        assert!(error.to_string().contains("is refused"), "{error}");
+    }
+}
