@@ -245,11 +245,11 @@ chaos: rocksdb $(BUILD_UNLESS_GIVEN) ## inject faults into a new cluster and che
 	  $(if $(WORKLOAD),--workload "$(WORKLOAD)") $(if $(SEED),--seed "$(SEED)") $(if $(TIME),--time "$(TIME)") \
 	  $(if $(MDMS),--mdms "$(MDMS)") $(if $(OTLP),--otlp "$(OTLP)") $(if $(filter 1,$(TLS)),--tls) \
 	  $(if $(filter 1,$(ENCRYPTED)),--encrypted) $(if $(filter 1,$(WRITEBACK)),--writeback) \
-	  $(if $(filter 1,$(CONVERTED)),--converted) $(if $(filter 1,$(MIXED)),--mixed) \
+	  $(if $(filter 1,$(CONVERTED)),--converted) $(if $(filter 1,$(MIXED)),--mixed) $(if $(filter 1,$(RAW)),--raw) \
 	  $(if $(ERASURE),--erasure "$(ERASURE)") $(if $(COMPRESSION),--compression "$(COMPRESSION)") $(ARGS)
 
 # The inner runs inherit PFLEX, so they do not build it.
-chaos-variants: $(BUILD_UNLESS_GIVEN) ## chaos runs in turn: load alone, overlapping faults, TLS, encryption, writeback, older devices, coded pools (root)
+chaos-variants: $(BUILD_UNLESS_GIVEN) ## chaos runs in turn: load alone, overlapping faults, TLS, encryption, writeback, older devices, coded pools, raw disks (root)
 	@$(MAKE) chaos WORKLOAD=saturation NEMESIS=none ARGS=--hosts
 	@$(MAKE) chaos NEMESIS=overlap
 	@$(MAKE) chaos TLS=1
@@ -262,6 +262,8 @@ chaos-variants: $(BUILD_UNLESS_GIVEN) ## chaos runs in turn: load alone, overlap
 	@$(MAKE) chaos ERASURE=4+2
 	@$(MAKE) chaos ERASURE=2+1 COMPRESSION=lz4 WORKLOAD=registers,lifecycle NEMESIS=damaged-blocks,servers-down,lost-disks
 	@$(MAKE) chaos ERASURE=2+2 COMPRESSION=zstd WRITEBACK=1 WORKLOAD=cold NEMESIS=kill-all,power-cut,overlap
+	@$(MAKE) chaos RAW=1 WORKLOAD=registers,lifecycle
+	@$(MAKE) chaos RAW=1 ERASURE=2+1 WORKLOAD=registers,lifecycle
 	@cargo test --locked --workspace --test data_path -- --ignored saturation
 
 test-links: setup rocksdb ## simulate every graph of cuts on five hosts, and random faults on nine

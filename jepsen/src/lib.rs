@@ -21,4 +21,5 @@ pub mod history;
 pub mod nbd;
 pub mod network;
 pub mod nvme;
+pub mod raw_disk;
 pub mod stamp;

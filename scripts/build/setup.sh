@@ -73,6 +73,7 @@ if [[ ! ${1:-all} =~ ^(build|check|check-python|containers|deb|deploy|erasure|fi
   tool ip iproute2
   tool nft nftables
 fi
+if [ "${1:-all}" = chaos ]; then tool nbdfuse libnbd-bin; fi
 if [[ ! ${1:-all} =~ ^(build|chaos|check|check-python|containers|deb|deploy|erasure|fio|kubernetes)$ ]]; then
   tool jq jq
   tool curl curl

@@ -14,10 +14,13 @@ use pflex_jepsen::{
     },
     cluster::Features,
     command_line::{INTERRUPTED, print_note, seed_from_clock, stop_on_signal},
+    raw_disk,
 };
 
 /// The value of `--nemesis` for a run without faults.
 const NO_NEMESIS: &str = "none";
+/// The other nemeses of a default run on raw disks.
+const BESIDE_RAW_DISKS: [&str; 3] = ["kill-server", "kill-all", "servers-down"];
 
 /// Starts a cluster, runs workloads on it while faults are injected, and checks safety and liveness.
 #[derive(Parser, Debug)]
@@ -90,6 +93,9 @@ fn options(args: &Args, skipped: &mut Vec<(String, String)>) -> Result<Options, 
     if let Some(why) = args.hosts.then(nemeses::hosts_unavailable).flatten() {
         return Err(format!("--hosts cannot be used here: {why}"));
     }
+    if let Some(why) = args.features.raw.then(raw_disk::unavailable).flatten() {
+        return Err(format!("--raw cannot be used here: {why}"));
+    }
     let mut parameters = Parameters { fault_at: args.fault_at, hosts: args.hosts, ..Parameters::default() };
     let mut workloads = Vec::new();
     if let Some(check) = args.nemesis.iter().find(|name| acceptance::is_check(name)) {
@@ -119,6 +125,12 @@ fn options(args: &Args, skipped: &mut Vec<(String, String)>) -> Result<Options, 
     } else {
         optional.extend(nemeses::for_coded_pools());
     }
+    if args.features.raw {
+        optional.extend(default.extract_if(.., |kind| !BESIDE_RAW_DISKS.contains(&kind.name)));
+        default.extend(nemeses::for_raw_disks());
+    } else {
+        optional.extend(nemeses::for_raw_disks());
+    }
     let unavailable = |kind: &nemeses::NemesisKind| {
         conflict(kind.name, args.features, &workloads).map(str::to_owned).or_else(kind.unavailable)
     };
@@ -146,6 +158,7 @@ fn options(args: &Args, skipped: &mut Vec<(String, String)>) -> Result<Options, 
 fn conflict(nemesis: &str, features: Features, workloads: &[workloads::WorkloadKind]) -> Option<&'static str> {
     let all_flush =
         workloads.iter().all(|kind| [workloads::SATURATION, "nvme", "metadata", "cold"].contains(&kind.name));
+    let is_for_raw_disks = nemeses::for_raw_disks().iter().any(|kind| kind.name == nemesis);
     match nemesis {
         "membership" | "restore" | "recover" | "recover-split" if features.tls => {
             Some("with TLS, its new MDMs would need certificates")
@@ -156,7 +169,14 @@ fn conflict(nemesis: &str, features: Features, workloads: &[workloads::WorkloadK
         "kill-all" | "power-cut" | "overlap" | "mixed" | "rough" if features.writeback && !all_flush => {
             Some("a writeback pool may lose unflushed writes, which only saturation, nvme, metadata and cold allow for")
         }
-        _ if scenarios::KINDS.iter().any(|kind| kind.name == nemesis) => {
+        "full-disk" | "slow-disk" | "power-cut" | "damaged-blocks" | "damaged-metadata" | "moved-disk"
+        | "lost-disks"
+            if features.raw =>
+        {
+            Some("it needs devices that are files")
+        }
+        _ if is_for_raw_disks && !features.raw => Some("it needs --raw"),
+        _ if is_for_raw_disks || scenarios::KINDS.iter().any(|kind| kind.name == nemesis) => {
             workloads.iter().all(|kind| kind.name != "registers").then_some("it needs the workload registers")
         }
         _ => None,
@@ -219,11 +239,12 @@ fn catalog() -> String {
     let workloads =
         |all: &[workloads::WorkloadKind]| all.iter().map(|kind| line(kind.name, kind.description)).collect();
     let nemeses = |all: Vec<nemeses::NemesisKind>| all.iter().map(|kind| line(kind.name, kind.description)).collect();
-    let sections: [(_, String); 5] = [
+    let sections: [(_, String); 6] = [
         ("Workloads", workloads(&workloads::ALL)),
         ("Workloads that run only if named", workloads(&workloads::OPTIONAL)),
         ("Nemeses", nemeses(nemeses::all())),
         ("Further nemeses with --erasure", nemeses(nemeses::for_coded_pools())),
+        ("Nemeses with --raw", nemeses(nemeses::for_raw_disks())),
         ("Nemeses that run only if named", nemeses(nemeses::optional())),
     ];
     sections.map(|(title, lines)| format!("{title}:\n{lines}")).join("\n")

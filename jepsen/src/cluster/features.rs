@@ -30,6 +30,9 @@ pub struct Features {
     /// Keep every other server's device in the layout of release 0.4 (needs root).
     #[arg(long, conflicts_with = "converted")]
     pub mixed: bool,
+    /// Give the servers simulated raw disks, with slow discards, bad sectors and torn writes (needs root).
+    #[arg(long, conflicts_with_all = ["converted", "mixed", "writeback", "encrypted", "tls"])]
+    pub raw: bool,
     /// Make the default pool a coded one, on k+2m servers, and add the workload `cold`.
     #[arg(long, value_name = "K+M", conflicts_with_all = ["converted", "mixed"])]
     pub erasure: Option<Scheme>,
@@ -73,6 +76,7 @@ impl Features {
             ("writeback", self.writeback),
             ("converted", self.converted),
             ("mixed", self.mixed),
+            ("raw", self.raw),
         ];
         all.into_iter().filter_map(|(name, is_used)| is_used.then_some(name)).collect()
     }

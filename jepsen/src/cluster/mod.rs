@@ -19,12 +19,14 @@ mod multi_host_setup;
 mod otlp_relay;
 pub mod process_signals;
 mod queries;
+mod raw_disks;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
+    sync::Arc,
     thread,
     time::Duration,
 };
@@ -44,6 +46,7 @@ pub use process_signals::{Process, Role};
 use crate::{
     command_line::print_note,
     network::{Host, Network},
+    raw_disk::RawDisk,
 };
 
 /// Timeout for the cluster to come up. Generous, because builds may be running on the same machine.
@@ -97,6 +100,8 @@ pub struct Cluster {
     otlp_relay: Option<OtlpRelay>,
     /// Present if the cluster uses TLS.
     credentials: Option<Credentials>,
+    /// The simulated disks, if the servers have those instead of files.
+    raw_disks: Vec<(Process, Arc<RawDisk>)>,
 }
 
 impl Cluster {
@@ -120,6 +125,7 @@ impl Cluster {
             own_environment: BTreeMap::new(),
             otlp_relay: None,
             credentials: None,
+            raw_disks: Vec::new(),
         };
         if cluster.spec.hosts {
             let bootstrapped = cluster.bootstrap_on_hosts().and_then(|()| cluster.configure());
@@ -297,6 +303,7 @@ impl Drop for Cluster {
             drop(child.kill());
             drop(child.wait());
         }
+        self.raw_disks.clear();
         if self.keep || thread::panicking() {
             print_note(format!("logs and data of the cluster are in {}", self.spec.dir.display()));
         } else if let Err(error) = fs::remove_dir_all(&self.spec.dir) {

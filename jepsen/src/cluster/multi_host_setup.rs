@@ -11,6 +11,7 @@ use super::{Cluster, ClusterError, OtlpRelay, Process, Role, UP_TIMEOUT, default
 use crate::network::{Host, Network, PacketAction, Rule};
 
 const SOCKET: &str = "nbd";
+const DEVICE: &str = "device";
 /// The size of each device. The file is sparse, so it uses only the space that is written.
 const DEVICE_BYTES: u64 = 4 << 30;
 /// The last line of a `[[device]]` entry whose metadata goes to `sds_local.db`.
@@ -38,10 +39,16 @@ impl Cluster {
             if process.role == Role::Sdc {
                 text.push_str(&key_setting);
             }
+            if process.role == Role::Sds && !features.raw {
+                text.push_str(&format!("[[device]]\npath = {:?}\nsize_bytes = {DEVICE_BYTES}\n", dir.join(DEVICE)));
+            }
             if process.role == Role::Sds && (features.converted || features.keeps_old_layout(process)) {
                 text.push_str(OLD_LAYOUT);
             }
             fs::write(&file, text).map_err(failed(format!("write {}", file.display())))?;
+            if process.role == Role::Sds && features.raw {
+                self.add_raw_disk(process, DEVICE, "")?;
+            }
         }
         let of = |role| processes.iter().copied().filter(move |process| process.role == role);
         for mdm in of(Role::Mdm) {
@@ -130,7 +137,7 @@ fn members(all: &[Process]) -> Vec<String> {
     mdms.map(|mdm| format!("{}:{}", host(*mdm, all).address(), default_ports::API)).collect()
 }
 
-/// Returns the configuration file of one process. Relative paths resolve against the process's directory.
+/// Returns the configuration file of one process, without devices. Relative paths resolve against the process's directory.
 fn config(process: Process, all: &[Process], cluster: &str, dir: &Path) -> String {
     let address = host(process, all).address();
     let path = |name: &str| dir.join(name).display().to_string();
@@ -165,7 +172,7 @@ fn config(process: Process, all: &[Process], cluster: &str, dir: &Path) -> Strin
                 ("control", default_ports::SDS_CONTROL),
                 ("management", default_ports::SDS_MANAGEMENT),
             ];
-            format!("{}[[device]]\npath = {:?}\nsize_bytes = {DEVICE_BYTES}\n", common(&ports), path("device"))
+            common(&ports)
         }
         Role::Sdc => {
             let ports = [
@@ -196,7 +203,7 @@ mod tests {
         let mdms = r#"mdm = ["10.77.0.1:8001", "10.77.0.2:8001", "10.77.0.3:8001"]"#;
         let sds = text(Process { role: Role::Sds, index: 1 });
         assert!(sds.contains("name = \"sds2\"") && sds.contains(mdms), "{sds}");
-        assert!(sds.contains("data = \"10.77.0.5:9700\"") && sds.contains("path = \"/x/device\""), "{sds}");
+        assert!(sds.contains("data = \"10.77.0.5:9700\"") && sds.contains("data_dir = \"/x/data\""), "{sds}");
         let sdc = text(Process { role: Role::Sdc, index: 0 });
         assert!(sdc.contains(mdms) && sdc.contains("nbd_socket = \"nbd\""), "{sdc}");
         let mdm = text(Process { role: Role::Mdm, index: 2 });

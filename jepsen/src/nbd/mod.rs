@@ -13,11 +13,11 @@ use std::{
 pub use stream::Address;
 use stream::Stream;
 
-const INIT_MAGIC: &[u8; 8] = b"NBDMAGIC";
+pub(crate) const INIT_MAGIC: &[u8; 8] = b"NBDMAGIC";
 const OPTION_MAGIC: &[u8; 8] = b"IHAVEOPT";
 const OPTION_REPLY_MAGIC: u64 = 0x0003_e889_0455_65a9;
 const REQUEST_MAGIC: u32 = 0x2560_9513;
-const SIMPLE_REPLY_MAGIC: u32 = 0x6744_6698;
+pub(crate) const SIMPLE_REPLY_MAGIC: u32 = 0x6744_6698;
 /// `NBD_FLAG_C_FIXED_NEWSTYLE`; without `NO_ZEROES`, which only matters to the older `EXPORT_NAME`.
 const FIXED_NEWSTYLE: u32 = 1;
 const OPT_GO: u32 = 7;
@@ -27,10 +27,10 @@ const REP_INFO: u32 = 3;
 const REP_ERROR: u32 = 1 << 31;
 /// The size limit for an NBD option reply; no reply to `NBD_OPT_GO` is longer.
 const MAX_REPLY_BYTES: u32 = 64 << 10;
-const COMMAND_READ: u16 = 0;
-const COMMAND_WRITE: u16 = 1;
-const COMMAND_FLUSH: u16 = 3;
-const COMMAND_TRIM: u16 = 4;
+pub(crate) const COMMAND_READ: u16 = 0;
+pub(crate) const COMMAND_WRITE: u16 = 1;
+pub(crate) const COMMAND_FLUSH: u16 = 3;
+pub(crate) const COMMAND_TRIM: u16 = 4;
 const FLAG_FUA: u16 = 1;
 /// Timeout for the NBD handshake, which never waits for storage.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -190,7 +190,7 @@ pub fn filter_ports(namespace_file: &Path, ports: &[u16], action: PacketAction) 
 }
 
 /// Returns a command for a system administration tool, adding the `sbin` directories that `PATH` may lack.
-fn tool(program: &str) -> Command {
+pub(crate) fn tool(program: &str) -> Command {
     let mut command = Command::new(program);
     let path = std::env::var("PATH").unwrap_or_default();
     command.env("PATH", format!("{path}:/usr/bin:/usr/sbin:/sbin"));

@@ -40,6 +40,11 @@ pub fn for_coded_pools() -> Vec<NemesisKind> {
     coded::KINDS.to_vec()
 }
 
+/// Returns the nemeses that need simulated raw disks.
+pub fn for_raw_disks() -> Vec<NemesisKind> {
+    disk::raw::KINDS.to_vec()
+}
+
 /// Returns the nemeses that run only if they are named.
 pub fn optional() -> Vec<NemesisKind> {
     [&[links::KIND], mixed::KINDS, scenarios::KINDS, acceptance::KINDS].concat()
@@ -130,7 +135,7 @@ mod tests {
     fn each_nemesis_has_a_name_of_its_own() {
         let mut names = std::collections::BTreeSet::new();
         assert!(
-            [super::all(), super::for_coded_pools(), super::optional()]
+            [super::all(), super::for_coded_pools(), super::for_raw_disks(), super::optional()]
                 .concat()
                 .iter()
                 .all(|kind| names.insert(kind.name))

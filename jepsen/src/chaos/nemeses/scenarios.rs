@@ -134,14 +134,20 @@ fn partition(round: &Round<'_>, victims: &[Process], fault: NetworkFault) -> Res
 
 /// Expects that no IO has failed, or has exceeded the stall limit times the number of `failovers`. Heals the network.
 fn finish(round: &mut Round<'_>, since: Instant, failovers: Option<u32>) -> Result<(), ClusterError> {
+    expect_io(round, since, failovers.map(|count| round.options.parameters.stall_limit * count))?;
+    network::heal(round)
+}
+
+/// Expects that no IO of `registers` has failed since then, or has exceeded the limit.
+pub(super) fn expect_io(round: &mut Round<'_>, since: Instant, limit: Option<Duration>) -> Result<(), ClusterError> {
     let stall = workload(round)?.recorder.stall_since(since);
     let errors = stall.errors.first().map(|why| format!("{} IOs failed: {why}", stall.errors.len()));
     round.expect(errors.is_none(), errors.as_deref().unwrap_or("no IO error"));
-    if let Some(limit) = failovers.map(|count| round.options.parameters.stall_limit * count) {
+    if let Some(limit) = limit {
         let text = format!("the longest IO took {} ms (limit {} ms)", stall.longest.as_millis(), limit.as_millis());
         round.expect(stall.longest <= limit, text);
     }
-    network::heal(round)
+    Ok(())
 }
 
 fn expect_new_leader(round: &mut Round<'_>, old: Process) {

@@ -9,19 +9,18 @@
 
 use std::{fs, time::Duration};
 
-use rand::{Rng as _, RngExt as _, SeedableRng as _, seq::SliceRandom as _};
+use rand::{RngExt as _, SeedableRng as _, seq::SliceRandom as _};
 use rand_chacha::ChaCha8Rng;
 
 use super::{
     super::{Nemesis, NemesisKind, Round},
-    TIMEOUT,
-    device_file::{self, BLOCK_BYTES, Block, DeviceFile, UNIT_BYTES},
+    canary::Canary,
+    device_file::{self, Block, DeviceFile, UNIT_BYTES},
     failed, wait_until,
 };
 use crate::{
     chaos::liveness::scrub,
     cluster::{Cluster, ClusterError, Process, Role},
-    nbd::{Address, NbdClient},
 };
 
 pub(super) const KIND: NemesisKind = NemesisKind {
@@ -40,32 +39,20 @@ const MAX_BLOCKS: usize = 64;
 const MAX_SCRUBS: usize = 6;
 /// The smallest shard of a whole chunk, that of 8+2. One block of each is a candidate for damage.
 const SHARD_BYTES: u64 = UNIT_BYTES / 8;
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-struct DamagedBlocks {
-    client: Address,
-}
-
-/// The content of the canary in one round. Each block begins with a word that identifies the round and the chunk.
-/// The rest is random, so that a pool that compresses stores it as it is.
-#[derive(Clone, Copy)]
-struct Canary(u64);
+struct DamagedBlocks;
 
 fn create(cluster: &mut Cluster) -> Result<Box<dyn Nemesis>, ClusterError> {
-    let client = cluster.create_volume(CANARY, CANARY_CHUNKS * UNIT_BYTES)?.into_iter().next();
-    Ok(Box::new(DamagedBlocks { client: client.ok_or_else(|| failed("map the canary")("there is no client"))? }))
+    cluster.create_volume(CANARY, CANARY_CHUNKS * UNIT_BYTES)?;
+    Ok(Box::new(DamagedBlocks))
 }
 
 impl Nemesis for DamagedBlocks {
     fn round(&mut self, round: &mut Round<'_>) -> Result<(), ClusterError> {
         // The number of draws depends on the devices' content, and must not affect the seed's later choices.
         let mut random = ChaCha8Rng::seed_from_u64(round.random.random());
-        let canary = Canary(random.random());
-        let mut disk = self.open_canary()?;
-        // A write of a whole chunk bypasses the journal, so it is in the device file when it is acknowledged.
-        (0..CANARY_CHUNKS)
-            .try_for_each(|chunk| disk.write(chunk * UNIT_BYTES, &canary.content(chunk), true))
-            .map_err(failed("write the canary"))?;
+        let canary = Canary { volume: CANARY, chunks: CANARY_CHUNKS, key: random.random() };
+        canary.write(round.cluster)?;
 
         let stride = if round.options.features.erasure.is_some() { SHARD_BYTES } else { UNIT_BYTES };
         let (server, device, blocks) = choose(round.cluster, canary, stride, &mut random)?;
@@ -73,48 +60,10 @@ impl Nemesis for DamagedBlocks {
         let count = replace(round.cluster, server, &device, damage.iter().map(|(bad, good)| (good, bad)))?;
         round.journal.note(format!("damage {count} blocks on {server}"));
 
-        canary.verify(&mut disk, (0..CANARY_CHUNKS).step_by(2))?;
-        scrub_until_clean(round).map_err(failed(format!("repair the damaged blocks of {server}")))?;
-        canary.verify(&mut disk, 0..CANARY_CHUNKS)?;
+        canary.verify_chunks(round.cluster, (0..CANARY_CHUNKS).step_by(2))?;
+        scrub_until_clean(round, canary).map_err(failed(format!("repair the damaged blocks of {server}")))?;
+        canary.verify(round.cluster)?;
         replace(round.cluster, server, &device, damage.iter().map(|(bad, good)| (bad, good))).map(drop)
-    }
-}
-
-impl DamagedBlocks {
-    /// Opens the canary, which a client that has just restarted may not export yet.
-    fn open_canary(&self) -> Result<NbdClient, ClusterError> {
-        let open = || NbdClient::open(self.client.clone(), CANARY, TIMEOUT);
-        wait_until("the client exports the canary", POLL_INTERVAL, || Ok(open().is_ok()))?;
-        open().map_err(failed("open the canary"))
-    }
-}
-
-impl Canary {
-    fn content(self, chunk: u64) -> Vec<u8> {
-        let (mut data, word) = (vec![0; UNIT_BYTES as usize], self.word(chunk));
-        ChaCha8Rng::seed_from_u64(self.0 ^ chunk).fill_bytes(&mut data);
-        data.chunks_mut(BLOCK_BYTES).for_each(|block| block[..word.len()].copy_from_slice(&word));
-        data
-    }
-
-    const fn word(self, chunk: u64) -> [u8; 8] {
-        (self.0 ^ chunk).to_le_bytes()
-    }
-
-    fn chunk_of(self, block: &Block) -> Option<u64> {
-        (0..CANARY_CHUNKS).find(|chunk| block.content.starts_with(&self.word(*chunk)))
-    }
-
-    fn verify(self, disk: &mut NbdClient, chunks: impl Iterator<Item = u64>) -> Result<(), ClusterError> {
-        let mut data = vec![0; UNIT_BYTES as usize];
-        for chunk in chunks {
-            let what = format!("read chunk {chunk} of volume {CANARY}");
-            disk.read(chunk * UNIT_BYTES, &mut data).map_err(failed(&what))?;
-            if data != self.content(chunk) {
-                return Err(failed(what)("the cluster returned damaged data"));
-            }
-        }
-        Ok(())
     }
 }
 
@@ -132,8 +81,8 @@ fn choose(
         let device = DeviceFile::open(&device_file::path(cluster, server)?).map_err(failed(&what))?;
         let sample = device.sample(stride, random).map_err(failed(what))?;
         let (mut blocks, mut others): (Vec<_>, Vec<_>) =
-            sample.into_iter().partition(|block| canary.chunk_of(block).is_some());
-        if blocks.iter().any(|block| canary.chunk_of(block).is_some_and(|chunk| chunk % 2 == 1)) {
+            sample.into_iter().partition(|block| canary.chunk_of(&block.content).is_some());
+        if blocks.iter().any(|block| canary.chunk_of(&block.content).is_some_and(|chunk| chunk % 2 == 1)) {
             others.shuffle(random);
             blocks.extend(others.into_iter().take(MAX_BLOCKS));
             return Ok((server, device, blocks));
@@ -169,7 +118,7 @@ fn is_stopped(pid: u32) -> bool {
 }
 
 /// Scrubs until nothing is found. The first scrub must find damage, and none may find any that it cannot repair.
-fn scrub_until_clean(round: &Round<'_>) -> Result<(), String> {
+pub(super) fn scrub_until_clean(round: &Round<'_>, canary: Canary) -> Result<(), String> {
     for pass in 0..MAX_SCRUBS {
         let pools = scrub::scrub_all(round.cluster, round.stop)?;
         if (round.stop)() {
@@ -177,7 +126,7 @@ fn scrub_until_clean(round: &Round<'_>) -> Result<(), String> {
         }
         scrub::judge_repairable(&pools)?;
         match pools.iter().filter_map(|pool| pool.scrub_bad_blocks).sum::<u64>() {
-            0 if pass == 0 => return Err(format!("the scrub missed the damage in volume {CANARY}")),
+            0 if pass == 0 => return Err(format!("the scrub missed the damage in volume {}", canary.volume)),
             0 => return Ok(()),
             found => round.journal.note(format!("the scrub found {found} damaged blocks")),
         }

@@ -1,6 +1,7 @@
 //! The disk nemeses. Those that fill, slow down or cut off a disk need root, to give each MDM and server a file system
 //! of its own.
 
+mod canary;
 mod damaged_blocks;
 mod damaged_metadata;
 pub(super) mod device_file;
@@ -10,6 +11,7 @@ mod full_disk;
 mod lost_boot_disk;
 mod moved_disk;
 mod power_cut;
+pub(super) mod raw;
 mod slow_disk;
 mod victims;
 
