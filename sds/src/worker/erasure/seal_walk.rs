@@ -122,7 +122,7 @@ impl SealWalk {
             (self.pass.after, examined) = (Some(stack.id), examined + 1);
             let usage = stack.usage();
             // In the sums, padding and the single blocks of several layers look like a gain, but no seal has it.
-            let unsealed = usage.local_blocks + usage.stripe_blocks.saturating_sub(usage.coded_blocks);
+            let unsealed = usage.allocated_blocks + usage.stripe_blocks.saturating_sub(usage.coded_blocks);
             if unsealed == 0 || (stack.upper_layer_count() > 1 && unsealed <= stack.upper_layer_count()) {
                 continue;
             }

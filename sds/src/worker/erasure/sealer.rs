@@ -9,7 +9,7 @@ use std::{
 use pflex_erasure::{BlockBitmap, LayerUsage, Pace, SealPolicy, StripeId};
 use pflex_proto::{
     ids::{ChunkId, Epoch, LayerId, PgId},
-    sizes_and_chunk_to_pg::BLOCKS_PER_CHUNK,
+    layer_tree::LayerResolution,
 };
 
 use super::{
@@ -224,10 +224,16 @@ impl Sealer {
             return self.walk.repeat();
         }
         let age = self.walk.age(cx.env.time(), &stack);
+        // The blocks of a retired layer 0 count as those of a later layer, but they still take a whole unit.
+        let base = match tree.resolve(LayerId(0)) {
+            LayerResolution::Live(layer) => layer,
+            LayerResolution::Unreferenced | LayerResolution::Newer => LayerId(0),
+        };
+        let unwritten = stack.usage().allocated_blocks.saturating_sub(stack.usage().local_blocks);
         for sums in layers {
             let runs: Vec<&CodedRun> = runs.iter().filter(|run| run.layer == sums.layer).collect();
             let mut stripes = runs.iter().map(|run| run.coded.header.id());
-            let usage = usage_of(&sums, &runs);
+            let usage = usage_of(&sums, &runs, if sums.layer == base { unwritten } else { 0 });
             let pace = match &repair {
                 Some((repair, _)) => stripes.any(|id| repair.concerns(id)).then_some(Pace::Paced),
                 None if stripes.any(|id| cx.lost.contains(StripeKey { chunk, id })) => None,
@@ -267,12 +273,13 @@ impl Sealer {
     }
 }
 
-fn usage_of(sums: &LayerSums, runs: &[&CodedRun]) -> LayerUsage {
+/// `unwritten` counts the blocks that the layer's local blocks allocate beside their own.
+fn usage_of(sums: &LayerSums, runs: &[&CodedRun], unwritten: u32) -> LayerUsage {
     let coded_blocks: u32 = runs.iter().map(|run| run.coded.blocks.len() as u32).sum();
     let local_blocks = (BlockBitmap::from_words(sums.written).len() as u32).saturating_sub(coded_blocks);
     LayerUsage {
         local_blocks,
-        allocated_blocks: if sums.layer == LayerId(0) && local_blocks > 0 { BLOCKS_PER_CHUNK } else { local_blocks },
+        allocated_blocks: if local_blocks > 0 { local_blocks + unwritten } else { 0 },
         coded_blocks,
         stripe_blocks: runs.iter().map(|run| run.coded.header.blocks().len() as u32).sum(),
         stripe_widths: runs.iter().map(|run| u32::from(run.coded.header.width())).sum(),
