@@ -135,6 +135,16 @@ impl Store {
     /// Returns how many blocks a write would add to the sealed size of a layer (E17): those that it lacks, or has in a
     /// compressed stripe. That is all of them if the row cannot be read.
     pub fn added_blocks(&self, chunk: ChunkId, range: BlockRange) -> usize {
+        self.count_missing(chunk, range, |coded| coded.header.compression() == Compression::None)
+    }
+
+    /// Returns whether a layer has data for all of `range`, local or coded.
+    pub fn has_blocks(&self, chunk: ChunkId, range: BlockRange) -> bool {
+        self.count_missing(chunk, range, |_| true) == 0
+    }
+
+    /// Counts the blocks that a layer has neither locally nor in a stripe that `counts`.
+    fn count_missing(&self, chunk: ChunkId, range: BlockRange, counts: fn(&CodedBlocks) -> bool) -> usize {
         let Ok(Some(entry)) = self.row(stack_of(chunk)) else { return range.count().into() };
         let all = entry.with_pending();
         let layer = all.layers.as_ref().and_then(|layers| layers.find(chunk.layer));
@@ -142,10 +152,8 @@ impl Store {
             Some(layer) => layer.find(block).is_some(),
             None => chunk.layer == LayerId(0) && all.written.contains(block),
         };
-        let uncompressed =
-            || all.stripes_in(chunk.layer).filter(|coded| coded.header.compression() == Compression::None);
-        let is_added = |block: &u16| !is_local(*block) && !uncompressed().any(|coded| coded.as_set().contains(*block));
-        range.blocks().filter(is_added).count()
+        let is_coded = |block| all.stripes_in(chunk.layer).any(|coded| counts(coded) && coded.as_set().contains(block));
+        range.blocks().filter(|block| !is_local(*block) && !is_coded(*block)).count()
     }
 
     /// Upgrades the superblock before the first coded block or shard, so that earlier builds refuse the device instead

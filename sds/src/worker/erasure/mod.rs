@@ -4,6 +4,7 @@
 //! that span PGs: what to seal (`seal_walk`, `seal_rate`, `sealer`), which writes to admit (`space`), and how fast to audit and
 //! rebuild (`audits`). `event_loop::erasure_steps` connects these. In a replicated pool none of them runs.
 
+mod absent_holders;
 pub(super) mod audits;
 pub(super) mod codec;
 pub(super) mod config;

@@ -4,7 +4,7 @@
 //! Reports are late by a round trip. The working space absorbs that, and reservations still guard each write (S4).
 
 use std::{
-    collections::{BTreeSet, HashMap},
+    collections::{BTreeMap, BTreeSet, HashMap},
     sync::atomic::Ordering::Relaxed,
     time::Duration,
 };
@@ -18,12 +18,13 @@ use pflex_proto::{
 };
 
 use super::{
+    absent_holders::{estimated_report, left_for_each_pg},
     config::holders_of,
     space_report::{PgSize, SpaceReport, size_in},
 };
 use crate::{
     checksummed_payload::Payload,
-    replication::{ClientWrite, RequestId, Time},
+    replication::{ClientWrite, RequestId, Time, erasure::Holder},
     store::{BlockRange, Store, shard_pg},
     worker::{
         data_thread_context::Env,
@@ -94,6 +95,8 @@ pub(crate) struct PoolSpace {
     scheme: Option<Scheme>,
     /// The last report of this device and of each linked one.
     reports: HashMap<Member, SpaceReport>,
+    /// The estimates for the holders without a report, in the PGs whose primary is here.
+    absent: BTreeMap<DeviceId, Option<SpaceReport>>,
     reported_at: Time,
     /// The PGs with a damaged shard stack here, by this revision of the store's damage.
     damaged: (u64, BTreeSet<PgId>),
@@ -127,6 +130,7 @@ impl PoolSpace {
     pub(crate) fn set_scheme(&mut self, scheme: Option<Scheme>) {
         if self.scheme != scheme {
             self.reports.clear();
+            self.absent.clear();
             self.pgs.clear();
             self.scheme = scheme;
         }
@@ -144,16 +148,23 @@ impl PoolSpace {
         self.outlook = outlook;
         self.reports.retain(|member, _| *member == own || cx.links.replication_to(*member).is_some());
         let is_pressed = cx.resync.working_space(cx.store).pressure(free_bytes(cx)).slows_writers();
-        let mut reports = HashMap::new();
-        if is_pressed || self.has_waiters || now.since(self.reported_at) >= REPORT_INTERVAL {
-            self.reported_at = now;
-            reports = self.make_reports(cx);
-            self.reports.extend(reports.remove(&own.device).map(|report| (own, report)));
-        }
         let is_primary =
             |replica: &LocalReplica| replica.config.as_ref().is_some_and(|it| it.primary == Some(own.device));
-        let primaries = cx.pgs.iter().filter(|(_, replica)| is_primary(replica));
-        self.pgs = primaries.map(|(pg, replica)| (*pg, self.space_of(cx, *pg, replica))).collect();
+        let primaries = || cx.pgs.iter().filter(|(_, replica)| is_primary(replica));
+        let holders = primaries().flat_map(|(_, replica)| holders_of(&replica.core));
+        let absent: BTreeSet<_> = holders.filter(|it| self.report_of(it).is_none()).map(|it| it.device).collect();
+        let is_due = now.since(self.reported_at) >= REPORT_INTERVAL || !absent.iter().eq(self.absent.keys());
+        let mut reports = HashMap::new();
+        if is_pressed || self.has_waiters || is_due {
+            self.reported_at = now;
+            let sizes;
+            (reports, sizes) = self.make_reports(cx);
+            self.reports.extend(reports.remove(&own.device).map(|report| (own, report)));
+            let estimate =
+                |device| Some(SpaceReport { pg_count: pg_count(cx.store), ..estimated_report(cx, device, &sizes)? });
+            self.absent = absent.into_iter().map(|device| (device, estimate(device))).collect();
+        }
+        self.pgs = primaries().map(|(pg, replica)| (*pg, self.space_of(cx, *pg, replica))).collect();
         self.pressure = self.pgs.values().map(|space| space.pressure).max().unwrap_or_default();
         self.is_short = self.pgs.values().any(|space| space.holders.is_short);
         self.slowed_at.retain(|_, at| now.since(*at) < SLOWED_FOR);
@@ -180,7 +191,8 @@ impl PoolSpace {
             self.slowed_at.insert(pg, env.time());
             return self.wait(env, write);
         }
-        let added = store.added_blocks(ChunkId { layer: write.head.layer, ..write.chunk }, range) as u32;
+        let chunk = ChunkId { layer: write.head.layer, ..write.chunk };
+        let added = store.added_blocks(chunk, range) as u32;
         if added > 0 {
             let k = scheme.data_shards() as u64;
             let sealed = sealed_bytes(store, scheme, pg, admitted);
@@ -192,16 +204,23 @@ impl PoolSpace {
                 decision = space.limits[1].map(decide);
             }
             match decision {
-                Some((Admission::Admit, _)) => {}
-                Some((Admission::Full, device)) => return Verdict::Full(device),
+                Some((Admission::Full, device)) if !store.has_blocks(chunk, range) => return Verdict::Full(device),
+                // Only its seal shows whether an overwrite of compressed blocks grows. Until then it borrows from the
+                // first half of the working space, so that data that does grow leaves the other half for sealing.
+                Some((Admission::Full, device)) if space.pressure.slows_writers() => {
+                    let may_fit_later = self.defers_refusal(env.time(), pg);
+                    return if may_fit_later {
+                        self.wait_for_seals(env, pg, write, range)
+                    } else {
+                        Verdict::Full(device)
+                    };
+                }
+                Some((Admission::Admit | Admission::Full, _)) => {}
                 Some((Admission::Wait, _)) | None => return self.wait(env, write),
             }
         }
         if !self.credit.try_spend(range.count().into(), space.pressure, can_seal) {
-            self.awaited_credit = Some(range.count());
-            self.starved_at.get_or_insert(env.time());
-            self.slowed_at.insert(pg, env.time());
-            return self.wait(env, write);
+            return self.wait_for_seals(env, pg, write, range);
         }
         Verdict::Admit(added)
     }
@@ -255,6 +274,18 @@ impl PoolSpace {
         self.is_short && (self.outlook != Outlook::NothingToSeal || self.sealed_at.is_some())
     }
 
+    fn report_of(&self, holder: &Holder) -> Option<&SpaceReport> {
+        self.reports.get(&holder.member?)
+    }
+
+    /// Makes a write wait, and later ones behind it.
+    fn wait_for_seals(&mut self, env: &Env, pg: PgId, write: &ClientWrite<Payload>, range: BlockRange) -> Verdict {
+        self.awaited_credit = Some(range.count());
+        self.starved_at.get_or_insert(env.time());
+        self.slowed_at.insert(pg, env.time());
+        self.wait(env, write)
+    }
+
     fn wait(&mut self, env: &Env, write: &ClientWrite<Payload>) -> Verdict {
         if write.request > self.newest_waiter {
             self.newest_waiter = write.request;
@@ -265,7 +296,8 @@ impl PoolSpace {
     }
 
     /// Returns a report for each replica of the PGs held here, and for each holder of those whose primary is here.
-    fn make_reports(&mut self, cx: &SpaceContext<'_>) -> HashMap<DeviceId, SpaceReport> {
+    /// Also returns the sizes of the PGs held here, sorted.
+    fn make_reports(&mut self, cx: &SpaceContext<'_>) -> (HashMap<DeviceId, SpaceReport>, Vec<PgSize>) {
         let (store, own) = (cx.store, cx.env.own.device);
         let configs = cx.pgs.replicas().filter_map(|replica| replica.config.as_deref());
         let mut held: Vec<&PgConfig> = configs.filter(|config| config.position_of(own).is_some()).collect();
@@ -274,10 +306,10 @@ impl PoolSpace {
             let damaged = cx.pgs.ids().copied().filter(|pg| !store.damaged_chunks(shard_pg(*pg)).is_empty());
             self.damaged = (store.damage_revision(), damaged.collect());
         }
-        let (mut reports, mut all_sealed) = (HashMap::<DeviceId, SpaceReport>::new(), 0_u64);
-        for config in &held {
-            let size = PgSize { pg: config.pg, bytes: self.size_of(cx, config) };
-            all_sealed = all_sealed.saturating_add(size.bytes);
+        let sizes: Vec<_> = held.iter().map(|it| PgSize { pg: it.pg, bytes: self.size_of(cx, it) }).collect();
+        let all_sealed = sizes.iter().map(|size| size.bytes).fold(0, u64::saturating_add);
+        let mut reports = HashMap::<DeviceId, SpaceReport>::new();
+        for (config, &size) in held.iter().zip(&sizes) {
             // Any replica may be the next primary, and needs a limit at once.
             config.in_sync.iter().for_each(|member| _ = reports.entry(member.device).or_default());
             let Some(primary) = config.primary else { continue };
@@ -289,15 +321,14 @@ impl PoolSpace {
             }
         }
         let (usable, working_space) = (cx.resync.usable_bytes(store), cx.resync.working_space(store));
-        let half_spare = cx.resync.device_spare_units(store) as u64 / 2 * u64::from(CHUNK_SIZE);
-        let left = |usable| PgLimit::new(usable, working_space, all_sealed, held.len(), 0).left;
-        let (pg_count, free, left) = (pg_count(store), free_bytes(cx), (left(usable), left(usable + half_spare)));
+        let left = left_for_each_pg(usable, cx.resync.device_spare_units(store) as u64, all_sealed, held.len());
+        let (pg_count, free) = (pg_count(store), free_bytes(cx));
         for report in reports.values_mut() {
             (report.pg_count, report.is_sealing) = (pg_count, self.is_sealing());
             (report.free, report.working_space) = (free, working_space.bytes());
             (report.left, report.left_for_small_writes) = left;
         }
-        reports
+        (reports, sizes)
     }
 
     /// Returns a PG's sealed size as its primary has reported it, or else as this device's own data shows it.
@@ -312,7 +343,7 @@ impl PoolSpace {
         reported.unwrap_or_else(|| sealed_bytes(cx.store, cx.scheme, pg, 0).max(shards()))
     }
 
-    /// A holder that is down, or has not reported yet, sets no limit and is never the fullest.
+    /// A holder that is down, or has not reported yet, sets an estimated limit and is never the fullest.
     fn space_of(&self, cx: &SpaceContext<'_>, pg: PgId, replica: &LocalReplica) -> PgSpace {
         let has_replicas = replica.core.config().is_some_and(|it| it.in_sync.len() >= it.min_in_sync as usize);
         let has_holders = replica.core.coded_status().is_some_and(|status| !status.is_sealing_blocked);
@@ -326,12 +357,11 @@ impl PoolSpace {
         };
         let sealed = sealed_bytes(cx.store, cx.scheme, pg, cx.pending.added_blocks(pg));
         for holder in holders_of(&replica.core) {
-            let Some(report) = holder.member.and_then(|member| self.reports.get(&member)) else {
-                space.holders.any_is_down = true;
-                continue;
-            };
+            let received = self.report_of(holder);
+            space.holders.any_is_down |= received.is_none();
+            let Some(report) = received.or_else(|| self.absent.get(&holder.device)?.as_ref()) else { continue };
             let free = report.free as f64 / report.working_space.max(1) as f64;
-            if free < space.least_free {
+            if received.is_some() && free < space.least_free {
                 let working_space = WorkingSpace::from_bytes(report.working_space);
                 (space.least_free, space.pressure) = (free, working_space.pressure(report.free));
                 space.holders.is_short = working_space.is_short(report.free);
