@@ -77,6 +77,7 @@ fn is_device_conflict(error: &DeviceError) -> bool {
         | DeviceError::NewerFormat { .. }
         | DeviceError::Misplaced { .. }
         | DeviceError::Thin { .. }
+        | DeviceError::Shrunk { .. }
         | DeviceError::TooSmall { .. } => true,
         // A missing disk may appear late, so it must not get the conflict exit status, after which systemd does not
         // restart the daemon.

@@ -197,6 +197,14 @@ impl Installation {
             .map_err(|failure| failure.remedy(self.see_log(role)))
     }
 
+    /// The error with which a daemon has exited.
+    pub(super) fn last_error(&self, role: Role) -> Option<String> {
+        match self {
+            Self::Services(_) => systemd::last_error(&role.unit()),
+            Self::Directory(_) => crate::local::last_error_line(&detached_processes::log_file(&self.data_dir(role)), 0),
+        }
+    }
+
     pub(super) fn see_log(&self, role: Role) -> String {
         let log = match self {
             Self::Services(_) => format!("`journalctl -u {}`", role.unit()),

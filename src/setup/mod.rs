@@ -60,6 +60,10 @@ pub(crate) enum Verb {
     #[command(after_help = "Only a blank disk is formatted.\n\n\
         Examples:\n  pflex setup add-disk /dev/sdc\n  pflex setup add-disk /dev/nvme1n1 /dev/nvme2n1 --pool fast")]
     AddDisk(disks::AddArgs),
+    /// Use the added space of disks that have grown, or enlarge device files, while they serve.
+    #[command(after_help = "It cannot be undone. `pflex setup disks` shows which disks have grown.\n\n\
+        Examples:\n  pflex setup grow-disk /dev/sdb\n  pflex setup grow-disk /srv/pflex/disk1 --device-size 200GiB")]
+    GrowDisk(disks::GrowArgs),
     /// Add a disk to this host's server, then drain and remove an old or dead one.
     #[command(after_help = "Waits for the drain, by default for 24h. After an interruption, run it again.\n\n\
         Examples:\n  pflex setup replace-disk 3 /dev/sdd\n  pflex setup replace-disk /dev/sdb /dev/sdd --yes")]
@@ -138,6 +142,7 @@ pub(crate) fn run(verb: Verb, options: &Options, top: TopTarget, trace: Trace) -
         Verb::Stop(args) => return stop(args, options),
         Verb::Disks(args) => return disks::list(args, options, top, trace),
         Verb::AddDisk(args) => return disks::add(args, options, top, trace),
+        Verb::GrowDisk(args) => return disks::grow(args, options),
         Verb::ReplaceDisk(args) => return disks::replace(args, options, top, trace),
         Verb::RemoveDisk(args) => return disks::remove(args, options, top, trace),
         Verb::CheckDisks => return block_on(systemd_start_and_helpers::check_disks()),
@@ -191,6 +196,9 @@ fn set_up_service(
 fn start(args: DirArg, options: &Options) -> Result<(), Failure> {
     let (installation, roles) = configured(args)?;
     let _lock = installation.lock()?;
+    if roles.contains(&Role::Sds) {
+        disks::warn_of_absent(&installation);
+    }
     // One daemon that cannot start must not keep the others down.
     let started = roles.into_iter().map(|role| {
         installation

@@ -125,6 +125,12 @@ async fn is_healthy(endpoint: &Endpoint, tls: &TlsContext) -> bool {
     matches!(tokio::time::timeout(PROBE_TIMEOUT, fetch_page(endpoint, "/health", tls)).await, Ok(Ok((200, _))))
 }
 
+/// Returns the error that a unit's daemon has printed as it exited. systemd's own messages follow it.
+pub(super) fn last_error(unit: &str) -> Option<String> {
+    let output = Command::new("journalctl").args(["--unit", unit, "--lines=10", "--output=cat"]).output().ok()?;
+    String::from_utf8_lossy(&output.stdout).lines().rev().find_map(|line| line.strip_prefix("error: ")).map(Into::into)
+}
+
 pub(super) fn systemctl(words: &[&str]) -> Result<(), String> {
     let output = Command::new("systemctl").arg("--quiet").args(words).output();
     let output = output.map_err(|error| format!("cannot run systemctl: {error}"))?;

@@ -301,6 +301,49 @@ fn a_disk_that_is_missing_at_the_start_is_reported_and_serves_once_it_appears() 
     assert_eq!(devices(&cluster, "sds1", true), before);
 }
 
+#[test]
+fn a_server_without_its_only_disk_reports_it_and_serves_once_it_appears() {
+    let cluster = Cluster::start_with("--mdm 1 --sds 2 --sdc 1");
+    let [path, detached, attached] =
+        ["device0", "detached", "attached"].map(|name| cluster.dir().join("sds1").join(name));
+    cluster.kill("sds1");
+    std::fs::rename(&path, &detached).expect("the device file can be moved");
+    std::os::unix::fs::symlink(&attached, &path).expect("the name is free");
+    let _restarted = cluster.start_daemon("sds1");
+    wait_for_json(&cluster, "status", |status| status["reasons"].to_string().contains("the disk is missing"));
+
+    std::fs::rename(&detached, &attached).expect("the disk appears");
+    wait_for_json(&cluster, "device list --sds sds1", |rows| rows[0]["in_service"] == true);
+}
+
+#[test]
+fn a_device_grows_under_io_and_gets_more_replicas() {
+    let cluster = Cluster::start_with("--mdm 1 --sds 3 --sdc 1");
+    cluster.expect(0, "settings set lead.return_ms=1000");
+    let mut reader = disk(&cluster);
+    write_static_data(&mut reader, STATIC_CHUNKS);
+    let (incarnation, id) = (cluster.incarnation("sds1"), devices(&cluster, "sds1", true)[0]);
+    let capacity = |rows: &Value| rows[0]["capacity_bytes"].as_u64().expect("a number");
+    let before = capacity(&cluster.json("device list --sds sds1 -o json"));
+    under_io(&cluster, || {
+        let file = cluster.dir().join("sds1/config.toml");
+        let mut config: toml::Table = std::fs::read_to_string(&file).unwrap().parse().unwrap();
+        let entry = config["device"][0].as_table_mut().unwrap();
+        entry.insert("grow_to".into(), (3 * entry["size_bytes"].as_integer().unwrap()).into());
+        std::fs::write(&file, config.to_string()).unwrap();
+        cluster.signal("sds1", rustix::process::Signal::HUP);
+        wait_for_json(&cluster, "device list --sds sds1", |rows| capacity(rows) >= 3 * before);
+        // It had a replica of two thirds of the PGs, and is now as large as the other devices together.
+        let own = Value::from(format!("sds1/{id}"));
+        let has_replica = |row: &Value| row["in_sync"].as_array().is_some_and(|replicas| replicas.contains(&own));
+        wait_for_json(&cluster, "pg list", |rows| {
+            rows.as_array().is_some_and(|rows| rows.iter().filter(|row| has_replica(row)).count() >= 56)
+        });
+    });
+    assert_eq!(cluster.incarnation("sds1"), incarnation, "the device stayed open");
+    expect_static_data(&mut reader, STATIC_CHUNKS);
+}
+
 /// Returns the index of the first block in `file` that equals `wanted`.
 fn block_index(file: &[u8], wanted: &[u8]) -> Option<usize> {
     file.chunks_exact(BLOCK as usize).position(|found| found == wanted)

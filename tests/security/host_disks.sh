@@ -120,10 +120,33 @@ await pflex 1 status --check
 await is c serial c
 is c disk_health unknown
 
-# The server's only disk is gone, so the server is down too.
+# A disk grows.
+capacity=$(device c capacity_bytes)
+expect 0 "enlarge the disk first" setup 2 grow-disk /dev/sdc
+truncate -s 500M c.img
+losetup --set-capacity /dev/sdc
+expect 0 "grow-disk. adds 100 MiB" listed 2 c
+expect 2 "is for files" setup 2 grow-disk /dev/sdc --device-size 1GiB
+expect 3 "not a disk of server two" setup 2 grow-disk /dev/sda
+cp 2/host/sds/sds.toml before
+expect 0 "has grown by 100 MiB" setup 2 grow-disk /dev/sdc
+cmp before 2/host/sds/sds.toml
+is c capacity_bytes $((capacity + (100 << 20)))
+expect 0 "in service$" listed 2 c
+
+# The server's only disk has shrunk, so the server exits.
 setup 2 stop >output 2>&1
+truncate -s 450M c.img
+losetup --set-capacity /dev/sdc
+expect 4 "has shrunk" setup 2 add-disk /dev/sdc
+
+# The server's only disk is gone. The server stays up, and says so.
 old=$(device c id)
 rm -r /dev/sdc /dev/disk/by-id/ata-Model_c /sys/block/sdc
+expect 0 "Model_c of the sds is missing" setup 2 start
+is_reported() { pflex 1 status | grep "the disk is missing"; }
+await is_reported
+expect 4 "the disk is missing" setup 2 add-disk /dev/disk/by-id/ata-Model_c
 expect 0 "is removed" setup 2 replace-disk "$old" /dev/sdd --yes
 expect 0 "devices" on 2 curl -sfk --noproxy '*' https://10.99.0.2:9200/health
 setup 2 start >output 2>&1

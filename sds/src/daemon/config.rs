@@ -103,6 +103,10 @@ pub struct DeviceFile {
     /// `false` never discards freed space. Serialised only if set, because release 0.5 rejects the key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub discard: Option<bool>,
+    /// At a start or reload the device grows to this size: a file is extended, and a disk is used as far as it reaches.
+    /// Serialised only if set, because release 0.5 rejects the key.
+    #[serde(default, deserialize_with = "size", skip_serializing_if = "Option::is_none")]
+    pub grow_to: Option<u64>,
     /// Set by [`KnownDisks::locate`](super::KnownDisks::locate) if this entry has had a raw disk in service. `path` is
     /// then where that disk is now.
     #[serde(skip)]
@@ -113,6 +117,13 @@ impl DeviceFile {
     /// Returns the path as the configuration gives it.
     pub fn configured_path(&self) -> &Path {
         self.known.as_ref().map_or(&self.path, |known| &known.configured_path)
+    }
+
+    /// Whether a path that leads nowhere names a missing disk, and not a file that the server creates.
+    pub fn may_not_be_created(&self) -> bool {
+        self.known.is_some()
+            || self.path.is_symlink()
+            || crate::device::raw_disk_claim::is_among_device_nodes(&self.path)
     }
 
     /// Whether both are the same entry of the configuration, whatever their disks are called now.
@@ -291,6 +302,7 @@ mod tests {
             allow_thin: false,
             self_contained: None,
             discard: None,
+            grow_to: None,
             known: None,
         }
     }

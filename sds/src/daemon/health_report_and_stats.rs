@@ -24,6 +24,10 @@ use tracing::debug;
 use super::{Server, devices::disk_health::Disks};
 use crate::{io_authorization::MAX_TIMESTAMP_AGE, worker::DeviceHandle};
 
+/// The gRPC metadata of a reply to `Stats` that counts the finished reloads of the configuration. It tells whether the
+/// reply shows the outcome of a reload, even if that has changed nothing. Releases up to 0.5.0 omit it.
+pub const RELOADS_KEY: &str = "pflex-reloads";
+
 /// Interval between the server's health reports to the MDM.
 const INTERVAL: Duration = Duration::from_secs(10);
 /// Interval between looks for a change of the devices' problems, which is reported at once.
@@ -200,6 +204,8 @@ pub(super) struct ManagementService(pub(super) Arc<Server>);
 #[tonic::async_trait]
 impl SdsManagement for ManagementService {
     async fn stats(&self, _: Request<SdsStatsRequest>) -> Result<Response<SdsStats>, Status> {
+        // Read first, so that the rest is at least as new.
+        let reloads = self.0.inventory.reloads();
         let uptime_ms = u64::try_from(self.0.started.elapsed().as_millis()).unwrap_or(u64::MAX);
         let now = MonotonicTime::now();
         let leader_warning = leader_contact_warning(self.0.log_time.age(now));
@@ -213,6 +219,8 @@ impl SdsManagement for ManagementService {
             why: device.why,
         };
         let refused = self.0.refused().into_iter().map(row).collect();
-        Ok(Response::new(SdsStats { sds_id: self.0.id.0, devices, uptime_ms, log_time_ms, refused }))
+        let mut reply = Response::new(SdsStats { sds_id: self.0.id.0, devices, uptime_ms, log_time_ms, refused });
+        reply.metadata_mut().insert(RELOADS_KEY, reloads.into());
+        Ok(reply)
     }
 }

@@ -38,9 +38,11 @@ pub use config::{ConfigError, ConfigFile, DeviceFile, MIN_SIZE_BYTES, SdsConfig}
 pub use devices::{
     check_new_device,
     content::DiskContent,
+    growth::DiskSize,
     hot_add::Reload,
     known_disks::{KnownDisk, KnownDisks},
 };
+pub use health_report_and_stats::RELOADS_KEY;
 pub use recovery::map_catalog::read_device_catalog;
 
 use crate::{
@@ -193,7 +195,8 @@ struct ReopenState {
     backoff: devices::reopen_all_on_write_error::ReopenBackoff,
 }
 
-/// Runs an SDS until `shutdown`. Each `reload` request adds the devices that are new in the configuration.
+/// Runs an SDS until `shutdown`. Each `reload` request adds the devices that are new in the configuration, and
+/// grows those with `grow_to`.
 ///
 /// # Errors
 /// See [`SdsError`]; the process should exit with its message.

@@ -250,6 +250,16 @@ impl Registration<'_> {
         Ok((DeviceId(id), Revision(reply.revision)))
     }
 
+    /// Registers devices that this process has already registered, with new capacities. Their PGs do not change.
+    pub(super) async fn register_again(
+        &self,
+        identity: &Identity,
+        rows: Vec<RegisteredDevice>,
+    ) -> Result<Revision, SdsError> {
+        let registered = self.register(identity, Some(rows), DEVICE_REJECTIONS).await;
+        Ok(Revision(registered.map_err(|error| self.to_sds_error(error))?.reply.revision))
+    }
+
     /// Introduces this server. A restored cluster gets the catalog first, because it may not know the server or its
     /// devices.
     async fn introduction(&self, identity: &Identity) -> Result<Registered, RegistrationError> {

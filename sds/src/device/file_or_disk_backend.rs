@@ -16,7 +16,10 @@ use std::{
     os::fd::AsRawFd as _,
     os::unix::fs::{FileExt, FileTypeExt, OpenOptionsExt},
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, PoisonError},
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicU64, Ordering},
+    },
 };
 
 use bytes::{Bytes, BytesMut};
@@ -27,7 +30,7 @@ use rustix::{
 };
 
 use super::{
-    AlignedBuffer, Completion, Device, DeviceError, DiskLayout, Done, Op, Outcome, detect_thin_provisioning,
+    AlignedBuffer, Completion, Device, DeviceError, DiskLayout, Done, Op, OpKind, Outcome, detect_thin_provisioning,
     large_io_cache_bypass::DirectIo,
     raw_disk_claim::{ClaimedDisk, is_block_device},
     thread_pool::{IoThreadPool, Job},
@@ -148,7 +151,14 @@ impl FileDevice {
 
 impl Device for FileDevice {
     fn capacity(&self) -> u64 {
-        self.files.capacity
+        self.files.capacity.load(Ordering::Relaxed)
+    }
+
+    fn update_capacity(&self) -> Result<(), DeviceError> {
+        let end = (&self.files.data).seek(SeekFrom::End(0));
+        let end = end.map_err(|error| DeviceError::io(OpKind::Read, 0, 0, &error))?;
+        self.files.capacity.store(self.files.front_bytes + end, Ordering::Relaxed);
+        Ok(())
     }
 
     fn data_file_offset(&self) -> Option<u64> {
@@ -164,7 +174,7 @@ impl Device for FileDevice {
     }
 
     fn submit(&self, op: Op, done: Completion) {
-        if let Err(error) = op.check(self.files.capacity) {
+        if let Err(error) = op.check(self.capacity()) {
             return done(Err(error));
         }
         let lane = match op {
@@ -178,7 +188,7 @@ impl Device for FileDevice {
     }
 
     fn run_now(&self, op: Op) -> Outcome {
-        op.check(self.files.capacity)?;
+        op.check(self.capacity())?;
         match op {
             Op::Sync => self
                 .files
@@ -218,7 +228,7 @@ struct Files {
     /// `data` must still see it.
     inline_syncs: File,
     front_bytes: u64,
-    capacity: u64,
+    capacity: AtomicU64,
     direct: bool,
     sparse: bool,
     /// The exclusive claim on a raw disk; `None` for a regular file.
@@ -257,7 +267,7 @@ impl Files {
         front.as_ref().map_or(Ok(()), File::sync_data)?;
         // After a failed writeback, Linux keeps the pages as if the disk had them. Recovery must see what it does have.
         front.iter().chain([&data]).for_each(|file| _ = fadvise(file, 0, None, Advice::DontNeed));
-        let capacity = front_bytes + data_bytes;
+        let capacity = AtomicU64::new(front_bytes + data_bytes);
         let sparse = config.sparse;
         let uncached = DirectIo::open(&config.path)?;
         let inline_syncs = OpenOptions::new().write(true).open(&config.path)?;

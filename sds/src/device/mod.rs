@@ -243,6 +243,14 @@ pub trait Device: Send + Sync + 'static {
     /// Returns the block device's size in bytes.
     fn capacity(&self) -> u64;
 
+    /// Updates [`Self::capacity`] after the disk or file was resized. A file's size is durable after an [`Op::Sync`].
+    ///
+    /// # Errors
+    /// If the size cannot be read.
+    fn update_capacity(&self) -> Result<(), DeviceError> {
+        Ok(())
+    }
+
     /// Returns where the data file starts, if the journal has its own file. No operation may straddle this offset.
     fn data_file_offset(&self) -> Option<u64> {
         None

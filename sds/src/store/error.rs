@@ -132,7 +132,20 @@ pub enum OpenError {
         /// The offset that the superblock copy records as its own.
         own: u64,
     },
-    /// The device is smaller than its superblock says, or than the minimum size.
+    /// The disk or file is smaller than its superblock says.
+    #[error(
+        "the disk has shrunk to {}, and lacks the last {} of its device; restore its former size and content, or \
+         replace it",
+        format_size(*bytes),
+        format_size(needed.saturating_sub(*bytes))
+    )]
+    Shrunk {
+        /// The size in bytes that the disk has now.
+        bytes: u64,
+        /// The size in bytes that its device takes.
+        needed: u64,
+    },
+    /// The device is smaller than the minimum size, or than the layout that it is to be formatted with.
     #[error("the device is too small: it has {} and needs {}", format_size(*bytes), format_size(*needed))]
     TooSmall {
         /// The actual size in bytes of the device that is too small.

@@ -514,11 +514,7 @@ fn check_cluster_and_size(device: &dyn Device, superblock: &Superblock, config: 
     if superblock.cluster != config.cluster {
         return Err(OpenError::OtherCluster { found: superblock.cluster, expected: config.cluster });
     }
-    let needed = superblock.geometry.total_bytes();
-    if device.capacity() < needed {
-        return Err(OpenError::TooSmall { bytes: device.capacity(), needed });
-    }
-    Ok(())
+    superblock.geometry.check_fits(device.capacity())
 }
 
 /// Whether a device may hold acknowledged writes: it has registered, and was not reinitialised since.

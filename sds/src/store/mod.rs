@@ -31,6 +31,7 @@ mod erasure;
 mod error;
 mod format_and_open;
 mod grants;
+mod growth;
 mod journal;
 mod layers;
 mod meta;
@@ -61,6 +62,7 @@ use pflex_proto::{
 };
 use tokio::sync::mpsc;
 
+pub(crate) use self::journal::ring_format_and_scan::header_owner;
 #[cfg(test)]
 pub use self::meta::MemoryMeta;
 pub use self::{

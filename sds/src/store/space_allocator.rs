@@ -111,6 +111,13 @@ impl UnitAllocator {
         self.total
     }
 
+    /// Extends the data area to the end of `free`. Any units between its former end and `free` are in use.
+    pub(super) fn grow(&mut self, free: Range<u32>) {
+        self.total = free.end;
+        let list = if self.thin { &mut self.unbacked } else { &mut self.free };
+        list.splice(0..0, free.rev().map(UnitId));
+    }
+
     /// Returns the number of units that are allocated.
     pub(super) fn in_use(&self) -> usize {
         self.total as usize - self.backed() - self.unbacked.len() - self.preallocating()

@@ -43,7 +43,8 @@ pub struct Geometry {
     pub journal_bytes: u64,
     /// The number of 1 MiB units in the data area.
     pub units: u32,
-    /// The units behind the data area that were set aside for metadata when the device was formatted.
+    /// The units behind the data area that were set aside for metadata when the device was formatted; 0 once it
+    /// has grown.
     pub metadata_units: u32,
 }
 
@@ -93,6 +94,25 @@ impl Geometry {
                 Err(OpenError::TooSmall { bytes: self.total_bytes(), needed: self.unit_offset(metadata_units + 1) })
             }
         }
+    }
+
+    /// Returns the layout that fills a disk or files of `bytes`, if that has more units.
+    ///
+    /// Nothing moves. The metadata units become units of the data area that the database owns, as on a converted
+    /// device. So growing needs no new format, and changes only the superblock.
+    pub fn grown(self, bytes: u64, is_raw_disk: bool) -> Option<Self> {
+        let end = bytes.checked_sub(if is_raw_disk { Label::TAIL_BYTES } else { 0 })?;
+        let units = u32::try_from(end.checked_sub(self.unit_offset(0))? / UNIT).unwrap_or(u32::MAX - 1);
+        Some(Self { units, metadata_units: 0, ..self }).filter(|grown| grown.total_bytes() > self.total_bytes())
+    }
+
+    /// Checks that a disk or files of `bytes` still hold this layout.
+    ///
+    /// # Errors
+    /// [`OpenError::Shrunk`].
+    pub const fn check_fits(&self, bytes: u64) -> Result<(), OpenError> {
+        let needed = self.total_bytes();
+        if bytes < needed { Err(OpenError::Shrunk { bytes, needed }) } else { Ok(()) }
     }
 
     /// Returns the device offset of the journal ring.
@@ -338,11 +358,6 @@ impl Superblock {
         let start = device::read_blocking(device, readable as u64, UNIT as usize - readable).ok()?;
         let own = copy.label(device).map_or_else(|| vec![0; UNIT as usize], |label| label.image(UNIT as usize));
         start.iter().zip(&own[readable..]).all(|(found, own)| *found == 0 || found == own).then_some(copy)
-    }
-
-    /// Returns the device that has written the block at [`Self::JOURNAL_OFFSET`], if any has.
-    pub(crate) fn journal_owner(block: &[u8]) -> Option<DeviceUuid> {
-        header_owner(block)
     }
 
     /// Writes both superblock copies, each durable before the other is touched.

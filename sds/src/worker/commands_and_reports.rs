@@ -14,7 +14,10 @@ use pflex_proto::{
 use tokio::sync::{mpsc, oneshot};
 
 use super::scrub_scheduler::ScrubOrder;
-use crate::{replication::Proposal, store::MemoryBudget};
+use crate::{
+    replication::Proposal,
+    store::{MemoryBudget, OpenError},
+};
 
 /// An incoming connection whose handshake (`Hello`) named this device and has not been answered yet.
 #[derive(Debug)]
@@ -43,6 +46,8 @@ pub(crate) enum Command {
     Scrub(Option<ScrubOrder>),
     /// Makes the device self-contained. The MDM repeats it until the conversion has started.
     Convert,
+    /// Grows the device to at most `limit` bytes. The answer is its capacity in units.
+    Grow { limit: u64, done: oneshot::Sender<Result<u32, OpenError>> },
     /// The MDM leader's order to pause or resume IO for a snapshot barrier, and the channel for the answers.
     Barrier(CutOrder, mpsc::Sender<LayersReport>),
     /// The MDM leader's query for where a volume has data, and the channel for the answer.

@@ -13,7 +13,7 @@ use toml::{Table, Value};
 use super::{
     AddArgs,
     entries::MAY_FORMAT,
-    local_server::{LocalServer, POLL_INTERVAL},
+    local_server::{LocalServer, POLL_INTERVAL, Reload},
     survey::device_on,
 };
 use crate::{
@@ -112,20 +112,25 @@ impl Addition {
                 server.set_entry(path, Some(entry.clone()))?;
             }
         }
-        // A server exits when it has no disk left.
+        // A server exits when it refuses all its disks for good.
         server.installation.start(Role::Sds, timeout)?;
         let deadline = Instant::now() + timeout;
         // One that is still starting would die of the signal.
         while server.stats().await.is_none() {
+            if !server.installation.is_running(Role::Sds) {
+                let said = server.installation.last_error(Role::Sds).map(|line| format!(": {line}"));
+                let why = format!("the server has exited{}", said.unwrap_or_default());
+                return Err(Failure::new(Exit::Conflict, why).remedy(server.installation.see_log(Role::Sds)));
+            }
             if Instant::now() > deadline {
                 let why = format!("the server does not answer after {}", format_duration(timeout));
                 return Err(Failure::new(Exit::TimedOut, why).remedy(server.installation.see_log(Role::Sds)));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        server.installation.reload_server()?;
+        let reload = server.reload().await?;
         for ((path, mut entry), owner) in self.0.into_iter().zip(owners) {
-            let id = wait_until_in_service(server, (&path, owner), &before, deadline).await?;
+            let id = wait_until_in_service(server, (&path, owner), (&before, reload), deadline).await?;
             // Another blank disk may later get this path, and must not be formatted.
             if is_disk(&path) && entry.remove(MAY_FORMAT).is_some() {
                 server.set_entry(&path, Some(entry))?;
@@ -140,7 +145,7 @@ impl Addition {
 async fn wait_until_in_service(
     server: &LocalServer,
     (path, owner): (&Path, Option<u32>),
-    before: &SdsStats,
+    (before, reload): (&SdsStats, Reload),
     deadline: Instant,
 ) -> Result<u32, Failure> {
     let failed = |exit, why: &str| {
@@ -150,21 +155,24 @@ async fn wait_until_in_service(
     };
     let mut said = String::new();
     loop {
+        // An old failure or refusal stays during the reload. A server that cannot tell its end is judged by changes.
+        let is_final = server.has_finished(reload).await;
         let (stats, device) = (server.stats().await.unwrap_or_default(), device_on(path));
         let open = device.and_then(|device| stats.devices.iter().find(|open| open.device_id == device.device.0));
         match (refusal(&stats, path), open) {
-            // The reload makes the server open a failed disk again.
-            (None, Some(open)) if open.failed && has_failed(before, open.device_id) => said.clone_from(&open.why),
-            (None, Some(open)) if open.failed => return Err(failed(Exit::Failed, &open.why)),
+            (None, Some(open)) if open.failed && is_final.unwrap_or_else(|| !has_failed(before, open.device_id)) => {
+                return Err(failed(Exit::Failed, &open.why));
+            }
+            (None, Some(open)) if open.failed => said.clone_from(&open.why),
             (None, Some(open)) => return Ok(open.device_id),
             (None, None) => {}
             (Some(why), _) => {
-                // A moved disk is refused until the MDMs hand it over, and an old refusal stays during the retry.
+                // A moved disk is refused until the MDMs hand it over.
                 let is_moved = owner.is_some_and(|owner| owner != stats.sds_id);
-                if !is_moved && refusal(before, path) != Some(why) {
+                if !is_moved && is_final.unwrap_or_else(|| refusal(before, path) != Some(why)) {
                     return Err(failed(Exit::Conflict, why));
                 }
-                if said != why {
+                if said != why && is_final != Some(false) {
                     eprintln!("waiting: {why}");
                     why.clone_into(&mut said);
                 }

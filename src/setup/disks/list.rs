@@ -13,7 +13,7 @@ use pflex_proto::{
     pb::{ListRequest, SdsRow, SdsStats},
 };
 use pflex_sds::{
-    daemon::DiskContent,
+    daemon::{ConfigFile, DiskContent, DiskSize, KnownDisks},
     device::{detect_thin_provisioning, physical_disk::PhysicalDisk},
     store::Superblock,
 };
@@ -34,6 +34,7 @@ use crate::{
     output::{self, Document, Format, Record, Value},
     setup::{DirArg, block_on, installation::Installation},
     trace_context::Trace,
+    units::format_size,
 };
 
 /// The cluster only adds names to the list, which must work during an outage too.
@@ -69,6 +70,24 @@ pub(in crate::setup) fn list(args: ListArgs, options: &Options, top: TopTarget, 
     let shown = described.filter(|(state, _)| !unused || matches!(state, State::Blank | State::Device));
     let document = Document::List("disks", shown.map(|(_, record)| record).collect());
     output::print(&document, options.output.unwrap_or(Format::Table))
+}
+
+/// Names the server's disks that are not there. The server finds that out only once its cluster answers.
+pub(in crate::setup) fn warn_of_absent(installation: &Installation) {
+    // The server's start reports a bad configuration.
+    let Ok(file) = installation.settings(Role::Sds).and_then(|settings| settings.parse::<ConfigFile>()) else { return };
+    for entry in KnownDisks::in_data_dir(&file.data_dir).locate(&file.device) {
+        let why = match entry.path.exists() {
+            false if entry.may_not_be_created() => "is missing; it is opened when it appears".to_owned(),
+            true if entry.known.is_some() => match DiskContent::read(&entry.path) {
+                Ok(DiskContent::Device(_)) => continue,
+                Ok(DiskContent::Blank | DiskContent::Other) => "does not hold the device that it had".to_owned(),
+                Err(error) => format!("cannot be used: {}", cause_chain(&error)),
+            },
+            true | false => continue,
+        };
+        eprintln!("warning: disk {} of the sds {why}", entry.path.display());
+    }
 }
 
 impl Host {
@@ -116,8 +135,9 @@ impl Host {
             None => DiskContent::read(&path).map_err(|error| cause_chain(&error)),
         };
         let device = if let Ok(DiskContent::Device(device)) = &content { Some(*device) } else { None };
+        let unused = device.and_then(|device| Some(DiskSize::of(&path).ok()?.unused_by(device.geometry)));
         let (state, detail) = match content {
-            _ if configured.is_some() => (State::Configured, self.service(&path, device.as_ref())),
+            _ if configured.is_some() => (State::Configured, self.service(&path, device.as_ref(), unused)),
             Ok(DiskContent::Device(device)) => self.judge_device(&device, block.as_ref()),
             Ok(DiskContent::Blank) => judge_blank(&path, block.as_ref()),
             Ok(DiskContent::Other) if block.as_ref().is_some_and(|disk| !disk.partitions().is_empty()) => {
@@ -138,6 +158,7 @@ impl Host {
             .column("device", "DEVICE", device.map(|device| device.device.0).filter(|id| *id != 0))
             .column("sds", "SDS", device.and_then(|device| self.owner(&device)))
             .wide("cluster", "CLUSTER", device.map(|device| device.cluster.to_string()))
+            .wide("unused_bytes", "UNUSED", unused.map(Value::Bytes))
             .column("detail", "DETAIL", text(&detail));
         (state, record)
     }
@@ -148,13 +169,16 @@ impl Host {
         Some(&self.servers.as_ref()?.iter().find(has_it)?.sds.as_ref()?.name)
     }
 
-    fn service(&self, path: &Path, device: Option<&Superblock>) -> String {
+    fn service(&self, path: &Path, device: Option<&Superblock>, unused: Option<u64>) -> String {
         let Some(stats) = &self.stats else { return "the server does not answer".to_owned() };
         let open = device.and_then(|device| stats.devices.iter().find(|open| open.device_id == device.device.0));
         match (refusal(stats, path), open) {
             (Some(why), _) => why.to_owned(),
             (None, Some(open)) if open.failed => format!("down: {}", open.why),
-            (None, Some(_)) => "in service".to_owned(),
+            (None, Some(_)) => match unused.filter(|bytes| *bytes > 0).map(format_size) {
+                Some(unused) => format!("in service; the disk has grown: `pflex setup grow-disk` adds {unused}"),
+                None => "in service".to_owned(),
+            },
             (None, None) => "not in service".to_owned(),
         }
     }

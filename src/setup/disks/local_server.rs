@@ -6,9 +6,9 @@ use std::{
 };
 
 use pflex_admin::probe::{self, ProbeResult};
-use pflex_common::net::TlsContext;
-use pflex_proto::pb::SdsStats;
-use pflex_sds::daemon::{ConfigFile, DeviceFile, KnownDisks};
+use pflex_common::net::{Endpoint, TlsContext};
+use pflex_proto::pb::{SdsStats, SdsStatsRequest, sds_management_client::SdsManagementClient};
+use pflex_sds::daemon::{ConfigFile, DeviceFile, KnownDisks, RELOADS_KEY};
 use toml::Table;
 
 use super::entries;
@@ -32,6 +32,10 @@ pub(super) struct LocalServer {
     pub(super) file: ConfigFile,
     tls: TlsContext,
 }
+
+/// A reload that was requested, as the number of those that the server had finished before.
+#[derive(Clone, Copy)]
+pub(super) struct Reload(Option<u64>);
 
 impl LocalServer {
     pub(super) fn find(dir: DirArg) -> Result<Self, Failure> {
@@ -126,8 +130,29 @@ impl LocalServer {
         }
     }
 
+    /// Has the running server reread its configuration.
+    pub(super) async fn reload(&self) -> Result<Reload, Failure> {
+        let before = self.reloads().await;
+        self.installation.reload_server().map(|()| Reload(before))
+    }
+
+    /// Whether [`Self::stats`] shows the outcome of a reload from now on. `None` if the server is too old to tell.
+    pub(super) async fn has_finished(&self, Reload(before): Reload) -> Option<bool> {
+        let before = before?;
+        Some(self.reloads().await.is_some_and(|now| now != before))
+    }
+
+    async fn reloads(&self) -> Option<u64> {
+        let mut client = SdsManagementClient::new(self.endpoint().channel(&self.tls));
+        let reply = tokio::time::timeout(PROBE_TIMEOUT, client.stats(SdsStatsRequest {})).await.ok()?.ok()?;
+        reply.metadata().get(RELOADS_KEY)?.to_str().ok()?.parse().ok()
+    }
+
     async fn probe(&self) -> ProbeResult<SdsStats> {
-        let endpoint = self.file.listen_management.as_ref().unwrap_or(&self.file.management);
-        probe::server(endpoint.wildcard_to_loopback(), PROBE_TIMEOUT, &self.tls).await
+        probe::server(self.endpoint(), PROBE_TIMEOUT, &self.tls).await
+    }
+
+    fn endpoint(&self) -> Endpoint {
+        self.file.listen_management.as_ref().unwrap_or(&self.file.management).wildcard_to_loopback()
     }
 }

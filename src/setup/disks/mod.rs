@@ -1,10 +1,11 @@
-//! `pflex setup disks`, `add-disk`, `replace-disk` and `remove-disk`: the disks of this host's server.
+//! `pflex setup disks`, `add-disk`, `grow-disk`, `replace-disk` and `remove-disk`: the disks of this host's server.
 //!
 //! Like the rest of `pflex setup`, they keep no state of their own. Each step is skipped if the configuration or the
 //! cluster shows that it is done, so an interrupted command can be repeated.
 
 mod add;
 mod entries;
+mod grow;
 mod list;
 mod local_server;
 mod remove;
@@ -14,7 +15,8 @@ use std::path::PathBuf;
 
 pub(super) use self::{
     add::add,
-    list::list,
+    grow::grow,
+    list::{list, warn_of_absent},
     remove::{remove, replace},
 };
 use super::DirArg;
@@ -49,6 +51,18 @@ pub(crate) struct AddArgs {
     dir: DirArg,
     #[command(flatten)]
     target: Target,
+}
+
+#[derive(clap::Args, Debug)]
+pub(crate) struct GrowArgs {
+    /// A disk or device file that is in service on this host's server.
+    #[arg(value_name = "DISK", required = true)]
+    disks: Vec<PathBuf>,
+    /// New size of device files, like 200GiB [default: their present size].
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    device_size: Option<u64>,
+    #[command(flatten)]
+    dir: DirArg,
 }
 
 #[derive(clap::Args, Debug)]

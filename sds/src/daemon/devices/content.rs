@@ -7,7 +7,7 @@ use rustix::fs::{Advice, fadvise};
 
 use crate::{
     device::{ALIGNMENT, FileConfig},
-    store::{OpenError, Superblock},
+    store::{OpenError, Superblock, header_owner},
 };
 
 /// What a raw disk or an existing file holds.
@@ -37,8 +37,7 @@ impl DiskContent {
             Ok(block) => block,
             Err(error) => return from_second().map_err(|_| failed(error)),
         };
-        let has_journal =
-            || read_block(&file, Superblock::JOURNAL_OFFSET).is_ok_and(|it| Superblock::journal_owner(&it).is_some());
+        let has_journal = || read_block(&file, Superblock::JOURNAL_OFFSET).is_ok_and(|it| header_owner(&it).is_some());
         match Superblock::from_first_block(&block) {
             Ok(superblock) => Ok(Self::Device(superblock)),
             Err(OpenError::NotFormatted) if files.journal_path.is_none() && super::is_blank(path)? => Ok(Self::Blank),
@@ -56,7 +55,7 @@ pub(super) fn uuid_on(path: &Path) -> Option<DeviceUuid> {
     let files = FileConfig::default_layout(path);
     let front = File::open(files.journal_path.as_deref().unwrap_or(path)).ok().filter(|_| path.exists())?;
     let by_superblock = read_block(&front, 0).ok().and_then(|block| Superblock::from_first_block(&block).ok());
-    let by_journal = || Superblock::journal_owner(&read_block(&front, Superblock::JOURNAL_OFFSET).ok()?);
+    let by_journal = || header_owner(&read_block(&front, Superblock::JOURNAL_OFFSET).ok()?);
     by_superblock.map(|superblock| superblock.uuid).or_else(by_journal)
 }
 

@@ -8,6 +8,8 @@
 //! A device that was removed from the cluster is closed, because the MDM would refuse to register any other device
 //! alongside it. So is one that has moved to another server, and one that has moved here is added (`adoption`).
 //!
+//! A device whose entry has `grow_to` is grown (`growth`).
+//!
 //! All other configuration changes need a restart. A device whose entry is gone stays in service while the cluster
 //! still has it, until it is drained and removed (`pflex device drain`) or lost.
 
@@ -96,11 +98,13 @@ impl HotAdd<'_> {
         let mut incomplete = RefusedDeviceWatch::watch(self.config, &self.server.refused()).await;
         let mut may_be_asked = true;
         self.remember_disks().await;
+        self.grow_devices(&self.entries.clone()).await;
         loop {
             tokio::select! {
                 asked = reload.requests.recv(), if may_be_asked => match asked {
                     Some(()) => {
                         self.reload_config(reload, &mut feeds).await;
+                        self.server.inventory.count_reload();
                         // The set of devices that could not be opened may have changed, so watch it afresh.
                         incomplete = RefusedDeviceWatch::watch(self.config, &self.server.refused()).await;
                     }
@@ -149,10 +153,13 @@ impl HotAdd<'_> {
             self.add_device(device.file.clone(), feeds).await;
         }
         let available = move || refused.into_iter().filter(RefusedDevice::has_become_available).collect::<Vec<_>>();
-        for device in tokio::task::spawn_blocking(available).await.expect("probing does not panic") {
-            self.add_device(device.file, feeds).await;
+        let available = tokio::task::spawn_blocking(available).await.expect("probing does not panic");
+        for device in &available {
+            self.add_device(device.file.clone(), feeds).await;
         }
-        None
+        // The packaged server is granted its disks when it starts. With none open it loses nothing by exiting for that.
+        let is_denied = !available.is_empty() && self.server.refused().iter().any(|device| device.denied);
+        (is_denied && self.server.devices().is_empty()).then(|| "a disk has appeared, but access is denied".to_owned())
     }
 
     async fn reload_config(&mut self, reload: &Reload, feeds: &mut JoinSet<()>) {
@@ -167,12 +174,14 @@ impl HotAdd<'_> {
                 let known = |device: &DeviceFile| self.entries.iter().any(|entry| entry.path == device.path);
                 let refused = self.server.refused();
                 let again = |device: &DeviceFile| refused.iter().any(|refused| refused.file.path == device.path);
-                let new: Vec<_> = fresh.devices.into_iter().filter(|device| !known(device) || again(device)).collect();
+                let new: Vec<_> =
+                    fresh.devices.iter().filter(|device| !known(device) || again(device)).cloned().collect();
                 for device in new {
                     self.add_device(device, feeds).await;
                 }
                 self.reopen_returned(true, feeds).await;
                 self.remember_disks().await;
+                self.grow_devices(&fresh.devices).await;
             }
             Err(why) => error!(why, "cannot reload the configuration; keeping the current one"),
         }
@@ -289,7 +298,7 @@ impl HotAdd<'_> {
             (name, mdm, data_dir, data, control, management, busy_poll, restore_grace, seal_age, memory_limit)
         };
         if of(fresh) != of(self.config) {
-            warn!("a reload only adds devices; the other configuration changes take effect at the next restart");
+            warn!("a reload only adds and grows devices; other configuration changes take effect at the next restart");
         }
         for entry in self.entries.iter().filter(|entry| fresh.devices.iter().all(|device| device.path != entry.path)) {
             let path = entry.path.display();

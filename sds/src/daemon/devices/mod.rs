@@ -6,6 +6,7 @@ pub(super) mod content;
 pub(super) mod data_dir;
 pub(super) mod disk_health;
 pub(super) mod file_watch;
+pub(super) mod growth;
 pub(super) mod hot_add;
 pub(super) mod hung_data_thread_watchdog;
 pub(super) mod known_disks;
@@ -59,6 +60,8 @@ pub(crate) struct RefusedDevice {
     pub(super) busy: bool,
     /// The device could not be opened because its disk is not attached.
     pub(super) missing: bool,
+    /// This process may not open the disk.
+    pub(super) denied: bool,
     /// The device may open once `sds_local.db` is back or replaced.
     pub(super) needs_database: bool,
     /// The MDM may accept the device later: it is still another server's, or its registration was rejected.
@@ -86,15 +89,20 @@ impl RefusedDevice {
             SdsError::Device { source: OpenError::NotFormatted, .. } => file.known.is_some(),
             _ => matches!(error, SdsError::Device { source: OpenError::Device(_) | OpenError::Replaced, .. }),
         };
+        let denied = matches!(
+            error,
+            SdsError::Device { source: OpenError::File { source, .. }, .. }
+                if source.kind() == io::ErrorKind::PermissionDenied
+        );
         let (why, missing) = (describe(error), is_missing(error));
-        Self { file, why, incomplete, busy, missing, needs_database, awaits_mdm, may_pass }
+        Self { file, why, incomplete, busy, missing, denied, needs_database, awaits_mdm, may_pass }
     }
 
     /// Describes a device whose registration the MDM has rejected.
     pub(super) fn rejected(file: DeviceFile, why: &str) -> Self {
         let why = format!("device {} cannot be registered: {why}", file.path.display());
-        let (busy, missing, needs_database, may_pass) = Default::default();
-        Self { file, why, incomplete: None, busy, missing, needs_database, awaits_mdm: true, may_pass }
+        let (busy, missing, denied, needs_database, may_pass) = Default::default();
+        Self { file, why, incomplete: None, busy, missing, denied, needs_database, awaits_mdm: true, may_pass }
     }
 
     /// Whether a missing disk has appeared, or a busy one was released. May block.
@@ -176,7 +184,8 @@ pub(super) struct Devices {
 /// Opens the configured devices concurrently, and formats those that do not exist.
 ///
 /// # Errors
-/// If no device can be opened and none is merely incomplete: an operator must fix the configuration or the disks.
+/// If no device can be opened, and none is merely incomplete or absent: an operator must fix the configuration or the
+/// disks.
 pub(super) async fn open_all(
     config: &SdsConfig,
     context: &OpenContext,
@@ -228,6 +237,7 @@ pub(super) async fn open_all(
         ServerDatabase::Unusable(source) if !may_open_later && !is_missing(&first) => {
             return Err(SdsError::Meta { path: local_db(config), source: source.clone() });
         }
+        _ if !may_open_later && is_worth_waiting(context, &devices.refused) => {}
         _ if !may_open_later => return Err(first),
         ServerDatabase::Open(_) if may_be_wrong => {
             devices.database = ServerDatabase::Closed;
@@ -237,6 +247,15 @@ pub(super) async fn open_all(
         }
     }
     Ok(devices)
+}
+
+/// Whether a server that has opened no device stays up, to report its absent or dead disks and add them when they
+/// return. A new server has nothing to report. A busy disk may be open in another process of this server, and the
+/// packaged server gets access to a disk by a restart.
+fn is_worth_waiting(context: &OpenContext, refused: &[RefusedDevice]) -> bool {
+    !context.mdm_records.is_empty()
+        && refused.iter().any(|device| device.missing || device.may_pass)
+        && !refused.iter().any(|device| device.busy || device.denied)
 }
 
 /// Gives the entries the paths that their disks have now.
@@ -273,7 +292,7 @@ pub(super) fn open_one(
     // A missing file is created. A raw block device is formatted only if its configuration entry allows that and it is
     // blank: a wrong path must never destroy data.
     if !device.path.exists() {
-        if device.known.is_some() || device.path.is_symlink() || raw_disk_claim::is_among_device_nodes(&device.path) {
+        if device.may_not_be_created() {
             return Err(refused(OpenError::Missing));
         }
         check_backing_storage(device)?;

@@ -323,3 +323,31 @@ fn freed_space_is_discarded_and_not_overwritten() {
     assert!(allocated() < before);
     assert_eq!([disk.read(9 * MIB - 1, 1), disk.read(10 * MIB, 1)], [[7], [7]]);
 }
+
+#[test]
+fn a_raw_disk_grows_while_it_is_open_and_its_label_follows() {
+    for sector_bytes in [512, 4096] {
+        let Some(disk) = Disk::new(DISK_BYTES, sector_bytes) else { return };
+        let resize = |bytes| {
+            File::options().write(true).open(disk.dir.path().join("image")).unwrap().set_len(bytes).unwrap();
+            disk.tool("losetup --set-capacity");
+        };
+        let unused =
+            |store: &Store| growth::DiskSize::of(&disk.entry.path).unwrap().unused_by(store.superblock().geometry);
+        let (mut store, _) = disk.open().unwrap();
+        let (units, sector) = (store.stats().units_total, u64::from(sector_bytes));
+        assert_eq!(unused(&store), 0);
+        resize(2 * DISK_BYTES);
+        assert_eq!(unused(&store), DISK_BYTES);
+        store.grow(u64::MAX).unwrap();
+        assert_eq!((unused(&store), store.stats().units_total), (0, units + 300));
+        drop(store);
+        let backup_sector = u64::from_le_bytes(disk.read(sector + 32, 8).try_into().unwrap());
+        assert_eq!((backup_sector + 1) * sector, 2 * DISK_BYTES);
+        assert_eq!(disk.read(backup_sector * sector, 8), b"EFI PART");
+        assert_eq!(disk.open().unwrap().0.stats().units_total, units + 300);
+
+        resize(DISK_BYTES);
+        assert!(matches!(disk.open(), Err(SdsError::Device { source: OpenError::Shrunk { .. }, .. })));
+    }
+}

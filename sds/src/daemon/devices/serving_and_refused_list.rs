@@ -17,11 +17,13 @@ struct InventoryState {
     refused: Vec<RefusedDevice>,
     /// The revision of the newest cluster map that the process has received.
     map_revision: Revision,
+    /// How many reloads of the configuration have finished.
+    reloads: u64,
 }
 
 impl DeviceInventory {
     pub(in crate::daemon) fn new(open: Vec<DeviceHandle>, refused: Vec<RefusedDevice>) -> Self {
-        Self(RwLock::new(InventoryState { open: open.into(), refused, map_revision: Revision::default() }))
+        Self(RwLock::new(InventoryState { open: open.into(), refused, map_revision: Revision::default(), reloads: 0 }))
     }
 
     fn read<T>(&self, at: impl FnOnce(&InventoryState) -> T) -> T {
@@ -51,6 +53,14 @@ impl DeviceInventory {
 
     pub(in crate::daemon) fn set_map_revision(&self, revision: Revision) {
         self.update(|rows| rows.map_revision = revision);
+    }
+
+    pub(in crate::daemon) fn reloads(&self) -> u64 {
+        self.read(|rows| rows.reloads)
+    }
+
+    pub(in crate::daemon) fn count_reload(&self) {
+        self.update(|rows| rows.reloads += 1);
     }
 
     /// Adds an open device, and clears any earlier refusal of its path.

@@ -1,9 +1,11 @@
 //! Devices in files: formatting, and which ones are refused.
 
+use std::os::unix::fs::MetadataExt as _;
+
 use pflex_common::net::Endpoint;
 
 use super::*;
-use crate::store::MemoryMeta;
+use crate::store::{LocalDb, MemoryMeta};
 
 pub(super) fn device(dir: &Path) -> DeviceFile {
     let path = dir.join("device0");
@@ -18,6 +20,7 @@ pub(super) fn device(dir: &Path) -> DeviceFile {
         allow_thin: false,
         self_contained: None,
         discard: None,
+        grow_to: None,
         known: None,
     }
 }
@@ -127,5 +130,61 @@ fn a_data_file_of_another_device_is_refused() {
         std::fs::copy(&theirs.path, &ours.path).unwrap();
         let error = open(&ours, &meta).map(drop).unwrap_err();
         assert!(error.to_string().contains("is refused"), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn a_server_waits_for_its_only_disk_unless_it_is_new_or_may_be_running_twice() {
+    let dir = tempfile::tempdir().unwrap();
+    let absent = DeviceFile { path: dir.path().join("by-id"), ..device(dir.path()) };
+    std::os::unix::fs::symlink(dir.path().join("nothing"), &absent.path).unwrap();
+    let mdm_records = [(DeviceUuid::from_bytes([3; 16]), MdmDeviceRecord::default())].into();
+    let (new, known) = (open_context(1), OpenContext { mdm_records, ..open_context(1) });
+    let alone = config(dir.path(), vec![absent.clone()]);
+    assert!(open_all(&alone, &new, false).await.is_err_and(|error| is_missing(&error)));
+    let waiting = open_all(&alone, &known, false).await.unwrap();
+    assert!(waiting.open.is_empty() && waiting.refused[0].missing);
+    drop(waiting);
+
+    let meta: Arc<dyn MetaStore> = MemoryMeta::new();
+    let _in_use = open(&device(dir.path()), &meta).unwrap();
+    assert!(open_all(&config(dir.path(), vec![absent, device(dir.path())]), &known, false).await.is_err());
+}
+
+#[test]
+fn a_file_that_has_shrunk_is_refused_with_the_size_that_it_needs() {
+    let dir = tempfile::tempdir().unwrap();
+    let (device, meta): (_, Arc<dyn MetaStore>) = (device(dir.path()), MemoryMeta::new());
+    drop(open(&device, &meta).unwrap());
+    let file = File::options().write(true).open(&device.path).unwrap();
+    let length = file.metadata().unwrap().len();
+    file.set_len(length - (3 << 20)).unwrap();
+    let message = describe(&open(&device, &meta).map(drop).unwrap_err());
+    assert!(message.contains("has shrunk") && message.contains("3 MiB"), "{message}");
+    file.set_len(length).unwrap();
+    open(&device, &meta).unwrap();
+}
+
+#[test]
+fn a_file_is_extended_and_its_device_grows_while_it_is_open() {
+    for (self_contained, preallocate) in [(true, false), (false, true)] {
+        let dir = tempfile::tempdir().unwrap();
+        let device = DeviceFile { self_contained: Some(self_contained), preallocate, ..device(dir.path()) };
+        let meta: Arc<dyn MetaStore> = LocalDb::open(&dir.path().join("sds_local.db"), &[]).unwrap();
+        let (mut store, _) = open(&device, &meta).unwrap();
+        let unused = |store: &Store| growth::DiskSize::of(&device.path).unwrap().unused_by(store.superblock().geometry);
+        let units = store.stats().units_total;
+        for (bytes, expected) in [(1 << 20, 0), (device.size_bytes + (32 << 20) + 5, 32 << 20)] {
+            growth::extend_file(&device, bytes).unwrap();
+            assert_eq!(unused(&store), expected);
+        }
+        assert_eq!(std::fs::metadata(&device.path).unwrap().blocks() * 512 > 64 << 20, preallocate);
+        store.grow(u64::MAX).unwrap();
+        assert_eq!((unused(&store), store.stats().units_total), (0, units + 32));
+        drop(store);
+        assert_eq!(open(&device, &meta).unwrap().0.stats().units_total, units + 32);
+
+        File::options().write(true).open(&device.path).unwrap().set_len(40 << 20).unwrap();
+        assert!(matches!(growth::extend_file(&device, 1 << 30), Err(OpenError::Shrunk { .. })));
     }
 }

@@ -10,6 +10,7 @@ mod format_and_open_refusals;
 mod full_file_system;
 mod golden_disk_format;
 mod grants;
+mod growth;
 mod large_overwrites;
 mod paging;
 mod paging_workload;
@@ -77,6 +78,7 @@ pub(super) enum Bug {
     PruneOverCoded,
     ListPendingShards,
     ForgetCodedBase,
+    GrowBeforeSync,
 }
 
 /// Paths of large writes, which the simulations must be shown to reach.

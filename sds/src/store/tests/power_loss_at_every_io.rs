@@ -47,7 +47,7 @@ impl CrashModel for World {
 
 /// Which unsynced pages survive the power loss.
 #[derive(Clone, Copy, Debug)]
-enum Survival {
+pub(super) enum Survival {
     /// No unsynced page survives the power loss.
     Lost,
     /// All unsynced pages survive the power loss.
@@ -65,10 +65,10 @@ enum Survival {
 }
 
 impl Survival {
-    const ALL: [Self; 7] =
+    pub(super) const ALL: [Self; 7] =
         [Self::Lost, Self::Kept, Self::FirstHalf, Self::Reordered, Self::Torn, Self::TornLast, Self::Random];
 
-    fn keeps(self, page: UnsyncedPage, random: &mut impl rand::Rng) -> [bool; SECTORS] {
+    pub(super) fn keeps(self, page: UnsyncedPage, random: &mut impl rand::Rng) -> [bool; SECTORS] {
         let UnsyncedPage { number, total } = page;
         match self {
             Self::Lost => [false; SECTORS],

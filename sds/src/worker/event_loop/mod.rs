@@ -318,6 +318,9 @@ impl Worker {
             Command::Scrub(order) => self.scrub.set_order(order),
             // Heartbeats report why a conversion cannot start.
             Command::Convert => drop(self.store.start_conversion()),
+            Command::Grow { limit, done } => {
+                drop(done.send(self.store.grow(limit).map(|()| self.store.stats().units_total)));
+            }
             Command::ProposalRejected { pg, expected_epoch } => {
                 self.pgs.push(pg, Event::ProposalRejected { expected_epoch });
             }
