@@ -15,6 +15,7 @@ use pflex_proto::{
 use super::{
     DeviceReports, PoolHeadroom, PoolSpace, bytes_of,
     coded_reports::divided,
+    pool::without_spare,
     scaled, sum,
     writable_estimate::{self, Target},
 };
@@ -117,11 +118,19 @@ impl State {
         }
     }
 
-    /// Holders that are down set no limit.
+    /// A holder that is down or silent counts with its registered size, because it must take its shards when it
+    /// returns. The primaries admit writes by the same rule.
     fn coded_headroom(&self, pool: &Pool, census: &Census, reports: &DeviceReports) -> Option<PoolHeadroom> {
-        let in_service = census.holders.iter().filter(|(id, _)| self.device_alive(**id));
-        let holders = in_service.filter_map(|(id, holder)| {
-            let free = holder.free_bytes(pool, reports.spaces.get(id)?.usable.get());
+        let reported = |id: &DeviceId| reports.spaces.get(id).filter(|_| self.device_alive(*id));
+        census.holders.keys().find_map(reported)?;
+        // The size of a device that a restored cluster has not seen yet is unknown.
+        let registered = |id: &DeviceId| {
+            let capacity = Some(self.device(*id)?.capacity).filter(|capacity| capacity.get() > 0)?;
+            Some(without_spare(capacity, pool.rebuild.spare_percent))
+        };
+        let holders = census.holders.iter().filter_map(|(id, holder)| {
+            let usable = reported(id).map(|space| space.usable.get()).or_else(|| registered(id))?;
+            let free = holder.free_bytes(pool, usable);
             let percent = scaled(holder.sealed, 100, holder.sealed.saturating_add(free)).filter(|_| free > 0);
             // The estimate counts whole chunks, of which a holder stores 1/k.
             let target = Target { free_bytes: free.saturating_mul(pool.data_shards()), pgs: holder.pgs as u64 };

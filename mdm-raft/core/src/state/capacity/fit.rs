@@ -12,6 +12,7 @@ use pflex_proto::{
     layer_tree::LayerResolution,
     pb::EntityKind,
     rebuild_policy::RebuildPolicy,
+    sizes_and_chunk_to_pg::BLOCKS_PER_CHUNK,
 };
 
 use super::{DeviceReports, sum};
@@ -135,10 +136,10 @@ impl State {
         };
         let running = self.all_moves().filter(|(_, moving)| moving.to_pool == pool.id);
         let arriving = sum(running.filter_map(|(_, moving)| {
-            let bytes = self.bytes_to_move(self.volume(*moving.volumes.first()?)?, device_reports);
+            let bytes = self.bytes_needed_in(pool, self.volume(*moving.volumes.first()?)?, device_reports);
             Some(bytes.saturating_sub(copied.get(&moving.to_tree).copied().unwrap_or(0)))
         }));
-        let (needed, left) = (self.bytes_to_move(volume, device_reports), left.saturating_sub(arriving));
+        let (needed, left) = (self.bytes_needed_in(pool, volume, device_reports), left.saturating_sub(arriving));
         if needed <= left {
             return Ok(());
         }
@@ -151,6 +152,18 @@ impl State {
             pool.name,
             format_size(left)
         )))
+    }
+
+    /// Returns what a volume and its snapshots take of a pool's LEFT, if they do not compress. A coded pool does not
+    /// store the unwritten part of a chunk, but pads each to whole shards.
+    fn bytes_needed_in(&self, pool: &Pool, volume: &Volume, device_reports: &DeviceReports) -> u64 {
+        let (allocated, usage) =
+            (self.bytes_to_move(volume, device_reports), self.volume_usage(volume, device_reports));
+        if pool.erasure.is_none() || !usage.complete {
+            return allocated;
+        }
+        let padding = allocated / u64::from(BLOCKS_PER_CHUNK) * (pool.data_shards() - 1);
+        allocated.min(usage.tree_bytes.saturating_add(padding))
     }
 
     /// Returns whether a copy of these volumes of one tree takes at most half of their pool's free space, together with

@@ -113,7 +113,7 @@ impl State {
     }
 
     /// Returns a pool's capacity. A device that is down or draining counts until its replicas are assigned elsewhere,
-    /// as it does for the writable space. So a restart of a server changes neither figure.
+    /// so a restart of a server does not change it.
     pub(super) fn capacity_of(&self, pool: &Pool) -> ByteCount {
         let assigned: BTreeSet<DeviceId> = self.pgs_of(pool.id).flat_map(Pg::final_replicas).collect();
         self.capacity_on(pool, |device| device.alive && device.draining.is_none() || assigned.contains(&device.id))
@@ -257,7 +257,7 @@ fn headroom(pool: &Pool, reporters: &[Reporter<'_>], pg_bytes: impl Fn(u32) -> u
 }
 
 /// A device's capacity without its spare space, which is a whole number of chunks, rounded down.
-fn without_spare(capacity: ByteCount, spare_percent: u32) -> u64 {
+pub(super) fn without_spare(capacity: ByteCount, spare_percent: u32) -> u64 {
     let chunk = u64::from(CHUNK_SIZE);
     capacity.get() - capacity.get() / chunk * u64::from(spare_percent.min(100)) / 100 * chunk
 }

@@ -4,10 +4,11 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use pflex_proto::{
     ids::{ByteCount, SdsId},
-    pb::{CodedPgReport, CodedSpace, CodingStatus, DeviceCensus},
+    pb::{CodedPgReport, CodedSpace, CodingStatus, DeviceCensus, VolumeCensus},
 };
+use rand::{RngExt as _, seq::SliceRandom as _};
 
-use super::{coded, codes, id, stop};
+use super::{coded, codes, creation, id, stop, with_servers};
 use crate::{
     command::{Body, proto},
     health::{Code, Severity},
@@ -17,9 +18,10 @@ use crate::{
         model::Fullness,
         tests::{
             snapshot::lifecycle::volume,
-            testing::world::{GIB, POOL, World, create_pool, create_sds, register_sds, split_pgs},
+            testing::world::{GIB, POOL, World, create_pool, create_sds, create_volume, register_sds, split_pgs},
         },
     },
+    test_seeds::{Seeds, rng},
 };
 
 const MIB: u64 = 1 << 20;
@@ -82,14 +84,45 @@ fn only_the_sealed_size_fills_a_pool() {
 }
 
 #[test]
-fn the_smallest_holder_in_service_sets_the_limit() {
-    let mut world = coded((2, 1), 3, 1);
+fn the_smallest_holder_sets_the_limit() {
+    let world = coded((2, 1), 3, 1);
     let mut reports = reports(&world, 0, sealed(100));
     reports.spaces.get_mut(&id(2)).unwrap().usable = ByteCount(264 * MIB);
     let left = space(&world, &reports).left.unwrap();
     assert_eq!((left.device, left.writable.get(), left.percent), (id(2), 200 * MIB, 50));
-    stop(&mut world, &[2]);
-    assert_eq!(space(&world, &reports).left.unwrap().writable.get(), 2 * (FOR_SHARDS - 100 * MIB));
+}
+
+#[test]
+fn no_figure_changes_because_servers_are_down() {
+    for seed in Seeds::half_fixed(40) {
+        let mut random = rng(seed);
+        let (k, m) = [(2, 1), (4, 2)][random.random_range(0..2)];
+        let mut servers: Vec<u8> = (1..=(k + m) as u8 + random.random_range(0..3)).collect();
+        let (mut world, mut reports) = (with_servers(servers.len() as u8), DeviceReports::default());
+        for n in servers.iter().copied() {
+            let Body::RegisterComponent(mut register) = register_sds(n, n, 1) else { unreachable!() };
+            let mib: u64 = random.random_range(1_000..40_000);
+            register.devices[0].capacity_bytes = mib * MIB;
+            world.ok(Body::RegisterComponent(register));
+            let usable = ByteCount((mib - mib / 10) * MIB);
+            reports.spaces.insert(id(n), DeviceSpace { free: usable, usable, used: ByteCount(0) });
+        }
+        world.ok(Body::CreatePool(creation((k, m), 16)));
+        world.ok(create_volume("v", GIB));
+        let most = random.random_range(1..1_000);
+        (0..16).for_each(|index| tell(&world, &mut reports, index, sealed(random.random_range(0..most))));
+        let whole = space(&world, &reports);
+        let left = whole.left.unwrap().writable.get();
+        assert!(left == 0 || whole.used.get() + left <= whole.capacity.get(), "{whole:?}");
+
+        servers.shuffle(&mut random);
+        for n in servers.into_iter().take(m as usize) {
+            reports.spaces.remove(&id(n));
+            assert_eq!(space(&world, &reports).left, whole.left, "server {n} is silent");
+            stop(&mut world, &[n]);
+            assert_eq!(space(&world, &reports), whole, "server {n} is down");
+        }
+    }
 }
 
 #[test]
@@ -186,16 +219,22 @@ fn a_move_needs_room_for_the_sealed_size_in_a_coded_pool_and_for_the_whole_data_
     world.ok(Body::RegisterComponent(register));
     let create = proto::CreateVolume { name: "w".into(), pool: "q".into(), size_bytes: GIB, ..Default::default() };
     world.ok(Body::CreateVolume(create));
-    let fits = |name: &str, pool: &str, mib: u64| {
+    // `written` is the number of blocks with data in each MiB.
+    let fits_with = |name: &str, pool: &str, mib: u64, written: u64| {
         // The coded pool has 200 MiB left, although its devices have only 100 MiB free, like the other pool's.
         let mut reports = reports(&world, USABLE - 100 * MIB, sealed(FOR_SHARDS / MIB - 100));
         let volume = volume(&world, name);
         let primary = world.state.pgs_of(volume.pool).next().unwrap().config.primary.unwrap();
-        let volumes = [(volume.id.get(), mib * BLOCKS_PER_MIB)].into();
-        let census = DeviceCensus { pgs: 1, pool_pg_count: 1, volumes, ..Default::default() };
+        let volumes = [(volume.id.get(), mib * written)].into();
+        let allocated = VolumeCensus { allocated_blocks: mib * BLOCKS_PER_MIB, ..Default::default() };
+        let (allocations, revision) = ([(volume.id.get(), allocated)].into(), world.state.revision().get());
+        let census = DeviceCensus { pgs: 1, pool_pg_count: 1, volumes, allocations, revision, ..Default::default() };
         reports.counts.insert(primary, Arc::new(census));
         world.state.admit(Operation::Move { volume: name, pool, copied: &BTreeMap::new() }, &reports).is_ok()
     };
+    let fits = |name, pool, mib| fits_with(name, pool, mib, BLOCKS_PER_MIB);
     assert_eq!([fits("w", "p", 200), fits("w", "p", 201)], [true, false]);
     assert_eq!([fits("v", "q", 100), fits("v", "q", 101)], [true, false]);
+    // A coded pool stores no unwritten blocks, but pads 63 to 64.
+    assert_eq!([fits_with("w", "p", 800, 63), fits_with("w", "p", 801, 63)], [true, false]);
 }
