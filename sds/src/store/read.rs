@@ -4,12 +4,15 @@
 //! A disk read pins its blocks until it completes, so that neither a checkpoint nor a new owner of the unit overwrites
 //! them. Reads issued after a block changed find it in memory, so writeback waits only for earlier reads and cannot be
 //! starved by new ones.
+//!
+//! One disk read covers the whole range, also its holes and its blocks in memory. A repaired block stays in memory
+//! until the next checkpoint, and its bad sector would fail that read. So a unit with a failed read is read in pieces.
 
 use std::{
     collections::BTreeMap,
     sync::{
         Arc, Weak,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
 };
 
@@ -61,6 +64,8 @@ pub(super) struct ReadPins {
     of_unit: BTreeMap<UnitId, Vec<Weak<ReadPin>>>,
     /// When the table of pinned units (`of_unit`) reaches this size, units without reads in flight are removed from it.
     prune_at: usize,
+    /// The [`failure_bit`] of each unit in which a disk read has failed.
+    failed: Arc<AtomicU64>,
 }
 
 impl ReadPins {
@@ -119,6 +124,10 @@ impl Store {
         let (Some(first), Some(last), Some(unit)) = (first, last, entry.visible().unit) else {
             return ready(Ok(ReadData { data: assemble(&sources), checksums, version }));
         };
+        let (failed, bit) = (&self.readers.failed, failure_bit(unit));
+        if failed.load(Ordering::Relaxed) & bit != 0 && !sources[first..last].iter().all(on_disk) {
+            return self.read_scattered(chunk, range);
+        }
         let offset =
             self.superblock.geometry.unit_offset(unit.0) + (usize::from(range.first()) + first) as u64 * BLOCK as u64;
         let length = (last + 1 - first) * BLOCK;
@@ -135,6 +144,7 @@ impl Store {
                 blocks.insert(block);
             }
         }
+        let failed = Arc::clone(failed);
         let pin = self.pin(unit, blocks);
         let (read, sender) = Read::pending(chunk);
         // Checksums are verified in the completion callback, which for a large read runs on an IO thread and not on the
@@ -143,7 +153,10 @@ impl Store {
             let result = match outcome {
                 Ok(Done::Read(buffer)) => job.finish(buffer),
                 Ok(Done::Ok) => Err(ReadError::Device { chunk, source: DeviceError::Closed }),
-                Err(source) => Err(ReadError::Device { chunk, source }),
+                Err(source) => {
+                    failed.fetch_or(bit, Ordering::Relaxed);
+                    Err(ReadError::Device { chunk, source })
+                }
             };
             drop(pin);
             sender.send(result);
@@ -186,6 +199,11 @@ impl Store {
             Checksums { version: entry.state().version(), blocks }
         }))
     }
+}
+
+/// Units share their bits, which costs the others no more than some extra disk reads.
+const fn failure_bit(unit: UnitId) -> u64 {
+    1 << (unit.0 % u64::BITS)
 }
 
 /// Returns the coded blocks of layer 0 in `range`.

@@ -105,3 +105,18 @@ fn large_writes_are_evicted_from_the_page_cache_only_on_a_secondary() {
     let [(offset, length)] = device.evicted.lock().unwrap()[..] else { panic!("not one eviction") };
     assert_eq!(tags(&crate::device::read_blocking(&*device, offset, length as usize).unwrap()), [2; WHOLE as usize]);
 }
+
+#[test]
+fn a_range_around_a_repaired_sector_is_readable_before_the_next_checkpoint() {
+    let (device, meta) = formatted(2);
+    let (mut store, _) = Store::open(device.clone(), meta, CONFIG).unwrap();
+    store.apply(write(pg(0), chunk(0), 1, run(0, 256, 3))).unwrap();
+    settle(&mut store);
+    device.spoil(geometry(2).unit_offset(0) + 5 * 4096);
+    let error = read_now(&mut store, chunk(0), BlockRange::WHOLE).unwrap_err();
+    assert!(matches!(error, ReadError::Device { .. }), "{error}");
+    store.repair(pg(0), chunk(0), version(1), run(5, 1, 3)).unwrap();
+    settle(&mut store);
+    assert!(device.run_now(Op::Read { offset: geometry(2).unit_offset(0), length: 1 << 20 }).is_err(), "still bad");
+    assert_eq!(tags(&read_now(&mut store, chunk(0), BlockRange::WHOLE).unwrap().data), [3; 256]);
+}
