@@ -51,6 +51,24 @@ fn io_goes_on_without_a_server_which_then_catches_up() {
 }
 
 #[test]
+fn a_server_that_returns_during_its_rebuild_stands_in_for_the_next_that_fails() {
+    let mut cluster = Fixture::start("--erasure 2+1", AT_ONCE);
+    let db = sealed_volume(&cluster, CHUNKS);
+    cluster.expect(0, "rebuild pause --pool default");
+    cluster.expect(0, "settings set rebuild.delay_ms=1000");
+    lose(&cluster, "default", &["sds1"], Some(0));
+    wait(&cluster, "sds1 holds nothing", "pg list", |pgs| {
+        rows(pgs).iter().all(|pg| !pg["holders"].to_string().contains("sds1/"))
+    });
+    cluster.expect(0, "settings set rebuild.delay_ms=600000");
+
+    cluster.revive("sds1");
+    wait_for_pool(&cluster, "default", "the shards of sds1 count", |pool| pool["failures_survived"] == 1);
+    lose(&cluster, "default", &["sds2"], Some(0));
+    verify(&cluster, &db);
+}
+
+#[test]
 fn beyond_m_failures_reads_wait_and_the_volume_is_named() {
     // With three servers, every stripe loses two shards.
     let cluster = Fixture::start("--erasure 2+1 --sds 3", AT_ONCE);

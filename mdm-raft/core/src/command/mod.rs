@@ -51,6 +51,8 @@ pub const ERASURE_VERSION: u32 = 10;
 pub const HOST_OPTIONS_VERSION: u32 = 10;
 /// The Raft command version from which the state records data losses, and the MDMs from before a restore.
 pub const LOSSES_VERSION: u32 = 11;
+/// The Raft command version from which coded PGs remember the holders that were replaced.
+pub const FORMER_HOLDERS_VERSION: u32 = 11;
 /// The Raft command version assumed for an MDM that reports none.
 pub const FIRST_VERSION: u32 = 2;
 
@@ -65,6 +67,7 @@ impl Body {
             | Self::AcknowledgeLosses(_)
             | Self::RegisterComponent(proto::RegisterComponent { followed_former_mdms: true, .. })
             | Self::ReportGroups(proto::ReportGroups { followed_former_mdms: true, .. }) => LOSSES_VERSION,
+            Self::MoveCopies(moves) if moves.kind() == proto::MoveKind::Return => FORMER_HOLDERS_VERSION,
             Self::RemoveConsole(_) | Self::AdoptDevice(_) => 10,
             Self::SetCompression(_) | Self::DiscardDevice(_) => ERASURE_VERSION,
             Self::CreatePool(create) if create.erasure.is_some() || create.compression != 0 => ERASURE_VERSION,

@@ -15,7 +15,11 @@ use pflex_proto::ids::{DeviceId, Epoch, LogTime, PgId, PgIndex, PoolId};
 use crate::{
     command::{Body, proto},
     placement::{self, Candidate, DisplacedReplica, FaultDomain, ReplicaSet},
-    state::{RebuildOutlook, ReplicaTargets, State, limits::MAX_MOVES, model::Pg},
+    state::{
+        RebuildOutlook, ReplicaTargets, State,
+        limits::MAX_MOVES,
+        model::{Pg, Pool},
+    },
 };
 
 /// Replicas that cannot be resynced because their device is full.
@@ -26,6 +30,7 @@ pub type NoSpaceReplicas = BTreeSet<(PgId, DeviceId)>;
 pub struct RebuildInputs {
     pool: PoolId,
     copies: usize,
+    is_coded: bool,
     /// Index, epoch and remaining redundancy of each PG, in the order of `replica_sets`.
     pgs: Vec<(PgIndex, Epoch, usize)>,
     replica_sets: Vec<ReplicaSet>,
@@ -119,6 +124,7 @@ impl RebuildInputs {
         Some(Self {
             pool,
             copies: state.pool(pool)?.width(),
+            is_coded: state.pool(pool)?.erasure.is_some(),
             pgs: state.pgs_of(pool).map(|pg| (pg.id.index, pg.config.epoch, redundancy(pg))).collect(),
             replica_sets: state.pgs_of(pool).map(|pg| pg.replicas.clone()).collect(),
             domains: devices.filter_map(|d| Some((d.id, state.sds(d.sds)?.fault_domain()))).collect(),
@@ -128,6 +134,11 @@ impl RebuildInputs {
             known_full: BTreeSet::new(),
             kind,
         })
+    }
+
+    /// Returns whether the pool is erasure-coded.
+    pub const fn is_coded(&self) -> bool {
+        self.is_coded
     }
 
     /// Returns the pool's next rebuild command; `None` if there is no replica to retarget, cancel or report.
@@ -150,6 +161,20 @@ impl RebuildInputs {
         let index_and_epoch = |pg_index: usize| (self.pgs[pg_index].0, self.pgs[pg_index].1);
         (!moves.is_empty()).then(|| move_command(*pool, self.kind, &moves, index_and_epoch, 0))
     }
+}
+
+/// Returns the commands that list again the holders that have returned during their rebuild, one for each pool.
+pub fn returned_holders(state: &State) -> Vec<Body> {
+    let command = |pool: &Pool| {
+        let pgs: Vec<&Pg> = state.pgs_of(pool.id).collect();
+        let step =
+            |(pg, row): (usize, &&Pg)| state.returned_holder(row).map(|(from, to)| placement::Move { pg, from, to });
+        let moves: Vec<_> = pgs.iter().enumerate().filter_map(step).take(MAX_MOVES).collect();
+        let index_and_epoch = |pg: usize| (pgs[pg].id.index, pgs[pg].config.epoch);
+        (!moves.is_empty()).then(|| move_command(pool.id, proto::MoveKind::Return, &moves, index_and_epoch, 0))
+    };
+    let rebuilding = state.coded_pools().filter(|pool| state.missing_in(pool.id).is_some() && !state.is_recovering());
+    rebuilding.filter_map(command).collect()
 }
 
 /// Builds a `MoveCopies` command. Each move carries its PG's index and the epoch that the planner saw.

@@ -13,9 +13,12 @@ use std::{
 
 use pflex_common::{monotonic_and_log_time::wall_ms, net::Endpoint, shutdown::Shutdown};
 use pflex_mdm_core::{
-    command::{Body, Command, proto},
+    command::{Body, Command, FORMER_HOLDERS_VERSION, proto, releases::command_version_of},
     planner::{
-        maintenance, moves::MoveInputs, pg_count, pool_alerts, primary_balance, reachability, rebuild::RebuildInputs,
+        maintenance,
+        moves::MoveInputs,
+        pg_count, pool_alerts, primary_balance, reachability,
+        rebuild::{self, RebuildInputs},
         scrub,
     },
     state::{
@@ -178,6 +181,7 @@ impl Reconciler {
             // Plan nothing while the mass-failure guard holds: silent servers may be down, or this leader may be
             // partitioned.
             if !self.is_guard_holding.load(Ordering::Relaxed) {
+                self.propose_all(self.group.read_stale(rebuild::returned_holders).1).await;
                 self.start_rebuilds(self.read(RebuildInputs::all)).await;
                 let refused = self.liveness.no_space();
                 if !refused.is_empty() {
@@ -194,7 +198,22 @@ impl Reconciler {
     }
 
     async fn start_rebuilds(&self, pools: Vec<RebuildInputs>) {
+        if pools.iter().any(RebuildInputs::is_coded) && self.can_begin_to_remember_holders() {
+            self.propose_all(vec![Body::TrackLosses(proto::TrackLosses {})]).await;
+        }
         self.propose_all(plan(pools, |pool| pool.command()).await.into_iter().flatten().collect()).await;
+    }
+
+    /// Goes by the releases that the members have registered with, so that a rebuild waits for none of them.
+    fn can_begin_to_remember_holders(&self) -> bool {
+        let members: Vec<String> = self.group.status().members.keys().map(|id| format!("mdm{id}")).collect();
+        self.read(|state, _| {
+            let is_new = |name: &String| {
+                let release = state.all_nodes().find(|node| node.name == *name).map(|node| &node.registration.version);
+                release.is_some_and(|it| command_version_of(it).is_none_or(|it| it >= FORMER_HOLDERS_VERSION))
+            };
+            !state.remembers_holders() && members.iter().all(is_new)
+        })
     }
 
     async fn start_moves(&self, balancer: &mut primary_balance::BalancerState) {
@@ -373,12 +392,14 @@ fn describe(body: &Body) -> String {
         Body::BootstrapCluster(_) => "bootstrapping the cluster".to_owned(),
         Body::JudgeSds(judge) => format!("recording {} failure detection results", judge.verdicts.len()),
         Body::HoldEvictions(hold) => hold.why.clone(),
+        Body::TrackLosses(_) => "beginning to record replaced holders and lost data".to_owned(),
         Body::MoveCopies(moves) => {
             let why = match moves.kind() {
                 proto::MoveKind::Lost | proto::MoveKind::Unspecified => "rebuilding",
                 proto::MoveKind::Drain => "draining",
                 proto::MoveKind::Balance => "rebalancing",
                 proto::MoveKind::Separate => "separating replicas that share a fault domain",
+                proto::MoveKind::Return => "using the shards of returned holders for",
                 proto::MoveKind::NoRoom => "target device is full: retargeting",
             };
             format!("{why} {} replicas of pool #{}", moves.moves.len(), moves.pool_id)

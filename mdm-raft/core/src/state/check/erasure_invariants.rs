@@ -23,6 +23,10 @@ impl State {
                     hold!(pg.replicas.contains(&holder), "pg {id}: device {holder} is complete but has no position");
                     hold!(!self.is_recovering(), "pg {id}: device {holder} is complete after a restore (E13)");
                 }
+                for (position, former) in pg.former_holders() {
+                    let is_rebuilt = pg.complete_holders().any(|it| pg.position_of(it) == Some(position as usize));
+                    hold!(!is_rebuilt && !pg.replicas.contains(&former), "pg {id} still waits for device {former}");
+                }
             }
         }
         for volume in self.volumes.values().filter(|volume| !volume.frozen && volume.head == LayerId(0)) {

@@ -55,8 +55,10 @@ impl State {
                 );
                 let (old, new) = (&before.config, &now.config);
                 // Without a new epoch, a PG may change only by activation of its configuration or by a restart of its
-                // fallback replicas (safety rule S11).
+                // fallback replicas (safety rule S11). Former holders are no part of the configuration.
+                let former = before.former_holders().collect();
                 let same = Pg {
+                    coding: now.coding.clone().map(|coding| crate::state::model::Coding { former, ..coding }),
                     fallbacks: before.fallbacks.clone(),
                     lost_unflushed: before.lost_unflushed.clone(),
                     ..now.clone()

@@ -2,6 +2,7 @@
 //! The MDM knows no stripes.
 
 pub(super) mod bugs;
+mod former;
 mod holders;
 
 use std::collections::BTreeSet;

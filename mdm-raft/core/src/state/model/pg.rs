@@ -1,6 +1,6 @@
 //! Placement groups and their configurations (PacificA: the Raft group is the configuration manager).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use pflex_erasure::Scheme;
 use pflex_proto::ids::{DeviceId, Epoch, Member, PgId, Revision, VolatilityId};
@@ -35,12 +35,14 @@ pub struct Coding {
     /// The holders, in service or not, that have their shard of every stripe in use, except lost ones. Changes only
     /// with the epoch.
     pub complete: BTreeSet<DeviceId>,
+    /// By position: the holder that was replaced, until the position is complete again (`state::erasure::former`).
+    pub former: BTreeMap<u32, DeviceId>,
 }
 
 impl Coding {
     /// Returns the coding of a PG in which no holder is complete.
     pub const fn unaudited(scheme: Scheme) -> Self {
-        Self { scheme, complete: BTreeSet::new() }
+        Self { scheme, complete: BTreeSet::new(), former: BTreeMap::new() }
     }
 }
 

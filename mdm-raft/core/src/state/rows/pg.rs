@@ -55,6 +55,7 @@ impl Row for Pg {
             forgot: self.lost_unflushed.iter().map(|device| device.get()).collect(),
             erasure: self.scheme().map(scheme_message),
             complete: self.complete_holders().map(DeviceId::get).collect(),
+            former: self.former_holders().map(|(position, device)| (position, device.get())).collect(),
         })
     }
 
@@ -81,8 +82,11 @@ impl Row for Pg {
             leaving: optional(row.leaving),
             fallbacks: row.holders.iter().map(member).collect(),
             lost_unflushed: row.forgot.into_iter().map(DeviceId).collect(),
-            coding: scheme(row.erasure)?
-                .map(|scheme| Coding { scheme, complete: row.complete.into_iter().map(DeviceId).collect() }),
+            coding: scheme(row.erasure)?.map(|scheme| Coding {
+                scheme,
+                complete: row.complete.into_iter().map(DeviceId).collect(),
+                former: row.former.into_iter().map(|(position, device)| (position, DeviceId(device))).collect(),
+            }),
         })
     }
 }

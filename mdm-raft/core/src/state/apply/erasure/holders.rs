@@ -71,6 +71,7 @@ impl State {
             for device in &raw.incomplete_device_ids {
                 has_changed |= coding.complete.remove(&DeviceId(*device));
             }
+            pg.prune_former_holders();
         });
         rest(self);
         if has_changed {
@@ -93,6 +94,7 @@ impl State {
 
     /// Makes a device that has lost shards, or is about to, incomplete in all its PGs (E13).
     pub(in crate::state::apply) fn mark_incomplete(&mut self, device: DeviceId) {
+        self.forget_holder(device);
         let pgs: Vec<PgId> = self.coded_pgs().filter(|pg| pg.is_complete_holder(device)).map(|pg| pg.id).collect();
         for id in pgs {
             self.pgs.update(id, |pg| {
@@ -208,7 +210,7 @@ impl State {
         Ok(assignments)
     }
 
-    fn coded_pgs(&self) -> impl Iterator<Item = &Pg> {
+    pub(in crate::state) fn coded_pgs(&self) -> impl Iterator<Item = &Pg> {
         self.coded_pools().flat_map(|pool| self.pgs_of(pool.id))
     }
 }

@@ -256,6 +256,7 @@ impl State {
             if let Some(coding) = &mut pg.coding {
                 coding.complete.retain(|device| pg.replicas.contains(device));
             }
+            pg.prune_former_holders();
             pg.update_fallbacks(before);
             pg.prune_lost_unflushed();
         });
@@ -287,7 +288,11 @@ impl State {
         }
         for (index, replicas) in (0..).map(PgIndex).zip(groups) {
             let in_sync: Vec<Member> = replicas.iter().take(copies).filter_map(|id| self.current_member(*id)).collect();
-            let coding = scheme.map(|scheme| Coding { scheme, complete: replicas.iter().copied().collect() });
+            let coding = scheme.map(|scheme| Coding {
+                scheme,
+                complete: replicas.iter().copied().collect(),
+                ..Coding::unaudited(scheme)
+            });
             let id = PgId { pool: id, index };
             let primary = replicas.first().copied();
             match self.pgs.get(id) {

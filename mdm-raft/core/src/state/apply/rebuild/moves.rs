@@ -18,9 +18,10 @@
 //! device receives no replicas for a backoff period (`OutOfSpaceBackoff`), which prevents an endless cycle of moves.
 //!
 //! The holders of a coded PG move in the same ways, and a new device takes the position of the old one. None is
-//! replaced while stripes may need its shards (E12).
+//! replaced while stripes may need its shards (E12). One that **returns** during its rebuild is listed again
+//! (`state::erasure::former`).
 
-use pflex_proto::ids::{DeviceId, Epoch, PgId, PgIndex, PoolId};
+use pflex_proto::ids::{DeviceId, Epoch, PgId, PgIndex, PoolId, SdsId};
 
 use crate::{
     command::{Answer, ErrorCode, proto},
@@ -80,6 +81,9 @@ impl State {
             if verdict.is_ok() && kind == proto::MoveKind::NoRoom {
                 self.start_out_of_space_backoff(context, DeviceId(step.from_device_id));
             }
+            if verdict.is_ok() && kind == proto::MoveKind::Lost {
+                self.remember_holder(id, DeviceId(step.from_device_id));
+            }
             if let Ok(assignment) = &verdict
                 && let Some(mut config) = self.pgs.get(id).map(|pg| pg.config.clone())
             {
@@ -103,6 +107,7 @@ impl State {
             proto::MoveKind::Drain => self.describe_started_moves("a drain"),
             proto::MoveKind::Balance => self.describe_started_moves("a rebalance"),
             proto::MoveKind::Separate => self.describe_started_moves("separate fault domains"),
+            proto::MoveKind::Return => self.describe_started_moves("holders that returned with their shards"),
             proto::MoveKind::NoRoom => self.describe_out_of_space(moves),
         };
         AuditEvent::new("pg.move", format!("pool {pool}"), what)
@@ -187,11 +192,13 @@ impl State {
         }
         let position = pg.replicas.iter().position(|device| *device == from);
         let position = position.ok_or_else(|| format!("device {from} has no replica of it"))?;
-        if let Some(sds) = self.sds_of(from).filter(|sds| self.is_in_maintenance(*sds)) {
+        let holds_back = |sds: &SdsId| kind != proto::MoveKind::Return && self.is_in_maintenance(*sds);
+        if let Some(sds) = self.sds_of(from).filter(holds_back) {
             return Err(format!("{} is in maintenance, so its replicas do not move", self.server_phrase(sds)));
         }
         match kind {
             proto::MoveKind::Lost => self.check_source_down(pg, from)?,
+            proto::MoveKind::Return => return self.assignment_after_return(pg, from, to),
             proto::MoveKind::NoRoom => {
                 self.check_needs_resync(pg, from)?;
                 match (pg.move_target() == Some(from), to == DeviceId(0)) {
@@ -244,6 +251,7 @@ impl State {
             proto::MoveKind::Drain
             | proto::MoveKind::Balance
             | proto::MoveKind::Separate
+            | proto::MoveKind::Return
             | proto::MoveKind::Unspecified => {
                 assignment.replicas.push(to);
                 assignment.leaving = Some(from);

@@ -1,6 +1,7 @@
 //! Tests of erasure-coded pools, and their fixture. `random_commands::coded_pools` has the random ones.
 
 mod capacity;
+mod former;
 mod health;
 mod holders;
 mod moves;

@@ -10,6 +10,7 @@ use super::*;
 use crate::{
     command::Outcome,
     messages::full_map,
+    planner::rebuild::returned_holders,
     state::{
         State, StoredRow,
         erasure::bugs::{Bug, PLANTED},
@@ -49,6 +50,7 @@ impl Run {
     fn new(seed: u64) -> Self {
         let (scheme, servers) = POOLS[(seed % 5) as usize];
         let mut world = if seed & 1 == 0 { coded(scheme, servers, 2) } else { coded_writeback(scheme, servers, 2) };
+        world.ok(Body::TrackLosses(proto::TrackLosses {}));
         let generator = GeneratorState { snapshots: seed & 2 != 0, processes: 20, ..start(&mut world) };
         let filled = world.state.all_pgs().flat_map(|pg| pg.replicas.iter().map(|id| (pg.id, *id))).collect();
         Self { seed, rng: rng(seed), world, generator, filled, audits: BTreeMap::new() }
@@ -137,6 +139,7 @@ impl Run {
                 Some(restart(state, state.sds(device.sds)?, rng.random_bool(0.25), &mut self.generator))
             }
             32..=61 if !pg.is_activated() => proposal(state, pg, |it| it.activate = true),
+            32..=84 if state.returned_holder(pg).is_some() && rng.random() => returned_holders(state).pop(),
             32..=39 => {
                 let joiners = state.joiners(pg).map(|device| message(current(state, device.id)));
                 proposal(state, pg, |it| it.in_sync.extend(joiners))
@@ -244,9 +247,10 @@ fn restart(state: &State, sds: &Sds, empty: bool, generator: &mut GeneratorState
     })
 }
 
-const CASES: [&str; 10] = [
+const CASES: [&str; 11] = [
     "a holder became complete",
     "a holder was replaced",
+    "a replaced holder returned",
     "a holder was discarded",
     "a replica moved with its shards",
     "shards moved alone",
@@ -265,6 +269,7 @@ fn count_cases(state: &State, before: &[Pg], coverage: &mut Coverage) {
         let occurred = [
             now.complete_holders().any(|id| !before.is_complete_holder(id)),
             gone.is_some() && before.leaving.is_none(),
+            now.leaving.is_some_and(|id| !before.replicas.contains(&id)),
             gone.is_some_and(|id| state.device(id).is_none()),
             has_moved && gone.is_some_and(|id| before.has_replica_on(id)),
             has_moved && gone.is_some_and(|id| !before.has_replica_on(id)),
