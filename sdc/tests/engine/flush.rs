@@ -1,5 +1,7 @@
 //! FLUSH of volumes in writeback pools (safety rule S14).
 
+use pflex_proto::ids::PoolId;
+
 use super::*;
 
 const CHUNK: u64 = 1 << 20;
@@ -132,6 +134,25 @@ async fn a_mark_file_that_cannot_be_read_fails_the_first_flush() {
     let client = writeback(&cluster, UnflushedMarks::in_dir(dir.path().to_owned()));
     assert!(client.volume.flush().await.is_err());
     connect(&client).flush().await.unwrap();
+}
+
+#[tokio::test]
+async fn after_a_volume_move_a_flush_fails_only_for_writes_that_the_old_pool_lost_before() {
+    for is_lost_before in [false, true] {
+        let cluster = FakeCluster::start(1, 1).await;
+        let client = writeback(&cluster, UnflushedMarks::disabled());
+        client.write(0, vec![1; 4096]).await.unwrap();
+        if is_lost_before {
+            cluster.lose_unflushed_writes();
+            cluster.publish();
+        }
+        let spec = client.volume.volume().spec();
+        let layout = Layout { pool: PoolId(POOL.0 + 1), ..spec.layout };
+        client.engine.volume(VolumeSpec { layout, ..(*spec).clone() }, &client.keeper.auth(VOLUME));
+        cluster.lose_unflushed_writes();
+        cluster.publish();
+        assert_eq!((client.volume.flush().await.is_err(), flushed(&cluster)), (is_lost_before, vec![]));
+    }
 }
 
 fn writeback_of_boot(cluster: &FakeCluster, marks: UnflushedMarks, boot: u64) -> Client {

@@ -181,8 +181,13 @@ impl Volume {
     /// Applies the volume's properties from a newer cluster map to later IO requests.
     pub(super) fn update(&self, spec: VolumeSpec) {
         let mut current = self.spec.write().unwrap_or_else(PoisonError::into_inner);
+        let has_moved = current.layout.pool != spec.layout.pool;
         if **current != spec {
             *current = Arc::new(spec);
+        }
+        drop(current);
+        if has_moved {
+            self.leave_former_pools();
         }
     }
 

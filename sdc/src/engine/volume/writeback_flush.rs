@@ -171,6 +171,7 @@ impl Volume {
     /// # Errors
     /// EIO if the deadline passes, in which case the flush can be retried, or if unflushed writes may have been lost.
     pub(super) async fn flush(self: &Arc<Self>, session: &CancellationToken, allowed: Duration) -> Result<(), IoError> {
+        self.leave_former_pools();
         // Read the dirty PGs before checking the session: `handle_lost_writes` cancels the session first and then
         // clears them.
         let dirty_pgs = lock(&self.unflushed.dirty).all();
@@ -207,11 +208,6 @@ impl Volume {
     }
 
     async fn flush_pg(self: &Arc<Self>, pg: PgId, dirty_pg: DirtyPg, allowed: Duration) -> Result<(), IoError> {
-        if pg.pool != self.spec().layout.pool && self.engine.routes.route(pg).is_none() {
-            // The volume has moved to another pool, which made its writes durable, and its old pool was deleted.
-            lock(&self.unflushed.dirty).mark_clean(pg, dirty_pg);
-            return Ok(());
-        }
         let part = Part { pg, chunk: ChunkId::default(), offset: 0, length: 0 };
         match self.attempt(part, allowed, &mut FlushAttempts(dirty_pg.volatility)).await {
             Ok(DeviceReply::Flushed(volatility)) if volatility == dirty_pg.volatility => {
@@ -224,6 +220,18 @@ impl Volume {
                 Err(IoError::UnflushedWritesLost(why))
             }
             Err(error) => Err(error),
+        }
+    }
+
+    /// Forgets the dirty PGs of pools that the volume has left, so that no FLUSH depends on their servers. The move made
+    /// their writes durable, unless they were lost before. The routes are at least as new as the volume's pool.
+    pub(super) fn leave_former_pools(&self) {
+        let (pool, dirty_pgs) = (self.spec().layout.pool, lock(&self.unflushed.dirty).all());
+        for (pg, dirty_pg) in dirty_pgs.into_iter().filter(|(pg, _)| pg.pool != pool) {
+            if self.engine.routes.route(pg).is_some_and(|route| route.volatility > dirty_pg.volatility) {
+                return self.handle_lost_writes(&format!("placement group {pg} may have lost its write cache"));
+            }
+            lock(&self.unflushed.dirty).mark_clean(pg, dirty_pg);
         }
     }
 
