@@ -10,8 +10,10 @@ use std::{
 
 use super::{Completion, Op};
 
-/// Maximum queued jobs per pool. The store keeps far fewer in flight; this only bounds a misbehaving caller.
-const QUEUE_JOBS: usize = 4096;
+/// Maximum queued jobs per pool. A full queue blocks the data thread, and with it the leases of all its PGs, so only a
+/// misbehaving caller may fill it. The clients' credit allows about 7,000 reads of one block. On a stalled disk it lapses
+/// 8 times before the device is taken out of service.
+const QUEUE_JOBS: usize = 1 << 17;
 
 pub(super) type Job = (Op, Completion);
 
@@ -119,5 +121,32 @@ impl<J> Drop for IoThreadPool<J> {
                 drop(thread.join());
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::{
+        RwLock,
+        atomic::{AtomicUsize, Ordering},
+    };
+
+    use super::*;
+
+    #[test]
+    fn all_the_reads_that_a_stalled_disk_can_be_sent_are_queued_without_blocking() {
+        const READS: usize = 8 * 7_168;
+        let shared = Arc::new((RwLock::new(()), AtomicUsize::new(0)));
+        let (stall, worker) = (shared.0.write().unwrap(), Arc::clone(&shared));
+        let read = move |()| {
+            let _running = worker.0.read().unwrap();
+            worker.1.fetch_add(1, Ordering::Relaxed);
+        };
+        let pool = IoThreadPool::start("test", 1, read).unwrap();
+        let has_room = || pool.queue.state.lock().unwrap().jobs.len() < QUEUE_JOBS;
+        let queued = (0..READS).take_while(|_| has_room()).map(|_| pool.push(())).count();
+        drop(stall);
+        drop(pool);
+        assert_eq!((queued, shared.1.load(Ordering::Relaxed)), (READS, READS));
     }
 }

@@ -220,7 +220,7 @@ impl Store {
     }
 
     /// Removes up to `limit` chunks of a PG without tombstones, or the PG itself once it has no chunks. Call
-    /// [`Self::delete_config`] first, then repeat this call until it returns [`DropProgress::All`]. The PG's shard
+    /// [`Self::delete_configs`] first, then repeat this call until it returns [`DropProgress::All`]. The PG's shard
     /// PG is removed first.
     ///
     /// # Errors

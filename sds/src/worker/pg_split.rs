@@ -488,6 +488,30 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn the_pgs_of_a_deleted_pool_lose_their_roles_and_rows() {
+        let run = async {
+            let (device, meta) = testing::disk();
+            let (config, _reports) = testing::config(device, &meta);
+            let (_commands, commands) = tokio::sync::mpsc::channel(1);
+            let mut worker = Worker::new(config, Arc::default(), commands);
+            let own = worker.env.own;
+            apply_map(&mut worker, map(2, 4, own)).await;
+            let deleted = pb::ClusterMap { pools: Vec::new(), pgs: Vec::new(), ..message(2, 5, own) };
+            // After a restore, the pool may be newer than the backup.
+            for (cluster_generation, is_kept) in
+                [(deleted.cluster_generation + 1, true), (deleted.cluster_generation, false)]
+            {
+                let map = ClusterMap::from_full(pb::ClusterMap { cluster_generation, ..deleted.clone() }).unwrap();
+                apply_map(&mut worker, map).await;
+                let Worker { stale_replicas, env, store, pgs, configs, resync, .. } = &mut worker;
+                stale_replicas.scan(env, store, pgs, configs, resync, MonotonicTime::now());
+                assert_eq!((pgs[&pg(0)].core.status().role, configs.has_row(pg(0))), (RoleName::Outside, is_kept));
+            }
+        };
+        tokio::task::LocalSet::new().run_until(run).await;
+    }
+
+    #[tokio::test]
     async fn a_device_that_rejoins_a_pool_makes_up_for_its_splits() {
         let run_split = async {
             let (device, meta) = disk().await;

@@ -381,7 +381,7 @@ impl ScrubScheduler {
         // changes nothing, nor does the core's lack of a role during a PG split.
         let Env { map, own, .. } = env;
         let is_primary = |config: &std::sync::Arc<pflex_proto::pg_config::PgConfig>| config.primary == Some(own.device);
-        self.unreadable.retain(|_, pg| map.pgs.get(pg).is_none_or(is_primary));
+        self.unreadable.retain(|chunk, pg| map.pgs.get(pg).is_none_or(is_primary) && !map.is_tree_deleted(chunk.vtree));
         self.lost.retain(|pg, chunk| map.pgs.get(&pg).is_none_or(is_primary) && store.chunk(chunk).is_some());
         let pass = self.order.map_or(0, |order| order.pass);
         // Until the store has been split as the map says, look up the parent PG.
@@ -436,7 +436,7 @@ fn is_in_use(env: &Env, chunk: ChunkId) -> bool {
 mod tests {
     use std::sync::Arc;
 
-    use pflex_proto::ids::{ChunkIndex, Epoch, Sequence, Version};
+    use pflex_proto::ids::{ChunkIndex, Epoch, Sequence, Version, VtreeId};
 
     use super::*;
     use crate::{
@@ -479,6 +479,24 @@ mod tests {
         let chunks = 16 << 20;
         assert!(u64::from(started_in_100_s(200, busy_interval(chunks))) * 7 * 864 > chunks);
         assert!(started_in_100_s(8, busy_interval(chunks)) <= 801, "the rate limit still applies");
+    }
+
+    #[test]
+    fn the_unreadable_chunks_of_a_deleted_volume_are_reported_no_longer() {
+        let mut device = testing::paged_device::PagedDevice::new(16);
+        let (deleted, kept) = (device.create(), device.create());
+        for volume in [deleted, kept] {
+            let pg = PgId { pool: testing::paged_device::POOL, ..PgId::default() };
+            device.worker.scrub.mark_unreadable(pg, ChunkId { vtree: VtreeId(volume.0), ..chunk(0) });
+        }
+        for expected in [2, 1] {
+            device.publish();
+            let Worker { scrub, env, store, .. } = &mut device.worker;
+            Arc::make_mut(&mut env.map).last_volume = Some(kept);
+            scrub.publish(env, store);
+            assert_eq!(env.counters.unreadable_chunks.load(Ordering::Relaxed), expected);
+            device.volumes.remove(&deleted);
+        }
     }
 
     #[tokio::test]

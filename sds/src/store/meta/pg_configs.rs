@@ -117,14 +117,14 @@ impl Store {
         self.commit(batch, done);
     }
 
-    /// Durably deletes a PG's configuration row and calls `done`; ordered with [`Self::persist_configs`]. Must precede
-    /// the removal of the PG's data, so that a partial replica never claims membership (safety rule S19).
-    pub fn delete_config(&self, pg: PgId, done: Committed) {
-        let batch = Batch::of(vec![(Table::Configs, row_key(pg), None)]);
+    /// Durably deletes PGs' configuration rows and calls `done`; ordered with [`Self::persist_configs`]. Must precede
+    /// the removal of a PG's data, so that a partial replica never claims membership (safety rule S19).
+    pub fn delete_configs(&self, pgs: &[PgId], done: Committed) {
+        let batch = Batch::of(pgs.iter().map(|pg| (Table::Configs, row_key(*pg), None)).collect());
         self.commit(batch, done);
     }
 
-    /// Poisons the store after `persist_configs` or `delete_config` failed, because the durable state is then unknown.
+    /// Poisons the store after `persist_configs` or `delete_configs` failed, because the durable state is then unknown.
     pub fn on_persist_failed(&self, error: MetaError) {
         self.fail("a metadata commit", error);
     }

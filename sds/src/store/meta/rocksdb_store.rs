@@ -5,11 +5,7 @@
 //! submission order. If synced data is missing at the next open ([`SyncMark`]), the database is refused and left
 //! untouched. A pool of threads reads chunk rows that are not in the stores' caches.
 
-use std::{
-    path::Path,
-    sync::{Arc, mpsc},
-    thread::{self, JoinHandle},
-};
+use std::{path::Path, sync::Arc};
 
 use pflex_common::rocksdb_wal_checks::{self, SyncMark};
 use pflex_proto::ids::DeviceUuid;
@@ -18,8 +14,6 @@ use rocksdb::{BlockBasedOptions, DB, DBRecoveryMode, Options, ReadOptions, Write
 use super::{Batch, Committed, MetaStore, RowRead, Table, read_timer::ReadTimer, toggled};
 use crate::{device::thread_pool::IoThreadPool, store::error::MetaError};
 
-/// Capacity of the metadata database's commit queue. Each device runs only one checkpoint at a time.
-const QUEUE_BATCHES: usize = 256;
 /// Size of RocksDB's write buffer. Each checkpoint rewrites the same rows, so a small one is enough.
 const WRITE_BUFFER_BYTES: usize = 16 << 20;
 /// Limit on the write buffers of all column families together.
@@ -38,9 +32,8 @@ type Job = (DeviceUuid, Batch, Committed);
 pub struct LocalDb {
     reader: Arc<Reader>,
     readers: IoThreadPool<(Table, Vec<u8>, RowRead)>,
-    /// The queue to the thread that commits metadata batches; `None` only during `drop`.
-    queue: Option<mpsc::SyncSender<Job>>,
-    thread: Option<JoinHandle<()>>,
+    /// One thread, so that batches commit in order.
+    writer: IoThreadPool<Job>,
 }
 
 /// Reads single rows, and measures how long that takes.
@@ -89,20 +82,15 @@ impl LocalDb {
         let families = names.iter().map(|name| (*name, options.clone()));
         let db = Arc::new(DB::open_cf_with_opts(&options, path, families).map_err(to_meta_error)?);
         let mark = SyncMark::open(path, db.latest_sequence_number())?;
-        let (queue, jobs) = mpsc::sync_channel::<Job>(QUEUE_BATCHES);
-        let writer = Arc::clone(&db);
-        let body = move || {
-            for (device, batch, done) in jobs {
-                done(write(&writer, &mark, device, batch));
-            }
-        };
+        let target = Arc::new((Arc::clone(&db), mark));
+        let commit = move |(device, batch, done): Job| done(write(&target.0, &target.1, device, batch));
         let no_thread = |error: std::io::Error| MetaError { message: error.to_string() };
         let reader = Arc::new(Reader { db, timer: ReadTimer::default() });
         let shared = Arc::clone(&reader);
         let read = move |(table, key, done): (Table, Vec<u8>, RowRead)| done(shared.get(table, &key));
         let readers = IoThreadPool::start("db-read", READER_THREADS, read).map_err(no_thread)?;
-        let thread = thread::Builder::new().name("local-db".into()).spawn(body).map_err(no_thread)?;
-        Ok(Arc::new(Self { reader, readers, queue: Some(queue), thread: Some(thread) }))
+        let writer = IoThreadPool::start("local-db", 1, commit).map_err(no_thread)?;
+        Ok(Arc::new(Self { reader, readers, writer }))
     }
 
     /// Returns the server's RocksDB handle, for code that keeps its own column family in it.
@@ -126,17 +114,6 @@ impl LocalDb {
             rows.next();
         }
         rows.status().map_err(to_meta_error)
-    }
-}
-
-impl Drop for LocalDb {
-    fn drop(&mut self) {
-        self.queue = None;
-        if let Some(thread) = self.thread.take()
-            && thread.thread().id() != thread::current().id()
-        {
-            drop(thread.join());
-        }
     }
 }
 
@@ -175,11 +152,7 @@ impl MetaStore for LocalDb {
     }
 
     fn commit(&self, device: DeviceUuid, batch: Batch, done: Committed) {
-        let closed = || MetaError { message: "the database is closed".into() };
-        let Some(queue) = &self.queue else { return done(Err(closed())) };
-        if let Err(mpsc::SendError((.., done))) = queue.send((device, batch, done)) {
-            done(Err(closed()));
-        }
+        self.writer.push((device, batch, done));
     }
 }
 

@@ -369,7 +369,7 @@ fn drop_with_crashes(row_last: bool) -> Result<usize, String> {
             if crash_after == 0 {
                 crashed = true;
             } else {
-                store.delete_config(pg(0), Box::new(|result| result.unwrap()));
+                store.delete_configs(&[pg(0)], Box::new(|result| result.unwrap()));
                 steps += 1;
             }
         }
@@ -397,7 +397,7 @@ fn drop_with_crashes(row_last: bool) -> Result<usize, String> {
             return Ok(points);
         }
         // After the restart, the store finishes removing the replica.
-        store.delete_config(pg(0), Box::new(|result| result.unwrap()));
+        store.delete_configs(&[pg(0)], Box::new(|result| result.unwrap()));
         while store.drop_some(pg(0), 2).unwrap() != DropProgress::All {
             settle(&mut store);
         }

@@ -20,7 +20,7 @@ use crate::{
     replication::{Event, RoleName},
     store::{MetaError, PoolPgCount},
     worker::{
-        gc::former_replicas,
+        gc::{former_replicas, stale_replicas::is_pool_deleted},
         mdm_recovery_records::persist_pg_configs::ConfigUpdate,
         pg::{
             configs_from_cluster_map::{ConfigStager, may_apply_early, peer_addresses},
@@ -76,7 +76,8 @@ impl Worker {
         self.follow_coding();
         let peers = peer_addresses(&self.env);
         let has_role = |(_, replica): &(&PgId, &LocalReplica)| replica.core.status().role != RoleName::Outside;
-        let former = self.pgs.iter().filter(|(pg, _)| missed_split(&self.env, &self.store, **pg).is_some());
+        let is_former = |pg| is_pool_deleted(&self.env.map, pg) || missed_split(&self.env, &self.store, pg).is_some();
+        let former = self.pgs.iter().filter(|(pg, _)| is_former(**pg));
         self.end_roles(former.filter(has_role).map(|(pg, _)| *pg).collect());
         self.config_stager().stage_all();
         if let Some(pool) = self.env.pool() {

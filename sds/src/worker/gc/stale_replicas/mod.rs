@@ -9,6 +9,8 @@
 //!    rule S19).
 //! 3. The chunks are deleted in batches ([`PURGE_BATCH`]), then the rest of the PG's state.
 //!
+//! The PGs of a deleted pool go in the same steps, once the purge of its volumes has emptied them.
+//!
 //! Data without a row is therefore a partially deleted replica, even after a restart, and is never used. The PG's
 //! configurations are withheld until the deletion is complete; then the device may rejoin as an empty replica. The PG's
 //! replication core stays, because it knows which leases were granted. Nothing is deleted during a restore (S19), and a
@@ -30,7 +32,7 @@ use tokio::sync::mpsc;
 use super::select_deleted_volumes::PURGE_BATCH;
 use crate::{
     replication::{Event, RoleName},
-    store::{DropProgress, MetaError, Store},
+    store::{DropProgress, MetaError, Store, shard_pg},
     worker::{
         data_thread_context::Env, erasure::config::complete_positions,
         mdm_recovery_records::persist_pg_configs::PersistedConfigs, pg::table::PgTable, pg_split::missed_split,
@@ -81,8 +83,8 @@ enum RemovalStage {
     DeletingData,
 }
 
-/// The result of deleting a stale replica's persisted PG configuration.
-pub(crate) type RowDeleted = (PgId, Result<(), MetaError>);
+/// The result of deleting the persisted PG configurations of stale replicas.
+pub(crate) type RowDeleted = (Vec<PgId>, Result<(), MetaError>);
 
 /// Tracks the removal of this device's stale replicas.
 #[derive(Debug)]
@@ -141,14 +143,13 @@ impl StaleReplicaGc {
             let Some(config) = map.pgs.get(pg).filter(|config| !is_placed_here(own, config)) else { continue };
             let stage = self.stages.entry(*pg).or_insert(RemovalStage::GracePeriod { since: now });
             let RemovalStage::GracePeriod { since } = *stage else { continue };
-            let (whole, may_be_needed) = redundancy(map, config);
+            let (whole, _) = redundancy(map, config);
             let grace = match pressure {
                 _ if *generation < map.generation => self.grace.max(self.restore_grace),
                 SpacePressure::Low | SpacePressure::Critical if whole => Duration::ZERO,
                 SpacePressure::None | SpacePressure::Low | SpacePressure::Critical => self.grace,
             };
-            let is_dispensable = whole || (pressure == SpacePressure::Critical && !may_be_needed);
-            if config.primary.is_some() && is_dispensable && now.since(since) >= grace {
+            if is_dispensable(map, config, pressure) && now.since(since) >= grace {
                 *stage = RemovalStage::DeletingRow;
                 due.push(*pg);
             }
@@ -218,6 +219,16 @@ fn redundancy(map: &ClusterMap, config: &PgConfig) -> (bool, bool) {
     (config.in_sync.len() > m && complete >= k + m, complete < k)
 }
 
+fn is_dispensable(map: &ClusterMap, config: &PgConfig, pressure: SpacePressure) -> bool {
+    let (whole, may_be_needed) = redundancy(map, config);
+    config.primary.is_some() && (whole || (pressure == SpacePressure::Critical && !may_be_needed))
+}
+
+/// Returns whether the map has neither the PG nor its pool.
+pub(crate) fn is_pool_deleted(map: &ClusterMap, pg: PgId) -> bool {
+    !map.pools.contains_key(&pg.pool) && !map.pgs.contains_key(&pg)
+}
+
 fn is_placed_here(own: DeviceId, config: &PgConfig) -> bool {
     config.replicas.contains(&own) || config.member(own).is_some()
 }
@@ -240,12 +251,6 @@ impl StaleReplicaGc {
         now: MonotonicTime,
     ) {
         let rows: HashMap<PgId, ClusterGeneration> = configs.rows().collect();
-        // A stale PG's configuration row is deleted even if it has no data; data without a row is already being
-        // deleted.
-        let is_dispensable =
-            |pg| env.map.pgs.get(&pg).is_some_and(|it| it.primary.is_some() && redundancy(&env.map, it).0);
-        let may_go = |pg| missed_split(env, store, pg).is_none_or(|mut children| children.all(is_dispensable));
-        let held = rows.into_iter().filter(|(pg, _)| may_go(*pg)).collect::<BTreeMap<_, _>>();
         let stats = store.stats();
         let free_units = (stats.free_bytes(0) / u64::from(pflex_proto::sizes_and_chunk_to_pg::CHUNK_SIZE)) as u32;
         let spare = resync.device_spare_units(store) as u32;
@@ -256,6 +261,18 @@ impl StaleReplicaGc {
             _ => SpacePressure::from_units(stats.units_total, free_units, spare).min(SpacePressure::Low),
         };
         let map = &env.map;
+        // A stale PG's configuration row is deleted even if it has no data; data without a row is already being
+        // deleted.
+        let child_may_go = |pg| map.pgs.get(&pg).is_some_and(|config| is_dispensable(map, config, pressure));
+        let may_go = |pg| missed_split(env, store, pg).is_none_or(|mut children| children.all(child_may_go));
+        let held = rows.into_iter().filter(|(pg, _)| may_go(*pg)).collect::<BTreeMap<_, _>>();
+        // A pool from before a restore may be newer than the backup, and not deleted.
+        let is_left_over = |(pg, generation): &(&PgId, &ClusterGeneration)| {
+            let is_empty = || store.chunk_count(**pg) + store.chunk_count(shard_pg(**pg)) == 0;
+            is_pool_deleted(map, **pg) && self.is_map_trusted(map) && **generation == map.generation && is_empty()
+        };
+        let mut due: Vec<PgId> = held.iter().filter(is_left_over).map(|(pg, _)| *pg).collect();
+        let left_over = due.clone();
         for pg in self.select_due(now, map, &held, pressure) {
             let epoch = map.pgs.get(&pg).map(|config| config.epoch);
             // The new configuration may not be durable yet (safety rule S19), in which case the core still has its old
@@ -273,21 +290,24 @@ impl StaleReplicaGc {
                 %pg, device = %env.own.device,
                 "deleting a stale replica: the PG has moved to other devices"
             );
-            configs.remove_row(pg);
-            let forgotten = self.row_deleted.clone();
+            due.push(pg);
+        }
+        self.stages.extend(left_over.into_iter().map(|pg| (pg, RemovalStage::DeletingRow)));
+        due.iter().for_each(|pg| configs.remove_row(*pg));
+        // One commit for all: the configurations of a failover would wait behind a sync for each of thousands.
+        if !due.is_empty() {
+            let (forgotten, pgs) = (self.row_deleted.clone(), due.clone());
             // Sending the deletion's result fails only if the device's event loop has ended.
-            store.delete_config(pg, Box::new(move |result| drop(forgotten.send((pg, result)))));
+            store.delete_configs(&due, Box::new(move |result| drop(forgotten.send((pgs, result)))));
         }
     }
 
-    /// Handles the result of deleting a stale replica's configuration row. An error means that the database has failed.
-    pub(crate) fn on_row_deleted(&mut self, store: &mut Store, pgs: &mut PgTable, (pg, result): RowDeleted) {
+    /// Handles the result of deleting the rows of stale replicas. An error means that the database has failed.
+    pub(crate) fn on_row_deleted(&mut self, store: &mut Store, pgs: &mut PgTable, (deleted, result): RowDeleted) {
         match result {
             Ok(()) => {
-                if self.mark_row_deleted(pg) {
-                    // The replica is being deleted, so a state machine created later for this PG must start empty.
-                    pgs.discard_recovered(pg);
-                }
+                // The replica is being deleted, so a state machine created later for this PG must start empty.
+                deleted.into_iter().filter(|pg| self.mark_row_deleted(*pg)).for_each(|pg| pgs.discard_recovered(pg));
             }
             Err(error) => store.on_persist_failed(error),
         }
