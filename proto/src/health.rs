@@ -136,6 +136,8 @@ codes! {
     VolumeKeyMissing = "volume-key-missing", "give the client its key file";
     /// Some data has no in-sync replica in service.
     PgsUnavailable = "pgs-unavailable", "bring back the servers or devices that are down";
+    /// The primary of some data is in service, but has held or refused all requests for 15 seconds.
+    PgsStalled = "pgs-stalled", "check the other findings and the server's log; if nothing explains it, restart the server";
     /// Fewer replicas are in sync than the minimum.
     WritesBlocked = "writes-blocked", "bring back the servers or devices that are down";
     /// Some data is down to one in-sync replica.
@@ -215,6 +217,9 @@ codes! {
     /// An NVMe host has only one path.
     HostSinglePath = "host-single-path", "run the output of `pflex host connect-command` on it";
 }
+
+/// The most stalled placement groups that a server reports for one device.
+pub const MAX_STALLED_PGS: usize = 64;
 
 /// How much a finding matters.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]

@@ -85,6 +85,7 @@ fn problems(server: &Server) -> DeviceProblems {
         found.catalogs.extend(counters.metadata.catalog_failure().map(|why| CatalogFailure { device_id, why }));
         let row = |chunk: ChunkId| UnreadableChunk { device_id, vtree_id: chunk.vtree.0, index: chunk.index.0 };
         found.unreadable.extend(counters.unreadable_examples().iter().copied().map(row));
+        found.stalled.extend(counters.stalled_pgs().iter().copied());
     }
     found
 }

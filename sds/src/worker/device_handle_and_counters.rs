@@ -14,7 +14,7 @@ use pflex_common::{
 };
 use pflex_proto::{
     ids::{ChunkId, DeviceId, Member, PgId, Revision},
-    pb::{DeviceCensus, DeviceLayers, DeviceRates},
+    pb::{DeviceCensus, DeviceLayers, DeviceRates, StalledPg},
 };
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -133,6 +133,8 @@ pub(crate) struct DeviceCounters {
     pub(crate) unreadable_chunks: AtomicU64,
     /// The first of them in each of a few trees, so that the MDM can name the volumes.
     unreadable_examples: Mutex<Vec<ChunkId>>,
+    /// The PGs whose primary is here, and that answer nothing.
+    stalled_pgs: Mutex<Vec<StalledPg>>,
     /// The cluster map revision up to which revocations of access have taken effect here: requests that were admitted
     /// earlier have been answered (safety rule S20).
     pub(crate) confirmed: AtomicU64,
@@ -204,6 +206,10 @@ impl DeviceCounters {
 
     pub(crate) fn unreadable_examples(&self) -> MutexGuard<'_, Vec<ChunkId>> {
         self.unreadable_examples.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn stalled_pgs(&self) -> MutexGuard<'_, Vec<StalledPg>> {
+        self.stalled_pgs.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn set_resync_error(&self, error: Option<String>) {

@@ -1,12 +1,17 @@
-//! Feeds flow control, progress reports, the pacer and the recall of grants with what the event loop sees.
+//! Feeds flow control, progress reports, the pacer, the recall of grants and the search for stalled PGs with what the
+//! event loop sees.
 
 use std::time::Duration;
 
 use pflex_common::monotonic_and_log_time::MonotonicTime;
-use pflex_proto::internal_volume::is_internal;
+use pflex_proto::{health::MAX_STALLED_PGS, ids::PgId, internal_volume::is_internal, pb::StalledPg};
 
 use super::Worker;
-use crate::{planted_bugs, replication::Event, worker::io::pending_requests::PendingRequest};
+use crate::{
+    planted_bugs,
+    replication::Event,
+    worker::io::{pending_requests::PendingRequest, stalled_pgs::SCAN_INTERVAL},
+};
 
 impl Worker {
     /// Lets the connections read more data if the disk has caught up. Runs in every loop iteration.
@@ -19,6 +24,7 @@ impl Worker {
 
     /// Counts a successful request as an application's, or as background work.
     pub(super) fn record_load(&mut self, request: &PendingRequest) {
+        self.requests.stalled.on_answer(request.pg);
         // The writes of a volume move name no volume of the map.
         if self.env.map.volumes.get(&request.volume).is_none_or(|volume| is_internal(&volume.name)) {
             self.remote_jobs.record(request.connection);
@@ -29,6 +35,7 @@ impl Worker {
 
     /// Must precede the cores' tick, which judges the peers by their progress.
     pub(super) fn tick_load_control(&mut self, clock: MonotonicTime) {
+        self.report_stalled_pgs(clock);
         let space = self.tick_erasure();
         let Self { env, store, links, connections, held, .. } = self;
         let now = env.time();
@@ -46,5 +53,22 @@ impl Worker {
         env.pacer.tick(now, cluster_time, self.resync.is_rescuing(now));
         self.remote_jobs.tick(connections, env.pacer.is_paused());
         self.pgs.extend(store.grants_to_recall().map(|pg| (pg, Event::RecallGrant)));
+    }
+
+    fn report_stalled_pgs(&mut self, clock: MonotonicTime) {
+        let Self { env, pgs, requests, .. } = self;
+        if !requests.stalled.is_due(env.time()) {
+            return;
+        }
+        let serves = |pg: PgId| pgs.get(&pg).is_some_and(|replica| replica.core.is_serving());
+        // A recovery and a forced promotion stop PGs on purpose, and have findings of their own.
+        let pool = env.pool().filter(|_| !env.map.recovering);
+        let should_serve = |pg: PgId| pool.is_some_and(|pool| pool.frozen.iter().all(|(index, _)| *index != pg.index));
+        let own = env.map.pgs.iter().filter(|(_, config)| config.primary == Some(env.own.device)).map(|(pg, _)| *pg);
+        let closed = own.filter(|pg| !serves(*pg) && should_serve(*pg));
+        let waiting = requests.pending().matching(|request| clock.since(request.admitted_at) >= SCAN_INTERVAL);
+        let stalled = requests.stalled.scan(env.time(), closed.chain(waiting.into_iter().map(|(_, pg)| pg)));
+        let row = |pg: PgId| StalledPg { device_id: env.own.device.0, pg: Some(pg.into()), serving: serves(pg) };
+        *env.counters.stalled_pgs() = stalled.take(MAX_STALLED_PGS).map(row).collect();
     }
 }

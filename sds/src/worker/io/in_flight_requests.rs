@@ -18,6 +18,7 @@ use pflex_proto::{
 
 use super::{
     pending_requests::{PendingRequest, PendingRequests, RequestKind},
+    stalled_pgs::StalledPgs,
     token_usage::TokenUsage,
 };
 use crate::{
@@ -60,6 +61,7 @@ pub(crate) struct Requests {
     pending: PendingRequests,
     gate: BarrierGate,
     token_usage: TokenUsage,
+    pub(crate) stalled: StalledPgs,
     /// Injected bug for the simulator: writes that are not yet ordered are not recalled when a snapshot is taken.
     #[cfg(test)]
     pub(crate) skips_recall: bool,

@@ -4,6 +4,7 @@ pub(super) mod candidate_query;
 pub(super) mod client_request_admission;
 pub(super) mod in_flight_requests;
 pub(super) mod pending_requests;
+pub(super) mod stalled_pgs;
 pub(super) mod store_conversions_and_diffs;
 pub(super) mod store_reads;
 pub(super) mod submit_replicated_changes;

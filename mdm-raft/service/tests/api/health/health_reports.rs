@@ -5,10 +5,11 @@ use std::time::Duration;
 use pflex_common::{mdm::MdmError, monotonic_and_log_time::wall_ms};
 use pflex_proto::{
     grpc_error_status::Reason,
+    ids::DeviceId,
     pb::{
         CatalogFailure, ChangeSettingsRequest, ClusterStatusRequest, Component, ComponentKind, DeviceProblems,
         HealthReport, HostInfo, Metric, RegisterRequest, RegistrationsRequest, SamplesRequest, SettingChange,
-        TopologyRequest, WhyRequest, cluster_client::ClusterClient, discovery_client::DiscoveryClient,
+        StalledPg, TopologyRequest, WhyRequest, cluster_client::ClusterClient, discovery_client::DiscoveryClient,
         insight_client::InsightClient, liveness_client::LivenessClient, vitals_client::VitalsClient,
     },
     rpc,
@@ -257,6 +258,40 @@ async fn a_catalog_that_cannot_be_written_is_a_warning_while_its_own_server_repo
         cluster.client.read(TIMEOUT, send).await.unwrap();
         let found = cluster.status().await.reasons.into_iter().filter(|it| it.code == "catalog-outdated");
         assert_eq!(found.map(|it| format!("{}: {}", it.severity, it.object)).collect::<Vec<_>>(), expected);
+    }
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stalled_pg_is_critical_while_its_primary_reports_it() {
+    let cluster = Cluster::start(1).await;
+    cluster.postpone_balancing().await;
+    cluster.create_pool("p", 2).await;
+    let (sds, _other) = (FakeSds::create(&cluster, 1).await, FakeSds::create(&cluster, 2).await);
+    cluster.create_volume("v", 1 << 30).await.unwrap();
+    let map = sds.wait_for_map(|map| map.volume_named("v").is_some()).await;
+    let own = map.pgs.values().find(|pg| pg.primary == Some(DeviceId(1))).unwrap().pg;
+    // The server also names the PG whose primary is the other one.
+    let all =
+        Vec::from_iter(map.pgs.keys().map(|pg| StalledPg { device_id: 1, pg: Some((*pg).into()), serving: true }));
+    for stalled in [all, Vec::new()] {
+        let is_stalled = !stalled.is_empty();
+        let report = HealthReport {
+            kind: ComponentKind::Sds.into(),
+            id: sds.id,
+            process_id: sds.process.clone(),
+            problems: Some(DeviceProblems { stalled, ..DeviceProblems::default() }),
+            ..HealthReport::default()
+        };
+        let send = |connection| {
+            let report = report.clone();
+            async move { LivenessClient::new(connection).report(report).await }
+        };
+        cluster.client.read(TIMEOUT, send).await.unwrap();
+        let status = cluster.status().await;
+        let found = Vec::from_iter(status.reasons.iter().filter(|it| it.code == "pgs-stalled"));
+        assert_eq!((found.len(), status.health == "critical"), (usize::from(is_stalled), is_stalled), "{status:?}");
+        assert!(found.iter().all(|it| it.object == "device 1 of sds s1" && it.why.contains(&format!("({own})"))));
     }
     cluster.stop().await;
 }
