@@ -54,7 +54,7 @@ pub mod types;
 mod version_lists;
 
 #[cfg(test)]
-mod testing;
+pub(crate) mod testing;
 #[cfg(test)]
 mod tests;
 

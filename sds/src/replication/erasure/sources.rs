@@ -152,6 +152,7 @@ impl<D: Clone> Sources<D> {
         let Some(patient) = self.plan(unusable) else {
             planted!(SilenceIsLoss => return Step::Fail { is_lost: true });
             if self.has_bad_sector() {
+                planted!(BadSectorLosesShard => return Step::Fail { is_lost: true });
                 return self.step_around_bad_sectors(roster);
             }
             return Step::Fail { is_lost: self.plan(self.lacking(roster)).is_none() };

@@ -160,6 +160,8 @@ pub(crate) enum Bug {
     TrustShards,
     /// E11: a holder that has not answered counts as lacking its shard.
     SilenceIsLoss,
+    /// One bad sector makes a whole shard count as absent.
+    BadSectorLosesShard,
     /// E13: a holder's new incarnation is not audited.
     NoAuditAfterRestart,
     /// E14: an audit deletes orphans beside a stripe in use that has fewer than k shards.

@@ -1,4 +1,4 @@
 //! The deterministic cluster simulator, and the injected bugs that it must detect.
 
-pub(super) mod bugs;
+pub(crate) mod bugs;
 pub(super) mod sim;

@@ -17,7 +17,7 @@ use tokio::sync::mpsc;
 use super::{DeviceHandle, Report, WorkerConfig, spawn};
 use crate::{
     device::{Device, MemoryDevice},
-    store::{FormatConfig, Geometry, MemoryMeta, Store, StoreConfig},
+    store::{FormatConfig, Geometry, MemoryMeta, OpenReport, Store, StoreConfig},
 };
 
 /// The cluster id that the test disks are formatted with.
@@ -67,9 +67,13 @@ pub(super) fn config_of(
     device: Arc<dyn Device>,
     meta: &Arc<MemoryMeta>,
 ) -> (WorkerConfig, mpsc::Receiver<Report>) {
-    let cluster = CLUSTER;
-    let sds = SdsId(n.into());
-    let (store, opened) = Store::open(device, Arc::clone(meta) as Arc<_>, StoreConfig::new(cluster, sds)).unwrap();
+    let config = StoreConfig::new(CLUSTER, SdsId(n.into()));
+    config_for(n, Store::open(device, Arc::clone(meta) as Arc<_>, config).unwrap())
+}
+
+/// Returns the data thread configuration for the open store of device `n` of SDS `n`.
+fn config_for(n: u8, (store, opened): (Store, OpenReport)) -> (WorkerConfig, mpsc::Receiver<Report>) {
+    let (cluster, sds) = (CLUSTER, SdsId(n.into()));
     let own = Member { device: DeviceId(n.into()), sds, incarnation: opened.superblock.incarnation };
     let (reports, queue) = mpsc::channel(16);
     let config = WorkerConfig {

@@ -29,7 +29,7 @@ use crate::{
 
 const SDC: SdcId = SdcId(1);
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Client {
     /// By volume and chunk.
     content: BTreeMap<(u64, u64), Vec<u8>>,
@@ -89,7 +89,7 @@ impl Pool {
         self.mdm.delete(id);
     }
 
-    fn expected(&mut self, volume: u64, index: u64, Extent { offset, length }: Extent) -> &mut [u8] {
+    pub(super) fn expected(&mut self, volume: u64, index: u64, Extent { offset, length }: Extent) -> &mut [u8] {
         let chunk = self.client.content.entry((volume, index)).or_insert_with(|| vec![0; CHUNK_SIZE as usize]);
         &mut chunk[offset as usize..][..length as usize]
     }

@@ -21,8 +21,14 @@ pub(super) const POOL: PoolId = PoolId(1);
 /// The tree of all volumes, and the id of the writable one.
 pub(super) const VOLUME: u64 = 1;
 
+#[derive(Clone)]
 pub(super) struct Mdm {
     scheme: Scheme,
+    /// Otherwise the pool has only the scheme's replicas.
+    pub(super) is_coded: bool,
+    /// Replicas may leave the in-sync set by themselves.
+    pub(super) expects_damage: bool,
+    pub(super) capacities: BTreeMap<u32, u64>,
     compression: pb::Compression,
     rebuild: RebuildPolicy,
     devices: BTreeMap<u32, (Member, bool)>,
@@ -43,7 +49,29 @@ impl Mdm {
         tree.retire_unused(&BTreeSet::from([head]));
         let (compression, rebuild, devices, pgs, deleted, first_pg_count, revision, map) = Default::default();
         let heads = BTreeMap::from([(VOLUME, head)]);
-        Self { scheme, compression, rebuild, devices, pgs, first_pg_count, tree, heads, deleted, revision, map }
+        let (is_coded, expects_damage, capacities) = (true, false, BTreeMap::new());
+        Self {
+            scheme,
+            is_coded,
+            expects_damage,
+            capacities,
+            compression,
+            rebuild,
+            devices,
+            pgs,
+            first_pg_count,
+            tree,
+            heads,
+            deleted,
+            revision,
+            map,
+        }
+    }
+
+    /// Returns the model of a pool with two copies, whose volume writes layer 0.
+    pub(super) fn replicated() -> Self {
+        let heads = BTreeMap::from([(VOLUME, LayerId(0))]);
+        Self { is_coded: false, tree: Tree::new(), heads, ..Self::new("2+1".parse().unwrap()) }
     }
 
     pub(super) fn place(&mut self, lists: &[&[u32]]) {
@@ -53,9 +81,9 @@ impl Mdm {
             primary_device_id: list[0],
             in_sync: list[..=self.scheme.parity_shards()].iter().map(|n| self.devices[n].0.into()).collect(),
             replica_device_ids: list.to_vec(),
-            complete_device_ids: list.to_vec(),
+            complete_device_ids: if self.is_coded { list.to_vec() } else { Vec::new() },
             volatility: 1,
-            erasure: Some(self.erasure()),
+            erasure: self.erasure(),
             ..Default::default()
         };
         let pgs = (0..).zip(lists).map(pg).collect();
@@ -87,6 +115,20 @@ impl Mdm {
         );
     }
 
+    /// Opens the epoch after all devices have restarted. The `emptied` ones are neither in sync nor complete.
+    pub(super) fn restart_all(&mut self, emptied: &[u32]) {
+        let members: BTreeMap<u32, pb::Member> = self.devices.iter().map(|(n, it)| (*n, it.0.into())).collect();
+        self.change(
+            |_| true,
+            |pg| {
+                let kept = pg.in_sync.iter().filter(|member| !emptied.contains(&member.device_id));
+                pg.in_sync = kept.map(|member| members[&member.device_id]).collect();
+                pg.primary_device_id = pg.in_sync[0].device_id;
+                pg.complete_device_ids.retain(|n| !emptied.contains(n));
+            },
+        );
+    }
+
     /// Gives the positions of a device that is down to another.
     pub(super) fn replace(&mut self, old: u32, new: u32) {
         self.change(
@@ -99,12 +141,22 @@ impl Mdm {
     }
 
     pub(super) fn accept(&mut self, proposal: &Proposal) {
+        let expects_damage = self.expects_damage;
         self.change(
             |pg| pg.id == Some(proposal.pg.into()) && pg.epoch == proposal.expected_epoch.0,
             |pg| match proposal.reason {
                 ProposalReason::HolderComplete(holder) => pg.complete_device_ids.push(holder.device.0),
                 ProposalReason::HolderIncomplete(holder) => pg.complete_device_ids.retain(|n| *n != holder.0),
                 ProposalReason::JoinerSynced(joiner) => pg.in_sync.push(joiner.into()),
+                ProposalReason::HasNewerWrites(newer) if expects_damage => pg.primary_device_id = newer.device.0,
+                ProposalReason::PrimaryCannotApply(member)
+                | ProposalReason::SecondaryCannotApply(member)
+                | ProposalReason::LostWrites(member)
+                    if expects_damage =>
+                {
+                    pg.in_sync.retain(|it| it.device_id != member.device.0);
+                    pg.primary_device_id = pg.in_sync[0].device_id;
+                }
                 other => panic!("no replica should fail: {other:?}"),
             },
         );
@@ -144,7 +196,7 @@ impl Mdm {
 
     /// Returns whether every PG has all its replicas and complete holders.
     pub(super) fn is_whole(&self) -> bool {
-        let wanted = (self.scheme.parity_shards() + 1, self.scheme.total_shards());
+        let wanted = (self.scheme.parity_shards() + 1, if self.is_coded { self.scheme.total_shards() } else { 0 });
         self.pgs.iter().all(|pg| (pg.in_sync.len(), pg.complete_device_ids.len()) == wanted)
     }
 
@@ -164,11 +216,11 @@ impl Mdm {
         self.map = None;
     }
 
-    fn erasure(&self) -> pb::ErasureScheme {
-        pb::ErasureScheme {
+    fn erasure(&self) -> Option<pb::ErasureScheme> {
+        self.is_coded.then(|| pb::ErasureScheme {
             data_shards: self.scheme.data_shards() as u32,
             parity_shards: self.scheme.parity_shards() as u32,
-        }
+        })
     }
 
     fn message(&self) -> pb::ClusterMap {
@@ -178,6 +230,7 @@ impl Mdm {
             incarnation: member.incarnation.0,
             uuid: vec![1; 16],
             alive: *alive,
+            capacity_bytes: self.capacities[id],
             pool_id: POOL.0,
             ..Default::default()
         };
@@ -198,13 +251,13 @@ impl Mdm {
             pg_count: self.pgs.len() as u32,
             first_pg_count: self.first_pg_count,
             write_policy: pb::WritePolicy::Sync.into(),
-            erasure: Some(self.erasure()),
+            erasure: self.erasure(),
             compression: self.compression.into(),
             rebuild: Some(self.rebuild.into()),
             ..Default::default()
         };
-        let tree =
-            (!self.heads.is_empty()).then(|| self.tree.to_message(VtreeId(VOLUME), POOL, Revision(self.revision)));
+        let has_layers = self.heads.values().any(|head| *head != LayerId(0));
+        let tree = has_layers.then(|| self.tree.to_message(VtreeId(VOLUME), POOL, Revision(self.revision)));
         pb::ClusterMap {
             cluster_id: CLUSTER.as_bytes().to_vec(),
             revision: self.revision,

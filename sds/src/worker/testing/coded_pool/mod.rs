@@ -4,6 +4,9 @@
 mod bad_sectors;
 mod client;
 mod cluster_map;
+mod damage_sweep;
+mod space;
+mod stalls;
 mod tests;
 
 use std::{
@@ -20,11 +23,11 @@ use rand_chacha::ChaCha8Rng;
 use tokio::sync::mpsc;
 
 use self::{client::Client, cluster_map::Mdm};
-use super::{CLUSTER, config_of};
+use super::{CLUSTER, config_for};
 use crate::{
     device::MemoryDevice,
     replication::{Event, Time, limits::TICK},
-    store::{FormatConfig, Geometry, MemoryMeta, MetaError, Store},
+    store::{FormatConfig, Geometry, MemoryMeta, MetaError, OpenError, Store, StoreConfig},
     worker::{
         Report,
         event_loop::Worker,
@@ -80,17 +83,29 @@ impl Pool {
     }
 
     async fn on_disks(scheme: &str, disks: BTreeMap<u32, Disk>, lists: &[&[u32]], seal_age: Duration) -> Self {
-        let (mdm, client) = (Mdm::new(scheme.parse().unwrap()), Client::default());
+        Self::with_mdm(Mdm::new(scheme.parse().unwrap()), disks, lists, seal_age).await
+    }
+
+    async fn with_mdm(mdm: Mdm, disks: BTreeMap<u32, Disk>, lists: &[&[u32]], seal_age: Duration) -> Self {
+        let client = Client::default();
         let mut pool = Self { disks, running: BTreeMap::new(), mdm, client, seal_age, now: Time(0), ticks: 0 };
         pool.disks.clone().into_keys().for_each(|n| pool.start(n));
         pool.mdm.place(lists);
-        pool.until("the PGs serve", |pool| pool.reports().len() == lists.len()).await;
+        let serving = |pool: &Self| match pool.mdm.is_coded {
+            true => pool.reports().len(),
+            false => pool.workers().flat_map(|it| it.pgs.iter()).filter(|(_, it)| it.core.is_serving()).count(),
+        };
+        pool.until("the PGs serve", |pool| serving(pool) == lists.len()).await;
         pool
     }
 
     fn start(&mut self, n: u32) {
-        let (device, meta) = &self.disks[&n];
-        let (mut config, reports) = config_of(n as u8, device.clone(), meta);
+        self.start_with(n, StoreConfig::new(CLUSTER, SdsId(n))).unwrap();
+    }
+
+    fn start_with(&mut self, n: u32, config: StoreConfig) -> Result<(), OpenError> {
+        let (device, meta) = self.disks[&n].clone();
+        let (mut config, reports) = config_for(n as u8, Store::open(device, meta, config)?);
         (config.opened_at, config.seal_age) = (MonotonicTime::from_start(self.now.since(Time(0))), self.seal_age);
         let (configs, configs_persisted) =
             PersistedConfigs::new(config.opened.configs.clone(), PersistedTrees::new(config.opened.trees.clone()));
@@ -103,8 +118,10 @@ impl Pool {
             other.links.simulate_link(&mut other.pgs, worker.env.own, true);
             worker.links.simulate_link(&mut worker.pgs, other.env.own, true);
         }
+        self.mdm.capacities.insert(n, u64::from(worker.store.stats().units_total) << 20);
         self.mdm.register(worker.env.own);
         self.running.insert(n, Node { worker, completions, configs_persisted, reports });
+        Ok(())
     }
 
     fn cut_power(&mut self, n: u32) {

@@ -34,7 +34,7 @@ impl Pool {
         self.workers().flat_map(|worker| worker.env.counters.erasure.pgs().clone()).collect()
     }
 
-    fn total(&self, figure: impl Fn(&CodedPgReport) -> u64) -> u64 {
+    pub(super) fn total(&self, figure: impl Fn(&CodedPgReport) -> u64) -> u64 {
         self.reports().iter().map(figure).sum()
     }
 
@@ -68,7 +68,7 @@ impl Pool {
     }
 
     /// Writes chunks from `first` on until the pool is full or has `most`. Returns the next chunk.
-    async fn fill(&mut self, first: u64, most: u64, extents: &[Extent]) -> u64 {
+    pub(super) async fn fill(&mut self, first: u64, most: u64, extents: &[Extent]) -> u64 {
         for index in first..most {
             for extent in extents {
                 if let Err(code) = self.write(index, *extent).await {
