@@ -151,6 +151,14 @@ impl<D: Clone> Coder<D> {
         self.audit.pass = Some(pass);
     }
 
+    /// Ends the running audit early if a holder has returned. The shards that were rebuilt so far stay.
+    pub(super) fn give_way_to_returned_holder(&mut self) {
+        if self.roster.has_returned_holder() && self.audit.pass.take_if(|pass| !pass.verifies).is_some() {
+            self.rebuilds.drop_audited();
+            self.roster.holders.iter_mut().filter(|holder| holder.is_in_audit).for_each(HolderState::leave_audit);
+        }
+    }
+
     fn start_pass(&mut self) -> Pass {
         let audits = self.may_start_audit();
         planted!(ScrubBeforeAudit => let audits = false);
@@ -160,7 +168,7 @@ impl<D: Clone> Coder<D> {
             }
             return Pass { cursor, verifies: true, retries: 0, retry_at: None, page: None };
         }
-        self.roster.holders.iter_mut().filter(|holder| holder.reachable.is_some()).for_each(HolderState::join_audit);
+        self.roster.begin_audit();
         Pass { cursor: ListCursor::Start, verifies: false, retries: 0, retry_at: None, page: None }
     }
 

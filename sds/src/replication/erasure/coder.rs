@@ -225,6 +225,7 @@ impl<D: Clone> Coder<D> {
         if self.roster.refresh(scope.base, scope.cx.now) {
             self.audit.end_backoff();
         }
+        self.give_way_to_returned_holder();
         self.audit.on_tick(scope.cx.now);
         self.fail_unanswered_calls(scope);
         for id in self.fetches.keys().copied().collect::<Vec<_>>() {

@@ -86,6 +86,10 @@ impl Rebuilds {
         self.running.len() < SYNC_PARALLEL && self.count() > self.running.len()
     }
 
+    pub(super) fn drop_audited(&mut self) {
+        self.audited.clear();
+    }
+
     pub(super) fn is_page_done(&self) -> bool {
         self.audited.is_empty() && !self.running.values().any(|rebuild| rebuild.is_for_audit)
     }

@@ -37,6 +37,8 @@ pub(super) struct HolderState {
     pub(super) is_in_audit: bool,
     /// It needs an audit although its standing may be good: it may have orphans.
     pub(super) wants_audit: bool,
+    /// It came as the incomplete source of a move, as a holder that returns does, and has had no audit since.
+    has_returned: bool,
     /// It dropped out of the last audit, or of a scrub since.
     has_left_audit: bool,
     /// It was found without a shard, so it must not count as complete until it has passed an audit.
@@ -70,6 +72,7 @@ impl HolderState {
             standing: Standing::Unknown,
             is_in_audit: false,
             wants_audit: false,
+            has_returned: false,
             has_left_audit: false,
             lacks_shard: false,
             is_full: false,
@@ -185,7 +188,10 @@ impl Roster {
             let mut before = std::mem::take(&mut self.holders);
             for config in &coding.holders {
                 let known = before.iter().position(|holder| place(&holder.config) == place(config));
-                self.holders.push(known.map_or_else(|| HolderState::new(*config, now), |at| before.swap_remove(at)));
+                let is_source = coding.holders.last().is_some_and(|last| coding.moves(config.device, last.device));
+                let new =
+                    || HolderState { has_returned: is_source && !config.is_complete, ..HolderState::new(*config, now) };
+                self.holders.push(known.map_or_else(new, |at| before.swap_remove(at)));
             }
         }
         let mut has_arrivals = false;
@@ -198,6 +204,22 @@ impl Roster {
             }
         }
         has_arrivals
+    }
+
+    /// Returns whether a holder that has returned waits for its first audit.
+    pub(super) fn has_returned_holder(&self) -> bool {
+        self.holders.iter().any(|holder| holder.has_returned && holder.reachable.is_some())
+    }
+
+    /// Begins an audit. A holder that has returned gets one without the other incomplete ones: it has nearly all its
+    /// shards, and would count only after their rebuild.
+    pub(super) fn begin_audit(&mut self) {
+        let is_for_returned = self.has_returned_holder();
+        for holder in self.holders.iter_mut().filter(|holder| holder.reachable.is_some()) {
+            if std::mem::take(&mut holder.has_returned) || holder.config.is_complete || !is_for_returned {
+                holder.join_audit();
+            }
+        }
     }
 
     pub(super) fn reaches(&self, member: Member) -> bool {
@@ -243,7 +265,8 @@ impl Roster {
         let incomplete = self.holders.iter().find_map(HolderState::as_incomplete);
         planted!(StayCompleteDuringResync => let incomplete = incomplete.filter(|_| !is_resyncing));
         let complete = self.holders.iter().find_map(|holder| holder.as_complete(scope.base.committed));
-        if let Some(reason) = incomplete.or(complete.filter(|_| !is_resyncing)) {
+        let has_copied = scope.primary.resync.as_ref().is_some_and(|resync| resync.has_copied());
+        if let Some(reason) = incomplete.or(complete.filter(|_| !(is_resyncing && has_copied))) {
             scope.primary.membership.change_holder(scope.base, scope.cx, reason);
         }
     }

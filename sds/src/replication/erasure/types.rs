@@ -16,6 +16,14 @@ pub struct Coding {
     pub holders: Vec<Holder>,
 }
 
+impl Coding {
+    /// Returns whether a move from `source` to `target` is running.
+    pub(in crate::replication) fn moves(&self, source: DeviceId, target: DeviceId) -> bool {
+        let Some((last, others)) = self.holders.split_last() else { return false };
+        last.device == target && others.iter().any(|it| it.device == source && it.position == last.position)
+    }
+}
+
 /// A device that stores one position of every stripe of a PG.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Holder {

@@ -391,6 +391,14 @@ impl<D: Clone> Primary<D> {
             self.resend_block_reservations(base, cx, member);
             self.return_grant(base, cx);
         }
+        // A holder that has returned has most of its replica, so it goes before the device that replaces it.
+        let is_successor =
+            |resync: &Resync| base.coding().is_some_and(|it| it.moves(member.device, resync.member().device));
+        if self.membership.may_join(member)
+            && self.resync.as_ref().is_some_and(|it| is_successor(it) && !it.has_copied())
+        {
+            self.drop_joiner(base, cx, None);
+        }
         self.start_resync(base, cx);
     }
 
