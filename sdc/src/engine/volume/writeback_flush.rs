@@ -223,10 +223,12 @@ impl Volume {
         }
     }
 
-    /// Forgets the dirty PGs of pools that the volume has left, so that no FLUSH depends on their servers. The move made
-    /// their writes durable, unless they were lost before. The routes are at least as new as the volume's pool.
+    /// Forgets the dirty PGs of pools that the volume has left, so that no FLUSH depends on their servers. The move
+    /// made their writes durable, unless they were lost before. The routes are at least as new as the volume's pool.
     pub(super) fn leave_former_pools(&self) {
-        let (pool, dirty_pgs) = (self.spec().layout.pool, lock(&self.unflushed.dirty).all());
+        // The pool is read last. An older pool would make a PG of the new one count as flushed.
+        let dirty_pgs = lock(&self.unflushed.dirty).all();
+        let pool = self.spec().layout.pool;
         for (pg, dirty_pg) in dirty_pgs.into_iter().filter(|(pg, _)| pg.pool != pool) {
             if self.engine.routes.route(pg).is_some_and(|route| route.volatility > dirty_pg.volatility) {
                 return self.handle_lost_writes(&format!("placement group {pg} may have lost its write cache"));
