@@ -18,7 +18,7 @@ use pflex_common::{
 };
 use pflex_links::Node;
 use pflex_proto::{
-    ids::{ClusterId, DeviceId, DeviceUuid, ProcessId, SdsId},
+    ids::{ClusterId, DeviceId, DeviceUuid, ProcessId, Revision, SdsId},
     pb::{Addresses, ComponentKind, LeaveRequest},
     rpc,
 };
@@ -291,9 +291,7 @@ async fn hand_over_pgs(server: &Server) {
     let left = async {
         let without =
             server.client.call(CallTimeouts::within(HANDOVER_TIMEOUT), rpc::Liveness::leave, &request).await?.revision;
-        // The PGs have been handed over once every data thread has confirmed the cluster map that excludes this server
-        // (safety rule S6).
-        while !server.devices().is_empty() && server.confirmed_revision().0 < without {
+        while !server.devices().iter().all(|device| device.counters.has_handed_over(Revision(without))) {
             tokio::time::sleep(CONFIRM_POLL).await;
         }
         Ok::<_, pflex_common::mdm::MdmError>(())

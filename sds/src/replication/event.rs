@@ -88,6 +88,8 @@ pub enum Event<D> {
         /// Running replicas outside `in_sync` that may be resynced, each in the incarnation that it registered.
         joiners: Vec<Member>,
     },
+    /// A configuration that the device could not persist, and so must not act in (safety rule S19).
+    UnpersistedConfig(CoreConfig),
     /// The layer trees from the cluster map. Must precede the `Config` events of the same map, because a new primary
     /// compares replicas using these trees (layer rules L5, L11).
     Trees(Arc<Trees>),

@@ -191,6 +191,7 @@ impl<D: Clone> Pg<D> {
         let base = &mut self.base;
         match (event, &mut self.role) {
             (Event::Config { config, joiners }, _) => self.on_config(cx, config, joiners),
+            (Event::UnpersistedConfig(config), _) => self.on_unpersisted_config(cx, &config),
             (Event::Message(message), _) => self.on_message(cx, message),
             (Event::Trees(trees), _) => base.trees = trees,
             (Event::Write(write), Role::Primary(primary)) if write.epoch == base.epoch() => match &mut self.coder {
@@ -430,6 +431,21 @@ impl<D: Clone> Pg<D> {
         if let Some(early) = self.early.take() {
             self.on_message(cx, early);
         }
+    }
+
+    /// Returns a primary's leases although its failed device cannot enter the newer epoch (S6). The successor would
+    /// otherwise wait for them to expire, which takes longer than the failover from a dead server.
+    fn on_unpersisted_config(&mut self, cx: &mut Cx<'_, D>, config: &CoreConfig) {
+        let base = &mut self.base;
+        let Role::Primary(primary) = &mut self.role else { return };
+        let Some(successor) = config.primary_member().filter(|it| *it != base.own && config.epoch > base.epoch())
+        else {
+            return;
+        };
+        if !base.failed {
+            primary.fail(base, cx);
+        }
+        cx.emit(Effect::Send(Message { epoch: config.epoch, ..base.message(successor, Body::ReturnLeases) }));
     }
 
     /// Dispatches a message if it is from the current epoch and addressed to this incarnation (S2).

@@ -204,6 +204,12 @@ impl DeviceCounters {
         Revision(self.confirmed.load(Ordering::Acquire))
     }
 
+    /// Returns whether the primaries that `revision` replaces have returned their leases (safety rule S6), which they
+    /// do only once that map is durable. A failed device can persist no map, and is not waited for.
+    pub(crate) fn has_handed_over(&self, revision: Revision) -> bool {
+        self.confirmed() >= revision && (*self.in_force.borrow() >= revision || self.poison.get().is_some())
+    }
+
     pub(crate) fn unreadable_examples(&self) -> MutexGuard<'_, Vec<ChunkId>> {
         self.unreadable_examples.lock().unwrap_or_else(PoisonError::into_inner)
     }

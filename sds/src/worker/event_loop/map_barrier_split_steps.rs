@@ -96,9 +96,8 @@ impl Worker {
     }
 
     pub(crate) fn on_configs_persisted(&mut self, result: Result<(), MetaError>) {
-        if let Some(update) = self.configs.on_persisted(&mut self.store, result) {
-            self.apply_update(update);
-        }
+        let update = self.configs.on_persisted(&mut self.store, result);
+        self.apply_update(update);
     }
 
     fn apply_update(&mut self, ConfigUpdate { events, map }: ConfigUpdate) {
@@ -280,5 +279,74 @@ impl Worker {
     fn config_stager(&mut self) -> ConfigStager<'_> {
         let Self { env, store, links, pgs, configs, stale_replicas, moves, .. } = self;
         ConfigStager { env, store, links, pgs, configs, stale_replicas, moves }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pflex_proto::{
+        ids::{DeviceId, Member, Revision, SdsId},
+        pb,
+    };
+
+    use super::*;
+    use crate::{replication::Body, worker::testing};
+
+    const PG: PgId = PgId { pool: pflex_proto::ids::PoolId(1), index: pflex_proto::ids::PgIndex(7) };
+
+    /// Returns a primary of epoch 5 that is persisting revision 6, in which device 2 succeeds it.
+    async fn deposed_primary() -> Worker {
+        let (device, meta) = testing::disk();
+        let (_commands, commands) = mpsc::channel(1);
+        let mut worker = Worker::new(testing::config(device, &meta).0, Arc::default(), commands);
+        let own = worker.env.own;
+        let other = Member { device: DeviceId(2), sds: SdsId(2), ..own };
+        let map = |epoch, in_sync: &[Member]| {
+            let pg = pb::Pg {
+                id: Some(PG.into()),
+                epoch,
+                primary_device_id: in_sync[0].device.0,
+                in_sync: in_sync.iter().copied().map(Into::into).collect(),
+                replica_device_ids: vec![1, 2],
+                volatility: 1,
+                ..Default::default()
+            };
+            let cluster_id = testing::CLUSTER.as_bytes().to_vec();
+            let map = pb::ClusterMap { cluster_id, cluster_generation: 1, revision: epoch, ..Default::default() };
+            Arc::new(ClusterMap::from_full(pb::ClusterMap { pgs: vec![pg], ..map }).unwrap())
+        };
+        worker.on_map(map(5, &[own, other]));
+        let result = worker.receivers.configs_persisted.recv().await.unwrap();
+        worker.on_configs_persisted(result);
+        worker.pgs.push(PG, Event::PeerConnected(other));
+        worker.finish_iteration();
+        worker.links.tap = Some(Vec::new());
+        worker.on_map(map(6, &[other]));
+        worker.finish_iteration();
+        worker
+    }
+
+    fn returned_leases(worker: &Worker) -> Vec<(DeviceId, Epoch)> {
+        let sent = worker.links.tap.iter().flatten();
+        sent.filter(|message| matches!(message.body, Body::ReturnLeases)).map(|it| (it.to.device, it.epoch)).collect()
+    }
+
+    #[tokio::test]
+    async fn a_handover_ends_only_when_the_leases_are_returned() {
+        let mut worker = deposed_primary().await;
+        let has_handed_over = |worker: &Worker| worker.env.counters.has_handed_over(Revision(6));
+        assert_eq!((has_handed_over(&worker), returned_leases(&worker)), (false, vec![]));
+        worker.on_configs_persisted(Ok(()));
+        worker.finish_iteration();
+        assert_eq!((has_handed_over(&worker), returned_leases(&worker)), (true, vec![(DeviceId(2), Epoch(6))]));
+    }
+
+    #[tokio::test]
+    async fn a_primary_that_cannot_persist_its_successor_returns_its_leases() {
+        let mut worker = deposed_primary().await;
+        worker.on_configs_persisted(Err(MetaError { message: "the disk is gone".into() }));
+        worker.finish_iteration();
+        assert_eq!(returned_leases(&worker), [(DeviceId(2), Epoch(6))]);
+        assert_eq!(worker.pgs[&PG].core.config().map(|config| config.epoch), Some(Epoch(5)));
     }
 }

@@ -133,15 +133,19 @@ impl PersistedConfigs {
     }
 
     /// Handles the completion of the oldest commit of PG configurations. Returns the update to apply.
-    pub(crate) fn on_persisted(&mut self, store: &mut Store, result: Result<(), MetaError>) -> Option<ConfigUpdate> {
+    pub(crate) fn on_persisted(&mut self, store: &mut Store, result: Result<(), MetaError>) -> ConfigUpdate {
         let waiting = self.uncommitted.pop_front().unwrap_or_default();
         match result {
-            Ok(()) => Some(waiting),
+            Ok(()) => waiting,
             // An unpersisted configuration must not take effect: the PGs stay in their current epochs, and the device
             // goes out of service (invariant I8).
             Err(error) => {
                 store.on_persist_failed(error);
-                None
+                let unpersisted = |(pg, event)| match event {
+                    Event::Config { config, .. } => Some((pg, Event::UnpersistedConfig(config))),
+                    _ => None,
+                };
+                ConfigUpdate { events: waiting.events.into_iter().filter_map(unpersisted).collect(), map: None }
             }
         }
     }
