@@ -43,7 +43,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     fs::write(out.join("pflex.descriptors.bin"), descriptors.encode_to_vec())?;
     fs::write(out.join("methods.rs"), methods(&descriptors))?;
     fs::write(out.join("rpc.rs"), typed_methods(&descriptors))?;
+    let has_grpc = env::var_os("CARGO_FEATURE_GRPC").is_some();
     tonic_prost_build::configure()
+        .build_client(has_grpc)
+        .build_server(has_grpc)
         // Stored by the MDM, whose rows must encode alike on all members.
         .btree_map(".pflex.v1.Attributes")
         .btree_map(".pflex.v1.VolumeSettings")
@@ -72,8 +75,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             "pflex.v1.HostConnection",
         ])
         .compile_fds(descriptors)?;
-    let generated = out.join("pflex.v1.rs");
-    fs::write(&generated, share_unary_servers(&fs::read_to_string(&generated)?)?)?;
+    if has_grpc {
+        let generated = out.join("pflex.v1.rs");
+        fs::write(&generated, share_unary_servers(&fs::read_to_string(&generated)?)?)?;
+    }
     Ok(())
 }
 

@@ -13,6 +13,7 @@ mod disk_health;
 pub mod dry_run_path_prefix;
 mod erasure;
 pub mod frame;
+#[cfg(feature = "grpc")]
 pub mod grpc_error_status;
 pub mod health;
 pub mod id_in_place_of_name;
@@ -27,6 +28,7 @@ pub mod pb;
 pub mod pg_config;
 pub mod powerflex_ids;
 pub mod rebuild_policy;
+#[cfg(feature = "grpc")]
 pub mod rpc;
 pub mod sizes_and_chunk_to_pg;
 #[cfg(any(test, feature = "testing"))]

@@ -1,7 +1,7 @@
 //! The protobuf types and gRPC clients and servers of `proto/pflex/*.proto`, as generated.
 #![allow(missing_docs, unreachable_pub, clippy::all, reason = "generated; the .proto files carry the documentation")]
 
-tonic::include_proto!("pflex.v1");
+include!(concat!(env!("OUT_DIR"), "/pflex.v1.rs"));
 
 /// The encoded file descriptors, for the gRPC reflection service.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/pflex.descriptors.bin"));

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use fake_mdm::{SDC, cluster_map, config, start_mdm, volume};
 use fake_sds::{FakeCluster, POOL};
-use pflex_common::net::{Endpoint, TlsContext};
+use pflex_common::net::{Dial as _, Endpoint, TlsContext};
 use pflex_proto::ids::{ByteOffset, ClusterId, VolumeId};
 use pflex_proto::pb;
 use pflex_sdc::block::{BlockBackend as _, ByteRange, Durability, IoError};

@@ -16,7 +16,7 @@ use std::time::Duration;
 use authority::TestCa;
 use fake_mdm::{FakeMdm, cluster_map, config, start_mdm};
 use fake_sds::FakeCluster;
-use pflex_common::net::{Endpoint, TlsContext};
+use pflex_common::net::{Dial as _, Endpoint, TlsContext};
 use pflex_proto::ids::DeviceId;
 use pflex_proto::pb::RegisterRequest;
 use pflex_sdc::daemon::{NbdTls, SdcConfig, SdcError, run};

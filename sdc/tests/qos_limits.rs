@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use fake_mdm::{cluster_map, config, start_mdm};
 use fake_sds::FakeCluster;
-use pflex_common::net::{Endpoint, TlsContext};
+use pflex_common::net::{Dial as _, Endpoint, TlsContext};
 use pflex_proto::pb;
 use pflex_sdc::daemon::run;
 use tokio::io::AsyncWriteExt as _;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures::future;
 use pflex_admin::mdm_read;
-use pflex_common::net::Endpoint;
+use pflex_common::net::{Dial as _, Endpoint};
 use pflex_proto::pb::{
     Addresses, ComponentKind, LogFilterRequest, ProcessLogFilterRequest, process_client::ProcessClient,
 };

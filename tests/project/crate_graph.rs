@@ -1,4 +1,4 @@
-//! Enforces the layering of the crates: `proto <- common <- {mdm, sds, sdc, mgmt} <- pflex <- its tests`. Only tests
+//! Enforces the layering of the crates: `proto <- base <- common <- {mdm, sds, sdc, mgmt} <- pflex <- its tests`. Only tests
 //! may use `jepsen` and `testing`. The client library is a second front end of the SDC: `sdc <- client <- ublk`.
 //!
 //! The four components never depend on each other. They communicate only over the network, with the messages of
@@ -15,12 +15,13 @@ const MAY_DEPEND_ON: &[(&str, &[&str])] = &[
     ("pflex-proto", &[]),
     ("pflex-erasure", &[]),
     ("pflex-links", &["pflex-proto"]),
-    ("pflex-common", &["pflex-proto", "pflex-links"]),
+    ("pflex-base", &["pflex-proto"]),
+    ("pflex-common", &["pflex-proto", "pflex-links", "pflex-base"]),
     ("pflex-admin", &["pflex-proto", "pflex-erasure", "pflex-common"]),
     ("pflex-credentials", &["pflex-proto", "pflex-common"]),
     ("pflex-support-bundle", &["pflex-proto", "pflex-common"]),
     ("pflex-backup", &["pflex-proto", "pflex-common"]),
-    ("pflex-mdm-core", &["pflex-proto", "pflex-erasure", "pflex-links", "pflex-common"]),
+    ("pflex-mdm-core", &["pflex-proto", "pflex-erasure", "pflex-links", "pflex-base"]),
     ("pflex-mdm-raft", &["pflex-proto", "pflex-common", "pflex-mdm-core"]),
     ("pflex-mdm", &["pflex-proto", "pflex-links", "pflex-common", "pflex-mdm-core", "pflex-mdm-raft"]),
     ("pflex-sds", &["pflex-proto", "pflex-links", "pflex-common", "pflex-erasure"]),
@@ -111,6 +112,25 @@ fn dependencies_go_one_way() {
         assert!(graph.contains_key(*krate), "{krate} is in MAY_DEPEND_ON, but the workspace has no such crate");
     }
     assert_eq!(violations(&graph), Vec::<String>::new());
+}
+
+/// Returns whether a crate, built by itself, depends on an asynchronous runtime.
+fn needs_runtime(krate: &str) -> bool {
+    let output = Command::new(env!("CARGO"))
+        .args(["tree", "--offline", "--edges", "normal", "--prefix", "none", "--package", krate])
+        .current_dir(env!("CARGO_MANIFEST_DIR"))
+        .output()
+        .expect("cargo runs");
+    assert!(output.status.success(), "cargo tree: {}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8_lossy(&output.stdout).lines().any(|line| line.starts_with("tokio "))
+}
+
+#[test]
+fn the_pure_cores_need_no_runtime() {
+    for krate in ["pflex-base", "pflex-erasure", "pflex-links", "pflex-mdm-core"] {
+        assert!(!needs_runtime(krate), "{krate} depends on tokio");
+    }
+    assert!(needs_runtime("pflex-common"), "the check finds a runtime where there is one");
 }
 
 /// Returns the allowed graph of crate dependencies, plus one from `krate` on `dependency`.

@@ -16,7 +16,7 @@ use std::{
 
 use pflex_common::{
     mdm::{CallTimeouts, MdmClient},
-    net::{Endpoint, TlsContext},
+    net::{Dial as _, Endpoint, TlsContext},
 };
 use pflex_proto::{
     grpc_error_status::{self, Reason},

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use pflex_common::net::{Endpoint, TlsContext};
+use pflex_common::net::{Dial as _, Endpoint, TlsContext};
 use pflex_proto::{
     auth::bearer::{AUTHORIZATION, Bearer},
     grpc_error_status::{self, Reason},

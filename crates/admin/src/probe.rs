@@ -6,7 +6,7 @@
 
 use std::{io, time::Duration};
 
-use pflex_common::net::{Endpoint, TlsContext};
+use pflex_common::net::{Dial as _, Endpoint, TlsContext};
 use pflex_proto::pb::{
     Sdc, SdcStats, SdcStatsRequest, SdsStats, SdsStatsRequest, Volume, sdc_management_client::SdcManagementClient,
     sds_management_client::SdsManagementClient,

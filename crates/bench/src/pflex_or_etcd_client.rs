@@ -10,7 +10,7 @@ use anyhow::Context as _;
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use pflex_common::{
     mdm::{CallTimeouts, MdmClient},
-    net::{Endpoint, TlsContext},
+    net::{Dial as _, Endpoint, TlsContext},
 };
 use pflex_proto::pb::{CreateVolumeRequest, ListRequest, RenameRequest, admin_client::AdminClient};
 use tonic::transport::Channel;

@@ -9,7 +9,7 @@ use std::{
 };
 
 use futures::{StreamExt as _, stream};
-use pflex_common::net::{Endpoint, TlsContext, server_name};
+use pflex_common::net::{Dial as _, Endpoint, TlsContext, server_name};
 use rustls::{
     ClientConfig, DigitallySignedStruct, Error, SignatureScheme,
     client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},

@@ -4,7 +4,7 @@
 use std::{collections::HashMap, time::Duration};
 
 use futures::{StreamExt as _, stream};
-use pflex_common::net::{Endpoint, TlsContext};
+use pflex_common::net::{Dial as _, Endpoint, TlsContext};
 use pflex_proto::pb::Addresses;
 use tonic::{Response, Status, transport::Channel};
 

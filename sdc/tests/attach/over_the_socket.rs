@@ -4,6 +4,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 
 use pflex_common::attach::{MAX_CONNECTIONS, SOCKET_FILE, encode};
+use pflex_common::net::Dial as _;
 use pflex_proto::ids::DeviceId;
 use pflex_proto::pb::{AttachmentState, attach_refusal::Kind, attach_socket_request::Request};
 use prost::Message as _;

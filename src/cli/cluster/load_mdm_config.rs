@@ -7,7 +7,7 @@ use std::{
 
 use pflex_common::{
     certificate::ProcessRole,
-    net::{Endpoint, ExpectedPeer, TlsContext},
+    net::{Dial as _, Endpoint, ExpectedPeer, TlsContext},
 };
 use pflex_mdm::daemon::{ConfigError, MdmConfig, MdmConfigFile};
 use pflex_proto::pb::{ClusterStatusRequest, cluster_client::ClusterClient};

@@ -6,7 +6,7 @@ use std::{
 };
 
 use pflex_admin::probe::{self, ProbeResult};
-use pflex_common::net::{Endpoint, TlsContext};
+use pflex_common::net::{Dial as _, Endpoint, TlsContext};
 use pflex_proto::pb::{SdsStats, SdsStatsRequest, sds_management_client::SdsManagementClient};
 use pflex_sds::daemon::{ConfigFile, DeviceFile, KnownDisks, RELOADS_KEY};
 use toml::Table;

@@ -50,7 +50,7 @@ impl Path {
         let known = *answered();
         let addresses = match known {
             Some(address) => vec![address],
-            None => timeout(LOOKUP_TIMEOUT, self.endpoint.resolve()).await.ok()?.ok()?,
+            None => timeout(LOOKUP_TIMEOUT, crate::net::resolve(&self.endpoint)).await.ok()?.ok()?,
         };
         let probe = |address| async move { (address, probe(address, is_large).await.ok()) };
         let mut probes: FuturesUnordered<_> = addresses.into_iter().take(MAX_ADDRESSES).map(probe).collect();

@@ -10,7 +10,7 @@ use pflex_proto::{
 use tokio::sync::watch;
 
 use super::{ClusterMap, StreamError, UpdateSink, stream_updates};
-use crate::{mdm::MdmClient, shutdown::Shutdown};
+use crate::{mdm::MdmClient, net::Dial as _, shutdown::Shutdown};
 
 /// Interval between searches of the cluster map for host names that are not in the DNS cache yet.
 const PREFETCH_INTERVAL: Duration = Duration::from_secs(1);

@@ -99,6 +99,7 @@ mod tests {
 
     use super::*;
     use crate::net;
+    use crate::net::Dial as _;
 
     const STATUS: &str = "/pflex.v1.Cluster/Status";
     const LOGIN: &str = "/pflex.v1.Users/Login";

@@ -4,6 +4,7 @@
 
 use std::{io, sync::Arc};
 
+use crate::net::Dial as _;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio_rustls::TlsConnector;
 use tokio_util::either::Either;

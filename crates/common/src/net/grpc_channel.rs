@@ -21,7 +21,7 @@ use tonic::{
 
 use super::{
     certificate_problem::ObservedConnector,
-    endpoint::{CONNECT_TIMEOUT, Endpoint, server_name},
+    endpoint::{CONNECT_TIMEOUT, Dial, Endpoint, server_name},
     plaintext_shutoff::{PlaintextStream, Traffic},
     tls_context::TlsContext,
     trust_store_and_verifiers::ExpectedPeer,
@@ -31,28 +31,20 @@ use super::{
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
 
-impl Endpoint {
-    /// Returns a gRPC channel to any process of the cluster. It connects on first use and again after each loss.
-    pub fn channel(&self, tls: &TlsContext) -> Channel {
-        self.channel_to(ExpectedPeer::ANYONE, tls)
-    }
-
-    /// Returns a gRPC channel like [`Endpoint::channel`], to a server whose certificate must match `expected`.
-    pub fn channel_to(&self, expected: ExpectedPeer, tls: &TlsContext) -> Channel {
-        let endpoint = self.http().unwrap_or_else(|error| {
-            tracing::error!(endpoint = %self, %error, "invalid gRPC address");
-            transport::Endpoint::from_static("http://0.0.0.0:0")
-        });
-        let endpoint = endpoint
-            .connect_timeout(CONNECT_TIMEOUT)
-            .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
-            .keep_alive_timeout(KEEPALIVE_TIMEOUT)
-            .tcp_nodelay(true);
-        connect_lazy(&endpoint, self, expected, tls)
-    }
+pub(super) fn channel_to(address: &Endpoint, expected: ExpectedPeer, tls: &TlsContext) -> Channel {
+    let endpoint = address.http().unwrap_or_else(|error| {
+        tracing::error!(endpoint = %address, %error, "invalid gRPC address");
+        transport::Endpoint::from_static("http://0.0.0.0:0")
+    });
+    let endpoint = endpoint
+        .connect_timeout(CONNECT_TIMEOUT)
+        .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
+        .keep_alive_timeout(KEEPALIVE_TIMEOUT)
+        .tcp_nodelay(true);
+    connect_lazy(&endpoint, address, expected, tls)
 }
 
-/// Returns a gRPC channel like [`Endpoint::channel_to`], with the timeouts and keepalives of `endpoint`.
+/// Returns a gRPC channel like [`Dial::channel_to`], with the timeouts and keepalives of `endpoint`.
 pub fn connect_lazy(
     endpoint: &transport::Endpoint,
     address: &Endpoint,

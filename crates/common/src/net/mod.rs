@@ -25,7 +25,10 @@ mod trust_store_and_verifiers;
 pub use accept::{AcceptedConnection, ConnectionLimits, Https, Incoming};
 pub use certificate_problem::CertificateProblem;
 pub use connection_slots::{ConnectionSlot, ConnectionSlots, raise_file_limit};
-pub use endpoint::{ConnectError, Endpoint, ParseEndpointError, connect_data, server_name, set_data_socket_options};
+pub(crate) use endpoint::resolve;
+pub use endpoint::{
+    ConnectError, Dial, Endpoint, ParseEndpointError, connect_data, server_name, set_data_socket_options,
+};
 pub use fetch_health_or_metrics::fetch_page;
 pub use grpc_channel::connect_lazy;
 pub use listen::{ListenError, incoming, incoming_with_limits, listen};

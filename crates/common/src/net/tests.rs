@@ -2,6 +2,7 @@
 
 use std::{fs, io, path::Path};
 
+use crate::net::Dial as _;
 use pflex_proto::{
     ids::{ClusterId, SdsId},
     pb::{ComponentKind, LogFilterRequest, process_client::ProcessClient},

@@ -11,6 +11,7 @@ mod exit_when_superseded;
 
 use std::time::Duration;
 
+pub use pflex_base::name::{is_legal_name, quoted};
 use pflex_proto::{
     grpc_error_status::Reason,
     ids::{ClusterGeneration, ClusterId},
@@ -33,8 +34,6 @@ const ATTEMPT_TIMEOUT: CallTimeouts = CallTimeouts::within(Duration::from_secs(2
 /// Delay between attempts. Up to half as much is added as jitter, because all components of a cluster may start
 /// together.
 const RETRY_DELAY: Duration = Duration::from_millis(300);
-/// Maximum length of a server's or client's name, the same as the MDM's limit.
-const MAX_NAME_BYTES: usize = 63;
 
 /// Why a server or client cannot register with the MDM, when retrying cannot help.
 #[derive(Debug, thiserror::Error)]
@@ -199,19 +198,6 @@ fn permanent_error(cluster: Option<ClusterId>, error: &MdmError) -> Option<Regis
     }
 }
 
-/// Returns whether the MDM accepts this name: 1 to 63 letters, digits, `-`, `_` or `.`, starting with a letter or
-/// digit.
-pub fn is_legal_name(name: &str) -> bool {
-    let legal = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
-    name.len() <= MAX_NAME_BYTES && name.starts_with(|c: char| c.is_ascii_alphanumeric()) && name.chars().all(legal)
-}
-
-/// Quotes a name for a message, without control characters and truncated to the maximum name length.
-pub fn quoted(name: &str) -> String {
-    let shown: String = name.chars().filter(|c| !c.is_control()).take(MAX_NAME_BYTES).collect();
-    format!("\"{shown}\"")
-}
-
 /// Returns the address to advertise for a port. If the configured port number is 0, it is replaced by the one that the
 /// OS chose.
 pub fn advertised_address(port: &Port, listener: &TcpListener) -> Endpoint {
@@ -339,15 +325,5 @@ mod tests {
         assert!(matches!(wrong, Err(RegistrationError::OtherCluster { .. })));
         let (stale, _) = registering(None, vec![refusal(Reason::StaleEpoch)]).await;
         assert!(matches!(stale, Err(RegistrationError::Superseded { .. })));
-    }
-
-    #[test]
-    fn names_are_plain() {
-        for legal in ["sds1", "a", "rack-1.sds_2", &"x".repeat(63)] {
-            assert!(is_legal_name(legal), "{legal:?}");
-        }
-        for illegal in ["", "a b", "ü", "a/b", "-a", &"x".repeat(64)] {
-            assert!(!is_legal_name(illegal), "{illegal:?}");
-        }
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use pflex_admin::{Admin, mdm_read};
 use pflex_common::{
     certificate::ProcessRole,
-    net::{Endpoint, ExpectedPeer},
+    net::{Dial as _, Endpoint, ExpectedPeer},
 };
 use pflex_proto::pb::{ClusterMember, IdentifyRequest, Identity, RemoveNodeRequest, cluster_client::ClusterClient};
 

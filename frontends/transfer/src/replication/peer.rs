@@ -6,7 +6,10 @@ use std::{
     time::Duration,
 };
 
-use pflex_common::{display::format_duration, net::Endpoint};
+use pflex_common::{
+    display::format_duration,
+    net::{Dial as _, Endpoint},
+};
 use pflex_proto::pb::PeerAssignment;
 use tokio::{sync::watch, time::timeout};
 use tokio_util::sync::CancellationToken;

@@ -1,6 +1,6 @@
 //! Commands for a cluster that has not used [`ATTRIBUTES_VERSION`](super::ATTRIBUTES_VERSION) yet.
 
-use pflex_common::compat::labels::{self, Labels};
+use pflex_base::compat::labels::{self, Labels};
 use pflex_proto::pb::EntityKind;
 
 use super::{

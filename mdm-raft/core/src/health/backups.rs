@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pflex_common::display::format_ms;
+use pflex_base::display::format_ms;
 use pflex_proto::{
     ids::{Revision, VolumeId},
     pb,

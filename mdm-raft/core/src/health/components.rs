@@ -1,6 +1,6 @@
 //! Findings about servers, devices, clients and consoles.
 
-use pflex_common::display::format_ms;
+use pflex_base::display::format_ms;
 use pflex_proto::ids::{DeviceId, VtreeId};
 
 use super::{Code, Finding, MAX_DAMAGED_TREES, Observations};

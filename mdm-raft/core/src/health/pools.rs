@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pflex_common::display::format_ms;
+use pflex_base::display::format_ms;
 
 use super::{Code, Finding, Observations, Severity, erasure, remote_host};
 use crate::{

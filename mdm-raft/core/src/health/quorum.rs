@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use pflex_common::display::format_duration;
+use pflex_base::display::format_duration;
 use pflex_proto::ids::MdmId;
 
 use super::{Code, Finding, Severity, remote_host};

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use pflex_common::volume_wrapping_keys::wrapped_id;
+use pflex_base::volume_wrapping_keys::wrapped_id;
 use pflex_proto::ids::VolumeId;
 
 use crate::state::{State, model::Volume};

@@ -1,7 +1,7 @@
 //! Finds the placement groups (PGs) whose writes wait for in-sync replicas (safety rule S29). The primaries enforce the
 //! minimum; the MDM only reports it and guards planned changes.
 
-use pflex_common::display::safety_warnings::writes_wait;
+use pflex_base::display::safety_warnings::writes_wait;
 
 use super::{
     PgState, State,

@@ -1,6 +1,6 @@
 //! Lookups by name and by device uuid: derived from the tables, never stored.
 
-use pflex_common::cow_map::{CowMap, CowSet};
+use pflex_base::cow_map::{CowMap, CowSet};
 use pflex_proto::{
     ids::{DeviceId, DeviceUuid, DomainId, FaultSetId, PoolId, SdcId, SdsId, VolumeId, VtreeId},
     internal_volume,

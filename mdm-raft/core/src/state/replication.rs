@@ -1,6 +1,6 @@
 //! Queries about peers and replications. [The design](../../../../docs/dev/replication-design.md) explains the protocol.
 
-use pflex_common::net::Endpoint;
+use pflex_base::endpoint::Endpoint;
 use pflex_proto::ids::{SdcId, VolumeId};
 
 use super::{

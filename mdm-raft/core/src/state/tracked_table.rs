@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, ops::RangeBounds};
 
-use pflex_common::cow_map::{self, CowMap, CowSet};
+use pflex_base::cow_map::{self, CowMap, CowSet};
 
 use super::{
     rows::{Row, RowError},

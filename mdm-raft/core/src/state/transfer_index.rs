@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use pflex_common::cow_map::CowSet;
+use pflex_base::cow_map::CowSet;
 use pflex_proto::{
     ids::{SdcId, VolumeId},
     internal_volume,

@@ -21,7 +21,7 @@ use openraft::{
 };
 use pflex_common::{
     certificate::ProcessRole,
-    net::{Endpoint, ExpectedPeer, ParseEndpointError, TlsContext, connect_lazy},
+    net::{Dial as _, Endpoint, ExpectedPeer, ParseEndpointError, TlsContext, connect_lazy},
 };
 use pflex_proto::ids::MdmId;
 use tokio::sync::mpsc;

@@ -13,7 +13,7 @@ use std::{
 
 use pflex_common::{
     certificate::ProcessRole,
-    net::{Endpoint, ExpectedPeer, Peer, connect_lazy, tls_context::TlsMode},
+    net::{Dial as _, Endpoint, ExpectedPeer, Peer, connect_lazy, tls_context::TlsMode},
 };
 use pflex_mdm_raft::LeaderInfo;
 use pflex_proto::{

@@ -7,7 +7,7 @@ use pflex_common::{
     links::{Prober, Target},
     mdm::{CallTimeouts, MdmClient},
     monotonic_and_log_time::wall_ms,
-    net::Endpoint,
+    net::{Dial as _, Endpoint},
     shutdown::Shutdown,
     telemetry::export_failure,
 };

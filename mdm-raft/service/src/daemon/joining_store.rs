@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use pflex_common::{
     certificate::ProcessRole,
-    net::{Endpoint, ExpectedPeer, TlsContext},
+    net::{Dial as _, Endpoint, ExpectedPeer, TlsContext},
 };
 use pflex_mdm_raft::{RaftGroup, StoreIdentity};
 use pflex_proto::{

@@ -6,7 +6,7 @@ use std::{collections::BTreeSet, time::Duration};
 use futures::future::join_all;
 use pflex_common::{
     certificate::ProcessRole,
-    net::{Endpoint, ExpectedPeer},
+    net::{Dial as _, Endpoint, ExpectedPeer},
 };
 use pflex_mdm_raft::RaftGroup;
 use pflex_proto::{

@@ -11,7 +11,11 @@ use std::{
     time::Duration,
 };
 
-use pflex_common::{monotonic_and_log_time::wall_ms, net::Endpoint, shutdown::Shutdown};
+use pflex_common::{
+    monotonic_and_log_time::wall_ms,
+    net::{Dial as _, Endpoint},
+    shutdown::Shutdown,
+};
 use pflex_mdm_core::{
     command::{Body, Command, FORMER_HOLDERS_VERSION, proto, releases::command_version_of},
     planner::{

@@ -12,7 +12,7 @@ use std::{
 use pflex_common::{
     map,
     mdm::MdmError,
-    net::{Endpoint, TlsContext},
+    net::{Dial as _, Endpoint, TlsContext},
     shutdown::Shutdown,
 };
 use pflex_mdm::daemon::DaemonError;

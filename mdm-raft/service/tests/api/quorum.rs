@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use pflex_common::{
     mdm::MdmError,
-    net::{Endpoint, TlsContext},
+    net::{Dial as _, Endpoint, TlsContext},
 };
 use pflex_proto::{
     grpc_error_status::Reason,

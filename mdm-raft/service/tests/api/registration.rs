@@ -1,6 +1,9 @@
 //! Component registration, and introductions, which only look up a component's id.
 
-use pflex_common::{mdm::MdmError, net::TlsContext};
+use pflex_common::{
+    mdm::MdmError,
+    net::{Dial as _, TlsContext},
+};
 use pflex_proto::{
     grpc_error_status::Reason,
     pb::{

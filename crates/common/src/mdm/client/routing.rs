@@ -13,7 +13,7 @@ use crate::{
         call_metadata::{CallMetadata, Connection},
         plaintext_secret_guard::SecretGuard,
     },
-    net::{Endpoint, ExpectedPeer},
+    net::{Dial as _, Endpoint, ExpectedPeer},
     telemetry::rpc::InstrumentedChannel,
 };
 

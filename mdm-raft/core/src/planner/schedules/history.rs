@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use pflex_common::compat::labels::levels_that_fit;
+use pflex_base::compat::labels::levels_that_fit;
 use pflex_proto::{
     ids::VolumeId,
     pb::{self, EntityKind},

@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pflex_common::compat::SNAPSHOTS_MISSING;
+use pflex_base::compat::SNAPSHOTS_MISSING;
 use pflex_proto::ids::{PoolId, VolumeId};
 
 use super::{

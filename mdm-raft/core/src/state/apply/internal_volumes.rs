@@ -6,7 +6,7 @@
 //! **Invariant:** after each command, an internal volume exists only while its owner uses it, and is mapped to exactly
 //! the worker that its owner is assigned to. No other code maps or unmaps one.
 
-use pflex_common::map::MappingIdentity;
+use pflex_base::map::MappingIdentity;
 use pflex_proto::{
     ids::{ByteCount, LayerId, SdcId, VolumeId},
     internal_volume,

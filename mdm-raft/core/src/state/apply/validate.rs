@@ -1,6 +1,6 @@
 //! Validates raw command fields, converts them to domain values, and resolves names to objects.
 
-use pflex_common::registration::quoted;
+use pflex_base::name::quoted;
 use pflex_proto::{
     ids::{Incarnation, ProcessId},
     pb::{EntityKind, ErrorCause},

@@ -1,6 +1,6 @@
 //! Authenticates API callers by their bearer tokens.
 
-use pflex_common::net::Endpoint;
+use pflex_base::endpoint::Endpoint;
 use pflex_proto::{
     auth::roles::Role,
     ids::{ClientId, LogTime, Revision},

@@ -1,8 +1,8 @@
 //! Queries on join tokens and the cluster's certificate authorities (CAs).
 
-use pflex_common::{
+use pflex_base::{
     certificate::{ProcessIdentity, ProcessRole},
-    net::Endpoint,
+    endpoint::Endpoint,
 };
 use pflex_proto::ids::{LogTime, MdmId, SdcId, SdsId};
 

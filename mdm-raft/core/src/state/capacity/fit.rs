@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pflex_common::display::size::format_size;
+use pflex_base::display::size::format_size;
 use pflex_proto::{
     ids::{ByteCount, DeviceId, PoolId, VtreeId},
     layer_tree::LayerResolution,

@@ -1,6 +1,6 @@
 //! The fullness stages of a pool, and their messages. `pool` computes how full a pool is.
 
-use pflex_common::display::size::format_size;
+use pflex_base::display::size::format_size;
 
 use crate::state::{
     Cause, PoolHeadroom, State,

@@ -1,6 +1,6 @@
 //! Volumes and their mappings to clients.
 
-use pflex_common::map::MappingIdentity;
+use pflex_base::map::MappingIdentity;
 use pflex_proto::ids::{ByteCount, LayerId, LogTime, PoolId, SdcId, VolumeEpoch, VolumeId, VtreeId};
 
 use super::{BarrierId, PolicyId, Tick};

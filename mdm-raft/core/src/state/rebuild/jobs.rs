@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use pflex_common::display::format_ms;
+use pflex_base::display::format_ms;
 use pflex_proto::ids::{DeviceId, LogTime, PgId, PoolId};
 
 use super::missing_replicas::MissingReplicas;

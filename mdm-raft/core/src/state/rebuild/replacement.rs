@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeSet, fmt};
 
-use pflex_common::display::format_ms;
+use pflex_base::display::format_ms;
 use pflex_proto::ids::{DeviceId, LogTime, PoolId};
 
 use crate::{

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use pflex_common::map::id_ranges::{IdRange, subtract};
+use pflex_base::map::id_ranges::{IdRange, subtract};
 use pflex_proto::{
     ids::{Revision, VolumeId, VtreeId},
     mdm_history_position::{HistoryPosition, LeadershipMark},

@@ -1,6 +1,6 @@
 //! Rows of the cluster's certificate authorities, their keys, and join tokens.
 
-use pflex_common::certificate::ProcessRole;
+use pflex_base::certificate::ProcessRole;
 use pflex_proto::ids::LogTime;
 
 use super::{

@@ -1,6 +1,6 @@
 //! Rows of volumes and mappings.
 
-use pflex_common::map::MappingIdentity;
+use pflex_base::map::MappingIdentity;
 use pflex_proto::ids::{ByteCount, LayerId, LogTime, PoolId, SdcId, VolumeEpoch, VolumeId, VtreeId};
 
 use super::{

@@ -9,7 +9,7 @@ mod pg;
 mod pool;
 mod volume;
 
-use pflex_common::display::format_ms;
+use pflex_base::display::format_ms;
 use pflex_proto::ids::{DeviceId, LogTime, PgId, PgIndex, PoolId, Revision};
 
 use super::{

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pflex_common::display::size::format_size;
+use pflex_base::display::size::format_size;
 use pflex_proto::ids::{LogTime, Revision};
 
 use super::{Cause, Explanation, MAX_LISTED_PGS, cause, cause_at, pg_id};

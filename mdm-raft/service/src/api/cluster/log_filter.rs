@@ -8,7 +8,7 @@ use std::time::Duration;
 use pflex_common::{
     certificate::ProcessRole,
     compat::LOG_FILTER_SET,
-    net::{Endpoint, ExpectedPeer},
+    net::{Dial as _, Endpoint, ExpectedPeer},
     registration::quoted,
     telemetry::logs,
 };

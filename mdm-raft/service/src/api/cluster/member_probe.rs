@@ -10,7 +10,7 @@ use futures::future::join_all;
 use pflex_common::{
     certificate::ProcessRole,
     display::format_duration,
-    net::{Endpoint, ExpectedPeer},
+    net::{Dial as _, Endpoint, ExpectedPeer},
 };
 use pflex_mdm_core::{
     command::{FIRST_VERSION, LAYERS_VERSION, releases::command_version_of},

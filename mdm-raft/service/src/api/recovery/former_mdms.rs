@@ -8,7 +8,7 @@ use std::{
 use futures::future::join_all;
 use pflex_common::{
     certificate::ProcessRole,
-    net::{Endpoint, ExpectedPeer},
+    net::{Dial as _, Endpoint, ExpectedPeer},
 };
 use pflex_mdm_core::health::{Code, Finding};
 use pflex_mdm_raft::MemberStatus;

@@ -5,7 +5,11 @@
 
 use std::time::Duration;
 
-use pflex_common::{certificate::ProcessRole, monotonic_and_log_time::wall_ms, net::Endpoint};
+use pflex_common::{
+    certificate::ProcessRole,
+    monotonic_and_log_time::wall_ms,
+    net::{Dial as _, Endpoint},
+};
 use pflex_mdm_core::{
     command::{Body, SPARES_VERSION, proto},
     state::{

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pflex_common::net::TlsContext;
+use pflex_common::net::{Dial as _, TlsContext};
 use pflex_proto::{
     grpc_error_status::{self, Reason},
     pb::{MapUpdate, WatchRequest, map_client::MapClient, watch_reply::Event},

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use pflex_common::{
     mdm::MdmClient,
-    net::{Endpoint, TlsContext},
+    net::{Dial as _, Endpoint, TlsContext},
 };
 use pflex_mdm::daemon::{self, MdmConfig};
 use pflex_proto::{

@@ -3,7 +3,7 @@
 use bytes::{Buf as _, BufMut as _, Bytes};
 use pflex_common::{
     mdm::MdmError,
-    net::{Endpoint, TlsContext},
+    net::{Dial as _, Endpoint, TlsContext},
 };
 use pflex_proto::{
     grpc_error_status::{self, Reason},

@@ -1,6 +1,6 @@
 //! Metadata commands are executed once, survive a leader change, and fail with clear errors.
 
-use pflex_common::net::TlsContext;
+use pflex_common::net::{Dial as _, TlsContext};
 use pflex_proto::{
     auth::io_token::{self, Secret},
     grpc_error_status::{self, Reason},

@@ -12,7 +12,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pflex_common::net::{Endpoint, TlsContext};
+use pflex_common::net::{Dial as _, Endpoint, TlsContext};
 use pflex_proto::{
     grpc_error_status::{self, Reason},
     pb::{

@@ -11,7 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pflex_common::net::{TlsContext, raise_file_limit};
+use pflex_common::net::{Dial as _, TlsContext, raise_file_limit};
 use pflex_mdm::daemon::Limits;
 use pflex_proto::{
     grpc_error_status::{self, Reason},

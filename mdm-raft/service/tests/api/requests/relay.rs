@@ -1,6 +1,6 @@
 //! A follower relays the calls of a caller that cannot reach the leader.
 
-use pflex_common::net::TlsContext;
+use pflex_common::net::{Dial as _, TlsContext};
 use pflex_proto::{
     auth::bearer::Bearer,
     grpc_error_status::{self, RELAYED, RELAYED_FOR, Reason, UNREACHABLE},

@@ -4,7 +4,7 @@ use std::{sync::Mutex, time::Duration};
 
 use pflex_common::{
     mdm::{CallTimeouts, MdmClient, MdmError},
-    net::{Endpoint, TlsContext},
+    net::{Dial as _, Endpoint, TlsContext},
     shutdown::Shutdown,
 };
 use pflex_mdm::daemon::{self, DaemonError, JoinFile, Limits, MdmConfig, MdmConfigFile, MemberFile};

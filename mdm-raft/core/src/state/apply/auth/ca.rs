@@ -1,6 +1,6 @@
 //! Commands for the cluster's certificate authorities (CAs).
 
-use pflex_common::display::format_ms;
+use pflex_base::display::format_ms;
 use pflex_proto::ids::LogTime;
 
 use crate::{

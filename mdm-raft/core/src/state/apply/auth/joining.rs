@@ -1,6 +1,6 @@
 //! Commands for join tokens, and for the joins that spend them.
 
-use pflex_common::certificate::ProcessRole;
+use pflex_base::certificate::ProcessRole;
 use pflex_proto::ids::{LogTime, MdmId, StoreUuid};
 
 use crate::{

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use pflex_common::display::format_ms;
+use pflex_base::display::format_ms;
 use pflex_proto::{
     ids::{MdmId, StoreUuid},
     mdm_history_position::LeadershipMark,

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use pflex_common::compat::labels;
+use pflex_base::compat::labels;
 use pflex_proto::pb::EntityKind;
 
 use crate::{

@@ -1,6 +1,6 @@
 //! Changes of the cluster settings.
 
-use pflex_common::display::format_ms;
+use pflex_base::display::format_ms;
 
 use crate::{
     command::proto,

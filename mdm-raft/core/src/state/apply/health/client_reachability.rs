@@ -1,7 +1,7 @@
 //! Records which servers clients report as unreachable. No decision is made here; see
 //! `state::reachability`.
 
-use pflex_common::display::format_ms;
+use pflex_base::display::format_ms;
 use pflex_proto::ids::{LogTime, SdsId, VolumeId};
 
 use crate::{

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use pflex_common::registration::quoted;
+use pflex_base::name::quoted;
 use pflex_proto::{
     ids::SdcId,
     network::Network,

@@ -10,7 +10,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pflex_common::display::size::format_size;
+use pflex_base::display::size::format_size;
 use pflex_proto::ids::{DeviceId, PgId, PoolId};
 
 use crate::{

@@ -1,6 +1,6 @@
 //! A pool's rebuild policy: resync rate and spare space. Devices receive the policy through the cluster map.
 
-use pflex_common::display::size::format_size;
+use pflex_base::display::size::format_size;
 use pflex_proto::{
     ids::PoolId,
     rebuild_policy::{RebuildMode, RebuildPolicy},

@@ -1,6 +1,6 @@
 //! Audit events of peers and replications. Routine transfers have none.
 
-use pflex_common::display::format_ms;
+use pflex_base::display::format_ms;
 
 use crate::{
     command::proto::{self, replication_command::Action},

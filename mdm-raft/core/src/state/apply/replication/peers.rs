@@ -1,6 +1,6 @@
 //! Peers: pairing, workers and removal.
 
-use pflex_common::{net::Endpoint, registration::quoted};
+use pflex_base::{endpoint::Endpoint, name::quoted};
 
 use super::refusal;
 use crate::{

@@ -1,6 +1,6 @@
 //! Creating, changing and deleting replications.
 
-use pflex_common::display::format_ms;
+use pflex_base::display::format_ms;
 use pflex_proto::ids::VolumeId;
 use ring::digest;
 

@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pflex_common::display::size::format_size;
+use pflex_base::display::size::format_size;
 use pflex_proto::{
     ids::{ByteCount, ByteOffset, ClientId, ClientSequence, LayerId, PoolId, VolumeId, VtreeId},
     internal_volume,

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pflex_common::display::format_ms;
+use pflex_base::display::format_ms;
 use pflex_proto::{
     ids::{ByteCount, LayerId, PoolId, VolumeEpoch, VolumeId, VtreeId},
     internal_volume,

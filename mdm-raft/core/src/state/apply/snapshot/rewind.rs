@@ -4,7 +4,7 @@
 //! operations finish by raising the volume's epoch, because IO tokens name the byte range that they cover (safety rule
 //! S20).
 
-use pflex_common::display::size::format_size;
+use pflex_base::display::size::format_size;
 
 use super::barrier::{StagedBarrier, StagedTrees};
 use crate::{

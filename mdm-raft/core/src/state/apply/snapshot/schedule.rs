@@ -4,7 +4,7 @@
 //! even across leader changes. Expired snapshots are deleted by the `EndCut` that creates the new ones, never earlier.
 //! `planner::schedules` decides when to propose a run.
 
-use pflex_common::display::format_ms;
+use pflex_base::display::format_ms;
 use pflex_proto::{
     id_in_place_of_name,
     ids::{LogTime, VolumeId},

@@ -6,7 +6,7 @@ mod revocation;
 mod settings;
 pub(super) mod volume_move;
 
-use pflex_common::display::size::format_size;
+use pflex_base::display::size::format_size;
 use pflex_proto::{
     ids::{ByteCount, LayerId, PoolId, SdcId, VolumeEpoch, VolumeId, VtreeId},
     sizes_and_chunk_to_pg::BLOCK_SIZE,

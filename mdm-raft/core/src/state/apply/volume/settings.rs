@@ -1,6 +1,6 @@
 //! The labels and limits that backups and replication carry with a volume's data.
 
-use pflex_common::compat::labels;
+use pflex_base::compat::labels;
 use pflex_proto::{
     ids::VolumeId,
     pb::{Attributes, EntityKind, VolumeSettings},

@@ -1,6 +1,6 @@
 //! The audit events of volume backups. Their object is the target or the schedule, so that its history can be listed.
 
-use pflex_common::display::{format_ms, size::format_size};
+use pflex_base::display::{format_ms, size::format_size};
 
 use crate::{
     command::proto::{self, backup_command::Action},

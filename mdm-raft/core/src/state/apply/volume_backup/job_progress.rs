@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pflex_common::display::{escape, size::format_size};
+use pflex_base::display::{escape, size::format_size};
 use pflex_proto::{
     ids::{LogTime, SdcId, VolumeId},
     internal_volume,

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use pflex_common::registration::quoted;
+use pflex_base::name::quoted;
 use pflex_proto::{
     ids::{ByteCount, VolumeId},
     internal_volume,

@@ -3,7 +3,7 @@
 
 use std::fmt;
 
-use pflex_common::certificate::ProcessRole;
+use pflex_base::certificate::ProcessRole;
 use pflex_proto::ids::LogTime;
 
 use crate::state::model::TokenHash;

@@ -2,7 +2,7 @@
 
 use std::{borrow::Cow, collections::BTreeMap};
 
-use pflex_common::compat::labels;
+use pflex_base::compat::labels;
 use pflex_proto::pb::{Attributes, EntityKind};
 
 pub use crate::pb::pflex::mdm::rows::v1::Revocation;

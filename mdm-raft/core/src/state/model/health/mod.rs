@@ -5,7 +5,7 @@ pub(super) mod scrub;
 
 use std::fmt;
 
-use pflex_common::display::format_ms;
+use pflex_base::display::format_ms;
 use pflex_proto::ids::{LogTime, Revision, SdsId, VolumeId};
 
 use super::Component;

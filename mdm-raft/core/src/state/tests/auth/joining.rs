@@ -1,6 +1,6 @@
 //! Tests of join tokens and the cluster's certificate authorities (CAs).
 
-use pflex_common::certificate::ProcessRole;
+use pflex_base::certificate::ProcessRole;
 
 use crate::{
     backup,

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pflex_common::map::ClusterMap;
+use pflex_base::map::ClusterMap;
 use pflex_erasure::Scheme;
 use pflex_proto::{
     codec::Wire as _,

@@ -121,7 +121,7 @@ fn a_server_failure_opens_a_rebuild_that_ends_at_full_redundancy() {
         5_000 + 100 * u64::from(groups),
         "the duration stops at the end of the job"
     );
-    let took = pflex_common::display::format_ms(5_000 + 100 * u64::from(groups));
+    let took = pflex_base::display::format_ms(5_000 + 100 * u64::from(groups));
     assert!(event(&world).ends_with(&format!("rebuild 1 of pool p finished after {took}")));
     assert!(world.reloaded() == world.state);
 }

@@ -119,7 +119,7 @@ fn assert_same(world: &World, lost: &World) {
 }
 
 fn is_deleted(world: &World, id: u64) -> bool {
-    pflex_common::map::ClusterMap::from_full(catalog(&world.state)).unwrap().is_deleted(VolumeId(id))
+    pflex_base::map::ClusterMap::from_full(catalog(&world.state)).unwrap().is_deleted(VolumeId(id))
 }
 
 /// Two servers with the mapped volumes `grown` and `db`.

@@ -1,6 +1,6 @@
 //! No command, planner or query about one object scans the rows of the others.
 
-use pflex_common::scan_probe;
+use pflex_base::scan_probe;
 use pflex_proto::ids::{Revision, SdcId, VolumeId};
 
 use super::{back_up, cluster, verify_or_delete};

@@ -11,7 +11,7 @@ mod volumes;
 
 use std::collections::BTreeSet;
 
-use pflex_common::certificate::{ProcessIdentity, ProcessRole};
+use pflex_base::certificate::{ProcessIdentity, ProcessRole};
 use pflex_proto::{
     ids::{ClusterGeneration, DeviceId, PoolId, Revision, SdsId, VolumeId},
     pb,

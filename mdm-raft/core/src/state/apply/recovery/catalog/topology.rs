@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pflex_common::map::{DeviceInfo, PoolInfo};
+use pflex_base::map::{DeviceInfo, PoolInfo};
 use pflex_proto::{
     ids::{
         ClusterGeneration, DeviceId, DomainId, Epoch, FaultSetId, Member, PgId, PgIndex, PoolId, SdcId, SdsId,

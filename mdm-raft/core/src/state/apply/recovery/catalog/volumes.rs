@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pflex_common::map::{
+use pflex_base::map::{
     MappingIdentity,
     id_ranges::{contains, subtract},
 };

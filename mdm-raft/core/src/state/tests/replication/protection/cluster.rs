@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use pflex_common::{retention, volume_wrapping_keys::wrapped_id};
+use pflex_base::{retention, volume_wrapping_keys::wrapped_id};
 use pflex_proto::{ids::LogTime, pb};
 
 use super::{Bug, EPOCH_MS, Verdict};

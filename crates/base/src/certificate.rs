@@ -6,7 +6,7 @@
 use std::{collections::BTreeMap, fmt, net::IpAddr, str::FromStr};
 
 use pflex_proto::{auth::join_token::Fingerprint, ids::ClusterId};
-use rustls::pki_types::{CertificateDer, pem::PemObject as _};
+use rustls_pki_types::{CertificateDer, pem::PemObject as _};
 use uuid::Uuid;
 use webpki::EndEntityCert;
 use x509_parser::{extensions::GeneralName, parse_x509_certificate};
@@ -128,7 +128,7 @@ impl ProcessIdentity {
 
 /// Whether a certificate has a process identity that this build cannot parse, such as one with a newer role. It must
 /// not pass for a certificate without an identity, whose holder may do everything.
-pub(crate) fn has_unknown_identity(certificate: &CertificateDer<'_>) -> bool {
+pub fn has_unknown_identity(certificate: &CertificateDer<'_>) -> bool {
     let is_named = |parsed: EndEntityCert<'_>| parsed.valid_uri_names().any(|name| name.starts_with(SCHEME));
     ProcessIdentity::from_certificate(certificate).is_none() && EndEntityCert::try_from(certificate).is_ok_and(is_named)
 }

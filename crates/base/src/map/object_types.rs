@@ -12,7 +12,7 @@ use pflex_proto::{
 };
 
 use super::VolumeLayers;
-use crate::net::Endpoint;
+use crate::endpoint::Endpoint;
 
 /// A storage pool, as the cluster map describes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
