@@ -213,14 +213,14 @@ pub fn volume<'a>(
 
 /// Converts a volume to its API message, with its mappings and any unfinished snapshot barrier.
 pub fn volume_in(state: &State, row: &Volume) -> pb::Volume {
-    volume(row, state.mappings_of(row.id), state.open_barrier_of(row))
+    volume(row, state.mappings_of(row.id), state.snapshots().open_barrier_of(row))
 }
 
 /// Builds the full cluster map at `revision`.
 pub fn full_map(state: &State, revision: Revision) -> pb::ClusterMap {
     let (cluster_id, cluster_generation) =
         state.cluster().map(|c| (c.id.as_bytes().to_vec(), c.generation.get())).unwrap_or_default();
-    let (last_volume, unaccounted) = state.volume_id_accounting().unzip();
+    let (last_volume, unaccounted) = state.recovery().volume_id_accounting().unzip();
     let volume_ids = |(first, last): &(VolumeId, VolumeId)| pb::VolumeIds { first: first.get(), last: last.get() };
     pb::ClusterMap {
         cluster_id,
@@ -236,7 +236,7 @@ pub fn full_map(state: &State, revision: Revision) -> pb::ClusterMap {
         recovering: state.is_recovering(),
         last_volume_id: last_volume.map(VolumeId::get),
         unaccounted_volumes: unaccounted.unwrap_or_default().iter().map(volume_ids).collect(),
-        trees: state.all_trees().map(VolumeTree::to_message).collect(),
+        trees: state.snapshots().all_trees().map(VolumeTree::to_message).collect(),
     }
 }
 

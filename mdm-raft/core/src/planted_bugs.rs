@@ -15,7 +15,7 @@ pub static ACTIVE: LazyLock<String> = LazyLock::new(|| std::env::var("PLANTED_MD
 /// `lost-deduplication`: a new leader executes the retries of requests that an earlier leader executed.
 pub(crate) fn forgets_outcome(state: &State, outcome: &Outcome) -> bool {
     *ACTIVE == "lost-deduplication"
-        && state.newest_leadership().is_some_and(|leadership| Revision(outcome.revision) < leadership.from)
+        && state.recovery().newest_leadership().is_some_and(|leadership| Revision(outcome.revision) < leadership.from)
 }
 
 /// `tcp-probe`: a member counts as up unless its Raft port refuses connections.

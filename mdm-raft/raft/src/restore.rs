@@ -46,7 +46,7 @@ pub(super) fn make_store(
     let membership = RaftMembership::new(vec![members.keys().copied().collect()], members)
         .map_err(|error| StoreError::Damaged { path: dir.into(), what: error.to_string() })?;
     let membership = StoredMembership::new(Some(last), membership);
-    let layered = state.has_layers();
+    let layered = state.snapshots().has_layers();
     let position =
         AppliedPosition { last_applied: Some(last), revision, map_revision: revision, log_time, membership, layered };
     let database = StateStore::create_with(dir, identity, state, &position)?;

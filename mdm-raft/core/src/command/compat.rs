@@ -27,7 +27,7 @@ pub fn wants_new_format(state: &State, body: &Body) -> bool {
         // The second clone of a volume may do without a layer, and a large tree needs background flattens.
         Body::BeginCut(begin) => begin.targets.iter().any(|target| {
             let volume = state.volume_by_name(&state.resolve(EntityKind::Volume, &target.volume));
-            volume.and_then(|it| Some((it, state.tree(it.vtree)?))).is_some_and(|(volume, tree)| {
+            volume.and_then(|it| Some((it, state.snapshots().tree(it.vtree)?))).is_some_and(|(volume, tree)| {
                 flatten::is_large(tree) || (begin.purpose() == proto::CutPurpose::Clones && !volume.frozen)
             })
         }),

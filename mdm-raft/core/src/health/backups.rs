@@ -40,7 +40,7 @@ pub fn held<'a>(
         .filter(|(id, _)| only.is_none_or(|only| only == *id))
         .collect();
     let since = |kind| -> BTreeSet<&str> {
-        let jobs = state.finished_backup_jobs().filter(|job| inventory.is_some_and(|(asked, _)| job.revision > *asked));
+        let jobs = state.backups().finished_backup_jobs().filter(|job| inventory.is_some_and(|(asked, _)| job.revision > *asked));
         jobs.filter(|job| job.kind == kind && job.result == BackupJobResult::Succeeded)
             .map(|job| job.backup.as_str())
             .collect()
@@ -48,8 +48,8 @@ pub fn held<'a>(
     let (made, deleted) = (since(BackupJobKind::Backup), since(BackupJobKind::Delete));
     held.retain(|_, (id, _)| !deleted.contains(id) && !target.damaged.contains_key(*id));
     let rows: Vec<_> = match only {
-        Some(volume) => state.backups_of_volume(volume).collect(),
-        None => state.all_volume_backups().collect(),
+        Some(volume) => state.backups().backups_of_volume(volume).collect(),
+        None => state.backups().all_volume_backups().collect(),
     };
     for row in rows.into_iter().filter(|row| row.target == target.id) {
         let newest = row.newest.iter().filter(|it| inventory.is_none() || made.contains(it.base.backup.as_str()));
@@ -62,7 +62,7 @@ pub fn findings(state: &State, target: &BackupTarget, inventory: Option<&Invento
     let (held, object) = (held(state, target, inventory, None), target.object());
     let problems = inventory.iter().flat_map(|(_, it)| it.problems.clone()).chain(failed_verification(state, target));
     let mut found: Vec<_> = problems.map(|why| Finding::warning(Code::BackupFailing, &object, why)).collect();
-    let vanished = state.all_volume_backups().filter(|row| row.target == target.id && !held.contains_key(&row.volume));
+    let vanished = state.backups().all_volume_backups().filter(|row| row.target == target.id && !held.contains_key(&row.volume));
     let vanished = vanished.filter_map(|row| {
         let (volume, id) = (state.volume(row.volume)?, &row.newest.as_ref()?.base.backup);
         let cause = format!("has no good backup any more: {id} is missing or damaged");
@@ -75,8 +75,8 @@ pub fn findings(state: &State, target: &BackupTarget, inventory: Option<&Invento
             &format!("target set {} --metadata-keep {}", target.name, target.metadata_keep),
         ));
     }
-    for schedule in state.all_backup_schedules().filter(|schedule| schedule.target == target.id) {
-        let Some(policy) = state.policy(schedule.policy) else { continue };
+    for schedule in state.backups().all_backup_schedules().filter(|schedule| schedule.target == target.id) {
+        let Some(policy) = state.snapshots().policy(schedule.policy) else { continue };
         let object = format!("backup schedule {}", policy.name);
         found.extend(unprotected(&object, &gaps(state, (schedule, policy, target), &held, wall_ms)));
         if schedule.runs.is_retention_held {
@@ -106,10 +106,10 @@ fn gaps<'a>(
             ),
             None => format!("has no good backup in {}", target.name),
         };
-        let obstacle = state.snapshot_obstacle(volume, &policy.name).filter(|it| it.is_persistent);
+        let obstacle = state.snapshots().snapshot_obstacle(volume, &policy.name).filter(|it| it.is_persistent);
         let was_due = || {
             let mut recorded =
-                state.backups_of_volume(volume.id).filter(|row| row.target == target.id).flat_map(|row| &row.newest);
+                state.backups().backups_of_volume(volume.id).filter(|row| row.target == target.id).flat_map(|row| &row.newest);
             schedule.runs.is_overdue(wall_ms, allowed_ms)
                 || recorded.any(|newest| newest.base.schedule == schedule.label)
                 || retention::retained(state, policy, &history, volume).iter().any(|it| it.number <= schedule.last_run)
@@ -122,16 +122,16 @@ fn gaps<'a>(
         };
         Some(Gap { volume, severity, cause, remedy })
     };
-    state.volumes_on_policy(policy.id).filter_map(gap).collect()
+    state.snapshots().volumes_on_policy(policy.id).filter_map(gap).collect()
 }
 
 /// Damage has a finding of its own, and a backup that has been replaced needs none.
 fn failed_verification(state: &State, target: &BackupTarget) -> Option<String> {
     let jobs =
-        state.finished_backup_jobs().filter(|job| job.kind == BackupJobKind::Verify && job.target == target.name);
+        state.backups().finished_backup_jobs().filter(|job| job.kind == BackupJobKind::Verify && job.target == target.name);
     let last: BTreeMap<_, _> =
         jobs.filter(|_| target.verify_every_minutes != 0).map(|job| (&job.backup, &job.result)).collect();
-    let newest = state.all_volume_backups().flat_map(|row| &row.newest).map(|it| &it.base.backup);
+    let newest = state.backups().all_volume_backups().flat_map(|row| &row.newest).map(|it| &it.base.backup);
     newest.filter(|id| !target.damaged.contains_key(*id)).find_map(|id| {
         let BackupJobResult::Failed(why) = last.get(id)? else { return None };
         Some(format!("backup {id} could not be verified: {why}"))

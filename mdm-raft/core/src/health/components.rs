@@ -13,14 +13,14 @@ pub(super) fn findings(seen: &Observations<'_>) -> Vec<Finding> {
     let state = seen.state;
     let mut found: Vec<_> = state.all_sds().filter_map(|sds| server(seen, sds)).collect();
     found.extend(state.all_devices().flat_map(|row| device(seen, row)));
-    for (sdc, volumes, why) in state.inactive_clients_with_volumes() {
+    for (sdc, volumes, why) in state.health().inactive_clients_with_volumes() {
         let finding =
             Finding::warning(Code::ClientDown, format!("sdc {}", sdc.name), format!("{why}; it has {volumes} mapped"));
         found.push(dated(seen, Component { kind: Kind::Sdc, id: sdc.id.get() }, finding));
     }
     found.extend(clocks(seen));
-    for (sdc, server) in state.unreachable_servers() {
-        let cause = state.describe_unreachable(server, seen.now);
+    for (sdc, server) in state.health().unreachable_servers() {
+        let cause = state.health().describe_unreachable(server, seen.now);
         found.push(
             Finding::warning(Code::ServerUnreachable, format!("sdc {}", sdc.name), cause)
                 .with_age(seen.since(server.since)),
@@ -70,14 +70,14 @@ fn server(seen: &Observations<'_>, sds: &Sds) -> Option<Finding> {
     } else if sds.alive {
         let stale = health.filter(|health| health.status == Status::Stale && sds.maintenance.is_none())?;
         Finding::warning(Code::ServerStale, object, format!("stale ({})", stale.why))
-    } else if sds.awaited && state.has_returned(sds.id) {
+    } else if sds.awaited && state.recovery().has_returned(sds.id) {
         Finding::warning(Code::ServerAwaited, object, "registered again, and waiting for the other servers of its pool")
     } else if sds.awaited {
         Finding::warning(Code::ServerAwaited, object, "has not registered since the restore")
     } else {
         let mut cause =
             state.sds_down_cause(component).map_or_else(|| "down".to_owned(), |why| format!("down ({why})"));
-        if let Some(until) = state.sds_readmission_time(sds.id, seen.now) {
+        if let Some(until) = state.health().sds_readmission_time(sds.id, seen.now) {
             let times = state.failure_counts(component, seen.now)[1];
             let wait = format_ms(until.get().saturating_sub(seen.now.get()).next_multiple_of(1_000));
             cause += &format!(
@@ -99,13 +99,13 @@ fn device(seen: &Observations<'_>, device: &Device) -> Vec<Finding> {
     let object = || format!("device {id} of sds {}", sds.name);
     if sds.alive && !device.alive {
         let refused = device.refused.as_ref().map_or_else(String::new, |refused| {
-            format!(": its server cannot open it: {}{}", refused.why, state.describe_refused_device(device))
+            format!(": its server cannot open it: {}{}", refused.why, state.topology().describe_refused_device(device))
         });
         found.push(Finding::warning(Code::DeviceDown, object(), format!("{} is down{refused}", device.path)));
     }
     if let Some(why) = device.slow.as_ref().filter(|_| sds.alive) {
-        let mut cause = format!("{} is slow: {why}; {}", device.path, state.describe_slow_device(device));
-        if let Some(obstacle) = state.slow_drain_obstacle(device, seen.devices) {
+        let mut cause = format!("{} is slow: {why}; {}", device.path, state.health().describe_slow_device(device));
+        if let Some(obstacle) = state.health().slow_drain_obstacle(device, seen.devices) {
             cause += &format!("; it is not drained automatically: {obstacle}");
         }
         found.push(Finding::warning(Code::DeviceSlow, object(), cause));
@@ -121,7 +121,7 @@ fn unreadable(seen: &Observations<'_>, id: DeviceId, object: String, chunks: u64
     let examples: Vec<_> = seen.unreadable_examples.iter().filter(|chunk| chunk.device_id == id.get()).collect();
     for chunk in &examples {
         // A chunk has all layers of its tree, so the tree's snapshots and clones may need it too.
-        let volumes: Vec<_> = seen.state.volumes_of_tree(VtreeId(chunk.vtree_id)).collect();
+        let volumes: Vec<_> = seen.state.snapshots().volumes_of_tree(VtreeId(chunk.vtree_id)).collect();
         let Some(first) = volumes.iter().min_by_key(|volume| (volume.is_internal(), volume.frozen)) else { continue };
         let others = if volumes.len() > 1 { ", with its snapshots and clones" } else { "" };
         places.push(format!("volume {} at {} MiB{others}", first.name, chunk.index));

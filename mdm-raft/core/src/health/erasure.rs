@@ -11,7 +11,7 @@ use crate::state::{
 pub(super) fn findings(seen: &Observations<'_>, pool: &Pool, object: &str) -> Vec<Finding> {
     let (state, all) = (seen.state, pool.pg_count);
     let mut found = Vec::from_iter(unavailable_shards(state, pool, object));
-    if let blocked @ 1.. = state.count_coded_pgs(pool, seen.devices, |report| report.sealing_blocked) {
+    if let blocked @ 1.. = state.capacity().count_coded_pgs(pool, seen.devices, |report| report.sealing_blocked) {
         let cause = format!(
             "{blocked} of {all} placement groups need to seal data for space, but have too few replicas or fewer than \
              {} complete holders in service, so overwrites wait when the space runs out",
@@ -19,7 +19,7 @@ pub(super) fn findings(seen: &Observations<'_>, pool: &Pool, object: &str) -> Ve
         );
         found.push(Finding::warning(Code::SealingBlocked, object, cause));
     }
-    if let slowed @ 1.. = state.count_coded_pgs(pool, seen.devices, |report| report.writers_slowed) {
+    if let slowed @ 1.. = state.capacity().count_coded_pgs(pool, seen.devices, |report| report.writers_slowed) {
         let cause = format!("writes to {slowed} of {all} placement groups are slowed until sealing has freed space");
         found.push(Finding::warning(Code::WritersSlowed, object, cause));
     }
@@ -33,7 +33,7 @@ pub(super) fn findings(seen: &Observations<'_>, pool: &Pool, object: &str) -> Ve
 }
 
 fn unavailable_shards(state: &State, pool: &Pool, object: &str) -> Option<Finding> {
-    let count = Some(state.pgs_of(pool.id).filter(|pg| state.lacks_shards(pg)).count()).filter(|count| *count > 0)?;
+    let count = Some(state.pgs_of(pool.id).filter(|pg| state.erasure().lacks_shards(pg)).count()).filter(|count| *count > 0)?;
     let names = state.volumes_at_risk(pool.id);
     let volumes = if names.is_empty() { String::new() } else { format!(", in volumes {}", listed(&names)) };
     let cause = format!(
@@ -49,7 +49,7 @@ fn unavailable_shards(state: &State, pool: &Pool, object: &str) -> Option<Findin
 
 fn degraded_pgs(state: &State, pool: &Pool, object: &str) -> Option<Finding> {
     let degraded: Vec<&Pg> = state.pgs_of(pool.id).filter(|pg| state.pg_state(pg) == PgState::Degraded).collect();
-    let survived = degraded.iter().map(|pg| state.failures_survived(pg)).min()?;
+    let survived = degraded.iter().map(|pg| state.erasure().failures_survived(pg)).min()?;
     let code = if survived > Some(0) { Code::PgsDegraded } else { Code::PgsLastReplica };
     let (count, all, outlook) = (degraded.len(), pool.pg_count, describe_survival(survived));
     Some(Finding::warning(code, object, format!("{count} of {all} placement groups are degraded, and {outlook}")))
@@ -57,10 +57,10 @@ fn degraded_pgs(state: &State, pool: &Pool, object: &str) -> Option<Finding> {
 
 /// A warning only when something is lost that cannot be rebuilt. A server in maintenance is expected back.
 fn cannot_heal(state: &State, pool: &Pool, object: &str) -> Option<Finding> {
-    if state.has_domain_to_heal_in(pool) || state.pgs_of(pool.id).next().is_none() {
+    if state.erasure().has_domain_to_heal_in(pool) || state.pgs_of(pool.id).next().is_none() {
         return None;
     }
-    let (domains, width) = (state.fault_domains_for_rebuilds(pool), pool.width());
+    let (domains, width) = (state.erasure().fault_domains_for_rebuilds(pool), pool.width());
     let cause = format!("its {} have devices on {}", pool.describe_redundancy(), describe_fault_domains(domains));
     Some(if domains == width {
         Finding::notice(Code::CannotHeal, object, format!("{cause}, so those of a lost one could not be rebuilt"))

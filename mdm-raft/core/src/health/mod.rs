@@ -53,7 +53,7 @@ impl Observations<'_> {
 pub fn assess(seen: Observations<'_>) -> Vec<Finding> {
     let mut found = quorum::findings(seen.quorum);
     found.extend(recovery::findings(seen.state));
-    found.extend(seen.state.data_losses().iter().map(|loss| losses::finding(&seen, loss)));
+    found.extend(seen.state.health().data_losses().iter().map(|loss| losses::finding(&seen, loss)));
     found.extend(components::findings(&seen));
     found.extend(seen.state.all_pools().flat_map(|pool| pools::findings(&seen, pool)));
     found.extend(seen.state.large_trees().filter_map(|tree| trees::finding(&seen, tree)));

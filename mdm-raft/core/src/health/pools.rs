@@ -19,7 +19,7 @@ const STUCK_AFTER: Duration = Duration::from_secs(15 * 60);
 pub(super) fn findings(seen: &Observations<'_>, pool: &Pool) -> Vec<Finding> {
     let (state, object) = (seen.state, &format!("pool {}", pool.name));
     let mut found = redundancy(state, pool, object);
-    found.extend(state.pool_space(pool, seen.devices).fullness.map(|level| match level.stage {
+    found.extend(state.capacity().pool_space(pool, seen.devices).fullness.map(|level| match level.stage {
         Fullness::Filling => Finding::notice(Code::PoolFilling, object, level.describe()),
         Fullness::NearlyFull => Finding::warning(Code::PoolNearlyFull, object, level.describe()),
         Fullness::Full => Finding::critical(Code::PoolFull, object, level.describe()),
@@ -55,9 +55,9 @@ fn redundancy(state: &State, pool: &Pool, object: &str) -> Vec<Finding> {
         found.push(Finding::critical(Code::PgsUnavailable, object, cause));
     }
     found
-        .extend(state.describe_waiting_writes(pool).map(|cause| Finding::critical(Code::WritesBlocked, object, cause)));
+        .extend(state.pgs().describe_waiting_writes(pool).map(|cause| Finding::critical(Code::WritesBlocked, object, cause)));
     found.extend(
-        state.describe_unenforced_minimum(pool).map(|cause| Finding::warning(Code::MinimumUnenforced, object, cause)),
+        state.pgs().describe_unenforced_minimum(pool).map(|cause| Finding::warning(Code::MinimumUnenforced, object, cause)),
     );
     if usage.degraded > 0 && pool.erasure.is_none() {
         let cause = format!("{} of {all} placement groups are degraded", usage.degraded);
@@ -84,12 +84,12 @@ fn redundancy(state: &State, pool: &Pool, object: &str) -> Vec<Finding> {
 
 fn colocation(seen: &Observations<'_>, pool: &Pool, object: &str) -> Option<Finding> {
     let state = seen.state;
-    let colocated: Vec<_> = state.colocated_in(pool.id).collect();
+    let colocated: Vec<_> = state.rebuild().colocated_in(pool.id).collect();
     if colocated.is_empty() {
         return None;
     }
-    let targets = state.replica_targets(pool.id, seen.now);
-    let stuck = colocated.iter().filter(|(pg, from)| !state.can_separate(pg, *from, &targets)).count();
+    let targets = state.rebuild().replica_targets(pool.id, seen.now);
+    let stuck = colocated.iter().filter(|(pg, from)| !state.rebuild().can_separate(pg, *from, &targets)).count();
     let what = if pool.erasure.is_some() { "shards" } else { "replicas" };
     let mut cause = format!(
         "{} of {} placement groups have several {what} on one server or fault set",
@@ -97,7 +97,7 @@ fn colocation(seen: &Observations<'_>, pool: &Pool, object: &str) -> Option<Find
         pool.pg_count
     );
     if pool.erasure.is_some() {
-        cause += &format!(" ({})", describe_survival(state.failures_survived_by_pool(pool)));
+        cause += &format!(" ({})", describe_survival(state.erasure().failures_survived_by_pool(pool)));
     }
     let finding = |cause| Finding::warning(Code::ReplicasColocated, object, cause);
     Some(match stuck {
@@ -127,10 +127,10 @@ fn too_few_pgs(state: &State, pool: &Pool, object: &str) -> Option<Finding> {
 
 /// Drains and rebalances are requested by an operator, and may wait for any time.
 fn stuck_rebuild(seen: &Observations<'_>, pool: &Pool, object: &str) -> Option<Finding> {
-    let job = seen.state.open_job(pool.id, JobKind::Rebuild).filter(|job| job.state == JobState::Waiting)?;
+    let job = seen.state.rebuild().open_job(pool.id, JobKind::Rebuild).filter(|job| job.state == JobState::Waiting)?;
     let waited = Some(seen.since(job.since)).filter(|waited| *waited > STUCK_AFTER)?;
     // Whole minutes, so that an alert's text does not change at each poll.
-    let (time, waits_for) = (format_ms(waited.as_secs() / 60 * 60_000), seen.state.job_waits_for(job, seen.now));
+    let (time, waits_for) = (format_ms(waited.as_secs() / 60 * 60_000), seen.state.rebuild().job_waits_for(job, seen.now));
     let cause = format!("rebuild has been stuck for {time}: {}", waits_for.join(", "));
     Some(Finding::warning(Code::RebuildStuck, object, cause).with_age(waited))
 }

@@ -17,7 +17,7 @@ pub fn findings(
     declined: &DeclinedKeys,
     reports: &[KeyReport],
 ) -> Vec<Finding> {
-    let gaps = state.members_of(replication).flat_map(|(member, volume)| {
+    let gaps = state.replications().members_of(replication).flat_map(|(member, volume)| {
         let copy = match replication.is_standby {
             true => missing_key(state, replication, volume, declined, reports),
             false => missing_copy(state, replication, volume, problem),
@@ -44,7 +44,7 @@ pub fn findings(
 
 /// A replication without any recovery point has a finding of its own.
 fn missing_copy<'a>(state: &State, replication: &Replication, volume: &'a Volume, problem: &str) -> Option<Gap<'a>> {
-    if state.snapshot_at(replication.confirmed.as_ref()?, volume.id).is_some() {
+    if state.replications().snapshot_at(replication.confirmed.as_ref()?, volume.id).is_some() {
         return None;
     }
     let (severity, remedy) = match problem {
@@ -64,7 +64,7 @@ fn missing_key<'a>(
     if volume.wrapped_key.is_empty() {
         return None;
     }
-    let held = &state.newest_content(replication, volume).wrapped_key;
+    let held = &state.replications().newest_content(replication, volume).wrapped_key;
     let is_locked = !reports.is_empty() && reports.iter().all(|it| opens(it, held) == Some(false));
     let (severity, cause) = match (is_locked, declined.has(volume.id)) {
         (true, _) => (Severity::Warning, "is encrypted with a key that no running client here has"),
@@ -82,8 +82,8 @@ fn missing_key<'a>(
 
 fn missing_schedule<'a>(state: &State, member: &ReplicationMember, volume: &'a Volume) -> Option<Gap<'a>> {
     let name = &member.backup_schedule;
-    let will_follow = || volume.policy.is_none() && state.policy_by_name(name).is_some_and(|it| state.is_backed_up(it));
-    if name.is_empty() || state.backup_policy_of(volume).is_some() || volume.is_standby() && will_follow() {
+    let will_follow = || volume.policy.is_none() && state.snapshots().policy_by_name(name).is_some_and(|it| state.backups().is_backed_up(it));
+    if name.is_empty() || state.backups().backup_policy_of(volume).is_some() || volume.is_standby() && will_follow() {
         return None;
     }
     let (severity, here, remedy) = match volume.is_standby() {

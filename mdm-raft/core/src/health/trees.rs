@@ -11,7 +11,7 @@ pub(super) fn finding(seen: &Observations<'_>, tree: &VolumeTree) -> Option<Find
     let (volume, used, limit, of) = match load.deep.first().filter(|_| load.volumes < MAX_TREE_VOLUMES) {
         Some((volume, depth)) => (*volume, *depth, load.max_depth, "stacked layers"),
         None => (
-            state.volumes_of_tree(tree.id).next()?,
+            state.snapshots().volumes_of_tree(tree.id).next()?,
             load.volumes,
             MAX_TREE_VOLUMES,
             "volumes, snapshots and clones in its tree",

@@ -96,11 +96,11 @@ impl FlattenPlanner {
             if TreeLoad::of(state, tree).is_some_and(|load| load.needs_flatten(state, tree)) {
                 is_needed = true;
             // The end of a barrier adds snapshots without changing the tree's revision.
-            } else if state.volumes_of_tree(tree.id).all(|volume| volume.barrier.is_none()) {
+            } else if state.snapshots().volumes_of_tree(tree.id).all(|volume| volume.barrier.is_none()) {
                 self.checked.insert(tree.id, tree.changed);
             }
         }
-        is_needed || state.all_moves().any(|(_, moving)| moving.background)
+        is_needed || state.volumes().all_moves().any(|(_, moving)| moving.background)
     }
 
     /// Returns the trees that have changed, and a few others in turn: a tree's revision misses a volume that comes or
@@ -118,16 +118,16 @@ impl FlattenPlanner {
     /// Returns the command that starts the next flatten or cancels one, if that is due.
     pub fn poll(&mut self, state: &State, reports: &DeviceReports, now: LogTime) -> Option<Body> {
         self.attempts.retain(|id, attempt| {
-            let Some(tree) = state.tree(*id) else { return false };
+            let Some(tree) = state.snapshots().tree(*id) else { return false };
             if tree.moving.as_ref().is_some_and(|moving| moving.to_tree == attempt.to_tree) {
                 attempt.last_seen = now;
             }
-            state.tree(attempt.to_tree).is_none()
+            state.snapshots().tree(attempt.to_tree).is_none()
         });
         if let Some(cancel) = cancel_for_space(state, reports) {
             return Some(cancel);
         }
-        if state.is_recovering() || state.all_moves().count() >= MAX_RUNNING {
+        if state.is_recovering() || state.volumes().all_moves().count() >= MAX_RUNNING {
             return None;
         }
         let backs_off =
@@ -155,7 +155,7 @@ impl FlattenPlanner {
 
 /// Returns whether a flatten will start in a tree, provided that its copy fits into the pool.
 pub(crate) fn has_candidate(state: &State, tree: VtreeId) -> bool {
-    let Some(tree) = state.tree(tree).filter(|_| check_enabled(state).is_ok()) else { return false };
+    let Some(tree) = state.snapshots().tree(tree).filter(|_| check_enabled(state).is_ok()) else { return false };
     state.pool(tree.pool).is_some_and(|pool| pool.fullness.is_none())
         && TreeLoad::of(state, tree).is_some_and(|load| !load.candidates(state, tree, 1).is_empty())
 }
@@ -167,7 +167,7 @@ pub fn waits_in_vain(state: &State, volumes: &[String], reports: &DeviceReports)
     let volumes: Vec<_> = named.collect();
     let trees: BTreeSet<_> = volumes.iter().map(|volume| volume.vtree).collect();
     let mut cause = None;
-    for tree in trees.into_iter().filter_map(|id| state.tree(id)) {
+    for tree in trees.into_iter().filter_map(|id| state.snapshots().tree(id)) {
         if tree.moving.is_some() {
             return None;
         }
@@ -191,12 +191,12 @@ impl<'a> TreeLoad<'a> {
         if !is_large(tree) {
             return None;
         }
-        let volumes: Vec<_> = state.volumes_of_tree(tree.id).collect();
+        let volumes: Vec<_> = state.snapshots().volumes_of_tree(tree.id).collect();
         let mut snapshots: BTreeMap<VolumeId, usize> = BTreeMap::new();
         volumes.iter().filter_map(|it| it.snapshot_of).for_each(|of| *snapshots.entry(of).or_default() += 1);
         // The number of a volume's own snapshots has a limit and a finding of its own.
         let is_deep = |(volume, depth): &(&Volume, usize)| {
-            let rounds = || state.move_of(volume).map_or(0, |moving| moving.round as usize);
+            let rounds = || state.volumes().move_of(volume).map_or(0, |moving| moving.round as usize);
             let own = || 1 + snapshots.get(&volume.id).unwrap_or(&0) + usize::from(volume.barrier.is_some()) + rounds();
             *depth >= DEEP && *depth > own()
         };
@@ -207,7 +207,7 @@ impl<'a> TreeLoad<'a> {
         if !is_crowded && deep.is_empty() {
             return None;
         }
-        Some(Self { volumes: volumes.len(), is_crowded, max_depth: state.max_user_depth(volumes.first()?), deep })
+        Some(Self { volumes: volumes.len(), is_crowded, max_depth: state.snapshots().max_user_depth(volumes.first()?), deep })
     }
 
     pub(crate) fn needs_flatten(&self, state: &State, tree: &VolumeTree) -> bool {
@@ -222,14 +222,14 @@ impl<'a> TreeLoad<'a> {
         reports: &DeviceReports,
     ) -> Result<Vec<&'a Volume>, Obstacle> {
         check_enabled(state)?;
-        if state.pool(tree.pool).is_none_or(|pool| state.pool_space(pool, reports).fullness.is_some()) {
+        if state.pool(tree.pool).is_none_or(|pool| state.capacity().pool_space(pool, reports).fullness.is_some()) {
             return Err(Obstacle::NoRoom);
         }
         let mut group = self.candidates(state, tree, MAX_GROUP);
         if group.is_empty() {
             return Err(Obstacle::NoCandidate);
         }
-        while !state.has_room_to_flatten(&group, reports).ok_or(Obstacle::Uncounted)? {
+        while !state.capacity().has_room_to_flatten(&group, reports).ok_or(Obstacle::Uncounted)? {
             group.truncate(group.len() / 2);
             if group.is_empty() {
                 return Err(Obstacle::NoRoom);
@@ -250,8 +250,8 @@ impl<'a> TreeLoad<'a> {
     fn candidates(&self, state: &'a State, tree: &VolumeTree, wanted: usize) -> Vec<&'a Volume> {
         let bound = powerflex_relatives(state, tree.id);
         let can_leave = |volume: &&Volume| {
-            state.can_flatten_in_background(volume)
-                && (bound.is_empty() || state.family_of(volume).iter().all(|it| !bound.contains(&it.id)))
+            state.volumes().can_flatten_in_background(volume)
+                && (bound.is_empty() || state.volumes().family_of(volume).iter().all(|it| !bound.contains(&it.id)))
         };
         let mut deep = self.worth_copying(state, tree).filter(|(volume, _)| can_leave(volume));
         let mut group = match deep.next() {
@@ -263,13 +263,13 @@ impl<'a> TreeLoad<'a> {
             }
         };
         // Moving the whole tree would change nothing.
-        if group.iter().map(|volume| state.family_of(volume).len()).sum::<usize>() == self.volumes {
+        if group.iter().map(|volume| state.volumes().family_of(volume).len()).sum::<usize>() == self.volumes {
             group.pop();
         }
         if group.is_empty() && self.is_crowded {
-            let (clones, mut room) = (state.volumes_of_tree(tree.id).skip(1).collect::<Vec<_>>(), MAX_TREE_VOLUMES / 2);
+            let (clones, mut room) = (state.snapshots().volumes_of_tree(tree.id).skip(1).collect::<Vec<_>>(), MAX_TREE_VOLUMES / 2);
             let fits =
-                |volume: &&Volume| room.checked_sub(weight(&state.family_of(volume))).map(|left| room = left).is_some();
+                |volume: &&Volume| room.checked_sub(weight(&state.volumes().family_of(volume))).map(|left| room = left).is_some();
             // The newest clones have written the least.
             group = clones.into_iter().rev().filter(can_leave).take(MAX_GROUP).filter(fits).take(wanted).collect();
         }
@@ -289,17 +289,17 @@ fn inherited_layers(state: &State, tree: &VolumeTree, volume: &Volume) -> usize 
     let down = |from| std::iter::successors(Some(from), |layer| tree.layers.parent(*layer));
     let chain: BTreeSet<_> = down(volume.head).collect();
     // A snapshot keeps the layer at which its own chain joins the volume's.
-    let family = state.family_of(volume).into_iter().map(|member| member.head);
-    let own = family.chain(state.open_barrier_of(volume).map(|barrier| barrier.from));
+    let family = state.volumes().family_of(volume).into_iter().map(|member| member.head);
+    let own = family.chain(state.snapshots().open_barrier_of(volume).map(|barrier| barrier.from));
     let kept: BTreeSet<_> = own.filter_map(|head| down(head).find(|layer| chain.contains(layer))).collect();
     chain.len() - kept.len()
 }
 
 /// Applications need the space more, and a flatten's size is only an estimate.
 fn cancel_for_space(state: &State, reports: &DeviceReports) -> Option<Body> {
-    let is_short = |pool| state.pool_space(pool, reports).fullness.is_some_and(|it| it.stage != Fullness::Filling);
+    let is_short = |pool| state.capacity().pool_space(pool, reports).fullness.is_some_and(|it| it.stage != Fullness::Filling);
     let (_, moving) =
-        state.all_moves().find(|(_, it)| it.background && state.pool(it.to_pool).is_some_and(is_short))?;
+        state.volumes().all_moves().find(|(_, it)| it.background && state.pool(it.to_pool).is_some_and(is_short))?;
     let (to_tree_id, why) = (moving.to_tree.get(), "its pool is nearly full".to_owned());
     Some(Body::AbandonMove(proto::AbandonMove { to_tree_id, why, ..Default::default() }))
 }
@@ -310,7 +310,7 @@ fn powerflex_relatives(state: &State, tree: VtreeId) -> BTreeSet<VolumeId> {
         let properties = state.properties_of(Entity { kind: EntityKind::Volume, id: volume.id.get() })?;
         Some([volume.id, VolumeId(properties.attributes().ancestor_id?)])
     };
-    state.volumes_of_tree(tree).filter_map(pair).flatten().collect()
+    state.snapshots().volumes_of_tree(tree).filter_map(pair).flatten().collect()
 }
 
 /// Whether a tree has enough layers to be near a limit.

@@ -19,7 +19,7 @@ pub struct Running {
 
 /// Plans for the faults in `evidence`, and for the servers that refuse a client.
 pub fn plan(state: &State, mut evidence: Evidence, running: &Running, before: &Plan) -> Plan {
-    evidence.clients.extend(state.unreachable_servers().map(|(sdc, server)| ((sdc.id, server.sds), true)));
+    evidence.clients.extend(state.health().unreachable_servers().map(|(sdc, server)| ((sdc.id, server.sds), true)));
     if evidence.is_empty() { Plan::default() } else { pflex_links::plan(&layout(state, running), &evidence, before) }
 }
 

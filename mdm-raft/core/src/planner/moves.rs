@@ -81,26 +81,26 @@ impl MoveInputs {
         if pool.rebuild.paused {
             return None;
         }
-        let drains = state.draining_in(id).next().is_some();
+        let drains = state.rebuild().draining_in(id).next().is_some();
         let balance = Self::balance(state, balancer, pool, devices, now);
-        if !drains && balance.is_none() && state.colocated_in(id).next().is_none() {
+        if !drains && balance.is_none() && state.rebuild().colocated_in(id).next().is_none() {
             return None;
         }
-        let targets = state.replica_targets(id, now);
+        let targets = state.rebuild().replica_targets(id, now);
         if targets.suspension().is_some() {
             return None;
         }
         let mut draining = Vec::new();
-        for device in state.draining_in(id) {
+        for device in state.rebuild().draining_in(id) {
             for (pg_index, pg) in state.pgs_of(id).enumerate().filter(|(_, pg)| pg.replicas.contains(&device.id)) {
-                if pg.leaving.is_none() && state.drain_blocker(pg, device, &targets).is_none() {
+                if pg.leaving.is_none() && state.rebuild().drain_blocker(pg, device, &targets).is_none() {
                     draining.push(DisplacedReplica { pg: pg_index, from: device.id });
                 }
             }
         }
         draining.sort();
         let colocated = state.pgs_of(id).enumerate().filter_map(|(at, pg)| {
-            let from = state.colocated_replica(pg).filter(|from| state.may_separate_now(pg, *from, &targets))?;
+            let from = state.rebuild().colocated_replica(pg).filter(|from| state.rebuild().may_separate_now(pg, *from, &targets))?;
             Some(DisplacedReplica { pg: at, from })
         });
         let colocated = colocated.collect();
@@ -109,14 +109,14 @@ impl MoveInputs {
             copies: pool.width(),
             pgs: state.pgs_of(id).map(|pg| (pg.id.index, pg.config.epoch, pg.config.primary)).collect(),
             replica_sets: state.pgs_of(id).map(|pg| pg.final_replicas().collect()).collect(),
-            can_move: state.pgs_of(id).map(|pg| pg.leaving.is_none() && !state.is_degraded(pg)).collect(),
+            can_move: state.pgs_of(id).map(|pg| pg.leaving.is_none() && !state.erasure().is_degraded(pg)).collect(),
             domains: devices.iter().filter_map(|d| Some((d.id, state.sds(d.sds)?.fault_domain()))).collect(),
             candidates: targets.candidates,
             out_of_space: targets.out_of_space,
             draining,
             colocated,
             balance,
-            planned: state.open_job(id, JobKind::Rebalance).map(|job| job.planned),
+            planned: state.rebuild().open_job(id, JobKind::Rebalance).map(|job| job.planned),
             resync_counts: resync_counts(state, id),
             max_resyncs: u32::try_from(state.settings().get(Setting::MovesPerDevice)).unwrap_or(u32::MAX),
         })
@@ -131,7 +131,7 @@ impl MoveInputs {
         devices: &[&Device],
         now: LogTime,
     ) -> Option<PoolShape> {
-        let wanted = state.open_job(pool.id, JobKind::Rebalance).is_some();
+        let wanted = state.rebuild().open_job(pool.id, JobKind::Rebalance).is_some();
         if !wanted && (pool.rebalance_cancelled || state.settings().get(Setting::RebalanceAuto) == 0) {
             return None;
         }
@@ -142,8 +142,8 @@ impl MoveInputs {
             device.draining.is_some()
                 && state.pgs_of(pool.id).any(|pg| pg.final_replicas().any(|target| target == device.id))
         };
-        if remaining().any(|device| state.is_in_maintenance(device.sds))
-            || state.has_degraded_pgs(pool.id)
+        if remaining().any(|device| state.topology().is_in_maintenance(device.sds))
+            || state.rebuild().has_degraded_pgs(pool.id)
             || devices.iter().any(|device| leaves(&device))
         {
             return None;
@@ -227,7 +227,7 @@ impl MoveInputs {
 fn resync_counts(state: &State, pool: PoolId) -> BTreeMap<DeviceId, u32> {
     let mut resyncs = BTreeMap::new();
     let mut count_resyncs = |pg: &Pg| {
-        for device in state.unfilled_devices(pg) {
+        for device in state.erasure().unfilled_devices(pg) {
             for id in pg.config.primary.into_iter().chain([device.id]) {
                 *resyncs.entry(id).or_default() += 1;
             }

@@ -72,18 +72,18 @@ pub(super) fn is_split_due(state: &State, balancer: &BalancerState, pool: &Pool,
 pub(crate) fn obstacle(state: &State, pool: &Pool) -> Option<(&'static str, String)> {
     let devices = || state.all_devices().filter(|device| device.pool == Some(pool.id));
     // A large pool nearly always has a dead or drained device that has not been removed.
-    let is_leaving = |device: &Device| (!device.alive || device.draining.is_some()) && state.replicas_on(device.id) > 0;
-    if let Some(remedy) = state.missing_split_support(pool.id) {
+    let is_leaving = |device: &Device| (!device.alive || device.draining.is_some()) && state.rebuild().replicas_on(device.id) > 0;
+    if let Some(remedy) = state.pgs().missing_split_support(pool.id) {
         return Some(("they cannot be split", remedy));
     }
     let (why, remedy) = if state.is_recovering() || !pool.frozen.is_empty() {
         ("their split waits for a restore or a forced promotion", "finish it")
     } else if pool.rebuild.paused {
         ("their split waits while rebuilds are paused", "run `pflex rebuild resume`")
-    } else if usable_devices(state, pool).any(|device| state.is_in_maintenance(device.sds)) {
+    } else if usable_devices(state, pool).any(|device| state.topology().is_in_maintenance(device.sds)) {
         ("their split waits while a server is in maintenance", "end the maintenance")
-    } else if state.missing_in(pool.id).is_some()
-        || state.colocated_in(pool.id).next().is_some()
+    } else if state.rebuild().missing_in(pool.id).is_some()
+        || state.rebuild().colocated_in(pool.id).next().is_some()
         || devices().any(is_leaving)
     {
         ("their split waits for a rebuild or a drain", "follow it with `pflex rebuild list`")

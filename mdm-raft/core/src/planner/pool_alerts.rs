@@ -22,7 +22,7 @@ pub fn transitions(state: &State, now: LogTime, device_reports: &DeviceReports) 
 /// Returns the pools whose obstacle to placing replicas differs from the one recorded in the metadata.
 pub(crate) fn placement_changes(state: &State, now: LogTime) -> Vec<proto::PoolPlaces> {
     let differs = |pool: &Pool| {
-        let found = state.placement_problem(pool, now);
+        let found = state.rebuild().placement_problem(pool, now);
         let (problem, copies) = (found.map(|(problem, _)| problem), found.map_or(0, |(_, copies)| copies));
         let row = |problem: Option<PlacementProblem>| problem.map_or(0, |problem| problem as u32);
         (problem != pool.placement_problem).then(|| proto::PoolPlaces {
@@ -37,7 +37,7 @@ pub(crate) fn placement_changes(state: &State, now: LogTime) -> Vec<proto::PoolP
 /// Returns the pools whose fullness level has changed. A pool with no reporting device keeps its level.
 fn fullness_changes(state: &State, device_reports: &DeviceReports) -> Vec<proto::PoolRoom> {
     let differs = |pool: &Pool| {
-        let now = state.pool_space(pool, device_reports).fullness;
+        let now = state.capacity().pool_space(pool, device_reports).fullness;
         let stage = |warning: Option<FullnessWarning>| warning.map(|warning| warning.stage);
         (stage(now) != stage(pool.fullness)).then(|| proto::PoolRoom {
             pool_id: pool.id.get(),

@@ -54,7 +54,7 @@ pub struct BalancerState {
 impl BalancerState {
     /// Returns the devices that have been up long enough to receive primaries or replicas.
     pub(crate) fn stable_devices(&mut self, state: &State, now: LogTime) -> BTreeSet<DeviceId> {
-        let serves = |device: &&Device| device.alive && !state.is_in_maintenance(device.sds);
+        let serves = |device: &&Device| device.alive && !state.topology().is_in_maintenance(device.sds);
         self.up_since.retain(|id, (incarnation, _)| {
             state.device(*id).filter(serves).is_some_and(|device| device.incarnation == *incarnation)
         });
@@ -62,7 +62,7 @@ impl BalancerState {
         let is_stable = |device: &&Device| {
             let (_, since) = *self.up_since.entry(device.id).or_insert((device.incarnation, now));
             let uptime = now.get().saturating_sub(since.get());
-            uptime >= wait.saturating_mul(1 + u64::from(state.sds_failure_counts(device.sds)[1]))
+            uptime >= wait.saturating_mul(1 + u64::from(state.causes().sds_failure_counts(device.sds)[1]))
         };
         state.all_devices().filter(serves).filter(is_stable).map(|device| device.id).collect()
     }
@@ -100,7 +100,7 @@ impl BalancerState {
     /// Refreshes device eligibility and reachability. A change to either invalidates the cached primary balance.
     pub fn refresh(&mut self, state: &State, now: LogTime) {
         let eligible = self.stable_devices(state, now);
-        let slow = state.avoided_slow_devices();
+        let slow = state.health().avoided_slow_devices();
         if eligible != self.eligible || slow != self.slow {
             self.primaries_balanced.clear();
             (self.eligible, self.slow) = (eligible, slow);
@@ -109,7 +109,7 @@ impl BalancerState {
             self.primaries_balanced.clear();
         }
         // A wait that has run out is dropped for one poll, and then begins again.
-        let busy = state.all_pools().map(|pool| pool.id).filter(|pool| state.has_running_barrier(*pool));
+        let busy = state.all_pools().map(|pool| pool.id).filter(|pool| state.snapshots().has_running_barrier(*pool));
         let waits = busy.map(|pool| (pool, self.barrier_waits.get(&pool).copied().unwrap_or(now)));
         let waits = waits.filter(|(_, since)| now.get().saturating_sub(since.get()) < MAX_BARRIER_WAIT_MS);
         self.barrier_waits = waits.collect();
@@ -177,7 +177,7 @@ fn reachability_moves(state: &State, pool: &Pool, unreachable: &UnreachableCount
     let in_reach = |sets: &[ReplicaSet], _| placement::reachable_primaries(sets, unreachable, usize::MAX);
     plan(state, pool, in_reach, |pg| {
         let serves = |member: &&Member| {
-            state.is_alive(member) && !state.is_in_maintenance(member.sds) && !state.is_draining(member.device)
+            state.is_alive(member) && !state.topology().is_in_maintenance(member.sds) && !state.rebuild().is_draining(member.device)
         };
         let others = pg.config.in_sync.iter().filter(|member| Some(member.device) != pg.config.primary);
         pg.config.primary.into_iter().chain(others.filter(serves).map(|member| member.device)).collect()
@@ -209,7 +209,7 @@ fn primary_candidates(state: &State, pg: &Pg, eligible: &BTreeSet<DeviceId>) -> 
     let primary = pg.config.primary;
     let others = pg.config.in_sync.iter().filter(|member| Some(member.device) != primary);
     let is_eligible = |device: &DeviceId| {
-        eligible.contains(device) && !state.is_draining(*device) && state.unfilled_devices(pg).next().is_none()
+        eligible.contains(device) && !state.rebuild().is_draining(*device) && state.erasure().unfilled_devices(pg).next().is_none()
     };
     primary.into_iter().chain(others.map(|member| member.device).filter(is_eligible)).collect()
 }

@@ -93,7 +93,7 @@ impl Reachability {
     /// Updates which clients cannot reach which servers. Returns whether the set of affected pairs changed.
     pub(super) fn refresh(&mut self, state: &State, now: LogTime) -> bool {
         let present: BTreeSet<_> =
-            state.unreachable_servers().map(|(sdc, unreached)| (sdc.id, unreached.sds)).collect();
+            state.health().unreachable_servers().map(|(sdc, unreached)| (sdc.id, unreached.sds)).collect();
         for pair in &present {
             let history = self.outages.entry(*pair).or_insert(OutageHistory { count: 0, last: now, is_ongoing: false });
             history.count += u32::from(!history.is_ongoing);
@@ -123,7 +123,7 @@ impl Reachability {
         if now.is_empty() && recently.is_empty() && penalties.is_empty() {
             return UnreachableCounts::new();
         }
-        let (now, recently) = (state.unreachable_counts(pool, now), state.unreachable_counts(pool, recently));
+        let (now, recently) = (state.health().unreachable_counts(pool, now), state.health().unreachable_counts(pool, recently));
         let of = |count: &BTreeMap<SdsId, usize>, sds| count.get(&sds).copied().unwrap_or(0);
         let devices = state.all_devices().filter(|device| device.pool == Some(pool));
         let counts = devices.map(|device| {

@@ -50,7 +50,7 @@ impl RebuildInputs {
         let degraded = state.all_pools().filter(|pool| {
             let lost = |device: &DeviceId| state.device(*device).is_some_and(|device| !device.alive);
             match pool.erasure {
-                None => state.missing_in(pool.id).is_some_and(|missing| missing.by_device.keys().any(lost)),
+                None => state.rebuild().missing_in(pool.id).is_some_and(|missing| missing.by_device.keys().any(lost)),
                 // A holder that is down may still be whole.
                 Some(_) => state.all_devices().any(|device| device.pool == Some(pool.id) && !device.alive),
             }
@@ -59,10 +59,10 @@ impl RebuildInputs {
     }
 
     fn for_pool(state: &State, pool: PoolId, now: LogTime) -> Option<Self> {
-        let targets = state.replica_targets(pool, now);
+        let targets = state.rebuild().replica_targets(pool, now);
         let mut displaced = Vec::new();
         for (pg_index, pg) in state.pgs_of(pool).enumerate() {
-            let due = |device: &&DeviceId| state.rebuild_outlook(pg, **device, &targets) == Some(RebuildOutlook::Due);
+            let due = |device: &&DeviceId| state.rebuild().rebuild_outlook(pg, **device, &targets) == Some(RebuildOutlook::Due);
             displaced.extend(pg.replicas.iter().filter(due).map(|from| DisplacedReplica { pg: pg_index, from: *from }));
         }
         if displaced.is_empty() {
@@ -80,7 +80,7 @@ impl RebuildInputs {
     }
 
     fn out_of_space_in(state: &State, pool: PoolId, refused: &NoSpaceReplicas, now: LogTime) -> Option<Self> {
-        let mut targets = state.replica_targets(pool, now);
+        let mut targets = state.rebuild().replica_targets(pool, now);
         if targets.suspension().is_some() {
             return None;
         }
@@ -90,9 +90,9 @@ impl RebuildInputs {
         let known = |from: DeviceId| state.device(from).is_some_and(|row| row.out_of_space_until(now).is_some());
         let (mut displaced, mut without_target) = (Vec::new(), Vec::new());
         for (pg_index, pg) in state.pgs_of(pool).enumerate() {
-            let unfilled = state.unfilled_devices(pg).map(|device| device.id);
+            let unfilled = state.erasure().unfilled_devices(pg).map(|device| device.id);
             for from in unfilled.filter(|from| refused.contains(&(pg.id, *from))) {
-                let stays = pg.coding.is_some() && !state.may_leave_when_full(pg, from);
+                let stays = pg.coding.is_some() && !state.erasure().may_leave_when_full(pg, from);
                 if stays && known(from) {
                     continue;
                 }
@@ -119,7 +119,7 @@ impl RebuildInputs {
         let devices = state.all_devices().filter(|device| device.pool == Some(pool));
         let redundancy = |pg: &Pg| match pg.coding {
             None => pg.config.in_sync.len(),
-            Some(_) => state.failures_survived(pg).unwrap_or(0),
+            Some(_) => state.erasure().failures_survived(pg).unwrap_or(0),
         };
         Some(Self {
             pool,
@@ -168,12 +168,12 @@ pub fn returned_holders(state: &State) -> Vec<Body> {
     let command = |pool: &Pool| {
         let pgs: Vec<&Pg> = state.pgs_of(pool.id).collect();
         let step =
-            |(pg, row): (usize, &&Pg)| state.returned_holder(row).map(|(from, to)| placement::Move { pg, from, to });
+            |(pg, row): (usize, &&Pg)| state.erasure().returned_holder(row).map(|(from, to)| placement::Move { pg, from, to });
         let moves: Vec<_> = pgs.iter().enumerate().filter_map(step).take(MAX_MOVES).collect();
         let index_and_epoch = |pg: usize| (pgs[pg].id.index, pgs[pg].config.epoch);
         (!moves.is_empty()).then(|| move_command(pool.id, proto::MoveKind::Return, &moves, index_and_epoch, 0))
     };
-    let rebuilding = state.coded_pools().filter(|pool| state.missing_in(pool.id).is_some() && !state.is_recovering());
+    let rebuilding = state.erasure().coded_pools().filter(|pool| state.rebuild().missing_in(pool.id).is_some() && !state.is_recovering());
     rebuilding.filter_map(command).collect()
 }
 

@@ -104,7 +104,7 @@ impl State {
             match self.volumes.get(id) {
                 Some(volume) => {
                     let mappings = self.mappings_of(id).cloned().collect();
-                    changes.push(MapChange::Volume(volume.clone(), mappings, self.open_barrier_of(volume)));
+                    changes.push(MapChange::Volume(volume.clone(), mappings, self.snapshots().open_barrier_of(volume)));
                 }
                 None => removed.push(MapChange::Removed(ObjectRef::Volume(id))),
             }

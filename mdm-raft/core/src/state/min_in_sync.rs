@@ -4,12 +4,12 @@
 use pflex_base::display::safety_warnings::writes_wait;
 
 use super::{
-    PgState, State,
+    PgState, feature,
     model::{Pg, Pool, Sds},
 };
 use crate::command::{MIN_IN_SYNC_VERSION, releases::command_version_of};
 
-impl State {
+impl feature::Pgs {
     /// Returns whether a PG serves reads, but has too few in-sync replicas for writes.
     pub fn is_below_min_in_sync(&self, pg: &Pg) -> bool {
         self.pool(pg.id.pool).is_some_and(|pool| pg.config.in_sync.len() < pool.min_in_sync as usize)

@@ -1,7 +1,7 @@
 //! The replicated state and what commands do to it: pure, no clock, no randomness, no I/O.
 //!
 //! Reading order: `model` (domain types), `table` and `rows` (storage format), `tracked_table` (a table that records
-//! its changes), `tag` (indexes), `apply` (commands), `check` (invariants), `query`, `why` and `map_events` (reads),
+//! its changes), `tag` (indexes), [`feature`] (who may change what), `apply` (commands), `check` (invariants), `query`, `why` and `map_events` (reads),
 //! `limits`, and `recovery` (restoring from a backup, and the leadership history). `auth`, `capacity`, `erasure`,
 //! `rebuild` and `snapshot` have the queries and derived state of their features.
 //!
@@ -16,6 +16,7 @@ mod auth;
 mod capacity;
 mod check;
 pub(crate) mod erasure;
+pub mod feature;
 pub mod limits;
 mod map_events;
 mod min_in_sync;

@@ -8,13 +8,13 @@ use pflex_proto::{
 };
 
 use super::{
-    State,
+    feature,
     model::{NvmeGateway, NvmeHost, Sdc},
     rows::config::{ConfigKey, ConfigRow},
 };
 use crate::command::proto::HostKeys;
 
-impl State {
+impl feature::Nvme {
     /// Returns the NVMe hosts, oldest first.
     pub fn all_hosts(&self) -> impl Iterator<Item = (&Sdc, &NvmeHost)> {
         self.sdcs.values().filter_map(|sdc| Some((sdc, sdc.nvme_host.as_ref()?)))

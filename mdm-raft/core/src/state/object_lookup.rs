@@ -106,7 +106,7 @@ impl State {
             EntityKind::Sdc => self.sdc_by_name(name)?.id.get().into(),
             EntityKind::Device => name.parse().ok()?,
             EntityKind::Volume => self.volume_by_name(name)?.id.get(),
-            EntityKind::Schedule => self.policy_by_name(name)?.id.0,
+            EntityKind::Schedule => self.snapshots().policy_by_name(name)?.id.0,
         })
     }
 }

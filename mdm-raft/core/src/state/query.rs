@@ -32,7 +32,7 @@ pub enum PgState {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct PoolUsage {
     /// The data that fits into the raw bytes of its devices. Only the over-commit limit uses this, and every release
-    /// must compute that alike. CAPACITY is in [`State::pool_space`].
+    /// must compute that alike. CAPACITY is in `Capacity::pool_space`.
     capacity: ByteCount,
     /// Sum of the sizes of the pool's volumes.
     pub provisioned: ByteCount,
@@ -248,12 +248,12 @@ impl State {
 
     /// Returns the pool's devices that may receive replicas: alive, not draining and not in maintenance.
     pub fn candidates(&self, pool: PoolId) -> Vec<Candidate> {
-        self.candidates_if(pool, |device| device.alive && !self.is_in_maintenance(device.sds))
+        self.candidates_if(pool, |device| device.alive && !self.topology().is_in_maintenance(device.sds))
     }
 
     /// Like `candidates`, but as if all maintenance had ended, so that long-term plans do not depend on it.
     pub fn candidates_after_maintenance(&self, pool: PoolId) -> Vec<Candidate> {
-        self.candidates_if(pool, |device| device.alive || self.is_in_maintenance(device.sds))
+        self.candidates_if(pool, |device| device.alive || self.topology().is_in_maintenance(device.sds))
     }
 
     fn candidates_if(&self, pool: PoolId, may: impl Fn(&Device) -> bool) -> Vec<Candidate> {
@@ -291,9 +291,9 @@ impl State {
     /// Returns the health of a PG.
     pub fn pg_state(&self, pg: &Pg) -> PgState {
         let alive = pg.config.in_sync.iter().filter(|member| self.is_alive(member)).count();
-        if pg.config.primary.is_none() || alive == 0 || self.lacks_shards(pg) {
+        if pg.config.primary.is_none() || alive == 0 || self.erasure().lacks_shards(pg) {
             PgState::Unavailable
-        } else if alive < pg.replica_count() || (pg.coding.is_some() && self.is_degraded(pg)) {
+        } else if alive < pg.replica_count() || (pg.coding.is_some() && self.erasure().is_degraded(pg)) {
             PgState::Degraded
         } else {
             PgState::Active
@@ -328,7 +328,7 @@ impl State {
     /// The user's snapshots of a volume, the oldest first.
     pub fn snapshots_of(&self, volume: &Volume) -> impl Iterator<Item = &Volume> {
         let id = volume.id;
-        self.volumes_of_tree(volume.vtree)
+        self.snapshots().volumes_of_tree(volume.vtree)
             .filter(move |snapshot| snapshot.snapshot_of == Some(id) && !snapshot.is_internal())
     }
 

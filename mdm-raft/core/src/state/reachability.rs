@@ -9,14 +9,14 @@ use pflex_base::display::format_ms;
 use pflex_proto::ids::{LogTime, PoolId, SdcId, SdsId, VolumeId};
 
 use super::{
-    State,
+    feature,
     model::{Access, Component, Kind, Sdc, Status, UnreachableServer, Volume},
 };
 
 /// Maximum number of volumes listed by name. The rest are counted.
 const MAX_LISTED_VOLUMES: usize = 8;
 
-impl State {
+impl feature::Health {
     /// Returns each client with each server that it cannot reach. Skips servers that are down, which is no network
     /// problem, and clients that are not active, whose reports are stale.
     pub fn unreachable_servers(&self) -> impl Iterator<Item = (&Sdc, &UnreachableServer)> {
@@ -67,7 +67,7 @@ impl State {
         format!(
             "cannot reach {}{why}: {waits}; the server is not marked down, so check its host and the network \
              between the two",
-            self.server_phrase(unreachable.sds)
+            self.audit().server_phrase(unreachable.sds)
         )
     }
 

@@ -4,7 +4,7 @@ use pflex_base::endpoint::Endpoint;
 use pflex_proto::ids::{SdcId, VolumeId};
 
 use super::{
-    State,
+    feature,
     model::{Peer, PeerKeys, PeerWorker, Point, Replication, ReplicationMember, Volume},
 };
 
@@ -48,7 +48,7 @@ impl std::fmt::Debug for PeerKeys {
     }
 }
 
-impl State {
+impl feature::Replications {
     /// Every peer in id order.
     pub fn all_peers(&self) -> impl ExactSizeIterator<Item = &Peer> {
         self.peers.clusters().values()
@@ -114,7 +114,7 @@ impl State {
 
     /// A volume's snapshot at a recovery point; `None` if the volume joined later, or the barrier has not succeeded.
     pub fn snapshot_at(&self, point: &Point, volume: VolumeId) -> Option<&Volume> {
-        self.internal_volumes_with(&point.suffix()).find(|snapshot| snapshot.snapshot_of == Some(volume))
+        self.volumes().internal_volumes_with(&point.suffix()).find(|snapshot| snapshot.snapshot_of == Some(volume))
     }
 
     /// Returns whether the snapshots of a recovery point exist.

@@ -6,11 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use pflex_proto::ids::{DeviceId, PoolId};
 
 use super::{
-    DeviceReports, State,
+    DeviceReports, State, feature,
     model::{Device, Setting},
 };
 
-impl State {
+impl feature::Health {
     /// Returns the slow devices that should have no primaries. None in a pool where most are marked: its other devices
     /// would only be overloaded in turn.
     pub fn avoided_slow_devices(&self) -> BTreeSet<DeviceId> {
@@ -37,7 +37,7 @@ impl State {
     /// Says what the cluster has done about a slow device.
     pub fn describe_slow_device(&self, device: &Device) -> String {
         match self.all_pgs().filter(|pg| pg.config.primary == Some(device.id)).count() {
-            _ if device.draining.is_some() && self.replicas_on(device.id) == 0 => "it is drained".to_owned(),
+            _ if device.draining.is_some() && self.rebuild().replicas_on(device.id) == 0 => "it is drained".to_owned(),
             _ if device.draining.is_some() => "it is draining".to_owned(),
             0 => "it has no primaries until it has recovered (slow_disk.recovery_ms)".to_owned(),
             _ if !self.avoided_slow_devices().contains(&device.id) => {
@@ -60,7 +60,7 @@ impl State {
     fn check_slow_drain(&self, device: &Device, reports: &DeviceReports) -> Result<(), String> {
         let pool = device.pool.and_then(|pool| self.pool(pool)).ok_or("it is in no pool")?;
         for other in self.all_devices().filter(|other| other.draining.is_some()) {
-            if self.replicas_on(other.id) > 0 {
+            if self.rebuild().replicas_on(other.id) > 0 {
                 return Err(format!("device {} is draining", other.id));
             }
             // Otherwise a wrong verdict after each drain could shrink the pool without limit.
@@ -74,14 +74,14 @@ impl State {
         if self.usage_of(pool).active < pool.pg_count {
             return Err("its pool is not fully redundant".to_owned());
         }
-        self.check_can_evacuate(&BTreeSet::from([device.id]), &[], Self::candidates)?;
-        let space = self.pool_space(pool, reports);
+        self.rebuild().check_can_evacuate(&BTreeSet::from([device.id]), &[], State::candidates)?;
+        let space = self.capacity().pool_space(pool, reports);
         if !space.is_measured {
             return Err("the used space of its pool is not known yet".to_owned());
         }
-        let stays = |other: &Device| other.id != device.id && other.alive && !self.is_in_maintenance(other.sds);
-        let percent = u64::from(self.effective_thresholds(pool.thresholds).nearly_full);
-        if space.used.get() >= self.capacity_on(pool, stays).get() / 100 * percent {
+        let stays = |other: &Device| other.id != device.id && other.alive && !self.topology().is_in_maintenance(other.sds);
+        let percent = u64::from(self.capacity().effective_thresholds(pool.thresholds).nearly_full);
+        if space.used.get() >= self.capacity().capacity_on(pool, stays).get() / 100 * percent {
             return Err("its pool would be nearly full without it".to_owned());
         }
         Ok(())

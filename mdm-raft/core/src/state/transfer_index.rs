@@ -46,7 +46,7 @@ impl State {
         let records = self.backups.volumes().changes().flat_map(|(_, before, now)| [before, now]).flatten();
         let mut changed: BTreeSet<VolumeId> = records.filter_map(base_of).collect();
         for id in self.volumes.touched() {
-            changed.extend(self.backups_of_volume(id).filter_map(base_of).chain([id]));
+            changed.extend(self.backups().backups_of_volume(id).filter_map(base_of).chain([id]));
         }
         for (volume, sdc) in self.mappings.touched() {
             index.mappings.remove(&(sdc, volume));
@@ -63,9 +63,9 @@ impl State {
     /// Returns the internal volumes that may have to be mapped, unmapped or deleted, by suffix and id.
     pub(super) fn internal_volumes_in_play(&self) -> BTreeSet<(String, VolumeId)> {
         let mut ids: Vec<VolumeId> = self.names.transfers.active.iter().copied().collect();
-        for job in self.all_backup_jobs().filter(|job| job.worker.is_some()) {
+        for job in self.backups().all_backup_jobs().filter(|job| job.worker.is_some()) {
             ids.extend(job.volumes.iter().flat_map(|volume| &volume.base).map(|base| base.snapshot));
-            ids.extend(self.internal_volumes_with(&base_suffix(job.id)).map(|volume| volume.id));
+            ids.extend(self.volumes().internal_volumes_with(&base_suffix(job.id)).map(|volume| volume.id));
         }
         let entry = |id| Some((internal_volume::split(&self.volumes.get(id)?.name)?.1.to_owned(), id));
         ids.into_iter().filter_map(entry).collect()
@@ -75,7 +75,7 @@ impl State {
         let is_of_backup =
             |(_, suffix): (_, &str)| BackupJob::id_in(suffix).is_some_and(|id| base_suffix(id) == suffix);
         let origin = volume.snapshot_of.and_then(|id| self.volumes.get(id)).filter(|origin| !origin.is_internal());
-        origin.is_some_and(|origin| self.backups_of_volume(origin.id).any(|row| base_of(row) == Some(volume.id)))
+        origin.is_some_and(|origin| self.backups().backups_of_volume(origin.id).any(|row| base_of(row) == Some(volume.id)))
             && internal_volume::split(&volume.name).is_some_and(is_of_backup)
             && self.mappings_of(volume.id).next().is_none()
     }

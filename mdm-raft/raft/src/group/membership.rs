@@ -184,7 +184,7 @@ impl Group {
     pub async fn finish_joint_consensus(&self) -> Result<(), MembershipError> {
         match self.status().voters.as_slice() {
             [old, .., target] => {
-                let spares = self.read_stale(State::spare_mdms).1;
+                let spares = self.read_stale(|state| state.admin().spare_mdms()).1;
                 self.set_voters(target.clone(), old.difference(target).all(|id| spares.contains(id))).await
             }
             [] | [_] => Ok(()),

@@ -83,7 +83,7 @@ impl Timer {
 impl Group {
     /// Returns the group as this MDM sees it. Unless it leads, the state of the others is unknown.
     pub fn quorum(&self) -> Quorum {
-        let (spares, links) = (self.read_stale(State::spare_mdms).1, self.0.link_probes.links());
+        let (spares, links) = (self.read_stale(|state| state.admin().spare_mdms()).1, self.0.link_probes.links());
         let mut timers = self.0.member_timers.lock().unwrap_or_else(PoisonError::into_inner);
         let (term, status, contacts, now) =
             (self.leader_term(), self.status(), self.since_peer_contact(), Instant::now());

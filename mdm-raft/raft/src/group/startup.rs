@@ -170,7 +170,7 @@ pub(super) async fn open(dir: &Path, config: GroupConfig) -> Result<Group, OpenE
     );
     let is_secured = {
         let shared = shared.clone();
-        move || shared.read(pflex_mdm_core::state::State::requires_authentication).1
+        move || shared.read(|state| state.auth().requires_authentication()).1
     };
     let (api, relayed) = tokio::sync::mpsc::channel(relayed_calls::MAX_QUEUED);
     let to_api = move |request: http::Request<_>| relayed_calls::serve(api.clone(), request.map(Body::new));

@@ -132,7 +132,7 @@ impl PeerValidator {
         let (membership, leader) =
             pick(&self.raft.metrics(), |seen| (seen.membership_config.clone(), seen.current_leader));
         let is_member = membership.get_node(&caller).is_some();
-        if is_member || !self.state.read(|state| state.is_removed_mdm(caller)).1 {
+        if is_member || !self.state.read(|state| state.auth().is_removed_mdm(caller)).1 {
             return Ok(());
         }
         let is_leader = leader == Some(self.identity.node);

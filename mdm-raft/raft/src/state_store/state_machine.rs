@@ -110,7 +110,7 @@ impl StateStore {
                     apply_entry(state, position, entry, responder, &mut effects);
                 }
                 *revision = position.revision;
-                position.layered = state.has_layers();
+                position.layered = state.snapshots().has_layers();
                 effects
             })
         };

@@ -28,7 +28,7 @@ fn the_state_of_a_released_build_round_trips_unchanged() {
     let (identity, _) = store_identity::read(&data).unwrap().unwrap();
     let store = StateStore::open(&data, identity, no_failure()).unwrap();
     let (_, rows) = store.shared().read(|state| {
-        assert!(state.volume_by_name("demo").is_some() && !state.has_layers());
+        assert!(state.volume_by_name("demo").is_some() && !state.snapshots().has_layers());
         state.dump()
     });
     drop(store);

@@ -358,7 +358,7 @@ impl Api {
     async fn propose_or_join(&self, command: &EncodedCommand) -> Result<Outcome, ProposeError> {
         let earlier = || {
             let is_leader = command.client_id != 0 && self.0.group.leader().get().is_leader;
-            is_leader.then(|| self.read_local(|state| state.outcome_of_retry(command).cloned())).flatten()
+            is_leader.then(|| self.read_local(|state| state.sessions().outcome_of_retry(command).cloned())).flatten()
         };
         let mut proposal = std::pin::pin!(self.0.group.propose(command.clone()));
         loop {
@@ -397,7 +397,7 @@ impl Api {
     pub(crate) async fn propose_measured(&self, request: Option<RequestId>, body: Body) -> Result<(), Status> {
         let Err(refusal) = self.propose_once(request, body).await else { return Ok(()) };
         let request = request.filter(|_| grpc_error_status::reason(&refusal) == Some(Reason::Invalid)).map(request_of);
-        match request.and_then(|it| self.read_local(|state| state.stored_outcome(it.client, it.sequence).cloned())) {
+        match request.and_then(|it| self.read_local(|state| state.sessions().stored_outcome(it.client, it.sequence).cloned())) {
             Some(first) => first.error().map_or(Ok(()), |first| Err(error::from_rejection(first))),
             None => Err(refusal),
         }

@@ -22,7 +22,7 @@ pub(crate) fn status_of(state: &State, component: Component, registered: bool) -
     match state.health_of(component) {
         _ if state.sds_down_cause(component).is_some() => Status::Down.to_string(),
         Some(health) => health.status.to_string(),
-        None if component.kind == Kind::Sdc && state.host(component.id.into()).is_some() => "NVME-HOST".to_owned(),
+        None if component.kind == Kind::Sdc && state.nvme().host(component.id.into()).is_some() => "NVME-HOST".to_owned(),
         None if registered => Status::Active.to_string(),
         None => "NEVER-SEEN".to_owned(),
     }
@@ -51,7 +51,7 @@ impl SoftState<'_> {
 /// Lists all components in the discovery registry.
 pub(crate) fn components(state: &State, soft_state: &SoftState<'_>) -> Vec<pb::Component> {
     let sds = state.all_sds().map(|sds| sds_component(state, soft_state, sds));
-    let sdcs = state.all_client_daemons().map(|sdc| sdc_component(state, soft_state, sdc));
+    let sdcs = state.nvme().all_client_daemons().map(|sdc| sdc_component(state, soft_state, sdc));
     let nodes = state
         .all_nodes()
         .map(|node| component_row(state, soft_state, node.component, &node.name, Some(&node.registration)));
@@ -60,7 +60,7 @@ pub(crate) fn components(state: &State, soft_state: &SoftState<'_>) -> Vec<pb::C
 
 pub(crate) fn sds_component(state: &State, soft_state: &SoftState<'_>, sds: &Sds) -> pb::Component {
     let component = Component { kind: Kind::Sds, id: SdsId::get(sds.id) };
-    let readmission = state.sds_readmission_time(sds.id, soft_state.now).filter(|_| !sds.alive);
+    let readmission = state.health().sds_readmission_time(sds.id, soft_state.now).filter(|_| !sds.alive);
     pb::Component {
         kept_out_until_log_ms: readmission.map_or(0, LogTime::get),
         ..component_row(state, soft_state, component, &sds.name, sds.registration.as_ref())

@@ -88,7 +88,7 @@ impl Api {
             let finding = Finding::warning(Code::NotSelfContained, format!("pool {}", pool.name), cause);
             Some(Finding { remedy: Some(remedy), ..finding })
         };
-        state.coded_pools().filter_map(finding).collect()
+        state.erasure().coded_pools().filter_map(finding).collect()
     }
 
     /// Refuses a coded pool that would take an unassigned device with the old layout. A retry passes.

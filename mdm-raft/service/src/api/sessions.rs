@@ -93,7 +93,7 @@ impl Api {
         let full = || grpc_error_status::overloaded("the MDM is closing old sessions; retry later", FULL_RETRY_MS);
         // The shares do not count the sessions from before this leader's term.
         let reserve = if holder.is_some_and(|holder| !holder.is_reserved()) { shares.capacity() / 8 } else { 0 };
-        if self.read_local(|state| state.all_sessions().len()) + reserve >= shares.capacity() {
+        if self.read_local(|state| state.sessions().all_sessions().len()) + reserve >= shares.capacity() {
             return Err(self.require_leader().err().unwrap_or_else(full));
         }
         let opened = match self.propose(None, Body::OpenClientSession(proto::OpenClientSession { name, user_id })).await
@@ -119,7 +119,7 @@ impl Api {
         };
         // Taken first, so that no permit is newer than the copy of the table.
         let mut permits = self.session_permits().lock();
-        let mut open: Vec<_> = self.read_local(|state| state.all_sessions().map(row).collect());
+        let mut open: Vec<_> = self.read_local(|state| state.sessions().all_sessions().map(row).collect());
         permits.retain(|client, permit| {
             let at = open.binary_search_by_key(client, |session| session.client);
             at.map(|at| open[at].holder = permit.holder().cloned()).is_ok()

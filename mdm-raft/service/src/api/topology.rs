@@ -90,7 +90,7 @@ impl Topology for Api {
         let (revision, inputs) = self
             .read(stale, |state| {
                 let row = state.pool_by_name(&pool).ok_or_else(|| error::not_found("pool", &pool))?;
-                let space = state.pool_space(row, &device_reports);
+                let space = state.capacity().pool_space(row, &device_reports);
                 let bytes_per_replica =
                     space.is_measured.then(|| space.used.get() / u64::from(row.pg_count) / row.data_shards());
                 Ok::<_, Status>(RebalanceInputs { bytes_per_replica, ..RebalanceInputs::read(state, row) })
@@ -242,7 +242,7 @@ impl RebalanceInputs {
 /// capacity again when it is applied.
 fn pool_usage(state: &State, device_reports: &DeviceReports) -> Vec<proto::PoolUse> {
     let row = |pool: &Pool| {
-        let space = state.pool_space(pool, device_reports);
+        let space = state.capacity().pool_space(pool, device_reports);
         let bytes = pool.raw_bytes(space.used.get());
         space.is_measured.then_some(proto::PoolUse { pool_id: pool.id.get(), bytes })
     };
@@ -253,18 +253,18 @@ fn maintenance_reply(state: &State, name: &str) -> pb::MaintenanceReply {
     let sds = state.sds_by_name(name);
     pb::MaintenanceReply {
         entered: sds.is_some_and(|sds| sds.maintenance.is_some()),
-        copies_left: sds.map_or(0, |sds| state.replica_count_of_sds(sds.id) as u64),
+        copies_left: sds.map_or(0, |sds| state.topology().replica_count_of_sds(sds.id) as u64),
     }
 }
 
 fn drain_reply(state: &State, devices: &[DeviceId], now: LogTime) -> pb::DrainReply {
-    let draining = devices.iter().any(|device| state.is_draining(*device));
+    let draining = devices.iter().any(|device| state.rebuild().is_draining(*device));
     let pools: BTreeSet<_> = devices.iter().filter_map(|id| state.device(*id)?.pool).collect();
-    let jobs = pools.into_iter().filter_map(|pool| state.open_job(pool, JobKind::Drain));
+    let jobs = pools.into_iter().filter_map(|pool| state.rebuild().open_job(pool, JobKind::Drain));
     pb::DrainReply {
         draining,
-        copies_left: devices.iter().map(|device| state.replicas_on(*device) as u64).sum(),
-        waits_for: jobs.filter(|_| draining).flat_map(|job| state.job_waits_for(job, now)).collect(),
+        copies_left: devices.iter().map(|device| state.rebuild().replicas_on(*device) as u64).sum(),
+        waits_for: jobs.filter(|_| draining).flat_map(|job| state.rebuild().job_waits_for(job, now)).collect(),
     }
 }
 

@@ -46,7 +46,7 @@ impl Work for Api {
                 let wanted =
                     |job: &&Job| pool_filter.is_none_or(|pool| job.pool == pool) && !(unfinished && job.is_finished());
                 let row = |job: &Job| rebuild_row(state, job, now, progress.get(&job.pool).copied());
-                Ok::<_, Status>(state.all_jobs().filter(wanted).map(row).collect())
+                Ok::<_, Status>(state.rebuild().all_jobs().filter(wanted).map(row).collect())
             })
             .await?;
         Ok(Response::new(ListRebuildsReply { rebuilds: rows? }))
@@ -115,16 +115,16 @@ fn rebuild_row(state: &State, job: &Job, now: LogTime, progress: Option<Resync>)
         finished_revision: finished.revision.get(),
         duration_ms: job.duration_ms(now),
         state_ms: now.get().saturating_sub(job.since.get()),
-        waits_for: if open { state.job_waits_for(job, now) } else { Vec::new() },
+        waits_for: if open { state.rebuild().job_waits_for(job, now) } else { Vec::new() },
         kind: job.kind.to_string(),
         copies_left: match job.kind {
-            JobKind::Rebuild => state.missing_in(job.pool).filter(|_| open).map_or(0, |missing| missing.total()),
+            JobKind::Rebuild => state.rebuild().missing_in(job.pool).filter(|_| open).map_or(0, |missing| missing.total()),
             // A drain or rebalance moves one replica per PG, so the replicas left equal the PGs left.
             JobKind::Drain | JobKind::Rebalance => job.pgs_left.into(),
         },
         bytes_left: progress.map(|progress| progress.left_bytes),
         bytes_per_second: progress.map(|progress| progress.bytes_per_second),
-        eta_ms: state.job_eta_ms(job, now, by_bytes),
+        eta_ms: state.rebuild().job_eta_ms(job, now, by_bytes),
     }
 }
 

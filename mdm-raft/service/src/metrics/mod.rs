@@ -164,7 +164,7 @@ pub(crate) fn publish(api: Api) -> Observer {
         if is_leader {
             cluster(readings, &api.cluster_status(&api.group().quorum()));
             readings.put(&STALLS, [], to_gauge_value(api.reports().stalls().len()));
-            let (all, failing) = (api.read_local(|state| state.all_policies().len()), api.failing_schedules().len());
+            let (all, failing) = (api.read_local(|state| state.snapshots().all_policies().len()), api.failing_schedules().len());
             readings.put(&SCHEDULES, [&"ok"], to_gauge_value(all.saturating_sub(failing)));
             readings.put(&SCHEDULES, [&"failing"], to_gauge_value(failing));
             let device_reports = api.device_reports();
@@ -251,7 +251,7 @@ fn rows(readings: &mut Readings<'_>, state: &State, device_reports: &DeviceRepor
         readings.put(&POOL_GROUPS, [&pool.name, &"degraded"], i64::from(usage.degraded));
         readings.put(&POOL_GROUPS, [&pool.name, &"unavailable"], i64::from(usage.unavailable));
         readings.put(&POOL_GROUPS, [&pool.name, &"unassigned"], i64::from(usage.unassigned));
-        let space = state.pool_space(pool, device_reports);
+        let space = state.capacity().pool_space(pool, device_reports);
         readings.put(&POOL_LIMIT, [&pool.name], to_gauge_value(space.capacity.get()));
         if space.is_measured {
             readings.put(&POOL_USAGE, [&pool.name], to_gauge_value(space.used.get()));
@@ -261,7 +261,7 @@ fn rows(readings: &mut Readings<'_>, state: &State, device_reports: &DeviceRepor
             readings.put(&POOL_FULLNESS, [&pool.name], f64::from(left.percent) / 100.0);
         }
         readings.put(&POOL_PROVISIONED, [&pool.name], to_gauge_value(usage.provisioned.get()));
-        if let Some(status) = state.coding_status(pool, device_reports) {
+        if let Some(status) = state.capacity().coding_status(pool, device_reports) {
             coding(readings, &pool.name, &status);
         }
     }

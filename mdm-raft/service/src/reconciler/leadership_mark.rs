@@ -27,7 +27,7 @@ impl MarkRenewal {
 
     /// Returns the command for a new leadership mark if one is due, on every call until it is applied.
     pub(super) fn command_if_due(&mut self, group: &RaftGroup) -> Option<Body> {
-        let known = group.read_stale(State::leadership).1;
+        let known = group.read_stale(|state| state.recovery().leadership()).1;
         if known != self.mark {
             *self = Self { mark: known, since: Instant::now() };
         }

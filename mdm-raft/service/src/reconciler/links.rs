@@ -38,7 +38,7 @@ impl<'a> LinkReconciler<'a> {
     pub(super) async fn poll(&mut self) -> Option<Vec<Body>> {
         let (_, (max_hold, has_refusals, is_recovering)) = self.group.read_stale(|state| {
             let max_hold = Duration::from_millis(state.settings().get(Setting::ReadmissionMost));
-            (max_hold, state.unreachable_servers().next().is_some(), state.is_recovering())
+            (max_hold, state.health().unreachable_servers().next().is_some(), state.is_recovering())
         });
         let peers = self.group.since_peer_contact().into_iter();
         let running = peers.filter(|(_, silence)| silence.is_some_and(|it| it < MAX_MDM_SILENCE)).map(|(id, _)| id);

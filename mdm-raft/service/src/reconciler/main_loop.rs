@@ -216,7 +216,7 @@ impl Reconciler {
                 let release = state.all_nodes().find(|node| node.name == *name).map(|node| &node.registration.version);
                 release.is_some_and(|it| command_version_of(it).is_none_or(|it| it >= FORMER_HOLDERS_VERSION))
             };
-            !state.remembers_holders() && members.iter().all(is_new)
+            !state.erasure().remembers_holders() && members.iter().all(is_new)
         })
     }
 
@@ -246,7 +246,7 @@ impl Reconciler {
         self.propose_all(findings.into_iter().map(judge).collect()).await;
         let reports = self.liveness.device_reports();
         if let (_, Some(device)) =
-            self.group.read_stale(|state| state.slow_device_to_drain(detector.lasting(), &reports))
+            self.group.read_stale(|state| state.health().slow_device_to_drain(detector.lasting(), &reports))
         {
             let drain = proto::Drain { device_id: device.get(), slow: true, ..proto::Drain::default() };
             self.propose_all(vec![Body::Drain(drain)]).await;
@@ -368,7 +368,7 @@ fn registered_sds(state: &State, now: LogTime) -> Vec<RegisteredSds> {
     for device in state.all_devices() {
         devices.entry(device.sds).or_default().push(device);
     }
-    let awaited = state.servers_with_unflushed_writes();
+    let awaited = state.pgs().servers_with_unflushed_writes();
     let registered = state.all_sds().filter_map(|sds| Some((sds, sds.registration.as_ref()?.process)));
     registered
         .map(|(sds, process)| {
@@ -379,10 +379,10 @@ fn registered_sds(state: &State, now: LogTime) -> Vec<RegisteredSds> {
                 alive: sds.alive,
                 is_awaited: awaited.contains(&sds.id),
                 devices: devices.iter().map(|d| (d.id, d.incarnation, d.alive)).collect(),
-                is_damped: !sds.alive && state.sds_readmission_time(sds.id, now).is_some(),
+                is_damped: !sds.alive && state.health().sds_readmission_time(sds.id, now).is_some(),
                 damped_devices: devices
                     .iter()
-                    .filter(|device| !device.alive && state.device_readmission_time(device.id, now).is_some())
+                    .filter(|device| !device.alive && state.health().device_readmission_time(device.id, now).is_some())
                     .map(|device| device.id)
                     .collect(),
             }

@@ -64,9 +64,9 @@ impl BarrierCoordinator {
     /// Starts new attempts, ends finished ones, and abandons barriers that keep failing. `leader_since` is the first
     /// revision of this leader term. The returned commands are safe to repeat.
     pub fn poll(&mut self, state: &State, leader_since: Revision, now: LogTime) -> Actions {
-        self.0.retain(|id, _| state.barrier(*id).is_some());
+        self.0.retain(|id, _| state.snapshots().barrier(*id).is_some());
         let mut actions = Actions::default();
-        for barrier in state.all_barriers() {
+        for barrier in state.snapshots().all_barriers() {
             let known = self.0.remove(&barrier.id).filter(|progress| progress.attempt() == barrier.attempt);
             let progress = known.unwrap_or_else(|| begin(barrier, state, leader_since, now, &mut actions));
             let progress = progress.advance(barrier, now);

@@ -38,14 +38,14 @@ impl MoveRounds {
     /// so repeating it is safe.
     pub fn poll(&mut self, state: &State, reports: &[&MoveProgress], now: LogTime) -> Vec<Body> {
         let (before, mut commands) = (std::mem::take(&mut self.0), Vec::new());
-        for (tree, moving) in state.all_moves() {
+        for (tree, moving) in state.volumes().all_moves() {
             let (to_tree_id, round) = (moving.to_tree.get(), moving.round);
             let since = before.get(&moving.to_tree).filter(|(at, _)| *at == round).map_or(now, |(_, since)| *since);
             self.0.insert(moving.to_tree, (round, since));
             // Wait while the volume move's snapshot barrier is open. If it is abandoned, its time counts towards the
             // previous copy round. That round is then too long to be followed by the final one, so the next barrier
             // pauses no IO.
-            if state.barriers_of_move(moving).next().is_some() {
+            if state.volumes().barriers_of_move(moving).next().is_some() {
                 continue;
             }
 

@@ -28,7 +28,7 @@ pub struct ScheduledSnapshot<'a> {
 /// Returns the snapshot schedule that took a snapshot, and the number of the run that took it.
 pub fn owner<'a>(state: &'a State, snapshot: &Volume) -> Option<(&'a Policy, u64)> {
     let (name, number) = split_name(snapshot)?;
-    let mut named = state.all_policies().filter(|policy| policy.name_at(snapshot.created_by_barrier) == name);
+    let mut named = state.snapshots().all_policies().filter(|policy| policy.name_at(snapshot.created_by_barrier) == name);
     let policy = named.find(|it| was_taken_by(it, snapshot, number, || RunHistory::has_run(state, it, number)))?;
     Some((policy, number))
 }
@@ -84,7 +84,7 @@ pub fn deleted_by_retention<'a>(state: &'a State, policy: &Policy, keep: &[u32])
         let anyway: BTreeSet<VolumeId> = surplus(&kept, &policy.keep, None).iter().map(|row| row.id).collect();
         surplus(&kept, keep, None).into_iter().rev().filter(move |row| !anyway.contains(&row.id))
     };
-    state.volumes_on_policy(policy.id).flat_map(deleted_of).collect()
+    state.snapshots().volumes_on_policy(policy.id).flat_map(deleted_of).collect()
 }
 
 /// Whether the end of a `RunTick` barrier would delete a snapshot of this volume that must stay. That command derives
@@ -98,14 +98,14 @@ pub fn tick_deletes_too_much(
 ) -> bool {
     let incoming = history.level(minute.0, volume.id).unwrap_or_else(|| policy.level(minute));
     let allowed = surplus(&retained(state, policy, history, volume), &policy.keep, Some(incoming));
-    let deleted = state.snapshots_to_prune(policy, minute, volume);
+    let deleted = state.snapshots().snapshots_to_prune(policy, minute, volume);
     deleted.iter().any(|row| row.frozen && !allowed.iter().any(|other| other.id == row.id))
 }
 
 /// Like [`tick_deletes_too_much`], for an open barrier, whose schedule or snapshots may have changed since it began.
 pub fn barrier_deletes_too_much(state: &State, barrier: &Barrier) -> bool {
     let BarrierPurpose::Tick(tick) = barrier.purpose else { return false };
-    let Some(policy) = state.policy(tick.policy) else { return false };
+    let Some(policy) = state.snapshots().policy(tick.policy) else { return false };
     let history = RunHistory::load(state, policy);
     let mut volumes = barrier.volumes.iter().filter_map(|entry| state.volume(entry.volume));
     volumes.any(|volume| tick_deletes_too_much(state, policy, &history, tick.minute, volume))
@@ -113,7 +113,7 @@ pub fn barrier_deletes_too_much(state: &State, barrier: &Barrier) -> bool {
 
 /// The due minute of the snapshot schedule's run whose snapshot barrier is still in progress, if any.
 pub fn open_tick(state: &State, policy: &Policy) -> Option<Minute> {
-    state.all_barriers().find_map(|barrier| match barrier.purpose {
+    state.snapshots().all_barriers().find_map(|barrier| match barrier.purpose {
         BarrierPurpose::Tick(Tick { policy: id, minute }) if id == policy.id => Some(minute),
         _other => None,
     })
@@ -138,7 +138,7 @@ pub fn pin_levels(state: &State, policy: &Policy, history: &mut RunHistory) {
     };
     pin(history, &mut members.iter());
     if !history.fits() {
-        let followers: BTreeSet<_> = state.volumes_on_policy(policy.id).map(|volume| Some(volume.id)).collect();
+        let followers: BTreeSet<_> = state.snapshots().volumes_on_policy(policy.id).map(|volume| Some(volume.id)).collect();
         pin(history, &mut members.iter().filter(|entry| followers.contains(&entry.snapshot.snapshot_of)));
     }
 }

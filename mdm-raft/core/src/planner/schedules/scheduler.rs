@@ -147,7 +147,7 @@ impl Scheduler {
         let StepContext { state, policy, ref history, clocks, .. } = *context;
         (self.tick, self.next_barrier_ms, self.due_ms) = (None, 0, slot.at_ms);
         self.taken.clear();
-        let volumes: Vec<&Volume> = state.volumes_on_policy(policy.id).collect();
+        let volumes: Vec<&Volume> = state.snapshots().volumes_on_policy(policy.id).collect();
         let is_free = |number| volumes.iter().all(|it| state.volume_by_name(&context.full_name(it, number)).is_none());
         let number = ((slot.at_ms / MINUTE_MS).max(history.number + 1)..).find(|number| is_free(*number))?;
         let handled = context.timetable.latest(handled_ms(policy, history));
@@ -157,7 +157,7 @@ impl Scheduler {
 
         let minute = Minute(number);
         let fits_tick = |volume: &&Volume| {
-            state.snapshot_obstacle(volume, &context.name(number)).is_none()
+            state.snapshots().snapshot_obstacle(volume, &context.name(number)).is_none()
                 && !retention::tick_deletes_too_much(state, policy, history, minute, volume)
         };
         let is_ordinary = policy.calendar.is_none()
@@ -182,7 +182,7 @@ impl Scheduler {
     /// Continues the snapshot schedule's unfinished run `number`. A run that has become due since replaces it.
     fn resume(&mut self, context: &StepContext<'_>, number: u64, newer: Option<Slot>) -> Option<Body> {
         let StepContext { state, policy, ref history, clocks, .. } = *context;
-        let volumes: Vec<&Volume> = state.volumes_on_policy(policy.id).collect();
+        let volumes: Vec<&Volume> = state.snapshots().volumes_on_policy(policy.id).collect();
         // The schedule may have been renamed during the run.
         let names = || policy.former_names.iter().map(|former| &former.name).chain([&policy.name]);
         let has_it = |volume: &&&Volume| {
@@ -201,7 +201,7 @@ impl Scheduler {
         let late_ms = now_ms.saturating_sub(*self.late_since_ms.get_or_insert(now_ms));
         let is_being_taken = |volume: &&Volume| {
             let (barrier, name) =
-                (volume.barrier.and_then(|barrier| state.barrier(barrier)), context.full_name(volume, number));
+                (volume.barrier.and_then(|barrier| state.snapshots().barrier(barrier)), context.full_name(volume, number));
             barrier.is_some_and(|barrier| barrier.volumes.iter().any(|entry| entry.name == name))
         };
         if missing.iter().any(is_being_taken) {
@@ -235,7 +235,7 @@ impl Scheduler {
         let (mut ready, mut blocked, mut pools) = (Vec::new(), Vec::new(), BTreeMap::new());
         for volume in missing {
             let of_pool = pools.entry(volume.pool).or_insert_with(|| pool_obstacle(context.state, volume.pool));
-            match context.state.snapshot_obstacle(volume, &name).or_else(|| of_pool.clone()) {
+            match context.state.snapshots().snapshot_obstacle(volume, &name).or_else(|| of_pool.clone()) {
                 Some(obstacle) => blocked.push((*volume, obstacle)),
                 None => ready.push(*volume),
             }
@@ -271,7 +271,7 @@ impl Scheduler {
             .flat_map(|volume| {
                 retention::surplus(&retention::retained(state, policy, history, volume), &policy.keep, None)
             })
-            .filter(|snapshot| state.is_prunable(clocks.log, clocks.wall_ms, snapshot))
+            .filter(|snapshot| state.snapshots().is_prunable(clocks.log, clocks.wall_ms, snapshot))
             .map(|snapshot| snapshot.name.clone())
             .take(MAX_DELETED)
             .collect();

@@ -30,14 +30,14 @@ pub fn next_action(state: &State, presence: impl Fn(TargetId, SdcId) -> Presence
     if state.is_recovering() {
         return None;
     }
-    state.all_backup_jobs().find_map(|job| {
+    state.backups().all_backup_jobs().find_map(|job| {
         let needs_worker = match job.worker {
-            None => match state.backup_job_wait(job) {
+            None => match state.backups().backup_job_wait(job) {
                 Some(JobWait::Impossible(why)) => return Some(fail(job, why)),
                 Some(JobWait::Snapshots | JobWait::Job(_)) => false,
                 None => true,
             },
-            Some(worker) => match state.why_impossible(job) {
+            Some(worker) => match state.backups().why_impossible(job) {
                 Some(why) => return Some(fail(job, why)),
                 None => presence(job.target, worker) == Presence::Gone,
             },
@@ -49,10 +49,10 @@ pub fn next_action(state: &State, presence: impl Fn(TargetId, SdcId) -> Presence
 }
 
 fn least_busy_worker(state: &State, job: &BackupJob, presence: impl Fn(TargetId, SdcId) -> Presence) -> Option<SdcId> {
-    let target = state.backup_target(job.target).filter(|target| state.backup_target_problem(target).is_none())?;
-    let load = |sdc: SdcId| (sdc, state.all_backup_jobs().filter(|job| job.worker == Some(sdc)).count());
+    let target = state.backups().backup_target(job.target).filter(|target| state.backups().backup_target_problem(target).is_none())?;
+    let load = |sdc: SdcId| (sdc, state.backups().all_backup_jobs().filter(|job| job.worker == Some(sdc)).count());
     let alive = target.workers.iter().copied().filter(|sdc| presence(target.id, *sdc) == Presence::Alive);
-    let is_first = |sdc| state.backup_jobs_of(target.id).all(|job| job.worker != Some(sdc));
+    let is_first = |sdc| state.backups().backup_jobs_of(target.id).all(|job| job.worker != Some(sdc));
     alive
         .map(load)
         .filter(|(sdc, jobs)| *jobs < MAX_JOBS_PER_WORKER || is_first(*sdc))

@@ -30,12 +30,12 @@ pub fn due_backups(state: &State, clocks: Clocks) -> Vec<Action> {
         return Vec::new();
     }
     let mut due = Vec::new();
-    for target in state.all_backup_targets().filter(|target| state.backup_target_problem(target).is_none()) {
-        if is_metadata_due(target, clocks) && !state.has_scheduled_backup(None, target.id) {
+    for target in state.backups().all_backup_targets().filter(|target| state.backups().backup_target_problem(target).is_none()) {
+        if is_metadata_due(target, clocks) && !state.backups().has_scheduled_backup(None, target.id) {
             let (target_id, newest_at_ms) = (target.id.0, target.metadata.newest_wall_ms);
             due.push(Action::RunMetadata(proto::RunMetadataBackup { target_id, newest_at_ms }));
         }
-        let schedules = state.all_backup_schedules().filter(|schedule| schedule.target == target.id);
+        let schedules = state.backups().all_backup_schedules().filter(|schedule| schedule.target == target.id);
         due.extend(schedules.filter_map(|schedule| due_run(state, schedule, clocks)).map(Action::RunSchedule));
         due.extend(due_verification(state, target, clocks.wall_ms).map(Action::StartVerifyOrDelete));
     }
@@ -52,7 +52,7 @@ pub fn is_metadata_overdue(target: &BackupTarget, wall_ms: u64) -> bool {
 pub fn is_overdue(state: &State, schedule: &BackupSchedule, policy: &Policy, wall_ms: u64) -> bool {
     !policy.paused
         && schedule.runs.is_overdue(wall_ms, allowed_age_ms(schedule, policy))
-        && state.volumes_on_policy(policy.id).next().is_some()
+        && state.snapshots().volumes_on_policy(policy.id).next().is_some()
 }
 
 pub(crate) fn allowed_age_ms(schedule: &BackupSchedule, policy: &Policy) -> u64 {
@@ -63,7 +63,7 @@ pub(crate) fn allowed_age_ms(schedule: &BackupSchedule, policy: &Policy) -> u64 
 /// Returns the verification that is most overdue. A target runs one at a time.
 fn due_verification(state: &State, target: &BackupTarget, wall_ms: u64) -> Option<proto::StartVerifyOrDelete> {
     let interval_ms = u64::from(target.verify_every_minutes) * MINUTE_MS;
-    if interval_ms == 0 || state.backup_jobs_of(target.id).any(|job| job.kind == BackupJobKind::Verify) {
+    if interval_ms == 0 || state.backups().backup_jobs_of(target.id).any(|job| job.kind == BackupJobKind::Verify) {
         return None;
     }
     let has_just_failed = |job: &&FinishedBackupJob| {
@@ -72,14 +72,14 @@ fn due_verification(state: &State, target: &BackupTarget, wall_ms: u64) -> Optio
             && wall_ms.abs_diff(job.finished_wall_ms) < interval_ms.min(MAX_VERIFY_RETRY_MS)
     };
     let skipped: BTreeSet<_> = state
-        .finished_backup_jobs()
+        .backups().finished_backup_jobs()
         .filter(has_just_failed)
         .map(|job| &job.backup)
         .chain(target.damaged.keys())
         .collect();
     let rows = || {
         state
-            .all_volume_backups()
+            .backups().all_volume_backups()
             .filter(|row| row.target == target.id)
             .filter_map(|row| Some((row, &row.newest.as_ref()?.base)))
     };
@@ -106,8 +106,8 @@ fn is_metadata_due(target: &BackupTarget, clocks: Clocks) -> bool {
 
 /// Returns the newest run of the snapshot schedule that is due, and that no volume is expected to join (S35).
 fn due_run(state: &State, schedule: &BackupSchedule, clocks: Clocks) -> Option<proto::RunBackupSchedule> {
-    let policy = state.policy(schedule.policy).filter(|policy| !policy.paused)?;
-    if clocks.log < schedule.runs.not_before || state.has_scheduled_backup(Some(policy.id), schedule.target) {
+    let policy = state.snapshots().policy(schedule.policy).filter(|policy| !policy.paused)?;
+    if clocks.log < schedule.runs.not_before || state.backups().has_scheduled_backup(Some(policy.id), schedule.target) {
         return None;
     }
     // A run's number is its minute. The nearest run counts, because calendar days vary in length.
@@ -126,13 +126,13 @@ fn due_run(state: &State, schedule: &BackupSchedule, clocks: Clocks) -> Option<p
         kept.retain(|it| {
             it.number >= first_due
                 && it.snapshot.frozen
-                && state.move_of(it.snapshot).is_none_or(|moving| moving.background)
+                && state.volumes().move_of(it.snapshot).is_none_or(|moving| moving.background)
         });
         let is_stuck =
-            kept.is_empty() && state.snapshot_obstacle(volume, &policy.name).is_some_and(|it| it.is_persistent);
+            kept.is_empty() && state.snapshots().snapshot_obstacle(volume, &policy.name).is_some_and(|it| it.is_persistent);
         (!is_stuck).then_some(kept)
     };
-    let volumes: Vec<_> = state.volumes_on_policy(policy.id).filter_map(candidates).collect();
+    let volumes: Vec<_> = state.snapshots().volumes_on_policy(policy.id).filter_map(candidates).collect();
     let wait_ms = (u64::from(policy.every_minutes) * MINUTE_MS / 2).min(MAX_SNAPSHOT_WAIT_MS);
     let runs: BTreeSet<u64> = volumes.iter().flatten().map(|it| it.number).collect();
     runs.into_iter().rev().find_map(|run| {

@@ -16,7 +16,7 @@ use super::{CommandRejection, Context, snapshot::barrier::StagedBarrier, validat
 use crate::{
     command::ErrorCode,
     state::{
-        State,
+        feature,
         limits::{MAX_VOLUMES, MAX_WRAPPED_KEY_BYTES},
         model::{Access, Mapping, Pool, TokenMode, Volume},
         rows::config::ConfigKey,
@@ -36,7 +36,7 @@ pub(in crate::state) enum InternalUse {
     Assigned(SdcId),
 }
 
-impl State {
+impl feature::Volumes {
     /// Returns the internal volumes with this suffix, except those that the current command creates.
     pub fn internal_volumes_with(&self, suffix: &str) -> impl Iterator<Item = &Volume> + use<'_> {
         let range = (suffix.to_owned(), VolumeId(0))..=(suffix.to_owned(), VolumeId(u64::MAX));
@@ -59,7 +59,7 @@ impl State {
         volumes: &[&Volume],
         suffix: &str,
     ) -> Result<StagedBarrier, CommandRejection> {
-        self.check_barriers_allowed()?;
+        self.snapshots().check_barriers_allowed()?;
         let mut staged = StagedBarrier::for_internal_snapshots();
         volumes.iter().try_for_each(|volume| staged.add(self, volume, suffix))?;
         staged.check_volume_limits(self)?;
@@ -78,10 +78,10 @@ impl State {
         if !source.frozen {
             return Err(CommandRejection::new(ErrorCode::Precondition, object, "it is not a read-only snapshot"));
         }
-        self.check_not_recovering(&object)?;
-        self.check_not_dormant(source.pool)?;
+        self.topology().check_not_recovering(&object)?;
+        self.recovery().check_not_dormant(source.pool)?;
         self.check_not_moving(source)?;
-        self.check_snapshot_limits([source].into_iter(), false)
+        self.snapshots().check_snapshot_limits([source].into_iter(), false)
     }
 
     /// Adds an internal snapshot with the content of the read-only `source`, which can then be deleted at any time.
@@ -93,7 +93,7 @@ impl State {
     }
 
     /// Checks that an empty staging volume can be added, and returns its size. The caller checks the name with
-    /// [`Self::new_volume_name`], and the over-commit limit for all its volumes together.
+    /// [`feature::Snapshots::new_volume_name`], and the over-commit limit for all its volumes together.
     pub(super) fn check_new_staging(
         &self,
         name: &str,
@@ -102,13 +102,13 @@ impl State {
         wrapped_key: &[u8],
     ) -> Result<ByteCount, CommandRejection> {
         let object = format!("volume {name}");
-        self.check_not_recovering(&object)?;
-        self.check_not_dormant(pool.id)?;
+        self.topology().check_not_recovering(&object)?;
+        self.recovery().check_not_dormant(pool.id)?;
         if wrapped_key.len() > MAX_WRAPPED_KEY_BYTES {
             return Err(validate::invalid(object, "its wrapped encryption key is too long"));
         }
         if self.pgs_of(pool.id).next().is_none() {
-            return Err(CommandRejection::new(ErrorCode::Precondition, object, self.describe_unplaced(pool)));
+            return Err(CommandRejection::new(ErrorCode::Precondition, object, self.causes().describe_unplaced(pool)));
         }
         if self.volumes.len() >= MAX_VOLUMES {
             return Err(validate::limit(object, MAX_VOLUMES, "volumes"));
@@ -119,7 +119,7 @@ impl State {
     /// Turns a staging volume into the ordinary volume whose name it reserves, and revokes its worker's access.
     pub(super) fn publish_staging(&mut self, id: VolumeId, token_mode: TokenMode) {
         self.map_only_to(id, None);
-        self.volumes.update(id, |volume| {
+        self.update::<Volume>(id, |volume| {
             if let Some((name, _)) = internal_volume::split(&volume.name) {
                 volume.name = name.to_owned();
             }
@@ -139,13 +139,12 @@ impl State {
             let is_orphan = volume.snapshot_of.is_some_and(|owner| !self.volumes.contains(owner));
             let is_unused = used == InternalUse::Unused || (used == InternalUse::Kept && is_orphan);
             let can_delete =
-                self.move_of(volume).is_none_or(|it| it.background) && self.check_not_dormant(volume.pool).is_ok();
+                self.move_of(volume).is_none_or(|it| it.background) && self.recovery().check_not_dormant(volume.pool).is_ok();
             let (tree, worker) = (volume.vtree, if let InternalUse::Assigned(sdc) = used { Some(sdc) } else { None });
             self.map_only_to(*id, worker.filter(|sdc| self.sdcs.contains(*sdc)));
             if is_unused && can_delete {
-                self.volumes.remove(*id);
-                self.names.internal.remove(entry);
-                self.names.trees.remove(&(tree, *id));
+                self.remove::<Volume>(*id);
+                self.unindex_internal(entry, tree);
             }
         }
     }
@@ -167,9 +166,9 @@ impl State {
 
     fn internal_use(&self, volume: &Volume, suffix: &str) -> InternalUse {
         if suffix.starts_with("backup-") || suffix.starts_with("restore-") {
-            self.backup_volume_use(volume, suffix)
+            self.backups().backup_volume_use(volume, suffix)
         } else {
-            self.replication_volume_use(volume, suffix)
+            self.replications().replication_volume_use(volume, suffix)
         }
     }
 
@@ -181,7 +180,7 @@ impl State {
         self.volumes.changes().any(matters)
             || self.trees.changes().any(|(_, before, _)| before.is_some_and(|tree| tree.moving.is_some()))
             || self.config.changes().any(|(key, ..)| key == ConfigKey::Cluster)
-            || self.has_changed_replications()
+            || self.replications().has_changed_replications()
             || self.backups.has_effects()
     }
 
@@ -189,14 +188,14 @@ impl State {
     pub(super) fn map_only_to(&mut self, id: VolumeId, worker: Option<SdcId>) {
         let others: Vec<SdcId> = self.mappings_of(id).map(|it| it.sdc).filter(|sdc| Some(*sdc) != worker).collect();
         for sdc in others {
-            self.mappings.remove((id, sdc));
-            self.volumes.update(id, |volume| volume.epoch = volume.epoch.next());
+            self.remove::<Mapping>((id, sdc));
+            self.update::<Volume>(id, |volume| volume.epoch = volume.epoch.next());
         }
         let Some((sdc, volume)) = worker.zip(self.volumes.get(id)) else { return };
         if self.mapping(id, sdc).is_none() {
             let access = if volume.frozen { Access::ReadOnly } else { Access::ReadWrite };
             let identity = MappingIdentity { mapped: volume.epoch, ..MappingIdentity::default() };
-            self.mappings.put(Mapping { volume: id, sdc, access, iops_limit: 0, bandwidth_limit: 0, identity });
+            self.put(Mapping { volume: id, sdc, access, iops_limit: 0, bandwidth_limit: 0, identity });
         }
     }
 

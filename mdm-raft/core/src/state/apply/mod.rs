@@ -27,7 +27,7 @@ pub(super) use self::{accounts::Accounts, replication::peers::Peers, volume_back
 pub use self::{pg::split::listed, snapshot::schedule::SnapshotObstacle};
 use super::{
     Applied, MapEvent, State, each_table,
-    model::{Counters, Moment, Position, TokenChain},
+    model::{Moment, Position},
     rows::config::ConfigRow,
 };
 use crate::command::{
@@ -114,7 +114,7 @@ impl State {
 
         self.update_derived_state(context);
         if cfg!(debug_assertions) {
-            let held = pflex_base::scan_probe::unrecorded(|| self.check_step().and_then(|()| self.check()));
+            let held = pflex_base::scan_probe::unrecorded(|| self.invariants().check_step().and_then(|()| self.invariants().check()));
             assert!(held.is_ok(), "Raft log entry {revision} broke an invariant: {}", held.err().unwrap_or_default());
         }
         let events = self.map_changes().into_iter().map(|change| MapEvent { revision, change }).collect();
@@ -125,31 +125,31 @@ impl State {
 
     /// Updates the derived state, such as pool totals, from the rows that the current command changed.
     fn update_derived_state(&mut self, Context { revision, log_time, wall_time_ms, .. }: Context) {
-        self.adopt_late_trees();
-        self.drop_reports_of_served_pgs();
+        self.recovery_mut().adopt_late_trees();
+        self.recovery_mut().drop_reports_of_served_pgs();
         self.drop_orphaned_properties();
         self.refresh_names();
-        self.repair_replications_after_recovery();
-        self.advance_standbys();
+        self.replications_mut().repair_replications_after_recovery();
+        self.replications_mut().advance_standbys();
         self.backups.follow(&self.sdcs, &self.policies, &self.volumes);
-        self.sync_internal_volumes();
-        self.follow_nvme();
-        self.update_barriers(revision);
-        self.extend_losses_to_clones();
+        self.volumes_mut().sync_internal_volumes();
+        self.nvme_mut().follow_nvme();
+        self.snapshots_mut().update_barriers(revision);
+        self.health_mut().extend_losses_to_clones();
         self.refresh_totals();
-        self.update_jobs(Moment { revision, at: log_time, wall_ms: wall_time_ms });
+        self.rebuild_mut().update_jobs(Moment { revision, at: log_time, wall_ms: wall_time_ms });
     }
 
     /// Executes the command's body, without checking whether it is a retry.
     fn execute(&mut self, context: Context, command: &Command) -> Outcome {
-        let command = &*self.with_names(command);
+        let command = &*self.admin().with_names(command);
         let answer = match self.dispatch(context, command) {
             Ok(answer) => {
-                self.cancel_stalled_holder_moves();
+                self.erasure_mut().cancel_stalled_holder_moves();
                 if let Some(body) = &command.body {
-                    self.record_event(context, command, body);
+                    self.audit_mut().record_event(context, command, body);
                 }
-                self.stamp_changed_pgs(context.revision);
+                self.pgs_mut().stamp_changed_pgs(context.revision);
                 answer
             }
             Err(refusal) => {
@@ -168,7 +168,7 @@ impl State {
             return Err(CommandRejection::new(ErrorCode::Invalid, "command", "it has no body"));
         };
         if let Body::BootstrapCluster(bootstrap) = body {
-            return self.bootstrap(context, bootstrap);
+            return self.admin_mut().bootstrap(context, bootstrap);
         }
         if self.cluster().is_none() {
             return Err(CommandRejection::new(
@@ -179,109 +179,109 @@ impl State {
         }
         match body {
             Body::BootstrapCluster(_) => unreachable!("handled above"),
-            Body::OpenClientSession(open) => self.open_session(context, open),
-            Body::CloseClientSession(_) => self.close_session(command),
-            Body::RegisterComponent(register) => self.register(context, register),
-            Body::SetComponentStatus(status) => self.set_status(context, status),
-            Body::SetStatuses(set) => self.set_statuses(context, set),
-            Body::RecordSample(sample) => self.record_sample(context, sample),
-            Body::ChangeSettings(change) => self.change_settings(change),
-            Body::CreateDomain(create) => self.create_domain(create),
-            Body::CreatePool(create) => self.create_pool(create),
+            Body::OpenClientSession(open) => self.sessions_mut().open_session(context, open),
+            Body::CloseClientSession(_) => self.sessions_mut().close_session(command),
+            Body::RegisterComponent(register) => self.topology_mut().register(context, register),
+            Body::SetComponentStatus(status) => self.health_mut().set_status(context, status),
+            Body::SetStatuses(set) => self.health_mut().set_statuses(context, set),
+            Body::RecordSample(sample) => self.health_mut().record_sample(context, sample),
+            Body::ChangeSettings(change) => self.admin_mut().change_settings(change),
+            Body::CreateDomain(create) => self.topology_mut().create_domain(create),
+            Body::CreatePool(create) => self.topology_mut().create_pool(create),
             Body::CreateSds(create) => {
-                let if_not_exists = create.if_not_exists || self.tolerates_existing_component();
-                self.create_sds(&proto::CreateSds { if_not_exists, ..create.clone() })
+                let if_not_exists = create.if_not_exists || self.topology().tolerates_existing_component();
+                self.topology_mut().create_sds(&proto::CreateSds { if_not_exists, ..create.clone() })
             }
             Body::CreateSdc(create) => {
-                let if_not_exists = create.if_not_exists || self.tolerates_existing_component();
-                self.create_sdc(&proto::CreateSdc { if_not_exists, ..create.clone() })
+                let if_not_exists = create.if_not_exists || self.topology().tolerates_existing_component();
+                self.topology_mut().create_sdc(&proto::CreateSdc { if_not_exists, ..create.clone() })
             }
-            Body::Delete(delete) => self.delete(context, delete),
-            Body::Rename(rename) => self.rename(rename),
-            Body::RemoveDevice(remove) => self.remove_device(remove),
-            Body::CreateFaultSet(create) => self.create_fault_set(create),
-            Body::AssignDevice(assign) => self.assign_device(assign),
-            Body::CreateVolume(create) => self.create_volume(context, create),
-            Body::ResizeVolume(resize) => self.resize_volume(resize),
-            Body::RewrapKeys(rewrap) => self.rewrap_keys(context, rewrap),
-            Body::MapVolume(map) => self.map_volume(context, map),
-            Body::MapVolumeIf(map) => self.map_volume_if(context, map),
-            Body::SetAccessLimit(set) => self.set_access_limit(set),
-            Body::SetLabels(set) => self.set_labels(set),
-            Body::SetAttributes(set) => self.set_attributes(set),
+            Body::Delete(delete) => self.topology_mut().delete(context, delete),
+            Body::Rename(rename) => self.admin_mut().rename(rename),
+            Body::RemoveDevice(remove) => self.topology_mut().remove_device(remove),
+            Body::CreateFaultSet(create) => self.topology_mut().create_fault_set(create),
+            Body::AssignDevice(assign) => self.topology_mut().assign_device(assign),
+            Body::CreateVolume(create) => self.volumes_mut().create_volume(context, create),
+            Body::ResizeVolume(resize) => self.volumes_mut().resize_volume(resize),
+            Body::RewrapKeys(rewrap) => self.volumes_mut().rewrap_keys(context, rewrap),
+            Body::MapVolume(map) => self.volumes_mut().map_volume(context, map),
+            Body::MapVolumeIf(map) => self.admin_mut().map_volume_if(context, map),
+            Body::SetAccessLimit(set) => self.admin_mut().set_access_limit(set),
+            Body::SetLabels(set) => self.admin_mut().set_labels(set),
+            Body::SetAttributes(set) => self.admin_mut().set_attributes(set),
             Body::AdoptFormat(_) | Body::TrackLosses(_) => done(0_u64),
-            Body::AcknowledgeLosses(acknowledge) => self.acknowledge_losses(acknowledge),
-            Body::EndRevocations(end) => self.end_revocations(end),
-            Body::RecordEvent(event) => self.record_warning(context, event),
-            Body::UnmapVolume(unmap) => self.unmap_volume(context, unmap),
-            Body::LimitMapping(limit) => self.limit_mapping(limit),
-            Body::ReconfigurePgs(reconfigure) => self.reconfigure_pgs(reconfigure),
-            Body::SdsLost(lost) => self.sds_lost(context, lost),
-            Body::SdsReturned(returned) => self.sds_returned(context, returned),
-            Body::JudgeSds(judge) => self.apply_sds_verdicts(context, judge),
-            Body::MoveCopies(moves) => self.move_replicas(context, moves),
-            Body::MoveLeads(moves) => self.transfer_primaries(moves),
-            Body::Drain(drain) => self.drain(context, drain),
-            Body::Rebalance(rebalance) => self.rebalance(context, rebalance),
-            Body::EnterMaintenance(enter) => self.enter_maintenance(context, enter),
-            Body::ExitMaintenance(exit) => self.exit_maintenance(context, exit),
-            Body::JudgeDisk(judge) => self.set_disk_slow(judge),
-            Body::DoubleGroups(double) => self.split_pgs(double),
-            Body::SetRebuildPolicy(set) => self.set_rebuild_policy(set),
-            Body::NoteDevice(note) => self.record_device_faults(context, note),
-            Body::StartScrub(start) => self.start_scrub(context, start),
-            Body::EndScrub(end) => self.end_scrub(context, end),
-            Body::FreezePg(freeze) => self.freeze_pg(context, freeze),
-            Body::PromotePg(promote) => self.promote_pg(promote),
-            Body::UnfreezePg(unfreeze) => self.unfreeze_pg(unfreeze),
-            Body::RefuseDevice(refuse) => self.refuse_device(refuse),
-            Body::AdoptDevice(adopt) => self.adopt_device(context, adopt),
-            Body::ResetDevice(reset) => self.reset_device(reset),
-            Body::HoldEvictions(hold) => self.hold_evictions(context, hold),
-            Body::ApproveSdc(approve) => self.approve_sdc(context, approve),
-            Body::IssueTokens(issue) => self.issue_tokens(context, issue),
-            Body::RecordMdms(record) => self.record_mdms(context, record),
-            Body::RemoveConsole(remove) => self.remove_console(remove),
-            Body::BeginLeadership(begin) => self.begin_leadership(context, begin),
-            Body::EndRecovery(end) => self.end_recovery(end),
-            Body::ReportGroups(report) => self.report_pgs(report),
-            Body::ReportCatalog(part) => self.report_catalog(context, part),
-            Body::AckTokens(ack) => self.ack_tokens(ack),
-            Body::NoteBadTokens(note) => self.record_rejected_tokens(context, note),
-            Body::JudgeRoom(judge) => self.record_pool_fullness(judge),
-            Body::JudgeClock(judge) => self.record_clock_skew(context, judge),
-            Body::JudgeReach(judge) => self.record_reachability(context, judge),
-            Body::RotateSecret(rotate) => self.rotate_secret(rotate),
-            Body::SignWithSecret(sign) => self.sign_with_secret(context, sign),
-            Body::DropSecret(drop) => self.drop_secret(context, drop),
+            Body::AcknowledgeLosses(acknowledge) => self.health_mut().acknowledge_losses(acknowledge),
+            Body::EndRevocations(end) => self.volumes_mut().end_revocations(end),
+            Body::RecordEvent(event) => self.audit_mut().record_warning(context, event),
+            Body::UnmapVolume(unmap) => self.volumes_mut().unmap_volume(context, unmap),
+            Body::LimitMapping(limit) => self.volumes_mut().limit_mapping(limit),
+            Body::ReconfigurePgs(reconfigure) => self.pgs_mut().reconfigure_pgs(reconfigure),
+            Body::SdsLost(lost) => self.health_mut().sds_lost(context, lost),
+            Body::SdsReturned(returned) => self.health_mut().sds_returned(context, returned),
+            Body::JudgeSds(judge) => self.health_mut().apply_sds_verdicts(context, judge),
+            Body::MoveCopies(moves) => self.rebuild_mut().move_replicas(context, moves),
+            Body::MoveLeads(moves) => self.pgs_mut().transfer_primaries(moves),
+            Body::Drain(drain) => self.rebuild_mut().drain(context, drain),
+            Body::Rebalance(rebalance) => self.rebuild_mut().rebalance(context, rebalance),
+            Body::EnterMaintenance(enter) => self.topology_mut().enter_maintenance(context, enter),
+            Body::ExitMaintenance(exit) => self.topology_mut().exit_maintenance(context, exit),
+            Body::JudgeDisk(judge) => self.topology_mut().set_disk_slow(judge),
+            Body::DoubleGroups(double) => self.pgs_mut().split_pgs(double),
+            Body::SetRebuildPolicy(set) => self.rebuild_mut().set_rebuild_policy(set),
+            Body::NoteDevice(note) => self.health_mut().record_device_faults(context, note),
+            Body::StartScrub(start) => self.health_mut().start_scrub(context, start),
+            Body::EndScrub(end) => self.health_mut().end_scrub(context, end),
+            Body::FreezePg(freeze) => self.pgs_mut().freeze_pg(context, freeze),
+            Body::PromotePg(promote) => self.pgs_mut().promote_pg(promote),
+            Body::UnfreezePg(unfreeze) => self.pgs_mut().unfreeze_pg(unfreeze),
+            Body::RefuseDevice(refuse) => self.topology_mut().refuse_device(refuse),
+            Body::AdoptDevice(adopt) => self.topology_mut().adopt_device(context, adopt),
+            Body::ResetDevice(reset) => self.topology_mut().reset_device(reset),
+            Body::HoldEvictions(hold) => self.health_mut().hold_evictions(context, hold),
+            Body::ApproveSdc(approve) => self.volumes_mut().approve_sdc(context, approve),
+            Body::IssueTokens(issue) => self.auth_mut().issue_tokens(context, issue),
+            Body::RecordMdms(record) => self.admin_mut().record_mdms(context, record),
+            Body::RemoveConsole(remove) => self.topology_mut().remove_console(remove),
+            Body::BeginLeadership(begin) => self.admin_mut().begin_leadership(context, begin),
+            Body::EndRecovery(end) => self.recovery_mut().end_recovery(end),
+            Body::ReportGroups(report) => self.recovery_mut().report_pgs(report),
+            Body::ReportCatalog(part) => self.recovery_mut().report_catalog(context, part),
+            Body::AckTokens(ack) => self.auth_mut().ack_tokens(ack),
+            Body::NoteBadTokens(note) => self.auth_mut().record_rejected_tokens(context, note),
+            Body::JudgeRoom(judge) => self.health_mut().record_pool_fullness(judge),
+            Body::JudgeClock(judge) => self.health_mut().record_clock_skew(context, judge),
+            Body::JudgeReach(judge) => self.health_mut().record_reachability(context, judge),
+            Body::RotateSecret(rotate) => self.auth_mut().rotate_secret(rotate),
+            Body::SignWithSecret(sign) => self.auth_mut().sign_with_secret(context, sign),
+            Body::DropSecret(drop) => self.auth_mut().drop_secret(context, drop),
             Body::CreateSnapshot(_) | Body::SetSnapshotState(_) => {
                 let what = "this snapshot command is obsolete; use `BeginCut`";
                 Err(CommandRejection::new(ErrorCode::Invalid, "snapshot", what))
             }
-            Body::BeginCut(begin) => self.begin_barrier(context, command, begin),
-            Body::DeleteSnapshots(delete) => self.delete_snapshots(context, delete),
-            Body::SetPoolThresholds(set) => self.set_pool_thresholds(set),
-            Body::SetClusterName(set) => self.set_cluster_name(set),
-            Body::SetMinInSync(set) => self.set_min_in_sync(set),
-            Body::SetCompression(set) => self.set_compression(set),
-            Body::DiscardDevice(discard) => self.discard_device(discard),
-            Body::SetCopies(set) => self.set_copies(set),
-            Body::RetryCut(retry) => self.retry_barrier(context, retry),
-            Body::EndCut(end) => self.end_barrier(context, end),
-            Body::AbandonCut(abandon) => self.abandon_barrier(context, abandon),
-            Body::BeginMove(begin) => self.begin_move(context, begin),
-            Body::AdvanceMove(advance) => self.advance_move(context, advance),
-            Body::AbandonMove(abandon) => self.abandon_move(abandon),
-            Body::NoteLayerSupport(note) => self.record_layer_support(note),
-            Body::CloneSnapshot(clone) => self.clone_snapshot(context, clone),
-            Body::UndeleteVolume(undelete) => self.undelete_volume(context, undelete),
-            Body::ThawSnapshot(thaw) => self.make_snapshot_writable(thaw),
-            Body::ProtectSnapshot(protect) => self.protect_snapshot(context, protect),
-            Body::SetPolicy(set) => self.set_policy(context, set),
-            Body::ChangePolicy(change) => self.change_policy(change),
-            Body::DeletePolicy(delete) => self.delete_policy(delete),
-            Body::FollowPolicy(follow) => self.assign_policy(follow),
-            Body::RunTick(run) => self.run_tick(context, run),
+            Body::BeginCut(begin) => self.snapshots_mut().begin_barrier(context, command, begin),
+            Body::DeleteSnapshots(delete) => self.snapshots_mut().delete_snapshots(context, delete),
+            Body::SetPoolThresholds(set) => self.topology_mut().set_pool_thresholds(set),
+            Body::SetClusterName(set) => self.admin_mut().set_cluster_name(set),
+            Body::SetMinInSync(set) => self.pgs_mut().set_min_in_sync(set),
+            Body::SetCompression(set) => self.erasure_mut().set_compression(set),
+            Body::DiscardDevice(discard) => self.erasure_mut().discard_device(discard),
+            Body::SetCopies(set) => self.pgs_mut().set_copies(set),
+            Body::RetryCut(retry) => self.snapshots_mut().retry_barrier(context, retry),
+            Body::EndCut(end) => self.snapshots_mut().end_barrier(context, end),
+            Body::AbandonCut(abandon) => self.snapshots_mut().abandon_barrier(context, abandon),
+            Body::BeginMove(begin) => self.volumes_mut().begin_move(context, begin),
+            Body::AdvanceMove(advance) => self.volumes_mut().advance_move(context, advance),
+            Body::AbandonMove(abandon) => self.volumes_mut().abandon_move(abandon),
+            Body::NoteLayerSupport(note) => self.topology_mut().record_layer_support(note),
+            Body::CloneSnapshot(clone) => self.snapshots_mut().clone_snapshot(context, clone),
+            Body::UndeleteVolume(undelete) => self.snapshots_mut().undelete_volume(context, undelete),
+            Body::ThawSnapshot(thaw) => self.snapshots_mut().make_snapshot_writable(thaw),
+            Body::ProtectSnapshot(protect) => self.snapshots_mut().protect_snapshot(context, protect),
+            Body::SetPolicy(set) => self.snapshots_mut().set_policy(context, set),
+            Body::ChangePolicy(change) => self.snapshots_mut().change_policy(change),
+            Body::DeletePolicy(delete) => self.snapshots_mut().delete_policy(delete),
+            Body::FollowPolicy(follow) => self.snapshots_mut().assign_policy(follow),
+            Body::RunTick(run) => self.snapshots_mut().run_tick(context, run),
             Body::CreateUser(create) => self.accounts.create_user(context, create),
             Body::ChangeUser(change) => self.accounts.change_user(change),
             Body::DeleteUser(delete) => self.accounts.delete_user(delete),
@@ -291,28 +291,16 @@ impl State {
             Body::CreateKey(create) => self.accounts.create_key(context, create),
             Body::DeleteKey(delete) => self.accounts.delete_key(delete),
             Body::CreateLoginCode(create) => self.accounts.create_login_code(context, create),
-            Body::CloseAccess(close) => self.set_authentication_required(close),
-            Body::NoteRefusals(note) => self.record_rejected_callers(context, note),
-            Body::MakeAuthority(make) => self.create_ca(context, make),
-            Body::DropAuthority(drop) => self.drop_ca(context, drop),
-            Body::CreateJoinToken(create) => self.create_join_token(context, create),
-            Body::DeleteJoinToken(delete) => self.delete_join_token(delete),
-            Body::Join(join) => self.join(context, join),
-            Body::Backup(command) => self.apply_backup(context, command),
-            Body::Replication(command) => self.apply_replication(context, command),
-            Body::Nvme(command) => self.apply_nvme(context, command),
+            Body::CloseAccess(close) => self.auth_mut().set_authentication_required(close),
+            Body::NoteRefusals(note) => self.auth_mut().record_rejected_callers(context, note),
+            Body::MakeAuthority(make) => self.auth_mut().create_ca(context, make),
+            Body::DropAuthority(drop) => self.auth_mut().drop_ca(context, drop),
+            Body::CreateJoinToken(create) => self.auth_mut().create_join_token(context, create),
+            Body::DeleteJoinToken(delete) => self.auth_mut().delete_join_token(delete),
+            Body::Join(join) => self.auth_mut().join(context, join),
+            Body::Backup(command) => self.backups_mut().apply_backup(context, command),
+            Body::Replication(command) => self.replications_mut().apply_replication(context, command),
+            Body::Nvme(command) => self.nvme_mut().apply_nvme(context, command),
         }
-    }
-
-    /// Allocates an id from the counter that `next` advances.
-    fn allocate_id<Id>(&mut self, next: impl FnOnce(&mut Counters) -> Id) -> Id {
-        let mut counters = self.counters();
-        let id = next(&mut counters);
-        self.config.put(ConfigRow::Counters(counters));
-        id
-    }
-
-    fn put_token_chain(&mut self, chain: TokenChain) {
-        self.config.put(ConfigRow::TokenChain(chain));
     }
 }

@@ -7,7 +7,7 @@ use pflex_proto::{
 };
 
 use crate::state::{
-    State,
+    feature,
     limits::{LOGIN_CODE_MS, LOGIN_IDLE_MS, LOGIN_LIFETIME_MS},
     model::{Credential, CredentialId, CredentialKind, Event, Kind, TokenHash, User, UserId},
 };
@@ -45,7 +45,7 @@ pub enum BearerRejection {
     Disabled,
 }
 
-impl State {
+impl feature::Auth {
     /// Returns whether the client API requires authentication.
     pub fn requires_authentication(&self) -> bool {
         self.cluster().is_some_and(|cluster| cluster.requires_authentication)

@@ -7,7 +7,7 @@ use pflex_base::{
 use pflex_proto::ids::{LogTime, MdmId, SdcId, SdsId};
 
 use crate::state::{
-    State,
+    feature,
     model::{CaKey, JoinToken, JoinTokenId, Kind, TokenHash, TrustedCa},
     rows::config::{ConfigKey, ConfigRow},
 };
@@ -51,7 +51,7 @@ pub struct JoinApplicant<'a> {
     pub public_key: &'a [u8],
 }
 
-impl State {
+impl feature::Auth {
     /// Returns the join token if it admits this process, or has already admitted it.
     ///
     /// # Errors
@@ -71,7 +71,7 @@ impl State {
         if token.until <= now { Err(JoinRejection::Expired) } else { Ok(token) }
     }
 
-    /// When a join token expires by the wall clock; see [`State::credential_wall_expiry`].
+    /// When a join token expires by the wall clock; see `Auth::credential_wall_expiry`.
     pub fn join_token_wall_expiry(&self, token: &JoinToken, lifetime_ms: Option<u64>) -> Option<u64> {
         let exact = lifetime_ms.map(|ms| token.created_at_ms.saturating_add(ms));
         exact.or_else(|| self.wall_expiry(token.id.0, token.created_at_ms, token.until))

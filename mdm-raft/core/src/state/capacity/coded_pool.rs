@@ -19,7 +19,7 @@ use super::{
     scaled, sum,
     writable_estimate::{self, Target},
 };
-use crate::state::{State, model::Pool};
+use crate::state::{feature, model::Pool};
 
 /// What the primaries have counted in a pool. A placement group (PG) without a report counts as an average one.
 #[derive(Debug, Default)]
@@ -40,15 +40,15 @@ struct Holder {
     shards: u64,
 }
 
-impl State {
+impl feature::Capacity {
     /// Returns the redundancy and the stored bytes of a coded pool; `None` for a replicated one.
     pub fn coding_status(&self, pool: &Pool, reports: &DeviceReports) -> Option<CodingStatus> {
         pool.erasure?;
         let census = self.census(pool, reports).filter(|census| census.is_measured);
         Some(CodingStatus {
-            failures_survived: self.failures_survived_by_pool(pool).map(|failures| failures as u32),
-            fault_domains: self.fault_domains_in_service(pool) as u32,
-            can_heal: self.can_heal(pool),
+            failures_survived: self.erasure().failures_survived_by_pool(pool).map(|failures| failures as u32),
+            fault_domains: self.erasure().fault_domains_in_service(pool) as u32,
+            can_heal: self.erasure().can_heal(pool),
             space: census.map(|census| self.coded_space(pool, &census, reports)),
             pgs_slowed: self.count_coded_pgs(pool, reports, |report| report.writers_slowed),
         })
@@ -99,7 +99,7 @@ impl State {
                 }
             }
         }
-        let is_silent = |id: &DeviceId| self.device_alive(*id) && !reports.spaces.contains_key(id);
+        let is_silent = |id: &DeviceId| self.rebuild().device_alive(*id) && !reports.spaces.contains_key(id);
         census.is_measured &= !census.holders.keys().any(is_silent);
         Some(census)
     }
@@ -121,7 +121,7 @@ impl State {
     /// A holder that is down or silent counts with its registered size, because it must take its shards when it
     /// returns. The primaries admit writes by the same rule.
     fn coded_headroom(&self, pool: &Pool, census: &Census, reports: &DeviceReports) -> Option<PoolHeadroom> {
-        let reported = |id: &DeviceId| reports.spaces.get(id).filter(|_| self.device_alive(*id));
+        let reported = |id: &DeviceId| reports.spaces.get(id).filter(|_| self.rebuild().device_alive(*id));
         census.holders.keys().find_map(reported)?;
         // The size of a device that a restored cluster has not seen yet is unknown.
         let registered = |id: &DeviceId| {

@@ -17,7 +17,7 @@ use pflex_proto::{
 
 use super::{DeviceReports, sum};
 use crate::state::{
-    State,
+    feature,
     model::{Device, Pool, Volume},
 };
 
@@ -41,7 +41,7 @@ pub enum Operation<'a> {
 #[error("{0}")]
 pub struct DoesNotFit(String);
 
-impl State {
+impl feature::Capacity {
     /// Returns the pools whose capacity decides whether an operation is admitted.
     pub fn pools_affected(&self, operation: Operation<'_>) -> Vec<&Pool> {
         match operation {
@@ -134,7 +134,7 @@ impl State {
         let Some(left) = self.pool_space(pool, device_reports).left.map(|left| left.writable.get()) else {
             return Ok(());
         };
-        let running = self.all_moves().filter(|(_, moving)| moving.to_pool == pool.id);
+        let running = self.volumes().all_moves().filter(|(_, moving)| moving.to_pool == pool.id);
         let arriving = sum(running.filter_map(|(_, moving)| {
             let bytes = self.bytes_needed_in(pool, self.volume(*moving.volumes.first()?)?, device_reports);
             Some(bytes.saturating_sub(copied.get(&moving.to_tree).copied().unwrap_or(0)))
@@ -143,7 +143,7 @@ impl State {
         if needed <= left {
             return Ok(());
         }
-        let snapshots = if self.family_of(volume).len() > 1 { " with its snapshots" } else { "" };
+        let snapshots = if self.volumes().family_of(volume).len() > 1 { " with its snapshots" } else { "" };
         let after = if arriving > 0 { " after the moves that are running" } else { "" };
         Err(DoesNotFit(format!(
             "volume {}: it needs {}{snapshots}, and pool {} has {} left{after}; add devices or free space there first",
@@ -179,11 +179,11 @@ impl State {
             let allocations = self.allocations(group.iter().copied(), device_reports);
             let own = sum(group.iter().filter_map(|it| Some(allocations.get(&it.id)?.allocated?.get())));
             // New clones may not be counted yet; their origin is.
-            let origin = self.volumes_of_tree(group.first()?.vtree).take(1);
+            let origin = self.snapshots().volumes_of_tree(group.first()?.vtree).take(1);
             let written = |volume| self.volume_usage(volume, device_reports).written_bytes;
             let shared = origin.chain(group.iter().copied().filter(|it| !it.frozen)).map(written).max()?;
             // Clones of different versions may share nothing.
-            let layers = &self.tree(group[0].vtree)?.layers;
+            let layers = &self.snapshots().tree(group[0].vtree)?.layers;
             let version = |clone: &&Volume| match layers.resolve(clone.layer) {
                 LayerResolution::Live(first) => layers.parent(first),
                 LayerResolution::Unreferenced | LayerResolution::Newer => Some(clone.layer),
@@ -192,7 +192,7 @@ impl State {
             let bytes = own.saturating_add(shared.saturating_mul(versions.len() as u64));
             (!allocations.is_empty()).then(|| bytes.min(self.volume_usage(group[0], device_reports).tree_bytes))
         };
-        let running = self.all_moves().filter(|(_, moving)| moving.to_pool == pool.id).filter_map(|(_, moving)| {
+        let running = self.volumes().all_moves().filter(|(_, moving)| moving.to_pool == pool.id).filter_map(|(_, moving)| {
             bytes(&moving.volumes.iter().filter_map(|id| self.volume(*id)).collect::<Vec<_>>())
         });
         bytes(group).map(|needed| needed.saturating_add(sum(running)) <= left.writable.get() / 2)
@@ -201,13 +201,13 @@ impl State {
     /// Returns the volume and target pool of a volume move request, if it would start a new move.
     fn new_move(&self, volume: &str, pool: &str) -> Option<(&Volume, &Pool)> {
         let volume = self.volume_by_name(&self.resolve(EntityKind::Volume, volume))?;
-        if volume.frozen || volume.name.contains('@') || self.move_of(volume).is_some_and(|it| !it.background) {
+        if volume.frozen || volume.name.contains('@') || self.volumes().move_of(volume).is_some_and(|it| !it.background) {
             return None;
         }
         let target = match pool {
             "" => self
                 .pool(volume.pool)
-                .filter(|_| self.family_of(volume).len() < self.volumes_of_tree(volume.vtree).count()),
+                .filter(|_| self.volumes().family_of(volume).len() < self.snapshots().volumes_of_tree(volume.vtree).count()),
             name => self.pool_by_name(&self.resolve(EntityKind::Pool, name)).filter(|pool| pool.id != volume.pool),
         };
         Some((volume, target?))
@@ -224,6 +224,6 @@ impl State {
 
     /// Whether a device can be given replicas, now or after its maintenance.
     fn is_eligible_target(&self, device: &Device) -> bool {
-        device.draining.is_none() && (device.alive || self.is_in_maintenance(device.sds))
+        device.draining.is_none() && (device.alive || self.topology().is_in_maintenance(device.sds))
     }
 }

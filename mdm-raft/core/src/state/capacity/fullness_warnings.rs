@@ -3,7 +3,7 @@
 use pflex_base::display::size::format_size;
 
 use crate::state::{
-    Cause, PoolHeadroom, State,
+    Cause, PoolHeadroom, feature,
     model::{Fullness, FullnessWarning, Pool, Setting, Thresholds},
 };
 
@@ -11,7 +11,7 @@ use crate::state::{
 /// not flap.
 const HYSTERESIS_PERCENT: u32 = 2;
 
-impl State {
+impl feature::Capacity {
     /// Returns the thresholds in effect for a pool whose own are `own`.
     pub fn effective_thresholds(&self, own: Thresholds) -> Thresholds {
         let or_setting = |own, setting| match own {

@@ -27,7 +27,7 @@ use super::{
 use crate::{
     placement::FaultDomain,
     state::{
-        State,
+        feature,
         model::{Device, FullnessWarning, Pg, Pool},
     },
 };
@@ -75,7 +75,7 @@ struct Reporter<'a> {
     is_settled: bool,
 }
 
-impl State {
+impl feature::Capacity {
     /// Returns a pool's capacity, used space and writable space.
     pub fn pool_space(&self, pool: &Pool, device_reports: &DeviceReports) -> PoolSpace {
         if pool.erasure.is_some() {
@@ -123,7 +123,7 @@ impl State {
     pub(in crate::state) fn capacity_on(&self, pool: &Pool, counts: impl Fn(&Device) -> bool) -> ByteCount {
         let mut domains: BTreeMap<FaultDomain, u64> = BTreeMap::new();
         for device in self.all_devices().filter(|device| device.pool == Some(pool.id) && counts(device)) {
-            let bytes = domains.entry(self.fault_domain_of(device)).or_default();
+            let bytes = domains.entry(self.rebuild().fault_domain_of(device)).or_default();
             let usable = without_spare(device.capacity, pool.rebuild.spare_percent);
             *bytes = bytes.saturating_add(without_working_space(pool, usable));
         }

@@ -11,7 +11,7 @@ use pflex_proto::{
 };
 
 use super::{DeviceReports, bytes_of, scaled, sum};
-use crate::state::{State, model::Volume};
+use crate::state::{feature, model::Volume};
 
 /// The data of a volume and of its volume tree (the snapshots and clones that share data with it), in bytes of one
 /// copy.
@@ -38,13 +38,13 @@ pub struct Allocation {
     pub reclaimable: ByteCount,
 }
 
-impl State {
+impl feature::Capacity {
     /// Returns how much data a volume and its volume tree hold.
     pub fn volume_usage(&self, volume: &Volume, device_reports: &DeviceReports) -> VolumeUsage {
         let counts = self.counts_by_pool(device_reports).remove(&volume.pool).unwrap_or_default();
         let written = |count: &DeviceCensus| count.volumes.get(&volume.id.get()).copied().unwrap_or(0);
         let trees = || counts.iter().map(|count| (count.trees.get(&volume.vtree.get()), written(count)));
-        let changed = self.tree(volume.vtree).map_or(0, |tree| tree.changed.get());
+        let changed = self.snapshots().tree(volume.vtree).map_or(0, |tree| tree.changed.get());
         VolumeUsage {
             written_bytes: bytes_of(sum(trees().map(|(_, written)| written))),
             tree_bytes: bytes_of(sum(trees().map(|(tree, written)| tree.map_or(written, |tree| tree.blocks)))),
@@ -67,7 +67,7 @@ impl State {
         });
         let trees: BTreeSet<_> =
             volumes.filter(|volume| counts.contains_key(&volume.pool)).map(|volume| volume.vtree).collect();
-        let members = || trees.iter().flat_map(|tree| self.volumes_of_tree(*tree));
+        let members = || trees.iter().flat_map(|tree| self.snapshots().volumes_of_tree(*tree));
         let totals = totals(members(), counts.values().flatten().copied());
         let mut allocations = HashMap::new();
         let mut owned: HashMap<VolumeId, u64> = HashMap::new();
@@ -88,8 +88,8 @@ impl State {
     /// blocks, which gives a lower bound.
     pub(super) fn bytes_to_move(&self, volume: &Volume, device_reports: &DeviceReports) -> u64 {
         let counts = self.counts_by_pool(device_reports).remove(&volume.pool).unwrap_or_default();
-        let family = self.family_of(volume);
-        let is_alone = family.len() == self.volumes_of_tree(volume.vtree).count();
+        let family = self.volumes().family_of(volume);
+        let is_alone = family.len() == self.snapshots().volumes_of_tree(volume.vtree).count();
         let blocks = |count: &&DeviceCensus| {
             let own = figures(count, volume.id.get());
             let tree = count.trees.get(&volume.vtree.get()).filter(|_| is_alone).map_or(0, |tree| tree.blocks);

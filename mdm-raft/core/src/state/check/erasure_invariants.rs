@@ -6,12 +6,12 @@ use std::collections::BTreeSet;
 use pflex_proto::{ids::LayerId, pb::Compression};
 
 use crate::state::{
-    State,
+    feature,
     erasure::copies_of,
     model::{Device, Pg},
 };
 
-impl State {
+impl feature::Invariants {
     pub(super) fn check_coded_pools(&self) -> Result<(), String> {
         for pool in self.pools.values() {
             let fits = pool.erasure.map_or(pool.compression == Compression::None, |it| pool.copies == copies_of(it));
@@ -64,7 +64,7 @@ impl State {
 
     /// Checks the reinitialisations and the maintenance that the current command allowed.
     pub(super) fn check_holder_absences(&self) -> Result<(), String> {
-        let coded = || self.coded_pools().flat_map(|pool| self.pgs_of(pool.id).map(move |pg| (pool, pg)));
+        let coded = || self.erasure().coded_pools().flat_map(|pool| self.pgs_of(pool.id).map(move |pg| (pool, pg)));
         for (id, before, now) in self.devices.changes() {
             let [before, now] = [before, now].map(|it| it?.refused.as_ref().filter(|refused| refused.reinit_allowed));
             let Some(refused) = now.filter(|_| before.is_none()) else { continue };
@@ -74,11 +74,11 @@ impl State {
                 hold!(is_spare || refused.discard_approved, "pg {} needs the reinitialised device {id} (E12)", pg.id);
             }
         }
-        for (id, before, _) in self.sds.changes().filter(|(id, ..)| self.is_in_maintenance(*id)) {
+        for (id, before, _) in self.sds.changes().filter(|(id, ..)| self.topology().is_in_maintenance(*id)) {
             let has_entered = before.is_some_and(|sds| sds.maintenance.is_none());
-            let is_here = |pg: &Pg| pg.replicas.iter().any(|device| self.sds_of(*device) == Some(id));
+            let is_here = |pg: &Pg| pg.replicas.iter().any(|device| self.topology().sds_of(*device) == Some(id));
             for (pool, pg) in coded().filter(|(_, pg)| has_entered && is_here(pg)) {
-                let left = self.count_complete(pg, |device| !self.is_in_maintenance(device.sds));
+                let left = self.count_complete(pg, |device| !self.topology().is_in_maintenance(device.sds));
                 hold!(
                     left >= pool.holders_to_seal(),
                     "sds {id} entered maintenance, and pg {} cannot seal (E9)",

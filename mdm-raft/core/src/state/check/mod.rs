@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pflex_proto::ids::{ClientId, DeviceId, Member, PgId, PgIndex};
 
-use super::{State, name_index::NameIndex, pool_totals::PoolTotals};
+use super::{feature, name_index::NameIndex, pool_totals::PoolTotals};
 use crate::state::{
     limits::{
         MAX_CREDENTIALS, MAX_HEARTBEAT_SAMPLES, MAX_JOIN_TOKENS, MAX_METRIC_SAMPLES, MAX_OUTCOMES_PER_SESSION,
@@ -31,7 +31,7 @@ mod replication_invariants;
 mod snapshot_invariants;
 mod transition_invariants;
 
-impl State {
+impl feature::Invariants {
     /// Checks all invariants of the current state.
     ///
     /// # Errors
@@ -54,7 +54,7 @@ impl State {
         self.check_replications()?;
         let sums = PoolTotals::compute(self);
         hold!(self.totals.missing == sums.missing, "the missing replica counts differ from the PGs");
-        self.check_jobs()?;
+        self.rebuild().check_jobs()?;
         hold!(self.totals == sums, "the cached byte totals of pools differ from the tables");
         Ok(())
     }
@@ -137,7 +137,7 @@ impl State {
             hold!(self.tokens.has_correct_index(), "the index of IO tokens differs from the table");
             hold!(self.events.has_correct_index(), "the index of events differs from the table");
         }
-        self.check_resting_bases()
+        self.volumes().check_resting_bases()
     }
 
     fn check_names(&self) -> Result<(), String> {
@@ -308,7 +308,7 @@ impl State {
         hold!(pg.replicas.contains(&leaving), "pg {id} moves a replica from device {leaving}, which has none");
         let others = pg.replicas.iter().filter(|device| **device == move_target).count();
         hold!(others == 1, "pg {id} moves a replica to a device that has one");
-        let must_stay = pg.is_complete_on(move_target) || self.needs_holder(pg, move_target);
+        let must_stay = pg.is_complete_on(move_target) || self.erasure().needs_holder(pg, move_target);
         let there = must_stay || self.devices.get(move_target).is_some_and(|d| d.alive);
         hold!(there || self.is_recovering(), "pg {id} moves a replica to device {move_target}, which is down");
         hold!(
@@ -329,7 +329,7 @@ impl State {
             }
         }
         hold!(
-            self.is_recovering() || self.reported_trees.values().all(|known| self.is_dormant(known.tree.pool)),
+            self.is_recovering() || self.reported_trees.values().all(|known| self.recovery().is_dormant(known.tree.pool)),
             "volume trees reported by servers remain after the recovery has ended"
         );
         for device in self.devices.values().filter(|device| device.awaited) {

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use crate::state::{State, limits::MAX_RECOVERY_POINTS};
+use crate::state::{feature, limits::MAX_RECOVERY_POINTS};
 
-impl State {
+impl feature::Invariants {
     pub(super) fn check_replications(&self) -> Result<(), String> {
         // Until the recovery ends, the replications may be older than the volumes.
         if self.is_recovering() {
@@ -16,7 +16,7 @@ impl State {
             hold!(self.peers.clusters().contains(replication.peer_id), "replication {name} has no peer");
             hold!(replication.points.len() <= MAX_RECOVERY_POINTS, "replication {name} has too many recovery points");
             hold!(is_standby || replication.incoming.is_none(), "replication {name} is a primary and receives");
-            for (_, volume) in self.members_of(replication) {
+            for (_, volume) in self.replications().members_of(replication) {
                 hold!(replicated.insert(volume.id), "volume {} belongs to two replications", volume.name);
                 hold!(
                     volume.is_standby() == is_standby,

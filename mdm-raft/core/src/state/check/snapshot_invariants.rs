@@ -8,13 +8,13 @@ use pflex_proto::{
 };
 
 use crate::state::{
-    State,
+    feature,
     limits::{MAX_BARRIERS, MAX_SNAPSHOTS_PER_VOLUME, MAX_TREE_VOLUMES},
     model::{BarrierPurpose, Registration, Volume, VolumeTree},
     rows::config::ConfigRow,
 };
 
-impl State {
+impl feature::Invariants {
     /// Checks that no volume writes a layer that another one reads, and that no volume tree keeps unreferenced layers.
     pub(super) fn check_layers(&self) -> Result<(), String> {
         let mut heads: BTreeMap<(VtreeId, LayerId), u32> = BTreeMap::new();
@@ -62,10 +62,10 @@ impl State {
     fn check_tree(&self, tree: &VolumeTree) -> Result<(), String> {
         let id = tree.id;
         tree.layers.check().map_err(|(what, layer)| format!("volume tree {id} is invalid: {what} of layer {layer}"))?;
-        let volumes = self.volumes_of_tree(id).count();
+        let volumes = self.snapshots().volumes_of_tree(id).count();
         hold!(volumes > 0, "volume tree {id} has no volume");
         hold!(volumes <= MAX_TREE_VOLUMES, "volume tree {id} has {volumes} volumes, more than the limit");
-        hold!(self.without_unreferenced_layers(tree) == tree.layers, "volume tree {id} has unreferenced layers");
+        hold!(self.snapshots().without_unreferenced_layers(tree) == tree.layers, "volume tree {id} has unreferenced layers");
         if let Some(moving) = &tree.moving {
             let is_here = |volume: &VolumeId| self.volumes.get(*volume).is_some_and(|volume| volume.vtree == id);
             let is_live = |layer: &LayerId| tree.layers.resolve(*layer) == LayerResolution::Live(*layer);
@@ -165,7 +165,7 @@ impl State {
                     "volume tree {id} revived the released layer {layer}"
                 );
             }
-            for volume in self.volumes_of_tree(id).filter(|_| !is_reported) {
+            for volume in self.snapshots().volumes_of_tree(id).filter(|_| !is_reported) {
                 let was = self.volumes.changes().find(|(changed, ..)| *changed == volume.id);
                 // A standby volume advances to each new recovery point.
                 if was.is_some_and(|(_, before, _)| before.is_some_and(Volume::is_standby)) {
@@ -195,7 +195,7 @@ impl State {
             hold!(now.head >= before.head, "volume {id} went back to snapshot layer {}", now.head);
             let moved = now.frozen && (!before.frozen || now.head != before.head);
             // During a recovery, the volumes may be newer than the replications.
-            let may_move = now.is_standby() && (self.replication_of(id).is_some() || self.is_recovering());
+            let may_move = now.is_standby() && (self.replications().replication_of(id).is_some() || self.is_recovering());
             hold!(!moved || may_move, "read-only snapshot {id} has changed");
         }
         self.check_attempts()
@@ -230,7 +230,7 @@ impl State {
             };
             let stays = before.zip(now).is_some_and(|(before, now)| primary_of(before) == primary_of(now));
             hold!(
-                stays || !self.has_running_barrier(id.pool),
+                stays || !self.snapshots().has_running_barrier(id.pool),
                 "a snapshot barrier attempt continues although pg {id} changed its primary"
             );
         }

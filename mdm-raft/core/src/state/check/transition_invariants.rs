@@ -2,7 +2,7 @@
 
 use super::*;
 
-impl State {
+impl feature::Invariants {
     /// Checks the transition made by the current command: counters only grow, and no in-sync data is dropped.
     pub(in crate::state) fn check_step(&self) -> Result<(), String> {
         // Adopting a server's stored cluster map replaces rows as a restore does, so the result is not a normal
@@ -102,7 +102,7 @@ impl State {
                 // `down_since` restarts when the SDS leaves maintenance, or the device moves to another.
                 let (sds, missed) = (now.sds, Some(self.log_time()));
                 let left =
-                    |sds: &crate::state::model::Sds| sds.maintenance.is_some() && !self.is_in_maintenance(sds.id);
+                    |sds: &crate::state::model::Sds| sds.maintenance.is_some() && !self.topology().is_in_maintenance(sds.id);
                 let left = self.sds.changes().any(|(id, was, _)| id == sds && was.is_some_and(left));
                 if (left || before.sds != now.sds) && now.down_since == missed {
                     continue;
@@ -119,13 +119,13 @@ impl State {
             let here = || self.pgs.values().filter(|pg| pg.config.in_sync.iter().any(|member| member.sds == id));
             for pg in here() {
                 hold!(
-                    !self.replicas_serving_without(pg, id).is_empty(),
+                    !self.topology().replicas_serving_without(pg, id).is_empty(),
                     "sds {id} entered maintenance with the only replica of pg {}",
                     pg.id
                 );
             }
             for pg in here() {
-                let is_primary = pg.config.primary.and_then(|device| self.sds_of(device)) == Some(id);
+                let is_primary = pg.config.primary.and_then(|device| self.topology().sds_of(device)) == Some(id);
                 hold!(!is_primary, "sds {id} entered maintenance as the primary of pg {}", pg.id);
             }
         }
@@ -150,7 +150,7 @@ impl State {
         if before.is_none() && self.pgs.changes().any(|(id, before, _)| id.pool == now.id.pool && before.is_some()) {
             return Ok(());
         }
-        let domain = |id: DeviceId| self.devices.get(id).map(|device| self.fault_domain_of(device));
+        let domain = |id: DeviceId| self.devices.get(id).map(|device| self.rebuild().fault_domain_of(device));
         for new in now.final_replicas().filter(|id| before.is_none_or(|before| !before.replicas.contains(id))) {
             let sharing = now.final_replicas().filter(|other| domain(*other) == domain(new)).count();
             hold!(sharing == 1, "pg {} got two replicas in one fault domain", now.id);

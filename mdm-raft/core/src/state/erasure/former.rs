@@ -9,7 +9,7 @@ use pflex_proto::ids::{DeviceId, PgId};
 
 use crate::{
     command::FORMER_HOLDERS_VERSION,
-    state::{State, model::Pg, rebuild::moves::ReplicaAssignment},
+    state::{feature, model::Pg, rebuild::moves::ReplicaAssignment},
 };
 
 impl Pg {
@@ -26,7 +26,7 @@ impl Pg {
     }
 }
 
-impl State {
+impl feature::Erasure {
     /// Whether replaced holders are recorded. Older MDMs would not, and all members must have the same rows.
     pub fn remembers_holders(&self) -> bool {
         self.position().command_version_used >= FORMER_HOLDERS_VERSION
@@ -36,7 +36,7 @@ impl State {
     pub(in crate::state) fn remember_holder(&mut self, id: PgId, device: DeviceId) {
         let coded = self.pgs.get(id).filter(|pg| pg.coding.is_some() && self.remembers_holders());
         let Some(position) = coded.and_then(|pg| pg.position_of(device)) else { return };
-        self.pgs.update(id, |pg| {
+        self.update::<Pg>(id, |pg| {
             if let Some(coding) = &mut pg.coding {
                 coding.former.entry(position as u32).or_insert(device);
             }
@@ -47,14 +47,14 @@ impl State {
     pub(in crate::state) fn forget_holder(&mut self, device: DeviceId) {
         let remembering = self.coded_pgs().filter(|pg| pg.former_holders().any(|(_, former)| former == device));
         for id in Vec::from_iter(remembering.map(|pg| pg.id)) {
-            self.pgs.update(id, |pg| pg.coding.iter_mut().for_each(|it| it.former.retain(|_, id| *id != device)));
+            self.update::<Pg>(id, |pg| pg.coding.iter_mut().for_each(|it| it.former.retain(|_, id| *id != device)));
         }
     }
 
     /// Returns a successor, and the former holder that can be listed beside it now.
     pub(crate) fn returned_holder(&self, pg: &Pg) -> Option<(DeviceId, DeviceId)> {
         let returned =
-            pg.former_holders().filter(|(_, former)| pg.config.primary.is_some() && self.device_alive(*former));
+            pg.former_holders().filter(|(_, former)| pg.config.primary.is_some() && self.rebuild().device_alive(*former));
         let mut pairs = returned.filter_map(|(position, former)| Some((*pg.replicas.get(position as usize)?, former)));
         pairs.find(|(successor, former)| self.assignment_after_return(pg, *successor, *former).is_ok())
     }
@@ -75,7 +75,7 @@ impl State {
             return Err(format!("device {former} is draining"));
         }
         // A PG has one move at a time. Another one gives way if that costs no redundancy.
-        let is_whole = |id: DeviceId| pg.is_whole_on(id) && self.device_alive(id);
+        let is_whole = |id: DeviceId| pg.is_whole_on(id) && self.rebuild().device_alive(id);
         let mut replicas = match pg.move_target() {
             None => pg.replicas.clone(),
             Some(target) if pg.leaving.is_some_and(is_whole) && self.may_leave_when_full(pg, target) => {
@@ -84,7 +84,7 @@ impl State {
             Some(_) => return Err("another of its holders is moving".to_owned()),
         };
         let mut others = replicas.iter().filter(|id| **id != successor).filter_map(|id| self.devices.get(*id));
-        if let Some(other) = others.find(|other| self.fault_domain_of(other) == self.fault_domain_of(device)) {
+        if let Some(other) = others.find(|other| self.rebuild().fault_domain_of(other) == self.rebuild().fault_domain_of(device)) {
             return Err(format!(
                 "device {former} shares a fault domain with device {}, which is a holder (I5)",
                 other.id

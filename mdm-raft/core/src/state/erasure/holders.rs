@@ -13,7 +13,7 @@ use pflex_proto::{ids::DeviceId, pg_config::position_in};
 
 use super::bugs::Bug;
 use crate::state::{
-    State,
+    feature,
     model::{Device, Pg},
 };
 
@@ -66,7 +66,7 @@ impl Pg {
     }
 }
 
-impl State {
+impl feature::Erasure {
     /// Returns the number of positions that have a complete holder in service.
     pub fn complete_positions(&self, pg: &Pg) -> usize {
         self.positions_in_service(pg, |device| pg.is_complete_holder(device.id))
@@ -96,7 +96,7 @@ impl State {
         let Some(needed) = pg.scheme().map(Scheme::data_shards) else { return false };
         self.complete_positions(pg) < needed
             && (self.positions_in_service(pg, |_| true) < needed
-                || pg.complete_holders().any(|id| !self.device_alive(id)))
+                || pg.complete_holders().any(|id| !self.rebuild().device_alive(id)))
     }
 
     /// Returns the devices in service that the PG's primary must fill: by a resync, an audit, or both.
@@ -129,7 +129,7 @@ impl State {
     }
 
     fn count_fault_domains(&self, devices: impl Iterator<Item = DeviceId>) -> usize {
-        let domains = devices.filter_map(|id| self.devices.get(id)).map(|device| self.fault_domain_of(device));
+        let domains = devices.filter_map(|id| self.devices.get(id)).map(|device| self.rebuild().fault_domain_of(device));
         domains.collect::<BTreeSet<_>>().len()
     }
 }

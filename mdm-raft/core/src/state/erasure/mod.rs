@@ -11,7 +11,7 @@ use pflex_erasure::{Scheme, UnknownScheme};
 use pflex_proto::pb;
 
 use super::{
-    State,
+    feature,
     limits::{MAX_PGS_PER_CODED_POOL, MAX_PGS_PER_POOL},
     model::{Pg, Pool},
 };
@@ -35,7 +35,7 @@ pub(super) const fn first_min_in_sync(scheme: Scheme) -> u32 {
     scheme.parity_shards() as u32
 }
 
-/// Says how many more failures some PGs survive, given the least of their [`State::failures_survived`].
+/// Says how many more failures some PGs survive, given the least of their `Erasure::failures_survived`.
 pub(crate) fn describe_survival(failures: Option<usize>) -> String {
     match failures {
         None => "some have too few complete holders to know that all data can be read".to_owned(),
@@ -101,7 +101,7 @@ impl Pool {
     }
 }
 
-impl State {
+impl feature::Erasure {
     /// Returns the erasure-coded pools.
     pub fn coded_pools(&self) -> impl Iterator<Item = &Pool> {
         self.pools.values().filter(|pool| pool.erasure.is_some())
@@ -128,7 +128,7 @@ impl State {
     pub(crate) fn has_domain_to_heal_in(&self, pool: &Pool) -> bool {
         let domains = self.fault_domains_for_rebuilds(pool);
         let devices = self.pgs_of(pool.id).flat_map(Pg::final_replicas).filter_map(|id| self.devices.get(id));
-        let staying = devices.filter(|device| device.draining.is_none()).map(|device| self.fault_domain_of(device));
+        let staying = devices.filter(|device| device.draining.is_none()).map(|device| self.rebuild().fault_domain_of(device));
         let candidates = || self.candidates_after_maintenance(pool.id).into_iter().map(|candidate| candidate.domain);
         domains > pool.width()
             || (domains == pool.width() && staying.chain(candidates()).collect::<BTreeSet<_>>().len() > domains)

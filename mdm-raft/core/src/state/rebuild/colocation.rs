@@ -3,9 +3,9 @@
 
 use pflex_proto::ids::{DeviceId, PoolId};
 
-use crate::state::{ReplicaTargets, State, model::Pg};
+use crate::state::{ReplicaTargets, feature, model::Pg};
 
-impl State {
+impl feature::Rebuild {
     /// Returns a PG's replica that should leave its fault domain, or is leaving it, because another one is there too.
     pub fn colocated_replica(&self, pg: &Pg) -> Option<DeviceId> {
         // The target of a move may share the fault domain of its source.

@@ -12,9 +12,9 @@ use pflex_proto::ids::{DeviceId, LogTime, PgId, PoolId};
 
 use super::missing_replicas::MissingReplicas;
 use crate::state::{
-    MoveSuspension, RebuildOutlook, State,
+    MoveSuspension, RebuildOutlook, feature,
     limits::{MAX_JOB_REASON_BYTES, MAX_JOBS_KEPT},
-    model::{Device, EventPart, Job, JobId, JobKind, JobState, Moment, Pg},
+    model::{Pool, Event, Device, EventPart, Job, JobId, JobKind, JobState, Moment, Pg},
     rows::config::ConfigRow,
 };
 
@@ -45,7 +45,7 @@ impl Progress {
     }
 }
 
-impl State {
+impl feature::Rebuild {
     /// Returns all retained rebuild, drain and rebalance jobs, ordered by pool and then oldest first.
     pub fn all_jobs(&self) -> impl ExactSizeIterator<Item = &Job> {
         self.jobs.values()
@@ -93,10 +93,10 @@ impl State {
         self.totals.missing.get(&pool)
     }
 
-    /// Returns whether some PG of a pool [is degraded](Self::is_degraded).
+    /// Returns whether some PG of a pool [is degraded](feature::Erasure::is_degraded).
     pub fn has_degraded_pgs(&self, pool: PoolId) -> bool {
         let is_coded = self.pools.get(pool).is_some_and(|pool| pool.erasure.is_some());
-        self.missing_in(pool).is_some() || (is_coded && self.pgs_of(pool).any(|pg| self.is_degraded(pg)))
+        self.missing_in(pool).is_some() || (is_coded && self.pgs_of(pool).any(|pg| self.erasure().is_degraded(pg)))
     }
 
     /// Returns the distinct reasons why a pool's missing replicas cannot be resynced.
@@ -137,7 +137,7 @@ impl State {
             waits.push(format!("{copies} to placement groups without a primary"));
         }
         let is_coded = self.pools.get(pool).is_some_and(|pool| pool.erasure.is_some());
-        let undecodable = |pg: &&Pg| !pg.is_fully_redundant() && self.lacks_shards(pg);
+        let undecodable = |pg: &&Pg| !pg.is_fully_redundant() && self.erasure().lacks_shards(pg);
         if let count @ 1.. = if is_coded { self.pgs_of(pool).filter(undecodable).count() } else { 0 } {
             let pgs = if count == 1 { "placement group has" } else { "placement groups have" };
             waits.push(format!("{count} {pgs} too few holders in service to rebuild shards from"));
@@ -300,7 +300,7 @@ impl State {
         };
         let has_returned = self.devices.changes().any(|(_, before, after)| is(after) && !is(before));
         if let Some(job) = self.open_job(pool, JobKind::Rebalance).filter(|_| has_returned).map(|job| (pool, job.id)) {
-            self.jobs.update(job, |job| job.planned = job.planned.max(1));
+            self.update::<Job>(job, |job| job.planned = job.planned.max(1));
         }
     }
 
@@ -310,7 +310,7 @@ impl State {
         let to_refill =
             self.devices.values().filter(|device| device.needs_refill && device.pool == Some(pool) && which(device));
         let to_refill: Vec<_> = to_refill.map(|device| device.id).collect();
-        to_refill.into_iter().for_each(|id| self.devices.update(id, |device| device.needs_refill = false));
+        to_refill.into_iter().for_each(|id| self.update::<Device>(id, |device| device.needs_refill = false));
     }
 
     /// Returns the reasons why a rebalance waits. These mirror the planner's conditions.
@@ -336,13 +336,13 @@ impl State {
     pub(in crate::state) fn begin_rebalance(&mut self, pool: PoolId, planned: u32, opened: Moment, why: &str) {
         self.resume_auto_rebalance(pool);
         let id = self.begin_job(pool, JobKind::Rebalance, (planned, JobState::Waiting), opened, why.to_owned());
-        self.jobs.update((pool, id), |job| job.planned = planned);
+        self.update::<Job>((pool, id), |job| job.planned = planned);
     }
 
     /// Re-enables automatic rebalancing of a pool.
     pub(in crate::state) fn resume_auto_rebalance(&mut self, pool: PoolId) {
         if self.pools.get(pool).is_some_and(|pool| pool.rebalance_cancelled) {
-            self.pools.update(pool, |pool| pool.rebalance_cancelled = false);
+            self.update::<Pool>(pool, |pool| pool.rebalance_cancelled = false);
         }
     }
 
@@ -357,8 +357,8 @@ impl State {
         let mut counters = self.counters();
         counters.job = JobId(counters.job.0 + 1);
         let id = counters.job;
-        self.config.put(ConfigRow::Counters(counters));
-        self.jobs.put(Job {
+        self.put(ConfigRow::Counters(counters));
+        self.put(Job {
             pool,
             id,
             kind,
@@ -391,7 +391,7 @@ impl State {
     }
 
     fn advance_job(&mut self, job: &Job, pgs_left: u32, done: u64, state: JobState, now: Moment) {
-        self.jobs.update((job.pool, job.id), |job| {
+        self.update::<Job>((job.pool, job.id), |job| {
             job.pgs_left = pgs_left;
             job.pgs_done += done;
             if job.state != state {
@@ -403,12 +403,12 @@ impl State {
         });
         if state == JobState::Done {
             let finished = |state: &Self| {
-                let jobs = state.jobs_of(job.pool).filter(|job| job.is_finished());
+                let jobs = state.rebuild().jobs_of(job.pool).filter(|job| job.is_finished());
                 jobs.map(|job| (job.pool, job.id)).collect::<Vec<_>>()
             };
             let all = finished(self);
             for oldest in &all[..all.len().saturating_sub(MAX_JOBS_KEPT)] {
-                self.jobs.remove(*oldest);
+                self.remove::<Job>(*oldest);
             }
         }
     }
@@ -416,7 +416,7 @@ impl State {
     /// Removes the rebuild, drain and rebalance jobs of a deleted pool.
     fn remove_jobs(&mut self, pool: PoolId) {
         let gone: Vec<_> = self.jobs_of(pool).map(|job| (job.pool, job.id)).collect();
-        gone.into_iter().for_each(|key| drop(self.jobs.remove(key)));
+        gone.into_iter().for_each(|key| drop(self.remove::<Job>(key)));
     }
 
     /// Appends the opened and finished jobs to the command's single audit event, with one part per job so that a query
@@ -431,7 +431,7 @@ impl State {
             more => format!("; and {more} more jobs"),
         };
         event_parts.truncate(MAX_PARTS);
-        self.events.update(now.revision, |event| {
+        self.update::<Event>(now.revision, |event| {
             event.what = format!("{}; {shown}{more}", event.what);
             event.parts.extend(event_parts);
         });

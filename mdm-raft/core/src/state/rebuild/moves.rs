@@ -14,7 +14,7 @@ use std::fmt;
 use pflex_proto::ids::{DeviceId, Member, PoolId, SdsId};
 
 use crate::state::{
-    MoveSuspension, ReplicaTargets, State,
+    MoveSuspension, ReplicaTargets, feature,
     erasure::{bugs::Bug, copies_of},
     model::{Device, Pg},
 };
@@ -105,12 +105,12 @@ impl fmt::Display for DrainBlocker {
     }
 }
 
-impl State {
+impl feature::Rebuild {
     /// Returns a PG's replica devices with its replica move cancelled. A target that has all acknowledged writes is
     /// kept, because it can still be chosen as primary even if it is down (safety rule S11). So is one whose shards may
     /// be needed (E12).
     pub(in crate::state) fn assignment_after_cancel(&self, pg: &Pg) -> ReplicaAssignment {
-        match pg.move_target().filter(|target| !pg.is_complete_on(*target) && !self.needs_holder(pg, *target)) {
+        match pg.move_target().filter(|target| !pg.is_complete_on(*target) && !self.erasure().needs_holder(pg, *target)) {
             Some(target) => pg.without_move_target(target),
             None => pg.assignment(),
         }
@@ -155,9 +155,9 @@ impl State {
             DrainBlocker::NoPrimary
         } else if !device.alive {
             DrainBlocker::DeviceDown
-        } else if self.is_in_maintenance(device.sds) {
+        } else if self.topology().is_in_maintenance(device.sds) {
             DrainBlocker::Maintenance
-        } else if self.is_degraded(pg) {
+        } else if self.erasure().is_degraded(pg) {
             DrainBlocker::Degraded
         } else if !self.has_spare_fault_domain(pg, device.id, replica_targets) {
             DrainBlocker::NoFaultDomain

@@ -9,7 +9,7 @@ use pflex_proto::ids::{DeviceId, LogTime, PoolId};
 use crate::{
     placement::{Candidate, FaultDomain},
     state::{
-        State,
+        feature,
         model::{Device, Pg, PlacementProblem, Pool, Setting},
     },
 };
@@ -100,7 +100,7 @@ pub struct ReplicaTargets {
     delay_ms: u64,
 }
 
-impl State {
+impl feature::Rebuild {
     /// Returns the devices that can receive a pool's replicas at `now`.
     pub fn replica_targets(&self, pool: PoolId, now: LogTime) -> ReplicaTargets {
         let candidates = self.candidates(pool);
@@ -142,9 +142,9 @@ impl State {
         }
         Some(if pg.config.primary.is_none() {
             RebuildOutlook::NoPrimary
-        } else if self.is_in_maintenance(lost.sds) {
+        } else if self.topology().is_in_maintenance(lost.sds) {
             RebuildOutlook::Maintenance
-        } else if self.needs_holder(pg, device) {
+        } else if self.erasure().needs_holder(pg, device) {
             RebuildOutlook::ShardsNeeded
         } else if !self.has_spare_fault_domain(pg, device, replica_targets) {
             match self.has_spare_fault_domain_in(pg, device, &replica_targets.all_domains) {

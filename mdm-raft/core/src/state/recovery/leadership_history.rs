@@ -13,7 +13,7 @@ use pflex_proto::{
 };
 
 use crate::state::{
-    State,
+    feature,
     model::{Cluster, HistoryMatch, Leadership, Lineage, Position},
     rows::config::ConfigRow,
 };
@@ -21,7 +21,7 @@ use crate::state::{
 /// Raft leaderships retained: six weeks' worth at one per hour. Earlier log positions cannot be verified.
 const MAX_LEADERSHIPS: usize = 1_024;
 
-impl State {
+impl feature::Recovery {
     fn lineage(&self) -> Option<&Lineage> {
         self.cluster().filter(|_| self.position().keeps_lineage).map(|cluster| &cluster.lineage)
     }
@@ -74,8 +74,8 @@ impl State {
         }
         let surplus = lineage.leaderships.len().saturating_sub(MAX_LEADERSHIPS);
         lineage.leaderships.drain(..surplus);
-        self.config.put(ConfigRow::Cluster(Cluster { lineage, ..cluster }));
-        self.config.put(ConfigRow::Position(Position { keeps_lineage: true, ..self.position() }));
+        self.put(ConfigRow::Cluster(Cluster { lineage, ..cluster }));
+        self.put(ConfigRow::Position(Position { keeps_lineage: true, ..self.position() }));
     }
 
     /// Returns the log history for a restored cluster. Volume ids above the backup's `last` count as neither live nor
@@ -106,7 +106,7 @@ impl State {
         unknown.extend(subtract(&cluster.lineage.unaccounted, accounted));
         unknown.sort_unstable();
         cluster.lineage.unaccounted = unknown;
-        self.config.put(ConfigRow::Cluster(cluster));
+        self.put(ConfigRow::Cluster(cluster));
     }
 
     /// Returns the inclusive ranges of allocated volume ids that have no volume.

@@ -158,7 +158,7 @@ impl State {
     pub fn awaits_registration(&self, id: SdsId) -> bool {
         match self.sds(id).map(|sds| &sds.registration) {
             None => self.is_recovering(),
-            Some(None) => self.catalog_recovery().is_some(),
+            Some(None) => self.recovery().catalog_recovery().is_some(),
             Some(Some(registration)) => registration.is_void(),
         }
     }
@@ -180,7 +180,7 @@ impl State {
         // again would put them ahead of the next restore's.
         let follows_clock = cluster.catalogs.is_some() && before.revision.get() < floor;
         let revision = Revision(if follows_clock { floor } else { floor.max(before.revision.get() + SKIP) });
-        let has_offsite = state.all_backup_targets().len() + state.all_peers().len() > 0;
+        let has_offsite = state.backups().all_backup_targets().len() + state.replications().all_peers().len() > 0;
         let version = if has_offsite { ATTRIBUTES_VERSION } else { CATALOG_VERSION };
         let position = Position { revision, command_version_used: version.max(before.command_version_used), ..before };
 
@@ -188,13 +188,13 @@ impl State {
         let devices_of_backup = Some(last_device);
         state.save_baseline_configs();
         state.skip_ahead(floor)?;
-        let lineage = state.lineage_after_restore(last_volume);
+        let lineage = state.recovery().lineage_after_restore(last_volume);
         state.take_out_of_service();
         let registered_mdms = state.registered_mdm_addresses();
         state.drop_sessions_and_mdms();
         state.await_volume_reports();
         state.drop_barriers();
-        state.skip_layers();
+        state.snapshots_mut().skip_layers();
         let key = KeyId(cluster.newest_key.get().checked_add(SKIP_SHORT).ok_or(RestoreError::IdsExhausted)?);
         state.secrets.put(SecretRow { key, secret: Secret(secret), last_expiry: None });
         state.config.put(ConfigRow::Cluster(Cluster {
@@ -227,14 +227,14 @@ impl State {
             who: "cluster restore".to_owned(),
             parts: Vec::new(),
         });
-        state.reset_backups_after_restore(wall_seconds.saturating_mul(1_000));
+        state.backups_mut().reset_backups_after_restore(wall_seconds.saturating_mul(1_000));
         state.refresh_names();
-        state.release_unreferenced_layers(position.revision);
+        state.snapshots_mut().release_unreferenced_layers(position.revision);
         state.refresh_totals();
         // No placement group has a primary, so open rebuilds become waiting.
         let (revision, at, wall_ms) = (position.revision, position.log_time, wall_seconds.saturating_mul(1_000));
-        state.update_jobs(Moment { revision, at, wall_ms });
-        state.check().map_err(RestoreError::Inconsistent)?;
+        state.rebuild_mut().update_jobs(Moment { revision, at, wall_ms });
+        state.invariants().check().map_err(RestoreError::Inconsistent)?;
         Ok(RestoredState {
             state,
             revision: position.revision,
@@ -289,8 +289,8 @@ impl State {
     /// Drops all open snapshot barriers and volume moves, for which servers keep no state. Their closed layers merge
     /// into the next ones.
     fn drop_barriers(&mut self) {
-        let moving: Vec<_> = self.all_moves().map(|(tree, _)| tree.id).collect();
-        moving.into_iter().for_each(|tree| self.drop_move(tree));
+        let moving: Vec<_> = self.volumes().all_moves().map(|(tree, _)| tree.id).collect();
+        moving.into_iter().for_each(|tree| self.volumes_mut().drop_move(tree));
         let barriers: Vec<_> = self.barriers.keys().collect();
         barriers.into_iter().for_each(|id| drop(self.barriers.remove(id)));
         let volumes: Vec<_> =
@@ -343,7 +343,7 @@ impl State {
         before.into_iter().for_each(|pg| drop(self.pg_reports.remove(pg)));
         let before: Vec<_> = self.reported_trees.keys().collect();
         before.into_iter().for_each(|tree| drop(self.reported_trees.remove(tree)));
-        self.take_catalog_parts();
+        self.recovery_mut().take_catalog_parts();
         for (pg, base) in self.known_configs() {
             self.pg_reports.put(PgReports { pg, base: Some(base), by: BTreeMap::new() });
         }
@@ -378,7 +378,7 @@ impl State {
         let mdms: Vec<_> = self.nodes.values().map(|node| node.component).filter(|c| c.kind == Kind::Mdm).collect();
         for component in mdms {
             self.nodes.remove(component);
-            self.remove_component_rows(component);
+            self.topology_mut().remove_component_rows(component);
         }
         self.config.put(ConfigRow::MdmStores(MdmStores::new()));
         // The restored cluster's new Raft group reuses MDM ids, so forget which ones were removed.

@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use pflex_proto::ids::{Member, PgId, PoolId, Revision};
 
 use crate::state::{
-    State,
+    feature,
     model::{Barrier, BarrierId, OpenBarrier, Pg, Volume},
 };
 
-impl State {
+impl feature::Snapshots {
     /// Looks up an open snapshot barrier.
     pub fn barrier(&self, id: BarrierId) -> Option<&Barrier> {
         self.barriers.get(id)
@@ -36,13 +36,13 @@ impl State {
     /// may move between attempts and while an attempt is void.
     pub fn has_running_barrier(&self, pool: PoolId) -> bool {
         let attempts = self.barriers.values().filter(|barrier| barrier.void.is_none());
-        attempts.flat_map(|barrier| &barrier.volumes).any(|one| self.pool_of(one.volume) == Some(pool))
+        attempts.flat_map(|barrier| &barrier.volumes).any(|one| self.pgs().pool_of(one.volume) == Some(pool))
     }
 
     /// Updates snapshot barriers, volume moves and volume trees to match the changes of the current command.
     pub(in crate::state) fn update_barriers(&mut self, revision: Revision) {
-        self.follow_background_flattens();
-        self.drop_damaged_moves();
+        self.volumes_mut().follow_background_flattens();
+        self.volumes_mut().drop_damaged_moves();
         self.void_attempts();
         self.release_unreferenced_layers(revision);
     }
@@ -64,12 +64,12 @@ impl State {
             return;
         }
         let hit = |barrier: &Barrier| {
-            let pools = barrier.volumes.iter().filter_map(|one| self.pool_of(one.volume));
+            let pools = barrier.volumes.iter().filter_map(|one| self.pgs().pool_of(one.volume));
             pools.into_iter().find_map(|pool| why.get(&pool)).map(|why| (barrier.id, why.clone()))
         };
         let void: Vec<_> = self.barriers.values().filter(|barrier| barrier.void.is_none()).filter_map(hit).collect();
         for (id, why) in void {
-            self.barriers.update(id, |barrier| barrier.void = Some(why));
+            self.update::<Barrier>(id, |barrier| barrier.void = Some(why));
         }
     }
 }

@@ -11,7 +11,7 @@ use pflex_proto::{
 };
 
 use crate::state::{
-    State,
+    State, feature,
     model::{Barrier, BarrierId, Volume, VolumeTree},
 };
 
@@ -19,7 +19,7 @@ use crate::state::{
 /// have allocated some (safety rule S19). No tree uses this many between two backups.
 const RUNS_SKIPPED: u32 = 1_000;
 
-impl State {
+impl feature::Snapshots {
     /// Looks up a volume tree. Only trees that have or had more than one layer are stored.
     pub fn tree(&self, id: VtreeId) -> Option<&VolumeTree> {
         self.trees.get(id)
@@ -39,12 +39,12 @@ impl State {
             || !self.reported_trees.is_empty()
             || !self.peers.clusters().is_empty()
             || !self.backups.is_empty()
-            || self.coded_pools().next().is_some()
+            || self.erasure().coded_pools().next().is_some()
     }
 
     /// Returns whether a pool has a volume with layers or is the target of a volume move.
     pub(in crate::state) fn is_layered(&self, pool: PoolId) -> bool {
-        self.totals.trees.contains_key(&pool) || self.all_moves().any(|(_, moving)| moving.to_pool == pool)
+        self.totals.trees.contains_key(&pool) || self.volumes().all_moves().any(|(_, moving)| moving.to_pool == pool)
     }
 
     /// Returns the volumes of a volume tree, excluding those that the current command creates.
@@ -87,7 +87,7 @@ impl State {
         }
         let mut layers = Tree::new();
         // Only a restore advances the barrier id counter this far, so the quotient is the number of restores.
-        let restores = u32::try_from(self.counters().barrier.0 / Self::RESTORE_SKIP).unwrap_or(u32::MAX);
+        let restores = u32::try_from(self.counters().barrier.0 / State::RESTORE_SKIP).unwrap_or(u32::MAX);
         skip_runs(&mut layers, RUNS_SKIPPED.saturating_mul(restores));
         VolumeTree { id: volume.vtree, pool: volume.pool, changed: Revision(0), layers, moving: None }
     }
@@ -108,17 +108,17 @@ impl State {
         for id in hit {
             let Some(tree) = self.trees.get(id) else { continue };
             if self.volumes_of_tree(id).next().is_none() {
-                self.trees.remove(id);
+                self.remove::<VolumeTree>(id);
                 continue;
             }
             let layers = self.without_unreferenced_layers(tree);
             if layers != tree.layers {
-                self.trees.update(id, |tree| tree.layers = layers);
+                self.update::<VolumeTree>(id, |tree| tree.layers = layers);
             }
         }
         let changed: Vec<VtreeId> = self.trees.changes().filter(|(.., now)| now.is_some()).map(|(id, ..)| id).collect();
         for id in changed {
-            self.trees.update(id, |tree| tree.changed = revision);
+            self.update::<VolumeTree>(id, |tree| tree.changed = revision);
         }
     }
 
@@ -126,7 +126,7 @@ impl State {
     pub(in crate::state) fn skip_layers(&mut self) {
         let trees: Vec<VtreeId> = self.trees.keys().collect();
         for id in trees {
-            self.trees.update(id, |tree| skip_after_restore(&mut tree.layers));
+            self.update::<VolumeTree>(id, |tree| skip_after_restore(&mut tree.layers));
         }
     }
 }

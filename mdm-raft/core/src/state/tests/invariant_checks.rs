@@ -59,7 +59,7 @@ fn good() -> State {
     complete_resync(&mut world, first);
     world.ok(lost(3, 3));
     world.ok(super::snapshot::barrier::begin(&[("w", "monday")]));
-    assert_eq!(world.state.check(), Ok(()));
+    assert_eq!(world.state.invariants().check(), Ok(()));
     world.state
 }
 
@@ -69,7 +69,7 @@ fn assert_detected(plant: impl FnOnce(&mut State), words: &str) {
     plant(&mut state);
     state.refresh_names();
     state.refresh_totals();
-    let verdict = state.check();
+    let verdict = state.invariants().check();
     assert!(verdict.as_ref().is_err_and(|why| why.contains(words)), "injected {words:?}, found {verdict:?}");
 }
 
@@ -249,7 +249,7 @@ fn check_finds_bad_rebuilds() {
 fn check_finds_overwritten_snapshots_and_missing_trees() {
     const V: VolumeId = VolumeId(1);
     const W: VolumeId = VolumeId(2);
-    let settled = |s: &mut State| s.release_unreferenced_layers(Revision(1));
+    let settled = |s: &mut State| s.snapshots_mut().release_unreferenced_layers(Revision(1));
     assert_detected(|s| s.volumes.update(V, |v| v.head = LayerId(0)), "which has child layers");
     assert_detected(
         |s| {
@@ -335,7 +335,7 @@ fn check_step_finds_invalid_barriers_and_lost_layers() {
     for (plant, words) in steps {
         let mut state = good();
         plant(&mut state);
-        let verdict = state.check_step();
+        let verdict = state.invariants().check_step();
         assert!(verdict.as_ref().is_err_and(|why| why.contains(words)), "injected {words:?}, found {verdict:?}");
     }
 }
@@ -352,7 +352,7 @@ fn check_finds_secrets_that_do_not_fit_their_tokens() {
     rotated.ok(sign(2));
     let mut state = rotated.state;
     state.secrets.update(KeyId(1), |row| row.last_expiry = Some(LogTime(5)));
-    assert!(state.check().unwrap_err().contains("outlives its secret"));
+    assert!(state.invariants().check().unwrap_err().contains("outlives its secret"));
 }
 
 /// Restarts all replicas of a writeback PG without changing its volatility id (safety rule S14).
@@ -369,7 +369,7 @@ fn check_step_finds_counters_that_do_not_grow() {
     let step = |plant: fn(&mut State)| {
         let mut state = good();
         plant(&mut state);
-        state.check_step()
+        state.invariants().check_step()
     };
     assert_eq!(step(|_| {}), Ok(()));
     type Plant = fn(&mut State);
@@ -414,7 +414,7 @@ fn enter_maintenance_as_primary(state: &mut State) {
 
 /// Splits the pool's PGs, then corrupts one child PG with `plant`.
 fn split_and_corrupt(state: &mut State, plant: impl FnOnce(&mut Pg)) {
-    state.split_pool_once(POOL);
+    state.pgs_mut().split_pool_once(POOL);
     state.pgs.update(PgId { index: PgIndex(8), ..PG }, plant);
 }
 

@@ -81,7 +81,7 @@ pub(super) fn cluster() -> World {
 fn a_claim_revokes_the_tokens_of_the_one_before() {
     let mut world = cluster();
     let fence =
-        |world: &World| (world.state.volume_by_name("v").unwrap().epoch.get(), world.state.host(HOST).unwrap().claims);
+        |world: &World| (world.state.volume_by_name("v").unwrap().epoch.get(), world.state.nvme().host(HOST).unwrap().claims);
     let (epoch, _) = fence(&world);
     assert_eq!(world.refused(issue(1)), ErrorCode::Stale);
     for body in [claim(1, 1), claim(1, 1), issue(1), claim(2, 2), issue(2)] {
@@ -94,8 +94,8 @@ fn a_claim_revokes_the_tokens_of_the_one_before() {
     assert_eq!(fence(&world), (epoch + 3, 3));
     assert_eq!((world.refused(issue(2)), world.refused(claim(2, 3))), (ErrorCode::Stale, ErrorCode::Precondition));
     assert_eq!(world.refused(register_sdc("h", 4)), ErrorCode::Invalid, "no daemon can take a host's place");
-    assert_eq!(world.reloaded().host(HOST), world.state.host(HOST));
-    assert!(world.reloaded().host_keys(HOST).is_some());
+    assert_eq!(world.reloaded().nvme().host(HOST), world.state.nvme().host(HOST));
+    assert!(world.reloaded().nvme().host_keys(HOST).is_some());
 }
 
 #[test]
@@ -104,11 +104,11 @@ fn namespaces_follow_the_mappings_and_secrets_go_with_their_host() {
     for body in [create_volume("w", GIB), map("w", "h"), unmap("v", "h"), map("v", "h"), map("v", "h")] {
         world.ok(body);
     }
-    assert_eq!(world.state.host(HOST).unwrap().namespaces, [(2, 2), (3, 1)].into());
+    assert_eq!(world.state.nvme().host(HOST).unwrap().namespaces, [(2, 2), (3, 1)].into());
     for body in [unmap("v", "h"), unmap("w", "h"), delete(proto::Object::Sdc, "h")] {
         world.ok(body);
     }
-    assert!(world.state.host_keys(HOST).is_none());
+    assert!(world.state.nvme().host_keys(HOST).is_none());
 }
 
 #[test]
@@ -116,11 +116,11 @@ fn a_volume_that_is_mapped_again_gets_its_former_nsid() {
     let mut world = cluster();
     world.ok(Body::AdoptFormat(proto::AdoptFormat {}));
     world.ok(unmap("v", "h"));
-    world.state.update_host(HOST, |host| host.last_namespace = MAX_NSID);
+    world.state.nvme_mut().update_host(HOST, |host| host.last_namespace = MAX_NSID);
     for body in [create_volume("w", GIB), map("w", "h"), map("v", "h")] {
         world.ok(body);
     }
-    assert_eq!(world.state.host(HOST).unwrap().namespaces, [(1, 1), (2, 2)].into());
+    assert_eq!(world.state.nvme().host(HOST).unwrap().namespaces, [(1, 1), (2, 2)].into());
 }
 
 #[test]
@@ -142,18 +142,18 @@ fn a_host_is_known_to_be_connected_only_through_a_gateway_that_reports_disconnec
     .enumerate()
     {
         world.ok(body);
-        assert_eq!(world.state.host(HOST).unwrap().is_connected, expected, "step {step}");
+        assert_eq!(world.state.nvme().host(HOST).unwrap().is_connected, expected, "step {step}");
     }
 }
 
 #[test]
 fn nsids_wrap_around_and_skip_those_in_use() {
     let mut world = cluster();
-    world.state.update_host(HOST, |host| host.last_namespace = MAX_NSID - 1);
+    world.state.nvme_mut().update_host(HOST, |host| host.last_namespace = MAX_NSID - 1);
     for body in [create_volume("w", GIB), map("w", "h"), create_volume("x", GIB), map("x", "h")] {
         world.ok(body);
     }
-    assert_eq!(world.state.host(HOST).unwrap().namespaces, [(1, 1), (MAX_NSID, 2), (2, 3)].into());
+    assert_eq!(world.state.nvme().host(HOST).unwrap().namespaces, [(1, 1), (MAX_NSID, 2), (2, 3)].into());
 }
 
 #[test]
@@ -168,8 +168,8 @@ fn the_nsids_of_a_catalog_win_during_a_recovery_but_not_after_it() {
         for (id, volume_id) in [(1, 2), (5, 9), (0, 1)] {
             catalog.namespaces.push(pb::NamespaceId { id, volume_id });
         }
-        world.state.adopt_namespaces(&catalog, recovering);
-        assert_eq!(world.state.host(HOST).unwrap().namespaces, expected.into(), "recovering: {recovering}");
+        world.state.nvme_mut().adopt_namespaces(&catalog, recovering);
+        assert_eq!(world.state.nvme().host(HOST).unwrap().namespaces, expected.into(), "recovering: {recovering}");
     }
 }
 
@@ -181,5 +181,5 @@ fn a_gateway_needs_an_ip_address_of_its_own() {
     }
     assert_eq!(world.refused(enable("b", "192.0.2.1:4421")), ErrorCode::Precondition, "the discovery port is taken");
     world.ok(enable("b", "192.0.2.2"));
-    assert_eq!(world.state.all_gateways().map(|(_, gateway)| gateway.index).collect::<Vec<_>>(), [0, 1]);
+    assert_eq!(world.state.nvme().all_gateways().map(|(_, gateway)| gateway.index).collect::<Vec<_>>(), [0, 1]);
 }

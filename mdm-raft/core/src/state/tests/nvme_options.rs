@@ -54,14 +54,14 @@ fn only_commands_with_options_need_the_new_version() {
 #[test]
 fn a_host_keeps_the_networks_that_the_policy_had() {
     let mut world = cluster();
-    let differing = |world: &World| world.state.hosts_differing_from_policy().count();
+    let differing = |world: &World| world.state.nvme().hosts_differing_from_policy().count();
     assert_eq!(world.refused(by_policy("n", "nqn.n")), ErrorCode::Precondition);
     world.ok(policy(&["2001:DB8::/32", "192.0.2.7", "192.0.2.7/32"]));
-    assert_eq!(world.reloaded().host_policy(), ["192.0.2.7/32", "2001:db8::/32"]);
+    assert_eq!(world.reloaded().nvme().host_policy(), ["192.0.2.7/32", "2001:db8::/32"]);
     world.ok(create(|it| (it.by_policy, it.networks) = (true, texts(&["0.0.0.0/0"]))));
     let created = host(&world, "n");
     assert_eq!((created.identifiers(), created.requires_authentication), (HostIdentifiers::Powerflex, false));
-    assert_eq!((&created.networks[..], differing(&world)), (world.state.host_policy(), 0));
+    assert_eq!((&created.networks[..], differing(&world)), (world.state.nvme().host_policy(), 0));
     for networks in [&["192.0.2.7"][..], &[]] {
         world.ok(policy(networks));
         assert_eq!((host(&world, "n"), differing(&world)), (created.clone(), 1));
@@ -145,10 +145,10 @@ fn a_catalog_never_lifts_a_limit_that_it_does_not_know_to_be_lifted() {
     ] {
         let mut world = cluster();
         world.ok(Body::AdoptFormat(proto::AdoptFormat {}));
-        world.state.update_host(HOST, |host| host.networks = texts(restored));
+        world.state.nvme_mut().update_host(HOST, |host| host.networks = texts(restored));
         let host = listed.map(|it| pb::HostRecord { networks: texts(it), ..Default::default() });
-        world.state.adopt_host(&pb::Sdc { id: HOST.get(), host, ..Default::default() }, recovering).unwrap();
-        let host = world.state.host(HOST).unwrap();
+        world.state.nvme_mut().adopt_host(&pb::Sdc { id: HOST.get(), host, ..Default::default() }, recovering).unwrap();
+        let host = world.state.nvme().host(HOST).unwrap();
         assert_eq!(host.networks, expected, "{restored:?} {listed:?} {recovering}");
         assert!(host.requires_authentication);
     }
@@ -162,9 +162,9 @@ fn a_catalog_brings_back_a_newer_host_and_its_need_for_secrets() {
     let mut world = cluster();
     world.ok(create_sdc("n"));
     let plain = listed.host.clone().map(|it| pb::HostRecord { identifiers: 0, networks: Vec::new(), ..it });
-    world.state.adopt_host(&pb::Sdc { host: plain, ..listed.clone() }, true).unwrap();
-    assert_eq!(world.state.all_hosts().count(), 1, "an MDM of release 0.4.0 must get the same rows");
-    world.state.adopt_host(&listed, true).unwrap();
+    world.state.nvme_mut().adopt_host(&pb::Sdc { host: plain, ..listed.clone() }, true).unwrap();
+    assert_eq!(world.state.nvme().all_hosts().count(), 1, "an MDM of release 0.4.0 must get the same rows");
+    world.state.nvme_mut().adopt_host(&listed, true).unwrap();
     assert!(world.state.has_attributes(), "a downgrade would lift the limit");
     let adopted = world.state.sdc_by_name("n").unwrap().nvme_host.clone().unwrap();
     assert!(adopted.claims > 0, "its earlier writes have ids");

@@ -4,7 +4,7 @@ use super::testing::world::{GIB, World, create_sdc, create_sds, create_volume, l
 use crate::state::Explanation;
 
 fn explain(world: &World, words: &str) -> Explanation {
-    let mut found = world.state.why(words);
+    let mut found = world.state.causes().why(words);
     assert_eq!(found.len(), 1, "{words}: {found:?}");
     found.remove(0)
 }
@@ -52,8 +52,8 @@ fn unregistered_unplaced_and_unmapped_objects_say_what_is_missing() {
     assert_eq!(explain(&world, "s9").state, "never seen");
     world.ok(create_sdc("c"));
     assert_eq!(explain(&world, "sdc c").state, "never seen");
-    assert!(world.state.why("volume nothing").is_empty() && world.state.why("").is_empty());
-    assert!(world.state.why("pg 1").is_empty() && world.state.why("pg 9999999999.1").is_empty());
+    assert!(world.state.causes().why("volume nothing").is_empty() && world.state.causes().why("").is_empty());
+    assert!(world.state.causes().why("pg 1").is_empty() && world.state.causes().why("pg 9999999999.1").is_empty());
 
     let mut world = World::with_sds(2);
     world.ok(create_volume("v", GIB));
@@ -62,7 +62,7 @@ fn unregistered_unplaced_and_unmapped_objects_say_what_is_missing() {
     world.ok(register_sdc("v", 1));
     world.ok(map("v", "v"));
     cause_revision(&explain(&world, "volume v"), "mapped to v");
-    assert_eq!(world.state.why("v").len(), 2, "a volume and an SDC may share a name");
+    assert_eq!(world.state.causes().why("v").len(), 2, "a volume and an SDC may share a name");
 }
 
 #[test]
@@ -73,6 +73,6 @@ fn failures_are_counted_over_a_minute_an_hour_and_a_day() {
         world.ok(returned(1, 1, 1));
         world.now += 50_000;
     }
-    assert_eq!(world.state.sds_failure_counts(1.into()), [2, 3, 3]);
-    assert_eq!(world.state.sds_failure_counts(2.into()), [0; 3]);
+    assert_eq!(world.state.causes().sds_failure_counts(1.into()), [2, 3, 3]);
+    assert_eq!(world.state.causes().sds_failure_counts(2.into()), [0; 3]);
 }

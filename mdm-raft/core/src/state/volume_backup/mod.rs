@@ -6,7 +6,7 @@ use pflex_proto::ids::{SdcId, VolumeId};
 
 pub use self::queue::JobWait;
 use super::{
-    State,
+    feature,
     model::{
         BackupJob, BackupJobKind, BackupSchedule, BackupTarget, FinishedBackupJob, JobId, Policy, PolicyId, TargetId,
         Volume, VolumeBackups,
@@ -14,7 +14,7 @@ use super::{
 };
 use crate::command::proto::{BackupRetention, BackupSecrets};
 
-impl State {
+impl feature::Backups {
     /// Returns the backup target with this id.
     pub fn backup_target(&self, id: TargetId) -> Option<&BackupTarget> {
         self.backups.targets().get(id)
@@ -56,7 +56,7 @@ impl State {
 
     /// Returns the schedule that backs a volume up while it is writable.
     pub fn backup_policy_of(&self, volume: &Volume) -> Option<&Policy> {
-        self.policy(volume.policy?).filter(|policy| self.is_backed_up(policy))
+        self.snapshots().policy(volume.policy?).filter(|policy| self.is_backed_up(policy))
     }
 
     pub(crate) fn is_backed_up(&self, policy: &Policy) -> bool {

@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use pflex_proto::{ids::VolumeId, internal_volume};
 
 use crate::state::{
-    State,
+    feature,
     model::{BackupBase, BackupJob, BackupJobKind, BackupJobVolume, JobId, TargetId, Volume},
 };
 
@@ -28,7 +28,7 @@ pub enum JobWait {
     Impossible(String),
 }
 
-impl State {
+impl feature::Backups {
     /// Returns why a queued job cannot start now.
     pub fn backup_job_wait(&self, job: &BackupJob) -> Option<JobWait> {
         if job.barrier.is_some_and(|barrier| self.barriers.contains(barrier)) {
@@ -83,7 +83,7 @@ impl State {
             None if job.kind == BackupJobKind::Backup => {
                 let origin = self.volumes.get(volume.origin)?;
                 let name = internal_volume::name(&origin.name, &job.suffix());
-                self.volumes_of_tree(origin.vtree).find(|snapshot| snapshot.name == name)
+                self.snapshots().volumes_of_tree(origin.vtree).find(|snapshot| snapshot.name == name)
             }
             None => None,
         }

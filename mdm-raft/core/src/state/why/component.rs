@@ -4,17 +4,17 @@ use pflex_proto::ids::{LogTime, Revision, SdsId};
 
 use super::{Cause, Explanation, cause, cause_at, time_left};
 use crate::state::{
-    State,
+    feature,
     model::{Component, Kind, Sdc, Sds},
 };
 
-impl State {
+impl feature::Causes {
     pub(super) fn why_sds(&self, sds: &Sds, now: LogTime) -> Explanation {
         let state = match (&sds.registration, sds.alive) {
             _ if sds.maintenance.is_some() => "in maintenance",
             _ if sds.is_preparing_maintenance() => "being prepared for maintenance",
-            (Some(_), true) if self.is_sds_draining(sds.id) => {
-                match self.devices_of(sds.id).any(|d| self.replicas_on(d.id) > 0) {
+            (Some(_), true) if self.rebuild().is_sds_draining(sds.id) => {
+                match self.devices_of(sds.id).any(|d| self.rebuild().replicas_on(d.id) > 0) {
                     true => "being drained",
                     false => "drained",
                 }
@@ -36,12 +36,12 @@ impl State {
         }));
         causes.extend(self.devices_of(sds.id).flat_map(|device| self.drain_causes(device, now)));
         causes.extend(self.flapping_causes(Component { kind: Kind::Sds, id: sds.id.get() }));
-        if self.awaited_sds().contains(&sds.id) && !self.has_returned(sds.id) {
+        if self.recovery().awaited_sds().contains(&sds.id) && !self.recovery().has_returned(sds.id) {
             causes.insert(
                 0,
                 cause(format!(
                     "{} not reported since the cluster was restored from a backup",
-                    self.describe_awaited_sds(sds.id)
+                    self.recovery().describe_awaited_sds(sds.id)
                 )),
             );
         }
@@ -78,10 +78,10 @@ impl State {
             explanation.state = "never seen".to_owned();
             explanation.causes.insert(0, cause("it has never registered; check that it is running under this name"));
         }
-        let unreachable = self.unreachable_servers().filter(|(client, _)| client.id == sdc.id);
+        let unreachable = self.health().unreachable_servers().filter(|(client, _)| client.id == sdc.id);
         explanation
             .causes
-            .extend(unreachable.map(|(_, one)| cause(format!("it {}", self.describe_unreachable(one, now)))));
+            .extend(unreachable.map(|(_, one)| cause(format!("it {}", self.health().describe_unreachable(one, now)))));
         let volumes = self.mapped_volume_count(sdc.id);
         explanation.causes.push(cause(format!("mapped volumes: {volumes}")));
         explanation
@@ -118,7 +118,7 @@ impl State {
             causes.push(cause(what));
         }
         let sds = self.sds(component.id.into()).filter(|sds| component.kind == Kind::Sds && !sds.alive);
-        if let Some(until) = sds.and_then(|sds| self.sds_readmission_time(sds.id, now)) {
+        if let Some(until) = sds.and_then(|sds| self.health().sds_readmission_time(sds.id, now)) {
             let wait = time_left(now, until);
             let what = format!(
                 "it has failed so often that its readmission is delayed by another {wait}, even if it is running \

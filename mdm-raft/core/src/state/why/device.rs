@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use pflex_proto::ids::{LogTime, Revision};
 
 use super::{Cause, Explanation, cause, cause_at, time_left};
-use crate::state::{RebuildOutlook, State, model::Device};
+use crate::state::{RebuildOutlook, feature, model::Device};
 
-impl State {
+impl feature::Causes {
     pub(super) fn why_device(&self, device: &Device, now: LogTime) -> Explanation {
         let mut causes = vec![self.device_cause(device)];
         causes.extend(self.drain_causes(device, now));
-        if let Some(until) = self.device_readmission_time(device.id, self.log_time()).filter(|_| !device.alive) {
+        if let Some(until) = self.health().device_readmission_time(device.id, self.log_time()).filter(|_| !device.alive) {
             let failures = device.failures.counts(self.log_time())[1];
             causes.push(cause(format!(
                 "it failed {failures} times within an hour, so its readmission is delayed by another {}",
@@ -25,12 +25,12 @@ impl State {
             )));
         }
         causes.extend(device.slow.as_ref().map(|why| cause(format!("it is slow: {why}"))));
-        causes.extend(device.slow.is_some().then(|| cause(self.describe_slow_device(device))));
+        causes.extend(device.slow.is_some().then(|| cause(self.health().describe_slow_device(device))));
         if let Some(faults) = &device.faults {
             causes.push(cause(format!("disk faults in incarnation {}: {}", faults.incarnation, faults.describe())));
         }
         let (mut in_sync, mut joining, mut coded, mut complete) = (0, 0, 0, 0);
-        let replica_targets = device.pool.map(|pool| self.replica_targets(pool, now));
+        let replica_targets = device.pool.map(|pool| self.rebuild().replica_targets(pool, now));
         let mut outlooks: BTreeMap<RebuildOutlook, u32> = BTreeMap::new();
         for pg in self.pgs.values().filter(|pg| pg.replicas.contains(&device.id)) {
             match pg.config.member(device.id) {
@@ -41,7 +41,7 @@ impl State {
             complete += u32::from(pg.is_complete_holder(device.id));
             if let Some(outlook) = replica_targets
                 .as_ref()
-                .and_then(|replica_targets| self.rebuild_outlook(pg, device.id, replica_targets))
+                .and_then(|replica_targets| self.rebuild().rebuild_outlook(pg, device.id, replica_targets))
             {
                 *outlooks.entry(outlook).or_default() += 1;
             }
@@ -65,7 +65,7 @@ impl State {
             let what = "its protected maintenance has ended; it is refilled once it is in service";
             return device.needs_refill.then(|| cause(what.to_owned())).into_iter().collect();
         };
-        let left = self.replicas_on(device.id);
+        let left = self.rebuild().replicas_on(device.id);
         let what = match left {
             0 if device.drain_is_temporary => {
                 format!("device {} is empty until the protected maintenance ends", device.id)
@@ -75,7 +75,7 @@ impl State {
         };
         let mut causes = vec![cause_at(what, since.revision)];
         let waits =
-            device.pool.filter(|_| left > 0).map(|pool| self.drain_waits_for(pool, &self.replica_targets(pool, now)));
+            device.pool.filter(|_| left > 0).map(|pool| self.rebuild().drain_waits_for(pool, &self.rebuild().replica_targets(pool, now)));
         causes.extend(waits.into_iter().flatten().map(cause));
         causes
     }
@@ -93,7 +93,7 @@ impl State {
                 device.id,
                 device.path,
                 refused.why,
-                self.describe_refused_device(device)
+                self.topology().describe_refused_device(device)
             );
             return cause_at(what, last_event.map_or(Revision(0), |event| event.revision));
         }

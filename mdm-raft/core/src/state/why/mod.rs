@@ -13,7 +13,7 @@ use pflex_base::display::format_ms;
 use pflex_proto::ids::{DeviceId, LogTime, PgId, PgIndex, PoolId, Revision};
 
 use super::{
-    State,
+    feature,
     model::{ObjectEvent, Severity},
 };
 
@@ -48,7 +48,7 @@ fn cause_at(what: impl Into<String>, revision: Revision) -> Cause {
     Cause { what: what.into(), revision: Some(revision).filter(|revision| revision.get() != 0) }
 }
 
-impl State {
+impl feature::Causes {
     /// Explains the objects that `words` name: `noun name`, or a name alone, which may fit several.
     pub fn why(&self, words: &str) -> Vec<Explanation> {
         self.why_at(words, self.log_time())

@@ -3,11 +3,11 @@
 use pflex_proto::ids::{DeviceId, LogTime};
 
 use super::{Cause, Explanation, cause, cause_at};
-use crate::state::{PgState, State, model::Pg};
+use crate::state::{PgState, feature, model::Pg};
 
-impl State {
+impl feature::Causes {
     pub(super) fn why_pg(&self, pg: &Pg, now: LogTime) -> Explanation {
-        let replica_targets = self.replica_targets(pg.id.pool, now);
+        let replica_targets = self.rebuild().replica_targets(pg.id.pool, now);
         let state = match self.pg_state(pg) {
             PgState::Active => "active",
             PgState::Degraded => "degraded",
@@ -19,20 +19,20 @@ impl State {
             format!("it has been in epoch {} since revision {}{event}", config.epoch, pg.since),
             pg.since,
         )];
-        if let Some(pool) = self.pool(pg.id.pool).filter(|_| self.is_below_min_in_sync(pg)) {
-            causes.extend(self.describe_waiting_writes(pool).map(|why| cause(format!("it serves only reads: {why}"))));
+        if let Some(pool) = self.pool(pg.id.pool).filter(|_| self.pgs().is_below_min_in_sync(pg)) {
+            causes.extend(self.pgs().describe_waiting_writes(pool).map(|why| cause(format!("it serves only reads: {why}"))));
         }
         if let Some(scheme) = pg.scheme() {
-            let outlook = match self.failures_survived(pg) {
+            let outlook = match self.erasure().failures_survived(pg) {
                 None => "its data is not known to be readable".to_owned(),
                 Some(0) => "it survives no further failure".to_owned(),
                 Some(1) => "it survives another failure".to_owned(),
                 Some(failures) => format!("it survives {failures} failures"),
             };
-            let complete = self.complete_positions(pg);
+            let complete = self.erasure().complete_positions(pg);
             causes.push(cause(format!("{complete} of its {scheme} holders are complete and in service; {outlook}")));
         }
-        if let Some(freeze) = self.freeze_of(pg.id) {
+        if let Some(freeze) = self.pgs().freeze_of(pg.id) {
             let what = format!("it is frozen for a forced promotion of its replica on device {}", freeze.device);
             causes.push(cause_at(what, freeze.at));
         }
@@ -70,7 +70,7 @@ impl State {
             let device_cause = self.device(*device).map(|device| self.device_cause(device));
             let Cause { what, revision } = device_cause.unwrap_or_else(|| cause("the device was removed"));
             let outlook = self
-                .rebuild_outlook(pg, *device, &replica_targets)
+                .rebuild().rebuild_outlook(pg, *device, &replica_targets)
                 .map(|outlook| format!("; {outlook}"))
                 .unwrap_or_default();
             let moves = match (pg.leaving, pg.move_target()) {
@@ -93,7 +93,7 @@ impl State {
 
     /// Explains which configuration a restore from backup chooses for this PG (safety rule S19).
     fn reported_causes(&self, pg: &Pg) -> Vec<Cause> {
-        let Some(choice) = self.choice_for(pg.id) else { return Vec::new() };
+        let Some(choice) = self.recovery().choice_for(pg.id) else { return Vec::new() };
         let known = &choice.newest;
         let list = |devices: &mut dyn Iterator<Item = DeviceId>| {
             devices.map(|device| device.to_string()).collect::<Vec<_>>().join(", ")

@@ -7,21 +7,21 @@ use pflex_proto::ids::{LogTime, Revision};
 
 use super::{Cause, Explanation, MAX_LISTED_PGS, cause, cause_at, pg_id};
 use crate::state::{
-    PgState, State,
+    PgState, feature,
     capacity::fullness_warnings::capacity_causes,
     describe_fault_domains, describe_survival, listed,
     model::{JobKind, Pg, Pool},
 };
 
-impl State {
+impl feature::Causes {
     pub(super) fn why_pool(&self, pool: &Pool, now: LogTime) -> Explanation {
         let mut causes: Vec<Cause> = capacity_causes(pool).chain([self.pool_cause(pool)]).collect();
-        causes.splice(0..0, self.describe_waiting_writes(pool).map(cause));
+        causes.splice(0..0, self.pgs().describe_waiting_writes(pool).map(cause));
         causes.extend(self.forced_promotion_cause(pool, Revision(0)));
-        causes.extend(self.describe_unenforced_minimum(pool).map(cause));
+        causes.extend(self.pgs().describe_unenforced_minimum(pool).map(cause));
         causes.extend(self.absent_holder_causes(pool, now));
-        for job in JobKind::ALL.into_iter().filter_map(|kind| self.open_job(pool.id, kind)) {
-            let waits = self.job_waits_for(job, now).join("; ");
+        for job in JobKind::ALL.into_iter().filter_map(|kind| self.rebuild().open_job(pool.id, kind)) {
+            let waits = self.rebuild().job_waits_for(job, now).join("; ");
             let colon = if waits.is_empty() { "" } else { ": " };
             let what = format!("its {} {} is {}{colon}{waits}", job.kind, job.id, job.state);
             causes.push(cause_at(what, job.opened.revision));
@@ -81,7 +81,7 @@ impl State {
             "degraded" if pool.erasure.is_some() => cause(format!(
                 "{} of {all} placement groups of pool {name} are degraded: they lack replicas or shards, and {}",
                 usage.degraded,
-                describe_survival(self.failures_survived_by_pool(pool))
+                describe_survival(self.erasure().failures_survived_by_pool(pool))
             )),
             "degraded" => cause(format!(
                 "{} of {all} placement groups of pool {name} are degraded: they have fewer than {} in-sync replicas",
@@ -91,14 +91,14 @@ impl State {
                 "all {all} placement groups of pool {name} have their {} and {} in-sync replicas, and {}",
                 pool.describe_redundancy(),
                 pool.copies,
-                describe_survival(self.failures_survived_by_pool(pool))
+                describe_survival(self.erasure().failures_survived_by_pool(pool))
             )),
             _ => cause(format!("all {all} placement groups of pool {name} have {} in-sync replicas", pool.copies)),
         }
     }
 
     pub(super) fn absent_holder_causes(&self, pool: &Pool, now: LogTime) -> impl Iterator<Item = Cause> {
-        pool.erasure.map(|_| self.describe_absent_holders(pool.id, now)).into_iter().flatten().map(cause)
+        pool.erasure.map(|_| self.rebuild().describe_absent_holders(pool.id, now)).into_iter().flatten().map(cause)
     }
 
     /// Names the pool's PGs that were promoted by force after `revision`. Once they are whole again, only the events
@@ -125,7 +125,7 @@ impl State {
     /// Explains why a pool has no PGs yet.
     pub(in crate::state) fn describe_unplaced(&self, pool: &Pool) -> String {
         let (name, width, redundancy) = (&pool.name, describe_fault_domains(pool.width()), pool.describe_redundancy());
-        let domains = self.fault_domains_in_service(pool);
+        let domains = self.erasure().fault_domains_in_service(pool);
         format!("pool {name} needs devices in service on {width} for {redundancy}, and has them on {domains}")
     }
 

@@ -4,19 +4,19 @@ use pflex_proto::ids::{LogTime, Revision};
 
 use super::{Cause, Explanation, cause};
 use crate::state::{
-    State,
+    feature,
     capacity::fullness_warnings::capacity_causes,
     model::{Volume, VolumeData},
 };
 
-impl State {
+impl feature::Causes {
     pub(super) fn why_volume(&self, volume: &Volume, now: LogTime) -> Explanation {
         let mut causes = Vec::new();
         let (object, mut state) = (format!("volume {}", volume.name), "ok");
         match self.pool(volume.pool) {
             Some(pool) => {
                 state = self.pool_state(pool);
-                causes.extend(self.describe_waiting_writes(pool).map(cause));
+                causes.extend(self.pgs().describe_waiting_writes(pool).map(cause));
                 causes.push(self.pool_cause(pool));
                 // A clone has no such event, and rightly so: its data is older than itself.
                 let created = self.last_event(&object, &["volume.create"]).map_or(Revision(0), |event| event.revision);
@@ -28,9 +28,9 @@ impl State {
         }
         causes.splice(0..0, self.pool(volume.pool).into_iter().flat_map(capacity_causes));
         let stalls: Vec<Cause> = self
-            .stalled_clients(volume)
+            .health().stalled_clients(volume)
             .map(|(sdc, unreachable)| {
-                cause(format!("client {} {}", sdc.name, self.describe_unreachable(unreachable, now)))
+                cause(format!("client {} {}", sdc.name, self.health().describe_unreachable(unreachable, now)))
             })
             .collect();
         if !stalls.is_empty() && state == "ok" {
@@ -43,7 +43,7 @@ impl State {
             .collect();
         causes.push(match mapped.as_slice() {
             [] => cause("it is not mapped to any client; map it with `pflex volume map`"),
-            names => cause(format!("it is mapped to {}{}", names.join(", "), self.multi_writer_warning(volume.id))),
+            names => cause(format!("it is mapped to {}{}", names.join(", "), self.health().multi_writer_warning(volume.id))),
         });
         if volume.data == VolumeData::Missing {
             causes.push(cause(

@@ -147,14 +147,14 @@ impl Api {
 }
 
 fn pool_row(state: &State, pool: &Pool, device_reports: &DeviceReports, disks: &DiskReports) -> pb::PoolRow {
-    let (usage, space) = (state.usage_of(pool), state.pool_space(pool, device_reports));
+    let (usage, space) = (state.usage_of(pool), state.capacity().pool_space(pool, device_reports));
     let fullness = match space.fullness.map(|warning| warning.stage) {
         None => pb::PoolFullness::Ok,
         Some(Fullness::Filling) => pb::PoolFullness::Filling,
         Some(Fullness::NearlyFull) => pb::PoolFullness::NearlyFull,
         Some(Fullness::Full) => pb::PoolFullness::Full,
     };
-    let thresholds = state.effective_thresholds(pool.thresholds);
+    let thresholds = state.capacity().effective_thresholds(pool.thresholds);
     pb::PoolRow {
         pool: Some(convert::pool(pool)),
         capacity_bytes: space.capacity.get(),
@@ -164,7 +164,7 @@ fn pool_row(state: &State, pool: &Pool, device_reports: &DeviceReports, disks: &
         allocated_bytes: space.is_measured.then_some(space.used.get()),
         pgs_active: usage.active,
         pgs_degraded: usage.degraded,
-        pgs_below_min_in_sync: state.pgs_of(pool.id).filter(|pg| state.is_below_min_in_sync(pg)).count() as u32,
+        pgs_below_min_in_sync: state.pgs_of(pool.id).filter(|pg| state.pgs().is_below_min_in_sync(pg)).count() as u32,
         pgs_unavailable: usage.unavailable,
         pgs_unassigned: usage.unassigned,
         scrub: pool.scrub.map(|scrub| scrub_status(state, pool, scrub, disks)),
@@ -175,7 +175,7 @@ fn pool_row(state: &State, pool: &Pool, device_reports: &DeviceReports, disks: &
         fullness: fullness.into(),
         filling_percent: thresholds.filling,
         nearly_full_percent: thresholds.nearly_full,
-        coding: state.coding_status(pool, device_reports),
+        coding: state.capacity().coding_status(pool, device_reports),
     }
 }
 
@@ -229,7 +229,7 @@ fn pg_counts_by_server(state: &State) -> BTreeMap<SdsId, PgCounts> {
             }
         };
         in_sync.into_iter().for_each(|sds| pg_counts.entry(sds).or_default().in_sync += 1);
-        let joining: BTreeSet<SdsId> = state.unfilled_devices(pg).map(|device| device.sds).collect();
+        let joining: BTreeSet<SdsId> = state.erasure().unfilled_devices(pg).map(|device| device.sds).collect();
         joining.into_iter().for_each(|sds| pg_counts.entry(sds).or_default().joining += 1);
     }
     pg_counts

@@ -28,7 +28,7 @@ impl Api {
     pub(in crate::api) fn add_allocations(&self, rows: &mut [pb::Volume]) {
         let device_reports = self.device_reports();
         let allocations = self.read_local_copy(|state| {
-            state.allocations(rows.iter().filter_map(|row| state.volume(row.id.into())), &device_reports)
+            state.capacity().allocations(rows.iter().filter_map(|row| state.volume(row.id.into())), &device_reports)
         });
         for row in rows {
             let allocation = allocations.get(&row.id.into());
@@ -43,7 +43,7 @@ impl Api {
         let device_reports = loop {
             let device_reports = self.device_reports();
             let is_measured = |state: &State| {
-                state.pools_affected(operation).iter().all(|pool| state.pool_space(pool, &device_reports).is_measured)
+                state.capacity().pools_affected(operation).iter().all(|pool| state.capacity().pool_space(pool, &device_reports).is_measured)
             };
             // Wait for space usage reports only until the deadline: a silent device is about to be declared down.
             if self.read(false, is_measured).await?.1 || Instant::now() >= deadline {
@@ -53,7 +53,7 @@ impl Api {
         };
         let reason =
             if matches!(operation, Operation::Evacuate { .. }) { Reason::Precondition } else { Reason::NoCapacity };
-        self.read_local(|state| state.admit(operation, &device_reports))
+        self.read_local(|state| state.capacity().admit(operation, &device_reports))
             .map_err(|why| grpc_error_status::status(reason, why.to_string()))
     }
 }

@@ -201,7 +201,7 @@ impl Api {
             },
             // Even a cluster without authentication does not automatically readmit an MDM that an administrator
             // removed.
-            None if self.read_local(|state| !state.requires_authentication() && !was_removed(state, peer)) => {
+            None if self.read_local(|state| !state.auth().requires_authentication() && !was_removed(state, peer)) => {
                 CallerIdentity::OpenAccess
             }
             None => match peer.and_then(Peer::identity) {
@@ -268,9 +268,9 @@ impl Api {
         // After a restore, a server that was added after the backup may only send its copy of the metadata, its catalog
         // (safety rule S19).
         let newer_server =
-            |state: &State| state.name_of_newer_server(member).filter(|_| path.ends_with("Recovery/ReportCatalog"));
+            |state: &State| state.recovery().name_of_newer_server(member).filter(|_| path.ends_with("Recovery/ReportCatalog"));
         let name =
-            self.read_local(|state| state.process_name(member.role, member.id).or_else(|| newer_server(state)))?;
+            self.read_local(|state| state.auth().process_name(member.role, member.id).or_else(|| newer_server(state)))?;
         let is_member = || self.group().status().members.contains_key(&MdmId(member.id));
         let role = match member.role {
             // An MDM that joined with a join token has the admin role only for `AddNode` until it is a Raft member.
@@ -284,7 +284,7 @@ impl Api {
         let unauthenticated = |what: &str| grpc_error_status::status(Reason::NotLoggedIn, what);
         let bearer = Bearer::from_header(header).map_err(|error| unauthenticated(&error.to_string()))?;
         let (id, hash, now) = (CredentialId(bearer.id()), TokenHash(bearer.hash()), self.log_time());
-        match self.read_local(|state| state.authenticate(id, hash, now)) {
+        match self.read_local(|state| state.auth().authenticate(id, hash, now)) {
             Ok(authenticated) if !self.has_expired_by_wall_clock(&bearer) => Ok(authenticated),
             // Only the leader may reject a bearer token as expired, because the leader's wall clock dated it.
             Ok(_) if self.require_leader().is_err() => Err(self.not_leader()),
@@ -298,7 +298,7 @@ impl Api {
 
     /// Returns whether the bearer token has expired by the wall clock. The caller must have verified its hash.
     pub(in crate::api) fn has_expired_by_wall_clock(&self, bearer: &Bearer) -> bool {
-        is_past(self.read_local(|state| state.credential_wall_expiry(CredentialId(bearer.id()), bearer.lifetime_ms())))
+        is_past(self.read_local(|state| state.auth().credential_wall_expiry(CredentialId(bearer.id()), bearer.lifetime_ms())))
     }
 
     /// Records, for the audit log, a connection that was refused before its first request.
@@ -321,7 +321,7 @@ impl Api {
             return Err(grpc_error_status::status(Reason::Invalid, "the highest request sequence number is reserved"));
         }
         let caller = Caller::current();
-        match self.read_local(|state| state.session_user(id.client_id.into())) {
+        match self.read_local(|state| state.auth().session_user(id.client_id.into())) {
             Some(user) if user != caller.user() => {
                 let what = format!(
                     "client API session {} belongs to another user; open your own with Sessions.OpenClient",
@@ -337,7 +337,7 @@ impl Api {
 /// Whether the caller's certificate is of an MDM that was removed.
 fn was_removed(state: &State, peer: Option<&Peer>) -> bool {
     let member = peer.and_then(Peer::identity).filter(|member| member.role == ProcessRole::Mdm);
-    member.is_some_and(|member| state.is_removed_mdm(MdmId(member.id)))
+    member.is_some_and(|member| state.auth().is_removed_mdm(MdmId(member.id)))
 }
 
 fn format_peer_address(peer: Option<&Peer>) -> String {

@@ -43,8 +43,8 @@ impl Users for Api {
         let (authenticated, code_id) = if code.is_empty() {
             self.check_login_throttle(&user, address)?;
             let found = self.read_local(|state| {
-                let user = state.user_by_name(&user)?;
-                Some((user.clone(), state.password_of(user.id)?.to_owned()))
+                let user = state.auth().user_by_name(&user)?;
+                Some((user.clone(), state.auth().password_of(user.id)?.to_owned()))
             });
             let (found, stored) = found.unzip();
             let is_match = self.verify_password(Some(Holder::address(&from)), password, stored).await?;
@@ -61,7 +61,7 @@ impl Users for Api {
             ((found.name, found.role, Some(found.id)), 0)
         } else {
             let issuer =
-                self.authenticate_secret(&code, |state, id, hash, now| state.authenticate_login_code(id, hash, now))?;
+                self.authenticate_secret(&code, |state, id, hash, now| state.auth().authenticate_login_code(id, hash, now))?;
             let code_id = issuer.credential.0;
             ((issuer.name, issuer.role, issuer.user), code_id)
         };
@@ -89,7 +89,7 @@ impl Users for Api {
         self.require_caught_up_leader()?;
         let token = request.into_inner().refresh_token;
         let authenticated =
-            self.authenticate_secret(&token, |state, id, hash, now| state.authenticate_refresh_token(id, hash, now))?;
+            self.authenticate_secret(&token, |state, id, hash, now| state.auth().authenticate_refresh_token(id, hash, now))?;
         // A bearer token's lifetime counts from the creation of its credential, which here is the login.
         let age_ms = wall_ms().saturating_sub(authenticated.created_at_ms);
         let (id, access) =
@@ -118,7 +118,7 @@ impl Users for Api {
             proto::EndLogins { id: 0, user_id: target.id.0 }
         } else if !refresh_token.is_empty() {
             let authenticated = self.authenticate_secret(&refresh_token, |state, id, hash, now| {
-                state.authenticate_refresh_token(id, hash, now)
+                state.auth().authenticate_refresh_token(id, hash, now)
             })?;
             proto::EndLogins { id: authenticated.credential.0, user_id: 0 }
         } else if let CallerIdentity::Bearer(authenticated) = &caller.identity {
@@ -141,7 +141,7 @@ impl Users for Api {
         // A lagging MDM would report a user who has just logged in as unauthenticated.
         self.require_caught_up_leader()?;
         let (caller, now) = (Caller::current(), self.log_time());
-        let open = !self.read_local(|state| state.requires_authentication());
+        let open = !self.read_local(|state| state.auth().requires_authentication());
         let role = caller.role().map_or(pb::UserRole::Unspecified, Role::to_message).into();
         let (name, access_ms) = match caller.identity {
             CallerIdentity::Bearer(authenticated) => {
@@ -160,7 +160,7 @@ impl Users for Api {
         // An API key may have a lower role than its user, but a login with a code that it creates would get the user's
         // full role.
         if let CallerIdentity::Bearer(authenticated) = &caller.identity
-            && self.read_local(|state| state.is_api_key(authenticated.credential))
+            && self.read_local(|state| state.auth().is_api_key(authenticated.credential))
         {
             return Err(grpc_error_status::status(
                 Reason::NotAllowed,
@@ -192,7 +192,7 @@ impl Users for Api {
                         CredentialKind::Code => {}
                     }
                 }
-                state.all_users().map(|user| row(user, counts.get(&user.id).copied().unwrap_or_default())).collect()
+                state.auth().all_users().map(|user| row(user, counts.get(&user.id).copied().unwrap_or_default())).collect()
             })
             .await?;
         Ok(Response::new(pb::ListUsersReply { users }))
@@ -221,7 +221,7 @@ impl Users for Api {
             if caller.user() != Some(user.id) || role.is_some() || disabled.is_some() {
                 self.require_admin(&caller)?;
             }
-            let stored = self.read_local(|state| state.password_of(user.id).map(ToOwned::to_owned));
+            let stored = self.read_local(|state| state.auth().password_of(user.id).map(ToOwned::to_owned));
             let is_match = self.verify_password(caller.holder(), old_password, stored).await?;
             // Throttle here too, so that a stolen login cannot be used to brute-force the password.
             self.check_login_throttle(&user.name, address)?;
@@ -265,7 +265,7 @@ impl Users for Api {
             caller.credential_owner().map_err(|refusal| self.audit_denial(&caller.name(String::new()), refusal))?;
         // The retry of the request that has filled the share must get its key.
         let stored = |id: RequestId| {
-            self.read_local(|state| state.stored_outcome(id.client_id.into(), id.sequence.into()).is_some())
+            self.read_local(|state| state.sessions().stored_outcome(id.client_id.into(), id.sequence.into()).is_some())
         };
         if !request.is_some_and(stored) {
             self.check_credential_share(&caller)?;
@@ -288,7 +288,7 @@ impl Users for Api {
         let now = self.log_time();
         let (_, keys) = self
             .read(request.into_inner().stale, |state| {
-                let owner = |key: &Credential| state.all_users().find(|user| Some(user.id) == key.user);
+                let owner = |key: &Credential| state.auth().all_users().find(|user| Some(user.id) == key.user);
                 let name = |key| owner(key).map_or_else(|| "owner".to_owned(), |user| user.name.clone());
                 unexpired(state, now).filter_map(|key| key_row(state, key, name(key), now)).collect()
             })
@@ -306,7 +306,7 @@ impl Users for Api {
         let is_cluster_process = request.extensions().get::<Peer>().is_some_and(Peer::is_cluster_process);
         let pb::SetAccessRequest { request, open, dry_run } = request.into_inner();
         let (_, (was_open, shut_out)) =
-            self.read(false, |state| (!state.requires_authentication(), state.remote_components())).await?;
+            self.read(false, |state| (!state.auth().requires_authentication(), state.auth().remote_components())).await?;
         // When TLS is required, remote processes are authenticated by certificate and none is locked out.
         let shut_out = if open || self.group().tls().is_required() { Vec::new() } else { shut_out };
         if !dry_run {
@@ -345,7 +345,7 @@ impl Api {
     fn check_credential_share(&self, caller: &Caller) -> Result<(), Status> {
         let (Some(holder), user, now) = (caller.holder(), caller.user(), self.log_time()) else { return Ok(()) };
         let (held, total) = self.read_local(|state| {
-            let credentials = state.unexpired_credentials(now);
+            let credentials = state.auth().unexpired_credentials(now);
             credentials.fold((0, 0), |(held, total), one| (held + usize::from(one.user == user), total + 1))
         });
         self.shares().credentials.check_rows(&holder, held, total).map_err(|why| {
@@ -393,7 +393,7 @@ impl Api {
     }
 
     fn user_named(&self, name: &str) -> Result<User, Status> {
-        self.read_local(|state| state.user_by_name(name).cloned()).ok_or_else(|| error::not_found("user", name))
+        self.read_local(|state| state.auth().user_by_name(name).cloned()).ok_or_else(|| error::not_found("user", name))
     }
 
     /// Derives a secret of 32 unpredictable bytes that are the same on a retry, so that the reply matches what the
@@ -436,7 +436,7 @@ pub(crate) fn is_past(wall_expiry_ms: Option<u64>) -> bool {
 }
 
 fn unexpired(state: &State, now: LogTime) -> impl Iterator<Item = &Credential> {
-    state.unexpired_credentials(now).filter(|credential| !is_past(state.credential_wall_expiry(credential.id, None)))
+    state.auth().unexpired_credentials(now).filter(|credential| !is_past(state.auth().credential_wall_expiry(credential.id, None)))
 }
 
 /// Whether the API key of this name has expired by the wall clock but not yet by log time (the Raft log's clock).
@@ -444,9 +444,9 @@ fn is_expired_key(state: &State, name: &str, now: LogTime) -> bool {
     let is_named =
         |credential: &&Credential| matches!(&credential.kind, CredentialKind::Key { name: key, .. } if key == name);
     state
-        .unexpired_credentials(now)
+        .auth().unexpired_credentials(now)
         .find(is_named)
-        .is_some_and(|key| is_past(state.credential_wall_expiry(key.id, None)))
+        .is_some_and(|key| is_past(state.auth().credential_wall_expiry(key.id, None)))
 }
 
 fn row(user: &User, [sessions, keys]: [u32; 2]) -> pb::UserRow {
@@ -470,6 +470,6 @@ fn key_row(state: &State, key: &Credential, user: String, now: LogTime) -> Optio
         created_at_ms: key.created_at_ms,
         valid_ms: key
             .until
-            .map(|until| remaining_ms_by_both_clocks(until, now, state.credential_wall_expiry(key.id, None))),
+            .map(|until| remaining_ms_by_both_clocks(until, now, state.auth().credential_wall_expiry(key.id, None))),
     })
 }

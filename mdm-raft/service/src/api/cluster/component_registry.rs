@@ -168,7 +168,7 @@ impl Api {
             let generation = (cluster.generation.get(), cluster.recovering);
             // A backup does not know devices that were added after it was taken, so tell the server which device ids
             // those may have.
-            let unknown = state.device_ids_after_the_backup().map_or((u32::MAX, 0), RangeInclusive::into_inner);
+            let unknown = state.recovery().device_ids_after_the_backup().map_or((u32::MAX, 0), RangeInclusive::into_inner);
             let count = |registration: &Option<Registration>| registration.as_ref().map_or(0, |r| r.count);
             let known = match kind {
                 ComponentKind::Sds => state.sds_registering_as(name).map(|sds| {

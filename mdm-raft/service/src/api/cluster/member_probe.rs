@@ -234,7 +234,7 @@ impl Api {
             |(_, version): (MdmId, Option<u32>)| version.is_some_and(|version| version >= LAYERS_VERSION);
         // A follower skips the check that all MDMs support snapshot layers, because its proposal fails anyway.
         self.require_leader().is_err()
-            || self.read_local(State::has_layers)
+            || self.read_local(|state| state.snapshots().has_layers())
             || self.member_versions().await.into_iter().all(supports_layers)
     }
 

@@ -251,7 +251,7 @@ impl Api {
     }
 
     fn spares(&self, group: &GroupStatus) -> BTreeSet<MdmId> {
-        let mut spares = self.read_local(State::spare_mdms);
+        let mut spares = self.read_local(|state| state.admin().spare_mdms());
         spares.retain(|id| group.members.contains_key(id) && !is_voter(group, *id));
         spares
     }
@@ -390,7 +390,7 @@ impl Api {
     /// Records in the replicated state that an MDM was removed, if an earlier leader changed only the Raft membership.
     /// Until then the removed MDM's certificate stays valid.
     async fn record_missed_removal(&self, group: &GroupStatus, id: MdmId) -> Result<(), Status> {
-        if self.read_local(|state| state.may_rejoin(id)) {
+        if self.read_local(|state| state.auth().may_rejoin(id)) {
             self.record_removal(group, id, format!("MDM {id} was removed")).await?;
         }
         Ok(())

@@ -77,7 +77,7 @@ impl Insight for Api {
                     causes: explanation.causes.into_iter().map(|cause| cause_message(state, cause)).collect(),
                 };
                 state
-                    .why_at(&request.object, now)
+                    .causes().why_at(&request.object, now)
                     .into_iter()
                     .map(explain)
                     .chain(schedules::explain(state, &request.object))

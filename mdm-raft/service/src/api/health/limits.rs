@@ -58,7 +58,7 @@ fn measure(state: &State, only_near: bool) -> Vec<pb::Limit> {
         object: String::new(),
     };
     let usage = state.row_counts();
-    let join_tokens = state.all_join_tokens().filter(|token| token.until > state.log_time());
+    let join_tokens = state.auth().all_join_tokens().filter(|token| token.until > state.log_time());
     let mut limits = vec![
         cluster_limit("domains", usage.domains, max::MAX_DOMAINS),
         cluster_limit("pools", usage.pools, max::MAX_POOLS),
@@ -66,16 +66,16 @@ fn measure(state: &State, only_near: bool) -> Vec<pb::Limit> {
         cluster_limit("sds", usage.sds, max::MAX_SDS),
         cluster_limit("devices", usage.devices, max::MAX_DEVICES),
         cluster_limit("sdc", usage.sdcs, max::MAX_SDCS),
-        cluster_limit("nvme hosts", state.all_hosts().count(), max::MAX_HOSTS),
-        cluster_limit("nvme gateways", state.all_gateways().count(), max::MAX_GATEWAYS),
+        cluster_limit("nvme hosts", state.nvme().all_hosts().count(), max::MAX_HOSTS),
+        cluster_limit("nvme gateways", state.nvme().all_gateways().count(), max::MAX_GATEWAYS),
         cluster_limit("mdm and mgmt", usage.nodes, max::MAX_NODES),
         cluster_limit("volumes", usage.volumes, max::MAX_VOLUMES),
-        cluster_limit("snapshots that are being taken", state.all_barriers().len(), max::MAX_BARRIERS),
-        cluster_limit("policies", state.all_policies().len(), max::MAX_POLICIES),
-        cluster_limit("peers", state.all_peers().len(), max::MAX_PEERS),
-        cluster_limit("replications", state.all_replications().len(), max::MAX_REPLICATIONS),
+        cluster_limit("snapshots that are being taken", state.snapshots().all_barriers().len(), max::MAX_BARRIERS),
+        cluster_limit("policies", state.snapshots().all_policies().len(), max::MAX_POLICIES),
+        cluster_limit("peers", state.replications().all_peers().len(), max::MAX_PEERS),
+        cluster_limit("replications", state.replications().all_replications().len(), max::MAX_REPLICATIONS),
         cluster_limit(SESSIONS, usage.sessions, max::MAX_SESSIONS),
-        cluster_limit(CREDENTIALS, state.unexpired_credentials(state.log_time()).count(), max::MAX_CREDENTIALS),
+        cluster_limit(CREDENTIALS, state.auth().unexpired_credentials(state.log_time()).count(), max::MAX_CREDENTIALS),
         cluster_limit(JOIN_TOKENS, join_tokens.count(), max::MAX_JOIN_TOKENS),
         cluster_limit(TOKENS, usage.tokens, max::MAX_TOKENS),
         cluster_limit(REJECTION_SOURCES, usage.bad_sources, max::MAX_REJECTION_SOURCES),
@@ -94,15 +94,15 @@ fn measure(state: &State, only_near: bool) -> Vec<pb::Limit> {
     limits.push(fullest("mappings of one volume", max::MAX_MAPPINGS_PER_VOLUME as u64, mapped));
     let mut snapshots = std::collections::BTreeMap::new();
     // Each snapshot has a layer of its own, so only a large tree can have many.
-    let trees: Vec<_> = if only_near { state.large_trees().collect() } else { state.all_trees().collect() };
-    let volumes = trees.iter().flat_map(|tree| state.volumes_of_tree(tree.id));
+    let trees: Vec<_> = if only_near { state.large_trees().collect() } else { state.snapshots().all_trees().collect() };
+    let volumes = trees.iter().flat_map(|tree| state.snapshots().volumes_of_tree(tree.id));
     for snapshot in volumes.filter(|it| it.snapshot_of.is_some() && !it.is_internal()) {
         *snapshots.entry(snapshot.snapshot_of.unwrap_or_default()).or_insert(0_u64) += 1;
     }
     let snapshots = snapshots.into_iter().max_by_key(|(_, n)| *n);
     let snapshots = snapshots.and_then(|(id, n)| Some((format!("volume {}", state.volume(id)?.name), n)));
     limits.push(fullest("snapshots of one volume", max::MAX_SNAPSHOTS_PER_VOLUME as u64, snapshots));
-    let trees = state.all_trees().map(|tree| state.volumes_of_tree(tree.id)).filter_map(|mut volumes| {
+    let trees = state.snapshots().all_trees().map(|tree| state.snapshots().volumes_of_tree(tree.id)).filter_map(|mut volumes| {
         let first = volumes.next()?;
         Some((format!("volume {}", first.name), 1 + volumes.count() as u64))
     });
@@ -111,9 +111,9 @@ fn measure(state: &State, only_near: bool) -> Vec<pb::Limit> {
     let records =
         state.tree_with_most_records().map(|it| (it.layers.retired.len() + it.layers.boundaries.len(), it.id));
     let records =
-        records.and_then(|(n, id)| Some((format!("volume {}", state.volumes_of_tree(id).next()?.name), n as u64)));
+        records.and_then(|(n, id)| Some((format!("volume {}", state.snapshots().volumes_of_tree(id).next()?.name), n as u64)));
     limits.push(fullest(TREE_RECORDS, MAX_RECORDS as u64, records));
-    let members = state.all_replications().map(|it| (format!("replication {}", it.name), it.members.len() as u64));
+    let members = state.replications().all_replications().map(|it| (format!("replication {}", it.name), it.members.len() as u64));
     limits.push(fullest(
         "volumes of one replication",
         max::MAX_REPLICATED_VOLUMES as u64,

@@ -89,11 +89,11 @@ fn totals(state: &State, device_reports: &DeviceReports) -> ClusterStatus {
         name: state.cluster().map(|cluster| cluster.name.clone()).unwrap_or_default(),
         cluster_generation: state.cluster().map_or(0, |cluster| cluster.generation.get()),
         recovering: state.is_recovering(),
-        awaited_sds: state.awaited_sds().iter().filter_map(|sds| Some(state.sds(*sds)?.name.clone())).collect(),
+        awaited_sds: state.recovery().awaited_sds().iter().filter_map(|sds| Some(state.sds(*sds)?.name.clone())).collect(),
         command_version_used: state.position().command_version_used,
         ..ClusterStatus::default()
     };
-    for job in state.all_jobs().filter(|job| !job.is_finished()) {
+    for job in state.rebuild().all_jobs().filter(|job| !job.is_finished()) {
         match job.state {
             JobState::Running => status.rebuilds_running += 1,
             JobState::Waiting | JobState::Done => status.rebuilds_waiting += 1,
@@ -102,7 +102,7 @@ fn totals(state: &State, device_reports: &DeviceReports) -> ClusterStatus {
         status.rebuild_groups_done += job.pgs_done;
     }
     for pool in state.all_pools() {
-        let (usage, space) = (state.usage_of(pool), state.pool_space(pool, device_reports));
+        let (usage, space) = (state.usage_of(pool), state.capacity().pool_space(pool, device_reports));
         status.capacity_bytes += space.capacity.get();
         if let Some(left) = space.left {
             status.writable_bytes = Some(status.writable_bytes().saturating_add(left.writable.get()));

@@ -125,7 +125,7 @@ impl MapFeed {
                 };
                 match next {
                     Ok(Committed::Changed { revision, events }) => {
-                        let (_, leadership) = group.read_stale(|state| state.leadership_at(revision));
+                        let (_, leadership) = group.read_stale(|state| state.recovery().leadership_at(revision));
                         task.publish(revision, leadership.unwrap_or_default(), &events);
                     }
                     Ok(Committed::Replaced { revision }) => task.restart(revision),

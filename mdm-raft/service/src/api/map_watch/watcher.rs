@@ -166,7 +166,7 @@ impl Watcher {
 
     fn progress(&self, members: &Members) -> Reply {
         let (revision, mdms, mdms_as_of) = (self.sent.get(), members.apis.clone(), members.as_of);
-        let reached = self.api.read_local(State::log_point);
+        let reached = self.api.read_local(|state| state.recovery().log_point());
         let reached = HistoryPoint { revision: reached.revision.get(), leadership: reached.leadership.0 };
         encode(Event::Progress(WatchProgress { revision, mdms, mdms_as_of }), Some(reached)).into()
     }

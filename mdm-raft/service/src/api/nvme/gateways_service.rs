@@ -49,7 +49,7 @@ impl Gateways for Api {
         let (sdc, term) = (SdcId(sdc_id), self.await_leader().await?);
         self.require_caught_up_leader()?;
         let at = Instant::now();
-        if self.read_local(|state| state.is_approved_gateway(sdc)) {
+        if self.read_local(|state| state.nvme().is_approved_gateway(sdc)) {
             let connected_hosts = connected_hosts.into_iter().take(MAX_HOSTS).collect();
             let line = |text: &str| -> String { escape::line(text).chars().take(MAX_TEXT_BYTES).collect() };
             locked_volumes.truncate(MAX_LOCKED_VOLUMES);
@@ -96,7 +96,7 @@ impl Gateways for Api {
         let pb::ClaimHostRequest { sdc_id, host_id, process_id, reports_disconnects } = request.into_inner();
         self.check_caller_identity(ProcessRole::Sdc, sdc_id)?;
         let own_claim = |state: &State| {
-            let host = state.host(SdcId(host_id))?;
+            let host = state.nvme().host(SdcId(host_id))?;
             let is_own = |claim: &&HostClaim| claim.gateway_id == sdc_id && claim.process == process_id;
             Some((host.claims, Revision(host.claim.as_ref().filter(is_own)?.revision)))
         };
@@ -113,12 +113,12 @@ impl Gateways for Api {
         let (claims, revision, time_left) = self.read_local(|state| {
             let (claims, revision) = own_claim(state).ok_or_else(superseded)?;
             let mut timers = self.gateway_reports().fence_timers();
-            timers.retain(|host| state.host(host).is_some());
+            timers.retain(|host| state.nvme().host(host).is_some());
             Ok::<_, Status>((claims, revision, timers.time_left(term, SdcId(host_id), claims, Instant::now())))
         })?;
         let unconfirmed = self.await_revocation(revision, VolumeId(0)).await;
         let waiting_for = self.read_local(|state| {
-            let servers = state.host(SdcId(host_id)).map(|host| state.possible_primaries(host)).unwrap_or_default();
+            let servers = state.nvme().host(SdcId(host_id)).map(|host| state.nvme().possible_primaries(host)).unwrap_or_default();
             let running = servers.into_iter().filter_map(|id| state.sds(id)).filter(|sds| !sds.proven_dead);
             running.map(|sds| sds.name.clone()).filter(|name| unconfirmed.contains(name)).collect()
         });
@@ -134,7 +134,7 @@ impl Api {
     /// Returns the client whose certificate must come with a request for the IO tokens of `sdc`.
     pub(in crate::api) fn token_holder(&self, sdc: u32, process: &[u8]) -> Result<u32, Status> {
         let claimant = self.read_local(|state| {
-            let host = state.host(SdcId(sdc))?;
+            let host = state.nvme().host(SdcId(sdc))?;
             let claim = host.claim.as_ref().filter(|claim| claim.process == process);
             // Under the state's lock, so that a later claim finds the record.
             Some(claim.map(|claim| {
@@ -158,7 +158,7 @@ fn superseded() -> Status {
 /// A gateway that would ignore the networks or identifiers of a host does not get that host.
 fn assignment(state: &State, gateway: SdcId, knows_host_options: bool) -> pb::GatewayAssignment {
     let mut assignment = pb::GatewayAssignment::default();
-    if state.is_approved_gateway(gateway) {
+    if state.nvme().is_approved_gateway(gateway) {
         let host = |(sdc, host): (&Sdc, &NvmeHost)| pb::GatewayHost {
             id: sdc.id.get(),
             nqn: host.nqn.clone(),
@@ -169,9 +169,9 @@ fn assignment(state: &State, gateway: SdcId, knows_host_options: bool) -> pb::Ga
             networks: host.networks.clone(),
         };
         let served =
-            state.all_hosts().filter(|(sdc, host)| sdc.approved && (knows_host_options || !host.has_options()));
+            state.nvme().all_hosts().filter(|(sdc, host)| sdc.approved && (knows_host_options || !host.has_options()));
         assignment.hosts = served.map(host).collect();
-        assignment.gateways = state.all_gateways().map(|(sdc, gateway)| rows::gateway_row(sdc, gateway)).collect();
+        assignment.gateways = state.nvme().all_gateways().map(|(sdc, gateway)| rows::gateway_row(sdc, gateway)).collect();
     }
     let mut hasher = DefaultHasher::new();
     assignment.encode_to_vec().hash(&mut hasher);

@@ -80,7 +80,7 @@ impl Hosts for Api {
     async fn get_connection(&self, request: Request<pb::GetHostConnectionRequest>) -> Reply<pb::HostConnection> {
         let name = self.client_name(&request.into_inner().name);
         let connection = |state: &State| {
-            let host = state.all_hosts().find(|(sdc, _)| sdc.name == name);
+            let host = state.nvme().all_hosts().find(|(sdc, _)| sdc.name == name);
             let (sdc, host) = host.ok_or_else(|| error::not_found("host", &name))?;
             let refusal = |why: &str| grpc_error_status::status(Reason::Precondition, format!("host {name}: {why}"));
             let mut gateways = self.gateway_rows(state);
@@ -88,7 +88,7 @@ impl Hosts for Api {
                 return Err(refusal(&why));
             }
             gateways.retain(|gateway| rows::serves(gateway, host));
-            connect_command::build(&host.nqn, state.host_keys(sdc.id), &gateways)
+            connect_command::build(&host.nqn, state.nvme().host_keys(sdc.id), &gateways)
                 .ok_or_else(|| refusal("the cluster has no gateway; run `pflex gateway enable CLIENT`"))
         };
         self.read(false, connection).await?.1.map(Response::new)
@@ -128,7 +128,7 @@ impl Api {
         let (name, nqn) = (create.name.clone(), create.nqn.clone());
         // Each attempt has new keys.
         self.propose_measured(request, body(Action::CreateHost(create))).await?;
-        let row = self.read_local(|state| self.host_rows(state, &state.host_by_nqn(&nqn)?.0.name).pop());
+        let row = self.read_local(|state| self.host_rows(state, &state.nvme().host_by_nqn(&nqn)?.0.name).pop());
         row.map(Response::new).ok_or_else(|| error::not_found("host", &name))
     }
 
@@ -145,8 +145,8 @@ impl Api {
 }
 
 fn policy(state: &State) -> pb::HostPolicy {
-    let differing_hosts = state.hosts_differing_from_policy().map(|sdc| sdc.name.clone()).collect();
-    pb::HostPolicy { networks: state.host_policy().to_vec(), differing_hosts }
+    let differing_hosts = state.nvme().hosts_differing_from_policy().map(|sdc| sdc.name.clone()).collect();
+    pb::HostPolicy { networks: state.nvme().host_policy().to_vec(), differing_hosts }
 }
 
 fn new_keys(is_required: bool) -> Result<Option<proto::HostKeys>, Status> {

@@ -57,7 +57,7 @@ impl Api {
             add(Code::GatewayDown, Severity::Warning, "gateway", &row.client, row.problem.clone());
         }
         for GatewayView { row, .. } in gateways.iter().filter(|gateway| gateway.row.is_outdated) {
-            let left_out = state.all_hosts().filter(|(_, host)| !serves(row, host));
+            let left_out = state.nvme().all_hosts().filter(|(_, host)| !serves(row, host));
             let names: Vec<_> = left_out.map(|(sdc, _)| sdc.name.clone()).collect();
             if !names.is_empty() {
                 let why = format!(
@@ -67,7 +67,7 @@ impl Api {
                 add(Code::GatewayOutdated, Severity::Warning, "gateway", &row.client, why);
             }
         }
-        for (sdc, host) in state.all_hosts() {
+        for (sdc, host) in state.nvme().all_hosts() {
             if let Some(why) = lost_paths(&gateways, sdc, host) {
                 let severity = if host.is_connected() { Severity::Warning } else { Severity::Info };
                 add(Code::HostNoPath, severity, "host", &sdc.name, why);
@@ -107,7 +107,7 @@ impl Api {
         let own = gateways.iter().find(|it| it.row.sdc_id == gateway.get() && it.is_listening);
         let Some(own) = own.filter(|_| state.has_attributes()) else { return Vec::new() };
         let change = |id: &u32| {
-            let (host, is_connected) = (state.host(SdcId(*id))?, own.hosts.contains(id));
+            let (host, is_connected) = (state.nvme().host(SdcId(*id))?, own.hosts.contains(id));
             // A claim can predate the format, or outlast a time in which its gateway was silent.
             let is_claimed = host.claim.as_ref().is_some_and(|claim| claim.gateway_id == gateway.get());
             let is_news = match is_connected {
@@ -188,13 +188,13 @@ impl Api {
                 subsystem_nqn: host.identifiers().subsystem_nqn(self.cluster(), sdc.id.get()),
             }
         };
-        state.all_hosts().filter(|(sdc, _)| name.is_empty() || sdc.name == name).map(row).collect()
+        state.nvme().all_hosts().filter(|(sdc, _)| name.is_empty() || sdc.name == name).map(row).collect()
     }
 
     fn gateway_views(&self, state: &State) -> Vec<GatewayView> {
         let leader = self.group().leader().get();
         let mut reports = self.gateway_reports().lock();
-        reports.retain(|id, report| leader.is_leader && report.term == leader.term && state.is_approved_gateway(*id));
+        reports.retain(|id, report| leader.is_leader && report.term == leader.term && state.nvme().is_approved_gateway(*id));
         let view = |(sdc, gateway): (&Sdc, &NvmeGateway)| {
             let (connected_hosts, problem) = (BTreeSet::new(), String::new());
             let awaited = GatewayReport {
@@ -237,7 +237,7 @@ impl Api {
                 is_listening: report.is_listening,
             }
         };
-        state.all_gateways().map(view).collect()
+        state.nvme().all_gateways().map(view).collect()
     }
 }
 
@@ -267,17 +267,17 @@ pub(super) fn namespaces(state: &State, id: SdcId, host: &NvmeHost) -> impl Iter
 }
 
 pub(super) fn secrets(state: &State, id: SdcId) -> Option<pb::HostSecrets> {
-    let keys = state.host_keys(id)?.clone();
+    let keys = state.nvme().host_keys(id)?.clone();
     Some(pb::HostSecrets { host_key: keys.host_key, controller_key: keys.controller_key })
 }
 
 /// Returns why a host cannot connect.
 pub(super) fn host_problem(state: &State, sdc: &Sdc, host: &NvmeHost) -> Option<String> {
-    if !host.namespaces.is_empty() && state.all_gateways().next().is_none() {
+    if !host.namespaces.is_empty() && state.nvme().all_gateways().next().is_none() {
         return Some("it has volumes, but the cluster has no gateway; run `pflex gateway enable CLIENT`".to_owned());
     }
     let remedy = format!("run `pflex host set {} --new-secrets`", sdc.name);
-    (host.requires_authentication && state.host_keys(sdc.id).is_none())
+    (host.requires_authentication && state.nvme().host_keys(sdc.id).is_none())
         .then(|| format!("its secrets were not restored with the metadata; {remedy}"))
 }
 

@@ -23,7 +23,7 @@ impl Api {
         self.liveness().wait_for_reset(term).await;
         let adopt = proto::AdoptDevice { sds_id, process_id, uuid, incarnation, path, from_sds_id: 0 };
         let find = |state: &State| {
-            state.adoptable_device(&adopt).map(|device| (device.clone(), state.sds(device.sds).cloned()))
+            state.topology().adoptable_device(&adopt).map(|device| (device.clone(), state.sds(device.sds).cloned()))
         };
         let (device, owner) = self.read(false, find).await?.1.map_err(|error| error::from_rejection(&error))?;
         if let Some(owner) = owner.filter(|owner| owner.id.get() != sds_id) {

@@ -89,7 +89,7 @@ impl Api {
     pub(in crate::api) fn followed_former_mdms(&self, ms_ago: Option<u64>) -> bool {
         let restored_at_ms = self.group().generation().get().saturating_mul(1_000);
         ms_ago.is_some_and(|ago| wall_ms().saturating_sub(ago) > restored_at_ms.saturating_add(RESTORE_TIME_MARGIN_MS))
-            && self.read_local(State::tracks_losses)
+            && self.read_local(|state| state.health().tracks_losses())
     }
 
     /// Whether the peer's word of a newer generation counts. A client's does not: one host could then stop the cluster.
@@ -97,9 +97,9 @@ impl Api {
         let is_trusted = |state: &State| match peer.and_then(Peer::identity) {
             Some(member) if member.cluster != self.cluster() => false,
             // The restored cluster has MDMs that this one has never known.
-            Some(member) if member.role == ProcessRole::Mdm => !state.is_removed_mdm(MdmId(member.id)),
-            Some(member) => member.role == ProcessRole::Sds && state.process_name(member.role, member.id).is_some(),
-            None => !state.requires_authentication() || peer.is_some_and(Peer::is_cluster_process),
+            Some(member) if member.role == ProcessRole::Mdm => !state.auth().is_removed_mdm(MdmId(member.id)),
+            Some(member) => member.role == ProcessRole::Sds && state.auth().process_name(member.role, member.id).is_some(),
+            None => !state.auth().requires_authentication() || peer.is_some_and(Peer::is_cluster_process),
         };
         !peer.is_some_and(Peer::is_forbidden_plaintext) && self.read_local(is_trusted)
     }

@@ -15,7 +15,7 @@ use crate::api::Api;
 impl Api {
     /// Call before a command that gives data up. While an MDM is too old for the record, that leaves only its event.
     pub(super) async fn track_losses(&self) -> Result<(), Status> {
-        if self.read_local(State::tracks_losses) {
+        if self.read_local(|state| state.health().tracks_losses()) {
             return Ok(());
         }
         match self.propose(None, Body::TrackLosses(proto::TrackLosses {})).await {
@@ -26,7 +26,7 @@ impl Api {
 
     pub(in crate::api) async fn acknowledge_losses(&self, request: AcknowledgeLossRequest) -> Result<(), Status> {
         // Without a loss, the command would only rule out a downgrade.
-        if !self.read(false, |state| state.data_losses().is_empty()).await?.1 {
+        if !self.read(false, |state| state.health().data_losses().is_empty()).await?.1 {
             let body = Body::AcknowledgeLosses(proto::AcknowledgeLosses { revision: request.revision });
             self.propose_once(request.request, body).await?;
         }

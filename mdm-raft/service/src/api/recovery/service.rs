@@ -94,8 +94,8 @@ impl Recovery for Api {
             .read(false, |state| {
                 self.freezes().observe(state);
                 let pg = find_pg(state, &pool, index)?;
-                let freeze = state.freeze_of(pg.id)?;
-                Some((freeze, self.freezes().check_safe(pg.id, freeze, state.old_replicas_are_dead(pg))))
+                let freeze = state.pgs().freeze_of(pg.id)?;
+                Some((freeze, self.freezes().check_safe(pg.id, freeze, state.pgs().old_replicas_are_dead(pg))))
             })
             .await?;
         let Some((freeze, safety)) = safety else {
@@ -142,14 +142,14 @@ impl Recovery for Api {
         // changed.
         let (_, known) = self
             .read(false, |state| {
-                let Some(device) = state.device_refused_by(SdsId(sds_id), &uuid, &path) else {
+                let Some(device) = state.topology().device_refused_by(SdsId(sds_id), &uuid, &path) else {
                     return Err(grpc_error_status::status(
                         Reason::NotFound,
                         format!("{path} is not a device of this server"),
                     ));
                 };
                 let recorded = device.refused.as_ref().filter(|refused| refused.why == why && !device.alive);
-                let answer = state.answer_for_refused_device(device, asks);
+                let answer = state.topology().answer_for_refused_device(device, asks);
                 Ok(recorded.and_then(|recorded| (!answer.empty || recorded.reinit_allowed).then_some(answer)))
             })
             .await?;
@@ -191,7 +191,7 @@ fn reset_impact(state: &State, id: DeviceId) -> Result<ResetDeviceReply, Status>
         Ok(refused) => refused,
         Err(what) => return refuse(Reason::Precondition, what),
     };
-    let needed = state.pgs_depending_on(id);
+    let needed = state.topology().pgs_depending_on(id);
     let is_affected = |volume: &&pflex_mdm_core::state::model::Volume| needed.iter().any(|pg| pg.pool == volume.pool);
     Ok(ResetDeviceReply {
         sds: state.sds(device.sds).map(|sds| sds.name.clone()).unwrap_or_default(),

@@ -46,9 +46,9 @@ const fn age_ms(taken_at_ms: u64, now_ms: u64) -> u64 {
 
 /// Finds a replication without a usable worker, and the live worker of its peer that has the fewest replications.
 fn next_assignment(api: &Api, state: &State) -> Option<proto::AssignReplicationWorker> {
-    let load = |sdc_id: &u32| state.all_replications().filter(|it| it.worker == *sdc_id).count();
-    state.all_replications().filter(|it| it.is_driven_here() && !state.is_recovering()).find_map(|replication| {
-        let (peer, current) = (state.peer(replication.peer_id)?, SdcId(replication.worker));
+    let load = |sdc_id: &u32| state.replications().all_replications().filter(|it| it.worker == *sdc_id).count();
+    state.replications().all_replications().filter(|it| it.is_driven_here() && !state.is_recovering()).find_map(|replication| {
+        let (peer, current) = (state.replications().peer(replication.peer_id)?, SdcId(replication.worker));
         if peer.has_worker(current) && !api.workers().is_gone(current) {
             return None;
         }

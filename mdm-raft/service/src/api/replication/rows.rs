@@ -19,18 +19,18 @@ use crate::api::Api;
 
 impl Api {
     pub(crate) fn peer_rows(&self, state: &State) -> Vec<pb::Peer> {
-        state.all_peers().map(|peer| self.peer_row(state, peer)).collect()
+        state.replications().all_peers().map(|peer| self.peer_row(state, peer)).collect()
     }
 
     pub(crate) fn replication_rows(&self, state: &State) -> Vec<pb::Replication> {
-        state.all_replications().map(|replication| self.replication_row(state, replication)).collect()
+        state.replications().all_replications().map(|replication| self.replication_row(state, replication)).collect()
     }
 
     pub(super) fn peer_row(&self, state: &State, peer: &Peer) -> pb::Peer {
         let (peer_state, problem) = self.peer_state(state, peer);
         let workers = peer.workers.iter().filter_map(|worker| {
             let client = state.sdc(SdcId(worker.sdc_id))?.name.clone();
-            Some(pb::PeerWorker { client, address: state.address_of_worker(worker).unwrap_or_default() })
+            Some(pb::PeerWorker { client, address: state.replications().address_of_worker(worker).unwrap_or_default() })
         });
         pb::Peer {
             id: peer.id,
@@ -41,7 +41,7 @@ impl Api {
             cluster_id: peer.cluster_id.clone(),
             addresses: peer.addresses.clone(),
             problem,
-            replications: state.all_replications().filter(|it| it.peer_id == peer.id).count() as u32,
+            replications: state.replications().all_replications().filter(|it| it.peer_id == peer.id).count() as u32,
         }
     }
 
@@ -49,7 +49,7 @@ impl Api {
         let unpaired =
             |why: &str| (PeerState::Unpaired, format!("{why}; pair it again with `pflex peer invite {}`", peer.name));
         let is_invited = peer.fingerprint.is_empty();
-        if state.keys_of_peer(peer.id).is_none() {
+        if state.replications().keys_of_peer(peer.id).is_none() {
             return unpaired("its keys were not part of the restored metadata");
         }
         if is_invited && wall_ms() >= peer.token_expires_ms {
@@ -76,7 +76,7 @@ impl Api {
     }
 
     pub(super) fn replication_row(&self, state: &State, replication: &Replication) -> pb::Replication {
-        let (peer, worker) = (state.peer(replication.peer_id), SdcId(replication.worker));
+        let (peer, worker) = (state.replications().peer(replication.peer_id), SdcId(replication.worker));
         // A paused primary may be connected to another worker than the one that received its last transfer.
         let others = peer.iter().filter(|_| replication.is_standby).flat_map(|peer| &peer.workers);
         let mut reporters = [worker].into_iter().chain(others.map(|other| SdcId(other.sdc_id)));
@@ -124,7 +124,7 @@ impl Api {
             Finding::new(Code::PeerUnreachable, severity, format!("peer {}", peer.name), peer.problem)
         });
         let (mut found, reports) = (Vec::from_iter(peers), self.workers().key_reports(true));
-        for replication in state.all_replications() {
+        for replication in state.replications().all_replications() {
             let row = self.replication_row(state, replication);
             found.extend(finding(&row));
             found.extend(standbys::findings(
@@ -143,12 +143,12 @@ impl Api {
         let (kind, name) = object.trim().split_once(' ')?;
         let summary = match kind {
             "replication" => {
-                let row = self.replication_row(state, state.replication_by_name(name)?);
+                let row = self.replication_row(state, state.replications().replication_by_name(name)?);
                 let role = if row.role() == pb::ReplicationRole::Standby { "standby" } else { "primary" };
                 format!("this side is the {role}, with peer {} and an objective of {}", row.peer, format_ms(row.rpo_ms))
             }
             "peer" => {
-                let row = self.peer_row(state, state.peer_by_name(name)?);
+                let row = self.peer_row(state, state.replications().peer_by_name(name)?);
                 let workers: Vec<_> = row.workers.into_iter().map(|worker| worker.client).collect();
                 format!("workers: {}; replications: {}", workers.join(", "), row.replications)
             }
@@ -180,7 +180,7 @@ fn has_open_transfer(replication: &Replication) -> bool {
 
 fn volume_rows(state: &State, replication: &Replication) -> Vec<pb::ReplicatedVolume> {
     let pinned = replication.shown.filter(|_| replication.shown != replication.confirmed);
-    let members = state.members_of(replication).map(|(_, volume)| pb::ReplicatedVolume {
+    let members = state.replications().members_of(replication).map(|(_, volume)| pb::ReplicatedVolume {
         name: volume.name.clone(),
         volume_id: volume.id.get(),
         size_bytes: volume.size.get(),

@@ -37,9 +37,9 @@ impl Replications for Api {
         let peer = self.set_peer(request, &name, settings, Some(pairing)).await?;
         // From the state, because a retry must get the token of the first attempt.
         let token = self.read_local(|state| {
-            let (peer, keys) = (state.peer(peer.id)?, state.keys_of_peer(peer.id)?);
+            let (peer, keys) = (state.replications().peer(peer.id)?, state.replications().keys_of_peer(peer.id)?);
             Some(PeerToken {
-                addresses: peer.workers.iter().filter_map(|worker| state.address_of_worker(worker)).collect(),
+                addresses: peer.workers.iter().filter_map(|worker| state.replications().address_of_worker(worker)).collect(),
                 cluster_id: self.cluster().as_bytes().to_vec(),
                 pairing_id: peer.pairing_id.clone(),
                 fingerprint: peer_token::fingerprint(&keys.certificate),
@@ -113,7 +113,7 @@ impl Replications for Api {
     async fn clone_standby(&self, request: Request<pb::CloneStandbyRequest>) -> Reply<pb::CloneStandbyReply> {
         let pb::CloneStandbyRequest { request, name, suffix } = request.into_inner();
         // Read first, so that the clones are never older than the reply says.
-        let recovery_point_at_ms = self.read(false, |state| state.replication_by_name(&name)?.confirmed).await?.1;
+        let recovery_point_at_ms = self.read(false, |state| state.replications().replication_by_name(&name)?.confirmed).await?.1;
         let recovery_point_at_ms = recovery_point_at_ms.map_or(0, |point| point.taken_at_ms);
         let clones = self.make_volumes(request, Action::CloneStandby(proto::CloneStandby { name, suffix })).await?;
         Ok(Response::new(pb::CloneStandbyReply { clones, recovery_point_at_ms }))
@@ -139,7 +139,7 @@ impl Replications for Api {
         let written = before.divergence.and_then(|it| it.local_bytes);
         if before.state() == pb::ReplicationState::SplitBrain && written != Some(0) && !discard_changes {
             // Reported first, because the amount is still growing while a volume is mapped.
-            if let Some(refusal) = self.read_local(|state| state.writer_refusal(&name)) {
+            if let Some(refusal) = self.read_local(|state| state.replications().writer_refusal(&name)) {
                 return Err(error::from_rejection(&refusal));
             }
             let written = written.map_or_else(|| "an amount that is not known yet".to_owned(), format_size);
@@ -172,7 +172,7 @@ impl Api {
         // Each attempt has new keys.
         self.propose_measured(request, body(Action::SetPeer(set))).await?;
         self.workers().wake();
-        let row = self.read_local(|state| Some(self.peer_row(state, state.peer_by_name(name)?)));
+        let row = self.read_local(|state| Some(self.peer_row(state, state.replications().peer_by_name(name)?)));
         row.ok_or_else(|| error::not_found("peer", name))
     }
 
@@ -194,7 +194,7 @@ impl Api {
     }
 
     fn current_replication(&self, name: &str) -> Result<pb::Replication, Status> {
-        let row = |state: &State| Some(self.replication_row(state, state.replication_by_name(name)?));
+        let row = |state: &State| Some(self.replication_row(state, state.replications().replication_by_name(name)?));
         self.read_local(row).ok_or_else(|| error::not_found("replication", name))
     }
 }

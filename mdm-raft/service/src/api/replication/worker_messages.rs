@@ -15,18 +15,18 @@ pub(in crate::api) fn assignments(
     sdc: SdcId,
     now_ms: u64,
 ) -> (Vec<pb::PeerAssignment>, Vec<pb::ReplicationSide>) {
-    let peers = state.all_peers().filter_map(|peer| peer_assignment(state, peer, sdc, now_ms)).collect();
+    let peers = state.replications().all_peers().filter_map(|peer| peer_assignment(state, peer, sdc, now_ms)).collect();
     let is_paired = |it: &&Replication| {
-        state.peer(it.peer_id).is_some_and(|peer| peer.is_paired && state.keys_of_peer(peer.id).is_some())
+        state.replications().peer(it.peer_id).is_some_and(|peer| peer.is_paired && state.replications().keys_of_peer(peer.id).is_some())
     };
-    let driven = state.all_replications().filter(|it| it.worker == sdc.get() && it.is_driven_here()).filter(is_paired);
+    let driven = state.replications().all_replications().filter(|it| it.worker == sdc.get() && it.is_driven_here()).filter(is_paired);
     (peers, driven.map(|replication| side(state, replication, now_ms, false)).collect())
 }
 
 fn peer_assignment(state: &State, peer: &Peer, sdc: SdcId, now_ms: u64) -> Option<pb::PeerAssignment> {
     let own = peer.workers.iter().find(|worker| worker.sdc_id == sdc.get())?;
-    let keys = state.keys_of_peer(peer.id)?;
-    let standbys = state.all_replications().filter(|it| it.peer_id == peer.id && is_idle_standby(it, now_ms));
+    let keys = state.replications().keys_of_peer(peer.id)?;
+    let standbys = state.replications().all_replications().filter(|it| it.peer_id == peer.id && is_idle_standby(it, now_ms));
     Some(pb::PeerAssignment {
         id: peer.id,
         name: peer.name.clone(),
@@ -35,8 +35,8 @@ fn peer_assignment(state: &State, peer: &Peer, sdc: SdcId, now_ms: u64) -> Optio
         private_key_der: keys.private_key.clone(),
         peer_fingerprint: peer.fingerprint.clone(),
         secret: if peer.fingerprint.is_empty() { Vec::new() } else { keys.secret.clone() },
-        listen: state.address_of_worker(own)?,
-        own_addresses: peer.workers.iter().filter_map(|worker| state.address_of_worker(worker)).collect(),
+        listen: state.replications().address_of_worker(own)?,
+        own_addresses: peer.workers.iter().filter_map(|worker| state.replications().address_of_worker(worker)).collect(),
         peer_addresses: peer.addresses.clone(),
         idle_standbys: standbys.map(|it| it.uuid.clone()).collect(),
     })
@@ -52,10 +52,10 @@ pub(super) fn is_idle_standby(replication: &Replication, now_ms: u64) -> bool {
 /// Only a transfer needs the settings, which would make every poll large.
 pub(super) fn side(state: &State, replication: &Replication, now_ms: u64, with_settings: bool) -> pb::ReplicationSide {
     let complete = replication.points.iter().filter_map(|point| {
-        let volumes = state.members_of(replication).filter_map(|(member, volume)| {
-            let snapshot = state.snapshot_at(point, volume.id)?;
+        let volumes = state.replications().members_of(replication).filter_map(|(member, volume)| {
+            let snapshot = state.replications().snapshot_at(point, volume.id)?;
             Some(pb::PointVolume {
-                settings: with_settings.then(|| state.settings_of(volume)),
+                settings: with_settings.then(|| state.volumes().settings_of(volume)),
                 is_recovered: member.is_recovered,
                 ..point_volume(member.id, snapshot, &member.peer_name, volume.token_mode == TokenMode::PerIo)
             })

@@ -26,7 +26,7 @@ impl ReplicationWorkers for Api {
             request.into_inner();
         self.check_caller_identity(ProcessRole::Sdc, sdc_id)?;
         let find = |state: &State| {
-            Ok::<_, Status>((own_peer(state, sdc_id, peer_id)?.clone(), state.keys_of_peer(peer_id).cloned()))
+            Ok::<_, Status>((own_peer(state, sdc_id, peer_id)?.clone(), state.replications().keys_of_peer(peer_id).cloned()))
         };
         let (peer, keys) = self.read(false, find).await?.1?;
         // Comparing hashes keeps the time independent of the secret.
@@ -173,13 +173,13 @@ impl Api {
         offers: &mut [proto::OfferedVolume],
     ) -> Result<(), Status> {
         let peer = own_peer(state, call.sdc_id, call.peer_id)?;
-        let Some(replication) = state.replication_with_peer(peer.id, &call.uuid) else { return Ok(()) };
+        let Some(replication) = state.replications().replication_with_peer(peer.id, &call.uuid) else { return Ok(()) };
         let (reports, are_all) = (self.workers().key_reports(false), self.workers().have_all_polled());
         for offer in offers.iter_mut().filter(|offer| (1..=MAX_WRAPPED_KEY_BYTES).contains(&offer.wrapped_key.len())) {
-            let Some((_, volume)) = state.members_of(replication).find(|(member, _)| member.id == offer.member) else {
+            let Some((_, volume)) = state.replications().members_of(replication).find(|(member, _)| member.id == offer.member) else {
                 continue;
             };
-            let (held, offered) = (&state.newest_content(replication, volume).wrapped_key, offer.wrapped_key.clone());
+            let (held, offered) = (&state.replications().newest_content(replication, volume).wrapped_key, offer.wrapped_key.clone());
             offer.wrapped_key = self.workers().declined_keys().choose(volume.id, held, offered, &reports, are_all);
         }
         Ok(())
@@ -188,10 +188,10 @@ impl Api {
     fn check_transfer_fits(&self, call: &pb::PeerReplication, bytes: u64) -> Result<(), Status> {
         let devices = self.device_reports();
         let shortage = self.read_local(|state| {
-            let incoming = state.replication_with_peer(call.peer_id, &call.uuid)?.incoming.as_ref()?;
+            let incoming = state.replications().replication_with_peer(call.peer_id, &call.uuid)?.incoming.as_ref()?;
             let staging = incoming.volumes.iter().find(|it| !it.is_incremental)?.staging_volume_id;
             let pool = state.pool(state.volume(VolumeId(staging))?.pool)?;
-            let space = state.pool_space(pool, &devices);
+            let space = state.capacity().pool_space(pool, &devices);
             let left = space.left?.writable.get().saturating_sub(space.capacity.get() / 100 * RESERVE_PERCENT);
             (bytes > left).then(|| {
                 format!(
@@ -213,7 +213,7 @@ impl Api {
         self.check_caller_identity(ProcessRole::Sdc, call.sdc_id)?;
         self.require_caught_up_leader()?;
         let volumes = self.read_local(|state| {
-            let members = state.replication_with_peer(call.peer_id, &call.uuid).into_iter().flat_map(|it| &it.members);
+            let members = state.replications().replication_with_peer(call.peer_id, &call.uuid).into_iter().flat_map(|it| &it.members);
             members.map(|member| VolumeId(member.volume_id)).collect()
         });
         Ok((call, volumes))
@@ -222,7 +222,7 @@ impl Api {
 
 fn own_peer(state: &State, sdc_id: u32, peer_id: u64) -> Result<&Peer, Status> {
     let is_approved = state.sdc(SdcId(sdc_id)).is_some_and(|client| client.approved);
-    state.peer(peer_id).filter(|peer| is_approved && peer.has_worker(SdcId(sdc_id))).ok_or_else(|| {
+    state.replications().peer(peer_id).filter(|peer| is_approved && peer.has_worker(SdcId(sdc_id))).ok_or_else(|| {
         grpc_error_status::status(
             Reason::Precondition,
             format!("peer #{peer_id}: it was removed, or this client is not its worker"),
@@ -232,7 +232,7 @@ fn own_peer(state: &State, sdc_id: u32, peer_id: u64) -> Result<&Peer, Status> {
 
 fn current_side(state: &State, call: &pb::PeerReplication) -> Result<pb::ReplicationSide, Status> {
     let peer = own_peer(state, call.sdc_id, call.peer_id)?;
-    let replication = state.replication_with_peer(peer.id, &call.uuid);
+    let replication = state.replications().replication_with_peer(peer.id, &call.uuid);
     let missing =
         || grpc_error_status::status(Reason::NotFound, format!("peer {}: it has no such replication", peer.name));
     Ok(side(state, replication.ok_or_else(missing)?, wall_ms(), true))

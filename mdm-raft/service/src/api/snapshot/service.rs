@@ -107,7 +107,7 @@ impl Snapshots for Api {
         let (name, device_reports) = (request.into_inner().volume, self.device_reports());
         let usage = |state: &State| {
             let usage =
-                state.volume_usage(state.volume_by_name(&state.resolve(EntityKind::Volume, &name))?, &device_reports);
+                state.capacity().volume_usage(state.volume_by_name(&state.resolve(EntityKind::Volume, &name))?, &device_reports);
             Some(pb::VolumeUsageReply {
                 complete: usage.complete,
                 written_bytes: usage.written_bytes,
@@ -134,9 +134,9 @@ impl Snapshots for Api {
     async fn list_schedules(&self, request: Request<pb::ListRequest>) -> Reply<pb::ListSchedulesReply> {
         let pb::ListRequest { stale, name } = request.into_inner();
         let list = |state: &State| match name.as_str() {
-            "" => Some(self.schedule_rows(state, state.all_policies())),
+            "" => Some(self.schedule_rows(state, state.snapshots().all_policies())),
             name => {
-                let policy = state.policy_by_name(&state.resolve(EntityKind::Schedule, name))?;
+                let policy = state.snapshots().policy_by_name(&state.resolve(EntityKind::Schedule, name))?;
                 Some(self.schedule_rows(state, [policy].into_iter()))
             }
         };
@@ -221,14 +221,14 @@ impl Api {
         deadline: Instant,
     ) -> Result<Option<Answer>, Status> {
         let mut applied = self.group().subscribe();
-        while self.read_local(|state| state.barrier(barrier).is_some()) {
+        while self.read_local(|state| state.snapshots().barrier(barrier).is_some()) {
             if matches!(tokio::time::timeout_at(deadline, applied.recv()).await, Err(_) | Ok(Err(RecvError::Closed))) {
                 let what = "the storage servers have not finished yet; a retry with the same request id waits for them";
                 return Err(grpc_error_status::status(Reason::UnknownOutcome, what));
             }
         }
         let (client, sequence) = (ClientId(request.client_id), ClientSequence(request.sequence));
-        Ok(self.read_local(|state| state.stored_outcome(client, sequence)?.result.clone()))
+        Ok(self.read_local(|state| state.sessions().stored_outcome(client, sequence)?.result.clone()))
     }
 }
 

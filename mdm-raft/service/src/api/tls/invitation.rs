@@ -82,7 +82,7 @@ impl Api {
     /// Deletes the unused tokens that share a secret with the token `id`.
     pub(super) async fn revoke_invitation(&self, id: JoinTokenId) -> Result<(), Status> {
         let others = |state: &State| -> Vec<JoinTokenId> {
-            let named = state.all_join_tokens().filter(|token| token.id == id);
+            let named = state.auth().all_join_tokens().filter(|token| token.id == id);
             let all = named.flat_map(|named| sharing(state, named.hash));
             all.filter(|token| token.id != id && token.used.is_none()).map(|token| token.id).collect()
         };
@@ -97,8 +97,8 @@ impl Api {
         let (id, hash, now) = (JoinTokenId(secret.id()), TokenHash(secret.hash()), self.log_time());
         let check = |state: &State| {
             let token = (choose(state, (id, hash), role, key), hash);
-            let token = state.check_join_token(JoinApplicant { token, part: role, public_key: key }, now)?;
-            let expiry = state.join_token_wall_expiry(token, secret.lifetime_ms());
+            let token = state.auth().check_join_token(JoinApplicant { token, part: role, public_key: key }, now)?;
+            let expiry = state.auth().join_token_wall_expiry(token, secret.lifetime_ms());
             if is_past(expiry) { Err(JoinRejection::Expired) } else { Ok(token.clone()) }
         };
         self.read_local(check).map_err(|rejection| {
@@ -138,7 +138,7 @@ impl Api {
             (!matches!(connected, Ok(Ok(_)))).then(|| endpoint.to_string())
         }));
         let unreachable = unreachable.await.into_iter().flatten().collect();
-        let is_taken = self.read_local(|state| state.is_name_taken(role, &request.name));
+        let is_taken = self.read_local(|state| state.auth().is_name_taken(role, &request.name));
         Ok(pb::CheckJoinReply {
             wall_ms: wall_ms(),
             name_taken: is_taken && token.used.is_none() && token.name.is_empty(),
@@ -161,7 +161,7 @@ fn daemon_endpoints(addresses: &[String]) -> Option<Vec<Endpoint>> {
 }
 
 fn sharing(state: &State, hash: TokenHash) -> impl Iterator<Item = &JoinToken> {
-    state.all_join_tokens().filter(move |token| token.hash == hash)
+    state.auth().all_join_tokens().filter(move |token| token.hash == hash)
 }
 
 /// Whether the presented token exists, and shares its secret with a token of another role.

@@ -70,15 +70,15 @@ impl Joining for Api {
     async fn list_tokens(&self, request: Request<pb::ListJoinTokensRequest>) -> Reply<pb::ListJoinTokensReply> {
         let now = self.log_time();
         let list = |state: &State| {
-            let rows = state.all_join_tokens().map(|token| pb::JoinTokenRow {
+            let rows = state.auth().all_join_tokens().map(|token| pb::JoinTokenRow {
                 id: token.id.0,
                 kind: component_kind(token.part).into(),
                 name: token.name.clone(),
                 domain: token.domain.clone(),
                 fault_set: token.fault_set.clone(),
-                valid_ms: remaining_ms_by_both_clocks(token.until, now, state.join_token_wall_expiry(token, None)),
+                valid_ms: remaining_ms_by_both_clocks(token.until, now, state.auth().join_token_wall_expiry(token, None)),
                 created_at_ms: token.created_at_ms,
-                used_by: token.used.as_ref().map_or_else(String::new, |used| state.process_label(token.part, used.id)),
+                used_by: token.used.as_ref().map_or_else(String::new, |used| state.auth().process_label(token.part, used.id)),
             });
             rows.collect()
         };
@@ -142,7 +142,7 @@ impl Joining for Api {
         let Answer::Created(joined) = answer else { return Err(error::unexpected_result()) };
         let member = ProcessIdentity { cluster: self.cluster(), role, id: joined.id };
         let (name, waits_for_approval) =
-            self.read_local(|state| (state.process_name(role, joined.id), state.awaits_approval(&member)));
+            self.read_local(|state| (state.auth().process_name(role, joined.id), state.auth().awaits_approval(&member)));
         let removed = || {
             grpc_error_status::status(
                 Reason::NotFound,
@@ -170,7 +170,7 @@ impl Joining for Api {
         // Linearizable, so that a deposed leader signs nothing for a process that its successor has removed (safety
         // rule S27).
         self.read(false, |_| ()).await?;
-        if self.read_local(|state| state.process_name(member.role, member.id)).is_none() {
+        if self.read_local(|state| state.auth().process_name(member.role, member.id)).is_none() {
             let what = format!(
                 "cannot renew the certificate of {} #{}: it was removed from the cluster",
                 member.role, member.id
@@ -210,11 +210,11 @@ impl Joining for Api {
         // After a restore, a server that the backup lacks needs a valid certificate to send its copy of the metadata,
         // its catalog (safety rule S19).
         let name =
-            |state: &State| state.process_name(member.role, member.id).or_else(|| state.name_of_newer_server(&member));
+            |state: &State| state.auth().process_name(member.role, member.id).or_else(|| state.recovery().name_of_newer_server(&member));
         let Some(name) = self.read_local(name) else {
             return Err(refused(removed_message(&member)));
         };
-        if self.read_local(|state| state.is_replaced_key(member, &raw_key)) {
+        if self.read_local(|state| state.auth().is_replaced_key(member, &raw_key)) {
             return Err(refused(format!("{name} has joined with another key since; if this is {name}, {certify}")));
         }
         let certificates = self.issue_certificates(&self.signer()?, &key, member, hosts, address)?;
@@ -224,8 +224,8 @@ impl Joining for Api {
 
     async fn authorities(&self, request: Request<pb::AuthoritiesRequest>) -> Reply<pb::AuthoritiesReply> {
         let list = |state: &State| {
-            let signs = state.signing_ca().map(|(newest, _)| newest.generation);
-            let rows = state.trusted_cas().map(|ca| pb::AuthorityRow {
+            let signs = state.auth().signing_ca().map(|(newest, _)| newest.generation);
+            let rows = state.auth().trusted_cas().map(|ca| pb::AuthorityRow {
                 generation: ca.generation.0,
                 certificate: ca.certificate.clone(),
                 created_at_ms: ca.created_at_ms,
@@ -244,7 +244,7 @@ impl Joining for Api {
     }
 
     async fn rotate_authority(&self, request: Request<pb::RotateAuthorityRequest>) -> Reply<pb::RotateAuthorityReply> {
-        let newest = self.read_local(|state| state.trusted_cas().next_back().map_or(0, |newest| newest.generation.0));
+        let newest = self.read_local(|state| state.auth().trusted_cas().next_back().map_or(0, |newest| newest.generation.0));
         let generation = newest.saturating_add(1);
         // After a restore from a metadata backup there is no old CA key that could cross-sign the new CA.
         let signer = match self.signer() {
@@ -273,10 +273,10 @@ impl Api {
         // the signing CA.
         let presented = self.group().tls().issuer_fingerprints();
         let ca_fingerprint = self.read_local(|state| {
-            let mut candidate = state.trusted_cas().filter_map(|ca| fingerprint(&ca.certificate));
+            let mut candidate = state.auth().trusted_cas().filter_map(|ca| fingerprint(&ca.certificate));
             candidate
                 .find(|candidate| presented.contains(candidate))
-                .or_else(|| fingerprint(&state.trusted_cas().next_back()?.certificate))
+                .or_else(|| fingerprint(&state.auth().trusted_cas().next_back()?.certificate))
         });
         let ca_fingerprint = ca_fingerprint.ok_or_else(error::unexpected_result)?;
         let (id, token) = (secret.id(), JoinToken { secret, ca_fingerprint }.to_string());
@@ -298,7 +298,7 @@ impl Api {
                 member.role == ProcessRole::Sdc && id.is_none_or(|id| id == member.id)
             }
             (Some(ProcessRole::Mgmt), _) if member.role == ProcessRole::Mgmt => {
-                state.process_name(ProcessRole::Mgmt, member.id).as_deref() == Some(name)
+                state.auth().process_name(ProcessRole::Mgmt, member.id).as_deref() == Some(name)
             }
             // The web console may use the TLS certificate of the MDM on its host.
             (Some(ProcessRole::Mgmt) | None, _) => member.role == ProcessRole::Mdm,
@@ -338,9 +338,9 @@ impl Api {
 
     pub(crate) fn signer(&self) -> Result<Signer, Status> {
         let signs = |state: &State| {
-            let (newest, key) = state.signing_ca()?;
+            let (newest, key) = state.auth().signing_ca()?;
             let older =
-                state.trusted_cas().rev().skip(1).flat_map(|ca| [ca.certificate.as_str(), ca.cross_signed.as_str()]);
+                state.auth().trusted_cas().rev().skip(1).flat_map(|ca| [ca.certificate.as_str(), ca.cross_signed.as_str()]);
             Some((newest.clone(), key.key.clone(), older.collect::<String>()))
         };
         let Some((newest, key, older)) = self.read_local(signs) else {
@@ -361,7 +361,7 @@ impl Api {
         mut hosts: Vec<String>,
         address: Option<IpAddr>,
     ) -> Result<pb::Certificates, Status> {
-        hosts.extend(self.read_local(|state| state.registered_hosts(member)));
+        hosts.extend(self.read_local(|state| state.auth().registered_hosts(member)));
         if member.role == ProcessRole::Mgmt {
             // Add the loopback names to a web console's certificate: it listens there by default, and a reverse proxy
             // reaches it there.
@@ -375,7 +375,7 @@ impl Api {
 
     /// Returns the concatenated certificates of all trusted CAs.
     pub(crate) fn trusted_cas(&self) -> String {
-        self.read_local(|state| state.trusted_cas().map(|ca| ca.certificate.as_str()).collect())
+        self.read_local(|state| state.auth().trusted_cas().map(|ca| ca.certificate.as_str()).collect())
     }
 
     /// Returns an id for a joining MDM that no current or removed MDM has had.

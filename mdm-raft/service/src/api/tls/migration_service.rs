@@ -60,7 +60,7 @@ impl Api {
         // In a cluster that requires authentication, only processes that were offline can lag in the TLS migration, and
         // they catch up automatically.
         let has_remote_processes =
-            |state: &State| !state.requires_authentication() && !state.remote_components().is_empty();
+            |state: &State| !state.auth().requires_authentication() && !state.auth().remote_components().is_empty();
         let registered = |state: &State| (self.migration_participants(state), has_remote_processes(state));
         let (_, (mut all, has_remote_processes)) = self.read(false, registered).await?;
         let now = Instant::now();
@@ -109,7 +109,7 @@ impl Api {
         let term = self.require_leader()?;
         self.check_registration_identity(request.kind(), &request.name)?;
         let (is_open, own) =
-            (!self.read_local(State::requires_authentication), TlsMode::from_message(request.encryption()));
+            (!self.read_local(|state| state.auth().requires_authentication()), TlsMode::from_message(request.encryption()));
         let keep_stage = |again_ms| pb::FollowReply { encryption: request.encryption, certificates: None, again_ms };
         if !is_open && own.is_none() {
             return Ok(keep_stage(CLOSED_POLL_MS));

@@ -32,7 +32,7 @@ impl Api {
         let is_blocked = |state: &State| {
             let volumes = body.volume_references().into_iter();
             let volumes = volumes.filter_map(|name| state.volume_by_name(&state.resolve(EntityKind::Volume, name)));
-            volumes.filter_map(|volume| state.barrier(volume.barrier?)).any(|barrier| barrier.is_internal())
+            volumes.filter_map(|volume| state.snapshots().barrier(volume.barrier?)).any(|barrier| barrier.is_internal())
         };
         self.take_turn(|| self.barrier_turns().read(), is_blocked).await.map(Some)
     }

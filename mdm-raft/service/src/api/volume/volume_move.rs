@@ -20,12 +20,12 @@ impl Relocation for Api {
     async fn move_volume(&self, request: Request<pb::MoveVolumeRequest>) -> Reply<pb::MoveVolumeReply> {
         let pb::MoveVolumeRequest { request, volume, pool } = request.into_inner();
         let copied = self.read_local(|state| {
-            let trees = state.all_moves().map(|(_, moving)| moving.to_tree);
+            let trees = state.volumes().all_moves().map(|(_, moving)| moving.to_tree);
             trees.map(|tree| (tree, copied_bytes(&self.server_streams().move_progress(state, tree)))).collect()
         });
         let operation = Operation::Move { volume: &volume, pool: &pool, copied: &copied };
         self.check_fit(operation).await?;
-        if self.read_local(|state| !state.pools_affected(operation).is_empty()) {
+        if self.read_local(|state| !state.capacity().pools_affected(operation).is_empty()) {
             self.cancel_background_flatten(&volume).await;
         }
         match self
@@ -63,7 +63,7 @@ impl Relocation for Api {
         self.require_leader()?;
         let list = |state: &State| {
             // A move takes a volume and its snapshots along, and is listed once, under the volume.
-            let volumes = state.all_moves().filter_map(|(_, moving)| {
+            let volumes = state.volumes().all_moves().filter_map(|(_, moving)| {
                 let mut members = moving.volumes.iter().filter_map(|id| state.volume(*id));
                 members.find(|volume| volume.snapshot_of.is_none_or(|origin| !moving.volumes.contains(&origin)))
             });
@@ -78,7 +78,7 @@ impl Api {
     async fn cancel_background_flatten(&self, volume: &str) {
         let running = self.read_local(|state| {
             let volume = state.volume_by_name(&state.resolve(pb::EntityKind::Volume, volume))?;
-            Some(state.background_flatten_of(volume.vtree)?.to_tree.get())
+            Some(state.volumes().background_flatten_of(volume.vtree)?.to_tree.get())
         });
         if let Some(to_tree_id) = running.filter(|_| !dry_run::is_active()) {
             let why = format!("volume {volume} is moved first");
@@ -92,7 +92,7 @@ impl Api {
 
     fn move_reply(&self, state: &State, volume: &Volume) -> pb::ShowMoveReply {
         let pool_name = |id: PoolId| state.pool(id).map(|pool| pool.name.clone()).unwrap_or_default();
-        let moving = state.move_of(volume).map(|moving| {
+        let moving = state.volumes().move_of(volume).map(|moving| {
             let reports = self.server_streams().move_progress(state, moving.to_tree);
             let unserved = state.pgs_of(volume.pool).find(|pg| pg.config.primary.is_none());
             let unserved = unserved.map(|pg| format!("placement group {} is unavailable (no primary)", pg.id));

@@ -60,7 +60,7 @@ async fn run_as_leader(api: &Api) {
                 break;
             }
         }
-        if api.read_local(|state| state.all_backup_jobs().len() > 0) {
+        if api.read_local(|state| state.backups().all_backup_jobs().len() > 0) {
             tokio::time::sleep(BUSY_INTERVAL).await;
         } else {
             drop(tokio::time::timeout(IDLE_INTERVAL, api.backups().job_queued.notified()).await);

@@ -19,17 +19,17 @@ const MAX_LISTED_VOLUMES: usize = 32;
 
 impl Api {
     pub(crate) fn backup_target_rows(&self, state: &State) -> Vec<pb::BackupTarget> {
-        state.all_backup_targets().map(|target| self.backup_target_row(state, target)).collect()
+        state.backups().all_backup_targets().map(|target| self.backup_target_row(state, target)).collect()
     }
 
     pub(crate) fn backup_schedule_rows(&self, state: &State) -> Vec<pb::BackupSchedule> {
-        state.all_backup_schedules().filter_map(|schedule| schedule_row(state, schedule)).collect()
+        state.backups().all_backup_schedules().filter_map(|schedule| schedule_row(state, schedule)).collect()
     }
 
     /// Returns the unfinished jobs and the history, oldest first.
     pub(crate) fn backup_job_rows(&self, state: &State) -> Vec<pb::BackupJob> {
-        let unfinished = state.all_backup_jobs().map(|job| self.unfinished_job_row(state, job));
-        let mut rows: Vec<_> = unfinished.chain(state.finished_backup_jobs().map(finished_job_row)).collect();
+        let unfinished = state.backups().all_backup_jobs().map(|job| self.unfinished_job_row(state, job));
+        let mut rows: Vec<_> = unfinished.chain(state.backups().finished_backup_jobs().map(finished_job_row)).collect();
         rows.iter_mut().for_each(|row| row.volumes.truncate(MAX_LISTED_VOLUMES));
         rows.sort_by_key(|row| row.id);
         rows
@@ -37,10 +37,10 @@ impl Api {
 
     pub(crate) fn newest_backup_rows(&self, state: &State, only: Option<VolumeId>) -> Vec<pb::NewestBackup> {
         let (now_ms, mut rows) = (wall_ms(), Vec::new());
-        for target in state.all_backup_targets() {
+        for target in state.backups().all_backup_targets() {
             let inventory = self.backups().probes().inventory(target.id);
             for (id, (backup, taken_at_ms)) in held(state, target, inventory.as_deref(), only) {
-                let recorded = state.backups_of_volume(id).find(|row| row.target == target.id);
+                let recorded = state.backups().backups_of_volume(id).find(|row| row.target == target.id);
                 rows.extend(state.volume(id).map(|volume| pb::NewestBackup {
                     volume_id: id.get(),
                     volume: volume.name.clone(),
@@ -68,7 +68,7 @@ impl Api {
             metadata_keep: target.metadata_keep,
             verify_every_minutes: target.verify_every_minutes,
             verified_at_ms: state
-                .all_volume_backups()
+                .backups().all_volume_backups()
                 .filter(|row| row.target == target.id)
                 .map(|row| row.verified_wall_ms)
                 .filter(|ms| *ms != 0)
@@ -81,16 +81,16 @@ impl Api {
     }
 
     pub(super) fn backup_job_row(&self, state: &State, id: JobId) -> Option<pb::BackupJob> {
-        let unfinished = state.backup_job(id).map(|job| self.unfinished_job_row(state, job));
+        let unfinished = state.backups().backup_job(id).map(|job| self.unfinished_job_row(state, job));
         unfinished.or_else(|| {
-            state.finished_backup_job(id).map(|job| pb::BackupJob { lost: job.lost.clone(), ..finished_job_row(job) })
+            state.backups().finished_backup_job(id).map(|job| pb::BackupJob { lost: job.lost.clone(), ..finished_job_row(job) })
         })
     }
 
     fn unfinished_job_row(&self, state: &State, job: &BackupJob) -> pb::BackupJob {
-        let target = state.backup_target(job.target);
+        let target = state.backups().backup_target(job.target);
         let reported = job.worker.and_then(|sdc| self.workers().job_status(sdc, job.id.0)).unwrap_or_default();
-        let problem = match job.worker.is_none().then(|| state.backup_job_wait(job)) {
+        let problem = match job.worker.is_none().then(|| state.backups().backup_job_wait(job)) {
             None => reported.problem,
             Some(Some(JobWait::Snapshots)) => "waiting for its snapshots".to_owned(),
             Some(Some(JobWait::Job(other))) => format!("waiting for job {}", other.0),
@@ -104,7 +104,7 @@ impl Api {
             state: job_state.into(),
             target: target.map(|target| target.name.clone()).unwrap_or_default(),
             backup: job.backup.clone(),
-            volumes: state.job_volume_names(job).map(str::to_owned).collect(),
+            volumes: state.backups().job_volume_names(job).map(str::to_owned).collect(),
             schedule: job.schedule.clone(),
             worker: job.worker.and_then(|sdc| state.sdc(sdc)).map(|sdc| sdc.name.clone()).unwrap_or_default(),
             created_at_ms: job.created_wall_ms,
@@ -119,23 +119,23 @@ impl Api {
 
 /// Adds the damage that this cluster's jobs have found, which the target does not record.
 pub(super) fn mark_damaged(state: &State, reply: &mut pb::ListBackupsReply) {
-    let Some(target) = state.all_backup_targets().find(|target| target.name == reply.target) else { return };
+    let Some(target) = state.backups().all_backup_targets().find(|target| target.name == reply.target) else { return };
     for backup in reply.backups.iter_mut().filter(|backup| backup.damage.is_empty()) {
         backup.damage = target.damaged.get(&backup.id).cloned().unwrap_or_default();
     }
 }
 
 pub(super) fn schedule_row(state: &State, schedule: &BackupSchedule) -> Option<pb::BackupSchedule> {
-    let (policy, target) = (state.policy(schedule.policy)?, state.backup_target(schedule.target)?);
+    let (policy, target) = (state.snapshots().policy(schedule.policy)?, state.backups().backup_target(schedule.target)?);
     let problem = if policy.paused {
         format!("its snapshot schedule is paused; run `pflex schedule resume {}`", policy.name)
-    } else if state.volumes_on_policy(policy.id).next().is_none() {
+    } else if state.snapshots().volumes_on_policy(policy.id).next().is_none() {
         "no volume is assigned; add one with `pflex schedule assign`".to_owned()
     } else if schedule.runs.is_retention_held && schedule.runs.failure.is_empty() {
         "it was restored with the MDMs; no backup expires until it is set again".to_owned()
     } else {
         state
-            .backup_target_problem(target)
+            .backups().backup_target_problem(target)
             .map_or_else(|| schedule.runs.failure.clone(), |why| format!("{}: {why}", target.object()))
     };
     Some(pb::BackupSchedule {
@@ -158,7 +158,7 @@ pub(super) const fn retention(keep: proto::BackupRetention) -> pb::BackupRetenti
 }
 
 pub(super) fn stored_access(state: &State, target: &BackupTarget) -> pb::TargetAccess {
-    access(target, state.backup_secrets(target.id))
+    access(target, state.backups().backup_secrets(target.id))
 }
 
 pub(super) fn access(target: &BackupTarget, secrets: proto::BackupSecrets) -> pb::TargetAccess {

@@ -143,11 +143,11 @@ impl Probes {
 
     /// Starts the probes that are due. Returns whether there was one.
     fn tick(&mut self, state: &State, is_alive: impl Fn(SdcId) -> bool, now: Instant) -> bool {
-        let is_named = |id, sdc| state.backup_target(id).is_some_and(|target| target.workers.contains(&sdc));
+        let is_named = |id, sdc| state.backups().backup_target(id).is_some_and(|target| target.workers.contains(&sdc));
         self.workers.retain(|&(id, sdc), _| is_named(id, sdc) && is_alive(sdc));
-        self.surveys.retain(|id, _| state.backup_target(*id).is_some());
+        self.surveys.retain(|id, _| state.backups().backup_target(*id).is_some());
         let mut has_started = false;
-        for target in state.all_backup_targets().filter(|target| state.backup_target_problem(target).is_none()) {
+        for target in state.backups().all_backup_targets().filter(|target| state.backups().backup_target_problem(target).is_none()) {
             for sdc in target.workers.iter().filter(|sdc| is_alive(**sdc)) {
                 has_started |= self.start_if_due(state, target, *sdc, now);
             }
@@ -166,7 +166,7 @@ impl Probes {
             return false;
         }
         let has_changed =
-            || state.finished_backup_jobs().any(|job| job.revision > survey.asked && job.target == target.name);
+            || state.backups().finished_backup_jobs().any(|job| job.revision > survey.asked && job.target == target.name);
         let surveys = is_surveyor && (survey.next <= Some(now) || has_changed());
         if surveys {
             (survey.next, survey.asked) = (Some(now + SURVEY_INTERVAL), state.revision());
@@ -174,8 +174,8 @@ impl Probes {
             return false;
         }
         let survey = surveys.then(|| pb::Survey {
-            next_job_id: state.next_job_id().0,
-            active_backups: state.active_backups(target.id),
+            next_job_id: state.backups().next_job_id().0,
+            active_backups: state.backups().active_backups(target.id),
             damaged_backups: target.damaged.keys().cloned().collect(),
         });
         let query = pb::TargetQuery {

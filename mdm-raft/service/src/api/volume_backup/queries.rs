@@ -219,7 +219,7 @@ impl Api {
         access: pb::TargetAccess,
         request: Request,
     ) -> Result<Answer, Status> {
-        let last_job = self.read_local(|state| state.finished_backup_jobs().map(|job| job.revision).max());
+        let last_job = self.read_local(|state| state.backups().finished_backup_jobs().map(|job| job.revision).max());
 
         let question = Question {
             target: access,

@@ -39,11 +39,11 @@ impl Backups for Api {
         let id = match self.earlier_result(request).await? {
             Some(id) => id,
             None => {
-                let preview = self.read_local(|state| state.preview_target(&set));
+                let preview = self.read_local(|state| state.backups().preview_target(&set));
                 let (target, secrets) = preview.map_err(|refusal| error::from_rejection(&refusal))?;
                 let access = messages::access(&target, secrets);
                 let stored =
-                    |state: &State| state.backup_target(target.id).map(|old| messages::stored_access(state, old));
+                    |state: &State| state.backups().backup_target(target.id).map(|old| messages::stored_access(state, old));
                 if self.read_local(stored).as_ref() != Some(&access) {
                     self.query_target(&target, access, queries::Request::Check).await?;
                     self.backups().probes().forget(target.id);
@@ -52,7 +52,7 @@ impl Backups for Api {
             }
         };
         self.workers().wake();
-        let row = self.read_local(|state| Some(self.backup_target_row(state, state.backup_target(TargetId(id))?)));
+        let row = self.read_local(|state| Some(self.backup_target_row(state, state.backups().backup_target(TargetId(id))?)));
         // The target may have been removed since.
         Ok(Response::new(row.unwrap_or_else(|| pb::BackupTarget { id, ..Default::default() })))
     }
@@ -170,8 +170,8 @@ impl Backups for Api {
         let set = proto::SetBackupSchedule { schedule: schedule.clone(), target, every_minutes, keep };
         let target = TargetId(self.propose_backup(request, Action::SetSchedule(set)).await?);
         let row = self.read_local(|state| {
-            let policy = state.policy_by_name(&state.resolve(EntityKind::Schedule, &schedule))?;
-            messages::schedule_row(state, state.backup_schedule(policy.id, target)?)
+            let policy = state.snapshots().policy_by_name(&state.resolve(EntityKind::Schedule, &schedule))?;
+            messages::schedule_row(state, state.backups().backup_schedule(policy.id, target)?)
         });
         Ok(Response::new(row.unwrap_or_else(|| pb::BackupSchedule { schedule, ..Default::default() })))
     }
@@ -215,7 +215,7 @@ impl Api {
     async fn earlier_result(&self, request: Option<RequestId>) -> Result<Option<u64>, Status> {
         let id = request.unwrap_or_default();
         let stored =
-            |state: &State| state.stored_outcome(ClientId(id.client_id), ClientSequence(id.sequence))?.result.clone();
+            |state: &State| state.sessions().stored_outcome(ClientId(id.client_id), ClientSequence(id.sequence))?.result.clone();
         let (_, answer) = self.read(false, stored).await?;
         self.check_session_owner(request)?;
         answer.filter(|_| !dry_run::is_active()).map(id_in).transpose()
@@ -223,7 +223,7 @@ impl Api {
 
     /// Waits until a backup has its snapshots, so that it contains nothing that is written after the reply.
     async fn wait_for_snapshots(&self, id: JobId, deadline: Instant) -> Result<(), Status> {
-        let wait = |state: &State| state.backup_job(id).and_then(|job| state.backup_job_wait(job));
+        let wait = |state: &State| state.backups().backup_job(id).and_then(|job| state.backups().backup_job_wait(job));
         while self.read_local(wait) == Some(JobWait::Snapshots) {
             if Instant::now() >= deadline {
                 let what =
@@ -254,7 +254,7 @@ impl Api {
             return Err(grpc_error_status::status(Reason::Invalid, what));
         }
         let find = |state: &State| {
-            let target = state.find_usable_target(&list.target).map_err(|refusal| error::from_rejection(&refusal))?;
+            let target = state.backups().find_usable_target(&list.target).map_err(|refusal| error::from_rejection(&refusal))?;
             Ok::<_, Status>((
                 target.clone(),
                 messages::stored_access(state, target),
@@ -292,7 +292,7 @@ impl Api {
                 "" => state.all_pools().next().filter(|_| state.all_pools().len() == 1)?,
                 name => state.pool_by_name(&state.resolve(EntityKind::Pool, name))?,
             };
-            let left = state.pool_space(pool, &device_reports).left?.writable.get();
+            let left = state.capacity().pool_space(pool, &device_reports).left?.writable.get();
             (bytes > left).then(|| {
                 format!(
                     "pool {} has {} left, and the restore writes {}; add devices, free space or choose another pool",

@@ -30,8 +30,8 @@ impl Api {
         {
             return findings.clone();
         }
-        let targets = state.all_backup_targets().flat_map(|target| self.target_findings(state, target, now_ms));
-        let schedules = state.all_backup_schedules().filter_map(|it| self.schedule_finding(state, it, now_ms));
+        let targets = state.backups().all_backup_targets().flat_map(|target| self.target_findings(state, target, now_ms));
+        let schedules = state.backups().all_backup_schedules().filter_map(|it| self.schedule_finding(state, it, now_ms));
         let findings: Vec<_> = targets.chain(schedules).collect();
         *self.backups().reviewed() = (!review_pause(state).is_zero()).then(|| (Instant::now(), findings.clone()));
         findings
@@ -39,7 +39,7 @@ impl Api {
 
     /// Returns why a target cannot be used now. Only the leader knows whether its workers run.
     pub(super) fn why_unusable(&self, state: &State, target: &BackupTarget) -> Option<String> {
-        state.backup_target_problem(target).or_else(|| {
+        state.backups().backup_target_problem(target).or_else(|| {
             let has_waited = self.backups().leader_since().is_some_and(|since| since.elapsed() >= WORKER_GRACE);
             let is_down = has_waited && !target.workers.iter().any(|sdc| self.workers().is_alive(*sdc));
             is_down.then(|| no_worker_running(state, target))
@@ -66,7 +66,7 @@ impl Api {
             let why = describe_runs(&target.metadata, target.metadata_every_minutes, overdue, now_ms);
             findings.extend(why.map(|why| warning(format!("metadata backups {why}"))));
         }
-        let failed = state.all_volume_backups().filter(|row| row.target == target.id && !row.failure.is_empty());
+        let failed = state.backups().all_volume_backups().filter(|row| row.target == target.id && !row.failure.is_empty());
         let failed: Vec<_> = failed.filter_map(|row| Some((&state.volume(row.volume)?.name, &row.failure))).collect();
         if let Some((name, failure)) = failed.first() {
             let others = if failed.len() > 1 { format!(" (one of {} volumes)", failed.len()) } else { String::new() };
@@ -97,8 +97,8 @@ impl Api {
     }
 
     fn schedule_finding(&self, state: &State, schedule: &BackupSchedule, now_ms: u64) -> Option<Finding> {
-        let policy = state.policy(schedule.policy).filter(|policy| !policy.paused)?;
-        let target = state.backup_target(schedule.target)?;
+        let policy = state.snapshots().policy(schedule.policy).filter(|policy| !policy.paused)?;
+        let target = state.backups().backup_target(schedule.target)?;
         let overdue = due::is_overdue(state, schedule, policy, now_ms)
             .then(|| self.cause_of_delay(state, Some(policy.id), target));
         let why = describe_runs(&schedule.runs, schedule.interval_minutes(policy), overdue, now_ms)?;
@@ -114,7 +114,7 @@ impl Api {
     fn cause_of_delay(&self, state: &State, policy: Option<PolicyId>, target: &BackupTarget) -> String {
         if self.target_problem(state, target).is_some() {
             format!("{} cannot be used", target.object())
-        } else if state.has_scheduled_backup(policy, target.id) {
+        } else if state.backups().has_scheduled_backup(policy, target.id) {
             "a backup has not finished yet; see `pflex backup job list`".to_owned()
         } else if policy.is_some() {
             "no newer snapshots of all its volumes exist, or their backup was cancelled; see `pflex schedule list`"
@@ -130,16 +130,16 @@ pub(in crate::api) fn explain(state: &State, object: &str) -> Option<pb::Explana
     let object = object.trim();
     let causes: Vec<String> = match object.strip_prefix("backup schedule ") {
         Some(name) => {
-            let policy = state.policy_by_name(name)?;
+            let policy = state.snapshots().policy_by_name(name)?;
             let describe = |schedule: &BackupSchedule| {
                 let every = format_ms(u64::from(schedule.interval_minutes(policy)) * 60_000);
-                Some(format!("backs up to {} every {every}", state.backup_target(schedule.target)?.name))
+                Some(format!("backs up to {} every {every}", state.backups().backup_target(schedule.target)?.name))
             };
-            state.all_backup_schedules().filter(|schedule| schedule.policy == policy.id).filter_map(describe).collect()
+            state.backups().all_backup_schedules().filter(|schedule| schedule.policy == policy.id).filter_map(describe).collect()
         }
         None => {
-            let target = state.all_backup_targets().find(|target| target.object() == object)?;
-            let (workers, jobs) = (worker_names(state, target).join(", "), state.backup_jobs_of(target.id).count());
+            let target = state.backups().all_backup_targets().find(|target| target.object() == object)?;
+            let (workers, jobs) = (worker_names(state, target).join(", "), state.backups().backup_jobs_of(target.id).count());
             vec![format!("it is at {}; workers: {workers}; unfinished jobs: {jobs}", target.location.url)]
         }
     };
@@ -150,9 +150,9 @@ pub(in crate::api) fn explain(state: &State, object: &str) -> Option<pb::Explana
 /// Returns the rows of `pflex limits`.
 pub(in crate::api) fn limits(state: &State) -> [pb::Limit; 3] {
     [
-        ("backup targets", state.all_backup_targets().len(), MAX_BACKUP_TARGETS),
-        ("backup schedules", state.all_backup_schedules().len(), MAX_BACKUP_SCHEDULES),
-        ("unfinished backup jobs", state.all_backup_jobs().len(), MAX_BACKUP_JOBS),
+        ("backup targets", state.backups().all_backup_targets().len(), MAX_BACKUP_TARGETS),
+        ("backup schedules", state.backups().all_backup_schedules().len(), MAX_BACKUP_SCHEDULES),
+        ("unfinished backup jobs", state.backups().all_backup_jobs().len(), MAX_BACKUP_JOBS),
     ]
     .map(|(name, used, limit)| pb::Limit {
         name: name.to_owned(),

@@ -55,7 +55,7 @@ impl BackupWorkers for Api {
         self.check_caller_identity(ProcessRole::Sdc, sdc_id)?;
         let (id, sdc) = (JobId(job_id), SdcId(sdc_id));
         let is_repeated = |state: &State| {
-            let finished = state.finished_backup_job(id).filter(|job| job.result != BackupJobResult::Cancelled);
+            let finished = state.backups().finished_backup_job(id).filter(|job| job.result != BackupJobResult::Cancelled);
             finished.zip(state.sdc(sdc)).is_some_and(|(job, sdc)| job.worker == sdc.name)
         };
         match self
@@ -106,7 +106,7 @@ impl Api {
         state: &State,
         sdc: SdcId,
     ) -> (Vec<pb::BackupAssignment>, Vec<pb::TargetQuery>) {
-        let jobs = state.all_backup_jobs().filter(|job| job.worker == Some(sdc));
+        let jobs = state.backups().all_backup_jobs().filter(|job| job.worker == Some(sdc));
         let mut queries = self.backups().queries().assigned_to(sdc);
         queries.extend(self.backups().probes().assigned_to(sdc));
         (jobs.filter_map(|job| assignment(state, job)).collect(), queries)
@@ -115,7 +115,7 @@ impl Api {
 
 /// Returns `None` for a job that can no longer succeed, which the leader is about to fail.
 fn assignment(state: &State, job: &BackupJob) -> Option<pb::BackupAssignment> {
-    let target = state.backup_target(job.target)?;
+    let target = state.backups().backup_target(job.target)?;
     let mut backup = pb::Backup { id: job.backup.clone(), ..Default::default() };
     if job.kind.writes() || job.kind == BackupJobKind::Prune {
         backup.cluster_id = state.cluster()?.id.as_bytes().to_vec();
@@ -130,8 +130,8 @@ fn assignment(state: &State, job: &BackupJob) -> Option<pb::BackupAssignment> {
     }
     let (mut volumes, mut settings_bytes) = (Vec::new(), 0);
     for volume in job.volumes.iter().filter(|volume| volume.internal.is_some()) {
-        let internal = state.job_volume(job, volume)?;
-        let base = volume.base.as_ref().filter(|base| state.is_usable_base(base, internal));
+        let internal = state.backups().job_volume(job, volume)?;
+        let base = volume.base.as_ref().filter(|base| state.backups().is_usable_base(base, internal));
         volumes.push(pb::AssignedVolume {
             name: volume.name.clone(),
             volume_id: internal.id.get(),
@@ -145,7 +145,7 @@ fn assignment(state: &State, job: &BackupJob) -> Option<pb::BackupAssignment> {
         };
         let settings = state
             .volume(volume.origin)
-            .map(|it| pb::VolumeSettings { backup_schedule: String::new(), ..state.settings_of(it) });
+            .map(|it| pb::VolumeSettings { backup_schedule: String::new(), ..state.volumes().settings_of(it) });
         settings_bytes += settings.as_ref().map_or(0, |it| it.encoded_len());
         backup.volumes.extend((job.kind == BackupJobKind::Backup).then(|| pb::BackupVolume {
             name: volume.name.clone(),
@@ -158,7 +158,7 @@ fn assignment(state: &State, job: &BackupJob) -> Option<pb::BackupAssignment> {
             settings: settings.filter(|it| it.encoded_len() > 0 && settings_bytes <= MAX_SETTINGS_BYTES),
         }));
     }
-    let schedule = job.policy.and_then(|policy| state.backup_schedule(policy, job.target));
+    let schedule = job.policy.and_then(|policy| state.backups().backup_schedule(policy, job.target));
 
     Some(pb::BackupAssignment {
         job_id: job.id.0,
@@ -169,14 +169,14 @@ fn assignment(state: &State, job: &BackupJob) -> Option<pb::BackupAssignment> {
         bandwidth_limit: target.bandwidth_limit,
         backup: Some(backup),
         volumes,
-        keep: if job.kind == BackupJobKind::Prune { Some(messages::retention(state.retention_of(job)?)) } else { None },
+        keep: if job.kind == BackupJobKind::Prune { Some(messages::retention(state.backups().retention_of(job)?)) } else { None },
         damaged_backups: target.damaged.keys().filter(|_| job.kind == BackupJobKind::Prune).cloned().collect(),
-        active_backups: if job.kind.removes() { state.active_backups(job.target) } else { Vec::new() },
+        active_backups: if job.kind.removes() { state.backups().active_backups(job.target) } else { Vec::new() },
     })
 }
 
 fn assigned_job(state: &State, id: JobId, sdc: SdcId) -> Option<&BackupJob> {
-    state.backup_job(id).filter(|job| job.worker == Some(sdc))
+    state.backups().backup_job(id).filter(|job| job.worker == Some(sdc))
 }
 
 fn not_assigned(what: &str) -> Status {

@@ -7,10 +7,10 @@ use pflex_proto::ids::{DeviceId, LogTime, SdcId, SdsId};
 use super::MAX_LISTED;
 use crate::{
     command::proto,
-    state::{State, why::time_left},
+    state::{feature, why::time_left},
 };
 
-impl State {
+impl feature::Audit {
     pub(in crate::state::apply) fn pg_label(&self, pool: &str, index: u32) -> String {
         self.pool_by_name(pool).map_or_else(|| format!("pg {pool}.{index}"), |pool| format!("pg {}.{index}", pool.id))
     }
@@ -55,8 +55,8 @@ impl State {
     /// Returns a sentence suffix with the readmission delay of a flapping SDS, or an empty string if there is no delay.
     pub(in crate::state::apply) fn describe_sds_readmission_delay(&self, id: SdsId) -> String {
         let now = self.log_time();
-        let failures = self.sds_failure_counts(id)[1];
-        self.sds_readmission_time(id, now)
+        let failures = self.causes().sds_failure_counts(id)[1];
+        self.health().sds_readmission_time(id, now)
             .map_or_else(String::new, |until| describe_readmission_delay(failures, now, until))
     }
 }

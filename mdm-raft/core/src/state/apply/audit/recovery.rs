@@ -4,16 +4,16 @@ use super::{AuditEvent, object_names::counted};
 use crate::{
     command::proto,
     state::{
-        State,
+        feature,
         apply::pg::split::listed,
         model::{Severity, VolumeData},
     },
 };
 
-impl State {
+impl feature::Audit {
     pub(in crate::state::apply) fn report_pgs_event(&self, report: &proto::ReportGroups) -> AuditEvent {
         let object = format!("sds {}", report.sds);
-        let too_late = self.reported_too_late(report);
+        let too_late = self.recovery().reported_too_late(report);
         if !too_late.is_empty() {
             let what = format!(
                 "device {} reported snapshots after the recovery had ended, so writes may be missing from {}; \

@@ -6,12 +6,12 @@ use std::collections::BTreeSet;
 use pflex_proto::ids::{DeviceId, PgId, PgIndex, PoolId, SdsId};
 
 use super::object_names::counted_replicas;
-use crate::{command::proto, state::State};
+use crate::{command::proto, state::{feature}};
 
 /// Maximum number of PGs that an audit event lists individually.
 const MAX_LISTED_PGS: usize = 16;
 
-impl State {
+impl feature::Audit {
     /// Describes which replicas left and joined the in-sync sets that primaries proposed.
     pub(in crate::state::apply) fn describe_in_sync_changes(&self) -> String {
         let (mut left, mut joined) = (BTreeSet::new(), BTreeSet::new());
@@ -162,7 +162,7 @@ impl State {
             if primaries.len() == 1 { "1 primary".to_owned() } else { format!("{} primaries", primaries.len()) };
         let to = self.device_labels(&primaries.into_iter().collect());
         let from: BTreeSet<DeviceId> = self.pgs.changes().filter_map(|(_, before, _)| before?.config.primary).collect();
-        let is_off_slow = !from.is_empty() && from.is_subset(&self.avoided_slow_devices());
+        let is_off_slow = !from.is_empty() && from.is_subset(&self.health().avoided_slow_devices());
         match into_reach {
             true => format!("moved {moved} off servers that clients cannot reach, to {to}"),
             false if is_off_slow => format!("moved {moved} off slow {}, to {to}", self.device_labels(&from)),

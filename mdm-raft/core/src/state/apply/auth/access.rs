@@ -3,7 +3,7 @@
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        State,
+        feature,
         apply::{CommandRejection, Context, Effect, audit::AuditEvent, done, validate},
         limits::MAX_REFUSED_CALLERS,
         model::{Cluster, Severity},
@@ -11,13 +11,13 @@ use crate::{
     },
 };
 
-impl State {
+impl feature::Auth {
     /// Sets whether callers of the client API must authenticate.
     pub(in crate::state::apply) fn set_authentication_required(&mut self, close: &proto::CloseAccess) -> Effect {
         let Some(cluster) = self.cluster().cloned() else {
             return Err(CommandRejection::new(ErrorCode::NotBootstrapped, "cluster", "it is not bootstrapped yet"));
         };
-        self.config.put(ConfigRow::Cluster(Cluster { requires_authentication: !close.open, ..cluster }));
+        self.put(ConfigRow::Cluster(Cluster { requires_authentication: !close.open, ..cluster }));
         done(0_u64)
     }
 
@@ -45,7 +45,7 @@ impl State {
             1 => audit_events.remove(0),
             _ => AuditEvent::merged("access.refused", audit_events),
         };
-        self.put_event(context, audit_event.with_severity(Severity::Warning));
+        self.audit_mut().put_event(context, audit_event.with_severity(Severity::Warning));
         done(0_u64)
     }
 

@@ -6,14 +6,14 @@ use pflex_proto::ids::LogTime;
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        State,
+        feature,
         apply::{CommandRejection, Context, Effect, audit::AuditEvent, done, validate},
         limits::{CA_OVERLAP_MS, MAX_CROSS_SIGNED_BYTES, MAX_TEXT_BYTES, MAX_TRUSTED_CAS},
         model::{CaGeneration, CaKey, TrustedCa},
     },
 };
 
-impl State {
+impl feature::Auth {
     /// Creates the administrator, CA and default domain of a cluster that is secured from bootstrap.
     pub(in crate::state::apply) fn bootstrap_secured(
         &mut self,
@@ -29,9 +29,9 @@ impl State {
         // Validate first: a command must not be rejected after it has changed the state.
         let authority = founding.authority.as_ref().ok_or_else(missing)?;
         self.check_next_ca(authority)?;
-        self.accounts.create_user(context, &create)?;
+        self.accounts_mut().create_user(context, &create)?;
         self.create_ca(context, authority)?;
-        self.create_domain(&proto::CreateDomain { name: FIRST_DOMAIN.to_owned(), if_not_exists: false })?;
+        self.topology_mut().create_domain(&proto::CreateDomain { name: FIRST_DOMAIN.to_owned(), if_not_exists: false })?;
         Ok(())
     }
 
@@ -44,12 +44,12 @@ impl State {
         let before: Vec<CaGeneration> = self.authorities.values().map(|authority| authority.generation).collect();
         // Earlier CAs no longer sign, so delete their keys to limit what a copy of the state exposes.
         let keys = before.iter().filter(|old| self.authority_keys.contains(**old)).copied().collect::<Vec<_>>();
-        keys.into_iter().for_each(|old| drop(self.authority_keys.remove(old)));
+        keys.into_iter().for_each(|old| drop(self.remove::<CaKey>(old)));
         let too_many = (before.len() + 1).saturating_sub(MAX_TRUSTED_CAS);
-        before.into_iter().take(too_many).for_each(|old| drop(self.authorities.remove(old)));
+        before.into_iter().take(too_many).for_each(|old| drop(self.remove::<TrustedCa>(old)));
         let (cross_signed, since) = (make.between.clone(), context.log_time);
-        self.authorities.put(TrustedCa { generation, certificate, cross_signed, created_at_ms, since });
-        self.authority_keys.put(CaKey { generation, key: make.key.clone() });
+        self.put(TrustedCa { generation, certificate, cross_signed, created_at_ms, since });
+        self.put(CaKey { generation, key: make.key.clone() });
         done(u64::from(make.generation))
     }
 
@@ -119,7 +119,7 @@ impl State {
             );
             return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
         }
-        self.authorities.remove(generation);
+        self.remove::<TrustedCa>(generation);
         done(u64::from(generation.0))
     }
 

@@ -12,14 +12,14 @@ use pflex_proto::{
 use crate::{
     command::{Answer, ErrorCode, proto},
     state::{
-        State,
+        feature, rows::config::ConfigRow,
         apply::{CommandRejection, Context, Effect, done, validate},
         limits::{MAX_BATCH, MAX_PER_IO_TOKENS, MAX_TOKENS, TOKEN_LIFETIME_MS, TOKEN_RETENTION_MS},
         model::{Access, IoToken, Link, Mapping, Pg, Registration, TokenMode, TokenUse, Volume},
     },
 };
 
-impl State {
+impl feature::Auth {
     /// Issues IO tokens for the volumes of an SDC (safety rule S20) and for its pending per-io operations (S21). Each
     /// is granted or refused individually.
     pub(in crate::state::apply) fn issue_tokens(&mut self, context: Context, issue: &proto::IssueTokens) -> Effect {
@@ -38,7 +38,7 @@ impl State {
                     "the host now does its IO on another path",
                 ));
             }
-        } else if sdc.registration.as_ref().map_or(self.catalog_recovery().is_some(), Registration::is_void) {
+        } else if sdc.registration.as_ref().map_or(self.recovery().catalog_recovery().is_some(), Registration::is_void) {
             let what =
                 "the cluster was restored from a backup, so the client gets no IO tokens until it registers again";
             return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
@@ -128,8 +128,8 @@ impl State {
             counters.token = counters.token.next();
             counters.token
         });
-        self.put_token_chain(chain);
-        self.tokens.put(token);
+        self.put(ConfigRow::TokenChain(chain));
+        self.put(token);
         Ok(id)
     }
 
@@ -178,10 +178,10 @@ impl State {
         if let Some((_, link)) = old.last() {
             let mut chain = self.token_chain();
             chain.anchor = *link;
-            self.put_token_chain(chain);
+            self.put(ConfigRow::TokenChain(chain));
         }
         for (id, _) in old {
-            self.tokens.remove(id);
+            self.remove::<IoToken>(id);
         }
     }
 
@@ -196,7 +196,7 @@ impl State {
             return Err(validate::limit(object, MAX_BATCH, "IO tokens in one acknowledgment"));
         }
         for more in &ack.uses {
-            self.tokens.update(TokenId(more.token_id), |token| {
+            self.update::<IoToken>(TokenId(more.token_id), |token| {
                 let used = &mut token.used;
                 used.reads = used.reads.saturating_add(more.reads);
                 used.writes = used.writes.saturating_add(more.writes);

@@ -6,7 +6,7 @@ use pflex_proto::ids::{LogTime, MdmId, StoreUuid};
 use crate::{
     command::{Answer, ErrorCode, proto},
     state::{
-        State,
+        feature,
         apply::{CommandRejection, Context, Effect, audit::AuditEvent, created, done, validate},
         auth::joining::JoinApplicant,
         limits::{MAX_JOIN_TOKEN_MS, MAX_JOIN_TOKENS, MAX_MDM_IDS, MAX_TEXT_BYTES},
@@ -15,7 +15,7 @@ use crate::{
     },
 };
 
-impl State {
+impl feature::Auth {
     pub(in crate::state::apply) fn create_join_token(
         &mut self,
         context: Context,
@@ -60,9 +60,9 @@ impl State {
         // Expired join tokens are kept until the table is full, so that a process that presents one gets a precise
         // error.
         let spare = (self.join_tokens.len() + 1).saturating_sub(MAX_JOIN_TOKENS);
-        over.into_iter().take(spare).for_each(|id| drop(self.join_tokens.remove(id)));
+        over.into_iter().take(spare).for_each(|id| drop(self.remove::<JoinToken>(id)));
         let id = JoinTokenId(context.revision.get());
-        self.join_tokens.put(JoinToken {
+        self.put(JoinToken {
             id,
             hash,
             part,
@@ -88,7 +88,7 @@ impl State {
             let what = "no join token has this id; see `pflex cluster join-token list`";
             return Err(CommandRejection::new(ErrorCode::NotFound, format!("join token {}", id.0), what));
         }
-        self.join_tokens.remove(id);
+        self.remove::<JoinToken>(id);
         done(id.0)
     }
 
@@ -121,7 +121,7 @@ impl State {
             ProcessRole::Mgmt => self.join_as_console(&mut token),
         };
         let used = Some(JoinUse { public_key: join.public_key.clone(), id });
-        self.join_tokens.put(JoinToken { used, ..token });
+        self.put(JoinToken { used, ..token });
         created(id, false)
     }
 
@@ -156,7 +156,7 @@ impl State {
         if stores.len() > MAX_MDM_IDS {
             return Err(validate::limit("mdm", MAX_MDM_IDS, "ids"));
         }
-        self.config.put(ConfigRow::MdmStores(stores));
+        self.put(ConfigRow::MdmStores(stores));
         Ok(given.id)
     }
 
@@ -172,9 +172,9 @@ impl State {
         };
         let answer = if token.part == ProcessRole::Sds {
             let (domain, fault_set) = (token.domain.clone(), token.fault_set.clone());
-            self.create_sds(&proto::CreateSds { name, domain, fault_set, if_not_exists })
+            self.topology_mut().create_sds(&proto::CreateSds { name, domain, fault_set, if_not_exists })
         } else {
-            self.create_sdc(&proto::CreateSdc { name, if_not_exists })
+            self.topology_mut().create_sdc(&proto::CreateSdc { name, if_not_exists })
         };
         match answer {
             Ok(Answer::Created(created)) => Ok(created.id),
@@ -197,7 +197,7 @@ impl State {
         if token.name.is_empty() {
             token.name = self.free_name(ProcessRole::Mgmt);
         } else if let Some(replaced) = self.console_named(&token.name) {
-            self.join_tokens.remove(replaced);
+            self.remove::<JoinToken>(replaced);
         }
         token.id.0
     }

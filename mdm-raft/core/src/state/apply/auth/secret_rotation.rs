@@ -7,7 +7,7 @@ use pflex_proto::ids::{KeyId, LogTime};
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        State,
+        feature,
         apply::{CommandRejection, Context, Effect, audit::AuditEvent, done, validate},
         limits::TOKEN_LIFETIME_MS,
         model::{Cluster, Secret, SecretRow},
@@ -16,7 +16,7 @@ use crate::{
     },
 };
 
-impl State {
+impl feature::Auth {
     /// Creates a new generation of the IO token secret, which verifies tokens but does not sign yet.
     pub(in crate::state::apply) fn rotate_secret(&mut self, rotate: &proto::RotateSecret) -> Effect {
         if let Some(next) = self.next_key() {
@@ -41,7 +41,7 @@ impl State {
                 "cannot rotate the IO token secret: all key ids are used up",
             )
         })?;
-        self.secrets.put(SecretRow { key, secret, last_expiry: None });
+        self.put(SecretRow { key, secret, last_expiry: None });
         done(key.get())
     }
 
@@ -51,6 +51,10 @@ impl State {
             "generation {key} of the IO token secret was created; it signs IO tokens once every active server has it"
         );
         AuditEvent::new("cluster.rotate-secret", "secret", what)
+    }
+
+    pub(in crate::state::apply) fn add_secret(&mut self, key: KeyId, secret: Secret) {
+        self.put(SecretRow { key, secret, last_expiry: None });
     }
 
     /// Switches IO token signing to the secret's new generation, which every live SDS has. The old generation expires
@@ -69,8 +73,8 @@ impl State {
             ));
         };
         let last_expiry = Some(LogTime(context.log_time.get() + TOKEN_LIFETIME_MS));
-        self.secrets.update(cluster.newest_key, |old| old.last_expiry = last_expiry);
-        self.config.put(ConfigRow::Cluster(Cluster { newest_key: key, ..cluster }));
+        self.update::<SecretRow>(cluster.newest_key, |old| old.last_expiry = last_expiry);
+        self.put(ConfigRow::Cluster(Cluster { newest_key: key, ..cluster }));
         done(key.get())
     }
 
@@ -88,7 +92,7 @@ impl State {
         let object = format!("secret {key}");
         match self.retiring_key() {
             Some((old, until)) if old == key && until < context.log_time => {
-                self.secrets.remove(key);
+                self.remove::<SecretRow>(key);
                 done(key.get())
             }
             Some((old, until)) if old == key => {

@@ -9,7 +9,7 @@ use pflex_proto::ids::{LogTime, SdcId, SdsId};
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        State,
+        feature,
         apply::{CommandRejection, Context, Effect, audit::AuditEvent, done, validate},
         limits::{MAX_BATCH, MAX_REJECTION_SOURCES, REJECTION_EVENT_INTERVAL_MS, REJECTION_SOURCE_RETENTION_MS},
         model::{RejectedTokens, RejectionCounts, RejectionSource, Severity},
@@ -18,7 +18,7 @@ use crate::{
 
 const KIND: &str = "token.refused";
 
-impl State {
+impl feature::Auth {
     /// Adds an SDS's counts of the IO tokens that it rejected.
     pub(in crate::state::apply) fn record_rejected_tokens(
         &mut self,
@@ -40,7 +40,7 @@ impl State {
         sources.sort_unstable();
         sources.dedup();
         for source in sources {
-            self.bad_tokens.update(source, |row| {
+            self.update::<RejectedTokens>(source, |row| {
                 let due =
                     |last_event: LogTime| context.log_time.get() >= last_event.get() + REJECTION_EVENT_INTERVAL_MS;
                 if row.reported_at.is_none_or(due) {
@@ -54,7 +54,7 @@ impl State {
     /// Builds one audit event for all senders of rejected IO tokens that are due one. Returns `None` if all had an
     /// event within the last minute.
     pub(in crate::state::apply) fn rejected_tokens_event(&self, note: &proto::NoteBadTokens) -> Option<AuditEvent> {
-        let by = self.sds_label(SdsId(note.sds_id));
+        let by = self.audit().sds_label(SdsId(note.sds_id));
         let audit_event = |row: &RejectedTokens, new: RejectionCounts| {
             let what = match row.source {
                 RejectionSource::OTHERS => {
@@ -105,7 +105,7 @@ impl State {
         let source = if full && !self.bad_tokens.contains(source) { RejectionSource::OTHERS } else { source };
         if !self.bad_tokens.contains(source) {
             let (refused, reported) = (RejectionCounts::default(), RejectionCounts::default());
-            self.bad_tokens.put(RejectedTokens {
+            self.put(RejectedTokens {
                 source,
                 refused,
                 reported,
@@ -115,7 +115,7 @@ impl State {
                 by,
             });
         }
-        self.bad_tokens.update(source, |row| {
+        self.update::<RejectedTokens>(source, |row| {
             row.refused = row.refused.plus(more);
             (row.last, row.by) = (now, by);
         });
@@ -128,7 +128,7 @@ impl State {
         let old = |row: &&RejectedTokens| row.last.get() + REJECTION_SOURCE_RETENTION_MS < now.get();
         let old: Vec<RejectionSource> = self.bad_tokens.values().filter(old).map(|row| row.source).collect();
         for source in old {
-            self.bad_tokens.remove(source);
+            self.remove::<RejectedTokens>(source);
         }
     }
 }

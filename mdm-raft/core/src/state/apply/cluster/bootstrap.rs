@@ -5,14 +5,14 @@ use pflex_proto::ids::{ClusterId, KeyId};
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        State,
+        feature,
         apply::{CommandRejection, Context, Effect, audit::AuditEvent, auth::secret_rotation::secret, done, validate},
-        model::{Cluster, Position, SecretRow},
+        model::{Cluster, Position},
         rows::config::ConfigRow,
     },
 };
 
-impl State {
+impl feature::Admin {
     /// Sets the cluster's identity and first IO token secret. A second bootstrap is rejected, so several MDMs may
     /// safely try.
     pub(in crate::state::apply) fn bootstrap(
@@ -32,11 +32,11 @@ impl State {
         }
         let key = KeyId(bootstrap.key_id);
         if let Some(founding) = &bootstrap.founding {
-            self.bootstrap_secured(context, founding)?;
+            self.auth_mut().bootstrap_secured(context, founding)?;
         }
-        self.config.put(ConfigRow::Cluster(Cluster::new(id, key, bootstrap.founding.is_some())));
-        self.config.put(ConfigRow::Position(Position { keeps_lineage: true, ..self.position() }));
-        self.secrets.put(SecretRow { key, secret, last_expiry: None });
+        self.put(ConfigRow::Cluster(Cluster::new(id, key, bootstrap.founding.is_some())));
+        self.put(ConfigRow::Position(Position { keeps_lineage: true, ..self.position() }));
+        self.auth_mut().add_secret(key, secret);
         done(0_u64)
     }
 

@@ -11,7 +11,7 @@ use prost::Message as _;
 use crate::{
     command::{Answer, Body, Command, ErrorCode, Outcome, proto},
     state::{
-        State,
+        State, feature,
         apply::{CommandRejection, Context, Effect, validate},
         limits::{MAX_OUTCOMES_PER_SESSION, MAX_SESSIONS, SESSION_IDLE_MS},
         model::{Session, StoredOutcome, UserId},
@@ -26,7 +26,7 @@ impl State {
         }
         let (client, sequence) = (ClientId(command.client_id), ClientSequence(command.client_sequence));
         let fingerprint = fingerprint(command);
-        match self.first_outcome(context, client, sequence, fingerprint) {
+        match self.sessions_mut().first_outcome(context, client, sequence, fingerprint) {
             Err(refusal) => return Outcome::new(context.revision, refusal.into_answer()),
             #[cfg(feature = "planted-bugs")]
             Ok(Some(outcome)) if crate::planted_bugs::forgets_outcome(self, &outcome) => {
@@ -35,7 +35,7 @@ impl State {
             Ok(Some(outcome)) => return outcome,
             Ok(None) => {}
         }
-        self.touch_session(context, client, ClientSequence(command.low_water).min(sequence));
+        self.sessions_mut().touch_session(context, client, ClientSequence(command.low_water).min(sequence));
         if self.sessions.get(client).is_some_and(|session| session.stored_weight >= MAX_OUTCOMES_PER_SESSION) {
             let what = format!(
                 "this API session has {MAX_OUTCOMES_PER_SESSION} unacknowledged results; acknowledge them with \
@@ -51,13 +51,14 @@ impl State {
         // The command may have closed its own exactly-once session, in which case no outcome is stored.
         if self.sessions.contains(client) && !must_wait {
             let kept = StoredOutcome { client, sequence, fingerprint, outcome: outcome.clone() };
-            self.sessions
-                .update(client, |session| session.stored_weight = session.stored_weight.saturating_add(kept.weight()));
+            self.sessions.update(client, |session| session.stored_weight = session.stored_weight.saturating_add(kept.weight()));
             self.outcomes.put(kept);
         }
         outcome
     }
+}
 
+impl feature::Sessions {
     /// Returns the stored outcome of a retried API request, or `None` if the request is new.
     fn first_outcome(
         &mut self,
@@ -126,10 +127,10 @@ impl State {
         let Some(before) = self.outcomes.get(request).cloned() else { return };
         let old_weight = before.weight();
         let kept = StoredOutcome { outcome, ..before };
-        self.sessions.update(kept.client, |session| {
+        self.update::<Session>(kept.client, |session| {
             session.stored_weight = session.stored_weight.saturating_sub(old_weight) + kept.weight()
         });
-        self.outcomes.put(kept);
+        self.put(kept);
     }
 
     /// Updates an exactly-once session's last-seen time, and drops the outcomes of requests below `low_water`, which
@@ -141,10 +142,10 @@ impl State {
             .map(|kept| ((kept.client, kept.sequence), kept.weight()))
             .collect();
         for (key, _) in &answered {
-            self.outcomes.remove(*key);
+            self.remove::<StoredOutcome>(*key);
         }
         let gone = answered.iter().fold(0, |sum: u32, (_, weight)| sum.saturating_add(*weight));
-        self.sessions.update(client, |session| {
+        self.update::<Session>(client, |session| {
             session.last_seen = context.log_time;
             session.low_water = session.low_water.max(low_water);
             session.stored_weight = session.stored_weight.saturating_sub(gone);
@@ -152,13 +153,13 @@ impl State {
     }
 
     fn remove_session(&mut self, client: ClientId) {
-        if self.sessions.remove(client).is_none() {
+        if self.remove::<Session>(client).is_none() {
             return;
         }
         let all = (Bound::Included((client, ClientSequence(0))), Bound::Included((client, ClientSequence(u64::MAX))));
         let kept: Vec<_> = self.outcomes.range(all).map(|kept| kept.sequence).collect();
         for sequence in kept {
-            self.outcomes.remove((client, sequence));
+            self.remove::<StoredOutcome>((client, sequence));
         }
     }
 
@@ -187,7 +188,7 @@ impl State {
         });
         let user = Some(UserId(open.user_id)).filter(|user| user.0 != 0);
         let (last_seen, low_water) = (context.log_time, ClientSequence(0));
-        self.sessions.put(Session { client, name, last_seen, low_water, stored_weight: 0, user });
+        self.put(Session { client, name, last_seen, low_water, stored_weight: 0, user });
         Ok(Answer::SessionOpened(proto::SessionOpened { client_id: client.get() }))
     }
 

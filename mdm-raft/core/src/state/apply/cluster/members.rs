@@ -11,7 +11,7 @@ use pflex_proto::{
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        State,
+        feature,
         apply::{CommandRejection, Context, Effect, audit::AuditEvent, done, validate},
         limits::MAX_MDM_IDS,
         model::{Kind, Severity},
@@ -19,7 +19,7 @@ use crate::{
     },
 };
 
-impl State {
+impl feature::Admin {
     /// Records the start of a new Raft leadership, to which all following revisions belong.
     pub(in crate::state::apply) fn begin_leadership(
         &mut self,
@@ -35,9 +35,9 @@ impl State {
         // Commands without `since_last_command` keep their original meaning, because an MDM may replay them from the
         // Raft log.
         let from = if begin.since_last_command { context.previous.next() } else { context.revision };
-        self.record_leadership(from, LeadershipMark(begin.mark));
+        self.recovery_mut().record_leadership(from, LeadershipMark(begin.mark));
         if let Some(election) = &begin.election {
-            self.put_event(context, election_event(election));
+            self.audit_mut().put_event(context, election_event(election));
         }
         done(0_u64)
     }
@@ -62,7 +62,7 @@ impl State {
             return Err(validate::limit("mdm", MAX_MDM_IDS, "ids"));
         }
         validate::text("mdm", "reason", &record.what)?;
-        self.config.put(ConfigRow::MdmStores(stores));
+        self.put(ConfigRow::MdmStores(stores));
         // Without a CA, MDMs have no certificates to reject. Skipping this also keeps the state identical on MDMs of an
         // older build, which has no CA support.
         if !self.authorities.is_empty() {
@@ -72,18 +72,17 @@ impl State {
         spares.extend(record.spares.iter().copied().map(MdmId));
         spares.retain(|id| !record.removed.contains(&id.get()));
         if spares != self.spare_mdms() {
-            self.config.put(ConfigRow::SpareMdms(spares));
+            self.put(ConfigRow::SpareMdms(spares));
         }
         // A voter that was a spare before changes no row when it becomes one again.
         if !record.spares.is_empty() {
-            self.put_event(context, Self::record_mdms_event(record));
+            self.audit_mut().put_event(context, Self::record_mdms_event(record));
         }
         for id in &record.removed {
             let name = format!("mdm{id}");
             let registered = self.nodes.values().find(|node| node.component.kind == Kind::Mdm && node.name == name);
             if let Some(component) = registered.map(|node| node.component) {
-                self.nodes.remove(component);
-                self.remove_component_rows(component);
+                self.topology_mut().remove_component_rows(component);
             }
         }
         done(0_u64)
@@ -108,7 +107,7 @@ impl State {
             removed.remove(&MdmId(member.id));
         }
         removed.extend(record.removed.iter().copied().map(MdmId));
-        self.config.put(ConfigRow::RemovedMdms(removed));
+        self.put(ConfigRow::RemovedMdms(removed));
     }
 
     pub(in crate::state::apply) fn record_mdms_event(record: &proto::RecordMdms) -> AuditEvent {

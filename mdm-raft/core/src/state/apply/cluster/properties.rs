@@ -8,14 +8,14 @@ use pflex_proto::pb::EntityKind;
 use crate::{
     command::{Command, ErrorCode, PROPERTIES_VERSION, proto},
     state::{
-        State,
+        feature,
         apply::{CommandRejection, Context, Effect, audit::AuditEvent, done, topology::in_use, validate},
         limits::{MAX_LABEL_BYTES, MAX_LABELS},
         model::{Access, Entity, Mapping, Properties},
     },
 };
 
-impl State {
+impl feature::Admin {
     /// Replaces ids in a command with current names, so that errors and audit events show the names that users know.
     pub(in crate::state::apply) fn with_names<'a>(&self, command: &'a Command) -> Cow<'a, Command> {
         match &command.body {
@@ -52,7 +52,7 @@ impl State {
                 format!("an object has at most {MAX_LABELS} labels"),
             ));
         }
-        self.put_properties(row)
+        done(self.put_properties(row))
     }
 
     pub(in crate::state::apply) fn set_attributes(&mut self, set: &proto::SetAttributes) -> Effect {
@@ -67,7 +67,7 @@ impl State {
         }
         row.migrate();
         row.change(change);
-        self.put_properties(row)
+        done(self.put_properties(row))
     }
 
     /// Only a conversion and a schedule's run history have events. Other attributes accompany commands that have their
@@ -104,7 +104,7 @@ impl State {
             );
             return Err(in_use("volume", &set.volume, what));
         }
-        self.put_properties(Properties { read_only: set.read_only, ..row })
+        done(self.put_properties(Properties { read_only: set.read_only, ..row }))
     }
 
     pub(in crate::state::apply) fn set_access_limit_event(set: &proto::SetAccessLimit) -> AuditEvent {
@@ -126,10 +126,11 @@ impl State {
             return Err(in_use("volume", &map.volume, what));
         }
         // The API waits for this, but the other client may have been unmapped since.
-        if map.exclusive && self.former_writer(volume, sdc, validate::access(map.access)?).is_some() {
+        if map.exclusive && self.volumes().former_writer(volume, sdc, validate::access(map.access)?).is_some() {
             return Err(in_use("volume", &map.volume, "it is being unmapped from another client; try again"));
         }
-        self.map_volume(context, &self.without_conditions(map))
+        let map = self.without_conditions(map);
+self.volumes_mut().map_volume(context, &map)
     }
 
     /// Converts a `map volume` command with preconditions to the plain command. Omitted rate limits keep their current
@@ -156,13 +157,13 @@ impl State {
         Ok(self.properties.get(of).cloned().unwrap_or_else(|| Properties::none(of)))
     }
 
-    pub(in crate::state::apply) fn put_properties(&mut self, row: Properties) -> Effect {
+    pub(in crate::state::apply) fn put_properties(&mut self, row: Properties) -> u64 {
         let of = row.of;
         if row == Properties::none(of) {
-            self.properties.remove(of);
+            self.remove::<Properties>(of);
         } else {
-            self.properties.put(row);
+            self.put(row);
         }
-        done(of.id)
+        of.id
     }
 }

@@ -7,7 +7,7 @@
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        State,
+        feature, model,
         apply::{CommandRejection, Effect, audit::AuditEvent, done, validate},
         model::Cluster,
         rows::config::ConfigRow,
@@ -23,23 +23,23 @@ pub(crate) fn reserved(kind: &str, name: &str, now: &str) -> CommandRejection {
     CommandRejection::new(ErrorCode::AlreadyExists, format!("{kind} {name}"), what)
 }
 
-impl State {
+impl feature::Admin {
     pub(in crate::state::apply) fn rename(&mut self, rename: &proto::Rename) -> Effect {
         let old = rename.name.as_str();
         /// Looks up the object, checks that no other object has the new name, and renames it.
         macro_rules! rename {
-            ($table:ident, $named:ident, $by_name:ident, $kind:literal) => {{
+            ($row:ident, $named:ident, $by_name:ident, $kind:literal) => {{
                 let id = self.$named(old)?.id;
                 let name = validate::name($kind, &rename.new_name)?;
                 if self.$by_name(&name).is_some_and(|other| other.id != id) {
                     return Err(validate::exists($kind, &name));
                 }
-                self.$table.update(id, |row| row.name = name);
+                self.update::<model::$row>(id, |row| row.name = name);
                 done(id.get())
             }};
             // The variant for an SDS or SDC, which also reserves the old name, because its process still registers
             // under that.
-            ($table:ident, $named:ident, $by_name:ident, $formerly:ident, $kind:literal) => {{
+            ($row:ident, $named:ident, $by_name:ident, $formerly:ident, $kind:literal) => {{
                 let id = self.$named(old)?.id;
                 let name = validate::name($kind, &rename.new_name)?;
                 if self.$by_name(&name).is_some_and(|other| other.id != id) {
@@ -48,7 +48,7 @@ impl State {
                 if let Some(other) = self.$formerly(&name).filter(|other| other.id != id) {
                     return Err(reserved($kind, &name, &other.name));
                 }
-                self.$table.update(id, |row| {
+                self.update::<model::$row>(id, |row| {
                     let before = std::mem::replace(&mut row.name, name);
                     let known = row.former_name.take().unwrap_or(before);
                     row.former_name = Some(known).filter(|known| *known != row.name);
@@ -57,12 +57,12 @@ impl State {
             }};
         }
         match proto::Object::try_from(rename.kind) {
-            Ok(proto::Object::Domain) => rename!(domains, named_domain, domain_by_name, "domain"),
-            Ok(proto::Object::Pool) => rename!(pools, named_pool, pool_by_name, "pool"),
-            Ok(proto::Object::FaultSet) => rename!(fault_sets, named_fault_set, fault_set_by_name, "fault-set"),
-            Ok(proto::Object::Volume) => self.rename_volume(old, &rename.new_name),
-            Ok(proto::Object::Sds) => rename!(sds, named_sds, sds_by_name, sds_formerly, "sds"),
-            Ok(proto::Object::Sdc) => rename!(sdcs, named_sdc, sdc_by_name, sdc_formerly, "sdc"),
+            Ok(proto::Object::Domain) => rename!(Domain, named_domain, domain_by_name, "domain"),
+            Ok(proto::Object::Pool) => rename!(Pool, named_pool, pool_by_name, "pool"),
+            Ok(proto::Object::FaultSet) => rename!(FaultSet, named_fault_set, fault_set_by_name, "fault-set"),
+            Ok(proto::Object::Volume) => self.snapshots_mut().rename_volume(old, &rename.new_name),
+            Ok(proto::Object::Sds) => rename!(Sds, named_sds, sds_by_name, sds_formerly, "sds"),
+            Ok(proto::Object::Sdc) => rename!(Sdc, named_sdc, sdc_by_name, sdc_formerly, "sdc"),
             Ok(proto::Object::Device | proto::Object::Unspecified) | Err(_) => {
                 Err(validate::invalid(old, format!("kind {} cannot be renamed", rename.kind)))
             }
@@ -74,7 +74,7 @@ impl State {
             return Err(CommandRejection::new(ErrorCode::NotBootstrapped, "cluster", "it is not bootstrapped yet"));
         };
         let name = if set.name.is_empty() { String::new() } else { validate::name("cluster", &set.name)? };
-        self.config.put(ConfigRow::Cluster(Cluster { name, ..cluster }));
+        self.put(ConfigRow::Cluster(Cluster { name, ..cluster }));
         done(0_u64)
     }
 

@@ -5,14 +5,14 @@ use pflex_base::display::format_ms;
 use crate::{
     command::proto,
     state::{
-        State,
+        feature,
         apply::{Effect, audit::AuditEvent, done, validate},
         model::Setting,
         rows::config::ConfigRow,
     },
 };
 
-impl State {
+impl feature::Admin {
     /// Changes settings atomically: one invalid entry changes nothing.
     pub(in crate::state::apply) fn change_settings(&mut self, change: &proto::ChangeSettings) -> Effect {
         let mut settings = self.settings();
@@ -37,7 +37,7 @@ impl State {
             let what = "health.down_ms must be more than health.stale_ms: a component is stale before it is down";
             return Err(validate::invalid("setting health.down_ms", what));
         }
-        self.config.put(ConfigRow::Settings(settings));
+        self.put(ConfigRow::Settings(settings));
         done(0_u64)
     }
 

@@ -10,7 +10,7 @@ use pflex_proto::ids::{DeviceId, Epoch, PgId, SdsId};
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        State,
+        feature,
         apply::{
             CommandRejection, Effect,
             audit::{AuditEvent, object_names::counted},
@@ -25,7 +25,7 @@ use crate::{
     },
 };
 
-impl State {
+impl feature::Erasure {
     /// Checks the part of a proposal that concerns holders. The caller checks the proposer and the epoch.
     pub(in crate::state::apply) fn check_holder_changes(&self, id: PgId, raw: &proto::Proposal) -> Result<(), String> {
         let Some(pg) = self.pgs.get(id).filter(|_| raw.changes_holders()) else { return Ok(()) };
@@ -47,7 +47,7 @@ impl State {
             if !pg.is_activated() {
                 return Err(format!("PG epoch {} is not activated, so no holder can be complete", pg.config.epoch));
             }
-            let is_current = self.current_member(holder.device) == Some(holder) && self.is_alive(&holder);
+            let is_current = self.pgs().current_member(holder.device) == Some(holder) && self.is_alive(&holder);
             if !is_current && !Bug::AnyIncarnationCompletes.is_planted() {
                 return Err(format!("{holder} is down or not the device's current incarnation"));
             }
@@ -63,7 +63,7 @@ impl State {
         rest: impl FnOnce(&mut Self),
     ) {
         let mut has_changed = false;
-        self.pgs.update(id, |pg| {
+        self.update::<Pg>(id, |pg| {
             let Some(coding) = &mut pg.coding else { return };
             for holder in &raw.complete_holders {
                 has_changed |= coding.complete.insert(DeviceId(holder.device_id));
@@ -75,7 +75,7 @@ impl State {
         });
         rest(self);
         if has_changed {
-            self.pgs.update(id, |pg| pg.config.epoch = Epoch(raw.expected_epoch).next());
+            self.update::<Pg>(id, |pg| pg.config.epoch = Epoch(raw.expected_epoch).next());
         }
     }
 
@@ -89,7 +89,7 @@ impl State {
         }
         let changes = [(complete, "complete"), (incomplete, "incomplete")];
         let changes = changes.iter().filter(|(devices, _)| !devices.is_empty());
-        changes.map(|(devices, word)| format!("; shards on {} are {word}", self.device_labels(devices))).collect()
+        changes.map(|(devices, word)| format!("; shards on {} are {word}", self.audit().device_labels(devices))).collect()
     }
 
     /// Makes a device that has lost shards, or is about to, incomplete in all its PGs (E13).
@@ -97,7 +97,7 @@ impl State {
         self.forget_holder(device);
         let pgs: Vec<PgId> = self.coded_pgs().filter(|pg| pg.is_complete_holder(device)).map(|pg| pg.id).collect();
         for id in pgs {
-            self.pgs.update(id, |pg| {
+            self.update::<Pg>(id, |pg| {
                 let others = pg.complete_holders().filter(|other| *other != device).collect();
                 pg.set_complete_holders(others);
             });
@@ -113,7 +113,7 @@ impl State {
         let is_down = |id: DeviceId| self.devices.get(id).is_none_or(|device| !device.alive);
         let is_stalled = |pg: &&Pg| pg.move_target().is_some_and(|to| pg.config.primary.is_none() || is_down(to));
         let stalled: Vec<PgId> = self.coded_pgs().filter(is_stalled).map(|pg| pg.id).collect();
-        stalled.into_iter().for_each(|id| self.cancel_replica_move(id));
+        stalled.into_iter().for_each(|id| self.rebuild_mut().cancel_replica_move(id));
     }
 
     /// Returns whether a PG may be unreadable without one of the devices that match `which`.
@@ -124,7 +124,7 @@ impl State {
     /// Explains why some PG could not seal if server `id` and those in maintenance stopped (E9); `None` if all could.
     pub(in crate::state::apply) fn describe_holder_shortage_without(&self, id: SdsId) -> Option<String> {
         let shortage = |pool: &Pool, pg: &Pg| {
-            let stays = |it: &Device| it.sds != id && !self.is_in_maintenance(it.sds) && pg.is_complete_holder(it.id);
+            let stays = |it: &Device| it.sds != id && !self.topology().is_in_maintenance(it.sds) && pg.is_complete_holder(it.id);
             let (left, needed) = (self.positions_in_service(pg, stays), pool.holders_to_seal());
             (left < needed).then(|| {
                 format!(
@@ -135,7 +135,7 @@ impl State {
                 )
             })
         };
-        let is_here = |pg: &&Pg| pg.replicas.iter().any(|device| self.sds_of(*device) == Some(id));
+        let is_here = |pg: &&Pg| pg.replicas.iter().any(|device| self.topology().sds_of(*device) == Some(id));
         self.coded_pools().find_map(|pool| self.pgs_of(pool.id).filter(is_here).find_map(|pg| shortage(pool, pg)))
     }
 
@@ -150,15 +150,15 @@ impl State {
         let Some(pool) = self.coded_pools().find(|pool| device.pool == Some(pool.id)) else {
             return Err(validate::invalid(object, "it is not in an erasure-coded pool; use `pflex device remove`"));
         };
-        self.check_not_recovering(&object)?;
+        self.topology().check_not_recovering(&object)?;
         let assignments = self
             .assignments_without(pool, device)
             .map_err(|what| CommandRejection::new(ErrorCode::Precondition, object, what))?;
         for (pg, assignment) in assignments {
             let Some(config) = self.pgs.get(pg).map(|pg| pg.config.clone()) else { continue };
-            self.open_epoch_with_assignment(pg, assignment, config.in_sync, config.primary);
+            self.pgs_mut().open_epoch_with_assignment(pg, assignment, config.in_sync, config.primary);
         }
-        self.devices.remove(id);
+        self.topology_mut().forget_device(id);
         done(id.get())
     }
 
@@ -192,7 +192,7 @@ impl State {
                 pg.final_replicas().collect::<Vec<_>>().into()
             } else {
                 let others: Vec<DeviceId> = pg.replicas.iter().copied().filter(|id| *id != gone.id).collect();
-                let Some(successor) = self.pick_extra_target(&others, &candidates, &load) else {
+                let Some(successor) = self.pgs().pick_extra_target(&others, &candidates, &load) else {
                     unplaced.push(pg.id.to_string());
                     continue;
                 };

@@ -15,15 +15,15 @@ use pflex_proto::{
 use crate::{
     command::{ERASURE_VERSION, ErrorCode, proto, releases::command_version_of},
     state::{
-        State,
+        feature,
         apply::{CommandRejection, Context, Effect, audit::AuditEvent, done, pg::split::listed, validate},
         erasure::{copies_of, scheme_of},
         limits::MAX_PGS_PER_CODED_POOL,
-        model::{Registration, Sds, VolumeTree},
+        model::{Volume, Pool, Registration, Sds, VolumeTree},
     },
 };
 
-impl State {
+impl feature::Erasure {
     /// Returns the scheme and compression of a new pool. The fault domains are those of the protection domain's
     /// servers, because a further pool gets its devices only after its creation.
     pub(in crate::state::apply) fn check_coding(
@@ -81,7 +81,7 @@ impl State {
         let pool = self.named_pool(&set.pool)?;
         let id = pool.id;
         let compression = check_compression(&format!("pool {}", pool.name), pool.erasure, set.compression)?;
-        self.pools.update(id, |pool| pool.compression = compression);
+        self.update::<Pool>(id, |pool| pool.compression = compression);
         done(id.get())
     }
 
@@ -102,8 +102,8 @@ impl State {
         if self.pools.get(pool).is_some_and(|pool| pool.erasure.is_some()) {
             let mut layers = Tree::new();
             let head = layers.add_layer(LayerId(0)).expect("a new tree is below all limits");
-            self.trees.put(VolumeTree { id: vtree, pool, changed: context.revision, layers, moving: None });
-            self.volumes.update(id, |volume| volume.head = head);
+            self.snapshots_mut().put_tree(VolumeTree { id: vtree, pool, changed: context.revision, layers, moving: None });
+            self.update::<Volume>(id, |volume| volume.head = head);
         }
     }
 }

@@ -7,7 +7,7 @@ use pflex_proto::ids::{LogTime, SdsId, VolumeId};
 use crate::{
     command::proto,
     state::{
-        State,
+        feature,
         apply::{CommandRejection, Context, Effect, audit::AuditEvent, done, validate},
         limits::{MAX_BATCH, MAX_UNREACHABLE, MAX_WAITING_VOLUMES},
         model::{Component, Health, Kind, Severity, UnreachableServer},
@@ -16,7 +16,7 @@ use crate::{
 
 const REACH_KIND: &str = "component.reach";
 
-impl State {
+impl feature::Health {
     /// Stores each client's unreachable servers. Skips clients and servers that were removed in the meantime.
     pub(in crate::state::apply) fn record_reachability(
         &mut self,
@@ -37,7 +37,7 @@ impl State {
             }
             let health =
                 known.cloned().unwrap_or_else(|| Health::active(component, context.log_time, context.revision));
-            self.health.put(Health { unreachable, ..health });
+            self.put(Health { unreachable, ..health });
         }
         done(0_u64)
     }
@@ -60,7 +60,7 @@ impl State {
                 let seconds = now.get().saturating_sub(unreachable.since.get()) / 1_000;
                 let what = format!(
                     "reaches {} again, or no longer needs it, after {}",
-                    self.server_phrase(unreachable.sds),
+                    self.audit().server_phrase(unreachable.sds),
                     format_ms(seconds * 1_000)
                 );
                 audit_events.push(AuditEvent::new(REACH_KIND, object.clone(), what));

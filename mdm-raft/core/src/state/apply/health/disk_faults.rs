@@ -5,13 +5,13 @@ use pflex_proto::ids::{DeviceId, Incarnation};
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        State,
+        feature,
         apply::{CommandRejection, Context, Effect, audit::AuditEvent, done},
-        model::{DeviceFaults, Severity},
+        model::{Device, DeviceFaults, Severity},
     },
 };
 
-impl State {
+impl feature::Health {
     /// Records a device's fault counters. If none has increased, nothing changes and no audit event is created.
     pub(in crate::state::apply) fn record_device_faults(
         &mut self,
@@ -33,7 +33,7 @@ impl State {
             return Err(CommandRejection::new(ErrorCode::Precondition, format!("device {id}"), what));
         };
         if faults.since(device.faults.as_ref()).any() {
-            self.devices.update(id, |device| device.faults = Some(faults));
+            self.update::<Device>(id, |device| device.faults = Some(faults));
         }
         done(id.get())
     }
@@ -46,6 +46,6 @@ impl State {
             .find_map(|(_, before, now)| Some(now?.faults?.since(before.and_then(|device| device.faults.as_ref()))));
         let new = new.unwrap_or_default();
         let severity = if new.is_critical() { Severity::Critical } else { Severity::Warning };
-        AuditEvent::new("device.faults", self.device_label(id), new.describe()).with_severity(severity)
+        AuditEvent::new("device.faults", self.audit().device_label(id), new.describe()).with_severity(severity)
     }
 }

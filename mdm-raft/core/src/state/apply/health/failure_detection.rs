@@ -13,7 +13,7 @@ use pflex_proto::ids::{DeviceId, Incarnation, SdsId};
 use crate::{
     command::{Answer, ErrorCode, proto},
     state::{
-        State,
+        feature,
         apply::{
             CommandRejection, Context, Effect,
             audit::{AuditEvent, object_names::describe_readmission_delay},
@@ -22,7 +22,7 @@ use crate::{
             validate,
         },
         limits::MAX_VERDICTS,
-        model::{Component, Kind, Severity, Status},
+        model::{Sds, Device, Component, Kind, Severity, Status},
         why::time_left,
     },
 };
@@ -45,7 +45,7 @@ impl Verdict {
     }
 }
 
-impl State {
+impl feature::Health {
     /// Applies all verdicts (server down, server back) from one failure detection scan.
     pub(in crate::state::apply) fn apply_sds_verdicts(&mut self, context: Context, batch: &proto::JudgeSds) -> Effect {
         if batch.verdicts.len() > MAX_VERDICTS {
@@ -88,13 +88,13 @@ impl State {
     pub(in crate::state::apply) fn sds_lost_event(&self, lost: &proto::SdsLost) -> AuditEvent {
         let kind = if lost.whole { "sds.lost" } else { "device.lost" };
         let readmission = if lost.whole {
-            self.describe_sds_readmission_delay(SdsId(lost.sds_id))
+            self.audit().describe_sds_readmission_delay(SdsId(lost.sds_id))
         } else {
             self.describe_device_readmission_delays(lost)
         };
         // A server that announced its shutdown is down as planned, so its audit event is no warning.
         let (planned, severity) = match lost.announced {
-            _ if self.is_in_maintenance(SdsId(lost.sds_id)) => ("in maintenance: ", Severity::Info),
+            _ if self.topology().is_in_maintenance(SdsId(lost.sds_id)) => ("in maintenance: ", Severity::Info),
             true => ("", Severity::Info),
             false => ("", Severity::Warning),
         };
@@ -102,7 +102,7 @@ impl State {
             true => format!("is down ({}){readmission}", lost.why),
             false => format!("{planned}{}{readmission}", lost.why),
         };
-        AuditEvent::new(kind, self.sds_label(SdsId(lost.sds_id)), what).with_severity(severity)
+        AuditEvent::new(kind, self.audit().sds_label(SdsId(lost.sds_id)), what).with_severity(severity)
     }
 
     fn describe_device_readmission_delays(&self, lost: &proto::SdsLost) -> String {
@@ -121,7 +121,7 @@ impl State {
     }
 
     pub(in crate::state::apply) fn sds_returned_event(&self, returned: &proto::SdsReturned) -> AuditEvent {
-        AuditEvent::new("sds.return", self.sds_label(SdsId(returned.sds_id)), "is active again")
+        AuditEvent::new("sds.return", self.audit().sds_label(SdsId(returned.sds_id)), "is active again")
     }
 
     fn apply_verdict(&mut self, context: Context, verdict: &Verdict) -> Effect {
@@ -157,7 +157,7 @@ impl State {
             touched.extend(devices);
         }
         if !touched.is_empty() {
-            self.reconfigure_for_liveness(&touched, &Restarts::new());
+            self.pgs_mut().reconfigure_for_liveness(&touched, &Restarts::new());
         }
         results
     }
@@ -170,7 +170,7 @@ impl State {
         if !named.insert(verdict.sds()) {
             return Err(validate::invalid(object, "it has two failure detection verdicts in one command"));
         }
-        self.registered_process(verdict.sds(), verdict.process())?;
+        self.pgs().registered_process(verdict.sds(), verdict.process())?;
         if let Verdict::Lost(lost) = verdict {
             validate::text(&object, "reason", &lost.why)?;
         }
@@ -184,7 +184,7 @@ impl State {
         if lost.whole {
             // The whole server is down, so all its devices are.
             devices.extend(self.devices_of(id).map(|device| device.id));
-            self.sds.update(id, |sds| {
+            self.update::<Sds>(id, |sds| {
                 sds.alive = false;
                 sds.proven_dead |= lost.proven_dead;
             });
@@ -197,8 +197,8 @@ impl State {
         }
         for device in &devices {
             let was_alive = self.devices.get(*device).is_some_and(|device| device.alive);
-            self.devices.update(*device, |device| device.set_in_service(false, context.log_time));
-            if was_alive && !lost.whole && !self.is_in_maintenance(id) {
+            self.update::<Device>(*device, |device| device.set_in_service(false, context.log_time));
+            if was_alive && !lost.whole && !self.topology().is_in_maintenance(id) {
                 self.record_device_failure(context, *device);
             }
         }
@@ -218,7 +218,7 @@ impl State {
                 "it has failed too often recently, so its readmission is delayed by another {}",
                 time_left(context.log_time, until)
             );
-            return Err(CommandRejection::new(ErrorCode::Precondition, self.sds_label(id), what));
+            return Err(CommandRejection::new(ErrorCode::Precondition, self.audit().sds_label(id), what));
         }
         let mut devices = self.devices_in_incarnations(id, &returned.devices);
         devices.retain(|device| self.device_readmission_time(*device, context.log_time).is_none());
@@ -226,14 +226,14 @@ impl State {
     }
 
     fn readmit(&mut self, context: Context, id: SdsId, devices: &BTreeSet<DeviceId>) {
-        self.sds.update(id, |sds| {
+        self.update::<Sds>(id, |sds| {
             sds.alive = true;
             sds.proven_dead = false;
         });
         let component = Component { kind: Kind::Sds, id: id.get() };
         self.record_status(context, component, Status::Active, "heartbeats resumed".to_owned());
         for device in devices {
-            self.devices.update(*device, |device| device.set_in_service(true, context.log_time));
+            self.update::<Device>(*device, |device| device.set_in_service(true, context.log_time));
         }
     }
 

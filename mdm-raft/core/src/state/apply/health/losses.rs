@@ -3,7 +3,7 @@
 use crate::{
     command::{LOSSES_VERSION, proto},
     state::{
-        State,
+        feature,
         apply::{Effect, audit::AuditEvent, done},
         model::{DataLoss, LossCause, Severity},
         rows::config::{ConfigKey, ConfigRow},
@@ -13,7 +13,7 @@ use crate::{
 /// Bounds each list of a loss, whose row is rewritten whole and read for each status.
 const MAX_ENTRIES: usize = 1_024;
 
-impl State {
+impl feature::Health {
     /// Returns the losses that no administrator has acknowledged.
     pub fn data_losses(&self) -> &[DataLoss] {
         match self.config.get(ConfigKey::DataLosses) {
@@ -40,7 +40,7 @@ impl State {
         loss.is_truncated |= add(&mut loss.volume_ids, ids) | add(&mut loss.sources, [source.to_owned()]);
         if before.as_ref() != Some(&loss) {
             losses.push(DataLoss { revision: self.revision().get(), ..loss });
-            self.config.put(ConfigRow::DataLosses(losses));
+            self.put(ConfigRow::DataLosses(losses));
         }
     }
 
@@ -53,13 +53,13 @@ impl State {
         let created = self.volumes.changes().filter_map(|(_, before, now)| now.filter(|_| before.is_none()));
         for clone in created.filter(|volume| !volume.frozen && !volume.is_internal()) {
             for loss in &mut losses {
-                if self.volumes_of_tree(clone.vtree).any(|it| loss.volume_ids.binary_search(&it.id.get()).is_ok()) {
+                if self.snapshots().volumes_of_tree(clone.vtree).any(|it| loss.volume_ids.binary_search(&it.id.get()).is_ok()) {
                     loss.is_truncated |= add(&mut loss.volume_ids, [clone.id.get()]);
                 }
             }
         }
         if losses != self.data_losses() {
-            self.config.put(ConfigRow::DataLosses(losses));
+            self.put(ConfigRow::DataLosses(losses));
         }
     }
 
@@ -68,9 +68,9 @@ impl State {
             self.data_losses().iter().filter(|loss| loss.revision > acknowledge.revision).cloned().collect();
         let count = self.data_losses().len() - left.len();
         if count > 0 && left.is_empty() {
-            self.config.remove(ConfigKey::DataLosses);
+            self.remove::<ConfigRow>(ConfigKey::DataLosses);
         } else if count > 0 {
-            self.config.put(ConfigRow::DataLosses(left));
+            self.put(ConfigRow::DataLosses(left));
         }
         done(count as u64)
     }

@@ -3,19 +3,19 @@
 use crate::{
     command::proto,
     state::{
-        State,
+        feature,
         apply::{Context, Effect, audit::AuditEvent, done, validate},
         model::{EvictionHold, Severity},
         rows::config::ConfigRow,
     },
 };
 
-impl State {
+impl feature::Health {
     /// Records that an MDM leader lost contact with most servers and transferred its leadership instead of declaring
     /// them down. Its successor may declare them down.
     pub(in crate::state::apply) fn hold_evictions(&mut self, context: Context, hold: &proto::HoldEvictions) -> Effect {
         validate::text("evictions", "reason", &hold.why)?;
-        self.config.put(ConfigRow::EvictionHold(EvictionHold { by: hold.node_id, at: context.log_time }));
+        self.put(ConfigRow::EvictionHold(EvictionHold { by: hold.node_id, at: context.log_time }));
         done(hold.node_id)
     }
 

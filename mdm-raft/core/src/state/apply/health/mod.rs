@@ -24,7 +24,7 @@ use super::{
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        State,
+        feature,
         limits::{MAX_BATCH, MAX_HEARTBEAT_SAMPLES, MAX_METRIC_SAMPLES, MAX_METRICS_PER_SAMPLE},
         model::{
             ClusterMetrics, Component, Device, FailureHistory, Health, HeartbeatLog, Heartbeats, Kind, Pg, Setting,
@@ -35,7 +35,7 @@ use crate::{
 
 const CLOCK_KIND: &str = "component.clock";
 
-impl State {
+impl feature::Health {
     /// Records a component's change of status (active, stale or down). Rejects an unregistered component.
     pub(super) fn set_status(&mut self, context: Context, command: &proto::SetComponentStatus) -> Effect {
         let (component, status, why) = parse_status(command)?;
@@ -48,7 +48,7 @@ impl State {
     }
 
     pub(super) fn set_status_event(&self, set: &proto::SetComponentStatus) -> AuditEvent {
-        let object = format!("{} {}", kind_label(set.kind()), self.component_name(set.kind(), set.id));
+        let object = format!("{} {}", kind_label(set.kind()), self.audit().component_name(set.kind(), set.id));
         let severity = if set.status() == proto::Status::Active { Severity::Info } else { Severity::Warning };
         let status = set.status().as_str_name().trim_start_matches("STATUS_").to_lowercase();
         AuditEvent::new("component.status", object, format!("is {status}: {}", set.why)).with_severity(severity)
@@ -72,7 +72,7 @@ impl State {
     /// Builds one audit event for all components whose status changed in one scan.
     pub(super) fn set_statuses_event(&self, set: &proto::SetStatuses) -> AuditEvent {
         let label = |entry: &proto::SetComponentStatus| {
-            format!("{} {}", kind_label(entry.kind()), self.component_name(entry.kind(), entry.id))
+            format!("{} {}", kind_label(entry.kind()), self.audit().component_name(entry.kind(), entry.id))
         };
         let says = |entry: &proto::SetComponentStatus| {
             format!("is {}: {}", entry.status().as_str_name().trim_start_matches("STATUS_").to_lowercase(), entry.why)
@@ -110,7 +110,7 @@ impl State {
     /// Records a component's status transition. Does nothing if the status is unchanged.
     pub(super) fn record_status(&mut self, context: Context, component: Component, status: Status, why: String) {
         // A server in maintenance is not flapping.
-        let planned = component.kind == Kind::Sds && self.is_in_maintenance(component.id.into());
+        let planned = component.kind == Kind::Sds && self.topology().is_in_maintenance(component.id.into());
         self.record_transition(context, component, (status, why), planned);
     }
 
@@ -137,7 +137,11 @@ impl State {
         }
         let before = before.cloned().unwrap_or_else(|| Health::active(component, context.log_time, context.revision));
         let (since, revision) = (context.log_time, context.revision);
-        self.health.put(Health { status, since, why, revision, failures, ..before });
+        self.put(Health { status, since, why, revision, failures, ..before });
+    }
+
+    pub(super) fn forget_component(&mut self, component: Component) {
+        self.remove::<Health>(component);
     }
 
     /// Records the components whose wall clock is skewed against the MDM leader's, or back in tolerance. Skips
@@ -156,7 +160,7 @@ impl State {
             }
             let health =
                 known.cloned().unwrap_or_else(|| Health::active(component, context.log_time, context.revision));
-            self.health.put(Health { clock_ahead_ms: ahead, ..health });
+            self.put(Health { clock_ahead_ms: ahead, ..health });
         }
         done(0_u64)
     }
@@ -182,7 +186,7 @@ impl State {
 
     /// Records a failure of a single device while its SDS stayed up.
     pub(super) fn record_device_failure(&mut self, context: Context, device: DeviceId) {
-        self.devices.update(device, |device| device.failures.record(context.log_time));
+        self.update::<Device>(device, |device| device.failures.record(context.log_time));
     }
 
     /// Returns the end of an SDS's readmission delay, or `None` if it may be readmitted now.
@@ -190,7 +194,7 @@ impl State {
         let health = self.health.get(Component { kind: Kind::Sds, id: id.get() })?;
         let until = self.readmission_time(&health.failures, now)?;
         let is_needed = self.any_pg_lacks_live_replica(|pg| pg.complete_replicas().iter().any(|it| it.sds == id))
-            || self.has_needed_holder(|device| self.sds_of(device) == Some(id));
+            || self.erasure().has_needed_holder(|device| self.topology().sds_of(device) == Some(id));
         (!is_needed).then_some(until)
     }
 
@@ -198,7 +202,7 @@ impl State {
     pub fn device_readmission_time(&self, id: DeviceId, now: LogTime) -> Option<LogTime> {
         let until = self.readmission_time(&self.devices.get(id)?.failures, now)?;
         let is_needed =
-            self.any_pg_lacks_live_replica(|pg| pg.is_complete_on(id)) || self.has_needed_holder(|device| device == id);
+            self.any_pg_lacks_live_replica(|pg| pg.is_complete_on(id)) || self.erasure().has_needed_holder(|device| device == id);
         (!is_needed).then_some(until)
     }
 
@@ -248,19 +252,19 @@ impl State {
                 device.incarnation.get() == journal.incarnation && device.journal_groups < journal.groups
             };
             if self.devices.get(id).is_some_and(is_newer) {
-                self.devices.update(id, |device| device.journal_groups = journal.groups);
+                self.update::<Device>(id, |device| device.journal_groups = journal.groups);
             }
         }
         let (revision, at, at_wall_ms) = (context.revision, context.log_time, context.wall_time_ms);
-        self.heartbeats.put(HeartbeatLog { revision, at, at_wall_ms, samples });
-        self.metrics.put(ClusterMetrics { revision, at, at_wall_ms, values });
+        self.put(HeartbeatLog { revision, at, at_wall_ms, samples });
+        self.put(ClusterMetrics { revision, at, at_wall_ms, values });
         while self.heartbeats.len() > MAX_HEARTBEAT_SAMPLES {
             let Some(oldest) = self.heartbeats.values().next().map(|sample| sample.revision) else { break };
-            self.heartbeats.remove(oldest);
+            self.remove::<HeartbeatLog>(oldest);
         }
         while self.metrics.len() > MAX_METRIC_SAMPLES {
             let Some(oldest) = self.metrics.values().next().map(|sample| sample.revision) else { break };
-            self.metrics.remove(oldest);
+            self.remove::<ClusterMetrics>(oldest);
         }
         done(0_u64)
     }

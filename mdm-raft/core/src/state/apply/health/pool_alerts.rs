@@ -6,7 +6,7 @@ use pflex_proto::ids::{ByteCount, DeviceId};
 use crate::{
     command::proto,
     state::{
-        State,
+        feature,
         apply::{Effect, audit::AuditEvent, done, validate},
         limits::MAX_BATCH,
         model::{Fullness, FullnessWarning, PlacementProblem, Pool, Severity},
@@ -16,7 +16,7 @@ use crate::{
 const FULLNESS_KIND: &str = "pool.room";
 const PLACEMENT_KIND: &str = "pool.places";
 
-impl State {
+impl feature::Health {
     /// Stores each pool's fullness level and placement problem, as the MDM leader reports them. Skips pools that have
     /// since been deleted.
     pub(in crate::state::apply) fn record_pool_fullness(&mut self, report: &proto::JudgeRoom) -> Effect {
@@ -31,13 +31,13 @@ impl State {
                 writable: ByteCount(room.writable_bytes),
             });
             if self.pools.get(room.pool_id.into()).is_some_and(|pool| pool.fullness != filling) {
-                self.pools.update(room.pool_id.into(), |pool| pool.fullness = filling);
+                self.update::<Pool>(room.pool_id.into(), |pool| pool.fullness = filling);
             }
         }
         for placement in &report.places {
             let (id, problem) = (placement.pool_id.into(), PlacementProblem::from_code(placement.no_place));
             if self.pools.get(id).is_some_and(|pool| pool.placement_problem != problem) {
-                self.pools.update(id, |pool| pool.placement_problem = problem);
+                self.update::<Pool>(id, |pool| pool.placement_problem = problem);
             }
         }
         done(0_u64)

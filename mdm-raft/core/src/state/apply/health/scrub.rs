@@ -7,13 +7,13 @@ use pflex_proto::ids::PoolId;
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        State,
+        feature,
         apply::{CommandRejection, Context, Effect, audit::AuditEvent, done},
-        model::{Moment, PoolScrub, ScrubFindings, Severity},
+        model::{Pool, Moment, PoolScrub, ScrubFindings, Severity},
     },
 };
 
-impl State {
+impl feature::Health {
     pub(in crate::state::apply) fn start_scrub(&mut self, context: Context, start: &proto::StartScrub) -> Effect {
         let pool = self.named_pool(&start.pool)?;
         let (id, last) = (pool.id, pool.scrub);
@@ -27,7 +27,7 @@ impl State {
             ended: None,
             found: ScrubFindings::default(),
         };
-        self.pools.update(id, |pool| pool.scrub = Some(scrub));
+        self.update::<Pool>(id, |pool| pool.scrub = Some(scrub));
         done(id.get())
     }
 
@@ -50,7 +50,7 @@ impl State {
             mismatches: found.mismatches,
             unreadable_chunks: found.unreadable_chunks,
         };
-        self.pools.update(id, |pool| {
+        self.update::<Pool>(id, |pool| {
             if let Some(scrub) = &mut pool.scrub {
                 (scrub.ended, scrub.found) = (Some(now(context)), found);
             }

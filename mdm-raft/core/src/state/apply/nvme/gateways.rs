@@ -7,17 +7,17 @@ use pflex_proto::ids::{SdcId, VolumeId};
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        State,
+        feature,
         apply::{CommandRejection, Context, Effect, done, validate},
         limits::{MAX_CLAIMS, MAX_GATEWAYS},
-        model::{HostClaim, NvmeGateway, Sdc},
+        model::{Volume, HostClaim, NvmeGateway, Sdc},
     },
 };
 
 const DEFAULT_PORT: u16 = 4420;
 const DEFAULT_DISCOVERY_PORT: u16 = 8009;
 
-impl State {
+impl feature::Nvme {
     pub(super) fn enable_gateway(&mut self, enable: &proto::EnableGateway) -> Effect {
         let sdc = self.named_sdc(&enable.client)?;
         let object = format!("gateway {}", sdc.name);
@@ -52,21 +52,21 @@ impl State {
         let index = index.ok_or_else(|| validate::limit(object, MAX_GATEWAYS, "NVMe gateways"))?;
         let gateway = NvmeGateway { index, address: address.to_string(), discovery_port: discovery_port.into() };
         let id = sdc.id;
-        self.sdcs.update(id, |sdc| sdc.nvme_gateway = Some(gateway));
+        self.update::<Sdc>(id, |sdc| sdc.nvme_gateway = Some(gateway));
         done(id.get())
     }
 
     pub(super) fn disable_gateway(&mut self, client: &str) -> Effect {
         let gateway = self.sdc_by_name(client).filter(|sdc| sdc.nvme_gateway.is_some());
         let id = gateway.ok_or_else(|| validate::not_found("gateway", client))?.id;
-        self.sdcs.update(id, |sdc| sdc.nvme_gateway = None);
+        self.update::<Sdc>(id, |sdc| sdc.nvme_gateway = None);
         done(id.get())
     }
 
     pub(super) fn claim_host(&mut self, context: Context, claim: &proto::ClaimHost) -> Effect {
         let (id, object) = (SdcId(claim.host_id), format!("host #{}", claim.host_id));
         // The servers' catalogs may still raise the count of claims.
-        self.check_not_recovering(&object)?;
+        self.topology().check_not_recovering(&object)?;
         validate::process(&object, &claim.process_id)?;
         let refuse = |what| Err(CommandRejection::new(ErrorCode::Precondition, &object, what));
         let Some(host) = self.host(id) else { return refuse("there is no such host") };
@@ -108,7 +108,7 @@ impl State {
     fn replace_claim(&mut self, id: SdcId, claim: Option<HostClaim>) {
         let volumes: Vec<u64> = self.host(id).iter().flat_map(|host| host.namespaces.values()).copied().collect();
         for volume in volumes {
-            self.volumes.update(VolumeId(volume), |volume| volume.epoch = volume.epoch.next());
+            self.update::<Volume>(VolumeId(volume), |volume| volume.epoch = volume.epoch.next());
         }
         self.update_host(id, |host| (host.claims, host.claim) = (host.claims + 1, claim));
     }

@@ -12,17 +12,17 @@ use super::options::{canonical_networks, check_limited};
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        State,
+        feature,
         apply::{CommandRejection, Effect, done, validate},
         limits::MAX_HOSTS,
-        model::{HostSecrets, NvmeHost},
+        model::{Sdc, HostSecrets, NvmeHost},
     },
 };
 
 /// The limit of the NVMe base specification.
 const MAX_NQN_BYTES: usize = 223;
 
-impl State {
+impl feature::Nvme {
     pub(super) fn create_host(&mut self, create: &proto::CreateHost) -> Effect {
         let name = validate::name("host", &create.name)?;
         let object = format!("host {name}");
@@ -36,9 +36,9 @@ impl State {
         };
         let host = self.new_host(&object, &create.nqn, identifiers, networks)?;
         check_limited(&object, host.identifiers(), keys.is_some(), &host.networks)?;
-        let id = self.add_sdc(name)?;
+        let id = self.topology_mut().add_sdc(name)?;
         // An administrator has named the host or set the policy, which is what an approval would confirm.
-        self.sdcs.update(id, |sdc| (sdc.approved, sdc.nvme_host) = (true, Some(host)));
+        self.update::<Sdc>(id, |sdc| (sdc.approved, sdc.nvme_host) = (true, Some(host)));
         self.store_keys(id, keys)
     }
 
@@ -147,7 +147,7 @@ impl State {
 
     pub(in crate::state) fn update_host(&mut self, id: SdcId, change: impl FnOnce(&mut NvmeHost)) {
         if self.host(id).is_some() {
-            self.sdcs.update(id, |sdc| sdc.nvme_host.as_mut().map_or((), change));
+            self.update::<Sdc>(id, |sdc| sdc.nvme_host.as_mut().map_or((), change));
         }
     }
 
@@ -155,8 +155,8 @@ impl State {
         self.update_host(id, |host| host.requires_authentication = keys.is_some());
         let host_id = u64::from(id.get());
         match keys {
-            Some(_) => self.host_secrets.put(HostSecrets { host_id, keys }),
-            None => drop(self.host_secrets.remove(host_id)),
+            Some(_) => self.put(HostSecrets { host_id, keys }),
+            None => drop(self.remove::<HostSecrets>(host_id)),
         }
         done(host_id)
     }

@@ -9,10 +9,10 @@ use pflex_proto::{ids::SdcId, pb::HostIdentifiers};
 use super::{Context, Effect, audit::AuditEvent, validate};
 use crate::{
     command::proto::{self, nvme_command::Action},
-    state::State,
+    state::{feature, model::HostSecrets},
 };
 
-impl State {
+impl feature::Nvme {
     pub(super) fn apply_nvme(&mut self, context: Context, command: &proto::NvmeCommand) -> Effect {
         match command.action.as_ref().ok_or_else(|| validate::invalid("host", "the command is empty"))? {
             Action::CreateHost(create) => self.create_host(create),
@@ -31,8 +31,9 @@ impl State {
         self.assign_namespaces();
         self.release_claims_of_former_gateways();
         self.remember_removed_hosts();
-        for (id, ..) in self.sdcs.changes().filter(|(.., now)| now.is_none()) {
-            self.host_secrets.remove(id.get().into());
+        let removed: Vec<_> = self.sdcs.changes().filter(|(.., now)| now.is_none()).map(|(id, ..)| id).collect();
+for id in removed {
+            self.remove::<HostSecrets>(id.get().into());
         }
     }
 
@@ -79,7 +80,7 @@ impl State {
                 AuditEvent::new("gateway.disable", format!("sdc {client}"), "is no longer an NVMe gateway")
             }
             Action::RetireNamespace(retire) => {
-                let (host, volume) = (self.sdc(SdcId(retire.host_id))?, self.name_of_volume(retire.volume_id.into()));
+                let (host, volume) = (self.sdc(SdcId(retire.host_id))?, self.snapshots().name_of_volume(retire.volume_id.into()));
                 let what =
                     format!("is cut off, so volume {volume} gets a new namespace id, which its old IO cannot reach");
                 AuditEvent::new("host.retire-namespace", format!("sdc {}", host.name), what)

@@ -15,15 +15,15 @@ use pflex_proto::{
 use crate::{
     command::{ErrorCode, HOST_OPTIONS_VERSION, proto, releases::command_version_of},
     state::{
-        State,
+        State, feature,
         apply::{CommandRejection, Effect, done, validate},
         limits::{MAX_HOST_NETWORKS, MAX_HOSTS, MAX_NAME_BYTES},
-        model::{NvmeHost, RemovedHost, Sds},
+        model::{Sdc, NvmeHost, RemovedHost, Sds},
         rows::config::{ConfigKey, ConfigRow},
     },
 };
 
-impl State {
+impl feature::Nvme {
     pub(super) fn set_host_networks(&mut self, set: &proto::SetHostNetworks) -> Effect {
         let (id, object) = (self.named_host(&set.name)?, format!("host {}", set.name));
         let networks = canonical_networks(&object, &set.networks)?;
@@ -31,7 +31,7 @@ impl State {
             check_limited(&object, host.identifiers(), host.requires_authentication, &networks)?;
         }
         // A catalog that is yet to arrive would undo the change.
-        self.check_not_recovering(&object)?;
+        self.topology().check_not_recovering(&object)?;
         let is_old = |sds: &&Sds| {
             let version = sds.registration.as_ref().and_then(|it| command_version_of(&it.version));
             version.is_some_and(|version| version < HOST_OPTIONS_VERSION)
@@ -51,9 +51,9 @@ impl State {
     pub(super) fn set_host_policy(&mut self, set: &proto::SetHostPolicy) -> Effect {
         let networks = canonical_networks("host policy", &set.networks)?;
         if networks.is_empty() {
-            self.config.remove(ConfigKey::HostPolicy);
+            self.remove::<ConfigRow>(ConfigKey::HostPolicy);
         } else {
-            self.config.put(ConfigRow::HostPolicy(networks));
+            self.put(ConfigRow::HostPolicy(networks));
         }
         done(0_u64)
     }
@@ -80,7 +80,7 @@ impl State {
             let mut hosts: Vec<_> = self.removed_hosts().iter().filter(|it| it.nqn != host.nqn).cloned().collect();
             hosts.push(host);
             hosts.drain(..hosts.len().saturating_sub(MAX_HOSTS));
-            self.config.put(ConfigRow::RemovedHosts(hosts));
+            self.put(ConfigRow::RemovedHosts(hosts));
         }
     }
 
@@ -104,7 +104,7 @@ impl State {
             None if !recovering => return Ok(()),
             None => match self.new_host(&object, &record.nqn, record.identifiers, &networks) {
                 Ok(host) => {
-                    let claims = sdc.nvme.map_or(0, |role| role.claims).saturating_add(Self::RESTORE_SKIP_CLAIMS);
+                    let claims = sdc.nvme.map_or(0, |role| role.claims).saturating_add(State::RESTORE_SKIP_CLAIMS);
                     NvmeHost { claims, ..host }
                 }
                 // Its NQN was given to another host meanwhile. As a client without a daemon it has no access.
@@ -116,8 +116,8 @@ impl State {
         }
         host.requires_authentication |= recovering && record.requires_authentication;
         if row.nvme_host.as_ref() != Some(&host) {
-            self.sdcs.update(id, |row| row.nvme_host = Some(host));
-            self.record_version_of_catalog();
+            self.update::<Sdc>(id, |row| row.nvme_host = Some(host));
+            self.pgs_mut().record_version_of_catalog();
         }
         Ok(())
     }

@@ -12,14 +12,14 @@ use pflex_proto::ids::{DeviceId, PgId, PgIndex, PoolId, Revision};
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        State,
+        feature,
         apply::{CommandRejection, Context, Effect, audit::AuditEvent, done, validate},
         listed,
-        model::{Freeze, LossCause, Pg, Severity},
+        model::{Pool, Freeze, LossCause, Pg, Severity},
     },
 };
 
-impl State {
+impl feature::Pgs {
     pub(in crate::state::apply) fn freeze_pg(&mut self, context: Context, freeze: &proto::FreezePg) -> Effect {
         let id = self.named_pg(&freeze.pool, freeze.index)?.id;
         let device = DeviceId(freeze.device_id);
@@ -37,14 +37,14 @@ impl State {
             None => {}
         }
         let freeze = Freeze { device, at: context.revision };
-        self.pools.update(id.pool, |pool| {
+        self.update::<Pool>(id.pool, |pool| {
             pool.frozen.insert(id.index, freeze);
         });
         done(u64::from(device.get()))
     }
 
     pub(in crate::state::apply) fn freeze_pg_event(&self, freeze: &proto::FreezePg) -> AuditEvent {
-        let object = self.pg_label(&freeze.pool, freeze.index);
+        let object = self.audit().pg_label(&freeze.pool, freeze.index);
         let what = format!(
             "frozen for a forced promotion of the replica on device {}; pool {} issues no IO tokens meanwhile",
             freeze.device_id, freeze.pool
@@ -77,21 +77,22 @@ impl State {
         };
         self.open_epoch_with_assignment(id, assignment, in_sync, Some(device));
         self.activate_pg(id);
-        self.pgs.update(id, |pg| pg.forced = true);
-        self.record_loss(LossCause::ForcedPromotion, &promote.pool, &self.volumes_at_risk(id.pool));
+        self.update::<Pg>(id, |pg| pg.forced = true);
+        let volumes = self.volumes_at_risk(id.pool);
+self.health_mut().record_loss(LossCause::ForcedPromotion, &promote.pool, &volumes);
         self.clear_freeze(id);
         done(u64::from(device.get()))
     }
 
     pub(in crate::state::apply) fn promote_pg_event(&self, promote: &proto::PromotePg) -> AuditEvent {
-        let object = self.pg_label(&promote.pool, promote.index);
+        let object = self.audit().pg_label(&promote.pool, promote.index);
         let names = self.pool_by_name(&promote.pool).map(|pool| self.volumes_at_risk(pool.id)).unwrap_or_default();
         let volumes = if names.is_empty() { String::new() } else { format!(" ({})", listed(&names)) };
         let what = format!(
             "forced promotion of the replica on {}: writes that only {} had are lost, so all volumes of pool \
              {}{volumes} and their snapshots may have older data or zeros; {}",
-            self.device_phrase(DeviceId(promote.device_id)),
-            self.previous_in_sync_devices(),
+            self.audit().device_phrase(DeviceId(promote.device_id)),
+            self.audit().previous_in_sync_devices(),
             promote.pool,
             promote.why_safe
         );
@@ -108,14 +109,14 @@ impl State {
     }
 
     pub(in crate::state::apply) fn unfreeze_pg_event(&self, unfreeze: &proto::UnfreezePg) -> AuditEvent {
-        let object = self.pg_label(&unfreeze.pool, unfreeze.index);
+        let object = self.audit().pg_label(&unfreeze.pool, unfreeze.index);
         AuditEvent::new("pg.unfreeze", object, "the forced promotion was cancelled").with_severity(Severity::Warning)
     }
 
     /// Ends a PG's pending forced promotion, if it has one.
     pub(in crate::state::apply) fn clear_freeze(&mut self, id: PgId) {
         if self.freeze_of(id).is_some() {
-            self.pools.update(id.pool, |pool| {
+            self.update::<Pool>(id.pool, |pool| {
                 pool.frozen.remove(&id.index);
             });
         }

@@ -7,14 +7,14 @@ use pflex_proto::ids::DomainId;
 use crate::{
     command::{ErrorCode, MIN_IN_SYNC_VERSION, proto},
     state::{
-        State,
+        feature,
         apply::{CommandRejection, Effect, audit::AuditEvent, done, validate},
-        model::{Pg, Severity},
+        model::{Pool, Pg, Severity},
         rows::config::ConfigRow,
     },
 };
 
-impl State {
+impl feature::Pgs {
     pub(in crate::state::apply) fn set_min_in_sync(&mut self, set: &proto::SetMinInSync) -> Effect {
         let pool = self.named_pool(&set.pool)?;
         let (id, object, minimum) = (pool.id, format!("pool {}", pool.name), set.min_in_sync);
@@ -23,7 +23,7 @@ impl State {
             self.check_servers_enforce_minimum(&object, pool.domain)?;
             let is_short = |pg: &&Pg| {
                 let staying =
-                    pg.config.in_sync.iter().filter(|it| self.is_alive(it) && !self.is_in_maintenance(it.sds));
+                    pg.config.in_sync.iter().filter(|it| self.is_alive(it) && !self.topology().is_in_maintenance(it.sds));
                 staying.count() < minimum as usize
             };
             if let Some(pg) = self.pgs_of(id).find(is_short) {
@@ -35,7 +35,7 @@ impl State {
                 return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
             }
         }
-        self.pools.update(id, |pool| pool.min_in_sync = minimum);
+        self.update::<Pool>(id, |pool| pool.min_in_sync = minimum);
         done(id.get())
     }
 
@@ -64,7 +64,7 @@ impl State {
     pub(in crate::state::apply) fn record_version_of_catalog(&mut self) {
         let mut position = self.position();
         position.command_version_used = position.command_version_used.max(MIN_IN_SYNC_VERSION);
-        self.config.put(ConfigRow::Position(position));
+        self.put(ConfigRow::Position(position));
     }
 }
 

@@ -22,7 +22,7 @@ use crate::{
     command::{Answer, ErrorCode, proto},
     placement,
     state::{
-        State,
+        feature,
         erasure::scheme_message,
         limits::MAX_BATCH,
         model::{Coding, Pg, ServingSet, Severity, WritePolicy},
@@ -46,7 +46,7 @@ pub(super) struct Restart {
 
 pub(super) type Restarts = BTreeMap<DeviceId, Restart>;
 
-impl State {
+impl feature::Pgs {
     /// Reconfigures every PG with a replica on a `touched` device to match current liveness, in one step:
     /// - a replica whose device `restarted` stays a member under its new incarnation (safety rule S2). This applies
     ///   only to a member that names the previous incarnation, so not to one left behind when the device came back
@@ -104,7 +104,7 @@ impl State {
             }
             let is_there = |device| self.devices.get(device).is_some_and(|device| device.alive);
             let move_continues = primary.is_some() && pg.move_target().is_none_or(is_there);
-            let assignment = if move_continues { pg.assignment() } else { self.assignment_after_cancel(pg) };
+            let assignment = if move_continues { pg.assignment() } else { self.rebuild().assignment_after_cancel(pg) };
             self.open_epoch_with_assignment(id, assignment, in_sync, primary);
             // A replica that restarted and left the in-sync set still has all durable writes, so it stays a fallback
             // for the PG.
@@ -118,7 +118,7 @@ impl State {
 
     fn change_fallbacks(&mut self, id: PgId, follow: impl Fn(&mut Member)) {
         if self.pgs.get(id).is_some_and(|pg| !pg.is_activated()) {
-            self.pgs.update(id, |pg| pg.fallbacks.iter_mut().for_each(follow));
+            self.update::<Pg>(id, |pg| pg.fallbacks.iter_mut().for_each(follow));
         }
     }
 
@@ -167,7 +167,7 @@ impl State {
         let now: BTreeSet<DeviceId> = now.map(|member| member.device).collect();
         let all: BTreeSet<DeviceId> = pg.lost_unflushed.union(&now).copied().collect();
         if all != pg.lost_unflushed {
-            self.pgs.update(id, |pg| pg.lost_unflushed.clone_from(&all));
+            self.update::<Pg>(id, |pg| pg.lost_unflushed.clone_from(&all));
         }
         all
     }
@@ -201,7 +201,7 @@ impl State {
         let stays: Vec<Member> = alive
             .iter()
             .copied()
-            .filter(|member| !self.is_in_maintenance(member.sds) && !self.is_draining(member.device))
+            .filter(|member| !self.topology().is_in_maintenance(member.sds) && !self.rebuild().is_draining(member.device))
             .collect();
         fewest_primaries(if stays.is_empty() { alive } else { &stays }, primaries)
     }
@@ -231,7 +231,7 @@ impl State {
         in_sync: Vec<Member>,
         primary: Option<DeviceId>,
     ) {
-        self.pgs.update(id, |pg| {
+        self.update::<Pg>(id, |pg| {
             let config = &mut pg.config;
             if pg.replicas == assignment.replicas
                 && pg.leaving == assignment.leaving
@@ -269,7 +269,13 @@ impl State {
         });
         let changed: Vec<PgId> = changed.map(|(id, ..)| id).collect();
         for id in changed {
-            self.pgs.update(id, |pg| pg.since = revision);
+            self.update::<Pg>(id, |pg| pg.since = revision);
+        }
+    }
+
+    pub(super) fn remove_pgs_of(&mut self, pool: PoolId) {
+        for pg in self.pgs_of(pool).map(|pg| pg.id).collect::<Vec<_>>() {
+            self.remove::<Pg>(pg);
         }
     }
 
@@ -299,7 +305,7 @@ impl State {
                 None => {
                     let config = ServingSet { epoch: Epoch(1), primary, in_sync, volatility: VolatilityId(1) };
                     let (since, fallbacks, lost_unflushed) = (Revision(0), Vec::new(), BTreeSet::new());
-                    self.pgs.put(Pg {
+                    self.put(Pg {
                         id,
                         replicas,
                         config,
@@ -315,7 +321,7 @@ impl State {
                     self.open_epoch_with_assignment(id, replicas.into(), in_sync, primary);
                     self.activate_pg(id);
                     if let Some(coding) = coding {
-                        self.pgs.update(id, |pg| pg.set_complete_holders(coding.complete));
+                        self.update::<Pg>(id, |pg| pg.set_complete_holders(coding.complete));
                     }
                 }
             }
@@ -349,14 +355,14 @@ impl State {
             .iter()
             .map(|proposal| {
                 let id = PgId { pool: PoolId(proposal.pool_id), index: PgIndex(proposal.index) };
-                if let Err(why) = self.check_holder_changes(id, proposal) {
+                if let Err(why) = self.erasure().check_holder_changes(id, proposal) {
                     return self.proposal_result(id, Err(why));
                 }
                 if proposal.activate {
                     let verdict = self.check_proposer(sds, id, proposal.expected_epoch).map(drop);
                     if verdict.is_ok() {
                         self.activate_pg(id);
-                        self.cancel_move_if_target_down(id);
+                        self.rebuild_mut().cancel_move_if_target_down(id);
                     }
                     return self.proposal_result(id, verdict);
                 }
@@ -366,21 +372,21 @@ impl State {
                 }
                 let verdict = self.check_proposal(sds, id, proposal);
                 if let Ok((in_sync, primary)) = &verdict {
-                    self.with_holder_changes(id, proposal, |state| {
+                    self.erasure_mut().with_holder_changes(id, proposal, |state| {
                         let before = state.pgs.get(id).map_or(0, |pg| pg.config.in_sync.len());
-                        let swaps = state.adds_replica(id, in_sync);
+                        let swaps = state.pgs().adds_replica(id, in_sync);
                         let (assignment, in_sync, primary) =
-                            state.config_after_proposal(id, in_sync, *primary, &mut primaries);
+                            state.pgs().config_after_proposal(id, in_sync, *primary, &mut primaries);
                         let swaps = swaps && in_sync.len() >= before;
-                        state.open_epoch_with_assignment(id, assignment, in_sync, Some(primary));
+                        state.pgs_mut().open_epoch_with_assignment(id, assignment, in_sync, Some(primary));
                         if swaps {
-                            state.activate_pg(id);
+                            state.pgs_mut().activate_pg(id);
                         }
                     });
                     // The force-promoted primary is serving, so it has made its data consistent.
                     let expected = Epoch(proposal.expected_epoch);
                     if self.pgs.get(id).is_some_and(|pg| pg.forced && pg.config.epoch > expected) {
-                        self.pgs.update(id, |pg| pg.forced = false);
+                        self.update::<Pg>(id, |pg| pg.forced = false);
                     }
                 }
                 self.proposal_result(id, verdict.map(drop))
@@ -390,15 +396,15 @@ impl State {
     }
 
     pub(super) fn reconfigure_pgs_event(&self, reconfigure: &proto::ReconfigurePgs) -> AuditEvent {
-        let object = self.sds_label(SdsId(reconfigure.sds_id));
-        match self.describe_rolled_back_replicas(reconfigure) {
+        let object = self.audit().sds_label(SdsId(reconfigure.sds_id));
+        match self.audit().describe_rolled_back_replicas(reconfigure) {
             Some(what) => AuditEvent::new("device.older", object.clone(), what).with_severity(Severity::Critical),
             None => {
                 let what = format!(
                     "{}{}{}",
-                    self.describe_in_sync_changes(),
-                    self.describe_unreachable_secondaries(reconfigure),
-                    self.describe_holder_changes()
+                    self.audit().describe_in_sync_changes(),
+                    self.audit().describe_unreachable_secondaries(reconfigure),
+                    self.erasure().describe_holder_changes()
                 );
                 AuditEvent::new("pg.reconfigure", object.clone(), what)
             }
@@ -418,7 +424,7 @@ impl State {
     /// become primary (safety rule S11).
     pub(super) fn activate_pg(&mut self, id: PgId) {
         if self.pgs.get(id).is_some_and(|pg| !pg.is_activated()) {
-            self.pgs.update(id, Pg::activate);
+            self.update::<Pg>(id, Pg::activate);
         }
     }
 

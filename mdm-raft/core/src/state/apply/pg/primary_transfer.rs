@@ -9,13 +9,13 @@ use super::config_message;
 use crate::{
     command::{Answer, ErrorCode, proto},
     state::{
-        State,
+        feature,
         apply::{CommandRejection, Effect, audit::AuditEvent, validate},
         limits::MAX_MOVES,
     },
 };
 
-impl State {
+impl feature::Pgs {
     /// Applies the primary transfers of a command in order. Each is accepted or rejected individually.
     pub(in crate::state::apply) fn transfer_primaries(&mut self, command: &proto::MoveLeads) -> Effect {
         let pool = PoolId(command.pool_id);
@@ -45,7 +45,7 @@ impl State {
 
     pub(in crate::state::apply) fn transfer_primaries_event(&self, moves: &proto::MoveLeads) -> AuditEvent {
         let pool = self.pool(PoolId(moves.pool_id)).map_or_else(|| "?".to_owned(), |pool| pool.name.clone());
-        AuditEvent::new("pg.lead", format!("pool {pool}"), self.describe_primary_transfers(moves.into_reach))
+        AuditEvent::new("pg.lead", format!("pool {pool}"), self.audit().describe_primary_transfers(moves.into_reach))
     }
 
     /// Returns the new primary of a placement group, or the reason why the transfer is rejected.
@@ -66,8 +66,8 @@ impl State {
         if !self.is_alive(member) {
             return Err(format!("{member} is down"));
         }
-        if self.is_in_maintenance(member.sds) {
-            return Err(format!("{} is in maintenance", self.server_phrase(member.sds)));
+        if self.topology().is_in_maintenance(member.sds) {
+            return Err(format!("{} is in maintenance", self.audit().server_phrase(member.sds)));
         }
         Ok(to)
     }

@@ -12,7 +12,7 @@ use crate::{
     command::{ErrorCode, proto},
     placement::{self, Candidate},
     state::{
-        State,
+        feature,
         apply::{CommandRejection, Effect, audit::AuditEvent, done, validate},
         limits::MAX_COPIES,
         model::{Pg, Pool, Severity},
@@ -22,7 +22,7 @@ use crate::{
 /// Number of replicas assigned to each device.
 type Load = BTreeMap<DeviceId, u64>;
 
-impl State {
+impl feature::Pgs {
     pub(in crate::state::apply) fn set_copies(&mut self, set: &proto::SetCopies) -> Effect {
         let before = self.named_pool(&set.pool)?;
         let (id, object) = (before.id, format!("pool {}", before.name));
@@ -44,15 +44,15 @@ impl State {
             );
             return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
         }
-        self.check_not_recovering(&object)?;
+        self.topology().check_not_recovering(&object)?;
         let pool = Pool { copies: set.copies, ..before.clone() };
         let assignments = self
             .assign_replicas(&pool)
             .map_err(|what| CommandRejection::new(ErrorCode::Precondition, &object, what))?;
         if pool.copies > before.copies {
-            self.check_overcommit(&object, &pool, 0.into(), 0.into())?;
+            self.volumes().check_overcommit(&object, &pool, 0.into(), 0.into())?;
         }
-        self.pools.put(pool);
+        self.replace(pool);
         for (pg, replicas) in assignments {
             let Some(mut config) = self.pgs.get(pg).map(|pg| pg.config.clone()) else { continue };
             config.in_sync.retain(|member| replicas.contains(&member.device));
@@ -119,7 +119,7 @@ impl State {
         load: &Load,
     ) -> Option<DeviceId> {
         let taken: Vec<_> =
-            replicas.iter().filter_map(|id| self.devices.get(*id)).map(|row| self.fault_domain_of(row)).collect();
+            replicas.iter().filter_map(|id| self.devices.get(*id)).map(|row| self.rebuild().fault_domain_of(row)).collect();
         let apart = candidates.iter().filter(|candidate| !taken.contains(&candidate.domain));
         apart.map(|candidate| candidate.device).min_by_key(|device| self.load_per_byte(*device, load))
     }
@@ -130,7 +130,7 @@ impl State {
         replicas.iter().copied().filter(|device| Some(*device) != pg.config.primary).max_by_key(|id| {
             let device = self.devices.get(*id);
             let is_leaving =
-                device.is_none_or(|row| !row.alive || row.draining.is_some() || self.is_in_maintenance(row.sds));
+                device.is_none_or(|row| !row.alive || row.draining.is_some() || self.topology().is_in_maintenance(row.sds));
             (pg.config.member(*id).is_none(), is_leaving, self.load_per_byte(*id, load))
         })
     }

@@ -7,9 +7,9 @@
 
 use pflex_proto::ids::{DeviceId, Member, PgId, SdsId};
 
-use crate::{command::proto, state::State};
+use crate::{command::proto, state::{feature, model::Pg}};
 
-impl State {
+impl feature::Pgs {
     /// Removes the replica that a primary's proposal reports as rolled back from its placement group's in-sync set.
     pub(in crate::state::apply) fn exclude_rolled_back_replica(
         &mut self,
@@ -30,16 +30,16 @@ impl State {
         if rest.is_empty() {
             return Err(format!("device {older} has the only in-sync replica"));
         }
-        self.pgs.update(id, |pg| pg.remove_fallback(older));
+        self.update::<Pg>(id, |pg| pg.remove_fallback(older));
         let Some(pg) = self.pgs.get(id) else { return Ok(()) };
         let alive = self.next_in_sync_set(pg, &rest, &pg.lost_unflushed);
         let stays = pg.config.primary.filter(|device| alive.iter().any(|member| member.device == *device));
         let primary = stays.or_else(|| self.pick_next_primary(&alive, &self.primary_counts()));
-        let assignment = if primary.is_some() { pg.assignment() } else { self.assignment_after_cancel(pg) };
+        let assignment = if primary.is_some() { pg.assignment() } else { self.rebuild().assignment_after_cancel(pg) };
         self.open_epoch_with_assignment(id, assignment, if alive.is_empty() { rest } else { alive }, primary);
         // The new epoch recorded all previously in-sync replicas as having every write, which the rolled-back one does
         // not.
-        self.pgs.update(id, |pg| pg.remove_fallback(older));
+        self.update::<Pg>(id, |pg| pg.remove_fallback(older));
         Ok(())
     }
 }

@@ -20,17 +20,17 @@ use pflex_proto::ids::{PgId, PgIndex, PoolId, SdcId};
 use crate::{
     command::{AUTOMATIC_PGS_VERSION, ErrorCode, proto},
     state::{
-        State,
+        feature,
         apply::{CommandRejection, Effect, audit::AuditEvent, done, erasure, validate},
         limits::{MAX_PGS_PER_POOL, OLD_MAX_PGS_PER_POOL},
-        model::{Pg, PgReports, Pool, Registration},
+        model::{Pg, Pool, Registration},
     },
 };
 
 /// Maximum number of names listed in an error message.
 const MAX_LISTED: usize = 8;
 
-impl State {
+impl feature::Pgs {
     /// Splits the PGs of a pool, and records who decides on their count. Requesting the current count splits nothing,
     /// so the command is idempotent.
     pub(in crate::state::apply) fn split_pgs(&mut self, split: &proto::DoubleGroups) -> Effect {
@@ -48,7 +48,7 @@ impl State {
             erasure::pool::check_pg_count(&object, split.pg_count)?;
         }
         check_new_pg_count(&object, count, split.pg_count, self.max_pg_count())?;
-        self.check_not_recovering(&object)?;
+        self.topology().check_not_recovering(&object)?;
         if let Some((index, freeze)) = pool.frozen.first_key_value() {
             let what = format!(
                 "placement group {id}.{index} is frozen for a forced promotion of its replica on device {}; \
@@ -65,7 +65,7 @@ impl State {
 
     fn set_automatic_pgs(&mut self, id: PoolId, automatic: bool) {
         if self.pools.get(id).is_some_and(|pool| pool.automatic_pgs != automatic) {
-            self.pools.update(id, |pool| pool.automatic_pgs = automatic);
+            self.update::<Pool>(id, |pool| pool.automatic_pgs = automatic);
         }
     }
 
@@ -83,7 +83,7 @@ impl State {
     }
 
     pub(in crate::state::apply) fn split_pgs_event(&self, split: &proto::DoubleGroups) -> AuditEvent {
-        let (kind, what) = match (self.describe_pg_splits(), split.automatic) {
+        let (kind, what) = match (self.audit().describe_pg_splits(), split.automatic) {
             (Some(what), true) => ("pool.double", format!("{what} automatically, to suit its devices")),
             (Some(what), false) => ("pool.double", what),
             (None, true) => ("pool.pg-mode", "its count of placement groups is automatic".to_owned()),
@@ -95,19 +95,15 @@ impl State {
     /// Doubles the PG count of a pool.
     pub(in crate::state) fn split_pool_once(&mut self, id: PoolId) {
         let Some(count) = self.pools.get(id).map(|pool| pool.pg_count) else { return };
-        self.pools.update(id, |pool| pool.pg_count = count * 2);
+        self.update::<Pool>(id, |pool| pool.pg_count = count * 2);
         let parents: Vec<Pg> = self.pgs_of(id).cloned().collect();
         for mut child in parents {
             let parent = child.id;
             let other = PgId { pool: id, index: PgIndex(parent.index.get() + count) };
             child.config.epoch = child.config.epoch.next();
-            self.pgs.put(Pg { id: other, ..child.clone() });
-            self.pgs.put(child);
-            // What devices reported about the parent PG after a restore from backup applies to both children (safety
-            // rule S19).
-            if let Some(reports) = self.pg_reports.get(parent).cloned() {
-                self.pg_reports.put(PgReports { pg: other, ..reports });
-            }
+            self.put(Pg { id: other, ..child.clone() });
+            self.put(child);
+            self.recovery_mut().inherit_reports(parent, other);
         }
     }
 

@@ -17,18 +17,18 @@ use crate::{
     command::{ErrorCode, proto},
     placement::{self, Candidate},
     state::{
-        State,
+        State, feature,
         apply::{CommandRejection, Context, Effect, audit::AuditEvent, done, validate},
         describe_fault_domains,
         limits::OVERCOMMIT_RATIO,
-        model::{Moment, Pg},
+        model::{Device, Moment, Pg},
     },
 };
 
 /// Maximum number of PGs listed in an error message.
 const MAX_LISTED_PGS: usize = 10;
 
-impl State {
+impl feature::Rebuild {
     pub(in crate::state::apply) fn drain(&mut self, context: Context, drain: &proto::Drain) -> Effect {
         let (object, devices) = self.devices_to_drain(drain)?;
         let refuse = |what: &str| Err(CommandRejection::new(ErrorCode::Precondition, object.clone(), what));
@@ -50,11 +50,11 @@ impl State {
             for id in own {
                 // A device in protected maintenance keeps draining until the maintenance ends.
                 let for_maintenance = self.devices.get(id).and_then(|device| self.sds.get(device.sds)?.protected);
-                self.devices.update(id, |device| {
+                self.update::<Device>(id, |device| {
                     (device.draining, device.drain_is_temporary) = (for_maintenance, for_maintenance.is_some())
                 });
             }
-            self.cancel_moves_from(|state, leaving| devices.contains(&leaving) && !state.is_draining(leaving));
+            self.cancel_moves_from(|state, leaving| devices.contains(&leaving) && !state.rebuild().is_draining(leaving));
         } else {
             if self.is_recovering() {
                 return refuse("the cluster is recovering from a backup; try again after `pflex cluster end-recovery`");
@@ -62,13 +62,13 @@ impl State {
             if devices.is_empty() {
                 return refuse("it has no devices to drain");
             }
-            if let Err(why) = self.check_can_evacuate(&devices, &drain.used, Self::candidates_after_maintenance) {
+            if let Err(why) = self.check_can_evacuate(&devices, &drain.used, State::candidates_after_maintenance) {
                 return refuse(&why);
             }
             let since = Moment { revision: context.revision, at: context.log_time, wall_ms: context.wall_time_ms };
             for id in &devices {
                 if !self.is_draining_permanently(*id) {
-                    self.devices.update(*id, |device| {
+                    self.update::<Device>(*id, |device| {
                         (device.draining, device.drain_is_temporary, device.needs_refill) = (Some(since), false, false);
                     });
                 }
@@ -77,7 +77,7 @@ impl State {
         }
         // The PGs of pools that hold no data yet are placed again, without the drained devices or, after a cancel, with
         // them.
-        pools.into_iter().for_each(|pool| self.place_pool(pool));
+        pools.into_iter().for_each(|pool| self.pgs_mut().place_pool(pool));
         done(0_u64)
     }
 
@@ -112,7 +112,7 @@ impl State {
         &self,
         gone: &BTreeSet<DeviceId>,
         used: &[proto::PoolUse],
-        candidates: impl Fn(&Self, PoolId) -> Vec<Candidate>,
+        candidates: impl Fn(&State, PoolId) -> Vec<Candidate>,
     ) -> Result<(), String> {
         let used: BTreeMap<PoolId, u64> = used.iter().map(|used| (PoolId(used.pool_id), used.bytes)).collect();
         let pools: BTreeSet<PoolId> =
@@ -134,7 +134,7 @@ impl State {
         if self.replicas_on(id) > 0 || !candidates.iter().any(|candidate| candidate.device == id) {
             return Ok(());
         }
-        self.check_can_evacuate(&BTreeSet::from([id]), &[], Self::candidates_after_maintenance)
+        self.check_can_evacuate(&BTreeSet::from([id]), &[], State::candidates_after_maintenance)
             .map_err(|why| CommandRejection::new(ErrorCode::Precondition, format!("device {id}"), why))
     }
 
@@ -230,6 +230,6 @@ impl State {
         let Some(pg) = self.pgs.get(id) else { return };
         let (assignment, in_sync, primary) =
             (self.assignment_after_cancel(pg), pg.config.in_sync.clone(), pg.config.primary);
-        self.open_epoch_with_assignment(id, assignment, in_sync, primary);
+        self.pgs_mut().open_epoch_with_assignment(id, assignment, in_sync, primary);
     }
 }

@@ -27,7 +27,7 @@ use crate::{
     command::{Answer, ErrorCode, proto},
     placement::FaultDomain,
     state::{
-        State,
+        feature,
         apply::{
             CommandRejection, Context, Effect,
             audit::{AuditEvent, object_names::counted_replicas},
@@ -35,12 +35,12 @@ use crate::{
             validate,
         },
         limits::MAX_MOVES,
-        model::{Device, JobKind, Moment, OutOfSpaceBackoff, Pg},
+        model::{Pool, Job, Device, JobKind, Moment, OutOfSpaceBackoff, Pg},
         rebuild::moves::ReplicaAssignment,
     },
 };
 
-impl State {
+impl feature::Rebuild {
     /// Applies the replica moves of a command in order. Each is accepted or rejected individually.
     pub(in crate::state::apply) fn move_replicas(&mut self, context: Context, command: &proto::MoveCopies) -> Effect {
         let pool = PoolId(command.pool_id);
@@ -82,14 +82,14 @@ impl State {
                 self.start_out_of_space_backoff(context, DeviceId(step.from_device_id));
             }
             if verdict.is_ok() && kind == proto::MoveKind::Lost {
-                self.remember_holder(id, DeviceId(step.from_device_id));
+                self.erasure_mut().remember_holder(id, DeviceId(step.from_device_id));
             }
             if let Ok(assignment) = &verdict
                 && let Some(mut config) = self.pgs.get(id).map(|pg| pg.config.clone())
             {
                 // The target of a move may have joined before it ran out of space for its shards.
                 config.in_sync.retain(|member| assignment.replicas.contains(&member.device));
-                self.open_epoch_with_assignment(id, assignment.clone(), config.in_sync, config.primary);
+                self.pgs_mut().open_epoch_with_assignment(id, assignment.clone(), config.in_sync, config.primary);
             }
             proto::ProposalResult {
                 accepted: verdict.is_ok(),
@@ -103,12 +103,12 @@ impl State {
     pub(in crate::state::apply) fn move_replicas_event(&self, moves: &proto::MoveCopies) -> AuditEvent {
         let pool = self.pool(PoolId(moves.pool_id)).map_or_else(|| "?".to_owned(), |pool| pool.name.clone());
         let what = match moves.kind() {
-            proto::MoveKind::Lost | proto::MoveKind::Unspecified => self.describe_reassigned_replicas(),
-            proto::MoveKind::Drain => self.describe_started_moves("a drain"),
-            proto::MoveKind::Balance => self.describe_started_moves("a rebalance"),
-            proto::MoveKind::Separate => self.describe_started_moves("separate fault domains"),
-            proto::MoveKind::Return => self.describe_started_moves("holders that returned with their shards"),
-            proto::MoveKind::NoRoom => self.describe_out_of_space(moves),
+            proto::MoveKind::Lost | proto::MoveKind::Unspecified => self.audit().describe_reassigned_replicas(),
+            proto::MoveKind::Drain => self.audit().describe_started_moves("a drain"),
+            proto::MoveKind::Balance => self.audit().describe_started_moves("a rebalance"),
+            proto::MoveKind::Separate => self.audit().describe_started_moves("separate fault domains"),
+            proto::MoveKind::Return => self.audit().describe_started_moves("holders that returned with their shards"),
+            proto::MoveKind::NoRoom => self.audit().describe_out_of_space(moves),
         };
         AuditEvent::new("pg.move", format!("pool {pool}"), what)
     }
@@ -123,10 +123,10 @@ impl State {
                 return Err(CommandRejection::new(ErrorCode::Precondition, object, "it is not being rebalanced"));
             }
             (true, Some(job)) => {
-                self.jobs.update(job, |job| job.planned = 0);
-                self.pools.update(pool, |pool| pool.rebalance_cancelled = true);
+                self.update::<Job>(job, |job| job.planned = 0);
+                self.update::<Pool>(pool, |pool| pool.rebalance_cancelled = true);
                 let here: Vec<DeviceId> = self.moving_in(pool).map(|(device, _)| device).collect();
-                self.cancel_moves_from(|state, leaving| here.contains(&leaving) && !state.is_draining(leaving));
+                self.cancel_moves_from(|state, leaving| here.contains(&leaving) && !state.rebuild().is_draining(leaving));
                 self.clear_refill(pool, |_| true);
             }
             (false, _) if self.is_recovering() => {
@@ -140,7 +140,7 @@ impl State {
             (false, Some(job)) => {
                 self.resume_auto_rebalance(pool);
                 let planned = rebalance.planned;
-                self.jobs.update(job, |job| job.planned = job.planned.max(planned));
+                self.update::<Job>(job, |job| job.planned = job.planned.max(planned));
             }
             // No replica needs to move. The PGs of a pool without data are placed again whenever a device is added.
             (false, None) if rebalance.planned == 0 || !self.pools.get(pool).is_some_and(|pool| pool.used) => {
@@ -166,7 +166,7 @@ impl State {
     fn record_planned_moves(&mut self, context: Context, pool: PoolId, left: u32) {
         match self.open_job(pool, JobKind::Rebalance).map(|job| (pool, job.id)) {
             Some(job) if self.jobs.get(job).is_some_and(|job| job.planned != left) => {
-                self.jobs.update(job, |job| job.planned = left);
+                self.update::<Job>(job, |job| job.planned = left);
             }
             Some(_) => {}
             None => {
@@ -192,17 +192,17 @@ impl State {
         }
         let position = pg.replicas.iter().position(|device| *device == from);
         let position = position.ok_or_else(|| format!("device {from} has no replica of it"))?;
-        let holds_back = |sds: &SdsId| kind != proto::MoveKind::Return && self.is_in_maintenance(*sds);
-        if let Some(sds) = self.sds_of(from).filter(holds_back) {
-            return Err(format!("{} is in maintenance, so its replicas do not move", self.server_phrase(sds)));
+        let holds_back = |sds: &SdsId| kind != proto::MoveKind::Return && self.topology().is_in_maintenance(*sds);
+        if let Some(sds) = self.topology().sds_of(from).filter(holds_back) {
+            return Err(format!("{} is in maintenance, so its replicas do not move", self.audit().server_phrase(sds)));
         }
         match kind {
             proto::MoveKind::Lost => self.check_source_down(pg, from)?,
-            proto::MoveKind::Return => return self.assignment_after_return(pg, from, to),
+            proto::MoveKind::Return => return self.erasure().assignment_after_return(pg, from, to),
             proto::MoveKind::NoRoom => {
                 self.check_needs_resync(pg, from)?;
                 match (pg.move_target() == Some(from), to == DeviceId(0)) {
-                    (true, true) if self.may_leave_when_full(pg, from) => return Ok(pg.without_move_target(from)),
+                    (true, true) if self.erasure().may_leave_when_full(pg, from) => return Ok(pg.without_move_target(from)),
                     (_, true) => return Ok(pg.assignment()),
                     (true, false) => return Err(format!("its replica on device {from} is already part of a move")),
                     (false, false) if pg.is_complete_on(from) => {
@@ -222,7 +222,7 @@ impl State {
         if !target.alive || target.pool != Some(id.pool) {
             return Err(format!("device {to} is down or in another pool"));
         }
-        if self.is_in_maintenance(target.sds) {
+        if self.topology().is_in_maintenance(target.sds) {
             return Err(format!("device {to} is on a server in maintenance"));
         }
         if target.draining.is_some() {
@@ -242,7 +242,7 @@ impl State {
         }
         let mut assignment = pg.assignment();
         match kind {
-            proto::MoveKind::Lost | proto::MoveKind::NoRoom if self.needs_holder(pg, from) => {
+            proto::MoveKind::Lost | proto::MoveKind::NoRoom if self.erasure().needs_holder(pg, from) => {
                 return Err(format!(
                     "too few other holders are complete and in service to replace device {from} (E12)"
                 ));
@@ -299,7 +299,7 @@ impl State {
     /// backoff count once.
     fn start_out_of_space_backoff(&mut self, context: Context, id: DeviceId) {
         if self.devices.get(id).is_some_and(|device| device.out_of_space_until(context.log_time).is_none()) {
-            self.devices.update(id, |device| {
+            self.update::<Device>(id, |device| {
                 device.out_of_space = Some(OutOfSpaceBackoff::after(device.out_of_space, context.log_time))
             });
         }
@@ -313,7 +313,7 @@ impl State {
         if pg.has_replica_on(from) && !pg.config.member(from).is_some_and(|member| self.is_alive(member)) {
             return Err(format!("its replica on device {from} is out of sync or down"));
         }
-        if self.is_degraded(pg) {
+        if self.erasure().is_degraded(pg) {
             return Err("it lacks a replica, which is rebuilt first".to_owned());
         }
         match (kind, self.is_draining(from)) {

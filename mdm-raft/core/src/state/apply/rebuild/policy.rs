@@ -9,12 +9,12 @@ use pflex_proto::{
 use crate::{
     command::proto,
     state::{
-        State,
+        feature, model::Pool,
         apply::{Effect, audit::AuditEvent, done, validate},
     },
 };
 
-impl State {
+impl feature::Rebuild {
     /// Sets the policy of one pool or of all pools, atomically: an invalid value changes nothing.
     pub(in crate::state::apply) fn set_rebuild_policy(&mut self, set: &proto::SetRebuildPolicy) -> Effect {
         let pools: Vec<PoolId> = match set.pool.as_str() {
@@ -28,7 +28,7 @@ impl State {
             .collect::<Result<_, _>>()?;
         for (id, policy) in policies {
             if self.pools.get(id).is_some_and(|pool| pool.rebuild != policy) {
-                self.pools.update(id, |pool| pool.rebuild = policy);
+                self.update::<Pool>(id, |pool| pool.rebuild = policy);
             }
         }
         done(0_u64)

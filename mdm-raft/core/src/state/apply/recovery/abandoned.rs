@@ -8,13 +8,13 @@ use pflex_proto::ids::{DeviceId, Member, PgId, SdcId};
 use crate::{
     command::proto,
     state::{
-        State,
+        feature,
         apply::Context,
         model::{Access, KnownConfig, LossCause},
     },
 };
 
-impl State {
+impl feature::Recovery {
     /// Records the writes that a late device's report shows to be lost, and returns the configurations that count.
     pub(super) fn screen_late_report(
         &mut self,
@@ -35,7 +35,7 @@ impl State {
             false => self.reported_too_late(report),
         };
         let cause = if report.followed_former_mdms { LossCause::AbandonedServer } else { LossCause::LateServer };
-        self.record_loss(cause, &report.sds, &volumes);
+        self.health_mut().record_loss(cause, &report.sds, &volumes);
         // Without a report a replica counts as stale, even if it is the last one of its PG.
         if report.followed_former_mdms { Vec::new() } else { groups }
     }
@@ -49,7 +49,7 @@ impl State {
         // During the recovery, the client's servers can still bring those writes in.
         let client = self.sdcs.get(id).filter(|_| !self.is_recovering() && !volumes.is_empty());
         let Some(name) = client.map(|sdc| sdc.name.clone()) else { return };
-        self.record_loss(LossCause::AbandonedClient, &name, &volumes);
-        self.approve_sdc(context, &proto::ApproveSdc { name, approved: false }).expect("the client exists");
+        self.health_mut().record_loss(LossCause::AbandonedClient, &name, &volumes);
+        self.volumes_mut().approve_sdc(context, &proto::ApproveSdc { name, approved: false }).expect("the client exists");
     }
 }

@@ -6,12 +6,12 @@ use pflex_proto::ids::{DeviceId, PoolId};
 
 use super::in_sync_devices_first;
 use crate::state::{
-    State,
+    feature,
     model::{KnownConfig, Pg},
     recovery::in_sync::devices_of,
 };
 
-impl State {
+impl feature::Recovery {
     /// Returns the devices of a replicated PG whose newest known configuration is `newest`.
     pub(super) fn replicas_as_reported(&self, pg: &Pg, newest: &KnownConfig) -> Vec<DeviceId> {
         // A PG with a move in progress has one extra replica. Keep the in-sync replicas first.
@@ -62,7 +62,7 @@ impl State {
         copies: usize,
         devices: impl Iterator<Item = DeviceId>,
     ) -> Vec<DeviceId> {
-        match self.colocated_among(replicas.iter().copied().take(copies)) {
+        match self.rebuild().colocated_among(replicas.iter().copied().take(copies)) {
             Some(_) => self.devices_of_pool(pool, devices),
             None => self.in_distinct_fault_domains(pool, devices),
         }
@@ -76,7 +76,7 @@ impl State {
     ) -> Vec<DeviceId> {
         let mut domains = BTreeSet::new();
         let mut devices = self.devices_of_pool(pool, devices);
-        devices.retain(|id| self.devices.get(*id).is_some_and(|device| domains.insert(self.fault_domain_of(device))));
+        devices.retain(|id| self.devices.get(*id).is_some_and(|device| domains.insert(self.rebuild().fault_domain_of(device))));
         devices
     }
 

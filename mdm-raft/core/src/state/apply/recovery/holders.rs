@@ -11,14 +11,14 @@ use pflex_proto::ids::{DeviceId, PoolId};
 use crate::{
     command::ErrorCode,
     state::{
-        State,
+        feature,
         apply::{CommandRejection, listed},
         model::KnownConfig,
         rebuild::moves::ReplicaAssignment,
     },
 };
 
-impl State {
+impl feature::Recovery {
     /// Returns the holders in the newest configurations that their pools do not have, as `--without` names them.
     pub(super) fn unknown_holders(&self) -> BTreeSet<String> {
         let mut unknown = BTreeSet::new();
@@ -91,9 +91,9 @@ impl State {
         former: Option<DeviceId>,
     ) -> Option<DeviceId> {
         let domains: BTreeSet<_> =
-            taken.iter().filter_map(|id| self.devices.get(*id)).map(|device| self.fault_domain_of(device)).collect();
+            taken.iter().filter_map(|id| self.devices.get(*id)).map(|device| self.rebuild().fault_domain_of(device)).collect();
         let free = self.devices.values().filter(|device| device.pool == Some(pool) && !taken.contains(&device.id));
-        free.min_by_key(|it| (Some(it.id) != former, domains.contains(&self.fault_domain_of(it)), it.awaited))
+        free.min_by_key(|it| (Some(it.id) != former, domains.contains(&self.rebuild().fault_domain_of(it)), it.awaited))
             .map(|device| device.id)
     }
 }

@@ -12,13 +12,13 @@ use pflex_proto::ids::{DeviceId, Member, PgId, PoolId, SdsId};
 use crate::{
     command::ErrorCode,
     state::{
-        State,
+        feature,
         apply::{CommandRejection, Effect, done, pg::split::listed},
-        model::{Device, Pg},
+        model::{PgReports, Device, Pg},
     },
 };
 
-impl State {
+impl feature::Recovery {
     /// Returns the pools that wait for servers to return after a restore from backup, each with a message that names
     /// those servers and the remedy.
     pub fn pools_waiting_for_servers(&self) -> Vec<(PoolId, String)> {
@@ -53,7 +53,7 @@ impl State {
     pub(in crate::state::apply) fn close_incomplete_pools(&mut self) {
         let away = |pg: &Pg| -> Vec<Member> {
             let silent = self.choice_for(pg.id).into_iter().flat_map(|choice| choice.unreported);
-            silent.filter(|it| pg.has_replica_on(it.device)).filter_map(|it| self.current_member(it.device)).collect()
+            silent.filter(|it| pg.has_replica_on(it.device)).filter_map(|it| self.pgs().current_member(it.device)).collect()
         };
         let incomplete = self.pgs.values().filter(|pg| self.is_unserved(pg) && !away(pg).is_empty());
         let incomplete: BTreeSet<PoolId> =
@@ -61,7 +61,7 @@ impl State {
         let open = self.pgs.values().filter(|pg| incomplete.contains(&pg.id.pool) && !self.is_unserved(pg));
         let closed: Vec<_> = open.map(|pg| (pg.id, away(pg))).filter(|(_, away)| !away.is_empty()).collect();
         for (id, away) in closed {
-            self.pgs.update(id, |pg| (pg.config.in_sync, pg.config.primary) = (away, None));
+            self.update::<Pg>(id, |pg| (pg.config.in_sync, pg.config.primary) = (away, None));
         }
     }
 
@@ -104,13 +104,13 @@ impl State {
         let unserved: Vec<PgId> = self.pgs_of(pool).filter(|pg| self.is_unserved(pg)).map(|pg| pg.id).collect();
         let devices: BTreeSet<DeviceId> = self.devices_in(pool).into_iter().collect();
         for id in &devices {
-            self.devices.update(*id, |device| device.awaited &= device.reported_by.take().is_none());
+            self.update::<Device>(*id, |device| device.awaited &= device.reported_by.take().is_none());
         }
         unserved.into_iter().for_each(|pg| self.adopt_reported_config(pg));
-        self.reconfigure_for_liveness(&devices, &BTreeMap::new());
+        self.pgs_mut().reconfigure_for_liveness(&devices, &BTreeMap::new());
         let served = self.pg_reports.values().filter(|row| row.pg.pool == pool && row.base.is_none());
         for pg in served.map(|row| row.pg).collect::<Vec<_>>() {
-            self.pg_reports.remove(pg);
+            self.remove::<PgReports>(pg);
         }
     }
 

@@ -19,13 +19,13 @@ use super::trees::decode_reported_tree;
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        State,
+        feature,
         apply::CommandRejection,
-        model::{Pg, Volume},
+        model::{ReportedTree, PgReports, Pg, Volume},
     },
 };
 
-impl State {
+impl feature::Recovery {
     /// Returns whether a pool has served no IO since the restore from backup, has no valid replica back, and still
     /// waits for a device.
     pub(in crate::state) fn is_dormant(&self, pool: PoolId) -> bool {
@@ -84,7 +84,7 @@ impl State {
         let all = self.catalog_recovery().is_some();
         let served = groups.filter(|pg| pg.config.primary.is_some() && (all || layered.contains(&pg.id.pool)));
         for id in served.map(|pg| pg.id).collect::<Vec<_>>() {
-            self.pg_reports.remove(id);
+            self.remove::<PgReports>(id);
         }
     }
 
@@ -94,7 +94,7 @@ impl State {
         let dormant = self.dormant_pools();
         let done = self.reported_trees.values().filter(|known| !dormant.contains(&known.tree.pool));
         for id in done.map(|known| known.tree.id).collect::<Vec<_>>() {
-            self.reported_trees.remove(id);
+            self.remove::<ReportedTree>(id);
         }
     }
 

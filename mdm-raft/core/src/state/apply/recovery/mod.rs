@@ -27,10 +27,10 @@ use super::{
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        State,
+        State, feature,
         erasure::scheme_of,
         limits::{MAX_COPIES, MAX_PGS_PER_POOL, MAX_REPORTED_PGS, MAX_REPORTED_VOLUMES, MAX_UNKNOWN_PGS},
-        model::{Cluster, KnownConfig, Pg, PgReports, Sds, Volume, VolumeData},
+        model::{Device, Cluster, KnownConfig, Pg, PgReports, Sds, Volume, VolumeData},
         rebuild::moves::ReplicaAssignment,
         recovery::in_sync::{ReplicaChoice, choose, is_still_valid},
         rows::config::ConfigRow,
@@ -51,7 +51,7 @@ impl StorePgCount {
     }
 }
 
-impl State {
+impl feature::Recovery {
     /// Records one part of a device's report of its state before the restore. Ignores devices that are no longer
     /// awaited.
     pub(super) fn report_pgs(&mut self, report: &proto::ReportGroups) -> Effect {
@@ -108,14 +108,14 @@ impl State {
         }
         for (pool, count) in counts {
             while self.pools.get(pool).is_some_and(|pool| pool.pg_count < count) {
-                self.split_pool_once(pool);
+                self.pgs_mut().split_pool_once(pool);
             }
         }
         for (pg, known) in self.screen_late_report(report, device, groups) {
             if !self.pg_reports.contains(pg) {
-                self.pg_reports.put(PgReports { pg, base: None, by: BTreeMap::new() });
+                self.put(PgReports { pg, base: None, by: BTreeMap::new() });
             }
-            self.pg_reports.update(pg, |reports| {
+            self.update::<PgReports>(pg, |reports| {
                 // After a restore, a device that retries its report sends the same PG configuration or a newer one.
                 let newer = reports.by.get(&device).is_none_or(|before| before.order() <= known.order());
                 if newer {
@@ -127,7 +127,7 @@ impl State {
         self.recover_pool(sds, store_count.pool, store_count.pg_count);
         self.record_volumes_with_data(report);
         if report.last {
-            self.devices.update(device, |device| device.reported_by = Some(process));
+            self.update::<Device>(device, |device| device.reported_by = Some(process));
             self.reopen_if_complete(device);
         }
         done(device.get())
@@ -139,15 +139,15 @@ impl State {
         let awaits_data = |volume: &&Volume| volume.data != VolumeData::Presumed;
         let trees = report.vtrees.iter().map(|tree| VtreeId(*tree));
         let found: Vec<VolumeId> =
-            trees.flat_map(|tree| self.volumes_of_tree(tree).filter(awaits_data)).map(|volume| volume.id).collect();
+            trees.flat_map(|tree| self.snapshots().volumes_of_tree(tree).filter(awaits_data)).map(|volume| volume.id).collect();
         for id in found {
-            self.volumes.update(id, |volume| volume.data = VolumeData::Presumed);
+            self.update::<Volume>(id, |volume| volume.data = VolumeData::Presumed);
         }
         if report.last
             && !report.names_vtrees
             && let Some(cluster) = self.cluster().cloned()
         {
-            self.config.put(ConfigRow::Cluster(Cluster { volumes_unnamed: true, ..cluster }));
+            self.put(ConfigRow::Cluster(Cluster { volumes_unnamed: true, ..cluster }));
         }
     }
 
@@ -160,7 +160,7 @@ impl State {
         let sought: Vec<VolumeId> =
             self.volumes.values().filter(|volume| volume.data == VolumeData::Sought).map(|volume| volume.id).collect();
         for id in sought {
-            self.volumes.update(id, |volume| {
+            self.update::<Volume>(id, |volume| {
                 let is_missing = named && !incomplete.contains(&volume.pool);
                 volume.data = if is_missing { VolumeData::Missing } else { VolumeData::Presumed };
             });
@@ -183,7 +183,7 @@ impl State {
         let mut counts = BTreeMap::new();
         let pg_pools = groups.iter().map(|(pg, _)| pg.pool);
         for pool in pg_pools.chain([store_count.pool]).filter_map(|pool| self.pools.get(pool)) {
-            self.check_store_pg_count(object, pool, store_count.for_pool(pool.id))?;
+            self.pgs().check_store_pg_count(object, pool, store_count.for_pool(pool.id))?;
             counts.insert(pool.id, pool.pg_count.max(store_count.for_pool(pool.id)));
         }
         Ok(counts)
@@ -223,7 +223,7 @@ impl State {
     /// no restore.
     pub fn device_ids_after_the_backup(&self) -> Option<std::ops::RangeInclusive<u32>> {
         let last = self.cluster()?.devices_of_backup?.get();
-        Some(last.saturating_add(1)..=last.saturating_add(Self::RESTORE_SKIP_SHORT))
+        Some(last.saturating_add(1)..=last.saturating_add(State::RESTORE_SKIP_SHORT))
     }
 
     /// Rejects the registration of an SDS that has not reported the state of its devices from before the restore.
@@ -250,10 +250,10 @@ impl State {
     /// Marks an SDS and its `opened` devices as having returned after a restore from backup. Devices mapped to `true`
     /// came back empty, which voids their reports (S13).
     pub(super) fn mark_present(&mut self, sds: SdsId, opened: &BTreeMap<DeviceId, bool>) {
-        self.sds.update(sds, |sds| sds.awaited = false);
+        self.update::<Sds>(sds, |sds| sds.awaited = false);
         for (id, emptied) in opened {
             let awaited = self.devices.get(*id).is_some_and(|device| device.awaited);
-            self.devices.update(*id, |device| {
+            self.update::<Device>(*id, |device| {
                 device.awaited = false;
                 device.reported_by = None;
             });
@@ -267,14 +267,21 @@ impl State {
         }
     }
 
+    /// What devices reported about a PG after a restore applies to both halves of its split (safety rule S19).
+    pub(super) fn inherit_reports(&mut self, parent: PgId, child: PgId) {
+        if let Some(reports) = self.pg_reports.get(parent).cloned() {
+            self.put(PgReports { pg: child, ..reports });
+        }
+    }
+
     fn forget_reports_of(&mut self, device: DeviceId) {
         let rows: Vec<PgId> =
             self.pg_reports.values().filter(|row| row.by.contains_key(&device)).map(|row| row.pg).collect();
         for pg in rows {
-            self.pg_reports.update(pg, |reports| drop(reports.by.remove(&device)));
+            self.update::<PgReports>(pg, |reports| drop(reports.by.remove(&device)));
             let forgotten = |row: &PgReports| row.by.is_empty() && row.base.is_none();
             if self.pg_reports.get(pg).is_some_and(forgotten) {
-                self.pg_reports.remove(pg);
+                self.remove::<PgReports>(pg);
             }
         }
     }
@@ -293,8 +300,8 @@ impl State {
             let Some(pg) = self.pgs.get(id) else { continue };
             let (mut in_sync, primary) = (pg.config.in_sync.clone(), pg.config.primary);
             in_sync.iter_mut().filter(|member| member.device == device).for_each(invalidate_incarnation);
-            self.open_epoch(id, in_sync, primary);
-            self.pgs.update(id, |pg| {
+            self.pgs_mut().open_epoch(id, in_sync, primary);
+            self.update::<Pg>(id, |pg| {
                 // A replica that lost data must not be recorded as having all acknowledged writes (S11).
                 let mut others = std::mem::take(&mut pg.fallbacks);
                 others.retain(|fallback| fallback.device != device);
@@ -364,7 +371,7 @@ impl State {
         }
         // A device's report may have split a pool's PGs after a process without PG split support registered.
         let split_pools: Vec<PoolId> = self.pools.values().filter(|pool| pool.is_split()).map(|pool| pool.id).collect();
-        split_pools.into_iter().try_for_each(|pool| self.check_split_support(pool))?;
+        split_pools.into_iter().try_for_each(|pool| self.pgs().check_split_support(pool))?;
         self.check_layer_support_for_reports()?;
         self.check_recovered_pools_have_holders()?;
         Self::check_holders_known(unknown_holders)?;
@@ -375,17 +382,17 @@ impl State {
             self.adopt_reported_config(pg);
         }
         self.place_recovered_pools();
-        self.config.put(ConfigRow::Cluster(Cluster { recovering: false, ..cluster }));
+        self.put(ConfigRow::Cluster(Cluster { recovering: false, ..cluster }));
         self.close_incomplete_pools();
         let pools = self.pools.keys().collect();
         self.adopt_trees(&pools, &pools);
         self.raise_heads(&self.trees.keys().collect());
         self.mark_volumes_without_data();
         let all: BTreeSet<DeviceId> = self.devices.values().map(|device| device.id).collect();
-        self.reconfigure_for_liveness(&all, &BTreeMap::new());
+        self.pgs_mut().reconfigure_for_liveness(&all, &BTreeMap::new());
         let unused: Vec<PoolId> = self.pools.values().filter(|pool| !pool.used).map(|pool| pool.id).collect();
         for pool in unused {
-            self.place_if_unplaced(pool);
+            self.pgs_mut().place_if_unplaced(pool);
         }
         self.drop_settled_reports();
         self.drop_reported_trees();
@@ -411,7 +418,7 @@ impl State {
     pub fn describe_awaited_sds(&self, sds: SdsId) -> String {
         let devices: Vec<String> =
             self.devices_of(sds).filter(|device| device.awaited).map(|device| device.id.to_string()).collect();
-        let name = self.server_phrase(sds);
+        let name = self.audit().server_phrase(sds);
         if devices.is_empty() { format!("{name} has") } else { format!("{name} (devices {}) has", devices.join(", ")) }
     }
 
@@ -437,7 +444,7 @@ impl State {
         let mut in_sync: Vec<Member> = match untouched {
             true => pg.config.in_sync.iter().filter(|member| here(&member.device)).copied().collect(),
             false => {
-                choice.valid.iter().filter(|device| here(device)).filter_map(|d| self.current_member(*d)).collect()
+                choice.valid.iter().filter(|device| here(device)).filter_map(|d| self.pgs().current_member(*d)).collect()
             }
         };
         if in_sync.is_empty() {
@@ -455,7 +462,7 @@ impl State {
             in_sync = named
                 .chain(replicas.iter().copied())
                 .filter(here)
-                .filter_map(|d| self.current_member(d))
+                .filter_map(|d| self.pgs().current_member(d))
                 .take(1)
                 .collect();
             in_sync.iter_mut().for_each(invalidate_incarnation);
@@ -463,10 +470,9 @@ impl State {
         for member in &in_sync {
             // The in-sync set may name a newer incarnation of the device than the backup has. Record it, because a
             // device's incarnation must never decrease (S2).
-            self.devices
-                .update(member.device, |device| device.incarnation = device.incarnation.max(member.incarnation));
+            self.update::<Device>(member.device, |device| device.incarnation = device.incarnation.max(member.incarnation));
         }
-        self.pgs.update(id, |pg| {
+        self.update::<Pg>(id, |pg| {
             pg.replicas = replicas;
             pg.leaving = leaving;
             pg.lost_unflushed.clear();
@@ -479,7 +485,7 @@ impl State {
         });
         self.keep_primary_if_alive(id, choice.newest.primary);
         let chosen = KnownConfig { epoch: choice.newest.epoch, ..choice.newest };
-        self.pg_reports.update(id, |reports| reports.base = Some(chosen));
+        self.update::<PgReports>(id, |reports| reports.base = Some(chosen));
     }
 
     /// After a restore from backup, keeps a PG's previous primary if it is alive and in sync.
@@ -487,7 +493,7 @@ impl State {
         let Some(pg) = self.pgs.get(id) else { return };
         let member = primary.and_then(|device| pg.config.member(device));
         if member.is_some_and(|member| self.is_alive(member)) {
-            self.pgs.update(id, |pg| pg.config.primary = primary);
+            self.update::<Pg>(id, |pg| pg.config.primary = primary);
         }
     }
 
@@ -508,7 +514,7 @@ impl State {
             .map(|row| row.pg)
             .collect();
         for pg in settled {
-            self.pg_reports.remove(pg);
+            self.remove::<PgReports>(pg);
         }
     }
 }

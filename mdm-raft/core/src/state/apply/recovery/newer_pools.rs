@@ -19,16 +19,16 @@ use super::{in_sync_devices_first, invalidate_incarnation};
 use crate::{
     command::ErrorCode,
     state::{
-        State,
+        State, feature,
         apply::CommandRejection,
         erasure::{copies_of, first_min_in_sync},
         limits::{MAX_COPIES, MAX_POOLS},
-        model::{Coding, KnownConfig, Pg, Pool, ServingSet, Thresholds, WritePolicy},
+        model::{Device, Coding, KnownConfig, Pg, Pool, ServingSet, Thresholds, WritePolicy},
         rebuild::moves::ReplicaAssignment,
     },
 };
 
-impl State {
+impl feature::Recovery {
     /// Returns the devices that have in-sync replicas according to other devices' recovery reports but are missing from
     /// the restored state.
     pub fn unknown_devices(&self) -> BTreeSet<DeviceId> {
@@ -47,7 +47,7 @@ impl State {
         let Some(domain) = self.sds.get(sds).map(|sds| sds.domain) else { return };
         let mut names = (u64::from(id.get())..).map(|number| format!("restored-{number}"));
         let name = names.find(|name| self.pool_by_name(name).is_none()).expect("the sequence of names is unbounded");
-        self.pools.put(Pool {
+        self.put(Pool {
             id,
             domain,
             name,
@@ -111,9 +111,9 @@ impl State {
             if self.pool_being_recovered(pool.id).is_some() {
                 // Newer reports show that the pool's volumes were deleted, or none of its devices is present.
                 for device in self.devices_in(pool.id) {
-                    self.devices.update(device, |device| device.pool = None);
+                    self.update::<Device>(device, |device| device.pool = None);
                 }
-                self.pools.remove(pool.id);
+                self.remove::<Pool>(pool.id);
             }
         }
     }
@@ -131,7 +131,7 @@ impl State {
         if copies == 0 || scheme.is_some_and(|scheme| self.devices_in(pool.id).len() < scheme.total_shards()) {
             return;
         }
-        self.pools.update(pool.id, |pool| {
+        self.update::<Pool>(pool.id, |pool| {
             (pool.copies, pool.used) = (copies as u32, true);
             pool.min_in_sync = pool.min_in_sync.min(pool.copies);
             if let Some(scheme) = scheme.filter(|_| pool.erasure.is_none()) {
@@ -149,15 +149,15 @@ impl State {
                     replicas.into()
                 }
             };
-            let mut in_sync: Vec<Member> = replicas.iter().filter_map(|it| self.current_member(*it)).take(1).collect();
+            let mut in_sync: Vec<Member> = replicas.iter().filter_map(|it| self.pgs().current_member(*it)).take(1).collect();
             in_sync.iter_mut().for_each(invalidate_incarnation);
             // Advance the epoch and volatility id as far as those of the backup's PGs, so that no value from before the
             // restore is reused.
-            let (epoch, volatility) = (Epoch(Self::RESTORE_SKIP), VolatilityId(Self::RESTORE_SKIP));
+            let (epoch, volatility) = (Epoch(State::RESTORE_SKIP), VolatilityId(State::RESTORE_SKIP));
             let config = ServingSet { epoch, primary: None, in_sync, volatility };
             let (since, fallbacks, lost_unflushed) = (Revision(0), Vec::new(), BTreeSet::new());
             let coding = scheme.map(Coding::unaudited);
-            self.pgs.put(Pg { id, replicas, config, since, forced: false, leaving, fallbacks, lost_unflushed, coding });
+            self.put(Pg { id, replicas, config, since, forced: false, leaving, fallbacks, lost_unflushed, coding });
             self.adopt_reported_config(id);
         }
     }
@@ -168,7 +168,7 @@ impl State {
         for id in named.difference(&needed) {
             let server = self.devices.get(*id).and_then(|device| self.sds.get(device.sds));
             if server.is_some_and(|server| server.domain == pool.domain) {
-                self.devices.update(*id, |device| {
+                self.update::<Device>(*id, |device| {
                     if device.pool.replace(pool.id) != Some(pool.id) && !device.drain_is_temporary {
                         device.draining = None;
                     }

@@ -17,15 +17,15 @@ use prost::Message as _;
 use crate::{
     command::proto,
     state::{
-        State,
+        State, feature,
         apply::{CommandRejection, validate},
         limits::{MAX_SNAPSHOT_NAME_BYTES, MAX_TREE_VOLUMES, MAX_UNKNOWN_PGS},
-        model::{BarrierId, Minute, PolicyId, Protection, ReportedTree, Tick, Volume, VolumeData, VolumeTree},
+        model::{Pool, Mapping, BarrierId, Minute, PolicyId, Protection, ReportedTree, Tick, Volume, VolumeData, VolumeTree},
         snapshot::unused_layers::{add_top_layer, skip_after_restore},
     },
 };
 
-impl State {
+impl feature::Recovery {
     /// Validates the volume trees in a device's recovery report and returns those that can still be adopted.
     pub(in crate::state::apply) fn reported_trees(
         &self,
@@ -61,7 +61,7 @@ impl State {
         for known in reported {
             let newer = |before: &ReportedTree| before.tree.changed < known.tree.changed;
             if self.reported_trees.get(known.tree.id).is_none_or(newer) {
-                self.reported_trees.put(known);
+                self.put(known);
             }
         }
     }
@@ -70,7 +70,7 @@ impl State {
     /// that devices reported.
     pub(in crate::state::apply) fn check_layer_support_for_reports(&self) -> Result<(), CommandRejection> {
         let pools: BTreeSet<PoolId> = self.reported_trees.values().map(|known| known.tree.pool).collect();
-        pools.into_iter().try_for_each(|pool| self.check_layer_support(pool))
+        pools.into_iter().try_for_each(|pool| self.snapshots().check_layer_support(pool))
     }
 
     /// Returns the volume trees that devices reported and that changed after the backup.
@@ -84,7 +84,7 @@ impl State {
     pub(in crate::state::apply) fn mark_reported_pools_used(&mut self) {
         let pools = self.trees_after_backup().map(|known| known.tree.pool);
         for id in pools.filter(|id| self.pgs_of(*id).next().is_some()).collect::<BTreeSet<_>>() {
-            self.pools.update(id, |pool| pool.used = true);
+            self.update::<Pool>(id, |pool| pool.used = true);
         }
     }
 
@@ -95,11 +95,11 @@ impl State {
         pools: &BTreeSet<PoolId>,
         unserved: &BTreeSet<PoolId>,
     ) -> BTreeSet<VtreeId> {
-        let is_idle = |volume: &Volume| volume.barrier.is_none() && self.move_of(volume).is_none();
+        let is_idle = |volume: &Volume| volume.barrier.is_none() && self.volumes().move_of(volume).is_none();
         let fits = |ReportedTree { tree, .. }: &&ReportedTree| {
             pools.contains(&tree.pool)
                 && self.pgs_of(tree.pool).next().is_some()
-                && self.volumes_of_tree(tree.id).all(|volume| volume.pool == tree.pool && is_idle(volume))
+                && self.snapshots().volumes_of_tree(tree.id).all(|volume| volume.pool == tree.pool && is_idle(volume))
         };
         let mut all: Vec<ReportedTree> = self.trees_after_backup().filter(fits).cloned().collect();
         for ReportedTree { tree, volumes } in &mut all {
@@ -116,27 +116,27 @@ impl State {
             all.iter().flat_map(|known| &known.volumes).map(|volume| (volume.id, volume.vtree)).collect();
         let mut adopted = BTreeSet::new();
         for ReportedTree { tree, volumes } in all {
-            let before: Vec<VolumeId> = self.volumes_of_tree(tree.id).map(|volume| volume.id).collect();
+            let before: Vec<VolumeId> = self.snapshots().volumes_of_tree(tree.id).map(|volume| volume.id).collect();
             for gone in before.iter().filter(|id| assignment.get(id).is_none_or(|home| *home < tree.id)) {
                 let mappings: Vec<_> = self.mappings_of(*gone).map(|mapping| (*gone, mapping.sdc)).collect();
                 for key in mappings {
-                    self.mappings.remove(key);
+                    self.remove::<Mapping>(key);
                 }
-                self.volumes.remove(*gone);
+                self.remove::<Volume>(*gone);
             }
-            self.pools.update(tree.pool, |pool| pool.used = true);
+            self.update::<Pool>(tree.pool, |pool| pool.used = true);
             for volume in volumes {
                 let before = self.volumes.get(volume.id);
                 // Raise the volume's epoch to revoke all IO tokens from before the restore (safety rule S20).
-                let epoch = VolumeEpoch(volume.epoch.get().saturating_add(Self::RESTORE_SKIP));
+                let epoch = VolumeEpoch(volume.epoch.get().saturating_add(State::RESTORE_SKIP));
                 let epoch = before.map_or(epoch, |before| before.epoch.max(epoch));
                 let policy = before.and_then(|before| before.policy);
                 adopted.insert(volume.id);
-                self.volumes.put(Volume { epoch, policy, ..volume });
+                self.put(Volume { epoch, policy, ..volume });
             }
             let mut layers = tree.layers;
             skip_after_restore(&mut layers);
-            self.trees.put(VolumeTree { layers, ..tree });
+            self.put(VolumeTree { layers, ..tree });
         }
         self.resolve_name_collisions(&adopted);
         let trees: BTreeSet<VtreeId> = assignment.into_values().collect();
@@ -151,8 +151,8 @@ impl State {
         let heads: Vec<_> = written.map(|volume| (volume.id, volume.vtree, volume.head)).collect();
         for (id, tree, head) in heads {
             let mut raised = None;
-            self.trees.update(tree, |tree| raised = add_top_layer(&mut tree.layers, head));
-            self.volumes.update(id, |volume| volume.head = raised.unwrap_or(head));
+            self.update::<VolumeTree>(tree, |tree| raised = add_top_layer(&mut tree.layers, head));
+            self.update::<Volume>(id, |volume| volume.head = raised.unwrap_or(head));
         }
     }
 
@@ -170,7 +170,7 @@ impl State {
             if !names.insert(name) {
                 let name = format!("restored-{id}");
                 names.insert(name.clone());
-                self.volumes.update(*id, |volume| volume.name = name);
+                self.update::<Volume>(*id, |volume| volume.name = name);
             }
         }
     }

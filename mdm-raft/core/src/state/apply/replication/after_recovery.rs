@@ -9,7 +9,7 @@ use super::refuse;
 use crate::{
     command::proto::OfferedVolume,
     state::{
-        State,
+        feature,
         apply::CommandRejection,
         limits::MAX_RECOVERY_POINTS,
         model::{Point, Replication, ReplicationMember, Volume},
@@ -17,7 +17,7 @@ use crate::{
     },
 };
 
-impl State {
+impl feature::Replications {
     /// After a restore of the MDMs, makes the replications, which are as old as the backup, agree with the volumes,
     /// which are current. Standby volumes without a replication become ordinary volumes.
     pub(in crate::state::apply) fn repair_replications_after_recovery(&mut self) {
@@ -42,8 +42,8 @@ impl State {
                 self.recover_points(&mut replication, &of_backup);
             }
             match replication.members.is_empty() {
-                true => drop(self.replications.remove(replication.id)),
-                false => self.replications.put(replication),
+                true => drop(self.remove::<Replication>(replication.id)),
+                false => self.put(replication),
             }
         }
         let orphans =
@@ -69,7 +69,7 @@ impl State {
             offers.iter().filter(|offer| replication.members.iter().all(|it| it.id != offer.member)).collect();
         let mut leaving = Vec::new();
         for member in &mut replication.members {
-            let (name, was_recovered) = (self.name_of_volume(VolumeId(member.volume_id)), member.is_recovered);
+            let (name, was_recovered) = (self.snapshots().name_of_volume(VolumeId(member.volume_id)), member.is_recovered);
             if offers.iter().all(|offer| offer.member != member.id) {
                 let fits = |it: &&OfferedVolume| {
                     (was_recovered || it.is_recovered) && (it.name == name || it.name == member.peer_name)
@@ -99,7 +99,7 @@ impl State {
     fn recover_members(&mut self, replication: &mut Replication) {
         // A transfer that has finished since has left each new volume in the tree of its staging volume.
         let staging = replication.incoming.iter().flat_map(|it| &it.volumes).map(|it| it.staging_volume_id.into());
-        let arrived = staging.flat_map(|tree| self.volumes_of_tree(tree)).filter(|it| it.snapshot_of.is_none());
+        let arrived = staging.flat_map(|tree| self.snapshots().volumes_of_tree(tree)).filter(|it| it.snapshot_of.is_none());
         let known: Vec<_> = self.members_of(replication).map(|(_, volume)| volume).chain(arrived).collect();
         // A volume may have moved to another replication, so the most members decide, and then the oldest.
         let newest: Vec<_> = known.iter().filter_map(|volume| self.points_of(volume).last()).collect();
@@ -107,7 +107,7 @@ impl State {
         let Some(point) = newest.iter().min_by_key(votes).filter(|point| replication.point(point.id).is_none()) else {
             return;
         };
-        let group = self.internal_volumes_with(&point.suffix()).filter_map(|it| self.volumes.get(it.snapshot_of?));
+        let group = self.volumes().internal_volumes_with(&point.suffix()).filter_map(|it| self.volumes.get(it.snapshot_of?));
         let member = |volume: &Volume| {
             let (id, volume_id, peer_name) =
                 (self.member_id(replication, volume.id), volume.id.get(), volume.name.clone());
@@ -117,7 +117,7 @@ impl State {
         replication.members = group.map(member).collect();
         let is_taken = |other: &ReplicationMember| replication.members.iter().any(|it| it.volume_id == other.volume_id);
         for id in self.replications.keys().filter(|id| *id != replication.id).collect::<Vec<_>>() {
-            self.replications.update(id, |other| other.members.retain(|member| !is_taken(member)));
+            self.update::<Replication>(id, |other| other.members.retain(|member| !is_taken(member)));
         }
     }
 
@@ -149,7 +149,7 @@ impl State {
 
     /// Oldest first.
     fn points_of(&self, volume: &Volume) -> impl Iterator<Item = Point> {
-        self.volumes_of_tree(volume.vtree).filter(|it| it.snapshot_of == Some(volume.id)).filter_map(|snapshot| {
+        self.snapshots().volumes_of_tree(volume.vtree).filter(|it| it.snapshot_of == Some(volume.id)).filter_map(|snapshot| {
             let id = Point::id_in(internal_volume::split(&snapshot.name)?.1)?;
             Some(Point { id, taken_at_ms: snapshot.created_wall_ms, is_final: false })
         })

@@ -5,13 +5,13 @@ use pflex_base::display::format_ms;
 use crate::{
     command::proto::{self, replication_command::Action},
     state::{
-        State,
+        feature,
         apply::audit::AuditEvent,
         model::{Replication, Severity},
     },
 };
 
-impl State {
+impl feature::Replications {
     pub(in crate::state::apply) fn replication_event(&self, command: &proto::ReplicationCommand) -> Option<AuditEvent> {
         let peer = |kind, name: &str, what: &str| Some(AuditEvent::new(kind, format!("peer {name}"), what));
         match command.action.as_ref()? {

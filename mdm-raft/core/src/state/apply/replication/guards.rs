@@ -3,10 +3,10 @@
 use super::refusal;
 use crate::{
     command::ErrorCode,
-    state::{State, apply::CommandRejection, model::Volume},
+    state::{feature, apply::CommandRejection, model::Volume},
 };
 
-impl State {
+impl feature::Replications {
     pub(in crate::state::apply) fn check_not_standby(&self, volume: &Volume) -> Result<(), CommandRejection> {
         let Some(replication) = volume.is_standby().then(|| self.replication_of(volume.id)).flatten() else {
             return Ok(());
@@ -20,7 +20,7 @@ impl State {
 
     /// A change would be lost during a restore in place, and after the final recovery point of a switchover.
     pub(in crate::state::apply) fn check_can_change(&self, volume: &Volume) -> Result<(), CommandRejection> {
-        self.check_not_being_restored(volume)?;
+        self.backups().check_not_being_restored(volume)?;
         let Some(replication) = self.replication_of(volume.id).filter(|it| it.switching_over) else { return Ok(()) };
         let name = &replication.name;
         let what = format!(

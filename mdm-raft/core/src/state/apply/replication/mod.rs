@@ -19,18 +19,18 @@ use crate::{
         proto::{self, replication_command::Action, worker_step::Step},
     },
     state::{
-        State,
+        feature,
         model::{Replication, Volume},
     },
 };
 
-impl State {
+impl feature::Replications {
     pub(super) fn apply_replication(&mut self, context: Context, command: &proto::ReplicationCommand) -> Effect {
-        self.check_not_recovering("replication")?;
+        self.topology().check_not_recovering("replication")?;
         match command.action.as_ref().ok_or_else(|| validate::invalid("replication", "the command is empty"))? {
             Action::SetPeer(set) => self.set_peer(context, set),
-            Action::RemovePeer(name) => self.peers.remove(name, &self.replications),
-            Action::ConfirmPeer(confirm) => self.peers.confirm(confirm),
+            Action::RemovePeer(name) => { let (peers, replications) = self.peers_mut(); peers.remove(name, replications) }
+            Action::ConfirmPeer(confirm) => self.peers_mut().0.confirm(confirm),
             Action::Create(create) => self.create_replication(context, create),
             Action::Change(change) => self.change_replication(context, change),
             Action::Delete(name) => self.delete_replication(name),
@@ -39,7 +39,7 @@ impl State {
             Action::Failover(name) => self.fail_over(name),
             Action::Demote(name) => self.demote(context, name),
             Action::AssignWorker(assign) => {
-                self.replications.update(assign.replication_id, |it| {
+                self.update::<Replication>(assign.replication_id, |it| {
                     if it.is_driven_here() {
                         it.worker = assign.sdc_id;
                     }

@@ -6,7 +6,7 @@ use super::refusal;
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        State, Tracked,
+        feature, Tracked,
         apply::{CommandRejection, Context, Effect, done, validate},
         limits::{MAX_PEER_WORKERS, MAX_PEERS},
         model::{Peer, PeerKeys, PeerWorker, Replication},
@@ -57,7 +57,7 @@ impl Peers {
     }
 }
 
-impl State {
+impl feature::Replications {
     /// Creates a peer, pairs it again, or changes its settings. Its replications stay.
     pub(super) fn set_peer(&mut self, context: Context, set: &proto::SetPeer) -> Effect {
         let object = format!("peer {}", validate::name("peer", &set.name)?);
@@ -101,16 +101,16 @@ impl State {
             } = pairing;
             let token_expires_ms = context.wall_time_ms.saturating_add(valid_ms);
             peer = Peer { pairing_id, fingerprint, cluster_id, addresses, token_expires_ms, is_paired: false, ..peer };
-            self.peers.keys.put(PeerKeys { peer_id: peer.id, certificate, private_key, secret });
+            self.peers_mut().0.keys.put(PeerKeys { peer_id: peer.id, certificate, private_key, secret });
         }
         // A client that is no longer a worker loses its access at once.
         let is_dropped = |worker: u32| !peer.has_worker(worker.into());
         let dropped = self.replications.values().filter(|it| it.peer_id == peer.id && is_dropped(it.worker));
         for id in dropped.map(|it| it.id).collect::<Vec<_>>() {
-            self.replications.update(id, |it| it.worker = 0);
+            self.update::<Replication>(id, |it| it.worker = 0);
         }
         let id = peer.id;
-        self.peers.clusters.put(peer);
+        self.peers_mut().0.clusters.put(peer);
         done(id)
     }
 
@@ -134,7 +134,7 @@ impl State {
             workers.push(PeerWorker { sdc_id, address: address.clone() });
         }
         if workers.is_empty() {
-            let (Some(only), 1) = (self.all_client_daemons().next(), self.all_client_daemons().count()) else {
+            let (Some(only), 1) = (self.nvme().all_client_daemons().next(), self.nvme().all_client_daemons().count()) else {
                 let what = "name the clients that transfer its data with --worker; see `pflex sdc list`";
                 return Err(validate::invalid(object, what));
             };

@@ -6,14 +6,14 @@ use super::refuse;
 use crate::{
     command::proto,
     state::{
-        State,
+        feature,
         apply::{CommandRejection, Context, validate},
         limits::MAX_RECOVERY_POINTS,
         model::{Point, Replication, Volume},
     },
 };
 
-impl State {
+impl feature::Replications {
     /// Opens the snapshot barrier of a recovery point. A repeat does so again only if that barrier was abandoned.
     pub(super) fn take_point(
         &mut self,
@@ -35,14 +35,14 @@ impl State {
         }
         // The barrier closes after this time, so the lag is never understated.
         let point = Point { id, taken_at_ms: context.wall_time_ms, is_final: replication.switching_over };
-        let staged = self.stage_internal_snapshots(&volumes, &point.suffix())?;
+        let staged = self.volumes().stage_internal_snapshots(&volumes, &point.suffix())?;
         replication.points.retain(|older| older.id != id && take.peer_point_ids.contains(&older.id));
         replication.points.drain(..replication.points.len().saturating_sub(MAX_RECOVERY_POINTS - 1));
         replication.points.push(point);
         // The standby may have been deleted, or replaced by an empty one.
         replication.confirmed.take_if(|_| take.peer_point_ids.is_empty());
-        self.commit_staged_barrier(context, staged);
-        self.replications.put(replication);
+        self.snapshots_mut().commit_staged_barrier(context, staged);
+        self.put(replication);
         Ok(())
     }
 
@@ -69,7 +69,7 @@ impl State {
         replication.points.drain(..at);
         (replication.confirmed, replication.failed_over) = (Some(point), false);
         (replication.last_transfer_bytes, replication.last_transfer_ms) = (totals.bytes, totals.duration_ms);
-        self.replications.put(replication);
+        self.put(replication);
         Ok(())
     }
 }

@@ -17,7 +17,7 @@ use super::{refusal, refuse, settings::checked_rpo};
 use crate::{
     command::proto,
     state::{
-        State,
+        feature,
         apply::{CommandRejection, Context, snapshot::barrier::StagedTrees, validate},
         limits::MAX_REPLICATED_VOLUMES,
         model::{Incoming, IncomingVolume, Point, Pool, Replication, ReplicationMember, TokenMode, Volume},
@@ -32,7 +32,7 @@ enum Staging {
     Tree(PoolId, ByteCount),
 }
 
-impl State {
+impl feature::Replications {
     pub(super) fn new_standby(
         &self,
         context: Context,
@@ -81,7 +81,7 @@ impl State {
                 offset: 0,
             });
         }
-        self.replications.put(replication);
+        self.put(replication);
         Ok(())
     }
 
@@ -118,7 +118,7 @@ impl State {
                 if !names.insert(&offered.name) {
                     return Err(validate::invalid(format!("volume {}", offered.name), "it is listed twice"));
                 }
-                let size = self.check_new_staging(&offered.name, pool, offered.size_bytes, &offered.wrapped_key)?;
+                let size = self.volumes().check_new_staging(&offered.name, pool, offered.size_bytes, &offered.wrapped_key)?;
                 (pool.id, Staging::Tree(pool.id, size))
             };
             *needed.entry(pool).or_default() += offered.size_bytes;
@@ -126,23 +126,23 @@ impl State {
         }
         for (pool, bytes) in needed.into_iter().filter_map(|(id, bytes)| Some((self.pools.get(id)?, bytes))) {
             let freed = replaced.iter().filter(|it| it.pool == pool.id).map(|it| it.size.get()).sum();
-            self.check_overcommit(
+            self.volumes().check_overcommit(
                 &format!("replication {}", replication.name),
                 pool,
                 ByteCount(bytes),
                 ByteCount(freed),
             )?;
         }
-        trees.commit(self);
+        trees.commit(self.snapshots_mut());
         let add = |(offered, staging): (&proto::OfferedVolume, Staging)| {
             let id = match staging {
-                Staging::Layer(volume) => self.add_volume(*volume),
+                Staging::Layer(volume) => self.volumes_mut().add_volume(*volume),
                 Staging::Tree(pool, size) => {
                     let name = internal_volume::name(&offered.name, &suffix);
-                    let id = self.add_empty_volume(context, name, pool, size, offered.wrapped_key.clone());
+                    let id = self.volumes_mut().add_empty_volume(context, name, pool, size, offered.wrapped_key.clone());
                     // The tree keeps servers without snapshot support out of the pool until the commit.
-                    let tree = self.volumes.get(id).map(|volume| self.working_tree(volume, None));
-                    tree.into_iter().for_each(|tree| self.trees.put(tree));
+                    let tree = self.volumes.get(id).map(|volume| self.snapshots().working_tree(volume, None));
+                    tree.into_iter().for_each(|tree| self.snapshots_mut().put_tree(tree));
                     id
                 }
             };
@@ -167,8 +167,8 @@ impl State {
         offered: &proto::OfferedVolume,
     ) -> Result<Volume, CommandRejection> {
         let pool = self.pools.get(volume.pool).ok_or_else(|| refusal("volume", &volume.name, "its pool is gone"))?;
-        let size = self.check_new_staging(&volume.name, pool, offered.size_bytes, &offered.wrapped_key)?;
-        self.check_snapshot_limits([volume].into_iter(), false)?;
+        let size = self.volumes().check_new_staging(&volume.name, pool, offered.size_bytes, &offered.wrapped_key)?;
+        self.snapshots().check_snapshot_limits([volume].into_iter(), false)?;
         let (below, visible) = match (offered.is_incremental, base) {
             (true, Some(base)) => (base, size),
             (true, None) => return Err(refusal("volume", &volume.name, "this side lacks the base of the transfer")),
@@ -191,8 +191,8 @@ impl State {
         replaced: &[&Volume],
     ) -> Result<&Pool, CommandRejection> {
         let name = validate::name("volume", &offered.name)?;
-        let is_reserved = self.staging_named(&name).any(|other| !replaced.iter().any(|own| own.id == other.id));
-        if is_reserved || self.check_name_unused(&name, None).is_err() {
+        let is_reserved = self.volumes().staging_named(&name).any(|other| !replaced.iter().any(|own| own.id == other.id));
+        if is_reserved || self.snapshots().check_name_unused(&name, None).is_err() {
             let what = format!(
                 "the standby cluster already has this name; rename or delete that volume, or remove this one from the \
                  replication and add it as {name}=OTHER-NAME"
@@ -206,7 +206,7 @@ impl State {
         let pool = pool.ok_or_else(|| {
             refuse(replication, "the pool for standby volumes was deleted; run `pflex peer set --pool` on the standby")
         })?;
-        self.check_layer_support(pool.id)?;
+        self.snapshots().check_layer_support(pool.id)?;
         Ok(pool)
     }
 
@@ -219,7 +219,7 @@ impl State {
         let (_, incoming) = take_incoming(&mut replication, point_id, at.first_volume_id)?;
         let (volume_index, offset) = (at.volume_index, at.offset).max((incoming.volume_index, incoming.offset));
         replication.incoming = Some(Incoming { volume_index, offset, ..incoming });
-        self.replications.put(replication);
+        self.put(replication);
         Ok(())
     }
 
@@ -238,7 +238,7 @@ impl State {
             incoming.volumes.iter().map(|it| Some((it, self.volumes.get(VolumeId(it.staging_volume_id))?.clone())));
         let staging: Vec<_> =
             staging.collect::<Option<_>>().ok_or_else(|| refuse(&replication, "a staging volume is gone"))?;
-        staging.iter().try_for_each(|(_, volume)| self.check_not_dormant(volume.pool))?;
+        staging.iter().try_for_each(|(_, volume)| self.recovery().check_not_dormant(volume.pool))?;
         let (kept, removed) = replication
             .members
             .iter()
@@ -254,7 +254,7 @@ impl State {
             let frozen = Volume { frozen: true, ..staging.derive_internal(staging.head, created_wall_ms) };
             let owner = staging.snapshot_of.unwrap_or_else(|| {
                 let token_mode = if received.token_per_io { TokenMode::PerIo } else { TokenMode::Lease };
-                let id = self.add_volume(Volume { name: name.clone(), token_mode, ..frozen.clone() });
+                let id = self.volumes_mut().add_volume(Volume { name: name.clone(), token_mode, ..frozen.clone() });
                 replication.members.push(ReplicationMember {
                     id: received.member,
                     volume_id: id.get(),
@@ -270,10 +270,10 @@ impl State {
                 // A copy from release 0.4.0 has no settings, and must not erase the original's after a switchover.
                 let had_settings = std::mem::replace(&mut member.has_settings, settings != Default::default());
                 if had_settings || member.has_settings {
-                    self.adopt_settings(owner, &settings);
+                    self.volumes_mut().adopt_settings(owner, &settings);
                 }
             }
-            self.add_volume(Volume {
+            self.volumes_mut().add_volume(Volume {
                 name: internal_volume::name(&name, &point.suffix()),
                 snapshot_of: Some(owner),
                 ..frozen
@@ -282,7 +282,7 @@ impl State {
         let totals = commit.totals.unwrap_or_default();
         (replication.last_transfer_bytes, replication.last_transfer_ms) = (totals.bytes, totals.duration_ms);
         (replication.points, replication.confirmed) = (vec![point], Some(point));
-        self.replications.put(replication);
+        self.put(replication);
         Ok(())
     }
 
@@ -292,7 +292,7 @@ impl State {
             return;
         }
         let is_free = |(_, volume): (_, &Volume)| {
-            self.mappings_of(volume.id).next().is_none() && self.check_not_dormant(volume.pool).is_ok()
+            self.mappings_of(volume.id).next().is_none() && self.recovery().check_not_dormant(volume.pool).is_ok()
         };
         let behind = self.replications.values().filter(|it| it.is_standby && it.shown != it.confirmed);
         let behind: Vec<Replication> = behind.filter(|it| self.members_of(it).all(is_free)).cloned().collect();
@@ -300,8 +300,8 @@ impl State {
             let advanced = self
                 .members_of(&replication)
                 .map(|(_, volume)| volume.with_content_of(self.newest_content(&replication, volume)));
-            advanced.collect::<Vec<_>>().into_iter().for_each(|volume| self.volumes.put(volume));
-            self.replications.put(Replication { shown: replication.confirmed, ..replication });
+            advanced.collect::<Vec<_>>().into_iter().for_each(|volume| self.replace(volume));
+            self.put(Replication { shown: replication.confirmed, ..replication });
         }
     }
 }

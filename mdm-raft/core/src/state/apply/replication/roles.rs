@@ -7,14 +7,14 @@ use super::{refusal, refuse};
 use crate::{
     command::{Answer, ErrorCode, proto},
     state::{
-        State,
+        feature,
         apply::{CommandRejection, Context, Effect, done, snapshot::barrier::StagedTrees, validate},
         limits::{MAX_BARRIER_VOLUMES, MAX_SNAPSHOTS_PER_VOLUME},
         model::{Access, Replication, Volume},
     },
 };
 
-impl State {
+impl feature::Replications {
     pub(super) fn begin_switchover(&mut self, name: &str) -> Effect {
         let replication = self.named_replication(name)?;
         if replication.is_standby {
@@ -30,10 +30,10 @@ impl State {
         for (_, volume) in self.members_of(&replication) {
             // A restore or shrink that ends after the final point would be lost.
             if !volume.barrier.and_then(|id| self.barriers.get(id)).is_some_and(|barrier| barrier.is_internal()) {
-                self.check_no_open_barrier(volume)?;
+                self.snapshots().check_no_open_barrier(volume)?;
             }
         }
-        self.replications.update(replication.id, |it| it.switching_over = true);
+        self.update::<Replication>(replication.id, |it| it.switching_over = true);
         done(replication.id)
     }
 
@@ -50,7 +50,7 @@ impl State {
             return Err(refuse(&replication, "this side does not have the peer's final recovery point"));
         }
         self.promote(&mut replication)?;
-        self.replications.put(replication);
+        self.put(replication);
         Ok(())
     }
 
@@ -71,7 +71,7 @@ impl State {
             }
         }
         let id = replication.id;
-        self.replications.put(replication);
+        self.put(replication);
         done(id)
     }
 
@@ -79,9 +79,9 @@ impl State {
     pub(super) fn promote(&mut self, replication: &mut Replication) -> Result<(), CommandRejection> {
         self.make_writable(replication)?;
         for member in &replication.members {
-            let policy = self.policy_by_name(&member.backup_schedule).map(|policy| policy.id);
-            let policy = policy.filter(|id| self.volumes_on_policy(*id).count() < MAX_BARRIER_VOLUMES);
-            self.volumes.update(member.volume_id.into(), |volume| volume.policy = volume.policy.or(policy));
+            let policy = self.snapshots().policy_by_name(&member.backup_schedule).map(|policy| policy.id);
+            let policy = policy.filter(|id| self.snapshots().volumes_on_policy(*id).count() < MAX_BARRIER_VOLUMES);
+            self.update::<Volume>(member.volume_id.into(), |volume| volume.policy = volume.policy.or(policy));
         }
         end_switchover(replication);
         (replication.is_standby, replication.paused) = (false, false);
@@ -93,13 +93,13 @@ impl State {
     pub(super) fn make_writable(&mut self, replication: &Replication) -> Result<(), CommandRejection> {
         let (mut trees, mut writable) = (StagedTrees::default(), Vec::new());
         for (_, volume) in self.members_of(replication).filter(|(_, volume)| volume.frozen) {
-            self.check_not_dormant(volume.pool)?;
+            self.recovery().check_not_dormant(volume.pool)?;
             let source = self.newest_content(replication, volume);
             let head = trees.add_standby_layer(self, volume, source.head)?;
             writable.push(Volume { head, frozen: false, ..volume.with_content_of(source) });
         }
-        trees.commit(self);
-        writable.into_iter().for_each(|volume| self.volumes.put(volume));
+        trees.commit(self.snapshots_mut());
+        writable.into_iter().for_each(|volume| self.replace(volume));
         Ok(())
     }
 
@@ -119,11 +119,11 @@ impl State {
         for (_, volume) in self.members_of(&replication) {
             snapshots.push(self.safety_snapshot(context, volume, &format!("before-demote.{}", context.revision))?);
         }
-        self.check_snapshot_limits(snapshots.iter(), false)?;
+        self.snapshots().check_snapshot_limits(snapshots.iter(), false)?;
         self.become_standby(&mut replication)?;
         (replication.confirmed, replication.shown) = (None, None);
-        self.replications.put(replication);
-        let volume_ids = snapshots.into_iter().map(|snapshot| self.add_volume(snapshot).get()).collect();
+        self.put(replication);
+        let volume_ids = snapshots.into_iter().map(|snapshot| self.volumes_mut().add_volume(snapshot).get()).collect();
         Ok(Answer::CutEnded(proto::CutEnded { volume_ids }))
     }
 
@@ -142,7 +142,7 @@ impl State {
             ));
         }
         let (name, snapshot) =
-            (self.new_snapshot_name(volume, name)?, volume.derive_volume(volume.head, context.wall_time_ms));
+            (self.snapshots().new_snapshot_name(volume, name)?, volume.derive_volume(volume.head, context.wall_time_ms));
         Ok(Volume { name, frozen: true, snapshot_of: Some(volume.id), ..snapshot })
     }
 
@@ -151,13 +151,14 @@ impl State {
         self.check_no_writers(replication)?;
         let volumes: Vec<Volume> = self.members_of(replication).map(|(_, volume)| volume.clone()).collect();
         for volume in &volumes {
-            self.check_no_open_barrier(volume)?;
-            self.check_not_dormant(volume.pool)?;
-            self.check_layer_support(volume.pool)?;
+            self.snapshots().check_no_open_barrier(volume)?;
+            self.recovery().check_not_dormant(volume.pool)?;
+            self.snapshots().check_layer_support(volume.pool)?;
         }
         for volume in volumes {
-            self.trees.put(self.working_tree(&volume, None));
-            self.volumes.put(Volume { frozen: true, epoch: volume.epoch.next(), ..volume });
+            let tree = self.snapshots().working_tree(&volume, None);
+ self.snapshots_mut().put_tree(tree);
+            self.replace(Volume { frozen: true, epoch: volume.epoch.next(), ..volume });
         }
         end_switchover(replication);
         (replication.is_standby, replication.paused) = (true, false);
@@ -172,7 +173,7 @@ impl State {
 
     fn check_no_writers(&self, replication: &Replication) -> Result<(), CommandRejection> {
         for (_, volume) in self.members_of(replication) {
-            self.check_not_being_restored(volume)?;
+            self.backups().check_not_being_restored(volume)?;
             if let Some(mapping) = self.mappings_of(volume.id).find(|mapping| mapping.access == Access::ReadWrite) {
                 let client = self.sdcs.get(mapping.sdc).map_or("", |sdc| sdc.name.as_str());
                 let what =
@@ -190,7 +191,7 @@ impl State {
             replication.split_brain = peer_is_primary;
             replication.failed_over &= peer_is_primary;
         }
-        self.replications.put(replication);
+        self.put(replication);
     }
 
     /// Clones all volumes of a standby at its newest recovery point. The result lists the clones.
@@ -210,20 +211,20 @@ impl State {
         }
         let (mut trees, mut clones) = (StagedTrees::default(), Vec::new());
         for (_, volume) in self.members_of(&replication) {
-            self.check_not_dormant(volume.pool)?;
+            self.recovery().check_not_dormant(volume.pool)?;
             let name = format!("{}{}", volume.name, clone.suffix);
             if self.volume_by_name(&name).is_some() {
                 let what = "it already exists; delete the clones of the last test, or choose another suffix";
                 return Err(CommandRejection::new(ErrorCode::AlreadyExists, format!("volume {name}"), what));
             }
-            let name = self.new_volume_name(&name)?;
+            let name = self.snapshots().new_volume_name(&name)?;
             let source = volume.with_content_of(self.newest_content(&replication, volume));
             let head = trees.add_layer(self, volume, source.head, None)?;
             clones.push(Volume { name, ..source.derive_volume(head, context.wall_time_ms) });
         }
-        self.check_snapshot_limits(clones.iter(), true)?;
-        trees.commit(self);
-        let volume_ids = clones.into_iter().map(|clone| self.add_volume(clone).get()).collect();
+        self.snapshots().check_snapshot_limits(clones.iter(), true)?;
+        trees.commit(self.snapshots_mut());
+        let volume_ids = clones.into_iter().map(|clone| self.volumes_mut().add_volume(clone).get()).collect();
         Ok(Answer::CutEnded(proto::CutEnded { volume_ids }))
     }
 }

@@ -8,14 +8,14 @@ use super::{refusal, refuse};
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        State,
+        feature,
         apply::{CommandRejection, Context, Effect, done, validate},
         limits::{MAX_REPLICATED_VOLUMES, MAX_REPLICATIONS, MAX_RPO_MS, MIN_RPO_MS},
         model::{Replication, ReplicationMember},
     },
 };
 
-impl State {
+impl feature::Replications {
     pub(super) fn create_replication(&mut self, context: Context, create: &proto::CreateReplication) -> Effect {
         let name = self.new_replication_name(&create.name)?;
         let peer = match (create.peer.as_str(), self.peers.clusters().values().next()) {
@@ -36,7 +36,7 @@ impl State {
             ..Replication::default()
         };
         self.add_members(context, &mut replication, &create.volumes)?;
-        self.replications.put(replication);
+        self.put(replication);
         done(context.revision.get())
     }
 
@@ -80,7 +80,7 @@ impl State {
         replication.paused = change.paused.unwrap_or(replication.paused);
         replication.is_restored = false;
         let id = replication.id;
-        self.replications.put(replication);
+        self.put(replication);
         done(id)
     }
 
@@ -134,14 +134,14 @@ impl State {
         if replication.is_standby {
             self.promote(&mut replication)?;
         }
-        self.replications.remove(replication.id);
+        self.remove::<Replication>(replication.id);
         done(replication.id)
     }
 
     /// The operator's choice of a schedule replaces the peer's.
     pub(in crate::state::apply) fn forget_peer_schedule(&mut self, volume: VolumeId) {
         let Some(id) = self.replication_of(volume).map(|replication| replication.id) else { return };
-        self.replications.update(id, |it| {
+        self.update::<Replication>(id, |it| {
             it.members
                 .iter_mut()
                 .filter(|member| member.volume_id == volume.get())

@@ -20,7 +20,7 @@ use super::lifecycle::protection;
 use crate::{
     command::{Answer, Command, ErrorCode, Outcome, proto},
     state::{
-        State,
+        State, feature,
         apply::{CommandRejection, Context, Effect, audit::AuditEvent, created, done, pg::split::listed, validate},
         limits::{MAX_BARRIER_VOLUMES, MAX_BARRIERS, MAX_SNAPSHOTS_PER_VOLUME},
         model::{
@@ -48,9 +48,9 @@ impl StagedTrees {
         below: LayerId,
         over: Option<BarrierId>,
     ) -> Result<LayerId, CommandRejection> {
-        let tree = self.0.entry(volume.vtree).or_insert_with(|| state.working_tree(volume, over));
-        let added = tree.layers.add_layer_within(below, state.max_user_depth(volume));
-        added.map_err(|why| state.unless_flattening(volume.vtree, tree_is_full(volume, why)))
+        let tree = self.0.entry(volume.vtree).or_insert_with(|| state.snapshots().working_tree(volume, over));
+        let added = tree.layers.add_layer_within(below, state.snapshots().max_user_depth(volume));
+        added.map_err(|why| state.volumes().unless_flattening(volume.vtree, tree_is_full(volume, why)))
     }
 
     /// Allocates a layer on `below` for a standby volume or its staging volume, with a number above the volume's head
@@ -61,7 +61,7 @@ impl StagedTrees {
         volume: &Volume,
         below: LayerId,
     ) -> Result<LayerId, CommandRejection> {
-        let tree = self.0.entry(volume.vtree).or_insert_with(|| state.working_tree(volume, None));
+        let tree = self.0.entry(volume.vtree).or_insert_with(|| state.snapshots().working_tree(volume, None));
         let mut add =
             || tree.layers.add_layer_within(below, 2 * MAX_CHAIN_LENGTH).map_err(|why| tree_is_full(volume, why));
         // A second child of a layer starts a new run, which is above all numbers in use.
@@ -77,21 +77,21 @@ impl StagedTrees {
         is_for_user: bool,
         over: Option<BarrierId>,
     ) -> Result<LayerId, CommandRejection> {
-        let max_depth = if is_for_user { state.max_user_depth(volume) } else { 2 * MAX_CHAIN_LENGTH };
-        let tree = self.0.entry(volume.vtree).or_insert_with(|| state.working_tree(volume, over));
+        let max_depth = if is_for_user { state.snapshots().max_user_depth(volume) } else { 2 * MAX_CHAIN_LENGTH };
+        let tree = self.0.entry(volume.vtree).or_insert_with(|| state.snapshots().working_tree(volume, over));
         let added = tree.layers.add_layer_within(volume.head, max_depth);
-        added.map_err(|why| state.unless_flattening(volume.vtree, tree_is_full(volume, why)))
+        added.map_err(|why| state.volumes().unless_flattening(volume.vtree, tree_is_full(volume, why)))
     }
 
     /// Shrinks a volume by hiding the data of its lower layers from offset `size` onwards.
     pub(crate) fn shrink(&mut self, state: &State, volume: &Volume, size: ByteCount) -> Result<(), CommandRejection> {
-        let tree = self.0.entry(volume.vtree).or_insert_with(|| state.working_tree(volume, None));
+        let tree = self.0.entry(volume.vtree).or_insert_with(|| state.snapshots().working_tree(volume, None));
         tree.layers.shrink(volume.head, ByteOffset(size.get())).map_err(|why| tree_is_full(volume, why))
     }
 
     /// Commits the staged volume trees to the state.
-    pub(crate) fn commit(self, state: &mut State) {
-        self.0.into_values().for_each(|tree| state.trees.put(tree));
+    pub(crate) fn commit(self, snapshots: &mut feature::Snapshots) {
+        self.0.into_values().for_each(|tree| snapshots.put_tree(tree));
     }
 }
 
@@ -132,18 +132,18 @@ impl StagedBarrier {
     pub(crate) fn add(&mut self, state: &State, volume: &Volume, name: &str) -> Result<(), CommandRejection> {
         let name = match self.purpose {
             BarrierPurpose::Snapshots if self.is_internal => internal_volume::name(&volume.name, name),
-            BarrierPurpose::Snapshots if self.plain_names => state.new_volume_name(name)?,
+            BarrierPurpose::Snapshots if self.plain_names => state.snapshots().new_volume_name(name)?,
             BarrierPurpose::Snapshots | BarrierPurpose::Tick(_) | BarrierPurpose::Restore { .. } => {
-                state.new_snapshot_name(volume, name)?
+                state.snapshots().new_snapshot_name(volume, name)?
             }
             BarrierPurpose::Shrink { .. } | BarrierPurpose::Move { .. } => String::new(),
-            BarrierPurpose::Clones => state.new_volume_name(name)?,
+            BarrierPurpose::Clones => state.snapshots().new_volume_name(name)?,
         };
         if !name.is_empty() && self.names.contains(&name) {
             return Err(validate::invalid(format!("volume {name}"), "the name is given twice"));
         }
         let is_for_user = self.purpose.makes_volumes() && !self.is_internal;
-        state.check_can_add_layer(volume, self.purpose, is_for_user)?;
+        state.snapshots().check_can_add_layer(volume, self.purpose, is_for_user)?;
         self.heads.push(self.staged_trees.next_head(state, volume, is_for_user, None)?);
         self.names.insert(name.clone());
         self.volumes.push(BarrierVolume { volume: volume.id, from: volume.head, name });
@@ -158,11 +158,11 @@ impl StagedBarrier {
     pub(crate) fn check_volume_limits(&self, state: &State) -> Result<(), CommandRejection> {
         let volumes =
             self.volumes.iter().filter(|one| !one.name.is_empty()).filter_map(|one| state.volumes.get(one.volume));
-        state.check_snapshot_limits(volumes, self.purpose == BarrierPurpose::Clones || self.request.writable)
+        state.snapshots().check_snapshot_limits(volumes, self.purpose == BarrierPurpose::Clones || self.request.writable)
     }
 }
 
-impl State {
+impl feature::Snapshots {
     pub(in crate::state::apply) fn begin_barrier(
         &mut self,
         context: Context,
@@ -241,7 +241,7 @@ impl State {
         if self.barriers.len() >= MAX_BARRIERS {
             return Err(validate::limit("snapshot", MAX_BARRIERS, "snapshots in progress").because(ErrorCause::Busy));
         }
-        self.check_not_recovering("snapshot")
+        self.topology().check_not_recovering("snapshot")
     }
 
     /// Opens the snapshot barrier and gives its volumes their new head layers.
@@ -254,13 +254,13 @@ impl State {
         let StagedBarrier { purpose, request, staged_trees, volumes, heads, .. } = staged;
         staged_trees.commit(self);
         for (one, head) in volumes.iter().zip(heads) {
-            self.volumes.update(one.volume, |volume| {
+            self.update::<Volume>(one.volume, |volume| {
                 volume.head = head;
                 volume.barrier = Some(id);
             });
         }
         let (since, begun) = (context.revision, context.log_time);
-        self.barriers.put(Barrier { id, purpose, request, attempt: 1, since, void: None, begun, volumes });
+        self.put(Barrier { id, purpose, request, attempt: 1, since, void: None, begun, volumes });
         id
     }
 
@@ -311,10 +311,10 @@ impl State {
             one.from = volume.head;
         }
         staged_trees.commit(self);
-        heads.into_iter().for_each(|(id, head)| self.volumes.update(id, |volume| volume.head = head));
+        heads.into_iter().for_each(|(id, head)| self.update::<Volume>(id, |volume| volume.head = head));
         let attempt = barrier.attempt + 1;
         let id = barrier.id.0;
-        self.barriers.put(Barrier { attempt, since: context.revision, void: None, ..barrier });
+        self.put(Barrier { attempt, since: context.revision, void: None, ..barrier });
         done(id)
     }
 
@@ -364,16 +364,16 @@ impl State {
         self.allocate_id(|all| *all = counters);
         let volume_ids = made.iter().chain(&reshaped).map(|volume| volume.id.get()).collect();
         let answer = Answer::CutEnded(proto::CutEnded { volume_ids });
-        reshaped.into_iter().for_each(|volume| self.volumes.put(volume));
+        reshaped.into_iter().for_each(|volume| self.replace(volume));
         self.close_barrier(context, &barrier, answer.clone());
         if let BarrierPurpose::Move { last } = barrier.purpose {
-            self.begin_round(&barrier, last);
+            self.volumes_mut().begin_round(&barrier, last);
         }
         if let BarrierPurpose::Tick(tick) = barrier.purpose {
             let volumes: Vec<VolumeId> = barrier.volumes.iter().map(|one| one.volume).collect();
             self.prune_snapshots(context, tick, &volumes);
         }
-        made.into_iter().for_each(|volume| self.volumes.put(volume));
+        self.volumes_mut().add_snapshots(made);
         Ok(answer)
     }
 
@@ -405,7 +405,7 @@ impl State {
         let what = format!("nothing was changed: {}", abandon.why);
         let refusal = CommandRejection::new(ErrorCode::Precondition, format!("volume {volume}"), what);
         self.close_barrier(context, &barrier, refusal.because(abandon.cause()).into_answer());
-        self.fail_backup_of_barrier(context, barrier.id, &abandon.why);
+        self.backups_mut().fail_backup_of_barrier(context, barrier.id, &abandon.why);
         done(barrier.id.0)
     }
 
@@ -433,10 +433,18 @@ impl State {
 
     fn close_barrier(&mut self, context: Context, barrier: &Barrier, answer: Answer) {
         if let Some(request) = barrier.request.by {
-            self.replace_outcome(request, Outcome::new(context.revision, answer));
+            self.sessions_mut().replace_outcome(request, Outcome::new(context.revision, answer));
         }
-        barrier.volumes.iter().for_each(|one| self.volumes.update(one.volume, |volume| volume.barrier = None));
-        self.barriers.remove(barrier.id);
+        self.remove_barrier(barrier);
+    }
+
+    pub(in crate::state::apply) fn remove_barrier(&mut self, barrier: &Barrier) {
+        barrier.volumes.iter().for_each(|one| self.update::<Volume>(one.volume, |volume| volume.barrier = None));
+        self.remove::<Barrier>(barrier.id);
+    }
+
+    pub(in crate::state::apply) fn put_tree(&mut self, tree: VolumeTree) {
+        self.put(tree);
     }
 
     fn require_open_barrier(&self, id: u64) -> Result<&Barrier, CommandRejection> {
@@ -467,12 +475,12 @@ impl State {
         is_for_user: bool,
     ) -> Result<(), CommandRejection> {
         let object = format!("volume {}", volume.name);
-        self.check_not_standby(volume)?;
+        self.replications().check_not_standby(volume)?;
         if matches!(
             purpose,
             BarrierPurpose::Restore { .. } | BarrierPurpose::Shrink { .. } | BarrierPurpose::Move { .. }
         ) {
-            self.check_can_change(volume)?;
+            self.replications().check_can_change(volume)?;
         }
         if volume.frozen {
             let what = "it is a read-only snapshot; clone it, or run `pflex snapshot make-writable` first";
@@ -488,7 +496,7 @@ impl State {
         {
             return Err(validate::limit(object, MAX_SNAPSHOTS_PER_VOLUME, "snapshots of one volume"));
         }
-        self.check_not_dormant(volume.pool)?;
+        self.recovery().check_not_dormant(volume.pool)?;
         self.check_layer_support(volume.pool)
     }
 
@@ -500,7 +508,7 @@ impl State {
 
     /// Rejects changes to a volume that takes part in an open snapshot barrier or a volume move.
     pub(in crate::state::apply) fn check_no_open_barrier(&self, volume: &Volume) -> Result<(), CommandRejection> {
-        self.check_not_moving(volume)?;
+        self.volumes().check_not_moving(volume)?;
         if self.barriers.values().any(|barrier| barrier.purpose == BarrierPurpose::Restore { snapshot: volume.id }) {
             let what = "a volume is being restored from it; try again when the restore has finished";
             return Err(CommandRejection::new(ErrorCode::Precondition, format!("volume {}", volume.name), what)

@@ -4,7 +4,7 @@ use super::schedule::policy_name;
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        State,
+        feature,
         apply::{CommandRejection, Effect, audit::AuditEvent, done, validate},
         model::{FormerName, Policy},
     },
@@ -13,7 +13,7 @@ use crate::{
 /// The most former names that a schedule remembers for its snapshots.
 const MAX_FORMER_NAMES: usize = 16;
 
-impl State {
+impl feature::Snapshots {
     pub(in crate::state::apply) fn change_policy(&mut self, change: &proto::ChangePolicy) -> Effect {
         let mut policy = self.named_policy(&change.name)?.clone();
         if policy.secure && change.secure == Some(false) {
@@ -26,7 +26,7 @@ impl State {
         policy.paused = change.paused.unwrap_or(policy.paused);
         policy.secure = change.secure.unwrap_or(policy.secure);
         let id = policy.id;
-        self.policies.update(id, |row| *row = policy);
+        self.update::<Policy>(id, |row| *row = policy);
         done(id.0)
     }
 

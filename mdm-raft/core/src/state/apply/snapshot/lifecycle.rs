@@ -16,7 +16,7 @@ use super::barrier::{StagedTrees, merge_events};
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        State,
+        feature,
         apply::{CommandRejection, Context, Effect, audit::AuditEvent, created, done, validate},
         limits::{MAX_PROTECTED_MS, MAX_SNAPSHOT_NAME_BYTES, MAX_TREE_VOLUMES, MAX_VOLUMES},
         model::{BarrierId, Protection, Volume},
@@ -44,7 +44,7 @@ impl Volume {
     }
 }
 
-impl State {
+impl feature::Snapshots {
     /// Creates a writable clone of a read-only snapshot. No data is copied.
     pub(in crate::state::apply) fn clone_snapshot(&mut self, context: Context, clone: &proto::CloneSnapshot) -> Effect {
         let snapshot = self.named_volume(&clone.snapshot)?.clone();
@@ -54,8 +54,8 @@ impl State {
                  clone a read-only snapshot of it instead";
             return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
         }
-        self.check_not_recovering(&object)?;
-        self.check_not_dormant(snapshot.pool)?;
+        self.topology().check_not_recovering(&object)?;
+        self.recovery().check_not_dormant(snapshot.pool)?;
         let name = self.new_volume_name(&clone.name)?;
         created(self.add_clone(context, &snapshot, name)?.get(), false)
     }
@@ -71,7 +71,7 @@ impl State {
         let mut staged_trees = StagedTrees::default();
         let head = staged_trees.add_layer(self, snapshot, snapshot.head, None)?;
         staged_trees.commit(self);
-        Ok(self.add_volume(Volume { name, ..snapshot.derive_volume(head, context.wall_time_ms) }))
+        Ok(self.volumes_mut().add_volume(Volume { name, ..snapshot.derive_volume(head, context.wall_time_ms) }))
     }
 
     pub(in crate::state::apply) fn clone_snapshot_event(clone: &proto::CloneSnapshot) -> AuditEvent {
@@ -86,20 +86,20 @@ impl State {
             return done(snapshot.id.get());
         }
         let object = format!("volume {}", snapshot.name);
-        self.check_not_recovering(&object)?;
-        self.check_not_dormant(snapshot.pool)?;
+        self.topology().check_not_recovering(&object)?;
+        self.recovery().check_not_dormant(snapshot.pool)?;
         self.check_no_open_barrier(&snapshot)?;
         if snapshot.protected.is_some() {
             let what = "it is protected and cannot be made writable; clone it instead";
             return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
         }
         if let Some(pool) = self.pools.get(snapshot.pool) {
-            self.check_overcommit(&object, pool, snapshot.size, ByteCount(0))?;
+            self.volumes().check_overcommit(&object, pool, snapshot.size, ByteCount(0))?;
         }
         let mut staged_trees = StagedTrees::default();
         let head = staged_trees.add_layer(self, &snapshot, snapshot.head, None)?;
         staged_trees.commit(self);
-        self.volumes.update(snapshot.id, |volume| {
+        self.update::<Volume>(snapshot.id, |volume| {
             volume.head = head;
             volume.frozen = false;
         });
@@ -123,7 +123,7 @@ impl State {
             return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
         }
         let Protection { until, until_wall_ms } = protection(context, &object, protect.for_ms)?;
-        self.volumes.update(id, |volume| {
+        self.update::<Volume>(id, |volume| {
             let longest = |before: Protection| Protection {
                 until: before.until.max(until),
                 until_wall_ms: before.until_wall_ms.max(until_wall_ms),
@@ -177,9 +177,9 @@ impl State {
         for name in &delete.snapshots {
             snapshots.push(self.named_snapshot(name)?);
         }
-        snapshots.iter().try_for_each(|snapshot| self.check_deletable(context, snapshot))?;
+        snapshots.iter().try_for_each(|snapshot| self.volumes().check_deletable(context, snapshot))?;
         let ids: BTreeSet<VolumeId> = snapshots.iter().map(|snapshot| snapshot.id).collect();
-        ids.iter().for_each(|id| drop(self.volumes.remove(*id)));
+        self.volumes_mut().remove_snapshots(ids.iter().copied());
         done(ids.len() as u64)
     }
 
@@ -223,13 +223,13 @@ impl State {
                 let first = self.volumes_of_tree(tree).next().map_or("", |volume| volume.name.as_str());
                 let of = "volumes, snapshots and clones in one volume tree";
                 return Err(
-                    self.unless_flattening(tree, validate::limit(format!("volume {first}"), MAX_TREE_VOLUMES, of))
+                    self.volumes().unless_flattening(tree, validate::limit(format!("volume {first}"), MAX_TREE_VOLUMES, of))
                 );
             }
         }
         for (pool, bytes) in bytes.into_iter().filter(|_| written) {
             if let Some(pool) = self.pools.get(pool) {
-                self.check_overcommit(&format!("pool {}", pool.name), pool, ByteCount(bytes), ByteCount(0))?;
+                self.volumes().check_overcommit(&format!("pool {}", pool.name), pool, ByteCount(bytes), ByteCount(0))?;
             }
         }
         Ok(())
@@ -257,7 +257,7 @@ impl State {
     /// snapshots. `by` is the volume being renamed, if any.
     fn check_name_free(&self, name: &str, by: Option<VolumeId>) -> Result<(), CommandRejection> {
         self.check_name_unused(name, by)?;
-        if self.staging_named(name).next().is_none() {
+        if self.volumes().staging_named(name).next().is_none() {
             return Ok(());
         }
         let what = "the name is reserved for a volume that is being restored from a backup or replicated from a peer";
@@ -324,7 +324,7 @@ impl State {
         };
         let internal: Vec<_> = self.volumes_of_tree(volume.vtree).filter_map(internal_name).collect();
         for (id, name) in renamed.into_iter().chain(internal) {
-            self.volumes.update(id, |volume| volume.name = name);
+            self.update::<Volume>(id, |volume| volume.name = name);
         }
         done(id.get())
     }

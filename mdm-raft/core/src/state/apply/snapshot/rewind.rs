@@ -10,13 +10,13 @@ use super::barrier::{StagedBarrier, StagedTrees};
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        State,
+        feature,
         apply::{CommandRejection, audit::AuditEvent, validate, volume::volume_size},
         model::{Access, Barrier, BarrierPurpose, Volume},
     },
 };
 
-impl State {
+impl feature::Snapshots {
     pub(in crate::state::apply) fn begin_restore(
         &self,
         target: &proto::CutTarget,
@@ -50,7 +50,7 @@ impl State {
         let mut staged = StagedBarrier::new(BarrierPurpose::Restore { snapshot: snapshot.id });
         staged.add(self, volume, &name)?;
         if let Some(pool) = self.pools.get(volume.pool).filter(|_| snapshot.size > volume.size) {
-            self.check_overcommit(&object, pool, snapshot.size, volume.size)?;
+            self.volumes().check_overcommit(&object, pool, snapshot.size, volume.size)?;
         }
         // If the volume tree has no room for the layer that the restore needs, fail now rather than after pausing IO.
         StagedTrees::default().add_layer(self, volume, snapshot.head, None)?;

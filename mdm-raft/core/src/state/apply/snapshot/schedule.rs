@@ -15,7 +15,7 @@ use super::barrier::StagedBarrier;
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        State,
+        feature,
         apply::{
             CommandRejection, Context, Effect,
             audit::{AuditEvent, object_names::counted},
@@ -44,7 +44,7 @@ pub struct SnapshotObstacle {
     pub is_flattening: bool,
 }
 
-impl State {
+impl feature::Snapshots {
     /// Returns the snapshot schedule with this id.
     pub fn policy(&self, id: PolicyId) -> Option<&Policy> {
         self.policies.get(id)
@@ -74,11 +74,11 @@ impl State {
         let policy = self.checked_policy(set)?;
         let id = policy.id;
         if self.policies.contains(id) {
-            self.policies.update(id, |row| *row = policy);
+            self.update::<Policy>(id, |row| *row = policy);
             return created(id.0, true);
         }
         let BarrierId(id) = self.next_barrier_id();
-        self.policies.put(Policy { id: PolicyId(id), last: Minute::containing(context.log_time), ..policy });
+        self.put(Policy { id: PolicyId(id), last: Minute::containing(context.log_time), ..policy });
         created(id, false)
     }
 
@@ -147,8 +147,8 @@ impl State {
     pub(in crate::state::apply) fn delete_policy(&mut self, delete: &proto::DeletePolicy) -> Effect {
         let id = self.named_policy(&delete.name)?.id;
         let assigned: Vec<VolumeId> = self.volumes_assigned_to(id).map(|volume| volume.id).collect();
-        assigned.into_iter().for_each(|volume| self.volumes.update(volume, |volume| volume.policy = None));
-        self.policies.remove(id);
+        assigned.into_iter().for_each(|volume| self.update::<Volume>(volume, |volume| volume.policy = None));
+        self.remove::<Policy>(id);
         done(id.0)
     }
 
@@ -161,12 +161,12 @@ impl State {
         let volume = self.named_volume(&follow.volume)?;
         let (id, frozen, object) = (volume.id, volume.frozen, format!("volume {}", volume.name));
         if follow.policy.is_empty() {
-            self.volumes.update(id, |volume| volume.policy = None);
-            self.forget_peer_schedule(id);
+            self.update::<Volume>(id, |volume| volume.policy = None);
+            self.replications_mut().forget_peer_schedule(id);
             return done(id.get());
         }
         let policy = self.named_policy(&follow.policy)?.id;
-        self.check_not_standby(volume)?;
+        self.replications().check_not_standby(volume)?;
         if frozen {
             let what = "it is a read-only snapshot; only writable volumes can be on a schedule";
             return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
@@ -174,8 +174,8 @@ impl State {
         if self.volumes_on_policy(policy).filter(|other| other.id != id).count() >= MAX_BARRIER_VOLUMES {
             return Err(validate::limit(object, MAX_BARRIER_VOLUMES, "volumes of one schedule"));
         }
-        self.volumes.update(id, |volume| volume.policy = Some(policy));
-        self.forget_peer_schedule(id);
+        self.update::<Volume>(id, |volume| volume.policy = Some(policy));
+        self.replications_mut().forget_peer_schedule(id);
         done(id.get())
     }
 
@@ -213,7 +213,7 @@ impl State {
             drop(staged.add(self, volume, &format!("{}.{}", policy.name, minute.0)));
         }
         let is_within_limits = staged.check_volume_limits(self).is_ok();
-        self.policies.update(id, |policy| policy.last = minute);
+        self.update::<Policy>(id, |policy| policy.last = minute);
         if staged.is_empty() || !is_within_limits {
             return done(id.0);
         }
@@ -256,7 +256,7 @@ impl State {
             .filter(|snapshot| self.is_prunable(context.log_time, context.wall_time_ms, snapshot))
             .map(|snapshot| snapshot.id)
             .collect();
-        surplus.into_iter().for_each(|id| drop(self.volumes.remove(id)));
+        self.volumes_mut().remove_snapshots(surplus);
     }
 
     /// Returns the volume's snapshots that exceed the retention once `tick` has taken its snapshot. Not all may be

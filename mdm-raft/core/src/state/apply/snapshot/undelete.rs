@@ -8,12 +8,12 @@ use pflex_proto::ids::VolumeId;
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        State,
+        feature, model::Volume,
         apply::{CommandRejection, Context, Effect, audit::AuditEvent, done, validate},
     },
 };
 
-impl State {
+impl feature::Snapshots {
     pub(in crate::state::apply) fn undelete_volume(
         &mut self,
         context: Context,
@@ -34,9 +34,9 @@ impl State {
         if self.volume_by_name(name).is_some() {
             return Err(validate::exists("volume", name));
         }
-        self.check_not_moving(&snapshot)?;
-        self.check_not_recovering(&format!("volume {name}"))?;
-        self.check_not_dormant(snapshot.pool)?;
+        self.volumes().check_not_moving(&snapshot)?;
+        self.topology().check_not_recovering(&format!("volume {name}"))?;
+        self.recovery().check_not_dormant(snapshot.pool)?;
         let id = self.add_clone(context, &snapshot, name.to_owned())?;
         let siblings: Vec<VolumeId> = self
             .snapshots_after(VolumeId(0), snapshot.snapshot_of, None)
@@ -44,7 +44,7 @@ impl State {
             .map(|other| other.id)
             .collect();
         for sibling in siblings {
-            self.volumes.update(sibling, |sibling| sibling.snapshot_of = Some(id));
+            self.update::<Volume>(sibling, |sibling| sibling.snapshot_of = Some(id));
         }
         done(id.get())
     }

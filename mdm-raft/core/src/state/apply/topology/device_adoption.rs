@@ -8,13 +8,13 @@ use pflex_proto::ids::{DeviceId, DeviceUuid, Member, PgId, SdsId};
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        State,
+        feature,
         apply::{CommandRejection, Context, Effect, audit::AuditEvent, done, validate},
-        model::{Device, FailureHistory},
+        model::{Pg, Device, FailureHistory},
     },
 };
 
-impl State {
+impl feature::Topology {
     /// Returns the device that a server asks for, if nothing in the state forbids the move. Whether its present server
     /// has given it up is for the leader to check.
     ///
@@ -35,7 +35,7 @@ impl State {
         }
         let path = validate::text(&format!("device {id}"), "path", &adopt.path)?;
         self.record_unflushed_writes_lost(id);
-        self.devices.update(id, |device| {
+        self.update::<Device>(id, |device| {
             (device.sds, device.path, device.refused, device.reported_by) = (sds, path, None, None);
             device.failures = FailureHistory::default();
             // The device is about to return, so its replicas are not rebuilt elsewhere for another delay.
@@ -52,20 +52,20 @@ impl State {
     pub(in crate::state::apply) fn adopt_device_event(&self, adopt: &proto::AdoptDevice) -> Option<AuditEvent> {
         let (id, ..) = self.devices.changes().next()?;
         let (from, to) = (SdsId(adopt.from_sds_id), SdsId(adopt.sds_id));
-        let what = format!("moved from {} to {}, as {}", self.server_phrase(from), self.server_phrase(to), adopt.path);
-        Some(AuditEvent::new("device.move", format!("device {id}"), what).by(self.sds_label(to)))
+        let what = format!("moved from {} to {}, as {}", self.audit().server_phrase(from), self.audit().server_phrase(to), adopt.path);
+        Some(AuditEvent::new("device.move", format!("device {id}"), what).by(self.audit().sds_label(to)))
     }
 
     fn check_adoption(&self, adopt: &proto::AdoptDevice) -> Result<&Device, CommandRejection> {
         let sds = SdsId(adopt.sds_id);
-        self.registered_process(sds, &adopt.process_id)?;
+        self.pgs().registered_process(sds, &adopt.process_id)?;
         let known = DeviceUuid::from_slice(&adopt.uuid).ok().and_then(|uuid| self.names.devices.get(&uuid));
         let Some(device) = known.and_then(|id| self.devices.get(*id)) else {
             let what = "this cluster does not know it; if it was removed, wipe it to use it again; after a restore of \
                  the MDMs, start the other servers first";
             return Err(CommandRejection::new(ErrorCode::NotFound, format!("device {}", adopt.path), what));
         };
-        let owner = self.server_phrase(device.sds);
+        let owner = self.audit().server_phrase(device.sds);
         let domain = |sds| self.sds.get(sds).map(|sds| sds.domain);
         let what = if device.sds == sds {
             return Ok(device);
@@ -94,7 +94,7 @@ impl State {
         let follow = |member: &mut Member| member.sds = if member.device == device { sds } else { member.sds };
         let pgs: Vec<PgId> = self.pgs.values().filter(|pg| pg.is_complete_on(device)).map(|pg| pg.id).collect();
         for id in pgs {
-            self.pgs.update(id, |pg| {
+            self.update::<Pg>(id, |pg| {
                 if pg.config.member(device).is_some() {
                     pg.config.epoch = pg.config.epoch.next();
                 }

@@ -7,7 +7,7 @@ use pflex_proto::ids::{ByteCount, DeviceId, DeviceUuid, DomainId, Incarnation, P
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        State,
+        feature,
         apply::{
             CommandRejection, Context, Effect,
             audit::AuditEvent,
@@ -50,7 +50,7 @@ impl OpenedDevice {
     }
 }
 
-impl State {
+impl feature::Topology {
     /// Validates one of the devices that a registering SDS has opened.
     pub(in crate::state::apply) fn opened_device(
         &self,
@@ -68,7 +68,7 @@ impl State {
         let known = self.names.devices.get(&uuid).and_then(|id| self.devices.get(*id));
         match known {
             Some(device) => check_known(device, sds, incarnation, same_process, raw)?,
-            None if raw.device_id != 0 && !self.is_device_newer_than_backup(DeviceId(raw.device_id)) => {
+            None if raw.device_id != 0 && !self.recovery().is_device_newer_than_backup(DeviceId(raw.device_id)) => {
                 let what = format!(
                     "its superblock says device {}, which this cluster does not know; if the MDMs lost their \
                          state, run `pflex cluster restore --from-servers`, otherwise remove the device from the \
@@ -83,14 +83,14 @@ impl State {
         // since.
         let pool = match known {
             Some(device) => device.pool,
-            None => match self.pool_being_recovered(PoolId(raw.sorted_pool_id)).filter(|pool| pool.domain == domain) {
+            None => match self.recovery().pool_being_recovered(PoolId(raw.sorted_pool_id)).filter(|pool| pool.domain == domain) {
                 Some(pool) => Some(pool.id),
                 None => self.pool_for_device(domain, &raw.pool)?,
             },
         };
         let is_store_pool = |pool: &PoolId| pool.get() == raw.sorted_pool_id;
         if let Some(pool) = pool.filter(is_store_pool).and_then(|pool| self.pools.get(pool)) {
-            self.check_store_pg_count(&object, pool, raw.pg_count)?;
+            self.pgs().check_store_pg_count(&object, pool, raw.pg_count)?;
         }
         Ok(OpenedDevice {
             uuid,
@@ -139,12 +139,12 @@ impl State {
         // below.
         let in_service = |id| self.devices.get(id).is_some_and(|device| device.alive);
         let must_wait =
-            |id| !admit || (!in_service(id) && self.device_readmission_time(id, context.log_time).is_some());
+            |id| !admit || (!in_service(id) && self.health().device_readmission_time(id, context.log_time).is_some());
         let awaiting_readmission: BTreeSet<DeviceId> =
             opened.iter().filter_map(|device| device.known).filter(|id| must_wait(*id)).collect();
         let mut touched: BTreeSet<DeviceId> = self.devices_of(sds).map(|device| device.id).collect();
         for device in &touched {
-            self.devices.update(*device, |device| device.set_in_service(false, context.log_time));
+            self.update::<Device>(*device, |device| device.set_in_service(false, context.log_time));
         }
         let mut restarted = Restarts::new();
         let mut grown: BTreeSet<PoolId> = BTreeSet::new();
@@ -170,9 +170,9 @@ impl State {
                     let is_rolled_back = refusal.is_some_and(|refused| refused.use_older_files);
                     let is_emptied = device.empty && device.incarnation > before;
                     if is_rolled_back || (is_emptied && !Bug::EmptyHolderStaysComplete.is_planted()) {
-                        self.mark_incomplete(id);
+                        self.erasure_mut().mark_incomplete(id);
                     }
-                    self.devices.update(id, |known| {
+                    self.update::<Device>(id, |known| {
                         known.incarnation = device.incarnation;
                         if device.empty {
                             known.journal_groups = 0;
@@ -198,13 +198,13 @@ impl State {
             touched.insert(id);
             ids.push(id);
         }
-        self.reconfigure_for_liveness(&touched, &restarted);
+        self.pgs_mut().reconfigure_for_liveness(&touched, &restarted);
         // No planner moves the replicas of a pool without data.
         let pools = opened.iter().filter_map(|device| self.pools.get(device.pool?)).filter(|pool| !pool.used);
-        grown.extend(pools.map(|pool| pool.id).filter(|pool| self.colocated_in(*pool).next().is_some()));
+        grown.extend(pools.map(|pool| pool.id).filter(|pool| self.rebuild().colocated_in(*pool).next().is_some()));
         for pool in grown {
-            self.resume_auto_rebalance(pool);
-            self.place_pool(pool);
+            self.rebuild_mut().resume_auto_rebalance(pool);
+            self.pgs_mut().place_pool(pool);
         }
         ids
     }
@@ -218,7 +218,7 @@ impl State {
         });
         // A device added to a server in or preparing for protected maintenance is empty and receives no replicas yet.
         let protected_since = self.sds.get(sds).and_then(|sds| sds.protected);
-        self.devices.put(Device {
+        self.put(Device {
             id,
             uuid: device.uuid,
             sds,
@@ -252,7 +252,7 @@ impl State {
         match self.devices.get(id) {
             None => return Err(CommandRejection::new(ErrorCode::NotFound, object, "no device has this id")),
             Some(device) if device.slow == slow => {}
-            Some(_) => self.devices.update(id, |device| device.slow = slow),
+            Some(_) => self.update::<Device>(id, |device| device.slow = slow),
         }
         done(id.get())
     }
@@ -269,6 +269,11 @@ impl State {
         }
     }
 
+    /// Removes a device that no PG names any more.
+    pub(in crate::state::apply) fn forget_device(&mut self, id: DeviceId) {
+        self.remove::<Device>(id);
+    }
+
     pub(in crate::state::apply) fn remove_device(&mut self, remove: &proto::RemoveDevice) -> Effect {
         let id = DeviceId(remove.device_id);
         let object = format!("device {id}");
@@ -276,11 +281,11 @@ impl State {
             return Err(CommandRejection::new(ErrorCode::NotFound, object, "no device has this id"));
         }
         self.check_not_recovering(&object)?;
-        self.check_not_drain_target(id)?;
+        self.rebuild().check_not_drain_target(id)?;
         if !self.leave_pool(id) {
             return Err(self.still_holds_replicas(id));
         }
-        self.devices.remove(id);
+        self.remove::<Device>(id);
         done(id.get())
     }
 
@@ -307,7 +312,7 @@ impl State {
         if let Some((sds, _)) = sds.filter(|(_, process)| pool.is_split() && process.lacks_split_support()) {
             return Err(split::lacks_split_support(format!("sds {sds}"), pool));
         }
-        if let Some((sds, _)) = sds.filter(|(_, process)| self.is_layered(pool.id) && process.lacks_layer_support()) {
+        if let Some((sds, _)) = sds.filter(|(_, process)| self.snapshots().is_layered(pool.id) && process.lacks_layer_support()) {
             return Err(barrier::lacks_layer_support(sds, pool));
         }
         let pool = pool.id;
@@ -322,19 +327,19 @@ impl State {
                 ))
             };
         }
-        self.check_not_drain_target(id)?;
+        self.rebuild().check_not_drain_target(id)?;
         if !self.leave_pool(id) {
             return Err(self.still_holds_replicas(id));
         }
         // A drain applied only to the old pool and ends here. Protected maintenance covers the whole server and
         // continues.
-        self.devices.update(id, |device| {
+        self.update::<Device>(id, |device| {
             device.pool = Some(pool);
             device.draining = device.draining.filter(|_| device.drain_is_temporary);
             device.needs_refill = false;
         });
-        self.resume_auto_rebalance(pool);
-        self.place_pool(pool);
+        self.rebuild_mut().resume_auto_rebalance(pool);
+        self.pgs_mut().place_pool(pool);
         done(id.get())
     }
 
@@ -358,12 +363,12 @@ impl State {
     fn leave_pool(&mut self, id: DeviceId) -> bool {
         let holds = |state: &Self| state.pgs.values().any(|pg| pg.replicas.contains(&id));
         let Some(pool) = self.devices.get(id).and_then(|device| device.pool) else { return !holds(self) };
-        self.devices.update(id, |device| device.pool = None);
+        self.update::<Device>(id, |device| device.pool = None);
         if holds(self) {
-            self.place_pool(pool);
+            self.pgs_mut().place_pool(pool);
         }
         if holds(self) {
-            self.devices.update(id, |device| device.pool = Some(pool));
+            self.update::<Device>(id, |device| device.pool = Some(pool));
             return false;
         }
         true

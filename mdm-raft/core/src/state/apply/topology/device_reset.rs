@@ -3,7 +3,7 @@
 //!
 //! Such a device may hold the last replica of a placement group (PG), which its SDS cannot know. So the SDS asks the
 //! MDM for permission to reinitialise it. Permission is granted once every PG on the device is served by another
-//! replica and no longer needs this one ([`State::pgs_depending_on`]). The check runs within one command. If two
+//! replica and no longer needs this one (`Topology::pgs_depending_on`). The check runs within one command. If two
 //! servers lose the same data at once, at most one gets permission, because a PG with both replicas out of service has
 //! no primary. A holder of shards also needs k others that are complete and in service (E12). An operator can override
 //! the check.
@@ -13,7 +13,7 @@ use pflex_proto::ids::{DeviceId, DeviceUuid, PgId, SdsId};
 use crate::{
     command::{Answer, ErrorCode, proto},
     state::{
-        State,
+        feature,
         apply::{
             CommandRejection, Effect,
             audit::{AuditEvent, object_names::counted},
@@ -28,7 +28,7 @@ use crate::{
 /// Maximum number of PGs listed in the message about a refused device.
 const MAX_LISTED_PGS: usize = 8;
 
-impl State {
+impl feature::Topology {
     /// Returns a sentence suffix that says what will happen to a device that its server refuses to use.
     pub fn describe_refused_device(&self, device: &Device) -> String {
         if device.check_resettable().is_err() {
@@ -48,7 +48,7 @@ impl State {
 
     pub(in crate::state::apply) fn refuse_device(&mut self, refuse: &proto::RefuseDevice) -> Effect {
         let sds = SdsId(refuse.sds_id);
-        self.registered_process(sds, &refuse.process_id)?;
+        self.pgs().registered_process(sds, &refuse.process_id)?;
         let object = format!("device {}", refuse.path);
         validate::text(&object, "reason", &refuse.why)?;
         let device = self.device_refused_by(sds, &refuse.uuid, &refuse.path).ok_or_else(|| {
@@ -77,10 +77,10 @@ impl State {
             reinit_allowed: answer.empty || before.as_ref().is_some_and(|refused| refused.reinit_allowed),
         };
         if before.as_ref() != Some(&now) {
-            self.devices.update(id, |device| device.refused = Some(now));
+            self.update::<Device>(id, |device| device.refused = Some(now));
         }
         if answer.empty {
-            self.mark_incomplete(id);
+            self.erasure_mut().mark_incomplete(id);
         }
         Ok(Answer::DeviceRefused(answer))
     }
@@ -90,7 +90,7 @@ impl State {
     pub(super) fn record_unflushed_writes_lost(&mut self, id: DeviceId) {
         let Some(incarnation) = self.devices.get(id).map(|device| device.incarnation) else { return };
         let ended = Restarts::from([(id, Restart { before: incarnation, now: incarnation, lost_unflushed: true })]);
-        self.reconfigure_for_liveness(&[id].into(), &ended);
+        self.pgs_mut().reconfigure_for_liveness(&[id].into(), &ended);
     }
 
     /// Builds the audit event for a device that its server refuses to use, or that is being reinitialised.
@@ -102,12 +102,12 @@ impl State {
         Some(match is_reinit_newly_allowed {
             true if refused.discard_approved => AuditEvent::new(
                 "device.emptied",
-                self.device_label(id),
+                self.audit().device_label(id),
                 format!("is reinitialized empty at an operator's request: {}", refused.why),
             ),
             true => AuditEvent::new(
                 "device.emptied",
-                self.device_label(id),
+                self.audit().device_label(id),
                 format!(
                     "is reinitialized empty, because other replicas serve all its placement groups: {}",
                     refused.why
@@ -115,7 +115,7 @@ impl State {
             ),
             false => AuditEvent::new(
                 "device.refused",
-                self.device_label(id),
+                self.audit().device_label(id),
                 format!("is refused by its server: {}", refused.why),
             ),
         })
@@ -159,7 +159,7 @@ impl State {
         let holds_data = |pg: PgId| self.pools.get(pg.pool).is_some_and(|pool| pool.used);
         let here = self.pgs.values().filter(|pg| pg.replicas.contains(&id) || pg.is_complete_on(id));
         let needed =
-            here.filter(|pg| pg.config.primary.is_none() || pg.is_complete_on(id) || self.needs_holder(pg, id));
+            here.filter(|pg| pg.config.primary.is_none() || pg.is_complete_on(id) || self.erasure().needs_holder(pg, id));
         needed.map(|pg| pg.id).filter(|pg| holds_data(*pg)).collect()
     }
 
@@ -174,9 +174,10 @@ impl State {
         device.check_resettable().map_err(|what| CommandRejection::new(ErrorCode::Precondition, object, what))?;
         // Discarded data is no silent loss: it stays unavailable until a forced promotion.
         if let Some(pg) = self.pgs_depending_on(id).first().filter(|_| reset.as_it_is) {
-            self.record_loss(LossCause::OlderFiles, &id.to_string(), &self.volumes_at_risk(pg.pool));
+            let volumes = self.volumes_at_risk(pg.pool);
+self.health_mut().record_loss(LossCause::OlderFiles, &id.to_string(), &volumes);
         }
-        self.devices.update(id, |device| {
+        self.update::<Device>(id, |device| {
             if let Some(refused) = &mut device.refused {
                 (refused.discard_approved, refused.use_older_files) = (!reset.as_it_is, reset.as_it_is);
             }
@@ -190,7 +191,7 @@ impl State {
         }
         let what = "its older files are used as they are: later acknowledged writes are lost unless another replica \
                  has them";
-        AuditEvent::new("device.reset", self.device_label(DeviceId(reset.device_id)), what)
+        AuditEvent::new("device.reset", self.audit().device_label(DeviceId(reset.device_id)), what)
             .with_severity(Severity::Critical)
     }
 
@@ -206,7 +207,7 @@ impl State {
             }
         };
         let what = format!("its data was discarded, and it is reinitialized empty: {lost}");
-        AuditEvent::new("device.reset", self.device_label(id), what).with_severity(severity)
+        AuditEvent::new("device.reset", self.audit().device_label(id), what).with_severity(severity)
     }
 
     fn is_in_coded_pool(&self, id: DeviceId) -> bool {

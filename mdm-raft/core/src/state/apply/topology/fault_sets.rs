@@ -6,14 +6,14 @@ use super::in_use;
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        State,
+        feature,
         apply::{CommandRejection, Effect, audit::AuditEvent, created, done, validate},
         limits::MAX_FAULT_SETS,
         model::FaultSet,
     },
 };
 
-impl State {
+impl feature::Topology {
     pub(in crate::state::apply) fn create_fault_set(&mut self, create: &proto::CreateFaultSet) -> Effect {
         let name = validate::name("fault-set", &create.name)?;
         if let Some(set) = self.fault_set_by_name(&name) {
@@ -57,7 +57,7 @@ impl State {
             counters.fault_set = counters.fault_set.next();
             counters.fault_set
         });
-        self.fault_sets.put(FaultSet { id, domain, name });
+        self.put(FaultSet { id, domain, name });
         Ok(id)
     }
 
@@ -67,7 +67,7 @@ impl State {
             let what = format!("it contains server {}; remove that first with `pflex sds remove`", sds.name);
             return Err(in_use("fault-set", name, what));
         }
-        self.fault_sets.remove(id);
+        self.remove::<FaultSet>(id);
         done(id.get())
     }
 }

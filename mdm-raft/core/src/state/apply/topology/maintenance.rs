@@ -18,16 +18,16 @@ use pflex_proto::ids::{DeviceId, Member, PgId, PoolId, SdsId};
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        State,
+        State, feature,
         apply::{CommandRejection, Context, Effect, audit::AuditEvent, done, pg::count_move},
-        model::{Moment, Pg, Sds},
+        model::{Device, Moment, Pg, Sds},
     },
 };
 
 /// Maximum number of PGs listed in an error message.
 const MAX_LISTED_PGS: usize = 10;
 
-impl State {
+impl feature::Topology {
     /// Puts an SDS into maintenance. Repeating the command repeats the safety check, so an operator can confirm that
     /// stopping the server is still safe.
     pub(in crate::state::apply) fn enter_maintenance(
@@ -66,22 +66,22 @@ impl State {
         if let Some(why) = here.iter().find_map(|pg| self.describe_shortage_without(pg, id)) {
             return Err(CommandRejection::new(ErrorCode::Precondition, object, why));
         }
-        if let Some(why) = self.describe_holder_shortage_without(id) {
+        if let Some(why) = self.erasure().describe_holder_shortage_without(id) {
             return Err(CommandRejection::new(ErrorCode::Precondition, object, why));
         }
         let primary_pgs =
             here.iter().filter(|pg| pg.config.primary.is_some_and(|device| self.sds_of(device) == Some(id)));
         let primary_pgs: Vec<PgId> = primary_pgs.map(|pg| pg.id).collect();
-        let mut primaries = self.primary_counts();
+        let mut primaries = self.pgs().primary_counts();
         for group in primary_pgs {
             let Some(pg) = self.pgs.get(group) else { continue };
             let (in_sync, before) = (pg.config.in_sync.clone(), pg.config.primary);
-            let primary = self.pick_next_primary(&self.replicas_serving_without(pg, id), &primaries);
+            let primary = self.pgs().pick_next_primary(&self.replicas_serving_without(pg, id), &primaries);
             count_move(&mut primaries, before, primary);
-            self.open_epoch(group, in_sync, primary);
+            self.pgs_mut().open_epoch(group, in_sync, primary);
         }
         if !self.is_in_maintenance(id) {
-            self.sds.update(id, |sds| sds.maintenance = Some(since));
+            self.update::<Sds>(id, |sds| sds.maintenance = Some(since));
         }
         done(id.get())
     }
@@ -124,20 +124,20 @@ impl State {
                 "it is in maintenance and still holds {copies} replicas; run `pflex sds maintenance exit` first"
             ));
         }
-        self.check_can_evacuate(&devices, used, Self::candidates)?;
+        self.rebuild().check_can_evacuate(&devices, used, State::candidates)?;
         if self.sds.get(id).is_some_and(|sds| sds.protected.is_none()) {
-            self.sds.update(id, |sds| sds.protected = Some(since));
+            self.update::<Sds>(id, |sds| sds.protected = Some(since));
         }
         for device in &devices {
-            if !self.is_draining(*device) {
-                self.devices.update(*device, |device| {
+            if !self.rebuild().is_draining(*device) {
+                self.update::<Device>(*device, |device| {
                     (device.draining, device.drain_is_temporary, device.needs_refill) = (Some(since), true, false);
                 });
             }
         }
-        self.cancel_moves_to(&devices);
+        self.rebuild_mut().cancel_moves_to(&devices);
         // The PGs of pools that hold no data yet are placed again without these devices.
-        self.pools_of(&devices).into_iter().for_each(|pool| self.place_pool(pool));
+        self.pools_of(&devices).into_iter().for_each(|pool| self.pgs_mut().place_pool(pool));
         Ok(())
     }
 
@@ -152,10 +152,10 @@ impl State {
             return Err(CommandRejection::new(ErrorCode::Precondition, object, "it is not in maintenance"));
         };
         let away = sds.maintenance.is_some();
-        self.sds.update(id, |sds| (sds.maintenance, sds.protected) = (None, None));
+        self.update::<Sds>(id, |sds| (sds.maintenance, sds.protected) = (None, None));
         let devices: BTreeSet<DeviceId> = self.devices_of(id).map(|device| device.id).collect();
         for device in &devices {
-            self.devices.update(*device, |device| {
+            self.update::<Device>(*device, |device| {
                 if away && !device.alive {
                     // The downtime so far was planned, so the delay before a rebuild starts now, at the end of the
                     // maintenance.
@@ -166,9 +166,9 @@ impl State {
                 }
             });
         }
-        self.cancel_moves_from(|state, leaving| devices.contains(&leaving) && !state.is_draining(leaving));
+        self.rebuild_mut().cancel_moves_from(|state, leaving| devices.contains(&leaving) && !state.rebuild().is_draining(leaving));
         // Pools that hold no data yet may use these devices again.
-        self.pools_of(&devices).into_iter().for_each(|pool| self.place_pool(pool));
+        self.pools_of(&devices).into_iter().for_each(|pool| self.pgs_mut().place_pool(pool));
         done(id.get())
     }
 
@@ -178,7 +178,7 @@ impl State {
 
     /// Returns the number of replicas assigned to an SDS.
     pub fn replica_count_of_sds(&self, id: SdsId) -> usize {
-        self.devices_of(id).map(|device| self.replicas_on(device.id)).sum()
+        self.devices_of(id).map(|device| self.rebuild().replicas_on(device.id)).sum()
     }
 
     fn pools_of(&self, devices: &BTreeSet<DeviceId>) -> BTreeSet<PoolId> {

@@ -9,7 +9,7 @@ mod pool_thresholds;
 pub(super) mod registration;
 
 use pflex_proto::{
-    ids::{DeviceId, PgId, SdcId},
+    ids::{DeviceId, SdcId},
     rebuild_policy::RebuildPolicy,
 };
 
@@ -17,10 +17,10 @@ use super::{CommandRejection, Context, Effect, audit::AuditEvent, cluster::renam
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        State,
+        feature,
         erasure::{copies_of, first_min_in_sync, scheme_of},
         limits::{MAX_COPIES, MAX_DOMAINS, MAX_PGS_PER_POOL, MAX_POOLS, MAX_SDCS, MAX_SDS},
-        model::{Component, Domain, Kind, Pool, Sdc, Sds, Setting, Thresholds},
+        model::{NodeMetadata, HistoryRow, Node, Device, Component, Domain, Kind, Pool, Sdc, Sds, Setting, Thresholds},
     },
 };
 
@@ -28,7 +28,7 @@ pub(super) fn in_use(kind: &str, name: &str, what: impl Into<String>) -> Command
     CommandRejection::new(ErrorCode::InUse, format!("{kind} {name}"), what)
 }
 
-impl State {
+impl feature::Topology {
     pub(super) fn create_domain(&mut self, create: &proto::CreateDomain) -> Effect {
         let name = validate::name("domain", &create.name)?;
         if let Some(domain) = self.domain_by_name(&name) {
@@ -45,7 +45,7 @@ impl State {
             counters.domain = counters.domain.next();
             counters.domain
         });
-        self.domains.put(Domain { id, name });
+        self.put(Domain { id, name });
         created(id.get(), false)
     }
 
@@ -65,12 +65,12 @@ impl State {
         }
         let object = format!("pool {name}");
         let domain = self.domain_or_only(&create.domain)?.id;
-        let (erasure, compression) = self.check_coding(&object, domain, create)?;
+        let (erasure, compression) = self.erasure().check_coding(&object, domain, create)?;
         let copies = erasure.map_or(create.copies, copies_of);
         if copies == 0 || copies > MAX_COPIES {
             return Err(validate::invalid(object, format!("it can have 1 to {MAX_COPIES} copies, not {copies}")));
         }
-        if !create.pg_count.is_power_of_two() || create.pg_count > self.max_pg_count() {
+        if !create.pg_count.is_power_of_two() || create.pg_count > self.pgs().max_pg_count() {
             let what = format!(
                 "the number of placement groups must be a power of two up to {MAX_PGS_PER_POOL}, got {}",
                 create.pg_count
@@ -82,7 +82,7 @@ impl State {
             if create.min_in_sync == 0 { erasure.map_or(1, first_min_in_sync) } else { create.min_in_sync };
         if min_in_sync > 1 {
             super::pg::min_in_sync::check_range(&object, min_in_sync, copies)?;
-            self.check_servers_enforce_minimum(&object, domain)?;
+            self.pgs().check_servers_enforce_minimum(&object, domain)?;
         }
         if self.pools.len() >= MAX_POOLS {
             return Err(validate::limit(object, MAX_POOLS, "pools"));
@@ -91,7 +91,7 @@ impl State {
             counters.pool = counters.pool.next();
             counters.pool
         });
-        self.pools.put(Pool {
+        self.put(Pool {
             id,
             domain,
             name,
@@ -119,9 +119,9 @@ impl State {
             .map(|device| device.id)
             .collect();
         for device in adopted {
-            self.devices.update(device, |device| device.pool = Some(id));
+            self.update::<Device>(device, |device| device.pool = Some(id));
         }
-        self.place_pool(id);
+        self.pgs_mut().place_pool(id);
         created(id.get(), false)
     }
 
@@ -158,7 +158,7 @@ impl State {
             counters.sds = counters.sds.next();
             counters.sds
         });
-        self.sds.put(Sds {
+        self.put(Sds {
             id,
             name,
             domain,
@@ -178,7 +178,7 @@ impl State {
     /// again, and a catalog may already have restored them. This does not apply to joins, which would take over an
     /// existing component.
     pub(super) fn tolerates_existing_component(&self) -> bool {
-        self.is_recovering() && self.catalog_recovery().is_some()
+        self.is_recovering() && self.recovery().catalog_recovery().is_some()
     }
 
     pub(super) fn create_sds_event(create: &proto::CreateSds) -> AuditEvent {
@@ -212,7 +212,7 @@ impl State {
             counters.sdc
         });
         let approved = self.settings().get(Setting::SdcApproval) == 0;
-        self.sdcs.put(Sdc { id, name, approved, ..Sdc::default() });
+        self.put(Sdc { id, name, approved, ..Sdc::default() });
         Ok(id)
     }
 
@@ -227,7 +227,7 @@ impl State {
             Ok(proto::Object::Pool) => self.delete_pool(name),
             Ok(proto::Object::Sds) => self.delete_sds(name),
             Ok(proto::Object::Sdc) => self.delete_sdc(name),
-            Ok(proto::Object::Volume) => self.delete_volume(context, name),
+            Ok(proto::Object::Volume) => self.volumes_mut().delete_volume(context, name),
             Ok(proto::Object::FaultSet) => self.delete_fault_set(name),
             Ok(proto::Object::Device | proto::Object::Unspecified) | Err(_) => {
                 Err(validate::invalid(name, format!("kind {} cannot be deleted by name", delete.kind)))
@@ -259,7 +259,7 @@ impl State {
         if let Some(set) = self.fault_sets.values().find(|set| set.domain == id) {
             return Err(in_use("domain", name, format!("it contains fault set {}; delete that first", set.name)));
         }
-        self.domains.remove(id);
+        self.remove::<Domain>(id);
         done(id.get())
     }
 
@@ -269,18 +269,15 @@ impl State {
         if let Some(volume) = self.first_volume_in(id) {
             return Err(in_use("pool", name, format!("it contains volume {}; delete that first", volume.name)));
         }
-        if let Some((_, moving)) = self.all_moves().find(|(_, moving)| moving.to_pool == id) {
-            return Err(in_use("pool", name, format!("volume {} is being moved to it", self.name_of_move(moving))));
+        if let Some((_, moving)) = self.volumes().all_moves().find(|(_, moving)| moving.to_pool == id) {
+            return Err(in_use("pool", name, format!("volume {} is being moved to it", self.volumes().name_of_move(moving))));
         }
-        let pgs: Vec<PgId> = self.pgs_of(id).map(|pg| pg.id).collect();
-        for pg in pgs {
-            self.pgs.remove(pg);
-        }
+        self.pgs_mut().remove_pgs_of(id);
         let devices: Vec<DeviceId> = self.devices.values().filter(|d| d.pool == Some(id)).map(|d| d.id).collect();
         for device in devices {
-            self.devices.update(device, |device| device.pool = None);
+            self.update::<Device>(device, |device| device.pool = None);
         }
-        self.pools.remove(id);
+        self.remove::<Pool>(id);
         done(id.get())
     }
 
@@ -291,7 +288,7 @@ impl State {
             self.check_not_recovering(&format!("sds {name}"))?;
         }
         for device in self.devices_of(id) {
-            let left = self.replicas_on(device.id);
+            let left = self.rebuild().replicas_on(device.id);
             if device.draining.is_none() || left > 0 {
                 let copies = if left == 0 { String::new() } else { format!(" with {left} replicas") };
                 let what = format!(
@@ -303,8 +300,8 @@ impl State {
             }
         }
         // The remaining devices of the server being removed are all drained and empty.
-        devices.into_iter().for_each(|device| drop(self.devices.remove(device)));
-        self.sds.remove(id);
+        devices.into_iter().for_each(|device| drop(self.remove::<Device>(device)));
+        self.remove::<Sds>(id);
         self.remove_component_rows(Component { kind: Kind::Sds, id: id.get() });
         done(id.get())
     }
@@ -317,23 +314,24 @@ impl State {
             return Err(in_use("sdc", name, format!("volume {volume} is mapped to it; unmap it first")));
         }
         let transferred: Vec<_> = self.mappings_to(id).map(|mapping| mapping.volume).collect();
-        transferred.into_iter().for_each(|volume| self.map_only_to(volume, None));
-        self.sdcs.remove(id);
+        transferred.into_iter().for_each(|volume| self.volumes_mut().map_only_to(volume, None));
+        self.remove::<Sdc>(id);
         self.remove_component_rows(Component { kind: Kind::Sdc, id: id.get() });
         done(id.get())
     }
 
-    /// Removes the health, host metadata and registration history of a deleted component.
+    /// Removes the node, health, host metadata and registration history of a deleted component.
     pub(in crate::state) fn remove_component_rows(&mut self, component: Component) {
-        self.health.remove(component);
-        self.metadata.remove(component);
+        self.remove::<Node>(component);
+        self.health_mut().forget_component(component);
+        self.remove::<NodeMetadata>(component);
         let history: Vec<_> = self
             .history
             .range((component, 0)..=(component, u64::MAX))
             .map(|row| (row.component, row.registration.count))
             .collect();
         for key in history {
-            self.history.remove(key);
+            self.remove::<HistoryRow>(key);
         }
     }
 }

@@ -3,20 +3,20 @@
 use crate::{
     command::proto,
     state::{
-        State,
+        feature,
         apply::{Effect, audit::AuditEvent, done, validate},
-        model::Thresholds,
+        model::{Pool, Thresholds},
     },
 };
 
-impl State {
+impl feature::Topology {
     pub(in crate::state::apply) fn set_pool_thresholds(&mut self, set: &proto::SetPoolThresholds) -> Effect {
         let pool = self.named_pool(&set.pool)?;
         let own = Thresholds {
             filling: set.filling_percent.unwrap_or(pool.thresholds.filling),
             nearly_full: set.nearly_full_percent.unwrap_or(pool.thresholds.nearly_full),
         };
-        let Thresholds { filling, nearly_full } = self.effective_thresholds(own);
+        let Thresholds { filling, nearly_full } = self.capacity().effective_thresholds(own);
         let (id, object) = (pool.id, format!("pool {}", pool.name));
         if filling.max(nearly_full) > 100 {
             let what = format!("a threshold must be at most 100 %, got {} %", filling.max(nearly_full));
@@ -28,7 +28,7 @@ impl State {
                 format!("the filling threshold ({filling} %) must not exceed the nearly-full one ({nearly_full} %)");
             return Err(validate::invalid(object, what));
         }
-        self.pools.update(id, |pool| pool.thresholds = own);
+        self.update::<Pool>(id, |pool| pool.thresholds = own);
         done(id.get())
     }
 

@@ -4,7 +4,7 @@ use super::device_registration::OpenedDevice;
 use crate::{
     command::{Answer, ErrorCode, proto},
     state::{
-        State,
+        feature,
         apply::{
             CommandRejection, Context, Effect,
             audit::{
@@ -16,11 +16,11 @@ use crate::{
             validate::{self, not_found},
         },
         limits::{MAX_DEVICES_PER_SDS, MAX_NODES, MAX_REGISTRATIONS, MAX_REGISTRATIONS_KEPT},
-        model::{Component, HistoryRow, Kind, Node, NodeMetadata, Registration, Status},
+        model::{Sds, Sdc, Component, HistoryRow, Kind, Node, NodeMetadata, Registration, Status},
     },
 };
 
-impl State {
+impl feature::Topology {
     /// Registers a process. SDSs and SDCs must have been created first; MDMs and consoles are created here. Registering
     /// again is harmless, and a repeat by the same process is not counted.
     pub(in crate::state::apply) fn register(&mut self, context: Context, command: &proto::RegisterComponent) -> Effect {
@@ -60,7 +60,7 @@ impl State {
             if let Answer::Registered(registered) = answer {
                 self.record_host(Component { kind, id: registered.id }, host);
                 if kind == Kind::Sdc && command.followed_former_mdms {
-                    self.fence_abandoned_client(context, registered.id.into());
+                    self.recovery_mut().fence_abandoned_client(context, registered.id.into());
                 }
             }
         })
@@ -76,8 +76,8 @@ impl State {
             |registration: &mut Option<Registration>| registration.iter_mut().for_each(|it| it.supports_layers = true);
         let servers: Vec<_> = self.sds.values().filter(|sds| is_named(&sds.registration)).map(|sds| sds.id).collect();
         let clients: Vec<_> = self.sdcs.values().filter(|sdc| is_named(&sdc.registration)).map(|sdc| sdc.id).collect();
-        servers.into_iter().for_each(|id| self.sds.update(id, |sds| follow(&mut sds.registration)));
-        clients.into_iter().for_each(|id| self.sdcs.update(id, |sdc| follow(&mut sdc.registration)));
+        servers.into_iter().for_each(|id| self.update::<Sds>(id, |sds| follow(&mut sds.registration)));
+        clients.into_iter().for_each(|id| self.update::<Sdc>(id, |sdc| follow(&mut sdc.registration)));
         crate::state::apply::done(0_u64)
     }
 
@@ -99,7 +99,7 @@ impl State {
         };
         let readmission = match self.sds_by_name(name.unwrap_or_default()) {
             Some(sds) if register.kind() == proto::Kind::Sds && !sds.alive => {
-                self.describe_sds_readmission_delay(sds.id)
+                self.audit().describe_sds_readmission_delay(sds.id)
             }
             Some(_) | None => String::new(),
         };
@@ -118,13 +118,12 @@ impl State {
             let what = "it is active; stop it, and wait until `pflex health` shows that";
             return Err(CommandRejection::new(ErrorCode::InUse, format!("mgmt {name}"), what));
         }
-        self.nodes.remove(console);
         self.remove_component_rows(console);
         crate::state::apply::done(console.id)
     }
 
     fn record_host(&mut self, component: Component, host: proto::Host) {
-        self.metadata.put(NodeMetadata {
+        self.put(NodeMetadata {
             component,
             host_name: host.name,
             os: host.os,
@@ -165,14 +164,14 @@ impl State {
         // for snapshot support.
         let pools =
             self.devices_of(id).filter_map(|device| device.pool).chain(opened.iter().filter_map(OpenedDevice::pool));
-        let layered = pools.into_iter().find(|pool| self.is_layered(*pool)).filter(|_| !registration.supports_layers);
+        let layered = pools.into_iter().find(|pool| self.snapshots().is_layered(*pool)).filter(|_| !registration.supports_layers);
         if let Some(pool) = layered.and_then(|pool| self.pools.get(pool)) {
             return Err(barrier::lacks_layer_support(name, pool));
         }
-        self.check_supports_erasure(name, &registration)?;
+        self.erasure().check_supports_erasure(name, &registration)?;
         self.check_device_limit(&opened)?;
-        self.check_has_reported(sds, registration.process, opened.iter().filter_map(OpenedDevice::known))?;
-        self.check_pool_not_waiting(name, opened.iter().filter_map(OpenedDevice::known))?;
+        self.recovery().check_has_reported(sds, registration.process, opened.iter().filter_map(OpenedDevice::known))?;
+        self.recovery().check_pool_not_waiting(name, opened.iter().filter_map(OpenedDevice::known))?;
 
         // Keep a second server with the same name from displacing a live one. A restart brings at least one known
         // device, even with a new disk. A replacement server must wait until the old one is declared down.
@@ -186,10 +185,10 @@ impl State {
 
         let component = Component { kind: Kind::Sds, id: id.get() };
         // A flapping SDS is recorded but stays out of service until the leader readmits it (safety rule S23).
-        let alive = sds_alive || self.sds_readmission_time(id, context.log_time).is_none();
+        let alive = sds_alive || self.health().sds_readmission_time(id, context.log_time).is_none();
         let registration = self.record_registration(component, previous.as_ref(), registration);
         let registrations = registration.count;
-        self.sds.update(id, |sds| {
+        self.update::<Sds>(id, |sds| {
             sds.registration = Some(registration);
             sds.alive = alive;
             sds.proven_dead = false;
@@ -199,10 +198,10 @@ impl State {
             }
         });
         let back = opened.iter().filter_map(|device| Some((device.known()?, device.empty))).collect();
-        self.mark_present(id, &back);
+        self.recovery_mut().mark_present(id, &back);
         let device_ids = self.open_devices(context, id, alive, &opened);
         if alive {
-            self.record_status(context, component, Status::Active, "registered".to_owned());
+            self.health_mut().record_status(context, component, Status::Active, "registered".to_owned());
         }
         Ok(Answer::Registered(proto::Registered {
             id: id.get(),
@@ -219,20 +218,20 @@ impl State {
         }
         let (id, previous) = (sdc.id, sdc.registration.clone());
         if !registration.supports_pg_split
-            && let Some(pool) = self.split_pool_used_by(id)
+            && let Some(pool) = self.pgs().split_pool_used_by(id)
         {
             return Err(split::lacks_split_support(format!("sdc {name}"), pool));
         }
         let component = Component { kind: Kind::Sdc, id: id.get() };
         let registration = self.record_registration(component, previous.as_ref(), registration);
         let registrations = registration.count;
-        self.sdcs.update(id, |sdc| {
+        self.update::<Sdc>(id, |sdc| {
             sdc.registration = Some(registration);
             if sdc.name == name {
                 sdc.former_name = None;
             }
         });
-        self.record_status(context, component, Status::Active, "registered".to_owned());
+        self.health_mut().record_status(context, component, Status::Active, "registered".to_owned());
         Ok(Answer::Registered(proto::Registered { id: id.get(), device_ids: Vec::new(), registrations }))
     }
 
@@ -257,8 +256,8 @@ impl State {
         };
         let registration = self.record_registration(component, previous.as_ref(), registration);
         let registrations = registration.count;
-        self.nodes.put(Node { component, name, registration });
-        self.record_status(context, component, Status::Active, "registered".to_owned());
+        self.put(Node { component, name, registration });
+        self.health_mut().record_status(context, component, Status::Active, "registered".to_owned());
         Ok(Answer::Registered(proto::Registered { id: component.id, device_ids: Vec::new(), registrations }))
     }
 
@@ -280,11 +279,11 @@ impl State {
             Some(old) => Registration { count: (old.count + 1).max(new.count), ..new },
             None => new,
         };
-        self.history.put(HistoryRow { component, registration: registration.clone() });
+        self.put(HistoryRow { component, registration: registration.clone() });
         // Trim the registration history by number of rows, because registration counts may skip values.
         let kept: Vec<_> = self.registrations_of(component).map(|row| row.count).collect();
         for oldest in kept.iter().take(kept.len().saturating_sub(MAX_REGISTRATIONS_KEPT)) {
-            self.history.remove((component, *oldest));
+            self.remove::<HistoryRow>((component, *oldest));
         }
         registration
     }

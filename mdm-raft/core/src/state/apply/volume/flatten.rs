@@ -16,13 +16,13 @@ use crate::{
     command::ErrorCode,
     planner::flatten::has_candidate,
     state::{
-        State,
+        feature,
         apply::{CommandRejection, Context, Effect},
-        model::{BarrierPurpose, Volume},
+        model::{VolumeTree, BarrierPurpose, Volume},
     },
 };
 
-impl State {
+impl feature::Volumes {
     /// Returns whether a volume can leave its tree now, without its users noticing.
     pub(crate) fn can_flatten_in_background(&self, volume: &Volume) -> bool {
         if volume.frozen || volume.snapshot_of.is_some() || volume.name.contains('@') {
@@ -31,11 +31,11 @@ impl State {
 
         let is_idle = |member: &&Volume| {
             (member.frozen || !member.is_internal())
-                && self.check_no_open_barrier(member).is_ok()
+                && self.snapshots().check_no_open_barrier(member).is_ok()
                 && self.check_clients_support_moves(&[member.id]).is_ok()
         };
-        self.check_not_dormant(volume.pool).is_ok()
-            && self.check_can_change(volume).is_ok()
+        self.recovery().check_not_dormant(volume.pool).is_ok()
+            && self.replications().check_can_change(volume).is_ok()
             && self.family_of(volume).iter().all(is_idle)
     }
 
@@ -69,7 +69,7 @@ impl State {
 
     /// Returns the background flatten out of a tree, if one is running.
     pub fn background_flatten_of(&self, tree: VtreeId) -> Option<&Move> {
-        self.tree(tree)?.moving.as_ref().filter(|moving| moving.background)
+        self.snapshots().tree(tree)?.moving.as_ref().filter(|moving| moving.background)
     }
 
     /// Adapts the background flattens to the volumes that the current command changed.
@@ -81,7 +81,7 @@ impl State {
                 Some(volumes) if volumes == moving.volumes => {}
                 Some(volumes) => {
                     let moving = Some(Move { volumes, ..moving.clone() });
-                    self.trees.update(tree, |tree| tree.moving = moving);
+                    self.update::<VolumeTree>(tree, |tree| tree.moving = moving);
                 }
                 None => self.drop_move(tree),
             }
@@ -93,7 +93,7 @@ impl State {
         let mut members = moving.volumes.clone();
         let is_member = |id| moving.volumes.contains(&id);
         // The source of a restore must still be in the tree when that ends.
-        let is_source = |id| self.all_barriers().any(|it| it.purpose == BarrierPurpose::Restore { snapshot: id });
+        let is_source = |id| self.snapshots().all_barriers().any(|it| it.purpose == BarrierPurpose::Restore { snapshot: id });
         let mut staying: BTreeSet<_> = members.iter().copied().filter(|id| is_source(*id)).collect();
         let mut joining = Vec::new();
         for (id, before, now) in self.volumes.changes() {
@@ -136,7 +136,7 @@ impl State {
 
     /// Whether a volume at most got an empty layer on top of its head.
     fn keeps_content(&self, before: &Volume, now: &Volume) -> bool {
-        let is_raised = self.open_barrier_of(now).is_some_and(|barrier| match barrier.purpose {
+        let is_raised = self.snapshots().open_barrier_of(now).is_some_and(|barrier| match barrier.purpose {
             BarrierPurpose::Snapshots
             | BarrierPurpose::Clones
             | BarrierPurpose::Tick(_)

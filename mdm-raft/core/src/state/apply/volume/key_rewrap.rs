@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::{
     command::proto,
     state::{
-        Checksum, State, Tag,
+        Checksum, feature, Tag,
         apply::{Context, Effect, audit::AuditEvent, done, snapshot::barrier::merge_events, validate},
         limits::{MAX_REWRAPPED_KEYS, MAX_WRAPPED_KEY_BYTES},
         model::Volume,
@@ -19,7 +19,7 @@ use crate::{
 /// Maximum number of volumes that the audit event of one key rotation names.
 const MAX_LISTED_VOLUMES: usize = 1_024;
 
-impl State {
+impl feature::Volumes {
     /// Replaces wrapped volume keys, and returns the number of volumes that changed.
     pub(in crate::state::apply) fn rewrap_keys(&mut self, context: Context, rewrap: &proto::RewrapKeys) -> Effect {
         if !(1..=MAX_REWRAPPED_KEYS).contains(&rewrap.keys.len()) {
@@ -36,22 +36,22 @@ impl State {
             ));
         }
         // During the recovery from a backup, a cluster map that a server uploads later would bring the old keys back.
-        self.check_not_recovering("volume keys")?;
+        self.topology().check_not_recovering("volume keys")?;
         let new_of: BTreeMap<_, _> = rewrap.keys.iter().map(|key| (&key.old, &key.new)).collect();
         let mut changes = Vec::new();
         let tags: BTreeSet<_> = new_of.keys().map(|old| Tag::WrappedKey(Checksum::of(old))).collect();
         for volume in tags.into_iter().flat_map(|tag| self.volumes.tagged(tag)) {
             if let Some(new) =
-                new_of.get(&volume.wrapped_key).filter(|_| self.check_not_protected(context, volume).is_ok())
+                new_of.get(&volume.wrapped_key).filter(|_| self.snapshots().check_not_protected(context, volume).is_ok())
             {
                 changes.push((volume.id, volume.pool, (*new).clone()));
             }
         }
         let pools: BTreeSet<_> = changes.iter().map(|(_, pool, _)| *pool).collect();
-        pools.into_iter().try_for_each(|pool| self.check_not_dormant(pool))?;
+        pools.into_iter().try_for_each(|pool| self.recovery().check_not_dormant(pool))?;
         let count = changes.len() as u64;
         for (id, _, new) in changes {
-            self.volumes.update(id, |volume| volume.wrapped_key = new);
+            self.update::<Volume>(id, |volume| volume.wrapped_key = new);
         }
         done(count)
     }

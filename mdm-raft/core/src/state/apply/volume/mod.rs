@@ -16,22 +16,22 @@ use super::{CommandRejection, Context, Effect, audit::AuditEvent, created, done,
 use crate::{
     command::{Answer, ErrorCode, proto},
     state::{
-        State,
+        feature,
         limits::{
             MAX_MAPPINGS_PER_VOLUME, MAX_VOLUME_BYTES, MAX_VOLUMES, MAX_WRAPPED_KEY_BYTES, OVERCOMMIT_RATIO,
             REVOKED_WITHIN_MS,
         },
-        model::{Access, Mapping, Pool, TokenMode, Volume, VolumeData},
+        model::{Sdc, Access, Mapping, Pool, TokenMode, Volume, VolumeData},
     },
 };
 
-impl State {
+impl feature::Volumes {
     pub(super) fn create_volume(&mut self, context: Context, create: &proto::CreateVolume) -> Effect {
         let name = validate::name("volume", &create.name)?;
         if let Some(volume) = self.volume_by_name(&name).filter(|_| create.if_not_exists) {
             return created(volume.id.get(), true);
         }
-        let name = self.new_volume_name(&name)?;
+        let name = self.snapshots().new_volume_name(&name)?;
         let object = format!("volume {name}");
         let size = volume_size(&object, create.size_bytes)?;
         let token_mode = validate::token_mode(create.token_mode)?;
@@ -45,7 +45,7 @@ impl State {
         let pool = self.pool_or_only(&create.pool)?;
         let pool_id = pool.id;
         if self.pgs_of(pool_id).next().is_none() {
-            let what = self.describe_unplaced(pool);
+            let what = self.causes().describe_unplaced(pool);
             return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
         }
         self.check_overcommit(&object, pool, size, ByteCount(0))?;
@@ -53,7 +53,7 @@ impl State {
             return Err(validate::limit(object, MAX_VOLUMES, "volumes"));
         }
         let id = self.add_empty_volume(context, name, pool_id, size, create.wrapped_key.clone());
-        self.volumes.update(id, |volume| volume.token_mode = token_mode);
+        self.update::<Volume>(id, |volume| volume.token_mode = token_mode);
         created(id.get(), false)
     }
 
@@ -67,7 +67,7 @@ impl State {
         wrapped_key: Vec<u8>,
     ) -> VolumeId {
         // From now on the pool may hold data, so its placement groups are never placed from scratch again.
-        self.pools.update(pool, |pool| pool.used = true);
+        self.update::<Pool>(pool, |pool| pool.used = true);
         let id = self.counters().volume.next();
         let id = self.add_volume(Volume {
             id,
@@ -90,7 +90,7 @@ impl State {
             tick: None,
             protected: None,
         });
-        self.skip_base_layer(context, id);
+        self.erasure_mut().skip_base_layer(context, id);
         id
     }
 
@@ -100,8 +100,17 @@ impl State {
             counters.volume = counters.volume.next();
             counters.volume
         });
-        self.volumes.put(Volume { id, ..volume });
+        self.put(Volume { id, ..volume });
         id
+    }
+
+    /// Adds the snapshots or clones of a barrier, which has allocated their ids.
+    pub(super) fn add_snapshots(&mut self, made: Vec<Volume>) {
+        made.into_iter().for_each(|volume| self.put(volume));
+    }
+
+    pub(super) fn remove_snapshots(&mut self, ids: impl IntoIterator<Item = VolumeId>) {
+        ids.into_iter().for_each(|id| drop(self.remove::<Volume>(id)));
     }
 
     pub(super) fn create_volume_event(create: &proto::CreateVolume) -> AuditEvent {
@@ -149,19 +158,19 @@ impl State {
             return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
         }
         if size != old {
-            self.check_not_standby(volume)?;
-            self.check_can_change(volume)?;
+            self.replications().check_not_standby(volume)?;
+            self.replications().check_can_change(volume)?;
         }
         if volume.frozen && size != old {
             let what = "it is a read-only snapshot and cannot be resized; clone it, or run `pflex snapshot \
                  make-writable` first";
             return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
         }
-        self.check_no_open_barrier(volume)?;
+        self.snapshots().check_no_open_barrier(volume)?;
         if let Some(pool) = self.pools.get(volume.pool).filter(|_| !volume.frozen) {
             self.check_overcommit(&object, pool, size, old)?;
         }
-        self.volumes.update(id, |volume| volume.size = size);
+        self.update::<Volume>(id, |volume| volume.size = size);
         done(id.get())
     }
 
@@ -182,10 +191,10 @@ impl State {
         }
         let sdc = sdc.id;
         let access = validate::access(map.access)?;
-        self.check_not_being_restored(row)?;
+        self.backups().check_not_being_restored(row)?;
         if access == Access::ReadWrite {
-            self.check_not_standby(row)?;
-            self.check_can_change(row)?;
+            self.replications().check_not_standby(row)?;
+            self.replications().check_can_change(row)?;
         }
         if frozen && access == Access::ReadWrite {
             let what = "it is a read-only snapshot; map it read-only, or run `pflex snapshot make-writable` first";
@@ -200,7 +209,7 @@ impl State {
             return Err(validate::limit(format!("volume {}", map.volume), MAX_MAPPINGS_PER_VOLUME, "mappings"));
         }
         if before.is_none() {
-            self.check_namespace_limit(sdc)?;
+            self.nvme().check_namespace_limit(sdc)?;
         }
         let mut identity = before.as_ref().map(|before| before.identity).unwrap_or_default();
         if map.records_identity {
@@ -218,13 +227,13 @@ impl State {
         // know how the first attempt ended. A read-only snapshot never had write tokens.
         let again = !frozen && before.is_some_and(|m| m.access == Access::ReadOnly) && access == Access::ReadOnly;
         // Mapping a volume acknowledges the warning that no server had its data after a restore from backup.
-        self.volumes.update(volume, |volume| volume.data = VolumeData::Presumed);
+        self.update::<Volume>(volume, |volume| volume.data = VolumeData::Presumed);
         let revoked = if reduced {
             Some(self.revoke_tokens(context, volume))
         } else {
             again.then(|| self.revocation_answer(context, volume))
         };
-        self.mappings.put(Mapping {
+        self.put(Mapping {
             volume,
             sdc,
             access,
@@ -257,7 +266,7 @@ impl State {
                 format!("it is not mapped to client {}", limit.sdc),
             ));
         };
-        self.mappings.put(Mapping {
+        self.put(Mapping {
             iops_limit: limit.iops_limit.unwrap_or(mapping.iops_limit),
             bandwidth_limit: limit.bandwidth_limit.unwrap_or(mapping.bandwidth_limit),
             ..mapping
@@ -278,7 +287,7 @@ impl State {
     pub(super) fn unmap_volume(&mut self, context: Context, unmap: &proto::UnmapVolume) -> Effect {
         let volume = self.named_volume(&unmap.volume)?.id;
         let sdc = self.named_sdc(&unmap.sdc)?.id;
-        let Some(lost) = self.mappings.remove((volume, sdc)) else {
+        let Some(lost) = self.remove::<Mapping>((volume, sdc)) else {
             let object = format!("volume {}", unmap.volume);
             return Err(CommandRejection::new(
                 ErrorCode::NotFound,
@@ -300,14 +309,14 @@ impl State {
     pub(super) fn approve_sdc(&mut self, context: Context, approve: &proto::ApproveSdc) -> Effect {
         let id = self.named_sdc(&approve.name)?.id;
         let had = self.sdcs.get(id).is_some_and(|sdc| sdc.approved);
-        self.sdcs.update(id, |sdc| sdc.approved = approve.approved);
+        self.update::<Sdc>(id, |sdc| sdc.approved = approve.approved);
         if approve.approved {
             return done(u64::from(id.get()));
         }
         if had {
             let mapped: Vec<VolumeId> = self.mappings_to(id).map(|mapping| mapping.volume).collect();
             for volume in mapped {
-                self.volumes.update(volume, |volume| volume.epoch = volume.epoch.next());
+                self.update::<Volume>(volume, |volume| volume.epoch = volume.epoch.next());
             }
         }
         // A repeated withdrawal of a client's approval waits for the revocation again. Volume id 0 makes the API wait
@@ -328,7 +337,7 @@ impl State {
     }
 
     fn revoke_tokens(&mut self, context: Context, volume: VolumeId) -> proto::Unmapped {
-        self.volumes.update(volume, |volume| volume.epoch = volume.epoch.next());
+        self.update::<Volume>(volume, |volume| volume.epoch = volume.epoch.next());
         self.revocation_answer(context, volume)
     }
 
@@ -349,15 +358,15 @@ impl State {
         let volume = self.named_volume(name)?;
         let id = volume.id;
         self.check_deletable(context, volume)?;
-        self.volumes.remove(id);
+        self.remove::<Volume>(id);
         done(id.get())
     }
 
     pub(super) fn check_deletable(&self, context: Context, volume: &Volume) -> Result<(), CommandRejection> {
         let (id, name) = (volume.id, &volume.name);
-        self.check_no_open_barrier(volume)?;
-        self.check_not_protected(context, volume)?;
-        self.check_not_replicated(volume)?;
+        self.snapshots().check_no_open_barrier(volume)?;
+        self.snapshots().check_not_protected(context, volume)?;
+        self.replications().check_not_replicated(volume)?;
         if let Some(mapping) = self.mappings_of(id).next() {
             let sdc = self.sdcs.get(mapping.sdc).map_or_else(|| SdcId::to_string(&mapping.sdc), |sdc| sdc.name.clone());
             let what = format!("it is mapped to client {sdc}; unmap it first");

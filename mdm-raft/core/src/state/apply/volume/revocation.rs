@@ -10,14 +10,14 @@ use pflex_proto::{
 use crate::{
     command::proto,
     state::{
-        State,
+        feature,
         apply::{Context, Effect, done},
         limits::REVOKED_WITHIN_MS,
         model::{Access, Entity, Mapping, Properties, Revocation},
     },
 };
 
-impl State {
+impl feature::Volumes {
     /// Returns a volume's pending revocations.
     pub fn revocations_of(&self, volume: VolumeId) -> &[Revocation] {
         self.properties_of(entity(volume)).map_or(&[], |row| &row.revocations)
@@ -66,14 +66,14 @@ impl State {
             revision: context.revision.get(),
             until_log_ms: context.log_time.get() + REVOKED_WITHIN_MS,
         });
-        self.properties.put(row);
+        self.admin_mut().put_properties(row);
     }
 
     pub(in crate::state::apply) fn end_revocations(&mut self, end: &proto::EndRevocations) -> Effect {
         for &volume in &end.volume_ids {
             let Some(mut row) = self.properties_of(entity(VolumeId(volume))).cloned() else { continue };
             row.revocations.retain(|it| it.revision > end.confirmed_revision);
-            self.put_properties(row)?;
+            self.admin_mut().put_properties(row);
         }
         done(0_u64)
     }

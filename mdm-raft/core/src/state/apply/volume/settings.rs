@@ -7,13 +7,13 @@ use pflex_proto::{
 };
 
 use crate::state::{
-    State,
+    feature,
     apply::validate,
     limits::{MAX_LABEL_BYTES, MAX_LABELS},
     model::{Entity, Properties, Volume},
 };
 
-impl State {
+impl feature::Volumes {
     /// Returns what is backed up and replicated with a volume.
     pub fn settings_of(&self, volume: &Volume) -> VolumeSettings {
         let Properties { labels, read_only, attributes, .. } = self.migrated_properties(volume.id);
@@ -22,7 +22,7 @@ impl State {
             read_only,
             iops_limit: attributes.csi_iops_limit(),
             bandwidth_limit: attributes.csi_bandwidth_limit(),
-            backup_schedule: self.backup_policy_of(volume).map(|policy| policy.name.clone()).unwrap_or_default(),
+            backup_schedule: self.backups().backup_policy_of(volume).map(|policy| policy.name.clone()).unwrap_or_default(),
         }
     }
 
@@ -41,7 +41,7 @@ impl State {
             csi_bandwidth_limit: Some(settings.bandwidth_limit),
             ..Attributes::default()
         });
-        drop(self.put_properties(row));
+        self.admin_mut().put_properties(row);
     }
 
     fn migrated_properties(&self, volume: VolumeId) -> Properties {

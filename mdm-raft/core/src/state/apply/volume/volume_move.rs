@@ -19,7 +19,7 @@ use crate::{
         proto::{self, MoveStep},
     },
     state::{
-        State, Tag,
+        feature, Tag,
         apply::{
             CommandRejection, Context, Effect, audit::AuditEvent, created, done, snapshot::barrier::StagedBarrier,
             validate,
@@ -32,7 +32,7 @@ use crate::{
 /// sooner.
 const MAX_CONCURRENT_MOVES: usize = 16;
 
-impl State {
+impl feature::Volumes {
     /// Returns the volume moves in progress, each with its source volume tree.
     pub fn all_moves(&self) -> impl Iterator<Item = (&VolumeTree, &Move)> {
         self.trees.tagged(Tag::Moving).filter_map(|tree| Some((tree, tree.moving.as_ref()?)))
@@ -61,7 +61,7 @@ impl State {
         }
         let volume = self.named_volume(&begin.volume)?;
         let (tree, object) = (volume.vtree, format!("volume {}", volume.name));
-        self.check_not_standby(volume)?;
+        self.replications().check_not_standby(volume)?;
         if volume.frozen || volume.name.contains('@') {
             let what = "a snapshot moves with its volume; to move it alone, clone it and move the clone";
             return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
@@ -74,8 +74,8 @@ impl State {
             return created(moving.to_tree.get(), true);
         }
         let family = self.family_of(volume);
-        family.iter().try_for_each(|volume| self.check_no_open_barrier(volume))?;
-        let is_alone = family.len() == self.volumes_of_tree(tree).count();
+        family.iter().try_for_each(|volume| self.snapshots().check_no_open_barrier(volume))?;
+        let is_alone = family.len() == self.snapshots().volumes_of_tree(tree).count();
         if pool.id == volume.pool && (is_alone || !begin.pool.is_empty()) {
             return created(tree.get(), true);
         }
@@ -100,10 +100,10 @@ impl State {
             counters.volume = counters.volume.next();
             VtreeId(counters.volume.get())
         });
-        self.pools.update(to_pool, |pool| pool.used = true);
+        self.update::<Pool>(to_pool, |pool| pool.used = true);
         let moving =
             Move { to_tree, to_pool, volumes, round: 0, closed, copying: BTreeSet::new(), last: false, background };
-        self.trees.update(tree, |tree| tree.moving = Some(moving));
+        self.update::<VolumeTree>(tree, |tree| tree.moving = Some(moving));
         created(to_tree.get(), false)
     }
 
@@ -115,7 +115,7 @@ impl State {
     pub(crate) fn family_of<'a>(&'a self, volume: &'a Volume) -> Vec<&'a Volume> {
         let (mut family, prefix) = (vec![volume], format!("{}@", volume.name));
         // Iteration is in id order, so each snapshot comes after its source.
-        for other in self.volumes_of_tree(volume.vtree) {
+        for other in self.snapshots().volumes_of_tree(volume.vtree) {
             if other.name.starts_with(&prefix) || family.iter().any(|member| other.snapshot_of == Some(member.id)) {
                 family.push(other);
             }
@@ -143,7 +143,7 @@ impl State {
             );
         }
         if self.pgs_of(pool.id).next().is_none() {
-            let what = self.describe_unplaced(pool);
+            let what = self.causes().describe_unplaced(pool);
             return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
         }
         if pool.id != volume.pool {
@@ -153,8 +153,8 @@ impl State {
                 arriving.chain(family.iter().copied()).map(Volume::provisioned_bytes).fold(0, u64::saturating_add);
             self.check_overcommit(&object, pool, ByteCount(bytes), ByteCount(0))?;
         }
-        self.check_not_dormant(pool.id)?;
-        self.check_layer_support(pool.id)
+        self.recovery().check_not_dormant(pool.id)?;
+        self.snapshots().check_layer_support(pool.id)
     }
 
     /// Refuses volumes mapped to a client of an older release, which would fail its requests in flight when a volume
@@ -170,7 +170,7 @@ impl State {
                          client, or unmap the volume",
                     sdc.name
                 );
-                let object = format!("volume {}", self.name_of_volume(mapping.volume));
+                let object = format!("volume {}", self.snapshots().name_of_volume(mapping.volume));
                 return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
             }
         }
@@ -183,12 +183,12 @@ impl State {
         volumes: &[VolumeId],
         last: bool,
     ) -> Result<(), CommandRejection> {
-        self.check_barriers_allowed()?;
+        self.snapshots().check_barriers_allowed()?;
         let mut staged = StagedBarrier::new(BarrierPurpose::Move { last });
         for volume in volumes.iter().filter_map(|id| self.volumes.get(*id)).filter(|volume| !volume.frozen) {
             staged.add(self, volume, "")?;
         }
-        self.commit_staged_barrier(context, staged);
+        self.snapshots_mut().commit_staged_barrier(context, staged);
         Ok(())
     }
 
@@ -199,7 +199,7 @@ impl State {
         let mut closed =
             self.move_of(volume).map(|it| &self.snapshot_layers(&it.volumes) - &it.closed).unwrap_or_default();
         closed.extend(barrier.volumes.iter().map(|one| one.from));
-        self.trees.update(volume.vtree, |tree| {
+        self.update::<VolumeTree>(volume.vtree, |tree| {
             if let Some(moving) = &mut tree.moving {
                 moving.next_round(&tree.layers, closed, last);
             }
@@ -224,7 +224,7 @@ impl State {
             (MoveStep::NextRound, false) => self.begin_round_barrier(context, &moving.volumes, false)?,
             (MoveStep::LastRound, false) => self.begin_round_barrier(context, &moving.volumes, true)?,
             (MoveStep::Resume, true) => {
-                self.trees.update(tree.id, |tree| tree.moving = Some(Move { last: false, ..moving }))
+                self.update::<VolumeTree>(tree.id, |tree| tree.moving = Some(Move { last: false, ..moving }))
             }
             (MoveStep::Switch, true) => self.switch_trees(tree, &moving)?,
             (MoveStep::Unspecified, _)
@@ -238,10 +238,10 @@ impl State {
     /// layers that only the other's volumes use.
     fn switch_trees(&mut self, tree: VolumeTree, moving: &Move) -> Result<(), CommandRejection> {
         self.check_clients_support_moves(&moving.volumes)?;
-        self.trees.update(tree.id, |tree| tree.moving = None);
-        self.trees.put(VolumeTree { id: moving.to_tree, pool: moving.to_pool, moving: None, ..tree });
+        self.update::<VolumeTree>(tree.id, |tree| tree.moving = None);
+        self.snapshots_mut().put_tree(VolumeTree { id: moving.to_tree, pool: moving.to_pool, moving: None, ..tree });
         for (nth, id) in moving.volumes.iter().enumerate() {
-            self.volumes.update(*id, |volume| {
+            self.update::<Volume>(*id, |volume| {
                 (volume.vtree, volume.pool) = (moving.to_tree, moving.to_pool);
                 // A writable snapshot that moves without its source volume becomes an ordinary volume.
                 volume.snapshot_of = volume.snapshot_of.filter(|_| nth > 0 || moving.background);
@@ -271,10 +271,9 @@ impl State {
     pub(in crate::state) fn drop_move(&mut self, tree: VtreeId) {
         let barrier = self.trees.get(tree).and_then(|tree| self.barrier_of_move(tree.moving.as_ref()?)).cloned();
         if let Some(barrier) = barrier {
-            barrier.volumes.iter().for_each(|one| self.volumes.update(one.volume, |volume| volume.barrier = None));
-            self.barriers.remove(barrier.id);
+            self.snapshots_mut().remove_barrier(&barrier);
         }
-        self.trees.update(tree, |tree| tree.moving = None);
+        self.update::<VolumeTree>(tree, |tree| tree.moving = None);
     }
 
     /// Cancels volume moves into pools in which the current command discards acknowledged writes (safety rules S12,
@@ -315,7 +314,7 @@ impl State {
     }
 
     pub(in crate::state::apply) fn name_of_move(&self, moving: &Move) -> &str {
-        moving.volumes.first().map_or("", |volume| self.name_of_volume(*volume))
+        moving.volumes.first().map_or("", |volume| self.snapshots().name_of_volume(*volume))
     }
 
     /// Returns whether the current command ended the snapshot barrier of a volume move, which produces no audit event.

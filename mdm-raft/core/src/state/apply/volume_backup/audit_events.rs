@@ -5,7 +5,7 @@ use pflex_base::display::{format_ms, size::format_size};
 use crate::{
     command::proto::{self, backup_command::Action},
     state::{
-        State,
+        feature,
         apply::{
             audit::{AuditEvent, object_names::counted},
             pg::split::listed,
@@ -15,7 +15,7 @@ use crate::{
     },
 };
 
-impl State {
+impl feature::Backups {
     /// Returns the event of a backup command that has changed the state. Assignments are routine and have none.
     pub(in crate::state::apply) fn backup_event(&self, command: &proto::BackupCommand) -> Option<AuditEvent> {
         match command.action.as_ref()? {
@@ -73,7 +73,7 @@ impl State {
             let what = format!("no longer backs up to {target}; its backups stay");
             return Some(AuditEvent::new("backup.remove-schedule", object, what));
         }
-        let every = format_ms(u64::from(schedule.interval_minutes(self.policy(schedule.policy)?)) * 60_000);
+        let every = format_ms(u64::from(schedule.interval_minutes(self.snapshots().policy(schedule.policy)?)) * 60_000);
         let proto::BackupRetention { last, daily, weekly, monthly } = schedule.keep;
         let what = format!(
             "backs up to {target} every {every}, and keeps the last {last}, {daily} daily, {weekly} weekly and {monthly} monthly backups"
@@ -119,7 +119,7 @@ impl State {
     }
 
     fn schedule_object(&self, schedule: &BackupSchedule) -> String {
-        format!("backup schedule {}", self.policy(schedule.policy).map_or(&schedule.label, |policy| &policy.name))
+        format!("backup schedule {}", self.snapshots().policy(schedule.policy).map_or(&schedule.label, |policy| &policy.name))
     }
 }
 

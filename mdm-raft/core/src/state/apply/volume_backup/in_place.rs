@@ -10,13 +10,13 @@ use pflex_proto::{ids::ByteCount, internal_volume};
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        State,
+        feature,
         apply::{CommandRejection, Context, Effect, created, snapshot::barrier::StagedTrees, validate},
         model::{BackupJob, BackupJobKind, BackupJobVolume, Volume},
     },
 };
 
-impl State {
+impl feature::Backups {
     pub(super) fn start_in_place(
         &mut self,
         context: Context,
@@ -37,7 +37,7 @@ impl State {
                 return Err(validate::invalid(format!("volume {name}"), "the name is given twice"));
             }
             let size = self.check_can_replace(volume, stored)?;
-            let safety = self.safety_snapshot(context, volume, &format!("before-restore.job-{}", job.id.0))?;
+            let safety = self.replications().safety_snapshot(context, volume, &format!("before-restore.job-{}", job.id.0))?;
             let head = trees.add_layer(self, volume, volume.head, None)?;
             let staging = Volume {
                 name: internal_volume::name(name, &job.suffix()),
@@ -48,12 +48,12 @@ impl State {
             trees.shrink(self, &staging, ByteCount(0))?;
             planned.push((entry, Volume { head, epoch: volume.epoch.next(), ..volume.clone() }, [safety, staging]));
         }
-        self.check_snapshot_limits(planned.iter().flat_map(|(.., added)| added), false)?;
-        trees.commit(self);
+        self.snapshots().check_snapshot_limits(planned.iter().flat_map(|(.., added)| added), false)?;
+        trees.commit(self.snapshots_mut());
         for (entry, volume, [safety, staging]) in planned {
-            self.volumes.put(volume);
-            self.add_volume(safety);
-            job.volumes.push(BackupJobVolume { internal: Some(self.add_volume(staging)), ..entry });
+            self.replace(volume);
+            self.volumes_mut().add_volume(safety);
+            job.volumes.push(BackupJobVolume { internal: Some(self.volumes_mut().add_volume(staging)), ..entry });
         }
         created(self.enqueue(job).0, false)
     }
@@ -62,13 +62,13 @@ impl State {
     pub(super) fn finish_in_place(&mut self, job: &BackupJob) -> Result<(), CommandRejection> {
         let (mut trees, mut restored) = (StagedTrees::default(), Vec::new());
         for (volume, staging) in self.replaced_by(job) {
-            self.check_no_open_barrier(volume)?;
-            self.check_not_dormant(volume.pool)?;
+            self.snapshots().check_no_open_barrier(volume)?;
+            self.recovery().check_not_dormant(volume.pool)?;
             let head = trees.add_standby_layer(self, volume, staging.head)?;
             restored.push(Volume { head, size: staging.size, epoch: volume.epoch.next(), ..volume.clone() });
         }
-        trees.commit(self);
-        restored.into_iter().for_each(|volume| self.volumes.put(volume));
+        trees.commit(self.snapshots_mut());
+        restored.into_iter().for_each(|volume| self.replace(volume));
         Ok(())
     }
 
@@ -94,10 +94,10 @@ impl State {
     ) -> Result<ByteCount, CommandRejection> {
         let object = format!("volume {}", volume.name);
         let refuse = |code, what: &str| Err(CommandRejection::new(code, &object, what));
-        self.check_not_standby(volume)?;
-        self.check_can_change(volume)?;
-        self.check_no_open_barrier(volume)?;
-        self.check_layer_support(volume.pool)?;
+        self.replications().check_not_standby(volume)?;
+        self.replications().check_can_change(volume)?;
+        self.snapshots().check_no_open_barrier(volume)?;
+        self.snapshots().check_layer_support(volume.pool)?;
         if volume.frozen {
             return refuse(ErrorCode::Precondition, "it is a read-only snapshot");
         }
@@ -108,7 +108,7 @@ impl State {
             return refuse(ErrorCode::Precondition, "its encryption differs from the backup's; restore a new volume");
         }
         let pool = self.pools.get(volume.pool).expect("a volume's pool exists");
-        let size = self.check_new_staging(&volume.name, pool, stored.size_bytes, &stored.wrapped_key)?;
-        self.check_overcommit(&object, pool, size, volume.size).map(|()| size)
+        let size = self.volumes().check_new_staging(&volume.name, pool, stored.size_bytes, &stored.wrapped_key)?;
+        self.volumes().check_overcommit(&object, pool, size, volume.size).map(|()| size)
     }
 }

@@ -12,7 +12,7 @@ use super::BackupTables;
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        State,
+        feature,
         apply::{CommandRejection, Context, Effect, done},
         limits::{MAX_BACKUP_JOBS_KEPT, MAX_DAMAGED_BACKUPS, MAX_TEXT_BYTES},
         model::{
@@ -22,7 +22,7 @@ use crate::{
     },
 };
 
-impl State {
+impl feature::Backups {
     /// Starts a queued job, or moves a running one to another worker. A moved backup keeps its bases, so that it resumes.
     pub(super) fn assign_backup_job(&mut self, assign: &proto::AssignBackupJob) -> Effect {
         let (mut job, worker) = (self.unfinished_job(assign.job_id)?.clone(), SdcId(assign.sdc_id));
@@ -42,7 +42,7 @@ impl State {
             };
             job.volumes = job.volumes.iter().map(with_base).collect();
         }
-        self.backups.jobs.put(BackupJob { worker: Some(worker), ..job });
+        self.tables().jobs.put(BackupJob { worker: Some(worker), ..job });
         done(assign.job_id)
     }
 
@@ -52,17 +52,17 @@ impl State {
         // A scheduled backup would start again at once.
         match (job.kind, job.policy) {
             (BackupJobKind::Backup, Some(policy)) => {
-                self.backups.schedules.update((policy, job.target), |schedule| schedule.last_run = job.run);
+                self.tables().schedules.update((policy, job.target), |schedule| schedule.last_run = job.run);
             }
             (BackupJobKind::Metadata, _) if !job.schedule.is_empty() => {
-                self.backups.targets.update(job.target, |target| {
+                self.tables().targets.update(job.target, |target| {
                     let interval_ms = u64::from(target.metadata_every_minutes) * 60_000;
                     target.metadata.not_before = LogTime(context.log_time.get() + interval_ms);
                 })
             }
             _not_scheduled => {}
         }
-        self.backups.forget_possibly_deleted(&job);
+        self.tables().forget_possibly_deleted(&job);
         done(cancel.job_id)
     }
 
@@ -86,14 +86,14 @@ impl State {
                 self.complete_job(context, &job);
             }
         }
-        let finish = &self.backups.record_losses(&job, finish);
-        self.backups.history.update(job.id, |finished| {
+        let finish = &self.tables().record_losses(&job, finish);
+        self.tables().history.update(job.id, |finished| {
             (finished.done_bytes, finished.stored_bytes) = (finish.done_bytes, finish.stored_bytes);
         });
-        self.backups.update_known_damage(&job, finish);
+        self.tables().update_known_damage(&job, finish);
         if job.kind.removes() {
-            finish.deleted_backups.iter().for_each(|backup| self.backups.forget_backup(job.target, backup));
-            self.backups.forget_possibly_deleted(&job);
+            finish.deleted_backups.iter().for_each(|backup| self.tables().forget_backup(job.target, backup));
+            self.tables().forget_possibly_deleted(&job);
         } else if matches!(job.kind, BackupJobKind::Verify | BackupJobKind::Restore) {
             self.stop_building_on_damage(context, &job, &finish.damaged_volumes);
         }
@@ -129,10 +129,10 @@ impl State {
         if self.backups.history.len() >= MAX_BACKUP_JOBS_KEPT
             && let Some(oldest) = self.finished_backup_jobs().min_by_key(|job| job.revision).map(|job| job.id)
         {
-            self.backups.history.remove(oldest);
+            self.tables().history.remove(oldest);
         }
-        self.backups.jobs.remove(job.id);
-        self.backups.history.put(finished);
+        self.tables().jobs.remove(job.id);
+        self.tables().history.put(finished);
     }
 
     /// Returns the names of the volumes that a job reads, or that a restore creates.
@@ -151,14 +151,13 @@ impl State {
                 for volume in &job.volumes {
                     let new = self.job_volume(job, volume).filter(|staging| staging.snapshot_of.is_none());
                     let Some(id) = new.map(|staging| staging.id) else { continue };
-                    self.publish_staging(id, volume.token_mode);
-                    volume.settings.iter().for_each(|settings| self.adopt_settings(id, settings));
+                    self.volumes_mut().publish_staging(id, volume.token_mode);
+                    volume.settings.iter().for_each(|settings| self.volumes_mut().adopt_settings(id, settings));
                 }
             }
             BackupJobKind::Verify => {
                 for volume in job.volumes.iter().filter(|volume| volume.is_newest) {
-                    self.backups
-                        .volumes
+                    self.tables().volumes
                         .update((volume.origin, job.target), |row| row.verified_wall_ms = context.wall_time_ms);
                 }
             }
@@ -167,9 +166,9 @@ impl State {
         if !job.kind.writes() {
             return;
         }
-        self.backups.update_runs(job, |runs| runs.succeed(job.taken_wall_ms));
+        self.tables().update_runs(job, |runs| runs.succeed(job.taken_wall_ms));
         if let Some(policy) = job.policy {
-            self.backups.schedules.update((policy, job.target), |schedule| schedule.last_run = job.run);
+            self.tables().schedules.update((policy, job.target), |schedule| schedule.last_run = job.run);
         }
         self.queue_prune(context, job);
     }
@@ -199,13 +198,13 @@ impl State {
                 }
             }
             BackupJobKind::Backup | BackupJobKind::Metadata if !job.schedule.is_empty() => {
-                self.backups.update_runs(job, |runs| runs.fail(context.log_time, format!("backup {failure}")));
+                self.tables().update_runs(job, |runs| runs.fail(context.log_time, format!("backup {failure}")));
                 // The target may be full, and the retention may have been lowered to make room.
                 if self.has_attributes() && job.worker.is_some() {
                     self.queue_prune(context, job);
                 }
             }
-            BackupJobKind::Prune => self.backups.update_runs(job, |runs| {
+            BackupJobKind::Prune => self.tables().update_runs(job, |runs| {
                 if !keeps_cause || runs.failures == 0 {
                     runs.failure = format!("prune {failure}");
                 }
@@ -241,7 +240,7 @@ impl State {
             || VolumeBackups { volume, target: job.target, newest: None, failure: String::new(), verified_wall_ms: 0 };
         let mut row = self.backups.volumes.get((volume, job.target)).cloned().unwrap_or_else(new);
         change(&mut row);
-        self.backups.volumes.put(row);
+        self.tables().volumes.put(row);
     }
 
     /// Any later backup of a damaged volume may share the damaged objects. So the next one must be full, and a running
@@ -252,7 +251,7 @@ impl State {
         if self.has_attributes() {
             self.verify_successors(context, job, &damaged);
         }
-        self.backups.forget_newest_backups(job.target, damaged.iter().copied());
+        self.tables().forget_newest_backups(job.target, damaged.iter().copied());
         let builds_on_damage =
             |other: &&BackupJob| other.volumes.iter().any(|it| it.base.is_some() && damaged.contains(&it.origin));
         for other in self.backup_jobs_of(job.target).filter(builds_on_damage).cloned().collect::<Vec<_>>() {

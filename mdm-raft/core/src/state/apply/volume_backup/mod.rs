@@ -17,7 +17,7 @@ use crate::{
         proto::{self, backup_command::Action},
     },
     state::{
-        Checksum, State, Tag, Tracked,
+        Checksum, feature, Tag, Tracked,
         model::{
             BackupJob, BackupJobResult, BackupSchedule, BackupTarget, FinishedBackupJob, Policy, Sdc, TargetId,
             TargetSecrets, Volume, VolumeBackups,
@@ -37,7 +37,7 @@ owned_tables! {
     }
 }
 
-impl State {
+impl feature::Backups {
     pub(super) fn apply_backup(&mut self, context: Context, command: &proto::BackupCommand) -> Effect {
         match &command.action {
             Some(Action::SetTarget(set)) => self.set_backup_target(context, set),
@@ -86,12 +86,12 @@ impl State {
             .keys()
             .collect::<Vec<_>>()
             .into_iter()
-            .for_each(|key| drop(self.backups.volumes.remove(key)));
+            .for_each(|key| drop(self.tables().volumes.remove(key)));
         for key in self.backups.schedules.keys().collect::<Vec<_>>() {
-            self.backups.schedules.update(key, |schedule| schedule.runs.is_retention_held = true);
+            self.tables().schedules.update(key, |schedule| schedule.runs.is_retention_held = true);
         }
         for id in self.backups.targets.keys().collect::<Vec<_>>() {
-            self.backups.targets.update(id, |target| target.metadata.is_retention_held = true);
+            self.tables().targets.update(id, |target| target.metadata.is_retention_held = true);
         }
     }
 }

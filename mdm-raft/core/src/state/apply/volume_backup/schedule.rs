@@ -9,7 +9,7 @@ use pflex_proto::{
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        State,
+        feature,
         apply::{CommandRejection, Context, Effect, created, done, validate},
         limits::MAX_BACKUP_SCHEDULES,
         model::{BackupJob, BackupJobKind, BackupRuns, BackupSchedule, METADATA_SCHEDULE, PolicyId, TargetId, Volume},
@@ -19,9 +19,9 @@ use crate::{
 /// The longest interval between scheduled backups: a year.
 const MAX_EVERY_MINUTES: u32 = 366 * 24 * 60;
 
-impl State {
+impl feature::Backups {
     pub(super) fn set_backup_schedule(&mut self, context: Context, set: &proto::SetBackupSchedule) -> Effect {
-        let policy = self.named_policy(&self.resolve(EntityKind::Schedule, &set.schedule))?;
+        let policy = self.snapshots().named_policy(&self.resolve(EntityKind::Schedule, &set.schedule))?;
         let target = self.target_or_only(&set.target)?.id;
         let object = format!("backup schedule {}", policy.name);
         check_interval(&object, set.every_minutes)?;
@@ -57,12 +57,12 @@ impl State {
             // One that was made while the clock ran ahead prunes nothing until it is set again.
             schedule.runs.since_wall_ms = schedule.runs.since_wall_ms.min(context.wall_time_ms);
         }
-        self.backups.schedules.put(schedule);
+        self.tables().schedules.put(schedule);
         done(target.0)
     }
 
     pub(super) fn remove_backup_schedule(&mut self, remove: &proto::RemoveBackupSchedule) -> Effect {
-        let policy = self.named_policy(&self.resolve(EntityKind::Schedule, &remove.schedule))?;
+        let policy = self.snapshots().named_policy(&self.resolve(EntityKind::Schedule, &remove.schedule))?;
         let object = format!("backup schedule {}", policy.name);
         let target = Some(&remove.target).filter(|name| !name.is_empty());
         let target = target.map(|name| self.target_or_only(name)).transpose()?;
@@ -72,7 +72,7 @@ impl State {
             [] => return Err(validate::not_found("backup schedule", &policy.name)),
             [..] => return Err(validate::invalid(object, "it has several targets; name one with --target")),
         };
-        self.backups.schedules.remove(key);
+        self.tables().schedules.remove(key);
         done(key.1.0)
     }
 
@@ -95,7 +95,7 @@ impl State {
                 return Err(not_due());
             }
             let why = format!("the backup could not start: {}", refusal.into_error());
-            self.backups.schedules.update(key, |schedule| schedule.runs.fail(context.log_time, why));
+            self.tables().schedules.update(key, |schedule| schedule.runs.fail(context.log_time, why));
             done(0_u64)
         })
     }

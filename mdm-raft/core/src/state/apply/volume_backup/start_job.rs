@@ -12,7 +12,7 @@ use pflex_proto::{
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        State,
+        feature,
         apply::{CommandRejection, Context, Effect, created, validate},
         limits::{
             MAX_BACKUP_JOBS, MAX_BACKUP_JOBS_PER_VOLUME, MAX_BARRIER_VOLUMES, MAX_NAME_BYTES, MAX_SNAPSHOT_NAME_BYTES,
@@ -22,7 +22,7 @@ use crate::{
     },
 };
 
-impl State {
+impl feature::Backups {
     pub(super) fn start_backup(&mut self, context: Context, start: &proto::StartBackup) -> Effect {
         let target = self.usable_target(&start.target)?.id;
         if start.metadata != start.sources.is_empty() {
@@ -53,15 +53,15 @@ impl State {
             }
             job.volumes.push(volume);
         }
-        self.check_snapshot_limits(sources.iter(), false)?;
+        self.snapshots().check_snapshot_limits(sources.iter(), false)?;
         let (suffix, writable) = (job.suffix(), sources.iter().filter(|source| !source.frozen).collect::<Vec<_>>());
         if !writable.is_empty() {
-            let staged = self.stage_internal_snapshots(&writable, &suffix)?;
-            job.barrier = Some(self.commit_staged_barrier(context, staged));
+            let staged = self.volumes().stage_internal_snapshots(&writable, &suffix)?;
+            job.barrier = Some(self.snapshots_mut().commit_staged_barrier(context, staged));
         }
         for (volume, source) in job.volumes.iter_mut().zip(sources).filter(|(_, source)| source.frozen) {
             job.taken_wall_ms = job.taken_wall_ms.min(self.content_wall_ms(source));
-            volume.internal = Some(self.add_internal_alias(context, source, &suffix));
+            volume.internal = Some(self.volumes_mut().add_internal_alias(context, source, &suffix));
         }
         created(self.enqueue(job).0, false)
     }
@@ -89,26 +89,26 @@ impl State {
             let Some(name) = start.names.get(&volume.name).or(start.names.is_empty().then_some(&volume.name)) else {
                 continue;
             };
-            let name = self.new_volume_name(name).map_err(|mut refusal| {
+            let name = self.snapshots().new_volume_name(name).map_err(|mut refusal| {
                 refusal.what += &format!(" (--as {}=NEW-NAME)", volume.name);
                 refusal
             })?;
             if !names.insert(name.clone()) {
                 return Err(validate::invalid(format!("volume {name}"), "the name is given twice"));
             }
-            let size = self.check_new_staging(&name, pool, stored.size_bytes, &stored.wrapped_key)?;
+            let size = self.volumes().check_new_staging(&name, pool, stored.size_bytes, &stored.wrapped_key)?;
             let volume = BackupJobVolume { settings: stored.settings.clone(), ..volume };
             staging.push((volume, name, size, stored.wrapped_key.clone()));
         }
         let total = staging.iter().fold(0_u64, |sum, (_, _, size, _)| sum.saturating_add(size.get()));
-        self.check_overcommit(&object, pool, ByteCount(total), ByteCount(0))?;
+        self.volumes().check_overcommit(&object, pool, ByteCount(total), ByteCount(0))?;
         if self.volumes.len() + staging.len() > MAX_VOLUMES {
             return Err(validate::limit(object, MAX_VOLUMES, "volumes"));
         }
         let (pool, suffix) = (pool.id, job.suffix());
         for (volume, name, size, wrapped_key) in staging {
             let name = internal_volume::name(&name, &suffix);
-            let internal = Some(self.add_empty_volume(context, name, pool, size, wrapped_key));
+            let internal = Some(self.volumes_mut().add_empty_volume(context, name, pool, size, wrapped_key));
             job.volumes.push(BackupJobVolume { internal, ..volume });
         }
         created(self.enqueue(job).0, false)
@@ -144,7 +144,7 @@ impl State {
         if self.backups.jobs.len() >= MAX_BACKUP_JOBS {
             return Err(validate::limit("backup", MAX_BACKUP_JOBS, "unfinished backup jobs"));
         }
-        self.check_not_recovering("backup")
+        self.topology().check_not_recovering("backup")
     }
 
     /// Stores a job from [`Self::draft_job`], and names the backup that it makes.
@@ -155,7 +155,7 @@ impl State {
             let cluster = self.cluster().map(|it| [&it.id.as_bytes()[..], &it.generation.get().to_le_bytes()].concat());
             job.backup = backup_id(job.taken_wall_ms, crc32c::crc32c(&cluster.unwrap_or_default()), id);
         }
-        self.backups.jobs.put(job);
+        self.tables().jobs.put(job);
         id
     }
 
@@ -163,9 +163,9 @@ impl State {
     fn backed_up_volume(&self, source: &Volume) -> Result<BackupJobVolume, CommandRejection> {
         let object = format!("volume {}", source.name);
         if source.frozen {
-            self.check_can_alias(source)?;
+            self.volumes().check_can_alias(source)?;
         }
-        let origin = if source.frozen { self.alias_owner(source) } else { source };
+        let origin = if source.frozen { self.volumes().alias_owner(source) } else { source };
         let has_origin = |job: &&BackupJob| job.volumes.iter().any(|volume| volume.origin == origin.id);
         let backups = self.all_backup_jobs().filter(|job| job.kind == BackupJobKind::Backup);
         if backups.filter(has_origin).count() >= MAX_BACKUP_JOBS_PER_VOLUME {
@@ -186,7 +186,7 @@ impl State {
 
     /// Returns the point in time of a read-only volume's content, by the wall clock.
     fn content_wall_ms(&self, source: &Volume) -> u64 {
-        let shown = self.replication_of(source.id).and_then(|replication| replication.shown);
+        let shown = self.replications().replication_of(source.id).and_then(|replication| replication.shown);
         shown.filter(|_| source.is_standby()).map_or(source.created_wall_ms, |point| point.taken_at_ms)
     }
 

@@ -9,7 +9,7 @@ use super::{BackupTables, location};
 use crate::{
     command::{ATTRIBUTES_VERSION, ErrorCode, compat, proto, releases::command_version_of},
     state::{
-        State,
+        feature,
         apply::{CommandRejection, Context, Effect, created, done, validate},
         limits::{MAX_BACKUP_TARGETS, MAX_BACKUP_WORKERS},
         model::{BackupTarget, JobId, TargetId, TargetSecrets},
@@ -22,7 +22,7 @@ const KEY_BYTES: usize = 32;
 /// The longest credential. Session tokens have a few kilobytes.
 const MAX_CREDENTIAL_BYTES: usize = 8 << 10;
 
-impl State {
+impl feature::Backups {
     /// Returns the target with this name, or the only one if `name` is empty.
     ///
     /// # Errors
@@ -72,7 +72,7 @@ impl State {
         let (mut target, secrets) = self.checked_target(set)?;
         let old = self.backup_target(target.id).cloned();
         if old.is_none() {
-            target.id = TargetId(self.next_barrier_id().0);
+            target.id = TargetId(self.snapshots_mut().next_barrier_id().0);
         }
         let id = target.id;
         if old.as_ref().is_none_or(|old| old.metadata_every_minutes != target.metadata_every_minutes) {
@@ -82,19 +82,19 @@ impl State {
             // An encrypted backup must not refer to the unencrypted objects of an earlier one.
             let volumes: Vec<_> =
                 self.all_volume_backups().filter(|row| row.target == id).map(|row| row.volume).collect();
-            self.backups.forget_newest_backups(id, volumes);
+            self.tables().forget_newest_backups(id, volumes);
         }
         // The change may have removed the cause of a failure, so scheduled backups are retried at once.
         target.metadata.not_before = LogTime(0);
         let schedules: Vec<_> = self.backups.schedules.keys().filter(|(_, target)| *target == id).collect();
         for key in schedules {
-            self.backups.schedules.update(key, |schedule| schedule.runs.not_before = LogTime(0));
+            self.tables().schedules.update(key, |schedule| schedule.runs.not_before = LogTime(0));
         }
-        self.backups.targets.put(target);
+        self.tables().targets.put(target);
         if secrets != proto::BackupSecrets::default() {
-            self.backups.secrets.put(TargetSecrets { target: id, secrets });
+            self.tables().secrets.put(TargetSecrets { target: id, secrets });
         }
-        self.backups.requeue_jobs_of_former_workers(id);
+        self.tables().requeue_jobs_of_former_workers(id);
         created(id.0, old.is_some())
     }
 
@@ -103,7 +103,7 @@ impl State {
         let id = target.id;
         self.check_no_jobs(target)?;
         let schedule = self.all_backup_schedules().find(|schedule| schedule.target == id);
-        if let Some(policy) = schedule.and_then(|schedule| self.policy(schedule.policy)) {
+        if let Some(policy) = schedule.and_then(|schedule| self.snapshots().policy(schedule.policy)) {
             let what = format!(
                 "schedule {0} backs up to it; run `pflex backup schedule remove {0} --target {1}` first",
                 policy.name, target.name
@@ -111,13 +111,13 @@ impl State {
             return Err(CommandRejection::new(ErrorCode::InUse, target.object(), what));
         }
         let volumes: Vec<_> = self.backups.volumes.keys().filter(|(_, target)| *target == id).collect();
-        volumes.into_iter().for_each(|key| drop(self.backups.volumes.remove(key)));
-        self.backups.secrets.remove(id);
-        self.backups.targets.remove(id);
+        volumes.into_iter().for_each(|key| drop(self.tables().volumes.remove(key)));
+        self.tables().secrets.remove(id);
+        self.tables().targets.remove(id);
         if self.backups.targets.is_empty() {
             // No row of the feature remains in a cluster that has stopped using it.
             let history: Vec<JobId> = self.backups.history.keys().collect();
-            history.into_iter().for_each(|job| drop(self.backups.history.remove(job)));
+            history.into_iter().for_each(|job| drop(self.tables().history.remove(job)));
         }
         done(id.0)
     }
@@ -195,7 +195,7 @@ impl State {
             return Err(validate::invalid(target.object(), "no URL was given"));
         }
         if set.workers.is_none() {
-            target.workers = self.all_client_daemons().map(|sdc| sdc.id).take(2).collect();
+            target.workers = self.nvme().all_client_daemons().map(|sdc| sdc.id).take(2).collect();
             let what = match target.workers.len() {
                 0 => "a client must run its jobs, and the cluster has none; add one with `pflex sdc add`",
                 1 => return Ok(target),

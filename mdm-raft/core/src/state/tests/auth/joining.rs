@@ -84,21 +84,21 @@ impl World {
 
     fn join_rejection(&self, token: u64, part: ProcessRole, key: u8) -> Option<JoinRejection> {
         let joiner = JoinApplicant { token: (JoinTokenId(token), TokenHash(SECRET)), part, public_key: &[key; 65] };
-        self.state.check_join_token(joiner, pflex_proto::ids::LogTime(self.now)).err()
+        self.state.auth().check_join_token(joiner, pflex_proto::ids::LogTime(self.now)).err()
     }
 }
 
 #[test]
 fn a_secured_cluster_starts_with_a_ca_authentication_and_one_administrator() {
     let world = secured();
-    assert!(world.state.requires_authentication() && world.state.signing_ca().is_some());
-    assert_eq!(world.state.all_users().map(|user| user.name.as_str()).collect::<Vec<_>>(), ["admin"]);
+    assert!(world.state.auth().requires_authentication() && world.state.auth().signing_ca().is_some());
+    assert_eq!(world.state.auth().all_users().map(|user| user.name.as_str()).collect::<Vec<_>>(), ["admin"]);
     assert_eq!(world.reloaded(), world.state);
     let mut broken = World { now: 1_000, ..World::default() };
     let Body::BootstrapCluster(mut bootstrap) = secured_bootstrap() else { unreachable!() };
     bootstrap.founding.as_mut().unwrap().password_hash = "none".into();
     assert_eq!(broken.refused(Body::BootstrapCluster(bootstrap)), ErrorCode::Invalid);
-    assert!(broken.state.cluster().is_none() && broken.state.signing_ca().is_none());
+    assert!(broken.state.cluster().is_none() && broken.state.auth().signing_ca().is_none());
 }
 
 #[test]
@@ -161,11 +161,11 @@ fn a_removed_mdm_is_rejected_until_it_is_added_again() {
         })
     };
     world.ok(record(&[4]));
-    assert_eq!(world.state.process_name(ProcessRole::Mdm, 4), None);
+    assert_eq!(world.state.auth().process_name(ProcessRole::Mdm, 4), None);
     assert_eq!(world.refused(create_join_token(proto::Part::Mdm, "mdm4")), ErrorCode::NotFound);
     assert_eq!(world.reloaded(), world.state);
     world.ok(record(&[]));
-    assert_eq!(world.state.process_name(ProcessRole::Mdm, 4).as_deref(), Some("mdm4"));
+    assert_eq!(world.state.auth().process_name(ProcessRole::Mdm, 4).as_deref(), Some("mdm4"));
 }
 
 #[test]
@@ -192,15 +192,15 @@ fn a_new_ca_signs_and_earlier_ones_stay_trusted_without_their_keys() {
     let most = u32::try_from(MAX_TRUSTED_CAS).unwrap();
     for generation in 2..=most {
         world.ok(create_ca(generation));
-        assert_eq!(world.state.signing_ca().unwrap().0.generation.0, generation);
+        assert_eq!(world.state.auth().signing_ca().unwrap().0.generation.0, generation);
     }
     // Processes may still depend on the first CA, which another rotation would drop.
     assert_eq!(world.refused(create_ca(most + 1)), ErrorCode::Precondition);
-    assert_eq!(world.state.trusted_cas().count(), MAX_TRUSTED_CAS);
-    assert!(world.state.signing_ca().is_some());
+    assert_eq!(world.state.auth().trusted_cas().count(), MAX_TRUSTED_CAS);
+    assert!(world.state.auth().signing_ca().is_some());
     world.now += CA_OVERLAP_MS;
     world.ok(create_ca(most + 1));
-    let trusted: Vec<u32> = world.state.trusted_cas().map(|authority| authority.generation.0).collect();
+    let trusted: Vec<u32> = world.state.auth().trusted_cas().map(|authority| authority.generation.0).collect();
     assert_eq!(trusted, (2..=most + 1).collect::<Vec<_>>());
     assert_eq!(world.state.authority_keys.len(), 1);
 }
@@ -215,7 +215,7 @@ fn a_ca_is_trusted_until_the_overlap_has_passed() {
     assert_eq!(world.refused(drop(3, true)), ErrorCode::NotFound);
     world.now += CA_OVERLAP_MS;
     world.ok(drop(1, false));
-    assert_eq!(world.state.trusted_cas().map(|one| one.generation.0).collect::<Vec<_>>(), [2]);
+    assert_eq!(world.state.auth().trusted_cas().map(|one| one.generation.0).collect::<Vec<_>>(), [2]);
     assert_eq!(world.reloaded(), world.state);
     world.ok(create_ca(3));
     world.ok(drop(2, true));
@@ -228,8 +228,8 @@ fn backups_exclude_the_ca_key_and_join_tokens() {
     world.token(proto::Part::Sds, "");
     let kept = world.state.dump().into_iter().filter(|(table, ..)| backup::is_backed_up(*table));
     let restored = State::load(kept).unwrap();
-    assert!(restored.signing_ca().is_none() && restored.trusted_cas().next().is_some());
-    assert_eq!(restored.all_join_tokens().count(), 0);
+    assert!(restored.auth().signing_ca().is_none() && restored.auth().trusted_cas().next().is_some());
+    assert_eq!(restored.auth().all_join_tokens().count(), 0);
     assert!(!backup::is_backed_up(Table::AuthorityKeys) && !backup::is_backed_up(Table::UnexportedSecrets));
 }
 
@@ -246,13 +246,13 @@ fn a_console_is_known_until_its_token_is_deleted_or_another_takes_its_name() {
         world.now += HOUR;
         world.token(proto::Part::Sdc, "");
     }
-    assert_eq!(world.state.process_name(ProcessRole::Mgmt, first).as_deref(), Some("mgmt1"));
-    assert_eq!(world.state.process_name(ProcessRole::Mgmt, second).as_deref(), Some("mgmt2"));
+    assert_eq!(world.state.auth().process_name(ProcessRole::Mgmt, first).as_deref(), Some("mgmt1"));
+    assert_eq!(world.state.auth().process_name(ProcessRole::Mgmt, second).as_deref(), Some("mgmt2"));
     assert_eq!(world.reloaded(), world.state);
 
     let (successor, unused) = (joins(&mut world, "mgmt1", 3), world.token(proto::Part::Mgmt, "mgmt3"));
     world.ok(Body::DeleteJoinToken(proto::DeleteJoinToken { id: second }));
-    let names = [first, second, unused, successor].map(|id| world.state.process_name(ProcessRole::Mgmt, id));
+    let names = [first, second, unused, successor].map(|id| world.state.auth().process_name(ProcessRole::Mgmt, id));
     assert_eq!(names, [None, None, None, Some("mgmt1".to_owned())]);
 }
 

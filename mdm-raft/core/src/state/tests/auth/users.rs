@@ -45,7 +45,7 @@ impl World {
     }
 
     fn role_by(&self, id: u64, hash: [u8; 32]) -> Result<Role, BearerRejection> {
-        self.state.authenticate(CredentialId(id), TokenHash(hash), LogTime(self.now)).map(|known| known.role)
+        self.state.auth().authenticate(CredentialId(id), TokenHash(hash), LogTime(self.now)).map(|known| known.role)
     }
 }
 
@@ -158,7 +158,7 @@ fn user_changes_are_audited_without_hashes() {
     let alice = world.create(create_user("alice", proto::Role::Admin));
     world.ok(open_login(alice, 0));
     world.ok(Body::CloseAccess(proto::CloseAccess { open: false }));
-    assert!(world.state.requires_authentication());
+    assert!(world.state.auth().requires_authentication());
     let caller = |who: &str| proto::RefusedCaller { who: who.into(), what: "wrong password".into(), times: 3 };
     world.ok(Body::NoteRefusals(proto::NoteRefusals { callers: vec![caller("mallory"), caller("eve")] }));
     let events: Vec<_> = world.state.events.values().rev().take(4).collect();

@@ -135,7 +135,7 @@ impl Cluster {
 
     pub(super) fn space(&mut self, pool: &str) -> PoolSpace {
         let device_reports = self.reports();
-        self.world.state.pool_space(self.pool(pool), &device_reports)
+        self.world.state.capacity().pool_space(self.pool(pool), &device_reports)
     }
 
     fn stored_on(&self, device: &Device) -> impl Iterator<Item = (&PgId, &u64)> {

@@ -29,7 +29,7 @@ fn pool(world: &World) -> &Pool {
 
 /// Applies what the leader would log for this free space, and returns the pool's fullness level.
 fn record_fullness(world: &mut World, free_percent: [u64; 3]) -> Option<Fullness> {
-    let filling = world.state.pool_space(pool(world), &reports(free_percent)).fullness;
+    let filling = world.state.capacity().pool_space(pool(world), &reports(free_percent)).fullness;
     let space = proto::PoolRoom {
         pool_id: pool(world).id.get(),
         stage: filling.map_or(0, |filling| filling.stage as u32),
@@ -52,12 +52,12 @@ fn severities(world: &World) -> Vec<Severity> {
 #[test]
 fn a_pool_is_as_full_as_the_device_that_is_full_first() {
     let world = World::with_sds(3);
-    let space = world.state.pool_space(pool(&world), &reports([90, 20, 50])).left.unwrap();
+    let space = world.state.capacity().pool_space(pool(&world), &reports([90, 20, 50])).left.unwrap();
     assert_eq!((space.device, space.percent), (DeviceId(2), 80));
     let all = world.state.pgs_of(pool(&world).id).count() as u64;
     let there = world.state.pgs_of(pool(&world).id).filter(|pg| pg.replicas.contains(&DeviceId(2))).count() as u64;
     assert_eq!(space.writable, ByteCount(20 * GIB * all / there), "the device holds only some of the PGs");
-    assert_eq!(world.state.pool_space(pool(&world), &DeviceReports::default()).left, None, "no device has reported");
+    assert_eq!(world.state.capacity().pool_space(pool(&world), &DeviceReports::default()).left, None, "no device has reported");
 }
 
 #[test]

@@ -30,7 +30,7 @@ fn three() -> Cluster {
 
 fn refusal(cluster: &mut Cluster, operation: Operation<'_>) -> String {
     let device_reports = cluster.reports();
-    cluster.world.state.admit(operation, &device_reports).err().map(|why| why.to_string()).unwrap_or_default()
+    cluster.world.state.capacity().admit(operation, &device_reports).err().map(|why| why.to_string()).unwrap_or_default()
 }
 
 fn move_refusal(cluster: &mut Cluster, volume: &str, pool: &str) -> String {
@@ -94,12 +94,12 @@ fn used_is_the_count_of_the_primaries_plus_what_was_written_since() {
     let count = Arc::make_mut(device_reports.counts.get_mut(&secondary).unwrap());
     *count.replica_blocks.get_mut(&pg.id.index.get()).unwrap() -= 128;
     device_reports.spaces.get_mut(&secondary).unwrap().used.0 -= MIB / 2;
-    assert_eq!(cluster.world.state.pool_space(cluster.pool("p"), &device_reports).used.get(), 100 * MIB);
+    assert_eq!(cluster.world.state.capacity().pool_space(cluster.pool("p"), &device_reports).used.get(), 100 * MIB);
 
     let counts = cluster.reports().counts;
     cluster.write("p", 100..130);
     let device_reports = DeviceReports { counts, ..cluster.reports() };
-    assert_eq!(cluster.world.state.pool_space(cluster.pool("p"), &device_reports).used.get(), 130 * MIB);
+    assert_eq!(cluster.world.state.capacity().pool_space(cluster.pool("p"), &device_reports).used.get(), 130 * MIB);
 }
 
 #[test]
@@ -108,14 +108,14 @@ fn older_servers_give_pool_figures_and_admission_but_no_allocations() {
     cluster.write("q", 0..400);
     let device_reports = as_of_older_servers(cluster.reports());
     let state = &cluster.world.state;
-    assert_eq!(state.pool_space(cluster.pool("q"), &device_reports).used.get() / MIB, 400);
-    assert!(state.allocations(state.all_volumes(), &device_reports).is_empty());
-    let refusal = state.admit(Operation::Move { volume: "q", pool: "p", copied: &BTreeMap::new() }, &device_reports);
+    assert_eq!(state.capacity().pool_space(cluster.pool("q"), &device_reports).used.get() / MIB, 400);
+    assert!(state.capacity().allocations(state.all_volumes(), &device_reports).is_empty());
+    let refusal = state.capacity().admit(Operation::Move { volume: "q", pool: "p", copied: &BTreeMap::new() }, &device_reports);
     assert!(refusal.unwrap_err().to_string().contains("it needs 400 MiB"));
 
     cluster.world.ok(lost(3, 3));
     let device_reports = as_of_older_servers(cluster.reports());
-    let estimate = cluster.world.state.pool_space(cluster.pool("q"), &device_reports).used.get() / MIB;
+    let estimate = cluster.world.state.capacity().pool_space(cluster.pool("q"), &device_reports).used.get() / MIB;
     assert!((380..=420).contains(&estimate), "{estimate}");
 }
 
@@ -123,13 +123,13 @@ fn older_servers_give_pool_figures_and_admission_but_no_allocations() {
 fn a_pool_is_not_measured_until_every_device_has_reported() {
     let mut cluster = three();
     let mut device_reports = cluster.reports();
-    assert!(cluster.world.state.pool_space(cluster.pool("p"), &device_reports).is_measured);
+    assert!(cluster.world.state.capacity().pool_space(cluster.pool("p"), &device_reports).is_measured);
     device_reports.spaces.remove(&DeviceId(1));
     device_reports.counts.remove(&DeviceId(1));
     let state = &cluster.world.state;
-    assert_eq!(["p", "q"].map(|pool| state.pool_space(cluster.pool(pool), &device_reports).is_measured), [false, true]);
+    assert_eq!(["p", "q"].map(|pool| state.capacity().pool_space(cluster.pool(pool), &device_reports).is_measured), [false, true]);
     assert_eq!(
-        state.allocations(state.all_volumes(), &device_reports).into_keys().collect::<Vec<_>>(),
+        state.capacity().allocations(state.all_volumes(), &device_reports).into_keys().collect::<Vec<_>>(),
         [volume(&cluster.world, "q").id]
     );
 }
@@ -142,7 +142,7 @@ fn snapshots_count_with_their_volume_until_it_is_deleted() {
     [("p", 0..10), ("p@s", 10..14), ("c", 14..15)].into_iter().for_each(|(name, chunks)| cluster.write(name, chunks));
     let allocated = |cluster: &mut Cluster, name: &str| {
         let (device_reports, volume) = (cluster.reports(), volume(&cluster.world, name));
-        cluster.world.state.allocations([volume].into_iter(), &device_reports)[&volume.id]
+        cluster.world.state.capacity().allocations([volume].into_iter(), &device_reports)[&volume.id]
             .allocated
             .map(|bytes| bytes.get() / MIB)
     };

@@ -97,11 +97,11 @@ fn step(cluster: &mut Cluster, planner_state: &mut BalancerState, random: &mut C
 fn check_used(cluster: &mut Cluster, pool: &str) -> Result<(), String> {
     let (device_reports, expected) = (cluster.reports(), cluster.bytes_in(pool));
     let state = &cluster.world.state;
-    let used = state.pool_space(cluster.pool(pool), &device_reports).used.get();
+    let used = state.capacity().pool_space(cluster.pool(pool), &device_reports).used.get();
     if used != expected {
         return Err(format!("USED of pool {pool} is {used}, not {expected}"));
     }
-    let allocations = state.allocations([volume(&cluster.world, pool)].into_iter(), &device_reports);
+    let allocations = state.capacity().allocations([volume(&cluster.world, pool)].into_iter(), &device_reports);
     let volumes: u64 = allocations.values().filter_map(|allocation| Some(allocation.allocated?.get())).sum();
     if volumes != used {
         return Err(format!("the volumes of pool {pool} add up to {volumes}, and USED is {used}"));

@@ -138,7 +138,7 @@ fn large_outcomes_count_as_several() {
     let (kept, length) = (answers as usize, ask(1, 0).1);
     assert!((4..=5).contains(&((kept * length) >> 20)), "{kept} of {length} bytes");
     assert_eq!(ask(answers + 2, answers).0, None, "acknowledged outcomes free their space");
-    world.state.check().unwrap();
+    world.state.invariants().check().unwrap();
     assert_eq!(world.reloaded(), world.state);
 }
 
@@ -173,8 +173,8 @@ fn only_the_same_request_finds_its_outcome_without_a_log_entry() {
     let mut world = World::new();
     let client = open(&mut world);
     let command = |name| crate::command::Command::once(request(client, 1, 0), 0, create_sdc(name));
-    assert_eq!(world.state.outcome_of_retry(&command("c")), None);
+    assert_eq!(world.state.sessions().outcome_of_retry(&command("c")), None);
     let first = world.command(&command("c"));
-    assert_eq!(world.state.outcome_of_retry(&command("c")), Some(&first));
-    assert_eq!(world.state.outcome_of_retry(&command("other")), None);
+    assert_eq!(world.state.sessions().outcome_of_retry(&command("c")), Some(&first));
+    assert_eq!(world.state.sessions().outcome_of_retry(&command("other")), None);
 }

@@ -55,11 +55,11 @@ fn reports(world: &World, used: u64, each_pg: CodedPgReport) -> DeviceReports {
 }
 
 fn space(world: &World, reports: &DeviceReports) -> PoolSpace {
-    world.state.pool_space(world.state.pool(POOL).unwrap(), reports)
+    world.state.capacity().pool_space(world.state.pool(POOL).unwrap(), reports)
 }
 
 fn status(world: &World, reports: &DeviceReports) -> CodingStatus {
-    world.state.coding_status(world.state.pool(POOL).unwrap(), reports).unwrap()
+    world.state.capacity().coding_status(world.state.pool(POOL).unwrap(), reports).unwrap()
 }
 
 #[test]
@@ -205,8 +205,8 @@ fn a_drain_must_leave_room_for_the_shards_and_the_working_space() {
     let world = coded((2, 1), 4, 8);
     let drain = Operation::Evacuate { sds: "s4", device: id(0) };
     let most = FOR_SHARDS / 8 / MIB;
-    assert_eq!(world.state.admit(drain, &reports(&world, 0, sealed(most))), Ok(()));
-    assert!(world.state.admit(drain, &reports(&world, 0, sealed(most + 1))).is_err());
+    assert_eq!(world.state.capacity().admit(drain, &reports(&world, 0, sealed(most))), Ok(()));
+    assert!(world.state.capacity().admit(drain, &reports(&world, 0, sealed(most + 1))).is_err());
 }
 
 #[test]
@@ -230,7 +230,7 @@ fn a_move_needs_room_for_the_sealed_size_in_a_coded_pool_and_for_the_whole_data_
         let (allocations, revision) = ([(volume.id.get(), allocated)].into(), world.state.revision().get());
         let census = DeviceCensus { pgs: 1, pool_pg_count: 1, volumes, allocations, revision, ..Default::default() };
         reports.counts.insert(primary, Arc::new(census));
-        world.state.admit(Operation::Move { volume: name, pool, copied: &BTreeMap::new() }, &reports).is_ok()
+        world.state.capacity().admit(Operation::Move { volume: name, pool, copied: &BTreeMap::new() }, &reports).is_ok()
     };
     let fits = |name, pool, mib| fits_with(name, pool, mib, BLOCKS_PER_MIB);
     assert_eq!([fits("w", "p", 200), fits("w", "p", 201)], [true, false]);

@@ -36,7 +36,7 @@ fn list_returned(world: &mut World) -> usize {
 }
 
 fn survives(world: &World) -> Option<usize> {
-    world.state.failures_survived(world.pg(0))
+    world.state.erasure().failures_survived(world.pg(0))
 }
 
 #[test]
@@ -63,11 +63,11 @@ fn a_returned_holder_serves_beside_its_successor_and_counts_once_it_is_audited()
 fn a_holder_that_returns_after_another_has_died_makes_the_stripes_readable() {
     let (mut world, devices) = rebuilding((4, 1), 6, &[3]);
     stop(&mut world, &[devices[4]]);
-    assert!(world.state.lacks_shards(world.pg(0)));
+    assert!(world.state.erasure().lacks_shards(world.pg(0)));
     resume(&mut world, &[devices[3]]);
     assert_eq!(list_returned(&mut world), 1);
     complete(&mut world, devices[3]).unwrap();
-    assert_eq!((world.state.lacks_shards(world.pg(0)), survives(&world)), (false, Some(0)));
+    assert_eq!((world.state.erasure().lacks_shards(world.pg(0)), survives(&world)), (false, Some(0)));
 }
 
 #[test]

@@ -42,7 +42,7 @@ fn unreadable(world: &World, trees: &[u64]) -> Finding {
 
 #[track_caller]
 fn assert_why(world: &World, object: &str, words: &str) {
-    let why = world.state.why(object).remove(0);
+    let why = world.state.causes().why(object).remove(0);
     assert!(why.causes.iter().any(|cause| cause.what.contains(words)), "{words:?}: {why:#?}");
 }
 
@@ -71,13 +71,13 @@ fn too_few_shards_are_critical_and_name_the_volumes() {
     stop(&mut world, &devices[4..6]);
     let critical = [Code::PgsUnavailable, Code::ShardsUnavailable].map(|code| (code, Severity::Critical));
     assert_eq!(found(&world), critical, "the fourth holder is incomplete");
-    assert_eq!(world.state.why("volume v")[0].state, "unavailable");
+    assert_eq!(world.state.causes().why("volume v")[0].state, "unavailable");
     assert_found(
         &world,
         "fewer than 4 complete holders of shards in service, so reads of sealed data wait, in volumes v",
     );
     assert_eq!(health::cluster_state(&world.assess(&DeviceReports::default()), false), "unavailable");
-    let waits = world.state.rebuild_waits_for(POOL, world.state.log_time());
+    let waits = world.state.rebuild().rebuild_waits_for(POOL, world.state.log_time());
     assert_eq!(waits, ["1 placement group has too few holders in service to rebuild shards from"]);
 
     // Incomplete holders alone, as after a restore, may have all their shards.
@@ -91,8 +91,8 @@ fn a_pool_with_unavailable_pgs_cannot_heal_and_its_rebuild_has_no_eta() {
     let (mut world, devices) = one_pg((4, 2), 9);
     let outlook = |world: &World| {
         let (state, pool) = (&world.state, world.state.pool(POOL).unwrap());
-        let eta_ms = state.job_eta_ms(state.open_rebuild(POOL).unwrap(), state.log_time(), Some(5_000));
-        (state.coding_status(pool, &DeviceReports::default()).unwrap().can_heal, eta_ms)
+        let eta_ms = state.rebuild().job_eta_ms(state.rebuild().open_rebuild(POOL).unwrap(), state.log_time(), Some(5_000));
+        (state.capacity().coding_status(pool, &DeviceReports::default()).unwrap().can_heal, eta_ms)
     };
     seal_without(&mut world, devices[3]);
     stop(&mut world, &devices[4..5]);

@@ -24,7 +24,7 @@ use crate::{
 };
 
 fn standing(world: &World) -> (PgState, Option<usize>) {
-    (world.state.pg_state(world.pg(0)), world.state.failures_survived(world.pg(0)))
+    (world.state.pg_state(world.pg(0)), world.state.erasure().failures_survived(world.pg(0)))
 }
 
 fn restart_empty(n: u8, process: u8, incarnation: u64) -> Body {
@@ -47,14 +47,14 @@ fn a_holder_that_is_down_stays_complete_until_its_primary_seals_without_it() {
     assert_eq!(world.pg(0).config.epoch, before.config.epoch.next());
     assert!(world.last.as_ref().unwrap().events.iter().any(|event| matches!(event.change, MapChange::Pg(_))));
     assert!(world.state.event(world.last_revision).unwrap().what.contains("are incomplete"));
-    assert!(world.state.open_rebuild(POOL).is_some() && world.reloaded() == world.state);
-    let why = world.state.why("pg 1.0").remove(0);
+    assert!(world.state.rebuild().open_rebuild(POOL).is_some() && world.reloaded() == world.state);
+    let why = world.state.causes().why("pg 1.0").remove(0);
     let told = format!("its holder of position 5 on device {} is incomplete;", devices[5]);
     assert!(why.causes.iter().any(|cause| cause.what.starts_with(&told)), "{why:?}");
 
     complete(&mut world, devices[5]).unwrap();
     assert_eq!(world.pg(0).config.epoch, before.config.epoch.next().next());
-    assert_eq!((standing(&world), world.state.open_rebuild(POOL)), ((PgState::Active, Some(2)), None));
+    assert_eq!((standing(&world), world.state.rebuild().open_rebuild(POOL)), ((PgState::Active, Some(2)), None));
 }
 
 #[test]
@@ -71,7 +71,7 @@ fn failures_are_counted_down_to_k_holders() {
     resume(&mut world, &devices[3..]);
     stop(&mut world, &devices[1..3]);
     resume(&mut world, &devices[1..3]);
-    assert_eq!((world.state.complete_positions(world.pg(0)), standing(&world)), (6, (PgState::Degraded, Some(0))));
+    assert_eq!((world.state.erasure().complete_positions(world.pg(0)), standing(&world)), (6, (PgState::Degraded, Some(0))));
 }
 
 #[test]
@@ -162,7 +162,7 @@ fn a_flapping_holder_is_readmitted_at_once_when_stripes_need_it() {
     let (mut world, devices) = one_pg((4, 1), 5);
     let flapping = devices[4];
     let is_delayed =
-        |world: &World| world.state.sds_readmission_time(SdsId(flapping.into()), LogTime(world.now)).is_some();
+        |world: &World| world.state.health().sds_readmission_time(SdsId(flapping.into()), LogTime(world.now)).is_some();
     stop(&mut world, &[flapping]);
     for _ in 0..10 {
         if !is_delayed(&world) {
@@ -203,18 +203,18 @@ fn the_invariants_find_bad_holders() {
         assert!(verdict.as_ref().is_err_and(|why| why.contains(words)), "planted {words:?}, found {verdict:?}");
     };
     let (holder, outsider) = (current(&world.state, id(devices[3])), id(devices[6]));
-    found(&|pg| pg.config.in_sync[2] = holder, State::check, "in sync but not assigned a replica");
-    found(&|pg| pg.replicas[4] = outsider, State::check, "is complete but has no position");
-    found(&|pg| pg.coding = None, State::check, "another scheme than its pool");
-    found(&|pg| pg.replicas.swap(3, 4), State::check_step, "changed its position");
+    found(&|pg| pg.config.in_sync[2] = holder, |state| state.invariants().check(), "in sync but not assigned a replica");
+    found(&|pg| pg.replicas[4] = outsider, |state| state.invariants().check(), "is complete but has no position");
+    found(&|pg| pg.coding = None, |state| state.invariants().check(), "another scheme than its pool");
+    found(&|pg| pg.replicas.swap(3, 4), |state| state.invariants().check_step(), "changed its position");
     let unaudited = |pg: &mut Pg| {
         pg.replicas[5] = outsider;
         pg.set_complete_holders(pg.replicas.iter().copied().collect());
     };
-    found(&unaudited, State::check_step, "became complete without an audit");
+    found(&unaudited, |state| state.invariants().check_step(), "became complete without an audit");
 
     let mut state = world.state.clone();
-    let since = state.open_rebuild(POOL).unwrap().opened;
+    let since = state.rebuild().open_rebuild(POOL).unwrap().opened;
     state.sds.update(holder.sds, |sds| sds.maintenance = Some(since));
-    assert!(state.check_step().is_err_and(|why| why.contains("cannot seal")));
+    assert!(state.invariants().check_step().is_err_and(|why| why.contains("cannot seal")));
 }

@@ -137,7 +137,7 @@ fn fill_all(world: &mut World) {
         let member = |device: &crate::state::model::Device| message(current(&world.state, device.id));
         let body = proposal(&world.state, &pg, |proposal| {
             proposal.in_sync.extend(world.state.joiners(&pg).map(member));
-            proposal.complete_holders.extend(world.state.unfilled_devices(&pg).map(member));
+            proposal.complete_holders.extend(world.state.erasure().unfilled_devices(&pg).map(member));
         });
         body.into_iter().for_each(|body| drop(world.ok(body)));
     }

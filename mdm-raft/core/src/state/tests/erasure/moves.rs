@@ -58,7 +58,7 @@ fn settle(world: &mut World) {
         }
         fill_all(world);
     }
-    panic!("the moves do not converge: {:?}", world.state.why("pool p"));
+    panic!("the moves do not converge: {:?}", world.state.causes().why("pool p"));
 }
 
 fn with(devices: &[u8], position: usize, device: u8) -> Vec<u8> {
@@ -79,10 +79,10 @@ fn a_holder_that_stays_down_is_replaced_at_its_position() {
         assert_eq!(world.state.joiners(world.pg(0)).count(), usize::from(position < 3));
         complete(&mut world, devices[6]).unwrap();
         if position < 3 {
-            assert!(world.state.open_rebuild(POOL).is_some(), "its replica is missing");
+            assert!(world.state.rebuild().open_rebuild(POOL).is_some(), "its replica is missing");
             join(&mut world, devices[6]).unwrap();
         }
-        assert_eq!((world.state.pg_state(world.pg(0)), world.state.open_rebuild(POOL)), (PgState::Active, None));
+        assert_eq!((world.state.pg_state(world.pg(0)), world.state.rebuild().open_rebuild(POOL)), (PgState::Active, None));
         world.ok(remove(devices[position].into()));
     }
 }
@@ -94,8 +94,8 @@ fn no_holder_is_replaced_while_fewer_than_k_complete_ones_are_in_service() {
     stop(&mut world, &devices[4..6]);
     world.now += HOUR_MS;
     assert_eq!(replace_lost(&mut world), 0);
-    let targets = world.state.replica_targets(POOL, LogTime(world.now));
-    assert_eq!(world.state.rebuild_outlook(world.pg(0), id(devices[5]), &targets), Some(RebuildOutlook::ShardsNeeded));
+    let targets = world.state.rebuild().replica_targets(POOL, LogTime(world.now));
+    assert_eq!(world.state.rebuild().rebuild_outlook(world.pg(0), id(devices[5]), &targets), Some(RebuildOutlook::ShardsNeeded));
     assert_found(&world, "fewer than 4 complete holders of shards in service");
     for (kind, from) in [(proto::MoveKind::Lost, devices[5]), (proto::MoveKind::NoRoom, devices[3])] {
         let body = move_of(&world, kind, from, devices[6]);
@@ -143,12 +143,12 @@ fn a_source_leaves_when_its_target_is_whole_in_either_order() {
         let target = devices[6];
         start_move(&mut world, devices[position], target);
         assert_eq!(world.pg(0).position_of(id(target)), Some(position));
-        assert_eq!((world.state.pg_state(world.pg(0)), world.state.open_rebuild(POOL)), (PgState::Active, None));
+        assert_eq!((world.state.pg_state(world.pg(0)), world.state.rebuild().open_rebuild(POOL)), (PgState::Active, None));
         let [first, second] = if is_audit_first { [complete, join] } else { [join, complete] };
         first(&mut world, target).unwrap();
         if position < 3 {
             assert_eq!(listed(&world), devices);
-            assert_eq!(world.state.failures_survived(world.pg(0)), Some(2));
+            assert_eq!(world.state.erasure().failures_survived(world.pg(0)), Some(2));
             let epoch = world.pg(0).config.epoch;
             second(&mut world, target).unwrap();
             assert_eq!(world.pg(0).config.epoch, epoch.next());
@@ -165,8 +165,8 @@ fn a_source_and_its_target_count_once() {
     complete(&mut world, devices[5]).unwrap();
     stop(&mut world, &devices[3..5]);
     world.now += HOUR_MS;
-    assert_eq!((world.state.complete_positions(world.pg(0)), replace_lost(&mut world)), (3, 0));
-    assert_eq!(world.state.failures_survived(world.pg(0)), None);
+    assert_eq!((world.state.erasure().complete_positions(world.pg(0)), replace_lost(&mut world)), (3, 0));
+    assert_eq!(world.state.erasure().failures_survived(world.pg(0)), None);
 }
 
 #[test]
@@ -191,7 +191,7 @@ fn a_forced_promotion_keeps_a_target_that_has_the_only_shards_of_its_position() 
     assert_eq!((world.pg(0).config.primary, listed(&world)), (None, devices.clone()));
     world.ok(freeze(0, target.into()));
     world.ok(promote(&world, 0, target.into()));
-    assert_eq!((listed(&world), world.state.failures_survived(world.pg(0))), (devices.clone(), Some(0)));
+    assert_eq!((listed(&world), world.state.erasure().failures_survived(world.pg(0))), (devices.clone(), Some(0)));
     world.ok(discard(devices[0].into()));
     assert_eq!(listed(&world), with(&devices[..3], 0, target));
 }
@@ -249,15 +249,15 @@ fn the_planners_grow_drain_and_heal_a_coded_pool() {
     world.ok(protect("s2"));
     settle(&mut world);
     assert_eq!(shares(&world), [0, 0, 8, 8, 8, 8, 8, 8]);
-    assert!(world.state.is_in_maintenance(2.into()));
+    assert!(world.state.topology().is_in_maintenance(2.into()));
 
     world.ok(cancel("s1"));
     world.ok(crate::state::tests::topology::maintenance::exit("s2"));
     stop(&mut world, &[7, 8]);
     settle(&mut world);
     assert_eq!(shares(&world), [8, 8, 8, 8, 8, 8, 0, 0]);
-    assert!(world.state.all_pgs().all(|pg| world.state.failures_survived(pg) == Some(2)));
-    assert!(world.state.all_jobs().all(|job| job.is_finished()));
+    assert!(world.state.all_pgs().all(|pg| world.state.erasure().failures_survived(pg) == Some(2)));
+    assert!(world.state.rebuild().all_jobs().all(|job| job.is_finished()));
 }
 
 #[test]
@@ -277,8 +277,8 @@ fn a_moved_disk_keeps_its_position_until_it_is_moved_apart() {
     let Body::RegisterComponent(mut register) = register_sds(host, host, 1) else { unreachable!() };
     register.devices.push(opened(moved, 2));
     world.ok(Body::RegisterComponent(register));
-    assert_eq!((listed(&world), world.state.complete_positions(world.pg(0))), (devices[..6].to_vec(), 6));
-    assert_eq!(world.state.failures_survived(world.pg(0)), Some(1));
+    assert_eq!((listed(&world), world.state.erasure().complete_positions(world.pg(0))), (devices[..6].to_vec(), 6));
+    assert_eq!(world.state.erasure().failures_survived(world.pg(0)), Some(1));
     assert_found(&world, "on one server or fault set");
     settle(&mut world);
     assert_eq!(listed(&world), with(&devices[..6], 5, devices[6]));

@@ -61,12 +61,12 @@ fn every_scheme_is_placed_apart_with_equal_shares_of_each_position() {
                 assert_eq!(BTreeSet::from_iter(&pg.replicas).len(), width);
                 assert!(pg.config.in_sync.iter().map(|member| &member.device).eq(&pg.replicas[..=m]));
                 assert_eq!(pg.complete_holders().count(), width);
-                assert_eq!((world.state.pg_state(pg), world.state.failures_survived(pg)), (PgState::Active, Some(m)));
+                assert_eq!((world.state.pg_state(pg), world.state.erasure().failures_survived(pg)), (PgState::Active, Some(m)));
                 pg.replicas.iter().enumerate().for_each(|key| *shares.entry(key).or_insert(0_usize) += 1);
             }
             assert_eq!(shares.len(), width * servers);
             assert!(shares.values().all(|count| count.abs_diff(64 / servers) <= 2), "{scheme}: {shares:?}");
-            assert_eq!(world.state.all_jobs().len(), 0);
+            assert_eq!(world.state.rebuild().all_jobs().len(), 0);
             assert!(world.reloaded() == world.state);
         }
     }
@@ -119,7 +119,7 @@ fn a_coded_pool_and_a_server_of_an_older_release_exclude_each_other() {
     world.ok(register_as(2, 2, "0.5.0"));
     world.ok(create);
     refused(&mut world, register_as(2, 3, "0.4.0"), ErrorCode::Precondition, "which pool p uses; upgrade it first");
-    assert!(world.state.has_layers(), "older MDMs must refuse the store and its backups");
+    assert!(world.state.snapshots().has_layers(), "older MDMs must refuse the store and its backups");
 }
 
 #[test]
@@ -195,20 +195,20 @@ fn a_volume_starts_at_layer_1_and_its_tree_ends_with_it() {
     let mut world = coded((2, 1), 3, 1);
     let (tree, first) = (volume(&world, "v").vtree, LayerId(1));
     assert_eq!((volume(&world, "v").layer, volume(&world, "v").head), (LayerId(0), first));
-    let layers = &world.state.tree(tree).unwrap().layers;
+    let layers = &world.state.snapshots().tree(tree).unwrap().layers;
     assert_eq!((layers.live.len(), layers.resolve(LayerId(0))), (1, LayerResolution::Live(first)));
 
     // There is no parent that a clone of the unwritten volume could share instead (L18).
     let Body::BeginCut(cut) = begin(&[("v", "c")]) else { unreachable!() };
     world.ok(Body::BeginCut(proto::BeginCut { purpose: proto::CutPurpose::Clones.into(), ..cut }));
     world.ok(Body::EndCut(proto::EndCut { cut_id: 1, attempt: 1, unwritten_from_layer: 1 }));
-    assert_eq!(world.state.tree(tree).unwrap().layers.parent(volume(&world, "c").head), Some(first));
+    assert_eq!(world.state.snapshots().tree(tree).unwrap().layers.parent(volume(&world, "c").head), Some(first));
     take_snapshots(&mut world, &[("v", "a")]);
     assert!(sees(&world, "v", "v@a"));
     for name in ["v@a", "c", "v"] {
         world.ok(delete_volume(name));
     }
-    assert!(world.state.tree(tree).is_none());
+    assert!(world.state.snapshots().tree(tree).is_none());
     assert!(ClusterMap::from_full(full_map(&world.state, world.state.revision())).unwrap().is_tree_deleted(tree));
 }
 

@@ -108,7 +108,7 @@ fn a_flapping_server_is_readmitted_with_backoff() {
         event.what
     );
     assert_eq!(world.refused(returned(1, 1, 1)), ErrorCode::Precondition);
-    let why = format!("{:?}", world.state.why("sds s1"));
+    let why = format!("{:?}", world.state.causes().why("sds s1"));
     assert!(why.contains("4 in the last hour") && why.contains("readmission is delayed by another"), "{why}");
     world.now += 1_000;
     world.ok(returned(1, 1, 1));
@@ -178,7 +178,7 @@ fn a_flapping_device_is_delayed_and_its_server_stays_active() {
     world.ok(returned(1, 1, 1));
     assert!(!world.state.device(1.into()).unwrap().alive, "not yet");
     assert!(world.state.sds_by_name("s1").unwrap().alive);
-    assert!(format!("{:?}", world.state.why("device 1")).contains("readmission is delayed by another"));
+    assert!(format!("{:?}", world.state.causes().why("device 1")).contains("readmission is delayed by another"));
     world.now += 1_000;
     world.ok(returned(1, 1, 1));
     assert!(world.state.device(1.into()).unwrap().alive);
@@ -260,7 +260,7 @@ fn a_clean_restart_causes_no_readmission_delay() {
         world.ok(register_sds(1, process + 1, u64::from(process) + 1));
         assert!(world.state.sds(SdsId(1)).unwrap().alive, "it is back after {process} restarts");
     }
-    assert_eq!(world.state.sds_failure_counts(SdsId(1)), [0, 0, 0]);
+    assert_eq!(world.state.causes().sds_failure_counts(SdsId(1)), [0, 0, 0]);
     let stops: Vec<_> = world.state.events.values().filter(|event| event.kind == "sds.lost").collect();
     assert!(stops.len() == 20 && stops.iter().all(|event| event.severity == Severity::Info));
 }

@@ -31,8 +31,8 @@ fn reports(world: &World, gib: u64) -> DeviceReports {
 
 #[track_caller]
 fn assert_not_drained(world: &World, reports: &DeviceReports, words: &str) {
-    assert_eq!(world.state.slow_device_to_drain([DeviceId(2)], reports), None);
-    let why = world.state.slow_drain_obstacle(world.state.device(DeviceId(2)).unwrap(), reports).unwrap();
+    assert_eq!(world.state.health().slow_device_to_drain([DeviceId(2)], reports), None);
+    let why = world.state.health().slow_drain_obstacle(world.state.device(DeviceId(2)).unwrap(), reports).unwrap();
     assert!(why.contains(words), "{why}");
 }
 
@@ -67,7 +67,7 @@ fn the_setting_drains_one_slow_disk_of_a_pool() {
     let reports = reports(&world, 1);
     world.ok(judge(1, "slow"));
     world.ok(judge(2, "slow"));
-    let next = |world: &World| world.state.slow_device_to_drain([3, 1, 2].map(DeviceId), &reports);
+    let next = |world: &World| world.state.health().slow_device_to_drain([3, 1, 2].map(DeviceId), &reports);
     assert_eq!(next(&world), None, "it is off by default");
     world.ok(set(Setting::SlowDiskDrain, 1));
     assert_eq!(world.state.position().command_version_used, 10);

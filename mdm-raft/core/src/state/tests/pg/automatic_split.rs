@@ -192,7 +192,7 @@ fn the_leader_evens_out_a_large_pool_a_few_moves_at_a_time() {
         world.ok(split_pgs(count));
     }
     settle(&mut world, &mut BalancerState::default());
-    assert!((1..=40).all(|n| (3..=4).contains(&world.state.replicas_on(DeviceId(n)))));
+    assert!((1..=40).all(|n| (3..=4).contains(&world.state.rebuild().replicas_on(DeviceId(n)))));
 }
 
 #[expect(clippy::disallowed_methods, reason = "the time is only printed")]

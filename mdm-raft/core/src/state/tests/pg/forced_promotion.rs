@@ -25,7 +25,7 @@ pub(crate) fn unfreeze(index: u32) -> Body {
 }
 
 pub(crate) fn promote(world: &World, index: u32, device_id: u32) -> Body {
-    let freeze = world.state.freeze_of(PgId { pool: POOL, index: PgIndex(index) });
+    let freeze = world.state.pgs().freeze_of(PgId { pool: POOL, index: PgIndex(index) });
     let frozen_at = freeze.map_or(0, |freeze| freeze.at.get());
     Body::PromotePg(proto::PromotePg { pool: "p".into(), index, device_id, frozen_at, why_safe: "waited".into() })
 }
@@ -104,7 +104,7 @@ fn a_promotion_names_the_volumes_and_stays_in_why_for_those_that_are_older() {
     let (mut world, pg) = in_sync_replica_down();
     let promoted_at = |world: &World, object: &str| {
         let words = format!("a forced promotion lost writes in pool p (PG 1.{pg})");
-        world.state.why(object).remove(0).causes.into_iter().find(|cause| cause.what.starts_with(&words))?.revision
+        world.state.causes().why(object).remove(0).causes.into_iter().find(|cause| cause.what.starts_with(&words))?.revision
     };
     world.ok(create_volume("w", GIB));
     world.ok(freeze(pg, 2));
@@ -161,7 +161,7 @@ fn unnecessary_or_impossible_promotions_are_rejected() {
     let (index, device) = (healthy.id.index.get(), healthy.replicas[0].get());
     assert_eq!(world.refused(freeze(index, device)), ErrorCode::Precondition, "the PG needs no promotion");
     world.ok(freeze(pg, 2));
-    assert!(!world.state.old_replicas_are_dead(world.pg(pg)), "the old process may still be running");
+    assert!(!world.state.pgs().old_replicas_are_dead(world.pg(pg)), "the old process may still be running");
 }
 
 #[test]
@@ -171,7 +171,7 @@ fn an_emptied_device_proves_that_its_old_replica_is_dead() {
     emptied.devices[0].empty = true;
     world.ok(Body::RegisterComponent(emptied));
     assert_eq!(world.state.pg_state(world.pg(pg)), PgState::Unavailable);
-    assert!(world.state.old_replicas_are_dead(world.pg(pg)));
+    assert!(world.state.pgs().old_replicas_are_dead(world.pg(pg)));
     world.ok(freeze(pg, 2));
     world.ok(promote(&world, pg, 2));
     assert_eq!(world.pg(pg).config.in_sync, [member(2, 1)]);
@@ -210,5 +210,5 @@ fn a_clone_inherits_the_loss_of_its_origin_but_a_new_volume_does_not() {
     world.ok(clone("v@later", "copy"));
     world.ok(create_volume("new", GIB));
     let ids = ["v", "copy"].map(|name| world.state.volume_by_name(name).unwrap().id.get());
-    assert_eq!(world.state.data_losses()[0].volume_ids, ids);
+    assert_eq!(world.state.health().data_losses()[0].volume_ids, ids);
 }

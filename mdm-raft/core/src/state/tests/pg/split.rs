@@ -165,7 +165,7 @@ fn an_unplaced_pool_only_changes_its_pg_count() {
     world.ok(create_sds("s3"));
     world.ok(register_sds(3, 3, 1));
     assert_eq!(pgs(&world).len(), 32);
-    assert!(world.state.replicas_on(DeviceId(3)) > 16);
+    assert!(world.state.rebuild().replicas_on(DeviceId(3)) > 16);
 }
 
 #[test]
@@ -281,12 +281,12 @@ fn a_missing_replica_rejoins_both_children() {
     let lacking = before.iter().filter(|pg| !pg.is_fully_redundant()).count();
     world.ok(split_pgs(16));
     assert_children_of(&world, &before);
-    let job = world.state.open_rebuild(POOL).unwrap();
+    let job = world.state.rebuild().open_rebuild(POOL).unwrap();
     assert_eq!((job.pgs_left as usize, job.state), (2 * lacking, JobState::Waiting));
     world.ok(returned(2, 2, 1));
     complete_all_resyncs(&mut world);
     assert!(pgs(&world).iter().all(|pg| world.state.pg_state(pg) == PgState::Active));
-    assert_eq!(world.state.open_rebuild(POOL), None);
+    assert_eq!(world.state.rebuild().open_rebuild(POOL), None);
 }
 
 /// The parent PG's fallback replicas are those of both children, and an activated PG needs no new activation (safety
@@ -340,7 +340,7 @@ fn both_children_inherit_lost_unflushed_writes() {
 fn the_planner_rebalances_after_a_split() {
     let mut world = three();
     world.ok(set(Setting::RebalanceAuto, 0));
-    let on = |world: &World| (1..=3).map(|n| world.state.replicas_on(DeviceId(n))).collect::<Vec<_>>();
+    let on = |world: &World| (1..=3).map(|n| world.state.rebuild().replicas_on(DeviceId(n))).collect::<Vec<_>>();
     let halved = on(&world);
     world.ok(split_pgs(16));
     world.ok(split_pgs(32));
@@ -367,8 +367,8 @@ fn a_rebalance_continues_across_a_split() {
     assert!(crate::state::tests::testing::leader_actions::run_planner(&mut world, &mut planner_state) > 0);
     world.ok(split_pgs(16));
     settle(&mut world, &mut planner_state);
-    assert_eq!((1..=4).map(|n| world.state.replicas_on(DeviceId(n))).collect::<Vec<_>>(), [8; 4]);
-    assert!(world.state.all_jobs().all(|job| job.is_finished()));
+    assert_eq!((1..=4).map(|n| world.state.rebuild().replicas_on(DeviceId(n))).collect::<Vec<_>>(), [8; 4]);
+    assert!(world.state.rebuild().all_jobs().all(|job| job.is_finished()));
 }
 
 // ---- Registration

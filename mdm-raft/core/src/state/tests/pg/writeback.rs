@@ -117,13 +117,13 @@ fn pgs_name_the_server_whose_unflushed_writes_they_wait_for() {
         stopped.announced = true;
         world.ok(Body::SdsLost(stopped));
     }
-    assert!(world.state.servers_with_unflushed_writes().is_empty(), "no replica is waiting");
+    assert!(world.state.pgs().servers_with_unflushed_writes().is_empty(), "no replica is waiting");
     world.ok(register_sds(2, 12, 2));
     assert_eq!(present(&world, pg).1, None);
-    assert_eq!(world.state.servers_with_unflushed_writes().into_iter().collect::<Vec<_>>(), [SdsId(1)]);
+    assert_eq!(world.state.pgs().servers_with_unflushed_writes().into_iter().collect::<Vec<_>>(), [SdsId(1)]);
     world.ok(crate::state::tests::testing::world::batch_verdicts([proven_dead(1, 1)]));
     assert_eq!(present(&world, pg), (vec![(2, 2)], Some(2), 3));
-    assert!(world.state.servers_with_unflushed_writes().is_empty());
+    assert!(world.state.pgs().servers_with_unflushed_writes().is_empty());
 }
 
 /// The site returns after a power loss, and SDS 2 refuses its disk.

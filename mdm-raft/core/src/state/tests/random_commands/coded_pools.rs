@@ -129,7 +129,7 @@ impl Run {
         let holder = state.device(*pg.replicas.choose(rng)?)?;
         let other = *Vec::from_iter(state.all_devices()).choose(rng)?;
         let down = Vec::from_iter(state.all_devices().filter(|device| !device.alive)).choose(rng).copied();
-        let unfilled = Vec::from_iter(state.unfilled_devices(pg)).choose(rng).copied();
+        let unfilled = Vec::from_iter(state.erasure().unfilled_devices(pg)).choose(rng).copied();
         let process_of = |device: &Device| Some(state.sds(device.sds)?.registration.as_ref()?.process.as_bytes()[0]);
         let move_of = |kind, from: &Device, to| Some(move_live(kind, vec![step(pg, from.id.get(), to)]));
         match kind {
@@ -139,13 +139,13 @@ impl Run {
                 Some(restart(state, state.sds(device.sds)?, rng.random_bool(0.25), &mut self.generator))
             }
             32..=61 if !pg.is_activated() => proposal(state, pg, |it| it.activate = true),
-            32..=84 if state.returned_holder(pg).is_some() && rng.random() => returned_holders(state).pop(),
+            32..=84 if state.erasure().returned_holder(pg).is_some() && rng.random() => returned_holders(state).pop(),
             32..=39 => {
                 let joiners = state.joiners(pg).map(|device| message(current(state, device.id)));
                 proposal(state, pg, |it| it.in_sync.extend(joiners))
             }
             40..=49 => {
-                for device in state.unfilled_devices(pg).filter(|_| pg.config.primary.is_some()) {
+                for device in state.erasure().unfilled_devices(pg).filter(|_| pg.config.primary.is_some()) {
                     self.filled.insert((pg.id, device.id));
                     self.audits.insert((pg.id, device.id), current(state, device.id));
                 }
@@ -180,7 +180,7 @@ impl Run {
                 path: "/dev/moved".into(),
                 from_sds_id: down?.sds.get(),
             })),
-            94..=96 => Some(match state.freeze_of(pg.id) {
+            94..=96 => Some(match state.pgs().freeze_of(pg.id) {
                 Some(frozen) => promote(&self.world, pg.id.index.get(), frozen.device.get()),
                 None => freeze(pg.id.index.get(), holder.id.get()),
             }),

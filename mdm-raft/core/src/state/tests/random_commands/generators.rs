@@ -92,7 +92,7 @@ fn random_proposal(rng: &mut ChaCha8Rng, world: &World) -> Option<Body> {
 /// Generates a user, login, API key or join command.
 fn random_user_command(rng: &mut ChaCha8Rng, world: &World) -> Body {
     let who = name(rng, "u", 3);
-    let id = world.state.user_by_name(&who).map_or(rng.random_range(0..2), |user| user.id.0);
+    let id = world.state.auth().user_by_name(&who).map_or(rng.random_range(0..2), |user| user.id.0);
     match rng.random_range(0..10_u32) {
         8..=9 => random_join_command(rng, world),
         0..=1 => create_user(&who, proto::Role::Operator),
@@ -108,9 +108,9 @@ fn random_user_command(rng: &mut ChaCha8Rng, world: &World) -> Body {
 fn random_join_command(rng: &mut ChaCha8Rng, world: &World) -> Body {
     let parts = [proto::Part::Mdm, proto::Part::Sds, proto::Part::Sdc];
     let part = *parts.choose(rng).expect("there are three");
-    let newest = world.state.all_join_tokens().next_back().map_or(1, |token| token.id.0);
+    let newest = world.state.auth().all_join_tokens().next_back().map_or(1, |token| token.id.0);
     match rng.random_range(0..8_u32) {
-        0 => create_ca(world.state.trusted_cas().next_back().map_or(1, |newest| newest.generation.0 + 1)),
+        0 => create_ca(world.state.auth().trusted_cas().next_back().map_or(1, |newest| newest.generation.0 + 1)),
         1..=3 => create_join_token(part, ""),
         _ => join(newest, part, "", rng.random_range(0..3)),
     }
@@ -247,7 +247,7 @@ fn random_snapshot_command(rng: &mut ChaCha8Rng, world: &World) -> Body {
     let free: Vec<&str> = free.map(|volume| volume.name.as_str()).collect();
     let open = world
         .state
-        .all_barriers()
+        .snapshots().all_barriers()
         .map(|barrier| (barrier.id.0, barrier.attempt, barrier.void.is_some()))
         .collect::<Vec<_>>();
     let (barrier, attempt, void) = open.choose(rng).copied().unwrap_or((rng.random_range(1..9), 1, false));

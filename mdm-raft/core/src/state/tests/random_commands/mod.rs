@@ -76,7 +76,7 @@ fn apply_with_retry(rng: &mut ChaCha8Rng, world: &mut World, generator: &mut Gen
     let outcome = world.apply_once(request, body.clone());
     generator.client = Some((client, sequence + 1));
     if outcome.error().is_some_and(|error| error.cause() == pflex_proto::pb::ErrorCause::Flattening) {
-        assert_eq!(world.state.stored_outcome(request.client, request.sequence), None, "seed {seed}: a retry runs");
+        assert_eq!(world.state.sessions().stored_outcome(request.client, request.sequence), None, "seed {seed}: a retry runs");
         generator.last = None;
         return;
     }
@@ -167,14 +167,14 @@ fn any_command_sequence_keeps_the_invariants_and_reloads_at_any_point() {
             let body = next(&mut rng, &world, &mut generator);
             let (is_transfer, is_split) = (matches!(body, Body::MoveLeads(_)), matches!(body, Body::DoubleGroups(_)));
             let (is_move, rest) = (matches!(body, Body::MoveCopies(_)), matches!(body, Body::EnterMaintenance(_)));
-            let barriers = world.state.all_barriers().filter(|barrier| barrier.void.is_none()).count();
+            let barriers = world.state.snapshots().all_barriers().filter(|barrier| barrier.void.is_none()).count();
             let ends = matches!(body, Body::EndCut(_));
             apply_with_retry(&mut rng, &mut world, &mut generator, body, seed);
             void += usize::from(
-                !ends && world.state.all_barriers().filter(|barrier| barrier.void.is_none()).count() < barriers,
+                !ends && world.state.snapshots().all_barriers().filter(|barrier| barrier.void.is_none()).count() < barriers,
             );
             made += usize::from(
-                ends && world.state.all_barriers().filter(|barrier| barrier.void.is_none()).count() < barriers,
+                ends && world.state.snapshots().all_barriers().filter(|barrier| barrier.void.is_none()).count() < barriers,
             );
             let events = &world.last.as_ref().expect("just applied").events;
             moves += usize::from(is_move && !events.is_empty());
@@ -199,7 +199,7 @@ fn any_command_sequence_keeps_the_invariants_and_reloads_at_any_point() {
             let body = next(&mut twin_rng, &twin, &mut twin_generator);
             apply_with_retry(&mut twin_rng, &mut twin, &mut twin_generator, body, seed);
             let _ = twin_rng.random_bool(0.1);
-            rebuilds = rebuilds.max(world.state.all_jobs().len());
+            rebuilds = rebuilds.max(world.state.rebuild().all_jobs().len());
         }
         runs += 1;
         rotations += world.state.all_secrets().next().map_or(0, |(oldest, _)| oldest.get() - 1);

@@ -45,7 +45,7 @@ fn an_empty_server_that_a_drain_needs_cannot_be_removed() {
                 "{why}"
             );
         }
-        assert!(!world.state.is_draining(DeviceId(3)) && world.reloaded() == world.state);
+        assert!(!world.state.rebuild().is_draining(DeviceId(3)) && world.reloaded() == world.state);
         settle(&mut world, &mut BalancerState::default());
         assert_eq!(replicas_on(&world, 2), 0, "the drain completes");
     }

@@ -20,16 +20,16 @@ use crate::{
 fn three() -> World {
     let mut world = World::with_sds(3);
     world.ok(create_volume("v", GIB));
-    assert_eq!(world.state.all_jobs().len(), 0, "every PG starts fully redundant");
+    assert_eq!(world.state.rebuild().all_jobs().len(), 0, "every PG starts fully redundant");
     world
 }
 
 fn newest(world: &World) -> Job {
-    world.state.jobs_of(POOL).next_back().expect("the pool has a job").clone()
+    world.state.rebuild().jobs_of(POOL).next_back().expect("the pool has a job").clone()
 }
 
 fn waits(world: &World) -> Vec<String> {
-    world.state.rebuild_waits_for(POOL, LogTime(world.now))
+    world.state.rebuild().rebuild_waits_for(POOL, LogTime(world.now))
 }
 
 fn progress(job: &Job) -> (JobState, u32, u64) {
@@ -152,7 +152,7 @@ fn an_emptied_replica_is_rebuilt_and_a_joiner_waits_for_a_primary() {
     assert_eq!(newest(&world).state, JobState::Waiting);
     let waits = waits(&world);
     assert!(waits.iter().any(|wait| wait.ends_with("placement groups without a primary")), "{waits:?}");
-    assert_eq!(world.state.all_jobs().len(), 1, "one at a time");
+    assert_eq!(world.state.rebuild().all_jobs().len(), 1, "one at a time");
 
     world.ok(returned(2, 2, 1));
     world.ok(returned(3, 3, 1));
@@ -200,14 +200,14 @@ fn each_pool_has_its_own_rebuild_and_finished_ones_are_bounded() {
     world.ok(create_pool("empty", 2, 4));
     for _ in 0..MAX_JOBS_KEPT + 3 {
         world.ok(lost(3, 3));
-        assert_eq!(world.state.all_jobs().filter(|job| !job.is_finished()).count(), 1);
+        assert_eq!(world.state.rebuild().all_jobs().filter(|job| !job.is_finished()).count(), 1);
         // Space the failures out, so that no readmission delay applies.
         world.now += 3_600_001;
         world.ok(returned(3, 3, 1));
         complete_all_resyncs(&mut world);
     }
-    assert_eq!(world.state.jobs_of(POOL).count(), MAX_JOBS_KEPT);
-    assert_eq!(world.state.jobs_of(POOL).next().unwrap().id, JobId(4), "the oldest jobs were dropped");
+    assert_eq!(world.state.rebuild().jobs_of(POOL).count(), MAX_JOBS_KEPT);
+    assert_eq!(world.state.rebuild().jobs_of(POOL).next().unwrap().id, JobId(4), "the oldest jobs were dropped");
     assert_eq!(newest(&world).id, JobId(MAX_JOBS_KEPT as u64 + 3), "job ids are never reused");
     assert!(world.reloaded() == world.state);
 }
@@ -224,7 +224,7 @@ fn a_deleted_pool_drops_its_rebuilds_and_a_newly_placed_one_needs_none() {
 
     world.ok(lost(4, 4));
     world.ok(delete(proto::Object::Pool, "p"));
-    assert_eq!(world.state.all_jobs().len(), 0);
+    assert_eq!(world.state.rebuild().all_jobs().len(), 0);
     assert!(world.reloaded() == world.state);
 }
 
@@ -247,5 +247,5 @@ fn a_device_without_replicas_opens_no_rebuild() {
     let Body::RegisterComponent(mut two) = register_sds(1, 11, 2) else { unreachable!() };
     two.devices.push(opened(50, 1));
     world.ok(Body::RegisterComponent(two));
-    assert_eq!(world.state.all_jobs().len(), 0);
+    assert_eq!(world.state.rebuild().all_jobs().len(), 0);
 }

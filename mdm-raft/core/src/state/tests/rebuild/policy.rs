@@ -58,7 +58,7 @@ fn a_paused_rebuild_says_so() {
     let mut world = World::with_sds(3);
     world.ok(create_volume("v", GIB));
     world.ok(lost(3, 3));
-    let waits = |world: &World| world.state.rebuild_waits_for(POOL, LogTime(world.now)).join("; ");
+    let waits = |world: &World| world.state.rebuild().rebuild_waits_for(POOL, LogTime(world.now)).join("; ");
     assert!(!waits(&world).contains("paused"));
     world.ok(set(|set| set.paused = Some(true)));
     assert!(waits(&world).contains("rebuilds are paused"), "{}", waits(&world));

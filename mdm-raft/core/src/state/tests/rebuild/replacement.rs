@@ -67,7 +67,7 @@ fn a_lost_replica_is_reassigned_in_one_epoch_and_resyncs_on_its_target() {
         "{}",
         event.what
     );
-    assert_eq!(world.state.open_rebuild(POOL).unwrap().state, JobState::Running);
+    assert_eq!(world.state.rebuild().open_rebuild(POOL).unwrap().state, JobState::Running);
 
     // The lost device returns and is not part of the placement group (PG).
     world.ok(returned(3, 3, 1));
@@ -75,7 +75,7 @@ fn a_lost_replica_is_reassigned_in_one_epoch_and_resyncs_on_its_target() {
     complete_resync(&mut world, pg.id);
     assert!(world.state.pg(pg.id).unwrap().config.member(DeviceId(4)).is_some());
     complete_all_resyncs(&mut world);
-    assert_eq!(world.state.open_rebuild(POOL), None);
+    assert_eq!(world.state.rebuild().open_rebuild(POOL), None);
     assert!(world.reloaded() == world.state);
 }
 
@@ -199,7 +199,7 @@ fn a_devices_down_time_is_kept_until_it_returns() {
 }
 
 fn waits(world: &World) -> Vec<String> {
-    world.state.rebuild_waits_for(POOL, LogTime(world.now))
+    world.state.rebuild().rebuild_waits_for(POOL, LogTime(world.now))
 }
 
 #[test]
@@ -210,10 +210,10 @@ fn the_leader_waits_for_the_delay_and_says_so() {
     assert_eq!(run_planner(&mut world), 0);
     world.now += 1_500;
     assert_eq!(waits(&world), ["server s3 is down; rebuild on other devices starts in 9m59s (rebuild.delay_ms)"]);
-    let why = format!("{:?}", world.state.why_at("pool p", LogTime(world.now)));
+    let why = format!("{:?}", world.state.causes().why_at("pool p", LogTime(world.now)));
     assert!(why.contains("its rebuild 1 is waiting: server s3 is down; rebuild on other devices starts in"), "{why}");
     let pg = first_on(&world, 3).id;
-    let why = format!("{:?}", world.state.why_at(&format!("pg {pg}"), LogTime(world.now)));
+    let why = format!("{:?}", world.state.causes().why_at(&format!("pg {pg}"), LogTime(world.now)));
     assert!(why.contains("starts in 9m59s"), "{why}");
 
     // The device returns just before the rebuild delay ends, so it is resynced in place.
@@ -230,14 +230,14 @@ fn the_leader_waits_for_the_delay_and_says_so() {
     assert_eq!(run_planner(&mut world), 0);
     world.now += 1;
     assert_eq!(waits(&world), ["server s3 is down; rebuild on other devices is starting"]);
-    let why = format!("{:?}", world.state.why_at("device 3", LogTime(world.now)));
+    let why = format!("{:?}", world.state.causes().why_at("device 3", LogTime(world.now)));
     assert!(why.contains(&format!("for {groups} replicas on it: rebuild on other devices is starting")), "{why}");
     assert_eq!(run_planner(&mut world), groups);
     assert_eq!((run_planner(&mut world), waits(&world)), (0, vec![]));
-    assert_eq!(world.state.open_rebuild(POOL).unwrap().state, JobState::Running);
+    assert_eq!(world.state.rebuild().open_rebuild(POOL).unwrap().state, JobState::Running);
     assert!(world.state.all_pgs().any(|pg| pg.replicas.contains(&DeviceId(4))), "the new device takes replicas");
     complete_all_resyncs(&mut world);
-    assert_eq!(world.state.open_rebuild(POOL), None);
+    assert_eq!(world.state.rebuild().open_rebuild(POOL), None);
     assert!(world.reloaded() == world.state);
 }
 
@@ -270,15 +270,15 @@ fn without_another_fault_domain_nothing_moves_and_the_rebuild_says_so() {
     world.now += DELAY_MS;
     assert_eq!((run_planner(&mut world), waits(&world)), (0, vec![words.to_owned()]));
     let pg = first_on(&world, 2);
-    let replica_targets = world.state.replica_targets(POOL, LogTime(world.now));
-    assert_eq!(world.state.rebuild_outlook(&pg, DeviceId(2), &replica_targets), Some(RebuildOutlook::NoFaultDomain));
+    let replica_targets = world.state.rebuild().replica_targets(POOL, LogTime(world.now));
+    assert_eq!(world.state.rebuild().rebuild_outlook(&pg, DeviceId(2), &replica_targets), Some(RebuildOutlook::NoFaultDomain));
 
     // A server that is added later takes the replicas.
     world.ok(create_sds("s3"));
     world.ok(register_sds(3, 3, 1));
     assert_eq!(run_planner(&mut world), 8);
     complete_all_resyncs(&mut world);
-    assert_eq!(world.state.open_rebuild(POOL), None);
+    assert_eq!(world.state.rebuild().open_rebuild(POOL), None);
 }
 
 /// Returns the audit event that the leader creates if the state of replicas without a target has changed.
@@ -420,7 +420,7 @@ fn random_clusters_heal_by_themselves_and_only_what_is_lost_moves() {
             ));
         }
         complete_all_resyncs(&mut world);
-        assert_eq!(world.state.open_rebuild(POOL), None, "seed {seed}");
+        assert_eq!(world.state.rebuild().open_rebuild(POOL), None, "seed {seed}");
         assert!(device(&world, 1).incarnation > Incarnation(1));
     }
     assert!(moves > 0 || pflex_proto::test_seed::seed_from_env().is_some(), "nothing ever moved");

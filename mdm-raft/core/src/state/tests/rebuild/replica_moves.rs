@@ -81,7 +81,7 @@ fn the_source_leaves_in_the_epoch_in_which_the_target_is_in_sync() {
         assert_eq!(moving.replicas, [before.replicas.clone(), vec![DeviceId(4)]].concat());
         assert_eq!(world.state.joiners(&moving).map(|device| device.id).collect::<Vec<_>>(), [DeviceId(4)]);
         assert_eq!((world.state.pg_state(&moving), moving.is_fully_redundant()), (PgState::Active, true));
-        assert_eq!(world.state.open_rebuild(POOL), None, "nothing is missing");
+        assert_eq!(world.state.rebuild().open_rebuild(POOL), None, "nothing is missing");
         let event = world.state.event(world.state.revision()).unwrap();
         let words = "started moving 1 replica for a rebalance: from device 1 on server s1 to device 4 on server s4; ";
         assert!(event.kind == "pg.move" && event.what.starts_with(words), "{event:?}");
@@ -105,7 +105,7 @@ fn the_source_leaves_in_the_epoch_in_which_the_target_is_in_sync() {
             event.what.contains("finished resyncing replicas on device 4, replacing replicas on device 1"),
             "{event:?}"
         );
-        let job = world.state.jobs_of(POOL).next_back().unwrap();
+        let job = world.state.rebuild().jobs_of(POOL).next_back().unwrap();
         assert_eq!((job.kind, job.state, job.pgs_done), (JobKind::Rebalance, JobState::Done, 1));
         assert!(world.reloaded() == world.state);
     }
@@ -118,7 +118,7 @@ fn a_move_is_cancelled_if_its_target_fails_and_continues_if_its_source_does() {
     let after = now(&world, &before);
     assert_eq!((&after.replicas, after.leaving), (&before.replicas, None));
     assert_eq!((after.config.primary, &after.config.in_sync), (before.config.primary, &before.config.in_sync));
-    assert!(world.state.jobs_of(POOL).all(|job| job.is_finished()));
+    assert!(world.state.rebuild().jobs_of(POOL).all(|job| job.is_finished()));
 
     // A restart of a replica move's target is no failure: it joins the PG in its new incarnation.
     let (mut world, before) = move_in_flight();
@@ -297,10 +297,10 @@ fn a_server_is_drained_and_removed_at_full_redundancy() {
     let held = replicas_on(&world, 1);
     assert_eq!(world.refused(delete(proto::Object::Sds, "s1")), ErrorCode::InUse);
     world.ok(drain("s1"));
-    let job = world.state.open_job(POOL, JobKind::Drain).unwrap().clone();
+    let job = world.state.rebuild().open_job(POOL, JobKind::Drain).unwrap().clone();
     assert_eq!((job.pgs_left as usize, job.state), (held, JobState::Waiting));
     assert!(job.why.starts_with("sds s1: is draining"), "{job:?}");
-    let [why] = world.state.why("sds s1").try_into().unwrap();
+    let [why] = world.state.causes().why("sds s1").try_into().unwrap();
     let expected_text = format!("device 1 is draining: {held} replicas are still to move");
     assert!(why.state == "being drained" && why.causes.iter().any(|cause| cause.what == expected_text), "{why:?}");
     world.now += 1_000;
@@ -308,14 +308,14 @@ fn a_server_is_drained_and_removed_at_full_redundancy() {
     let most = run_planner(&mut world, &mut planner_state);
     assert!((1..=2).contains(&most), "{most}: each move takes two devices of four");
     assert_eq!(run_planner(&mut world, &mut planner_state), 0, "further moves wait");
-    assert_eq!(world.state.open_job(POOL, JobKind::Drain).unwrap().state, JobState::Running);
+    assert_eq!(world.state.rebuild().open_job(POOL, JobKind::Drain).unwrap().state, JobState::Running);
     settle(&mut world, &mut planner_state);
     assert_eq!((1..=4).map(|n| replicas_on(&world, n)).sum::<usize>(), 16);
     assert_eq!(replicas_on(&world, 1), 0);
-    assert!(world.state.all_jobs().all(|job| job.kind == JobKind::Drain), "no rebuild was needed");
-    let job = world.state.jobs_of(POOL).next_back().unwrap();
+    assert!(world.state.rebuild().all_jobs().all(|job| job.kind == JobKind::Drain), "no rebuild was needed");
+    let job = world.state.rebuild().jobs_of(POOL).next_back().unwrap();
     assert_eq!((job.state, job.pgs_done as usize, job.pgs_left), (JobState::Done, held, 0));
-    let [why] = world.state.why("sds s1").try_into().unwrap();
+    let [why] = world.state.causes().why("sds s1").try_into().unwrap();
     assert_eq!(why.state, "drained");
     assert_eq!(settle(&mut world, &mut planner_state), 0, "a drained server gets no replicas");
     world.ok(delete(proto::Object::Sds, "s1"));
@@ -366,7 +366,7 @@ fn a_drain_that_is_cancelled_leaves_what_has_not_moved() {
     world.ok(cancel("s1"));
     assert_eq!(replicas_on(&world, 1), held - 1);
     assert!(world.state.all_pgs().all(|pg| pg.leaving.is_none() && pg.is_fully_redundant()));
-    assert!(world.state.all_jobs().all(|job| job.is_finished()));
+    assert!(world.state.rebuild().all_jobs().all(|job| job.is_finished()));
     assert_eq!(settle(&mut world, &mut planner_state), 0);
 }
 
@@ -378,7 +378,7 @@ fn a_new_server_gets_its_share_of_replicas_and_primaries() {
     assert_eq!(run_planner(&mut world, &mut planner_state), 0, "the server must stay up for a while first");
     world.now += 6_000;
     assert_eq!(run_planner(&mut world, &mut planner_state), 4, "moves are batched");
-    assert_eq!(world.state.open_job(POOL, JobKind::Rebalance).unwrap().state, JobState::Running);
+    assert_eq!(world.state.rebuild().open_job(POOL, JobKind::Rebalance).unwrap().state, JobState::Running);
     settle(&mut world, &mut planner_state);
     assert_eq!((1..=4).map(|n| replicas_on(&world, n)).collect::<Vec<_>>(), [4; 4]);
     assert!(
@@ -386,10 +386,10 @@ fn a_new_server_gets_its_share_of_replicas_and_primaries() {
         "{:?}",
         (1..=4).map(|n| primaries_on(&world, n)).collect::<Vec<_>>()
     );
-    let job = world.state.jobs_of(POOL).next_back().unwrap();
+    let job = world.state.rebuild().jobs_of(POOL).next_back().unwrap();
     assert_eq!((job.kind, job.state, job.pgs_done), (JobKind::Rebalance, JobState::Done, 4));
     assert_eq!(settle(&mut world, &mut planner_state), 0, "nothing moves afterwards");
-    assert!(world.state.all_jobs().all(|job| job.kind == JobKind::Rebalance), "no replica was ever missing");
+    assert!(world.state.rebuild().all_jobs().all(|job| job.kind == JobKind::Rebalance), "no replica was ever missing");
 }
 
 #[test]
@@ -399,24 +399,24 @@ fn a_requested_rebalance_is_a_job_and_ends() {
     let mut planner_state = BalancerState::default();
     assert_eq!(settle(&mut world, &mut planner_state), 0);
     world.ok(rebalance("p", 4, false));
-    let job = world.state.open_job(POOL, JobKind::Rebalance).unwrap().clone();
+    let job = world.state.rebuild().open_job(POOL, JobKind::Rebalance).unwrap().clone();
     assert_eq!((job.pgs_left, job.state, job.why.as_str()), (4, JobState::Waiting, "requested by an operator"));
     let event = world.state.event(world.state.revision()).unwrap();
     assert_eq!((event.kind.as_str(), event.object.as_str()), ("pool.rebalance", "pool p"));
     world.ok(rebalance("p", 4, false));
     assert_eq!(settle(&mut world, &mut planner_state), 4);
-    let job = world.state.jobs_of(POOL).next_back().unwrap();
+    let job = world.state.rebuild().jobs_of(POOL).next_back().unwrap();
     assert_eq!((job.state, job.pgs_done, job.planned), (JobState::Done, 4, 0));
     world.ok(rebalance("p", 0, false));
-    assert_eq!(world.state.open_job(POOL, JobKind::Rebalance), None, "nothing needs to move");
+    assert_eq!(world.state.rebuild().open_job(POOL, JobKind::Rebalance), None, "nothing needs to move");
 
     // The leader closes a rebalance that has nothing to move, and a cancel closes it at once.
     world.ok(rebalance("p", 7, false));
     assert_eq!(settle(&mut world, &mut planner_state), 0);
-    assert_eq!(world.state.open_job(POOL, JobKind::Rebalance), None);
+    assert_eq!(world.state.rebuild().open_job(POOL, JobKind::Rebalance), None);
     world.ok(rebalance("p", 7, false));
     world.ok(rebalance("p", 0, true));
-    assert_eq!(world.state.open_job(POOL, JobKind::Rebalance), None);
+    assert_eq!(world.state.rebuild().open_job(POOL, JobKind::Rebalance), None);
     assert_eq!(world.refused(rebalance("p", 0, true)), ErrorCode::Precondition);
     assert_eq!(world.refused(rebalance("q", 0, true)), ErrorCode::NotFound);
     assert!(world.reloaded() == world.state);
@@ -434,7 +434,7 @@ fn a_cancelled_rebalance_does_not_restart_automatically() {
     assert!(world.state.all_pgs().all(|pg| pg.leaving.is_none()));
     assert_eq!(settle(&mut world, &mut planner_state), 0, "the rebalance was cancelled");
     assert!(world.reloaded() == world.state);
-    let why = world.state.why("pool p").remove(0);
+    let why = world.state.causes().why("pool p").remove(0);
     assert!(why.causes.iter().any(|cause| cause.what.contains("an operator cancelled a rebalance")), "{why:?}");
     // Moves that the planner had in flight do not restart the cancelled rebalance either.
     let late = move_live(proto::MoveKind::Balance, vec![step(&first_on(&world, 1), 1, 4)]);
@@ -461,7 +461,7 @@ fn a_cancelled_rebalance_does_not_restart_automatically() {
 fn a_pool_without_volumes_has_nothing_to_rebalance() {
     let mut world = World::with_sds(3);
     world.ok(rebalance("p", 7, false));
-    assert_eq!(world.state.open_job(POOL, JobKind::Rebalance), None, "it would never end");
+    assert_eq!(world.state.rebuild().open_job(POOL, JobKind::Rebalance), None, "it would never end");
 }
 
 #[test]
@@ -470,7 +470,7 @@ fn a_drain_ends_when_the_device_leaves_its_pool() {
     world.ok(drain("s4"));
     world.ok(create_pool("q", 2, 8));
     world.ok(crate::state::tests::topology::assign(4, "q"));
-    assert!(!world.state.is_draining(DeviceId(4)), "the drain ended with the old pool");
+    assert!(!world.state.rebuild().is_draining(DeviceId(4)), "the drain ended with the old pool");
 }
 
 #[test]
@@ -564,9 +564,9 @@ fn random_clusters_drain_and_rebalance_under_failures() {
         // A cancelled rebalance does not restart by itself.
         world.ok(rebalance("p", 3, false));
         settle(&mut world, &mut planner_state);
-        assert!(world.state.all_jobs().all(|job| job.is_finished()), "seed {seed}: {:?}", world.state.why("pool p"));
-        for device in world.state.draining_in(POOL) {
-            assert_eq!(world.state.replicas_on(device.id), 0, "seed {seed}: device {} is not empty", device.id);
+        assert!(world.state.rebuild().all_jobs().all(|job| job.is_finished()), "seed {seed}: {:?}", world.state.causes().why("pool p"));
+        for device in world.state.rebuild().draining_in(POOL) {
+            assert_eq!(world.state.rebuild().replicas_on(device.id), 0, "seed {seed}: device {} is not empty", device.id);
             drained += 1;
         }
         let candidates = world.state.candidates(POOL);

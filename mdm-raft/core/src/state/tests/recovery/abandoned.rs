@@ -36,7 +36,7 @@ fn returns_late(real: &mut World, old: &World, n: u8, followed_former_mdms: bool
 }
 
 fn causes(world: &World) -> Vec<LossCause> {
-    world.state.data_losses().iter().map(|loss| loss.cause()).collect()
+    world.state.health().data_losses().iter().map(|loss| loss.cause()).collect()
 }
 
 #[test]

@@ -110,7 +110,7 @@ fn assert_same(world: &World, lost: &World) {
     assert_eq!(seen(&world.state), seen(&lost.state));
     for before in lost.state.all_volumes() {
         let now = world.state.volume(before.id).unwrap();
-        let tree = world.state.tree(now.vtree).map(|tree| tree.layers.view(now.head));
+        let tree = world.state.snapshots().tree(now.vtree).map(|tree| tree.layers.view(now.head));
         assert!(tree.map_or(now.head == before.head, |view| view.sees(before.head, ByteOffset(0))), "{}", now.name);
         assert!(now.epoch > before.epoch, "the tokens of {} are void", now.name);
     }
@@ -232,14 +232,14 @@ fn a_pool_that_was_deleted_and_made_again_on_other_servers_replaces_that_of_the_
         if is_late {
             world.ok(end(&["s1", "s2"]));
         }
-        assert!(world.state.may_be_newer_than_backup(3.into()) && !world.state.may_be_newer_than_backup(2.into()));
+        assert!(world.state.recovery().may_be_newer_than_backup(3.into()) && !world.state.recovery().may_be_newer_than_backup(2.into()));
         let registrations = [3, 4].map(|n| reports(&mut world, n, &before.state));
         registrations.into_iter().for_each(|registration| drop(world.ok(registration)));
         if !is_late {
             world.ok(end(&[]));
         }
         assert_same(&world, &before);
-        assert!(!world.state.may_be_newer_than_backup(5.into()));
+        assert!(!world.state.recovery().may_be_newer_than_backup(5.into()));
     }
 }
 
@@ -269,14 +269,14 @@ fn servers_declared_lost_bring_the_newest_data_in_any_order() {
         for n in order {
             for waiting in &registrations {
                 assert_eq!(world.refused(Body::clone(waiting)), ErrorCode::ReportFirst);
-                assert_eq!(world.state.pools_waiting_for_servers().len(), 1);
+                assert_eq!(world.state.recovery().pools_waiting_for_servers().len(), 1);
             }
             registrations.push(reports(&mut world, n, if n == 1 { &backup } else { &before.state }));
         }
         registrations.into_iter().for_each(|registration| drop(world.ok(registration)));
         assert_same(&world, &before);
         assert!(world.state.all_pgs().all(|pg| pg.config.member(DeviceId(1)).is_none()), "1 missed writes");
-        assert_eq!(world.state.pools_waiting_for_servers(), []);
+        assert_eq!(world.state.recovery().pools_waiting_for_servers(), []);
     }
 }
 
@@ -288,7 +288,7 @@ fn a_stale_server_does_not_serve_a_pool_that_waits_for_other_servers() {
         returns(&mut world, [1], &backup);
         world.ok(end(&["s2", "s3"]));
         assert!(world.state.all_pgs().all(|pg| pg.config.primary.is_none()));
-        assert_eq!(world.state.pools_waiting_for_servers().len(), 1);
+        assert_eq!(world.state.recovery().pools_waiting_for_servers().len(), 1);
         world
     };
     let mut world = with_stale_server();
@@ -300,7 +300,7 @@ fn a_stale_server_does_not_serve_a_pool_that_waits_for_other_servers() {
     let mut world = with_stale_server();
     world.ok(end(&["s2", "s3"]));
     assert!(world.state.all_pgs().all(|pg| pg.config.primary.is_some() == pg.replicas.contains(&DeviceId(1))));
-    assert_eq!(world.state.pools_waiting_for_servers(), []);
+    assert_eq!(world.state.recovery().pools_waiting_for_servers(), []);
 }
 
 #[test]
@@ -395,7 +395,7 @@ fn a_removed_server_sends_no_catalog_once_a_newer_one_is_known() {
     let forged = pb::ClusterMap { revision: u64::MAX, ..catalog(&before.state) };
     assert_eq!(world.refused(parts(&world, 3, &forged).remove(0)), ErrorCode::Invalid);
     upload(&mut world, 1, &catalog(&before.state));
-    assert_eq!([3, 5].map(|id| world.state.may_be_newer_than_backup(id.into())), [false, true]);
+    assert_eq!([3, 5].map(|id| world.state.recovery().may_be_newer_than_backup(id.into())), [false, true]);
 }
 
 #[test]

@@ -31,7 +31,7 @@ fn with_volumes(names: &[&str]) -> World {
 
 /// Returns the last allocated volume id and the ranges that are neither live nor deleted.
 fn accounts(state: &State) -> Option<(u64, Vec<(u64, u64)>)> {
-    let (last, unaccounted) = state.volume_id_accounting()?;
+    let (last, unaccounted) = state.recovery().volume_id_accounting()?;
     Some((last.get(), unaccounted.iter().map(|(first, last)| (first.get(), last.get())).collect()))
 }
 
@@ -53,15 +53,15 @@ fn revisions_between_an_election_and_its_mark_belong_to_no_earlier_leadership() 
     let mut older = with_volumes(&["a"]);
     older.ok(begin(7));
     let lost = older.state.revision().next();
-    let followed = HistoryPosition { revision: lost, ..older.state.log_point() };
+    let followed = HistoryPosition { revision: lost, ..older.state.recovery().log_point() };
     let (state, revision, now) = (older.state.clone(), lost.get(), older.now);
     let mut before = World { state, revision, now, ..World::default() };
     older.revision = lost.get();
     older.ok(begin(8));
-    assert_eq!(older.state.compare_history(&followed), HistoryMatch::Diverged);
+    assert_eq!(older.state.recovery().compare_history(&followed), HistoryMatch::Diverged);
     // A command from an earlier build keeps its weaker meaning, so that all members replay it identically.
     before.ok(Body::BeginLeadership(proto::BeginLeadership { mark: 8, since_last_command: false, election: None }));
-    assert_eq!(before.state.compare_history(&followed), HistoryMatch::Contains);
+    assert_eq!(before.state.recovery().compare_history(&followed), HistoryMatch::Contains);
 }
 
 #[test]
@@ -71,10 +71,10 @@ fn diverged_histories_are_distinguished() {
     let common = world.state.revision();
     let mut older = World { state: world.state.clone(), revision: world.revision, now: world.now, ..World::default() };
     world.ok(create_volume("b", GIB));
-    let followed = world.state.log_point();
+    let followed = world.state.recovery().log_point();
     assert_eq!((followed.revision, followed.leadership), (world.state.revision(), LeadershipMark(7)));
-    assert_eq!(world.state.compare_history(&followed), HistoryMatch::Contains);
-    assert_eq!(older.state.compare_history(&followed), HistoryMatch::Behind);
+    assert_eq!(world.state.recovery().compare_history(&followed), HistoryMatch::Contains);
+    assert_eq!(older.state.recovery().compare_history(&followed), HistoryMatch::Behind);
 
     // The rolled-back MDM continues and reaches the same revision.
     older.ok(begin(8));
@@ -83,11 +83,11 @@ fn diverged_histories_are_distinguished() {
         older
             .ok(Body::CreateDomain(proto::CreateDomain { name: format!("d{}", older.revision), if_not_exists: false }));
     }
-    assert_eq!(older.state.compare_history(&followed), HistoryMatch::Diverged);
-    assert_eq!(older.state.compare_history(&HistoryPosition { revision: common, ..followed }), HistoryMatch::Contains);
-    assert_eq!(world.state.compare_history(&older.state.log_point()), HistoryMatch::Behind);
+    assert_eq!(older.state.recovery().compare_history(&followed), HistoryMatch::Diverged);
+    assert_eq!(older.state.recovery().compare_history(&HistoryPosition { revision: common, ..followed }), HistoryMatch::Contains);
+    assert_eq!(world.state.recovery().compare_history(&older.state.recovery().log_point()), HistoryMatch::Behind);
     world.ok(begin(9));
-    assert_eq!(world.state.compare_history(&followed), HistoryMatch::Contains, "earlier leaderships are remembered");
+    assert_eq!(world.state.recovery().compare_history(&followed), HistoryMatch::Contains, "earlier leaderships are remembered");
     assert_eq!(world.refused(begin(0)), ErrorCode::Invalid);
     assert!(world.reloaded() == world.state);
 }
@@ -111,7 +111,7 @@ fn volumes_missing_before_accounting_began_do_not_count_as_deleted() {
     assert_eq!(accounts(&state), None, "no accounting before the first leadership");
     let point =
         HistoryPosition { generation: ClusterGeneration(1), revision: state.revision(), leadership: LeadershipMark(5) };
-    assert_eq!(state.compare_history(&point), HistoryMatch::Contains, "an older build's position is accepted");
+    assert_eq!(state.recovery().compare_history(&point), HistoryMatch::Contains, "an older build's position is accepted");
     let mut world = World { state, revision: 200, now: 2_000, store: world.store, ..World::default() };
     world.ok(begin(7));
     assert_eq!(accounts(&world.state), Some((4, vec![(2, 2)])));
@@ -119,7 +119,7 @@ fn volumes_missing_before_accounting_began_do_not_count_as_deleted() {
     world.ok(begin(8));
     assert_eq!(accounts(&world.state), Some((4, vec![(2, 2)])), "d was deleted by a command");
     assert_eq!(
-        world.state.compare_history(&point),
+        world.state.recovery().compare_history(&point),
         HistoryMatch::Contains,
         "deletions before the first leadership are unknown"
     );
@@ -133,13 +133,13 @@ fn volumes_newer_than_the_backup_do_not_count_as_deleted() {
     before.ok(delete("a"));
     let backup = before.state.dump();
     before.ok(create_volume("c", GIB));
-    let followed = before.state.log_point();
+    let followed = before.state.recovery().log_point();
     let world = restored(&backup);
     let last = 2 + State::RESTORE_SKIP;
     assert_eq!(accounts(&world.state), Some((last, vec![(3, last)])));
-    assert_eq!(world.state.compare_history(&followed), HistoryMatch::Contains, "generations are compared separately");
-    assert!(world.state.log_point().is_after(&followed));
-    let next = HistoryPosition { revision: Revision(5), ..world.state.log_point() };
-    assert_eq!(world.state.compare_history(&next), HistoryMatch::Contains);
+    assert_eq!(world.state.recovery().compare_history(&followed), HistoryMatch::Contains, "generations are compared separately");
+    assert!(world.state.recovery().log_point().is_after(&followed));
+    let next = HistoryPosition { revision: Revision(5), ..world.state.recovery().log_point() };
+    assert_eq!(world.state.recovery().compare_history(&next), HistoryMatch::Contains);
     assert!(VolumeId(last) > VolumeId(3));
 }

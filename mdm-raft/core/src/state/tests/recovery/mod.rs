@@ -151,7 +151,7 @@ fn a_pg_whose_only_replica_is_lost_stays_unavailable_and_says_so() {
     world.ok(end(&["s1"]));
     assert_eq!(world.state.pg_state(world.pg(pg)), PgState::Unavailable, "a stale replica is never promoted");
     assert_eq!(world.pg(pg).config.in_sync, [member(1, 1)]);
-    let why = world.state.why(&format!("pg 1.{pg}"));
+    let why = world.state.causes().why(&format!("pg 1.{pg}"));
     let texts: Vec<&str> = why[0].causes.iter().map(|cause| cause.what.as_str()).collect();
     assert!(texts.iter().any(|what| what.contains("devices 1 have not reported")), "{texts:#?}");
     let event = world.state.event(world.state.revision()).unwrap();
@@ -173,7 +173,7 @@ fn a_late_replica_that_had_left_its_pg_does_not_count() {
         world.ok(end(&["s1", "s2"]));
         assert_eq!(world.state.pg_state(world.pg(pg)), PgState::Unavailable);
         world.ok(report(&world, &before.state, 2, 22, 2));
-        if world.state.catalog_recovery().is_some() {
+        if world.state.recovery().catalog_recovery().is_some() {
             world.ok(end(&["s1"]));
         }
         world.ok(register_sds(2, 22, 2));
@@ -251,7 +251,7 @@ fn devices_and_pools_newer_than_the_backup_are_adopted_or_named() {
         world.ok(Body::RegisterComponent(start));
         assert_eq!(world.state.device(DeviceId(id)).unwrap().sds.get(), u32::from(n), "it keeps its id");
     }
-    assert_eq!(world.state.unknown_pgs().count(), 8);
+    assert_eq!(world.state.recovery().unknown_pgs().count(), 8);
     let findings = world.findings();
     assert!(findings.iter().any(|text| text.contains("not in the backup")), "{findings:?}");
     world.ok(end(&[]));
@@ -292,7 +292,7 @@ fn a_volume_without_data_is_flagged_until_it_is_mapped() {
     let event = world.state.event(world.state.revision()).unwrap();
     assert!(event.what.contains("no server has data for 1 volume"), "{}", event.what);
     assert!(
-        world.state.why("volume deleted")[0].causes.iter().any(|cause| cause.what.contains("deleted after the backup"))
+        world.state.causes().why("volume deleted")[0].causes.iter().any(|cause| cause.what.contains("deleted after the backup"))
     );
     assert!(world.reloaded() == world.state);
     world.ok(super::testing::world::create_sdc("c1"));
@@ -305,7 +305,7 @@ fn nothing_is_removed_during_a_recovery() {
     let mut world = World::with_sds(3);
     world.ok(super::rebuild::replica_moves::drain("s3"));
     let mut back = restored(&world.state.dump());
-    assert_eq!(back.state.replicas_on(DeviceId(3)), 0, "as far as the backup knows");
+    assert_eq!(back.state.rebuild().replicas_on(DeviceId(3)), 0, "as far as the backup knows");
     assert_eq!(back.refused(super::testing::world::delete(proto::Object::Sds, "s3")), ErrorCode::Precondition);
     assert_eq!(back.refused(Body::RemoveDevice(proto::RemoveDevice { device_id: 3 })), ErrorCode::Precondition);
     back.ok(end(&["s1", "s2", "s3"]));
@@ -368,6 +368,6 @@ fn no_pg_is_served_during_a_recovery() {
     let id = world.pg(pg).id;
     let first: Member = world.pg(pg).config.in_sync[0];
     world.state.pgs.update(id, |pg| pg.config.primary = Some(first.device));
-    let verdict = world.state.check().unwrap_err();
+    let verdict = world.state.invariants().check().unwrap_err();
     assert!(verdict.contains("during a recovery"), "{verdict}");
 }

@@ -15,7 +15,7 @@ fn recovered(applied: State, tail: Vec<Body>) -> World {
     let entry = |(index, body)| (Revision(index), LogTime(2_000), Command::internal(0, body));
     let tail: Vec<_> = (applied.revision().get() + 1..).zip(tail).map(entry).collect();
     let restored = applied.into_restored(&tail, (MdmId(1), StoreUuid::default()), &[], 1_800_000_000, [1; 32]).unwrap();
-    restored.state.check().unwrap();
+    restored.state.invariants().check().unwrap();
     begun(&restored)
 }
 

@@ -45,9 +45,9 @@ pub(crate) fn persisted_trees(state: &State) -> Vec<Vec<u8>> {
     };
     let tree = |tree: &crate::state::model::VolumeTree| pb::KnownTree {
         tree: Some(tree.layers.to_message(tree.id, tree.pool, tree.changed)),
-        volumes: state.volumes_of_tree(tree.id).map(volume).collect(),
+        volumes: state.snapshots().volumes_of_tree(tree.id).map(volume).collect(),
     };
-    state.all_trees().map(|row| tree(row).encode_to_vec()).collect()
+    state.snapshots().all_trees().map(|row| tree(row).encode_to_vec()).collect()
 }
 
 /// After the restore from backup, both servers report the given volume trees and register.
@@ -71,7 +71,7 @@ fn head(world: &World, name: &str) -> LayerId {
 /// Returns whether a volume sees `layer`, its head from before the restore.
 fn shows(world: &World, name: &str, layer: LayerId) -> bool {
     let volume = world.state.volume_by_name(name).unwrap_or_else(|| panic!("there is no {name}"));
-    world.state.tree(volume.vtree).unwrap().layers.view(volume.head).sees(layer, ByteOffset(0))
+    world.state.snapshots().tree(volume.vtree).unwrap().layers.view(volume.head).sees(layer, ByteOffset(0))
 }
 
 /// Backs up the MDM with volume `v` and snapshot `a`, then takes snapshot `b`, deletes `a` and clones `b`.
@@ -139,7 +139,7 @@ fn reused_names_are_disambiguated_and_open_barriers_end() {
     world.ok(end());
     let copy = before.state.volume_by_name("plain").unwrap().id;
     assert_eq!(world.state.volume(copy).unwrap().name, format!("restored-{copy}"));
-    assert!(world.state.all_barriers().len() == 0 && world.state.all_volumes().all(|volume| volume.barrier.is_none()));
+    assert!(world.state.snapshots().all_barriers().len() == 0 && world.state.all_volumes().all(|volume| volume.barrier.is_none()));
     assert!(shows(&world, "v", head(&before, "v")), "servers may have written that layer");
 }
 
@@ -182,7 +182,7 @@ fn a_server_that_missed_a_deletion_does_not_bring_the_tree_back() {
     returned(&mut world, &before, [vec![deleted.encode_to_vec()], missed]);
     world.ok(end());
     let names: Vec<&str> = world.state.all_volumes().map(|volume| volume.name.as_str()).collect();
-    assert_eq!((names, world.state.all_trees().len()), (vec!["plain"], 0));
+    assert_eq!((names, world.state.snapshots().all_trees().len()), (vec!["plain"], 0));
 }
 
 #[test]
@@ -199,7 +199,7 @@ fn a_volume_that_moved_after_the_backup_is_in_its_new_tree_with_its_mappings() {
             let tree = |world: &World| world.state.volume_by_name(name).unwrap().vtree;
             assert!(tree(&world) == tree(&before) && shows(&world, name, head(&before, name)), "{name}");
         }
-        assert_eq!((world.state.mappings_of(1.into()).count(), world.state.all_moves().count()), (1, 0));
+        assert_eq!((world.state.mappings_of(1.into()).count(), world.state.volumes().all_moves().count()), (1, 0));
     }
 }
 
@@ -296,7 +296,7 @@ fn recovered_with(servers: u8, before: &World, backup: &[StoredRow]) -> World {
 fn a_volume_moved_to_a_pool_newer_than_the_backup_returns_with_that_pool() {
     let (before, backups) = moved_to_a_new_pool(2);
     for (backup, name) in backups.iter().zip(["restored-2", "q"]) {
-        assert_eq!(recovered_with(3, &before, backup).state.unknown_devices(), [4.into()].into());
+        assert_eq!(recovered_with(3, &before, backup).state.recovery().unknown_devices(), [4.into()].into());
         let mut world = recovered_with(4, &before, backup);
         world.ok(end());
         let volume = world.state.volume_by_name("v").unwrap();
@@ -306,7 +306,7 @@ fn a_volume_moved_to_a_pool_newer_than_the_backup_returns_with_that_pool() {
             world.state.pgs_of(pool.id).filter(|pg| pg.config.primary.is_some() && pg.config.in_sync.len() == 2);
         assert_eq!(whole.count(), 8);
         assert!(shows(&world, "v", head(&before, "v")) && world.reloaded() == world.state);
-        let (_, unaccounted) = world.state.volume_id_accounting().unwrap();
+        let (_, unaccounted) = world.state.recovery().volume_id_accounting().unwrap();
         let is_kept = |id: u64| unaccounted.iter().any(|(first, last)| (first.get()..=last.get()).contains(&id));
         assert!(!is_kept(volume.vtree.get()) && is_kept(volume.vtree.get() + 1), "deleting it frees its chunks");
     }

@@ -34,7 +34,7 @@ fn replication_leaves_the_user_all_snapshots_and_records_no_routine_events() {
     assert_eq!([&primary, &standby].map(|site| site.world.state.row_counts().events), events);
     assert_eq!([primary.internal_volumes(), standby.internal_volumes()], [2, 2]);
     // A run for each transfer would use up a tree's layer numbers within months.
-    assert_eq!(standby.world.state.tree(standby.volume("db").vtree).unwrap().layers.runs, 1);
+    assert_eq!(standby.world.state.snapshots().tree(standby.volume("db").vtree).unwrap().layers.runs, 1);
 }
 
 #[test]

@@ -55,13 +55,13 @@ impl Site {
         let pairing = Some(proto::Pairing::default());
         let set = proto::SetPeer { name: "other".into(), workers: workers.into(), pool: String::new(), pairing };
         world.ok(command(Action::SetPeer(set)));
-        let peer_id = world.state.peer_by_name("other").unwrap().id;
+        let peer_id = world.state.replications().peer_by_name("other").unwrap().id;
         world.ok(command(Action::ConfirmPeer(proto::ConfirmPeer { peer_id, ..Default::default() })));
         Self { world, blocks: BTreeMap::new() }
     }
 
     pub(super) fn row(&self) -> Replication {
-        self.world.state.replication_by_name("app").cloned().unwrap_or_default()
+        self.world.state.replications().replication_by_name("app").cloned().unwrap_or_default()
     }
 
     pub(super) fn volume(&self, name: &str) -> Volume {
@@ -79,7 +79,7 @@ impl Site {
     }
 
     pub(super) fn read(&self, volume: &Volume) -> Content {
-        let view = self.world.state.tree(volume.vtree).map(|tree| tree.layers.view(volume.head));
+        let view = self.world.state.snapshots().tree(volume.vtree).map(|tree| tree.layers.view(volume.head));
         let read_block = |block| {
             let layers =
                 self.blocks.range((volume.vtree, block, LayerId(0))..=(volume.vtree, block, LayerId(u32::MAX)));
@@ -99,7 +99,7 @@ impl Site {
 
     /// Builds a step of the worker `c1` in the replication `uuid`.
     pub(super) fn step(&self, uuid: &[u8], point_id: u64, step: Step) -> Body {
-        let peer_id = self.world.state.peer_by_name("other").unwrap().id;
+        let peer_id = self.world.state.replications().peer_by_name("other").unwrap().id;
         command(Action::Step(proto::WorkerStep { sdc_id: 1, peer_id, uuid: uuid.into(), point_id, step: Some(step) }))
     }
 
@@ -108,7 +108,7 @@ impl Site {
     }
 
     pub(super) fn end_barrier(&mut self) {
-        let barrier = self.world.state.all_barriers().next().expect("a barrier is open").id;
+        let barrier = self.world.state.snapshots().all_barriers().next().expect("a barrier is open").id;
         self.world.ok(end(barrier.0, 1));
     }
 
@@ -122,7 +122,7 @@ impl Site {
 
     fn snapshots(&self, point: u64) -> Option<Vec<Volume>> {
         let (row, state) = (self.row(), &self.world.state);
-        state.members_of(&row).map(|(_, volume)| state.snapshot_at(row.point(point)?, volume.id).cloned()).collect()
+        state.replications().members_of(&row).map(|(_, volume)| state.replications().snapshot_at(row.point(point)?, volume.id).cloned()).collect()
     }
 
     /// Returns the newest point that both sides have.

@@ -23,7 +23,7 @@ fn begun() -> World {
 }
 
 fn running_attempt(world: &World) -> BarrierAttempt {
-    BarrierAttempt::begin(world.state.barrier(BarrierId(1)).unwrap(), &world.state)
+    BarrierAttempt::begin(world.state.snapshots().barrier(BarrierId(1)).unwrap(), &world.state)
 }
 
 fn primaries() -> [Member; 3] {
@@ -43,7 +43,7 @@ fn closed(world: &World) -> BarrierAttempt {
 fn writes_pause_after_all_prepared_and_resume_after_all_paused() {
     let world = begun();
     let mut attempt_state = running_attempt(&world);
-    let since = world.state.barrier(BarrierId(1)).unwrap().since;
+    let since = world.state.snapshots().barrier(BarrierId(1)).unwrap().since;
     assert_eq!(attempt_state.orders(), [1, 2, 3].map(|n| Order::Prepare(SdsId(n), since)));
     for early in [
         AttemptInput::Closed(member(1, 1)),
@@ -109,7 +109,7 @@ fn an_attempt_fails_when_a_gate_was_open_or_an_answer_does_not_come() {
 fn a_pg_without_a_primary_is_named() {
     let mut world = begun();
     (1..=2).for_each(|n| drop(world.ok(lost(n, n))));
-    let mut barrier = world.state.barrier(BarrierId(1)).unwrap().clone();
+    let mut barrier = world.state.snapshots().barrier(BarrierId(1)).unwrap().clone();
     barrier.void = None;
     let Some(AttemptResult::Failed(why)) = BarrierAttempt::begin(&barrier, &world.state).result() else {
         panic!("the attempt did not fail")
@@ -162,7 +162,7 @@ fn failed_attempts_are_retried_with_backoff_until_the_deadline() {
         }
     }
     assert_eq!(tries, [10_110, 20_330], "attempts time out after 10 s, with a backoff of 100 and 200 ms");
-    assert_eq!(world.state.all_barriers().len(), 0);
+    assert_eq!(world.state.snapshots().all_barriers().len(), 0);
 }
 
 #[test]

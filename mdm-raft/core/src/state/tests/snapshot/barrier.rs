@@ -51,7 +51,7 @@ pub(crate) fn take_snapshots(world: &mut World, targets: &[(&str, &str)]) {
 }
 
 fn barrier(world: &World, id: u64) -> &Barrier {
-    world.state.barrier(BarrierId(id)).expect("the barrier is open")
+    world.state.snapshots().barrier(BarrierId(id)).expect("the barrier is open")
 }
 
 fn head(world: &World, name: &str) -> LayerId {
@@ -71,7 +71,7 @@ fn a_barrier_is_atomic() {
     world.ok(abandon(first));
     assert_eq!(world.refused(end(first, 1)), ErrorCode::NotFound);
     assert_eq!(world.state.all_volumes().len(), 2);
-    let tree = &world.state.tree(1.into()).unwrap().layers;
+    let tree = &world.state.snapshots().tree(1.into()).unwrap().layers;
     assert_eq!(tree.live.len(), 1, "an abandoned barrier's layer is merged: {tree:?}");
 
     let second = started(&mut world, &[("v", "a"), ("w", "a")]);
@@ -105,7 +105,7 @@ fn a_volume_in_a_barrier_rejects_other_changes() {
     }
     assert_eq!(world.refused(rename("v@old", "v@a")), ErrorCode::AlreadyExists, "the barrier reserves the name");
     world.ok(delete(proto::Object::Volume, "v@old"));
-    assert_eq!(world.state.tree(1.into()).unwrap().layers.live.len(), 2, "the barrier pins the layer it closes");
+    assert_eq!(world.state.snapshots().tree(1.into()).unwrap().layers.live.len(), 2, "the barrier pins the layer it closes");
     world.ok(end(open, 1));
     world.ok(delete(proto::Object::Volume, "v"));
 }
@@ -134,7 +134,7 @@ fn a_primary_change_voids_the_attempt_and_a_joiner_does_not() {
     world.ok(end(id, 2));
     let snapshot = world.state.volume_by_name("v@a").unwrap();
     assert_eq!(snapshot.head, LayerId(1));
-    let tree = &world.state.tree(1.into()).unwrap().layers;
+    let tree = &world.state.snapshots().tree(1.into()).unwrap().layers;
     assert!(
         tree.view(snapshot.head).sees(LayerId(0), pflex_proto::ids::ByteOffset(0)),
         "with all of the attempt before"
@@ -166,7 +166,7 @@ fn a_primary_restart_a_pg_split_and_a_primary_transfer_void_the_attempt() {
         let id = started(&mut world, &[("v", "a")]);
         plant(&mut world);
         assert!(barrier(&world, id).void.is_some(), "{at}");
-        assert!(!world.state.has_running_barrier(1.into()), "primaries may move until the next attempt");
+        assert!(!world.state.snapshots().has_running_barrier(1.into()), "primaries may move until the next attempt");
     }
 }
 
@@ -261,7 +261,7 @@ fn a_restore_drops_open_barriers_and_reuses_no_layer_number() {
     take_snapshots(&mut world, &[("v", "a")]);
     let open = started(&mut world, &[("v", "b")]);
     let mut restored = crate::state::tests::recovery::restored(&world.state.dump());
-    assert_eq!(restored.state.all_barriers().len(), 0);
+    assert_eq!(restored.state.snapshots().all_barriers().len(), 0);
     assert!(restored.state.volume_by_name("v@a").is_some_and(|snapshot| snapshot.frozen));
     assert_eq!(restored.refused(begin(&[("v", "b")])), ErrorCode::Precondition, "the recovery is not over");
     for n in 1..=2 {

@@ -43,7 +43,7 @@ pub(crate) fn volume<'a>(world: &'a World, name: &str) -> &'a Volume {
 /// Returns whether volume `name` sees the head layer of volume `of`.
 pub(crate) fn sees(world: &World, name: &str, of: &str) -> bool {
     let (volume, of) = (volume(world, name), volume(world, of));
-    let tree = &world.state.tree(volume.vtree).unwrap().layers;
+    let tree = &world.state.snapshots().tree(volume.vtree).unwrap().layers;
     tree.view(volume.head).sees(of.head, ByteOffset(0))
 }
 
@@ -166,11 +166,11 @@ fn volumes_and_snapshots_are_deleted_in_any_order_and_the_tree_with_the_last() {
         take_snapshots(&mut world, &[("v", "b")]);
         world.ok(clone("v@a", "c"));
         for (at, name) in order.into_iter().enumerate() {
-            assert!(world.state.has_layers(), "{order:?}: {at}");
+            assert!(world.state.snapshots().has_layers(), "{order:?}: {at}");
             world.ok(delete_volume(name));
             assert!(world.reloaded() == world.state);
         }
-        assert!(!world.state.has_layers() && world.state.all_volumes().len() == 0);
+        assert!(!world.state.snapshots().has_layers() && world.state.all_volumes().len() == 0);
         let tables = |store: &std::collections::BTreeMap<(crate::state::Table, Vec<u8>), Vec<u8>>| {
             store.keys().filter(|(table, _)| *table == crate::state::Table::DataProtection).count()
         };
@@ -268,7 +268,7 @@ fn a_committed_barrier_names_the_volumes_it_created() {
         assert!(!sees(&world, of, copy) && !sees(&world, copy, of), "the volumes are independent");
         let (tree, layers) = (copied.vtree, copied.head);
         assert!(
-            world.state.tree(tree).unwrap().layers.view(layers).sees(LayerId(0), ByteOffset(0)),
+            world.state.snapshots().tree(tree).unwrap().layers.view(layers).sees(LayerId(0), ByteOffset(0)),
             "with what was there"
         );
     }

@@ -75,7 +75,7 @@ fn a_shrink_hides_the_tail_from_its_volume_alone() {
     let mut world = world();
     let sees_tail = |world: &World, name| {
         let volume = volume(world, name);
-        world.state.tree(volume.vtree).unwrap().layers.view(volume.head).sees(LayerId(0), ByteOffset(GIB))
+        world.state.snapshots().tree(volume.vtree).unwrap().layers.view(volume.head).sees(LayerId(0), ByteOffset(GIB))
     };
     refused(&mut world, shrink("v", 2 * GIB), ErrorCode::Precondition, "must be smaller");
     refused(&mut world, shrink("v@a", GIB), ErrorCode::Precondition, "cannot be resized");
@@ -106,7 +106,7 @@ fn a_retry_gets_the_barriers_result_even_after_the_snapshot_is_deleted() {
     let ended = world.ok(end(second.id, 1));
     world.ok(delete_volume("v@c"));
     assert_eq!(ask(&mut world, 2), ended);
-    assert_eq!(world.state.all_barriers().len(), 0);
+    assert_eq!(world.state.snapshots().all_barriers().len(), 0);
 }
 
 #[test]

@@ -40,7 +40,7 @@ pub(crate) fn due(state: &State, now: LogTime) -> Vec<Body> {
         let minute = policy.due(Minute::containing(now)).filter(|_| !state.is_recovering())?;
         Some(Body::RunTick(proto::RunTick { policy_id: policy.id.0, minute: minute.0 }))
     };
-    state.all_policies().filter_map(tick).collect()
+    state.snapshots().all_policies().filter_map(tick).collect()
 }
 
 /// Returns volumes `v` and `w` on schedule `p`, which runs every minute.
@@ -103,7 +103,7 @@ fn each_level_keeps_its_newest_snapshots() {
 #[test]
 fn a_tick_runs_once_and_only_the_newest_after_an_outage() {
     let mut world = scheduled(&[5]);
-    let id = world.state.policy_by_name("p").unwrap().id.0;
+    let id = world.state.snapshots().policy_by_name("p").unwrap().id.0;
     let run = |minute| Body::RunTick(proto::RunTick { policy_id: id, minute });
     assert_eq!(tick(&mut world, 0), None, "a new schedule first runs at its next due time");
     let first = tick(&mut world, 1).unwrap();
@@ -155,5 +155,5 @@ fn policies_are_checked_changed_and_deleted_and_snapshots_stay() {
     for name in ["v@p.1", "v@p.5", "w@p.1", "v", "w"] {
         world.ok(delete(proto::Object::Volume, name));
     }
-    assert!(!world.state.has_layers() && world.reloaded() == world.state);
+    assert!(!world.state.snapshots().has_layers() && world.reloaded() == world.state);
 }

@@ -59,14 +59,14 @@ impl Cluster {
     }
 
     fn policy(&self) -> &Policy {
-        self.world.state.all_policies().next().unwrap()
+        self.world.state.snapshots().all_policies().next().unwrap()
     }
 
     /// Runs the leader's snapshot scheduler and barrier driver until neither has work left.
     fn settle(&mut self) {
         for _ in 0..20 {
             let (state, clocks) = (&self.world.state, self.clocks());
-            let step = self.scheduler.step(state, state.all_policies().next().unwrap(), clocks);
+            let step = self.scheduler.step(state, state.snapshots().all_policies().next().unwrap(), clocks);
             let finish = |barrier| {
                 if retention::barrier_deletes_too_much(state, barrier) {
                     abandon(barrier.id.0)
@@ -75,7 +75,7 @@ impl Cluster {
                 }
             };
             let Some(body) = step
-                .or_else(|| state.all_barriers().nth(self.stuck_barriers).filter(|_| self.barriers_end).map(finish))
+                .or_else(|| state.snapshots().all_barriers().nth(self.stuck_barriers).filter(|_| self.barriers_end).map(finish))
             else {
                 return;
             };
@@ -121,7 +121,7 @@ impl Cluster {
     /// Changes a snapshot schedule in the way that the API does.
     fn set(&mut self, body: Body) {
         let Body::SetPolicy(set) = &body else { panic!("{body:?}") };
-        let new = self.world.state.preview_policy(set).unwrap();
+        let new = self.world.state.snapshots().preview_policy(set).unwrap();
         if let Some(prepare) = prepare_change(&self.world.state, self.policy(), &new, self.clocks()).unwrap() {
             self.world.ok(self.in_format(prepare));
         }
@@ -248,7 +248,7 @@ fn an_outage_of_the_servers_is_reported_and_caught_up_when_they_return() {
     for server in [1, 2] {
         cluster.world.ok(lost(server, server));
     }
-    let barrier = cluster.world.state.all_barriers().next().unwrap().id;
+    let barrier = cluster.world.state.snapshots().all_barriers().next().unwrap().id;
     cluster.world.ok(abandon(barrier.0));
     cluster.settle();
     assert_eq!(cluster.failure(), "");
@@ -373,7 +373,7 @@ fn leftovers_of_other_volumes_do_not_crowd_out_levels_and_a_change_that_would_lo
         cluster.world.now += MINUTE;
         let tick = super::schedule_commands::due(&cluster.world.state, LogTime(cluster.world.now)).remove(0);
         cluster.world.ok(tick);
-        let barrier = cluster.world.state.all_barriers().next().unwrap().id;
+        let barrier = cluster.world.state.snapshots().all_barriers().next().unwrap().id;
         cluster.world.ok(end(barrier.0, 1));
     };
     (0..75).for_each(|_| tick(&mut cluster));

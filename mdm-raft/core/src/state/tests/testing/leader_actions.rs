@@ -90,11 +90,11 @@ pub(crate) fn settle(world: &mut World, planner_state: &mut BalancerState) -> us
             return moves;
         }
     }
-    panic!("the moves do not converge: {:?}", world.state.why("pool p"));
+    panic!("the moves do not converge: {:?}", world.state.causes().why("pool p"));
 }
 
 pub(crate) fn replicas_on(world: &World, device: u32) -> usize {
-    world.state.replicas_on(DeviceId(device))
+    world.state.rebuild().replicas_on(DeviceId(device))
 }
 
 pub(crate) fn primaries_on(world: &World, n: u32) -> usize {

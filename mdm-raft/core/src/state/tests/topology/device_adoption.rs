@@ -66,7 +66,7 @@ fn a_moved_disk_keeps_its_replicas_and_those_on_one_server_are_separated() {
     move_disk(&mut world);
     assert_eq!(replicas(&world), before);
     assert!(world.reloaded() == world.state);
-    let shared = world.state.colocated_in(POOL).count();
+    let shared = world.state.rebuild().colocated_in(POOL).count();
     assert!(shared > 0 && colocation(&world).is_some_and(|it| it.contains(&format!("{shared} of 8"))));
 
     let (mut planner, mut moves) = (BalancerState::default(), 0);
@@ -74,7 +74,7 @@ fn a_moved_disk_keeps_its_replicas_and_those_on_one_server_are_separated() {
         world.now += 1_000;
         moves += run_planner(&mut world, &mut planner);
         assert!(world.state.all_pgs().all(|pg| pg.config.in_sync.len() == 2), "no move reduces redundancy");
-        assert_eq!(colocation(&world).is_some(), world.state.colocated_in(POOL).next().is_some());
+        assert_eq!(colocation(&world).is_some(), world.state.rebuild().colocated_in(POOL).next().is_some());
         complete_all_resyncs(&mut world);
     }
     assert_eq!((moves, colocation(&world)), (shared, None));
@@ -178,7 +178,7 @@ fn a_restore_from_before_the_move_takes_it_from_the_catalogs() {
     world.ok(register_sds(3, 103, 2));
     world.ok(end(&[]));
     assert!(world.state.all_pgs().all(|pg| world.state.pg_state(pg) == PgState::Active));
-    assert_eq!(world.state.colocated_in(POOL).count(), known.colocated_in(POOL).count());
+    assert_eq!(world.state.rebuild().colocated_in(POOL).count(), known.rebuild().colocated_in(POOL).count());
 }
 
 #[test]
@@ -187,5 +187,5 @@ fn the_invariant_check_finds_a_replica_that_is_placed_beside_another() {
     world.ok(register(2, 2, &[(2, 1), (50, 1)]));
     let (id, mut state) = (world.pg(world.pg_between(2, 3)).id, world.state);
     state.pgs.update(id, |pg| pg.replicas[1] = DeviceId(4));
-    assert!(state.check_step().is_err_and(|why| why.contains("two replicas in one fault domain")));
+    assert!(state.invariants().check_step().is_err_and(|why| why.contains("two replicas in one fault domain")));
 }

@@ -59,7 +59,7 @@ fn primaries_move_away_in_one_epoch_and_replicas_stay_in_sync() {
     let event = world.state.event(world.state.revision()).unwrap();
     assert_eq!((event.kind.as_str(), event.object.as_str()), ("sds.maintenance", "sds s1"));
     assert!(event.what.starts_with("is in maintenance: ") && event.what.contains("with a new primary"), "{event:?}");
-    let [why] = world.state.why("sds s1").try_into().unwrap();
+    let [why] = world.state.causes().why("sds s1").try_into().unwrap();
     assert!(why.state == "in maintenance" && why.causes[1].what.starts_with("it is in maintenance: "), "{why:?}");
 
     // Entering maintenance a second time changes nothing.
@@ -71,7 +71,7 @@ fn primaries_move_away_in_one_epoch_and_replicas_stay_in_sync() {
     assert!(world.reloaded() == world.state);
 
     world.ok(exit("s1"));
-    assert!(!world.state.is_in_maintenance(SdsId(1)) && world.reloaded() == world.state);
+    assert!(!world.state.topology().is_in_maintenance(SdsId(1)) && world.reloaded() == world.state);
     assert_eq!(world.refused(exit("s1")), ErrorCode::Precondition);
     assert_eq!((world.refused(enter("s9")), world.refused(exit("s9"))), (ErrorCode::NotFound, ErrorCode::NotFound));
 }
@@ -104,7 +104,7 @@ fn a_server_with_the_last_serving_replica_cannot_enter() {
     // A repeated request for maintenance checks the current state, in which the other replicas are down.
     world.ok(lost(2, 2));
     assert_eq!(world.refused(enter("s1")), ErrorCode::Precondition);
-    assert!(world.state.is_in_maintenance(SdsId(1)), "it stays as it was");
+    assert!(world.state.topology().is_in_maintenance(SdsId(1)), "it stays as it was");
 }
 
 #[test]
@@ -149,15 +149,15 @@ fn a_stop_in_maintenance_moves_nothing_and_is_no_warning() {
     let event = world.state.event(world.last_revision).unwrap();
     assert_eq!(event.severity, Severity::Info);
     assert!(event.what.starts_with("in maintenance: silent"), "{}", event.what);
-    let job = world.state.open_rebuild(POOL).unwrap();
+    let job = world.state.rebuild().open_rebuild(POOL).unwrap();
     assert_eq!(job.state, JobState::Waiting);
     world.now += LONG_MS;
     let now = LogTime(world.now);
-    assert_eq!(world.state.rebuild_waits_for(POOL, now), ["server s1 is in maintenance"]);
+    assert_eq!(world.state.rebuild().rebuild_waits_for(POOL, now), ["server s1 is in maintenance"]);
     assert_eq!(moves(&world), 0);
-    let replica_targets = world.state.replica_targets(POOL, now);
+    let replica_targets = world.state.rebuild().replica_targets(POOL, now);
     let pg = world.state.all_pgs().find(|pg| pg.replicas.contains(&DeviceId(1))).unwrap().clone();
-    assert_eq!(world.state.rebuild_outlook(&pg, DeviceId(1), &replica_targets), Some(RebuildOutlook::Maintenance));
+    assert_eq!(world.state.rebuild().rebuild_outlook(&pg, DeviceId(1), &replica_targets), Some(RebuildOutlook::Maintenance));
 
     // Repeated restarts of a server in maintenance do not count as flapping.
     let component = Component { kind: Kind::Sds, id: 1 };
@@ -167,13 +167,13 @@ fn a_stop_in_maintenance_moves_nothing_and_is_no_warning() {
         world.ok(lost(1, incarnation));
     }
     assert_eq!(world.state.failure_counts(component, LogTime(world.now)), [0; 3]);
-    assert!(world.state.sds_readmission_time(SdsId(1), LogTime(world.now)).is_none());
+    assert!(world.state.health().sds_readmission_time(SdsId(1), LogTime(world.now)).is_none());
 
     // The server stays down. The rebuild delay starts when the maintenance ends.
     world.ok(exit("s1"));
     assert_eq!(world.state.device(DeviceId(1)).unwrap().down_since, Some(LogTime(world.now)));
     assert_eq!(moves(&world), 0);
-    let waits = world.state.rebuild_waits_for(POOL, LogTime(world.now));
+    let waits = world.state.rebuild().rebuild_waits_for(POOL, LogTime(world.now));
     assert_eq!(waits, ["server s1 is down; rebuild on other devices starts in 10m (rebuild.delay_ms)"]);
     world.now += LONG_MS;
     assert_eq!(moves(&world), 1);
@@ -233,7 +233,7 @@ fn a_restore_keeps_maintenance_and_rejects_new_entries() {
     let mut world = with(3);
     world.ok(enter("s1"));
     let mut world = restored(&world.state.dump());
-    assert!(world.state.is_in_maintenance(SdsId(1)));
+    assert!(world.state.topology().is_in_maintenance(SdsId(1)));
     assert_eq!(world.refused(enter("s2")), ErrorCode::Precondition);
     assert!(rejection_text(&mut world, enter("s1")).contains("recovery"));
     world.ok(exit("s1"));

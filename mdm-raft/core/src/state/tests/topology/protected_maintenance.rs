@@ -49,13 +49,13 @@ fn all_replicas_move_away_before_maintenance_and_return_afterwards() {
         settle(&mut world, &mut planner_state);
         world.ok(set(Setting::RebalanceAuto, auto));
         world.ok(protect("s1"));
-        assert!(is_preparing(&world, 1) && all_drain(&world, 1) && !world.state.is_in_maintenance(SdsId(1)));
+        assert!(is_preparing(&world, 1) && all_drain(&world, 1) && !world.state.topology().is_in_maintenance(SdsId(1)));
         let event = world.state.event(world.state.revision()).unwrap();
         assert!(event.what.starts_with("is draining for protected maintenance: "), "{event:?}");
-        let [why] = world.state.why("sds s1").try_into().unwrap();
+        let [why] = world.state.causes().why("sds s1").try_into().unwrap();
         assert!(why.state == "being prepared for maintenance" && why.causes[1].what.contains("exit"), "{why:?}");
         let held = replicas_on(&world, 1);
-        let job = world.state.open_job(POOL, JobKind::Drain).unwrap();
+        let job = world.state.rebuild().open_job(POOL, JobKind::Drain).unwrap();
         assert_eq!(job.pgs_left as usize, held);
         // Requesting protected maintenance a second time changes nothing.
         let since = world.state.sds(SdsId(1)).unwrap().protected;
@@ -64,9 +64,9 @@ fn all_replicas_move_away_before_maintenance_and_return_afterwards() {
         assert_eq!(world.state.sds(SdsId(1)).unwrap().protected, since);
 
         settle(&mut world, &mut planner_state);
-        assert!(world.state.is_in_maintenance(SdsId(1)) && replicas_on(&world, 1) == 0);
+        assert!(world.state.topology().is_in_maintenance(SdsId(1)) && replicas_on(&world, 1) == 0);
         assert!(world.state.all_pgs().all(|pg| pg.is_fully_redundant() && pg.config.in_sync.len() == 2));
-        assert!(world.state.all_jobs().all(|job| job.kind != JobKind::Rebuild), "no replica was ever missing");
+        assert!(world.state.rebuild().all_jobs().all(|job| job.kind != JobKind::Rebuild), "no replica was ever missing");
         let entered = world
             .state
             .events_after(Revision(0))
@@ -76,15 +76,15 @@ fn all_replicas_move_away_before_maintenance_and_return_afterwards() {
 
         // The server in protected maintenance stops and returns without triggering a rebuild.
         world.ok(lost(1, 1));
-        assert!(world.state.all_jobs().all(|job| job.kind != JobKind::Rebuild), "nothing is missing");
+        assert!(world.state.rebuild().all_jobs().all(|job| job.kind != JobKind::Rebuild), "nothing is missing");
         world.ok(register_sds(1, 11, 2));
         assert_eq!(settle(&mut world, &mut planner_state), 0);
         world.ok(exit("s1"));
         assert!(none_drains(&world, 1) && world.reloaded() == world.state);
         settle(&mut world, &mut planner_state);
         assert_eq!((replicas_on(&world, 1), primaries_on(&world, 1) > 0), (held, true), "it has its share again");
-        assert!(world.state.all_jobs().all(|job| job.is_finished()));
-        let job = world.state.jobs_of(POOL).next_back().unwrap();
+        assert!(world.state.rebuild().all_jobs().all(|job| job.is_finished()));
+        let job = world.state.rebuild().jobs_of(POOL).next_back().unwrap();
         assert_eq!(
             (job.kind, job.state, job.why.as_str()),
             (JobKind::Rebalance, JobState::Done, "refill after a protected maintenance")
@@ -109,24 +109,24 @@ fn replicas_return_with_their_server_regardless_of_rebalance_auto() {
         }
         world.ok(exit("s1"));
         if !down_at_exit {
-            assert!(world.state.open_job(POOL, JobKind::Rebalance).is_some());
+            assert!(world.state.rebuild().open_job(POOL, JobKind::Rebalance).is_some());
             world.ok(lost(1, 1));
         }
         settle(&mut world, &mut planner_state);
-        assert!(world.state.all_jobs().all(|job| job.is_finished()), "nothing waits for it");
-        let [why] = world.state.why("device 1").try_into().unwrap();
+        assert!(world.state.rebuild().all_jobs().all(|job| job.is_finished()), "nothing waits for it");
+        let [why] = world.state.causes().why("device 1").try_into().unwrap();
         assert!(why.causes.iter().any(|cause| cause.what.contains("refilled once it is in service")), "{why:?}");
         assert!(world.reloaded() == world.state);
 
         world.ok(register_sds(1, 11, 2));
-        let job = world.state.open_job(POOL, JobKind::Rebalance).unwrap();
+        let job = world.state.rebuild().open_job(POOL, JobKind::Rebalance).unwrap();
         assert_eq!(job.why, "refill after a protected maintenance");
         settle(&mut world, &mut planner_state);
         assert_eq!((replicas_on(&world, 1), world.state.device(DeviceId(1)).unwrap().needs_refill), (held, false));
-        assert!(world.state.all_jobs().all(|job| job.is_finished()) && world.reloaded() == world.state);
+        assert!(world.state.rebuild().all_jobs().all(|job| job.is_finished()) && world.reloaded() == world.state);
         world.ok(lost(1, 11));
         world.ok(register_sds(1, 12, 3));
-        assert!(world.state.open_job(POOL, JobKind::Rebalance).is_none(), "the refill has finished");
+        assert!(world.state.rebuild().open_job(POOL, JobKind::Rebalance).is_none(), "the refill has finished");
     }
 }
 
@@ -205,13 +205,13 @@ fn a_server_that_fails_while_preparing_is_rebuilt_at_once_and_may_enter_early() 
     world.ok(lost(1, 1));
     // `rebuild.delay_ms` does not apply, because the replicas were to move anyway.
     settle(&mut world, &mut planner_state);
-    assert!(world.state.is_in_maintenance(SdsId(1)) && replicas_on(&world, 1) == 0);
+    assert!(world.state.topology().is_in_maintenance(SdsId(1)) && replicas_on(&world, 1) == 0);
 
     // An operator who cannot wait enters ordinary maintenance, which keeps the remaining replicas in place.
     let mut world = with_extra_sds(3);
     world.ok(protect("s1"));
     world.ok(enter("s1"));
-    assert!(world.state.is_in_maintenance(SdsId(1)) && replicas_on(&world, 1) > 0);
+    assert!(world.state.topology().is_in_maintenance(SdsId(1)) && replicas_on(&world, 1) > 0);
     assert_eq!(settle(&mut world, &mut planner_state), 0);
     world.ok(exit("s1"));
     assert!(none_drains(&world, 1));
@@ -229,7 +229,7 @@ fn a_permanent_drain_is_independent_of_protected_maintenance() {
     settle(&mut world, &mut planner_state);
     world.ok(exit("s1"));
     settle(&mut world, &mut planner_state);
-    assert_eq!((replicas_on(&world, 1), world.state.is_draining(DeviceId(1))), (0, true));
+    assert_eq!((replicas_on(&world, 1), world.state.rebuild().is_draining(DeviceId(1))), (0, true));
     world.ok(cancel("s1"));
 
     // A permanent drain first, then protected maintenance, with the drain cancelled midway.
@@ -239,7 +239,7 @@ fn a_permanent_drain_is_independent_of_protected_maintenance() {
     world.ok(cancel("s1"));
     assert!(all_drain(&world, 1), "the maintenance keeps it draining");
     settle(&mut world, &mut planner_state);
-    assert!(world.state.is_in_maintenance(SdsId(1)));
+    assert!(world.state.topology().is_in_maintenance(SdsId(1)));
     // A device added during the maintenance receives no replicas until it ends.
     let Body::RegisterComponent(mut start) = register_sds(1, 1, 1) else { unreachable!() };
     start.devices.push(opened(101, 1));
@@ -255,12 +255,12 @@ fn a_permanent_drain_is_independent_of_protected_maintenance() {
 fn an_empty_pool_or_server_enters_at_once() {
     let mut world = World::with_sds(3);
     world.ok(protect("s1"));
-    assert!(world.state.is_in_maintenance(SdsId(1)) && replicas_on(&world, 1) == 0, "the PGs are placed again");
+    assert!(world.state.topology().is_in_maintenance(SdsId(1)) && replicas_on(&world, 1) == 0, "the PGs are placed again");
     world.ok(exit("s1"));
-    assert!(replicas_on(&world, 1) > 0 && world.state.open_job(POOL, JobKind::Rebalance).is_none());
+    assert!(replicas_on(&world, 1) > 0 && world.state.rebuild().open_job(POOL, JobKind::Rebalance).is_none());
     world.ok(create_sds("s4"));
     world.ok(protect("s4"));
-    assert!(world.state.is_in_maintenance(SdsId(4)));
+    assert!(world.state.topology().is_in_maintenance(SdsId(4)));
     world.ok(exit("s4"));
     // With a single replica, only protected maintenance allows the server to stop.
     world.ok(delete(proto::Object::Pool, "p"));
@@ -282,7 +282,7 @@ fn an_empty_pool_or_server_enters_at_once() {
     world.ok(protect("s1"));
     let mut planner_state = BalancerState::default();
     settle(&mut world, &mut planner_state);
-    assert!(world.state.is_in_maintenance(SdsId(1)) && world.state.all_pgs().all(|pg| pg.config.in_sync.len() == 1));
+    assert!(world.state.topology().is_in_maintenance(SdsId(1)) && world.state.all_pgs().all(|pg| pg.config.in_sync.len() == 1));
 }
 
 #[test]

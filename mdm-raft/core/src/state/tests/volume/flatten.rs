@@ -65,7 +65,7 @@ fn a_snapshot_that_is_taken_during_a_flatten_is_copied_in_the_next_round() {
     let is_with_a = |name| volume(&world, name).vtree == volume(&world, "a").vtree;
     assert_eq!(["b", "b@new", "v", "v@other"].map(is_with_a), [true, true, false, false]);
     assert!(sees(&world, "b", "b@new"));
-    let layers = &world.state.tree(volume(&world, "a").vtree).unwrap().layers;
+    let layers = &world.state.snapshots().tree(volume(&world, "a").vtree).unwrap().layers;
     assert_eq!(layers.live.len(), 4, "the clones share one copy of the image");
 }
 
@@ -75,7 +75,7 @@ fn a_clone_whose_change_a_flatten_cannot_follow_stays_behind_with_its_snapshots(
         let mut world = flattening();
         let before = moving(&world).unwrap().clone();
         world.ok(change.clone());
-        if world.state.all_barriers().next().is_some() {
+        if world.state.snapshots().all_barriers().next().is_some() {
             end_barrier(&mut world);
         }
         let now = moving(&world).unwrap();
@@ -225,7 +225,7 @@ fn a_tree_that_the_end_of_a_barrier_crowds_is_noticed_in_the_next_pass() {
     world.ok(begin(&names.iter().map(|it| (it.as_str(), "s")).collect::<Vec<_>>()));
     let mut planner = FlattenPlanner::default();
     assert!(!planner.has_candidates(&world.state));
-    let barrier = world.state.all_barriers().next().unwrap().id.0;
+    let barrier = world.state.snapshots().all_barriers().next().unwrap().id.0;
     world.ok(end(barrier, 1));
     assert!(planner.has_candidates(&world.state));
 }
@@ -237,10 +237,10 @@ fn a_clone_skips_a_layer_only_if_all_of_it_is_unwritten_and_it_hides_nothing() {
     let clone_depth = |world: &mut World, name, unwritten: LayerId| {
         let Body::BeginCut(cut) = begin(&[("v", name)]) else { unreachable!() };
         world.ok(Body::BeginCut(proto::BeginCut { purpose: proto::CutPurpose::Clones.into(), ..cut }));
-        let Body::EndCut(cut) = end(world.state.all_barriers().next().unwrap().id.0, 1) else { unreachable!() };
+        let Body::EndCut(cut) = end(world.state.snapshots().all_barriers().next().unwrap().id.0, 1) else { unreachable!() };
         world.ok(Body::EndCut(proto::EndCut { unwritten_from_layer: unwritten.0, ..cut }));
         let made = volume(world, name);
-        world.state.tree(made.vtree).unwrap().layers.depth(made.head)
+        world.state.snapshots().tree(made.vtree).unwrap().layers.depth(made.head)
     };
     assert_eq!(["a", "b", "c"].map(|name| clone_depth(&mut world, name, LayerId(1))), [2, 2, 2]);
     let head = volume(&world, "v").head;

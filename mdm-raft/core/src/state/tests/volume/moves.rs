@@ -41,12 +41,12 @@ pub(crate) fn advance(world: &World, step: MoveStep) -> Body {
 }
 
 pub(crate) fn moving(world: &World) -> Option<&Move> {
-    world.state.all_moves().next().map(|(_, moving)| moving)
+    world.state.volumes().all_moves().next().map(|(_, moving)| moving)
 }
 
 /// Commits the snapshot barrier of a volume move's copy round, on its second attempt.
 pub(crate) fn end_barrier(world: &mut World) {
-    let barrier = world.state.all_barriers().next().unwrap().id.0;
+    let barrier = world.state.snapshots().all_barriers().next().unwrap().id.0;
     world.ok(retry(barrier, 1));
     world.ok(end(barrier, 2));
     assert!(world.reloaded() == world.state);
@@ -95,7 +95,7 @@ fn a_volume_moves_with_its_snapshots_and_without_its_clones() {
     world.ok(begin_move("v", "q"));
     finish(&mut world);
     assert_eq!(["v", "v@a", "c"].map(|name| volume(&world, name).pool.get()), [2, 2, 1]);
-    let layers = |name| world.state.tree(volume(&world, name).vtree).unwrap().layers.live.len();
+    let layers = |name| world.state.snapshots().tree(volume(&world, name).vtree).unwrap().layers.live.len();
     assert_eq!((layers("v"), layers("c"), sees(&world, "v", "v@a")), (2, 1, true));
 }
 

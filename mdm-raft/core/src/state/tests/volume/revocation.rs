@@ -63,7 +63,7 @@ fn a_jump_of_log_time_does_not_end_a_revocation() {
 #[test]
 fn nothing_is_recorded_while_an_older_mdm_may_apply_the_same_log() {
     let mut world = unmapped(false);
-    assert_eq!(world.state.revocations_of(VOLUME), []);
+    assert_eq!(world.state.volumes().revocations_of(VOLUME), []);
     world.ok(exclusive("b"));
 }
 
@@ -71,10 +71,10 @@ fn nothing_is_recorded_while_an_older_mdm_may_apply_the_same_log() {
 fn a_server_is_replaced_only_without_in_sync_and_fallback_replicas() {
     let mut world = World { manual_activation: true, ..unmapped(true) };
     world.ok(lost(2, 2));
-    assert_eq!(world.state.replaced_servers(), [].into(), "it is still a fallback");
+    assert_eq!(world.state.volumes().replaced_servers(), [].into(), "it is still a fallback");
     world.activate_all();
-    assert_eq!(world.state.replaced_servers(), [SdsId(2)].into());
-    assert_eq!(restored(&world.state.dump()).state.replaced_servers(), [].into());
+    assert_eq!(world.state.volumes().replaced_servers(), [SdsId(2)].into());
+    assert_eq!(restored(&world.state.dump()).state.volumes().replaced_servers(), [].into());
     world.ok(lost(1, 1));
-    assert_eq!(world.state.replaced_servers(), [SdsId(2)].into(), "the last one stays in sync");
+    assert_eq!(world.state.volumes().replaced_servers(), [SdsId(2)].into(), "the last one stays in sync");
 }

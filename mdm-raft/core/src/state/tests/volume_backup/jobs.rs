@@ -39,7 +39,7 @@ fn each_backup_builds_on_the_previous_one_and_one_snapshot_is_kept() {
     assign(&mut world);
     assert_eq!(base(&succeed(&mut world, full)), None);
     world.ok(delete(proto::Object::Volume, "x"));
-    assert_eq!((internal_volumes(&world).len(), world.state.all_volume_backups().count()), (1, 1));
+    assert_eq!((internal_volumes(&world).len(), world.state.backups().all_volume_backups().count()), (1, 1));
 }
 
 #[test]
@@ -82,7 +82,7 @@ fn a_job_without_its_snapshots_fails_and_the_next_success_clears_the_failure() {
     world.ok(delete(proto::Object::Volume, "w"));
     assert!(assign(&mut world).is_empty());
     assert_eq!(result(&world, deleted), BackupJobResult::Failed("volume w was deleted".into()));
-    let failures = |world: &World| world.state.all_volume_backups().map(|row| row.failure.clone()).collect::<String>();
+    let failures = |world: &World| world.state.backups().all_volume_backups().map(|row| row.failure.clone()).collect::<String>();
     assert!(failures(&world).ends_with("its snapshot could not be taken: a group is not served"));
     back_up(&mut world, &["v"]);
     assert_eq!(failures(&world), "");
@@ -96,7 +96,7 @@ fn jobs_go_to_the_least_busy_worker_and_leave_one_that_is_gone() {
     let verifications = [(); 4].map(|()| start(&mut world, verify_or_delete(&made, false)));
     assign(&mut world);
     let workers =
-        |world: &World| world.state.all_backup_jobs().map(|job| job.worker.map_or(0, SdcId::get)).collect::<Vec<_>>();
+        |world: &World| world.state.backups().all_backup_jobs().map(|job| job.worker.map_or(0, SdcId::get)).collect::<Vec<_>>();
     assert_eq!(workers(&world), [1, 2, 1, 2, 0]);
     for id in verifications {
         world.ok(cancel(id));
@@ -122,12 +122,12 @@ fn a_delete_waits_only_for_the_users_of_its_backup_and_is_not_overtaken() {
         [verify_or_delete(&made, false), verify_or_delete(&made, true), backup(&["v"]), backup(&["w"])]
             .map(|body| start(&mut world, body));
     assert_eq!(assign(&mut world), [reader, unrelated]);
-    assert_eq!(world.state.backup_job_wait(&job(&world, later)), Some(JobWait::Job(deletion)));
+    assert_eq!(world.state.backups().backup_job_wait(&job(&world, later)), Some(JobWait::Job(deletion)));
     succeed(&mut world, reader);
     assert_eq!(assign(&mut world), [deletion, unrelated]);
     let mut spared = [later, unrelated].map(|id| job(&world, id).backup);
     spared.sort();
-    assert_eq!(world.state.active_backups(made.target), spared);
+    assert_eq!(world.state.backups().active_backups(made.target), spared);
 
     succeed(&mut world, unrelated);
     let during = start(&mut world, backup(&["w"]));
@@ -142,7 +142,7 @@ fn a_delete_waits_only_for_the_users_of_its_backup_and_is_not_overtaken() {
     assert_eq!(assign(&mut world), [during, builder]);
     // The invariant check must catch a delete that runs beside a backup which builds on its victim.
     world.state.backups.jobs_mut().update(deletion, |job| job.worker = Some(SdcId(1)));
-    assert!(world.state.check().unwrap_err().contains("conflict, and both run"));
+    assert!(world.state.invariants().check().unwrap_err().contains("conflict, and both run"));
 }
 
 #[test]
@@ -168,7 +168,7 @@ fn a_backup_counts_as_damaged_until_it_passes_a_verification_or_is_deleted() {
         let job = start(&mut world, verify_or_delete(&made, delete));
         assign(&mut world);
         finish(&mut world, job, proto::FinishBackupJob { failure: failure.into(), damaged, ..Default::default() });
-        world.state.backup_target(made.target).unwrap().damaged.contains_key(&made.backup)
+        world.state.backups().backup_target(made.target).unwrap().damaged.contains_key(&made.backup)
     };
     assert!(!is_damaged_after(false, "access denied", false));
     for delete in [false, true] {
@@ -192,7 +192,7 @@ fn the_queue_and_the_history_are_bounded_and_a_long_job_stays_in_the_history() {
         world.ok(cancel(id));
     }
     assert_eq!(result(&world, queued[0]), BackupJobResult::Cancelled);
-    assert_eq!((world.state.finished_backup_jobs().count(), internal_volumes(&world).len()), (MAX_BACKUP_JOBS_KEPT, 1));
+    assert_eq!((world.state.backups().finished_backup_jobs().count(), internal_volumes(&world).len()), (MAX_BACKUP_JOBS_KEPT, 1));
 }
 
 #[test]
@@ -218,5 +218,5 @@ fn damage_in_an_older_backup_has_the_newest_verified() {
         verification,
         proto::FinishBackupJob { failure: "damaged".into(), damaged_volumes: strings(&["v"]), ..Default::default() },
     );
-    assert_eq!(Vec::from_iter(world.state.all_backup_jobs().map(|job| &job.backup)), [&newest.backup]);
+    assert_eq!(Vec::from_iter(world.state.backups().all_backup_jobs().map(|job| &job.backup)), [&newest.backup]);
 }

@@ -97,12 +97,12 @@ fn start(world: &mut World, body: Body) -> JobId {
 
 #[track_caller]
 fn job(world: &World, id: JobId) -> BackupJob {
-    world.state.backup_job(id).expect("the job is unfinished").clone()
+    world.state.backups().backup_job(id).expect("the job is unfinished").clone()
 }
 
 #[track_caller]
 fn result(world: &World, id: JobId) -> BackupJobResult {
-    world.state.finished_backup_job(id).expect("the job has finished").result.clone()
+    world.state.backups().finished_backup_job(id).expect("the job has finished").result.clone()
 }
 
 /// Applies the leader's decisions, with all workers alive, and returns the running jobs.
@@ -115,7 +115,7 @@ fn assign_with(world: &mut World, presence: impl Fn(SdcId) -> Presence) -> Vec<J
         world.ok(action.into());
     }
     assert!(world.reloaded() == world.state);
-    world.state.all_backup_jobs().filter(|job| job.worker.is_some()).map(|job| job.id).collect()
+    world.state.backups().all_backup_jobs().filter(|job| job.worker.is_some()).map(|job| job.id).collect()
 }
 
 /// Reports a running job's end as its worker, and returns the job as it was.

@@ -33,7 +33,7 @@ pub(in crate::state::tests) fn random_backup_command(rng: &mut ChaCha8Rng, world
     let state = &world.state;
     let [volume, other] = [(); 2].map(|()| format!("v{}", rng.random_range(1..=4)));
     let source = state.user_volumes().choose(rng).map_or(volume.clone(), |it| it.name.clone());
-    let made = state.finished_backup_jobs().filter(|job| job.kind == BackupJobKind::Backup).last().map(|job| {
+    let made = state.backups().finished_backup_jobs().filter(|job| job.kind == BackupJobKind::Backup).last().map(|job| {
         let volume = |name: &String| proto::BackupManifestVolume {
             name: name.clone(),
             volume_id: state.volume_by_name(name).map_or(0, |it| it.id.get()),
@@ -43,13 +43,13 @@ pub(in crate::state::tests) fn random_backup_command(rng: &mut ChaCha8Rng, world
         let volumes = job.volumes.iter().map(volume).collect();
         proto::BackupManifest { id: job.backup.clone(), schedule: job.schedule.clone(), volumes }
     });
-    let job = state.all_backup_jobs().choose(rng);
+    let job = state.backups().all_backup_jobs().choose(rng);
     let presences = [(); 4].map(|()| *[Presence::Alive, Presence::Alive, Presence::Gone].choose(rng).unwrap());
     match (rng.random_range(0..24), job) {
         (0, _) => {
             let workers = state.all_sdcs().filter(|_| rng.random_bool(0.8)).map(|sdc| sdc.name.as_str());
             let set = new_target("t", &workers.collect::<Vec<_>>());
-            let must_be_new = state.all_backup_targets().len() == 0;
+            let must_be_new = state.backups().all_backup_targets().len() == 0;
             Action::SetTarget(proto::SetBackupTarget {
                 must_be_new,
                 metadata_every_minutes: Some(rng.random_range(0..2)),
@@ -93,7 +93,7 @@ pub(in crate::state::tests) fn random_backup_command(rng: &mut ChaCha8Rng, world
 fn random_change(rng: &mut ChaCha8Rng, world: &World) -> Body {
     let [volume, other] = [(); 2].map(|()| format!("v{}", rng.random_range(1..=4)));
     let client = format!("c{}", rng.random_range(1..=3));
-    match (rng.random_range(0..24), world.state.all_barriers().next()) {
+    match (rng.random_range(0..24), world.state.snapshots().all_barriers().next()) {
         (0, Some(barrier)) => abandon(barrier.id.0),
         (1..=20, Some(barrier)) => end(barrier.id.0, 1),
         (0..=4, _) => create_volume(&volume, GIB),
@@ -127,14 +127,14 @@ fn after_any_sequence_all_jobs_finish_and_no_internal_volume_leaks() {
             world.ok(end(barrier.0, 1));
         }
         world.ok(create_sdc("last"));
-        let must_be_new = world.state.all_backup_targets().len() == 0;
+        let must_be_new = world.state.backups().all_backup_targets().len() == 0;
         world.ok(Action::SetTarget(proto::SetBackupTarget { must_be_new, ..new_target("t", &["last"]) }).into());
         while let Some(id) = assign(&mut world).pop() {
             succeed(&mut world, id);
         }
-        assert_eq!(world.state.all_backup_jobs().next(), None, "seed {seed}: a job waits for ever");
+        assert_eq!(world.state.backups().all_backup_jobs().next(), None, "seed {seed}: a job waits for ever");
         // Only the fixed seeds count, so that the coverage does not depend on luck.
-        let succeeded = world.state.finished_backup_jobs().filter(|job| job.result == BackupJobResult::Succeeded);
+        let succeeded = world.state.backups().finished_backup_jobs().filter(|job| job.result == BackupJobResult::Succeeded);
         kinds.extend(succeeded.filter(|_| crate::test_seeds::is_fixed(seed)).map(|job| format!("{:?}", job.kind)));
         world.apply(remove_schedule("s"));
         world.ok(remove_target("t"));

@@ -30,7 +30,7 @@ fn restored_volumes_appear_together_with_their_keys() {
         let volume = world.state.volume_by_name(name).unwrap();
         assert_eq!((volume.size.get(), volume.token_mode, volume.wrapped_key.len()), (GIB, TokenMode::PerIo, 92));
     }
-    assert_eq!(world.state.finished_backup_job(id).unwrap().volumes, ["x", "y"]);
+    assert_eq!(world.state.backups().finished_backup_job(id).unwrap().volumes, ["x", "y"]);
     assert_eq!(world.state.all_mappings().len(), 0);
 }
 

@@ -93,7 +93,7 @@ fn run_backup_and_delete_it(world: &mut World) {
     let made = finish(world, id, Vec::new());
     let id = super::start(world, verify_or_delete(&made, true));
     finish(world, id, vec![made.backup]);
-    assert!(world.state.backups_of_volume(VolumeId(2)).next().is_none());
+    assert!(world.state.backups().backups_of_volume(VolumeId(2)).next().is_none());
 }
 
 /// Unlike `super::assign`, this does not reload the state, which is a scan.
@@ -105,8 +105,8 @@ fn finish(world: &mut World, id: super::JobId, deleted_backups: Vec<String>) -> 
 }
 
 fn plan(World { state, .. }: &World) {
-    let (now, policy) = (state.log_time(), state.policy_by_name("s").unwrap());
-    let schedule = state.all_backup_schedules().next().unwrap();
+    let (now, policy) = (state.log_time(), state.snapshots().policy_by_name("s").unwrap());
+    let schedule = state.backups().all_backup_schedules().next().unwrap();
     due::due_backups(state, Clocks { log: now, wall_ms: 0 });
     assert!(due::is_overdue(state, schedule, policy, u64::MAX / 2));
     retention::pin_levels(state, policy, &mut RunHistory::load(state, policy));
@@ -118,7 +118,7 @@ fn query(world: &World) {
     let state = &world.state;
     world.findings();
     for object in ["volume v", "sdc c2", "pool p", "sds s1"] {
-        assert_eq!(state.why_at(object, state.log_time()).len(), 1, "{object}");
+        assert_eq!(state.causes().why_at(object, state.log_time()).len(), 1, "{object}");
     }
     assert_eq!(state.mapped_volume_count(SdcId(2)), BYSTANDERS);
     assert_eq!(state.snapshots_after(VolumeId(0), Some(VolumeId(1)), None).count(), 1);
@@ -137,7 +137,7 @@ fn a_copy_of_the_state_does_not_see_later_commands() {
     world.ok(delete_volume("w"));
     back_up(&mut world, &["v"]);
     assert!(copy == reloaded && copy != world.state);
-    assert_eq!((copy.check(), copy.mapped_volume_count(SdcId(1))), (Ok(()), 0));
+    assert_eq!((copy.invariants().check(), copy.mapped_volume_count(SdcId(1))), (Ok(()), 0));
 }
 
 #[test]

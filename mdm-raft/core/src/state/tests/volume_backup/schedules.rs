@@ -86,7 +86,7 @@ fn a_schedule_backs_up_at_its_own_interval_and_then_prunes() {
         let Some(backup) = start_due(&mut world, WALL_MS) else { continue };
         assert_eq!((backup.volumes.len(), base(&backup).is_some()), (2, minute > 1));
         let prune = succeed_and_prune(&mut world, &backup);
-        assert_eq!(world.state.retention_of(&prune).unwrap().last, 3);
+        assert_eq!(world.state.backups().retention_of(&prune).unwrap().last, 3);
         succeed(&mut world, prune.id);
         runs.push(backup.run);
     }
@@ -125,8 +125,8 @@ fn a_failed_backup_is_retried_with_backoff_and_becomes_overdue() {
         world.now += 1;
     }
     let overdue = |world: &World, minutes: u64| {
-        let schedule = world.state.all_backup_schedules().next().unwrap();
-        is_overdue(&world.state, schedule, world.state.policy(schedule.policy).unwrap(), WALL_MS + minutes * MINUTE)
+        let schedule = world.state.backups().all_backup_schedules().next().unwrap();
+        is_overdue(&world.state, schedule, world.state.snapshots().policy(schedule.policy).unwrap(), WALL_MS + minutes * MINUTE)
     };
     assert!(!overdue(&world, 2) && overdue(&world, 3));
     world.ok(Body::ChangePolicy(proto::ChangePolicy { name: "s".into(), paused: Some(true), ..Default::default() }));
@@ -142,7 +142,7 @@ fn a_backup_schedule_follows_its_snapshot_schedule() {
     for body in [rename_policy("s", "r"), set_policy("s", 1, &[2]), set_schedule("s", 0, 1)] {
         world.ok(body);
     }
-    let labels: Vec<_> = world.state.all_backup_schedules().map(|schedule| schedule.label.as_str()).collect();
+    let labels: Vec<_> = world.state.backups().all_backup_schedules().map(|schedule| schedule.label.as_str()).collect();
     assert_eq!(labels, ["s", "s.2"], "neither prunes the other's backups");
 
     let backup = start_due(&mut world, WALL_MS).unwrap();
@@ -162,10 +162,10 @@ fn the_metadata_is_backed_up_and_pruned_on_schedule() {
     world.ok(Action::SetTarget(set).into());
     let backup = start_due(&mut world, WALL_MS).unwrap();
     let prune = succeed_and_prune(&mut world, &backup);
-    assert_eq!((backup.kind, world.state.retention_of(&prune).unwrap().last), (BackupJobKind::Metadata, 7));
+    assert_eq!((backup.kind, world.state.backups().retention_of(&prune).unwrap().last), (BackupJobKind::Metadata, 7));
     succeed(&mut world, prune.id);
     assert_eq!(start_due(&mut world, WALL_MS + 9 * MINUTE), None);
-    let target = world.state.backup_target(backup.target).unwrap();
+    let target = world.state.backups().backup_target(backup.target).unwrap();
     assert_eq!([20, 21].map(|minutes| is_metadata_overdue(target, WALL_MS + minutes * MINUTE)), [false, true]);
 
     let next = start_due(&mut world, WALL_MS + 10 * MINUTE).unwrap();
@@ -182,7 +182,7 @@ fn a_volume_at_its_snapshot_limit_is_reported_and_does_not_stop_the_others() {
     take_scheduled_snapshots(&mut world, 1);
     let backup = start_due(&mut world, WALL_MS).unwrap();
     succeed(&mut world, backup.id);
-    let found = backups::findings(&world.state, world.state.backup_target(backup.target).unwrap(), None, WALL_MS);
+    let found = backups::findings(&world.state, world.state.backups().backup_target(backup.target).unwrap(), None, WALL_MS);
     assert!(
         matches!(&found[..], [only] if only.related == ["volume w"] && only.severity == Severity::Warning),
         "{found:?}"

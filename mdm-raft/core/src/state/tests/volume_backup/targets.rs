@@ -19,7 +19,7 @@ fn set_secrets(secrets: proto::BackupSecrets) -> Body {
 }
 
 fn target(state: &State) -> &BackupTarget {
-    state.all_backup_targets().next().unwrap()
+    state.backups().all_backup_targets().next().unwrap()
 }
 
 #[test]
@@ -47,7 +47,7 @@ fn invalid_targets_and_changes_are_refused() {
 
     world.ok(delete(proto::Object::Sdc, "c1"));
     world.ok(Action::SetTarget(proto::SetBackupTarget { workers: None, ..other }).into());
-    assert!(world.state.all_backup_targets().all(|target| target.workers == [SdcId(2)]));
+    assert!(world.state.backups().all_backup_targets().all(|target| target.workers == [SdcId(2)]));
     assert_eq!(world.refused(backup(&["v"])), ErrorCode::Invalid, "there are two targets");
 }
 
@@ -59,7 +59,7 @@ fn secrets_stay_out_of_diagnostics_and_metadata_backups() {
     assert!(!format!("{rotate:?}").contains(SECRET));
     world.ok(rotate);
     assert_eq!(last_event(&world), ("backup.set-target", "changed: credentials"));
-    assert_eq!(world.state.backup_secrets(target(&world.state).id).encryption_key, [7; 32], "the key stays");
+    assert_eq!(world.state.backups().backup_secrets(target(&world.state).id).encryption_key, [7; 32], "the key stays");
     let has_secret = |value: &[u8]| value.windows(SECRET.len()).any(|part| part == SECRET.as_bytes());
     let tables: Vec<_> = world.state.dump().into_iter().filter(|row| has_secret(&row.2)).map(|row| row.0).collect();
     assert!(tables.len() == 1 && !crate::backup::is_backed_up(tables[0]), "{tables:?}");
@@ -74,17 +74,17 @@ fn a_restored_cluster_uses_a_target_only_with_all_its_secrets() {
     assign(&mut before);
     let mut world = restored(&before.state.dump());
     assert!(matches!(result(&world, running), BackupJobResult::Failed(_)));
-    assert_eq!(world.state.all_volume_backups().count(), 0);
-    let problem = world.state.backup_target_problem(target(&world.state)).unwrap();
+    assert_eq!(world.state.backups().all_volume_backups().count(), 0);
+    let problem = world.state.backups().backup_target_problem(target(&world.state)).unwrap();
     assert!(problem.ends_with("run `pflex backup target set t --credentials-file FILE --key-file FILE`"), "{problem}");
-    assert!(world.state.find_usable_target("t").is_err());
+    assert!(world.state.backups().find_usable_target("t").is_err());
 
     let credentials = proto::BackupSecrets { encryption_key: Vec::new(), ..secrets() };
     assert_eq!(world.refused(set_secrets(credentials)), ErrorCode::Precondition);
     world.ok(change(proto::SetBackupTarget { bandwidth_limit: Some(1), ..Default::default() }));
-    assert!(target(&world.state).encrypted && world.state.find_usable_target("t").is_err());
+    assert!(target(&world.state).encrypted && world.state.backups().find_usable_target("t").is_err());
     world.ok(set_secrets(secrets()));
-    assert!(world.state.find_usable_target("t").is_ok());
+    assert!(world.state.backups().find_usable_target("t").is_ok());
 }
 
 #[test]
@@ -120,5 +120,5 @@ fn the_jobs_of_a_removed_worker_return_to_the_queue() {
     assert_eq!((job(&world, id).worker, assign(&mut world)), (None, vec![id]));
     world.ok(delete(proto::Object::Sdc, "c2"));
     assert!(assign(&mut world).is_empty() && world.state.all_mappings().len() == 0);
-    assert!(world.state.backup_target_problem(target(&world.state)).unwrap().contains("--worker"));
+    assert!(world.state.backups().backup_target_problem(target(&world.state)).unwrap().contains("--worker"));
 }

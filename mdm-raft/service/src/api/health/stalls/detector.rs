@@ -138,7 +138,7 @@ fn waiting_io(state: &State, client: Component, waiting: &[pb::WaitingIo], timeo
         return None;
     }
     // Skip client IO that waits for an unreachable server: the warning about that server covers it.
-    let unreached = state.unreachable_servers().filter(|(sdc, _)| sdc.id.get() == client.id);
+    let unreached = state.health().unreachable_servers().filter(|(sdc, _)| sdc.id.get() == client.id);
     let explained: BTreeSet<VolumeId> = unreached.flat_map(|(_, server)| server.volumes.iter().copied()).collect();
     overdue.retain(|io| !explained.contains(&VolumeId(io.volume_id)));
     let label = |io: &pb::WaitingIo| Some(format!("volume {}", state.volume(VolumeId(io.volume_id))?.name));

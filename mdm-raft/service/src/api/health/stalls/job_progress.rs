@@ -45,7 +45,7 @@ pub(super) fn sample(api: &Api, state: &State) -> BTreeMap<JobKey, JobSample> {
 
 fn replica_jobs(api: &Api, state: &State, jobs: &mut BTreeMap<JobKey, JobSample>) {
     let resync = api.liveness().resync();
-    for job in state.all_jobs().filter(|job| !job.is_finished()) {
+    for job in state.rebuild().all_jobs().filter(|job| !job.is_finished()) {
         let Some(pool) = state.pool(job.pool).filter(|pool| !pool.rebuild.paused) else { continue };
         // A rebuild that waits for a down server is no stall; the server itself is reported.
         if (job.kind, job.state) == (JobKind::Rebuild, JobState::Waiting) {
@@ -70,7 +70,7 @@ fn scrubs(api: &Api, state: &State, jobs: &mut BTreeMap<JobKey, JobSample>) {
     for pool in state.all_pools() {
         let Some(scrub) = pool.scrub.filter(|scrub| scrub.is_running()) else { continue };
         // A scrub pauses while the pool has a rebuild, drain or rebalance, so that is no stall.
-        if state.jobs_of(pool.id).any(|job| !job.is_finished()) {
+        if state.rebuild().jobs_of(pool.id).any(|job| !job.is_finished()) {
             continue;
         }
         let mut devices = state.all_devices().filter(|device| device.pool == Some(pool.id) && device.alive).peekable();
@@ -97,7 +97,7 @@ fn scrubs(api: &Api, state: &State, jobs: &mut BTreeMap<JobKey, JobSample>) {
 }
 
 fn volume_jobs(api: &Api, state: &State, jobs: &mut BTreeMap<JobKey, JobSample>) {
-    for (_, moving) in state.all_moves() {
+    for (_, moving) in state.volumes().all_moves() {
         let Some(volume) = moving.volumes.first().and_then(|id| state.volume(*id)) else { continue };
         let reports = api.server_streams().move_progress(state, moving.to_tree);
         let copied_bytes = reports.iter().map(|report| report.copied_bytes).fold(0, u64::saturating_add);
@@ -111,7 +111,7 @@ fn volume_jobs(api: &Api, state: &State, jobs: &mut BTreeMap<JobKey, JobSample>)
         };
         jobs.insert(JobKey::VolumeMove(moving.to_tree), sample);
     }
-    for barrier in state.all_barriers() {
+    for barrier in state.snapshots().all_barriers() {
         let Some(volume) = barrier.volumes.first().and_then(|first| state.volume(first.volume)) else { continue };
         let sample = JobSample {
             // The progress counters of a snapshot barrier never change, because a retry is not progress.

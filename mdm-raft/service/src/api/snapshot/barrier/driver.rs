@@ -72,7 +72,7 @@ async fn run_as_leader(api: &Api) {
             let mut streams = api.server_streams().lock_state();
             let mut actions = streams.barriers.poll(state, leader_since, now);
             streams.send(state, actions.orders);
-            if state.all_moves().next().is_some() {
+            if state.volumes().all_moves().next().is_some() {
                 actions.commands.extend(rounds.poll(state, &streams.progress(state), now));
             }
             if has_ticked {
@@ -110,7 +110,7 @@ async fn execute(api: &Api, body: Body) {
     let ended_tick = match &body {
         Body::EndCut(end) => api.read_local(|state| {
             state
-                .barrier(BarrierId(end.cut_id))
+                .snapshots().barrier(BarrierId(end.cut_id))
                 .filter(|barrier| matches!(barrier.purpose, BarrierPurpose::Tick(_)))
                 .map(|barrier| barrier.id)
         }),
@@ -149,7 +149,7 @@ async fn execute(api: &Api, body: Body) {
 async fn finish_scheduled_barrier(api: &Api, barrier: BarrierId, end: Body) -> Option<proto::Error> {
     let _exclusive = api.schedules().lock().await;
     if api.read_local(|state| {
-        state.barrier(barrier).is_some_and(|barrier| retention::barrier_deletes_too_much(state, barrier))
+        state.snapshots().barrier(barrier).is_some_and(|barrier| retention::barrier_deletes_too_much(state, barrier))
     }) {
         let why = "its schedule or an older snapshot changed while it was being taken; it will be retried".to_owned();
         return propose(api, Body::AbandonCut(proto::AbandonCut { cut_id: barrier.0, why, ..Default::default() }))

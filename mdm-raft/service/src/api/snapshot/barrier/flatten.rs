@@ -22,7 +22,7 @@ pub(super) async fn run(api: &Api) {
                 }
             }
         }
-        let is_busy = api.read_local(|state: &State| state.all_moves().any(|(_, moving)| moving.background));
+        let is_busy = api.read_local(|state: &State| state.volumes().all_moves().any(|(_, moving)| moving.background));
         tokio::time::sleep(if is_busy { BUSY_INTERVAL } else { IDLE_INTERVAL }).await;
     }
 }

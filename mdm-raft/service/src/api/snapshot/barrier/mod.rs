@@ -278,7 +278,7 @@ const fn server_of(order: Order) -> SdsId {
 /// Returns the server's live devices in the pools of a snapshot barrier, so that a hung device of another pool does not
 /// delay it.
 fn devices_in_barrier(state: &State, sds: SdsId, barrier: BarrierId) -> Vec<u32> {
-    let volumes = state.barrier(barrier).into_iter().flat_map(|barrier| &barrier.volumes);
+    let volumes = state.snapshots().barrier(barrier).into_iter().flat_map(|barrier| &barrier.volumes);
     let pools: BTreeSet<_> = volumes.filter_map(|entry| state.volume(entry.volume)).map(|volume| volume.pool).collect();
     let devices =
         state.devices_of(sds).filter(|device| device.alive && device.pool.is_some_and(|pool| pools.contains(&pool)));

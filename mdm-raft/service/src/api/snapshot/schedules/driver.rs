@@ -37,7 +37,7 @@ async fn run_as_leader(api: &Api) {
 
 /// Polls each snapshot schedule once. Fails if the outcome of a Raft command is unknown.
 async fn poll_schedules(api: &Api, schedulers: &mut BTreeMap<PolicyId, Scheduler>) -> Result<(), Status> {
-    let ids: Vec<PolicyId> = api.read_local(|state| state.all_policies().map(|policy| policy.id).collect());
+    let ids: Vec<PolicyId> = api.read_local(|state| state.snapshots().all_policies().map(|policy| policy.id).collect());
     schedulers.retain(|id, _| ids.binary_search(id).is_ok());
     api.schedules().failures().retain(|id, _| ids.binary_search(id).is_ok());
     for id in ids {
@@ -51,7 +51,7 @@ async fn poll_schedules(api: &Api, schedulers: &mut BTreeMap<PolicyId, Scheduler
         let _exclusive = api.schedules().lock().await;
         for _ in 0..MAX_STEPS {
             let clocks = api.clocks();
-            let body = api.read_local(|state| scheduler.step(state, state.policy(id)?, clocks));
+            let body = api.read_local(|state| scheduler.step(state, state.snapshots().policy(id)?, clocks));
             publish_failure(api, id, scheduler.failure());
             let Some(body) = body else { break };
             let Err(error) = api.propose(None, body).await else { continue };

@@ -88,7 +88,7 @@ impl Api {
 
     /// The reply to a change. The schedule may have been deleted since.
     fn changed_schedule(&self, id: u64, name: String) -> pb::Schedule {
-        let row = self.read_local(|state| self.schedule_rows(state, state.policy(PolicyId(id)).into_iter()).pop());
+        let row = self.read_local(|state| self.schedule_rows(state, state.snapshots().policy(PolicyId(id)).into_iter()).pop());
         row.unwrap_or_else(|| pb::Schedule { id, name, ..pb::Schedule::default() })
     }
 
@@ -118,8 +118,8 @@ impl Api {
 
     /// Returns the schedules of the volumes and snapshots in the tree of `volume`, with only that tree's volumes.
     pub(in crate::api) fn schedule_rows_of_tree(&self, state: &State, volume: &Volume) -> Vec<pb::Schedule> {
-        let members = || state.volumes_of_tree(volume.vtree);
-        let assigned = members().filter_map(|member| state.policy(member.policy?));
+        let members = || state.snapshots().volumes_of_tree(volume.vtree);
+        let assigned = members().filter_map(|member| state.snapshots().policy(member.policy?));
         let owners = members().filter_map(|member| Some(retention::owner(state, member)?.0));
         let policies: BTreeMap<_, _> = assigned.chain(owners).map(|policy| (policy.id, policy)).collect();
         let row = |(id, policy)| self.schedule_row(state, policy, members().filter(move |it| it.policy == Some(id)));
@@ -152,7 +152,7 @@ impl Api {
     pub(crate) fn failing_schedules(&self) -> Vec<Finding> {
         let failures = self.schedules().failures().clone();
         let finding = |(id, failure): (PolicyId, Failure)| {
-            let object = self.read_local(|state| Some(format!("schedule {}", state.policy(id)?.name)))?;
+            let object = self.read_local(|state| Some(format!("schedule {}", state.snapshots().policy(id)?.name)))?;
             let related = failure.volumes.iter().map(|name| format!("volume {name}")).collect();
             Some(Finding { related, ..Finding::warning(Code::ScheduleFailing, object, failure.why) })
         };
@@ -166,11 +166,11 @@ impl Api {
 
 /// A volume as users see it: `policy_id` names the schedule that will delete it, however it was taken.
 pub(crate) fn listed_volume(state: &State, row: &Volume) -> pb::Volume {
-    let revocations = state.revocations_of(row.id).iter().map(convert::revocation).collect();
+    let revocations = state.volumes().revocations_of(row.id).iter().map(convert::revocation).collect();
     let volume = pb::Volume { revocations, ..convert::volume_in(state, row) };
     let (policy_id, policy_minute) = match retention::owner(state, row) {
         Some((policy, number)) => (policy.id.0, number),
-        None if row.tick.is_some_and(|tick| state.policy(tick.policy).is_some()) => (0, 0),
+        None if row.tick.is_some_and(|tick| state.snapshots().policy(tick.policy).is_some()) => (0, 0),
         // Leave the snapshot of a deleted schedule as it is, so that it still names the schedule that took it.
         None => return volume,
     };
@@ -187,8 +187,8 @@ pub(crate) fn level_of(state: &State, snapshot: &Volume) -> Option<u32> {
 /// The `pflex why` explanation for `schedule NAME` or a bare name, before failures are added.
 pub(crate) fn explain(state: &State, object: &str) -> Option<pb::Explanation> {
     let name = object.trim();
-    let policy = state.policy_by_name(name.strip_prefix("schedule ").unwrap_or(name).trim())?;
-    let what = match state.volumes_on_policy(policy.id).count() {
+    let policy = state.snapshots().policy_by_name(name.strip_prefix("schedule ").unwrap_or(name).trim())?;
+    let what = match state.snapshots().volumes_on_policy(policy.id).count() {
         0 => "no volume is assigned; add one with `pflex schedule assign`".to_owned(),
         1 => "1 volume is assigned".to_owned(),
         volumes => format!("{volumes} volumes are assigned"),
@@ -216,6 +216,6 @@ fn policy_before_and_after<'a>(
     set: &proto::SetPolicy,
 ) -> Result<(Option<&'a Policy>, Policy), Status> {
     let set = proto::SetPolicy { name: state.resolve(EntityKind::Schedule, &set.name), ..set.clone() };
-    let new = state.preview_policy(&set).map_err(|refusal| error::from_rejection(&refusal))?;
-    Ok((state.policy_by_name(&set.name), new))
+    let new = state.snapshots().preview_policy(&set).map_err(|refusal| error::from_rejection(&refusal))?;
+    Ok((state.snapshots().policy_by_name(&set.name), new))
 }

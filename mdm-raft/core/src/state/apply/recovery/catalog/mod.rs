@@ -4,7 +4,7 @@
 //! During the recovery a catalog replaces everything. Afterwards it replaces only the pools that have not served IO
 //! since the restore.
 //!
-//! **Invariant:** a catalog is adopted whole or not at all, and only if the result passes [`State::check`].
+//! **Invariant:** a catalog is adopted whole or not at all, and only if the result passes `Invariants::check`.
 
 mod topology;
 mod volumes;
@@ -21,7 +21,7 @@ use prost::Message as _;
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        State,
+        State, feature,
         apply::{
             CommandRejection, Context, Effect,
             audit::{AuditEvent, object_names::counted},
@@ -59,7 +59,7 @@ impl Adoption<'_> {
     }
 }
 
-impl State {
+impl feature::Recovery {
     /// Returns the state for adopting the servers' catalogs (stored cluster maps), or `None` unless the cluster was
     /// restored from a backup by a release that has catalogs.
     pub fn catalog_recovery(&self) -> Option<CatalogRecovery> {
@@ -70,7 +70,7 @@ impl State {
     /// stored cluster map).
     pub fn may_be_newer_than_backup(&self, sds: SdsId) -> bool {
         let predates_restore =
-            sds.get() / Self::RESTORE_SKIP_SHORT < self.counters().sds.get() / Self::RESTORE_SKIP_SHORT;
+            sds.get() / State::RESTORE_SKIP_SHORT < self.counters().sds.get() / State::RESTORE_SKIP_SHORT;
         self.catalog_recovery().is_some_and(|recovery| sds > recovery.last_server)
             && (self.is_recovering() || (predates_restore && self.devices.values().any(|device| device.awaited)))
     }
@@ -121,7 +121,7 @@ impl State {
         if !continues {
             self.take_catalog_parts();
         }
-        self.catalog_parts.put(CatalogPart {
+        self.put(CatalogPart {
             index,
             process,
             revision,
@@ -136,7 +136,7 @@ impl State {
                 );
                 (what, Severity::Critical)
             });
-            self.put_event(
+            self.audit_mut().put_event(
                 context,
                 AuditEvent::new("cluster.catalog", object.clone(), what).by(object).with_severity(severity),
             );
@@ -147,7 +147,7 @@ impl State {
     /// Removes the uploaded parts of a server's catalog from the state and returns their bytes.
     pub(in crate::state) fn take_catalog_parts(&mut self) -> Vec<u8> {
         let indexes: Vec<u32> = self.catalog_parts.keys().collect();
-        indexes.into_iter().filter_map(|index| self.catalog_parts.remove(index)).flat_map(|part| part.bytes).collect()
+        indexes.into_iter().filter_map(|index| self.remove::<CatalogPart>(index)).flat_map(|part| part.bytes).collect()
     }
 
     /// Validates and adopts the catalog (stored cluster map) that a server uploaded. Returns the text and severity of
@@ -166,9 +166,9 @@ impl State {
             return Err("it was not written by this cluster before the restore".to_owned());
         }
         let mut trial = self.clone();
-        trial.merge_catalog(context, &catalog)?;
+        trial.recovery_mut().merge_catalog(context, &catalog)?;
         trial.update_derived_state(context);
-        trial.check()?;
+        trial.invariants().check()?;
         let too_late = self.merge_catalog(context, &catalog)?;
         let (pools, volumes) = (counted(catalog.pools.len(), "pool"), counted(catalog.volumes.len(), "volume"));
         let what = format!(
@@ -177,7 +177,7 @@ impl State {
         if too_late.is_empty() {
             return Ok((what, Severity::Info));
         }
-        self.record_loss(LossCause::LateServer, sds, &too_late);
+        self.health_mut().record_loss(LossCause::LateServer, sds, &too_late);
         let names = listed(&too_late);
         let what = format!("{what}; it arrived after its pools resumed service, so writes may be missing from {names}");
         Ok((what, Severity::Critical))
@@ -192,9 +192,9 @@ impl State {
         let adoption = Adoption { catalog, recovering, pools, restores: restores_before(catalog)? };
         self.raise_counters(adoption.restores);
         self.adopt_topology(context, &adoption)?;
-        catalog.sdcs.iter().try_for_each(|sdc| self.adopt_host(sdc, recovering))?;
+        catalog.sdcs.iter().try_for_each(|sdc| self.nvme_mut().adopt_host(sdc, recovering))?;
         let too_late = self.adopt_volumes(context, &adoption)?;
-        catalog.sdcs.iter().for_each(|sdc| self.adopt_namespaces(sdc, recovering));
+        catalog.sdcs.iter().for_each(|sdc| self.nvme_mut().adopt_namespaces(sdc, recovering));
         let last_device = catalog.devices.iter().map(|device| DeviceId(device.id)).max().filter(|_| recovering);
         if let Some(cluster) = self.cluster().cloned() {
             let devices_of_backup = cluster.devices_of_backup.max(last_device);
@@ -203,7 +203,7 @@ impl State {
                 catalog.sds.iter().map(|sds| SdsId(sds.id)).max().filter(|_| recovering).unwrap_or_default();
             let catalogs =
                 cluster.catalogs.map(|it| CatalogRecovery { last_server: it.last_server.max(last_server), ..it });
-            self.config.put(ConfigRow::Cluster(Cluster { devices_of_backup, revision_of_backup, catalogs, ..cluster }));
+            self.put(ConfigRow::Cluster(Cluster { devices_of_backup, revision_of_backup, catalogs, ..cluster }));
         }
         Ok(too_late)
     }
@@ -211,7 +211,7 @@ impl State {
     /// Raises the id counters. The lost cluster may have been restored again after the backup, and then used higher id
     /// ranges.
     fn raise_counters(&mut self, restores: u32) {
-        let (short, long) = ((restores + 1) * Self::RESTORE_SKIP_SHORT, u64::from(restores + 1) * Self::RESTORE_SKIP);
+        let (short, long) = ((restores + 1) * State::RESTORE_SKIP_SHORT, u64::from(restores + 1) * State::RESTORE_SKIP);
         let mut counters = self.counters();
         let skipped = (counters.volume.next(), VolumeId(long));
         let ids = &mut counters;
@@ -228,7 +228,7 @@ impl State {
         for id in [&mut ids.volume.0, &mut ids.barrier.0] {
             *id = long.max(*id);
         }
-        self.config.put(ConfigRow::Counters(counters));
+        self.put(ConfigRow::Counters(counters));
         self.update_unaccounted(Vec::new(), vec![skipped]);
     }
 }

@@ -17,7 +17,7 @@ use pflex_proto::{
 
 use super::{Adoption, claim_name};
 use crate::state::{
-    State,
+    State, feature,
     apply::{
         Context,
         recovery::{in_sync_devices_first, invalidate_incarnation},
@@ -32,7 +32,7 @@ use crate::state::{
     rebuild::moves::ReplicaAssignment,
 };
 
-impl State {
+impl feature::Recovery {
     pub(super) fn adopt_topology(&mut self, context: Context, adoption: &Adoption<'_>) -> Result<(), String> {
         self.adopt_pools(adoption)?;
         let owners = self.adopt_devices(context, adoption)?;
@@ -51,10 +51,10 @@ impl State {
         let pools: BTreeMap<_, _> = pools.collect::<Result<_, _>>().map_err(|why| why.to_string())?;
         for id in adoption.pools.iter().filter(|id| !pools.contains_key(id) && adoption.predates(id.get())) {
             for pg in self.pgs_of(*id).map(|pg| pg.id).collect::<Vec<_>>() {
-                self.pgs.remove(pg);
-                self.pg_reports.remove(pg);
+                self.remove::<Pg>(pg);
+                self.remove::<PgReports>(pg);
             }
-            self.pools.remove(*id);
+            self.remove::<Pool>(*id);
         }
         let mut taken =
             self.pools.values().filter(|it| !pools.contains_key(&it.id)).map(|it| it.name.clone()).collect();
@@ -90,9 +90,9 @@ impl State {
                 scrub: before.and_then(|it| it.scrub),
             };
             if row.min_in_sync > 1 || row.erasure.is_some() {
-                self.record_version_of_catalog();
+                self.pgs_mut().record_version_of_catalog();
             }
-            self.pools.put(row);
+            self.put(row);
         }
         Ok(())
     }
@@ -124,23 +124,23 @@ impl State {
                 (row.sds, row.awaited, row.reported_by, row.drain_is_temporary) = (device.sds, true, None, false);
                 row.set_in_service(false, context.log_time);
                 self.forget_reports_of(row.id);
-                self.record_version_of_catalog();
+                self.pgs_mut().record_version_of_catalog();
             }
             if row.awaited && row.incarnation < device.incarnation {
                 // The device may have been reset since the backup, which restarts its journal.
                 (row.incarnation, row.journal_groups, row.refused) = (device.incarnation, 0, None);
             }
             owners.insert(row.sds);
-            self.devices.put(row);
+            self.put(row);
         }
         for id in absent {
             if self.devices.get(id).is_some_and(|it| it.awaited && is_open(it.pool)) && !in_service.contains(&id) {
-                self.devices.remove(id);
+                self.remove::<Device>(id);
             }
         }
         let without_pool = self.devices.values().filter(|it| it.pool.is_some_and(|pool| !self.pools.contains(pool)));
         for id in without_pool.map(|device| device.id).collect::<Vec<_>>() {
-            self.devices.update(id, |device| device.pool = None);
+            self.update::<Device>(id, |device| device.pool = None);
         }
         Ok(owners)
     }
@@ -157,8 +157,8 @@ impl State {
                 && (sds.awaited || (sds.registration.is_none() && names.contains(&sds.name)))
         };
         for id in self.sds.values().filter(is_obsolete).map(|sds| sds.id).collect::<Vec<_>>() {
-            self.sds.remove(id);
-            self.remove_component_rows(Component { kind: Kind::Sds, id: id.get() });
+            self.remove::<Sds>(id);
+            self.topology_mut().remove_component_rows(Component { kind: Kind::Sds, id: id.get() });
         }
         servers.retain(|id, _| adoption.recovering || (owners.contains(id) && !self.sds.contains(*id)));
         let others = self.sds.values().filter(|sds| !servers.contains_key(&sds.id));
@@ -191,7 +191,7 @@ impl State {
             // With an empty registration, a running process is asked to register again instead of being told that a
             // newer process has replaced it.
             let registration = row.registration.or_else(|| with_devices.contains(&row.id).then(Registration::default));
-            self.sds.put(Sds { former_name, registration, ..row });
+            self.put(Sds { former_name, registration, ..row });
         }
         Ok(())
     }
@@ -208,22 +208,22 @@ impl State {
         };
         for id in self.domains.keys().filter(is_obsolete).collect::<Vec<_>>() {
             for set in self.fault_sets.values().filter(|set| set.domain == id).map(|set| set.id).collect::<Vec<_>>() {
-                self.fault_sets.remove(set);
+                self.remove::<FaultSet>(set);
             }
-            self.domains.remove(id);
+            self.remove::<Domain>(id);
         }
         domains.retain(|id, _| adoption.recovering || (used.contains(id) && !self.domains.contains(*id)));
         let mut taken =
             self.domains.values().filter(|it| !domains.contains_key(&it.id)).map(|it| it.name.clone()).collect();
         for (id, name) in domains {
-            self.domains.put(Domain { id, name: claim_name(&mut taken, checked_name(name)?, id.get()) });
+            self.put(Domain { id, name: claim_name(&mut taken, checked_name(name)?, id.get()) });
         }
         let mut taken = self.fault_sets.values().map(|set| set.name.clone()).collect();
         let sets: BTreeMap<_, _> = self.sds.values().filter_map(|sds| Some((sds.fault_set?, sds.domain))).collect();
         for (id, domain) in sets {
             if !self.fault_sets.contains(id) {
                 let name = claim_name(&mut taken, &format!("restored-{id}"), id.get());
-                self.fault_sets.put(FaultSet { id, domain, name });
+                self.put(FaultSet { id, domain, name });
             }
         }
         Ok(())
@@ -243,8 +243,8 @@ impl State {
                 let by = reported.map(|row| row.by.clone()).unwrap_or_default();
                 let PgConfig { epoch, primary, in_sync, replicas, volatility, coding, .. } = config.clone();
                 let erasure = self.pools.get(PoolId(pool.id)).and_then(|pool| pool.erasure);
-                if self.colocated_among(replicas.iter().copied().take(pool.copies as usize)).is_some() {
-                    self.record_version_of_catalog();
+                if self.rebuild().colocated_among(replicas.iter().copied().take(pool.copies as usize)).is_some() {
+                    self.pgs_mut().record_version_of_catalog();
                 }
                 let base = KnownConfig {
                     generation,
@@ -257,8 +257,8 @@ impl State {
                     erasure,
                     leaving: coding.and_then(|coding| coding.leaving),
                 };
-                self.pgs.put(self.pg_without_primary(context, id(index), &base, pool.copies as usize));
-                self.pg_reports.put(PgReports { pg: id(index), base: Some(base), by });
+                self.put(self.pg_without_primary(context, id(index), &base, pool.copies as usize));
+                self.put(PgReports { pg: id(index), base: Some(base), by });
             }
         }
         Ok(())
@@ -278,7 +278,7 @@ impl State {
         };
         let member = |member: &Member| {
             position_in(&replicas, leaving, member.device).filter(|position| *position < copies)?;
-            let present = self.current_member(member.device)?;
+            let present = self.pgs().current_member(member.device)?;
             Some(Member { incarnation: member.incarnation.min(present.incarnation), ..present })
         };
         let mut in_sync: Vec<Member> = known.in_sync.iter().filter_map(member).collect();
@@ -290,10 +290,10 @@ impl State {
         }
         let before = self.pgs.get(id).map(|pg| (pg.config.epoch.next(), pg.config.volatility)).unwrap_or_default();
         let config = ServingSet {
-            epoch: Epoch(known.epoch.get().saturating_add(Self::RESTORE_SKIP)).max(before.0),
+            epoch: Epoch(known.epoch.get().saturating_add(State::RESTORE_SKIP)).max(before.0),
             primary: None,
             in_sync,
-            volatility: VolatilityId(known.volatility.get().saturating_add(Self::RESTORE_SKIP)).max(before.1),
+            volatility: VolatilityId(known.volatility.get().saturating_add(State::RESTORE_SKIP)).max(before.1),
         };
         let (fallbacks, lost_unflushed) = (Vec::new(), BTreeSet::new());
         let (since, coding) = (context.revision, known.erasure.map(Coding::unaudited));
@@ -310,8 +310,8 @@ impl State {
                 && (adoption.predates(sdc.id.get()) || (sdc.registration.is_none() && names.contains(&sdc.name)))
         };
         for id in self.sdcs.values().filter(is_obsolete).map(|sdc| sdc.id).collect::<Vec<_>>() {
-            self.sdcs.remove(id);
-            self.remove_component_rows(Component { kind: Kind::Sdc, id: id.get() });
+            self.remove::<Sdc>(id);
+            self.topology_mut().remove_component_rows(Component { kind: Kind::Sdc, id: id.get() });
         }
         let others = self.sdcs.values().filter(|sdc| !clients.contains_key(&sdc.id));
         let mut taken = others.flat_map(|sdc| sdc.former_name.iter().chain([&sdc.name])).cloned().collect();
@@ -328,7 +328,7 @@ impl State {
             rows.push(row);
         }
         for row in rows {
-            self.sdcs.put(Sdc { former_name: row.former_name.filter(|name| taken.insert(name.clone())), ..row });
+            self.put(Sdc { former_name: row.former_name.filter(|name| taken.insert(name.clone())), ..row });
         }
         Ok(())
     }

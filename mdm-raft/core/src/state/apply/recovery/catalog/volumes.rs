@@ -15,13 +15,13 @@ use pflex_proto::{
 
 use super::{Adoption, claim_name};
 use crate::state::{
-    State,
+    State, feature,
     apply::{Context, recovery::trees::decode_reported_volume},
-    model::{Access, Mapping, Protection, Volume, VolumeTree},
+    model::{Pool, Access, Mapping, Protection, Volume, VolumeTree},
     snapshot::unused_layers::skip_after_restore,
 };
 
-impl State {
+impl feature::Recovery {
     /// Adopts the volumes of a server's catalog (its stored cluster map). Returns those that changed after the backup
     /// in pools that have already served IO without this catalog.
     pub(super) fn adopt_volumes(&mut self, context: Context, adoption: &Adoption<'_>) -> Result<Vec<String>, String> {
@@ -63,7 +63,7 @@ impl State {
         };
         let obsolete: Vec<VolumeId> = self.volumes.values().filter(is_obsolete).map(|volume| volume.id).collect();
         for id in &obsolete {
-            self.volumes.remove(*id);
+            self.remove::<Volume>(*id);
         }
         // A volume that is dropped here without a recorded deletion does not count as deleted, so servers keep its
         // chunks.
@@ -76,7 +76,7 @@ impl State {
             // The tree's layer numbers may already have been raised, for an older catalog or at the end of the
             // recovery, and must never decrease (layer rule L5).
             tree.layers.runs = tree.layers.runs.max(self.trees.get(id).map_or(0, |before| before.layers.runs));
-            self.trees.put(tree);
+            self.put(tree);
         }
         self.put_volumes(context, adoption, adopted);
         if !adoption.recovering {
@@ -101,12 +101,12 @@ impl State {
             remapped.contains(volume) || !self.volumes.contains(*volume) || !self.sdcs.contains(*sdc)
         };
         for key in self.mappings.keys().filter(is_stale).collect::<Vec<_>>() {
-            self.mappings.remove(key);
+            self.remove::<Mapping>(key);
         }
         for (id, (volume, mappings)) in adopted {
             let before = self.volumes.get(id);
             // Raise the volume's epoch to revoke all IO tokens from before the restore (safety rule S20).
-            let epoch = VolumeEpoch(volume.epoch.get().saturating_add(Self::RESTORE_SKIP));
+            let epoch = VolumeEpoch(volume.epoch.get().saturating_add(State::RESTORE_SKIP));
             let epoch = before.map_or(epoch, |before| before.epoch.next().max(epoch));
             let policy = before.and_then(|before| before.policy);
             let is_unchanged =
@@ -114,15 +114,15 @@ impl State {
             let unchanged = before.and_then(|before| before.protected).filter(is_unchanged);
             let protected = unchanged.or(volume.protected.map(|it| rebase_protection(context, it)));
             let name = claim_name(&mut taken, &volume.name, id.get());
-            self.pools.update(volume.pool, |pool| pool.used = true);
-            self.volumes.put(Volume { name, epoch, policy, protected, ..volume });
+            self.update::<Pool>(volume.pool, |pool| pool.used = true);
+            self.put(Volume { name, epoch, policy, protected, ..volume });
             for mapping in mappings.iter().filter(|_| remapped.contains(&id)) {
                 let writes = mapping.access() == pb::Access::ReadWrite && !self.is_limited_to_reading(id);
                 let access = if writes { Access::ReadWrite } else { Access::ReadOnly };
                 let pb::Mapping { sdc_id, iops_limit, bandwidth_limit, .. } = *mapping;
                 let identity = MappingIdentity::new(mapping.mapped_epoch, mapping.writable_epoch);
                 if self.sdcs.contains(SdcId(sdc_id)) {
-                    self.mappings.put(Mapping {
+                    self.put(Mapping {
                         volume: id,
                         sdc: SdcId(sdc_id),
                         access,

@@ -95,7 +95,7 @@ impl Cluster {
         let clocks = Clocks { log: LogTime(self.site.world.now), wall_ms: self.now_ms() + ahead_ms };
         for tick in due(&self.site.world.state, clocks.log) {
             self.site.world.ok(tick);
-            if self.site.world.state.all_barriers().next().is_some() {
+            if self.site.world.state.snapshots().all_barriers().next().is_some() {
                 self.site.end_barrier();
             }
         }
@@ -133,7 +133,7 @@ impl Cluster {
         world.ok(end(&[]));
         (self.mdm_backup, self.site.world) = (world.state.dump(), world);
         if self.bug == Some(Bug::RestoredRetentionApplies) {
-            let (wanted, old) = (self.keep, self.site.world.state.all_backup_schedules().next().unwrap().keep.last);
+            let (wanted, old) = (self.keep, self.site.world.state.backups().all_backup_schedules().next().unwrap().keep.last);
             self.set_schedule(old);
             self.keep = wanted;
         }
@@ -165,13 +165,13 @@ impl Cluster {
     }
 
     fn target(&self) -> &BackupTarget {
-        self.site.world.state.all_backup_targets().next().unwrap()
+        self.site.world.state.backups().all_backup_targets().next().unwrap()
     }
 
     fn run_jobs(&mut self) -> Verdict {
         while let Some(action) = next_action(&self.site.world.state, |_, _| Presence::Alive) {
             self.site.world.ok(action.into());
-            let job = self.site.world.state.all_backup_jobs().next().unwrap().clone();
+            let job = self.site.world.state.backups().all_backup_jobs().next().unwrap().clone();
             let mut finish = proto::FinishBackupJob { job_id: job.id.0, sdc_id: 1, ..Default::default() };
             let volumes = job.volumes.iter().map(|it| pb::BackupVolume {
                 name: it.name.clone(),
@@ -199,7 +199,7 @@ impl Cluster {
 
     fn prune(&mut self, job: &BackupJob) -> Result<Vec<String>, String> {
         let keep =
-            pb::BackupRetention { last: self.site.world.state.retention_of(job).unwrap().last, ..Default::default() };
+            pb::BackupRetention { last: self.site.world.state.backups().retention_of(job).unwrap().last, ..Default::default() };
         let mut seen = if self.bug == Some(Bug::CountsDamaged) { self.backups.clone() } else { self.undamaged() };
         if self.bug == Some(Bug::CountsBySchedule) {
             seen.iter_mut().for_each(|backup| backup.volumes.clear());

@@ -188,10 +188,10 @@ impl Model {
         primary.assign(1);
         primary.take_point(&standby.site, id);
         let (row, reports, mut volumes, mut blocks) = (primary.row(), standby.key_reports(), Vec::new(), Vec::new());
-        for (member, volume) in primary.world.state.members_of(&row) {
+        for (member, volume) in primary.world.state.replications().members_of(&row) {
             let (state, mut wrapped_key) = (&standby.site.world.state, volume.wrapped_key.clone());
             if let Some(copy) = state.volume_by_name(&volume.name).filter(|_| self.bug != Some(Bug::TakesAnyKey)) {
-                let held = &state.newest_content(&standby.site.row(), copy).wrapped_key;
+                let held = &state.replications().newest_content(&standby.site.row(), copy).wrapped_key;
                 wrapped_key = standby.declined.choose(copy.id, held, wrapped_key, &reports, true);
             }
             blocks.push((volume.name.clone(), primary.read(volume)[0]));
@@ -200,7 +200,7 @@ impl Model {
                 name: member.peer_name.clone(),
                 size_bytes: volume.size.get(),
                 wrapped_key,
-                settings: Some(primary.world.state.settings_of(volume)),
+                settings: Some(primary.world.state.volumes().settings_of(volume)),
                 is_recovered: member.is_recovered,
                 ..Default::default()
             });
@@ -248,7 +248,7 @@ impl Model {
         let real = std::mem::replace(&mut site.world, copy);
         let is_promoted = site.world.apply(command(Action::Failover("app".into()))).error().is_none();
         let row = site.row();
-        let blocks = site.world.state.members_of(&row).map(|(_, it)| (it.name.clone(), site.read(it)[0])).collect();
+        let blocks = site.world.state.replications().members_of(&row).map(|(_, it)| (it.name.clone(), site.read(it)[0])).collect();
         let got = (blocks, row.confirmed.map_or(0, |point| point.taken_at_ms));
         let is_readable = self.standby.keys.contains(&site.volume("vault").wrapped_key);
         site.world = real;

@@ -337,7 +337,7 @@ impl Simulation {
             let mut all = Vec::new();
             for (number, write) in barrier_writes {
                 let snapshot = made[&write.volume];
-                let view = state.tree(snapshot.vtree).expect("it has layers").layers.view(snapshot.head);
+                let view = state.snapshots().tree(snapshot.vtree).expect("it has layers").layers.view(snapshot.head);
                 let pg = state.pg(write.pg).expect("it is placed");
                 let copies = pg.config.in_sync.iter().map(|member| self.threads[&member.device].has(write.pg, number));
                 let layers: Vec<_> = copies.collect();
