@@ -109,9 +109,12 @@ impl Attach<'_> {
             && !self.is_revoked(&running.client, existing).await
         {
             // Also before a take-over, which must not revoke anything if the options differ.
-            let attachment = self.repeat(&running.client, existing).await?;
-            if !args.take_over {
-                return Ok((attachment, false));
+            match self.repeat(&running.client, existing).await {
+                Ok(attachment) if !args.take_over => return Ok((attachment, false)),
+                Ok(_) => {}
+                // Another take-over has just revoked the mapping, so the attachment is replaced like any revoked one.
+                Err(failure) if args.take_over && failure.exit() == Exit::NotFound => {}
+                Err(failure) => return Err(failure),
             }
         }
         let owns_mapping = failed.iter().filter(is_named).find(is_same).is_some_and(|replaced| replaced.owns_mapping);
