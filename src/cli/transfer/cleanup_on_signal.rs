@@ -7,7 +7,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use crate::error::{Exit, Failure};
 
 /// Receives SIGINT, SIGTERM and SIGHUP; they queue from [`Signals::listen`] on.
-pub(in crate::cli) struct Signals {
+pub(crate) struct Signals {
     interrupt: Signal,
     terminate: Signal,
     /// The SIGHUP stream; `None` under `nohup`, where a handler would end a command that is meant to survive a hangup.
@@ -15,17 +15,14 @@ pub(in crate::cli) struct Signals {
 }
 
 impl Signals {
-    pub(in crate::cli) fn listen() -> Result<Self, Failure> {
+    pub(crate) fn listen() -> Result<Self, Failure> {
         let listen = |kind| signal(kind).map_err(|error| Failure::io("listen for signals", error));
         let hangup = (!is_ignored(SignalKind::hangup())).then(|| listen(SignalKind::hangup())).transpose()?;
         Ok(Self { interrupt: listen(SignalKind::interrupt())?, terminate: listen(SignalKind::terminate())?, hangup })
     }
 
     /// Runs `work` until it ends, or fails if SIGINT, SIGTERM or SIGHUP arrives first.
-    pub(in crate::cli) async fn interrupt<T>(
-        &mut self,
-        work: impl Future<Output = Result<T, Failure>>,
-    ) -> Result<T, Failure> {
+    pub(crate) async fn interrupt<T>(&mut self, work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
         let hangup = async {
             match &mut self.hangup {
                 Some(hangup) => hangup.recv().await,

@@ -4,7 +4,7 @@
 //! server, so tokens, limits and encryption apply as for any application.
 
 pub(super) mod abandoned_import_cleanup;
-pub(super) mod cleanup_on_signal;
+pub(crate) mod cleanup_on_signal;
 pub(super) mod connect_to_sdc_nbd;
 pub(super) mod export;
 mod export_format;

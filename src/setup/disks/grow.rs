@@ -16,6 +16,7 @@ use super::{
     survey::device_on,
 };
 use crate::{
+    cli::transfer::cleanup_on_signal::Signals,
     daemon::Role,
     error::{Exit, Failure},
     global_options::Options,
@@ -44,9 +45,11 @@ pub(in crate::setup) fn grow(GrowArgs { disks, device_size, dir }: GrowArgs, opt
             Failure::new(Exit::Conflict, "the server does not answer").remedy(format!("start it with {start}"))
         })?;
         let check = |disk: &PathBuf| Growth::check(&server, &stats, disk, device_size);
+        // A signal must not end the command while an entry has `grow_to`.
+        let mut signals = Signals::listen()?;
         for growth in disks.iter().map(check).collect::<Result<Vec<_>, _>>()? {
             growth.set_key(&server, true)?;
-            let reloaded = reload(&server, options.timeout.unwrap_or(STARTUP_TIMEOUT)).await;
+            let reloaded = signals.interrupt(reload(&server, options.timeout.unwrap_or(STARTUP_TIMEOUT))).await;
             // Release 0.5.0 rejects the key, which would prevent a downgrade.
             growth.set_key(&server, false)?;
             reloaded?;
