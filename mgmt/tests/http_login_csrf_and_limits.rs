@@ -60,11 +60,11 @@ async fn a_link_logs_in_once_and_not_from_another_site() {
 }
 
 #[tokio::test]
-async fn a_cluster_without_users_is_explained() {
+async fn an_mdm_that_lacks_a_call_is_explained() {
     let console = console(None).await;
     let answer = console.form("/login", "", "user=alice&password=right").await;
     assert_eq!(answer.status, 503);
-    assert!(answer.body.contains("no users yet"), "{}", answer.body);
+    assert!(answer.body.contains("upgrade the MDMs"), "{}", answer.body);
 }
 
 #[tokio::test]

@@ -124,7 +124,6 @@ async fn request_filter(process: &Process, session: &Session, filter: Option<&st
     let not_forwarded = match forwarded {
         Ok(reply) if reply.unreachable.is_empty() => return Ok(reply.filter),
         Ok(reply) => Failure::new(Exit::Unreachable, format!("{what}: {}", reply.unreachable)),
-        Err(failure) if failure.is_unimplemented() => return request_filter_directly(process, session, filter).await,
         Err(failure) if matches!(failure.exit(), Exit::Usage | Exit::NotAllowed) => return Err(failure),
         Err(failure) => failure,
     };

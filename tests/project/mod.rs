@@ -2,6 +2,7 @@
 
 mod crate_graph;
 mod documents;
+mod fallbacks;
 mod reference;
 mod releases;
 mod scripts;

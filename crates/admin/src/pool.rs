@@ -3,28 +3,20 @@
 pub use pflex_erasure::Scheme;
 use pflex_proto::{
     grpc_error_status::{self, Reason},
-    pb::{
-        ClusterStatus, ClusterStatusRequest, ComponentKind, Compression, CreatePoolRequest, ErasureScheme, Pool,
-        PoolRow,
-    },
+    pb::{ClusterStatusRequest, Compression, CreatePoolRequest, ErasureScheme, Pool, PoolRow},
 };
 
 use crate::{Admin, MdmError, mdm_read, mdm_write};
 
-/// The major and minor number of the first release with coded pools.
-const FIRST_CODING_RELEASE: (u32, u32) = (0, 5);
-
 impl Admin {
     /// Creates a pool, and fails unless the result has the requested scheme.
-    ///
-    /// An MDM up to release 0.4.0 ignores the scheme, and would create a replicated pool. So a coded one is refused
-    /// here while any MDM is that old, because it may be the leader by the time the request arrives.
     pub async fn create_pool(&self, request: CreatePoolRequest) -> Result<Pool, MdmError> {
         let (object, wanted) = (format!("pool {}", request.name), request.erasure);
         let refusal =
             |why| MdmError::Refused(grpc_error_status::status(Reason::Precondition, format!("{object}: {why}")).into());
-        if wanted.is_some() {
-            check_mdms(&mdm_read!(self, Cluster.status(ClusterStatusRequest::default()))?).map_err(refusal)?;
+        // A leader older than 0.5.0 would ignore the scheme, and create a replicated pool.
+        if wanted.is_some() && !mdm_read!(self, Cluster.status(ClusterStatusRequest::default()))?.has_codes {
+            return Err(refusal("the MDM's release has no erasure coding; upgrade the MDMs".to_owned()));
         }
         let pool = mdm_write!(self, Admin.create_pool(request))?;
         check_scheme(&pool, wanted).map_err(refusal)?;
@@ -105,23 +97,6 @@ fn fault_domains(count: u32) -> String {
     if count == 1 { "1 server or fault set".to_owned() } else { format!("{count} servers or fault sets") }
 }
 
-fn check_mdms(status: &ClusterStatus) -> Result<(), String> {
-    let mdms = status.components.iter().filter(|it| it.kind() == ComponentKind::Mdm);
-    let older: Vec<_> = mdms.filter(|mdm| predates_coding(&mdm.version)).map(|mdm| mdm.name.as_str()).collect();
-    let names = match (older.is_empty(), status.has_codes) {
-        (true, true) => return Ok(()),
-        // A leader that was just downgraded may still be registered with the newer release.
-        (true, false) => "the MDM leader".to_owned(),
-        (false, _) => older.join(", "),
-    };
-    Err(format!("erasure coding is not supported by the release on {names}; upgrade all MDMs first"))
-}
-
-fn predates_coding(release: &str) -> bool {
-    let mut numbers = release.split('.').map_while(|number| number.parse::<u32>().ok());
-    numbers.next().zip(numbers.next()).is_some_and(|release| release < FIRST_CODING_RELEASE)
-}
-
 /// With `if_not_exists`, the reply is whichever pool has the name. One without copies was deleted meanwhile.
 fn check_scheme(pool: &Pool, wanted: Option<ErasureScheme>) -> Result<(), String> {
     if pool.erasure == wanted || pool.copies == 0 {
@@ -136,34 +111,13 @@ fn check_scheme(pool: &Pool, wanted: Option<ErasureScheme>) -> Result<(), String
 
 #[cfg(test)]
 mod tests {
-    use pflex_proto::pb::{CodingStatus, Component};
+    use pflex_proto::pb::CodingStatus;
 
     use super::*;
 
     fn pool(scheme: Option<&str>) -> Pool {
         let erasure = scheme.map(|scheme| scheme_message(scheme.parse().unwrap()));
         Pool { name: "ec".into(), copies: 2, erasure, ..Pool::default() }
-    }
-
-    #[test]
-    fn a_coded_pool_is_refused_while_any_mdm_would_ignore_its_scheme() {
-        let check = |has_codes, versions: [&str; 2]| {
-            let component = |kind: ComponentKind, name: &str, version: &str| Component {
-                kind: kind.into(),
-                name: name.into(),
-                version: version.into(),
-                ..Component::default()
-            };
-            let components = vec![
-                component(ComponentKind::Mdm, "mdm1", versions[0]),
-                component(ComponentKind::Mdm, "mdm2", versions[1]),
-                component(ComponentKind::Sdc, "sdc1", "0.4.0"),
-            ];
-            check_mdms(&ClusterStatus { has_codes, components, ..ClusterStatus::default() })
-        };
-        assert_eq!(check(true, [env!("CARGO_PKG_VERSION"), "0.10.0"]), Ok(()));
-        assert!(check(true, ["1.0.0", "0.4.0"]).unwrap_err().contains("the release on mdm2; upgrade"));
-        assert!(check(false, ["0.5.0", "0.5.0"]).unwrap_err().contains("the MDM leader"));
     }
 
     #[test]

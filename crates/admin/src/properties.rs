@@ -1,11 +1,10 @@
-//! Labels and attributes. Against an MDM of release 0.4.0, attributes travel as labels.
+//! Labels and attributes.
 
 use pflex_common::compat::labels;
 use pflex_proto::{
     id_in_place_of_name::by_id,
     pb::{self, Attributes, EntityKind},
 };
-use tonic::Code;
 
 use crate::{Admin, MdmError, mdm_read, mdm_write};
 
@@ -14,7 +13,7 @@ impl Admin {
     pub async fn properties(&self, kind: EntityKind, name: &str) -> Result<pb::ListPropertiesReply, MdmError> {
         let request = pb::ListPropertiesRequest { stale: self.is_stale, kind: kind.into(), name: name.to_owned() };
         let mut reply = mdm_read!(self, Properties.list(request))?;
-        reply.rows.iter_mut().for_each(separate_attributes);
+        reply.rows.iter_mut().for_each(keep_user_labels);
         Ok(reply)
     }
 
@@ -28,7 +27,7 @@ impl Admin {
         let request =
             pb::SelectVolumesRequest { stale: self.is_stale, kind: kind.into(), name: name.to_owned(), limit };
         let mut reply = mdm_read!(self, Properties.select_volumes(request))?;
-        reply.properties.iter_mut().for_each(separate_attributes);
+        reply.properties.iter_mut().for_each(keep_user_labels);
         Ok(reply)
     }
 
@@ -42,20 +41,14 @@ impl Admin {
         if change == Attributes::default() {
             return Ok(());
         }
-        let (kind, labels) = (kind.into(), labels::from_attributes(&change).into_iter().collect());
+        let kind = kind.into();
         let request = pb::SetAttributesRequest { request: None, kind, name: by_id(id), attributes: Some(change) };
-        match mdm_write!(self, Properties.set_attributes(request)) {
-            Err(error) if error.code() == Some(Code::Unimplemented) => {
-                let request = pb::SetLabelsRequest { request: None, kind, name: by_id(id), labels };
-                mdm_write!(self, Properties.set_labels(request)).map(drop)
-            }
-            result => result.map(drop),
-        }
+        mdm_write!(self, Properties.set_attributes(request)).map(drop)
     }
 }
 
-/// Takes the attributes out of the labels, where release 0.4.0 has them.
-fn separate_attributes(row: &mut pb::PropertiesRow) {
+/// Removes the labels in which the MDM repeats attributes for clients of release 0.4.0.
+fn keep_user_labels(row: &mut pb::PropertiesRow) {
     let mut own = row.labels.drain().collect();
     let found = labels::take_attributes(row.kind(), &mut own);
     row.attributes.get_or_insert(found);

@@ -63,8 +63,7 @@ impl ClientUsage {
 
     /// The device through which the client's host uses the volume.
     fn device(&self) -> Option<&str> {
-        // An MDM of release 0.4.0 names no path for an NVMe host.
-        self.live_attachment().map(|it| if it.path.is_empty() { "an NVMe device" } else { &it.path })
+        self.live_attachment().map(|it| it.path.as_str())
     }
 
     /// An NVMe host that has closed its paths may have another that is cut off, and then keeps its device.

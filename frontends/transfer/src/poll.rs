@@ -50,9 +50,9 @@ pub(crate) async fn run(context: &Context, keys: &WrappingKeys, assignments: &wa
                 }
             }
             Err(MdmError::Refused(status)) => {
-                let is_older_mdm = status.code() == tonic::Code::Unimplemented;
-                if !is_older_mdm && !std::mem::replace(&mut was_refused, true) {
+                if !std::mem::replace(&mut was_refused, true) {
                     warn!(
+                        code = ?status.code(),
                         why = status.message(),
                         "the MDM refuses this client as a worker for backups and replication"
                     );

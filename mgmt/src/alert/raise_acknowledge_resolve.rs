@@ -55,10 +55,6 @@ impl AlertTracker {
         alerts
     }
 
-    pub(crate) fn is_open(&self, rule: Rule, object: &str) -> bool {
-        self.open.contains_key(&(rule, object.to_owned()))
-    }
-
     /// Raises or updates an alert for each fault found in one cluster poll, and resolves every other open alert.
     pub(crate) fn apply_findings(&mut self, findings: Vec<Finding>, now_ms: u64) -> Vec<AlertChange> {
         let found: std::collections::BTreeSet<_> =

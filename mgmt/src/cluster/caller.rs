@@ -68,6 +68,9 @@ impl Caller {
 /// Formats a failed MDM call's error for the console's user.
 pub(crate) fn explain(error: &MdmError) -> String {
     match error {
+        MdmError::Refused(status) if status.code() == tonic::Code::Unimplemented && status.message().is_empty() => {
+            "the MDM's release does not support this; upgrade the MDMs".to_owned()
+        }
         MdmError::Refused(status) => status.message().to_owned(),
         MdmError::NoLeader { .. } if error.certificate_problem().is_some() => format!("{error}. Nothing was changed"),
         MdmError::NoLeader { .. } => {

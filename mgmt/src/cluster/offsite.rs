@@ -8,7 +8,6 @@ use pflex_proto::pb::{
     BackupJob, BackupJobState, BackupTarget, ListBackupJobsRequest, ListRequest, NewestBackup, Peer, Replication,
 };
 use tokio::time::{Instant, timeout};
-use tonic::Code;
 
 use super::Caller;
 
@@ -17,7 +16,7 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 /// Listing the newest backups this rarely makes the cost independent of their number: 10,000 are listed every 10 s.
 const LIST_PAUSE_PER_BACKUP: Duration = Duration::from_millis(1);
 
-/// What the cluster keeps outside its site. Empty if it uses neither feature, or if its MDMs lack them.
+/// What the cluster keeps outside its site. Empty if it uses neither feature.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Offsite {
     pub(crate) targets: Vec<BackupTarget>,
@@ -36,8 +35,8 @@ impl Offsite {
     pub(super) async fn fetch(caller: &Caller, previous: Option<&Self>) -> Option<Self> {
         let mut state = Self::default();
         let read = async {
-            unless_unimplemented(state.read_backups(caller, previous).await)?;
-            unless_unimplemented(state.read_replications(caller).await)
+            state.read_backups(caller, previous).await?;
+            state.read_replications(caller).await
         };
         timeout(TIMEOUT, read).await.ok()?.ok()?;
         Some(state)
@@ -81,8 +80,4 @@ impl Offsite {
 
 pub(crate) fn is_unfinished(job: &BackupJob) -> bool {
     matches!(job.state(), BackupJobState::Queued | BackupJobState::Running)
-}
-
-fn unless_unimplemented(outcome: Result<(), MdmError>) -> Result<(), MdmError> {
-    outcome.or_else(|error| if error.code() == Some(Code::Unimplemented) { Ok(()) } else { Err(error) })
 }

@@ -180,17 +180,11 @@ impl Monitor {
     async fn publish(&self, poll: Arc<ClusterPoll>, stats: ComponentStats) {
         let now_ms = formatting::now_ms();
         let mut tracker = self.tracker.lock().await;
-        let mut found = findings(&poll, |rule, object| tracker.is_open(rule, object));
-        // Keep the alerts that need the cluster map or a certificate probe until that arrives, or a console restart
-        // would resolve and raise them again.
-        let needs_map = !poll.has_map && !poll.status.has_codes;
-        let awaits_map = |object: &str| needs_map && tracker.is_open(Rule::Redundancy, object);
-        found.retain(|finding| finding.rule != Rule::Degraded || !awaits_map(&finding.object));
+        let mut found = findings(&poll);
+        // Keep the alerts that need a certificate probe until that arrives, or a console restart would resolve and
+        // raise them again.
         let before = tracker.open_alerts().into_iter().map(|alert| alert.finding);
-        found.extend(before.filter(|finding| {
-            (finding.rule == Rule::Redundancy && needs_map)
-                || (finding.rule == Rule::Certificate && poll.certificates.is_unknown(&finding.object))
-        }));
+        found.extend(before.filter(|it| it.rule == Rule::Certificate && poll.certificates.is_unknown(&it.object)));
         let changes = tracker.apply_findings(found, now_ms);
         self.view.send_modify(|view| {
             let alerts = tracker.open_alerts();
@@ -321,24 +315,6 @@ mod tests {
         poll.certificates.apply_scan(vec![("sds s1".to_owned(), ProbeResult::NoTls)]);
         monitor.publish(Arc::new(poll), ComponentStats::default()).await;
         assert!(matches!(notification_queue.try_recv(), Ok(AlertChange::Resolved(_))));
-    }
-
-    #[tokio::test]
-    async fn a_redundancy_alert_survives_a_restart_until_the_map_arrives() {
-        use pflex_proto::pb::{Pool, PoolRow};
-
-        let (rule, severity) = (Rule::Redundancy, Severity::Critical);
-        let finding = Finding { rule, object: "pool p".into(), severity, text: String::new() };
-        let acknowledged = Some(("alice".to_owned(), 2));
-        let alert = Alert { id: 1, finding, raised_at_ms: 1, acknowledged, resolved_at_ms: None };
-        let monitor = Monitor::new(Store::in_memory(), AlertTracker::new(vec![alert.clone()], 2), mpsc::channel(8).0);
-        let pool = Some(Pool { name: "p".into(), copies: 2, ..Pool::default() });
-        let pools = vec![PoolRow { pool, pgs_degraded: 1, ..PoolRow::default() }];
-        let poll = ClusterPoll { pools, ..ClusterPoll::default() };
-        monitor.publish(Arc::new(poll.clone()), ComponentStats::default()).await;
-        assert_eq!(monitor.view().alerts, [alert]);
-        monitor.publish(Arc::new(ClusterPoll { has_map: true, ..poll }), ComponentStats::default()).await;
-        assert_eq!(monitor.view().alerts.iter().map(|alert| alert.finding.rule).collect::<Vec<_>>(), [Rule::Degraded]);
     }
 
     #[tokio::test]

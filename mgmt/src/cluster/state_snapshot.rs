@@ -1,6 +1,6 @@
 //! One poll of the whole cluster's state, for the console's overview page and the alert rules.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::sync::Arc;
 
 use pflex_admin::mdm_read;
 use pflex_common::{
@@ -39,9 +39,7 @@ pub(crate) struct ClusterPoll {
     /// Number of volumes, clones included.
     pub(crate) volumes: usize,
     pub(crate) snapshots: usize,
-    /// Number of placement groups with only one in-sync replica, by pool id.
-    pub(crate) single_replica_pgs: BTreeMap<u32, usize>,
-    /// Whether the cluster map has arrived; until then `volumes`, `snapshots` and `single_replica_pgs` are unknown.
+    /// Whether the cluster map has arrived; until then `volumes` and `snapshots` are unknown.
     pub(crate) has_map: bool,
     /// The cluster map, whose tables are shared and not copied; empty until it has arrived.
     pub(crate) map: ClusterMap,
@@ -100,15 +98,11 @@ impl ClusterPoll {
         self.offsite = Offsite::fetch(caller, previous.as_deref()).await.map(Arc::new).or(previous).unwrap_or_default();
     }
 
-    /// Counts what only the cluster map shows: volumes, snapshots, and placement groups with one in-sync replica.
+    /// Counts what only the cluster map shows: volumes and snapshots.
     pub(crate) fn count_from_map(&mut self, map: &ClusterMap) {
         VolumeCounts { volumes: self.volumes, snapshots: self.snapshots } = map.volumes.counts();
         self.has_map = true;
         self.map = map.clone();
-        self.single_replica_pgs.clear();
-        for group in map.pgs.values().filter(|group| group.in_sync.len() == 1) {
-            *self.single_replica_pgs.entry(group.pg.pool.0).or_default() += 1;
-        }
     }
 
     /// Replaces the status with that of an MDM that does not lead. Only a leader knows the space in use, so its last

@@ -26,7 +26,7 @@ pub(crate) struct VolumeMove {
     pub(crate) baseline: (u64, u64),
 }
 
-/// Reads the running moves. An MDM of release 0.3.0 cannot list them, so errors leave the `previous` ones.
+/// Reads the running moves. Errors leave the `previous` ones.
 pub(super) async fn fetch(caller: &Caller, previous: &[VolumeMove], now_ms: u64) -> Vec<VolumeMove> {
     let list = async { mdm_read!(caller, Relocation.list_moves(ListMovesRequest {})) };
     let Ok(Ok(reply)) = timeout(CALL_TIMEOUT, list).await else { return previous.to_vec() };

@@ -54,8 +54,6 @@ pub(crate) enum LoginError {
     /// The cluster rejected the user name, password or one-time login code.
     #[error("{0}")]
     Refused(String),
-    #[error("this cluster has no users yet; run `pflex up` on its host and open the link that it prints")]
-    NoUsers,
     #[error("too many logins are in progress; try again in a moment")]
     Busy,
     #[error("{0}")]
@@ -141,9 +139,8 @@ impl Sessions {
         };
         let caller = Caller::unauthenticated(mdm.clone());
         let reply = mdm_read!(caller, Users.login(request)).map_err(|error| match error.code() {
-            Some(Code::Unimplemented) => LoginError::NoUsers,
+            Some(Code::Unimplemented) | None => LoginError::Unreachable(explain(&error)),
             Some(_) => LoginError::Refused(explain(&error)),
-            None => LoginError::Unreachable(explain(&error)),
         })?;
         let (cookie, now_ms) = (random(), formatting::now_ms());
         let tokens =

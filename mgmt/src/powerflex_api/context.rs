@@ -99,26 +99,17 @@ impl RequestContext {
         found.ok_or_else(|| Error::not_found(Kind::Volume))
     }
 
-    /// Reads the state of a volume's move; `None` if the volume is gone, or the MDM's release has no moves.
+    /// Reads the state of a volume's move; `None` if the volume is gone.
     pub(super) async fn show_move(&self, id: Id) -> Result<Option<pb::ShowMoveReply>> {
         match mdm_read!(self.caller, Relocation.show_move(pb::ShowMoveRequest { volume: id.reference() })) {
             Err(error) if error.reason() == Some(Reason::NotFound) => Ok(None),
-            Err(error) if error.code() == Some(tonic::Code::Unimplemented) => Ok(None),
             shown => Ok(Some(shown?)),
         }
     }
 
-    /// Reads the running volume moves. An MDM of release 0.3.0 cannot list them, so it is asked about `candidates`.
-    pub(super) async fn moves(&self, candidates: Vec<Id>) -> Result<Vec<pb::ShowMoveReply>> {
-        match mdm_read!(self.caller, Relocation.list_moves(pb::ListMovesRequest {})) {
-            Err(error) if error.code() == Some(tonic::Code::Unimplemented) => {}
-            listed => return Ok(listed?.moves),
-        }
-        let mut moves = Vec::new();
-        for id in candidates {
-            moves.extend(self.show_move(id).await?.filter(|shown| shown.moving.is_some()));
-        }
-        Ok(moves)
+    /// Reads the running volume moves.
+    pub(super) async fn moves(&self) -> Result<Vec<pb::ShowMoveReply>> {
+        Ok(mdm_read!(self.caller, Relocation.list_moves(pb::ListMovesRequest {}))?.moves)
     }
 
     pub(super) async fn status(&self) -> Result<pb::ClusterStatus> {

@@ -107,9 +107,6 @@ impl From<MdmError> for Error {
             Some(Reason::NotLoggedIn) => return Self::unauthorized(&message),
             Some(Reason::NotAllowed) => StatusCode::FORBIDDEN,
             Some(Reason::Overloaded | Reason::NoQuorum | Reason::NotLeader) => StatusCode::SERVICE_UNAVAILABLE,
-            None if error.code() == Some(tonic::Code::Unimplemented) => {
-                return Self::unavailable("The MDM leader runs a release without this API; upgrade the MDMs first");
-            }
             None => StatusCode::SERVICE_UNAVAILABLE,
             Some(_) => StatusCode::INTERNAL_SERVER_ERROR,
         };

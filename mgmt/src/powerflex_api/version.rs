@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use pflex_admin::mdm_read;
 use pflex_common::mdm::{CallTimeouts, MdmError};
-use pflex_proto::pb::{GetHostPolicyRequest, HostPolicy};
+use pflex_proto::pb::GetHostPolicyRequest;
 
 use super::{Result, context::RequestContext};
 
@@ -26,7 +26,7 @@ impl RequestContext {
             }
             answer => answer,
         };
-        Ok(if is_on(policy)? { WITH_HOST_POLICY } else { DEFAULT })
+        Ok(if policy?.networks.is_empty() { DEFAULT } else { WITH_HOST_POLICY })
     }
 
     /// Returns the version in the form of objects' fields, like `R3_6.0.0`.
@@ -35,14 +35,6 @@ impl RequestContext {
     }
 
     pub(super) async fn has_host_policy(&self) -> Result<bool> {
-        is_on(mdm_read!(self.caller, Hosts.get_policy(GetHostPolicyRequest { stale: false })))
-    }
-}
-
-fn is_on(policy: std::result::Result<HostPolicy, MdmError>) -> Result<bool> {
-    match policy {
-        // An MDM of release 0.4.0 has no policy.
-        Err(error) if error.code() == Some(tonic::Code::Unimplemented) => Ok(false),
-        policy => Ok(!policy?.networks.is_empty()),
+        Ok(!mdm_read!(self.caller, Hosts.get_policy(GetHostPolicyRequest { stale: false }))?.networks.is_empty())
     }
 }

@@ -25,10 +25,7 @@ const FIRST_USER: &str = "admin";
 
 pub(super) async fn secure(env: &CommandEnv, undo: bool, dry_run: bool) -> Result<(), Failure> {
     let session = env.session()?;
-    let Some(mut migration) = TlsMigration::fetch(&session).await? else {
-        // The MDMs are too old to support the TLS migration, so only authentication is switched on or off.
-        return set_access(&session, undo, dry_run).await;
-    };
+    let mut migration = TlsMigration::fetch(&session).await?;
     if undo {
         if migration.is_needed() && !migration.is_half_done() && !dry_run {
             migration.cancel().await?;

@@ -1,6 +1,6 @@
 //! `pflex cluster upgrade-check`: checks whether the next host can be restarted with another release.
 //!
-//! Uses only RPCs that every release supports, so a new CLI can check an old cluster. [`run_checks`] is pure.
+//! Uses only RPCs of the previous release, so a new CLI can check an old cluster. [`run_checks`] is pure.
 
 use std::{
     collections::BTreeMap,

@@ -207,15 +207,7 @@ pub(crate) async fn run(verb: Verb, console: Option<String>, env: &CommandEnv) -
             Ok(())
         }
         Verb::Email(mail) => {
-            let (what, mut values) = ("set up e-mail for alerts", mail.to_json()?);
-            let answer = match console.post(what, "alerts/email", &values).await {
-                Err(failure) if pflex_common::compat::lacks_encryption(&failure.to_string()) => {
-                    values["encryption"] = json!(Encryption::Starttls.api_name());
-                    console.post(what, "alerts/email", &values).await
-                }
-                answer => answer,
-            };
-            print_result(&answer?);
+            print_result(&console.post("set up e-mail for alerts", "alerts/email", &mail.to_json()?).await?);
             Ok(())
         }
     }

@@ -26,7 +26,7 @@ const STALE_TIMEOUT: Duration = Duration::from_millis(500);
 /// At most this many replications, and as many jobs, get a line, to fit one screen.
 const MAX_LINES: usize = 3;
 
-/// Each list is `None` if the MDM did not answer in time, or is of release 0.3.0.
+/// Each list is `None` if the MDM did not answer in time.
 #[derive(Default)]
 pub(super) struct Transfers {
     replications: Option<Vec<Replication>>,

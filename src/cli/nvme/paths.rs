@@ -1,4 +1,4 @@
-//! Which NVMe hosts a command would disturb. An MDM of release 0.3.0 has no hosts, and cannot list them.
+//! Which NVMe hosts a command would disturb.
 
 use pflex_admin::mdm_read;
 use pflex_proto::{
@@ -16,15 +16,13 @@ const FRESH: Freshness = Freshness::Linearizable;
 
 /// Returns the hosts that have a path.
 pub(in crate::cli) async fn connected_hosts(session: &Session) -> Result<Vec<NvmeHost>, Failure> {
-    let reply = mdm_read!(session, "list hosts", FRESH, Hosts.list(list_all(FRESH)));
-    let mut hosts = empty_if_unimplemented(reply)?.hosts;
+    let mut hosts = mdm_read!(session, "list hosts", FRESH, Hosts.list(list_all(FRESH)))?.hosts;
     hosts.retain(|host| !host.connected_gateways.is_empty());
     Ok(hosts)
 }
 
 pub(in crate::cli) async fn gateways(session: &Session, fresh: Freshness) -> Result<Vec<NvmeGateway>, Failure> {
-    let reply = mdm_read!(session, "list gateways", fresh, Hosts.list_gateways(list_all(fresh)));
-    Ok(empty_if_unimplemented(reply)?.gateways)
+    Ok(mdm_read!(session, "list gateways", fresh, Hosts.list_gateways(list_all(fresh)))?.gateways)
 }
 
 /// Warns about the hosts that lose a path when `client`, a name or `id:N`, stops being a gateway.
@@ -42,22 +40,4 @@ pub(in crate::cli) async fn warn_about_hosts_of(session: &Session, client: &str)
         }
     }
     Ok(())
-}
-
-fn empty_if_unimplemented<T: Default>(reply: Result<T, Failure>) -> Result<T, Failure> {
-    reply.or_else(|failure| if failure.is_unimplemented() { Ok(T::default()) } else { Err(failure) })
-}
-
-#[cfg(test)]
-mod tests {
-    use tonic::Status;
-
-    use super::*;
-
-    #[test]
-    fn only_an_mdm_without_the_service_counts_as_having_no_hosts() {
-        let hosts = |status| empty_if_unimplemented::<Vec<NvmeHost>>(Err(Failure::status("list hosts", status)));
-        assert_eq!(hosts(Status::unimplemented("")).ok(), Some(Vec::new()));
-        assert!(hosts(Status::unavailable("")).is_err());
-    }
 }

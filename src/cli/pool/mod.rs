@@ -258,11 +258,9 @@ fn record(row: &PoolRow, domains: &Names) -> Record {
         .column("pgs_unavailable", "UNAVAILABLE", row.pgs_unavailable)
         .wide("pgs_unassigned", "UNASSIGNED", row.pgs_unassigned)
         .wide("devices_to_follow", "DEVICES TO SPLIT", row.devices_to_follow);
-    // An MDM of release 0.3.0 does not report the thresholds.
-    let threshold = |percent: u32| Some(percent).filter(|percent| *percent > 0);
     scrub::columns(record, row.scrub.as_ref())
-        .detail("filling_percent", "FILLING AT %", threshold(row.filling_percent))
-        .detail("nearly_full_percent", "NEARLY FULL AT %", threshold(row.nearly_full_percent))
+        .detail("filling_percent", "FILLING AT %", row.filling_percent)
+        .detail("nearly_full_percent", "NEARLY FULL AT %", row.nearly_full_percent)
         .detail("min_in_sync", "MIN IN SYNC", pool.min_in_sync.max(1))
         .detail("pgs_below_min_in_sync", "PGS BELOW MIN", row.pgs_below_min_in_sync)
         .detail("pg_mode", "PG MODE", if row.automatic_pgs { "automatic" } else { "fixed" })

@@ -180,6 +180,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
                     must_be_new: true,
                     ..Default::default()
                 };
+                // An MDM that would ignore the calendar has no preview, and so fails here.
                 preview(&session, &what, &request).await?;
                 mdm_write!(session, &what, Snapshots.set_schedule(request))?;
             }
@@ -247,9 +248,8 @@ async fn set(
     mut args: ConfirmArgs,
 ) -> Result<bool, Failure> {
     let what = format!("change schedule {}", now.name);
-    let is_same = (now.every_minutes, &now.keep) == (request.every_minutes, &request.keep);
     let action = match preview(session, &what, &request).await? {
-        Some(SchedulePreview { deleted_snapshots, deleted_count: count @ 1.. }) => {
+        SchedulePreview { deleted_snapshots, deleted_count: count @ 1.. } => {
             eprintln!(
                 "these snapshots will be deleted when the next ones have been taken, unless mapped or protected:"
             );
@@ -262,12 +262,7 @@ async fn set(
             args.yes |= !(io::stdin().is_terminal() && io::stderr().is_terminal());
             format!("{what} and delete {count} of its snapshots")
         }
-        None if !is_same => {
-            eprintln!("warning: an MDM runs an older release, which may delete old snapshots after this change");
-            args.yes = true;
-            what.clone()
-        }
-        Some(_) | None => {
+        SchedulePreview { .. } => {
             args.yes = true;
             what.clone()
         }
@@ -276,24 +271,9 @@ async fn set(
     Ok(run_confirmed(session, args, &action, &now.name, set).await?.is_some())
 }
 
-/// Asks the MDM which snapshots a schedule change would delete; `None` from release 0.3.0. That release would silently
-/// drop a time of day or weekdays, so such a change is refused here.
-async fn preview(
-    session: &Session,
-    what: &str,
-    request: &SetScheduleRequest,
-) -> Result<Option<SchedulePreview>, Failure> {
-    match mdm_read!(session, what, FRESH, Snapshots.preview_schedule(request.clone())) {
-        Err(failure) if failure.is_unimplemented() => match request.calendar {
-            Some(_) => Err(Failure::new(
-                Exit::Conflict,
-                format!("cannot {what}: an MDM runs an older release, which ignores --at and --on"),
-            )
-            .remedy("upgrade all MDMs first")),
-            None => Ok(None),
-        },
-        answer => answer.map(Some),
-    }
+/// Asks the MDM which snapshots a schedule change would delete.
+async fn preview(session: &Session, what: &str, request: &SetScheduleRequest) -> Result<SchedulePreview, Failure> {
+    mdm_read!(session, what, FRESH, Snapshots.preview_schedule(request.clone()))
 }
 
 async fn assign(session: &Session, schedule: &str, volumes: Vec<String>) -> Result<(), Failure> {

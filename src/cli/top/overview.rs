@@ -72,10 +72,7 @@ pub(super) async fn fetch(session: &Session) -> Result<Overview, Failure> {
     let request = ListRebuildsRequest { stale: false, pool: String::new(), unfinished: true };
     let rebuilds = mdm_read!(session, "list rebuilds", fresh, Work.list_rebuilds(request))?.rebuilds;
     let pools = mdm_read!(session, "list pools", fresh, Admin.list_pools(list_all(fresh)))?.pools;
-    let moves = match move_and_flatten::running_moves(session).await {
-        Err(failure) if failure.is_unimplemented() => Vec::new(),
-        moves => moves?,
-    };
+    let moves = move_and_flatten::running_moves(session).await?;
     Ok(overview(status, &rebuilds, &pools, &moves))
 }
 

@@ -127,10 +127,8 @@ async fn is_in_use(session: &Session, volume: &Volume) -> Result<bool, Failure> 
 /// The time since a mapping of the volume was renewed; none if it has no temporary mapping.
 async fn idle_ms(session: &Session, volume: &Volume) -> Result<Option<u64>, Failure> {
     let request = pb::ListTemporaryMappingsRequest { volume_id: volume.id };
-    match mdm_read!(session, "list temporary mappings", FRESH, TemporaryMappings.list(request)) {
-        Err(failure) if failure.is_unimplemented() => Ok(None),
-        reply => Ok(reply?.mappings.iter().map(|mapping| mapping.idle_ms).min()),
-    }
+    let reply = mdm_read!(session, "list temporary mappings", FRESH, TemporaryMappings.list(request))?;
+    Ok(reply.mappings.iter().map(|mapping| mapping.idle_ms).min())
 }
 
 /// Fetches the volume's current state from the MDM; `None` if it was deleted.

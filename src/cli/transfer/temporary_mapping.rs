@@ -1,7 +1,7 @@
 //! The temporary mapping that a transfer needs while it runs.
 //!
 //! The MDM leader keeps the mapping only while it is renewed, so it ends even after `kill -9`. Several commands can
-//! share it. MDMs of release 0.3.0 lack temporary mappings, so an ordinary one is created and removed instead.
+//! share it. If the cluster's format has no room for it, an ordinary mapping is created and removed instead.
 
 use std::time::Duration;
 
@@ -33,11 +33,7 @@ pub(super) async fn while_mapped<T>(
     let what = format!("map {} to {}", volume.name, sdc.name);
     let holder = MappingHolder { volume_id: volume.id, sdc_id: sdc.id, holder: rand::random() };
     let request = AcquireMappingRequest { request: None, holder: Some(holder), access: access.into() };
-    let acquired = match mdm_write!(session, &what, TemporaryMappings.acquire(request)) {
-        Err(failure) if failure.is_unimplemented() => false,
-        reply => reply?.acquired,
-    };
-    if acquired {
+    if mdm_write!(session, &what, TemporaryMappings.acquire(request))?.acquired {
         let renewing = async {
             while !is_lost(session, holder).await {
                 tokio::time::sleep(RENEW_INTERVAL).await;

@@ -58,12 +58,12 @@ pub(super) async fn with_protection(
     volume: &Volume,
 ) -> Result<Record, Failure> {
     let what = format!("show volume {}", volume.name);
-    let replications = or_empty(mdm_read!(session, &what, fresh, Replications.list(list_all(fresh))))?.replications;
+    let replications = mdm_read!(session, &what, fresh, Replications.list(list_all(fresh)))?.replications;
     let replication = replications
         .iter()
         .find(|it| it.volumes.iter().any(|member| member.volume_id == volume.id))
         .map(|it| Value::from(&it.name).labelled(format!("{} ({}, peer {})", it.name, role_name(it.role()), it.peer)));
-    let backups = or_empty(mdm_read!(session, &what, fresh, Backups.list_newest(list_all(fresh))))?.backups;
+    let backups = mdm_read!(session, &what, fresh, Backups.list_newest(list_all(fresh)))?.backups;
     let newest = backups.iter().filter(|it| it.volume_id == volume.id).max_by_key(|it| it.taken_at_ms);
     let newest = newest.map(|it| {
         fields::newest_backup(it).labelled(format!("{} in {}, {} old", it.backup, it.target, format_age(it.age_ms)))
@@ -73,9 +73,4 @@ pub(super) async fn with_protection(
         "NEWEST BACKUP",
         newest,
     ))
-}
-
-/// An MDM of release 0.3.0 has neither backups nor replications.
-fn or_empty<T: Default>(reply: Result<T, Failure>) -> Result<T, Failure> {
-    reply.or_else(|failure| if failure.is_unimplemented() { Ok(T::default()) } else { Err(failure) })
 }

@@ -199,10 +199,7 @@ async fn check_clients(session: &Session, volumes: &[&Volume], new: &ClientKey) 
     let clients = rows.into_iter().filter_map(|row| row.sdc).filter(|sdc| lacking.contains(&sdc.id));
     let names = clients.map(|sdc| sdc.name).collect::<Vec<_>>().join(", ");
     Err(Failure::new(Exit::Conflict, format!("no key was rotated: the new key is not reported by client {names}"))
-        .remedy(
-            "add the new key to that client's `volume_key_file`; for a client that is stopped or of release \
-                 0.3.0, give --force",
-        ))
+        .remedy("add the new key to that client's `volume_key_file`; for a client that is stopped, give --force"))
 }
 
 /// Formats the first volume's name, and how many other volumes there are.

@@ -30,10 +30,7 @@ pub(in crate::cli) async fn with_usage(
     let (what, request) = (format!("show volume {}", volume.name), VolumeUsageRequest { volume: volume.name.clone() });
     let usage = match fresh {
         Freshness::Stale => None,
-        Freshness::Linearizable => match mdm_read!(session, &what, fresh, Snapshots.usage(request)) {
-            Err(failure) if failure.is_unimplemented() => None,
-            usage => Some(usage?),
-        },
+        Freshness::Linearizable => Some(mdm_read!(session, &what, fresh, Snapshots.usage(request))?),
     };
     Ok(with_allocation(record, volume)
         .detail("written_bytes", "WRITTEN", usage.map(|usage| Value::Bytes(usage.written_bytes)))

@@ -138,6 +138,7 @@ impl LocalServer {
 
     /// Whether [`Self::stats`] shows the outcome of a reload from now on. `None` if the server is too old to tell.
     pub(super) async fn has_finished(&self, Reload(before): Reload) -> Option<bool> {
+        // Expires after 0.6: a server of 0.5.0 does not count its reloads.
         let before = before?;
         Some(self.reloads().await.is_some_and(|now| now != before))
     }

@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use pflex_attach::sdc_socket;
-use pflex_common::compat;
 use pflex_proto::pb::{AttachSocketReply, MappedVolumeInfo, attach_refusal::Kind};
 use tonic::Status;
 
@@ -47,7 +46,7 @@ impl Sdc {
             Kind::NotMapped => Ok(Lookup::NotMapped(format!(
                 "it does not exist, or is not mapped to client {client}; check its VolumeAttachment"
             ))),
-            Kind::Permanent if refusal.needs_key.unwrap_or_else(|| compat::needs_key(&refusal)) => Ok(Lookup::NeedsKey),
+            Kind::Permanent if refusal.needs_key() => Ok(Lookup::NeedsKey),
             Kind::Permanent => Err(Status::failed_precondition(refusal.message)),
         }
     }

@@ -3,8 +3,6 @@
 //! The MDM judges the cluster, and each of its findings maps to an alert name. The console adds only what it alone
 //! observes: certificates, the token audit log, and a cluster that does not answer.
 
-mod legacy;
-
 use std::collections::BTreeMap;
 
 use pflex_proto::{
@@ -74,10 +72,13 @@ const HOUR_MS: u64 = 3_600_000;
 /// How long before a certificate expires an alert is raised: the time needed to get one from an external CA.
 const CERTIFICATE_WARNING_MS: u64 = 21 * 24 * HOUR_MS;
 
-/// Evaluates all alert rules on one cluster poll. `was_open` tells whether an alert is already open, for hysteresis.
-pub(crate) fn findings(poll: &ClusterPoll, was_open: impl Fn(Rule, &str) -> bool) -> Vec<Finding> {
-    let mut found =
-        if poll.status.has_codes { from_reasons(&poll.status.reasons) } else { legacy::findings(poll, was_open) };
+/// Evaluates all alert rules on one cluster poll.
+pub(crate) fn findings(poll: &ClusterPoll) -> Vec<Finding> {
+    let mut found = from_reasons(&poll.status.reasons);
+    if !poll.status.has_codes && !poll.status.members.is_empty() {
+        let text = "the MDM leader's release is too old for this console, which may miss faults; upgrade the MDMs";
+        found.push(finding(Rule::Reason, "MDM leader", Severity::Warning, text));
+    }
     found.extend(check_audit_log(poll));
     found.extend(poll.certificates.known.iter().filter_map(|one| check_certificate(one, poll.taken_at_ms)));
     found

@@ -88,11 +88,8 @@ impl RequestContext {
         let every_minutes = params.require("autoSnapshotCreationCadenceInMin")?;
         let keep = params.require("numOfRetainedSnapshotsPerLevel")?;
         let request = pb::SetScheduleRequest { schedule, every_minutes, keep, must_be_new, ..Default::default() };
-        match mdm_read!(self.caller, Snapshots.preview_schedule(request.clone())) {
-            // An MDM of release 0.3.0 cannot preview which snapshots the change deletes; continue without a warning.
-            Err(error) if error.code() == Some(tonic::Code::Unimplemented) => {}
-            preview => drop(self.warning.set(deletion_warning(&preview?))),
-        }
+        let preview = mdm_read!(self.caller, Snapshots.preview_schedule(request.clone()))?;
+        drop(self.warning.set(deletion_warning(&preview)));
         Ok(Kind::SnapshotPolicy.id(mdm_write!(self.caller, Snapshots.set_schedule(request))?.id))
     }
 

@@ -14,11 +14,7 @@ impl RequestContext {
     }
 
     pub(super) async fn sdt_objects(&self) -> Result<Vec<Value>> {
-        let mut gateways = match mdm_read!(self.caller, Hosts.list_gateways(pb::ListRequest::default())) {
-            // An MDM of release 0.3.0 has no gateways.
-            Err(error) if error.code() == Some(tonic::Code::Unimplemented) => Vec::new(),
-            listed => listed?.gateways,
-        };
+        let mut gateways = mdm_read!(self.caller, Hosts.list_gateways(pb::ListRequest::default()))?.gateways;
         // OpenStack connects in this order, and a machine's first path does all its IO.
         if gateways.len() > 1 && self.has_host_policy().await? {
             gateways.shuffle(&mut rand::rng());

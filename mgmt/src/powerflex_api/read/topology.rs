@@ -83,8 +83,6 @@ fn domain(domain: &pb::Domain, system: Id) -> Value {
 
 fn pool(row: &pb::PoolRow, pool: &pb::Pool, labels: &Properties, settings: &HashMap<String, u64>) -> Value {
     let rebuild = pool.rebuild.unwrap_or_default();
-    // An MDM of release 0.3.0 has only the cluster's thresholds.
-    let threshold = |own: u32, key| if own == 0 { settings.get(key).copied() } else { Some(own.into()) };
     let mut object = json!({
         "id": Kind::StoragePool.id(pool.id),
         "name": to_api_name(&pool.name),
@@ -107,8 +105,8 @@ fn pool(row: &pb::PoolRow, pool: &pb::Pool, labels: &Properties, settings: &Hash
         "rebalanceEnabled": settings.get("rebalance.auto") == Some(&1),
         "sparePercentage": rebuild.spare_percent,
         "numOfParallelRebuildRebalanceJobsPerDevice": rebuild.concurrency,
-        "capacityAlertHighThreshold": threshold(row.filling_percent, "pool.filling_percent"),
-        "capacityAlertCriticalThreshold": threshold(row.nearly_full_percent, "pool.nearly_full_percent"),
+        "capacityAlertHighThreshold": row.filling_percent,
+        "capacityAlertCriticalThreshold": row.nearly_full_percent,
     });
     let policy = match rebuild.mode() {
         RebuildMode::Unlimited => "unlimited",

@@ -29,10 +29,7 @@ impl RequestContext {
             let wanted = successor.map_or(id.number, |volume| volume.vtree_id);
             trees.retain(|tree, _| *tree == wanted);
         }
-        let writable = trees.values().flatten().filter(|volume| !volume.frozen);
-        let candidates = writable.filter(|volume| only.is_some() || source_tree(volume) == Some(volume.vtree_id));
-        let candidates: Vec<Id> = candidates.map(|volume| Kind::Volume.id(volume.id)).collect();
-        let moves = self.moves(candidates).await?;
+        let moves = self.moves().await?;
         let pools = if moves.is_empty() { Vec::new() } else { self.pools().await? };
         let object = |(number, members): (&u64, &Vec<&pb::Volume>)| {
             let running = moves.iter().find(|it| it.volume.as_ref().is_some_and(|volume| volume.vtree_id == *number));

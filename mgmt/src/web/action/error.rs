@@ -26,7 +26,7 @@ pub(crate) enum ActionError {
     /// The MDM call that executes the action failed.
     #[error("{}", crate::cluster::explain(.0))]
     Cluster(#[from] MdmError),
-    /// The action cannot be performed yet, for example because it needs confirmation or an upgrade.
+    /// The action cannot be performed yet, for example because it needs confirmation.
     #[error("{0}")]
     Precondition(String),
     /// The action failed in the web console itself, not in the cluster.
@@ -68,16 +68,6 @@ impl ActionError {
     /// Makes a form show `advice` at `field` in place of this error's message.
     pub(super) fn advise(self, field: &str, advice: impl Into<String>) -> Self {
         Self::At { field: field.to_owned(), error: Box::new(self), advice: advice.into() }
-    }
-
-    /// Converts the error of a call that older MDMs do not have.
-    pub(super) fn or_upgrade(error: MdmError) -> Self {
-        match error.code() {
-            Some(Code::Unimplemented) => {
-                Self::Precondition("an MDM runs an older release; upgrade all MDMs first".to_owned())
-            }
-            _ => error.into(),
-        }
     }
 
     /// Makes a form show this error at `field` if it is the MDM's refusal with `code`.

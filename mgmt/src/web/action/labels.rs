@@ -103,7 +103,7 @@ pub(super) fn parse(params: &ActionParams, field: &str, separators: &[char]) -> 
 }
 
 async fn read(caller: &Caller, kind: EntityKind, name: &str) -> Result<Labels, ActionError> {
-    let rows = caller.properties(kind, name).await.map_err(ActionError::or_upgrade)?.rows;
+    let rows = caller.properties(kind, name).await?.rows;
     Ok(rows.into_iter().flat_map(|row| row.labels).collect())
 }
 
@@ -111,7 +111,7 @@ pub(super) async fn write(caller: &Caller, kind: EntityKind, name: &str, changes
     if !changes.is_empty() {
         let labels = changes.into_iter().collect();
         let request = SetLabelsRequest { request: None, kind: kind.into(), name: name.to_owned(), labels };
-        mdm_write!(caller, Properties.set_labels(request)).map_err(ActionError::or_upgrade)?;
+        mdm_write!(caller, Properties.set_labels(request))?;
     }
     Ok(())
 }

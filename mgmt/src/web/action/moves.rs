@@ -79,7 +79,7 @@ async fn begin(call: Call<'_>, volume: &str, pool: &str) -> Result<bool, ActionE
     let tree_id = find_volume(call.caller, volume).await?.vtree_id;
     let request = MoveVolumeRequest { request: None, volume: volume.to_owned(), pool: pool.to_owned() };
     let reply = mdm_write!(with_barrier_timeout(call.caller), Relocation.move_volume(request))
-        .map_err(|error| ActionError::or_upgrade(error).at_if(Code::NotFound, "pool"))?;
+        .map_err(|error| ActionError::from(error).at_if(Code::NotFound, "pool"))?;
     Ok(reply.to_tree_id != tree_id)
 }
 
@@ -87,6 +87,6 @@ async fn cancel(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErr
     let volume = params.text("volume")?;
     let done = Done::new(format!("The move of volume {volume} was cancelled."));
     let request = CancelMoveRequest { request: None, volume };
-    mdm_write!(caller, Relocation.cancel_move(request)).map_err(ActionError::or_upgrade)?;
+    mdm_write!(caller, Relocation.cancel_move(request))?;
     Ok(done)
 }

@@ -10,7 +10,6 @@ use pflex_proto::{
         SetHostNetworksRequest, SetHostPolicyRequest,
     },
 };
-use tonic::Code;
 
 use super::{
     Action, ActionError, ActionParams, Call, Done, Field, FieldKind, FormLocation, Prefill, Subject, field, optional,
@@ -98,22 +97,21 @@ async fn create(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErr
     let identifiers =
         params.optional("identifiers", |params, name| params.parsed(name, str::parse::<HostIdentifiers>))?;
     let identifiers = identifiers.unwrap_or_default();
-    let created = if networks.is_empty() && identifiers == HostIdentifiers::Pflex {
+    let host = if networks.is_empty() && identifiers == HostIdentifiers::Pflex {
         mdm_write!(caller, Hosts.create(CreateHostRequest { request: None, name, nqn, without_authentication }))
     } else {
         let identifiers = identifiers.into();
         let request =
             CreateHostWithOptionsRequest { request: None, name, nqn, without_authentication, identifiers, networks };
         mdm_write!(caller, Hosts.create_with_options(request))
-    };
-    let host = created.map_err(ActionError::or_upgrade)?;
+    }?;
     Ok(Done::new(format!("Host {} was added. Map volumes to it, and run its connect command there.", host.name)))
 }
 
 async fn set_networks(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let (name, networks) = (params.text("host")?, networks_or_any(params, "networks")?);
     let request = SetHostNetworksRequest { request: None, name, networks };
-    let host = mdm_write!(caller, Hosts.set_networks(request)).map_err(ActionError::or_upgrade)?;
+    let host = mdm_write!(caller, Hosts.set_networks(request))?;
     Ok(Done::new(match host.networks.is_empty() {
         true => format!("Host {} connects from any network.", host.name),
         false => format!("Host {} connects only from {}.", host.name, host.networks.join(", ")),
@@ -121,16 +119,13 @@ async fn set_networks(Call { caller, params, .. }: Call<'_>) -> Result<Done, Act
 }
 
 async fn present_policy(subject: &Subject<'_>) -> Result<Prefill, ActionError> {
-    match mdm_read!(subject.viewer.caller, Hosts.get_policy(GetHostPolicyRequest::default())) {
-        Err(error) if error.code() == Some(Code::Unimplemented) => Ok(Prefill::withheld()),
-        policy => Ok(Prefill::default().value("networks", policy?.networks.join(", "))),
-    }
+    let policy = mdm_read!(subject.viewer.caller, Hosts.get_policy(GetHostPolicyRequest::default()))?;
+    Ok(Prefill::default().value("networks", policy.networks.join(", ")))
 }
 
 async fn set_policy(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let networks = params.optional("networks", networks)?.unwrap_or_default();
-    let policy = mdm_write!(caller, Hosts.set_policy(SetHostPolicyRequest { request: None, networks }))
-        .map_err(ActionError::or_upgrade)?;
+    let policy = mdm_write!(caller, Hosts.set_policy(SetHostPolicyRequest { request: None, networks }))?;
     let done = Done::new(match policy.networks.is_empty() {
         true => "The host policy is off.".to_owned(),
         false => format!("New hosts of the PowerFlex API connect from {}.", policy.networks.join(", ")),
@@ -151,13 +146,13 @@ fn networks_or_any(params: &ActionParams, field: &str) -> Result<Vec<String>, Ac
 async fn connect_command(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let request = GetHostConnectionRequest { name: params.text("host")? };
     let done = Done::new(format!("Run this as root on host {}. Keep it secret.", request.name));
-    Ok(done.command(mdm_read!(caller, Hosts.get_connection(request)).map_err(ActionError::or_upgrade)?.command))
+    Ok(done.command(mdm_read!(caller, Hosts.get_connection(request))?.command))
 }
 
 async fn set_authentication(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let (name, required) = (params.text("host")?, !params.flag("no_authentication")?);
     let request = SetHostAuthenticationRequest { request: None, name, required };
-    let host = mdm_write!(caller, Hosts.set_authentication(request)).map_err(ActionError::or_upgrade)?;
+    let host = mdm_write!(caller, Hosts.set_authentication(request))?;
     let warning = required.then(|| format!(" Warning: {}.", safety_warnings::new_host_secrets(&host.name)));
     Ok(Done::new(format!("Host {} has a new connect command.{}", host.name, warning.unwrap_or_default())))
 }
@@ -175,7 +170,7 @@ async fn enable_gateway(Call { caller, params, .. }: Call<'_>) -> Result<Done, A
         address: params.optional("address", ActionParams::text)?.unwrap_or_default(),
         discovery_port: params.optional("discovery_port", ActionParams::number)?.unwrap_or_default(),
     };
-    let gateway = mdm_write!(caller, Hosts.enable_gateway(request)).map_err(ActionError::or_upgrade)?;
+    let gateway = mdm_write!(caller, Hosts.enable_gateway(request))?;
     Ok(Done::new(format!("Client {} is a gateway at {}.", gateway.client, gateway.address)))
 }
 
@@ -183,7 +178,6 @@ async fn disable_gateway(Call { caller, params, .. }: Call<'_>) -> Result<Done, 
     let client = params.text("client")?;
     params.confirm(&client)?;
     let done = Done::new(format!("Client {client} is no longer a gateway."));
-    mdm_write!(caller, Hosts.disable_gateway(DisableGatewayRequest { request: None, client }))
-        .map_err(ActionError::or_upgrade)?;
+    mdm_write!(caller, Hosts.disable_gateway(DisableGatewayRequest { request: None, client }))?;
     Ok(done)
 }

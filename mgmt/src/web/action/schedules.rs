@@ -123,6 +123,7 @@ async fn create(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErr
         params.text(field)?;
     }
     let request = SetScheduleRequest { must_be_new: true, ..request(&name, Schedule::default(), params)? };
+    // An MDM that would ignore the calendar has no preview, and so fails here.
     preview(caller, &request).await?;
     mdm_write!(caller, Snapshots.set_schedule(request))?;
     Ok(Done::new(format!("Schedule {name} was created. Add volumes on its page.")).object(name))
@@ -188,7 +189,7 @@ async fn secure(call: Call<'_>) -> Result<Done, ActionError> {
 /// Applies a change to the action's schedule, and returns the schedule's name afterwards.
 async fn apply(call: Call<'_>, change: ChangeScheduleRequest) -> Result<String, ActionError> {
     let request = ChangeScheduleRequest { schedule: call.params.text("schedule")?, ..change };
-    Ok(mdm_write!(call.caller, Snapshots.change_schedule(request)).map_err(ActionError::or_upgrade)?.name)
+    Ok(mdm_write!(call.caller, Snapshots.change_schedule(request))?.name)
 }
 
 async fn delete(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
@@ -204,9 +205,8 @@ pub(super) async fn find_schedule(caller: &Caller, name: &str) -> Result<Schedul
     Ok(mdm_read!(caller, Snapshots.list_schedules(request))?.schedules.pop().unwrap_or_default())
 }
 
-/// A leader of release 0.3.0 has no preview. It would drop a calendar, and delete snapshots without confirmation.
 async fn preview(caller: &Caller, request: &SetScheduleRequest) -> Result<SchedulePreview, ActionError> {
-    mdm_read!(caller, Snapshots.preview_schedule(request.clone())).map_err(ActionError::or_upgrade)
+    Ok(mdm_read!(caller, Snapshots.preview_schedule(request.clone()))?)
 }
 
 /// Builds the MDM request for a snapshot schedule: the settings of `old`, overridden by the non-empty form fields.

@@ -7,7 +7,6 @@ use pflex_proto::pb::{
     ListRequest, ListUsersRequest, Schedule, SdsRow, ShowMoveRequest, SnapshotsRequest, UserRow, Volume,
 };
 use tokio::sync::OnceCell;
-use tonic::Code;
 
 use super::{ActionError, schedules::find_schedule, volumes::find_volume};
 use crate::{
@@ -78,10 +77,7 @@ impl<'a> Subject<'a> {
     pub(super) async fn is_moving(&self) -> Result<bool, ActionError> {
         let load = async {
             let request = ShowMoveRequest { volume: self.name.to_owned() };
-            match mdm_read!(self.viewer.caller, Relocation.show_move(request)) {
-                Err(error) if error.code() == Some(Code::Unimplemented) => Ok(false),
-                reply => Ok(reply?.moving.is_some()),
-            }
+            Ok(mdm_read!(self.viewer.caller, Relocation.show_move(request))?.moving.is_some())
         };
         self.is_moving.get_or_try_init(|| load).await.copied()
     }

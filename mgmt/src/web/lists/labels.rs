@@ -4,7 +4,6 @@ use std::collections::HashMap;
 
 use pflex_common::mdm::MdmError;
 use pflex_proto::pb::{EntityKind, PropertiesRow};
-use tonic::Code;
 
 use super::table::Text;
 use crate::cluster::Caller;
@@ -16,12 +15,7 @@ pub(super) struct Labels(HashMap<u64, Vec<String>>);
 impl Labels {
     /// Fetches the labels of the object `name`, or of all objects of the kind if it is empty.
     pub(super) async fn fetch(caller: &Caller, kind: EntityKind, name: &str) -> Result<Self, MdmError> {
-        let rows = match caller.properties(kind, name).await {
-            // An older MDM has no labels, or none for this kind.
-            Err(error) if matches!(error.code(), Some(Code::Unimplemented | Code::InvalidArgument)) => Vec::new(),
-            reply => reply?.rows,
-        };
-        Ok(Self::new(rows))
+        Ok(Self::new(caller.properties(kind, name).await?.rows))
     }
 
     pub(super) fn new(rows: Vec<PropertiesRow>) -> Self {

@@ -3,7 +3,6 @@
 use pflex_admin::mdm_read;
 use pflex_common::mdm::MdmError;
 use pflex_proto::pb::{ListRequest, NvmeGateway, NvmeHost};
-use tonic::Code;
 
 use super::{
     List,
@@ -19,16 +18,10 @@ pub(crate) const ANY_NETWORK: &str = "any";
 pub(super) async fn table(list: List, viewer: &Viewer) -> Result<Table, MdmError> {
     let (caller, all) = (&viewer.caller, ListRequest::default());
     let rows = match list {
-        List::Hosts => mdm_read!(caller, Hosts.list(all)).map(|reply| reply.hosts.into_iter().map(host).collect()),
-        _ => mdm_read!(caller, Hosts.list_gateways(all)).map(|reply| reply.gateways.into_iter().map(gateway).collect()),
+        List::Hosts => mdm_read!(caller, Hosts.list(all))?.hosts.into_iter().map(host).collect(),
+        _ => mdm_read!(caller, Hosts.list_gateways(all))?.gateways.into_iter().map(gateway).collect(),
     };
-    let (rows, warning) = match rows {
-        Err(error) if error.code() == Some(Code::Unimplemented) => {
-            (Vec::new(), Some("the MDM leader runs a release without NVMe/TCP; upgrade all MDMs to use it".to_owned()))
-        }
-        rows => (rows?, None),
-    };
-    Ok(Table { columns: list.columns(), rows, warning })
+    Ok(Table { columns: list.columns(), rows, warning: None })
 }
 
 rows! {

@@ -1,4 +1,4 @@
-//! The volumes of one client or pool, for its page. MDMs up to release 0.5.0 cannot select them, and list all instead.
+//! The volumes of one client or pool, for its page.
 
 use std::collections::HashSet;
 
@@ -21,6 +21,7 @@ const MAX_POOL_VOLUMES: u32 = 200;
 /// Returns at least the volumes that are mapped to a client.
 pub(crate) async fn of_client(caller: &Caller, name: &str) -> Result<Vec<Volume>, MdmError> {
     match caller.volumes_of(EntityKind::Sdc, name, 0).await {
+        // Expires after 0.6: an MDM of 0.5.0 cannot select volumes, so all are listed.
         Err(error) if error.code() == Some(Code::Unimplemented) => {
             Ok(mdm_read!(caller, Admin.list_volumes(ListRequest::default()))?.volumes)
         }
@@ -32,6 +33,7 @@ pub(crate) async fn of_client(caller: &Caller, name: &str) -> Result<Vec<Volume>
 pub(crate) async fn of_pool(app: &App, viewer: &Viewer, name: &str) -> Result<(Table, usize), MdmError> {
     let list = List::Volumes;
     let mut reply = match viewer.caller.volumes_of(EntityKind::Pool, name, MAX_POOL_VOLUMES).await {
+        // Expires after 0.6: an MDM of 0.5.0 cannot select volumes, so all are listed.
         Err(error) if error.code() == Some(Code::Unimplemented) => {
             return Ok((list.sorted_table(app, viewer).await?, 0));
         }

@@ -106,7 +106,7 @@ async fn members(volume: &Volume, viewer: &Viewer, poll: &ClusterPoll) -> Result
 async fn schedules(volume: &Volume, viewer: &Viewer) -> Result<Vec<Schedule>, MdmError> {
     let request = ListRequest { stale: false, name: volume.name.clone() };
     let reply = match mdm_read!(viewer.caller, Snapshots.list_schedules_of_tree(request)) {
-        // MDMs up to release 0.5.0 can only list all.
+        // Expires after 0.6: an MDM of 0.5.0 can only list all schedules.
         Err(error) if error.code() == Some(tonic::Code::Unimplemented) => {
             mdm_read!(viewer.caller, Snapshots.list_schedules(ListRequest::default()))
         }

@@ -38,13 +38,10 @@ pub(crate) struct TlsMigration {
 }
 
 impl TlsMigration {
-    /// Fetches the progress of the TLS migration. Returns `None` if the MDMs are too old to support it.
-    pub(crate) async fn fetch(session: &Session) -> Result<Option<Self>, Failure> {
-        match request_migration(session, EncryptionWish::Unspecified).await {
-            Ok(progress) => Ok(Some(Self { session: session.clone(), progress })),
-            Err(failure) if failure.is_unimplemented() => Ok(None),
-            Err(failure) => Err(failure),
-        }
+    /// Fetches the progress of the TLS migration.
+    pub(crate) async fn fetch(session: &Session) -> Result<Self, Failure> {
+        let progress = request_migration(session, EncryptionWish::Unspecified).await?;
+        Ok(Self { session: session.clone(), progress })
     }
 
     /// Whether the cluster must migrate to TLS before it can require authentication.

@@ -267,7 +267,7 @@ async fn create(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErr
 async fn set_compression(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let (pool, compression) = (params.text("pool")?, compression(params, "compression")?);
     let request = SetCompressionRequest { request: None, pool: pool.clone(), compression: compression.into() };
-    mdm_write!(caller, Admin.set_compression(request)).map_err(ActionError::or_upgrade)?;
+    mdm_write!(caller, Admin.set_compression(request))?;
     Ok(Done::new(match compression {
         Compression::None => format!("Pool {pool} does not compress new stripes."),
         Compression::Lz4 | Compression::Zstd => {
@@ -298,7 +298,7 @@ async fn set_min_in_sync(Call { caller, params, .. }: Call<'_>) -> Result<Done, 
     let copies = fetch(caller, &pool).await?.pool.unwrap_or_default().copies;
     let min_in_sync = minimum(params, "min_in_sync", copies)?;
     let request = SetMinInSyncRequest { request: None, pool: pool.clone(), min_in_sync };
-    let changed = mdm_write!(caller, Admin.set_min_in_sync(request)).map_err(ActionError::or_upgrade)?;
+    let changed = mdm_write!(caller, Admin.set_min_in_sync(request))?;
     let done = Done::new(format!("The minimum of in-sync replicas of pool {pool} is {min_in_sync}."));
     Ok(done.warning(safety_warnings::min_in_sync(&changed)))
 }
@@ -363,7 +363,7 @@ async fn set_thresholds(Call { caller, params, .. }: Call<'_>) -> Result<Done, A
         filling_percent: params.optional("filling_percent", percent)?,
         nearly_full_percent: params.optional("nearly_full_percent", percent)?,
     };
-    mdm_write!(caller, Admin.set_pool_thresholds(request)).map_err(ActionError::or_upgrade)?;
+    mdm_write!(caller, Admin.set_pool_thresholds(request))?;
     Ok(Done::new(format!("The capacity thresholds of pool {pool} were set.")))
 }
 

@@ -156,7 +156,7 @@ async fn discard_device(Call { caller, params, .. }: Call<'_>) -> Result<Done, A
     let device_id: u32 = params.number("device")?;
     params.confirm(&device_id.to_string())?;
     let request = RemoveDeviceRequest { request: None, device_id };
-    mdm_write!(caller, Topology.discard_device(request)).map_err(ActionError::or_upgrade)?;
+    mdm_write!(caller, Topology.discard_device(request))?;
     Ok(Done::new(format!("Device {device_id} was discarded.")).go_to(List::Devices.path()))
 }
 

@@ -75,7 +75,7 @@ async fn set_name(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionE
     let name = params.raw("name").trim();
     let request = SetClusterNameRequest { request: None, name: name.to_owned() };
     mdm_write!(caller, Cluster.set_name(request))
-        .map_err(|error| ActionError::or_upgrade(error).at_if(Code::InvalidArgument, "name"))?;
+        .map_err(|error| ActionError::from(error).at_if(Code::InvalidArgument, "name"))?;
     Ok(Done::new(match name {
         "" => "The cluster has no name now.".to_owned(),
         name => format!("The cluster is now named {name}."),

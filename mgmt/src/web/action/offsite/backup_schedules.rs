@@ -112,14 +112,12 @@ async fn set(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError>
 async fn remove(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let (schedule, target) = (params.text("schedule")?, trimmed(params, "target"));
     let done = Done::new(format!("Schedule {schedule} no longer backs up to the target. Its backups are kept."));
-    mdm_write!(caller, Backups.remove_schedule(RemoveBackupScheduleRequest { request: None, schedule, target }))
-        .map_err(ActionError::or_upgrade)?;
+    mdm_write!(caller, Backups.remove_schedule(RemoveBackupScheduleRequest { request: None, schedule, target }))?;
     Ok(done)
 }
 
 async fn list(caller: &Caller) -> Result<Vec<BackupSchedule>, ActionError> {
-    let reply = mdm_read!(caller, Backups.list_schedules(ListRequest::default()));
-    Ok(reply.map_err(ActionError::or_upgrade)?.schedules)
+    Ok(mdm_read!(caller, Backups.list_schedules(ListRequest::default()))?.schedules)
 }
 
 /// Returns the one backup schedule that matches; an empty `target` matches any.

@@ -136,7 +136,7 @@ async fn create(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErr
     let url = if url.starts_with('/') { format!("file://{url}") } else { url };
     let request = request(&name, BackupLocation { url, ..Default::default() }, params)?;
     let request = SetBackupTargetRequest { must_be_new: true, ..request };
-    mdm_write!(with_worker_timeout(caller), Backups.set_target(request)).map_err(ActionError::or_upgrade)?;
+    mdm_write!(with_worker_timeout(caller), Backups.set_target(request))?;
     Ok(Done::new(format!("Backup target {name} was added.")).go_to(page_of(List::BACKUP_TARGETS, &name)).object(name))
 }
 
@@ -154,14 +154,13 @@ async fn remove(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErr
     let target = params.text("target")?;
     params.confirm(&target)?;
     let done = Done::new(format!("Backup target {target} was removed. Its backups stay where they are."));
-    mdm_write!(caller, Backups.remove_target(RemoveBackupTargetRequest { request: None, target }))
-        .map_err(ActionError::or_upgrade)?;
+    mdm_write!(caller, Backups.remove_target(RemoveBackupTargetRequest { request: None, target }))?;
     Ok(done.go_to(List::BACKUPS.path()))
 }
 
 async fn find(caller: &Caller, name: &str) -> Result<BackupTarget, ActionError> {
     let request = ListRequest { stale: false, name: name.to_owned() };
-    let target = mdm_read!(caller, Backups.list_targets(request)).map_err(ActionError::or_upgrade)?.targets.pop();
+    let target = mdm_read!(caller, Backups.list_targets(request))?.targets.pop();
     target.ok_or_else(|| ActionError::InvalidValue(format!("backup target {name} does not exist")))
 }
 

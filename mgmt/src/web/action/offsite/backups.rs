@@ -144,8 +144,7 @@ async fn delete(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErr
 
 async fn cancel(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let job_id = params.number("job")?;
-    mdm_write!(caller, Backups.cancel_job(CancelBackupJobRequest { request: None, job_id }))
-        .map_err(ActionError::or_upgrade)?;
+    mdm_write!(caller, Backups.cancel_job(CancelBackupJobRequest { request: None, job_id }))?;
     Ok(Done::new(format!("Job {job_id} was cancelled.")))
 }
 
@@ -155,7 +154,7 @@ fn reference(params: &ActionParams) -> Result<BackupReference, ActionError> {
 
 /// Reports a new job, and leads to the page that shows its progress.
 fn started(reply: Result<BackupJob, MdmError>, verb: &str) -> Result<Done, ActionError> {
-    let BackupJob { id, backup, target, .. } = reply.map_err(ActionError::or_upgrade)?;
+    let BackupJob { id, backup, target, .. } = reply?;
     let text = format!("Job {id} {verb} backup {backup} in target {target}.");
     Ok(Done::new(text).object(id.to_string()).go_to(List::BACKUPS.path()))
 }

@@ -124,8 +124,7 @@ fn demotion_loss(replication: &Replication) -> String {
 async fn clone_standby(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let suffix = params.optional("suffix", ActionParams::text)?.unwrap_or_else(|| DEFAULT_SUFFIX.to_owned());
     let request = CloneStandbyRequest { request: None, name: params.text("replication")?, suffix };
-    let reply = mdm_write!(with_worker_timeout(caller), Replications.clone_standby(request))
-        .map_err(ActionError::or_upgrade)?;
+    let reply = mdm_write!(with_worker_timeout(caller), Replications.clone_standby(request))?;
     let objects: Vec<_> = reply.clones.into_iter().map(|clone| clone.name).collect();
     let age = formatting::duration(formatting::now_ms().saturating_sub(reply.recovery_point_at_ms));
     let text =
@@ -135,16 +134,14 @@ async fn clone_standby(Call { caller, params, .. }: Call<'_>) -> Result<Done, Ac
 
 async fn switchover(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let Replication { name, peer, .. } =
-        mdm_write!(with_worker_timeout(caller), Replications.switchover(confirmed(params)?))
-            .map_err(ActionError::or_upgrade)?;
+        mdm_write!(with_worker_timeout(caller), Replications.switchover(confirmed(params)?))?;
     Ok(Done::new(format!("Replication {name} is switching over; peer {peer} becomes the primary.")))
 }
 
 async fn failover(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let request = confirmed(params)?;
     let name = request.name.clone();
-    let reply =
-        mdm_write!(with_worker_timeout(caller), Replications.failover(request)).map_err(ActionError::or_upgrade)?;
+    let reply = mdm_write!(with_worker_timeout(caller), Replications.failover(request))?;
     let age = match reply.recovery_point_at_ms {
         0 => "of unknown age".to_owned(),
         _ => format!("{} old", formatting::duration(reply.age_ms)),
@@ -158,7 +155,7 @@ async fn demote(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErr
     let request = DemoteRequest { request: None, name: name.clone(), discard_changes };
     let reply = mdm_write!(with_worker_timeout(caller), Replications.demote(request)).map_err(|error| {
         if error.refusal_cause() != ErrorCause::Diverged {
-            return ActionError::or_upgrade(error);
+            return ActionError::from(error);
         }
         // The MDM's remedy names the command line's flag.
         let why = explain(&error);

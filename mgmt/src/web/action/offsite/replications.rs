@@ -111,7 +111,7 @@ async fn create(Call { caller, params, .. }: Call<'_>, field: &str) -> Result<Do
         rpo_ms: params.optional("rpo", ActionParams::duration_ms)?.unwrap_or(DEFAULT_RPO_MS),
         bandwidth_limit: params.optional("bandwidth", ActionParams::rate)?.unwrap_or(0),
     };
-    let peer = mdm_write!(caller, Replications.create(request)).map_err(ActionError::or_upgrade)?.peer;
+    let peer = mdm_write!(caller, Replications.create(request))?.peer;
     let text = format!("Replication {name} was created. Peer {peer} has a standby copy after the initial sync.");
     Ok(Done::new(text).go_to(page_of(List::REPLICATIONS, &name)).object(name))
 }
@@ -135,7 +135,7 @@ async fn set_paused(call: Call<'_>, paused: bool) -> Result<Done, ActionError> {
 
 async fn apply(call: Call<'_>, change: ChangeReplicationRequest, verb: &str) -> Result<Done, ActionError> {
     let request = ChangeReplicationRequest { name: call.params.text("replication")?, ..change };
-    let name = mdm_write!(call.caller, Replications.change(request)).map_err(ActionError::or_upgrade)?.name;
+    let name = mdm_write!(call.caller, Replications.change(request))?.name;
     Ok(Done::new(format!("Replication {name} was {verb}.")))
 }
 
@@ -148,8 +148,7 @@ async fn delete(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErr
     let name = params.text("replication")?;
     params.confirm(&name)?;
     let done = Done::new(format!("Replication {name} was deleted. Its volumes are kept."));
-    mdm_write!(caller, Replications.delete(ReplicationReference { request: None, name }))
-        .map_err(ActionError::or_upgrade)?;
+    mdm_write!(caller, Replications.delete(ReplicationReference { request: None, name }))?;
     Ok(done)
 }
 

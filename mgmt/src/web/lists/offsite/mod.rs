@@ -7,7 +7,6 @@ mod replication_rows;
 use pflex_admin::mdm_read;
 use pflex_common::mdm::MdmError;
 use pflex_proto::pb::{ListBackupJobsRequest, ListRequest, TransferProgress};
-use tonic::Code;
 
 use super::{
     List,
@@ -17,8 +16,6 @@ use super::{
 use crate::{cluster::is_unfinished, formatting, login::Viewer, web::App};
 pub(crate) use catalog::Catalog;
 pub(crate) use replication_rows::{replication_role, replication_state};
-
-const OLD_MDM: &str = "the MDM leader runs a release without backups and replication; upgrade all MDMs to use them";
 
 /// Identifies one of the lists of backups and replication.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -109,19 +106,6 @@ impl OffsiteList {
     /// Fetches the list; `name` selects one object of a list that has detail pages.
     pub(super) async fn table(self, app: &App, viewer: &Viewer, name: &str) -> Result<Table, MdmError> {
         let name = if self.noun().is_some() { name } else { "" };
-        self.or_empty(self.fetch(app, viewer, name).await)
-    }
-
-    fn or_empty(self, table: Result<Table, MdmError>) -> Result<Table, MdmError> {
-        match table {
-            Err(error) if error.code() == Some(Code::Unimplemented) => {
-                Ok(Table { columns: self.columns(), rows: Vec::new(), warning: Some(OLD_MDM.to_owned()) })
-            }
-            table => table,
-        }
-    }
-
-    async fn fetch(self, app: &App, viewer: &Viewer, name: &str) -> Result<Table, MdmError> {
         let (caller, list) = (&viewer.caller, ListRequest { stale: false, name: name.to_owned() });
         let rows = match self {
             Self::Backups => return backups(app, viewer, "").await,
@@ -186,19 +170,4 @@ fn progress_cells(progress: Option<TransferProgress>) -> [Option<Integer>; 3] {
 
 fn bandwidth_limit(bytes_per_second: u64) -> Integer {
     Integer::Limit(bytes_per_second, format!("{}/s", formatting::size(bytes_per_second)))
-}
-
-#[cfg(test)]
-mod tests {
-    use tonic::Status;
-
-    use super::*;
-
-    #[test]
-    fn an_mdm_without_the_calls_gives_an_empty_list_with_a_warning() {
-        let refused = |status| OffsiteList::Peers.or_empty(Err(MdmError::Refused(Box::new(status))));
-        let table = refused(Status::unimplemented("")).unwrap();
-        assert!(table.rows.is_empty() && table.warning.unwrap().contains("upgrade all MDMs"));
-        assert!(refused(Status::not_found("")).is_err());
-    }
 }
