@@ -1,9 +1,9 @@
-//! What older releases still need: they have no typed causes, and keep attributes in [`labels`]. The texts here are
+//! What the clients and stored state of older releases rely on: texts, and attributes in [`labels`]. The texts here are
 //! theirs, and must not follow later rewordings.
 
 pub mod labels;
 
-use pflex_proto::pb::{self, ErrorCause};
+use pflex_proto::pb;
 
 /// Begins the text of the event about a changed log filter.
 pub const LOG_FILTER_SET: &str = "log filter set to ";
@@ -13,28 +13,6 @@ pub const SNAPSHOTS_MISSING: &str = "scheduled snapshots are missing: ";
 pub const NO_KEY: &str = "this client has no key";
 /// Like [`NO_KEY`], for a client whose keys do not fit.
 pub const WRONG_KEY: &str = "key was wrapped with another key";
-
-/// Returns the cause of an error from an MDM of release 0.4.0 or older.
-pub fn error_cause(message: &str) -> ErrorCause {
-    let known = [
-        ("in progress", ErrorCause::Busy),
-        ("there is no volume with this name", ErrorCause::NoSuchVolume),
-        ("layers lie on one another already", ErrorCause::ChainTooLong),
-        ("--discard-data", ErrorCause::DataBeyondEnd),
-        ("--discard-changes", ErrorCause::Diverged),
-    ];
-    known.into_iter().find(|(text, _)| message.contains(text)).map(|(_, cause)| cause).unwrap_or_default()
-}
-
-/// Returns `needs_key` for the refusal of a client of release 0.4.0.
-pub fn needs_key(refusal: &pb::AttachRefusal) -> bool {
-    refusal.message.contains(WRONG_KEY)
-}
-
-/// Whether a console of release 0.3.0 refused e-mail settings because it has no default encryption.
-pub fn lacks_encryption(message: &str) -> bool {
-    message.contains("`encryption` is missing")
-}
 
 /// The start of the text of an event `io.interrupt`.
 pub const IO_INTERRUPTED: &str = "IO is interrupted: ";

@@ -8,7 +8,7 @@ use pflex_proto::{
 };
 use tonic::{Code, Status};
 
-use crate::{compat, display::format_duration, net::CertificateProblem};
+use crate::{display::format_duration, net::CertificateProblem};
 
 /// Why a call to the MDMs failed.
 #[derive(Debug, thiserror::Error)]
@@ -62,7 +62,7 @@ impl MdmError {
     /// Returns the cause, which narrows the reason of a refusal.
     pub fn refusal_cause(&self) -> ErrorCause {
         let Self::Refused(status) = self else { return ErrorCause::Unspecified };
-        grpc_error_status::cause(status).unwrap_or_else(|| compat::error_cause(status.message()))
+        grpc_error_status::cause(status).unwrap_or_default()
     }
 
     /// Returns the gRPC code, if the MDM leader refused the request.

@@ -40,7 +40,10 @@ pub fn held<'a>(
         .filter(|(id, _)| only.is_none_or(|only| only == *id))
         .collect();
     let since = |kind| -> BTreeSet<&str> {
-        let jobs = state.backups().finished_backup_jobs().filter(|job| inventory.is_some_and(|(asked, _)| job.revision > *asked));
+        let jobs = state
+            .backups()
+            .finished_backup_jobs()
+            .filter(|job| inventory.is_some_and(|(asked, _)| job.revision > *asked));
         jobs.filter(|job| job.kind == kind && job.result == BackupJobResult::Succeeded)
             .map(|job| job.backup.as_str())
             .collect()
@@ -62,7 +65,8 @@ pub fn findings(state: &State, target: &BackupTarget, inventory: Option<&Invento
     let (held, object) = (held(state, target, inventory, None), target.object());
     let problems = inventory.iter().flat_map(|(_, it)| it.problems.clone()).chain(failed_verification(state, target));
     let mut found: Vec<_> = problems.map(|why| Finding::warning(Code::BackupFailing, &object, why)).collect();
-    let vanished = state.backups().all_volume_backups().filter(|row| row.target == target.id && !held.contains_key(&row.volume));
+    let vanished =
+        state.backups().all_volume_backups().filter(|row| row.target == target.id && !held.contains_key(&row.volume));
     let vanished = vanished.filter_map(|row| {
         let (volume, id) = (state.volume(row.volume)?, &row.newest.as_ref()?.base.backup);
         let cause = format!("has no good backup any more: {id} is missing or damaged");
@@ -108,8 +112,11 @@ fn gaps<'a>(
         };
         let obstacle = state.snapshots().snapshot_obstacle(volume, &policy.name).filter(|it| it.is_persistent);
         let was_due = || {
-            let mut recorded =
-                state.backups().backups_of_volume(volume.id).filter(|row| row.target == target.id).flat_map(|row| &row.newest);
+            let mut recorded = state
+                .backups()
+                .backups_of_volume(volume.id)
+                .filter(|row| row.target == target.id)
+                .flat_map(|row| &row.newest);
             schedule.runs.is_overdue(wall_ms, allowed_ms)
                 || recorded.any(|newest| newest.base.schedule == schedule.label)
                 || retention::retained(state, policy, &history, volume).iter().any(|it| it.number <= schedule.last_run)
@@ -127,8 +134,10 @@ fn gaps<'a>(
 
 /// Damage has a finding of its own, and a backup that has been replaced needs none.
 fn failed_verification(state: &State, target: &BackupTarget) -> Option<String> {
-    let jobs =
-        state.backups().finished_backup_jobs().filter(|job| job.kind == BackupJobKind::Verify && job.target == target.name);
+    let jobs = state
+        .backups()
+        .finished_backup_jobs()
+        .filter(|job| job.kind == BackupJobKind::Verify && job.target == target.name);
     let last: BTreeMap<_, _> =
         jobs.filter(|_| target.verify_every_minutes != 0).map(|job| (&job.backup, &job.result)).collect();
     let newest = state.backups().all_volume_backups().flat_map(|row| &row.newest).map(|it| &it.base.backup);

@@ -33,7 +33,8 @@ pub(super) fn findings(seen: &Observations<'_>, pool: &Pool, object: &str) -> Ve
 }
 
 fn unavailable_shards(state: &State, pool: &Pool, object: &str) -> Option<Finding> {
-    let count = Some(state.pgs_of(pool.id).filter(|pg| state.erasure().lacks_shards(pg)).count()).filter(|count| *count > 0)?;
+    let count =
+        Some(state.pgs_of(pool.id).filter(|pg| state.erasure().lacks_shards(pg)).count()).filter(|count| *count > 0)?;
     let names = state.volumes_at_risk(pool.id);
     let volumes = if names.is_empty() { String::new() } else { format!(", in volumes {}", listed(&names)) };
     let cause = format!(

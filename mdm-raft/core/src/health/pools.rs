@@ -54,10 +54,14 @@ fn redundancy(state: &State, pool: &Pool, object: &str) -> Vec<Finding> {
         );
         found.push(Finding::critical(Code::PgsUnavailable, object, cause));
     }
-    found
-        .extend(state.pgs().describe_waiting_writes(pool).map(|cause| Finding::critical(Code::WritesBlocked, object, cause)));
     found.extend(
-        state.pgs().describe_unenforced_minimum(pool).map(|cause| Finding::warning(Code::MinimumUnenforced, object, cause)),
+        state.pgs().describe_waiting_writes(pool).map(|cause| Finding::critical(Code::WritesBlocked, object, cause)),
+    );
+    found.extend(
+        state
+            .pgs()
+            .describe_unenforced_minimum(pool)
+            .map(|cause| Finding::warning(Code::MinimumUnenforced, object, cause)),
     );
     if usage.degraded > 0 && pool.erasure.is_none() {
         let cause = format!("{} of {all} placement groups are degraded", usage.degraded);
@@ -130,7 +134,8 @@ fn stuck_rebuild(seen: &Observations<'_>, pool: &Pool, object: &str) -> Option<F
     let job = seen.state.rebuild().open_job(pool.id, JobKind::Rebuild).filter(|job| job.state == JobState::Waiting)?;
     let waited = Some(seen.since(job.since)).filter(|waited| *waited > STUCK_AFTER)?;
     // Whole minutes, so that an alert's text does not change at each poll.
-    let (time, waits_for) = (format_ms(waited.as_secs() / 60 * 60_000), seen.state.rebuild().job_waits_for(job, seen.now));
+    let (time, waits_for) =
+        (format_ms(waited.as_secs() / 60 * 60_000), seen.state.rebuild().job_waits_for(job, seen.now));
     let cause = format!("rebuild has been stuck for {time}: {}", waits_for.join(", "));
     Some(Finding::warning(Code::RebuildStuck, object, cause).with_age(waited))
 }

@@ -50,8 +50,12 @@ fn progress(state: &State, awaited: usize) -> String {
 }
 
 fn unknown_pgs(state: &State) -> Option<Finding> {
-    let pgs: Vec<_> =
-        state.recovery().unknown_pgs().filter(|row| state.pool(row.pg.pool).is_none()).map(|row| row.pg.to_string()).collect();
+    let pgs: Vec<_> = state
+        .recovery()
+        .unknown_pgs()
+        .filter(|row| state.pool(row.pg.pool).is_none())
+        .map(|row| row.pg.to_string())
+        .collect();
     let cause = format!(
         "{} placement groups on devices are not in the backup or any catalog (a server's saved cluster map) so far: \
          {}; their chunks are kept",

@@ -82,7 +82,10 @@ fn missing_key<'a>(
 
 fn missing_schedule<'a>(state: &State, member: &ReplicationMember, volume: &'a Volume) -> Option<Gap<'a>> {
     let name = &member.backup_schedule;
-    let will_follow = || volume.policy.is_none() && state.snapshots().policy_by_name(name).is_some_and(|it| state.backups().is_backed_up(it));
+    let will_follow = || {
+        volume.policy.is_none()
+            && state.snapshots().policy_by_name(name).is_some_and(|it| state.backups().is_backed_up(it))
+    };
     if name.is_empty() || state.backups().backup_policy_of(volume).is_some() || volume.is_standby() && will_follow() {
         return None;
     }

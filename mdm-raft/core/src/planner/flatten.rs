@@ -207,7 +207,12 @@ impl<'a> TreeLoad<'a> {
         if !is_crowded && deep.is_empty() {
             return None;
         }
-        Some(Self { volumes: volumes.len(), is_crowded, max_depth: state.snapshots().max_user_depth(volumes.first()?), deep })
+        Some(Self {
+            volumes: volumes.len(),
+            is_crowded,
+            max_depth: state.snapshots().max_user_depth(volumes.first()?),
+            deep,
+        })
     }
 
     pub(crate) fn needs_flatten(&self, state: &State, tree: &VolumeTree) -> bool {
@@ -267,9 +272,11 @@ impl<'a> TreeLoad<'a> {
             group.pop();
         }
         if group.is_empty() && self.is_crowded {
-            let (clones, mut room) = (state.snapshots().volumes_of_tree(tree.id).skip(1).collect::<Vec<_>>(), MAX_TREE_VOLUMES / 2);
-            let fits =
-                |volume: &&Volume| room.checked_sub(weight(&state.volumes().family_of(volume))).map(|left| room = left).is_some();
+            let (clones, mut room) =
+                (state.snapshots().volumes_of_tree(tree.id).skip(1).collect::<Vec<_>>(), MAX_TREE_VOLUMES / 2);
+            let fits = |volume: &&Volume| {
+                room.checked_sub(weight(&state.volumes().family_of(volume))).map(|left| room = left).is_some()
+            };
             // The newest clones have written the least.
             group = clones.into_iter().rev().filter(can_leave).take(MAX_GROUP).filter(fits).take(wanted).collect();
         }
@@ -297,7 +304,8 @@ fn inherited_layers(state: &State, tree: &VolumeTree, volume: &Volume) -> usize 
 
 /// Applications need the space more, and a flatten's size is only an estimate.
 fn cancel_for_space(state: &State, reports: &DeviceReports) -> Option<Body> {
-    let is_short = |pool| state.capacity().pool_space(pool, reports).fullness.is_some_and(|it| it.stage != Fullness::Filling);
+    let is_short =
+        |pool| state.capacity().pool_space(pool, reports).fullness.is_some_and(|it| it.stage != Fullness::Filling);
     let (_, moving) =
         state.volumes().all_moves().find(|(_, it)| it.background && state.pool(it.to_pool).is_some_and(is_short))?;
     let (to_tree_id, why) = (moving.to_tree.get(), "its pool is nearly full".to_owned());

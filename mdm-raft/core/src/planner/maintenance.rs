@@ -11,7 +11,9 @@ pub fn commands(state: &State) -> Vec<Body> {
     if state.is_recovering() {
         return Vec::new();
     }
-    let empty = state.all_sds().filter(|sds| sds.is_preparing_maintenance() && state.topology().replica_count_of_sds(sds.id) == 0);
+    let empty = state
+        .all_sds()
+        .filter(|sds| sds.is_preparing_maintenance() && state.topology().replica_count_of_sds(sds.id) == 0);
     let enter = |sds: &Sds| {
         Body::EnterMaintenance(proto::EnterMaintenance {
             name: sds.name.clone(),

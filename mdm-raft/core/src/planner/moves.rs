@@ -100,7 +100,10 @@ impl MoveInputs {
         }
         draining.sort();
         let colocated = state.pgs_of(id).enumerate().filter_map(|(at, pg)| {
-            let from = state.rebuild().colocated_replica(pg).filter(|from| state.rebuild().may_separate_now(pg, *from, &targets))?;
+            let from = state
+                .rebuild()
+                .colocated_replica(pg)
+                .filter(|from| state.rebuild().may_separate_now(pg, *from, &targets))?;
             Some(DisplacedReplica { pg: at, from })
         });
         let colocated = colocated.collect();

@@ -72,7 +72,8 @@ pub(super) fn is_split_due(state: &State, balancer: &BalancerState, pool: &Pool,
 pub(crate) fn obstacle(state: &State, pool: &Pool) -> Option<(&'static str, String)> {
     let devices = || state.all_devices().filter(|device| device.pool == Some(pool.id));
     // A large pool nearly always has a dead or drained device that has not been removed.
-    let is_leaving = |device: &Device| (!device.alive || device.draining.is_some()) && state.rebuild().replicas_on(device.id) > 0;
+    let is_leaving =
+        |device: &Device| (!device.alive || device.draining.is_some()) && state.rebuild().replicas_on(device.id) > 0;
     if let Some(remedy) = state.pgs().missing_split_support(pool.id) {
         return Some(("they cannot be split", remedy));
     }

@@ -177,7 +177,9 @@ fn reachability_moves(state: &State, pool: &Pool, unreachable: &UnreachableCount
     let in_reach = |sets: &[ReplicaSet], _| placement::reachable_primaries(sets, unreachable, usize::MAX);
     plan(state, pool, in_reach, |pg| {
         let serves = |member: &&Member| {
-            state.is_alive(member) && !state.topology().is_in_maintenance(member.sds) && !state.rebuild().is_draining(member.device)
+            state.is_alive(member)
+                && !state.topology().is_in_maintenance(member.sds)
+                && !state.rebuild().is_draining(member.device)
         };
         let others = pg.config.in_sync.iter().filter(|member| Some(member.device) != pg.config.primary);
         pg.config.primary.into_iter().chain(others.filter(serves).map(|member| member.device)).collect()
@@ -209,7 +211,9 @@ fn primary_candidates(state: &State, pg: &Pg, eligible: &BTreeSet<DeviceId>) -> 
     let primary = pg.config.primary;
     let others = pg.config.in_sync.iter().filter(|member| Some(member.device) != primary);
     let is_eligible = |device: &DeviceId| {
-        eligible.contains(device) && !state.rebuild().is_draining(*device) && state.erasure().unfilled_devices(pg).next().is_none()
+        eligible.contains(device)
+            && !state.rebuild().is_draining(*device)
+            && state.erasure().unfilled_devices(pg).next().is_none()
     };
     primary.into_iter().chain(others.map(|member| member.device).filter(is_eligible)).collect()
 }

@@ -123,7 +123,8 @@ impl Reachability {
         if now.is_empty() && recently.is_empty() && penalties.is_empty() {
             return UnreachableCounts::new();
         }
-        let (now, recently) = (state.health().unreachable_counts(pool, now), state.health().unreachable_counts(pool, recently));
+        let (now, recently) =
+            (state.health().unreachable_counts(pool, now), state.health().unreachable_counts(pool, recently));
         let of = |count: &BTreeMap<SdsId, usize>, sds| count.get(&sds).copied().unwrap_or(0);
         let devices = state.all_devices().filter(|device| device.pool == Some(pool));
         let counts = devices.map(|device| {

@@ -62,7 +62,9 @@ impl RebuildInputs {
         let targets = state.rebuild().replica_targets(pool, now);
         let mut displaced = Vec::new();
         for (pg_index, pg) in state.pgs_of(pool).enumerate() {
-            let due = |device: &&DeviceId| state.rebuild().rebuild_outlook(pg, **device, &targets) == Some(RebuildOutlook::Due);
+            let due = |device: &&DeviceId| {
+                state.rebuild().rebuild_outlook(pg, **device, &targets) == Some(RebuildOutlook::Due)
+            };
             displaced.extend(pg.replicas.iter().filter(due).map(|from| DisplacedReplica { pg: pg_index, from: *from }));
         }
         if displaced.is_empty() {
@@ -167,13 +169,17 @@ impl RebuildInputs {
 pub fn returned_holders(state: &State) -> Vec<Body> {
     let command = |pool: &Pool| {
         let pgs: Vec<&Pg> = state.pgs_of(pool.id).collect();
-        let step =
-            |(pg, row): (usize, &&Pg)| state.erasure().returned_holder(row).map(|(from, to)| placement::Move { pg, from, to });
+        let step = |(pg, row): (usize, &&Pg)| {
+            state.erasure().returned_holder(row).map(|(from, to)| placement::Move { pg, from, to })
+        };
         let moves: Vec<_> = pgs.iter().enumerate().filter_map(step).take(MAX_MOVES).collect();
         let index_and_epoch = |pg: usize| (pgs[pg].id.index, pgs[pg].config.epoch);
         (!moves.is_empty()).then(|| move_command(pool.id, proto::MoveKind::Return, &moves, index_and_epoch, 0))
     };
-    let rebuilding = state.erasure().coded_pools().filter(|pool| state.rebuild().missing_in(pool.id).is_some() && !state.is_recovering());
+    let rebuilding = state
+        .erasure()
+        .coded_pools()
+        .filter(|pool| state.rebuild().missing_in(pool.id).is_some() && !state.is_recovering());
     rebuilding.filter_map(command).collect()
 }
 

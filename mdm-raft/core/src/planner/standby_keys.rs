@@ -47,7 +47,8 @@ impl DeclinedKeys {
     pub fn to_try(&mut self, state: &State) -> Vec<Vec<u8>> {
         self.0.retain(|id, _| state.volume(*id).is_some_and(Volume::is_standby));
         let held = state.replications().all_replications().filter(|it| it.is_standby).flat_map(|replication| {
-            let encrypted = state.replications().members_of(replication).filter(|(_, volume)| !volume.wrapped_key.is_empty());
+            let encrypted =
+                state.replications().members_of(replication).filter(|(_, volume)| !volume.wrapped_key.is_empty());
             encrypted.map(|(_, volume)| &state.replications().newest_content(replication, volume).wrapped_key)
         });
         self.0.values().chain(held).take(MAX_TRIED_KEYS).cloned().collect()

@@ -328,7 +328,8 @@ impl State {
     /// The user's snapshots of a volume, the oldest first.
     pub fn snapshots_of(&self, volume: &Volume) -> impl Iterator<Item = &Volume> {
         let id = volume.id;
-        self.snapshots().volumes_of_tree(volume.vtree)
+        self.snapshots()
+            .volumes_of_tree(volume.vtree)
             .filter(move |snapshot| snapshot.snapshot_of == Some(id) && !snapshot.is_internal())
     }
 

@@ -79,7 +79,8 @@ impl feature::Health {
         if !space.is_measured {
             return Err("the used space of its pool is not known yet".to_owned());
         }
-        let stays = |other: &Device| other.id != device.id && other.alive && !self.topology().is_in_maintenance(other.sds);
+        let stays =
+            |other: &Device| other.id != device.id && other.alive && !self.topology().is_in_maintenance(other.sds);
         let percent = u64::from(self.capacity().effective_thresholds(pool.thresholds).nearly_full);
         if space.used.get() >= self.capacity().capacity_on(pool, stays).get() / 100 * percent {
             return Err("its pool would be nearly full without it".to_owned());

@@ -75,8 +75,9 @@ impl State {
         let is_of_backup =
             |(_, suffix): (_, &str)| BackupJob::id_in(suffix).is_some_and(|id| base_suffix(id) == suffix);
         let origin = volume.snapshot_of.and_then(|id| self.volumes.get(id)).filter(|origin| !origin.is_internal());
-        origin.is_some_and(|origin| self.backups().backups_of_volume(origin.id).any(|row| base_of(row) == Some(volume.id)))
-            && internal_volume::split(&volume.name).is_some_and(is_of_backup)
+        origin.is_some_and(|origin| {
+            self.backups().backups_of_volume(origin.id).any(|row| base_of(row) == Some(volume.id))
+        }) && internal_volume::split(&volume.name).is_some_and(is_of_backup)
             && self.mappings_of(volume.id).next().is_none()
     }
 }

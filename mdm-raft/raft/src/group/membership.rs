@@ -13,7 +13,6 @@ use openraft::{
     errors::{ChangeMembershipError, ClientWriteError, Fatal, RaftError},
     vote::RaftLeaderId as _,
 };
-use pflex_mdm_core::state::State;
 use pflex_proto::ids::MdmId;
 
 use super::{Group, LeaderInfo};

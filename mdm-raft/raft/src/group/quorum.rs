@@ -11,9 +11,8 @@ use std::{
 
 use openraft::network::RaftNetworkFactory as _;
 use pflex_common::monotonic_and_log_time::wall_ms;
-use pflex_mdm_core::{
-    quorum::{LogPosition, MAX_SILENCE, Member, MemberRole, MemberState, Quorum, SLOW_SYNC, stability::Stability},
-    state::State,
+use pflex_mdm_core::quorum::{
+    LogPosition, MAX_SILENCE, Member, MemberRole, MemberState, Quorum, SLOW_SYNC, stability::Stability,
 };
 use pflex_proto::ids::MdmId;
 
@@ -175,7 +174,8 @@ impl Group {
         tokio::time::timeout(LAST_LOG_TIMEOUT, ask).await.ok().flatten().or_else(|| self.status().applied).map(position)
     }
 
-    /// Asks another member for the end of its log on its Raft port, the only place where release 0.5.0 tells it.
+    /// Asks another member for the end of its log on its Raft port.
+    // Expires after 0.6: a member of 0.5.0 tells it nowhere else.
     pub async fn last_log_position_of(&self, id: MdmId, node: &MdmNode) -> Option<LogPosition> {
         let faults = self.0.config.fault_injector.clone();
         let mut peers = PeerFactory::new(self.0.identity, faults, RemovalNotice::default(), self.tls());

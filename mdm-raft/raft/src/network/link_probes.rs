@@ -102,6 +102,7 @@ async fn probe(peer: &Peer) -> ProbeResult {
     let call = |mut client: Client| async move {
         Ok(Response::new(match client.probe(ends).await {
             Ok(reply) => ProbeResult::Answered(Some(report(reply.into_inner()))),
+            // Expires after 0.6: a member of 0.5.0 has no `Probe`.
             Err(status) if status.code() == Code::Unimplemented => ProbeResult::Answered(None),
             Err(_) => ProbeResult::Failed,
         }))

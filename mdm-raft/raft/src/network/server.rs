@@ -260,8 +260,7 @@ impl PeerService {
             return Ok(None);
         }
         // Build the reply from a pre-vote, which changes no state and reports this MDM's last log id.
-        let pre_vote =
-            within(SERVE_DEADLINE, self.raft.pre_vote(vote_request(request.clone(), self.own_vote())?)).await?;
+        let pre_vote = within(SERVE_DEADLINE, self.raft.pre_vote(vote_request(request.clone())?)).await?;
         Ok(Some(pb::VoteReply { granted: false, ..self.vote_reply(pre_vote) }))
     }
 
@@ -273,10 +272,6 @@ impl PeerService {
             excluded_by: None,
             last_leader: self.validator.succession.report(Instant::now()),
         }
-    }
-
-    fn own_vote(&self) -> Vote {
-        pick(&self.raft.server_metrics(), |seen| seen.vote)
     }
 
     async fn vote_refusal(&self, request: &pb::VoteRequest) -> Result<Option<pb::VoteReply>, Status> {
@@ -369,7 +364,7 @@ impl RaftPeer for PeerService {
         if let Some(refused) = self.vote_refusal(&request).await? {
             return Ok(Response::new(refused));
         }
-        let response = within(SERVE_DEADLINE, self.raft.vote(vote_request(request, self.own_vote())?)).await?;
+        let response = within(SERVE_DEADLINE, self.raft.vote(vote_request(request)?)).await?;
         Ok(Response::new(self.vote_reply(response)))
     }
 
@@ -379,7 +374,7 @@ impl RaftPeer for PeerService {
         if let Some(refused) = self.vote_refusal(&request).await? {
             return Ok(Response::new(refused));
         }
-        let response = within(SERVE_DEADLINE, self.raft.pre_vote(vote_request(request, self.own_vote())?)).await?;
+        let response = within(SERVE_DEADLINE, self.raft.pre_vote(vote_request(request)?)).await?;
         Ok(Response::new(self.vote_reply(response)))
     }
 
@@ -456,13 +451,9 @@ fn append_request(request: pb::AppendRequest) -> Result<AppendEntriesRequest<Typ
     })
 }
 
-/// Converts a vote request for a member whose own vote is `own`.
-fn vote_request(request: pb::VoteRequest, own: Vote) -> Result<VoteRequest<TypeConfig>, Status> {
+fn vote_request(request: pb::VoteRequest) -> Result<VoteRequest<TypeConfig>, Status> {
     let mut rpc = VoteRequest::new(vote(request.vote)?, request.last_log.map(record_codec::log_id_from_pb));
-    // Release 0.4.0 does not name the leader that authorised a transfer. It is that of the preceding term.
-    let is_successor = own.leader_id().term.checked_add(1) == request.vote.map(|vote| vote.term);
-    let implied = (request.leadership_transfer && is_successor).then_some(own);
-    rpc.leadership_transfer_from = request.transfer_from.map(record_codec::vote_from_pb).or(implied);
+    rpc.leadership_transfer_from = request.transfer_from.map(record_codec::vote_from_pb);
     Ok(rpc)
 }
 
@@ -501,17 +492,6 @@ async fn blocking<T: Send + 'static, E: std::fmt::Display + Send + 'static>(
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_transfer_flag_of_0_4_0_overrides_only_the_lease_of_the_preceding_term() {
-        let own = Vote::new_committed(7, MdmId(1));
-        let authority = |term, leadership_transfer| {
-            let vote = Some(pb::VoteValue { term, node: 2, committed: false });
-            let request = pb::VoteRequest { vote, leadership_transfer, ..Default::default() };
-            vote_request(request, own).unwrap().leadership_transfer_from
-        };
-        assert_eq!([authority(8, true), authority(9, true), authority(8, false)], [Some(own), None, None]);
-    }
 
     #[test]
     fn an_append_must_follow_its_previous_entry() {

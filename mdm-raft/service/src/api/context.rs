@@ -316,7 +316,7 @@ impl Api {
             if !self.0.group.leader().get().is_leader {
                 self.wait_for_election(Instant::now() + ELECTION_WAIT, &mut backoff).await?;
             }
-            self.require_command_version(body.since()).await?;
+            self.members().require_command_version(body.since()).await?;
         }
         self.stop_dry_run_at(&body).await?;
         let stale_namespace = self.stale_namespace(&body).await?;
@@ -397,7 +397,9 @@ impl Api {
     pub(crate) async fn propose_measured(&self, request: Option<RequestId>, body: Body) -> Result<(), Status> {
         let Err(refusal) = self.propose_once(request, body).await else { return Ok(()) };
         let request = request.filter(|_| grpc_error_status::reason(&refusal) == Some(Reason::Invalid)).map(request_of);
-        match request.and_then(|it| self.read_local(|state| state.sessions().stored_outcome(it.client, it.sequence).cloned())) {
+        match request
+            .and_then(|it| self.read_local(|state| state.sessions().stored_outcome(it.client, it.sequence).cloned()))
+        {
             Some(first) => first.error().map_or(Ok(()), |first| Err(error::from_rejection(first))),
             None => Err(refusal),
         }

@@ -22,7 +22,9 @@ pub(crate) fn status_of(state: &State, component: Component, registered: bool) -
     match state.health_of(component) {
         _ if state.sds_down_cause(component).is_some() => Status::Down.to_string(),
         Some(health) => health.status.to_string(),
-        None if component.kind == Kind::Sdc && state.nvme().host(component.id.into()).is_some() => "NVME-HOST".to_owned(),
+        None if component.kind == Kind::Sdc && state.nvme().host(component.id.into()).is_some() => {
+            "NVME-HOST".to_owned()
+        }
         None if registered => Status::Active.to_string(),
         None => "NEVER-SEEN".to_owned(),
     }

@@ -74,7 +74,7 @@ impl Relay {
             let what = format!("cannot relay the request to MDM {leader} ({error}); it may still have taken effect");
             grpc_error_status::status(Reason::UnknownOutcome, what)
         })?;
-        // A leader of release 0.5.0 takes no relayed calls.
+        // Expires after 0.6: a leader of 0.5.0 takes no relayed calls.
         if response.headers().contains_key(RELAYED) { Ok(response) } else { Err(self.api.not_leader()) }
     }
 

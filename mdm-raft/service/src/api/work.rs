@@ -118,7 +118,9 @@ fn rebuild_row(state: &State, job: &Job, now: LogTime, progress: Option<Resync>)
         waits_for: if open { state.rebuild().job_waits_for(job, now) } else { Vec::new() },
         kind: job.kind.to_string(),
         copies_left: match job.kind {
-            JobKind::Rebuild => state.rebuild().missing_in(job.pool).filter(|_| open).map_or(0, |missing| missing.total()),
+            JobKind::Rebuild => {
+                state.rebuild().missing_in(job.pool).filter(|_| open).map_or(0, |missing| missing.total())
+            }
             // A drain or rebalance moves one replica per PG, so the replicas left equal the PGs left.
             JobKind::Drain | JobKind::Rebalance => job.pgs_left.into(),
         },

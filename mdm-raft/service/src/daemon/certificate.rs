@@ -66,7 +66,9 @@ fn renew_if_needed(config: &MdmConfig, api: &Api, dir: &Path) -> Result<(), Self
     let Some(leaf) = leaf.filter(|leaf| leaf.identity == Some(member) && !leaf.is_valid_at(wall_ms())) else {
         return Ok(());
     };
-    if api.group().member_status() == MemberStatus::Removed || api.read_local(|state| state.auth().is_removed_mdm(config.id)) {
+    if api.group().member_status() == MemberStatus::Removed
+        || api.read_local(|state| state.auth().is_removed_mdm(config.id))
+    {
         return Err(SelfRenewalError::Removed);
     }
     let signer = api.signer().map_err(|_| SelfRenewalError::NoKey)?;

@@ -53,7 +53,8 @@ async fn create_ca(
     key: &PublicKey,
     is_ca_lost: bool,
 ) -> Result<Option<Certificates>, BootstrapError> {
-    let (_, newest) = group.read_stale(|state| state.auth().trusted_cas().next_back().map(|newest| newest.generation.0));
+    let (_, newest) =
+        group.read_stale(|state| state.auth().trusted_cas().next_back().map(|newest| newest.generation.0));
     let Some(generation) = newest.or(is_ca_lost.then_some(0)).map(|newest| newest.saturating_add(1)) else {
         return Ok(None);
     };
@@ -62,6 +63,7 @@ async fn create_ca(
     let make = proto::MakeAuthority { certificate, key: signer.key(), between: String::new(), generation };
     apply(group, vec![Body::MakeAuthority(make)]).await?;
     // Keep trusting the older CAs, whose certificates servers and clients still present.
-    let (_, authorities) = group.read_stale(|state| state.auth().trusted_cas().map(|ca| ca.certificate.as_str()).collect());
+    let (_, authorities) =
+        group.read_stale(|state| state.auth().trusted_cas().map(|ca| ca.certificate.as_str()).collect());
     Ok(Some(Certificates { authorities, ..own_certificates(config, &signer, key)? }))
 }

@@ -164,7 +164,8 @@ pub(crate) fn publish(api: Api) -> Observer {
         if is_leader {
             cluster(readings, &api.cluster_status(&api.group().quorum()));
             readings.put(&STALLS, [], to_gauge_value(api.reports().stalls().len()));
-            let (all, failing) = (api.read_local(|state| state.snapshots().all_policies().len()), api.failing_schedules().len());
+            let (all, failing) =
+                (api.read_local(|state| state.snapshots().all_policies().len()), api.failing_schedules().len());
             readings.put(&SCHEDULES, [&"ok"], to_gauge_value(all.saturating_sub(failing)));
             readings.put(&SCHEDULES, [&"failing"], to_gauge_value(failing));
             let device_reports = api.device_reports();

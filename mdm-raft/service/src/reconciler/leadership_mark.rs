@@ -7,7 +7,7 @@
 
 use std::time::{Duration, Instant};
 
-use pflex_mdm_core::{command::Body, state::State};
+use pflex_mdm_core::command::Body;
 use pflex_mdm_raft::{RaftGroup, group::new_leadership};
 use pflex_proto::mdm_history_position::LeadershipMark;
 

@@ -10,7 +10,6 @@ use pflex_proto::{
     rpc,
 };
 use tokio::sync::Semaphore;
-use tonic::Code;
 
 use crate::mdm::{CallTimeouts, MdmClient};
 
@@ -57,12 +56,8 @@ pub(super) async fn report(reporter: &Reporter, filter: String, requested_by: St
     let request = ReportLogFilterRequest { kind: kind.into(), name, filter, requested_by };
     let reporting = tokio::spawn(async move {
         let reported = mdm.call(CallTimeouts::within(RETRY_FOR), rpc::LogFilters::report, &request);
-        match reported.await {
-            Ok(_) => {}
-            Err(error) if error.code() == Some(Code::Unimplemented) => {
-                tracing::warn!("log filter change not recorded as an event: an MDM runs an older release");
-            }
-            Err(error) => tracing::warn!(%error, "log filter change not recorded as an event"),
+        if let Err(error) = reported.await {
+            tracing::warn!(%error, "log filter change not recorded as an event");
         }
         drop(permit);
     });

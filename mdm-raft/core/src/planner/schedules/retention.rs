@@ -28,7 +28,8 @@ pub struct ScheduledSnapshot<'a> {
 /// Returns the snapshot schedule that took a snapshot, and the number of the run that took it.
 pub fn owner<'a>(state: &'a State, snapshot: &Volume) -> Option<(&'a Policy, u64)> {
     let (name, number) = split_name(snapshot)?;
-    let mut named = state.snapshots().all_policies().filter(|policy| policy.name_at(snapshot.created_by_barrier) == name);
+    let mut named =
+        state.snapshots().all_policies().filter(|policy| policy.name_at(snapshot.created_by_barrier) == name);
     let policy = named.find(|it| was_taken_by(it, snapshot, number, || RunHistory::has_run(state, it, number)))?;
     Some((policy, number))
 }
@@ -138,7 +139,8 @@ pub fn pin_levels(state: &State, policy: &Policy, history: &mut RunHistory) {
     };
     pin(history, &mut members.iter());
     if !history.fits() {
-        let followers: BTreeSet<_> = state.snapshots().volumes_on_policy(policy.id).map(|volume| Some(volume.id)).collect();
+        let followers: BTreeSet<_> =
+            state.snapshots().volumes_on_policy(policy.id).map(|volume| Some(volume.id)).collect();
         pin(history, &mut members.iter().filter(|entry| followers.contains(&entry.snapshot.snapshot_of)));
     }
 }

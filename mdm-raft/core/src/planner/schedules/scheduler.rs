@@ -200,8 +200,10 @@ impl Scheduler {
         let now_ms = clocks.log.get();
         let late_ms = now_ms.saturating_sub(*self.late_since_ms.get_or_insert(now_ms));
         let is_being_taken = |volume: &&Volume| {
-            let (barrier, name) =
-                (volume.barrier.and_then(|barrier| state.snapshots().barrier(barrier)), context.full_name(volume, number));
+            let (barrier, name) = (
+                volume.barrier.and_then(|barrier| state.snapshots().barrier(barrier)),
+                context.full_name(volume, number),
+            );
             barrier.is_some_and(|barrier| barrier.volumes.iter().any(|entry| entry.name == name))
         };
         if missing.iter().any(is_being_taken) {

@@ -49,7 +49,10 @@ pub fn next_action(state: &State, presence: impl Fn(TargetId, SdcId) -> Presence
 }
 
 fn least_busy_worker(state: &State, job: &BackupJob, presence: impl Fn(TargetId, SdcId) -> Presence) -> Option<SdcId> {
-    let target = state.backups().backup_target(job.target).filter(|target| state.backups().backup_target_problem(target).is_none())?;
+    let target = state
+        .backups()
+        .backup_target(job.target)
+        .filter(|target| state.backups().backup_target_problem(target).is_none())?;
     let load = |sdc: SdcId| (sdc, state.backups().all_backup_jobs().filter(|job| job.worker == Some(sdc)).count());
     let alive = target.workers.iter().copied().filter(|sdc| presence(target.id, *sdc) == Presence::Alive);
     let is_first = |sdc| state.backups().backup_jobs_of(target.id).all(|job| job.worker != Some(sdc));

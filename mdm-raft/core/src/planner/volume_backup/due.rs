@@ -30,7 +30,9 @@ pub fn due_backups(state: &State, clocks: Clocks) -> Vec<Action> {
         return Vec::new();
     }
     let mut due = Vec::new();
-    for target in state.backups().all_backup_targets().filter(|target| state.backups().backup_target_problem(target).is_none()) {
+    for target in
+        state.backups().all_backup_targets().filter(|target| state.backups().backup_target_problem(target).is_none())
+    {
         if is_metadata_due(target, clocks) && !state.backups().has_scheduled_backup(None, target.id) {
             let (target_id, newest_at_ms) = (target.id.0, target.metadata.newest_wall_ms);
             due.push(Action::RunMetadata(proto::RunMetadataBackup { target_id, newest_at_ms }));
@@ -72,14 +74,16 @@ fn due_verification(state: &State, target: &BackupTarget, wall_ms: u64) -> Optio
             && wall_ms.abs_diff(job.finished_wall_ms) < interval_ms.min(MAX_VERIFY_RETRY_MS)
     };
     let skipped: BTreeSet<_> = state
-        .backups().finished_backup_jobs()
+        .backups()
+        .finished_backup_jobs()
         .filter(has_just_failed)
         .map(|job| &job.backup)
         .chain(target.damaged.keys())
         .collect();
     let rows = || {
         state
-            .backups().all_volume_backups()
+            .backups()
+            .all_volume_backups()
             .filter(|row| row.target == target.id)
             .filter_map(|row| Some((row, &row.newest.as_ref()?.base)))
     };
@@ -128,8 +132,8 @@ fn due_run(state: &State, schedule: &BackupSchedule, clocks: Clocks) -> Option<p
                 && it.snapshot.frozen
                 && state.volumes().move_of(it.snapshot).is_none_or(|moving| moving.background)
         });
-        let is_stuck =
-            kept.is_empty() && state.snapshots().snapshot_obstacle(volume, &policy.name).is_some_and(|it| it.is_persistent);
+        let is_stuck = kept.is_empty()
+            && state.snapshots().snapshot_obstacle(volume, &policy.name).is_some_and(|it| it.is_persistent);
         (!is_stuck).then_some(kept)
     };
     let volumes: Vec<_> = state.snapshots().volumes_on_policy(policy.id).filter_map(candidates).collect();

@@ -138,8 +138,8 @@ impl feature::Volumes {
             let used = self.internal_use(volume, &entry.0);
             let is_orphan = volume.snapshot_of.is_some_and(|owner| !self.volumes.contains(owner));
             let is_unused = used == InternalUse::Unused || (used == InternalUse::Kept && is_orphan);
-            let can_delete =
-                self.move_of(volume).is_none_or(|it| it.background) && self.recovery().check_not_dormant(volume.pool).is_ok();
+            let can_delete = self.move_of(volume).is_none_or(|it| it.background)
+                && self.recovery().check_not_dormant(volume.pool).is_ok();
             let (tree, worker) = (volume.vtree, if let InternalUse::Assigned(sdc) = used { Some(sdc) } else { None });
             self.map_only_to(*id, worker.filter(|sdc| self.sdcs.contains(*sdc)));
             if is_unused && can_delete {

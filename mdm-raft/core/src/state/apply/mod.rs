@@ -114,7 +114,9 @@ impl State {
 
         self.update_derived_state(context);
         if cfg!(debug_assertions) {
-            let held = pflex_base::scan_probe::unrecorded(|| self.invariants().check_step().and_then(|()| self.invariants().check()));
+            let held = pflex_base::scan_probe::unrecorded(|| {
+                self.invariants().check_step().and_then(|()| self.invariants().check())
+            });
             assert!(held.is_ok(), "Raft log entry {revision} broke an invariant: {}", held.err().unwrap_or_default());
         }
         let events = self.map_changes().into_iter().map(|change| MapEvent { revision, change }).collect();

@@ -192,22 +192,24 @@ impl feature::Capacity {
             let bytes = own.saturating_add(shared.saturating_mul(versions.len() as u64));
             (!allocations.is_empty()).then(|| bytes.min(self.volume_usage(group[0], device_reports).tree_bytes))
         };
-        let running = self.volumes().all_moves().filter(|(_, moving)| moving.to_pool == pool.id).filter_map(|(_, moving)| {
-            bytes(&moving.volumes.iter().filter_map(|id| self.volume(*id)).collect::<Vec<_>>())
-        });
+        let running =
+            self.volumes().all_moves().filter(|(_, moving)| moving.to_pool == pool.id).filter_map(|(_, moving)| {
+                bytes(&moving.volumes.iter().filter_map(|id| self.volume(*id)).collect::<Vec<_>>())
+            });
         bytes(group).map(|needed| needed.saturating_add(sum(running)) <= left.writable.get() / 2)
     }
 
     /// Returns the volume and target pool of a volume move request, if it would start a new move.
     fn new_move(&self, volume: &str, pool: &str) -> Option<(&Volume, &Pool)> {
         let volume = self.volume_by_name(&self.resolve(EntityKind::Volume, volume))?;
-        if volume.frozen || volume.name.contains('@') || self.volumes().move_of(volume).is_some_and(|it| !it.background) {
+        if volume.frozen || volume.name.contains('@') || self.volumes().move_of(volume).is_some_and(|it| !it.background)
+        {
             return None;
         }
         let target = match pool {
-            "" => self
-                .pool(volume.pool)
-                .filter(|_| self.volumes().family_of(volume).len() < self.snapshots().volumes_of_tree(volume.vtree).count()),
+            "" => self.pool(volume.pool).filter(|_| {
+                self.volumes().family_of(volume).len() < self.snapshots().volumes_of_tree(volume.vtree).count()
+            }),
             name => self.pool_by_name(&self.resolve(EntityKind::Pool, name)).filter(|pool| pool.id != volume.pool),
         };
         Some((volume, target?))

@@ -58,18 +58,28 @@ impl feature::Invariants {
         let id = job.id.0;
         hold!(job.id <= self.counters().job, "backup job {id} was never created");
         hold!(!self.backups.history().contains(job.id), "backup job {id} is both finished and unfinished");
-        let target = self.backups().backup_target(job.target).ok_or_else(|| format!("backup job {id} has no target"))?;
+        let target =
+            self.backups().backup_target(job.target).ok_or_else(|| format!("backup job {id} has no target"))?;
         let Some(worker) = job.worker else { return Ok(()) };
         hold!(target.workers.contains(&worker), "backup job {id} runs on a client that is not a worker of its target");
-        hold!(self.backups().backup_target_problem(target).is_none(), "backup job {id} runs without its target's secrets");
+        hold!(
+            self.backups().backup_target_problem(target).is_none(),
+            "backup job {id} runs without its target's secrets"
+        );
         hold!(
             !matches!(job.kind, BackupJobKind::Backup | BackupJobKind::Restore)
                 || job.volumes.iter().all(|volume| volume.internal.is_some()),
             "backup job {id} runs without its internal volumes"
         );
         let origins = job.volumes.iter().map(|volume| volume.origin).collect();
-        for other in self.backups().backup_jobs_of(job.target).filter(|other| other.id < job.id && other.worker.is_some()) {
-            hold!(!self.backups().conflicts(job, &origins, other), "backup jobs {} and {id} conflict, and both run", other.id.0);
+        for other in
+            self.backups().backup_jobs_of(job.target).filter(|other| other.id < job.id && other.worker.is_some())
+        {
+            hold!(
+                !self.backups().conflicts(job, &origins, other),
+                "backup jobs {} and {id} conflict, and both run",
+                other.id.0
+            );
         }
         Ok(())
     }

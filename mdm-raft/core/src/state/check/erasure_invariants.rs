@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use pflex_proto::{ids::LayerId, pb::Compression};
 
 use crate::state::{
-    feature,
     erasure::copies_of,
+    feature,
     model::{Device, Pg},
 };
 

@@ -329,7 +329,8 @@ impl feature::Invariants {
             }
         }
         hold!(
-            self.is_recovering() || self.reported_trees.values().all(|known| self.recovery().is_dormant(known.tree.pool)),
+            self.is_recovering()
+                || self.reported_trees.values().all(|known| self.recovery().is_dormant(known.tree.pool)),
             "volume trees reported by servers remain after the recovery has ended"
         );
         for device in self.devices.values().filter(|device| device.awaited) {

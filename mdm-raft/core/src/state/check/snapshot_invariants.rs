@@ -65,7 +65,10 @@ impl feature::Invariants {
         let volumes = self.snapshots().volumes_of_tree(id).count();
         hold!(volumes > 0, "volume tree {id} has no volume");
         hold!(volumes <= MAX_TREE_VOLUMES, "volume tree {id} has {volumes} volumes, more than the limit");
-        hold!(self.snapshots().without_unreferenced_layers(tree) == tree.layers, "volume tree {id} has unreferenced layers");
+        hold!(
+            self.snapshots().without_unreferenced_layers(tree) == tree.layers,
+            "volume tree {id} has unreferenced layers"
+        );
         if let Some(moving) = &tree.moving {
             let is_here = |volume: &VolumeId| self.volumes.get(*volume).is_some_and(|volume| volume.vtree == id);
             let is_live = |layer: &LayerId| tree.layers.resolve(*layer) == LayerResolution::Live(*layer);
@@ -195,7 +198,8 @@ impl feature::Invariants {
             hold!(now.head >= before.head, "volume {id} went back to snapshot layer {}", now.head);
             let moved = now.frozen && (!before.frozen || now.head != before.head);
             // During a recovery, the volumes may be newer than the replications.
-            let may_move = now.is_standby() && (self.replications().replication_of(id).is_some() || self.is_recovering());
+            let may_move =
+                now.is_standby() && (self.replications().replication_of(id).is_some() || self.is_recovering());
             hold!(!moved || may_move, "read-only snapshot {id} has changed");
         }
         self.check_attempts()

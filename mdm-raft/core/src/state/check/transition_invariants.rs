@@ -101,8 +101,9 @@ impl feature::Invariants {
                 hold!(!lost || now.down_since.is_some(), "device {id} went down without a timestamp");
                 // `down_since` restarts when the SDS leaves maintenance, or the device moves to another.
                 let (sds, missed) = (now.sds, Some(self.log_time()));
-                let left =
-                    |sds: &crate::state::model::Sds| sds.maintenance.is_some() && !self.topology().is_in_maintenance(sds.id);
+                let left = |sds: &crate::state::model::Sds| {
+                    sds.maintenance.is_some() && !self.topology().is_in_maintenance(sds.id)
+                };
                 let left = self.sds.changes().any(|(id, was, _)| id == sds && was.is_some_and(left));
                 if (left || before.sds != now.sds) && now.down_since == missed {
                     continue;

@@ -53,8 +53,9 @@ impl feature::Erasure {
 
     /// Returns a successor, and the former holder that can be listed beside it now.
     pub(crate) fn returned_holder(&self, pg: &Pg) -> Option<(DeviceId, DeviceId)> {
-        let returned =
-            pg.former_holders().filter(|(_, former)| pg.config.primary.is_some() && self.rebuild().device_alive(*former));
+        let returned = pg
+            .former_holders()
+            .filter(|(_, former)| pg.config.primary.is_some() && self.rebuild().device_alive(*former));
         let mut pairs = returned.filter_map(|(position, former)| Some((*pg.replicas.get(position as usize)?, former)));
         pairs.find(|(successor, former)| self.assignment_after_return(pg, *successor, *former).is_ok())
     }
@@ -84,7 +85,9 @@ impl feature::Erasure {
             Some(_) => return Err("another of its holders is moving".to_owned()),
         };
         let mut others = replicas.iter().filter(|id| **id != successor).filter_map(|id| self.devices.get(*id));
-        if let Some(other) = others.find(|other| self.rebuild().fault_domain_of(other) == self.rebuild().fault_domain_of(device)) {
+        if let Some(other) =
+            others.find(|other| self.rebuild().fault_domain_of(other) == self.rebuild().fault_domain_of(device))
+        {
             return Err(format!(
                 "device {former} shares a fault domain with device {}, which is a holder (I5)",
                 other.id

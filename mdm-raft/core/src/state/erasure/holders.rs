@@ -129,7 +129,8 @@ impl feature::Erasure {
     }
 
     fn count_fault_domains(&self, devices: impl Iterator<Item = DeviceId>) -> usize {
-        let domains = devices.filter_map(|id| self.devices.get(id)).map(|device| self.rebuild().fault_domain_of(device));
+        let domains =
+            devices.filter_map(|id| self.devices.get(id)).map(|device| self.rebuild().fault_domain_of(device));
         domains.collect::<BTreeSet<_>>().len()
     }
 }

@@ -128,7 +128,8 @@ impl feature::Erasure {
     pub(crate) fn has_domain_to_heal_in(&self, pool: &Pool) -> bool {
         let domains = self.fault_domains_for_rebuilds(pool);
         let devices = self.pgs_of(pool.id).flat_map(Pg::final_replicas).filter_map(|id| self.devices.get(id));
-        let staying = devices.filter(|device| device.draining.is_none()).map(|device| self.rebuild().fault_domain_of(device));
+        let staying =
+            devices.filter(|device| device.draining.is_none()).map(|device| self.rebuild().fault_domain_of(device));
         let candidates = || self.candidates_after_maintenance(pool.id).into_iter().map(|candidate| candidate.domain);
         domains > pool.width()
             || (domains == pool.width() && staying.chain(candidates()).collect::<BTreeSet<_>>().len() > domains)

@@ -14,7 +14,7 @@ use super::missing_replicas::MissingReplicas;
 use crate::state::{
     MoveSuspension, RebuildOutlook, feature,
     limits::{MAX_JOB_REASON_BYTES, MAX_JOBS_KEPT},
-    model::{Pool, Event, Device, EventPart, Job, JobId, JobKind, JobState, Moment, Pg},
+    model::{Device, Event, EventPart, Job, JobId, JobKind, JobState, Moment, Pg, Pool},
     rows::config::ConfigRow,
 };
 

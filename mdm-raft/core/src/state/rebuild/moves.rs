@@ -14,8 +14,9 @@ use std::fmt;
 use pflex_proto::ids::{DeviceId, Member, PoolId, SdsId};
 
 use crate::state::{
-    MoveSuspension, ReplicaTargets, feature,
+    MoveSuspension, ReplicaTargets,
     erasure::{bugs::Bug, copies_of},
+    feature,
     model::{Device, Pg},
 };
 
@@ -110,7 +111,8 @@ impl feature::Rebuild {
     /// kept, because it can still be chosen as primary even if it is down (safety rule S11). So is one whose shards may
     /// be needed (E12).
     pub(in crate::state) fn assignment_after_cancel(&self, pg: &Pg) -> ReplicaAssignment {
-        match pg.move_target().filter(|target| !pg.is_complete_on(*target) && !self.erasure().needs_holder(pg, *target)) {
+        match pg.move_target().filter(|target| !pg.is_complete_on(*target) && !self.erasure().needs_holder(pg, *target))
+        {
             Some(target) => pg.without_move_target(target),
             None => pg.assignment(),
         }

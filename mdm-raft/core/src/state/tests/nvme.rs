@@ -80,8 +80,9 @@ pub(super) fn cluster() -> World {
 #[test]
 fn a_claim_revokes_the_tokens_of_the_one_before() {
     let mut world = cluster();
-    let fence =
-        |world: &World| (world.state.volume_by_name("v").unwrap().epoch.get(), world.state.nvme().host(HOST).unwrap().claims);
+    let fence = |world: &World| {
+        (world.state.volume_by_name("v").unwrap().epoch.get(), world.state.nvme().host(HOST).unwrap().claims)
+    };
     let (epoch, _) = fence(&world);
     assert_eq!(world.refused(issue(1)), ErrorCode::Stale);
     for body in [claim(1, 1), claim(1, 1), issue(1), claim(2, 2), issue(2)] {

@@ -11,7 +11,8 @@ impl feature::Causes {
     pub(super) fn why_device(&self, device: &Device, now: LogTime) -> Explanation {
         let mut causes = vec![self.device_cause(device)];
         causes.extend(self.drain_causes(device, now));
-        if let Some(until) = self.health().device_readmission_time(device.id, self.log_time()).filter(|_| !device.alive) {
+        if let Some(until) = self.health().device_readmission_time(device.id, self.log_time()).filter(|_| !device.alive)
+        {
             let failures = device.failures.counts(self.log_time())[1];
             causes.push(cause(format!(
                 "it failed {failures} times within an hour, so its readmission is delayed by another {}",
@@ -74,8 +75,10 @@ impl feature::Causes {
             left => format!("device {} is draining: {left} replicas are still to move", device.id),
         };
         let mut causes = vec![cause_at(what, since.revision)];
-        let waits =
-            device.pool.filter(|_| left > 0).map(|pool| self.rebuild().drain_waits_for(pool, &self.rebuild().replica_targets(pool, now)));
+        let waits = device
+            .pool
+            .filter(|_| left > 0)
+            .map(|pool| self.rebuild().drain_waits_for(pool, &self.rebuild().replica_targets(pool, now)));
         causes.extend(waits.into_iter().flatten().map(cause));
         causes
     }

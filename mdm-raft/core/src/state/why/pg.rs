@@ -20,7 +20,9 @@ impl feature::Causes {
             pg.since,
         )];
         if let Some(pool) = self.pool(pg.id.pool).filter(|_| self.pgs().is_below_min_in_sync(pg)) {
-            causes.extend(self.pgs().describe_waiting_writes(pool).map(|why| cause(format!("it serves only reads: {why}"))));
+            causes.extend(
+                self.pgs().describe_waiting_writes(pool).map(|why| cause(format!("it serves only reads: {why}"))),
+            );
         }
         if let Some(scheme) = pg.scheme() {
             let outlook = match self.erasure().failures_survived(pg) {
@@ -70,7 +72,8 @@ impl feature::Causes {
             let device_cause = self.device(*device).map(|device| self.device_cause(device));
             let Cause { what, revision } = device_cause.unwrap_or_else(|| cause("the device was removed"));
             let outlook = self
-                .rebuild().rebuild_outlook(pg, *device, &replica_targets)
+                .rebuild()
+                .rebuild_outlook(pg, *device, &replica_targets)
                 .map(|outlook| format!("; {outlook}"))
                 .unwrap_or_default();
             let moves = match (pg.leaving, pg.move_target()) {

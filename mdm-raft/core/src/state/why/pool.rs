@@ -7,9 +7,9 @@ use pflex_proto::ids::{LogTime, Revision};
 
 use super::{Cause, Explanation, MAX_LISTED_PGS, cause, cause_at, pg_id};
 use crate::state::{
-    PgState, feature,
+    PgState,
     capacity::fullness_warnings::capacity_causes,
-    describe_fault_domains, describe_survival, listed,
+    describe_fault_domains, describe_survival, feature, listed,
     model::{JobKind, Pg, Pool},
 };
 

@@ -4,8 +4,8 @@ use pflex_proto::ids::{LogTime, Revision};
 
 use super::{Cause, Explanation, cause};
 use crate::state::{
-    feature,
     capacity::fullness_warnings::capacity_causes,
+    feature,
     model::{Volume, VolumeData},
 };
 
@@ -28,7 +28,8 @@ impl feature::Causes {
         }
         causes.splice(0..0, self.pool(volume.pool).into_iter().flat_map(capacity_causes));
         let stalls: Vec<Cause> = self
-            .health().stalled_clients(volume)
+            .health()
+            .stalled_clients(volume)
             .map(|(sdc, unreachable)| {
                 cause(format!("client {} {}", sdc.name, self.health().describe_unreachable(unreachable, now)))
             })
@@ -43,7 +44,9 @@ impl feature::Causes {
             .collect();
         causes.push(match mapped.as_slice() {
             [] => cause("it is not mapped to any client; map it with `pflex volume map`"),
-            names => cause(format!("it is mapped to {}{}", names.join(", "), self.health().multi_writer_warning(volume.id))),
+            names => {
+                cause(format!("it is mapped to {}{}", names.join(", "), self.health().multi_writer_warning(volume.id)))
+            }
         });
         if volume.data == VolumeData::Missing {
             causes.push(cause(

@@ -107,8 +107,8 @@ impl Api {
         };
         let access = if *access == proto::Access::ReadOnly as i32 { Access::ReadOnly } else { Access::ReadWrite };
         let pending = |state: &State| {
-            let is_retry =
-                request.is_some_and(|it| state.sessions().stored_outcome(it.client_id.into(), it.sequence.into()).is_some());
+            let is_retry = request
+                .is_some_and(|it| state.sessions().stored_outcome(it.client_id.into(), it.sequence.into()).is_some());
             let volume = VolumeId(state.entity(EntityKind::Volume, name).filter(|_| !is_retry)?.id);
             let sdc = SdcId(state.entity(EntityKind::Sdc, sdc)?.id.try_into().ok()?);
             Some((volume, state.volumes().former_writer(volume, sdc, access)?.until_log_ms))
@@ -128,7 +128,12 @@ impl Api {
     /// that are. Returns the servers that must still confirm.
     pub(super) async fn await_fence(&self, revision: Revision, volumes: &[VolumeId]) -> Vec<String> {
         let (now, replaced) = self.group().read_stale(|state| {
-            state.volumes().replaced_servers().into_iter().filter_map(|id| Some(state.sds(id)?.name.clone())).collect::<Vec<_>>()
+            state
+                .volumes()
+                .replaced_servers()
+                .into_iter()
+                .filter_map(|id| Some(state.sds(id)?.name.clone()))
+                .collect::<Vec<_>>()
         });
         // The other servers must have the map in which these have left. A PG needs no activation after a replica move,
         // so nothing else shows that its members have received that map.
@@ -143,8 +148,9 @@ impl Api {
 
     async fn end_revocations(&self, confirmed_revision: u64, volumes: &[VolumeId]) {
         let volume_ids: Vec<_> = self.read_local(|state| {
-            let has_ended =
-                |id: &&VolumeId| state.volumes().revocations_of(**id).iter().any(|it| it.revision <= confirmed_revision);
+            let has_ended = |id: &&VolumeId| {
+                state.volumes().revocations_of(**id).iter().any(|it| it.revision <= confirmed_revision)
+            };
             volumes.iter().filter(has_ended).map(|id| id.get()).collect()
         });
         if !volume_ids.is_empty() {

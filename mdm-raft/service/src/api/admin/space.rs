@@ -43,7 +43,11 @@ impl Api {
         let device_reports = loop {
             let device_reports = self.device_reports();
             let is_measured = |state: &State| {
-                state.capacity().pools_affected(operation).iter().all(|pool| state.capacity().pool_space(pool, &device_reports).is_measured)
+                state
+                    .capacity()
+                    .pools_affected(operation)
+                    .iter()
+                    .all(|pool| state.capacity().pool_space(pool, &device_reports).is_measured)
             };
             // Wait for space usage reports only until the deadline: a silent device is about to be declared down.
             if self.read(false, is_measured).await?.1 || Instant::now() >= deadline {

@@ -267,8 +267,9 @@ impl Api {
     fn identify_process(&self, member: &ProcessIdentity, path: &str) -> Option<CallerIdentity> {
         // After a restore, a server that was added after the backup may only send its copy of the metadata, its catalog
         // (safety rule S19).
-        let newer_server =
-            |state: &State| state.recovery().name_of_newer_server(member).filter(|_| path.ends_with("Recovery/ReportCatalog"));
+        let newer_server = |state: &State| {
+            state.recovery().name_of_newer_server(member).filter(|_| path.ends_with("Recovery/ReportCatalog"))
+        };
         let name =
             self.read_local(|state| state.auth().process_name(member.role, member.id).or_else(|| newer_server(state)))?;
         let is_member = || self.group().status().members.contains_key(&MdmId(member.id));
@@ -298,7 +299,11 @@ impl Api {
 
     /// Returns whether the bearer token has expired by the wall clock. The caller must have verified its hash.
     pub(in crate::api) fn has_expired_by_wall_clock(&self, bearer: &Bearer) -> bool {
-        is_past(self.read_local(|state| state.auth().credential_wall_expiry(CredentialId(bearer.id()), bearer.lifetime_ms())))
+        is_past(
+            self.read_local(|state| {
+                state.auth().credential_wall_expiry(CredentialId(bearer.id()), bearer.lifetime_ms())
+            }),
+        )
     }
 
     /// Records, for the audit log, a connection that was refused before its first request.

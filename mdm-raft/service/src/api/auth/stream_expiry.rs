@@ -41,7 +41,9 @@ impl http_body::Body for ExpiringBody {
     fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         while self.checks.poll_tick(context).is_ready() {
             let now = self.api.log_time();
-            if let Err(rejection) = self.api.read_local(|state| state.auth().check_credential_valid(self.credential, now)) {
+            if let Err(rejection) =
+                self.api.read_local(|state| state.auth().check_credential_valid(self.credential, now))
+            {
                 let expired = grpc_error_status::status(Reason::NotLoggedIn, credential_error_text(rejection));
                 // gRPC sends the final status in trailers. Drop the inner body so that it cannot send trailers too.
                 self.body = Body::empty();

@@ -218,7 +218,8 @@ async fn concurrently_joining_mdms_get_distinct_ids() {
         let create =
             proto::CreateJoinToken { part: proto::Part::Mdm.into(), hash, valid_ms: 60_000, ..Default::default() };
         cluster.apply(Body::CreateJoinToken(create)).await;
-        let id = cluster.api.read_local(|state| state.auth().all_join_tokens().next_back().map(|token| token.id.0)).unwrap();
+        let id =
+            cluster.api.read_local(|state| state.auth().all_join_tokens().next_back().map(|token| token.id.0)).unwrap();
         JoinRequest {
             token: Bearer::new(id, secret).to_string(),
             kind: ComponentKind::Mdm.into(),

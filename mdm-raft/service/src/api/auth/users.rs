@@ -60,8 +60,9 @@ impl Users for Api {
             self.login_throttle().record_success(&user, address);
             ((found.name, found.role, Some(found.id)), 0)
         } else {
-            let issuer =
-                self.authenticate_secret(&code, |state, id, hash, now| state.auth().authenticate_login_code(id, hash, now))?;
+            let issuer = self.authenticate_secret(&code, |state, id, hash, now| {
+                state.auth().authenticate_login_code(id, hash, now)
+            })?;
             let code_id = issuer.credential.0;
             ((issuer.name, issuer.role, issuer.user), code_id)
         };
@@ -88,8 +89,9 @@ impl Users for Api {
     async fn refresh(&self, request: Request<pb::RefreshRequest>) -> Reply<pb::LoginReply> {
         self.require_caught_up_leader()?;
         let token = request.into_inner().refresh_token;
-        let authenticated =
-            self.authenticate_secret(&token, |state, id, hash, now| state.auth().authenticate_refresh_token(id, hash, now))?;
+        let authenticated = self.authenticate_secret(&token, |state, id, hash, now| {
+            state.auth().authenticate_refresh_token(id, hash, now)
+        })?;
         // A bearer token's lifetime counts from the creation of its credential, which here is the login.
         let age_ms = wall_ms().saturating_sub(authenticated.created_at_ms);
         let (id, access) =
@@ -192,7 +194,11 @@ impl Users for Api {
                         CredentialKind::Code => {}
                     }
                 }
-                state.auth().all_users().map(|user| row(user, counts.get(&user.id).copied().unwrap_or_default())).collect()
+                state
+                    .auth()
+                    .all_users()
+                    .map(|user| row(user, counts.get(&user.id).copied().unwrap_or_default()))
+                    .collect()
             })
             .await?;
         Ok(Response::new(pb::ListUsersReply { users }))
@@ -305,8 +311,9 @@ impl Users for Api {
     async fn set_access(&self, request: Request<pb::SetAccessRequest>) -> Reply<pb::SetAccessReply> {
         let is_cluster_process = request.extensions().get::<Peer>().is_some_and(Peer::is_cluster_process);
         let pb::SetAccessRequest { request, open, dry_run } = request.into_inner();
-        let (_, (was_open, shut_out)) =
-            self.read(false, |state| (!state.auth().requires_authentication(), state.auth().remote_components())).await?;
+        let (_, (was_open, shut_out)) = self
+            .read(false, |state| (!state.auth().requires_authentication(), state.auth().remote_components()))
+            .await?;
         // When TLS is required, remote processes are authenticated by certificate and none is locked out.
         let shut_out = if open || self.group().tls().is_required() { Vec::new() } else { shut_out };
         if !dry_run {
@@ -436,7 +443,10 @@ pub(crate) fn is_past(wall_expiry_ms: Option<u64>) -> bool {
 }
 
 fn unexpired(state: &State, now: LogTime) -> impl Iterator<Item = &Credential> {
-    state.auth().unexpired_credentials(now).filter(|credential| !is_past(state.auth().credential_wall_expiry(credential.id, None)))
+    state
+        .auth()
+        .unexpired_credentials(now)
+        .filter(|credential| !is_past(state.auth().credential_wall_expiry(credential.id, None)))
 }
 
 /// Whether the API key of this name has expired by the wall clock but not yet by log time (the Raft log's clock).
@@ -444,7 +454,8 @@ fn is_expired_key(state: &State, name: &str, now: LogTime) -> bool {
     let is_named =
         |credential: &&Credential| matches!(&credential.kind, CredentialKind::Key { name: key, .. } if key == name);
     state
-        .auth().unexpired_credentials(now)
+        .auth()
+        .unexpired_credentials(now)
         .find(is_named)
         .is_some_and(|key| is_past(state.auth().credential_wall_expiry(key.id, None)))
 }

@@ -44,15 +44,15 @@ impl Api {
             return Ok(());
         }
         // Decide again under the lock: an operator's change may have been running.
-        let _guard = self.begin_change().await?;
+        let _guard = self.members().begin_change().await?;
         let (group, quorum) = (self.group().status(), self.group().quorum());
         if let Some(id) = self.former_member() {
-            self.record_removal(&group, id, format!("MDM {id} was removed")).await?;
+            self.members().record_removal(&group, id, format!("MDM {id} was removed")).await?;
         }
         let Some(promotion) = planner.plan(&quorum, delay, started.elapsed()) else { return Ok(()) };
         let (old, voters) = (promotion.replaces.map(|(old, _)| old), promotion.voters(&quorum));
-        self.require_new_voter(promotion.spare, &voters).await?;
-        self.require_strength(promotion.spare, &voters).await?;
+        self.members().require_new_voter(promotion.spare, &voters).await?;
+        self.members().require_strength(promotion.spare, &voters).await?;
         if old == Some(quorum.viewer) {
             self.group().transfer_leadership_away().await;
             return Ok(());
@@ -61,7 +61,7 @@ impl Api {
         tracing::warn!("{what}");
         // Naming the promoted member, which is a spare already, only leaves the event.
         let spares = vec![old.unwrap_or(promotion.spare).get()];
-        self.record_members(&group, None, proto::RecordMdms { spares, what, ..Default::default() }).await?;
+        self.members().record_members(&group, None, proto::RecordMdms { spares, what, ..Default::default() }).await?;
         self.group().set_voters(voters, true).await.map_err(membership_error)
     }
 

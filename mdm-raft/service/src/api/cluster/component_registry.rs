@@ -59,7 +59,7 @@ impl Discovery for Api {
                 format!("{} is not a member of this cluster; add it with `pflex cluster add-node`", request.name);
             return Err(grpc_error_status::status(Reason::Precondition, what));
         }
-        let follows_layers = request.follows_layers && self.all_members_support_layers().await;
+        let follows_layers = request.follows_layers && self.members().all_members_support_layers().await;
         let is_new_generation = (1..self.group().generation().get()).contains(&request.cluster_generation);
         let followed_former_mdms = is_new_generation && self.followed_former_mdms(request.followed_ms_ago);
         // The API's and the Raft command's component kinds use the same numbers; the state machine rejects an invalid
@@ -168,7 +168,8 @@ impl Api {
             let generation = (cluster.generation.get(), cluster.recovering);
             // A backup does not know devices that were added after it was taken, so tell the server which device ids
             // those may have.
-            let unknown = state.recovery().device_ids_after_the_backup().map_or((u32::MAX, 0), RangeInclusive::into_inner);
+            let unknown =
+                state.recovery().device_ids_after_the_backup().map_or((u32::MAX, 0), RangeInclusive::into_inner);
             let count = |registration: &Option<Registration>| registration.as_ref().map_or(0, |r| r.count);
             let known = match kind {
                 ComponentKind::Sds => state.sds_registering_as(name).map(|sds| {

@@ -19,10 +19,7 @@ use pflex_mdm_core::{
         LogPosition, Member, MemberState, Quorum,
         survey::{Answer, PeerView},
     },
-    state::{
-        State,
-        model::{self, Kind, Setting},
-    },
+    state::model::{self, Kind, Setting},
 };
 use pflex_mdm_raft::{MdmNode, group::Role};
 use pflex_proto::{
@@ -32,15 +29,17 @@ use pflex_proto::{
 };
 use tonic::Status;
 
-use super::{membership::precondition_error, service::BUSY_RETRY_MS};
-use crate::api::Api;
+use super::{
+    membership::{Members, precondition_error},
+    service::BUSY_RETRY_MS,
+};
 
 pub(super) const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(1);
 /// The timeout of `Identify` within a status call, whose own caller may wait for only a second.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
 
-impl Api {
+impl Members {
     /// Returns the Raft group's state, with what this MDM can find out at once by asking.
     pub(in crate::api) async fn probed_quorum(&self) -> Quorum {
         let quorum = self.group().quorum();
@@ -116,7 +115,7 @@ impl Api {
                 (Some(MdmId(leader)).filter(|_| leader != 0), Some(last_log))
             }
             None if identity.quorum_silence_ms.is_none() => (None, None),
-            // A member of release 0.5.0 names no leader, so a short silence is taken to mean the last known one.
+            // Expires after 0.6: a member of 0.5.0 names no leader, so a short silence stands for the last known one.
             None if quorum.leader.is_some() => (quorum.leader, None),
             None => (self.group().status().leader, self.group().last_log_position_of(member.id, &member.node).await),
         };

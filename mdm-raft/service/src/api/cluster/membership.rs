@@ -6,13 +6,12 @@
 //!
 //! The leader never removes itself: it transfers leadership first, and the next call goes to its successor.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, ops::Deref, time::Duration};
 
 use pflex_common::net::Endpoint;
 use pflex_mdm_core::{
     command::{Body, SPARES_VERSION, proto},
     planner::voters::{MAX_VOTERS, voters_after_removal},
-    state::State,
 };
 use pflex_mdm_raft::{MdmNode, group::GroupStatus};
 use pflex_proto::{
@@ -20,6 +19,7 @@ use pflex_proto::{
     ids::{MdmId, StoreUuid},
     pb::{self, AddNodeRequest, ChangeMembersReply},
 };
+use ref_cast::RefCast;
 use tokio::sync::MutexGuard;
 use tonic::Status;
 
@@ -44,7 +44,26 @@ fn has_address(member: &MdmNode, request: &AddNodeRequest) -> bool {
     endpoint(&member.api_address) == endpoint(&request.api_address)
 }
 
+/// The API's view of the Raft group's members: it probes them, and changes who they are.
+#[derive(RefCast)]
+#[repr(transparent)]
+pub(in crate::api) struct Members(Api);
+
+impl Deref for Members {
+    type Target = Api;
+
+    fn deref(&self) -> &Api {
+        &self.0
+    }
+}
+
 impl Api {
+    pub(in crate::api) fn members(&self) -> &Members {
+        Members::ref_cast(self)
+    }
+}
+
+impl Members {
     pub(in crate::api) fn admits_spare(&self) -> bool {
         self.spares(&self.group().status()).len() < MAX_SPARES
     }

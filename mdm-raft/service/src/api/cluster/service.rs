@@ -34,7 +34,7 @@ impl Cluster for Api {
     async fn status(&self, request: Request<ClusterStatusRequest>) -> Reply<ClusterStatus> {
         let stale = request.into_inner().stale;
         let (revision, ()) = self.read(stale, |_| ()).await?;
-        let quorum = self.probed_quorum().await;
+        let quorum = self.members().probed_quorum().await;
         if !stale && !quorum.is_leaders_view() {
             return Err(self.not_leader());
         }
@@ -60,7 +60,7 @@ impl Cluster for Api {
                 return Err(precondition_error(format!("cannot transfer leadership to MDM {to}: {why}")));
             }
         };
-        let to = self.live_successor(&candidates).await?;
+        let to = self.members().live_successor(&candidates).await?;
         let mut leader = self.group().leader();
         self.group().transfer_leader(to).await.map_err(membership_error)?;
         let transferred = leader.wait_for(|view| view.leader.as_ref().is_some_and(|leader| leader.id == to));
@@ -102,17 +102,17 @@ impl Cluster for Api {
     async fn add_node(&self, request: Request<AddNodeRequest>) -> Reply<ChangeMembersReply> {
         let (api, request) = (self.clone(), request.into_inner());
         self.check_may_add_member(request.id)?;
-        run_to_completion(async move { api.add_member(request).await }).await
+        run_to_completion(async move { api.members().add_member(request).await }).await
     }
 
     async fn remove_node(&self, request: Request<RemoveNodeRequest>) -> Reply<ChangeMembersReply> {
         let (api, request) = (self.clone(), request.into_inner());
-        run_to_completion(async move { api.remove_member(request).await }).await
+        run_to_completion(async move { api.members().remove_member(request).await }).await
     }
 
     async fn replace_node(&self, request: Request<ReplaceNodeRequest>) -> Reply<ChangeMembersReply> {
         let (api, request) = (self.clone(), request.into_inner());
-        run_to_completion(async move { api.replace_member(request).await }).await
+        run_to_completion(async move { api.members().replace_member(request).await }).await
     }
 
     async fn snapshot(&self, _: Request<SnapshotRequest>) -> Reply<SnapshotReply> {

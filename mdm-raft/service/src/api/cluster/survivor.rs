@@ -27,7 +27,7 @@ impl Api {
         let guard = self.membership_lock().try_lock().ok().filter(|_| !self.restart().is_cancelled());
         let _guard =
             guard.ok_or_else(|| precondition_error("a recovery or a membership change is in progress".into()))?;
-        let (others, quorum) = (self.identities(IDENTIFY_TIMEOUT).await, self.group().quorum());
+        let (others, quorum) = (self.members().identities(IDENTIFY_TIMEOUT).await, self.group().quorum());
         let me = quorum
             .member(quorum.viewer)
             .filter(|me| me.id.get() == request.id && quorum.standing == MemberStatus::Member);

@@ -39,7 +39,8 @@ pub(super) fn collect(state: &State, reports: &Reports) -> (Vec<Finding>, Vec<Un
         let Some(sds) = state.sds(SdsId(component.id)).filter(|sds| sds.alive) else { continue };
         let is_own = |id| state.device(DeviceId(id)).is_some_and(|device| device.sds == sds.id);
         // A disk that the cluster knows is reported as down. No data depends on any other, so it is only a notice.
-        let is_unknown = |disk: &UnusedDisk| state.topology().device_refused_by(sds.id, &[], &disk.path).is_none_or(|it| it.alive);
+        let is_unknown =
+            |disk: &UnusedDisk| state.topology().device_refused_by(sds.id, &[], &disk.path).is_none_or(|it| it.alive);
         for UnusedDisk { why, .. } in refused.into_iter().filter(is_unknown) {
             findings.push(Finding::notice(Code::DeviceRefused, format!("sds {}", sds.name), why));
         }

@@ -77,7 +77,8 @@ impl Insight for Api {
                     causes: explanation.causes.into_iter().map(|cause| cause_message(state, cause)).collect(),
                 };
                 state
-                    .causes().why_at(&request.object, now)
+                    .causes()
+                    .why_at(&request.object, now)
                     .into_iter()
                     .map(explain)
                     .chain(schedules::explain(state, &request.object))
@@ -89,7 +90,7 @@ impl Insight for Api {
         if matches!(request.object.trim(), "cluster" | "cluster cluster") {
             explanations.insert(0, pb::Explanation { object: "cluster".to_owned(), ..Default::default() });
         }
-        let quorum = self.probed_quorum().await;
+        let quorum = self.members().probed_quorum().await;
         if explanations.is_empty() {
             explanations.extend(unregistered_member(&quorum, &request.object));
         }

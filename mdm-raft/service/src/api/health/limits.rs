@@ -102,18 +102,21 @@ fn measure(state: &State, only_near: bool) -> Vec<pb::Limit> {
     let snapshots = snapshots.into_iter().max_by_key(|(_, n)| *n);
     let snapshots = snapshots.and_then(|(id, n)| Some((format!("volume {}", state.volume(id)?.name), n)));
     limits.push(fullest("snapshots of one volume", max::MAX_SNAPSHOTS_PER_VOLUME as u64, snapshots));
-    let trees = state.snapshots().all_trees().map(|tree| state.snapshots().volumes_of_tree(tree.id)).filter_map(|mut volumes| {
-        let first = volumes.next()?;
-        Some((format!("volume {}", first.name), 1 + volumes.count() as u64))
-    });
+    let trees = state.snapshots().all_trees().map(|tree| state.snapshots().volumes_of_tree(tree.id)).filter_map(
+        |mut volumes| {
+            let first = volumes.next()?;
+            Some((format!("volume {}", first.name), 1 + volumes.count() as u64))
+        },
+    );
     let trees = if only_near { None } else { trees.max_by_key(|(_, n)| *n) };
     limits.push(fullest(TREE_VOLUMES, max::MAX_TREE_VOLUMES as u64, trees));
     let records =
         state.tree_with_most_records().map(|it| (it.layers.retired.len() + it.layers.boundaries.len(), it.id));
-    let records =
-        records.and_then(|(n, id)| Some((format!("volume {}", state.snapshots().volumes_of_tree(id).next()?.name), n as u64)));
+    let records = records
+        .and_then(|(n, id)| Some((format!("volume {}", state.snapshots().volumes_of_tree(id).next()?.name), n as u64)));
     limits.push(fullest(TREE_RECORDS, MAX_RECORDS as u64, records));
-    let members = state.replications().all_replications().map(|it| (format!("replication {}", it.name), it.members.len() as u64));
+    let members =
+        state.replications().all_replications().map(|it| (format!("replication {}", it.name), it.members.len() as u64));
     limits.push(fullest(
         "volumes of one replication",
         max::MAX_REPLICATED_VOLUMES as u64,

@@ -119,7 +119,8 @@ struct Faults<'a> {
 impl Faults<'_> {
     /// Gives each link to the end that has more faults, because that is the host whose cable is the likely cause.
     fn findings(&self, mut faults: Vec<(Pair, Fault)>) -> Vec<Finding> {
-        let refused = self.state.health().unreachable_servers().map(|(sdc, it)| (Node::Client(sdc.id), Node::Server(it.sds)));
+        let refused =
+            self.state.health().unreachable_servers().map(|(sdc, it)| (Node::Client(sdc.id), Node::Server(it.sds)));
         let refused: BTreeSet<Pair> = refused.collect();
         // `server-unreachable` and `mdm-link-down` name those.
         faults.retain(|(ends, fault)| match ends {
@@ -150,7 +151,9 @@ impl Faults<'_> {
         let mut related: Vec<_> = peers.iter().filter_map(|(peer, _)| label(self.state, *peer)).collect();
         if is_current {
             let waiting = self.waiting_volumes(own, peers);
-            cause.extend(self.state.health().describe_volumes(&waiting).map(|volumes| format!("; IO to {volumes} waits")));
+            cause.extend(
+                self.state.health().describe_volumes(&waiting).map(|volumes| format!("; IO to {volumes} waits")),
+            );
             let volumes = waiting.iter().filter_map(|id| self.state.volume(*id));
             related.extend(volumes.map(|volume| format!("volume {}", volume.name)));
             cause += self.effect(own, peers);

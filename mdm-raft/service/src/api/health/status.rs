@@ -89,7 +89,12 @@ fn totals(state: &State, device_reports: &DeviceReports) -> ClusterStatus {
         name: state.cluster().map(|cluster| cluster.name.clone()).unwrap_or_default(),
         cluster_generation: state.cluster().map_or(0, |cluster| cluster.generation.get()),
         recovering: state.is_recovering(),
-        awaited_sds: state.recovery().awaited_sds().iter().filter_map(|sds| Some(state.sds(*sds)?.name.clone())).collect(),
+        awaited_sds: state
+            .recovery()
+            .awaited_sds()
+            .iter()
+            .filter_map(|sds| Some(state.sds(*sds)?.name.clone()))
+            .collect(),
         command_version_used: state.position().command_version_used,
         ..ClusterStatus::default()
     };

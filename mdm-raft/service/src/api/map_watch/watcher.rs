@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use pflex_mdm_core::state::State;
 use pflex_mdm_raft::{group::Members, watch::Watched};
 use pflex_proto::{
     grpc_error_status,

@@ -118,7 +118,8 @@ impl Gateways for Api {
         })?;
         let unconfirmed = self.await_revocation(revision, VolumeId(0)).await;
         let waiting_for = self.read_local(|state| {
-            let servers = state.nvme().host(SdcId(host_id)).map(|host| state.nvme().possible_primaries(host)).unwrap_or_default();
+            let servers =
+                state.nvme().host(SdcId(host_id)).map(|host| state.nvme().possible_primaries(host)).unwrap_or_default();
             let running = servers.into_iter().filter_map(|id| state.sds(id)).filter(|sds| !sds.proven_dead);
             running.map(|sds| sds.name.clone()).filter(|name| unconfirmed.contains(name)).collect()
         });
@@ -171,7 +172,8 @@ fn assignment(state: &State, gateway: SdcId, knows_host_options: bool) -> pb::Ga
         let served =
             state.nvme().all_hosts().filter(|(sdc, host)| sdc.approved && (knows_host_options || !host.has_options()));
         assignment.hosts = served.map(host).collect();
-        assignment.gateways = state.nvme().all_gateways().map(|(sdc, gateway)| rows::gateway_row(sdc, gateway)).collect();
+        assignment.gateways =
+            state.nvme().all_gateways().map(|(sdc, gateway)| rows::gateway_row(sdc, gateway)).collect();
     }
     let mut hasher = DefaultHasher::new();
     assignment.encode_to_vec().hash(&mut hasher);

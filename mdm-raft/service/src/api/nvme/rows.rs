@@ -194,7 +194,9 @@ impl Api {
     fn gateway_views(&self, state: &State) -> Vec<GatewayView> {
         let leader = self.group().leader().get();
         let mut reports = self.gateway_reports().lock();
-        reports.retain(|id, report| leader.is_leader && report.term == leader.term && state.nvme().is_approved_gateway(*id));
+        reports.retain(|id, report| {
+            leader.is_leader && report.term == leader.term && state.nvme().is_approved_gateway(*id)
+        });
         let view = |(sdc, gateway): (&Sdc, &NvmeGateway)| {
             let (connected_hosts, problem) = (BTreeSet::new(), String::new());
             let awaited = GatewayReport {

@@ -98,7 +98,9 @@ impl Api {
             Some(member) if member.cluster != self.cluster() => false,
             // The restored cluster has MDMs that this one has never known.
             Some(member) if member.role == ProcessRole::Mdm => !state.auth().is_removed_mdm(MdmId(member.id)),
-            Some(member) => member.role == ProcessRole::Sds && state.auth().process_name(member.role, member.id).is_some(),
+            Some(member) => {
+                member.role == ProcessRole::Sds && state.auth().process_name(member.role, member.id).is_some()
+            }
             None => !state.auth().requires_authentication() || peer.is_some_and(Peer::is_cluster_process),
         };
         !peer.is_some_and(Peer::is_forbidden_plaintext) && self.read_local(is_trusted)

@@ -1,9 +1,6 @@
 //! Begins and ends the record of known data losses.
 
-use pflex_mdm_core::{
-    command::{Body, proto},
-    state::State,
-};
+use pflex_mdm_core::command::{Body, proto};
 use pflex_proto::{
     grpc_error_status::{self, Reason},
     pb::AcknowledgeLossRequest,

@@ -135,7 +135,8 @@ impl Api {
     }
 
     fn check_history_point(&self, point: &HistoryPosition) -> HistoryCheck {
-        let (comparison, newest) = self.read_local(|state| (state.recovery().compare_history(point), state.recovery().newest_leadership()));
+        let (comparison, newest) =
+            self.read_local(|state| (state.recovery().compare_history(point), state.recovery().newest_leadership()));
         match comparison {
             HistoryMatch::Contains => HistoryCheck::Present,
             // The histories diverged: a different leadership wrote this revision here, so the caller's can never

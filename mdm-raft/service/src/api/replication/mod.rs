@@ -47,14 +47,16 @@ const fn age_ms(taken_at_ms: u64, now_ms: u64) -> u64 {
 /// Finds a replication without a usable worker, and the live worker of its peer that has the fewest replications.
 fn next_assignment(api: &Api, state: &State) -> Option<proto::AssignReplicationWorker> {
     let load = |sdc_id: &u32| state.replications().all_replications().filter(|it| it.worker == *sdc_id).count();
-    state.replications().all_replications().filter(|it| it.is_driven_here() && !state.is_recovering()).find_map(|replication| {
-        let (peer, current) = (state.replications().peer(replication.peer_id)?, SdcId(replication.worker));
-        if peer.has_worker(current) && !api.workers().is_gone(current) {
-            return None;
-        }
-        let live = peer.workers.iter().map(|it| it.sdc_id).filter(|sdc| api.workers().is_alive(SdcId(*sdc)));
-        Some(proto::AssignReplicationWorker { replication_id: replication.id, sdc_id: live.min_by_key(load)? })
-    })
+    state.replications().all_replications().filter(|it| it.is_driven_here() && !state.is_recovering()).find_map(
+        |replication| {
+            let (peer, current) = (state.replications().peer(replication.peer_id)?, SdcId(replication.worker));
+            if peer.has_worker(current) && !api.workers().is_gone(current) {
+                return None;
+            }
+            let live = peer.workers.iter().map(|it| it.sdc_id).filter(|sdc| api.workers().is_alive(SdcId(*sdc)));
+            Some(proto::AssignReplicationWorker { replication_id: replication.id, sdc_id: live.min_by_key(load)? })
+        },
+    )
 }
 
 fn body(action: Action) -> Body {

@@ -39,7 +39,11 @@ impl Replications for Api {
         let token = self.read_local(|state| {
             let (peer, keys) = (state.replications().peer(peer.id)?, state.replications().keys_of_peer(peer.id)?);
             Some(PeerToken {
-                addresses: peer.workers.iter().filter_map(|worker| state.replications().address_of_worker(worker)).collect(),
+                addresses: peer
+                    .workers
+                    .iter()
+                    .filter_map(|worker| state.replications().address_of_worker(worker))
+                    .collect(),
                 cluster_id: self.cluster().as_bytes().to_vec(),
                 pairing_id: peer.pairing_id.clone(),
                 fingerprint: peer_token::fingerprint(&keys.certificate),
@@ -113,7 +117,8 @@ impl Replications for Api {
     async fn clone_standby(&self, request: Request<pb::CloneStandbyRequest>) -> Reply<pb::CloneStandbyReply> {
         let pb::CloneStandbyRequest { request, name, suffix } = request.into_inner();
         // Read first, so that the clones are never older than the reply says.
-        let recovery_point_at_ms = self.read(false, |state| state.replications().replication_by_name(&name)?.confirmed).await?.1;
+        let recovery_point_at_ms =
+            self.read(false, |state| state.replications().replication_by_name(&name)?.confirmed).await?.1;
         let recovery_point_at_ms = recovery_point_at_ms.map_or(0, |point| point.taken_at_ms);
         let clones = self.make_volumes(request, Action::CloneStandby(proto::CloneStandby { name, suffix })).await?;
         Ok(Response::new(pb::CloneStandbyReply { clones, recovery_point_at_ms }))

@@ -17,16 +17,24 @@ pub(in crate::api) fn assignments(
 ) -> (Vec<pb::PeerAssignment>, Vec<pb::ReplicationSide>) {
     let peers = state.replications().all_peers().filter_map(|peer| peer_assignment(state, peer, sdc, now_ms)).collect();
     let is_paired = |it: &&Replication| {
-        state.replications().peer(it.peer_id).is_some_and(|peer| peer.is_paired && state.replications().keys_of_peer(peer.id).is_some())
+        state
+            .replications()
+            .peer(it.peer_id)
+            .is_some_and(|peer| peer.is_paired && state.replications().keys_of_peer(peer.id).is_some())
     };
-    let driven = state.replications().all_replications().filter(|it| it.worker == sdc.get() && it.is_driven_here()).filter(is_paired);
+    let driven = state
+        .replications()
+        .all_replications()
+        .filter(|it| it.worker == sdc.get() && it.is_driven_here())
+        .filter(is_paired);
     (peers, driven.map(|replication| side(state, replication, now_ms, false)).collect())
 }
 
 fn peer_assignment(state: &State, peer: &Peer, sdc: SdcId, now_ms: u64) -> Option<pb::PeerAssignment> {
     let own = peer.workers.iter().find(|worker| worker.sdc_id == sdc.get())?;
     let keys = state.replications().keys_of_peer(peer.id)?;
-    let standbys = state.replications().all_replications().filter(|it| it.peer_id == peer.id && is_idle_standby(it, now_ms));
+    let standbys =
+        state.replications().all_replications().filter(|it| it.peer_id == peer.id && is_idle_standby(it, now_ms));
     Some(pb::PeerAssignment {
         id: peer.id,
         name: peer.name.clone(),
@@ -36,7 +44,11 @@ fn peer_assignment(state: &State, peer: &Peer, sdc: SdcId, now_ms: u64) -> Optio
         peer_fingerprint: peer.fingerprint.clone(),
         secret: if peer.fingerprint.is_empty() { Vec::new() } else { keys.secret.clone() },
         listen: state.replications().address_of_worker(own)?,
-        own_addresses: peer.workers.iter().filter_map(|worker| state.replications().address_of_worker(worker)).collect(),
+        own_addresses: peer
+            .workers
+            .iter()
+            .filter_map(|worker| state.replications().address_of_worker(worker))
+            .collect(),
         peer_addresses: peer.addresses.clone(),
         idle_standbys: standbys.map(|it| it.uuid.clone()).collect(),
     })

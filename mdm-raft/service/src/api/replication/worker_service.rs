@@ -26,7 +26,10 @@ impl ReplicationWorkers for Api {
             request.into_inner();
         self.check_caller_identity(ProcessRole::Sdc, sdc_id)?;
         let find = |state: &State| {
-            Ok::<_, Status>((own_peer(state, sdc_id, peer_id)?.clone(), state.replications().keys_of_peer(peer_id).cloned()))
+            Ok::<_, Status>((
+                own_peer(state, sdc_id, peer_id)?.clone(),
+                state.replications().keys_of_peer(peer_id).cloned(),
+            ))
         };
         let (peer, keys) = self.read(false, find).await?.1?;
         // Comparing hashes keeps the time independent of the secret.
@@ -176,10 +179,13 @@ impl Api {
         let Some(replication) = state.replications().replication_with_peer(peer.id, &call.uuid) else { return Ok(()) };
         let (reports, are_all) = (self.workers().key_reports(false), self.workers().have_all_polled());
         for offer in offers.iter_mut().filter(|offer| (1..=MAX_WRAPPED_KEY_BYTES).contains(&offer.wrapped_key.len())) {
-            let Some((_, volume)) = state.replications().members_of(replication).find(|(member, _)| member.id == offer.member) else {
+            let Some((_, volume)) =
+                state.replications().members_of(replication).find(|(member, _)| member.id == offer.member)
+            else {
                 continue;
             };
-            let (held, offered) = (&state.replications().newest_content(replication, volume).wrapped_key, offer.wrapped_key.clone());
+            let (held, offered) =
+                (&state.replications().newest_content(replication, volume).wrapped_key, offer.wrapped_key.clone());
             offer.wrapped_key = self.workers().declined_keys().choose(volume.id, held, offered, &reports, are_all);
         }
         Ok(())
@@ -213,7 +219,11 @@ impl Api {
         self.check_caller_identity(ProcessRole::Sdc, call.sdc_id)?;
         self.require_caught_up_leader()?;
         let volumes = self.read_local(|state| {
-            let members = state.replications().replication_with_peer(call.peer_id, &call.uuid).into_iter().flat_map(|it| &it.members);
+            let members = state
+                .replications()
+                .replication_with_peer(call.peer_id, &call.uuid)
+                .into_iter()
+                .flat_map(|it| &it.members);
             members.map(|member| VolumeId(member.volume_id)).collect()
         });
         Ok((call, volumes))

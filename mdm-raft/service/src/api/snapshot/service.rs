@@ -106,8 +106,9 @@ impl Snapshots for Api {
         self.require_leader()?;
         let (name, device_reports) = (request.into_inner().volume, self.device_reports());
         let usage = |state: &State| {
-            let usage =
-                state.capacity().volume_usage(state.volume_by_name(&state.resolve(EntityKind::Volume, &name))?, &device_reports);
+            let usage = state
+                .capacity()
+                .volume_usage(state.volume_by_name(&state.resolve(EntityKind::Volume, &name))?, &device_reports);
             Some(pb::VolumeUsageReply {
                 complete: usage.complete,
                 written_bytes: usage.written_bytes,

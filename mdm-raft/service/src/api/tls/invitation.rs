@@ -54,7 +54,7 @@ impl Api {
         }
         // An invited MDM joins as a spare.
         self.read(false, |_| ()).await?;
-        self.require_command_version(SPARES_VERSION).await?;
+        self.members().require_command_version(SPARES_VERSION).await?;
         let secret = bearer::with_lifetime(self.derive_secret(request.request, "invitation")?, request.valid_ms);
         let hash = bearer::hash(&secret);
         let create = |role| {
@@ -143,7 +143,7 @@ impl Api {
             wall_ms: wall_ms(),
             name_taken: is_taken && token.used.is_none() && token.name.is_empty(),
             unreachable,
-            admits_spare: self.admits_spare(),
+            admits_spare: self.members().admits_spare(),
             cluster_id: self.cluster().as_bytes().to_vec(),
         })
     }

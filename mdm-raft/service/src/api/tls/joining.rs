@@ -76,9 +76,16 @@ impl Joining for Api {
                 name: token.name.clone(),
                 domain: token.domain.clone(),
                 fault_set: token.fault_set.clone(),
-                valid_ms: remaining_ms_by_both_clocks(token.until, now, state.auth().join_token_wall_expiry(token, None)),
+                valid_ms: remaining_ms_by_both_clocks(
+                    token.until,
+                    now,
+                    state.auth().join_token_wall_expiry(token, None),
+                ),
                 created_at_ms: token.created_at_ms,
-                used_by: token.used.as_ref().map_or_else(String::new, |used| state.auth().process_label(token.part, used.id)),
+                used_by: token
+                    .used
+                    .as_ref()
+                    .map_or_else(String::new, |used| state.auth().process_label(token.part, used.id)),
             });
             rows.collect()
         };
@@ -141,8 +148,8 @@ impl Joining for Api {
         };
         let Answer::Created(joined) = answer else { return Err(error::unexpected_result()) };
         let member = ProcessIdentity { cluster: self.cluster(), role, id: joined.id };
-        let (name, waits_for_approval) =
-            self.read_local(|state| (state.auth().process_name(role, joined.id), state.auth().awaits_approval(&member)));
+        let (name, waits_for_approval) = self
+            .read_local(|state| (state.auth().process_name(role, joined.id), state.auth().awaits_approval(&member)));
         let removed = || {
             grpc_error_status::status(
                 Reason::NotFound,
@@ -209,8 +216,9 @@ impl Joining for Api {
         let (member, key, raw_key) = verified.ok_or_else(untrusted)?;
         // After a restore, a server that the backup lacks needs a valid certificate to send its copy of the metadata,
         // its catalog (safety rule S19).
-        let name =
-            |state: &State| state.auth().process_name(member.role, member.id).or_else(|| state.recovery().name_of_newer_server(&member));
+        let name = |state: &State| {
+            state.auth().process_name(member.role, member.id).or_else(|| state.recovery().name_of_newer_server(&member))
+        };
         let Some(name) = self.read_local(name) else {
             return Err(refused(removed_message(&member)));
         };
@@ -244,7 +252,8 @@ impl Joining for Api {
     }
 
     async fn rotate_authority(&self, request: Request<pb::RotateAuthorityRequest>) -> Reply<pb::RotateAuthorityReply> {
-        let newest = self.read_local(|state| state.auth().trusted_cas().next_back().map_or(0, |newest| newest.generation.0));
+        let newest =
+            self.read_local(|state| state.auth().trusted_cas().next_back().map_or(0, |newest| newest.generation.0));
         let generation = newest.saturating_add(1);
         // After a restore from a metadata backup there is no old CA key that could cross-sign the new CA.
         let signer = match self.signer() {
@@ -339,8 +348,12 @@ impl Api {
     pub(crate) fn signer(&self) -> Result<Signer, Status> {
         let signs = |state: &State| {
             let (newest, key) = state.auth().signing_ca()?;
-            let older =
-                state.auth().trusted_cas().rev().skip(1).flat_map(|ca| [ca.certificate.as_str(), ca.cross_signed.as_str()]);
+            let older = state
+                .auth()
+                .trusted_cas()
+                .rev()
+                .skip(1)
+                .flat_map(|ca| [ca.certificate.as_str(), ca.cross_signed.as_str()]);
             Some((newest.clone(), key.key.clone(), older.collect::<String>()))
         };
         let Some((newest, key, older)) = self.read_local(signs) else {

@@ -108,8 +108,10 @@ impl Api {
         let request = request.into_inner();
         let term = self.require_leader()?;
         self.check_registration_identity(request.kind(), &request.name)?;
-        let (is_open, own) =
-            (!self.read_local(|state| state.auth().requires_authentication()), TlsMode::from_message(request.encryption()));
+        let (is_open, own) = (
+            !self.read_local(|state| state.auth().requires_authentication()),
+            TlsMode::from_message(request.encryption()),
+        );
         let keep_stage = |again_ms| pb::FollowReply { encryption: request.encryption, certificates: None, again_ms };
         if !is_open && own.is_none() {
             return Ok(keep_stage(CLOSED_POLL_MS));

@@ -39,7 +39,8 @@ impl TransferWorkers for Api {
         self.require_caught_up_leader()?;
         // An unapproved client gets no IO tokens, so it gets no secrets either.
         let is_approved = |state: &State| state.sdc(sdc).is_some_and(|client| client.approved);
-        let is_worker = |state: &State| state.backups().is_backup_worker(sdc) || state.replications().is_peer_worker(sdc);
+        let is_worker =
+            |state: &State| state.backups().is_backup_worker(sdc) || state.replications().is_peer_worker(sdc);
         let is_named = self.read_local(is_worker);
         let hold = if is_named { HOLD } else { IDLE_HOLD };
         let deadline = Instant::now() + hold;

@@ -36,7 +36,7 @@ impl Api {
                     || follows_revocation(state, volume, sdc, writes).is_some_and(|sdc| self.may_have_attachments(sdc))
             };
             *records_identity = self.read(false, is_wanted).await?.1
-                && self.require_command_version(MAPPING_IDENTITY_VERSION).await.is_ok();
+                && self.members().require_command_version(MAPPING_IDENTITY_VERSION).await.is_ok();
         }
         Ok(body)
     }

@@ -68,7 +68,8 @@ impl Api {
             metadata_keep: target.metadata_keep,
             verify_every_minutes: target.verify_every_minutes,
             verified_at_ms: state
-                .backups().all_volume_backups()
+                .backups()
+                .all_volume_backups()
                 .filter(|row| row.target == target.id)
                 .map(|row| row.verified_wall_ms)
                 .filter(|ms| *ms != 0)
@@ -83,7 +84,10 @@ impl Api {
     pub(super) fn backup_job_row(&self, state: &State, id: JobId) -> Option<pb::BackupJob> {
         let unfinished = state.backups().backup_job(id).map(|job| self.unfinished_job_row(state, job));
         unfinished.or_else(|| {
-            state.backups().finished_backup_job(id).map(|job| pb::BackupJob { lost: job.lost.clone(), ..finished_job_row(job) })
+            state
+                .backups()
+                .finished_backup_job(id)
+                .map(|job| pb::BackupJob { lost: job.lost.clone(), ..finished_job_row(job) })
         })
     }
 
@@ -126,7 +130,8 @@ pub(super) fn mark_damaged(state: &State, reply: &mut pb::ListBackupsReply) {
 }
 
 pub(super) fn schedule_row(state: &State, schedule: &BackupSchedule) -> Option<pb::BackupSchedule> {
-    let (policy, target) = (state.snapshots().policy(schedule.policy)?, state.backups().backup_target(schedule.target)?);
+    let (policy, target) =
+        (state.snapshots().policy(schedule.policy)?, state.backups().backup_target(schedule.target)?);
     let problem = if policy.paused {
         format!("its snapshot schedule is paused; run `pflex schedule resume {}`", policy.name)
     } else if state.snapshots().volumes_on_policy(policy.id).next().is_none() {
@@ -135,7 +140,8 @@ pub(super) fn schedule_row(state: &State, schedule: &BackupSchedule) -> Option<p
         "it was restored with the MDMs; no backup expires until it is set again".to_owned()
     } else {
         state
-            .backups().backup_target_problem(target)
+            .backups()
+            .backup_target_problem(target)
             .map_or_else(|| schedule.runs.failure.clone(), |why| format!("{}: {why}", target.object()))
     };
     Some(pb::BackupSchedule {

@@ -67,7 +67,8 @@ impl BackupState {
 
 /// Returns the pause between two passes over all volumes that have, or should have, backups.
 fn review_pause(state: &State) -> Duration {
-    let scheduled: usize = state.backups().all_backup_schedules().map(|it| state.volumes_assigned_to(it.policy).len()).sum();
+    let scheduled: usize =
+        state.backups().all_backup_schedules().map(|it| state.volumes_assigned_to(it.policy).len()).sum();
     let further = scheduled.max(state.backups().all_volume_backups().len()).saturating_sub(FEW_VOLUMES);
     PAUSE_PER_VOLUME.saturating_mul(u32::try_from(further).unwrap_or(u32::MAX))
 }

@@ -147,7 +147,11 @@ impl Probes {
         self.workers.retain(|&(id, sdc), _| is_named(id, sdc) && is_alive(sdc));
         self.surveys.retain(|id, _| state.backups().backup_target(*id).is_some());
         let mut has_started = false;
-        for target in state.backups().all_backup_targets().filter(|target| state.backups().backup_target_problem(target).is_none()) {
+        for target in state
+            .backups()
+            .all_backup_targets()
+            .filter(|target| state.backups().backup_target_problem(target).is_none())
+        {
             for sdc in target.workers.iter().filter(|sdc| is_alive(**sdc)) {
                 has_started |= self.start_if_due(state, target, *sdc, now);
             }
@@ -165,8 +169,9 @@ impl Probes {
             }
             return false;
         }
-        let has_changed =
-            || state.backups().finished_backup_jobs().any(|job| job.revision > survey.asked && job.target == target.name);
+        let has_changed = || {
+            state.backups().finished_backup_jobs().any(|job| job.revision > survey.asked && job.target == target.name)
+        };
         let surveys = is_surveyor && (survey.next <= Some(now) || has_changed());
         if surveys {
             (survey.next, survey.asked) = (Some(now + SURVEY_INTERVAL), state.revision());

@@ -42,8 +42,9 @@ impl Backups for Api {
                 let preview = self.read_local(|state| state.backups().preview_target(&set));
                 let (target, secrets) = preview.map_err(|refusal| error::from_rejection(&refusal))?;
                 let access = messages::access(&target, secrets);
-                let stored =
-                    |state: &State| state.backups().backup_target(target.id).map(|old| messages::stored_access(state, old));
+                let stored = |state: &State| {
+                    state.backups().backup_target(target.id).map(|old| messages::stored_access(state, old))
+                };
                 if self.read_local(stored).as_ref() != Some(&access) {
                     self.query_target(&target, access, queries::Request::Check).await?;
                     self.backups().probes().forget(target.id);
@@ -52,7 +53,8 @@ impl Backups for Api {
             }
         };
         self.workers().wake();
-        let row = self.read_local(|state| Some(self.backup_target_row(state, state.backups().backup_target(TargetId(id))?)));
+        let row =
+            self.read_local(|state| Some(self.backup_target_row(state, state.backups().backup_target(TargetId(id))?)));
         // The target may have been removed since.
         Ok(Response::new(row.unwrap_or_else(|| pb::BackupTarget { id, ..Default::default() })))
     }
@@ -214,8 +216,9 @@ impl Api {
     /// answer may have changed: the backup that it deletes may be gone.
     async fn earlier_result(&self, request: Option<RequestId>) -> Result<Option<u64>, Status> {
         let id = request.unwrap_or_default();
-        let stored =
-            |state: &State| state.sessions().stored_outcome(ClientId(id.client_id), ClientSequence(id.sequence))?.result.clone();
+        let stored = |state: &State| {
+            state.sessions().stored_outcome(ClientId(id.client_id), ClientSequence(id.sequence))?.result.clone()
+        };
         let (_, answer) = self.read(false, stored).await?;
         self.check_session_owner(request)?;
         answer.filter(|_| !dry_run::is_active()).map(id_in).transpose()
@@ -254,7 +257,8 @@ impl Api {
             return Err(grpc_error_status::status(Reason::Invalid, what));
         }
         let find = |state: &State| {
-            let target = state.backups().find_usable_target(&list.target).map_err(|refusal| error::from_rejection(&refusal))?;
+            let target =
+                state.backups().find_usable_target(&list.target).map_err(|refusal| error::from_rejection(&refusal))?;
             Ok::<_, Status>((
                 target.clone(),
                 messages::stored_access(state, target),

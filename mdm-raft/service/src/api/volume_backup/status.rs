@@ -30,8 +30,10 @@ impl Api {
         {
             return findings.clone();
         }
-        let targets = state.backups().all_backup_targets().flat_map(|target| self.target_findings(state, target, now_ms));
-        let schedules = state.backups().all_backup_schedules().filter_map(|it| self.schedule_finding(state, it, now_ms));
+        let targets =
+            state.backups().all_backup_targets().flat_map(|target| self.target_findings(state, target, now_ms));
+        let schedules =
+            state.backups().all_backup_schedules().filter_map(|it| self.schedule_finding(state, it, now_ms));
         let findings: Vec<_> = targets.chain(schedules).collect();
         *self.backups().reviewed() = (!review_pause(state).is_zero()).then(|| (Instant::now(), findings.clone()));
         findings
@@ -66,7 +68,8 @@ impl Api {
             let why = describe_runs(&target.metadata, target.metadata_every_minutes, overdue, now_ms);
             findings.extend(why.map(|why| warning(format!("metadata backups {why}"))));
         }
-        let failed = state.backups().all_volume_backups().filter(|row| row.target == target.id && !row.failure.is_empty());
+        let failed =
+            state.backups().all_volume_backups().filter(|row| row.target == target.id && !row.failure.is_empty());
         let failed: Vec<_> = failed.filter_map(|row| Some((&state.volume(row.volume)?.name, &row.failure))).collect();
         if let Some((name, failure)) = failed.first() {
             let others = if failed.len() > 1 { format!(" (one of {} volumes)", failed.len()) } else { String::new() };
@@ -135,11 +138,17 @@ pub(in crate::api) fn explain(state: &State, object: &str) -> Option<pb::Explana
                 let every = format_ms(u64::from(schedule.interval_minutes(policy)) * 60_000);
                 Some(format!("backs up to {} every {every}", state.backups().backup_target(schedule.target)?.name))
             };
-            state.backups().all_backup_schedules().filter(|schedule| schedule.policy == policy.id).filter_map(describe).collect()
+            state
+                .backups()
+                .all_backup_schedules()
+                .filter(|schedule| schedule.policy == policy.id)
+                .filter_map(describe)
+                .collect()
         }
         None => {
             let target = state.backups().all_backup_targets().find(|target| target.object() == object)?;
-            let (workers, jobs) = (worker_names(state, target).join(", "), state.backups().backup_jobs_of(target.id).count());
+            let (workers, jobs) =
+                (worker_names(state, target).join(", "), state.backups().backup_jobs_of(target.id).count());
             vec![format!("it is at {}; workers: {workers}; unfinished jobs: {jobs}", target.location.url)]
         }
     };

@@ -55,7 +55,8 @@ impl BackupWorkers for Api {
         self.check_caller_identity(ProcessRole::Sdc, sdc_id)?;
         let (id, sdc) = (JobId(job_id), SdcId(sdc_id));
         let is_repeated = |state: &State| {
-            let finished = state.backups().finished_backup_job(id).filter(|job| job.result != BackupJobResult::Cancelled);
+            let finished =
+                state.backups().finished_backup_job(id).filter(|job| job.result != BackupJobResult::Cancelled);
             finished.zip(state.sdc(sdc)).is_some_and(|(job, sdc)| job.worker == sdc.name)
         };
         match self
@@ -169,7 +170,11 @@ fn assignment(state: &State, job: &BackupJob) -> Option<pb::BackupAssignment> {
         bandwidth_limit: target.bandwidth_limit,
         backup: Some(backup),
         volumes,
-        keep: if job.kind == BackupJobKind::Prune { Some(messages::retention(state.backups().retention_of(job)?)) } else { None },
+        keep: if job.kind == BackupJobKind::Prune {
+            Some(messages::retention(state.backups().retention_of(job)?))
+        } else {
+            None
+        },
         damaged_backups: target.damaged.keys().filter(|_| job.kind == BackupJobKind::Prune).cloned().collect(),
         active_backups: if job.kind.removes() { state.backups().active_backups(job.target) } else { Vec::new() },
     })

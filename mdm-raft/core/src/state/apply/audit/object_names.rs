@@ -56,7 +56,8 @@ impl feature::Audit {
     pub(in crate::state::apply) fn describe_sds_readmission_delay(&self, id: SdsId) -> String {
         let now = self.log_time();
         let failures = self.causes().sds_failure_counts(id)[1];
-        self.health().sds_readmission_time(id, now)
+        self.health()
+            .sds_readmission_time(id, now)
             .map_or_else(String::new, |until| describe_readmission_delay(failures, now, until))
     }
 }

@@ -4,8 +4,8 @@ use super::{AuditEvent, object_names::counted};
 use crate::{
     command::proto,
     state::{
-        feature,
         apply::pg::split::listed,
+        feature,
         model::{Severity, VolumeData},
     },
 };

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use pflex_proto::ids::{DeviceId, PgId, PgIndex, PoolId, SdsId};
 
 use super::object_names::counted_replicas;
-use crate::{command::proto, state::{feature}};
+use crate::{command::proto, state::feature};
 
 /// Maximum number of PGs that an audit event lists individually.
 const MAX_LISTED_PGS: usize = 16;

@@ -3,8 +3,8 @@
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        feature,
         apply::{CommandRejection, Context, Effect, audit::AuditEvent, done, validate},
+        feature,
         limits::MAX_REFUSED_CALLERS,
         model::{Cluster, Severity},
         rows::config::ConfigRow,

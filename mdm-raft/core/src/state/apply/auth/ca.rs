@@ -6,8 +6,8 @@ use pflex_proto::ids::LogTime;
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        feature,
         apply::{CommandRejection, Context, Effect, audit::AuditEvent, done, validate},
+        feature,
         limits::{CA_OVERLAP_MS, MAX_CROSS_SIGNED_BYTES, MAX_TEXT_BYTES, MAX_TRUSTED_CAS},
         model::{CaGeneration, CaKey, TrustedCa},
     },
@@ -31,7 +31,8 @@ impl feature::Auth {
         self.check_next_ca(authority)?;
         self.accounts_mut().create_user(context, &create)?;
         self.create_ca(context, authority)?;
-        self.topology_mut().create_domain(&proto::CreateDomain { name: FIRST_DOMAIN.to_owned(), if_not_exists: false })?;
+        self.topology_mut()
+            .create_domain(&proto::CreateDomain { name: FIRST_DOMAIN.to_owned(), if_not_exists: false })?;
         Ok(())
     }
 

@@ -12,10 +12,11 @@ use pflex_proto::{
 use crate::{
     command::{Answer, ErrorCode, proto},
     state::{
-        feature, rows::config::ConfigRow,
         apply::{CommandRejection, Context, Effect, done, validate},
+        feature,
         limits::{MAX_BATCH, MAX_PER_IO_TOKENS, MAX_TOKENS, TOKEN_LIFETIME_MS, TOKEN_RETENTION_MS},
         model::{Access, IoToken, Link, Mapping, Pg, Registration, TokenMode, TokenUse, Volume},
+        rows::config::ConfigRow,
     },
 };
 
@@ -38,7 +39,8 @@ impl feature::Auth {
                     "the host now does its IO on another path",
                 ));
             }
-        } else if sdc.registration.as_ref().map_or(self.recovery().catalog_recovery().is_some(), Registration::is_void) {
+        } else if sdc.registration.as_ref().map_or(self.recovery().catalog_recovery().is_some(), Registration::is_void)
+        {
             let what =
                 "the cluster was restored from a backup, so the client gets no IO tokens until it registers again";
             return Err(CommandRejection::new(ErrorCode::Precondition, object, what));

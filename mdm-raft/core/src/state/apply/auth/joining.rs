@@ -6,9 +6,9 @@ use pflex_proto::ids::{LogTime, MdmId, StoreUuid};
 use crate::{
     command::{Answer, ErrorCode, proto},
     state::{
-        feature,
         apply::{CommandRejection, Context, Effect, audit::AuditEvent, created, done, validate},
         auth::joining::JoinApplicant,
+        feature,
         limits::{MAX_JOIN_TOKEN_MS, MAX_JOIN_TOKENS, MAX_MDM_IDS, MAX_TEXT_BYTES},
         model::{JoinToken, JoinTokenId, JoinUse, TokenHash},
         rows::config::ConfigRow,

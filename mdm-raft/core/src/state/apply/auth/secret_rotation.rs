@@ -7,8 +7,8 @@ use pflex_proto::ids::{KeyId, LogTime};
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        feature,
         apply::{CommandRejection, Context, Effect, audit::AuditEvent, done, validate},
+        feature,
         limits::TOKEN_LIFETIME_MS,
         model::{Cluster, Secret, SecretRow},
         rows::config::ConfigRow,

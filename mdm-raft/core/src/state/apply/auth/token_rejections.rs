@@ -9,8 +9,8 @@ use pflex_proto::ids::{LogTime, SdcId, SdsId};
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        feature,
         apply::{CommandRejection, Context, Effect, audit::AuditEvent, done, validate},
+        feature,
         limits::{MAX_BATCH, MAX_REJECTION_SOURCES, REJECTION_EVENT_INTERVAL_MS, REJECTION_SOURCE_RETENTION_MS},
         model::{RejectedTokens, RejectionCounts, RejectionSource, Severity},
     },
@@ -105,15 +105,7 @@ impl feature::Auth {
         let source = if full && !self.bad_tokens.contains(source) { RejectionSource::OTHERS } else { source };
         if !self.bad_tokens.contains(source) {
             let (refused, reported) = (RejectionCounts::default(), RejectionCounts::default());
-            self.put(RejectedTokens {
-                source,
-                refused,
-                reported,
-                reported_at: None,
-                first: now,
-                last: now,
-                by,
-            });
+            self.put(RejectedTokens { source, refused, reported, reported_at: None, first: now, last: now, by });
         }
         self.update::<RejectedTokens>(source, |row| {
             row.refused = row.refused.plus(more);

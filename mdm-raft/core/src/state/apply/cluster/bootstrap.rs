@@ -5,8 +5,8 @@ use pflex_proto::ids::{ClusterId, KeyId};
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        feature,
         apply::{CommandRejection, Context, Effect, audit::AuditEvent, auth::secret_rotation::secret, done, validate},
+        feature,
         model::{Cluster, Position},
         rows::config::ConfigRow,
     },

@@ -11,8 +11,9 @@ use prost::Message as _;
 use crate::{
     command::{Answer, Body, Command, ErrorCode, Outcome, proto},
     state::{
-        State, feature,
+        State,
         apply::{CommandRejection, Context, Effect, validate},
+        feature,
         limits::{MAX_OUTCOMES_PER_SESSION, MAX_SESSIONS, SESSION_IDLE_MS},
         model::{Session, StoredOutcome, UserId},
     },
@@ -51,7 +52,8 @@ impl State {
         // The command may have closed its own exactly-once session, in which case no outcome is stored.
         if self.sessions.contains(client) && !must_wait {
             let kept = StoredOutcome { client, sequence, fingerprint, outcome: outcome.clone() };
-            self.sessions.update(client, |session| session.stored_weight = session.stored_weight.saturating_add(kept.weight()));
+            self.sessions
+                .update(client, |session| session.stored_weight = session.stored_weight.saturating_add(kept.weight()));
             self.outcomes.put(kept);
         }
         outcome

@@ -11,8 +11,8 @@ use pflex_proto::{
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        feature,
         apply::{CommandRejection, Context, Effect, audit::AuditEvent, done, validate},
+        feature,
         limits::MAX_MDM_IDS,
         model::{Kind, Severity},
         rows::config::{ConfigKey, ConfigRow},

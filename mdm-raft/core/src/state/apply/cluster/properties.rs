@@ -8,8 +8,8 @@ use pflex_proto::pb::EntityKind;
 use crate::{
     command::{Command, ErrorCode, PROPERTIES_VERSION, proto},
     state::{
-        feature,
         apply::{CommandRejection, Context, Effect, audit::AuditEvent, done, topology::in_use, validate},
+        feature,
         limits::{MAX_LABEL_BYTES, MAX_LABELS},
         model::{Access, Entity, Mapping, Properties},
     },
@@ -130,7 +130,7 @@ impl feature::Admin {
             return Err(in_use("volume", &map.volume, "it is being unmapped from another client; try again"));
         }
         let map = self.without_conditions(map);
-self.volumes_mut().map_volume(context, &map)
+        self.volumes_mut().map_volume(context, &map)
     }
 
     /// Converts a `map volume` command with preconditions to the plain command. Omitted rate limits keep their current

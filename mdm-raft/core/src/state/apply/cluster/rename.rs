@@ -7,8 +7,8 @@
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        feature, model,
         apply::{CommandRejection, Effect, audit::AuditEvent, done, validate},
+        feature, model,
         model::Cluster,
         rows::config::ConfigRow,
     },

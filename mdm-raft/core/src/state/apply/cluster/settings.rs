@@ -5,8 +5,8 @@ use pflex_base::display::format_ms;
 use crate::{
     command::proto,
     state::{
-        feature,
         apply::{Effect, audit::AuditEvent, done, validate},
+        feature,
         model::Setting,
         rows::config::ConfigRow,
     },

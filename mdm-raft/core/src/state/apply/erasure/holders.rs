@@ -10,7 +10,6 @@ use pflex_proto::ids::{DeviceId, Epoch, PgId, SdsId};
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        feature,
         apply::{
             CommandRejection, Effect,
             audit::{AuditEvent, object_names::counted},
@@ -19,7 +18,7 @@ use crate::{
             validate,
         },
         erasure::bugs::Bug,
-        listed,
+        feature, listed,
         model::{Device, Pg, Pool, Severity},
         rebuild::moves::ReplicaAssignment,
     },
@@ -89,7 +88,9 @@ impl feature::Erasure {
         }
         let changes = [(complete, "complete"), (incomplete, "incomplete")];
         let changes = changes.iter().filter(|(devices, _)| !devices.is_empty());
-        changes.map(|(devices, word)| format!("; shards on {} are {word}", self.audit().device_labels(devices))).collect()
+        changes
+            .map(|(devices, word)| format!("; shards on {} are {word}", self.audit().device_labels(devices)))
+            .collect()
     }
 
     /// Makes a device that has lost shards, or is about to, incomplete in all its PGs (E13).
@@ -124,7 +125,9 @@ impl feature::Erasure {
     /// Explains why some PG could not seal if server `id` and those in maintenance stopped (E9); `None` if all could.
     pub(in crate::state::apply) fn describe_holder_shortage_without(&self, id: SdsId) -> Option<String> {
         let shortage = |pool: &Pool, pg: &Pg| {
-            let stays = |it: &Device| it.sds != id && !self.topology().is_in_maintenance(it.sds) && pg.is_complete_holder(it.id);
+            let stays = |it: &Device| {
+                it.sds != id && !self.topology().is_in_maintenance(it.sds) && pg.is_complete_holder(it.id)
+            };
             let (left, needed) = (self.positions_in_service(pg, stays), pool.holders_to_seal());
             (left < needed).then(|| {
                 format!(

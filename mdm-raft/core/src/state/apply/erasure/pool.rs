@@ -15,11 +15,11 @@ use pflex_proto::{
 use crate::{
     command::{ERASURE_VERSION, ErrorCode, proto, releases::command_version_of},
     state::{
-        feature,
         apply::{CommandRejection, Context, Effect, audit::AuditEvent, done, pg::split::listed, validate},
         erasure::{copies_of, scheme_of},
+        feature,
         limits::MAX_PGS_PER_CODED_POOL,
-        model::{Volume, Pool, Registration, Sds, VolumeTree},
+        model::{Pool, Registration, Sds, Volume, VolumeTree},
     },
 };
 
@@ -102,7 +102,13 @@ impl feature::Erasure {
         if self.pools.get(pool).is_some_and(|pool| pool.erasure.is_some()) {
             let mut layers = Tree::new();
             let head = layers.add_layer(LayerId(0)).expect("a new tree is below all limits");
-            self.snapshots_mut().put_tree(VolumeTree { id: vtree, pool, changed: context.revision, layers, moving: None });
+            self.snapshots_mut().put_tree(VolumeTree {
+                id: vtree,
+                pool,
+                changed: context.revision,
+                layers,
+                moving: None,
+            });
             self.update::<Volume>(id, |volume| volume.head = head);
         }
     }

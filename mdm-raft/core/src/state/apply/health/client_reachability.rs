@@ -7,8 +7,8 @@ use pflex_proto::ids::{LogTime, SdsId, VolumeId};
 use crate::{
     command::proto,
     state::{
-        feature,
         apply::{CommandRejection, Context, Effect, audit::AuditEvent, done, validate},
+        feature,
         limits::{MAX_BATCH, MAX_UNREACHABLE, MAX_WAITING_VOLUMES},
         model::{Component, Health, Kind, Severity, UnreachableServer},
     },

@@ -5,8 +5,8 @@ use pflex_proto::ids::{DeviceId, Incarnation};
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        feature,
         apply::{CommandRejection, Context, Effect, audit::AuditEvent, done},
+        feature,
         model::{Device, DeviceFaults, Severity},
     },
 };

@@ -13,7 +13,6 @@ use pflex_proto::ids::{DeviceId, Incarnation, SdsId};
 use crate::{
     command::{Answer, ErrorCode, proto},
     state::{
-        feature,
         apply::{
             CommandRejection, Context, Effect,
             audit::{AuditEvent, object_names::describe_readmission_delay},
@@ -21,8 +20,9 @@ use crate::{
             pg::Restarts,
             validate,
         },
+        feature,
         limits::MAX_VERDICTS,
-        model::{Sds, Device, Component, Kind, Severity, Status},
+        model::{Component, Device, Kind, Sds, Severity, Status},
         why::time_left,
     },
 };

@@ -3,8 +3,8 @@
 use crate::{
     command::{LOSSES_VERSION, proto},
     state::{
-        feature,
         apply::{Effect, audit::AuditEvent, done},
+        feature,
         model::{DataLoss, LossCause, Severity},
         rows::config::{ConfigKey, ConfigRow},
     },
@@ -53,7 +53,11 @@ impl feature::Health {
         let created = self.volumes.changes().filter_map(|(_, before, now)| now.filter(|_| before.is_none()));
         for clone in created.filter(|volume| !volume.frozen && !volume.is_internal()) {
             for loss in &mut losses {
-                if self.snapshots().volumes_of_tree(clone.vtree).any(|it| loss.volume_ids.binary_search(&it.id.get()).is_ok()) {
+                if self
+                    .snapshots()
+                    .volumes_of_tree(clone.vtree)
+                    .any(|it| loss.volume_ids.binary_search(&it.id.get()).is_ok())
+                {
                     loss.is_truncated |= add(&mut loss.volume_ids, [clone.id.get()]);
                 }
             }

@@ -3,8 +3,8 @@
 use crate::{
     command::proto,
     state::{
-        feature,
         apply::{Context, Effect, audit::AuditEvent, done, validate},
+        feature,
         model::{EvictionHold, Severity},
         rows::config::ConfigRow,
     },

@@ -201,8 +201,8 @@ impl feature::Health {
     /// Returns the end of a device's readmission delay, or `None` if it may be readmitted now.
     pub fn device_readmission_time(&self, id: DeviceId, now: LogTime) -> Option<LogTime> {
         let until = self.readmission_time(&self.devices.get(id)?.failures, now)?;
-        let is_needed =
-            self.any_pg_lacks_live_replica(|pg| pg.is_complete_on(id)) || self.erasure().has_needed_holder(|device| device == id);
+        let is_needed = self.any_pg_lacks_live_replica(|pg| pg.is_complete_on(id))
+            || self.erasure().has_needed_holder(|device| device == id);
         (!is_needed).then_some(until)
     }
 

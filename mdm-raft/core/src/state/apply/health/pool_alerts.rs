@@ -6,8 +6,8 @@ use pflex_proto::ids::{ByteCount, DeviceId};
 use crate::{
     command::proto,
     state::{
-        feature,
         apply::{Effect, audit::AuditEvent, done, validate},
+        feature,
         limits::MAX_BATCH,
         model::{Fullness, FullnessWarning, PlacementProblem, Pool, Severity},
     },

@@ -7,9 +7,9 @@ use pflex_proto::ids::PoolId;
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        feature,
         apply::{CommandRejection, Context, Effect, audit::AuditEvent, done},
-        model::{Pool, Moment, PoolScrub, ScrubFindings, Severity},
+        feature,
+        model::{Moment, Pool, PoolScrub, ScrubFindings, Severity},
     },
 };
 

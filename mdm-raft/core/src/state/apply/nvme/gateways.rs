@@ -7,10 +7,10 @@ use pflex_proto::ids::{SdcId, VolumeId};
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        feature,
         apply::{CommandRejection, Context, Effect, done, validate},
+        feature,
         limits::{MAX_CLAIMS, MAX_GATEWAYS},
-        model::{Volume, HostClaim, NvmeGateway, Sdc},
+        model::{HostClaim, NvmeGateway, Sdc, Volume},
     },
 };
 

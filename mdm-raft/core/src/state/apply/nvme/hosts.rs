@@ -12,10 +12,10 @@ use super::options::{canonical_networks, check_limited};
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        feature,
         apply::{CommandRejection, Effect, done, validate},
+        feature,
         limits::MAX_HOSTS,
-        model::{Sdc, HostSecrets, NvmeHost},
+        model::{HostSecrets, NvmeHost, Sdc},
     },
 };
 

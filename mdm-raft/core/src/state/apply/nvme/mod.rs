@@ -32,7 +32,7 @@ impl feature::Nvme {
         self.release_claims_of_former_gateways();
         self.remember_removed_hosts();
         let removed: Vec<_> = self.sdcs.changes().filter(|(.., now)| now.is_none()).map(|(id, ..)| id).collect();
-for id in removed {
+        for id in removed {
             self.remove::<HostSecrets>(id.get().into());
         }
     }
@@ -80,7 +80,8 @@ for id in removed {
                 AuditEvent::new("gateway.disable", format!("sdc {client}"), "is no longer an NVMe gateway")
             }
             Action::RetireNamespace(retire) => {
-                let (host, volume) = (self.sdc(SdcId(retire.host_id))?, self.snapshots().name_of_volume(retire.volume_id.into()));
+                let (host, volume) =
+                    (self.sdc(SdcId(retire.host_id))?, self.snapshots().name_of_volume(retire.volume_id.into()));
                 let what =
                     format!("is cut off, so volume {volume} gets a new namespace id, which its old IO cannot reach");
                 AuditEvent::new("host.retire-namespace", format!("sdc {}", host.name), what)

@@ -15,10 +15,11 @@ use pflex_proto::{
 use crate::{
     command::{ErrorCode, HOST_OPTIONS_VERSION, proto, releases::command_version_of},
     state::{
-        State, feature,
+        State,
         apply::{CommandRejection, Effect, done, validate},
+        feature,
         limits::{MAX_HOST_NETWORKS, MAX_HOSTS, MAX_NAME_BYTES},
-        model::{Sdc, NvmeHost, RemovedHost, Sds},
+        model::{NvmeHost, RemovedHost, Sdc, Sds},
         rows::config::{ConfigKey, ConfigRow},
     },
 };

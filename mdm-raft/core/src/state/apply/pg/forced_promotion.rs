@@ -12,10 +12,9 @@ use pflex_proto::ids::{DeviceId, PgId, PgIndex, PoolId, Revision};
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        feature,
         apply::{CommandRejection, Context, Effect, audit::AuditEvent, done, validate},
-        listed,
-        model::{Pool, Freeze, LossCause, Pg, Severity},
+        feature, listed,
+        model::{Freeze, LossCause, Pg, Pool, Severity},
     },
 };
 
@@ -79,7 +78,7 @@ impl feature::Pgs {
         self.activate_pg(id);
         self.update::<Pg>(id, |pg| pg.forced = true);
         let volumes = self.volumes_at_risk(id.pool);
-self.health_mut().record_loss(LossCause::ForcedPromotion, &promote.pool, &volumes);
+        self.health_mut().record_loss(LossCause::ForcedPromotion, &promote.pool, &volumes);
         self.clear_freeze(id);
         done(u64::from(device.get()))
     }

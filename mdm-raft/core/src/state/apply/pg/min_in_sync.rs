@@ -7,9 +7,9 @@ use pflex_proto::ids::DomainId;
 use crate::{
     command::{ErrorCode, MIN_IN_SYNC_VERSION, proto},
     state::{
-        feature,
         apply::{CommandRejection, Effect, audit::AuditEvent, done, validate},
-        model::{Pool, Pg, Severity},
+        feature,
+        model::{Pg, Pool, Severity},
         rows::config::ConfigRow,
     },
 };
@@ -22,8 +22,11 @@ impl feature::Pgs {
         if minimum > pool.min_in_sync {
             self.check_servers_enforce_minimum(&object, pool.domain)?;
             let is_short = |pg: &&Pg| {
-                let staying =
-                    pg.config.in_sync.iter().filter(|it| self.is_alive(it) && !self.topology().is_in_maintenance(it.sds));
+                let staying = pg
+                    .config
+                    .in_sync
+                    .iter()
+                    .filter(|it| self.is_alive(it) && !self.topology().is_in_maintenance(it.sds));
                 staying.count() < minimum as usize
             };
             if let Some(pg) = self.pgs_of(id).find(is_short) {

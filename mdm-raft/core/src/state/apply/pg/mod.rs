@@ -22,8 +22,8 @@ use crate::{
     command::{Answer, ErrorCode, proto},
     placement,
     state::{
-        feature,
         erasure::scheme_message,
+        feature,
         limits::MAX_BATCH,
         model::{Coding, Pg, ServingSet, Severity, WritePolicy},
         rebuild::moves::ReplicaAssignment,
@@ -201,7 +201,9 @@ impl feature::Pgs {
         let stays: Vec<Member> = alive
             .iter()
             .copied()
-            .filter(|member| !self.topology().is_in_maintenance(member.sds) && !self.rebuild().is_draining(member.device))
+            .filter(|member| {
+                !self.topology().is_in_maintenance(member.sds) && !self.rebuild().is_draining(member.device)
+            })
             .collect();
         fewest_primaries(if stays.is_empty() { alive } else { &stays }, primaries)
     }

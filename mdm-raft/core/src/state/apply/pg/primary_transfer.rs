@@ -9,8 +9,8 @@ use super::config_message;
 use crate::{
     command::{Answer, ErrorCode, proto},
     state::{
-        feature,
         apply::{CommandRejection, Effect, audit::AuditEvent, validate},
+        feature,
         limits::MAX_MOVES,
     },
 };

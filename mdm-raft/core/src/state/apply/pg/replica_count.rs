@@ -12,8 +12,8 @@ use crate::{
     command::{ErrorCode, proto},
     placement::{self, Candidate},
     state::{
-        feature,
         apply::{CommandRejection, Effect, audit::AuditEvent, done, validate},
+        feature,
         limits::MAX_COPIES,
         model::{Pg, Pool, Severity},
     },
@@ -118,8 +118,11 @@ impl feature::Pgs {
         candidates: &[Candidate],
         load: &Load,
     ) -> Option<DeviceId> {
-        let taken: Vec<_> =
-            replicas.iter().filter_map(|id| self.devices.get(*id)).map(|row| self.rebuild().fault_domain_of(row)).collect();
+        let taken: Vec<_> = replicas
+            .iter()
+            .filter_map(|id| self.devices.get(*id))
+            .map(|row| self.rebuild().fault_domain_of(row))
+            .collect();
         let apart = candidates.iter().filter(|candidate| !taken.contains(&candidate.domain));
         apart.map(|candidate| candidate.device).min_by_key(|device| self.load_per_byte(*device, load))
     }
@@ -129,8 +132,8 @@ impl feature::Pgs {
     fn pick_replica_to_remove(&self, pg: &Pg, replicas: &[DeviceId], load: &Load) -> Option<DeviceId> {
         replicas.iter().copied().filter(|device| Some(*device) != pg.config.primary).max_by_key(|id| {
             let device = self.devices.get(*id);
-            let is_leaving =
-                device.is_none_or(|row| !row.alive || row.draining.is_some() || self.topology().is_in_maintenance(row.sds));
+            let is_leaving = device
+                .is_none_or(|row| !row.alive || row.draining.is_some() || self.topology().is_in_maintenance(row.sds));
             (pg.config.member(*id).is_none(), is_leaving, self.load_per_byte(*id, load))
         })
     }

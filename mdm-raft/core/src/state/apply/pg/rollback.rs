@@ -7,7 +7,10 @@
 
 use pflex_proto::ids::{DeviceId, Member, PgId, SdsId};
 
-use crate::{command::proto, state::{feature, model::Pg}};
+use crate::{
+    command::proto,
+    state::{feature, model::Pg},
+};
 
 impl feature::Pgs {
     /// Removes the replica that a primary's proposal reports as rolled back from its placement group's in-sync set.

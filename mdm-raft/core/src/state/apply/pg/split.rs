@@ -20,8 +20,8 @@ use pflex_proto::ids::{PgId, PgIndex, PoolId, SdcId};
 use crate::{
     command::{AUTOMATIC_PGS_VERSION, ErrorCode, proto},
     state::{
-        feature,
         apply::{CommandRejection, Effect, audit::AuditEvent, done, erasure, validate},
+        feature,
         limits::{MAX_PGS_PER_POOL, OLD_MAX_PGS_PER_POOL},
         model::{Pg, Pool, Registration},
     },

@@ -17,9 +17,9 @@ use crate::{
     command::{ErrorCode, proto},
     placement::{self, Candidate},
     state::{
-        State, feature,
+        State,
         apply::{CommandRejection, Context, Effect, audit::AuditEvent, done, validate},
-        describe_fault_domains,
+        describe_fault_domains, feature,
         limits::OVERCOMMIT_RATIO,
         model::{Device, Moment, Pg},
     },
@@ -54,7 +54,9 @@ impl feature::Rebuild {
                     (device.draining, device.drain_is_temporary) = (for_maintenance, for_maintenance.is_some())
                 });
             }
-            self.cancel_moves_from(|state, leaving| devices.contains(&leaving) && !state.rebuild().is_draining(leaving));
+            self.cancel_moves_from(|state, leaving| {
+                devices.contains(&leaving) && !state.rebuild().is_draining(leaving)
+            });
         } else {
             if self.is_recovering() {
                 return refuse("the cluster is recovering from a backup; try again after `pflex cluster end-recovery`");

@@ -27,15 +27,15 @@ use crate::{
     command::{Answer, ErrorCode, proto},
     placement::FaultDomain,
     state::{
-        feature,
         apply::{
             CommandRejection, Context, Effect,
             audit::{AuditEvent, object_names::counted_replicas},
             pg::config_message,
             validate,
         },
+        feature,
         limits::MAX_MOVES,
-        model::{Pool, Job, Device, JobKind, Moment, OutOfSpaceBackoff, Pg},
+        model::{Device, Job, JobKind, Moment, OutOfSpaceBackoff, Pg, Pool},
         rebuild::moves::ReplicaAssignment,
     },
 };
@@ -126,7 +126,9 @@ impl feature::Rebuild {
                 self.update::<Job>(job, |job| job.planned = 0);
                 self.update::<Pool>(pool, |pool| pool.rebalance_cancelled = true);
                 let here: Vec<DeviceId> = self.moving_in(pool).map(|(device, _)| device).collect();
-                self.cancel_moves_from(|state, leaving| here.contains(&leaving) && !state.rebuild().is_draining(leaving));
+                self.cancel_moves_from(|state, leaving| {
+                    here.contains(&leaving) && !state.rebuild().is_draining(leaving)
+                });
                 self.clear_refill(pool, |_| true);
             }
             (false, _) if self.is_recovering() => {
@@ -202,7 +204,9 @@ impl feature::Rebuild {
             proto::MoveKind::NoRoom => {
                 self.check_needs_resync(pg, from)?;
                 match (pg.move_target() == Some(from), to == DeviceId(0)) {
-                    (true, true) if self.erasure().may_leave_when_full(pg, from) => return Ok(pg.without_move_target(from)),
+                    (true, true) if self.erasure().may_leave_when_full(pg, from) => {
+                        return Ok(pg.without_move_target(from));
+                    }
                     (_, true) => return Ok(pg.assignment()),
                     (true, false) => return Err(format!("its replica on device {from} is already part of a move")),
                     (false, false) if pg.is_complete_on(from) => {

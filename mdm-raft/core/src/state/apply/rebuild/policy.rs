@@ -9,8 +9,9 @@ use pflex_proto::{
 use crate::{
     command::proto,
     state::{
-        feature, model::Pool,
         apply::{Effect, audit::AuditEvent, done, validate},
+        feature,
+        model::Pool,
     },
 };
 

@@ -8,8 +8,8 @@ use pflex_proto::ids::{DeviceId, Member, PgId, SdcId};
 use crate::{
     command::proto,
     state::{
-        feature,
         apply::Context,
+        feature,
         model::{Access, KnownConfig, LossCause},
     },
 };
@@ -50,6 +50,8 @@ impl feature::Recovery {
         let client = self.sdcs.get(id).filter(|_| !self.is_recovering() && !volumes.is_empty());
         let Some(name) = client.map(|sdc| sdc.name.clone()) else { return };
         self.health_mut().record_loss(LossCause::AbandonedClient, &name, &volumes);
-        self.volumes_mut().approve_sdc(context, &proto::ApproveSdc { name, approved: false }).expect("the client exists");
+        self.volumes_mut()
+            .approve_sdc(context, &proto::ApproveSdc { name, approved: false })
+            .expect("the client exists");
     }
 }

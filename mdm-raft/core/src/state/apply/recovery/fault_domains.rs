@@ -76,7 +76,9 @@ impl feature::Recovery {
     ) -> Vec<DeviceId> {
         let mut domains = BTreeSet::new();
         let mut devices = self.devices_of_pool(pool, devices);
-        devices.retain(|id| self.devices.get(*id).is_some_and(|device| domains.insert(self.rebuild().fault_domain_of(device))));
+        devices.retain(|id| {
+            self.devices.get(*id).is_some_and(|device| domains.insert(self.rebuild().fault_domain_of(device)))
+        });
         devices
     }
 

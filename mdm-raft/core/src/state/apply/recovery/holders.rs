@@ -11,8 +11,8 @@ use pflex_proto::ids::{DeviceId, PoolId};
 use crate::{
     command::ErrorCode,
     state::{
-        feature,
         apply::{CommandRejection, listed},
+        feature,
         model::KnownConfig,
         rebuild::moves::ReplicaAssignment,
     },
@@ -90,8 +90,11 @@ impl feature::Recovery {
         taken: &BTreeSet<DeviceId>,
         former: Option<DeviceId>,
     ) -> Option<DeviceId> {
-        let domains: BTreeSet<_> =
-            taken.iter().filter_map(|id| self.devices.get(*id)).map(|device| self.rebuild().fault_domain_of(device)).collect();
+        let domains: BTreeSet<_> = taken
+            .iter()
+            .filter_map(|id| self.devices.get(*id))
+            .map(|device| self.rebuild().fault_domain_of(device))
+            .collect();
         let free = self.devices.values().filter(|device| device.pool == Some(pool) && !taken.contains(&device.id));
         free.min_by_key(|it| (Some(it.id) != former, domains.contains(&self.rebuild().fault_domain_of(it)), it.awaited))
             .map(|device| device.id)

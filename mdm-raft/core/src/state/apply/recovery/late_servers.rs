@@ -12,9 +12,9 @@ use pflex_proto::ids::{DeviceId, Member, PgId, PoolId, SdsId};
 use crate::{
     command::ErrorCode,
     state::{
-        feature,
         apply::{CommandRejection, Effect, done, pg::split::listed},
-        model::{PgReports, Device, Pg},
+        feature,
+        model::{Device, Pg, PgReports},
     },
 };
 
@@ -53,7 +53,10 @@ impl feature::Recovery {
     pub(in crate::state::apply) fn close_incomplete_pools(&mut self) {
         let away = |pg: &Pg| -> Vec<Member> {
             let silent = self.choice_for(pg.id).into_iter().flat_map(|choice| choice.unreported);
-            silent.filter(|it| pg.has_replica_on(it.device)).filter_map(|it| self.pgs().current_member(it.device)).collect()
+            silent
+                .filter(|it| pg.has_replica_on(it.device))
+                .filter_map(|it| self.pgs().current_member(it.device))
+                .collect()
         };
         let incomplete = self.pgs.values().filter(|pg| self.is_unserved(pg) && !away(pg).is_empty());
         let incomplete: BTreeSet<PoolId> =

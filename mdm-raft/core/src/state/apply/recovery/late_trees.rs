@@ -19,9 +19,9 @@ use super::trees::decode_reported_tree;
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        feature,
         apply::CommandRejection,
-        model::{ReportedTree, PgReports, Pg, Volume},
+        feature,
+        model::{Pg, PgReports, ReportedTree, Volume},
     },
 };
 

@@ -27,10 +27,11 @@ use super::{
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        State, feature,
+        State,
         erasure::scheme_of,
+        feature,
         limits::{MAX_COPIES, MAX_PGS_PER_POOL, MAX_REPORTED_PGS, MAX_REPORTED_VOLUMES, MAX_UNKNOWN_PGS},
-        model::{Device, Cluster, KnownConfig, Pg, PgReports, Sds, Volume, VolumeData},
+        model::{Cluster, Device, KnownConfig, Pg, PgReports, Sds, Volume, VolumeData},
         rebuild::moves::ReplicaAssignment,
         recovery::in_sync::{ReplicaChoice, choose, is_still_valid},
         rows::config::ConfigRow,
@@ -138,8 +139,10 @@ impl feature::Recovery {
     fn record_volumes_with_data(&mut self, report: &proto::ReportGroups) {
         let awaits_data = |volume: &&Volume| volume.data != VolumeData::Presumed;
         let trees = report.vtrees.iter().map(|tree| VtreeId(*tree));
-        let found: Vec<VolumeId> =
-            trees.flat_map(|tree| self.snapshots().volumes_of_tree(tree).filter(awaits_data)).map(|volume| volume.id).collect();
+        let found: Vec<VolumeId> = trees
+            .flat_map(|tree| self.snapshots().volumes_of_tree(tree).filter(awaits_data))
+            .map(|volume| volume.id)
+            .collect();
         for id in found {
             self.update::<Volume>(id, |volume| volume.data = VolumeData::Presumed);
         }
@@ -443,9 +446,12 @@ impl feature::Recovery {
 
         let mut in_sync: Vec<Member> = match untouched {
             true => pg.config.in_sync.iter().filter(|member| here(&member.device)).copied().collect(),
-            false => {
-                choice.valid.iter().filter(|device| here(device)).filter_map(|d| self.pgs().current_member(*d)).collect()
-            }
+            false => choice
+                .valid
+                .iter()
+                .filter(|device| here(device))
+                .filter_map(|d| self.pgs().current_member(*d))
+                .collect(),
         };
         if in_sync.is_empty() {
             // The PG is unavailable until one of the replicas that have not reported returns.
@@ -470,7 +476,9 @@ impl feature::Recovery {
         for member in &in_sync {
             // The in-sync set may name a newer incarnation of the device than the backup has. Record it, because a
             // device's incarnation must never decrease (S2).
-            self.update::<Device>(member.device, |device| device.incarnation = device.incarnation.max(member.incarnation));
+            self.update::<Device>(member.device, |device| {
+                device.incarnation = device.incarnation.max(member.incarnation)
+            });
         }
         self.update::<Pg>(id, |pg| {
             pg.replicas = replicas;

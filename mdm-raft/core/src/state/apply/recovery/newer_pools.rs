@@ -19,11 +19,12 @@ use super::{in_sync_devices_first, invalidate_incarnation};
 use crate::{
     command::ErrorCode,
     state::{
-        State, feature,
+        State,
         apply::CommandRejection,
         erasure::{copies_of, first_min_in_sync},
+        feature,
         limits::{MAX_COPIES, MAX_POOLS},
-        model::{Device, Coding, KnownConfig, Pg, Pool, ServingSet, Thresholds, WritePolicy},
+        model::{Coding, Device, KnownConfig, Pg, Pool, ServingSet, Thresholds, WritePolicy},
         rebuild::moves::ReplicaAssignment,
     },
 };
@@ -149,7 +150,8 @@ impl feature::Recovery {
                     replicas.into()
                 }
             };
-            let mut in_sync: Vec<Member> = replicas.iter().filter_map(|it| self.pgs().current_member(*it)).take(1).collect();
+            let mut in_sync: Vec<Member> =
+                replicas.iter().filter_map(|it| self.pgs().current_member(*it)).take(1).collect();
             in_sync.iter_mut().for_each(invalidate_incarnation);
             // Advance the epoch and volatility id as far as those of the backup's PGs, so that no value from before the
             // restore is reused.

@@ -17,10 +17,13 @@ use prost::Message as _;
 use crate::{
     command::proto,
     state::{
-        State, feature,
+        State,
         apply::{CommandRejection, validate},
+        feature,
         limits::{MAX_SNAPSHOT_NAME_BYTES, MAX_TREE_VOLUMES, MAX_UNKNOWN_PGS},
-        model::{Pool, Mapping, BarrierId, Minute, PolicyId, Protection, ReportedTree, Tick, Volume, VolumeData, VolumeTree},
+        model::{
+            BarrierId, Mapping, Minute, PolicyId, Pool, Protection, ReportedTree, Tick, Volume, VolumeData, VolumeTree,
+        },
         snapshot::unused_layers::{add_top_layer, skip_after_restore},
     },
 };

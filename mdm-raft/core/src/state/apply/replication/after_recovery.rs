@@ -9,8 +9,8 @@ use super::refuse;
 use crate::{
     command::proto::OfferedVolume,
     state::{
-        feature,
         apply::CommandRejection,
+        feature,
         limits::MAX_RECOVERY_POINTS,
         model::{Point, Replication, ReplicationMember, Volume},
         rows::config::ConfigRow,
@@ -69,7 +69,8 @@ impl feature::Replications {
             offers.iter().filter(|offer| replication.members.iter().all(|it| it.id != offer.member)).collect();
         let mut leaving = Vec::new();
         for member in &mut replication.members {
-            let (name, was_recovered) = (self.snapshots().name_of_volume(VolumeId(member.volume_id)), member.is_recovered);
+            let (name, was_recovered) =
+                (self.snapshots().name_of_volume(VolumeId(member.volume_id)), member.is_recovered);
             if offers.iter().all(|offer| offer.member != member.id) {
                 let fits = |it: &&OfferedVolume| {
                     (was_recovered || it.is_recovered) && (it.name == name || it.name == member.peer_name)
@@ -99,7 +100,8 @@ impl feature::Replications {
     fn recover_members(&mut self, replication: &mut Replication) {
         // A transfer that has finished since has left each new volume in the tree of its staging volume.
         let staging = replication.incoming.iter().flat_map(|it| &it.volumes).map(|it| it.staging_volume_id.into());
-        let arrived = staging.flat_map(|tree| self.snapshots().volumes_of_tree(tree)).filter(|it| it.snapshot_of.is_none());
+        let arrived =
+            staging.flat_map(|tree| self.snapshots().volumes_of_tree(tree)).filter(|it| it.snapshot_of.is_none());
         let known: Vec<_> = self.members_of(replication).map(|(_, volume)| volume).chain(arrived).collect();
         // A volume may have moved to another replication, so the most members decide, and then the oldest.
         let newest: Vec<_> = known.iter().filter_map(|volume| self.points_of(volume).last()).collect();
@@ -107,7 +109,8 @@ impl feature::Replications {
         let Some(point) = newest.iter().min_by_key(votes).filter(|point| replication.point(point.id).is_none()) else {
             return;
         };
-        let group = self.volumes().internal_volumes_with(&point.suffix()).filter_map(|it| self.volumes.get(it.snapshot_of?));
+        let group =
+            self.volumes().internal_volumes_with(&point.suffix()).filter_map(|it| self.volumes.get(it.snapshot_of?));
         let member = |volume: &Volume| {
             let (id, volume_id, peer_name) =
                 (self.member_id(replication, volume.id), volume.id.get(), volume.name.clone());
@@ -149,9 +152,11 @@ impl feature::Replications {
 
     /// Oldest first.
     fn points_of(&self, volume: &Volume) -> impl Iterator<Item = Point> {
-        self.snapshots().volumes_of_tree(volume.vtree).filter(|it| it.snapshot_of == Some(volume.id)).filter_map(|snapshot| {
-            let id = Point::id_in(internal_volume::split(&snapshot.name)?.1)?;
-            Some(Point { id, taken_at_ms: snapshot.created_wall_ms, is_final: false })
-        })
+        self.snapshots().volumes_of_tree(volume.vtree).filter(|it| it.snapshot_of == Some(volume.id)).filter_map(
+            |snapshot| {
+                let id = Point::id_in(internal_volume::split(&snapshot.name)?.1)?;
+                Some(Point { id, taken_at_ms: snapshot.created_wall_ms, is_final: false })
+            },
+        )
     }
 }

@@ -5,8 +5,8 @@ use pflex_base::display::format_ms;
 use crate::{
     command::proto::{self, replication_command::Action},
     state::{
-        feature,
         apply::audit::AuditEvent,
+        feature,
         model::{Replication, Severity},
     },
 };

@@ -3,7 +3,7 @@
 use super::refusal;
 use crate::{
     command::ErrorCode,
-    state::{feature, apply::CommandRejection, model::Volume},
+    state::{apply::CommandRejection, feature, model::Volume},
 };
 
 impl feature::Replications {

@@ -29,7 +29,10 @@ impl feature::Replications {
         self.topology().check_not_recovering("replication")?;
         match command.action.as_ref().ok_or_else(|| validate::invalid("replication", "the command is empty"))? {
             Action::SetPeer(set) => self.set_peer(context, set),
-            Action::RemovePeer(name) => { let (peers, replications) = self.peers_mut(); peers.remove(name, replications) }
+            Action::RemovePeer(name) => {
+                let (peers, replications) = self.peers_mut();
+                peers.remove(name, replications)
+            }
             Action::ConfirmPeer(confirm) => self.peers_mut().0.confirm(confirm),
             Action::Create(create) => self.create_replication(context, create),
             Action::Change(change) => self.change_replication(context, change),

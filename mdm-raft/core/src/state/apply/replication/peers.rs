@@ -6,8 +6,9 @@ use super::refusal;
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        feature, Tracked,
+        Tracked,
         apply::{CommandRejection, Context, Effect, done, validate},
+        feature,
         limits::{MAX_PEER_WORKERS, MAX_PEERS},
         model::{Peer, PeerKeys, PeerWorker, Replication},
         tracked_table::owned_tables,
@@ -134,7 +135,8 @@ impl feature::Replications {
             workers.push(PeerWorker { sdc_id, address: address.clone() });
         }
         if workers.is_empty() {
-            let (Some(only), 1) = (self.nvme().all_client_daemons().next(), self.nvme().all_client_daemons().count()) else {
+            let (Some(only), 1) = (self.nvme().all_client_daemons().next(), self.nvme().all_client_daemons().count())
+            else {
                 let what = "name the clients that transfer its data with --worker; see `pflex sdc list`";
                 return Err(validate::invalid(object, what));
             };

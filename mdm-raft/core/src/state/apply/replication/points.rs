@@ -6,8 +6,8 @@ use super::refuse;
 use crate::{
     command::proto,
     state::{
-        feature,
         apply::{CommandRejection, Context, validate},
+        feature,
         limits::MAX_RECOVERY_POINTS,
         model::{Point, Replication, Volume},
     },

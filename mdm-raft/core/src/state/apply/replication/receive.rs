@@ -17,8 +17,8 @@ use super::{refusal, refuse, settings::checked_rpo};
 use crate::{
     command::proto,
     state::{
-        feature,
         apply::{CommandRejection, Context, snapshot::barrier::StagedTrees, validate},
+        feature,
         limits::MAX_REPLICATED_VOLUMES,
         model::{Incoming, IncomingVolume, Point, Pool, Replication, ReplicationMember, TokenMode, Volume},
     },
@@ -118,7 +118,8 @@ impl feature::Replications {
                 if !names.insert(&offered.name) {
                     return Err(validate::invalid(format!("volume {}", offered.name), "it is listed twice"));
                 }
-                let size = self.volumes().check_new_staging(&offered.name, pool, offered.size_bytes, &offered.wrapped_key)?;
+                let size =
+                    self.volumes().check_new_staging(&offered.name, pool, offered.size_bytes, &offered.wrapped_key)?;
                 (pool.id, Staging::Tree(pool.id, size))
             };
             *needed.entry(pool).or_default() += offered.size_bytes;
@@ -139,7 +140,8 @@ impl feature::Replications {
                 Staging::Layer(volume) => self.volumes_mut().add_volume(*volume),
                 Staging::Tree(pool, size) => {
                     let name = internal_volume::name(&offered.name, &suffix);
-                    let id = self.volumes_mut().add_empty_volume(context, name, pool, size, offered.wrapped_key.clone());
+                    let id =
+                        self.volumes_mut().add_empty_volume(context, name, pool, size, offered.wrapped_key.clone());
                     // The tree keeps servers without snapshot support out of the pool until the commit.
                     let tree = self.volumes.get(id).map(|volume| self.snapshots().working_tree(volume, None));
                     tree.into_iter().for_each(|tree| self.snapshots_mut().put_tree(tree));
@@ -191,7 +193,8 @@ impl feature::Replications {
         replaced: &[&Volume],
     ) -> Result<&Pool, CommandRejection> {
         let name = validate::name("volume", &offered.name)?;
-        let is_reserved = self.volumes().staging_named(&name).any(|other| !replaced.iter().any(|own| own.id == other.id));
+        let is_reserved =
+            self.volumes().staging_named(&name).any(|other| !replaced.iter().any(|own| own.id == other.id));
         if is_reserved || self.snapshots().check_name_unused(&name, None).is_err() {
             let what = format!(
                 "the standby cluster already has this name; rename or delete that volume, or remove this one from the \

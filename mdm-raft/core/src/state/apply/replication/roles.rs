@@ -7,8 +7,8 @@ use super::{refusal, refuse};
 use crate::{
     command::{Answer, ErrorCode, proto},
     state::{
-        feature,
         apply::{CommandRejection, Context, Effect, done, snapshot::barrier::StagedTrees, validate},
+        feature,
         limits::{MAX_BARRIER_VOLUMES, MAX_SNAPSHOTS_PER_VOLUME},
         model::{Access, Replication, Volume},
     },
@@ -141,8 +141,10 @@ impl feature::Replications {
                 "it has no room for a safety snapshot; delete one of its snapshots",
             ));
         }
-        let (name, snapshot) =
-            (self.snapshots().new_snapshot_name(volume, name)?, volume.derive_volume(volume.head, context.wall_time_ms));
+        let (name, snapshot) = (
+            self.snapshots().new_snapshot_name(volume, name)?,
+            volume.derive_volume(volume.head, context.wall_time_ms),
+        );
         Ok(Volume { name, frozen: true, snapshot_of: Some(volume.id), ..snapshot })
     }
 
@@ -157,7 +159,7 @@ impl feature::Replications {
         }
         for volume in volumes {
             let tree = self.snapshots().working_tree(&volume, None);
- self.snapshots_mut().put_tree(tree);
+            self.snapshots_mut().put_tree(tree);
             self.replace(Volume { frozen: true, epoch: volume.epoch.next(), ..volume });
         }
         end_switchover(replication);

@@ -8,8 +8,8 @@ use super::{refusal, refuse};
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        feature,
         apply::{CommandRejection, Context, Effect, done, validate},
+        feature,
         limits::{MAX_REPLICATED_VOLUMES, MAX_REPLICATIONS, MAX_RPO_MS, MIN_RPO_MS},
         model::{Replication, ReplicationMember},
     },

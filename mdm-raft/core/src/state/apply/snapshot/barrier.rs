@@ -20,8 +20,9 @@ use super::lifecycle::protection;
 use crate::{
     command::{Answer, Command, ErrorCode, Outcome, proto},
     state::{
-        State, feature,
+        State,
         apply::{CommandRejection, Context, Effect, audit::AuditEvent, created, done, pg::split::listed, validate},
+        feature,
         limits::{MAX_BARRIER_VOLUMES, MAX_BARRIERS, MAX_SNAPSHOTS_PER_VOLUME},
         model::{
             Barrier, BarrierId, BarrierPurpose, BarrierRequest, BarrierVolume, Pool, Registration, Severity, Volume,
@@ -158,7 +159,9 @@ impl StagedBarrier {
     pub(crate) fn check_volume_limits(&self, state: &State) -> Result<(), CommandRejection> {
         let volumes =
             self.volumes.iter().filter(|one| !one.name.is_empty()).filter_map(|one| state.volumes.get(one.volume));
-        state.snapshots().check_snapshot_limits(volumes, self.purpose == BarrierPurpose::Clones || self.request.writable)
+        state
+            .snapshots()
+            .check_snapshot_limits(volumes, self.purpose == BarrierPurpose::Clones || self.request.writable)
     }
 }
 

@@ -4,8 +4,8 @@ use super::schedule::policy_name;
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        feature,
         apply::{CommandRejection, Effect, audit::AuditEvent, done, validate},
+        feature,
         model::{FormerName, Policy},
     },
 };

@@ -16,8 +16,8 @@ use super::barrier::{StagedTrees, merge_events};
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        feature,
         apply::{CommandRejection, Context, Effect, audit::AuditEvent, created, done, validate},
+        feature,
         limits::{MAX_PROTECTED_MS, MAX_SNAPSHOT_NAME_BYTES, MAX_TREE_VOLUMES, MAX_VOLUMES},
         model::{BarrierId, Protection, Volume},
     },
@@ -222,14 +222,19 @@ impl feature::Snapshots {
             if there + more > MAX_TREE_VOLUMES {
                 let first = self.volumes_of_tree(tree).next().map_or("", |volume| volume.name.as_str());
                 let of = "volumes, snapshots and clones in one volume tree";
-                return Err(
-                    self.volumes().unless_flattening(tree, validate::limit(format!("volume {first}"), MAX_TREE_VOLUMES, of))
-                );
+                return Err(self
+                    .volumes()
+                    .unless_flattening(tree, validate::limit(format!("volume {first}"), MAX_TREE_VOLUMES, of)));
             }
         }
         for (pool, bytes) in bytes.into_iter().filter(|_| written) {
             if let Some(pool) = self.pools.get(pool) {
-                self.volumes().check_overcommit(&format!("pool {}", pool.name), pool, ByteCount(bytes), ByteCount(0))?;
+                self.volumes().check_overcommit(
+                    &format!("pool {}", pool.name),
+                    pool,
+                    ByteCount(bytes),
+                    ByteCount(0),
+                )?;
             }
         }
         Ok(())

@@ -10,8 +10,8 @@ use super::barrier::{StagedBarrier, StagedTrees};
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        feature,
         apply::{CommandRejection, audit::AuditEvent, validate, volume::volume_size},
+        feature,
         model::{Access, Barrier, BarrierPurpose, Volume},
     },
 };

@@ -15,7 +15,6 @@ use super::barrier::StagedBarrier;
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        feature,
         apply::{
             CommandRejection, Context, Effect,
             audit::{AuditEvent, object_names::counted},
@@ -23,6 +22,7 @@ use crate::{
             pg::split::listed,
             validate,
         },
+        feature,
         limits::{MAX_BARRIER_VOLUMES, MAX_POLICIES, MAX_POLICY_LEVELS, MAX_SNAPSHOTS_PER_VOLUME},
         model::{BarrierId, BarrierPurpose, Calendar, Minute, Policy, PolicyId, Severity, Tick, Volume},
     },

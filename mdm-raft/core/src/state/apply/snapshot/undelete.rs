@@ -8,8 +8,9 @@ use pflex_proto::ids::VolumeId;
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        feature, model::Volume,
         apply::{CommandRejection, Context, Effect, audit::AuditEvent, done, validate},
+        feature,
+        model::Volume,
     },
 };
 

@@ -8,9 +8,9 @@ use pflex_proto::ids::{DeviceId, DeviceUuid, Member, PgId, SdsId};
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        feature,
         apply::{CommandRejection, Context, Effect, audit::AuditEvent, done, validate},
-        model::{Pg, Device, FailureHistory},
+        feature,
+        model::{Device, FailureHistory, Pg},
     },
 };
 
@@ -52,7 +52,12 @@ impl feature::Topology {
     pub(in crate::state::apply) fn adopt_device_event(&self, adopt: &proto::AdoptDevice) -> Option<AuditEvent> {
         let (id, ..) = self.devices.changes().next()?;
         let (from, to) = (SdsId(adopt.from_sds_id), SdsId(adopt.sds_id));
-        let what = format!("moved from {} to {}, as {}", self.audit().server_phrase(from), self.audit().server_phrase(to), adopt.path);
+        let what = format!(
+            "moved from {} to {}, as {}",
+            self.audit().server_phrase(from),
+            self.audit().server_phrase(to),
+            adopt.path
+        );
         Some(AuditEvent::new("device.move", format!("device {id}"), what).by(self.audit().sds_label(to)))
     }
 

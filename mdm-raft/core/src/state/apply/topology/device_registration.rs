@@ -7,7 +7,6 @@ use pflex_proto::ids::{ByteCount, DeviceId, DeviceUuid, DomainId, Incarnation, P
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        feature,
         apply::{
             CommandRejection, Context, Effect,
             audit::AuditEvent,
@@ -17,6 +16,7 @@ use crate::{
             validate::{self, invalid},
         },
         erasure::bugs::Bug,
+        feature,
         limits::MAX_DEVICES,
         model::{Device, FailureHistory, Severity},
     },
@@ -83,7 +83,11 @@ impl feature::Topology {
         // since.
         let pool = match known {
             Some(device) => device.pool,
-            None => match self.recovery().pool_being_recovered(PoolId(raw.sorted_pool_id)).filter(|pool| pool.domain == domain) {
+            None => match self
+                .recovery()
+                .pool_being_recovered(PoolId(raw.sorted_pool_id))
+                .filter(|pool| pool.domain == domain)
+            {
                 Some(pool) => Some(pool.id),
                 None => self.pool_for_device(domain, &raw.pool)?,
             },
@@ -312,7 +316,9 @@ impl feature::Topology {
         if let Some((sds, _)) = sds.filter(|(_, process)| pool.is_split() && process.lacks_split_support()) {
             return Err(split::lacks_split_support(format!("sds {sds}"), pool));
         }
-        if let Some((sds, _)) = sds.filter(|(_, process)| self.snapshots().is_layered(pool.id) && process.lacks_layer_support()) {
+        if let Some((sds, _)) =
+            sds.filter(|(_, process)| self.snapshots().is_layered(pool.id) && process.lacks_layer_support())
+        {
             return Err(barrier::lacks_layer_support(sds, pool));
         }
         let pool = pool.id;

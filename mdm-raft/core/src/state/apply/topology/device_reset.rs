@@ -13,7 +13,6 @@ use pflex_proto::ids::{DeviceId, DeviceUuid, PgId, SdsId};
 use crate::{
     command::{Answer, ErrorCode, proto},
     state::{
-        feature,
         apply::{
             CommandRejection, Effect,
             audit::{AuditEvent, object_names::counted},
@@ -21,6 +20,7 @@ use crate::{
             pg::{Restart, Restarts},
             validate,
         },
+        feature,
         model::{Device, DeviceRefusal, LossCause, Severity},
     },
 };
@@ -158,8 +158,8 @@ impl feature::Topology {
     pub fn pgs_depending_on(&self, id: DeviceId) -> Vec<PgId> {
         let holds_data = |pg: PgId| self.pools.get(pg.pool).is_some_and(|pool| pool.used);
         let here = self.pgs.values().filter(|pg| pg.replicas.contains(&id) || pg.is_complete_on(id));
-        let needed =
-            here.filter(|pg| pg.config.primary.is_none() || pg.is_complete_on(id) || self.erasure().needs_holder(pg, id));
+        let needed = here
+            .filter(|pg| pg.config.primary.is_none() || pg.is_complete_on(id) || self.erasure().needs_holder(pg, id));
         needed.map(|pg| pg.id).filter(|pg| holds_data(*pg)).collect()
     }
 
@@ -175,7 +175,7 @@ impl feature::Topology {
         // Discarded data is no silent loss: it stays unavailable until a forced promotion.
         if let Some(pg) = self.pgs_depending_on(id).first().filter(|_| reset.as_it_is) {
             let volumes = self.volumes_at_risk(pg.pool);
-self.health_mut().record_loss(LossCause::OlderFiles, &id.to_string(), &volumes);
+            self.health_mut().record_loss(LossCause::OlderFiles, &id.to_string(), &volumes);
         }
         self.update::<Device>(id, |device| {
             if let Some(refused) = &mut device.refused {

@@ -6,8 +6,8 @@ use super::in_use;
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        feature,
         apply::{CommandRejection, Effect, audit::AuditEvent, created, done, validate},
+        feature,
         limits::MAX_FAULT_SETS,
         model::FaultSet,
     },

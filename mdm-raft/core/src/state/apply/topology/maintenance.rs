@@ -18,8 +18,9 @@ use pflex_proto::ids::{DeviceId, Member, PgId, PoolId, SdsId};
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        State, feature,
+        State,
         apply::{CommandRejection, Context, Effect, audit::AuditEvent, done, pg::count_move},
+        feature,
         model::{Device, Moment, Pg, Sds},
     },
 };
@@ -166,7 +167,8 @@ impl feature::Topology {
                 }
             });
         }
-        self.rebuild_mut().cancel_moves_from(|state, leaving| devices.contains(&leaving) && !state.rebuild().is_draining(leaving));
+        self.rebuild_mut()
+            .cancel_moves_from(|state, leaving| devices.contains(&leaving) && !state.rebuild().is_draining(leaving));
         // Pools that hold no data yet may use these devices again.
         self.pools_of(&devices).into_iter().for_each(|pool| self.pgs_mut().place_pool(pool));
         done(id.get())

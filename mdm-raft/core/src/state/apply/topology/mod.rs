@@ -17,10 +17,10 @@ use super::{CommandRejection, Context, Effect, audit::AuditEvent, cluster::renam
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        feature,
         erasure::{copies_of, first_min_in_sync, scheme_of},
+        feature,
         limits::{MAX_COPIES, MAX_DOMAINS, MAX_PGS_PER_POOL, MAX_POOLS, MAX_SDCS, MAX_SDS},
-        model::{NodeMetadata, HistoryRow, Node, Device, Component, Domain, Kind, Pool, Sdc, Sds, Setting, Thresholds},
+        model::{Component, Device, Domain, HistoryRow, Kind, Node, NodeMetadata, Pool, Sdc, Sds, Setting, Thresholds},
     },
 };
 
@@ -270,7 +270,11 @@ impl feature::Topology {
             return Err(in_use("pool", name, format!("it contains volume {}; delete that first", volume.name)));
         }
         if let Some((_, moving)) = self.volumes().all_moves().find(|(_, moving)| moving.to_pool == id) {
-            return Err(in_use("pool", name, format!("volume {} is being moved to it", self.volumes().name_of_move(moving))));
+            return Err(in_use(
+                "pool",
+                name,
+                format!("volume {} is being moved to it", self.volumes().name_of_move(moving)),
+            ));
         }
         self.pgs_mut().remove_pgs_of(id);
         let devices: Vec<DeviceId> = self.devices.values().filter(|d| d.pool == Some(id)).map(|d| d.id).collect();

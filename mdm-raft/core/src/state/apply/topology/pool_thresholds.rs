@@ -3,8 +3,8 @@
 use crate::{
     command::proto,
     state::{
-        feature,
         apply::{Effect, audit::AuditEvent, done, validate},
+        feature,
         model::{Pool, Thresholds},
     },
 };

@@ -4,7 +4,6 @@ use super::device_registration::OpenedDevice;
 use crate::{
     command::{Answer, ErrorCode, proto},
     state::{
-        feature,
         apply::{
             CommandRejection, Context, Effect,
             audit::{
@@ -15,8 +14,9 @@ use crate::{
             snapshot::barrier,
             validate::{self, not_found},
         },
+        feature,
         limits::{MAX_DEVICES_PER_SDS, MAX_NODES, MAX_REGISTRATIONS, MAX_REGISTRATIONS_KEPT},
-        model::{Sds, Sdc, Component, HistoryRow, Kind, Node, NodeMetadata, Registration, Status},
+        model::{Component, HistoryRow, Kind, Node, NodeMetadata, Registration, Sdc, Sds, Status},
     },
 };
 
@@ -164,7 +164,8 @@ impl feature::Topology {
         // for snapshot support.
         let pools =
             self.devices_of(id).filter_map(|device| device.pool).chain(opened.iter().filter_map(OpenedDevice::pool));
-        let layered = pools.into_iter().find(|pool| self.snapshots().is_layered(*pool)).filter(|_| !registration.supports_layers);
+        let layered =
+            pools.into_iter().find(|pool| self.snapshots().is_layered(*pool)).filter(|_| !registration.supports_layers);
         if let Some(pool) = layered.and_then(|pool| self.pools.get(pool)) {
             return Err(barrier::lacks_layer_support(name, pool));
         }

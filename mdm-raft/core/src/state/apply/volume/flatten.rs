@@ -16,9 +16,9 @@ use crate::{
     command::ErrorCode,
     planner::flatten::has_candidate,
     state::{
-        feature,
         apply::{CommandRejection, Context, Effect},
-        model::{VolumeTree, BarrierPurpose, Volume},
+        feature,
+        model::{BarrierPurpose, Volume, VolumeTree},
     },
 };
 
@@ -93,7 +93,8 @@ impl feature::Volumes {
         let mut members = moving.volumes.clone();
         let is_member = |id| moving.volumes.contains(&id);
         // The source of a restore must still be in the tree when that ends.
-        let is_source = |id| self.snapshots().all_barriers().any(|it| it.purpose == BarrierPurpose::Restore { snapshot: id });
+        let is_source =
+            |id| self.snapshots().all_barriers().any(|it| it.purpose == BarrierPurpose::Restore { snapshot: id });
         let mut staying: BTreeSet<_> = members.iter().copied().filter(|id| is_source(*id)).collect();
         let mut joining = Vec::new();
         for (id, before, now) in self.volumes.changes() {

@@ -9,8 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::{
     command::proto,
     state::{
-        Checksum, feature, Tag,
+        Checksum, Tag,
         apply::{Context, Effect, audit::AuditEvent, done, snapshot::barrier::merge_events, validate},
+        feature,
         limits::{MAX_REWRAPPED_KEYS, MAX_WRAPPED_KEY_BYTES},
         model::Volume,
     },
@@ -41,8 +42,9 @@ impl feature::Volumes {
         let mut changes = Vec::new();
         let tags: BTreeSet<_> = new_of.keys().map(|old| Tag::WrappedKey(Checksum::of(old))).collect();
         for volume in tags.into_iter().flat_map(|tag| self.volumes.tagged(tag)) {
-            if let Some(new) =
-                new_of.get(&volume.wrapped_key).filter(|_| self.snapshots().check_not_protected(context, volume).is_ok())
+            if let Some(new) = new_of
+                .get(&volume.wrapped_key)
+                .filter(|_| self.snapshots().check_not_protected(context, volume).is_ok())
             {
                 changes.push((volume.id, volume.pool, (*new).clone()));
             }

@@ -21,7 +21,7 @@ use crate::{
             MAX_MAPPINGS_PER_VOLUME, MAX_VOLUME_BYTES, MAX_VOLUMES, MAX_WRAPPED_KEY_BYTES, OVERCOMMIT_RATIO,
             REVOKED_WITHIN_MS,
         },
-        model::{Sdc, Access, Mapping, Pool, TokenMode, Volume, VolumeData},
+        model::{Access, Mapping, Pool, Sdc, TokenMode, Volume, VolumeData},
     },
 };
 

@@ -10,8 +10,8 @@ use pflex_proto::{
 use crate::{
     command::proto,
     state::{
-        feature,
         apply::{Context, Effect, done},
+        feature,
         limits::REVOKED_WITHIN_MS,
         model::{Access, Entity, Mapping, Properties, Revocation},
     },

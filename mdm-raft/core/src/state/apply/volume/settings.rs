@@ -7,8 +7,8 @@ use pflex_proto::{
 };
 
 use crate::state::{
-    feature,
     apply::validate,
+    feature,
     limits::{MAX_LABEL_BYTES, MAX_LABELS},
     model::{Entity, Properties, Volume},
 };
@@ -22,7 +22,11 @@ impl feature::Volumes {
             read_only,
             iops_limit: attributes.csi_iops_limit(),
             bandwidth_limit: attributes.csi_bandwidth_limit(),
-            backup_schedule: self.backups().backup_policy_of(volume).map(|policy| policy.name.clone()).unwrap_or_default(),
+            backup_schedule: self
+                .backups()
+                .backup_policy_of(volume)
+                .map(|policy| policy.name.clone())
+                .unwrap_or_default(),
         }
     }
 

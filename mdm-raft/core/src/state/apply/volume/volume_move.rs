@@ -19,11 +19,12 @@ use crate::{
         proto::{self, MoveStep},
     },
     state::{
-        feature, Tag,
+        Tag,
         apply::{
             CommandRejection, Context, Effect, audit::AuditEvent, created, done, snapshot::barrier::StagedBarrier,
             validate,
         },
+        feature,
         model::{Barrier, BarrierPurpose, Device, Pool, Registration, Severity, Volume, VolumeTree},
     },
 };

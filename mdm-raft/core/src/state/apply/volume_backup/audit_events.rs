@@ -5,12 +5,12 @@ use pflex_base::display::{format_ms, size::format_size};
 use crate::{
     command::proto::{self, backup_command::Action},
     state::{
-        feature,
         apply::{
             audit::{AuditEvent, object_names::counted},
             pg::split::listed,
             snapshot::barrier::merge_events,
         },
+        feature,
         model::{BackupJobKind, BackupJobResult, BackupSchedule, FinishedBackupJob, Severity},
     },
 };
@@ -119,7 +119,10 @@ impl feature::Backups {
     }
 
     fn schedule_object(&self, schedule: &BackupSchedule) -> String {
-        format!("backup schedule {}", self.snapshots().policy(schedule.policy).map_or(&schedule.label, |policy| &policy.name))
+        format!(
+            "backup schedule {}",
+            self.snapshots().policy(schedule.policy).map_or(&schedule.label, |policy| &policy.name)
+        )
     }
 }
 

@@ -10,8 +10,8 @@ use pflex_proto::{ids::ByteCount, internal_volume};
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        feature,
         apply::{CommandRejection, Context, Effect, created, snapshot::barrier::StagedTrees, validate},
+        feature,
         model::{BackupJob, BackupJobKind, BackupJobVolume, Volume},
     },
 };
@@ -37,7 +37,8 @@ impl feature::Backups {
                 return Err(validate::invalid(format!("volume {name}"), "the name is given twice"));
             }
             let size = self.check_can_replace(volume, stored)?;
-            let safety = self.replications().safety_snapshot(context, volume, &format!("before-restore.job-{}", job.id.0))?;
+            let safety =
+                self.replications().safety_snapshot(context, volume, &format!("before-restore.job-{}", job.id.0))?;
             let head = trees.add_layer(self, volume, volume.head, None)?;
             let staging = Volume {
                 name: internal_volume::name(name, &job.suffix()),

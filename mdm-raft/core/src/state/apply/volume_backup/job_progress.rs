@@ -12,8 +12,8 @@ use super::BackupTables;
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        feature,
         apply::{CommandRejection, Context, Effect, done},
+        feature,
         limits::{MAX_BACKUP_JOBS_KEPT, MAX_DAMAGED_BACKUPS, MAX_TEXT_BYTES},
         model::{
             BackupBase, BackupJob, BackupJobKind, BackupJobResult, BackupJobVolume, BackupRuns, BarrierId,
@@ -157,7 +157,8 @@ impl feature::Backups {
             }
             BackupJobKind::Verify => {
                 for volume in job.volumes.iter().filter(|volume| volume.is_newest) {
-                    self.tables().volumes
+                    self.tables()
+                        .volumes
                         .update((volume.origin, job.target), |row| row.verified_wall_ms = context.wall_time_ms);
                 }
             }

@@ -17,7 +17,7 @@ use crate::{
         proto::{self, backup_command::Action},
     },
     state::{
-        Checksum, feature, Tag, Tracked,
+        Checksum, Tag, Tracked, feature,
         model::{
             BackupJob, BackupJobResult, BackupSchedule, BackupTarget, FinishedBackupJob, Policy, Sdc, TargetId,
             TargetSecrets, Volume, VolumeBackups,

@@ -9,8 +9,8 @@ use pflex_proto::{
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        feature,
         apply::{CommandRejection, Context, Effect, created, done, validate},
+        feature,
         limits::MAX_BACKUP_SCHEDULES,
         model::{BackupJob, BackupJobKind, BackupRuns, BackupSchedule, METADATA_SCHEDULE, PolicyId, TargetId, Volume},
     },

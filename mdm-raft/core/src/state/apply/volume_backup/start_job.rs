@@ -12,8 +12,8 @@ use pflex_proto::{
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        feature,
         apply::{CommandRejection, Context, Effect, created, validate},
+        feature,
         limits::{
             MAX_BACKUP_JOBS, MAX_BACKUP_JOBS_PER_VOLUME, MAX_BARRIER_VOLUMES, MAX_NAME_BYTES, MAX_SNAPSHOT_NAME_BYTES,
             MAX_VOLUMES,

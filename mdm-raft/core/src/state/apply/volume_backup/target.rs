@@ -9,8 +9,8 @@ use super::{BackupTables, location};
 use crate::{
     command::{ATTRIBUTES_VERSION, ErrorCode, compat, proto, releases::command_version_of},
     state::{
-        feature,
         apply::{CommandRejection, Context, Effect, created, done, validate},
+        feature,
         limits::{MAX_BACKUP_TARGETS, MAX_BACKUP_WORKERS},
         model::{BackupTarget, JobId, TargetId, TargetSecrets},
     },

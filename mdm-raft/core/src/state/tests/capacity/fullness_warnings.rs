@@ -57,7 +57,11 @@ fn a_pool_is_as_full_as_the_device_that_is_full_first() {
     let all = world.state.pgs_of(pool(&world).id).count() as u64;
     let there = world.state.pgs_of(pool(&world).id).filter(|pg| pg.replicas.contains(&DeviceId(2))).count() as u64;
     assert_eq!(space.writable, ByteCount(20 * GIB * all / there), "the device holds only some of the PGs");
-    assert_eq!(world.state.capacity().pool_space(pool(&world), &DeviceReports::default()).left, None, "no device has reported");
+    assert_eq!(
+        world.state.capacity().pool_space(pool(&world), &DeviceReports::default()).left,
+        None,
+        "no device has reported"
+    );
 }
 
 #[test]

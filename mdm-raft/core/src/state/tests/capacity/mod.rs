@@ -30,7 +30,14 @@ fn three() -> Cluster {
 
 fn refusal(cluster: &mut Cluster, operation: Operation<'_>) -> String {
     let device_reports = cluster.reports();
-    cluster.world.state.capacity().admit(operation, &device_reports).err().map(|why| why.to_string()).unwrap_or_default()
+    cluster
+        .world
+        .state
+        .capacity()
+        .admit(operation, &device_reports)
+        .err()
+        .map(|why| why.to_string())
+        .unwrap_or_default()
 }
 
 fn move_refusal(cluster: &mut Cluster, volume: &str, pool: &str) -> String {
@@ -110,7 +117,8 @@ fn older_servers_give_pool_figures_and_admission_but_no_allocations() {
     let state = &cluster.world.state;
     assert_eq!(state.capacity().pool_space(cluster.pool("q"), &device_reports).used.get() / MIB, 400);
     assert!(state.capacity().allocations(state.all_volumes(), &device_reports).is_empty());
-    let refusal = state.capacity().admit(Operation::Move { volume: "q", pool: "p", copied: &BTreeMap::new() }, &device_reports);
+    let refusal =
+        state.capacity().admit(Operation::Move { volume: "q", pool: "p", copied: &BTreeMap::new() }, &device_reports);
     assert!(refusal.unwrap_err().to_string().contains("it needs 400 MiB"));
 
     cluster.world.ok(lost(3, 3));
@@ -127,7 +135,10 @@ fn a_pool_is_not_measured_until_every_device_has_reported() {
     device_reports.spaces.remove(&DeviceId(1));
     device_reports.counts.remove(&DeviceId(1));
     let state = &cluster.world.state;
-    assert_eq!(["p", "q"].map(|pool| state.capacity().pool_space(cluster.pool(pool), &device_reports).is_measured), [false, true]);
+    assert_eq!(
+        ["p", "q"].map(|pool| state.capacity().pool_space(cluster.pool(pool), &device_reports).is_measured),
+        [false, true]
+    );
     assert_eq!(
         state.capacity().allocations(state.all_volumes(), &device_reports).into_keys().collect::<Vec<_>>(),
         [volume(&cluster.world, "q").id]

@@ -71,7 +71,10 @@ fn failures_are_counted_down_to_k_holders() {
     resume(&mut world, &devices[3..]);
     stop(&mut world, &devices[1..3]);
     resume(&mut world, &devices[1..3]);
-    assert_eq!((world.state.erasure().complete_positions(world.pg(0)), standing(&world)), (6, (PgState::Degraded, Some(0))));
+    assert_eq!(
+        (world.state.erasure().complete_positions(world.pg(0)), standing(&world)),
+        (6, (PgState::Degraded, Some(0)))
+    );
 }
 
 #[test]
@@ -203,7 +206,11 @@ fn the_invariants_find_bad_holders() {
         assert!(verdict.as_ref().is_err_and(|why| why.contains(words)), "planted {words:?}, found {verdict:?}");
     };
     let (holder, outsider) = (current(&world.state, id(devices[3])), id(devices[6]));
-    found(&|pg| pg.config.in_sync[2] = holder, |state| state.invariants().check(), "in sync but not assigned a replica");
+    found(
+        &|pg| pg.config.in_sync[2] = holder,
+        |state| state.invariants().check(),
+        "in sync but not assigned a replica",
+    );
     found(&|pg| pg.replicas[4] = outsider, |state| state.invariants().check(), "is complete but has no position");
     found(&|pg| pg.coding = None, |state| state.invariants().check(), "another scheme than its pool");
     found(&|pg| pg.replicas.swap(3, 4), |state| state.invariants().check_step(), "changed its position");

@@ -82,7 +82,10 @@ fn a_holder_that_stays_down_is_replaced_at_its_position() {
             assert!(world.state.rebuild().open_rebuild(POOL).is_some(), "its replica is missing");
             join(&mut world, devices[6]).unwrap();
         }
-        assert_eq!((world.state.pg_state(world.pg(0)), world.state.rebuild().open_rebuild(POOL)), (PgState::Active, None));
+        assert_eq!(
+            (world.state.pg_state(world.pg(0)), world.state.rebuild().open_rebuild(POOL)),
+            (PgState::Active, None)
+        );
         world.ok(remove(devices[position].into()));
     }
 }
@@ -95,7 +98,10 @@ fn no_holder_is_replaced_while_fewer_than_k_complete_ones_are_in_service() {
     world.now += HOUR_MS;
     assert_eq!(replace_lost(&mut world), 0);
     let targets = world.state.rebuild().replica_targets(POOL, LogTime(world.now));
-    assert_eq!(world.state.rebuild().rebuild_outlook(world.pg(0), id(devices[5]), &targets), Some(RebuildOutlook::ShardsNeeded));
+    assert_eq!(
+        world.state.rebuild().rebuild_outlook(world.pg(0), id(devices[5]), &targets),
+        Some(RebuildOutlook::ShardsNeeded)
+    );
     assert_found(&world, "fewer than 4 complete holders of shards in service");
     for (kind, from) in [(proto::MoveKind::Lost, devices[5]), (proto::MoveKind::NoRoom, devices[3])] {
         let body = move_of(&world, kind, from, devices[6]);
@@ -143,7 +149,10 @@ fn a_source_leaves_when_its_target_is_whole_in_either_order() {
         let target = devices[6];
         start_move(&mut world, devices[position], target);
         assert_eq!(world.pg(0).position_of(id(target)), Some(position));
-        assert_eq!((world.state.pg_state(world.pg(0)), world.state.rebuild().open_rebuild(POOL)), (PgState::Active, None));
+        assert_eq!(
+            (world.state.pg_state(world.pg(0)), world.state.rebuild().open_rebuild(POOL)),
+            (PgState::Active, None)
+        );
         let [first, second] = if is_audit_first { [complete, join] } else { [join, complete] };
         first(&mut world, target).unwrap();
         if position < 3 {

@@ -61,7 +61,10 @@ fn every_scheme_is_placed_apart_with_equal_shares_of_each_position() {
                 assert_eq!(BTreeSet::from_iter(&pg.replicas).len(), width);
                 assert!(pg.config.in_sync.iter().map(|member| &member.device).eq(&pg.replicas[..=m]));
                 assert_eq!(pg.complete_holders().count(), width);
-                assert_eq!((world.state.pg_state(pg), world.state.erasure().failures_survived(pg)), (PgState::Active, Some(m)));
+                assert_eq!(
+                    (world.state.pg_state(pg), world.state.erasure().failures_survived(pg)),
+                    (PgState::Active, Some(m))
+                );
                 pg.replicas.iter().enumerate().for_each(|key| *shares.entry(key).or_insert(0_usize) += 1);
             }
             assert_eq!(shares.len(), width * servers);

@@ -247,7 +247,8 @@ fn random_snapshot_command(rng: &mut ChaCha8Rng, world: &World) -> Body {
     let free: Vec<&str> = free.map(|volume| volume.name.as_str()).collect();
     let open = world
         .state
-        .snapshots().all_barriers()
+        .snapshots()
+        .all_barriers()
         .map(|barrier| (barrier.id.0, barrier.attempt, barrier.void.is_some()))
         .collect::<Vec<_>>();
     let (barrier, attempt, void) = open.choose(rng).copied().unwrap_or((rng.random_range(1..9), 1, false));

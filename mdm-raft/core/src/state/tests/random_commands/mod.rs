@@ -76,7 +76,11 @@ fn apply_with_retry(rng: &mut ChaCha8Rng, world: &mut World, generator: &mut Gen
     let outcome = world.apply_once(request, body.clone());
     generator.client = Some((client, sequence + 1));
     if outcome.error().is_some_and(|error| error.cause() == pflex_proto::pb::ErrorCause::Flattening) {
-        assert_eq!(world.state.sessions().stored_outcome(request.client, request.sequence), None, "seed {seed}: a retry runs");
+        assert_eq!(
+            world.state.sessions().stored_outcome(request.client, request.sequence),
+            None,
+            "seed {seed}: a retry runs"
+        );
         generator.last = None;
         return;
     }
@@ -171,10 +175,13 @@ fn any_command_sequence_keeps_the_invariants_and_reloads_at_any_point() {
             let ends = matches!(body, Body::EndCut(_));
             apply_with_retry(&mut rng, &mut world, &mut generator, body, seed);
             void += usize::from(
-                !ends && world.state.snapshots().all_barriers().filter(|barrier| barrier.void.is_none()).count() < barriers,
+                !ends
+                    && world.state.snapshots().all_barriers().filter(|barrier| barrier.void.is_none()).count()
+                        < barriers,
             );
             made += usize::from(
-                ends && world.state.snapshots().all_barriers().filter(|barrier| barrier.void.is_none()).count() < barriers,
+                ends && world.state.snapshots().all_barriers().filter(|barrier| barrier.void.is_none()).count()
+                    < barriers,
             );
             let events = &world.last.as_ref().expect("just applied").events;
             moves += usize::from(is_move && !events.is_empty());

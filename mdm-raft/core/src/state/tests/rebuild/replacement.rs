@@ -271,7 +271,10 @@ fn without_another_fault_domain_nothing_moves_and_the_rebuild_says_so() {
     assert_eq!((run_planner(&mut world), waits(&world)), (0, vec![words.to_owned()]));
     let pg = first_on(&world, 2);
     let replica_targets = world.state.rebuild().replica_targets(POOL, LogTime(world.now));
-    assert_eq!(world.state.rebuild().rebuild_outlook(&pg, DeviceId(2), &replica_targets), Some(RebuildOutlook::NoFaultDomain));
+    assert_eq!(
+        world.state.rebuild().rebuild_outlook(&pg, DeviceId(2), &replica_targets),
+        Some(RebuildOutlook::NoFaultDomain)
+    );
 
     // A server that is added later takes the replicas.
     world.ok(create_sds("s3"));

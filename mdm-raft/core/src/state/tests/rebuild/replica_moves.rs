@@ -564,9 +564,18 @@ fn random_clusters_drain_and_rebalance_under_failures() {
         // A cancelled rebalance does not restart by itself.
         world.ok(rebalance("p", 3, false));
         settle(&mut world, &mut planner_state);
-        assert!(world.state.rebuild().all_jobs().all(|job| job.is_finished()), "seed {seed}: {:?}", world.state.causes().why("pool p"));
+        assert!(
+            world.state.rebuild().all_jobs().all(|job| job.is_finished()),
+            "seed {seed}: {:?}",
+            world.state.causes().why("pool p")
+        );
         for device in world.state.rebuild().draining_in(POOL) {
-            assert_eq!(world.state.rebuild().replicas_on(device.id), 0, "seed {seed}: device {} is not empty", device.id);
+            assert_eq!(
+                world.state.rebuild().replicas_on(device.id),
+                0,
+                "seed {seed}: device {} is not empty",
+                device.id
+            );
             drained += 1;
         }
         let candidates = world.state.candidates(POOL);

@@ -232,7 +232,10 @@ fn a_pool_that_was_deleted_and_made_again_on_other_servers_replaces_that_of_the_
         if is_late {
             world.ok(end(&["s1", "s2"]));
         }
-        assert!(world.state.recovery().may_be_newer_than_backup(3.into()) && !world.state.recovery().may_be_newer_than_backup(2.into()));
+        assert!(
+            world.state.recovery().may_be_newer_than_backup(3.into())
+                && !world.state.recovery().may_be_newer_than_backup(2.into())
+        );
         let registrations = [3, 4].map(|n| reports(&mut world, n, &before.state));
         registrations.into_iter().for_each(|registration| drop(world.ok(registration)));
         if !is_late {

@@ -84,10 +84,17 @@ fn diverged_histories_are_distinguished() {
             .ok(Body::CreateDomain(proto::CreateDomain { name: format!("d{}", older.revision), if_not_exists: false }));
     }
     assert_eq!(older.state.recovery().compare_history(&followed), HistoryMatch::Diverged);
-    assert_eq!(older.state.recovery().compare_history(&HistoryPosition { revision: common, ..followed }), HistoryMatch::Contains);
+    assert_eq!(
+        older.state.recovery().compare_history(&HistoryPosition { revision: common, ..followed }),
+        HistoryMatch::Contains
+    );
     assert_eq!(world.state.recovery().compare_history(&older.state.recovery().log_point()), HistoryMatch::Behind);
     world.ok(begin(9));
-    assert_eq!(world.state.recovery().compare_history(&followed), HistoryMatch::Contains, "earlier leaderships are remembered");
+    assert_eq!(
+        world.state.recovery().compare_history(&followed),
+        HistoryMatch::Contains,
+        "earlier leaderships are remembered"
+    );
     assert_eq!(world.refused(begin(0)), ErrorCode::Invalid);
     assert!(world.reloaded() == world.state);
 }
@@ -111,7 +118,11 @@ fn volumes_missing_before_accounting_began_do_not_count_as_deleted() {
     assert_eq!(accounts(&state), None, "no accounting before the first leadership");
     let point =
         HistoryPosition { generation: ClusterGeneration(1), revision: state.revision(), leadership: LeadershipMark(5) };
-    assert_eq!(state.recovery().compare_history(&point), HistoryMatch::Contains, "an older build's position is accepted");
+    assert_eq!(
+        state.recovery().compare_history(&point),
+        HistoryMatch::Contains,
+        "an older build's position is accepted"
+    );
     let mut world = World { state, revision: 200, now: 2_000, store: world.store, ..World::default() };
     world.ok(begin(7));
     assert_eq!(accounts(&world.state), Some((4, vec![(2, 2)])));
@@ -137,7 +148,11 @@ fn volumes_newer_than_the_backup_do_not_count_as_deleted() {
     let world = restored(&backup);
     let last = 2 + State::RESTORE_SKIP;
     assert_eq!(accounts(&world.state), Some((last, vec![(3, last)])));
-    assert_eq!(world.state.recovery().compare_history(&followed), HistoryMatch::Contains, "generations are compared separately");
+    assert_eq!(
+        world.state.recovery().compare_history(&followed),
+        HistoryMatch::Contains,
+        "generations are compared separately"
+    );
     assert!(world.state.recovery().log_point().is_after(&followed));
     let next = HistoryPosition { revision: Revision(5), ..world.state.recovery().log_point() };
     assert_eq!(world.state.recovery().compare_history(&next), HistoryMatch::Contains);

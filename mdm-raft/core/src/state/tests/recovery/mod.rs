@@ -292,7 +292,10 @@ fn a_volume_without_data_is_flagged_until_it_is_mapped() {
     let event = world.state.event(world.state.revision()).unwrap();
     assert!(event.what.contains("no server has data for 1 volume"), "{}", event.what);
     assert!(
-        world.state.causes().why("volume deleted")[0].causes.iter().any(|cause| cause.what.contains("deleted after the backup"))
+        world.state.causes().why("volume deleted")[0]
+            .causes
+            .iter()
+            .any(|cause| cause.what.contains("deleted after the backup"))
     );
     assert!(world.reloaded() == world.state);
     world.ok(super::testing::world::create_sdc("c1"));

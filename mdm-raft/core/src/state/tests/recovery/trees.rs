@@ -139,7 +139,10 @@ fn reused_names_are_disambiguated_and_open_barriers_end() {
     world.ok(end());
     let copy = before.state.volume_by_name("plain").unwrap().id;
     assert_eq!(world.state.volume(copy).unwrap().name, format!("restored-{copy}"));
-    assert!(world.state.snapshots().all_barriers().len() == 0 && world.state.all_volumes().all(|volume| volume.barrier.is_none()));
+    assert!(
+        world.state.snapshots().all_barriers().len() == 0
+            && world.state.all_volumes().all(|volume| volume.barrier.is_none())
+    );
     assert!(shows(&world, "v", head(&before, "v")), "servers may have written that layer");
 }
 

@@ -122,7 +122,11 @@ impl Site {
 
     fn snapshots(&self, point: u64) -> Option<Vec<Volume>> {
         let (row, state) = (self.row(), &self.world.state);
-        state.replications().members_of(&row).map(|(_, volume)| state.replications().snapshot_at(row.point(point)?, volume.id).cloned()).collect()
+        state
+            .replications()
+            .members_of(&row)
+            .map(|(_, volume)| state.replications().snapshot_at(row.point(point)?, volume.id).cloned())
+            .collect()
     }
 
     /// Returns the newest point that both sides have.

@@ -105,7 +105,11 @@ fn a_volume_in_a_barrier_rejects_other_changes() {
     }
     assert_eq!(world.refused(rename("v@old", "v@a")), ErrorCode::AlreadyExists, "the barrier reserves the name");
     world.ok(delete(proto::Object::Volume, "v@old"));
-    assert_eq!(world.state.snapshots().tree(1.into()).unwrap().layers.live.len(), 2, "the barrier pins the layer it closes");
+    assert_eq!(
+        world.state.snapshots().tree(1.into()).unwrap().layers.live.len(),
+        2,
+        "the barrier pins the layer it closes"
+    );
     world.ok(end(open, 1));
     world.ok(delete(proto::Object::Volume, "v"));
 }

@@ -74,9 +74,9 @@ impl Cluster {
                     end(barrier.id.0, 1)
                 }
             };
-            let Some(body) = step
-                .or_else(|| state.snapshots().all_barriers().nth(self.stuck_barriers).filter(|_| self.barriers_end).map(finish))
-            else {
+            let Some(body) = step.or_else(|| {
+                state.snapshots().all_barriers().nth(self.stuck_barriers).filter(|_| self.barriers_end).map(finish)
+            }) else {
                 return;
             };
             let body = self.in_format(body);

@@ -157,7 +157,10 @@ fn a_stop_in_maintenance_moves_nothing_and_is_no_warning() {
     assert_eq!(moves(&world), 0);
     let replica_targets = world.state.rebuild().replica_targets(POOL, now);
     let pg = world.state.all_pgs().find(|pg| pg.replicas.contains(&DeviceId(1))).unwrap().clone();
-    assert_eq!(world.state.rebuild().rebuild_outlook(&pg, DeviceId(1), &replica_targets), Some(RebuildOutlook::Maintenance));
+    assert_eq!(
+        world.state.rebuild().rebuild_outlook(&pg, DeviceId(1), &replica_targets),
+        Some(RebuildOutlook::Maintenance)
+    );
 
     // Repeated restarts of a server in maintenance do not count as flapping.
     let component = Component { kind: Kind::Sds, id: 1 };

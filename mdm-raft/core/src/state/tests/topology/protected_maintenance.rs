@@ -66,7 +66,10 @@ fn all_replicas_move_away_before_maintenance_and_return_afterwards() {
         settle(&mut world, &mut planner_state);
         assert!(world.state.topology().is_in_maintenance(SdsId(1)) && replicas_on(&world, 1) == 0);
         assert!(world.state.all_pgs().all(|pg| pg.is_fully_redundant() && pg.config.in_sync.len() == 2));
-        assert!(world.state.rebuild().all_jobs().all(|job| job.kind != JobKind::Rebuild), "no replica was ever missing");
+        assert!(
+            world.state.rebuild().all_jobs().all(|job| job.kind != JobKind::Rebuild),
+            "no replica was ever missing"
+        );
         let entered = world
             .state
             .events_after(Revision(0))
@@ -255,7 +258,10 @@ fn a_permanent_drain_is_independent_of_protected_maintenance() {
 fn an_empty_pool_or_server_enters_at_once() {
     let mut world = World::with_sds(3);
     world.ok(protect("s1"));
-    assert!(world.state.topology().is_in_maintenance(SdsId(1)) && replicas_on(&world, 1) == 0, "the PGs are placed again");
+    assert!(
+        world.state.topology().is_in_maintenance(SdsId(1)) && replicas_on(&world, 1) == 0,
+        "the PGs are placed again"
+    );
     world.ok(exit("s1"));
     assert!(replicas_on(&world, 1) > 0 && world.state.rebuild().open_job(POOL, JobKind::Rebalance).is_none());
     world.ok(create_sds("s4"));
@@ -282,7 +288,10 @@ fn an_empty_pool_or_server_enters_at_once() {
     world.ok(protect("s1"));
     let mut planner_state = BalancerState::default();
     settle(&mut world, &mut planner_state);
-    assert!(world.state.topology().is_in_maintenance(SdsId(1)) && world.state.all_pgs().all(|pg| pg.config.in_sync.len() == 1));
+    assert!(
+        world.state.topology().is_in_maintenance(SdsId(1))
+            && world.state.all_pgs().all(|pg| pg.config.in_sync.len() == 1)
+    );
 }
 
 #[test]

@@ -237,7 +237,9 @@ fn a_clone_skips_a_layer_only_if_all_of_it_is_unwritten_and_it_hides_nothing() {
     let clone_depth = |world: &mut World, name, unwritten: LayerId| {
         let Body::BeginCut(cut) = begin(&[("v", name)]) else { unreachable!() };
         world.ok(Body::BeginCut(proto::BeginCut { purpose: proto::CutPurpose::Clones.into(), ..cut }));
-        let Body::EndCut(cut) = end(world.state.snapshots().all_barriers().next().unwrap().id.0, 1) else { unreachable!() };
+        let Body::EndCut(cut) = end(world.state.snapshots().all_barriers().next().unwrap().id.0, 1) else {
+            unreachable!()
+        };
         world.ok(Body::EndCut(proto::EndCut { unwritten_from_layer: unwritten.0, ..cut }));
         let made = volume(world, name);
         world.state.snapshots().tree(made.vtree).unwrap().layers.depth(made.head)

@@ -82,7 +82,8 @@ fn a_job_without_its_snapshots_fails_and_the_next_success_clears_the_failure() {
     world.ok(delete(proto::Object::Volume, "w"));
     assert!(assign(&mut world).is_empty());
     assert_eq!(result(&world, deleted), BackupJobResult::Failed("volume w was deleted".into()));
-    let failures = |world: &World| world.state.backups().all_volume_backups().map(|row| row.failure.clone()).collect::<String>();
+    let failures =
+        |world: &World| world.state.backups().all_volume_backups().map(|row| row.failure.clone()).collect::<String>();
     assert!(failures(&world).ends_with("its snapshot could not be taken: a group is not served"));
     back_up(&mut world, &["v"]);
     assert_eq!(failures(&world), "");
@@ -95,8 +96,9 @@ fn jobs_go_to_the_least_busy_worker_and_leave_one_that_is_gone() {
     let incremental = start(&mut world, backup(&["v"]));
     let verifications = [(); 4].map(|()| start(&mut world, verify_or_delete(&made, false)));
     assign(&mut world);
-    let workers =
-        |world: &World| world.state.backups().all_backup_jobs().map(|job| job.worker.map_or(0, SdcId::get)).collect::<Vec<_>>();
+    let workers = |world: &World| {
+        world.state.backups().all_backup_jobs().map(|job| job.worker.map_or(0, SdcId::get)).collect::<Vec<_>>()
+    };
     assert_eq!(workers(&world), [1, 2, 1, 2, 0]);
     for id in verifications {
         world.ok(cancel(id));
@@ -192,7 +194,10 @@ fn the_queue_and_the_history_are_bounded_and_a_long_job_stays_in_the_history() {
         world.ok(cancel(id));
     }
     assert_eq!(result(&world, queued[0]), BackupJobResult::Cancelled);
-    assert_eq!((world.state.backups().finished_backup_jobs().count(), internal_volumes(&world).len()), (MAX_BACKUP_JOBS_KEPT, 1));
+    assert_eq!(
+        (world.state.backups().finished_backup_jobs().count(), internal_volumes(&world).len()),
+        (MAX_BACKUP_JOBS_KEPT, 1)
+    );
 }
 
 #[test]

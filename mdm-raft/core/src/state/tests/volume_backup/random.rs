@@ -33,16 +33,17 @@ pub(in crate::state::tests) fn random_backup_command(rng: &mut ChaCha8Rng, world
     let state = &world.state;
     let [volume, other] = [(); 2].map(|()| format!("v{}", rng.random_range(1..=4)));
     let source = state.user_volumes().choose(rng).map_or(volume.clone(), |it| it.name.clone());
-    let made = state.backups().finished_backup_jobs().filter(|job| job.kind == BackupJobKind::Backup).last().map(|job| {
-        let volume = |name: &String| proto::BackupManifestVolume {
-            name: name.clone(),
-            volume_id: state.volume_by_name(name).map_or(0, |it| it.id.get()),
-            size_bytes: GIB,
-            ..Default::default()
-        };
-        let volumes = job.volumes.iter().map(volume).collect();
-        proto::BackupManifest { id: job.backup.clone(), schedule: job.schedule.clone(), volumes }
-    });
+    let made =
+        state.backups().finished_backup_jobs().filter(|job| job.kind == BackupJobKind::Backup).last().map(|job| {
+            let volume = |name: &String| proto::BackupManifestVolume {
+                name: name.clone(),
+                volume_id: state.volume_by_name(name).map_or(0, |it| it.id.get()),
+                size_bytes: GIB,
+                ..Default::default()
+            };
+            let volumes = job.volumes.iter().map(volume).collect();
+            proto::BackupManifest { id: job.backup.clone(), schedule: job.schedule.clone(), volumes }
+        });
     let job = state.backups().all_backup_jobs().choose(rng);
     let presences = [(); 4].map(|()| *[Presence::Alive, Presence::Alive, Presence::Gone].choose(rng).unwrap());
     match (rng.random_range(0..24), job) {
@@ -134,7 +135,8 @@ fn after_any_sequence_all_jobs_finish_and_no_internal_volume_leaks() {
         }
         assert_eq!(world.state.backups().all_backup_jobs().next(), None, "seed {seed}: a job waits for ever");
         // Only the fixed seeds count, so that the coverage does not depend on luck.
-        let succeeded = world.state.backups().finished_backup_jobs().filter(|job| job.result == BackupJobResult::Succeeded);
+        let succeeded =
+            world.state.backups().finished_backup_jobs().filter(|job| job.result == BackupJobResult::Succeeded);
         kinds.extend(succeeded.filter(|_| crate::test_seeds::is_fixed(seed)).map(|job| format!("{:?}", job.kind)));
         world.apply(remove_schedule("s"));
         world.ok(remove_target("t"));

@@ -126,7 +126,12 @@ fn a_failed_backup_is_retried_with_backoff_and_becomes_overdue() {
     }
     let overdue = |world: &World, minutes: u64| {
         let schedule = world.state.backups().all_backup_schedules().next().unwrap();
-        is_overdue(&world.state, schedule, world.state.snapshots().policy(schedule.policy).unwrap(), WALL_MS + minutes * MINUTE)
+        is_overdue(
+            &world.state,
+            schedule,
+            world.state.snapshots().policy(schedule.policy).unwrap(),
+            WALL_MS + minutes * MINUTE,
+        )
     };
     assert!(!overdue(&world, 2) && overdue(&world, 3));
     world.ok(Body::ChangePolicy(proto::ChangePolicy { name: "s".into(), paused: Some(true), ..Default::default() }));
@@ -182,7 +187,8 @@ fn a_volume_at_its_snapshot_limit_is_reported_and_does_not_stop_the_others() {
     take_scheduled_snapshots(&mut world, 1);
     let backup = start_due(&mut world, WALL_MS).unwrap();
     succeed(&mut world, backup.id);
-    let found = backups::findings(&world.state, world.state.backups().backup_target(backup.target).unwrap(), None, WALL_MS);
+    let found =
+        backups::findings(&world.state, world.state.backups().backup_target(backup.target).unwrap(), None, WALL_MS);
     assert!(
         matches!(&found[..], [only] if only.related == ["volume w"] && only.severity == Severity::Warning),
         "{found:?}"

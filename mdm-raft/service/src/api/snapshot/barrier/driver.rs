@@ -110,7 +110,8 @@ async fn execute(api: &Api, body: Body) {
     let ended_tick = match &body {
         Body::EndCut(end) => api.read_local(|state| {
             state
-                .snapshots().barrier(BarrierId(end.cut_id))
+                .snapshots()
+                .barrier(BarrierId(end.cut_id))
                 .filter(|barrier| matches!(barrier.purpose, BarrierPurpose::Tick(_)))
                 .map(|barrier| barrier.id)
         }),

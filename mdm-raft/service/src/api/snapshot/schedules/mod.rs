@@ -88,7 +88,8 @@ impl Api {
 
     /// The reply to a change. The schedule may have been deleted since.
     fn changed_schedule(&self, id: u64, name: String) -> pb::Schedule {
-        let row = self.read_local(|state| self.schedule_rows(state, state.snapshots().policy(PolicyId(id)).into_iter()).pop());
+        let row = self
+            .read_local(|state| self.schedule_rows(state, state.snapshots().policy(PolicyId(id)).into_iter()).pop());
         row.unwrap_or_else(|| pb::Schedule { id, name, ..pb::Schedule::default() })
     }
 

@@ -49,7 +49,7 @@ impl temporary_mappings_server::TemporaryMappings for Api {
         let (key @ (volume, sdc), holder) = parse(holder.unwrap_or_default());
         let reply = |acquired| Ok(Response::new(pb::AcquireMappingReply { acquired }));
         self.require_caught_up_leader()?;
-        if self.require_command_version(SINCE_VERSION).await.is_err() {
+        if self.members().require_command_version(SINCE_VERSION).await.is_err() {
             return reply(false);
         }
         let map = Body::MapVolumeIf(proto::MapVolumeIf {

@@ -21,7 +21,7 @@ use prost::Message as _;
 use crate::{
     command::{ErrorCode, proto},
     state::{
-        State, feature,
+        State,
         apply::{
             CommandRejection, Context, Effect,
             audit::{AuditEvent, object_names::counted},
@@ -29,6 +29,7 @@ use crate::{
             pg::split::listed,
             validate,
         },
+        feature,
         limits::MAX_CATALOG_PARTS,
         model::{CatalogPart, CatalogRecovery, Cluster, LossCause, Severity},
         rows::config::ConfigRow,
@@ -121,13 +122,7 @@ impl feature::Recovery {
         if !continues {
             self.take_catalog_parts();
         }
-        self.put(CatalogPart {
-            index,
-            process,
-            revision,
-            at: context.log_time,
-            bytes: part.bytes.clone(),
-        });
+        self.put(CatalogPart { index, process, revision, at: context.log_time, bytes: part.bytes.clone() });
         if part.last {
             let bytes = self.take_catalog_parts();
             let (what, severity) = self.adopt_catalog(context, &part.sds, revision, &bytes).unwrap_or_else(|why| {

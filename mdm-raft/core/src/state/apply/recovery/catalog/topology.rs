@@ -17,13 +17,14 @@ use pflex_proto::{
 
 use super::{Adoption, claim_name};
 use crate::state::{
-    State, feature,
+    State,
     apply::{
         Context,
         recovery::{in_sync_devices_first, invalidate_incarnation},
         validate,
     },
     erasure::scheme_of,
+    feature,
     limits::{MAX_COPIES, MAX_PGS_PER_POOL},
     model::{
         Coding, Component, Device, Domain, FailureHistory, FaultSet, Kind, KnownConfig, Pg, PgReports, Pool,

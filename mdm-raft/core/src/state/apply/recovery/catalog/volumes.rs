@@ -15,9 +15,10 @@ use pflex_proto::{
 
 use super::{Adoption, claim_name};
 use crate::state::{
-    State, feature,
+    State,
     apply::{Context, recovery::trees::decode_reported_volume},
-    model::{Pool, Access, Mapping, Protection, Volume, VolumeTree},
+    feature,
+    model::{Access, Mapping, Pool, Protection, Volume, VolumeTree},
     snapshot::unused_layers::skip_after_restore,
 };
 
@@ -122,14 +123,7 @@ impl feature::Recovery {
                 let pb::Mapping { sdc_id, iops_limit, bandwidth_limit, .. } = *mapping;
                 let identity = MappingIdentity::new(mapping.mapped_epoch, mapping.writable_epoch);
                 if self.sdcs.contains(SdcId(sdc_id)) {
-                    self.put(Mapping {
-                        volume: id,
-                        sdc: SdcId(sdc_id),
-                        access,
-                        iops_limit,
-                        bandwidth_limit,
-                        identity,
-                    });
+                    self.put(Mapping { volume: id, sdc: SdcId(sdc_id), access, iops_limit, bandwidth_limit, identity });
                 }
             }
         }

@@ -133,7 +133,8 @@ impl Cluster {
         world.ok(end(&[]));
         (self.mdm_backup, self.site.world) = (world.state.dump(), world);
         if self.bug == Some(Bug::RestoredRetentionApplies) {
-            let (wanted, old) = (self.keep, self.site.world.state.backups().all_backup_schedules().next().unwrap().keep.last);
+            let (wanted, old) =
+                (self.keep, self.site.world.state.backups().all_backup_schedules().next().unwrap().keep.last);
             self.set_schedule(old);
             self.keep = wanted;
         }
@@ -198,8 +199,10 @@ impl Cluster {
     }
 
     fn prune(&mut self, job: &BackupJob) -> Result<Vec<String>, String> {
-        let keep =
-            pb::BackupRetention { last: self.site.world.state.backups().retention_of(job).unwrap().last, ..Default::default() };
+        let keep = pb::BackupRetention {
+            last: self.site.world.state.backups().retention_of(job).unwrap().last,
+            ..Default::default()
+        };
         let mut seen = if self.bug == Some(Bug::CountsDamaged) { self.backups.clone() } else { self.undamaged() };
         if self.bug == Some(Bug::CountsBySchedule) {
             seen.iter_mut().for_each(|backup| backup.volumes.clear());

@@ -248,7 +248,13 @@ impl Model {
         let real = std::mem::replace(&mut site.world, copy);
         let is_promoted = site.world.apply(command(Action::Failover("app".into()))).error().is_none();
         let row = site.row();
-        let blocks = site.world.state.replications().members_of(&row).map(|(_, it)| (it.name.clone(), site.read(it)[0])).collect();
+        let blocks = site
+            .world
+            .state
+            .replications()
+            .members_of(&row)
+            .map(|(_, it)| (it.name.clone(), site.read(it)[0]))
+            .collect();
         let got = (blocks, row.confirmed.map_or(0, |point| point.taken_at_ms));
         let is_readable = self.standby.keys.contains(&site.volume("vault").wrapped_key);
         site.world = real;

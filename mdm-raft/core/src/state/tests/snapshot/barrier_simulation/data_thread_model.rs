@@ -39,7 +39,10 @@ impl Map {
         Self {
             revision: state.revision(),
             pgs: state.all_pgs().map(group).collect(),
-            volumes: state.all_volumes().map(|row| (row.id, (row.head, state.snapshots().open_barrier_of(row)))).collect(),
+            volumes: state
+                .all_volumes()
+                .map(|row| (row.id, (row.head, state.snapshots().open_barrier_of(row))))
+                .collect(),
         }
     }
 
