@@ -8,7 +8,7 @@ use pflex_proto::{
     pb,
 };
 
-use super::{Code, Finding, Gap, Severity, unprotected};
+use super::{Code, Finding, Gap, Noun, Object, Severity, unprotected};
 use crate::{
     planner::{
         schedules::{RunHistory, retention},
@@ -62,7 +62,7 @@ pub fn held<'a>(
 }
 
 pub fn findings(state: &State, target: &BackupTarget, inventory: Option<&Inventory>, wall_ms: u64) -> Vec<Finding> {
-    let (held, object) = (held(state, target, inventory, None), target.object());
+    let (held, object) = (held(state, target, inventory, None), Noun::BackupTarget.named(&target.name));
     let problems = inventory.iter().flat_map(|(_, it)| it.problems.clone()).chain(failed_verification(state, target));
     let mut found: Vec<_> = problems.map(|why| Finding::warning(Code::BackupFailing, &object, why)).collect();
     let vanished =
@@ -81,7 +81,7 @@ pub fn findings(state: &State, target: &BackupTarget, inventory: Option<&Invento
     }
     for schedule in state.backups().all_backup_schedules().filter(|schedule| schedule.target == target.id) {
         let Some(policy) = state.snapshots().policy(schedule.policy) else { continue };
-        let object = format!("backup schedule {}", policy.name);
+        let object = Noun::BackupSchedule.named(&policy.name);
         found.extend(unprotected(&object, &gaps(state, (schedule, policy, target), &held, wall_ms)));
         if schedule.runs.is_retention_held {
             found.push(retention_held(&object, &format!("schedule set {} --target {}", policy.name, target.name)));
@@ -151,7 +151,7 @@ fn back_up(volume: &Volume, target: &BackupTarget) -> String {
     format!("run `pflex backup create {} --target {}`", volume.name, target.name)
 }
 
-fn retention_held(object: &str, command: &str) -> Finding {
+fn retention_held(object: &Object, command: &str) -> Finding {
     Finding::warning(
         Code::RetentionHeld,
         object,

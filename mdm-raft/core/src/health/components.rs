@@ -3,7 +3,7 @@
 use pflex_base::display::format_ms;
 use pflex_proto::ids::{DeviceId, VtreeId};
 
-use super::{Code, Finding, MAX_DAMAGED_TREES, Observations};
+use super::{Code, Finding, MAX_DAMAGED_TREES, Noun, Object, Observations};
 use crate::state::model::{Component, Device, Kind, Sds, Status, describe_clock_skew};
 
 /// The damaged places that one finding spells out.
@@ -15,14 +15,14 @@ pub(super) fn findings(seen: &Observations<'_>) -> Vec<Finding> {
     found.extend(state.all_devices().flat_map(|row| device(seen, row)));
     for (sdc, volumes, why) in state.health().inactive_clients_with_volumes() {
         let finding =
-            Finding::warning(Code::ClientDown, format!("sdc {}", sdc.name), format!("{why}; it has {volumes} mapped"));
+            Finding::warning(Code::ClientDown, Noun::Sdc.named(&sdc.name), format!("{why}; it has {volumes} mapped"));
         found.push(dated(seen, Component { kind: Kind::Sdc, id: sdc.id.get() }, finding));
     }
     found.extend(clocks(seen));
     for (sdc, server) in state.health().unreachable_servers() {
         let cause = state.health().describe_unreachable(server, seen.now);
         found.push(
-            Finding::warning(Code::ServerUnreachable, format!("sdc {}", sdc.name), cause)
+            Finding::warning(Code::ServerUnreachable, Noun::Sdc.named(&sdc.name), cause)
                 .with_age(seen.since(server.since)),
         );
     }
@@ -30,7 +30,7 @@ pub(super) fn findings(seen: &Observations<'_>) -> Vec<Finding> {
         // Only a notice, because no IO and no change depends on a console.
         if let Some(health) = state.health_of(node.component).filter(|health| health.status != Status::Active) {
             let cause = format!("{}, so it may send no alerts", health.status.label());
-            let finding = Finding::notice(Code::ConsoleDown, format!("mgmt {}", node.name), cause);
+            let finding = Finding::notice(Code::ConsoleDown, Noun::Mgmt.named(&node.name), cause);
             let remedy = format!("start it, or run `pflex mgmt remove {}`", node.name);
             found.push(dated(seen, node.component, finding.with_remedy(remedy)));
         }
@@ -62,7 +62,7 @@ fn clocks(seen: &Observations<'_>) -> Vec<Finding> {
 }
 
 fn server(seen: &Observations<'_>, sds: &Sds) -> Option<Finding> {
-    let (state, object) = (seen.state, format!("sds {}", sds.name));
+    let (state, object) = (seen.state, Noun::Sds.named(&sds.name));
     let component = Component { kind: Kind::Sds, id: sds.id.get() };
     let health = state.health_of(component);
     let finding = if sds.registration.is_none() {
@@ -96,7 +96,7 @@ fn server(seen: &Observations<'_>, sds: &Sds) -> Option<Finding> {
 fn device(seen: &Observations<'_>, device: &Device) -> Vec<Finding> {
     let (state, id, mut found) = (seen.state, device.id, Vec::new());
     let Some(sds) = state.sds(device.sds) else { return found };
-    let object = || format!("device {id} of sds {}", sds.name);
+    let object = || Noun::Device.named(format!("{id} of sds {}", sds.name));
     if sds.alive && !device.alive {
         let refused = device.refused.as_ref().map_or_else(String::new, |refused| {
             format!(": its server cannot open it: {}{}", refused.why, state.topology().describe_refused_device(device))
@@ -116,8 +116,8 @@ fn device(seen: &Observations<'_>, device: &Device) -> Vec<Finding> {
     found
 }
 
-fn unreadable(seen: &Observations<'_>, id: DeviceId, object: String, chunks: u64) -> Finding {
-    let (mut places, mut related) = (Vec::new(), vec![format!("device {id}")]);
+fn unreadable(seen: &Observations<'_>, id: DeviceId, object: Object, chunks: u64) -> Finding {
+    let (mut places, mut related) = (Vec::new(), vec![Noun::Device.named(id)]);
     let examples: Vec<_> = seen.unreadable_examples.iter().filter(|chunk| chunk.device_id == id.get()).collect();
     for chunk in &examples {
         // A chunk has all layers of its tree, so the tree's snapshots and clones may need it too.
@@ -125,10 +125,10 @@ fn unreadable(seen: &Observations<'_>, id: DeviceId, object: String, chunks: u64
         let Some(first) = volumes.iter().min_by_key(|volume| (volume.is_internal(), volume.frozen)) else { continue };
         let others = if volumes.len() > 1 { ", with its snapshots and clones" } else { "" };
         places.push(format!("volume {} at {} MiB{others}", first.name, chunk.index));
-        related.extend(volumes.iter().map(|volume| format!("volume {}", volume.name)));
+        related.extend(volumes.iter().map(|volume| Noun::Volume.named(&volume.name)));
     }
     let pool = seen.state.device(id).and_then(|device| seen.state.pool(device.pool?));
-    related.extend(pool.map(|pool| format!("pool {}", pool.name)));
+    related.extend(pool.map(|pool| Noun::Pool.named(&pool.name)));
     let is_coded = pool.is_some_and(|pool| pool.erasure.is_some());
     let or_shards = if is_coded { " or from their shards" } else { "" };
     // A server knows only the damage that it has come across, and tracks a bounded number of chunks.
@@ -142,7 +142,7 @@ fn unreadable(seen: &Observations<'_>, id: DeviceId, object: String, chunks: u64
     }
     if let Some((last, pool)) = examples.get(MAX_DAMAGED_TREES - 1).zip(pool) {
         let unknown = seen.state.user_volumes_in(pool.id).filter(|it| it.vtree.get() > last.vtree_id);
-        related.extend(unknown.map(|volume| format!("volume {}", volume.name)));
+        related.extend(unknown.map(|volume| Noun::Volume.named(&volume.name)));
         places.push(format!("the list is cut at {MAX_DAMAGED_TREES}, so all newer volumes count as damaged too"));
     }
     if !places.is_empty() {

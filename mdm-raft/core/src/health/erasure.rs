@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use super::{Code, Finding, Observations, remote_host};
+use super::{Code, Finding, Noun, Object, Observations, remote_host};
 use crate::state::{
     PgState, State, describe_fault_domains, describe_survival, listed,
     model::{Pg, Pool},
 };
 
-pub(super) fn findings(seen: &Observations<'_>, pool: &Pool, object: &str) -> Vec<Finding> {
+pub(super) fn findings(seen: &Observations<'_>, pool: &Pool, object: &Object) -> Vec<Finding> {
     let (state, all) = (seen.state, pool.pg_count);
     let mut found = Vec::from_iter(unavailable_shards(state, pool, object));
     if let blocked @ 1.. = state.capacity().count_coded_pgs(pool, seen.devices, |report| report.sealing_blocked) {
@@ -24,7 +24,7 @@ pub(super) fn findings(seen: &Observations<'_>, pool: &Pool, object: &str) -> Ve
         found.push(Finding::warning(Code::WritersSlowed, object, cause));
     }
     for finding in &mut found {
-        finding.related = state.user_volumes_in(pool.id).map(|volume| format!("volume {}", volume.name)).collect();
+        finding.related = state.user_volumes_in(pool.id).map(|volume| Noun::Volume.named(&volume.name)).collect();
     }
     found.extend(degraded_pgs(state, pool, object));
     found.extend(cannot_heal(state, pool, object));
@@ -32,7 +32,7 @@ pub(super) fn findings(seen: &Observations<'_>, pool: &Pool, object: &str) -> Ve
     found
 }
 
-fn unavailable_shards(state: &State, pool: &Pool, object: &str) -> Option<Finding> {
+fn unavailable_shards(state: &State, pool: &Pool, object: &Object) -> Option<Finding> {
     let count =
         Some(state.pgs_of(pool.id).filter(|pg| state.erasure().lacks_shards(pg)).count()).filter(|count| *count > 0)?;
     let names = state.volumes_at_risk(pool.id);
@@ -48,7 +48,7 @@ fn unavailable_shards(state: &State, pool: &Pool, object: &str) -> Option<Findin
     Some(Finding::critical(Code::ShardsUnavailable, object, cause).with_remedy(remedy))
 }
 
-fn degraded_pgs(state: &State, pool: &Pool, object: &str) -> Option<Finding> {
+fn degraded_pgs(state: &State, pool: &Pool, object: &Object) -> Option<Finding> {
     let degraded: Vec<&Pg> = state.pgs_of(pool.id).filter(|pg| state.pg_state(pg) == PgState::Degraded).collect();
     let survived = degraded.iter().map(|pg| state.erasure().failures_survived(pg)).min()?;
     let code = if survived > Some(0) { Code::PgsDegraded } else { Code::PgsLastReplica };
@@ -57,7 +57,7 @@ fn degraded_pgs(state: &State, pool: &Pool, object: &str) -> Option<Finding> {
 }
 
 /// A warning only when something is lost that cannot be rebuilt. A server in maintenance is expected back.
-fn cannot_heal(state: &State, pool: &Pool, object: &str) -> Option<Finding> {
+fn cannot_heal(state: &State, pool: &Pool, object: &Object) -> Option<Finding> {
     if state.erasure().has_domain_to_heal_in(pool) || state.pgs_of(pool.id).next().is_none() {
         return None;
     }
@@ -72,7 +72,7 @@ fn cannot_heal(state: &State, pool: &Pool, object: &str) -> Option<Finding> {
 }
 
 /// Finds a host with more holders of one PG than the scheme can lose.
-fn shared_host(state: &State, pool: &Pool, object: &str) -> Option<Finding> {
+fn shared_host(state: &State, pool: &Pool, object: &Object) -> Option<Finding> {
     let host_of = |id| remote_host(&state.sds(state.device(id)?.sds)?.registration.as_ref()?.addresses.data);
     let parity = pool.erasure?.parity_shards();
     let (host, count) = state.pgs_of(pool.id).find_map(|pg| {

@@ -4,15 +4,14 @@ use std::time::Duration;
 
 use pflex_proto::{ids::Revision, pb};
 
-use super::{Code, Severity};
+use super::{Code, Object, Severity};
 
 #[derive(Clone, Debug)]
 pub struct Finding {
     pub code: Code,
-    /// A kind and a name, like `volume v1`.
-    pub object: String,
+    pub object: Object,
     /// Other objects whose `pflex why` shows this finding.
-    pub related: Vec<String>,
+    pub related: Vec<Object>,
     pub severity: Severity,
     pub cause: String,
     /// Replaces the code's general remedy.
@@ -24,20 +23,20 @@ pub struct Finding {
 }
 
 impl Finding {
-    pub fn new(code: Code, severity: Severity, object: impl Into<String>, cause: impl Into<String>) -> Self {
+    pub fn new(code: Code, severity: Severity, object: impl Into<Object>, cause: impl Into<String>) -> Self {
         let (object, cause) = (object.into(), cause.into());
         Self { code, object, related: Vec::new(), severity, cause, remedy: None, age: None, revision: None }
     }
 
-    pub fn notice(code: Code, object: impl Into<String>, cause: impl Into<String>) -> Self {
+    pub fn notice(code: Code, object: impl Into<Object>, cause: impl Into<String>) -> Self {
         Self::new(code, Severity::Info, object, cause)
     }
 
-    pub fn warning(code: Code, object: impl Into<String>, cause: impl Into<String>) -> Self {
+    pub fn warning(code: Code, object: impl Into<Object>, cause: impl Into<String>) -> Self {
         Self::new(code, Severity::Warning, object, cause)
     }
 
-    pub fn critical(code: Code, object: impl Into<String>, cause: impl Into<String>) -> Self {
+    pub fn critical(code: Code, object: impl Into<Object>, cause: impl Into<String>) -> Self {
         Self::new(code, Severity::Critical, object, cause)
     }
 
@@ -49,7 +48,7 @@ impl Finding {
         Self { age: Some(age), ..self }
     }
 
-    pub fn related_to(mut self, object: String) -> Self {
+    pub fn related_to(mut self, object: Object) -> Self {
         self.related.push(object);
         self
     }
@@ -70,7 +69,7 @@ impl Finding {
 
     pub fn into_message(self, wall_ms: u64) -> pb::Reason {
         let (why, since_ms) = (self.text(), self.since_ms(wall_ms));
-        let general = pb::Reason::new(self.code, self.severity, self.object, self.cause);
+        let general = pb::Reason::new(self.code, self.severity, self.object.into(), self.cause);
         pb::Reason { why, since_ms, remedy: self.remedy.unwrap_or(general.remedy), ..general }
     }
 }

@@ -2,7 +2,7 @@
 
 use pflex_proto::ids::{LogTime, Revision, VolumeId};
 
-use super::{Code, Finding, Observations};
+use super::{Code, Finding, Noun, Object, Observations};
 use crate::state::{
     listed,
     model::{DataLoss, LossCause},
@@ -33,9 +33,9 @@ pub(super) fn finding(seen: &Observations<'_>, loss: &DataLoss) -> Finding {
     };
     let cause = format!("acknowledged writes may be missing from {volumes}: {why}");
     Finding {
-        related: names.iter().map(|name| format!("volume {name}")).collect(),
+        related: names.iter().map(|name| Noun::Volume.named(name)).collect(),
         revision: Some(Revision(loss.revision)),
-        ..Finding::critical(Code::DataLost, "cluster", cause)
+        ..Finding::critical(Code::DataLost, Object::CLUSTER, cause)
             .with_remedy(remedy)
             .with_age(seen.since(LogTime(loss.since_log_ms)))
     }

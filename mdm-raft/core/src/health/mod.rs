@@ -7,21 +7,25 @@ mod components;
 mod erasure;
 mod finding;
 mod losses;
+mod object;
 mod pools;
 mod quorum;
 mod recovery;
 pub mod standbys;
 mod trees;
+mod why;
 
 use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
 pub use finding::Finding;
+pub use object::{Noun, Object, ObjectState};
 pub use pflex_erasure::MAX_DAMAGED_TREES;
 pub use pflex_proto::health::{Code, Severity};
 use pflex_proto::{
     ids::{DeviceId, LogTime},
     pb::UnreadableChunk,
 };
+pub use why::{cluster_state, judge};
 
 use crate::{
     quorum::Quorum,
@@ -67,26 +71,6 @@ pub fn assess(seen: Observations<'_>) -> Vec<Finding> {
     found
 }
 
-/// Returns the cluster's state for `pflex why`. Programs compare this value, so its spelling is fixed.
-pub fn cluster_state(findings: &[Finding], is_recovering: bool) -> &'static str {
-    let has = |code| findings.iter().any(|finding| finding.code == code);
-    let mut faults = findings.iter().filter(|finding| finding.severity > Severity::Info).peekable();
-    match faults.peek() {
-        None => "ok",
-        Some(_) if is_recovering => "recovering",
-        Some(_) if has(Code::NoQuorum) || findings.iter().any(Finding::stops_reads) => "unavailable",
-        Some(_) if has(Code::PgsUnassigned) => "unplaced",
-        Some(_) if has(Code::PoolFull) => "full",
-        Some(_) => {
-            if faults.all(|finding| finding.code == Code::PoolNearlyFull) {
-                "nearly full"
-            } else {
-                "degraded"
-            }
-        }
-    }
-}
-
 /// Returns the host of an address, or `None` for the loopback: a local test cluster need not survive a host failure.
 fn remote_host(address: &str) -> Option<&str> {
     let host = address.rsplit_once(':')?.0;
@@ -103,7 +87,7 @@ struct Gap<'a> {
 }
 
 /// Sums up the gaps of a schedule, target or replication in one finding for each severity.
-fn unprotected(object: &str, gaps: &[Gap<'_>]) -> Vec<Finding> {
+fn unprotected(object: &Object, gaps: &[Gap<'_>]) -> Vec<Finding> {
     let finding = |severity| {
         let gaps: Vec<_> = gaps.iter().filter(|gap| gap.severity == severity).collect();
         let Gap { volume, cause, remedy, .. } = gaps.first()?;
@@ -111,7 +95,7 @@ fn unprotected(object: &str, gaps: &[Gap<'_>]) -> Vec<Finding> {
         let finding =
             Finding::new(Code::VolumeUnprotected, severity, object, format!("volume {}{others} {cause}", volume.name));
         Some(Finding {
-            related: gaps.iter().map(|gap| format!("volume {}", gap.volume.name)).collect(),
+            related: gaps.iter().map(|gap| Noun::Volume.named(&gap.volume.name)).collect(),
             ..finding.with_remedy(remedy)
         })
     };

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use pflex_base::display::format_ms;
 
-use super::{Code, Finding, Observations, Severity, erasure, remote_host};
+use super::{Code, Finding, Noun, Object, Observations, Severity, erasure, remote_host};
 use crate::{
     planner::pg_count,
     state::{
@@ -17,7 +17,7 @@ use crate::{
 const STUCK_AFTER: Duration = Duration::from_secs(15 * 60);
 
 pub(super) fn findings(seen: &Observations<'_>, pool: &Pool) -> Vec<Finding> {
-    let (state, object) = (seen.state, &format!("pool {}", pool.name));
+    let (state, object) = (seen.state, &Noun::Pool.named(&pool.name));
     let mut found = redundancy(state, pool, object);
     found.extend(state.capacity().pool_space(pool, seen.devices).fullness.map(|level| match level.stage {
         Fullness::Filling => Finding::notice(Code::PoolFilling, object, level.describe()),
@@ -31,7 +31,7 @@ pub(super) fn findings(seen: &Observations<'_>, pool: &Pool) -> Vec<Finding> {
             "frozen for forced promotion of the replica on device {}; {object} gets no IO tokens meanwhile",
             freeze.device
         );
-        let finding = Finding::critical(Code::PgFrozen, format!("pg {}.{index}", pool.id), cause);
+        let finding = Finding::critical(Code::PgFrozen, Noun::Pg.named(format!("{}.{index}", pool.id)), cause);
         found.push(Finding { revision: Some(freeze.at), ..finding.with_remedy("cancel with `pflex pg unfreeze`") });
     }
     found.extend(too_few_pgs(state, pool, object));
@@ -44,7 +44,7 @@ pub(super) fn findings(seen: &Observations<'_>, pool: &Pool) -> Vec<Finding> {
     found
 }
 
-fn redundancy(state: &State, pool: &Pool, object: &str) -> Vec<Finding> {
+fn redundancy(state: &State, pool: &Pool, object: &Object) -> Vec<Finding> {
     let (usage, all, mut found) = (state.usage_of(pool), pool.pg_count, Vec::new());
     if usage.unavailable > 0 {
         let cause = format!(
@@ -86,7 +86,7 @@ fn redundancy(state: &State, pool: &Pool, object: &str) -> Vec<Finding> {
     found
 }
 
-fn colocation(seen: &Observations<'_>, pool: &Pool, object: &str) -> Option<Finding> {
+fn colocation(seen: &Observations<'_>, pool: &Pool, object: &Object) -> Option<Finding> {
     let state = seen.state;
     let colocated: Vec<_> = state.rebuild().colocated_in(pool.id).collect();
     if colocated.is_empty() {
@@ -112,7 +112,7 @@ fn colocation(seen: &Observations<'_>, pool: &Pool, object: &str) -> Option<Find
     })
 }
 
-fn too_few_pgs(state: &State, pool: &Pool, object: &str) -> Option<Finding> {
+fn too_few_pgs(state: &State, pool: &Pool, object: &Object) -> Option<Finding> {
     let (devices, replicas) = (pg_count::usable_devices(state, pool).count(), pool.pg_count as usize * pool.width());
     if !pg_count::is_too_low(pool, devices) {
         return None;
@@ -130,7 +130,7 @@ fn too_few_pgs(state: &State, pool: &Pool, object: &str) -> Option<Finding> {
 }
 
 /// Drains and rebalances are requested by an operator, and may wait for any time.
-fn stuck_rebuild(seen: &Observations<'_>, pool: &Pool, object: &str) -> Option<Finding> {
+fn stuck_rebuild(seen: &Observations<'_>, pool: &Pool, object: &Object) -> Option<Finding> {
     let job = seen.state.rebuild().open_job(pool.id, JobKind::Rebuild).filter(|job| job.state == JobState::Waiting)?;
     let waited = Some(seen.since(job.since)).filter(|waited| *waited > STUCK_AFTER)?;
     // Whole minutes, so that an alert's text does not change at each poll.
@@ -140,7 +140,7 @@ fn stuck_rebuild(seen: &Observations<'_>, pool: &Pool, object: &str) -> Option<F
     Some(Finding::warning(Code::RebuildStuck, object, cause).with_age(waited))
 }
 
-fn scrub(pool: &Pool, object: &str) -> Option<Finding> {
+fn scrub(pool: &Pool, object: &Object) -> Option<Finding> {
     let found = pool.scrub.as_ref()?.found;
     // Bad blocks are repaired, and chunks that are still unreadable have a finding of their own.
     let (code, severity) = match (found.mismatches, found.unreadable_chunks, found.bad_blocks) {
@@ -157,7 +157,7 @@ fn scrub(pool: &Pool, object: &str) -> Option<Finding> {
     Some(Finding::new(code, severity, object, cause))
 }
 
-fn single_point_of_failure(state: &State, pool: &Pool, object: &str) -> Option<Finding> {
+fn single_point_of_failure(state: &State, pool: &Pool, object: &Object) -> Option<Finding> {
     if pool.copies == 1 {
         let cause = "it keeps one copy, so one disk failure loses data, and one server failure blocks IO";
         return Some(Finding::notice(Code::SingleCopy, object, cause));

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 use pflex_base::display::format_duration;
 use pflex_proto::ids::MdmId;
 
-use super::{Code, Finding, Severity, remote_host};
+use super::{Code, Finding, Noun, Object, Severity, remote_host};
 use crate::{
     planner::voters::{next_voter, wanted_voters},
     quorum::{MAX_SILENCE, Member, MemberRole, MemberState, MemberStatus, Quorum, link, stability::FAILURE_WINDOW},
@@ -13,13 +13,12 @@ use crate::{
 };
 
 /// The object of findings about the group as a whole.
-const GROUP: &str = "mdm";
 /// An unstable member degrades the cluster until it has been up for this long. After that it is a notice, so that a
 /// repair shows at once and not only when the failures have aged.
 const PROBATION: Duration = Duration::from_secs(5);
 
 pub(super) fn findings(quorum: &Quorum) -> Vec<Finding> {
-    let outsider = |cause| vec![Finding::critical(Code::NotAMember, format!("mdm {}", quorum.viewer), cause)];
+    let outsider = |cause| vec![Finding::critical(Code::NotAMember, Noun::Mdm.named(quorum.viewer), cause)];
     match quorum.standing {
         MemberStatus::Member => {}
         MemberStatus::Waiting => {
@@ -38,11 +37,11 @@ pub(super) fn findings(quorum: &Quorum) -> Vec<Finding> {
     if let [old, .., new] = quorum.voter_sets.as_slice() {
         let (old, new) = (list(old.iter().copied()), list(new.iter().copied()));
         let cause = format!("a membership change is in progress: a quorum needs majorities of both {old} and {new}");
-        found.push(Finding::warning(Code::MembershipChanging, GROUP, cause));
+        found.push(Finding::warning(Code::MembershipChanging, Object::MDM_GROUP, cause));
     }
     if !quorum.is_leaders_view() {
         let cause = format!("this is the last state known to MDM {}; usage and stalls are unknown", quorum.viewer);
-        found.push(Finding::notice(Code::StaleView, GROUP, cause));
+        found.push(Finding::notice(Code::StaleView, Object::MDM_GROUP, cause));
     }
     found
 }
@@ -66,7 +65,7 @@ fn member(quorum: &Quorum, member: &Member) -> Option<Finding> {
 }
 
 fn about(member: &Member, code: Code, severity: Severity, cause: impl Into<String>) -> Finding {
-    Finding::new(code, severity, format!("mdm {}", member.id), cause).related_to(format!("mdm {}", member.name()))
+    Finding::new(code, severity, Noun::Mdm.named(member.id), cause).related_to(Noun::Mdm.named(member.name()))
 }
 
 fn unstable(member: &Member) -> Option<Finding> {
@@ -95,7 +94,7 @@ fn cut_links(quorum: &Quorum) -> Vec<Finding> {
         let others: Vec<_> = up().filter(is_cut).collect();
         let cause = format!("its link to {} is down, although they run", list(others.iter().map(|other| other.id)));
         let mut finding = about(member, Code::MdmLinkDown, Severity::Warning, cause);
-        finding.related.extend(others.iter().flat_map(|it| [format!("mdm {}", it.id), format!("mdm {}", it.name())]));
+        finding.related.extend(others.iter().flat_map(|it| [Noun::Mdm.named(it.id), Noun::Mdm.named(it.name())]));
         (!others.is_empty()).then_some(finding)
     };
     let mut found: Vec<_> = up().filter_map(finding).collect();
@@ -109,7 +108,7 @@ fn cut_links(quorum: &Quorum) -> Vec<Finding> {
             "MDM {} does not hear the leader, MDM {leader}, but other MDMs do: it is cut off, or was removed",
             quorum.viewer
         );
-        found.push(Finding::warning(Code::MdmLinkDown, GROUP, cause).with_age(quorum.silence));
+        found.push(Finding::warning(Code::MdmLinkDown, Object::MDM_GROUP, cause).with_age(quorum.silence));
     }
     found
 }
@@ -123,7 +122,8 @@ fn majority(quorum: &Quorum) -> Vec<Finding> {
     let weakest = quorum.voter_sets.iter().map(count).min_by_key(|(up, _, needed)| *up as i64 - *needed as i64);
     let Some((up, all, needed)) = weakest else { return Vec::new() };
     let votes = format!("{up} of {all} MDMs are active and {needed} are needed");
-    let at_risk = |why: &str| vec![Finding::warning(Code::QuorumAtRisk, GROUP, format!("quorum is at risk: {why}"))];
+    let at_risk =
+        |why: &str| vec![Finding::warning(Code::QuorumAtRisk, Object::MDM_GROUP, format!("quorum is at risk: {why}"))];
     // A follower that hears a leader may merely be cut off from the other followers.
     if up < needed && quorum.leader.is_none_or(|leader| leader == quorum.viewer) {
         let missing = || quorum.voters().filter(|member| member.is_down());
@@ -140,10 +140,13 @@ fn majority(quorum: &Quorum) -> Vec<Finding> {
         };
         // A leader whose followers cannot store anything still hears them.
         let age = missing().map(|member| member.down_for).min().unwrap_or_default().max(quorum.silence);
-        vec![Finding::critical(Code::NoQuorum, GROUP, cause).with_remedy(remedy).with_age(age), io(quorum, age)]
+        vec![
+            Finding::critical(Code::NoQuorum, Object::MDM_GROUP, cause).with_remedy(remedy).with_age(age),
+            io(quorum, age),
+        ]
     } else if quorum.leader.is_none() {
         let cause = "no leader is elected, so the cluster accepts no changes";
-        let lost = Finding::critical(Code::NoLeader, GROUP, cause).with_remedy(Code::NoLeader.remedy());
+        let lost = Finding::critical(Code::NoLeader, Object::MDM_GROUP, cause).with_remedy(Code::NoLeader.remedy());
         [lost.with_age(quorum.silence)]
             .into_iter()
             .chain((quorum.silence >= MAX_SILENCE).then(|| io(quorum, quorum.silence)))
@@ -163,7 +166,8 @@ fn io(quorum: &Quorum, outage: Duration) -> Finding {
     let lifetime = Duration::from_millis(TOKEN_LIFETIME_MS);
     let cause = format!("no contact with a quorum for {}", whole(outage));
     let unknown = |why: String| {
-        Finding::critical(Code::IoUnknown, GROUP, format!("it is unknown whether IO continues: {why}")).with_age(outage)
+        Finding::critical(Code::IoUnknown, Object::MDM_GROUP, format!("it is unknown whether IO continues: {why}"))
+            .with_age(outage)
     };
     if quorum.may_have_unseen_quorum() {
         let silent = list(quorum.voters().filter(|it| it.is_down() && !it.is_refusing).map(|it| it.id));
@@ -177,7 +181,7 @@ fn io(quorum: &Quorum, outage: Duration) -> Finding {
     match outage.checked_sub(lifetime) {
         Some(age) => Finding::critical(
             Code::IoStopped,
-            GROUP,
+            Object::MDM_GROUP,
             format!("IO has stopped, because its tokens have expired: {cause}"),
         )
         .with_age(age),
@@ -187,7 +191,7 @@ fn io(quorum: &Quorum, outage: Duration) -> Finding {
         None => {
             let cause =
                 format!("IO stops as its tokens expire, in {} at the latest: {cause}", whole(lifetime - outage));
-            Finding::critical(Code::IoStopping, GROUP, cause).with_age(outage)
+            Finding::critical(Code::IoStopping, Object::MDM_GROUP, cause).with_age(outage)
         }
     }
 }
@@ -205,20 +209,24 @@ fn missing_voter(quorum: &Quorum) -> Option<Finding> {
     };
     let severity = if voters < 3 { Severity::Warning } else { Severity::Info };
     let cause = format!("{voters} MDMs vote; with a spare, {wanted} would survive one more failure");
-    Some(Finding::new(Code::VotersMissing, severity, GROUP, cause).with_remedy(remedy))
+    Some(Finding::new(Code::VotersMissing, severity, Object::MDM_GROUP, cause).with_remedy(remedy))
 }
 
 fn single_point_of_failure(quorum: &Quorum) -> Option<Finding> {
     let (all, cost) = (quorum.voters().count(), "stops all changes, and all IO within a minute");
     if all < 3 {
         return Some(
-            Finding::notice(Code::SingleMdm, GROUP, format!("one MDM failure {cost}"))
+            Finding::notice(Code::SingleMdm, Object::MDM_GROUP, format!("one MDM failure {cost}"))
                 .with_remedy(Code::SingleMdm.remedy()),
         );
     }
     let hosts = || quorum.voters().filter_map(|member| remote_host(&member.node.api_address));
     let host = hosts().find(|host| 2 * hosts().filter(|other| other == host).count() >= all)?;
-    Some(Finding::notice(Code::SingleHost, GROUP, format!("the quorum needs host {host}, whose failure {cost}")))
+    Some(Finding::notice(
+        Code::SingleHost,
+        Object::MDM_GROUP,
+        format!("the quorum needs host {host}, whose failure {cost}"),
+    ))
 }
 
 fn list(ids: impl Iterator<Item = MdmId>) -> String {

@@ -1,6 +1,6 @@
 //! Findings after a restore: what the cluster waits for, and what it does not know (safety rule S19).
 
-use super::{Code, Finding, Severity};
+use super::{Code, Finding, Noun, Object, Severity};
 use crate::state::State;
 
 /// The maximum number of PGs or devices listed in one finding.
@@ -11,7 +11,7 @@ pub(super) fn findings(state: &State) -> Vec<Finding> {
     for (pool, cause) in state.recovery().pools_waiting_for_servers() {
         found.push(Finding::critical(
             Code::Recovering,
-            format!("pool {}", state.pool(pool).map_or("", |pool| &pool.name)),
+            Noun::Pool.named(state.pool(pool).map_or("", |pool| &pool.name)),
             cause,
         ));
     }
@@ -20,9 +20,10 @@ pub(super) fn findings(state: &State) -> Vec<Finding> {
         return found;
     }
     let awaited = state.recovery().awaited_sds();
-    found.push(Finding::critical(Code::Recovering, "cluster", progress(state, awaited.len())));
+    found.push(Finding::critical(Code::Recovering, Object::CLUSTER, progress(state, awaited.len())));
     for sds in awaited {
-        let object = state.sds(sds).map_or_else(|| format!("sds #{sds}"), |sds| format!("sds {}", sds.name));
+        let object =
+            state.sds(sds).map_or_else(|| Noun::Sds.named(format!("#{sds}")), |sds| Noun::Sds.named(&sds.name));
         let cause = format!("{} not reported since the restore", state.recovery().describe_awaited_sds(sds));
         found.push(Finding::warning(Code::ServerAwaited, object, cause));
     }
@@ -30,7 +31,7 @@ pub(super) fn findings(state: &State) -> Vec<Finding> {
     if !devices.is_empty() {
         let cause = format!("devices {} hold replicas but were added after the backup", devices.join(", "));
         let remedy = "add their servers again with `pflex sds add` and start them before ending the recovery";
-        found.push(Finding::warning(Code::UnknownReplicas, "cluster", cause).with_remedy(remedy));
+        found.push(Finding::warning(Code::UnknownReplicas, Object::CLUSTER, cause).with_remedy(remedy));
     }
     found
 }
@@ -63,5 +64,5 @@ fn unknown_pgs(state: &State) -> Option<Finding> {
         pgs[..pgs.len().min(MAX_LISTED)].join(", ")
     );
     let severity = if state.is_recovering() { Severity::Warning } else { Severity::Info };
-    (!pgs.is_empty()).then(|| Finding::new(Code::UnknownReplicas, severity, "cluster", cause))
+    (!pgs.is_empty()).then(|| Finding::new(Code::UnknownReplicas, severity, Object::CLUSTER, cause))
 }

@@ -1,6 +1,6 @@
 //! Whether a failover would give each volume of a replication, readable and still backed up (safety rule S34).
 
-use super::{Code, Finding, Gap, Severity, unprotected};
+use super::{Code, Finding, Gap, Noun, Severity, unprotected};
 use crate::{
     planner::standby_keys::{DeclinedKeys, KeyReport, opens},
     state::{
@@ -24,7 +24,7 @@ pub fn findings(
         };
         copy.into_iter().chain(missing_schedule(state, member, volume))
     });
-    let (name, object) = (&replication.name, format!("replication {}", replication.name));
+    let (name, object) = (&replication.name, Noun::Replication.named(&replication.name));
     let mut found = unprotected(&object, &gaps.collect::<Vec<_>>());
     if replication.is_restored && !replication.is_standby {
         let cause = "it was restored with the MDMs, and lacks any volume that was added after its last recovery point";

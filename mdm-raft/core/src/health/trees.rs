@@ -1,6 +1,6 @@
 //! Findings about volume trees that are near a limit which their clones share.
 
-use super::{Code, Finding, Observations};
+use super::{Code, Finding, Noun, Observations};
 use crate::{
     planner::flatten::{Obstacle, TreeLoad},
     state::{limits::MAX_TREE_VOLUMES, model::VolumeTree},
@@ -17,7 +17,7 @@ pub(super) fn finding(seen: &Observations<'_>, tree: &VolumeTree) -> Option<Find
             "volumes, snapshots and clones in its tree",
         ),
     };
-    let (object, cause) = (format!("volume {}", volume.name), format!("it has {used} of {limit} {of}"));
+    let (object, cause) = (Noun::Volume.named(&volume.name), format!("it has {used} of {limit} {of}"));
     let finding = match used >= limit {
         true => Finding::warning(Code::LimitReached, object, format!("{cause}, which blocks snapshots and clones")),
         false => Finding::notice(Code::LimitNear, object, cause),

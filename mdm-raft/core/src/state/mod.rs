@@ -1,9 +1,8 @@
 //! The replicated state and what commands do to it: pure, no clock, no randomness, no I/O.
 //!
 //! Reading order: `model` (domain types), `table` and `rows` (storage format), `tracked_table` (a table that records
-//! its changes), `tag` (indexes), [`feature`] (who may change what), `apply` (commands), `check` (invariants), `query`, `why` and `map_events` (reads),
-//! `limits`, and `recovery` (restoring from a backup, and the leadership history). `auth`, `capacity`, `erasure`,
-//! `rebuild` and `snapshot` have the queries and derived state of their features.
+//! its changes), `tag` (indexes), `query` (lookups), [`feature`] (who may change what), `apply` (commands), `check`
+//! (invariants), `map_events` and `limits`. The other modules have the queries and derived state of their features.
 //!
 //! Invariants:
 //!

@@ -15,7 +15,10 @@ use super::{
         NodeMetadata, Pg, Pool, Registration, RejectedTokens, Sdc, Sds, Secret, Status, TokenChain, Volume,
     },
 };
-use crate::placement::Candidate;
+use crate::{
+    health::{Noun, Object},
+    placement::Candidate,
+};
 
 /// The health of a placement group (PG).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -177,14 +180,14 @@ impl State {
         registration.map(|registration| registration.process)
     }
 
-    /// Returns a component's display name as `kind name`, or `None` if it does not exist.
-    pub fn component_label(&self, component: Component) -> Option<String> {
+    /// Returns a component's kind and name, or `None` if it does not exist.
+    pub fn component_label(&self, component: Component) -> Option<Object> {
         let name = match component.kind {
             Kind::Sds => &self.sds(component.id.into())?.name,
             Kind::Sdc => &self.sdc(component.id.into())?.name,
             Kind::Mdm | Kind::Mgmt => &self.nodes.get(component)?.name,
         };
-        Some(format!("{} {name}", component.kind))
+        Some(Noun::from(component.kind).named(name))
     }
 
     /// Components whose wall clock is off, and by how many milliseconds it is ahead of the leader's.

@@ -8,7 +8,7 @@
 
 use pflex_mdm_core::{
     command::{Body, proto},
-    health::{Code, Finding},
+    health::{Code, Finding, Noun, Object},
     state::{
         State,
         limits::MAX_DEVICES_PER_SDS,
@@ -78,14 +78,14 @@ impl Api {
             1 => "1 device cannot be read without its server's data directory".to_owned(),
             count => format!("{count} devices cannot be read without their servers' data directories"),
         };
-        Some(Finding::notice(Code::NotSelfContained, "cluster", cause))
+        Some(Finding::notice(Code::NotSelfContained, Object::CLUSTER, cause))
     }
 
     /// Finds the devices that joined a coded pool before their layout was known. They refuse its shards.
     pub(super) fn coded_layout_findings(&self, state: &State) -> Vec<Finding> {
         let finding = |pool: &Pool| {
             let (cause, remedy) = self.old_layouts(state, |device| device.pool == Some(pool.id))?;
-            let finding = Finding::warning(Code::NotSelfContained, format!("pool {}", pool.name), cause);
+            let finding = Finding::warning(Code::NotSelfContained, Noun::Pool.named(&pool.name), cause);
             Some(Finding { remedy: Some(remedy), ..finding })
         };
         state.erasure().coded_pools().filter_map(finding).collect()

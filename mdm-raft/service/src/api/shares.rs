@@ -11,7 +11,7 @@ use std::{
 };
 
 use pflex_mdm_core::{
-    health::{Code, Finding, Severity},
+    health::{Code, Finding, Object, Severity},
     state::limits::{MAX_CREDENTIALS, MAX_SESSIONS},
 };
 use pflex_proto::grpc_error_status;
@@ -186,7 +186,9 @@ impl Shares {
         let usage = lock(&self.usage);
         let recent = usage.refusals.iter().filter(|(_, (at, _))| now.saturating_duration_since(*at) < REPORTED_FOR);
         recent
-            .map(|(name, (_, held))| Finding::new(Code::ShareReached, severity, &**name, self.describe(*held)))
+            .map(|(name, (_, held))| {
+                Finding::new(Code::ShareReached, severity, Object::caller(name), self.describe(*held))
+            })
             .collect()
     }
 }
@@ -235,7 +237,7 @@ mod tests {
     }
 
     fn named(shares: &Shares, now: Instant) -> Vec<String> {
-        shares.findings(Severity::Warning, now).into_iter().map(|finding| finding.object).collect()
+        shares.findings(Severity::Warning, now).into_iter().map(|finding| finding.object.name).collect()
     }
 
     #[test]

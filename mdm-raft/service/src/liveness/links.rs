@@ -1,23 +1,27 @@
 //! Words for links and their ends, in findings and events.
 
 use pflex_links::{Fault, Node, State as LinkState};
-use pflex_mdm_core::state::State;
+use pflex_mdm_core::{
+    health::{Noun, Object},
+    state::State,
+};
 
 /// Further peers are counted.
 const MAX_NAMED: usize = 4;
 
 /// Returns a process's kind and name, like `sds sds1`, unless it was removed.
-pub(crate) fn label(state: &State, node: Node) -> Option<String> {
+pub(crate) fn label(state: &State, node: Node) -> Option<Object> {
     Some(match node {
-        Node::Client(id) => format!("sdc {}", state.sdc(id)?.name),
-        Node::Server(id) => format!("sds {}", state.sds(id)?.name),
-        Node::Mdm(id) => format!("mdm mdm{id}"),
+        Node::Client(id) => Noun::Sdc.named(&state.sdc(id)?.name),
+        Node::Server(id) => Noun::Sds.named(&state.sds(id)?.name),
+        Node::Mdm(id) => Noun::Mdm.named(format!("mdm{id}")),
     })
 }
 
 /// Describes a process's links to these peers by the worst of their faults.
 pub(crate) fn describe_peers(state: &State, peers: &[(Node, Fault)]) -> String {
-    let mut names: Vec<_> = peers.iter().filter_map(|(peer, _)| label(state, *peer)).take(MAX_NAMED).collect();
+    let mut names: Vec<_> =
+        peers.iter().filter_map(|(peer, _)| label(state, *peer)).map(String::from).take(MAX_NAMED).collect();
     names.extend((peers.len() > MAX_NAMED).then(|| format!("{} more", peers.len() - MAX_NAMED)));
     let last = names.pop().unwrap_or_default();
     let names = if names.is_empty() { last } else { format!("{} and {last}", names.join(", ")) };

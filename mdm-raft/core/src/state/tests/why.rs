@@ -21,7 +21,7 @@ fn a_down_server_explains_its_devices_pgs_pools_volumes_and_the_cluster() {
     let mut world = World::with_sds(3);
     world.ok(create_volume("v", GIB));
 
-    assert_eq!(explain(&world, "pool p").state, "ok");
+    assert_eq!(explain(&world, "pool p").state.as_str(), "ok");
 
     world.ok(lost(1, 1));
     let down_revision = world.last_revision.get();
@@ -33,15 +33,15 @@ fn a_down_server_explains_its_devices_pgs_pools_volumes_and_the_cluster() {
     assert_eq!((pg.state.as_str(), cause_revision(&pg, "server s1")), ("degraded", down_revision));
     cause_revision(&pg, "out of sync: it lacks writes");
     for words in ["pool p", "volume v"] {
-        assert_eq!(explain(&world, words).state, "degraded", "{words}");
+        assert_eq!(explain(&world, words).state.as_str(), "degraded", "{words}");
     }
     assert_eq!(cause_revision(&explain(&world, "volume v"), "last changed at revision"), down_revision);
 
     world.ok(lost(2, 2));
-    assert_eq!(explain(&world, "v").state, "unavailable", "a bare name is enough");
+    assert_eq!(explain(&world, "v").state.as_str(), "unavailable", "a bare name is enough");
     cause_revision(&explain(&world, "pool p"), "no in-sync replica is in service");
     world.ok(returned(2, 2, 1));
-    assert_eq!(explain(&world, "v").state, "degraded");
+    assert_eq!(explain(&world, "v").state.as_str(), "degraded");
 }
 
 #[test]
@@ -49,9 +49,9 @@ fn unregistered_unplaced_and_unmapped_objects_say_what_is_missing() {
     let mut world = World::with_sds(1);
     cause_revision(&explain(&world, "pool p"), "on 2 servers or fault sets for 2 copies, and has them on 1");
     world.ok(create_sds("s9"));
-    assert_eq!(explain(&world, "s9").state, "never seen");
+    assert_eq!(explain(&world, "s9").state.as_str(), "never seen");
     world.ok(create_sdc("c"));
-    assert_eq!(explain(&world, "sdc c").state, "never seen");
+    assert_eq!(explain(&world, "sdc c").state.as_str(), "never seen");
     assert!(world.state.causes().why("volume nothing").is_empty() && world.state.causes().why("").is_empty());
     assert!(world.state.causes().why("pg 1").is_empty() && world.state.causes().why("pg 9999999999.1").is_empty());
 

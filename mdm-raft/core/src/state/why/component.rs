@@ -3,25 +3,26 @@
 use pflex_proto::ids::{LogTime, Revision, SdsId};
 
 use super::{Cause, Explanation, cause, cause_at, time_left};
+use crate::health::{Noun, ObjectState};
 use crate::state::{
     feature,
-    model::{Component, Kind, Sdc, Sds},
+    model::{Component, Kind, Sdc, Sds, Status},
 };
 
 impl feature::Causes {
     pub(super) fn why_sds(&self, sds: &Sds, now: LogTime) -> Explanation {
         let state = match (&sds.registration, sds.alive) {
-            _ if sds.maintenance.is_some() => "in maintenance",
-            _ if sds.is_preparing_maintenance() => "being prepared for maintenance",
+            _ if sds.maintenance.is_some() => ObjectState::InMaintenance,
+            _ if sds.is_preparing_maintenance() => ObjectState::PreparingMaintenance,
             (Some(_), true) if self.rebuild().is_sds_draining(sds.id) => {
                 match self.devices_of(sds.id).any(|d| self.rebuild().replicas_on(d.id) > 0) {
-                    true => "being drained",
-                    false => "drained",
+                    true => ObjectState::BeingDrained,
+                    false => ObjectState::Drained,
                 }
             }
-            (None, _) => "never seen",
-            (Some(_), true) => "alive",
-            (Some(_), false) => "lost",
+            (None, _) => ObjectState::NeverSeen,
+            (Some(_), true) => ObjectState::Alive,
+            (Some(_), false) => ObjectState::Lost,
         };
         let mut causes = vec![self.sds_cause(sds)];
         causes.extend(sds.protected.filter(|_| sds.is_preparing_maintenance()).map(|since| {
@@ -47,7 +48,7 @@ impl feature::Causes {
         }
         causes.extend(self.devices_of(sds.id).map(|device| self.device_cause(device)));
         causes.extend(self.last_change(&format!("sds {}", sds.name)));
-        Explanation { object: format!("sds {}", sds.name), state: state.to_owned(), causes }
+        Explanation { object: Noun::Sds.named(&sds.name), state, causes }
     }
 
     pub(super) fn sds_cause(&self, sds: &Sds) -> Cause {
@@ -72,10 +73,10 @@ impl feature::Causes {
         let component = Component { kind: Kind::Sdc, id: sdc.id.get() };
         let mut explanation = self.why_component(component, &sdc.name);
         if sdc.nvme_host.is_some() {
-            explanation.state = "NVMe host".to_owned();
+            explanation.state = ObjectState::NvmeHost;
             explanation.causes.insert(0, cause(format!("`pflex host show {}` has its paths", sdc.name)));
         } else if sdc.registration.is_none() {
-            explanation.state = "never seen".to_owned();
+            explanation.state = ObjectState::NeverSeen;
             explanation.causes.insert(0, cause("it has never registered; check that it is running under this name"));
         }
         let unreachable = self.health().unreachable_servers().filter(|(client, _)| client.id == sdc.id);
@@ -88,15 +89,19 @@ impl feature::Causes {
     }
 
     pub(super) fn why_component(&self, component: Component, name: &str) -> Explanation {
-        let object = format!("{} {name}", component.kind);
+        let object = Noun::from(component.kind).named(name);
         let health = self.health_of(component);
         let mut causes: Vec<Cause> = health
             .map(|h| cause_at(format!("it is {}: {}", h.status.label(), h.why), h.revision))
             .into_iter()
             .collect();
         causes.extend(self.flapping_causes(component));
-        causes.extend(self.last_change(&object));
-        let state = health.map_or_else(|| "unknown".to_owned(), |health| health.status.to_string());
+        causes.extend(self.last_change(&object.to_string()));
+        let state = health.map_or(ObjectState::Unknown, |health| match health.status {
+            Status::Active => ObjectState::ComponentActive,
+            Status::Stale => ObjectState::ComponentStale,
+            Status::Down => ObjectState::ComponentDown,
+        });
         Explanation { object, state, causes }
     }
 

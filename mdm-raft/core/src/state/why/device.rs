@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use pflex_proto::ids::{LogTime, Revision};
 
 use super::{Cause, Explanation, cause, cause_at, time_left};
+use crate::health::{Noun, ObjectState};
 use crate::state::{RebuildOutlook, feature, model::Device};
 
 impl feature::Causes {
@@ -56,8 +57,8 @@ impl feature::Causes {
             copies => cause(format!("for {copies} replicas on it: {outlook}")),
         }));
         causes.extend(self.sds(device.sds).filter(|sds| !sds.alive).map(|sds| self.sds_cause(sds)));
-        let state = if device.alive { "in service" } else { "out of service" };
-        Explanation { object: format!("device {}", device.id), state: state.to_owned(), causes }
+        let state = if device.alive { ObjectState::InService } else { ObjectState::OutOfService };
+        Explanation { object: Noun::Device.named(device.id), state, causes }
     }
 
     /// Explains a device's drain and what blocks it.

@@ -16,6 +16,7 @@ use super::{
     feature,
     model::{ObjectEvent, Severity},
 };
+use crate::health::{Noun, Object, ObjectState};
 
 /// One reason for an object's state, as `pflex why` shows it.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -29,16 +30,23 @@ pub struct Cause {
 /// The answer of `pflex why`: an object's state and its causes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Explanation {
-    /// The object that `pflex why` explains, as `noun name`.
-    pub object: String,
-    /// The object's state, in one or two words. Programs compare this value, so its spelling is fixed.
-    pub state: String,
+    /// The object that `pflex why` explains.
+    pub object: Object,
+    /// The object's state, as far as the replicated state shows it; `health::judge` has the last word.
+    pub state: ObjectState,
     /// The causes of the object's state that `pflex why` lists, most important first.
     pub causes: Vec<Cause>,
 }
 
 /// The maximum number of placement groups (PGs) listed individually; the rest are counted.
 const MAX_LISTED_PGS: usize = 8;
+
+impl Explanation {
+    /// Creates an explanation whose causes no command produced.
+    pub fn new(object: Object, state: ObjectState, causes: impl IntoIterator<Item = String>) -> Self {
+        Self { object, state, causes: causes.into_iter().map(cause).collect() }
+    }
+}
 
 fn cause(what: impl Into<String>) -> Cause {
     Cause { what: what.into(), revision: None }
@@ -81,15 +89,15 @@ impl feature::Causes {
         }
         if asks("domain") {
             found.extend(self.domain_by_name(name).map(|domain| Explanation {
-                object: format!("domain {name}"),
-                state: "in use".to_owned(),
+                object: Noun::Domain.named(name),
+                state: ObjectState::InUse,
                 causes: self.pools.values().filter(|p| p.domain == domain.id).map(|p| self.pool_cause(p)).collect(),
             }));
         }
         if asks("fault-set") {
             found.extend(self.fault_set_by_name(name).map(|set| Explanation {
-                object: format!("fault-set {name}"),
-                state: if self.sds_in(set.id).next().is_some() { "in use" } else { "empty" }.to_owned(),
+                object: Noun::FaultSet.named(name),
+                state: if self.sds_in(set.id).next().is_some() { ObjectState::InUse } else { ObjectState::Empty },
                 causes: self.sds_in(set.id).map(|sds| self.sds_cause(sds)).collect(),
             }));
         }

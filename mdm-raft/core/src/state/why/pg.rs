@@ -3,15 +3,16 @@
 use pflex_proto::ids::{DeviceId, LogTime};
 
 use super::{Cause, Explanation, cause, cause_at};
+use crate::health::{Noun, ObjectState};
 use crate::state::{PgState, feature, model::Pg};
 
 impl feature::Causes {
     pub(super) fn why_pg(&self, pg: &Pg, now: LogTime) -> Explanation {
         let replica_targets = self.rebuild().replica_targets(pg.id.pool, now);
         let state = match self.pg_state(pg) {
-            PgState::Active => "active",
-            PgState::Degraded => "degraded",
-            PgState::Unavailable => "unavailable",
+            PgState::Active => ObjectState::Active,
+            PgState::Degraded => ObjectState::Degraded,
+            PgState::Unavailable => ObjectState::Unavailable,
         };
         let config = &pg.config;
         let event = self.event(pg.since).map(|e| format!(": {}: {}", e.object, e.what)).unwrap_or_default();
@@ -91,7 +92,7 @@ impl feature::Causes {
             };
             causes.push(Cause { what: format!("{standing}{moves}; {what}{outlook}"), revision });
         }
-        Explanation { object: format!("pg {}", pg.id), state: state.to_owned(), causes }
+        Explanation { object: Noun::Pg.named(pg.id), state, causes }
     }
 
     /// Explains which configuration a restore from backup chooses for this PG (safety rule S19).

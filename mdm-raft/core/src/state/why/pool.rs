@@ -6,11 +6,12 @@ use pflex_base::display::size::format_size;
 use pflex_proto::ids::{LogTime, Revision};
 
 use super::{Cause, Explanation, MAX_LISTED_PGS, cause, cause_at, pg_id};
+use crate::health::{Noun, ObjectState};
 use crate::state::{
     PgState,
     capacity::fullness_warnings::capacity_causes,
     describe_fault_domains, describe_survival, feature, listed,
-    model::{JobKind, Pg, Pool},
+    model::{Fullness, JobKind, Pg, Pool},
 };
 
 impl feature::Causes {
@@ -52,19 +53,23 @@ impl feature::Causes {
             format_size(usage.limit().get()),
             format_size(usage.provisioned.get())
         )));
-        Explanation { object: format!("pool {}", pool.name), state: self.pool_state(pool).to_owned(), causes }
+        Explanation { object: Noun::Pool.named(&pool.name), state: self.pool_state(pool), causes }
     }
 
-    pub(super) fn pool_state(&self, pool: &Pool) -> &'static str {
+    pub(super) fn pool_state(&self, pool: &Pool) -> ObjectState {
         let usage = self.usage_of(pool);
         if usage.unavailable > 0 {
-            "unavailable"
+            ObjectState::Unavailable
         } else if usage.unassigned > 0 {
-            "unplaced"
+            ObjectState::Unplaced
         } else if usage.degraded > 0 {
-            "degraded"
+            ObjectState::Degraded
         } else {
-            pool.fullness.map_or("ok", |filling| filling.stage.label())
+            match pool.fullness.map(|filling| filling.stage) {
+                None | Some(Fullness::Filling) => ObjectState::Ok,
+                Some(Fullness::NearlyFull) => ObjectState::NearlyFull,
+                Some(Fullness::Full) => ObjectState::Full,
+            }
         }
     }
 
@@ -72,18 +77,18 @@ impl feature::Causes {
         let usage = self.usage_of(pool);
         let (name, all) = (&pool.name, pool.pg_count);
         match self.pool_state(pool) {
-            "unavailable" => cause(format!(
+            ObjectState::Unavailable => cause(format!(
                 "{} of {all} placement groups of pool {name} are unavailable: {}; start the servers that are down",
                 usage.unavailable,
                 pool.describe_unavailability()
             )),
-            "unplaced" => cause(self.describe_unplaced(pool)),
-            "degraded" if pool.erasure.is_some() => cause(format!(
+            ObjectState::Unplaced => cause(self.describe_unplaced(pool)),
+            ObjectState::Degraded if pool.erasure.is_some() => cause(format!(
                 "{} of {all} placement groups of pool {name} are degraded: they lack replicas or shards, and {}",
                 usage.degraded,
                 describe_survival(self.erasure().failures_survived_by_pool(pool))
             )),
-            "degraded" => cause(format!(
+            ObjectState::Degraded => cause(format!(
                 "{} of {all} placement groups of pool {name} are degraded: they have fewer than {} in-sync replicas",
                 usage.degraded, pool.copies
             )),

@@ -3,6 +3,7 @@
 use pflex_proto::ids::{LogTime, Revision};
 
 use super::{Cause, Explanation, cause};
+use crate::health::{Noun, ObjectState};
 use crate::state::{
     capacity::fullness_warnings::capacity_causes,
     feature,
@@ -12,7 +13,7 @@ use crate::state::{
 impl feature::Causes {
     pub(super) fn why_volume(&self, volume: &Volume, now: LogTime) -> Explanation {
         let mut causes = Vec::new();
-        let (object, mut state) = (format!("volume {}", volume.name), "ok");
+        let (object, mut state) = (format!("volume {}", volume.name), ObjectState::Ok);
         match self.pool(volume.pool) {
             Some(pool) => {
                 state = self.pool_state(pool);
@@ -34,8 +35,8 @@ impl feature::Causes {
                 cause(format!("client {} {}", sdc.name, self.health().describe_unreachable(unreachable, now)))
             })
             .collect();
-        if !stalls.is_empty() && state == "ok" {
-            state = "waiting";
+        if !stalls.is_empty() && state == ObjectState::Ok {
+            state = ObjectState::Waiting;
         }
         causes.splice(0..0, stalls);
         let mapped: Vec<String> = self
@@ -54,6 +55,6 @@ impl feature::Causes {
             ));
         }
         causes.extend(self.last_change(&object));
-        Explanation { object, state: state.to_owned(), causes }
+        Explanation { object: Noun::Volume.named(&volume.name), state, causes }
     }
 }

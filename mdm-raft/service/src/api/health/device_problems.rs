@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use pflex_mdm_core::{
-    health::{Code, Finding, MAX_DAMAGED_TREES},
+    health::{Code, Finding, MAX_DAMAGED_TREES, Noun},
     state::{State, limits::MAX_DEVICES_PER_SDS, listed},
 };
 use pflex_proto::{
@@ -42,12 +42,12 @@ pub(super) fn collect(state: &State, reports: &Reports) -> (Vec<Finding>, Vec<Un
         let is_unknown =
             |disk: &UnusedDisk| state.topology().device_refused_by(sds.id, &[], &disk.path).is_none_or(|it| it.alive);
         for UnusedDisk { why, .. } in refused.into_iter().filter(is_unknown) {
-            findings.push(Finding::notice(Code::DeviceRefused, format!("sds {}", sds.name), why));
+            findings.push(Finding::notice(Code::DeviceRefused, Noun::Sds.named(&sds.name), why));
         }
         for CatalogFailure { device_id, why } in catalogs.into_iter().filter(|failure| is_own(failure.device_id)) {
             let cause =
                 format!("its catalog cannot be written ({why}), so a restore from it would miss recent changes");
-            findings.push(Finding::warning(Code::CatalogOutdated, format!("device {device_id}"), cause));
+            findings.push(Finding::warning(Code::CatalogOutdated, Noun::Device.named(device_id), cause));
         }
         chunks.extend(unreadable.into_iter().filter(|chunk| is_own(chunk.device_id)));
         findings.extend(stalled_pgs(state, &sds.name, stalled.into_iter().filter(|pg| is_own(pg.device_id))));
@@ -70,9 +70,12 @@ fn stalled_pgs(state: &State, sds: &str, stalled: impl Iterator<Item = StalledPg
         let ids = listed(&Vec::from_iter(pgs.iter().map(PgId::to_string)));
         let what = if serving { "holds requests without answering any" } else { "does not serve" };
         let cause = format!("it is the primary of placement groups of pool {} ({ids}), but {what}", pool.name);
-        let volumes = state.user_volumes_in(pool.id).map(|volume| format!("volume {}", volume.name));
-        let related = [format!("device {device}"), format!("pool {}", pool.name)].into_iter().chain(volumes).collect();
-        Some(Finding { related, ..Finding::critical(Code::PgsStalled, format!("device {device} of sds {sds}"), cause) })
+        let volumes = state.user_volumes_in(pool.id).map(|volume| Noun::Volume.named(&volume.name));
+        let related = [Noun::Device.named(device), Noun::Pool.named(&pool.name)].into_iter().chain(volumes).collect();
+        Some(Finding {
+            related,
+            ..Finding::critical(Code::PgsStalled, Noun::Device.named(format!("{device} of sds {sds}")), cause)
+        })
     };
     groups.into_iter().filter_map(finding).collect()
 }

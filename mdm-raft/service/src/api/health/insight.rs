@@ -2,9 +2,10 @@
 
 use pflex_mdm_core::{
     command::{Body, proto},
+    health::{Noun, Object, ObjectState},
     quorum::Quorum,
     state::{
-        State,
+        Explanation, State,
         model::{Event, Setting, Severity},
     },
 };
@@ -71,16 +72,10 @@ impl Insight for Api {
         let now = self.log_time();
         let (_, mut explanations) = self
             .read_copy(request.stale, |state| {
-                let explain = |explanation: pflex_mdm_core::state::Explanation| pb::Explanation {
-                    object: explanation.object,
-                    state: explanation.state,
-                    causes: explanation.causes.into_iter().map(|cause| cause_message(state, cause)).collect(),
-                };
                 state
                     .causes()
                     .why_at(&request.object, now)
                     .into_iter()
-                    .map(explain)
                     .chain(schedules::explain(state, &request.object))
                     .chain(volume_backup::explain(state, &request.object))
                     .chain(self.explain_replication(state, &request.object))
@@ -88,7 +83,7 @@ impl Insight for Api {
             })
             .await?;
         if matches!(request.object.trim(), "cluster" | "cluster cluster") {
-            explanations.insert(0, pb::Explanation { object: "cluster".to_owned(), ..Default::default() });
+            explanations.insert(0, Explanation::new(Object::CLUSTER, ObjectState::Ok, []));
         }
         let quorum = self.members().probed_quorum().await;
         if explanations.is_empty() {
@@ -102,9 +97,7 @@ impl Insight for Api {
             ));
         }
         let findings = self.findings(&quorum);
-        for explanation in &mut explanations {
-            self.explain_findings(&findings, explanation);
-        }
+        let explanations = explanations.into_iter().map(|it| self.explain_findings(&findings, it)).collect();
         Ok(Response::new(WhyReply { explanations }))
     }
 
@@ -142,15 +135,15 @@ impl Insight for Api {
 }
 
 /// Explains a member of the Raft group that the state does not know, because it failed before it could register.
-fn unregistered_member(quorum: &Quorum, object: &str) -> Option<pb::Explanation> {
+fn unregistered_member(quorum: &Quorum, object: &str) -> Option<Explanation> {
     let words: Vec<_> = object.split_whitespace().collect();
     let member = quorum.members.iter().find(|member| match words[..] {
         [name] => name == member.name(),
         ["mdm", name] => name == member.name() || name == member.id.to_string(),
         _ => false,
     })?;
-    let cause = pb::Cause { what: "it is a member, and has not registered yet".to_owned(), ..pb::Cause::default() };
-    Some(pb::Explanation { object: format!("mdm {}", member.name()), state: "unknown".to_owned(), causes: vec![cause] })
+    let cause = "it is a member, and has not registered yet".to_owned();
+    Some(Explanation::new(Noun::Mdm.named(member.name()), ObjectState::Unknown, [cause]))
 }
 
 /// Converts an audit event for the API. If it covers several objects, uses the part about `object`.

@@ -9,7 +9,7 @@ use std::{
 use pflex_common::{display::format_duration, registration::quoted};
 use pflex_links::{Fault, MAX_REPORTS, Node, Pair, Plan, Report, State as LinkState};
 use pflex_mdm_core::{
-    health::{Code, Finding, Severity},
+    health::{Code, Finding, Noun, Severity},
     quorum::MdmNode,
     state::{
         State,
@@ -77,7 +77,7 @@ impl Api {
         let limit = if request.limit == 0 { DEFAULT_ROWS } else { MAX_ROWS.min(request.limit as usize) };
         let mdms = self.group().status().members;
         self.read_local_copy(|state| {
-            let is_named = |node| label(state, node).is_some_and(|it| it.split(' ').nth(1) == Some(&request.name));
+            let is_named = |node| label(state, node).is_some_and(|it| it.name == request.name);
             links.retain(|(_, from, link)| request.name.is_empty() || is_named(*from) || is_named(link.peer));
             let rows = links.iter().filter_map(|(avoided, from, link)| row(state, &mdms, *avoided, *from, link));
             Ok(LinksReply { links: rows.take(limit).collect(), total: links.len() as u32 })
@@ -104,7 +104,7 @@ fn row(state: &State, mdms: &BTreeMap<MdmId, MdmNode>, avoided: bool, from: Node
         (_, Node::Client(_)) => return None,
     };
     let pb::LinkReport { state: link_state, probes, lost, rtt_us, .. } = link.to_message();
-    let (from, to) = (label(state, from)?, label(state, link.peer)?);
+    let (from, to) = (label(state, from)?.into(), label(state, link.peer)?.into());
     Some(pb::Link { from, to, address, state: link_state, avoided, probes, lost, rtt_us })
 }
 
@@ -155,7 +155,7 @@ impl Faults<'_> {
                 self.state.health().describe_volumes(&waiting).map(|volumes| format!("; IO to {volumes} waits")),
             );
             let volumes = waiting.iter().filter_map(|id| self.state.volume(*id));
-            related.extend(volumes.map(|volume| format!("volume {}", volume.name)));
+            related.extend(volumes.map(|volume| Noun::Volume.named(&volume.name)));
             cause += self.effect(own, peers);
         } else {
             let left = peers.iter().map(|(_, fault)| fault.held_until.saturating_sub(self.now)).max()?;

@@ -10,7 +10,7 @@ use pflex_mdm_core::{
         Body,
         proto::{MapVolume, MapVolumeIf, RetireNamespace, SetHostConnected, nvme_command::Action},
     },
-    health::{Code, Finding, Severity},
+    health::{Code, Finding, Noun, Severity},
     state::{
         State, listed,
         model::{Access, NvmeGateway, NvmeHost, Sdc},
@@ -50,11 +50,11 @@ struct GatewayView {
 impl Api {
     pub(in crate::api) fn nvme_findings(&self, state: &State) -> Vec<Finding> {
         let (gateways, mut found) = (self.gateway_views(state), Vec::new());
-        let mut add = |code, severity, kind: &str, name: &str, cause: String| {
-            found.push(Finding::new(code, severity, format!("{kind} {name}"), cause).related_to(format!("sdc {name}")));
+        let mut add = |code, severity, noun: Noun, name: &str, cause: String| {
+            found.push(Finding::new(code, severity, noun.named(name), cause).related_to(Noun::Sdc.named(name)));
         };
         for GatewayView { row, .. } in gateways.iter().filter(|gateway| !gateway.row.problem.is_empty()) {
-            add(Code::GatewayDown, Severity::Warning, "gateway", &row.client, row.problem.clone());
+            add(Code::GatewayDown, Severity::Warning, Noun::Gateway, &row.client, row.problem.clone());
         }
         for GatewayView { row, .. } in gateways.iter().filter(|gateway| gateway.row.is_outdated) {
             let left_out = state.nvme().all_hosts().filter(|(_, host)| !serves(row, host));
@@ -64,21 +64,21 @@ impl Api {
                     "its release does not know networks or identifiers, so it does not serve these hosts: {}",
                     listed(&names)
                 );
-                add(Code::GatewayOutdated, Severity::Warning, "gateway", &row.client, why);
+                add(Code::GatewayOutdated, Severity::Warning, Noun::Gateway, &row.client, why);
             }
         }
         for (sdc, host) in state.nvme().all_hosts() {
             if let Some(why) = lost_paths(&gateways, sdc, host) {
                 let severity = if host.is_connected() { Severity::Warning } else { Severity::Info };
-                add(Code::HostNoPath, severity, "host", &sdc.name, why);
+                add(Code::HostNoPath, severity, Noun::Host, &sdc.name, why);
             } else if let Some(why) = locked_volume(state, &gateways, sdc, host) {
-                add(Code::VolumeKeyMissing, Severity::Warning, "host", &sdc.name, why);
+                add(Code::VolumeKeyMissing, Severity::Warning, Noun::Host, &sdc.name, why);
             }
             if let Some(why) = host_problem(state, sdc, host) {
-                add(Code::HostBlocked, Severity::Warning, "host", &sdc.name, why);
+                add(Code::HostBlocked, Severity::Warning, Noun::Host, &sdc.name, why);
             } else if let Some(why) = missing_path(&gateways, sdc, host) {
                 // The cluster itself is healthy, and a single path may be the choice of the host's owner.
-                add(Code::HostSinglePath, Severity::Info, "host", &sdc.name, why);
+                add(Code::HostSinglePath, Severity::Info, Noun::Host, &sdc.name, why);
             }
         }
         found

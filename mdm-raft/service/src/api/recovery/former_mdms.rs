@@ -10,7 +10,7 @@ use pflex_common::{
     certificate::ProcessRole,
     net::{Dial as _, Endpoint, ExpectedPeer},
 };
-use pflex_mdm_core::health::{Code, Finding};
+use pflex_mdm_core::health::{Code, Finding, Noun};
 use pflex_mdm_raft::MemberStatus;
 use pflex_proto::pb::{IdentifyRequest, SupersedeRequest, cluster_client::ClusterClient};
 use tokio::time::timeout;
@@ -64,7 +64,7 @@ async fn stop(api: &Api, address: &str) -> Option<Finding> {
     }
     let is_stopped =
         found.superseded_by != 0 || matches!(timeout(CALL_TIMEOUT, client.supersede(request)).await, Ok(Ok(_)));
-    let (object, what) = (format!("mdm at {address}"), format!("mdm{} from before the restore", found.id));
+    let (object, what) = (Noun::Mdm.named(format!("at {address}")), format!("mdm{} from before the restore", found.id));
     Some(match is_stopped {
         true => Finding::notice(
             Code::FormerMdm,

@@ -2,9 +2,9 @@
 
 use pflex_common::{display::format_ms, monotonic_and_log_time::wall_ms};
 use pflex_mdm_core::{
-    health::{Code, Finding, Severity, standbys},
+    health::{Code, Finding, Noun, ObjectState, Severity, standbys},
     state::{
-        State,
+        Explanation, State,
         model::{Peer, Point, Replication},
     },
 };
@@ -121,7 +121,7 @@ impl Api {
     pub(in crate::api) fn replication_findings(&self, state: &State) -> Vec<Finding> {
         let peers = self.peer_rows(state).into_iter().filter(|peer| !peer.problem.is_empty()).map(|peer| {
             let severity = if peer.replications == 0 { Severity::Info } else { Severity::Warning };
-            Finding::new(Code::PeerUnreachable, severity, format!("peer {}", peer.name), peer.problem)
+            Finding::new(Code::PeerUnreachable, severity, Noun::Peer.named(&peer.name), peer.problem)
         });
         let (mut found, reports) = (Vec::from_iter(peers), self.workers().key_reports(true));
         for replication in state.replications().all_replications() {
@@ -139,24 +139,29 @@ impl Api {
     }
 
     /// Returns the `pflex why` explanation for `replication NAME` or `peer NAME`, before findings are added.
-    pub(in crate::api) fn explain_replication(&self, state: &State, object: &str) -> Option<pb::Explanation> {
+    pub(in crate::api) fn explain_replication(&self, state: &State, object: &str) -> Option<Explanation> {
         let (kind, name) = object.trim().split_once(' ')?;
-        let summary = match kind {
+        let (noun, summary) = match kind {
             "replication" => {
                 let row = self.replication_row(state, state.replications().replication_by_name(name)?);
                 let role = if row.role() == pb::ReplicationRole::Standby { "standby" } else { "primary" };
-                format!("this side is the {role}, with peer {} and an objective of {}", row.peer, format_ms(row.rpo_ms))
+                (
+                    Noun::Replication,
+                    format!(
+                        "this side is the {role}, with peer {} and an objective of {}",
+                        row.peer,
+                        format_ms(row.rpo_ms)
+                    ),
+                )
             }
             "peer" => {
                 let row = self.peer_row(state, state.replications().peer_by_name(name)?);
                 let workers: Vec<_> = row.workers.into_iter().map(|worker| worker.client).collect();
-                format!("workers: {}; replications: {}", workers.join(", "), row.replications)
+                (Noun::Peer, format!("workers: {}; replications: {}", workers.join(", "), row.replications))
             }
             _ => return None,
         };
-        let object = format!("{kind} {name}");
-        let causes = vec![pb::Cause { what: summary, ..pb::Cause::default() }];
-        Some(pb::Explanation { object, state: "ok".to_owned(), causes })
+        Some(Explanation::new(noun.named(name), ObjectState::Ok, [summary]))
     }
 }
 
@@ -234,5 +239,5 @@ fn finding(row: &pb::Replication) -> Option<Finding> {
     let why = if row.problem.is_empty() { why } else { format!("{why} ({})", row.problem) };
     let own_codes = [(ReplicationState::SplitBrain, Code::SplitBrain), (ReplicationState::NoPrimary, Code::NoPrimary)];
     let code = own_codes.iter().find(|(state, _)| *state == row.state()).map_or(Code::ReplicationBehind, |it| it.1);
-    Some(Finding::new(code, severity, format!("replication {}", row.name), why))
+    Some(Finding::new(code, severity, Noun::Replication.named(&row.name), why))
 }

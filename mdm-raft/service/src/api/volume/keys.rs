@@ -4,7 +4,7 @@
 use pflex_common::volume_wrapping_keys::MAX_KEYS;
 use pflex_mdm_core::{
     command::{Answer, Body, proto},
-    health::{Code, Finding},
+    health::{Code, Finding, Noun, Object},
     state::{State, model::Component},
 };
 use pflex_proto::{
@@ -66,7 +66,7 @@ pub(crate) fn truncate_report(mut report: pb::VolumeKeyReport) -> pb::VolumeKeyR
 pub(crate) fn locked_volumes(state: &State, client: Component, report: &pb::VolumeKeyReport) -> Option<Finding> {
     let ids = report.locked_volume_ids.iter().map(|id| VolumeId(*id));
     let mapped = ids.filter(|id| state.mapping(*id, SdcId(client.id)).is_some()).filter_map(|id| state.volume(id));
-    let related: Vec<String> = mapped.map(|volume| format!("volume {}", volume.name)).collect();
+    let related: Vec<Object> = mapped.map(|volume| Noun::Volume.named(&volume.name)).collect();
     let others = if report.locked > 1 { format!(" and {} more", report.locked - 1) } else { String::new() };
     let why = format!("cannot open {}{others}: {}", related.first()?, report.why);
     Some(Finding { related, ..Finding::warning(Code::VolumeKeyMissing, state.component_label(client)?, why) })

@@ -4,15 +4,14 @@ use std::time::{Duration, Instant};
 
 use pflex_common::{display::format_ms, monotonic_and_log_time::wall_ms};
 use pflex_mdm_core::{
-    health::{self, Code, Finding},
+    health::{self, Code, Finding, Noun, ObjectState},
     planner::volume_backup::due,
     state::{
-        State,
+        Explanation, State,
         limits::{MAX_BACKUP_JOBS, MAX_BACKUP_SCHEDULES, MAX_BACKUP_TARGETS},
         model::{BackupRuns, BackupSchedule, BackupTarget, PolicyId},
     },
 };
-use pflex_proto::pb;
 
 use super::{messages::worker_names, review_pause};
 use crate::api::Api;
@@ -59,7 +58,7 @@ impl Api {
     }
 
     fn target_findings(&self, state: &State, target: &BackupTarget, now_ms: u64) -> Vec<Finding> {
-        let warning = |why: String| Finding::warning(Code::BackupFailing, target.object(), why);
+        let warning = |why: String| Finding::warning(Code::BackupFailing, Noun::BackupTarget.named(&target.name), why);
         let mut findings: Vec<Finding> = self.target_problem(state, target).map(warning).into_iter().collect();
         findings.extend(self.observed_findings(state, target, now_ms));
         findings.extend(describe_damage(target).map(warning));
@@ -76,7 +75,7 @@ impl Api {
             let why = format!(
                 "the last backup of volume {name}{others} did not succeed: {failure}; run `pflex backup create {name}` again"
             );
-            let related = failed.iter().map(|(name, _)| format!("volume {name}")).collect();
+            let related = failed.iter().map(|(name, _)| Noun::Volume.named(name)).collect();
             findings.push(Finding { related, ..warning(why) });
         }
         findings
@@ -87,11 +86,15 @@ impl Api {
         let workers = probes.failures(target.id).filter(|(sdc, _)| probes.is_passed_over(target.id, *sdc)).filter_map(
             |(sdc, why)| {
                 let cause = format!("worker {} cannot use it, and gets no jobs: {why}", state.sdc(sdc)?.name);
-                Some(Finding::warning(Code::BackupFailing, target.object(), cause))
+                Some(Finding::warning(Code::BackupFailing, Noun::BackupTarget.named(&target.name), cause))
             },
         );
         let unknown = probes.inventory_failure(target.id).map(|why| {
-            Finding::warning(Code::BackupFailing, target.object(), format!("what it holds is not known: {why}"))
+            Finding::warning(
+                Code::BackupFailing,
+                Noun::BackupTarget.named(&target.name),
+                format!("what it holds is not known: {why}"),
+            )
         });
         let (mut findings, inventory) = (Vec::from_iter(workers.chain(unknown)), probes.inventory(target.id));
         drop(probes);
@@ -107,10 +110,13 @@ impl Api {
         let why = describe_runs(&schedule.runs, schedule.interval_minutes(policy), overdue, now_ms)?;
         let warning = Finding::warning(
             Code::BackupFailing,
-            format!("backup schedule {}", policy.name),
+            Noun::BackupSchedule.named(&policy.name),
             format!("backups to {} {why}", target.name),
         );
-        Some(Finding { related: vec![format!("schedule {}", policy.name), target.object()], ..warning })
+        Some(Finding {
+            related: vec![Noun::Schedule.named(&policy.name), Noun::BackupTarget.named(&target.name)],
+            ..warning
+        })
     }
 
     /// Returns why scheduled backups are late if none has failed. Without `policy` they are those of the metadata.
@@ -129,46 +135,36 @@ impl Api {
 }
 
 /// Returns the `pflex why` explanation for `backup target NAME` or `backup schedule NAME`, before warnings are added.
-pub(in crate::api) fn explain(state: &State, object: &str) -> Option<pb::Explanation> {
+pub(in crate::api) fn explain(state: &State, object: &str) -> Option<Explanation> {
     let object = object.trim();
-    let causes: Vec<String> = match object.strip_prefix("backup schedule ") {
+    let (object, causes): (_, Vec<String>) = match object.strip_prefix("backup schedule ") {
         Some(name) => {
             let policy = state.snapshots().policy_by_name(name)?;
             let describe = |schedule: &BackupSchedule| {
                 let every = format_ms(u64::from(schedule.interval_minutes(policy)) * 60_000);
                 Some(format!("backs up to {} every {every}", state.backups().backup_target(schedule.target)?.name))
             };
-            state
-                .backups()
-                .all_backup_schedules()
-                .filter(|schedule| schedule.policy == policy.id)
-                .filter_map(describe)
-                .collect()
+            let own = state.backups().all_backup_schedules().filter(|schedule| schedule.policy == policy.id);
+            (Noun::BackupSchedule.named(name), own.filter_map(describe).collect())
         }
         None => {
             let target = state.backups().all_backup_targets().find(|target| target.object() == object)?;
             let (workers, jobs) =
                 (worker_names(state, target).join(", "), state.backups().backup_jobs_of(target.id).count());
-            vec![format!("it is at {}; workers: {workers}; unfinished jobs: {jobs}", target.location.url)]
+            let what = format!("it is at {}; workers: {workers}; unfinished jobs: {jobs}", target.location.url);
+            (Noun::BackupTarget.named(&target.name), vec![what])
         }
     };
-    let causes: Vec<_> = causes.into_iter().map(|what| pb::Cause { what, ..pb::Cause::default() }).collect();
-    (!causes.is_empty()).then(|| pb::Explanation { object: object.to_owned(), state: "ok".to_owned(), causes })
+    (!causes.is_empty()).then(|| Explanation::new(object, ObjectState::Ok, causes))
 }
 
 /// Returns the rows of `pflex limits`.
-pub(in crate::api) fn limits(state: &State) -> [pb::Limit; 3] {
+pub(in crate::api) fn limits(state: &State) -> [(&'static str, usize, usize); 3] {
     [
         ("backup targets", state.backups().all_backup_targets().len(), MAX_BACKUP_TARGETS),
         ("backup schedules", state.backups().all_backup_schedules().len(), MAX_BACKUP_SCHEDULES),
         ("unfinished backup jobs", state.backups().all_backup_jobs().len(), MAX_BACKUP_JOBS),
     ]
-    .map(|(name, used, limit)| pb::Limit {
-        name: name.to_owned(),
-        used: used as u64,
-        limit: limit as u64,
-        object: String::new(),
-    })
 }
 
 pub(super) fn no_worker_running(state: &State, target: &BackupTarget) -> String {

@@ -174,7 +174,13 @@ impl feature::Audit {
             Body::ReconfigurePgs(_) if self.summarize_pg_changes().is_none() => return None,
             // A device's recovery report comes in parts, of which only the last gets an audit event, unless one changes
             // a pool.
-            Body::ReportGroups(report) if !report.last && self.pools.changes().next().is_none() && self.recovery().reported_too_late(report).is_empty() => return None,
+            Body::ReportGroups(report)
+                if !report.last
+                    && self.pools.changes().next().is_none()
+                    && self.recovery().reported_too_late(report).is_empty() =>
+            {
+                return None;
+            }
             Body::ReportGroups(report) => self.report_pgs_event(report),
             Body::FreezePg(freeze) => self.pgs().freeze_pg_event(freeze),
             Body::PromotePg(promote) => self.pgs().promote_pg_event(promote),

@@ -11,7 +11,7 @@ use rand::{RngExt as _, seq::SliceRandom as _};
 use super::{coded, codes, creation, id, stop, with_servers};
 use crate::{
     command::{Body, proto},
-    health::{Code, Severity},
+    health::{Code, Noun, Severity},
     state::{
         DeviceReports, DeviceSpace, Operation, PoolSpace,
         limits::OVERCOMMIT_RATIO,
@@ -193,7 +193,7 @@ fn slowed_writers_and_blocked_sealing_are_findings_while_their_primary_reports_t
     let reports = reports(&world, 0, CodedPgReport { writers_slowed: true, sealing_blocked: true, ..sealed(1) });
     let expected = [Code::SealingBlocked, Code::WritersSlowed];
     assert_eq!(codes(&world, &reports), expected.map(|code| (code, Severity::Warning)));
-    assert!(world.assess(&reports).iter().any(|finding| finding.related == ["volume v"]));
+    assert!(world.assess(&reports).iter().any(|finding| finding.related == [Noun::Volume.named("v")]));
     assert_eq!(status(&world, &reports).pgs_slowed, 1);
     let primary = world.pg(0).config.primary.unwrap();
     stop(&mut world, &[primary.get() as u8]);

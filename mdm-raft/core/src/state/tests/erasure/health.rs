@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{
     command::Body,
-    health::{self, Code, Finding, MAX_DAMAGED_TREES, Severity},
+    health::{self, Code, Finding, MAX_DAMAGED_TREES, Noun, Severity},
     quorum::{MemberState, Quorum},
     state::{
         DeviceReports,
@@ -71,12 +71,12 @@ fn too_few_shards_are_critical_and_name_the_volumes() {
     stop(&mut world, &devices[4..6]);
     let critical = [Code::PgsUnavailable, Code::ShardsUnavailable].map(|code| (code, Severity::Critical));
     assert_eq!(found(&world), critical, "the fourth holder is incomplete");
-    assert_eq!(world.state.causes().why("volume v")[0].state, "unavailable");
+    assert_eq!(world.state.causes().why("volume v")[0].state.as_str(), "unavailable");
     assert_found(
         &world,
         "fewer than 4 complete holders of shards in service, so reads of sealed data wait, in volumes v",
     );
-    assert_eq!(health::cluster_state(&world.assess(&DeviceReports::default()), false), "unavailable");
+    assert_eq!(health::cluster_state(&world.assess(&DeviceReports::default()), false).as_str(), "unavailable");
     let waits = world.state.rebuild().rebuild_waits_for(POOL, world.state.log_time());
     assert_eq!(waits, ["1 placement group has too few holders in service to rebuild shards from"]);
 
@@ -154,7 +154,7 @@ fn lost_stripes_concern_every_damaged_volume_in_a_short_finding() {
     let trees: Vec<u64> = (1..=20).map(|n| volume(&world, &format!("v{n}")).vtree.get()).collect();
     let finding = |trees: &[u64]| {
         let found = unreadable(&world, trees);
-        (["v", "v20", "v21"].map(|name| found.related.contains(&format!("volume {name}"))), found.cause)
+        (["v", "v20", "v21"].map(|name| found.related.contains(&Noun::Volume.named(name))), found.cause)
     };
     let (related, cause) = finding(&trees);
     assert_eq!(related, [false, true, false]);
@@ -175,7 +175,7 @@ fn unreadable_data_is_a_lower_bound_and_blocks_resyncs_only_in_a_replicated_pool
         let text = finding.text();
         assert!(text.starts_with("at least 9000 ") && text.contains("restore the volume"), "{text}");
         assert_eq!(text.contains("resync"), blocks_resyncs, "{text}");
-        assert!(finding.related.contains(&"pool p".to_owned()), "{finding:?}");
-        assert_eq!(health::cluster_state(&[finding], false), "unavailable");
+        assert!(finding.related.contains(&Noun::Pool.named("p")), "{finding:?}");
+        assert_eq!(health::cluster_state(&[finding], false).as_str(), "unavailable");
     }
 }

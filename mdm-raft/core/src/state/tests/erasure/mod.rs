@@ -16,7 +16,7 @@ use pflex_proto::{
 use super::testing::world::{GIB, World, create_sds, create_volume, lost, register_sds, returned};
 use crate::{
     command::{Answer, Body, proto},
-    health::{Code, Severity},
+    health::{Code, Noun, Severity},
     state::{DeviceReports, State, model::Pg},
 };
 
@@ -148,7 +148,7 @@ fn codes(world: &World, reports: &DeviceReports) -> Vec<(Code, Severity)> {
     world
         .assess(reports)
         .iter()
-        .filter(|it| it.object == "pool p" && it.code != Code::TooFewPgs)
+        .filter(|it| it.object == Noun::Pool.named("p") && it.code != Code::TooFewPgs)
         .map(|it| (it.code, it.severity))
         .collect()
 }

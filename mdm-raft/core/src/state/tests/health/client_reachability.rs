@@ -61,7 +61,7 @@ fn a_client_that_does_not_reach_a_server_is_named_with_volume_server_and_time() 
     // The unreachable server's primary roles have moved, so none of the client's volumes waits for it.
     world.ok(unreachable_report(1, &[2], &[]));
     assert_eq!(recorded_events(&world).len(), 1, "no new event");
-    assert_eq!(world.state.causes().why("volume v")[0].state, "ok");
+    assert_eq!(world.state.causes().why("volume v")[0].state.as_str(), "ok");
     // A server that is down is no network problem, and a silent client's report is stale.
     world.ok(lost(2, 2));
     assert_eq!(world.state.health().unreachable_servers().count(), 0);

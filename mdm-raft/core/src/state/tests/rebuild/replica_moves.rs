@@ -302,7 +302,10 @@ fn a_server_is_drained_and_removed_at_full_redundancy() {
     assert!(job.why.starts_with("sds s1: is draining"), "{job:?}");
     let [why] = world.state.causes().why("sds s1").try_into().unwrap();
     let expected_text = format!("device 1 is draining: {held} replicas are still to move");
-    assert!(why.state == "being drained" && why.causes.iter().any(|cause| cause.what == expected_text), "{why:?}");
+    assert!(
+        why.state.as_str() == "being drained" && why.causes.iter().any(|cause| cause.what == expected_text),
+        "{why:?}"
+    );
     world.now += 1_000;
     world.ok(set(Setting::MovesPerDevice, 1));
     let most = run_planner(&mut world, &mut planner_state);
@@ -316,7 +319,7 @@ fn a_server_is_drained_and_removed_at_full_redundancy() {
     let job = world.state.rebuild().jobs_of(POOL).next_back().unwrap();
     assert_eq!((job.state, job.pgs_done as usize, job.pgs_left), (JobState::Done, held, 0));
     let [why] = world.state.causes().why("sds s1").try_into().unwrap();
-    assert_eq!(why.state, "drained");
+    assert_eq!(why.state.as_str(), "drained");
     assert_eq!(settle(&mut world, &mut planner_state), 0, "a drained server gets no replicas");
     world.ok(delete(proto::Object::Sds, "s1"));
     assert!(world.state.device(DeviceId(1)).is_none() && world.state.sds(SdsId(1)).is_none());

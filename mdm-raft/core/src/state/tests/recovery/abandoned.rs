@@ -90,7 +90,7 @@ fn an_abandoned_client_loses_its_approval_once_the_recovery_has_ended() {
     assert!(!is_approved(&real));
     let findings = real.assess(&Default::default());
     let loss = findings.iter().find(|finding| finding.code == Code::DataLost).unwrap();
-    assert_eq!(loss.related, ["volume v"], "{}", loss.cause);
+    assert_eq!(loss.related, [crate::health::Noun::Volume.named("v")], "{}", loss.cause);
 }
 
 #[test]

@@ -60,7 +60,10 @@ fn primaries_move_away_in_one_epoch_and_replicas_stay_in_sync() {
     assert_eq!((event.kind.as_str(), event.object.as_str()), ("sds.maintenance", "sds s1"));
     assert!(event.what.starts_with("is in maintenance: ") && event.what.contains("with a new primary"), "{event:?}");
     let [why] = world.state.causes().why("sds s1").try_into().unwrap();
-    assert!(why.state == "in maintenance" && why.causes[1].what.starts_with("it is in maintenance: "), "{why:?}");
+    assert!(
+        why.state.as_str() == "in maintenance" && why.causes[1].what.starts_with("it is in maintenance: "),
+        "{why:?}"
+    );
 
     // Entering maintenance a second time changes nothing.
     let since = world.state.sds(SdsId(1)).unwrap().maintenance;

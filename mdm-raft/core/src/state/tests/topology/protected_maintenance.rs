@@ -53,7 +53,10 @@ fn all_replicas_move_away_before_maintenance_and_return_afterwards() {
         let event = world.state.event(world.state.revision()).unwrap();
         assert!(event.what.starts_with("is draining for protected maintenance: "), "{event:?}");
         let [why] = world.state.causes().why("sds s1").try_into().unwrap();
-        assert!(why.state == "being prepared for maintenance" && why.causes[1].what.contains("exit"), "{why:?}");
+        assert!(
+            why.state.as_str() == "being prepared for maintenance" && why.causes[1].what.contains("exit"),
+            "{why:?}"
+        );
         let held = replicas_on(&world, 1);
         let job = world.state.rebuild().open_job(POOL, JobKind::Drain).unwrap();
         assert_eq!(job.pgs_left as usize, held);

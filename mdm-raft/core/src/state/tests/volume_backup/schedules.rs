@@ -5,7 +5,7 @@ use pflex_proto::ids::LogTime;
 use super::*;
 use crate::{
     command::ErrorCode,
-    health::{Severity, backups},
+    health::{Noun, Severity, backups},
     planner::{
         schedules::Clocks,
         volume_backup::due::{due_backups, is_metadata_overdue, is_overdue},
@@ -190,7 +190,7 @@ fn a_volume_at_its_snapshot_limit_is_reported_and_does_not_stop_the_others() {
     let found =
         backups::findings(&world.state, world.state.backups().backup_target(backup.target).unwrap(), None, WALL_MS);
     assert!(
-        matches!(&found[..], [only] if only.related == ["volume w"] && only.severity == Severity::Warning),
+        matches!(&found[..], [only] if only.related == [Noun::Volume.named("w")] && only.severity == Severity::Warning),
         "{found:?}"
     );
 }

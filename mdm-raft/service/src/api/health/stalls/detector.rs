@@ -8,7 +8,7 @@ use std::{
 
 use pflex_common::display::{format_duration, size::format_size};
 use pflex_mdm_core::{
-    health::{Code, Finding, Severity},
+    health::{Code, Finding, Noun, Object, Severity},
     state::{
         State,
         model::{Component, Kind},
@@ -101,8 +101,8 @@ impl Detector {
                 sample.last_log
             );
             Finding {
-                related: vec![format!("mdm mdm{id}")],
-                ..Finding::warning(Code::MdmLagging, format!("mdm {id}"), why)
+                related: vec![Noun::Mdm.named(format!("mdm{id}"))],
+                ..Finding::warning(Code::MdmLagging, Noun::Mdm.named(id), why)
             }
         };
         behind.into_iter().filter(|(_, _, lag)| *lag >= sample.timeout).map(stall).collect()
@@ -128,7 +128,7 @@ fn black_hole(state: &State, sds: SdsId) -> Option<Finding> {
     let sds = state.sds(sds).filter(|sds| !sds.alive)?;
     let why =
         "it connects to the MDM, but its heartbeats do not arrive: its link seems to drop large packets; check the MTU";
-    Some(Finding::warning(Code::PacketsDropped, format!("sds {}", sds.name), why.to_owned()))
+    Some(Finding::warning(Code::PacketsDropped, Noun::Sds.named(&sds.name), why.to_owned()))
 }
 
 /// Returns at most one stall warning for the client, about its oldest overdue IO.
@@ -141,8 +141,8 @@ fn waiting_io(state: &State, client: Component, waiting: &[pb::WaitingIo], timeo
     let unreached = state.health().unreachable_servers().filter(|(sdc, _)| sdc.id.get() == client.id);
     let explained: BTreeSet<VolumeId> = unreached.flat_map(|(_, server)| server.volumes.iter().copied()).collect();
     overdue.retain(|io| !explained.contains(&VolumeId(io.volume_id)));
-    let label = |io: &pb::WaitingIo| Some(format!("volume {}", state.volume(VolumeId(io.volume_id))?.name));
-    let related: Vec<String> = overdue.iter().filter_map(|io| label(io)).collect();
+    let label = |io: &pb::WaitingIo| Some(Noun::Volume.named(&state.volume(VolumeId(io.volume_id))?.name));
+    let related: Vec<Object> = overdue.iter().filter_map(|io| label(io)).collect();
     let oldest = overdue.into_iter().max_by_key(|io| io.for_ms)?;
     let (volume, waited) = (label(oldest)?, whole_seconds(Duration::from_millis(oldest.for_ms)));
     let others = if related.len() > 1 { format!(" ({} volumes are affected)", related.len()) } else { String::new() };
@@ -155,11 +155,11 @@ fn failed_attachments(state: &State, client: Component, failed: &[pb::WaitingIo]
     let others = if failed.len() > 1 { format!(" (one of {} attachments)", failed.len()) } else { String::new() };
     let cause = format!("{}{others}", failed.first()?.why);
     let volumes = failed.iter().filter_map(|it| state.volume(VolumeId(it.volume_id)));
-    let related = volumes.map(|volume| format!("volume {}", volume.name)).collect();
+    let related = volumes.map(|volume| Noun::Volume.named(&volume.name)).collect();
     Some(Finding { related, ..Finding::warning(Code::AttachmentFailed, state.component_label(client)?, cause) })
 }
 
-fn low_disk_space(object: String, disk: &pb::DiskShortage) -> Option<Finding> {
+fn low_disk_space(object: Object, disk: &pb::DiskShortage) -> Option<Finding> {
     let space = format!("{} of {} free", format_size(disk.free_bytes), format_size(disk.total_bytes));
     let why = if disk.full {
         format!(
@@ -188,7 +188,7 @@ mod tests {
     #[test]
     fn a_job_is_named_after_ten_timeouts_without_progress_and_until_it_advances() {
         let at = |chunks| {
-            let (object, name, hint) = ("pool p".to_owned(), "scrub".to_owned(), "a hint".to_owned());
+            let (object, name, hint) = (Noun::Pool.named("p"), "scrub".to_owned(), "a hint".to_owned());
             let job = JobSample { counters: [1, chunks, 2], object, name, hint };
             Sample { timeout: TIMEOUT, jobs: [(JobKey::Scrub(PoolId(1)), job)].into(), ..Sample::default() }
         };

@@ -8,7 +8,7 @@ use pflex_mdm_core::{
         Body,
         proto::{RecordEvent, record_event::Kind},
     },
-    health::{Code, Finding, Severity},
+    health::{Code, Finding, Object, Severity},
 };
 
 /// A client that is down or cannot reach a server has events of its own.
@@ -23,7 +23,7 @@ const MAX_CHARS: usize = 240;
 
 /// When each finding that has an event was last seen.
 #[derive(Default)]
-pub(super) struct IoEvents(BTreeMap<(Code, String), Duration>);
+pub(super) struct IoEvents(BTreeMap<(Code, Object), Duration>);
 
 impl IoEvents {
     pub(super) fn observe<'a>(&mut self, now: Duration, findings: impl Iterator<Item = &'a Finding>) -> Vec<Body> {
@@ -37,7 +37,7 @@ impl IoEvents {
                 let what = prefix.chars().chain(finding.cause.chars().take(MAX_CHARS)).collect();
                 events.push(Body::RecordEvent(RecordEvent {
                     kind: Kind::IoInterruption.into(),
-                    object: finding.object.clone(),
+                    object: finding.object.to_string(),
                     what,
                     who: None,
                 }));
@@ -49,13 +49,15 @@ impl IoEvents {
 
 #[cfg(test)]
 mod tests {
+    use pflex_mdm_core::health::Noun;
+
     use super::*;
 
     #[test]
     fn each_interruption_gets_one_event() {
         let mut findings: Vec<_> =
-            (0..10).map(|n| Finding::warning(Code::HostNoPath, format!("host {n}"), "")).collect();
-        findings.push(Finding::warning(Code::ClockSkew, "sds 1", ""));
+            (0..10).map(|n| Finding::warning(Code::HostNoPath, Noun::Host.named(n), "")).collect();
+        findings.push(Finding::warning(Code::ClockSkew, Noun::Sds.named(1), ""));
         let mut events = IoEvents::default();
         let counts = [0, 1, 2, 60].map(|now| events.observe(Duration::from_secs(now), findings.iter()).len());
         assert_eq!(counts, [8, 2, 0, 8]);

@@ -2,9 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use pflex_mdm_core::state::{
-    State,
-    model::{BarrierId, JobId, JobKind, JobState},
+use pflex_mdm_core::{
+    health::{Noun, Object},
+    state::{
+        State,
+        model::{BarrierId, JobId, JobKind, JobState},
+    },
 };
 use pflex_proto::ids::{PoolId, VtreeId};
 
@@ -25,8 +28,8 @@ pub(super) enum JobKey {
 #[derive(Clone, Debug)]
 pub(super) struct JobSample {
     pub(super) counters: Counters,
-    /// The pool or volume that a background job works on, as its stall warning names it (`volume v1`).
-    pub(super) object: String,
+    /// The pool or volume that a background job works on.
+    pub(super) object: Object,
     pub(super) name: String,
     /// What the job waits for, or where the operator should look; shown in the stall warning.
     pub(super) hint: String,
@@ -57,7 +60,7 @@ fn replica_jobs(api: &Api, state: &State, jobs: &mut BTreeMap<JobKey, JobSample>
         let left_bytes = in_pool.map(|(_, resync)| resync.left_bytes).fold(0, u64::saturating_add);
         let sample = JobSample {
             counters: [job.pgs_done, job.pgs_left.into(), left_bytes],
-            object: format!("pool {}", pool.name),
+            object: Noun::Pool.named(&pool.name),
             name: job.kind.to_string(),
             hint: format!("{} placement groups are left; see `pflex rebuild list`", job.pgs_left),
         };
@@ -91,7 +94,7 @@ fn scrubs(api: &Api, state: &State, jobs: &mut BTreeMap<JobKey, JobSample>) {
             Some(first) => format!("{} devices have not finished; see `pflex why device {first}`", unfinished.len()),
             None => "it waits for every server to confirm the cluster map".to_owned(),
         };
-        let (counters, object) = ([scrub.pass, chunks, unfinished.len() as u64], format!("pool {}", pool.name));
+        let (counters, object) = ([scrub.pass, chunks, unfinished.len() as u64], Noun::Pool.named(&pool.name));
         jobs.insert(JobKey::Scrub(pool.id), JobSample { counters, object, name: "scrub".to_owned(), hint });
     }
 }
@@ -105,7 +108,7 @@ fn volume_jobs(api: &Api, state: &State, jobs: &mut BTreeMap<JobKey, JobSample>)
         let trouble = reports.into_iter().map(|report| report.trouble).max().filter(|trouble| !trouble.is_empty());
         let sample = JobSample {
             counters: [moving.round.into(), copied_bytes, done_pgs as u64],
-            object: format!("volume {}", volume.name),
+            object: Noun::Volume.named(&volume.name),
             name: "move".to_owned(),
             hint: trouble.unwrap_or_else(|| "check the servers of both pools".to_owned()),
         };
@@ -116,7 +119,7 @@ fn volume_jobs(api: &Api, state: &State, jobs: &mut BTreeMap<JobKey, JobSample>)
         let sample = JobSample {
             // The progress counters of a snapshot barrier never change, because a retry is not progress.
             counters: Counters::default(),
-            object: format!("volume {}", volume.name),
+            object: Noun::Volume.named(&volume.name),
             name: "snapshot barrier".to_owned(),
             hint: barrier.void.clone().unwrap_or_else(|| "check the servers of its pool".to_owned()),
         };

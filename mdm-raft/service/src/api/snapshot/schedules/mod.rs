@@ -21,10 +21,10 @@ use tonic::Status;
 pub(in crate::api) use self::driver::run;
 use pflex_mdm_core::{
     command::{Answer, Body, proto},
-    health::{Code, Finding},
+    health::{Code, Finding, Noun, ObjectState},
     planner::schedules::{Clocks, Failure, RunHistory, next_in_ms, prepare_change, retention, time_zone},
     state::{
-        State,
+        Explanation, State,
         model::{Calendar, Policy, PolicyId, Volume},
     },
 };
@@ -153,8 +153,8 @@ impl Api {
     pub(crate) fn failing_schedules(&self) -> Vec<Finding> {
         let failures = self.schedules().failures().clone();
         let finding = |(id, failure): (PolicyId, Failure)| {
-            let object = self.read_local(|state| Some(format!("schedule {}", state.snapshots().policy(id)?.name)))?;
-            let related = failure.volumes.iter().map(|name| format!("volume {name}")).collect();
+            let object = self.read_local(|state| Some(Noun::Schedule.named(&state.snapshots().policy(id)?.name)))?;
+            let related = failure.volumes.iter().map(|name| Noun::Volume.named(name)).collect();
             Some(Finding { related, ..Finding::warning(Code::ScheduleFailing, object, failure.why) })
         };
         failures.into_iter().filter_map(finding).collect()
@@ -186,7 +186,7 @@ pub(crate) fn level_of(state: &State, snapshot: &Volume) -> Option<u32> {
 }
 
 /// The `pflex why` explanation for `schedule NAME` or a bare name, before failures are added.
-pub(crate) fn explain(state: &State, object: &str) -> Option<pb::Explanation> {
+pub(crate) fn explain(state: &State, object: &str) -> Option<Explanation> {
     let name = object.trim();
     let policy = state.snapshots().policy_by_name(name.strip_prefix("schedule ").unwrap_or(name).trim())?;
     let what = match state.snapshots().volumes_on_policy(policy.id).count() {
@@ -194,9 +194,8 @@ pub(crate) fn explain(state: &State, object: &str) -> Option<pb::Explanation> {
         1 => "1 volume is assigned".to_owned(),
         volumes => format!("{volumes} volumes are assigned"),
     };
-    let causes = vec![pb::Cause { what, ..pb::Cause::default() }];
-    let state = if policy.paused { "paused" } else { "ok" }.to_owned();
-    Some(pb::Explanation { object: format!("schedule {}", policy.name), state, causes })
+    let state = if policy.paused { ObjectState::Paused } else { ObjectState::Ok };
+    Some(Explanation::new(Noun::Schedule.named(&policy.name), state, [what]))
 }
 
 /// Builds the Raft command that creates or changes a snapshot schedule. The time zone is checked here, because applying

@@ -15,7 +15,7 @@ use crate::{
         Body,
         proto::{self, replication_command::Action, worker_step::Step},
     },
-    health::{Code, Finding},
+    health::{Code, Finding, Noun},
     state::tests::{
         snapshot::{lifecycle::delete_volume, schedule_commands::assign_policy},
         testing::world::{World, create_volume, unmap},
@@ -274,5 +274,5 @@ fn key(number: u64) -> Vec<u8> {
 }
 
 fn names(findings: &[Finding], volume: &str) -> bool {
-    findings.iter().any(|finding| finding.related.contains(&format!("volume {volume}")))
+    findings.iter().any(|finding| finding.related.contains(&Noun::Volume.named(volume)))
 }
