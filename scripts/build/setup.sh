@@ -23,7 +23,9 @@ set -euo pipefail
 . "$(dirname "$0")/../lib/lib.sh"
 
 missing=()
-tool() { has "$1" || [ -x "/usr/sbin/$1" ] || [ -x "/sbin/$1" ] || missing+=("$2"); }
+# What a missing package provides, for distributions whose packages have other names.
+declare -A provides=([libclang-dev]='libclang and its headers')
+tool() { has "$1" || [ -x "/usr/sbin/$1" ] || [ -x "/sbin/$1" ] || { missing+=("$2") && provides[$2]=$1; }; }
 libraries() {
   local package
   for package; do
@@ -35,8 +37,12 @@ libraries() {
 libclang() {
   local lib
   [ -n "${LIBCLANG_PATH:-}" ] && return
-  for lib in /usr/lib/llvm-*/lib/libclang.so; do
-    if [ -e "$lib" ] && compgen -G "${lib%/*}/clang/*/include/stddef.h" >/dev/null; then return; fi
+  for lib in /usr/lib/llvm-*/lib/libclang.so /usr/lib{,64}/libclang.so*; do
+    [ -e "$lib" ] || continue
+    # Fedora keeps the library in lib64, and the headers in lib.
+    if compgen -G "${lib%/*}/clang/*/include/stddef.h" || compgen -G "${lib%64/*}/clang/*/include/stddef.h"; then
+      return
+    fi >/dev/null
   done
   missing+=(libclang-dev)
 }
@@ -261,7 +267,11 @@ can_install() {
 
 as_root=() apt_dir=''
 if [ "$(id -u)" != 0 ]; then as_root=(sudo -n); fi
-if [ ${#missing[@]} -gt 0 ]; then
+if [ ${#missing[@]} -gt 0 ] && ! has apt-get; then
+  names=''
+  for package in "${missing[@]}"; do names+="${names:+, }${provides[$package]:-$package}"; done
+  die "install these with your distribution's package manager: $names"
+elif [ ${#missing[@]} -gt 0 ]; then
   can_install "${missing[@]}" ||
     die "these packages are missing and installing them needs root: apt-get install ${missing[*]}"
   say "setup: installing ${missing[*]}"

@@ -49,6 +49,17 @@ fn without_a_terminal_or_the_password_the_set_up_lists_the_packages() {
 }
 
 #[test]
+fn without_apt_the_set_up_names_the_missing_programs() {
+    let dir = tempfile::tempdir().unwrap();
+    for tool in ["bash", "dirname", "env", "id"] {
+        symlink(format!("/usr/bin/{tool}"), dir.path().join(tool)).unwrap();
+    }
+    let (succeeded, output) = bash(r#"PATH=$PWD "$0/scripts/build/setup.sh" build"#, &dir);
+    assert!(!succeeded && output.contains("package manager: gcc, g++, strip, flock"), "{output}");
+    assert!(!output.contains("apt"), "{output}");
+}
+
+#[test]
 fn the_totals_count_every_failure() {
     const PASSED: &str = r#"<testcase name="passes" classname="crate"/>"#;
     const FAILED: &str = "<testcase name=\"fails\" classname=\"crate\">\n<failure type=\"test failure\"/>";
