@@ -14,7 +14,7 @@ const MIN_SOURCES: usize = 500;
 type Version = (u32, u32);
 
 /// Returns the Rust sources below `folder`, without those of builds and hidden folders.
-fn sources(folder: &Path) -> Vec<PathBuf> {
+pub(super) fn sources(folder: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in fs::read_dir(folder).unwrap().map(Result::unwrap) {
         let (path, name) = (entry.path(), entry.file_name().to_string_lossy().into_owned());

@@ -6,3 +6,4 @@ mod fallbacks;
 mod reference;
 mod releases;
 mod scripts;
+mod type_sizes;
