@@ -6,14 +6,13 @@
 
 mod checksummed_payload;
 pub mod daemon;
-pub mod device;
 mod io_authorization;
 mod planted_bugs;
 pub mod publish_device_metrics;
-pub mod replication;
-pub mod store;
 mod worker;
 
 pub use checksummed_payload::Payload;
+pub use pflex_sds_replication as replication;
+pub use pflex_sds_store::{self as store, device};
 #[doc(hidden)]
 pub use worker::decodes_replication;

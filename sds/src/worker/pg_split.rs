@@ -218,7 +218,7 @@ mod tests {
     use crate::{
         device::{Fault, FaultEffect, FaultyDevice, OpKind},
         replication::{Body, Event, Message, RoleName, Round},
-        store::{BlockRange, Client, Lane, OrderedWrite, Origin, PersistedConfig, Run, Store, StoreConfig},
+        store::{BlockRange, Client, Lane, OrderedWrite, Origin, PersistedConfig, Run, Store},
         worker::{event_loop::Worker, testing},
     };
 
@@ -248,7 +248,7 @@ mod tests {
     /// Returns a disk on which PG 0 is complete, in epoch 3, and PG 1 is partially deleted: it has chunks but no row.
     async fn disk() -> (Arc<crate::device::MemoryDevice>, Arc<crate::store::MemoryMeta>) {
         let (device, meta) = testing::disk();
-        let config = StoreConfig::new(testing::CLUSTER, SdsId(1));
+        let config = testing::store_config(1);
         let (mut store, _) = Store::open(Arc::clone(&device) as Arc<_>, Arc::clone(&meta) as Arc<_>, config).unwrap();
         for n in 1..=CHUNKS {
             let pg = pg(pg_of(VtreeId(5), ChunkIndex(n), 2).0);

@@ -8,7 +8,7 @@ pub(super) mod paged_device;
 pub(super) mod power_loss;
 pub(super) mod snapshot_sim;
 
-use std::sync::Arc;
+use std::sync::{Arc, atomic::Ordering};
 
 use pflex_common::{busy_poll::BUSY_POLL_US, monotonic_and_log_time::MonotonicTime, net::TlsContext};
 use pflex_proto::ids::{ClusterId, DeviceId, DeviceUuid, Member, Revision, SdsId};
@@ -17,7 +17,10 @@ use tokio::sync::mpsc;
 use super::{DeviceHandle, Report, WorkerConfig, spawn};
 use crate::{
     device::{Device, MemoryDevice},
-    store::{FormatConfig, Geometry, MemoryMeta, OpenReport, Store, StoreConfig},
+    store::{
+        FormatConfig, Geometry, MemoryMeta, OpenReport, Store, StoreConfig,
+        testing::{PAGING, SHORT_RECENT_LISTS},
+    },
 };
 
 /// The cluster id that the test disks are formatted with.
@@ -67,8 +70,13 @@ pub(super) fn config_of(
     device: Arc<dyn Device>,
     meta: &Arc<MemoryMeta>,
 ) -> (WorkerConfig, mpsc::Receiver<Report>) {
-    let config = StoreConfig::new(CLUSTER, SdsId(n.into()));
-    config_for(n, Store::open(device, Arc::clone(meta) as Arc<_>, config).unwrap())
+    config_for(n, Store::open(device, Arc::clone(meta) as Arc<_>, store_config(n.into())).unwrap())
+}
+
+/// Returns the settings for the store of SDS `n`, with which little data makes it page its rows and scan for versions.
+pub(super) fn store_config(n: u32) -> StoreConfig {
+    SHORT_RECENT_LISTS.store(true, Ordering::Relaxed);
+    StoreConfig { memory: PAGING, ..StoreConfig::new(CLUSTER, SdsId(n)) }
 }
 
 /// Returns the data thread configuration for the open store of device `n` of SDS `n`.

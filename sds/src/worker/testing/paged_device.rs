@@ -13,7 +13,7 @@ use pflex_proto::{ids::*, layer_tree::Tree, pb, sizes_and_chunk_to_pg::pg_of};
 use tokio::sync::mpsc;
 
 use crate::{
-    store::{BlockRange, Client, Lane, MemoryBudget, MemoryMeta, OrderedWrite, Origin, Run},
+    store::{BlockRange, Client, Lane, MemoryBudget, MemoryMeta, OrderedWrite, Origin, Run, testing::PAGING},
     worker::{event_loop::Worker, testing},
 };
 
@@ -100,10 +100,10 @@ impl PagedDevice {
     pub(in crate::worker) fn checkpoint(&mut self) {
         // Each call evicts only part of the rows that were used recently.
         for _ in 0..32 {
-            self.worker.store.set_memory_budget(MemoryBudget { unsaved_bytes: 0, ..MemoryBudget::DEFAULT });
+            self.worker.store.set_memory_budget(MemoryBudget { unsaved_bytes: 0, ..PAGING });
             while self.poll_store() {}
         }
-        self.worker.store.set_memory_budget(MemoryBudget::DEFAULT);
+        self.worker.store.set_memory_budget(PAGING);
     }
 
     /// Ensures that no row is cached.

@@ -5,10 +5,7 @@ use pflex_proto::pb;
 use super::*;
 use crate::{
     device::MemoryDevice,
-    store::{
-        BlockRange, Client, Lane, MemoryMeta, OpenReport, OrderedWrite, Origin, PersistedConfig, Run, Store,
-        StoreConfig,
-    },
+    store::{BlockRange, Client, Lane, MemoryMeta, OpenReport, OrderedWrite, Origin, PersistedConfig, Run, Store},
     worker::{Command, DeviceHandle, gc::stale_replicas::StaleReplicaGc, testing},
 };
 
@@ -169,12 +166,11 @@ use std::sync::{Arc, atomic::Ordering};
 use bytes::Bytes;
 use pflex_proto::ids::{ChunkId, ChunkIndex, Epoch, OperationId, Sequence, Version, VolatilityId, VtreeId};
 
-const CONFIG: StoreConfig = StoreConfig::new(testing::CLUSTER, pflex_proto::ids::SdsId(1));
-
 /// Returns a disk with three chunks of the PG and, if `row` is set, its configuration row.
 async fn disk_with_a_replica(row: bool) -> (Arc<MemoryDevice>, Arc<MemoryMeta>) {
     let (device, meta) = testing::disk();
-    let (mut store, _) = Store::open(Arc::clone(&device) as Arc<_>, Arc::clone(&meta) as Arc<_>, CONFIG).unwrap();
+    let (mut store, _) =
+        Store::open(Arc::clone(&device) as Arc<_>, Arc::clone(&meta) as Arc<_>, testing::store_config(1)).unwrap();
     for number in 1..=3 {
         let data = Bytes::from(vec![7; BlockRange::WHOLE.bytes()]);
         let write = OrderedWrite {
@@ -221,7 +217,7 @@ async fn until_used(device: &DeviceHandle, chunks: u64) {
 async fn stop_and_reopen(device: DeviceHandle, disk: (Arc<MemoryDevice>, Arc<MemoryMeta>)) -> OpenReport {
     device.stop().await;
     device.join().await;
-    Store::open(disk.0, disk.1, CONFIG).unwrap().1
+    Store::open(disk.0, disk.1, testing::store_config(1)).unwrap().1
 }
 
 #[tokio::test]

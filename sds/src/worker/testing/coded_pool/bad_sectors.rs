@@ -29,7 +29,7 @@ impl Pool {
     async fn spoil(&mut self, position: ShardPosition, offset: u16) {
         let n = position.index() as u32 + 1;
         let id = self.worker(1).store.named_stripes(chunk(0)).unwrap()[0].coded.header.id();
-        let at = self.worker(n).store.place_of_shard_block(chunk(0), id, offset);
+        let at = self.worker(n).store.place_of_shard_block(chunk(0), id, offset).unwrap();
         self.disks[&n].0.spoil(at);
         let (_, read) = self.worker(n).store.read_shard(chunk(0), id, BlockRange::new(offset, 1)).unwrap();
         read.await.unwrap_err();

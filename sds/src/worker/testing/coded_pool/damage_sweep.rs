@@ -10,13 +10,10 @@ use std::{
 
 use futures::FutureExt as _;
 use pflex_common::monotonic_and_log_time::MonotonicTime;
-use pflex_proto::{
-    data::RefusalCode,
-    ids::{DeviceId, SdsId},
-};
+use pflex_proto::{data::RefusalCode, ids::DeviceId};
 
 use super::{
-    CLUSTER, Pool,
+    Pool,
     client::{blocks, chunk},
     cluster_map::{Mdm, VOLUME},
     format, run,
@@ -27,7 +24,8 @@ use crate::{
         Extent,
         testing::bugs::{Bug, PLANTED},
     },
-    store::{IfIncomplete, MemoryBudget, OpenError, StoreConfig},
+    store::{IfIncomplete, MemoryBudget, OpenError, StoreConfig, testing::PAGING},
+    worker::testing::store_config,
 };
 
 /// A whole chunk, which a coded pool stores as a stripe.
@@ -80,7 +78,7 @@ impl Sample {
         devices.iter().for_each(|n| pool.worker(*n).store.mark_registered(DeviceId(*n)).unwrap());
         pool.write(WHOLE, Extent::CHUNK).await.unwrap();
         pool.write(SMALL, blocks(0, 2)).await.unwrap();
-        for budget in [MemoryBudget { unsaved_bytes: 0, ..MemoryBudget::DEFAULT }, MemoryBudget::DEFAULT] {
+        for budget in [MemoryBudget { unsaved_bytes: 0, ..PAGING }, PAGING] {
             for _ in 0..10 {
                 pool.running.values_mut().for_each(|node| node.worker.store.set_memory_budget(budget));
                 pool.tick().await;
@@ -92,7 +90,7 @@ impl Sample {
                 let (store, id) = (&mut pool.worker(*n).store, stripe.coded.header.id());
                 regions.insert(
                     (Region::Shard, *n),
-                    [0, 1, 2].map(|at| store.place_of_shard_block(chunk(WHOLE), id, at)).into(),
+                    [0, 1, 2].map(|at| store.place_of_shard_block(chunk(WHOLE), id, at).unwrap()).into(),
                 );
             }
         }
@@ -165,7 +163,7 @@ impl Sample {
     fn is_refused(&self, pool: &mut Pool, n: u32, if_incomplete: IfIncomplete) -> bool {
         let before = &self.pool.running[&n].worker;
         let (registered, journal_groups) = (before.env.own.incarnation, before.store.stats().durable_groups);
-        let config = StoreConfig { registered, journal_groups, if_incomplete, ..StoreConfig::new(CLUSTER, SdsId(n)) };
+        let config = StoreConfig { registered, journal_groups, if_incomplete, ..store_config(n) };
         match pool.start_with(n, config) {
             Err(OpenError::Incomplete { .. }) => true,
             opened => opened.map(|()| false).expect("the device is not refused for good"),

@@ -67,7 +67,9 @@ fn run(test: impl Future<Output = ()>) {
 
 fn format(n: u32, units: u32, self_contained: bool) -> Disk {
     let geometry = Geometry { units, ..Geometry::for_size(1 << 30, 16 << 20).unwrap() };
-    let geometry = if self_contained { geometry.with_metadata().unwrap() } else { geometry };
+    // The metadata's minimum size would take too large a share of these small devices.
+    let geometry =
+        if self_contained { Geometry { units: units - 1, ..geometry.with_metadata().unwrap() } } else { geometry };
     let (device, meta) = (MemoryDevice::new(geometry.total_bytes()), MemoryMeta::new());
     let uuid = DeviceUuid::from_bytes([n as u8 + 1; 16]);
     let format = FormatConfig { cluster: CLUSTER, sds: SdsId(n), uuid, journal_bytes: Some(0), self_contained };
@@ -100,7 +102,7 @@ impl Pool {
     }
 
     fn start(&mut self, n: u32) {
-        self.start_with(n, StoreConfig::new(CLUSTER, SdsId(n))).unwrap();
+        self.start_with(n, super::store_config(n)).unwrap();
     }
 
     fn start_with(&mut self, n: u32, config: StoreConfig) -> Result<(), OpenError> {

@@ -1,0 +1,44 @@
+//! Makes the simulator's PGs of a few chunks behave like large ones: lists have many pages, a resync compares just one
+//! chunk ahead and tracks just one that it cannot copy, and joiners are often full.
+
+use pflex_proto::ids::{DeviceId, PgId};
+
+use super::{store::Data, world::World};
+use crate::{Body, Message, RoleName};
+
+/// The settings and counters of a simulation with small list pages.
+pub(super) struct SmallPages {
+    /// The number of chunks that one page examines.
+    pub(super) chunks: usize,
+    /// The device whose links use a protocol version without paged lists, if there is such a device.
+    old_release: DeviceId,
+    /// The pages that primaries requested after the first, and those that followed another without a request.
+    pub(super) counts: (u64, u64),
+}
+
+impl SmallPages {
+    pub(super) fn on_send(&mut self, message: &mut Message<Data>) {
+        let is_old_link = [message.from.device, message.to.device].contains(&self.old_release);
+        match &mut message.body {
+            Body::JoinStart { paged, .. } if is_old_link => *paged = false,
+            Body::ListMore { .. } => self.counts.0 += 1,
+            Body::VersionList { more: true, .. } => self.counts.1 += 1,
+            _ => {}
+        }
+    }
+}
+
+impl World {
+    pub(super) fn with_small_pages(mut self, seed: u64) -> Self {
+        let (chunks, old_release) = (1 + usize::from(seed % 5 < 2), DeviceId((seed % 11) as u32));
+        self.small_pages = Some(SmallPages { chunks, old_release, counts: (0, 0) });
+        self.nodes.values_mut().for_each(|node| node.resync_backlog = 1);
+        self
+    }
+
+    /// Returns the chance, in percent, that a replica has space for another chunk.
+    pub(super) fn reservation_chance(&self, device: DeviceId, pg: PgId) -> u64 {
+        let is_joiner = || self.nodes[&device].pgs[&pg].status().role == RoleName::Joiner;
+        if self.small_pages.is_some() && self.faulty && is_joiner() { 70 } else { 97 }
+    }
+}
