@@ -1,4 +1,4 @@
-//! Messages between the replicas of a placement group. `worker::peers::wire` encodes them.
+//! Messages between the replicas of a placement group. `worker::network::wire` encodes them.
 //!
 //! Every message carries the epoch and the incarnations of sender and receiver (safety rule S2). A receiver in a newer
 //! epoch rejects the message; a receiver in an older epoch fetches the configuration before acting.

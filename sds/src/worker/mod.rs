@@ -4,14 +4,14 @@
 //! event loop: it takes one event at a time, passes it to a component, runs the replication cores (pure state machines)
 //! and dispatches their effects.
 //!
-//! Each concern is a component with private state:
-//! - client IO: `ClientIo` (sessions) and `Requests`;
-//! - peers: `Links`, `LeaseRenewal`, `ProgressReports` and `DeadPeerDetector`;
-//! - snapshots: `HeadLayers`, `Barriers` and `LayerMerger`;
-//! - coded pools: those in `Erasure`;
-//! - garbage collection: `DeletedVolumeGc` and `StaleReplicaGc`;
-//! - `PersistedConfigs`, `VersionLister`, `ResyncThrottle`, `ScrubScheduler`, `PgSplit`, `VolumeMoves` and
-//!   `UsageAccounting`.
+//! Each concern is a component with private state. The folders are layers, listed from the bottom. A folder imports
+//! only from those before it, which `testing::layers` checks:
+//! 1. `pacing`, `context`: the limits on background work, `Env`, and the interface to the process;
+//! 2. `recovery`, `pg`: the persisted configurations, and the `PgTable` with the cores;
+//! 3. `network`, `peers`: sockets, and the links and leases between devices;
+//! 4. `io`, `disk`: client requests, and reads of the store;
+//! 5. `snapshot`, `volume_move`, `scrub`, `erasure`, `gc`, `stats`: the features that work in the background;
+//! 6. `apply`, `event_loop`: changes that involve several components, and `Worker`.
 //!
 //! `StoreWriter`, `DiskReader` and `ConfigStager` only borrow. A method's parameters name everything else that it may
 //! touch: most often `Env` (always read-only), the store and the `PgTable`. No component sees `Worker` or runs the
@@ -23,40 +23,34 @@
 //! that span several layers take short locks, as do the status fields of [`DeviceCounters`] once per tick. The loop
 //! itself awaits the disk only to split PGs, to stop, and for a chunk row that nothing has prefetched.
 
-mod commands_and_reports;
-mod data_thread_context;
-mod device_handle_and_counters;
+mod apply;
+mod context;
+mod disk;
 mod erasure;
 mod event_loop;
 mod gc;
 mod io;
-mod mdm_recovery_records;
-mod metadata_status;
 mod network;
-mod pacer;
+mod pacing;
 mod peers;
 mod pg;
-mod pg_split;
-mod resync_throttle;
-mod row_queue;
-mod scan_budget;
-mod scrub_cursor;
-mod scrub_scheduler;
+mod recovery;
+mod scrub;
 mod snapshot;
-mod spawn_thread;
 mod stats;
 #[cfg(test)]
 pub(crate) mod testing;
 mod volume_move;
 
-pub(crate) use commands_and_reports::{Accepted, Command, Report};
-pub(crate) use device_handle_and_counters::{DeviceCounters, DeviceHandle};
+pub(crate) use context::{
+    commands::{Accepted, Command, Report, ScrubOrder},
+    handle::{DeviceCounters, DeviceHandle},
+};
 pub(crate) use erasure::SEAL_AGE;
+pub(crate) use event_loop::thread::{WorkerConfig, spawn};
 pub(crate) use gc::{RESTORE_GRACE, stale_replicas::GRACE as STALE_REPLICA_GRACE};
-pub(crate) use scrub_scheduler::ScrubOrder;
-pub(crate) use spawn_thread::{WorkerConfig, spawn};
 
 /// Returns whether the bytes decode as a replication message. For `crates/fuzz/`.
 pub fn decodes_replication(body: &[u8], payload: bytes::Bytes) -> bool {
-    peers::wire::decode(body, payload, &mut peers::wire::LastTrees::default()).is_ok()
+    network::wire::decode(body, payload, &mut network::wire::LastTrees::default()).is_ok()
 }

@@ -11,16 +11,19 @@ use std::{
 use pflex_erasure::{PositionSet, Scheme, StripeId};
 use pflex_proto::{ids::PgId, sizes_and_chunk_to_pg::BLOCK_SIZE};
 
-use super::{
-    coded_event,
-    config::{holders_of, rebuilding_holders},
-    space::PoolSpace,
-};
 use crate::{
     checksummed_payload::Payload,
     replication::{Pg, ResyncDemand, Time, erasure::CodedEvent, limits::TICK},
     store::{Store, shard_pg},
-    worker::{data_thread_context::Env, pg::table::PgTable, resync_throttle::ResyncThrottle},
+    worker::{
+        context::env::Env,
+        io::space::PoolSpace,
+        pacing::resync_throttle::ResyncThrottle,
+        pg::{
+            coding::{coded_event, holders_of, rebuilding_holders},
+            table::PgTable,
+        },
+    },
 };
 
 /// 10,240 rows a second.

@@ -13,9 +13,9 @@ use crate::{
     checksummed_payload::Payload,
     replication::{
         Extent,
-        erasure::{Assembled, CodedBlocks, EncodedStripe, Layout, PartialRead, Piece},
+        erasure::{Assembled, CodedBlocks, EncodedStripe, Layout, Piece},
     },
-    store::{self, ReadData},
+    store,
 };
 
 const BLOCK: usize = BLOCK_SIZE as usize;
@@ -33,17 +33,6 @@ pub(crate) fn encode(
         .ok()?;
     let shards = shards.into_iter().map(|shard| Payload::verified(shard.data, shard.checksums)).collect();
     Some(EncodedStripe { header: Arc::new(header), checksums: data.checksums.to_vec(), shards })
-}
-
-/// Wraps a read that has zeros in place of its `coded` blocks. The bytes of a read-modify-write follow its blocks.
-pub(crate) fn partial_read(
-    local: ReadData,
-    coded: Vec<store::CodedBlocks>,
-    written: &[u8],
-) -> Option<PartialRead<Payload>> {
-    let data = if written.is_empty() { local.data } else { [&local.data[..], written].concat().into() };
-    let coded = coded.into_iter().map(|it| CodedBlocks::new(it.header, it.blocks, it.checksums));
-    Some(PartialRead { local: Payload::verified(data, local.checksums), coded: coded.collect::<Option<_>>()? })
 }
 
 /// Puts the blocks of `stripes` into their places in `local`, once they match their checksums (E10).

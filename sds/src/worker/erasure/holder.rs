@@ -14,7 +14,6 @@ use std::{
 use pflex_erasure::{Shard, ShardPosition, StripeHeader, shard_digest};
 use pflex_proto::ids::{ChunkId, ChunkIndex, Epoch, PgId};
 
-use super::{coded_event, config::holders_of};
 use crate::{
     checksummed_payload::Payload,
     device::DeviceError,
@@ -28,10 +27,13 @@ use crate::{
         shard_pg, shard_stack_of,
     },
     worker::{
-        data_thread_context::Env,
-        io::store_reads::{ReadCompletion, ReadCompletions},
-        pg::table::PgTable,
-        resync_throttle::ResyncThrottle,
+        context::env::Env,
+        disk::reader::{ReadCompletion, ReadCompletions},
+        pacing::resync_throttle::ResyncThrottle,
+        pg::{
+            coding::{coded_event, holders_of},
+            table::PgTable,
+        },
     },
 };
 

@@ -1,32 +1,23 @@
 //! What the data thread does for a coded pool (`docs/dev/erasure-design.md`, whose rules the comments cite).
 //!
 //! For the replication cores it runs the `codec`, reads `rows`, and serves as a `holder`. It also makes the decisions
-//! that span PGs: what to seal (`seal_walk`, `seal_rate`, `sealer`), which writes to admit (`space`), and how fast to audit and
-//! rebuild (`audits`). `event_loop::erasure_steps` connects these. In a replicated pool none of them runs.
+//! that span PGs: what to seal (`seal_walk`, `seal_rate`, `sealer`), and how fast to audit and rebuild (`audits`).
+//! `io::space` admits the writes. `event_loop::erasure_steps` connects these. In a replicated pool none of them runs.
 
-mod absent_holders;
 pub(super) mod audits;
 pub(super) mod codec;
-pub(super) mod config;
-pub(super) mod counters;
 pub(super) mod holder;
-pub(super) mod lost_stripes;
 pub(super) mod rows;
 mod seal_rate;
 mod seal_walk;
 pub(super) mod sealer;
-pub(super) mod space;
-pub(super) mod space_report;
 
 use std::time::Duration;
 
 use pflex_erasure::SealPolicy;
 
-use self::{audits::AuditPacer, holder::ShardServer, rows::RowReader, sealer::Sealer, space::PoolSpace};
-use crate::{
-    checksummed_payload::Payload,
-    replication::{Event, erasure::CodedEvent},
-};
+use self::{audits::AuditPacer, holder::ShardServer, rows::RowReader, sealer::Sealer};
+use crate::worker::io::space::PoolSpace;
 
 /// The default of `seal_age_ms`: the least score at which the policy seals.
 pub(crate) const SEAL_AGE: Duration = Duration::from_secs(30);
@@ -48,8 +39,4 @@ impl Erasure {
         let (holder, rows, space, audits) = Default::default();
         Self { policy: None, holder, rows, sealer: Sealer::new(seal_age), space, audits }
     }
-}
-
-pub(crate) fn coded_event(event: CodedEvent<Payload>) -> Event<Payload> {
-    Event::Coded(Box::new(event))
 }

@@ -9,7 +9,6 @@ use pflex_proto::{
     sizes_and_chunk_to_pg::BLOCK_SIZE,
 };
 
-use super::{codec::partial_read, coded_event};
 use crate::{
     replication::{
         ChunkRange, ListCursor, LiveLayer, Round, Trees,
@@ -17,9 +16,12 @@ use crate::{
     },
     store::{BlockRange, CodedRun, ReadData, ReadError, RowError, Store, shard_stack_of},
     worker::{
-        data_thread_context::Env,
-        io::store_reads::{DiskReader, ReadCompletion},
-        pg::table::PgTable,
+        context::env::Env,
+        disk::{
+            conversions::partial_read,
+            reader::{DiskReader, ReadCompletion},
+        },
+        pg::{coding::coded_event, table::PgTable},
     },
 };
 

@@ -10,14 +10,14 @@ use std::{
 use pflex_erasure::{HolderSpace, LayerUsage, Pace, SealPolicy, WriteAges};
 use pflex_proto::ids::{ChunkId, PgId, Sequence};
 
-use super::{
-    SEAL_AGE,
-    space::{Outlook, PoolSpace},
-};
+use super::SEAL_AGE;
 use crate::{
     replication::Time,
     store::{ChunkFilter, ChunkSummary, Store, is_shard_stack},
-    worker::pg::table::PgTable,
+    worker::{
+        io::space::{Outlook, PoolSpace},
+        pg::table::PgTable,
+    },
 };
 
 /// The stacks that one step examines, in about 0.3 ms.

@@ -12,13 +12,7 @@ use pflex_proto::{
     layer_tree::LayerResolution,
 };
 
-use super::{
-    coded_event,
-    lost_stripes::LostStripes,
-    seal_rate::SealRate,
-    seal_walk::SealWalk,
-    space::{Outlook, PoolSpace},
-};
+use super::{seal_rate::SealRate, seal_walk::SealWalk};
 use crate::{
     checksummed_payload::Payload,
     replication::{
@@ -27,7 +21,15 @@ use crate::{
         limits::MAX_SEALS,
     },
     store::{CodedRun, LayerSums, Store},
-    worker::{data_thread_context::Env, io::in_flight_requests::Requests, pg::table::PgTable},
+    worker::{
+        context::env::Env,
+        io::{
+            requests::Requests,
+            space::{Outlook, PoolSpace},
+        },
+        pg::{coding::coded_event, table::PgTable},
+        scrub::lost_stripes::LostStripes,
+    },
 };
 
 /// How long a PG starts no seal after one has failed, because the next would fail too.

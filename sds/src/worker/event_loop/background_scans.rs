@@ -40,7 +40,7 @@ mod tests {
 
     use crate::{
         store::ChunkFilter,
-        worker::{pacer::Pacer, testing::paged_device::PagedDevice},
+        worker::{pacing::pacer::Pacer, testing::paged_device::PagedDevice},
     };
 
     /// Adds a volume whose chunks each have a block in a snapshot and in the head layer. Returns it and that snapshot.

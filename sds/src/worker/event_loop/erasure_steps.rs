@@ -13,15 +13,15 @@ use crate::{
         erasure::{Assembled, CodedEffect, CodedEvent, ShardRequest, StripeKey},
     },
     worker::{
+        disk::reader::ReadCompletion,
         erasure::{
-            Erasure, codec, coded_event,
-            config::{holders_of, policy_of},
+            Erasure, codec,
             holder::HolderContext,
             sealer::{Repair, SealContext},
-            space::SpaceContext,
-            space_report::SpaceReport,
         },
-        io::store_reads::ReadCompletion,
+        io::space::SpaceContext,
+        peers::space_report::SpaceReport,
+        pg::coding::{coded_event, holders_of, policy_of},
     },
 };
 

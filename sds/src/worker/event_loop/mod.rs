@@ -3,12 +3,14 @@
 
 mod background_scans;
 pub(super) mod busy_poll;
-pub(super) mod dispatch_effects;
+mod effects;
 mod erasure_steps;
-pub(super) mod group_commit_wait;
+pub(super) mod group_commit;
+mod handshake;
 mod held_frames;
 mod load_control;
-pub(super) mod map_barrier_split_steps;
+mod steps;
+pub(super) mod thread;
 
 use std::{
     future::{poll_fn, ready},
@@ -26,40 +28,37 @@ use tokio::{
     time::MissedTickBehavior,
 };
 
+use self::{handshake::accept, thread::WorkerConfig};
 use super::{
-    commands_and_reports::Command,
-    data_thread_context::Env,
-    device_handle_and_counters::DeviceCounters,
-    erasure::{Erasure, audits::AuditPacer, space_report::LinkReport},
+    context::{commands::Command, env::Env, handle::DeviceCounters},
+    disk::reader::{ReadCompletion, ReadCompletions},
+    erasure::{Erasure, audits::AuditPacer},
     gc::{
-        select_deleted_volumes::{DeletedVolumeGc, GC_SCAN_INTERVAL},
+        deleted_volumes::{DeletedVolumeGc, GC_SCAN_INTERVAL},
         stale_replicas::{self, RowDeleted, StaleReplicaGc},
     },
     io::{
-        client_request_admission::ClientIo,
-        in_flight_requests::{RequestContext, Requests},
-        store_reads::{ReadCompletion, ReadCompletions},
+        admission::ClientIo,
+        heads::HeadLayers,
+        requests::{RequestContext, Requests},
     },
-    mdm_recovery_records::{persist_pg_configs::PersistedConfigs, snapshot_trees_to_persist::PersistedTrees},
     network::{
         connection_table::{Connections, Inboxes, RemoteEnd},
         connection_tasks::Incoming,
-        handshake::accept,
+        remote_jobs::RemoteJobs,
     },
-    pacer::{Pacer, remote_jobs::RemoteJobs},
+    pacing::{pacer::Pacer, resync_throttle::ResyncThrottle, scan_budget::ScanBudget},
     peers::{
         dead_peer_detection::{self, DeadPeerDetector},
-        dial_and_accept_links::{LinkContext, LinkUp, Links},
         lease_renewal::LeaseRenewal,
+        links::{LinkContext, LinkUp, Links},
         progress::ProgressReports,
+        space_report::LinkReport,
     },
-    pg::{damage_report::DamageReport, table::PgTable, version_lister::VersionLister},
-    pg_split::PgSplit,
-    resync_throttle::ResyncThrottle,
-    scan_budget::ScanBudget,
-    scrub_scheduler::ScrubScheduler,
-    snapshot::{barrier::Barriers, merge_layers::LayerMerger, write_layer_and_barrier_gate::HeadLayers},
-    spawn_thread::WorkerConfig,
+    pg::{split::PgSplit, table::PgTable, version_lister::VersionLister},
+    recovery::{configs::PersistedConfigs, trees::PersistedTrees},
+    scrub::{ScrubScheduler, damage_report::DamageReport},
+    snapshot::{barrier::Barriers, merger::LayerMerger},
     stats::space_usage::UsageAccounting,
     volume_move::{VolumeMoves, target::on_source_frame},
 };
@@ -70,7 +69,7 @@ use crate::{
     store::{self, MetaError, Store},
 };
 use busy_poll::BusyPoll;
-use group_commit_wait::GroupCommit;
+use group_commit::GroupCommit;
 use held_frames::{HeldFrames, needed_chunk};
 
 /// Maximum number of network frames that the event loop processes before it checks its other sources.
@@ -81,7 +80,7 @@ const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(1);
 const TOKEN_REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The event loop of one device's data thread. It owns the components and lends each what it needs. The fields are
-/// visible to `dispatch_effects`, `map_barrier_split_steps` and tests; no component refers to this type.
+/// visible to tests; no component refers to this type.
 pub(super) struct Worker {
     pub(super) env: Env,
     pub(super) store: Store,
@@ -533,7 +532,7 @@ impl Worker {
         let (HeldByInbox { peers, clients }, now) = (&mut self.held, MonotonicTime::now());
         let longest_wait = peers.longest_wait(&self.store, now).max(clients.longest_wait(&self.store, now));
         self.env.counters.set_held_frames(peers.count() + clients.count(), longest_wait);
-        super::stats::publish_counters::publish(
+        super::stats::counters::publish(
             &self.env,
             &self.store,
             &self.pgs,

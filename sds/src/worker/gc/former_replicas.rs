@@ -4,13 +4,13 @@
 
 use pflex_proto::ids::{PgId, Sequence};
 
-use super::select_deleted_volumes::{PURGE_BATCH, is_map_trusted};
+use super::deleted_volumes::{PURGE_BATCH, is_map_trusted};
 use crate::{
     replication::{Event, RoleName},
     store::{ApplyError, OperationSnapshot, Store},
     worker::{
-        data_thread_context::Env,
-        pg::{local_replica_state::LocalReplica, table::PgTable},
+        context::env::Env,
+        pg::{replica::LocalReplica, table::PgTable},
     },
 };
 

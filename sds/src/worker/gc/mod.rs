@@ -1,8 +1,8 @@
 //! Garbage collection of deleted volumes and of stale replicas.
 
+pub(super) mod deleted_volumes;
 pub(super) mod former_replicas;
-pub(super) mod purge_deleted_volumes;
-pub(super) mod select_deleted_volumes;
+pub(super) mod purge;
 pub(super) mod stale_replicas;
 
 /// The default of `restore_grace_s`: a day, because an operator may notice late that the wrong backup was restored.

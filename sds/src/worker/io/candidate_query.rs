@@ -13,15 +13,17 @@ use pflex_proto::{
     sizes_and_chunk_to_pg::{CHUNK_SIZE, pg_of},
 };
 
+use super::heads::HeadLayers;
 use crate::{
     io_authorization::{AdmissionError, Authorization},
     replication::ChunkEntry,
     store::{ChunkFilter, ChunkSummary, Store},
     worker::{
-        data_thread_context::Env,
-        pg::table::PgTable,
-        pg_split::{PgCountComparison, compare_pg_counts},
-        snapshot::write_layer_and_barrier_gate::HeadLayers,
+        context::env::Env,
+        pg::{
+            split::{PgCountComparison, compare_pg_counts},
+            table::PgTable,
+        },
     },
 };
 

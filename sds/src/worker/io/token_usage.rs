@@ -6,7 +6,7 @@ use pflex_proto::{ids::TokenId, pb::TokenUse};
 
 use crate::{
     io_authorization::{BadTokens, Source, TokenFault, to_proto},
-    worker::{commands_and_reports::Report, data_thread_context::Env},
+    worker::context::{commands::Report, env::Env},
 };
 
 /// Maximum number of IO tokens in one usage report. In per-io mode every operation has its own token.

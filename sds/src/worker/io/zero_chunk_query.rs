@@ -12,12 +12,12 @@ use pflex_proto::{
     sizes_and_chunk_to_pg::CHUNK_SIZE,
 };
 
-use super::candidate_query::may_have_data;
+use super::{candidate_query::may_have_data, heads::HeadLayers};
 use crate::{
     io_authorization::{AdmissionError, Authorization, IoIntent},
     replication::ChunkEntry,
     store::{ChunkSummary, Store},
-    worker::{data_thread_context::Env, pg::table::PgTable, snapshot::write_layer_and_barrier_gate::HeadLayers},
+    worker::{context::env::Env, pg::table::PgTable},
 };
 
 /// Returns which of the `chunks` chunks starting at `io.chunk` have their primary here and are zeros.
@@ -92,7 +92,7 @@ pub(super) mod tests {
         io_authorization::{test_authorization, test_map},
         replication::{CoreConfig, Event},
         store::{BlockRange, Client, Lane, OrderedWrite, Origin, Run},
-        worker::{event_loop::Worker, io::zero_chunk_query::find_zeros, testing},
+        worker::{event_loop::Worker, testing},
     };
 
     pub(crate) const PG: PgId = PgId { pool: PoolId(1), index: pflex_proto::ids::PgIndex(0) };
@@ -105,7 +105,7 @@ pub(super) mod tests {
         let mut worker = Worker::new(config, Arc::default(), commands);
         worker.env.map = Arc::new(test_map(1));
         worker.env.log_time.observe(1, LogTime(10), MonotonicTime::now());
-        worker.pgs.get_or_create(&worker.links, PG);
+        worker.pgs.get_or_create(worker.links.connected(), PG);
         worker
     }
 

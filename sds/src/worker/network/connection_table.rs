@@ -16,8 +16,9 @@ use tokio_util::sync::DropGuard;
 use super::{
     connection_tasks::{self, Incoming, Outgoing},
     credits::{Credits, Traffic},
+    wire::LastTrees,
 };
-use crate::{io_authorization::ConnectionId, worker::peers::wire::LastTrees};
+use crate::io_authorization::ConnectionId;
 
 /// Capacity of the queue of client frames. More would only add latency, because the sockets buffer frames too.
 const CLIENT_INBOX_CAPACITY: usize = 256;

@@ -16,12 +16,12 @@ use pflex_proto::ids::{DeviceId, Incarnation, Member};
 use tokio::sync::mpsc;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::dial_and_accept_links::Links;
+use super::links::Links;
 use crate::{
     io_authorization::ConnectionId,
     replication::{Event, limits::LEASE_GRANTED},
     worker::{
-        data_thread_context::Env,
+        context::env::Env,
         network::connection_table::{Connections, RemoteEnd},
         pg::table::PgTable,
     },

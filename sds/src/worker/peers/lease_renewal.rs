@@ -6,11 +6,15 @@ use bytes::Bytes;
 use pflex_common::{frame_io::Frame, monotonic_and_log_time::MonotonicTime};
 use pflex_proto::{frame::FrameKind, ids::Member};
 
-use super::{dial_and_accept_links::Links, wire};
+use super::links::Links;
 use crate::{
     io_authorization::ConnectionId,
     replication::limits,
-    worker::{data_thread_context::Env, network::connection_table::Connections, pg::table::PgTable},
+    worker::{
+        context::env::Env,
+        network::{connection_table::Connections, wire},
+        pg::table::PgTable,
+    },
 };
 
 /// Minimum interval between two rounds of lease requests.

@@ -11,15 +11,15 @@ use std::{
 
 use pflex_proto::{data::Progress, frame::FrameKind, ids::DeviceId};
 
-use super::dial_and_accept_links::Links;
+use super::{
+    links::Links,
+    space_report::{LinkReport, SpaceReport},
+};
 use crate::{
     io_authorization::ConnectionId,
     replication::{LinkProgress, PeerProgress, Time, limits::TICK},
     store::{Store, Ticket},
-    worker::{
-        erasure::space_report::{LinkReport, SpaceReport},
-        network::connection_table::Connections,
-    },
+    worker::network::connection_table::Connections,
 };
 
 pub(crate) const REPORT_INTERVAL: Duration = Duration::from_millis(200);

@@ -11,12 +11,11 @@ use pflex_proto::{
     pg_config::PgConfig,
 };
 
-use super::local_replica_state::LocalReplica;
+use super::replica::LocalReplica;
 use crate::{
     checksummed_payload::Payload,
     replication::{self, Effect, Event, Leases, Pg, Recovered, ResyncDemand, Time, Trees},
     store::{self, PgReport, PoolPgCount, Store},
-    worker::peers::dial_and_accept_links::Links,
 };
 
 /// The replication state machines ("cores") of all PGs on one device, with the state that they share.
@@ -86,15 +85,15 @@ impl PgTable {
     }
 
     /// Returns this device's replica of a PG, creating it on first use: the primary may learn of a configuration before
-    /// this device does.
-    pub(crate) fn get_or_create(&mut self, links: &Links, pg: PgId) -> &mut LocalReplica {
+    /// this device does. `peers` are the connected ones.
+    pub(crate) fn get_or_create(&mut self, peers: impl Iterator<Item = Member>, pg: PgId) -> &mut LocalReplica {
         let Self { replicas, recovered, leases, own, events, trees, .. } = self;
         replicas.entry(pg).or_insert_with(|| {
             let recovered = recovered.remove(&pg).map(recovered_state).unwrap_or_default();
             if !trees.is_empty() {
                 events.push_back((pg, Event::Trees(Arc::clone(trees))));
             }
-            events.extend(links.connected().map(|member| (pg, Event::<Payload>::PeerConnected(member))));
+            events.extend(peers.map(|member| (pg, Event::<Payload>::PeerConnected(member))));
             LocalReplica::new(Pg::new(pg, *own, recovered, leases))
         })
     }
@@ -225,7 +224,14 @@ impl PgTable {
     }
 
     /// Creates PG `child` with the state that it inherits from `pg`. The store has been split already.
-    pub(crate) fn split_off(&mut self, store: &Store, links: &Links, pg: PgId, child: PgId, into: PoolPgCount) {
+    pub(crate) fn split_off(
+        &mut self,
+        store: &Store,
+        peers: impl Iterator<Item = Member>,
+        pg: PgId,
+        child: PgId,
+        into: PoolPgCount,
+    ) {
         // The child's replica may exist already, created by a message from a primary that split earlier.
         let earlier = self.replicas.remove(&child);
         let split_off = self.replicas.get_mut(&pg).map(|parent| {
@@ -238,7 +244,7 @@ impl PgTable {
             self.recovered.insert(child, report);
         }
         if let Some(LocalReplica { core, .. }) = earlier {
-            self.get_or_create(links, child).core.adopt_early_message(core);
+            self.get_or_create(peers, child).core.adopt_early_message(core);
         }
     }
 

@@ -17,14 +17,15 @@ use pflex_proto::{
 };
 use tokio::sync::mpsc;
 
-use super::{
-    data_search::DataSearch,
-    write_layer_and_barrier_gate::{BarrierAttempt, HeadLayers},
-};
+use super::data_search::DataSearch;
 use crate::{
     replication::Time,
     store::Store,
-    worker::{data_thread_context::Env, pg::table::PgTable},
+    worker::{
+        context::env::Env,
+        io::heads::{BarrierAttempt, HeadLayers},
+        pg::table::PgTable,
+    },
 };
 
 /// Limit on the running queries for data, each of which is an operator's dry run of a shrink. Beyond it the oldest

@@ -14,7 +14,7 @@ use pflex_proto::{
 
 use crate::{
     store::{ChunkFilter, RowError, Store},
-    worker::{io::candidate_query::may_have_data, row_queue::RowQueue},
+    worker::{io::candidate_query::may_have_data, pacing::row_queue::RowQueue},
 };
 
 /// Chunks examined in one event loop iteration.

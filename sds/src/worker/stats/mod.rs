@@ -1,5 +1,4 @@
 //! What a data thread measures for heartbeats and metrics.
 
-pub(super) mod io_rates;
-pub(super) mod publish_counters;
+pub(super) mod counters;
 pub(super) mod space_usage;

@@ -41,7 +41,7 @@ fn pair() -> [Worker; 2] {
     for (worker, peer) in workers.iter_mut().zip(members.into_iter().rev()) {
         worker.links.tap = Some(Vec::new());
         worker.store.set_spare_units(SPARE);
-        worker.pgs.get_or_create(&worker.links, pg);
+        worker.pgs.get_or_create(worker.links.connected(), pg);
         worker.pgs.push(pg, Event::PeerConnected(peer));
         worker.pgs.push(pg, Event::Config { config: config.clone(), joiners: Vec::new() });
     }

@@ -15,7 +15,7 @@ use tokio::{sync::mpsc, task::LocalSet};
 use super::many_chunks::{pg, worker_of};
 use crate::{
     replication::{Body, CoreConfig, Event, Time},
-    worker::{Report, ScrubOrder, event_loop::Worker, io::store_reads::ReadCompletion, peers::wire},
+    worker::{Report, ScrubOrder, disk::reader::ReadCompletion, event_loop::Worker, network::wire},
 };
 
 const CHUNKS: u64 = 1_300;
@@ -33,7 +33,7 @@ impl Node {
         let (mut worker, reports) = worker_of(n, 1, chunks).await;
         let (sender, reads) = mpsc::unbounded_channel();
         (worker.read_completions, worker.links.tap) = (sender, Some(Vec::new()));
-        worker.pgs.get_or_create(&worker.links, pg(0));
+        worker.pgs.get_or_create(worker.links.connected(), pg(0));
         Self { worker, reads, reports }
     }
 

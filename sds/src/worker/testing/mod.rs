@@ -3,6 +3,7 @@
 mod coded_pool;
 mod grants;
 mod large_pg;
+mod layers;
 pub(super) mod many_chunks;
 pub(super) mod paged_device;
 pub(super) mod power_loss;

@@ -43,7 +43,7 @@ impl PagedDevice {
     pub(in crate::worker) fn new(units: u32) -> Self {
         let (device, meta) = testing::disk_with(1, units);
         let mut worker = Worker::new(testing::config(device, &meta).0, Arc::default(), mpsc::channel(1).1);
-        worker.pgs.get_or_create(&worker.links, PgId { pool: POOL, index: PgIndex(0) });
+        worker.pgs.get_or_create(worker.links.connected(), PgId { pool: POOL, index: PgIndex(0) });
         worker.merger.set_reported_revisions(Arc::new([(1, u64::MAX), (2, u64::MAX)].into()));
         let (volumes, trees) = Default::default();
         Self { worker, meta, volumes, trees, primaries: (0..PG_COUNT).collect(), last_id: 0, sequence: 0 }

@@ -1,32 +1,33 @@
 //! This device's part in volume moves, which copy volumes into a new layer tree.
 //!
 //! As a primary in the source tree, the device scans the chunk stacks of its PGs once per round
-//! ([`copy_round_progress`]) and sends the round's layers to the primaries of the target tree ([`source`]). As a
+//! ([`round`]) and sends the round's layers to the primaries of the target tree ([`source`]). As a
 //! primary in the target tree, it orders the blocks like any write ([`target`]).
 //!
 //! No progress is persisted. Closed layers never change (layer rule L16), so a PG's next primary simply copies them
 //! again.
 
-mod copy_round_progress;
+mod round;
 mod source;
 pub(super) mod target;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use pflex_proto::{
-    data::IoHeader,
     ids::{PgId, VolumeId, VtreeId},
     layer_tree::Move,
 };
 
-use self::{copy_round_progress::MoveRound, source::Piece};
+use self::{round::MoveRound, source::Piece};
 use crate::{
     replication::{RequestId, Time},
     store::Store,
     worker::{
-        data_thread_context::Env, io::in_flight_requests::Requests, network::connection_table::Connections,
-        peers::dial_and_accept_links::Links, pg::table::PgTable, pg_split::PgSplit,
-        snapshot::write_layer_and_barrier_gate::HeadLayers,
+        context::env::Env,
+        io::{heads::HeadLayers, requests::Requests},
+        network::connection_table::Connections,
+        peers::links::Links,
+        pg::{split::PgSplit, table::PgTable},
     },
 };
 
@@ -68,11 +69,6 @@ impl VolumeMoves {
     /// Notes that the store may have read a row that a volume move waits for.
     pub(super) const fn on_store_progress(&mut self) {
         self.has_work |= self.awaits_rows;
-    }
-
-    /// Returns whether a client write may proceed; `false` if it is throttled to let a move catch up.
-    pub(super) fn admits_write(&mut self, io: &IoHeader) -> bool {
-        self.outgoing.get_mut(&io.chunk.vtree).is_none_or(|round| round.admits_write(io))
     }
 
     /// Stops copying a PG whose primary is no longer here, because the local replica may be deleted in mid-scan.

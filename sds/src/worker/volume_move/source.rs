@@ -20,18 +20,17 @@ use pflex_proto::{
     sizes_and_chunk_to_pg::{BLOCK_SIZE, BLOCKS_PER_CHUNK, pg_of},
 };
 
-use super::copy_round_progress::{CopyStep, MoveRound, NO_SPACE};
+use super::round::{CopyStep, MoveRound, NO_SPACE};
 use crate::{
     checksummed_payload::Payload,
     replication::{ClientKey, ClientRead, Event, Extent, Head, Outcome, RequestId, Time},
     store::{ChunkFilter, RowError, Store, end_of_tree},
     worker::{
-        data_thread_context::Env,
-        io::in_flight_requests::is_zeros,
+        context::env::Env,
+        io::{heads::HeadLayers, requests::is_zeros},
         network::{connection_table::Connections, connection_tasks::MAX_UNSENT_BYTES},
-        peers::dial_and_accept_links::Links,
+        peers::links::Links,
         pg::table::PgTable,
-        snapshot::write_layer_and_barrier_gate::HeadLayers,
         volume_move::{MoveContext, VolumeMoves},
     },
 };
@@ -228,7 +227,7 @@ impl VolumeMoves {
 
 /// Starts listing the chunks to copy in the PGs whose primary is here and that this round has not finished.
 fn begin_listing(env: &Env, heads: &HeadLayers, pgs: &PgTable, tree: VtreeId, round: &mut MoveRound) {
-    let is_primary = |replica: &crate::worker::pg::local_replica_state::LocalReplica| {
+    let is_primary = |replica: &crate::worker::pg::replica::LocalReplica| {
         replica.core.is_serving()
             && replica.config.as_ref().is_some_and(|newest| newest.primary == Some(env.own.device))
     };

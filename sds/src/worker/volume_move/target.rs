@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use pflex_common::{frame_io::Frame, monotonic_and_log_time::MonotonicTime};
 use pflex_proto::{
-    data::{CopyRequest, ExecutedWrite, RefusalCode},
+    data::{CopyRequest, ExecutedWrite, IoHeader, RefusalCode},
     frame::FrameKind,
     ids::{ChunkId, LayerId, OperationId, PgId, VolumeId},
     sizes_and_chunk_to_pg::pg_of,
@@ -20,10 +20,10 @@ use crate::{
     replication::{ClientKey, ClientWrite, Extent, Head, WriteKind},
     store::BlockRange,
     worker::{
-        data_thread_context::Env,
+        context::env::Env,
         io::{
-            in_flight_requests::{RequestContext, Requests},
             pending_requests::{PendingRequest, RequestKind},
+            requests::{MoveAdmission, RequestContext, Requests},
             trace_spans::RequestSpan,
         },
         network::connection_tasks::copied_if_small,
@@ -106,7 +106,11 @@ pub(in crate::worker) fn on_copy(
     }
 }
 
-impl VolumeMoves {
+impl MoveAdmission for VolumeMoves {
+    fn admits_write(&mut self, io: &IoHeader) -> bool {
+        self.outgoing.get_mut(&io.chunk.vtree).is_none_or(|round| round.admits_write(io))
+    }
+
     fn head_of_copy(
         &self,
         env: &Env,

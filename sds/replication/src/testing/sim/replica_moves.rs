@@ -129,7 +129,7 @@ impl World {
         node.pgs.insert(pg, core);
     }
 
-    /// Delivers a configuration to a device (`worker::pg::configs_from_cluster_map`, `worker::gc::stale_replicas`).
+    /// Delivers a configuration to a device (`worker::apply::configs`, `worker::gc::stale_replicas`).
     pub(super) fn configure(&mut self, device: DeviceId, pg: PgId, update: PgUpdate) -> Result<(), String> {
         let PgUpdate { config, joiners, replicas, leaving, trusted, is_split, trees } = update;
         self.deliver_trees(device, trees)?;

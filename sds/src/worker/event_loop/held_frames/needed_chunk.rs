@@ -10,10 +10,7 @@ use pflex_proto::{
     ids::{ChunkId, Epoch, LayerId, PgId, SessionId},
 };
 
-use crate::worker::{
-    network::{connection_table::RemoteEnd, connection_tasks::io_header},
-    peers::wire,
-};
+use crate::worker::network::{connection_table::RemoteEnd, connection_tasks::io_header, wire};
 
 /// Returns the chunk stack that handling `frame` will read or change. A client without an open session causes no read.
 /// One with a session can cause one read of a row per frame before its token is checked.

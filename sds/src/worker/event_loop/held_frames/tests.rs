@@ -36,7 +36,7 @@ use crate::{
         Accepted, Command, DeviceCounters,
         event_loop::{MAX_BATCH, Worker},
         gc::stale_replicas::StaleReplicaGc,
-        peers::wire::{self, LastTrees, LeaseMessage},
+        network::wire::{self, LastTrees, LeaseMessage},
         stats::space_usage::UsageAccounting,
         testing,
     },
@@ -101,7 +101,7 @@ impl Fixture {
         worker.env.map = Arc::new(map);
         worker.env.log_time.observe(1, LogTime(10), MonotonicTime::now());
         worker.clients.set_secrets(&worker.env, vec![secret()]);
-        worker.pgs.get_or_create(&worker.links, PG);
+        worker.pgs.get_or_create(worker.links.connected(), PG);
         let in_sync = if is_primary { vec![own] } else { vec![PEER, own] };
         let config = CoreConfig {
             pg: PG,

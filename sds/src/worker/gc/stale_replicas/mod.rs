@@ -29,14 +29,15 @@ use pflex_proto::{
 };
 use tokio::sync::mpsc;
 
-use super::select_deleted_volumes::PURGE_BATCH;
+use super::deleted_volumes::PURGE_BATCH;
 use crate::{
     replication::{Event, RoleName},
     store::{DropProgress, MetaError, Store, shard_pg},
     worker::{
-        data_thread_context::Env, erasure::config::complete_positions,
-        mdm_recovery_records::persist_pg_configs::PersistedConfigs, pg::table::PgTable, pg_split::missed_split,
-        resync_throttle::ResyncThrottle,
+        context::env::Env,
+        pacing::resync_throttle::ResyncThrottle,
+        pg::{coding::complete_positions, split::missed_split, table::PgTable},
+        recovery::configs::PersistedConfigs,
     },
 };
 

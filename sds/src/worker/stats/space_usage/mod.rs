@@ -31,7 +31,7 @@ use self::{
 };
 use crate::{
     store::Store,
-    worker::{data_thread_context::Env, row_queue::RowQueue, snapshot::merge_layers::LayerMerger},
+    worker::{context::env::Env, pacing::row_queue::RowQueue, snapshot::merger::LayerMerger},
 };
 
 /// The work in one event loop iteration, in chunks without layers: about 0.1 ms.

@@ -13,7 +13,7 @@ use pflex_proto::{
 use super::counts::{Basis, Counts, OTHER_POOL, Volumes};
 use crate::{
     store::{ChunkFilter, ChunkSummary, PlainChunks, Store, VolumeAccumulator},
-    worker::row_queue::RowQueue,
+    worker::pacing::row_queue::RowQueue,
 };
 
 /// A segment is split after this many chunks if half as many follow. One write causes a count of its whole segment,

@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     store::{Store, VolumeAccumulator, end_of_tree},
-    worker::row_queue::RowQueue,
+    worker::pacing::row_queue::RowQueue,
 };
 
 /// One tree's figures, and the pass that updates them.

@@ -18,12 +18,10 @@ use crate::{
     checksummed_payload::Payload,
     io_authorization::{Authorization, ConnectionId, test_authorization},
     replication::{ClientKey, ClientWrite, Extent, Head, WriteKind},
-    worker::{
-        io::{
-            pending_requests::{PendingRequest, RequestKind},
-            trace_spans::RequestSpan,
-        },
-        snapshot::barrier_io_queue::AdmittedRequest,
+    worker::io::{
+        gate::AdmittedRequest,
+        pending_requests::{PendingRequest, RequestKind},
+        trace_spans::RequestSpan,
     },
 };
 

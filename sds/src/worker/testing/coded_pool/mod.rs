@@ -30,10 +30,10 @@ use crate::{
     store::{FormatConfig, Geometry, MemoryMeta, MetaError, OpenError, Store, StoreConfig},
     worker::{
         Report,
+        disk::reader::ReadCompletion,
         event_loop::Worker,
-        io::store_reads::ReadCompletion,
-        mdm_recovery_records::{persist_pg_configs::PersistedConfigs, snapshot_trees_to_persist::PersistedTrees},
-        peers::wire,
+        network::wire,
+        recovery::{configs::PersistedConfigs, trees::PersistedTrees},
     },
 };
 
@@ -223,7 +223,7 @@ impl Pool {
                 let mut body = Vec::new();
                 let payload = wire::encode(&message, &mut wire::LastTrees::default(), &mut body);
                 let message = wire::decode(&body, payload, &mut wire::LastTrees::default()).unwrap();
-                to.pgs.get_or_create(&to.links, message.pg);
+                to.pgs.get_or_create(to.links.connected(), message.pg);
                 to.pgs.push(message.pg, Event::Message(message));
                 to.run_cores();
                 quiet_rounds = 0;

@@ -27,8 +27,8 @@ use crate::{
     },
     store::{BlockRange, MemoryBudget, MemoryMeta, OperationSnapshot},
     worker::{
-        commands_and_reports::Report, event_loop::Worker, gc::stale_replicas::StaleReplicaGc,
-        io::store_reads::ReadCompletion, peers::wire, testing,
+        context::commands::Report, disk::reader::ReadCompletion, event_loop::Worker,
+        gc::stale_replicas::StaleReplicaGc, network::wire, testing,
     },
 };
 use pflex_proto::{
@@ -195,7 +195,7 @@ impl Pair {
                     coding: None,
                 };
                 let worker = &mut self.replicas[replica].worker;
-                worker.pgs.get_or_create(&worker.links, pg_id);
+                worker.pgs.get_or_create(worker.links.connected(), pg_id);
                 worker.pgs.push(pg_id, Event::PeerConnected(peer));
                 worker.pgs.extend(self.volumes.as_ref().map(|volumes| (pg_id, volumes.trees_event())));
                 worker.pgs.push(pg_id, Event::Config { config, joiners: Vec::new() });

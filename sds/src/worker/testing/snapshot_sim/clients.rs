@@ -27,10 +27,10 @@ use crate::{
     worker::{
         event_loop::Worker,
         io::{
+            gate::AdmittedRequest,
             pending_requests::{PendingRequest, RequestKind},
             trace_spans::RequestSpan,
         },
-        snapshot::barrier_io_queue::AdmittedRequest,
     },
 };
 

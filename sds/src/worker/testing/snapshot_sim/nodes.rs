@@ -27,9 +27,9 @@ use crate::{
     store::{MemoryMeta, MetaError},
     worker::{
         Report,
+        disk::reader::ReadCompletion,
         event_loop::Worker,
-        io::store_reads::ReadCompletion,
-        mdm_recovery_records::{persist_pg_configs::PersistedConfigs, snapshot_trees_to_persist::PersistedTrees},
+        recovery::{configs::PersistedConfigs, trees::PersistedTrees},
         testing,
         volume_move::target::on_copy,
     },
@@ -141,7 +141,7 @@ impl World {
         let lacks_pgs = node.worker.pgs.ids().len() < self.leader.pgs.len();
         let pg_ids = lacks_pgs.then(|| self.leader.map.pgs.keys()).into_iter().flatten();
         for pg in pg_ids.filter(|pg| !node.worker.pgs.contains(pg)).collect::<Vec<_>>() {
-            node.worker.pgs.get_or_create(&node.worker.links, *pg);
+            node.worker.pgs.get_or_create(node.worker.links.connected(), *pg);
             node.worker.pgs.extend(peers.iter().map(|peer| (*pg, Event::PeerConnected(*peer))));
         }
         node.worker.finish_iteration();

@@ -16,7 +16,7 @@ use crate::{
     io_authorization::{Authorization, IoIntent, test_authorization},
     worker::{
         event_loop::Worker,
-        io::{candidate_query::find_candidates, client_request_admission::check_comparable},
+        io::{admission::check_comparable, candidate_query::find_candidates},
     },
 };
 

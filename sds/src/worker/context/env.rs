@@ -1,0 +1,58 @@
+//! What every part of a data thread may read: the device's identity, the newest map, the clocks, the pacer and the
+//! outputs.
+
+use std::sync::Arc;
+
+use pflex_common::{
+    map::{ClusterMap, PoolInfo},
+    monotonic_and_log_time::{LogTimeFollower, MonotonicTime},
+};
+use pflex_proto::ids::{ClusterId, DeviceId, Member};
+use tokio::sync::mpsc;
+
+use super::{commands::Report, handle::DeviceCounters};
+use crate::{
+    io_authorization::{AuthContext, LeaderTime},
+    replication::Time,
+    worker::pacing::pacer::Pacer,
+};
+
+/// The environment of a data thread. Only the event loop changes it; the components get a shared reference.
+pub(crate) struct Env {
+    pub(crate) cluster: ClusterId,
+    pub(crate) own: Member,
+    /// The newest cluster map received. Its PG configurations may not be persisted and applied yet.
+    pub(crate) map: Arc<ClusterMap>,
+    pub(crate) log_time: LogTimeFollower,
+    pub(crate) pacer: Pacer,
+    pub(crate) counters: Arc<DeviceCounters>,
+    pub(crate) reports: mpsc::Sender<Report>,
+    /// The simulator's time, which replaces the data thread's real clock in tests.
+    #[cfg(test)]
+    pub(crate) simulated_time: Option<Time>,
+}
+
+impl Env {
+    pub(crate) fn time(&self) -> Time {
+        #[cfg(test)]
+        if let Some(now) = self.simulated_time {
+            return now;
+        }
+        Time(u64::try_from(MonotonicTime::now().since_boot().as_nanos()).unwrap_or(u64::MAX))
+    }
+
+    pub(crate) fn auth_context(&self) -> AuthContext<'_> {
+        AuthContext { map: &self.map, leader_time: LeaderTime::latest(&self.log_time, MonotonicTime::now()) }
+    }
+
+    /// Returns the device's present pool. It may still have stale replicas of former ones.
+    pub(crate) fn pool(&self) -> Option<&PoolInfo> {
+        self.map.pools.get(&self.map.devices.get(&self.own.device)?.pool?)
+    }
+
+    /// Returns a device's SDS and incarnation according to the map.
+    pub(crate) fn member_of(&self, device: DeviceId) -> Option<Member> {
+        let info = self.map.devices.get(&device)?;
+        Some(Member { device, sds: info.sds, incarnation: info.incarnation })
+    }
+}

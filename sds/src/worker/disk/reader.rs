@@ -1,0 +1,321 @@
+//! Reads the store for the PGs' replication state machines, and turns the results into their input events.
+//!
+//! If a chunk's row cannot be read, its PG first gets `Damaged`, or every PG gets `StoreFailed`. A scrub then gets no
+//! answer, and other reads fail.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use pflex_proto::{
+    codec::Wire as _,
+    data::AllocationReply,
+    ids::{ChunkId, PgId, Version},
+    layer_tree::View,
+    sizes_and_chunk_to_pg::BLOCK_SIZE,
+};
+use tokio::sync::mpsc;
+
+use super::{
+    conversions::{differing_range, differing_runs, extract_extent, partial_read},
+    deltas::{BadBlockSearch, can_supply, changed_blocks, read_layer},
+};
+use crate::{
+    checksummed_payload::Payload,
+    replication::{
+        ChunkDelta, Event, Extent, LayerBlock, LiveLayer, RequestId, Round, Sums, VerifiedChunk, erasure::CodedEvent,
+    },
+    store::{self, BlockRange, CodedBlocks, ReadData, ReadError, Store},
+    worker::{
+        context::env::Env,
+        io::{heads::HeadLayers, pending_requests::RequestKind},
+        pg::{coding::coded_event, table::PgTable},
+    },
+};
+
+/// The channel on which asynchronous reads complete. Unbounded, but has one message per store read in flight, and the
+/// replication cores limit those.
+pub(crate) type ReadCompletions = mpsc::UnboundedSender<ReadCompletion>;
+
+/// The completion of an asynchronous disk read.
+#[derive(Debug)]
+pub(crate) enum ReadCompletion {
+    /// A store read has completed, with its data or its error.
+    Data { pg: PgId, purpose: ReadPurpose, result: Result<ReadData, ReadError> },
+    /// A finished disk read whose result is ready as an event for the PG's replication state machine.
+    Event { pg: PgId, found: Event<Payload> },
+    /// One snapshot layer of a chunk has been searched for unreadable blocks.
+    LayerSearched(Box<BadBlockSearch>),
+    /// A scrub's read of a whole chunk failed, so each block must be read separately.
+    ChunkUnreadable { pg: PgId, round: Round, chunk: ChunkId },
+}
+
+/// What a store read is for. Its data has zeros in place of the `coded` blocks.
+#[derive(Debug)]
+pub(crate) enum ReadPurpose {
+    Read {
+        request: RequestId,
+        chunk: ChunkId,
+        range: BlockRange,
+        extent: Extent,
+        coded: Vec<CodedBlocks>,
+    },
+    Merge {
+        request: RequestId,
+        chunk: ChunkId,
+        range: BlockRange,
+        extent: Extent,
+        coded: Vec<CodedBlocks>,
+        data: Payload,
+    },
+    Blocks {
+        round: Round,
+        chunk: ChunkId,
+        live_layer: LiveLayer,
+        extent: Extent,
+    },
+    Difference {
+        round: Round,
+        chunk: ChunkId,
+        version: Option<Version>,
+        range: BlockRange,
+        theirs: Vec<u32>,
+    },
+}
+
+/// A read of a byte range of a chunk, on behalf of a request.
+pub(crate) struct RangeRead {
+    pub(crate) request: RequestId,
+    pub(crate) chunk: ChunkId,
+    pub(crate) view: Option<Arc<View>>,
+    pub(crate) extent: Extent,
+}
+
+/// Executes the store reads that the PGs' state machines request. Borrowed for one read or one completion.
+pub(crate) struct DiskReader<'a> {
+    pub(crate) env: &'a Env,
+    pub(crate) completions: &'a ReadCompletions,
+    pub(crate) store: &'a mut Store,
+    pub(crate) pgs: &'a mut PgTable,
+    /// Caches which snapshot layers each volume reads through.
+    pub(crate) heads: &'a mut HeadLayers,
+}
+
+impl DiskReader<'_> {
+    /// Reads data, allocation or changed blocks for a client, as `kind` says; `None` is the read of a volume move.
+    pub(crate) fn read(&mut self, pg: PgId, read: RangeRead, kind: Option<RequestKind>) {
+        let RangeRead { request, chunk, view, extent } = read;
+        let Some(range) = BlockRange::covering(extent.offset, extent.length) else {
+            return self.pgs.push(pg, Event::ReadDone { request, data: None });
+        };
+        let written = match (kind, view) {
+            (Some(RequestKind::Allocation), None) => self.store.written(chunk, range),
+            (Some(RequestKind::Allocation), Some(view)) => self.store.written_through(&view, chunk, range),
+            (Some(RequestKind::Changes(since)), view) => {
+                changed_blocks(self.store, self.heads, chunk, view.as_deref(), since)
+            }
+            (Some(RequestKind::Read | RequestKind::Write | RequestKind::Flush) | None, view) => {
+                let (read, coded) = self.store.read_located(view.as_deref(), chunk, range).into_parts();
+                return self.fetch(pg, read, ReadPurpose::Read { request, chunk, range, extent, coded });
+            }
+        };
+        let data = Some(Payload::verified(Bytes::from(AllocationReply { written }.to_bytes()), []));
+        self.pgs.push(pg, Event::ReadDone { request, data });
+    }
+
+    /// Reads the blocks around an unaligned write, to merge `data` into them (safety rule S15).
+    pub(crate) fn read_for_merge(&mut self, pg: PgId, read: RangeRead, data: Payload) {
+        let RangeRead { request, chunk, view, extent } = read;
+        match BlockRange::covering(extent.offset, extent.length) {
+            Some(range) => {
+                let (read, coded) = self.store.read_located(view.as_deref(), chunk, range).into_parts();
+                self.fetch(pg, read, ReadPurpose::Merge { request, chunk, range, extent, coded, data });
+            }
+            None => self.pgs.push(pg, Event::Merged { request, merged: None }),
+        }
+    }
+
+    /// Reads the blocks whose checksums differ from those of another replica.
+    pub(crate) fn read_difference(&mut self, pg: PgId, round: Round, chunk: ChunkId, theirs: Vec<u32>) {
+        let Some(version) = self.source_version(pg, round, chunk) else { return };
+        let Ok(own) = self.store.checksums(chunk) else { return self.fail_difference(pg, round, chunk) };
+        let own = own.map(|sums| sums.blocks).unwrap_or_default();
+        // Coded blocks can be sent only by their tree. Those of a deleted one wait to be purged.
+        let has_stripes = || self.store.summary(chunk).is_some_and(|summary| summary.stripe_count() > 0);
+        match differing_range(&own, &theirs).filter(|_| !(self.env.map.is_tree_deleted(chunk.vtree) && has_stripes())) {
+            Some(range) => {
+                let read = self.store.read(chunk, range);
+                self.fetch(pg, read, ReadPurpose::Difference { round, chunk, version, range, theirs });
+            }
+            None => {
+                let delta = Some(ChunkDelta { version, tree: None, runs: Vec::new(), more: false });
+                self.pgs.push(pg, Event::DeltaRead { round, chunk, delta });
+            }
+        }
+    }
+
+    /// Returns the version for a difference, which is `None` for an absent chunk. An unsynced chunk would pass for an
+    /// absent one and be deleted on the other replica, so its request fails instead.
+    pub(crate) fn source_version(&mut self, pg: PgId, round: Round, chunk: ChunkId) -> Option<Option<Version>> {
+        let version = self.store.chunk(chunk).map_or(Some(None), |entry| entry.version.map(Some));
+        if version.is_none() {
+            self.pgs.push(pg, Event::DeltaRead { round, chunk, delta: None });
+        }
+        version
+    }
+
+    /// Answers a request for a difference if the chunk is damaged. A failed store gives no answer.
+    pub(crate) fn fail_difference(&mut self, pg: PgId, round: Round, chunk: ChunkId) {
+        if self.store.is_damaged(chunk) {
+            self.pgs.push(pg, Event::DeltaRead { round, chunk, delta: None });
+        }
+    }
+
+    /// Reads blocks for the repair of another replica.
+    pub(crate) fn read_blocks(
+        &mut self,
+        pg: PgId,
+        round: Round,
+        chunk: ChunkId,
+        live_layer: LiveLayer,
+        extent: Extent,
+    ) {
+        let has = can_supply(self.store, self.pgs.trees(), &live_layer, chunk, extent);
+        match BlockRange::from_bytes(extent.offset, extent.length).filter(|_| has) {
+            Some(range) => {
+                let read = read_layer(self.store, &live_layer, chunk, range);
+                self.fetch(pg, read, ReadPurpose::Blocks { round, chunk, live_layer, extent });
+            }
+            None => {
+                let none = Event::BlocksRead { round, chunk, live_layer, extent, version: None, data: None };
+                self.pgs.push(pg, none);
+            }
+        }
+    }
+
+    /// Completes a store read: immediately if the data is in memory or the page cache, otherwise when the disk answers.
+    fn fetch(&mut self, pg: PgId, mut read: store::Read, purpose: ReadPurpose) {
+        match read.take_outcome() {
+            Some(result) => self.on_completion(ReadCompletion::Data { pg, purpose, result }),
+            None => {
+                let fetched = self.completions.clone();
+                // Sending the disk read's result fails only if the device's event loop has ended.
+                read.when_done(move |result| drop(fetched.send(ReadCompletion::Data { pg, purpose, result })));
+            }
+        }
+    }
+
+    /// Finds the unreadable blocks of an extent by reading each separately, because a multi-block read fails as a
+    /// whole.
+    pub(crate) fn find_unreadable(&mut self, pg: PgId, round: Round, chunk: ChunkId, extent: Extent) {
+        let version = self.store.chunk(chunk).and_then(|entry| entry.version);
+        let blocks = BlockRange::from_bytes(extent.offset, extent.length).map(BlockRange::blocks).unwrap_or_default();
+        let one = |block| Some((block, self.store.read(chunk, BlockRange::new(block, 1)?)));
+        let reads: Vec<_> = blocks.filter_map(one).collect();
+        let fetched = self.completions.clone();
+        tokio::task::spawn_local(async move {
+            let mut blocks = Vec::new();
+            for (block, read) in reads {
+                if read.await.is_err() {
+                    blocks.push(block);
+                }
+            }
+            let blocks = blocks.into_iter().map(LayerBlock::in_base_layer).collect();
+            let found = Event::UnreadableFound { round, chunk, version, blocks };
+            // Sending the disk read's result fails only if the device's event loop has ended.
+            drop(fetched.send(ReadCompletion::Event { pg, found }));
+        });
+    }
+
+    /// Reads a whole chunk for a scrub, run by this device or by another replica. Version, checksums and data are from
+    /// the same instant, regardless of concurrent writes.
+    pub(crate) fn verify(&mut self, pg: PgId, round: Round, chunk: ChunkId) {
+        let Ok((version, sums)) = self.version_and_checksums(chunk) else { return };
+        let read = self.store.read(chunk, BlockRange::WHOLE);
+        let fetched = self.completions.clone();
+        tokio::task::spawn_local(async move {
+            let fetched_now = match read.await {
+                Ok(_) => {
+                    let verified = VerifiedChunk { version, sums, bad: Vec::new() };
+                    ReadCompletion::Event { pg, found: Event::Verified { round, chunk, verified } }
+                }
+                Err(_) => ReadCompletion::ChunkUnreadable { pg, round, chunk },
+            };
+            // Sending the disk read's result fails only if the device's event loop has ended.
+            drop(fetched.send(fetched_now));
+        });
+    }
+
+    /// Reads each block of a chunk separately to find the unreadable ones.
+    fn verify_blocks(&mut self, pg: PgId, round: Round, chunk: ChunkId) {
+        let Ok((version, sums)) = self.version_and_checksums(chunk) else { return };
+        let one = |block| Some((block, self.store.read(chunk, BlockRange::new(block, 1)?)));
+        let reads: Vec<_> = BlockRange::WHOLE.blocks().filter_map(one).collect();
+        let fetched = self.completions.clone();
+        tokio::task::spawn_local(async move {
+            let mut bad = Vec::new();
+            for (block, read) in reads {
+                if read.await.is_err() {
+                    bad.push(LayerBlock::in_base_layer(block));
+                }
+            }
+            let verified = VerifiedChunk { version, sums, bad };
+            let found = Event::Verified { round, chunk, verified };
+            // Sending the disk read's result fails only if the device's event loop has ended.
+            drop(fetched.send(ReadCompletion::Event { pg, found }));
+        });
+    }
+
+    fn version_and_checksums(&self, chunk: ChunkId) -> Result<(Option<Version>, Sums), store::RowError> {
+        let stored = self.store.checksums(chunk)?;
+        Ok(stored.map_or((None, Sums::default()), |sums| (sums.version, Sums::Plain(sums.blocks))))
+    }
+
+    pub(crate) fn on_completion(&mut self, fetched: ReadCompletion) {
+        let (pg, purpose, result) = match fetched {
+            ReadCompletion::Data { pg, purpose, result } => (pg, purpose, result),
+            ReadCompletion::Event { pg, found } => return self.pgs.push(pg, found),
+            ReadCompletion::LayerSearched(search) => return self.search_next(search),
+            ReadCompletion::ChunkUnreadable { pg, round, chunk } => return self.verify_blocks(pg, round, chunk),
+        };
+        let data = result
+            .inspect_err(|error| tracing::error!(%pg, device = %self.env.own.device, %error, "disk read failed"))
+            .ok();
+        let event = match purpose {
+            ReadPurpose::Read { request, chunk, extent, coded, .. } if !coded.is_empty() => {
+                let read = data.and_then(|local| partial_read(local, coded, &[]));
+                read.map_or(Event::ReadDone { request, data: None }, |read| {
+                    coded_event(CodedEvent::ReadDone(request, chunk, extent, read))
+                })
+            }
+            ReadPurpose::Merge { request, chunk, extent, coded, data: new, .. } if !coded.is_empty() => {
+                let read = data.and_then(|local| partial_read(local, coded, &new.data));
+                read.map_or(Event::Merged { request, merged: None }, |read| {
+                    coded_event(CodedEvent::Merged(request, chunk, extent, read))
+                })
+            }
+            ReadPurpose::Read { request, range, extent, .. } => {
+                Event::ReadDone { request, data: data.map(|read| extract_extent(&read, range, extent)) }
+            }
+            ReadPurpose::Merge { request, range, extent, data: new, .. } => {
+                let at = extent.offset - u32::from(range.first()) * BLOCK_SIZE;
+                let merged = data.and_then(|read| store::patch_blocks(&read.data, at as usize, &new.data));
+                let offset = u32::from(range.first()) * BLOCK_SIZE;
+                let whole = Extent { offset, length: u32::from(range.count()) * BLOCK_SIZE };
+                Event::Merged { request, merged: merged.map(|(bytes, sums)| (whole, Payload::verified(bytes, sums))) }
+            }
+            ReadPurpose::Blocks { round, chunk, live_layer, extent } => {
+                let version = data.as_ref().and_then(|read| read.version);
+                let data = data.map(|read| Payload::verified(read.data, read.checksums));
+                Event::BlocksRead { round, chunk, live_layer, extent, version, data }
+            }
+            ReadPurpose::Difference { round, chunk, version, range, theirs } => {
+                // The chunk may have changed since the read was issued. The core's ordering covers that: a write
+                // forwarded after this read also arrives after it at the other replica.
+                let runs = data.map(|read| differing_runs(&read, range.first(), &theirs));
+                let delta = runs.map(|runs| ChunkDelta { version, tree: None, runs, more: false });
+                Event::DeltaRead { round, chunk, delta }
+            }
+        };
+        self.pgs.push(pg, event);
+    }
+}

@@ -1,0 +1,568 @@
+//! Schedules the scrub of the PGs whose primary is this device: which chunk is checked next, and when.
+//!
+//! The MDM orders passes. A pass checks every chunk once, one chunk at a time across all PGs. It is rate-limited,
+//! follows the pacer, and slows down while a resync is running, but never stops. Progress is kept in memory
+//! only, so a PG whose primary changes is scrubbed again. The replication core does the comparing and repairing
+//! (`replication::scrub`). A coded PG's shards are verified after its chunks, by an audit.
+
+mod cursor;
+pub(super) mod damage_report;
+pub(super) mod lost_stripes;
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    sync::atomic::Ordering,
+    time::Duration,
+};
+
+use pflex_erasure::MAX_DAMAGED_TREES;
+use pflex_proto::{
+    ids::{ChunkId, PgId},
+    sizes_and_chunk_to_pg::{BLOCK_SIZE, CHUNK_SIZE},
+};
+
+use self::{cursor::ScrubCursor, lost_stripes::LostStripes};
+use super::{
+    context::{commands::ScrubOrder, env::Env},
+    pg::{
+        coding::{coded_event, holders_of, policy_of, rebuilding_holders},
+        split::PgSplit,
+        table::PgTable,
+    },
+};
+use crate::{
+    replication::{Event, ScrubOutcome, Time, erasure::CodedEvent, limits::TICK},
+    store::{PoolPgCount, Store, parent_pg},
+};
+
+/// Delay before rechecking replicas that seem to differ: the chunk's volume may be in the middle of deletion.
+const RECHECK_DELAY: Duration = Duration::from_secs(5);
+/// Delay before the scrub retries a chunk that clients were writing.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// Maximum retries of a chunk before it is left to the next pass. A chunk that is written constantly is read by its
+/// clients anyway.
+const MAX_TRIES: u32 = 20;
+/// Timeout for one chunk. The replication core always answers sooner, but a lost answer must not stall the scrub.
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum number of chunks queued to be scrubbed again.
+const MAX_QUEUED_RETRIES: usize = 256;
+/// A device that is busy with a resync still scrubs one chunk per this interval, or more if [`BUSY_PASS`] requires it.
+const BUSY_INTERVAL: Duration = Duration::from_secs(2);
+/// Within the rate limit, a busy device scrubs fast enough to check all its chunks in this time: a day less than the
+/// default `scrub.interval_s`.
+const BUSY_PASS: Duration = Duration::from_secs(6 * 24 * 3600);
+/// Maximum chunks started per tick (1.25 GiB/s). Chunks without data complete at once, and would hold the event loop.
+const MAX_CHUNKS_PER_TICK: u32 = 64;
+/// How often chunks with a block that no replica could read are scrubbed again.
+const UNREADABLE_RECHECK_INTERVAL: Duration = Duration::from_secs(600);
+/// Bytes per second for rereading chunks known to be unreadable, while no scrub pass is running.
+const RECHECK_BYTES_PER_SECOND: u64 = 8 << 20;
+/// Maximum number of chunks tracked as unreadable; tracking more would not change the alarm.
+const MAX_UNREADABLE: usize = 4096;
+/// Maximum number of trees for which an unreadable chunk is reported in a replicated pool.
+const MAX_UNREADABLE_EXAMPLES: usize = 8;
+
+/// A request to a PG's replication state machine to scrub one chunk.
+#[derive(Clone, Copy, Debug)]
+struct ChunkCheck {
+    pg: PgId,
+    chunk: ChunkId,
+    tries: u32,
+    confirmed: bool,
+    since: Time,
+}
+
+/// The scrub progress of one device.
+#[derive(Debug, Default)]
+pub(super) struct ScrubScheduler {
+    order: Option<ScrubOrder>,
+    done: BTreeSet<PgId>,
+    /// The position in the PG being scrubbed.
+    current: Option<ScrubCursor>,
+    /// The audit that verifies its shards was requested.
+    has_audit: bool,
+    /// The PGs whose shards are verified after a rebuild. That may take long, so other PGs are scrubbed meanwhile.
+    deferred: BTreeSet<PgId>,
+    in_flight: Option<ChunkCheck>,
+    /// Chunks to scrub again, each with the earliest time for that.
+    retries: VecDeque<(ChunkCheck, Time)>,
+    pace: Pace,
+    checked: u64,
+    bad_blocks: u64,
+    mismatches: u64,
+    unreadable: BTreeMap<ChunkId, PgId>,
+    pub(super) lost: LostStripes,
+    last_recheck_at: Time,
+    last_rechecked: Option<ChunkId>,
+}
+
+/// Spaces the starts of chunks. Ticks are too coarse for that, so the scrub may catch up by one tick.
+#[derive(Debug, Default)]
+struct Pace {
+    /// When the last chunk was due.
+    last_due: Time,
+    /// The time that the last chunk takes at the rate limit.
+    last_cost: Duration,
+    started_in_tick: u32,
+}
+
+impl Pace {
+    /// Returns when the next chunk was due, at least `interval` after the last; `None` if it must wait.
+    fn due(&self, now: Time, interval: Duration) -> Option<Time> {
+        let due = self.last_due.plus(self.last_cost.max(interval));
+        let last_tick = Time(now.0.saturating_sub(TICK.as_nanos() as u64));
+        (due <= now && self.started_in_tick < MAX_CHUNKS_PER_TICK).then_some(due.max(last_tick))
+    }
+
+    fn record_start(&mut self, due: Time, bytes: u64, bytes_per_second: u64) {
+        let last_cost = Duration::from_nanos((bytes * 1_000_000_000).checked_div(bytes_per_second).unwrap_or(0));
+        *self = Self { last_due: due, last_cost, started_in_tick: self.started_in_tick + 1 };
+    }
+}
+
+impl ScrubScheduler {
+    /// Records that a block of this chunk is unreadable on every replica.
+    pub(super) fn mark_unreadable(&mut self, pg: PgId, chunk: ChunkId) {
+        if self.unreadable.len() < MAX_UNREADABLE {
+            self.unreadable.insert(chunk, pg);
+        }
+    }
+
+    pub(super) fn is_unreadable(&self, chunk: ChunkId) -> bool {
+        self.unreadable.contains_key(&chunk)
+    }
+
+    /// Forgets that a chunk was unreadable on every replica, for example after a repair.
+    pub(super) fn mark_readable(&mut self, chunk: ChunkId) {
+        self.unreadable.remove(&chunk);
+    }
+
+    /// Returns the PG that is being scrubbed, and the rate limit.
+    pub(super) fn current(&self) -> Option<(PgId, u64)> {
+        Some((self.current.as_ref()?.pg(), self.order?.bytes_per_second))
+    }
+
+    /// Counts a bad shard as one bad block, if its PG is being scrubbed.
+    pub(super) fn record_bad_shard(&mut self, env: &Env, pg: PgId) {
+        if self.current().is_some_and(|(scrubbed, _)| scrubbed == pg) || self.deferred.contains(&pg) {
+            self.bad_blocks += 1;
+            env.counters.scrub_bad_blocks.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    pub(super) fn record_inconsistent_stripe(&mut self, env: &Env) {
+        self.mismatches += 1;
+        env.counters.scrub_mismatches.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Periodically queues one unreadable chunk for a recheck: it may have been rewritten, or another replica may be
+    /// back.
+    fn queue_recheck(&mut self, now: Time) {
+        if now.since(self.last_recheck_at) < UNREADABLE_RECHECK_INTERVAL {
+            return;
+        }
+        self.last_recheck_at = now;
+        let after = self.last_rechecked.map_or(std::ops::Bound::Unbounded, std::ops::Bound::Excluded);
+        let next = self.unreadable.range((after, std::ops::Bound::Unbounded)).next();
+        let next = next.or_else(|| self.unreadable.first_key_value()).map(|(chunk, pg)| (*chunk, *pg));
+        if let Some((chunk, pg)) = next.filter(|_| self.retries.is_empty()) {
+            self.last_rechecked = Some(chunk);
+            self.retries.push_back((ChunkCheck { pg, chunk, tries: 0, confirmed: false, since: now }, now));
+        }
+    }
+
+    /// Applies the MDM's scrub order. A new pass number resets the progress; the rate may change within a pass.
+    pub(super) fn set_order(&mut self, order: Option<ScrubOrder>) {
+        if self.order.map(|order| order.pass) != order.map(|order| order.pass) {
+            let (unreadable, lost) = (std::mem::take(&mut self.unreadable), std::mem::take(&mut self.lost));
+            *self = Self { unreadable, lost, in_flight: self.in_flight, ..Self::default() };
+        }
+        self.order = order;
+    }
+
+    /// Adjusts the scrub progress after a PG split. Children of a scrubbed PG count as scrubbed; the current PG keeps
+    /// only its own chunks.
+    pub(super) fn on_pg_split(&mut self, into: PoolPgCount, from: u32) {
+        let done: Vec<PgId> = self.done.iter().flat_map(|pg| into.children(*pg, from)).collect();
+        self.done.extend(done);
+        self.lost.on_pg_split(into);
+        self.deferred.clear();
+        self.has_audit = false;
+        self.unreadable.iter_mut().for_each(|(chunk, pg)| *pg = into.pg_of(*pg, *chunk));
+        self.retries.iter_mut().for_each(|(check, _)| check.pg = into.pg_of(check.pg, check.chunk));
+        if let Some(cursor) = &mut self.current {
+            cursor.on_pg_split(into);
+        }
+    }
+
+    fn remaining_chunks(&self) -> usize {
+        self.current.as_ref().map_or(0, ScrubCursor::remaining)
+            + self.retries.len()
+            + usize::from(self.in_flight.is_some())
+    }
+
+    /// Returns the next chunk to scrub: one whose retry is due, or else the next of the current PG.
+    fn next_check(&mut self, store: &mut Store, now: Time) -> Option<ChunkCheck> {
+        if let Some(position) = self.retries.iter().position(|(_, at)| *at <= now) {
+            return self.retries.remove(position).map(|(check, _)| ChunkCheck { since: now, ..check });
+        }
+        let cursor = self.current.as_mut()?;
+        let chunk = cursor.next(store)?;
+        Some(ChunkCheck { pg: cursor.pg(), chunk, tries: 0, confirmed: false, since: now })
+    }
+
+    fn queue_retry(&mut self, check: ChunkCheck, at: Time) {
+        if check.tries < MAX_TRIES && self.retries.len() < MAX_QUEUED_RETRIES {
+            self.retries.push_back((check, at));
+        }
+    }
+
+    /// Advances the scrub on every timer tick.
+    pub(super) fn tick(&mut self, env: &Env, store: &mut Store, pgs: &mut PgTable, split: &PgSplit) {
+        let now = env.time();
+        if self.in_flight.is_some_and(|check| now.since(check.since) > CHUNK_TIMEOUT) {
+            self.in_flight = None;
+        }
+        self.queue_recheck(now);
+        self.finish_deferred(pgs);
+        self.pace.started_in_tick = 0;
+        self.start_next(env, store, pgs, split);
+        self.publish(env, store);
+    }
+
+    /// Starts scrubbing the next chunk if one is due. Also called when a chunk has been checked, so that the tick does
+    /// not limit the rate.
+    pub(super) fn start_next(&mut self, env: &Env, store: &mut Store, pgs: &mut PgTable, split: &PgSplit) {
+        if self.in_flight.is_some() || store.poison().is_some() || split.is_paused() || env.pacer.is_paused() {
+            return;
+        }
+        let now = env.time();
+        let interval = if is_resyncing(env) { busy_interval(store.stats().chunks) } else { Duration::ZERO };
+        let Some(due) = self.pace.due(now, interval) else { return };
+        if self.order.is_some() {
+            self.choose_pg(env, store, pgs);
+        }
+        // Skip the recheck of a suspected mismatch if the volume has been deleted.
+        let picked = self.next_check(store, now);
+        let Some(check) = picked.filter(|check| !check.confirmed || is_in_use(env, check.chunk)) else { return };
+        let ChunkCheck { pg, chunk, confirmed, .. } = check;
+        let blocks = store.summary(chunk).map_or(0, |summary| u64::from(summary.usage().local_blocks));
+        let unit = if store.has_unit(chunk) { u64::from(CHUNK_SIZE) } else { 0 };
+        let bytes = (blocks.max(1) * u64::from(BLOCK_SIZE)).max(unit);
+        self.pace.record_start(due, bytes, self.order.map_or(RECHECK_BYTES_PER_SECOND, |order| order.bytes_per_second));
+        self.in_flight = Some(check);
+        pgs.push(pg, Event::Scrub { chunk, confirmed });
+    }
+
+    /// Selects the next PG once the current one is finished. If a PG's primary moves in mid-scrub, the new primary
+    /// scrubs all of it, and this device starts over if the role returns.
+    fn choose_pg(&mut self, env: &Env, store: &mut Store, pgs: &mut PgTable) {
+        if let Some(pg) = self.current.as_ref().map(ScrubCursor::pg).filter(|pg| !is_primary(env, *pg)) {
+            self.current = None;
+            self.retries.retain(|(check, _)| check.pg != pg);
+        }
+        if self.current.as_ref().is_some_and(|cursor| cursor.remaining() > 0) || !self.retries.is_empty() {
+            return;
+        }
+        if self.awaits_shards(pgs) {
+            return;
+        }
+        if let Some(cursor) = self.current.take() {
+            self.done.insert(cursor.pg());
+        }
+        let is_primary_here = |(pg, replica): (&PgId, &super::pg::replica::LocalReplica)| {
+            (replica.core.is_serving() && !self.done.contains(pg) && !self.deferred.contains(pg)).then_some(*pg)
+        };
+        if let Some(pg) = pgs.iter().filter_map(is_primary_here).min() {
+            self.current = Some(ScrubCursor::new(store, pg));
+            self.has_audit = false;
+        }
+    }
+
+    /// Has the shards of the current PG verified, and returns whether the next PG must wait for that.
+    fn awaits_shards(&mut self, pgs: &mut PgTable) -> bool {
+        let Some(pg) = self.current.as_ref().map(ScrubCursor::pg) else { return false };
+        let Some(core) = pgs.get(&pg).map(|it| &it.core).filter(|core| !holders_of(core).is_empty()) else {
+            return false;
+        };
+        let Some(status) = core.coded_status() else {
+            // The primary has lost its audit, as in a PG split.
+            self.has_audit = false;
+            return true;
+        };
+        if !std::mem::replace(&mut self.has_audit, true) {
+            self.lost.begin_scrub(pg);
+            pgs.push(pg, coded_event(CodedEvent::Audit { verify: true }));
+            return true;
+        }
+        if !status.is_scrubbing {
+            self.lost.end_scrub(pg);
+        }
+        if status.delays_scrub && rebuilding_holders(core) > 0 {
+            self.deferred.insert(pg);
+            self.current = None;
+            return false;
+        }
+        // A holder that is down verifies its shards when it returns.
+        status.delays_scrub
+    }
+
+    /// Ends the deferred PGs whose shards are verified. One whose primary has lost its audit is scrubbed again.
+    fn finish_deferred(&mut self, pgs: &PgTable) {
+        self.deferred.retain(|pg| {
+            let Some(status) = pgs.get(pg).and_then(|replica| replica.core.coded_status()) else { return false };
+            if !status.is_scrubbing {
+                self.lost.end_scrub(*pg);
+            }
+            if !status.delays_scrub {
+                self.done.insert(*pg);
+            }
+            status.delays_scrub
+        });
+    }
+
+    pub(super) fn on_checked(&mut self, env: &Env, store: &Store, pg: PgId, chunk: ChunkId, outcome: ScrubOutcome) {
+        let Some(check) = self.in_flight.take_if(|check| (check.pg, check.chunk) == (pg, chunk)) else { return };
+        let now = env.time();
+        let again = ChunkCheck { tries: check.tries + 1, ..check };
+        // The chunk was deleted with its volume while it was being scrubbed.
+        if store.chunk(chunk).is_none() {
+            self.mark_readable(chunk);
+            return;
+        }
+        match outcome {
+            ScrubOutcome::Busy => self.queue_retry(again, now.plus(RETRY_DELAY)),
+            ScrubOutcome::Suspect if !is_in_use(env, chunk) => {}
+            ScrubOutcome::Suspect => {
+                tracing::warn!(
+                    %pg, device = %env.own.device, %chunk,
+                    "scrub found a possible mismatch between replicas; will compare them again"
+                );
+                self.queue_retry(ChunkCheck { confirmed: true, ..again }, now.plus(RECHECK_DELAY));
+            }
+            // This device is no longer the PG's primary, so the new primary scrubs the chunk.
+            ScrubOutcome::Interrupted if !is_primary(env, pg) => {}
+            ScrubOutcome::Interrupted => self.queue_retry(again, now.plus(RECHECK_DELAY)),
+            ScrubOutcome::Checked(found) => {
+                self.checked += 1;
+                if found.bad_on_primary == 0 {
+                    self.unreadable.remove(&chunk);
+                }
+                let bad = found.bad_on_primary + found.bad_on_secondaries;
+                self.bad_blocks += bad as u64;
+                self.mismatches += found.differing as u64;
+                if bad > 0 {
+                    tracing::warn!(
+                        %pg, device = %env.own.device, %chunk, bad_here = found.bad_on_primary,
+                        bad_elsewhere = found.bad_on_secondaries,
+                        "scrub found unreadable blocks"
+                    );
+                    env.counters.scrub_bad_blocks.fetch_add(bad as u64, Ordering::Relaxed);
+                }
+                if found.differing > 0 {
+                    tracing::error!(%pg, device = %env.own.device, %chunk, copies = found.differing, "critical: scrub found replicas with different data for the same version; overwrote them \
+                         with the primary's data");
+                    env.counters.scrub_mismatches.fetch_add(found.differing as u64, Ordering::Relaxed);
+                }
+            }
+        }
+    }
+
+    /// Publishes the scrub counters. Also called for each new map, before its revision is confirmed.
+    pub(super) fn publish(&mut self, env: &Env, store: &Store) {
+        // The new primary reports the unreadable chunks of a PG that has moved. A new epoch with the same primary
+        // changes nothing, nor does the core's lack of a role during a PG split.
+        let Env { map, own, .. } = env;
+        let is_primary = |config: &std::sync::Arc<pflex_proto::pg_config::PgConfig>| config.primary == Some(own.device);
+        self.unreadable.retain(|chunk, pg| map.pgs.get(pg).is_none_or(is_primary) && !map.is_tree_deleted(chunk.vtree));
+        self.lost.retain(|pg, chunk| map.pgs.get(&pg).is_none_or(is_primary) && store.chunk(chunk).is_some());
+        let pass = self.order.map_or(0, |order| order.pass);
+        // Until the store has been split as the map says, look up the parent PG.
+        let whole = |pg: PgId| store.pg_count_of(pg.pool).map_or(pg, |known| parent_pg(pg, known.pg_count));
+        // Take the primaries from the cluster map, not from the local replicas' roles: a heartbeat's scrub status
+        // refers to the map revision that it confirms.
+        let open = |(pg, config): (&PgId, &std::sync::Arc<pflex_proto::pg_config::PgConfig>)| {
+            config.primary == Some(own.device) && !self.done.contains(&whole(*pg))
+        };
+        let done = pass > 0 && self.remaining_chunks() == 0 && !map.pgs.iter().any(open);
+        let counters = &env.counters;
+        let mut tree = None;
+        let unreadable: BTreeSet<ChunkId> = self.unreadable.keys().copied().chain(self.lost.chunks()).collect();
+        let examples = unreadable.iter().filter(|chunk| tree.replace(chunk.vtree) != Some(chunk.vtree));
+        let policy = map.devices.get(&own.device).and_then(|device| policy_of(map, device.pool?));
+        let most = if policy.is_some() { MAX_DAMAGED_TREES } else { MAX_UNREADABLE_EXAMPLES };
+        *counters.unreadable_examples() = examples.take(most).copied().collect();
+        counters.unreadable_chunks.store(unreadable.len() as u64, Ordering::Relaxed);
+        counters.scrub_pass_bad_blocks.store(self.bad_blocks, Ordering::Relaxed);
+        counters.scrub_pass_mismatches.store(self.mismatches, Ordering::Relaxed);
+        counters.scrubbed_chunks.store(self.checked, Ordering::Relaxed);
+        counters.scrub_left_chunks.store(self.remaining_chunks() as u64, Ordering::Relaxed);
+        counters.scrub_done.store(done, Ordering::Relaxed);
+        counters.scrub_pass.store(pass, Ordering::Release);
+    }
+}
+
+/// Returns the time between chunks on a busy device that stores `chunks` of them.
+fn busy_interval(chunks: u64) -> Duration {
+    BUSY_PASS.div_f64(chunks.max(1) as f64).min(BUSY_INTERVAL)
+}
+
+/// Returns whether a resync from or to this device is running. A resync may never finish (paused policy, unreadable
+/// chunk), so it only slows a scrub and does not stop it.
+fn is_resyncing(env: &Env) -> bool {
+    env.counters.pgs_joining.load(Ordering::Relaxed) > 0 || env.counters.resync_left_bytes.load(Ordering::Relaxed) > 0
+}
+
+/// Returns whether this device is the PG's primary and so must scrub it, now or once the epoch is open. Uses the
+/// map, because replication cores have no role during a PG split.
+fn is_primary(env: &Env, pg: PgId) -> bool {
+    env.map.pgs.get(&pg).is_some_and(|config| config.primary == Some(env.own.device))
+}
+
+/// Returns whether any volume still uses the chunk's tree. Replicas purge a deleted tree at their own pace, so
+/// differences between them are expected and harmless.
+fn is_in_use(env: &Env, chunk: ChunkId) -> bool {
+    env.map.volumes.any_of_tree(chunk.vtree)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use pflex_proto::ids::{ChunkIndex, Epoch, Sequence, Version, VtreeId};
+
+    use super::*;
+    use crate::{
+        checksummed_payload::Payload,
+        replication::{self, Effect, EffectTicket, Extent, LayerBlock, Round, Sums, WriteKind},
+        store::Geometry,
+        worker::{event_loop::Worker, scrub::ScrubScheduler, testing},
+    };
+
+    fn chunk(n: u64) -> ChunkId {
+        ChunkId { index: ChunkIndex(n), ..ChunkId::default() }
+    }
+
+    async fn next_check(scrub: &mut ScrubScheduler, store: &mut Store, now: Time) -> Option<ChunkCheck> {
+        while (0..2).any(|n| store.is_loading(chunk(n))) {
+            store.durable().await.unwrap();
+        }
+        scrub.next_check(store, now)
+    }
+
+    /// Returns how many chunks start in 100 s, if each is checked at once.
+    fn started_in_100_s(mib_per_second: u64, interval: Duration) -> u32 {
+        let (mut pace, mut started) = (Pace::default(), 0);
+        for tick in 1..=2000 {
+            pace.started_in_tick = 0;
+            while let Some(due) = pace.due(Time(0).plus(TICK * tick), interval) {
+                pace.record_start(due, CHUNK_SIZE.into(), mib_per_second << 20);
+                started += 1;
+            }
+        }
+        started
+    }
+
+    #[test]
+    fn the_pace_follows_the_rate_limit_and_a_large_busy_device_finishes_within_a_week() {
+        assert_eq!(started_in_100_s(8, Duration::ZERO), 801);
+        assert_eq!(started_in_100_s(200, Duration::ZERO), 20_001);
+        assert_eq!(started_in_100_s(0, Duration::ZERO), 2000 * MAX_CHUNKS_PER_TICK);
+        assert_eq!(started_in_100_s(200, busy_interval(1000)), 50);
+        let chunks = 16 << 20;
+        assert!(u64::from(started_in_100_s(200, busy_interval(chunks))) * 7 * 864 > chunks);
+        assert!(started_in_100_s(8, busy_interval(chunks)) <= 801, "the rate limit still applies");
+    }
+
+    #[test]
+    fn the_unreadable_chunks_of_a_deleted_volume_are_reported_no_longer() {
+        let mut device = testing::paged_device::PagedDevice::new(16);
+        let (deleted, kept) = (device.create(), device.create());
+        for volume in [deleted, kept] {
+            let pg = PgId { pool: testing::paged_device::POOL, ..PgId::default() };
+            device.worker.scrub.mark_unreadable(pg, ChunkId { vtree: VtreeId(volume.0), ..chunk(0) });
+        }
+        for expected in [2, 1] {
+            device.publish();
+            let Worker { scrub, env, store, .. } = &mut device.worker;
+            Arc::make_mut(&mut env.map).last_volume = Some(kept);
+            scrub.publish(env, store);
+            assert_eq!(env.counters.unreadable_chunks.load(Ordering::Relaxed), expected);
+            device.volumes.remove(&deleted);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_pass_checks_each_chunk_once_and_retries_those_being_written() {
+        let (mut worker, _reports) = testing::many_chunks::worker_with_chunks(1, 2).await;
+        let store = &mut worker.store;
+        let mut scrub = ScrubScheduler::default();
+        let order = ScrubOrder { pass: 1, bytes_per_second: 0 };
+        scrub.set_order(Some(order));
+        scrub.current = Some(ScrubCursor::new(store, PgId::default()));
+        let first = next_check(&mut scrub, store, Time(0)).await.unwrap();
+        assert_eq!((first.chunk, first.confirmed), (chunk(0), false));
+        scrub.queue_retry(ChunkCheck { confirmed: true, ..first }, Time(100));
+        assert_eq!(next_check(&mut scrub, store, Time(1)).await.unwrap().chunk, chunk(1), "the other chunks continue");
+        assert_eq!(
+            (next_check(&mut scrub, store, Time(99)).await.map(|asked| asked.chunk), scrub.remaining_chunks()),
+            (None, 1)
+        );
+        let again = next_check(&mut scrub, store, Time(100)).await.unwrap();
+        assert_eq!((again.chunk, again.confirmed), (chunk(0), true));
+        scrub.queue_retry(ChunkCheck { tries: MAX_TRIES, ..again }, Time(200));
+        assert_eq!(scrub.remaining_chunks(), 0, "retries are bounded");
+        scrub.done.insert(PgId::default());
+        scrub.set_order(Some(ScrubOrder { bytes_per_second: 5, ..order }));
+        assert!(!scrub.done.is_empty(), "a new rate does not restart the pass");
+        scrub.set_order(Some(ScrubOrder { pass: 2, ..order }));
+        assert!(scrub.done.is_empty());
+    }
+
+    /// Uses one fully written chunk whose block 5 is corrupt on disk.
+    #[tokio::test]
+    async fn every_block_is_read_and_corrupt_ones_are_reported() {
+        let verify = async {
+            let (device, meta) = testing::disk();
+            let (config, _reports) = testing::config(device.clone(), &meta);
+            let (_commands, commands) = tokio::sync::mpsc::channel(1);
+            let mut worker = Worker::new(config, Arc::default(), commands);
+            let (sender, mut fetched) = tokio::sync::mpsc::unbounded_channel();
+            worker.read_completions = sender;
+            let (pg, round, version) = (PgId::default(), Round(3), Version { epoch: Epoch(1), sequence: Sequence(1) });
+            worker.pgs.get_or_create(worker.links.connected(), pg);
+            let write = replication::OrderedWrite {
+                version,
+                chunk: chunk(0),
+                layer: Default::default(),
+                extent: Extent::CHUNK,
+                kind: WriteKind::Data(Payload::computed(vec![7; CHUNK_SIZE as usize].into())),
+                reservation: None,
+                client: replication::ClientKey { sdc: Default::default(), volume: Default::default() },
+                operation: Default::default(),
+                low_water: Default::default(),
+                trace: None,
+            };
+            let ticket = EffectTicket(1);
+            worker.execute(pg, Effect::Apply { ticket, write, view: None, watermark: Sequence(0) });
+            let durable = worker.store.durable().await;
+            worker.on_durable(durable);
+            for bad in [&[][..], &[LayerBlock::in_base_layer(5)]] {
+                worker.pgs.events_mut().clear();
+                worker.execute(pg, Effect::Verify { round, chunk: chunk(0), tree: None });
+                while worker.pgs.events().is_empty() {
+                    let fetched = fetched.recv().await.unwrap();
+                    worker.disk_reader().on_completion(fetched);
+                }
+                let (_, Event::Verified { verified, .. }) = &worker.pgs.events()[0] else {
+                    panic!("{:?}", worker.pgs.events())
+                };
+                assert_eq!((verified.version, verified.bad.as_slice()), (Some(version), bad));
+                assert!(matches!(&verified.sums, Sums::Plain(sums) if sums.len() == 256));
+                let geometry = Geometry { units: 16, ..Geometry::for_size(1 << 30, 0).unwrap() };
+                (0..16).for_each(|unit| device.corrupt(geometry.unit_offset(unit) + 5 * 4096 + 17));
+            }
+        };
+        tokio::task::LocalSet::new().run_until(verify).await;
+    }
+}
