@@ -14,9 +14,9 @@
 //! 6. `apply`, `event_loop`: changes that involve several components, and `Worker`.
 //!
 //! `StoreWriter`, `DiskReader` and `ConfigStager` only borrow. A method's parameters name everything else that it may
-//! touch: most often `Env` (always read-only), the store and the `PgTable`. No component sees `Worker` or runs the
-//! cores; it queues events in the `PgTable`. If the cores must run between two steps, the component returns and
-//! `Worker` continues.
+//! touch: most often `Env` (always read-only), one of the store's `views`, and the `PgTable`. No component sees
+//! `Worker` or runs the cores; it queues events in the `PgTable`. If the cores must run between two steps, the
+//! component returns and `Worker` continues.
 //!
 //! **Invariant:** the state of the IO path belongs to this thread alone, so no lock guards it, and no lock is held
 //! across IO. The path is not lock-free: channels, the queue of the disk threads, the disk's latency meter and reads

@@ -20,7 +20,8 @@
 //!
 //! Reading order: `types`, `error`, `superblock`, `journal`, `durable_and_pending_chunk`, `pg_op_ids_and_versions`,
 //! `space_allocator`, `meta`, `chunk_table`, `format_and_open`, `mutations`, `write_pipeline`, `direct_write`, `read`,
-//! `pg_split`; then `layers` for snapshots, and `erasure` for coded pools. [`device`] has the files and disks.
+//! `pg_split`; then `layers` for snapshots, and `erasure` for coded pools. [`device`] has the files and disks,
+//! and [`views`] what the owner lends to its components.
 
 mod block_bitmap;
 mod chunk_table;
@@ -50,6 +51,7 @@ pub mod testing;
 mod tests;
 mod types;
 mod unit_set;
+pub mod views;
 mod write_pipeline;
 
 use std::{

@@ -11,7 +11,7 @@ use pflex_proto::{
 use crate::{
     checksummed_payload::Payload,
     replication::{self, ChunkDelta, ClientKey, EffectTicket, Event, Extent, LiveLayer, WriteKind},
-    store::{self, Lane, Store},
+    store::{self, Lane, views::Changes},
     worker::{
         context::env::Env,
         disk::{
@@ -42,7 +42,7 @@ pub(crate) struct StoreWriter<'a> {
     pub(crate) env: &'a Env,
     pub(crate) merger: &'a LayerMerger,
     pub(crate) stale_replicas: &'a StaleReplicaGc,
-    pub(crate) store: &'a mut Store,
+    pub(crate) store: &'a mut Changes,
     pub(crate) pgs: &'a mut PgTable,
 }
 
@@ -241,7 +241,7 @@ impl StoreWriter<'_> {
         &mut self,
         pg: PgId,
         ticket: EffectTicket,
-        change: impl FnOnce(&mut store::Store) -> Result<store::Ticket, store::ApplyError>,
+        change: impl FnOnce(&mut Changes) -> Result<store::Ticket, store::ApplyError>,
     ) {
         if self.stale_replicas.is_partially_deleted(pg) {
             return self.record_outcome(pg, ticket, Err("the local replica is stale and is being deleted".into()));

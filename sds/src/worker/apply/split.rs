@@ -6,7 +6,7 @@ use pflex_proto::ids::PgId;
 
 use super::configs::ConfigStager;
 use crate::{
-    store::{self, PersistedConfig, PoolPgCount, Store},
+    store::{self, PersistedConfig, PoolPgCount, Store, views::Splits},
     worker::{context::env::Env, recovery::configs::PersistedConfigs, scrub::ScrubScheduler},
 };
 
@@ -33,7 +33,7 @@ impl SplitPlan {
     }
 
     /// Reassigns the store's chunks and persists the children's configuration rows, in one commit.
-    pub(crate) async fn split_store(&self, store: &mut Store) -> Result<Vec<store::Durable>, store::Poison> {
+    pub(crate) async fn split_store(&self, store: &mut Splits) -> Result<Vec<store::Durable>, store::Poison> {
         store.split_pgs(self.into, self.from, &self.child_rows).await
     }
 

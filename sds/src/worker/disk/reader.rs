@@ -24,7 +24,7 @@ use crate::{
     replication::{
         ChunkDelta, Event, Extent, LayerBlock, LiveLayer, RequestId, Round, Sums, VerifiedChunk, erasure::CodedEvent,
     },
-    store::{self, BlockRange, CodedBlocks, ReadData, ReadError, Store},
+    store::{self, BlockRange, CodedBlocks, ReadData, ReadError, views::Reads},
     worker::{
         context::env::Env,
         io::{heads::HeadLayers, pending_requests::RequestKind},
@@ -94,7 +94,7 @@ pub(crate) struct RangeRead {
 pub(crate) struct DiskReader<'a> {
     pub(crate) env: &'a Env,
     pub(crate) completions: &'a ReadCompletions,
-    pub(crate) store: &'a mut Store,
+    pub(crate) store: &'a mut Reads,
     pub(crate) pgs: &'a mut PgTable,
     /// Caches which snapshot layers each volume reads through.
     pub(crate) heads: &'a mut HeadLayers,

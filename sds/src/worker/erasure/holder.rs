@@ -23,8 +23,8 @@ use crate::{
         limits::AUDIT_PAGE_STACKS,
     },
     store::{
-        ApplyError, BlockRange, Durable, ListedShard, MetadataLocation, ReadData, ReadError, Store, Ticket, owner_pg,
-        shard_pg, shard_stack_of,
+        ApplyError, BlockRange, Durable, ListedShard, MetadataLocation, ReadData, ReadError, Ticket, owner_pg,
+        shard_pg, shard_stack_of, views::Shards,
     },
     worker::{
         context::env::Env,
@@ -43,7 +43,7 @@ const MAX_WAITING: usize = 1024;
 /// The components that a holder uses.
 pub(crate) struct HolderContext<'a> {
     pub(crate) env: &'a Env,
-    pub(crate) store: &'a mut Store,
+    pub(crate) store: &'a mut Shards,
     pub(crate) pgs: &'a mut PgTable,
     pub(crate) resync: &'a ResyncThrottle,
     pub(crate) completions: &'a ReadCompletions,
@@ -123,7 +123,7 @@ impl ShardServer {
         }
     }
 
-    fn is_ready(&self, store: &mut Store, pg: PgId, waiting: &mut Waiting) -> bool {
+    fn is_ready(&self, store: &mut Shards, pg: PgId, waiting: &mut Waiting) -> bool {
         waiting.rows.retain(|row| !store.read_ahead(*row));
         // An audit takes a digest as proof that the shard is durable (E2).
         let is_volatile =
@@ -193,7 +193,7 @@ fn served(caller: Caller, reply: Result<ShardReply<Payload>, ShardError>) -> Eve
 }
 
 /// Starts loading the rows of a request, and returns those that it must wait for.
-fn missing_rows(store: &mut Store, pg: PgId, request: &ShardRequest<Payload>) -> Vec<ChunkId> {
+fn missing_rows(store: &mut Shards, pg: PgId, request: &ShardRequest<Payload>) -> Vec<ChunkId> {
     match request {
         ShardRequest::Put { chunk, .. } | ShardRequest::Get(StripeKey { chunk, .. }, _) => {
             Some(shard_stack_of(*chunk)).filter(|stack| !store.prefetch(*stack)).into_iter().collect()
@@ -251,7 +251,7 @@ fn read(
 
 /// Stores a shard, in place of one that the device has kept from an earlier position.
 fn put(
-    store: &mut Store,
+    store: &mut Shards,
     pg: PgId,
     (chunk, header): (ChunkId, Arc<StripeHeader>),
     shard: Shard,
@@ -268,7 +268,7 @@ fn put(
 }
 
 /// A damaged stack must not hold up the other deletions. The audit discards it.
-fn delete(store: &mut Store, pg: PgId, keys: &[StripeKey]) -> Result<Option<Ticket>, ApplyError> {
+fn delete(store: &mut Shards, pg: PgId, keys: &[StripeKey]) -> Result<Option<Ticket>, ApplyError> {
     keys.iter().try_fold(None, |last, key| match store.delete_shard(pg, key.chunk, key.id) {
         Err(ApplyError::DamagedShards { .. }) => Ok(last),
         outcome => outcome.map(|ticket| ticket.max(last)),
@@ -276,7 +276,7 @@ fn delete(store: &mut Store, pg: PgId, keys: &[StripeKey]) -> Result<Option<Tick
 }
 
 /// Lists the shards of `position`, and deletes those that the device has kept from an earlier one.
-fn list(store: &mut Store, pg: PgId, from: ListCursor, position: ShardPosition) -> Result<ShardPage, ShardError> {
+fn list(store: &mut Shards, pg: PgId, from: ListCursor, position: ShardPosition) -> Result<ShardPage, ShardError> {
     let page = store.list_shards(pg, stacks_after(from), AUDIT_PAGE_STACKS).map_err(|_| ShardError::Refused)?;
     let damaged =
         page.damaged.into_iter().map(|stack| (stack, ListedStack { stack, is_damaged: true, shards: Vec::new() }));

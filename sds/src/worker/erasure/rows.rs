@@ -14,7 +14,7 @@ use crate::{
         ChunkRange, ListCursor, LiveLayer, Round, Trees,
         erasure::{CodedEvent, StripeRow},
     },
-    store::{BlockRange, CodedRun, ReadData, ReadError, RowError, Store, shard_stack_of},
+    store::{BlockRange, CodedRun, ReadData, ReadError, RowError, Store, shard_stack_of, views::Reads},
     worker::{
         context::env::Env,
         disk::{
@@ -51,7 +51,7 @@ impl RowReader {
     pub(crate) fn read_row(
         &mut self,
         env: &Env,
-        store: &mut Store,
+        store: &mut Reads,
         pgs: &mut PgTable,
         request: (PgId, Round, ChunkId),
     ) {
@@ -70,7 +70,7 @@ impl RowReader {
     }
 
     /// Answers the requests whose rows have arrived, but at most one page. Runs in every loop iteration.
-    pub(crate) fn advance(&mut self, env: &Env, store: &mut Store, pgs: &mut PgTable) {
+    pub(crate) fn advance(&mut self, env: &Env, store: &mut Reads, pgs: &mut PgTable) {
         self.read_single_rows(env, store, pgs);
         let Some(page) = self.pages.front_mut() else { return };
         while let Some(chunk) = page.unread.pop_front_if(|chunk| store.read_ahead(*chunk)) {
@@ -94,7 +94,7 @@ impl RowReader {
         *self = Self::default();
     }
 
-    fn read_single_rows(&mut self, env: &Env, store: &mut Store, pgs: &mut PgTable) {
+    fn read_single_rows(&mut self, env: &Env, store: &mut Reads, pgs: &mut PgTable) {
         while let Some((pg, id, chunk)) = self.single.pop_front_if(|(.., chunk)| store.read_ahead(*chunk)) {
             if let Some(row) = stripe_row(env, store, pgs.trees(), chunk) {
                 pgs.push(pg, coded_event(CodedEvent::RowRead(id, row)));

@@ -20,7 +20,7 @@ use crate::{
         erasure::{CodedEvent, Salvage, SealReason, StripeKey},
         limits::MAX_SEALS,
     },
-    store::{CodedRun, LayerSums, Store},
+    store::{CodedRun, LayerSums, views::Reads},
     worker::{
         context::env::Env,
         io::{
@@ -43,7 +43,7 @@ const REPAIR_ATTEMPTS: u32 = 20;
 /// The components that starting a seal needs.
 pub(crate) struct SealContext<'a> {
     pub(crate) env: &'a Env,
-    pub(crate) store: &'a mut Store,
+    pub(crate) store: &'a mut Reads,
     pub(crate) pgs: &'a mut PgTable,
     pub(crate) requests: &'a mut Requests,
     pub(crate) space: &'a PoolSpace,
@@ -199,7 +199,7 @@ impl Sealer {
         true
     }
 
-    fn next_repair(&mut self, store: &mut Store) -> Option<(Repair, u32)> {
+    fn next_repair(&mut self, store: &mut Reads) -> Option<(Repair, u32)> {
         self.repairs.pop_front_if(|(repair, _)| {
             let is_delayed = store.summary(repair.chunk()).is_some_and(|stack| self.failed_at.contains_key(&stack.pg));
             !is_delayed && store.read_ahead(repair.chunk())

@@ -9,7 +9,7 @@ impl Worker {
         let is_paused = self.env.pacer.is_paused();
         self.purge_budget.renew(&self.store, is_paused);
         self.merger.tick(&self.store, is_paused);
-        self.usage.tick(&self.env, &mut self.store, self.heads.map(), &mut self.merger);
+        self.usage.tick(&self.env, self.store.narrow(), self.heads.map(), &mut self.merger);
         self.advance_scans();
     }
 
@@ -19,8 +19,8 @@ impl Worker {
             let has_more = self.collect_garbage();
             self.purge_budget.end_step(&self.store, has_more);
         }
-        self.merger.advance(&mut self.store, &self.pgs, &self.resync, &self.split);
-        self.usage.advance(&self.env, &mut self.store, &mut self.merger);
+        self.merger.advance(self.store.narrow(), &self.pgs, &self.resync, &self.split);
+        self.usage.advance(&self.env, self.store.narrow(), &mut self.merger);
     }
 
     /// Returns whether background work can continue without an event, so that the loop should not sleep.

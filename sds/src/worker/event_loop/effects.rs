@@ -91,7 +91,7 @@ impl Worker {
             }
             Effect::Repair { ticket, chunk, live_layer, version, extent, data } => {
                 let Self { env, merger, stale_replicas, store, pgs, scrub, .. } = self;
-                let mut writer = StoreWriter { env, merger, stale_replicas, store, pgs };
+                let mut writer = StoreWriter { env, merger, stale_replicas, store: store.narrow(), pgs };
                 writer.repair(scrub, pg, ticket, (chunk, live_layer, version), extent, data);
             }
             Effect::Verify { round, chunk, tree: None } => self.disk_reader().verify(pg, round, chunk),
@@ -101,7 +101,7 @@ impl Worker {
             Effect::Scrubbed { chunk, outcome } => {
                 self.scrub.on_checked(&self.env, &self.store, pg, chunk, outcome);
                 if matches!(outcome, replication::ScrubOutcome::Checked(_)) {
-                    self.scrub.start_next(&self.env, &mut self.store, &mut self.pgs, &self.split);
+                    self.scrub.start_next(&self.env, self.store.narrow(), &mut self.pgs, &self.split);
                 }
             }
             Effect::Unreadable { chunk, extent } => {
@@ -203,12 +203,12 @@ impl Worker {
 
     fn store_writer(&mut self) -> StoreWriter<'_> {
         let Self { env, merger, stale_replicas, store, pgs, .. } = self;
-        StoreWriter { env, merger, stale_replicas, store, pgs }
+        StoreWriter { env, merger, stale_replicas, store: store.narrow(), pgs }
     }
 
     pub(crate) fn disk_reader(&mut self) -> DiskReader<'_> {
         let Self { env, read_completions, store, pgs, heads, .. } = self;
-        DiskReader { env, completions: read_completions, store, pgs, heads }
+        DiskReader { env, completions: read_completions, store: store.narrow(), pgs, heads }
     }
 }
 

@@ -58,7 +58,7 @@ impl Worker {
                 }
                 pgs.push(pg, coded_event(CodedEvent::Assembled(id, shard)));
             }
-            CodedEffect::ReadRow(id, chunk) => erasure.rows.read_row(env, store, pgs, (pg, id, chunk)),
+            CodedEffect::ReadRow(id, chunk) => erasure.rows.read_row(env, store.narrow(), pgs, (pg, id, chunk)),
             CodedEffect::ListRows(id, range) => {
                 let page = erasure.rows.list_rows(store, pg, id, range);
                 erasure.audits.on_page(pg, range.from == ListCursor::Start, page);
@@ -126,11 +126,11 @@ impl Worker {
         erasure.holder.advance(&mut cx);
         self.report_dropped_stripes();
         let Self { env, erasure, store, pgs, requests, scrub, split, .. } = self;
-        erasure.rows.advance(env, store, pgs);
+        erasure.rows.advance(env, store.narrow(), pgs);
         // Seals would only add to the wait for journal space, or for a PG split.
         if split.allows_background_work(store) {
             let (space, lost) = (&erasure.space, &scrub.lost);
-            erasure.sealer.advance(&mut SealContext { env, store, pgs, requests, space, lost, policy });
+            erasure.sealer.advance(&mut SealContext { env, store: store.narrow(), pgs, requests, space, lost, policy });
         }
         if erasure.space.take_retry() {
             // A write's need for space is decided by the store as the cores have left it (S4).
@@ -199,6 +199,6 @@ impl Worker {
 
     fn holder_io(&mut self) -> (&mut Erasure, HolderContext<'_>) {
         let Self { erasure, env, store, pgs, resync, read_completions, .. } = self;
-        (erasure, HolderContext { env, store, pgs, resync, completions: read_completions })
+        (erasure, HolderContext { env, store: store.narrow(), pgs, resync, completions: read_completions })
     }
 }

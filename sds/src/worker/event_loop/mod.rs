@@ -269,7 +269,7 @@ impl Worker {
                 }
                 Some(result) = self.receivers.configs_persisted.recv() => self.on_configs_persisted(result),
                 Some(forgotten) = self.receivers.rows_deleted.recv() => {
-                    self.stale_replicas.on_row_deleted(&mut self.store, &mut self.pgs, forgotten);
+                    self.stale_replicas.on_row_deleted(self.store.narrow(), &mut self.pgs, forgotten);
                 }
                 () = ready(()), if releases_clients => self.release(|held| &mut held.clients),
                 _ = self.receivers.incoming.clients.recv_many(&mut client_frames, MAX_BATCH), if receives_clients => {
@@ -343,7 +343,7 @@ impl Worker {
                 }),
                 Incoming::Closed(..) => None,
             };
-            if let Some(incoming) = held(&mut self.held).admit(&mut self.store, incoming, chunk) {
+            if let Some(incoming) = held(&mut self.held).admit(self.store.narrow(), incoming, chunk) {
                 self.on_incoming(incoming);
             }
         }
@@ -353,7 +353,7 @@ impl Worker {
     fn release(&mut self, held: fn(&mut HeldByInbox) -> &mut HeldFrames) {
         let mut cursor = ConnectionId(0);
         for _ in 0..MAX_BATCH {
-            let Some(incoming) = held(&mut self.held).release(&mut self.store, &mut cursor) else { return };
+            let Some(incoming) = held(&mut self.held).release(self.store.narrow(), &mut cursor) else { return };
             self.on_incoming(incoming);
         }
     }
@@ -438,14 +438,14 @@ impl Worker {
         }
         if now.since(self.last_gc_scan) >= GC_SCAN_INTERVAL {
             self.last_gc_scan = now;
-            self.deleted_volumes.scan_store(&self.env, &mut self.store, &mut self.pgs, &mut self.clients, now);
+            self.deleted_volumes.scan_store(&self.env, self.store.narrow(), &mut self.pgs, &mut self.clients, now);
         }
         if now.since(self.last_housekeeping) >= HOUSEKEEPING_INTERVAL {
             self.last_housekeeping = now;
             self.store.retry_preallocation();
             self.store.housekeeping();
-            self.stale_replicas.scan(&self.env, &mut self.store, &self.pgs, &mut self.configs, &self.resync, now);
-            self.merger.compact(&mut self.store, &self.resync, &self.split);
+            self.stale_replicas.scan(&self.env, self.store.narrow(), &self.pgs, &mut self.configs, &self.resync, now);
+            self.merger.compact(self.store.narrow(), &self.resync, &self.split);
         }
         let seal = self.erasure.sealer.oldest_request(&self.env);
         self.merger.report_trees(&self.env, &self.heads, &mut self.requests, seal);
@@ -453,7 +453,7 @@ impl Worker {
         self.tick_scans();
         self.moves.tick(&self.env);
         self.damage_report.update(&self.env, &self.pgs, &mut self.scrub);
-        self.scrub.tick(&self.env, &mut self.store, &mut self.pgs, &self.split);
+        self.scrub.tick(&self.env, self.store.narrow(), &mut self.pgs, &self.split);
         self.publish();
     }
 
@@ -547,7 +547,11 @@ impl Worker {
     pub(super) fn client_io(&mut self) -> (&mut ClientIo, &mut Requests, RequestContext<'_>) {
         let Self { clients, requests, env, resync, store, pgs, connections, heads, moves, erasure, .. } = self;
         let space = &mut erasure.space;
-        (clients, requests, RequestContext { env, resync, store, pgs, connections, heads, moves, space })
+        (
+            clients,
+            requests,
+            RequestContext { env, resync, store: store.narrow(), pgs, connections, heads, moves, space },
+        )
     }
 
     /// Borrows the components needed to register a new connection to a peer device.

@@ -42,7 +42,7 @@ impl Worker {
         requests.revoke(&mut cx, &before);
         self.deleted_volumes.on_map(&self.env, &before);
         self.scrub.publish(&self.env, &self.store);
-        let waiting = self.split.cancel(&mut self.store);
+        let waiting = self.split.cancel(self.store.narrow());
         // S19: replicas that the restored backup lists as in sync may have left their PG since. Until the recovery
         // ends, no PG is served and this device's persisted configurations stay unchanged.
         if self.env.map.recovering {
@@ -52,7 +52,7 @@ impl Worker {
         let was_ahead = self.env.counters.ahead_of_map.swap(due == PgCountComparison::OldMap, Ordering::Relaxed);
         match due {
             PgCountComparison::Equal => self.apply_configurations(),
-            PgCountComparison::Split(into) => self.split.schedule(&mut self.store, into, waiting),
+            PgCountComparison::Split(into) => self.split.schedule(self.store.narrow(), into, waiting),
             PgCountComparison::OldMap if was_ahead => {}
             PgCountComparison::OldMap => {
                 let why = self.env.counters.warning();
@@ -93,13 +93,13 @@ impl Worker {
 
     /// Persists the PG configurations from a cluster map or from the MDM's reply to a proposal, then applies them.
     fn persist_configurations(&mut self, map: Option<Arc<ClusterMap>>) {
-        if let Some(update) = self.configs.persist(&self.env, &mut self.store, map) {
+        if let Some(update) = self.configs.persist(&self.env, &self.store, map) {
             self.apply_update(update);
         }
     }
 
     pub(crate) fn on_configs_persisted(&mut self, result: Result<(), MetaError>) {
-        let update = self.configs.on_persisted(&mut self.store, result);
+        let update = self.configs.on_persisted(&self.store, result);
         self.apply_update(update);
     }
 
@@ -171,7 +171,7 @@ impl Worker {
             self.heads.expire(now);
             self.release_gate();
         }
-        self.barriers.advance(&self.env, &mut self.store, &self.heads, &self.pgs);
+        self.barriers.advance(&self.env, self.store.narrow(), &self.heads, &self.pgs);
     }
 
     /// Resubmits all requests held for a snapshot, a volume move or space; those that must still wait are held again.
@@ -196,7 +196,9 @@ impl Worker {
     /// Copies more data of volume moves and publishes the progress. Runs in every loop iteration.
     pub(crate) fn advance_moves(&mut self) {
         let Self { env, store, heads, pgs, links, connections, requests, moves, split, .. } = self;
-        if !moves.advance(&mut MoveContext { env, store, heads, pgs, links, connections, requests }, split) {
+        if !moves
+            .advance(&mut MoveContext { env, store: store.narrow(), heads, pgs, links, connections, requests }, split)
+        {
             return;
         }
         self.run_cores();
@@ -211,13 +213,14 @@ impl Worker {
         if !self.split.allows_background_work(&self.store) {
             return false;
         }
-        if self.deleted_volumes.purge_batch(&self.env, &mut self.store) {
+        if self.deleted_volumes.purge_batch(&self.env, self.store.narrow()) {
             return true;
         }
-        if self.erasure.policy.is_some() && former_replicas::purge_batch(&self.env, &mut self.store, &mut self.pgs) {
+        if self.erasure.policy.is_some() && former_replicas::purge_batch(&self.env, self.store.narrow(), &mut self.pgs)
+        {
             return true;
         }
-        let Some(pg) = self.stale_replicas.purge_batch(&self.env, &mut self.store, &mut self.pgs) else {
+        let Some(pg) = self.stale_replicas.purge_batch(&self.env, self.store.narrow(), &mut self.pgs) else {
             return self.stale_replicas.next_to_purge(&self.env.map).is_some();
         };
         // Apply the PG configuration that was withheld while the stale replica was being deleted.
@@ -263,7 +266,7 @@ impl Worker {
     /// Splits the PGs in the store, then applies the cluster map that raised the PG count.
     async fn execute_split(&mut self, into: PoolPgCount) {
         let plan = SplitPlan::new(&self.env, &self.store, &self.configs, into);
-        match plan.split_store(&mut self.store).await {
+        match plan.split_store(self.store.narrow()).await {
             Ok(durable) => self.on_durable(Ok(durable)),
             // The PG split failed: the PGs stay paused, and the device is out of service.
             Err(poison) => return self.on_durable(Err(poison)),
@@ -274,7 +277,7 @@ impl Worker {
         plan.split_pgs(scrub, ConfigStager { env, store, links, pgs, configs, stale_replicas, moves });
         match compare_pg_counts(&self.env, &self.store) {
             PgCountComparison::Equal => self.apply_configurations(),
-            PgCountComparison::Split(next) => self.split.schedule_paused(&mut self.store, next),
+            PgCountComparison::Split(next) => self.split.schedule_paused(self.store.narrow(), next),
             PgCountComparison::OldMap => {}
         }
     }

@@ -7,7 +7,7 @@ use pflex_proto::ids::{PgId, Sequence};
 use super::deleted_volumes::{PURGE_BATCH, is_map_trusted};
 use crate::{
     replication::{Event, RoleName},
-    store::{ApplyError, OperationSnapshot, Store},
+    store::{ApplyError, OperationSnapshot, views::Purges},
     worker::{
         context::env::Env,
         pg::{replica::LocalReplica, table::PgTable},
@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// Deletes one batch of chunks. Returns whether more may be left.
-pub(crate) fn purge_batch(env: &Env, store: &mut Store, pgs: &mut PgTable) -> bool {
+pub(crate) fn purge_batch(env: &Env, store: &mut Purges, pgs: &mut PgTable) -> bool {
     let found = pgs.iter().find(|(pg, replica)| store.chunk_count(**pg) > 0 && is_former(env, replica));
     let Some(pg) = found.map(|(pg, _)| *pg).filter(|_| is_map_trusted(&env.map)) else { return false };
     pgs.push(pg, Event::ReplicaDeleted);
@@ -39,7 +39,7 @@ fn is_former(env: &Env, replica: &LocalReplica) -> bool {
         && replica.core.status().role == RoleName::Joiner
 }
 
-fn remove_some(store: &mut Store, pg: PgId) -> Result<(), ApplyError> {
+fn remove_some(store: &mut Purges, pg: PgId) -> Result<(), ApplyError> {
     if let Some((_, volatility)) = store.watermark(pg).filter(|(watermark, _)| *watermark > Sequence(0)) {
         store.replace_operations(pg, OperationSnapshot::default(), Sequence(0), volatility, Sequence(0))?;
     }

@@ -4,7 +4,7 @@ use pflex_common::{map::ClusterMap, monotonic_and_log_time::MonotonicTime};
 
 use super::deleted_volumes::{self, DeletedVolumeGc, PURGE_BATCH};
 use crate::{
-    store::Store,
+    store::views::Purges,
     worker::{context::env::Env, io::admission::ClientIo, pg::table::PgTable},
 };
 
@@ -13,7 +13,7 @@ impl DeletedVolumeGc {
     pub(crate) fn scan_store(
         &mut self,
         env: &Env,
-        store: &mut Store,
+        store: &mut Purges,
         pgs: &mut PgTable,
         clients: &mut ClientIo,
         now: MonotonicTime,
@@ -33,7 +33,7 @@ impl DeletedVolumeGc {
     }
 
     /// Deletes one batch of chunks of a deleted volume. Returns `false` if no volume is waiting to be purged.
-    pub(crate) fn purge_batch(&mut self, env: &Env, store: &mut Store) -> bool {
+    pub(crate) fn purge_batch(&mut self, env: &Env, store: &mut Purges) -> bool {
         let Some(tree) = self.next_to_purge(&env.map) else { return false };
         match store.trim_tree(tree, PURGE_BATCH) {
             Ok(0) => {

@@ -30,7 +30,7 @@ use crate::{
     checksummed_payload::Payload,
     io_authorization::{AdmissionError, IoIntent},
     replication::{self, ClientRead, ClientWrite, Event, Extent, Head, Outcome, RequestId, WriteKind},
-    store::{self, BlockRange, Store},
+    store::{self, BlockRange, views::Reservations},
     worker::{
         context::env::Env, network::connection_table::Connections, pacing::resync_throttle::ResyncThrottle,
         pg::table::PgTable,
@@ -51,7 +51,7 @@ pub(crate) struct RequestContext<'a> {
     pub(crate) env: &'a Env,
     /// Knows how much spare space the pool withholds from client writes.
     pub(crate) resync: &'a ResyncThrottle,
-    pub(crate) store: &'a mut Store,
+    pub(crate) store: &'a mut Reservations,
     pub(crate) pgs: &'a mut PgTable,
     pub(crate) connections: &'a mut Connections,
     pub(crate) heads: &'a mut HeadLayers,

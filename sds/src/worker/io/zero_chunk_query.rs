@@ -16,14 +16,14 @@ use super::{candidate_query::may_have_data, heads::HeadLayers};
 use crate::{
     io_authorization::{AdmissionError, Authorization, IoIntent},
     replication::ChunkEntry,
-    store::{ChunkSummary, Store},
+    store::{ChunkSummary, views::Reads},
     worker::{context::env::Env, pg::table::PgTable},
 };
 
 /// Returns which of the `chunks` chunks starting at `io.chunk` have their primary here and are zeros.
 pub(crate) fn find_zeros(
     env: &Env,
-    store: &mut Store,
+    store: &mut Reads,
     pgs: &PgTable,
     heads: &mut HeadLayers,
     io: &IoHeader,
@@ -69,7 +69,7 @@ pub(crate) fn find_zeros(
 }
 
 /// Whether a volume with this view is known to read no data from a stored chunk.
-fn shows_no_data(store: &mut Store, summary: &ChunkSummary, view: Option<&View>) -> bool {
+fn shows_no_data(store: &mut Reads, summary: &ChunkSummary, view: Option<&View>) -> bool {
     if !may_have_data(summary, view) {
         return true;
     }
@@ -163,7 +163,7 @@ pub(super) mod tests {
         };
         let reply = find_zeros(
             &worker.env,
-            &mut worker.store,
+            worker.store.narrow(),
             &worker.pgs,
             &mut worker.heads,
             &io,

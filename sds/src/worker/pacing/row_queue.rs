@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use pflex_proto::ids::ChunkId;
 
-use crate::store::Store;
+use crate::store::{Store, views::Reads};
 
 /// Rows that one scan waits for at most: a quarter of the store's limit, which all scans share.
 const MAX_ROWS: usize = 32;
@@ -26,7 +26,7 @@ impl RowQueue {
     }
 
     /// Queues a chunk and reads its row ahead. Returns `false` if this queue or the store's is full.
-    pub(crate) fn push(&mut self, store: &mut Store, chunk: ChunkId) -> bool {
+    pub(crate) fn push(&mut self, store: &mut Reads, chunk: ChunkId) -> bool {
         let is_queued = !self.is_full() && (store.read_ahead(chunk) || store.is_loading(chunk));
         self.0.extend(is_queued.then_some(chunk));
         is_queued
@@ -43,7 +43,7 @@ impl RowQueue {
     }
 
     /// For a scan that needs one row at a time: requests the row of `chunk`, and returns whether it has been read.
-    pub(crate) fn has_row(&mut self, store: &mut Store, chunk: ChunkId) -> bool {
+    pub(crate) fn has_row(&mut self, store: &mut Reads, chunk: ChunkId) -> bool {
         if self.0.front() != Some(&chunk) {
             self.0.clear();
             self.push(store, chunk);

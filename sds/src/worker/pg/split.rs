@@ -10,7 +10,7 @@
 use pflex_proto::ids::PgId;
 
 use crate::{
-    store::{PoolPgCount, Store},
+    store::{PoolPgCount, Store, views::Splits},
     worker::context::env::Env,
 };
 
@@ -55,7 +55,7 @@ pub(crate) struct PgSplit {
 
 impl PgSplit {
     /// Schedules a PG split for when it takes only one metadata commit. A split already `waiting` keeps its progress.
-    pub(crate) fn schedule(&mut self, store: &mut Store, into: PoolPgCount, waiting: Option<PendingSplit>) {
+    pub(crate) fn schedule(&mut self, store: &mut Splits, into: PoolPgCount, waiting: Option<PendingSplit>) {
         let deadline_checkpoint = store.stats().checkpoints + MAX_CHECKPOINTS_BEFORE_PAUSE;
         self.pending =
             Some(PendingSplit { into, ..waiting.unwrap_or(PendingSplit { into, deadline_checkpoint, paused: false }) });
@@ -63,7 +63,7 @@ impl PgSplit {
     }
 
     /// Cancels this device's pending PG split and returns it.
-    pub(crate) fn cancel(&mut self, store: &mut Store) -> Option<PendingSplit> {
+    pub(crate) fn cancel(&mut self, store: &mut Splits) -> Option<PendingSplit> {
         store.set_split_pending(false);
         self.pending.take()
     }
@@ -74,7 +74,7 @@ impl PgSplit {
     }
 
     /// Schedules a further PG split right after one, while the PGs are still paused.
-    pub(crate) fn schedule_paused(&mut self, store: &mut Store, into: PoolPgCount) {
+    pub(crate) fn schedule_paused(&mut self, store: &mut Splits, into: PoolPgCount) {
         let deadline_checkpoint = store.stats().checkpoints;
         self.schedule(store, into, Some(PendingSplit { into, deadline_checkpoint, paused: true }));
     }
@@ -413,7 +413,7 @@ mod tests {
                 |worker: &Worker, pg| matches!(worker.pgs[&pg].core.status().role, RoleName::Opening { .. });
             let is_kept = |worker: &mut Worker| {
                 let Worker { stale_replicas, env, store, pgs, configs, resync, .. } = worker;
-                stale_replicas.scan(env, store, pgs, configs, resync, MonotonicTime::now());
+                stale_replicas.scan(env, store.narrow(), pgs, configs, resync, MonotonicTime::now());
                 configs.has_row(pg(0))
             };
             apply_map(&mut worker, handed_over(2, 5, 0)).await;
@@ -444,7 +444,7 @@ mod tests {
                 let map = ClusterMap::from_full(pb::ClusterMap { cluster_generation, ..deleted.clone() }).unwrap();
                 apply_map(&mut worker, map).await;
                 let Worker { stale_replicas, env, store, pgs, configs, resync, .. } = &mut worker;
-                stale_replicas.scan(env, store, pgs, configs, resync, MonotonicTime::now());
+                stale_replicas.scan(env, store.narrow(), pgs, configs, resync, MonotonicTime::now());
                 assert_eq!((pgs[&pg(0)].core.status().role, configs.has_row(pg(0))), (RoleName::Outside, is_kept));
             }
         };

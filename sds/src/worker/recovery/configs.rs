@@ -114,12 +114,7 @@ impl PersistedConfigs {
 
     /// Persists the configurations collected from a map or a proposal reply. Returns the update if it needs no
     /// commit and can be applied at once.
-    pub(crate) fn persist(
-        &mut self,
-        env: &Env,
-        store: &mut Store,
-        map: Option<Arc<ClusterMap>>,
-    ) -> Option<ConfigUpdate> {
+    pub(crate) fn persist(&mut self, env: &Env, store: &Store, map: Option<Arc<ClusterMap>>) -> Option<ConfigUpdate> {
         let StagedConfigs { events, to_persist } = std::mem::take(&mut self.staged);
         let trees = map.as_ref().map(|map| self.trees.apply_map(map, env.own.device)).unwrap_or_default();
         if to_persist.is_empty() && trees.is_empty() && self.uncommitted.is_empty() {
@@ -133,7 +128,7 @@ impl PersistedConfigs {
     }
 
     /// Handles the completion of the oldest commit of PG configurations. Returns the update to apply.
-    pub(crate) fn on_persisted(&mut self, store: &mut Store, result: Result<(), MetaError>) -> ConfigUpdate {
+    pub(crate) fn on_persisted(&mut self, store: &Store, result: Result<(), MetaError>) -> ConfigUpdate {
         let waiting = self.uncommitted.pop_front().unwrap_or_default();
         match result {
             Ok(()) => waiting,

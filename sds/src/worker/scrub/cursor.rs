@@ -6,7 +6,7 @@ use pflex_proto::ids::{ChunkId, PgId};
 
 use crate::{
     replication::{ChunkRange, ListCursor},
-    store::{ChunkFilter, PoolPgCount, Store},
+    store::{ChunkFilter, PoolPgCount, views::Reads},
 };
 
 /// Chunks whose metadata is read ahead of their scrub.
@@ -26,7 +26,7 @@ pub(crate) struct ScrubCursor {
 }
 
 impl ScrubCursor {
-    pub(crate) fn new(store: &mut Store, pg: PgId) -> Self {
+    pub(crate) fn new(store: &mut Reads, pg: PgId) -> Self {
         let mut cursor =
             Self { pg, upcoming: VecDeque::new(), listed: ListCursor::Start, unlisted: store.chunk_count(pg) };
         cursor.read_ahead(store);
@@ -43,7 +43,7 @@ impl ScrubCursor {
     }
 
     /// Returns the next chunk; `None` if there is none, or if its metadata is still being read.
-    pub(crate) fn next(&mut self, store: &mut Store) -> Option<ChunkId> {
+    pub(crate) fn next(&mut self, store: &mut Reads) -> Option<ChunkId> {
         if self.upcoming.front().is_some_and(|chunk| store.is_loading(*chunk)) {
             return None;
         }
@@ -57,7 +57,7 @@ impl ScrubCursor {
         self.upcoming.retain(|chunk| into.pg_of(self.pg, *chunk) == self.pg);
     }
 
-    fn read_ahead(&mut self, store: &mut Store) {
+    fn read_ahead(&mut self, store: &mut Reads) {
         if let Some(bounds) = ChunkRange::after(self.listed).bounds().filter(|_| self.upcoming.len() < READ_AHEAD) {
             let summaries = store.summaries(bounds, ChunkFilter::Pg(self.pg));
             let batch: Vec<_> = summaries.take(BATCH).map(|summary| summary.id).collect();
@@ -80,11 +80,11 @@ mod tests {
     async fn each_chunk_of_the_pg_is_yielded_once_and_few_are_held() {
         let (mut worker, _reports) = worker_with_chunks(2, 200).await;
         let store = &mut worker.store;
-        let (mut cursor, mut found) = (ScrubCursor::new(store, pg(1)), Vec::new());
+        let (mut cursor, mut found) = (ScrubCursor::new(store.narrow(), pg(1)), Vec::new());
         while cursor.remaining() > 0 {
             assert_eq!(cursor.remaining(), 200 - found.len());
             assert!(cursor.upcoming.len() < BATCH + READ_AHEAD);
-            match cursor.next(store) {
+            match cursor.next(store.narrow()) {
                 Some(chunk) => found.push(chunk.index.0),
                 None => drop(store.durable().await.unwrap()),
             }

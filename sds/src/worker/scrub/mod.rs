@@ -32,7 +32,7 @@ use super::{
 };
 use crate::{
     replication::{Event, ScrubOutcome, Time, erasure::CodedEvent, limits::TICK},
-    store::{PoolPgCount, Store, parent_pg},
+    store::{PoolPgCount, Store, parent_pg, views::Reads},
 };
 
 /// Delay before rechecking replicas that seem to differ: the chunk's volume may be in the middle of deletion.
@@ -202,7 +202,7 @@ impl ScrubScheduler {
     }
 
     /// Returns the next chunk to scrub: one whose retry is due, or else the next of the current PG.
-    fn next_check(&mut self, store: &mut Store, now: Time) -> Option<ChunkCheck> {
+    fn next_check(&mut self, store: &mut Reads, now: Time) -> Option<ChunkCheck> {
         if let Some(position) = self.retries.iter().position(|(_, at)| *at <= now) {
             return self.retries.remove(position).map(|(check, _)| ChunkCheck { since: now, ..check });
         }
@@ -218,7 +218,7 @@ impl ScrubScheduler {
     }
 
     /// Advances the scrub on every timer tick.
-    pub(super) fn tick(&mut self, env: &Env, store: &mut Store, pgs: &mut PgTable, split: &PgSplit) {
+    pub(super) fn tick(&mut self, env: &Env, store: &mut Reads, pgs: &mut PgTable, split: &PgSplit) {
         let now = env.time();
         if self.in_flight.is_some_and(|check| now.since(check.since) > CHUNK_TIMEOUT) {
             self.in_flight = None;
@@ -232,7 +232,7 @@ impl ScrubScheduler {
 
     /// Starts scrubbing the next chunk if one is due. Also called when a chunk has been checked, so that the tick does
     /// not limit the rate.
-    pub(super) fn start_next(&mut self, env: &Env, store: &mut Store, pgs: &mut PgTable, split: &PgSplit) {
+    pub(super) fn start_next(&mut self, env: &Env, store: &mut Reads, pgs: &mut PgTable, split: &PgSplit) {
         if self.in_flight.is_some() || store.poison().is_some() || split.is_paused() || env.pacer.is_paused() {
             return;
         }
@@ -256,7 +256,7 @@ impl ScrubScheduler {
 
     /// Selects the next PG once the current one is finished. If a PG's primary moves in mid-scrub, the new primary
     /// scrubs all of it, and this device starts over if the role returns.
-    fn choose_pg(&mut self, env: &Env, store: &mut Store, pgs: &mut PgTable) {
+    fn choose_pg(&mut self, env: &Env, store: &mut Reads, pgs: &mut PgTable) {
         if let Some(pg) = self.current.as_ref().map(ScrubCursor::pg).filter(|pg| !is_primary(env, *pg)) {
             self.current = None;
             self.retries.retain(|(check, _)| check.pg != pg);
@@ -447,7 +447,7 @@ mod tests {
         while (0..2).any(|n| store.is_loading(chunk(n))) {
             store.durable().await.unwrap();
         }
-        scrub.next_check(store, now)
+        scrub.next_check(store.narrow(), now)
     }
 
     /// Returns how many chunks start in 100 s, if each is checked at once.
@@ -499,7 +499,7 @@ mod tests {
         let mut scrub = ScrubScheduler::default();
         let order = ScrubOrder { pass: 1, bytes_per_second: 0 };
         scrub.set_order(Some(order));
-        scrub.current = Some(ScrubCursor::new(store, PgId::default()));
+        scrub.current = Some(ScrubCursor::new(store.narrow(), PgId::default()));
         let first = next_check(&mut scrub, store, Time(0)).await.unwrap();
         assert_eq!((first.chunk, first.confirmed), (chunk(0), false));
         scrub.queue_retry(ChunkCheck { confirmed: true, ..first }, Time(100));

@@ -20,7 +20,7 @@ use tokio::sync::mpsc;
 use super::data_search::DataSearch;
 use crate::{
     replication::Time,
-    store::Store,
+    store::views::Reads,
     worker::{
         context::env::Env,
         io::heads::{BarrierAttempt, HeadLayers},
@@ -114,7 +114,7 @@ impl Barriers {
     }
 
     /// Sends the MDM leader the answers that are ready. Runs in every loop iteration.
-    pub(crate) fn advance(&mut self, env: &Env, store: &mut Store, heads: &HeadLayers, pgs: &PgTable) {
+    pub(crate) fn advance(&mut self, env: &Env, store: &mut Reads, heads: &HeadLayers, pgs: &PgTable) {
         self.report_settled(env, store, heads, pgs);
         self.queries.retain_mut(|RunningQuery { query, search, deadline, leader }| {
             let Poll::Ready(data_at_byte) = search.advance(store, heads.map(), env.own.device) else {
@@ -128,7 +128,7 @@ impl Barriers {
     }
 
     /// Tells the MDM leader of the snapshot attempts whose closed layers are durable on every in-sync replica.
-    fn report_settled(&mut self, env: &Env, store: &mut Store, heads: &HeadLayers, pgs: &PgTable) {
+    fn report_settled(&mut self, env: &Env, store: &mut Reads, heads: &HeadLayers, pgs: &PgTable) {
         for (attempt, closing) in &mut self.closed {
             // A PG that is still reconciling may yet adopt or undo writes of the previous primary (safety rule S1).
             closing.unsettled.retain(|(pg, last)| {
@@ -158,7 +158,7 @@ fn search_blocking_shrink(volume: &VolumeInfo) -> Option<DataSearch> {
 }
 
 /// Advances the last of `searches`, and removes those that found no data.
-fn find_any(searches: &mut Vec<DataSearch>, env: &Env, store: &mut Store, heads: &HeadLayers) -> Poll<Option<u64>> {
+fn find_any(searches: &mut Vec<DataSearch>, env: &Env, store: &mut Reads, heads: &HeadLayers) -> Poll<Option<u64>> {
     while let Some(search) = searches.last_mut() {
         match search.advance(store, heads.map(), env.own.device) {
             Poll::Ready(None) => drop(searches.pop()),

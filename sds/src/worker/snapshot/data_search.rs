@@ -13,7 +13,7 @@ use pflex_proto::{
 };
 
 use crate::{
-    store::{ChunkFilter, RowError, Store},
+    store::{ChunkFilter, RowError, views::Reads},
     worker::{io::candidate_query::may_have_data, pacing::row_queue::RowQueue},
 };
 
@@ -54,7 +54,7 @@ impl DataSearch {
     }
 
     /// Takes one step by `map`, the map in force. A poisoned store never answers, because "no data" permits a shrink.
-    pub(crate) fn advance(&mut self, store: &mut Store, map: &Arc<ClusterMap>, device: DeviceId) -> Poll<Option<u64>> {
+    pub(crate) fn advance(&mut self, store: &mut Reads, map: &Arc<ClusterMap>, device: DeviceId) -> Poll<Option<u64>> {
         self.has_work = false;
         if self.view.as_ref().is_none_or(|(known, _)| !Arc::ptr_eq(known, map)) {
             self.follow_map(map, device);

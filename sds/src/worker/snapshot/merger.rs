@@ -18,7 +18,10 @@ use pflex_proto::ids::{ChunkId, ChunkIndex, DeviceId, PgId, Revision, VtreeId};
 
 use crate::{
     replication::RequestId,
-    store::{Store, just_before},
+    store::{
+        Store, just_before,
+        views::{Changes, Merges},
+    },
     worker::{
         context::env::Env,
         io::{heads::HeadLayers, requests::Requests},
@@ -101,7 +104,7 @@ impl LayerMerger {
     }
 
     /// Advances the merging of deleted snapshots' layers, and compaction. Runs in every loop iteration.
-    pub(crate) fn advance(&mut self, store: &mut Store, pgs: &PgTable, resync: &ResyncThrottle, split: &PgSplit) {
+    pub(crate) fn advance(&mut self, store: &mut Merges, pgs: &PgTable, resync: &ResyncThrottle, split: &PgSplit) {
         if self.merge_budget.begin_step(store) {
             let has_more = split.allows_background_work(store) && self.merge_next(store, pgs);
             self.merge_budget.end_step(store, has_more);
@@ -113,7 +116,7 @@ impl LayerMerger {
     }
 
     /// Continues compacting partly used allocation units, or starts if wholly free ones are scarce.
-    pub(crate) fn compact(&mut self, store: &mut Store, resync: &ResyncThrottle, split: &PgSplit) {
+    pub(crate) fn compact(&mut self, store: &mut Merges, resync: &ResyncThrottle, split: &PgSplit) {
         store.set_spare_units(resync.device_spare_units(store));
         store.set_pressure_units(resync.pressure_units(store));
         if split.allows_background_work(store) && store.stats().blocks_packed > 0 {
@@ -125,7 +128,7 @@ impl LayerMerger {
 
     /// Merges a chunk stack ahead of a replicated write (layer rule L14). A primary that has already merged the stack
     /// reserves no space for overwriting a merged block, so a replica that lags must merge first.
-    pub(crate) fn merge_before_write(&self, store: &mut Store, pgs: &PgTable, stack: ChunkId) {
+    pub(crate) fn merge_before_write(&self, store: &mut Changes, pgs: &PgTable, stack: ChunkId) {
         let Some(tree) = self.agreed.trees.get(&stack.vtree).filter(|tree| !tree.layers.retired.is_empty()) else {
             return;
         };
@@ -136,7 +139,7 @@ impl LayerMerger {
     }
 
     /// Merges the next chunk stacks of the tree whose turn it is. Returns `false` if no scan is running.
-    fn merge_next(&mut self, store: &mut Store, pgs: &PgTable) -> bool {
+    fn merge_next(&mut self, store: &mut Merges, pgs: &PgTable) -> bool {
         let next = self.scans.range(self.next_turn..).chain(&self.scans).next().map(|(id, _)| *id);
         let Some((id, mut scan)) = next.and_then(|id| self.scans.remove_entry(&id)) else { return false };
         self.next_turn = VtreeId(id.0.wrapping_add(1));

@@ -127,7 +127,7 @@ async fn a_scrub_checks_every_chunk_once_and_many_in_one_tick() {
             assert!(ticks < CHUNKS / 2, "{} chunks are checked", counters.scrubbed_chunks.load(Ordering::Relaxed));
             node.worker.env.simulated_time = Some(Time(ticks * 50_000_000));
             let Worker { scrub, env, store, pgs, split, .. } = &mut node.worker;
-            scrub.tick(env, store, pgs, split);
+            scrub.tick(env, store.narrow(), pgs, split);
             for _ in 0..100 {
                 node.iterate().await;
             }

@@ -21,7 +21,7 @@ use pflex_proto::{
 use self::{round::MoveRound, source::Piece};
 use crate::{
     replication::{RequestId, Time},
-    store::Store,
+    store::views::Reads,
     worker::{
         context::env::Env,
         io::{heads::HeadLayers, requests::Requests},
@@ -34,7 +34,7 @@ use crate::{
 /// The components that the sending side of a volume move uses.
 pub(super) struct MoveContext<'a> {
     pub(super) env: &'a Env,
-    pub(super) store: &'a mut Store,
+    pub(super) store: &'a mut Reads,
     pub(super) heads: &'a HeadLayers,
     pub(super) pgs: &'a mut PgTable,
     pub(super) links: &'a mut Links,

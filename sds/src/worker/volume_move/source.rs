@@ -24,7 +24,7 @@ use super::round::{CopyStep, MoveRound, NO_SPACE};
 use crate::{
     checksummed_payload::Payload,
     replication::{ClientKey, ClientRead, Event, Extent, Head, Outcome, RequestId, Time},
-    store::{ChunkFilter, RowError, Store, end_of_tree},
+    store::{ChunkFilter, RowError, Store, end_of_tree, views::Reads},
     worker::{
         context::env::Env,
         io::{heads::HeadLayers, requests::is_zeros},
@@ -78,7 +78,7 @@ impl VolumeMoves {
     }
 
     /// Adds jobs for the next chunks that have layers of this round. The index usually names a chunk's layers.
-    fn list_stacks(&mut self, store: &mut Store, round: &mut MoveRound) {
+    fn list_stacks(&mut self, store: &mut Reads, round: &mut MoveRound) {
         let Some(from) = round.next.filter(|_| round.jobs.len() < MAX_JOBS) else { return };
         let end = ChunkId { index: ChunkIndex(from.index.0.saturating_add(SEARCHED_PER_ITERATION)), ..from };
         let mut changed = store.summaries(from..end, ChunkFilter::LayerAtLeast(round.lowest_copied()));
@@ -340,7 +340,7 @@ mod tests {
         round.next = Some(ChunkId { vtree: tree, ..ChunkId::default() });
         let (reads, blocking_loads) = (device.meta.chunk_reads(), device.worker.store.stats().blocking_loads);
         while round.next.is_some() {
-            moves.list_stacks(&mut device.worker.store, &mut round);
+            moves.list_stacks(device.worker.store.narrow(), &mut round);
             if device.meta.step_read() && device.poll_store() {
                 moves.on_store_progress();
             }

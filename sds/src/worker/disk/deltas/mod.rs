@@ -24,7 +24,7 @@ use crate::{
         BlockRun, ChunkDelta, Event, Extent, LayerBlock, LayerSums, LiveLayer, Round, RunContent, Sums, Trees,
         VerifiedChunk, erasure::CodedBlocks,
     },
-    store::{BlockRange, CodedRun, LayerRun, Read, RowError, Run, Store},
+    store::{BlockRange, CodedRun, LayerRun, Read, RowError, Run, Store, views::Reads},
     worker::io::heads::HeadLayers,
 };
 
@@ -195,7 +195,7 @@ pub(crate) fn changed_blocks(
 }
 
 /// Reads blocks of one snapshot layer of a chunk, to send them to another replica.
-pub(crate) fn read_layer(store: &mut Store, live_layer: &LiveLayer, chunk: ChunkId, range: BlockRange) -> Read {
+pub(crate) fn read_layer(store: &mut Reads, live_layer: &LiveLayer, chunk: ChunkId, range: BlockRange) -> Read {
     match &live_layer.tree {
         None => store.read(chunk, range),
         Some(tree) => store.read_through(&tree.layer_view(live_layer.layer), chunk, range),

@@ -21,7 +21,11 @@ use pflex_common::monotonic_and_log_time::MonotonicTime;
 use pflex_proto::ids::ChunkId;
 
 pub(super) use self::needed_chunk::needed_chunk;
-use crate::{io_authorization::ConnectionId, store::Store, worker::network::connection_tasks::Incoming};
+use crate::{
+    io_authorization::ConnectionId,
+    store::{Store, views::Reads},
+    worker::network::connection_tasks::Incoming,
+};
 
 /// The event loop stops receiving from an inbox while this many of its frames are held. That is enough to keep all
 /// reader threads busy. The batch that reaches a bound is still taken whole.
@@ -50,7 +54,7 @@ struct Held {
 impl HeldFrames {
     /// Starts loading the row of `chunk`, which the message needs. Returns the message if it can be handled now, and
     /// holds it otherwise.
-    pub(super) fn admit(&mut self, store: &mut Store, incoming: Incoming, chunk: Option<ChunkId>) -> Option<Incoming> {
+    pub(super) fn admit(&mut self, store: &mut Reads, incoming: Incoming, chunk: Option<ChunkId>) -> Option<Incoming> {
         let is_usable = chunk.is_none_or(|chunk| store.prefetch(chunk));
         let connection = connection_of(&incoming);
         if is_usable && !self.queues.contains_key(&connection) {
@@ -74,7 +78,7 @@ impl HeldFrames {
     }
 
     /// Removes the next message that can be handled. `cursor` skips the connections that earlier calls found waiting.
-    pub(super) fn release(&mut self, store: &mut Store, cursor: &mut ConnectionId) -> Option<Incoming> {
+    pub(super) fn release(&mut self, store: &mut Reads, cursor: &mut ConnectionId) -> Option<Incoming> {
         let (connection, queue) = self
             .queues
             .range_mut(*cursor..)
@@ -117,7 +121,7 @@ impl Held {
 
     /// Returns whether the frame at the head of a queue may be handled. An evicted row is loaded again only once,
     /// because a cache that is too small could otherwise starve the frame.
-    fn take_turn(&mut self, store: &mut Store) -> bool {
+    fn take_turn(&mut self, store: &mut Reads) -> bool {
         if self.is_waiting(store) {
             return false;
         }

@@ -396,7 +396,7 @@ fn time_held_with_the_row_cached_does_not_count_as_a_hung_read() {
         device
     };
     let mut device = with_uncached_row();
-    let (mut held, store) = (HeldFrames::default(), &mut device.worker.store);
+    let (mut held, store) = (HeldFrames::default(), device.worker.store.narrow::<store::views::Reads>());
     assert!(held.admit(store, Incoming::Closed(ConnectionId(1), None), Some(chunk(0))).is_none());
     let minute = Duration::from_secs(60);
     let later = MonotonicTime::from_start(MonotonicTime::now().since_boot() + minute);

@@ -32,7 +32,7 @@ use tokio::sync::mpsc;
 use super::deleted_volumes::PURGE_BATCH;
 use crate::{
     replication::{Event, RoleName},
-    store::{DropProgress, MetaError, Store, shard_pg},
+    store::{DropProgress, MetaError, shard_pg, views::Purges},
     worker::{
         context::env::Env,
         pacing::resync_throttle::ResyncThrottle,
@@ -245,7 +245,7 @@ impl StaleReplicaGc {
     pub(crate) fn scan(
         &mut self,
         env: &Env,
-        store: &mut Store,
+        store: &mut Purges,
         pgs: &PgTable,
         configs: &mut PersistedConfigs,
         resync: &ResyncThrottle,
@@ -304,7 +304,7 @@ impl StaleReplicaGc {
     }
 
     /// Handles the result of deleting the rows of stale replicas. An error means that the database has failed.
-    pub(crate) fn on_row_deleted(&mut self, store: &mut Store, pgs: &mut PgTable, (deleted, result): RowDeleted) {
+    pub(crate) fn on_row_deleted(&mut self, store: &mut Purges, pgs: &mut PgTable, (deleted, result): RowDeleted) {
         match result {
             Ok(()) => {
                 // The replica is being deleted, so a state machine created later for this PG must start empty.
@@ -316,7 +316,7 @@ impl StaleReplicaGc {
 
     /// Deletes one batch of a stale replica's chunks. The caller has checked that no change is waiting for journal
     /// space. Returns the PG if its replica is now completely deleted.
-    pub(crate) fn purge_batch(&mut self, env: &Env, store: &mut Store, pgs: &mut PgTable) -> Option<PgId> {
+    pub(crate) fn purge_batch(&mut self, env: &Env, store: &mut Purges, pgs: &mut PgTable) -> Option<PgId> {
         let pg = self.next_to_purge(&env.map)?;
         match store.drop_some(pg, PURGE_BATCH) {
             Ok(DropProgress::Some | DropProgress::Last) => {}

@@ -30,7 +30,7 @@ use self::{
     tree_usage::{Progress, TreeUsage},
 };
 use crate::{
-    store::Store,
+    store::views::Reads,
     worker::{context::env::Env, pacing::row_queue::RowQueue, snapshot::merger::LayerMerger},
 };
 
@@ -82,7 +82,7 @@ impl UsageAccounting {
     }
 
     /// Notes the store's changes, begins a round if one is due, and renews the budget. `map` is the map in force.
-    pub(crate) fn tick(&mut self, env: &Env, store: &mut Store, map: &Arc<ClusterMap>, merger: &mut LayerMerger) {
+    pub(crate) fn tick(&mut self, env: &Env, store: &mut Reads, map: &Arc<ClusterMap>, merger: &mut LayerMerger) {
         self.note_changes(store);
         self.pause_ticks = self.pause_ticks.saturating_sub(1);
         let is_new_map = self.map.as_ref().is_none_or(|known| !Arc::ptr_eq(known, map));
@@ -102,7 +102,7 @@ impl UsageAccounting {
     }
 
     /// Counts the rows that have arrived, and more chunks as far as the budget allows. Runs in every loop iteration.
-    pub(crate) fn advance(&mut self, env: &Env, store: &mut Store, merger: &mut LayerMerger) {
+    pub(crate) fn advance(&mut self, env: &Env, store: &mut Reads, merger: &mut LayerMerger) {
         if !std::mem::take(&mut self.has_work) && !self.rows.has_arrival(store) {
             return;
         }
@@ -137,7 +137,7 @@ impl UsageAccounting {
         }
     }
 
-    fn note_changes(&mut self, store: &mut Store) {
+    fn note_changes(&mut self, store: &mut Reads) {
         let Some(changed) = store.take_changed_chunks() else {
             self.trees.values_mut().for_each(TreeUsage::mark_all_changed);
             self.new_trees.extend(store.vtrees());

@@ -12,7 +12,7 @@ use pflex_proto::{
 
 use super::counts::{Basis, Counts, OTHER_POOL, Volumes};
 use crate::{
-    store::{ChunkFilter, ChunkSummary, PlainChunks, Store, VolumeAccumulator},
+    store::{ChunkFilter, ChunkSummary, PlainChunks, Store, VolumeAccumulator, views::Reads},
     worker::pacing::row_queue::RowQueue,
 };
 
@@ -84,7 +84,7 @@ impl SegmentCount {
     }
 
     /// Counts a batch of chunks, or queues their rows. Returns `false` if it must wait for rows or for the next tick.
-    pub(super) fn list(&mut self, store: &mut Store, basis: &Basis, rows: &mut RowQueue, budget: &mut Budget) -> bool {
+    pub(super) fn list(&mut self, store: &mut Reads, basis: &Basis, rows: &mut RowQueue, budget: &mut Budget) -> bool {
         let Some(from) = self.next else { return false };
         let batch: Vec<_> =
             store.summaries((Bound::Included(from), self.end), ChunkFilter::All).take(BATCH + 1).collect();

@@ -16,7 +16,7 @@ use super::{
     segment_count::{Budget, SegmentCount},
 };
 use crate::{
-    store::{Store, VolumeAccumulator, end_of_tree},
+    store::{Store, VolumeAccumulator, end_of_tree, views::Reads},
     worker::pacing::row_queue::RowQueue,
 };
 
@@ -134,7 +134,7 @@ impl TreeUsage {
     }
 
     /// Takes one short step of the running pass.
-    pub(super) fn advance(&mut self, store: &mut Store, rows: &mut RowQueue, budget: &mut Budget) -> Progress {
+    pub(super) fn advance(&mut self, store: &mut Reads, rows: &mut RowQueue, budget: &mut Budget) -> Progress {
         let Some(mut pass) = self.pass.take() else { return Progress::Done };
         let mut progress = Progress::More;
         if let Some(finished) = pass.running.take_if(|running| running.is_finished()) {

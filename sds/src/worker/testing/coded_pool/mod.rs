@@ -176,7 +176,7 @@ impl Pool {
             worker.merger.set_reported_revisions(Arc::clone(&reported));
             if is_second {
                 worker.store.housekeeping();
-                worker.merger.compact(&mut worker.store, &worker.resync, &worker.split);
+                worker.merger.compact(worker.store.narrow(), &worker.resync, &worker.split);
             }
             let reports = worker.tick_erasure();
             worker.on_tick();
