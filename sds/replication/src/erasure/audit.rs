@@ -50,7 +50,7 @@ struct Pass {
     verifies: bool,
     /// How often the current page was repeated for a holder that did not list it.
     retries: u32,
-    /// When it is repeated.
+    /// When the current page is repeated.
     retry_at: Option<Time>,
     page: Option<Page>,
 }
@@ -127,7 +127,7 @@ impl<D: Clone> Coder<D> {
         self.audit.paused_until.is_none() && self.is_audit_due()
     }
 
-    /// The holders that are ahead go first, so one that has fallen behind delays no other.
+    /// The holders that are ahead go first, so that a holder that has fallen behind delays no other.
     fn next_to_scrub(&self) -> Option<ListCursor> {
         self.roster.holders.iter().filter_map(HolderState::next_to_scrub).max()
     }
@@ -202,7 +202,7 @@ impl<D: Clone> Coder<D> {
         if !page.awaited.is_empty() {
             return;
         }
-        // A holder usually refuses because its map is late. Going on without it would cost it a whole pass.
+        // A holder usually refuses because its map is late. A holder that misses a page needs a whole new pass.
         if !page.silent.is_empty() && pass.retries < AUDIT_PAGE_RETRIES {
             (pass.page, pass.retries) = (None, pass.retries + 1);
             pass.retry_at = Some(scope.cx.now.plus(HOLDER_RETRY));
@@ -244,7 +244,7 @@ impl<D: Clone> Coder<D> {
         // The stripes in use of which fewer than k shards were seen, by chunk stack, and their shard stacks.
         let (mut weak, mut weak_stacks) = (BTreeMap::<ChunkId, Vec<StripeId>>::new(), BTreeSet::new());
         for row in &rows {
-            // The lists may be older than a young stripe, so nothing shows that it can spare a shard.
+            // The holders' lists may predate a young stripe, so they cannot show that the stripe can spare a shard.
             if row.stripes_in_use().any(|header| is_young(header.id())) {
                 weak_stacks.insert(row.shard_stack);
             }
@@ -308,8 +308,9 @@ impl<D: Clone> Coder<D> {
         all
     }
 
-    /// Has the holders remove their damaged shard stacks, so that they can take the rebuilt shards. The error may pass,
-    /// so a stack stays while one of its stripes is weak, unless every holder has answered and the stripe is lost.
+    /// Has the holders remove their damaged shard stacks, so that rebuilt shards can be stored. A read error may pass,
+    /// and the stack may then have the shard that a weak stripe needs. So such a stack stays, unless every holder has
+    /// answered and the stripe is lost.
     fn discard_damaged(
         &mut self,
         scope: &mut Scope<'_, '_, D>,

@@ -110,7 +110,7 @@ impl<D: Clone> Pg<D> {
         let Some(coder) = self.coder.take() else { return };
         let refusal =
             if base.failed { PgRejection::ReplicaFailed } else { PgRejection::WrongEpoch { epoch: base.epoch() } };
-        // The next primary's audit deletes their shards.
+        // The next primary's audit deletes the shards of these seals.
         for seal in coder.seals.values() {
             cx.refuse(seal.request(), refusal);
         }
@@ -182,7 +182,7 @@ impl<D: Clone> Coder<D> {
             CodedEvent::Audit { verify } => self.request_audit(verify),
             CodedEvent::Permit if serves && self.rebuilds.may_start() => self.start_rebuild(scope),
             CodedEvent::Permit if serves && self.may_audit() => self.start_page(scope),
-            // The requests of an earlier epoch were refused when it ended.
+            // These events belong to requests of an earlier epoch, which were refused when that epoch ended.
             CodedEvent::ReadDone(..) | CodedEvent::Merged(..) | CodedEvent::Permit | CodedEvent::Served(..) => {}
         }
     }

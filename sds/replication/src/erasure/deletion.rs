@@ -23,9 +23,9 @@ use crate::{
 /// The stripes that are not yet known to be dead on every replica.
 #[derive(Debug, Default)]
 pub(super) struct Deletions {
-    /// Those whose row is being read.
+    /// The stripes whose row is being read.
     unchecked: BTreeMap<Round, Vec<StripeId>>,
-    /// Those that wait for the watermark, in the order of these sequences.
+    /// The stripes that wait for the watermark to reach their sequence, in that order.
     uncommitted: VecDeque<(Sequence, StripeKey)>,
 }
 
@@ -33,7 +33,7 @@ pub(super) struct Deletions {
 #[derive(Debug, Default)]
 pub(super) struct DeletionQueue {
     stripes: VecDeque<StripeKey>,
-    /// How many of the first are in an unanswered request.
+    /// How many stripes at the front of the queue are in an unanswered request.
     sent: usize,
     retry_at: Time,
 }
@@ -45,8 +45,8 @@ impl DeletionQueue {
 }
 
 impl<D: Clone> Coder<D> {
-    /// Deletes those of the stripes that the row does not name. It is read again, because the report that they left it
-    /// may be from before this device was primary.
+    /// Reads the chunk's row, then deletes the `stripes` that the row does not name. The report that a stripe has left
+    /// the row may predate this primary, whose row may name the stripe again (E8).
     pub(super) fn delete_unless_named(&mut self, scope: &mut Scope<'_, '_, D>, chunk: ChunkId, stripes: Vec<StripeId>) {
         if self.deletions.unchecked.len() >= MAX_DELETIONS {
             return self.request_audit(false);
@@ -63,7 +63,8 @@ impl<D: Clone> Coder<D> {
         }
     }
 
-    /// Deletes a stripe once all replicas durably have the writes up to `last` (E6).
+    /// Deletes a stripe once all replicas durably have the writes up to `last`. Otherwise a successor that lacks those
+    /// writes would name a stripe whose shards are gone (E6).
     pub(super) fn delete_after(&mut self, last: Sequence, stripe: StripeKey) {
         planted!(DeleteBeforeWatermark => let last = Sequence(0));
         if self.deletions.uncommitted.len() >= MAX_DELETIONS {

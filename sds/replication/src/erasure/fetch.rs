@@ -37,7 +37,7 @@ pub(super) enum Reader {
     Merge(RequestId, Extent),
     Seal,
     Rebuild,
-    /// A scrub that computes a good shard from the others. It leaves that one out, so it cannot tell a loss.
+    /// A scrub that recomputes a good shard. The fetch leaves that shard out, so a failure proves no loss.
     Sample,
 }
 
@@ -197,7 +197,8 @@ impl<D: Clone> Coder<D> {
                         self.end_fetch(scope, id, Ok(data));
                     }
                     Goal::Blocks(..) => self.end_fetch(scope, id, Ok(data)),
-                    // The holder may lack the shard because it was the first to delete it.
+                    // The stripe may be dead, and this holder the first to delete its shard. A rebuild would make an
+                    // orphan.
                     Goal::Shard(header, _) => {
                         let stripe = header.id();
                         self.check_row(scope, id, stripe, Ok(data));

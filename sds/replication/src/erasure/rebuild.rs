@@ -161,7 +161,7 @@ impl<D: Clone> Coder<D> {
         let data = match shard {
             _ if finding == Finding::Good => return self.end_rebuild(id, |_| {}),
             Ok(data) => data,
-            // A holder is complete without its shards of stripes that cannot give them.
+            // These stripes cannot yield a shard, so a holder counts as complete without one.
             Err(FetchError::Replaced | FetchError::Lost | FetchError::Inconsistent) => {
                 return self.end_rebuild(id, |_| {});
             }
@@ -180,7 +180,7 @@ impl<D: Clone> Coder<D> {
         // The stripe's deletion may have reached the holder before the shard.
         self.delete_unless_named(scope, key.chunk, vec![key.id]);
         if let Some(holder) = self.rebuilds.running.get(&id).and_then(|it| self.roster.get_mut(it.holder.device)) {
-            // A smaller shard may still fit after the one that made it leave the audit.
+            // A full holder has left the audit. A small shard that fits afterwards must not clear `is_full`.
             holder.is_full &= !(holder.is_in_audit && matches!(reply, ShardReply::Done));
             holder.is_full |= matches!(reply, ShardReply::Failed(ShardError::NoSpace));
         }

@@ -26,26 +26,26 @@ pub(super) struct Roster {
 #[derive(Debug)]
 pub(super) struct HolderState {
     pub(super) config: Holder,
-    /// Its incarnation, while it is in service and has a link.
+    /// The holder's incarnation, while the holder is in service and has a link.
     pub(super) reachable: Option<Member>,
-    /// When it last became reachable or unreachable.
+    /// When the holder last became reachable or unreachable.
     changed_at: Time,
     /// Until then reads prefer other holders.
     pub(super) slow_until: Time,
     pub(super) standing: Standing,
-    /// The running audit lists its shards.
+    /// The running audit lists this holder's shards.
     pub(super) is_in_audit: bool,
-    /// It needs an audit although its standing may be good: it may have orphans.
+    /// The holder may have orphans, and so needs an audit even if its standing is good.
     pub(super) wants_audit: bool,
-    /// It came as the incomplete source of a move, as a holder that returns does, and has had no audit since.
+    /// The holder has returned, which makes it the incomplete source of a move, and has had no audit since.
     has_returned: bool,
-    /// It dropped out of the last audit, or of a scrub since.
+    /// The holder dropped out of the last audit, or of a scrub since.
     has_left_audit: bool,
-    /// It was found without a shard, so it must not count as complete until it has passed an audit.
+    /// The holder lacks a shard. If it counted as complete, maintenance could leave a stripe too few shards.
     lacks_shard: bool,
-    /// It had no space for a rebuilt shard, and has taken none in a later audit.
+    /// The holder had no space for a rebuilt shard, and has taken none in a later audit.
     pub(super) is_full: bool,
-    /// Its bad shards that could not be replaced. Its lists show them like good ones, so audits check them again.
+    /// Bad shards that could not be replaced. The holder lists them like good shards, so audits verify them again.
     pub(super) bad_shards: Vec<StripeKey>,
     pub(super) scrub: ScrubCursor,
     pub(super) deletions: DeletionQueue,
@@ -54,11 +54,11 @@ pub(super) struct HolderState {
 /// What the audits have shown of a holder's incarnation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Standing {
-    /// It may lack shards, so it needs an audit from the start.
+    /// The holder may lack shards, and needs an audit from the start.
     Unknown,
-    /// It has its shards up to the audit's cursor, and of all stripes sealed since the audit began.
+    /// The holder has its shards up to the audit's cursor, and of all stripes sealed since the audit began.
     Auditing,
-    /// It has its shards of all stripes that are in use after this write.
+    /// The holder has its shards of all stripes that are in use after this write.
     Passed(Sequence),
 }
 
@@ -86,14 +86,14 @@ impl HolderState {
         self.reachable.is_some() && (self.wants_audit || self.standing == Standing::Unknown)
     }
 
-    /// Returns where its scrub goes on, if it can now. A holder that keeps failing must not hold up the others.
+    /// Returns where the holder's scrub can continue now. A holder that keeps failing must not hold up the others.
     pub(super) fn next_to_scrub(&self) -> Option<ListCursor> {
         let has_passed = !self.has_left_audit && self.standing != Standing::Unknown;
         self.scrub.next().filter(|_| self.reachable.is_some() && has_passed)
     }
 
-    /// Returns whether a scrub must wait for it. The rebuild of an incomplete one may never end, so that counts only
-    /// while it keeps up with the audits.
+    /// Returns whether a scrub must wait for this holder. An incomplete holder's rebuild may never end, so such a
+    /// holder delays the scrub only while it passes its audits.
     pub(super) fn delays_scrub(&self) -> bool {
         let is_counted_on = self.config.is_complete && self.config.member.is_some();
         self.next_to_scrub().is_some() || (is_counted_on && self.scrub.next().is_some())
@@ -119,7 +119,7 @@ impl HolderState {
         }
     }
 
-    /// Notes that a shard of a stripe in use is absent. Others may be too, unless an audit is looking for them.
+    /// Notes that a shard of a stripe in use is absent. More shards may be, so a whole audit must run or be running.
     pub(super) fn found_lacking(&mut self) {
         self.lacks_shard = true;
         if self.standing != Standing::Auditing {
@@ -127,7 +127,7 @@ impl HolderState {
         }
     }
 
-    /// Notes a bad shard that is still there. A scrub finds those that do not fit the list.
+    /// Notes a bad shard that could not be replaced. If `bad_shards` is full, a scrub finds the shard again.
     pub(super) fn keeps_bad_shard(&mut self, stripe: StripeKey) {
         planted!(ForgetBadShard => return);
         if self.bad_shards.contains(&stripe) {
@@ -156,7 +156,7 @@ impl HolderState {
             self.leave_audit();
             self.start_over();
         }
-        // It was marked for seals to skip it, so it must not be proposed again before they can.
+        // Seals may now skip this holder, so its last audit no longer proves that it has every shard (E2).
         if self.config.is_complete && !config.is_complete && self.standing != Standing::Auditing {
             self.start_over();
         }
@@ -211,8 +211,8 @@ impl Roster {
         self.holders.iter().any(|holder| holder.has_returned && holder.reachable.is_some())
     }
 
-    /// Begins an audit. A holder that has returned gets one without the other incomplete ones: it has nearly all its
-    /// shards, and would count only after their rebuild.
+    /// Begins an audit. A returned holder has nearly all its shards, so its audit leaves out the other incomplete
+    /// holders: their long rebuilds would keep the returned holder from counting as complete.
     pub(super) fn begin_audit(&mut self) {
         let is_for_returned = self.has_returned_holder();
         for holder in self.holders.iter_mut().filter(|holder| holder.reachable.is_some()) {
@@ -258,8 +258,8 @@ impl Roster {
         }
     }
 
-    /// Proposes what the audits have found. That ends the epoch, so a complete holder waits for a resync that is making
-    /// progress. An incomplete one cannot: findings and maintenance count on it meanwhile.
+    /// Proposes what the audits have found. A proposal ends the epoch, so `HolderComplete` waits for a resync that is
+    /// making progress. `HolderIncomplete` cannot wait: maintenance would count on a missing shard meanwhile.
     pub(super) fn propose<D: Clone>(&self, scope: &mut Scope<'_, '_, D>) {
         let is_resyncing = scope.primary.resync.as_ref().is_some_and(|resync| resync.stall_reason().is_none());
         let incomplete = self.holders.iter().find_map(HolderState::as_incomplete);

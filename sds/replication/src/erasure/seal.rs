@@ -47,7 +47,7 @@ pub(super) struct Seal<D> {
 
 #[derive(Debug)]
 enum Origin<D> {
-    /// The tree is the one that the layer was read by (E4).
+    /// A seal of a layer, with the tree by which the layer was read (E4).
     Layer(RequestId, SealReason, Arc<Tree>),
     WholeChunk(ClientWrite<D>),
 }
@@ -84,7 +84,7 @@ impl<D> Seal<D> {
         matches!(self.origin, Origin::WholeChunk(_))
     }
 
-    /// Takes back a holder's acknowledgement, because it may lose the shard.
+    /// Takes back a holder's acknowledgement, so that the seal does not count on a shard that may be discarded.
     pub(super) fn distrust(&mut self, holder: Member) {
         if let Some(shards) = &mut self.shards {
             shards.awaited.retain(|member| *member != holder);
@@ -94,7 +94,8 @@ impl<D> Seal<D> {
 }
 
 impl SentShards {
-    /// An acknowledgement counts only for the incarnation that gave it (E13).
+    /// An acknowledgement counts only for the incarnation that gave it: a restarted holder may have lost the shard
+    /// (E13).
     fn is_on(&self, holder: &HolderState) -> bool {
         holder.config.member.is_some_and(|member| self.durable.contains(&member))
     }
@@ -276,7 +277,7 @@ impl<D: Clone> Coder<D> {
                     if seal.is_for_space() {
                         self.roster.propose_to_skip(scope, device);
                     }
-                    // Otherwise every whole chunk would wait for it in turn.
+                    // Without this mark, every whole chunk would wait for the silent holder in turn.
                     if let Some(holder) = self.roster.get_mut(device) {
                         holder.slow_until = scope.cx.now.plus(SEAL_TIMEOUT);
                     }
@@ -287,7 +288,8 @@ impl<D: Clone> Coder<D> {
         }
     }
 
-    /// Notes the writes of this event in the seals of their layers (E3). None of them can have committed yet.
+    /// Marks the blocks that this event's writes change, so that no seal puts an older block back over an acknowledged
+    /// write (E3). These writes are still in the window, because they cannot have committed yet.
     fn note_writes(&mut self, scope: &Scope<'_, '_, D>) {
         let noted = std::mem::replace(&mut self.noted, scope.base.last);
         planted!(SealOverWrites => return);
@@ -296,7 +298,7 @@ impl<D: Clone> Coder<D> {
         }
         for write in scope.primary.window.after(noted).map(|entry| &entry.write) {
             for seal in self.seals.values_mut().filter(|seal| seal.chunk == write.chunk) {
-                // A whole chunk is the later write.
+                // A client's whole chunk is ordered after `write`, and so must replace the blocks of `write`.
                 let Origin::Layer(_, _, tree) = &seal.origin else { continue };
                 if tree.resolve(write.layer) == LayerResolution::Live(seal.layer) {
                     bitmap(write.extent).iter().for_each(|block| seal.overwritten.insert(block));
@@ -326,7 +328,7 @@ impl<D: Clone> Coder<D> {
             planted!(SkipCompleteHolder => let is_needed = false);
             planted!(OrderBeforeShardsAreDurable => continue);
             match (shards.awaits(holder), is_needed) {
-                // It needs an audit from the start anyway, and may be frozen.
+                // The seal does not wait: this holder may be frozen, and a later audit will rebuild its shard.
                 (true, false) if holder.standing == Standing::Unknown => {}
                 (true, _) if !is_late => return Verdict::Wait,
                 (true, true) => return Verdict::TimedOut(holder.config.device),
@@ -370,7 +372,8 @@ impl<D: Clone> Coder<D> {
         };
         let before = scope.base.last;
         planted!(OrderWholeChunkUnchecked => return scope.primary.order(scope.base, scope.cx, write));
-        // This repeats the checks of every write (E15), and either orders it or answers it.
+        // `on_write` checks the write again, then orders or answers it. Otherwise a write that was resent or fenced
+        // while it waited for its shards could land over newer data (E15).
         scope.primary.on_write(scope.base, scope.cx, write);
         if scope.base.last == before {
             return self.delete_now(StripeKey { chunk, id: self.stripe_id(id) });
@@ -385,7 +388,7 @@ impl<D: Clone> Coder<D> {
         self.delete_shards_of(&seal);
         match seal.origin {
             Origin::Layer(request, ..) => scope.cx.refuse(request, refusal),
-            // Its blocks may have been freed while it waited (S4).
+            // The chunk's blocks may have been freed during the wait, so the write must reserve space again (S4).
             Origin::WholeChunk(write) => {
                 scope.primary.on_write(scope.base, scope.cx, ClientWrite { creates_chunk: true, ..write });
             }

@@ -75,8 +75,7 @@ impl<D: Clone> Sources<D> {
         self.requests.push(Request { call, holder, range, answer: Answer::Awaited { since: now } });
     }
 
-    /// Records that a holder is known to have no good shard. If that only `has_bad_sector`, its other blocks may be
-    /// asked for.
+    /// Records that a holder has no good shard. With `has_bad_sector`, the shard's other blocks may still be asked for.
     pub(super) fn exclude(&mut self, holder: Member, position: ShardPosition, has_bad_sector: bool) {
         let range = ShardRange { position, offsets: 0..self.header.width() };
         let answer = if has_bad_sector { Answer::Unreadable } else { Answer::Lacks };
@@ -164,7 +163,7 @@ impl<D: Clone> Sources<D> {
             // A late answer still counts.
             patient
         } else {
-            // Holders that were slow for other reads are better than those that are late for this one.
+            // Prefer holders that were slow for earlier reads to holders that are late for this read.
             let quick = self.plan(self.avoided(roster, is_quick));
             quick.or_else(|| self.plan(self.avoided(roster, is_prompt))).unwrap_or(patient)
         };

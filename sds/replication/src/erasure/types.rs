@@ -102,7 +102,7 @@ pub struct StripeRow {
     pub chunk: ChunkId,
     /// The stack in which holders store its shards.
     pub shard_stack: ChunkId,
-    /// The row is unreadable, so it may name any stripe (E8).
+    /// The row is unreadable and may name any stripe, so none of the chunk's shards may be deleted (E8).
     pub is_damaged: bool,
     /// The stripes with a block of a live layer, by this device's tree.
     pub in_use: Vec<Arc<StripeHeader>>,

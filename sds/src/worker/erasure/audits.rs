@@ -34,7 +34,7 @@ const PAGE_COST: i64 = 16;
 const MAX_REBUILDS: usize = 16;
 /// How often a PG is audited while a holder reports a damaged shard stack.
 const DAMAGE_INTERVAL: Duration = Duration::from_secs(60);
-/// Computed shards that are remembered until they are sent. Those of a scrub's samples never are.
+/// How many computed shards are remembered until they are sent. A scrub's samples are computed but never sent.
 const MAX_COMPUTED: usize = 64;
 
 /// The audits of one device.

@@ -54,7 +54,8 @@ pub(crate) struct HolderContext<'a> {
 pub(crate) struct ShardServer {
     /// For each PG its reads (`true`) and its other requests. No queue is empty.
     waiting: BTreeMap<(PgId, bool), VecDeque<Waiting>>,
-    /// The changes that are answered once they are durable (E1), by shard PG.
+    /// The changes whose reply waits until they are durable, by shard PG. After the reply, the replicas may free the
+    /// blocks, so a power loss must not take the shard (E1).
     changes: HashMap<PgId, VecDeque<Change>>,
 }
 
@@ -267,7 +268,7 @@ fn put(
     }
 }
 
-/// A damaged stack must not hold up the other deletions. The audit discards it.
+/// Skips a damaged stack, so that the other deletions go on. The audit discards that stack.
 fn delete(store: &mut Shards, pg: PgId, keys: &[StripeKey]) -> Result<Option<Ticket>, ApplyError> {
     keys.iter().try_fold(None, |last, key| match store.delete_shard(pg, key.chunk, key.id) {
         Err(ApplyError::DamagedShards { .. }) => Ok(last),

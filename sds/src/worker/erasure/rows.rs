@@ -33,7 +33,7 @@ const READ_AHEAD: usize = 32;
 /// The requests that wait for rows. The cores bound their number.
 #[derive(Debug, Default)]
 pub(crate) struct RowReader {
-    /// Clients may wait for these, so they do not queue behind pages.
+    /// Requests for one row. Clients may wait for them, so they do not queue behind an audit's pages.
     single: VecDeque<(PgId, Round, ChunkId)>,
     pages: VecDeque<Page>,
 }
@@ -146,7 +146,7 @@ fn stripe_row(env: &Env, store: &Store, trees: &Trees, chunk: ChunkId) -> Option
         let in_use = match trees.get(&chunk.vtree) {
             _ if env.map.is_tree_deleted(chunk.vtree) => Vec::new(),
             Some(tree) => headers(store.stripes_in_use(chunk, tree)?),
-            // A tree that a restored MDM does not know is kept, so its shards are too.
+            // A restored MDM may not know this tree. The tree's data is kept, so all its stripes count as in use.
             None => named.clone(),
         };
         Ok((in_use, named))

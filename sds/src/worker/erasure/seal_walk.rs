@@ -24,7 +24,7 @@ use crate::{
 const WINDOW: usize = 4096;
 /// Steps in a tick while space is short; otherwise one.
 const URGENT_STEPS: u32 = 16;
-/// The stacks that a step picks for space. Few, so that they are the best, and still are when their turn comes.
+/// The most stacks that a step picks for space. In a longer list, ranks would be stale before their turn came.
 const URGENT_STACKS: usize = 64;
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 /// The longest pause between passes while something may become due.
@@ -204,7 +204,7 @@ impl Pass {
         self.ranks.0 += stacks.iter().map(|stack| u64::from(rank(stack))).sum::<u64>();
         self.ranks.1 += stacks.len() as u64;
         stacks.sort_unstable();
-        // Once a thorough pass has freed space, it is selective again.
+        // Once a thorough pass has freed space, the pass keeps only the best stacks again.
         if !self.is_thorough || self.has_freed {
             stacks.truncate(URGENT_STACKS);
             stacks.retain(|stack| rank(stack) >= self.least_rank);

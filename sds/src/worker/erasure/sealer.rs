@@ -69,7 +69,8 @@ pub(crate) struct Sealer {
     /// The due layers of the last stack.
     ready: VecDeque<Seal>,
     running: BTreeMap<RequestId, Seal>,
-    /// The seals that may still commit in their epoch (E4).
+    /// Abandoned seals that may still commit in their epoch. Until then no newer tree is reported, or a replica could
+    /// merge first and keep naming a stripe that the primary deletes (E4).
     abandoned: Vec<(RequestId, PgId, Epoch)>,
     failed_at: HashMap<PgId, Time>,
     futile_rows: u32,
@@ -190,7 +191,7 @@ impl Sealer {
         if let PgRejection::OutcomeUnknown { epoch } = refusal {
             self.abandoned.push((request, seal.pg, *epoch));
         }
-        // These concern only the one layer.
+        // These refusals concern only one layer, so the PG's other seals need not pause.
         if !matches!(refusal, PgRejection::Cancelled | PgRejection::Unreadable) {
             self.failed_at.insert(seal.pg, env.time());
             let retry = seal.repair.filter(|(_, attempts)| *attempts > 1 && self.repairs.len() < MAX_REPAIRS);

@@ -85,7 +85,7 @@ pub(crate) struct PgSpace {
     /// The free space of the fullest holder, as a multiple of its working space.
     least_free: f64,
     pub(crate) holders: HolderSpace,
-    /// It serves, and has the replicas and holders that a seal needs (S29, E9).
+    /// The PG serves, and has the replicas and holders that a seal needs (S29, E9).
     pub(crate) may_seal: bool,
     pub(crate) has_damaged_holder: bool,
 }
@@ -110,7 +110,7 @@ pub(crate) struct PoolSpace {
     fingerprint: [u64; 4],
     outlook: Outlook,
     credit: Credit,
-    /// The credit that the oldest waiting write needs. Later ones must not take it.
+    /// The credit that the oldest waiting write needs. Later writes must leave that credit, or the oldest would starve.
     awaited_credit: Option<u16>,
     /// When the last seal committed, and when a write first lacked credit after that.
     sealed_at: Option<Time>,
@@ -207,8 +207,8 @@ impl PoolSpace {
             }
             match decision {
                 Some((Admission::Full, device)) if !store.has_blocks(chunk, range) => return Verdict::Full(device),
-                // Only its seal shows whether an overwrite of compressed blocks grows. Until then it borrows from the
-                // first half of the working space, so that data that does grow leaves the other half for sealing.
+                // Only a seal shows whether an overwrite of compressed blocks grows. Until then the write borrows from
+                // the first half of the working space, so that growing data leaves the other half for sealing.
                 Some((Admission::Full, device)) if space.pressure.slows_writers() => {
                     let may_fit_later = self.defers_refusal(env.time(), pg);
                     return if may_fit_later {

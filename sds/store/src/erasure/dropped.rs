@@ -27,12 +27,12 @@ pub struct DroppedStripe {
 pub struct DroppedStripes {
     /// In the order of the changes.
     pub stripes: Vec<DroppedStripe>,
-    /// Others did not fit, so only an audit finds their shards.
+    /// More stripes were dropped than the list holds, so only an audit finds their shards.
     pub is_incomplete: bool,
 }
 
 impl DroppedStripes {
-    /// Adds those of the stripes `before` that the chunk no longer names.
+    /// Adds each stripe of `before` that the chunk no longer names.
     pub(crate) fn add(&mut self, stack: ChunkId, chunk: &Chunk, before: Vec<StripeId>) {
         let after = chunk.visible().stripe_ids();
         for id in before.into_iter().filter(|id| after.binary_search(id).is_err()) {

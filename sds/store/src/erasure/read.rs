@@ -69,8 +69,8 @@ impl Store {
 }
 
 impl LocatedRead {
-    /// Returns the read of the local blocks, and the blocks for which that has zeros. The caller must replace those
-    /// before it uses the bytes (E11).
+    /// Returns the read of the local blocks, and the coded blocks. The read has zeros in their place: the caller must
+    /// fill in the coded blocks, or a client would get zeros for its data (E11).
     pub fn into_parts(self) -> (Read, Vec<CodedBlocks>) {
         match self {
             Self::Local(read) => (read, Vec::new()),

@@ -78,8 +78,9 @@ impl UsageTable {
     }
 }
 
-/// Estimates what a stack's local blocks will take on the average holder, in [`PARTS`]. The index has only their sum.
-/// As many as are dead count as overwrites, and the others as spread over the layers that have no stripe.
+/// Estimates what a stack's local blocks will take on the average holder, in [`PARTS`]. The index has only the number
+/// of local blocks. One for each dead coded block counts as an overwrite, and the rest as spread over the layers that
+/// have no stripe.
 fn local_width(summary: &ChunkSummary, scheme: Scheme) -> u64 {
     let usage = summary.usage();
     if usage.local_blocks == 0 {

@@ -30,7 +30,7 @@ pub struct CodedWrite {
     pub chunk: ChunkId,
     /// Must be higher than the chunk's current version.
     pub version: Version,
-    /// The blocks. All their shards must be durable (E1).
+    /// The blocks. Their shards must be durable, because this write frees the replica's own copy (E1).
     pub coded: CodedBlocks,
     /// The client operation that caused the write; `None` for a seal.
     pub origin: Option<Origin>,
@@ -54,7 +54,7 @@ impl Record {
         if !is_well_formed || is_shard_stack(self.chunk) {
             return Err(ApplyError::BadRun { chunk: self.chunk });
         }
-        // Blocks leave layer 0's unit as zeroed ones do, so the unit is freed with the last of them.
+        // Coded blocks leave layer 0's unit as zeroed blocks do, so the unit is freed with its last block.
         let in_base: Vec<_> = in_base.iter().collect();
         let ranges = in_base.chunk_by(|one, next| one + 1 == *next);
         self.runs.extend(ranges.filter_map(|blocks| BlockRange::new(blocks[0], blocks.len() as u16)).map(Run::zeros));
@@ -62,7 +62,7 @@ impl Record {
         Ok(())
     }
 
-    /// Adds the coded blocks of layer 0 that the record does not change, because it is about to zero all of that layer.
+    /// Repeats the unchanged coded blocks of layer 0 in the record, which zeroes that whole layer and would lose them.
     pub(crate) fn keep_coded_base(&mut self, present: &Stable) {
         #[cfg(test)]
         if crate::tests::is_injected(crate::tests::Bug::ForgetCodedBase) {

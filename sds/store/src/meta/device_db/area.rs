@@ -102,14 +102,15 @@ impl Area {
         ranges.try_for_each(|(offset, length)| self.device.run_now(Op::Allocate { offset, length }).map(drop))
     }
 
-    /// Writes the table's entries `saved..count`, and returns the checksum of the first `count`. Each copy is durable
-    /// before the other is touched, because the first new entry shares its block with older ones.
+    /// Writes the table's entries `saved..count`, and returns the checksum of the first `count`. The first new entry
+    /// shares its block with older entries. So one copy is durable before the other is touched, or a power loss could
+    /// tear the older entries in both.
     pub(super) fn save_table(&self, saved: usize, count: usize) -> Result<u32, DeviceError> {
         let mut units = self.units();
         units.truncate(count);
         for copy in COPIES {
             for (page, entries) in units.chunks(PAGE_ENTRIES).enumerate().skip(saved / PAGE_ENTRIES) {
-                // Whole blocks, because the kernel would first read a partial one, which may be the damaged one.
+                // Write whole blocks: the kernel reads a block before a partial write, and that block may be damaged.
                 let first = saved.saturating_sub(page * PAGE_ENTRIES) / (ALIGNMENT / 4) * (ALIGNMENT / 4);
                 let mut bytes = encode(&entries[first..]);
                 bytes.resize(bytes.len().next_multiple_of(ALIGNMENT), 0);
@@ -142,7 +143,8 @@ impl Area {
         holder.map_or(self.geometry.front_bytes(), |unit| self.geometry.unit_offset(unit.0)) + PAGE_AT
     }
 
-    /// Maps an address to the device. One beyond the area maps beyond the device, so that its IO fails.
+    /// Maps an address to the device. An address beyond the area maps beyond the device, so that the IO fails and
+    /// cannot touch a chunk's data.
     fn offset(&self, address: u64) -> u64 {
         let nth = (address / UNIT) as usize;
         let table = self.table.read().unwrap_or_else(PoisonError::into_inner);

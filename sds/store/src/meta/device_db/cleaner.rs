@@ -12,7 +12,7 @@ use super::{
 };
 use crate::device::DeviceError;
 
-/// Free segments that only the cleaner may use, as long as it can gain any.
+/// Free segments that commits leave to the cleaner, which must write live records before it can free a segment.
 const RESERVE: usize = 4;
 /// The most segments that one commit cleans: 8 MiB, like a checkpoint round.
 const ROUND_SEGMENTS: usize = 32;
@@ -20,7 +20,7 @@ const ROUND_SEGMENTS: usize = 32;
 impl Writer {
     /// Cleans until a commit can take `needed` segments.
     pub(super) fn make_room(&mut self, needed: usize) -> Result<(), Failure> {
-        // A large area keeps enough for a whole round, which has the same two syncs as a small one.
+        // A large area reserves segments for a whole round, because a small round costs the same two syncs.
         let reserve = RESERVE.max(ROUND_SEGMENTS.min(self.segments.count() / 16));
         // Rounds need not gain a segment each, so their number is bounded too.
         for _ in 0..self.segments.count() {
@@ -77,7 +77,7 @@ impl Writer {
         let mut changes = Changes::default();
         for (key, location) in live {
             let at = (location.address() - start) as usize;
-            // A record that looks damaged is read again, or one bad transfer would damage it for good.
+            // A record that looks damaged is read again. Otherwise the cleaner would make one bad transfer permanent.
             let is_intact = |bytes: &&[u8]| heap::value_of(self.shared.salt, key, bytes).is_some();
             let bytes = match content.get(at..at + location.bytes()).filter(is_intact) {
                 Some(bytes) => bytes.to_vec(),

@@ -77,7 +77,7 @@ impl Shared {
         parts
     }
 
-    /// Reads the parts of a row. The caller must make sure that they are not overwritten.
+    /// Reads the parts of a row. A commit may reuse their segments meanwhile, which the caller must prevent or detect.
     pub(super) fn read_parts(&self, mut key: Key, parts: &[Part]) -> RowResult {
         let mut row = Vec::new();
         for (at, _) in parts {

@@ -78,7 +78,8 @@ impl Segments {
         self.states[segment as usize] = State::Held;
     }
 
-    /// Ends the holding of a segment. It may be reused at once, so its last commit must be durable.
+    /// Lets a segment be reused. The segment's last commit must be durable, or a crash could leave the anchor referring
+    /// to overwritten records.
     pub(super) fn close(&mut self, segment: u32) {
         self.states[segment as usize] = State::Closed;
         self.free_if_empty(segment);

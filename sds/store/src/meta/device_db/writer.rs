@@ -121,7 +121,8 @@ impl Writer {
         for ((key, toggles), before) in batch.toggles.into_iter().zip(before) {
             let row = match before {
                 Ok(row) if row.as_ref().is_none_or(|row| !row.is_empty()) => toggled(row.as_deref(), toggles),
-                // The row misses these toggles, so it must not turn readable again. The next open rebuilds it.
+                // An unreadable row cannot take these toggles, and would be wrong if the error passed. So the commit
+                // stores the row as damaged, and the next open rebuilds the index.
                 Ok(_) | Err(_) => Some(Vec::new()),
             };
             rows.push((Table::Index, key, row));
@@ -167,7 +168,8 @@ impl Writer {
         (SweepStep { begins, locations }, bytes)
     }
 
-    /// Logs a piece of the state from before this commit, so its changes must follow.
+    /// Logs a piece of the state from before this commit. The commit's changes must follow that piece in the manifest,
+    /// or a replay would put the older state over them.
     fn sweep(&mut self, step: SweepStep, entries: &mut Vec<u8>) {
         let (anchor, tables) = (&mut self.anchor, self.shared.tables());
         if step.begins {
@@ -230,7 +232,7 @@ impl Writer {
         let (whole_rows, parts): (Vec<_>, Vec<_>) =
             locations.into_iter().partition(|(key, location)| key.is_first_part() && !location.has_more());
         for step in whole_rows.chunks(PUBLISH_STEP) {
-            // Waiting reads proceed during this, and it takes the processor's cache misses.
+            // `count_live` takes the processor's cache misses under the shared lock, while reads can proceed.
             self.count_live(&shared.tables(), step);
             let mut tables = shared.tables_mut();
             for (key, location) in step {
