@@ -85,7 +85,7 @@ pub enum Body<D> {
     JoinStart {
         /// Identifies the primary's attempt to resync an out-of-sync replica.
         round: Round,
-        /// Reply with one `VersionPage`, not with the whole `VersionList`. Cleared on a link to an older release.
+        /// Reply with one `VersionPage`, not with the whole `VersionList`. Every supported release sets it.
         paged: bool,
     },
     /// The primary asks a replica under resync for the next page of its chunk list.
@@ -315,7 +315,7 @@ pub enum Body<D> {
         /// The space reservations that the secondary must keep, because their writes are waiting or in flight.
         wanted: Vec<ReservationId>,
     },
-    /// The primary asks a secondary to hold space in advance (safety rule S4). Not sent to an older release.
+    /// The primary asks a secondary to hold space in advance (safety rule S4).
     HoldGrant {
         /// The attempt in which the primary reconciled the secondary; messages of older attempts are ignored.
         round: Round,

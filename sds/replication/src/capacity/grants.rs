@@ -3,8 +3,7 @@
 //!
 //! Once a write has needed space, the primary asks each replica to hold a total for the writes after the last ordered
 //! one, and renews the request when half is spent. It returns the grant, by a request for nothing, when the grant is
-//! idle, a link breaks, or a replica refuses or recalls it. A write that the grant does not cover reserves as usual. So
-//! do all writes of a PG with a secondary of an older release, which never gets the request.
+//! idle, a link breaks, or a replica refuses or recalls it. A write that the grant does not cover reserves as usual.
 //!
 //! **Invariant:** each replica holds at least the primary's balance, plus what its unapplied writes have drawn. So a
 //! secondary changes its grant only at the request's place in the write order, and never of its own accord.

@@ -9,7 +9,7 @@ use pflex_proto::{
 
 use crate::worker::{
     context::commands::Accepted,
-    network::connection_table::RemoteEnd,
+    network::{connection_table::RemoteEnd, wire::OLDEST_PEER_VERSION},
     peers::links::{LinkContext, Links},
 };
 
@@ -20,11 +20,12 @@ pub(crate) fn accept(links: &mut Links, cx: &mut LinkContext<'_>, accepted: Acce
         Ok(stream) => stream,
         Err(error) => return tracing::warn!(%error, "cannot hand a connection over to the data thread"),
     };
-    let version = common_version(hello.oldest, hello.newest);
+    let oldest = if matches!(hello.peer, Peer::Sdc { .. }) { OLDEST_PROTOCOL_VERSION } else { OLDEST_PEER_VERSION };
+    let version = common_version(hello.oldest.max(oldest), hello.newest);
     let wrong = if hello.cluster != cx.env.cluster {
         Some((RefusalCode::WrongCluster, format!("this device belongs to cluster {}", cx.env.cluster)))
     } else if version.is_none() {
-        let known = format!("{OLDEST_PROTOCOL_VERSION} to {PROTOCOL_VERSION}");
+        let known = format!("{oldest} to {PROTOCOL_VERSION}");
         Some((RefusalCode::WrongVersion, format!("this server supports versions {known} of the data protocol")))
     } else if let Peer::Replication(member) | Peer::Lease(member) | Peer::Move(member) = hello.peer {
         links.check_peer(cx.env, member).err().map(|why| (RefusalCode::NotReady, why))

@@ -14,7 +14,7 @@ use pflex_common::{
     telemetry::trace::Context,
 };
 use pflex_proto::{
-    data::{Hello, HelloReply, OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION, Peer, Refusal},
+    data::{Hello, HelloReply, PROTOCOL_VERSION, Peer, Refusal},
     frame::FrameKind,
     ids::{ClusterId, DeviceId, Incarnation, Member, SdsId},
 };
@@ -241,7 +241,7 @@ impl Dialer {
             LinkKind::Move => Peer::Move(self.own),
         };
         let hello = Hello {
-            oldest: OLDEST_PROTOCOL_VERSION,
+            oldest: wire::OLDEST_PEER_VERSION,
             newest: PROTOCOL_VERSION,
             cluster: self.cluster,
             device: self.device,
@@ -397,16 +397,6 @@ impl Links {
             resync.record_sent(bytes);
         }
         let Some(connection) = connections.get_mut(id) else { return };
-        if wire::is_omitted(&message.body, connection.version) {
-            return;
-        }
-        let downgraded = wire::downgraded(message, connection.version);
-        let message = downgraded.as_ref().unwrap_or(message);
-        if connection.version < wire::LAYERS_SINCE && wire::is_layered(&message.body) {
-            // The peer is too old for snapshots. It gets no message, so it times out and is removed from the PG.
-            return tracing::error!(peer = %message.to, pg = %message.pg, "cannot replicate a volume with snapshots: the peer runs a release without snapshot support; \
-                 upgrade it");
-        }
         let mut body = Vec::with_capacity(256);
         let payload = wire::encode(message, &mut connection.trees, &mut body);
         let trace = if let Body::Write { write, .. } = &message.body { write.trace } else { None };
@@ -549,26 +539,34 @@ mod tests {
             .unwrap()
     }
 
-    /// Connects to the device under test as `peer`. Returns the connection if it was accepted.
     async fn connect(device: &DeviceHandle, peer: Member) -> Option<FrameReader<TcpStream>> {
+        connect_with(device, peer, PROTOCOL_VERSION).await
+    }
+
+    /// Connects to the device under test as `peer`. Returns the connection if it was accepted.
+    async fn connect_with(device: &DeviceHandle, peer: Member, newest: u16) -> Option<FrameReader<TcpStream>> {
         let listener = std::net::TcpListener::bind(("127.0.0.1", 0)).unwrap();
         let ours = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let (theirs, _) = listener.accept().unwrap();
         for stream in [&ours, &theirs] {
             stream.set_nonblocking(true).unwrap();
         }
-        let hello = Hello {
-            oldest: PROTOCOL_VERSION,
-            newest: PROTOCOL_VERSION,
-            cluster: testing::CLUSTER,
-            device: DeviceId(1),
-            peer: Peer::Replication(peer),
-        };
+        let hello =
+            Hello { oldest: 1, newest, cluster: testing::CLUSTER, device: DeviceId(1), peer: Peer::Replication(peer) };
         let accepted = Accepted { stream: theirs.into(), hello, request_id: 1, leftover: BytesMut::new() };
         device.send(Command::Accepted(accepted)).await;
         let mut reader = FrameReader::new(TcpStream::from_std(ours).unwrap());
         let answer = reader.next().await.unwrap().expect("an answer");
         (answer.header.kind == FrameKind::HelloReply).then_some(reader)
+    }
+
+    #[tokio::test]
+    async fn a_server_older_than_the_previous_release_is_refused() {
+        let (device, _reports) = testing::device();
+        device.send(Command::Map(Arc::new(map()))).await;
+        assert!(connect_with(&device, member(3, 5), wire::OLDEST_PEER_VERSION - 1).await.is_none());
+        assert!(connect_with(&device, member(3, 5), wire::OLDEST_PEER_VERSION).await.is_some());
+        device.stop().await;
     }
 
     #[tokio::test]

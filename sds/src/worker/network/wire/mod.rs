@@ -18,10 +18,7 @@ use pflex_proto::{
     sizes_and_chunk_to_pg::BLOCKS_PER_CHUNK,
 };
 
-pub(in crate::worker) use self::{
-    peek::peek_chunk,
-    snapshot_layer_fields::{LAYERS_SINCE, LastTrees, is_layered},
-};
+pub(in crate::worker) use self::{peek::peek_chunk, snapshot_layer_fields::LastTrees};
 use crate::{
     checksummed_payload::Payload,
     replication::{
@@ -34,14 +31,8 @@ mod coded_fields;
 mod peek;
 mod snapshot_layer_fields;
 
-/// The first protocol version in which a chunk reservation may use spare space.
-const SPARE_SINCE: u16 = 3;
-
-/// The first protocol version in which a primary requests a joiner's chunk list page by page.
-const PAGED_LISTS_SINCE: u16 = 6;
-
-/// The first protocol version in which a secondary holds space in advance.
-const GRANTS_SINCE: u16 = 7;
+/// The oldest protocol version of a link between servers: that of the previous release. Clients may be older.
+pub(crate) const OLDEST_PEER_VERSION: u16 = 7;
 
 /// Maximum number of a PG's writes with a block reservation: those waiting for one, those held, and those in flight.
 const MAX_RESERVATIONS: usize = 2 * limits::MAX_QUEUED + limits::MAX_IN_FLIGHT;
@@ -68,31 +59,6 @@ struct Encoder<'a> {
     /// The sums of each layer are followed by its stripes.
     with_stripes: bool,
     pieces: Vec<Bytes>,
-}
-
-/// Returns whether `body` is optional and unknown to a peer with this protocol version, so that it is not sent.
-pub(crate) const fn is_omitted(body: &Body<Payload>, version: u16) -> bool {
-    version < GRANTS_SINCE && matches!(body, Body::HoldGrant { .. } | Body::GrantHeld { .. })
-}
-
-/// Returns what to send instead of `message` if a peer with this protocol version lacks one of its options.
-pub(crate) fn downgraded(message: &Message<Payload>, version: u16) -> Option<Message<Payload>> {
-    let body = match message.body {
-        Body::Reserve { round, chunk, spare: true } if version < SPARE_SINCE => {
-            Body::Reserve { round, chunk, spare: false }
-        }
-        Body::JoinStart { round, paged: true } if version < PAGED_LISTS_SINCE => {
-            Body::JoinStart { round, paged: false }
-        }
-        // Such a peer is a joiner, which holds no grant. The mark would give the write the encoding for layers.
-        Body::Write { round, previous, committed, ref write }
-            if version < LAYERS_SINCE && write.reservation == Some(ReservationId::GRANT) =>
-        {
-            Body::Write { round, previous, committed, write: OrderedWrite { reservation: None, ..write.clone() } }
-        }
-        _ => return None,
-    };
-    Some(Message { body, ..*message })
 }
 
 /// Encodes a message's body into `out` and returns its payload. A single piece of data is not copied.

@@ -13,9 +13,6 @@ use crate::{
     replication::{BlockRun, Body, ChunkDelta, LayerBlock, LayerSums, LiveLayer, RunContent, Sums},
 };
 
-/// The first wire protocol version whose replication messages can refer to snapshot layers.
-pub(in crate::worker) const LAYERS_SINCE: u16 = 4;
-
 /// Maximum number of layers compared per chunk stack. 1,024 volumes could have more, but the message would be too long
 /// anyway.
 const MAX_LAYERS: usize = 16 << 10;
@@ -53,13 +50,6 @@ const fn tree_of_sums(sums: &Sums) -> Option<&Arc<Tree>> {
         Sums::Plain(_) => None,
         Sums::Layers(tree, _) => Some(tree),
     }
-}
-
-/// Returns whether the message refers to snapshot layers, and so requires protocol version [`LAYERS_SINCE`].
-pub(in crate::worker) fn is_layered(body: &Body<Payload>) -> bool {
-    let is_reservation =
-        matches!(body, Body::ReserveBlocks { .. } | Body::BlocksReserved { .. } | Body::KeepBlocks { .. });
-    is_reservation || tree_of(body).is_some()
 }
 
 impl Encoder<'_> {

@@ -236,12 +236,10 @@ fn peeking_finds_the_chunk_of_each_message_that_needs_its_row() {
 fn messages_without_layers_keep_their_original_encoding() {
     let mut all = Vec::new();
     for message in bodies().into_iter().map(message) {
-        assert!(!is_layered(&message.body));
         let payload = encode(&message, &mut LastTrees::default(), &mut all);
         all.extend_from_slice(&payload);
     }
     assert_eq!((all.len(), crc32c::crc32c(&all)), (48044, 0x7077_4e1b));
-    assert!(layered_bodies().iter().all(is_layered));
 }
 
 #[test]
@@ -258,21 +256,6 @@ fn sums_without_stripes_keep_their_encoding() {
     expected.extend(layers[0].written.iter().chain(&layers[0].zeroed).flat_map(|word| word.to_le_bytes()));
     expected.extend(layers[0].sums.to_bytes());
     assert_eq!(bytes, expected);
-}
-
-#[test]
-fn a_joiner_of_an_older_release_is_asked_for_its_whole_list() {
-    let start = |paged| message(Body::JoinStart { round: Round(7), paged });
-    assert_eq!(downgraded(&start(true), 5), Some(start(false)));
-    assert_eq!(downgraded(&start(true), 6), None);
-}
-
-#[test]
-fn an_older_release_is_not_asked_for_a_grant() {
-    let omitted = |version| grant_bodies().iter().map(|body| is_omitted(body, version)).collect::<Vec<_>>();
-    assert_eq!([omitted(6), omitted(7)], [[false, true, true], [false; 3]]);
-    let granted = message(grant_bodies().swap_remove(0));
-    assert_eq!(downgraded(&granted, 3), Some(message(bodies().swap_remove(0))));
 }
 
 #[test]
