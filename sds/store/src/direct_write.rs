@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use pflex_proto::{ids::ChunkId, sizes_and_chunk_to_pg::BLOCK_SIZE};
 
 #[cfg(test)]
-use super::tests::{Bug, Path, is_injected, reach};
+use super::tests::{Path, reach};
 use super::{
     Store,
     block_bitmap::BlockSet,
@@ -85,10 +85,7 @@ impl Store {
             return self.pipeline.journal.push_back((work, None));
         };
         write.is_next = true;
-        #[cfg(test)]
-        if is_injected(Bug::JournalBeforeSync) && work.record.fresh_extents().is_some() {
-            write.is_synced = true;
-        }
+        planted!(JournalBeforeSync => write.is_synced |= work.record.fresh_extents().is_some());
         if write.is_synced {
             self.journal_placed(work.ticket);
         } else if let Some(chunk) = self.chunks.cache.get_mut(&work.record.chunk) {
@@ -135,10 +132,7 @@ impl Store {
         let range = record.large_run().map(|run| run.blocks).filter(|range| !range.is_whole())?;
         let chunk = self.chunks.cache.get(&record.chunk)?;
         let blocks = BlockSet::from_range(range);
-        #[cfg(test)]
-        if is_injected(Bug::OverwriteReferenced) {
-            return chunk.stable.unit.map(|unit| extent_at(unit, range));
-        }
+        planted!(OverwriteReferenced => return chunk.stable.unit.map(|unit| extent_at(unit, range)));
         let earlier = || chunk.pending.iter().take_while(|pending| pending.ticket < work.ticket).map(|it| &it.record);
         if chunk.stable.written.intersects(&blocks) || earlier().any(|earlier| may_affect(earlier, &blocks)) {
             return None;
@@ -220,7 +214,6 @@ fn extent_at(unit: UnitId, range: BlockRange) -> Extent {
 /// Whether a change touches these blocks of layer 0, or may take layer 0 out of its unit.
 fn may_affect(record: &Record, blocks: &BlockSet) -> bool {
     let overlaps = record.runs.iter().any(|run| BlockSet::from_range(run.blocks).intersects(blocks));
-    #[cfg(test)]
-    let overlaps = overlaps && !is_injected(Bug::WriteOverPending);
+    planted!(WriteOverPending => let overlaps = false);
     overlaps || record.drops_content() || record.moved.is_some() || record.merges_base_layer()
 }

@@ -102,8 +102,7 @@ impl Stable {
         // While the chunk is being resynced, keep the zero markers of its snapshot layers: the lower-layer data that
         // they hide may still arrive.
         let whole = !self.unsynced;
-        #[cfg(test)]
-        let whole = whole || super::tests::is_injected(super::tests::Bug::PruneUnsynced);
+        planted!(PruneUnsynced => let whole = true);
         if whole && let Some(layers) = &mut self.layers {
             layers.prune(&self.written);
             self.layers.take_if(|layers| layers.all.is_empty() && layers.stripes.is_none());
@@ -173,9 +172,7 @@ impl Stable {
                 self.unit = record.unit;
             }
             let is_placed = placed.is_some() && run.is_large();
-            #[cfg(test)]
-            let is_placed =
-                is_placed || (placed.is_some() && super::tests::is_injected(super::tests::Bug::ForgetJournaledEnds));
+            planted!(ForgetJournaledEnds => let is_placed = placed.is_some());
             let checksums = self.checksums.get_or_insert_with(|| Box::new([0; BLOCKS_PER_CHUNK as usize]));
             for (index, (block, checksum)) in run.blocks.blocks().zip(&run.checksums).enumerate() {
                 checksums[usize::from(block)] = *checksum;

@@ -23,6 +23,20 @@
 //! `pg_split`; then `layers` for snapshots, and `erasure` for coded pools. [`device`] has the files and disks,
 //! and [`views`] what the owner lends to its components.
 
+/// Runs a statement, or shadows a variable, while a unit test has injected that bug. The product lacks these lines.
+macro_rules! planted {
+    ($bug:ident => let $name:ident = $wrong:expr) => {
+        #[cfg(test)]
+        let $name = if $crate::tests::is_injected($crate::tests::Bug::$bug) { $wrong } else { $name };
+    };
+    ($bug:ident => $wrong:expr) => {
+        #[cfg(test)]
+        if $crate::tests::is_injected($crate::tests::Bug::$bug) {
+            $wrong;
+        }
+    };
+}
+
 mod block_bitmap;
 mod chunk_table;
 pub mod device;

@@ -211,10 +211,7 @@ impl Store {
             let record = self.pgs.get(id).or_else(|| self.pgs.get(&parent_pg(*id, from))).map_or(0, |pg| pg.record);
             rows.push((Table::Pgs, pg_op_ids_and_versions::row_key(*id), Some(table.encode_row(record))));
         }
-        #[cfg(test)]
-        if super::tests::is_injected(super::tests::Bug::SplitCountAlone) {
-            rows.clear();
-        }
+        planted!(SplitCountAlone => rows.clear());
         rows.extend(
             configs
                 .iter()

@@ -47,10 +47,8 @@ struct Entry {
 
 impl Entry {
     fn is_evictable(&self) -> bool {
-        #[cfg(test)]
-        if crate::tests::is_injected(crate::tests::Bug::EvictBeforeCommit) {
-            return !matches!(self.row, RowState::Changed(_)) && self.chunk.pending.is_empty();
-        }
+        planted!(EvictBeforeCommit =>
+            return !matches!(self.row, RowState::Changed(_)) && self.chunk.pending.is_empty());
         matches!(self.row, RowState::Saved) && self.chunk.pending.is_empty() && !self.has_just_arrived
     }
 }
@@ -147,10 +145,7 @@ impl RowCache {
         if !matches!(entry.row, RowState::Saved) {
             self.unsaved_bytes -= entry.bytes;
         }
-        #[cfg(test)]
-        if crate::tests::is_injected(crate::tests::Bug::KeepOldSlots) {
-            entry.row = RowState::Changed(Vec::new());
-        }
+        planted!(KeepOldSlots => entry.row = RowState::Changed(Vec::new()));
         if !matches!(entry.row, RowState::Changed(_)) {
             entry.row = RowState::Changed(entry.chunk.stable.slots());
         }

@@ -169,10 +169,7 @@ impl Store {
             drop(sets);
             self.damage.revision.fetch_add(1, Ordering::Relaxed);
             tracing::error!(device = %self.superblock.device, pg = %summary.pg, %chunk, "a chunk's row {problem}");
-            #[cfg(test)]
-            if crate::tests::is_injected(crate::tests::Bug::ForgetDamage) {
-                return Some(RowError::Damaged { chunk });
-            }
+            planted!(ForgetDamage => return Some(RowError::Damaged { chunk }));
             self.commit(Batch::of(vec![mark(summary)]), Box::new(drop));
         }
         Some(RowError::Damaged { chunk })

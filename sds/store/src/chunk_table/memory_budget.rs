@@ -62,10 +62,7 @@ impl Store {
     /// Whether changes must wait until a checkpoint has saved rows. A checkpoint needs nothing from waiting changes
     /// (safety rule S24).
     pub(crate) fn has_too_many_unsaved_rows(&self) -> bool {
-        #[cfg(test)]
-        if crate::tests::is_injected(crate::tests::Bug::NoRowBackPressure) {
-            return false;
-        }
+        planted!(NoRowBackPressure => return false);
         self.chunks.cache.unsaved_bytes() as u64 > self.budget.unsaved_bytes
     }
 }

@@ -193,10 +193,7 @@ impl Store {
     }
 
     fn insert_loaded(&mut self, id: ChunkId, chunk: Chunk) {
-        #[cfg(test)]
-        if crate::tests::is_injected(crate::tests::Bug::AcceptStaleRow) {
-            return self.chunks.cache.insert(id, chunk, true);
-        }
+        planted!(AcceptStaleRow => return self.chunks.cache.insert(id, chunk, true));
         self.pager.forget(id);
         self.chunks.cache.insert(id, chunk, true);
     }

@@ -15,8 +15,6 @@ use super::{
     ChunkSummary, ChunkTable,
     damage::{MAX_DAMAGED, mark, mark_deletion},
 };
-#[cfg(test)]
-use crate::tests::{Bug, is_injected};
 use crate::{
     MetaTable,
     durable_and_pending_chunk::row_key,
@@ -67,10 +65,7 @@ impl Salvage {
     pub(crate) fn follow(&mut self, record: &Record) -> bool {
         let Some(chunk) = self.0.get_mut(&record.chunk) else { return true };
         chunk.is_replaced |= record.drops_content();
-        #[cfg(test)]
-        {
-            chunk.is_replaced |= is_injected(Bug::ReplayWithoutRow);
-        }
+        planted!(ReplayWithoutRow => chunk.is_replaced = true);
         (chunk.summary, chunk.pg) = (None, Some(record.pg));
         match record.kind {
             Kind::Write | Kind::Fix | Kind::SetVersion => chunk.state = ChunkState::At(record.version),

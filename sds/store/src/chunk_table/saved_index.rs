@@ -30,8 +30,6 @@ use super::{
     index::{Leaf, SummaryIndex},
     slot_map::SlotToggles,
 };
-#[cfg(test)]
-use crate::tests::{Bug, is_injected};
 use crate::{
     MetaTable,
     durable_and_pending_chunk::{Stable, chunk_of_key},
@@ -142,8 +140,7 @@ impl SavedIndex {
     ) -> Result<Option<(Self, SummaryIndex)>, OpenError> {
         let get = |key: Key| meta.get(device, MetaTable::Index, &key.with(&[]));
         let is_current = get(Key::Stamp)? == Some(progress.encode_row());
-        #[cfg(test)]
-        let is_current = is_current || is_injected(Bug::IgnoreStamp);
+        planted!(IgnoreStamp => let is_current = true);
         let Some(header) = get(Key::Header)?.filter(|_| is_current) else { return Ok(None) };
         let header = Header::decode(&header).map_err(codec("chunk index header"))?;
         let (mut index, mut log_cost) = (SummaryIndex::default(), 0);
@@ -200,8 +197,7 @@ impl SavedIndex {
         mut batch: Batch,
     ) -> Result<(), MetaError> {
         batch.clear(meta, device, MetaTable::Index)?;
-        #[cfg(test)]
-        batch.deleted.retain(|_| !is_injected(Bug::RebuildOverOldTable));
+        planted!(RebuildOverOldTable => batch.deleted.clear());
         let mut from = Bound::Unbounded;
         while let Some(segment) = next_segment(index, &mut from, REBUILD_BATCH) {
             if self.header.segments > 0 {
@@ -246,8 +242,7 @@ impl SavedIndex {
             // Delete the segments of a snapshot that a restart has interrupted.
             let number = self.header.snapshot + 1;
             batch.deleted.push((MetaTable::Index, Key::segment(number, 0)..Key::segment(number + 1, 0)));
-            #[cfg(test)]
-            batch.deleted.retain(|_| !is_injected(Bug::KeepInterruptedSnapshot));
+            planted!(KeepInterruptedSnapshot => batch.deleted.clear());
             let (first_delta, obsolete_cost) = (self.header.next_delta, self.log_cost);
             self.next = Some(NextSnapshot { from: Bound::Unbounded, segments: 0, first_delta, obsolete_cost });
         }
@@ -271,10 +266,7 @@ impl SavedIndex {
             next.segments += 1;
             return;
         }
-        #[cfg(test)]
-        if is_injected(Bug::DeleteNeededDeltas) {
-            next.first_delta = self.header.next_delta - 1;
-        }
+        planted!(DeleteNeededDeltas => next.first_delta = self.header.next_delta - 1);
         batch.deleted.push((MetaTable::Index, Key::segment(self.header.snapshot, 0)..Key::segment(snapshot, 0)));
         batch.deleted.push((MetaTable::Index, Key::delta(self.header.first_delta)..Key::delta(next.first_delta)));
         self.header = Header { snapshot, segments: next.segments, first_delta: next.first_delta, ..self.header };

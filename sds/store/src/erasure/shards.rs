@@ -237,10 +237,6 @@ fn durable_shards(stack: &Chunk) -> impl Iterator<Item = &ShardLayer> {
         record.drops_content() || changes.any(|change| change.layer == layer && change.run.data.is_none())
     };
     let shards = stack.stable.shards();
-    #[cfg(test)]
-    let shards = match crate::tests::is_injected(crate::tests::Bug::ListPendingShards) {
-        true => stack.visible().shards(),
-        false => shards,
-    };
+    planted!(ListPendingShards => let shards = stack.visible().shards());
     shards.iter().filter(move |shard| !stack.pending.iter().any(|pending| deletes(&pending.record, shard.layer)))
 }

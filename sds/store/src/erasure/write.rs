@@ -64,10 +64,7 @@ impl Record {
 
     /// Repeats the unchanged coded blocks of layer 0 in the record, which zeroes that whole layer and would lose them.
     pub(crate) fn keep_coded_base(&mut self, present: &Stable) {
-        #[cfg(test)]
-        if crate::tests::is_injected(crate::tests::Bug::ForgetCodedBase) {
-            return;
-        }
+        planted!(ForgetCodedBase => return);
         let kept = present.stripes_in(LayerId(0)).filter_map(|coded| coded.only(&self.base_blocks().complement()));
         let kept = kept.map(|coded| CodedRun { layer: LayerId(0), coded }).collect();
         self.add_coded(kept);

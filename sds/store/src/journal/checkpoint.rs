@@ -367,10 +367,7 @@ impl ActiveRound {
     /// layers' part of the chunk's metadata row, which may be large.
     fn capture_layers(&mut self, id: ChunkId, stable: &Stable) -> usize {
         let Some(layers) = &stable.layers else { return 0 };
-        #[cfg(test)]
-        if crate::tests::is_injected(crate::tests::Bug::SkipSlots) {
-            return 0;
-        }
+        planted!(SkipSlots => return 0);
         self.add_writes(layers.overlay.iter().map(|(slot, dirty)| (*slot, dirty)));
         if !layers.overlay.is_empty() {
             self.slots.push((id, layers.overlay.iter().map(|(slot, dirty)| (*slot, dirty.record)).collect()));
@@ -404,13 +401,7 @@ impl ActiveRound {
     }
 }
 
-#[cfg(not(test))]
-pub(crate) const fn persisted(pg: &pg_op_ids_and_versions::Pg) -> &pg_op_ids_and_versions::Operations {
-    &pg.durable
-}
-
-/// Test variant, with an injected bug that the crash test must detect.
-#[cfg(test)]
 pub(crate) fn persisted(pg: &pg_op_ids_and_versions::Pg) -> &pg_op_ids_and_versions::Operations {
-    if crate::tests::is_injected(crate::tests::Bug::PersistVisibleOperations) { &pg.visible } else { &pg.durable }
+    planted!(PersistVisibleOperations => return &pg.visible);
+    &pg.durable
 }

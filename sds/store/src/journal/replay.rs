@@ -236,10 +236,7 @@ impl Recovered {
         if self.chunks.cache.get(&id).is_none() {
             // A chunk with an unreadable row gets here with a record that drops its content.
             let row = if self.salvage.has(id) { None } else { meta.get(uuid, MetaTable::Chunks, &row_key(id))? };
-            #[cfg(test)]
-            let row = row.filter(|_| {
-                self.chunks.index.get(id).is_some() || !crate::tests::is_injected(crate::tests::Bug::ReplayFromIndex)
-            });
+            planted!(ReplayFromIndex => let row = row.filter(|_| self.chunks.index.get(id).is_some()));
             let decoded = row.as_deref().map(Stable::decode_row).transpose().map_err(codec("chunk row"))?;
             let (pg, stable) = decoded.unwrap_or((pg, Stable::default()));
             self.chunks.cache.insert(id, Chunk::new(pg, stable), false);

@@ -145,10 +145,7 @@ impl Store {
 
     /// Returns the sequence number of the newest durable journal group, or 0 if none was ever written.
     fn durable_group(&self) -> u64 {
-        #[cfg(test)]
-        if crate::tests::is_injected(crate::tests::Bug::RecordInFlightProgress) {
-            return self.ring.head.sequence - 1;
-        }
+        planted!(RecordInFlightProgress => return self.ring.head.sequence - 1);
         self.pipeline.folded.sequence - 1
     }
 }

@@ -127,8 +127,7 @@ impl Layers {
         let moved: Vec<_> = stripes.coded.extract_if(.., |run| run.layer == merge.from).collect();
         let Some(number) = merge.into else { return BlockSet::EMPTY };
         let own = coded_in(&stripes.coded, number);
-        #[cfg(test)]
-        let own = if crate::tests::is_injected(crate::tests::Bug::MergeOverCoded) { BlockSet::EMPTY } else { own };
+        planted!(MergeOverCoded => let own = BlockSet::EMPTY);
         let into = self.get_or_insert(number);
         let mut inherited = BlockSet::leading(merge.end);
         [own, into.written(), into.zeroed].iter().for_each(|newer| inherited.intersect(&newer.complement()));

@@ -245,10 +245,7 @@ impl Layers {
         for layer in &mut self.all {
             layer.zeroed.intersect(&below);
             layer.mappings.iter().for_each(|mapping| below.insert(mapping.block.into()));
-            #[cfg(test)]
-            if super::tests::is_injected(super::tests::Bug::PruneOverCoded) {
-                continue;
-            }
+            planted!(PruneOverCoded => continue);
             below.add(&coded_in(coded, layer.number));
         }
         let has_coded = |layer: &Layer| coded.iter().any(|run| run.layer == layer.number);

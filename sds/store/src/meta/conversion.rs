@@ -17,8 +17,6 @@ use super::{
     device_db::{DeviceDb, Sizes},
     location::wanted_bytes,
 };
-#[cfg(test)]
-use crate::tests::{Bug, is_injected};
 use crate::{
     OpenError, Poison, Store, Superblock,
     device::{DeviceError, OpKind},
@@ -131,16 +129,12 @@ impl Store {
         let missing = self.grow_metadata();
         // A batch that is still on its way would be overtaken by one that takes the new way.
         let is_idle = self.progress.is_idle();
-        #[cfg(test)]
-        let is_idle = is_idle || is_injected(Bug::SwitchWithBatchInFlight);
+        planted!(SwitchWithBatchInFlight => let is_idle = true);
         match (&self.databases.conversion, &self.databases.own) {
             (Some(Conversion::Growing), Some(own)) if missing == 0 => {
                 self.meta =
                     Arc::new(Mirror { source: Arc::clone(&self.databases.server), target: Arc::downgrade(own) });
-                #[cfg(test)]
-                if is_injected(Bug::CopyWithoutMirror) {
-                    self.meta = Arc::clone(&self.databases.server);
-                }
+                planted!(CopyWithoutMirror => self.meta = Arc::clone(&self.databases.server));
                 self.copied(Some(Cursor::default()));
             }
             // Clients or the file system took the space that was free at the start. The area is still unused.

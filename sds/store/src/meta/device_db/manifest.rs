@@ -105,10 +105,7 @@ impl Manifest {
             }
             let (address, blocks) = (start_of(anchor.last_segment) + at * ALIGNMENT as u64, Bytes::from(blocks));
             area.write(address, blocks.clone())?;
-            #[cfg(test)]
-            if crate::tests::is_injected(crate::tests::Bug::SingleManifest) {
-                continue;
-            }
+            planted!(SingleManifest => continue);
             area.write(address + HALF as u64, blocks)?;
         }
         Ok(())

@@ -175,10 +175,7 @@ impl Writer {
         if step.begins {
             (anchor.sweep_start, anchor.sweep_cursor) = (anchor.end, Some(Key::default()));
             tables.encode_all_inline(entries);
-            #[cfg(test)]
-            if is_injected(Bug::TrimAtSweepStart) {
-                anchor.first = anchor.sweep_start;
-            }
+            planted!(TrimAtSweepStart => anchor.first = anchor.sweep_start);
         }
         let Some(cursor) = anchor.sweep_cursor.filter(|_| step.locations > 0) else { return };
         let mut rest = tables.directory.from(cursor);
@@ -202,10 +199,7 @@ impl Writer {
         let swept_bytes = entries.len();
         let mut locations = Vec::with_capacity(changes.heap.len());
         for (key, record) in changes.heap {
-            #[cfg(test)]
-            if is_injected(Bug::FreeBeforeAnchor) {
-                self.free_early(key);
-            }
+            planted!(FreeBeforeAnchor => self.free_early(key));
             let location = record.map(|record| self.heap.append(area, &mut self.segments, &record)).transpose()?;
             locations.push((key, location.unwrap_or(Location::DELETED)));
         }
