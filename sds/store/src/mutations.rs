@@ -6,7 +6,7 @@ use std::{
     sync::{Arc, atomic::Ordering},
 };
 
-use pflex_proto::ids::{ChunkId, OperationId, PgId, Sequence, Version, VolatilityId, VtreeId};
+use pflex_proto::ids::{ChunkId, PgId, Sequence, Version, VolatilityId, VtreeId};
 
 use super::{
     DirtyKey, DropProgress, Stats, Store,
@@ -161,17 +161,6 @@ impl Store {
         self.submit(record, Lane::Replication)
     }
 
-    /// Removes all chunks of a deleted volume tree from a PG, without tombstones. Returns the last ticket, or `None` if
-    /// there were no chunks. Leaves shards to [`Self::trim_tree`].
-    ///
-    /// # Errors
-    /// Only when the store is poisoned or the PG is being dropped.
-    pub fn trim_volume(&mut self, pg: PgId, vtree: VtreeId) -> Result<Option<Ticket>, ApplyError> {
-        let of_tree = self.summaries_of_tree(ChunkId { vtree, ..ChunkId::default() }, ChunkFilter::Pg(pg));
-        let chunks: Vec<_> = of_tree.map(|summary| summary.id).collect();
-        self.remove_chunks(pg, &chunks)
-    }
-
     /// Removes up to `limit` chunks of a deleted volume tree, in any PG, without tombstones. Returns the number
     /// found, including those whose rows are still being read; 0 means that none are left. Skips unsynced chunks,
     /// because a resync is writing them. The tree's shard stacks count as its chunks.
@@ -255,29 +244,6 @@ impl Store {
         self.remove_without_blocking(&chunks)
     }
 
-    /// Purges tombstones with a sequence up to `through`. Every replica of the PG must be past that sequence; a lagging
-    /// replica would otherwise keep the old chunk.
-    ///
-    /// # Errors
-    /// Only when the store is poisoned or the PG is being dropped.
-    pub fn forget_tombstones(&mut self, pg: PgId, through: Sequence) -> Result<Option<Ticket>, ApplyError> {
-        let is_tombstone = |summary: &ChunkSummary| {
-            let is_idle = || self.chunks.cache.get(&summary.id).is_none_or(|entry| entry.pending.is_empty());
-            let is_old = summary.state.version().is_some_and(|version| version.sequence <= through);
-            !summary.has_unit() && summary.is_plain() && is_old && is_idle()
-        };
-        let of_pg = self.summaries(.., ChunkFilter::Pg(pg)).filter(is_tombstone);
-        let chunks: Vec<_> = of_pg.map(|summary| summary.id).collect();
-        let mut last = None;
-        for chunk in chunks {
-            // The chunk's operation ids are still needed to detect retries (safety rule S7).
-            let operations =
-                self.operations(pg).entries.into_iter().filter(|operation| operation.chunk == chunk).collect();
-            last = Some(self.fix_chunk(Fix { pg, chunk, version: None, runs: Vec::new(), operations })?);
-        }
-        Ok(last)
-    }
-
     /// Removes those chunks that need no row or have it cached, and reads the rows of the others ahead.
     fn remove_without_blocking(&mut self, chunks: &[ChunkSummary]) -> Result<(), ApplyError> {
         for summary in chunks {
@@ -288,7 +254,7 @@ impl Store {
         Ok(())
     }
 
-    fn remove_chunks(&mut self, pg: PgId, chunks: &[ChunkId]) -> Result<Option<Ticket>, ApplyError> {
+    pub(crate) fn remove_chunks(&mut self, pg: PgId, chunks: &[ChunkId]) -> Result<Option<Ticket>, ApplyError> {
         let mut last = None;
         for chunk in chunks {
             last = Some(self.submit(Record::new(Kind::Remove, pg, *chunk), Lane::Replication)?);
@@ -356,11 +322,6 @@ impl Store {
     pub fn chunk(&self, chunk: ChunkId) -> Option<ChunkEntry> {
         let (_, state, _) = self.chunks.status(chunk)?;
         (state != ChunkState::Absent).then(|| ChunkEntry { chunk, version: state.version() })
-    }
-
-    /// Returns the version and chunk of the write that executed an operation, if it is known (safety rule S7).
-    pub fn find_operation(&self, pg: PgId, client: Client, id: OperationId) -> Option<(Version, ChunkId)> {
-        self.pgs.get(&pg)?.visible.find(client, id)
     }
 
     /// Returns a copy of a PG's table of executed client operations, which detects retries.

@@ -112,34 +112,6 @@ impl Store {
         Ok((position, read.ok_or_else(missing)?))
     }
 
-    /// Has all changes checkpointed, and then returns the device offset of a block of a shard.
-    #[cfg(any(test, feature = "testing"))]
-    pub fn place_of_shard_block(&mut self, chunk: ChunkId, id: StripeId, offset: u16) -> Option<u64> {
-        while !self.dirty.is_empty() {
-            crate::testing::checkpoint(self);
-        }
-        let stack = shard_stack_of(chunk);
-        let layer = find(self.load_shards(stack).ok()?, chunk, id)?.layer;
-        let layers = self.chunks.cache.get(&stack)?.visible().layers.as_ref()?;
-        Some(self.offset_of(layers.find(layer)?.find(offset)?.slot()))
-    }
-
-    /// Reads a whole shard, and returns its position and the digest of what was read.
-    ///
-    /// # Errors
-    /// As [`Self::read_shard`], or that of the read.
-    pub fn verify_shard(
-        &mut self,
-        chunk: ChunkId,
-        id: StripeId,
-    ) -> impl Future<Output = Result<(ShardPosition, u32), ReadError>> + use<> {
-        let started = self.read_shard(chunk, id, None);
-        async move {
-            let (position, read) = started?;
-            Ok((position, shard_digest(&read.await?.checksums)))
-        }
-    }
-
     /// Deletes a shard, if the device has it. It is durably gone with the returned ticket, or already if there is none.
     ///
     /// # Errors
@@ -207,7 +179,7 @@ impl Store {
     }
 
     /// Returns the shards of a shard stack, including pending changes.
-    fn load_shards(&mut self, stack: ChunkId) -> Result<&[ShardLayer], RowError> {
+    pub(crate) fn load_shards(&mut self, stack: ChunkId) -> Result<&[ShardLayer], RowError> {
         self.load(stack)?;
         Ok(self.chunks.cache.get(&stack).map(|entry| entry.visible().shards()).unwrap_or_default())
     }
@@ -226,7 +198,7 @@ impl Store {
     }
 }
 
-fn find(shards: &[ShardLayer], chunk: ChunkId, id: StripeId) -> Option<&ShardLayer> {
+pub(crate) fn find(shards: &[ShardLayer], chunk: ChunkId, id: StripeId) -> Option<&ShardLayer> {
     shards.iter().find(|shard| shard.chunk == chunk.index && shard.header.id() == id)
 }
 

@@ -4,6 +4,7 @@ mod chunk_table_check;
 pub(crate) mod memory_meta_store;
 #[cfg(test)]
 pub(crate) mod meta_wrappers;
+mod operations;
 
 use std::{
     sync::atomic::AtomicBool,
