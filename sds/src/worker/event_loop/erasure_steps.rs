@@ -119,9 +119,9 @@ impl Worker {
         reports
     }
 
-    /// Runs in every loop iteration. The cores must run afterwards.
-    pub(super) fn advance_erasure(&mut self) {
-        let Some(policy) = self.erasure.policy else { return };
+    /// Runs in every loop iteration. Returns whether the writes that wait for space should be tried again.
+    pub(super) fn advance_erasure(&mut self) -> bool {
+        let Some(policy) = self.erasure.policy else { return false };
         let (erasure, mut cx) = self.holder_io();
         erasure.holder.advance(&mut cx);
         self.report_dropped_stripes();
@@ -132,11 +132,7 @@ impl Worker {
             let (space, lost) = (&erasure.space, &scrub.lost);
             erasure.sealer.advance(&mut SealContext { env, store: store.narrow(), pgs, requests, space, lost, policy });
         }
-        if erasure.space.take_retry() {
-            // A write's need for space is decided by the store as the cores have left it (S4).
-            self.run_cores();
-            self.release_gate();
-        }
+        erasure.space.take_retry()
     }
 
     pub(super) fn has_erasure_work(&self) -> bool {
@@ -145,21 +141,15 @@ impl Worker {
         erasure.policy.is_some() && (seals() || erasure.rows.has_work(store))
     }
 
-    /// Lets audits list and verify, and tells the throttle what they want to rebuild.
-    pub(super) fn grant_audit_permits(&mut self) {
-        let Some(policy) = self.erasure.policy else { return };
-        while let Some(pg) = self.erasure.audits.grant(&self.env, &self.store, policy.scheme) {
-            self.pgs.push(pg, coded_event(CodedEvent::Permit));
-            self.run_cores();
+    /// Lets an audit list or verify. If none may, tells the throttle what they want to rebuild, and returns `false`.
+    pub(super) fn grant_audit_permit(&mut self) -> bool {
+        let Some(policy) = self.erasure.policy else { return false };
+        let granted = self.erasure.audits.grant(&self.env, &self.store, policy.scheme);
+        match granted {
+            Some(pg) => self.pgs.push(pg, coded_event(CodedEvent::Permit)),
+            None => self.erasure.audits.update_throttle(&mut self.resync),
         }
-        self.erasure.audits.update_throttle(&mut self.resync);
-    }
-
-    /// Uses a permit of the throttle to rebuild a shard.
-    pub(super) fn grant_rebuild_permit(&mut self) {
-        self.pgs.extend(self.erasure.audits.grant_rebuild().map(|pg| (pg, coded_event(CodedEvent::Permit))));
-        self.run_cores();
-        self.erasure.audits.update_throttle(&mut self.resync);
+        granted.is_some()
     }
 
     /// Forgets what names a chunk's PG from before a split. The audits of the new primaries find the dropped stripes.

@@ -1,5 +1,4 @@
-//! The event loop: take an event, update the state, run the replication cores, execute their effects, flush the
-//! sockets.
+//! The event loop: take one input, apply it, and [`settle`].
 
 mod background_scans;
 pub(super) mod busy_poll;
@@ -9,6 +8,7 @@ pub(super) mod group_commit;
 mod handshake;
 mod held_frames;
 mod load_control;
+mod settle;
 mod steps;
 pub(super) mod thread;
 
@@ -32,13 +32,13 @@ use self::{handshake::accept, thread::WorkerConfig};
 use super::{
     context::{commands::Command, env::Env, handle::DeviceCounters},
     disk::reader::{ReadCompletion, ReadCompletions},
-    erasure::{Erasure, audits::AuditPacer},
+    erasure::Erasure,
     gc::{
         deleted_volumes::{DeletedVolumeGc, GC_SCAN_INTERVAL},
         stale_replicas::{self, RowDeleted, StaleReplicaGc},
     },
     io::{
-        admission::ClientIo,
+        admission::{ClientIo, DeferredOpen},
         heads::HeadLayers,
         requests::{RequestContext, Requests},
     },
@@ -63,14 +63,14 @@ use super::{
     volume_move::{VolumeMoves, target::on_source_frame},
 };
 use crate::{
-    checksummed_payload::Payload,
     io_authorization::ConnectionId,
-    replication::{Effect, Event, Time, limits},
+    replication::{Event, Time, limits},
     store::{self, MetaError, Store},
 };
 use busy_poll::BusyPoll;
 use group_commit::GroupCommit;
 use held_frames::{HeldFrames, needed_chunk};
+use settle::Dependency;
 
 /// Maximum number of network frames that the event loop processes before it checks its other sources.
 const MAX_BATCH: usize = 64;
@@ -257,7 +257,7 @@ impl Worker {
                     self.busy_poll.note_event();
                     for fetched in fetched.drain(..) {
                         self.disk_reader().on_completion(fetched);
-                        self.run_cores();
+                        self.run_cores_for(Dependency::NextInBatch);
                     }
                 }
                 Some(link) = self.receivers.links.recv() => {
@@ -280,7 +280,7 @@ impl Worker {
                 () = gathering.read_sockets(), if may_gather => self.store.end_batching(),
                 () = self.busy_poll.keep_awake() => {}
             }
-            self.finish_iteration();
+            self.settle();
             self.renew_credit();
             self.advance_split().await;
             self.env.counters.loop_iterations.fetch_add(1, Ordering::Relaxed);
@@ -359,8 +359,9 @@ impl Worker {
     }
 
     fn on_incoming(&mut self, incoming: Incoming) {
+        let mut opened = None;
         match incoming {
-            Incoming::Frame(id, frame) => self.on_frame(id, frame),
+            Incoming::Frame(id, frame) => opened = self.on_frame(id, frame),
             Incoming::Closed(id, error) => {
                 if error.as_ref().is_none_or(dead_peer_detection::is_closed_by_peer) {
                     self.dead_peers.suspect(&self.env, &self.connections, id);
@@ -379,13 +380,16 @@ impl Worker {
                 }
             }
         }
-        // Run the PG state machines after each frame: the next frame may use a session that this one opens.
-        self.run_cores();
+        self.run_cores_for(Dependency::NextInBatch);
+        if let Some(reply) = opened {
+            reply.send(&mut self.connections);
+        }
     }
 
-    fn on_frame(&mut self, id: ConnectionId, frame: Frame) {
+    /// Returns a reply that must wait until the cores have run.
+    fn on_frame(&mut self, id: ConnectionId, frame: Frame) -> Option<DeferredOpen> {
         // Drop frames of a connection that was closed locally meanwhile, like those still in its socket.
-        let Some(remote) = self.connections.get(id).map(|connection| connection.remote) else { return };
+        let remote = self.connections.get(id)?.remote;
         // An idle device gets these frames too, so they must not trigger busy polling.
         if !matches!(frame.header.kind, FrameKind::Lease | FrameKind::Progress) {
             self.busy_poll.note_event();
@@ -393,10 +397,7 @@ impl Worker {
         match remote {
             RemoteEnd::Sdc { sdc, process } => {
                 let (clients, requests, mut cx) = self.client_io();
-                if let Some(reply) = clients.on_frame(requests, &mut cx, id, (sdc, process), frame) {
-                    self.run_cores();
-                    reply.send(&mut self.connections);
-                }
+                return clients.on_frame(requests, &mut cx, id, (sdc, process), frame);
             }
             RemoteEnd::Replication(member)
                 if frame.header.kind == FrameKind::Progress
@@ -423,6 +424,7 @@ impl Worker {
             }
             RemoteEnd::MoveTarget(_) => self.moves.on_target_frame(&self.env, &frame),
         }
+        None
     }
 
     pub(super) fn on_tick(&mut self) {
@@ -455,68 +457,6 @@ impl Worker {
         self.damage_report.update(&self.env, &self.pgs, &mut self.scrub);
         self.scrub.tick(&self.env, self.store.narrow(), &mut self.pgs, &self.split);
         self.publish();
-    }
-
-    /// Runs the PG state machines until no events are left, then flushes the sockets. Called after every event.
-    pub(super) fn finish_iteration(&mut self) {
-        self.run_cores();
-        self.advance_barriers();
-        self.advance_moves();
-        self.advance_scans();
-        self.advance_erasure();
-        self.run_cores();
-        self.answer_list_requests();
-        self.grant_audit_permits();
-        self.grant_resync_permits();
-        if self.renewal.is_scheduled() {
-            let now = MonotonicTime::now();
-            self.renewal.request_leases(&self.env, &self.links, &mut self.connections, &mut self.pgs, now);
-        }
-        self.connections.flush();
-        let confirmed = self.requests.confirmed_revision();
-        self.env.counters.confirmed.store(confirmed.0, Ordering::Release);
-    }
-
-    /// Passes all queued events to the PGs' replication state machines and executes the resulting actions.
-    pub(super) fn run_cores(&mut self) {
-        let mut effects: Vec<Effect<Payload>> = Vec::new();
-        loop {
-            self.pgs.report_damage(&self.store);
-            let Some((pg, demand)) = self.pgs.handle_next(|| self.env.time(), &mut effects) else { return };
-            for effect in effects.drain(..) {
-                self.execute(pg, effect);
-            }
-            self.resync.set_demand(pg, demand);
-            if let Some(policy) = self.erasure.policy
-                && let Some(replica) = self.pgs.get(&pg)
-            {
-                self.erasure.audits.set_demand(pg, &replica.core, policy.scheme);
-            }
-        }
-    }
-
-    /// Spends what is left of this iteration's budget for listing chunk versions.
-    fn answer_list_requests(&mut self) {
-        self.lister.answer_waiting(&self.store, &mut self.pgs);
-        self.run_cores();
-        self.lister.end_iteration();
-    }
-
-    /// Grants resync permits to PGs as far as the rebuild policy allows.
-    fn grant_resync_permits(&mut self) {
-        let now = self.env.time();
-        while let Some(pg) = self.resync.grant(now, &self.env.pacer) {
-            if pg == AuditPacer::throttle_id() {
-                self.grant_rebuild_permit();
-            } else {
-                self.pgs.push(pg, Event::SyncPermit);
-                self.run_cores();
-            }
-            // Waiting client requests take priority over resyncing the next chunk.
-            if !self.receivers.incoming.clients.is_empty() {
-                return;
-            }
-        }
     }
 
     pub(super) fn on_durable(&mut self, durable: Result<Vec<store::Durable>, store::Poison>) {

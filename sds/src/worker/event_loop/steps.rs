@@ -14,7 +14,7 @@ use pflex_proto::{
 };
 use tokio::sync::mpsc;
 
-use super::Worker;
+use super::{Worker, settle::Dependency};
 use crate::{
     checksummed_payload::Payload,
     replication::{Event, RoleName},
@@ -127,7 +127,7 @@ impl Worker {
             self.merger.trees_changed();
         }
         self.pgs.extend(configurations);
-        self.run_cores();
+        self.run_cores_for(Dependency::MapInForce);
         let ended = self.moves.follow_map(&self.env, &self.heads);
         // Cancel the late writes of finished volume moves: they could land in a layer that has been merged since.
         self.recall_writes(&ended);
@@ -179,8 +179,7 @@ impl Worker {
         for (request, admitted) in self.requests.take_held() {
             let (_, requests, mut cx) = self.client_io();
             if requests.resubmit(&mut cx, request, admitted) {
-                // Apply this write now: whether the next one must reserve space depends on what this one allocates.
-                self.run_cores();
+                self.run_cores_for(Dependency::Allocation);
             }
         }
     }
@@ -189,23 +188,14 @@ impl Worker {
     /// L6). The PG state machines have discarded them on return, and the clients resend them.
     fn recall_writes(&mut self, volumes: &BTreeSet<VolumeId>) {
         if self.requests.recall_writes(&mut self.pgs, volumes) {
-            self.run_cores();
+            self.run_cores_for(Dependency::Recall);
         }
     }
 
-    /// Copies more data of volume moves and publishes the progress. Runs in every loop iteration.
-    pub(crate) fn advance_moves(&mut self) {
+    /// Copies more data of volume moves. Returns `false` if no event has allowed that.
+    pub(super) fn advance_moves(&mut self) -> bool {
         let Self { env, store, heads, pgs, links, connections, requests, moves, split, .. } = self;
-        if !moves
-            .advance(&mut MoveContext { env, store: store.narrow(), heads, pgs, links, connections, requests }, split)
-        {
-            return;
-        }
-        self.run_cores();
-        if self.moves.throttles_writes() {
-            self.release_gate();
-        }
-        self.moves.publish(&self.env);
+        moves.advance(&mut MoveContext { env, store: store.narrow(), heads, pgs, links, connections, requests }, split)
     }
 
     /// Deletes one batch of chunks of a deleted volume, or else of a stale replica. Returns whether more may be left.
@@ -236,11 +226,11 @@ impl Worker {
         let Some(step) = self.split.next_step(&self.store) else { return };
         if step == SplitStep::PausePgs {
             self.pause_pgs();
-            self.finish_iteration();
+            self.settle();
         }
         if let Some(into) = self.split.take_if_quiesced(&self.store) {
             self.execute_split(into).await;
-            self.finish_iteration();
+            self.settle();
         }
     }
 
@@ -272,7 +262,7 @@ impl Worker {
             Err(poison) => return self.on_durable(Err(poison)),
         }
         self.split_erasure();
-        self.run_cores();
+        self.run_cores_for(Dependency::Split);
         let Self { env, links, pgs, configs, stale_replicas, moves, store, scrub, .. } = self;
         plan.split_pgs(scrub, ConfigStager { env, store, links, pgs, configs, stale_replicas, moves });
         match compare_pg_counts(&self.env, &self.store) {
@@ -325,10 +315,10 @@ mod tests {
         let result = worker.receivers.configs_persisted.recv().await.unwrap();
         worker.on_configs_persisted(result);
         worker.pgs.push(PG, Event::PeerConnected(other));
-        worker.finish_iteration();
+        worker.settle();
         worker.links.tap = Some(Vec::new());
         worker.on_map(map(6, &[other]));
-        worker.finish_iteration();
+        worker.settle();
         worker
     }
 
@@ -343,7 +333,7 @@ mod tests {
         let has_handed_over = |worker: &Worker| worker.env.counters.has_handed_over(Revision(6));
         assert_eq!((has_handed_over(&worker), returned_leases(&worker)), (false, vec![]));
         worker.on_configs_persisted(Ok(()));
-        worker.finish_iteration();
+        worker.settle();
         assert_eq!((has_handed_over(&worker), returned_leases(&worker)), (true, vec![(DeviceId(2), Epoch(6))]));
     }
 
@@ -351,7 +341,7 @@ mod tests {
     async fn a_primary_that_cannot_persist_its_successor_returns_its_leases() {
         let mut worker = deposed_primary().await;
         worker.on_configs_persisted(Err(MetaError { message: "the disk is gone".into() }));
-        worker.finish_iteration();
+        worker.settle();
         assert_eq!(returned_leases(&worker), [(DeviceId(2), Epoch(6))]);
         assert_eq!(worker.pgs[&PG].core.config().map(|config| config.epoch), Some(Epoch(5)));
     }

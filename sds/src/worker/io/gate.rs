@@ -138,7 +138,7 @@ mod tests {
             assert!(worker.requests.gate().holds(request));
 
             worker.on_map(map(6, volumes_after));
-            worker.finish_iteration();
+            worker.settle();
             assert!(worker.requests.pending().get(request).is_none(), "the request is answered");
             assert_eq!(worker.env.counters.confirmed(), Revision(6));
         }

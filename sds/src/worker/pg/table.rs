@@ -144,6 +144,10 @@ impl PgTable {
         }
     }
 
+    pub(crate) fn has_events(&self) -> bool {
+        !self.events.is_empty()
+    }
+
     /// Passes the next queued event to its core, which appends to `effects`. Returns the PG and its resync demand;
     /// `None` if the queue is empty.
     pub(crate) fn handle_next(

@@ -56,7 +56,7 @@ fn exchange(workers: &mut [Worker; 2]) -> usize {
         if let Some(durable) = workers[from].store.durable().now_or_never() {
             workers[from].on_durable(durable);
         }
-        workers[from].finish_iteration();
+        workers[from].settle();
         for message in workers[from].links.tap.replace(Vec::new()).unwrap() {
             reservations += usize::from(matches!(message.body, Body::Reserve { .. }));
             workers[1 - from].pgs.push(message.pg, Event::Message(message));

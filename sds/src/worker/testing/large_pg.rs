@@ -60,7 +60,7 @@ impl Node {
         while let Ok(read) = self.reads.try_recv() {
             self.worker.disk_reader().on_completion(read);
         }
-        self.worker.finish_iteration();
+        self.worker.settle();
         tokio::task::yield_now().await;
     }
 

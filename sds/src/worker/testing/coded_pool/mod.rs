@@ -208,7 +208,7 @@ impl Pool {
                     worker.on_durable(Ok(durable.unwrap()));
                     quiet_rounds = 0;
                 }
-                worker.finish_iteration();
+                worker.settle();
                 worker.advance_split().await;
                 messages.append(worker.links.tap.as_mut().unwrap());
                 while let Ok(report) = reports.try_recv() {

@@ -376,6 +376,6 @@ fn admit(
     });
     let (_, requests, mut cx) = worker.client_io();
     requests.submit(&mut cx, request, AdmittedRequest { io, write });
-    worker.finish_iteration();
+    worker.settle();
     Some(())
 }

@@ -144,10 +144,10 @@ impl World {
             node.worker.pgs.get_or_create(node.worker.links.connected(), *pg);
             node.worker.pgs.extend(peers.iter().map(|peer| (*pg, Event::PeerConnected(*peer))));
         }
-        node.worker.finish_iteration();
+        node.worker.settle();
         if node.worker.env.map.revision < self.leader.map.revision && random.random_ratio(1, 3) {
             node.worker.on_map(Arc::clone(&self.leader.map));
-            node.worker.finish_iteration();
+            node.worker.settle();
         }
         while random.random()
             && let Ok(persisted) = node.configs_persisted.try_recv()
@@ -180,7 +180,7 @@ impl World {
         while random.random_ratio(2, 3) {
             node.take_completions();
         }
-        node.worker.finish_iteration();
+        node.worker.settle();
         node.worker.advance_split().await;
         tokio::task::yield_now().await;
         // In this model, any configuration proposal by a primary makes the other replica primary.
