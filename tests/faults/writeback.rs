@@ -2,7 +2,7 @@
 //! rule S14).
 //!
 //! SIGKILL discards a process's memory but not the kernel's page cache, so this does not show that flushed data
-//! survives a power loss; the simulator (`sds/src/replication/testing/sim`) and the store's crash tests do. It checks
+//! survives a power loss; the simulator (`sds/replication/src/testing/sim`) and the store's crash tests do. It checks
 //! the path from NBD to the MDM's volatility ids and back: a FLUSH that covers writes from lost memory fails and closes
 //! the export, and every other FLUSH succeeds with the data intact.
 

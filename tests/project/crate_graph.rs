@@ -24,7 +24,12 @@ const MAY_DEPEND_ON: &[(&str, &[&str])] = &[
     ("pflex-mdm-core", &["pflex-proto", "pflex-erasure", "pflex-links", "pflex-base"]),
     ("pflex-mdm-raft", &["pflex-proto", "pflex-common", "pflex-mdm-core"]),
     ("pflex-mdm", &["pflex-proto", "pflex-links", "pflex-common", "pflex-mdm-core", "pflex-mdm-raft"]),
-    ("pflex-sds", &["pflex-proto", "pflex-links", "pflex-common", "pflex-erasure"]),
+    ("pflex-sds-replication", &["pflex-proto", "pflex-links", "pflex-base", "pflex-erasure"]),
+    ("pflex-sds-store", &["pflex-proto", "pflex-common", "pflex-erasure"]),
+    (
+        "pflex-sds",
+        &["pflex-proto", "pflex-links", "pflex-common", "pflex-erasure", "pflex-sds-replication", "pflex-sds-store"],
+    ),
     ("pflex-sdc", &["pflex-proto", "pflex-links", "pflex-common"]),
     ("pflex-mgmt", &["pflex-proto", "pflex-common", "pflex-admin", "pflex-support-bundle"]),
     ("pflex-attach", &["pflex-proto", "pflex-common"]),
@@ -127,7 +132,7 @@ fn needs_runtime(krate: &str) -> bool {
 
 #[test]
 fn the_pure_cores_need_no_runtime() {
-    for krate in ["pflex-base", "pflex-erasure", "pflex-links", "pflex-mdm-core"] {
+    for krate in ["pflex-base", "pflex-erasure", "pflex-links", "pflex-mdm-core", "pflex-sds-replication"] {
         assert!(!needs_runtime(krate), "{krate} depends on tokio");
     }
     assert!(needs_runtime("pflex-common"), "the check finds a runtime where there is one");
