@@ -137,13 +137,17 @@ deny: ## check the licenses, sources and advisories of all dependencies
 .PHONY: test test-quick test-stalls test-lint test-fio test-ublk test-telemetry test-powerflex test-deploy acceptance errands
 .PHONY: test-attach test-kernel test-offsite test-disaster test-erasure test-kubernetes test-libvirt test-openapi
 .PHONY: test-unprivileged test-containers test-proxmox test-openstack test-migration test-mixed chaos chaos-variants partitions fuzz
-.PHONY: test-links
+.PHONY: test-links test-release
 
 test: setup rocksdb ## run the linters and all tests
 	@scripts/test/test.sh $(ARGS)
 
 test-unprivileged: ## after `make test` as root: repeat the tests that can skip as an ordinary user
 	@scripts/test/test-unprivileged.sh $(ARGS)
+
+# Each lab's own target builds the binaries, unless the caller has named them.
+test-release: ## run every slow lab that this host can, resuming an earlier run; ARGS=--help lists what each needs
+	@env $(if $(BUILD_UNLESS_GIVEN),-u PFLEX) $(if $(CSI_UNLESS_GIVEN),-u PFLEX_CSI) scripts/labs/test-release.py $(ARGS)
 
 test-quick: setup rocksdb ## run the unit tests without the long simulations, and one test of a real cluster
 	@cargo nextest run --locked --workspace --lib --test control_plane --profile quick $(ARGS)

@@ -27,6 +27,7 @@ step rustfmt cargo fmt --all --check
 step shellcheck scripts/lint/check-shell.sh
 step "ruff and mypy" scripts/lint/check-python.sh
 step perlcritic scripts/lint/check-perl.sh
+step "test-release on fake labs" scripts/labs/test-release-self.py
 if step compiling wait "$building"; then
   step clippy has_no_warnings
   suite "all crates" target/nextest/default/junit.xml scripts/test/cargo.sh nextest run --locked --workspace "$@"
