@@ -29,7 +29,7 @@ ARGS ?=
 PEER ?=
 
 # These targets build separate programs, which have no profile-guided build.
-WITHOUT_PGO := $(filter ublk test-ublk bench-nbd bench-nvme bench-auth bench-erasure,$(MAKECMDGOALS))
+WITHOUT_PGO := $(filter ublk test-ublk bench-nbd bench-nvme bench-auth bench-erasure,$(MAKECMDGOALS:bench=bench-$(NAME)))
 $(if $(and $(USE_PGO),$(WITHOUT_PGO)),$(error $(WITHOUT_PGO) does not take PGO=1))
 
 ##@ General
@@ -284,76 +284,13 @@ fuzz: rocksdb ## fuzz the network parsers for an hour; ARGS="--minutes 5 nbd" fo
 	@scripts/test/fuzz.sh $(ARGS)
 
 ##@ Benchmark
-.PHONY: bench bench-cores bench-rebuild bench-snapshots bench-store bench-fair bench-nbd bench-tls bench-auth
-.PHONY: bench-telemetry bench-mdm bench-console bench-powerflex bench-backup bench-nvme bench-load bench-clones
-.PHONY: bench-placement bench-erasure
+.PHONY: bench
+BENCH = PROFILE=$(PROFILE) PROFILE_DIR=$(PROFILE_DIR) BUILD=$(BUILD_UNLESS_GIVEN) scripts/bench/run.sh
 
-bench: setup fio-engine ## fio jobs, 25 minutes; VITASTOR=BUILD-DIRECTORY and PEER="fio arguments" add other systems; ARGS="--erasure 4+2" for coded pools; ARGS=--help
-	@$(if $(VITASTOR),scripts/build/setup.sh peers)
-	@scripts/bench/bench.sh $(if $(VITASTOR),--vitastor "$(VITASTOR)") $(if $(PEER),--peer "$(PEER)") $(ARGS)
+# Some systems export NAME, so only the command line counts.
+bench: ## run a benchmark, by default 25 minutes of fio jobs; NAME=list lists the others; ARGS=--help
+	@$(BENCH) "$(or $(if $(findstring command,$(origin NAME)),$(NAME)),block)" $(ARGS)
 
-bench-cores: setup build ## scaling over 1, 2 and 4 data threads
-	@scripts/bench/bench-cores.sh $(ARGS)
-
-# Also takes PFLEX=BINARY; ARGS=--help lists the steps.
-bench-load: setup $(BUILD_UNLESS_GIVEN) ## overload, and background jobs beside applications; ARGS=soak for ten verified minutes
-	@scripts/bench/load/run.py $(ARGS)
-
-bench-rebuild: setup build ## rebuild after a permanent server failure, under load, for each rebuild policy
-	@scripts/bench/bench-rebuild.sh $(ARGS)
-
-bench-snapshots: setup build ## cost of snapshots and clones; ARGS="--ceph-pool rbd" compares with a running Ceph
-	@scripts/bench/bench-snapshots.sh $(ARGS)
-
-# Also takes PFLEX=BINARY; ARGS=--help lists the steps.
-bench-backup: setup $(BUILD_UNLESS_GIVEN) ## backups to S3 beside nbdcopy and zstd, the application's p99, replication lag (root)
-	@scripts/bench/bench_backup.py $(ARGS)
-
-bench-store: setup build ## memory, restart time and paged IO of a server with 2 TiB; ARGS="--baseline BINARY" compares
-	@cargo build --locked --profile $(PROFILE) --package pflex --package pflex-sds --bin store-fill
-	@scripts/bench/bench-store.sh $(ARGS)
-
-bench-fair: setup build ## fairness among 64 busy volumes on one client: minimum and maximum IOPS
-	@scripts/bench/bench-fair.sh $(ARGS)
-
-bench-nbd: setup rocksdb ## the NBD server alone, backed by memory, compared with nbdkit
-	@cargo build --locked --profile $(PROFILE) --package pflex-sdc --example nbd_memory
-	@scripts/bench/bench-nbd.sh $(ARGS)
-
-bench-nvme: setup build ## NVMe/TCP compared with NBD, and the pause when a gateway is killed
-	@cargo build --locked --profile $(PROFILE) --package pflex --package pflex-jepsen --bin bench-nvme \
-	  --config profile.$(PROFILE).package.pflex-jepsen.opt-level=3 \
-	  --config profile.$(PROFILE).package.pflex-jepsen.codegen-units=1
-	@scripts/bench/bench-nvme.sh $(ARGS)
-
-bench-clones: setup build ## 2,000 clones of one image with 7 snapshots each
-	@scripts/bench/bench-clones.sh $(ARGS)
-
-bench-tls: setup build ## cost of encrypting data between hosts (root)
-	@scripts/bench/bench-tls.sh $(ARGS)
-
-bench-auth: setup build ## cost of authorization per IO; builds a second binary without authorization
-	@cargo build --locked --profile $(PROFILE) --package pflex --bin pflex --features bench-no-auth --target-dir $(TARGET_DIR)/bench-no-auth
-	@scripts/bench/bench-auth.sh --without $(TARGET_DIR)/bench-no-auth/$(PROFILE_DIR)/pflex $(ARGS)
-
-bench-telemetry: setup build ## cost of exporting traces, metrics and logs, for 4 KiB requests
-	@scripts/bench/bench-telemetry.sh $(ARGS)
-
-bench-mdm: $(BUILD_UNLESS_GIVEN) ## MDMs compared with etcd: writes, reads, failover, 100,000 volumes, 2,560 components
-	@scripts/build/setup.sh peers
-	@cargo build --locked --profile $(PROFILE) --package pflex --package pflex-bench --bin bench-mdm
-	@BENCH_MDM=$${BENCH_MDM:-$(abspath $(TARGET_DIR))/$(PROFILE_DIR)/bench-mdm} scripts/bench/bench-mdm.sh --rounds 3 $(ARGS)
-
-bench-placement: rocksdb ## a simulated pool that grows to 800 disks: balance, disks in a rebuild, planning time
-	@cargo test --locked --profile $(PROFILE) --package pflex-mdm-core --lib -- --ignored --nocapture 100_servers
-
-bench-erasure: ## the erasure codec: encoding compared with ISA-L, and the time to decode 4 KiB
-	@scripts/build/setup.sh erasure
-	@cargo build --locked --profile $(PROFILE) --package pflex-erasure --example erasure_speed
-	@ERASURE_SPEED=$(TARGET_DIR)/$(PROFILE_DIR)/examples/erasure_speed scripts/bench/bench-erasure.sh $(ARGS)
-
-bench-console: setup build ## console with 1,000 volumes and 200 viewers: first load, CPU, time to show a fault
-	@scripts/bench/bench-console.sh $(ARGS)
-
-bench-powerflex: setup build ## calls per second through the PowerFlex API
-	@scripts/test/test-powerflex.sh load
+# `make bench-cores` is `make bench NAME=cores`.
+bench-%:
+	@$(BENCH) $* $(ARGS)

@@ -3,20 +3,13 @@
 # per-io mode, each on its own cluster. Prints the best mean latency of each and its overhead, in microseconds.
 # usage: bench-auth.sh --without PFLEX-BINARY [--seconds 5] [--rounds 3] [JOB...]   jobs: those of bench.sh
 set -euo pipefail
-. "$(dirname "$0")/../lib/lib.sh"
+. "$(dirname "$0")/../lib/bench.sh"
 
-without='' seconds=5 rounds=3 jobs=()
-while [ $# -gt 0 ]; do
-  case $1 in
-    --without) without=$2; shift 2 ;;
-    --seconds) seconds=$2; shift 2 ;;
-    --rounds) rounds=$2; shift 2 ;;
-    *) jobs+=("$1"); shift ;;
-  esac
-done
-with=${PFLEX:-$target_dir/release/pflex}
+without='' seconds=5 rounds=3
+read_options 'without seconds rounds' "$@"
+jobs=("${words[@]}")
 [ -x "$without" ] || die "give --without the pflex binary that was built with --features bench-no-auth"
-[ -x "$with" ] || die "$with is missing: run 'make build'"
+[ -x "$pflex" ] || die "$pflex is missing: run 'make build'"
 [ ${#jobs[@]} -gt 0 ] || jobs=(write4k-qd1 read4k-qd1 write4k-qd32 read4k-qd32)
 scratch=$(mktemp -d)
 trap 'rm -rf "$scratch"' EXIT
@@ -31,8 +24,8 @@ run() {
 for round in $(seq "$rounds"); do
   say "bench-auth: round $round of $rounds"
   run none "$without" lease
-  run lease "$with" lease
-  run per-io "$with" per-io
+  run lease "$pflex" lease
+  run per-io "$pflex" per-io
 done
 printf '%-13s %-7s %9s %9s %13s\n' job tokens iops mean_us above_none_us
 for job in "${jobs[@]}"; do

@@ -2,9 +2,9 @@
 # Clones one image many times, takes a week of snapshots of each clone, and verifies every hundredth clone's.
 # usage: bench-clones.sh [CLONES]      a multiple of 100; by default 2000
 set -euo pipefail
-. "$(dirname "$0")/../lib/lib.sh"
-. "$(dirname "$0")/../lib/cluster.sh"
+. "$(dirname "$0")/../lib/bench.sh"
 
+read_options '' "$@"
 clones=${1:-2000}
 run() { "$pflex" "$@" --timeout 5m >/dev/null 2>"$cluster_dir/error" || die "$(<"$cluster_dir/error")"; }
 io() { qemu-io -f raw "${@:2}" "$(nbd_uri "$1")" >/dev/null || die "IO on $1 failed, or found wrong data"; }

@@ -18,8 +18,7 @@
 # catch up during the rounds of the other systems, and slow them down. The columns are those of bench.sh.
 set -euo pipefail
 shopt -s inherit_errexit
-. "$(dirname "$0")/../lib/lib.sh"
-. "$(dirname "$0")/../lib/cluster.sh"
+. "$(dirname "$0")/../lib/bench.sh"
 . "$(dirname "$0")/../lib/bench-cluster.sh"
 . "$(dirname "$0")/../lib/library.sh"
 . "$(dirname "$0")/../lib/vitastor.sh"
@@ -82,8 +81,7 @@ bench_end() {
   exit "$1"
 }
 
-mkdir -p "$target_dir/scratch"
-scratch=$(mktemp -d "$target_dir/scratch/jobs.XXXXXX")
+new_scratch jobs
 cluster_exit=bench_end
 trap 'bench_end $?' EXIT
 trap 'exit 130' INT

@@ -3,18 +3,11 @@
 # and the MDM leader, and the delay until the overview shows a server failure. Prints one line per result.
 # usage: bench-console.sh [--viewers 200] [--volumes 1000] [--seconds 60]
 set -euo pipefail
-. "$(dirname "$0")/../lib/lib.sh"
-. "$(dirname "$0")/../lib/cluster.sh"
+. "$(dirname "$0")/../lib/bench.sh"
 
 viewers=200 volumes=1000 seconds=60
-while [ $# -gt 0 ]; do
-  case $1 in
-    --viewers) viewers=$2; shift 2 ;;
-    --volumes) volumes=$2; shift 2 ;;
-    --seconds) seconds=$2; shift 2 ;;
-    *) die "unknown argument $1" ;;
-  esac
-done
+read_options 'viewers volumes seconds' "$@"
+allow_words ''
 
 ulimit -n "$(ulimit -H -n)"
 cluster_start console 11700 --mdm 3 --sds 3 --sdc 1

@@ -4,14 +4,11 @@
 # time is the IOPS limit with one core per thread and sufficiently fast disks.
 # usage: bench-cores.sh [--seconds 4]
 set -euo pipefail
-. "$(dirname "$0")/../lib/lib.sh"
-. "$(dirname "$0")/../lib/cluster.sh"
+. "$(dirname "$0")/../lib/bench.sh"
 
 seconds=4
-case ${1:-} in
-  --seconds) seconds=$2 ;;
-  ?*) die "unknown argument $1 (see the usage in scripts/bench/bench-cores.sh)" ;;
-esac
+read_options seconds "$@"
+allow_words ''
 
 row() { printf '%-10s %7s %11s %7s %14s %14s %7s\n' "$@"; }
 

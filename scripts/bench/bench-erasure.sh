@@ -2,12 +2,13 @@
 # Compares the erasure codec's encoding with ISA-L's in alternating rounds, and times the decoding of 4 KiB.
 # usage: bench-erasure.sh [ROUNDS]      default: 15. ERASURE_SPEED: the built example erasure_speed
 set -euo pipefail
-. "$(dirname "$0")/../lib/lib.sh"
+. "$(dirname "$0")/../lib/bench.sh"
 
+read_options '' "$@"
 rounds=${1:-15}
 [[ $# -le 1 && $rounds =~ ^[1-9][0-9]*$ ]] || die "usage: bench-erasure.sh [ROUNDS]"
 ours=${ERASURE_SPEED:-$target_dir/release/examples/erasure_speed}
-[ -x "$ours" ] || die "$ours is not built: run 'make bench-erasure'"
+[ -x "$ours" ] || die "$ours is not built: run 'make bench NAME=erasure'"
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 gcc -O2 -Wall -Wextra -o "$work/isal" "$root/scripts/bench/isal.c" -lisal

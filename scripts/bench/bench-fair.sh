@@ -4,18 +4,12 @@
 # and the ratio is not checked.
 # usage: bench-fair.sh [--volumes 64] [--seconds 20] [--mixed]
 set -euo pipefail
-. "$(dirname "$0")/../lib/lib.sh"
-. "$(dirname "$0")/../lib/cluster.sh"
+. "$(dirname "$0")/../lib/bench.sh"
 
-volumes=64 seconds=20 mixed=''
-while [ $# -gt 0 ]; do
-  case $1 in
-    --volumes) volumes=$2; shift 2 ;;
-    --seconds) seconds=$2; shift 2 ;;
-    --mixed) mixed=yes; shift ;;
-    *) die "unknown argument $1; usage: bench-fair.sh [--volumes 64] [--seconds 20] [--mixed]" ;;
-  esac
-done
+volumes=64 seconds=20
+read_options 'volumes seconds' "$@"
+allow_words --mixed
+mixed=${words[*]}
 cluster_start fair 23000
 scratch=$(mktemp -d)
 trap 'status=$?; rm -rf "$scratch"; cluster_end "$status"' EXIT
@@ -29,7 +23,7 @@ for n in $(seq "$volumes"); do
 done
 fio "$job" --output="$scratch/out" --output-format=json >/dev/null 2>"$scratch/err" ||
   die "fio failed: $(head -n 2 "$scratch/err" | tr '\n' ' ')"
-result=$(sed -n '/^{/,$p' "$scratch/out" | jq -r '[.jobs[] | .read.iops + .write.iops] |
+result=$(fio_report "$scratch/out" -r '[.jobs[] | .read.iops + .write.iops] |
   [length, min, (add / length), max, max / min] | map(. * 100 | floor / 100) | @tsv')
 read -r count least mean most ratio <<<"$result"
 printf '%s volumes on one client: %s to %s IOPS, mean %s, max/min %s\n' "$count" "$least" "$most" "$mean" "$ratio"

@@ -23,46 +23,29 @@
 # PFLEX=BINARY names the MDMs' build. The clients are those of the benchmark program, BENCH_MDM.
 # Compare only results of the same run: machines are shared and noisy.
 set -euo pipefail
-. "$(dirname "$0")/../lib/lib.sh"
+. "$(dirname "$0")/../lib/bench.sh"
 
-pflex=${PFLEX:-$target_dir/release/pflex}
 bench=${BENCH_MDM:-$(dirname "$pflex")/bench-mdm}
 [ -n "${BENCH_MDM:-}" ] || [ -x "$bench" ] || bench=$target_dir/release/bench-mdm
-seconds=8 rounds=1 kills=50 freezes=10 shutdowns=10 minutes=30 hogs=$((2 * $(nproc))) attempt=()
+seconds=8 rounds=1 kills=50 freezes=10 shutdowns=10 minutes=30 hogs=$((2 * $(nproc))) attempt_ms=''
 volumes=100000 pools=1000 sds=512 sdc=2048 fleet_kills=2 operations=400000 schedules=100 scheduled=1 systems='pflex etcd' parts=()
-while [ $# -gt 0 ]; do
-  case $1 in
-    --seconds) seconds=$2; shift 2 ;;
-    --rounds) rounds=$2; shift 2 ;;
-    --kills) kills=$2; shift 2 ;;
-    --freezes) freezes=$2; shift 2 ;;
-    --shutdowns) shutdowns=$2; shift 2 ;;
-    --attempt-ms) attempt=(--attempt-ms "$2"); shift 2 ;;
-    --minutes) minutes=$2; shift 2 ;;
-    --hogs) hogs=$2; shift 2 ;;
-    --fleet-kills) fleet_kills=$2; shift 2 ;;
-    --volumes) volumes=$2; shift 2 ;;
-    --pools) pools=$2; shift 2 ;;
-    --sds) sds=$2; shift 2 ;;
-    --sdc) sdc=$2; shift 2 ;;
-    --operations) operations=$2; shift 2 ;;
-    --schedules) schedules=$2; shift 2 ;;
-    --scheduled) scheduled=$2; shift 2 ;;
-    --no-etcd) systems=pflex; shift ;;
-    load | writes | failover | frozen | shutdown | fill | fleet | elections | churn | scale) parts+=("$1"); shift ;;
-    table) parts+=(failover frozen fleet elections); shift ;;
-    *) die "unknown argument $1; $(sed -n '/^# usage: /,/^# PFLEX/s/^# //p' "$0")" ;;
+read_options 'seconds rounds kills freezes shutdowns attempt_ms minutes hogs fleet_kills volumes pools sds sdc operations schedules scheduled' "$@"
+allow_words '--no-etcd table load writes failover frozen shutdown fill fleet elections churn scale'
+for word in "${words[@]}"; do
+  case $word in
+    --no-etcd) systems=pflex ;;
+    table) parts+=(failover frozen fleet elections) ;;
+    *) parts+=("$word") ;;
   esac
 done
 [ ${#parts[@]} -gt 0 ] || parts=(load failover frozen shutdown fill fleet)
 [ "${parts[*]}" != scale ] || systems=pflex
-for program in "$pflex" "$bench"; do [ -x "$program" ] || die "$program is missing: run 'make bench-mdm'"; done
+for program in "$pflex" "$bench"; do [ -x "$program" ] || die "$program is missing: run 'make bench NAME=mdm'"; done
 [ "$systems" = pflex ] || has etcd || die "etcd is missing: 'make setup' installs etcd-server and etcd-client; or --no-etcd"
 
 # One storage server or client holds two connections: one to a member for the map, one to the leader.
 ulimit -n "$(ulimit -Hn)"
-mkdir -p "$target_dir/scratch"
-scratch=$(mktemp -d "$target_dir/scratch/bench-mdm.XXXXXX")
+new_scratch bench-mdm
 base=21000
 declare -A pids=()
 
@@ -214,7 +197,7 @@ failovers() {
       leaders[$system]=$("${system}_leader")
       # The shell's notice of a killed child is dropped.
       { "$bench" failover --system "$system" --at "$(at "$system")" --pid "${pids[$system${leaders[$system]}]}" \
-        "${attempt[@]}" "$@" >>"$scratch/failovers.$system" 2>"$scratch/error"; } 2>/dev/null ||
+        ${attempt_ms:+--attempt-ms "$attempt_ms"} "$@" >>"$scratch/failovers.$system" 2>"$scratch/error"; } 2>/dev/null ||
         die "writes to $system failed: $(cat "$scratch/error")"
     done
     for system in $systems; do

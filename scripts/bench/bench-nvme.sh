@@ -2,9 +2,9 @@
 # Compares the NVMe/TCP front end with NBD on the same client and volume, and then kills that client.
 # usage: bench-nvme.sh [--seconds 0.25] [--rounds 101] [--job TEXT] [--no-kill]      BENCH_NVME: the load generator
 set -euo pipefail
-. "$(dirname "$0")/../lib/lib.sh"
-. "$(dirname "$0")/../lib/cluster.sh"
+. "$(dirname "$0")/../lib/bench.sh"
 
+read_options '' "$@"
 nqn=nqn.2014-08.com.example:bench
 cluster_start bench-nvme 21000 --sdc 2
 gateways=()

@@ -6,18 +6,12 @@
 #   --size   of the volume, written in full: a server of four holds half of it
 # The load is 4 KiB random writes and reads (7 : 3) at depth 4 over the whole volume.
 set -euo pipefail
-. "$(dirname "$0")/../lib/lib.sh"
-. "$(dirname "$0")/../lib/cluster.sh"
+. "$(dirname "$0")/../lib/bench.sh"
 
-size=8GiB before=15 policies=()
-while [ $# -gt 0 ]; do
-  case $1 in
-    --size) size=$2; shift 2 ;;
-    --before) before=$2; shift 2 ;;
-    unlimited | favor-app-io | limit) policies+=("$1"); shift ;;
-    *) die "unknown argument $1 (see the usage in scripts/bench/bench-rebuild.sh)" ;;
-  esac
-done
+size=8GiB before=15
+read_options 'size before' "$@"
+allow_words 'unlimited favor-app-io limit'
+policies=("${words[@]}")
 [ ${#policies[@]} -gt 0 ] || policies=(unlimited favor-app-io limit)
 
 row() { printf '%-13s %-7s %8s %9s %9s %9s %9s %8s\n' "$@"; }
@@ -29,7 +23,7 @@ load() {
 }
 # Prints IOPS, mean us, p99 us of the writes.
 load_result() {
-  sed -n '/^{/,$p' "$cluster_dir/fio.out" | jq -r '.jobs[0] | [.write.iops + .read.iops, .write.clat_ns.mean / 1000,
+  fio_report "$cluster_dir/fio.out" -r '.jobs[0] | [.write.iops + .read.iops, .write.clat_ns.mean / 1000,
     .write.clat_ns.percentile["99.000000"] / 1000] | map(floor) | @tsv'
 }
 

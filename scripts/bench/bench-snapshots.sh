@@ -5,18 +5,11 @@
 #   --ceph-pool  measures the same on a running Ceph cluster (see CEPH_CONF), in a temporary image
 set -euo pipefail
 shopt -s inherit_errexit
-. "$(dirname "$0")/../lib/lib.sh"
-. "$(dirname "$0")/../lib/cluster.sh"
+. "$(dirname "$0")/../lib/bench.sh"
 
 seconds=8 written=1024 ceph_pool=''
-while [ $# -gt 0 ]; do
-  case $1 in
-    --seconds) seconds=$2; shift 2 ;;
-    --written) written=$2; shift 2 ;;
-    --ceph-pool) ceph_pool=$2; shift 2 ;;
-    *) die "unknown argument $1 (see the usage in scripts/bench/bench-snapshots.sh)" ;;
-  esac
-done
+read_options 'seconds written ceph_pool' "$@"
+allow_words ''
 image=bench-snapshots-$$ layers=64
 
 # The operations of each system. `system` says which one is measured.
@@ -49,7 +42,7 @@ row() { printf '%-6s %-58s %-24s %s\n' "$system" "$@"; }
 job() {
   run fio --rw="rand$1" --bs=4k --iodepth="$2" --size="${written}m" --runtime="$seconds" --time_based \
     --output-format=json --output="$cluster_dir/job.json"
-  sed -n '/^{/,$p' "$cluster_dir/job.json" | jq ".jobs[0].$1$3 | floor"
+  fio_report "$cluster_dir/job.json" ".jobs[0].$1$3 | floor"
 }
 
 # Runs a command on a control volume without snapshots. The two alternate because machine speed drifts.

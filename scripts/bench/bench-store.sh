@@ -21,24 +21,14 @@
 # journal, so the comparison with the baseline runs without a limit.
 set -euo pipefail
 shopt -s inherit_errexit
-. "$(dirname "$0")/../lib/lib.sh"
-. "$(dirname "$0")/../lib/cluster.sh"
+. "$(dirname "$0")/../lib/bench.sh"
 
 size=2TiB memory_limit=224MiB snapshot_blocks=2 seconds=2 rounds=5 baseline='' layout=()
-while [ $# -gt 0 ]; do
-  case $1 in
-    --size) size=$2; shift 2 ;;
-    --memory-limit) memory_limit=$2; shift 2 ;;
-    --snapshot-blocks) snapshot_blocks=$2; shift 2 ;;
-    --seconds) seconds=$2; shift 2 ;;
-    --rounds) rounds=$2; shift 2 ;;
-    --old-layout) layout=(--old-layout); shift ;;
-    --baseline) baseline=$2 layout=(--old-layout); shift 2 ;;
-    *) die "unknown argument $1 (see the usage in scripts/bench/bench-store.sh)" ;;
-  esac
-done
+read_options 'size memory_limit snapshot_blocks seconds rounds baseline' "$@"
+allow_words --old-layout
+[ -z "$baseline${words[*]}" ] || layout=(--old-layout)
 store_fill=${STORE_FILL:-$(dirname "$pflex")/store-fill}
-[ -x "$store_fill" ] || die "$store_fill is missing: run 'make bench-store'"
+[ -x "$store_fill" ] || die "$store_fill is missing: run 'make bench NAME=store'"
 large=$(($(numfmt --from=iec-i "${size%B}") >> 20))
 small=$((large / 10)) snapshots=126
 row_bytes=1100      # a full row on disk; it is larger in the cache
@@ -121,7 +111,7 @@ io() {
   done
   job --rw="rand$1" --size="$3m" --blockalign="$4k" --norandommap --time_based --runtime="$seconds" \
     --output-format=json --output="$cluster_dir/job.json" >/dev/null
-  record "$1-$2" "$(sed -n '/^{/,$p' "$cluster_dir/job.json" | jq ".jobs[0].$1.iops | floor")"
+  record "$1-$2" "$(fio_report "$cluster_dir/job.json" ".jobs[0].$1.iops | floor")"
 }
 
 paged_io() {

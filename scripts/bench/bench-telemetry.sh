@@ -5,19 +5,13 @@
 # usage: bench-telemetry.sh [--seconds 2] [--rounds 40] [JOB...]   jobs: write4k-qd1 write4k-qd32 read4k-qd32
 # shellcheck disable=SC2030,SC2031  # each cluster has its own subshell on purpose
 set -euo pipefail
-. "$(dirname "$0")/../lib/lib.sh"
-. "$(dirname "$0")/../lib/cluster.sh"
+. "$(dirname "$0")/../lib/bench.sh"
 . "$(dirname "$0")/../lib/telemetry-tools.sh"
 
-seconds=2 rounds=40 jobs=() collector=''
-while [ $# -gt 0 ]; do
-  case $1 in
-    --seconds) seconds=$2; shift 2 ;;
-    --rounds) rounds=$2; shift 2 ;;
-    write4k-qd1 | write4k-qd32 | read4k-qd32) jobs+=("$1"); shift ;;
-    *) die "unknown argument $1" ;;
-  esac
-done
+seconds=2 rounds=40 collector=''
+read_options 'seconds rounds' "$@"
+allow_words 'write4k-qd1 write4k-qd32 read4k-qd32'
+jobs=("${words[@]}")
 [ ${#jobs[@]} -gt 0 ] || jobs=(write4k-qd32 read4k-qd32 write4k-qd1)
 scratch=$(mktemp -d)
 declare -A dirs uris
@@ -48,8 +42,8 @@ turn() {
   fio --name="$2" --ioengine=nbd --uri="${uris[$1]}" --rw="$3" --bs="$4" --iodepth="$5" --size=512m --runtime="$seconds" \
     --time_based --output="$scratch/out" --output-format=json 2>"$scratch/err" || die "fio failed: $(head -n 2 "$scratch/err")"
   cpu=$(($(cpu_us) - cpu))
-  sed -n '/^{/,$p' "$scratch/out" |
-    jq -r --argjson cpu "$cpu" '.jobs[0] | (.read.total_ios + .write.total_ios) as $done | [.read.iops + .write.iops, $cpu / $done] | @tsv'
+  # shellcheck disable=SC2016  # the variables are those of jq
+  fio_report "$scratch/out" -r --argjson cpu "$cpu" '.jobs[0] | (.read.total_ios + .write.total_ios) as $done | [.read.iops + .write.iops, $cpu / $done] | @tsv'
 }
 
 telemetry_tools

@@ -3,22 +3,16 @@
 # servers and a client) in a private network namespace. Prints medians and ratios.
 # usage: bench-tls.sh [--seconds 5] [--rounds 3] [JOB...]   jobs: those of bench.sh
 set -euo pipefail
-. "$(dirname "$0")/../lib/lib.sh"
+. "$(dirname "$0")/../lib/bench.sh"
 
+seconds=5 rounds=3
+read_options 'seconds rounds' "$@"
 if [ -z "${PFLEX_OWN_NETWORK:-}" ]; then
   [ "$(id -u)" = 0 ] || die "creating a network namespace requires root"
   PFLEX_OWN_NETWORK=1 exec setpriv --pdeathsig KILL unshare --net --pid --fork --kill-child --mount-proc "$0" "$@"
 fi
-seconds=5 rounds=3 jobs=()
-while [ $# -gt 0 ]; do
-  case $1 in
-    --seconds) seconds=$2; shift 2 ;;
-    --rounds) rounds=$2; shift 2 ;;
-    *) jobs+=("$1"); shift ;;
-  esac
-done
+jobs=("${words[@]}")
 [ ${#jobs[@]} -gt 0 ] || jobs=(write4k-qd32 read4k-qd32 write1m-qd4 read1m-qd4)
-pflex=${PFLEX:-$target_dir/release/pflex}
 [ -x "$pflex" ] || die "$pflex is missing: run 'make build'"
 
 mkdir -p "$target_dir/scratch"

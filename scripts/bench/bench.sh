@@ -28,8 +28,7 @@
 # include the checkpoint after the job. The ratios are to the fastest other system in the same round.
 set -euo pipefail
 shopt -s inherit_errexit
-. "$(dirname "$0")/../lib/lib.sh"
-. "$(dirname "$0")/../lib/cluster.sh"
+. "$(dirname "$0")/../lib/bench.sh"
 . "$(dirname "$0")/../lib/bench-cluster.sh"
 . "$(dirname "$0")/../lib/attached.sh"
 . "$(dirname "$0")/../lib/library.sh"
@@ -121,8 +120,7 @@ bench_end() {
   exit "$1"
 }
 
-mkdir -p "$target_dir/scratch"
-scratch=$(mktemp -d "$target_dir/scratch/jobs.XXXXXX")
+new_scratch jobs
 cluster_exit=bench_end
 trap 'bench_end $?' EXIT
 trap 'exit 130' INT
