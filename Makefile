@@ -167,7 +167,7 @@ test-ublk: setup build ublk ## test pflex-ublk (root); KERNEL=LINUX-IMAGE.deb ru
 # Both also take PFLEX=BINARY, PREVIOUS=BINARY, OUTAGE=SECONDS, KILLS=N and COUNT=N; ARGS=--help lists the steps.
 test-attach: $(BUILD_UNLESS_GIVEN) ## test mounted volumes through kills, an outage, an upgrade and a resize (root)
 	@scripts/build/setup.sh postgres
-	@scripts/test/attach/run.py $(ARGS)
+	@scripts/labs/test-attach.py $(ARGS)
 
 # Also takes PFLEX_CSI=BINARY.
 test-kernel: $(BUILD_UNLESS_GIVEN) $(CSI_UNLESS_GIVEN) ## the same in virtual machines: nbd on Linux 6.1, ublk and NVMe/TCP on Linux 6.12 (root)
@@ -181,17 +181,17 @@ test-offsite: setup rocksdb ## run the slow tests of backups and replication: ki
 # Also takes PFLEX=BINARY.
 test-disaster: $(BUILD_UNLESS_GIVEN) ## PostgreSQL loses its cluster, and returns from the standby and from S3 (root)
 	@scripts/build/setup.sh postgres
-	@scripts/test/disaster/run.py $(ARGS)
+	@scripts/labs/test-disaster.py $(ARGS)
 
 # Also takes PFLEX=BINARY.
 test-erasure: $(BUILD_UNLESS_GIVEN) ## PostgreSQL on a 4+2 pool loses two servers for good, and after healing two more (root)
 	@scripts/build/setup.sh postgres
-	@scripts/test/disaster/erasure.py $(ARGS)
+	@scripts/labs/test-erasure.py $(ARGS)
 
 # Also takes PFLEX=BINARY, PFLEX_CSI=BINARY, KUBERNETES=DIRECTORY and LAB=DIRECTORY; ARGS=--help lists the steps.
 test-kubernetes: $(BUILD_UNLESS_GIVEN) $(CSI_UNLESS_GIVEN) ## test the chart and the CSI driver on two Kubernetes nodes (root); SIDECARS=DIRECTORY
 	@scripts/build/setup.sh kubernetes
-	@scripts/test/kubernetes/run.py $(ARGS)
+	@scripts/labs/test-kubernetes.py $(ARGS)
 
 test-libvirt: ## validate the XML in docs/guides/libvirt.md against libvirt's schema
 	@scripts/build/setup.sh libvirt
@@ -204,11 +204,11 @@ test-proxmox: $(BUILD_UNLESS_GIVEN) ## test the Proxmox VE plugin on the real PV
 
 test-openstack: $(BUILD_UNLESS_GIVEN) ## test Cinder's PowerFlex NVMe driver and os-brick in a virtual machine (root)
 	@scripts/build/setup.sh $(if $(KERNEL),kernel,kernel-images)
-	@scripts/test/openstack/run.sh $(ARGS)
+	@scripts/labs/openstack/run.sh $(ARGS)
 
 test-migration: $(BUILD_UNLESS_GIVEN) ## migrate and recover a QEMU guest, by the Proxmox VE plugin and by libvirt (root)
 	@scripts/build/setup.sh migration
-	@scripts/test/migration/run.py $(ARGS)
+	@scripts/labs/test-migration.py $(ARGS)
 
 test-telemetry: setup build ## test dashboards and alerts against a real cluster with injected faults
 	@scripts/test/test-telemetry.sh $(ARGS)

@@ -28,10 +28,10 @@ case $name in
     make setup build ;;
   load) # overload, and background jobs beside applications; ARGS=soak for ten verified minutes
     make setup ${BUILD:+build}
-    command=(scripts/bench/load/run.py) ;;
+    command=(scripts/labs/bench-load.py) ;;
   backup) # backups to S3 beside nbdcopy and zstd, the application's p99, replication lag (root)
     make setup ${BUILD:+build}
-    command=(scripts/bench/bench_backup.py) ;;
+    command=(scripts/labs/bench-backup.py) ;;
   store) # memory, restart time and paged IO of a server with 2 TiB; ARGS="--baseline BINARY" compares
     make setup build
     compile --package pflex --package pflex-sds --bin store-fill ;;

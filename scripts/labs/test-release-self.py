@@ -11,6 +11,7 @@ import time
 import unittest
 from pathlib import Path
 
+from lab import ROOT
 from release.run import Run
 from release.table import EXCLUDED, LABS, Lab, given, table_errors
 
@@ -37,7 +38,7 @@ FAKE_LABS = (
 
 
 class Table(unittest.TestCase):
-    makefile = (SCRIPT.parents[2] / "Makefile").read_text()
+    makefile = (ROOT / "Makefile").read_text()
 
     def test_every_test_target_is_run_or_excluded(self) -> None:
         self.assertEqual(table_errors(self.makefile, LABS, EXCLUDED), [])

@@ -7,13 +7,10 @@ Results are kept for each commit, so a second run repeats only what has not pass
 import argparse
 import os
 import sys
-from pathlib import Path
 
+from lab import ROOT, TARGET_DIR
 from release.run import Run
 from release.table import EXCLUDED, LABS, table_errors
-
-ROOT = Path(__file__).resolve().parents[2]
-TARGET_DIR = Path(os.environ.get("CARGO_TARGET_DIR") or ROOT / "target").resolve()
 
 
 def main() -> int:

@@ -9,7 +9,8 @@ cd "${1:-$root}"
 exempt_list=scripts/lint/python-exempt.txt
 requirements=$root/scripts/lint/requirements.txt
 
-is_test() { [[ /$1 =~ /tests/|^/scripts/test/|/(test_[^/]*|[^/]*_test|conftest)\.py$ ]]; }
+lab_steps='^/scripts/labs/(attach|disaster|kubernetes|migration|openstack)/'
+is_test() { [[ /$1 =~ /tests/|^/scripts/test/|$lab_steps|/(test_[^/]*|[^/]*_test|conftest)\.py$ ]]; }
 
 # Sets $venv. Its name depends on the pinned versions and on Python's, so that a change of either creates a new one.
 install_linters() {

@@ -1,0 +1,191 @@
+"""One site: a cluster with one client, and an attach service, on a host of their own."""
+
+import json
+import os
+import shutil
+import signal
+from pathlib import Path
+from typing import Any
+
+from lab.devices import Device, remove_loop_devices
+from lab.network import Host
+from lab.process import Daemon, accepts_connections, attempt, best_effort, require, run, wait_for
+
+CLIENT = "sdc1"
+MDMS = "127.0.0.1:8001,127.0.0.1:8011,127.0.0.1:8021"
+# Long enough for a job of any size that the test or the benchmark starts.
+JOB_SECONDS = 1800.0
+
+
+class Site:
+    def __init__(self, host: Host, binary: Path, work: Path, logs: Path, servers: int = 3) -> None:
+        self.name = host.name
+        self._servers = servers
+        self.host = host
+        self._directory = work / self.name
+        self._attach_root = self._directory / "attach"
+        self._cluster = self._directory / "cluster"
+        variables = (f"XDG_CONFIG_HOME={self._directory}/config", f"PFLEX_ATTACH_ROOT={self._attach_root}")
+        self._program = (*host.prefix, "env", *variables, binary)
+        self.command = (*host.prefix, "env", *variables, f"PFLEX_MDM={MDMS}", binary)
+        self._daemons = [
+            Daemon(f"{self.name}-{name}", logs, *self._program, name[:3], "--config", self._config(name))
+            for name in ("mdm1", "mdm2", "mdm3", *(f"sds{n + 1}" for n in range(servers)), CLIENT)
+        ]
+        self._attachd = Daemon(f"{self.name}-attachd", logs, *self._program, "attachd")
+        self._devices: dict[str, Device] = {}
+        self._mounts: dict[str, Path] = {}
+        self._earlier_disks = set(os.listdir("/sys/block"))
+        self._used_disks: set[str] = set()
+
+    def create(self, device_size: str = "16GiB", *options: str) -> None:
+        """Lets `pflex up` create the cluster, then runs the daemons as children, whose exit statuses are known."""
+        sizes = ("--sds", self._servers, "--device-size", device_size)
+        try:
+            run(*self._program, "up", "--dir", self._cluster, "--no-mgmt", *sizes, *options)
+        finally:
+            attempt(*self._program, "down", "--dir", self._cluster)
+        # A peer reaches a worker at the host of its control address.
+        config = self._config(CLIENT)
+        config.write_text(config.read_text().replace('control = "127.0.0.1:', f'control = "{self.host.address}:'))
+        self.start()
+
+    def start(self) -> None:
+        """Waits for the storage, but not for `status --check`, which a split brain fails."""
+
+        def serving() -> bool:
+            self.check()
+            in_sync = attempt(*self.command, "cluster", "upgrade-check")[0] == 0
+            return in_sync and accepts_connections(self._cluster / CLIENT / "data" / "attach.sock")
+
+        for daemon in self._daemons:
+            daemon.start()
+        wait_for(f"site {self.name} to start", serving, 0.5)
+
+    def kill(self) -> None:
+        """Kills the whole cluster at once."""
+        self.check()
+        processes = [daemon.process for daemon in self._daemons if daemon.process]
+        for process in processes:
+            process.kill()
+        wait_for(f"site {self.name} to end", lambda: all(process.poll() is not None for process in processes))
+        for daemon in self._daemons:
+            daemon.process = None
+
+    def kill_servers(self, *servers: str) -> None:
+        for daemon in self._daemons:
+            if daemon.name.removeprefix(f"{self.name}-") in servers:
+                daemon.stop()
+
+    def erase_server(self, server: str) -> None:
+        """Deletes the device and all other files of a server that is not running."""
+        shutil.rmtree(self._cluster / server)
+
+    def status(self) -> str:
+        """Returns the output of `pflex status`, healthy or not."""
+        return attempt(*self.command, "status")[1]
+
+    def check(self) -> None:
+        for daemon in (*self._daemons, self._attachd):
+            daemon.check()
+
+    def pflex(self, *arguments: object) -> str:
+        return run(*self.command, *arguments, "--timeout=2m")
+
+    def query(self, *arguments: object) -> Any:
+        return json.loads(self.pflex(*arguments, "-ojson"))
+
+    def job(self, *arguments: object) -> Any:
+        """Runs `pflex backup ARGUMENTS` until its job has succeeded, and returns the job."""
+        job = json.loads(run(*self.command, "backup", *arguments, "--wait", "-ojson", timeout=JOB_SECONDS))
+        require(job["state"] == "succeeded", f"`backup {arguments[0]} --wait` has status 0, but its job is {job}")
+        return job
+
+    def replicate(self, name: str, objective_seconds: int, *volumes: str) -> None:
+        """Creates a replication, and waits until its lag is within the objective."""
+        create = ("replication", "create", name, *volumes, "--rpo", f"{objective_seconds}s", "--wait")
+        run(*self.command, *create, timeout=JOB_SECONDS)
+        self.wait_for_replication(name, role="primary", state="replicating")
+
+    def wait_for_replication(self, name: str, **expected: str) -> Any:
+        """Returns the replication once it has these fields."""
+        shown: dict[str, Any] = {}
+
+        def reached() -> bool:
+            self.check()
+            rows = [row for row in self.query("replication", "list") if row["name"] == name]
+            shown.update(self.query("replication", "show", name) if rows else {})
+            return expected.items() <= shown.items()
+
+        wait_for(f"replication {name} on {self.name} to have {expected}", reached, 0.5)
+        return shown
+
+    def wait_until_healthy(self) -> None:
+        wait_for(f"site {self.name} to be healthy", lambda: attempt(*self.command, "status", "--check")[0] == 0, 0.5)
+
+    def describe(self) -> str:
+        """Returns what a running cluster says about itself."""
+        commands = ["status", "pool list -ojson", "rebuild list", "event list"]
+        commands += ["peer list -ojson", "replication list -ojson", "backup job list -ojson"]
+        if not any(daemon.process for daemon in self._daemons):
+            return "the cluster is not running\n"
+        outputs = ((words, attempt(*self.command, *words.split(), "--timeout=5s")) for words in commands)
+        return "".join(f"$ pflex {words}\n{stdout}{stderr}\n" for words, (_, stdout, stderr) in outputs)
+
+    def pair(self, other: "Site") -> None:
+        token = self._directory / "token"
+        token.touch(0o600)
+        token.write_text(other.pflex("peer", "invite", self.name, "-oname"))
+        self.pflex("peer", "add", other.name, "--token-file", token, "--wait")
+
+    def export(self, volume: str, *options: str) -> str:
+        """Maps a volume, and returns its NBD URI, which is valid on this site's host."""
+        self.pflex("volume", "map", volume, CLIENT, "--wait", *options)
+        uri = f"nbd://127.0.0.1:8005/{volume}"
+        wait_for(f"the export {volume}", lambda: attempt(*self.host.prefix, "nbdinfo", "--size", uri)[0] == 0)
+        return uri
+
+    def unmap(self, volume: str) -> None:
+        """Does nothing if the volume is not mapped."""
+        if any(row["name"] == volume and row["mapped_to"] for row in self.query("volume", "list")):
+            self.pflex("volume", "unmap", volume, CLIENT, "--yes")
+
+    def attach(self, volume: str) -> Device:
+        self._attachd.start()
+        wait_for("attachd to listen", lambda: accepts_connections(self._attach_root / "run" / "service.sock"))
+        path = self.pflex("volume", "attach", volume, "--client-dir", self._cluster / CLIENT / "data")
+        device = self._devices[volume] = Device(volume, Path(path))
+        self._used_disks.add(device.disk.name)
+        return device
+
+    def mount(self, device: Device, directory: Path) -> None:
+        directory.mkdir(parents=True, exist_ok=True)
+        run("mount", device.path, directory)
+        self._mounts[device.volume] = directory
+
+    def detach(self, volume: str) -> None:
+        """Unmounts the volume, and checks its file system first."""
+        run("umount", self._mounts[volume])
+        del self._mounts[volume]
+        run("e2fsck", "-fn", self._devices[volume].path)
+        self.pflex("volume", "detach", volume)
+        del self._devices[volume]
+
+    def drop_devices(self) -> None:
+        """Removes all devices without writing to them, even if the cluster is dead."""
+        for volume in self._devices:
+            # The device goes away even if the command then cannot reach the MDMs.
+            best_effort(attempt, *self.command, "volume", "detach", volume, "--force", "--timeout=5s")
+        while self._mounts:
+            best_effort(attempt, "umount", "--lazy", "--no-canonicalize", self._mounts.popitem()[1])
+        self._devices.clear()
+
+    def close(self) -> None:
+        self.drop_devices()
+        best_effort(self._attachd.stop, signal.SIGTERM)
+        for daemon in self._daemons:
+            best_effort(daemon.stop)
+        remove_loop_devices(self._used_disks - self._earlier_disks)
+
+    def _config(self, process: str) -> Path:
+        return self._cluster / process / "config.toml"
