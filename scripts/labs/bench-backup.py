@@ -3,7 +3,6 @@
 
 import argparse
 import json
-import os
 import shlex
 import statistics
 import sys
@@ -11,12 +10,11 @@ import threading
 import time
 from collections.abc import Callable
 from functools import cached_property
-from pathlib import Path
 from typing import Any
 
-from lab import DEFAULT_BINARY
+from lab.cli import JOB_SECONDS
 from lab.process import Background, Failure, attempt, require, run
-from lab.sites import JOB_SECONDS
+from lab.runner import parse_arguments
 from lab.world import World, temporary_world
 
 MIB = 1 << 20
@@ -215,13 +213,12 @@ def row(measure: str, result: str, goal: str) -> None:
     print(f"{measure:54} {result:48} {goal}")
 
 
-def parse_arguments() -> argparse.Namespace:
+def create_parser() -> argparse.ArgumentParser:
     epilog = "steps:\n" + "\n".join(f"  {name:12} {getattr(Bench, name).__doc__}" for name in STEPS)
     parser = argparse.ArgumentParser(
         description=__doc__, epilog=epilog, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("steps", nargs="*", metavar="STEP", help=f"default: {' '.join(DEFAULT_STEPS)}")
-    parser.add_argument("--pflex", type=Path, default=DEFAULT_BINARY, help="the binary; also $PFLEX")
     for name, default, text in (
         ("--size", 1024, "MiB of data in each volume"),
         ("--changed", 100, "MiB that change before an incremental backup"),
@@ -233,18 +230,11 @@ def parse_arguments() -> argparse.Namespace:
         ("--count", 1000, "backups to list"),
     ):
         parser.add_argument(name, type=int, default=default, metavar="N", help=f"{text} (default: {default})")
-    arguments = parser.parse_intermixed_args()
-    if unknown := set(arguments.steps).difference(STEPS):
-        parser.error(f"unknown step: {', '.join(sorted(unknown))}")
-    if not arguments.pflex.is_file():
-        parser.error(f"{arguments.pflex} does not exist")
-    if os.geteuid() != 0:
-        parser.error("this benchmark needs root")
-    return arguments
+    return parser
 
 
 def main() -> None:
-    arguments = parse_arguments()
+    arguments = parse_arguments(create_parser(), STEPS)
     try:
         with temporary_world("bench-backup", arguments.pflex, arguments.delay) as world:
             bench = Bench(world, arguments)

@@ -5,11 +5,8 @@ import argparse
 import os
 import random
 import shutil
-import signal
 import subprocess
 import sys
-import tempfile
-import textwrap
 import time
 import traceback
 from collections.abc import Callable
@@ -25,11 +22,12 @@ from attach.csi_node import csi
 from attach.endurance import Endurance
 from attach.queues import queues
 from lab import TARGET_DIR
-from lab.guest import RemoteServers, run_in_guest
+from lab.cluster import Cluster
+from lab.guest import RemoteCluster, run_in_guest
 from lab.kernel_log import KernelLog
 from lab.load import Load
 from lab.process import Failure, best_effort, require, run
-from lab.servers import Servers
+from lab.runner import begin, ignore_signals, print_row
 
 DRIVERS = ("fuse", "nbd", "ublk")
 SCENARIO = {
@@ -224,23 +222,13 @@ class Runner:
         return result == "PASS"
 
 
-def print_row(result: str, name: str, summary: str) -> None:
-    lines = [part for line in summary.splitlines() for part in textwrap.wrap(line, 96, break_long_words=False)]
-    print(f"{result}  {name:17} " + f"\n{'':24}".join(lines))
-
-
-def ignore_signals() -> None:
-    """Keeps a second Ctrl-C from interrupting the clean-up."""
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, lambda *_: None)
-
-
 def run_on_host(arguments: argparse.Namespace, work: Path) -> bool:
     logs = work / "logs"
     logs.mkdir()
     binary = arguments.pflex.resolve()
     mdms, sdss = (1, 2) if arguments.kernel else (3, 3)
-    servers = Servers(work, binary, arguments.previous or binary, arguments.port_offset, mdms, sdss)
+    previous = arguments.previous or binary
+    servers = Cluster(work, logs, binary, previous=previous, mdms=mdms, sdss=sdss, port_offset=arguments.port_offset)
     try:
         if arguments.kernel:
             run("ip", "link", "set", "lo", "up")
@@ -266,17 +254,10 @@ def run_on_host(arguments: argparse.Namespace, work: Path) -> bool:
 
 def main() -> int:
     arguments = parse_arguments()
-    sys.stdout.reconfigure(line_buffering=True)  # type: ignore[union-attr]
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, lambda number, _: sys.exit(128 + number))
-    # The build directory is on a real disk, while /tmp may be a tmpfs. In a guest it is the guest's own disk.
-    (TARGET_DIR / "scratch").mkdir(parents=True, exist_ok=True)
-    work = Path(tempfile.mkdtemp(prefix="attach.", dir=TARGET_DIR / "scratch"))
-    os.environ["PATH"] += ":/usr/sbin:/sbin"
+    work = begin("attach")
     os.environ["XDG_CONFIG_HOME"] = str(work / "config")
-    os.environ.pop("PFLEX_CONTEXT", None)
     if arguments.control_port:
-        servers = cast(Servers, RemoteServers(arguments.control_port))
+        servers = cast(Cluster, RemoteCluster(arguments.control_port))
         client = Client(work, Path("/run/output"), arguments.pflex, servers, arguments.driver)
         return 0 if Runner(arguments, client).run() else 1
     passed = False

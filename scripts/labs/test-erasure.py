@@ -13,9 +13,8 @@ from disaster.database import Database
 from disaster.ledger import Ledger, require_data
 from lab.network import Host
 from lab.process import Failure, require, run, wait_for
-from lab.runner import parse_arguments, run_steps, temporary_mount_root
+from lab.runner import Lab, parse_arguments, run_steps, temporary_lab, temporary_mount_root
 from lab.sites import Site
-from lab.world import Lab, temporary_lab
 
 VOLUMES = ("db-data", "db-wal")
 LOST = ("sds2", "sds5")
@@ -32,7 +31,7 @@ class Story:
     def __init__(self, lab: Lab, mount_root: Path) -> None:
         self._binary = lab.binary
         self._site = Site(Host("coded", 1), lab.binary, lab.work, lab.logs, servers=8)
-        lab.sites.append(self._site)
+        lab.clusters.append(self._site)
         self._database = Database("coded", self._site, VOLUMES, mount_root, lab.logs)
         self._ledger = Ledger()
         self._ballast_hash = b""
@@ -58,7 +57,7 @@ class Story:
         return self._wait_until_sealed()
 
     def lose_two(self) -> str:
-        self._site.kill_servers(*LOST)
+        self._site.kill(*LOST)
         for server in LOST:
             self._site.erase_server(server)
         pool = self._wait_for_pool("report the loss", lambda pool: pool["failures_survived"] in (0, 1))
@@ -73,7 +72,7 @@ class Story:
         return f"the pool survives two failures again; {self._wait_until_sealed()}"
 
     def stop_two(self) -> str:
-        self._site.kill_servers(*STOPPED)
+        self._site.kill(*STOPPED)
         self._wait_for_pool("survive no further failure", lambda pool: pool["failures_survived"] == 0)
         # Some PGs have one replica left, so their writes wait for this decision of the operator (S29).
         self._site.pflex("pool", "set-min-in-sync", "default", 1)

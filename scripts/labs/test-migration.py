@@ -3,8 +3,7 @@
 
 import argparse
 
-from lab.runner import parse_arguments, run_steps
-from lab.world import temporary_lab
+from lab.runner import parse_arguments, run_steps, temporary_lab
 from migration.libvirt_steps import LibvirtSteps
 from migration.proxmox_steps import ProxmoxSteps
 from migration.testbed import Testbed
@@ -23,9 +22,7 @@ def main() -> None:
         description=__doc__, epilog="\n".join(["steps:", *lines]), formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("steps", nargs="*", metavar="STEP", help="default: all")
-    arguments = parse_arguments(parser)
-    if unknown := set(arguments.steps).difference(STEPS):
-        parser.error(f"unknown step: {', '.join(sorted(unknown))}")
+    arguments = parse_arguments(parser, STEPS)
     with temporary_lab("migration", lambda work: Testbed(work, arguments.pflex)) as testbed:
         groups = {group: group(testbed) for group in (ProxmoxSteps, LibvirtSteps)}
         chosen = [STEPS[step] for step in STEPS if step in (arguments.steps or STEPS)]

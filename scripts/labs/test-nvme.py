@@ -4,25 +4,20 @@
 test-kernel.sh runs it. Times are reported, but never decide the result.
 """
 
-import argparse
 import json
-import os
 import random
 import re
 import shutil
 import socket
-import sys
-import tempfile
 import time
 import uuid
 from pathlib import Path
 from typing import cast
 
-from lab import TARGET_DIR
-from lab.guest import RemoteServers, run_in_guest
+from lab.guest import RemoteCluster
 from lab.load import read_direct, write
-from lab.nvme import GATEWAYS, PORT_OFFSET, Cluster, Initiator
-from lab.process import HANG_SECONDS, Failure, attempt, require, run, wait_for
+from lab.nvme import GATEWAYS, Gateways, Initiator, guest_parser, serve_guest
+from lab.process import HANG_SECONDS, attempt, require, run, wait_for
 
 NQN = "nqn.2014-08.com.example:guest"
 # Longer than the host's IO timeout of 30 s.
@@ -278,35 +273,16 @@ class Guest(Initiator):
         return f"the namespace is {before[0]} again"
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--pflex", type=Path, default=os.environ.get("PFLEX") or TARGET_DIR / "release" / "pflex")
+def main() -> None:
+    parser = guest_parser(__doc__)
     # Not from $PREVIOUS, which may name a release without NVMe/TCP.
     parser.add_argument("--previous", type=Path, help="the daemons' binary before the upgrade; 0.4.0 or newer")
-    parser.add_argument("--seed", type=int, default=random.randrange(1 << 32))
-    parser.add_argument("--kernel", type=Path)
-    parser.add_argument("--control-port", type=int, help=argparse.SUPPRESS)
     arguments = parser.parse_args()
     if arguments.control_port:
-        Guest(cast(Cluster, RemoteServers(arguments.control_port)), arguments.seed).run()
-        return 0
-
-    run("ip", "link", "set", "lo", "up")
-    work = Path(tempfile.mkdtemp(prefix="nvme.", dir=TARGET_DIR))
-    (work / "logs").mkdir()
-    cluster = Cluster(work, arguments.pflex, arguments.previous or arguments.pflex, PORT_OFFSET, mdms=1, sdss=3)
-    try:
-        cluster.create()
-        command = [str(Path(__file__).resolve()), f"--seed={arguments.seed}"]
-        require(run_in_guest(cluster, arguments.kernel, 512, 2, work / "logs", command), "the guest's test failed")
-    except Failure as failure:
-        print(f"{failure}; seed {arguments.seed}, logs in {work / 'logs'}")
-        return 1
-    finally:
-        cluster.close()
-    shutil.rmtree(work)
-    return 0
+        Guest(cast(Gateways, RemoteCluster(arguments.control_port)), arguments.seed).run()
+    else:
+        serve_guest("nvme", Gateways, arguments, memory=512, cpus=2)
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

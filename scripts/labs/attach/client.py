@@ -11,6 +11,7 @@ import time
 from pathlib import Path
 from typing import Any
 
+from lab.cluster import Cluster
 from lab.devices import Device, remove_loop_devices
 from lab.process import (
     Daemon,
@@ -23,13 +24,12 @@ from lab.process import (
     run,
     wait_for,
 )
-from lab.servers import Servers
 
 PR_SET_CHILD_SUBREAPER = 36
 
 
 class Client:
-    def __init__(self, work: Path, logs: Path, binary: Path, servers: Servers, driver: str) -> None:
+    def __init__(self, work: Path, logs: Path, binary: Path, servers: Cluster, driver: str) -> None:
         self.work = work
         self.logs = logs
         self.servers = servers
@@ -55,7 +55,8 @@ class Client:
         install(self.binary, self.installed)
         self.data_dir.mkdir()
         self.servers.pflex("sdc", "add", "sdc1")
-        (self.work / "sdc.toml").write_text(self.servers.sdc_config(str(self.data_dir)))
+        config = self.servers.sdc_config("sdc1", str(self.data_dir))
+        (self.work / "sdc.toml").write_text(config + "nbd_own_user_only = true\n")
         os.environ["PFLEX_ATTACH_ROOT"] = str(self.root)
         os.environ["PFLEX_MDM"] = ",".join(self.servers.mdm_addresses())
         self.start()

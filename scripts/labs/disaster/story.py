@@ -34,7 +34,7 @@ class Backup:
 class Story:
     def __init__(self, world: World, mount_root: Path) -> None:
         self.world = world
-        self.east, self.west, self.spare = world.sites
+        self.east, self.west, self.spare = world.east, world.west, world.spare
         self._mount_root = mount_root
         self._databases: list[Database] = []
         self._backups: list[Backup] = []

@@ -62,8 +62,8 @@ def drain(main: Release) -> str:
     staying = Pod.create(kube, "staying", "node1", "staying", writes=True).progresses()
     moving = Pod.of_stateful_set(kube, "moving", "moving", "node2").progresses()
     require(field(kube.get("Pod", moving.name), "spec.nodeName") == "node2", "the pod is not on node2")
-    members = release.pflex("cluster", "status")["members"]
-    release.pflex("mdm", "transfer-leader", next(it["id"] for it in members if f"{NAME}-mdm-2." in it["address"]))
+    members = release.query("cluster", "status")["members"]
+    release.query("mdm", "transfer-leader", next(it["id"] for it in members if f"{NAME}-mdm-2." in it["address"]))
     acked = moving.acked()
     try:
         run("kubectl", "drain", "node2", "--ignore-daemonsets", "--delete-emptydir-data", timeout=TIMEOUT_SECONDS)
@@ -94,7 +94,7 @@ def lost_mdms(main: Release) -> str:
     follow(release, *manual("Lost MDMs"))
     load.progresses()
     release.wait_until_healthy()
-    require(len(release.pflex("cluster", "status")["members"]) == 3, "the other MDMs have not joined")
+    require(len(release.query("cluster", "status")["members"]) == 3, "the other MDMs have not joined")
     claim(kube, "new", NAME)
     Pod.create(kube, "new", "node1", "new", writes=True).progresses()
     return f"the pod continued after {load.longest_pause():.0f} s"
@@ -131,15 +131,15 @@ def restore(main: Release) -> str:
         written = datetime.now(UTC)
 
         def is_backed_up() -> bool:
-            backups = release.pflex("backup", "list", "--claim", "default/orders")
+            backups = release.query("backup", "list", "--claim", "default/orders")
             return any(datetime.fromisoformat(backup["taken_at"]) > written for backup in backups)
 
         until("a scheduled backup", is_backed_up, 3)
-        cluster = release.pflex("status")["cluster_id"]
+        cluster = release.query("status")["cluster_id"]
         release.delete_workloads()
         release.uninstall()
 
-        require(installed(main).pflex("status")["cluster_id"] != cluster, "the old cluster is back")
+        require(installed(main).query("status")["cluster_id"] != cluster, "the old cluster is back")
         follow(release, manual("Backups")[0], *manual("Restoring claims"))
     kube.patch(CLAIM, "orders", metadata={"labels": {TEST_LABEL: "true"}})
     reader = Pod.create(kube, "reader", "node1", "orders").running()

@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from lab import ROOT
+from lab.cli import Cli
 from lab.process import attempt, require, run
 
 from kubernetes.kube import Object, field, has_condition
@@ -31,9 +32,9 @@ def install(release: Release) -> str:
     release.helm("install", values, "--wait")
     seconds = time.monotonic() - started
     release.wait_until_healthy()
-    kinds = [component["kind"] for component in release.pflex("status")["components"]]
+    kinds = [component["kind"] for component in release.query("status")["components"]]
     require(kinds.count("mdm") == kinds.count("sds") == 3, f"the components are {kinds}")
-    require([pool["name"] for pool in release.pflex("pool", "list")] == ["default"], "the pool is missing")
+    require([pool["name"] for pool in release.query("pool", "list")] == ["default"], "the pool is missing")
     require(release.kube.get("StorageClass", release.name), "the StorageClass is missing")
     statuses = [status for pod in release.pods() for status in pod["status"]["containerStatuses"]]
     require(not (restarted := [one["name"] for one in statuses if one["restartCount"]]), f"{restarted} restarted")
@@ -46,7 +47,7 @@ def join(release: Release) -> str:
         release.lab.node2.start()
     until("node2's plugin", lambda: field(release.kube.get("CSINode", "node2"), "spec.drivers"))
     release.wait_until_healthy()
-    clients = {client["name"]: client["status"] for client in release.pflex("sdc", "list")}
+    clients = {client["name"]: client["status"] for client in release.query("sdc", "list")}
     require(clients == {"k8s-node1": "ACTIVE", "k8s-node2": "ACTIVE"}, f"the clients are {clients}")
     until("the tokens to be removed", lambda: not release.kube.get("Secret", "pflex-join-client").get("data"))
     return "2 active clients"
@@ -104,7 +105,7 @@ def eviction(release: Release) -> str:
     claim(kube, "data")
     load = Pod.create(kube, "load", "node2", "data", writes=True).progresses()
     until("an eviction to be allowed", lambda: kube.evict("pflex-sds-1", dry_run=True))
-    release.pflex("rebuild", "pause")
+    release.query("rebuild", "pause")
     try:
         with held_down(release, "pflex-sds-0"):
             load.run("dd if=/dev/urandom of=/data/file bs=1M count=32 conv=fsync")
@@ -112,9 +113,9 @@ def eviction(release: Release) -> str:
         for _ in range(WATCH_SECONDS):
             require(not kube.evict("pflex-sds-1", dry_run=True), "a server can be evicted while data is degraded")
             time.sleep(1)
-        require(degraded := release.pflex("status")["pgs_degraded"], "no data is degraded")
+        require(degraded := release.query("status")["pgs_degraded"], "no data is degraded")
     finally:
-        release.pflex("rebuild", "resume")
+        release.query("rebuild", "resume")
     until("the eviction of a server", lambda: kube.evict("pflex-sds-1"))
     require(not kube.evict("pflex-sds-2"), "two servers were evicted at once")
     release.wait_until_healthy()
@@ -180,20 +181,20 @@ def old_chart(main: Release) -> str:
         # A change of the pod makes the kubelet read the Secret now, and not within a minute or two.
         kube.patch("Pod", member.partition(":")[2], metadata={"annotations": {"test": "refresh"}})
     release.wait_until_ready()
-    release.pflex("pool", "create", "mine", "--domain", "default")
-    release.pflex("volume", "create", "kept", "--size", "1GiB", "--pool", "mine")
+    release.query("pool", "create", "mine", "--domain", "default")
+    release.query("volume", "create", "kept", "--size", "1GiB", "--pool", "mine")
     release.wait_until_healthy()
-    cluster = release.pflex("status")["cluster_id"]
+    cluster = release.query("status")["cluster_id"]
 
     old = running(release, "mdm") | running(release, "sds")
     release.helm("upgrade", values | release.driver_values())
     # As the chart's notes say: the first new MDM pod brings the operator.
     kube.delete("Pod", "old-mdm-2")
     wait_for_rollout(release, old)
-    require(release.pflex("status")["cluster_id"] == cluster, "the upgrade has made a new cluster")
+    require(release.query("status")["cluster_id"] == cluster, "the upgrade has made a new cluster")
     use_once(release)
-    require([volume["name"] for volume in release.pflex("volume", "list")] == ["kept"], "the volumes have changed")
-    require([pool["name"] for pool in release.pflex("pool", "list")] == ["mine"], "the pools have changed")
+    require([volume["name"] for volume in release.query("volume", "list")] == ["kept"], "the volumes have changed")
+    require([pool["name"] for pool in release.query("pool", "list")] == ["mine"], "the pools have changed")
     release.uninstall()
     return f"from {PREVIOUS_COMMIT}"
 
@@ -203,9 +204,7 @@ def external(main: Release) -> str:
     lab, release = main.lab, Release(main.kube, "external")
     directory, cgroup, binary = lab.directory / "outside", lab.cgroup.child("outside"), os.environ["PFLEX"]
     mdm, tls = f"{OUTSIDE_ADDRESS}:8001", directory / "mdm" / "tls"
-
-    def pflex(*arguments: object) -> str:
-        return run("env", f"PFLEX_TLS={tls}", binary, *arguments, "--mdm", mdm, "--timeout=2m")
+    pflex = Cli("env", f"PFLEX_TLS={tls}", f"PFLEX_MDM={mdm}", binary).pflex
 
     release.uninstall()
     cgroup.remove()

@@ -1,11 +1,12 @@
 """A release of the Helm chart, and the pflex cluster in it."""
 
 import json
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
 from lab import ROOT, loops
+from lab.cli import Cli
 from lab.process import Failure, run
 
 from kubernetes.kube import TEST_LABEL, Kube, Object, field, has_condition
@@ -23,8 +24,9 @@ DISK_BYTES = 16 << 30
 DISK_GROUP = 6
 
 
-class Release:
+class Release(Cli):
     def __init__(self, kube: Kube, name: str = "pflex") -> None:
+        super().__init__()
         self.kube = kube
         self.lab = kube.lab
         self.name = name
@@ -71,22 +73,22 @@ class Release:
         pods = self.kube.find("Pod", labels + f",app.kubernetes.io/component={component}" * bool(component))
         return [pod for pod in pods if not node or field(pod, "spec.nodeName") == node]
 
-    def pflex(self, *arguments: object) -> Any:
-        """Runs the CLI in an MDM's pod, and returns its JSON, if it prints any."""
+    @property
+    def command(self) -> Sequence[object]:
+        """The CLI runs in the pod of an MDM that is ready now."""
 
         def running() -> list[Object]:
             pods = [pod for pod in self.pods("mdm") if not field(pod, "metadata.deletionTimestamp")]
             return [pod for pod in pods if has_condition(pod, "ContainersReady")]
 
         pod = until("a ready MDM", running)[0]["metadata"]["name"]
-        output = self.kube.execute(pod, "pflex", *arguments, "-o", "json", "--timeout=2m", container="mdm")
-        return json.loads(output or "null")
+        return ("kubectl", "exec", pod, "--container", "mdm", "--", "pflex")
 
     def volume(self, claim: str) -> Object:
-        return dict(self.pflex("volume", "show", self.kube.get("PersistentVolumeClaim", claim)["spec"]["volumeName"]))
+        return dict(self.query("volume", "show", self.kube.get("PersistentVolumeClaim", claim)["spec"]["volumeName"]))
 
     def leader(self) -> str:
-        members = self.pflex("cluster", "status")["members"]
+        members = self.query("cluster", "status")["members"]
         return str(next(member["address"] for member in members if member["role"] == "leader").split(".")[0])
 
     def wait_until_ready(self) -> None:
@@ -109,7 +111,7 @@ class Release:
     def wait_until_healthy(self) -> None:
         def is_healthy() -> bool:
             with suppress(Failure):
-                return bool(self.pflex("status")["health"] == "ok")
+                return bool(self.query("status")["health"] == "ok")
             return False
 
         self.wait_until_ready()
@@ -129,8 +131,8 @@ class Release:
 
     def wait_until_nothing_is_left(self) -> None:
         nodes = [node for node in self.lab.nodes if node.is_running()]
-        until("the volumes to go", lambda: not self.pflex("volume", "list"), 2)
-        until("the snapshots to go", lambda: not self.pflex("snapshot", "list"), 2)
+        until("the volumes to go", lambda: not self.query("volume", "list"), 2)
+        until("the snapshots to go", lambda: not self.query("snapshot", "list"), 2)
         until("the mounts to go", lambda: not any(node.volume_mounts() for node in nodes))
         until("the attachments to go", lambda: not any(node.attachment_ids() for node in nodes))
 

@@ -37,7 +37,7 @@ def ext4(release: Release) -> str:
     require(kind == "ext4" and {"noatime", "commit=7"} <= set(options), f"mounted as {kind} with {options}")
     require((owner := pod.run("stat -c %u:%g /data/load")) == "1234:4321", f"the file belongs to {owner}")
 
-    labels = release.pflex("label", "list", "volume", release.volume("ext4")["name"])
+    labels = release.query("label", "list", "volume", release.volume("ext4")["name"])
     found = {label["key"]: label["value"] for label in labels}
     require(found.items() >= {"namespace": "default", "claim": "ext4"}.items(), f"the labels are {found}")
 
@@ -224,7 +224,7 @@ def bad_claims(release: Release) -> str:
     (release.lab.logs / "bad-claims.txt").write_text("".join(f"{name}: {text}\n" for name, text in messages.items()))
     for name, words in expected.items():
         require(all(word in messages[name] for word in words), f"{name} lacks one of {words}: {messages[name]}")
-    require(not release.pflex("volume", "list"), "a bad claim has made a volume")
+    require(not release.query("volume", "list"), "a bad claim has made a volume")
     return f"{len(expected)} claims refused"
 
 

@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Any
 
 from lab import ROOT
+from lab.cluster import Cluster
 from lab.process import HANG_SECONDS, Failure, require
-from lab.servers import Servers
 
 HEARTBEAT_SECONDS = 10
 
@@ -24,8 +24,8 @@ class ControlServer(socketserver.ThreadingMixIn, xmlrpc.server.SimpleXMLRPCServe
     daemon_threads = True
 
 
-class RemoteServers:
-    """The guest's stand-in for `Servers`."""
+class RemoteCluster:
+    """The guest's stand-in for `Cluster`."""
 
     def __init__(self, port: int) -> None:
         self._url = f"http://127.0.0.1:{port}"
@@ -47,7 +47,7 @@ class RemoteServers:
             time.sleep(HEARTBEAT_SECONDS)
 
 
-def run_in_guest(servers: Servers, kernel: Path, memory: int, cpus: int, logs: Path, command: list[str]) -> bool:
+def run_in_guest(servers: Cluster, kernel: Path, memory: int, cpus: int, logs: Path, command: list[str]) -> bool:
     """Runs the command with `--control-port PORT` added, and returns whether it succeeded."""
     last_heartbeat = time.monotonic()
 

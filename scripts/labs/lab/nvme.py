@@ -1,17 +1,22 @@
 """A cluster with two NVMe/TCP gateways, and a guest's kernel as their host."""
 
+import argparse
 import json
 import os
 import random
 import signal
+import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import cast
 
+from lab import DEFAULT_BINARY
+from lab.cluster import Cluster
+from lab.guest import run_in_guest
 from lab.kernel_log import IO_ERROR, KernelLog
 from lab.load import Load
-from lab.process import Daemon, require, wait_for
-from lab.servers import SDC_PORTS, Servers
+from lab.process import Failure, require, run, wait_for
+from lab.runner import Lab, temporary_lab
 
 # Each gateway's port, and that of its discovery controller.
 GATEWAYS = {"gateway1": (4420, 8009), "gateway2": (4421, 8010)}
@@ -19,18 +24,16 @@ PORT_OFFSET = 1000
 LOGS = Path("/run/output")
 
 
-class Cluster(Servers):
+class Gateways(Cluster):
     """The servers, and two clients that are gateways."""
 
     def create(self) -> None:
         super().create()
         for number, name in enumerate(GATEWAYS):
             config = self._directory / f"{name}.toml"
-            lines = [f'name = "{name}"', f'data_dir = "{self._directory / name}"', f"mdm = {self.mdm_addresses()}"]
-            lines += [f'{key} = "127.0.0.1:{base + PORT_OFFSET + 10 * number}"' for key, base in SDC_PORTS.items()]
-            config.write_text("\n".join(lines))
+            config.write_text(self.sdc_config(name, str(self._directory / name), number))
             self.pflex("sdc", "add", name)
-            self._daemons[name] = Daemon(name, self._logs, self._installed, "sdc", "--config", config)
+            self._add("sdc", name, config)
         self._prepare()
         self.start()
 
@@ -51,14 +54,11 @@ class Cluster(Servers):
         key.write_text(random.randbytes(32).hex())
         self.pflex("volume", "create", volume, "--size=8MiB", f"--key-file={key}")
 
-    def restart(self, name: str) -> None:
-        self._daemons[name].start()
-
 
 class Initiator:
     """The guest's kernel as an NVMe host of both gateways."""
 
-    def __init__(self, cluster: Cluster, seed: int) -> None:
+    def __init__(self, cluster: Gateways, seed: int) -> None:
         self.cluster = cluster
         self.log = KernelLog(LOGS / "kernel.log")
         self.load = Load(0.01, seed)
@@ -106,3 +106,29 @@ class Initiator:
 
         wait_for("both gateways to see the host", lambda: self.host()["connected_gateways"] == list(GATEWAYS), 0.5)
         wait_for("two live paths", lambda: states() == ["live", "live"], 0.2)
+
+
+def guest_parser(description: str | None) -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(description=description)
+    parser.add_argument("--pflex", type=Path, default=DEFAULT_BINARY)
+    parser.add_argument("--seed", type=int, default=random.randrange(1 << 32))
+    parser.add_argument("--kernel", type=Path)
+    parser.add_argument("--control-port", type=int, help=argparse.SUPPRESS)
+    parser.set_defaults(previous=None)
+    return parser
+
+
+def serve_guest(name: str, kind: type[Gateways], arguments: argparse.Namespace, memory: int, cpus: int) -> None:
+    """Starts the cluster, and runs this program again in a guest. Exits after a failure."""
+    run("ip", "link", "set", "lo", "up")
+    with temporary_lab(name, lambda work: Lab(work, arguments.pflex.resolve())) as lab:
+        previous = arguments.previous or lab.binary
+        cluster = kind(lab.work, lab.logs, lab.binary, previous=previous, mdms=1, port_offset=PORT_OFFSET)
+        lab.clusters.append(cluster)
+        command = [str(Path(sys.argv[0]).resolve()), f"--seed={arguments.seed}"]
+        try:
+            cluster.create()
+            require(run_in_guest(cluster, arguments.kernel, memory, cpus, lab.logs, command), "the guest's test failed")
+            lab.check()
+        except Failure as failure:
+            sys.exit(f"{failure}; seed {arguments.seed}")

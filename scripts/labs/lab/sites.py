@@ -7,31 +7,23 @@ import signal
 from pathlib import Path
 from typing import Any
 
+from lab.cli import JOB_SECONDS
+from lab.cluster import Cluster
 from lab.devices import Device, remove_loop_devices
 from lab.network import Host
 from lab.process import Daemon, accepts_connections, attempt, best_effort, require, run, wait_for
 
 CLIENT = "sdc1"
-MDMS = "127.0.0.1:8001,127.0.0.1:8011,127.0.0.1:8021"
-# Long enough for a job of any size that the test or the benchmark starts.
-JOB_SECONDS = 1800.0
 
 
-class Site:
+class Site(Cluster):
     def __init__(self, host: Host, binary: Path, work: Path, logs: Path, servers: int = 3) -> None:
         self.name = host.name
-        self._servers = servers
         self.host = host
-        self._directory = work / self.name
-        self._attach_root = self._directory / "attach"
-        self._cluster = self._directory / "cluster"
-        variables = (f"XDG_CONFIG_HOME={self._directory}/config", f"PFLEX_ATTACH_ROOT={self._attach_root}")
-        self._program = (*host.prefix, "env", *variables, binary)
-        self.command = (*host.prefix, "env", *variables, f"PFLEX_MDM={MDMS}", binary)
-        self._daemons = [
-            Daemon(f"{self.name}-{name}", logs, *self._program, name[:3], "--config", self._config(name))
-            for name in ("mdm1", "mdm2", "mdm3", *(f"sds{n + 1}" for n in range(servers)), CLIENT)
-        ]
+        self._work = work / self.name
+        self._attach_root = self._work / "attach"
+        prefix = (*host.prefix, "env", f"PFLEX_ATTACH_ROOT={self._attach_root}")
+        super().__init__(self._work, logs, binary, sdss=servers, prefix=prefix, label=f"{self.name}-")
         self._attachd = Daemon(f"{self.name}-attachd", logs, *self._program, "attachd")
         self._devices: dict[str, Device] = {}
         self._mounts: dict[str, Path] = {}
@@ -39,61 +31,23 @@ class Site:
         self._used_disks: set[str] = set()
 
     def create(self, device_size: str = "16GiB", *options: str) -> None:
-        """Lets `pflex up` create the cluster, then runs the daemons as children, whose exit statuses are known."""
-        sizes = ("--sds", self._servers, "--device-size", device_size)
-        try:
-            run(*self._program, "up", "--dir", self._cluster, "--no-mgmt", *sizes, *options)
-        finally:
-            attempt(*self._program, "down", "--dir", self._cluster)
+        self._initialize(1, "--device-size", device_size, *options)
         # A peer reaches a worker at the host of its control address.
-        config = self._config(CLIENT)
+        config = self._directory / CLIENT / "config.toml"
         config.write_text(config.read_text().replace('control = "127.0.0.1:', f'control = "{self.host.address}:'))
         self.start()
 
-    def start(self) -> None:
-        """Waits for the storage, but not for `status --check`, which a split brain fails."""
-
-        def serving() -> bool:
-            self.check()
-            in_sync = attempt(*self.command, "cluster", "upgrade-check")[0] == 0
-            return in_sync and accepts_connections(self._cluster / CLIENT / "data" / "attach.sock")
-
-        for daemon in self._daemons:
-            daemon.start()
-        wait_for(f"site {self.name} to start", serving, 0.5)
-
-    def kill(self) -> None:
-        """Kills the whole cluster at once."""
-        self.check()
-        processes = [daemon.process for daemon in self._daemons if daemon.process]
-        for process in processes:
-            process.kill()
-        wait_for(f"site {self.name} to end", lambda: all(process.poll() is not None for process in processes))
-        for daemon in self._daemons:
-            daemon.process = None
-
-    def kill_servers(self, *servers: str) -> None:
-        for daemon in self._daemons:
-            if daemon.name.removeprefix(f"{self.name}-") in servers:
-                daemon.stop()
-
     def erase_server(self, server: str) -> None:
         """Deletes the device and all other files of a server that is not running."""
-        shutil.rmtree(self._cluster / server)
+        shutil.rmtree(self._directory / server)
 
     def status(self) -> str:
         """Returns the output of `pflex status`, healthy or not."""
         return attempt(*self.command, "status")[1]
 
     def check(self) -> None:
-        for daemon in (*self._daemons, self._attachd):
-            daemon.check()
-
-    def pflex(self, *arguments: object) -> str:
-        return run(*self.command, *arguments, "--timeout=2m")
-
-    def query(self, *arguments: object) -> Any:
-        return json.loads(self.pflex(*arguments, "-ojson"))
+        super().check()
+        self._attachd.check()
 
     def job(self, *arguments: object) -> Any:
         """Runs `pflex backup ARGUMENTS` until its job has succeeded, and returns the job."""
@@ -120,20 +74,8 @@ class Site:
         wait_for(f"replication {name} on {self.name} to have {expected}", reached, 0.5)
         return shown
 
-    def wait_until_healthy(self) -> None:
-        wait_for(f"site {self.name} to be healthy", lambda: attempt(*self.command, "status", "--check")[0] == 0, 0.5)
-
-    def describe(self) -> str:
-        """Returns what a running cluster says about itself."""
-        commands = ["status", "pool list -ojson", "rebuild list", "event list"]
-        commands += ["peer list -ojson", "replication list -ojson", "backup job list -ojson"]
-        if not any(daemon.process for daemon in self._daemons):
-            return "the cluster is not running\n"
-        outputs = ((words, attempt(*self.command, *words.split(), "--timeout=5s")) for words in commands)
-        return "".join(f"$ pflex {words}\n{stdout}{stderr}\n" for words, (_, stdout, stderr) in outputs)
-
     def pair(self, other: "Site") -> None:
-        token = self._directory / "token"
+        token = self._work / "token"
         token.touch(0o600)
         token.write_text(other.pflex("peer", "invite", self.name, "-oname"))
         self.pflex("peer", "add", other.name, "--token-file", token, "--wait")
@@ -153,7 +95,7 @@ class Site:
     def attach(self, volume: str) -> Device:
         self._attachd.start()
         wait_for("attachd to listen", lambda: accepts_connections(self._attach_root / "run" / "service.sock"))
-        path = self.pflex("volume", "attach", volume, "--client-dir", self._cluster / CLIENT / "data")
+        path = self.pflex("volume", "attach", volume, "--client-dir", self._directory / CLIENT / "data")
         device = self._devices[volume] = Device(volume, Path(path))
         self._used_disks.add(device.disk.name)
         return device
@@ -183,9 +125,8 @@ class Site:
     def close(self) -> None:
         self.drop_devices()
         best_effort(self._attachd.stop, signal.SIGTERM)
-        for daemon in self._daemons:
-            best_effort(daemon.stop)
+        super().close()
         remove_loop_devices(self._used_disks - self._earlier_disks)
 
-    def _config(self, process: str) -> Path:
-        return self._cluster / process / "config.toml"
+    def _is_serving(self) -> bool:
+        return super()._is_serving() and accepts_connections(self._directory / CLIENT / "data" / "attach.sock")

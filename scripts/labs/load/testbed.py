@@ -9,14 +9,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
+from lab.cli import JOB_SECONDS, Cli
 from lab.process import HANG_SECONDS, attempt, kibibytes, require, run, wait_for
 
 MIB = 1 << 20
 PORT_OFFSET = 21500
 SERVERS = ("sds1", "sds2", "sds3")
-JOB_SECONDS = 1800.0
 
 
 @dataclass
@@ -38,19 +37,19 @@ def header(*cells: str) -> None:
     print("|---" * len(cells) + "|")
 
 
-class Testbed:
+class Testbed(Cli):
     def __init__(self, binary: Path, directory: Path) -> None:
         self.directory = directory
         self._cluster = directory / "cluster"
         self._standby = directory / "standby"
-        self._program = ("env", "-u", "PFLEX_MDM", f"XDG_CONFIG_HOME={directory}/config", binary)
+        super().__init__("env", "-u", "PFLEX_MDM", f"XDG_CONFIG_HOME={directory}/config", binary, runs_jobs=True)
 
     def up(self, *options: object) -> None:
         self.pflex("up", "--dir", self._cluster, "--port-offset", PORT_OFFSET, "--no-mgmt", *options)
 
     def pair(self) -> None:
         """Starts a small second cluster as a peer."""
-        standby = (*self._program[:-1], f"XDG_CONFIG_HOME={self._standby}-config", self._program[-1])
+        standby = (*self.command[:-1], f"XDG_CONFIG_HOME={self._standby}-config", self.command[-1])
         size = ("--mdm", 1, "--sds", 1, "--device-size", "16GiB", "--no-mgmt")
         run(*standby, "up", "--dir", self._standby, "--port-offset", PORT_OFFSET + 1000, *size)
         token = self.directory / "token"
@@ -59,7 +58,7 @@ class Testbed:
 
     def down(self) -> None:
         for cluster in (self._cluster, self._standby):
-            attempt(*self._program, "down", "--dir", cluster)
+            attempt(*self.command, "down", "--dir", cluster)
 
     def limit_memory(self, mebibytes: int) -> None:
         self.down()
@@ -67,12 +66,6 @@ class Testbed:
             config = self._cluster / server / "config.toml"
             config.write_text(f'memory_limit = "{mebibytes}MiB"\n{config.read_text()}')
         self.up()
-
-    def pflex(self, *arguments: object) -> str:
-        return run(*self._program, *arguments, timeout=JOB_SECONDS)
-
-    def query(self, *arguments: object) -> Any:
-        return json.loads(self.pflex(*arguments, "-ojson"))
 
     def pid(self, name: str) -> int:
         return int((self._cluster / name / "pid").read_text())

@@ -1,51 +1,45 @@
 """Three MDMs and three storage servers on a host of their own, with a client through which the test reads volumes."""
 
 import contextlib
-import json
 import uuid
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
+from lab.cluster import Cluster
 from lab.network import Host
-from lab.process import Daemon, attempt, best_effort, run, wait_for
+from lab.process import run, wait_for
 
 NUMBERS = (1, 2, 3)
 DATA_PORTS = [9700 + number for number in NUMBERS]
 READER = "reader"
 
 
-class Cluster:
+class Storage(Cluster):
     """`pflex up` is of no use here: its daemons listen only on the loopback, which the nodes do not share."""
 
-    def __init__(self, host: Host, binary: Path, directory: Path, logs: Path) -> None:
+    def __init__(self, host: Host, binary: Path, work: Path, logs: Path) -> None:
+        super().__init__(work, logs, binary, address=host.address, port_offset=10, prefix=host.prefix)
         self.host = host
-        self.mdms = [f"{host.address}:{8001 + 10 * number}" for number in NUMBERS]
-        self._directory = directory
-        self._logs = logs
-        self._program = (*host.prefix, "env", f"XDG_CONFIG_HOME={directory}", binary)
-        self._command = (*self._program, "--mdm", ",".join(self.mdms))
-        self._daemons: dict[str, Daemon] = {}
 
     def create(self) -> None:
         self._directory.mkdir()
         address, cluster = self.host.address, uuid.uuid4()
         members = "".join(
             f'[[members]]\nid = {n}\napi = "{api}"\nraft = "{address}:{8002 + 10 * n}"\nstore = "{uuid.uuid4()}"\n'
-            for n, api in enumerate(self.mdms, 1)
+            for n, api in enumerate(self._mdms, 1)
         )
         for n in NUMBERS:
-            config = self._add("mdm", f"mdm{n}", f'cluster = "{cluster}"\nid = {n}\n{members}')
+            config = self._write_config("mdm", f"mdm{n}", f'cluster = "{cluster}"\nid = {n}\n{members}')
             run(*self._program, "cluster", "init", "--config", config)
-            self._daemons[f"mdm{n}"].start()
+            self.restart(f"mdm{n}")
         self.pflex("domain", "create", "default")
         self.pflex("pool", "create", "default")
         for n, port in zip(NUMBERS, DATA_PORTS, strict=True):
             self.pflex("sds", "add", f"sds{n}", "--domain", "default")
             ports = {"data": port, "control": 9100 + n, "management": 9200 + n}
             device = f'[[device]]\npath = "{self._directory}/device{n}"\nsparse = true\n'
-            self._add("sds", f"sds{n}", self._config(f"sds{n}", address, ports) + device)
-        self._add("sdc", READER, self.add_client(READER, address))
+            self._write_config("sds", f"sds{n}", self._config(f"sds{n}", address, ports) + device)
+        self._write_config("sdc", READER, self.add_client(READER, address))
         self.start()
 
     def add_client(self, name: str, address: str) -> str:
@@ -53,28 +47,8 @@ class Cluster:
         self.pflex("sdc", "add", name)
         return self._config(name, address, {"control": 8003, "management": 8004})
 
-    def start(self) -> None:
-        """Starts the daemons that are down, and waits until all are in sync."""
-
-        def in_sync() -> bool:
-            self.check()
-            return attempt(*self._command, "cluster", "upgrade-check")[0] == 0
-
-        for daemon in self._daemons.values():
-            daemon.start()
-        wait_for("the cluster to be in sync", in_sync, 0.5)
-
-    def wait_until_healthy(self) -> None:
-        wait_for("the cluster to be healthy", lambda: attempt(*self._command, "status", "--check")[0] == 0, 0.5)
-
     def kill_leader(self) -> None:
-        self._daemons[f"mdm{self.query('cluster', 'status')['leader']}"].stop()
-
-    def pflex(self, *arguments: object) -> str:
-        return run(*self._command, *arguments, "--timeout=2m")
-
-    def query(self, *arguments: object) -> Any:
-        return json.loads(self.pflex(*arguments, "-ojson"))
+        self.kill(f"mdm{self.query('cluster', 'status')['leader']}")
 
     def clients_of(self, volume: str) -> list[str]:
         return next(row["mapped_to"] for row in self.query("volume", "list") if row["name"] == volume)
@@ -115,27 +89,14 @@ class Cluster:
             output=f"ip daddr {host.address} tcp sport != {nft_set(DATA_PORTS)} drop",
         )
 
-    def check(self) -> None:
-        for daemon in self._daemons.values():
-            daemon.check()
-
-    def describe(self) -> str:
-        commands = ("status", "volume list", "token refused", "event list")
-        outputs = ((words, attempt(*self._command, *words.split(), "--timeout=5s")) for words in commands)
-        return "".join(f"$ pflex {words}\n{stdout}{stderr}\n" for words, (_, stdout, stderr) in outputs)
-
-    def close(self) -> None:
-        for daemon in self._daemons.values():
-            best_effort(daemon.stop)
-
     def _config(self, name: str, address: str, ports: dict[str, int]) -> str:
         addresses = "".join(f'{key} = "{address}:{port}"\n' for key, port in ports.items())
-        return f'name = "{name}"\nmdm = {self.mdms}\n{addresses}'
+        return f'name = "{name}"\nmdm = {self._mdms}\n{addresses}'
 
-    def _add(self, role: str, name: str, config: str) -> Path:
+    def _write_config(self, role: str, name: str, config: str) -> Path:
         file = self._directory / f"{name}.toml"
         file.write_text(f'data_dir = "{self._directory / name}"\n{config}')
-        self._daemons[name] = Daemon(name, self._logs, *self._program, role, "--config", file)
+        self._add(role, name, file)
         return file
 
     @contextlib.contextmanager

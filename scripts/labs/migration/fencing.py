@@ -5,12 +5,12 @@ import time
 from collections.abc import Callable
 
 from lab.process import require, wait_for
-from migration.cluster import Cluster
+from migration.cluster import Storage
 from migration.guest_log import GuestLog
 from migration.node import Node, frozen
 
 
-def recover(cluster: Cluster, log: GuestLog, source: Node, qemu: int | None, start: Callable[[], object]) -> str:
+def recover(cluster: Storage, log: GuestLog, source: Node, qemu: int | None, start: Callable[[], object]) -> str:
     """Freezes the source's process `qemu`, or else the whole source. `start` boots the guest on the other node."""
     old = log.current
     refused = cluster.refusals(source.client)

@@ -5,7 +5,7 @@ import struct
 from pathlib import Path
 
 from lab.process import Failure, require, wait_for
-from migration.cluster import Cluster
+from migration.cluster import Storage
 
 BLOCK = 4096
 # The load takes over ten minutes to fill this part of a volume.
@@ -49,7 +49,7 @@ class Boot:
 class GuestLog:
     """The boots of a guest on one volume. Each continues after the last record that it finds."""
 
-    def __init__(self, cluster: Cluster, volume: str, prefix: Path) -> None:
+    def __init__(self, cluster: Storage, volume: str, prefix: Path) -> None:
         self.volume = volume
         self.boots: list[Boot] = []
         self._cluster = cluster

@@ -11,13 +11,13 @@ from typing import Any
 from lab import CACHE, loops
 from lab.network import Host
 from lab.process import Daemon, accepts_connections, require, run, stat_fields, wait_for
-from migration.cluster import Cluster
+from migration.cluster import Storage
 
 LIBVIRT = CACHE / "libvirt"
 
 
 class Node:
-    def __init__(self, number: int, cluster: Cluster, binary: Path, logs: Path) -> None:
+    def __init__(self, number: int, cluster: Storage, binary: Path, logs: Path) -> None:
         self.name = f"host{number}"
         self.client = f"sdc{number}"
         self.host = Host(self.name, number)
@@ -42,7 +42,7 @@ class Node:
         self.prefix = ("nsenter", f"--target={pid}", "--net", "--mount", "--uts", "env", "-i", *variables)
         contexts = self.path("/run/.config/pflex/config.toml")
         contexts.parent.mkdir(parents=True)
-        contexts.write_text(f'current = "local"\n[contexts.local]\nmdm = {self._cluster.mdms}\n')
+        contexts.write_text(f'current = "local"\n[contexts.local]\nmdm = {self._cluster.mdm_addresses()}\n')
         config = self._cluster.add_client(self.client, self.host.address)
         self.path("/etc/pflex/sdc.toml").write_text(f'data_dir = "/var/lib/pflex/sdc"\n{config}')
         self.daemon("attachd", "pflex", "attachd")

@@ -4,8 +4,8 @@ from pathlib import Path
 
 from lab.network import Host, connect
 from lab.process import best_effort, install, require
-from lab.world import Lab
-from migration.cluster import Cluster
+from lab.runner import Lab
+from migration.cluster import Storage
 from migration.guest_log import GuestLog
 from migration.image import Image
 from migration.node import Node
@@ -16,7 +16,8 @@ class Testbed(Lab):
         super().__init__(work, work / "bin" / "pflex")
         # A build may replace the binary meanwhile.
         install(binary, self.binary)
-        self.cluster = Cluster(Host("storage", 9), self.binary, work / "cluster", self.logs)
+        self.cluster = Storage(Host("storage", 9), self.binary, work, self.logs)
+        self.clusters.append(self.cluster)
         self.nodes = [Node(number, self.cluster, self.binary, self.logs) for number in (1, 2)]
 
     def start(self) -> str:
@@ -44,12 +45,11 @@ class Testbed(Lab):
             require(node is user or volume not in node.attachments(), f"{volume} is still attached on {node.name}")
 
     def check(self) -> None:
-        for part in (self.cluster, *self.nodes):
-            part.check()
-
-    def save_status(self) -> None:
-        (self.logs / "status.txt").write_text(self.cluster.describe())
+        super().check()
+        for node in self.nodes:
+            node.check()
 
     def close(self) -> None:
-        for part in (*self.nodes, self.cluster):
-            best_effort(part.close)
+        for node in self.nodes:
+            best_effort(node.close)
+        super().close()

@@ -1,13 +1,12 @@
 """The cluster of the OpenStack page, with the page's addresses on the loopback of the lab's network namespace."""
 
-import json
 import shutil
 import subprocess
 
 import manual
-from lab import nvme
-from lab.process import HANG_SECONDS, Daemon, attempt, require, run, wait_for
-from lab.servers import SDC_PORTS
+from lab.cluster import SDC_PORTS
+from lab.nvme import Gateways
+from lab.process import HANG_SECONDS, require, run, wait_for
 
 NETWORK = "192.0.2.0/24"
 OUTSIDER = "198.51.100.7"
@@ -15,7 +14,7 @@ OUTSIDER = "198.51.100.7"
 CERTIFICATE = "console.pem"
 
 
-class Cluster(nvme.Cluster):
+class Cluster(Gateways):
     def create(self) -> None:
         self._addresses = [words[words.index("--address") + 1] for words in manual.commands() if "--address" in words]
         for address in [*self._addresses, manual.backend()["san_ip"], OUTSIDER]:
@@ -30,11 +29,11 @@ class Cluster(nvme.Cluster):
         lines = [f'data_dir = "{self._directory / "mgmt1"}"', f"mdm = {self.mdm_addresses()}"]
         lines.append(f'listen = "{backend["san_ip"]}:{backend["powerflex_rest_server_port"]}"')
         config.write_text("\n".join(lines))
-        self._daemons["mgmt1"] = Daemon("mgmt1", self._logs, self._installed, "mgmt", "--config", config)
+        self._add("mgmt", "mgmt1", config)
         self.pflex("volume", "delete", "demo", "--yes")
         for words in manual.commands():
             if words[:2] == ["user", "create"]:
-                command = [self._binary, *words, "--password-stdin", "--mdm", ",".join(self.mdm_addresses())]
+                command = [*map(str, self.command), *words, "--password-stdin"]
                 password = backend["san_password"].encode()
                 done = subprocess.run(command, input=password, capture_output=True, timeout=HANG_SECONDS)
                 require(done.returncode == 0, f"cannot create the user: {done.stderr.decode()}")
@@ -51,12 +50,9 @@ class Cluster(nvme.Cluster):
             source = OUTSIDER if is_outside else address
             run("ip", "route", "replace", "local", address, "dev", "lo", "table", "local", "src", source)
 
-    def is_healthy(self) -> bool:
-        return attempt(self._binary, "status", "--check", "--mdm", ",".join(self.mdm_addresses()))[0] == 0
-
     def volumes(self) -> dict[str, dict[str, object]]:
         """Returns the volumes and snapshots by their ids in the PowerFlex API."""
-        listed = [it for kind in ("volume", "snapshot") for it in json.loads(self.pflex(kind, "list", "-o", "json"))]
+        listed = [it for kind in ("volume", "snapshot") for it in self.query(kind, "list")]
         return {f"f7{volume['id']:014x}": volume for volume in listed}
 
     def overwrite_byte(self, provider_id: str, offset: int) -> None:
