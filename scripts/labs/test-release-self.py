@@ -97,6 +97,12 @@ class FakeLabs(unittest.TestCase):
         (self.tree / "hangs").unlink()
         self.finish(self.start(FAKE_INPUT="one"), 0, "slow needy")
 
+    def test_the_labs_run_when_nothing_reads_the_output(self) -> None:
+        run = self.start()
+        assert run.stdout
+        run.stdout.close()
+        self.assertEqual((run.wait(), (self.tree / "ran").read_text().split()), (0, ["good", "planted", "slow"]))
+
     def test_a_lab_that_hangs_fails(self) -> None:
         (self.tree / "hangs").write_text("exec sleep 600")
         output, _ = (run := self.start("slow", FAKE_SECONDS="0.5")).communicate()

@@ -1,5 +1,6 @@
 """The labs' results for the sources in the current directory. A pass counts only for the same sources and inputs."""
 
+import contextlib
 import fcntl
 import hashlib
 import json
@@ -65,18 +66,18 @@ class Run:
     def report(self) -> int:
         """Prints the table, and returns the exit status."""
         rows = {lab.name: self._row(lab) for lab in self._labs}
-        print(f"\n{'lab':20} {'result':8} {'minutes':>7}  note")
+        say(f"\n{'lab':20} {'result':8} {'minutes':>7}  note")
         for name, (result, minutes, note) in rows.items():
-            print(f"{name:20} {result:8} {minutes:>7}  {note}".rstrip())
+            say(f"{name:20} {result:8} {minutes:>7}  {note}".rstrip())
         results = [row[0] for row in rows.values()]
-        print(f"\nthe logs are in {self._directory}")
-        print("test-release:", ", ".join(f"{results.count(result)} {result}" for result in (PASSED, FAILED, NOT_RUN)))
+        say(f"\nthe logs are in {self._directory}")
+        say("test-release: " + ", ".join(f"{results.count(result)} {result}" for result in (PASSED, FAILED, NOT_RUN)))
         return 128 + self._signals[0] if self._signals else int(FAILED in results or bool(self._abandoned))
 
     def _attempt(self, lab: Lab, lab_seconds: float) -> None:
         attempts = self._attempts.setdefault(lab.name, [])
         log = self._directory / f"{lab.name}.{len(attempts) + 1}.log"
-        print(f"test-release: {lab.name} ({log})", flush=True)
+        say(f"test-release: {lab.name} ({log})")
         # KERNEL, for one, would also replace the two kernels of `make test-kernel`.
         withheld = {name for other in self._labs for name in other.inputs}.difference(lab.inputs).union(WITHHELD)
         environment = {name: value for name, value in os.environ.items() if name not in withheld}
@@ -85,8 +86,8 @@ class Run:
         job.wait(lab_seconds, lambda: bool(self._signals))
         status, seconds = job.status, time.monotonic() - started
         if status is None:
-            print(f"test-release: stopping {lab.name}; Ctrl-C twice kills it without its clean-up", file=sys.stderr)
-        # make passes on a SIGTERM that its process group has received too, so only Ctrl-C is counted.
+            say(f"test-release: stopping {lab.name}; Ctrl-C twice kills it without its clean-up")
+        # Only Ctrl-C counts: one SIGTERM can arrive twice, because make passes it on.
         job.stop(lambda: self._signals.count(signal.SIGINT) > 1)
         if status is None and self._signals:
             self._abandoned[lab.name] = "interrupted"
@@ -100,7 +101,7 @@ class Run:
         else:
             attempts.append(Attempt(FAILED, seconds, used, f"{'timed out; ' * (status is None)}see {log.name}"))
         self._save()
-        print(f"test-release: {lab.name} {attempts[-1].result}", flush=True)
+        say(f"test-release: {lab.name} {attempts[-1].result}")
 
     def _row(self, lab: Lab) -> tuple[str, str, str]:
         """Returns the result, the minutes and a note."""
@@ -131,6 +132,12 @@ class Run:
             file.flush()
             os.fsync(file.fileno())
         staged.rename(self._file)
+
+
+def say(line: str) -> None:
+    """Ctrl-C also ends a `tee` that reads the output, and the lab must still be stopped."""
+    with contextlib.suppress(OSError):
+        os.write(sys.stdout.fileno(), f"{line}\n".encode())
 
 
 def lacks(lab: Lab) -> str:
