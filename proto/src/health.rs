@@ -136,7 +136,7 @@ codes! {
     VolumeKeyMissing = "volume-key-missing", "give the client its key file";
     /// Some data has no in-sync replica in service.
     PgsUnavailable = "pgs-unavailable", "bring back the servers or devices that are down";
-    /// The primary of some data is in service, but has held or refused all requests for 15 seconds.
+    /// The primary of some data is in service, but for 15 seconds has not served it, or has held all requests.
     PgsStalled = "pgs-stalled", "check the other findings and the server's log; if nothing explains it, restart the server";
     /// Fewer replicas are in sync than the minimum.
     WritesBlocked = "writes-blocked", "bring back the servers or devices that are down";

@@ -1,5 +1,5 @@
-//! Enforces the layering of the crates: `proto <- base <- common <- {mdm, sds, sdc, mgmt} <- pflex <- its tests`. Only tests
-//! may use `jepsen` and `testing`. The client library is a second front end of the SDC: `sdc <- client <- ublk`.
+//! Enforces the layering of the crates: `proto <- base <- common <- {mdm, sds, sdc, mgmt} <- pflex <- its tests`. Only
+//! tests may use `jepsen` and `testing`. The client library is a second front end of the SDC: `sdc <- client <- ublk`.
 //!
 //! The four components never depend on each other. They communicate only over the network, with the messages of
 //! `proto`, so that each can be restarted, upgraded and simulated alone. Cargo does not enforce this. Normal, dev and

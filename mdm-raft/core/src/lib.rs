@@ -1,7 +1,7 @@
 //! The MDM's pure core. It has no runtime, store, clock or randomness: times and random values are arguments.
 //!
-//! Reading order: [`command`] (what the log holds), [`state`] (what a command does), [`placement`] and [`planner`] (what
-//! the leader proposes), and [`health`] (how the cluster is judged).
+//! Reading order: [`command`] (what the log holds), [`state`] (what a command does), [`placement`] and [`planner`]
+//! (what the leader proposes), and [`health`] (how the cluster is judged).
 
 pub mod backup;
 pub mod command;

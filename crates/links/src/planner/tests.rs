@@ -1,4 +1,5 @@
-//! The planner's choices in known faults. The simulator in `sds/replication/src/testing/sim/links` judges generated ones.
+//! The planner's choices in known faults. The simulator in `sds/replication/src/testing/sim/links` judges generated
+//! ones.
 
 use super::*;
 

@@ -11,8 +11,8 @@ use std::{
 use super::{Completion, Op};
 
 /// Maximum queued jobs per pool. A full queue blocks the data thread, and with it the leases of all its PGs, so only a
-/// misbehaving caller may fill it. The clients' credit allows about 7,000 reads of one block. On a stalled disk it lapses
-/// 8 times before the device is taken out of service.
+/// misbehaving caller may fill it. The clients' credit allows about 7,000 reads of one block. On a stalled disk it
+/// lapses 8 times before the device is taken out of service.
 const QUEUE_JOBS: usize = 1 << 17;
 
 pub(super) type Job = (Op, Completion);

@@ -1,5 +1,6 @@
-//! Damages each kind of region during a power cut, in each way, on one device and on all, in a replicated and in a coded
-//! pool. What still exists somewhere must be served and repaired, and the devices must report exactly what is lost.
+//! Damages each kind of region during a power cut, in each way, on one device and on all, in a replicated and in a
+//! coded pool. What still exists somewhere must be served and repaired, and the devices must report exactly what is
+//! lost.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
