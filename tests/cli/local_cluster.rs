@@ -53,12 +53,14 @@ fn a_cluster_is_created_used_crashed_restarted_and_wiped() {
         for format in ["table", "wide", "yaml", "name"] {
             cluster.expect(0, &format!("{words} -o {format}"));
         }
-        let json: serde_json::Value =
-            serde_json::from_str(&cluster.expect(0, &format!("{words} -o json"))).expect("JSON");
-        let rows = json.as_array().expect("a list is a list").len();
-        assert!(rows > 0 || words == "token list", "{words}");
-        let header = usize::from(rows > 0);
-        assert_eq!(cluster.expect(0, &format!("{words} -o csv")).lines().count(), rows + header, "{words}");
+        let json_rows = || {
+            let json = cluster.expect(0, &format!("{words} -o json"));
+            serde_json::from_str::<Vec<serde_json::Value>>(&json).expect("a JSON list").len()
+        };
+        // The client may renew its token between two commands, which adds a row.
+        let (before, csv, after) = (json_rows(), cluster.expect(0, &format!("{words} -o csv")), json_rows());
+        assert!(before > 0 || words == "token list", "{words}");
+        assert!((before..=after).contains(&csv.lines().skip(1).count()), "{words}: {before} rows in JSON, but {csv}");
     }
     for words in ["domain show default", "pool show default", "sds show sds1", "sdc show sdc1", "volume show demo"] {
         let name = words.rsplit(' ').next().expect("the command has several words");
