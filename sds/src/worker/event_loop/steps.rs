@@ -339,6 +339,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_primary_that_cannot_persist_its_successor_returns_its_leases() {
+        // The failed primary proposes to step down, in a local task.
+        let tasks = tokio::task::LocalSet::new();
+        let _entered = tasks.enter();
         let mut worker = deposed_primary().await;
         worker.on_configs_persisted(Err(MetaError { message: "the disk is gone".into() }));
         worker.settle();

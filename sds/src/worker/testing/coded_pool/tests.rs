@@ -351,6 +351,8 @@ fn a_full_pool_is_overwritten_trimmed_and_deleted() {
         let limit = pool.worker(3).env.counters.usable_bytes.load(Relaxed) / (1 << 20) - 64;
         assert!((2 * limit - 3..=2 * limit).contains(&chunks), "{chunks} chunks for {limit} MiB of shards");
         pool.write(500, blocks(0, 1)).await.expect("a small write may use the spare space");
+        let data_units = |pool: &Pool| pool.workers().map(|it| it.store.stats().units_total as u64).min().unwrap();
+        let units_when_full = data_units(&pool);
 
         // Seals start only at a tick, so the writer outruns them.
         for index in 0..chunks {
@@ -369,7 +371,10 @@ fn a_full_pool_is_overwritten_trimmed_and_deleted() {
         for _ in 0..20 {
             pool.tick().await;
         }
-        assert!(pool.fill(chunks, 200, &[Extent::CHUNK]).await >= chunks + 18);
+        let refilled = pool.fill(chunks, 200, &[Extent::CHUNK]).await - chunks;
+        // A unit that the metadata has taken meanwhile would hold the shards of two chunks.
+        let taken = units_when_full - data_units(&pool);
+        assert!(taken <= 1 && refilled + 2 * taken >= 18, "{refilled} chunks fit, and the metadata took {taken} units");
         pool.delete(VOLUME);
         pool.until("all space is free", |pool| pool.count(|it| &it.used_bytes) == 0).await;
     });
