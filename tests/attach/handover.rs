@@ -58,10 +58,13 @@ fn kill_leader(host: &Host) {
 }
 
 /// Starts a take-over, and returns once it says that it waits for the servers.
+#[track_caller]
 fn start_waiting_take_over(node: &Node<'_>) -> Child {
     let mut child = node.attach_command("--take-over").stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
-    let mut lines = BufReader::new(child.stderr.as_mut().unwrap()).lines();
-    assert!(lines.any(|line| line.unwrap().contains("waiting until no server")), "the take-over did not wait");
+    let (lines, mut said) = (BufReader::new(child.stderr.as_mut().unwrap()).lines(), Vec::new());
+    let mut lines = lines.map(Result::unwrap).inspect(|line| said.push(line.clone()));
+    let waits = lines.any(|line| line.contains("waiting until no server"));
+    assert!(waits, "the take-over did not wait, but ended with {:?}: {said:?}", child.wait());
     child
 }
 
