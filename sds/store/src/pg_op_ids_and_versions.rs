@@ -88,6 +88,7 @@ impl Operations {
         }
     }
 
+    #[cfg(any(test, feature = "testing"))]
     pub(super) fn find(&self, client: Client, id: OperationId) -> Option<(Version, ChunkId)> {
         self.entries.get(&(client, id)).copied()
     }
