@@ -276,7 +276,7 @@ class Guest(Initiator):
 def main() -> None:
     parser = guest_parser(__doc__)
     # Not from $PREVIOUS, which may name a release without NVMe/TCP.
-    parser.add_argument("--previous", type=Path, help="the daemons' binary before the upgrade; 0.4.0 or newer")
+    parser.add_argument("--previous", type=Path, help="the daemons' binary before the upgrade: the previous release")
     arguments = parser.parse_args()
     if arguments.control_port:
         Guest(cast(Gateways, RemoteCluster(arguments.control_port)), arguments.seed).run()

@@ -7,11 +7,11 @@
 mod date;
 mod decimal_with_unit;
 mod duration;
+mod quantity;
 mod setting;
-mod size_and_rate;
 pub mod text_file;
 
 pub use date::{Since, parse_date};
 pub use duration::{duration_warning, parse_duration};
+pub use quantity::{NewSize, VolumeSize, parse_rate, parse_size};
 pub use setting::{SettingValue, config_value, parse_setting};
-pub use size_and_rate::{NewSize, VolumeSize, parse_rate, parse_size};

@@ -12,10 +12,10 @@
 mod aligned_buffer;
 mod batched_writes;
 pub mod detect_thin_provisioning;
-mod file_or_disk_backend;
+mod direct_io;
+mod file;
 mod gpt_label_writer;
 mod huge_page;
-mod large_io_cache_bypass;
 mod latency_metrics;
 pub mod physical_disk;
 pub mod raw_disk_claim;
@@ -40,7 +40,7 @@ pub use self::testing::{
 };
 pub use self::{
     aligned_buffer::AlignedBuffer,
-    file_or_disk_backend::{FileConfig, FileDevice},
+    file::{FileConfig, FileDevice},
     gpt_label_writer::Label,
     latency_metrics::{LatencyMeter, TimedDevice},
     raw_disk_claim::DiskLayout,

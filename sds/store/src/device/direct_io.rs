@@ -26,7 +26,7 @@ use super::{
     ALIGNMENT, AlignedBuffer, SMALL_READ_BYTES,
     aligned_buffer::aligned_capacity,
     batched_writes,
-    file_or_disk_backend::keep_access_time,
+    file::keep_access_time,
     huge_page::{HUGE_PAGE_BYTES, with_huge_page},
     total_len,
 };

@@ -6,7 +6,7 @@
 //! us (median) with one file and 48 us with two. A raw block device has no such coupling and needs one path only.
 //!
 //! Durable writes use O_DIRECT and O_DSYNC where the file system supports them (50 us instead of 58 us for a buffered
-//! write and fdatasync, and no page cache used). Most data IO bypasses the cache too (`large_io_cache_bypass`,
+//! write and fdatasync, and no page cache used). Most data IO bypasses the cache too (`direct_io`,
 //! `uring_reads`). Durable and buffered writes never touch the same bytes.
 
 use std::{
@@ -31,7 +31,7 @@ use rustix::{
 
 use super::{
     AlignedBuffer, Completion, Device, DeviceError, DiskLayout, Done, Op, OpKind, Outcome, detect_thin_provisioning,
-    large_io_cache_bypass::DirectIo,
+    direct_io::DirectIo,
     raw_disk_claim::{ClaimedDisk, is_block_device},
     thread_pool::{IoThreadPool, Job},
     total_len,
