@@ -109,12 +109,22 @@ fn pgs(cluster: &Cluster, pool: &str) -> Result<Vec<Pg>, ClusterError> {
     query(cluster, &format!("pg list --pool {pool}")).map_err(ClusterError::Unexpected)
 }
 
+/// Waits for as long as PGs arrive: the pool's other moves take their turns, and all are slow on a slow disk.
 fn wait_until_used(cluster: &Cluster, device: &str, pool: &str) -> Result<(), ClusterError> {
-    cluster.wait_while_running(TIMEOUT, || {
-        let pgs = pgs(cluster, pool)?;
-        match pgs.iter().filter(|pg| pg.in_sync.iter().any(|replica| replica == device)).count() {
-            count if count * SHARE_IN_USE >= pgs.len() => Ok(()),
-            count => Err(ClusterError::Unexpected(format!("{device} has received only {count} PGs of pool {pool}"))),
+    let mut received = 0;
+    loop {
+        let (count, total) = cluster.wait_while_running(TIMEOUT, || {
+            let pgs = pgs(cluster, pool)?;
+            match pgs.iter().filter(|pg| pg.in_sync.iter().any(|replica| replica == device)).count() {
+                count if count > received => Ok((count, pgs.len())),
+                count => {
+                    Err(ClusterError::Unexpected(format!("{device} has received only {count} PGs of pool {pool}")))
+                }
+            }
+        })?;
+        if count * SHARE_IN_USE >= total {
+            return Ok(());
         }
-    })
+        received = count;
+    }
 }
