@@ -54,7 +54,7 @@ clean: ## remove build output (the cached RocksDB library is kept)
 	@cargo clean --quiet
 
 ##@ Build
-.PHONY: build rocksdb library fio-engine ublk csi deb reference
+.PHONY: build build-quick rocksdb library fio-engine ublk csi deb reference
 
 build: rocksdb $(if $(USE_PGO),setup) ## build the pflex binary; PGO=1 takes longer and produces a faster one
 ifdef USE_PGO
@@ -64,6 +64,10 @@ else
 	@echo "build: compiling pflex ($(PROFILE))"
 	@cargo build --locked --profile $(PROFILE) --package pflex --bin pflex
 endif
+
+build-quick: rocksdb ## build pflex in half the time, with only the IO and Raft paths optimised; `make up` does this
+	@echo "build: compiling pflex (the quick build; 'make build' replaces it with the full one)"
+	@scripts/build/quick.sh
 
 rocksdb: setup-build ## build librocksdb.a once per machine and configure cargo to use it
 	@scripts/build/rocksdb.sh
@@ -98,7 +102,8 @@ reference: rocksdb ## regenerate the pages of commands, gRPC methods, health cod
 ##@ Run locally
 .PHONY: up down demo
 
-up: build ## start a local cluster: 3 MDMs, 3 SDSs, 1 SDC
+# The quick build, unless the caller asks for another one or has made the full one before.
+up: $(if $(or $(USE_PGO),$(filter-out file,$(origin PROFILE)),$(wildcard $(TARGET_DIR)/release/pflex.d)),build,build-quick) ## start a local cluster: 3 MDMs, 3 SDSs, 1 SDC
 	@$(PFLEX) up $(ARGS)
 	@[ "$$(command -v pflex)" -ef $(PFLEX) ] || echo 'up: to use this pflex, run: export PATH=$(dir $(PFLEX)):$$PATH' >&2
 

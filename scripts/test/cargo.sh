@@ -4,11 +4,8 @@
 # usage: cargo.sh ARGUMENTS...
 set -euo pipefail
 . "$(dirname "$0")/../lib/lib.sh"
+. "$root/scripts/lib/compiler.sh"
 
-export RUSTC_WORKSPACE_WRAPPER=$root/scripts/test/rustc.sh
-# Incremental state and line tables cost time and gigabytes. Panics still name their line, and backtraces their functions.
-export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=${CARGO_PROFILE_DEV_DEBUG:-false}
-# Huge pages for the compiler's allocator, because page faults are expensive in virtual machines.
-export MALLOC_CONF=${MALLOC_CONF:-thp:always,metadata_thp:always}
+compile_workspace_with "$root/scripts/test/rustc.sh"
 PATH=${XDG_CACHE_HOME:-$HOME/.cache}/pflex/cargo-nextest/bin:$PATH
 exec cargo "$@"

@@ -1,4 +1,4 @@
-//! `pflex version`: the release of this program. It contacts no cluster.
+//! `pflex version`: the release of this program, and how it was built. It contacts no cluster.
 
 use crate::{
     error::Failure,
@@ -6,12 +6,20 @@ use crate::{
 };
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
+const IS_QUICK: bool = cfg!(feature = "quick-build");
+const BUILD: &str = match (IS_QUICK, cfg!(debug_assertions)) {
+    (true, _) => "quick",
+    (false, true) => "debug",
+    (false, false) => "full",
+};
 
 pub(crate) fn run(format: Format) -> Result<(), Failure> {
     match format {
+        Format::Table | Format::Wide if IS_QUICK => output::write_out(&format!("pflex {VERSION} (quick build)\n")),
         Format::Table | Format::Wide => output::write_out(&format!("pflex {VERSION}\n")),
         Format::Json | Format::Yaml | Format::Csv | Format::Name => {
-            output::print(&Document::One(Record::new(VERSION).column("version", "VERSION", VERSION)), format)
+            let record = Record::new(VERSION).column("version", "VERSION", VERSION).column("build", "BUILD", BUILD);
+            output::print(&Document::One(record), format)
         }
     }
 }
