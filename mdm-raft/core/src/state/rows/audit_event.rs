@@ -4,18 +4,16 @@ use pflex_proto::ids::{LogTime, Revision};
 
 use super::{
     Row, RowError, decode_value, encode_value, invalid_field,
-    key_encoding::{KeyWriter, one_u64},
+    key_encoding::{keyed, parse_key},
     proto,
 };
 use crate::state::{
     model::{Event, EventPart, Severity},
-    table::Table,
     tag::{self, Tag},
 };
 
 impl Row for Event {
-    const TABLE: Table = Table::Events;
-    type Key = Revision;
+    keyed!(Events, Revision, |row| row.revision);
 
     fn tags(&self) -> Vec<Tag> {
         tag::of_event(self)
@@ -23,14 +21,6 @@ impl Row for Event {
 
     fn is_bookkeeping(_: Self::Key) -> bool {
         true
-    }
-
-    fn key(&self) -> Revision {
-        self.revision
-    }
-
-    fn encode_key(key: Revision) -> Vec<u8> {
-        KeyWriter::default().u64(key.get()).done()
     }
 
     fn encode(&self) -> Vec<u8> {
@@ -58,7 +48,7 @@ impl Row for Event {
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
         let row: proto::Event = decode_value(value)?;
         Ok(Self {
-            revision: Revision(one_u64(key)?),
+            revision: parse_key(key)?,
             at: LogTime(row.log_time_ms),
             at_wall_ms: row.at_wall_ms,
             severity: match row.severity {

@@ -12,7 +12,7 @@ use pflex_proto::{
 
 use super::{
     Row, RowError, decode_value, encode_value, invalid_field,
-    key_encoding::{KeyWriter, one_u32},
+    key_encoding::{keyed, parse_key},
     optional, proto,
 };
 use crate::state::{
@@ -324,16 +324,7 @@ pub(super) fn link(bytes: &[u8]) -> Result<Link, RowError> {
 }
 
 impl Row for SecretRow {
-    const TABLE: Table = Table::Secrets;
-    type Key = KeyId;
-
-    fn key(&self) -> KeyId {
-        self.key
-    }
-
-    fn encode_key(key: KeyId) -> Vec<u8> {
-        KeyWriter::default().u32(key.get()).done()
-    }
+    keyed!(Secrets, KeyId, |row| row.key);
 
     fn encode(&self) -> Vec<u8> {
         encode_value(&proto::Secret {
@@ -347,6 +338,6 @@ impl Row for SecretRow {
         let length = row.secret.len();
         let secret = row.secret.try_into().map_err(|_| invalid_field("secret", format_args!("{length} bytes long")))?;
         let last_expiry = Some(LogTime(row.last_expiry_log_ms)).filter(|at| *at > LogTime(0));
-        Ok(Self { key: KeyId(one_u32(key)?), secret: Secret(secret), last_expiry })
+        Ok(Self { key: parse_key(key)?, secret: Secret(secret), last_expiry })
     }
 }

@@ -5,31 +5,19 @@ use prost::Message as _;
 
 use super::{
     Row, RowError, decode_value, encode_value,
-    key_encoding::{KeyReader, KeyWriter, one_u64},
+    key_encoding::{keyed, parse_key},
     proto,
 };
 use crate::{
     command::Outcome,
-    state::{
-        model::{Session, StoredOutcome, UserId},
-        table::Table,
-    },
+    state::model::{Session, StoredOutcome, UserId},
 };
 
 impl Row for Session {
-    const TABLE: Table = Table::Sessions;
-    type Key = ClientId;
+    keyed!(Sessions, ClientId, |row| row.client);
 
     fn is_bookkeeping(_: Self::Key) -> bool {
         true
-    }
-
-    fn key(&self) -> ClientId {
-        self.client
-    }
-
-    fn encode_key(key: ClientId) -> Vec<u8> {
-        KeyWriter::default().u64(key.get()).done()
     }
 
     fn encode(&self) -> Vec<u8> {
@@ -45,7 +33,7 @@ impl Row for Session {
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
         let row: proto::Session = decode_value(value)?;
         Ok(Self {
-            client: ClientId(one_u64(key)?),
+            client: parse_key(key)?,
             name: row.name,
             last_seen: LogTime(row.last_seen_log_ms),
             low_water: ClientSequence(row.low_water),
@@ -56,19 +44,10 @@ impl Row for Session {
 }
 
 impl Row for StoredOutcome {
-    const TABLE: Table = Table::SessionOutcomes;
-    type Key = (ClientId, ClientSequence);
+    keyed!(SessionOutcomes, (ClientId, ClientSequence), |row| (row.client, row.sequence));
 
     fn is_bookkeeping(_: Self::Key) -> bool {
         true
-    }
-
-    fn key(&self) -> (ClientId, ClientSequence) {
-        (self.client, self.sequence)
-    }
-
-    fn encode_key((client, sequence): (ClientId, ClientSequence)) -> Vec<u8> {
-        KeyWriter::default().u64(client.get()).u64(sequence.get()).done()
     }
 
     fn encode(&self) -> Vec<u8> {
@@ -76,9 +55,7 @@ impl Row for StoredOutcome {
     }
 
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
-        let mut reader = KeyReader::new(key);
-        let (client, sequence) = (ClientId(reader.u64()?), ClientSequence(reader.u64()?));
-        reader.end()?;
+        let (client, sequence) = parse_key(key)?;
         let row: proto::KeptOutcome = decode_value(value)?;
         Ok(Self { client, sequence, fingerprint: row.fingerprint, outcome: Outcome::decode(row.outcome.as_slice())? })
     }

@@ -4,16 +4,13 @@ use pflex_proto::ids::{LogTime, Revision, SdsId, VolumeId};
 
 use super::{
     Row, RowError, decode_value, encode_value, invalid_field,
-    key_encoding::{KeyWriter, one_u64},
-    nodes::{component, component_key, kind_code, kind_of},
+    key_encoding::{keyed, parse_key},
+    nodes::{kind_code, kind_of},
     proto,
 };
-use crate::state::{
-    model::{
-        ClusterMetrics, Component, FailureHistory, Health, HeartbeatLog, Heartbeats, NodeMetadata, Status,
-        UnreachableServer,
-    },
-    table::Table,
+use crate::state::model::{
+    ClusterMetrics, Component, FailureHistory, Health, HeartbeatLog, Heartbeats, NodeMetadata, Status,
+    UnreachableServer,
 };
 
 pub(super) fn failures_message(failures: &FailureHistory) -> Vec<u64> {
@@ -25,16 +22,7 @@ pub(super) fn failures(row: Vec<u64>) -> FailureHistory {
 }
 
 impl Row for Health {
-    const TABLE: Table = Table::ComponentHealth;
-    type Key = Component;
-
-    fn key(&self) -> Component {
-        self.component
-    }
-
-    fn encode_key(key: Component) -> Vec<u8> {
-        component_key(key)
-    }
+    keyed!(ComponentHealth, Component, |row| row.component);
 
     fn encode(&self) -> Vec<u8> {
         let status = match self.status {
@@ -62,7 +50,7 @@ impl Row for Health {
             other => return Err(invalid_field("status", other)),
         };
         Ok(Self {
-            component: component(key)?,
+            component: parse_key(key)?,
             status,
             since: LogTime(row.since_log_ms),
             why: row.why,
@@ -93,16 +81,7 @@ fn unreachable_server(row: proto::Unreached) -> UnreachableServer {
 }
 
 impl Row for NodeMetadata {
-    const TABLE: Table = Table::NodeMetadata;
-    type Key = Component;
-
-    fn key(&self) -> Component {
-        self.component
-    }
-
-    fn encode_key(key: Component) -> Vec<u8> {
-        component_key(key)
-    }
+    keyed!(NodeMetadata, Component, |row| row.component);
 
     fn encode(&self) -> Vec<u8> {
         encode_value(&proto::NodeMetadata {
@@ -119,7 +98,7 @@ impl Row for NodeMetadata {
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
         let row: proto::NodeMetadata = decode_value(value)?;
         Ok(Self {
-            component: component(key)?,
+            component: parse_key(key)?,
             host_name: row.host_name,
             os: row.os,
             kernel: row.kernel,
@@ -131,24 +110,8 @@ impl Row for NodeMetadata {
     }
 }
 
-/// The parts of `Row` that the tables of heartbeat samples and metric samples share.
-macro_rules! keyed_by_revision {
-    ($table:ident) => {
-        const TABLE: Table = Table::$table;
-        type Key = Revision;
-
-        fn key(&self) -> Revision {
-            self.revision
-        }
-
-        fn encode_key(key: Revision) -> Vec<u8> {
-            KeyWriter::default().u64(key.get()).done()
-        }
-    };
-}
-
 impl Row for HeartbeatLog {
-    keyed_by_revision!(HeartbeatLog);
+    keyed!(HeartbeatLog, Revision, |row| row.revision);
 
     fn encode(&self) -> Vec<u8> {
         let sample = |sample: &Heartbeats| proto::HeartbeatSample {
@@ -176,7 +139,7 @@ impl Row for HeartbeatLog {
             })
         };
         Ok(Self {
-            revision: Revision(one_u64(key)?),
+            revision: parse_key(key)?,
             at: LogTime(row.log_time_ms),
             at_wall_ms: row.at_wall_ms,
             samples: row.samples.into_iter().map(sample).collect::<Result<_, RowError>>()?,
@@ -185,7 +148,7 @@ impl Row for HeartbeatLog {
 }
 
 impl Row for ClusterMetrics {
-    keyed_by_revision!(ClusterMetrics);
+    keyed!(ClusterMetrics, Revision, |row| row.revision);
 
     fn encode(&self) -> Vec<u8> {
         encode_value(&proto::ClusterMetrics {
@@ -198,7 +161,7 @@ impl Row for ClusterMetrics {
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
         let row: proto::ClusterMetrics = decode_value(value)?;
         Ok(Self {
-            revision: Revision(one_u64(key)?),
+            revision: parse_key(key)?,
             at: LogTime(row.log_time_ms),
             at_wall_ms: row.at_wall_ms,
             values: row.values,

@@ -12,30 +12,20 @@ use super::{
     Row, RowError,
     config::link,
     decode_value, encode_value, invalid_field,
-    key_encoding::{KeyWriter, one_u64},
+    key_encoding::{keyed, parse_key},
     proto,
     volume::{access_code, access_of, mode_code, mode_of},
 };
 use crate::state::{
     model::{IoToken, TokenUse},
-    table::Table,
     tag::Tag,
 };
 
 impl Row for IoToken {
-    const TABLE: Table = Table::IoTokens;
-    type Key = TokenId;
+    keyed!(IoTokens, TokenId, |row| row.id);
 
     fn tags(&self) -> Vec<Tag> {
         vec![Tag::TokenFor(self.volume)]
-    }
-
-    fn key(&self) -> TokenId {
-        self.id
-    }
-
-    fn encode_key(key: TokenId) -> Vec<u8> {
-        KeyWriter::default().u64(key.get()).done()
     }
 
     fn encode(&self) -> Vec<u8> {
@@ -65,7 +55,7 @@ impl Row for IoToken {
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
         let row: proto::IoToken = decode_value(value)?;
         Ok(Self {
-            id: TokenId(one_u64(key)?),
+            id: parse_key(key)?,
             key: KeyId(row.key),
             sdc: SdcId(row.sdc),
             process: ProcessId::from_slice(&row.process).map_err(|why| invalid_field("process id", why))?,

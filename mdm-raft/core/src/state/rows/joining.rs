@@ -5,25 +5,13 @@ use pflex_proto::ids::LogTime;
 
 use super::{
     Row, RowError, decode_value, encode_value, invalid_field,
-    key_encoding::{KeyWriter, one_u32, one_u64},
+    key_encoding::{keyed, parse_key},
     proto,
 };
-use crate::state::{
-    model::{CaGeneration, CaKey, JoinToken, JoinTokenId, JoinUse, TokenHash, TrustedCa},
-    table::Table,
-};
+use crate::state::model::{CaGeneration, CaKey, JoinToken, JoinTokenId, JoinUse, TokenHash, TrustedCa};
 
 impl Row for TrustedCa {
-    const TABLE: Table = Table::Authorities;
-    type Key = CaGeneration;
-
-    fn key(&self) -> CaGeneration {
-        self.generation
-    }
-
-    fn encode_key(key: CaGeneration) -> Vec<u8> {
-        KeyWriter::default().u32(key.0).done()
-    }
+    keyed!(Authorities, CaGeneration, |row| row.generation);
 
     fn encode(&self) -> Vec<u8> {
         encode_value(&proto::Authority {
@@ -37,7 +25,7 @@ impl Row for TrustedCa {
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
         let row: proto::Authority = decode_value(value)?;
         Ok(Self {
-            generation: CaGeneration(one_u32(key)?),
+            generation: parse_key(key)?,
             certificate: row.certificate,
             cross_signed: row.between,
             created_at_ms: row.made_at_ms,
@@ -47,16 +35,7 @@ impl Row for TrustedCa {
 }
 
 impl Row for CaKey {
-    const TABLE: Table = Table::AuthorityKeys;
-    type Key = CaGeneration;
-
-    fn key(&self) -> CaGeneration {
-        self.generation
-    }
-
-    fn encode_key(key: CaGeneration) -> Vec<u8> {
-        KeyWriter::default().u32(key.0).done()
-    }
+    keyed!(AuthorityKeys, CaGeneration, |row| row.generation);
 
     fn encode(&self) -> Vec<u8> {
         encode_value(&proto::AuthorityKey { key: self.key.clone() })
@@ -64,24 +43,15 @@ impl Row for CaKey {
 
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
         let row: proto::AuthorityKey = decode_value(value)?;
-        Ok(Self { generation: CaGeneration(one_u32(key)?), key: row.key })
+        Ok(Self { generation: parse_key(key)?, key: row.key })
     }
 }
 
 impl Row for JoinToken {
-    const TABLE: Table = Table::UnexportedSecrets;
-    type Key = JoinTokenId;
+    keyed!(UnexportedSecrets, JoinTokenId, |row| row.id);
 
     fn is_key(key: &[u8]) -> bool {
         key.len() == 8
-    }
-
-    fn key(&self) -> JoinTokenId {
-        self.id
-    }
-
-    fn encode_key(key: JoinTokenId) -> Vec<u8> {
-        KeyWriter::default().u64(key.0).done()
     }
 
     fn encode(&self) -> Vec<u8> {
@@ -101,7 +71,7 @@ impl Row for JoinToken {
         let row: proto::JoinToken = decode_value(value)?;
         let hash = row.hash.as_slice().try_into().map(TokenHash);
         Ok(Self {
-            id: JoinTokenId(one_u64(key)?),
+            id: parse_key(key)?,
             hash: hash.map_err(|_| invalid_field("hash", format_args!("{} bytes long", row.hash.len())))?,
             part: ProcessRole::from_code(row.part).ok_or_else(|| invalid_field("part", row.part))?,
             name: row.name,

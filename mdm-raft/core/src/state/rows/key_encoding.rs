@@ -1,86 +1,124 @@
 //! Row keys of the state database: fixed-width big-endian integers, one after the other.
 
+use pflex_proto::ids::{
+    ClientId, ClientSequence, DeviceId, DomainId, FaultSetId, KeyId, PgId, PgIndex, PoolId, Revision, SdcId, SdsId,
+    TokenId, VolumeId, VtreeId,
+};
+
 use super::RowError;
+use crate::state::model::{BarrierId, CaGeneration, CredentialId, JobId, JoinTokenId, PolicyId, TargetId, UserId};
 
-/// Builds a row key of the MDM state database from big-endian integers.
-#[derive(Default)]
-pub(super) struct KeyWriter(Vec<u8>);
+/// The parts of `Row` that concern its key: the table, the key's type, and where a row has its key. A type that shares
+/// its table is written as `Table as KIND`; its keys then begin with the byte `KIND`.
+macro_rules! keyed {
+    ($table:ident $(as $kind:ident)?, $key:ty, |$row:ident| $key_of_row:expr) => {
+        const TABLE: $crate::state::Table = $crate::state::Table::$table;
+        type Key = $key;
 
-impl KeyWriter {
-    pub(super) fn u8(mut self, part: u8) -> Self {
-        self.0.push(part);
-        self
-    }
+        $(fn is_key(key: &[u8]) -> bool {
+            key.first() == Some(&$kind)
+        })?
 
-    pub(super) fn u32(mut self, part: u32) -> Self {
-        self.0.extend(part.to_be_bytes());
-        self
-    }
+        fn key(&self) -> $key {
+            let $row = self;
+            $key_of_row
+        }
 
-    pub(super) fn u64(mut self, part: u64) -> Self {
-        self.0.extend(part.to_be_bytes());
-        self
-    }
+        fn encode_key(key: $key) -> Vec<u8> {
+            $(let key = ($kind, key);)?
+            $crate::state::rows::key_encoding::key_bytes(key)
+        }
+    };
+}
+pub(super) use keyed;
 
-    pub(super) fn done(self) -> Vec<u8> {
-        self.0
-    }
+/// A row key, or a part of one. An id is stored as its integer, and a pair as one part after the other.
+pub(super) trait KeyPart: Sized {
+    fn write(self, key: &mut Vec<u8>);
+    fn read(reader: &mut KeyReader<'_>) -> Result<Self, RowError>;
 }
 
-/// Parses a row key of the MDM state database and checks that it has no trailing bytes.
+/// A stored row key, and the part of it that is not parsed yet.
 pub(super) struct KeyReader<'a> {
     key: &'a [u8],
     rest: &'a [u8],
 }
 
-impl<'a> KeyReader<'a> {
-    pub(super) fn new(key: &'a [u8]) -> Self {
-        Self { key, rest: key }
+pub(super) fn key_bytes(key: impl KeyPart) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    key.write(&mut bytes);
+    bytes
+}
+
+/// Parses a stored row key and checks that it has no trailing bytes.
+pub(super) fn parse_key<K: KeyPart>(key: &[u8]) -> Result<K, RowError> {
+    let mut reader = KeyReader { key, rest: key };
+    let parsed = K::read(&mut reader)?;
+    if reader.rest.is_empty() { Ok(parsed) } else { Err(invalid_key(key)) }
+}
+
+/// Parses a stored row key that begins with the byte `kind`.
+pub(super) fn parse_key_after<K: KeyPart>(kind: u8, key: &[u8]) -> Result<K, RowError> {
+    let (found, parsed) = parse_key::<(u8, K)>(key)?;
+    if found == kind { Ok(parsed) } else { Err(invalid_key(key)) }
+}
+
+pub(super) fn invalid_key(key: &[u8]) -> RowError {
+    RowError::Key { key: key.to_vec() }
+}
+
+macro_rules! integer_parts {
+    ($($integer:ty),*) => {$(
+        impl KeyPart for $integer {
+            fn write(self, key: &mut Vec<u8>) {
+                key.extend(self.to_be_bytes());
+            }
+
+            fn read(reader: &mut KeyReader<'_>) -> Result<Self, RowError> {
+                let (part, rest) = reader.rest.split_first_chunk().ok_or_else(|| invalid_key(reader.key))?;
+                reader.rest = rest;
+                Ok(Self::from_be_bytes(*part))
+            }
+        }
+    )*};
+}
+
+macro_rules! id_parts {
+    ($($id:ident),*) => {$(
+        impl KeyPart for $id {
+            fn write(self, key: &mut Vec<u8>) {
+                self.0.write(key);
+            }
+
+            fn read(reader: &mut KeyReader<'_>) -> Result<Self, RowError> {
+                Ok(Self(KeyPart::read(reader)?))
+            }
+        }
+    )*};
+}
+
+integer_parts!(u8, u32, u64, u128);
+id_parts!(CaGeneration, DeviceId, DomainId, FaultSetId, KeyId, PgIndex, PoolId, SdcId, SdsId);
+id_parts!(BarrierId, ClientId, ClientSequence, CredentialId, JobId, JoinTokenId, PolicyId, Revision, TargetId);
+id_parts!(TokenId, UserId, VolumeId, VtreeId);
+
+impl<A: KeyPart, B: KeyPart> KeyPart for (A, B) {
+    fn write(self, key: &mut Vec<u8>) {
+        self.0.write(key);
+        self.1.write(key);
     }
 
-    pub(super) fn u8(&mut self) -> Result<u8, RowError> {
-        self.take().map(u8::from_be_bytes)
-    }
-
-    pub(super) fn u32(&mut self) -> Result<u32, RowError> {
-        self.take().map(u32::from_be_bytes)
-    }
-
-    pub(super) fn u64(&mut self) -> Result<u64, RowError> {
-        self.take().map(u64::from_be_bytes)
-    }
-
-    pub(super) fn end(self) -> Result<(), RowError> {
-        if self.rest.is_empty() { Ok(()) } else { Err(RowError::Key { key: self.key.to_vec() }) }
-    }
-
-    fn take<const N: usize>(&mut self) -> Result<[u8; N], RowError> {
-        let (part, rest) = self.rest.split_first_chunk().ok_or_else(|| RowError::Key { key: self.key.to_vec() })?;
-        self.rest = rest;
-        Ok(*part)
+    fn read(reader: &mut KeyReader<'_>) -> Result<Self, RowError> {
+        Ok((A::read(reader)?, B::read(reader)?))
     }
 }
 
-/// Parses a stored row key that is one 32-bit id.
-pub(super) fn one_u32(key: &[u8]) -> Result<u32, RowError> {
-    let mut reader = KeyReader::new(key);
-    let id = reader.u32()?;
-    reader.end()?;
-    Ok(id)
-}
+impl KeyPart for PgId {
+    fn write(self, key: &mut Vec<u8>) {
+        (self.pool, self.index).write(key);
+    }
 
-/// Parses a stored row key that is one 64-bit id.
-pub(super) fn one_u64(key: &[u8]) -> Result<u64, RowError> {
-    let mut reader = KeyReader::new(key);
-    let id = reader.u64()?;
-    reader.end()?;
-    Ok(id)
-}
-
-/// Parses a stored row key that is two 32-bit ids.
-pub(super) fn two_u32(key: &[u8]) -> Result<(u32, u32), RowError> {
-    let mut reader = KeyReader::new(key);
-    let ids = (reader.u32()?, reader.u32()?);
-    reader.end()?;
-    Ok(ids)
+    fn read(reader: &mut KeyReader<'_>) -> Result<Self, RowError> {
+        Ok(Self { pool: PoolId::read(reader)?, index: PgIndex::read(reader)? })
+    }
 }

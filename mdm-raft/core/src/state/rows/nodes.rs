@@ -2,14 +2,11 @@
 
 use super::{
     Row, RowError, decode_value, encode_value, invalid_field,
-    key_encoding::{KeyWriter, two_u32},
+    key_encoding::{KeyPart, KeyReader, invalid_key, keyed, parse_key},
     proto,
     topology::registration,
 };
-use crate::state::{
-    model::{Component, HistoryRow, Kind, Node},
-    table::Table,
-};
+use crate::state::model::{Component, HistoryRow, Kind, Node};
 
 pub(super) const fn kind_code(kind: Kind) -> u32 {
     match kind {
@@ -30,26 +27,19 @@ pub(super) fn kind_of(code: u32) -> Result<Kind, RowError> {
     })
 }
 
-pub(super) fn component(key: &[u8]) -> Result<Component, RowError> {
-    let (kind, id) = two_u32(key)?;
-    Ok(Component { kind: kind_of(kind)?, id })
-}
+impl KeyPart for Component {
+    fn write(self, key: &mut Vec<u8>) {
+        (kind_code(self.kind), self.id).write(key);
+    }
 
-pub(super) fn component_key(component: Component) -> Vec<u8> {
-    KeyWriter::default().u32(kind_code(component.kind)).u32(component.id).done()
+    fn read(reader: &mut KeyReader<'_>) -> Result<Self, RowError> {
+        let (kind, id) = <(u32, u32)>::read(reader)?;
+        Ok(Self { kind: kind_of(kind)?, id })
+    }
 }
 
 impl Row for Node {
-    const TABLE: Table = Table::ClusterNodes;
-    type Key = Component;
-
-    fn key(&self) -> Component {
-        self.component
-    }
-
-    fn encode_key(key: Component) -> Vec<u8> {
-        component_key(key)
-    }
+    keyed!(ClusterNodes, Component, |row| row.component);
 
     fn encode(&self) -> Vec<u8> {
         encode_value(&proto::Node {
@@ -62,22 +52,13 @@ impl Row for Node {
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
         let row: proto::Node = decode_value(value)?;
         let registration = registration(row.registration)?.ok_or_else(|| invalid_field("registration", "missing"))?;
-        Ok(Self { component: component(key)?, name: row.name, registration })
+        Ok(Self { component: parse_key(key)?, name: row.name, registration })
     }
 }
 
 impl Row for HistoryRow {
-    const TABLE: Table = Table::RegistrationHistory;
-    /// A registration history row is keyed by the component and its registration count.
-    type Key = (Component, u64);
-
-    fn key(&self) -> (Component, u64) {
-        (self.component, self.registration.count)
-    }
-
-    fn encode_key((component, count): (Component, u64)) -> Vec<u8> {
-        KeyWriter::default().u32(kind_code(component.kind)).u32(component.id).u64(count).done()
-    }
+    // A registration history row is keyed by the component and its registration count.
+    keyed!(RegistrationHistory, (Component, u64), |row| (row.component, row.registration.count));
 
     fn encode(&self) -> Vec<u8> {
         encode_value(&proto::Registration::from(&self.registration))
@@ -86,8 +67,7 @@ impl Row for HistoryRow {
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
         let registration =
             registration(Some(decode_value(value)?))?.ok_or_else(|| invalid_field("registration", "missing"))?;
-        let (head, _) = key.split_at_checked(8).ok_or_else(|| RowError::Key { key: key.to_vec() })?;
-        let row = Self { component: component(head)?, registration };
-        if Self::encode_key(row.key()) == key { Ok(row) } else { Err(RowError::Key { key: key.to_vec() }) }
+        let (component, count) = parse_key::<(Component, u64)>(key)?;
+        if count == registration.count { Ok(Self { component, registration }) } else { Err(invalid_key(key)) }
     }
 }

@@ -2,19 +2,18 @@
 
 use pflex_erasure::Scheme;
 use pflex_proto::{
-    ids::{DeviceId, Epoch, Incarnation, Member, PgId, PgIndex, PoolId, Revision, SdsId, VolatilityId},
+    ids::{DeviceId, Epoch, Incarnation, Member, PgId, Revision, SdsId, VolatilityId},
     pb,
 };
 
 use super::{
     Row, RowError, decode_value, encode_value, invalid_field,
-    key_encoding::{KeyWriter, two_u32},
+    key_encoding::{keyed, parse_key},
     optional, proto,
 };
 use crate::state::{
     erasure::{scheme_message, scheme_of},
     model::{Coding, Pg, ServingSet},
-    table::Table,
 };
 
 pub(super) fn member_row(member: &Member) -> proto::Member {
@@ -30,16 +29,7 @@ pub(super) fn scheme(row: Option<pb::ErasureScheme>) -> Result<Option<Scheme>, R
 }
 
 impl Row for Pg {
-    const TABLE: Table = Table::PlacementGroups;
-    type Key = PgId;
-
-    fn key(&self) -> PgId {
-        self.id
-    }
-
-    fn encode_key(key: PgId) -> Vec<u8> {
-        KeyWriter::default().u32(key.pool.get()).u32(key.index.get()).done()
-    }
+    keyed!(PlacementGroups, PgId, |row| row.id);
 
     fn encode(&self) -> Vec<u8> {
         encode_value(&proto::Pg {
@@ -60,7 +50,7 @@ impl Row for Pg {
     }
 
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
-        let (pool, index) = two_u32(key)?;
+        let id = parse_key(key)?;
         let row: proto::Pg = decode_value(value)?;
         if row.in_sync.is_empty() || row.epoch == 0 {
             return Err(invalid_field(
@@ -69,7 +59,7 @@ impl Row for Pg {
             ));
         }
         Ok(Self {
-            id: PgId { pool: PoolId(pool), index: PgIndex(index) },
+            id,
             replicas: row.replicas.into_iter().map(DeviceId).collect(),
             config: ServingSet {
                 epoch: Epoch(row.epoch),

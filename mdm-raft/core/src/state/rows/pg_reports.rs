@@ -1,10 +1,10 @@
 //! Rows of the placement group configurations reported after a restore.
 
-use pflex_proto::ids::{ClusterGeneration, DeviceId, Epoch, PgId, PgIndex, PoolId, VolatilityId};
+use pflex_proto::ids::{ClusterGeneration, DeviceId, Epoch, PgId, VolatilityId};
 
 use super::{
     Row, RowError, decode_value, encode_value,
-    key_encoding::{KeyWriter, two_u32},
+    key_encoding::{keyed, parse_key},
     optional,
     pg::{member, member_row, scheme},
     proto,
@@ -12,20 +12,10 @@ use super::{
 use crate::state::{
     erasure::scheme_message,
     model::{KnownConfig, PgReports},
-    table::Table,
 };
 
 impl Row for PgReports {
-    const TABLE: Table = Table::PgReports;
-    type Key = PgId;
-
-    fn key(&self) -> PgId {
-        self.pg
-    }
-
-    fn encode_key(key: PgId) -> Vec<u8> {
-        KeyWriter::default().u32(key.pool.get()).u32(key.index.get()).done()
-    }
+    keyed!(PgReports, PgId, |row| row.pg);
 
     fn encode(&self) -> Vec<u8> {
         encode_value(&proto::GroupReports {
@@ -35,10 +25,10 @@ impl Row for PgReports {
     }
 
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
-        let (pool, index) = two_u32(key)?;
+        let id = parse_key(key)?;
         let row: proto::GroupReports = decode_value(value)?;
         Ok(Self {
-            pg: PgId { pool: PoolId(pool), index: PgIndex(index) },
+            pg: id,
             base: row.base.as_ref().map(known).transpose()?,
             by: row
                 .by

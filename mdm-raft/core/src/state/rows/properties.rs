@@ -7,7 +7,7 @@ use pflex_proto::pb::EntityKind;
 
 use super::{
     Row, RowError, decode_value, encode_value, invalid_field,
-    key_encoding::{KeyReader, KeyWriter},
+    key_encoding::{key_bytes, parse_key_after},
     proto,
 };
 use crate::state::{
@@ -35,7 +35,7 @@ impl Row for Properties {
     }
 
     fn encode_key(entity: Entity) -> Vec<u8> {
-        KeyWriter::default().u8(PREFIX).u8(entity.kind as u8).u64(entity.id).done()
+        key_bytes((PREFIX, (entity.kind as u8, entity.id)))
     }
 
     fn encode(&self) -> Vec<u8> {
@@ -46,9 +46,7 @@ impl Row for Properties {
 
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
         let proto::Properties { labels, read_only, attributes, revocations } = decode_value(value)?;
-        let mut reader = KeyReader::new(key);
-        let (_prefix, kind, id) = (reader.u8()?, reader.u8()?, reader.u64()?);
-        reader.end()?;
+        let (kind, id) = parse_key_after::<(u8, u64)>(PREFIX, key)?;
         let kind = EntityKind::try_from(i32::from(kind)).map_err(|_| invalid_field("kind", kind))?;
         Ok(Self { of: Entity { kind, id }, labels, read_only, attributes: attributes.unwrap_or_default(), revocations })
     }

@@ -4,13 +4,10 @@ use pflex_proto::ids::{LogTime, PoolId, Revision};
 
 use super::{
     Row, RowError, decode_value, encode_value, invalid_field,
-    key_encoding::{KeyReader, KeyWriter},
+    key_encoding::{keyed, parse_key},
     proto,
 };
-use crate::state::{
-    model::{Job, JobId, JobKind, JobState, Moment},
-    table::Table,
-};
+use crate::state::model::{Job, JobId, JobKind, JobState, Moment};
 
 pub(super) fn moment_row(moment: Moment) -> proto::Moment {
     proto::Moment { revision: moment.revision.get(), log_time_ms: moment.at.get(), wall_ms: moment.wall_ms }
@@ -21,16 +18,7 @@ pub(super) fn moment(row: proto::Moment) -> Moment {
 }
 
 impl Row for Job {
-    const TABLE: Table = Table::RebuildJobs;
-    type Key = (PoolId, JobId);
-
-    fn key(&self) -> (PoolId, JobId) {
-        (self.pool, self.id)
-    }
-
-    fn encode_key((pool, job): (PoolId, JobId)) -> Vec<u8> {
-        KeyWriter::default().u32(pool.get()).u64(job.0).done()
-    }
+    keyed!(RebuildJobs, (PoolId, JobId), |row| (row.pool, row.id));
 
     fn encode(&self) -> Vec<u8> {
         encode_value(&proto::RebuildJob {
@@ -56,9 +44,7 @@ impl Row for Job {
     }
 
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
-        let mut reader = KeyReader::new(key);
-        let (pool, id) = (PoolId(reader.u32()?), JobId(reader.u64()?));
-        reader.end()?;
+        let (pool, id) = parse_key(key)?;
         let row: proto::RebuildJob = decode_value(value)?;
         Ok(Self {
             pool,

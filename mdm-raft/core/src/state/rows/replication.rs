@@ -1,7 +1,10 @@
 //! The row formats of peers, replications and the secrets of NVMe hosts. They share existing tables, for the reason
 //! given in `snapshot`.
 
-use super::{Row, RowError, decode_value, encode_value, key_encoding::KeyWriter};
+use super::{
+    Row, RowError, decode_value, encode_value,
+    key_encoding::{invalid_key, key_bytes},
+};
 use crate::state::{
     model::{HostSecrets, Peer, PeerKeys, Replication},
     table::Table,
@@ -27,7 +30,7 @@ macro_rules! rows {
             }
 
             fn encode_key(key: u64) -> Vec<u8> {
-                KeyWriter::default().u8($kind).u64(key).done()
+                key_bytes(($kind, key))
             }
 
             fn encode(&self) -> Vec<u8> {
@@ -36,7 +39,7 @@ macro_rules! rows {
 
             fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
                 let row: Self = decode_value(value)?;
-                if Self::encode_key(row.$id) == key { Ok(row) } else { Err(RowError::Key { key: key.to_vec() }) }
+                if Self::encode_key(row.$id) == key { Ok(row) } else { Err(invalid_key(key)) }
             }
         }
     )*};

@@ -2,30 +2,14 @@
 
 use super::{
     Row, RowError, decode_value, encode_value, invalid_field,
-    key_encoding::KeyWriter,
+    key_encoding::{keyed, parse_key_after},
     proto,
-    snapshot::{POLICY, id_after},
+    snapshot::POLICY,
 };
-use crate::state::{
-    model::{BarrierId, Calendar, FormerName, Minute, Policy, PolicyId},
-    table::Table,
-};
+use crate::state::model::{BarrierId, Calendar, FormerName, Minute, Policy, PolicyId};
 
 impl Row for Policy {
-    const TABLE: Table = Table::DataProtection;
-    type Key = PolicyId;
-
-    fn is_key(key: &[u8]) -> bool {
-        key.first() == Some(&POLICY)
-    }
-
-    fn key(&self) -> PolicyId {
-        self.id
-    }
-
-    fn encode_key(key: PolicyId) -> Vec<u8> {
-        KeyWriter::default().u8(POLICY).u64(key.0).done()
-    }
+    keyed!(DataProtection as POLICY, PolicyId, |row| row.id);
 
     fn encode(&self) -> Vec<u8> {
         let (name, keep) = (self.name.clone(), self.keep.clone());
@@ -52,7 +36,7 @@ impl Row for Policy {
         if row.every_minutes == 0 || row.keep.is_empty() {
             return Err(invalid_field("policy", "without an interval or a level"));
         }
-        let (id, last) = (PolicyId(id_after(POLICY, key)?), Minute(row.last_minute));
+        let (id, last) = (parse_key_after(POLICY, key)?, Minute(row.last_minute));
         let calendar = |proto::Calendar { at_minute, weekdays, time_zone }| match u8::try_from(weekdays) {
             Ok(weekdays @ 1..=0x7f) => Ok(Calendar { at_minute, weekdays, time_zone }),
             Ok(_) | Err(_) => Err(invalid_field("weekdays of a schedule", weekdays)),

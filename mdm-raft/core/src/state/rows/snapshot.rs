@@ -11,7 +11,7 @@ use prost::Message as _;
 
 use super::{
     Row, RowError, decode_value, encode_value, invalid_field,
-    key_encoding::{KeyReader, KeyWriter},
+    key_encoding::{key_bytes, keyed, parse_key_after},
     proto,
     volume::volume_of,
 };
@@ -31,31 +31,11 @@ pub(super) const POLICY: u8 = 3;
 const REPORTED_TREE: u8 = 4;
 const CATALOG: u8 = 5;
 
-pub(super) fn id_after(kind: u8, key: &[u8]) -> Result<u64, RowError> {
-    let mut reader = KeyReader::new(key);
-    let (found, id) = (reader.u8()?, reader.u64()?);
-    reader.end()?;
-    if found == kind { Ok(id) } else { Err(RowError::Key { key: key.to_vec() }) }
-}
-
 impl Row for VolumeTree {
-    const TABLE: Table = Table::DataProtection;
-    type Key = VtreeId;
+    keyed!(DataProtection as TREE, VtreeId, |row| row.id);
 
     fn tags(&self) -> Vec<Tag> {
         tag::of_tree(self)
-    }
-
-    fn is_key(key: &[u8]) -> bool {
-        key.first() == Some(&TREE)
-    }
-
-    fn key(&self) -> VtreeId {
-        self.id
-    }
-
-    fn encode_key(key: VtreeId) -> Vec<u8> {
-        KeyWriter::default().u8(TREE).u64(key.get()).done()
     }
 
     fn encode(&self) -> Vec<u8> {
@@ -63,7 +43,7 @@ impl Row for VolumeTree {
     }
 
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
-        tree_of(VtreeId(id_after(TREE, key)?), &decode_value(value)?)
+        tree_of(parse_key_after(TREE, key)?, &decode_value(value)?)
     }
 }
 
@@ -82,20 +62,7 @@ fn tree_of(id: VtreeId, row: &pb::Tree) -> Result<VolumeTree, RowError> {
 }
 
 impl Row for ReportedTree {
-    const TABLE: Table = Table::DataProtection;
-    type Key = VtreeId;
-
-    fn is_key(key: &[u8]) -> bool {
-        key.first() == Some(&REPORTED_TREE)
-    }
-
-    fn key(&self) -> VtreeId {
-        self.tree.id
-    }
-
-    fn encode_key(key: VtreeId) -> Vec<u8> {
-        KeyWriter::default().u8(REPORTED_TREE).u64(key.get()).done()
-    }
+    keyed!(DataProtection as REPORTED_TREE, VtreeId, |row| row.tree.id);
 
     fn encode(&self) -> Vec<u8> {
         encode_value(&proto::KnownTree {
@@ -106,7 +73,7 @@ impl Row for ReportedTree {
 
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
         let row: proto::KnownTree = decode_value(value)?;
-        let tree = tree_of(VtreeId(id_after(REPORTED_TREE, key)?), &pb::Tree::decode(row.tree.as_slice())?)?;
+        let tree = tree_of(parse_key_after(REPORTED_TREE, key)?, &pb::Tree::decode(row.tree.as_slice())?)?;
         let volumes = row.volumes.into_iter().map(|(id, volume)| volume_of(VolumeId(id), volume));
         Ok(Self { tree, volumes: volumes.collect::<Result<_, _>>()? })
     }
@@ -125,7 +92,7 @@ impl Row for CatalogPart {
     }
 
     fn encode_key(key: u32) -> Vec<u8> {
-        KeyWriter::default().u8(CATALOG).u64(key.into()).done()
+        key_bytes((CATALOG, u64::from(key)))
     }
 
     fn encode(&self) -> Vec<u8> {
@@ -140,7 +107,7 @@ impl Row for CatalogPart {
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
         let row: proto::CatalogPart = decode_value(value)?;
         Ok(Self {
-            index: id_after(CATALOG, key)?.try_into().map_err(|why| invalid_field("index", why))?,
+            index: parse_key_after::<u64>(CATALOG, key)?.try_into().map_err(|why| invalid_field("index", why))?,
             process: ProcessId::from_slice(&row.process).map_err(|why| invalid_field("process", why))?,
             revision: Revision(row.revision),
             at: LogTime(row.at_log_ms),
@@ -150,20 +117,7 @@ impl Row for CatalogPart {
 }
 
 impl Row for Barrier {
-    const TABLE: Table = Table::DataProtection;
-    type Key = BarrierId;
-
-    fn is_key(key: &[u8]) -> bool {
-        key.first() == Some(&BARRIER)
-    }
-
-    fn key(&self) -> BarrierId {
-        self.id
-    }
-
-    fn encode_key(key: BarrierId) -> Vec<u8> {
-        KeyWriter::default().u8(BARRIER).u64(key.0).done()
-    }
+    keyed!(DataProtection as BARRIER, BarrierId, |row| row.id);
 
     fn encode(&self) -> Vec<u8> {
         let volume = |one: &BarrierVolume| proto::CutVolume {
@@ -205,7 +159,7 @@ impl Row for Barrier {
             name: one.name,
         };
         Ok(Self {
-            id: BarrierId(id_after(BARRIER, key)?),
+            id: parse_key_after(BARRIER, key)?,
             purpose: match (row.purpose, row.tick) {
                 (1, _) => BarrierPurpose::Snapshots,
                 (2, _) => BarrierPurpose::Clones,

@@ -6,7 +6,7 @@ use pflex_proto::ids::{LogTime, SdcId, SdsId};
 
 use super::{
     Row, RowError, decode_value, encode_value,
-    key_encoding::{KeyReader, KeyWriter},
+    key_encoding::{key_bytes, parse_key},
     proto,
 };
 use crate::state::{
@@ -41,8 +41,7 @@ impl Row for RejectedTokens {
     }
 
     fn encode_key(source: RejectionSource) -> Vec<u8> {
-        let bits = address_bits(source.address);
-        KeyWriter::default().u32(source.sdc.get()).u64((bits >> 64) as u64).u64(bits as u64).done()
+        key_bytes((source.sdc, address_bits(source.address)))
     }
 
     fn encode(&self) -> Vec<u8> {
@@ -58,10 +57,7 @@ impl Row for RejectedTokens {
 
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
         let row: proto::BadTokens = decode_value(value)?;
-        let mut reader = KeyReader::new(key);
-        let (sdc, high, low) = (SdcId(reader.u32()?), reader.u64()?, reader.u64()?);
-        reader.end()?;
-        let bits = u128::from(high) << 64 | u128::from(low);
+        let (sdc, bits) = parse_key::<(SdcId, u128)>(key)?;
         let address = IpAddr::V6(Ipv6Addr::from_bits(bits)).to_canonical();
         Ok(Self {
             source: RejectionSource { sdc, address },

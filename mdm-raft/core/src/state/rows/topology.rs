@@ -12,7 +12,7 @@ use super::{
     Row, RowError, decode_value, encode_value,
     health::{failures, failures_message},
     invalid_field,
-    key_encoding::{KeyWriter, one_u32},
+    key_encoding::{keyed, parse_key},
     optional,
     pg::scheme,
     proto,
@@ -25,27 +25,10 @@ use crate::state::{
         OutOfSpaceBackoff, PlacementProblem, Pool, PoolScrub, Registration, ScrubFindings, Sdc, Sds, Thresholds,
         WritePolicy,
     },
-    table::Table,
 };
 
-/// The parts of `Row` that are the same for every table keyed by one 32-bit id.
-macro_rules! keyed_by_u32 {
-    ($table:ident, $key:ident) => {
-        const TABLE: Table = Table::$table;
-        type Key = $key;
-
-        fn key(&self) -> $key {
-            self.id
-        }
-
-        fn encode_key(key: $key) -> Vec<u8> {
-            KeyWriter::default().u32(key.get()).done()
-        }
-    };
-}
-
 impl Row for Domain {
-    keyed_by_u32!(ProtectionDomains, DomainId);
+    keyed!(ProtectionDomains, DomainId, |row| row.id);
 
     fn encode(&self) -> Vec<u8> {
         encode_value(&proto::Domain { name: self.name.clone() })
@@ -53,12 +36,12 @@ impl Row for Domain {
 
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
         let row: proto::Domain = decode_value(value)?;
-        Ok(Self { id: DomainId(one_u32(key)?), name: row.name })
+        Ok(Self { id: parse_key(key)?, name: row.name })
     }
 }
 
 impl Row for FaultSet {
-    keyed_by_u32!(FaultSets, FaultSetId);
+    keyed!(FaultSets, FaultSetId, |row| row.id);
 
     fn encode(&self) -> Vec<u8> {
         encode_value(&proto::FaultSet { domain: self.domain.get(), name: self.name.clone() })
@@ -66,12 +49,12 @@ impl Row for FaultSet {
 
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
         let row: proto::FaultSet = decode_value(value)?;
-        Ok(Self { id: FaultSetId(one_u32(key)?), domain: DomainId(row.domain), name: row.name })
+        Ok(Self { id: parse_key(key)?, domain: DomainId(row.domain), name: row.name })
     }
 }
 
 impl Row for Pool {
-    keyed_by_u32!(StoragePools, PoolId);
+    keyed!(StoragePools, PoolId, |row| row.id);
 
     fn encode(&self) -> Vec<u8> {
         encode_value(&proto::Pool {
@@ -122,7 +105,7 @@ impl Row for Pool {
             return Err(invalid_field("first pg count", first_pg_count));
         }
         Ok(Self {
-            id: PoolId(one_u32(key)?),
+            id: parse_key(key)?,
             domain: DomainId(row.domain),
             name: row.name,
             copies: row.copies,
@@ -259,7 +242,7 @@ fn policy(row: proto::RebuildPolicy) -> Result<RebuildPolicy, RowError> {
 }
 
 impl Row for Sds {
-    keyed_by_u32!(SdsNodes, SdsId);
+    keyed!(SdsNodes, SdsId, |row| row.id);
 
     fn encode(&self) -> Vec<u8> {
         encode_value(&proto::Sds {
@@ -279,7 +262,7 @@ impl Row for Sds {
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
         let row: proto::Sds = decode_value(value)?;
         Ok(Self {
-            id: SdsId(one_u32(key)?),
+            id: parse_key(key)?,
             name: row.name,
             domain: DomainId(row.domain),
             fault_set: optional(row.fault_set),
@@ -295,7 +278,7 @@ impl Row for Sds {
 }
 
 impl Row for Device {
-    keyed_by_u32!(Devices, DeviceId);
+    keyed!(Devices, DeviceId, |row| row.id);
 
     fn encode(&self) -> Vec<u8> {
         encode_value(&proto::Device {
@@ -332,7 +315,7 @@ impl Row for Device {
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
         let row: proto::Device = decode_value(value)?;
         Ok(Self {
-            id: DeviceId(one_u32(key)?),
+            id: parse_key(key)?,
             uuid: DeviceUuid::from_slice(&row.uuid).map_err(|why| invalid_field("device uuid", why))?,
             sds: SdsId(row.sds),
             pool: optional(row.pool),
@@ -368,7 +351,7 @@ impl Row for Device {
 }
 
 impl Row for Sdc {
-    keyed_by_u32!(SdcClients, SdcId);
+    keyed!(SdcClients, SdcId, |row| row.id);
 
     fn encode(&self) -> Vec<u8> {
         encode_value(&proto::Sdc {
@@ -384,7 +367,7 @@ impl Row for Sdc {
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
         let row: proto::Sdc = decode_value(value)?;
         Ok(Self {
-            id: SdcId(one_u32(key)?),
+            id: parse_key(key)?,
             name: row.name,
             registration: registration(row.registration)?,
             approved: row.approved,

@@ -4,13 +4,10 @@ use pflex_proto::{auth::roles::Role, ids::LogTime};
 
 use super::{
     Row, RowError, decode_value, encode_value, invalid_field,
-    key_encoding::{KeyWriter, one_u64},
+    key_encoding::{keyed, parse_key},
     proto,
 };
-use crate::state::{
-    model::{Credential, CredentialId, CredentialKind, Password, TokenHash, User, UserId},
-    table::Table,
-};
+use crate::state::model::{Credential, CredentialId, CredentialKind, Password, TokenHash, User, UserId};
 
 fn role(code: u32) -> Result<Role, RowError> {
     Role::from_code(code).ok_or_else(|| invalid_field("role", code))
@@ -21,16 +18,7 @@ fn hash(bytes: &[u8]) -> Result<TokenHash, RowError> {
 }
 
 impl Row for User {
-    const TABLE: Table = Table::Users;
-    type Key = UserId;
-
-    fn key(&self) -> UserId {
-        self.id
-    }
-
-    fn encode_key(key: UserId) -> Vec<u8> {
-        KeyWriter::default().u64(key.0).done()
-    }
+    keyed!(Users, UserId, |row| row.id);
 
     fn encode(&self) -> Vec<u8> {
         encode_value(&proto::User {
@@ -45,7 +33,7 @@ impl Row for User {
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
         let row: proto::User = decode_value(value)?;
         Ok(Self {
-            id: UserId(one_u64(key)?),
+            id: parse_key(key)?,
             name: row.name,
             role: role(row.role)?,
             disabled: row.disabled,
@@ -56,16 +44,7 @@ impl Row for User {
 }
 
 impl Row for Password {
-    const TABLE: Table = Table::Passwords;
-    type Key = UserId;
-
-    fn key(&self) -> UserId {
-        self.user
-    }
-
-    fn encode_key(key: UserId) -> Vec<u8> {
-        KeyWriter::default().u64(key.0).done()
-    }
+    keyed!(Passwords, UserId, |row| row.user);
 
     fn encode(&self) -> Vec<u8> {
         encode_value(&proto::Password { hash: self.hash.clone() })
@@ -73,21 +52,12 @@ impl Row for Password {
 
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
         let row: proto::Password = decode_value(value)?;
-        Ok(Self { user: UserId(one_u64(key)?), hash: row.hash })
+        Ok(Self { user: parse_key(key)?, hash: row.hash })
     }
 }
 
 impl Row for Credential {
-    const TABLE: Table = Table::Credentials;
-    type Key = CredentialId;
-
-    fn key(&self) -> CredentialId {
-        self.id
-    }
-
-    fn encode_key(key: CredentialId) -> Vec<u8> {
-        KeyWriter::default().u64(key.0).done()
-    }
+    keyed!(Credentials, CredentialId, |row| row.id);
 
     fn encode(&self) -> Vec<u8> {
         let (login, key) = match &self.kind {
@@ -121,7 +91,7 @@ impl Row for Credential {
             (Some(_), Some(_)) => return Err(invalid_field("credential", "a login and a key")),
         };
         Ok(Self {
-            id: CredentialId(one_u64(key)?),
+            id: parse_key(key)?,
             user: Some(UserId(row.user)).filter(|user| user.0 != 0),
             hash: hash(&row.hash)?,
             until: Some(LogTime(row.until_log_ms)).filter(|until| until.get() != 0),

@@ -5,13 +5,12 @@ use pflex_proto::ids::{ByteCount, LayerId, LogTime, PoolId, SdcId, VolumeEpoch, 
 
 use super::{
     Row, RowError, decode_value, encode_value, invalid_field,
-    key_encoding::{KeyReader, KeyWriter, one_u64},
+    key_encoding::{keyed, parse_key},
     proto,
     snapshot::{tick_of, tick_row},
 };
 use crate::state::{
     model::{Access, BarrierId, Mapping, PolicyId, Protection, TokenMode, Volume, VolumeData},
-    table::Table,
     tag::{self, Tag},
 };
 
@@ -63,19 +62,10 @@ fn data_of(code: u32) -> Result<VolumeData, RowError> {
 }
 
 impl Row for Volume {
-    const TABLE: Table = Table::Volumes;
-    type Key = VolumeId;
+    keyed!(Volumes, VolumeId, |row| row.id);
 
     fn tags(&self) -> Vec<Tag> {
         tag::of_volume(self)
-    }
-
-    fn key(&self) -> VolumeId {
-        self.id
-    }
-
-    fn encode_key(key: VolumeId) -> Vec<u8> {
-        KeyWriter::default().u64(key.get()).done()
     }
 
     fn encode(&self) -> Vec<u8> {
@@ -83,7 +73,7 @@ impl Row for Volume {
     }
 
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
-        volume_of(VolumeId(one_u64(key)?), decode_value(value)?)
+        volume_of(parse_key(key)?, decode_value(value)?)
     }
 }
 
@@ -144,19 +134,10 @@ pub(super) fn volume_of(id: VolumeId, row: proto::Volume) -> Result<Volume, RowE
 }
 
 impl Row for Mapping {
-    const TABLE: Table = Table::VolumeMappings;
-    type Key = (VolumeId, SdcId);
+    keyed!(VolumeMappings, (VolumeId, SdcId), |row| (row.volume, row.sdc));
 
     fn tags(&self) -> Vec<Tag> {
         vec![Tag::MappedTo(self.sdc)]
-    }
-
-    fn key(&self) -> (VolumeId, SdcId) {
-        (self.volume, self.sdc)
-    }
-
-    fn encode_key((volume, sdc): (VolumeId, SdcId)) -> Vec<u8> {
-        KeyWriter::default().u64(volume.get()).u32(sdc.get()).done()
     }
 
     fn encode(&self) -> Vec<u8> {
@@ -170,9 +151,7 @@ impl Row for Mapping {
     }
 
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
-        let mut reader = KeyReader::new(key);
-        let (volume, sdc) = (VolumeId(reader.u64()?), SdcId(reader.u32()?));
-        reader.end()?;
+        let (volume, sdc) = parse_key(key)?;
         let row: proto::Mapping = decode_value(value)?;
         Ok(Self {
             volume,

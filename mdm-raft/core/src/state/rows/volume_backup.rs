@@ -8,7 +8,7 @@ use pflex_proto::{
 
 use super::{
     Row, RowError, decode_value, encode_value, invalid_field,
-    key_encoding::{KeyReader, KeyWriter},
+    key_encoding::{key_bytes, keyed, parse_key_after},
     optional, proto,
 };
 use crate::state::{
@@ -29,20 +29,7 @@ const JOB: u8 = 9;
 const FINISHED_JOB: u8 = 10;
 
 impl Row for BackupTarget {
-    const TABLE: Table = Table::DataProtection;
-    type Key = TargetId;
-
-    fn is_key(key: &[u8]) -> bool {
-        key.first() == Some(&TARGET)
-    }
-
-    fn key(&self) -> TargetId {
-        self.id
-    }
-
-    fn encode_key(key: TargetId) -> Vec<u8> {
-        encode_ids(TARGET, [key.0])
-    }
+    keyed!(DataProtection as TARGET, TargetId, |row| row.id);
 
     fn encode(&self) -> Vec<u8> {
         encode_value(&proto::BackupTarget {
@@ -65,9 +52,9 @@ impl Row for BackupTarget {
     }
 
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
-        let ([id], row): (_, proto::BackupTarget) = (decode_ids(key)?, decode_value(value)?);
+        let (id, row): (_, proto::BackupTarget) = (parse_key_after(TARGET, key)?, decode_value(value)?);
         Ok(Self {
-            id: TargetId(id),
+            id,
             name: row.name,
             location: row.location.unwrap_or_default(),
             workers: row.workers.into_iter().map(SdcId).collect(),
@@ -96,7 +83,7 @@ impl Row for TargetSecrets {
     }
 
     fn encode_key(key: TargetId) -> Vec<u8> {
-        encode_ids(TARGET, [key.0])
+        key_bytes((TARGET, key))
     }
 
     fn encode(&self) -> Vec<u8> {
@@ -104,26 +91,12 @@ impl Row for TargetSecrets {
     }
 
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
-        let [target] = decode_ids(key)?;
-        Ok(Self { target: TargetId(target), secrets: decode_value(value)? })
+        Ok(Self { target: parse_key_after(TARGET, key)?, secrets: decode_value(value)? })
     }
 }
 
 impl Row for BackupSchedule {
-    const TABLE: Table = Table::DataProtection;
-    type Key = (PolicyId, TargetId);
-
-    fn is_key(key: &[u8]) -> bool {
-        key.first() == Some(&SCHEDULE)
-    }
-
-    fn key(&self) -> Self::Key {
-        (self.policy, self.target)
-    }
-
-    fn encode_key((policy, target): Self::Key) -> Vec<u8> {
-        encode_ids(SCHEDULE, [policy.0, target.0])
-    }
+    keyed!(DataProtection as SCHEDULE, (PolicyId, TargetId), |row| (row.policy, row.target));
 
     fn encode(&self) -> Vec<u8> {
         encode_value(&proto::BackupSchedule {
@@ -136,10 +109,11 @@ impl Row for BackupSchedule {
     }
 
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
-        let ([policy, target], row): (_, proto::BackupSchedule) = (decode_ids(key)?, decode_value(value)?);
+        let (policy, target) = parse_key_after(SCHEDULE, key)?;
+        let row: proto::BackupSchedule = decode_value(value)?;
         Ok(Self {
-            policy: PolicyId(policy),
-            target: TargetId(target),
+            policy,
+            target,
             label: row.label,
             every_minutes: row.every_minutes,
             keep: row.keep.ok_or_else(|| invalid_field("retention", "none"))?,
@@ -150,23 +124,10 @@ impl Row for BackupSchedule {
 }
 
 impl Row for VolumeBackups {
-    const TABLE: Table = Table::DataProtection;
-    type Key = (VolumeId, TargetId);
+    keyed!(DataProtection as VOLUME, (VolumeId, TargetId), |row| (row.volume, row.target));
 
     fn tags(&self) -> Vec<Tag> {
         tag::of_backups(self)
-    }
-
-    fn is_key(key: &[u8]) -> bool {
-        key.first() == Some(&VOLUME)
-    }
-
-    fn key(&self) -> Self::Key {
-        (self.volume, self.target)
-    }
-
-    fn encode_key((volume, target): Self::Key) -> Vec<u8> {
-        encode_ids(VOLUME, [volume.get(), target.0])
     }
 
     fn encode(&self) -> Vec<u8> {
@@ -185,29 +146,16 @@ impl Row for VolumeBackups {
     }
 
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
-        let [volume, target] = decode_ids(key)?;
+        let (volume, target) = parse_key_after(VOLUME, key)?;
         let proto::VolumeBackups { backup, name, schedule, taken_wall_ms, snapshot, failure, verified_wall_ms } =
             decode_value(value)?;
         let newest = base_of(backup, name, schedule, snapshot).map(|base| NewestBackup { base, taken_wall_ms });
-        Ok(Self { volume: VolumeId(volume), target: TargetId(target), newest, failure, verified_wall_ms })
+        Ok(Self { volume, target, newest, failure, verified_wall_ms })
     }
 }
 
 impl Row for BackupJob {
-    const TABLE: Table = Table::DataProtection;
-    type Key = JobId;
-
-    fn is_key(key: &[u8]) -> bool {
-        key.first() == Some(&JOB)
-    }
-
-    fn key(&self) -> JobId {
-        self.id
-    }
-
-    fn encode_key(key: JobId) -> Vec<u8> {
-        encode_ids(JOB, [key.0])
-    }
+    keyed!(DataProtection as JOB, JobId, |row| row.id);
 
     fn encode(&self) -> Vec<u8> {
         let volume = |volume: &BackupJobVolume| {
@@ -243,7 +191,7 @@ impl Row for BackupJob {
     }
 
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
-        let ([id], row): (_, proto::BackupJob) = (decode_ids(key)?, decode_value(value)?);
+        let (id, row): (_, proto::BackupJob) = (parse_key_after(JOB, key)?, decode_value(value)?);
         let volume = |row: proto::BackupJobVolume| BackupJobVolume {
             name: row.name,
             origin: VolumeId(row.origin),
@@ -254,7 +202,7 @@ impl Row for BackupJob {
             is_newest: row.is_newest,
         };
         Ok(Self {
-            id: JobId(id),
+            id,
             kind: kind_of(row.kind)?,
             target: TargetId(row.target),
             backup: row.backup,
@@ -273,20 +221,7 @@ impl Row for BackupJob {
 }
 
 impl Row for FinishedBackupJob {
-    const TABLE: Table = Table::DataProtection;
-    type Key = JobId;
-
-    fn is_key(key: &[u8]) -> bool {
-        key.first() == Some(&FINISHED_JOB)
-    }
-
-    fn key(&self) -> JobId {
-        self.id
-    }
-
-    fn encode_key(key: JobId) -> Vec<u8> {
-        encode_ids(FINISHED_JOB, [key.0])
-    }
+    keyed!(DataProtection as FINISHED_JOB, JobId, |row| row.id);
 
     fn encode(&self) -> Vec<u8> {
         let (state, failure) = self.result.to_message();
@@ -309,9 +244,9 @@ impl Row for FinishedBackupJob {
     }
 
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
-        let ([id], row): (_, proto::FinishedBackupJob) = (decode_ids(key)?, decode_value(value)?);
+        let (id, row): (_, proto::FinishedBackupJob) = (parse_key_after(FINISHED_JOB, key)?, decode_value(value)?);
         Ok(Self {
-            id: JobId(id),
+            id,
             kind: kind_of(row.kind)?,
             result: match pb::BackupJobState::try_from(row.state) {
                 Ok(pb::BackupJobState::Succeeded) => BackupJobResult::Succeeded,
@@ -368,20 +303,6 @@ fn kind_of(raw: i32) -> Result<BackupJobKind, RowError> {
         Ok(pb::BackupJobKind::Prune) => Ok(BackupJobKind::Prune),
         Ok(pb::BackupJobKind::Unspecified) | Err(_) => Err(invalid_field("kind of a backup job", raw)),
     }
-}
-
-fn encode_ids<const N: usize>(kind: u8, ids: [u64; N]) -> Vec<u8> {
-    ids.into_iter().fold(KeyWriter::default().u8(kind), KeyWriter::u64).done()
-}
-
-fn decode_ids<const N: usize>(key: &[u8]) -> Result<[u64; N], RowError> {
-    let (mut reader, mut ids) = (KeyReader::new(key), [0; N]);
-    reader.u8()?;
-    for id in &mut ids {
-        *id = reader.u64()?;
-    }
-    reader.end()?;
-    Ok(ids)
 }
 
 fn base_fields(base: Option<&BackupBase>) -> (String, String, String, u64) {
