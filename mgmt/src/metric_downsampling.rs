@@ -2,38 +2,28 @@
 //!
 //! A coarse point stores the mean and the maximum of its fine points, so that a peak outlives its samples.
 
-/// A cluster metric whose history the web console stores for its charts.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Metric {
-    /// Application read (and, below, write) requests per second, over the whole cluster.
-    ReadsPerSecond,
-    WritesPerSecond,
-    /// Application read (and, below, write) throughput over the whole cluster, in bytes per second.
-    ReadBytesPerSecond,
-    WrittenBytesPerSecond,
-    /// Median (and, below, 99th percentile) request latency, in microseconds.
-    LatencyP50,
-    LatencyP99,
-    /// The cluster's usable capacity (and, below, its used capacity), in bytes.
-    CapacityBytes,
-    UsedBytes,
-    /// Cluster health. 0: ok, 1: degraded, 2: critical, 3: unresponsive.
-    Health,
+pflex_proto::spelled! {
+    /// A cluster metric whose history the web console stores for its charts. Its word is its name in URLs and files.
+    #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+    pub(crate) enum Metric {
+        /// Application read (and, below, write) requests per second, over the whole cluster.
+        ReadsPerSecond = "reads_per_second",
+        WritesPerSecond = "writes_per_second",
+        /// Application read (and, below, write) throughput over the whole cluster, in bytes per second.
+        ReadBytesPerSecond = "read_bytes_per_second",
+        WrittenBytesPerSecond = "written_bytes_per_second",
+        /// Median (and, below, 99th percentile) request latency, in microseconds.
+        LatencyP50 = "latency_p50_us",
+        LatencyP99 = "latency_p99_us",
+        /// The cluster's usable capacity (and, below, its used capacity), in bytes.
+        CapacityBytes = "capacity_bytes",
+        UsedBytes = "used_bytes",
+        /// Cluster health. 0: ok, 1: degraded, 2: critical, 3: unresponsive.
+        Health = "health",
+    }
 }
 
 impl Metric {
-    pub(crate) const ALL: [Self; 9] = [
-        Self::ReadsPerSecond,
-        Self::WritesPerSecond,
-        Self::ReadBytesPerSecond,
-        Self::WrittenBytesPerSecond,
-        Self::LatencyP50,
-        Self::LatencyP99,
-        Self::CapacityBytes,
-        Self::UsedBytes,
-        Self::Health,
-    ];
-
     /// Returns the metric's code in the console's database. Codes must never change.
     pub(crate) const fn code(self) -> i64 {
         match self {
@@ -46,21 +36,6 @@ impl Metric {
             Self::CapacityBytes => 7,
             Self::UsedBytes => 8,
             Self::Health => 9,
-        }
-    }
-
-    /// Returns the metric's name in URLs and files.
-    pub(crate) const fn name(self) -> &'static str {
-        match self {
-            Self::ReadsPerSecond => "reads_per_second",
-            Self::WritesPerSecond => "writes_per_second",
-            Self::ReadBytesPerSecond => "read_bytes_per_second",
-            Self::WrittenBytesPerSecond => "written_bytes_per_second",
-            Self::LatencyP50 => "latency_p50_us",
-            Self::LatencyP99 => "latency_p99_us",
-            Self::CapacityBytes => "capacity_bytes",
-            Self::UsedBytes => "used_bytes",
-            Self::Health => "health",
         }
     }
 }
@@ -161,6 +136,6 @@ mod tests {
         let mut codes = Metric::ALL.map(Metric::code).to_vec();
         codes.dedup();
         assert_eq!(codes, [1, 2, 3, 4, 5, 6, 7, 8, 9]);
-        assert!(Metric::ALL.iter().all(|metric| !metric.name().is_empty()));
+        assert!(Metric::ALL.iter().all(|metric| !metric.as_str().is_empty()));
     }
 }

@@ -221,25 +221,16 @@ codes! {
 /// The most stalled placement groups that a server reports for one device.
 pub const MAX_STALLED_PGS: usize = 64;
 
-/// How much a finding matters.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Severity {
-    /// A notice; the cluster's health stays `ok`.
-    Info,
-    /// The cluster is `degraded`.
-    Warning,
-    /// The cluster is `critical`.
-    Critical,
-}
-
-impl Severity {
-    /// Returns the severity as the API spells it.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Info => "info",
-            Self::Warning => "warning",
-            Self::Critical => "critical",
-        }
+crate::spelled! {
+    /// How much a finding matters. The API has these words.
+    #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+    pub enum Severity {
+        /// A notice; the cluster's health stays `ok`.
+        Info = "info",
+        /// The cluster is `degraded`.
+        Warning = "warning",
+        /// The cluster is `critical`.
+        Critical = "critical",
     }
 }
 

@@ -31,5 +31,6 @@ pub mod rebuild_policy;
 #[cfg(feature = "grpc")]
 pub mod rpc;
 pub mod sizes_and_chunk_to_pg;
+mod spelled;
 #[cfg(any(test, feature = "testing"))]
 pub mod test_seed;

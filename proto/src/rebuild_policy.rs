@@ -1,30 +1,19 @@
 //! A pool's rebuild policy: the resync rate, and the spare space reserved for rebuilds. The operator sets it, the MDM
 //! stores it, and each device enforces it locally.
 
-use std::fmt;
-
 use crate::{pb, pg_config::MalformedMessage};
 
-/// When the resync rate limit applies.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum RebuildMode {
-    /// The rate limit never applies: resync runs at full speed.
-    Unlimited,
-    /// The resync rate limit always applies.
-    Limit,
-    /// Resync yields to applications: by measured contention, or by the operator's limits while they have IO.
-    #[default]
-    FavorAppIo,
-}
-
-impl RebuildMode {
-    /// Returns the rebuild throttling mode's name on the command line.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Unlimited => "unlimited",
-            Self::Limit => "limit",
-            Self::FavorAppIo => "favor-app-io",
-        }
+crate::spelled! {
+    /// When the resync rate limit applies. The command line has these words.
+    #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+    pub enum RebuildMode {
+        /// The rate limit never applies: resync runs at full speed.
+        Unlimited = "unlimited",
+        /// The resync rate limit always applies.
+        Limit = "limit",
+        /// Resync yields to applications: by measured contention, or by the operator's limits while they have IO.
+        #[default]
+        FavorAppIo = "favor-app-io",
     }
 }
 
@@ -46,12 +35,6 @@ impl RebuildMode {
             3 => Some(Self::FavorAppIo),
             _ => None,
         }
-    }
-}
-
-impl fmt::Display for RebuildMode {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.name())
     }
 }
 

@@ -1,35 +1,26 @@
 //! The four daemon roles, and the paths of their files in the Debian package.
 
-use std::{fmt, path::PathBuf};
+use std::path::PathBuf;
 
 use pflex_mdm::daemon_ports;
 use pflex_proto::pb::ComponentKind;
 
-/// A kind of daemon.
-#[derive(clap::ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Role {
-    /// Metadata manager.
-    Mdm,
-    /// Storage server.
-    Sds,
-    /// Storage client.
-    Sdc,
-    /// Console.
-    Mgmt,
+pflex_proto::spelled! {
+    /// A kind of daemon.
+    #[derive(clap::ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
+    pub(crate) enum Role {
+        /// Metadata manager.
+        Mdm = "mdm",
+        /// Storage server.
+        Sds = "sds",
+        /// Storage client.
+        Sdc = "sdc",
+        /// Console.
+        Mgmt = "mgmt",
+    }
 }
 
 impl Role {
-    pub(crate) const ALL: [Self; 4] = [Self::Mdm, Self::Sds, Self::Sdc, Self::Mgmt];
-
-    pub(crate) const fn as_str(self) -> &'static str {
-        match self {
-            Self::Mdm => "mdm",
-            Self::Sds => "sds",
-            Self::Sdc => "sdc",
-            Self::Mgmt => "mgmt",
-        }
-    }
-
     pub(crate) const fn kind(self) -> ComponentKind {
         match self {
             Self::Mdm => ComponentKind::Mdm,
@@ -65,11 +56,5 @@ impl Role {
     /// Returns the path of the configuration file that this daemon writes when it joins a cluster with `--join`.
     pub(crate) fn joined_config(self) -> PathBuf {
         self.system_data_dir().join(format!("{self}.toml"))
-    }
-}
-
-impl fmt::Display for Role {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.as_str())
     }
 }

@@ -13,17 +13,19 @@ use x509_parser::{extensions::GeneralName, parse_x509_certificate};
 
 const SCHEME: &str = "pflex://";
 
-/// The role of a process in its cluster.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub enum ProcessRole {
-    /// The certificate role of a metadata manager.
-    Mdm,
-    /// The certificate role of a storage server.
-    Sds,
-    /// The certificate role of a storage client.
-    Sdc,
-    /// Management console. Its process id is the id of the join token that it joined with.
-    Mgmt,
+pflex_proto::spelled! {
+    /// The role of a process in its cluster. Commands and certificates have these words.
+    #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+    pub enum ProcessRole {
+        /// The certificate role of a metadata manager.
+        Mdm = "mdm",
+        /// The certificate role of a storage server.
+        Sds = "sds",
+        /// The certificate role of a storage client.
+        Sdc = "sdc",
+        /// Management console. Its process id is the id of the join token that it joined with.
+        Mgmt = "mgmt",
+    }
 }
 
 impl ProcessRole {
@@ -47,22 +49,6 @@ impl ProcessRole {
             _ => None,
         }
     }
-
-    /// Returns the process role's spelling in commands and certificates.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Mdm => "mdm",
-            Self::Sds => "sds",
-            Self::Sdc => "sdc",
-            Self::Mgmt => "mgmt",
-        }
-    }
-}
-
-impl fmt::Display for ProcessRole {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.as_str())
-    }
 }
 
 /// The error for text that names no process role (MDM, SDS, SDC or console).
@@ -74,8 +60,7 @@ impl FromStr for ProcessRole {
     type Err = ParseRoleError;
 
     fn from_str(text: &str) -> Result<Self, ParseRoleError> {
-        let roles = [Self::Mdm, Self::Sds, Self::Sdc, Self::Mgmt];
-        roles.into_iter().find(|role| role.as_str() == text).ok_or_else(|| ParseRoleError(text.to_owned()))
+        Self::from_word(text).ok_or_else(|| ParseRoleError(text.to_owned()))
     }
 }
 

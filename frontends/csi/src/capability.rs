@@ -7,25 +7,16 @@ use crate::pb::{
     volume_capability::{AccessType, access_mode::Mode},
 };
 
-/// A file system that the driver can create, mount and grow.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum FileSystem {
-    Ext4,
-    Xfs,
+pflex_proto::spelled! {
+    /// A file system that the driver can create, mount and grow.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub(crate) enum FileSystem {
+        Ext4 = "ext4",
+        Xfs = "xfs",
+    }
 }
 
 impl FileSystem {
-    pub(crate) fn from_name(name: &str) -> Option<Self> {
-        [Self::Ext4, Self::Xfs].into_iter().find(|known| known.name() == name)
-    }
-
-    pub(crate) const fn name(self) -> &'static str {
-        match self {
-            Self::Ext4 => "ext4",
-            Self::Xfs => "xfs",
-        }
-    }
-
     /// The smallest volume that `mkfs` accepts with 4 KiB blocks and a journal.
     pub(crate) const fn minimum_bytes(self) -> u64 {
         match self {
@@ -67,7 +58,7 @@ impl Capability {
             let cause = "mounting a writable ext4 or XFS file system on several nodes corrupts it";
             return Err(invalid(format!("ReadWriteMany needs `volumeMode: Block`, because {cause}")));
         }
-        let file_system = FileSystem::from_name(&mount.fs_type);
+        let file_system = FileSystem::from_word(&mount.fs_type);
         if file_system.is_none() && !mount.fs_type.is_empty() {
             return Err(invalid(format!("file system {:?} is not supported; use ext4 or xfs", mount.fs_type)));
         }

@@ -39,18 +39,11 @@ pub struct StoreIdentity {
     pub store: StoreUuid,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Phase {
-    Creating,
-    Ready,
-}
-
-impl Phase {
-    const fn as_str(self) -> &'static str {
-        match self {
-            Self::Creating => "creating",
-            Self::Ready => "ready",
-        }
+pflex_proto::spelled! {
+    #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+    pub(super) enum Phase {
+        Creating = "creating",
+        Ready = "ready",
     }
 }
 
@@ -115,11 +108,7 @@ fn parse(text: &str) -> Option<(StoreIdentity, Phase)> {
         return None;
     }
     let mut lines = body.lines().skip(2);
-    let phase = match field::<String>(lines.next()?, "phase")?.as_str() {
-        "creating" => Phase::Creating,
-        "ready" => Phase::Ready,
-        _ => return None,
-    };
+    let phase = Phase::from_word(&field::<String>(lines.next()?, "phase")?)?;
     let cluster = ClusterId(field::<Uuid>(lines.next()?, "cluster")?);
     let node = MdmId(field(lines.next()?, "node")?);
     let store = StoreUuid(field::<Uuid>(lines.next()?, "store")?);

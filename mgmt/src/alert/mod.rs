@@ -7,22 +7,17 @@ mod rules;
 pub(crate) use raise_acknowledge_resolve::{AlertChange, AlertTracker};
 pub(crate) use rules::{Rule, findings, from_reasons};
 
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum Severity {
-    /// The severity of an alert that needs an operator's attention today.
-    Warning,
-    /// The severity of an alert when data is unavailable, or one more fault would make it so.
-    Critical,
+pflex_proto::spelled! {
+    #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+    pub(crate) enum Severity {
+        /// The severity of an alert that needs an operator's attention today.
+        Warning = "warning",
+        /// The severity of an alert when data is unavailable, or one more fault would make it so.
+        Critical = "critical",
+    }
 }
 
 impl Severity {
-    pub(crate) const fn as_str(self) -> &'static str {
-        match self {
-            Self::Warning => "warning",
-            Self::Critical => "critical",
-        }
-    }
-
     /// Parses a stored or reported alert severity; an unknown one counts as critical.
     pub(crate) fn parse(word: &str) -> Self {
         if word == "warning" { Self::Warning } else { Self::Critical }

@@ -14,28 +14,19 @@ use super::{Notification, webhook};
 /// console shows the alert's whole text.
 const MAX_CHARACTERS: usize = 1_000;
 
-/// The payload format in which alerts are posted to a webhook.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Format {
-    /// The whole alert as JSON, for receivers that are not chat services.
-    Json,
-    Slack,
-    GoogleChat,
-    Discord,
+pflex_proto::spelled! {
+    /// The payload format in which alerts are posted to a webhook.
+    #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+    pub(crate) enum Format {
+        /// The whole alert as JSON, for receivers that are not chat services.
+        Json = "json",
+        Slack = "slack",
+        GoogleChat = "google-chat",
+        Discord = "discord",
+    }
 }
 
 impl Format {
-    const ALL: [Self; 4] = [Self::Json, Self::Slack, Self::GoogleChat, Self::Discord];
-
-    pub(crate) const fn name(self) -> &'static str {
-        match self {
-            Self::Json => "json",
-            Self::Slack => "slack",
-            Self::GoogleChat => "google-chat",
-            Self::Discord => "discord",
-        }
-    }
-
     /// Detects the payload format from the chat service that the webhook URL belongs to.
     pub(super) fn detect(url: &Uri) -> Self {
         let host = url.host().unwrap_or_default().to_ascii_lowercase();
@@ -74,8 +65,10 @@ impl FromStr for Format {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let format = Self::ALL.into_iter().find(|format| format.name().eq_ignore_ascii_case(text));
-        format.ok_or_else(|| format!("`format` must be one of {}, got “{text}”", Self::ALL.map(Self::name).join(", ")))
+        Self::from_word(&text.to_ascii_lowercase()).ok_or_else(|| {
+            let formats = Self::ALL.map(Self::as_str).join(", ");
+            format!("`format` must be one of {formats}, got “{text}”")
+        })
     }
 }
 

@@ -29,15 +29,17 @@ const MAX_CONNECTIONS: usize = 4;
 /// Maximum subject length: mail clients show no more, and the body has the full text.
 const MAX_SUBJECT_CHARS: usize = 150;
 
-/// Transport security of the SMTP connection.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub(crate) enum Encryption {
-    /// Connect to the SMTP server in plain text, then require STARTTLS. Port 587.
-    StartTls,
-    /// Connect to the SMTP server with TLS from the start. Port 465.
-    Tls,
-    None,
+pflex_proto::spelled! {
+    /// Transport security of the SMTP connection. Users write these words.
+    #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+    #[serde(rename_all = "lowercase")]
+    pub(crate) enum Encryption {
+        /// Connect to the SMTP server in plain text, then require STARTTLS. Port 587.
+        StartTls = "starttls",
+        /// Connect to the SMTP server with TLS from the start. Port 465.
+        Tls = "tls",
+        None = "none",
+    }
 }
 
 /// The settings for sending alerts by e-mail: SMTP server, sender and recipients.
@@ -63,17 +65,6 @@ struct Login {
 impl std::fmt::Debug for Login {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{} with a password", self.user)
-    }
-}
-
-impl Encryption {
-    /// Returns the SMTP encryption mode's name as users write it.
-    pub(crate) const fn as_str(self) -> &'static str {
-        match self {
-            Self::StartTls => "starttls",
-            Self::Tls => "tls",
-            Self::None => "none",
-        }
     }
 }
 

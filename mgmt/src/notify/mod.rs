@@ -125,7 +125,7 @@ impl Notifier {
         if !url.is_empty() {
             http_client::parse_address(url)?;
         }
-        let format = format.map(Format::name).unwrap_or_default().to_owned();
+        let format = format.map(Format::as_str).unwrap_or_default().to_owned();
         self.store.put_setting(WEBHOOK_FORMAT, format).await.map_err(|error| error.to_string())?;
         self.set(NotificationChannel::Webhook, url.to_owned()).await
     }

@@ -45,7 +45,7 @@ pub(super) async fn post(
             let status = answer.status();
             let what_to_do = match status.as_u16() {
                 300..400 => ": redirects are not followed; configure the final URL".to_owned(),
-                400 | 422 => format!(": it may expect a format other than `{}`", format.name()),
+                400 | 422 => format!(": it may expect a format other than `{}`", format.as_str()),
                 _ => String::new(),
             };
             // A webhook post is retried only after a server error, a timeout or a rate limit.

@@ -169,8 +169,8 @@ pub(super) async fn samples(
         Ok(Query(params)) => params,
         Err(error) => return error_response(error.status(), &error.body_text()),
     };
-    let Some(metric) = Metric::ALL.into_iter().find(|metric| metric.name() == params.metric) else {
-        let names = Metric::ALL.map(Metric::name).join(", ");
+    let Some(metric) = Metric::from_word(&params.metric) else {
+        let names = Metric::ALL.map(Metric::as_str).join(", ");
         return error_response(StatusCode::BAD_REQUEST, &format!("`metric` must be one of {names}"));
     };
     let range_s = params.range_s.unwrap_or(3_600);

@@ -170,7 +170,7 @@ async fn history(app: &App) -> Part {
         let points = points
             .iter()
             .map(|point| json!({"at": formatting::time(point.at_s * 1_000), "mean": point.mean, "most": point.peak}));
-        all.insert(metric.name().to_owned(), json!({"points": points.collect::<Vec<_>>()}));
+        all.insert(metric.as_str().to_owned(), json!({"points": points.collect::<Vec<_>>()}));
     }
     Ok(json!(all).to_string().into())
 }

@@ -1,6 +1,6 @@
 //! `pflex cluster join-token`: single-use tokens with which a process on another host joins the cluster.
 
-use std::{fmt, path::Path, time::Duration};
+use std::{path::Path, time::Duration};
 
 use clap::{Subcommand, ValueEnum};
 use pflex_admin::{mdm_read, mdm_write};
@@ -26,27 +26,18 @@ use crate::{
 /// Lifetime of the join token that `pflex cluster certify` creates and uses immediately.
 const CERTIFY_TOKEN_TTL_MS: u64 = 60_000;
 
-/// The role of a joining process.
-#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::cli) enum RoleArg {
-    /// Metadata manager.
-    Mdm,
-    /// Storage server.
-    Sds,
-    /// Storage client.
-    Sdc,
-    /// Management console.
-    Mgmt,
-}
-
-impl fmt::Display for RoleArg {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Mdm => "mdm",
-            Self::Sds => "sds",
-            Self::Sdc => "sdc",
-            Self::Mgmt => "mgmt",
-        })
+pflex_proto::spelled! {
+    /// The role of a joining process.
+    #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
+    pub(in crate::cli) enum RoleArg {
+        /// Metadata manager.
+        Mdm = "mdm",
+        /// Storage server.
+        Sds = "sds",
+        /// Storage client.
+        Sdc = "sdc",
+        /// Management console.
+        Mgmt = "mgmt",
     }
 }
 

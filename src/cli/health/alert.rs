@@ -112,24 +112,16 @@ pub(crate) struct Mail {
     off: bool,
 }
 
-#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
-enum Encryption {
-    /// Upgrade the SMTP connection with STARTTLS; usually port 587.
-    Starttls,
-    /// Connect to the SMTP server with TLS; usually port 465.
-    Tls,
-    /// No encryption; for an SMTP server on the console's own host.
-    None,
-}
-
-impl Encryption {
-    /// The name of this SMTP encryption mode in the web console's API.
-    const fn api_name(self) -> &'static str {
-        match self {
-            Self::Starttls => "starttls",
-            Self::Tls => "tls",
-            Self::None => "none",
-        }
+pflex_proto::spelled! {
+    /// An SMTP encryption mode, with its name in the web console's API.
+    #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
+    enum Encryption {
+        /// Upgrade the SMTP connection with STARTTLS; usually port 587.
+        Starttls = "starttls",
+        /// Connect to the SMTP server with TLS; usually port 465.
+        Tls = "tls",
+        /// No encryption; for an SMTP server on the console's own host.
+        None = "none",
     }
 }
 
@@ -142,7 +134,7 @@ impl Mail {
         };
         let fields = [
             ("server", self.server.as_deref()),
-            ("encryption", self.encryption.map(Encryption::api_name)),
+            ("encryption", self.encryption.map(Encryption::as_str)),
             ("from", self.from.as_deref()),
             ("to", self.to.as_deref()),
             ("user", self.user.as_deref()),

@@ -233,7 +233,7 @@ fn policy_record(pool: &Pool) -> Record {
     };
     Record::named(&pool.name)
         .column("pool", "POOL", &pool.name)
-        .column("mode", "MODE", policy.mode.name())
+        .column("mode", "MODE", policy.mode.as_str())
         .column("rate", "RATE", rate)
         .hidden("bytes_per_second", policy.bytes_per_second)
         .column("concurrency", "CHUNKS", policy.concurrency)

@@ -40,16 +40,18 @@ use crate::{
 /// The cluster only adds names to the list, which must work during an outage too.
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(3);
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum State {
-    Blank,
-    /// A device that can be added with its data.
-    Device,
-    /// In the server's configuration.
-    Configured,
-    /// A device of another cluster.
-    Foreign,
-    Unusable,
+pflex_proto::spelled! {
+    #[derive(Clone, Copy, PartialEq, Eq)]
+    enum State {
+        Blank = "blank",
+        /// A device that can be added with its data.
+        Device = "has-device",
+        /// In the server's configuration.
+        Configured = "configured",
+        /// A device of another cluster.
+        Foreign = "foreign",
+        Unusable = "unusable",
+    }
 }
 
 /// What is known of this host's server and its cluster; nothing on a host that was just installed.
@@ -154,7 +156,7 @@ impl Host {
             .column("size_bytes", "SIZE", size.map(Value::Bytes))
             .column("model", "MODEL", disk.as_ref().and_then(|disk| text(&disk.model)))
             .column("serial", "SERIAL", disk.as_ref().and_then(|disk| text(&disk.serial)))
-            .column("state", "STATE", state.label())
+            .column("state", "STATE", state.as_str())
             .column("device", "DEVICE", device.map(|device| device.device.0).filter(|id| *id != 0))
             .column("sds", "SDS", device.and_then(|device| self.owner(&device)))
             .wide("cluster", "CLUSTER", device.map(|device| device.cluster.to_string()))
@@ -199,18 +201,6 @@ impl Host {
             let server = owner.map_or_else(|| format!("#{}", device.sds), ToOwned::to_owned);
             let cluster = if is_ours { "this cluster".to_owned() } else { format!("cluster {cluster}") };
             (State::Device, format!("from server {server} of {cluster}; adding it keeps its data"))
-        }
-    }
-}
-
-impl State {
-    const fn label(self) -> &'static str {
-        match self {
-            Self::Blank => "blank",
-            Self::Device => "has-device",
-            Self::Configured => "configured",
-            Self::Foreign => "foreign",
-            Self::Unusable => "unusable",
         }
     }
 }

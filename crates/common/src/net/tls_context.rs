@@ -36,25 +36,16 @@ use crate::{
     tls_pem_files::{self, TlsError},
 };
 
-/// A process's stage in the cluster's migration from plaintext to TLS.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum TlsMode {
-    /// Ports accept TLS and plaintext; outgoing connections are plaintext, since peers may not support TLS yet.
-    Accept,
-    /// Ports accept TLS and plaintext; outgoing connections to other hosts use TLS.
-    Use,
-    /// Ports reject plaintext from other hosts.
-    Require,
-}
-
-impl TlsMode {
-    /// Returns the TLS mode's spelling in configuration files.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Accept => "accept",
-            Self::Use => "use",
-            Self::Require => "require",
-        }
+pflex_proto::spelled! {
+    /// A process's stage in the cluster's migration from plaintext to TLS. Configuration files have these words.
+    #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+    pub enum TlsMode {
+        /// Ports accept TLS and plaintext; outgoing connections are plaintext, since peers may not support TLS yet.
+        Accept = "accept",
+        /// Ports accept TLS and plaintext; outgoing connections to other hosts use TLS.
+        Use = "use",
+        /// Ports reject plaintext from other hosts.
+        Require = "require",
     }
 }
 
@@ -85,12 +76,7 @@ impl FromStr for TlsMode {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        match text {
-            "accept" => Ok(Self::Accept),
-            "use" => Ok(Self::Use),
-            "require" => Ok(Self::Require),
-            other => Err(format!("unknown TLS mode `{other}`; expected one of accept, use, require")),
-        }
+        Self::from_word(text).ok_or_else(|| format!("unknown TLS mode `{text}`; expected one of accept, use, require"))
     }
 }
 

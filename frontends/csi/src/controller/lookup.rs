@@ -14,12 +14,14 @@ use uuid::Uuid;
 use super::{connection::Cluster, error::if_found};
 use crate::handle::Handle;
 
-/// What an id must refer to. The cluster has one kind of id for both; a writable snapshot counts as a volume, and
-/// so does a read-only standby volume.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
-    Volume,
-    Snapshot,
+pflex_proto::spelled! {
+    /// What an id must refer to. The cluster has one kind of id for both; a writable snapshot counts as a volume, and
+    /// so does a read-only standby volume.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub(super) enum Kind {
+        Volume = "volume",
+        Snapshot = "snapshot",
+    }
 }
 
 impl Kind {
@@ -30,15 +32,6 @@ impl Kind {
     /// Parses the id in a request.
     pub(super) fn handle(self, id: &str) -> Result<Option<Handle>, Status> {
         Handle::parse(&format!("{self} id"), id)
-    }
-}
-
-impl fmt::Display for Kind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Volume => "volume",
-            Self::Snapshot => "snapshot",
-        })
     }
 }
 

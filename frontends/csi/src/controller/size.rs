@@ -57,7 +57,7 @@ impl SizeRange {
 pub(super) fn minimum(capabilities: &[Capability]) -> (u64, &'static str) {
     let mounts = capabilities.iter().filter_map(|capability| capability.mount.as_ref());
     let file_systems = mounts.map(|mount| mount.file_system.unwrap_or(FileSystem::Ext4));
-    file_systems.map(|kind| (kind.minimum_bytes(), kind.name())).max().unwrap_or((BLOCK, "a volume"))
+    file_systems.map(|kind| (kind.minimum_bytes(), kind.as_str())).max().unwrap_or((BLOCK, "a volume"))
 }
 
 /// Rounds down to a size that a volume can have.

@@ -46,7 +46,7 @@ impl LockedVolume {
         let required = [(file_system == FileSystem::Xfs).then_some("nouuid"), record.access.read_only.then_some("ro")];
         let requested = record.access.mount_options.iter().map(String::as_str);
         let options: Vec<_> = ["defaults"].into_iter().chain(requested).chain(required.into_iter().flatten()).collect();
-        let arguments = ["-t", file_system.name(), "-o", &options.join(","), &device.path, &record.staging_path];
+        let arguments = ["-t", file_system.as_str(), "-o", &options.join(","), &device.path, &record.staging_path];
         let Err(status) = self.mount(&arguments).await else { return Ok(()) };
         if record.access.read_only && status.message().to_lowercase().contains("read-only") {
             // Skipping the replay by default would silently hide data that applications have synced.

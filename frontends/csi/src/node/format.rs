@@ -50,14 +50,14 @@ impl LockedVolume {
             return refuse("another client may be writing to it; unmap it there");
         } else if volume.size_bytes < file_system.minimum_bytes() {
             let minimum = format_size(file_system.minimum_bytes());
-            return refuse(&format!("{} needs at least {minimum}; expand the claim", file_system.name()));
+            return refuse(&format!("{} needs at least {minimum}; expand the claim", file_system.as_str()));
         }
         record.formatting = Some(device.attachment_id.clone());
         self.node.records.save(record).await?;
         self.mkfs(file_system, device, !is_retry).await?;
         record.formatting = None;
         self.node.records.save(record).await?;
-        info!(volume = volume.name, file_system = file_system.name(), "volume formatted");
+        info!(volume = volume.name, file_system = file_system.as_str(), "volume formatted");
         Ok(Content::Created(file_system))
     }
 
@@ -99,11 +99,11 @@ fn is_half_formatted(record: &Record, device: &Device) -> bool {
 }
 
 fn accept(found: &str, requested: Option<FileSystem>) -> Result<FileSystem, Status> {
-    let message = match (FileSystem::from_name(found), requested) {
+    let message = match (FileSystem::from_word(found), requested) {
         (Some(known), Some(requested)) if known != requested => {
             format!(
                 "it holds {found}, not {}; use a StorageClass or PersistentVolume with that fsType",
-                requested.name()
+                requested.as_str()
             )
         }
         (Some(known), _) => return Ok(known),

@@ -73,7 +73,7 @@ pub async fn run(options: Options, shutdown: Shutdown) -> Result<(), String> {
     let client_dir = std::path::absolute(&options.client_dir).map_err(|error| unusable(&options.client_dir, error))?;
     let node = Arc::new(Node {
         id: object_name(&options.client_name),
-        default_file_system: FileSystem::from_name(&options.default_fs_type).ok_or("unknown default file system")?,
+        default_file_system: FileSystem::from_word(&options.default_fs_type).ok_or("unknown default file system")?,
         sdc: Sdc::new(client_dir.clone()),
         attachments: Attachments::new(options.attach_root, client_dir),
         records: Records::open(&options.state_dir).map_err(|error| unusable(&options.state_dir, error))?,

@@ -95,7 +95,7 @@ impl Record {
     }
 
     pub(super) fn file_system(&self) -> Option<FileSystem> {
-        FileSystem::from_name(self.file_system.as_deref()?)
+        FileSystem::from_word(self.file_system.as_deref()?)
     }
 
     /// Whether the volume has the file system that a request names, if it names one.

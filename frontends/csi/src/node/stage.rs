@@ -167,7 +167,7 @@ impl LockedVolume {
         }
         let content = self.find_or_format(record, (device, volume), requested).await?;
         let (Content::Existing(file_system) | Content::Created(file_system)) = content;
-        record.file_system = Some(file_system.name().to_owned());
+        record.file_system = Some(file_system.as_str().to_owned());
         let may_grow = matches!(content, Content::Existing(_)) && is_writable(record);
         if may_grow && file_system == FileSystem::Ext4 && !mounts.has_device(device.number) {
             self.check_ext4(device).await?;

@@ -122,7 +122,7 @@ fn token_ids(secret: &Secret) -> BTreeMap<String, Option<u64>> {
 }
 
 pub(super) fn secret_name(options: &Options, role: Role) -> String {
-    format!("{}-join-{}", options.release, role.name())
+    format!("{}-join-{}", options.release, role.as_str())
 }
 
 /// Records the cluster's id in the MDMs' Secret. Fails with [`Error::Setup`] if the release has two clusters.

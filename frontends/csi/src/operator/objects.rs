@@ -9,32 +9,22 @@ use serde::Deserialize;
 pub(super) const COMPONENT_LABEL: &str = "app.kubernetes.io/component";
 pub(super) const REVISION_LABEL: &str = "controller-revision-hash";
 
-/// A kind of pod that joins the cluster.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Role {
-    Mdm,
-    Sds,
-    /// A client that serves NBD, in a StatefulSet.
-    Sdc,
-    Mgmt,
-    /// The client of a node, in a DaemonSet.
-    Client,
+pflex_proto::spelled! {
+    /// A kind of pod that joins the cluster. Its word is the value of the component label, and the last part of the
+    /// names of the role's objects.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+    pub(super) enum Role {
+        Mdm = "mdm",
+        Sds = "sds",
+        /// A client that serves NBD, in a StatefulSet.
+        Sdc = "sdc",
+        Mgmt = "mgmt",
+        /// The client of a node, in a DaemonSet.
+        Client = "client",
+    }
 }
 
 impl Role {
-    pub(super) const ALL: [Self; 5] = [Self::Mdm, Self::Sds, Self::Sdc, Self::Mgmt, Self::Client];
-
-    /// The value of the component label, and the last part of the names of the role's objects.
-    pub(super) const fn name(self) -> &'static str {
-        match self {
-            Self::Mdm => "mdm",
-            Self::Sds => "sds",
-            Self::Sdc => "sdc",
-            Self::Mgmt => "mgmt",
-            Self::Client => "client",
-        }
-    }
-
     pub(super) const fn kind(self) -> ComponentKind {
         match self {
             Self::Mdm => ComponentKind::Mdm,
@@ -134,7 +124,7 @@ impl Pod {
 
     pub(super) fn role(&self) -> Option<Role> {
         let label = self.metadata.labels.get(COMPONENT_LABEL)?;
-        Role::ALL.into_iter().find(|role| role.name() == label)
+        Role::from_word(label)
     }
 
     pub(super) const fn is_terminating(&self) -> bool {
@@ -155,7 +145,7 @@ impl Pod {
 
     /// The container of an MDM or server, if it is running.
     pub(super) fn daemon(&self) -> Option<&Container> {
-        self.running(self.role()?.name())
+        self.running(self.role()?.as_str())
     }
 
     /// Whether the init container `join` is running, or has failed and will run again.

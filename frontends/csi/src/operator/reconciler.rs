@@ -196,7 +196,7 @@ impl Reconciler {
         }
         if is_due || was_joining || !joining.is_empty() {
             let outcome = join_tokens::reconcile(&self.kubernetes, mdm, &self.options, view, role, &joining).await;
-            self.problems.report(&format!("provide the join tokens of {} pods", role.name()), outcome);
+            self.problems.report(&format!("provide the join tokens of {} pods", role.as_str()), outcome);
         }
     }
 

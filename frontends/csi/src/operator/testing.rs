@@ -15,15 +15,15 @@ use super::{
 
 /// A ready pod of the revision `old`, which has long been running.
 pub(super) fn pod(role: Role, number: u32) -> Pod {
-    let name = format!("r-{}-{number}", role.name());
+    let name = format!("r-{}-{number}", role.as_str());
     let running = |name: &str| json!({"name": name, "containerID": "first", "ready": true, "state": {"running": {}}});
     let pod = json!({
-        "metadata": {"name": name, "uid": name, "labels": {COMPONENT_LABEL: role.name(), REVISION_LABEL: "old"}},
+        "metadata": {"name": name, "uid": name, "labels": {COMPONENT_LABEL: role.as_str(), REVISION_LABEL: "old"}},
         "spec": {"nodeName": format!("node{number}")},
         "status": {
             "conditions": [{"type": "Ready", "status": "True"}],
             "initContainerStatuses": [{"name": "join", "state": {"terminated": {"exitCode": 0}}}],
-            "containerStatuses": [running(role.name()), running("operator")],
+            "containerStatuses": [running(role.as_str()), running("operator")],
         },
     });
     Pod { seen_for: Duration::from_secs(3_600), ..serde_json::from_value(pod).unwrap() }

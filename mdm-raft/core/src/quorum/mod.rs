@@ -76,25 +76,18 @@ pub enum MemberRole {
     Learner,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum MemberState {
-    Up,
-    Unreachable,
-    Stalled,
-    Unknown,
+pflex_proto::spelled! {
+    /// A member's state, with its value in the API.
+    #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+    pub enum MemberState {
+        Up = "up",
+        Unreachable = "unreachable",
+        Stalled = "stalled",
+        Unknown = "unknown",
+    }
 }
 
 impl MemberState {
-    /// Returns the value of the API.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Up => "up",
-            Self::Unreachable => "unreachable",
-            Self::Stalled => "stalled",
-            Self::Unknown => "unknown",
-        }
-    }
-
     /// Says why a member counts as down; `None` if it does not.
     pub const fn fault(self) -> Option<&'static str> {
         match self {
@@ -168,25 +161,16 @@ pub struct MdmNode {
     pub store: StoreUuid,
 }
 
-/// Whether this MDM is waiting to join the Raft group, is a member, or was removed.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum MemberStatus {
-    /// The MDM's store is new, or has not yet received the Raft log entry that adds it.
-    Waiting,
-    /// The MDM is in the Raft membership, as a voter or a learner.
-    Member,
-    /// The MDM was removed from the Raft membership.
-    Removed,
-}
-
-impl MemberStatus {
-    /// Returns this MDM's Raft membership status as a lowercase word.
-    pub const fn text(self) -> &'static str {
-        match self {
-            Self::Waiting => "waiting",
-            Self::Member => "member",
-            Self::Removed => "removed",
-        }
+pflex_proto::spelled! {
+    /// Whether this MDM is waiting to join the Raft group, is a member, or was removed.
+    #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+    pub enum MemberStatus {
+        /// The MDM's store is new, or has not yet received the Raft log entry that adds it.
+        Waiting = "waiting",
+        /// The MDM is in the Raft membership, as a voter or a learner.
+        Member = "member",
+        /// The MDM was removed from the Raft membership.
+        Removed = "removed",
     }
 }
 

@@ -249,7 +249,7 @@ fn health(group: &RaftGroup) -> Health {
         Some(why) => format!("Raft has stopped: {why}"),
         None => format!("last contact with a quorum {} ago", format_duration(silence)),
     };
-    Health::default().check("membership", member_status == MemberStatus::Member, member_status.text()).check(
+    Health::default().check("membership", member_status == MemberStatus::Member, member_status.as_str()).check(
         "quorum",
         failed.is_none() && silence < QUORUM_CONTACT_TIMEOUT,
         quorum,

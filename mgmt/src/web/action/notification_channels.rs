@@ -65,7 +65,7 @@ pub(super) const ACTIONS: &[Action] = &[
 
 async fn present_webhook(subject: &Subject<'_>) -> Result<Prefill, ActionError> {
     let notifier = &subject.app.notifier;
-    let format = notifier.webhook_format().await.map(Format::name).unwrap_or_default();
+    let format = notifier.webhook_format().await.map(Format::as_str).unwrap_or_default();
     Ok(Prefill::default().value("url", notifier.webhook().await).value("format", format))
 }
 

@@ -221,7 +221,7 @@ fn query(names: &[&str], columns: &[Column]) -> Value {
                 json!({"anyOf": [choice(vec!["json", "csv"]), {"type": "string", "maxLength": 0}]}),
             ),
             "volume" => ("Only those of this volume, which may have been deleted", text()),
-            "metric" => ("The metric", choice(Metric::ALL.map(Metric::name).to_vec())),
+            "metric" => ("The metric", choice(Metric::ALL.map(Metric::as_str).to_vec())),
             "range_s" => ("How many seconds to look back; 3600 by default", u64::schema()),
             "object" => ("The object's kind and name, like `volume db`", text()),
             _ => ("", text()),

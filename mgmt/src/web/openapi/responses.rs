@@ -92,7 +92,7 @@ responses! {
     HistoryPoint(sample: &object_history::Sample) {
         "at": Timestamp = Timestamp(sample.at_s * 1_000),
         // Values are stored in single precision; further digits would be noise.
-        (metric.name()) for metric in OBJECT_METRICS: Option<f64> =
+        (metric.as_str()) for metric in OBJECT_METRICS: Option<f64> =
             sample.values.get(metric).map(|value| (value * 1_000.0).round() / 1_000.0),
     }
     Explanation(why: &pb::Explanation) {

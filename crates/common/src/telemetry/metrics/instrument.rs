@@ -8,17 +8,19 @@ use super::{Labels, Measure, REGISTRY};
 /// The attribute that identifies a volume. Per-volume series are summed when there are too many of them.
 pub const VOLUME: &str = "pflex.volume.id";
 
-/// The kind of a metric instrument, as in OpenTelemetry.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Kind {
-    /// A metric whose value only increases.
-    Counter,
-    /// A metric whose value rises and falls, and can be summed over several series.
-    UpDownCounter,
-    /// A metric that reports a current value, which cannot be summed over series.
-    Gauge,
-    /// A metric that reports a distribution of values over buckets.
-    Histogram,
+pflex_proto::spelled! {
+    /// The kind of a metric instrument, as in OpenTelemetry.
+    #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+    pub enum Kind {
+        /// A metric whose value only increases.
+        Counter = "counter",
+        /// A metric whose value rises and falls, and can be summed over several series.
+        UpDownCounter = "up-down counter",
+        /// A metric that reports a current value, which cannot be summed over series.
+        Gauge = "gauge",
+        /// A metric that reports a distribution of values over buckets.
+        Histogram = "histogram",
+    }
 }
 
 impl Kind {
@@ -28,17 +30,6 @@ impl Kind {
             Self::Counter | Self::Histogram => true,
             Self::UpDownCounter | Self::Gauge => false,
         }
-    }
-}
-
-impl fmt::Display for Kind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Counter => "counter",
-            Self::UpDownCounter => "up-down counter",
-            Self::Gauge => "gauge",
-            Self::Histogram => "histogram",
-        })
     }
 }
 

@@ -1,27 +1,17 @@
 //! Audit events: who changed what and when, and what failed.
 
-use std::fmt;
-
 use pflex_proto::ids::{LogTime, Revision};
 
-/// The severity of an audit event.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Severity {
-    /// An audit event about a configuration change or a recovery.
-    Info,
-    /// An audit event about a failure despite which the cluster keeps serving.
-    Warning,
-    /// An audit event that reports unavailable data.
-    Critical,
-}
-
-impl fmt::Display for Severity {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Info => "info",
-            Self::Warning => "warning",
-            Self::Critical => "critical",
-        })
+pflex_proto::spelled! {
+    /// The severity of an audit event.
+    #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+    pub enum Severity {
+        /// An audit event about a configuration change or a recovery.
+        Info = "info",
+        /// An audit event about a failure despite which the cluster keeps serving.
+        Warning = "warning",
+        /// An audit event that reports unavailable data.
+        Critical = "critical",
     }
 }
 

@@ -14,51 +14,30 @@ impl fmt::Display for JobId {
     }
 }
 
-/// Whether a pool's background job is a rebuild, a drain or a rebalance.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum JobKind {
-    /// A job that resyncs a pool's missing replicas.
-    Rebuild,
-    /// A job that moves replicas off draining devices.
-    Drain,
-    /// A job that moves replicas to devices that hold less than their share.
-    Rebalance,
-}
-
-impl JobKind {
-    /// Every kind of job that resyncs or moves replicas.
-    pub const ALL: [Self; 3] = [Self::Rebuild, Self::Drain, Self::Rebalance];
-}
-
-impl fmt::Display for JobKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Rebuild => "rebuild",
-            Self::Drain => "drain",
-            Self::Rebalance => "rebalance",
-        })
+pflex_proto::spelled! {
+    /// Whether a pool's background job is a rebuild, a drain or a rebalance.
+    #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+    pub enum JobKind {
+        /// A job that resyncs a pool's missing replicas.
+        Rebuild = "rebuild",
+        /// A job that moves replicas off draining devices.
+        Drain = "drain",
+        /// A job that moves replicas to devices that hold less than their share.
+        Rebalance = "rebalance",
     }
 }
 
-/// The state of a rebuild, drain or rebalance job.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum JobState {
-    /// No replica is being resynced or moved, for example because its device is down or its placement group (PG) has no
-    /// primary.
-    Waiting,
-    /// The job is running: at least one replica is being resynced, or is about to be.
-    Running,
-    /// The job is done: every PG of the pool is fully redundant, or all planned replica moves are complete.
-    Done,
-}
-
-impl fmt::Display for JobState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Waiting => "waiting",
-            Self::Running => "running",
-            Self::Done => "done",
-        })
+pflex_proto::spelled! {
+    /// The state of a rebuild, drain or rebalance job.
+    #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+    pub enum JobState {
+        /// No replica is being resynced or moved, for example because its device is down or its placement group (PG)
+        /// has no primary.
+        Waiting = "waiting",
+        /// The job is running: at least one replica is being resynced, or is about to be.
+        Running = "running",
+        /// The job is done: every PG of the pool is fully redundant, or all planned replica moves are complete.
+        Done = "done",
     }
 }
 

@@ -12,7 +12,7 @@ use pflex_proto::{
 
 use super::{
     Row, RowError, decode_value, encode_value, invalid_field,
-    key_encoding::{keyed, parse_key},
+    key_encoding::{invalid_key, keyed, parse_key},
     optional, proto,
 };
 use crate::state::{
@@ -54,58 +54,24 @@ pub enum ConfigRow {
     DataLosses(Vec<DataLoss>),
 }
 
-/// Identifies a row of the MDM state's `config` table. The stored key is the text form.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-#[allow(missing_docs, reason = "as `ConfigRow`")]
-pub enum ConfigKey {
-    Cluster,
-    Counters,
-    Position,
-    TokenChain,
-    Settings,
-    EvictionHold,
-    MdmStores,
-    RemovedMdms,
-    SpareMdms,
-    HostPolicy,
-    RemovedHosts,
-    FormerMdms,
-    DataLosses,
-}
-
-impl ConfigKey {
-    const ALL: [Self; 13] = [
-        Self::Cluster,
-        Self::Counters,
-        Self::Position,
-        Self::TokenChain,
-        Self::Settings,
-        Self::EvictionHold,
-        Self::MdmStores,
-        Self::RemovedMdms,
-        Self::SpareMdms,
-        Self::HostPolicy,
-        Self::RemovedHosts,
-        Self::FormerMdms,
-        Self::DataLosses,
-    ];
-
-    const fn text(self) -> &'static str {
-        match self {
-            Self::Cluster => "cluster",
-            Self::Counters => "counters",
-            Self::Position => "position",
-            Self::TokenChain => "token-chain",
-            Self::Settings => "settings",
-            Self::EvictionHold => "eviction-hold",
-            Self::MdmStores => "mdm-stores",
-            Self::RemovedMdms => "removed-mdms",
-            Self::SpareMdms => "spare-mdms",
-            Self::HostPolicy => "host-policy",
-            Self::RemovedHosts => "removed-hosts",
-            Self::FormerMdms => "former-mdms",
-            Self::DataLosses => "data-losses",
-        }
+pflex_proto::spelled! {
+    /// Identifies a row of the MDM state's `config` table. The stored key is the text form.
+    #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+    #[allow(missing_docs, reason = "as `ConfigRow`")]
+    pub enum ConfigKey {
+        Cluster = "cluster",
+        Counters = "counters",
+        Position = "position",
+        TokenChain = "token-chain",
+        Settings = "settings",
+        EvictionHold = "eviction-hold",
+        MdmStores = "mdm-stores",
+        RemovedMdms = "removed-mdms",
+        SpareMdms = "spare-mdms",
+        HostPolicy = "host-policy",
+        RemovedHosts = "removed-hosts",
+        FormerMdms = "former-mdms",
+        DataLosses = "data-losses",
     }
 }
 
@@ -140,7 +106,7 @@ impl Row for ConfigRow {
     }
 
     fn encode_key(key: ConfigKey) -> Vec<u8> {
-        key.text().as_bytes().to_vec()
+        key.as_str().as_bytes().to_vec()
     }
 
     fn encode(&self) -> Vec<u8> {
@@ -209,8 +175,8 @@ impl Row for ConfigRow {
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
         let key = ConfigKey::ALL
             .into_iter()
-            .find(|known| known.text().as_bytes() == key)
-            .ok_or_else(|| RowError::Key { key: key.to_vec() })?;
+            .find(|known| known.as_str().as_bytes() == key)
+            .ok_or_else(|| invalid_key(key))?;
         Ok(match key {
             ConfigKey::Cluster => {
                 let row: proto::Cluster = decode_value(value)?;

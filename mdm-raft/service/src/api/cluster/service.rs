@@ -86,7 +86,7 @@ impl Cluster for Api {
             id: identity.node.get(),
             store: identity.store.as_bytes().to_vec(),
             addresses: Some(self.addresses().clone()),
-            standing: self.group().member_status().text().to_owned(),
+            standing: self.group().member_status().as_str().to_owned(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             command_version: COMMAND_VERSION,
             cluster_generation: Some(self.group().generation().get()),

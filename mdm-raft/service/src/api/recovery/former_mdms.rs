@@ -57,7 +57,7 @@ async fn stop(api: &Api, address: &str) -> Option<Finding> {
     let is_former = match found.cluster_generation {
         Some(generation) => (1..request.cluster_generation).contains(&generation),
         // The restored cluster has no member of such a release.
-        None => found.standing == MemberStatus::Member.text(),
+        None => found.standing == MemberStatus::Member.as_str(),
     };
     if !is_former || found.cluster_id != request.cluster_id {
         return None;

@@ -379,8 +379,7 @@ async fn present_policy(subject: &Subject<'_>) -> Result<Prefill, ActionError> {
 
 async fn set_policy(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let mode = |params: &ActionParams, name: &str| {
-        let modes = [RebuildMode::FavorAppIo, RebuildMode::Limit, RebuildMode::Unlimited];
-        let found = modes.into_iter().find(|mode| mode.name() == params.raw(name).trim());
+        let found = RebuildMode::from_word(params.raw(name).trim());
         found.ok_or_else(|| ActionError::field(name, "must be favor-app-io, limit or unlimited"))
     };
     let pool = params.text("pool")?;

@@ -156,24 +156,15 @@ pub struct SecretRow {
     pub last_expiry: Option<LogTime>,
 }
 
-/// The type of a cluster component: MDM, server, client or web console.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-#[allow(missing_docs, reason = "the names of the four processes")]
-pub enum Kind {
-    Mdm,
-    Sds,
-    Sdc,
-    Mgmt,
-}
-
-impl fmt::Display for Kind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Mdm => "mdm",
-            Self::Sds => "sds",
-            Self::Sdc => "sdc",
-            Self::Mgmt => "mgmt",
-        })
+pflex_proto::spelled! {
+    /// The type of a cluster component: MDM, server, client or web console.
+    #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+    #[allow(missing_docs, reason = "the names of the four processes")]
+    pub enum Kind {
+        Mdm = "mdm",
+        Sds = "sds",
+        Sdc = "sdc",
+        Mgmt = "mgmt",
     }
 }
 

@@ -3,8 +3,6 @@
 pub(super) mod metric_history;
 pub(super) mod scrub;
 
-use std::fmt;
-
 use pflex_base::display::format_ms;
 use pflex_proto::ids::{LogTime, Revision, SdsId, VolumeId};
 
@@ -19,15 +17,17 @@ const FAILURES_WITHOUT_DELAY: u32 = 3;
 /// Readmission delay for the first failure beyond `FAILURES_WITHOUT_DELAY`. Each further failure doubles it.
 const FIRST_DELAY_MS: u64 = 1_000;
 
-/// A component's status according to its heartbeats. Only transitions are logged.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Status {
-    /// The component's heartbeats are arriving.
-    Active,
-    /// The component's heartbeat is overdue.
-    Stale,
-    /// Heartbeats have timed out, or the component was declared down.
-    Down,
+pflex_proto::spelled! {
+    /// A component's status according to its heartbeats. Only transitions are logged.
+    #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+    pub enum Status {
+        /// The component's heartbeats are arriving.
+        Active = "ACTIVE",
+        /// The component's heartbeat is overdue.
+        Stale = "STALE",
+        /// Heartbeats have timed out, or the component was declared down.
+        Down = "DOWN",
+    }
 }
 
 impl Status {
@@ -38,16 +38,6 @@ impl Status {
             Self::Stale => "stale",
             Self::Down => "down",
         }
-    }
-}
-
-impl fmt::Display for Status {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Active => "ACTIVE",
-            Self::Stale => "STALE",
-            Self::Down => "DOWN",
-        })
     }
 }
 
