@@ -6,8 +6,8 @@ use crate::{
         MapChange, MapEvent, ObjectRef, State,
         erasure::scheme_message,
         model::{
-            Access, Addresses, BarrierPurpose, Device, Domain, Mapping, OpenBarrier, Pg, Pool, Sdc, Sds, TokenMode,
-            Volume, VolumeData, VolumeTree, WritePolicy,
+            Access, Addresses, BarrierPurpose, Device, Domain, Mapping, OpenBarrier, Pg, Pool, Sdc, Sds, Volume,
+            VolumeData, VolumeTree, WritePolicy,
         },
     },
 };
@@ -172,10 +172,6 @@ pub fn volume<'a>(
     mappings: impl Iterator<Item = &'a Mapping>,
     barrier: Option<OpenBarrier>,
 ) -> pb::Volume {
-    let token_mode = match volume.token_mode {
-        TokenMode::Lease => pb::TokenMode::Lease,
-        TokenMode::PerIo => pb::TokenMode::PerIo,
-    };
     pb::Volume {
         id: volume.id.get(),
         name: volume.name.clone(),
@@ -184,7 +180,7 @@ pub fn volume<'a>(
         vtree_id: volume.vtree.get(),
         layer_id: volume.layer.get(),
         epoch: volume.epoch.get(),
-        token_mode: token_mode.into(),
+        token_mode: pb::TokenMode::from(volume.token_mode).into(),
         mappings: mappings.map(mapping).collect(),
         created_at_ms: volume.created_wall_ms,
         without_data: volume.data == VolumeData::Missing,

@@ -20,7 +20,7 @@ use crate::{
         ByteOffset, ClusterId, DeviceId, Generation, Incarnation, KeyId, LogTime, OperationId, ProcessId, SdcId,
         TokenId, VolumeEpoch, VolumeId,
     },
-    wire_enum, wire_fields,
+    pb, wire_enum, wire_fields,
 };
 
 /// Format version of an IO token that is not bound to a single operation (has no [`Plan`]).
@@ -59,6 +59,15 @@ pub enum TokenMode {
     PerIo,
 }
 wire_enum!(TokenMode { Lease = 1, PerIo = 2 });
+
+impl From<TokenMode> for pb::TokenMode {
+    fn from(mode: TokenMode) -> Self {
+        match mode {
+            TokenMode::Lease => Self::Lease,
+            TokenMode::PerIo => Self::PerIo,
+        }
+    }
+}
 
 /// Binds a per-io token to one operation on one incarnation of one device.
 ///

@@ -1,6 +1,6 @@
 //! Converts a map, or the difference between two maps, back into protobuf messages, for the processes that store it.
 
-use pflex_proto::{auth::io_token::TokenMode, pb};
+use pflex_proto::pb;
 
 use super::{
     Access, ClusterMap, DeviceInfo, Mapping, PoolInfo, SdcInfo, SdsInfo, Table, TableKey, TreeInfo, VolumeInfo,
@@ -166,10 +166,6 @@ impl From<&VolumeInfo> for pb::Volume {
 
 /// Converts a volume to its protobuf message, without its snapshot layers and mappings.
 pub(super) fn plain_volume(volume: &VolumeInfo) -> pb::Volume {
-    let token_mode = match volume.token_mode {
-        TokenMode::Lease => pb::TokenMode::Lease,
-        TokenMode::PerIo => pb::TokenMode::PerIo,
-    };
     pb::Volume {
         id: volume.id.0,
         name: volume.name.clone(),
@@ -178,7 +174,7 @@ pub(super) fn plain_volume(volume: &VolumeInfo) -> pb::Volume {
         vtree_id: volume.vtree.0,
         layer_id: volume.layer.0,
         epoch: volume.epoch.0,
-        token_mode: token_mode.into(),
+        token_mode: pb::TokenMode::from(volume.token_mode).into(),
         created_at_ms: volume.created_at_ms,
         wrapped_key: volume.wrapped_key.clone(),
         // Listed, so that a new property does not compile until the servers' catalogs keep it.

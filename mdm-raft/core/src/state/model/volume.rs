@@ -1,26 +1,11 @@
 //! Volumes and their mappings to clients.
 
+pub use pflex_base::map::Access;
 use pflex_base::map::MappingIdentity;
+pub use pflex_proto::auth::io_token::TokenMode;
 use pflex_proto::ids::{ByteCount, LayerId, LogTime, PoolId, SdcId, VolumeEpoch, VolumeId, VtreeId};
 
 use super::{BarrierId, PolicyId, Tick};
-
-/// How IO on a volume is authorised (safety rules S20, S21).
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum TokenMode {
-    /// An IO token is valid for any IO until it expires.
-    Lease,
-    /// An IO token is valid for a single request.
-    PerIo,
-}
-
-/// What a volume mapping allows its client to do.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[allow(missing_docs, reason = "the names say it")]
-pub enum Access {
-    ReadOnly,
-    ReadWrite,
-}
 
 /// Protects a snapshot from deletion until a deadline. Log time may jump by 30 days and a wall clock can be set, so
 /// both clocks must have passed the deadline.

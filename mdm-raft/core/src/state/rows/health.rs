@@ -5,7 +5,7 @@ use pflex_proto::ids::{LogTime, Revision, SdsId, VolumeId};
 use super::{
     Row, RowError, decode_value, encode_value, invalid_field,
     key_encoding::{keyed, parse_key},
-    nodes::{kind_code, kind_of},
+    nodes::kind_of,
     proto,
 };
 use crate::state::model::{
@@ -115,7 +115,7 @@ impl Row for HeartbeatLog {
 
     fn encode(&self) -> Vec<u8> {
         let sample = |sample: &Heartbeats| proto::HeartbeatSample {
-            kind: kind_code(sample.component.kind),
+            kind: sample.component.kind.code(),
             id: sample.component.id,
             reports: sample.reports,
             longest_gap_ms: sample.longest_gap_ms,

@@ -8,28 +8,13 @@ use super::{
 };
 use crate::state::model::{Component, HistoryRow, Kind, Node};
 
-pub(super) const fn kind_code(kind: Kind) -> u32 {
-    match kind {
-        Kind::Mdm => 1,
-        Kind::Sds => 2,
-        Kind::Sdc => 3,
-        Kind::Mgmt => 4,
-    }
-}
-
 pub(super) fn kind_of(code: u32) -> Result<Kind, RowError> {
-    Ok(match code {
-        1 => Kind::Mdm,
-        2 => Kind::Sds,
-        3 => Kind::Sdc,
-        4 => Kind::Mgmt,
-        other => return Err(invalid_field("component kind", other)),
-    })
+    Kind::from_code(code).ok_or_else(|| invalid_field("component kind", code))
 }
 
 impl KeyPart for Component {
     fn write(self, key: &mut Vec<u8>) {
-        (kind_code(self.kind), self.id).write(key);
+        (self.kind.code(), self.id).write(key);
     }
 
     fn read(reader: &mut KeyReader<'_>) -> Result<Self, RowError> {
@@ -43,7 +28,7 @@ impl Row for Node {
 
     fn encode(&self) -> Vec<u8> {
         encode_value(&proto::Node {
-            kind: kind_code(self.component.kind),
+            kind: self.component.kind.code(),
             name: self.name.clone(),
             registration: Some((&self.registration).into()),
         })

@@ -6,11 +6,11 @@ use pflex_mdm_core::{
     command::{Answer, Body, proto},
     state::{
         State,
-        model::{Access, IoToken, Link, TokenMode, TokenUse as Used},
+        model::{Access, IoToken, Link, TokenUse as Used},
     },
 };
 use pflex_proto::{
-    auth::io_token::{self, Rights, Secret, Token},
+    auth::io_token::{Rights, Secret, Token},
     grpc_error_status::{self, Reason},
     ids::{ClusterId, KeyId, SdsId, TokenId, VolumeId},
     pb::{
@@ -233,10 +233,7 @@ fn sign(state: &State, cluster: ClusterId, record: &IoToken) -> Option<IssuedTok
         volume_epoch: record.volume_epoch,
         issued: record.issued,
         expires: record.expires,
-        mode: match record.mode {
-            TokenMode::Lease => io_token::TokenMode::Lease,
-            TokenMode::PerIo => io_token::TokenMode::PerIo,
-        },
+        mode: record.mode,
         plan: record.plan,
     };
     let (signed, key) = secret.sign(&token);

@@ -24,7 +24,7 @@ use pflex_proto::{
 };
 use tonic::Status;
 
-use super::joining::{component_kind, process_role};
+use super::joining::process_role;
 use crate::{
     api::{
         Api,
@@ -32,6 +32,7 @@ use crate::{
             access_control::Caller,
             users::{created_id, is_past},
         },
+        convert,
     },
     daemon_ports,
 };
@@ -60,7 +61,7 @@ impl Api {
         let create = |role| {
             let of_server = |text: &String| if role == ProcessRole::Sds { text.clone() } else { String::new() };
             Body::CreateJoinToken(proto::CreateJoinToken {
-                part: component_kind(role).into(),
+                part: convert::kind(role).into(),
                 name: String::new(),
                 domain: of_server(&request.domain),
                 fault_set: of_server(&request.fault_set),

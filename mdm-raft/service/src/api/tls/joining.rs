@@ -32,7 +32,7 @@ use crate::{
             access_control::{Caller, CallerIdentity},
             users::{created_id, remaining_ms_by_both_clocks},
         },
-        error,
+        convert, error,
     },
     certificate_authority::{CERTIFICATE_VALIDITY, PublicKey, Signer, verify_ignoring_time},
 };
@@ -72,7 +72,7 @@ impl Joining for Api {
         let list = |state: &State| {
             let rows = state.auth().all_join_tokens().map(|token| pb::JoinTokenRow {
                 id: token.id.0,
-                kind: component_kind(token.part).into(),
+                kind: convert::kind(token.part).into(),
                 name: token.name.clone(),
                 domain: token.domain.clone(),
                 fault_set: token.fault_set.clone(),
@@ -118,7 +118,7 @@ impl Joining for Api {
         let mut join = proto::Join {
             token: token.0,
             hash: secret.hash().to_vec(),
-            part: component_kind(role).into(),
+            part: convert::kind(role).into(),
             name: request.name,
             public_key: request.public_key,
             mdm: (role == ProcessRole::Mdm).then(|| proto::MdmStore { id: self.unused_mdm_id(), store: request.store }),
@@ -447,14 +447,5 @@ pub(crate) const fn process_role(kind: ComponentKind) -> Option<ProcessRole> {
         ComponentKind::Sdc => Some(ProcessRole::Sdc),
         ComponentKind::Mgmt => Some(ProcessRole::Mgmt),
         ComponentKind::Unspecified => None,
-    }
-}
-
-pub(crate) const fn component_kind(part: ProcessRole) -> ComponentKind {
-    match part {
-        ProcessRole::Mdm => ComponentKind::Mdm,
-        ProcessRole::Sds => ComponentKind::Sds,
-        ProcessRole::Sdc => ComponentKind::Sdc,
-        ProcessRole::Mgmt => ComponentKind::Mgmt,
     }
 }

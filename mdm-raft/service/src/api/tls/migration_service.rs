@@ -190,7 +190,7 @@ impl Api {
 
 const fn kind(process: &Process) -> ComponentKind {
     match process {
-        Process::Member(part, _) => super::joining::component_kind(*part),
+        Process::Member(part, _) => crate::api::convert::kind(*part),
         Process::Console(_) => ComponentKind::Mgmt,
     }
 }

@@ -7,7 +7,7 @@ use pflex_mdm_core::{
     command::proto::{self, backup_command::Action},
     state::{
         State,
-        model::{BackupJob, BackupJobKind, BackupJobResult, JobId, TokenMode},
+        model::{BackupJob, BackupJobKind, BackupJobResult, JobId},
     },
 };
 use pflex_proto::{
@@ -140,10 +140,6 @@ fn assignment(state: &State, job: &BackupJob) -> Option<pb::BackupAssignment> {
             base_name: base.map(|base| base.name.clone()).unwrap_or_default(),
             base_volume_id: base.map_or(0, |base| base.snapshot.get()),
         });
-        let token_mode = match volume.token_mode {
-            TokenMode::Lease => pb::TokenMode::Lease,
-            TokenMode::PerIo => pb::TokenMode::PerIo,
-        };
         let settings = state
             .volume(volume.origin)
             .map(|it| pb::VolumeSettings { backup_schedule: String::new(), ..state.volumes().settings_of(it) });
@@ -155,7 +151,7 @@ fn assignment(state: &State, job: &BackupJob) -> Option<pb::BackupAssignment> {
             data_bytes: 0,
             wrapped_key: internal.wrapped_key.clone(),
             incremental: base.is_some(),
-            token_mode: token_mode.into(),
+            token_mode: pb::TokenMode::from(volume.token_mode).into(),
             settings: settings.filter(|it| it.encoded_len() > 0 && settings_bytes <= MAX_SETTINGS_BYTES),
         }));
     }

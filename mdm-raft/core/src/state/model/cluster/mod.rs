@@ -6,6 +6,8 @@ pub(super) mod settings;
 
 use std::{collections::BTreeMap, fmt};
 
+/// The type of a cluster component is the role of its process: MDM, server, client or web console.
+pub use pflex_base::certificate::ProcessRole as Kind;
 use pflex_proto::ids::{
     ClientId, ClusterGeneration, ClusterId, DeviceId, DomainId, FaultSetId, KeyId, LogTime, MdmId, PoolId, Revision,
     SdcId, SdsId, StoreUuid, TokenId, VolumeId,
@@ -154,18 +156,6 @@ pub struct SecretRow {
     pub secret: Secret,
     /// When the last IO token signed with this secret expires; `None` until the secret is retired.
     pub last_expiry: Option<LogTime>,
-}
-
-pflex_proto::spelled! {
-    /// The type of a cluster component: MDM, server, client or web console.
-    #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-    #[allow(missing_docs, reason = "the names of the four processes")]
-    pub enum Kind {
-        Mdm = "mdm",
-        Sds = "sds",
-        Sdc = "sdc",
-        Mgmt = "mgmt",
-    }
 }
 
 /// Identifies a component. Ids are counted per kind, except that MDMs and consoles share one counter.
