@@ -108,16 +108,11 @@ pub fn sdc(sdc: &Sdc) -> pb::Sdc {
 }
 
 pub fn pg(pg: &Pg) -> pb::Pg {
-    let member = |member: &pflex_proto::ids::Member| pb::Member {
-        device_id: member.device.get(),
-        sds_id: member.sds.get(),
-        incarnation: member.incarnation.get(),
-    };
     pb::Pg {
-        id: Some(pb::PgId { pool_id: pg.id.pool.get(), index: pg.id.index.get() }),
+        id: Some(pg.id.into()),
         epoch: pg.config.epoch.get(),
         primary_device_id: pg.config.primary.map_or(0, DeviceId::get),
-        in_sync: pg.config.in_sync.iter().map(member).collect(),
+        in_sync: pg.config.in_sync.iter().copied().map(pb::Member::from).collect(),
         replica_device_ids: pg.replicas.iter().map(|device| device.get()).collect(),
         volatility: pg.config.volatility.get(),
         forced: pg.forced,

@@ -121,6 +121,14 @@ impl State {
         }
     }
 
+    pub(super) fn is_registered(&self, component: Component) -> bool {
+        match component.kind {
+            Kind::Sds => self.sds.contains(component.id.into()),
+            Kind::Sdc => self.sdcs.contains(component.id.into()),
+            Kind::Mdm | Kind::Mgmt => self.nodes.contains(component),
+        }
+    }
+
     /// The device with this id.
     pub fn device(&self, id: DeviceId) -> Option<&Device> {
         self.devices.get(id)

@@ -134,6 +134,11 @@ pub(crate) const fn kind(kind: Kind) -> pb::ComponentKind {
     }
 }
 
+/// Converts a PG member in a request to its Raft command form.
+pub(crate) const fn command_member(member: pb::Member) -> proto::Member {
+    proto::Member { device_id: member.device_id, sds_id: member.sds_id, incarnation: member.incarnation }
+}
+
 /// Converts a request's addresses to their Raft command form.
 pub(crate) fn command_addresses(addresses: pb::Addresses) -> proto::Addresses {
     let pb::Addresses { data, control, management, raft, api, nbd } = addresses;

@@ -18,11 +18,6 @@ impl Placement for Api {
     async fn reconfigure(&self, request: Request<ReconfigureRequest>) -> Result<Response<ReconfigureReply>, Status> {
         let request = request.into_inner();
         self.check_caller_identity(ProcessRole::Sds, request.sds_id)?;
-        let member = |member: pb::Member| proto::Member {
-            device_id: member.device_id,
-            sds_id: member.sds_id,
-            incarnation: member.incarnation,
-        };
         let ids: Vec<PgId> = request.proposals.iter().map(|it| (&it.pg.unwrap_or_default()).into()).collect();
         let deferred = self.deferred_evictions(&request);
         if !deferred.is_empty() && deferred.iter().all(|is_deferred| *is_deferred) {
@@ -41,12 +36,12 @@ impl Placement for Api {
                     pool_id: pg.pool_id,
                     index: pg.index,
                     expected_epoch: proposal.expected_epoch,
-                    in_sync: proposal.in_sync.into_iter().map(member).collect(),
+                    in_sync: proposal.in_sync.into_iter().map(convert::command_member).collect(),
                     primary_device_id: proposal.primary_device_id,
                     activate: proposal.activate,
                     lost_writes_device_id: proposal.lost_writes_device_id,
                     unheard_device_id: proposal.unheard_device_id,
-                    complete_holders: proposal.complete_holders.into_iter().map(member).collect(),
+                    complete_holders: proposal.complete_holders.into_iter().map(convert::command_member).collect(),
                     incomplete_device_ids: proposal.incomplete_device_ids,
                 }
             })

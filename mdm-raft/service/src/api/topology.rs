@@ -111,7 +111,7 @@ impl Topology for Api {
                 grpc_error_status::status(Reason::Precondition, what)
             })?;
         let step = |step: &placement::Move| pb::CopyMove {
-            pg: Some(pb::PgId { pool_id: pgs[step.pg].pool.get(), index: pgs[step.pg].index.get() }),
+            pg: Some(pgs[step.pg].into()),
             from_device_id: step.from.get(),
             to_device_id: step.to.get(),
         };

@@ -46,6 +46,12 @@ struct Context {
     wall_time_ms: u64,
 }
 
+impl Context {
+    const fn moment(self) -> Moment {
+        Moment { revision: self.revision, at: self.log_time, wall_ms: self.wall_time_ms }
+    }
+}
+
 /// Why the state machine rejected a command; nothing was changed.
 #[derive(Debug)]
 struct CommandRejection {

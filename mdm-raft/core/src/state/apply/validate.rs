@@ -2,7 +2,7 @@
 
 use pflex_base::name::quoted;
 use pflex_proto::{
-    ids::{Incarnation, ProcessId},
+    ids::{DeviceId, Incarnation, PoolId, ProcessId},
     pb::{EntityKind, ErrorCause},
 };
 
@@ -12,7 +12,7 @@ use crate::{
     state::{
         State,
         limits::{MAX_NAME_BYTES, MAX_TEXT_BYTES},
-        model::{Access, Addresses, Domain, FaultSet, Kind, Pool, Sdc, Sds, TokenMode, Volume, WritePolicy},
+        model::{Access, Addresses, Device, Domain, FaultSet, Kind, Pool, Sdc, Sds, TokenMode, Volume, WritePolicy},
     },
 };
 
@@ -141,37 +141,36 @@ impl State {
         named_volume, volume_by_name, "volume": Volume;
     }
 
+    pub(super) fn existing_device(&self, id: DeviceId) -> Result<&Device, CommandRejection> {
+        self.device(id).ok_or_else(|| unknown_id("device", format!("device {id}")))
+    }
+
+    pub(super) fn existing_pool(&self, id: PoolId) -> Result<&Pool, CommandRejection> {
+        self.pool(id).ok_or_else(|| unknown_id("pool", format!("pool #{id}")))
+    }
+
     /// Returns the named protection domain, or the only one if `name` is empty.
     pub(super) fn domain_or_only(&self, name: &str) -> Result<&Domain, CommandRejection> {
-        if !name.is_empty() {
-            return self.named_domain(name);
-        }
-        let mut domains = self.all_domains();
-        match (domains.next(), domains.next()) {
-            (Some(only), None) => Ok(only),
-            (None, _) => Err(CommandRejection::new(
-                ErrorCode::Precondition,
-                "domain",
-                "none exists yet; create one with `pflex domain create NAME`",
-            )),
-            (Some(_), Some(_)) => Err(invalid("domain", "there are several; name one with --domain")),
-        }
+        if name.is_empty() { only("domain", self.all_domains()) } else { self.named_domain(name) }
     }
 
     /// Returns the named pool, or the only pool if `name` is empty.
     pub(super) fn pool_or_only(&self, name: &str) -> Result<&Pool, CommandRejection> {
-        if !name.is_empty() {
-            return self.named_pool(name);
+        if name.is_empty() { only("pool", self.all_pools()) } else { self.named_pool(name) }
+    }
+}
+
+fn unknown_id(kind: &str, object: String) -> CommandRejection {
+    CommandRejection::new(ErrorCode::NotFound, object, format!("no {kind} has this id"))
+}
+
+fn only<T>(kind: &str, mut all: impl Iterator<Item = T>) -> Result<T, CommandRejection> {
+    match (all.next(), all.next()) {
+        (Some(one), None) => Ok(one),
+        (None, _) => {
+            let what = format!("none exists yet; create one with `pflex {kind} create NAME`");
+            Err(CommandRejection::new(ErrorCode::Precondition, kind, what))
         }
-        let mut pools = self.all_pools();
-        match (pools.next(), pools.next()) {
-            (Some(only), None) => Ok(only),
-            (None, _) => Err(CommandRejection::new(
-                ErrorCode::Precondition,
-                "pool",
-                "none exists yet; create one with `pflex pool create NAME`",
-            )),
-            (Some(_), Some(_)) => Err(invalid("pool", "there are several; name one with --pool")),
-        }
+        (Some(_), Some(_)) => Err(invalid(kind, format!("there are several; name one with --{kind}"))),
     }
 }

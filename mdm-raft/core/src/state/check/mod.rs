@@ -12,7 +12,7 @@ use crate::state::{
         MAX_CREDENTIALS, MAX_HEARTBEAT_SAMPLES, MAX_JOIN_TOKENS, MAX_METRIC_SAMPLES, MAX_OUTCOMES_PER_SESSION,
         MAX_PGS_PER_POOL, MAX_REGISTRATIONS_KEPT, MAX_REJECTION_SOURCES, MAX_TRUSTED_CAS,
     },
-    model::{Component, Kind, MAX_FAILURES_KEPT, Pg, WritePolicy},
+    model::{Component, MAX_FAILURES_KEPT, Pg, WritePolicy},
 };
 
 /// Returns an error with the given message unless the condition holds.
@@ -359,11 +359,7 @@ impl feature::Invariants {
 
     /// Checks that health, metadata and history rows belong to existing components and are bounded (invariant I10).
     fn check_components(&self) -> Result<(), String> {
-        let known = |component: Component| match component.kind {
-            Kind::Sds => self.sds.contains(component.id.into()),
-            Kind::Sdc => self.sdcs.contains(component.id.into()),
-            Kind::Mdm | Kind::Mgmt => self.nodes.contains(component),
-        };
+        let known = |component| self.is_registered(component);
         for health in self.health.values() {
             let (component, failures) = (health.component, health.failures.times());
             hold!(known(component), "a health record remains for the deleted {} {}", component.kind, component.id);

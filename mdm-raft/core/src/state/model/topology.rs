@@ -143,15 +143,6 @@ pub enum Fullness {
 }
 
 impl Fullness {
-    /// Returns the pool's fullness as shown to users. `Filling` is still shown as "ok".
-    pub const fn label(self) -> &'static str {
-        match self {
-            Self::Filling => "ok",
-            Self::NearlyFull => "nearly full",
-            Self::Full => "full",
-        }
-    }
-
     /// Decodes the number used in rows and commands. Returns `None` if there is no warning or the value is from a later
     /// version.
     pub const fn from_code(stage: u32) -> Option<Self> {

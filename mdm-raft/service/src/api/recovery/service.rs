@@ -215,18 +215,13 @@ fn find_pg<'a>(state: &'a State, pool: &str, index: u32) -> Option<&'a Pg> {
 
 fn report(report: pflex_proto::pb::GroupReport) -> proto::GroupReport {
     let pg = report.pg.unwrap_or_default();
-    let member = |member: pflex_proto::pb::Member| proto::Member {
-        device_id: member.device_id,
-        sds_id: member.sds_id,
-        incarnation: member.incarnation,
-    };
     proto::GroupReport {
         pool_id: pg.pool_id,
         index: pg.index,
         generation: report.cluster_generation,
         epoch: report.epoch,
         primary_device_id: report.primary_device_id,
-        in_sync: report.in_sync.into_iter().map(member).collect(),
+        in_sync: report.in_sync.into_iter().map(convert::command_member).collect(),
         replica_device_ids: report.replica_device_ids,
         volatility: report.volatility,
         served: report.served,

@@ -147,9 +147,7 @@ impl feature::Erasure {
     pub(in crate::state::apply) fn discard_device(&mut self, discard: &proto::DiscardDevice) -> Effect {
         let id = DeviceId(discard.device_id);
         let object = format!("device {id}");
-        let Some(device) = self.devices.get(id) else {
-            return Err(CommandRejection::new(ErrorCode::NotFound, object, "no device has this id"));
-        };
+        let device = self.existing_device(id)?;
         let Some(pool) = self.coded_pools().find(|pool| device.pool == Some(pool.id)) else {
             return Err(validate::invalid(object, "it is not in an erasure-coded pool; use `pflex device remove`"));
         };

@@ -99,14 +99,6 @@ impl feature::Health {
         }
     }
 
-    fn is_registered(&self, component: Component) -> bool {
-        match component.kind {
-            Kind::Sds => self.sds.contains(component.id.into()),
-            Kind::Sdc => self.sdcs.contains(component.id.into()),
-            Kind::Mdm | Kind::Mgmt => self.nodes.contains(component),
-        }
-    }
-
     /// Records a component's status transition. Does nothing if the status is unchanged.
     pub(super) fn record_status(&mut self, context: Context, component: Component, status: Status, why: String) {
         // A server in maintenance is not flapping.

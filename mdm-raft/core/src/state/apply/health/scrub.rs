@@ -9,7 +9,7 @@ use crate::{
     state::{
         apply::{CommandRejection, Context, Effect, audit::AuditEvent, done},
         feature,
-        model::{Moment, Pool, PoolScrub, ScrubFindings, Severity},
+        model::{Pool, PoolScrub, ScrubFindings, Severity},
     },
 };
 
@@ -23,7 +23,7 @@ impl feature::Health {
         }
         let scrub = PoolScrub {
             pass: last.map_or(0, |scrub| scrub.pass) + 1,
-            started: now(context),
+            started: context.moment(),
             ended: None,
             found: ScrubFindings::default(),
         };
@@ -52,7 +52,7 @@ impl feature::Health {
         };
         self.update::<Pool>(id, |pool| {
             if let Some(scrub) = &mut pool.scrub {
-                (scrub.ended, scrub.found) = (Some(now(context)), found);
+                (scrub.ended, scrub.found) = (Some(context.moment()), found);
             }
         });
         done(id.get())
@@ -73,8 +73,4 @@ impl feature::Health {
         };
         AuditEvent::new("pool.scrub", format!("pool {pool}"), what).with_severity(severity)
     }
-}
-
-pub(super) const fn now(context: Context) -> Moment {
-    Moment { revision: context.revision, at: context.log_time, wall_ms: context.wall_time_ms }
 }

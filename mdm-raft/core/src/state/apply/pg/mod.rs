@@ -414,7 +414,7 @@ impl feature::Pgs {
         .by(object)
     }
 
-    fn proposal_result(&self, id: PgId, verdict: Result<(), String>) -> proto::ProposalResult {
+    pub(super) fn proposal_result(&self, id: PgId, verdict: Result<(), String>) -> proto::ProposalResult {
         proto::ProposalResult {
             accepted: verdict.is_ok(),
             why: verdict.err().unwrap_or_default(),
@@ -561,7 +561,7 @@ pub(super) const fn member_of(raw: &proto::Member) -> Member {
     Member { device: DeviceId(raw.device_id), sds: SdsId(raw.sds_id), incarnation: Incarnation(raw.incarnation) }
 }
 
-pub(super) fn config_message(pg: &Pg) -> proto::PgConfig {
+fn config_message(pg: &Pg) -> proto::PgConfig {
     proto::PgConfig {
         pool_id: pg.id.pool.get(),
         index: pg.id.index.get(),

@@ -5,11 +5,10 @@
 
 use pflex_proto::ids::{DeviceId, Epoch, PgId, PgIndex, PoolId};
 
-use super::config_message;
 use crate::{
-    command::{Answer, ErrorCode, proto},
+    command::{Answer, proto},
     state::{
-        apply::{CommandRejection, Effect, audit::AuditEvent, validate},
+        apply::{Effect, audit::AuditEvent, validate},
         feature,
         limits::MAX_MOVES,
     },
@@ -19,10 +18,7 @@ impl feature::Pgs {
     /// Applies the primary transfers of a command in order. Each is accepted or rejected individually.
     pub(in crate::state::apply) fn transfer_primaries(&mut self, command: &proto::MoveLeads) -> Effect {
         let pool = PoolId(command.pool_id);
-        let object = self.pools.get(pool).map(|pool| format!("pool {}", pool.name));
-        let object = object.ok_or_else(|| {
-            CommandRejection::new(ErrorCode::NotFound, format!("pool #{pool}"), "no pool has this id")
-        })?;
+        let object = format!("pool {}", self.existing_pool(pool)?.name);
         if command.moves.len() > MAX_MOVES {
             return Err(validate::limit(object, MAX_MOVES, "primary moves in one command"));
         }
@@ -34,11 +30,7 @@ impl feature::Pgs {
             {
                 self.open_epoch(id, in_sync, Some(primary));
             }
-            proto::ProposalResult {
-                accepted: verdict.is_ok(),
-                why: verdict.err().unwrap_or_default(),
-                current: self.pgs.get(id).map(config_message),
-            }
+            self.proposal_result(id, verdict.map(drop))
         });
         Ok(Answer::Reconfigured(proto::Reconfigured { results: results.collect() }))
     }

@@ -21,7 +21,7 @@ use crate::{
         apply::{CommandRejection, Context, Effect, audit::AuditEvent, done, validate},
         describe_fault_domains, feature,
         limits::OVERCOMMIT_RATIO,
-        model::{Device, Moment, Pg},
+        model::{Device, Pg},
     },
 };
 
@@ -67,7 +67,7 @@ impl feature::Rebuild {
             if let Err(why) = self.check_can_evacuate(&devices, &drain.used, State::candidates_after_maintenance) {
                 return refuse(&why);
             }
-            let since = Moment { revision: context.revision, at: context.log_time, wall_ms: context.wall_time_ms };
+            let since = context.moment();
             for id in &devices {
                 if !self.is_draining_permanently(*id) {
                     self.update::<Device>(*id, |device| {
@@ -144,9 +144,7 @@ impl feature::Rebuild {
         if drain.sds.is_empty() {
             let id = DeviceId(drain.device_id);
             let object = format!("device {id}");
-            if !self.devices.contains(id) {
-                return Err(CommandRejection::new(ErrorCode::NotFound, object, "no device has this id"));
-            }
+            self.existing_device(id)?;
             return Ok((object, BTreeSet::from([id])));
         }
         if drain.device_id != 0 {

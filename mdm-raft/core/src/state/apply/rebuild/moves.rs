@@ -30,12 +30,11 @@ use crate::{
         apply::{
             CommandRejection, Context, Effect,
             audit::{AuditEvent, object_names::counted_replicas},
-            pg::config_message,
             validate,
         },
         feature,
         limits::MAX_MOVES,
-        model::{Device, Job, JobKind, Moment, OutOfSpaceBackoff, Pg, Pool},
+        model::{Device, Job, JobKind, OutOfSpaceBackoff, Pg, Pool},
         rebuild::moves::ReplicaAssignment,
     },
 };
@@ -44,10 +43,7 @@ impl feature::Rebuild {
     /// Applies the replica moves of a command in order. Each is accepted or rejected individually.
     pub(in crate::state::apply) fn move_replicas(&mut self, context: Context, command: &proto::MoveCopies) -> Effect {
         let pool = PoolId(command.pool_id);
-        let object = self.pools.get(pool).map(|pool| format!("pool {}", pool.name));
-        let object = object.ok_or_else(|| {
-            CommandRejection::new(ErrorCode::NotFound, format!("pool #{pool}"), "no pool has this id")
-        })?;
+        let object = format!("pool {}", self.existing_pool(pool)?.name);
         let kind = command.kind();
         if kind == proto::MoveKind::Unspecified {
             return Err(validate::invalid(object, "the kind of replica move is missing"));
@@ -91,11 +87,7 @@ impl feature::Rebuild {
                 config.in_sync.retain(|member| assignment.replicas.contains(&member.device));
                 self.pgs_mut().open_epoch_with_assignment(id, assignment.clone(), config.in_sync, config.primary);
             }
-            proto::ProposalResult {
-                accepted: verdict.is_ok(),
-                why: verdict.err().unwrap_or_default(),
-                current: self.pgs.get(id).map(config_message),
-            }
+            self.pgs().proposal_result(id, verdict.map(drop))
         });
         Ok(Answer::Reconfigured(proto::Reconfigured { results: results.collect() }))
     }
@@ -149,7 +141,7 @@ impl feature::Rebuild {
                 self.resume_auto_rebalance(pool);
             }
             (false, None) => {
-                let (moment, left) = (moment(context), rebalance.planned);
+                let (moment, left) = (context.moment(), rebalance.planned);
                 self.begin_rebalance(pool, left, moment, "requested by an operator");
             }
         }
@@ -172,7 +164,8 @@ impl feature::Rebuild {
             }
             Some(_) => {}
             None => {
-                self.begin_rebalance(pool, left, moment(context), "some devices hold more than their share of the pool")
+                let why = "some devices hold more than their share of the pool";
+                self.begin_rebalance(pool, left, context.moment(), why);
             }
         }
     }
@@ -333,8 +326,4 @@ impl feature::Rebuild {
     pub(in crate::state) fn fault_domain_of(&self, device: &Device) -> FaultDomain {
         self.sds.get(device.sds).map_or(FaultDomain::Sds(device.sds), crate::state::model::Sds::fault_domain)
     }
-}
-
-const fn moment(context: Context) -> Moment {
-    Moment { revision: context.revision, at: context.log_time, wall_ms: context.wall_time_ms }
 }

@@ -253,10 +253,8 @@ impl feature::Topology {
         let object = format!("device {id}");
         validate::text(&object, "reason", &verdict.why)?;
         let slow = Some(verdict.why.clone()).filter(|why| !why.is_empty());
-        match self.devices.get(id) {
-            None => return Err(CommandRejection::new(ErrorCode::NotFound, object, "no device has this id")),
-            Some(device) if device.slow == slow => {}
-            Some(_) => self.update::<Device>(id, |device| device.slow = slow),
+        if self.existing_device(id)?.slow != slow {
+            self.update::<Device>(id, |device| device.slow = slow);
         }
         done(id.get())
     }
@@ -281,9 +279,7 @@ impl feature::Topology {
     pub(in crate::state::apply) fn remove_device(&mut self, remove: &proto::RemoveDevice) -> Effect {
         let id = DeviceId(remove.device_id);
         let object = format!("device {id}");
-        if !self.devices.contains(id) {
-            return Err(CommandRejection::new(ErrorCode::NotFound, object, "no device has this id"));
-        }
+        self.existing_device(id)?;
         self.check_not_recovering(&object)?;
         self.rebuild().check_not_drain_target(id)?;
         if !self.leave_pool(id) {
@@ -301,9 +297,7 @@ impl feature::Topology {
     pub(in crate::state::apply) fn assign_device(&mut self, assign: &proto::AssignDevice) -> Effect {
         let id = DeviceId(assign.device_id);
         let object = format!("device {id}");
-        let Some(device) = self.devices.get(id) else {
-            return Err(CommandRejection::new(ErrorCode::NotFound, object, "no device has this id"));
-        };
+        let device = self.existing_device(id)?;
         let (before, domain) = (device.pool, self.sds.get(device.sds).map(|sds| sds.domain));
         let pool = self.named_pool(&assign.pool)?;
         if Some(pool.domain) != domain {

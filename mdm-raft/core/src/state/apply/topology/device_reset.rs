@@ -168,9 +168,7 @@ impl feature::Topology {
     pub(in crate::state::apply) fn reset_device(&mut self, reset: &proto::ResetDevice) -> Effect {
         let id = DeviceId(reset.device_id);
         let object = format!("device {id}");
-        let Some(device) = self.devices.get(id) else {
-            return Err(CommandRejection::new(ErrorCode::NotFound, object, "no device has this id"));
-        };
+        let device = self.existing_device(id)?;
         device.check_resettable().map_err(|what| CommandRejection::new(ErrorCode::Precondition, object, what))?;
         // Discarded data is no silent loss: it stays unavailable until a forced promotion.
         if let Some(pg) = self.pgs_depending_on(id).first().filter(|_| reset.as_it_is) {

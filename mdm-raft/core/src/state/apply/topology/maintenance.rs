@@ -42,7 +42,7 @@ impl feature::Topology {
             let what = "the cluster is recovering from a backup; try again after `pflex cluster end-recovery`";
             return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
         }
-        let since = Moment { revision: context.revision, at: context.log_time, wall_ms: context.wall_time_ms };
+        let since = context.moment();
         let preparing = self.sds.get(id).is_some_and(Sds::is_preparing_maintenance);
         if enter.prepared && !preparing {
             return Err(CommandRejection::new(
