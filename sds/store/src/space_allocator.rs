@@ -224,15 +224,17 @@ impl UnitAllocator {
         true
     }
 
-    pub(super) fn release_one(&mut self, pg: PgId, chunk: ChunkId) {
-        if let Some(chunks) = self.reserved.get_mut(&pg)
-            && chunks.remove(&chunk)
-        {
+    /// Releases a chunk's space reservation. Returns whether it had one.
+    pub(super) fn release_one(&mut self, pg: PgId, chunk: ChunkId) -> bool {
+        let Some(chunks) = self.reserved.get_mut(&pg) else { return false };
+        let was_reserved = chunks.remove(&chunk);
+        if was_reserved {
             self.reserved_count -= 1;
             if chunks.is_empty() {
                 self.reserved.remove(&pg);
             }
         }
+        was_reserved
     }
 
     pub(super) fn release(&mut self, pg: PgId) {
@@ -241,14 +243,8 @@ impl UnitAllocator {
 
     /// Allocates a unit (1 MiB extent) for a chunk, consuming the chunk's space reservation if it has one.
     pub(super) fn allocate(&mut self, pg: PgId, chunk: ChunkId) -> Option<UnitId> {
-        if let Some(chunks) = self.reserved.get_mut(&pg)
-            && chunks.remove(&chunk)
-        {
-            self.reserved_count -= 1;
-            if chunks.is_empty() {
-                self.reserved.remove(&pg);
-            }
-        } else if self.available() == 0 {
+        let was_reserved = self.release_one(pg, chunk);
+        if !was_reserved && self.available() == 0 {
             return None;
         }
         self.take_backed().or_else(|| self.allocate_unbacked())

@@ -110,15 +110,12 @@ impl StoreWriter<'_> {
     ) {
         let operations = operations.into_iter().map(to_store_operation).collect();
         let version = delta.version;
+        let unaligned = "the primary's data for reconciling a chunk is not block-aligned";
         if delta.tree.is_some() {
             let fix = store::Fix { pg, chunk, version, runs: Vec::new(), operations };
             return match delta_to_changes(self.store, chunk, delta) {
                 Some((changes, coded)) => self.submit(pg, ticket, |store| store.fix_coded_stack(fix, changes, coded)),
-                None => self.record_outcome(
-                    pg,
-                    ticket,
-                    Err("the primary's data for reconciling a chunk is not block-aligned".into()),
-                ),
+                None => self.record_outcome(pg, ticket, Err(unaligned.into())),
             };
         }
         match delta.runs.into_iter().map(block_run_to_store_run).collect() {
@@ -126,11 +123,7 @@ impl StoreWriter<'_> {
                 let fix = store::Fix { pg, chunk, version, runs, operations };
                 self.submit(pg, ticket, |store| store.fix_chunk(fix));
             }
-            None => self.record_outcome(
-                pg,
-                ticket,
-                Err("the primary's data for reconciling a chunk is not block-aligned".into()),
-            ),
+            None => self.record_outcome(pg, ticket, Err(unaligned.into())),
         }
     }
 

@@ -22,6 +22,7 @@ use pflex_proto::{
     ids::{ChunkId, LayerId, PgId, Sequence, Version, VolatilityId},
     layer_tree::Merge,
     sizes_and_chunk_to_pg::BLOCKS_PER_CHUNK,
+    wire_fields,
 };
 
 use crate::{
@@ -431,29 +432,8 @@ fn bounded(reader: &mut Reader<'_>, limit: usize) -> Result<usize, CodecError> {
     Ok(count)
 }
 
-impl Wire for Client {
-    fn encode(&self, out: &mut Vec<u8>) {
-        self.sdc.encode(out);
-        self.volume.encode(out);
-    }
-
-    fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
-        Ok(Self { sdc: reader.get()?, volume: reader.get()? })
-    }
-}
-
-impl Wire for Operation {
-    fn encode(&self, out: &mut Vec<u8>) {
-        self.client.encode(out);
-        self.id.encode(out);
-        self.version.encode(out);
-        self.chunk.encode(out);
-    }
-
-    fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
-        Ok(Self { client: reader.get()?, id: reader.get()?, version: reader.get()?, chunk: reader.get()? })
-    }
-}
+wire_fields!(Client { sdc, volume });
+wire_fields!(Operation { client, id, version, chunk });
 
 const OPERATION_BYTES: usize = 12 + 8 + 16 + 20;
 const FIXED_BYTES: usize = 4 + 2 + 8 + 20 + 16 + 4 + 8 + 8 + 3 * 4;
