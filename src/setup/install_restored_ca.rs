@@ -5,8 +5,9 @@ use std::{fs, io, path::Path};
 
 use pflex_common::tls_pem_files::{self, CA_CERTIFICATE};
 
-use super::{Account, systemd_start_and_helpers::systemctl};
+use super::Account;
 use crate::{
+    attach_service::systemctl,
     daemon::{RENEWAL_DUE, Role, Settings},
     error::{Exit, Failure},
     read_text_file,

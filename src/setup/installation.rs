@@ -15,11 +15,9 @@ use pflex_common::{
 };
 use pflex_proto::ids::ClusterId;
 
-use super::{
-    Account, detached_processes,
-    systemd_start_and_helpers::{self as systemd, systemctl},
-};
+use super::{Account, detached_processes, systemd_start_and_helpers as systemd};
 use crate::{
+    attach_service::systemctl,
     contexts_and_cluster_selection::{self, ContextFile, xdg_dir},
     daemon::{Role, Settings, join_flags::console_address, make_private},
     error::{Exit, Failure},

@@ -130,10 +130,3 @@ pub(super) fn last_error(unit: &str) -> Option<String> {
     let output = Command::new("journalctl").args(["--unit", unit, "--lines=10", "--output=cat"]).output().ok()?;
     String::from_utf8_lossy(&output.stdout).lines().rev().find_map(|line| line.strip_prefix("error: ")).map(Into::into)
 }
-
-pub(super) fn systemctl(words: &[&str]) -> Result<(), String> {
-    let output = Command::new("systemctl").arg("--quiet").args(words).output();
-    let output = output.map_err(|error| format!("cannot run systemctl: {error}"))?;
-    let stderr = String::from_utf8_lossy(&output.stderr);
-    if output.status.success() { Ok(()) } else { Err(format!("systemctl failed: {}", stderr.trim())) }
-}

@@ -28,15 +28,7 @@ impl ClusterMap {
             alive: sds.alive,
             ..Default::default()
         });
-        let devices = self.devices.values().map(|device| pb::Device {
-            id: device.id.0,
-            sds_id: device.sds.0,
-            uuid: device.uuid.as_bytes().to_vec(),
-            incarnation: device.incarnation.0,
-            capacity_bytes: device.capacity.0,
-            alive: device.alive,
-            ..Default::default()
-        });
+        let devices = self.devices.values().map(|device| pb::Device { pool_id: 0, ..pb::Device::from(device) });
         pb::ClusterMap {
             cluster_id: self.cluster.as_bytes().to_vec(),
             revision: 0,
