@@ -21,12 +21,18 @@ use crate::api::{Api, convert, error, snapshot::schedules};
 type DiskReports = BTreeMap<DeviceId, (DeviceFaults, ReportedScrub)>;
 
 /// Returns the row called `name`, or all rows if `name` is empty. An unknown name is a not-found error.
-fn select_by_name<T>(kind: &str, name: &str, found: Option<T>, all: impl Iterator<Item = T>) -> Result<Vec<T>, Status> {
-    match (name, found) {
-        ("", _) => Ok(all.collect()),
-        (_, Some(found)) => Ok(vec![found]),
-        (name, None) => Err(error::not_found(kind, name)),
+fn select_by_name<'a, T>(
+    state: &'a State,
+    kind: EntityKind,
+    name: &str,
+    by_name: impl FnOnce(&'a State, &str) -> Option<&'a T>,
+    all: impl Iterator<Item = &'a T>,
+) -> Result<Vec<&'a T>, Status> {
+    if name.is_empty() {
+        return Ok(all.collect());
     }
+    let found = by_name(state, &state.resolve(kind, name));
+    found.map(|row| vec![row]).ok_or_else(|| error::not_found(kind.label(), name))
 }
 
 impl Api {
@@ -34,13 +40,8 @@ impl Api {
         let name = request.name;
         let (_, rows) = self
             .read_copy(request.stale, |state| {
-                select_by_name(
-                    "domain",
-                    &name,
-                    state.domain_by_name(&state.resolve(EntityKind::Domain, &name)),
-                    state.all_domains(),
-                )
-                .map(|rows| rows.into_iter().map(convert::domain).collect())
+                select_by_name(state, EntityKind::Domain, &name, State::domain_by_name, state.all_domains())
+                    .map(|rows| rows.into_iter().map(convert::domain).collect())
             })
             .await?;
         Ok(pb::ListDomainsReply { domains: rows? })
@@ -55,13 +56,8 @@ impl Api {
         };
         let (_, rows) = self
             .read_copy(request.stale, |state| {
-                select_by_name(
-                    "pool",
-                    &name,
-                    state.pool_by_name(&state.resolve(EntityKind::Pool, &name)),
-                    state.all_pools(),
-                )
-                .map(|rows| rows.into_iter().map(|pool| row(state, pool)).collect())
+                select_by_name(state, EntityKind::Pool, &name, State::pool_by_name, state.all_pools())
+                    .map(|rows| rows.into_iter().map(|pool| row(state, pool)).collect())
             })
             .await?;
         Ok(pb::ListPoolsReply { pools: rows? })
@@ -72,7 +68,7 @@ impl Api {
         let (_, rows) = self
             .read_copy(request.stale, |state| {
                 let pg_counts = pg_counts_by_server(state);
-                select_by_name("sds", &name, state.sds_by_name(&state.resolve(EntityKind::Sds, &name)), state.all_sds())
+                select_by_name(state, EntityKind::Sds, &name, State::sds_by_name, state.all_sds())
                     .map(|rows| rows.into_iter().map(|sds| sds_row(state, &soft_state, &pg_counts, sds)).collect())
             })
             .await?;
@@ -88,12 +84,7 @@ impl Api {
         let (name, soft_state) = (request.name, self.soft_state());
         let (_, rows) = self
             .read_copy(request.stale, |state| {
-                let rows = select_by_name(
-                    "sdc",
-                    &name,
-                    state.sdc_by_name(&state.resolve(EntityKind::Sdc, &name)),
-                    state.all_sdcs(),
-                )?;
+                let rows = select_by_name(state, EntityKind::Sdc, &name, State::sdc_by_name, state.all_sdcs())?;
                 let row = |sdc: &pflex_mdm_core::state::model::Sdc| pb::SdcRow {
                     sdc: Some(convert::sdc(sdc)),
                     status: convert::status_of(
@@ -114,13 +105,8 @@ impl Api {
         let name = request.name;
         let (_, rows) = self
             .read_copy(request.stale, |state| {
-                select_by_name(
-                    "volume",
-                    &name,
-                    state.volume_by_name(&state.resolve(EntityKind::Volume, &name)),
-                    state.user_volumes(),
-                )
-                .map(|rows| rows.into_iter().map(|row| schedules::listed_volume(state, row)).collect())
+                select_by_name(state, EntityKind::Volume, &name, State::volume_by_name, state.user_volumes())
+                    .map(|rows| rows.into_iter().map(|row| schedules::listed_volume(state, row)).collect())
             })
             .await?;
         let mut volumes: Vec<pb::Volume> = rows?;
@@ -132,12 +118,7 @@ impl Api {
         let name = request.pool;
         let (_, rows) = self
             .read_copy(request.stale, |state| {
-                let pools = select_by_name(
-                    "pool",
-                    &name,
-                    state.pool_by_name(&state.resolve(EntityKind::Pool, &name)),
-                    state.all_pools(),
-                )?;
+                let pools = select_by_name(state, EntityKind::Pool, &name, State::pool_by_name, state.all_pools())?;
                 let pgs = pools.into_iter().flat_map(|pool| state.pgs_of(pool.id));
                 Ok::<_, Status>(pgs.map(convert::pg).collect())
             })
