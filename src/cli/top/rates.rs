@@ -7,18 +7,11 @@ use std::collections::BTreeMap;
 use pflex_common::telemetry::latency_histogram::Snapshot;
 use pflex_proto::pb::{Latency, SdcStats, SdsStats};
 
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub(super) enum Kind {
-    Client,
-    Server,
-}
-
-impl Kind {
-    pub(super) const fn noun(self) -> &'static str {
-        match self {
-            Self::Client => "client",
-            Self::Server => "server",
-        }
+pflex_proto::spelled! {
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+    pub(super) enum Kind {
+        Client = "client",
+        Server = "server",
     }
 }
 

@@ -57,7 +57,7 @@ fn record(report: &Report, view: View) -> Record {
         .hidden("jobs", Value::List(jobs.collect()))
         .hidden("mdm_error", overview.error.clone())
         .hidden("unanswered", report.unanswered.clone())
-        .hidden("by", view.by.noun())
+        .hidden("by", view.by.as_str())
         .hidden("rows", Value::List(rows.iter().map(|row| with_row(Record::new(&row.0), row).value()).collect()))
 }
 

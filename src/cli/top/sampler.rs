@@ -50,7 +50,7 @@ pub(super) async fn run(
                     let parts = baseline.as_ref().and_then(|baseline| sample.since(baseline));
                     report.loads.extend(parts.map(|parts| ProcessLoad { kind: *kind, name: name.clone(), parts }));
                 }
-                None => report.unanswered.push(format!("{} {name}", kind.noun())),
+                None => report.unanswered.push(format!("{} {name}", kind.as_str())),
             }
             // A silent process keeps its baseline: one that answers only every other round still gets rates.
             baselines.extend(sample.or(baseline).map(|sample| (key, sample)));

@@ -50,7 +50,7 @@ pub(super) fn screen(report: Option<&Report>, view: View, size: Size, colours: b
         let styles = std::iter::once(Some(INVERSE)).chain(std::iter::repeat(None));
         lines.extend(table(&rows[..shown], view, size.width, true).into_iter().zip(styles));
         if rows.is_empty() {
-            lines.push((format!("no statistics for any {}", view.by.noun()), None));
+            lines.push((format!("no statistics for any {}", view.by.as_str()), None));
         } else if shown < rows.len() {
             lines.push((format!("and {} more", rows.len() - shown), None));
         }
@@ -120,7 +120,8 @@ fn table(rows: &[Row], view: View, width: usize, mark_sort: bool) -> Vec<String>
         let name = fit(name, name_width);
         columns.iter().fold(name, |line, column| format!("{line} {:>1$}", text(*column), layout(*column).1))
     };
-    let titles = line(&title(Column::Name, &view.by.noun().to_uppercase()), &|column| title(column, layout(column).0));
+    let titles =
+        line(&title(Column::Name, &view.by.as_str().to_uppercase()), &|column| title(column, layout(column).0));
     std::iter::once(titles).chain(rows.iter().map(|(name, load)| line(name, &|column| cell(column, load)))).collect()
 }
 

@@ -17,14 +17,16 @@ pub(super) struct View {
     pub(super) reversed: bool,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(super) enum By {
-    Volume,
-    #[value(alias = "sdc")]
-    Client,
-    #[value(alias = "sds")]
-    Server,
-    Device,
+pflex_proto::spelled! {
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+    pub(super) enum By {
+        Volume = "volume",
+        #[value(alias = "sdc")]
+        Client = "client",
+        #[value(alias = "sds")]
+        Server = "server",
+        Device = "device",
+    }
 }
 
 // In display order. A narrow window drops the last columns first.
@@ -98,17 +100,6 @@ impl View {
             }
         }
         Some(self)
-    }
-}
-
-impl By {
-    pub(super) const fn noun(self) -> &'static str {
-        match self {
-            Self::Volume => "volume",
-            Self::Client => "client",
-            Self::Server => "server",
-            Self::Device => "device",
-        }
     }
 }
 

@@ -22,12 +22,15 @@ const SLOW_MS: u64 = 1_000;
 /// The port that the OTLP specification assigns to HTTP.
 const HTTP_PORT: u16 = 4318;
 
-/// A kind of telemetry: traces, metrics or logs. Each can have its own OpenTelemetry collector.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Signal {
-    Traces,
-    Metrics,
-    Logs,
+pflex_proto::spelled! {
+    /// A kind of telemetry: traces, metrics or logs. Each can have its own OpenTelemetry collector. Messages and metric
+    /// attributes have these words.
+    #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+    pub(super) enum Signal {
+        Traces = "traces",
+        Metrics = "metrics",
+        Logs = "logs",
+    }
 }
 
 impl Signal {
@@ -39,31 +42,14 @@ impl Signal {
             Self::Logs => "LOGS",
         }
     }
-
-    /// Returns the name of this kind of telemetry (traces, metrics or logs) in messages and metric attributes.
-    pub(super) const fn name(self) -> &'static str {
-        match self {
-            Self::Traces => "traces",
-            Self::Metrics => "metrics",
-            Self::Logs => "logs",
-        }
-    }
 }
 
-/// A transport of OTLP.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Protocol {
-    Grpc,
-    Http,
-}
-
-impl Protocol {
-    /// Returns the protocol's value in `OTEL_EXPORTER_OTLP_PROTOCOL`.
-    pub(super) const fn name(self) -> &'static str {
-        match self {
-            Self::Grpc => "grpc",
-            Self::Http => "http/protobuf",
-        }
+pflex_proto::spelled! {
+    /// A transport of OTLP. Its word is its value in `OTEL_EXPORTER_OTLP_PROTOCOL`.
+    #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+    pub(super) enum Protocol {
+        Grpc = "grpc",
+        Http = "http/protobuf",
     }
 }
 
@@ -210,7 +196,7 @@ impl Reader<'_> {
         if chosen != "otlp" {
             self.warnings.push(format!(
                 "{exporter}={chosen} is not supported (use `otlp` or `none`); no {} are sent",
-                signal.name()
+                signal.as_str()
             ));
             return None;
         }
@@ -220,7 +206,7 @@ impl Reader<'_> {
         let unix_socket = endpoint.strip_prefix("unix://").map(str::to_owned);
         let url = if unix_socket.is_some() { "http://localhost".to_owned() } else { with_scheme(endpoint, insecure) };
         let Some(endpoint) = url.parse().ok().filter(|url: &Uri| url.host().is_some()) else {
-            self.warnings.push(format!("{endpoint_variable} is not a valid URL; no {} are sent", signal.name()));
+            self.warnings.push(format!("{endpoint_variable} is not a valid URL; no {} are sent", signal.as_str()));
             return None;
         };
         let protocol = match self.get_for_signal(signal, "PROTOCOL").as_deref() {
@@ -230,7 +216,7 @@ impl Reader<'_> {
             Some(other) => {
                 self.warnings.push(format!(
                     "OTLP protocol {other} is not supported (use grpc or http/protobuf); no {} are sent",
-                    signal.name()
+                    signal.as_str()
                 ));
                 return None;
             }
@@ -239,7 +225,7 @@ impl Reader<'_> {
         if !["none", "gzip"].contains(&compression.as_str()) {
             self.warnings.push(format!(
                 "OTLP compression {compression} is not supported (use gzip or none); no {} are sent",
-                signal.name()
+                signal.as_str()
             ));
             return None;
         }
@@ -327,7 +313,7 @@ impl Reader<'_> {
 fn http_path(url: &Uri, append: Option<Signal>) -> String {
     let query = url.query().map(|query| format!("?{query}")).unwrap_or_default();
     match append {
-        Some(signal) => format!("{}/v1/{}{query}", url.path().trim_end_matches('/'), signal.name()),
+        Some(signal) => format!("{}/v1/{}{query}", url.path().trim_end_matches('/'), signal.as_str()),
         None => format!("{}{query}", url.path()),
     }
 }

@@ -61,7 +61,7 @@ enum Outcome {
 impl Delivery {
     /// Prepares the delivery. If the settings are unusable, logs that this signal is not sent and returns `None`.
     pub(super) fn new(collector: Collector) -> Option<Self> {
-        let signal = collector.signal.name();
+        let signal = collector.signal.as_str();
         let (sent, lost) = (SENT.series([&signal]), LOST.series([&signal, &"collector did not take it"]));
         let unusable = |error| {
             tracing::error!("cannot export {signal}: {error}");
@@ -99,7 +99,7 @@ impl Delivery {
         };
         self.lost.add(lost);
         self.sent.add(count - lost);
-        let (signal, endpoint, why) = (collector.signal.name(), collector.url_for_log(), for_log(why, collector));
+        let (signal, endpoint, why) = (collector.signal.as_str(), collector.url_for_log(), for_log(why, collector));
         let is_accepted = is_answered && (lost == 0 || lost < count);
         self.failures = if is_accepted { 0 } else { self.failures.saturating_add(1) };
         if self.failures >= LASTING_FAILURES {

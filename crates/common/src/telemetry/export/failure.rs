@@ -26,9 +26,9 @@ pub(super) enum Failure {
     Http { status: StatusCode, message: String, retry_after: Option<Duration> },
     /// The endpoint responds only to the protocol that is not configured.
     #[error(
-        "wrong protocol: the endpoint speaks {}, not {}; set {variable}={}, \
-         or use the collector's {} port (usually {})",
-        speaks.name(), configured.name(), speaks.name(), configured.name(), usual_port(*configured)
+        "wrong protocol: the endpoint speaks {speaks}, not {configured}; set {variable}={speaks}, \
+         or use the collector's {configured} port (usually {})",
+        usual_port(*configured)
     )]
     WrongProtocol { configured: Protocol, speaks: Protocol, variable: String },
 }

@@ -71,7 +71,7 @@ impl Exports {
     /// Creates a queue for each of traces and logs that has a collector.
     pub(super) fn new(settings: &Settings) -> Self {
         let Settings { traces, metrics, logs, spans, records, metrics_interval, .. } = settings;
-        let dropped = |signal: Signal| delivery_counters::LOST.series([&signal.name(), &"queue is full"]);
+        let dropped = |signal: Signal| delivery_counters::LOST.series([&signal.as_str(), &"queue is full"]);
         Self {
             spans: traces.clone().map(|to| (to, Arc::new(Queue::new(*spans, dropped(Signal::Traces))))),
             records: logs.clone().map(|to| (to, Arc::new(Queue::new(*records, dropped(Signal::Logs))))),

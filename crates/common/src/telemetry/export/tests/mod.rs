@@ -236,7 +236,7 @@ async fn rejected_items_are_counted_as_lost() {
     });
     let lost = |signal: Signal| {
         let lost = REGISTRY.snapshot();
-        lost.value("pflex.telemetry.lost", &[signal.name(), "collector did not take it"])
+        lost.value("pflex.telemetry.lost", &[signal.as_str(), "collector did not take it"])
             .map_or(0.0, metrics::Data::total)
     };
     let (logs_before, metrics_before) = (lost(Signal::Logs), lost(Signal::Metrics));
