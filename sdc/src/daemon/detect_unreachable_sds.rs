@@ -91,10 +91,7 @@ pub(super) async fn monitor(
             });
         }
     };
-    tokio::select! {
-        () = shutdown.cancelled() => {}
-        () = work => {}
-    }
+    shutdown.run_until_cancelled(work).await;
 }
 
 /// A server whose reachability this client will probe, because IO to it stalled or an earlier probe failed.

@@ -95,10 +95,7 @@ pub(super) async fn follow(volumes: Arc<MappedVolumes>, mut watcher: Watcher, sh
             volumes.apply_map(map.as_deref());
         }
     };
-    tokio::select! {
-        () = shutdown.cancelled() => {}
-        () = work => {}
-    }
+    shutdown.run_until_cancelled(work).await;
 }
 
 impl MappedVolumes {

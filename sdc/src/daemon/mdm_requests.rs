@@ -367,10 +367,7 @@ impl HealthReportTask {
     pub(super) async fn run(self, shutdown: Shutdown) {
         let probing = links::follow_map(self.links.clone(), Node::Client(self.identity.sdc), self.map.clone());
         tokio::join!(self.report(shutdown.clone()), async {
-            tokio::select! {
-                () = shutdown.cancelled() => {}
-                () = probing => {}
-            }
+            shutdown.run_until_cancelled(probing).await;
         });
     }
 

@@ -82,9 +82,6 @@ impl Options {
 /// If the process does not run in a pod.
 pub async fn run(options: Options, shutdown: Shutdown) -> Result<(), String> {
     let kubernetes = Kubernetes::in_pod(&options.service_account_dir, &options.namespace)?;
-    tokio::select! {
-        () = shutdown.cancelled() => {}
-        () = Reconciler::new(options, kubernetes).run() => {}
-    }
+    shutdown.run_until_cancelled(Reconciler::new(options, kubernetes).run()).await;
     Ok(())
 }

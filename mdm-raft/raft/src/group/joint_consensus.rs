@@ -59,10 +59,7 @@ pub(super) async fn run(group: Weak<Inner>, raft: Raft<TypeConfig, StateStore>, 
             seen = None;
         }
     };
-    tokio::select! {
-        () = stop.cancelled() => {}
-        () = work => {}
-    }
+    stop.run_until_cancelled(work).await;
 }
 
 /// Returns the abandoned joint membership, if any. Keeps the time from `before` if it is still the same one.

@@ -68,8 +68,5 @@ pub(super) async fn request_membership(config: MdmConfig, group: RaftGroup, shut
             }
         }
     };
-    tokio::select! {
-        () = shutdown.cancelled() => {}
-        () = work => {}
-    }
+    shutdown.run_until_cancelled(work).await;
 }

@@ -85,10 +85,7 @@ pub async fn run(cluster: ClusterId, group: RaftGroup, liveness: Liveness, repor
             }
         }
     };
-    tokio::select! {
-        () = shutdown.cancelled() => {}
-        () = work => {}
-    }
+    shutdown.run_until_cancelled(work).await;
 }
 
 struct Reconciler {

@@ -255,10 +255,7 @@ impl CacheWriter {
                 }
             }
         };
-        tokio::select! {
-            () = shutdown.cancelled() => {}
-            () = work => {}
-        }
+        shutdown.run_until_cancelled(work).await;
     }
 
     /// Writes the cached cluster map and IO tokens to disk, each only if it changed since the last write.
