@@ -31,7 +31,8 @@ pub struct UnsyncedPage {
 /// How often in a row the simulation's random choice must hit an operation of the slow kind before it runs.
 const SLOW_TRIES: usize = 4;
 
-type Page = Box<[u8; ALIGNMENT]>;
+/// Shared until it is written, because the crash tests copy a whole device at every IO boundary.
+type Page = Arc<[u8; ALIGNMENT]>;
 
 /// An in-memory device that can simulate power loss.
 pub struct MemoryDevice {
@@ -149,7 +150,7 @@ impl MemoryDevice {
         drop(state);
         let total = surviving.unsynced.len();
         for (number, (_, page, content)) in surviving.unsynced.into_iter().enumerate() {
-            let target = surviving.durable.entry(page).or_insert_with(|| Box::new([0; ALIGNMENT]));
+            let target = Arc::make_mut(surviving.durable.entry(page).or_insert_with(|| Arc::new([0; ALIGNMENT])));
             for (sector, kept) in keep(UnsyncedPage { number, total }).into_iter().enumerate() {
                 let bytes = sector * SECTOR..(sector + 1) * SECTOR;
                 if kept {
@@ -305,16 +306,16 @@ impl State {
         self.visible.get(&page).or_else(|| self.durable.get(&page))
     }
 
+    /// Fills a zeroed `buffer`. It visits only written pages, because each open reads the mostly empty journal.
     fn read(&self, offset: u64, buffer: &mut [u8]) {
-        let mut done = 0;
-        while done < buffer.len() {
-            let at = offset + done as u64;
-            let (page, inside) = (at / ALIGNMENT as u64, (at % ALIGNMENT as u64) as usize);
-            let length = (ALIGNMENT - inside).min(buffer.len() - done);
-            if let Some(content) = self.page(page) {
-                buffer[done..done + length].copy_from_slice(&content[inside..inside + length]);
-            }
-            done += length;
+        let (end, page_bytes) = (offset + buffer.len() as u64, ALIGNMENT as u64);
+        let pages = offset / page_bytes..end.div_ceil(page_bytes);
+        // The visible pages come last, and so replace the durable ones.
+        for (page, content) in self.durable.range(pages.clone()).chain(self.visible.range(pages)) {
+            let start = *page * page_bytes;
+            let (from, to) = (start.max(offset), (start + page_bytes).min(end));
+            let wanted = &content[(from - start) as usize..(to - start) as usize];
+            buffer[(from - offset) as usize..(to - offset) as usize].copy_from_slice(wanted);
         }
     }
 
@@ -325,8 +326,8 @@ impl State {
             let at = offset + done as u64;
             let (page, inside) = (at / ALIGNMENT as u64, (at % ALIGNMENT as u64) as usize);
             let length = (ALIGNMENT - inside).min(bytes.len() - done);
-            let mut content = self.page(page).cloned().unwrap_or_else(|| Box::new([0; ALIGNMENT]));
-            content[inside..inside + length].copy_from_slice(&bytes[done..done + length]);
+            let mut content = self.page(page).cloned().unwrap_or_else(|| Arc::new([0; ALIGNMENT]));
+            Arc::make_mut(&mut content)[inside..inside + length].copy_from_slice(&bytes[done..done + length]);
             self.visible.insert(page, content.clone());
             self.unreadable.remove(&page);
             self.unsynced.push((self.writes, page, content));
