@@ -7,6 +7,7 @@ use pflex_proto::layer_tree::Tree;
 
 use super::{
     client::{Action, Pending},
+    id_map::IdMap,
     node::Node,
     pg_split::PgLayout,
     store::{BLOCKS, Chunk, Data, Image, layers::stack_of},
@@ -21,14 +22,14 @@ pub(super) struct Oracle {
     /// The version with which each client write was first acknowledged; resends must get the same one (safety rule S7).
     executed: HashMap<(ClientKey, OperationId), Version>,
     /// The highest committed write sequence that a serving primary of each PG had (safety rule S1).
-    committed: HashMap<PgId, Sequence>,
+    committed: IdMap<PgId, Sequence>,
     /// The simulator has stopped injecting faults, so every in-sync replica is reachable.
     pub(super) faults_ended: bool,
 }
 
 impl Oracle {
     pub(super) fn new(layout: PgLayout) -> Self {
-        let (contents, executed, committed) = (HashMap::new(), HashMap::new(), HashMap::new());
+        let (contents, executed, committed) = (HashMap::new(), HashMap::new(), IdMap::default());
         Self { layout, contents, executed, committed, faults_ended: false }
     }
 

@@ -10,6 +10,7 @@ mod coded;
 mod effects;
 mod faults;
 mod grants;
+mod id_map;
 mod invariants;
 mod linearizability;
 mod links;

@@ -1,10 +1,8 @@
 //! The simulated network: ordered connections that may break at any point, and datagrams for leases.
 
-use std::collections::HashMap;
-
 use pflex_proto::ids::DeviceId;
 
-use super::{rng::Rng, world::MS};
+use super::{id_map::IdMap, rng::Rng, world::MS};
 
 /// The two devices at the ends of a simulated network link, the lower id first.
 pub(super) type Pair = (DeviceId, DeviceId);
@@ -17,13 +15,13 @@ struct Link {
     /// The simulated link is partitioned: no message arrives before this time.
     blocked_until: u64,
     /// The messages in flight on a simulated link, per sender, as (event id, arrival time).
-    in_flight: HashMap<DeviceId, Vec<(u64, u64)>>,
+    in_flight: IdMap<DeviceId, Vec<(u64, u64)>>,
 }
 
 /// The simulated network links between all pairs of devices.
 #[derive(Default)]
 pub(super) struct Network {
-    links: HashMap<Pair, Link>,
+    links: IdMap<Pair, Link>,
 }
 
 fn pair(a: DeviceId, b: DeviceId) -> Pair {
