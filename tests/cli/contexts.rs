@@ -20,7 +20,7 @@ struct DefaultCluster<'a> {
 
 impl Drop for DefaultCluster<'_> {
     fn drop(&mut self) {
-        self.other.run("down --wipe --yes --timeout 5s", &[]);
+        self.other.run("down --wipe --yes --timeout 1ms", &[]);
     }
 }
 

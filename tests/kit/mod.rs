@@ -55,10 +55,11 @@ impl Daemon {
     }
 }
 
-/// Ensures that no daemon of the test cluster outlives the test.
+/// Ensures that no daemon of the test cluster outlives the test. The data is deleted, so `down` kills the daemons
+/// instead of waiting for their flushes and checkpoints.
 impl Drop for Cluster {
     fn drop(&mut self) {
-        self.run("down --wipe --yes --timeout 5s --dir", &[&self.dir().display().to_string()]);
+        self.run("down --wipe --yes --timeout 1ms --dir", &[&self.dir().display().to_string()]);
     }
 }
 

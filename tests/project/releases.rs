@@ -125,7 +125,7 @@ impl Sample {
 
 impl Drop for Sample {
     fn drop(&mut self) {
-        self.run("down --dir DIR");
+        self.run("down --timeout 1ms --dir DIR");
     }
 }
 

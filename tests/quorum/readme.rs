@@ -82,6 +82,6 @@ impl Shell {
 
 impl Drop for Shell {
     fn drop(&mut self) {
-        self.run("pflex down --wipe --yes");
+        self.run("pflex down --wipe --yes --timeout 1ms");
     }
 }
