@@ -16,6 +16,8 @@ pub(crate) const BLOCK: u64 = 4_096;
 pub(crate) const MIB: u64 = 1 << 20;
 /// The size of the volume range that the background writer overwrites. Static test data lies beyond it.
 pub(crate) const WRITER_RANGE: u64 = 64 * MIB;
+/// The first interval at which a command is repeated.
+const JSON_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(crate) fn disk(cluster: &Cluster) -> NbdClient {
     disk_of(cluster, "demo")
@@ -95,15 +97,25 @@ pub(crate) fn eventually<T>(what: &str, mut found: impl FnMut() -> Option<T>) ->
 }
 
 pub(crate) fn wait_for_json(cluster: &Cluster, words: &str, wanted: impl Fn(&Value) -> bool) {
-    let deadline = Instant::now() + TIMEOUT;
+    poll_json(cluster, words, Duration::from_secs(1), wanted);
+}
+
+/// Like [`wait_for_json`], for a state that may pass quickly: the polls are never further apart than at first.
+pub(crate) fn watch_json(cluster: &Cluster, words: &str, wanted: impl Fn(&Value) -> bool) {
+    poll_json(cluster, words, JSON_POLL_INTERVAL, wanted);
+}
+
+fn poll_json(cluster: &Cluster, words: &str, max_interval: Duration, wanted: impl Fn(&Value) -> bool) {
+    let started = Instant::now();
     loop {
         let output = cluster.run(words, &["-o", "json"]);
         let json = serde_json::from_slice(&output.stdout).unwrap_or_default();
         if output.status.success() && wanted(&json) {
             return;
         }
-        assert!(Instant::now() < deadline, "pflex {words}: {json} {}", stderr(&output));
-        std::thread::sleep(Duration::from_millis(200));
+        assert!(started.elapsed() < TIMEOUT, "pflex {words}: {json} {}", stderr(&output));
+        // Each poll starts a process, so a long wait polls less often.
+        std::thread::sleep((started.elapsed() / 16).clamp(JSON_POLL_INTERVAL, max_interval));
     }
 }
 

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::{
     Cluster,
-    io::{MIB, disk_of, eventually, number, wait_for_json},
+    io::{MIB, disk_of, eventually, number, watch_json},
     stderr,
 };
 
@@ -83,7 +83,7 @@ pub(crate) fn show(cluster: &Cluster) -> Value {
 }
 
 pub(crate) fn wait_for(cluster: &Cluster, wanted: impl Fn(&Value) -> bool) {
-    wait_for_json(cluster, "replication show shop", wanted);
+    watch_json(cluster, "replication show shop", wanted);
 }
 
 pub(crate) fn has_problem(row: &Value, part: &str) -> bool {
