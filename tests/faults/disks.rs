@@ -409,11 +409,14 @@ fn a_scrub_finds_and_repairs_a_corrupt_block_on_one_replica() {
 /// Returns the offset of a block's last occurrence on a device, which is the one in the data area.
 fn last_offset(path: &std::path::Path, wanted: &[u8]) -> Option<u64> {
     let file = std::fs::File::open(path).ok()?;
-    let length = file.metadata().ok()?.len();
-    let mut piece = vec![0; MIB as usize];
-    // Search the device file 1 MiB at a time, because it is a large sparse file.
-    (0..length / MIB).rev().find_map(|n| {
-        std::os::unix::fs::FileExt::read_exact_at(&file, &mut piece, n * MIB).ok()?;
-        block_index(&piece, wanted).map(|block| n * MIB + block as u64 * BLOCK)
-    })
+    let (mut piece, mut next, mut last) = (vec![0; MIB as usize], 0, None);
+    // Skip the holes, which are nearly all of the device file.
+    while let Ok(data) = rustix::fs::seek(&file, rustix::fs::SeekFrom::Data(next)) {
+        let start = data / MIB * MIB;
+        if std::os::unix::fs::FileExt::read_exact_at(&file, &mut piece, start).is_ok() {
+            last = block_index(&piece, wanted).map(|block| start + block as u64 * BLOCK).or(last);
+        }
+        next = start + MIB;
+    }
+    last
 }
