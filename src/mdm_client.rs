@@ -333,8 +333,9 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     async fn the_largest_volume_list_is_accepted() {
-        let volume = |id| Volume { id, name: format!("{id:063}"), size_bytes: 1 << 50, ..Volume::default() };
-        let reply = ListVolumesReply { volumes: (0..524_288).map(volume).collect() }.encode_to_vec();
+        let largest = Volume { id: 524_288, name: "v".repeat(63), size_bytes: 1 << 50, ..Volume::default() };
+        // Protobuf appends the repeated fields of concatenated messages, so one volume is encoded only once.
+        let reply = ListVolumesReply { volumes: vec![largest] }.encode_to_vec().repeat(524_288);
         let listener = pflex_common::net::listen("test", &Endpoint::new("127.0.0.1", 0)).await.unwrap();
         let port = listener.local_addr().unwrap().port();
         let server = tonic::transport::Server::builder().add_service(MaxVolumesMdm(reply.leak()));
