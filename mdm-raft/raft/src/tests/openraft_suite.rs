@@ -35,8 +35,9 @@ impl StoreBuilder<TypeConfig, LogStore, StateStore, TempDir> for Builder {
 
 #[tokio::test]
 async fn openrafts_suite_passes() {
-    Suite::test_all(Builder).await.unwrap();
-    Suite::test_all(UncachedBuilder).await.unwrap();
+    // The suite sleeps for a second after each purge, so the two runs overlap. Each case has its own directory.
+    let (cached, uncached) = (Box::pin(Suite::test_all(Builder)), Box::pin(Suite::test_all(UncachedBuilder)));
+    tokio::try_join!(cached, uncached).unwrap();
 }
 
 /// Skipping a command of a newer version would make this member's state diverge from the others'.
