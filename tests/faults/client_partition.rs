@@ -98,7 +98,7 @@ fn a_client_that_reaches_one_server_of_three_is_reported_and_primaries_move() {
             let causes = why[0]["causes"].as_array().cloned().unwrap_or_default();
             let names = |cause: &Value| {
                 let what = cause["what"].as_str().unwrap_or_default();
-                what.starts_with("client sdc1 cannot reach server sds")
+                what.starts_with("sdc sdc1: cannot reach server sds")
                     && what.contains("IO to volume demo has been stalled")
             };
             why[0]["state"] == "waiting" && causes.iter().any(names)

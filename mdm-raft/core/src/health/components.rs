@@ -21,10 +21,9 @@ pub(super) fn findings(seen: &Observations<'_>) -> Vec<Finding> {
     found.extend(clocks(seen));
     for (sdc, server) in state.health().unreachable_servers() {
         let cause = state.health().describe_unreachable(server, seen.now);
-        found.push(
-            Finding::warning(Code::ServerUnreachable, Noun::Sdc.named(&sdc.name), cause)
-                .with_age(seen.since(server.since)),
-        );
+        let finding = Finding::warning(Code::ServerUnreachable, Noun::Sdc.named(&sdc.name), cause);
+        let stalled = server.volumes.iter().filter_map(|id| Some(Noun::Volume.named(&state.volume(*id)?.name)));
+        found.push(Finding { related: stalled.collect(), ..finding.with_age(seen.since(server.since)) });
     }
     for node in state.all_nodes().filter(|node| node.component.kind == Kind::Mgmt) {
         // Only a notice, because no IO and no change depends on a console.

@@ -5,6 +5,7 @@ use std::time::Duration;
 use pflex_proto::{ids::Revision, pb};
 
 use super::{Code, Object, Severity};
+use crate::state::Cause;
 
 #[derive(Clone, Debug)]
 pub struct Finding {
@@ -61,6 +62,12 @@ impl Finding {
     /// Returns the finding as one line, without its object.
     pub fn text(&self) -> String {
         self.remedy.as_ref().map_or_else(|| self.cause.clone(), |remedy| format!("{}; {remedy}", self.cause))
+    }
+
+    /// Returns the finding as `pflex why` lists it for `object`.
+    pub fn as_cause_of(&self, object: &Object) -> Cause {
+        let what = if self.object == *object { self.text() } else { format!("{}: {}", self.object, self.text()) };
+        Cause { what, revision: self.revision }
     }
 
     pub fn since_ms(&self, wall_ms: u64) -> u64 {

@@ -8,7 +8,7 @@ use super::{Code, Finding, Noun, Object, Observations, Severity, erasure, remote
 use crate::{
     planner::pg_count,
     state::{
-        PgState, State, describe_fault_domains, describe_survival,
+        PgState, State, describe_survival,
         model::{Fullness, JobKind, JobState, Pool},
     },
 };
@@ -76,11 +76,7 @@ fn redundancy(state: &State, pool: &Pool, object: &Object) -> Vec<Finding> {
         });
     }
     if usage.unassigned > 0 {
-        let cause = format!(
-            "placement groups are unassigned: it needs devices in service on {} for {}",
-            describe_fault_domains(pool.width()),
-            pool.describe_redundancy()
-        );
+        let cause = format!("placement groups are unassigned: {}", state.causes().describe_unplaced(pool));
         found.push(Finding::warning(Code::PgsUnassigned, object, cause));
     }
     found

@@ -10,7 +10,7 @@ use pflex_proto::ids::{LogTime, PoolId, SdcId, SdsId, VolumeId};
 
 use super::{
     feature,
-    model::{Access, Component, Kind, Sdc, Status, UnreachableServer, Volume},
+    model::{Access, Component, Kind, Sdc, Status, UnreachableServer},
 };
 
 /// Maximum number of volumes listed by name. The rest are counted.
@@ -48,12 +48,6 @@ impl feature::Health {
             let volumes: Vec<_> = self.mappings_to(sdc.id).map(|mapping| mapping.volume).collect();
             Some((sdc, self.describe_volumes(&volumes)?, format!("it is {}: {}", health.status.label(), health.why)))
         })
-    }
-
-    /// Returns the clients whose IO to a volume is waiting for an unreachable server.
-    pub(super) fn stalled_clients(&self, volume: &Volume) -> impl Iterator<Item = (&Sdc, &UnreachableServer)> {
-        let id = volume.id;
-        self.unreachable_servers().filter(move |(_, unreachable)| unreachable.volumes.contains(&id))
     }
 
     /// Describes an unreachable server, as a sentence about the client.

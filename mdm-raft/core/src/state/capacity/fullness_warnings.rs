@@ -3,7 +3,7 @@
 use pflex_base::display::size::format_size;
 
 use crate::state::{
-    Cause, PoolHeadroom, feature,
+    PoolHeadroom, feature,
     model::{Fullness, FullnessWarning, Pool, Setting, Thresholds},
 };
 
@@ -62,13 +62,4 @@ impl FullnessWarning {
             }
         }
     }
-}
-
-/// Returns the `pflex why` causes for a pool's logged fullness level and placement problem.
-pub(crate) fn capacity_causes(pool: &Pool) -> impl Iterator<Item = Cause> {
-    let words = [
-        pool.fullness.map(|filling| filling.describe()),
-        pool.placement_problem.map(|problem| problem.describe().to_owned()),
-    ];
-    words.into_iter().flatten().map(|words| Cause { what: format!("pool {}: {words}", pool.name), revision: None })
 }

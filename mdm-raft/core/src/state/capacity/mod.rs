@@ -10,7 +10,7 @@
 mod coded_pool;
 mod coded_reports;
 mod fit;
-pub(super) mod fullness_warnings;
+mod fullness_warnings;
 mod pool;
 mod volumes;
 mod writable_estimate;

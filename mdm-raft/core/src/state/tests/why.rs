@@ -4,7 +4,7 @@ use super::testing::world::{GIB, World, create_sdc, create_sds, create_volume, l
 use crate::state::Explanation;
 
 fn explain(world: &World, words: &str) -> Explanation {
-    let mut found = world.state.causes().why(words);
+    let mut found = world.why(words);
     assert_eq!(found.len(), 1, "{words}: {found:?}");
     found.remove(0)
 }
@@ -26,7 +26,7 @@ fn a_down_server_explains_its_devices_pgs_pools_volumes_and_the_cluster() {
     world.ok(lost(1, 1));
     let down_revision = world.last_revision.get();
     let sds = explain(&world, "sds s1");
-    assert_eq!((sds.state.as_str(), cause_revision(&sds, "server s1 is down")), ("lost", down_revision));
+    assert_eq!((sds.state.as_str(), cause_revision(&sds, "down")), ("lost", down_revision));
     assert_eq!(cause_revision(&explain(&world, "device 1"), "is down"), down_revision);
     let degraded = world.state.all_pgs().find(|pg| pg.config.in_sync.len() == 1).expect("some PGs lost a replica").id;
     let pg = explain(&world, &format!("pg {degraded}"));
@@ -52,8 +52,8 @@ fn unregistered_unplaced_and_unmapped_objects_say_what_is_missing() {
     assert_eq!(explain(&world, "s9").state.as_str(), "never seen");
     world.ok(create_sdc("c"));
     assert_eq!(explain(&world, "sdc c").state.as_str(), "never seen");
-    assert!(world.state.causes().why("volume nothing").is_empty() && world.state.causes().why("").is_empty());
-    assert!(world.state.causes().why("pg 1").is_empty() && world.state.causes().why("pg 9999999999.1").is_empty());
+    assert!(world.why("volume nothing").is_empty() && world.why("").is_empty());
+    assert!(world.why("pg 1").is_empty() && world.why("pg 9999999999.1").is_empty());
 
     let mut world = World::with_sds(2);
     world.ok(create_volume("v", GIB));
@@ -62,7 +62,19 @@ fn unregistered_unplaced_and_unmapped_objects_say_what_is_missing() {
     world.ok(register_sdc("v", 1));
     world.ok(map("v", "v"));
     cause_revision(&explain(&world, "volume v"), "mapped to v");
-    assert_eq!(world.state.causes().why("v").len(), 2, "a volume and an SDC may share a name");
+    assert_eq!(world.why("v").len(), 2, "a volume and an SDC may share a name");
+}
+
+#[test]
+fn a_volume_has_the_findings_of_its_pool_once_and_no_others() {
+    let mut world = World::with_sds(3);
+    world.ok(create_volume("v", GIB));
+    world.ok(lost(1, 1));
+    let told = |words| {
+        let causes = explain(&world, words).causes;
+        ["are degraded", "sds s1: down"].map(|text| causes.iter().filter(|it| it.what.contains(text)).count())
+    };
+    assert_eq!([told("pool p"), told("volume v"), told("sds s2")], [[1, 0], [1, 0], [0, 0]]);
 }
 
 #[test]

@@ -24,7 +24,8 @@ impl feature::Causes {
             (Some(_), true) => ObjectState::Alive,
             (Some(_), false) => ObjectState::Lost,
         };
-        let mut causes = vec![self.sds_cause(sds)];
+        // A server that is down has a finding, which says why.
+        let mut causes = Vec::from_iter((sds.alive || sds.registration.is_none()).then(|| self.sds_cause(sds)));
         causes.extend(sds.protected.filter(|_| sds.is_preparing_maintenance()).map(|since| {
             let what = "it is draining for protected maintenance, which begins once all its replicas have moved; \
                         cancel with `pflex sds maintenance exit`";
@@ -69,7 +70,7 @@ impl feature::Causes {
         }
     }
 
-    pub(super) fn why_sdc(&self, sdc: &Sdc, now: LogTime) -> Explanation {
+    pub(super) fn why_sdc(&self, sdc: &Sdc) -> Explanation {
         let component = Component { kind: Kind::Sdc, id: sdc.id.get() };
         let mut explanation = self.why_component(component, &sdc.name);
         if sdc.nvme_host.is_some() {
@@ -79,10 +80,6 @@ impl feature::Causes {
             explanation.state = ObjectState::NeverSeen;
             explanation.causes.insert(0, cause("it has never registered; check that it is running under this name"));
         }
-        let unreachable = self.health().unreachable_servers().filter(|(client, _)| client.id == sdc.id);
-        explanation
-            .causes
-            .extend(unreachable.map(|(_, one)| cause(format!("it {}", self.health().describe_unreachable(one, now)))));
         let volumes = self.mapped_volume_count(sdc.id);
         explanation.causes.push(cause(format!("mapped volumes: {volumes}")));
         explanation

@@ -1,7 +1,7 @@
-//! `pflex why`: explains an object's state by the fault, rule or limit behind it, and the command that caused it.
+//! The part of `pflex why` that tells an object's history: its rows, and the commands that made them so. What is wrong
+//! with the object is judged by the findings (`health::judge`), which `pflex why` lists first.
 //!
-//! Everything is derived from rows; nothing is guessed. A cause that no command produced has no revision. The
-//! cluster as a whole is explained by its health findings (`crate::health`).
+//! Everything is derived from rows; nothing is guessed. A cause that no command produced has no revision.
 
 mod component;
 mod device;
@@ -32,7 +32,7 @@ pub struct Cause {
 pub struct Explanation {
     /// The object that `pflex why` explains.
     pub object: Object,
-    /// The object's state, as far as the replicated state shows it; `health::judge` has the last word.
+    /// The state that the object's row records, or `Ok` if it records none; `health::judge` has the last word.
     pub state: ObjectState,
     /// The causes of the object's state that `pflex why` lists, most important first.
     pub causes: Vec<Cause>,
@@ -85,7 +85,7 @@ impl feature::Causes {
                 || (asks("host") && sdc.nvme_host.is_some())
                 || (asks("gateway") && sdc.nvme_gateway.is_some()))
         {
-            found.push(self.why_sdc(sdc, now));
+            found.push(self.why_sdc(sdc));
         }
         if asks("domain") {
             found.extend(self.domain_by_name(name).map(|domain| Explanation {

@@ -35,10 +35,6 @@ impl feature::Causes {
             let complete = self.erasure().complete_positions(pg);
             causes.push(cause(format!("{complete} of its {scheme} holders are complete and in service; {outlook}")));
         }
-        if let Some(freeze) = self.pgs().freeze_of(pg.id) {
-            let what = format!("it is frozen for a forced promotion of its replica on device {}", freeze.device);
-            causes.push(cause_at(what, freeze.at));
-        }
         if !pg.is_activated() {
             let others = pg.fallback_replicas().map(|member| member.device.to_string()).collect::<Vec<_>>().join(", ");
             let what = "this epoch is not activated yet";

@@ -1,4 +1,4 @@
-//! Explains the state of a pool.
+//! The history of a pool: its jobs, and the commands that changed its placement groups.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,18 +8,14 @@ use pflex_proto::ids::{LogTime, Revision};
 use super::{Cause, Explanation, MAX_LISTED_PGS, cause, cause_at, pg_id};
 use crate::health::{Noun, ObjectState};
 use crate::state::{
-    PgState,
-    capacity::fullness_warnings::capacity_causes,
-    describe_fault_domains, describe_survival, feature, listed,
-    model::{Fullness, JobKind, Pg, Pool},
+    PgState, describe_fault_domains, describe_survival, feature, listed,
+    model::{JobKind, Pg, Pool},
 };
 
 impl feature::Causes {
     pub(super) fn why_pool(&self, pool: &Pool, now: LogTime) -> Explanation {
-        let mut causes: Vec<Cause> = capacity_causes(pool).chain([self.pool_cause(pool)]).collect();
-        causes.splice(0..0, self.pgs().describe_waiting_writes(pool).map(cause));
+        let mut causes = vec![self.pool_cause(pool)];
         causes.extend(self.forced_promotion_cause(pool, Revision(0)));
-        causes.extend(self.pgs().describe_unenforced_minimum(pool).map(cause));
         causes.extend(self.absent_holder_causes(pool, now));
         for job in JobKind::ALL.into_iter().filter_map(|kind| self.rebuild().open_job(pool.id, kind)) {
             let waits = self.rebuild().job_waits_for(job, now).join("; ");
@@ -53,53 +49,23 @@ impl feature::Causes {
             format_size(usage.limit().get()),
             format_size(usage.provisioned.get())
         )));
-        Explanation { object: Noun::Pool.named(&pool.name), state: self.pool_state(pool), causes }
+        Explanation { object: Noun::Pool.named(&pool.name), state: ObjectState::Ok, causes }
     }
 
-    pub(super) fn pool_state(&self, pool: &Pool) -> ObjectState {
-        let usage = self.usage_of(pool);
-        if usage.unavailable > 0 {
-            ObjectState::Unavailable
-        } else if usage.unassigned > 0 {
-            ObjectState::Unplaced
-        } else if usage.degraded > 0 {
-            ObjectState::Degraded
-        } else {
-            match pool.fullness.map(|filling| filling.stage) {
-                None | Some(Fullness::Filling) => ObjectState::Ok,
-                Some(Fullness::NearlyFull) => ObjectState::NearlyFull,
-                Some(Fullness::Full) => ObjectState::Full,
-            }
-        }
-    }
-
+    /// Counts the pool's placement groups that lack nothing.
     pub(super) fn pool_cause(&self, pool: &Pool) -> Cause {
-        let usage = self.usage_of(pool);
-        let (name, all) = (&pool.name, pool.pg_count);
-        match self.pool_state(pool) {
-            ObjectState::Unavailable => cause(format!(
-                "{} of {all} placement groups of pool {name} are unavailable: {}; start the servers that are down",
-                usage.unavailable,
-                pool.describe_unavailability()
-            )),
-            ObjectState::Unplaced => cause(self.describe_unplaced(pool)),
-            ObjectState::Degraded if pool.erasure.is_some() => cause(format!(
-                "{} of {all} placement groups of pool {name} are degraded: they lack replicas or shards, and {}",
-                usage.degraded,
-                describe_survival(self.erasure().failures_survived_by_pool(pool))
-            )),
-            ObjectState::Degraded => cause(format!(
-                "{} of {all} placement groups of pool {name} are degraded: they have fewer than {} in-sync replicas",
-                usage.degraded, pool.copies
-            )),
-            _ if pool.erasure.is_some() => cause(format!(
-                "all {all} placement groups of pool {name} have their {} and {} in-sync replicas, and {}",
-                pool.describe_redundancy(),
-                pool.copies,
-                describe_survival(self.erasure().failures_survived_by_pool(pool))
-            )),
-            _ => cause(format!("all {all} placement groups of pool {name} have {} in-sync replicas", pool.copies)),
-        }
+        let (name, all, copies) = (&pool.name, pool.pg_count, pool.copies);
+        let whole = self.pgs_of(pool.id).filter(|pg| self.pg_state(pg) == PgState::Active).count();
+        let has = if whole == all as usize { format!("all {all}") } else { format!("{whole} of {all}") };
+        let has = format!("{has} placement groups of pool {name} have");
+        cause(match pool.erasure {
+            Some(_) if whole == all as usize => {
+                let survival = describe_survival(self.erasure().failures_survived_by_pool(pool));
+                format!("{has} their {} and {copies} in-sync replicas, and {survival}", pool.describe_redundancy())
+            }
+            Some(_) => format!("{has} their {} and {copies} in-sync replicas", pool.describe_redundancy()),
+            None => format!("{has} {copies} in-sync replicas"),
+        })
     }
 
     pub(super) fn absent_holder_causes(&self, pool: &Pool, now: LogTime) -> impl Iterator<Item = Cause> {
@@ -128,7 +94,7 @@ impl feature::Causes {
     }
 
     /// Explains why a pool has no PGs yet.
-    pub(in crate::state) fn describe_unplaced(&self, pool: &Pool) -> String {
+    pub(crate) fn describe_unplaced(&self, pool: &Pool) -> String {
         let (name, width, redundancy) = (&pool.name, describe_fault_domains(pool.width()), pool.describe_redundancy());
         let domains = self.erasure().fault_domains_in_service(pool);
         format!("pool {name} needs devices in service on {width} for {redundancy}, and has them on {domains}")

@@ -1,23 +1,19 @@
-//! Explains the state of a volume.
+//! The history of a volume, and of the pool under it.
 
 use pflex_proto::ids::{LogTime, Revision};
 
-use super::{Cause, Explanation, cause};
+use super::{Explanation, cause};
 use crate::health::{Noun, ObjectState};
 use crate::state::{
-    capacity::fullness_warnings::capacity_causes,
     feature,
     model::{Volume, VolumeData},
 };
 
 impl feature::Causes {
     pub(super) fn why_volume(&self, volume: &Volume, now: LogTime) -> Explanation {
-        let mut causes = Vec::new();
-        let (object, mut state) = (format!("volume {}", volume.name), ObjectState::Ok);
+        let (object, mut causes) = (format!("volume {}", volume.name), Vec::new());
         match self.pool(volume.pool) {
             Some(pool) => {
-                state = self.pool_state(pool);
-                causes.extend(self.pgs().describe_waiting_writes(pool).map(cause));
                 causes.push(self.pool_cause(pool));
                 // A clone has no such event, and rightly so: its data is older than itself.
                 let created = self.last_event(&object, &["volume.create"]).map_or(Revision(0), |event| event.revision);
@@ -27,18 +23,6 @@ impl feature::Causes {
             }
             None => causes.push(cause("its pool no longer exists")),
         }
-        causes.splice(0..0, self.pool(volume.pool).into_iter().flat_map(capacity_causes));
-        let stalls: Vec<Cause> = self
-            .health()
-            .stalled_clients(volume)
-            .map(|(sdc, unreachable)| {
-                cause(format!("client {} {}", sdc.name, self.health().describe_unreachable(unreachable, now)))
-            })
-            .collect();
-        if !stalls.is_empty() && state == ObjectState::Ok {
-            state = ObjectState::Waiting;
-        }
-        causes.splice(0..0, stalls);
         let mapped: Vec<String> = self
             .mappings_of(volume.id)
             .filter_map(|mapping| self.sdc(mapping.sdc).map(|sdc| sdc.name.clone()))
@@ -55,6 +39,6 @@ impl feature::Causes {
             ));
         }
         causes.extend(self.last_change(&object));
-        Explanation { object: Noun::Volume.named(&volume.name), state, causes }
+        Explanation { object: Noun::Volume.named(&volume.name), state: ObjectState::Ok, causes }
     }
 }

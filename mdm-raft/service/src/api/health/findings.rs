@@ -10,7 +10,7 @@ use pflex_common::monotonic_and_log_time::wall_ms;
 use pflex_mdm_core::{
     health::{self, Code, Finding, Object, Observations},
     quorum::Quorum,
-    state::{Cause, Explanation, State},
+    state::{Explanation, State},
 };
 use pflex_proto::pb;
 
@@ -74,15 +74,10 @@ impl Api {
     /// Renders an explanation, with the findings about its object at the top.
     pub(super) fn explain_findings(&self, findings: &[Finding], mut explanation: Explanation) -> pb::Explanation {
         self.read_local(|state| {
-            let own = health::judge(&mut explanation, findings, state.is_recovering());
+            let own = health::judge(&mut explanation, findings, state);
             let Explanation { object, state: judged, causes } = explanation;
             let cause = |finding: &Finding| {
-                let what = if finding.object == object {
-                    finding.text()
-                } else {
-                    format!("{}: {}", finding.object, finding.text())
-                };
-                let cause = cause_message(state, Cause { what, revision: finding.revision });
+                let cause = cause_message(state, finding.as_cause_of(&object));
                 if cause.revision == 0 { pb::Cause { at_ms: finding.since_ms(wall_ms()), ..cause } } else { cause }
             };
             let history = causes.into_iter().map(|cause| cause_message(state, cause));

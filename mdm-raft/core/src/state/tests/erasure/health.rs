@@ -42,7 +42,7 @@ fn unreadable(world: &World, trees: &[u64]) -> Finding {
 
 #[track_caller]
 fn assert_why(world: &World, object: &str, words: &str) {
-    let why = world.state.causes().why(object).remove(0);
+    let why = world.why(object).remove(0);
     assert!(why.causes.iter().any(|cause| cause.what.contains(words)), "{words:?}: {why:#?}");
 }
 
@@ -54,7 +54,7 @@ fn a_holder_that_is_down_or_incomplete_is_a_warning_that_counts_the_failures_lef
     stop(&mut world, &devices[5..6]);
     assert_eq!(found(&world), [(Code::PgsDegraded, Severity::Warning)]);
     for object in ["pool p", "volume v"] {
-        assert_why(&world, object, "they lack replicas or shards, and all survive another failure");
+        assert_why(&world, object, "are degraded, and all survive another failure");
         assert_why(&world, object, &format!("server s{} is down; rebuild on other devices starts in", devices[5]));
     }
     seal_without(&mut world, devices[4]);
@@ -71,7 +71,7 @@ fn too_few_shards_are_critical_and_name_the_volumes() {
     stop(&mut world, &devices[4..6]);
     let critical = [Code::PgsUnavailable, Code::ShardsUnavailable].map(|code| (code, Severity::Critical));
     assert_eq!(found(&world), critical, "the fourth holder is incomplete");
-    assert_eq!(world.state.causes().why("volume v")[0].state.as_str(), "unavailable");
+    assert_eq!(world.why("volume v")[0].state.as_str(), "unavailable");
     assert_found(
         &world,
         "fewer than 4 complete holders of shards in service, so reads of sealed data wait, in volumes v",

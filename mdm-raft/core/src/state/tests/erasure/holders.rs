@@ -48,7 +48,7 @@ fn a_holder_that_is_down_stays_complete_until_its_primary_seals_without_it() {
     assert!(world.last.as_ref().unwrap().events.iter().any(|event| matches!(event.change, MapChange::Pg(_))));
     assert!(world.state.event(world.last_revision).unwrap().what.contains("are incomplete"));
     assert!(world.state.rebuild().open_rebuild(POOL).is_some() && world.reloaded() == world.state);
-    let why = world.state.causes().why("pg 1.0").remove(0);
+    let why = world.why("pg 1.0").remove(0);
     let told = format!("its holder of position 5 on device {} is incomplete;", devices[5]);
     assert!(why.causes.iter().any(|cause| cause.what.starts_with(&told)), "{why:?}");
 

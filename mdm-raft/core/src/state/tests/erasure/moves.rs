@@ -58,7 +58,7 @@ fn settle(world: &mut World) {
         }
         fill_all(world);
     }
-    panic!("the moves do not converge: {:?}", world.state.causes().why("pool p"));
+    panic!("the moves do not converge: {:?}", world.why("pool p"));
 }
 
 fn with(devices: &[u8], position: usize, device: u8) -> Vec<u8> {

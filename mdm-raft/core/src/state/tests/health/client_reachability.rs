@@ -52,16 +52,16 @@ fn a_client_that_does_not_reach_a_server_is_named_with_volume_server_and_time() 
     let words = "cannot reach server s2 (no connection within 1s): IO to volume v has been stalled for 21 s; the \
                  server is not marked down, so check its host and the network between the two";
     assert_eq!(recorded_events(&world), [(Severity::Warning, format!("sdc a {words}"))]);
-    let why = world.state.causes().why("volume v").remove(0);
-    assert_eq!((why.state.as_str(), &why.causes[0].what), ("waiting", &format!("client a {words}")));
-    assert!(world.state.causes().why("sdc a")[0].causes.iter().any(|cause| cause.what == format!("it {words}")));
+    let why = world.why("volume v").remove(0);
+    assert_eq!((why.state.as_str(), &why.causes[0].what), ("waiting", &format!("sdc a: {words}")));
+    assert!(world.why("sdc a")[0].causes.iter().any(|cause| cause.what == words));
     assert_eq!(world.state.health().unreachable_servers().count(), 1, "the status lists the server");
     assert_eq!(world.reloaded(), world.state);
 
     // The unreachable server's primary roles have moved, so none of the client's volumes waits for it.
     world.ok(unreachable_report(1, &[2], &[]));
     assert_eq!(recorded_events(&world).len(), 1, "no new event");
-    assert_eq!(world.state.causes().why("volume v")[0].state.as_str(), "ok");
+    assert_eq!(world.why("volume v")[0].state.as_str(), "ok");
     // A server that is down is no network problem, and a silent client's report is stale.
     world.ok(lost(2, 2));
     assert_eq!(world.state.health().unreachable_servers().count(), 0);

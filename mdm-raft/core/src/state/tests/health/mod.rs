@@ -108,7 +108,7 @@ fn a_flapping_server_is_readmitted_with_backoff() {
         event.what
     );
     assert_eq!(world.refused(returned(1, 1, 1)), ErrorCode::Precondition);
-    let why = format!("{:?}", world.state.causes().why("sds s1"));
+    let why = format!("{:?}", world.why("sds s1"));
     assert!(why.contains("4 in the last hour") && why.contains("readmission is delayed by another"), "{why}");
     world.now += 1_000;
     world.ok(returned(1, 1, 1));
@@ -178,7 +178,7 @@ fn a_flapping_device_is_delayed_and_its_server_stays_active() {
     world.ok(returned(1, 1, 1));
     assert!(!world.state.device(1.into()).unwrap().alive, "not yet");
     assert!(world.state.sds_by_name("s1").unwrap().alive);
-    assert!(format!("{:?}", world.state.causes().why("device 1")).contains("readmission is delayed by another"));
+    assert!(format!("{:?}", world.why("device 1")).contains("readmission is delayed by another"));
     world.now += 1_000;
     world.ok(returned(1, 1, 1));
     assert!(world.state.device(1.into()).unwrap().alive);

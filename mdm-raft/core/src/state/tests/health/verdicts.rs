@@ -155,7 +155,7 @@ fn a_batch_event_has_a_part_for_each_server() {
     assert_eq!(event.severity, Severity::Critical);
     let of: Vec<_> = event.parts.iter().map(|part| part.object.as_str()).collect();
     assert_eq!(of, ["sds s1", "sds s2", "pool p"], "each server, and the rebuild that begins");
-    let why = world.state.causes().why("sds s2");
+    let why = world.why("sds s2");
     assert_eq!(why[0].causes[0].revision, Some(event.revision), "{why:?}");
     assert!(format!("{why:?}").contains("last change: is down (silent for 3 s) (sds.lost), by the leader"), "{why:?}");
     assert!(world.reloaded() == world.state);
@@ -173,7 +173,7 @@ fn a_slow_disk_is_recorded_and_explained_until_it_recovers() {
     let published = world.state.events_after(Revision(0)).next_back().cloned().expect("an event was recorded");
     assert_eq!((published.kind.as_str(), published.object.as_str()), ("device.slow", "device 2"));
     world.state = world.reloaded();
-    let causes = |world: &World| world.state.causes().why("device 2").remove(0).causes;
+    let causes = |world: &World| world.why("device 2").remove(0).causes;
     let says = |world: &World| causes(world).iter().any(|cause| cause.what == "it is slow: 25 ms an operation");
     assert!(says(&world), "{:?}", causes(&world));
     world.ok(verdict(2, ""));

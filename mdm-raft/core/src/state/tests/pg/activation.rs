@@ -51,7 +51,7 @@ fn an_excluded_replica_can_be_chosen_until_activation() {
     assert_eq!(world.pg(pg).config.in_sync, [member(2, 1)]);
     assert_eq!(devices(world.pg(pg)), [DeviceId(1), DeviceId(2)]);
     let id = world.pg(pg).id;
-    let why = world.state.causes().why(&format!("pg {id}")).remove(0);
+    let why = world.why(&format!("pg {id}")).remove(0);
     assert!(why.causes.iter().any(|cause| cause.what.contains("can still become primary")), "{why:?}");
 
     world.ok(lost(2, 2));

@@ -104,15 +104,7 @@ fn a_promotion_names_the_volumes_and_stays_in_why_for_those_that_are_older() {
     let (mut world, pg) = in_sync_replica_down();
     let promoted_at = |world: &World, object: &str| {
         let words = format!("a forced promotion lost writes in pool p (PG 1.{pg})");
-        world
-            .state
-            .causes()
-            .why(object)
-            .remove(0)
-            .causes
-            .into_iter()
-            .find(|cause| cause.what.starts_with(&words))?
-            .revision
+        world.why(object).remove(0).causes.into_iter().find(|cause| cause.what.starts_with(&words))?.revision
     };
     world.ok(create_volume("w", GIB));
     world.ok(freeze(pg, 2));

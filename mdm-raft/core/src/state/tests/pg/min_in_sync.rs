@@ -33,7 +33,7 @@ fn two_of_three() -> World {
 }
 
 fn says(world: &World, object: &str, words: &str) -> bool {
-    world.state.causes().why(object).remove(0).causes.iter().any(|cause| cause.what.contains(words))
+    world.why(object).remove(0).causes.iter().any(|cause| cause.what.contains(words))
 }
 
 #[test]

@@ -234,6 +234,6 @@ fn excluding_a_replica_names_the_unreachable_server() {
     assert!(world.propose(1, 1, silent).accepted);
     let what = last_event(&world);
     assert!(what.starts_with("as primary, marked replicas on device 2 out of sync: s1 cannot reach s2;"), "{what}");
-    let why = format!("{:?}", world.state.causes().why(&format!("pg 1.{pg}")));
+    let why = format!("{:?}", world.why(&format!("pg 1.{pg}")));
     assert!(why.contains("s1 cannot reach s2"), "{why}");
 }

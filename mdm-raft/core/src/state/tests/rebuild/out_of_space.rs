@@ -71,7 +71,7 @@ fn a_move_to_a_full_device_is_cancelled_and_starts_a_backoff() {
     assert_eq!((&after.replicas, after.leaving), (&before.replicas, None));
     assert_eq!((&after.config.in_sync, after.config.primary), (&before.config.in_sync, before.config.primary));
     assert_eq!(backoff_ms(&world, 4), Some(PAUSE_MS));
-    let why = format!("{:?}", world.state.causes().why("device 4"));
+    let why = format!("{:?}", world.why("device 4"));
     assert!(why.contains("it ran out of space, and receives no replicas for another"), "{why}");
     assert!(world.reloaded() == world.state);
     assert_eq!(report(&mut world, &[(before.id, 4)]), 0, "a stale report is ignored");
@@ -122,7 +122,7 @@ fn a_replica_on_a_full_device_gets_another_target_or_one_event() {
     assert!(last_event_text(&world).contains("no other device can take them"), "{}", last_event_text(&world));
     assert!(world.last_revision > at);
     assert_eq!(report(&mut world, &[(pg.id, last)]), 0, "a repeated report is ignored");
-    let why = format!("{:?}", world.state.causes().why(&format!("pg {}", pg.id)));
+    let why = format!("{:?}", world.why(&format!("pg {}", pg.id)));
     assert!(why.contains("recently ran out of space, and no other eligible device has any"), "{why}");
     let waits = world.state.rebuild().rebuild_waits_for(pg.id.pool, LogTime(world.now));
     assert!(waits.iter().any(|wait| wait.contains("recently ran out of space")), "{waits:?}");

@@ -300,7 +300,7 @@ fn a_server_is_drained_and_removed_at_full_redundancy() {
     let job = world.state.rebuild().open_job(POOL, JobKind::Drain).unwrap().clone();
     assert_eq!((job.pgs_left as usize, job.state), (held, JobState::Waiting));
     assert!(job.why.starts_with("sds s1: is draining"), "{job:?}");
-    let [why] = world.state.causes().why("sds s1").try_into().unwrap();
+    let [why] = world.why("sds s1").try_into().unwrap();
     let expected_text = format!("device 1 is draining: {held} replicas are still to move");
     assert!(
         why.state.as_str() == "being drained" && why.causes.iter().any(|cause| cause.what == expected_text),
@@ -318,7 +318,7 @@ fn a_server_is_drained_and_removed_at_full_redundancy() {
     assert!(world.state.rebuild().all_jobs().all(|job| job.kind == JobKind::Drain), "no rebuild was needed");
     let job = world.state.rebuild().jobs_of(POOL).next_back().unwrap();
     assert_eq!((job.state, job.pgs_done as usize, job.pgs_left), (JobState::Done, held, 0));
-    let [why] = world.state.causes().why("sds s1").try_into().unwrap();
+    let [why] = world.why("sds s1").try_into().unwrap();
     assert_eq!(why.state.as_str(), "drained");
     assert_eq!(settle(&mut world, &mut planner_state), 0, "a drained server gets no replicas");
     world.ok(delete(proto::Object::Sds, "s1"));
@@ -437,7 +437,7 @@ fn a_cancelled_rebalance_does_not_restart_automatically() {
     assert!(world.state.all_pgs().all(|pg| pg.leaving.is_none()));
     assert_eq!(settle(&mut world, &mut planner_state), 0, "the rebalance was cancelled");
     assert!(world.reloaded() == world.state);
-    let why = world.state.causes().why("pool p").remove(0);
+    let why = world.why("pool p").remove(0);
     assert!(why.causes.iter().any(|cause| cause.what.contains("an operator cancelled a rebalance")), "{why:?}");
     // Moves that the planner had in flight do not restart the cancelled rebalance either.
     let late = move_live(proto::MoveKind::Balance, vec![step(&first_on(&world, 1), 1, 4)]);
@@ -570,7 +570,7 @@ fn random_clusters_drain_and_rebalance_under_failures() {
         assert!(
             world.state.rebuild().all_jobs().all(|job| job.is_finished()),
             "seed {seed}: {:?}",
-            world.state.causes().why("pool p")
+            world.why("pool p")
         );
         for device in world.state.rebuild().draining_in(POOL) {
             assert_eq!(

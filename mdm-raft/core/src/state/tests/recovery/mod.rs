@@ -151,7 +151,7 @@ fn a_pg_whose_only_replica_is_lost_stays_unavailable_and_says_so() {
     world.ok(end(&["s1"]));
     assert_eq!(world.state.pg_state(world.pg(pg)), PgState::Unavailable, "a stale replica is never promoted");
     assert_eq!(world.pg(pg).config.in_sync, [member(1, 1)]);
-    let why = world.state.causes().why(&format!("pg 1.{pg}"));
+    let why = world.why(&format!("pg 1.{pg}"));
     let texts: Vec<&str> = why[0].causes.iter().map(|cause| cause.what.as_str()).collect();
     assert!(texts.iter().any(|what| what.contains("devices 1 have not reported")), "{texts:#?}");
     let event = world.state.event(world.state.revision()).unwrap();
@@ -291,12 +291,7 @@ fn a_volume_without_data_is_flagged_until_it_is_mapped() {
     assert_eq!(without_data(&world), ["deleted"]);
     let event = world.state.event(world.state.revision()).unwrap();
     assert!(event.what.contains("no server has data for 1 volume"), "{}", event.what);
-    assert!(
-        world.state.causes().why("volume deleted")[0]
-            .causes
-            .iter()
-            .any(|cause| cause.what.contains("deleted after the backup"))
-    );
+    assert!(world.why("volume deleted")[0].causes.iter().any(|cause| cause.what.contains("deleted after the backup")));
     assert!(world.reloaded() == world.state);
     world.ok(super::testing::world::create_sdc("c1"));
     world.ok(super::testing::world::map("deleted", "c1"));

@@ -90,7 +90,7 @@ pub(crate) fn settle(world: &mut World, planner_state: &mut BalancerState) -> us
             return moves;
         }
     }
-    panic!("the moves do not converge: {:?}", world.state.causes().why("pool p"));
+    panic!("the moves do not converge: {:?}", world.why("pool p"));
 }
 
 pub(crate) fn replicas_on(world: &World, device: u32) -> usize {

@@ -8,7 +8,7 @@ use crate::{
     command::{Answer, Body, Command, ErrorCode, Outcome, Request, proto},
     health,
     quorum::{MemberState, Quorum},
-    state::{Applied, State, Table, model::Pg},
+    state::{Applied, Explanation, State, Table, model::Pg},
 };
 
 pub(crate) const GIB: u64 = 1 << 30;
@@ -48,6 +48,17 @@ impl World {
     /// Returns the texts of the health findings, given a healthy quorum.
     pub(crate) fn findings(&self) -> Vec<String> {
         self.assess(&Default::default()).iter().map(health::Finding::text).collect()
+    }
+
+    /// Returns what `pflex why` would, given a healthy quorum.
+    pub(crate) fn why(&self, words: &str) -> Vec<Explanation> {
+        let (findings, mut found) = (self.assess(&Default::default()), self.state.causes().why(words));
+        for explanation in &mut found {
+            let own = health::judge(explanation, &findings, &self.state);
+            let causes: Vec<_> = own.iter().map(|finding| finding.as_cause_of(&explanation.object)).collect();
+            explanation.causes.splice(0..0, causes);
+        }
+        found
     }
 
     pub(crate) fn assess(&self, devices: &crate::state::DeviceReports) -> Vec<health::Finding> {

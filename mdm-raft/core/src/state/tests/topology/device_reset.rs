@@ -92,11 +92,11 @@ fn two_devices_with_the_last_replicas_are_not_both_reinitialized() {
     for (n, process) in [(1, 11), (2, 12)] {
         assert!(!ask(&mut world, n, process).0, "s{n}");
     }
-    let why = &world.state.causes().why("device 1")[0];
+    let why = &world.why("device 1")[0];
     assert!(
         why.causes[0].what.contains("its directory is not mounted") && why.causes[0].what.contains("device reset 1")
     );
-    assert!(world.state.causes().why("sds s1")[0].causes.iter().any(|cause| cause.what.contains("not mounted")));
+    assert!(world.why("sds s1")[0].causes.iter().any(|cause| cause.what.contains("not mounted")));
 
     // Once the directories are mounted again, both serve and no data is lost.
     world.ok(start_with(1, 11, proto::OpenedDevice { device_id: 1, ..opened(1, 2) }));

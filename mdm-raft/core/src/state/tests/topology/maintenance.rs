@@ -59,7 +59,7 @@ fn primaries_move_away_in_one_epoch_and_replicas_stay_in_sync() {
     let event = world.state.event(world.state.revision()).unwrap();
     assert_eq!((event.kind.as_str(), event.object.as_str()), ("sds.maintenance", "sds s1"));
     assert!(event.what.starts_with("is in maintenance: ") && event.what.contains("with a new primary"), "{event:?}");
-    let [why] = world.state.causes().why("sds s1").try_into().unwrap();
+    let [why] = world.why("sds s1").try_into().unwrap();
     assert!(
         why.state.as_str() == "in maintenance" && why.causes[1].what.starts_with("it is in maintenance: "),
         "{why:?}"

@@ -52,7 +52,7 @@ fn all_replicas_move_away_before_maintenance_and_return_afterwards() {
         assert!(is_preparing(&world, 1) && all_drain(&world, 1) && !world.state.topology().is_in_maintenance(SdsId(1)));
         let event = world.state.event(world.state.revision()).unwrap();
         assert!(event.what.starts_with("is draining for protected maintenance: "), "{event:?}");
-        let [why] = world.state.causes().why("sds s1").try_into().unwrap();
+        let [why] = world.why("sds s1").try_into().unwrap();
         assert!(
             why.state.as_str() == "being prepared for maintenance" && why.causes[1].what.contains("exit"),
             "{why:?}"
@@ -120,7 +120,7 @@ fn replicas_return_with_their_server_regardless_of_rebalance_auto() {
         }
         settle(&mut world, &mut planner_state);
         assert!(world.state.rebuild().all_jobs().all(|job| job.is_finished()), "nothing waits for it");
-        let [why] = world.state.causes().why("device 1").try_into().unwrap();
+        let [why] = world.why("device 1").try_into().unwrap();
         assert!(why.causes.iter().any(|cause| cause.what.contains("refilled once it is in service")), "{why:?}");
         assert!(world.reloaded() == world.state);
 

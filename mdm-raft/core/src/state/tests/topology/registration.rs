@@ -94,7 +94,7 @@ fn mdms_and_consoles_register_by_name() {
     }
     assert_eq!(world.state.all_nodes().next().unwrap().registration.count, 2);
     for (words, explained) in [("mdm mdm1", 1), ("mdm 1", 1), ("mdm 2", 0), ("mgmt 1", 0), ("1", 0)] {
-        assert_eq!(world.state.causes().why(words).len(), explained, "{words}");
+        assert_eq!(world.why(words).len(), explained, "{words}");
     }
 }
 
