@@ -11,9 +11,9 @@ use std::{env, path::PathBuf};
 
 use pflex_admin::mdm_read;
 use pflex_common::{
+    clock::wall_ms,
     durable_file,
     mdm::{CallTimeouts, MdmClient},
-    monotonic_and_log_time::wall_ms,
     net::Endpoint,
 };
 use pflex_proto::{

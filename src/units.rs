@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use pflex_common::input::{self, NewSize, Since, VolumeSize};
 pub(crate) use pflex_common::{
+    clock::rfc3339 as format_time,
     display::{format_duration, size::format_size},
     input::{parse_rate, parse_size},
-    monotonic_and_log_time::rfc3339 as format_time,
 };
 
 /// Parses the size of a volume, rounded up to whole blocks.

@@ -4,8 +4,8 @@
 
 use pflex_common::display::{format_ms, state_label};
 pub(crate) use pflex_common::{
+    clock::{rfc3339 as time, wall_ms as now_ms},
     display::{format_us as latency, size::format_size as size},
-    monotonic_and_log_time::{rfc3339 as time, wall_ms as now_ms},
 };
 
 /// Formats a duration, without fractions of a second from one second on: `45 s`, `12m`, `3h`, `9d4h`.

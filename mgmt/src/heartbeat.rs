@@ -3,9 +3,7 @@
 use std::time::Duration;
 
 use pflex_admin::mdm_read;
-use pflex_common::{
-    host_and_process_info, mdm::MdmClient, monotonic_and_log_time::wall_ms, net::Endpoint, telemetry::export_failure,
-};
+use pflex_common::{clock::wall_ms, host_and_process_info, mdm::MdmClient, net::Endpoint, telemetry::export_failure};
 use pflex_proto::{
     grpc_error_status::Reason,
     pb::{Addresses, ComponentKind, HealthReport, RegisterRequest, liveness_client::LivenessClient},

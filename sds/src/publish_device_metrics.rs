@@ -10,7 +10,7 @@ use std::{
 };
 
 use pflex_common::{
-    monotonic_and_log_time::MonotonicTime,
+    clock::MonotonicTime,
     telemetry::metrics::{Observer, Readings, observe},
 };
 use pflex_proto::ids::DeviceId;

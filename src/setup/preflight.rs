@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use pflex_common::{mdm::CallTimeouts, monotonic_and_log_time::wall_ms, net::Endpoint, tls_pem_files::SERVER_KEY};
+use pflex_common::{clock::wall_ms, mdm::CallTimeouts, net::Endpoint, tls_pem_files::SERVER_KEY};
 use pflex_proto::{
     ids::ClusterId,
     pb::{CheckJoinReply, CheckJoinRequest},

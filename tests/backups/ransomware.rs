@@ -4,8 +4,8 @@ use std::process::Command;
 
 use pflex_backup::Repository;
 use pflex_common::{
+    clock::{rfc3339, wall_ms},
     input::parse_date,
-    monotonic_and_log_time::{rfc3339, wall_ms},
 };
 use pflex_proto::pb::{BackupLocation, BackupSecrets};
 

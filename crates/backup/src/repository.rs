@@ -8,7 +8,7 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use pflex_common::monotonic_and_log_time::rfc3339;
+use pflex_common::clock::rfc3339;
 use pflex_proto::pb;
 use prost::Message;
 

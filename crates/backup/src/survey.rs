@@ -6,7 +6,7 @@ use std::{
 };
 
 use futures::{TryStreamExt as _, stream};
-use pflex_common::{monotonic_and_log_time::wall_ms, retention};
+use pflex_common::{clock::wall_ms, retention};
 use pflex_proto::pb;
 use tokio::time::Instant;
 

@@ -1,20 +1,20 @@
 //! Types and rules that all components share. Nothing here needs a runtime, so the pure cores may use it.
 //!
 //! Reading order:
-//! - Cluster: [`map`], [`endpoint`], [`name`], [`monotonic_and_log_time`], [`retention`], [`claim`], [`compat`].
+//! - Cluster: [`map`], [`endpoint`], [`name`], [`clock`], [`retention`], [`claim`], [`compat`].
 //! - Tables: [`cow_map`] (an ordered map with cheap copies), [`scan_probe`].
 //! - Keys: [`certificate`] (identities in certificates), [`volume_wrapping_keys`].
 //! - Users: [`input`] parses what they type, and [`display`] formats what they read.
 
 pub mod certificate;
 pub mod claim;
+pub mod clock;
 pub mod compat;
 pub mod cow_map;
 pub mod display;
 pub mod endpoint;
 pub mod input;
 pub mod map;
-pub mod monotonic_and_log_time;
 pub mod name;
 pub mod retention;
 pub mod scan_probe;

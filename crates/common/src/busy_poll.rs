@@ -11,7 +11,7 @@ use std::pin::pin;
 use std::task::Context;
 use std::time::Duration;
 
-use crate::monotonic_and_log_time::MonotonicTime;
+use crate::clock::MonotonicTime;
 
 /// The default of the setting `busy_poll_us`: how long an idle thread polls before it sleeps.
 pub const BUSY_POLL_US: u64 = 100;

@@ -29,6 +29,5 @@ pub mod testing;
 pub mod tls_pem_files;
 
 pub use pflex_base::{
-    certificate, claim, compat, cow_map, display, input, monotonic_and_log_time, retention, scan_probe,
-    volume_wrapping_keys,
+    certificate, claim, clock, compat, cow_map, display, input, retention, scan_probe, volume_wrapping_keys,
 };

@@ -15,10 +15,10 @@ use std::{
 
 use pflex_common::{
     certificate::LeafCertificate,
+    clock::{rfc3339, wall_ms},
     durable_file::{self, DurableError},
     input::text_file,
     mdm::{CallTimeouts, MdmClient, MdmError},
-    monotonic_and_log_time::{rfc3339, wall_ms},
     net::{Endpoint, TlsContext, tls_context::TlsMode},
     tls_pem_files::{CA_CERTIFICATE, SERVER_CERTIFICATE, SERVER_KEY, TlsError},
 };

@@ -3,7 +3,7 @@
 use std::io::{self, Write};
 
 use flate2::{Compression, write::GzEncoder};
-use pflex_common::{host_and_process_info, monotonic_and_log_time::wall_ms};
+use pflex_common::{clock::wall_ms, host_and_process_info};
 
 use crate::redact;
 

@@ -6,7 +6,7 @@
 
 use std::{cell::RefCell, task::Waker, time::Duration};
 
-use pflex_common::{busy_poll::BusyPoll, monotonic_and_log_time::MonotonicTime};
+use pflex_common::{busy_poll::BusyPoll, clock::MonotonicTime};
 
 thread_local! {
     /// The waker of the library call that this thread waits in. The library's background thread has none, so it never

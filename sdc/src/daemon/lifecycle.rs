@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
+use pflex_common::clock::MonotonicTime;
 use pflex_common::map;
 use pflex_common::mdm::MdmClient;
-use pflex_common::monotonic_and_log_time::MonotonicTime;
 use pflex_common::net::{self, TlsContext};
 use pflex_common::registration::Takeover;
 use pflex_common::shutdown::Shutdown;

@@ -7,11 +7,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::Context as _;
+use pflex_common::clock::{MonotonicTime, wall_ms};
 use pflex_common::host_and_process_info;
 use pflex_common::links::{self, Prober};
 use pflex_common::map;
 use pflex_common::mdm::{CallTimeouts, MdmClient, MdmError};
-use pflex_common::monotonic_and_log_time::{MonotonicTime, wall_ms};
 use pflex_common::net::Endpoint;
 use pflex_common::registration::{self, RegistrationError, Takeover, advertised_address};
 use pflex_common::shutdown::Shutdown;

@@ -3,10 +3,10 @@
 use std::{sync::Arc, sync::atomic::Ordering::Relaxed, time::Duration};
 
 use pflex_common::{
+    clock::{MonotonicTime, wall_ms},
     display::format_duration,
     host_and_process_info,
     mdm::CallTimeouts,
-    monotonic_and_log_time::{MonotonicTime, wall_ms},
     telemetry::{export_failure, http_pages::Health, latency_histogram::Snapshot},
 };
 use pflex_proto::{

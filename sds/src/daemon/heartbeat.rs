@@ -18,8 +18,8 @@ use std::{
 };
 
 use pflex_common::{
+    clock::{LogTimeFollower, MonotonicTime},
     mdm::{CallTimeouts, LeaderSearch, MdmError},
-    monotonic_and_log_time::{LogTimeFollower, MonotonicTime},
     net::Endpoint,
 };
 use pflex_proto::{

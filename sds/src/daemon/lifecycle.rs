@@ -8,9 +8,9 @@ use std::{
 };
 
 use pflex_common::{
+    clock::MonotonicTime,
     map,
     mdm::{CallTimeouts, MdmClient},
-    monotonic_and_log_time::MonotonicTime,
     net::{self, TlsContext},
     registration::{Takeover, advertised_address},
     shutdown::Shutdown,

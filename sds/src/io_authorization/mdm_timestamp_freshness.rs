@@ -29,10 +29,10 @@
 use std::time::Duration;
 
 #[cfg(test)]
-use pflex_common::monotonic_and_log_time::MAX_QUORUM_ACK_AGE;
+use pflex_common::clock::MAX_QUORUM_ACK_AGE;
 use pflex_common::{
+    clock::{LogTimeFollower, MonotonicTime},
     display::format_duration,
-    monotonic_and_log_time::{LogTimeFollower, MonotonicTime},
 };
 use pflex_proto::{auth::io_token::Token, data::RefusalCode, ids::LogTime};
 

@@ -16,7 +16,7 @@ use super::{
     block_bitmap::BlockSet,
     journal::{
         record::{Record, UnitId},
-        ring_format_and_scan::Ring,
+        ring::Ring,
     },
     layers::{BlockSlot, extent_map::Extent},
     types::{BlockRange, Lane, Ticket},

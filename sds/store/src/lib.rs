@@ -18,10 +18,9 @@
 //! A *unit* is a 1 MiB extent of the data area. A *chunk stack* is all layers of one MiB of a volume tree.
 //! PG stands for placement group.
 //!
-//! Reading order: `types`, `error`, `superblock`, `journal`, `durable_and_pending_chunk`, `pg_op_ids_and_versions`,
-//! `space_allocator`, `meta`, `chunk_table`, `format_and_open`, `mutations`, `write_pipeline`, `direct_write`, `read`,
-//! `pg_split`; then `layers` for snapshots, and `erasure` for coded pools. [`device`] has the files and disks,
-//! and [`views`] what the owner lends to its components.
+//! Reading order: `types`, `error`, `superblock`, `journal`, `chunk`, `pg`, `space_allocator`, `meta`, `chunk_table`,
+//! `startup`, `mutations`, `write_pipeline`, `direct_write`, `read`, `pg_split`; then `layers` for snapshots, and
+//! `erasure` for coded pools. [`device`] has the files and disks, and [`views`] what the owner lends to its components.
 
 /// Runs a statement, or shadows a variable, while a unit test has injected that bug. The product lacks these lines.
 macro_rules! planted {
@@ -37,15 +36,15 @@ macro_rules! planted {
     };
 }
 
+mod allocator_io;
 mod block_bitmap;
+mod chunk;
 mod chunk_table;
 pub mod device;
 mod direct_write;
 mod discards;
-mod durable_and_pending_chunk;
 mod erasure;
 mod error;
-mod format_and_open;
 mod grants;
 mod growth;
 mod journal;
@@ -53,11 +52,11 @@ mod layers;
 mod meta;
 mod mutations;
 mod pending_read;
-mod pg_op_ids_and_versions;
+mod pg;
 mod pg_split;
 mod read;
-mod release_and_preallocate;
 mod space_allocator;
+mod startup;
 mod superblock;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
@@ -93,13 +92,12 @@ pub use self::{
         write::CodedWrite,
     },
     error::{ApplyError, MetaError, OpenError, Poison, ReadError, RowError},
-    format_and_open::{FormatConfig, IfIncomplete, OpenReport, StoreConfig, inspect, read_catalog},
     grants::Grant,
-    journal::ring_format_and_scan::header_owner,
+    journal::ring::header_owner,
     layers::{
+        changes::LayerSums,
         plain_usage::PlainChunks,
-        usage_and_diff::{ChunkStack, VolumeAccumulator},
-        write_and_merge::LayerSums,
+        queries::{ChunkStack, VolumeAccumulator},
     },
     meta::{
         Batch, Committed, LocalDb, MetaStore, RowRead, RowResult, Rows, Table,
@@ -110,14 +108,15 @@ pub use self::{
     },
     pending_read::Read,
     pg_split::{PoolPgCount, parent_pg},
+    startup::{FormatConfig, IfIncomplete, OpenReport, StoreConfig, inspect, read_catalog},
     superblock::{Geometry, Superblock},
     types::*,
 };
 use self::{
     chunk_table::{ChunkTable, damage::Damage, paging::Pager, saved_index::SavedIndex},
-    journal::ring_format_and_scan::{Position, Ring},
+    journal::ring::{Position, Ring},
     meta::{Table as MetaTable, location::Databases},
-    pg_op_ids_and_versions::Pg,
+    pg::Pg,
     pg_split::PoolSplits,
     space_allocator::UnitAllocator,
     write_pipeline::{Event, Pipeline},

@@ -11,15 +11,15 @@ use pflex_proto::ids::{ChunkId, PgId, Sequence, Version, VolatilityId, VtreeId};
 use super::{
     DirtyKey, DropProgress, Stats, Store,
     block_bitmap::BlockSet,
+    chunk::{Chunk, Pending, Stable},
     chunk_table::{ChunkFilter, ChunkSummary, end_of_tree},
-    durable_and_pending_chunk::{Chunk, Pending, Stable},
     erasure::shard_stack::{owner_tree, shard_pg, shard_tree},
     error::ApplyError,
     journal::{
         record::{Kind, MAX_OPERATIONS, Record},
-        ring_format_and_scan::{HEADER_BYTES, MAX_GROUP_BYTES, Ring},
+        ring::{HEADER_BYTES, MAX_GROUP_BYTES, Ring},
     },
-    layers::write_and_merge::stack_of,
+    layers::changes::stack_of,
     types::{BlockRange, ChunkEntry, ChunkState, Client, Fix, Lane, OperationSnapshot, OrderedWrite, Run, Ticket},
     write_pipeline::Work,
 };

@@ -26,7 +26,7 @@ use super::{
     error::Poison,
     journal::device_row::device_row,
     meta::{Batch, Table, pg_configs::PersistedConfig},
-    pg_op_ids_and_versions,
+    pg,
     types::{ChunkState, Durable},
 };
 
@@ -209,14 +209,10 @@ impl Store {
         let mut rows = Vec::with_capacity(tables.len() + configs.len() + 1);
         for (id, table) in &tables {
             let record = self.pgs.get(id).or_else(|| self.pgs.get(&parent_pg(*id, from))).map_or(0, |pg| pg.record);
-            rows.push((Table::Pgs, pg_op_ids_and_versions::row_key(*id), Some(table.encode_row(record))));
+            rows.push((Table::Pgs, pg::row_key(*id), Some(table.encode_row(record))));
         }
         planted!(SplitCountAlone => rows.clear());
-        rows.extend(
-            configs
-                .iter()
-                .map(|(id, known)| (Table::Configs, pg_op_ids_and_versions::row_key(*id), Some(known.encode_row()))),
-        );
+        rows.extend(configs.iter().map(|(id, known)| (Table::Configs, pg::row_key(*id), Some(known.encode_row()))));
         let row = device_row(self.superblock.generation, self.ring.tail, &split);
         rows.push((Table::Devices, Vec::new(), Some(row)));
         let (sender, committed) = oneshot::channel();
@@ -257,7 +253,7 @@ impl Store {
 
     /// Builds the operation table of each PG after the split. Nothing is pending, so the visible and durable tables are
     /// equal. A child PG that already exists keeps its own table and only gains the chunks.
-    fn split_tables(&self, into: PoolPgCount, from: u32) -> BTreeMap<PgId, pg_op_ids_and_versions::Operations> {
+    fn split_tables(&self, into: PoolPgCount, from: u32) -> BTreeMap<PgId, pg::Operations> {
         let mut tables = BTreeMap::new();
         for (id, entry) in self.pgs.iter().filter(|(id, _)| id.pool == into.pool) {
             let children = into.children(*id, from).filter(|child| !self.pgs.contains_key(child));
@@ -270,19 +266,14 @@ impl Store {
         tables
     }
 
-    fn reassign_chunks(
-        &mut self,
-        into: PoolPgCount,
-        from: u32,
-        tables: BTreeMap<PgId, pg_op_ids_and_versions::Operations>,
-    ) {
+    fn reassign_chunks(&mut self, into: PoolPgCount, from: u32, tables: BTreeMap<PgId, pg::Operations>) {
         for (id, table) in tables {
             self.space.release(id);
             match self.pgs.get_mut(&id) {
                 Some(entry) => (entry.visible, entry.durable) = (table.clone(), table),
                 None => {
                     let record = self.pgs.get(&parent_pg(id, from)).map_or(0, |whole| whole.record);
-                    self.pgs.insert(id, pg_op_ids_and_versions::Pg::new(record, table));
+                    self.pgs.insert(id, pg::Pg::new(record, table));
                 }
             }
         }
@@ -291,7 +282,7 @@ impl Store {
 
     /// Moves each chunk to the PG that `pg_of` returns for it, and rebuilds the PGs' lists of chunks.
     pub(super) fn assign_chunks_to_pgs(&mut self, pg_of: impl Fn(PgId, ChunkId) -> PgId) {
-        self.pgs.values_mut().for_each(pg_op_ids_and_versions::Pg::clear_chunks);
+        self.pgs.values_mut().for_each(pg::Pg::clear_chunks);
         self.chunks.reassign(pg_of, |summary| {
             self.pgs.entry(summary.pg).or_default().reindex(summary.id, ChunkState::Absent, summary.state);
         });

@@ -27,7 +27,7 @@ use tokio::sync::mpsc;
 use super::{
     Store,
     block_bitmap::{BlockSet, zeros},
-    durable_and_pending_chunk::{BlockSource, Chunk, assemble},
+    chunk::{BlockSource, Chunk, assemble},
     error::{ReadError, RowError},
     journal::record::UnitId,
     pending_read::Read,

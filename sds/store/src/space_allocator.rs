@@ -19,8 +19,8 @@ use std::{
 use pflex_proto::ids::{ChunkId, PgId};
 
 use super::{
+    chunk::Freed,
     discards::{Discards, Pace},
-    durable_and_pending_chunk::Freed,
     grants::Grant,
     journal::record::UnitId,
     unit_set::UnitSet,

@@ -16,7 +16,7 @@ use pflex_proto::{
     sizes_and_chunk_to_pg::CHUNK_SIZE,
 };
 
-use super::{error::OpenError, journal::ring_format_and_scan::header_owner};
+use super::{error::OpenError, journal::ring::header_owner};
 use crate::device::{self, ALIGNMENT, AlignedBuffer, Device, Label, Op};
 
 /// The magic number that starts each copy of a device's superblock.

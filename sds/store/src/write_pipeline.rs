@@ -21,7 +21,7 @@ use super::{
     error::{MetaError, Poison},
     journal::{
         record::{Kind, Record, UnitId},
-        ring_format_and_scan::{self, HEADER_BYTES, Identity, MAX_GROUP_BYTES, Position},
+        ring::{self, HEADER_BYTES, Identity, MAX_GROUP_BYTES, Position},
     },
     layers::compaction::{ExtentRelocation, Relocation},
     meta::conversion::Cursor,
@@ -380,7 +380,7 @@ impl Store {
             incarnation: self.superblock.incarnation,
         };
         let records = (works.len() as u32, first_record);
-        ring_format_and_scan::seal(&mut buffer, &identity, at, records, self.progress.committed());
+        ring::seal(&mut buffer, &identity, at, records, self.progress.committed());
         self.pipeline.groups += 1;
         self.pipeline.last_group = works.len();
         self.pipeline.grouped += works.len() as u64;

@@ -2,7 +2,7 @@
 
 use pflex_admin::mdm_read;
 use pflex_backup::{BackupReader, ErrorKind, Repository};
-use pflex_common::{claim::Claim, monotonic_and_log_time::wall_ms};
+use pflex_common::{claim::Claim, clock::wall_ms};
 use pflex_proto::pb::{
     Backup, BackupLocation, BackupVolume, ClusterStatusRequest, ListBackupsReply, ListBackupsRequest, TokenMode,
 };

@@ -4,7 +4,7 @@
 
 use std::path::{Path, PathBuf};
 
-use pflex_common::{monotonic_and_log_time::wall_ms, volume_wrapping_keys::KeyRing};
+use pflex_common::{clock::wall_ms, volume_wrapping_keys::KeyRing};
 use pflex_proto::pb::{BackupLocation, BackupSecrets};
 
 use super::credentials;

@@ -2,7 +2,7 @@
 
 use clap::Subcommand;
 use pflex_admin::{mdm_read, mdm_write};
-use pflex_common::monotonic_and_log_time::wall_ms;
+use pflex_common::clock::wall_ms;
 use pflex_proto::pb::{BackupRetention, BackupSchedule, RemoveBackupScheduleRequest, SetBackupScheduleRequest};
 
 use super::TargetChoice;

@@ -2,7 +2,7 @@
 
 use clap::{Subcommand, ValueEnum};
 use pflex_admin::mdm_read;
-use pflex_common::{display::names::kind_in_name, input::Since, monotonic_and_log_time::wall_ms};
+use pflex_common::{clock::wall_ms, display::names::kind_in_name, input::Since};
 use pflex_proto::pb::{Event, ListEventsRequest};
 
 use crate::{

@@ -9,7 +9,7 @@ use std::{ops::ControlFlow, time::Duration};
 use clap::Subcommand;
 use output_record::record;
 use pflex_admin::{mdm_read, mdm_write};
-use pflex_common::monotonic_and_log_time::wall_ms;
+use pflex_common::clock::wall_ms;
 use pflex_proto::pb::{
     ChangeReplicationRequest, CloneStandbyRequest, CreateReplicationRequest, Replication, ReplicationReference,
     ReplicationRole, Volume, VolumeToReplicate,

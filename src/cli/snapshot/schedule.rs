@@ -4,7 +4,7 @@ use std::io::{self, IsTerminal as _};
 
 use clap::Subcommand;
 use pflex_admin::{mdm_read, mdm_write};
-use pflex_common::monotonic_and_log_time::wall_ms;
+use pflex_common::clock::wall_ms;
 use pflex_mdm_core::state::model;
 use pflex_proto::pb::{
     AssignScheduleRequest, Calendar, ChangeScheduleRequest, DeleteRequest, DeleteScheduleRequest, EntityKind,

@@ -6,7 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use pflex_common::{host_and_process_info, monotonic_and_log_time::wall_ms};
+use pflex_common::{clock::wall_ms, host_and_process_info};
 use tokio::process::Command;
 
 use super::{Archive, Args, CommandEnv, Part, output_of, redact};

@@ -10,7 +10,7 @@ mod redact;
 
 use std::{path::PathBuf, process::Stdio, time::Duration};
 
-use pflex_common::monotonic_and_log_time::wall_ms;
+use pflex_common::clock::wall_ms;
 use tokio::process::Command;
 
 use super::{CommandEnv, Target};

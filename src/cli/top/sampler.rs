@@ -5,7 +5,7 @@ use std::{collections::HashMap, time::Duration};
 use futures::{StreamExt as _, stream};
 use pflex_admin::{probe, probe::ProbeResult};
 use pflex_common::{
-    monotonic_and_log_time::wall_ms,
+    clock::wall_ms,
     net::{Endpoint, TlsContext},
 };
 use tokio::{

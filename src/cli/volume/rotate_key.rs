@@ -92,7 +92,7 @@ pub(super) async fn run(args: Args, env: &CommandEnv, session: &Session) -> Resu
     }
     let after = if args.dry_run { before.clone() } else { select(session, &args, &keys).await? };
     env.print(&Document::List("encrypted volumes", after.iter().map(|volume| keys.record(volume)).collect()))?;
-    let now_ms = pflex_common::monotonic_and_log_time::wall_ms();
+    let now_ms = pflex_common::clock::wall_ms();
     let stays_old = |volume: &&Volume| !args.dry_run || volume.protected_until_ms > now_ms;
     let left: Vec<_> = after.iter().filter(|volume| keys.wrapping(volume) == Wrapping::Old).filter(stays_old).collect();
     match args.dry_run {

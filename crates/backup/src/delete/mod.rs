@@ -8,7 +8,7 @@ mod packs;
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::{TryStreamExt as _, stream};
-use pflex_common::{monotonic_and_log_time::wall_ms, retention::expired};
+use pflex_common::{clock::wall_ms, retention::expired};
 use pflex_proto::pb;
 
 use crate::{

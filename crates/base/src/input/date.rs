@@ -95,7 +95,7 @@ fn field(digits: &str, max: i64) -> Option<i64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::monotonic_and_log_time::rfc3339;
+    use crate::clock::rfc3339;
 
     #[test]
     fn every_printed_time_parses_back() {

@@ -24,7 +24,7 @@ use pflex_proto::{
 use tokio::sync::Notify;
 use tonic::Status;
 
-use crate::{durable_file, monotonic_and_log_time::wall_ms, net::Endpoint};
+use crate::{clock::wall_ms, durable_file, net::Endpoint};
 
 /// Format version of the file that stores the newest cluster revision seen.
 const VERSION: &str = "2";

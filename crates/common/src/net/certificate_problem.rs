@@ -18,7 +18,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tonic::codegen::{BoxFuture, Service, http::Uri};
 
 use super::endpoint::Endpoint;
-use crate::monotonic_and_log_time::{rfc3339, wall_ms};
+use crate::clock::{rfc3339, wall_ms};
 
 /// Maximum number of peers whose certificate problem is remembered. A few explain an outage; the oldest is dropped
 /// first.

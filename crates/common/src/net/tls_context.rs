@@ -32,7 +32,7 @@ use super::{
 };
 use crate::{
     certificate::{LeafCertificate, ProcessIdentity, ProcessRole},
-    monotonic_and_log_time::wall_ms,
+    clock::wall_ms,
     tls_pem_files::{self, TlsError},
 };
 

@@ -10,8 +10,8 @@ use pflex_admin::{
     pg::{self, PgState},
 };
 use pflex_common::{
+    clock::{rfc3339, wall_ms},
     display::state_phrase,
-    monotonic_and_log_time::{rfc3339, wall_ms},
 };
 use pflex_proto::pb::{ClusterMember, ClusterStatus, ComponentKind, Device, ListPgsRequest, ListRequest, Member, Pg};
 use serde_json::json;

@@ -7,7 +7,7 @@
 use std::{sync::atomic::Ordering, time::Instant};
 
 use openraft::{Instant as _, Raft, vote::RaftLeaderId as _};
-use pflex_common::monotonic_and_log_time::MAX_QUORUM_ACK_AGE;
+use pflex_common::clock::MAX_QUORUM_ACK_AGE;
 
 use super::Group;
 use crate::{openraft_types::TypeConfig, state_store::StateStore, watch::pick};

@@ -4,8 +4,8 @@ use std::{sync::atomic::Ordering, time::Instant};
 
 use openraft::errors::{ClientWriteError, ForwardToLeader};
 use pflex_common::{
+    clock::wall_ms,
     display::size::format_size,
-    monotonic_and_log_time::wall_ms,
     telemetry::trace::{ActiveSpan, Context, Kind},
 };
 use pflex_mdm_core::command::{Body, Command, Outcome, proto};

@@ -10,7 +10,7 @@ use std::{
 };
 
 use openraft::network::RaftNetworkFactory as _;
-use pflex_common::monotonic_and_log_time::wall_ms;
+use pflex_common::clock::wall_ms;
 use pflex_mdm_core::quorum::{
     LogPosition, MAX_SILENCE, Member, MemberRole, MemberState, Quorum, SLOW_SYNC, stability::Stability,
 };

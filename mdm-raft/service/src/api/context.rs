@@ -7,7 +7,7 @@ use std::{
 };
 
 use pflex_common::{
-    monotonic_and_log_time::{MAX_QUORUM_ACK_AGE, wall_ms},
+    clock::{MAX_QUORUM_ACK_AGE, wall_ms},
     shutdown::Shutdown,
     telemetry::logs::Reporter,
 };

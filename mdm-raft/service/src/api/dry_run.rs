@@ -14,7 +14,7 @@ use std::{
     task::{Context, Poll},
 };
 
-use pflex_common::monotonic_and_log_time::wall_ms;
+use pflex_common::clock::wall_ms;
 use pflex_mdm_core::{
     command::{Answer, Body, Command, proto::CutPurpose},
     state::State,

@@ -14,7 +14,7 @@ use std::{
 };
 
 use futures::future::join_all;
-use pflex_common::monotonic_and_log_time::wall_ms;
+use pflex_common::clock::wall_ms;
 use pflex_mdm_core::{
     command::{Answer, Body, proto},
     planner::sessions::{self, OpenSession},

@@ -3,10 +3,10 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use pflex_common::{
+    clock::wall_ms,
     host_and_process_info,
     links::{Prober, Target},
     mdm::{CallTimeouts, MdmClient},
-    monotonic_and_log_time::wall_ms,
     net::{Dial as _, Endpoint},
     shutdown::Shutdown,
     telemetry::export_failure,

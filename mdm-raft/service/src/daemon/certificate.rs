@@ -8,8 +8,8 @@ use std::{path::Path, time::Duration};
 
 use pflex_common::{
     certificate::{LeafCertificate, ProcessIdentity, ProcessRole},
+    clock::wall_ms,
     durable_file::{self, DurableError},
-    monotonic_and_log_time::wall_ms,
     shutdown::Shutdown,
     tls_pem_files::{CA_CERTIFICATE, SERVER_CERTIFICATE, TlsError},
 };

@@ -5,7 +5,7 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 
-use pflex_common::{monotonic_and_log_time::wall_ms, net::TlsContext};
+use pflex_common::{clock::wall_ms, net::TlsContext};
 use pflex_mdm_core::command::{Body, Command, proto};
 use pflex_mdm_raft::{GroupConfig, RaftGroup, group::new_leadership};
 use pflex_proto::pb::Certificates;

@@ -7,7 +7,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 
 use pflex_common::{
     certificate::{ProcessIdentity, ProcessRole},
-    monotonic_and_log_time::wall_ms,
+    clock::wall_ms,
     net::{Endpoint, TlsContext},
 };
 use pflex_mdm_core::command::{Body, Command, proto};

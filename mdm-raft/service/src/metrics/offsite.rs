@@ -1,6 +1,6 @@
 //! Reads the metrics of backups and replication from the rows that the leader's API lists.
 
-use pflex_common::{monotonic_and_log_time::wall_ms, telemetry::metrics::Readings};
+use pflex_common::{clock::wall_ms, telemetry::metrics::Readings};
 use pflex_mdm_core::state::State;
 use pflex_proto::pb::{
     BackupJob, BackupJobKind, BackupJobState, BackupTarget, Peer, PeerState, Replication, ReplicationRole,

@@ -12,7 +12,7 @@ use std::{
 };
 
 use pflex_common::{
-    monotonic_and_log_time::wall_ms,
+    clock::wall_ms,
     net::{Dial as _, Endpoint},
     shutdown::Shutdown,
 };

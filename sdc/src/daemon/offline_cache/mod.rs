@@ -23,10 +23,10 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use pflex_common::clock::MonotonicTime;
 use pflex_common::display::format_duration;
 use pflex_common::durable_file::{self, DurableError};
 use pflex_common::map::{ClusterMap, Watcher};
-use pflex_common::monotonic_and_log_time::MonotonicTime;
 use pflex_common::shutdown::Shutdown;
 use pflex_proto::auth::io_token::{KEY_SIZE, TokenKey};
 use pflex_proto::ids::{ClusterGeneration, ClusterId, ProcessId, SdcId, VolumeId};

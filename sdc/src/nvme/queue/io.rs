@@ -15,7 +15,7 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 use futures::{Stream as _, stream::FuturesUnordered};
-use pflex_common::{busy_poll::BusyPoll, monotonic_and_log_time::MonotonicTime};
+use pflex_common::{busy_poll::BusyPoll, clock::MonotonicTime};
 use pflex_proto::{ids::VolumeId, pb::GatewayHost};
 
 use super::{Error, Wire, execute::OpenVolume};

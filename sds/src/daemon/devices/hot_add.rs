@@ -16,8 +16,8 @@
 use std::{collections::BTreeSet, fmt, sync::Arc, time::Duration};
 
 use pflex_common::{
+    clock::MonotonicTime,
     map::{self, ClusterMap},
-    monotonic_and_log_time::MonotonicTime,
 };
 use pflex_proto::{
     ids::{DeviceId, DeviceUuid, Revision, SdsId},

@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use pflex_common::monotonic_and_log_time::MonotonicTime;
+use pflex_common::clock::MonotonicTime;
 use pflex_proto::ids::DeviceId;
 use tracing::{error, info};
 

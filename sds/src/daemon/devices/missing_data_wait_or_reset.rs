@@ -14,8 +14,8 @@ use std::{
 };
 
 use pflex_common::{
+    clock::MonotonicTime,
     mdm::{CallTimeouts, MdmError},
-    monotonic_and_log_time::MonotonicTime,
 };
 use pflex_proto::{
     ids::DeviceUuid,

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use pflex_common::monotonic_and_log_time::MonotonicTime;
+use pflex_common::clock::MonotonicTime;
 
 use crate::daemon::Server;
 

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pflex_common::{map, monotonic_and_log_time::MonotonicTime, net::TlsContext};
+use pflex_common::{clock::MonotonicTime, map, net::TlsContext};
 use pflex_proto::ids::{ClusterGeneration, ClusterId, DeviceId, Member, Revision, SdsId};
 use tokio::sync::mpsc;
 

@@ -3,7 +3,7 @@
 use std::{collections::HashMap, sync::Arc};
 
 use bytes::BytesMut;
-use pflex_common::{map::ClusterMap, monotonic_and_log_time::MonotonicTime, net::data_connection::DetachedStream};
+use pflex_common::{clock::MonotonicTime, map::ClusterMap, net::data_connection::DetachedStream};
 use pflex_proto::{
     auth::io_token::Secret,
     data::Hello,

@@ -4,8 +4,8 @@
 use std::sync::Arc;
 
 use pflex_common::{
+    clock::{LogTimeFollower, MonotonicTime},
     map::{ClusterMap, PoolInfo},
-    monotonic_and_log_time::{LogTimeFollower, MonotonicTime},
 };
 use pflex_proto::ids::{ClusterId, DeviceId, Member};
 use tokio::sync::mpsc;

@@ -9,9 +9,7 @@ use std::{
     time::Duration,
 };
 
-use pflex_common::{
-    display::format_duration, monotonic_and_log_time::MonotonicTime, telemetry::latency_histogram::Histogram,
-};
+use pflex_common::{clock::MonotonicTime, display::format_duration, telemetry::latency_histogram::Histogram};
 use pflex_proto::{
     ids::{ChunkId, DeviceId, Member, PgId, Revision},
     pb::{DeviceCensus, DeviceLayers, DeviceRates, StalledPg},

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use pflex_common::monotonic_and_log_time::MonotonicTime;
+use pflex_common::clock::MonotonicTime;
 use pflex_proto::pb::DeviceRates;
 
 /// The number of samples of a device's IO counters, taken once a second, that rates are averaged over.

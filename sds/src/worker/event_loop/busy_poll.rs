@@ -9,7 +9,7 @@
 
 use std::{future::pending, mem, time::Duration};
 
-use pflex_common::{busy_poll::Yields, monotonic_and_log_time::MonotonicTime};
+use pflex_common::{busy_poll::Yields, clock::MonotonicTime};
 
 /// How many times longer to poll while a journal write is pending: a flush takes that long on a fast disk.
 const WRITE_POLL_FACTOR: u32 = 5;

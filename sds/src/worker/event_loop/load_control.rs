@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use pflex_common::monotonic_and_log_time::MonotonicTime;
+use pflex_common::clock::MonotonicTime;
 use pflex_proto::{health::MAX_STALLED_PGS, ids::PgId, internal_volume::is_internal, pb::StalledPg};
 
 use super::Worker;

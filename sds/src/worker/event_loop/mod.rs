@@ -19,8 +19,8 @@ use std::{
 };
 
 use pflex_common::{
+    clock::{LogTimeFollower, MonotonicTime},
     frame_io::Frame,
-    monotonic_and_log_time::{LogTimeFollower, MonotonicTime},
 };
 use pflex_proto::{frame::FrameKind, ids::Member};
 use tokio::{

@@ -5,7 +5,7 @@
 
 use std::sync::atomic::Ordering;
 
-use pflex_common::monotonic_and_log_time::MonotonicTime;
+use pflex_common::clock::MonotonicTime;
 
 use super::Worker;
 use crate::{

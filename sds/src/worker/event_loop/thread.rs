@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use pflex_common::{monotonic_and_log_time::MonotonicTime, net::TlsContext};
+use pflex_common::{clock::MonotonicTime, net::TlsContext};
 use pflex_proto::ids::{ClusterId, Member, Revision};
 use tokio::{
     runtime::{Builder, LocalOptions},

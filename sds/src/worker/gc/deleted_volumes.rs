@@ -18,8 +18,8 @@ use std::{
 };
 
 use pflex_common::{
+    clock::MonotonicTime,
     map::{ClusterMap, Volumes},
-    monotonic_and_log_time::MonotonicTime,
 };
 use pflex_proto::ids::{ClusterGeneration, Revision, VtreeId};
 

@@ -1,6 +1,6 @@
 //! Frees the space of the deleted volumes that [`super::deleted_volumes`] selects.
 
-use pflex_common::{map::ClusterMap, monotonic_and_log_time::MonotonicTime};
+use pflex_common::{clock::MonotonicTime, map::ClusterMap};
 
 use super::deleted_volumes::{self, DeletedVolumeGc, PURGE_BATCH};
 use crate::{

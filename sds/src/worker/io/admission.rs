@@ -4,7 +4,7 @@
 use std::sync::atomic::Ordering::{Relaxed, Release};
 
 use bytes::Bytes;
-use pflex_common::{frame_io::Frame, map::ClusterMap, monotonic_and_log_time::MonotonicTime};
+use pflex_common::{clock::MonotonicTime, frame_io::Frame, map::ClusterMap};
 use pflex_proto::{
     auth::io_token,
     codec::Wire,

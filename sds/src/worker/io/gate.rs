@@ -74,7 +74,7 @@ impl BarrierGate {
 mod tests {
     use std::sync::Arc;
 
-    use pflex_common::{map::ClusterMap, monotonic_and_log_time::MonotonicTime};
+    use pflex_common::{clock::MonotonicTime, map::ClusterMap};
     use pflex_proto::{
         ids::{LayerId, PoolId, Revision, SdcId, VtreeId},
         layer_tree::Tree,

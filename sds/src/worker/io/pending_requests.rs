@@ -3,7 +3,7 @@
 
 use std::collections::{HashMap, HashSet, VecDeque};
 
-use pflex_common::monotonic_and_log_time::MonotonicTime;
+use pflex_common::clock::MonotonicTime;
 use pflex_proto::ids::{ChunkId, PgId, Revision, SdcId, VolumeId};
 
 use super::trace_spans::RequestSpan;

@@ -7,7 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use pflex_common::{display::size::format_size, map::ClusterMap, monotonic_and_log_time::MonotonicTime};
+use pflex_common::{clock::MonotonicTime, display::size::format_size, map::ClusterMap};
 use pflex_proto::{
     codec::Wire as _,
     data::{

@@ -82,7 +82,7 @@ fn shows_no_data(store: &mut Reads, summary: &ChunkSummary, view: Option<&View>)
 pub(super) mod tests {
     use std::{sync::Arc, time::Duration};
 
-    use pflex_common::monotonic_and_log_time::MonotonicTime;
+    use pflex_common::clock::MonotonicTime;
     use pflex_proto::ids::{
         Epoch, LogTime, OperationId, PgId, PoolId, Sequence, SessionId, Version, VolatilityId, VolumeId, VtreeId,
     };

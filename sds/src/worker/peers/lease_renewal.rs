@@ -3,7 +3,7 @@
 use std::{collections::HashMap, time::Duration};
 
 use bytes::Bytes;
-use pflex_common::{frame_io::Frame, monotonic_and_log_time::MonotonicTime};
+use pflex_common::{clock::MonotonicTime, frame_io::Frame};
 use pflex_proto::{frame::FrameKind, ids::Member};
 
 use super::links::Links;

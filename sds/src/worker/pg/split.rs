@@ -147,7 +147,7 @@ mod tests {
 
     use bytes::Bytes;
     use futures::FutureExt as _;
-    use pflex_common::{map::ClusterMap, monotonic_and_log_time::MonotonicTime};
+    use pflex_common::{clock::MonotonicTime, map::ClusterMap};
     use pflex_proto::{
         ids::{DeviceId, Member, SdsId, Sequence, VolatilityId, *},
         pb,

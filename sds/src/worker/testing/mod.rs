@@ -11,7 +11,7 @@ pub(super) mod snapshot_sim;
 
 use std::sync::{Arc, atomic::Ordering};
 
-use pflex_common::{busy_poll::BUSY_POLL_US, monotonic_and_log_time::MonotonicTime, net::TlsContext};
+use pflex_common::{busy_poll::BUSY_POLL_US, clock::MonotonicTime, net::TlsContext};
 use pflex_proto::ids::{ClusterId, DeviceId, DeviceUuid, Member, Revision, SdsId};
 use tokio::sync::mpsc;
 

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use pflex_common::{frame_io::Frame, monotonic_and_log_time::MonotonicTime};
+use pflex_common::{clock::MonotonicTime, frame_io::Frame};
 use pflex_proto::{
     data::{CopyRequest, ExecutedWrite, IoHeader, RefusalCode},
     frame::FrameKind,

@@ -15,7 +15,7 @@ use pflex_proto::{
 
 use super::ChunkSummary;
 use crate::{
-    durable_and_pending_chunk::Chunk,
+    chunk::Chunk,
     layers::{BlockMapping, BlockSlot, Layer, extent_map::Extent},
 };
 

@@ -4,7 +4,7 @@ use pflex_proto::ids::ChunkId;
 
 use crate::{
     Store,
-    durable_and_pending_chunk::Stable,
+    chunk::Stable,
     journal::record::{Kind, Record},
 };
 

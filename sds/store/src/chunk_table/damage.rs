@@ -24,7 +24,7 @@ use pflex_proto::ids::{ChunkId, DeviceUuid, PgId};
 use super::{ChunkSummary, summary::FIELDS};
 use crate::{
     MetaTable, Store,
-    durable_and_pending_chunk::{chunk_of_key, row_key},
+    chunk::{chunk_of_key, row_key},
     erasure::counts::{STRIPE_FIELDS, StripeCounts},
     error::{ApplyError, OpenError, RowError},
     journal::{

@@ -13,7 +13,7 @@ use super::{
     index::{Leaf, SummaryIndex},
 };
 use crate::{
-    durable_and_pending_chunk::Stable,
+    chunk::Stable,
     erasure::{
         counts::StripeCounts,
         shard_stack::{pg_of_stack, shard_stack_of},

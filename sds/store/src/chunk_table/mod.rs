@@ -38,7 +38,7 @@ pub use self::{
 };
 use super::{
     Store,
-    durable_and_pending_chunk::{Chunk, Pending},
+    chunk::{Chunk, Pending},
     erasure::dropped::DroppedStripes,
     types::ChunkState,
 };

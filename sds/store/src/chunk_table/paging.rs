@@ -21,7 +21,7 @@ use pflex_proto::{
 use super::{ChunkSummary, cache, saved_index};
 use crate::{
     MetaTable, Store,
-    durable_and_pending_chunk::{Chunk, Stable, row_key},
+    chunk::{Chunk, Stable, row_key},
     error::{MetaError, RowError},
     meta::RowResult,
     write_pipeline::Event,

@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     MetaTable,
-    durable_and_pending_chunk::row_key,
+    chunk::row_key,
     journal::record::{Kind, Record},
     meta::{Batch, MetaStore},
     types::ChunkState,

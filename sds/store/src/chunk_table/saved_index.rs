@@ -32,7 +32,7 @@ use super::{
 };
 use crate::{
     MetaTable,
-    durable_and_pending_chunk::{Stable, chunk_of_key},
+    chunk::{Stable, chunk_of_key},
     error::{MetaError, OpenError},
     journal::{
         replay::{codec, inconsistent},

@@ -8,7 +8,7 @@ use pflex_proto::{
 };
 
 use crate::{
-    durable_and_pending_chunk::Stable,
+    chunk::Stable,
     erasure::counts::StripeCounts,
     journal::record::UnitId,
     types::{ChunkEntry, ChunkState},

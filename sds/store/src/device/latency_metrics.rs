@@ -13,7 +13,7 @@ use std::{
     time::Duration,
 };
 
-use pflex_common::{monotonic_and_log_time::MonotonicTime, telemetry::latency_histogram::Histogram};
+use pflex_common::{clock::MonotonicTime, telemetry::latency_histogram::Histogram};
 
 use super::{Completion, Device, DiskLayout, Op, OpKind};
 

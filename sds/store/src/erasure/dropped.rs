@@ -5,7 +5,7 @@ use pflex_proto::ids::{ChunkId, PgId};
 
 use crate::{
     Store,
-    durable_and_pending_chunk::{Chunk, Stable},
+    chunk::{Chunk, Stable},
 };
 
 /// Limit on the listed stripes: more than a device drops in one tick of the data thread.

@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     ChunkFilter, Store,
-    durable_and_pending_chunk::Chunk,
+    chunk::Chunk,
     error::{ApplyError, Poison, ReadError, RowError},
     journal::record::{Kind, Record},
     pending_read::Read,

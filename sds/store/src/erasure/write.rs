@@ -13,10 +13,10 @@ use super::{
 use crate::{
     Store, Superblock,
     block_bitmap::BlockSet,
-    durable_and_pending_chunk::Stable,
+    chunk::Stable,
     error::{ApplyError, RowError},
     journal::record::{Kind, Record},
-    layers::write_and_merge::{live_number, merged, stack_of},
+    layers::changes::{live_number, merged, stack_of},
     types::{BlockRange, Lane, Origin, Run, Ticket},
 };
 

@@ -25,17 +25,17 @@ use super::{
     device_row::device_row,
     pace::{Pace, Pressure},
     record::UnitId,
-    ring_format_and_scan::{MAX_GROUP_BYTES, Position},
+    ring::{MAX_GROUP_BYTES, Position},
 };
 use crate::{
     DirtyKey, MetaTable, Store,
     block_bitmap::BlockSet,
+    chunk::{self, DirtyBlock, Stable},
     chunk_table::{ChunkSummary, slot_map::SlotToggles},
     device::{Op, Outcome},
-    durable_and_pending_chunk::{self, DirtyBlock, Stable},
     layers::{BlockMapping, BlockSlot, Layer},
     meta::Batch,
-    pg_op_ids_and_versions,
+    pg,
     write_pipeline::Event,
 };
 
@@ -286,13 +286,13 @@ impl Store {
             match self.dirty.pop_oldest() {
                 Some(DirtyKey::Pg(id)) => {
                     let row = self.pgs.get(&id).map(|pg| persisted(pg).encode_row(pg.record));
-                    active.rows.rows.push((MetaTable::Pgs, pg_op_ids_and_versions::row_key(id), row));
+                    active.rows.rows.push((MetaTable::Pgs, pg::row_key(id), row));
                 }
                 Some(DirtyKey::Chunk(id)) => {
                     let (chunk, saved_slots) =
                         self.chunks.cache.begin_saving(id).expect("a changed chunk stays cached until it is saved");
                     let row = chunk.stable.exists.then(|| chunk.stable.encode_row(chunk.pg));
-                    active.rows.rows.push((MetaTable::Chunks, durable_and_pending_chunk::row_key(id), row));
+                    active.rows.rows.push((MetaTable::Chunks, chunk::row_key(id), row));
                     active.rows.rows.extend(self.damage.unmark(id));
                     active.chunks.push(id);
                     summaries.push(ChunkSummary::of(id, chunk.pg, &chunk.stable));
@@ -401,7 +401,7 @@ impl ActiveRound {
     }
 }
 
-pub(crate) fn persisted(pg: &pg_op_ids_and_versions::Pg) -> &pg_op_ids_and_versions::Operations {
+pub(crate) fn persisted(pg: &pg::Pg) -> &pg::Operations {
     planted!(PersistVisibleOperations => return &pg.visible);
     &pg.durable
 }

@@ -5,7 +5,7 @@
 
 use pflex_proto::codec::{CodecError, Reader, Wire as _};
 
-use super::ring_format_and_scan::Position;
+use super::ring::Position;
 use crate::pg_split::PoolSplits;
 
 pub(crate) struct DeviceRow {

@@ -6,5 +6,5 @@ pub(super) mod device_row;
 mod pace;
 pub(super) mod record;
 pub(super) mod replay;
-pub(super) mod ring_format_and_scan;
+pub(super) mod ring;
 pub(super) mod rollback_detection;

@@ -10,12 +10,13 @@ use pflex_proto::{
 
 use super::{
     record::{Kind, Record, UnitId},
-    ring_format_and_scan::{Position, Replay},
+    ring::{Position, Replay},
     rollback_detection::ProgressRecord,
 };
 use crate::{
     ChunkFilter, ChunkSummary, DirtyIndex, DirtyKey, MemoryBudget, MetaTable, Superblock,
     block_bitmap::BlockSet,
+    chunk::{Chunk, Stable, row_key},
     chunk_table::{
         ChunkTable,
         damage::{Damage, load_marks},
@@ -25,11 +26,10 @@ use crate::{
     },
     device::Device,
     discards::Pace,
-    durable_and_pending_chunk::{Chunk, Stable, row_key},
     error::OpenError,
     layers::slot_allocator::SlotAllocator,
     meta::{Batch, MetaStore},
-    pg_op_ids_and_versions::{self, Operations},
+    pg::{self, Operations},
     pg_split::PoolSplits,
     space_allocator::UnitAllocator,
 };
@@ -292,7 +292,7 @@ pub(crate) fn pg_of_key(key: &[u8]) -> Option<PgId> {
     let (pool, rest) = key.split_first_chunk()?;
     let index = rest.try_into().ok()?;
     let pg = PgId { pool: PoolId(u32::from_be_bytes(*pool)), index: PgIndex(u32::from_be_bytes(index)) };
-    debug_assert_eq!(pg_op_ids_and_versions::row_key(pg), key);
+    debug_assert_eq!(pg::row_key(pg), key);
     Some(pg)
 }
 

@@ -11,7 +11,7 @@ use pflex_proto::{
 use super::Layers;
 use crate::{
     block_bitmap::BlockSet,
-    durable_and_pending_chunk::{Freed, Stable},
+    chunk::{Freed, Stable},
     erasure::stripes::{CodedBlocks, CodedRun, ShardLayer, Stripes, coded_in},
     types::BlockRange,
 };

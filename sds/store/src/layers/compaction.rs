@@ -19,9 +19,9 @@ use super::{
 use crate::{
     Store,
     block_bitmap::BlockSet,
+    chunk::{BlockSource, block_of},
     chunk_table::{ChunkFilter, just_before, paging::MAX_READ_AHEAD},
     device::{DeviceError, Done, Op},
-    durable_and_pending_chunk::{BlockSource, block_of},
     journal::record::{Kind, Move, Record, UpperChanges},
     types::{BlockRange, ChunkState, Lane, LayerRun, Run},
     write_pipeline::Event,

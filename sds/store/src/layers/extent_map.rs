@@ -11,7 +11,7 @@ use pflex_proto::{
 
 use super::{BlockSlot, free_slot, slot_allocator::UNIT_BLOCKS};
 use crate::{
-    durable_and_pending_chunk::{Freed, Stable},
+    chunk::{Freed, Stable},
     journal::record::{Move, UnitId},
 };
 

@@ -10,16 +10,16 @@
 //!
 //! In a coded pool, data may also be in a stripe instead of a slot; see `coded`.
 
+pub(super) mod changes;
 mod coded;
 pub(super) mod compaction;
 pub(super) mod extent_map;
 mod free_slot_map;
 mod overwrite;
 pub(super) mod plain_usage;
+pub(super) mod queries;
 pub(super) mod read;
 pub(super) mod slot_allocator;
-pub(super) mod usage_and_diff;
-pub(super) mod write_and_merge;
 
 use std::collections::BTreeMap;
 
@@ -31,7 +31,7 @@ use pflex_proto::{
 
 use super::{
     block_bitmap::BlockSet,
-    durable_and_pending_chunk::{DirtyBlock, Freed, block_of},
+    chunk::{DirtyBlock, Freed, block_of},
     erasure::stripes::{Stripes, coded_in},
     journal::record::{UnitId, UpperChanges},
 };

@@ -9,7 +9,7 @@ use pflex_proto::{
     sizes_and_chunk_to_pg::CHUNK_SIZE,
 };
 
-use super::usage_and_diff::VolumeAccumulator;
+use super::queries::VolumeAccumulator;
 use crate::ChunkSummary;
 
 /// The sum of some plain chunks of one tree that have not been charged to its volumes yet.
@@ -25,7 +25,7 @@ pub struct PlainChunks {
 }
 
 impl PlainChunks {
-    /// Adds a chunk like [`ChunkStack::add_usage`](super::usage_and_diff::ChunkStack::add_usage). Returns `false`,
+    /// Adds a chunk like [`ChunkStack::add_usage`](super::queries::ChunkStack::add_usage). Returns `false`,
     /// having added nothing, if the chunk's row is needed.
     pub fn add(&mut self, chunk: &ChunkSummary, tree: &Tree, accumulators: &mut [VolumeAccumulator]) -> bool {
         let start = chunk.id.index.0.saturating_mul(CHUNK_SIZE.into());

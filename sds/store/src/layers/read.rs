@@ -18,8 +18,8 @@ use super::{BlockMapping, BlockSlot, Layer, Layers};
 use crate::{
     Store,
     block_bitmap::BlockSet,
+    chunk::{BlockSource, Chunk, assemble},
     device::{DeviceError, Done, Op, SMALL_READ_BYTES},
-    durable_and_pending_chunk::{BlockSource, Chunk, assemble},
     erasure::stripes::CodedBlocks,
     error::ReadError,
     pending_read::{Read, ReadSender},

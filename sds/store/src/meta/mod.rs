@@ -6,11 +6,11 @@
 pub(super) mod conversion;
 pub(super) mod device_db;
 pub(super) mod location;
-pub(super) mod persist_watermarks_when_idle;
 pub(super) mod pg_configs;
 mod read_timer;
 mod rocksdb_store;
 pub(super) mod snapshot_trees;
+pub(super) mod watermarks;
 pub(super) mod witness;
 
 use std::ops::Range;

@@ -15,7 +15,7 @@ use pflex_proto::{
 };
 
 use super::{Batch, Committed, Table};
-use crate::{Store, error::MetaError, pg_op_ids_and_versions::row_key};
+use crate::{Store, error::MetaError, pg::row_key};
 
 const ROW_FORMAT: u8 = 1;
 const CODED_ROW_FORMAT: u8 = 2;

@@ -12,7 +12,7 @@ use pflex_proto::{
 use prost::Message as _;
 
 use super::{MetaStore, Table};
-use crate::{durable_and_pending_chunk::chunk_of_key, error::OpenError, journal::replay::inconsistent};
+use crate::{chunk::chunk_of_key, error::OpenError, journal::replay::inconsistent};
 
 const ROW_FORMAT: u8 = 0x81;
 

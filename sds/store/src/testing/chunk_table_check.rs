@@ -8,8 +8,8 @@ use pflex_proto::ids::{ChunkId, LayerId, Sequence};
 
 use crate::{
     ChunkFilter, ChunkSummary, Store, Table,
+    chunk::{Stable, chunk_of_key},
     chunk_table::saved_index::Key,
-    durable_and_pending_chunk::{Stable, chunk_of_key},
 };
 
 impl Store {

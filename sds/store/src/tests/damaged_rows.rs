@@ -8,9 +8,9 @@ use rand_chacha::ChaCha8Rng;
 
 use super::{random_crash_simulation::assert_bugs_detected, *};
 use crate::{
+    chunk::row_key,
     chunk_table::damage::RETRY_INTERVAL,
     device::{ALIGNMENT, Fault, FaultEffect, FaultyDevice, Op, OpKind, SECTORS},
-    durable_and_pending_chunk::row_key,
 };
 
 const CHUNKS: u64 = 8;

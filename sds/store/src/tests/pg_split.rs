@@ -5,7 +5,7 @@ use pflex_proto::{codec::Reader, sizes_and_chunk_to_pg::pg_of};
 
 use super::*;
 use crate::{
-    journal::{device_row::device_row, ring_format_and_scan::Position},
+    journal::{device_row::device_row, ring::Position},
     pg_split::PoolSplits,
 };
 

@@ -5,8 +5,8 @@ use std::path::Path;
 
 use pflex_admin::mdm_write;
 use pflex_common::{
+    clock::wall_ms,
     display::names::without_repeated_kind,
-    monotonic_and_log_time::wall_ms,
     tls_pem_files::{CA_CERTIFICATE, SERVER_CERTIFICATE},
 };
 use pflex_mdm::{

@@ -3,7 +3,7 @@
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use hyper::Method;
 use md5::{Digest as _, Md5};
-use pflex_common::monotonic_and_log_time::wall_ms;
+use pflex_common::clock::wall_ms;
 use rusty_s3::S3Action as _;
 
 use super::{HttpRequest, MAX_LISTING_BYTES, S3Store, SIGNATURE_LIFETIME, error_response, parse_time};

@@ -173,7 +173,7 @@ mod tests {
 
     /// The schedule's next due times, as `MM-DDTHH:MM` in UTC.
     fn times(timetable: &Timetable, after: &str, count: usize) -> String {
-        let text = |slot: Slot| pflex_base::monotonic_and_log_time::rfc3339(slot.at_ms)[5..16].to_owned();
+        let text = |slot: Slot| pflex_base::clock::rfc3339(slot.at_ms)[5..16].to_owned();
         ticks(timetable, after, count).into_iter().map(text).collect::<Vec<_>>().join(" ")
     }
 
@@ -204,9 +204,7 @@ mod tests {
         ] {
             let ticks = ticks(&timetable, after, 72);
             let daily = ticks.windows(2).filter(|pair| level(&[24, 7], pair[0].index, pair[1].index) == 1);
-            let daily: Vec<_> = daily
-                .map(|pair| pflex_base::monotonic_and_log_time::rfc3339(pair[1].at_ms)[5..13].to_owned())
-                .collect();
+            let daily: Vec<_> = daily.map(|pair| pflex_base::clock::rfc3339(pair[1].at_ms)[5..13].to_owned()).collect();
             assert_eq!(daily, expected);
         }
     }

@@ -2,7 +2,7 @@
 
 use pflex_common::{
     certificate::{LeafCertificate, ProcessIdentity, ProcessRole},
-    monotonic_and_log_time::wall_ms,
+    clock::wall_ms,
     net::{Peer, TlsContext},
     shutdown::Shutdown,
 };

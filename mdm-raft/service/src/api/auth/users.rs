@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, net::IpAddr, time::Instant};
 
-use pflex_common::{monotonic_and_log_time::wall_ms, net::Peer};
+use pflex_common::{clock::wall_ms, net::Peer};
 use pflex_mdm_core::{
     command::{Answer, Body, proto},
     state::{

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use pflex_common::monotonic_and_log_time::wall_ms;
+use pflex_common::clock::wall_ms;
 use pflex_mdm_core::state::State;
 use pflex_mdm_raft::{MdmNode, MemberStatus};
 use pflex_proto::{

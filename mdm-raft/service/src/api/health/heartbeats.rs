@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use pflex_common::{certificate::ProcessRole, monotonic_and_log_time::wall_ms};
+use pflex_common::{certificate::ProcessRole, clock::wall_ms};
 use pflex_links::Node;
 use pflex_mdm_core::{
     command::{Body, proto},

@@ -1,6 +1,6 @@
 //! Builds the cluster status: the findings, the members and the totals.
 
-use pflex_common::monotonic_and_log_time::wall_ms;
+use pflex_common::clock::wall_ms;
 use pflex_mdm_core::{
     planner::voters::next_voter,
     quorum::{Member, MemberRole, MemberState, Quorum},

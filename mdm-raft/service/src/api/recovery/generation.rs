@@ -1,7 +1,7 @@
 //! Refuses callers of another cluster, generation or history, and stops this MDM when the cluster has gone on without
 //! it (safety rules S18, S19 and S39).
 
-use pflex_common::{certificate::ProcessRole, display::format_duration, monotonic_and_log_time::wall_ms, net::Peer};
+use pflex_common::{certificate::ProcessRole, clock::wall_ms, display::format_duration, net::Peer};
 use pflex_mdm_core::state::State;
 use pflex_proto::{
     auth::roles::{self, RequiredAccess},

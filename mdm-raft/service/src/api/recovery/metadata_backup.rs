@@ -2,7 +2,7 @@
 
 use std::io::{self, Write};
 
-use pflex_common::monotonic_and_log_time::wall_ms;
+use pflex_common::clock::wall_ms;
 use pflex_proto::grpc_error_status::{self, Reason};
 use pflex_proto::pb::{BackupPart, SnapshotReply};
 use tokio::sync::mpsc;

@@ -1,6 +1,6 @@
 //! What operators see of peers and replications: the replicated state, combined with the workers' reports.
 
-use pflex_common::{display::format_ms, monotonic_and_log_time::wall_ms};
+use pflex_common::{clock::wall_ms, display::format_ms};
 use pflex_mdm_core::{
     health::{Code, Finding, Noun, ObjectState, Severity, standbys},
     state::{

@@ -1,6 +1,6 @@
 //! The service `Replications`.
 
-use pflex_common::{display::size::format_size, monotonic_and_log_time::wall_ms};
+use pflex_common::{clock::wall_ms, display::size::format_size};
 use pflex_mdm_core::{
     command::{
         Answer,

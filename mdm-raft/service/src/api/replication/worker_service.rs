@@ -1,6 +1,6 @@
 //! The service `ReplicationWorkers`. Each change is one idempotent Raft command.
 
-use pflex_common::{certificate::ProcessRole, display::size::format_size, monotonic_and_log_time::wall_ms};
+use pflex_common::{certificate::ProcessRole, clock::wall_ms, display::size::format_size};
 use pflex_mdm_core::{
     command::proto::{self, replication_command::Action, worker_step::Step},
     state::{State, limits::MAX_WRAPPED_KEY_BYTES, model::Peer},

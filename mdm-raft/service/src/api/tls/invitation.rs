@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use pflex_common::{
     certificate::ProcessRole,
-    monotonic_and_log_time::wall_ms,
+    clock::wall_ms,
     net::{Dial as _, Endpoint},
 };
 use pflex_mdm_core::{

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use pflex_common::{
     certificate::{ProcessIdentity, ProcessRole, fingerprint},
-    monotonic_and_log_time::wall_ms,
+    clock::wall_ms,
     net::Peer,
 };
 use pflex_mdm_core::{

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use pflex_common::{certificate::ProcessRole, monotonic_and_log_time::wall_ms};
+use pflex_common::{certificate::ProcessRole, clock::wall_ms};
 use pflex_proto::{
     ids::SdcId,
     pb::{self, transfer_workers_server::TransferWorkers},

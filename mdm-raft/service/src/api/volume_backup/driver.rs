@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use pflex_common::monotonic_and_log_time::wall_ms;
+use pflex_common::clock::wall_ms;
 use pflex_mdm_core::{
     command::proto::backup_command::Action,
     planner::{

@@ -1,6 +1,6 @@
 //! Converts between the state of volume backups and the API's messages.
 
-use pflex_common::monotonic_and_log_time::wall_ms;
+use pflex_common::clock::wall_ms;
 use pflex_mdm_core::{
     command::proto,
     health::backups::held,

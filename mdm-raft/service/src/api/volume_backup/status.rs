@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use pflex_common::{display::format_ms, monotonic_and_log_time::wall_ms};
+use pflex_common::{clock::wall_ms, display::format_ms};
 use pflex_mdm_core::{
     health::{self, Code, Finding, Noun, ObjectState},
     planner::volume_backup::due,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pflex_common::{mdm::MdmError, monotonic_and_log_time::wall_ms};
+use pflex_common::{clock::wall_ms, mdm::MdmError};
 use pflex_proto::{
     grpc_error_status::Reason,
     ids::DeviceId,

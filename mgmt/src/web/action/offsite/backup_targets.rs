@@ -1,7 +1,7 @@
 //! Actions on backup targets.
 
 use pflex_admin::{mdm_read, mdm_write};
-use pflex_common::{input::Since, monotonic_and_log_time::wall_ms};
+use pflex_common::{clock::wall_ms, input::Since};
 use pflex_proto::pb::{
     BackupLocation, BackupSecrets, BackupTarget, ListRequest, RemoveBackupTargetRequest, SetBackupTargetRequest,
     WorkerNames,

@@ -17,7 +17,7 @@ use std::{
     time::Duration,
 };
 
-use pflex_common::monotonic_and_log_time::MonotonicTime;
+use pflex_common::clock::MonotonicTime;
 use pflex_proto::ids::ChunkId;
 
 pub(super) use self::needed_chunk::needed_chunk;

@@ -22,7 +22,7 @@ use std::{
     time::Duration,
 };
 
-use pflex_common::{map::ClusterMap, monotonic_and_log_time::MonotonicTime};
+use pflex_common::{clock::MonotonicTime, map::ClusterMap};
 use pflex_proto::{
     ids::{ClusterGeneration, DeviceId, PgId, Revision},
     pg_config::PgConfig,

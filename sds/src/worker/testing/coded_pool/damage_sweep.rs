@@ -10,7 +10,7 @@ use std::{
 };
 
 use futures::FutureExt as _;
-use pflex_common::monotonic_and_log_time::MonotonicTime;
+use pflex_common::clock::MonotonicTime;
 use pflex_proto::{data::RefusalCode, ids::DeviceId};
 
 use super::{

@@ -16,7 +16,7 @@ use std::{
     time::Duration,
 };
 
-use pflex_common::monotonic_and_log_time::MonotonicTime;
+use pflex_common::clock::MonotonicTime;
 use pflex_proto::ids::{DeviceUuid, LogTime, Member, SdsId};
 use rand::SeedableRng as _;
 use rand_chacha::ChaCha8Rng;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pflex_common::monotonic_and_log_time::MonotonicTime;
+use pflex_common::clock::MonotonicTime;
 use pflex_proto::ids::{PgId, PgIndex, SdcId, VolumeId};
 
 use super::{

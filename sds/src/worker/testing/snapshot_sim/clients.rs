@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use futures::FutureExt as _;
-use pflex_common::monotonic_and_log_time::MonotonicTime;
+use pflex_common::clock::MonotonicTime;
 use pflex_proto::{
     auth::io_token::Token,
     data::IoHeader,

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use pflex_common::monotonic_and_log_time::MonotonicTime;
+use pflex_common::clock::MonotonicTime;
 use pflex_proto::{
     codec::Wire as _,
     data::CopyRequest,

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::{
-    durable_and_pending_chunk::Stable,
+    chunk::Stable,
     erasure::stripes::ShardLayer,
     journal::record::{Kind, Record, UnitId},
     layers::BlockSlot,

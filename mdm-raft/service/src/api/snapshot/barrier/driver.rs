@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use pflex_common::monotonic_and_log_time::wall_ms;
+use pflex_common::clock::wall_ms;
 use pflex_mdm_core::{
     command::{Body, Command, ErrorCode, proto},
     planner::{

@@ -11,7 +11,7 @@ use std::{
     sync::{Mutex, MutexGuard, PoisonError},
 };
 
-use pflex_common::monotonic_and_log_time::wall_ms;
+use pflex_common::clock::wall_ms;
 use pflex_proto::{
     grpc_error_status::{self, Reason},
     pb::{self, EntityKind},

@@ -8,9 +8,7 @@
 use pflex_proto::ids::{PgId, Sequence, VolatilityId};
 
 use super::Batch;
-use crate::{
-    DirtyKey, MetaTable, Store, journal::checkpoint::persisted, pg_op_ids_and_versions, write_pipeline::Event,
-};
+use crate::{DirtyKey, MetaTable, Store, journal::checkpoint::persisted, pg, write_pipeline::Event};
 
 /// Maximum PG rows in one commit of watermarks to the metadata database; the same as for a checkpoint round.
 const MAX_ROWS: usize = 2048;
@@ -39,11 +37,7 @@ impl Store {
             let Some(id) = self.dirty_watermarks.pop_first() else { break };
             // Do not recreate the row of a PG that was dropped in the meantime.
             if let Some(pg) = self.pgs.get(&id).filter(|pg| !pg.dropping) {
-                batch.rows.push((
-                    MetaTable::Pgs,
-                    pg_op_ids_and_versions::row_key(id),
-                    Some(persisted(pg).encode_row(pg.record)),
-                ));
+                batch.rows.push((MetaTable::Pgs, pg::row_key(id), Some(persisted(pg).encode_row(pg.record))));
             }
         }
         let sender = self.sender.clone();

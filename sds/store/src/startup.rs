@@ -28,14 +28,14 @@ use super::{
         checkpoint::Checkpoint,
         device_row::{DeviceRow, device_row},
         replay::{Recovered, Recovery, codec, inconsistent, pg_of_key},
-        ring_format_and_scan::{self, Position, Ring},
+        ring::{self, Position, Ring},
         rollback_detection::{ProgressCounters, ProgressRecord},
     },
     meta::{
         Batch, MetaStore, commit_blocking, device_db::DeviceDb, location::Databases, pg_configs::PersistedConfig,
         witness,
     },
-    pg_op_ids_and_versions::Pg,
+    pg::Pg,
     pg_split::{PoolPgCount, PoolSplits},
     read::ReadPins,
     types::PgReport,
@@ -261,7 +261,7 @@ impl Store {
         }
         superblock.write(device.as_ref())?;
         superblock.complete_label(device.as_ref())?;
-        ring_format_and_scan::rewrite(device.as_ref(), &superblock, &recovered.unreadable)?;
+        ring::rewrite(device.as_ref(), &superblock, &recovered.unreadable)?;
         if superblock.self_contained {
             let progress = ProgressRecord { group: recovered.head.sequence - 1, ..recovered.progress };
             databases.reset_witness(superblock.uuid, progress);

@@ -14,8 +14,7 @@ use pflex_proto::{
 };
 
 use crate::{
-    Store, block_bitmap::BlockSet, chunk_table::paging::Row, durable_and_pending_chunk::Stable, error::RowError,
-    types::BlockRange,
+    Store, block_bitmap::BlockSet, chunk::Stable, chunk_table::paging::Row, error::RowError, types::BlockRange,
 };
 
 /// A chunk stack: all layers of one 1 MiB range of a snapshot tree.

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use pflex_proto::sizes_and_chunk_to_pg::CHUNK_SIZE;
 
-use super::{Store, discards::Pace, durable_and_pending_chunk::Freed, write_pipeline::Event};
+use super::{Store, chunk::Freed, discards::Pace, write_pipeline::Event};
 use crate::device::{Op, Outcome};
 
 impl Store {

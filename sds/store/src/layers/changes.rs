@@ -16,8 +16,8 @@ use super::{BlockMapping, BlockSlot, overwrite::CONTIGUOUS_ABOVE, slot_allocator
 use crate::{
     Store,
     block_bitmap::BlockSet,
+    chunk::{Chunk, Stable},
     chunk_table::{ChunkFilter, end_of_tree, just_before},
-    durable_and_pending_chunk::{Chunk, Stable},
     erasure::{shard_stack::is_shard_stack, stripes::CodedRun},
     error::{ApplyError, RowError},
     journal::record::{Kind, LARGE_BLOCKS, Record, UpperChanges},
