@@ -51,7 +51,7 @@ use crate::{
 #[derive(clap::Parser, Debug)]
 #[command(
     name = "pflex",
-    version,
+    version = help::version::TEXT,
     arg_required_else_help = true,
     after_help = "Examples:\n  pflex up                                 start a whole cluster on this host\n  \
                   pflex volume create db --size 10GiB      make a volume\n  \

@@ -129,6 +129,7 @@ fn help_and_version_are_also_commands() {
     }
     let row: serde_json::Value = serde_json::from_slice(&pflex(home.path(), "version -o json").stdout).expect("JSON");
     assert_eq!(row["version"], env!("CARGO_PKG_VERSION"));
+    assert_eq!(row["build"], if cfg!(debug_assertions) { "debug" } else { "full" });
 }
 
 #[test]

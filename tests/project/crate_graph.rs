@@ -5,7 +5,10 @@
 //! `proto`, so that each can be restarted, upgraded and simulated alone. Cargo does not enforce this. Normal, dev and
 //! build dependencies all count: a test that uses another component's types couples the two as well.
 
-use std::{collections::BTreeMap, process::Command};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    process::Command,
+};
 
 use serde_json::Value;
 
@@ -119,15 +122,35 @@ fn dependencies_go_one_way() {
     assert_eq!(violations(&graph), Vec::<String>::new());
 }
 
-/// Returns whether a crate, built by itself, depends on an asynchronous runtime.
-fn needs_runtime(krate: &str) -> bool {
+/// Returns each crate that `cargo tree` lists for these arguments, with its version and features.
+fn crates_built_for(arguments: &str) -> BTreeSet<String> {
     let output = Command::new(env!("CARGO"))
-        .args(["tree", "--offline", "--edges", "normal", "--prefix", "none", "--package", krate])
+        .args(["tree", "--offline", "--prefix", "none", "--format", "{p} {f}"])
+        .args(arguments.split(' '))
         .current_dir(env!("CARGO_MANIFEST_DIR"))
         .output()
         .expect("cargo runs");
     assert!(output.status.success(), "cargo tree: {}", String::from_utf8_lossy(&output.stderr));
-    String::from_utf8_lossy(&output.stdout).lines().any(|line| line.starts_with("tokio "))
+    String::from_utf8_lossy(&output.stdout).lines().map(|line| line.trim_end_matches(" (*)").to_owned()).collect()
+}
+
+/// Returns whether a crate, built by itself, depends on an asynchronous runtime.
+fn needs_runtime(krate: &str) -> bool {
+    crates_built_for(&format!("--edges normal --package {krate}")).iter().any(|line| line.starts_with("tokio "))
+}
+
+/// A dependency with other features is compiled again, and so is every crate above it.
+#[test]
+fn the_tests_reuse_the_dependencies_of_the_quick_build() {
+    let tests = crates_built_for("--edges normal,dev,no-proc-macro --workspace");
+    let compiled_twice = |features: &str| -> Vec<String> {
+        let program = crates_built_for(&format!("--edges normal,no-proc-macro --package pflex{features}"));
+        let names = program.difference(&tests).filter_map(|line| line.split(' ').next());
+        names.filter(|name| !name.starts_with("pflex")).map(str::to_owned).collect()
+    };
+    // Only proptest needs the Unicode tables, and few crates are above this one.
+    assert_eq!(compiled_twice(" --features quick-build"), ["regex-syntax"], "add their features to `quick-build`");
+    assert_eq!(compiled_twice(""), ["regex-syntax", "tokio"], "the check finds a difference where there is one");
 }
 
 #[test]
