@@ -1,10 +1,9 @@
 //! The `pflex` program: the daemons, a whole cluster on one host, and the command line.
 //!
 //! Reading order: [`cli`] (the commands), [`global_options`] and [`mdm_and_context_flags`] (shared flags),
-//! [`contexts_and_cluster_selection`] and [`mdm_client`] (choosing and calling a cluster), [`sds_sdc_liveness_probe`]
-//! (calling a server or client directly), [`console_client`] (calling the console), [`output`] and [`error`] (results),
-//! [`attach_service`] (calling `attachd`), [`local`] (`up` and `down`), [`daemon`] (`mdm`, `sds`, `sdc`, `mgmt`,
-//! `attachd`).
+//! [`contexts_and_cluster_selection`] and [`mdm_client`] (choosing and calling a cluster), [`console_client`] (calling
+//! the console), [`output`] and [`error`] (results), [`attach_service`] (calling `attachd`), [`local`] (`up` and
+//! `down`), [`setup`] (hosts and disks), [`daemon`] (`mdm`, `sds`, `sdc`, `mgmt`, `attachd`).
 
 // Declared first, because its `eprintln!` macro is visible only to the modules below.
 #[macro_use]

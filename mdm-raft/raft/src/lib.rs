@@ -2,7 +2,7 @@
 //!
 //! Reading order: `openraft_types` (what openraft is parametrised by), `record_codec` (records on disk and wire),
 //! `durable_fs`, `store_identity` and `fatal` (a store's ground rules), `log_store`,
-//! `replicated_clock`, `state_store`, `snapshot`, `network`, and `group`, the only part the rest of the MDM uses.
+//! `replicated_clock`, `state_store`, `snapshot`, `network`, and `group`, through which the MDM uses them.
 //!
 //! Invariants:
 //! - a vote or an entry is durable before it is acknowledged, in the order in which openraft wrote them;
