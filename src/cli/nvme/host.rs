@@ -6,9 +6,9 @@ use pflex_common::display::safety_warnings;
 use pflex_proto::{
     network::Network,
     pb::{
-        CreateHostRequest, CreateHostWithOptionsRequest, DeleteRequest, EntityKind, GetHostConnectionRequest,
-        HostConnection, HostIdentifiers, HostNamespace, ListRequest, NvmeHost, RenameKind,
-        SetHostAuthenticationRequest, SetHostNetworksRequest,
+        CreateHostWithOptionsRequest, DeleteRequest, EntityKind, GetHostConnectionRequest, HostConnection,
+        HostIdentifiers, HostNamespace, ListRequest, NvmeHost, RenameKind, SetHostAuthenticationRequest,
+        SetHostNetworksRequest,
     },
 };
 
@@ -177,25 +177,10 @@ async fn create(args: CreateArgs, session: &Session) -> Result<NvmeHost, Failure
         let why = format!("{what}: it exists with other networks or identifiers; see `pflex host show {name}`");
         return if differs { Err(Failure::new(Exit::Conflict, why)) } else { Ok(host) };
     }
-    match identifiers.unwrap_or_default() {
-        // An MDM of release 0.4.0 has only this call.
-        HostIdentifiers::Pflex if networks.is_empty() => {
-            let request = CreateHostRequest { request: None, name, nqn, without_authentication };
-            mdm_write!(session, &what, Hosts.create(request))
-        }
-        identifiers => {
-            let identifiers = identifiers.into();
-            let request = CreateHostWithOptionsRequest {
-                request: None,
-                name,
-                nqn,
-                without_authentication,
-                identifiers,
-                networks,
-            };
-            mdm_write!(session, &what, Hosts.create_with_options(request))
-        }
-    }
+    let identifiers = identifiers.unwrap_or_default().into();
+    let request =
+        CreateHostWithOptionsRequest { request: None, name, nqn, without_authentication, identifiers, networks };
+    mdm_write!(session, &what, Hosts.create_with_options(request))
 }
 
 struct Hosts;

@@ -40,7 +40,7 @@ pub struct Observations<'a> {
     pub devices: &'a DeviceReports,
     /// For each primary's device, the chunks that no replica can read.
     pub unreadable_chunks: BTreeMap<DeviceId, u64>,
-    /// Some of those chunks. Servers up to release 0.4.0 name none.
+    /// Some of those chunks.
     pub unreadable_examples: Vec<UnreadableChunk>,
     /// From the parts with timers of their own: stall detection, rollback detection, schedules, backups, replication
     /// and NVMe.

@@ -4,71 +4,65 @@ use std::fmt;
 
 use crate::state::model;
 
-/// Declares an enum whose `Display` gives each variant's word.
-macro_rules! spelled {
-    ($name:ident { $($(#[$doc:meta])* $variant:ident = $word:literal,)* }) => {
-        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-        pub enum $name { $($(#[$doc])* $variant,)* }
-
-        impl $name {
-            pub const fn as_str(self) -> &'static str {
-                match self { $(Self::$variant => $word,)* }
-            }
-        }
-    };
+pflex_proto::spelled! {
+    /// The kind of an object.
+    #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+    pub enum Noun {
+        BackupSchedule = "backup schedule",
+        BackupTarget = "backup target",
+        /// A holder of a share, whose name begins with its kind.
+        Caller = "",
+        Cluster = "cluster",
+        Device = "device",
+        Domain = "domain",
+        FaultSet = "fault-set",
+        Gateway = "gateway",
+        Host = "host",
+        Mdm = "mdm",
+        Mgmt = "mgmt",
+        Peer = "peer",
+        Pg = "pg",
+        Pool = "pool",
+        Replication = "replication",
+        Schedule = "schedule",
+        Sdc = "sdc",
+        Sds = "sds",
+        Volume = "volume",
+    }
 }
 
-spelled!(Noun {
-    BackupSchedule = "backup schedule",
-    BackupTarget = "backup target",
-    /// A holder of a share, whose name begins with its kind.
-    Caller = "",
-    Cluster = "cluster",
-    Device = "device",
-    Domain = "domain",
-    FaultSet = "fault-set",
-    Gateway = "gateway",
-    Host = "host",
-    Mdm = "mdm",
-    Mgmt = "mgmt",
-    Peer = "peer",
-    Pg = "pg",
-    Pool = "pool",
-    Replication = "replication",
-    Schedule = "schedule",
-    Sdc = "sdc",
-    Sds = "sds",
-    Volume = "volume",
-});
-
-spelled!(ObjectState {
-    Active = "active",
-    Alive = "alive",
-    BeingDrained = "being drained",
-    ComponentActive = "ACTIVE",
-    ComponentDown = "DOWN",
-    ComponentStale = "STALE",
-    Degraded = "degraded",
-    Drained = "drained",
-    Empty = "empty",
-    Full = "full",
-    InMaintenance = "in maintenance",
-    InService = "in service",
-    InUse = "in use",
-    Lost = "lost",
-    NearlyFull = "nearly full",
-    NeverSeen = "never seen",
-    NvmeHost = "NVMe host",
-    Ok = "ok",
-    OutOfService = "out of service",
-    Paused = "paused",
-    PreparingMaintenance = "being prepared for maintenance",
-    Recovering = "recovering",
-    Unavailable = "unavailable",
-    Unknown = "unknown",
-    Unplaced = "unplaced",
-    Waiting = "waiting",
-});
+pflex_proto::spelled! {
+    /// An object's state in `pflex why`.
+    #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+    pub enum ObjectState {
+        Active = "active",
+        Alive = "alive",
+        BeingDrained = "being drained",
+        ComponentActive = "ACTIVE",
+        ComponentDown = "DOWN",
+        ComponentStale = "STALE",
+        Degraded = "degraded",
+        Drained = "drained",
+        Empty = "empty",
+        Full = "full",
+        InMaintenance = "in maintenance",
+        InService = "in service",
+        InUse = "in use",
+        Lost = "lost",
+        NearlyFull = "nearly full",
+        NeverSeen = "never seen",
+        NvmeHost = "NVMe host",
+        Ok = "ok",
+        OutOfService = "out of service",
+        Paused = "paused",
+        PreparingMaintenance = "being prepared for maintenance",
+        Recovering = "recovering",
+        Unavailable = "unavailable",
+        Unknown = "unknown",
+        Unplaced = "unplaced",
+        Waiting = "waiting",
+    }
+}
 
 /// An object, shown like `volume v1`. The cluster and the group of MDMs have no name.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]

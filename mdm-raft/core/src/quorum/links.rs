@@ -34,7 +34,7 @@ pub struct ProbeReport {
 #[derive(Clone, Debug)]
 pub enum ProbeResult {
     Failed,
-    /// Members up to release 0.5.0 answer without a report.
+    // Expires after 0.6: a member of 0.5.0 answers without a report.
     Answered(Option<ProbeReport>),
 }
 

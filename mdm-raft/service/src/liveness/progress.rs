@@ -5,7 +5,7 @@ use pflex_proto::pb;
 /// The part of a health report that shows whether a component is making progress.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ProgressReport {
-    /// The revision of a client's cluster map, from its health report. Release 0.3.0 does not report it.
+    /// The revision of a client's cluster map, from its health report.
     pub(crate) map_revision: Option<u64>,
     /// A client's volumes with an IO that has long been retried.
     pub(crate) waiting: Vec<pb::WaitingIo>,

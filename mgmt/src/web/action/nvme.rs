@@ -5,9 +5,9 @@ use pflex_common::display::safety_warnings;
 use pflex_proto::{
     network::Network,
     pb::{
-        CreateHostRequest, CreateHostWithOptionsRequest, DisableGatewayRequest, EnableGatewayRequest,
-        GetHostConnectionRequest, GetHostPolicyRequest, HostIdentifiers, SetHostAuthenticationRequest,
-        SetHostNetworksRequest, SetHostPolicyRequest,
+        CreateHostWithOptionsRequest, DisableGatewayRequest, EnableGatewayRequest, GetHostConnectionRequest,
+        GetHostPolicyRequest, HostIdentifiers, SetHostAuthenticationRequest, SetHostNetworksRequest,
+        SetHostPolicyRequest,
     },
 };
 
@@ -96,15 +96,10 @@ async fn create(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErr
     let networks = params.optional("networks", networks_or_any)?.unwrap_or_default();
     let identifiers =
         params.optional("identifiers", |params, name| params.parsed(name, str::parse::<HostIdentifiers>))?;
-    let identifiers = identifiers.unwrap_or_default();
-    let host = if networks.is_empty() && identifiers == HostIdentifiers::Pflex {
-        mdm_write!(caller, Hosts.create(CreateHostRequest { request: None, name, nqn, without_authentication }))
-    } else {
-        let identifiers = identifiers.into();
-        let request =
-            CreateHostWithOptionsRequest { request: None, name, nqn, without_authentication, identifiers, networks };
-        mdm_write!(caller, Hosts.create_with_options(request))
-    }?;
+    let identifiers = identifiers.unwrap_or_default().into();
+    let request =
+        CreateHostWithOptionsRequest { request: None, name, nqn, without_authentication, identifiers, networks };
+    let host = mdm_write!(caller, Hosts.create_with_options(request))?;
     Ok(Done::new(format!("Host {} was added. Map volumes to it, and run its connect command there.", host.name)))
 }
 

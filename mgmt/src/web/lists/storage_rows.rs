@@ -12,7 +12,7 @@ use super::{
     columns::rows,
     labels::Labels,
     rows::{client_names, client_of, device_state, link, pool_name, server_state, state, yes_or_no},
-    table::{DEFAULT_THRESHOLDS, Integer, Text, Tone},
+    table::{Integer, Text, Tone},
 };
 use crate::{
     cluster::{ClusterPoll, ComponentStats, Object, is_serving},
@@ -41,9 +41,7 @@ rows! {
     }
 
     pub(super) POOL_COLUMNS, fn pool(row: &PoolRow, pool: &Pool, context: &RowContext<'_>) {
-        // An MDM of release 0.3.0 reports neither the thresholds nor the fullness.
-        let thresholds = Some([row.filling_percent, row.nearly_full_percent].map(u64::from)).filter(|it| it[0] > 0);
-        let threshold = |at: usize| thresholds.map(|thresholds| Integer::Percent(thresholds[at]));
+        let thresholds = [row.filling_percent, row.nearly_full_percent].map(u64::from);
         let fullness = match row.fullness() {
             PoolFullness::Unspecified => "".into(),
             PoolFullness::Ok => state("ok"),
@@ -57,16 +55,15 @@ rows! {
         let bytes = |field: fn(&CodedSpace) -> u64| space.map(field).map(Integer::Bytes);
         "name", "Name": TEXT = link(List::Pools, &pool.name),
         "state", "State": TEXT = state(pool_state(row)),
-        "used_bytes", "Used": INTEGER =
-            Integer::PoolUsage(row.used_bytes, row.capacity_bytes, thresholds.unwrap_or(DEFAULT_THRESHOLDS)),
+        "used_bytes", "Used": INTEGER = Integer::PoolUsage(row.used_bytes, row.capacity_bytes, thresholds),
         "provisioned_bytes", "Provisioned": INTEGER = Integer::Bytes(row.provisioned_bytes),
         "copies", "Copies": INTEGER = pool.copies,
         "placement_groups", "PGs": INTEGER = pool.pg_count,
         "capacity_bytes", "Capacity": INTEGER = Integer::Bytes(row.capacity_bytes),
         "writable_bytes", "Available": IF_KNOWN = row.writable_bytes.map(Integer::Bytes),
         "fullness", "Space": TEXT = fullness,
-        "filling_percent", "Warning at": IF_KNOWN = threshold(0),
-        "nearly_full_percent", "Critical at": IF_KNOWN = threshold(1),
+        "filling_percent", "Warning at": IF_KNOWN = Some(Integer::Percent(thresholds[0])),
+        "nearly_full_percent", "Critical at": IF_KNOWN = Some(Integer::Percent(thresholds[1])),
         "iops", "IOPS": IF_KNOWN = iops,
         "bytes_per_second", "Bandwidth": IF_KNOWN = bandwidth,
         "labels", "Labels": TEXT = context.labels.cell(pool.id),

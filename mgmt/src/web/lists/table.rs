@@ -17,7 +17,7 @@ use crate::{formatting, web::percent_encode};
 /// Maximum names shown in an HTML cell. A volume may be mapped to a thousand clients.
 const MAX_NAMES: usize = 5;
 /// The percentages at which a usage bar warns, unless its object has its own.
-pub(super) const DEFAULT_THRESHOLDS: [u64; 2] = [80, 90];
+const DEFAULT_THRESHOLDS: [u64; 2] = [80, 90];
 
 /// The key of the column that holds an object's `key=value` labels.
 pub(crate) const LABELS: &str = "labels";

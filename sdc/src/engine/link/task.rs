@@ -146,7 +146,7 @@ async fn connect(greeting: Greeting, routes: &Routes, padding: u32) -> Result<(D
     stream.flush().await?;
 
     let (mut header, mut body) = read_greeting_frame(&mut stream, padding).await?;
-    // A server echoes a padded `Hello` before it replies, so skip the echo. Release 0.3.0 only replies.
+    // A server echoes a padded `Hello` before it replies, so skip the echo.
     if padding > 0 && header.kind == FrameKind::Hello {
         (header, body) = read_greeting_frame(&mut stream, 0).await?;
     }

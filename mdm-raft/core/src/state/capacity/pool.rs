@@ -173,8 +173,7 @@ impl feature::Capacity {
 }
 
 impl Load {
-    /// Whether a device stores only its in-sync replicas. Without a usage count, as from a server of release 0.3.0,
-    /// stale replicas go unnoticed.
+    /// Whether a device stores only its in-sync replicas. Until its first usage count, stale replicas go unnoticed.
     fn is_settled(&self, count: Option<&DeviceCensus>) -> bool {
         let agrees = |count: &DeviceCensus| {
             count.other_blocks == 0

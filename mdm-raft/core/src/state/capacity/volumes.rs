@@ -55,16 +55,14 @@ impl feature::Capacity {
     }
 
     /// The allocations of these volumes and of the others in their trees. A pool is left out while some of its
-    /// placement groups are not counted, or are counted by a server of release 0.3.0: its figures would be wrong.
+    /// placement groups are not counted: its figures would be wrong.
     pub fn allocations<'a>(
         &self,
         volumes: impl Iterator<Item = &'a Volume>,
         device_reports: &DeviceReports,
     ) -> HashMap<VolumeId, Allocation> {
         let mut counts = self.counts_by_pool(device_reports);
-        counts.retain(|pool, counts| {
-            self.covers(*pool, counts) && counts.iter().all(|count| count.pgs == 0 || count.pool_pg_count > 0)
-        });
+        counts.retain(|pool, counts| self.covers(*pool, counts));
         let trees: BTreeSet<_> =
             volumes.filter(|volume| counts.contains_key(&volume.pool)).map(|volume| volume.vtree).collect();
         let members = || trees.iter().flat_map(|tree| self.snapshots().volumes_of_tree(*tree));
@@ -84,18 +82,12 @@ impl feature::Capacity {
         allocations
     }
 
-    /// The space that a volume and its snapshots need after a volume move. Servers of release 0.3.0 count only written
-    /// blocks, which gives a lower bound.
+    /// The space that a volume and its snapshots need after a volume move.
     pub(super) fn bytes_to_move(&self, volume: &Volume, device_reports: &DeviceReports) -> u64 {
         let counts = self.counts_by_pool(device_reports).remove(&volume.pool).unwrap_or_default();
         let family = self.volumes().family_of(volume);
-        let is_alone = family.len() == self.snapshots().volumes_of_tree(volume.vtree).count();
         let blocks = |count: &&DeviceCensus| {
             let own = figures(count, volume.id.get());
-            let tree = count.trees.get(&volume.vtree.get()).filter(|_| is_alone).map_or(0, |tree| tree.blocks);
-            if count.pool_pg_count == 0 {
-                return own.standalone_blocks.max(tree);
-            }
             let allocated = |member: &&Volume| figures(count, member.id.get()).allocated_blocks;
             // A clone also takes along what it shares with its origin, which counts for the origin now.
             let newer = sum(family.iter().filter(|member| member.id > volume.id).map(allocated));

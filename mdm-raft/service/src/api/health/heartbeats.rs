@@ -331,8 +331,7 @@ fn parse_heartbeat(heartbeat: Beat) -> Result<ParsedHeartbeat, Status> {
         space: (device.room_bytes > 0).then(|| DeviceSpace {
             free: ByteCount(device.free_bytes),
             usable: ByteCount(device.room_bytes),
-            // Servers of release 0.3.0 do not report a device's used bytes; this estimate misses the spare space.
-            used: ByteCount(device.used_bytes.unwrap_or_else(|| device.room_bytes.saturating_sub(device.free_bytes))),
+            used: ByteCount(device.used_bytes.unwrap_or_default()),
         }),
         no_space: {
             let replicas = device.no_room.iter().take(MAX_NO_SPACE_PER_DEVICE);

@@ -343,10 +343,6 @@ async fn split_automatically(Call { caller, params, .. }: Call<'_>) -> Result<Do
 
 async fn present_thresholds(subject: &Subject<'_>) -> Result<Prefill, ActionError> {
     let row = fetch(&subject.viewer.caller, subject.name).await?;
-    // An MDM that cannot set thresholds reports none.
-    if row.nearly_full_percent == 0 {
-        return Ok(Prefill::withheld());
-    }
     let prefill = Prefill::default().value("filling_percent", row.filling_percent);
     Ok(prefill.value("nearly_full_percent", row.nearly_full_percent))
 }

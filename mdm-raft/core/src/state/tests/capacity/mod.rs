@@ -44,16 +44,6 @@ fn move_refusal(cluster: &mut Cluster, volume: &str, pool: &str) -> String {
     refusal(cluster, Operation::Move { volume, pool, copied: &BTreeMap::new() })
 }
 
-/// Reduces device space reports to what servers of release 0.3.0 would have sent.
-fn as_of_older_servers(mut device_reports: DeviceReports) -> DeviceReports {
-    for count in device_reports.counts.values_mut().map(Arc::make_mut) {
-        (count.pool_pg_count, count.other_blocks) = (0, 0);
-        count.allocations.clear();
-        count.replica_blocks.clear();
-    }
-    device_reports
-}
-
 #[test]
 fn capacity_needs_a_fault_domain_for_each_copy() {
     let capacity = |servers: &[(&str, u64)]| {
@@ -107,24 +97,6 @@ fn used_is_the_count_of_the_primaries_plus_what_was_written_since() {
     cluster.write("p", 100..130);
     let device_reports = DeviceReports { counts, ..cluster.reports() };
     assert_eq!(cluster.world.state.capacity().pool_space(cluster.pool("p"), &device_reports).used.get(), 130 * MIB);
-}
-
-#[test]
-fn older_servers_give_pool_figures_and_admission_but_no_allocations() {
-    let mut cluster = three();
-    cluster.write("q", 0..400);
-    let device_reports = as_of_older_servers(cluster.reports());
-    let state = &cluster.world.state;
-    assert_eq!(state.capacity().pool_space(cluster.pool("q"), &device_reports).used.get() / MIB, 400);
-    assert!(state.capacity().allocations(state.all_volumes(), &device_reports).is_empty());
-    let refusal =
-        state.capacity().admit(Operation::Move { volume: "q", pool: "p", copied: &BTreeMap::new() }, &device_reports);
-    assert!(refusal.unwrap_err().to_string().contains("it needs 400 MiB"));
-
-    cluster.world.ok(lost(3, 3));
-    let device_reports = as_of_older_servers(cluster.reports());
-    let estimate = cluster.world.state.capacity().pool_space(cluster.pool("q"), &device_reports).used.get() / MIB;
-    assert!((380..=420).contains(&estimate), "{estimate}");
 }
 
 #[test]
