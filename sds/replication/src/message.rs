@@ -85,8 +85,6 @@ pub enum Body<D> {
     JoinStart {
         /// Identifies the primary's attempt to resync an out-of-sync replica.
         round: Round,
-        /// Reply with one `VersionPage`, not with the whole `VersionList`. Every supported release sets it.
-        paged: bool,
     },
     /// The primary asks a replica under resync for the next page of its chunk list.
     ListMore {
@@ -95,7 +93,7 @@ pub enum Body<D> {
         /// The end of the previous page.
         from: ListCursor,
     },
-    /// Reply to a paged `JoinStart` and to `ListMore`: the chunk list for one range. Everything listed is durable.
+    /// Reply to `JoinStart` and to `ListMore`: the chunk list for one range. Everything listed is durable.
     VersionPage {
         /// The attempt to bring a replica up to date that this message belongs to; older ones are ignored.
         round: Round,
@@ -106,7 +104,7 @@ pub enum Body<D> {
         /// The chunk versions that the replica lists for the primary to compare.
         entries: Vec<ChunkEntry>,
     },
-    /// Reply to `Collect` and an unpaged `JoinStart`: one part of the chunk list. Everything listed is durable.
+    /// Reply to `Collect`: one part of the chunk list. Everything listed is durable.
     VersionList {
         /// The attempt to bring a replica up to date that this message belongs to; older ones are ignored.
         round: Round,

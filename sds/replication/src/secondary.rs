@@ -264,7 +264,7 @@ impl Secondary {
 
 /// Sends the primary one page of the whole list of chunk versions, and lists the next. Waits until everything listed is
 /// durable, because the primary relies on the list. The primary changes no chunk before it has the last page.
-pub(super) fn send_list<D: Clone>(
+fn send_list<D: Clone>(
     base: &mut ReplicaState<D>,
     cx: &mut Cx<'_, D>,
     primary: Member,

@@ -1,8 +1,7 @@
 //! Finds the chunks that a resync must copy, by comparing the joiner's list of chunk versions with the primary's, one
 //! page at a time (safety rules S10, S25).
 //!
-//! For each range the joiner lists first, then the primary. A joiner of release 0.3.0 sends its whole list at once; the
-//! primary then still pages its own.
+//! For each range the joiner lists first, then the primary.
 //!
 //! **Invariant:** no write to a chunk beyond `compared` is forwarded. The joiner's entries for those chunks therefore
 //! stay valid, and the primary's next page shows the write, because it is above the joiner's watermark. A write that is
@@ -132,24 +131,6 @@ impl ListComparison {
             self.joiner_versions.extend(entries.map(|entry| (entry.chunk, entry.version)));
             (self.joiner_listed, self.joiner_watermark) = (range.to, watermark);
             self.list_own(base, cx);
-        }
-    }
-
-    /// Handles a `VersionList` message from a joiner that sends its whole list, in any order.
-    pub(super) fn on_joiner_list<D: Clone>(
-        &mut self,
-        base: &mut ReplicaState<D>,
-        cx: &mut Cx<'_, D>,
-        watermark: Sequence,
-        entries: &[ChunkEntry],
-        more: bool,
-    ) {
-        if !more {
-            return self.on_joiner_page(base, cx, watermark, ChunkRange::ALL, entries);
-        }
-        if let (ComparisonStep::JoinerPage { since, .. }, ListCursor::Start) = (&mut self.step, self.joiner_listed) {
-            *since = cx.now;
-            self.joiner_versions.extend(entries.iter().map(|entry| (entry.chunk, entry.version)));
         }
     }
 

@@ -17,7 +17,6 @@ use crate::{
     effect::Effect,
     message::Body,
     replica::clear_failure,
-    secondary::send_list,
     state::{Cx, ReplicaState},
     types::{
         ChunkDelta, ChunkRange, EffectTicket, OrderedWrite, ReservationId, Round, RunContent, Sums, VersionPage,
@@ -30,8 +29,6 @@ use crate::{
 pub(crate) struct Joiner<D> {
     primary: Option<Member>,
     round: Round,
-    /// The primary requests each page of the chunk list. An older release expects the whole list.
-    paged: bool,
     /// The sequence number of the last write received in this resync attempt; zero before the first.
     received: Sequence,
     /// Chunks received in a resync that wait for the local store to reserve space.
@@ -58,7 +55,6 @@ impl<D: Clone> Joiner<D> {
         Self {
             primary,
             round: Round(0),
-            paged: false,
             received: Sequence(0),
             unreserved: BTreeMap::new(),
             block_reservations: BTreeMap::new(),
@@ -89,7 +85,7 @@ impl<D: Clone> Joiner<D> {
     pub(crate) fn on_message(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, body: Body<D>) {
         let Some(primary) = self.primary else { return };
         match body {
-            Body::JoinStart { round, paged } if round > self.round => self.start(base, cx, round, paged),
+            Body::JoinStart { round } if round > self.round => self.start(base, cx, round),
             // After a failed write the resyncing replica applies nothing more, and the primary aborts the resync
             // (safety rule S4).
             _ if base.failed => base.send(cx, primary, cannot_apply(base)),
@@ -161,8 +157,8 @@ impl<D: Clone> Joiner<D> {
         }
     }
 
-    fn start(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, round: Round, paged: bool) {
-        (self.round, self.paged) = (round, paged);
+    fn start(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, round: Round) {
+        self.round = round;
         self.received = Sequence(0);
         self.steps.clear();
         self.compared.clear();
@@ -193,13 +189,8 @@ impl<D: Clone> Joiner<D> {
     ) {
         let Some(primary) = self.primary.filter(|_| round == self.round) else { return };
         base.list_damaged(&mut page);
-        let watermark = base.committed;
-        if self.paged {
-            let VersionPage { range, entries, .. } = page;
-            base.send_when_durable(cx, primary, Body::VersionPage { round, watermark, range, entries });
-        } else {
-            send_list(base, cx, primary, round, list_lower_bound(watermark), page);
-        }
+        let (watermark, VersionPage { range, entries, .. }) = (base.committed, page);
+        base.send_when_durable(cx, primary, Body::VersionPage { round, watermark, range, entries });
     }
 
     /// Stops tracking a chunk stack that has no layers to merge, because the primary may never send a delta for it.

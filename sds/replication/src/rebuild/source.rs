@@ -124,7 +124,7 @@ pub(crate) struct Resync {
 impl Resync {
     pub(crate) fn start<D: Clone>(base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, member: Member) -> Self {
         let round = base.next_round();
-        base.send(cx, member, Body::JoinStart { round, paged: true });
+        base.send(cx, member, Body::JoinStart { round });
         let stream = WriteStream::new(member, round, Sequence(0));
         Self {
             stream,
@@ -246,9 +246,6 @@ impl Resync {
         match (body, &mut self.stage) {
             (Body::VersionPage { round: of, watermark, range, entries }, _) if *of == round => {
                 self.comparison.on_joiner_page(base, cx, *watermark, *range, entries);
-            }
-            (Body::VersionList { round: of, entries, more, watermark, highest: _ }, _) if *of == round => {
-                self.comparison.on_joiner_list(base, cx, *watermark, entries, *more);
             }
             (Body::Sums { round: of, chunk, sums }, ResyncStage::Syncing { syncing, .. })
                 if *of == round && syncing.contains_key(chunk) =>

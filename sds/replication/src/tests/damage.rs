@@ -74,7 +74,7 @@ fn a_joiner_lists_damaged_chunks_as_unsynced_and_does_not_join_with_any() {
         sent_messages(&harness.handle(Event::Message(message)))
     };
     damage(&mut harness, &[0, 3]);
-    receive(&mut harness, Body::JoinStart { round, paged: true });
+    receive(&mut harness, Body::JoinStart { round });
     let entry = |index, version| ChunkEntry { chunk: chunk(index), version };
     let version = Some(Version { epoch: Epoch(1), sequence: Sequence(9) });
     let page = VersionPage::whole(vec![entry(3, version), entry(4, version)]);

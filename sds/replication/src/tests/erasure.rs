@@ -223,7 +223,7 @@ fn a_joiner_refuses_a_coded_write_to_a_layer_that_it_may_have_merged() {
         }))
     };
     let (round, none) = (Round(7), Sequence(0));
-    receive(Body::JoinStart { round, paged: true });
+    receive(Body::JoinStart { round });
     let write = |layer| {
         let write = OrderedWrite {
             version: Version { epoch: Epoch(2), sequence: Sequence(1) },

@@ -61,7 +61,7 @@ impl LargeResync {
             Body::VersionPage { round, watermark: Sequence(0), range, entries }
         };
         match request {
-            Body::JoinStart { round, paged: true } => list(round, ListCursor::Start),
+            Body::JoinStart { round } => list(round, ListCursor::Start),
             Body::ListMore { round, from } => list(round, from),
             Body::SumsRequest { round, chunk, .. } => {
                 let sums = Sums::Plain(if self.theirs.contains(&chunk) { vec![1] } else { Vec::new() });

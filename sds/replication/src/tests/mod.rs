@@ -181,6 +181,11 @@ fn written(sequence: u64) -> Outcome<u64> {
     Outcome::Written { volatility: VolatilityId(9), version }
 }
 
+/// The only page of a joiner that has no chunks.
+fn empty_list(round: Round) -> Body<u64> {
+    Body::VersionPage { round, watermark: Sequence(0), range: ChunkRange::ALL, entries: Vec::new() }
+}
+
 #[test]
 fn a_write_is_acknowledged_when_durable_on_both_replicas() {
     let mut harness = Harness::primary(&[2]);
@@ -383,12 +388,10 @@ impl Harness {
         let mut harness = Self::primary(&[]);
         harness.handle(Event::PeerConnected(member(2)));
         let out = harness.handle(Event::Config { config: config(1, vec![member(1)]), joiners: vec![member(2)] });
-        let [Body::JoinStart { round, .. }] = sent_messages(&out)[..] else {
+        let [Body::JoinStart { round }] = sent_messages(&out)[..] else {
             panic!("expected the resync to start: {out:?}")
         };
-        let (highest, watermark) = (Sequence(0), Sequence(0));
-        let list = Body::VersionList { round, highest, watermark, entries: Vec::new(), more: false };
-        let out = harness.receive(member(2), list);
+        let out = harness.receive(member(2), empty_list(round));
         let [Effect::ListVersions { round: own, .. }] = out[..] else {
             panic!("expected the primary's own listing: {out:?}")
         };
@@ -502,7 +505,7 @@ fn a_full_joiner_says_so_before_it_changes_anything() {
     let config = CoreConfig { primary: Some(DeviceId(2)), ..config(1, vec![member(2)]) };
     harness.handle(Event::Config { config, joiners: vec![member(1)] });
     let round = Round(1);
-    harness.receive(member(2), Body::JoinStart { round, paged: true });
+    harness.receive(member(2), Body::JoinStart { round });
     let image = ChunkDelta { version: Some(Version { epoch: Epoch(1), sequence: Sequence(3) }), ..delta(5) };
     let sync = Body::SyncChunk { round, chunk: chunk(0), delta: image };
     assert_eq!(harness.receive(member(2), sync.clone()), [Effect::Reserve { chunk: chunk(0), spare: true }]);
@@ -512,7 +515,7 @@ fn a_full_joiner_says_so_before_it_changes_anything() {
     harness.receive(member(2), sync);
     let out = harness.handle(Event::Reserved { chunk: chunk(0), granted: true });
     assert!(matches!(out[..], [Effect::MarkUnsynced { .. }]), "{out:?}");
-    let again = harness.receive(member(2), Body::JoinStart { round: Round(2), paged: true });
+    let again = harness.receive(member(2), Body::JoinStart { round: Round(2) });
     assert!(again.contains(&Effect::ReleaseReservations), "an ended attempt keeps no reservation: {again:?}");
 }
 

@@ -150,10 +150,8 @@ impl Harness {
         harness.handle(trees(tree));
         harness.handle(Event::PeerConnected(member(2)));
         let out = harness.handle(Event::Config { config: config(1, vec![member(1)]), joiners: vec![member(2)] });
-        let [Body::JoinStart { round, .. }] = sent_messages(&out)[..] else { panic!("{out:?}") };
-        let (highest, watermark) = (Sequence(0), Sequence(0));
-        let out = harness
-            .receive(member(2), Body::VersionList { round, highest, watermark, entries: Vec::new(), more: false });
+        let [Body::JoinStart { round }] = sent_messages(&out)[..] else { panic!("{out:?}") };
+        let out = harness.receive(member(2), empty_list(round));
         let [Effect::ListVersions { round: own, .. }] = out[..] else { panic!("{out:?}") };
         let version = Some(Version { epoch: Epoch(1), sequence: Sequence(1) });
         let page = VersionPage::whole(vec![ChunkEntry { chunk: chunk(0), version }]);

@@ -72,7 +72,7 @@ impl Node {
 }
 
 /// Resyncs a joiner that has 1,100 of the chunks. Returns the number of pages requested, and of chunks copied.
-async fn resync(is_paged: bool) -> (usize, usize) {
+async fn resync() -> (usize, usize) {
     let mut nodes = [Node::new(1, CHUNKS).await, Node::new(2, 1_100).await];
     let members = [nodes[0].worker.env.own, nodes[1].worker.env.own];
     for (node, peer) in nodes.iter_mut().zip(members.into_iter().rev()) {
@@ -84,12 +84,9 @@ async fn resync(is_paged: bool) -> (usize, usize) {
         assert!(started.elapsed() < TIMEOUT, "{:?}", nodes[0].worker.pgs[&pg(0)].core.status());
         for from in [0, 1] {
             nodes[from].iterate().await;
-            for mut message in nodes[from].worker.links.tap.replace(Vec::new()).unwrap() {
+            for message in nodes[from].worker.links.tap.replace(Vec::new()).unwrap() {
                 requested += usize::from(matches!(message.body, Body::ListMore { .. }));
                 copied += usize::from(matches!(message.body, Body::SyncChunk { .. }));
-                if let Body::JoinStart { paged, .. } = &mut message.body {
-                    *paged = is_paged;
-                }
                 nodes[1 - from].worker.pgs.push(pg(0), Event::Message(message));
             }
         }
@@ -99,9 +96,8 @@ async fn resync(is_paged: bool) -> (usize, usize) {
 }
 
 #[tokio::test]
-async fn a_resync_copies_what_the_joiner_lacks_with_and_without_paged_lists() {
-    assert_eq!(LocalSet::new().run_until(resync(true)).await, (2, 200));
-    assert_eq!(LocalSet::new().run_until(resync(false)).await, (0, 200));
+async fn a_resync_copies_what_the_joiner_lacks_page_by_page() {
+    assert_eq!(LocalSet::new().run_until(resync()).await, (2, 200));
 }
 
 #[tokio::test]

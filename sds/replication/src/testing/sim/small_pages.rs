@@ -10,17 +10,13 @@ use crate::{Body, Message, RoleName};
 pub(super) struct SmallPages {
     /// The number of chunks that one page examines.
     pub(super) chunks: usize,
-    /// The device whose links use a protocol version without paged lists, if there is such a device.
-    old_release: DeviceId,
     /// The pages that primaries requested after the first, and those that followed another without a request.
     pub(super) counts: (u64, u64),
 }
 
 impl SmallPages {
-    pub(super) fn on_send(&mut self, message: &mut Message<Data>) {
-        let is_old_link = [message.from.device, message.to.device].contains(&self.old_release);
-        match &mut message.body {
-            Body::JoinStart { paged, .. } if is_old_link => *paged = false,
+    pub(super) fn on_send(&mut self, message: &Message<Data>) {
+        match &message.body {
             Body::ListMore { .. } => self.counts.0 += 1,
             Body::VersionList { more: true, .. } => self.counts.1 += 1,
             _ => {}
@@ -30,8 +26,7 @@ impl SmallPages {
 
 impl World {
     pub(super) fn with_small_pages(mut self, seed: u64) -> Self {
-        let (chunks, old_release) = (1 + usize::from(seed % 5 < 2), DeviceId((seed % 11) as u32));
-        self.small_pages = Some(SmallPages { chunks, old_release, counts: (0, 0) });
+        self.small_pages = Some(SmallPages { chunks: 1 + usize::from(seed % 5 < 2), counts: (0, 0) });
         self.nodes.values_mut().for_each(|node| node.resync_backlog = 1);
         self
     }

@@ -12,9 +12,9 @@ use super::{
 use crate::{CoreConfig, Event, LeaseRequest, Message, Proposal, ProposalReason};
 
 impl World {
-    pub(super) fn send(&mut self, device: DeviceId, mut message: Message<Data>) {
+    pub(super) fn send(&mut self, device: DeviceId, message: Message<Data>) {
         if let Some(pages) = &mut self.small_pages {
-            pages.on_send(&mut message);
+            pages.on_send(&message);
         }
         let to = message.to.device;
         super::faults::crash_on_message(self, device, &message.body);

@@ -91,8 +91,7 @@ impl Encoder<'_> {
             Body::CannotApply => self.put(&4_u8),
             Body::Committed { round, through } => self.put(&5_u8).put(&round.0).put(through),
             Body::Collect { round } => self.put(&6_u8).put(&round.0),
-            Body::JoinStart { round, paged: false } => self.put(&7_u8).put(&round.0),
-            Body::JoinStart { round, paged: true } => self.put(&36_u8).put(&round.0),
+            Body::JoinStart { round } => self.put(&36_u8).put(&round.0),
             Body::ListMore { round, from } => self.put(&37_u8).put(&round.0).cursor(*from),
             Body::VersionPage { round, watermark, range, entries } => {
                 self.put(&38_u8).put(&round.0).put(watermark).cursor(range.from).cursor(range.to).versions(entries)
@@ -262,8 +261,8 @@ impl Decoder<'_> {
             4 => Body::CannotApply,
             5 => Body::Committed { round: self.round()?, through: self.get()? },
             6 => Body::Collect { round: self.round()? },
-            7 => Body::JoinStart { round: self.round()?, paged: false },
-            36 => Body::JoinStart { round: self.round()?, paged: true },
+            // Tag 7 is retired.
+            36 => Body::JoinStart { round: self.round()? },
             37 => Body::ListMore { round: self.round()?, from: self.cursor()? },
             38 => Body::VersionPage {
                 round: self.round()?,

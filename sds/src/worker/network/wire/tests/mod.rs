@@ -69,7 +69,6 @@ fn bodies() -> Vec<Body<Payload>> {
         Body::CannotApply,
         Body::Committed { round, through: seq },
         Body::Collect { round },
-        Body::JoinStart { round, paged: false },
         Body::VersionList {
             round,
             highest: seq,
@@ -165,7 +164,7 @@ fn paging_bodies() -> Vec<Body<Payload>> {
         Body::VersionPage { round, watermark: Sequence(5), range: ChunkRange { from, to }, entries }
     };
     vec![
-        Body::JoinStart { round, paged: true },
+        Body::JoinStart { round },
         Body::ListMore { round, from: ListCursor::After(chunk) },
         page(ListCursor::Start, ListCursor::After(chunk)),
         page(ListCursor::After(chunk), ListCursor::End),
@@ -239,7 +238,7 @@ fn messages_without_layers_keep_their_original_encoding() {
         let payload = encode(&message, &mut LastTrees::default(), &mut all);
         all.extend_from_slice(&payload);
     }
-    assert_eq!((all.len(), crc32c::crc32c(&all)), (48044, 0x7077_4e1b));
+    assert_eq!((all.len(), crc32c::crc32c(&all)), (47987, 0x7cdc_bd44));
 }
 
 #[test]
