@@ -413,7 +413,7 @@ injected_bug_tests! { run_writeback;
     s14_a_flush_of_the_primary_alone_is_noticed: FlushPrimaryOnly within 200,
     s14_a_fua_write_answered_from_memory_is_noticed: AckFuaFromMemory within 200,
     s14_a_watermark_over_volatile_writes_is_noticed: WatermarkOfMemory within 300,
-    s14_a_volatility_id_kept_after_memory_loss_is_noticed: KeepVolatility within 200,
+    s14_a_volatility_id_kept_after_memory_loss_is_noticed: KeepVolatility within 200 from 66,
     s2_a_restart_that_stays_in_sync_in_writeback_is_noticed: RestartStaysInSync within 200,
     s4_an_early_acknowledgement_is_noticed_in_writeback: AckBeforeSecondary within 200,
     s3_a_joiner_not_awaited_is_noticed_in_writeback: JoinerNotAwaited within 300,
@@ -440,15 +440,15 @@ injected_bug_tests! { run_with_zeros;
 injected_bug_tests! { run_with_moves;
     a_replica_dropped_before_its_replacement_is_in_sync_is_noticed: DropLeaving within 100,
     s19_chunks_dropped_before_the_row_are_noticed: DropChunksFirst within 100,
-    a_partly_deleted_replica_in_service_is_noticed: UsePartlyDeleted within 300,
+    a_partly_deleted_replica_in_service_is_noticed: UsePartlyDeleted within 300 from 121,
     s25_a_deleted_replica_that_keeps_its_watermark_is_noticed: KeepWatermarkOfDeleted within 300,
 }
 
 injected_bug_tests! { run_with_pg_split;
     s25_a_child_pg_without_its_operations_is_noticed: SplitForgetsOperations within 300,
-    s25_a_child_pg_without_its_sequences_is_noticed: SplitForgetsOrder within 300 from 240,
+    s25_a_child_pg_without_its_sequences_is_noticed: SplitForgetsOrder within 300 from 418,
     s25_a_child_pg_without_its_lease_grants_is_noticed: SplitForgetsGrants within 300,
-    s25_a_role_kept_during_a_split_is_noticed: SplitKeepsRole within 300,
+    s25_a_role_kept_during_a_split_is_noticed: SplitKeepsRole within 300 from 91,
 }
 
 injected_bug_tests! { run_with_layers;
