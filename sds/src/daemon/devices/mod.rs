@@ -107,7 +107,14 @@ impl RefusedDevice {
 
     /// Whether a missing disk has appeared, or a busy one was released. May block.
     pub(super) fn has_become_available(&self) -> bool {
-        (self.missing && self.file.path.exists()) || (self.busy && raw_disk_claim::is_unclaimed(&self.file.path))
+        let path = &self.file.path;
+        // A child process, such as smartctl, shares the server's file locks until its `exec`. So a file may be busy
+        // right after the server itself has formatted or closed it.
+        let is_released = || match raw_disk_claim::is_block_device(path) {
+            true => raw_disk_claim::is_unclaimed(path),
+            false => File::open(path).is_ok_and(|file| file.try_lock().is_ok()),
+        };
+        (self.missing && path.exists()) || (self.busy && is_released())
     }
 }
 

@@ -54,6 +54,21 @@ fn a_format_that_was_interrupted_is_done_again() {
 }
 
 #[test]
+fn a_busy_file_is_refused_until_it_is_released() {
+    let dir = tempfile::tempdir().unwrap();
+    let meta: Arc<dyn MetaStore> = MemoryMeta::new();
+    let device = device(dir.path());
+    drop(open(&device, &meta).unwrap());
+    let holder = File::open(&device.path).unwrap();
+    holder.lock().unwrap();
+    let refused = RefusedDevice::new(device.clone(), &open(&device, &meta).map(drop).unwrap_err());
+    assert!(refused.busy && !refused.has_become_available(), "{refused:?}");
+    holder.unlock().unwrap();
+    assert!(refused.has_become_available());
+    open(&device, &meta).unwrap();
+}
+
+#[test]
 fn a_device_that_is_missing_beside_its_journal_is_not_replaced() {
     let dir = tempfile::tempdir().unwrap();
     let meta: Arc<dyn MetaStore> = MemoryMeta::new();
