@@ -65,7 +65,7 @@ else
 	@cargo build --locked --profile $(PROFILE) --package pflex --bin pflex
 endif
 
-build-quick: rocksdb ## build pflex in half the time, with only the IO and Raft paths optimised; `make up` does this
+build-quick: rocksdb ## build pflex faster, with only the IO and Raft paths optimised; `make up` does this
 	@echo "build: compiling pflex (the quick build; 'make build' replaces it with the full one)"
 	@scripts/build/quick.sh
 
