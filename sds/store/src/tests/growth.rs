@@ -8,7 +8,7 @@ use std::sync::{
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 
-use super::{power_loss_at_every_io::Survival, *};
+use super::{power_loss_sweep::Survival, *};
 use crate::device::{Completion, DeviceError, DiskLayout, Label, Op, OpKind, SECTORS};
 
 const MIB: u64 = 1 << 20;

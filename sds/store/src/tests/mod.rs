@@ -1,21 +1,20 @@
 //! The store's tests: crash simulation, the ordinary cases by name, and refusals at open.
 
 mod basic_operations;
-mod checkpoint_and_cache_io;
 mod chunk_table_simulation;
 mod damage_sweep;
 mod damaged_rows;
 mod erasure;
-mod format_and_open_refusals;
 mod full_file_system;
 mod golden_disk_format;
 mod grants;
 mod growth;
+mod io_pattern;
 mod large_overwrites;
 mod paging;
 mod paging_workload;
 mod pg_split;
-mod power_loss_at_every_io;
+mod power_loss_sweep;
 pub(super) mod random_crash_simulation;
 mod rocksdb_power_loss;
 mod rollback_detection;
@@ -24,6 +23,7 @@ mod self_contained;
 mod snapshot_crash_simulation;
 mod snapshot_free_space;
 mod snapshot_layers;
+mod startup;
 
 use std::{
     cell::Cell,

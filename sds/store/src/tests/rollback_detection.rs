@@ -1,5 +1,5 @@
 //! If a device is older than its `sds_local.db`, or the reverse, the device is refused and both are left untouched.
-//! `random_crash_simulation` and `power_loss_at_every_io` show that a crash never triggers this check.
+//! `random_crash_simulation` and `power_loss_sweep` show that a crash never triggers this check.
 
 use super::*;
 use crate::device::{self, AlignedBuffer, Op, SECTORS};

@@ -15,7 +15,7 @@ use rand_chacha::ChaCha8Rng;
 
 use super::{
     paging_workload::{Build, PagingWorkload, open_checked},
-    power_loss_at_every_io::CrashModel,
+    power_loss_sweep::CrashModel,
     random_crash_simulation::{assert_all_detected, assert_bugs_detected, seeds},
     *,
 };

@@ -11,7 +11,7 @@ use rand_chacha::ChaCha8Rng;
 use super::{
     super::{
         paging_workload::{Build, PagingWorkload, open_checked},
-        power_loss_at_every_io::{CrashModel, crash_everywhere},
+        power_loss_sweep::{CrashModel, crash_everywhere},
         random_crash_simulation::{assert_bugs_detected, seeds},
     },
     *,
