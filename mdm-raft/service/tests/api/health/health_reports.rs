@@ -204,7 +204,7 @@ async fn a_client_and_a_server_whose_maps_lag_are_named_until_they_catch_up() {
     changed.await.unwrap();
     cluster.create_sdc("c").await;
     register(&cluster).await;
-    let (stuck, _current) = (FakeSds::create(&cluster, 1).await, FakeSds::create(&cluster, 2).await);
+    let (stuck, current) = (FakeSds::create(&cluster, 1).await, FakeSds::create(&cluster, 2).await);
     stuck.behavior.send_modify(|behavior| behavior.stuck = true);
     cluster.create_pool("p", 8).await;
     let report_until = async |map_revision: u64, expected: &[&str]| {
@@ -217,6 +217,12 @@ async fn a_client_and_a_server_whose_maps_lag_are_named_until_they_catch_up() {
                     LivenessClient::new(connection).report(report).await
                 });
                 sent.await.unwrap();
+                // A silent server would turn stale when the lag is found, and that finding alone makes it `degraded`.
+                for sds in [&stuck, &current] {
+                    let (kind, process_id) = (ComponentKind::Sds.into(), sds.process.clone());
+                    let report = HealthReport { kind, id: sds.id, process_id, ..HealthReport::default() };
+                    cluster.client.call(TIMEOUT, rpc::Liveness::report, &report).await.unwrap();
+                }
                 let status = cluster.status().await;
                 let lags = status.reasons.iter().filter(|reason| reason.why.contains("its cluster map has lagged"));
                 if lags.map(|reason| reason.object.as_str()).eq(expected.iter().copied()) {
