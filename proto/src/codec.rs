@@ -64,6 +64,7 @@ impl<'a> Reader<'a> {
     ///
     /// # Errors
     /// [`CodecError::Truncated`].
+    #[inline]
     pub fn take(&mut self, n: usize) -> Result<&'a [u8], CodecError> {
         let left = self.bytes.len() - self.at;
         if n > left {
@@ -149,10 +150,12 @@ pub trait Wire: Sized {
 macro_rules! wire_int {
     ($($int:ty),*) => {$(
         impl Wire for $int {
+            #[inline]
             fn encode(&self, out: &mut Vec<u8>) {
                 out.extend_from_slice(&self.to_le_bytes());
             }
 
+            #[inline]
             fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
                 let bytes = reader.take(size_of::<Self>())?;
                 Ok(Self::from_le_bytes(bytes.try_into().expect("take returns as many bytes as asked")))
@@ -165,10 +168,12 @@ wire_int!(u8, u16, u32, u64);
 macro_rules! wire_newtype {
     ($($name:ident),*) => {$(
         impl Wire for $name {
+            #[inline]
             fn encode(&self, out: &mut Vec<u8>) {
                 self.0.encode(out);
             }
 
+            #[inline]
             fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
                 Ok(Self(reader.get()?))
             }
@@ -201,10 +206,12 @@ wire_newtype!(
 macro_rules! wire_uuid {
     ($($name:ident),*) => {$(
         impl Wire for $name {
+            #[inline]
             fn encode(&self, out: &mut Vec<u8>) {
                 out.extend_from_slice(self.as_bytes());
             }
 
+            #[inline]
             fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
                 Ok(Self::from_bytes(reader.get()?))
             }
@@ -214,20 +221,24 @@ macro_rules! wire_uuid {
 wire_uuid!(ClusterId, DeviceUuid, ProcessId);
 
 impl<const N: usize> Wire for [u8; N] {
+    #[inline]
     fn encode(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(self);
     }
 
+    #[inline]
     fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
         Ok(reader.take(N)?.try_into().expect("take returns as many bytes as asked"))
     }
 }
 
 impl Wire for bool {
+    #[inline]
     fn encode(&self, out: &mut Vec<u8>) {
         out.push(u8::from(*self));
     }
 
+    #[inline]
     fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
         match reader.get::<u8>()? {
             0 => Ok(false),
@@ -238,6 +249,7 @@ impl Wire for bool {
 }
 
 impl<T: Wire> Wire for Option<T> {
+    #[inline]
     fn encode(&self, out: &mut Vec<u8>) {
         self.is_some().encode(out);
         if let Some(value) = self {
@@ -245,12 +257,14 @@ impl<T: Wire> Wire for Option<T> {
         }
     }
 
+    #[inline]
     fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
         Ok(if reader.get::<bool>()? { Some(reader.get()?) } else { None })
     }
 }
 
 impl<T: Wire> Wire for Vec<T> {
+    #[inline]
     fn encode(&self, out: &mut Vec<u8>) {
         u32::try_from(self.len()).expect("encoded lists are far below 2^32 elements").encode(out);
         for item in self {
@@ -258,6 +272,7 @@ impl<T: Wire> Wire for Vec<T> {
         }
     }
 
+    #[inline]
     fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
         reader.list(MAX_LIST)
     }
@@ -301,10 +316,12 @@ macro_rules! wire_fields {
 macro_rules! wire_enum {
     ($name:ident { $($variant:ident = $value:literal),* $(,)? }) => {
         impl $crate::codec::Wire for $name {
+            #[inline]
             fn encode(&self, out: &mut Vec<u8>) {
                 out.push(match self { $(Self::$variant => $value),* });
             }
 
+            #[inline]
             fn decode(reader: &mut $crate::codec::Reader<'_>) -> Result<Self, $crate::codec::CodecError> {
                 match reader.get::<u8>()? {
                     $($value => Ok(Self::$variant),)*

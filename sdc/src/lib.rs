@@ -1,8 +1,8 @@
 //! The storage data client: exposes the cluster's volumes as NBD exports and NVMe namespaces.
 //!
 //! Reading order: [`block`] (the interface between front end and engine), [`nbd`] and [`nvme`] (the front
-//! ends), [`engine`] (splitting, routing, sessions, retries), `socket_read_and_writev` (used by all three),
-//! `volume_encryption` (volume encryption), `attach` (attached block devices), [`daemon`] (the process), [`metrics`].
+//! ends), [`engine`] (splitting, routing, sessions, retries), `volume_encryption` (volume encryption),
+//! `attach` (attached block devices), [`daemon`] (the process), [`metrics`].
 
 mod attach;
 pub mod block;
@@ -13,7 +13,5 @@ pub mod nbd;
 pub mod nvme;
 mod testing;
 mod volume_encryption;
-
-mod socket_read_and_writev;
 
 pub use volume_encryption::VolumeCipher;

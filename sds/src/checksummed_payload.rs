@@ -1,9 +1,7 @@
 //! Data that passes through the data thread together with its checksums, so that no block is checksummed twice.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
-use pflex_proto::sizes_and_chunk_to_pg::BLOCK_SIZE;
+use pflex_proto::{data::BlockSums, sizes_and_chunk_to_pg::BLOCK_SIZE};
 
 /// Data of a chunk and, if it is whole blocks, the CRC32C of each 4 KiB block.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -11,12 +9,12 @@ pub struct Payload {
     /// The chunk data that the block checksums cover.
     pub data: Bytes,
     /// One checksum per block; empty if the data is not block-aligned.
-    pub checksums: Arc<[u32]>,
+    pub checksums: BlockSums,
 }
 
 impl Payload {
     /// Creates a payload from data and its already verified block checksums.
-    pub fn verified(data: Bytes, checksums: impl Into<Arc<[u32]>>) -> Self {
+    pub fn verified(data: Bytes, checksums: impl Into<BlockSums>) -> Self {
         Self { data, checksums: checksums.into() }
     }
 

@@ -12,6 +12,7 @@ pub struct MonotonicTime(Duration);
 
 impl MonotonicTime {
     /// Returns the current time of the monotonic clock.
+    #[inline]
     pub fn now() -> Self {
         let time = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
         let seconds = u64::try_from(time.tv_sec).expect("time since boot is not negative");

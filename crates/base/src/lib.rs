@@ -2,7 +2,7 @@
 //!
 //! Reading order:
 //! - Cluster: [`map`], [`endpoint`], [`name`], [`clock`], [`retention`], [`claim`], [`compat`].
-//! - Tables: [`cow_map`] (an ordered map with cheap copies), [`scan_probe`].
+//! - Tables: [`cow_map`] (an ordered map with cheap copies), [`fast_map`], [`scan_probe`].
 //! - Keys: [`certificate`] (identities in certificates), [`volume_wrapping_keys`].
 //! - Users: [`input`] parses what they type, and [`display`] formats what they read.
 
@@ -13,6 +13,7 @@ pub mod compat;
 pub mod cow_map;
 pub mod display;
 pub mod endpoint;
+pub mod fast_map;
 pub mod input;
 pub mod map;
 pub mod name;

@@ -1,7 +1,12 @@
 //! Frame IO on a socket: a reader that splits frames out of large reads without copying, and a writer that batches
 //! frames into one system call.
 
-use std::io::{self, IoSlice};
+use std::{
+    future::poll_fn,
+    io,
+    pin::Pin,
+    task::{self, Poll, ready},
+};
 
 use bytes::{Buf, Bytes, BytesMut};
 use pflex_proto::{
@@ -9,9 +14,13 @@ use pflex_proto::{
     codec::Wire,
     frame::{FrameError, FrameHeader, FrameKind, HEADER_SIZE, TraceBytes, encode_traced_frame, mac_header},
 };
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio_util::io::poll_read_buf;
 
-use crate::telemetry::trace::Context;
+use crate::{
+    socket_io::{Output, rewind},
+    telemetry::trace::Context,
+};
 
 /// Bytes requested by one socket read: many small frames, or a good part of a large one.
 const READ_SIZE: usize = 128 << 10;
@@ -102,20 +111,27 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
             if let Some(frame) = self.buffered()? {
                 return Ok(Some(frame));
             }
-            if !self.fill().await? {
+            if !poll_fn(|context| self.poll_fill(context)).await? {
                 return Ok(None);
             }
         }
     }
 
     /// Reads once, after [`Self::buffered`] or [`Self::header`] has returned `None`. Returns `false` if the peer
-    /// closed between frames. Cancel-safe.
+    /// closed between frames.
     ///
     /// # Errors
     /// See [`FramesError`]; the connection cannot go on.
-    pub async fn fill(&mut self) -> Result<bool, FramesError> {
-        let read = self.stream.read_buf(&mut self.buffer).await?;
-        if read == 0 && !self.buffer.is_empty() { Err(FramesError::Truncated) } else { Ok(read > 0) }
+    pub fn poll_fill(&mut self, context: &mut task::Context<'_>) -> Poll<Result<bool, FramesError>> {
+        let read = ready!(poll_read_buf(Pin::new(&mut self.stream), context, &mut self.buffer))?;
+        Poll::Ready(if read == 0 && !self.buffer.is_empty() { Err(FramesError::Truncated) } else { Ok(read > 0) })
+    }
+
+    /// Frees the buffer if it is empty. The next read allocates another.
+    pub fn release_buffer(&mut self) {
+        if self.buffer.is_empty() {
+            self.buffer = BytesMut::new();
+        }
     }
 
     /// Returns the next frame's header if it is buffered. Allocates nothing for the payload, so that the caller can
@@ -165,6 +181,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
 
     /// Reserves buffer space for the next read, and for at least `missing` bytes.
     fn reserve(&mut self, missing: usize) {
+        rewind(&mut self.buffer, READ_SIZE);
         if self.buffer.capacity() - self.buffer.len() < missing.max(MIN_READ_SIZE) {
             self.buffer.reserve(missing.max(READ_SIZE));
         }
@@ -184,21 +201,13 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
     }
 }
 
-/// Frames waiting to be sent, and how far the first one got.
-///
-/// Heads (header and body) are gathered in one buffer as long as no payload comes between.
+/// Frames waiting to be sent.
 #[derive(Debug, Default)]
 pub struct FrameQueue {
-    pieces: std::collections::VecDeque<Bytes>,
-    heads: Vec<u8>,
-    waiting_bytes: usize,
+    output: Output,
+    /// The header and body of the frame that is being encoded.
+    head: Vec<u8>,
 }
-
-/// The most pieces one `writev` takes; Linux allows 1,024, more than 64 gains nothing.
-const MAX_SLICES: usize = 64;
-/// A payload up to this size is copied behind its frame's header and body, which is cheaper than another `writev`
-/// slice.
-const COPY_LIMIT: usize = 512;
 
 impl FrameQueue {
     /// Queues a frame for sending, without a message authentication code (MAC).
@@ -222,70 +231,42 @@ impl FrameQueue {
 
     /// Adds a frame that `encode` appends to the buffer it is given, knowing the payload's length.
     pub fn push_with(&mut self, payload: Bytes, encode: impl FnOnce(u32, &mut Vec<u8>)) {
-        let before = self.heads.len();
-        encode(u32::try_from(payload.len()).expect("a payload is one chunk at most"), &mut self.heads);
-        self.waiting_bytes += self.heads.len() - before + payload.len();
-        if payload.len() <= COPY_LIMIT {
-            self.heads.extend_from_slice(&payload);
-        } else {
-            self.seal_heads();
-            self.pieces.push_back(payload);
-        }
-    }
-
-    fn seal_heads(&mut self) {
-        if !self.heads.is_empty() {
-            self.pieces.push_back(Bytes::from(std::mem::take(&mut self.heads)));
-        }
+        self.head.clear();
+        encode(u32::try_from(payload.len()).expect("a payload is one chunk at most"), &mut self.head);
+        self.output.put(&self.head);
+        self.output.put_bytes(payload);
     }
 
     /// Returns the bytes of queued frames that are not yet sent, which the caller must bound.
     pub const fn waiting_bytes(&self) -> usize {
-        self.waiting_bytes
+        self.output.len()
     }
 
     /// Whether no frames are waiting to be sent.
     pub const fn is_empty(&self) -> bool {
-        self.waiting_bytes == 0
+        self.output.is_empty()
     }
 
-    /// Sends once, as much as the socket takes. Cancel-safe: nothing is lost between calls.
+    /// Sends until the queue is empty or the socket would block.
     ///
     /// # Errors
     /// Any socket error.
-    pub async fn send_some<W: AsyncWrite + Unpin>(&mut self, stream: &mut W) -> io::Result<()> {
-        self.seal_heads();
-        let mut slices = [IoSlice::new(&[]); MAX_SLICES];
-        let count = self.pieces.len().min(MAX_SLICES);
-        for (slice, piece) in slices.iter_mut().zip(&self.pieces) {
-            *slice = IoSlice::new(piece);
-        }
-        let mut sent = stream.write_vectored(&slices[..count]).await?;
-        if sent == 0 && !self.is_empty() {
-            return Err(io::ErrorKind::WriteZero.into());
-        }
-        self.waiting_bytes -= sent;
-        while sent > 0 {
-            let first = self.pieces.front_mut().expect("no more is sent than was queued");
-            let taken = sent.min(first.len());
-            first.advance(taken);
-            sent -= taken;
-            if first.is_empty() {
-                self.pieces.pop_front();
-            }
-        }
-        Ok(())
+    pub fn poll_send<W: AsyncWrite + Unpin>(
+        &mut self,
+        stream: &mut W,
+        context: &mut task::Context<'_>,
+    ) -> Poll<io::Result<()>> {
+        ready!(self.output.poll_send(Pin::new(stream), context))?;
+        // TLS buffers whatever the socket did not accept.
+        Pin::new(stream).poll_flush(context)
     }
 
-    /// Sends everything.
+    /// Sends everything. Cancel-safe: nothing is lost between calls.
     ///
     /// # Errors
     /// Any socket error.
     pub async fn send_all<W: AsyncWrite + Unpin>(&mut self, stream: &mut W) -> io::Result<()> {
-        while !self.is_empty() {
-            self.send_some(stream).await?;
-        }
-        stream.flush().await
+        poll_fn(|context| self.poll_send(stream, context)).await
     }
 }
 

@@ -1,10 +1,10 @@
 //! Infrastructure shared by all processes, so that components behave alike without depending on each other.
 //!
 //! Reading order:
-//! - Process: [`readiness_signal`], [`shutdown`], [`host_and_process_info`], [`busy_poll`], [`telemetry`].
+//! - Process: [`readiness_signal`], [`shutdown`], [`host_and_process_info`], [`busy_poll`], [`wakeups`], [`telemetry`].
 //! - Disk: [`durable_file`], [`rocksdb_wal_checks`] (RocksDB recovery after a power loss).
-//! - Network: [`net`] (all sockets), [`frame_io`] (data-plane framing), [`attach`] (the socket for block devices),
-//!   [`links`] (probes of the peers).
+//! - Network: [`net`] (all sockets), [`socket_io`] (their buffers), [`frame_io`] (data-plane framing), [`attach`] (the
+//!   socket for block devices), [`links`] (probes of the peers).
 //! - Cluster: [`mdm`] (the leader-following client), [`registration`], [`map`] (the cluster map and its watch).
 //! - Keys: [`tls_pem_files`] (certificate files).
 //!
@@ -24,10 +24,12 @@ pub mod readiness_signal;
 pub mod registration;
 pub mod rocksdb_wal_checks;
 pub mod shutdown;
+pub mod socket_io;
 pub mod telemetry;
 pub mod testing;
 pub mod tls_pem_files;
+pub mod wakeups;
 
 pub use pflex_base::{
-    certificate, claim, clock, compat, cow_map, display, input, retention, scan_probe, volume_wrapping_keys,
+    certificate, claim, clock, compat, cow_map, display, fast_map, input, retention, scan_probe, volume_wrapping_keys,
 };

@@ -5,12 +5,14 @@
 //! request ends with a 16-byte MAC over header and body under the session key (see `auth::io_token`), and carries a
 //! strictly increasing sequence number, so a captured request cannot be replayed. Replies may arrive in any order.
 
+mod block_sums;
 mod candidate_query;
 mod diff_and_copy_requests;
 mod flow_control;
 mod zeros_query;
 
 pub use self::{
+    block_sums::BlockSums,
     candidate_query::{CANDIDATES_SINCE, CandidatesReply, CandidatesRequest, MAX_CANDIDATES},
     diff_and_copy_requests::{CHANGES_SINCE, ChangesRequest, CopyRequest, ExecutedWrite},
     flow_control::{FLOW_CONTROL_SINCE, Pause, Progress},
@@ -152,7 +154,7 @@ wire_fields!(SessionOpened { session, nonce, log_time });
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Checksums {
     /// CRC32C of each 4 KiB block, for block-aligned ranges.
-    Blocks(Vec<u32>),
+    Blocks(BlockSums),
     /// One CRC32C of an IO's whole payload, used if the range is not block-aligned.
     Bytes(u32),
 }
@@ -173,7 +175,7 @@ impl Wire for Checksums {
 
     fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
         match reader.get::<u8>()? {
-            1 => Ok(Self::Blocks(reader.list(BLOCKS_PER_CHUNK as usize)?)),
+            1 => Ok(Self::Blocks(reader.get()?)),
             2 => Ok(Self::Bytes(reader.get()?)),
             other => Err(CodecError::BadTag { what: "checksums", value: other.into() }),
         }
@@ -199,7 +201,7 @@ impl Checksums {
                     && data.len() == blocks.len() * BLOCK_SIZE as usize
                     && data
                         .chunks_exact(BLOCK_SIZE as usize)
-                        .zip(blocks)
+                        .zip(blocks.iter())
                         .all(|(block, crc)| crc32c::crc32c(block) == *crc)
             }
         }

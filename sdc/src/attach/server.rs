@@ -8,6 +8,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use pflex_common::attach::{SOCKET_FILE, encode, message_length, with_socket_path};
+use pflex_common::socket_io::enlarge_send_buffer;
 use pflex_proto::ids::{ClusterId, VolumeId};
 use pflex_proto::pb::{
     AttachRefusal, AttachSocketReply, AttachSocketRequest, AttachmentRef, FindData, MappedVolumeInfo, OpenAttachment,
@@ -35,7 +36,6 @@ use crate::{
     block::{BlockBackend as _, ByteRange, Export, ExportInfo, ExtentState},
     daemon::MappedVolume,
     nbd::{self, Budget, ConnectionError, ServerLimits, server::ACCEPT_RETRY},
-    socket_read_and_writev::enlarge_send_buffer,
 };
 
 /// The time for receiving a request, and for sending its reply.

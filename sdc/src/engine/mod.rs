@@ -35,6 +35,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, RwLock};
 use std::time::Duration;
 
+use pflex_common::fast_map::FastMap;
 use pflex_proto::ids::{ClusterId, DeviceId, Generation, ProcessId, SdcId, VolumeId};
 
 pub use persisted_unflushed_pgs::UnflushedMarks;
@@ -113,7 +114,7 @@ pub struct Engine {
     generations: Arc<Generations>,
     operations: write_order_and_op_ids::OperationIds,
     marks: UnflushedMarks,
-    links: RwLock<HashMap<DeviceId, link::Link>>,
+    links: RwLock<FastMap<DeviceId, link::Link>>,
     stalls: Arc<io_stall_reports::IoStalls>,
     volumes: Mutex<HashMap<VolumeId, Arc<Volume>>>,
     runtime: tokio::runtime::Handle,

@@ -7,7 +7,10 @@
 use std::collections::HashMap;
 use std::sync::{PoisonError, RwLock};
 
-use pflex_common::net::{Endpoint, TlsContext};
+use pflex_common::{
+    fast_map::FastMap,
+    net::{Endpoint, TlsContext},
+};
 use pflex_proto::ids::{DeviceId, Epoch, PgId, SdsId, VolatilityId};
 use pflex_proto::pg_config::PgConfig;
 use tokio::sync::watch;
@@ -26,7 +29,7 @@ pub struct Route {
 
 #[derive(Debug, Default)]
 struct Table {
-    pgs: HashMap<PgId, Route>,
+    pgs: FastMap<PgId, Route>,
     /// The SDS and data-plane address of each device.
     addresses: HashMap<DeviceId, (SdsId, Endpoint)>,
 }

@@ -24,6 +24,7 @@ use futures::{Stream, stream::FuturesUnordered};
 use pflex_common::busy_poll::BusyPoll;
 use pflex_common::clock::MonotonicTime;
 use pflex_common::display::{format_duration, size::format_size};
+use pflex_common::socket_io::{Output, poll_fill};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::time::{Instant, Sleep};
 use tokio_rustls::TlsAcceptor;
@@ -38,9 +39,8 @@ use super::{
     reply::{Failure, Reply},
     request::{self, Command, Parsed, ReplyKind, Request},
 };
-use crate::{
-    block::{BlockBackend, ByteRange, Export, Exports, Extent, ExtentState, IoError, Payload, REPLY_POLL_FACTOR},
-    socket_read_and_writev::{Output, poll_fill},
+use crate::block::{
+    BlockBackend, ByteRange, Export, Exports, Extent, ExtentState, IoError, Payload, REPLY_POLL_FACTOR,
 };
 
 /// Maximum concurrent requests per NBD connection. Clients keep at most 64 to 128 in flight.
@@ -348,7 +348,7 @@ where
     /// Busy-polls instead of sleeping: for the next request, or for the reply to the only running one. With more
     /// requests running, polling would take the CPU from threads that have work.
     fn busy_poll_if_idle(&mut self, context: &mut Context<'_>) {
-        let is_idle = self.running <= 1 && self.output.len() == 0 && self.intake == Intake::Open;
+        let is_idle = self.running <= 1 && self.output.is_empty() && self.intake == Intake::Open;
         let poll = if self.running == 0 { &mut self.request_poll } else { &mut self.reply_poll };
         if poll.is_enabled() && is_idle && poll.should_poll(MonotonicTime::now()) {
             poll.poll_again(context);
@@ -370,7 +370,7 @@ where
     fn poll_slow_client(&mut self, context: &mut Context<'_>) -> Poll<ConnectionError> {
         // Time spent waiting for the backend or for memory does not count towards disconnecting a slow NBD client.
         let awaits_payload = self.incoming() > 0 && !self.is_throttled;
-        if self.account.held() == 0 || (self.output.len() == 0 && !awaits_payload) {
+        if self.account.held() == 0 || (self.output.is_empty() && !awaits_payload) {
             self.slow_client_timer = None;
             return Poll::Pending;
         }

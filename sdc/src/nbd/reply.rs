@@ -10,6 +10,7 @@
 
 use std::borrow::Cow;
 
+use pflex_common::socket_io::Output;
 use pflex_proto::ids::ByteOffset;
 
 use super::{
@@ -19,10 +20,7 @@ use super::{
     },
     request::Cookie,
 };
-use crate::{
-    block::{Extent, ExtentState, Payload, Piece},
-    socket_read_and_writev::Output,
-};
+use crate::block::{Extent, ExtentState, Payload, Piece};
 
 /// Boundaries between data and hole chunks are aligned to this, as the specification requires.
 const CHUNK_ALIGNMENT: u64 = 512;

@@ -3,6 +3,7 @@
 //! Random tests print their seed and take one from `PFLEX_SEED`.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+mod allocations;
 mod candidate_chunks;
 #[path = "testing/fake_sds/mod.rs"]
 mod fake_sds;

@@ -1,7 +1,6 @@
 //! The open IO sessions of one device. A client opens one per volume by presenting an IO token.
 
-use std::collections::HashMap;
-
+use pflex_common::fast_map::FastMap;
 use pflex_proto::{
     auth::io_token::{self, Secret, SessionKey, TokenError},
     data::{IoHeader, OpenSession, RefusalCode},
@@ -52,7 +51,7 @@ pub(crate) struct Sessions {
     cluster: ClusterId,
     own: Member,
     secrets: Vec<Secret>,
-    open: HashMap<ScopedSessionId, Session>,
+    open: FastMap<ScopedSessionId, Session>,
     generations: Generations,
     used: UsedTokens,
     next: SessionId,
@@ -64,7 +63,7 @@ impl Sessions {
             cluster,
             own,
             secrets: Vec::new(),
-            open: HashMap::new(),
+            open: FastMap::default(),
             generations: Generations::default(),
             used: UsedTokens::default(),
             next: SessionId(1),

@@ -4,14 +4,13 @@
 //! Kept in memory only: after a restart of the SDS no request of an earlier connection can still be queued here, and
 //! the clients' operation ids (S7) catch what is resent.
 
-use std::collections::HashMap;
-
+use pflex_common::fast_map::FastMap;
 use pflex_proto::ids::{Generation, SdcId, VolumeId};
 
 /// The newest session generation of each (client, volume); sessions of older generations are fenced.
 #[derive(Debug, Default)]
 pub(crate) struct Generations {
-    newest: HashMap<(SdcId, VolumeId), Generation>,
+    newest: FastMap<(SdcId, VolumeId), Generation>,
 }
 
 /// The error for a client session that was fenced by one with a newer generation.

@@ -140,10 +140,10 @@ impl Authorization {
     /// # Errors
     /// If the token is expired or revoked, or this server cannot tell.
     pub(crate) fn check_valid<'a>(&self, now: AuthContext<'a>) -> Result<&'a VolumeInfo, AdmissionError> {
-        let leader_time = now.leader_time.ok_or((
-            RefusalCode::NotReady,
-            "cannot check IO token expiry: this server has not reached an MDM leader since it started".into(),
-        ))?;
+        let Some(leader_time) = now.leader_time else {
+            let why = "cannot check IO token expiry: this server has not reached an MDM leader since it started";
+            return Err((RefusalCode::NotReady, why.into()).into());
+        };
         let id = self.token.id;
         if leader_time.now() >= self.token.expires {
             return Err(AdmissionError::bad_token(

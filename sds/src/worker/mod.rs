@@ -1,8 +1,8 @@
 //! The data thread of one device: a single event loop that owns the device's sockets, placement groups (PGs) and store.
 //!
-//! [`DeviceHandle`] is the interface for the rest of the process. Connection tasks only carry frames. `Worker` is the
-//! event loop: it takes one input at a time, passes it to a component, and then settles: it runs the replication
-//! cores (pure state machines) and dispatches their effects.
+//! [`DeviceHandle`] is the interface for the rest of the process. `Worker` is the event loop: it takes the inputs
+//! that are ready, passes each to a component, and then settles: it runs the replication cores (pure state machines)
+//! and dispatches their effects.
 //!
 //! Each concern is a component with private state. The folders are layers, listed from the bottom. A folder imports
 //! only from those before it, which `testing::layers` checks:

@@ -81,7 +81,7 @@ impl BlockSet {
 }
 
 /// CRC32C of a block of zeros.
-pub(super) fn zero_crc() -> u32 {
+pub fn zero_crc() -> u32 {
     static CRC: LazyLock<u32> = LazyLock::new(|| crc32c::crc32c(&[0; BLOCK_SIZE as usize]));
     *CRC
 }

@@ -209,8 +209,12 @@ impl Stable {
         self.record.encode(&mut out);
         self.written.0.iter().for_each(|word| word.encode(&mut out));
         if let Some(checksums) = &self.checksums {
-            // `Wire::encode` is not inlined here, and would cost a call for each of up to 256 checksums.
-            self.written.iter().for_each(|block| out.extend_from_slice(&checksums[usize::from(block)].to_le_bytes()));
+            // Most chunks are full, and a checkpoint encodes hundreds in one turn of the event loop.
+            if self.written.len() == checksums.len() {
+                out.extend_from_slice(checksums.map(u32::to_le_bytes).as_flattened());
+            } else {
+                self.written.iter().for_each(|block| checksums[usize::from(block)].encode(&mut out));
+            }
         }
         if self.is_scattered() {
             Extent::encode_all(&self.extents, &mut out);
@@ -245,8 +249,11 @@ impl Stable {
         let mut checksums = None;
         if !written.is_empty() {
             let mut all = Box::new([0; BLOCKS_PER_CHUNK as usize]);
-            for (block, checksum) in written.iter().zip(reader.take(4 * written.len())?.as_chunks().0) {
-                all[usize::from(block)] = u32::from_le_bytes(*checksum);
+            let stored = reader.take(4 * written.len())?.as_chunks().0.iter().copied().map(u32::from_le_bytes);
+            if written.len() == all.len() {
+                all.iter_mut().zip(stored).for_each(|(checksum, stored)| *checksum = stored);
+            } else {
+                written.iter().zip(stored).for_each(|(block, stored)| all[usize::from(block)] = stored);
             }
             checksums = Some(all);
         }

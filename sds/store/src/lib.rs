@@ -19,8 +19,9 @@
 //! PG stands for placement group.
 //!
 //! Reading order: `types`, `error`, `superblock`, `journal`, `chunk`, `pg`, `space_allocator`, `meta`, `chunk_table`,
-//! `startup`, `mutations`, `write_pipeline`, `direct_write`, `read`, `pg_split`; then `layers` for snapshots, and
-//! `erasure` for coded pools. [`device`] has the files and disks, and [`views`] what the owner lends to its components.
+//! `startup`, `mutations`, `write_pipeline`, `direct_write`, `read`, `small_reads`, `pg_split`; then `layers` for
+//! snapshots, and `erasure` for coded pools. [`device`] has the files and disks, and [`views`] what the owner lends to
+//! its components.
 
 /// Runs a statement, or shadows a variable, while a unit test has injected that bug. The product lacks these lines.
 macro_rules! planted {
@@ -55,6 +56,7 @@ mod pending_read;
 mod pg;
 mod pg_split;
 mod read;
+mod small_reads;
 mod space_allocator;
 mod startup;
 mod superblock;
@@ -81,6 +83,7 @@ use tokio::sync::mpsc;
 #[cfg(any(test, feature = "testing"))]
 pub use self::testing::memory_meta_store::MemoryMeta;
 pub use self::{
+    block_bitmap::zero_crc,
     chunk_table::{ChunkFilter, ChunkSummary, MemoryBudget, end_of_tree, just_before},
     erasure::{
         dropped::{DroppedStripe, DroppedStripes},
@@ -108,6 +111,7 @@ pub use self::{
     },
     pending_read::Read,
     pg_split::{PoolPgCount, parent_pg},
+    small_reads::{SmallOutcome, SmallRead},
     startup::{FormatConfig, IfIncomplete, OpenReport, StoreConfig, inspect, read_catalog},
     superblock::{Geometry, Superblock},
     types::*,

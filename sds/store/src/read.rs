@@ -31,6 +31,7 @@ use super::{
     error::{ReadError, RowError},
     journal::record::UnitId,
     pending_read::Read,
+    small_reads::{self, SmallReads},
     types::{BlockRange, Checksums, ChunkState, ReadData, zero_checksums},
     write_pipeline::Event,
 };
@@ -66,12 +67,18 @@ pub(super) struct ReadPins {
     prune_at: usize,
     /// The [`failure_bit`] of each unit in which a disk read has failed.
     failed: Arc<AtomicU64>,
+    /// Each of these reads is its own pin.
+    pub(super) small: SmallReads,
 }
 
 impl ReadPins {
     /// Whether a read of `blocks` (of any block if `None`) is in flight. Sets `awaited` before checking, so that the
     /// read sends an event when it finishes.
     pub(super) fn is_pinned(&mut self, unit: UnitId, blocks: Option<&BlockSet>, awaited: &AtomicBool) -> bool {
+        if self.small.reads(unit, blocks) {
+            awaited.store(true, Ordering::SeqCst);
+            return true;
+        }
         let Some(readers) = self.of_unit.get_mut(&unit) else { return false };
         awaited.store(true, Ordering::SeqCst);
         readers.retain(|reader| reader.strong_count() > 0);
@@ -83,6 +90,13 @@ impl ReadPins {
             self.of_unit.remove(&unit);
         }
         reading
+    }
+
+    /// Passes the device's result to a small read.
+    pub(super) fn on_small_read(&mut self, key: usize, data: small_reads::Data) {
+        if let Some(unit) = self.small.on_data(key, data) {
+            self.failed.fetch_or(failure_bit(unit), Ordering::Relaxed);
+        }
     }
 
     fn add(&mut self, unit: UnitId, reader: &Arc<ReadPin>) {

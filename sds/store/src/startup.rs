@@ -419,6 +419,7 @@ impl Store {
     /// When the kernel refuses `io_uring`. The store keeps using the device's IO threads.
     pub fn use_uring(&mut self) -> io::Result<()> {
         self.device = Arc::clone(&self.device).with_uring()?;
+        self.pager.has_ring = true;
         Ok(())
     }
 

@@ -17,7 +17,8 @@ use ref_cast::RefCast;
 
 use crate::{
     ApplyError, BlockRange, Client, CodedRun, CodedWrite, DropProgress, Durable, Fix, LayerRun, LocatedRead,
-    OperationSnapshot, OrderedWrite, PersistedConfig, Poison, PoolPgCount, Read, ReadError, Run, Store, Ticket,
+    OperationSnapshot, OrderedWrite, PersistedConfig, Poison, PoolPgCount, Read, ReadError, Run, SmallOutcome,
+    SmallRead, Store, Ticket,
 };
 
 impl Store {
@@ -57,6 +58,8 @@ views! {
         fn read(chunk: ChunkId, range: BlockRange) -> Read;
         fn read_through(view: &View, stack: ChunkId, range: BlockRange) -> Read;
         fn read_located(view: Option<&View>, stack: ChunkId, range: BlockRange) -> LocatedRead;
+        fn start_small_read(read: SmallRead) -> bool;
+        fn next_small_read() -> Option<(SmallRead, SmallOutcome)>;
         fn take_changed_chunks() -> Option<Vec<ChunkId>>;
     }
     /// Reserves space for the writes of clients.

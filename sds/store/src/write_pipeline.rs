@@ -7,10 +7,12 @@
 
 use std::{
     collections::{BTreeMap, VecDeque},
+    mem::take,
     sync::{Arc, atomic::Ordering},
     task::{Context, Poll},
 };
 
+use bytes::Bytes;
 use pflex_proto::ids::PgId;
 use tokio::sync::mpsc;
 
@@ -27,7 +29,7 @@ use super::{
     meta::conversion::Cursor,
     types::{Durable, Lane, Ticket},
 };
-use crate::device::{AlignedBuffer, DeviceError, Op, Outcome};
+use crate::device::{AlignedBuffer, DeviceError, FinishedRead, Outcome, ReadKind};
 
 /// With more data than this on its way to the disk, the owner should accept no more.
 const MAX_PENDING_BYTES: usize = 16 << 20;
@@ -48,6 +50,8 @@ pub(super) enum Event {
     RelocationRead(Box<Relocation>),
     ExtentRead(Box<ExtentRelocation>),
     ReadFinished,
+    /// The data of a small read that the device's ring did not take.
+    SmallRead(usize, Result<Bytes, DeviceError>),
     RowsRead,
     RowsCopied(Result<Option<Cursor>, MetaError>),
 }
@@ -92,6 +96,8 @@ pub(super) struct Pipeline {
     grouped: u64,
     /// Number of changes in the last journal write (group commit).
     last_group: usize,
+    /// Empty between polls; kept for its capacity.
+    finished_reads: Vec<FinishedRead>,
 }
 
 impl Pipeline {
@@ -110,6 +116,7 @@ impl Pipeline {
             groups: 0,
             grouped: 0,
             last_group: 0,
+            finished_reads: Vec::new(),
         }
     }
 
@@ -124,6 +131,7 @@ impl Pipeline {
         self.lanes[work.lane as usize].push_back(work);
     }
 
+    #[inline]
     pub(super) fn stats(&self) -> Stats {
         let waiting = self.lanes.iter().map(VecDeque::len).sum::<usize>() as u64;
         Stats {
@@ -156,6 +164,12 @@ impl Store {
         (self.pipeline.has_waiting() || self.pipeline.pending_bytes > MAX_PENDING_BYTES) && self.poison().is_none()
     }
 
+    /// Returns the part of [`Self::stats`] that counts changes and groups, which is cheap enough for every turn.
+    #[inline]
+    pub fn write_stats(&self) -> Stats {
+        self.pipeline.stats()
+    }
+
     /// Returns the ticket of the newest change.
     pub const fn last_ticket(&self) -> Ticket {
         self.pipeline.last_ticket
@@ -167,8 +181,8 @@ impl Store {
     }
 
     /// Drives background work and returns what became durable since the last call. The list is empty if only a
-    /// prefetch has ended. Returns an error once when the device goes out of service, and stays pending afterwards so
-    /// that the owner's loop does not spin.
+    /// prefetch or a small read has ended. Returns an error once when the device goes out of service, and stays pending
+    /// afterwards so that the owner's loop does not spin.
     pub fn poll_durable(&mut self, context: &mut Context<'_>) -> Poll<Result<Vec<Durable>, Poison>> {
         self.poll_progress(context, false)
     }
@@ -190,17 +204,23 @@ impl Store {
     fn poll_progress(&mut self, context: &mut Context<'_>, gathers: bool) -> Poll<Result<Vec<Durable>, Poison>> {
         let was_gathering = self.may_batch();
         self.pager.has_missed = false;
-        self.device.poll_reads(context);
+        self.poll_ring(context);
         loop {
+            let (groups, mut has_events) = (self.pipeline.groups, false);
             while let Ok(event) = self.events.try_recv() {
                 self.on_event(event);
+                has_events = true;
             }
             if self.poison().is_none() && !(gathers && self.may_batch()) {
                 self.write_group();
             }
-            let has_rows = std::mem::take(&mut self.pager.has_progress);
-            if has_rows || !self.pipeline.completed.is_empty() || (self.may_batch() && !was_gathering) {
-                let completed = std::mem::take(&mut self.pipeline.completed);
+            // Submits what these steps have queued, and continues the reads whose rows they have received.
+            if has_events || groups != self.pipeline.groups {
+                self.poll_ring(context);
+            }
+            let has_reads = take(&mut self.pager.has_progress) | take(&mut self.readers.small.has_progress);
+            if has_reads || !self.pipeline.completed.is_empty() || (self.may_batch() && !was_gathering) {
+                let completed = take(&mut self.pipeline.completed);
                 return Poll::Ready(Ok(completed.into_iter().map(|(pg, through)| Durable { pg, through }).collect()));
             }
             if let Some(poison) = self.poison.get()
@@ -210,10 +230,31 @@ impl Store {
                 return Poll::Ready(Err(poison.clone()));
             }
             match self.events.poll_recv(context) {
-                Poll::Ready(Some(event)) => self.on_event(event),
+                Poll::Ready(Some(event)) => {
+                    self.on_event(event);
+                    self.poll_ring(context);
+                }
                 // The store itself holds a sender of IO completion events, so their channel never ends.
                 Poll::Ready(None) | Poll::Pending => return Poll::Pending,
             }
+        }
+    }
+
+    /// Drives the device's ring, and the small reads.
+    fn poll_ring(&mut self, context: &mut Context<'_>) {
+        let mut finished = take(&mut self.pipeline.finished_reads);
+        self.device.poll_ring(context, &mut finished);
+        for (tag, data) in finished.drain(..) {
+            match tag.kind {
+                ReadKind::Data => self.readers.on_small_read(tag.key(), data),
+                ReadKind::Row => self.on_row_read(tag.key(), data),
+            }
+        }
+        self.pipeline.finished_reads = finished;
+        let Self { readers, chunks, pager, poison, .. } = self;
+        readers.small.on_rows(chunks, |id| pager.is_loading(id) && poison.get().is_none());
+        if readers.small.has_progress && self.awaits_readers.load(Ordering::SeqCst) {
+            drop(self.sender.send(Event::ReadFinished));
         }
     }
 
@@ -264,10 +305,10 @@ impl Store {
     }
 
     fn on_event(&mut self, event: Event) {
-        if self.poison().is_some() {
-            return;
-        }
         match event {
+            // Even a poisoned store ends its reads.
+            Event::SmallRead(key, data) => self.readers.on_small_read(key, Some(data)),
+            _ if self.poison().is_some() => {}
             Event::GroupWritten(Ok(())) => self.group_written(),
             Event::Placed(ticket, Ok(())) => self.pipeline.direct.placed.push(ticket),
             Event::DataSynced(Ok(())) => self.data_synced(),
@@ -387,7 +428,7 @@ impl Store {
         self.pipeline.in_flight = Some(InFlight { at, first_record, works });
         let sender = self.sender.clone();
         let done = move |outcome: Outcome| drop(sender.send(Event::GroupWritten(outcome.map(drop))));
-        self.device.submit(Op::WriteDurable { offset, data: buffer }, Box::new(done));
+        self.device.write_journal(offset, buffer, Box::new(done));
     }
 
     fn group_written(&mut self) {

@@ -11,11 +11,8 @@ use rustls::crypto::{
     ring::cipher_suite::{TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384, TLS13_CHACHA20_POLY1305_SHA256},
 };
 use tokio::{
-    io::{BufReader, Empty, ReadHalf, WriteHalf, empty},
-    net::{
-        TcpStream,
-        tcp::{OwnedReadHalf, OwnedWriteHalf},
-    },
+    io::{BufReader, Empty, empty},
+    net::TcpStream,
 };
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use tokio_util::either::Either;
@@ -47,10 +44,6 @@ pub type EncryptedStream = Box<TlsStream<Socket>>;
 pub type Socket = BufReader<MaybeSocket>;
 /// A data connection's socket, or an empty placeholder while it moves between the IO reactors of two threads.
 pub type MaybeSocket = Either<TcpStream, Empty>;
-/// The read half of a data-plane connection, plaintext or TLS.
-pub type DataReader = Either<PlaintextStream<OwnedReadHalf>, ReadHalf<EncryptedStream>>;
-/// The write half of a data-plane connection, plaintext or TLS.
-pub type DataWriter = Either<OwnedWriteHalf, WriteHalf<EncryptedStream>>;
 
 /// Returns the data-plane cipher suites in order of preference; the client's order decides.
 fn provider(plane: DataPlaneMode) -> Arc<CryptoProvider> {
@@ -142,20 +135,6 @@ pub fn peer_identity(stream: &DataStream) -> Option<ProcessIdentity> {
     match stream {
         Either::Left(_) => None,
         Either::Right(stream) => ProcessIdentity::from_certificate(stream.get_ref().1.peer_certificates()?.first()?),
-    }
-}
-
-/// Splits a data-plane connection into owned read and write halves.
-pub fn split(stream: DataStream) -> (DataReader, DataWriter) {
-    match stream {
-        Either::Left(stream) => {
-            let (reader, writer) = stream.into_split();
-            (Either::Left(reader), Either::Left(writer))
-        }
-        Either::Right(stream) => {
-            let (reader, writer) = tokio::io::split(stream);
-            (Either::Right(reader), Either::Right(writer))
-        }
     }
 }
 

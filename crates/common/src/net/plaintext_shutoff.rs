@@ -21,10 +21,7 @@ use std::{
 use futures::task::AtomicWaker;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
-    net::{
-        TcpStream,
-        tcp::{OwnedReadHalf, OwnedWriteHalf},
-    },
+    net::TcpStream,
 };
 
 /// The kind of traffic on a connection. Block data may stay plaintext where control requests may not.
@@ -124,7 +121,7 @@ impl Drop for Registration {
     }
 }
 
-/// A plaintext connection, or its read half; one with another host is closed once TLS is required.
+/// A plaintext connection; one with another host is closed once TLS is required.
 #[derive(Debug)]
 pub struct PlaintextStream<S> {
     stream: S,
@@ -142,12 +139,6 @@ impl PlaintextStream<TcpStream> {
 
     pub(super) fn into_parts(self) -> (TcpStream, Option<Registration>) {
         (self.stream, self.registration)
-    }
-
-    /// Splits the connection. Only the read half detects a forced closure; its owner must close the write half.
-    pub(super) fn into_split(self) -> (PlaintextStream<OwnedReadHalf>, OwnedWriteHalf) {
-        let (reader, writer) = self.stream.into_split();
-        (PlaintextStream { stream: reader, registration: self.registration }, writer)
     }
 }
 

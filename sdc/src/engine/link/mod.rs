@@ -217,20 +217,24 @@ impl Link {
     pub async fn send(&self, request: Request) -> Result<DeviceReply, AttemptError> {
         let span = Context::current().map(|request| ActiveSpan::child_of(request, Kind::Client));
         let pg = request.part.pg;
-        let outcome = self.attempt(request, span.as_ref().map(ActiveSpan::context)).await;
+        let (outcome, answered) = oneshot::channel();
+        let trace = span.as_ref().map(ActiveSpan::context);
+        let is_queued = match self.submissions.try_send(Submission { request, trace, outcome, slot: None }) {
+            Ok(()) => true,
+            // Boxed, so that this rare wait does not enlarge the future of every request.
+            Err(refused) => Box::pin(self.submissions.send(refused.into_inner())).await.is_ok(),
+        };
+        let outcome = if is_queued {
+            // If the link's task ends, it drops its requests, and it is unknown whether this one was sent.
+            answered.await.unwrap_or(Err(AttemptError::ConnectionLost))
+        } else {
+            Err(AttemptError::Unreachable("the connection to the device is closed".to_owned()))
+        };
         if let Some(span) = span {
             span.end(outcome.as_ref().err().map(ToString::to_string), || {
                 ("sdc send", vec![("pflex.device.id", self.device.to_string()), ("pflex.group.id", pg.to_string())])
             });
         }
         outcome
-    }
-
-    async fn attempt(&self, request: Request, trace: Option<Context>) -> Result<DeviceReply, AttemptError> {
-        let (outcome, answered) = oneshot::channel();
-        let gone = || AttemptError::Unreachable("the connection to the device is closed".to_owned());
-        self.submissions.send(Submission { request, trace, outcome, slot: None }).await.map_err(|_closed| gone())?;
-        // If the link's task ends, it drops its requests, and it is unknown whether this one was sent.
-        answered.await.unwrap_or(Err(AttemptError::ConnectionLost))
     }
 }

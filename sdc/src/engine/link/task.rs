@@ -14,6 +14,8 @@ use futures::Stream;
 use pflex_common::display::format_duration;
 use pflex_common::net;
 use pflex_common::net::data_connection::{DataStream, dial_data};
+use pflex_common::socket_io::poll_fill;
+use pflex_common::wakeups::WakeFlag;
 use pflex_proto::data::{Hello, HelloReply, OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION, Peer, Refusal};
 use pflex_proto::frame::{FrameHeader, FrameKind, HEADER_SIZE, encode_frame};
 use tokio::io::{AsyncReadExt, AsyncWrite as _, AsyncWriteExt};
@@ -27,10 +29,7 @@ use super::{
     AttemptError, Greeting, Submission,
     state_machine::{ConnectionFault, LinkState, has_moved},
 };
-use crate::{
-    engine::{io_stall_reports::IoStalls, pg_routing_table::Routes},
-    socket_read_and_writev::poll_fill,
-};
+use crate::engine::{io_stall_reports::IoStalls, pg_routing_table::Routes};
 
 /// Interval between checks for timed-out requests on a client's connection to a device.
 const TICK: Duration = Duration::from_millis(250);
@@ -228,6 +227,8 @@ struct Connection<'a> {
     stalls: &'a IoStalls,
     routes: &'a Routes,
     changes: WatchStream<u64>,
+    /// Woken by `ticks` and `changes`.
+    rare: WakeFlag,
 }
 
 impl<'a> Connection<'a> {
@@ -235,11 +236,12 @@ impl<'a> Connection<'a> {
         let mut ticks = tokio::time::interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let changes = WatchStream::from_changes(routes.subscribe());
-        Self { stream, core, input: BytesMut::new(), needed: HEADER_SIZE, ticks, stalls, routes, changes }
+        let rare = WakeFlag::default();
+        Self { stream, core, input: BytesMut::new(), needed: HEADER_SIZE, ticks, stalls, routes, changes, rare }
     }
 
-    /// Reads once, takes a batch of requests from the channel and writes all output together. Repeats while there is
-    /// progress.
+    /// Reads, takes a batch of requests from the channel and writes all output together. Repeats while the socket or
+    /// the channel may have more.
     fn poll(&mut self, context: &mut Context<'_>, submissions: &mut mpsc::Receiver<Submission>) -> Poll<CloseReason> {
         match self.poll_inner(context, submissions) {
             Ok(pending) => pending,
@@ -254,46 +256,45 @@ impl<'a> Connection<'a> {
     ) -> Result<Poll<CloseReason>, CloseReason> {
         loop {
             let now = Instant::now();
-            let mut progress = false;
-            while Pin::new(&mut self.changes).poll_next(context).is_ready() {
-                self.core.routes_changed(self.routes);
-                progress = true;
-            }
-            if self.ticks.poll_tick(context).is_ready() {
-                if let Some((since, volumes)) = self.core.overdue(now) {
-                    self.stalls.record(self.core.device(), since, now, volumes);
+            if let Some(context) = &mut self.rare.take(context.waker()) {
+                while Pin::new(&mut self.changes).poll_next(context).is_ready() {
+                    self.core.routes_changed(self.routes);
                 }
-                self.core.tick(now).map_err(CloseReason::Fault)?;
-                progress = true;
-            }
-            match poll_fill(Pin::new(&mut self.stream), context, &mut self.input, self.needed)? {
-                Poll::Ready(0) => return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into()),
-                Poll::Ready(_) => {
-                    self.needed = self.core.receive(&mut self.input, now).map_err(CloseReason::Fault)?;
-                    progress = true;
-                }
-                Poll::Pending => {}
-            }
-            for _ in 0..BATCH {
-                match submissions.poll_recv(context) {
-                    Poll::Ready(Some(submission)) => {
-                        self.core.submit(submission, now);
-                        progress = true;
+                while self.ticks.poll_tick(context).is_ready() {
+                    if let Some((since, volumes)) = self.core.overdue(now) {
+                        self.stalls.record(self.core.device(), since, now, volumes);
                     }
+                    self.core.tick(now).map_err(CloseReason::Fault)?;
+                }
+            }
+            // After a short read, the second one makes no system call and only registers the waker.
+            let mut has_more = self.receive(context, now)? && self.receive(context, now)?;
+            for taken in 1..=BATCH {
+                match submissions.poll_recv(context) {
+                    Poll::Ready(Some(submission)) => self.core.submit(submission, now),
                     // All handles are dropped, but replies in flight are still delivered before the task ends.
                     Poll::Ready(None) if self.core.is_idle() => return Ok(Poll::Ready(CloseReason::Unused)),
                     Poll::Ready(None) | Poll::Pending => break,
                 }
+                has_more |= taken == BATCH;
             }
             self.core.start_queued(now);
-            let waiting = self.core.output.len();
             let _ = self.core.output.poll_send(Pin::new(&mut self.stream), context)?;
-            progress |= self.core.output.len() < waiting;
             // TLS buffers the bytes that the socket did not accept.
             let _ = Pin::new(&mut self.stream).poll_flush(context)?;
-            if !progress {
+            if !has_more {
                 return Ok(Poll::Pending);
             }
         }
+    }
+
+    /// Reads once, and returns whether that gave any bytes.
+    fn receive(&mut self, context: &mut Context<'_>, now: Instant) -> Result<bool, CloseReason> {
+        match poll_fill(Pin::new(&mut self.stream), context, &mut self.input, self.needed)? {
+            Poll::Ready(0) => return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into()),
+            Poll::Ready(_) => self.needed = self.core.receive(&mut self.input, now).map_err(CloseReason::Fault)?,
+            Poll::Pending => return Ok(false),
+        }
+        Ok(true)
     }
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use pflex_common::busy_poll::BUSY_POLL_US;
 use pflex_common::net::Peer;
+use pflex_common::socket_io::enlarge_send_buffer;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio::sync::Semaphore;
@@ -22,7 +23,7 @@ use super::{
     connection::{self, ConnectionError, Service},
     memory_budget::{Budget, STALL_TIMEOUT},
 };
-use crate::{block::Exports, socket_read_and_writev::enlarge_send_buffer};
+use crate::block::Exports;
 
 /// The default limit on established connections: four for each of 1,000 volumes.
 pub const DEFAULT_MAX_CONNECTIONS: usize = 4096;

@@ -1,13 +1,13 @@
 //! The PDUs of the TCP transport: a parser for those of the host, and an encoder for those of the controller.
 
 use bytes::{Buf as _, Bytes, BytesMut};
+use pflex_common::socket_io::Output;
 
 use super::{
     MAX_IN_CAPSULE, MAX_TRANSFER,
     command::{Command, Completion},
     field, put, u16_at, u32_at,
 };
-use crate::socket_read_and_writev::Output;
 
 const IC_REQUEST: u8 = 0;
 const IC_RESPONSE: u8 = 1;

@@ -15,6 +15,7 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 use futures::{Stream as _, stream::FuturesUnordered};
+use pflex_common::socket_io::{READ_SIZE, poll_fill, poll_fill_before_large};
 use pflex_common::{busy_poll::BusyPoll, clock::MonotonicTime};
 use pflex_proto::{ids::VolumeId, pb::GatewayHost};
 
@@ -30,7 +31,6 @@ use crate::{
             pdu::{self, Data, DataHeader, Parsed, Pdu, Violation},
         },
     },
-    socket_read_and_writev::{READ_SIZE, poll_fill, poll_fill_before_large},
 };
 
 /// No more commands are read while this much output is unsent.
@@ -289,7 +289,7 @@ impl IoQueue<'_> {
         }
         let is_reply_near = self.outstanding == 1 || !self.transfers.is_empty();
         let poll = &mut self.busy_polls[usize::from(is_reply_near)];
-        if (is_reply_near || self.outstanding == 0) && poll.is_enabled() && self.wire.output.len() == 0 {
+        if (is_reply_near || self.outstanding == 0) && poll.is_enabled() && self.wire.output.is_empty() {
             self.is_waiting = true;
             if poll.should_poll(MonotonicTime::now()) {
                 poll.poll_again(context);

@@ -9,6 +9,7 @@ use std::{borrow::Cow, future::poll_fn, net::IpAddr, pin::Pin, sync::Arc, time::
 
 use bytes::{Bytes, BytesMut};
 use pflex_common::net::{self, ConnectionSlot};
+use pflex_common::socket_io::Output;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
@@ -26,7 +27,6 @@ use super::{
         pdu::{self, Data, Framing, Parsed, Pdu, Violation},
     },
 };
-use crate::socket_read_and_writev::Output;
 
 /// How long a connection may take to connect its queue and to authenticate.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);

@@ -6,9 +6,11 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use pflex_common::frame_io::Frame;
 use pflex_proto::{
     codec::Wire as _,
     data::AllocationReply,
+    frame::FrameKind,
     ids::{ChunkId, PgId, Version},
     layer_tree::View,
     sizes_and_chunk_to_pg::BLOCK_SIZE,
@@ -24,10 +26,11 @@ use crate::{
     replication::{
         ChunkDelta, Event, Extent, LayerBlock, LiveLayer, RequestId, Round, Sums, VerifiedChunk, erasure::CodedEvent,
     },
-    store::{self, BlockRange, CodedBlocks, ReadData, ReadError, views::Reads},
+    store::{self, BlockRange, CodedBlocks, ReadData, ReadError, SmallRead, Store, views::Reads},
     worker::{
         context::env::Env,
         io::{heads::HeadLayers, pending_requests::RequestKind},
+        network::socket::io_header,
         pg::{coding::coded_event, table::PgTable},
     },
 };
@@ -90,6 +93,16 @@ pub(crate) struct RangeRead {
     pub(crate) extent: Extent,
 }
 
+/// Whether a frame is a client's read for which the store fetches the chunk's row and the data together. Such a frame
+/// need not be held for the row.
+pub(crate) fn is_read_beside_row(env: &Env, store: &Store, frame: &Frame) -> bool {
+    matches!(frame.header.kind, FrameKind::Read | FrameKind::ReadWithToken)
+        && io_header(frame).is_some_and(|io| {
+            BlockRange::from_bytes(io.offset, io.length).is_some_and(|range| store.reads_beside_row(io.chunk, range))
+                && !env.map.trees.contains_key(&io.chunk.vtree)
+        })
+}
+
 /// Executes the store reads that the PGs' state machines request. Borrowed for one read or one completion.
 pub(crate) struct DiskReader<'a> {
     pub(crate) env: &'a Env,
@@ -114,12 +127,39 @@ impl DiskReader<'_> {
                 changed_blocks(self.store, self.heads, chunk, view.as_deref(), since)
             }
             (Some(RequestKind::Read | RequestKind::Write | RequestKind::Flush) | None, view) => {
-                let (read, coded) = self.store.read_located(view.as_deref(), chunk, range).into_parts();
-                return self.fetch(pg, read, ReadPurpose::Read { request, chunk, range, extent, coded });
+                let is_plain = view.is_none() && range.bytes() == extent.length as usize;
+                if !(is_plain && self.store.start_small_read(SmallRead { pg, tag: request.0, chunk, range })) {
+                    self.read_any(pg, RangeRead { request, chunk, view, extent }, range);
+                }
+                return;
             }
         };
         let data = Some(Payload::verified(Bytes::from(AllocationReply { written }.to_bytes()), []));
         self.pgs.push(pg, Event::ReadDone { request, data });
+    }
+
+    /// Reads data wherever it is: in memory, in layers, or in stripes.
+    fn read_any(&mut self, pg: PgId, RangeRead { request, chunk, view, extent }: RangeRead, range: BlockRange) {
+        let (read, coded) = self.store.read_located(view.as_deref(), chunk, range).into_parts();
+        self.fetch(pg, read, ReadPurpose::Read { request, chunk, range, extent, coded });
+    }
+
+    /// Passes the small reads that have ended to their cores.
+    pub(crate) fn finish_small_reads(&mut self) {
+        while let Some((SmallRead { pg, tag, chunk, range }, outcome)) = self.store.next_small_read() {
+            let request = RequestId(tag);
+            let Some(result) = outcome else {
+                let extent = Extent { offset: u32::from(range.first()) * BLOCK_SIZE, length: range.bytes() as u32 };
+                self.read_any(pg, RangeRead { request, chunk, view: None, extent }, range);
+                continue;
+            };
+            let data = self.log_failure(pg, result).map(|(data, checksums)| Payload { data, checksums });
+            self.pgs.push(pg, Event::ReadDone { request, data });
+        }
+    }
+
+    fn log_failure<T>(&self, pg: PgId, result: Result<T, ReadError>) -> Option<T> {
+        result.inspect_err(|error| tracing::error!(%pg, device = %self.env.own.device, %error, "disk read failed")).ok()
     }
 
     /// Reads the blocks around an unaligned write, to merge `data` into them (safety rule S15).
@@ -277,9 +317,7 @@ impl DiskReader<'_> {
             ReadCompletion::LayerSearched(search) => return self.search_next(search),
             ReadCompletion::ChunkUnreadable { pg, round, chunk } => return self.verify_blocks(pg, round, chunk),
         };
-        let data = result
-            .inspect_err(|error| tracing::error!(%pg, device = %self.env.own.device, %error, "disk read failed"))
-            .ok();
+        let data = self.log_failure(pg, result);
         let event = match purpose {
             ReadPurpose::Read { request, chunk, extent, coded, .. } if !coded.is_empty() => {
                 let read = data.and_then(|local| partial_read(local, coded, &[]));

@@ -7,7 +7,7 @@
 //! It does not poll for the next request, which probably goes to another device, nor under concurrent requests, which
 //! need the CPU time more.
 
-use std::{future::pending, mem, time::Duration};
+use std::{mem, time::Duration};
 
 use pflex_common::{busy_poll::Yields, clock::MonotonicTime};
 
@@ -53,14 +53,14 @@ impl BusyPoll {
         };
     }
 
-    /// Keeps the idle runtime polling its sockets until the polling period ends. Never returns. Cancel-safe.
-    pub(crate) async fn keep_awake(&mut self) {
-        while self.should_poll(MonotonicTime::now()) {
-            // Yield first, so that the connection tasks send the queued frames and the runtime polls the sockets.
-            tokio::task::yield_now().await;
-            self.yields.yield_cpu();
-        }
-        pending().await
+    /// Returns whether the idle loop polls its sources again instead of sleeping.
+    pub(crate) fn polls_again(&mut self) -> bool {
+        self.should_poll(MonotonicTime::now())
+    }
+
+    /// Lets other threads run between two polls.
+    pub(crate) fn yield_cpu(&mut self) {
+        self.yields.yield_cpu();
     }
 
     fn should_poll(&mut self, now: MonotonicTime) -> bool {

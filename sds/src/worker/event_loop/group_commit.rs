@@ -6,29 +6,31 @@
 
 use pflex_common::busy_poll::Yields;
 
-/// Maximum number of loop iterations that a batch waits, so that a flood of reads cannot delay it indefinitely.
-const MAX_ITERATIONS: u8 = 8;
+/// Maximum number of turns that a batch waits, so that a flood of reads cannot delay it indefinitely.
+const MAX_TURNS: u8 = 4;
 
 /// Tracks how long a journal commit is delayed so that further changes can join its batch.
 #[derive(Default)]
 pub(crate) struct GroupCommit {
-    iterations: u8,
+    turns: u8,
+    has_yielded: bool,
     yields: Yields,
 }
 
 impl GroupCommit {
-    /// Counts an event loop iteration. Returns whether the journal batch has waited too many for further changes.
-    pub(crate) const fn is_overdue(&mut self, batch_waits: bool) -> bool {
-        let is_overdue = batch_waits && self.iterations == MAX_ITERATIONS;
-        self.iterations = if batch_waits && !is_overdue { self.iterations + 1 } else { 0 };
-        is_overdue
-    }
-
-    /// Yields until the connection tasks have read the available data. The runtime polls the sockets at each yield.
-    pub(crate) async fn read_sockets(&mut self) {
-        tokio::task::yield_now().await;
-        self.yields.yield_cpu();
-        tokio::task::yield_now().await;
+    /// Returns whether the batch waits for another turn. It yields the CPU in the first turn without input, and ends
+    /// in the second.
+    pub(crate) fn waits(&mut self, may_batch: bool, has_input: bool) -> bool {
+        if !may_batch || self.turns == MAX_TURNS || (!has_input && self.has_yielded) {
+            (self.turns, self.has_yielded) = (0, false);
+            return false;
+        }
+        self.turns += 1;
+        if !has_input {
+            self.has_yielded = true;
+            self.yields.yield_cpu();
+        }
+        true
     }
 }
 
@@ -37,9 +39,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_batch_waits_for_at_most_eight_iterations() {
+    fn a_batch_waits_for_at_most_four_turns_and_for_one_without_input() {
         let mut gathering = GroupCommit::default();
-        let overdue: Vec<_> = (0..30).filter(|turn| gathering.is_overdue(*turn != 12)).collect();
-        assert_eq!(overdue, [8, 21]);
+        let ended: Vec<_> = (0..17).filter(|turn| !gathering.waits(*turn != 7, *turn < 13)).collect();
+        assert_eq!(ended, [4, 7, 12, 14, 16]);
     }
 }

@@ -15,11 +15,11 @@ use crate::{
 
 impl Worker {
     /// Lets the connections read more data if the disk has caught up. Runs in every loop iteration.
-    pub(super) fn renew_credit(&self) {
+    pub(super) fn renew_credit(&mut self) {
         if !self.store.is_backlogged() {
-            let replica_frames_wait = !self.receivers.incoming.peers.is_empty() || !self.held.peers.has_capacity();
-            self.connections.credits().renew(replica_frames_wait);
+            self.connections.renew_credit(!self.held.peers.has_capacity());
         }
+        self.connections.grant_credit();
     }
 
     /// Counts a successful request as an application's, or as background work.

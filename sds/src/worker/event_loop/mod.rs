@@ -1,32 +1,26 @@
-//! The event loop: take one input, apply it, and [`settle`].
+//! The event loop: each [`turn`] takes the inputs that are ready, applies them, and then [settles](settle).
 
 mod background_scans;
 pub(super) mod busy_poll;
 mod effects;
 mod erasure_steps;
-pub(super) mod group_commit;
+mod group_commit;
 mod handshake;
 mod held_frames;
 mod load_control;
 mod settle;
 mod steps;
 pub(super) mod thread;
+mod turn;
 
-use std::{
-    future::{poll_fn, ready},
-    sync::{Arc, atomic::Ordering},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use pflex_common::{
     clock::{LogTimeFollower, MonotonicTime},
     frame_io::Frame,
 };
 use pflex_proto::{frame::FrameKind, ids::Member};
-use tokio::{
-    sync::{mpsc, oneshot},
-    time::MissedTickBehavior,
-};
+use tokio::sync::{mpsc, oneshot};
 
 use self::{handshake::accept, thread::WorkerConfig};
 use super::{
@@ -43,9 +37,9 @@ use super::{
         requests::{RequestContext, Requests},
     },
     network::{
-        connection_table::{Connections, Inboxes, RemoteEnd},
-        connection_tasks::Incoming,
+        connection_table::{Connections, RemoteEnd},
         remote_jobs::RemoteJobs,
+        socket::Incoming,
     },
     pacing::{pacer::Pacer, resync_throttle::ResyncThrottle, scan_budget::ScanBudget},
     peers::{
@@ -63,17 +57,15 @@ use super::{
     volume_move::{VolumeMoves, target::on_source_frame},
 };
 use crate::{
+    checksummed_payload::Payload,
     io_authorization::ConnectionId,
-    replication::{Event, Time, limits},
+    replication::{Effect, Event, Time},
     store::{self, MetaError, Store},
 };
 use busy_poll::BusyPoll;
-use group_commit::GroupCommit;
-use held_frames::{HeldFrames, needed_chunk};
+use held_frames::HeldFrames;
 use settle::Dependency;
 
-/// Maximum number of network frames that the event loop processes before it checks its other sources.
-const MAX_BATCH: usize = 64;
 /// Interval between scans for stale replicas, and other housekeeping.
 const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the usage of IO tokens is reported to the MDM.
@@ -111,6 +103,8 @@ pub(super) struct Worker {
     remote_jobs: RemoteJobs,
     receivers: Receivers,
     held: HeldByInbox,
+    /// Empty between the runs of the cores; kept for its capacity.
+    effects: Vec<Effect<Payload>>,
     busy_poll: BusyPoll,
     last_token_report: MonotonicTime,
     last_gc_scan: MonotonicTime,
@@ -120,7 +114,6 @@ pub(super) struct Worker {
 /// The receiving ends of the event loop's channels.
 struct Receivers {
     commands: mpsc::Receiver<Command>,
-    incoming: Inboxes,
     read_completions: mpsc::UnboundedReceiver<ReadCompletion>,
     links: mpsc::Receiver<LinkUp>,
     refused: mpsc::Receiver<Member>,
@@ -130,16 +123,17 @@ struct Receivers {
     rows_deleted: mpsc::UnboundedReceiver<RowDeleted>,
 }
 
-/// The received frames that wait for chunk rows. Lease frames never wait.
+/// The received frames that wait for chunk rows.
 #[derive(Default)]
 struct HeldByInbox {
+    /// Stays empty, because a lease frame needs no row.
+    leases: HeldFrames,
     peers: HeldFrames,
     clients: HeldFrames,
 }
 
 impl Worker {
     pub(super) fn new(config: WorkerConfig, counters: Arc<DeviceCounters>, commands: mpsc::Receiver<Command>) -> Self {
-        let (connections, incoming) = Connections::new();
         let (fetched, fetched_receiver) = mpsc::unbounded_channel();
         let (links, link_receiver) = Links::new(config.cluster, config.own, config.tls);
         let (dead_peers, refused) = DeadPeerDetector::new();
@@ -171,7 +165,7 @@ impl Worker {
             store: config.store,
             pgs: PgTable::new(config.own, opened_at, config.opened.pgs),
             read_completions: fetched,
-            connections,
+            connections: Connections::default(),
             clients: ClientIo::new(config.cluster, config.own),
             requests: Requests::default(),
             links,
@@ -196,7 +190,6 @@ impl Worker {
             remote_jobs: RemoteJobs::default(),
             receivers: Receivers {
                 commands,
-                incoming,
                 read_completions: fetched_receiver,
                 links: link_receiver,
                 refused,
@@ -204,88 +197,12 @@ impl Worker {
                 rows_deleted,
             },
             held: HeldByInbox::default(),
+            effects: Vec::new(),
             busy_poll: BusyPoll::new(config.busy_poll),
             last_token_report: MonotonicTime::now(),
             last_gc_scan: MonotonicTime::now(),
             last_housekeeping: MonotonicTime::now(),
         }
-    }
-
-    /// Runs one device's event loop until it is told to stop.
-    pub(super) async fn run(mut self) {
-        let mut tick = tokio::time::interval(limits::TICK);
-        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut peer_frames, mut client_frames) = (Vec::with_capacity(MAX_BATCH), Vec::with_capacity(MAX_BATCH));
-        let mut fetched = Vec::with_capacity(MAX_BATCH);
-        let mut gathering = GroupCommit::default();
-        let stopped = loop {
-            if gathering.is_overdue(self.store.may_batch()) {
-                self.store.end_batching();
-            }
-            let may_gather = self.store.may_batch();
-            // While the journal is full, stop reading client requests, but keep serving other replicas, so that servers
-            // cannot deadlock (safety rule S24).
-            let store::Stats { waiting_changes, pending_changes, .. } = self.store.stats();
-            let takes_clients = waiting_changes == 0;
-            self.busy_poll.set_load(self.requests.pending().ids().len(), pending_changes);
-            let releases_peers = self.held.peers.has_loaded(&self.store);
-            let releases_clients = takes_clients && self.held.clients.has_loaded(&self.store);
-            let receives_peers = self.held.peers.has_capacity();
-            let receives_clients = takes_clients && self.held.clients.has_capacity();
-            let gate = self.heads.expires_at().map(|at| at.since(self.env.time()));
-            let pause = self.renewal.time_until_round().into_iter().chain(gate).min();
-            tokio::select! {
-                biased;
-                command = self.receivers.commands.recv() => match command {
-                    Some(Command::Stop(done)) => break Some(done),
-                    None => break None,
-                    Some(command) => self.on_command(command),
-                },
-                // Leases and the tick that renews them come before all data.
-                Some(incoming) = self.receivers.incoming.leases.recv() => self.on_incoming(incoming),
-                _ = tick.tick() => {
-                    self.on_tick();
-                    // A slow tick must not make the next one due at once.
-                    tick.reset();
-                }
-                durable = poll_fn(|context| self.store.poll_batching(context)) => self.on_durable(durable),
-                () = ready(()), if releases_peers => self.release(|held| &mut held.peers),
-                _ = self.receivers.incoming.peers.recv_many(&mut peer_frames, MAX_BATCH), if receives_peers => {
-                    self.receive(|held| &mut held.peers, &mut peer_frames);
-                }
-                _ = self.receivers.read_completions.recv_many(&mut fetched, MAX_BATCH) => {
-                    self.busy_poll.note_event();
-                    for fetched in fetched.drain(..) {
-                        self.disk_reader().on_completion(fetched);
-                        self.run_cores_for(Dependency::NextInBatch);
-                    }
-                }
-                Some(link) = self.receivers.links.recv() => {
-                    let (links, mut cx) = self.link_io();
-                    links.on_link(&mut cx, link);
-                }
-                Some(member) = self.receivers.refused.recv() => {
-                    self.dead_peers.on_refused(&self.env, &self.links, &mut self.pgs, member);
-                }
-                Some(result) = self.receivers.configs_persisted.recv() => self.on_configs_persisted(result),
-                Some(forgotten) = self.receivers.rows_deleted.recv() => {
-                    self.stale_replicas.on_row_deleted(self.store.narrow(), &mut self.pgs, forgotten);
-                }
-                () = ready(()), if releases_clients => self.release(|held| &mut held.clients),
-                _ = self.receivers.incoming.clients.recv_many(&mut client_frames, MAX_BATCH), if receives_clients => {
-                    self.receive(|held| &mut held.clients, &mut client_frames);
-                }
-                () = tokio::time::sleep(pause.unwrap_or_default()), if pause.is_some() => {}
-                () = tokio::task::yield_now(), if self.has_background_work() || self.lister.has_work() => {}
-                () = gathering.read_sockets(), if may_gather => self.store.end_batching(),
-                () = self.busy_poll.keep_awake() => {}
-            }
-            self.settle();
-            self.renew_credit();
-            self.advance_split().await;
-            self.env.counters.loop_iterations.fetch_add(1, Ordering::Relaxed);
-        };
-        self.stop(stopped).await;
     }
 
     async fn stop(mut self, done: Option<oneshot::Sender<()>>) {
@@ -331,30 +248,6 @@ impl Worker {
                 let _ = until.recv();
             }
             Command::Stop(_) => unreachable!("the event loop handles `Stop`"),
-        }
-    }
-
-    /// Handles the messages taken from an inbox, except those that must wait for a chunk row.
-    fn receive(&mut self, held: fn(&mut HeldByInbox) -> &mut HeldFrames, messages: &mut Vec<Incoming>) {
-        for incoming in messages.drain(..) {
-            let chunk = match &incoming {
-                Incoming::Frame(id, frame) => self.connections.get(*id).and_then(|connection| {
-                    needed_chunk(connection.remote, frame, |session| self.clients.sessions().is_open(*id, session))
-                }),
-                Incoming::Closed(..) => None,
-            };
-            if let Some(incoming) = held(&mut self.held).admit(self.store.narrow(), incoming, chunk) {
-                self.on_incoming(incoming);
-            }
-        }
-    }
-
-    /// Handles a batch of the held messages whose chunk rows have arrived.
-    fn release(&mut self, held: fn(&mut HeldByInbox) -> &mut HeldFrames) {
-        let mut cursor = ConnectionId(0);
-        for _ in 0..MAX_BATCH {
-            let Some(incoming) = held(&mut self.held).release(self.store.narrow(), &mut cursor) else { return };
-            self.on_incoming(incoming);
         }
     }
 
@@ -466,11 +359,13 @@ impl Worker {
         }
         self.moves.on_store_progress();
         self.pgs.on_durable(durable);
+        self.disk_reader().finish_small_reads();
     }
 
     pub(super) fn publish(&mut self) {
-        let (HeldByInbox { peers, clients }, now) = (&mut self.held, MonotonicTime::now());
+        let (HeldByInbox { peers, clients, .. }, now) = (&mut self.held, MonotonicTime::now());
         let longest_wait = peers.longest_wait(&self.store, now).max(clients.longest_wait(&self.store, now));
+        let longest_wait = longest_wait.max(self.store.longest_wait_for_row(now));
         self.env.counters.set_held_frames(peers.count() + clients.count(), longest_wait);
         super::stats::counters::publish(
             &self.env,

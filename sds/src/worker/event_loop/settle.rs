@@ -1,7 +1,7 @@
 //! Decides when the replication cores run.
 //!
 //! A handler applies one input, and only queues events for the cores. [`Worker::settle`] then takes the [`Step`]s that
-//! follow every input, and runs the cores before each. [`Dependency`] lists the handlers that cannot wait for that.
+//! follow every batch of inputs, and runs the cores before each. [`Dependency`] lists the handlers that cannot wait for that.
 
 use std::sync::atomic::Ordering;
 
@@ -9,9 +9,8 @@ use pflex_common::clock::MonotonicTime;
 
 use super::Worker;
 use crate::{
-    checksummed_payload::Payload,
-    replication::{Effect, Event, Time, erasure::CodedEvent},
-    worker::{erasure::audits::AuditPacer, pg::coding::coded_event},
+    replication::{Event, Time, erasure::CodedEvent},
+    worker::{erasure::audits::AuditPacer, network::connection_table::Inbox, pg::coding::coded_event},
 };
 
 /// Why a handler needs the cores to have run before it continues.
@@ -66,10 +65,10 @@ impl Worker {
 
     /// Passes all queued events to the PGs' replication state machines and executes the resulting actions.
     pub(crate) fn run_cores(&mut self) {
-        let mut effects: Vec<Effect<Payload>> = Vec::new();
+        let mut effects = std::mem::take(&mut self.effects);
         loop {
             self.pgs.report_damage(&self.store);
-            let Some((pg, demand)) = self.pgs.handle_next(|| self.env.time(), &mut effects) else { return };
+            let Some((pg, demand)) = self.pgs.handle_next(|| self.env.time(), &mut effects) else { break };
             for effect in effects.drain(..) {
                 self.execute(pg, effect);
             }
@@ -80,6 +79,7 @@ impl Worker {
                 self.erasure.audits.set_demand(pg, &replica.core, policy.scheme);
             }
         }
+        self.effects = effects;
     }
 
     /// Takes a step and returns the next one.
@@ -132,7 +132,7 @@ impl Worker {
                     self.erasure.audits.update_throttle(&mut self.resync);
                 }
                 // Waiting client requests take priority over resyncing the next chunk.
-                self.receivers.incoming.clients.is_empty().then_some(Step::GrantResyncPermit { now })?
+                (!self.connections.is_readable(Inbox::Clients)).then_some(Step::GrantResyncPermit { now })?
             }
         })
     }

@@ -221,17 +221,18 @@ impl Worker {
         true
     }
 
-    /// Advances a pending PG split. Runs in every loop iteration.
-    pub(crate) async fn advance_split(&mut self) {
-        let Some(step) = self.split.next_step(&self.store) else { return };
+    /// Advances a pending PG split, and returns whether it did. Runs in every loop iteration.
+    pub(crate) async fn advance_split(&mut self) -> bool {
+        let Some(step) = self.split.next_step(&self.store) else { return false };
         if step == SplitStep::PausePgs {
             self.pause_pgs();
             self.settle();
         }
-        if let Some(into) = self.split.take_if_quiesced(&self.store) {
-            self.execute_split(into).await;
-            self.settle();
-        }
+        let Some(into) = self.split.take_if_quiesced(&self.store) else { return step == SplitStep::PausePgs };
+        // Boxed, so that the loop does not carry this large future in every turn.
+        Box::pin(self.execute_split(into)).await;
+        self.settle();
+        true
     }
 
     /// Ends the roles of all PGs, because nothing may be in flight during the split. Also discards pre-split

@@ -36,7 +36,7 @@ use crate::{
     store,
     worker::{
         context::{commands::Report, env::Env},
-        network::{connection_table::Connections, connection_tasks::copied_if_small},
+        network::{connection_table::Connections, socket::copied_if_small},
     },
 };
 
@@ -253,8 +253,8 @@ impl ClientIo {
                 let data = copied_if_small(&frame.payload);
                 let blocks = match write.checksums {
                     Checksums::Blocks(blocks) => blocks,
-                    Checksums::Bytes(_) if whole_blocks => Payload::computed(data.clone()).checksums.to_vec(),
-                    Checksums::Bytes(_) => Vec::new(),
+                    Checksums::Bytes(_) if whole_blocks => Payload::computed(data.clone()).checksums,
+                    Checksums::Bytes(_) => [].into(),
                 };
                 replication::WriteKind::Data(Payload::verified(data, blocks))
             }

@@ -14,7 +14,10 @@ use std::{
     time::Duration,
 };
 
-use pflex_common::map::{ClusterMap, VolumeInfo};
+use pflex_common::{
+    fast_map::FastMap,
+    map::{ClusterMap, VolumeInfo},
+};
 use pflex_proto::{
     data::IoHeader,
     ids::{DeviceId, LayerId, PgId, VolumeId},
@@ -66,7 +69,7 @@ pub(crate) struct HeadLayers {
     running_barriers: BTreeMap<VolumeId, BarrierAttempt>,
     gates: BTreeMap<BarrierAttempt, GateState>,
     /// The snapshot layers that each volume reads through, cached until its layer tree or writable layer changes.
-    views: HashMap<VolumeId, Arc<View>>,
+    views: FastMap<VolumeId, Arc<View>>,
     /// For each volume, the layer from which on nothing was written in this device's PGs, if that is known (L18).
     unwritten: HashMap<VolumeId, LayerId>,
 }

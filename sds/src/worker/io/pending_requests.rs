@@ -3,7 +3,7 @@
 
 use std::collections::{HashMap, HashSet, VecDeque};
 
-use pflex_common::clock::MonotonicTime;
+use pflex_common::{clock::MonotonicTime, fast_map::FastMap};
 use pflex_proto::ids::{ChunkId, PgId, Revision, SdcId, VolumeId};
 
 use super::trace_spans::RequestSpan;
@@ -68,7 +68,7 @@ impl PendingRequest {
 /// The client requests that this device has accepted and not answered yet.
 #[derive(Debug, Default)]
 pub(crate) struct PendingRequests {
-    open: HashMap<RequestId, PendingRequest>,
+    open: FastMap<RequestId, PendingRequest>,
     last: RequestId,
     written_bytes: u64,
     /// The number of pending requests that share each chunk's space reservation.

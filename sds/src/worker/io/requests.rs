@@ -141,11 +141,9 @@ impl Requests {
                 RefusalCode::Busy,
                 "too many requests are waiting for a snapshot, a volume move or space".into(),
             );
-        } else if let Some(held) = self.pending.get(request)
-            && let Some(connection) = cx.connections.get(held.connection)
-        {
+        } else if let Some(held) = self.pending.get(request) {
             // The gate has its own bound. Other volumes need the credit, and so does the move that it waits for.
-            connection.outgoing.spend(held.frame_request_id);
+            cx.connections.spend_credit(held.connection, held.frame_request_id);
         }
     }
 
@@ -349,7 +347,7 @@ impl Requests {
                 let checksums = if data.checksums.is_empty() {
                     Checksums::Bytes(crc32c::crc32c(&data.data))
                 } else {
-                    Checksums::Blocks(data.checksums.to_vec())
+                    Checksums::Blocks(data.checksums)
                 };
                 let reply = ReadReply { hole: false, checksums };
                 cx.connections.push(id, FrameKind::ReadReply, request_id, &reply, data.data);
@@ -408,7 +406,7 @@ fn reply_allocation(connections: &mut Connections, pending: &PendingRequest, dat
 
 /// Returns whether `data` is whole blocks of zeros, which need not be sent. The checksums rule out most data cheaply.
 pub(crate) fn is_zeros(data: &Payload) -> bool {
-    let zero = store::zero_checksums(1)[0];
+    let zero = store::zero_crc();
     !data.checksums.is_empty()
         && data.checksums.iter().all(|checksum| *checksum == zero)
         && data.data.iter().all(|byte| *byte == 0)

@@ -1,7 +1,6 @@
 //! Accounting of used and refused IO tokens, buffered until it is reported to the MDM.
 
-use std::collections::HashMap;
-
+use pflex_common::fast_map::FastMap;
 use pflex_proto::{ids::TokenId, pb::TokenUse};
 
 use crate::{
@@ -15,7 +14,7 @@ const MAX_TOKENS_PER_REPORT: usize = 16_384;
 /// The IO tokens used and refused since the last report to the MDM.
 #[derive(Debug, Default)]
 pub(crate) struct TokenUsage {
-    uses: HashMap<TokenId, TokenUse>,
+    uses: FastMap<TokenId, TokenUse>,
     bad_tokens: BadTokens,
 }
 

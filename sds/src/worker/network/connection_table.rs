@@ -1,33 +1,37 @@
-//! The open connections of this device: the peer of each, and which ones have frames to send.
+//! The open connections of this device: the peer of each, and which ones have frames to read or to send.
 
-use std::{collections::HashMap, rc::Rc};
+use std::{collections::VecDeque, mem, task::Waker};
 
 use bytes::{Bytes, BytesMut};
-use pflex_common::net::data_connection::{self, DataStream};
+use pflex_common::{
+    fast_map::FastMap,
+    net::data_connection::{self, DataStream},
+    wakeups::Wakeups,
+};
 use pflex_proto::{
     codec::Wire,
     data::{FLOW_CONTROL_SINCE, Refusal, RefusalCode},
     frame::{FrameKind, TRACES_SINCE, TraceBytes},
     ids::{DeviceId, Member, ProcessId, SdcId},
 };
-use tokio::sync::mpsc;
 use tokio_util::sync::DropGuard;
 
 use super::{
-    connection_tasks::{self, Incoming, Outgoing},
     credits::{Credits, Traffic},
+    socket::{Incoming, Socket},
     wire::LastTrees,
 };
 use crate::io_authorization::ConnectionId;
 
-/// Capacity of the queue of client frames. More would only add latency, because the sockets buffer frames too.
-const CLIENT_INBOX_CAPACITY: usize = 256;
-/// Capacity of the queue of frames from other replicas. The queue is separate and has priority, so that a client flood
-/// never delays replication (safety rule S24).
-const PEER_INBOX_CAPACITY: usize = 1024;
-/// Capacity of the queue of lease frames. The queue is separate, so that leases are renewed while replication waits for
-/// chunk rows.
-const LEASE_INBOX_CAPACITY: usize = 256;
+/// The connections that the event loop reads together, in the order of their priority.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Inbox {
+    /// Separate, so that leases are renewed while replication waits for chunk rows.
+    Leases,
+    /// Separate, so that a client flood never delays replication (safety rule S24).
+    Peers,
+    Clients,
+}
 
 /// The kind and identity of a connection's remote end.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -44,14 +48,26 @@ pub(crate) enum RemoteEnd {
     MoveTarget(DeviceId),
 }
 
+impl RemoteEnd {
+    const fn inbox(self) -> Inbox {
+        match self {
+            Self::Sdc { .. } | Self::MoveSource => Inbox::Clients,
+            Self::Replication(_) | Self::MoveTarget(_) => Inbox::Peers,
+            Self::Lease(_) => Inbox::Leases,
+        }
+    }
+}
+
 /// An open connection between this device and a client or another device.
 #[derive(Debug)]
 pub(crate) struct Connection {
     pub(crate) remote: RemoteEnd,
     /// The remote address; `None` if the connection was already closed when it was queried.
     pub(crate) address: Option<std::net::IpAddr>,
-    pub(crate) outgoing: Outgoing,
-    /// Frames were queued on this connection since its sender task was last woken.
+    pub(crate) socket: Socket,
+    /// The connection is in [`Connections::readable`].
+    is_readable: bool,
+    /// The connection is in [`Connections::dirty`].
     dirty: bool,
     /// The wire protocol version negotiated in this connection's handshake.
     pub(crate) version: u16,
@@ -61,49 +77,33 @@ pub(crate) struct Connection {
     _redial_guard: Option<DropGuard>,
 }
 
+impl Connection {
+    /// Whether input may be waiting that the event loop has not taken.
+    pub(crate) const fn is_readable(&self) -> bool {
+        self.is_readable
+    }
+}
+
 /// One device's open connections to clients and to other devices.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Connections {
-    open: HashMap<ConnectionId, Connection>,
-    next: ConnectionId,
+    open: FastMap<ConnectionId, Connection>,
+    last_id: u64,
+    /// For each [`Inbox`], the connections that may have input, in the order of their turns.
+    readable: [VecDeque<ConnectionId>; 3],
+    /// The connections that have output for the next flush.
     dirty: Vec<ConnectionId>,
-    credits: Rc<Credits>,
-    client_inbox: mpsc::Sender<Incoming>,
-    peer_inbox: mpsc::Sender<Incoming>,
-    lease_inbox: mpsc::Sender<Incoming>,
+    wakeups: Wakeups<ConnectionId>,
+    /// Empty between calls; kept for its capacity.
+    woken: Vec<ConnectionId>,
+    credits: Credits,
     /// In the simulator, outgoing frames are collected here instead of being written to sockets.
     #[cfg(test)]
     pub(crate) tap: Option<Vec<crate::worker::testing::snapshot_sim::SentFrame>>,
 }
 
-/// The queues through which all of a device's connections pass received frames to its event loop.
-#[derive(Debug)]
-pub(crate) struct Inboxes {
-    pub(crate) clients: mpsc::Receiver<Incoming>,
-    pub(crate) peers: mpsc::Receiver<Incoming>,
-    pub(crate) leases: mpsc::Receiver<Incoming>,
-}
-
 impl Connections {
-    pub(crate) fn new() -> (Self, Inboxes) {
-        let (client_inbox, clients) = mpsc::channel(CLIENT_INBOX_CAPACITY);
-        let (peer_inbox, peers) = mpsc::channel(PEER_INBOX_CAPACITY);
-        let (lease_inbox, leases) = mpsc::channel(LEASE_INBOX_CAPACITY);
-        let connections = Self {
-            open: HashMap::new(),
-            next: ConnectionId(1),
-            dirty: Vec::new(),
-            credits: Rc::default(),
-            client_inbox,
-            peer_inbox,
-            lease_inbox,
-            #[cfg(test)]
-            tap: None,
-        };
-        (connections, Inboxes { clients, peers, leases })
-    }
-
-    /// Starts the reader and sender tasks of a new connection that uses wire protocol `version`.
+    /// Adds a connection that uses wire protocol `version`.
     pub(crate) fn open(
         &mut self,
         (remote, version): (RemoteEnd, u16),
@@ -111,38 +111,89 @@ impl Connections {
         leftover: BytesMut,
         redial_guard: Option<DropGuard>,
     ) -> ConnectionId {
-        let id = self.next;
-        self.next = ConnectionId(id.0 + 1);
-        let (inbox, payloads) = match remote {
-            RemoteEnd::Sdc { .. } | RemoteEnd::MoveSource => (&self.client_inbox, Traffic::Write),
-            RemoteEnd::Replication(_) | RemoteEnd::MoveTarget(_) => (&self.peer_inbox, Traffic::Replica),
-            RemoteEnd::Lease(_) => (&self.lease_inbox, Traffic::Replica),
+        self.last_id += 1;
+        let id = ConnectionId(self.last_id);
+        let payloads = if remote.inbox() == Inbox::Clients { Traffic::Write } else { Traffic::Replica };
+        let connection = Connection {
+            remote,
+            address: data_connection::peer_ip(&stream),
+            socket: Socket::new(id, (stream, leftover), payloads, self.wakeups.waker(id)),
+            is_readable: false,
+            dirty: false,
+            version,
+            trees: LastTrees::default(),
+            _redial_guard: redial_guard,
         };
-        let address = data_connection::peer_ip(&stream);
-        let outgoing =
-            connection_tasks::start(id, stream, leftover, inbox.clone(), (Rc::clone(&self.credits), payloads));
-        self.open.insert(
-            id,
-            Connection {
-                remote,
-                address,
-                outgoing,
-                dirty: false,
-                version,
-                trees: LastTrees::default(),
-                _redial_guard: redial_guard,
-            },
-        );
+        self.open.insert(id, connection);
+        self.mark_ready(id);
         id
     }
 
-    pub(crate) fn credits(&self) -> &Credits {
-        &self.credits
+    /// Notes the sockets that have become ready, and returns whether there were any. The next one wakes `event_loop`.
+    pub(crate) fn collect_ready(&mut self, event_loop: &Waker) -> bool {
+        let mut woken = mem::take(&mut self.woken);
+        self.wakeups.take(event_loop, &mut woken);
+        let count = woken.drain(..).map(|id| self.mark_ready(id)).count();
+        self.woken = woken;
+        count > 0
     }
 
-    /// Lets the credit of stalled frames lapse.
-    pub(crate) fn tick(&self) {
-        self.open.values().for_each(|connection| connection.outgoing.tick());
+    /// Has a connection read again, and written if it has unsent bytes.
+    fn mark_ready(&mut self, id: ConnectionId) {
+        let Some(connection) = self.open.get_mut(&id) else { return };
+        if !mem::replace(&mut connection.is_readable, true) {
+            self.readable[connection.remote.inbox() as usize].push_back(id);
+        }
+        if connection.socket.is_sending() && !mem::replace(&mut connection.dirty, true) {
+            self.dirty.push(id);
+        }
+    }
+
+    /// Whether [`Self::receive`] may find something.
+    pub(crate) fn is_readable(&self, inbox: Inbox) -> bool {
+        !self.readable[inbox as usize].is_empty()
+    }
+
+    /// Returns the next message of an inbox. Its connections take turns, a frame each.
+    pub(crate) fn receive(&mut self, inbox: Inbox) -> Option<Incoming> {
+        let readable = &mut self.readable[inbox as usize];
+        loop {
+            let id = readable.pop_front()?;
+            let Some(connection) = self.open.get_mut(&id) else { continue };
+            let Some(incoming) = connection.socket.receive(&mut self.credits) else {
+                connection.is_readable = false;
+                continue;
+            };
+            readable.push_back(id);
+            return Some(incoming);
+        }
+    }
+
+    /// Returns the spent credit, because the disk has caught up. That of replicas is kept while their frames wait.
+    pub(crate) fn renew_credit(&mut self, replica_frames_wait: bool) {
+        self.credits.renew(replica_frames_wait);
+    }
+
+    /// Passes free credit to the connections that wait for it.
+    pub(crate) fn grant_credit(&mut self) {
+        while let Some((id, credit)) = self.credits.next_grant() {
+            if let Some(connection) = self.open.get_mut(&id) {
+                connection.socket.grant(credit);
+                self.mark_ready(id);
+            }
+        }
+    }
+
+    /// Gives up the credit of a request that is not answered yet.
+    pub(crate) fn spend_credit(&mut self, id: ConnectionId, request_id: u64) {
+        if let Some(connection) = self.open.get_mut(&id) {
+            connection.socket.spend(&mut self.credits, request_id);
+        }
+    }
+
+    /// Lets the credit of stalled frames lapse, and frees idle buffers.
+    pub(crate) fn tick(&mut self) {
+        self.open.values_mut().for_each(|connection| connection.socket.tick());
     }
 
     pub(crate) fn get_mut(&mut self, id: ConnectionId) -> Option<&mut Connection> {
@@ -155,16 +206,13 @@ impl Connections {
 
     /// Closes a connection, if it is open, and returns who was at its other end.
     pub(crate) fn close(&mut self, id: ConnectionId) -> Option<RemoteEnd> {
-        let connection = self.open.remove(&id)?;
-        connection.outgoing.close();
-        Some(connection.remote)
+        self.credits.forget(id);
+        Some(self.open.remove(&id)?.remote)
     }
 
     /// Closes every connection, for device shutdown.
-    pub(crate) fn close_all(&self) {
-        for connection in self.open.values() {
-            connection.outgoing.close();
-        }
+    pub(crate) fn close_all(&mut self) {
+        self.open.clear();
     }
 
     /// Queues a frame on a connection.
@@ -212,19 +260,19 @@ impl Connections {
         }
         let Some(connection) = self.open.get_mut(&id) else { return };
         let trace = trace.filter(|_| connection.version >= TRACES_SINCE);
-        connection.outgoing.push((kind, request_id, trace), message, payload);
-        if !connection.dirty {
-            connection.dirty = true;
+        connection.socket.push(&mut self.credits, (kind, request_id, trace), message, payload);
+        // A full socket is flushed when it wakes the event loop.
+        if !connection.socket.is_sending() && !mem::replace(&mut connection.dirty, true) {
             self.dirty.push(id);
         }
     }
 
-    /// Wakes the sender task of every connection that has queued frames.
+    /// Writes the queued frames, as far as the sockets take them.
     pub(crate) fn flush(&mut self) {
         for id in self.dirty.drain(..) {
             if let Some(connection) = self.open.get_mut(&id) {
                 connection.dirty = false;
-                connection.outgoing.flush();
+                connection.socket.flush();
             }
         }
     }

@@ -6,11 +6,9 @@
 //!
 //! **Invariant:** credit for replicas' data never waits for another server's disk or for a client (safety rule S24).
 
-use std::{cell::RefCell, sync::Arc};
+use std::{cell::Cell, collections::VecDeque, rc::Rc};
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-
-use crate::planted_bugs;
+use crate::{io_authorization::ConnectionId, planted_bugs};
 
 /// Requests up to this size have their own credit, so that they do not wait for other connections' large ones.
 const SMALL_BYTES: u32 = 32 << 10;
@@ -37,13 +35,19 @@ pub(crate) enum Traffic {
 
 /// The credit of one device, which all its connections share.
 #[derive(Debug)]
-pub(crate) struct Credits {
-    /// For small and for large requests.
-    reads: [Arc<Semaphore>; 2],
-    writes: [Arc<Semaphore>; 2],
-    replicas: Arc<Semaphore>,
+pub(super) struct Credits {
+    /// Small and large reads, small and large writes, and replicas' data.
+    pools: [Pool; 5],
     /// Credit that waits for [`Self::renew`]. A writeback pool answers before the data is on the disk.
-    spent: RefCell<Vec<Credit>>,
+    spent: Vec<Credit>,
+}
+
+#[derive(Debug)]
+struct Pool {
+    traffic: Traffic,
+    available: Rc<Cell<usize>>,
+    /// The connections that wait, each once, with the cost of their next frame.
+    waiting: VecDeque<(ConnectionId, usize)>,
 }
 
 /// The credit for one frame. It returns to the device on drop.
@@ -51,47 +55,80 @@ pub(crate) struct Credits {
 pub(super) struct Credit {
     traffic: Traffic,
     ticks: u8,
-    _permit: OwnedSemaphorePermit,
+    cost: usize,
+    pool: Rc<Cell<usize>>,
 }
 
 impl Default for Credits {
     fn default() -> Self {
-        let unlimited = planted_bugs::has_no_flow_control().then_some(Semaphore::MAX_PERMITS);
-        let pool = |bytes| Arc::new(Semaphore::new(unlimited.unwrap_or(bytes)));
-        Self {
-            reads: [SMALL_CREDIT, READ_CREDIT].map(pool),
-            writes: [SMALL_CREDIT, WRITE_CREDIT].map(pool),
-            replicas: pool(WRITE_CREDIT),
-            spent: RefCell::default(),
-        }
+        let unlimited = planted_bugs::has_no_flow_control().then_some(usize::MAX);
+        let pool = |(traffic, bytes)| Pool {
+            traffic,
+            available: Rc::new(unlimited.unwrap_or(bytes).into()),
+            waiting: VecDeque::new(),
+        };
+        let sizes = [
+            (Traffic::Read, SMALL_CREDIT),
+            (Traffic::Read, READ_CREDIT),
+            (Traffic::Write, SMALL_CREDIT),
+            (Traffic::Write, WRITE_CREDIT),
+            (Traffic::Replica, WRITE_CREDIT),
+        ];
+        Self { pools: sizes.map(pool), spent: Vec::new() }
     }
 }
 
 impl Credits {
-    /// Waits for the credit of a frame or a read of at most a chunk.
-    pub(super) async fn take(&self, traffic: Traffic, bytes: u32) -> Credit {
-        let (size, cost) = (usize::from(bytes > SMALL_BYTES), bytes.max(MIN_COST));
-        let pool = match traffic {
-            Traffic::Read => &self.reads[size],
-            Traffic::Write => &self.writes[size],
-            Traffic::Replica => &self.replicas,
-        };
-        // Awaiting would use up the task's turn in the runtime sooner, and so halve its batches.
-        let permit = match Arc::clone(pool).try_acquire_many_owned(cost) {
-            Ok(permit) => permit,
-            Err(_) => Arc::clone(pool).acquire_many_owned(cost).await.expect("the pool is never closed"),
-        };
-        Credit { traffic, ticks: 0, _permit: permit }
+    /// Takes the credit for a frame or a read of at most a chunk. With `None`, the connection waits for its turn in
+    /// [`Self::next_grant`].
+    pub(super) fn take(&mut self, connection: ConnectionId, traffic: Traffic, bytes: u32) -> Option<Credit> {
+        let (size, cost) = (usize::from(bytes > SMALL_BYTES), bytes.max(MIN_COST) as usize);
+        let pool = &mut self.pools[match traffic {
+            Traffic::Read => size,
+            Traffic::Write => 2 + size,
+            Traffic::Replica => 4,
+        }];
+        let credit = if pool.waiting.is_empty() { pool.take(cost) } else { None };
+        if credit.is_none() {
+            pool.waiting.push_back((connection, cost));
+        }
+        credit
+    }
+
+    /// Returns the credit for a connection whose turn has come.
+    pub(super) fn next_grant(&mut self) -> Option<(ConnectionId, Credit)> {
+        self.pools.iter_mut().find_map(|pool| {
+            let credit = pool.take(pool.waiting.front()?.1)?;
+            Some((pool.waiting.pop_front()?.0, credit))
+        })
+    }
+
+    /// Ends the wait of a closed connection.
+    pub(super) fn forget(&mut self, connection: ConnectionId) {
+        self.pools.iter_mut().for_each(|pool| pool.waiting.retain(|(waiting, _)| *waiting != connection));
     }
 
     /// Keeps the credit for data that may not be on the disk yet.
-    pub(super) fn spend(&self, credit: Credit) {
-        self.spent.borrow_mut().push(credit);
+    pub(super) fn spend(&mut self, credit: Credit) {
+        self.spent.push(credit);
     }
 
     /// Returns the spent credit, because the disk has caught up. That of replicas is kept while their frames wait.
-    pub(crate) fn renew(&self, replica_frames_wait: bool) {
-        self.spent.borrow_mut().retain(|credit| replica_frames_wait && credit.traffic == Traffic::Replica);
+    pub(super) fn renew(&mut self, replica_frames_wait: bool) {
+        self.spent.retain(|credit| replica_frames_wait && credit.traffic == Traffic::Replica);
+    }
+}
+
+impl Pool {
+    fn take(&self, cost: usize) -> Option<Credit> {
+        self.available.set(self.available.get().checked_sub(cost)?);
+        Some(Credit { traffic: self.traffic, ticks: 0, cost, pool: Rc::clone(&self.available) })
+    }
+}
+
+impl Drop for Credit {
+    fn drop(&mut self) {
+        self.pool.update(|available| available + self.cost);
     }
 }
 

@@ -1,5 +1,7 @@
 //! Flow control over loopback sockets, with the test in the place of the event loop.
 
+use std::{future::poll_fn, task::Poll};
+
 use bytes::{Bytes, BytesMut};
 use pflex_common::{frame_io::FrameQueue, net::data_connection::DetachedStream};
 use pflex_proto::{
@@ -10,19 +12,25 @@ use pflex_proto::{
 use tokio::net::{TcpListener, TcpStream};
 
 use super::{
-    connection_table::{Connections, RemoteEnd},
-    connection_tasks::Incoming,
+    connection_table::{Connections, Inbox, RemoteEnd},
     credits::WRITE_CREDIT,
+    socket::{Incoming, MAX_UNSENT_BYTES},
 };
 use crate::io_authorization::ConnectionId;
 
 const MIB: usize = 1 << 20;
 
+async fn connect(connections: &mut Connections) -> (ConnectionId, TcpStream) {
+    let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
+    let client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+    let server = DetachedStream::from(listener.accept().await.unwrap().0.into_std().unwrap()).attach().unwrap();
+    let remote = RemoteEnd::Sdc { sdc: Default::default(), process: Default::default() };
+    (connections.open((remote, PROTOCOL_VERSION), server, BytesMut::new(), None), client)
+}
+
 /// Connects a client that sends `count` writes without waiting for replies. Every other one writes zeros, without data.
 async fn writer(connections: &mut Connections, count: u64, bytes: usize) -> ConnectionId {
-    let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
-    let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-    let server = DetachedStream::from(listener.accept().await.unwrap().0.into_std().unwrap()).attach().unwrap();
+    let (connection, mut client) = connect(connections).await;
     tokio::task::spawn_local(async move {
         let (mut queue, data) = (FrameQueue::default(), Bytes::from(vec![1; bytes]));
         let io = IoHeader { length: bytes as u32, ..Reader::new(&[0; 128]).get().unwrap() };
@@ -36,34 +44,67 @@ async fn writer(connections: &mut Connections, count: u64, bytes: usize) -> Conn
         queue.send_all(&mut client).await.unwrap();
         std::future::pending::<()>().await;
     });
-    let remote = RemoteEnd::Sdc { sdc: Default::default(), process: Default::default() };
-    connections.open((remote, PROTOCOL_VERSION), server, BytesMut::new(), None)
+    connection
 }
 
-#[tokio::test]
+/// Waits for `count` frames of `from`, and then until `deep` is throttled without any further frame.
+async fn expect_exactly(connections: &mut Connections, deep: ConnectionId, from: ConnectionId, mut count: usize) {
+    poll_fn(|context| {
+        connections.collect_ready(context.waker());
+        connections.grant_credit();
+        while let Some(incoming) = connections.receive(Inbox::Clients) {
+            assert!(count > 0 && matches!(incoming, Incoming::Frame(id, _) if id == from));
+            count -= 1;
+        }
+        let is_done = count == 0 && connections.get(deep).unwrap().socket.is_throttled();
+        if is_done { Poll::Ready(()) } else { Poll::Pending }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "local")]
 async fn large_writes_are_read_only_as_earlier_ones_finish_or_lapse() {
-    let test = async {
-        let (mut connections, mut inboxes) = Connections::new();
-        let deep = writer(&mut connections, 400, MIB).await;
-        let mut expect_exactly = async |connections: &Connections, from, count| {
-            for _ in 0..count {
-                assert!(matches!(inboxes.clients.recv().await, Some(Incoming::Frame(id, _)) if id == from));
-            }
-            while !connections.get(deep).unwrap().outgoing.is_throttled() {
-                tokio::task::yield_now().await;
-            }
-            assert!(inboxes.clients.is_empty());
-        };
-        expect_exactly(&connections, deep, WRITE_CREDIT / MIB).await;
+    let connections = &mut Connections::default();
+    let deep = writer(connections, 400, MIB).await;
+    expect_exactly(connections, deep, deep, WRITE_CREDIT / MIB).await;
 
-        connections.push(deep, FrameKind::WriteReply, 1, &0_u8, Bytes::new());
-        let neighbour = writer(&mut connections, 3, 4096).await;
-        expect_exactly(&connections, neighbour, 3).await;
-        connections.credits().renew(false);
-        expect_exactly(&connections, deep, 1).await;
+    connections.push(deep, FrameKind::WriteReply, 1, &0_u8, Bytes::new());
+    let neighbour = writer(connections, 3, 4096).await;
+    expect_exactly(connections, deep, neighbour, 3).await;
+    connections.renew_credit(false);
+    expect_exactly(connections, deep, deep, 1).await;
 
-        (0..u8::MAX).for_each(|_| connections.tick());
-        expect_exactly(&connections, deep, WRITE_CREDIT / MIB).await;
-    };
-    tokio::task::LocalSet::new().run_until(test).await;
+    (0..u8::MAX).for_each(|_| connections.tick());
+    expect_exactly(connections, deep, deep, WRITE_CREDIT / MIB).await;
+}
+
+#[tokio::test(flavor = "local")]
+async fn a_closed_connection_leaves_its_credit_and_its_turn_to_the_next() {
+    let connections = &mut Connections::default();
+    let first = writer(connections, 400, MIB).await;
+    expect_exactly(connections, first, first, WRITE_CREDIT / MIB).await;
+    let second = writer(connections, 400, MIB).await;
+    expect_exactly(connections, second, second, 0).await;
+    connections.close(first);
+    expect_exactly(connections, second, second, WRITE_CREDIT / MIB).await;
+}
+
+#[tokio::test(flavor = "local")]
+async fn a_client_that_reads_no_replies_is_read_again_when_it_has_caught_up() {
+    let connections = &mut Connections::default();
+    let (id, mut client) = connect(connections).await;
+    let reply = Bytes::from(vec![1; MIB]);
+    (0..2 * MAX_UNSENT_BYTES / MIB).for_each(|_| connections.push(id, FrameKind::ReadReply, 0, &0_u8, reply.clone()));
+    let mut request = FrameQueue::default();
+    request.push(FrameKind::Flush, 1, &0_u8, Bytes::new());
+    request.send_all(&mut client).await.unwrap();
+    tokio::task::spawn_local(async move { tokio::io::copy(&mut client, &mut tokio::io::sink()).await });
+    let incoming = poll_fn(|context| {
+        connections.collect_ready(context.waker());
+        let incoming = connections.receive(Inbox::Clients);
+        assert!(incoming.is_none() || connections.get(id).unwrap().socket.unsent_bytes() <= MAX_UNSENT_BYTES);
+        connections.flush();
+        incoming.map_or(Poll::Pending, Poll::Ready)
+    });
+    assert!(matches!(incoming.await, Incoming::Frame(..)));
 }

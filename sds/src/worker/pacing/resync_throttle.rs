@@ -9,8 +9,9 @@
 //! So while clients are busy only a few chunks are in flight ([`MAX_CHUNKS_WITH_CLIENT_IO`]), and while client
 //! requests are waiting each loop iteration starts at most one chunk.
 
-use std::{collections::HashMap, time::Duration};
+use std::time::Duration;
 
+use pflex_common::fast_map::FastMap;
 use pflex_erasure::WorkingSpace;
 use pflex_proto::{
     ids::PgId,
@@ -44,13 +45,13 @@ pub(crate) struct ResyncThrottle {
     /// The pool is coded, so the device keeps a seal reserve.
     is_coded: bool,
     /// PGs that have a chunk to resync and wait for a permit to copy it, each with its number of in-sync replicas.
-    waiting: HashMap<PgId, usize>,
+    waiting: FastMap<PgId, usize>,
     /// When a PG with one replica left last got a permit that no limit restricted.
     rescued_at: Option<Time>,
     /// The PG that got the last resync permit, for round-robin order.
     last: PgId,
     /// The number of chunks being resynced, for each PG that has any.
-    syncing: HashMap<PgId, usize>,
+    syncing: FastMap<PgId, usize>,
     in_flight: usize,
     /// The balance of the resync rate limit's token bucket, in bytes; negative when in debt.
     credit: f64,

@@ -6,6 +6,7 @@ use std::{collections::HashMap, sync::atomic::Ordering, time::Duration};
 
 use bytes::{Bytes, BytesMut};
 use pflex_common::{
+    fast_map::FastMap,
     frame_io::{Frame, FrameQueue, FrameReader},
     net::{
         Endpoint, TlsContext,
@@ -30,7 +31,7 @@ use crate::{
         context::{commands::Report, env::Env},
         network::{
             connection_table::{Connections, RemoteEnd},
-            connection_tasks::copied_if_small,
+            socket::copied_if_small,
             wire,
         },
         pacing::resync_throttle::ResyncThrottle,
@@ -77,8 +78,8 @@ pub(crate) struct Links {
     dialing: Dialing,
     dialing_targets: Dialing,
     targets: HashMap<DeviceId, ConnectionId>,
-    replication: HashMap<DeviceId, (Member, ConnectionId)>,
-    leases: HashMap<DeviceId, (Member, ConnectionId)>,
+    replication: FastMap<DeviceId, (Member, ConnectionId)>,
+    leases: FastMap<DeviceId, (Member, ConnectionId)>,
     /// In the simulator, messages to other replicas are collected here instead of being sent.
     #[cfg(test)]
     pub(crate) tap: Option<Vec<Message<Payload>>>,
@@ -95,8 +96,8 @@ impl Links {
             dialing: HashMap::new(),
             dialing_targets: HashMap::new(),
             targets: HashMap::new(),
-            replication: HashMap::new(),
-            leases: HashMap::new(),
+            replication: FastMap::default(),
+            leases: FastMap::default(),
             #[cfg(test)]
             tap: None,
         };

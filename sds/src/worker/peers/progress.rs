@@ -45,8 +45,6 @@ pub(crate) struct ProgressReports {
 struct LinkReports {
     peer: LinkProgress,
     is_peer_working: bool,
-    /// Input has arrived since the event loop stopped taking frames.
-    is_in_inbox: bool,
     /// When input last arrived, or waited for this device.
     heard_at: Time,
     /// The peer's `sent_at` values, each with the newest change that preceded it here.
@@ -81,11 +79,10 @@ impl ProgressReports {
         self.links.retain(|id, _| connections.get(*id).is_some());
         let mut progress = PeerProgress::default();
         for (member, id) in links.replication_links() {
-            let Some(tasks) = connections.get(id).map(|connection| &connection.outgoing) else { continue };
+            let Some(connection) = connections.get_mut(id) else { continue };
             let link = self.links.entry(id).or_default();
-            let has_received = tasks.take_received();
-            link.is_in_inbox = is_inbox_blocked && (link.is_in_inbox || has_received);
-            link.observe(now, has_received, was_paused || tasks.is_throttled() || is_held(id) || link.is_in_inbox);
+            let is_unread = connection.socket.is_throttled() || (is_inbox_blocked && connection.is_readable());
+            link.observe(now, connection.socket.take_received(), was_paused || is_unread || is_held(id));
             progress.0.insert(member, link.peer);
             if is_due {
                 let report = LinkReport {

@@ -5,7 +5,7 @@ use std::{
     sync::Arc,
 };
 
-use pflex_common::map::ClusterMap;
+use pflex_common::{fast_map::FastMap, map::ClusterMap};
 use pflex_proto::{
     ids::{Member, PgId, VolatilityId, VolumeId},
     pg_config::PgConfig,
@@ -21,7 +21,7 @@ use crate::{
 /// The replication state machines ("cores") of all PGs on one device, with the state that they share.
 pub(crate) struct PgTable {
     own: Member,
-    replicas: HashMap<PgId, LocalReplica>,
+    replicas: FastMap<PgId, LocalReplica>,
     /// What the store recovered of each PG whose replication state machine has not been created yet.
     recovered: HashMap<PgId, PgReport>,
     leases: Leases,
@@ -34,7 +34,7 @@ impl PgTable {
     pub(crate) fn new(own: Member, opened_at: Time, recovered: Vec<PgReport>) -> Self {
         Self {
             own,
-            replicas: HashMap::new(),
+            replicas: FastMap::default(),
             recovered: recovered.into_iter().map(|report| (report.pg, report)).collect(),
             leases: Leases::new(own, opened_at),
             trees: Arc::default(),

@@ -1,9 +1,11 @@
 //! A real data thread on an in-memory device, for tests of code that uses its handle.
 
+mod allocations;
 mod coded_pool;
 mod grants;
 mod large_pg;
 mod layers;
+pub(super) mod loopback;
 pub(super) mod many_chunks;
 pub(super) mod paged_device;
 pub(super) mod power_loss;

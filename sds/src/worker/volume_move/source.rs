@@ -28,7 +28,7 @@ use crate::{
     worker::{
         context::env::Env,
         io::{heads::HeadLayers, requests::is_zeros},
-        network::{connection_table::Connections, connection_tasks::MAX_UNSENT_BYTES},
+        network::{connection_table::Connections, socket::MAX_UNSENT_BYTES},
         peers::links::Links,
         pg::table::PgTable,
         volume_move::{MoveContext, VolumeMoves},
@@ -191,7 +191,7 @@ impl VolumeMoves {
         let copy = CopyRequest { pg, epoch, chunk, offset: extent.offset, length: extent.length, checksums, executed };
         connections.push(link, FrameKind::Copy, request.0, &copy, payload);
         // Unacknowledged blocks are resent, and would pile up if the move's target has stopped reading.
-        if connections.get(link).is_some_and(|link| link.outgoing.unsent_bytes() > MAX_UNSENT_BYTES) {
+        if connections.get(link).is_some_and(|link| link.socket.unsent_bytes() > MAX_UNSENT_BYTES) {
             links.close_target(connections, link);
         }
     }

@@ -26,7 +26,7 @@ use crate::{
             requests::{MoveAdmission, RequestContext, Requests},
             trace_spans::RequestSpan,
         },
-        network::connection_tasks::copied_if_small,
+        network::socket::copied_if_small,
         pg::table::PgTable,
         volume_move::VolumeMoves,
     },

@@ -17,13 +17,16 @@ use pflex_proto::{
     codec::CodecError,
     ids::{ChunkId, PgId},
 };
+use slab::Slab;
 
 use super::{ChunkSummary, cache, saved_index};
 use crate::{
     MetaTable, Store,
     chunk::{Chunk, Stable, row_key},
+    device::{ReadKind, ReadTag, Started},
     error::{MetaError, RowError},
-    meta::RowResult,
+    meta::{RowResult, device_db::RowPlace},
+    small_reads::Data,
     write_pipeline::Event,
 };
 
@@ -80,12 +83,20 @@ pub(crate) struct Pager {
     pub(crate) has_progress: bool,
     /// A request has missed the cache since the store was last polled.
     pub(crate) has_missed: bool,
+    /// The device has an `io_uring`, through which a self-contained one reads the rows that requests wait for.
+    pub(crate) has_ring: bool,
+    /// The reads in that ring, each with its serial number.
+    in_ring: Slab<(ChunkId, u64, RowPlace)>,
     pub(crate) hits: u64,
     pub(crate) misses: u64,
     pub(crate) blocking_loads: AtomicU64,
 }
 
 impl Pager {
+    pub(crate) fn is_loading(&self, id: ChunkId) -> bool {
+        self.loads.contains_key(&id)
+    }
+
     pub(super) fn forget(&mut self, id: ChunkId) -> Option<Load> {
         let load = self.loads.remove(&id)?;
         if let Some(bytes) = load.read_ahead_bytes {
@@ -110,6 +121,9 @@ impl Store {
         self.pager.misses += 1;
         if self.is_loading(id) {
             return false;
+        }
+        if let Some(is_cached) = self.load_through_ring(id) {
+            return is_cached;
         }
         // One read from the page cache is cheaper than waking a thread for it. Several would delay other requests.
         let is_alone = !std::mem::replace(&mut self.pager.has_missed, true) && self.pager.loads.is_empty();
@@ -136,7 +150,7 @@ impl Store {
 
     /// Whether a chunk's row is being read. [`Self::poll_durable`] returns ready when such a read ends.
     pub fn is_loading(&self, id: ChunkId) -> bool {
-        self.pager.loads.contains_key(&id) && self.poison().is_none()
+        self.pager.is_loading(id) && self.poison().is_none()
     }
 
     /// Whether rows are being read for background work.
@@ -196,6 +210,38 @@ impl Store {
         planted!(AcceptStaleRow => return self.chunks.cache.insert(id, chunk, true));
         self.pager.forget(id);
         self.chunks.cache.insert(id, chunk, true);
+    }
+
+    /// Starts to read a row without a thread. Returns whether it has finished already, or `None` if it cannot start.
+    fn load_through_ring(&mut self, id: ChunkId) -> Option<bool> {
+        let own = self.databases.own.as_ref().filter(|_| self.pager.has_ring && self.superblock.self_contained)?;
+        let place = own.place_of(MetaTable::Chunks, &row_key(id))?;
+        let ((offset, length), pager) = (place.blocks(), &mut self.pager);
+        let started = self.device.start_read(offset, length, ReadTag::new(ReadKind::Row, pager.in_ring.vacant_key()));
+        if matches!(started, Started::Refused) {
+            return None;
+        }
+        pager.last_serial += 1;
+        pager.loads.insert(id, Load { serial: pager.last_serial, read_ahead_bytes: None });
+        let key = pager.in_ring.insert((id, pager.last_serial, place));
+        if let Started::Cached(blocks) = started {
+            self.on_row_read(key, Some(Ok(blocks)));
+        }
+        Some(!self.is_loading(id))
+    }
+
+    /// Takes a row from the ring. A thread repeats a read that has failed, because only the database can tell a damaged
+    /// row from one that has moved.
+    pub(crate) fn on_row_read(&mut self, key: usize, blocks: Data) {
+        let (id, serial, place) = self.pager.in_ring.remove(key);
+        let (blocks, own) = (blocks.and_then(Result::ok), self.databases.own.as_ref());
+        if let Some(row) = own.zip(blocks.as_ref()).and_then(|(own, blocks)| own.row_at(&place, blocks)) {
+            if self.poison().is_none() && self.receive_row(id, serial, Ok(Some(Stable::decode_row(row)))) {
+                self.chunks.cache.keep_arrived(id);
+            }
+        } else if self.pager.loads.get(&id).is_some_and(|load| load.serial == serial) && self.start_load(id, None) {
+            self.pager.has_progress = true;
+        }
     }
 
     /// Starts an asynchronous read. Returns `true` if it has finished already.

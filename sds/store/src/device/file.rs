@@ -7,7 +7,7 @@
 //!
 //! Durable writes use O_DIRECT and O_DSYNC where the file system supports them (50 us instead of 58 us for a buffered
 //! write and fdatasync, and no page cache used). Most data IO bypasses the cache too (`direct_io`,
-//! `uring_reads`). Durable and buffered writes never touch the same bytes.
+//! `uring`). Durable and buffered writes never touch the same bytes.
 
 use std::{
     fs::{File, OpenOptions},
@@ -32,10 +32,10 @@ use rustix::{
 use super::{
     AlignedBuffer, Completion, Device, DeviceError, DiskLayout, Done, Op, OpKind, Outcome, detect_thin_provisioning,
     direct_io::DirectIo,
-    raw_disk_claim::{ClaimedDisk, is_block_device},
+    raw_disk_claim::{ClaimedDisk, is_block_device, wait_for_release},
     thread_pool::{IoThreadPool, Job},
     total_len,
-    uring_reads::UringDevice,
+    uring::{self, UringDevice},
 };
 
 /// Threads in a device's read pool: enough to keep a solid-state disk's queue busy.
@@ -132,9 +132,12 @@ impl FileDevice {
         self.files.direct
     }
 
-    /// Returns further descriptors of the data file, for buffered and for direct IO. They do not hold the file's lock.
-    pub(super) fn data_files(&self) -> io::Result<(File, Option<File>)> {
-        Ok((self.files.data.try_clone()?, self.files.uncached.descriptor()?))
+    /// Returns the descriptors for an `io_uring`. Those for reads do not hold the device's lock, and the journal's does.
+    pub(super) fn ring_files(&self) -> io::Result<uring::Files> {
+        let Files { data, uncached, durable_front, disk, .. } = &*self.files;
+        let journal = durable_front.as_ref().or_else(|| disk.as_ref().map(ClaimedDisk::descriptor));
+        let journal = journal.map(File::try_clone).transpose()?;
+        Ok(uring::Files { cached: data.try_clone()?, direct: uncached.descriptor()?, journal })
     }
 
     /// Queues a sync. Evicts cached ranges after the completion, so that no acknowledgement waits for the eviction.
@@ -256,9 +259,10 @@ impl Files {
         if let Some(path) = &config.journal_path {
             let mut file = OpenOptions::new().read(true).write(true).open(path)?;
             keep_access_time(&file);
-            lock(&file)?;
-            front_bytes = file.seek(SeekFrom::End(0))?;
             let (durable, front_direct) = open_durable(path)?;
+            // The data file is free, so whoever holds this lock was killed, and its last journal write is ending.
+            wait_for_release(|| lock(&durable))?;
+            front_bytes = file.seek(SeekFrom::End(0))?;
             (front, durable_front, direct) = (Some(file), Some(durable), front_direct);
         }
         // A killed process may have left writes in the page cache or the disk's cache. Make them durable, because later

@@ -3,10 +3,9 @@
 //! Together they distinguish a slow disk from a hung one. Non-blocking reads from the page cache are not counted.
 
 use std::{
-    collections::BTreeMap,
     io,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
     task::Context,
@@ -14,8 +13,9 @@ use std::{
 };
 
 use pflex_common::{clock::MonotonicTime, telemetry::latency_histogram::Histogram};
+use slab::Slab;
 
-use super::{Completion, Device, DiskLayout, Op, OpKind};
+use super::{AlignedBuffer, Completion, Device, DiskLayout, FinishedRead, Op, OpKind, ReadTag, Started};
 
 /// A device's latency statistics. Latencies run from submission to completion.
 #[derive(Debug, Default)]
@@ -31,23 +31,25 @@ pub struct LatencyMeter {
     completed: AtomicU64,
     /// The total latency of the device's completed foreground IO operations, in microseconds.
     spent_us: AtomicU64,
-    next: AtomicU64,
-    in_flight: Mutex<BTreeMap<u64, MonotonicTime>>,
+    /// When each foreground operation in flight began. Background operations do not indicate a hung disk.
+    in_flight: Mutex<Slab<MonotonicTime>>,
 }
 
 impl LatencyMeter {
-    /// Starts timing an operation. Background operations are not tracked, because they do not indicate a hung disk.
-    fn begin(&self, kind: OpKind, now: MonotonicTime) -> u64 {
-        let number = self.next.fetch_add(1, Relaxed);
-        if kind.is_foreground() {
-            self.in_flight.lock().unwrap_or_else(PoisonError::into_inner).insert(number, now);
+    /// Returns a completion that times the operation.
+    fn timed(self: &Arc<Self>, kind: OpKind, done: Completion) -> Completion {
+        if !kind.is_foreground() {
+            return done;
         }
-        number
+        let (meter, timer) = (Arc::clone(self), self.in_flight().insert(MonotonicTime::now()));
+        Box::new(move |outcome| {
+            meter.end(timer, kind, MonotonicTime::now());
+            done(outcome);
+        })
     }
 
-    fn end(&self, number: u64, kind: OpKind, now: MonotonicTime) {
-        let begun = self.in_flight.lock().unwrap_or_else(PoisonError::into_inner).remove(&number);
-        let took = begun.map(|begun| now.since(begun)).unwrap_or_default();
+    fn end(&self, timer: usize, kind: OpKind, now: MonotonicTime) {
+        let took = now.since(self.in_flight().remove(timer));
         match kind {
             OpKind::Read => self.reads.record(took),
             OpKind::Write => self.writes.record(took),
@@ -55,11 +57,12 @@ impl LatencyMeter {
             OpKind::Sync => self.syncs.record(took),
             OpKind::Allocate | OpKind::Discard => {}
         }
-        if !kind.is_foreground() {
-            return;
-        }
         self.completed.fetch_add(1, Relaxed);
         self.spent_us.fetch_add(u64::try_from(took.as_micros()).unwrap_or(u64::MAX), Relaxed);
+    }
+
+    fn in_flight(&self) -> MutexGuard<'_, Slab<MonotonicTime>> {
+        self.in_flight.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the number of completed foreground operations, failed or not, and their total latency in microseconds.
@@ -69,8 +72,7 @@ impl LatencyMeter {
 
     /// Returns the age of the device's oldest foreground IO in flight, which reveals a hung disk.
     pub fn oldest_in_flight(&self, now: MonotonicTime) -> Option<Duration> {
-        let in_flight = self.in_flight.lock().unwrap_or_else(PoisonError::into_inner);
-        in_flight.first_key_value().map(|(_, begun)| now.since(*begun))
+        self.in_flight().iter().map(|(_, begun)| now.since(*begun)).max()
     }
 }
 
@@ -106,14 +108,21 @@ impl Device for TimedDevice {
     }
 
     fn submit(&self, op: Op, done: Completion) {
-        let kind = op.kind();
-        let number = self.meter.begin(kind, MonotonicTime::now());
-        let meter = Arc::clone(&self.meter);
-        let timed = move |outcome| {
-            meter.end(number, kind, MonotonicTime::now());
-            done(outcome);
-        };
-        self.inner.submit(op, Box::new(timed));
+        let done = self.meter.timed(op.kind(), done);
+        self.inner.submit(op, done);
+    }
+
+    fn start_read(&self, offset: u64, length: usize, tag: ReadTag) -> Started {
+        let timer = self.meter.in_flight().insert(MonotonicTime::now());
+        let started = self.inner.start_read(offset, length, ReadTag { timer: timer as u32, ..tag });
+        if !matches!(started, Started::Queued) {
+            self.meter.in_flight().remove(timer);
+        }
+        started
+    }
+
+    fn write_journal(&self, offset: u64, data: AlignedBuffer, done: Completion) {
+        self.inner.write_journal(offset, data, self.meter.timed(OpKind::WriteDurable, done));
     }
 
     fn try_read(&self, offset: u64, buffer: &mut [u8]) -> bool {
@@ -124,8 +133,13 @@ impl Device for TimedDevice {
         self.inner.evict_after_sync(offset, length);
     }
 
-    fn poll_reads(&self, context: &mut Context<'_>) {
-        self.inner.poll_reads(context);
+    fn poll_ring(&self, context: &mut Context<'_>, finished: &mut Vec<FinishedRead>) {
+        let earlier = finished.len();
+        self.inner.poll_ring(context, finished);
+        let mut now = None;
+        for (tag, _) in &finished[earlier..] {
+            self.meter.end(tag.timer as usize, OpKind::Read, *now.get_or_insert_with(MonotonicTime::now));
+        }
     }
 
     fn with_uring(self: Arc<Self>) -> io::Result<Arc<dyn Device>> {

@@ -3,8 +3,8 @@
 //! This is the interface between the store (one thread, never blocking) and disks. Three implementations pass one suite
 //! (`conformance`): [`FileDevice`] on files and raw block devices, `MemoryDevice`, whose crashes lose and tear
 //! unsynced writes, and `FaultyDevice`, which wraps either and injects faults. [`TimedDevice`] measures the latency
-//! of any of them. Thread pools do the file IO, except for the small reads that a data thread sends through its `io_uring`
-//! ([`Device::with_uring`]).
+//! of any of them. Thread pools do the file IO, except for the small reads and journal writes that a data thread
+//! sends through its `io_uring` ([`Device::with_uring`]).
 //!
 //! **Architecture Invariant:** this module does not interpret the store's bytes, and does not retry IO that a disk has
 //! failed.
@@ -23,7 +23,7 @@ pub mod smart;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 pub(crate) mod thread_pool;
-mod uring_reads;
+mod uring;
 
 use std::{
     io,
@@ -238,6 +238,49 @@ pub type Outcome = Result<Done, DeviceError>;
 /// forward the outcome.
 pub type Completion = Box<dyn FnOnce(Outcome) + Send>;
 
+/// What a read of [`Device::start_read`] is for. Each kind has its own share of hits in the page cache.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ReadKind {
+    /// Blocks of a chunk.
+    Data,
+    /// A chunk's row in the device's database.
+    Row,
+}
+
+/// Identifies a read that has no callback.
+#[derive(Clone, Copy, Debug)]
+pub struct ReadTag {
+    /// What the read is for.
+    pub kind: ReadKind,
+    key: u32,
+    /// The read's entry in the [`LatencyMeter`].
+    timer: u32,
+}
+
+impl ReadTag {
+    pub(crate) const fn new(kind: ReadKind, key: usize) -> Self {
+        Self { kind, key: key as u32, timer: 0 }
+    }
+
+    pub(crate) const fn key(self) -> usize {
+        self.key as usize
+    }
+}
+
+/// The answer of [`Device::start_read`].
+#[derive(Debug)]
+pub enum Started {
+    /// The outcome will come from [`Device::poll_ring`].
+    Queued,
+    /// The page cache had the data.
+    Cached(Bytes),
+    /// The caller must use [`Device::submit`].
+    Refused,
+}
+
+/// The outcome of a read of [`Device::start_read`]. It is `None` if the ring has failed, and not the disk.
+pub type FinishedRead = (ReadTag, Option<Result<Bytes, DeviceError>>);
+
 /// An asynchronous block device: the caller submits operations and gets a callback for each.
 pub trait Device: Send + Sync + 'static {
     /// Returns the block device's size in bytes.
@@ -286,11 +329,21 @@ pub trait Device: Send + Sync + 'static {
     /// Hints that this range will not be read soon, so it may leave the page cache after the next [`Op::Sync`].
     fn evict_after_sync(&self, _offset: u64, _length: u64) {}
 
-    /// Starts and completes the reads of a handle from [`Self::with_uring`]. The task is woken when more complete.
-    fn poll_reads(&self, _context: &mut Context<'_>) {}
+    /// Starts a small read of whole blocks without a callback, if the device has a ring with room.
+    fn start_read(&self, _offset: u64, _length: usize, _tag: ReadTag) -> Started {
+        Started::Refused
+    }
 
-    /// Returns a second handle that does small reads through `io_uring`. They advance only in [`Self::poll_reads`] on
-    /// the calling thread, which must therefore never block on a read of this handle, as [`read_blocking`] does.
+    /// Starts an [`Op::WriteDurable`] for a caller that polls the ring, and has no other such write in flight.
+    fn write_journal(&self, offset: u64, data: AlignedBuffer, done: Completion) {
+        self.submit(Op::WriteDurable { offset, data }, done);
+    }
+
+    /// Starts and completes the IO of a handle from [`Self::with_uring`]. The task is woken when more completes.
+    fn poll_ring(&self, _context: &mut Context<'_>, _finished: &mut Vec<FinishedRead>) {}
+
+    /// Returns a second handle that does small reads and journal writes through `io_uring`. They advance only in
+    /// [`Self::poll_ring`] on the calling thread, which must therefore never block on a read of this handle.
     ///
     /// # Errors
     /// If the device or the kernel does not support it. The original handle keeps working either way.

@@ -19,7 +19,7 @@ use rustix::{
 };
 
 /// Retries of the exclusive open: udev rereading a partition table, and scans by md or multipath, hold a disk
-/// exclusively for a moment.
+/// exclusively for a moment. So does the last journal write of a killed server.
 const CLAIM_RETRIES: u32 = 60;
 const CLAIM_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// The ioctl that discards a range of a block device, from `linux/fs.h`.
@@ -37,8 +37,7 @@ pub struct DiskLayout {
 /// A block device that this process holds exclusively (`O_EXCL`) until the value is dropped.
 #[derive(Debug)]
 pub(super) struct ClaimedDisk {
-    /// The descriptor that holds the disk exclusively. Never given to an `io_uring`, where a read would keep the claim
-    /// alive after the process is killed.
+    /// The descriptor that holds the disk exclusively. Its writes are direct and durable.
     file: File,
     pub(super) layout: DiskLayout,
 }
@@ -46,17 +45,17 @@ pub(super) struct ClaimedDisk {
 impl ClaimedDisk {
     /// Opens a raw disk exclusively. Fails with `WouldBlock` if the disk is still in use after three seconds.
     pub(super) fn claim(path: &Path) -> io::Result<Self> {
-        for _ in 0..CLAIM_RETRIES {
-            match Self::try_claim(path) {
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => std::thread::sleep(CLAIM_RETRY_INTERVAL),
-                result => return result,
-            }
-        }
-        Self::try_claim(path)
+        wait_for_release(|| Self::try_claim(path))
+    }
+
+    /// Returns the descriptor that holds the claim. IO in flight on it keeps the claim after the process is killed.
+    pub(super) const fn descriptor(&self) -> &File {
+        &self.file
     }
 
     fn try_claim(path: &Path) -> io::Result<Self> {
-        let file = match OpenOptions::new().write(true).custom_flags(libc::O_EXCL).open(path) {
+        let flags = libc::O_EXCL | libc::O_DSYNC | libc::O_DIRECT;
+        let file = match OpenOptions::new().write(true).custom_flags(flags).open(path) {
             Err(error) if error.kind() == io::ErrorKind::ResourceBusy => return Err(io::ErrorKind::WouldBlock.into()),
             result => result?,
         };
@@ -74,6 +73,17 @@ impl ClaimedDisk {
         // SAFETY: BLKDISCARD reads two `u64`, offset and length in bytes, through its pointer, and writes no memory.
         unsafe { ioctl(&self.file, Setter::<BLKDISCARD, [u64; 2]>::new([offset, length])) }
     }
+}
+
+/// Repeats `acquire` for three seconds while it fails with `WouldBlock`.
+pub(super) fn wait_for_release<T>(acquire: impl Fn() -> io::Result<T>) -> io::Result<T> {
+    for _ in 0..CLAIM_RETRIES {
+        match acquire() {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => std::thread::sleep(CLAIM_RETRY_INTERVAL),
+            result => return result,
+        }
+    }
+    acquire()
 }
 
 /// Returns whether the path, or the target of a symbolic link there, is a block device.

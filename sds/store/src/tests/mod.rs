@@ -20,6 +20,7 @@ mod rocksdb_power_loss;
 mod rollback_detection;
 mod saved_index;
 mod self_contained;
+mod small_reads;
 mod snapshot_crash_simulation;
 mod snapshot_free_space;
 mod snapshot_layers;
@@ -78,6 +79,7 @@ pub(super) enum Bug {
     ListPendingShards,
     ForgetCodedBase,
     GrowBeforeSync,
+    UnpinnedSmallRead,
 }
 
 /// Paths of large writes, which the simulations must be shown to reach.

@@ -11,11 +11,12 @@
 mod session;
 mod timeouts;
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use pflex_common::fast_map::FastMap;
+use pflex_common::socket_io::Output;
 use pflex_common::telemetry::trace::Context;
 use pflex_proto::auth::io_token::SessionKey;
 use pflex_proto::codec::Wire;
@@ -33,10 +34,7 @@ use tracing::debug;
 
 use self::session::{ActiveSession, PendingOpen, Session};
 use super::{AttemptError, CandidateQuery, DeviceReply, Operation, Submission, window::Window};
-use crate::{
-    engine::{Generations, VolumeAuth, pg_routing_table::Routes},
-    socket_read_and_writev::Output,
-};
+use crate::engine::{Generations, VolumeAuth, pg_routing_table::Routes};
 
 /// Delay before offering a device a renewed IO token again after a temporary refusal. Devices reach a new MDM leader
 /// within a few seconds, and the old token is valid for another 45 s.
@@ -80,8 +78,8 @@ pub(super) struct LinkState {
     generations: Arc<Generations>,
     request_timeout: Duration,
     next_request_id: u64,
-    sent: HashMap<u64, SentRequest>,
-    sessions: HashMap<VolumeId, Session>,
+    sent: FastMap<u64, SentRequest>,
+    sessions: FastMap<VolumeId, Session>,
     window: Window,
     progress: timeouts::Progress,
     scratch: Vec<u8>,
@@ -107,8 +105,8 @@ impl LinkState {
             generations,
             request_timeout,
             next_request_id: 1,
-            sent: HashMap::new(),
-            sessions: HashMap::new(),
+            sent: FastMap::default(),
+            sessions: FastMap::default(),
             window: Window::default(),
             progress: timeouts::Progress::default(),
             scratch: Vec::with_capacity(512),
@@ -343,9 +341,8 @@ impl LinkState {
             if input.len() < frame_len {
                 return Ok(frame_len);
             }
-            let mut frame = input.split_to(frame_len).freeze();
-            let payload = frame.split_off(HEADER_SIZE + header.body_len as usize);
-            self.handle_frame(&header, &frame[HEADER_SIZE..], payload, now)?;
+            let (frame, payload_at) = (input.split_to(frame_len).freeze(), HEADER_SIZE + header.body_len as usize);
+            self.handle_frame(&header, &frame[HEADER_SIZE..payload_at], frame.slice(payload_at..), now)?;
         }
     }
 

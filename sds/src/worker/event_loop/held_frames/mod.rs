@@ -24,7 +24,7 @@ pub(super) use self::needed_chunk::needed_chunk;
 use crate::{
     io_authorization::ConnectionId,
     store::{Store, views::Reads},
-    worker::network::connection_tasks::Incoming,
+    worker::network::socket::Incoming,
 };
 
 /// The event loop stops receiving from an inbox while this many of its frames are held. That is enough to keep all

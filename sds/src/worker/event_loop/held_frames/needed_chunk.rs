@@ -10,7 +10,7 @@ use pflex_proto::{
     ids::{ChunkId, Epoch, LayerId, PgId, SessionId},
 };
 
-use crate::worker::network::{connection_table::RemoteEnd, connection_tasks::io_header, wire};
+use crate::worker::network::{connection_table::RemoteEnd, socket::io_header, wire};
 
 /// Returns the chunk stack that handling `frame` will read or change. A client without an open session causes no read.
 /// One with a session can cause one read of a row per frame before its token is checked.
@@ -49,7 +49,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::worker::event_loop::held_frames::tests::{PEER, write_request};
+    use crate::worker::testing::loopback::{PEER, write_request};
 
     const CLIENT: RemoteEnd = RemoteEnd::Sdc { sdc: SdcId(1), process: ProcessId::from_bytes([1; 16]) };
     const STACK: ChunkId = ChunkId { vtree: VtreeId(7), layer: LayerId(0), index: ChunkIndex(9) };

@@ -13,9 +13,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use pflex_proto::{
     codec::{CodecError, Reader, Wire},
+    data::BlockSums,
     ids::{Epoch, LayerId, Member, OperationId, PgId},
     layer_tree::Tree,
-    sizes_and_chunk_to_pg::BLOCKS_PER_CHUNK,
 };
 
 pub(in crate::worker) use self::{peek::peek_chunk, snapshot_layer_fields::LastTrees};
@@ -175,7 +175,7 @@ impl Encoder<'_> {
 
     fn payload(&mut self, payload: &Payload) {
         let length = u32::try_from(payload.data.len()).expect("a payload is one chunk at most");
-        self.put(&length).put(&payload.checksums.to_vec());
+        self.put(&length).put(&payload.checksums);
         self.pieces.push(payload.data.clone());
     }
 
@@ -388,7 +388,7 @@ impl Decoder<'_> {
 
     fn piece(&mut self) -> Result<Payload, CodecError> {
         let length = self.get::<u32>()? as usize;
-        let checksums: Vec<u32> = self.body.list(BLOCKS_PER_CHUNK as usize)?;
+        let checksums: BlockSums = self.get()?;
         if length > self.payload.len() {
             return Err(CodecError::Truncated { at: self.payload.len(), missing: length - self.payload.len() });
         }

@@ -145,7 +145,7 @@ impl Area {
 
     /// Maps an address to the device. An address beyond the area maps beyond the device, so that the IO fails and
     /// cannot touch a chunk's data.
-    fn offset(&self, address: u64) -> u64 {
+    pub(super) fn offset(&self, address: u64) -> u64 {
         let nth = (address / UNIT) as usize;
         let table = self.table.read().unwrap_or_else(PoisonError::into_inner);
         let unit = table.get(nth + nth / (PAGE_ENTRIES - 1));

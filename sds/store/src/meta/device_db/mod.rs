@@ -33,6 +33,7 @@ use std::sync::{
 use pflex_proto::ids::DeviceUuid;
 
 pub use self::catalog::DeviceCatalog;
+pub(crate) use self::reader::RowPlace;
 use self::{
     anchor::Anchor,
     area::{Area, SEGMENT},

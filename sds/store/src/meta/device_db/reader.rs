@@ -8,11 +8,12 @@
 use std::thread;
 
 use super::{
-    Shared, heap,
+    DeviceDb, Shared, heap,
     key::{Key, Location},
     tables::{self, Tables},
 };
 use crate::{
+    device::ALIGNMENT,
     error::MetaError,
     meta::{RowResult, Table},
 };
@@ -22,6 +23,43 @@ const CONCURRENT_READS: usize = 16;
 
 /// Where a part of a row is, and the generation of that segment.
 pub(super) type Part = (Location, u32);
+
+/// Where a row of one part is on the device, for a caller that reads it by itself.
+#[derive(Debug)]
+pub(crate) struct RowPlace {
+    key: Key,
+    part: Part,
+    offset: u64,
+}
+
+impl RowPlace {
+    /// Returns the offset and the length of the device's blocks that hold the row.
+    pub(crate) const fn blocks(&self) -> (u64, usize) {
+        (self.offset - self.start() as u64, (self.start() + self.part.0.bytes()).next_multiple_of(ALIGNMENT))
+    }
+
+    const fn start(&self) -> usize {
+        (self.offset % ALIGNMENT as u64) as usize
+    }
+}
+
+impl DeviceDb {
+    /// Finds a row without waiting for a commit. `None` if only [`Shared::get`] can read it now.
+    pub(crate) fn place_of(&self, table: Table, key: &[u8]) -> Option<RowPlace> {
+        let (key, area) = (Key::new(table, key)?, &self.shared.area);
+        let tables = self.shared.tables.try_read().ok()?;
+        let at = tables.directory.get(key).filter(|at| !at.has_more())?;
+        Some(RowPlace { key, part: (at, area.generation(at.address())), offset: area.offset(at.address()) })
+    }
+
+    /// Returns the row in the blocks that were read from `place`, unless it is damaged or may have been overwritten.
+    pub(crate) fn row_at<'a>(&self, place: &RowPlace, blocks: &'a [u8]) -> Option<&'a [u8]> {
+        let (at, generation) = place.part;
+        let record = blocks.get(place.start()..place.start() + at.bytes())?;
+        heap::value_of(self.shared.salt, place.key, record)
+            .filter(|_| self.shared.area.generation(at.address()) == generation)
+    }
+}
 
 impl Shared {
     pub(super) fn get(&self, table: Table, key: &[u8]) -> RowResult {

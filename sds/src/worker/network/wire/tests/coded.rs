@@ -124,11 +124,11 @@ fn coded_blocks_are_never_stored_as_zeros() {
     assert!(block_run_to_store_run(run(3)).is_none());
 }
 
-/// Every write of a replicated pool is moved through these.
+/// Every write of a replicated pool is moved through these. A small one has its checksums inline.
 #[test]
 fn coding_does_not_enlarge_the_hot_types() {
     let write = size_of::<OrderedWrite<Payload>>();
-    assert!(write <= 176, "a write has {write} bytes");
+    assert!(write <= 184, "a write has {write} bytes");
     assert_eq!(size_of::<Body<Payload>>(), write + 24);
     let message = size_of::<Message<Payload>>();
     assert_eq!([size_of::<Event<Payload>>(), size_of::<Effect<Payload>>()], [message; 2]);

@@ -2,6 +2,7 @@
 
 use std::{fs::File, future::poll_fn, io::Write as _, os::fd::OwnedFd, pin::pin, task::Waker, thread, time::Duration};
 
+use bytes::BytesMut;
 use tempfile::TempDir;
 use tokio::{sync::oneshot, task::spawn_blocking};
 
@@ -38,14 +39,14 @@ fn submit(device: &dyn Device, op: Op) -> oneshot::Receiver<(Outcome, bool)> {
 }
 
 fn first_byte(done: Completion) -> Read {
-    Read { offset: FRONT, file_offset: 0, length: 1, is_direct: false, done }
+    Read { offset: FRONT, file_offset: 0, length: 1, is_direct: false, owner: Owner::Callback(done) }
 }
 
 /// Awaits `future` in a task that polls the device, as the event loop does.
 async fn drive<T>(device: &dyn Device, future: impl Future<Output = T>) -> T {
     let mut future = pin!(future);
     poll_fn(|context| {
-        device.poll_reads(context);
+        device.poll_ring(context, &mut Vec::new());
         future.as_mut().poll(context)
     })
     .await
@@ -126,16 +127,17 @@ async fn a_short_read_fails() {
 
 #[tokio::test]
 async fn a_read_is_retried_after_a_uring_error_but_not_after_a_disk_error() {
+    if kernel_refuses() {
+        return;
+    }
     let (_directory, _, threads) = files();
+    let device = UringDevice::new(threads).unwrap();
     let error = |number| Err(io::Error::from_raw_os_error(number));
-    for (result, succeeds) in [
-        (Ok(BytesMut::new()), true),
-        (error(libc::ECANCELED), true),
-        (error(libc::EINVAL), true),
-        (error(libc::EIO), false),
-    ] {
+    for (result, succeeds) in
+        [(Ok(0), true), (error(libc::ECANCELED), true), (error(libc::EINVAL), true), (error(libc::EIO), false)]
+    {
         let (done, outcome) = completion();
-        finish(first_byte(done), result, &threads);
+        device.finish(Job::Read(first_byte(done), BytesMut::new()), result, &mut Vec::new());
         match outcome.await.unwrap().0 {
             Ok(done) => assert!(succeeds && matches!(done, Done::Read(bytes) if bytes[..] == [0])),
             Err(error) => assert!(!succeeds, "{error}"),
@@ -149,8 +151,9 @@ async fn a_dropped_queue_waits_for_the_kernel_to_finish_with_its_buffers() {
         return;
     }
     let (reader, mut writer) = io::pipe().unwrap();
-    let (mut queue, (done, mut outcome)) = (Queue::new(OwnedFd::from(reader).into(), None).unwrap(), completion());
-    queue.push(first_byte(done));
+    let files = Files { cached: OwnedFd::from(reader).into(), direct: None, journal: None };
+    let (mut queue, (done, mut outcome)) = (Queue::new(files).unwrap(), completion());
+    queue.push_read(first_byte(done), aligned_capacity(1));
     assert!(queue.poll_finished(&mut Context::from_waker(Waker::noop())).is_none());
     let slow_disk = thread::spawn(move || {
         // Pause, so that a drop of the queue that wrongly does not wait for this read would finish first.
@@ -161,4 +164,34 @@ async fn a_dropped_queue_waits_for_the_kernel_to_finish_with_its_buffers() {
     });
     drop(queue);
     assert!(slow_disk.join().unwrap());
+}
+
+#[tokio::test(flavor = "local")]
+async fn a_journal_write_completes_on_the_polling_thread_and_reaches_its_file() {
+    if kernel_refuses() {
+        return;
+    }
+    let (_directory, config, threads) = files();
+    let is_in_ring = threads.is_direct() && writes_without_waiting(&threads.ring_files().unwrap().journal.unwrap());
+    let device = threads.with_uring().unwrap();
+    // The second write straddles the end of the journal's file.
+    for (offset, is_valid) in [(8192, true), (FRONT - 4096, false)] {
+        let (done, outcome) = completion();
+        device.write_journal(offset, AlignedBuffer::padded(&[7; 8192]), done);
+        let (outcome, here) = drive(&*device, outcome).await.unwrap();
+        assert_eq!((outcome.is_ok(), here), (is_valid, is_valid && is_in_ring), "{outcome:?}");
+    }
+    let journal = std::fs::read(config.journal_path.unwrap()).unwrap();
+    assert!(journal.len() as u64 == FRONT && journal[8192..16_384] == [7; 8192]);
+}
+
+/// After a kill, the kernel keeps only the descriptors of the IO in flight.
+#[test]
+fn a_successor_waits_for_the_journal_write_of_a_killed_process_but_not_for_its_reads() {
+    let (_directory, config, threads) = files();
+    let Files { journal: write, cached: _read, direct: _direct_read } = threads.ring_files().unwrap();
+    drop(threads);
+    assert_eq!(FileDevice::open(&config).map(drop).unwrap_err().kind(), io::ErrorKind::WouldBlock);
+    drop(write);
+    FileDevice::open(&config).unwrap();
 }

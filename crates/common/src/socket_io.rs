@@ -20,7 +20,7 @@ const COPY_LIMIT: usize = 16 << 10;
 const MAX_SLICES: usize = 32;
 
 /// Buffer space per socket read: more than 32 writes of 4 KiB.
-pub(crate) const READ_SIZE: usize = 256 << 10;
+pub const READ_SIZE: usize = 256 << 10;
 /// The buffer grows when less than this is free, since a smaller read wastes a system call.
 const MIN_READ_SIZE: usize = 32 << 10;
 /// How far to read ahead before a large message: enough for its header and a few small messages.
@@ -31,18 +31,19 @@ const UNIX_SEND_BUFFER: usize = 1 << 20;
 
 /// Lets a unix socket take a reply of 1 MiB at once. Unlike TCP's, its buffer does not grow by itself, and the default
 /// of 208 KiB makes sender and receiver wake each other five times for each MiB.
-pub(crate) fn enlarge_send_buffer(stream: &UnixStream) {
+pub fn enlarge_send_buffer(stream: &UnixStream) {
     // A failure costs only speed.
     let _ = socket2::SockRef::from(stream).set_send_buffer_size(UNIX_SEND_BUFFER);
 }
 
 /// Reads once, after reserving space for a message of `needed` bytes. Returns the bytes read; 0 means end of stream.
-pub(crate) fn poll_fill<R: AsyncRead>(
+pub fn poll_fill<R: AsyncRead>(
     io: Pin<&mut R>,
     context: &mut Context<'_>,
     input: &mut BytesMut,
     needed: usize,
 ) -> Poll<io::Result<usize>> {
+    rewind(input, READ_SIZE);
     let missing = needed.saturating_sub(input.len());
     let spare = input.capacity() - input.len();
     // Growing copies the input, so a large message is completed in its buffer, however little of it is missing.
@@ -53,9 +54,16 @@ pub(crate) fn poll_fill<R: AsyncRead>(
     poll_read_buf(io, context, input)
 }
 
+/// Returns an empty buffer of `size` to its start, which is in the processor's cache, unless a message still uses it.
+pub(crate) fn rewind(input: &mut BytesMut, size: usize) {
+    if input.is_empty() {
+        let _is_reused = input.try_reclaim(size);
+    }
+}
+
 /// Like [`poll_fill`], for a caller that knows that a large message is coming. Reads little beyond `needed`, because
 /// that message's first bytes must be copied to a buffer of its size.
-pub(crate) fn poll_fill_before_large<R: AsyncRead>(
+pub fn poll_fill_before_large<R: AsyncRead>(
     io: Pin<&mut R>,
     context: &mut Context<'_>,
     input: &mut BytesMut,
@@ -70,7 +78,7 @@ pub(crate) fn poll_fill_before_large<R: AsyncRead>(
 
 /// The bytes queued for sending on a socket, in order.
 #[derive(Debug, Default)]
-pub(crate) struct Output {
+pub struct Output {
     /// Buffers that are written to the socket before `tail`, in order.
     pieces: VecDeque<Bytes>,
     /// The buffer that small outgoing pieces are copied into; written to the socket last.
@@ -79,18 +87,25 @@ pub(crate) struct Output {
 }
 
 impl Output {
-    pub(crate) const fn len(&self) -> usize {
+    /// Returns the bytes that are not sent yet.
+    pub const fn len(&self) -> usize {
         self.queued
     }
 
+    /// Whether everything is sent.
+    pub const fn is_empty(&self) -> bool {
+        self.queued == 0
+    }
+
     /// Queues a copy of `bytes` for sending on the socket.
-    pub(crate) fn put(&mut self, bytes: &[u8]) {
+    #[inline]
+    pub fn put(&mut self, bytes: &[u8]) {
         self.tail.extend_from_slice(bytes);
         self.queued += bytes.len();
     }
 
     /// Queues `bytes` for sending on the socket, without a copy unless they are few.
-    pub(crate) fn put_bytes(&mut self, bytes: Bytes) {
+    pub fn put_bytes(&mut self, bytes: Bytes) {
         if bytes.len() <= COPY_LIMIT {
             return self.put(&bytes);
         }
@@ -102,11 +117,10 @@ impl Output {
     }
 
     /// Sends until the queue is empty or the socket would block. Cancel-safe: sent bytes are dequeued at once.
-    pub(crate) fn poll_send<W: AsyncWrite>(
-        &mut self,
-        mut io: Pin<&mut W>,
-        context: &mut Context<'_>,
-    ) -> Poll<io::Result<()>> {
+    ///
+    /// # Errors
+    /// Any socket error.
+    pub fn poll_send<W: AsyncWrite>(&mut self, mut io: Pin<&mut W>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         while self.queued > 0 {
             let sent = if self.pieces.is_empty() {
                 ready!(io.as_mut().poll_write(context, &self.tail))?
@@ -133,7 +147,8 @@ impl Output {
             sent -= piece.len();
             self.pieces.pop_front();
         }
-        self.tail.advance(sent);
+        // Unlike advancing, clearing reuses the memory that is still in the processor's cache.
+        if self.queued == 0 { self.tail.clear() } else { self.tail.advance(sent) }
     }
 }
 
