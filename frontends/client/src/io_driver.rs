@@ -16,13 +16,16 @@ use std::{
         Arc,
         atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst},
     },
+    task::Waker,
     thread::{self, JoinHandle},
     time::Duration,
 };
 
+use futures::future::lazy;
 use tokio::{
     runtime::{Builder, Handle, Runtime},
     sync::Notify,
+    task,
 };
 
 use crate::busy_poll;
@@ -100,9 +103,13 @@ impl Driver {
     }
 
     /// Queues a task without running it. From outside the runtime that would cost a system call.
-    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        let task = Box::pin(task);
-        self.block_on(async { drop(tokio::spawn(task)) });
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> task::JoinHandle<()> {
+        self.block_on(lazy(|_| tokio::spawn(task)))
+    }
+
+    /// Wakes a task in the same way.
+    pub(crate) fn wake(&self, task: Waker) {
+        self.block_on(async { task.wake() });
     }
 
     /// Runs the queued tasks, and those that they wake. A plain yield would not do that while another thread is leaving

@@ -3,7 +3,7 @@
 //! The stable interface is the C one, `include/pflex.h`. The Rust types serve it and the ublk server.
 //!
 //! Reading order: `config` and `client` (startup and shutdown), `io_driver` and `busy_poll` (which thread runs the IO,
-//! and how it waits), `request` and `volume` (the IO), `ffi` (the C boundary, and the only unsafe code).
+//! and how it waits), `request`, `queue` and `volume` (the IO), `ffi` (the C boundary, and the only unsafe code).
 
 mod busy_poll;
 mod client;
@@ -11,10 +11,12 @@ mod config;
 mod error;
 mod ffi;
 mod io_driver;
+mod queue;
 mod request;
 mod volume;
 
 pub use client::{Client, Connecting};
 pub use error::Error;
+pub use queue::{Completion, MAX_DEPTH};
 pub use request::{MAX_LENGTH, Request};
-pub use volume::{Completion, MAX_DEPTH, Volume};
+pub use volume::Volume;

@@ -1,52 +1,31 @@
-//! An open volume with its queue of completions.
-//!
-//! A submitted request is a task of the engine that owns its data, so it finishes whether or not the application calls
-//! again, and holds up no overlapping write. Each ends in exactly one [`Completion`], and counts against the bounds
-//! until that is taken.
+//! An open volume. Its asynchronous requests are in a [`Queue`].
 
 use std::{
-    collections::VecDeque,
-    panic::AssertUnwindSafe,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
-use futures::FutureExt as _;
 use pflex_sdc::{
     block::{Export, ExportInfo, Payload},
     engine::qos_and_stats_backend::MeteredBackend,
 };
-use tokio::sync::Notify;
+use tokio::task::{JoinHandle, coop::unconstrained};
 
-use crate::{Error, Request, client::Shared};
-
-/// Maximum outstanding requests of one volume handle: `PFLEX_MAX_DEPTH`.
-pub const MAX_DEPTH: usize = 1024;
-/// Maximum data bytes outstanding on one volume handle: eight of the largest IO requests.
-const MAX_BYTES: u64 = 8 * crate::MAX_LENGTH;
-
-/// The result of an IO request that an application submitted asynchronously to a volume.
-#[derive(Debug)]
-pub struct Completion<T> {
-    /// The application's tag, given when the completed IO request was submitted.
-    pub tag: T,
-    /// The IO request's result: the data of a read, an empty payload for other requests, or an error.
-    pub outcome: Result<Payload, Error>,
-    data_bytes: u64,
-}
+use crate::{Completion, Error, Request, client::Shared, queue::Queue};
 
 /// An application's handle on an open volume. Dropping it waits for its outstanding IO requests.
 #[derive(Debug)]
 pub struct Volume<T: Send> {
     export: Export<MeteredBackend>,
     queue: Arc<Queue<T>>,
+    /// Serves the queue, from the first submission on.
+    task: OnceLock<JoinHandle<()>>,
     client: Shared,
 }
 
 impl<T: Send> Volume<T> {
     pub(crate) fn new(export: Export<MeteredBackend>, client: Shared) -> Self {
-        let state = Mutex::new(QueueState { running: 0, data_bytes: 0, completed: VecDeque::new() });
-        Self { export, queue: Arc::new(Queue { state, changed: Notify::new() }), client }
+        Self { export, queue: Arc::new(Queue::new()), task: OnceLock::new(), client }
     }
 
     /// Returns the volume's size and properties as of when it was opened.
@@ -72,13 +51,12 @@ impl<T: Send> Volume<T> {
         T: 'static,
     {
         self.check(&request)?;
-        let data_bytes = request.data_bytes();
-        self.queue.admit(data_bytes)?;
-        let (backend, queue) = (Arc::clone(&self.export.backend), Arc::clone(&self.queue));
-        self.client.driver.spawn(async move {
-            let outcome = AssertUnwindSafe(request.execute(&*backend)).catch_unwind().await;
-            queue.complete(Completion { tag, outcome: outcome.unwrap_or_else(|_| Err(Error::panicked())), data_bytes });
-        });
+        if let Some(task) = self.queue.submit(request, tag)? {
+            self.client.driver.wake(task);
+        }
+        // The bounds of the queue limit a turn of the task. Those of the runtime would split its batches.
+        let serve = || unconstrained(Arc::clone(&self.queue).serve(Arc::clone(&self.export.backend)));
+        self.task.get_or_init(|| self.client.driver.spawn(serve()));
         Ok(())
     }
 
@@ -131,63 +109,14 @@ impl<T: Send> Volume<T> {
 
 impl<T: Send> Drop for Volume<T> {
     fn drop(&mut self) {
-        self.block_on(self.queue.wait_for(|state| (state.running == 0).then_some(())));
-    }
-}
-
-#[derive(Debug)]
-struct Queue<T> {
-    state: Mutex<QueueState<T>>,
-    changed: Notify,
-}
-
-impl<T> Queue<T> {
-    fn admit(&self, data_bytes: u64) -> Result<(), Error> {
-        let mut state = self.lock();
-        if state.running + state.completed.len() >= MAX_DEPTH || state.data_bytes + data_bytes > MAX_BYTES {
-            return Err(Error::new(libc::EAGAIN, "the volume's request queue is full; poll for events first"));
-        }
-        state.running += 1;
-        state.data_bytes += data_bytes;
-        Ok(())
-    }
-
-    fn complete(&self, completion: Completion<T>) {
-        let mut state = self.lock();
-        state.running -= 1;
-        state.completed.push_back(completion);
-        drop(state);
-        self.changed.notify_waiters();
-    }
-
-    async fn wait_for<R>(&self, found: impl Fn(&mut QueueState<T>) -> Option<R>) -> R {
-        loop {
-            let changed = self.changed.notified();
-            if let Some(found) = found(&mut self.lock()) {
-                return found;
+        let task = self.task.take();
+        self.block_on(async {
+            self.queue.wait_for(|state| (state.running == 0).then_some(())).await;
+            // The task shares the backend, which counts as a connection.
+            if let Some(task) = task {
+                task.abort();
+                drop(task.await);
             }
-            changed.await;
-        }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, QueueState<T>> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-#[derive(Debug)]
-struct QueueState<T> {
-    running: usize,
-    /// Data bytes of the volume handle's IO requests that are running, or completed but not yet polled.
-    data_bytes: u64,
-    completed: VecDeque<Completion<T>>,
-}
-
-impl<T> QueueState<T> {
-    fn take(&mut self, min: usize, max: usize) -> Option<Vec<Completion<T>>> {
-        let available = self.completed.len();
-        let taken: Vec<_> = (available >= min).then(|| self.completed.drain(..available.min(max)).collect())?;
-        self.data_bytes -= taken.iter().map(|completion| completion.data_bytes).sum::<u64>();
-        Some(taken)
+        });
     }
 }
