@@ -4,7 +4,7 @@
 # 35 GiB of disk.
 # usage: bench.sh [--seconds 15] [--rounds 3] [--size 6] [--variants LIST] [--targets LIST] [--cached] [--costs]
 #                 [--token-mode lease|per-io] [--vitastor BUILD-DIRECTORY] [--peer "FIO ARGUMENTS"]...
-#                 [--uri NBD-URI [--dir CLUSTER-DIRECTORY]] [JOB...]
+#                 [--previous BINARY] [--uri NBD-URI [--dir CLUSTER-DIRECTORY]] [JOB...]
 #        bench.sh --erasure K+M ...    compares coded pools instead; add --help for its rows
 #   --size      of the volume, in GiB
 #   --variants  separated by commas; by default all, or only plain if jobs are named. Each starts new systems. Those
@@ -14,18 +14,20 @@
 #                 metadata   the metadata of pflex is ten times its cache
 #                 tls        pflex encrypts its data connections
 #                 checksums  Vitastor keeps checksums of data, as pflex always does
-#   --targets   of library, nbd, attached, vitastor and peer, separated by commas. By default the library and the other
-#               systems, and NBD in cold4k-qd1. An attached device needs root and a driver, and runs only in plain
+#   --targets   of library, nbd, attached, vitastor and peer, separated by commas. By default all, but NBD only in
+#               cold4k-qd1. An attached device needs root and a driver, and runs only in plain
 #   --library   measures both the library and NBD in all jobs
-#   --attached  adds the attached device
+#   --attached  adds the attached device to --targets
 #   --cached    keeps the page cache, except in the cold jobs
 #   --costs     also prints a breakdown of the time and bytes per write through NBD
 #   --vitastor  starts a Vitastor from that build
+#   --previous  adds a cluster of another pflex to plain, through the fio-pflex.so beside that binary
 #   --peer      any other target, for plain: --peer "--ioengine=rbd --clientname=admin --pool=rbd --rbdname=bench"
 #   --uri       measures and overwrites an existing export instead, by default its first GiB. --dir is the directory of
 #               its cluster, for --costs and for dropping the page cache
 # The columns are medians. cpu_us/io is the whole machine's; written and read are disk bytes per byte of the job. Both
-# include the checkpoint after the job. The ratios are to the fastest other system in the same round.
+# include the checkpoint after the job. The ratios are to the fastest other system in the same round, or else to the
+# previous pflex.
 set -euo pipefail
 shopt -s inherit_errexit
 . "$(dirname "$0")/../lib/bench.sh"
@@ -56,7 +58,7 @@ fio_rounds=$root/scripts/bench/fio_rounds.py
 
 ! among --erasure "$*" || exec "$root/scripts/bench/bench-coded.sh" "$@"
 
-plain_seconds=15 rounds=3 size='' token_mode=lease cached=false costs=false vitastor='' uri=''
+plain_seconds=15 rounds=3 size='' token_mode=lease cached=false costs=false vitastor='' previous='' uri=''
 jobs='' variants='' wanted='' added='' peers=()
 declare -A fio_of # fio's arguments for each target, one a line
 while [ $# -gt 0 ]; do
@@ -72,6 +74,7 @@ while [ $# -gt 0 ]; do
     --cached) cached=true; shift ;;
     --costs) costs=true; shift ;;
     --vitastor) vitastor=$(realpath "$2"); shift 2 ;;
+    --previous) previous=$(realpath "$2"); shift 2 ;;
     --peer) peers+=("peer${peers[0]:+$((${#peers[@]} + 1))}"); fio_of[${peers[-1]}]=$(xargs printf '%s\n' <<<"$2"); shift 2 ;;
     --uri) uri=$2; shift 2 ;;
     --dir) cluster_dir=$2; shift 2 ;;
@@ -89,7 +92,7 @@ else
 fi
 [ -z "$jobs" ] || : "${variants:=plain}"
 nbd_when_cold=false
-[ -n "$wanted" ] || wanted='library vitastor peer' nbd_when_cold=true
+[ -n "$wanted" ] || wanted='library attached vitastor peer' nbd_when_cold=true
 wanted+=$added
 : "${variants:=$all_variants}" "${size:=6}"
 for number in "$plain_seconds" "$rounds" "$size"; do
@@ -105,6 +108,7 @@ systems_end() {
   local status=$1
   vitastor_end
   attached_end
+  if [ -d "$scratch/previous" ]; then (on_previous cluster_end 0); fi
   if [ "$port_offset" = 0 ] || [ -z "$cluster_dir" ]; then return 0; fi
   (cluster_end "$status") || true
   rm -f "$cluster_dir"/sds*/device*
@@ -169,6 +173,12 @@ systems_start() {
     fio_of[vitastor]=$(xargs printf '%s\n' <<<"$vitastor_fio")
     theirs+=(vitastor)
   fi
+  if [ "$variant" = plain ] && [ -n "$previous" ]; then
+    on_previous cluster_up --device-size "${device_mib}MiB"
+    on_previous prewrite_devices
+    fio_of[previous]=$(on_previous library_volume bench "${volume_mib}MiB" --token-mode "$token_mode")
+    theirs+=(previous)
+  fi
   if [ "$variant" = plain ] && among peer "$wanted"; then theirs+=("${peers[@]}"); fi
 }
 
@@ -177,7 +187,7 @@ run() {
   local arguments deferred=0
   mapfile -t arguments <<<"${fio_of[$2]}"
   # pflex checkpoints its journals after two idle seconds.
-  ! among "$2" 'library nbd attached' || deferred=2.5
+  ! among "$2" 'library nbd attached previous' || deferred=2.5
   interruptible "$fio_rounds" measure "$scratch/results/$1" "$2" "$deferred" "${arguments[@]}" --randseed="$RANDOM" "${@:3}"
 }
 
@@ -246,7 +256,9 @@ run_job() {
     for turn in "${!targets[@]}"; do
       target=${targets[(turn + round - 1) % ${#targets[@]}]}
       choose_extent "$job" "$rw" "$round" "$target"
-      if [ -n "$cluster_dir" ] && { ! $cached || [[ $job == cold* ]]; }; then drop_device_cache; fi
+      if ! $cached || [[ $job == cold* ]]; then
+        if [ "$target" = previous ]; then on_previous drop_device_cache; elif [ -n "$cluster_dir" ]; then drop_device_cache; fi
+      fi
       run "$job" "$target" --rw="$rw" --rwmixread=70 --bs="$3" --iodepth="$4" "${extent[@]}"
     done
   done

@@ -20,7 +20,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from statistics import median
 
-OURS = ("library", "nbd", "attached", "coded", "replicated")
+OURS = ("library", "nbd", "attached", "coded", "replicated", "previous")
 SECTOR_BYTES = 512
 # An idle cluster writes less than this in half a second.
 IDLE_BYTES = 1 << 20
@@ -136,11 +136,11 @@ def load(results: Path, target: str) -> list[Round]:
 def report(results: Path, job: str, targets: list[str]) -> None:
     rounds = {target: load(results, target) for target in targets}
     peers = [rounds[target] for target in targets if target not in OURS]
-    fastest = max(peers, key=lambda peer: median(one.iops for one in peer), default=None)
+    fastest = max(peers, key=lambda peer: median(one.iops for one in peer), default=rounds.get("previous"))
     for target, own in rounds.items():
         figures = [(r.iops, r.mib_per_second, r.mean_us, r.p99_us, r.cpu_us, r.disk_written, r.disk_read) for r in own]
         *whole, written, read = (median(column) for column in zip(*figures, strict=True))
-        ratios = compare(own, fastest) if fastest and target in OURS else ("", "", "")
+        ratios = compare(own, fastest) if fastest and own is not fastest and target in OURS else ("", "", "")
         print(ROW.format(job, target, *map(round, whole), f"{written:.2f}", f"{read:.2f}", *ratios).rstrip())
 
 

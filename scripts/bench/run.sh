@@ -13,10 +13,11 @@ install() { scripts/build/setup.sh "$1"; }
 
 # The comments on the names are what `NAME=list` prints.
 case $name in
-  block) # fio jobs, 25 minutes; VITASTOR=BUILD-DIRECTORY and PEER="fio arguments" add other systems; ARGS="--erasure 4+2"
+  block) # fio jobs, 25 minutes; VITASTOR=BUILD-DIRECTORY, PREVIOUS=BINARY and PEER="fio arguments" add others; ARGS="--erasure 4+2"
     make setup fio-engine
     [ -z "${VITASTOR:-}" ] || install peers
-    command=(scripts/bench/bench.sh ${VITASTOR:+--vitastor "$VITASTOR"} ${PEER:+--peer "$PEER"}) ;;
+    [ -z "${PREVIOUS:-}" ] || scripts/build/fio-engine.sh "$(dirname "$PREVIOUS")"
+    command=(scripts/bench/bench.sh ${VITASTOR:+--vitastor "$VITASTOR"} ${PREVIOUS:+--previous "$PREVIOUS"} ${PEER:+--peer "$PEER"}) ;;
   cores) ;& # scaling over 1, 2 and 4 data threads
   rebuild) ;& # rebuild after a permanent server failure, under load, for each rebuild policy
   snapshots) ;& # cost of snapshots and clones; ARGS="--ceph-pool rbd" compares with a running Ceph

@@ -3,6 +3,15 @@
 
 servers=(sds1 sds2 sds3)
 
+# on_previous COMMAND...: runs it for the second cluster, which is that of the build $previous.
+on_previous() {
+  # shellcheck disable=SC2034 # for cluster.sh
+  local pflex=$previous cluster_dir=$scratch/previous port_offset=23000 XDG_CONFIG_HOME PFLEX_MDM
+  mkdir -p "$cluster_dir"
+  cluster_select
+  "$@"
+}
+
 # Writes each device once, so that no write of a job waits for the file system to allocate.
 prewrite_devices() {
   local device

@@ -16,13 +16,18 @@ cluster_start() {
   # Use the build directory, which is on a real disk: /tmp may be a tmpfs, where flushes are free.
   mkdir -p "$target_dir/scratch"
   cluster_dir=$(mktemp -d "$target_dir/scratch/$name.XXXXXX")
-  export XDG_CONFIG_HOME=$cluster_dir/client
-  PFLEX_MDM=$(for k in 0 1 2; do printf '127.0.0.1:%d,' $((8001 + port_offset + 10 * k)); done)
-  export PFLEX_MDM=${PFLEX_MDM%,}
+  cluster_select
   trap '"$cluster_exit" $?' EXIT
   trap 'exit 130' INT
   trap 'exit 143' TERM
   cluster_up "$@"
+}
+
+# Points the command line at the cluster of $cluster_dir and $port_offset.
+cluster_select() {
+  export XDG_CONFIG_HOME=$cluster_dir/client
+  PFLEX_MDM=$(for k in 0 1 2; do printf '127.0.0.1:%d,' $((8001 + port_offset + 10 * k)); done)
+  export PFLEX_MDM=${PFLEX_MDM%,}
 }
 
 # Starts the processes that are not running, reusing the cluster in the directory if there is one.
