@@ -1,7 +1,8 @@
 //! Decides when the replication cores run.
 //!
 //! A handler applies one input, and only queues events for the cores. [`Worker::settle`] then takes the [`Step`]s that
-//! follow every batch of inputs, and runs the cores before each. [`Dependency`] lists the handlers that cannot wait for that.
+//! follow every batch of inputs, and runs the cores before each. [`Dependency`] lists the handlers that cannot
+//! wait for that.
 
 use std::sync::atomic::Ordering;
 

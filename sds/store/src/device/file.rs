@@ -260,7 +260,7 @@ impl Files {
             let mut file = OpenOptions::new().read(true).write(true).open(path)?;
             keep_access_time(&file);
             let (durable, front_direct) = open_durable(path)?;
-            // The data file is free, so whoever holds this lock was killed, and its last journal write is ending.
+            // The data file was unlocked, so only an in-flight write of a killed process can hold the journal's lock.
             wait_for_release(|| lock(&durable))?;
             front_bytes = file.seek(SeekFrom::End(0))?;
             (front, durable_front, direct) = (Some(file), Some(durable), front_direct);

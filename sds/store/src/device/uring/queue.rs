@@ -108,7 +108,7 @@ impl Queue {
     /// `entry` must use no memory but the buffer of `job`.
     fn push(&mut self, entry: squeue::Entry, job: Job) {
         let entry = entry.user_data(self.in_flight.insert(job) as u64);
-        // SAFETY: the buffer's bytes are on the heap, where they stay when the slab grows. See the module's invariant.
+        // SAFETY: the slab owns the buffer until its completion is reaped. Growing the slab does not move heap data.
         let pushed = unsafe { self.ring.get_mut().submission().push(&entry) };
         pushed.expect("the caller has checked for a free slot");
     }
