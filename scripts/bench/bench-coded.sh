@@ -2,10 +2,11 @@
 # Compares a coded pool with a replicated one that survives as much, and with Vitastor's erasure coding of the same
 # scheme, in alternating rounds. Each system has k+m servers of its own, on files that are written beforehand.
 # usage: bench.sh --erasure K+M [--seconds 15] [--rounds 3] [--size 6] [--full 80] [--targets LIST]
-#                 [--vitastor BUILD-DIRECTORY] [ROW...]
+#                 [--vitastor BUILD-DIRECTORY] [--floor ENGINE] [ROW...]
 #   --size     of the volume in GiB, roughly: it is more if devices of 1 GiB would not be full enough
 #   --full     how much of the coded pool's capacity the volume takes, in percent
 #   --targets  of coded, replicated and vitastor, separated by commas; coded always runs
+#   --floor    adds the minimal program floor.c to the reads of 4 KiB
 # The rows, by default all:
 #   write1m   1 MiB writes, while the pool seals whatever gains space
 #   hot       4 KiB writes on a tenth of the volume, at depth 1 and 32
@@ -25,7 +26,7 @@ shopt -s inherit_errexit
 
 all_rows='write1m hot uniform space memory reads down'
 fio_rounds=$root/scripts/bench/fio_rounds.py
-scheme='' seconds=15 rounds=3 size=6 full=80 vitastor='' wanted='replicated vitastor' rows=''
+scheme='' seconds=15 rounds=3 size=6 full=80 vitastor='' floor='' wanted='replicated vitastor' rows=''
 while [ $# -gt 0 ]; do
   case $1 in
     --erasure) scheme=${2:-}; shift 2 || die "--erasure needs a scheme, such as 4+2" ;;
@@ -35,6 +36,7 @@ while [ $# -gt 0 ]; do
     --full) full=$2; shift 2 ;;
     --targets) wanted=${2//,/ }; shift 2 ;;
     --vitastor) vitastor=$(realpath "$2"); shift 2 ;;
+    --floor) floor=$(realpath "$2"); shift 2 ;;
     -h | --help) sed -n '2,/^set /s/^# \?//p' "$0"; exit ;;
     *) among "$1" "$all_rows" || die "unknown row $1; the rows are: $all_rows"; rows+=" $1"; shift ;;
   esac
@@ -76,7 +78,7 @@ bench_end() {
     (cluster_end "$1") || true
     rm -f "$dir"/sds*/device*
   done
-  rm -rf "$scratch"/vitastor/{disk*,etcd}
+  rm -rf "$scratch"/vitastor/{disk*,etcd} "$scratch/floor"
   if [ "$1" != 0 ] && [ -d "$scratch/vitastor" ]; then say "Vitastor's logs are in $scratch"; else rm -rf "$scratch"; fi
   exit "$1"
 }
@@ -118,6 +120,7 @@ systems_start() {
     fio_of[$target]=$(library_volume bench "${mib}MiB")
     wait_for 60 "all PGs to be in sync" all_in_sync
   done
+  [ -z "$floor" ] || fio_of[floor]=$(floor_target "$floor" "$mib" --servers="$width" --shards="$k")
   [ -n "$vitastor" ] || return 0
   vitastor_scheme=$scheme
   vitastor_start "$vitastor" "$scratch/vitastor" 24379 $((mib * 100 / (k * full) + 128))
@@ -157,7 +160,7 @@ pool_figures() {
 run() {
   local arguments deferred=0
   mapfile -t arguments <<<"${fio_of[$2]}"
-  if [ "$2" != vitastor ]; then
+  if among "$2" "${ours[*]}"; then
     # pflex checkpoints its journals after two idle seconds.
     deferred=2.5
     use "$2"
@@ -170,7 +173,8 @@ epochs() { local target; for target in "${ours[@]}"; do use "$target"; pg_epochs
 
 # job NAME FIO-ARGUMENT...: runs all rounds, and prints their rows.
 job() {
-  local round turn before
+  local round turn before targets=("${targets[@]}")
+  if [[ -n $floor && $1 = cold4k* ]]; then targets+=(floor); fi
   before=$(epochs)
   for round in $(seq "$rounds"); do
     # Each round begins with another target.

@@ -4,7 +4,7 @@
 # 35 GiB of disk.
 # usage: bench.sh [--seconds 15] [--rounds 3] [--size 6] [--variants LIST] [--targets LIST] [--cached] [--costs]
 #                 [--token-mode lease|per-io] [--vitastor BUILD-DIRECTORY] [--peer "FIO ARGUMENTS"]...
-#                 [--previous BINARY] [--uri NBD-URI [--dir CLUSTER-DIRECTORY]] [JOB...]
+#                 [--previous BINARY] [--floor ENGINE] [--uri NBD-URI [--dir CLUSTER-DIRECTORY]] [JOB...]
 #        bench.sh --erasure K+M ...    compares coded pools instead; add --help for its rows
 #   --size      of the volume, in GiB
 #   --variants  separated by commas; by default all, or only plain if jobs are named. Each starts new systems. Those
@@ -22,12 +22,13 @@
 #   --costs     also prints a breakdown of the time and bytes per write through NBD
 #   --vitastor  starts a Vitastor from that build
 #   --previous  adds a cluster of another pflex to plain, through the fio-pflex.so beside that binary
+#   --floor     adds the minimal program floor.c to the small jobs of plain
 #   --peer      any other target, for plain: --peer "--ioengine=rbd --clientname=admin --pool=rbd --rbdname=bench"
 #   --uri       measures and overwrites an existing export instead, by default its first GiB. --dir is the directory of
 #               its cluster, for --costs and for dropping the page cache
-# The columns are medians. cpu_us/io is the whole machine's; written and read are disk bytes per byte of the job. Both
-# include the checkpoint after the job. The ratios are to the fastest other system in the same round, or else to the
-# previous pflex.
+# The columns are medians. cpu_us/io, its part in user code and the context switches are the whole machine's; written and
+# read are disk bytes per byte of the job. All include the checkpoint after the job. The ratios are to the fastest other
+# system in the same round, or else to the previous pflex.
 set -euo pipefail
 shopt -s inherit_errexit
 . "$(dirname "$0")/../lib/bench.sh"
@@ -58,7 +59,7 @@ fio_rounds=$root/scripts/bench/fio_rounds.py
 
 ! among --erasure "$*" || exec "$root/scripts/bench/bench-coded.sh" "$@"
 
-plain_seconds=15 rounds=3 size='' token_mode=lease cached=false costs=false vitastor='' previous='' uri=''
+plain_seconds=15 rounds=3 size='' token_mode=lease cached=false costs=false vitastor='' previous='' floor='' uri=''
 jobs='' variants='' wanted='' added='' peers=()
 declare -A fio_of # fio's arguments for each target, one a line
 while [ $# -gt 0 ]; do
@@ -75,6 +76,7 @@ while [ $# -gt 0 ]; do
     --costs) costs=true; shift ;;
     --vitastor) vitastor=$(realpath "$2"); shift 2 ;;
     --previous) previous=$(realpath "$2"); shift 2 ;;
+    --floor) floor=$(realpath "$2"); shift 2 ;;
     --peer) peers+=("peer${peers[0]:+$((${#peers[@]} + 1))}"); fio_of[${peers[-1]}]=$(xargs printf '%s\n' <<<"$2"); shift 2 ;;
     --uri) uri=$2; shift 2 ;;
     --dir) cluster_dir=$2; shift 2 ;;
@@ -119,7 +121,7 @@ bench_end() {
   trap '' INT TERM
   interrupt
   systems_end "$1"
-  rm -rf "$scratch"/vitastor/{disk*,etcd}
+  rm -rf "$scratch"/vitastor/{disk*,etcd} "$scratch/floor"
   if [ "$1" != 0 ] && [ -d "$scratch/vitastor" ]; then say "Vitastor's logs are in $scratch"; else rm -rf "$scratch"; fi
   exit "$1"
 }
@@ -179,6 +181,7 @@ systems_start() {
     fio_of[previous]=$(on_previous library_volume bench "${volume_mib}MiB" --token-mode "$token_mode")
     theirs+=(previous)
   fi
+  if [ "$variant" = plain ] && [ -n "$floor" ]; then fio_of[floor]=$(floor_target "$floor" "$mib"); fi
   if [ "$variant" = plain ] && among peer "$wanted"; then theirs+=("${peers[@]}"); fi
 }
 
@@ -242,6 +245,7 @@ run_job() {
   [ "$job" != fill ] || targets=("${ours[0]}")
   if [ "$job" = cold4k-qd1 ] && $nbd_when_cold && ! among nbd "${ours[*]}"; then targets+=(nbd); fi
   targets+=("${theirs[@]}")
+  if [ "$variant" = plain ] && [ -n "$floor" ] && among "$3" '4k 16k'; then targets+=(floor); fi
   [ "$job" != write1m-qd256 ] || count=1
   if [ "$variant" = snapshot ] && [ "$rw" = randwrite ]; then
     "$pflex" snapshot create "bench@$job" >/dev/null

@@ -6,8 +6,9 @@ usage: fio_rounds.py measure FILE TARGET DEFERRED-SECONDS FIO-ARGUMENT...   appe
        fio_rounds.py report FILE JOB TARGET...                             prints a row for each target
        fio_rounds.py ratio FILE TARGET FILE TARGET                         the first one's speed over the second's
 
-Processor time is that of the whole machine, and disk bytes are those of the disk that holds FILE. After writes both
-include the work that a system defers: the round lasts DEFERRED-SECONDS longer, and then until the disk is idle.
+Processor time and context switches are those of the whole machine, and disk bytes are those of the disk that holds FILE.
+After writes all include the work that a system defers: the round lasts DEFERRED-SECONDS longer, and then until the
+disk is idle.
 """
 
 import json
@@ -16,18 +17,19 @@ import signal
 import subprocess
 import sys
 import time
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, astuple, dataclass
 from pathlib import Path
 from statistics import median
 
-OURS = ("library", "nbd", "attached", "coded", "replicated", "previous")
+# These targets get a ratio to the fastest of the others.
+COMPARED = ("library", "nbd", "attached", "coded", "replicated", "previous", "floor")
 SECTOR_BYTES = 512
 # An idle cluster writes less than this in half a second.
 IDLE_BYTES = 1 << 20
 IDLE_TIMEOUT_SECONDS = 30
 # Allowed beyond the job's own time limit, so that a cluster that hangs ends the run.
 FIO_TIMEOUT_SECONDS = 900
-ROW = "{:<15} {:<10} {:>7} {:>6} {:>8} {:>8} {:>9} {:>7} {:>6} {:>6} {:>9}  {}"
+ROW = "{:<15} {:<10} {:>7} {:>6} {:>8} {:>8} {:>9} {:>7} {:>8} {:>7} {:>6} {:>6} {:>9}  {}"
 
 
 @dataclass(frozen=True)
@@ -38,14 +40,18 @@ class Round:
     mean_us: float
     p99_us: float
     cpu_us: float
+    user_us: float
+    switches: float
     # Disk bytes for each byte that the job wrote, and read. A job with one direction has both for that direction.
     disk_written: float
     disk_read: float
 
 
-def cpu_us() -> float:
-    user, nice, system, _idle, _wait, irq, softirq = map(int, Path("/proc/stat").read_text().split()[1:8])
-    return (user + nice + system + irq + softirq) * 1e6 / os.sysconf("SC_CLK_TCK")
+def processor_counters() -> tuple[float, float, float]:
+    """Returns the microseconds in all, those in user code, and the context switches so far."""
+    words, tick_us = Path("/proc/stat").read_text().split(), 1e6 / os.sysconf("SC_CLK_TCK")
+    user, nice, system, _idle, _wait, irq, softirq = (int(ticks) * tick_us for ticks in words[1:8])
+    return user + nice + system + irq + softirq, user + nice, int(words[words.index("ctxt") + 1])
 
 
 def disk_bytes(directory: Path) -> tuple[int, int]:
@@ -68,7 +74,8 @@ def wait_for_idle_disk(directory: Path) -> None:
     print(f"warning: the disk is still busy {IDLE_TIMEOUT_SECONDS} s after a job", file=sys.stderr)
 
 
-def parse(target: str, output: str, cpu: float, disk_read: float, disk_written: float) -> Round:
+def parse(target: str, output: str, costs: list[float]) -> Round:
+    cpu, user, switches, disk_read, disk_written = costs
     # An engine may print before and after fio's report.
     job = json.JSONDecoder().raw_decode(output, ("\n" + output).index("\n{"))[0]["jobs"][0]
     sides = [side for side in (job["read"], job["write"]) if side["total_ios"]]
@@ -83,6 +90,8 @@ def parse(target: str, output: str, cpu: float, disk_read: float, disk_written: 
         mean_us=sum(side["lat_ns"]["mean"] * side["total_ios"] for side in sides) / requests / 1000,
         p99_us=max(side["clat_ns"].get("percentile", {}).get("99.000000", 0) for side in sides) / 1000,
         cpu_us=cpu / requests,
+        user_us=user / requests,
+        switches=switches / requests,
         disk_written=disk_written / (written or read),
         disk_read=disk_read / (read or written),
     )
@@ -100,7 +109,7 @@ def measure(results: Path, target: str, deferred_seconds: float, arguments: list
     timeout = FIO_TIMEOUT_SECONDS + runtime + ramp
     # As an exception, the signal makes subprocess.run kill fio.
     signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
-    cpu, (read, written) = cpu_us(), disk_bytes(directory)
+    before = (*processor_counters(), *disk_bytes(directory))
     try:
         fio = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=timeout)
     except subprocess.TimeoutExpired:
@@ -110,11 +119,10 @@ def measure(results: Path, target: str, deferred_seconds: float, arguments: list
     if any(argument in ("--rw=write", "--rw=randwrite", "--rw=randrw") for argument in arguments):
         time.sleep(deferred_seconds)
         wait_for_idle_disk(directory)
-    read_after, written_after = disk_bytes(directory)
+    after = (*processor_counters(), *disk_bytes(directory))
     # fio does not count the requests of the ramp.
     share = runtime / (runtime + ramp) if ramp else 1.0
-    costs = (cpu_us() - cpu, read_after - read, written_after - written)
-    result = parse(target, output.read_text(), *(cost * share for cost in costs))
+    result = parse(target, output.read_text(), [(now - then) * share for now, then in zip(after, before, strict=True)])
     with results.open("a") as file:
         print(json.dumps(asdict(result)), file=file)
 
@@ -135,13 +143,13 @@ def load(results: Path, target: str) -> list[Round]:
 
 def report(results: Path, job: str, targets: list[str]) -> None:
     rounds = {target: load(results, target) for target in targets}
-    peers = [rounds[target] for target in targets if target not in OURS]
+    peers = [rounds[target] for target in targets if target not in COMPARED]
     fastest = max(peers, key=lambda peer: median(one.iops for one in peer), default=rounds.get("previous"))
     for target, own in rounds.items():
-        figures = [(r.iops, r.mib_per_second, r.mean_us, r.p99_us, r.cpu_us, r.disk_written, r.disk_read) for r in own]
-        *whole, written, read = (median(column) for column in zip(*figures, strict=True))
-        ratios = compare(own, fastest) if fastest and own is not fastest and target in OURS else ("", "", "")
-        print(ROW.format(job, target, *map(round, whole), f"{written:.2f}", f"{read:.2f}", *ratios).rstrip())
+        medians = [median(column) for column in zip(*(astuple(one)[1:] for one in own), strict=True)]
+        figures = [f"{value:.0f}" for value in medians[:-3]] + [f"{value:.2f}" for value in medians[-3:]]
+        ratios = compare(own, fastest) if fastest and own is not fastest and target in COMPARED else ("", "", "")
+        print(ROW.format(job, target, *figures, *ratios).rstrip())
 
 
 def main() -> None:
@@ -149,7 +157,7 @@ def main() -> None:
         case ["measure", results, target, deferred_seconds, *arguments]:
             measure(Path(results), target, float(deferred_seconds), arguments)
         case ["header"]:
-            figures = ("iops", "MiB/s", "mean_us", "p99_us", "cpu_us/io", "written", "read")
+            figures = ("iops", "MiB/s", "mean_us", "p99_us", "cpu_us/io", "user_us", "switches", "written", "read")
             print(ROW.format("job", "target", *figures, "ratio", "p99_ratio", "ratio of each round"))
         case ["report", results, job, *targets]:
             report(Path(results), job, targets)

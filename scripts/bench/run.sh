@@ -10,15 +10,25 @@ command=("scripts/bench/bench-$name.sh")
 built=$(realpath -m "$target_dir")/${PROFILE_DIR:?run this through make bench}
 compile() { cargo build --locked --profile "$PROFILE" "$@"; }
 install() { scripts/build/setup.sh "$1"; }
+add_floor() {
+  [ "${FLOOR:-}" = 1 ] || return 0
+  install floor
+  install fio
+  scripts/build/fio-engine.sh --floor "$built"
+  command+=(--floor "$built/fio-floor.so")
+}
 
 # The comments on the names are what `NAME=list` prints.
 case $name in
-  block) # fio jobs, 25 minutes; VITASTOR=BUILD-DIRECTORY, PREVIOUS=BINARY and PEER="fio arguments" add others; ARGS="--erasure 4+2"
+  block) # fio jobs, 25 minutes; VITASTOR=BUILD-DIRECTORY, PREVIOUS=BINARY, FLOOR=1 and PEER="fio arguments" add others; ARGS="--erasure 4+2"
     make setup fio-engine
     [ -z "${VITASTOR:-}" ] || install peers
     [ -z "${PREVIOUS:-}" ] || scripts/build/fio-engine.sh "$(dirname "$PREVIOUS")"
-    command=(scripts/bench/bench.sh ${VITASTOR:+--vitastor "$VITASTOR"} ${PREVIOUS:+--previous "$PREVIOUS"} ${PEER:+--peer "$PEER"}) ;;
-  cores) ;& # scaling over 1, 2 and 4 data threads
+    command=(scripts/bench/bench.sh ${VITASTOR:+--vitastor "$VITASTOR"} ${PREVIOUS:+--previous "$PREVIOUS"} ${PEER:+--peer "$PEER"})
+    add_floor ;;
+  cores) # scaling over 1, 2 and 4 data threads; FLOOR=1 adds a minimal program in three designs
+    make setup build
+    add_floor ;;
   rebuild) ;& # rebuild after a permanent server failure, under load, for each rebuild policy
   snapshots) ;& # cost of snapshots and clones; ARGS="--ceph-pool rbd" compares with a running Ceph
   fair) ;& # fairness among 64 busy volumes on one client: minimum and maximum IOPS

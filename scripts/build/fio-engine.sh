@@ -1,13 +1,16 @@
 #!/usr/bin/env bash
 # Builds fio-pflex.so beside a built libpflex.so. fio has no stable interface for engines and installs no headers, so the source of
 # the installed version is fetched with apt, once, into the user's cache. Needs no root and leaves the system's apt state alone.
-# usage: fio-engine.sh [DIR]      default: the directory of $PFLEX
+# usage: fio-engine.sh [--floor] [DIR]      default: the directory of $PFLEX
+#   --floor builds the benchmarks' fio-floor.so instead.
 #   FIO_SOURCE=DIR names the configured source tree of a fio that is not the distribution's.
 set -euo pipefail
 . "$(dirname "$0")/../lib/lib.sh"
 
+engine=pflex
+if [ "${1:-}" = --floor ]; then engine=floor; shift; fi
 dir=${1:-$(dirname "${PFLEX:-$target_dir/release/pflex}")}
-[ -e "$dir/libpflex.so" ] || die "$dir/libpflex.so is missing: run 'make library'"
+[ $engine = floor ] || [ -e "$dir/libpflex.so" ] || die "$dir/libpflex.so is missing: run 'make library'"
 
 # fetch VERSION DIR: from the repositories that offer the binary package, with private package lists.
 fetch() (
@@ -36,8 +39,12 @@ if [ -z "$source" ]; then
   fi
 fi
 
-ln -sf libpflex.so "$dir/libpflex.so.1"
+if [ $engine = floor ]; then
+  inputs=("$root/scripts/bench/floor.c" -luring)
+else
+  ln -sf libpflex.so "$dir/libpflex.so.1"
+  inputs=(-I "$root/frontends/client/include" "$root/frontends/client/fio/engine.c" -L "$dir" -lpflex "-Wl,-rpath,\$ORIGIN")
+fi
 gcc -O2 -g -Wall -shared -fPIC -D_GNU_SOURCE -D_FILE_OFFSET_BITS=64 -DBITS_PER_LONG="$(getconf LONG_BIT)" \
-  -include "$source/config-host.h" -iquote "$source" -I "$root/frontends/client/include" "$root/frontends/client/fio/engine.c" \
-  -L "$dir" -lpflex -Wl,-rpath,\$ORIGIN -o "$dir/fio-pflex.so"
-say "fio-engine: $dir/fio-pflex.so"
+  -include "$source/config-host.h" -iquote "$source" "${inputs[@]}" -o "$dir/fio-$engine.so"
+say "fio-engine: $dir/fio-$engine.so"

@@ -12,6 +12,7 @@
 #   kubernetes        the container runtime, the image builder and etcd of `make test-kubernetes`
 #   all               for the tests, the demo and the benchmarks; the following sets include it
 #   peers             the systems that `make bench-mdm` compares against
+#   floor             liburing, for `make bench FLOOR=1`
 #   telemetry         the package clients with which `make test-telemetry` fetches its tools
 #   postgres          the database of `make acceptance ARGS=postgres` and `make test-attach`
 #   libvirt           the XML validator of `make test-libvirt`
@@ -105,6 +106,7 @@ if { $wants_s3 || [ "${1:-all}" = all ]; } && ! has micromamba; then
   tool unzip unzip
   tool zstd zstd
 fi
+if [ "${1:-all}" = floor ] && [ ! -e /usr/include/liburing.h ]; then missing+=(liburing-dev); fi
 if [ "${1:-all}" = peers ]; then
   tool etcd etcd-server
   tool etcdctl etcd-client

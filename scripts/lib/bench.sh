@@ -30,5 +30,11 @@ allow_words() { local word; for word in "${words[@]}"; do among "$word" "$1" || 
 # shellcheck disable=SC2034  # read by the scripts that source this file
 new_scratch() { mkdir -p "$target_dir/scratch"; scratch=$(mktemp -d "$target_dir/scratch/$1.XXXXXX"); }
 
+# floor_target ENGINE MIB [OPTION...]: writes a file in $scratch for floor.c, and prints fio's arguments, one per line.
+floor_target() {
+  [ -e "$scratch/floor" ] || dd if=/dev/zero of="$scratch/floor" bs=1M count="$2" oflag=direct conv=fsync status=none
+  printf '%s\n' --thread "--ioengine=$1" "--disk=$scratch/floor" "${@:3}"
+}
+
 # fio_report FILE JQ-ARGUMENT...: fio may print notes before its JSON.
 fio_report() { sed -n '/^{/,$p' "$1" | jq "${@:2}"; }
