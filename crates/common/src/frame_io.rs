@@ -127,11 +127,9 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         Poll::Ready(if read == 0 && !self.buffer.is_empty() { Err(FramesError::Truncated) } else { Ok(read > 0) })
     }
 
-    /// Frees the buffer if it is empty. The next read allocates another.
-    pub fn release_buffer(&mut self) {
-        if self.buffer.is_empty() {
-            self.buffer = BytesMut::new();
-        }
+    /// Returns the receive buffer, for [`SpareBuffers`](crate::socket_io::SpareBuffers).
+    pub const fn buffer_mut(&mut self) -> &mut BytesMut {
+        &mut self.buffer
     }
 
     /// Returns the next frame's header if it is buffered. Allocates nothing for the payload, so that the caller can

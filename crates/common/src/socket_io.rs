@@ -26,6 +26,9 @@ const MIN_READ_SIZE: usize = 32 << 10;
 /// How far to read ahead before a large message: enough for its header and a few small messages.
 const LOOKAHEAD: usize = 16 << 10;
 
+/// Maximum spare receive buffers: one for each thread that reads at the same moment.
+const MAX_SPARE_BUFFERS: usize = 8;
+
 /// The send buffer to request for a unix socket. The kernel doubles it, after capping it at `net.core.wmem_max`.
 const UNIX_SEND_BUFFER: usize = 1 << 20;
 
@@ -74,6 +77,35 @@ pub fn poll_fill_before_large<R: AsyncRead>(
         input.reserve(limit);
     }
     poll_read_buf(io, context, &mut input.limit(limit))
+}
+
+/// Receive buffers that many connections share. A connection keeps one only while it has unparsed bytes, so that the
+/// memory of a process does not grow with its connections, and each read goes to memory in the processor's cache.
+#[derive(Debug, Default)]
+pub struct SpareBuffers(Vec<BytesMut>);
+
+impl SpareBuffers {
+    /// Gives a connection without a buffer a spare one, if there is any.
+    #[inline]
+    pub fn lend(&mut self, input: &mut BytesMut) {
+        if input.capacity() == 0
+            && let Some(spare) = self.0.pop()
+        {
+            *input = spare;
+        }
+    }
+
+    /// Takes a connection's buffer if it is empty.
+    #[inline]
+    pub fn take_back(&mut self, input: &mut BytesMut) {
+        if input.is_empty() {
+            let spare = std::mem::take(input);
+            // The small rest of a large message's buffer would keep all of it allocated.
+            if spare.capacity() >= LOOKAHEAD && self.0.len() < MAX_SPARE_BUFFERS {
+                self.0.push(spare);
+            }
+        }
+    }
 }
 
 /// The bytes queued for sending on a socket, in order.

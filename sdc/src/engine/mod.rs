@@ -36,6 +36,7 @@ use std::sync::{Arc, Mutex, RwLock};
 use std::time::Duration;
 
 use pflex_common::fast_map::FastMap;
+use pflex_common::socket_io::SpareBuffers;
 use pflex_proto::ids::{ClusterId, DeviceId, Generation, ProcessId, SdcId, VolumeId};
 
 pub use persisted_unflushed_pgs::UnflushedMarks;
@@ -116,6 +117,7 @@ pub struct Engine {
     marks: UnflushedMarks,
     links: RwLock<FastMap<DeviceId, link::Link>>,
     stalls: Arc<io_stall_reports::IoStalls>,
+    spare_buffers: Arc<Mutex<SpareBuffers>>,
     volumes: Mutex<HashMap<VolumeId, Arc<Volume>>>,
     runtime: tokio::runtime::Handle,
 }
@@ -149,6 +151,7 @@ impl Engine {
             marks,
             links: RwLock::default(),
             stalls,
+            spare_buffers: Arc::default(),
             volumes: Mutex::default(),
             runtime: tokio::runtime::Handle::current(),
         })
@@ -237,7 +240,7 @@ impl Engine {
                 self.greeting(device),
                 self.timeouts,
                 Arc::clone(&self.routes),
-                (Arc::clone(&self.generations), Arc::clone(&self.stalls)),
+                (Arc::clone(&self.generations), Arc::clone(&self.stalls), Arc::clone(&self.spare_buffers)),
             )
         };
         links.entry(device).or_insert_with(start).clone()

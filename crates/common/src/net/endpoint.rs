@@ -29,6 +29,11 @@ pub struct ConnectError {
 }
 
 impl ConnectError {
+    /// Returns the reason, which may lie with this host, such as a lack of file descriptors.
+    pub const fn cause(&self) -> &io::Error {
+        &self.source
+    }
+
     /// Returns whether the connection was refused. Unlike a timeout, that is evidence that the peer process has exited
     /// (safety rule S8).
     pub fn is_refused(&self) -> bool {

@@ -10,9 +10,10 @@ mod state_machine;
 mod task;
 mod window;
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
+use pflex_common::socket_io::SpareBuffers;
 use pflex_common::telemetry::trace::{ActiveSpan, Context, Kind};
 use pflex_proto::data::{AllocationReply, CandidatesReply, Checksums, Refusal, WriteKind, ZerosReply};
 use pflex_proto::ids::{ChunkIndex, ClusterId, DeviceId, Epoch, OperationId, ProcessId, SdcId, VolatilityId, VolumeId};
@@ -26,6 +27,9 @@ use super::{
 /// Capacity of the request channel to the task that owns a device's connection. The task drains it at every wake-up, so
 /// this only bounds a burst.
 const CHANNEL_CAPACITY: usize = 1024;
+
+/// What all links of an engine share.
+pub type Shared = (Arc<Generations>, Arc<IoStalls>, Arc<Mutex<SpareBuffers>>);
 
 /// The identities that a client sends in `Hello`, the first frame of every connection to a device.
 #[derive(Clone, Copy, Debug)]
@@ -203,10 +207,10 @@ impl Link {
         greeting: Greeting,
         timeouts: IoTimeouts,
         routes: Arc<Routes>,
-        (generations, stalls): (Arc<Generations>, Arc<IoStalls>),
+        shared: Shared,
     ) -> Self {
         let (device, (submissions, receiver)) = (greeting.device, mpsc::channel(CHANNEL_CAPACITY));
-        runtime.spawn(task::run(receiver, greeting, timeouts, routes, (generations, stalls)));
+        runtime.spawn(task::run(receiver, greeting, timeouts, routes, shared));
         Self { device, submissions }
     }
 

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use futures::Stream;
 use pflex_common::display::format_duration;
 use pflex_common::net;
 use pflex_common::net::data_connection::{DataStream, dial_data};
-use pflex_common::socket_io::poll_fill;
+use pflex_common::socket_io::{SpareBuffers, poll_fill};
 use pflex_common::wakeups::WakeFlag;
 use pflex_proto::data::{Hello, HelloReply, OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION, Peer, Refusal};
 use pflex_proto::frame::{FrameHeader, FrameKind, HEADER_SIZE, encode_frame};
@@ -25,8 +25,8 @@ use tokio_stream::wrappers::WatchStream;
 use tracing::{debug, info};
 
 use super::{
-    super::{Generations, IoTimeouts},
-    AttemptError, Greeting, Submission,
+    super::IoTimeouts,
+    AttemptError, Greeting, Shared, Submission,
     state_machine::{ConnectionFault, LinkState, has_moved},
 };
 use crate::engine::{io_stall_reports::IoStalls, pg_routing_table::Routes};
@@ -49,7 +49,7 @@ pub(super) async fn run(
     greeting: Greeting,
     timeouts: IoTimeouts,
     routes: Arc<Routes>,
-    (generations, stalls): (Arc<Generations>, Arc<IoStalls>),
+    (generations, stalls, spare): Shared,
 ) {
     let mut changes = routes.subscribe();
     loop {
@@ -77,7 +77,7 @@ pub(super) async fn run(
                     LinkState::new(greeting.device, version, Arc::clone(&generations), timeouts.request_timeout);
                 let now = Instant::now();
                 parked.into_iter().for_each(|submission| core.submit(submission, now));
-                let mut connection = Connection::new(stream, core, (&routes, &stalls));
+                let mut connection = Connection::new(stream, core, (&routes, &stalls, &spare));
                 let ended = poll_fn(|context| connection.poll(context, &mut submissions)).await;
                 match ended {
                     CloseReason::Unused => return,
@@ -115,7 +115,7 @@ async fn probe_with(padding: u32, timeout: Duration, greeting: Greeting, routes:
 
 #[derive(Debug, thiserror::Error)]
 enum ConnectError {
-    #[error("{0}")]
+    #[error("{}: {}", .0, .0.cause())]
     Connect(#[from] net::ConnectError),
     #[error("the cluster map has no address for device {0}")]
     NoAddress(pflex_proto::ids::DeviceId),
@@ -222,6 +222,7 @@ struct Connection<'a> {
     stream: DataStream,
     core: LinkState,
     input: BytesMut,
+    spare: &'a Mutex<SpareBuffers>,
     needed: usize,
     ticks: Interval,
     stalls: &'a IoStalls,
@@ -232,21 +233,29 @@ struct Connection<'a> {
 }
 
 impl<'a> Connection<'a> {
-    fn new(stream: DataStream, core: LinkState, (routes, stalls): (&'a Routes, &'a IoStalls)) -> Self {
+    fn new(
+        stream: DataStream,
+        core: LinkState,
+        (routes, stalls, spare): (&'a Routes, &'a IoStalls, &'a Mutex<SpareBuffers>),
+    ) -> Self {
         let mut ticks = tokio::time::interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let changes = WatchStream::from_changes(routes.subscribe());
         let rare = WakeFlag::default();
-        Self { stream, core, input: BytesMut::new(), needed: HEADER_SIZE, ticks, stalls, routes, changes, rare }
+        Self { stream, core, input: BytesMut::new(), spare, needed: HEADER_SIZE, ticks, stalls, routes, changes, rare }
     }
 
     /// Reads, takes a batch of requests from the channel and writes all output together. Repeats while the socket or
     /// the channel may have more.
     fn poll(&mut self, context: &mut Context<'_>, submissions: &mut mpsc::Receiver<Submission>) -> Poll<CloseReason> {
-        match self.poll_inner(context, submissions) {
-            Ok(pending) => pending,
-            Err(ended) => Poll::Ready(ended),
-        }
+        self.spare().lend(&mut self.input);
+        let outcome = self.poll_inner(context, submissions);
+        self.spare().take_back(&mut self.input);
+        outcome.unwrap_or_else(Poll::Ready)
+    }
+
+    fn spare(&self) -> MutexGuard<'a, SpareBuffers> {
+        self.spare.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn poll_inner(

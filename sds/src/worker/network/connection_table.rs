@@ -6,6 +6,7 @@ use bytes::{Bytes, BytesMut};
 use pflex_common::{
     fast_map::FastMap,
     net::data_connection::{self, DataStream},
+    socket_io::SpareBuffers,
     wakeups::Wakeups,
 };
 use pflex_proto::{
@@ -97,6 +98,7 @@ pub(crate) struct Connections {
     /// Empty between calls; kept for its capacity.
     woken: Vec<ConnectionId>,
     credits: Credits,
+    spare: SpareBuffers,
     /// In the simulator, outgoing frames are collected here instead of being written to sockets.
     #[cfg(test)]
     pub(crate) tap: Option<Vec<crate::worker::testing::snapshot_sim::SentFrame>>,
@@ -160,7 +162,7 @@ impl Connections {
         loop {
             let id = readable.pop_front()?;
             let Some(connection) = self.open.get_mut(&id) else { continue };
-            let Some(incoming) = connection.socket.receive(&mut self.credits) else {
+            let Some(incoming) = connection.socket.receive(&mut self.credits, &mut self.spare) else {
                 connection.is_readable = false;
                 continue;
             };
@@ -191,7 +193,7 @@ impl Connections {
         }
     }
 
-    /// Lets the credit of stalled frames lapse, and frees idle buffers.
+    /// Lets the credit of stalled frames lapse, and frees idle send queues.
     pub(crate) fn tick(&mut self) {
         self.open.values_mut().for_each(|connection| connection.socket.tick());
     }

@@ -12,6 +12,7 @@ use pflex_common::{
     fast_map::FastMap,
     frame_io::{Frame, FrameQueue, FrameReader, FramesError},
     net::data_connection::DataStream,
+    socket_io::SpareBuffers,
 };
 use pflex_proto::{
     codec::{Reader, Wire},
@@ -25,7 +26,7 @@ use crate::io_authorization::ConnectionId;
 /// Limit of unsent bytes on a connection. Beyond it a client's requests are not read until it catches up.
 pub(crate) const MAX_UNSENT_BYTES: usize = 32 << 20;
 
-/// A connection frees its buffers after this many ticks (1 s) without traffic. Most of a large cluster's are idle.
+/// A connection frees its send queue after this many ticks (1 s) without traffic. Most of a large cluster's are idle.
 const IDLE_TICKS: u8 = 20;
 /// A send queue that has held more than this is freed at a tick, because links between servers are never idle.
 const BURST_BYTES: usize = 256 << 10;
@@ -144,8 +145,11 @@ impl Socket {
 
     /// Returns the next frame, or once the end of the connection. After `None` the socket's waker is woken, or it gets
     /// [credit](Self::grant).
-    pub(super) fn receive(&mut self, credits: &mut Credits) -> Option<Incoming> {
-        let error = match self.poll_frame(credits) {
+    pub(super) fn receive(&mut self, credits: &mut Credits, spare: &mut SpareBuffers) -> Option<Incoming> {
+        spare.lend(self.reader.buffer_mut());
+        let polled = self.poll_frame(credits);
+        spare.take_back(self.reader.buffer_mut());
+        let error = match polled {
             Poll::Pending if self.is_broken && !matches!(self.input, Input::Ended) => None,
             Poll::Pending => return None,
             Poll::Ready(Ok(Some(frame))) => {
@@ -282,15 +286,11 @@ impl Socket {
         matches!(self.input, Input::PayloadCredit(_) | Input::ImpliedCredit(_) | Input::Ready(_))
     }
 
-    /// Lets the credit of stalled frames lapse, and frees idle buffers.
+    /// Lets the credit of stalled frames lapse, and frees an idle send queue.
     pub(super) fn tick(&mut self) {
         self.taken.retain(|_, credit| credit.tick());
         self.idle_ticks = self.idle_ticks.saturating_add(1);
-        let is_idle = self.idle_ticks == IDLE_TICKS;
-        if is_idle {
-            self.reader.release_buffer();
-        }
-        if (is_idle || self.had_burst) && self.queue.is_empty() {
+        if (self.idle_ticks == IDLE_TICKS || self.had_burst) && self.queue.is_empty() {
             (self.queue, self.had_burst) = Default::default();
         }
     }

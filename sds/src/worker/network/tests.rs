@@ -108,3 +108,28 @@ async fn a_client_that_reads_no_replies_is_read_again_when_it_has_caught_up() {
     });
     assert!(matches!(incoming.await, Incoming::Frame(..)));
 }
+
+#[test]
+fn a_connection_keeps_no_receive_buffer() {
+    const CLIENTS: usize = 100;
+    let (runtime, mut connections) = (tokio::runtime::LocalRuntime::new().unwrap(), Connections::default());
+    let mut clients = Vec::new();
+    let exchange = async {
+        for _ in 0..CLIENTS {
+            let (id, mut client) = connect(&mut connections).await;
+            let mut request = FrameQueue::default();
+            request.push(FrameKind::Flush, 1, &0_u8, Bytes::new());
+            request.send_all(&mut client).await.unwrap();
+            let incoming = poll_fn(|context| {
+                connections.collect_ready(context.waker());
+                connections.receive(Inbox::Clients).map_or(Poll::Pending, Poll::Ready)
+            });
+            assert!(matches!(incoming.await, Incoming::Frame(from, _) if from == id));
+            connections.push(id, FrameKind::ReadReply, 1, &0_u8, Bytes::from(vec![1; 4096]));
+            connections.flush();
+            clients.push(client);
+        }
+    };
+    let kept = allocation_counter::measure(|| runtime.block_on(exchange)).bytes_current;
+    assert!(kept < CLIENTS as i64 * (16 << 10), "{kept} bytes");
+}
