@@ -152,6 +152,8 @@ pub(crate) struct DeviceCounters {
     /// Measures the latency of the device's disk operations.
     pub(crate) meter: Arc<LatencyMeter>,
     rates: Mutex<Rates>,
+    /// The disk's completed writes and the result, when [`Self::progress`] last advanced.
+    last_progress: Mutex<(u64, u64)>,
 }
 
 impl DeviceCounters {
@@ -159,9 +161,10 @@ impl DeviceCounters {
         Self { meter, ..Self::default() }
     }
 
-    /// Returns whether IO is waiting: a client request is pending, or a disk operation is overdue.
+    /// Returns whether IO is waiting: a client request or a change is pending, or a disk operation is overdue.
     pub(crate) fn is_io_waiting(&self, now: MonotonicTime) -> bool {
         self.waiting.load(Ordering::Relaxed)
+            || self.has_pending_changes()
             || self.row_wait() > DISK_SLOW_THRESHOLD
             || self.meter.oldest_in_flight(now).is_some_and(|age| age > DISK_SLOW_THRESHOLD)
     }
@@ -176,9 +179,19 @@ impl DeviceCounters {
     }
 
     /// Returns a count of completed requests and disk operations. If it stands still while IO waits, the device is
-    /// stalled.
+    /// stalled. While a change is pending it advances only with a write, so that reads and refused requests cannot
+    /// hide a disk whose writes hang.
     pub(crate) fn progress(&self) -> u64 {
-        self.completed.load(Ordering::Relaxed).wrapping_add(self.meter.completed().0)
+        let mut last = self.last_progress.lock().unwrap_or_else(PoisonError::into_inner);
+        let writes = self.meter.completed_writes();
+        if writes != last.0 || !self.has_pending_changes() {
+            *last = (writes, self.completed.load(Ordering::Relaxed).wrapping_add(self.meter.completed().0));
+        }
+        last.1
+    }
+
+    fn has_pending_changes(&self) -> bool {
+        self.journal_pending.load(Ordering::Relaxed) > 0
     }
 
     /// Locks the samples from which IO rates are computed. Only the daemon's runtime uses them, never the data thread.
@@ -343,6 +356,25 @@ mod tests {
         assert_eq!(counters.progress(), 1, "the hung operation adds no progress");
         faulty.release();
         assert_eq!((state_after(20_000), counters.progress()), ((false, false), 2));
+    }
+
+    #[test]
+    fn reads_and_refusals_do_not_hide_a_change_that_the_disk_does_not_write() {
+        let (device, meter) = TimedDevice::new(MemoryDevice::new(1 << 20));
+        let counters = DeviceCounters::new(meter);
+        let advances_with = |op| {
+            let before = counters.progress();
+            run(device.as_ref(), op).unwrap();
+            counters.completed.fetch_add(1, Ordering::Relaxed);
+            counters.progress() != before
+        };
+        let read = || Op::Read { offset: 0, length: 4096 };
+        assert!(advances_with(read()) && !counters.is_io_waiting(MonotonicTime::now()));
+        counters.journal_pending.store(1, Ordering::Relaxed);
+        assert!(!advances_with(read()) && counters.is_io_waiting(MonotonicTime::now()));
+        assert!(advances_with(Op::Sync), "a slow disk that completes other writes is not stalled");
+        counters.journal_pending.store(0, Ordering::Relaxed);
+        assert!(advances_with(read()));
     }
 
     #[test]

@@ -29,6 +29,7 @@ pub struct LatencyMeter {
     /// Latency of the device's syncs ([`Op::Sync`]).
     pub syncs: Histogram,
     completed: AtomicU64,
+    completed_writes: AtomicU64,
     /// The total latency of the device's completed foreground IO operations, in microseconds.
     spent_us: AtomicU64,
     /// When each foreground operation in flight began. Background operations do not indicate a hung disk.
@@ -58,6 +59,9 @@ impl LatencyMeter {
             OpKind::Allocate | OpKind::Discard => {}
         }
         self.completed.fetch_add(1, Relaxed);
+        if kind != OpKind::Read {
+            self.completed_writes.fetch_add(1, Relaxed);
+        }
         self.spent_us.fetch_add(u64::try_from(took.as_micros()).unwrap_or(u64::MAX), Relaxed);
     }
 
@@ -68,6 +72,11 @@ impl LatencyMeter {
     /// Returns the number of completed foreground operations, failed or not, and their total latency in microseconds.
     pub fn completed(&self) -> (u64, u64) {
         (self.completed.load(Relaxed), self.spent_us.load(Relaxed))
+    }
+
+    /// Returns how many of the completed operations were writes or syncs.
+    pub fn completed_writes(&self) -> u64 {
+        self.completed_writes.load(Relaxed)
     }
 
     /// Returns the age of the device's oldest foreground IO in flight, which reveals a hung disk.
