@@ -1,12 +1,12 @@
 //! The data port: accepts connections, reads the `Hello`, and hands each connection to the data thread of the device
 //! that it names.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{future::poll_fn, io, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use pflex_common::{
     certificate::{ProcessIdentity, ProcessRole},
-    frame_io::{FrameQueue, FrameReader},
+    frame_io::{Frame, FrameQueue, FrameReader},
     map,
     net::{
         ConnectionSlots,
@@ -17,7 +17,10 @@ use pflex_proto::{
     data::{Hello, Peer, Refusal, RefusalCode},
     frame::FrameKind,
 };
-use tokio::net::{TcpListener, TcpStream};
+use tokio::{
+    io::AsyncRead,
+    net::{TcpListener, TcpStream},
+};
 use tracing::{debug, warn};
 
 use super::Server;
@@ -28,6 +31,8 @@ use crate::worker::{Accepted, Command};
 const MAX_PENDING_HANDSHAKES: usize = 4096;
 /// Timeout for receiving the `Hello`, the small first frame of a new data-plane connection.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum size of the `Hello` with its padding. Strangers may hold [`MAX_PENDING_HANDSHAKES`] times as much.
+const MAX_HELLO_BYTES: usize = 64 << 10;
 /// Delay after a failed accept, which usually means a lack of file descriptors or memory.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -92,15 +97,27 @@ fn certified_peer(claimed: &Peer, map: Option<&map::ClusterMap>) -> Peer {
     peer
 }
 
+/// Reads a connection's first frame, and refuses it by its header unless it is a small `Hello`.
+async fn read_hello(reader: &mut FrameReader<impl AsyncRead + Unpin>) -> anyhow::Result<Frame> {
+    const CLOSED: &str = "connection closed before the handshake";
+    let header = loop {
+        match reader.header()? {
+            Some(header) => break header,
+            None => anyhow::ensure!(poll_fn(|context| reader.poll_fill(context)).await?, CLOSED),
+        }
+    };
+    anyhow::ensure!(header.kind == FrameKind::Hello, "expected a Hello frame, got {:?}", header.kind);
+    anyhow::ensure!(header.rest_len() <= MAX_HELLO_BYTES, "a Hello of {} bytes is too large", header.rest_len());
+    reader.next().await?.ok_or_else(|| anyhow::anyhow!(CLOSED))
+}
+
 async fn handshake(server: &Server, map: &map::Watcher, stream: TcpStream) -> anyhow::Result<()> {
     let greeting = async {
         let mut reader = FrameReader::new(accept_data(stream, server.client.tls()).await?);
-        let frame = reader.next().await?;
+        let frame = read_hello(&mut reader).await?;
         anyhow::Ok((reader, frame))
     };
     let (reader, frame) = tokio::time::timeout(HANDSHAKE_TIMEOUT, greeting).await??;
-    let frame = frame.ok_or_else(|| anyhow::anyhow!("connection closed before the handshake"))?;
-    anyhow::ensure!(frame.header.kind == FrameKind::Hello, "expected a Hello frame, got {:?}", frame.header.kind);
     let hello: Hello = frame.message()?;
     let request_id = frame.header.request_id;
     let (mut stream, leftover) = reader.into_parts();
@@ -135,6 +152,17 @@ mod tests {
     use pflex_proto::ids::{self, ClusterId, DeviceId, Incarnation, ProcessId, SdcId, SdsId};
 
     use super::*;
+
+    #[tokio::test]
+    async fn only_a_small_hello_is_read_from_a_stranger() {
+        use FrameKind::{Hello, Write};
+        for (kind, padding, is_read) in [(Hello, 16 << 10, true), (Hello, 1 << 20, false), (Write, 0, false)] {
+            let (mut queue, mut bytes) = (FrameQueue::default(), Vec::new());
+            queue.push(kind, 0, &0_u8, vec![0; padding].into());
+            queue.send_all(&mut bytes).await.unwrap();
+            assert_eq!(read_hello(&mut FrameReader::new(&bytes[..])).await.is_ok(), is_read, "{kind:?}, {padding}");
+        }
+    }
 
     #[test]
     fn a_certificate_matches_only_its_own_identity() {
