@@ -6,9 +6,9 @@ usage: fio_rounds.py measure FILE TARGET DEFERRED-SECONDS FIO-ARGUMENT...   appe
        fio_rounds.py report FILE JOB TARGET...                             prints a row for each target
        fio_rounds.py ratio FILE TARGET FILE TARGET                         the first one's speed over the second's
 
-Processor time and context switches are those of the whole machine, and disk bytes are those of the disk that holds FILE.
-After writes all include the work that a system defers: the round lasts DEFERRED-SECONDS longer, and then until the
-disk is idle.
+Processor time and context switches are those of the whole machine, and disk bytes are those of the disk that holds
+FILE. After writes all include the work that a system defers: the round lasts DEFERRED-SECONDS longer, and then until
+the disk is idle.
 """
 
 import json
