@@ -31,7 +31,7 @@ use crate::worker::{Accepted, Command};
 const MAX_PENDING_HANDSHAKES: usize = 4096;
 /// Timeout for receiving the `Hello`, the small first frame of a new data-plane connection.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum size of the `Hello` with its padding. Strangers may hold [`MAX_PENDING_HANDSHAKES`] times as much.
+/// Maximum size of the `Hello` with its padding. It bounds the memory of an unauthenticated peer.
 const MAX_HELLO_BYTES: usize = 64 << 10;
 /// Delay after a failed accept, which usually means a lack of file descriptors or memory.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
