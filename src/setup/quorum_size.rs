@@ -6,7 +6,10 @@
 use std::time::{Duration, Instant};
 
 use pflex_mdm_core::planner::voters::{wanted_voters, wanted_voters_after_join};
-use pflex_proto::pb::{AddNodeRequest, ClusterMember, ClusterStatus};
+use pflex_proto::{
+    health::Code,
+    pb::{AddNodeRequest, ClusterMember, ClusterStatus},
+};
 
 use crate::{
     cli::cluster::{MembershipChange, fetch_status},
@@ -49,6 +52,10 @@ async fn step(session: &Session, host: &str, is_new: bool) -> Result<Result<Clus
     let is_own = |member: &&ClusterMember| Some(api(member)) == own;
     if !status.members.iter().filter(is_own).any(|own| is_up(own) && (is_voter(own) || own.spare)) {
         return Ok(Err("this host's MDM is not a member yet".to_owned()));
+    }
+    // While a reinstalled host's MDM replaces its predecessor, both count as voters.
+    if status.has(Code::MembershipChanging) {
+        return Ok(Err("the voters are changing".to_owned()));
     }
     // A repeated run on a voter, as for another disk, must not promote spares that the operator keeps.
     let may_grow = is_new || status.members.iter().filter(is_own).any(|own| own.spare);
