@@ -8,6 +8,7 @@ use std::{
 };
 
 use pflex_admin::{mdm_read, probe};
+use pflex_common::display::names::format_names;
 use pflex_mdm_core::command::releases::{LAST_UNRECORDED_VERSION, command_version_of};
 use pflex_proto::{
     health::Code,
@@ -25,8 +26,6 @@ use crate::{
 const THIS_RELEASE: &str = env!("CARGO_PKG_VERSION");
 /// An MDM more than this many Raft log entries behind is still catching up; a busy one always lags by a few.
 const MAX_LAG: u64 = 1_024;
-/// A finding of the upgrade check names at most this many objects and counts the rest.
-const MAX_NAMES: usize = 12;
 /// The command version of the first release that opens self-contained devices.
 const SELF_CONTAINED_VERSION: u32 = 10;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -269,13 +268,6 @@ fn check_gateways(gateways: &[NvmeGateway], hosts: &[NvmeHost]) -> (CheckOutcome
         }
         None if exposed.is_empty() => (CheckOutcome::Ok, "each connected NVMe host has several paths".into()),
         None => (CheckOutcome::Wait, format!("NVMe hosts with only one path: {}", format_names(&exposed))),
-    }
-}
-
-fn format_names(all: &[&str]) -> String {
-    match all.split_at(all.len().min(MAX_NAMES)) {
-        (shown, []) => shown.join(", "),
-        (shown, rest) => format!("{} and {} more", shown.join(", "), rest.len()),
     }
 }
 

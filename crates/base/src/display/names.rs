@@ -1,9 +1,19 @@
 //! How names are ordered and written for people. Data formats and the API keep their own order and spelling.
 
-use std::cmp::Ordering;
+use std::{borrow::Borrow, cmp::Ordering};
 
 /// The kinds of component whose default names begin with the kind, as `sds1` does.
 const COMPONENT_KINDS: [&str; 4] = ["mdm", "sds", "sdc", "mgmt"];
+/// A message names at most this many objects.
+const MAX_NAMES: usize = 12;
+
+/// Lists names in a message, and counts those that would make it too long.
+pub fn format_names(all: &[impl Borrow<str>]) -> String {
+    match all.split_at(all.len().min(MAX_NAMES)) {
+        (shown, []) => shown.join(", "),
+        (shown, rest) => format!("{} and {} more", shown.join(", "), rest.len()),
+    }
+}
 
 /// Compares names with each run of digits as a number, so that `sds2` precedes `sds10`. Only equal names are equal.
 pub fn natural_order(a: &str, b: &str) -> Ordering {
