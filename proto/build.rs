@@ -19,6 +19,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             "pflex/backups.proto",
             "pflex/replication.proto",
             "pflex/transfer_workers.proto",
+            "pflex/nodes.proto",
             "pflex/nvme.proto",
             "pflex/insight.proto",
             "pflex/lists.proto",

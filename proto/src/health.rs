@@ -78,6 +78,11 @@ codes! {
     SingleCopy = "single-copy", "give the pool more copies with `pflex pool set-copies`";
     /// One host has a majority of the MDMs, or all servers of a pool.
     SingleHost = "single-host", "spread them over more hosts";
+    /// The failure of one [fault set](../guides/nodes.md#fault-sets) would end the quorum; a notice if it would only
+    /// block a pool.
+    FaultSetNeeded = "fault-set-needed", "run MDMs in three fault sets, to which the leader then moves votes";
+    /// Some servers or voting MDMs have a fault set, and others have none.
+    FaultSetMissing = "fault-set-missing", "run `pflex node set NODE --fault-set NAME`";
     /// The cluster or a pool waits for the end of a restore.
     Recovering = "recovering", "start all servers, then run `pflex cluster end-recovery`";
     /// A restore waits for a server.
@@ -152,7 +157,7 @@ codes! {
     WritersSlowed = "writers-slowed", "add devices, or move volumes with random writes to a replicated pool";
     /// A coded pool needs to seal data for space, but too few of its devices are in service.
     SealingBlocked = "sealing-blocked", "bring back what is down, or wait for the rebuild";
-    /// Replicas of the same data share a server or fault set, because a disk was moved.
+    /// Replicas of the same data share a server or fault set, because a disk or a server was moved.
     ReplicasColocated = "replicas-colocated", "wait until they have moved; see `pflex rebuild list`";
     /// A pool has too few devices to be placed.
     PgsUnassigned = "pgs-unassigned", "add servers or devices";

@@ -23,6 +23,7 @@ pub mod layer_tree;
 mod link_state;
 pub mod mdm_history_position;
 pub mod network;
+mod nodes;
 pub mod nvme;
 pub mod pb;
 pub mod pg_config;

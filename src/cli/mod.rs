@@ -15,6 +15,7 @@ mod help;
 mod label;
 mod log_level;
 mod mgmt;
+mod node;
 mod nvme;
 mod pool;
 mod replication;
@@ -83,6 +84,9 @@ enum Command {
     /// Manage the cluster: MDM membership, security, metadata backup and restore.
     #[command(after_help = "Example:\n  pflex cluster status -o table")]
     Cluster(Noun<cluster::Verb>),
+    /// Manage whole hosts, with all their daemons and disks.
+    #[command(after_help = "Examples:\n  pflex node list\n  pflex node maintenance enter node2 --wait")]
+    Node(Noun<node::Verb>),
     /// Manage protection domains.
     #[command(after_help = "Example:\n  pflex domain list")]
     Domain(Noun<topology::domain::Verb>),
@@ -298,6 +302,7 @@ fn run(cli: Cli, trace: Trace) -> Result<Exit, Failure> {
         Command::Status(args) => env(args.target.clone()).block_on(async |env| health::status::run(args, env).await),
         Command::Top(args) => done(env(args.target.clone()).block_on(async |env| top::run(args, env).await)),
         Command::Cluster(args) => args.run(env, cluster::run),
+        Command::Node(args) => args.run(env, node::run),
         Command::Domain(args) => args.run(env, topology::domain::run),
         Command::Pool(args) => args.run(env, pool::run),
         Command::FaultSet(args) => args.run(env, topology::fault_set::run),

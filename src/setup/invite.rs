@@ -28,7 +28,7 @@ pub(crate) struct InviteArgs {
     /// The protection domain of their servers [default: the only domain].
     #[arg(long)]
     domain: Option<String>,
-    /// The fault set of their servers [default: none; each fails independently].
+    /// Their fault set, such as their rack [default: none; each fails independently].
     #[arg(long)]
     fault_set: Option<String>,
     #[command(flatten)]

@@ -8,6 +8,7 @@ mod disks;
 mod install_restored_ca;
 mod installation;
 mod invite;
+mod place;
 mod preflight;
 mod quorum_size;
 mod service_account;
@@ -72,6 +73,9 @@ pub(crate) enum Verb {
     #[command(after_help = "Waits for the drain, by default for 24h. After an interruption, run it again.\n\n\
         Example:\n  pflex setup remove-disk 3")]
     RemoveDisk(disks::RemoveArgs),
+    /// Erase a pflex device from a raw disk, so that the disk counts as blank. Refused while its cluster needs it.
+    #[command(after_help = "Example:\n  pflex setup wipe-disk /dev/sdb")]
+    WipeDisk(disks::WipeArgs),
     /// Add only a metadata manager to a cluster, as a service.
     #[command(after_help = "Example:\n  pflex setup mdm --join TOKEN@10.0.0.1:8001")]
     Mdm {
@@ -145,6 +149,7 @@ pub(crate) fn run(verb: Verb, options: &Options, top: TopTarget, trace: Trace) -
         Verb::GrowDisk(args) => return disks::grow(args, options),
         Verb::ReplaceDisk(args) => return disks::replace(args, options, top, trace),
         Verb::RemoveDisk(args) => return disks::remove(args, options, top, trace),
+        Verb::WipeDisk(args) => return disks::wipe(args, options, top, trace),
         Verb::CheckDisks => return block_on(systemd_start_and_helpers::check_disks()),
         Verb::Trust { file } => return install_restored_ca::install(&file),
         Verb::GrantDisks => return systemd_start_and_helpers::grant_disks(),

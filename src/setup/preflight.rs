@@ -67,8 +67,11 @@ pub(super) fn check_cluster(disks: &[PathBuf], own: Option<ClusterId>) -> Result
     for path in disks {
         if let Some(device) = survey::device_on(path).filter(|device| Some(device.cluster) != own) {
             let why = format!("{} holds data of another cluster, {}", path.display(), device.cluster);
-            return Err(Failure::new(Exit::Conflict, why)
-                .remedy("join that cluster, or wipe the disk; see \"Raw disks\" in guides/disks-and-servers.md"));
+            return Err(Failure::new(Exit::Conflict, why).remedy(
+                "if that cluster runs, join it; if all its MDMs are lost, its disks can restore it: see \"From the \
+                 data disks alone\" in guides/mdm-backup-and-restore.md; if its data is no longer needed, run `pflex \
+                 setup wipe-disk`",
+            ));
         }
     }
     Ok(())

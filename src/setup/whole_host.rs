@@ -17,11 +17,11 @@ use pflex_common::{
 };
 use pflex_proto::{
     ids::ClusterId,
-    pb::{CreateJoinTokenRequest, CreatePoolRequest, ListRequest, WritePolicy},
+    pb::{CheckJoinReply, CreateJoinTokenRequest, CreatePoolRequest, ListRequest, WritePolicy},
 };
 use toml::{Table, Value};
 
-use super::{DirArg, STARTUP_TIMEOUT, block_on, installation::Installation, preflight, quorum_size};
+use super::{DirArg, STARTUP_TIMEOUT, block_on, installation::Installation, place::Place, preflight, quorum_size};
 use crate::{
     daemon::{
         JoinTarget, MDM_API_PORT, Role, device_entry,
@@ -52,6 +52,9 @@ pub(crate) struct InitArgs {
     /// Where the console listens [default: 127.0.0.1:5000].
     #[arg(long, value_name = "HOST:PORT", requires = "device")]
     console: Option<Endpoint>,
+    /// The hosts that fail together with this one, such as its rack [default: none].
+    #[arg(long, value_name = "NAME")]
+    fault_set: Option<String>,
 }
 
 #[derive(clap::Args, Debug)]
@@ -66,6 +69,9 @@ pub(crate) struct JoinArgs {
     /// Run no MDM here, as on a host for applications. An MDM's host holds the cluster's keys.
     #[arg(long)]
     no_mdm: bool,
+    /// Its MDM may vote, but hands leadership on, as suits a distant third site.
+    #[arg(long, conflicts_with = "no_mdm")]
+    witness: bool,
 }
 
 #[derive(clap::Args, Debug)]
@@ -95,7 +101,8 @@ struct Host {
 }
 
 pub(super) fn init(args: InitArgs, options: &Options, trace: Trace) -> Result<(), Failure> {
-    let InitArgs { address, host, console } = args;
+    let InitArgs { address, host, console, fault_set } = args;
+    let place = Place { fault_set, is_invited: false, is_witness: false };
     let host = Host::open(host, options, trace)?;
     let is_whole = !host.args.device.is_empty();
     if !is_whole && host.args.name.is_some() {
@@ -130,6 +137,7 @@ pub(super) fn init(args: InitArgs, options: &Options, trace: Trace) -> Result<()
     host.installation.start(Role::Mdm, host.timeout)?;
     host.installation.wait_until_healthy(Role::Mdm, host.timeout)?;
     if !is_whole {
+        host.with_cluster(&address, async |session| place.record(session, &address).await)?;
         eprintln!("only an MDM is set up; with --device, this host also gets a server, a client and a console");
         host.say_how_it_runs();
         return Ok(());
@@ -146,7 +154,7 @@ pub(super) fn init(args: InitArgs, options: &Options, trace: Trace) -> Result<()
         host.installation.enrol(role, &words, Some(&format!("{}@{}", token.token, token.mdm.join(","))))?;
     }
     host.with_cluster(&address, create_pool)?;
-    host.finish(&address, &devices)?;
+    host.finish(&address, &devices, &place)?;
     let console = console_address(&host.installation.settings(Role::Mgmt)?);
     eprintln!("the console is at https://{}/", console.wildcard_to_loopback());
     eprintln!("next: `pflex setup invite`");
@@ -154,7 +162,8 @@ pub(super) fn init(args: InitArgs, options: &Options, trace: Trace) -> Result<()
 }
 
 pub(super) fn join(args: JoinArgs, options: &Options, trace: Trace) -> Result<(), Failure> {
-    let JoinArgs { invitation, address, host, no_mdm } = args;
+    let JoinArgs { invitation, address, host, no_mdm, witness } = args;
+    let mut place = Place { fault_set: None, is_invited: true, is_witness: witness };
     let host = Host::open(host, options, trace)?;
     if no_mdm && host.configured.contains(&Role::Mdm) {
         let why = format!("--no-mdm: this host has an MDM, in {}", host.installation.config(Role::Mdm).display());
@@ -171,7 +180,7 @@ pub(super) fn join(args: JoinArgs, options: &Options, trace: Trace) -> Result<()
     let wanted = [(Role::Sds, !host.args.device.is_empty()), (Role::Sdc, true), (Role::Mdm, !no_mdm)];
     let mut missing = host.missing(&wanted.into_iter().filter_map(|(role, is)| is.then_some(role)).collect::<Vec<_>>());
     if let (Some(address), None, true) = (&address, &invitation, missing.is_empty()) {
-        return host.finish(address, &devices);
+        return host.finish(address, &devices, &place);
     }
 
     if missing == [Role::Mdm] && invitation.is_none() {
@@ -187,9 +196,20 @@ pub(super) fn join(args: JoinArgs, options: &Options, trace: Trace) -> Result<()
     if Endpoint::new(&address, 0).is_local() && !target.mdm.iter().any(Endpoint::is_local) {
         return Err(Failure::new(Exit::Usage, format!("--address: other hosts cannot reach {address}")));
     }
-    let (mut name, admits_spare) = host.ask_leader(&target, &address, &missing)?;
-    if !admits_spare && missing.contains(&Role::Mdm) {
-        eprintln!("the cluster has enough MDMs, so this host runs none");
+    let (mut name, replies) = host.ask_leader(&target, &address, &missing)?;
+    if replies.iter().any(|reply| reply.takes_over) {
+        eprintln!("{name} had this address and is down, so this host takes its place, with its volumes");
+    }
+    // A server gets the invitation's fault set with its token.
+    if host.args.device.is_empty() && !host.configured.contains(&Role::Sds) && missing.contains(&Role::Mdm) {
+        place.fault_set = replies.first().map(|reply| reply.fault_set.clone()).filter(|set| !set.is_empty());
+    }
+    if missing.contains(&Role::Mdm) && !replies.iter().all(|reply| reply.admits_spare) {
+        let why = "the cluster, or this host's fault set, has enough MDMs";
+        if witness {
+            return Err(Failure::new(Exit::Conflict, format!("--witness: {why}")).remedy("remove a spare first"));
+        }
+        eprintln!("{why}, so this host runs none");
         missing.retain(|role| *role != Role::Mdm);
     }
     for role in missing {
@@ -205,7 +225,7 @@ pub(super) fn join(args: JoinArgs, options: &Options, trace: Trace) -> Result<()
     }
     // A token that an interrupted run has spent keeps the name of that run.
     host.compare_name()?;
-    host.finish(&address, &devices)
+    host.finish(&address, &devices, &place)
 }
 
 impl Host {
@@ -304,8 +324,13 @@ impl Host {
         Ok(self.chosen_name()?.unwrap_or_else(host_name))
     }
 
-    /// Has the leader check each daemon. Returns a free name, and whether the cluster takes another MDM.
-    fn ask_leader(&self, target: &JoinTarget, address: &str, roles: &[Role]) -> Result<(String, bool), Failure> {
+    /// Has the leader check each daemon. Returns the name that this host gets, and the leader's replies.
+    fn ask_leader(
+        &self,
+        target: &JoinTarget,
+        address: &str,
+        roles: &[Role],
+    ) -> Result<(String, Vec<CheckJoinReply>), Failure> {
         let base = self.name()?;
         let attempts = if self.chosen_name()?.is_some() { 1 } else { MAX_NAMESAKES };
         for number in 1..=attempts {
@@ -316,7 +341,7 @@ impl Host {
                 preflight::check_cluster(&self.known_and_new_devices()?.1, Some(cluster))?;
             }
             if !replies.iter().any(|reply| reply.name_taken) {
-                return Ok((name, replies.iter().all(|reply| reply.admits_spare)));
+                return Ok((name, replies));
             }
         }
         Err(Failure::new(Exit::Conflict, format!("the cluster already has a server or client named {base}"))
@@ -355,7 +380,7 @@ impl Host {
     }
 
     /// Starts all daemons, and waits until they serve.
-    fn finish(&self, address: &str, new_devices: &[PathBuf]) -> Result<(), Failure> {
+    fn finish(&self, address: &str, new_devices: &[PathBuf], place: &Place) -> Result<(), Failure> {
         let (installation, roles) = (&self.installation, self.installation.roles()?);
         let had_server = self.configured.contains(&Role::Sds);
         if had_server {
@@ -373,6 +398,9 @@ impl Host {
         let status = status.map_err(|failure| failure.remedy(installation.see_log(Role::Mdm)))?;
         for role in roles.iter().filter(|role| **role != Role::Mdm) {
             installation.wait_until_healthy(*role, self.timeout)?;
+        }
+        if status.is_some() {
+            self.with_cluster(address, async |session| place.record(session, address).await)?;
         }
         // Only now, because a server that is still starting would die of the signal.
         if had_server && !self.args.device.is_empty() {

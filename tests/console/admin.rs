@@ -186,6 +186,8 @@ fn domains_and_fault_sets(site: &Site) {
     site.submit_in_row("fault-sets/delete", "spare", &[("again", "rack1")], "does not match");
     site.submit_in_row("fault-sets/delete", "spare", &[("again", "spare")], "Fault set spare was deleted.");
     site.check_page("fault-sets");
+    site.browser.open(&url("/nodes"));
+    site.check_page("nodes");
     site.submit_in_row("domains/delete", "default", &[("again", "default")], "domain default was deleted.");
 }
 

@@ -165,12 +165,22 @@ setup 2 stop >output 2>&1
 sed -zi 's|\[\[device\]\]\npath = "[^"]*_d"\n[^[]*||' 2/host/sds/sds.toml
 setup 2 start >output 2>&1
 expect 0 "^has-device two from server two of this cluster" listed 1 d
-expect 4 "another cluster" setup 3 init --address 10.99.0.3 --device /dev/sdd
+expect 4 "it is device $(device d id) of its cluster" pflex 1 setup wipe-disk /dev/sdd --yes
+expect 4 "another cluster.*can restore it" setup 3 init --address 10.99.0.3 --device /dev/sdd
 setup 3 join --device /dev/sdd --name three --no-mdm <invitation >output 2>&1
 is d sds three
 is d uuid "$moved"
 await pflex 1 status --check
 io read >output
+
+# Only a device that its cluster has given up is wiped.
+expect 4 "it is in use" pflex 1 setup wipe-disk /dev/sda --yes --without-cluster
+expect 4 "no pflex device" pflex 1 setup wipe-disk /dev/sdg --yes
+expect 6 "cannot be asked.*--without-cluster" pflex 1 setup wipe-disk /dev/sdb --yes --mdm 10.99.0.1:1 --timeout 1s
+expect 0 "nothing was done" pflex 1 setup wipe-disk /dev/sdb --dry-run
+expect 0 "^unusable null it was removed" listed 2 b
+expect 0 "is blank" pflex 1 setup wipe-disk /dev/sdb --yes
+expect 0 "^blank" listed 2 b
 
 # A disk fails its writes for a moment, and returns without a restart.
 blockdev --setro /dev/sde

@@ -7,6 +7,15 @@ const NAMESPACES: [&str; 5] = ["--net", "--pid", "--fork", "--kill-child", "--mo
 
 #[test]
 fn four_commands_set_up_three_hosts_and_mistakes_spend_nothing() {
+    run(include_str!("three_hosts.sh"));
+}
+
+#[test]
+fn hosts_in_racks_get_votes_and_turns_and_are_reinstalled_and_removed() {
+    run(include_str!("racks.sh"));
+}
+
+fn run(script: &str) {
     let probe = Command::new("unshare").args(NAMESPACES).args(["ip", "link", "add", "type", "bridge"]).output();
     let is_refused = !probe.is_ok_and(|output| output.status.success());
     if pflex_testing::skip_if(is_refused, "network namespaces with a bridge are unavailable") {
@@ -14,9 +23,9 @@ fn four_commands_set_up_three_hosts_and_mistakes_spend_nothing() {
     }
     let dir = tempfile::tempdir().unwrap();
     let output = Command::new("timeout")
-        .args(["--signal=KILL", "180", "unshare"])
+        .args(["--signal=KILL", "280", "unshare"])
         .args(NAMESPACES)
-        .args(["bash", "-c", include_str!("three_hosts.sh")])
+        .args(["bash", "-c", &[include_str!("host_namespaces.sh"), script].concat()])
         .current_dir(&dir)
         .env_clear()
         .env("PATH", std::env::var("PATH").unwrap() + ":/usr/sbin")

@@ -1,40 +1,4 @@
-# shellcheck shell=bash
-# Host N has the address 10.99.0.N and the home directory N. PROGRAM is the binary under test.
-set -euo pipefail
-trap '[ $? = 0 ] || { echo "failed at: ${awaited:-$BASH_COMMAND}"; tail -v -n 8 output ./*/host/*/log; }' EXIT
-
-await() {
-  awaited=$*
-  until "$@" >output 2>&1; do sleep 0.1; done
-  awaited=
-}
-# expect STATUS TEXT COMMAND...
-expect() {
-  local status=0
-  "${@:3}" >output 2>&1 || status=$?
-  [ $status = "$1" ] && grep -q -- "$2" output && return
-  echo "expected status $1 and '$2', got $status from: ${*:3}"
-  exit 1
-}
-declare -a hosts
-on() { HOME=$PWD/$1 nsenter --net --target "${hosts[$1]}" "${@:2}"; }
-pflex() { on "$1" "$PROGRAM" "${@:2}"; }
-setup() { pflex "$1" setup "${@:2}" --dir "$1/host"; }
-# join HOST [FLAG...]
-join() { setup "$1" join "${@:2}" <invitation; }
-has_roles() { [ "$(pflex 1 mdm list -o json | jq -r 'map(.role | sub("leader|follower"; "voter")) | join(" ")')" = "$1" ]; }
-has_devices() { [ "$(pflex 1 device list -o json | jq length)" = "$1" ]; }
-is_apart() { [ "$(readlink "/proc/$1/ns/net")" != "$(readlink /proc/self/ns/net)" ]; }
-
-ip link add switch up type bridge
-for n in 1 2 3 4; do
-  mkdir $n
-  unshare --net sleep infinity &
-  hosts[n]=$!
-  await is_apart $!
-  ip link add port$n up master switch type veth peer name eth0 netns $!
-  on $n sh -c "ip link set lo up; ip link set eth0 up; ip address add 10.99.0.$n/24 dev eth0"
-done
+# shellcheck shell=bash disable=SC2154 # It follows host_namespaces.sh.
 size=(--device-size 512MiB)
 
 expect 2 "not an address of this host" setup 1 init --address 10.99.0.11 --device 1/disk "${size[@]}"

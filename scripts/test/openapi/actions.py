@@ -15,7 +15,7 @@ from schemathesis.specs.openapi.checks import content_type_conformance, response
 ADMIN_ONLY = re.compile(
     r"(users|keys|settings|join-tokens|backup-targets|peers|hosts|gateways)/.*|.*/join|alerts/(?!acknowledge).*"
     r"|cluster/(?!transfer).*|backups/(create-metadata|delete)|backup-schedules/set|replications/(failover|demote)"
-    r"|devices/discard"
+    r"|devices/discard|nodes/set-witness"
 )
 # These contact an address from a request, or need several MDMs or an open alert. Only their roles are checked.
 NOT_PERFORMED = re.compile(r"alerts/.*|cluster/(add|replace|remove)")
@@ -92,6 +92,10 @@ def create(console: Console) -> None:
     post("schedules/rename", schedule="h0", name="h")
     post("users/create", name="u", password="a long test password", role="monitor")
     post("keys/create", name="k", role="monitor", days=1)
+    post("nodes/set-fault-set", node="sds1")
+    post("nodes/set-witness", node="sds1", witness="no")
+    post("nodes/enter-maintenance", 409, node="sds1")  # The one host has all MDMs.
+    post("nodes/exit-maintenance", node="sds1")
     # A local cluster has no certificate authority, and so no join tokens.
     post("servers/join", 409, devices="/srv/device", device_size="1GiB")
     post("clients/join", 409)

@@ -4,6 +4,7 @@ pub(super) mod alert;
 pub(super) mod audit_events;
 pub(super) mod component_columns;
 pub(super) mod component_status;
+mod fault_sets;
 pub(super) mod limit_usage;
 pub(super) mod links;
 pub(super) mod status;

@@ -26,7 +26,7 @@ use pflex_proto::{
 };
 
 use super::{
-    component_columns,
+    component_columns, fault_sets,
     transfer_status::{Transfers, first_lines, optional},
 };
 use crate::{
@@ -248,6 +248,9 @@ fn render_status(status: &ClusterStatus, servers: &[Sds], io: &[ClientIo], colou
         ),
     );
     line("PGs", pg_summary(status));
+    if let Some(words) = fault_sets::summary(&status.fault_sets) {
+        line("survives", words);
+    }
     if let Some(words) = rebuild_summary(status) {
         line("rebuild", words);
     }
@@ -362,6 +365,7 @@ fn record(status: &ClusterStatus, io: &[ClientIo]) -> Record {
         .hidden("rebuilds_waiting", status.rebuilds_waiting)
         .hidden("rebuild_groups_left", status.rebuild_groups_left)
         .hidden("rebuild_groups_done", status.rebuild_groups_done)
+        .hidden("fault_sets", Value::List(status.fault_sets.iter().map(fault_sets::value).collect()))
         .hidden("components", Value::List(status.components.iter().map(component).collect()))
         .hidden("io", Value::List(volumes))
 }

@@ -24,6 +24,7 @@ pub(crate) enum NameKind {
     Domains,
     Pools,
     FaultSets,
+    Nodes,
     Servers,
     Clients,
     Hosts,
@@ -68,6 +69,9 @@ async fn names(session: &Session, kind: NameKind) -> Result<Vec<String>, Failure
         NameKind::FaultSets => {
             let rows = mdm_read!(session, what, STALE, Topology.list_fault_sets(request))?.fault_sets;
             rows.into_iter().map(|row| row.name).collect()
+        }
+        NameKind::Nodes => {
+            mdm_read!(session, what, STALE, Nodes.list(request))?.nodes.into_iter().map(|row| row.name).collect()
         }
         NameKind::Servers => {
             let rows = mdm_read!(session, what, STALE, Admin.list_sds(request))?.sds;

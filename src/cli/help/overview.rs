@@ -7,7 +7,7 @@ use clap::Command;
 /// Everyday commands come first.
 const GROUPS: &[(&str, &[&str])] = &[
     ("Everyday", &["up", "down", "status", "volume", "snapshot", "top"]),
-    ("Set up a cluster", &["setup", "cluster", "mdm", "sds", "device", "sdc", "host", "gateway", "mgmt"]),
+    ("Set up a cluster", &["setup", "node", "cluster", "mdm", "sds", "device", "sdc", "host", "gateway", "mgmt"]),
     ("Organise storage", &["pool", "domain", "fault-set", "label", "settings"]),
     ("Protect data", &["schedule", "backup", "replication", "peer"]),
     (
@@ -39,6 +39,7 @@ const NEIGHBOURS: &[&[(&str, &str)]] = &[
         ("pflex health", "one row for each component"),
         ("pflex cluster status", "the MDMs' members, leader and term, as JSON"),
     ],
+    &[("pflex node", "the hosts that run pflex"), ("pflex host", "the hosts that attach volumes over NVMe/TCP")],
     &[("pflex backup", "the data of volumes"), ("pflex cluster backup", "the MDMs' metadata, in a file")],
     &[
         ("pflex token", "the IO tokens that clients get automatically"),

@@ -24,7 +24,7 @@ use crate::{
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum Verb {
-    /// Create a fault set. Add servers to it with `sds add --fault-set`.
+    /// Create a fault set. Add hosts to it with `pflex node set`, or servers with `sds add --fault-set`.
     #[command(after_help = "Example:\n  pflex fault-set create rack1 --domain default")]
     Create {
         name: String,

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use clap::Subcommand;
 use pflex_admin::{mdm_read, mdm_write};
-use pflex_proto::pb::{MaintenanceRequest, ShowDrainRequest};
+use pflex_proto::pb::{MaintenanceReply, MaintenanceRequest, ShowDrainRequest};
 
 use super::drain;
 use crate::{
@@ -67,10 +67,10 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv, session: &Session) -> Resu
         Verb::Enter { name, wait, protected: false } => {
             let what = format!("enter maintenance of server {name}");
             let mut reported = false;
-            loop {
+            let reply = loop {
                 let request = MaintenanceRequest { request: None, sds: name.clone(), protected: false };
                 match mdm_write!(session, &what, Topology.enter_maintenance(request)) {
-                    Ok(_) => break,
+                    Ok(reply) => break reply,
                     // A refusal to enter maintenance may clear as replicas resync, so retry it; other errors are
                     // permanent.
                     Err(refusal) if wait && refusal.exit() == Exit::Conflict => {
@@ -84,8 +84,9 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv, session: &Session) -> Resu
                     }
                     Err(failure) => return Err(failure),
                 }
-            }
+            };
             eprintln!("server {name} is in maintenance and may be stopped");
+            warn_of_host(&name, &reply);
             Ok(name)
         }
         Verb::Exit { name, wait } => {
@@ -111,6 +112,7 @@ async fn enter_protected(env: &CommandEnv, session: &Session, name: String, wait
     let what = format!("enter protected maintenance of server {name}");
     let request = MaintenanceRequest { request: None, sds: name.clone(), protected: true };
     let reply = mdm_write!(session, &what, Topology.enter_maintenance(request))?;
+    warn_of_host(&name, &reply);
     let (mut entered, mut left) = (reply.entered, reply.copies_left);
     if !entered {
         eprintln!(
@@ -153,8 +155,17 @@ async fn enter_protected(env: &CommandEnv, session: &Session, name: String, wait
     Ok(name)
 }
 
+fn warn_of_host(name: &str, MaintenanceReply { host_warning, .. }: &MaintenanceReply) {
+    if !host_warning.is_empty() {
+        eprintln!(
+            "warning: keep the rest of its host running: {host_warning}; `pflex node maintenance enter {name} --wait` \
+             waits until the whole host may stop"
+        );
+    }
+}
+
 /// Why the server is not fully back in service; `None` once it is active and its replicas are in sync.
-async fn not_ready_reason(session: &Session, what: &str, name: &str) -> Result<Option<String>, Failure> {
+pub(crate) async fn not_ready_reason(session: &Session, what: &str, name: &str) -> Result<Option<String>, Failure> {
     let fresh = Freshness::Linearizable;
     let row = expect_one(mdm_read!(session, what, fresh, Admin.list_sds(list_named(fresh, name)))?.sds, "sds", name)?;
     Ok(if !row.sds.is_some_and(|sds| sds.alive) {

@@ -1,4 +1,4 @@
-//! `pflex setup disks`, `add-disk`, `grow-disk`, `replace-disk` and `remove-disk`: the disks of this host's server.
+//! `pflex setup disks`, `add-disk`, `grow-disk`, `replace-disk`, `remove-disk` and `wipe-disk`: this host's disks.
 //!
 //! Like the rest of `pflex setup`, they keep no state of their own. Each step is skipped if the configuration or the
 //! cluster shows that it is done, so an interrupted command can be repeated.
@@ -10,6 +10,7 @@ mod list;
 mod local_server;
 mod remove;
 pub(super) mod survey;
+mod wipe;
 
 use std::path::PathBuf;
 
@@ -18,6 +19,7 @@ pub(super) use self::{
     grow::grow,
     list::{list, warn_of_absent},
     remove::{remove, replace},
+    wipe::wipe,
 };
 use super::DirArg;
 use crate::{confirm::ConfirmArgs, mdm_and_context_flags::Target, units::parse_size};
@@ -86,4 +88,17 @@ pub(crate) struct ReplaceArgs {
     /// Size of a newly created device file, like 100GiB [default: 16GiB].
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     device_size: Option<u64>,
+}
+
+#[derive(clap::Args, Debug)]
+pub(crate) struct WipeArgs {
+    /// A raw disk that holds a pflex device.
+    disk: PathBuf,
+    /// Do not ask the device's cluster, because that is gone for good.
+    #[arg(long)]
+    without_cluster: bool,
+    #[command(flatten)]
+    confirm: ConfirmArgs,
+    #[command(flatten)]
+    target: Target,
 }

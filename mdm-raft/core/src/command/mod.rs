@@ -53,6 +53,8 @@ pub const HOST_OPTIONS_VERSION: u32 = 10;
 pub const LOSSES_VERSION: u32 = 11;
 /// The Raft command version from which coded PGs remember the holders that were replaced.
 pub const FORMER_HOLDERS_VERSION: u32 = 11;
+/// The Raft command version that introduced changes to whole hosts, and joins that take over a name.
+pub const NODES_VERSION: u32 = 11;
 /// The Raft command version assumed for an MDM that reports none.
 pub const FIRST_VERSION: u32 = 2;
 
@@ -63,6 +65,7 @@ impl Body {
     /// The match has no catch-all arm, so a new command does not compile until it has a version here.
     pub fn since(&self) -> u32 {
         match self {
+            Self::ChangeNode(_) | Self::Join(proto::Join { takes_over: true, .. }) => NODES_VERSION,
             Self::TrackLosses(_)
             | Self::AcknowledgeLosses(_)
             | Self::RegisterComponent(proto::RegisterComponent { followed_former_mdms: true, .. })

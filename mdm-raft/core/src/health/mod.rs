@@ -5,6 +5,7 @@
 pub mod backups;
 mod components;
 mod erasure;
+pub mod fault_sets;
 mod finding;
 mod losses;
 mod object;
@@ -29,7 +30,7 @@ pub use why::{cluster_state, judge};
 
 use crate::{
     quorum::Quorum,
-    state::{DeviceReports, State, model::Volume},
+    state::{DeviceReports, State, model::Volume, remote_host},
 };
 
 /// Everything that an MDM knows at one moment.
@@ -60,6 +61,7 @@ pub fn assess(seen: Observations<'_>) -> Vec<Finding> {
     found.extend(seen.state.health().data_losses().iter().map(|loss| losses::finding(&seen, loss)));
     found.extend(components::findings(&seen));
     found.extend(seen.state.all_pools().flat_map(|pool| pools::findings(&seen, pool)));
+    found.extend(fault_sets::findings(seen.state, seen.quorum));
     found.extend(seen.state.large_trees().filter_map(|tree| trees::finding(&seen, tree)));
     for finding in seen.reported {
         // The lag of an MDM that is down adds nothing.
@@ -69,12 +71,6 @@ pub fn assess(seen: Observations<'_>) -> Vec<Finding> {
     }
     found.sort_by_key(|finding| Reverse(finding.severity));
     found
-}
-
-/// Returns the host of an address, or `None` for the loopback: a local test cluster need not survive a host failure.
-fn remote_host(address: &str) -> Option<&str> {
-    let host = address.rsplit_once(':')?.0;
-    (!host.starts_with("127.") && !["localhost", "[::1]"].contains(&host)).then_some(host)
 }
 
 /// Why a volume is not protected.

@@ -7,7 +7,7 @@ mod tolerance;
 
 use std::{collections::BTreeSet, time::Duration};
 
-use pflex_proto::ids::{MdmId, StoreUuid};
+use pflex_proto::ids::{FaultSetId, MdmId, StoreUuid};
 use stability::Stability;
 
 /// A member without contact for this long is unreachable. Longer than an election, which takes about 1 s.
@@ -66,6 +66,12 @@ pub struct Member {
     /// Whether its port refuses connections. Only [`Quorum::with_answers`] knows this and `last_log`.
     pub is_refusing: bool,
     pub last_log: Option<LogPosition>,
+    /// That of its host.
+    pub fault_set: Option<FaultSetId>,
+    /// It votes, but leads only while no other voter can.
+    pub is_witness: bool,
+    /// Its host may be stopped at any moment.
+    pub is_in_maintenance: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -113,6 +119,9 @@ impl Member {
             slow_sync: None,
             is_refusing: false,
             last_log: None,
+            fault_set: None,
+            is_witness: false,
+            is_in_maintenance: false,
         }
     }
 

@@ -21,6 +21,14 @@ impl Quorum {
         self.margin_of(voters, Member::is_up)
     }
 
+    /// Whether a leader is certain to be elected after the members that are `lost` have failed.
+    pub fn survives_loss_of(&self, is_lost: impl Fn(&Member) -> bool) -> bool {
+        self.voter_sets.iter().all(|voters| {
+            let left = voters.iter().copied().filter(|id| self.member(*id).is_some_and(|member| !is_lost(member)));
+            self.elects_after(&left.collect::<Vec<_>>(), voters.len() / 2 + 1, 0)
+        })
+    }
+
     /// Returns a cut link among `voters`, if such links could keep them from electing a leader.
     pub fn link_that_splits(&self, voters: &BTreeSet<MdmId>) -> Option<Link> {
         let up: Vec<_> = voters.iter().copied().filter(|id| self.member(*id).is_some_and(|it| !it.is_down())).collect();

@@ -123,7 +123,7 @@ features! {
         owns: Properties in properties;
         updates: Domain, FaultSet, Pool, Sdc, Sds;
         shares: ConfigRow;
-        calls: audit_mut: Audit, auth_mut: Auth, recovery_mut: Recovery, snapshots_mut: Snapshots,
+        calls: audit_mut: Audit, auth_mut: Auth, hosts_mut: Hosts, recovery_mut: Recovery, snapshots_mut: Snapshots,
             topology_mut: Topology, volumes_mut: Volumes;
     }
     /// The audit trail.
@@ -157,6 +157,12 @@ features! {
         updates: Device, Pool, Sds;
         shares: ConfigRow;
         calls: pgs_mut: Pgs;
+    }
+    /// The hosts that daemons run on, which the API calls nodes.
+    Hosts: hosts, hosts_mut {
+        updates: Sds;
+        shares: ConfigRow;
+        calls: pgs_mut: Pgs, rebuild_mut: Rebuild, topology_mut: Topology;
     }
     /// The checks of the state's invariants.
     Invariants: invariants {}

@@ -16,6 +16,7 @@ mod capacity;
 mod check;
 pub(crate) mod erasure;
 pub mod feature;
+mod hosts;
 pub mod limits;
 mod map_events;
 mod min_in_sync;
@@ -54,6 +55,7 @@ pub use capacity::{
     Allocation, CodedReports, DeviceReports, DeviceSpace, DoesNotFit, Operation, PoolHeadroom, PoolSpace, VolumeUsage,
 };
 pub(crate) use erasure::{describe_fault_domains, describe_survival};
+pub use hosts::{Daemon, Host, remote_host};
 pub use map_events::{MapChange, MapEvent, ObjectRef};
 pub use query::{PgState, PoolUsage};
 pub use rebuild::{

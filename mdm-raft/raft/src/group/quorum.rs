@@ -114,7 +114,10 @@ impl Group {
         }
         drop(timers);
         let log_time = self.log_time();
-        let (_, stabilities) = self.read_stale(|state| Stability::of(state, &members, log_time, wall_ms()));
+        let (_, stabilities) = self.read_stale(|state| {
+            members.iter_mut().for_each(|member| state.hosts().locate(member));
+            Stability::of(state, &members, log_time, wall_ms())
+        });
         members.iter_mut().zip(stabilities).for_each(|(member, stability)| member.stability = stability);
         let (standing, silence) = (self.member_status(), self.since_quorum_contact());
         let has_had_quorum = self.0.quorum_contact.has_happened();

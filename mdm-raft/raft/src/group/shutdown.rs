@@ -65,7 +65,7 @@ impl Group {
     fn successor(&self) -> Option<MdmId> {
         let quorum = self.quorum();
         let others = quorum.voters().filter(|member| member.id != quorum.viewer);
-        others.min_by_key(|member| (!member.is_up(), member.lag, member.last_contact)).map(|member| member.id)
+        others.min_by_key(|it| (!it.is_up(), it.lag, it.is_witness, it.last_contact)).map(|member| member.id)
     }
 }
 

@@ -77,6 +77,7 @@ const METHODS: &[&str] = &[
     "Topology/ConvertDevice",
     "Topology/DeleteFaultSet",
     "Topology/DiscardDevice",
+    "Topology/Drain",
     "Topology/Rebalance",
     "Topology/RemoveDevice",
     "Users/DeleteKey",

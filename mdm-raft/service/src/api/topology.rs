@@ -182,7 +182,11 @@ impl Topology for Api {
         let used = if protected { self.read_local(|state| pool_usage(state, &device_reports)) } else { Vec::new() };
         let enter = proto::EnterMaintenance { name: sds.clone(), protected, used, prepared: false };
         self.propose_measured(request, Body::EnterMaintenance(enter)).await?;
-        Ok(Response::new(self.read_local(|state| maintenance_reply(state, &sds))))
+        let host_warning = self.members().host_warning(&sds).await.unwrap_or_default();
+        Ok(Response::new(pb::MaintenanceReply {
+            host_warning,
+            ..self.read_local(|state| maintenance_reply(state, &sds))
+        }))
     }
 
     async fn exit_maintenance(&self, request: Request<pb::MaintenanceRequest>) -> Reply<pb::MaintenanceReply> {
@@ -254,6 +258,7 @@ fn maintenance_reply(state: &State, name: &str) -> pb::MaintenanceReply {
     pb::MaintenanceReply {
         entered: sds.is_some_and(|sds| sds.maintenance.is_some()),
         copies_left: sds.map_or(0, |sds| state.topology().replica_count_of_sds(sds.id) as u64),
+        host_warning: String::new(),
     }
 }
 

@@ -1,12 +1,12 @@
 //! Acts on the reported links (safety rule S40): makes the plan, marks down the servers that it cuts off, and moves the
-//! leadership off bad links.
+//! leadership off bad links and off a witness.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use pflex_links::{Evidence, Node, Plan, better_leader};
 use pflex_mdm_core::{
     command::Body,
-    planner::links,
+    planner::{links, voters::successor_of_witness},
     state::{State, model::Setting},
 };
 use pflex_mdm_raft::RaftGroup;
@@ -98,14 +98,17 @@ impl<'a> LinkReconciler<'a> {
     async fn lead_from_good_links(&self) {
         let quorum = self.group.quorum();
         let voters: Vec<_> = quorum.voters().map(|voter| (voter.id, voter.is_up())).collect();
-        let successor = {
+        let (better, of_witness) = {
             let (mut arbiter, now) = self.liveness.links();
             arbiter.table.prune(now);
             let is_bad = |a, b| arbiter.table.fault(now, Node::Mdm(a), Node::Mdm(b)).is_some();
-            better_leader(quorum.viewer, &voters, is_bad)
+            (better_leader(quorum.viewer, &voters, is_bad), successor_of_witness(&quorum, is_bad))
         };
-        if let Some(successor) = successor {
+        if let Some(successor) = better {
             tracing::warn!(%successor, "transferring the leadership, because this MDM's links lose packets");
+            drop(self.group.transfer_leader(successor).await);
+        } else if let Some(successor) = of_witness {
+            tracing::info!(%successor, "transferring the leadership, because this MDM is a witness");
             drop(self.group.transfer_leader(successor).await);
         }
     }

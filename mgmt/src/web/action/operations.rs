@@ -221,10 +221,14 @@ async fn enter_maintenance(Call { caller, params, .. }: Call<'_>) -> Result<Done
     let (sds, protected) = (params.text("server")?, params.choice("protected", "yes", "no")?);
     let request = MaintenanceRequest { sds: sds.clone(), protected, ..Default::default() };
     let reply = mdm_write!(caller, Topology.enter_maintenance(request))?;
-    Ok(Done::new(match reply.entered {
+    let mut text = match reply.entered {
         true => format!("Server {sds} is in maintenance and may be stopped."),
         false => format!("Server {sds} is entering maintenance: {} replicas must move first.", reply.copies_left),
-    }))
+    };
+    if !reply.host_warning.is_empty() {
+        text += &format!(" Keep the rest of its host running: {}.", reply.host_warning);
+    }
+    Ok(Done::new(text))
 }
 
 async fn exit_maintenance(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {

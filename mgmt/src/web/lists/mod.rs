@@ -67,7 +67,7 @@ pub(crate) enum List {
 }
 
 impl List {
-    pub(crate) const ALL: [Self; 32] = [
+    pub(crate) const ALL: [Self; 33] = [
         Self::Alerts,
         Self::Volumes,
         Self::Pools,
@@ -89,6 +89,7 @@ impl List {
         Self::Attachments,
         Self::Hosts,
         Self::Gateways,
+        Self::NODES,
         Self::DOMAINS,
         Self::FAULT_SETS,
         Self::JOIN_TOKENS,
@@ -202,6 +203,7 @@ impl List {
                 | Self::Attachments
                 | Self::Hosts
                 | Self::Gateways
+                | Self::NODES
                 | Self::DOMAINS
                 | Self::FAULT_SETS
                 | Self::JOIN_TOKENS
@@ -218,7 +220,7 @@ impl List {
         match self {
             Self::Pools => &[Self::PlacementGroups, Self::Rebuilds],
             Self::PlacementGroups | Self::Rebuilds => &[Self::Pools],
-            Self::Members => &[Self::JOIN_TOKENS, Self::Tokens, Self::Limits, Self::Links],
+            Self::Members => &[Self::NODES, Self::JOIN_TOKENS, Self::Tokens, Self::Limits, Self::Links],
             Self::Tokens => &[Self::RefusedTokens, Self::Members],
             Self::RefusedTokens => &[Self::Tokens],
             Self::Limits => &[Self::Members],
@@ -231,7 +233,7 @@ impl List {
             Self::Gateways => &[Self::Hosts, Self::Clients],
             Self::Schedules => &[Self::Volumes, Self::BACKUP_SCHEDULES],
             Self::Mappings | Self::Attachments => &[Self::Volumes, Self::Clients],
-            Self::Servers => &[Self::DOMAINS, Self::FAULT_SETS, Self::JOIN_TOKENS, Self::Links],
+            Self::Servers => &[Self::NODES, Self::DOMAINS, Self::FAULT_SETS, Self::JOIN_TOKENS, Self::Links],
             Self::Admin(list) => list.related(),
             Self::Offsite(list) => list.related(),
             Self::Devices | Self::Alerts | Self::Events => &[],

@@ -4,8 +4,8 @@
 //! three. It follows from the membership alone, so an operator who has shrunk the group has no setting to correct.
 //!
 //! **The choice.** No automatic change lowers the number of failures that the group survives. Each swap raises that
-//! number, or else the number of voters that are up, or else that of sound voters. So while the members stay as they
-//! are, the swaps come to an end, and none is undone.
+//! number, or else the number of voters that are up, or else that of sound voters, or else it spreads the votes more
+//! evenly over fault sets. So while the members stay as they are, the swaps come to an end, and none is undone.
 
 #[cfg(test)]
 mod tests;
@@ -14,7 +14,7 @@ use std::{cmp::Reverse, collections::BTreeSet, time::Duration};
 
 use pflex_proto::ids::MdmId;
 
-use crate::quorum::{Member, MemberRole, Quorum};
+use crate::quorum::{Member, MemberRole, Quorum, link};
 
 /// Each voter adds replication work to every write, and seven already tolerate three failures.
 pub const MAX_VOTERS: usize = 7;
@@ -38,6 +38,8 @@ pub enum Weakness {
     Unstable,
     Slow,
     CutLink,
+    /// Its fault set has more votes than necessary.
+    Crowded,
 }
 
 /// Plans the automatic changes of one leadership.
@@ -72,7 +74,8 @@ impl VoterPlanner {
         // The delay also lets an operator add two voters, one after the other.
         let promotion = completion(quorum)
             .or_else(|| swap(quorum, Weakness::Slow, |voter| voter.is_up() && voter.slow_sync.is_some()))
-            .or_else(|| swap(quorum, Weakness::CutLink, |voter| voter.is_up() && !quorum.cut_links.is_empty()))?;
+            .or_else(|| swap(quorum, Weakness::CutLink, |voter| voter.is_up() && !quorum.cut_links.is_empty()))
+            .or_else(|| swap(quorum, Weakness::Crowded, |voter| voter.is_up() && voter.fault_set.is_some()))?;
         let since =
             pending.filter(|(waiting, _)| waiting.replaces == promotion.replaces).map_or(now, |(_, since)| since);
         self.pending = Some((promotion, since));
@@ -118,6 +121,19 @@ pub fn voters_after_removal(quorum: &Quorum, id: MdmId, shrink: bool) -> BTreeSe
     voters
 }
 
+/// Returns the voter to which a witness that leads hands over. `is_lossy` judges a link.
+pub fn successor_of_witness(quorum: &Quorum, is_lossy: impl Fn(MdmId, MdmId) -> bool) -> Option<MdmId> {
+    let leader = quorum.leader.and_then(|id| quorum.member(id)).filter(|leader| leader.is_witness)?;
+    // A voter with a bad link or a weakness would only lose the leadership again.
+    let is_bad = |a, b| quorum.cut_links.contains(&link(a, b)) || is_lossy(a, b);
+    let is_linked = |id| quorum.voters().filter(|it| it.is_up() && it.id != id).all(|it| !is_bad(id, it.id));
+    let is_fit = |it: &&Member| {
+        it.is_up() && it.lag <= MAX_LAG && !it.stability.is_unstable() && it.slow_sync.is_none() && is_linked(it.id)
+    };
+    let others = quorum.voters().filter(|voter| voter.id != leader.id && !voter.is_witness).filter(is_fit);
+    others.min_by_key(|voter| (voter.is_in_maintenance, voter.lag, voter.id)).map(|voter| voter.id)
+}
+
 /// Whether the group would survive fewer failures with `voters` than it does now.
 pub fn weakens(quorum: &Quorum, voters: &BTreeSet<MdmId>) -> bool {
     quorum.failures_survived_by(voters) < quorum.failures_survived()
@@ -136,17 +152,25 @@ fn completion(quorum: &Quorum) -> Option<Promotion> {
 fn swap(quorum: &Quorum, weakness: Weakness, has: impl Fn(&Member) -> bool) -> Option<Promotion> {
     let (voters, before) = (voter_ids(quorum), quorum.failures_survived());
     let is_fit = |spare: &Member| match weakness {
-        Weakness::Down | Weakness::CutLink => true,
-        Weakness::Unstable | Weakness::Slow => spare.stability.is_proven() && spare.slow_sync.is_none(),
+        Weakness::Down => true,
+        // A spare that may stop at any moment is better only than a voter that has stopped.
+        _ if spare.is_in_maintenance => false,
+        Weakness::CutLink => true,
+        Weakness::Unstable | Weakness::Slow | Weakness::Crowded => {
+            spare.stability.is_proven() && spare.slow_sync.is_none()
+        }
     };
     let helps = |after: Option<usize>| after > before || (after == before && weakness != Weakness::CutLink);
     let swaps = quorum.voters().filter(|voter| has(voter)).filter_map(|old| {
-        let (spare, after) = best_spare(quorum, &without(&voters, old.id), is_fit)?;
-        helps(after).then_some((old, spare, after))
+        let others = without(&voters, old.id);
+        let gain = |spare: &Member| crowding(quorum, &others, old) as i64 - crowding(quorum, &others, spare) as i64;
+        let suits = |spare: &Member| is_fit(spare) && (weakness != Weakness::Crowded || gain(spare) > 0);
+        let (spare, after) = best_spare(quorum, &others, suits)?;
+        helps(after).then_some((old, spare, (after, gain(quorum.member(spare)?))))
     });
     // The leader goes last, because it has to hand over first.
     let (old, spare, _) =
-        swaps.max_by_key(|(old, _, after)| (*after, Some(old.id) != quorum.leader, old.down_for, flaws(old)))?;
+        swaps.max_by_key(|(old, _, effect)| (*effect, Some(old.id) != quorum.leader, old.down_for, flaws(old)))?;
     Some(Promotion { spare, replaces: Some((old.id, weakness)) })
 }
 
@@ -157,9 +181,24 @@ fn best_spare(
     is_fit: impl Fn(&Member) -> bool,
 ) -> Option<(MdmId, Option<usize>)> {
     let survived = |spare: &Member| quorum.failures_survived_by(&voters.iter().copied().chain([spare.id]).collect());
-    let spares = quorum.spares().filter(|spare| spare.is_up() && is_fit(spare)).map(|spare| (spare, survived(spare)));
-    let best = spares.min_by_key(|(spare, survived)| (Reverse(*survived), spare.lag > MAX_LAG, flaws(spare), spare.id));
+    let spares = quorum.spares().filter(|spare| spare.is_up() && is_fit(spare));
+    let best = spares.map(|spare| (spare, survived(spare))).min_by_key(|(spare, survived)| {
+        (
+            Reverse(*survived),
+            spare.is_in_maintenance,
+            spare.lag > MAX_LAG,
+            flaws(spare),
+            crowding(quorum, voters, spare),
+            spare.id,
+        )
+    });
     best.map(|(spare, survived)| (spare.id, survived))
+}
+
+/// Returns how many of `voters` are in the fault set of `member`.
+fn crowding(quorum: &Quorum, voters: &BTreeSet<MdmId>, member: &Member) -> usize {
+    let is_beside = |other: &&Member| other.fault_set.is_some() && other.fault_set == member.fault_set;
+    voters.iter().filter_map(|id| quorum.member(*id)).filter(is_beside).count()
 }
 
 /// Orders members from the best to the worst.

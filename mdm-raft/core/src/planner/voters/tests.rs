@@ -1,5 +1,6 @@
 //! Examples, and generated groups that are judged by playing through their elections.
 
+use pflex_proto::ids::FaultSetId;
 use rand::RngExt as _;
 
 use super::*;
@@ -87,6 +88,10 @@ fn generate(seed: u64) -> Quorum {
         let cut = (2..member.id.get()).filter(|_| random.random_bool(cut_rate));
         quorum.cut_links.extend(cut.map(|other| link(member.id, MdmId(other))));
     }
+    let sets = random.random_range(0..=4);
+    for member in &mut quorum.members {
+        member.fault_set = Some(FaultSetId(random.random_range(0..=sets))).filter(|set| set.get() != 0);
+    }
     quorum
 }
 
@@ -156,7 +161,7 @@ fn promotions_never_weaken_the_group_and_end_when_no_swap_would_help() {
             }
         }
     }
-    let all = [Weakness::Down, Weakness::Unstable, Weakness::Slow, Weakness::CutLink].map(Some);
+    let all = [Weakness::Down, Weakness::Unstable, Weakness::Slow, Weakness::CutLink, Weakness::Crowded].map(Some);
     assert!(all.iter().chain([&None]).all(|cause| causes.contains(cause)), "{causes:?}");
 }
 
@@ -178,4 +183,68 @@ fn a_removal_keeps_what_strength_the_spares_can_give_and_a_shrunk_group_stays_sm
         set_voters(&mut quorum, shrunk);
         assert!(due(&quorum).is_none_or(|promotion| promotion.replaces.is_some()), "{quorum:?}");
     }
+}
+
+/// Returns the votes of the fault set that has most.
+fn most_votes(quorum: &Quorum, voters: &BTreeSet<MdmId>) -> usize {
+    let set_of = |id: &MdmId| quorum.member(*id).unwrap().fault_set;
+    let votes = |id: &MdmId| voters.iter().filter(|other| set_of(id).is_some() && set_of(other) == set_of(id)).count();
+    voters.iter().map(votes).max().unwrap().max(1)
+}
+
+fn settle(quorum: &mut Quorum) {
+    while let Some(promotion) = due(quorum) {
+        let voters = promotion.voters(quorum);
+        set_voters(quorum, voters);
+    }
+}
+
+#[test]
+fn sound_members_end_with_the_best_spread_of_votes_over_fault_sets() {
+    for generated in Seeds::half_fixed(400).map(generate) {
+        let mut quorum = Quorum::sample(&vec![Up; generated.voters().count()], &vec![Up; generated.spares().count()]);
+        quorum.members.iter_mut().zip(&generated.members).for_each(|(member, like)| member.fault_set = like.fault_set);
+        settle(&mut quorum);
+        let (voters, all) = (voter_ids(&quorum), quorum.members.len() as u64);
+        let subset = |bits: u32| BTreeSet::from_iter((1..=all).filter(|id| bits & (1 << (id - 1)) != 0).map(MdmId));
+        let choices = (0..1 << all).map(subset).filter(|choice| choice.len() == voters.len());
+        let best = choices.map(|choice| most_votes(&quorum, &choice)).min();
+        assert_eq!(Some(most_votes(&quorum, &voters)), best, "{quorum:?}");
+    }
+}
+
+#[test]
+fn votes_leave_a_lost_rack_and_return_with_it() {
+    let mut quorum = Quorum::sample(&[Up; 5], &[Up; 4]);
+    (0..).zip(&mut quorum.members).for_each(|(at, member)| member.fault_set = Some(FaultSetId(at / 3 + 1)));
+    let mut votes_with_rack3 = |state| {
+        quorum.members[6..].iter_mut().for_each(|member| (member.state, member.down_for) = (state, DELAY));
+        settle(&mut quorum);
+        [1, 2, 3].map(|rack| quorum.voters().filter(|voter| voter.fault_set == Some(FaultSetId(rack))).count())
+    };
+    assert_eq!(votes_with_rack3(Up), [2, 2, 1]);
+    assert_eq!(votes_with_rack3(Unreachable), [3, 2, 0]);
+    assert_eq!(votes_with_rack3(Up), [2, 2, 1]);
+}
+
+#[test]
+fn a_spare_in_maintenance_replaces_only_a_voter_that_is_down() {
+    let mut quorum = Quorum::sample(&[Up; 3], &[Up]);
+    quorum.members[1].slow_sync = Some(Duration::from_secs(2));
+    quorum.members[3].is_in_maintenance = true;
+    assert_eq!(due(&quorum), None);
+    (quorum.members[2].state, quorum.members[2].down_for) = (Unreachable, DELAY);
+    assert_eq!(due(&quorum), swaps(3, Weakness::Down, 4));
+}
+
+#[test]
+fn a_witness_leads_only_while_no_other_voter_is_fit_to() {
+    let mut quorum = Quorum::sample(&[Up, Unreachable, Up], &[Up]);
+    let successor = |quorum: &Quorum| successor_of_witness(quorum, |_, _| false);
+    assert_eq!(successor(&quorum), None);
+    quorum.members[0].is_witness = true;
+    assert_eq!(successor(&quorum), Some(MdmId(3)));
+    assert_eq!(successor_of_witness(&quorum, |a, b| link(a, b) == (MdmId(1), MdmId(3))), None);
+    quorum.members[2].is_witness = true;
+    assert_eq!(successor(&quorum), None);
 }

@@ -13,8 +13,8 @@ mod volume;
 mod volume_backup;
 
 pub use crate::pb::pflex::mdm::rows::v1::{
-    DataLoss, HostClaim, HostSecrets, Incoming, IncomingVolume, NvmeGateway, NvmeHost, Peer, PeerKeys, PeerWorker,
-    Point, RemovedHost, Replication, ReplicationMember, data_loss::Cause as LossCause,
+    DataLoss, HostClaim, HostSecrets, Incoming, IncomingVolume, MdmHost, NvmeGateway, NvmeHost, Peer, PeerKeys,
+    PeerWorker, Point, RemovedHost, Replication, ReplicationMember, data_loss::Cause as LossCause,
 };
 pub use audit_event::{Event, EventPart, ObjectEvent, Severity};
 pub use auth::{

@@ -1,5 +1,6 @@
 //! Replicas of one placement group (PG) that share a server or fault set. No placement causes that (invariant I5), but
-//! a disk that moves to another server can (safety rule S37). Both replicas keep serving until one has moved.
+//! a disk that moves to another server can (safety rule S37), and so can a server that changes its fault set. Both
+//! replicas keep serving until one has moved.
 
 use pflex_proto::ids::{DeviceId, PoolId};
 

@@ -384,5 +384,6 @@ impl State {
         // The restored cluster's new Raft group reuses MDM ids, so forget which ones were removed.
         self.config.remove(ConfigKey::RemovedMdms);
         self.config.remove(ConfigKey::SpareMdms);
+        self.config.remove(ConfigKey::MdmHosts);
     }
 }

@@ -1,6 +1,6 @@
 //! Rows of the cluster as a whole: identity, counters, settings and secrets.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use pflex_proto::{
     ids::{
@@ -18,7 +18,7 @@ use super::{
 use crate::state::{
     model::{
         BarrierId, CatalogRecovery, Cluster, Counters, DataLoss, EvictionHold, JobId, Leadership, Lineage, Link,
-        MdmStores, Position, Properties, RemovedHost, Secret, SecretRow, Setting, Settings, TokenChain,
+        MdmHost, MdmStores, Position, Properties, RemovedHost, Secret, SecretRow, Setting, Settings, TokenChain,
     },
     table::Table,
 };
@@ -44,6 +44,8 @@ pub enum ConfigRow {
     RemovedMdms(BTreeSet<MdmId>),
     /// MDMs that are spares whenever they have no vote.
     SpareMdms(BTreeSet<MdmId>),
+    /// What operators have said about the hosts of MDMs.
+    MdmHosts(BTreeMap<MdmId, MdmHost>),
     /// The networks of the NVMe hosts that operators may create.
     HostPolicy(Vec<String>),
     /// Where the NSIDs of removed NVMe hosts had got to.
@@ -68,6 +70,7 @@ pflex_proto::spelled! {
         MdmStores = "mdm-stores",
         RemovedMdms = "removed-mdms",
         SpareMdms = "spare-mdms",
+        MdmHosts = "mdm-hosts",
         HostPolicy = "host-policy",
         RemovedHosts = "removed-hosts",
         FormerMdms = "former-mdms",
@@ -98,6 +101,7 @@ impl Row for ConfigRow {
             Self::MdmStores(_) => ConfigKey::MdmStores,
             Self::RemovedMdms(_) => ConfigKey::RemovedMdms,
             Self::SpareMdms(_) => ConfigKey::SpareMdms,
+            Self::MdmHosts(_) => ConfigKey::MdmHosts,
             Self::HostPolicy(_) => ConfigKey::HostPolicy,
             Self::RemovedHosts(_) => ConfigKey::RemovedHosts,
             Self::FormerMdms(_) => ConfigKey::FormerMdms,
@@ -160,6 +164,9 @@ impl Row for ConfigRow {
             }
             Self::SpareMdms(spares) => {
                 encode_value(&proto::SpareMdms { ids: spares.iter().copied().map(MdmId::get).collect() })
+            }
+            Self::MdmHosts(hosts) => {
+                encode_value(&proto::MdmHosts { mdms: hosts.iter().map(|(id, host)| (id.get(), *host)).collect() })
             }
             Self::RemovedMdms(removed) => {
                 encode_value(&proto::RemovedMdms { ids: removed.iter().copied().map(MdmId::get).collect() })
@@ -255,6 +262,10 @@ impl Row for ConfigRow {
             ConfigKey::SpareMdms => {
                 let row: proto::SpareMdms = decode_value(value)?;
                 Self::SpareMdms(row.ids.into_iter().map(MdmId).collect())
+            }
+            ConfigKey::MdmHosts => {
+                let row: proto::MdmHosts = decode_value(value)?;
+                Self::MdmHosts(row.mdms.into_iter().map(|(id, host)| (MdmId(id), host)).collect())
             }
             ConfigKey::RemovedMdms => {
                 let row: proto::RemovedMdms = decode_value(value)?;

@@ -86,6 +86,7 @@ fn describe(Promotion { spare, replaces }: Promotion, delay: Duration) -> String
         Weakness::Unstable => "keeps failing".to_owned(),
         Weakness::Slow => format!("has had a slow disk for {delay}"),
         Weakness::CutLink => format!("has not reached all voters for {delay}"),
+        Weakness::Crowded => "is in a fault set with more votes".to_owned(),
     };
     format!("spare MDM {spare} takes the vote of MDM {old}, which {why}")
 }

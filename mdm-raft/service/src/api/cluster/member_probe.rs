@@ -160,6 +160,18 @@ impl Members {
         self.require_live(voters, voters.len() / 2 + 1, &refusal).await.map(drop)
     }
 
+    /// Refuses a change after which the quorum would need a host that has been given its turn to stop.
+    pub(super) fn require_majority_outside_maintenance(&self, voters: &BTreeSet<MdmId>) -> Result<(), Status> {
+        let quorum = Quorum { voter_sets: vec![voters.clone()], ..self.group().quorum() };
+        match quorum.members.iter().find(|member| member.is_in_maintenance && voters.contains(&member.id)) {
+            Some(away) if !quorum.survives_loss_of(|member| member.is_in_maintenance || member.is_down()) => {
+                let what = format!("the remaining MDMs would need MDM {}, whose host is in maintenance", away.id);
+                Err(precondition_error(format!("{what}; run `pflex node maintenance exit mdm{}` first", away.id)))
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+
     /// Like [`require_live_majority`](Self::require_live_majority), and `id` itself must be up.
     pub(super) async fn require_new_voter(&self, id: MdmId, voters: &BTreeSet<MdmId>) -> Result<(), Status> {
         self.require_live(&[id].into(), 1, "an MDM that is down cannot become a voter").await?;
@@ -175,7 +187,7 @@ impl Members {
     }
 
     /// Returns at least `needed` of `ids` that are up right now. While that is unknown, the caller is told to retry.
-    async fn require_live(
+    pub(super) async fn require_live(
         &self,
         ids: &BTreeSet<MdmId>,
         needed: usize,

@@ -144,6 +144,9 @@ impl Members {
             Err(_) if request.force => target.clone_from(&remaining),
             confirmed => confirmed?,
         }
+        if !request.force {
+            self.require_majority_outside_maintenance(&target)?;
+        }
         if id == group.id {
             return self.step_down(&remaining).await;
         }

@@ -6,5 +6,6 @@ pub(super) mod log_filter;
 pub(super) mod loopback;
 mod member_probe;
 pub(super) mod membership;
+mod nodes;
 pub(super) mod service;
 mod survivor;

@@ -46,13 +46,16 @@ impl Cluster for Api {
         let (quorum, to) = (self.group().quorum(), MdmId(request.into_inner().to));
         let candidates: BTreeSet<_> = match quorum.member(to).map(|member| member.role) {
             None if to == MdmId(0) => {
-                quorum.voters().map(|member| member.id).filter(|id| *id != quorum.viewer).collect()
+                quorum.voters().filter(|it| it.id != quorum.viewer && !it.is_witness).map(|it| it.id).collect()
             }
             None => {
                 return Err(grpc_error_status::status(
                     Reason::NotFound,
                     format!("MDM {to} is not a member of this cluster"),
                 ));
+            }
+            Some(MemberRole::Voter) if quorum.member(to).is_some_and(|member| member.is_witness) => {
+                return Err(precondition_error(format!("cannot transfer leadership to MDM {to}: it is a witness")));
             }
             Some(MemberRole::Voter) => [to].into(),
             Some(MemberRole::Spare | MemberRole::Learner) => {

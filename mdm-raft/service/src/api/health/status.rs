@@ -2,6 +2,7 @@
 
 use pflex_common::clock::wall_ms;
 use pflex_mdm_core::{
+    health::fault_sets::{self, Loss},
     planner::voters::next_voter,
     quorum::{Member, MemberRole, MemberState, Quorum},
     state::{
@@ -29,6 +30,7 @@ impl Api {
             keys: self.key_states(state),
             log_time_ms: soft_state.now.get(),
             has_codes: true,
+            fault_sets: fault_sets::losses(state, quorum).iter().map(loss_message).collect(),
             ..totals(state, &device_reports)
         });
         if quorum.is_leaders_view() {
@@ -40,6 +42,11 @@ impl Api {
         status.add_reasons(findings.into_iter().map(|finding| finding.into_message(now_ms)));
         status
     }
+}
+
+fn loss_message(loss: &Loss<'_>) -> pb::FaultSetLoss {
+    let blocked_pools = loss.blocks.iter().map(|pool| pool.name.clone()).collect();
+    pb::FaultSetLoss { name: loss.set.name.clone(), ends_quorum: loss.ends_quorum, blocked_pools }
 }
 
 fn member_message(quorum: &Quorum, member: &Member) -> ClusterMember {

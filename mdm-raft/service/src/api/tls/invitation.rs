@@ -11,10 +11,11 @@ use pflex_common::{
     net::{Dial as _, Endpoint},
 };
 use pflex_mdm_core::{
-    command::{Body, SPARES_VERSION, proto},
+    command::{Body, NODES_VERSION, SPARES_VERSION, proto},
     state::{
         JoinApplicant, JoinRejection, State,
         model::{JoinToken, JoinTokenId, TokenHash},
+        remote_host,
     },
 };
 use pflex_proto::{
@@ -32,6 +33,7 @@ use crate::{
             access_control::Caller,
             users::{created_id, is_past},
         },
+        cluster::membership::Members,
         convert,
     },
     daemon_ports,
@@ -42,6 +44,8 @@ const HOST_ROLES: [ProcessRole; 3] = [ProcessRole::Sds, ProcessRole::Sdc, Proces
 /// Each token is a Raft command, and all are written within one call.
 const MAX_HOSTS: u32 = 32;
 const MAX_ADDRESSES: usize = 4;
+/// Leaves room for MDMs in other fault sets, if hosts join rack by rack.
+const MAX_MDMS_PER_FAULT_SET: usize = 3;
 /// Covers one lost SYN.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -140,17 +144,62 @@ impl Api {
         }));
         let unreachable = unreachable.await.into_iter().flatten().collect();
         let is_taken = self.read_local(|state| state.auth().is_name_taken(role, &request.name));
+        let host = request.addresses.first().and_then(|address| remote_host(address));
+        let takes_over = self.members().takes_over(&token, &request.name, host.as_slice()).await?;
+        let of_server = |it: &&JoinToken| it.part == ProcessRole::Sds;
+        let fault_set = self.read_local(|state| Some(sharing(state, token.hash).find(of_server)?.fault_set.clone()));
+        let fault_set = fault_set.filter(|set| !set.is_empty()).or_else(|| self.members().fault_set_at(host?));
+        let fault_set = fault_set.unwrap_or_default();
         Ok(pb::CheckJoinReply {
             wall_ms: wall_ms(),
-            name_taken: is_taken && token.used.is_none() && token.name.is_empty(),
+            name_taken: is_taken && token.used.is_none() && token.name.is_empty() && !takes_over,
             unreachable,
-            admits_spare: self.members().admits_spare(),
+            admits_spare: self.members().admits_mdm_at(host, &fault_set),
             cluster_id: self.cluster().as_bytes().to_vec(),
+            takes_over,
+            fault_set,
         })
     }
 
     fn refuse_join(&self, what: String) -> Status {
         self.audit_denial(&Caller::current().address, status(Reason::NotAllowed, what))
+    }
+}
+
+impl Members {
+    /// Whether an applicant at one of `hosts` is the reinstalled holder of `name`: it has that daemon's address, and an
+    /// invitation. Fails while that daemon is active, so that a quick reinstallation does not get another name.
+    pub(super) async fn takes_over(&self, token: &JoinToken, name: &str, hosts: &[&str]) -> Result<bool, Status> {
+        let is_same = |one: &str, other: &str| one.trim_matches(['[', ']']) == other.trim_matches(['[', ']']);
+        let is_active = self.read_local(|state| {
+            let (host, is_active) = state.hosts().holder_of(token.part, name)?;
+            let applies = token.used.is_none() && is_invitation(state, (token.id, token.hash));
+            (applies && hosts.iter().any(|own| is_same(own, host))).then_some(is_active)
+        });
+        match is_active {
+            None => Ok(false),
+            Some(false) => Ok(self.require_command_version(NODES_VERSION).await.is_ok()),
+            Some(true) => {
+                let what = format!("{} {name} is still active at this address", token.part);
+                Err(status(Reason::AlreadyExists, format!("{what}; after a reinstallation, try again in a minute")))
+            }
+        }
+    }
+
+    /// Returns the fault set of the member at `host`, which would be lost when a reinstallation replaces that member.
+    fn fault_set_at(&self, host: &str) -> Option<String> {
+        let mut members = self.group().quorum().members.into_iter();
+        let set = members.find(|member| remote_host(&member.node.api_address) == Some(host))?.fault_set?;
+        self.read_local(|state| Some(state.fault_set(set)?.name.clone()))
+    }
+
+    /// An MDM at the address of a member replaces that member, so there is always room for it.
+    fn admits_mdm_at(&self, host: Option<&str>, fault_set: &str) -> bool {
+        let members = self.group().quorum().members;
+        let set = self.read_local(|state| state.fault_set_by_name(fault_set).map(|set| set.id));
+        let beside = members.iter().filter(|member| set.is_some() && member.fault_set == set).count();
+        members.iter().any(|member| host.is_some() && remote_host(&member.node.api_address) == host)
+            || (self.admits_spare() && beside < MAX_MDMS_PER_FAULT_SET)
     }
 }
 

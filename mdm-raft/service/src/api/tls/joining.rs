@@ -112,17 +112,20 @@ impl Joining for Api {
         let key = PublicKey::from_bytes(&request.public_key)
             .ok_or_else(|| invalid("cannot join the cluster: the public key is not a valid P-256 key"))?;
         let secret = self.parse_join_secret(&request.token)?;
-        let token = self.admitting_token(&secret, role, &request.public_key)?.id;
+        let token = self.admitting_token(&secret, role, &request.public_key)?;
+        let hosts: Vec<_> = request.hosts.iter().map(String::as_str).collect();
+        let takes_over = self.members().takes_over(&token, &request.name, &hosts).await?;
         // Load the CA first: nothing may fail once the join token is consumed.
         let signer = self.signer()?;
         let mut join = proto::Join {
-            token: token.0,
+            token: token.id.0,
             hash: secret.hash().to_vec(),
             part: convert::kind(role).into(),
             name: request.name,
             public_key: request.public_key,
             mdm: (role == ProcessRole::Mdm).then(|| proto::MdmStore { id: self.unused_mdm_id(), store: request.store }),
             from: from.clone(),
+            takes_over,
         };
         let answer = loop {
             match self.propose(None, Body::Join(join.clone())).await {

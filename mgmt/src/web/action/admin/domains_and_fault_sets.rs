@@ -38,8 +38,8 @@ pub(super) const ACTIONS: &[Action] = &[
         "fault-sets/create",
         FormLocation::List(List::FAULT_SETS),
         "Create a fault set",
-        "Servers that fail together, such as a rack, never hold two replicas of the same data. A server's fault set \
-         is chosen when it is added.",
+        "Servers that fail together, such as a rack, never hold two replicas of the same data. A host's fault set \
+         is chosen when it is added, or in the list of nodes.",
     )
     .fields(&[NAME, optional("domain", "Protection domain", FieldKind::Existing)])
     .prefill(|subject| Box::pin(placement_choices(subject)))

@@ -4,6 +4,7 @@ mod domains_and_fault_sets;
 mod join_command;
 mod joining;
 mod mdm_members;
+mod nodes;
 mod pools;
 mod servers_devices_clients;
 mod settings;
@@ -17,6 +18,7 @@ use crate::web::{lists::List, percent_encode};
 pub(super) const TABLES: &[&[Action]] = &[
     pools::ACTIONS,
     domains_and_fault_sets::ACTIONS,
+    nodes::ACTIONS,
     joining::ACTIONS,
     servers_devices_clients::ACTIONS,
     mdm_members::ACTIONS,

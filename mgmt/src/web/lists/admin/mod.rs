@@ -1,10 +1,10 @@
-//! The lists of a cluster's configuration: protection domains, fault sets, join tokens and settings.
+//! The lists of a cluster's configuration: nodes, protection domains, fault sets, join tokens and settings.
 
 use pflex_admin::mdm_read;
 use pflex_common::mdm::MdmError;
 use pflex_proto::pb::{
-    AuthoritiesRequest, Domain, EntityKind, FaultSetRow, JoinTokenRow, ListJoinTokensRequest, ListRequest, PoolRow,
-    SdsRow, SettingRow, SettingsRequest, UserRole,
+    AuthoritiesRequest, Domain, EntityKind, FaultSetRow, JoinTokenRow, ListJoinTokensRequest, ListRequest, NodeDaemon,
+    NodeRow, PoolRow, SdsRow, SettingRow, SettingsRequest, UserRole,
 };
 
 use super::{
@@ -21,6 +21,7 @@ pub(crate) const NO_CA: &str = "this cluster has no certificate authority, so no
 /// Identifies one of the configuration lists. Their objects have no detail pages.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum AdminList {
+    Nodes,
     Domains,
     FaultSets,
     JoinTokens,
@@ -28,6 +29,7 @@ pub(crate) enum AdminList {
 }
 
 impl List {
+    pub(crate) const NODES: Self = Self::Admin(AdminList::Nodes);
     pub(crate) const DOMAINS: Self = Self::Admin(AdminList::Domains);
     pub(crate) const FAULT_SETS: Self = Self::Admin(AdminList::FaultSets);
     pub(crate) const JOIN_TOKENS: Self = Self::Admin(AdminList::JoinTokens);
@@ -37,6 +39,7 @@ impl List {
 impl AdminList {
     pub(super) const fn path(self) -> &'static str {
         match self {
+            Self::Nodes => "/nodes",
             Self::Domains => "/domains",
             Self::FaultSets => "/fault-sets",
             Self::JoinTokens => "/join-tokens",
@@ -46,6 +49,7 @@ impl AdminList {
 
     pub(super) const fn title(self) -> &'static str {
         match self {
+            Self::Nodes => "Nodes",
             Self::Domains => "Protection domains",
             Self::FaultSets => "Fault sets",
             Self::JoinTokens => "Join tokens",
@@ -56,7 +60,8 @@ impl AdminList {
     pub(super) const fn related(self) -> &'static [List] {
         match self {
             Self::Domains => &[List::FAULT_SETS, List::Servers, List::Pools],
-            Self::FaultSets => &[List::DOMAINS, List::Servers],
+            Self::FaultSets => &[List::DOMAINS, List::NODES, List::Servers],
+            Self::Nodes => &[List::FAULT_SETS, List::Servers, List::Clients, List::Members],
             Self::JoinTokens => &[List::Servers, List::Clients, List::Members],
             Self::Settings => &[List::Members],
         }
@@ -65,12 +70,13 @@ impl AdminList {
     pub(super) const fn role(self) -> UserRole {
         match self {
             Self::JoinTokens => UserRole::Admin,
-            Self::Domains | Self::FaultSets | Self::Settings => UserRole::Monitor,
+            Self::Nodes | Self::Domains | Self::FaultSets | Self::Settings => UserRole::Monitor,
         }
     }
 
     pub(super) const fn columns(self) -> &'static [Column] {
         match self {
+            Self::Nodes => NODE_COLUMNS,
             Self::Domains => DOMAIN_COLUMNS,
             Self::FaultSets => FAULT_SET_COLUMNS,
             Self::JoinTokens => JOIN_TOKEN_COLUMNS,
@@ -81,6 +87,9 @@ impl AdminList {
     pub(super) async fn table(self, caller: &Caller) -> Result<Table, MdmError> {
         let mut warning = None;
         let rows = match self {
+            Self::Nodes => {
+                mdm_read!(caller, Nodes.list(ListRequest::default()))?.nodes.into_iter().map(node_row).collect()
+            }
             Self::Domains => domain_rows(caller).await?,
             Self::FaultSets => fault_set_rows(caller).await?,
             Self::JoinTokens => {
@@ -120,6 +129,24 @@ async fn fault_set_rows(caller: &Caller) -> Result<Vec<Vec<Cell>>, MdmError> {
 }
 
 rows! {
+    NODE_COLUMNS, fn node_row(node: NodeRow) {
+        let tone = match node.state.as_str() {
+            "active" => Tone::Good,
+            "down" => Tone::Bad,
+            other => Tone::from_state(other),
+        };
+        let releases = node.daemons.iter().map(|daemon| daemon.version.clone()).filter(|it| !it.is_empty());
+        let releases = std::collections::BTreeSet::from_iter(releases);
+        "name", "Name": TEXT = node.name,
+        "state", "State": TEXT = Text::State(node.state, tone),
+        "address", "Address": TEXT = node.address,
+        "fault_set", "Fault set": TEXT = node.fault_set,
+        "witness", "Witness": TEXT = if node.witness { "yes" } else { "no" },
+        "daemons", "Daemons": TEXT = Text::Names(node.daemons.iter().map(NodeDaemon::label).collect()),
+        "disks", "Disks": TEXT = Text::Names(node.devices.iter().map(|device| device.path.clone()).collect()),
+        "releases", "Release": TEXT = Text::Names(releases.into_iter().collect()),
+    }
+
     DOMAIN_COLUMNS,
     fn domain_row(domain: &Domain, pools: &[PoolRow], sets: &[FaultSetRow], servers: &[SdsRow], labels: &Labels) {
         let pools = pools.iter().filter_map(|row| row.pool.as_ref()).filter(|pool| pool.domain_id == domain.id);

@@ -130,7 +130,8 @@ impl feature::Auth {
         let used = token.and_then(|token| Some((token.part, token.used.as_ref()?.id)));
         let who = used.and_then(|(part, id)| Some(format!("{part} {}", self.process_name(part, id)?)));
         let who = who.unwrap_or_else(|| "process".to_owned());
-        AuditEvent::new("component.join", who.clone(), format!("joined from {} with a join token", join.from)).by(who)
+        let how = if join.takes_over { "an invitation, in place of its former process" } else { "a join token" };
+        AuditEvent::new("component.join", who.clone(), format!("joined from {} with {how}", join.from)).by(who)
     }
 
     /// Returns the id for a name such as `mdm1`, or `None` if that MDM is unknown or was removed.
@@ -162,9 +163,13 @@ impl feature::Auth {
 
     /// Creates or finds the joining SDS or SDC. A name in the join token may be that of an existing component, which
     /// then gets a new certificate. A name chosen by the process must be new, or any token could impersonate any
-    /// component.
+    /// component. The leader makes an exception for invitations, which give full control anyway.
     fn join_as_component(&mut self, token: &JoinToken, join: &proto::Join) -> Result<u64, CommandRejection> {
-        let if_not_exists = !token.name.is_empty();
+        if join.takes_over && self.hosts().holder_of(token.part, &join.name).is_some_and(|(_, is_active)| is_active) {
+            let object = format!("{} {}", token.part, join.name);
+            return Err(CommandRejection::new(ErrorCode::AlreadyExists, object, "it is active, and keeps its name"));
+        }
+        let if_not_exists = !token.name.is_empty() || join.takes_over;
         let name = match (token.name.as_str(), join.name.as_str()) {
             ("", "") => self.free_name(token.part),
             ("", requested) => requested.to_owned(),

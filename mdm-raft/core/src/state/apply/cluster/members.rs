@@ -14,7 +14,7 @@ use crate::{
         apply::{CommandRejection, Context, Effect, audit::AuditEvent, done, validate},
         feature,
         limits::MAX_MDM_IDS,
-        model::{Kind, Severity},
+        model::{Kind, MdmHost, Severity},
         rows::config::{ConfigKey, ConfigRow},
     },
 };
@@ -78,6 +78,7 @@ impl feature::Admin {
         if !record.spares.is_empty() {
             self.audit_mut().put_event(context, Self::record_mdms_event(record));
         }
+        self.hosts_mut().change_mdm_hosts(&record.removed, |host| *host = MdmHost::default());
         for id in &record.removed {
             let name = format!("mdm{id}");
             let registered = self.nodes.values().find(|node| node.component.kind == Kind::Mdm && node.name == name);

@@ -4,6 +4,7 @@ mod device_adoption;
 pub(super) mod device_registration;
 pub(super) mod device_reset;
 pub(super) mod fault_sets;
+mod hosts;
 pub(super) mod maintenance;
 mod pool_thresholds;
 pub(super) mod registration;

@@ -45,6 +45,7 @@ pub(crate) fn join(token: u64, part: proto::Part, name: &str, key: u8) -> Body {
         public_key: vec![key; 65],
         mdm,
         from: "10.0.0.2".into(),
+        takes_over: false,
     })
 }
 

@@ -327,6 +327,10 @@ pub(super) fn next(rng: &mut ChaCha8Rng, world: &World, generator: &mut Generato
         15 => map(&name(rng, "v", 6), &name(rng, "c", 3)),
         16 => unmap(&name(rng, "v", 6), &name(rng, "c", 3)),
         17 => delete(proto::Object::Volume, &name(rng, "v", 6)),
+        18 if rng.random_bool(0.1) => {
+            let fault_set = if rng.random_bool(0.3) { String::new() } else { name(rng, "rack", 2) };
+            crate::state::tests::topology::hosts::move_server(rng.random_range(1..=5), &fault_set)
+        }
         18 => match rng.random_range(0..16_u32) {
             0 => delete(proto::Object::Pool, "p"),
             1 => delete(proto::Object::Sds, &name(rng, "s", 5)),

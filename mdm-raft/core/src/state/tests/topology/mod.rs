@@ -2,6 +2,7 @@
 
 mod device_adoption;
 pub(super) mod device_reset;
+pub(super) mod hosts;
 pub(super) mod maintenance;
 pub(super) mod protected_maintenance;
 pub(super) mod registration;

@@ -1,0 +1,241 @@
+//! The hosts of a cluster, which the API calls nodes.
+//!
+//! A host has no row: it is the daemons that advertise one address. So every cluster has its hosts without a step by
+//! the operator, and none outlives its daemons.
+
+use std::collections::BTreeMap;
+
+use pflex_base::certificate::ProcessRole;
+use pflex_proto::ids::{FaultSetId, MdmId, SdsId};
+
+use super::{
+    feature,
+    model::{Component, Kind, MdmHost, Registration, Sds, Status},
+    rows::config::{ConfigKey, ConfigRow},
+};
+use crate::{
+    command::proto,
+    quorum::{Member, Quorum},
+};
+
+/// The daemons at one address.
+#[derive(Clone, Debug, Default)]
+pub struct Host {
+    /// That of its server, else its client, else its MDM, if there is only one.
+    pub name: String,
+    /// Without a port. Empty for daemons on the loopback, whose host is known only by its host name.
+    pub address: String,
+    /// As the operating system gives it.
+    pub host_name: String,
+    /// Servers, MDMs, clients and consoles, in this order.
+    pub daemons: Vec<Daemon>,
+    /// That of its server, else that of its MDM.
+    pub fault_set: Option<FaultSetId>,
+    /// Whether it has been given its turn to stop.
+    pub is_in_maintenance: bool,
+}
+
+/// A process on a host.
+#[derive(Clone, Debug)]
+pub struct Daemon {
+    /// What the process is.
+    pub kind: Kind,
+    /// For an MDM, its id in the Raft group.
+    pub id: u64,
+    /// Its name in commands.
+    pub name: String,
+    /// Whether it works now.
+    pub is_active: bool,
+    /// Its release; empty for an MDM that has not registered yet.
+    pub version: String,
+}
+
+impl Host {
+    /// Returns the daemons of one kind.
+    pub fn daemons_of(&self, kind: Kind) -> impl Iterator<Item = &Daemon> {
+        self.daemons.iter().filter(move |daemon| daemon.kind == kind)
+    }
+
+    /// Returns whether an MDM runs here.
+    pub fn runs(&self, mdm: MdmId) -> bool {
+        self.daemons_of(Kind::Mdm).any(|daemon| daemon.id == mdm.get())
+    }
+
+    /// Returns its servers and MDMs as a command names them.
+    pub fn for_command(&self) -> proto::Daemons {
+        proto::Daemons {
+            sds_ids: self.daemons_of(Kind::Sds).map(|daemon| daemon.id as u32).collect(),
+            mdm_ids: self.daemons_of(Kind::Mdm).map(|daemon| daemon.id).collect(),
+        }
+    }
+
+    /// Explains why the quorum could not do without this host now. Hosts in maintenance count as stopped.
+    pub fn describe_quorum_need(&self, quorum: &Quorum) -> Option<String> {
+        let is_away = |member: &Member| !member.is_up() || member.is_in_maintenance;
+        let own: Vec<_> = quorum.voters().filter(|member| self.runs(member.id)).map(Member::name).collect();
+        if own.is_empty() || quorum.survives_loss_of(|member| self.runs(member.id) || is_away(member)) {
+            return None;
+        }
+        let away = quorum.voters().filter(|member| !self.runs(member.id) && is_away(member));
+        let away: Vec<_> = away
+            .map(|it| format!("{} is {}", it.name(), if it.is_in_maintenance { "in maintenance" } else { "down" }))
+            .collect();
+        let cause = if !quorum.survives_loss_of(|member| self.runs(member.id)) && quorum.cut_links.is_empty() {
+            "too few MDMs vote on other hosts".to_owned()
+        } else if away.is_empty() {
+            "links between the other MDMs are down".to_owned()
+        } else {
+            away.join(", and ")
+        };
+        Some(format!("stopping {} would end the quorum, because {cause}", own.join(" and ")))
+    }
+
+    /// Returns a node without a turn that seems to be the rest of this machine: a voter at another address, with the
+    /// same host name and no server.
+    pub fn voter_at_other_address<'a>(&self, all: &'a [Self], quorum: &Quorum) -> Option<&'a Self> {
+        let is_namesake = |other: &&Self| !self.host_name.is_empty() && other.host_name == self.host_name;
+        let mut others = all.iter().filter(is_namesake).filter(|other| other.daemons_of(Kind::Sds).next().is_none());
+        others
+            .find(|other| !other.is_in_maintenance && quorum.voters().any(|voter| other.runs(voter.id)))
+            .filter(|_| self.daemons_of(Kind::Mdm).next().is_none())
+    }
+
+    fn own_name(&self) -> String {
+        let only = |kind| Some(self.daemons_of(kind).collect::<Vec<_>>()).filter(|all| all.len() == 1).map(|it| it[0]);
+        let has_several_servers = self.daemons_of(Kind::Sds).count() > 1;
+        let named = [Kind::Sds, Kind::Sdc, Kind::Mdm, Kind::Mgmt].into_iter().find_map(only);
+        match named.filter(|_| !has_several_servers) {
+            Some(daemon) => daemon.name.clone(),
+            None if self.address.is_empty() => "localhost".to_owned(),
+            None => self.address.clone(),
+        }
+    }
+}
+
+impl feature::Hosts {
+    /// Returns all hosts. A daemon that has never started, or a client without ports, is on none.
+    pub fn all(&self, quorum: &Quorum) -> Vec<Host> {
+        let unregistered = Registration::default();
+        let mut found: Vec<(&str, &Registration, Daemon)> = Vec::new();
+        let daemon = |kind, id, name: &str, is_active, registration: &Registration| Daemon {
+            kind,
+            id,
+            name: name.to_owned(),
+            is_active,
+            version: registration.version.clone(),
+        };
+        for (sds, it) in self.all_sds().filter_map(|sds| Some((sds, sds.registration.as_ref()?))) {
+            found.push((&it.addresses.data, it, daemon(Kind::Sds, sds.id.get().into(), &sds.name, sds.alive, it)));
+        }
+        for member in &quorum.members {
+            let name = member.name();
+            let row = self.all_nodes().find(|node| node.component.kind == Kind::Mdm && node.name == name);
+            let it = row.map_or(&unregistered, |row| &row.registration);
+            found.push((
+                &member.node.api_address,
+                it,
+                daemon(Kind::Mdm, member.id.get(), &name, !member.is_down(), it),
+            ));
+        }
+        for (sdc, it) in self.sdcs.values().filter_map(|sdc| Some((sdc, sdc.registration.as_ref()?))) {
+            let is_active = self.is_active(Component { kind: Kind::Sdc, id: sdc.id.get() });
+            found.push((&it.addresses.control, it, daemon(Kind::Sdc, sdc.id.get().into(), &sdc.name, is_active, it)));
+        }
+        for node in self.all_nodes().filter(|node| node.component.kind == Kind::Mgmt) {
+            let (it, is_active) = (&node.registration, self.is_active(node.component));
+            let console = daemon(Kind::Mgmt, node.component.id.into(), &node.name, is_active, it);
+            found.push((&it.addresses.management, it, console));
+        }
+        found.retain(|(address, ..)| !address.is_empty());
+
+        // A console or a client may listen on the loopback only. Its host name places it, unless hosts share that.
+        let mut by_host_name: BTreeMap<&str, Option<&str>> = BTreeMap::new();
+        for (host, registration) in found.iter().filter_map(|(address, it, _)| Some((remote_host(address)?, it))) {
+            let known = by_host_name.entry(&registration.host_name).or_insert(Some(host));
+            *known = known.filter(|known| *known == host);
+        }
+        let mut hosts: BTreeMap<(&str, &str), Host> = BTreeMap::new();
+        for (address, Registration { host_name, .. }, daemon) in found {
+            let address = remote_host(address).or_else(|| *by_host_name.get(host_name.as_str())?);
+            let host = hosts.entry(address.map_or(("", host_name), |address| (address, ""))).or_default();
+            address.unwrap_or_default().clone_into(&mut host.address);
+            if host.host_name.is_empty() {
+                host.host_name.clone_from(host_name);
+            }
+            let server = self.sds(SdsId(daemon.id as u32)).filter(|_| daemon.kind == Kind::Sds);
+            let member = quorum.member(MdmId(daemon.id)).filter(|_| daemon.kind == Kind::Mdm);
+            host.fault_set =
+                host.fault_set.or(server.and_then(|sds| sds.fault_set)).or(member.and_then(|it| it.fault_set));
+            host.is_in_maintenance |=
+                server.is_some_and(|sds| sds.maintenance.is_some()) || member.is_some_and(|it| it.is_in_maintenance);
+            host.daemons.push(daemon);
+        }
+        hosts.into_values().map(|host| Host { name: host.own_name(), ..host }).collect()
+    }
+
+    /// Returns the hosts with this name or address, or else those with a daemon of this name.
+    pub fn named(&self, quorum: &Quorum, name: &str) -> Vec<Host> {
+        let (mut named, mut others): (Vec<_>, Vec<_>) =
+            self.all(quorum).into_iter().partition(|host| host.name == name || host.address == name);
+        if named.is_empty() {
+            others.retain(|host| host.daemons.iter().any(|daemon| daemon.name == name));
+            named = others;
+        }
+        named
+    }
+
+    /// Adds to a member what is known of its host.
+    pub fn locate(&self, member: &mut Member) {
+        let own = self.mdm_hosts().find(|(id, _)| *id == member.id).map(|(_, host)| host).unwrap_or_default();
+        let host = remote_host(&member.node.api_address);
+        let is_notable = |sds: &&Sds| sds.fault_set.is_some() || sds.maintenance.is_some();
+        let servers = || self.all_sds().filter(is_notable).filter(|sds| host.is_some() && host_of(sds) == host);
+        let own_set = self.fault_set(FaultSetId(own.fault_set_id)).map(|set| set.id);
+        member.fault_set = servers().find_map(|sds| sds.fault_set).or(own_set);
+        member.is_in_maintenance = own.maintenance || servers().any(|sds| sds.maintenance.is_some());
+        member.is_witness = own.witness;
+    }
+
+    /// Returns the servers and MDMs that have been given their turn to stop.
+    pub fn in_maintenance(&self) -> proto::Daemons {
+        proto::Daemons {
+            sds_ids: self.all_sds().filter(|sds| sds.maintenance.is_some()).map(|sds| sds.id.get()).collect(),
+            mdm_ids: self.mdm_hosts().filter(|(_, host)| host.maintenance).map(|(id, _)| id.get()).collect(),
+        }
+    }
+
+    /// Returns the host of the server or client with this name, and whether that is active.
+    pub fn holder_of(&self, role: ProcessRole, name: &str) -> Option<(&str, bool)> {
+        match role {
+            ProcessRole::Sds => self.sds_by_name(name).and_then(|sds| Some((host_of(sds)?, sds.alive))),
+            ProcessRole::Sdc => {
+                let sdc = self.sdc_by_name(name)?;
+                let host = remote_host(&sdc.registration.as_ref()?.addresses.control)?;
+                Some((host, self.is_active(Component { kind: Kind::Sdc, id: sdc.id.get() })))
+            }
+            ProcessRole::Mdm | ProcessRole::Mgmt => None,
+        }
+    }
+
+    pub(in crate::state) fn mdm_hosts(&self) -> impl Iterator<Item = (MdmId, MdmHost)> {
+        let hosts = match self.config.get(ConfigKey::MdmHosts) {
+            Some(ConfigRow::MdmHosts(hosts)) => Some(hosts),
+            _ => None,
+        };
+        hosts.into_iter().flatten().map(|(id, host)| (*id, *host))
+    }
+
+    fn is_active(&self, component: Component) -> bool {
+        self.health_of(component).is_some_and(|health| health.status == Status::Active)
+    }
+}
+
+/// Returns the host of an address, or `None` for the loopback: a local test cluster need not survive a host failure.
+pub fn remote_host(address: &str) -> Option<&str> {
+    let host = address.rsplit_once(':')?.0;
+    (!host.starts_with("127.") && !["localhost", "[::1]", "0.0.0.0", "[::]"].contains(&host)).then_some(host)
+}
+
+fn host_of(sds: &Sds) -> Option<&str> {
+    remote_host(&sds.registration.as_ref()?.addresses.data)
+}

@@ -1,0 +1,166 @@
+//! `pflex node`: whole hosts, with all their daemons and disks.
+
+mod maintenance;
+mod remove;
+
+use std::collections::BTreeSet;
+
+use clap::Subcommand;
+use pflex_admin::{mdm_read, mdm_write};
+use pflex_proto::pb::{ComponentKind, NodeDaemon, NodeRow, SetNodeFaultSetRequest, SetNodeWitnessRequest};
+
+use crate::{
+    cli::{
+        CommandEnv,
+        help::name_completion::NameKind,
+        shared::{
+            id_to_name_lookup::{expect_one, list_all, list_named},
+            watch_and_stale_flags::ViewArgs,
+        },
+    },
+    confirm::ConfirmArgs,
+    error::Failure,
+    mdm_client::{Freshness, Session},
+    output::{Document, Record, Value},
+    units::format_size,
+};
+
+#[derive(Subcommand, Debug)]
+pub(crate) enum Verb {
+    /// List the hosts.
+    #[command(after_help = "Example:\n  pflex node list -o wide")]
+    List {
+        #[command(flatten)]
+        view: ViewArgs,
+    },
+    /// Show a host, with its daemons and disks.
+    #[command(after_help = "Example:\n  pflex node show node2")]
+    Show {
+        #[command(flatten)]
+        node: NodeArg,
+        #[command(flatten)]
+        view: ViewArgs,
+    },
+    /// Change a host's fault set, or make it a witness. Replicas and votes follow by themselves.
+    #[command(after_help = "Examples:\n  pflex node set node1 --fault-set rack1\n  pflex node set mdm5 --witness true")]
+    Set {
+        #[command(flatten)]
+        node: NodeArg,
+        #[command(flatten)]
+        changes: Changes,
+    },
+    /// Take a turn to stop a host, or end it.
+    #[command(
+        subcommand,
+        arg_required_else_help = true,
+        after_help = "Example:\n  pflex node maintenance enter node2 --wait\n  pflex node maintenance exit node2 --wait"
+    )]
+    Maintenance(maintenance::Verb),
+    /// Drain a host, and remove its server, client and MDM from the cluster. The host may be dead.
+    #[command(after_help = "Waits for the drain, by default for 24h. After an interruption, run it again.\n\n\
+        Example:\n  pflex node remove node3")]
+    Remove {
+        #[command(flatten)]
+        node: NodeArg,
+        #[command(flatten)]
+        confirm: ConfirmArgs,
+    },
+}
+
+#[derive(clap::Args, Debug)]
+pub(crate) struct NodeArg {
+    /// Its name, its address, or the name of one of its daemons.
+    #[arg(value_name = "NODE", add = NameKind::Nodes.candidates())]
+    name: String,
+}
+
+#[derive(clap::Args, Debug)]
+#[group(required = true, multiple = true)]
+pub(crate) struct Changes {
+    /// The hosts that fail together with it, such as its rack. A new name creates the fault set.
+    #[arg(long, value_name = "NAME", add = NameKind::FaultSets.candidates())]
+    fault_set: Option<String>,
+    /// It fails independently of all other hosts.
+    #[arg(long, conflicts_with = "fault_set")]
+    no_fault_set: bool,
+    /// Whether its MDM hands leadership on, as at a distant third site.
+    #[arg(long, value_name = "BOOL")]
+    witness: Option<bool>,
+}
+
+pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
+    let session = env.session()?;
+    let show = async |name: &str, fresh| Ok(Document::One(record(&fetch(&session, name, fresh).await?)));
+    match verb {
+        Verb::List { view } => {
+            let list = async || {
+                let fresh = view.freshness();
+                let reply = mdm_read!(session, "list nodes", fresh, Nodes.list(list_all(fresh)))?;
+                Ok(Document::List("nodes", reply.nodes.iter().map(record).collect()))
+            };
+            view.show(env, list).await
+        }
+        Verb::Show { node, view } => view.show(env, async || show(&node.name, view.freshness()).await).await,
+        Verb::Set { node: NodeArg { name }, changes } => {
+            let what = format!("change node {name}");
+            if let Some(fault_set) = changes.fault_set.or(changes.no_fault_set.then(String::new)) {
+                let request = SetNodeFaultSetRequest { request: None, node: name.clone(), fault_set };
+                mdm_write!(session, &what, Nodes.set_fault_set(request))?;
+            }
+            if let Some(witness) = changes.witness {
+                let request = SetNodeWitnessRequest { request: None, node: name.clone(), witness };
+                mdm_write!(session, &what, Nodes.set_witness(request))?;
+            }
+            env.print(&show(&name, Freshness::Linearizable).await?)
+        }
+        Verb::Maintenance(verb) => {
+            let name = maintenance::run(verb, env, &session).await?;
+            env.print(&show(&name, Freshness::Linearizable).await?)
+        }
+        Verb::Remove { node, confirm } => remove::run(env, &session, &node.name, confirm).await,
+    }
+}
+
+async fn fetch(session: &Session, name: &str, fresh: Freshness) -> Result<NodeRow, Failure> {
+    let reply = mdm_read!(session, &format!("find node {name}"), fresh, Nodes.list(list_named(fresh, name)))?;
+    expect_one(reply.nodes, "node", name)
+}
+
+fn daemons_of(row: &NodeRow, kind: ComponentKind) -> impl Iterator<Item = &NodeDaemon> {
+    row.daemons.iter().filter(move |daemon| daemon.kind() == kind)
+}
+
+fn record(row: &NodeRow) -> Record {
+    let text = |text: &str| Some(text.to_owned()).filter(|text| !text.is_empty());
+    let daemon = |daemon: &NodeDaemon| {
+        Value::Object(vec![
+            ("kind", daemon.kind_word().into()),
+            ("name", (&daemon.name).into()),
+            ("active", daemon.active.into()),
+            ("version", (&daemon.version).into()),
+            ("role", text(&daemon.role).into()),
+        ])
+    };
+    let daemons: Vec<_> = row.daemons.iter().map(NodeDaemon::label).collect();
+    let disks = row.devices.iter().map(|device| {
+        let state = if device.alive { "in service" } else { "down" };
+        format!("device {} ({}): {}, {state}", device.id, device.path, format_size(device.capacity_bytes))
+    });
+    let releases: BTreeSet<_> = row.daemons.iter().filter_map(|daemon| text(&daemon.version)).collect();
+    Record::named(&row.name)
+        .column("name", "NAME", &row.name)
+        .column("state", "STATE", &row.state)
+        .column("address", "ADDRESS", text(&row.address))
+        .wide("host_name", "HOST NAME", text(&row.host_name))
+        .column("fault_set", "FAULT SET", text(&row.fault_set))
+        .wide("witness", "WITNESS", row.witness)
+        .column(
+            "daemons",
+            "DAEMONS",
+            Value::List(row.daemons.iter().map(daemon).collect()).labelled(daemons.join(", ")),
+        )
+        .column("devices", "DEVICES", row.devices.len())
+        .column("capacity_bytes", "CAPACITY", Value::Bytes(row.devices.iter().map(|it| it.capacity_bytes).sum()))
+        .detail("disks", "DISKS", Value::sentences(disks.collect()))
+        .column("releases", "RELEASE", Value::names(releases.into_iter().collect()))
+}

@@ -1,0 +1,86 @@
+//! `pflex node remove`. It keeps no state, so a repeated command removes what is left.
+
+use pflex_admin::mdm_write;
+use pflex_proto::pb::{ComponentKind, DeleteRequest, NodeDaemon, RemoveConsoleRequest, RemoveNodeRequest};
+
+use super::{daemons_of, fetch};
+use crate::{
+    cli::{
+        CommandEnv,
+        cluster::MembershipChange,
+        drain::{self, DrainTarget},
+    },
+    confirm::{ConfirmArgs, confirm_local, dry_run},
+    error::{Exit, Failure},
+    mdm_client::{Freshness, Session},
+};
+
+/// The MDM goes last, because its certificate may be the caller's.
+const ORDER: [ComponentKind; 4] = [ComponentKind::Sds, ComponentKind::Sdc, ComponentKind::Mgmt, ComponentKind::Mdm];
+
+pub(super) async fn run(env: &CommandEnv, session: &Session, name: &str, args: ConfirmArgs) -> Result<(), Failure> {
+    let row = fetch(session, name, Freshness::Linearizable).await?;
+    // A new host that reuses a dead one's address forms one node with it.
+    if name != row.address && ORDER[..2].iter().any(|kind| daemons_of(&row, *kind).count() > 1) {
+        let why = format!("remove node {name}: it has several servers or clients; see `pflex node show {name}`");
+        return Err(Failure::new(Exit::Conflict, why)
+            .remedy("name the node by its address to remove all, or use `pflex sds remove` and `pflex sdc remove`"));
+    }
+    // A console that runs would register again.
+    let (consoles, daemons): (Vec<_>, Vec<_>) = ORDER
+        .into_iter()
+        .flat_map(|kind| daemons_of(&row, kind))
+        .partition(|daemon| daemon.kind() == ComponentKind::Mgmt && daemon.active);
+    let drains: Vec<_> = daemons_of(&row, ComponentKind::Sds)
+        .filter(|_| !row.devices.is_empty())
+        .map(|server| DrainTarget::Sds(server.name.clone()))
+        .collect();
+    // A refusal must not come after hours of draining.
+    for target in &drains {
+        dry_run(session, async |session| drain::request(session, target, false).await).await?;
+    }
+    for daemon in daemons.iter().filter(|daemon| daemon.kind() != ComponentKind::Sds) {
+        dry_run(session, async |session| step(session, daemon).await).await?;
+    }
+    let names: Vec<_> = daemons.iter().map(|daemon| format!("{} {}", daemon.kind_word(), daemon.name)).collect();
+    if !confirm_local(args, &format!("drain node {}, and permanently remove {}", row.name, names.join(", ")), name)? {
+        return Ok(());
+    }
+    let mut started = Vec::new();
+    for target in &drains {
+        started.push(drain::request(session, target, false).await?);
+    }
+    for (target, reply) in drains.iter().zip(started) {
+        drain::wait(session, target, reply, env.options.timeout).await?;
+    }
+    for daemon in daemons {
+        eprintln!("{}", step(session, daemon).await?);
+    }
+    for console in consoles {
+        eprintln!("console {0} still runs; stop it, and run `pflex mgmt remove {0}`", console.name);
+    }
+    eprintln!("node {} is removed; if the host still runs, run `pflex setup stop` there", row.name);
+    Ok(())
+}
+
+/// Removes one daemon, and says so.
+async fn step(session: &Session, daemon: &NodeDaemon) -> Result<String, Failure> {
+    let (name, label) = (daemon.name.clone(), format!("{} {}", daemon.kind_word(), daemon.name));
+    let what = format!("remove {label}");
+    match daemon.kind() {
+        ComponentKind::Sds => {
+            mdm_write!(session, &what, Admin.delete_sds(DeleteRequest { request: None, name }))?;
+        }
+        ComponentKind::Sdc => {
+            mdm_write!(session, &what, Admin.delete_sdc(DeleteRequest { request: None, name }))?;
+        }
+        ComponentKind::Mgmt | ComponentKind::Unspecified => {
+            mdm_write!(session, &what, Cluster.remove_console(RemoveConsoleRequest { request: None, name }))?;
+        }
+        ComponentKind::Mdm => {
+            let change = MembershipChange::Remove(RemoveNodeRequest { id: daemon.id, ..RemoveNodeRequest::default() });
+            return Ok(change.step(session).await?.step);
+        }
+    }
+    Ok(format!("{label} was removed"))
+}
