@@ -64,6 +64,7 @@ done
 for pid in "${restarts[@]}"; do wait "$pid" || { cat ./*/restart && exit 1; }; done
 grep -q "^waiting: " ./*/restart
 await holds 'map(select(.address != null).state) == ["active", "active", "active", "active"]' node list
+await holds 'any(.[].daemons[]; .kind == "mgmt" and .active)' node list
 await intact
 
 # A reinstalled host gets its name, its device, its volume and its vote back.

@@ -144,7 +144,7 @@ impl feature::Hosts {
         for node in self.all_nodes().filter(|node| node.component.kind == Kind::Mgmt) {
             let (it, is_active) = (&node.registration, self.is_active(node.component));
             let console = daemon(Kind::Mgmt, node.component.id.into(), &node.name, is_active, it);
-            found.push((&it.addresses.management, it, console));
+            found.push((&it.addresses.api, it, console));
         }
         found.retain(|(address, ..)| !address.is_empty());
 

@@ -74,7 +74,7 @@ fn daemons_form_hosts_by_address_and_those_on_the_loopback_by_host_name() {
             kind: proto::Kind::Mgmt.into(),
             name: name.into(),
             process_id: vec![on + 50; 16],
-            addresses: Some(proto::Addresses { management: "127.0.0.1:5000".into(), ..Default::default() }),
+            addresses: Some(proto::Addresses { api: "127.0.0.1:5000".into(), ..Default::default() }),
             host: Some(host(on)),
             ..Default::default()
         }));
