@@ -81,7 +81,7 @@ impl Members {
     pub(in crate::api) async fn host_warning(&self, server: &str) -> Option<String> {
         let quorum = self.probed_quorum().await;
         let mut hosts = self.read_local_copy(|state| state.hosts().all(&quorum)).into_iter();
-        // Nobody stops the host of a local cluster for one of its servers.
+        // A local cluster runs all daemons on one host, so the warning would always apply.
         let host = hosts.find(|it| !it.address.is_empty() && it.daemons_of(Kind::Sds).any(|sds| sds.name == server));
         host?.describe_quorum_need(&quorum)
     }
