@@ -68,7 +68,8 @@ pub struct IoTimeouts {
     /// A request that gets no reply within this time is resent in a newer IO session, which fences the first attempt.
     /// Broken connections and primary changes are detected immediately, so this only catches a hung device.
     pub request_timeout: Duration,
-    /// Timeout for connecting to a device, including the `Hello` handshake.
+    /// How long requests wait for a connection to a device, including the `Hello` handshake. The attempt to connect
+    /// goes on until `request_timeout`.
     pub connect_timeout: Duration,
 }
 

@@ -5,6 +5,7 @@
 
 mod allocations;
 mod candidate_chunks;
+mod connecting;
 #[path = "testing/fake_sds/mod.rs"]
 mod fake_sds;
 mod flush;
@@ -486,13 +487,4 @@ async fn an_open_volume_follows_a_new_name_and_layout_but_its_requests_keep_thei
     assert!(Arc::ptr_eq(&same, volume), "all users share one volume, so that writes have one order");
     assert_eq!(volume.spec().name, "renamed");
     assert_eq!(client.read(0, 4096).await.unwrap(), vec![0; 4096], "the chunks of its new tree");
-}
-
-#[tokio::test]
-async fn a_failed_probe_gives_the_reason_of_the_operating_system() {
-    let mut cluster = FakeCluster::start(1, 1).await;
-    let client = client(&cluster, timeouts());
-    cluster.kill_device(DeviceId(1)).await;
-    let why = client.engine.probe(DeviceId(1)).await.unwrap_err();
-    assert!(why.contains("Connection refused"), "{why}");
 }

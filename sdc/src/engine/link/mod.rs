@@ -5,6 +5,7 @@
 //! in [`window`]. The link never resends a request: retries are up to the caller, which knows about route and token
 //! changes.
 
+mod handshake;
 mod planted_bugs;
 mod state_machine;
 mod task;
@@ -191,7 +192,7 @@ impl Submission {
     }
 }
 
-pub(super) use task::probe;
+pub(super) use handshake::probe;
 
 /// A handle to the link to one device. The link's task ends when the last handle is dropped.
 #[derive(Clone, Debug)]

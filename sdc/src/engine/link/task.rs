@@ -4,21 +4,18 @@
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::io;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::BytesMut;
 use futures::Stream;
-use pflex_common::display::format_duration;
-use pflex_common::net;
-use pflex_common::net::data_connection::{DataStream, dial_data};
+use pflex_common::net::data_connection::DataStream;
 use pflex_common::socket_io::{SpareBuffers, poll_fill};
 use pflex_common::wakeups::WakeFlag;
-use pflex_proto::data::{Hello, HelloReply, OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION, Peer, Refusal};
-use pflex_proto::frame::{FrameHeader, FrameKind, HEADER_SIZE, encode_frame};
-use tokio::io::{AsyncReadExt, AsyncWrite as _, AsyncWriteExt};
+use pflex_proto::frame::HEADER_SIZE;
+use tokio::io::AsyncWrite as _;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 use tokio_stream::wrappers::WatchStream;
@@ -27,6 +24,7 @@ use tracing::{debug, info};
 use super::{
     super::IoTimeouts,
     AttemptError, Greeting, Shared, Submission,
+    handshake::{ConnectError, connect},
     state_machine::{ConnectionFault, LinkState, has_moved},
 };
 use crate::engine::{io_stall_reports::IoStalls, pg_routing_table::Routes};
@@ -37,11 +35,6 @@ const TICK: Duration = Duration::from_millis(250);
 const RECONNECT_DELAY: Duration = Duration::from_millis(20);
 /// Maximum number of IO requests taken from a device's queue before its socket is polled again.
 const BATCH: usize = 256;
-/// Maximum body size of a device's reply to the client's `Hello` handshake frame.
-const MAX_GREETING_BODY: u32 = 64 << 10;
-/// Payload size of the `Hello` that probes for MTU problems. Larger than a jumbo frame, so that full-size packets are
-/// sent.
-const PROBE_PADDING: u32 = 16 << 10;
 
 /// Serves the requests for one device until all handles to its link are dropped.
 pub(super) async fn run(
@@ -55,23 +48,36 @@ pub(super) async fn run(
     loop {
         let Some(first) = submissions.recv().await else { return };
         let mut parked = VecDeque::from([first]);
-        let began = Instant::now();
-        let connecting = tokio::time::timeout(timeouts.connect_timeout, connect(greeting, &routes, 0));
-        let connected = park_while(connecting, &mut submissions, &mut parked, &mut changes, &greeting, &routes).await;
-        let connected = connected.unwrap_or_else(|_elapsed| Err(ConnectError::Timeout(timeouts.connect_timeout)));
-        match connected {
-            Err(error) => {
-                debug!(device = %greeting.device, %error, "cannot connect to device");
-                while let Ok(submission) = submissions.try_recv() {
-                    parked.push_back(submission);
-                }
+        let (began, address) = (Instant::now(), routes.address(greeting.device));
+        let mut connecting = pin!(connect(greeting, &routes, 0));
+        let connected = loop {
+            let wait = tokio::time::timeout(timeouts.connect_timeout, &mut connecting);
+            let error = match park_while(wait, &mut submissions, &mut parked, &mut changes, &greeting, &routes).await {
+                Ok(Ok(connected)) => break Some(connected),
+                Ok(Err(error)) => error,
+                Err(_elapsed) => ConnectError::Timeout(timeouts.connect_timeout),
+            };
+            debug!(device = %greeting.device, %error, "cannot connect to device");
+            while let Ok(submission) = submissions.try_recv() {
+                parked.push_back(submission);
+            }
+            if !parked.is_empty() {
                 let volumes = parked.iter().map(|submission| submission.request.auth.volume());
                 stalls.record(greeting.device, began, Instant::now(), volumes);
-                let unreachable = AttemptError::Unreachable(error.to_string());
-                parked.into_iter().for_each(|submission| submission.complete(Err(unreachable.clone())));
-                tokio::time::sleep(RECONNECT_DELAY).await;
             }
-            Ok((stream, version)) => {
+            let unreachable = AttemptError::Unreachable(error.to_string());
+            parked.drain(..).for_each(|submission| submission.complete(Err(unreachable.clone())));
+            // The attempt outlasts its requests: starting again would never get through to a server that is slow.
+            let may_succeed = matches!(error, ConnectError::Timeout(_))
+                && began.elapsed() < timeouts.request_timeout
+                && routes.address(greeting.device) == address;
+            if !may_succeed {
+                break None;
+            }
+        };
+        match connected {
+            None => tokio::time::sleep(RECONNECT_DELAY).await,
+            Some((stream, version)) => {
                 debug!(device = %greeting.device, version, "connected");
                 let mut core =
                     LinkState::new(greeting.device, version, Arc::clone(&generations), timeouts.request_timeout);
@@ -90,87 +96,6 @@ pub(super) async fn run(
             }
         }
     }
-}
-
-/// Checks that a device answers a new connection; even a refusal proves reachability. A second, padded `Hello` detects
-/// a path that passes small packets but drops large ones.
-///
-/// # Errors
-/// Describes why the device is unreachable.
-pub(in crate::engine) async fn probe(greeting: Greeting, timeouts: IoTimeouts, routes: &Routes) -> Result<(), String> {
-    probe_with(0, timeouts.connect_timeout, greeting, routes).await?;
-    probe_with(PROBE_PADDING, 2 * timeouts.connect_timeout, greeting, routes).await
-}
-
-async fn probe_with(padding: u32, timeout: Duration, greeting: Greeting, routes: &Routes) -> Result<(), String> {
-    match tokio::time::timeout(timeout, connect(greeting, routes, padding)).await {
-        Err(_elapsed) if padding > 0 => {
-            Err("on the path to the server, small packets pass and large ones are lost; check the MTU".to_owned())
-        }
-        Err(_elapsed) => Err(ConnectError::Timeout(timeout).to_string()),
-        Ok(Err(error @ (ConnectError::Connect(_) | ConnectError::Socket(_)))) => Err(error.to_string()),
-        Ok(Ok(_) | Err(_)) => Ok(()),
-    }
-}
-
-#[derive(Debug, thiserror::Error)]
-enum ConnectError {
-    #[error("{}: {}", .0, .0.cause())]
-    Connect(#[from] net::ConnectError),
-    #[error("the cluster map has no address for device {0}")]
-    NoAddress(pflex_proto::ids::DeviceId),
-    #[error("{0}")]
-    Socket(#[from] io::Error),
-    #[error("{0}")]
-    Frame(#[from] pflex_proto::frame::FrameError),
-    #[error("unexpected {0:?} frame in the handshake")]
-    Unexpected(FrameKind),
-    #[error("handshake refused: {0}")]
-    Refused(String),
-    #[error("no connection within {}", format_duration(*.0))]
-    Timeout(Duration),
-}
-
-/// Connects and exchanges `Hello`, with `padding` bytes of payload. Returns the stream and the negotiated version.
-async fn connect(greeting: Greeting, routes: &Routes, padding: u32) -> Result<(DataStream, u16), ConnectError> {
-    let (server, address) = routes.address(greeting.device).ok_or(ConnectError::NoAddress(greeting.device))?;
-    let mut stream = dial_data(&address, server, routes.tls()).await?;
-    let Greeting { cluster, sdc, process, device } = greeting;
-    let (oldest, newest) = (OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION);
-    let hello = Hello { oldest, newest, cluster, device, peer: Peer::Sdc { sdc, process } };
-    let mut frame = Vec::with_capacity(128);
-    encode_frame(FrameKind::Hello, 0, &hello, padding, &mut frame);
-    frame.resize(frame.len() + padding as usize, 0);
-    stream.write_all(&frame).await?;
-    stream.flush().await?;
-
-    let (mut header, mut body) = read_greeting_frame(&mut stream, padding).await?;
-    // A server echoes a padded `Hello` before it replies, so skip the echo.
-    if padding > 0 && header.kind == FrameKind::Hello {
-        (header, body) = read_greeting_frame(&mut stream, 0).await?;
-    }
-    match header.kind {
-        FrameKind::HelloReply => Ok((stream, header.decode::<HelloReply>(&body)?.version)),
-        FrameKind::Refusal => Err(ConnectError::Refused(header.decode::<Refusal>(&body)?.why)),
-        other => Err(ConnectError::Unexpected(other)),
-    }
-}
-
-/// Reads the next frame of the handshake with a device: returns its header and body, and skips its payload.
-async fn read_greeting_frame(
-    stream: &mut DataStream,
-    max_payload: u32,
-) -> Result<(FrameHeader, Vec<u8>), ConnectError> {
-    let mut header = [0; HEADER_SIZE];
-    stream.read_exact(&mut header).await?;
-    let header = FrameHeader::parse(&header)?;
-    if header.body_len > MAX_GREETING_BODY || header.payload_len > max_payload {
-        return Err(ConnectError::Unexpected(header.kind));
-    }
-    let mut body = vec![0; header.rest_len()];
-    stream.read_exact(&mut body).await?;
-    body.truncate(header.body_len as usize);
-    Ok((header, body))
 }
 
 /// Awaits `connecting` while queueing new requests in `parked`. Fails the requests whose primary has moved, so that a

@@ -50,6 +50,14 @@ struct Session {
 pub(super) async fn serve(stream: TcpStream, device: DeviceId, shared: Arc<Mutex<Shared>>) {
     // Disable Nagle's algorithm, as a real SDS does: small replies would otherwise wait 40 ms each.
     stream.set_nodelay(true).unwrap();
+    let delay = {
+        let mut shared = shared.lock().unwrap();
+        shared.connections += 1;
+        (shared.accept_delay)(shared.connections - 1)
+    };
+    if !delay.is_zero() {
+        tokio::time::sleep(delay).await;
+    }
     let (from, mut to) = stream.into_split();
     let (answers, mut outgoing) = mpsc::unbounded_channel::<Answer>();
     let sending = async move {

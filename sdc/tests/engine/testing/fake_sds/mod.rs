@@ -82,6 +82,9 @@ pub(crate) struct Shared {
     /// The fake SDSs treat IO tokens below this id as read-only.
     pub(crate) writes_since: TokenId,
     pub(crate) faults: Faults,
+    /// How long a fake SDS waits before it reads from a new connection, given the number of earlier connections.
+    pub(crate) accept_delay: fn(u64) -> std::time::Duration,
+    connections: u64,
     /// The fake SDSs refuse larger writes as if the pool were full.
     pub(crate) max_write_bytes: u32,
     pub(crate) requests: u64,
@@ -145,6 +148,8 @@ impl FakeCluster {
             candidate_queries: 0,
             writes: Vec::new(),
             sessions: 0,
+            accept_delay: |_| std::time::Duration::ZERO,
+            connections: 0,
             renewals_refused: 0,
             flushes: Vec::new(),
             sequence: 0,
