@@ -266,7 +266,7 @@ chaos-variants: $(BUILD_UNLESS_GIVEN) ## chaos runs in turn: load alone, overlap
 	@$(MAKE) chaos CONVERTED=1
 	@$(MAKE) chaos MIXED=1
 	@$(MAKE) chaos WRITEBACK=1
-	@$(MAKE) chaos WRITEBACK=1 WORKLOAD=saturation,nvme NEMESIS=kill-all,power-cut,overlap
+	@$(MAKE) chaos WRITEBACK=1 WORKLOAD=saturation,nvme NEMESIS=kill-all,power-cut,overlap,restore,recover
 	@$(MAKE) chaos ERASURE=2+1
 	@$(MAKE) chaos ERASURE=4+2
 	@$(MAKE) chaos ERASURE=2+1 COMPRESSION=lz4 WORKLOAD=registers,lifecycle NEMESIS=damaged-blocks,servers-down,lost-disks

@@ -166,7 +166,10 @@ fn conflict(nemesis: &str, features: Features, workloads: &[workloads::WorkloadK
         "servers-down" | "lost-disks" if features.erasure.is_none() => Some("it needs --erasure"),
         "lost-boot-disk" | "lost-disks" if features.tls => Some("with TLS, the server would need a new certificate"),
         "clock" if features.tls => Some("with TLS, it would expire the run's login"),
-        "kill-all" | "power-cut" | "overlap" | "mixed" | "rough" if features.writeback && !all_flush => {
+        // A restore or a recovery restarts all servers too.
+        "kill-all" | "power-cut" | "overlap" | "mixed" | "rough" | "restore" | "recover" | "recover-split"
+            if features.writeback && !all_flush =>
+        {
             Some("a writeback pool may lose unflushed writes, which only saturation, nvme, metadata and cold allow for")
         }
         "full-disk" | "slow-disk" | "power-cut" | "damaged-blocks" | "damaged-metadata" | "moved-disk"

@@ -37,6 +37,8 @@ pub(super) struct Linearizability {
     backlog: VecDeque<Event>,
     endings: BTreeMap<u64, Completion>,
     open: BTreeMap<u64, (Request, Reply)>,
+    /// The open mappings that a concurrent change may have overtaken. Any other must wait for a fence, not be refused.
+    overtaken: BTreeSet<u64>,
     configurations: HashSet<Configuration>,
     checked: u64,
     ended: bool,
@@ -60,6 +62,7 @@ impl Default for Linearizability {
             backlog: VecDeque::new(),
             endings: BTreeMap::new(),
             open: BTreeMap::new(),
+            overtaken: BTreeSet::new(),
             configurations: HashSet::from([Configuration::default()]),
             checked: 0,
             ended: false,
@@ -98,7 +101,7 @@ impl Linearizability {
         while let Some(&event) = self.backlog.front() {
             match event {
                 Event::Invoke(operation, request) => match self.endings.remove(&operation) {
-                    Some(Completion::Answered(reply)) => drop(self.open.insert(operation, (request, reply))),
+                    Some(Completion::Answered(reply)) => self.open(operation, request, reply),
                     Some(Completion::NotExecuted(_)) => {}
                     Some(Completion::Unknown(why)) => {
                         return Err(Finding::Inconclusive(format!(
@@ -120,6 +123,18 @@ impl Linearizability {
         Ok(())
     }
 
+    fn open(&mut self, operation: u64, request: Request, reply: Reply) {
+        for (&other, (other_request, other_reply)) in &self.open {
+            if reply.is_change() && request.can_overtake(*other_request) {
+                self.overtaken.insert(other);
+            }
+            if other_reply.is_change() && other_request.can_overtake(request) {
+                self.overtaken.insert(operation);
+            }
+        }
+        self.open.insert(operation, (request, reply));
+    }
+
     /// Extends each configuration in every way that makes the completed `operation` take effect.
     fn linearize(&mut self, operation: u64) -> Result<(), Finding> {
         let mut unvisited: Vec<_> = self.configurations.iter().cloned().collect();
@@ -127,7 +142,11 @@ impl Linearizability {
         while let Some(mut configuration) = unvisited.pop() {
             // Reads and rejections change nothing, so taking them as early as they fit rules out no order.
             for (&other, (request, reply)) in self.open.iter().filter(|(_, (_, reply))| !reply.is_change()) {
-                if !configuration.linearized.contains(&other) && configuration.state.step(*request, reply).is_some() {
+                let fits = |state: &State| {
+                    state.step(*request, reply).is_some()
+                        || self.overtaken.contains(&other) && state.is_refused_for_fence(*request, reply)
+                };
+                if !configuration.linearized.contains(&other) && fits(&configuration.state) {
                     configuration.linearized.insert(other);
                 }
             }
@@ -148,6 +167,7 @@ impl Linearizability {
         }
         self.configurations = extended;
         self.open.remove(&operation);
+        self.overtaken.remove(&operation);
         Ok(())
     }
 

@@ -84,6 +84,8 @@ struct Volume {
     id: u64,
     size: u64,
     client: Option<&'static str>,
+    /// The client that was unmapped last, while no other is mapped.
+    former_client: Option<&'static str>,
     label: Option<u64>,
 }
 
@@ -101,6 +103,13 @@ impl Request {
             Self::ListVolumes => "list-volumes",
             Self::ListLabels => "list-labels",
         }
+    }
+
+    /// Whether this change, if concurrent, can make the request `map` miss the wait for a former client's fence.
+    pub(super) fn can_overtake(self, map: Self) -> bool {
+        let Self::Map { name: mapped, client: newcomer } = map else { return false };
+        matches!(self, Self::Unmap { name, client } if name == mapped && client != newcomer)
+            || matches!(self, Self::Rename { name, new_name } if new_name == mapped && name != mapped)
     }
 }
 
@@ -125,12 +134,19 @@ impl State {
         (expected.unwrap_or_else(|reason| Reply::Rejected(reason.to_owned())) == *reply).then_some(next)
     }
 
+    /// Whether `reply` refuses a mapping of a volume that another client has lost, and may not be fenced from yet.
+    pub(super) fn is_refused_for_fence(&self, request: Request, reply: &Reply) -> bool {
+        let (Request::Map { name, client }, Reply::Rejected(reason)) = (request, reply) else { return false };
+        let former = self.volumes.get(name).and_then(|volume| volume.former_client);
+        reason == IN_USE && former.is_some_and(|former| former != client)
+    }
+
     /// Executes a request, or rejects it without any change. A new volume gets the id `new_id`.
     pub(super) fn execute(&mut self, request: Request, new_id: u64) -> Result<Reply, &'static str> {
         match request {
             Request::Create { name, size } => {
                 require(!self.volumes.contains_key(name), ALREADY_EXISTS)?;
-                self.volumes.insert(name, Volume { id: new_id, size, client: None, label: None });
+                self.volumes.insert(name, Volume { id: new_id, size, client: None, former_client: None, label: None });
                 self.last_id = new_id;
                 Ok(Reply::Volume(new_id))
             }
@@ -154,13 +170,13 @@ impl State {
             Request::Map { name, client } => {
                 let volume = self.find(name)?;
                 require(volume.client.is_none_or(|holder| holder == client), IN_USE)?;
-                volume.client = Some(client);
+                (volume.client, volume.former_client) = (Some(client), None);
                 Ok(Reply::Volume(volume.id))
             }
             Request::Unmap { name, client } => {
                 let volume = self.find(name)?;
                 require(volume.client == Some(client), NOT_FOUND)?;
-                volume.client = None;
+                volume.former_client = volume.client.take();
                 Ok(Reply::Volume(volume.id))
             }
             Request::Delete { name } => {

@@ -108,6 +108,20 @@ fn only_one_of_two_exclusive_mappings_succeeds() {
 }
 
 #[test]
+fn a_mapping_is_refused_for_a_fence_only_if_a_concurrent_change_overtook_it() {
+    let done = |request| [(request, Reply::Volume(1))];
+    let (create, map) = (done(CREATE), done(Request::Map { name: "a", client: "x" }));
+    let (unmap, rename) =
+        (done(Request::Unmap { name: "a", client: "x" }), done(Request::Rename { name: "a", new_name: "b" }));
+    let refused = |client| [(Request::Map { name: "b", client }, rejected(IN_USE))];
+    let racing = |client| [refused(client), rename.clone()].concat();
+    assert_eq!(check(&[&create, &map, &unmap, &racing("y")]), Ok(()));
+    assert_violation(check(&[&create, &map, &unmap, &rename, &refused("y")]), 4);
+    assert_violation(check(&[&create, &map, &unmap, &racing("x")]), 3);
+    assert_violation(check(&[&create, &racing("y")]), 1);
+}
+
+#[test]
 fn a_refused_change_that_takes_effect_is_a_violation() {
     let mut checker = Linearizability::default();
     checker.invoke(0, CREATE);
