@@ -172,9 +172,8 @@ impl Admin for Api {
 
     async fn rename_volume(&self, request: Request<pb::RenameRequest>) -> Reply<pb::Volume> {
         let pb::RenameRequest { request, name, new_name } = request.into_inner();
-        // Renaming a snapshot takes it out of its schedule, so keep the scheduler from choosing snapshots to delete
-        // meanwhile.
-        let _exclusive = self.schedules().lock().await;
+        // Renaming a snapshot takes it out of its schedule.
+        let _held = self.schedules().hold_back().await;
         let kind = proto::Object::Volume.into();
         let body = Body::Rename(proto::Rename { kind, name, new_name });
         self.change_volume(request, body).await.map(Response::new)

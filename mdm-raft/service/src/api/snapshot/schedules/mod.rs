@@ -37,14 +37,19 @@ const MAX_PREVIEWED: usize = 1_000;
 /// The state that the API services share with the task that runs snapshot schedules.
 #[derive(Debug, Default)]
 pub(crate) struct Schedules {
-    lock: tokio::sync::Mutex<()>,
+    lock: tokio::sync::RwLock<()>,
     /// Why each snapshot schedule is failing; empty on followers. Lock order: the replicated state first.
     failures: Mutex<BTreeMap<PolicyId, Failure>>,
 }
 
 impl Schedules {
-    pub(in crate::api) async fn lock(&self) -> tokio::sync::MutexGuard<'_, ()> {
-        self.lock.lock().await
+    pub(in crate::api) async fn lock(&self) -> tokio::sync::RwLockWriteGuard<'_, ()> {
+        self.lock.write().await
+    }
+
+    /// Keeps the scheduler from choosing snapshots to delete. Holders do not exclude one another.
+    pub(in crate::api) async fn hold_back(&self) -> tokio::sync::RwLockReadGuard<'_, ()> {
+        self.lock.read().await
     }
 
     fn failures(&self) -> MutexGuard<'_, BTreeMap<PolicyId, Failure>> {
