@@ -28,6 +28,9 @@ clusterDomain: cluster.local
 listen: 0.0.0.0
 # No two pods of a role share this label's value. topology.kubernetes.io/zone spreads them over zones.
 topologyKey: kubernetes.io/hostname
+# The operator puts each server and MDM into the fault set that this label of its node names, such as
+# topology.kubernetes.io/zone. Empty: set none.
+faultSetLabel: ""
 # `preferred` allows a trial on a single node, which then holds every replica.
 antiAffinity: required
 # Environment variables for all daemons, such as OTEL_EXPORTER_OTLP_ENDPOINT.

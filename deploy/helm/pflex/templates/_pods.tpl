@@ -111,6 +111,9 @@ args:
   - --pool-copies={{ $.Values.pool.copies | default 2 }}
   {{- end }}
   {{- end }}
+  {{- with .Values.faultSetLabel }}
+  - --fault-set-label={{ . }}
+  {{- end }}
   {{- if include "pflex.hasCsi" . }}
   - --csi-secret
   {{- end }}

@@ -46,13 +46,13 @@ rules:
     resourceNames: [{{ .Release.Name }}-mdm, {{ .Release.Name }}-sds]
   {{- end }}
 {{ include "pflex.binding" (list . "Role" $name "operator") }}
-{{- if $csi }}
+{{- if or $csi .Values.faultSetLabel }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata: { name: {{ $name }}, labels: {{ $labels }} }
 rules:
-  # To remove the clients of deleted nodes.
+  # To remove the clients of deleted nodes, and to read the label that names a fault set.
   - { apiGroups: [""], resources: [nodes], verbs: [get] }
 {{ include "pflex.binding" (list . "ClusterRole" $name "operator") }}
 {{- end }}

@@ -22,7 +22,7 @@ use ureq::{
 
 use super::{
     error::Error,
-    objects::{Pod, Secret, StatefulSet},
+    objects::{Node, Pod, Secret, StatefulSet},
 };
 
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -106,10 +106,11 @@ impl Kubernetes {
         self.call(Method::GET, self.path(&format!("secrets/{name}")), None).await
     }
 
-    pub(super) async fn has_node(&self, name: &str) -> Result<bool, Error> {
+    /// Returns `None` if the node does not exist.
+    pub(super) async fn node(&self, name: &str) -> Result<Option<Node>, Error> {
         match self.call(Method::GET, format!("/api/v1/nodes/{}", percent_encode(name)), None).await {
-            Ok(IgnoredAny) => Ok(true),
-            Err(error) if error.is_not_found() => Ok(false),
+            Ok(node) => Ok(Some(node)),
+            Err(error) if error.is_not_found() => Ok(None),
             Err(error) => Err(error),
         }
     }

@@ -8,6 +8,7 @@
 
 mod api_key;
 mod error;
+mod fault_sets;
 mod first_pool;
 mod join_tokens;
 mod kubernetes;
@@ -57,6 +58,9 @@ pub struct Options {
     /// The erasure scheme of that pool, in place of copies.
     #[arg(long, value_name = "K+M", conflicts_with = "pool_copies")]
     pub pool_erasure: Option<Scheme>,
+    /// Put each server and MDM into the fault set that this label of its node names.
+    #[arg(long, value_name = "LABEL", requires = "in_mdm_pod")]
+    pub fault_set_label: Option<String>,
     /// Keep a working API key and the CA certificates in the Secret RELEASE-csi.
     #[arg(long, requires = "in_mdm_pod")]
     pub csi_secret: bool,

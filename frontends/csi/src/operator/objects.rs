@@ -49,6 +49,12 @@ pub(super) struct Metadata {
 
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
+pub(super) struct Node {
+    pub(super) metadata: Metadata,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
 pub(super) struct Pod {
     pub(super) metadata: Metadata,
     pub(super) spec: PodSpec,

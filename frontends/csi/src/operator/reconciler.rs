@@ -13,6 +13,7 @@ use pflex_proto::pb::ClusterStatusRequest;
 use super::{
     Options, api_key,
     error::{Error, ProblemLog, Warnings},
+    fault_sets,
     first_pool::FirstPool,
     join_tokens,
     kubernetes::Kubernetes,
@@ -31,6 +32,8 @@ const IDLE_PAUSE: Duration = Duration::from_secs(2);
 const SECRET_INTERVAL: Duration = Duration::from_secs(15);
 /// How often all client pods are listed, which is expensive with many nodes. Other passes list only the pending ones.
 const CLIENT_INTERVAL: Duration = Duration::from_secs(60);
+/// How often the labels of nodes are read, which takes one request for each node.
+const LABEL_INTERVAL: Duration = Duration::from_secs(60);
 /// The maximum age of a view from which a pod may be evicted.
 const MAX_VIEW_AGE: Duration = Duration::from_secs(10);
 
@@ -50,6 +53,7 @@ pub(super) struct Reconciler {
     joining_clients: usize,
     secrets_due: Instant,
     clients_due: Instant,
+    labels_due: Instant,
 }
 
 /// When each pod was first seen in its current incarnation.
@@ -83,6 +87,7 @@ impl Reconciler {
             joining_clients: 0,
             secrets_due: Instant::now(),
             clients_due: Instant::now(),
+            labels_due: Instant::now(),
         }
     }
 
@@ -185,6 +190,10 @@ impl Reconciler {
                 .report_progress("replace an outdated pod", rolling_update::reconcile(&self.kubernetes, step).await);
         }
         self.problems.report("replace an MDM that lost its volume", mdm_replacement::reconcile(mdm, view).await);
+        if let Some(label) = self.options.fault_set_label.as_ref().filter(|_| observed >= self.labels_due) {
+            self.labels_due = observed + if is_busy { SECRET_INTERVAL } else { LABEL_INTERVAL };
+            self.problems.report("set a fault set", fault_sets::reconcile(&self.kubernetes, mdm, view, label).await);
+        }
         is_busy
     }
 

@@ -100,7 +100,7 @@ pub(super) async fn reconcile(
     }
     let mut removed = 0;
     for (id, node) in plan.remove_if_node_is_gone {
-        if removed == MAX_CHANGES || kubernetes.has_node(node).await? {
+        if removed == MAX_CHANGES || kubernetes.node(node).await?.is_some() {
             continue;
         }
         removed += 1;
