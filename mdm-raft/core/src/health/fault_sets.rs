@@ -7,7 +7,7 @@ use pflex_proto::ids::{DeviceId, FaultSetId};
 
 use super::{Code, Finding, Noun, Object, Severity, remote_host};
 use crate::{
-    quorum::Quorum,
+    quorum::{Member, Quorum},
     state::{
         State,
         model::{FaultSet, Pg, Pool},
@@ -32,7 +32,7 @@ pub fn losses<'a>(state: &'a State, quorum: &Quorum) -> Vec<Loss<'a>> {
         needed.into_iter().for_each(|set| blocked.entry(set).or_default().push(pool));
     }
     let loss = |id| {
-        let ends_quorum = !quorum.survives_loss_of(|member| member.is_down() || member.fault_set == Some(id));
+        let ends_quorum = !quorum.survives_loss_of(|member| is_away(member) || member.fault_set == Some(id));
         Some(Loss { set: state.fault_set(id)?, ends_quorum, blocks: blocked.remove(&id).unwrap_or_default() })
     };
     used.into_iter().filter_map(loss).collect()
@@ -74,11 +74,13 @@ fn needed(loss: &Loss<'_>, quorum: &Quorum) -> Option<Finding> {
         let own = quorum.voters().filter(|member| member.fault_set == Some(loss.set.id)).count();
         let all = quorum.voters().count();
         let cause = format!("its failure would end the quorum: it has {own} of the {all} voting MDMs");
-        // A cluster with one MDM has chosen to depend on it.
-        let severity = if all < 3 { Severity::Info } else { Severity::Warning };
+        // A cluster with one MDM has chosen to depend on it, and a turn was asked for.
+        let is_for_turn = quorum.survives_loss_of(|it| it.is_down() || it.fault_set == Some(loss.set.id));
+        let severity = if all < 3 || is_for_turn { Severity::Info } else { Severity::Warning };
         let finding = |cause| Finding::new(Code::FaultSetNeeded, severity, object, cause);
-        return Some(match list(quorum.voters().filter(|it| it.is_down()).map(|it| it.name()).collect()) {
-            Some(down) => finding(format!("{cause} (down: {down})")).with_remedy("start the MDMs that are down"),
+        return Some(match list(quorum.voters().filter(|it| is_away(it)).map(|it| it.name()).collect()) {
+            Some(away) => finding(format!("{cause} (down or in maintenance: {away})"))
+                .with_remedy("start the MDMs that are down, and end the maintenance of their hosts"),
             None => finding(cause),
         });
     }
@@ -95,6 +97,11 @@ fn missing(state: &State, quorum: &Quorum) -> Option<Finding> {
     let names = list(servers.map(|sds| format!("server {}", sds.name)).chain(voters.map(|it| it.name())).collect())?;
     let cause = format!("no fault set is known for {names}, so each is assumed to fail alone");
     Some(Finding::notice(Code::FaultSetMissing, Object::CLUSTER, cause))
+}
+
+/// A host that has been given its turn may stop at any moment.
+fn is_away(member: &Member) -> bool {
+    member.is_down() || member.is_in_maintenance
 }
 
 fn list(names: Vec<String>) -> Option<String> {

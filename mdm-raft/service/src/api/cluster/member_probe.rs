@@ -125,6 +125,9 @@ impl Members {
     /// Refuses to make `voters`, with the newcomer `id`, the voters if they would survive fewer failures.
     pub(super) async fn require_strength(&self, id: MdmId, voters: &BTreeSet<MdmId>) -> Result<(), Status> {
         let quorum = self.probed_quorum().await;
+        if quorum.survives_loss_of(|member| member.is_in_maintenance || member.is_down()) {
+            self.require_majority_outside_maintenance(voters)?;
+        }
         let Some(before) = quorum.failures_survived().filter(|failures| *failures > 0) else { return Ok(()) };
         let up = voters.iter().copied().filter(|voter| quorum.member(*voter).is_some_and(Member::is_up));
         // The links are read again below, so that the verdict cannot predate this answer.
