@@ -9,8 +9,11 @@ use pflex_common::{
     net::Peer,
 };
 use pflex_mdm_core::{
-    command::{Answer, Body, proto},
-    state::{State, model::JoinTokenId},
+    command::{Answer, Body, SNAPSHOTS_VERSION, proto, releases::command_version_of},
+    state::{
+        State,
+        model::{JoinTokenId, Registration},
+    },
 };
 use pflex_proto::{
     auth::{
@@ -413,8 +416,11 @@ impl Api {
 /// Fails if a server runs an older build, which cannot read the role in a web console's certificate and would accept
 /// the console as a server. That role came in the same release as snapshot layers.
 fn check_console_support(state: &State) -> Result<(), Status> {
-    let older =
-        state.all_sds().find(|sds| sds.registration.as_ref().is_some_and(|candidate| !candidate.supports_layers));
+    // The support of a server that registered while an MDM was down is not recorded, so its release decides.
+    let is_older = |it: &Registration| {
+        !it.supports_layers && command_version_of(&it.version).is_some_and(|version| version < SNAPSHOTS_VERSION)
+    };
+    let older = state.all_sds().find(|sds| sds.registration.as_ref().is_some_and(is_older));
     older.map_or(Ok(()), |sds| {
         let what = format!(
             "server {} runs an older release that does not support console certificates; upgrade it first",
