@@ -10,6 +10,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let descriptors = protox::compile(
         [
             "pflex/mdm.proto",
+            "pflex/alerts.proto",
             "pflex/erasure.proto",
             "pflex/errors.proto",
             "pflex/host_record.proto",
@@ -74,6 +75,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             "pflex.v1.ConfirmPeerRequest",
             "pflex.v1.HostSecrets",
             "pflex.v1.HostConnection",
+            "pflex.v1.AlertChannel",
         ])
         .compile_fds(descriptors)?;
     if has_grpc {

@@ -18,6 +18,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
 
     let descriptors = protox::compile(&files, ["proto", "../../proto"])?;
     tonic_prost_build::configure()
+        // The imported files of the API have services, which `pflex-proto` compiles.
+        .build_client(false)
+        .build_server(false)
         .extern_path(".pflex.v1", "::pflex_proto::pb")
         // Ordered maps, so that the same row always encodes to the same bytes.
         .btree_map(".")

@@ -21,7 +21,7 @@ use crate::{
     heartbeat,
     https_certificate::{self, HttpsError},
     login::Sessions,
-    notify::Notifier,
+    notify::{Notifier, Sharing},
     powerflex_api::Gateway,
     store::{Store, StoreError},
     web::{App, Catalog, Connections, MAX_STREAMS, TcpPeer, health, router},
@@ -102,6 +102,8 @@ async fn serve(config: MgmtConfig, cluster_tls: TlsContext, shutdown: Shutdown) 
     let live_streams = Arc::new(Semaphore::new(MAX_STREAMS));
 
     let caller = Caller::for_console(mdm.clone()).with_deadline(POLL_CALL_TIMEOUT);
+    let sharing = Sharing::open(notifier.clone(), monitor.clone(), may_register.then(|| caller.clone())).await?;
+    let sharing_task = tokio::spawn(sharing.clone().run());
     let monitor_task = tokio::spawn(monitor.clone().run(mdm.clone(), caller, certificates, shutdown.clone()));
     if may_register {
         let heartbeats = heartbeat::run(config.name, config.listen.clone(), mdm.clone(), monitor.clone());
@@ -123,8 +125,20 @@ async fn serve(config: MgmtConfig, cluster_tls: TlsContext, shutdown: Shutdown) 
     let tls_proxy = config.tls_proxy;
     let gateway = Gateway::new(config.powerflex_version);
     let backups = Catalog::default();
-    let app =
-        App { gateway, backups, monitor, sessions, store, mdm, notifier, cookie, tls_proxy, telemetry, live_streams };
+    let app = App {
+        gateway,
+        backups,
+        monitor,
+        sessions,
+        store,
+        mdm,
+        notifier,
+        sharing,
+        cookie,
+        tls_proxy,
+        telemetry,
+        live_streams,
+    };
     let pages = router(Arc::new(app)).into_make_service_with_connect_info::<TcpPeer>();
     // The HTTP server is not shut down gracefully: the pages' open live-update streams would block that, and dropping
     // them loses nothing.
@@ -134,5 +148,6 @@ async fn serve(config: MgmtConfig, cluster_tls: TlsContext, shutdown: Shutdown) 
     };
     monitor_task.abort();
     notifier_task.abort();
+    sharing_task.abort();
     Ok(served?)
 }

@@ -5,6 +5,7 @@
 //! [`auth::bearer`], [`auth::join_token`], [`id_in_place_of_name`], [`auth::roles`], [`network`], [`powerflex_ids`],
 //! [`nvme`], [`pb`].
 
+mod alerts;
 pub mod auth;
 pub mod codec;
 pub mod data;

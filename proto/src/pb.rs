@@ -21,4 +21,4 @@ hidden_debug!(LoginRequest, LoginReply, RefreshRequest, LogoutRequest, CreateLog
 hidden_debug!(CreateUserRequest, ChangeUserRequest, CreateKeyReply);
 hidden_debug!(CreateJoinTokenReply, JoinRequest, CheckJoinRequest);
 hidden_debug!(BackupSecrets, InvitePeerReply, AddPeerRequest, PeerAssignment, ConfirmPeerRequest);
-hidden_debug!(HostSecrets, HostConnection);
+hidden_debug!(HostSecrets, HostConnection, AlertChannel);

@@ -15,6 +15,7 @@ use pflex_common::{
     net::{Endpoint, TlsContext},
     tls_pem_files::CA_CERTIFICATE,
 };
+use pflex_mdm_core::state::limits::MAX_NAME_BYTES;
 use pflex_proto::{
     ids::ClusterId,
     pb::{CheckJoinReply, CreateJoinTokenRequest, CreatePoolRequest, ListRequest, WritePolicy},
@@ -72,6 +73,12 @@ pub(crate) struct JoinArgs {
     /// Its MDM may vote, but hands leadership on, as suits a distant third site.
     #[arg(long, conflicts_with = "no_mdm")]
     witness: bool,
+    /// Where the console listens, which runs beside the MDM [default: 127.0.0.1:5000].
+    #[arg(long, value_name = "HOST:PORT", conflicts_with = "no_mdm")]
+    console: Option<Endpoint>,
+    /// Add no console beside the MDM.
+    #[arg(long, conflicts_with = "console")]
+    no_console: bool,
 }
 
 #[derive(clap::Args, Debug)]
@@ -144,17 +151,12 @@ pub(super) fn init(args: InitArgs, options: &Options, trace: Trace) -> Result<()
     }
     let name = host.name()?;
     for role in missing.into_iter().filter(|role| *role != Role::Mdm) {
-        let token = host.with_cluster(&address, async |session| {
-            let (kind, valid_ms) = (role.kind().into(), OWN_TOKEN_MS);
-            let request = CreateJoinTokenRequest { kind, valid_ms, ..CreateJoinTokenRequest::default() };
-            mdm_write!(session, "create a join token", Joining.create_token(request))
-        })?;
         let mut words = host.words(role, &address, &name, &devices);
         words.extend((role == Role::Mgmt).then(|| format!("--console={console}")));
-        host.installation.enrol(role, &words, Some(&format!("{}@{}", token.token, token.mdm.join(","))))?;
+        host.enrol_through_own_mdm(role, &address, String::new(), &words)?;
     }
     host.with_cluster(&address, create_pool)?;
-    host.finish(&address, &devices, &place)?;
+    host.finish(&address, &devices, &place, None)?;
     let console = console_address(&host.installation.settings(Role::Mgmt)?);
     eprintln!("the console is at https://{}/", console.wildcard_to_loopback());
     eprintln!("next: `pflex setup invite`");
@@ -162,14 +164,15 @@ pub(super) fn init(args: InitArgs, options: &Options, trace: Trace) -> Result<()
 }
 
 pub(super) fn join(args: JoinArgs, options: &Options, trace: Trace) -> Result<(), Failure> {
-    let JoinArgs { invitation, address, host, no_mdm, witness } = args;
+    let JoinArgs { invitation, address, host, no_mdm, witness, console, no_console } = args;
     let mut place = Place { fault_set: None, is_invited: true, is_witness: witness };
     let host = Host::open(host, options, trace)?;
     if no_mdm && host.configured.contains(&Role::Mdm) {
         let why = format!("--no-mdm: this host has an MDM, in {}", host.installation.config(Role::Mdm).display());
         return Err(Failure::new(Exit::Conflict, why).remedy("remove it with `pflex mdm remove`, and delete that file"));
     }
-    host.compare_flags(address.as_deref(), None)?;
+    host.compare_flags(address.as_deref(), console.as_ref())?;
+    let console = host.new_console(console, no_mdm || no_console)?;
     let address = address.map_or_else(|| host.configured_address(), |address| Ok(Some(address)))?;
     address.as_deref().map(check_address).transpose()?;
     let devices = host.new_devices()?;
@@ -180,7 +183,7 @@ pub(super) fn join(args: JoinArgs, options: &Options, trace: Trace) -> Result<()
     let wanted = [(Role::Sds, !host.args.device.is_empty()), (Role::Sdc, true), (Role::Mdm, !no_mdm)];
     let mut missing = host.missing(&wanted.into_iter().filter_map(|(role, is)| is.then_some(role)).collect::<Vec<_>>());
     if let (Some(address), None, true) = (&address, &invitation, missing.is_empty()) {
-        return host.finish(address, &devices, &place);
+        return host.finish(address, &devices, &place, console);
     }
 
     if missing == [Role::Mdm] && invitation.is_none() {
@@ -225,7 +228,7 @@ pub(super) fn join(args: JoinArgs, options: &Options, trace: Trace) -> Result<()
     }
     // A token that an interrupted run has spent keeps the name of that run.
     host.compare_name()?;
-    host.finish(&address, &devices, &place)
+    host.finish(&address, &devices, &place, console)
 }
 
 impl Host {
@@ -379,9 +382,52 @@ impl Host {
         block_on(async { call(&Session::new(members, DEFAULT_TIMEOUT, self.trace, &tls)).await })
     }
 
-    /// Starts all daemons, and waits until they serve.
-    fn finish(&self, address: &str, new_devices: &[PathBuf], place: &Place) -> Result<(), Failure> {
-        let (installation, roles) = (&self.installation, self.installation.roles()?);
+    /// Joins a daemon with a token that this host's MDM asks for. A `name` replaces the daemon that has it.
+    fn enrol_through_own_mdm(&self, role: Role, address: &str, name: String, words: &[String]) -> Result<(), Failure> {
+        let token = self.with_cluster(address, async |session| {
+            let (kind, valid_ms) = (role.kind().into(), OWN_TOKEN_MS);
+            let request = CreateJoinTokenRequest { kind, name, valid_ms, ..CreateJoinTokenRequest::default() };
+            mdm_write!(session, "create a join token", Joining.create_token(request))
+        })?;
+        self.installation.enrol(role, words, Some(&format!("{}@{}", token.token, token.mdm.join(","))))
+    }
+
+    /// Returns where a console will listen if this host gets an MDM. Only a port that was asked for must be free.
+    fn new_console(&self, given: Option<Endpoint>, is_unwanted: bool) -> Result<Option<Endpoint>, Failure> {
+        if is_unwanted || self.configured.contains(&Role::Mgmt) {
+            return Ok(None);
+        }
+        let listen = given.clone().unwrap_or_else(default_console);
+        match preflight::bind(Role::Mgmt, &listen) {
+            Ok(_) => Ok(Some(listen)),
+            Err(failure) if given.is_some() => Err(failure),
+            Err(failure) => {
+                eprintln!("warning: this host gets no console: {failure}");
+                Ok(None)
+            }
+        }
+    }
+
+    /// The console is named after this host's client, so a reinstalled host replaces its former console.
+    fn add_console(&self, address: &str, listen: &Endpoint) -> Result<(), Failure> {
+        let client = self.installation.settings(Role::Sdc)?.name().unwrap_or_default();
+        let name: String = format!("mgmt-{client}").chars().take(MAX_NAME_BYTES).collect();
+        let mut words = self.words(Role::Mgmt, address, &name, &[]);
+        words.push(format!("--console={listen}"));
+        self.enrol_through_own_mdm(Role::Mgmt, address, name, &words)?;
+        self.installation.add_context(Role::Mdm);
+        self.installation.start(Role::Mgmt, self.timeout)
+    }
+
+    /// Starts all daemons, and waits until they serve. A host with an MDM gets a console at `new_console`.
+    fn finish(
+        &self,
+        address: &str,
+        new_devices: &[PathBuf],
+        place: &Place,
+        new_console: Option<Endpoint>,
+    ) -> Result<(), Failure> {
+        let (installation, mut roles) = (&self.installation, self.installation.roles()?);
         let had_server = self.configured.contains(&Role::Sds);
         if had_server {
             self.add_devices(new_devices)?;
@@ -396,6 +442,10 @@ impl Host {
         let settle = async |session: &Session| quorum_size::settle(session, address, is_new, self.timeout).await;
         let status = roles.contains(&Role::Mdm).then(|| self.with_cluster(address, settle)).transpose();
         let status = status.map_err(|failure| failure.remedy(installation.see_log(Role::Mdm)))?;
+        if let Some(listen) = new_console.filter(|_| status.is_some()) {
+            self.add_console(address, &listen)?;
+            roles.push(Role::Mgmt);
+        }
         for role in roles.iter().filter(|role| **role != Role::Mdm) {
             installation.wait_until_healthy(*role, self.timeout)?;
         }

@@ -17,11 +17,16 @@ expect() {
   exit 1
 }
 declare -a hosts
-on() { HOME=$PWD/$1 nsenter --net --target "${hosts[$1]}" "${@:2}"; }
+on() { HOME=$PWD/$1 nsenter --net --uts --target "${hosts[$1]}" "${@:2}"; }
 pflex() { on "$1" "$PROGRAM" "${@:2}"; }
 setup() { pflex "$1" setup "${@:2}" --dir "$1/host"; }
 # join HOST [FLAG...]
 join() { setup "$1" join "${@:2}" <invitation; }
+# holds FILTER COMMAND...
+holds() { pflex 1 "${@:2}" -o json | jq -e "$1"; }
+invite() { pflex 1 setup invite --hosts 1 "$@" >invitation 2>output; }
+power_off() { for pid in "$1"/host/*/pid; do kill -KILL "$(cat "$pid")"; done; }
+name_hosts() { for n in 1 2 3 4; do on $n hostname h$n; done; }
 has_roles() { [ "$(pflex 1 mdm list -o json | jq -r 'map(.role | sub("leader|follower"; "voter")) | join(" ")')" = "$1" ]; }
 has_devices() { [ "$(pflex 1 device list -o json | jq length)" = "$1" ]; }
 is_apart() { [ "$(readlink "/proc/$1/ns/net")" != "$(readlink /proc/self/ns/net)" ]; }
@@ -29,7 +34,7 @@ is_apart() { [ "$(readlink "/proc/$1/ns/net")" != "$(readlink /proc/self/ns/net)
 ip link add switch up type bridge
 for n in 1 2 3 4; do
   mkdir $n
-  unshare --net sleep infinity &
+  unshare --net --uts sleep infinity &
   hosts[n]=$!
   await is_apart $!
   ip link add port$n up master switch type veth peer name eth0 netns $!

@@ -1,9 +1,6 @@
 # shellcheck shell=bash disable=SC2154 # It follows host_namespaces.sh.
 size=(--device-size 512MiB)
-invite() { pflex 1 setup invite --hosts 1 "$@" >invitation 2>output; }
-# holds FILTER COMMAND...
-holds() { pflex 1 "${@:2}" -o json | jq -e "$1"; }
-power_off() { for pid in "$1"/host/*/pid; do kill -KILL "$(cat "$pid")"; done; }
+name_hosts
 intact() { on 3 qemu-io -f raw -c 'read -P 0x5a 0 4M' nbd://127.0.0.1:8005/db; }
 
 # Racks that join in order give the first one the majority.
@@ -46,6 +43,7 @@ pflex 1 settings set mdm.replace_after_ms=0 >output
 spare=$(pflex 1 mdm list -o json | jq -r '.[] | select(.role == "spare").name')
 for node in "$spare" h4; do pflex 1 node maintenance enter "$node" --wait >output 2>&1; done
 expect 4 "whose host is in maintenance" pflex 1 mdm remove mdm3 --yes
+expect 4 "whose host is in maintenance" pflex 1 mdm replace mdm3 "$spare"
 for node in "$spare" h4; do pflex 1 node maintenance exit "$node" >output; done
 
 # All hosts restart at once. Those that are down are checked while they are.
@@ -63,8 +61,8 @@ for n in 1 2 3 4; do
 done
 for pid in "${restarts[@]}"; do wait "$pid" || { cat ./*/restart && exit 1; }; done
 grep -q "^waiting: " ./*/restart
-await holds 'map(select(.address != null).state) == ["active", "active", "active", "active"]' node list
-await holds 'any(.[].daemons[]; .kind == "mgmt" and .active)' node list
+await holds 'map(.state) == ["active", "active", "active", "active"]' node list
+await holds 'all(any(.daemons[]; .kind == "mgmt" and .active))' node list
 await intact
 
 # A reinstalled host gets its name, its device, its volume and its vote back.
@@ -76,7 +74,7 @@ expect 4 "already has a server or client named h1" join 3 --device 3/disk --name
 expect 0 "takes its place" join 3 --device 3/disk --name h3
 await pflex 1 status --check
 await intact
-await holds '.fault_set == "rack2" and .devices == 1 and any(.daemons[]; .role == "follower")' node show h3
+await holds '.state == "active" and .fault_set == "rack2" and .devices == 1 and any(.daemons[]; .role == "follower")' node show h3
 has_devices 3
 
 # A dead host is removed by one command, but not a host that a pool or a volume needs.

@@ -15,6 +15,11 @@ fn hosts_in_racks_get_votes_and_turns_and_are_reinstalled_and_removed() {
     run(include_str!("racks.sh"));
 }
 
+#[test]
+fn alerts_are_sent_once_and_outlive_any_host() {
+    run(include_str!("alerts.sh"));
+}
+
 fn run(script: &str) {
     let probe = Command::new("unshare").args(NAMESPACES).args(["ip", "link", "add", "type", "bridge"]).output();
     let is_refused = !probe.is_ok_and(|output| output.status.success());

@@ -1,9 +1,11 @@
-//! Alerts: fault detection ([`rules`]) and alert lifecycle ([`raise_acknowledge_resolve`]). Pure: polls and times are
-//! arguments.
+//! Alerts: fault detection ([`rules`]), alert lifecycle ([`raise_acknowledge_resolve`]), and what the cluster's consoles
+//! have sent ([`ledger`]). Pure: polls and times are arguments.
 
+mod ledger;
 mod raise_acknowledge_resolve;
 mod rules;
 
+pub(crate) use ledger::{Duty, Event, Ledger, Notice, Sight, Ticket};
 pub(crate) use raise_acknowledge_resolve::{AlertChange, AlertTracker};
 pub(crate) use rules::{Rule, findings, from_reasons};
 
@@ -55,4 +57,9 @@ impl Alert {
             (None, None) => "open",
         }
     }
+}
+
+/// Returns the object of an alert about a console's certificate.
+pub(crate) fn console_object(name: &str) -> String {
+    format!("console {name}")
 }

@@ -93,7 +93,7 @@ pub(crate) struct CertificateReader {
 impl CertificateReader {
     /// `name` is the console's name, and `listen` its own port, whose certificate is also monitored.
     pub(crate) fn new(name: &str, listen: &Endpoint, tls: &TlsContext) -> Self {
-        let own_port = (format!("console {name}"), listen.wildcard_to_loopback());
+        let own_port = (crate::alert::console_object(name), listen.wildcard_to_loopback());
         Self { own_port, tls: tls.clone(), last_scan: None, scan_task: None, latest: Certificates::default() }
     }
 

@@ -1,27 +1,35 @@
 //! Sends notifications of raised, escalated and resolved alerts by [`webhook`] and [`email`], where configured. Failed
 //! deliveries are retried for a while, and one channel never blocks the other. The pages show every alert regardless.
+//! The consoles of a cluster agree by [`sharing`] on which of them sends.
 
 mod chat_formats;
 mod email;
+mod sharing;
 mod smtp_ehlo_hostname;
 mod webhook;
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
 
 use pflex_common::display::names::without_repeated_kind;
 use tokio::{sync::mpsc, task::JoinSet, time::sleep};
 
 use crate::{
-    alert::{Alert, AlertChange},
-    http_client,
+    alert::{Alert, AlertChange, Duty, Event, Ledger, Ticket},
+    formatting, http_client,
     store::Store,
 };
 pub(crate) use chat_formats::Format;
 use email::Outcomes;
 pub(crate) use email::{Encryption, Mail};
+pub(crate) use sharing::Sharing;
 
 /// Delay before each retry of a failed alert notification; after the last retry it is dropped.
 const RETRY_DELAYS_S: [u64; 5] = [1, 5, 30, 120, 600];
+/// How long a console that was refused waits for another to take the message over.
+const HANDOVER: Duration = Duration::from_secs(15);
 /// Timeout of a webhook request, and of each SMTP step.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -34,9 +42,6 @@ const MAX_QUEUED: usize = 1_024;
 /// The settings key of the chosen [`Format`]. It is separate from the URL, which release 0.3.0 reads verbatim.
 const WEBHOOK_FORMAT: &str = "webhook_format";
 
-/// The `event` value in the notification of a resolved alert.
-const RESOLVED: &str = "resolved";
-
 /// A channel through which alert notifications are sent: webhook or e-mail.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum NotificationChannel {
@@ -45,7 +50,10 @@ pub(crate) enum NotificationChannel {
 }
 
 impl NotificationChannel {
-    /// The key under which the console's database stores this notification channel's settings.
+    const ALL: [Self; 2] = [Self::Webhook, Self::Email];
+
+    /// The key under which the console's database stores this notification channel's settings, and its name in the
+    /// cluster.
     const fn setting_key(self) -> &'static str {
         match self {
             Self::Webhook => "webhook",
@@ -80,13 +88,16 @@ pub(crate) enum TestError {
 /// One notification of an alert change, or a test message, to send by webhook or e-mail.
 #[derive(Clone, Debug)]
 struct Notification {
-    /// The name of the web console that sends this alert notification.
+    /// The name of the web console that raised the alert.
     console: Arc<str>,
     /// What happened to the alert: `raised`, `worse` (escalated) or `resolved`; or `test` for a test message without an
     /// alert.
     event: &'static str,
     alert: Option<Alert>,
 }
+
+/// A notification, with its ticket if the channel is the cluster's.
+type Delivery = (Notification, Option<Ticket>);
 
 impl Notification {
     /// Returns a one-line summary of the alert notification, for chat messages and e-mail subjects.
@@ -108,6 +119,7 @@ pub(crate) struct Notifier {
     http_agent: ureq::Agent,
     /// The web console's name, which identifies the sender in alert notifications.
     name: Arc<str>,
+    ledger: Arc<Mutex<Ledger>>,
 }
 
 impl Notifier {
@@ -116,7 +128,12 @@ impl Notifier {
             store,
             http_agent: http_client::agent(DELIVERY_TIMEOUT, None, &http_client::system_cas()),
             name: name.into(),
+            ledger: Arc::new(Mutex::new(Ledger::new(name))),
         }
+    }
+
+    fn ledger(&self) -> MutexGuard<'_, Ledger> {
+        self.ledger.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Sets the webhook URL; an empty one disables the webhook. Without `format`, the payload format is detected from
@@ -171,24 +188,26 @@ impl Notifier {
             .map_err(|failure| TestError::Failed(failure.why))
     }
 
-    /// Delivers alert changes until the cluster monitor stops. Webhook and e-mail each have their own queue, so that a
-    /// stuck one does not block the other.
+    /// Delivers the alert changes that this console sends alone, until the cluster monitor stops. Webhook and e-mail
+    /// each have their own queue, so that a stuck one does not block the other.
     pub(crate) async fn run(self, mut changes: mpsc::Receiver<AlertChange>) {
         let (hook, for_hook) = mpsc::channel(MAX_QUEUED);
         let (mail, for_mail) = mpsc::channel(MAX_QUEUED);
-        let console = Arc::clone(&self.name);
+        let notifier = &self;
         let dispatching = async move {
             while let Some(change) = changes.recv().await {
                 let (event, alert) = match change {
-                    AlertChange::Raised(alert) => ("raised", alert),
-                    AlertChange::Escalated(alert) => ("worse", alert),
-                    AlertChange::Resolved(alert) => (RESOLVED, alert),
+                    AlertChange::Raised(alert) => (Event::Raised, alert),
+                    AlertChange::Escalated(alert) => (Event::Worse, alert),
+                    AlertChange::Resolved(alert) => (Event::Resolved, alert),
                     // These alert changes send no notification; they appear only on the console's pages.
                     AlertChange::Updated(_) | AlertChange::Acknowledged(_) => continue,
                 };
-                let notification = Notification { console: Arc::clone(&console), event, alert: Some(alert) };
+                let console = Arc::clone(&notifier.name);
+                let notification = Notification { console, event: event.as_str(), alert: Some(alert.clone()) };
                 for (channel, queue) in [(NotificationChannel::Webhook, &hook), (NotificationChannel::Email, &mail)] {
-                    if queue.try_send(notification.clone()).is_err() {
+                    let sends = notifier.ledger().sends_alone(channel.setting_key(), event, &alert);
+                    if sends && queue.try_send((notification.clone(), None)).is_err() {
                         tracing::warn!(
                             "the {} queue is full; an alert was not sent and appears only in the console",
                             channel.as_str()
@@ -205,43 +224,76 @@ impl Notifier {
     }
 
     /// Delivers a channel's notifications concurrently, so that a failing one does not block the others.
-    async fn deliver_all(&self, channel: NotificationChannel, mut waiting: mpsc::Receiver<Notification>) {
+    async fn deliver_all(&self, channel: NotificationChannel, mut waiting: mpsc::Receiver<Delivery>) {
         let mut delivering = JoinSet::new();
-        while let Some(notification) = waiting.recv().await {
+        while let Some((notification, ticket)) = waiting.recv().await {
             while delivering.try_join_next().is_some() {}
             if delivering.len() >= MAX_IN_FLIGHT {
                 delivering.join_next().await;
             }
             let notifier = self.clone();
-            delivering.spawn(async move { notifier.deliver(channel, &notification).await });
+            delivering.spawn(async move {
+                notifier.deliver(channel, &notification, ticket.as_ref()).await;
+                let mut ledger = notifier.ledger();
+                // Only the sender gives a message up.
+                match (ticket, ledger.duty(channel.setting_key())) {
+                    (Some(ticket), Duty::Sender) => ledger.finish(&ticket),
+                    (Some(ticket), Duty::Standby | Duty::Own) => ledger.cancel(&ticket),
+                    (None, _) => {}
+                }
+            });
         }
     }
 
-    async fn deliver(&self, channel: NotificationChannel, notification: &Notification) {
-        let mut outcomes = Outcomes::default();
-        for pause_s in RETRY_DELAYS_S.into_iter().map(Some).chain([None]) {
-            // Reread the channel's settings on each delivery attempt, so that correcting a wrong address takes effect.
-            let Some(setting) = self.setting(channel).await else { return };
-            let Err(failure) = self.send(channel, &setting, notification, &mut outcomes).await else { return };
-            match pause_s.filter(|_| failure.is_retryable) {
-                Some(pause_s) => sleep(Duration::from_secs(pause_s)).await,
-                None => {
-                    tracing::warn!("an alert notification was not delivered to all recipients: {}", failure.why);
-                    return;
-                }
-            }
+    /// A console that is not the sender skips its attempts, so the retries end on time however often the sender changes.
+    async fn deliver(&self, channel: NotificationChannel, notification: &Notification, mut ticket: Option<&Ticket>) {
+        let (mut outcomes, is_shared, name) = (Outcomes::default(), ticket.is_some(), channel.setting_key());
+        for (attempt, pause_s) in [0].into_iter().chain(RETRY_DELAYS_S).enumerate() {
+            sleep(Duration::from_secs(pause_s)).await;
             // Stop retrying once the alert is resolved: otherwise its "raised" notification could arrive after
             // "resolved".
-            if self.is_outdated(notification).await {
+            let is_outdated = match ticket {
+                Some(ticket) => !self.ledger().is_wanted(ticket),
+                None => attempt > 0 && self.is_outdated(notification, is_shared).await,
+            };
+            if is_outdated {
+                return;
+            }
+            if ticket.is_some() && self.ledger().duty(name) != Duty::Sender {
+                continue;
+            }
+            // Reread the channel's settings on each delivery attempt, so that correcting a wrong address takes effect.
+            let Some(setting) = self.setting(channel).await else { return };
+            let result = self.send(channel, &setting, notification, &mut outcomes).await;
+            // Once one recipient has the mail, no other console may send it to all again.
+            let has_arrived = result.is_ok() || outcomes.values().any(Result::is_ok);
+            self.ledger().set_failure(name, (!has_arrived).then(formatting::now_ms));
+            if let Some(ticket) = ticket.take_if(|_| has_arrived) {
+                self.ledger().finish(ticket);
+            }
+            let Err(failure) = result else { return };
+            if !failure.is_retryable || attempt == RETRY_DELAYS_S.len() {
+                tracing::warn!("an alert notification was not delivered to all recipients: {}", failure.why);
+                // The receiver may refuse only this host.
+                if ticket.is_some() && !failure.is_retryable {
+                    sleep(HANDOVER).await;
+                }
                 return;
             }
         }
     }
 
-    async fn is_outdated(&self, notification: &Notification) -> bool {
+    async fn is_outdated(&self, notification: &Notification, is_shared: bool) -> bool {
         match &notification.alert {
-            Some(alert) if notification.event != RESOLVED => self.store.is_resolved(alert.id).await.unwrap_or(false),
-            Some(_) | None => false,
+            Some(alert) if alert.resolved_at_ms.is_some() => false,
+            // The id may be that of another console.
+            Some(alert) if is_shared => self
+                .store
+                .latest_alert(&alert.finding)
+                .await
+                .is_ok_and(|it| it.is_none_or(|it| it.resolved_at_ms.is_some())),
+            Some(alert) => self.store.is_resolved(alert.id).await.unwrap_or(false),
+            None => false,
         }
     }
 

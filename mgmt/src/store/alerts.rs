@@ -36,6 +36,13 @@ impl Store {
         self.run(move |connection| Ok(!select(connection, condition, [signed(id)])?.is_empty())).await
     }
 
+    /// Returns the newest alert with the rule and the object of `finding`.
+    pub(crate) async fn latest_alert(&self, finding: &Finding) -> Result<Option<Alert>, StoreError> {
+        let (wanted, values) =
+            ("rule = ? AND object = ? ORDER BY id DESC LIMIT 1", (finding.rule.word(), finding.object.clone()));
+        self.run(move |connection| Ok(select(connection, wanted, values)?.pop())).await
+    }
+
     /// Inserts or updates alerts, and prunes old resolved ones.
     pub(crate) async fn put_alerts(&self, alerts: Vec<Alert>) -> Result<(), StoreError> {
         self.run(move |connection| {

@@ -1,4 +1,4 @@
-//! The console's own settings, such as notification channels, as key-value pairs.
+//! The console's settings, such as its copy of the notification channels, as key-value pairs.
 
 use rusqlite::OptionalExtension as _;
 

@@ -34,7 +34,7 @@ use tokio::sync::Semaphore;
 use crate::{
     cluster::Monitor,
     login::Sessions,
-    notify::Notifier,
+    notify::{Notifier, Sharing},
     powerflex_api::{self, Gateway},
     store::Store,
 };
@@ -54,6 +54,7 @@ pub(crate) struct App {
     pub(crate) store: Store,
     pub(crate) mdm: MdmClient,
     pub(crate) notifier: Notifier,
+    pub(crate) sharing: Sharing,
     pub(crate) gateway: Gateway,
     pub(crate) backups: Catalog,
     /// The name of the session cookie. It includes the console's port, because browsers send a host's cookies to all of

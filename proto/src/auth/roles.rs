@@ -81,6 +81,8 @@ pub enum RequiredAccess {
     Server,
     /// Only storage clients (SDC) may call the method.
     Client,
+    /// Only consoles may call the method, and MDMs, whose certificate a console on their host may use.
+    Console,
     /// Users with at least this role, and the cluster's own processes, may call the API method.
     Role(Role),
 }
@@ -148,6 +150,7 @@ const TABLE: &[(RequiredAccess, &[&str])] = &[
             "ReplicationWorkers/AcceptHandover",
         ],
     ),
+    (RequiredAccess::Console, &["Alerts/Exchange"]),
     (
         RequiredAccess::Role(Role::Monitor),
         &[

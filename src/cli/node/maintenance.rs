@@ -70,17 +70,23 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv, session: &Session) -> Resu
     }
 }
 
-/// No wait helps a node with several servers, or a cluster with an MDM of an earlier release.
+/// No wait helps a node with several servers, one of fewer than three voters, or a cluster with an MDM of an earlier
+/// release.
 async fn turn_can_come(session: &Session, name: &str) -> Result<bool, Failure> {
     let status = fetch_status(session, Freshness::Linearizable).await?;
     let mut mdms = status.components.iter().filter(|component| component.kind() == ComponentKind::Mdm);
     let row = fetch(session, name, Freshness::Linearizable).await?;
+    let voters: Vec<_> = status.members.iter().filter(|member| member.role != "learner").map(|it| it.id).collect();
     Ok(daemons_of(&row, ComponentKind::Sds).count() <= 1
+        && (voters.len() >= 3 || daemons_of(&row, ComponentKind::Mdm).all(|mdm| !voters.contains(&mdm.id)))
         && mdms.all(|mdm| command_version_of(&mdm.version).is_none_or(|version| version >= NODES_VERSION)))
 }
 
 /// Repeats `step` until it names no obstacle.
-async fn poll(limit: Duration, step: impl AsyncFn() -> Result<Option<String>, Failure>) -> Result<(), Failure> {
+pub(super) async fn poll(
+    limit: Duration,
+    step: impl AsyncFn() -> Result<Option<String>, Failure>,
+) -> Result<(), Failure> {
     let (started, mut shown) = (Instant::now(), None::<Instant>);
     while let Some(obstacle) = step().await? {
         if started.elapsed() >= limit {

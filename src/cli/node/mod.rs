@@ -56,7 +56,7 @@ pub(crate) enum Verb {
         after_help = "Example:\n  pflex node maintenance enter node2 --wait\n  pflex node maintenance exit node2 --wait"
     )]
     Maintenance(maintenance::Verb),
-    /// Drain a host, and remove its server, client and MDM from the cluster. The host may be dead.
+    /// Drain a host, and remove its server, client, console and MDM from the cluster. The host may be dead.
     #[command(after_help = "Waits for the drain, by default for 24h. After an interruption, run it again.\n\n\
         Example:\n  pflex node remove node3")]
     Remove {

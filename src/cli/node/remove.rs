@@ -1,13 +1,18 @@
 //! `pflex node remove`. It keeps no state, so a repeated command removes what is left.
 
-use pflex_admin::mdm_write;
-use pflex_proto::pb::{ComponentKind, DeleteRequest, NodeDaemon, RemoveConsoleRequest, RemoveNodeRequest};
+use std::time::Duration;
 
-use super::{daemons_of, fetch};
+use pflex_admin::{mdm_read, mdm_write};
+use pflex_proto::pb::{
+    ComponentKind, DeleteJoinTokenRequest, DeleteRequest, ListJoinTokensRequest, NodeDaemon, RemoveConsoleRequest,
+    RemoveNodeRequest,
+};
+
+use super::{daemons_of, fetch, maintenance::poll};
 use crate::{
     cli::{
         CommandEnv,
-        cluster::MembershipChange,
+        cluster::{MembershipChange, fetch_status},
         drain::{self, DrainTarget},
     },
     confirm::{ConfirmArgs, confirm_local, dry_run},
@@ -17,6 +22,8 @@ use crate::{
 
 /// The MDM goes last, because its certificate may be the caller's.
 const ORDER: [ComponentKind; 4] = [ComponentKind::Sds, ComponentKind::Sdc, ComponentKind::Mgmt, ComponentKind::Mdm];
+/// Covers the heartbeats that a console must miss before it can be removed.
+const CONSOLE_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(super) async fn run(env: &CommandEnv, session: &Session, name: &str, args: ConfirmArgs) -> Result<(), Failure> {
     let row = fetch(session, name, Freshness::Linearizable).await?;
@@ -26,11 +33,27 @@ pub(super) async fn run(env: &CommandEnv, session: &Session, name: &str, args: C
         return Err(Failure::new(Exit::Conflict, why)
             .remedy("name the node by its address to remove all, or use `pflex sds remove` and `pflex sdc remove`"));
     }
-    // A console that runs would register again.
+    let mut tokens = Vec::new();
+    if daemons_of(&row, ComponentKind::Mgmt).next().is_some() {
+        let request = ListJoinTokensRequest::default();
+        tokens = mdm_read!(session, "list join tokens", Freshness::Linearizable, Joining.list_tokens(request))?.tokens;
+        tokens.retain(|token| token.kind() == ComponentKind::Mgmt && !token.used_by.is_empty());
+    }
+    // The last console that runs is left running, or nothing would send alerts.
+    let components = fetch_status(session, Freshness::Linearizable).await?.components;
+    let mut running = components.iter().filter(|it| it.kind() == ComponentKind::Mgmt && it.status == "ACTIVE");
+    if running.all(|console| daemons_of(&row, ComponentKind::Mgmt).any(|own| own.name == console.name)) {
+        tokens.retain(|token| !daemons_of(&row, ComponentKind::Mgmt).any(|own| own.active && own.name == token.name));
+    }
+    let token_of = |daemon: &NodeDaemon| {
+        tokens.iter().find(|token| daemon.kind() == ComponentKind::Mgmt && token.name == daemon.name).map(|it| it.id)
+    };
+    let is_running_console = |daemon: &NodeDaemon| daemon.kind() == ComponentKind::Mgmt && daemon.active;
+    // A console that runs would register again, unless it has a join token, whose deletion revokes its certificate.
     let (consoles, daemons): (Vec<_>, Vec<_>) = ORDER
         .into_iter()
         .flat_map(|kind| daemons_of(&row, kind))
-        .partition(|daemon| daemon.kind() == ComponentKind::Mgmt && daemon.active);
+        .partition(|daemon| is_running_console(daemon) && token_of(daemon).is_none());
     let drains: Vec<_> = daemons_of(&row, ComponentKind::Sds)
         .filter(|_| !row.devices.is_empty())
         .map(|server| DrainTarget::Sds(server.name.clone()))
@@ -39,7 +62,7 @@ pub(super) async fn run(env: &CommandEnv, session: &Session, name: &str, args: C
     for target in &drains {
         dry_run(session, async |session| drain::request(session, target, false).await).await?;
     }
-    for daemon in daemons.iter().filter(|daemon| daemon.kind() != ComponentKind::Sds) {
+    for daemon in daemons.iter().filter(|daemon| daemon.kind() != ComponentKind::Sds && !is_running_console(daemon)) {
         dry_run(session, async |session| step(session, daemon).await).await?;
     }
     let names: Vec<_> = daemons.iter().map(|daemon| format!("{} {}", daemon.kind_word(), daemon.name)).collect();
@@ -54,6 +77,17 @@ pub(super) async fn run(env: &CommandEnv, session: &Session, name: &str, args: C
         drain::wait(session, target, reply, env.options.timeout).await?;
     }
     for daemon in daemons {
+        if let Some(id) = token_of(daemon) {
+            let what = format!("revoke the certificate of console {}", daemon.name);
+            mdm_write!(session, &what, Joining.delete_token(DeleteJoinTokenRequest { request: None, id }))?;
+            let is_active = async || match dry_run(session, async |session| step(session, daemon).await).await {
+                Err(refusal) if refusal.exit() == Exit::Conflict => {
+                    Ok(Some(format!("console {} is still active", daemon.name)))
+                }
+                checked => checked.map(|_| None),
+            };
+            poll(CONSOLE_TIMEOUT, is_active).await?;
+        }
         eprintln!("{}", step(session, daemon).await?);
     }
     for console in consoles {

@@ -123,7 +123,11 @@ fn service_section<'a>(
         let role = match roles::required_access(&format!("/pflex.v1.{}/{}", service.name(), method.name())).unwrap() {
             RequiredAccess::Public => "none",
             RequiredAccess::Role(role) if !SERVED_ELSEWHERE.contains(&service.name()) => role.label(),
-            RequiredAccess::Role(_) | RequiredAccess::Component | RequiredAccess::Server | RequiredAccess::Client => {
+            RequiredAccess::Role(_)
+            | RequiredAccess::Component
+            | RequiredAccess::Server
+            | RequiredAccess::Client
+            | RequiredAccess::Console => {
                 internal.push(format!("`{}`", method.name()));
                 continue;
             }

@@ -25,9 +25,14 @@ use crate::net::{Endpoint, TlsContext, tls_context::TlsMode};
 const PROBE: &str = "/pflex.v1.Cluster/Identify";
 /// An uncompressed gRPC message of length 0.
 const EMPTY_MESSAGE: &str = "\0\0\0\0\0";
-/// The gRPC methods whose request bodies contain passwords, tokens, login codes or the secrets of a backup target.
-const SECRET_BODIES: [&str; 4] =
-    ["/pflex.v1.Users/", "/pflex.v1.Joining/Join", "/pflex.v1.Backups/SetTarget", "/pflex.v1.Replications/AddPeer"];
+/// The gRPC methods whose request bodies contain passwords, tokens, login codes or the secrets of another system.
+const SECRET_BODIES: [&str; 5] = [
+    "/pflex.v1.Alerts/",
+    "/pflex.v1.Users/",
+    "/pflex.v1.Joining/Join",
+    "/pflex.v1.Backups/SetTarget",
+    "/pflex.v1.Replications/AddPeer",
+];
 
 /// A channel to an MDM that sends secrets in plain text only if that MDM accepts plain text.
 #[derive(Clone, Debug)]

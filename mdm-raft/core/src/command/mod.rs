@@ -65,7 +65,9 @@ impl Body {
     /// The match has no catch-all arm, so a new command does not compile until it has a version here.
     pub fn since(&self) -> u32 {
         match self {
-            Self::ChangeNode(_) | Self::Join(proto::Join { takes_over: true, .. }) => NODES_VERSION,
+            Self::ChangeNode(_) | Self::ChangeAlerts(_) | Self::Join(proto::Join { takes_over: true, .. }) => {
+                NODES_VERSION
+            }
             Self::TrackLosses(_)
             | Self::AcknowledgeLosses(_)
             | Self::RegisterComponent(proto::RegisterComponent { followed_former_mdms: true, .. })

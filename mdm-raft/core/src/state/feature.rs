@@ -126,6 +126,10 @@ features! {
         calls: audit_mut: Audit, auth_mut: Auth, hosts_mut: Hosts, recovery_mut: Recovery, snapshots_mut: Snapshots,
             topology_mut: Topology, volumes_mut: Volumes;
     }
+    /// What the consoles share about alerts.
+    Alerts: alerts, alerts_mut {
+        owns: SharedAlerts in shared_alerts;
+    }
     /// The audit trail.
     Audit: audit, audit_mut {
         owns: Event in events;

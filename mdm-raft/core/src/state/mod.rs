@@ -156,6 +156,7 @@ pub struct State {
     peers: apply::Peers,
     replications: Tracked<model::Replication>,
     host_secrets: Tracked<model::HostSecrets>,
+    shared_alerts: Tracked<model::SharedAlerts>,
     /// Indexes from object names to ids, derived from the tables after each apply and at load.
     names: NameIndex,
     /// Per-pool totals such as capacity, derived from the tables and never stored.
@@ -168,7 +169,7 @@ macro_rules! each_table {
         each_table!(@ $state, $table => $code; config secrets sessions outcomes domains pools fault_sets sds devices
             sdcs nodes history metadata health heartbeats metrics pgs volumes trees barriers policies reported_trees
             catalog_parts jobs mappings properties tokens bad_tokens events pg_reports accounts authorities
-            authority_keys join_tokens backups peers replications host_secrets);
+            authority_keys join_tokens backups peers replications host_secrets shared_alerts);
     }};
     (@ $state:expr, $table:ident => $code:expr; $($field:ident)*) => {
         let State { $($field,)* names: _, totals: _ } = $state;

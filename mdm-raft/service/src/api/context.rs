@@ -27,6 +27,7 @@ use tokio::{sync::Semaphore, time::Instant};
 use tonic::Status;
 
 use super::{
+    alerts::Senders,
     auth::{access_control::Caller, denials::DeniedRequests, login_throttle::LoginThrottle},
     convert::SoftState,
     dry_run, error,
@@ -106,6 +107,7 @@ struct Inner {
     server_streams: ServerStreams,
     temporary_mappings: TemporaryMappings,
     schedules: Schedules,
+    alert_senders: Mutex<Senders>,
     backups: BackupState,
     workers: Workers,
     gateway_reports: GatewayReports,
@@ -153,6 +155,7 @@ impl Api {
             server_streams: ServerStreams::default(),
             temporary_mappings: TemporaryMappings::default(),
             schedules: Schedules::default(),
+            alert_senders: Mutex::default(),
             backups: BackupState::default(),
             workers: Workers::default(),
             gateway_reports: GatewayReports::default(),
@@ -241,6 +244,10 @@ impl Api {
     /// Returns the servers' snapshot barrier streams and layer reports (leader only).
     pub(super) fn server_streams(&self) -> &ServerStreams {
         &self.0.server_streams
+    }
+
+    pub(super) fn alert_senders(&self) -> &Mutex<Senders> {
+        &self.0.alert_senders
     }
 
     pub(super) fn schedules(&self) -> &Schedules {

@@ -7,6 +7,7 @@
 //! per request id; an outcome that it could not learn is reported as unknown.
 
 mod admin;
+mod alerts;
 mod auth;
 mod cluster;
 pub(crate) mod context;
@@ -43,15 +44,15 @@ pub(crate) use recovery::generation::superseded_message;
 use pflex_proto::{
     auth::roles,
     pb::{
-        admin_server::AdminServer, backup_workers_server::BackupWorkersServer, backups_server::BackupsServer,
-        cluster_server::ClusterServer, cuts_server::CutsServer, discovery_server::DiscoveryServer,
-        gateways_server::GatewaysServer, hosts_server::HostsServer, insight_server::InsightServer,
-        joining_server::JoiningServer, lists_server::ListsServer, liveness_server::LivenessServer,
-        log_filters_server::LogFiltersServer, nodes_server::NodesServer, placement_server::PlacementServer,
-        process_server::ProcessServer, properties_server::PropertiesServer, recovery_server::RecoveryServer,
-        refused_tokens_server::RefusedTokensServer, relocation_server::RelocationServer,
-        replication_workers_server::ReplicationWorkersServer, replications_server::ReplicationsServer,
-        sessions_server::SessionsServer, snapshots_server::SnapshotsServer,
+        admin_server::AdminServer, alerts_server::AlertsServer, backup_workers_server::BackupWorkersServer,
+        backups_server::BackupsServer, cluster_server::ClusterServer, cuts_server::CutsServer,
+        discovery_server::DiscoveryServer, gateways_server::GatewaysServer, hosts_server::HostsServer,
+        insight_server::InsightServer, joining_server::JoiningServer, lists_server::ListsServer,
+        liveness_server::LivenessServer, log_filters_server::LogFiltersServer, nodes_server::NodesServer,
+        placement_server::PlacementServer, process_server::ProcessServer, properties_server::PropertiesServer,
+        recovery_server::RecoveryServer, refused_tokens_server::RefusedTokensServer,
+        relocation_server::RelocationServer, replication_workers_server::ReplicationWorkersServer,
+        replications_server::ReplicationsServer, sessions_server::SessionsServer, snapshots_server::SnapshotsServer,
         temporary_mappings_server::TemporaryMappingsServer, tokens_server::TokensServer,
         topology_server::TopologyServer, transfer_workers_server::TransferWorkersServer, users_server::UsersServer,
         vitals_server::VitalsServer, volume_keys_server::VolumeKeysServer, work_server::WorkServer,
@@ -127,6 +128,7 @@ pub async fn routes(api: &Api) -> Result<Routes, tonic_reflection::server::Error
         ListsServer: MAX_SMALL_REQUEST_BYTES,
         TopologyServer: MAX_SMALL_REQUEST_BYTES,
         NodesServer: MAX_SMALL_REQUEST_BYTES,
+        AlertsServer: MAX_LIST_REQUEST_BYTES,
         VitalsServer: MAX_SMALL_REQUEST_BYTES,
         InsightServer: MAX_SMALL_REQUEST_BYTES,
         WorkServer: MAX_SMALL_REQUEST_BYTES,

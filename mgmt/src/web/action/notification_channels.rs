@@ -1,5 +1,4 @@
-//! Console actions that configure and test alert notifications by webhook and e-mail. The settings are stored in the
-//! console, not the cluster.
+//! Console actions that configure and test alert notifications by webhook and e-mail.
 
 use pflex_proto::pb::UserRole;
 
@@ -81,19 +80,25 @@ async fn set_webhook(call: Call<'_>) -> Result<Done, ActionError> {
     let url = webhook_url(call.params, &set);
     let format = Some(call.params.raw("format").trim()).filter(|format| !format.is_empty());
     let format = format.map(str::parse).transpose().map_err(|why| ActionError::InvalidValue(why).at("format"))?;
-    call.app.notifier.set_webhook(url, format).await.map_err(|why| ActionError::InvalidValue(why).at("url"))?;
-    Ok(Done::new(if url.is_empty() { "The webhook is disabled." } else { "Alerts are now sent to the webhook." }))
+    let changed = call.app.sharing.change(NotificationChannel::Webhook, call.app.notifier.set_webhook(url, format));
+    let is_shared = changed.await.map_err(|why| ActionError::InvalidValue(why).at("url"))?;
+    Ok(done(if url.is_empty() { "The webhook is disabled." } else { "Alerts are now sent to the webhook." }, is_shared))
 }
 
 async fn set_email(call: Call<'_>) -> Result<Done, ActionError> {
     call.recheck_role(UserRole::Admin).await?;
     let set = call.app.notifier.mail().await;
     let mail = mail(&with_current_values(call.params, set.as_ref()), set.as_ref())?;
-    call.app.notifier.set_email(mail.as_ref()).await.map_err(ActionError::InvalidValue)?;
+    let changed = call.app.sharing.change(NotificationChannel::Email, call.app.notifier.set_email(mail.as_ref()));
+    let is_shared = changed.await.map_err(ActionError::InvalidValue)?;
     Ok(match mail {
-        Some(mail) => Done::new(format!("Alerts are mailed to {}.", mail.recipients())),
-        None => Done::new("E-mail alerts are disabled."),
+        Some(mail) => done(&format!("Alerts are mailed to {}.", mail.recipients()), is_shared),
+        None => done("E-mail alerts are disabled.", is_shared),
     })
+}
+
+fn done(what: &str, is_shared: bool) -> Done {
+    Done::new(if is_shared { what.to_owned() } else { format!("{what} So far, only this console has that setting.") })
 }
 
 async fn test(call: Call<'_>, channel: NotificationChannel) -> Result<Done, ActionError> {

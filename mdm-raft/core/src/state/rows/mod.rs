@@ -3,6 +3,7 @@
 //!
 //! A row that fails to decode aborts the load, because an incomplete state would give wrong answers (invariant I8).
 
+mod alerts;
 mod audit_event;
 pub mod config;
 mod exactly_once;

@@ -122,6 +122,9 @@ impl Caller {
             (CallerIdentity::Bearer(_) | CallerIdentity::Unauthenticated, _) => false,
             (CallerIdentity::Process { member, .. }, RequiredAccess::Server) => member.role == ProcessRole::Sds,
             (CallerIdentity::Process { member, .. }, RequiredAccess::Client) => member.role == ProcessRole::Sdc,
+            (CallerIdentity::Process { member, .. }, RequiredAccess::Console) => {
+                matches!(member.role, ProcessRole::Mgmt | ProcessRole::Mdm)
+            }
             (CallerIdentity::OpenAccess | CallerIdentity::Host | CallerIdentity::Process { .. }, _) => true,
         }
     }
@@ -220,11 +223,10 @@ impl Api {
         let caller = Caller { identity, address };
         match (access, caller.role()) {
             (RequiredAccess::Public, _) => Ok(caller),
-            (RequiredAccess::Component | RequiredAccess::Server | RequiredAccess::Client, Some(_))
-                if caller.is_process(access) =>
-            {
-                Ok(caller)
-            }
+            (
+                RequiredAccess::Component | RequiredAccess::Server | RequiredAccess::Client | RequiredAccess::Console,
+                Some(_),
+            ) if caller.is_process(access) => Ok(caller),
             (RequiredAccess::Role(needed), Some(role)) if role >= needed => Ok(caller),
             // The cluster is being restored and does not know this certificate yet. Return a retryable error: a final
             // one would stop the caller, and a server's copy of the metadata (its catalog) may still restore the
@@ -248,6 +250,7 @@ impl Api {
                     RequiredAccess::Component | RequiredAccess::Public => "a cluster process".to_owned(),
                     RequiredAccess::Server => "a server (SDS) of the cluster".to_owned(),
                     RequiredAccess::Client => "a client (SDC) of the cluster".to_owned(),
+                    RequiredAccess::Console => "a console of the cluster".to_owned(),
                 };
                 let method = path.rsplit("pflex.v1.").next().unwrap_or_default().replace('/', ".");
                 let identity = caller.name(String::new());

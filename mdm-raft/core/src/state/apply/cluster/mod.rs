@@ -1,5 +1,6 @@
 //! Cluster-wide commands: bootstrap, sessions, settings, and the names and labels of objects.
 
+mod alerts;
 mod bootstrap;
 pub(super) mod exactly_once;
 pub(super) mod members;

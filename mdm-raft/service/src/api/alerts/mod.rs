@@ -1,0 +1,47 @@
+//! The `Alerts` service, through which consoles share their channels and send each alert once.
+
+mod senders;
+
+use std::{sync::PoisonError, time::Instant};
+
+use pflex_mdm_core::{
+    command::{Body, NODES_VERSION},
+    state::{State, model::Kind},
+};
+use pflex_proto::{
+    pb::{self, ComponentKind, alerts_server::Alerts},
+    rpc::Reply,
+};
+pub(super) use senders::Senders;
+use tonic::{Request, Response};
+
+use crate::api::Api;
+
+#[tonic::async_trait]
+impl Alerts for Api {
+    async fn exchange(&self, request: Request<pb::AlertExchangeRequest>) -> Reply<pb::AlertExchangeReply> {
+        let pb::AlertExchangeRequest { console, claims, changes, stale } = request.into_inner();
+        self.check_registration_identity(ComponentKind::Mgmt, &console)?;
+        let changes = changes.unwrap_or_default();
+        let (_, (mut shared, is_due)) =
+            self.read(stale, |state| (state.alerts().shared().cloned(), is_sharing_due(state))).await?;
+        let mut recorded = !stale && (is_due || !changes.set.is_empty());
+        let before = shared.clone().unwrap_or_default();
+        if recorded && before.with(&changes) != before {
+            // The senders are chosen even if the log takes no command.
+            recorded = self.propose(None, Body::ChangeAlerts(changes)).await.is_ok();
+            shared = self.read_local(|state| state.alerts().shared().cloned());
+        }
+        let (shared, now) = (shared.unwrap_or_default(), Instant::now());
+        let mut senders = self.alert_senders().lock().unwrap_or_else(PoisonError::into_inner);
+        let known = claims.into_iter().filter(|claim| shared.channels.iter().any(|it| it.name == claim.channel));
+        let sends = known.filter(|claim| senders.claim(&console, claim, now)).map(|claim| claim.channel).collect();
+        Ok(Response::new(pb::AlertExchangeReply { shared: (!stale).then_some(shared), sends, recorded }))
+    }
+}
+
+/// A lone console must not begin a new format unasked, which would prevent a downgrade.
+fn is_sharing_due(state: &State) -> bool {
+    let consoles = state.all_nodes().filter(|node| node.component.kind == Kind::Mgmt);
+    state.position().command_version_used >= NODES_VERSION || consoles.count() > 1
+}
