@@ -30,7 +30,8 @@ for n in 2 3; do await pflex $n alert test; done
 kill -KILL "$(cat 3/host/sds/pid)"
 await has_heard raised server-down sds h3
 await alert_of 2 h3 .id
-pflex 2 alert acknowledge "$(cat output)" >output 2>&1
+id=$(cat output)
+pflex 2 alert acknowledge "$id" >output 2>&1
 for n in 1 3; do await alert_of $n h3 '.state == "acknowledged"'; done
 [ "$(heard raised server-down sds h3)" = 1 ]
 
