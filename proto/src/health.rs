@@ -128,6 +128,8 @@ codes! {
     ConsoleDown = "console-down", "start it, or run `pflex mgmt remove`";
     /// A clock differs from those of most components.
     ClockSkew = "clock-skew", "check NTP on its host";
+    /// A [console](../guides/console.md#several-consoles) has lately failed to deliver an alert, or to poll the cluster.
+    AlertsFailing = "alerts-failing", "see its log, and run `pflex alert test` on its host";
     /// The OTLP export of a process keeps failing.
     TelemetryFailing = "telemetry-failing", "check the collector, and the OTLP endpoint of the process";
     /// A server or client does not follow the cluster map.

@@ -39,6 +39,7 @@ for n in 1 3; do await alert_of $n h3 '.state == "acknowledged"'; done
 on 1 ip route add unreachable 10.99.0.4
 expect 0 "sds is running" setup 3 start
 await has_heard resolved server-down sds h3
+await holds '.reasons | any(.code == "alerts-failing")' status
 on 1 ip route delete unreachable 10.99.0.4
 await pflex 1 status --check
 

@@ -6,6 +6,7 @@ use std::{sync::PoisonError, time::Instant};
 
 use pflex_mdm_core::{
     command::{Body, NODES_VERSION},
+    health::{Code, Finding, Noun},
     state::{State, model::Kind},
 };
 use pflex_proto::{
@@ -38,6 +39,16 @@ impl Alerts for Api {
         let sends = known.filter(|claim| senders.claim(&console, claim, now)).map(|claim| claim.channel).collect();
         Ok(Response::new(pb::AlertExchangeReply { shared: (!stale).then_some(shared), sends, recorded }))
     }
+}
+
+/// Returns the notices about consoles that cannot send. A warning would be one more alert that they cannot send.
+pub(super) fn findings(api: &Api) -> Vec<Finding> {
+    let senders = api.alert_senders().lock().unwrap_or_else(PoisonError::into_inner);
+    let notice = |(channel, console): (&str, &str)| {
+        let cause = format!("its {channel} deliveries, or its polls of the cluster, have failed lately");
+        Finding::notice(Code::AlertsFailing, Noun::Mgmt.named(console), cause)
+    };
+    senders.impaired(Instant::now()).into_iter().map(notice).collect()
 }
 
 /// A lone console must not begin a new format unasked, which would prevent a downgrade.

@@ -52,6 +52,13 @@ impl Senders {
         }
         sender == console
     }
+
+    /// Returns each channel and console for which the console has lately claimed to be impaired.
+    pub(super) fn impaired(&self, now: Instant) -> Vec<(&str, &str)> {
+        let all = self.0.iter().flat_map(|(name, channel)| channel.consoles.iter().map(move |console| (name, console)));
+        let impaired = all.filter(|(_, (_, it))| it.is_impaired && now.saturating_duration_since(it.last_call) < TERM);
+        impaired.map(|(channel, (console, _))| (channel.as_str(), console.as_str())).collect()
+    }
 }
 
 #[cfg(test)]

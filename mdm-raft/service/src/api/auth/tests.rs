@@ -163,6 +163,19 @@ async fn a_server_certificate_cannot_create_an_owner_login() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_server_or_client_can_read_the_notification_channels() {
+    let cluster = Secured::start().await;
+    let (name, domain) = ("sds1".to_owned(), "default".to_owned());
+    cluster.apply(Body::CreateSds(proto::CreateSds { name, domain, ..Default::default() })).await;
+    cluster.apply(Body::CreateSdc(proto::CreateSdc { name: "sdc1".into(), ..Default::default() })).await;
+    for role in [ProcessRole::Sds, ProcessRole::Sdc] {
+        assert!(cluster.admits(role, 1, "/pflex.v1.Liveness/Report").is_ok(), "{role:?}");
+        let refused = cluster.admits(role, 1, "/pflex.v1.Alerts/Exchange").err().unwrap();
+        assert_eq!(grpc_error_status::reason(&refused), Some(Reason::NotAllowed), "{refused}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_an_mdm_or_a_server_of_the_cluster_can_supersede_an_mdm() {
     let cluster = Secured::start().await;
     cluster.apply(Body::CreateSdc(proto::CreateSdc { name: "sdc1".into(), ..Default::default() })).await;

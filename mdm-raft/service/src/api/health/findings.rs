@@ -61,6 +61,7 @@ impl Api {
             reported.extend(self.conversion_finding(state));
             reported.extend(self.coded_layout_findings(state));
             reported.extend(self.disk_findings(state));
+            reported.extend(crate::api::alerts::findings(self));
             reported.extend(self.link_findings(state));
             let (problems, unreadable_examples) = device_problems::collect(state, self.reports());
             reported.extend(problems);
