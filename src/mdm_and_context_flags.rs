@@ -67,7 +67,7 @@ impl Target {
         }
         let mut members = mdm_address_cache::complete(named);
         if let Some((_, dir)) = self.tls_dir() {
-            crate::setup::add_known_mdms(&dir, &mut members.mdm);
+            crate::setup::add_known_mdms(&dir, &mut members.mdm, tls);
         }
         Ok(members)
     }

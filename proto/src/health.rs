@@ -106,6 +106,9 @@ codes! {
     LinkLossy = "link-lossy", "see `pflex links`, and check the cable, the network card and the switch";
     /// A link drops large packets.
     PacketsDropped = "packets-dropped", "check the MTU";
+    /// One of [several networks](../guides/networks.md#faults) fails between two hosts, which use another; a notice once
+    /// it works again, until it is trusted.
+    PathAvoided = "path-avoided", "check the cable, the network card, the switch and the firewall of that network";
     /// A device is out of service.
     DeviceDown = "device-down", "see `pflex why device`, and repair or replace it";
     /// A disk in a server's configuration is not in use, for example because it belongs to another cluster.

@@ -32,7 +32,7 @@ impl JoinFlags<'_> {
     /// Returns the flags, as written, with which the configuration in `path` disagrees.
     pub(crate) fn contradicted_by(&self, role: Role, path: &Path) -> Result<Vec<String>, Failure> {
         let (settings, mut flags) = (Settings::read(role.as_str(), path)?, Vec::new());
-        if let Some((given, host)) = self.address.zip(advertised_host(role, path)?)
+        if let Some((given, host)) = self.address.zip(settings.advertised_host())
             && given != host
         {
             flags.push(format!("--address {given}"));
@@ -60,14 +60,6 @@ impl JoinFlags<'_> {
         }
         Ok(flags)
     }
-}
-
-/// Returns the host at which the daemon with this configuration tells others to reach it.
-pub(crate) fn advertised_host(role: Role, path: &Path) -> Result<Option<String>, Failure> {
-    let mut settings = Settings::read(role.as_str(), path)?;
-    settings.table.retain(|key, _| !key.starts_with("listen_"));
-    let listener = settings.listener("api").or_else(|| settings.listener("management"));
-    Ok(listener.map(|(_, endpoint)| endpoint.host().to_owned()))
 }
 
 /// The address of a console with this configuration.

@@ -11,6 +11,7 @@ use std::{
 };
 
 use pflex_common::{
+    host_addresses::{HostAddresses, NETWORKS},
     input::config_value,
     net::{Endpoint, tls_context::DataPlaneMode},
 };
@@ -32,9 +33,8 @@ use crate::{
 
 /// The configuration key that holds the path of a daemon's pid file.
 pub(crate) const PID_FILE: &str = "pid_file";
-
 /// Configuration keys common to all daemons, which the launcher handles instead of each daemon's own crate.
-pub(super) const COMMON_KEYS: [&str; 5] = [PID_FILE, TLS_CERTIFICATES, TLS_MODE, DATA_PLANE, TRUST_LOOPBACK];
+pub(super) const COMMON_KEYS: [&str; 6] = [PID_FILE, NETWORKS, TLS_CERTIFICATES, TLS_MODE, DATA_PLANE, TRUST_LOOPBACK];
 
 /// A daemon's configuration file with the overrides from flags and environment variables applied.
 pub(crate) struct Settings {
@@ -43,6 +43,7 @@ pub(crate) struct Settings {
     /// The daemon's TLS settings; `None` means that it uses plain text.
     pub(super) tls: Option<TlsSettings>,
     pub(super) data_plane: DataPlaneMode,
+    pub(crate) networks: HostAddresses,
     /// Environment variables with this daemon's prefix that match no setting.
     pub(super) ignored: Vec<String>,
     /// The daemon exits after reading its configuration instead of running (`--no-start`).
@@ -97,6 +98,7 @@ impl Settings {
             pid_file: None,
             tls: None,
             data_plane: DataPlaneMode::Auto,
+            networks: HostAddresses::default(),
             ignored: Vec::new(),
             no_start: false,
             table: Table::new(),
@@ -127,6 +129,7 @@ impl Settings {
     /// Parses the configuration keys that all daemons share, and removes them from the TOML table.
     pub(super) fn take_common_keys(mut self) -> Result<Self, Problem> {
         self.pid_file = self.take_text(PID_FILE)?.map(PathBuf::from);
+        self.networks = self.take_networks().map_err(|why| self.problem(format!("`{NETWORKS}`: {why}")))?;
         let (certificates, mode) = (self.take_text(TLS_CERTIFICATES)?, self.take_text(TLS_MODE)?);
         let (data_plane, trust_loopback) = (self.take_text(DATA_PLANE)?, self.take_flag(TRUST_LOOPBACK)?);
         let keys = TlsKeys { certificates, mode, data_plane, trust_loopback };
@@ -159,6 +162,18 @@ impl Settings {
 
     /// Returns the key and bind address of a port such as `api` or `management`; `None` if it has its default.
     pub(crate) fn listener(&self, port: &str) -> Option<(String, Endpoint)> {
+        let key = format!("listen_{port}");
+        let Some(value) = self.table.get(&key) else { return self.advertised(port) };
+        Some((key, value.as_str()?.parse().ok()?))
+    }
+
+    /// Returns the host at which the daemon tells others to reach it.
+    pub(crate) fn advertised_host(&self) -> Option<String> {
+        self.advertised("api").or_else(|| self.advertised("management")).map(|(_, at)| at.host().to_owned())
+    }
+
+    /// Like [`Self::listener`], for the address that others are told.
+    pub(crate) fn advertised(&self, port: &str) -> Option<(String, Endpoint)> {
         let top = |key: String| self.table.get(&key).map(|value| (key, value));
         let joined = || Some((format!("join.{port}"), self.table.get("join")?.get(port)?));
         let listed = || {
@@ -166,8 +181,7 @@ impl Settings {
             let (index, own) = members.find(|(_, member)| member.get("id") == self.table.get("id"))?;
             Some((format!("members[{index}].{port}"), own.get(port)?))
         };
-        let (key, value) =
-            top(format!("listen_{port}")).or_else(|| top(port.into())).or_else(joined).or_else(listed)?;
+        let (key, value) = top(port.into()).or_else(joined).or_else(listed)?;
         Some((key, value.as_str()?.parse().ok()?))
     }
 
@@ -181,6 +195,20 @@ impl Settings {
         let own = self.table.get("join").and_then(|join| join.get("api"));
         let all = listed.into_iter().flatten().chain(members).chain(own);
         all.filter_map(|address| address.as_str()?.parse().ok()).collect()
+    }
+
+    fn take_networks(&mut self) -> Result<HostAddresses, String> {
+        let Some(value) = self.table.remove(NETWORKS) else { return Ok(HostAddresses::default()) };
+        let texts: Vec<String> = value.try_into().map_err(|_| r#"write a list, like ["10.0.0.1", "10.1.0.1"]"#)?;
+        let networks = HostAddresses::parse(&texts)?;
+        // Nothing looks for the other daemons on another network.
+        let port = self.advertised("api").filter(|_| self.kind == "mdm").or_else(|| self.advertised("data"));
+        match port.zip(networks.as_slice().first()) {
+            Some(((key, at), first)) if at.host() != first.host => {
+                Err(format!("the first must be the host of {key}, {at}"))
+            }
+            Some(_) | None => Ok(networks),
+        }
     }
 
     fn take_text(&mut self, key: &str) -> Result<Option<String>, Problem> {

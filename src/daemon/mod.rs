@@ -20,6 +20,7 @@ use std::{error::Error, os::unix::process::CommandExt as _, path::PathBuf, proce
 
 use pflex_common::{
     net::TlsContext,
+    networks::Dialer,
     shutdown::{self, Shutdown},
     telemetry::{self, Telemetry},
 };
@@ -200,6 +201,9 @@ fn start(args: &DaemonArgs, settings: &Settings) -> Result<(TlsContext, (Telemet
     pflex_common::net::raise_file_limit();
     let tls = pflex_credentials::tls_context(settings.kind, settings.tls.as_ref(), settings.data_plane);
     let tls = tls.map_err(|error| settings.invalid(error))?;
+    let dialer =
+        [(Role::Sds, Dialer::Server), (Role::Mdm, Dialer::Mdm)].into_iter().find(|it| it.0.as_str() == settings.kind);
+    tls.networks().configure(dialer.map_or(Dialer::Client, |it| it.1), settings.networks.clone());
     // Drop order matters: telemetry stops before the pid file is released.
     Ok((tls, (telemetry, settings.pid_file.as_deref().map(PidFile::acquire).transpose()?)))
 }

@@ -11,17 +11,19 @@ use std::{
 use pflex_common::{
     durable_file,
     mdm::{MdmClient, load_members},
-    net::Endpoint,
+    net::{Endpoint, TlsContext},
 };
 use pflex_proto::ids::ClusterId;
 
-use super::{Account, detached_processes, systemd_start_and_helpers as systemd};
+use super::{Account, block_on, detached_processes, systemd_start_and_helpers as systemd};
 use crate::{
     attach_service::systemctl,
     contexts_and_cluster_selection::{self, ContextFile, xdg_dir},
-    daemon::{Role, Settings, join_flags::console_address, make_private},
+    daemon::{MDM_API_PORT, Role, Settings, join_flags::console_address, make_private},
     error::{Exit, Failure},
+    mdm_client::{DEFAULT_TIMEOUT, Session},
     read_text_file, sudo_user,
+    trace_context::Trace,
 };
 
 /// The directory of a host without the package, below the user's data directory.
@@ -217,6 +219,23 @@ impl Installation {
             .map_err(|why| Failure::new(Exit::Failed, format!("{} {unit}: {why}", words[0])).remedy(self.see_log(role)))
     }
 
+    /// Calls the cluster with the certificate of this host's MDM, which is at `address`.
+    pub(super) fn with_cluster<T>(
+        &self,
+        address: &str,
+        trace: Trace,
+        call: impl AsyncFnOnce(&Session) -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
+        let (settings, tls) = (self.settings(Role::Mdm)?, TlsContext::plaintext());
+        let (mut members, own) = (settings.mdms(), Endpoint::new(address, MDM_API_PORT));
+        members.extend(Some(own).filter(|own| !members.contains(own)));
+        if let Some(dir) = settings.tls_dir() {
+            tls.trust_ca(dir).map_err(|error| Failure::new(Exit::Failed, error.to_string()))?;
+            add_known_mdms(dir, &mut members, &tls);
+        }
+        block_on(async { call(&Session::new(members, DEFAULT_TIMEOUT, trace, &tls)).await })
+    }
+
     /// The command line of `pflex setup VERB` for this installation.
     pub(super) fn verb(&self, verb: &str) -> String {
         match self {
@@ -264,14 +283,15 @@ impl Installation {
 
 /// Adds the MDMs that this host's server and client know, if they are of the same cluster. The context of the first
 /// host names only its own MDM, and must still find the others while that one is down. `tls_dir` is the context's, in
-/// the data directory of one of the host's daemons.
-pub(crate) fn add_known_mdms(tls_dir: &Path, mdms: &mut Vec<Endpoint>) {
+/// the data directory of one of the host's daemons. `tls` learns the MDMs' other networks.
+pub(crate) fn add_known_mdms(tls_dir: &Path, mdms: &mut Vec<Endpoint>, tls: &TlsContext) {
     let Some(host) = tls_dir.ancestors().nth(2) else { return };
     for role in [Role::Sds, Role::Sdc] {
         let mut known = load_members(&host.join(role.as_str()).join(MdmClient::MEMBERS_FILE));
         if known.iter().any(|mdm| mdms.contains(mdm)) {
             known.retain(|mdm| !mdms.contains(mdm));
             mdms.extend(known);
+            tls.networks().load(&host.join(role.as_str()));
         }
     }
 }

@@ -3,6 +3,7 @@
 //! It automates the manual steps: `cluster init` or `--join` as the daemons' user, moving a service's configuration to
 //! `/etc/pflex`, and starting the daemon. Completed steps are skipped, so an interrupted run can be repeated.
 
+mod addresses;
 mod detached_processes;
 mod disks;
 mod install_restored_ca;
@@ -54,6 +55,11 @@ pub(crate) enum Verb {
     /// Stop the daemons of this host. IO on its attached volumes waits until they start again.
     #[command(after_help = "Example:\n  pflex setup stop")]
     Stop(DirArg),
+    /// Change this host's addresses, or add or drop a network, and restart its daemons.
+    #[command(after_help = "Name all addresses, in the same order of networks as on the other hosts.\n\n\
+        Examples:\n  pflex setup set-address 10.0.0.12\n  pflex setup set-address 10.0.0.2 10.1.0.2\n  \
+        pflex setup set-address 10.0.0.2=clients 10.1.0.2=replication")]
+    SetAddress(addresses::SetArgs),
     /// List this host's disks, and whether each can be added.
     #[command(after_help = "Examples:\n  pflex setup disks\n  pflex setup disks --unused -o name")]
     Disks(disks::ListArgs),
@@ -144,6 +150,7 @@ pub(crate) fn run(verb: Verb, options: &Options, top: TopTarget, trace: Trace) -
         Verb::Join(args) => return whole_host::join(args, options, trace),
         Verb::Start(args) => return start(args, options),
         Verb::Stop(args) => return stop(args, options),
+        Verb::SetAddress(args) => return addresses::set(args, options, trace),
         Verb::Disks(args) => return disks::list(args, options, top, trace),
         Verb::AddDisk(args) => return disks::add(args, options, top, trace),
         Verb::GrowDisk(args) => return disks::grow(args, options),

@@ -12,7 +12,8 @@ use std::{
 use pflex_admin::{mdm_read, mdm_write};
 use pflex_common::{
     certificate::{cluster_cas, fingerprint},
-    net::{Endpoint, TlsContext},
+    host_addresses::{HostAddress, HostAddresses},
+    net::Endpoint,
     tls_pem_files::CA_CERTIFICATE,
 };
 use pflex_mdm_core::state::limits::MAX_NAME_BYTES;
@@ -22,18 +23,18 @@ use pflex_proto::{
 };
 use toml::{Table, Value};
 
-use super::{DirArg, STARTUP_TIMEOUT, block_on, installation::Installation, place::Place, preflight, quorum_size};
+use super::{DirArg, STARTUP_TIMEOUT, addresses, installation::Installation, place::Place, preflight, quorum_size};
 use crate::{
     daemon::{
-        JoinTarget, MDM_API_PORT, Role, device_entry,
-        join_flags::{JoinFlags, advertised_host, check_address, console_address, default_console, is_same_device},
+        JoinTarget, Role, device_entry,
+        join_flags::{JoinFlags, check_address, console_address, default_console, is_same_device},
     },
     error::{Exit, Failure},
     global_options::Options,
-    mdm_client::{DEFAULT_TIMEOUT, Freshness, Session},
+    mdm_client::{Freshness, Session},
     read_text_file,
     trace_context::Trace,
-    units::{parse_host, parse_size},
+    units::parse_size,
 };
 
 /// The protection domain that every new cluster has, and the name of its first pool.
@@ -45,9 +46,10 @@ const MAX_NAMESAKES: u32 = 32;
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct InitArgs {
-    /// Address at which other hosts reach this one: a host name, or an IPv4 or IPv6 address.
-    #[arg(long, value_name = "HOST", value_parser = parse_host)]
-    address: String,
+    /// Address at which other hosts reach this one: a host name, or an IPv4 or IPv6 address. Repeat it for
+    /// each network; HOST=clients and HOST=replication are for only that traffic.
+    #[arg(long, value_name = "HOST", required = true)]
+    address: Vec<HostAddress>,
     #[command(flatten)]
     host: HostArgs,
     /// Where the console listens [default: 127.0.0.1:5000].
@@ -62,9 +64,10 @@ pub(crate) struct InitArgs {
 pub(crate) struct JoinArgs {
     /// From `pflex setup invite`; file:PATH reads it from a file [default: ask for it, or read standard input].
     invitation: Option<String>,
-    /// Address at which other hosts reach this one [default: the local address used to reach the MDM].
-    #[arg(long, value_name = "HOST", value_parser = parse_host)]
-    address: Option<String>,
+    /// Address at which other hosts reach this one; repeatable, as for init [default: the local address used to reach
+    /// the MDM].
+    #[arg(long, value_name = "HOST")]
+    address: Vec<HostAddress>,
     #[command(flatten)]
     host: HostArgs,
     /// Run no MDM here, as on a host for applications. An MDM's host holds the cluster's keys.
@@ -102,6 +105,8 @@ struct Host {
     args: HostArgs,
     /// The daemons that an earlier run has configured.
     configured: Vec<Role>,
+    /// The addresses that each daemon gets, if there are several.
+    networks: HostAddresses,
     timeout: Duration,
     trace: Trace,
     _lock: std::fs::File,
@@ -110,7 +115,8 @@ struct Host {
 pub(super) fn init(args: InitArgs, options: &Options, trace: Trace) -> Result<(), Failure> {
     let InitArgs { address, host, console, fault_set } = args;
     let place = Place { fault_set, is_invited: false, is_witness: false };
-    let host = Host::open(host, options, trace)?;
+    let host = Host::open(host, &address, options, trace)?;
+    let address = address.into_iter().next().map(|first| first.host).unwrap_or_default();
     let is_whole = !host.args.device.is_empty();
     if !is_whole && host.args.name.is_some() {
         return Err(Failure::new(Exit::Usage, "--name needs --device: without one, only an MDM is set up"));
@@ -141,7 +147,7 @@ pub(super) fn init(args: InitArgs, options: &Options, trace: Trace) -> Result<()
         host.installation.enrol(Role::Mdm, &words, None)?;
     }
     host.installation.add_context(Role::Mdm);
-    host.installation.start(Role::Mdm, host.timeout)?;
+    host.start(Role::Mdm)?;
     host.installation.wait_until_healthy(Role::Mdm, host.timeout)?;
     if !is_whole {
         host.with_cluster(&address, async |session| place.record(session, &address).await)?;
@@ -166,7 +172,8 @@ pub(super) fn init(args: InitArgs, options: &Options, trace: Trace) -> Result<()
 pub(super) fn join(args: JoinArgs, options: &Options, trace: Trace) -> Result<(), Failure> {
     let JoinArgs { invitation, address, host, no_mdm, witness, console, no_console } = args;
     let mut place = Place { fault_set: None, is_invited: true, is_witness: witness };
-    let host = Host::open(host, options, trace)?;
+    let host = Host::open(host, &address, options, trace)?;
+    let address = address.into_iter().next().map(|first| first.host);
     if no_mdm && host.configured.contains(&Role::Mdm) {
         let why = format!("--no-mdm: this host has an MDM, in {}", host.installation.config(Role::Mdm).display());
         return Err(Failure::new(Exit::Conflict, why).remedy("remove it with `pflex mdm remove`, and delete that file"));
@@ -232,10 +239,18 @@ pub(super) fn join(args: JoinArgs, options: &Options, trace: Trace) -> Result<()
 }
 
 impl Host {
-    fn open(args: HostArgs, options: &Options, trace: Trace) -> Result<Self, Failure> {
+    fn open(args: HostArgs, given: &[HostAddress], options: &Options, trace: Trace) -> Result<Self, Failure> {
         let installation = Installation::find(args.dir.dir.clone())?;
         let (_lock, timeout) = (installation.lock()?, options.timeout.unwrap_or(STARTUP_TIMEOUT));
-        Ok(Self { configured: installation.roles()?, installation, args, timeout, trace, _lock })
+        let networks = addresses::for_new_daemons(&installation, given)?;
+        Ok(Self { configured: installation.roles()?, installation, args, networks, timeout, trace, _lock })
+    }
+
+    fn start(&self, role: Role) -> Result<(), Failure> {
+        if self.networks.are_several() && !self.installation.settings(role)?.networks.are_several() {
+            addresses::configure(&self.installation, role, None, &self.networks)?;
+        }
+        self.installation.start(role, self.timeout)
     }
 
     fn missing(&self, wanted: &[Role]) -> Vec<Role> {
@@ -250,11 +265,12 @@ impl Host {
     fn configured_address(&self) -> Result<Option<String>, Failure> {
         let Some(role) = self.configured.first() else { return Ok(None) };
         let path = self.installation.config(*role);
-        let address = advertised_host(*role, &path)?;
+        let address = self.installation.settings(*role)?.advertised_host();
         match address.as_deref().filter(|address| check_address(address).is_err()) {
             Some(other) => {
                 let why = format!("{} is for {other}, which is not an address of this host", path.display());
-                Err(Failure::new(Exit::Conflict, why).remedy("correct that file, or give this host its own --dir"))
+                Err(Failure::new(Exit::Conflict, why)
+                    .remedy("run `pflex setup set-address`, or give this host its own --dir"))
             }
             None => Ok(address),
         }
@@ -366,20 +382,12 @@ impl Host {
         words
     }
 
-    /// Calls the cluster with the certificate of this host's MDM.
     fn with_cluster<T>(
         &self,
         address: &str,
         call: impl AsyncFnOnce(&Session) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
-        let (settings, tls) = (self.installation.settings(Role::Mdm)?, TlsContext::plaintext());
-        if let Some(dir) = settings.tls_dir() {
-            tls.trust_ca(dir).map_err(|error| Failure::new(Exit::Failed, error.to_string()))?;
-        }
-        let mut members = settings.mdms();
-        let own = Endpoint::new(address, MDM_API_PORT);
-        members.extend(Some(own).filter(|own| !members.contains(own)));
-        block_on(async { call(&Session::new(members, DEFAULT_TIMEOUT, self.trace, &tls)).await })
+        self.installation.with_cluster(address, self.trace, call)
     }
 
     /// Joins a daemon with a token that this host's MDM asks for. A `name` replaces the daemon that has it.
@@ -416,7 +424,7 @@ impl Host {
         words.push(format!("--console={listen}"));
         self.enrol_through_own_mdm(Role::Mgmt, address, name, &words)?;
         self.installation.add_context(Role::Mdm);
-        self.installation.start(Role::Mgmt, self.timeout)
+        self.start(Role::Mgmt)
     }
 
     /// Starts all daemons, and waits until they serve. A host with an MDM gets a console at `new_console`.
@@ -436,7 +444,7 @@ impl Host {
             installation.add_context(*role);
         }
         for role in &roles {
-            installation.start(*role, self.timeout)?;
+            self.start(*role)?;
         }
         let is_new = !self.configured.contains(&Role::Mdm);
         let settle = async |session: &Session| quorum_size::settle(session, address, is_new, self.timeout).await;

@@ -20,6 +20,11 @@ fn alerts_are_sent_once_and_outlive_any_host() {
     run(include_str!("alerts.sh"));
 }
 
+#[test]
+fn hosts_gain_a_network_outlive_a_switch_and_change_their_addresses() {
+    run(include_str!("switches.sh"));
+}
+
 fn run(script: &str) {
     let probe = Command::new("unshare").args(NAMESPACES).args(["ip", "link", "add", "type", "bridge"]).output();
     let is_refused = !probe.is_ok_and(|output| output.status.success());

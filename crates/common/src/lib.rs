@@ -4,7 +4,7 @@
 //! - Process: [`readiness_signal`], [`shutdown`], [`host_and_process_info`], [`busy_poll`], [`wakeups`], [`telemetry`].
 //! - Disk: [`durable_file`], [`rocksdb_wal_checks`] (RocksDB recovery after a power loss).
 //! - Network: [`net`] (all sockets), [`socket_io`] (their buffers), [`frame_io`] (data-plane framing), [`attach`] (the
-//!   socket for block devices), [`links`] (probes of the peers).
+//!   socket for block devices), [`links`] (probes of the peers), [`networks`] (hosts with several).
 //! - Cluster: [`mdm`] (the leader-following client), [`registration`], [`map`] (the cluster map and its watch).
 //! - Keys: [`tls_pem_files`] (certificate files).
 //!
@@ -20,6 +20,7 @@ pub mod links;
 pub mod map;
 pub mod mdm;
 pub mod net;
+pub mod networks;
 pub mod readiness_signal;
 pub mod registration;
 pub mod rocksdb_wal_checks;
@@ -31,5 +32,6 @@ pub mod tls_pem_files;
 pub mod wakeups;
 
 pub use pflex_base::{
-    certificate, claim, clock, compat, cow_map, display, fast_map, input, retention, scan_probe, volume_wrapping_keys,
+    certificate, claim, clock, compat, cow_map, display, fast_map, host_addresses, input, retention, scan_probe,
+    volume_wrapping_keys,
 };

@@ -2,11 +2,13 @@
 //!
 //! Reading order: each process probes its peers by a [`Schedule`], which yields a [`Report`] for each link. The leader's
 //! [`Table`] confirms the faults among them, [`plan`] decides who is cut off, and the [`Arbiter`] says when to plan and
-//! which evictions must wait. [`better_leader`] moves the leadership off bad links.
+//! which evictions must wait. [`better_leader`] moves the leadership off bad links. Below all that, [`Paths`]
+//! chooses among the networks of a link.
 
 mod arbiter;
 mod leadership;
 mod meter;
+mod paths;
 mod planner;
 mod report;
 mod schedule;
@@ -15,6 +17,7 @@ mod table;
 pub use arbiter::Arbiter;
 pub use leadership::better_leader;
 pub use meter::{Outcome, PROBE_TIMEOUT};
+pub use paths::{PathProbe, Paths, Placement, ROUND};
 pub use planner::{Evidence, Layout, Penalty, PgShape, Plan, plan};
 pub use report::{MAX_REPORTS, Node, Report, State};
 pub use schedule::{Candidate, Probe, Schedule};

@@ -107,6 +107,10 @@ impl Meter {
         }
     }
 
+    pub(crate) fn state(&self) -> State {
+        self.verdict().map_or(State::Good, |(state, _)| state)
+    }
+
     /// Returns the link's fault, and when it began.
     fn verdict(&self) -> Option<(State, Duration)> {
         if self.is_down() {

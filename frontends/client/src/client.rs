@@ -44,6 +44,7 @@ impl Client {
         prepare_process();
         let tls = pflex_credentials::tls_context("sdc", config.tls.as_ref(), config.data_plane);
         let tls = tls.map_err(|error| Error::with_sources(libc::EINVAL, &error))?;
+        tls.networks().configure(pflex_common::networks::Dialer::Client, config.networks.clone());
         let no_thread = |error| Error::io("start a thread", &error);
         let shared = Shared {
             driver: Arc::new(Driver::start(config.sdc.busy_poll).map_err(no_thread)?),

@@ -5,6 +5,7 @@
 use std::path::Path;
 
 use pflex_common::{
+    host_addresses::{HostAddresses, NETWORKS},
     input::{config_value, text_file},
     net::tls_context::DataPlaneMode,
 };
@@ -19,6 +20,7 @@ pub(crate) struct Config {
     pub(crate) sdc: SdcConfig,
     pub(crate) tls: Option<TlsSettings>,
     pub(crate) data_plane: DataPlaneMode,
+    pub(crate) networks: HostAddresses,
 }
 
 impl Config {
@@ -43,6 +45,9 @@ impl Config {
                 *value = Value::Integer(number);
             }
         }
+        let networks = table.remove(NETWORKS).map(Value::try_into::<Vec<String>>).transpose();
+        let networks = networks.map_err(|_| format!("`{NETWORKS}` must be a list of addresses"))?.unwrap_or_default();
+        let networks = HostAddresses::parse(&networks).map_err(|why| format!("`{NETWORKS}`: {why}"))?;
         let trust_loopback = table.remove(TRUST_LOOPBACK).map(|value| value.as_bool());
         let trust_loopback =
             trust_loopback.map(|flag| flag.ok_or(format!("`{TRUST_LOOPBACK}` must be true or false"))).transpose()?;
@@ -64,7 +69,7 @@ impl Config {
         if sdc.data_dir.is_relative() || tls.as_ref().is_some_and(|tls| tls.dir.is_relative()) {
             return Err(format!("`data_dir` and `{TLS_CERTIFICATES}` must be absolute paths"));
         }
-        Ok(Self { sdc, tls, data_plane })
+        Ok(Self { sdc, tls, data_plane, networks })
     }
 }
 

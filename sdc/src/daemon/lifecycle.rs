@@ -399,7 +399,7 @@ impl TaskInputs {
             async move { keeper.run(source, idle).await }
         });
         let (unreachable_sender, unreachable) = watch::channel(detect_unreachable_sds::UnreachableServers::default());
-        let (is_leaderless, links) = (Arc::default(), pflex_common::links::Prober::default());
+        let (is_leaderless, links) = (Arc::default(), pflex_common::links::Prober::new(client.tls().networks()));
         let reporting = mdm_requests::HealthReportTask {
             is_leaderless: Arc::clone(&is_leaderless),
             client: client.clone(),

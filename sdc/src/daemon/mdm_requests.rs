@@ -164,6 +164,7 @@ fn register_request(config: &SdcConfig, state: &State, process: ProcessId, addre
         follows_doubling: true,
         follows_layers: true,
         followed_ms_ago: None,
+        networks: Vec::new(),
     }
 }
 
@@ -372,7 +373,8 @@ impl HealthReportTask {
     }
 
     async fn report(mut self, shutdown: Shutdown) {
-        let mut trouble = self.links.trouble();
+        let networks = self.client.tls().networks().clone();
+        let (mut trouble, mut paths) = (self.links.trouble(), networks.changes());
         // The delay until the next health report. MDM leaders of older releases do not specify one.
         let mut next = Duration::ZERO;
         // Promise only an interval that the leader requested: a client that misses its promise is considered stale.
@@ -384,11 +386,13 @@ impl HealthReportTask {
                 () = tokio::time::sleep(next) => {}
                 Ok(()) = self.unreachable.changed() => {}
                 () = link_report_due(&mut trouble, next / 4) => {}
+                () = link_report_due(&mut paths, next / 4) => {}
                 () = self.volumes.locked_changed(&locked) => {}
                 () = self.attachments.report_due() => {}
             }
             let unreachable = self.unreachable.borrow_and_update().clone();
             trouble.mark_unchanged();
+            paths.mark_unchanged();
             let before = std::mem::replace(&mut locked, self.volumes.locked());
             for (volume, why) in locked.iter().filter(|(volume, _)| !before.contains_key(volume)) {
                 warn!(%volume, "cannot open a mapped volume: {why}");
@@ -404,6 +408,7 @@ impl HealthReportTask {
                 follows_layers: true,
                 unreached: Vec::new(),
                 links: Vec::new(),
+                paths: networks.reports(),
                 map_revision: self.map.borrow().as_ref().map(|map| map.revision.0),
                 waiting: waiting_io(&self.volumes, &self.attachments),
                 failed: failed_io(&self.attachments),
@@ -436,6 +441,7 @@ impl HealthReportTask {
                     self.is_leaderless.store(!is_answered, Ordering::Relaxed);
                     if let Ok(reply) = &outcome {
                         self.links.share_with(reply.clients);
+                        networks.share_with(reply.clients);
                     }
                     next = next_report_delay(outcome);
                     promised_ms = if is_asked && next < REPORT_INTERVAL { next.as_millis() as u64 } else { 0 };

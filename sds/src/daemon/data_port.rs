@@ -9,7 +9,7 @@ use pflex_common::{
     frame_io::{Frame, FrameQueue, FrameReader},
     map,
     net::{
-        ConnectionSlots,
+        ConnectionSlots, Listener,
         data_connection::{DetachedStream, accept_data, peer_identity},
     },
 };
@@ -17,10 +17,7 @@ use pflex_proto::{
     data::{Hello, Peer, Refusal, RefusalCode},
     frame::FrameKind,
 };
-use tokio::{
-    io::AsyncRead,
-    net::{TcpListener, TcpStream},
-};
+use tokio::{io::AsyncRead, net::TcpStream};
 use tracing::{debug, warn};
 
 use super::Server;
@@ -37,7 +34,7 @@ const MAX_HELLO_BYTES: usize = 64 << 10;
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Accepts connections on the server's data port until the task is aborted.
-pub(super) async fn run(server: Arc<Server>, listener: TcpListener, map: map::Watcher) {
+pub(super) async fn run(server: Arc<Server>, listener: Listener, map: map::Watcher) {
     let slots = ConnectionSlots::new(MAX_PENDING_HANDSHAKES);
     loop {
         match listener.accept().await {

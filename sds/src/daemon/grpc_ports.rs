@@ -4,11 +4,11 @@
 use std::{io, sync::Arc, time::Duration};
 
 use pflex_common::{
-    net::{self, TlsContext},
+    net::{self, Listener, TlsContext},
     telemetry::{http_pages::Pages, logs, rpc::ServerLayer},
 };
 use pflex_proto::pb::{self, sds_management_server::SdsManagementServer};
-use tokio::{net::TcpListener, sync::oneshot};
+use tokio::sync::oneshot;
 use tonic::{service::Routes, transport::Server as Grpc};
 use tracing::error;
 
@@ -32,7 +32,7 @@ impl GrpcPort {
     /// Serves gRPC `routes` on a port, with the common limits, and `pages` to plain HTTP clients.
     fn serve(
         name: &'static str,
-        listener: TcpListener,
+        listener: Listener,
         tls: TlsContext,
         routes: Routes,
         pages: Option<Pages>,
@@ -44,7 +44,7 @@ impl GrpcPort {
         let serving = move || {
             runtime.block_on(async move {
                 let served = async {
-                    let incoming = net::incoming(TcpListener::from_std(listener)?, &tls);
+                    let incoming = net::incoming(Listener::from_std(listener)?, &tls);
                     let incoming = match pages {
                         Some(pages) => incoming.with_pages(pages),
                         None => incoming,
@@ -89,8 +89,8 @@ fn grpc_with_limits() -> Grpc {
 pub(super) async fn serve(
     server: Arc<Server>,
     log_reporter: logs::Reporter,
-    control: TcpListener,
-    management: TcpListener,
+    control: Listener,
+    management: Listener,
 ) -> io::Result<[GrpcPort; 2]> {
     let (reporter, health) = tonic_health::server::health_reporter();
     reporter.set_service_status("", tonic_health::ServingStatus::Serving).await;

@@ -39,7 +39,10 @@ const REPORT_TIMEOUT: CallTimeouts = CallTimeouts::within(Duration::from_secs(5)
 
 /// Sends the server's health reports to the MDM until the task is aborted.
 pub(super) async fn report(server: Arc<Server>, mut disks: watch::Receiver<Disks>) {
+    let networks = server.client.tls().networks();
+    let mut paths = networks.changes();
     loop {
+        paths.mark_unchanged();
         let row = |(id, disk): (&DeviceId, &DiskInfo)| DiskReport { device_id: id.0, disk: Some(disk.clone()) };
         let disk_reports = disks.borrow_and_update().iter().map(row).collect();
         let reported = problems(&server);
@@ -52,6 +55,7 @@ pub(super) async fn report(server: Arc<Server>, mut disks: watch::Receiver<Disks
             export_failure: export_failure(),
             disks: disk_reports,
             problems: Some(reported.clone()),
+            paths: networks.reports(),
             ..HealthReport::default()
         };
         let call = |connection| {
@@ -70,6 +74,7 @@ pub(super) async fn report(server: Arc<Server>, mut disks: watch::Receiver<Disks
         tokio::select! {
             () = tokio::time::sleep(INTERVAL) => {}
             Ok(()) = disks.changed() => {}
+            Ok(()) = paths.changed() => {}
             () = problems_changed => {}
         }
     }

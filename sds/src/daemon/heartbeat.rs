@@ -469,7 +469,7 @@ mod tests {
             restored: Default::default(),
             stopping: Default::default(),
             leader: Default::default(),
-            links: Default::default(),
+            links: pflex_common::links::Prober::new(&Default::default()),
         });
         let ended = tokio::time::timeout(Duration::from_secs(10), run(Arc::clone(&server))).await;
         assert!(ended.is_ok(), "the server kept retrying");

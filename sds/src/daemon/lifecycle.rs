@@ -11,7 +11,7 @@ use pflex_common::{
     clock::MonotonicTime,
     map,
     mdm::{CallTimeouts, MdmClient},
-    net::{self, TlsContext},
+    net::{self, Listener, TlsContext},
     registration::{Takeover, advertised_address},
     shutdown::Shutdown,
     telemetry,
@@ -22,7 +22,7 @@ use pflex_proto::{
     pb::{Addresses, ComponentKind, LeaveRequest},
     rpc,
 };
-use tokio::{net::TcpListener, sync::mpsc, task::JoinSet};
+use tokio::{sync::mpsc, task::JoinSet};
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 
@@ -67,7 +67,7 @@ pub(super) async fn serve(
 ) -> Result<ExitReason, SdsError> {
     telemetry::set_attribute(telemetry::INSTANCE, &config.name);
     let process = ProcessId(uuid::Uuid::new_v4());
-    let ports = Ports::bind(&config).await?;
+    let ports = Ports::bind(&config, tls).await?;
     pflex_common::readiness_signal::announce_listening();
     let LocalState { mut identity, client, is_database_missing } = tokio::select! {
         () = shutdown.cancelled() => return Ok(ExitReason::Stopped),
@@ -120,7 +120,7 @@ pub(super) async fn serve(
         restored: CancellationToken::new(),
         stopping: CancellationToken::new(),
         leader: Default::default(),
-        links: Default::default(),
+        links: pflex_common::links::Prober::new(tls.networks()),
     });
 
     let _published = publish_device_metrics::publish(&server);
@@ -174,26 +174,26 @@ pub(super) async fn serve(
 
 /// The listeners of the process, which are bound before anything else happens.
 struct Ports {
-    data: TcpListener,
-    control: TcpListener,
-    management: TcpListener,
+    data: Listener,
+    control: Listener,
+    management: Listener,
 }
 
 impl Ports {
-    async fn bind(config: &SdsConfig) -> Result<Self, SdsError> {
+    async fn bind(config: &SdsConfig, tls: &TlsContext) -> Result<Self, SdsError> {
         Ok(Self {
-            data: net::listen("SDS data", &config.data.listen).await?,
-            control: net::listen("SDS control", &config.control.listen).await?,
-            management: net::listen("SDS management", &config.management.listen).await?,
+            data: net::listen_on_all("SDS data", &config.data.listen, tls.networks()).await?,
+            control: net::listen_on_all("SDS control", &config.control.listen, tls.networks()).await?,
+            management: net::listen_on_all("SDS management", &config.management.listen, tls.networks()).await?,
         })
     }
 
     /// Returns the addresses to advertise for these ports.
     fn addresses(&self, config: &SdsConfig) -> Addresses {
         Addresses {
-            data: advertised_address(&config.data, &self.data).to_string(),
-            control: advertised_address(&config.control, &self.control).to_string(),
-            management: advertised_address(&config.management, &self.management).to_string(),
+            data: advertised_address(&config.data, self.data.first()).to_string(),
+            control: advertised_address(&config.control, self.control.first()).to_string(),
+            management: advertised_address(&config.management, self.management.first()).to_string(),
             ..Default::default()
         }
     }
@@ -261,7 +261,7 @@ fn start_tasks(
     server: &Arc<Server>,
     config: &SdsConfig,
     watcher: &map::Watcher,
-    data: TcpListener,
+    data: Listener,
     reports: mpsc::Receiver<Report>,
 ) -> JoinSet<()> {
     let mut tasks = JoinSet::new();

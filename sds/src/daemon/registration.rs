@@ -334,6 +334,7 @@ impl Registration<'_> {
             follows_doubling: true,
             follows_layers: true,
             followed_ms_ago: None,
+            networks: Vec::new(),
         };
         registration::register_unless(self.client, identity.cluster(), identity.generation(), request, final_reasons)
             .await

@@ -52,7 +52,7 @@ impl Addresses {
             Failure::new(Exit::Usage, format!("MDM {id} is not a spare")).remedy("give its API address")
         })?;
         let raft_address = self.raft.as_ref().map(ToString::to_string).unwrap_or_default();
-        Ok(AddNodeRequest { id, api_address, raft_address, spare, if_not_member: false })
+        Ok(AddNodeRequest { id, api_address, raft_address, spare, if_not_member: false, moves: false })
     }
 }
 

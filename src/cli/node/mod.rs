@@ -151,6 +151,7 @@ fn record(row: &NodeRow) -> Record {
         .column("name", "NAME", &row.name)
         .column("state", "STATE", &row.state)
         .column("address", "ADDRESS", text(&row.address))
+        .wide("networks", "NETWORKS", Value::names(row.networks.clone()))
         .wide("host_name", "HOST NAME", text(&row.host_name))
         .column("fault_set", "FAULT SET", text(&row.fault_set))
         .wide("witness", "WITNESS", row.witness)

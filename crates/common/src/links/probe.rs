@@ -16,7 +16,7 @@ use pflex_links::{Outcome, PROBE_TIMEOUT};
 use socket2::{Domain, SockRef, Socket, Type};
 use tokio::{net::TcpStream, time::timeout};
 
-use crate::net::Endpoint;
+use crate::{net::Endpoint, networks::Networks};
 
 /// A slower name lookup yields no probe, because it says nothing about the link.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -24,8 +24,9 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_ADDRESSES: usize = 4;
 /// The largest probe fills a jumbo frame.
 const MAX_LARGE_BYTES: usize = 9_000;
-/// A large probe begins a TLS record that it never completes, which a data port drops without a warning.
-const LARGE_HEADER: [u8; 5] = [0x16, 3, 1, 0x3f, 0xff];
+/// A large probe begins a TLS record that it never completes, which a port drops without a warning. Up to
+/// release 0.5.0 only a data port does.
+pub(crate) const LARGE_HEADER: [u8; 5] = [0x16, 3, 1, 0x3f, 0xff];
 
 /// The way to one port.
 #[derive(Debug)]
@@ -42,6 +43,28 @@ impl Path {
 
     pub(crate) const fn endpoint(&self) -> &Endpoint {
         &self.endpoint
+    }
+
+    /// Like [`probe`](Self::probe), on all networks that a connection may use. A link works while one of them does.
+    pub(crate) async fn probe_link(&self, networks: &Networks, is_large: bool) -> Option<Outcome> {
+        let paths = networks.candidates(&self.endpoint);
+        if paths.is_empty() {
+            return self.probe(is_large).await;
+        }
+        let (mut probes, mut failure) = (FuturesUnordered::new(), None);
+        for (path, delay) in paths {
+            probes.push(async move {
+                tokio::time::sleep(delay).await;
+                path.probe(is_large).await
+            });
+        }
+        while let Some(outcome) = probes.next().await {
+            if outcome.and_then(Outcome::rtt).is_some() {
+                return outcome;
+            }
+            failure = failure.or(outcome);
+        }
+        failure
     }
 
     /// Returns `None` if this host could not send the probe, for example for lack of file descriptors.

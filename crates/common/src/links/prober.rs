@@ -17,6 +17,7 @@ use tokio::{
 use super::Path;
 use crate::{
     net::Endpoint,
+    networks::Networks,
     telemetry::metrics::{Readings, observe},
 };
 
@@ -54,6 +55,7 @@ pub struct Prober(Arc<Shared>);
 #[derive(Debug)]
 struct Shared {
     started: Instant,
+    networks: Networks,
     links: Mutex<Links>,
     rescheduled: Notify,
     /// The links that are bad or troubled.
@@ -66,15 +68,15 @@ struct Links {
     targets: BTreeMap<Node, (String, Arc<Path>)>,
 }
 
-impl Default for Prober {
-    fn default() -> Self {
+impl Prober {
+    /// Creates a prober without peers.
+    pub fn new(networks: &Networks) -> Self {
         let links = Links { schedule: Schedule::new(rand::random::<u32>() as usize), targets: BTreeMap::new() };
         let (links, trouble) = (Mutex::new(links), watch::Sender::default());
-        Self(Arc::new(Shared { started: Instant::now(), links, rescheduled: Notify::new(), trouble }))
+        let networks = networks.clone();
+        Self(Arc::new(Shared { started: Instant::now(), networks, links, rescheduled: Notify::new(), trouble }))
     }
-}
 
-impl Prober {
     /// Replaces the peers.
     pub fn set_targets(&self, targets: Vec<Target>) {
         let mut links = self.links();
@@ -132,7 +134,7 @@ impl Prober {
             for (probe, path) in due.into_iter().take(MAX_IN_FLIGHT - in_flight.len()) {
                 // Only a data port expects large probes.
                 let is_large = probe.is_large && matches!(probe.peer, Node::Server(_));
-                in_flight.push(async move { (probe, path.probe(is_large).await) });
+                in_flight.push(async move { (probe, path.probe_link(&self.0.networks, is_large).await) });
             }
             tokio::select! {
                 Some((probe, outcome)) = in_flight.next() => outcome.into_iter().for_each(|it| self.record(probe, it)),

@@ -40,6 +40,7 @@ pub fn watch_from(
             () = sender.closed() => {}
             () = stream_updates(&client, kind, id, &publisher) => {}
             () = client.persist_history() => {}
+            () = client.tls().networks().monitor() => {}
             () = prefetch_names(&client, &sender) => {}
         }
     });
@@ -109,6 +110,9 @@ impl MapPublisher<'_> {
                 // The MDM has validated these addresses; skip any that still fails to parse.
                 let members = progress.mdms.iter().filter_map(|mdm| mdm.parse().ok()).collect();
                 self.mdms.learn_members(progress.mdms_as_of, members).await;
+                if let Some(table) = progress.networks {
+                    self.mdms.learn_networks(table).await;
+                }
             }
             None => {}
         }

@@ -20,7 +20,7 @@ use std::{
 use rustls::ServerConfig;
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf},
-    net::{TcpListener, TcpStream},
+    net::TcpStream,
     task::JoinSet,
     time::{Sleep, timeout_at},
 };
@@ -29,11 +29,12 @@ use tonic::{codegen::tokio_stream, transport::server::Connected};
 
 use super::{
     connection_slots::{ConnectionSlot, ConnectionSlots},
+    listen::Listener,
     peer_address_and_uid::Peer,
     plaintext_shutoff::{Registration, Traffic},
     tls_context::TlsContext,
 };
-use crate::telemetry::http_pages::Pages;
+use crate::{links::LARGE_HEADER, telemetry::http_pages::Pages};
 
 /// The first byte of a TLS connection: a record of the handshake.
 pub(super) const TLS_HANDSHAKE: u8 = 0x16;
@@ -67,7 +68,7 @@ impl ConnectionLimits {
 /// The connections that a listener accepts within its limits, as a stream for tonic's gRPC server.
 #[derive(Debug)]
 pub struct Incoming {
-    listener: TcpListener,
+    listener: Listener,
     tls: TlsContext,
     limits: ConnectionLimits,
     slots: ConnectionSlots,
@@ -114,7 +115,7 @@ impl std::fmt::Debug for HandshakeFailureHook {
 }
 
 impl Incoming {
-    pub(super) fn new(listener: TcpListener, limits: ConnectionLimits, tls: &TlsContext) -> Self {
+    pub(super) fn new(listener: Listener, limits: ConnectionLimits, tls: &TlsContext) -> Self {
         let handshakes = JoinSet::new();
         Self {
             listener,
@@ -394,8 +395,9 @@ impl AcceptedConnection {
         refused: Option<&HandshakeFailureHook>,
     ) -> Option<Self> {
         let Stream::Plain(stream) = self.stream else { return Some(self) };
-        let (mut first, deadline) = ([0], tokio::time::Instant::now() + within);
-        if timeout_at(deadline, stream.peek(&mut first)).await.ok()?.ok()? == 0 {
+        let (mut first, deadline) = ([0; LARGE_HEADER.len()], tokio::time::Instant::now() + within);
+        // A probe is no failed handshake.
+        if timeout_at(deadline, stream.peek(&mut first)).await.ok()?.ok()? == 0 || first == LARGE_HEADER {
             return None;
         }
         if first[0] != TLS_HANDSHAKE {
@@ -510,6 +512,7 @@ impl AsyncWrite for AcceptedConnection {
 #[cfg(test)]
 mod tests {
     use std::future::poll_fn;
+    use tokio::net::TcpListener;
 
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
@@ -519,7 +522,11 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         (
-            Incoming::new(listener, ConnectionLimits { connections, handshake_timeout }, &TlsContext::plaintext()),
+            Incoming::new(
+                listener.into(),
+                ConnectionLimits { connections, handshake_timeout },
+                &TlsContext::plaintext(),
+            ),
             address,
         )
     }

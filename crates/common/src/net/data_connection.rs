@@ -24,7 +24,7 @@ use super::{
     plaintext_shutoff::{PlaintextStream, Registration, Traffic},
     tls_context::{DataPlaneMode, TlsContext},
 };
-use crate::certificate::ProcessIdentity;
+use crate::{certificate::ProcessIdentity, networks::Socket};
 
 /// ALPN protocol name, which distinguishes a data port from a gRPC port.
 const ALPN_PROTOCOL: &[u8] = b"pflex-data";
@@ -37,13 +37,13 @@ const SEND_BUFFER_BYTES: usize = (1 << 20) + (64 << 10);
 const READ_BUFFER_BYTES: usize = 128 << 10;
 
 /// One end of a data-plane connection, plaintext or TLS.
-pub type DataStream = Either<PlaintextStream<TcpStream>, EncryptedStream>;
+pub type DataStream = Either<PlaintextStream<Socket>, EncryptedStream>;
 /// A data-plane connection with TLS.
-pub type EncryptedStream = Box<TlsStream<Socket>>;
+pub type EncryptedStream = Box<TlsStream<BufferedSocket>>;
 /// The buffered socket beneath the TLS layer of a data-plane connection.
-pub type Socket = BufReader<MaybeSocket>;
+pub type BufferedSocket = BufReader<MaybeSocket>;
 /// A data connection's socket, or an empty placeholder while it moves between the IO reactors of two threads.
-pub type MaybeSocket = Either<TcpStream, Empty>;
+pub type MaybeSocket = Either<Socket, Empty>;
 
 /// Returns the data-plane cipher suites in order of preference; the client's order decides.
 fn provider(plane: DataPlaneMode) -> Arc<CryptoProvider> {
@@ -56,12 +56,18 @@ fn provider(plane: DataPlaneMode) -> Arc<CryptoProvider> {
     Arc::new(provider)
 }
 
-/// Connects to the data port of a storage server.
+/// Connects to the data port of a storage server, for a connection between the clients or devices with these ids. Their
+/// sum chooses the network, which balances the networks at both ends.
 ///
 /// # Errors
 /// [`ConnectError`], including on timeout or if the certificate names a different server.
-pub async fn dial_data(address: &Endpoint, server: SdsId, tls: &TlsContext) -> Result<DataStream, ConnectError> {
-    let stream = connect_data(address).await?;
+pub async fn dial_data(
+    address: &Endpoint,
+    server: SdsId,
+    ends: [u32; 2],
+    tls: &TlsContext,
+) -> Result<DataStream, ConnectError> {
+    let stream = connect_data(address, ends[0].wrapping_add(ends[1]) as usize, tls.networks()).await?;
     let is_secured = tls.secures_data() && tls.needs_tls(address);
     let Some(mut config) = is_secured.then(|| tls.data_client_config(server, provider(tls.data_plane()))).flatten()
     else {
@@ -82,14 +88,15 @@ pub async fn dial_data(address: &Endpoint, server: SdsId, tls: &TlsContext) -> R
 /// not [a trusted local user](super::Peer::is_trusted_local_user).
 pub async fn accept_data(stream: TcpStream, tls: &TlsContext) -> io::Result<DataStream> {
     set_data_socket_options(&stream)?;
+    let stream = Socket::from(stream);
     let Some(mut config) = tls.data_server_config(provider(tls.data_plane())) else { return Ok(plain(stream, tls)) };
     let mut first = [0];
-    if stream.peek(&mut first).await? == 0 {
+    if stream.tcp().peek(&mut first).await? == 0 {
         // A port probe: the client closed without sending anything.
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
     if first[0] != TLS_HANDSHAKE {
-        let peer = tls.peer(stream.peer_addr()?, stream.local_addr().ok());
+        let peer = tls.peer(stream.tcp().peer_addr()?, stream.tcp().local_addr().ok());
         if tls.is_required() && tls.secures_data() && !peer.is_trusted_local_user() {
             let why = "TLS is required for data, but the peer uses plaintext from another host or as an untrusted \
                  local user";
@@ -102,15 +109,15 @@ pub async fn accept_data(stream: TcpStream, tls: &TlsContext) -> io::Result<Data
     Ok(encrypted(secured.into()))
 }
 
-fn plain(stream: TcpStream, tls: &TlsContext) -> DataStream {
+fn plain(stream: Socket, tls: &TlsContext) -> DataStream {
     Either::Left(tls.track_plaintext(stream, Traffic::Blocks))
 }
 
-fn socket(stream: TcpStream) -> Socket {
+fn socket(stream: Socket) -> BufferedSocket {
     BufReader::with_capacity(READ_BUFFER_BYTES, Either::Left(stream))
 }
 
-fn encrypted(mut stream: TlsStream<Socket>) -> DataStream {
+fn encrypted(mut stream: TlsStream<BufferedSocket>) -> DataStream {
     match &mut stream {
         TlsStream::Client(stream) => stream.get_mut().1.set_buffer_limit(Some(SEND_BUFFER_BYTES)),
         TlsStream::Server(stream) => stream.get_mut().1.set_buffer_limit(Some(SEND_BUFFER_BYTES)),
@@ -127,7 +134,7 @@ pub fn peer_ip(stream: &DataStream) -> Option<IpAddr> {
             Either::Right(_) => return None,
         },
     };
-    stream.peer_addr().ok().map(|address| address.ip())
+    stream.tcp().peer_addr().ok().map(|address| address.ip())
 }
 
 /// Returns the identity in the peer's certificate; `None` if it presented none or an externally issued one.
@@ -157,10 +164,12 @@ impl DetachedStream {
         match stream {
             Either::Left(stream) => {
                 let (stream, registration) = stream.into_parts();
-                Ok(Self { socket: stream.into_std()?, tls: None, registration })
+                Ok(Self { socket: stream.into_tcp().into_std()?, tls: None, registration })
             }
             Either::Right(mut tls) => match std::mem::replace(socket_mut(&mut tls), Either::Right(empty())) {
-                Either::Left(stream) => Ok(Self { socket: stream.into_std()?, tls: Some(tls), registration: None }),
+                Either::Left(stream) => {
+                    Ok(Self { socket: stream.into_tcp().into_std()?, tls: Some(tls), registration: None })
+                }
                 Either::Right(_) => Err(io::ErrorKind::NotConnected.into()),
             },
         }
@@ -171,7 +180,7 @@ impl DetachedStream {
     /// # Errors
     /// Any socket error.
     pub fn attach(self) -> io::Result<DataStream> {
-        let stream = TcpStream::from_std(self.socket)?;
+        let stream = Socket::from(TcpStream::from_std(self.socket)?);
         let Some(mut tls) = self.tls else { return Ok(Either::Left(PlaintextStream::new(stream, self.registration))) };
         *socket_mut(&mut tls) = Either::Left(stream);
         Ok(Either::Right(tls))

@@ -13,6 +13,7 @@ use tonic::transport::{self, Channel};
 
 use self::resolver::{Resolved, Resolver};
 use super::{grpc_channel, tls_context::TlsContext, trust_store_and_verifiers::ExpectedPeer};
+use crate::networks::{Networks, Socket};
 
 /// A connect that takes longer has failed; loopback and LAN answer in a millisecond.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -43,8 +44,9 @@ impl ConnectError {
 
 /// The ways to connect to an [`Endpoint`].
 pub trait Dial {
-    /// Opens a TCP connection; the caller limits the time. If the host name does not resolve, its last known addresses
-    /// are used. Fails with the resolver's error for a name that never resolved in this process.
+    /// Opens a TCP connection to this address alone, where [`Networks::connect`] would try all of the peer's. The caller
+    /// limits the time. If the host name does not resolve, its last known addresses are used. Fails with
+    /// the resolver's error for a name that never resolved in this process.
     fn connect(&self) -> impl Future<Output = io::Result<TcpStream>> + Send;
 
     /// Resolves the host name now, so that a later [`connect`](Self::connect) does not depend on DNS. Cheap to repeat.
@@ -114,25 +116,41 @@ fn literal(endpoint: &Endpoint) -> Option<SocketAddr> {
     endpoint.to_string().parse().ok()
 }
 
-/// Connects to the first address that responds. Attempts are staggered and overlap, since some addresses of a name may
-/// be unreachable.
 async fn connect_any(addresses: impl Iterator<Item = SocketAddr>) -> io::Result<TcpStream> {
-    let (mut addresses, mut trying) = (addresses.fuse().peekable(), FuturesUnordered::new());
-    let mut last = io::Error::new(io::ErrorKind::NotFound, "the host name resolves to no address; check DNS");
+    // `localhost` may resolve to an IPv6 address that this host lacks. Nothing listens there, so it needs no refusal.
+    let addresses = addresses
+        .filter(|it| !it.ip().is_loopback() || it.is_ipv4() || std::net::UdpSocket::bind((it.ip(), 0)).is_ok());
+    first_to_connect(addresses.map(TcpStream::connect).collect(), NEXT_ADDRESS_DELAY).await
+}
+
+/// Returns the first attempt that succeeds. Attempts start `delay` apart and overlap, since some addresses may be
+/// unreachable. The error is a refusal only if every address refuses (safety rule S8).
+pub(crate) async fn first_to_connect<T, F>(attempts: Vec<F>, delay: Duration) -> io::Result<T>
+where
+    F: Future<Output = io::Result<T>>,
+{
+    let (mut attempts, mut trying) = (attempts.into_iter(), FuturesUnordered::new());
+    let (mut refusal, mut failure) = (None, None);
     loop {
-        if let Some(address) = addresses.next() {
-            trying.push(TcpStream::connect(address));
-        }
-        let has_more = addresses.peek().is_some();
+        trying.extend(attempts.next());
+        let has_more = attempts.len() > 0;
         tokio::select! {
+            biased;
             tried = trying.next() => match tried {
-                Some(Ok(stream)) => return Ok(stream),
-                Some(Err(error)) => last = error,
-                None => return Err(last),
+                Some(Ok(connected)) => return Ok(connected),
+                Some(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => refusal = Some(error),
+                Some(Err(error)) => failure = Some(error),
+                None => break,
             },
-            () = tokio::time::sleep(NEXT_ADDRESS_DELAY), if has_more => {}
+            () = tokio::time::sleep(delay), if has_more => {}
+            // The process is probably not running, and the caller may have something better to do than to wait.
+            () = tokio::time::sleep(delay * 2), if !has_more && refusal.is_some() => {
+                return Err(io::Error::new(io::ErrorKind::TimedOut, "one address refuses, and another does not answer"));
+            }
         }
     }
+    let no_address = || io::Error::new(io::ErrorKind::NotFound, "the host name resolves to no address; check DNS");
+    Err(failure.or(refusal).unwrap_or_else(no_address))
 }
 
 /// Returns the name to verify in a certificate that carries no cluster identity.
@@ -162,14 +180,14 @@ pub fn set_data_socket_options(stream: &TcpStream) -> io::Result<()> {
     socket.set_tcp_user_timeout(Some(DATA_USER_TIMEOUT))
 }
 
-/// Connects to a data plane.
+/// Connects to a data plane, in a [lane](Networks::connect).
 ///
 /// # Errors
 /// [`ConnectError`], also when it takes longer than two seconds.
-pub async fn connect_data(endpoint: &Endpoint) -> Result<TcpStream, ConnectError> {
+pub async fn connect_data(endpoint: &Endpoint, lane: usize, networks: &Networks) -> Result<Socket, ConnectError> {
     let connecting = async {
-        let stream = endpoint.connect().await?;
-        set_data_socket_options(&stream)?;
+        let stream = networks.connect(endpoint, Some(lane)).await?;
+        set_data_socket_options(stream.tcp())?;
         Ok(stream)
     };
     tokio::time::timeout(CONNECT_TIMEOUT, connecting)
@@ -189,7 +207,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoint = Endpoint::new("127.0.0.1", listener.local_addr().unwrap().port());
         drop(listener);
-        assert!(connect_data(&endpoint).await.unwrap_err().is_refused());
+        assert!(connect_data(&endpoint, 0, &Networks::default()).await.unwrap_err().is_refused());
     }
 
     #[tokio::test]
@@ -223,6 +241,8 @@ mod tests {
         let connected = connect_any([refuses, silent, good].into_iter()).await.unwrap();
         assert_eq!(connected.peer_addr().unwrap(), good);
         assert_eq!(connect_any([refuses].into_iter()).await.unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
+        let unproven = connect_any([silent, refuses].into_iter()).await.unwrap_err();
+        assert_ne!(unproven.kind(), io::ErrorKind::ConnectionRefused);
         assert_eq!(connect_any([].into_iter()).await.unwrap_err().kind(), io::ErrorKind::NotFound);
     }
 }

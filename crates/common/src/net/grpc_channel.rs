@@ -11,7 +11,6 @@ use std::{
 };
 
 use hyper_util::rt::TokioIo;
-use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, client::TlsStream};
 use tokio_util::either::Either;
 use tonic::{
@@ -26,6 +25,7 @@ use super::{
     tls_context::TlsContext,
     trust_store_and_verifiers::ExpectedPeer,
 };
+use crate::networks::Socket;
 
 /// HTTP/2 pings find a peer that vanished without a FIN.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
@@ -64,7 +64,7 @@ struct Connector {
 }
 
 impl Service<Uri> for Connector {
-    type Response = TokioIo<Either<PlaintextStream<TcpStream>, TlsStream<TcpStream>>>;
+    type Response = TokioIo<Either<PlaintextStream<Socket>, TlsStream<Socket>>>;
     type Error = io::Error;
     type Future = Pin<Box<dyn Future<Output = io::Result<Self::Response>> + Send>>;
 
@@ -76,8 +76,8 @@ impl Service<Uri> for Connector {
         let Self { address, expected, tls } = self.clone();
         let config = tls.client_config_for(&address, expected);
         Box::pin(async move {
-            let stream = address.connect().await?;
-            stream.set_nodelay(true)?;
+            let stream = tls.networks().connect(&address, None).await?;
+            stream.tcp().set_nodelay(true)?;
             let Some(mut config) = config else {
                 return Ok(TokioIo::new(Either::Left(tls.track_plaintext(stream, Traffic::Requests))));
             };

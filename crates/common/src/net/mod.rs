@@ -25,13 +25,13 @@ mod trust_store_and_verifiers;
 pub use accept::{AcceptedConnection, ConnectionLimits, Https, Incoming};
 pub use certificate_problem::CertificateProblem;
 pub use connection_slots::{ConnectionSlot, ConnectionSlots, raise_file_limit};
-pub(crate) use endpoint::resolve;
 pub use endpoint::{
     ConnectError, Dial, Endpoint, ParseEndpointError, connect_data, server_name, set_data_socket_options,
 };
+pub(crate) use endpoint::{first_to_connect, resolve};
 pub use fetch_health_or_metrics::fetch_page;
 pub use grpc_channel::connect_lazy;
-pub use listen::{ListenError, incoming, incoming_with_limits, listen};
+pub use listen::{ListenError, Listener, all_addresses, incoming, incoming_with_limits, listen, listen_on_all};
 pub use listen_and_advertised_address::{Port, PortConfig, resolve_ports};
 pub use peer_address_and_uid::Peer;
 pub use plaintext_shutoff::PlaintextStream;

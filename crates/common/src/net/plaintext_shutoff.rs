@@ -19,10 +19,7 @@ use std::{
 };
 
 use futures::task::AtomicWaker;
-use tokio::{
-    io::{AsyncRead, AsyncWrite, ReadBuf},
-    net::TcpStream,
-};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// The kind of traffic on a connection. Block data may stay plaintext where control requests may not.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -128,16 +125,16 @@ pub struct PlaintextStream<S> {
     registration: Option<Registration>,
 }
 
-impl PlaintextStream<TcpStream> {
-    pub(super) const fn new(stream: TcpStream, registration: Option<Registration>) -> Self {
+impl<S> PlaintextStream<S> {
+    pub(super) const fn new(stream: S, registration: Option<Registration>) -> Self {
         Self { stream, registration }
     }
 
-    pub(super) fn get_ref(&self) -> &TcpStream {
+    pub(super) fn get_ref(&self) -> &S {
         &self.stream
     }
 
-    pub(super) fn into_parts(self) -> (TcpStream, Option<Registration>) {
+    pub(super) fn into_parts(self) -> (S, Option<Registration>) {
         (self.stream, self.registration)
     }
 }

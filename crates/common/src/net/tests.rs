@@ -233,7 +233,7 @@ async fn data_client_seen_by(server: &TlsContext, client: &TlsContext) -> Option
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = Endpoint::new("127.0.0.1", listener.local_addr().unwrap().port());
     let accepting = async { accept_data(listener.accept().await.unwrap().0, server).await };
-    let (accepted, _dialed) = tokio::join!(accepting, dial_data(&address, SdsId(1), client));
+    let (accepted, _dialed) = tokio::join!(accepting, dial_data(&address, SdsId(1), [1, 1], client));
     peer_identity(&accepted.ok()?)
 }
 

@@ -20,7 +20,6 @@ use std::{
 
 use pflex_proto::{auth::join_token::Fingerprint, ids::SdsId, pb};
 use rustls::{ClientConfig, ServerConfig, crypto::CryptoProvider, sign::CertifiedKey};
-use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
 
 use super::{
@@ -33,6 +32,7 @@ use super::{
 use crate::{
     certificate::{LeafCertificate, ProcessIdentity, ProcessRole},
     clock::wall_ms,
+    networks::{Networks, Socket},
     tls_pem_files::{self, TlsError},
 };
 
@@ -139,6 +139,7 @@ struct Shared {
     identity: RwLock<Option<Identity>>,
     plaintext: Registry,
     problems: ProblemLog,
+    networks: Networks,
 }
 
 /// The TLS state of one daemon, command or library client. Cheap to clone; a change through one clone applies to all.
@@ -160,8 +161,8 @@ impl TlsContext {
     /// Creates a context without certificates. With `trusts_loopback`, root and this process's user need no credentials
     /// on loopback connections.
     pub fn new(data_plane: DataPlaneMode, trusts_loopback: bool) -> Self {
-        let (identity, plaintext, problems) = Default::default();
-        let shared = Arc::new(Shared { data_plane, trusts_loopback, identity, plaintext, problems });
+        let (identity, plaintext, problems, networks) = Default::default();
+        let shared = Arc::new(Shared { data_plane, trusts_loopback, identity, plaintext, problems, networks });
         Self { shared, client_auth: ClientAuth::ByMode }
     }
 
@@ -248,6 +249,12 @@ impl TlsContext {
     /// Drops the certificates, so new connections are plaintext. Existing TLS connections stay open.
     pub fn clear(&self) {
         *self.shared.identity.write().unwrap_or_else(PoisonError::into_inner) = None;
+    }
+
+    /// Returns the networks of this process and its cluster. They are kept here because whatever listens or connects has
+    /// a context.
+    pub fn networks(&self) -> &Networks {
+        &self.shared.networks
     }
 
     /// Returns the TLS mode, or `None` without certificates.
@@ -348,8 +355,8 @@ impl TlsContext {
     }
 
     /// Wraps a plaintext connection, so that it closes once TLS is required.
-    pub(super) fn track_plaintext(&self, stream: TcpStream, traffic: Traffic) -> PlaintextStream<TcpStream> {
-        let registration = self.register_plaintext(stream.peer_addr().ok(), traffic);
+    pub(super) fn track_plaintext(&self, stream: Socket, traffic: Traffic) -> PlaintextStream<Socket> {
+        let registration = self.register_plaintext(stream.tcp().peer_addr().ok(), traffic);
         PlaintextStream::new(stream, registration)
     }
 

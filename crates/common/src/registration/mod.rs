@@ -78,7 +78,8 @@ pub struct Registered {
 
 /// Registers a component, retrying indefinitely. `cluster` is the component's cluster id if it has one, and
 /// `generation` the newest cluster generation that it has seen (0 for none). MDMs of an older generation are never
-/// accepted (safety rule S19). This function fills in the request id, cluster and generation of `request`.
+/// accepted (safety rule S19). This function fills in the request id, cluster, generation and networks of
+/// `request`.
 ///
 /// # Errors
 /// A [`RegistrationError`] if retrying cannot help.
@@ -107,7 +108,8 @@ pub async fn register_unless(
         client.set_generation(generation);
     }
     let cluster_id = cluster.map(|cluster| cluster.as_bytes().to_vec()).unwrap_or_default();
-    let request = RegisterRequest { cluster_id, cluster_generation: generation.0, ..request };
+    let networks = client.tls().networks().own().to_texts();
+    let request = RegisterRequest { cluster_id, cluster_generation: generation.0, networks, ..request };
     let mut last_logged = String::new();
     loop {
         let call = |connection, id| {
@@ -116,6 +118,10 @@ pub async fn register_unless(
             async move { DiscoveryClient::new(connection).register(request).await }
         };
         let why = match client.write(ATTEMPT_TIMEOUT, call).await {
+            // Expires after 0.6: a leader of 0.5.0 ignores the networks.
+            Ok(reply) if !request.networks.is_empty() && !reply.knows_networks => {
+                "the MDM leader's release has only one network; upgrade it, or remove `networks`".to_owned()
+            }
             Ok(reply) if reply.cluster_generation >= generation.0 => return accept(client, cluster, reply).await,
             Ok(reply) => older_generation_message(reply.cluster_generation, generation),
             Err(error) if error.reason().is_some_and(|reason| final_reasons.contains(&reason)) => {

@@ -53,7 +53,7 @@ pub const HOST_OPTIONS_VERSION: u32 = 10;
 pub const LOSSES_VERSION: u32 = 11;
 /// The Raft command version from which coded PGs remember the holders that were replaced.
 pub const FORMER_HOLDERS_VERSION: u32 = 11;
-/// The Raft command version that introduced changes to whole hosts, and joins that take over a name.
+/// The Raft command version that introduced changes to whole hosts, several networks, and joins that take over a name.
 pub const NODES_VERSION: u32 = 11;
 /// The Raft command version assumed for an MDM that reports none.
 pub const FIRST_VERSION: u32 = 2;
@@ -68,6 +68,7 @@ impl Body {
             Self::ChangeNode(_) | Self::ChangeAlerts(_) | Self::Join(proto::Join { takes_over: true, .. }) => {
                 NODES_VERSION
             }
+            Self::RegisterComponent(register) if !register.networks.is_empty() => NODES_VERSION,
             Self::TrackLosses(_)
             | Self::AcknowledgeLosses(_)
             | Self::RegisterComponent(proto::RegisterComponent { followed_former_mdms: true, .. })

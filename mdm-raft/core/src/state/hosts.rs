@@ -25,6 +25,8 @@ pub struct Host {
     pub name: String,
     /// Without a port. Empty for daemons on the loopback, whose host is known only by its host name.
     pub address: String,
+    /// All its addresses if it has several networks, each as `HOST` or `HOST=USE`.
+    pub networks: Vec<String>,
     /// As the operating system gives it.
     pub host_name: String,
     /// Servers, MDMs, clients and consoles, in this order.
@@ -155,12 +157,15 @@ impl feature::Hosts {
             *known = known.filter(|known| *known == host);
         }
         let mut hosts: BTreeMap<(&str, &str), Host> = BTreeMap::new();
-        for (address, Registration { host_name, .. }, daemon) in found {
+        for (address, Registration { host_name, networks, .. }, daemon) in found {
             let address = remote_host(address).or_else(|| *by_host_name.get(host_name.as_str())?);
             let host = hosts.entry(address.map_or(("", host_name), |address| (address, ""))).or_default();
             address.unwrap_or_default().clone_into(&mut host.address);
             if host.host_name.is_empty() {
                 host.host_name.clone_from(host_name);
+            }
+            if host.networks.is_empty() {
+                host.networks.clone_from(networks);
             }
             let server = self.sds(SdsId(daemon.id as u32)).filter(|_| daemon.kind == Kind::Sds);
             let member = quorum.member(MdmId(daemon.id)).filter(|_| daemon.kind == Kind::Mdm);
@@ -171,6 +176,15 @@ impl feature::Hosts {
             host.daemons.push(daemon);
         }
         hosts.into_values().map(|host| Host { name: host.own_name(), ..host }).collect()
+    }
+
+    /// Returns the servers and then the MDMs that have registered several networks.
+    pub fn with_networks(&self) -> impl Iterator<Item = (Component, &Registration)> {
+        let servers = self
+            .all_sds()
+            .filter_map(|sds| Some((Component { kind: Kind::Sds, id: sds.id.get() }, sds.registration.as_ref()?)));
+        let mdms = self.all_nodes().filter(|node| node.component.kind == Kind::Mdm);
+        servers.chain(mdms.map(|node| (node.component, &node.registration))).filter(|(_, it)| !it.networks.is_empty())
     }
 
     /// Returns the hosts with this name or address, or else those with a daemon of this name.

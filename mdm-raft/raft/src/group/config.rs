@@ -38,6 +38,8 @@ pub struct GroupConfig {
     pub node: MdmId,
     /// The address on which this MDM listens for its Raft peers.
     pub listen: SocketAddr,
+    /// The addresses on which it listens instead, if it has several networks.
+    pub listen_on_all: Vec<SocketAddr>,
     /// The TLS context of the Raft port and of connections to peers.
     pub tls: TlsContext,
     /// Raft log entries between two Raft snapshots. Up to half as many stay in the log for members that lag a little.
@@ -63,6 +65,7 @@ impl GroupConfig {
             cluster,
             node,
             listen,
+            listen_on_all: Vec::new(),
             tls: tls.clone(),
             snapshot_after: SNAPSHOT_AFTER_ENTRIES,
             proposals: MAX_PROPOSALS,

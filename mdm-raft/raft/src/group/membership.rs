@@ -170,6 +170,16 @@ impl Group {
         changed.map(drop).map_err(|error| self.membership_error(error))
     }
 
+    /// Changes the addresses of a member.
+    ///
+    /// # Errors
+    /// See [`MembershipError`].
+    pub async fn move_member(&self, id: MdmId, node: MdmNode) -> Result<(), MembershipError> {
+        let change = ChangeMembers::SetNodes([(id, node)].into());
+        let changed = within(CHANGE_TIMEOUT, self.0.raft.change_membership(change, true)).await?;
+        changed.map(drop).map_err(|error| self.membership_error(error))
+    }
+
     /// Whether a `change_voters` call is in progress on this MDM.
     pub(super) fn is_changing(&self) -> bool {
         self.0.changes.load(Ordering::Relaxed) > 0

@@ -12,7 +12,7 @@ use std::{
 };
 
 use openraft::{Raft, storage::RaftLogStorage as _};
-use pflex_common::net::{ConnectionLimits, incoming_with_limits};
+use pflex_common::net::{ConnectionLimits, Listener, incoming_with_limits};
 use tokio::{net::TcpListener, runtime::Runtime, sync::Semaphore, task::JoinHandle};
 use tokio_util::sync::CancellationToken;
 use tonic::{body::Body, codegen::http};
@@ -112,10 +112,13 @@ pub(super) async fn open(dir: &Path, config: GroupConfig) -> Result<Group, OpenE
     // No peer may reach a superseded member, even for the moment until it is stopped.
     let superseded_by = superseded::read(dir)?;
     let address = if superseded_by.is_some() { (Ipv4Addr::LOCALHOST, 0).into() } else { config.listen };
+    let all = if superseded_by.is_some() { Vec::new() } else { config.listen_on_all.clone() };
     let (superseded, superseded_by) = tokio::sync::watch::channel(superseded_by);
-    let bind = runtime.handle().spawn(async move { TcpListener::bind(address).await });
+    let bind = runtime.handle().spawn(async move {
+        if all.is_empty() { TcpListener::bind(address).await.map(Listener::from) } else { Listener::bind(&all) }
+    });
     let listener = joined(bind).await?.map_err(|source| OpenError::Listen { address, source })?;
-    let listen_address = listener.local_addr().map_err(|source| OpenError::Listen { address, source })?;
+    let listen_address = listener.first().local_addr().map_err(|source| OpenError::Listen { address, source })?;
 
     let (log, state) = joined(runtime.handle().spawn_blocking({
         let (dir, fatal, fault_injector) = (dir.to_path_buf(), config.fatal.clone(), config.fault_injector.clone());

@@ -22,6 +22,7 @@ use openraft::{
 use pflex_common::{
     certificate::ProcessRole,
     net::{Dial as _, Endpoint, ExpectedPeer, ParseEndpointError, TlsContext, connect_lazy},
+    networks::Networks,
 };
 use pflex_proto::ids::MdmId;
 use tokio::sync::mpsc;
@@ -117,6 +118,7 @@ impl PeerFactory {
             target,
             ends,
             client,
+            networks: self.tls.networks().clone(),
             purpose,
             fault_injector,
             removal,
@@ -178,6 +180,7 @@ pub(crate) struct Peer {
     target: MdmId,
     ends: pb::Ends,
     client: Result<Client, String>,
+    networks: Networks,
     purpose: Purpose,
     fault_injector: FaultInjector,
     removal: RemovalNotice,
@@ -401,7 +404,7 @@ impl Peer {
         }
         let endpoint = address.parse::<Endpoint>().ok().filter(|_| !self.fault_injector.is_partitioned());
         let Some(endpoint) = endpoint else { return false };
-        let connected = tokio::time::timeout(deadline, endpoint.connect()).await;
+        let connected = tokio::time::timeout(deadline, self.networks.connect(&endpoint, None)).await;
         matches!(connected, Ok(Err(error)) if error.kind() == std::io::ErrorKind::ConnectionRefused)
     }
 

@@ -146,8 +146,8 @@ pub(super) async fn warn_on_address_mismatch(config: &MdmConfig, group: &RaftGro
     }
     tracing::warn!(
         "address mismatch: the cluster has this MDM at {} and {}, but it is configured for {} and {}, so other \
-             MDMs cannot reach it; if hosts have new addresses, stop each MDM, run `pflex cluster readdress \
-             --config FILE` on its host, and start it again",
+             MDMs cannot reach it; if this host has a new address, run `pflex setup set-address`; if all have, \
+             stop each MDM, run `pflex cluster readdress --config FILE` on its host, and start it again",
         recorded.api_address,
         recorded.raft_address,
         own.api,

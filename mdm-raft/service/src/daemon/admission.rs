@@ -43,6 +43,8 @@ pub(super) async fn request_membership(config: MdmConfig, group: RaftGroup, shut
         spare: config.joins_as_spare,
         // This runs at every start, and a voter that has become a spare must stay one.
         if_not_member: true,
+        // Only an operator knows that this is no copy of a member that runs elsewhere (safety rule S18).
+        moves: false,
     };
     let work = async {
         while group.member_status() != MemberStatus::Removed {

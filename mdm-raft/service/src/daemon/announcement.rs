@@ -42,7 +42,9 @@ pub(super) async fn announce(announcement: Announcement, group: RaftGroup, shutd
     let client = MdmClient::new(announcement.name.clone(), members.into_iter().collect(), group.tls());
     client.set_cluster(announcement.cluster);
     let process_id = ProcessId(Uuid::new_v4()).as_bytes().to_vec();
+    let networks = group.tls().networks();
     let register = RegisterRequest {
+        networks: networks.own().to_texts(),
         kind: ComponentKind::Mdm.into(),
         name: announcement.name.clone(),
         process_id: process_id.clone(),
@@ -59,17 +61,26 @@ pub(super) async fn announce(announcement: Announcement, group: RaftGroup, shutd
         ..HealthReport::default()
     };
     let timeouts = CallTimeouts::within(Duration::from_secs(5));
-    let links = Prober::default();
+    let (links, mut paths) = (Prober::new(networks), networks.changes());
     let work = async {
         wait_for_membership(&group, &client).await;
         // Registering this MDM twice is harmless, so the retries need no exactly-once session.
-        while let Err(error) = client.call(timeouts, rpc::Discovery::register, &register).await {
-            tracing::debug!(%error, "cannot register this MDM with the leader yet; retrying");
+        loop {
+            match client.call(timeouts, rpc::Discovery::register, &register).await {
+                // Expires after 0.6: a leader of 0.5.0 ignores the networks.
+                Ok(reply) if !register.networks.is_empty() && !reply.knows_networks => {
+                    tracing::warn!("the MDM leader's release has only one network; upgrade it, or remove `networks`");
+                    tokio::time::sleep(REPORT_EVERY).await;
+                }
+                Ok(_) => break,
+                Err(error) => tracing::debug!(%error, "cannot register this MDM with the leader yet; retrying"),
+            }
             tokio::time::sleep(RETRY_DELAY).await;
         }
         loop {
             wait_for_membership(&group, &client).await;
             let disk = disk_shortage(&group).await;
+            paths.mark_unchanged();
             let sent = client.read(timeouts, |connection| {
                 let report = HealthReport {
                     metrics: host_and_process_info::process_metrics(),
@@ -77,6 +88,7 @@ pub(super) async fn announce(announcement: Announcement, group: RaftGroup, shutd
                     disk,
                     export_failure: export_failure(),
                     links: links.messages(),
+                    paths: networks.reports(),
                     ..report.clone()
                 };
                 async move { LivenessClient::new(connection).report(report).await }
@@ -91,6 +103,7 @@ pub(super) async fn announce(announcement: Announcement, group: RaftGroup, shutd
             for _ in 0..REPORT_EVERY.as_secs() {
                 tokio::time::sleep(Duration::from_secs(1)).await;
                 let has_news = had_bad_link || has_bad_link() || group.leader().get().term != term;
+                let has_news = has_news || paths.has_changed().unwrap_or(false);
                 if has_news || disk.is_some() || disk_shortage(&group).await.is_some() {
                     break;
                 }

@@ -9,6 +9,7 @@ mod announcement;
 mod certificate;
 mod config;
 mod joining_store;
+mod networks;
 mod restore;
 mod restored_ca;
 mod restored_catalog;

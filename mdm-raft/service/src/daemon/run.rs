@@ -6,7 +6,7 @@ use futures::future::BoxFuture;
 use pflex_common::{
     display::format_duration,
     mdm::MdmClient,
-    net::{ConnectionLimits, Endpoint, ListenError, TlsContext, incoming_with_limits, listen},
+    net::{ConnectionLimits, Endpoint, ListenError, TlsContext, all_addresses, incoming_with_limits, listen_on_all},
     shutdown::Shutdown,
     telemetry::{
         self,
@@ -21,7 +21,7 @@ use pflex_proto::pb::ComponentKind;
 use super::{
     MdmConfig, address_change, admission,
     announcement::{Announcement, announce},
-    certificate, joining_store, supersession,
+    certificate, joining_store, networks, supersession,
 };
 use crate::{
     api::{self, Api, MapFeed, relay, superseded_message},
@@ -118,18 +118,26 @@ async fn run_member(config: MdmConfig, tls: TlsContext, shutdown: Shutdown) -> R
     telemetry::set_attribute(telemetry::INSTANCE, format!("mdm{}", config.id));
     telemetry::set_attribute(telemetry::CLUSTER, config.cluster);
     let group = open(&config, &tls).await?;
+    let following = Shutdown::new();
+    networks::follow(group.clone(), following.clone());
+    let _following = following.drop_guard();
     let served = serve(&config, &group, shutdown).await;
     group.shutdown().await;
     served
 }
 
 async fn open(config: &MdmConfig, tls: &TlsContext) -> Result<RaftGroup, DaemonError> {
-    let listen_raft = resolve(&config.listen_raft).await?;
+    let listen_on_all = all_addresses("Raft", &config.listen_raft, tls.networks()).await?;
+    let listen_raft = match listen_on_all.first() {
+        Some(first) => *first,
+        None => resolve(&config.listen_raft).await?,
+    };
     let open = || {
         let proposals = config.limits.proposals;
         let fault_injector = config.fault_injector.clone();
         let fatal = config.fatal.clone();
         let group = GroupConfig {
+            listen_on_all: listen_on_all.clone(),
             proposals,
             fault_injector,
             fatal,
@@ -160,7 +168,7 @@ async fn serve(config: &MdmConfig, group: &RaftGroup, shutdown: Shutdown) -> Res
         supersession::ask_all(config, group).await;
     }
     let is_superseded = group.stop_if_superseded().await;
-    let listener = listen("client API", &config.listen_api).await?;
+    let listener = listen_on_all("client API", &config.listen_api, group.tls().networks()).await?;
     pflex_common::readiness_signal::announce_listening();
     if !is_superseded {
         bootstrap_if_needed(config, group).await?;

@@ -214,6 +214,13 @@ impl Reports {
         recent.map(|(component, report)| (*component, report.progress.clone())).collect()
     }
 
+    /// Returns the avoided network paths in the health reports that are younger than `max_age`.
+    pub(crate) fn paths(&self, max_age: Duration) -> Vec<(Component, pflex_proto::pb::PathReport)> {
+        let (table, now) = (self.table(), Instant::now());
+        let recent = table.0.iter().filter(|(_, report)| report.silence(now) < max_age);
+        recent.flat_map(|(component, it)| it.progress.paths.iter().map(|path| (*component, path.clone()))).collect()
+    }
+
     /// Returns the failing OTLP exports in the health reports that are younger than `max_age`.
     pub(crate) fn export_failures(&self, max_age: Duration) -> Vec<(Component, String)> {
         let (table, now) = (self.table(), Instant::now());

@@ -19,4 +19,6 @@ pub(crate) struct ProgressReport {
     pub(crate) export_failure: String,
     /// What a server reports about its devices.
     pub(crate) problems: Option<pb::DeviceProblems>,
+    /// The network paths that the process avoids.
+    pub(crate) paths: Vec<pb::PathReport>,
 }

@@ -11,11 +11,7 @@ use std::{
     time::Duration,
 };
 
-use pflex_common::{
-    clock::wall_ms,
-    net::{Dial as _, Endpoint},
-    shutdown::Shutdown,
-};
+use pflex_common::{clock::wall_ms, net::Endpoint, networks::Networks, shutdown::Shutdown};
 use pflex_mdm_core::{
     command::{Body, Command, FORMER_HOLDERS_VERSION, proto, releases::command_version_of},
     planner::{
@@ -336,8 +332,9 @@ impl Reconciler {
                 continue;
             }
             let (liveness, probing) = (self.liveness.clone(), Arc::clone(&self.probing));
+            let networks = self.group.tls().networks().clone();
             tokio::spawn(async move {
-                if is_connection_refused(&address).await {
+                if is_connection_refused(&address, &networks).await {
                     liveness.record_connection_refused(sds, process);
                 }
                 lock(&probing).remove(&sds);
@@ -352,9 +349,9 @@ fn lock(probing: &Mutex<BTreeSet<SdsId>>) -> std::sync::MutexGuard<'_, BTreeSet<
 
 /// Returns whether the connection is refused. Any other result, especially a timeout, is no proof of death (safety rule
 /// S8).
-async fn is_connection_refused(address: &str) -> bool {
+async fn is_connection_refused(address: &str, networks: &Networks) -> bool {
     let Ok(endpoint) = address.parse::<Endpoint>() else { return false };
-    let answer = tokio::time::timeout(PROBE_TIMEOUT, endpoint.connect()).await;
+    let answer = tokio::time::timeout(PROBE_TIMEOUT, networks.connect(&endpoint, None)).await;
     matches!(answer, Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused)
 }
 

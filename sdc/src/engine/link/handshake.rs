@@ -79,7 +79,7 @@ pub(super) async fn connect(
     padding: u32,
 ) -> Result<(DataStream, u16), ConnectError> {
     let (server, address) = routes.address(greeting.device).ok_or(ConnectError::NoAddress(greeting.device))?;
-    let mut stream = dial_data(&address, server, routes.tls()).await?;
+    let mut stream = dial_data(&address, server, [greeting.sdc.get(), greeting.device.get()], routes.tls()).await?;
     let Greeting { cluster, sdc, process, device } = greeting;
     let (oldest, newest) = (OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION);
     let hello = Hello { oldest, newest, cluster, device, peer: Peer::Sdc { sdc, process } };

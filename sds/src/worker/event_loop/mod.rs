@@ -135,8 +135,8 @@ struct HeldByInbox {
 impl Worker {
     pub(super) fn new(config: WorkerConfig, counters: Arc<DeviceCounters>, commands: mpsc::Receiver<Command>) -> Self {
         let (fetched, fetched_receiver) = mpsc::unbounded_channel();
+        let (dead_peers, refused) = DeadPeerDetector::new(config.tls.networks().clone());
         let (links, link_receiver) = Links::new(config.cluster, config.own, config.tls);
-        let (dead_peers, refused) = DeadPeerDetector::new();
         let (configs, configs_persisted) =
             PersistedConfigs::new(config.opened.configs.clone(), PersistedTrees::new(config.opened.trees));
         let data = config.opened.pgs.iter().map(|report| report.pg);

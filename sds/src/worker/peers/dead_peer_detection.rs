@@ -11,6 +11,7 @@ use std::{collections::HashMap, io, time::Duration};
 use pflex_common::{
     frame_io::FramesError,
     net::{Endpoint, connect_data},
+    networks::Networks,
 };
 use pflex_proto::ids::{DeviceId, Incarnation, Member};
 use tokio::sync::mpsc;
@@ -36,6 +37,7 @@ const MAX_REFUSED: usize = 64;
 /// Probes peer devices that closed their connections, to find out whether their process has terminated.
 #[derive(Debug)]
 pub(crate) struct DeadPeerDetector {
+    networks: Networks,
     refusals: mpsc::Sender<Member>,
     /// Peers that are being probed to learn whether their process is dead; dropping the guard cancels the probe.
     probes: HashMap<DeviceId, (Member, DropGuard)>,
@@ -44,9 +46,9 @@ pub(crate) struct DeadPeerDetector {
 }
 
 impl DeadPeerDetector {
-    pub(crate) fn new() -> (Self, mpsc::Receiver<Member>) {
+    pub(crate) fn new(networks: Networks) -> (Self, mpsc::Receiver<Member>) {
         let (refusals, receiver) = mpsc::channel(MAX_REFUSED);
-        (Self { refusals, probes: HashMap::new(), refused: HashMap::new() }, receiver)
+        (Self { networks, refusals, probes: HashMap::new(), refused: HashMap::new() }, receiver)
     }
 
     /// Stops suspecting that a peer device is dead, because it has connected again.
@@ -57,10 +59,10 @@ impl DeadPeerDetector {
 
     fn start_probe(&mut self, member: Member, at: Endpoint) {
         let stop = CancellationToken::new();
-        let found = self.refusals.clone();
+        let (found, networks) = (self.refusals.clone(), self.networks.clone());
         let trying = stop.clone().run_until_cancelled_owned(async move {
             // Stop probing after this timeout: by then the peer's read leases have expired anyway.
-            if let Ok(()) = tokio::time::timeout(LEASE_GRANTED, until_refused(&at)).await {
+            if let Ok(()) = tokio::time::timeout(LEASE_GRANTED, until_refused(&at, &networks)).await {
                 // Reporting the peer that refused the probe fails only if this device is closing.
                 let _ = found.send(member).await;
             }
@@ -70,9 +72,9 @@ impl DeadPeerDetector {
     }
 }
 
-async fn until_refused(at: &Endpoint) {
+async fn until_refused(at: &Endpoint, networks: &Networks) {
     loop {
-        match connect_data(at).await {
+        match connect_data(at, 0, networks).await {
             Err(error) if error.is_refused() => return,
             Ok(_) | Err(_) => tokio::time::sleep(PROBE_INTERVAL).await,
         }

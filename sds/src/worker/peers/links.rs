@@ -235,7 +235,7 @@ impl Dialer {
     }
 
     async fn handshake(&self) -> anyhow::Result<(Member, u16, DataStream, BytesMut)> {
-        let stream = dial_data(&self.endpoint, self.sds, &self.tls).await?;
+        let stream = dial_data(&self.endpoint, self.sds, [self.own.device.get(), self.device.get()], &self.tls).await?;
         let peer = match self.kind {
             LinkKind::Replication => Peer::Replication(self.own),
             LinkKind::Lease => Peer::Lease(self.own),

@@ -91,7 +91,8 @@ impl MdmClient {
     }
 
     async fn check(&self, mdm: &Endpoint) -> Option<()> {
-        let probe = async |mdm: Endpoint| (Path::new(mdm.clone()).probe(false).await, mdm);
+        let networks = self.tls().networks();
+        let probe = |mdm: Endpoint| async move { (Path::new(mdm.clone()).probe_link(networks, false).await, mdm) };
         let others = self.members().into_iter().filter(|other| other != mdm);
         let mut others: FuturesUnordered<_> = others.map(probe).collect();
         if others.is_empty() {
@@ -117,7 +118,7 @@ impl MdmClient {
         if avoided.contains_key(mdm) || avoided.len() >= MAX_AVOIDED {
             return;
         }
-        let (prober, peer) = (Prober::default(), Node::Mdm(MdmId(0)));
+        let (prober, peer) = (Prober::new(self.tls().networks()), Node::Mdm(MdmId(0)));
         let candidate = Candidate { peer, life: 0, is_down: false, is_local: false };
         prober.set_targets(vec![Target { candidate, name: String::new(), address: mdm.clone() }]);
         prober.set_interval(PROBE_INTERVAL);

@@ -19,7 +19,7 @@ use pflex_proto::{
     grpc_error_status::{self, Reason},
     ids::{ClientId, ClusterGeneration, ClusterId},
     mdm_history_position::HistoryPosition,
-    pb::{HistoryPoint, OpenClientRequest, RequestId},
+    pb::{HistoryPoint, NetworkTable, OpenClientRequest, RequestId},
     rpc,
 };
 use prost::Message;
@@ -172,6 +172,9 @@ impl MdmClient {
 
     fn build(name: String, configured: Vec<Endpoint>, members_file: Option<PathBuf>, tls: TlsContext) -> Self {
         let remembered = members_file.as_deref().map(load_members).unwrap_or_default();
+        if let Some(dir) = members_file.as_deref().and_then(Path::parent) {
+            tls.networks().load(dir);
+        }
         let members = if remembered.is_empty() { configured.clone() } else { union(remembered, &configured) };
         // Start at a random MDM, to spread the watchers of the cluster map across the MDMs.
         let next_index = rand::rng().random_range(0..members.len().max(1));
@@ -237,6 +240,17 @@ impl MdmClient {
         // configured MDMs.
         if let Ok(Err(error)) = written.await {
             tracing::warn!("cannot save the list of MDMs: {error}: {}", error.io());
+        }
+    }
+
+    /// Records which servers and MDMs have several networks, and saves that beside the list of MDMs.
+    pub(crate) async fn learn_networks(&self, table: NetworkTable) {
+        let (networks, file) = (self.tls().networks().clone(), self.shared.members_file.as_deref());
+        let (true, Some(dir)) = (networks.learn(table), file.and_then(Path::parent).map(Path::to_owned)) else {
+            return;
+        };
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || networks.save(&dir)).await {
+            tracing::warn!("cannot save the list of networks: {error}: {}", error.io());
         }
     }
 

@@ -203,6 +203,8 @@ pub struct Registration {
     pub supports_pg_split: bool,
     /// The process's build supports volume layers (snapshots).
     pub supports_layers: bool,
+    /// The process's addresses if it has several networks, each as `HOST` or `HOST=USE`.
+    pub networks: Vec<String>,
 }
 
 impl Registration {

@@ -205,6 +205,7 @@ impl From<&Registration> for proto::Registration {
             host_name: registration.host_name.clone(),
             follows_doubling: registration.supports_pg_split,
             follows_layers: registration.supports_layers,
+            networks: registration.networks.clone(),
         }
     }
 }
@@ -227,6 +228,7 @@ pub(super) fn registration(row: Option<proto::Registration>) -> Result<Option<Re
         host_name: row.host_name,
         supports_pg_split: row.follows_doubling,
         supports_layers: row.follows_layers,
+        networks: row.networks,
     }))
 }
 

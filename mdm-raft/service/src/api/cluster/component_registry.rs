@@ -2,7 +2,7 @@
 
 use std::ops::RangeInclusive;
 
-use pflex_common::{display::format_duration, net::Peer};
+use pflex_common::{display::format_duration, host_addresses::HostAddresses, net::Peer};
 use pflex_mdm_core::{
     command::{Answer, Body, proto},
     state::{State, model::Registration},
@@ -59,6 +59,8 @@ impl Discovery for Api {
                 format!("{} is not a member of this cluster; add it with `pflex cluster add-node`", request.name);
             return Err(grpc_error_status::status(Reason::Precondition, what));
         }
+        let invalid = |why| grpc_error_status::status(Reason::Invalid, format!("{}: {why}", request.name));
+        let networks = HostAddresses::parse(&request.networks).map_err(invalid)?.to_texts();
         let follows_layers = request.follows_layers && self.members().all_members_support_layers().await;
         let is_new_generation = (1..self.group().generation().get()).contains(&request.cluster_generation);
         let followed_former_mdms = is_new_generation && self.followed_former_mdms(request.followed_ms_ago);
@@ -75,6 +77,7 @@ impl Discovery for Api {
             follows_doubling: request.follows_doubling,
             follows_layers,
             followed_former_mdms,
+            networks,
             devices: request
                 .devices
                 .into_iter()
@@ -106,6 +109,7 @@ impl Discovery for Api {
             removed_below: 0,
             removed_above: 0,
             other_device_ids: Vec::new(),
+            knows_networks: true,
         }))
     }
 
@@ -233,6 +237,7 @@ impl Api {
             removed_below,
             removed_above,
             other_device_ids,
+            knows_networks: true,
         })
     }
 }

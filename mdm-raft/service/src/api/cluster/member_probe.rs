@@ -11,6 +11,7 @@ use pflex_common::{
     certificate::ProcessRole,
     display::format_duration,
     net::{Dial as _, Endpoint, ExpectedPeer},
+    networks::Networks,
 };
 use pflex_mdm_core::{
     command::{FIRST_VERSION, LAYERS_VERSION, releases::command_version_of},
@@ -55,7 +56,9 @@ impl Members {
     /// A refused connection reveals a dead member seconds before its silence does. An accepted one proves nothing.
     async fn probe_as_leader(&self, before: Quorum) -> Quorum {
         let others = || before.members.iter().filter(|member| member.id != before.viewer && !member.is_down());
-        let probes = others().map(|member| async { refuses_connections(&member.node).await.then_some(member.id) });
+        let probes = others().map(|member| async {
+            refuses_connections(&member.node, self.group().tls().networks()).await.then_some(member.id)
+        });
         let dead: BTreeSet<_> = join_all(probes).await.into_iter().flatten().collect();
         let unknown: BTreeSet<_> =
             others().filter(|it| !it.is_up() && !dead.contains(&it.id)).map(|it| it.id).collect();
@@ -102,8 +105,10 @@ impl Members {
     }
 
     async fn ask(&self, quorum: &Quorum, member: &Member) -> Answer {
-        let (identity, is_refusing) =
-            tokio::join!(self.identity_of(member.id, &member.node, STATUS_TIMEOUT), refuses_connections(&member.node));
+        let (identity, is_refusing) = tokio::join!(
+            self.identity_of(member.id, &member.node, STATUS_TIMEOUT),
+            refuses_connections(&member.node, self.group().tls().networks())
+        );
         let Some(identity) = identity else {
             let is_proof = is_refusing && self.read_local(|state| state.settings().get(Setting::ProofOfDeath)) != 0;
             return if is_proof { Answer::Refused } else { Answer::Silent };
@@ -265,7 +270,7 @@ impl Members {
         join_all(others.map(|(id, node)| async move { (*id, self.identity_of(*id, node, timeout).await) })).await
     }
 
-    async fn identity_of(&self, id: MdmId, node: &MdmNode, timeout: Duration) -> Option<Identity> {
+    pub(super) async fn identity_of(&self, id: MdmId, node: &MdmNode, timeout: Duration) -> Option<Identity> {
         let identity = self.identity_at(&node.api_address.parse().ok()?, id, timeout).await.ok()?;
         (identity.store == node.store.as_bytes()).then_some(identity)
     }
@@ -278,13 +283,13 @@ impl Members {
     }
 }
 
-pub(super) async fn connect(address: &str) -> io::Result<()> {
+pub(super) async fn connect(address: &str, networks: &Networks) -> io::Result<()> {
     let endpoint: Endpoint = address.parse().map_err(io::Error::other)?;
-    tokio::time::timeout(CONNECT_TIMEOUT, endpoint.connect()).await?.map(drop)
+    tokio::time::timeout(CONNECT_TIMEOUT, networks.connect(&endpoint, None)).await?.map(drop)
 }
 
-async fn refuses_connections(node: &MdmNode) -> bool {
-    connect(&node.raft_address).await.is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
+async fn refuses_connections(node: &MdmNode, networks: &Networks) -> bool {
+    connect(&node.raft_address, networks).await.is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
 }
 
 /// The planted bug `tcp-probe`. A timeout counts as an open port too: a frozen process accepts nothing, so the probes
@@ -292,7 +297,9 @@ async fn refuses_connections(node: &MdmNode) -> bool {
 #[cfg(feature = "planted-bugs")]
 async fn trust_open_ports(mut quorum: Quorum) -> Quorum {
     for member in &mut quorum.members {
-        if pflex_mdm_core::planted_bugs::trusts_open_ports() && !refuses_connections(&member.node).await {
+        if pflex_mdm_core::planted_bugs::trusts_open_ports()
+            && !refuses_connections(&member.node, &Networks::default()).await
+        {
             member.state = MemberState::Up;
         }
     }

@@ -36,6 +36,8 @@ const MAX_SPARES: usize = 4;
 const CAUGHT_UP_LAG: u64 = 64;
 /// The longest wait per call for a new MDM (a Raft learner) to catch up; below the clients' 1.5 s timeout per attempt.
 const STEP_TIMEOUT: Duration = Duration::from_millis(700);
+/// How long the former address of a member that moves has to answer; also below the clients' timeout.
+const FORMER_ADDRESS_TIMEOUT: Duration = Duration::from_millis(700);
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns whether an existing Raft member has the API address given in a request to add an MDM.
@@ -73,6 +75,9 @@ impl Members {
     pub(in crate::api) async fn add_member(&self, request: AddNodeRequest) -> Result<ChangeMembersReply, Status> {
         let _guard = self.begin_change().await?;
         let (id, group) = (new_id(request.id)?, self.group().status());
+        if request.moves {
+            return self.move_member(&group, &request).await;
+        }
         let predecessor = group.members.iter().find(|(other, node)| **other != id && has_address(node, &request));
         if let Some((old, _)) = predecessor {
             // Only the new MDM's answer at that address shows that the old one is gone.
@@ -190,6 +195,35 @@ impl Members {
             return Err(grpc_error_status::status(Reason::Invalid, what));
         }
         self.replace(&self.group().status(), old, new).await
+    }
+
+    /// Records the new addresses of a member, which must answer there with its own store.
+    async fn move_member(&self, group: &GroupStatus, request: &AddNodeRequest) -> Result<ChangeMembersReply, Status> {
+        let id = MdmId(request.id);
+        let Some(before) = group.members.get(&id) else {
+            return Err(grpc_error_status::status(Reason::NotFound, format!("MDM {id} is not a member")));
+        };
+        let node = self.identify_node(request).await?;
+        if node.store != before.store {
+            return Err(store_lost(id));
+        }
+        let what = format!("MDM {id} is at {}", node.api_address);
+        if node == *before {
+            return Ok(done_reply(group, what));
+        }
+        if let Some((other, _)) =
+            group.members.iter().find(|(other, it)| **other != id && shares_address_or_store(it, &node))
+        {
+            return Err(precondition_error(format!("MDM {other} has the same address as MDM {id}; remove it first")));
+        }
+        // Two copies of one store could vote twice in a term (safety rule S18).
+        let former = self.identity_of(id, before, FORMER_ADDRESS_TIMEOUT).await.and_then(|identity| identity.addresses);
+        if former.is_some_and(|former| former.api != node.api_address) {
+            return Err(precondition_error(format!("MDM {id} still runs at {}; stop it there", before.api_address)));
+        }
+        self.record_members(group, None, proto::RecordMdms { what: what.clone(), ..Default::default() }).await?;
+        self.group().move_member(id, node).await.map_err(membership_error)?;
+        Ok(done_reply(&self.group().status(), what))
     }
 
     /// Takes the next step towards giving `new` the role of `old`, and removing `old`.
@@ -366,7 +400,7 @@ impl Members {
             let what = format!("{wildcard} is a wildcard address");
             return Err(precondition_error(format!("{what}; use an address that the other MDMs can reach")));
         }
-        if connect(&raft_address).await.is_err() {
+        if connect(&raft_address, self.group().tls().networks()).await.is_err() {
             let what = format!("the leader cannot reach MDM {id} on its Raft port at {raft_address}");
             return Err(precondition_error(format!("{what}; check the address and the firewall")));
         }

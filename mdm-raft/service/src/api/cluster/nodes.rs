@@ -127,6 +127,7 @@ fn row(state: &State, quorum: &Quorum, host: &Host) -> pb::NodeRow {
         name: host.name.clone(),
         address: host.address.clone(),
         host_name: host.host_name.clone(),
+        networks: host.networks.clone(),
         state: word.to_owned(),
         fault_set: host.fault_set.and_then(|id| state.fault_set(id)).map(|set| set.name.clone()).unwrap_or_default(),
         witness: quorum.members.iter().any(|member| member.is_witness && host.runs(member.id)),

@@ -131,7 +131,8 @@ impl LivenessService for Api {
             Kind::Mgmt => ProgressReport::default(),
         };
         let export_failure = report.export_failure.chars().filter(|c| !c.is_control()).take(MAX_EXPORT_CHARS).collect();
-        self.reports().record_progress(component, ProgressReport { export_failure, ..progress });
+        let paths = super::paths::bounded(report.paths);
+        self.reports().record_progress(component, ProgressReport { export_failure, paths, ..progress });
         if component.kind == Kind::Sdc {
             self.reports().record_reachability(component, unreachable_servers(report.unreached, self.log_time()));
         }

@@ -8,6 +8,7 @@ pub(super) mod heartbeats;
 pub(super) mod insight;
 mod limits;
 mod links;
+mod paths;
 pub(super) mod stalls;
 mod status;
 mod telemetry;

@@ -1,12 +1,15 @@
 //! One client's map watch: forwards updates from the ring until the client disconnects or this MDM shuts down.
 
-use std::time::Duration;
+use std::{
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
 
 use pflex_mdm_raft::{group::Members, watch::Watched};
 use pflex_proto::{
     grpc_error_status,
     ids::Revision,
-    pb::{HistoryPoint, WatchProgress, watch_reply::Event},
+    pb::{HistoryPoint, NetworkTable, WatchProgress, watch_reply::Event},
 };
 use tokio::{sync::OwnedSemaphorePermit, time::Instant};
 use tonic::Status;
@@ -44,6 +47,8 @@ pub(super) struct Watcher {
     next_batch_at: Instant,
     /// Whether the client is an SDS, which gets snapshot tree changes without the batching delay.
     is_server: bool,
+    /// The table of networks that the client was sent last.
+    networks: Mutex<Option<Arc<NetworkTable>>>,
     _slot: OwnedSemaphorePermit,
     share: Permit,
 }
@@ -59,7 +64,16 @@ impl Watcher {
         is_server: bool,
         (slot, share): (OwnedSemaphorePermit, Permit),
     ) -> Self {
-        Self { sender, api, sent: from, next_batch_at: Instant::now(), is_server, _slot: slot, share }
+        Self {
+            sender,
+            api,
+            sent: from,
+            next_batch_at: Instant::now(),
+            is_server,
+            networks: Mutex::default(),
+            _slot: slot,
+            share,
+        }
     }
 
     /// Sends cluster map updates to one client until it disconnects or this MDM shuts down.
@@ -167,7 +181,10 @@ impl Watcher {
         let (revision, mdms, mdms_as_of) = (self.sent.get(), members.apis.clone(), members.as_of);
         let reached = self.api.read_local(|state| state.recovery().log_point());
         let reached = HistoryPoint { revision: reached.revision.get(), leadership: reached.leadership.0 };
-        encode(Event::Progress(WatchProgress { revision, mdms, mdms_as_of }), Some(reached)).into()
+        let table = self.api.group().tls().networks().table();
+        let before = self.networks.lock().unwrap_or_else(PoisonError::into_inner).replace(Arc::clone(&table));
+        let networks = before.is_none_or(|before| !Arc::ptr_eq(&before, &table)).then(|| NetworkTable::clone(&table));
+        encode(Event::Progress(WatchProgress { revision, mdms, mdms_as_of, networks }), Some(reached)).into()
     }
 
     async fn send(&self, reply: Reply) -> Result<(), StreamEnd> {

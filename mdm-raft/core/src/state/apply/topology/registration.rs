@@ -1,5 +1,7 @@
 //! Registration: a process reports its addresses at startup, and an SDS also reports its open devices.
 
+use pflex_base::host_addresses::MAX_ADDRESSES;
+
 use super::device_registration::OpenedDevice;
 use crate::{
     command::{Answer, ErrorCode, proto},
@@ -38,6 +40,9 @@ impl feature::Topology {
             );
             return Err(validate::invalid(object, what));
         }
+        if command.networks.len() > MAX_ADDRESSES {
+            return Err(validate::limit(object, MAX_ADDRESSES, "addresses of one host"));
+        }
         let host = command.host.clone().unwrap_or_default();
         let registration = Registration {
             process: validate::process(&object, &command.process_id)?,
@@ -48,6 +53,11 @@ impl feature::Topology {
             host_name: validate::text(&object, "host name", &host.name)?,
             supports_pg_split: command.follows_doubling,
             supports_layers: command.follows_layers,
+            networks: command
+                .networks
+                .iter()
+                .map(|it| validate::text(&object, "address", it))
+                .collect::<Result<_, _>>()?,
         };
         let machine = [&host.os, &host.kernel, &host.architecture];
         machine.into_iter().try_for_each(|text| validate::text(&object, "host", text).map(drop))?;

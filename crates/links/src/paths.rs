@@ -1,0 +1,359 @@
+//! Chooses among the network paths to one port of a peer.
+//!
+//! All paths are probed in rounds. A path is faulty only while another one does better, so a dead host, a stopped
+//! process or a pause of this process blames no path. A path that has recovered is avoided for a while, and for longer
+//! each time.
+
+use std::time::Duration;
+
+use crate::{Outcome, State, meter::Meter};
+
+/// The time between two calls of [`Paths::tick`]. A path that misses three rounds is left after at most 0.4 s, before
+/// an election (0.8 s) or an eviction (1 s).
+pub const ROUND: Duration = Duration::from_millis(100);
+/// The rounds that decide, as bits; the lowest is the newest.
+const RECENT: u8 = 0b111;
+/// The time between probes with a full-sized packet, in rounds.
+const LARGE_ROUNDS: u64 = 5;
+/// How long a path is avoided after its first fault, and at most.
+const MIN_HOLD: Duration = Duration::from_secs(5);
+const MAX_HOLD: Duration = Duration::from_secs(300);
+/// A fault after this long counts as a first one.
+const FORGET_AFTER: Duration = Duration::from_secs(600);
+/// After a longer break, as between two connections, the earlier rounds say nothing about the paths.
+const MAX_GAP: Duration = Duration::from_secs(5);
+
+/// The paths to one port.
+#[derive(Debug)]
+pub struct Paths {
+    paths: Vec<Path>,
+    round: u64,
+    last_round: Option<Duration>,
+}
+
+/// A probe to send now.
+#[derive(Clone, Copy, Debug)]
+pub struct PathProbe {
+    /// The index of the path.
+    pub path: usize,
+    /// Whether to send a full-sized packet too.
+    pub is_large: bool,
+    round: u64,
+    sent_at: Duration,
+}
+
+/// Whether a connection should stay on its path.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Placement {
+    /// No path suits it better.
+    Right,
+    /// Its path works, but it belongs on another one.
+    Misplaced,
+    /// Its path has a fault, and another one is better.
+    Faulty,
+}
+
+#[derive(Debug, Default)]
+struct Path {
+    /// The other paths are fallbacks, which are probed only when they may be needed.
+    is_preferred: bool,
+    meter: Meter,
+    asked: u8,
+    answered: u8,
+    fault: Option<Fault>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Fault {
+    /// [`State::Good`] once the path has recovered.
+    state: State,
+    since: Duration,
+    last_seen: Duration,
+    hold: Duration,
+}
+
+impl Paths {
+    /// Creates paths that all work. Each item says whether that path is preferred.
+    pub fn new(preferred: impl IntoIterator<Item = bool>) -> Self {
+        let paths = preferred.into_iter().map(|is_preferred| Path { is_preferred, ..Path::default() }).collect();
+        Self { paths, round: 0, last_round: None }
+    }
+
+    /// Judges the rounds so far, and returns the probes of the next one if that is due. Rounds are `interval` apart
+    /// unless a verdict is pending. `is_used` says whether a path carries a connection.
+    pub fn tick(&mut self, now: Duration, interval: Duration, is_used: impl Fn(usize) -> bool) -> Vec<PathProbe> {
+        if self.last_round.is_some_and(|last| now > last + interval + MAX_GAP) {
+            *self = Self {
+                round: self.round + u64::from(u8::BITS),
+                ..Self::new(self.paths.iter().map(|path| path.is_preferred))
+            };
+        }
+        self.judge(now);
+        // The caller's timer is not exact.
+        if self.last_round.is_some_and(|last| now + ROUND / 2 < last + interval) && !self.is_unsettled(now) {
+            return Vec::new();
+        }
+        (self.round, self.last_round) = (self.round + 1, Some(now));
+        let is_sound = |path: &Path| {
+            path.is_preferred && !path.missed_last() && !path.is_avoided(now) && path.meter.state() == State::Good
+        };
+        let (needs_fallback, mut probes) = (!self.paths.iter().any(is_sound), Vec::new());
+        for (index, path) in self.paths.iter_mut().enumerate() {
+            let is_asked = path.is_preferred || needs_fallback || is_used(index);
+            let is_large_due = self.round.is_multiple_of(LARGE_ROUNDS) || path.meter.lacks_large();
+            let probe = PathProbe { path: index, is_large: false, round: self.round, sent_at: now };
+            probes.extend(is_asked.then_some(probe));
+            // A large probe is a second one, because its result may take half a second.
+            if is_asked && is_large_due && path.answered & 1 == 1 {
+                probes.push(PathProbe { is_large: true, ..probe });
+            }
+            (path.asked, path.answered) = (path.asked << 1 | u8::from(is_asked), path.answered << 1);
+        }
+        probes
+    }
+
+    /// Records a probe's result.
+    pub fn record(&mut self, now: Duration, probe: PathProbe, outcome: Outcome) {
+        let (Some(path), Some(age)) = (self.paths.get_mut(probe.path), self.round.checked_sub(probe.round)) else {
+            return;
+        };
+        path.meter.record(now, probe.sent_at, outcome);
+        if outcome.rtt().is_some() && age < u8::BITS.into() {
+            path.answered |= 1 << age;
+        }
+    }
+
+    /// Returns the paths in the order in which to try them. Consecutive lanes begin with different paths.
+    pub fn order(&self, now: Duration, lane: usize) -> Vec<usize> {
+        let rank = |index: usize| self.paths[index].rank(now);
+        let mut order = Vec::from_iter(0..self.paths.len());
+        order.sort_by_key(|index| rank(*index));
+        let best = order.iter().take_while(|index| rank(**index) == rank(order[0])).count();
+        order[..best].rotate_left(lane % best.max(1));
+        order
+    }
+
+    /// Judges a connection on `path`. One without a lane may use any of the best paths.
+    pub fn placement(&self, now: Duration, path: usize, lane: Option<usize>) -> Placement {
+        let best = self.order(now, lane.unwrap_or_default())[0];
+        match self.paths[path].rank(now) > self.paths[best].rank(now) {
+            true if self.paths[path].has_fault() => Placement::Faulty,
+            true => Placement::Misplaced,
+            false if lane.is_some() && path != best => Placement::Misplaced,
+            false => Placement::Right,
+        }
+    }
+
+    /// Returns whether a path is in use or being considered.
+    pub fn is_candidate(&self, path: usize) -> bool {
+        self.paths[path].is_preferred || self.paths[path].asked & 1 == 1
+    }
+
+    /// Returns the preferred paths that are avoided while another one works, each with its state and the time of its
+    /// fault. The state is [`State::Good`] for a path that has recovered.
+    pub fn avoided(&self, now: Duration) -> impl Iterator<Item = (usize, State, Duration)> {
+        self.paths.iter().enumerate().filter_map(move |(index, path)| {
+            let fault = path.fault.filter(|_| path.is_preferred && path.is_avoided(now))?;
+            self.others(index).any(Path::works).then_some((index, fault.state, fault.since))
+        })
+    }
+
+    fn judge(&mut self, now: Duration) {
+        for index in 0..self.paths.len() {
+            let state = self.paths[index].state();
+            let is_worse = self.others(index).any(|other| other.works() && other.state() < state);
+            let fault = &mut self.paths[index].fault;
+            *fault = match fault.filter(|fault| now < fault.last_seen + FORGET_AFTER) {
+                Some(fault) if state == State::Good => Some(Fault { state, ..fault }),
+                Some(fault) if fault.state != State::Good => Some(Fault { state, last_seen: now, ..fault }),
+                before if is_worse => {
+                    let hold = before.map_or(MIN_HOLD, |fault| MAX_HOLD.min(fault.hold * 2));
+                    Some(Fault { state, since: now, last_seen: now, hold })
+                }
+                before => before,
+            };
+        }
+    }
+
+    /// Whether a path loses probes, has no verdict yet, and another one may be better.
+    fn is_unsettled(&self, now: Duration) -> bool {
+        self.paths.iter().enumerate().any(|(index, path)| {
+            let is_troubled = path.missed_last() || (path.asked & 1 == 1 && path.meter.is_troubled(now));
+            is_troubled && !path.has_fault() && self.others(index).any(|other| !other.missed_last())
+        })
+    }
+
+    fn others(&self, index: usize) -> impl Iterator<Item = &Path> {
+        self.paths.iter().enumerate().filter(move |(other, _)| *other != index).map(|(_, path)| path)
+    }
+}
+
+impl Path {
+    fn state(&self) -> State {
+        if self.asked & RECENT == RECENT && self.answered & RECENT == 0 { State::Down } else { self.meter.state() }
+    }
+
+    /// It takes two answers in a row, because an outage of all paths may begin and end between the probes of a round.
+    const fn works(&self) -> bool {
+        self.answered & 0b011 == 0b011 || self.answered & 0b110 == 0b110
+    }
+
+    const fn missed_last(&self) -> bool {
+        self.asked & !self.answered & 1 == 1
+    }
+
+    fn has_fault(&self) -> bool {
+        self.fault.is_some_and(|fault| fault.state != State::Good)
+    }
+
+    fn is_avoided(&self, now: Duration) -> bool {
+        self.has_fault() || self.fault.is_some_and(|fault| now < fault.last_seen + fault.hold)
+    }
+
+    /// Lower is better. A fallback counts only once it has answered.
+    fn rank(&self, now: Duration) -> (State, bool, bool) {
+        let state = self.fault.map_or(State::Good, |fault| fault.state);
+        let state = if self.is_preferred || self.works() { state } else { State::Down };
+        (state, self.is_avoided(now), !self.is_preferred)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::PROBE_TIMEOUT;
+
+    const RTT: Duration = Duration::from_millis(1);
+    const DOWN: fn(u64) -> State = |_| State::Down;
+    const GOOD: fn(u64) -> State = |_| State::Good;
+
+    struct Network {
+        paths: Paths,
+        now: Duration,
+        interval: Duration,
+        /// The results that arrive later, with their times.
+        pending: Vec<(Duration, PathProbe, Outcome)>,
+        sent: Vec<usize>,
+    }
+
+    impl Network {
+        fn new(preferred: &[bool], interval: Duration) -> Self {
+            let (paths, sent) = (Paths::new(preferred.iter().copied()), vec![0; preferred.len()]);
+            let mut network = Self { paths, now: Duration::ZERO, interval, pending: Vec::new(), sent };
+            network.run(20, &[GOOD; 4]);
+            network
+        }
+
+        /// Each path has a state by round.
+        fn run(&mut self, ticks: u32, states: &[fn(u64) -> State]) {
+            for _ in 0..ticks {
+                let now = self.now;
+                for (at, probe, outcome) in self.pending.extract_if(.., |(at, ..)| *at <= now) {
+                    self.paths.record(at, probe, outcome);
+                }
+                for probe in self.paths.tick(now, self.interval, |_| false) {
+                    self.sent[probe.path] += 1;
+                    let (after, outcome) = match (states[probe.path](probe.round), probe.is_large) {
+                        (State::Down | State::Lossy, _) => (PROBE_TIMEOUT, Outcome::Lost),
+                        (State::DropsLarge, true) => (PROBE_TIMEOUT, Outcome::LargeLost(RTT)),
+                        (State::Good, true) => (RTT, Outcome::LargeAnswered(RTT)),
+                        (State::Good | State::DropsLarge, false) => (RTT, Outcome::Answered(RTT)),
+                    };
+                    self.pending.push((now + after, probe, outcome));
+                }
+                self.now += ROUND;
+            }
+        }
+
+        /// Returns after how many ticks a connection on the first path is judged so.
+        fn until(&mut self, placement: Placement, states: &[fn(u64) -> State]) -> u32 {
+            let is_reached = |_: &u32| {
+                self.run(1, states);
+                self.paths.placement(self.now, 0, Some(0)) == placement
+            };
+            (1..4_000).find(is_reached).unwrap()
+        }
+
+        fn avoided(&self) -> Vec<(usize, State)> {
+            self.paths.avoided(self.now).map(|(path, state, _)| (path, state)).collect()
+        }
+
+        fn first_choices(&self) -> Vec<usize> {
+            (0..4).map(|lane| self.paths.order(self.now, lane)[0]).collect()
+        }
+    }
+
+    #[test]
+    fn each_fault_of_one_path_moves_its_connections_and_is_named() {
+        let lossy: fn(u64) -> State = |round| if round.is_multiple_of(4) { State::Lossy } else { State::Good };
+        let drops_large: fn(u64) -> State = |_| State::DropsLarge;
+        for (fault, state, ticks) in
+            [(DOWN, State::Down, 4), (lossy, State::Lossy, 30), (drops_large, State::DropsLarge, 20)]
+        {
+            for preferred in [[true, true], [true, false]] {
+                let mut network = Network::new(&preferred, ROUND);
+                assert!(network.until(Placement::Faulty, &[fault, GOOD]) <= ticks, "{state:?}");
+                assert_eq!((network.avoided(), network.first_choices()), (vec![(0, state)], vec![1; 4]));
+                assert!((50..160).contains(&network.until(Placement::Right, &[GOOD, GOOD])), "{state:?}");
+                assert_eq!(network.avoided(), []);
+            }
+        }
+    }
+
+    #[test]
+    fn a_fault_from_before_a_break_is_forgotten() {
+        let mut network = Network::new(&[true, true], ROUND);
+        network.run(10, &[DOWN, GOOD]);
+        network.now += 2 * MAX_GAP;
+        for _ in 0..10 {
+            network.run(1, &[GOOD, GOOD]);
+            assert_eq!(network.avoided(), []);
+        }
+    }
+
+    #[test]
+    fn lanes_share_the_paths_that_work() {
+        let mut network = Network::new(&[true, true, true, false], ROUND);
+        assert_eq!((network.first_choices(), network.sent[3]), (vec![0, 1, 2, 0], 0));
+        network.run(10, &[GOOD, DOWN, GOOD, GOOD]);
+        assert_eq!((network.first_choices(), network.sent[3]), (vec![0, 2, 0, 2], 0));
+        assert_eq!(network.paths.placement(network.now, 2, None), Placement::Right);
+    }
+
+    #[test]
+    fn an_outage_of_all_paths_blames_none_even_if_it_splits_a_round() {
+        for ticks in 1..20 {
+            let mut network = Network::new(&[true, true], ROUND);
+            for (ticks, states) in [(1, [DOWN, GOOD]), (ticks, [DOWN, DOWN]), (1, [DOWN, GOOD]), (9, [GOOD, GOOD])] {
+                for _ in 0..ticks {
+                    network.run(1, &states);
+                    assert_eq!((network.avoided(), network.first_choices()), (vec![], vec![0, 1, 0, 1]));
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn a_flapping_path_is_avoided_longer_each_time_but_not_when_it_is_the_last() {
+        let mut network = Network::new(&[true, true], ROUND);
+        for seconds in [5, 10, 20, 40] {
+            network.until(Placement::Faulty, &[DOWN, GOOD]);
+            assert!(network.until(Placement::Right, &[GOOD, GOOD]).abs_diff(seconds * 10) <= 2);
+        }
+        network.until(Placement::Faulty, &[DOWN, GOOD]);
+        assert!(network.until(Placement::Right, &[GOOD, DOWN]) <= 4);
+    }
+
+    #[test]
+    fn slow_rounds_speed_up_only_until_the_verdict_and_an_unreachable_fallback_is_never_chosen() {
+        let mut network = Network::new(&[true, true], 10 * ROUND);
+        assert!(network.until(Placement::Faulty, &[DOWN, GOOD]) <= 14);
+        let before = network.sent[0];
+        network.run(100, &[DOWN, GOOD]);
+        assert_eq!(network.sent[0] - before, 10);
+
+        let mut network = Network::new(&[true, false], ROUND);
+        network.run(30, &[DOWN, DOWN]);
+        assert_eq!((network.avoided(), network.first_choices()), (vec![], vec![0; 4]));
+    }
+}

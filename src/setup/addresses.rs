@@ -1,0 +1,174 @@
+//! A host's addresses in its daemons' configurations, and `pflex setup set-address`.
+
+use std::{
+    net::{TcpStream, ToSocketAddrs as _},
+    time::{Duration, Instant},
+};
+
+use pflex_common::{
+    host_addresses::{HostAddress, HostAddresses, NETWORKS},
+    net::Endpoint,
+};
+use pflex_proto::pb::AddNodeRequest;
+use toml::{Table, Value};
+
+use super::{DirArg, STARTUP_TIMEOUT, configured, installation::Installation};
+use crate::{
+    cli::cluster::MembershipChange,
+    daemon::{Role, join_flags::check_address},
+    error::{Exit, Failure},
+    global_options::Options,
+    mdm_client::Session,
+    read_text_file,
+    trace_context::Trace,
+};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+
+#[derive(clap::Args, Debug)]
+pub(crate) struct SetArgs {
+    /// One address for each network. HOST=clients and HOST=replication are for only that traffic.
+    #[arg(value_name = "HOST", required = true)]
+    addresses: Vec<HostAddress>,
+    #[command(flatten)]
+    dir: DirArg,
+}
+
+/// Each step can be repeated, so an interrupted run is simply run again.
+pub(super) fn set(args: SetArgs, options: &Options, trace: Trace) -> Result<(), Failure> {
+    let (networks, timeout) = (checked(&args.addresses)?, options.timeout.unwrap_or(STARTUP_TIMEOUT));
+    let address = args.addresses.first().map(|first| first.host.as_str()).unwrap_or_default();
+    check_address(address)?;
+    let (installation, roles) = configured(args.dir)?;
+    let _lock = installation.lock()?;
+    let before = installation.settings(roles[0])?.advertised_host();
+    if before.as_ref().is_some_and(|it| Endpoint::new(it, 0).is_local() != Endpoint::new(address, 0).is_local()) {
+        let why = "a host cannot move to or from the loopback, because that changes who can reach its ports";
+        return Err(Failure::new(Exit::Usage, why).remedy("edit its configurations"));
+    }
+    if roles.contains(&Role::Mdm) {
+        check_is_no_copy(&installation)?;
+    }
+    // The first daemon's file is last, because it tells a repeated run the former address of the console.
+    for role in roles.iter().rev() {
+        let settings = installation.settings(*role)?;
+        let former = settings.advertised_host().or_else(|| before.clone()).filter(|former| former != address);
+        if former.is_some() || settings.networks.to_texts() != networks.to_texts() {
+            installation.stop(*role, options.timeout)?;
+            configure(&installation, *role, former.as_deref().map(|former| (former, address)), &networks)?;
+        }
+    }
+    installation.add_context(roles[0]);
+    roles.iter().try_for_each(|role| installation.start(*role, timeout))?;
+    if roles.contains(&Role::Mdm) {
+        let settings = installation.settings(Role::Mdm)?;
+        let id = settings.parse::<Table>()?.get("id").and_then(Value::as_integer).unwrap_or_default().unsigned_abs();
+        let api_address = settings.advertised("api").map(|(_, api)| api.to_string()).unwrap_or_default();
+        let request = AddNodeRequest { id, api_address, moves: true, if_not_member: true, ..AddNodeRequest::default() };
+        installation.with_cluster(address, trace, async |session| move_mdm(session, request, timeout).await)?;
+    }
+    roles.iter().try_for_each(|role| installation.wait_until_healthy(*role, timeout))?;
+    eprintln!("this host is at {}", Vec::from_iter(args.addresses.iter().map(ToString::to_string)).join(", "));
+    Ok(())
+}
+
+/// Returns the networks for `init` and `join`: those given, or else those of the daemons that are set up.
+pub(super) fn for_new_daemons(installation: &Installation, given: &[HostAddress]) -> Result<HostAddresses, Failure> {
+    let mut networks = checked(given)?;
+    for role in installation.roles()? {
+        let own = installation.settings(role)?.networks;
+        if given.len() < 2 && own.are_several() {
+            networks = own;
+        } else if given.len() > 1 && own != networks && (own.are_several() || installation.is_running(role)) {
+            let why = format!("--address cannot be applied: the {role} is set up with other networks");
+            return Err(Failure::new(Exit::Conflict, why).remedy(format!("run {}", installation.verb("set-address"))));
+        }
+    }
+    Ok(networks)
+}
+
+/// Writes the networks into a daemon's configuration. `moved` is the former and the new host of its ports.
+pub(super) fn configure(
+    installation: &Installation,
+    role: Role,
+    moved: Option<(&str, &str)>,
+    networks: &HostAddresses,
+) -> Result<(), Failure> {
+    let path = installation.config(role);
+    let text = edit(&read_text_file::read("configuration", &path)?, moved, networks);
+    installation
+        .write_config(role, &text.map_err(|why| Failure::new(Exit::Usage, format!("{}: {why}", path.display())))?)
+}
+
+/// The first address is left to the caller, which has more to say about it.
+fn checked(given: &[HostAddress]) -> Result<HostAddresses, Failure> {
+    given.iter().skip(1).try_for_each(|address| check_address(&address.host))?;
+    given
+        .first()
+        .filter(|first| Endpoint::new(&first.host, 0).is_wildcard())
+        .map_or(Ok(()), |it| check_address(&it.host))?;
+    HostAddresses::new(given.to_vec()).map_err(|why| Failure::new(Exit::Usage, format!("--address: {why}")))
+}
+
+/// A copy of an MDM must not even start, because it could vote in place of the original (safety rule S18).
+fn check_is_no_copy(installation: &Installation) -> Result<(), Failure> {
+    let Some((_, api)) = installation.settings(Role::Mdm)?.advertised("api") else { return Ok(()) };
+    let mut former = api.to_string().to_socket_addrs().into_iter().flatten();
+    if check_address(api.host()).is_err() && former.any(|at| TcpStream::connect_timeout(&at, CONNECT_TIMEOUT).is_ok()) {
+        return Err(Failure::new(
+            Exit::Conflict,
+            format!("another host answers at {api}, the address of this host's MDM"),
+        )
+        .remedy("if this host is a copy of that one, set it up anew; otherwise renumber that one first"));
+    }
+    Ok(())
+}
+
+/// Keeps the operator's comments, unless the key is written over several lines.
+fn edit(text: &str, moved: Option<(&str, &str)>, networks: &HostAddresses) -> Result<String, toml::de::Error> {
+    let mut text = text.to_owned();
+    for (quote, (former, new)) in ['"', '\''].into_iter().filter_map(|quote| Some((quote, moved?))) {
+        text = text.replace(&format!("{quote}{former}:"), &format!("{quote}{new}:"));
+    }
+    let mut key = Table::new();
+    key.extend(networks.are_several().then(|| (NETWORKS.to_owned(), Value::from(networks.to_texts()))));
+    let mut wanted: Table = text.parse()?;
+    wanted.remove(NETWORKS);
+    wanted.extend(key.clone());
+    let lines = text.split_inclusive('\n').filter(|line| line.split('=').next().map(str::trim) != Some(NETWORKS));
+    let edited = key.to_string() + &String::from_iter(lines);
+    Ok(if edited.parse::<Table>().is_ok_and(|found| found == wanted) { edited } else { wanted.to_string() })
+}
+
+/// Has the leader record the MDM's address. The leader cannot reach an MDM that is still starting.
+async fn move_mdm(session: &Session, request: AddNodeRequest, timeout: Duration) -> Result<(), Failure> {
+    let (change, started) = (MembershipChange::Add(request), Instant::now());
+    loop {
+        match change.step(session).await {
+            Ok(_) => return Ok(()),
+            Err(failure) if started.elapsed() > timeout => {
+                return Err(
+                    failure.remedy("the other MDMs need a quorum, and release 0.6.0; then run this command again")
+                );
+            }
+            Err(_) => tokio::time::sleep(RETRY_DELAY).await,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_edit_moves_only_this_host_and_keeps_the_comments() {
+        let text = "# mine\nmdm = [\"10.0.0.2:8001\", \"10.0.0.21:8001\"]\n[join]\napi = '10.0.0.2:8001' # here\n";
+        let (two, one) = (HostAddresses::parse(&["a", "b=replication"]).unwrap(), HostAddresses::default());
+        let moved = edit(text, Some(("10.0.0.2", "a")), &two).unwrap();
+        let expected = "# mine\nmdm = [\"a:8001\", \"10.0.0.21:8001\"]\n[join]\napi = 'a:8001' # here\n";
+        assert_eq!(moved, format!("networks = [\"a\", \"b=replication\"]\n{expected}"));
+        assert_eq!(edit(&moved, None, &one).unwrap(), expected);
+        assert_eq!(edit("networks = [\n\"a\",\n\"b\"]\nid = 1\n", None, &one).unwrap(), "id = 1\n");
+    }
+}
