@@ -109,6 +109,9 @@ codes! {
     /// One of [several networks](../guides/networks.md#faults) fails between two hosts, which use another; a notice once
     /// it works again, until it is trusted.
     PathAvoided = "path-avoided", "check the cable, the network card, the switch and the firewall of that network";
+    /// Two hosts have the same address on one of [several networks](../guides/networks.md); a notice if a server or an MDM
+    /// has other networks than most.
+    NetworksDiffer = "networks-differ", "run `pflex setup set-address` on its host, with all its addresses";
     /// A device is out of service.
     DeviceDown = "device-down", "see `pflex why device`, and repair or replace it";
     /// A disk in a server's configuration is not in use, for example because it belongs to another cluster.

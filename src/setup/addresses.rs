@@ -1,6 +1,7 @@
 //! A host's addresses in its daemons' configurations, and `pflex setup set-address`.
 
 use std::{
+    collections::BTreeSet,
     net::{TcpStream, ToSocketAddrs as _},
     time::{Duration, Instant},
 };
@@ -15,7 +16,7 @@ use toml::{Table, Value};
 use super::{DirArg, STARTUP_TIMEOUT, configured, installation::Installation};
 use crate::{
     cli::cluster::MembershipChange,
-    daemon::{Role, join_flags::check_address},
+    daemon::{Role, config_check, join_flags::check_address},
     error::{Exit, Failure},
     global_options::Options,
     mdm_client::Session,
@@ -42,22 +43,17 @@ pub(super) fn set(args: SetArgs, options: &Options, trace: Trace) -> Result<(), 
     check_address(address)?;
     let (installation, roles) = configured(args.dir)?;
     let _lock = installation.lock()?;
-    let before = installation.settings(roles[0])?.advertised_host();
-    if before.as_ref().is_some_and(|it| Endpoint::new(it, 0).is_local() != Endpoint::new(address, 0).is_local()) {
-        let why = "a host cannot move to or from the loopback, because that changes who can reach its ports";
-        return Err(Failure::new(Exit::Usage, why).remedy("edit its configurations"));
-    }
+    let former = former_host(&installation, &roles, address)?;
     if roles.contains(&Role::Mdm) {
         check_is_no_copy(&installation)?;
     }
-    // The first daemon's file is last, because it tells a repeated run the former address of the console.
-    for role in roles.iter().rev() {
-        let settings = installation.settings(*role)?;
-        let former = settings.advertised_host().or_else(|| before.clone()).filter(|former| former != address);
-        if former.is_some() || settings.networks.to_texts() != networks.to_texts() {
-            installation.stop(*role, options.timeout)?;
-            configure(&installation, *role, former.as_deref().map(|former| (former, address)), &networks)?;
-        }
+    let moved = former.as_deref().map(|former| (former, address));
+    let texts =
+        roles.iter().map(|role| edited(&installation, *role, moved, &networks)).collect::<Result<Vec<_>, _>>()?;
+    // The console's file is first, because only the others tell a repeated run the former address.
+    for (role, text) in roles.iter().zip(texts).rev().filter_map(|(role, text)| Some((*role, text?))) {
+        installation.stop(role, options.timeout)?;
+        installation.write_config(role, &text)?;
     }
     installation.add_context(roles[0]);
     roles.iter().try_for_each(|role| installation.start(*role, timeout))?;
@@ -66,7 +62,9 @@ pub(super) fn set(args: SetArgs, options: &Options, trace: Trace) -> Result<(), 
         let id = settings.parse::<Table>()?.get("id").and_then(Value::as_integer).unwrap_or_default().unsigned_abs();
         let api_address = settings.advertised("api").map(|(_, api)| api.to_string()).unwrap_or_default();
         let request = AddNodeRequest { id, api_address, moves: true, if_not_member: true, ..AddNodeRequest::default() };
-        installation.with_cluster(address, trace, async |session| move_mdm(session, request, timeout).await)?;
+        installation.with_cluster(address, trace, async |session| {
+            move_mdm(session, request, former.is_some(), timeout).await
+        })?;
     }
     roles.iter().try_for_each(|role| installation.wait_until_healthy(*role, timeout))?;
     eprintln!("this host is at {}", Vec::from_iter(args.addresses.iter().map(ToString::to_string)).join(", "));
@@ -88,17 +86,51 @@ pub(super) fn for_new_daemons(installation: &Installation, given: &[HostAddress]
     Ok(networks)
 }
 
-/// Writes the networks into a daemon's configuration. `moved` is the former and the new host of its ports.
-pub(super) fn configure(
+/// Gives the host's networks to a daemon that has none and does not run yet.
+pub(super) fn inherit(installation: &Installation, role: Role, networks: &HostAddresses) -> Result<(), Failure> {
+    if !networks.are_several() || installation.settings(role)?.networks.are_several() || installation.is_running(role) {
+        return Ok(());
+    }
+    edited(installation, role, None, networks)?.map_or(Ok(()), |text| installation.write_config(role, &text))
+}
+
+/// Returns the one host other than `address` that this host's ports advertise, if any.
+fn former_host(installation: &Installation, roles: &[Role], address: &str) -> Result<Option<String>, Failure> {
+    let mut hosts = BTreeSet::new();
+    for role in roles {
+        let settings = installation.settings(*role)?;
+        let ports = role.ports().iter().filter_map(|(port, _)| settings.advertised(port));
+        hosts.extend(ports.filter(|(_, at)| !at.is_local()).map(|(_, at)| at.host().to_owned()));
+    }
+    let has_peers = roles.iter().any(|role| matches!(role, Role::Mdm | Role::Sds));
+    let is_local = Endpoint::new(address, 0).is_local() || (hosts.is_empty() && has_peers);
+    hosts.remove(address);
+    let why = match hosts.len() {
+        _ if is_local => "a host cannot move to or from the loopback".to_owned(),
+        0 | 1 => return Ok(hosts.pop_first()),
+        _ => format!("this host's ports are on several addresses: {}", Vec::from_iter(hosts).join(", ")),
+    };
+    Err(Failure::new(Exit::Conflict, why).remedy("edit its configurations"))
+}
+
+/// Returns a daemon's new configuration, if it differs. `moved` is the former and the new host of its ports.
+fn edited(
     installation: &Installation,
     role: Role,
     moved: Option<(&str, &str)>,
     networks: &HostAddresses,
-) -> Result<(), Failure> {
+) -> Result<Option<String>, Failure> {
     let path = installation.config(role);
-    let text = edit(&read_text_file::read("configuration", &path)?, moved, networks);
-    installation
-        .write_config(role, &text.map_err(|why| Failure::new(Exit::Usage, format!("{}: {why}", path.display())))?)
+    let invalid = |why: String| Failure::new(Exit::Conflict, format!("{} would be invalid: {why}", path.display()));
+    let before = read_text_file::read("configuration", &path)?;
+    let text = edit(&before, moved, networks).map_err(|error| invalid(error.to_string()))?;
+    if text.parse::<Table>().ok() == before.parse().ok() {
+        return Ok(None);
+    }
+    match config_check::check(&path, &text, Some(role)).1.into_iter().find(|problem| !problem.is_warning) {
+        Some(problem) => Err(invalid(problem.message)),
+        None => Ok(Some(text)),
+    }
 }
 
 /// The first address is left to the caller, which has more to say about it.
@@ -142,11 +174,24 @@ fn edit(text: &str, moved: Option<(&str, &str)>, networks: &HostAddresses) -> Re
 }
 
 /// Has the leader record the MDM's address. The leader cannot reach an MDM that is still starting.
-async fn move_mdm(session: &Session, request: AddNodeRequest, timeout: Duration) -> Result<(), Failure> {
+async fn move_mdm(
+    session: &Session,
+    request: AddNodeRequest,
+    has_moved: bool,
+    timeout: Duration,
+) -> Result<(), Failure> {
     let (change, started) = (MembershipChange::Add(request), Instant::now());
     loop {
         match change.step(session).await {
             Ok(_) => return Ok(()),
+            // The certificate of an external CA gives no rights.
+            Err(failure) if failure.exit() == Exit::NotAllowed => {
+                return if has_moved {
+                    Err(failure.remedy("replace this MDM with `pflex mdm replace`"))
+                } else {
+                    Ok(())
+                };
+            }
             Err(failure) if started.elapsed() > timeout => {
                 return Err(
                     failure.remedy("the other MDMs need a quorum, and release 0.6.0; then run this command again")

@@ -9,7 +9,10 @@ use std::{
 use rustix::process::Signal;
 
 use crate::{
-    daemon::{PID_FILE, Role, RunningDaemon, Settings, join_flags::console_address},
+    daemon::{
+        PID_FILE, Role, RunningDaemon, Settings,
+        join_flags::{check_address, console_address},
+    },
     error::{Exit, Failure},
     local,
     units::format_duration,
@@ -38,14 +41,19 @@ pub(super) fn start(role: Role, config: &Path, dir: &Path, timeout: Duration) ->
         Role::Mdm => settings.listener("api").map(|(_, api)| api),
         Role::Sds | Role::Sdc => settings.listener("management").map(|(_, management)| management),
     };
+    // The first address may be absent while its cable is out, and must then not be looked for on other hosts.
+    let present = settings.networks.as_slice().iter().find(|address| check_address(&address.host).is_ok());
+    let port = port.map(|port| match present.filter(|_| check_address(port.host()).is_err()) {
+        Some(address) => format!("{}:{}", address.host, port.port()),
+        None => port.wildcard_to_loopback().to_string(),
+    });
     let (failed, log) = (|error| Failure::io(format!("start the {role}"), error), log_file(dir));
     let (mut command, log_start) = local::daemon_command(role.as_str(), config, log.clone()).map_err(failed)?;
     command.arg("--set").arg(format!("{PID_FILE}={}", dir.join("pid").display()));
     let (mut child, started) = (command.spawn().map_err(failed)?, Instant::now());
     let see_log = format!("its log is {}", log.display());
     loop {
-        let listens =
-            port.as_ref().is_none_or(|port| TcpStream::connect(port.wildcard_to_loopback().to_string()).is_ok());
+        let listens = port.as_ref().is_none_or(|port| TcpStream::connect(port).is_ok());
         // The pause also lets a daemon exit whose port another process answers.
         std::thread::sleep(POLL_INTERVAL);
         if let Some(status) = child.try_wait().map_err(failed)? {

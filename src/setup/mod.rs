@@ -197,6 +197,12 @@ fn set_up_service(
     } else {
         services.enrol(role, words, Some(token))?;
     }
+    // A daemon that was given another address than the host's other daemons is on no network of theirs.
+    let networks = addresses::for_new_daemons(services, &[])?;
+    let host = services.settings(role)?.advertised_host();
+    if host.is_none_or(|host| networks.as_slice().first().is_some_and(|first| first.host == host)) {
+        addresses::inherit(services, role, &networks)?;
+    }
     services.add_context(role);
     services.start(role, timeout)?;
     services.wait_until_healthy(role, timeout)?;

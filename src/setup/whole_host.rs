@@ -247,9 +247,7 @@ impl Host {
     }
 
     fn start(&self, role: Role) -> Result<(), Failure> {
-        if self.networks.are_several() && !self.installation.settings(role)?.networks.are_several() {
-            addresses::configure(&self.installation, role, None, &self.networks)?;
-        }
+        addresses::inherit(&self.installation, role, &self.networks)?;
         self.installation.start(role, self.timeout)
     }
 

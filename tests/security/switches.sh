@@ -9,7 +9,7 @@ for n in 1 2 3; do
 done
 io() { on 3 qemu-io -f raw -c "$*" nbd://127.0.0.1:8005/db >output 2>&1; }
 says() { pflex 1 status -o json | jq -e --arg it "$1" '.reasons | any(.code == "path-avoided" and (.why | contains($it)))'; }
-has_no_path_finding() { holds '.reasons | all(.code != "path-avoided")' status; }
+has_no_path_finding() { holds '.reasons | all(.code != "path-avoided" and .code != "networks-differ")' status; }
 
 expect 2 "cannot be the first" setup 1 init --address 10.99.0.1=replication --address 10.99.1.1
 expect 2 "10.99.1.2 is not an address of this host" setup 1 init --address 10.99.0.1 --address 10.99.1.2
@@ -24,6 +24,7 @@ pflex 1 volume map db h3 --wait --timeout 60s >output
 io write -P 1 0 16M
 
 # A running host gains a network.
+await holds '.reasons | any(.code == "networks-differ" and .object == "sds h3")' status
 expect 4 "set-address" join 3 --address 10.99.0.3 --address 10.99.1.3
 expect 0 "this host is at 10.99.0.3, 10.99.1.3" setup 3 set-address 10.99.0.3 10.99.1.3
 await holds 'map(.networks | length) == [2, 2, 2]' node list
@@ -39,14 +40,16 @@ await says "large packets"
 io read -P 2 0 16M
 ip link set second2 mtu 1500
 
-# The first switch fails, and a host restarts meanwhile.
+# The first switch fails, and a host restarts without its first address.
 ip link set switch down
 io write -P 3 0 16M
 await says "3 paths between 10.99.0.1, 10.99.0.2 and 10.99.0.3 are down"
 power_off 3
+on 3 ip address delete 10.99.0.3/24 dev eth0
 expect 0 "sdc is running" setup 3 start
 await io read -P 3 0 16M
 await holds 'all(.state == "active")' node list
+on 3 ip address add 10.99.0.3/24 dev eth0
 ip link set switch up
 await has_no_path_finding
 await pflex 1 status --check

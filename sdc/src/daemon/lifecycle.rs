@@ -74,9 +74,10 @@ pub(super) async fn serve(
         Some(embedding) => DataPlane::borrowed(embedding.data.clone()),
         None => DataPlane::start(config.data_threads)?,
     };
-    let Ports { nbd, unix, attach, management, control } = Ports::bind(&config, &data, embedding.is_none()).await?;
+    let Ports { nbd, unix, attach, management, control } =
+        Ports::bind(&config, &data, &tls, embedding.is_none()).await?;
     pflex_common::readiness_signal::announce_listening();
-    let addresses = Addresses::bound(&config, nbd.as_ref(), &control, &management);
+    let addresses = Addresses::bound(&config, nbd.as_ref(), control.first(), management.first());
 
     // Persist the MDM members: the configured ones may all have been replaced by the next start.
     let members_file = config.data_dir.join(MdmClient::MEMBERS_FILE);
@@ -221,18 +222,23 @@ struct Ports {
     nbd: Option<TcpListener>,
     unix: Option<UnixListener>,
     attach: Option<UnixListener>,
-    management: TcpListener,
-    control: TcpListener,
+    management: net::Listener,
+    control: net::Listener,
 }
 
 impl Ports {
-    async fn bind(config: &SdcConfig, data: &DataPlane, serves_nbd: bool) -> Result<Self, SdcError> {
+    async fn bind(
+        config: &SdcConfig,
+        data: &DataPlane,
+        tls: &net::TlsContext,
+        serves_nbd: bool,
+    ) -> Result<Self, SdcError> {
         Ok(Self {
             nbd: if serves_nbd { Some(data.listen(config.nbd.listen.clone()).await?) } else { None },
             unix: config.nbd_socket.clone().map(|path| data.listen_unix(path)).transpose()?,
             attach: if serves_nbd { Self::bind_attach(config, data) } else { None },
-            management: net::listen("SDC management", &config.management.listen).await?,
-            control: net::listen("SDC control", &config.control.listen).await?,
+            management: net::listen_on_all("SDC management", &config.management.listen, tls.networks()).await?,
+            control: net::listen_on_all("SDC control", &config.control.listen, tls.networks()).await?,
         })
     }
 

@@ -8,6 +8,7 @@ mod erasure;
 pub mod fault_sets;
 mod finding;
 mod losses;
+mod networks;
 mod object;
 mod pools;
 mod quorum;
@@ -62,6 +63,7 @@ pub fn assess(seen: Observations<'_>) -> Vec<Finding> {
     found.extend(components::findings(&seen));
     found.extend(seen.state.all_pools().flat_map(|pool| pools::findings(&seen, pool)));
     found.extend(fault_sets::findings(seen.state, seen.quorum));
+    found.extend(networks::findings(seen.state));
     found.extend(seen.state.large_trees().filter_map(|tree| trees::finding(&seen, tree)));
     for finding in seen.reported {
         // The lag of an MDM that is down adds nothing.

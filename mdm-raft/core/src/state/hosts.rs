@@ -180,11 +180,16 @@ impl feature::Hosts {
 
     /// Returns the servers and then the MDMs that have registered several networks.
     pub fn with_networks(&self) -> impl Iterator<Item = (Component, &Registration)> {
+        self.servers_and_mdms().filter(|(_, it)| !it.networks.is_empty())
+    }
+
+    /// Returns the registered servers, and then the MDMs.
+    pub fn servers_and_mdms(&self) -> impl Iterator<Item = (Component, &Registration)> {
         let servers = self
             .all_sds()
             .filter_map(|sds| Some((Component { kind: Kind::Sds, id: sds.id.get() }, sds.registration.as_ref()?)));
         let mdms = self.all_nodes().filter(|node| node.component.kind == Kind::Mdm);
-        servers.chain(mdms.map(|node| (node.component, &node.registration))).filter(|(_, it)| !it.networks.is_empty())
+        servers.chain(mdms.map(|node| (node.component, &node.registration)))
     }
 
     /// Returns the hosts with this name or address, or else those with a daemon of this name.
