@@ -2,30 +2,26 @@
 
 use std::time::Duration;
 
-use pflex_common::{host_addresses::HostAddresses, net::Endpoint, shutdown::Shutdown};
+use pflex_common::{host_addresses::HostAddresses, net::Endpoint};
 use pflex_mdm_core::state::model::Registration;
 use pflex_mdm_raft::RaftGroup;
 use pflex_proto::pb::{NetworkEntry, NetworkTable};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Reads this MDM's own copy of the state, because the networks are needed to find a quorum.
-pub(super) fn follow(group: RaftGroup, shutdown: Shutdown) {
-    // The first watcher must not be told that there are none.
-    learn(&group);
-    tokio::spawn(async move {
-        let follow = async {
-            loop {
-                tokio::time::sleep(INTERVAL).await;
-                learn(&group);
-            }
-        };
-        tokio::select! {
-            () = shutdown.cancelled() => {}
-            () = follow => {}
-            () = group.tls().networks().monitor() => {}
+/// Runs until it is dropped. Reads this MDM's own copy of the state, because the networks are needed to find a quorum.
+pub(super) async fn follow(group: &RaftGroup) {
+    let learning = async {
+        loop {
+            learn(group);
+            tokio::time::sleep(INTERVAL).await;
         }
-    });
+    };
+    tokio::select! {
+        biased;
+        () = learning => {}
+        () = group.tls().networks().monitor() => {}
+    }
 }
 
 fn learn(group: &RaftGroup) {

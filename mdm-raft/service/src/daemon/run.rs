@@ -118,10 +118,13 @@ async fn run_member(config: MdmConfig, tls: TlsContext, shutdown: Shutdown) -> R
     telemetry::set_attribute(telemetry::INSTANCE, format!("mdm{}", config.id));
     telemetry::set_attribute(telemetry::CLUSTER, config.cluster);
     let group = open(&config, &tls).await?;
-    let following = Shutdown::new();
-    networks::follow(group.clone(), following.clone());
-    let _following = following.drop_guard();
-    let served = serve(&config, &group, shutdown).await;
+    // A task of its own would keep the state store open after this function has returned.
+    let served = tokio::select! {
+        // The networks are learned first, or the first watcher would be told that there are none.
+        biased;
+        () = networks::follow(&group) => Ok(()),
+        served = serve(&config, &group, shutdown) => served,
+    };
     group.shutdown().await;
     served
 }
