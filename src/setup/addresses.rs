@@ -152,7 +152,7 @@ fn check_is_no_copy(installation: &Installation) -> Result<(), Failure> {
             Exit::Conflict,
             format!("another host answers at {api}, the address of this host's MDM"),
         )
-        .remedy("if this host is a copy of that one, set it up anew; otherwise renumber that one first"));
+        .remedy("if this host is a copy of that one, reinstall it; otherwise renumber that one first"));
     }
     Ok(())
 }
