@@ -35,17 +35,23 @@ pflex 2 alert acknowledge "$id" >output 2>&1
 for n in 1 3; do await alert_of $n h3 '.state == "acknowledged"'; done
 [ "$(heard raised server-down sds h3)" = 1 ]
 
-# The sender loses its route to the webhook, and another console delivers.
-on 1 ip route add unreachable 10.99.0.4
+# The sender loses its route to the webhook, and another console delivers. Under load, any console may be the sender.
+for n in 1 2 3; do on $n ip route add unreachable 10.99.0.4; done
 expect 0 "sds is running" setup 3 start
-await has_heard resolved server-down sds h3
 await holds '.reasons | any(.code == "alerts-failing")' status
-on 1 ip route delete unreachable 10.99.0.4
+sound=$(holds 'if .reasons | any(.code == "alerts-failing" and .object == "mgmt mgmt-h3") then 2 else 3 end' status)
+on "$sound" ip route delete unreachable 10.99.0.4
+await has_heard resolved server-down sds h3
+for n in 1 $((5 - sound)); do on "$n" ip route delete unreachable 10.99.0.4; done
 await pflex 1 status --check
 
 # The first host dies, and then the quorum.
 power_off 1
 await has_heard raised server-down sds h1
+# An acknowledgement travels with the record of a delivery, without which nobody would report the resolution.
+await alert_of 2 h1 .id
+pflex 2 alert acknowledge "$(cat output)" >acknowledged 2>&1
+await alert_of 3 h1 '.state == "acknowledged"'
 power_off 2
 await has_heard raised cluster-silent cluster
 setup 1 start >1/restart 2>&1 &

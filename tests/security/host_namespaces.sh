@@ -5,7 +5,11 @@ trap '[ $? = 0 ] || { echo "failed at: ${awaited:-$BASH_COMMAND}"; tail -v -n 8 
 
 await() {
   awaited=$*
-  until "$@" >output 2>&1; do sleep 0.1; done
+  # The script must end by itself, before its time limit, to say what it awaited.
+  until "$@" >output 2>&1; do
+    [ $SECONDS -lt 480 ] || exit 1
+    sleep 0.1
+  done
   awaited=
 }
 # expect STATUS TEXT COMMAND...

@@ -14,7 +14,11 @@ use std::{
 };
 
 use pflex_common::display::names::without_repeated_kind;
-use tokio::{sync::mpsc, task::JoinSet, time::sleep};
+use tokio::{
+    sync::mpsc,
+    task::JoinSet,
+    time::{Instant, sleep, sleep_until},
+};
 
 use crate::{
     alert::{Alert, AlertChange, Duty, Event, Ledger, Ticket},
@@ -28,6 +32,8 @@ pub(crate) use sharing::Sharing;
 
 /// Delay before each retry of a failed alert notification; after the last retry it is dropped.
 const RETRY_DELAYS_S: [u64; 5] = [1, 5, 30, 120, 600];
+/// How often a delivery that waits for its retry looks whether this console has become the sender.
+const DUTY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a console that was refused waits for another to take the message over.
 const HANDOVER: Duration = Duration::from_secs(15);
 /// Timeout of a webhook request, and of each SMTP step.
@@ -246,15 +252,20 @@ impl Notifier {
     }
 
     /// A console that is not the sender skips its attempts, so the retries end on time however often the sender changes.
+    /// One that becomes the sender makes an additional attempt at once.
     async fn deliver(&self, channel: NotificationChannel, notification: &Notification, mut ticket: Option<&Ticket>) {
         let (mut outcomes, is_shared, name) = (Outcomes::default(), ticket.is_some(), channel.setting_key());
-        for (attempt, pause_s) in [0].into_iter().chain(RETRY_DELAYS_S).enumerate() {
-            sleep(Duration::from_secs(pause_s)).await;
+        let (mut attempts, mut due) = (0_usize, None);
+        while attempts <= RETRY_DELAYS_S.len() {
+            let pause = Duration::from_secs(attempts.checked_sub(1).map_or(0, |retry| RETRY_DELAYS_S[retry]));
+            if !self.becomes_sender(name, *due.get_or_insert_with(|| Instant::now() + pause)).await {
+                (attempts, due) = (attempts + 1, None);
+            }
             // Stop retrying once the alert is resolved: otherwise its "raised" notification could arrive after
             // "resolved".
             let is_outdated = match ticket {
                 Some(ticket) => !self.ledger().is_wanted(ticket),
-                None => attempt > 0 && self.is_outdated(notification, is_shared).await,
+                None => attempts > 1 && self.is_outdated(notification, is_shared).await,
             };
             if is_outdated {
                 return;
@@ -272,7 +283,7 @@ impl Notifier {
                 self.ledger().finish(ticket);
             }
             let Err(failure) = result else { return };
-            if !failure.is_retryable || attempt == RETRY_DELAYS_S.len() {
+            if !failure.is_retryable || attempts > RETRY_DELAYS_S.len() {
                 tracing::warn!("an alert notification was not delivered to all recipients: {}", failure.why);
                 // The receiver may refuse only this host.
                 if ticket.is_some() && !failure.is_retryable {
@@ -281,6 +292,18 @@ impl Notifier {
                 return;
             }
         }
+    }
+
+    /// Waits until `due`. Returns `true` before that if this console is newly chosen to send on the channel.
+    async fn becomes_sender(&self, channel: &str, due: Instant) -> bool {
+        while Instant::now() < due {
+            let before = self.ledger().duty(channel);
+            sleep_until(due.min(Instant::now() + DUTY_INTERVAL)).await;
+            if before == Duty::Standby && self.ledger().duty(channel) == Duty::Sender {
+                return true;
+            }
+        }
+        false
     }
 
     async fn is_outdated(&self, notification: &Notification, is_shared: bool) -> bool {
