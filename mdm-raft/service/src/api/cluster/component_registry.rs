@@ -9,8 +9,9 @@ use pflex_mdm_core::{
 };
 use pflex_proto::{
     grpc_error_status::{self, Reason},
+    ids::{ClientId, ClientSequence, Revision},
     pb::{
-        ComponentKind, KnownDevice, RegisterReply, RegisterRequest, TopologyReply, TopologyRequest,
+        ComponentKind, KnownDevice, RegisterReply, RegisterRequest, RequestId, TopologyReply, TopologyRequest,
         discovery_server::Discovery,
     },
 };
@@ -94,7 +95,13 @@ impl Discovery for Api {
                 })
                 .collect(),
         });
-        let (revision, answer) = self.propose(request.request, body).await?;
+        let (revision, answer) = match self.propose(request.request, body).await {
+            // The leader decides some fields for each attempt, so a retry may look like another request.
+            Err(refusal) if grpc_error_status::reason(&refusal) == Some(Reason::Invalid) => {
+                self.read_local(|state| earlier_registration(state, request.request?)).ok_or(refusal)?
+            }
+            proposed => proposed?,
+        };
         let Answer::Registered(registered) = answer else { return Err(error::unexpected_result()) };
         Ok(Response::new(RegisterReply {
             cluster_id: ours.as_bytes().to_vec(),
@@ -240,4 +247,10 @@ impl Api {
             knows_networks: true,
         })
     }
+}
+
+fn earlier_registration(state: &State, request: RequestId) -> Option<(Revision, Answer)> {
+    let outcome = state.sessions().stored_outcome(ClientId(request.client_id), ClientSequence(request.sequence))?;
+    let answer = outcome.result.clone().filter(|answer| matches!(answer, Answer::Registered(_)))?;
+    Some((Revision(outcome.revision), answer))
 }

@@ -16,9 +16,10 @@ use pflex_common::net::{Dial as _, Endpoint, TlsContext};
 use pflex_proto::{
     grpc_error_status::{self, Reason},
     pb::{
-        DrainRequest, ListEventsRequest, ListRequest, OpenClientRequest, RenameRequest, RequestId,
-        TransferLeaderRequest, Volume, admin_client::AdminClient, cluster_client::ClusterClient,
-        insight_client::InsightClient, sessions_client::SessionsClient, topology_client::TopologyClient,
+        ComponentKind, DrainRequest, ListEventsRequest, ListRequest, OpenClientRequest, RegisterRequest, RenameRequest,
+        RequestId, TransferLeaderRequest, Volume, admin_client::AdminClient, cluster_client::ClusterClient,
+        discovery_client::DiscoveryClient, insight_client::InsightClient, sessions_client::SessionsClient,
+        topology_client::TopologyClient,
     },
 };
 use rand::{Rng, RngExt as _, SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
@@ -302,5 +303,24 @@ async fn a_retried_drain_gets_its_first_outcome_although_the_measured_usage_has_
     assert_eq!(drain().await, Some(Reason::NotFound));
     cluster.create_pool("p", 8).await;
     assert_eq!(drain().await, Some(Reason::NotFound));
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_retried_registration_gets_its_first_outcome_although_an_mdm_has_stopped() {
+    let cluster = Cluster::start(3).await;
+    let request = Some(RequestId { client_id: open_session(&cluster, "c".into()).await, sequence: 1, low_water: 1 });
+    let register = || async {
+        let call = cluster.client.read(TIMEOUT, |connection| async move {
+            let (kind, name, process_id) = (ComponentKind::Mgmt.into(), "console".into(), vec![1; 16]);
+            let message =
+                RegisterRequest { request, kind, name, process_id, follows_layers: true, ..Default::default() };
+            DiscoveryClient::new(connection).register(message).await
+        });
+        call.await.unwrap().revision
+    };
+    let first = register().await;
+    cluster.take_member(3).stop().await;
+    assert_eq!(register().await, first);
     cluster.stop().await;
 }
