@@ -3,18 +3,25 @@
 //! All paths are probed in rounds. A path is faulty only while another one does better, so a dead host, a stopped
 //! process or a pause of this process blames no path. A path that has recovered is avoided for a while, and for longer
 //! each time.
+//!
+//! While all is well, the peers of a process take turns, so that the cost does not grow with their number.
 
 use std::time::Duration;
 
 use crate::{Outcome, State, meter::Meter};
 
-/// The time between two calls of [`Paths::tick`]. A path that misses three rounds is left after at most 0.4 s, before
-/// an election (0.8 s) or an eviction (1 s).
+/// The time between two calls of [`Paths::tick`]. A path is left after it has missed three rounds, before an election
+/// (0.8 s) or an eviction (1 s).
 pub const ROUND: Duration = Duration::from_millis(100);
 /// The rounds that decide, as bits; the lowest is the newest.
 const RECENT: u8 = 0b111;
-/// The time between probes with a full-sized packet, in rounds.
+/// Every so many rounds have a probe with a full-sized packet, and so has the first round after this time.
 const LARGE_ROUNDS: u64 = 5;
+const LARGE_INTERVAL: Duration = Duration::from_secs(2);
+/// With more peers, several have their turn together.
+const MAX_TURNS: usize = 50;
+/// Bounds the rounds of a process that probes all its peers at once.
+const ROUND_GAP: Duration = Duration::from_millis(5);
 /// How long a path is avoided after its first fault, and at most.
 const MIN_HOLD: Duration = Duration::from_secs(5);
 const MAX_HOLD: Duration = Duration::from_secs(300);
@@ -28,7 +35,9 @@ const MAX_GAP: Duration = Duration::from_secs(5);
 pub struct Paths {
     paths: Vec<Path>,
     round: u64,
+    last_tick: Option<Duration>,
     last_round: Option<Duration>,
+    last_large: Duration,
 }
 
 /// A probe to send now.
@@ -76,31 +85,53 @@ impl Paths {
     /// Creates paths that all work. Each item says whether that path is preferred.
     pub fn new(preferred: impl IntoIterator<Item = bool>) -> Self {
         let paths = preferred.into_iter().map(|is_preferred| Path { is_preferred, ..Path::default() }).collect();
-        Self { paths, round: 0, last_round: None }
+        Self { paths, round: 0, last_tick: None, last_round: None, last_large: Duration::ZERO }
     }
 
-    /// Judges the rounds so far, and returns the probes of the next one if that is due. Rounds are `interval` apart
-    /// unless a verdict is pending. `is_used` says whether a path carries a connection.
-    pub fn tick(&mut self, now: Duration, interval: Duration, is_used: impl Fn(usize) -> bool) -> Vec<PathProbe> {
-        if self.last_round.is_some_and(|last| now > last + interval + MAX_GAP) {
+    /// Returns for each peer of a process whether a round is due, at most every `shortest`. A switch or a card affects
+    /// many peers, so all are probed while one of them awaits a verdict. A peer comes with the time at which data that
+    /// may be missed stopped arriving from it.
+    pub fn turns(now: Duration, peers: &[(&Self, Option<Duration>)], shortest: Duration) -> Vec<bool> {
+        let is_alarmed = peers.iter().any(|(peer, _)| peer.is_unsettled(now));
+        let interval = shortest.max(ROUND_GAP * peers.len() as u32);
+        let mut longest_ago = Vec::from_iter(0..peers.len());
+        longest_ago.sort_by_key(|index| peers[*index].0.last_round);
+        longest_ago.truncate(peers.len().div_ceil(MAX_TURNS));
+        let is_due = |(index, (peer, silent_since)): (usize, &(&Self, Option<Duration>))| {
+            let is_wanted = is_alarmed || *silent_since > peer.last_round || peer.has_partial_fault();
+            // The caller's timer is not exact.
+            let has_rested = peer.last_round.is_none_or(|last| now + ROUND / 2 >= last + interval);
+            has_rested && (is_wanted || longest_ago.contains(&index))
+        };
+        peers.iter().enumerate().map(is_due).collect()
+    }
+
+    /// Judges the rounds so far, and returns the probes of the next one if that is due or a verdict is pending.
+    /// `is_used` says whether a path carries a connection.
+    pub fn tick(&mut self, now: Duration, is_due: bool, is_used: impl Fn(usize) -> bool) -> Vec<PathProbe> {
+        if self.last_tick.is_some_and(|last| now > last + MAX_GAP) {
             *self = Self {
                 round: self.round + u64::from(u8::BITS),
                 ..Self::new(self.paths.iter().map(|path| path.is_preferred))
             };
         }
+        self.last_tick = Some(now);
         self.judge(now);
-        // The caller's timer is not exact.
-        if self.last_round.is_some_and(|last| now + ROUND / 2 < last + interval) && !self.is_unsettled(now) {
+        if !is_due && !self.is_unsettled(now) {
             return Vec::new();
         }
         (self.round, self.last_round) = (self.round + 1, Some(now));
+        let has_large = self.round.is_multiple_of(LARGE_ROUNDS) || now >= self.last_large + LARGE_INTERVAL;
+        if has_large {
+            self.last_large = now;
+        }
         let is_sound = |path: &Path| {
             path.is_preferred && !path.missed_last() && !path.is_avoided(now) && path.meter.state() == State::Good
         };
         let (needs_fallback, mut probes) = (!self.paths.iter().any(is_sound), Vec::new());
         for (index, path) in self.paths.iter_mut().enumerate() {
             let is_asked = path.is_preferred || needs_fallback || is_used(index);
-            let is_large_due = self.round.is_multiple_of(LARGE_ROUNDS) || path.meter.lacks_large();
+            let is_large_due = has_large || path.meter.lacks_large();
             let probe = PathProbe { path: index, is_large: false, round: self.round, sent_at: now };
             probes.extend(is_asked.then_some(probe));
             // A large probe is a second one, because its result may take half a second.
@@ -183,6 +214,11 @@ impl Paths {
         })
     }
 
+    /// Such a verdict lasts only as long as many probes confirm it.
+    fn has_partial_fault(&self) -> bool {
+        self.paths.iter().filter_map(|path| path.fault).any(|it| matches!(it.state, State::Lossy | State::DropsLarge))
+    }
+
     fn others(&self, index: usize) -> impl Iterator<Item = &Path> {
         self.paths.iter().enumerate().filter(move |(other, _)| *other != index).map(|(_, path)| path)
     }
@@ -251,7 +287,8 @@ mod tests {
                 for (at, probe, outcome) in self.pending.extract_if(.., |(at, ..)| *at <= now) {
                     self.paths.record(at, probe, outcome);
                 }
-                for probe in self.paths.tick(now, self.interval, |_| false) {
+                let is_due = Paths::turns(now, &[(&self.paths, None)], self.interval)[0];
+                for probe in self.paths.tick(now, is_due, |_| false) {
                     self.sent[probe.path] += 1;
                     let (after, outcome) = match (states[probe.path](probe.round), probe.is_large) {
                         (State::Down | State::Lossy, _) => (PROBE_TIMEOUT, Outcome::Lost),
@@ -298,6 +335,41 @@ mod tests {
                 assert_eq!(network.avoided(), []);
             }
         }
+    }
+
+    #[test]
+    fn peers_take_turns_until_one_misses_a_probe() {
+        for count in [1, 7, 20] {
+            let (mut peers, mut now) = (Vec::from_iter((0..count).map(|_| Paths::new([true, true]))), Duration::ZERO);
+            let mut tick = |peers: &mut [Paths], dead: Option<usize>| {
+                now += ROUND;
+                let due = Paths::turns(now, &Vec::from_iter(peers.iter().map(|paths| (paths, None))), ROUND);
+                for (paths, is_due) in peers.iter_mut().zip(&due) {
+                    for probe in paths.tick(now, *is_due, |_| false).into_iter().filter(|it| Some(it.path) != dead) {
+                        paths.record(now, probe, Outcome::Answered(RTT));
+                    }
+                }
+                let moved = peers.iter().filter(|paths| paths.placement(now, 0, None) == Placement::Faulty).count();
+                (due.iter().filter(|is_due| **is_due).count(), moved)
+            };
+            assert!((0..3 * count).all(|_| tick(&mut peers, None) == (1, 0)));
+            assert!(peers.iter().all(|paths| paths.round == 3));
+            assert_eq!((0..5).map(|_| tick(&mut peers, Some(0))).last().unwrap().1, count);
+            assert_eq!(tick(&mut peers, Some(0)), (1, count));
+        }
+    }
+
+    #[test]
+    fn a_peer_is_probed_out_of_turn_when_it_falls_silent_and_while_a_path_is_lossy() {
+        let (mut network, unprobed) = (Network::new(&[true, true], ROUND), Paths::new([true, true]));
+        let is_due = |it: &Network, silent| Paths::turns(it.now, &[(&it.paths, silent), (&unprobed, None)], ROUND)[0];
+        assert!(!is_due(&network, None) && !is_due(&network, Some(network.now - 2 * ROUND)));
+        assert!(is_due(&network, Some(network.now - ROUND / 2)));
+        network.until(
+            Placement::Faulty,
+            &[|round| if round.is_multiple_of(4) { State::Lossy } else { State::Good }, GOOD],
+        );
+        assert!(is_due(&network, None));
     }
 
     #[test]

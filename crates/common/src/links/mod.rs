@@ -6,7 +6,7 @@ mod probe;
 mod prober;
 mod targets;
 
-pub(crate) use probe::{LARGE_HEADER, Path};
+pub(crate) use probe::{LARGE_HEADER, Path, Silence};
 pub(crate) use prober::TABLE;
 pub use prober::{Prober, Target};
 pub use targets::follow_map;

@@ -6,7 +6,7 @@
 use std::{
     io,
     net::SocketAddr,
-    os::fd::AsRawFd as _,
+    os::fd::{AsRawFd as _, RawFd},
     sync::{Mutex, PoisonError},
     time::Duration,
 };
@@ -109,7 +109,7 @@ async fn probe(address: SocketAddr, is_large: bool) -> io::Result<Outcome> {
         None if socket.peer_addr().is_err() => return Ok(Outcome::Lost),
         None => {}
     }
-    let info = tcp_info(socket)?;
+    let info = tcp_info(socket.as_raw_fd())?;
     let rtt = Duration::from_micros(info.tcpi_rtt.into());
     let mut packet = if is_large { LARGE_HEADER.to_vec() } else { return Ok(Outcome::Answered(rtt)) };
     packet.resize((info.tcpi_snd_mss as usize).min(MAX_LARGE_BYTES), 0);
@@ -118,11 +118,29 @@ async fn probe(address: SocketAddr, is_large: bool) -> io::Result<Outcome> {
     }
     for pause in [5, 45, 200, 250].map(Duration::from_millis) {
         tokio::time::sleep(pause).await;
-        if tcp_info(socket)?.tcpi_unacked == 0 {
+        if tcp_info(socket.as_raw_fd())?.tcpi_unacked == 0 {
             return Ok(Outcome::LargeAnswered(rtt));
         }
     }
     Ok(Outcome::LargeLost(rtt))
+}
+
+/// What the kernel knows about a connection's peer, without a probe.
+pub(crate) struct Silence {
+    /// The time since the last acknowledgement, or zero if no data awaits one.
+    pub(crate) unacknowledged: Duration,
+    /// The time since data last arrived.
+    pub(crate) without_data: Duration,
+}
+
+impl Silence {
+    pub(crate) fn of(connection: RawFd) -> Option<Self> {
+        let info = tcp_info(connection).ok()?;
+        let unacknowledged_ms = if info.tcpi_unacked > 0 { info.tcpi_last_ack_recv } else { 0 };
+        let [unacknowledged, without_data] =
+            [unacknowledged_ms, info.tcpi_last_data_recv].map(|ms| Duration::from_millis(ms.into()));
+        Some(Self { unacknowledged, without_data })
+    }
 }
 
 fn failed(error: io::Error) -> io::Result<Outcome> {
@@ -135,11 +153,11 @@ fn failed(error: io::Error) -> io::Result<Outcome> {
 }
 
 #[allow(unsafe_code, reason = "no dependency wraps TCP_INFO")]
-fn tcp_info(socket: &Socket) -> io::Result<libc::tcp_info> {
+fn tcp_info(fd: RawFd) -> io::Result<libc::tcp_info> {
     // SAFETY: `tcp_info` consists of integers, for which zero is valid.
     let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };
-    let (fd, mut length) = (socket.as_raw_fd(), size_of_val(&info) as libc::socklen_t);
-    // SAFETY: the descriptor is open, and the kernel writes at most `length` bytes to `info`.
+    let mut length = size_of_val(&info) as libc::socklen_t;
+    // SAFETY: the kernel checks the descriptor, and writes at most `length` bytes to `info`.
     match unsafe { libc::getsockopt(fd, libc::IPPROTO_TCP, libc::TCP_INFO, (&raw mut info).cast(), &raw mut length) } {
         0 => Ok(info),
         _ => Err(io::Error::last_os_error()),

@@ -13,6 +13,7 @@ mod tests;
 use std::{
     collections::BTreeMap,
     io,
+    os::fd::{AsRawFd as _, RawFd},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
@@ -68,6 +69,8 @@ struct Connection {
     via: Endpoint,
     lane: Option<usize>,
     opened: Duration,
+    /// Open for as long as this entry exists.
+    descriptor: RawFd,
     signal: Arc<Signal>,
 }
 
@@ -137,7 +140,8 @@ impl Networks {
         let attempt = |via: Endpoint| async move { via.connect().await.map(|stream| (stream, via)) };
         let (stream, via) = first_to_connect(order.into_iter().map(attempt).collect(), NEXT_PATH_DELAY).await?;
         let signal = Arc::<Signal>::default();
-        let connection = Connection { via, lane, opened: now, signal: Arc::clone(&signal) };
+        let connection =
+            Connection { via, lane, opened: now, descriptor: stream.as_raw_fd(), signal: Arc::clone(&signal) };
         self.state().connections.entry(peer.clone()).or_default().insert(number, connection);
         Ok(Socket::dialed(stream, Ticket { networks: self.clone(), peer: peer.clone(), number, signal }))
     }

@@ -3,16 +3,21 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures::{StreamExt as _, stream::FuturesUnordered};
-use pflex_links::{Outcome, PathProbe, Placement, ROUND};
+use pflex_links::{Outcome, PathProbe, Paths, Placement, ROUND};
 use pflex_proto::pb::{LinkState, PathReport};
 
-use super::{Networks, State};
-use crate::{links::Path, net::Endpoint};
+use super::{Dialer, Networks, State};
+use crate::{
+    links::{Path, Silence},
+    net::Endpoint,
+};
 
 /// A probe of a dead path holds a file descriptor for half a second, and a process may have only 1,024.
 const MAX_IN_FLIGHT: usize = 256;
-/// The routine rounds of a process are this far apart, so each of 20 peers has one every [`ROUND`].
-const ROUND_GAP: Duration = Duration::from_millis(5);
+/// A peer is probed out of turn after a silence of this length, which exceeds a delayed ACK.
+const STALLED_AFTER: Duration = Duration::from_millis(50);
+/// How many connections to one peer are checked for that.
+const MAX_CHECKED: usize = 16;
 /// The routine rounds of all clients reach each server at most this often.
 const CLIENT_ROUND_GAP: Duration = Duration::from_millis(1);
 /// A process with one network rarely has another path to a peer.
@@ -48,21 +53,31 @@ impl Networks {
 
     fn tick(&self, room: usize) -> Vec<Due> {
         let (now, mut state) = (self.now(), self.state());
-        let State { routes, connections, own, clients, .. } = &mut *state;
+        let State { routes, connections, own, clients, dialer, .. } = &mut *state;
         let mut active = Vec::from_iter(routes.iter_mut().filter(|(peer, route)| {
             connections.contains_key(*peer) || route.last_dialed.is_some_and(|at| now < at + PROBED_FOR)
         }));
         let shortest = if own.are_several() { ROUND } else { SINGLE_INTERVAL };
-        let interval = shortest.max(ROUND_GAP * active.len() as u32).max(CLIENT_ROUND_GAP * *clients);
         // Without room for all, a different peer is first each time.
         let first = rand::random_range(0..active.len().max(1));
         active.rotate_left(first);
+        let (mut peers, mut stalled) = (Vec::new(), Vec::new());
+        for (peer, route) in &active {
+            let open = connections.get(*peer).into_iter().flat_map(BTreeMap::values).take(MAX_CHECKED);
+            let silences = Vec::from_iter(open.filter_map(|it| Silence::of(it.descriptor)));
+            stalled.push(silences.iter().any(|it| it.unacknowledged >= STALLED_AFTER));
+            // A client that waits for replies sends nothing. Servers and MDMs always do.
+            let quiet = silences.iter().map(|it| it.without_data).filter(|time| *time >= STALLED_AFTER).min();
+            peers.push((&route.paths, quiet.filter(|_| *dialer == Dialer::Client).and_then(|it| now.checked_sub(it))));
+        }
+        let turns = Paths::turns(now, &peers, shortest.max(CLIENT_ROUND_GAP * *clients));
         let (mut due, mut avoided) = (Vec::new(), BTreeMap::new());
-        for (peer, route) in active {
+        for (((peer, route), has_turn), is_stalled) in active.into_iter().zip(turns).zip(stalled) {
             let open = connections.get(peer).into_iter().flat_map(BTreeMap::values);
             let open = Vec::from_iter(open.filter_map(|it| Some((route.index_of(&it.via)?, it))));
             if due.len() < room {
-                let probes = route.paths.tick(now, interval, |path| open.iter().any(|(used, _)| *used == path));
+                let is_due = has_turn || is_stalled;
+                let probes = route.paths.tick(now, is_due, |path| open.iter().any(|(used, _)| *used == path));
                 due.extend(probes.into_iter().map(|it| (peer.clone(), Arc::clone(&route.ways[it.path].0), it)));
             }
             for (path, connection) in open {

@@ -25,8 +25,9 @@ use crate::net::Endpoint;
 /// reconnects. The error is not that of a closed connection, which would be evidence of the peer's death (S8).
 #[derive(Debug)]
 pub struct Socket {
-    stream: TcpStream,
+    /// Dropped first, because its entry has the stream's descriptor.
     ticket: Option<Box<Ticket>>,
+    stream: TcpStream,
 }
 
 /// A connection's entry in [`Networks`]; removed on drop.
