@@ -28,6 +28,7 @@ use super::{
 };
 use crate::{
     io_authorization::ConnectionId,
+    planted_bugs,
     replication::limits,
     worker::{
         context::commands::Command,
@@ -102,6 +103,11 @@ impl Worker {
         has_input |= self.receive(Inbox::Leases);
         self.poll_rare(context, turns)?;
         has_input |= self.poll_disk(context, turns);
+        while planted_bugs::has_no_flow_control() && self.connections.is_readable(Inbox::Clients) {
+            let Some(incoming) = self.connections.receive(Inbox::Clients) else { break };
+            self.on_incoming(incoming);
+            has_input = true;
+        }
         has_input |= self.release(Inbox::Peers) | self.receive(Inbox::Peers);
         if !self.has_frames(Inbox::Peers) {
             has_input |= self.release(Inbox::Clients) | self.receive(Inbox::Clients);
