@@ -40,8 +40,8 @@ pub(super) async fn run(env: &CommandEnv, session: &Session, name: &str, args: C
         tokens.retain(|token| token.kind() == ComponentKind::Mgmt && !token.used_by.is_empty());
     }
     // The last console that runs is left running, or nothing would send alerts.
-    let components = fetch_status(session, Freshness::Linearizable).await?.components;
-    let mut running = components.iter().filter(|it| it.kind() == ComponentKind::Mgmt && it.status == "ACTIVE");
+    let status = fetch_status(session, Freshness::Linearizable).await?;
+    let mut running = status.components.iter().filter(|it| it.kind() == ComponentKind::Mgmt && it.status == "ACTIVE");
     if running.all(|console| daemons_of(&row, ComponentKind::Mgmt).any(|own| own.name == console.name)) {
         tokens.retain(|token| !daemons_of(&row, ComponentKind::Mgmt).any(|own| own.active && own.name == token.name));
     }
@@ -64,6 +64,11 @@ pub(super) async fn run(env: &CommandEnv, session: &Session, name: &str, args: C
     }
     for daemon in daemons.iter().filter(|daemon| daemon.kind() != ComponentKind::Sds && !is_running_console(daemon)) {
         dry_run(session, async |session| step(session, daemon).await).await?;
+    }
+    let is_own = |id| daemons_of(&row, ComponentKind::Mdm).any(|own| own.id == id);
+    let candidates = || status.members.iter().filter(|member| member.spare || member.role != "learner");
+    if candidates().count() >= 3 && candidates().filter(|member| !is_own(member.id)).count() < 3 {
+        eprintln!("warning: fewer than three MDMs will remain, so one failure would end the quorum");
     }
     let names: Vec<_> = daemons.iter().map(|daemon| format!("{} {}", daemon.kind_word(), daemon.name)).collect();
     if !confirm_local(args, &format!("drain node {}, and permanently remove {}", row.name, names.join(", ")), name)? {

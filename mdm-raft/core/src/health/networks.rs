@@ -7,6 +7,9 @@ use pflex_base::host_addresses::{AddressUse, HostAddresses};
 use super::{Code, Finding, Object};
 use crate::state::State;
 
+/// A copied configuration would otherwise give one warning for each daemon.
+const MAX_SHARED_ADDRESSES: usize = 8;
+
 pub(super) fn findings(state: &State) -> Vec<Finding> {
     if state.hosts().with_networks().next().is_none() {
         return Vec::new();
@@ -30,6 +33,7 @@ fn compare(daemons: &[(Object, HostAddresses)]) -> Vec<Finding> {
             found.extend((host != first).then(|| Finding::warning(Code::NetworksDiffer, daemon, cause())));
         }
     }
+    found.truncate(MAX_SHARED_ADDRESSES);
     let Some((usual, _)) = counts.into_iter().max_by_key(|(_, count)| *count) else { return found };
     let mut others = daemons.iter().filter(|(_, own)| uses(own) != usual).map(|(daemon, _)| daemon.clone());
     let Some(daemon) = others.next() else { return found };
@@ -63,5 +67,8 @@ mod tests {
                 .starts_with("sds 1: it does not have the usual 2 networks, like 1")
         );
         assert_eq!(causes(&["a x", "b x"]), "sds 1: its address x is also that of sds 0, on another host");
+        let copies = Vec::from_iter((0..20).map(|host| format!("h{host} x")));
+        let named = causes(&Vec::from_iter(copies.iter().map(String::as_str)));
+        assert_eq!(named.matches("is also").count(), MAX_SHARED_ADDRESSES);
     }
 }

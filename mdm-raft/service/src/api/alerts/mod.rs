@@ -7,7 +7,7 @@ use std::{sync::PoisonError, time::Instant};
 use pflex_mdm_core::{
     command::{Body, NODES_VERSION},
     health::{Code, Finding, Noun},
-    state::{State, model::Kind},
+    state::{State, limits::MAX_TEXT_BYTES, model::Kind},
 };
 use pflex_proto::{
     pb::{self, ComponentKind, alerts_server::Alerts},
@@ -23,7 +23,9 @@ impl Alerts for Api {
     async fn exchange(&self, request: Request<pb::AlertExchangeRequest>) -> Reply<pb::AlertExchangeReply> {
         let pb::AlertExchangeRequest { console, claims, changes, stale } = request.into_inner();
         self.check_registration_identity(ComponentKind::Mgmt, &console)?;
-        let changes = changes.unwrap_or_default();
+        let mut changes = changes.unwrap_or_default();
+        // Such a mark would have all the console's changes refused, at every exchange.
+        changes.put.retain(|mark| mark.object.len() <= MAX_TEXT_BYTES);
         let (_, (mut shared, is_due)) =
             self.read(stale, |state| (state.alerts().shared().cloned(), is_sharing_due(state))).await?;
         let mut recorded = !stale && (is_due || !changes.set.is_empty());

@@ -140,6 +140,7 @@ rows! {
         "name", "Name": TEXT = node.name,
         "state", "State": TEXT = Text::State(node.state, tone),
         "address", "Address": TEXT = node.address,
+        "networks", "Networks": TEXT = Text::Names(node.networks),
         "fault_set", "Fault set": TEXT = node.fault_set,
         "witness", "Witness": TEXT = if node.witness { "yes" } else { "no" },
         "daemons", "Daemons": TEXT = Text::Names(node.daemons.iter().map(NodeDaemon::label).collect()),

@@ -20,7 +20,7 @@ use crate::{
             rebuild::jobs::complete_all_resyncs,
             testing::{
                 leader_actions::{rejection_text, run_planner},
-                world::{GIB, POOL, World, create_volume, delete, host, lost},
+                world::{GIB, POOL, World, create_volume, delete, host, lost, register_sds},
             },
         },
     },
@@ -238,4 +238,16 @@ fn a_join_takes_over_the_name_of_a_server_only_while_that_is_down() {
     assert_eq!(world.refused(Body::Join(plain)), ErrorCode::AlreadyExists);
     world.ok(taking_over);
     assert_eq!((world.state.all_sds().count(), world.state.devices_of(SdsId(2)).count()), (2, 1));
+}
+
+#[test]
+fn a_servers_networks_are_bounded_and_survive_a_restart() {
+    let (mut world, all) = (World::with_sds(1), Vec::from_iter((0..5).map(|network| format!("10.{network}.0.1"))));
+    let register = |networks: &[String]| {
+        let Body::RegisterComponent(plain) = register_sds(1, 2, 2) else { unreachable!() };
+        Body::RegisterComponent(proto::RegisterComponent { networks: networks.to_vec(), ..plain })
+    };
+    assert_refused(&mut world, register(&all), "addresses of one host");
+    world.ok(register(&all[..4]));
+    assert_eq!(world.reloaded().hosts().with_networks().next().unwrap().1.networks, all[..4]);
 }
