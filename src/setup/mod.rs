@@ -12,6 +12,7 @@ mod invite;
 mod place;
 mod preflight;
 mod quorum_size;
+mod restore;
 mod service_account;
 mod systemd_start_and_helpers;
 mod whole_host;

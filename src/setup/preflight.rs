@@ -4,6 +4,8 @@ use std::{
     io,
     net::TcpListener,
     path::{Path, PathBuf},
+    sync::mpsc,
+    thread,
     time::Duration,
 };
 
@@ -35,6 +37,7 @@ use crate::{
 const FORBIDDEN_DEVICE_DIRS: [&str; 6] = ["/home", "/root", "/tmp", "/var/tmp", "/run", "/dev/shm"];
 /// The default skew at which the cluster's health becomes degraded.
 const MAX_CLOCK_SKEW_MS: u64 = 2_000;
+const ACCEPT_INTERVAL: Duration = Duration::from_millis(10);
 /// The leader needs up to 2 s of an attempt to find that a port is blocked.
 const CHECK_TIMEOUTS: CallTimeouts =
     CallTimeouts { deadline: Duration::from_secs(15), attempt: Duration::from_secs(5) };
@@ -68,9 +71,8 @@ pub(super) fn check_cluster(disks: &[PathBuf], own: Option<ClusterId>) -> Result
         if let Some(device) = survey::device_on(path).filter(|device| Some(device.cluster) != own) {
             let why = format!("{} holds data of another cluster, {}", path.display(), device.cluster);
             return Err(Failure::new(Exit::Conflict, why).remedy(
-                "if that cluster runs, join it; if all its MDMs are lost, its disks can restore it: see \"From the \
-                 data disks alone\" in guides/mdm-backup-and-restore.md; if its data is no longer needed, run `pflex \
-                 setup wipe-disk`",
+                "if that cluster runs, join it; if all its hosts were reinstalled, restore it with `pflex setup init \
+                 --restore`; if its data is no longer needed, run `pflex setup wipe-disk`",
             ));
         }
     }
@@ -159,7 +161,7 @@ pub(super) fn ask_leader(
     target: &JoinTarget,
     (role, host, name): (Role, &str, &str),
 ) -> Result<CheckJoinReply, Failure> {
-    let _listening = bind_ports(role, host)?;
+    let listeners = bind_ports(role, host)?;
     // The key of an interrupted join may already have a token of the invitation.
     let certificates = Certificates::in_data_dir(&installation.data_dir(role));
     let key = certificates.dir().join(SERVER_KEY).exists().then(|| certificates.load_or_create_key()).transpose()?;
@@ -171,7 +173,8 @@ pub(super) fn ask_leader(
         addresses: endpoints(role, host).map(|endpoint| endpoint.to_string()).collect(),
     };
     let asked_ms = wall_ms();
-    let reply = target.call("join the cluster", CHECK_TIMEOUTS, rpc::Joining::check_join, &request)?;
+    let call = || target.call("join the cluster", CHECK_TIMEOUTS, rpc::Joining::check_join, &request);
+    let reply = while_accepting(listeners, call)?;
     check_clock(asked_ms, reply.wall_ms, wall_ms())?;
     if !reply.unreachable.is_empty() {
         let why = format!("the MDM leader cannot connect to {}", reply.unreachable.join(", "));
@@ -179,6 +182,22 @@ pub(super) fn ask_leader(
             .remedy("open these ports in the firewall, or give an --address that other hosts can reach"));
     }
     Ok(reply)
+}
+
+/// Closes each connection at once. After a reinstallation, the cluster's calls to the former daemons would otherwise fill
+/// the queues, and this command would wait for an answer from its own port.
+fn while_accepting<T>(listeners: Vec<TcpListener>, work: impl FnOnce() -> T) -> T {
+    let (done, is_done) = mpsc::channel::<()>();
+    thread::scope(|scope| {
+        scope.spawn(move || {
+            let usable = Vec::from_iter(listeners.iter().filter(|it| it.set_nonblocking(true).is_ok()));
+            while is_done.recv_timeout(ACCEPT_INTERVAL) == Err(mpsc::RecvTimeoutError::Timeout) {
+                usable.iter().for_each(|listener| listener.incoming().map_while(Result::ok).for_each(drop));
+            }
+        });
+        let _done = done;
+        work()
+    })
 }
 
 /// The leader read its clock between the question and the answer, so a slow call is never taken for a skew.
@@ -196,6 +215,13 @@ fn check_clock(asked_ms: u64, leader_ms: u64, answered_ms: u64) -> Result<(), Fa
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_caller_of_a_port_under_test_is_not_left_waiting() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let mut caller = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        assert_eq!(while_accepting(vec![listener], || io::Read::read(&mut caller, &mut [0]).unwrap()), 0);
+    }
 
     #[test]
     fn a_wrong_clock_is_refused_but_a_slow_answer_is_not() {

@@ -23,7 +23,9 @@ use pflex_proto::{
 };
 use toml::{Table, Value};
 
-use super::{DirArg, STARTUP_TIMEOUT, addresses, installation::Installation, place::Place, preflight, quorum_size};
+use super::{
+    DirArg, STARTUP_TIMEOUT, addresses, installation::Installation, place::Place, preflight, quorum_size, restore,
+};
 use crate::{
     daemon::{
         JoinTarget, Role, device_entry,
@@ -58,6 +60,9 @@ pub(crate) struct InitArgs {
     /// The hosts that fail together with this one, such as its rack [default: none].
     #[arg(long, value_name = "NAME")]
     fault_set: Option<String>,
+    /// After all hosts were reinstalled: restore the cluster whose data the devices hold.
+    #[arg(long, requires = "device", conflicts_with = "fault_set")]
+    restore: bool,
 }
 
 #[derive(clap::Args, Debug)]
@@ -113,7 +118,7 @@ struct Host {
 }
 
 pub(super) fn init(args: InitArgs, options: &Options, trace: Trace) -> Result<(), Failure> {
-    let InitArgs { address, host, console, fault_set } = args;
+    let InitArgs { address, host, console, fault_set, restore } = args;
     let place = Place { fault_set, is_invited: false, is_witness: false };
     let host = Host::open(host, &address, options, trace)?;
     let address = address.into_iter().next().map(|first| first.host).unwrap_or_default();
@@ -134,7 +139,8 @@ pub(super) fn init(args: InitArgs, options: &Options, trace: Trace) -> Result<()
     check_address(&address)?;
     let missing = host.missing(if is_whole { &Role::ALL } else { &[Role::Mdm] });
     let (devices, console) = (host.new_devices()?, console.unwrap_or_else(default_console));
-    preflight::check_cluster(&devices, host.installation.cluster())?;
+    let origin = (restore && missing.contains(&Role::Mdm)).then(|| restore::Origin::find(&devices)).transpose()?;
+    preflight::check_cluster(&devices, host.installation.cluster().or(origin.as_ref().map(|it| it.cluster)))?;
     for role in &missing {
         preflight::bind_ports(*role, &address)?;
     }
@@ -142,7 +148,9 @@ pub(super) fn init(args: InitArgs, options: &Options, trace: Trace) -> Result<()
         preflight::bind(Role::Mgmt, &console)?;
     }
 
-    if missing.contains(&Role::Mdm) {
+    if let Some(origin) = origin {
+        origin.restore(&host.installation, &address)?;
+    } else if missing.contains(&Role::Mdm) {
         let words = ["cluster", "init", "--for-service", "--address", &address].map(ToOwned::to_owned);
         host.installation.enrol(Role::Mdm, &words, None)?;
     }
@@ -155,17 +163,24 @@ pub(super) fn init(args: InitArgs, options: &Options, trace: Trace) -> Result<()
         host.say_how_it_runs();
         return Ok(());
     }
-    let name = host.name()?;
+    if restore && missing.iter().any(|role| *role != Role::Mgmt) {
+        host.with_cluster(&address, restore::check_recovering)?;
+    }
+    let name = host.former_name()?.filter(|_| restore).map_or_else(|| host.name(), Ok)?;
     for role in missing.into_iter().filter(|role| *role != Role::Mdm) {
         let mut words = host.words(role, &address, &name, &devices);
         words.extend((role == Role::Mgmt).then(|| format!("--console={console}")));
-        host.enrol_through_own_mdm(role, &address, String::new(), &words)?;
+        let replaced = if restore && role != Role::Mgmt { name.clone() } else { String::new() };
+        host.enrol_through_own_mdm(role, &address, replaced, &words)?;
     }
-    host.with_cluster(&address, create_pool)?;
+    if !restore {
+        host.with_cluster(&address, create_pool)?;
+    }
     host.finish(&address, &devices, &place, None)?;
     let console = console_address(&host.installation.settings(Role::Mgmt)?);
     eprintln!("the console is at https://{}/", console.wildcard_to_loopback());
-    eprintln!("next: `pflex setup invite`");
+    let then = ", and after all hosts have joined `pflex cluster end-recovery` and `pflex user create`";
+    eprintln!("next: `pflex setup invite`{}", if restore { then } else { "" });
     Ok(())
 }
 
@@ -208,7 +223,7 @@ pub(super) fn join(args: JoinArgs, options: &Options, trace: Trace) -> Result<()
     }
     let (mut name, replies) = host.ask_leader(&target, &address, &missing)?;
     if replies.iter().any(|reply| reply.takes_over) {
-        eprintln!("{name} had this address and is down, so this host takes its place, with its volumes");
+        eprintln!("{name} is down, and this host takes its place, with its volumes");
     }
     // A server gets the invitation's fault set with its token.
     if host.args.device.is_empty() && !host.configured.contains(&Role::Sds) && missing.contains(&Role::Mdm) {
@@ -341,6 +356,11 @@ impl Host {
         Ok(self.chosen_name()?.unwrap_or_else(host_name))
     }
 
+    /// The name that the disks remember, unless another is chosen.
+    fn former_name(&self) -> Result<Option<String>, Failure> {
+        Ok(if self.chosen_name()?.is_none() { restore::former_server(&self.args.device) } else { None })
+    }
+
     /// Has the leader check each daemon. Returns the name that this host gets, and the leader's replies.
     fn ask_leader(
         &self,
@@ -350,14 +370,21 @@ impl Host {
     ) -> Result<(String, Vec<CheckJoinReply>), Failure> {
         let base = self.name()?;
         let attempts = if self.chosen_name()?.is_some() { 1 } else { MAX_NAMESAKES };
-        for number in 1..=attempts {
-            let name = if number == 1 { base.clone() } else { format!("{base}-{number}") };
+        let numbered = (1..=attempts).map(|number| if number == 1 { base.clone() } else { format!("{base}-{number}") });
+        let former = self.former_name()?.map(|name| (name, true));
+        for (name, must_take_over) in former.into_iter().chain(numbered.map(|name| (name, false))) {
             let ask = |role: &Role| preflight::ask_leader(&self.installation, target, (*role, address, &name));
             let replies = roles.iter().map(ask).collect::<Result<Vec<_>, _>>()?;
             if let Some(cluster) = replies.iter().find_map(|reply| ClusterId::from_slice(&reply.cluster_id).ok()) {
                 preflight::check_cluster(&self.known_and_new_devices()?.1, Some(cluster))?;
             }
-            if !replies.iter().any(|reply| reply.name_taken) {
+            // Hosts that share a host name would get one another's volumes.
+            if replies.iter().any(|reply| reply.holder_has_no_address) && !must_take_over && attempts > 1 {
+                return Err(Failure::new(Exit::Conflict, format!("the restored cluster awaits a host named {name}"))
+                    .remedy("give this host's former name, or a new one, with --name"));
+            }
+            let takes_over = replies.iter().any(|reply| reply.takes_over);
+            if !replies.iter().any(|reply| reply.name_taken) && (takes_over || !must_take_over) {
                 return Ok((name, replies));
             }
         }

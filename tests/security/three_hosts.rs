@@ -25,6 +25,11 @@ fn hosts_gain_a_network_outlive_a_switch_and_change_their_addresses() {
     run(include_str!("switches.sh"));
 }
 
+#[test]
+fn hosts_that_were_all_reinstalled_get_their_names_and_data_back() {
+    run(include_str!("reinstalled.sh"));
+}
+
 fn run(script: &str) {
     let probe = Command::new("unshare").args(NAMESPACES).args(["ip", "link", "add", "type", "bridge"]).output();
     let is_refused = !probe.is_ok_and(|output| output.status.success());
@@ -33,7 +38,7 @@ fn run(script: &str) {
     }
     let dir = tempfile::tempdir().unwrap();
     let output = Command::new("timeout")
-        .args(["--signal=KILL", "280", "unshare"])
+        .args(["--signal=KILL", "540", "unshare"])
         .args(NAMESPACES)
         .args(["bash", "-c", &[include_str!("host_namespaces.sh"), script].concat()])
         .current_dir(&dir)

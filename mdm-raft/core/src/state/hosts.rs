@@ -223,17 +223,21 @@ impl feature::Hosts {
         }
     }
 
-    /// Returns the host of the server or client with this name, and whether that is active.
-    pub fn holder_of(&self, role: ProcessRole, name: &str) -> Option<(&str, bool)> {
-        match role {
-            ProcessRole::Sds => self.sds_by_name(name).and_then(|sds| Some((host_of(sds)?, sds.alive))),
+    /// Returns the host of the server or client with this name, and whether that is active. A holder that a restore
+    /// has taken from a catalog has no host until it registers.
+    pub fn holder_of(&self, role: ProcessRole, name: &str) -> Option<(Option<&str>, bool)> {
+        let (registration, host, is_active) = match role {
+            ProcessRole::Sds => self.sds_by_name(name).map(|sds| (&sds.registration, host_of(sds), sds.alive))?,
             ProcessRole::Sdc => {
-                let sdc = self.sdc_by_name(name)?;
-                let host = remote_host(&sdc.registration.as_ref()?.addresses.control)?;
-                Some((host, self.is_active(Component { kind: Kind::Sdc, id: sdc.id.get() })))
+                let sdc = self.sdc_by_name(name).filter(|sdc| sdc.nvme_host.is_none())?;
+                let host = sdc.registration.as_ref().and_then(|it| remote_host(&it.addresses.control));
+                (&sdc.registration, host, self.is_active(Component { kind: Kind::Sdc, id: sdc.id.get() }))
             }
-            ProcessRole::Mdm | ProcessRole::Mgmt => None,
-        }
+            ProcessRole::Mdm | ProcessRole::Mgmt => return None,
+        };
+        let is_restored = self.recovery().catalog_recovery().is_some()
+            && registration.as_ref().is_none_or(|it| *it == Registration::default());
+        (host.is_some() || is_restored).then_some((host, is_active))
     }
 
     pub(in crate::state) fn mdm_hosts(&self) -> impl Iterator<Item = (MdmId, MdmHost)> {

@@ -90,11 +90,8 @@ pub(crate) async fn finish(
     restored: &Restored,
     is_ca_lost: bool,
 ) -> Result<(), Failure> {
-    // Check the MDM's certificate now: a backup has no CA key with which the MDM could renew an expired one.
-    let is_unusable =
-        |dir: &&Path| !dir.join(SERVER_CERTIFICATE).exists() || Certificates::at(dir.into()).is_out_of_date(wall_ms());
-    if let Some(dir) = file.tls.as_deref().filter(is_unusable) {
-        replace_certificates(file, dir, is_ca_lost).await?;
+    if let Some(advice) = certify(file, is_ca_lost).await? {
+        eprintln!("{advice}");
     }
     eprintln!("restored; next: start the MDM with `pflex mdm --config {}`, start every server,", config.display());
     eprintln!("run `pflex cluster end-recovery`, and add other MDMs with `pflex cluster add-node`");
@@ -106,8 +103,12 @@ pub(crate) async fn finish(
     env.print(&Document::One(row))
 }
 
-/// Issues new certificates to an MDM whose own were lost with its store or have expired.
-async fn replace_certificates(file: &MdmFile, dir: &Path, is_ca_lost: bool) -> Result<(), Failure> {
+/// Issues new certificates to an MDM whose own were lost with its store or have expired: a backup has no CA key with
+/// which the MDM could renew them. Returns what the operator must then do.
+pub(super) async fn certify(file: &MdmFile, is_ca_lost: bool) -> Result<Option<String>, Failure> {
+    let is_unusable =
+        |dir: &&Path| !dir.join(SERVER_CERTIFICATE).exists() || Certificates::at(dir.into()).is_out_of_date(wall_ms());
+    let Some(dir) = file.tls.as_deref().filter(is_unusable) else { return Ok(None) };
     let failed = |why: String| {
         Failure::new(Exit::Failed, format!("create certificates in {}: {why}", dir.display()))
             .remedy("empty the data directory and restore again")
@@ -119,7 +120,7 @@ async fn replace_certificates(file: &MdmFile, dir: &Path, is_ca_lost: bool) -> R
     })?;
     let given = daemon::recertify(&file.resolved, &key, is_ca_lost).await;
     match given.map_err(|error| failed(error.to_string()).cause(error))? {
-        None => eprintln!("put the certificate and key from your own CA into {}", dir.display()),
+        None => Ok(Some(format!("put the certificate and key from your own CA into {}", dir.display()))),
         Some(given) => {
             certificates.write(&given)?;
             let ca_file = dir.join(CA_CERTIFICATE);
@@ -127,10 +128,9 @@ async fn replace_certificates(file: &MdmFile, dir: &Path, is_ca_lost: bool) -> R
                 true => "let every other process join again, with `pflex cluster join-token create --name`".to_owned(),
                 false => format!("copy {} to every other process and restart that process", ca_file.display()),
             };
-            eprintln!("the cluster has a new CA: {next}");
+            Ok(Some(format!("the cluster has a new CA: {next}")))
         }
     }
-    Ok(())
 }
 
 /// Lets placement groups serve IO again, abandoning the metadata and data held only by the servers in `without`.

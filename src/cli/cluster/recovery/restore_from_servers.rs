@@ -11,7 +11,7 @@ use pflex_mdm::daemon;
 use pflex_proto::ids::ClusterId;
 use pflex_sds::daemon::read_device_catalog;
 
-use super::restore::{ensure_no_leader, failure, finish};
+use super::restore::{certify, ensure_no_leader, failure, finish};
 use crate::{
     cli::cluster::{
         CommandEnv,
@@ -49,6 +49,9 @@ pub(in crate::cli) struct FromServers {
     /// With --address: directory for that MDM's store and certificates.
     #[arg(long, value_name = "DIR", requires = "address")]
     data_dir: Option<PathBuf>,
+    /// Set by `pflex setup`, which takes the next steps itself.
+    #[arg(long, hide = true, requires = "address")]
+    for_service: bool,
 }
 
 impl FromServers {
@@ -111,7 +114,11 @@ impl FromServers {
                     .cause(error)
             })?;
         }
-        finish(env, &file, config, &restored, certificates.is_some_and(|pem| pem.is_empty())).await
+        let is_ca_lost = certificates.is_some_and(|pem| pem.is_empty());
+        if self.for_service {
+            return certify(&file, is_ca_lost).await.map(drop);
+        }
+        finish(env, &file, config, &restored, is_ca_lost).await
     }
 }
 

@@ -146,6 +146,7 @@ impl Api {
         let is_taken = self.read_local(|state| state.auth().is_name_taken(role, &request.name));
         let host = request.addresses.first().and_then(|address| remote_host(address));
         let takes_over = self.members().takes_over(&token, &request.name, host.as_slice()).await?;
+        let has_no_address = |state: &State| matches!(state.hosts().holder_of(role, &request.name), Some((None, _)));
         let of_server = |it: &&JoinToken| it.part == ProcessRole::Sds;
         let fault_set = self.read_local(|state| Some(sharing(state, token.hash).find(of_server)?.fault_set.clone()));
         let fault_set = fault_set.filter(|set| !set.is_empty()).or_else(|| self.members().fault_set_at(host?));
@@ -157,6 +158,7 @@ impl Api {
             admits_spare: self.members().admits_mdm_at(host, &fault_set),
             cluster_id: self.cluster().as_bytes().to_vec(),
             takes_over,
+            holder_has_no_address: takes_over && self.read_local(has_no_address),
             fault_set,
         })
     }
@@ -167,14 +169,14 @@ impl Api {
 }
 
 impl Members {
-    /// Whether an applicant at one of `hosts` is the reinstalled holder of `name`: it has that daemon's address, and an
-    /// invitation. Fails while that daemon is active, so that a quick reinstallation does not get another name.
+    /// Whether an applicant at one of `hosts` is the reinstalled holder of `name`: it has an invitation, and that daemon's
+    /// address if any is known. Fails while that daemon is active, so that a quick reinstallation does not get another name.
     pub(super) async fn takes_over(&self, token: &JoinToken, name: &str, hosts: &[&str]) -> Result<bool, Status> {
         let is_same = |one: &str, other: &str| one.trim_matches(['[', ']']) == other.trim_matches(['[', ']']);
         let is_active = self.read_local(|state| {
             let (host, is_active) = state.hosts().holder_of(token.part, name)?;
             let applies = token.used.is_none() && is_invitation(state, (token.id, token.hash));
-            (applies && hosts.iter().any(|own| is_same(own, host))).then_some(is_active)
+            (applies && host.is_none_or(|host| hosts.iter().any(|own| is_same(own, host)))).then_some(is_active)
         });
         match is_active {
             None => Ok(false),
