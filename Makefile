@@ -142,7 +142,7 @@ deny: ## check the licenses, sources and advisories of all dependencies
 .PHONY: test test-quick test-stalls test-lint test-fio test-ublk test-telemetry test-powerflex test-deploy acceptance errands
 .PHONY: test-attach test-kernel test-offsite test-disaster test-erasure test-kubernetes test-libvirt test-openapi
 .PHONY: test-unprivileged test-containers test-proxmox test-openstack test-migration test-mixed chaos chaos-variants partitions fuzz
-.PHONY: test-links test-release
+.PHONY: test-links test-racks test-release
 
 test: setup rocksdb ## run the linters and all tests
 	@scripts/test/test.sh $(ARGS)
@@ -193,6 +193,11 @@ test-erasure: $(BUILD_UNLESS_GIVEN) ## PostgreSQL on a 4+2 pool loses two server
 	@scripts/build/setup.sh postgres
 	@scripts/labs/test-erasure.py $(ARGS)
 
+# Also takes PFLEX=BINARY; ARGS=--help lists the options.
+test-racks: $(BUILD_UNLESS_GIVEN) ## nine hosts in three racks on two switches get an hour of faults, and every chore (root)
+	@scripts/build/setup.sh chaos
+	@scripts/labs/test-racks.py $(ARGS)
+
 # Also takes PFLEX=BINARY, PFLEX_CSI=BINARY, KUBERNETES=DIRECTORY and LAB=DIRECTORY; ARGS=--help lists the steps.
 test-kubernetes: $(BUILD_UNLESS_GIVEN) $(CSI_UNLESS_GIVEN) ## test the chart and the CSI driver on two Kubernetes nodes (root); SIDECARS=DIRECTORY
 	@scripts/build/setup.sh kubernetes
@@ -224,7 +229,7 @@ test-powerflex: setup build ## test PyPowerFlex, Ansible and Cinder against a re
 test-openapi: setup $(BUILD_UNLESS_GIVEN) ## test the OpenAPI document with a generated client and schemathesis
 	@scripts/test/test-openapi.sh $(ARGS)
 
-test-deploy: library ## test packages, the install guide, containers and upgrades (root); PREVIOUS=BINARY skips a build
+test-deploy: library ## test packages, the install guide, chores, containers and upgrades (root); PREVIOUS=BINARY skips a build
 	@scripts/build/setup.sh deploy
 	@PREVIOUS="$(PREVIOUS)" scripts/test/test-deploy.sh $(ARGS)
 

@@ -9,7 +9,7 @@ import sys
 import tempfile
 import textwrap
 import time
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from pathlib import Path
 from typing import TypeVar
 
@@ -114,7 +114,7 @@ def temporary_mount_root() -> Iterator[Path]:
             shutil.rmtree(mount_root)
 
 
-def run_steps(lab: Lab, steps: list[Callable[[], str]]) -> None:
+def run_steps(lab: Lab, steps: Iterable[Callable[[], str]]) -> None:
     for step in steps:
         started = time.monotonic()
         try:

@@ -87,6 +87,7 @@ LABS = (
     ),
     Lab("stalls", ("test-stalls",)),
     Lab("chaos-variants", ("chaos-variants",), DEVICES),
+    Lab("racks", ("test-racks",), (*HOSTS, LOOP)),
     Lab("errands", ("errands",), HOSTS),
     Lab("fuzz", ("fuzz",)),
 )

@@ -90,7 +90,8 @@ def helm(lab):
                               ("storageClass.default=true", "its own class")):
         assert complaint in run(f"helm template {CHART} --set '{values}' 2>&1", 1), values
     version = run(f"'{os.environ['PFLEX']}' --version").split()[1]
-    for values in ("mdm.replicas=3", "sdc.nbd.tlsSecret=nbd,antiAffinity=preferred,env.PFLEX_LOG=warn,mdm.state.storageClass=fast",
+    for values in ("mdm.replicas=3", "faultSetLabel=topology.kubernetes.io/zone",
+                   "sdc.nbd.tlsSecret=nbd,antiAffinity=preferred,env.PFLEX_LOG=warn,mdm.state.storageClass=fast",
                    f"{NODES},storageClass.keySecret=key,csi.secretNamespaces={{app}}", REUSED,
                    "external.mdm={a:8001},external.secret=user,external.adminSecret=admin",
                    f"sdc.nbd.insecure=true,sds.devices.count=2,listen=[::],{BY_HAND}"):

@@ -2,10 +2,10 @@
 import os, shutil, sys
 from pathlib import Path
 
-import attach, containers, guide, package, upgrade
+import attach, chores, containers, guide, package, upgrade
 from lab import Lab, run, say
 
-TESTS = {"package": package.test, "attach": attach.test, "guide": guide.test, "upgrade": upgrade.test, "compose": containers.compose, "helm": containers.helm}
+TESTS = {"package": package.test, "attach": attach.test, "guide": guide.test, "chores": chores.test, "upgrade": upgrade.test, "compose": containers.compose, "helm": containers.helm}
 
 base, scratch, cgroup = (Path(path).resolve() for path in sys.argv[1:4])
 names = sys.argv[4:]
