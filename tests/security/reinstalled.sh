@@ -37,6 +37,9 @@ for n in 3 1; do
 done
 await pflex 1 cluster end-recovery
 await io read -P 7 0 16M
+# The client must not repeat the ids of its former writes, which the servers would take for retries.
+io write -P 8 0 16M >output
+io read -P 8 0 16M >output
 await pflex 1 status --check
 await has_nodes "$before"
 echo passed

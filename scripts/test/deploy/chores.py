@@ -38,7 +38,7 @@ def test(lab):
         settle(hosts)
         node1.run("pflex node remove node4 --yes --timeout 5m")
         node4.run("pflex setup stop; pflex setup wipe-disk /dev/sdb --without-cluster --yes")
-        assert "/dev/sdb" in node4.run("pflex setup disks --unused -o name")
+        node4.run("cmp --bytes 1M /dev/sdb /dev/zero")
         settle(hosts := hosts[:3])
         load.goes_on()
 

@@ -65,6 +65,8 @@ impl Discovery for Api {
         let follows_layers = request.follows_layers && self.members().all_members_support_layers().await;
         let is_new_generation = (1..self.group().generation().get()).contains(&request.cluster_generation);
         let followed_former_mdms = is_new_generation && self.followed_former_mdms(request.followed_ms_ago);
+        let is_client = request.kind() == ComponentKind::Sdc;
+        let skipped = if is_client { skipped_registrations(self, &request).await? } else { None };
         // The API's and the Raft command's component kinds use the same numbers; the state machine rejects an invalid
         // kind.
         let body = Body::RegisterComponent(proto::RegisterComponent {
@@ -74,7 +76,7 @@ impl Discovery for Api {
             addresses: request.addresses.map(convert::command_addresses),
             version: request.version,
             host: request.host.map(convert::command_host),
-            registrations_seen: request.registrations_seen,
+            registrations_seen: request.registrations_seen.max(skipped.unwrap_or(0)),
             follows_doubling: request.follows_doubling,
             follows_layers,
             followed_former_mdms,
@@ -247,6 +249,21 @@ impl Api {
             knows_networks: true,
         })
     }
+}
+
+/// The client's own count is no lower bound: its directory may be new, or an old copy.
+async fn skipped_registrations(api: &Api, request: &RegisterRequest) -> Result<Option<u64>, Status> {
+    let find = |state: &State| {
+        let recovery = state.recovery();
+        (recovery.may_have_forgotten_restores(), recovery.count_above_forgotten_registrations(&request.name))
+    };
+    let (_, (is_unsure, skipped)) = api.read(false, find).await?;
+    if is_unsure && request.cluster_generation == 0 {
+        let what =
+            format!("client {} has a new data directory, and must wait until a server has reported", request.name);
+        return Err(grpc_error_status::status(Reason::Precondition, what));
+    }
+    Ok(skipped)
 }
 
 fn earlier_registration(state: &State, request: RequestId) -> Option<(Revision, Answer)> {

@@ -67,6 +67,27 @@ impl feature::Recovery {
         self.cluster()?.catalogs
     }
 
+    /// Returns a count of registrations above any that a client has had, if a restore has forgotten the true one.
+    /// A repeated count would repeat the ids of writes, which the servers would take for retries (safety rule S7).
+    pub fn count_above_forgotten_registrations(&self, client: &str) -> Option<u64> {
+        let sdc = self.sdc_registering_as(client)?;
+        let restores = self.counters().sdc.get() / State::RESTORE_SKIP_SHORT;
+        let is_forgotten = sdc.id.get() / State::RESTORE_SKIP_SHORT < restores
+            && sdc.registration.as_ref().is_none_or(|registration| registration.is_void());
+        let known = sdc.registration.as_ref().map_or(0, |registration| registration.count);
+        is_forgotten.then(|| {
+            let skipped = skipped_registrations(restores);
+            skipped.max(known + skipped - skipped_registrations(restores - 1))
+        })
+    }
+
+    /// Returns whether the backup may have been restored before, which only a server's catalog would show.
+    pub fn may_have_forgotten_restores(&self) -> bool {
+        self.is_recovering()
+            && self.catalog_recovery().is_some_and(|recovery| !recovery.without_backup)
+            && self.devices.values().all(|device| device.awaited && device.reported_by.is_none())
+    }
+
     /// Returns whether an unknown server may have been added after the backup and may still upload its catalog (its
     /// stored cluster map).
     pub fn may_be_newer_than_backup(&self, sds: SdsId) -> bool {
@@ -226,6 +247,12 @@ impl feature::Recovery {
         self.put(ConfigRow::Counters(counters));
         self.update_unaccounted(Vec::new(), vec![skipped]);
     }
+}
+
+/// The first restores skip far. The later ones share the remaining counts.
+fn skipped_registrations(restores: u32) -> u64 {
+    let far = restores.min(8);
+    u64::from((far << 16) + ((restores - far) << 11))
 }
 
 fn restores_before(catalog: &pb::ClusterMap) -> Result<u32, String> {
