@@ -52,9 +52,22 @@ pub(super) async fn serve_health(
         .layer(ServerLayer::default())
         .add_service(health)
         .add_service(logs::service(reporter))
-        .serve_with_incoming_shutdown(incoming, shutdown.cancelled_owned());
-    if let Err(error) = served.await {
+        .serve_with_incoming_shutdown(incoming, shutdown.cancelled());
+    if let Some(Err(error)) = until_closed(served, &shutdown).await {
         error!(%error, "the gRPC server of the control port stopped");
+    }
+}
+
+/// A server that shuts down waits for its connections to close, which those of a dead host never do.
+async fn until_closed<T>(served: impl Future<Output = T>, shutdown: &Shutdown) -> Option<T> {
+    const CLOSE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
+    let given_up = async {
+        shutdown.cancelled().await;
+        tokio::time::sleep(CLOSE_TIMEOUT).await;
+    };
+    tokio::select! {
+        result = served => Some(result),
+        () = given_up => None,
     }
 }
 
@@ -80,8 +93,8 @@ pub(super) async fn serve(
         .add_service(health)
         .add_service(management)
         .add_service(reflection)
-        .serve_with_incoming_shutdown(incoming.with_pages(pages), shutdown.cancelled_owned());
-    if let Err(error) = served.await {
+        .serve_with_incoming_shutdown(incoming.with_pages(pages), shutdown.cancelled());
+    if let Some(Err(error)) = until_closed(served, &shutdown).await {
         error!(%error, "the gRPC server of the management port stopped");
     }
 }
