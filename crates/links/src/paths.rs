@@ -15,8 +15,9 @@ use crate::{Outcome, State, meter::Meter};
 pub const ROUND: Duration = Duration::from_millis(100);
 /// The rounds that decide, as bits; the lowest is the newest.
 const RECENT: u8 = 0b111;
-/// Every so many rounds have a probe with a full-sized packet, and so has the first round after this time.
+/// The interval between probes with a full-sized packet, in rounds.
 const LARGE_ROUNDS: u64 = 5;
+/// The same interval as a time, for peers whose rounds are far apart.
 const LARGE_INTERVAL: Duration = Duration::from_secs(2);
 /// With more peers, several have their turn together.
 const MAX_TURNS: usize = 50;
@@ -89,8 +90,8 @@ impl Paths {
     }
 
     /// Returns for each peer of a process whether a round is due, at most every `shortest`. A switch or a card affects
-    /// many peers, so all are probed while one of them awaits a verdict. A peer comes with the time at which data that
-    /// may be missed stopped arriving from it.
+    /// many peers, so all are probed while one of them awaits a verdict. Each peer is paired with the time of its last
+    /// data, if its silence since then is suspect.
     pub fn turns(now: Duration, peers: &[(&Self, Option<Duration>)], shortest: Duration) -> Vec<bool> {
         let is_alarmed = peers.iter().any(|(peer, _)| peer.is_unsettled(now));
         let interval = shortest.max(ROUND_GAP * peers.len() as u32);
@@ -214,7 +215,7 @@ impl Paths {
         })
     }
 
-    /// Such a verdict lasts only as long as many probes confirm it.
+    /// A verdict of loss, or of dropped large packets, expires unless frequent probes confirm it.
     fn has_partial_fault(&self) -> bool {
         self.paths.iter().filter_map(|path| path.fault).any(|it| matches!(it.state, State::Lossy | State::DropsLarge))
     }
