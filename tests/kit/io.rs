@@ -113,7 +113,10 @@ fn poll_json(cluster: &Cluster, words: &str, max_interval: Duration, wanted: imp
         if output.status.success() && wanted(&json) {
             return;
         }
-        assert!(started.elapsed() < TIMEOUT, "pflex {words}: {json} {}", stderr(&output));
+        if started.elapsed() >= TIMEOUT {
+            let status: Value = serde_json::from_slice(&cluster.run("status -o json", &[]).stdout).unwrap_or_default();
+            panic!("pflex {words}: {json} {}; the findings are {}", stderr(&output).trim(), status["reasons"]);
+        }
         // Each poll starts a process, so a long wait polls less often.
         std::thread::sleep((started.elapsed() / 16).clamp(JSON_POLL_INTERVAL, max_interval));
     }

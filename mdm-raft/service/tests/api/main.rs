@@ -4,6 +4,7 @@
 #![allow(clippy::disallowed_methods, reason = "the channels that are read here belong to simulated clients")]
 
 mod auth;
+mod barrier_stream;
 mod erasure;
 mod health;
 mod layer_support;

@@ -85,10 +85,15 @@ impl CutsService for Api {
             grpc_error_status::status(Reason::Invalid, format!("server #{sds} sent an invalid process id: {why}"))
         })?;
         let (orders, receiver) = mpsc::channel(MAX_ORDERS);
-        self.if_registered(sds, process, |state, streams| streams.connect(state, sds, process, orders.clone()))?;
+        // A stream that the server has given up may be handled after its successor, and displace it. The table has the
+        // only sender, so the displaced stream ends, and the server opens another.
+        let own = orders.downgrade();
+        self.if_registered(sds, process, |state, streams| streams.connect(state, sds, process, orders))?;
         let api = self.clone();
         tokio::spawn(async move {
-            if let Err(why) = api.serve_stream((sds, process), term, reports).await {
+            let end = api.serve_stream((sds, process), term, reports).await;
+            let Some(orders) = own.upgrade() else { return };
+            if let Err(why) = end {
                 // If the queue of snapshot barrier orders is full, the server sees its stream end without the error.
                 drop(orders.try_send(Err(why)));
             }
