@@ -82,6 +82,10 @@ impl Meter {
         self.probes.iter().any(|(_, outcome)| *outcome == Outcome::Lost)
     }
 
+    pub(crate) fn lost_percent(&self) -> usize {
+        100 * self.probes.iter().filter(|(_, outcome)| outcome.rtt().is_none()).count() / self.probes.len().max(1)
+    }
+
     pub(crate) fn has_failed_any(&self) -> bool {
         self.probes.iter().any(|(_, outcome)| !matches!(outcome, Outcome::Answered(_) | Outcome::LargeAnswered(_)))
     }

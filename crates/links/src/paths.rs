@@ -181,6 +181,18 @@ impl Paths {
         self.paths[path].is_preferred || self.paths[path].asked & 1 == 1
     }
 
+    /// Returns the best path if all lose packets and one still answers. A connection then suffers that path's loss, which
+    /// a probe on all paths at once would hide.
+    pub fn least_lossy(&self, now: Duration) -> Option<usize> {
+        let candidates = || (0..self.paths.len()).filter(|index| self.is_candidate(*index));
+        let is_current = self.last_tick.is_some_and(|last| now <= last + MAX_GAP);
+        if !is_current || !candidates().all(|index| self.paths[index].meter.is_troubled(now)) {
+            return None;
+        }
+        let answering = candidates().filter(|index| self.paths[*index].state() != State::Down);
+        answering.min_by_key(|index| self.paths[*index].meter.lost_percent())
+    }
+
     /// Returns the preferred paths that are avoided while another one works, each with its state and the time of its
     /// fault. The state is [`State::Good`] for a path that has recovered.
     pub fn avoided(&self, now: Duration) -> impl Iterator<Item = (usize, State, Duration)> {
@@ -371,6 +383,25 @@ mod tests {
             &[|round| if round.is_multiple_of(4) { State::Lossy } else { State::Good }, GOOD],
         );
         assert!(is_due(&network, None));
+    }
+
+    #[test]
+    fn one_path_stands_for_the_link_only_while_all_lose_packets() {
+        let often: fn(u64) -> State = |round| if round.is_multiple_of(3) { State::Lossy } else { State::Good };
+        let rarely: fn(u64) -> State = |round| if round.is_multiple_of(7) { State::Lossy } else { State::Good };
+        for (states, expected) in [
+            ([often, rarely], Some(1)),
+            ([rarely, often], Some(0)),
+            ([DOWN, often], Some(1)),
+            ([often, GOOD], None),
+            ([DOWN, GOOD], None),
+            ([DOWN, DOWN], None),
+        ] {
+            let mut network = Network::new(&[true, true], ROUND);
+            network.run(20, &states);
+            assert_eq!(network.paths.least_lossy(network.now), expected);
+            assert_eq!(network.paths.least_lossy(network.now + 2 * MAX_GAP), None);
+        }
     }
 
     #[test]

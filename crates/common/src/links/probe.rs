@@ -45,6 +45,14 @@ impl Path {
         &self.endpoint
     }
 
+    /// Like [`probe_link`](Self::probe_link), but loses as many probes as the best path does.
+    pub(crate) async fn measure_link(&self, networks: &Networks, is_large: bool) -> Option<Outcome> {
+        match networks.least_lossy(&self.endpoint) {
+            Some(path) => path.probe(is_large).await,
+            None => self.probe_link(networks, is_large).await,
+        }
+    }
+
     /// Like [`probe`](Self::probe), on all networks that a connection may use. A link works while one of them does.
     pub(crate) async fn probe_link(&self, networks: &Networks, is_large: bool) -> Option<Outcome> {
         let paths = networks.candidates(&self.endpoint);

@@ -134,7 +134,7 @@ impl Prober {
             for (probe, path) in due.into_iter().take(MAX_IN_FLIGHT - in_flight.len()) {
                 // Only a data port expects large probes.
                 let is_large = probe.is_large && matches!(probe.peer, Node::Server(_));
-                in_flight.push(async move { (probe, path.probe_link(&self.0.networks, is_large).await) });
+                in_flight.push(async move { (probe, path.measure_link(&self.0.networks, is_large).await) });
             }
             tokio::select! {
                 Some((probe, outcome)) = in_flight.next() => outcome.into_iter().for_each(|it| self.record(probe, it)),

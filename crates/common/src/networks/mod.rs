@@ -164,6 +164,13 @@ impl Networks {
         paths.into_iter().map(|(path, is_idle)| (path, NEXT_PATH_DELAY * u32::from(is_idle))).collect()
     }
 
+    /// Returns the path that stands for the link to `peer` while all its paths lose packets.
+    pub(crate) fn least_lossy(&self, peer: &Endpoint) -> Option<Arc<Path>> {
+        let (now, state) = (self.now(), self.state());
+        let route = state.routes.get(peer)?;
+        route.paths.least_lossy(now).map(|index| Arc::clone(&route.ways[index].0))
+    }
+
     fn forget(&self, peer: &Endpoint, number: u64) {
         let mut state = self.state();
         let Some(open) = state.connections.get_mut(peer) else { return };
