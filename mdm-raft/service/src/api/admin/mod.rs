@@ -19,7 +19,7 @@ use pflex_proto::{
 };
 use tonic::{Request, Response, Status};
 
-use super::{Api, convert, error};
+use super::{Api, cluster::component_registry::check_new_client, convert, error};
 
 /// The number of replicas of a new pool, unless the request gives one.
 const DEFAULT_COPIES: u32 = 2;
@@ -141,6 +141,7 @@ impl Admin for Api {
 
     async fn create_sdc(&self, request: Request<pb::CreateSdcRequest>) -> Reply<pb::Sdc> {
         let pb::CreateSdcRequest { request, name, if_not_exists } = request.into_inner();
+        self.read_local(|state| check_new_client(state, &name))?;
         let body = Body::CreateSdc(proto::CreateSdc { name: name.clone(), if_not_exists });
         let id = self.create(request, body).await? as u32;
         let row = self.read_local(|state| state.sdc(id.into()).map(convert::sdc));

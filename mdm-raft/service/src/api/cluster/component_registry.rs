@@ -258,12 +258,18 @@ async fn skipped_registrations(api: &Api, request: &RegisterRequest) -> Result<O
         (recovery.may_have_forgotten_restores(), recovery.count_above_forgotten_registrations(&request.name))
     };
     let (_, (is_unsure, skipped)) = api.read(false, find).await?;
-    if is_unsure && request.cluster_generation == 0 {
-        let what =
-            format!("client {} has a new data directory, and must wait until a server has reported", request.name);
-        return Err(grpc_error_status::status(Reason::Precondition, what));
-    }
-    Ok(skipped)
+    if is_unsure { Err(awaits_first_server(&request.name)) } else { Ok(skipped) }
+}
+
+/// Refuses a new client or NVMe host whose id an earlier restore of the same backup may have given to another.
+pub(in crate::api) fn check_new_client(state: &State, name: &str) -> Result<(), Status> {
+    let is_unsure = state.recovery().may_have_forgotten_restores() && state.sdc_by_name(name).is_none();
+    if is_unsure { Err(awaits_first_server(name)) } else { Ok(()) }
+}
+
+fn awaits_first_server(client: &str) -> Status {
+    let what = format!("client {client}: the cluster is being restored; wait until a server has reported");
+    grpc_error_status::status(Reason::Precondition, what)
 }
 
 fn earlier_registration(state: &State, request: RequestId) -> Option<(Revision, Answer)> {

@@ -13,7 +13,7 @@ use ring::rand::{self, SystemRandom};
 use tonic::{Request, Response, Status};
 
 use super::{body, connect_command, rows};
-use crate::api::{Api, error};
+use crate::api::{Api, cluster::component_registry::check_new_client, error};
 
 #[tonic::async_trait]
 impl Hosts for Api {
@@ -126,6 +126,7 @@ impl Hosts for Api {
 impl Api {
     async fn create_host(&self, request: Option<RequestId>, create: proto::CreateHost) -> Reply<pb::NvmeHost> {
         let (name, nqn) = (create.name.clone(), create.nqn.clone());
+        self.read_local(|state| check_new_client(state, &name))?;
         // Each attempt has new keys.
         self.propose_measured(request, body(Action::CreateHost(create))).await?;
         let row = self.read_local(|state| self.host_rows(state, &state.nvme().host_by_nqn(&nqn)?.0.name).pop());

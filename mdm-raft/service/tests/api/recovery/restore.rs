@@ -14,11 +14,11 @@ use pflex_proto::{
     grpc_error_status::Reason,
     ids::{ClusterGeneration, DeviceId},
     pb::{
-        BackupRequest, ClusterStatus, ClusterStatusRequest, ComponentKind, EndRecoveryRequest, FreezePgRequest,
-        GroupReport, KeysRequest, ListEventsRequest, ListPgsRequest, ListRequest, PromotePgRequest, RegisterRequest,
-        RegisteredDevice, SnapshotRequest, UnfreezePgRequest, admin_client::AdminClient, cluster_client::ClusterClient,
-        discovery_client::DiscoveryClient, insight_client::InsightClient, recovery_client::RecoveryClient,
-        tokens_client::TokensClient,
+        BackupRequest, ClusterStatus, ClusterStatusRequest, ComponentKind, CreateSdcRequest, EndRecoveryRequest,
+        FreezePgRequest, GroupReport, KeysRequest, ListEventsRequest, ListPgsRequest, ListRequest, PromotePgRequest,
+        RegisterRequest, RegisteredDevice, SnapshotRequest, UnfreezePgRequest, admin_client::AdminClient,
+        cluster_client::ClusterClient, discovery_client::DiscoveryClient, insight_client::InsightClient,
+        recovery_client::RecoveryClient, tokens_client::TokensClient,
     },
 };
 
@@ -101,6 +101,7 @@ async fn server_reports_override_the_backup_after_a_restore() {
     let first = FakeSds::create(&cluster, 1).await;
     let second = FakeSds::create(&cluster, 2).await;
     let volume = cluster.create_volume("v", GIB).await.unwrap();
+    cluster.create_sdc("old").await;
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("backup");
     back_up(&cluster, &path).await;
@@ -151,6 +152,18 @@ async fn server_reports_override_the_backup_after_a_restore() {
     );
     assert_eq!(after.pgs_unavailable, 8, "nothing is served");
     assert_eq!(domains(&client).await.iter().map(|(_, name)| name.as_str()).collect::<Vec<_>>(), ["d"]);
+
+    // Only a server knows whether this backup was restored before, and which ids and counts clients then used.
+    let returning = client.read(TIMEOUT, |connection| async move {
+        let (kind, name, process_id) = (ComponentKind::Sdc.into(), "old".into(), vec![8; 16]);
+        let register = RegisterRequest { kind, name, process_id, cluster_generation: 1, ..Default::default() };
+        DiscoveryClient::new(connection).register(register).await
+    });
+    assert_eq!(returning.await.unwrap_err().reason(), Some(Reason::Precondition));
+    let added = client.read(TIMEOUT, |connection| async move {
+        AdminClient::new(connection).create_sdc(CreateSdcRequest { name: "new".into(), ..Default::default() }).await
+    });
+    assert_eq!(added.await.unwrap_err().reason(), Some(Reason::Precondition));
 
     // A server from before the restore is accepted only after it has reported its PG configurations.
     let mute = client.read(TIMEOUT, |connection| async move {

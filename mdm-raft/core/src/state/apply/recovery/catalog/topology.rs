@@ -16,6 +16,7 @@ use pflex_proto::{
 };
 
 use super::{Adoption, claim_name};
+use crate::command::LOSSES_VERSION;
 use crate::state::{
     State,
     apply::{
@@ -316,6 +317,9 @@ impl feature::Recovery {
         }
         let others = self.sdcs.values().filter(|sdc| !clients.contains_key(&sdc.id));
         let mut taken = others.flat_map(|sdc| sdc.former_name.iter().chain([&sdc.name])).cloned().collect();
+        // A catalog may lack the last claims. An older MDM, which may apply this command too, adds no margin.
+        let has_margin = adoption.recovering && self.position().command_version_used >= LOSSES_VERSION;
+        let margin = if has_margin { State::RESTORE_SKIP_CLAIMS } else { 0 };
         let mut rows = Vec::new();
         for (id, sdc) in clients {
             let name = claim_name(&mut taken, checked_name(&sdc.name)?, id.get());
@@ -324,7 +328,7 @@ impl feature::Recovery {
             let mut row = Sdc { id, name, approved: sdc.approved, former_name, ..known.unwrap_or_default() };
             // A repeated count would repeat the ids of writes, which the servers would take for retries (S7).
             if let Some((host, role)) = row.nvme_host.as_mut().zip(sdc.nvme) {
-                host.claims = host.claims.max(role.claims);
+                host.claims = host.claims.max(role.claims.saturating_add(margin));
             }
             rows.push(row);
         }
