@@ -124,12 +124,9 @@ class Site(Lab):
         return {"reasons": [], "health": None} | json.loads(printed or "{}")
 
     def wait_until_healthy(self) -> None:
-        def is_healthy() -> bool:
-            status = self.status()
-            return status["health"] == "ok" and not any(it["code"] == "path-avoided" for it in status["reasons"])
-
+        """A repaired path may still be avoided, for up to five minutes."""
         try:
-            wait_for("the cluster to become healthy", is_healthy, 1.0)
+            wait_for("the cluster to become healthy", lambda: self.status()["health"] == "ok", 1.0)
         except Failure as failure:
             raise Failure(f"{failure}: {[reason['why'] for reason in self.status()['reasons']]}") from None
 
