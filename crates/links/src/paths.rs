@@ -4,7 +4,7 @@
 //! process or a pause of this process blames no path. A path that has recovered is avoided for a while, and for longer
 //! each time.
 //!
-//! While all is well, the peers of a process take turns, so that the cost does not grow with their number.
+//! Unless a verdict is pending, the peers of a process take turns, so that the cost does not grow with their number.
 
 use std::time::Duration;
 
@@ -19,6 +19,9 @@ const RECENT: u8 = 0b111;
 const LARGE_ROUNDS: u64 = 5;
 /// The same interval as a time, for peers whose rounds are far apart.
 const LARGE_INTERVAL: Duration = Duration::from_secs(2);
+/// A lossy path is probed often again after this many answers in a row, and has recovered after that many.
+const PROMISING_AFTER: u32 = 10;
+const RECOVERED_AFTER: u32 = 40;
 /// With more peers, several have their turn together.
 const MAX_TURNS: usize = 50;
 /// Bounds the rounds of a process that probes all its peers at once.
@@ -70,6 +73,10 @@ struct Path {
     meter: Meter,
     asked: u8,
     answered: u8,
+    /// The answers since the last lost probe.
+    streak: u32,
+    /// A verdict of loss or of dropped large packets. The meter would forget it, because turns give too few probes.
+    partial: Option<State>,
     fault: Option<Fault>,
 }
 
@@ -99,7 +106,7 @@ impl Paths {
         longest_ago.sort_by_key(|index| peers[*index].0.last_round);
         longest_ago.truncate(peers.len().div_ceil(MAX_TURNS));
         let is_due = |(index, (peer, silent_since)): (usize, &(&Self, Option<Duration>))| {
-            let is_wanted = is_alarmed || *silent_since > peer.last_round || peer.has_partial_fault();
+            let is_wanted = is_alarmed || *silent_since > peer.last_round || peer.may_have_recovered();
             // The caller's timer is not exact.
             let has_rested = peer.last_round.is_none_or(|last| now + ROUND / 2 >= last + interval);
             has_rested && (is_wanted || longest_ago.contains(&index))
@@ -127,7 +134,7 @@ impl Paths {
             self.last_large = now;
         }
         let is_sound = |path: &Path| {
-            path.is_preferred && !path.missed_last() && !path.is_avoided(now) && path.meter.state() == State::Good
+            path.is_preferred && !path.missed_last() && !path.is_avoided(now) && path.state() == State::Good
         };
         let (needs_fallback, mut probes) = (!self.paths.iter().any(is_sound), Vec::new());
         for (index, path) in self.paths.iter_mut().enumerate() {
@@ -150,6 +157,7 @@ impl Paths {
             return;
         };
         path.meter.record(now, probe.sent_at, outcome);
+        path.streak = if outcome == Outcome::Lost { 0 } else { path.streak.saturating_add(1) };
         if outcome.rtt().is_some() && age < u8::BITS.into() {
             path.answered |= 1 << age;
         }
@@ -186,7 +194,7 @@ impl Paths {
     pub fn least_lossy(&self, now: Duration) -> Option<usize> {
         let candidates = || (0..self.paths.len()).filter(|index| self.is_candidate(*index));
         let is_current = self.last_tick.is_some_and(|last| now <= last + MAX_GAP);
-        if !is_current || !candidates().all(|index| self.paths[index].meter.is_troubled(now)) {
+        if !is_current || !candidates().all(|index| self.paths[index].is_losing(now)) {
             return None;
         }
         let answering = candidates().filter(|index| self.paths[*index].state() != State::Down);
@@ -198,11 +206,16 @@ impl Paths {
     pub fn avoided(&self, now: Duration) -> impl Iterator<Item = (usize, State, Duration)> {
         self.paths.iter().enumerate().filter_map(move |(index, path)| {
             let fault = path.fault.filter(|_| path.is_preferred && path.is_avoided(now))?;
-            self.others(index).any(Path::works).then_some((index, fault.state, fault.since))
+            let is_used_instead = |other: &Path| match fault.state {
+                State::Good => other.state() == State::Good && other.rank(now) < path.rank(now),
+                State::Lossy | State::DropsLarge | State::Down => other.works(),
+            };
+            self.others(index).any(is_used_instead).then_some((index, fault.state, fault.since))
         })
     }
 
     fn judge(&mut self, now: Duration) {
+        self.paths.iter_mut().for_each(Path::keep_partial_verdict);
         for index in 0..self.paths.len() {
             let state = self.paths[index].state();
             let is_worse = self.others(index).any(|other| other.works() && other.state() < state);
@@ -223,13 +236,13 @@ impl Paths {
     fn is_unsettled(&self, now: Duration) -> bool {
         self.paths.iter().enumerate().any(|(index, path)| {
             let is_troubled = path.missed_last() || (path.asked & 1 == 1 && path.meter.is_troubled(now));
-            is_troubled && !path.has_fault() && self.others(index).any(|other| !other.missed_last())
+            let has_verdict = path.has_fault() || path.partial.is_some();
+            is_troubled && !has_verdict && self.others(index).any(|other| !other.missed_last())
         })
     }
 
-    /// A verdict of loss, or of dropped large packets, expires unless frequent probes confirm it.
-    fn has_partial_fault(&self) -> bool {
-        self.paths.iter().filter_map(|path| path.fault).any(|it| matches!(it.state, State::Lossy | State::DropsLarge))
+    fn may_have_recovered(&self) -> bool {
+        self.paths.iter().any(|path| path.partial == Some(State::Lossy) && path.streak >= PROMISING_AFTER)
     }
 
     fn others(&self, index: usize) -> impl Iterator<Item = &Path> {
@@ -239,7 +252,21 @@ impl Paths {
 
 impl Path {
     fn state(&self) -> State {
-        if self.asked & RECENT == RECENT && self.answered & RECENT == 0 { State::Down } else { self.meter.state() }
+        let is_silent = self.asked & RECENT == RECENT && self.answered & RECENT == 0;
+        if is_silent { State::Down } else { self.meter.state().max(self.partial.unwrap_or(State::Good)) }
+    }
+
+    fn keep_partial_verdict(&mut self) {
+        self.partial = match (self.meter.state(), self.partial) {
+            (seen @ (State::Lossy | State::DropsLarge), _) => Some(seen),
+            (_, Some(State::Lossy)) if self.streak < RECOVERED_AFTER => self.partial,
+            (_, Some(State::DropsLarge)) if self.meter.lacks_large() => self.partial,
+            (State::Good | State::Down, _) => None,
+        };
+    }
+
+    fn is_losing(&self, now: Duration) -> bool {
+        self.partial.is_some() || self.meter.is_troubled(now)
     }
 
     /// It takes two answers in a row, because an outage of all paths may begin and end between the probes of a round.
@@ -373,16 +400,32 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_is_probed_out_of_turn_when_it_falls_silent_and_while_a_path_is_lossy() {
-        let (mut network, unprobed) = (Network::new(&[true, true], ROUND), Paths::new([true, true]));
+    fn a_peer_is_probed_out_of_turn_when_it_falls_silent() {
+        let (network, unprobed) = (Network::new(&[true, true], ROUND), Paths::new([true, true]));
         let is_due = |it: &Network, silent| Paths::turns(it.now, &[(&it.paths, silent), (&unprobed, None)], ROUND)[0];
         assert!(!is_due(&network, None) && !is_due(&network, Some(network.now - 2 * ROUND)));
         assert!(is_due(&network, Some(network.now - ROUND / 2)));
-        network.until(
-            Placement::Faulty,
-            &[|round| if round.is_multiple_of(4) { State::Lossy } else { State::Good }, GOOD],
-        );
-        assert!(is_due(&network, None));
+    }
+
+    /// Frequent probes of every peer behind a lossy switch would take the processor from the heartbeats.
+    #[test]
+    fn a_partial_fault_keeps_its_verdict_with_slow_rounds_until_it_ends() {
+        let lossy: fn(u64) -> State = |round| if round.is_multiple_of(4) { State::Lossy } else { State::Good };
+        for states in [[lossy, GOOD], [|_| State::DropsLarge, GOOD], [lossy, lossy]] {
+            let mut network = Network::new(&[true, true], ROUND);
+            network.run(300, &states);
+            network.interval = 30 * ROUND;
+            let (verdict, unprobed) = (network.paths.paths[0].state(), Paths::new([true, true]));
+            assert_ne!(verdict, State::Good);
+            for _ in 0..600 {
+                network.run(1, &states);
+                assert_eq!(network.paths.paths[0].state(), verdict);
+                assert!(!Paths::turns(network.now, &[(&network.paths, None), (&unprobed, None)], ROUND)[0]);
+            }
+            network.interval = ROUND;
+            network.run(200, &[GOOD, GOOD]);
+            assert_eq!((network.avoided(), network.paths.least_lossy(network.now)), (vec![], None));
+        }
     }
 
     #[test]
