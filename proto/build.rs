@@ -13,6 +13,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             "pflex/alerts.proto",
             "pflex/erasure.proto",
             "pflex/errors.proto",
+            "pflex/grace.proto",
             "pflex/host_record.proto",
             "pflex/attachments.proto",
             "pflex/attach_socket.proto",

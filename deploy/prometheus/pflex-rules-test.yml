@@ -63,6 +63,7 @@ tests:
     input_series:
       - { series: 'up{job="pflex", instance="sds1"}', values: "0x60" }
       - { series: 'pflex_mdm_raft_leading{instance="mdm1"}', values: "0x60" }
+      - { series: 'pflex_sds_grace_left_seconds{instance="sds1"}', values: "600x60" }
       - { series: 'pflex_cluster_health', values: "2x60" }
       - { series: 'pflex_cluster_stall_count', values: "1x60" }
       - { series: 'pflex_cluster_finding_count{pflex_finding_code="writers-slowed"}', values: "1x60" }
@@ -105,6 +106,7 @@ tests:
           - { labels: '{alertname="PflexGroupsStuck"}', value: 1 }
           - { labels: '{alertname="PflexGroupsUnavailable"}', value: 1 }
           - { labels: '{alertname="PflexNoLeader"}', value: 1 }
+          - { labels: '{alertname="PflexOnGrace"}', value: 1 }
           - { labels: '{alertname="PflexPeerUnreachable"}', value: 1 }
           - { labels: '{alertname="PflexPoolFilling"}', value: 1 }
           - { labels: '{alertname="PflexProcessDown"}', value: 1 }

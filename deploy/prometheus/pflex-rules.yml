@@ -70,8 +70,16 @@ groups:
         for: 30s
         labels: { severity: critical }
         annotations:
-          summary: "The MDMs have no leader; IO continues for 45 s without one, then blocks"
+          summary: "The MDMs have no leader; IO continues for 45 s or the grace, then blocks"
           runbook: docs/runbooks/PflexNoLeader.md
+
+      - alert: PflexOnGrace
+        expr: max(pflex_sds_grace_left_seconds) >= 0 and on () (sum(pflex_mdm_raft_leading) or vector(0)) == 0
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: "The servers hear no MDM leader; IO continues for another {{ $value | humanizeDuration }}"
+          runbook: docs/runbooks/PflexOnGrace.md
 
       - alert: PflexClusterCritical
         expr: max(pflex_cluster_health) == 2

@@ -35,7 +35,9 @@ codes! {
     NoQuorum = "no-quorum", "start the missing MDMs; if they are lost for good, run `pflex mdm recover`";
     /// No MDM leader is known or reachable.
     NoLeader = "no-leader", "check that a majority of the MDMs runs, and the network between them";
-    /// Without a quorum, IO stops when its tokens expire.
+    /// The servers hear no leader, and serve IO on their [grace](../guides/quorum.md#the-grace).
+    IoOnGrace = "io-on-grace", "restore the quorum, and restart no server meanwhile";
+    /// Without a quorum, IO stops when its tokens expire, or after their grace.
     IoStopping = "io-stopping", "restore the quorum";
     /// The IO tokens have expired for lack of a quorum.
     IoStopped = "io-stopped", "restore the quorum";
@@ -72,6 +74,11 @@ codes! {
     FormerMdm = "former-mdm", "stop it, and delete its data directory";
     /// A follower answered, which does not know all findings.
     StaleView = "stale-view", "ask the leader";
+    /// IO would stop within a minute without a quorum, although all servers support a
+    /// [grace](../guides/quorum.md#the-grace).
+    GraceOff = "grace-off", "run `pflex settings set grace.length_s=4h`";
+    /// The leader reaches fewer than half of the servers, so a revocation waits for the others' grace to end.
+    FencingDelayed = "fencing-delayed", "start the servers, or if they are switched off, run `pflex sds confirm-off`";
     /// One MDM failure loses the quorum.
     SingleMdm = "single-mdm", "run three or five MDMs";
     /// One disk failure loses data.

@@ -51,6 +51,9 @@ pflex_common::instruments! {
     /// Chunks and placement groups with journaled changes that are not checkpointed yet.
     CHECKPOINT_BACKLOG: UpDownCounter = "pflex.sds.checkpoint.backlog", "{row}", ["pflex.device.id"];
 
+    /// The grace that is left while the server hears no MDM leader; 0 if too few servers attest it. Absent otherwise.
+    GRACE_LEFT: Gauge = "pflex.sds.grace.left", "s", [];
+
     /// The server's `memory_limit`, as configured or by default.
     MEMORY_LIMIT: UpDownCounter = "pflex.sds.memory.limit", "By", [];
     /// Memory of the device's resident chunk index.
@@ -112,6 +115,9 @@ pub(crate) fn publish(server: &Arc<Server>) -> Observer {
             read(readings, device.own.device, &device.counters);
         }
         readings.put(&MEMORY_LIMIT, [], saturating_i64(server.memory.plan_for(&devices).limit));
+        if let Some(outage) = server.outage(now) {
+            readings.put(&GRACE_LEFT, [], if outage.is_attested { outage.left.as_secs_f64() } else { 0.0 });
+        }
         let failed = devices.iter().filter(|device| device.counters.failure_reason(now).is_some()).count();
         readings.put(&DEVICES, [&"in_service"], saturating_i64(devices.len() - failed));
         readings.put(&DEVICES, [&"out_of_service"], saturating_i64(failed));

@@ -14,6 +14,7 @@ use pflex_common::net::Endpoint;
 use super::{
     cluster_dir,
     cluster_file::{self, ClusterFile},
+    names_dirs_ports::Kind,
 };
 use crate::{
     contexts_and_cluster_selection::{self, ContextFile, LOCAL},
@@ -67,6 +68,15 @@ pub(crate) fn console_of(mdm: &[Endpoint]) -> Option<Endpoint> {
     let mut layouts = local_clusters().map(|(dir, cluster_file)| (cluster_file.layout(dir), cluster_file.counts().mdm));
     let (layout, _) = layouts.find(|(layout, mdms)| layout.mdm_members(*mdms).iter().any(|one| mdm.contains(one)))?;
     Some(layout.port(layout.console(), "console"))
+}
+
+/// Returns the servers' names and management ports in the cluster with these MDMs, if `up` created it on this host.
+pub(crate) fn servers_of(mdm: &[Endpoint]) -> Option<Vec<(String, Endpoint)>> {
+    let dir = directory_of(mdm)?;
+    let cluster_file = ClusterFile::load(&dir).ok()??;
+    let layout = cluster_file.layout(dir);
+    let servers = layout.of_kind(Kind::Sds, cluster_file.counts().sds);
+    Some(servers.map(|server| (server.name(), layout.port(server, "management"))).collect())
 }
 
 /// Returns the directory of the cluster with these MDMs, if `pflex up` created it on this host.

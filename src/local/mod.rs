@@ -26,7 +26,7 @@ mod up;
 use std::path::PathBuf;
 
 pub(crate) use child_processes::{EXIT_WAIT, daemon_command, exit_of, last_error_line, open_log, remove_overrides};
-pub(crate) use context_names::{console_of, directory_of, directory_warning};
+pub(crate) use context_names::{console_of, directory_of, directory_warning, servers_of};
 pub(crate) use down::{DownArgs, STOP_GRACE, down, terminate};
 pub(crate) use find_clients::client_configs;
 pub(crate) use grafana::{DashboardsArgs, dashboards};

@@ -12,14 +12,14 @@ use pflex_admin::{
     pool::{scheme_message, width},
     probe::{self, ProbeResult},
 };
-use pflex_common::{display::state_phrase, net::TlsContext};
-use pflex_mdm_core::planner::pg_count::FIRST_PG_COUNT;
+use pflex_common::{display::state_phrase, grace::NEW_CLUSTER_SECONDS, net::TlsContext};
+use pflex_mdm_core::{planner::pg_count::FIRST_PG_COUNT, state::model::Setting};
 use pflex_proto::{
     health::Code,
     pb::{
-        Access, ClusterStatus, ClusterStatusRequest, CreateDomainRequest, CreatePoolRequest, CreateSdcRequest,
-        CreateSdsRequest, CreateVolumeRequest, ListRequest, MapVolumeRequest, PoolRow, Reason, SdsRow, SdsStats,
-        SetAccessRequest, TokenMode, WritePolicy,
+        Access, ChangeSettingsRequest, ClusterStatus, ClusterStatusRequest, CreateDomainRequest, CreatePoolRequest,
+        CreateSdcRequest, CreateSdsRequest, CreateVolumeRequest, ListRequest, MapVolumeRequest, PoolRow, Reason,
+        SdsRow, SdsStats, SetAccessRequest, SettingChange, TokenMode, WritePolicy,
     },
 };
 
@@ -66,6 +66,13 @@ pub(super) async fn create_sds(session: &Session, name: String) -> Result<(), Fa
         if_not_exists: true,
     };
     mdm_write!(session, &what, Admin.create_sds(request)).map(drop)
+}
+
+pub(super) async fn set_grace(session: &Session) -> Result<(), Failure> {
+    let change =
+        SettingChange { key: Setting::GraceLength.key().into(), value: NEW_CLUSTER_SECONDS, to_default: false };
+    let request = ChangeSettingsRequest { request: None, changes: vec![change] };
+    mdm_write!(session, "set the grace", Insight.change_settings(request)).map(drop)
 }
 
 pub(super) async fn create_sdc(session: &Session, name: String) -> Result<(), Failure> {

@@ -1,5 +1,7 @@
 //! NVMe/TCP, the library and the CSI controller each read sealed data and change it.
 
+use std::time::{Duration, Instant};
+
 use pflex::{Client, Request};
 use pflex_csi::pb::volume_capability::access_mode::Mode;
 use pflex_proto::ids::ByteOffset;
@@ -10,7 +12,7 @@ use crate::{
     csi::controller::driver::{Driver, restore},
     kit::{
         Cluster,
-        io::{MIB, TIMEOUT},
+        io::{EXPIRED, MIB, TIMEOUT, wait_for_grace},
         volume_model::{Model, noise},
     },
     library::write_config,
@@ -23,6 +25,37 @@ fn nvme_the_library_and_csi_work_on_sealed_data() {
     use_nvme(&fabric);
     use_library(&fabric.cluster);
     use_csi(&fabric.cluster);
+}
+
+#[test]
+fn nvme_and_the_library_outlive_the_mdms() {
+    let fabric = Fabric::on(start_cluster("--erasure 2+1 --sds 3 --sdc 2", AT_ONCE));
+    let cluster = &fabric.cluster;
+    cluster.expect(0, "sdc add app");
+    cluster.expect(0, "volume map demo app");
+    let client = Client::start(&write_config(cluster)).unwrap().wait(Some(TIMEOUT)).unwrap();
+    let (volume, mut path) = (client.open::<()>("demo").unwrap(), fabric.connect(1));
+    // Each step changes sealed data, and writes to a new chunk.
+    let mut step = |chunk: u64| {
+        let data = noise(chunk, 2 * PIECE);
+        for offset in [512, chunk * MIB] {
+            retrying(|| path.io.write(1, offset, &data));
+            assert!(retrying(|| path.io.read(1, offset, data.len())) == data);
+            volume.execute(Request::Write(ByteOffset(offset), data.clone().into(), Durability::Stable)).unwrap();
+            let read = volume.execute(Request::Read(ByteRange::new(offset, 2 * PIECE))).unwrap();
+            assert!(read.pieces().collect::<Vec<_>>().concat() == data);
+        }
+    };
+    step(1);
+    wait_for_grace(cluster);
+    cluster.kill("mdm1");
+    let began = Instant::now();
+    for chunk in (2..).take_while(|_| began.elapsed() < EXPIRED) {
+        std::thread::sleep(Duration::from_secs(5));
+        step(chunk);
+    }
+    cluster.up(0);
+    step(1);
 }
 
 /// Leaves 2 MiB of coded data.

@@ -12,6 +12,8 @@ use super::{Cluster, stderr};
 
 /// Timeout for an expected state. Generous, so that a slow machine does not fail a test.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
+/// No IO token lives this long.
+pub(crate) const EXPIRED: Duration = Duration::from_secs(70);
 pub(crate) const BLOCK: u64 = 4_096;
 pub(crate) const MIB: u64 = 1 << 20;
 /// The size of the volume range that the background writer overwrites. Static test data lies beyond it.
@@ -119,6 +121,17 @@ fn poll_json(cluster: &Cluster, words: &str, max_interval: Duration, wanted: imp
         }
         // Each poll starts a process, so a long wait polls less often.
         std::thread::sleep((started.elapsed() / 16).clamp(JSON_POLL_INTERVAL, max_interval));
+    }
+}
+
+/// Waits until a new cluster's servers know the terms of the grace. They learn those with a heartbeat, which nothing
+/// shows, but an unmap returns after one from each.
+pub(crate) fn wait_for_grace(cluster: &Cluster) {
+    cluster.expect(0, "volume create probe --size 1MiB");
+    for _ in 0..3 {
+        std::thread::sleep(Duration::from_secs(1));
+        cluster.expect(0, "volume map probe sdc1");
+        cluster.expect(0, "volume unmap probe sdc1 --yes --wait");
     }
 }
 

@@ -1,5 +1,6 @@
 //! The quorum of real processes: what it says about itself, and how it heals.
 
+mod grace;
 mod healing;
 mod map_watch;
 mod mixed;

@@ -59,7 +59,7 @@ fn a_killed_leader_and_then_a_lost_quorum_are_told_and_recorded() {
     let remedy = finding(&cluster, "no-quorum")["remedy"].to_string();
     assert!(remedy.contains(&first) && remedy.contains(&second), "{remedy}");
     let status = cluster.expect(6, "status --timeout 3s");
-    assert!(["critical", "1 of 3 members up", "its tokens"].iter().all(|it| status.contains(it)), "{status}");
+    assert!(["critical", "1 of 3 members up", "grace"].iter().all(|it| status.contains(it)), "{status}");
     assert!(!status.contains(" 0 B used"), "{status}");
     assert!(cluster.expect(0, "why cluster --stale").starts_with("cluster is unavailable"));
     assert!(cluster.expect(0, "why volume demo --stale").contains("no quorum"));

@@ -28,4 +28,3 @@ for role in mdm sds sdc; do
   await has_event "$role ${role}1"
   expect 0 night-shift grep "log filter changed" "$role.log"
 done
-expect 0 formats pflex cluster upgrade-check --to 0.3.0

@@ -4,6 +4,7 @@
 //! are its methods. `examples/handover.rs` shows both.
 
 mod call;
+pub mod grace;
 pub mod mapping;
 pub mod pg;
 pub mod pool;

@@ -32,6 +32,6 @@ pub mod tls_pem_files;
 pub mod wakeups;
 
 pub use pflex_base::{
-    certificate, claim, clock, compat, cow_map, display, fast_map, host_addresses, input, retention, scan_probe,
+    certificate, claim, clock, compat, cow_map, display, fast_map, grace, host_addresses, input, retention, scan_probe,
     volume_wrapping_keys,
 };

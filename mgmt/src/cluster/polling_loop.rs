@@ -6,7 +6,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use pflex_admin::mdm_read;
+use pflex_admin::{grace, mdm_read};
 use pflex_common::{
     map,
     mdm::{MdmClient, MdmError},
@@ -193,16 +193,31 @@ impl Monitor {
         self.record_changes(&tracker, changes).await;
     }
 
-    /// Handles a failed poll: reports the cluster as unresponsive, then shows stale status from any MDM that answers.
     async fn handle_poll_failure(&self, caller: &Caller, why: String) {
+        let servers = self.view().poll.as_ref().map(|poll| (&poll.status).into()).unwrap_or_default();
+        let ((), on_grace) = tokio::join!(self.report_silence(caller, why), grace::finding(servers, caller.tls()));
+        let Some(reason) = on_grace else { return };
+        let (severity, text) = (Severity::parse(&reason.severity), format!("{}; {}", reason.cause, reason.remedy));
+        let finding = Finding { rule: Rule::Grace, object: "cluster".into(), severity, text };
+        let mut tracker = self.tracker.lock().await;
+        let change = tracker.raise_or_update(finding, formatting::now_ms());
+        self.update_view(|view| {
+            view.alerts = tracker.open_alerts();
+            if let Some(poll) = &mut view.poll {
+                grace::add_to(&mut Arc::make_mut(poll).status, reason);
+            }
+        });
+        self.record_changes(&tracker, change.into_iter().collect()).await;
+    }
+
+    /// Reports the cluster as unresponsive, then shows stale status from any MDM that answers.
+    async fn report_silence(&self, caller: &Caller, why: String) {
         let now_ms = formatting::now_ms();
         let since_ms = self.view().unresponsive.as_ref().map_or(now_ms, |(since_ms, _)| *since_ms);
         {
             let mut tracker = self.tracker.lock().await;
             let is_long = now_ms.saturating_sub(since_ms) >= ALERT_AFTER_MS;
-            let text = format!(
-                "{why}; the console can make no changes, cannot tell whether IO continues, and may show old data"
-            );
+            let text = format!("{why}; the console can make no changes, and may show old data");
             let finding = Finding { rule: Rule::Silent, object: "cluster".into(), severity: Severity::Critical, text };
             let change = if is_long { tracker.raise_or_update(finding, now_ms) } else { None };
             self.update_view(|view| {

@@ -127,6 +127,7 @@ const TABLE: &[(RequiredAccess, &[&str])] = &[
             "Recovery/ReportCatalog",
             "Recovery/RefuseDevice",
             "Recovery/AdoptDevice",
+            "Witness/Attest",
         ],
     ),
     (
@@ -313,6 +314,7 @@ const TABLE: &[(RequiredAccess, &[&str])] = &[
             "Cluster/Recover",
             "Nodes/SetWitness",
             "Cluster/AcknowledgeLoss",
+            "Recovery/ConfirmOff",
             "Cluster/RemoveConsole",
             "VolumeKeys/Rewrap",
             "Backups/SetTarget",

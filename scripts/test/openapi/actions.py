@@ -194,6 +194,7 @@ def change(console: Console) -> None:
     post("gateways/disable", client="sdc1", again="sdc1")
     post("cluster/rename", name="lab")
     post("cluster/acknowledge-loss")
+    post("servers/confirm-off", 404, server="nobody", again="nobody")
     post("cluster/transfer", to=1)  # To the leader itself, which must keep accepting the changes that follow.
 
 

@@ -104,7 +104,7 @@ fn health_checks(resumed: bool, is_leaderless: bool, unreachable: &UnreachableSe
     let cluster = if resumed {
         "no MDM has answered since the start; running from the cached map and tokens"
     } else if is_leaderless {
-        "no MDM leader answers, so IO stops as its tokens expire, within a minute"
+        "no MDM leader answers, so IO stops as its tokens expire, or after the cluster's grace"
     } else {
         "registered"
     };

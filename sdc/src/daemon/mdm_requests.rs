@@ -315,7 +315,7 @@ impl TokenSource for LeaderTokens {
         });
         let issued = issued.collect::<anyhow::Result<Vec<_>>>()?;
         if let Some(cache_writer) = &self.cache_writer {
-            cache_writer.record_tokens(&issued, requested_at);
+            cache_writer.record_tokens(&issued, requested_at, reply.grace_s);
         }
         Ok(issued)
     }

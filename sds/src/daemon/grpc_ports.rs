@@ -7,13 +7,14 @@ use pflex_common::{
     net::{self, Listener, TlsContext},
     telemetry::{http_pages::Pages, logs, rpc::ServerLayer},
 };
-use pflex_proto::pb::{self, sds_management_server::SdsManagementServer};
+use pflex_proto::pb::{self, sds_management_server::SdsManagementServer, witness_server::WitnessServer};
 use tokio::sync::oneshot;
 use tonic::{service::Routes, transport::Server as Grpc};
 use tracing::error;
 
 use super::{
     Server,
+    grace::Attester,
     health_report_and_stats::{self, ManagementService},
 };
 
@@ -105,13 +106,14 @@ pub(super) async fn serve(
         move || server.upgrade().map(|server| health_report_and_stats::check(&server)).unwrap_or_default()
     });
     let tls = server.client.tls().clone();
+    let witness = WitnessServer::new(Attester(Arc::clone(&server)));
     let managed = routes(health.clone()).add_service(SdsManagementServer::new(ManagementService(server)));
     Ok([
         GrpcPort::serve(
             "control",
             control,
             tls.clone(),
-            routes(health).add_service(logs::service(log_reporter)),
+            routes(health).add_service(logs::service(log_reporter)).add_service(witness),
             None,
         )?,
         GrpcPort::serve("management", management, tls, managed, Some(pages))?,

@@ -177,8 +177,12 @@ fn service_limitation(device: &DeviceHandle) -> Option<String> {
     counters.warning()
 }
 
-/// Returns a warning if no MDM leader has been heard from recently. `age` is the time since the last contact.
-fn leader_contact_warning(age: Option<Duration>) -> Option<String> {
+/// Returns a warning if no MDM leader has been heard from recently.
+fn leader_contact_warning(server: &Server, now: MonotonicTime) -> Option<String> {
+    let age = server.log_time.age(now);
+    if let Some(outage) = server.outage(now).filter(|_| age > Some(MAX_TIMESTAMP_AGE)) {
+        return Some(super::grace::describe(outage));
+    }
     match age {
         None => Some("no contact with an MDM leader since this server started, so all IO is refused".to_owned()),
         Some(age) if age > MAX_TIMESTAMP_AGE => Some(format!(
@@ -191,7 +195,7 @@ fn leader_contact_warning(age: Option<Duration>) -> Option<String> {
 
 /// Builds the answer to `GET /health`: whether an MDM leader is reachable and every configured device is in service.
 pub(super) fn check(server: &Server) -> Health {
-    let leader_warning = leader_contact_warning(server.log_time.age(MonotonicTime::now()));
+    let leader_warning = leader_contact_warning(server, MonotonicTime::now());
     let cluster = leader_warning.clone().unwrap_or_else(|| "in contact with an MDM leader".to_owned());
     let refused = server.refused().into_iter().map(|device| format!("{}: {}", device.file.path.display(), device.why));
     let devices = server.devices();
@@ -214,7 +218,7 @@ impl SdsManagement for ManagementService {
         let reloads = self.0.inventory.reloads();
         let uptime_ms = u64::try_from(self.0.started.elapsed().as_millis()).unwrap_or(u64::MAX);
         let now = MonotonicTime::now();
-        let leader_warning = leader_contact_warning(self.0.log_time.age(now));
+        let leader_warning = leader_contact_warning(&self.0, now);
         let mut devices: Vec<_> = self.0.devices().iter().map(stats).collect();
         for device in devices.iter_mut().filter(|device| device.why.is_empty()) {
             device.why = leader_warning.clone().unwrap_or_default();
@@ -225,7 +229,8 @@ impl SdsManagement for ManagementService {
             why: device.why,
         };
         let refused = self.0.refused().into_iter().map(row).collect();
-        let mut reply = Response::new(SdsStats { sds_id: self.0.id.0, devices, uptime_ms, log_time_ms, refused });
+        let (sds_id, outage) = (self.0.id.0, self.0.outage(now).map(Into::into));
+        let mut reply = Response::new(SdsStats { sds_id, devices, uptime_ms, log_time_ms, refused, outage });
         reply.metadata_mut().insert(RELOADS_KEY, reloads.into());
         Ok(reply)
     }

@@ -66,8 +66,11 @@ const KEYS_TIMEOUT: CallTimeouts = CallTimeouts::within(Duration::from_secs(5));
 pub(crate) struct SharedLogTime(Arc<Mutex<LogTimeFollower>>);
 
 impl SharedLogTime {
-    fn observe(&self, term: u64, log_time: LogTime, at: MonotonicTime) {
-        self.follower().observe(term, log_time, at);
+    /// Returns the timestamp as it now counts, or `None` if it is from a former leader.
+    fn observe(&self, term: u64, log_time: LogTime, at: MonotonicTime) -> Option<LogTime> {
+        let mut follower = self.follower();
+        follower.observe(term, log_time, at);
+        follower.newest().filter(|(_, arrived)| *arrived == at).map(|(stamp, _)| stamp)
     }
 
     /// Returns this server's estimate of the MDMs' clock, to report in a heartbeat; 0 before the first timestamp from
@@ -138,6 +141,7 @@ async fn run_stream(
         StopOnDrop(tokio::spawn(send_heartbeats(Arc::clone(server), heartbeats, Arc::clone(&answered))));
     server.leader.send_replace(Some(connection));
     while let Some(reply) = await_reply(server, mdm, PROBE_AFTER, replies.message()).await? {
+        let terms = reply.grace.as_ref().map(Into::into).unwrap_or_default();
         let BeatReply { log_time_ms, term, newest_key_id, key_ids, scrubs, convert_device_ids, beat_sent_ms, .. } =
             reply;
         let at = MonotonicTime::now();
@@ -148,7 +152,9 @@ async fn run_stream(
         }
         on_reply();
         answered.record(beat_sent_ms);
-        server.log_time.observe(term, LogTime(log_time_ms), at);
+        if let Some(stamp) = server.log_time.observe(term, LogTime(log_time_ms), at) {
+            server.grace.witness().observe(stamp, terms);
+        }
         for device in server.devices().iter() {
             // If the data thread's queue is full, dropping this timestamp is harmless; the next one replaces it.
             device.try_send(Command::LogTime { term, log_time: LogTime(log_time_ms), at });
@@ -251,6 +257,7 @@ async fn send_heartbeats(server: Arc<Server>, heartbeats: mpsc::Sender<Beat>, an
             unanswered_ms: answered.unanswered_ms(before, sent_ms),
             padding,
             links: server.link_reports(),
+            attestation: Some(server.grace.witness().attestation().unwrap_or_default().into()),
         };
         before = sent_ms;
         if heartbeats.send(heartbeat).await.is_err() {
@@ -465,6 +472,7 @@ mod tests {
             started: std::time::Instant::now(),
             takeover: Takeover::default(),
             log_time: SharedLogTime::default(),
+            grace: crate::daemon::grace::Grace::new(Default::default(), Default::default(), Default::default()),
             generation: Default::default(),
             restored: Default::default(),
             stopping: Default::default(),

@@ -116,6 +116,7 @@ pub(super) async fn serve(
         started: Instant::now(),
         takeover: Takeover::default(),
         log_time: heartbeat::SharedLogTime::default(),
+        grace: super::grace::Grace::new(cluster, id, generation),
         generation,
         restored: CancellationToken::new(),
         stopping: CancellationToken::new(),
@@ -275,6 +276,7 @@ fn start_tasks(
     tasks.spawn(data_port::run(Arc::clone(server), data, watcher.clone()));
     tasks.spawn(pflex_common::links::follow_map(server.links.clone(), Node::Server(server.id), watcher.clone()));
     tasks.spawn(heartbeat::run(Arc::clone(server)));
+    tasks.spawn(super::grace::run(Arc::clone(server), watcher.clone()));
     tasks.spawn(snapshot_barrier_relay::run(Arc::clone(server)));
     let (disk_sender, disks) = tokio::sync::watch::channel(devices::disk_health::Disks::new());
     tasks.spawn(devices::disk_health::run(Arc::clone(server), disk_sender));

@@ -9,6 +9,7 @@ mod cluster_id_and_generation;
 mod config;
 mod data_port;
 mod devices;
+mod grace;
 mod grpc_ports;
 mod health_report_and_stats;
 mod heartbeat;
@@ -146,6 +147,8 @@ pub(crate) struct Server {
     pub(crate) takeover: Takeover,
     /// The MDMs' clock (log time), as last reported by an MDM leader.
     pub(crate) log_time: heartbeat::SharedLogTime,
+    /// What this server attests, and has heard from the others, while no leader answers.
+    pub(crate) grace: grace::Grace,
     /// The cluster generation (raised by each restore from backup) that this server registered with.
     pub(crate) generation: ClusterGeneration,
     /// Cancelled when the cluster turns out to have a newer generation, after a restore from backup.

@@ -24,6 +24,8 @@
 //!   message that it sent less than [`MAX_QUORUM_ACK_AGE`] ago, and no quorum answers messages sent after the command,
 //!   which a majority accepted from its successor. The previous case therefore applies, delayed by that interval.
 //!
+//! The grace ([`pflex_common::grace`]) waives the first condition and the expiry, and has its own bound.
+//!
 //! Clock drift of 500 ppm adds 34 ms. A hypervisor that stops the clock is excluded, as for leases (S6).
 
 use std::time::Duration;
@@ -33,15 +35,15 @@ use pflex_common::clock::MAX_QUORUM_ACK_AGE;
 use pflex_common::{
     clock::{LogTimeFollower, MonotonicTime},
     display::format_duration,
+    grace::MAX_TOKEN_LEAD_MS,
 };
 use pflex_proto::{auth::io_token::Token, data::RefusalCode, ids::LogTime};
 
 /// No IO session opens if the last timestamp from an MDM leader is older than this, which is an IO token's lifetime:
 /// the server may have missed revocations (safety rule S21).
 pub(crate) const MAX_TIMESTAMP_AGE: Duration = Duration::from_secs(60);
-/// How far an IO token's issue time may be ahead of this server's last timestamp from an MDM leader. Timestamps arrive
-/// every second; an election and a reconnect take up to 4 s.
-pub(crate) const MAX_TOKEN_LEAD: Duration = Duration::from_secs(5);
+/// How far an IO token's issue time may be ahead of this server's last timestamp from an MDM leader.
+pub(crate) const MAX_TOKEN_LEAD: Duration = Duration::from_millis(MAX_TOKEN_LEAD_MS);
 /// Maximum time that a timestamp from the MDM leader may have been in transit; a later one is not accepted.
 pub(crate) const MAX_STAMP_DELAY: Duration = Duration::from_millis(2_500);
 /// Maximum time until the revocation of an IO token takes effect, even on a partitioned server; the module
@@ -76,8 +78,8 @@ impl LeaderTime {
     ///
     /// # Errors
     /// `NotReady`: the client keeps its token and retries, here or at another replica.
-    pub(super) fn check_fresh(self, token: &Token) -> Result<(), (RefusalCode, String)> {
-        if self.age > MAX_TIMESTAMP_AGE {
+    pub(super) fn check_fresh(self, token: &Token, has_grace: bool) -> Result<(), (RefusalCode, String)> {
+        if self.age > MAX_TIMESTAMP_AGE && !has_grace {
             let why = format!(
                 "no contact with an MDM leader for {}, so IO token revocations may be missed",
                 format_duration(self.age)
@@ -110,7 +112,7 @@ mod tests {
     const TOKEN_LIFETIME_MS: u64 = 60_000;
 
     fn open(token: &Token, map: &ClusterMap, leader_time: LeaderTime) -> Result<Authorization, RefusalCode> {
-        let now = AuthContext { map, leader_time: Some(leader_time) };
+        let now = AuthContext { map, leader_time: Some(leader_time), grace: None };
         let (cluster, process) = (ClusterId::from_bytes([9; 16]), ProcessId::from_bytes([1; 16]));
         Authorization::new(token.clone(), cluster, SdcId(3), process, VolumeId(1), now).map_err(|refused| refused.code)
     }
@@ -185,7 +187,7 @@ mod tests {
             } else {
                 leader_time
             };
-            let now_here = AuthContext { map: &map, leader_time: Some(leader_time) };
+            let now_here = AuthContext { map: &map, leader_time: Some(leader_time), grace: None };
             sessions.retain(|session| session.check_valid(now_here).is_ok());
             if !sessions.is_empty() {
                 last = now;

@@ -253,7 +253,7 @@ mod tests {
     #[test]
     fn a_request_is_admitted_once_under_its_own_session() {
         let map = map(1);
-        let now = AuthContext { map: &map, leader_time: Some(LEADER_TIME) };
+        let now = AuthContext { map: &map, leader_time: Some(LEADER_TIME), grace: None };
         let mut sessions = Sessions::new(map.cluster, OWN);
         let (open, _) = request(1);
         let refused = sessions.open(CONNECTION, (SdcId(3), process()), &open, &[0; 16], now).unwrap_err();
@@ -275,7 +275,7 @@ mod tests {
     #[test]
     fn a_newer_generation_ends_older_sessions() {
         let map = map(1);
-        let now = AuthContext { map: &map, leader_time: Some(LEADER_TIME) };
+        let now = AuthContext { map: &map, leader_time: Some(LEADER_TIME), grace: None };
         let mut sessions = Sessions::new(map.cluster, OWN);
         sessions.set_secrets(vec![secret()]);
         let old = sessions.open(CONNECTION, (SdcId(3), process()), &request(1).0, &[0; 16], now).unwrap();
@@ -294,7 +294,7 @@ mod tests {
     #[test]
     fn a_replaced_session_lasts_until_the_first_request_in_the_new_one() {
         let map = map(1);
-        let now = AuthContext { map: &map, leader_time: Some(LEADER_TIME) };
+        let now = AuthContext { map: &map, leader_time: Some(LEADER_TIME), grace: None };
         let mut sessions = Sessions::new(map.cluster, OWN);
         sessions.set_secrets(vec![secret()]);
         let (mut open, _) = request(1);
@@ -314,7 +314,7 @@ mod tests {
     #[test]
     fn in_per_io_mode_each_request_needs_its_own_single_use_token() {
         let map = map(1);
-        let now = AuthContext { map: &map, leader_time: Some(LEADER_TIME) };
+        let now = AuthContext { map: &map, leader_time: Some(LEADER_TIME), grace: None };
         let mut sessions = Sessions::new(map.cluster, OWN);
         sessions.set_secrets(vec![secret()]);
         let (mut request, _) = request(1);

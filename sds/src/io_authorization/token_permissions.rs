@@ -1,6 +1,10 @@
 //! Authorisation: what an IO token with a verified signature allows at a given time.
 
-use pflex_common::map::{Access, ClusterMap, VolumeInfo};
+use pflex_common::{
+    clock::MonotonicTime,
+    grace::{Permit, Verdict},
+    map::{Access, ClusterMap, VolumeInfo},
+};
 use pflex_proto::{
     auth::io_token::{IS_CHECKED, Rights, Token, TokenMode},
     data::{IoHeader, RefusalCode},
@@ -21,6 +25,22 @@ pub(crate) struct AuthContext<'a> {
     /// The newest timestamp from an MDM leader. `None` before the first: token expiry cannot be checked then, so no IO
     /// is admitted (safety rule S20).
     pub(crate) leader_time: Option<LeaderTime>,
+    /// Which expired tokens are accepted, and the present time (safety rule S41).
+    pub(crate) grace: Option<(&'a Permit, MonotonicTime)>,
+}
+
+impl AuthContext<'_> {
+    /// Returns whether a token has expired, and has no attested grace.
+    pub(crate) fn has_expired(self, token: &Token) -> bool {
+        self.leader_time.is_some_and(|it| it.now() >= token.expires) && self.grace_of(token) != Verdict::Attested
+    }
+
+    fn grace_of(self, token: &Token) -> Verdict {
+        match self.grace.zip(self.leader_time).filter(|_| token.mode != TokenMode::PerIo) {
+            Some(((permit, now), leader_time)) => permit.judge(token.expires, leader_time.now(), now),
+            None => Verdict::Over,
+        }
+    }
 }
 
 /// What a client's IO request wants to do.
@@ -125,7 +145,8 @@ impl Authorization {
         }
         let authorization = Self { token };
         authorization.check_valid(now)?;
-        now.leader_time.map_or(Ok(()), |leader_time| leader_time.check_fresh(&authorization.token))?;
+        let has_grace = now.grace_of(&authorization.token) == Verdict::Attested;
+        now.leader_time.map_or(Ok(()), |leader_time| leader_time.check_fresh(&authorization.token, has_grace))?;
         Ok(authorization)
     }
 
@@ -146,11 +167,18 @@ impl Authorization {
         };
         let id = self.token.id;
         if leader_time.now() >= self.token.expires {
-            return Err(AdmissionError::bad_token(
-                TokenFault::Expired,
-                RefusalCode::TokenExpired,
-                format!("IO token {id} expired"),
-            ));
+            match now.grace_of(&self.token) {
+                Verdict::Attested => {}
+                // The client keeps its token and retries.
+                Verdict::Unattested => {
+                    let why = "this server hears no MDM leader, and reaches too few servers to use the grace";
+                    return Err((RefusalCode::NotReady, why.into()).into());
+                }
+                Verdict::Over => {
+                    let why = format!("IO token {id} expired");
+                    return Err(AdmissionError::bad_token(TokenFault::Expired, RefusalCode::TokenExpired, why));
+                }
+            }
         }
         let Some(volume) = now.map.volumes.get(&self.token.volume) else {
             // The volume was deleted, or is newer than this server's cluster map. Either way the client fetches a new
@@ -376,7 +404,7 @@ pub(super) mod tests {
 
     fn check(token: Token, map: &ClusterMap, at: Option<u64>, io: &IoHeader, writes: bool) -> Option<RefusalCode> {
         let leader_time = at.map(|at| LeaderTime { stamp: LogTime(at), age: std::time::Duration::ZERO });
-        let now = AuthContext { map, leader_time };
+        let now = AuthContext { map, leader_time, grace: None };
         let authorization =
             Authorization::new(token, map.cluster, SdcId(3), ProcessId::from_bytes([1; 16]), VolumeId(1), now);
         let intent = if writes { IoIntent::Write } else { IoIntent::Read };
@@ -387,9 +415,41 @@ pub(super) mod tests {
     }
 
     #[test]
+    fn an_expired_token_has_the_grace_unless_it_is_revoked_foreign_or_for_single_operations() {
+        use std::time::Duration;
+
+        use pflex_common::grace::{Terms, Witness};
+        use pflex_proto::ids::{ClusterGeneration, Revision, SdsId};
+
+        let at = |seconds| MonotonicTime::from_start(Duration::from_secs(seconds));
+        let mut witness = Witness::new(SdsId(1), ClusterGeneration(1));
+        let terms = Terms { revision: Revision(1), length: Duration::from_secs(900), witnesses: vec![SdsId(1)] };
+        witness.observe(token().issued, terms);
+        let permit = witness.permit(at(600));
+        let open = |token: Token, epoch, process, seconds| {
+            let leader_time = Some(LeaderTime { stamp: token.issued, age: Duration::from_secs(seconds) });
+            let now = AuthContext { map: &map(epoch), leader_time, grace: Some((&permit, at(seconds))) };
+            let (cluster, sdc, volume) = (token.cluster, token.sdc, token.volume);
+            Authorization::new(token, cluster, sdc, process, volume, now).err().map(|refused| refused.code)
+        };
+        let own = token().process;
+        let has_expired = |seconds| {
+            let leader_time = Some(LeaderTime { stamp: token().issued, age: Duration::from_secs(seconds) });
+            AuthContext { map: &map(1), leader_time, grace: Some((&permit, at(seconds))) }.has_expired(&token())
+        };
+        assert_eq!([600, 610].map(has_expired), [false, true]);
+        assert_eq!(open(token(), 1, own, 600), None);
+        assert_eq!(open(token(), 1, own, 610), Some(RefusalCode::NotReady), "the attestation has run out");
+        assert_eq!(open(token(), 1, own, 1_000), Some(RefusalCode::TokenExpired));
+        assert_eq!(open(token(), 2, own, 600), Some(RefusalCode::TokenExpired));
+        assert_eq!(open(token(), 1, ProcessId::from_bytes([7; 16]), 600), Some(RefusalCode::NotAllowed));
+        assert_eq!(open(Token { mode: TokenMode::PerIo, ..token() }, 1, own, 600), Some(RefusalCode::TokenExpired));
+    }
+
+    #[test]
     fn a_flush_names_a_placement_group_and_no_range() {
         let (map, leader_time) = (map(1), Some(LeaderTime { stamp: LogTime(10), age: std::time::Duration::ZERO }));
-        let now = AuthContext { map: &map, leader_time };
+        let now = AuthContext { map: &map, leader_time, grace: None };
         let flush = IoHeader { chunk: ChunkId::default(), ..io(0, 0, 0) };
         let allowed = |io| authorization().check_io(&io, IoIntent::Flush, now).map_err(|refused| refused.code);
         assert_eq!(allowed(flush), Ok(()));

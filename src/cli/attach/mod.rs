@@ -53,7 +53,7 @@ pub(super) struct AttachArgs {
     #[arg(long)]
     shared: bool,
     /// Revoke the access of all other clients first, and wait until no server accepts their IO. If a server is
-    /// unreachable, that takes up to 70 s, whatever the --timeout.
+    /// unreachable, that takes up to 70 s, whatever the --timeout; if most are, up to the cluster's grace.
     #[arg(long, conflicts_with = "shared")]
     take_over: bool,
     /// The client to use, if this host has several [default: one that the volume is mapped to, else the first].

@@ -94,5 +94,6 @@ async fn explain_if_slow<T>(fencing: impl Future<Output = T>) -> T {
     }
     let limit = format_duration(Duration::from_millis(REVOKED_WITHIN_MS));
     eprintln!("waiting until no server accepts the IO of a former client; if one is unreachable, up to {limit}");
+    eprintln!("if most are unreachable, it takes longer, and `pflex status` says what to do");
     fencing.await
 }

@@ -7,6 +7,7 @@ pub(super) mod component_status;
 mod fault_sets;
 pub(super) mod limit_usage;
 pub(super) mod links;
+mod outage;
 pub(super) mod status;
 mod transfer_status;
 pub(super) mod why;

@@ -9,7 +9,7 @@
 use std::{fmt::Write as _, io::IsTerminal as _, time::Duration};
 
 use pflex_admin::{
-    mdm_read,
+    grace, mdm_read,
     probe::{self, ProbeResult},
 };
 use pflex_common::{
@@ -70,7 +70,10 @@ pub(crate) async fn run(args: Args, env: &CommandEnv) -> Result<Exit, Failure> {
     let healthy = std::cell::Cell::new(true);
     args.view
         .repeat_or_stale(async |fresh| {
-            let servers = servers(&session, fresh).await?;
+            let servers = match servers(&session, fresh).await {
+                Err(failure) if fresh.is_stale() => return super::outage::print(&session, env).await.and(Err(failure)),
+                servers => servers?,
+            };
             let suspects = probe_servers(&servers, session.tls()).await;
             // Fetch the status after probing the servers: one that answered has registered with the MDM, so the status
             // describes its current process and not one from before a restart.
@@ -78,6 +81,11 @@ pub(crate) async fn run(args: Args, env: &CommandEnv) -> Result<Exit, Failure> {
             add_probe_failures(&mut status, suspects);
             if fresh != args.view.freshness() {
                 status.mark_leader_unreachable();
+            }
+            if (status.has(Code::NoQuorum) || status.has(Code::NoLeader))
+                && let Some(finding) = grace::finding((&status).into(), session.tls()).await
+            {
+                grace::add_to(&mut status, finding);
             }
             healthy.set(is_healthy(&status));
             let (io, transfers) = tokio::join!(client_stats(&status, session.tls()), Transfers::fetch(&session, fresh));
@@ -332,17 +340,6 @@ fn client_line(client: &ClientIo) -> String {
 
 /// The output of `pflex status` in the JSON, YAML and CSV formats.
 fn record(status: &ClusterStatus, io: &[ClientIo]) -> Record {
-    let reason = |reason: &Reason| {
-        Value::Object(vec![
-            ("object", (&reason.object).into()),
-            ("severity", (&reason.severity).into()),
-            ("why", (&reason.why).into()),
-            ("code", (&reason.code).into()),
-            ("cause", (&reason.cause).into()),
-            ("remedy", (&reason.remedy).into()),
-            ("since", (reason.since_ms > 0).then_some(Value::Time(reason.since_ms)).into()),
-        ])
-    };
     let component = |component: &Component| {
         Value::Object(vec![
             ("name", (&component.name).into()),
@@ -368,6 +365,18 @@ fn record(status: &ClusterStatus, io: &[ClientIo]) -> Record {
         .hidden("fault_sets", Value::List(status.fault_sets.iter().map(fault_sets::value).collect()))
         .hidden("components", Value::List(status.components.iter().map(component).collect()))
         .hidden("io", Value::List(volumes))
+}
+
+pub(super) fn reason(reason: &Reason) -> Value {
+    Value::Object(vec![
+        ("object", (&reason.object).into()),
+        ("severity", (&reason.severity).into()),
+        ("why", (&reason.why).into()),
+        ("code", (&reason.code).into()),
+        ("cause", (&reason.cause).into()),
+        ("remedy", (&reason.remedy).into()),
+        ("since", (reason.since_ms > 0).then_some(Value::Time(reason.since_ms)).into()),
+    ])
 }
 
 fn volume_rows(client: &ClientIo) -> Vec<Value> {

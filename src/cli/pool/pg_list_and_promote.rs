@@ -63,7 +63,8 @@ pub(crate) enum Verb {
                       made since the chosen replica fell out of sync are lost.\n\n\
                       The PG is frozen first: no volume of its pool gets new tokens, so their IO waits. Once all\n\
                       older tokens have expired (70 s, or immediately if the old replicas are proven dead), the\n\
-                      replica is promoted. If the command is interrupted, the PG stays frozen: run it again, or\n\
+                      replica is promoted. If most servers are unreachable, it also waits for their grace, or for\n\
+                      `pflex sds confirm-off`. If the command is interrupted, the PG stays frozen: run it again, or\n\
                       run `pflex pg unfreeze`. An old replica that returns later is resynced from the promoted\n\
                       one.\n\n\
                       Example:\n  pflex pg force-promote default.17 --copy sds2 --yes"
@@ -147,6 +148,7 @@ async fn force_promote(
         frozen.volumes.len()
     );
     let (started, wait) = (Instant::now(), env.options.timeout.unwrap_or(PROMOTE_TIMEOUT));
+    let mut has_explained = false;
     loop {
         let request = PromotePgRequest { request: None, pool: pool.clone(), index, device_id };
         let reply = mdm_write!(session, &what, Recovery.promote_pg(request))?;
@@ -164,6 +166,9 @@ async fn force_promote(
             return env.print(&Document::One(table.record(&reply.pg.unwrap_or_default())));
         }
         let left = std::time::Duration::from_millis(reply.wait_ms);
+        if !reply.why.is_empty() && !std::mem::replace(&mut has_explained, true) {
+            eprintln!("{}", reply.why);
+        }
         if started.elapsed() >= wait {
             let why =
                 format!("{what}: timed out; the PG is frozen, and older IO tokens expire in {}", format_duration(left));

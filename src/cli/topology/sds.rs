@@ -2,7 +2,9 @@
 
 use clap::Subcommand;
 use pflex_admin::{mdm_read, mdm_write};
-use pflex_proto::pb::{ComponentKind, CreateSdsRequest, DeleteRequest, EntityKind, ListRequest, RenameKind, SdsRow};
+use pflex_proto::pb::{
+    ComponentKind, ConfirmOffRequest, CreateSdsRequest, DeleteRequest, EntityKind, ListRequest, RenameKind, SdsRow,
+};
 
 use super::{drain, maintenance};
 use crate::{
@@ -17,7 +19,7 @@ use crate::{
             watch_and_stale_flags::ViewArgs,
         },
     },
-    confirm::ConfirmArgs,
+    confirm::{ConfirmArgs, run_confirmed},
     daemon::SdsArgs,
     error::Failure,
     mdm_client::{Freshness, Session},
@@ -94,6 +96,19 @@ pub(crate) enum Verb {
         #[command(flatten)]
         how: drain::Args,
     },
+    /// Give your word that servers are switched off, so that fencing does not wait for their grace.
+    #[command(
+        after_help = "Needed only when `pflex status` says that fencing waits. If one of them runs after all, a\n\
+                      fenced client may still write there. The word holds until the server sends a heartbeat, or\n\
+                      the MDM leader changes.\n\n\
+                      Example:\n  pflex sds confirm-off sds2 sds3 --yes"
+    )]
+    ConfirmOff {
+        #[arg(required = true, add = NameKind::Servers.candidates())]
+        names: Vec<String>,
+        #[command(flatten)]
+        confirm: ConfirmArgs,
+    },
     /// Remove a storage server that has no devices or has been drained.
     #[command(after_help = "Example:\n  pflex sds remove sds4 --yes")]
     Remove {
@@ -126,6 +141,15 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         Verb::Drain { name, how } => {
             drain::run(env, &session, &drain::DrainTarget::Sds(name.clone()), &how).await?;
             generic_subcommands::print::<Servers>(env, &session, &name).await
+        }
+        Verb::ConfirmOff { names, confirm } => {
+            let (servers, request) = (names.join(", "), ConfirmOffRequest { request: None, sds: names });
+            let what = format!("count {servers} as switched off");
+            let change = async |session: &Session| mdm_write!(session, &what, Recovery.confirm_off(request));
+            if run_confirmed(&session, confirm, &what, "off", change).await?.is_some() {
+                eprintln!("fencing no longer waits for the grace of {servers}, only up to 70 s for tokens to expire");
+            }
+            Ok(())
         }
         Verb::Remove { name, confirm } => generic_subcommands::remove::<Servers>(&session, &name, confirm).await,
     }

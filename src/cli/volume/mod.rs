@@ -222,8 +222,8 @@ pub(super) enum Verb {
         sdc: Option<String>,
         #[command(flatten)]
         all: unused_mappings::Args,
-        /// If a server is unreachable, wait beyond --timeout until the client's last token has expired: at most a
-        /// little over a minute.
+        /// If a server is unreachable, wait beyond --timeout until the client's last token has expired: a little
+        /// over a minute, or the cluster's grace if most servers are unreachable.
         #[arg(long)]
         wait: bool,
         /// Do not ask for confirmation if the volume is attached or open.

@@ -7,7 +7,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pflex_admin::{mapping::pending, usage::Revoked};
+use pflex_admin::{
+    mapping::{REVOKED_WITHIN_MS, pending},
+    usage::Revoked,
+};
 use pflex_proto::pb::MappingReply;
 
 use super::{CommandEnv, print};
@@ -83,6 +86,10 @@ pub(in crate::cli) async fn wait_for_revocation(
             "{what}: it is {done}, but {servers} cannot be reached and may accept {still} for {} more",
             format_duration(pending.saturating_sub(limit))
         );
-        Failure::new(Exit::TimedOut, why).remedy("wait that long, or give --wait or a longer --timeout")
+        Failure::new(Exit::TimedOut, why).remedy(if pending.as_millis() > REVOKED_WITHIN_MS.into() {
+            "start them, or if they are switched off, run `pflex sds confirm-off`"
+        } else {
+            "wait that long, or give --wait or a longer --timeout"
+        })
     })
 }

@@ -265,6 +265,9 @@ impl Up {
             self.skip_removed(&session).await?;
         } else {
             provision_and_await_health::create_domain(&session).await?;
+            if !self.cluster_file.old_layout {
+                provision_and_await_health::set_grace(&session).await?;
+            }
         }
         // Register the new servers and clients: all of them in a new cluster, or those that `--sds` and `--sdc` add.
         let new = |process: &Process| !complete || !self.cluster_file.is_created(*process);

@@ -85,6 +85,8 @@ async fn unpublish_waits_for_a_frozen_server_with_the_only_copy_also_in_a_new_dr
 
     // A volume without a fence does not wait for the server, and one with a fence only until its deadline.
     timeout(PROMPTLY, driver.publish(&other, "sdc1", mode)).await.unwrap().unwrap();
+    // This deadline stands for a revocation before the cluster began, for which no grace can be judged.
+    cluster.expect(0, "settings set grace.length_s=0");
     let soon = deadline - 60_000;
     cluster.expect(0, &format!("label set volume other {FENCE}={soon}"));
     timeout(PROMPTLY, driver.unpublish(&other, "sdc2")).await.unwrap().unwrap();

@@ -9,6 +9,7 @@ mod take_over;
 use std::time::Duration;
 
 use pflex_proto::{grpc_error_status::Reason, id_in_place_of_name::by_id, pb};
+use tokio::sync::watch;
 
 pub use self::{compat::REVOKED_WITHIN_MS, take_over::is_sole_client};
 use crate::{Admin, MdmError, mdm_read, mdm_write};
@@ -69,21 +70,30 @@ impl Admin {
         unless_deleted(wait.await)
     }
 
-    /// Waits until the revocation of this reply is in force, at most for its [`pending`] time.
+    /// Waits until the revocation of this reply is in force, which usually takes its [`pending`] time.
     pub async fn await_revocation(&self, reply: &pb::MappingReply) {
         if let Some(left) = pending(reply) {
-            self.await_servers(reply.volume.as_ref().map_or(0, |volume| volume.id), left).await;
+            self.await_servers(reply.volume.as_ref().map_or(0, |volume| volume.id), left, reply.log_time_ms).await;
         }
     }
 
-    /// Errors only prolong the wait, because the tokens expire after `left` in any case.
-    async fn await_servers(&self, volume_id: u64, left: Duration) {
-        let mut request = pb::AwaitRevocationRequest { volume_id, revision: 0 };
+    /// The tokens expire after `left` in any case, but only the leader knows when their grace is over. They were
+    /// revoked by `log_time_ms`; 0 means now.
+    async fn await_servers(&self, volume_id: u64, left: Duration, log_time_ms: u64) {
+        let mut request = pb::AwaitRevocationRequest { volume_id, revision: 0, log_time_ms };
+        let (has_grace, mut has_explained) = (watch::Sender::new(true), false);
         let confirmation = async {
             loop {
                 match mdm_read!(self, Properties.await_revocation(request)) {
                     Ok(reply) if reply.waiting_for.is_empty() => return,
-                    Ok(reply) => request.revision = reply.revision,
+                    Ok(reply) => {
+                        (request.revision, request.log_time_ms) = (reply.revision, reply.log_time_ms);
+                        has_grace.send_replace(reply.grace.is_some());
+                        if let Some(why) = reply.grace.filter(|why| !why.is_empty() && !has_explained) {
+                            tracing::warn!("{why}");
+                            has_explained = true;
+                        }
+                    }
                     Err(error) => {
                         tracing::debug!("cannot ask whether the servers have confirmed a revocation: {error}")
                     }
@@ -91,7 +101,14 @@ impl Admin {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
-        tokio::time::timeout(left, confirmation).await.unwrap_or_default();
+        let expiry = async {
+            tokio::time::sleep(left.min(Duration::from_millis(REVOKED_WITHIN_MS))).await;
+            drop(has_grace.subscribe().wait_for(|has_grace| !has_grace).await);
+        };
+        tokio::select! {
+            () = confirmation => {}
+            () = expiry => {}
+        }
     }
 }
 

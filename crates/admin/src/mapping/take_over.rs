@@ -43,7 +43,7 @@ impl Admin {
         if has_record {
             self.fence(volume.id).await?;
         } else {
-            self.await_servers(volume.id, Duration::from_millis(REVOKED_WITHIN_MS)).await;
+            self.await_servers(volume.id, Duration::from_millis(REVOKED_WITHIN_MS), 0).await;
         }
         Ok(mapped)
     }

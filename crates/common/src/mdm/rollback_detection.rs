@@ -124,6 +124,12 @@ impl History {
         is_newer
     }
 
+    /// Records that this process still acts on the newest revision, as if that had just arrived.
+    pub(super) fn renew(&self) {
+        self.state().followed.iter_mut().for_each(|followed| followed.advanced_at_ms = wall_ms());
+        self.advanced.notify_one();
+    }
+
     /// Records the generation of a restored cluster, and returns once that is on disk.
     pub(super) async fn raise_generation(&self, generation: ClusterGeneration) {
         if generation.get() > 1 && self.advance(HistoryPosition { generation, ..HistoryPosition::default() }) {

@@ -55,7 +55,8 @@ impl Facts {
         }
         agree("there is no quorum", !self.has_quorum(), has("no-quorum", "mdm"))?;
         // An MDM cannot tell a frozen majority from one that works without it.
-        let warns_of_io = ["io-stopping", "io-stopped", "io-unknown"].iter().any(|code| has(code, "mdm"));
+        let warns_of_io =
+            ["io-on-grace", "io-stopping", "io-stopped", "io-unknown"].iter().any(|code| has(code, "mdm"));
         agree("IO stops", !self.has_quorum(), warns_of_io)?;
         self.judge_health(status["health"] == "ok")
     }

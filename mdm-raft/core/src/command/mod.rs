@@ -55,6 +55,8 @@ pub const LOSSES_VERSION: u32 = 11;
 pub const FORMER_HOLDERS_VERSION: u32 = 11;
 /// The Raft command version that introduced changes to whole hosts, several networks, and joins that take over a name.
 pub const NODES_VERSION: u32 = 11;
+/// The Raft command version that introduced the grace.
+const GRACE_VERSION: u32 = 11;
 /// The Raft command version assumed for an MDM that reports none.
 pub const FIRST_VERSION: u32 = 2;
 
@@ -65,6 +67,10 @@ impl Body {
     /// The match has no catch-all arm, so a new command does not compile until it has a version here.
     pub fn since(&self) -> u32 {
         match self {
+            Self::UpdateGrace(_) | Self::ConfirmOff(_) => GRACE_VERSION,
+            Self::ChangeSettings(change) if change.entries.iter().any(|entry| entry.key.starts_with("grace.")) => {
+                GRACE_VERSION
+            }
             Self::ChangeNode(_) | Self::ChangeAlerts(_) | Self::Join(proto::Join { takes_over: true, .. }) => {
                 NODES_VERSION
             }

@@ -41,7 +41,7 @@ impl Finding {
         Self::new(code, Severity::Critical, object, cause)
     }
 
-    pub(crate) fn with_remedy(self, remedy: impl Into<String>) -> Self {
+    pub fn with_remedy(self, remedy: impl Into<String>) -> Self {
         Self { remedy: Some(remedy.into()), ..self }
     }
 

@@ -57,7 +57,7 @@ impl Observations<'_> {
 
 /// Returns all findings, the most severe first.
 pub fn assess(seen: Observations<'_>) -> Vec<Finding> {
-    let mut found = quorum::findings(seen.quorum);
+    let mut found = quorum::findings(seen.quorum, Duration::from_secs(seen.state.auth().grace_s().into()));
     found.extend(recovery::findings(seen.state));
     found.extend(seen.state.health().data_losses().iter().map(|loss| losses::finding(&seen, loss)));
     found.extend(components::findings(&seen));

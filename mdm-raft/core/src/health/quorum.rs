@@ -17,7 +17,7 @@ use crate::{
 /// repair shows at once and not only when the failures have aged.
 const PROBATION: Duration = Duration::from_secs(5);
 
-pub(super) fn findings(quorum: &Quorum) -> Vec<Finding> {
+pub(super) fn findings(quorum: &Quorum, grace: Duration) -> Vec<Finding> {
     let outsider = |cause| vec![Finding::critical(Code::NotAMember, Noun::Mdm.named(quorum.viewer), cause)];
     match quorum.standing {
         MemberStatus::Member => {}
@@ -31,9 +31,9 @@ pub(super) fn findings(quorum: &Quorum) -> Vec<Finding> {
     let mut found: Vec<_> = quorum.members.iter().filter_map(|it| member(quorum, it)).collect();
     found.extend(quorum.members.iter().flat_map(|it| [unstable(it), slow(it)]).flatten());
     found.extend(cut_links(quorum));
-    found.extend(majority(quorum));
+    found.extend(majority(quorum, grace));
     found.extend(missing_voter(quorum));
-    found.extend(single_point_of_failure(quorum));
+    found.extend(single_point_of_failure(quorum, grace));
     if let [old, .., new] = quorum.voter_sets.as_slice() {
         let (old, new) = (list(old.iter().copied()), list(new.iter().copied()));
         let cause = format!("a membership change is in progress: a quorum needs majorities of both {old} and {new}");
@@ -114,7 +114,7 @@ fn cut_links(quorum: &Quorum) -> Vec<Finding> {
 }
 
 /// Judges the voter set with the least margin.
-fn majority(quorum: &Quorum) -> Vec<Finding> {
+fn majority(quorum: &Quorum, grace: Duration) -> Vec<Finding> {
     let count = |voters: &BTreeSet<MdmId>| {
         let down = quorum.voters().filter(|member| member.is_down() && voters.contains(&member.id)).count();
         (voters.len() - down, voters.len(), voters.len() / 2 + 1)
@@ -142,14 +142,14 @@ fn majority(quorum: &Quorum) -> Vec<Finding> {
         let age = missing().map(|member| member.down_for).min().unwrap_or_default().max(quorum.silence);
         vec![
             Finding::critical(Code::NoQuorum, Object::MDM_GROUP, cause).with_remedy(remedy).with_age(age),
-            io(quorum, age),
+            io(quorum, age, grace),
         ]
     } else if quorum.leader.is_none() {
         let cause = "no leader is elected, so the cluster accepts no changes";
         let lost = Finding::critical(Code::NoLeader, Object::MDM_GROUP, cause).with_remedy(Code::NoLeader.remedy());
         [lost.with_age(quorum.silence)]
             .into_iter()
-            .chain((quorum.silence >= MAX_SILENCE).then(|| io(quorum, quorum.silence)))
+            .chain((quorum.silence >= MAX_SILENCE).then(|| io(quorum, quorum.silence, grace)))
             .collect()
     } else if up < all && up <= needed {
         at_risk(&votes)
@@ -161,9 +161,9 @@ fn majority(quorum: &Quorum) -> Vec<Finding> {
 }
 
 /// Says what an outage of this length means for IO. Each token expires at its own time, so only a bound is known.
-fn io(quorum: &Quorum, outage: Duration) -> Finding {
+fn io(quorum: &Quorum, outage: Duration, grace: Duration) -> Finding {
     let whole = |time: Duration| format_duration(Duration::from_secs(time.as_secs().max(1)));
-    let lifetime = Duration::from_millis(TOKEN_LIFETIME_MS);
+    let lifetime = Duration::from_millis(TOKEN_LIFETIME_MS) + grace;
     let cause = format!("no contact with a quorum for {}", whole(outage));
     let unknown = |why: String| {
         Finding::critical(Code::IoUnknown, Object::MDM_GROUP, format!("it is unknown whether IO continues: {why}"))
@@ -189,8 +189,8 @@ fn io(quorum: &Quorum, outage: Duration) -> Finding {
             unknown("no running MDM has had a quorum since it started, so its tokens may have expired".to_owned())
         }
         None => {
-            let cause =
-                format!("IO stops as its tokens expire, in {} at the latest: {cause}", whole(lifetime - outage));
+            let when = if grace.is_zero() { "as its tokens expire" } else { "when its grace ends" };
+            let cause = format!("IO stops {when}, in {} at the latest: {cause}", whole(lifetime - outage));
             Finding::critical(Code::IoStopping, Object::MDM_GROUP, cause).with_age(outage)
         }
     }
@@ -212,8 +212,9 @@ fn missing_voter(quorum: &Quorum) -> Option<Finding> {
     Some(Finding::new(Code::VotersMissing, severity, Object::MDM_GROUP, cause).with_remedy(remedy))
 }
 
-fn single_point_of_failure(quorum: &Quorum) -> Option<Finding> {
-    let (all, cost) = (quorum.voters().count(), "stops all changes, and all IO within a minute");
+fn single_point_of_failure(quorum: &Quorum, grace: Duration) -> Option<Finding> {
+    let when = if grace.is_zero() { "within a minute".to_owned() } else { format!("after {}", format_duration(grace)) };
+    let (all, cost) = (quorum.voters().count(), format!("stops all changes, and all IO {when}"));
     if all < 3 {
         return Some(
             Finding::notice(Code::SingleMdm, Object::MDM_GROUP, format!("one MDM failure {cost}"))
@@ -243,6 +244,17 @@ mod tests {
             PeerView,
         },
     };
+
+    fn findings(quorum: &Quorum) -> Vec<Finding> {
+        super::findings(quorum, Duration::ZERO)
+    }
+
+    #[test]
+    fn io_has_not_stopped_while_its_grace_lasts() {
+        let quorum = Quorum::sample(&[Up, Stalled, Stalled], &[]);
+        let last = super::findings(&quorum, Duration::from_secs(86_400)).pop().unwrap();
+        assert!(last.code == IoStopping && last.text().contains("when its grace ends"), "{last:?}");
+    }
 
     fn codes(quorum: &Quorum) -> Vec<Code> {
         findings(quorum).iter().map(|finding| finding.code).collect()

@@ -122,12 +122,10 @@ pub const MAX_OUTCOMES_PER_SESSION: u32 = 1_024;
 /// call per second keeps only a few thousand open.
 pub const SESSION_IDLE_MS: u64 = 3_600_000;
 
-/// The lifetime of an IO token (safety rule S21).
-pub const TOKEN_LIFETIME_MS: u64 = 60_000;
-/// The time after a revocation by which no earlier IO token is valid anywhere (safety rule S20). On an SDS without
-/// contact to an MDM the bound is 68.5 s of real time, as proven in the SDS's `mdm_timestamp_freshness` module; the
-/// rest covers clock drift (34 ms at 500 ppm).
-pub const REVOKED_WITHIN_MS: u64 = 68_500 + 1_500;
+pub use pflex_base::grace::{REVOKED_WITHIN_MS, TOKEN_LIFETIME_MS};
+
+/// The most terms of the grace that are not retired. Further changes wait.
+pub const MAX_GRACE_TERMS: usize = 8;
 /// How long an expired IO token stays in `io_tokens` for the audit.
 pub const TOKEN_RETENTION_MS: u64 = 600_000;
 /// Maximum number of IO token records; beyond it the oldest are dropped, even before their retention ends.

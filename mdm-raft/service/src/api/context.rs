@@ -28,7 +28,7 @@ use tonic::Status;
 
 use super::{
     alerts::Senders,
-    auth::{access_control::Caller, denials::DeniedRequests, login_throttle::LoginThrottle},
+    auth::{access_control::Caller, denials::DeniedRequests, grace::Grace, login_throttle::LoginThrottle},
     convert::SoftState,
     dry_run, error,
     health::findings::FirstSeen,
@@ -99,6 +99,7 @@ struct Inner {
     /// Serializes Raft membership changes.
     membership_lock: tokio::sync::Mutex<()>,
     freezes: Freezes,
+    grace: Grace,
     former_mdms: FormerMdms,
     first_seen: FirstSeen,
     restart: Shutdown,
@@ -147,6 +148,7 @@ impl Api {
             session_permits: SessionPermits::default(),
             membership_lock,
             freezes,
+            grace: Grace::default(),
             rollback_detector,
             former_mdms: FormerMdms::default(),
             first_seen: FirstSeen::default(),
@@ -224,6 +226,10 @@ impl Api {
 
     pub(super) fn former_mdms(&self) -> &FormerMdms {
         &self.0.former_mdms
+    }
+
+    pub(crate) fn grace(&self) -> &Grace {
+        &self.0.grace
     }
 
     pub(crate) fn freezes(&self) -> &Freezes {

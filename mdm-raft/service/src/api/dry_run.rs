@@ -60,6 +60,7 @@ const METHODS: &[&str] = &[
     "Hosts/DisableGateway",
     "Joining/DeleteToken",
     "Joining/DropAuthority",
+    "Recovery/ConfirmOff",
     "Recovery/FreezePg",
     "Recovery/ResetDevice",
     "Relocation/MoveVolume",

@@ -91,6 +91,7 @@ pub async fn routes(api: &Api) -> Result<Routes, tonic_reflection::server::Error
     tokio::spawn(auth::denials::flush_periodically(api.clone(), api.shutdown().clone()));
     tokio::spawn(sessions::close_surplus(api.clone()));
     tokio::spawn(admin::revocation::run(api.clone()));
+    tokio::spawn(auth::grace::run(api.clone()));
     tokio::spawn(snapshot::barrier::run(api.clone()));
     tokio::spawn(snapshot::schedules::run(api.clone()));
     tokio::spawn(cluster::autopilot::run(api.clone()));

@@ -8,9 +8,13 @@ use std::net::{Ipv4Addr, SocketAddr};
 use pflex_common::{
     certificate::{ProcessIdentity, ProcessRole},
     clock::wall_ms,
+    grace::NEW_CLUSTER_SECONDS,
     net::{Endpoint, TlsContext},
 };
-use pflex_mdm_core::command::{Body, Command, proto};
+use pflex_mdm_core::{
+    command::{Body, Command, proto},
+    state::model::Setting,
+};
 use pflex_mdm_raft::{GroupConfig, ProposeError, RaftGroup};
 use pflex_proto::{ids::MdmId, pb::Certificates};
 use time::OffsetDateTime;
@@ -125,11 +129,14 @@ async fn propose_bootstrap(
         key_id: 1,
         founding: Some(founding),
     });
-    let outcome = group.propose(Command::internal(wall_ms(), body)).await?;
-    match outcome.error() {
-        Some(error) => Err(BootstrapError::Refused(error.to_string())),
-        None => Ok(()),
+    let grace =
+        proto::Setting { key: Setting::GraceLength.key().into(), value: NEW_CLUSTER_SECONDS, to_default: false };
+    for body in [body, Body::ChangeSettings(proto::ChangeSettings { entries: vec![grace] })] {
+        if let Some(error) = group.propose(Command::internal(wall_ms(), body)).await?.error() {
+            return Err(BootstrapError::Refused(error.to_string()));
+        }
     }
+    Ok(())
 }
 
 pub(super) fn now() -> OffsetDateTime {

@@ -185,6 +185,10 @@ impl Liveness {
         self.tracker().has_given_up(Instant::now(), sds, process, device)
     }
 
+    pub(crate) fn has_closed(&self, sds: SdsId, process: Option<ProcessId>, device: DeviceId) -> bool {
+        self.tracker().has_closed(sds, process, device)
+    }
+
     pub(crate) fn working_devices(&self, settings: &Settings, sds: SdsId) -> Vec<DeviceId> {
         self.tracker().working_devices(Instant::now(), sds, &Thresholds::from_settings(settings))
     }

@@ -183,7 +183,8 @@ impl Ledger {
         }
         for alert in sight.open {
             // Without a poll, the other alerts may be from before this console's start.
-            let is_current = sight.polled_at_ms.is_some() || matches!(alert.finding.rule, Rule::Silent | Rule::Quorum);
+            let is_current =
+                sight.polled_at_ms.is_some() || matches!(alert.finding.rule, Rule::Silent | Rule::Quorum | Rule::Grace);
             if !is_current || self.is_private(alert) {
                 continue;
             }

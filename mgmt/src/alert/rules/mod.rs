@@ -38,6 +38,8 @@ macro_rules! rules {
 rules! {
     /// No MDM answers the console.
     Silent = "cluster-silent",
+    /// The servers hear no MDM leader, and IO continues on their grace or has stopped.
+    Grace = "on-grace",
     /// Losing one more MDM would lose quorum.
     Quorum = "quorum-at-risk",
     /// A server sends no heartbeats, or its process has exited.

@@ -117,6 +117,6 @@ impl RequestContext {
 
 /// Gives up the wait for a revocation before the HTTP client's own timeout.
 async fn in_time(wait: impl Future<Output = std::result::Result<(), MdmError>>) -> Result<()> {
-    let why = "The servers have not confirmed the change, and may accept IO for up to 70 s; repeat the call";
+    let why = "The servers have not confirmed the change, and may still accept IO; repeat the call";
     Ok(tokio::time::timeout(CALL_TIMEOUTS.deadline, wait).await.map_err(|_| Error::unavailable(why))??)
 }

@@ -3,9 +3,9 @@
 use pflex_admin::{mdm_read, mdm_write};
 use pflex_proto::health::Code;
 use pflex_proto::pb::{
-    AcknowledgeLossRequest, ApproveSdcRequest, ClusterStatusRequest, ConvertDeviceRequest, DrainRequest, ListRequest,
-    MaintenanceRequest, MetadataLocation, PoolRow, RebalanceRequest, SdsRow, SetRebuildPolicyRequest,
-    StartScrubRequest, TransferLeaderRequest, UserRole,
+    AcknowledgeLossRequest, ApproveSdcRequest, ClusterStatusRequest, ConfirmOffRequest, ConvertDeviceRequest,
+    DrainRequest, ListRequest, MaintenanceRequest, MetadataLocation, PoolRow, RebalanceRequest, SdsRow,
+    SetRebuildPolicyRequest, StartScrubRequest, TransferLeaderRequest, UserRole,
 };
 
 use super::{
@@ -80,6 +80,17 @@ pub(super) const ACTIONS: &[Action] = &[
         .in_rows_when(|subject| any_device_draining_is(&subject.poll.servers, subject.name, true))
         .prefill(|subject| Box::pin(offer_if(subject, any_device_draining_is, true)))
         .run(|call| Box::pin(drain_server(call, true))),
+    Action::new(
+        "servers/confirm-off",
+        SERVERS,
+        "Confirm that it is off",
+        "Fencing then waits for no grace on this server. If it runs after all, a fenced client may still write.",
+    )
+    .fields(&[SERVER])
+    .admin()
+    .destructive()
+    .when(|subject| subject.poll.status.has(Code::FencingDelayed))
+    .run(|call| Box::pin(confirm_off(call))),
     Action::new("devices/drain", DEVICES, "Drain", "Permanently moves all its replicas to other devices.")
         .fields(&[DEVICE])
         .destructive()
@@ -239,6 +250,12 @@ async fn exit_maintenance(Call { caller, params, .. }: Call<'_>) -> Result<Done,
 
 async fn drain_server(call: Call<'_>, cancel: bool) -> Result<Done, ActionError> {
     drain(call, DrainRequest { sds: call.params.text("server")?, cancel, ..Default::default() }).await
+}
+
+async fn confirm_off(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
+    let name = params.text("server")?;
+    mdm_write!(caller, Recovery.confirm_off(ConfirmOffRequest { request: None, sds: vec![name.clone()] }))?;
+    Ok(Done::new(format!("Server {name} counts as switched off until it sends a heartbeat.")))
 }
 
 async fn drain_device(call: Call<'_>, cancel: bool) -> Result<Done, ActionError> {

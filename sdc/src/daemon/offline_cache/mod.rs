@@ -6,14 +6,14 @@
 //! - The files name this directory's lock inode (the process holds the lock) and the kernel's current boot id. A copied
 //!   directory has another inode, a cloned machine another boot id.
 //! - They match the cluster and generation in the state file (S19), are readable only by their owner, and are intact.
-//! - A token may still be valid: it was requested less than its lifetime ago by CLOCK_BOOTTIME. The servers check
-//!   expiry by log time.
+//! - A token may still be valid: its lifetime and its grace (S41) have not passed since it was requested, by
+//!   CLOCK_BOOTTIME. The servers check expiry by log time.
 //! - The boot number is in the range of the registration that the files name, even after failed starts that never read
 //!   them (see `cluster_id_and_boot_count`).
 //!
 //! The process registers as soon as an MDM answers. Either it gets a higher boot number, or another process has
-//! registered meanwhile; only one of them gets tokens, and the other exits. Files removed by hand and put back within a
-//! minute cannot be detected, so doing that to a directory in use is unsafe.
+//! registered meanwhile; only one of them gets tokens, and the other exits. Files removed by hand and put back while
+//! a token is valid cannot be detected, so doing that to a directory in use is unsafe.
 //!
 //! Each file: magic `PFLEXKPT`, version (u32), CRC32C of what follows (u32), length of the JSON (u32), the JSON, and in
 //! the map's file a `pflex.ClusterMap` as protobuf. Little endian. Replaced whole, at most twice a second.
@@ -45,8 +45,7 @@ const VERSION: u32 = 1;
 const HEADER: usize = 20;
 const MAP: &str = "kept-map";
 const TOKENS: &str = "kept-tokens";
-/// The lifetime of an IO token; an SDC that starts without the MDMs does not use older cached tokens.
-const TOKEN_LIFETIME: Duration = Duration::from_secs(60);
+const TOKEN_LIFETIME: Duration = Duration::from_millis(pflex_common::grace::TOKEN_LIFETIME_MS);
 /// Minimum interval between writes of the SDC's cached cluster map and IO tokens.
 const WRITE_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -112,6 +111,9 @@ struct CachedToken {
     key: [u8; KEY_SIZE],
     /// When the IO token was requested, by CLOCK_BOOTTIME.
     asked_ms: u64,
+    /// Absent from the files of releases up to 0.5.0.
+    #[serde(default)]
+    grace_s: u32,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -165,13 +167,14 @@ impl OfflineCache {
         }
         let age = |token: &CachedToken| now.since(MonotonicTime::from_start(Duration::from_millis(token.asked_ms)));
         let youngest = tokens.iter().map(age).min().ok_or(CacheError::Missing)?;
-        if youngest >= TOKEN_LIFETIME {
+        let is_valid = |token: &CachedToken| age(token) < TOKEN_LIFETIME + Duration::from_secs(token.grace_s.into());
+        if !tokens.iter().any(is_valid) {
             return Err(CacheError::Expired(youngest));
         }
         let damaged = |what| CacheError::Damaged { path: dir.join(MAP), what };
         let map = pb::ClusterMap::decode(&map[..]).map_err(|_error| damaged("the cluster map cannot be decoded"))?;
         let map = ClusterMap::from_full(map).map_err(|_error| damaged("the cluster map is invalid"))?;
-        let tokens = tokens.into_iter().filter(|token| age(token) < TOKEN_LIFETIME).collect();
+        let tokens = tokens.into_iter().filter(is_valid).collect();
         Ok(Self { owner, map, tokens })
     }
 
@@ -223,12 +226,12 @@ impl CacheWriter {
     }
 
     /// Caches IO tokens that were requested at `requested_at`.
-    pub(super) fn record_tokens(&self, issued: &[VolumeToken], requested_at: MonotonicTime) {
+    pub(super) fn record_tokens(&self, issued: &[VolumeToken], requested_at: MonotonicTime, grace_s: u32) {
         let asked_ms = requested_at.since_boot().as_millis() as u64;
         let mut tokens = self.tokens();
         for VolumeToken { volume, signed, key } in issued {
             let (token, key) = (signed.clone(), *key.as_bytes());
-            tokens.insert(*volume, CachedToken { volume: volume.0, token, key, asked_ms });
+            tokens.insert(*volume, CachedToken { volume: volume.0, token, key, asked_ms, grace_s });
         }
         drop(tokens);
         self.changed.notify_one();

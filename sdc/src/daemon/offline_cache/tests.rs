@@ -34,19 +34,30 @@ fn issued(volume: u64) -> VolumeToken {
 
 /// Returns the data directory of an SDC that registered, cached an IO token at 100 s, and was killed.
 fn killed_process() -> (tempfile::TempDir, ProcessId) {
+    killed_with_grace(0)
+}
+
+fn killed_with_grace(grace_s: u32) -> (tempfile::TempDir, ProcessId) {
     let dir = tempfile::tempdir().unwrap();
     let mut state = State::open(dir.path()).unwrap();
     state.set_cluster(CLUSTER).unwrap();
     state.raise_boot(1).unwrap();
     let process = ProcessId::from_bytes([8; 16]);
     let cache_writer = CacheWriter::new(state.dir(), Owner::new(&state, CLUSTER, SDC, process), None);
-    cache_writer.record_tokens(&[issued(1), issued(2), issued(3)], at(100));
+    cache_writer.record_tokens(&[issued(1), issued(2), issued(3)], at(100), grace_s);
     cache_writer.write(Some(&map()), &mut Vec::new(), &mut Vec::new());
     (dir, process)
 }
 
 fn start(dir: &Path, now: MonotonicTime) -> Result<OfflineCache, CacheError> {
     OfflineCache::load(&State::open(dir).unwrap(), now)
+}
+
+#[test]
+fn the_cached_tokens_last_through_their_grace() {
+    let (dir, _) = killed_with_grace(1_000);
+    assert_eq!(start(dir.path(), at(1_159)).unwrap_or_else(|why| panic!("{why}")).tokens().count(), 1);
+    assert!(matches!(start(dir.path(), at(1_160)), Err(CacheError::Expired(_))));
 }
 
 #[test]

@@ -233,7 +233,7 @@ impl TokenKeeper {
                         if failures == 1 {
                             warn!(
                                 error = format!("{error:#}"),
-                                "cannot renew IO tokens; IO continues until they expire, within a minute"
+                                "cannot renew IO tokens; IO continues until they expire, or for the cluster's grace"
                             );
                         }
                         let pause = (MIN_INTERVAL * 2_u32.pow(failures.min(8))).min(MAX_BACKOFF);

@@ -3,7 +3,7 @@
 use std::{collections::HashMap, sync::Arc};
 
 use bytes::BytesMut;
-use pflex_common::{clock::MonotonicTime, map::ClusterMap, net::data_connection::DetachedStream};
+use pflex_common::{clock::MonotonicTime, grace::Permit, map::ClusterMap, net::data_connection::DetachedStream};
 use pflex_proto::{
     auth::io_token::Secret,
     data::Hello,
@@ -46,6 +46,8 @@ pub(crate) enum Command {
     Map(Arc<ClusterMap>),
     /// The cluster's clock (Raft log time) as reported by an MDM leader, by which IO tokens expire (safety rule S20).
     LogTime { term: u64, log_time: LogTime, at: MonotonicTime },
+    /// Which expired IO tokens are accepted (safety rule S41).
+    Grace(Permit),
     /// The secrets to verify clients' IO tokens with.
     Secrets(Vec<Secret>),
     /// The device's share of the server's memory limit.

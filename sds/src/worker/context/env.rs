@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use pflex_common::{
     clock::{LogTimeFollower, MonotonicTime},
+    grace::Permit,
     map::{ClusterMap, PoolInfo},
 };
 use pflex_proto::ids::{ClusterId, DeviceId, Member};
@@ -24,6 +25,7 @@ pub(crate) struct Env {
     /// The newest cluster map received. Its PG configurations may not be persisted and applied yet.
     pub(crate) map: Arc<ClusterMap>,
     pub(crate) log_time: LogTimeFollower,
+    pub(crate) grace: Permit,
     pub(crate) pacer: Pacer,
     pub(crate) counters: Arc<DeviceCounters>,
     pub(crate) reports: mpsc::Sender<Report>,
@@ -42,7 +44,9 @@ impl Env {
     }
 
     pub(crate) fn auth_context(&self) -> AuthContext<'_> {
-        AuthContext { map: &self.map, leader_time: LeaderTime::latest(&self.log_time, MonotonicTime::now()) }
+        let now = MonotonicTime::now();
+        let leader_time = LeaderTime::latest(&self.log_time, now);
+        AuthContext { map: &self.map, leader_time, grace: Some((&self.grace, now)) }
     }
 
     /// Returns the device's present pool. It may still have stale replicas of former ones.

@@ -156,6 +156,7 @@ impl Worker {
                 own: config.own,
                 map: Arc::default(),
                 log_time: LogTimeFollower::default(),
+                grace: Default::default(),
                 pacer: Pacer::default(),
                 counters,
                 reports: config.reports,
@@ -226,6 +227,7 @@ impl Worker {
             }
             Command::Map(map) => self.on_map(map),
             Command::LogTime { term, log_time, at } => self.env.log_time.observe(term, log_time, at),
+            Command::Grace(permit) => self.env.grace = permit,
             Command::Secrets(secrets) => self.clients.set_secrets(&self.env, secrets),
             Command::Barrier(order, leader) => self.on_barrier_order(&order, leader),
             Command::FindData(query, leader) => self.barriers.add_query(&self.env, query, leader),

@@ -30,7 +30,7 @@ use super::{
 use crate::{
     checksummed_payload::Payload,
     io_authorization::{
-        AdmissionError, AuthContext, Authorization, ConnectionId, IoIntent, LeaderTime, Sessions, Source, TokenFault,
+        AdmissionError, Authorization, ConnectionId, IoIntent, LeaderTime, Sessions, Source, TokenFault,
     },
     replication::{self, ClientFlush, ClientKey, ClientWrite, Event, Extent, Head, RequestId},
     store,
@@ -151,15 +151,17 @@ impl ClientIo {
     ) -> Result<Option<DeferredOpen>, AdmissionError> {
         let request: OpenSession = frame.message().map_err(malformed)?;
         let nonce: [u8; 16] = rand::random();
-        let leader_time = LeaderTime::latest(&cx.env.log_time, MonotonicTime::now());
-        let now = AuthContext { map: &cx.env.map, leader_time };
+        let now = cx.env.auth_context();
         let opened = self.sessions.open(id, (sdc, process), &request, &nonce, now).inspect_err(|refused| {
             let AdmissionError { code, why, .. } = refused;
             tracing::debug!(%sdc, volume = %request.volume, ?code, why, "refused to open an IO session for a client");
             request_keys(cx.env, refused);
         })?;
-        let reply =
-            SessionOpened { session: opened.session, nonce, log_time: leader_time.map_or(LogTime(0), LeaderTime::now) };
+        let reply = SessionOpened {
+            session: opened.session,
+            nonce,
+            log_time: now.leader_time.map_or(LogTime(0), LeaderTime::now),
+        };
         let reply = DeferredOpen { connection: id, request_id: frame.header.request_id, reply };
         let Some((sdc, volume)) = opened.supersedes else {
             reply.send(cx.connections);
@@ -367,7 +369,7 @@ impl ClientIo {
         attached_token: Option<(&[u8], OperationId)>,
         frame: &Frame,
     ) -> Result<(SdcId, Authorization), AdmissionError> {
-        let now = AuthContext { map: &env.map, leader_time: LeaderTime::latest(&env.log_time, MonotonicTime::now()) };
+        let now = env.auth_context();
         let admitted = self.sessions.admit(id, io, intent, attached_token, |key| frame.has_valid_mac(key), now);
         admitted.inspect_err(|refused| request_keys(env, refused))
     }

@@ -263,10 +263,10 @@ impl Requests {
 
     /// Cancels writes that have no sequence number yet and whose IO token has expired (safety rule S20).
     pub(crate) fn cancel_expired(&mut self, cx: &mut RequestContext<'_>) {
-        let Some(log_time) = cx.env.log_time.now(MonotonicTime::now()) else { return };
+        let now = cx.env.auth_context();
         let expired = |pending: &PendingRequest| {
             pending.kind == RequestKind::Write
-                && pending.authorization.as_ref().is_some_and(|by| by.token().expires <= log_time)
+                && pending.authorization.as_ref().is_some_and(|by| now.has_expired(by.token()))
         };
         let expired = self.pending.matching(expired);
         self.cancel(cx, expired);

@@ -302,6 +302,11 @@ impl MdmClient {
         self.shared.history.since_generation_before(generation)
     }
 
+    /// Records that this server serves on its grace, which counts as following the present MDMs (safety rule S39).
+    pub fn record_grace_use(&self) {
+        self.shared.history.renew();
+    }
+
     /// Returns the newest cluster generation seen, which each restore from backup raises; 0 if none.
     pub fn generation(&self) -> ClusterGeneration {
         self.state().generation

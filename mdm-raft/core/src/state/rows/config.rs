@@ -8,6 +8,7 @@ use pflex_proto::{
         Revision, SdcId, SdsId, StoreUuid, TokenId, VolumeId,
     },
     mdm_history_position::LeadershipMark,
+    pb::GraceTerms,
 };
 
 use super::{
@@ -54,6 +55,8 @@ pub enum ConfigRow {
     FormerMdms(Vec<String>),
     /// The data losses that no administrator has acknowledged.
     DataLosses(Vec<DataLoss>),
+    /// The terms of the grace that servers may still use, oldest first.
+    Grace(Vec<GraceTerms>),
 }
 
 pflex_proto::spelled! {
@@ -75,6 +78,7 @@ pflex_proto::spelled! {
         RemovedHosts = "removed-hosts",
         FormerMdms = "former-mdms",
         DataLosses = "data-losses",
+        Grace = "grace",
     }
 }
 
@@ -106,6 +110,7 @@ impl Row for ConfigRow {
             Self::RemovedHosts(_) => ConfigKey::RemovedHosts,
             Self::FormerMdms(_) => ConfigKey::FormerMdms,
             Self::DataLosses(_) => ConfigKey::DataLosses,
+            Self::Grace(_) => ConfigKey::Grace,
         }
     }
 
@@ -175,6 +180,7 @@ impl Row for ConfigRow {
             Self::RemovedHosts(hosts) => encode_value(&proto::RemovedHosts { hosts: hosts.clone() }),
             Self::FormerMdms(addresses) => encode_value(&proto::FormerMdms { addresses: addresses.clone() }),
             Self::DataLosses(losses) => encode_value(&proto::DataLosses { losses: losses.clone() }),
+            Self::Grace(terms) => encode_value(&proto::Grace { terms: terms.clone() }),
             Self::EvictionHold(hold) => encode_value(&proto::EvictionHold { by: hold.by, at_log_ms: hold.at.get() }),
         }
     }
@@ -275,6 +281,7 @@ impl Row for ConfigRow {
             ConfigKey::RemovedHosts => Self::RemovedHosts(decode_value::<proto::RemovedHosts>(value)?.hosts),
             ConfigKey::FormerMdms => Self::FormerMdms(decode_value::<proto::FormerMdms>(value)?.addresses),
             ConfigKey::DataLosses => Self::DataLosses(decode_value::<proto::DataLosses>(value)?.losses),
+            ConfigKey::Grace => Self::Grace(decode_value::<proto::Grace>(value)?.terms),
             ConfigKey::EvictionHold => {
                 let row: proto::EvictionHold = decode_value(value)?;
                 Self::EvictionHold(EvictionHold { by: row.by, at: LogTime(row.at_log_ms) })

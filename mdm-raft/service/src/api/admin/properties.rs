@@ -95,11 +95,14 @@ impl properties_server::Properties for Api {
     }
 
     async fn await_revocation(&self, request: Request<pb::AwaitRevocationRequest>) -> Reply<pb::AwaitRevocationReply> {
-        let pb::AwaitRevocationRequest { volume_id, revision } = request.into_inner();
+        let pb::AwaitRevocationRequest { volume_id, revision, log_time_ms } = request.into_inner();
         let (_, now) = self.read(false, State::revision).await?;
         let revision = if revision == 0 { now } else { Revision(revision) };
+        let log_time_ms = if log_time_ms == 0 { self.log_time().get() } else { log_time_ms };
         let waiting_for = self.await_fence(revision, &[volume_id.into()]).await;
-        Ok(Response::new(pb::AwaitRevocationReply { revision: revision.get(), waiting_for }))
+        let delay = |_| self.read_local(|state| self.grace().delay(state, log_time_ms.into()));
+        let grace = waiting_for.first().and_then(delay).map(|delay| delay.why);
+        Ok(Response::new(pb::AwaitRevocationReply { revision: revision.get(), waiting_for, log_time_ms, grace }))
     }
 }
 

@@ -1,7 +1,8 @@
 //! Waits until no SDS accepts a volume's revoked IO tokens (safety rule S20).
 //!
 //! An SDS confirms through the map revision in its heartbeats: it reports a revision once it has applied it and IO
-//! admitted earlier has drained. The wait for a silent SDS is bounded, because the tokens expire anyway.
+//! admitted earlier has drained. The wait for a silent SDS is bounded, because the tokens expire anyway,
+//! and their grace ends (safety rule S41).
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -21,7 +22,7 @@ use pflex_mdm_core::{
 };
 use pflex_proto::{
     grpc_error_status,
-    ids::{ProcessId, Revision, SdcId, SdsId, VolumeId},
+    ids::{LogTime, ProcessId, Revision, SdcId, SdsId, VolumeId},
     pb::{EntityKind, RequestId},
 };
 use tonic::Status;
@@ -82,7 +83,8 @@ pub(in crate::api) async fn run(api: Api) {
             let waits: Vec<_> = batches.map(|volumes| api.await_fence(revision, volumes)).collect();
             join_all(waits).await;
             for volumes in pools.into_values().flatten().collect::<Vec<_>>().chunks(MAX_BATCH) {
-                api.end_revocations(expired.load(Ordering::Relaxed), volumes).await;
+                let ended = api.read_local(|state| past_grace(&api, state, expired.load(Ordering::Relaxed), volumes));
+                api.end_revocations(ended, volumes).await;
             }
         }
     };
@@ -90,6 +92,21 @@ pub(in crate::api) async fn run(api: Api) {
         () = api.while_leader(sweep, || ()) => {}
         () = keep_time => {}
     }
+}
+
+/// Returns the newest revocation of these volumes, up to the revision `expired`, whose tokens have no grace left.
+fn past_grace(api: &Api, state: &State, expired: u64, volumes: &[VolumeId]) -> u64 {
+    let pending = volumes.iter().flat_map(|volume| state.volumes().revocations_of(*volume));
+    let times: BTreeMap<_, _> = pending.map(|it| (it.revision, it.until_log_ms)).collect();
+    // The grace is asked first, so that `status` names a longer wait from its beginning.
+    let has_ended =
+        |(revision, until): &(u64, u64)| api.grace().delay(state, issued_by(*until)).is_none() && *revision <= expired;
+    times.into_iter().take_while(has_ended).last().map_or(0, |(revision, _)| revision)
+}
+
+/// Returns the log time of a revocation whose tokens expire by `until_log_ms`.
+pub(super) const fn issued_by(until_log_ms: u64) -> LogTime {
+    LogTime(until_log_ms.saturating_sub(REVOKED_WITHIN_MS))
 }
 
 impl Api {
@@ -116,11 +133,12 @@ impl Api {
         let (revision, Some((volume, _))) = self.read(false, pending).await? else { return Ok(()) };
         let servers = self.await_fence(revision, &[volume]).await;
         let Some((_, until_log_ms)) = self.read_local(pending) else { return Ok(()) };
-        let what = format!(
-            "volume {name}: {} may still accept the writes of its former client; try again in {}",
-            if servers.is_empty() { "a server".to_owned() } else { servers.join(", ") },
-            format_ms(until_log_ms.saturating_sub(self.log_time().get()).max(1_000))
-        );
+        let delay = self.read_local(|state| self.grace().delay(state, issued_by(until_log_ms)));
+        let then = delay.map(|it| it.why).filter(|why| !why.is_empty()).unwrap_or_else(|| {
+            format!("try again in {}", format_ms(until_log_ms.saturating_sub(self.log_time().get()).max(1_000)))
+        });
+        let who = if servers.is_empty() { "a server".to_owned() } else { servers.join(", ") };
+        let what = format!("volume {name}: {who} may still accept the writes of its former client; {then}");
         Err(grpc_error_status::overloaded(what, RETRY_MS))
     }
 

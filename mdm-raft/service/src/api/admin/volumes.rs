@@ -63,10 +63,13 @@ impl Api {
     ) -> Result<pb::MappingReply, Status> {
         let waiting_for = self.await_fence(revision, &[VolumeId(unmapped.volume_id)]).await;
         let now = self.log_time().get();
-        let pending = !waiting_for.is_empty() && now < unmapped.tokens_expire_log_ms;
+        let issued_by = super::revocation::issued_by(unmapped.tokens_expire_log_ms);
+        let delay = waiting_for.first().and_then(|_| self.read_local(|state| self.grace().delay(state, issued_by)));
+        let until = unmapped.tokens_expire_log_ms.max(delay.map_or(0, |it| now + it.left.as_millis() as u64));
+        let pending = !waiting_for.is_empty() && now < until;
         Ok(pb::MappingReply {
             volume: Some(self.current_volume(unmapped.volume_id, name)),
-            pending_until_log_ms: if pending { unmapped.tokens_expire_log_ms } else { 0 },
+            pending_until_log_ms: if pending { until } else { 0 },
             log_time_ms: now,
             waiting_for: if pending { waiting_for } else { Vec::new() },
         })

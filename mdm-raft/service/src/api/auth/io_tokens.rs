@@ -65,7 +65,8 @@ impl Tokens for Api {
         metrics::tokens("operation", planned.len() - unplanned, unplanned);
         let refused = issued.refused.into_iter().map(|r| TokenRefusal { volume_id: r.volume_id, why: r.why });
         let refused = refused.chain(encrypted).collect();
-        Ok(Response::new(IssueTokensReply { tokens, refused, log_time_ms: self.log_time().get(), planned }))
+        let (log_time_ms, grace_s) = (self.log_time().get(), self.read_local(|state| state.auth().grace_s()));
+        Ok(Response::new(IssueTokensReply { tokens, refused, log_time_ms, planned, grace_s }))
     }
 
     async fn ack(&self, request: Request<AckTokensRequest>) -> Result<Response<AckTokensReply>, Status> {

@@ -2,6 +2,7 @@
 
 pub(super) mod access_control;
 pub(super) mod denials;
+pub(super) mod grace;
 pub(super) mod io_tokens;
 pub(super) mod login_throttle;
 pub(super) mod password_hashing;

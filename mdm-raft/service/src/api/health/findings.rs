@@ -63,6 +63,7 @@ impl Api {
             reported.extend(self.disk_findings(state));
             reported.extend(crate::api::alerts::findings(self));
             reported.extend(self.link_findings(state));
+            reported.extend(self.grace().findings(state));
             reported.extend(super::paths::findings(state, self.reports()));
             let (problems, unreadable_examples) = device_problems::collect(state, self.reports());
             reported.extend(problems);

@@ -167,6 +167,12 @@ impl LivenessService for Api {
         // Record the shutdown before proposing it, or a heartbeat that arrives after the Raft command would mark the
         // server active again.
         self.liveness().record_shutdown(SdsId(sds_id), process);
+        // A stopping server attests nothing.
+        self.read_local(|state| {
+            if state.sds(SdsId(sds_id)).is_some_and(|sds| sds.runs(process)) {
+                self.grace().record(SdsId(sds_id), None, self.log_time());
+            }
+        });
         let why = STOPPED.to_owned();
         let lost =
             proto::SdsLost { sds_id, process_id, whole: true, announced: true, why, ..proto::SdsLost::default() };
@@ -224,9 +230,10 @@ async fn serve_heartbeats(
         let coded = heartbeat.devices.iter_mut().filter(|device| !device.coded_pgs.is_empty());
         let coded: Vec<_> = coded.map(|it| (DeviceId(it.device_id), std::mem::take(&mut it.coded_pgs))).collect();
         let links = std::mem::take(&mut heartbeat.links);
+        let attestation = heartbeat.attestation.map(Into::into);
         let parsed = parse_heartbeat(heartbeat)?;
         let revision = api.feed().newest();
-        let (registered, key_ids, void, scrubs) = api.read_local(|state| {
+        let (registered, key_ids, void, scrubs, grace) = api.read_local(|state| {
             let sds = state.sds(parsed.sds);
             let void = state.awaits_registration(parsed.sds);
             let registered = sds.is_some_and(|sds| sds.runs(parsed.process));
@@ -235,6 +242,7 @@ async fn serve_heartbeats(
                 state.all_secrets().map(|(key, _)| key.get()).collect::<Vec<_>>(),
                 void,
                 scrub_orders(state, parsed.sds),
+                state.auth().grace_terms().last().cloned(),
             )
         });
         if void || !registered {
@@ -266,6 +274,7 @@ async fn serve_heartbeats(
             warn!(sds = %parsed.sds, %error, "ignoring a server's implausible value of the cluster clock (log time)");
         }
         let (log_time_ms, revision) = (api.leader_log_time(term)?.get(), revision.get());
+        api.grace().record(parsed.sds, attestation, LogTime(log_time_ms));
         let newest_key_id = key_ids.last().copied().unwrap_or(0);
         let reply = BeatReply {
             log_time_ms,
@@ -277,6 +286,7 @@ async fn serve_heartbeats(
             convert_device_ids,
             beat_sent_ms,
             padding,
+            grace,
         };
         // If the queue is full, drop the reply: the SDS keeps sending heartbeats, and the next reply supersedes it.
         if let Err(mpsc::error::TrySendError::Closed(_)) = sender.try_send(Ok(reply)) {

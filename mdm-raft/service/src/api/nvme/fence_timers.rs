@@ -40,6 +40,12 @@ impl FenceTimers {
         Duration::from_millis(REVOKED_WITHIN_MS).saturating_sub(now.saturating_duration_since(*since))
     }
 
+    /// Returns how long the host's claim has waited.
+    pub(super) fn waited(&self, host: SdcId, now: Instant) -> Duration {
+        let started = self.hosts.get(&host).and_then(|timer| timer.started);
+        started.map_or(Duration::ZERO, |(.., since)| now.saturating_duration_since(since))
+    }
+
     pub(super) fn retain(&mut self, exists: impl Fn(SdcId) -> bool) {
         self.hosts.retain(|host, _| exists(*host));
     }

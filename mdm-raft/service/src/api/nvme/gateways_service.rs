@@ -16,7 +16,7 @@ use pflex_mdm_core::{
 };
 use pflex_proto::{
     grpc_error_status::{self, Reason},
-    ids::{Revision, SdcId, VolumeId},
+    ids::{LogTime, Revision, SdcId, VolumeId},
     nvme::{MAX_LOCKED_VOLUMES, MAX_REFUSALS},
     pb::{self, gateways_server::Gateways},
 };
@@ -110,19 +110,25 @@ impl Gateways for Api {
             self.propose(None, body(Action::ClaimHost(claim))).await?;
         }
         let term = self.require_leader()?;
-        let (claims, revision, time_left) = self.read_local(|state| {
+        let (claims, revision, time_left, issued_by) = self.read_local(|state| {
             let (claims, revision) = own_claim(state).ok_or_else(superseded)?;
             let mut timers = self.gateway_reports().fence_timers();
             timers.retain(|host| state.nvme().host(host).is_some());
-            Ok::<_, Status>((claims, revision, timers.time_left(term, SdcId(host_id), claims, Instant::now())))
+            let (host, now) = (SdcId(host_id), Instant::now());
+            let time_left = timers.time_left(term, host, claims, now);
+            // Within a term, log time runs at least as fast as real time.
+            let issued_by = self.log_time().get().saturating_sub(timers.waited(host, now).as_millis() as u64);
+            Ok::<_, Status>((claims, revision, time_left, LogTime(issued_by)))
         })?;
         let unconfirmed = self.await_revocation(revision, VolumeId(0)).await;
-        let waiting_for = self.read_local(|state| {
+        let waiting_for: Vec<_> = self.read_local(|state| {
             let servers =
                 state.nvme().host(SdcId(host_id)).map(|host| state.nvme().possible_primaries(host)).unwrap_or_default();
             let running = servers.into_iter().filter_map(|id| state.sds(id)).filter(|sds| !sds.proven_dead);
             running.map(|sds| sds.name.clone()).filter(|name| unconfirmed.contains(name)).collect()
         });
+        let delay = waiting_for.first().and_then(|_| self.read_local(|state| self.grace().delay(state, issued_by)));
+        let time_left = time_left.max(delay.map(|it| it.left).unwrap_or_default());
         Ok(Response::new(pb::ClaimHostReply {
             claims,
             waiting_for,

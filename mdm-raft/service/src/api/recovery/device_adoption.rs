@@ -38,6 +38,13 @@ impl Api {
                 );
                 return Err(grpc_error_status::status(Reason::Precondition, what));
             }
+            if !self.liveness().has_closed(owner.id, process, device.id)
+                && let Some(delay) = self.read_local(|state| self.grace().delay_of_server(state, owner.id))
+            {
+                let why = if delay.why.is_empty() { "try again shortly" } else { &delay.why };
+                let what = format!("device {}: server {} may still serve from it; {why}", device.id, owner.name);
+                return Err(grpc_error_status::status(Reason::Precondition, what));
+            }
         }
         let reported = self.liveness().journals().remove(&device.id).filter(|(of, _)| *of == device.incarnation);
         if !check_only {

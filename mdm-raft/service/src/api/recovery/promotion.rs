@@ -12,13 +12,13 @@ use std::{
 };
 
 use pflex_mdm_core::state::{State, limits::REVOKED_WITHIN_MS, model::Freeze};
-use pflex_proto::ids::{PgId, PgIndex, Revision};
+use pflex_proto::ids::{LogTime, PgId, PgIndex, Revision};
 
 const TOKEN_EXPIRY_WAIT: Duration = Duration::from_millis(REVOKED_WITHIN_MS);
 
 /// When this MDM first saw each current PG freeze, the wait for IO tokens to expire before a replica is force-promoted.
 #[derive(Debug, Default)]
-pub(crate) struct Freezes(Mutex<BTreeMap<(PgId, Revision), Instant>>);
+pub(crate) struct Freezes(Mutex<BTreeMap<(PgId, Revision), (Instant, LogTime)>>);
 
 impl Freezes {
     /// Starts the timer of each PG newly frozen for a forced promotion, and drops those of freezes that have ended.
@@ -34,7 +34,7 @@ impl Freezes {
         let mut seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         seen.retain(|freeze, _| frozen.contains(freeze));
         for freeze in frozen {
-            seen.entry(freeze).or_insert(now);
+            seen.entry(freeze).or_insert((now, state.log_time()));
         }
     }
 
@@ -42,8 +42,14 @@ impl Freezes {
     /// that all old replicas are proven dead.
     pub(crate) fn check_safe(&self, pg: PgId, freeze: Freeze, dead: bool) -> Result<String, Duration> {
         let seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let waited = seen.get(&(pg, freeze.at)).map_or(Duration::ZERO, Instant::elapsed);
+        let waited = seen.get(&(pg, freeze.at)).map_or(Duration::ZERO, |(since, _)| since.elapsed());
         safety_reason(waited, dead)
+    }
+
+    /// Returns a log time after which no token was issued for the pool of a frozen PG.
+    pub(crate) fn issued_by(&self, pg: PgId, freeze: Freeze) -> LogTime {
+        let seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        seen.get(&(pg, freeze.at)).map_or(LogTime(u64::MAX), |(_, log_time)| *log_time)
     }
 }
 

@@ -10,16 +10,20 @@ use pflex_proto::{
     grpc_error_status::{self, Reason},
     ids::{DeviceId, PgId, PgIndex, SdsId},
     pb::{
-        AdoptDeviceReply, AdoptDeviceRequest, CatalogPart, ComponentKind, FreezePgRequest, FrozenPg, Pg as PgMessage,
-        PromotePgReply, PromotePgRequest, RefuseDeviceReply, RefuseDeviceRequest, ReportCatalogReply,
-        ReportCatalogRequest, ReportGroupsReply, ReportGroupsRequest, ResetDeviceReply, ResetDeviceRequest,
-        UnfreezePgRequest, recovery_server::Recovery,
+        AdoptDeviceReply, AdoptDeviceRequest, CatalogPart, ComponentKind, ConfirmOffReply, ConfirmOffRequest,
+        FreezePgRequest, FrozenPg, Pg as PgMessage, PromotePgReply, PromotePgRequest, RefuseDeviceReply,
+        RefuseDeviceRequest, ReportCatalogReply, ReportCatalogRequest, ReportGroupsReply, ReportGroupsRequest,
+        ResetDeviceReply, ResetDeviceRequest, UnfreezePgRequest, recovery_server::Recovery,
     },
     rpc::Reply,
 };
 use tonic::{Request, Response, Status};
 
-use crate::api::{Api, convert, error};
+use crate::api::{
+    Api,
+    auth::grace::{self, Delay},
+    convert, error,
+};
 
 #[tonic::async_trait]
 impl Recovery for Api {
@@ -64,6 +68,11 @@ impl Recovery for Api {
         Ok(Response::new(ReportCatalogReply { cluster_generation, known_revision }))
     }
 
+    async fn confirm_off(&self, request: Request<ConfirmOffRequest>) -> Reply<ConfirmOffReply> {
+        grace::confirm_off(self, request.into_inner()).await?;
+        Ok(Response::new(ConfirmOffReply {}))
+    }
+
     async fn freeze_pg(&self, request: Request<FreezePgRequest>) -> Reply<FrozenPg> {
         let FreezePgRequest { request, pool, index, device_id } = request.into_inner();
         let body = Body::FreezePg(proto::FreezePg { pool: pool.clone(), index, device_id });
@@ -95,7 +104,14 @@ impl Recovery for Api {
                 self.freezes().observe(state);
                 let pg = find_pg(state, &pool, index)?;
                 let freeze = state.pgs().freeze_of(pg.id)?;
-                Some((freeze, self.freezes().check_safe(pg.id, freeze, state.pgs().old_replicas_are_dead(pg))))
+                let are_dead = state.pgs().old_replicas_are_dead(pg);
+                let expiry = self.freezes().check_safe(pg.id, freeze, are_dead);
+                let delay = (!are_dead).then(|| self.grace().delay(state, self.freezes().issued_by(pg.id, freeze)));
+                let safety = match delay.flatten() {
+                    Some(Delay { left, why }) => Err((left.max(expiry.err().unwrap_or_default()), why)),
+                    None => expiry.map_err(|left| (left, String::new())),
+                };
+                Some((freeze, safety))
             })
             .await?;
         let Some((freeze, safety)) = safety else {
@@ -105,10 +121,10 @@ impl Recovery for Api {
         };
         let why_safe = match safety {
             Ok(why_safe) => why_safe,
-            Err(left) => {
+            Err((left, why)) => {
                 let pg = self.read_local(|state| find_pg(state, &pool, index).map(convert::pg));
                 let wait_ms = u64::try_from(left.as_millis()).unwrap_or(u64::MAX).max(1);
-                return Ok(Response::new(PromotePgReply { pg, wait_ms }));
+                return Ok(Response::new(PromotePgReply { pg, wait_ms, why }));
             }
         };
         if freeze.device != DeviceId(device_id) {
@@ -125,7 +141,7 @@ impl Recovery for Api {
         });
         self.propose_once(request, body).await?;
         let pg = self.pg_message(&pool, index)?.into_inner();
-        Ok(Response::new(PromotePgReply { pg: Some(pg), wait_ms: 0 }))
+        Ok(Response::new(PromotePgReply { pg: Some(pg), ..PromotePgReply::default() }))
     }
 
     async fn unfreeze_pg(&self, request: Request<UnfreezePgRequest>) -> Reply<PgMessage> {

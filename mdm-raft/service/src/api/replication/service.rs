@@ -25,6 +25,9 @@ use crate::api::{Api, error};
 const DEFAULT_TOKEN_VALID_MS: u64 = 3_600_000;
 const MAX_TOKEN_VALID_MS: u64 = 7 * 24 * 3_600_000;
 
+/// The caller's pause before it asks again whether a revocation has ended.
+const FENCE_RETRY_MS: u64 = 500;
+
 #[tonic::async_trait]
 impl Replications for Api {
     async fn invite_peer(&self, request: Request<pb::InvitePeerRequest>) -> Reply<pb::InvitePeerReply> {
@@ -155,6 +158,14 @@ impl Replications for Api {
             return Err(grpc_error_status::with_cause(Reason::Precondition, pb::ErrorCause::Diverged, what));
         }
         let volumes: Vec<VolumeId> = before.volumes.iter().map(|volume| VolumeId(volume.volume_id)).collect();
+        // A client that could still write would change the standby.
+        let is_unfenced =
+            |id: u64| self.read_local(|it| it.volumes().revocations_of(id.into()).iter().any(|it| it.could_write));
+        if let Some(volume) = before.volumes.iter().find(|volume| is_unfenced(volume.volume_id)) {
+            let what =
+                format!("volume #{}: a server may still accept the writes of its former client", volume.volume_id);
+            return Err(grpc_error_status::overloaded(what, FENCE_RETRY_MS));
+        }
         let _turn = self.internal_turn(&volumes).await?;
         let snapshots = self.make_volumes(request, Action::Demote(name.clone())).await?;
         let safety_snapshots = snapshots.into_iter().map(|snapshot| snapshot.name).collect();

@@ -293,12 +293,16 @@ impl Tracker {
     /// Returns whether a server can no longer serve from a device: its registered `process` does not have it open, or
     /// has been silent for so long that it admits no IO (safety rule S37).
     pub(super) fn has_given_up(&self, now: Instant, sds: SdsId, process: Option<ProcessId>, device: DeviceId) -> bool {
-        let entry = self.entries.get(&sds);
-        let is_closed = |entry: &Entry| {
-            Some(entry.process) == process && entry.has_heartbeat && !entry.devices.contains_key(&device)
-        };
         let is_fenced = |since| now.saturating_duration_since(since) >= Duration::from_millis(REVOKED_WITHIN_MS);
-        entry.is_some_and(is_closed) || entry.map(|entry| entry.last_heard).or(self.first_tick).is_some_and(is_fenced)
+        let last_heard = self.entries.get(&sds).map(|entry| entry.last_heard);
+        self.has_closed(sds, process, device) || last_heard.or(self.first_tick).is_some_and(is_fenced)
+    }
+
+    /// Returns whether the heartbeats of a server's registered `process` do not list a device.
+    pub(super) fn has_closed(&self, sds: SdsId, process: Option<ProcessId>, device: DeviceId) -> bool {
+        self.entries.get(&sds).is_some_and(|entry| {
+            Some(entry.process) == process && entry.has_heartbeat && !entry.devices.contains_key(&device)
+        })
     }
 
     /// Returns the devices that work according to a server's last heartbeat.

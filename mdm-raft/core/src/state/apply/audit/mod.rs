@@ -74,7 +74,8 @@ impl AuditEvent {
 impl feature::Audit {
     /// Records the audit event of the command being applied, if it changed anything.
     pub(super) fn record_event(&mut self, context: Context, command: &Command, body: &Body) {
-        if !self.has_effects() {
+        // An administrator's word changes only what the leader knows.
+        if !self.has_effects() && !matches!(body, Body::ConfirmOff(_)) {
             return;
         }
         let Some(mut audit_event) = self.audit_event(body) else { return };
@@ -160,6 +161,7 @@ impl feature::Audit {
             | Body::RecordEvent(_)
             | Body::AdoptFormat(_)
             | Body::TrackLosses(_)
+            | Body::UpdateGrace(_)
             | Body::EndRevocations(_)
             | Body::RetryCut(_)
             | Body::NoteLayerSupport(_)
@@ -263,6 +265,7 @@ impl feature::Audit {
             Body::RemoveConsole(remove) => AuditEvent::new("mgmt.remove", format!("mgmt {}", remove.name), "removed"),
             Body::EndRecovery(end) => self.end_recovery_event(end),
             Body::AcknowledgeLosses(acknowledge) => feature::Health::acknowledge_losses_event(acknowledge),
+            Body::ConfirmOff(confirm) => self.auth().confirm_off_event(confirm),
             Body::RotateSecret(_) => self.auth().rotate_secret_event(),
             Body::SignWithSecret(sign) => feature::Auth::sign_with_secret_event(sign),
             Body::DropSecret(drop) => feature::Auth::drop_secret_event(drop),

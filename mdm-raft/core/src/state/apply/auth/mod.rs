@@ -2,6 +2,7 @@
 
 mod access;
 mod ca;
+mod grace;
 pub(super) mod io_tokens;
 pub(super) mod joining;
 pub(super) mod secret_rotation;

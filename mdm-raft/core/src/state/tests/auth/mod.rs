@@ -1,5 +1,6 @@
 //! Tests of users, credentials, certificate authorities and IO tokens.
 
+mod grace;
 pub(super) mod io_tokens;
 pub(super) mod joining;
 pub(super) mod secret_rotation;

@@ -127,6 +127,15 @@ fn random_split(rng: &mut ChaCha8Rng, world: &World) -> Body {
     })
 }
 
+fn random_grace(rng: &mut ChaCha8Rng, world: &World) -> Body {
+    if rng.random_bool(0.3) {
+        let entry = proto::Setting { key: "grace.length_s".into(), value: rng.random_range(0..3), to_default: false };
+        return Body::ChangeSettings(proto::ChangeSettings { entries: vec![entry] });
+    }
+    let revisions = world.state.auth().grace_terms().iter().map(|terms| terms.revision);
+    Body::UpdateGrace(proto::UpdateGrace { retired_revisions: revisions.filter(|_| rng.random_bool(0.5)).collect() })
+}
+
 /// Generates a secret rotation step: usually the one that is due, sometimes another.
 fn random_rotation(rng: &mut ChaCha8Rng, world: &World) -> Body {
     let due = match (world.state.next_key(), world.state.retiring_key()) {
@@ -409,6 +418,7 @@ pub(super) fn next(rng: &mut ChaCha8Rng, world: &World, generator: &mut Generato
         )),
         23..=24 => random_verdicts(rng, generator),
         25 if rng.random_bool(0.5) => random_device_refusal(rng, generator),
+        25 if rng.random_bool(0.2) => random_grace(rng, world),
         25 => random_rotation(rng, world),
         29 if rng.random_bool(0.3) => protect(&name(rng, "s", 5)),
         29 => enter(&name(rng, "s", 5)),
