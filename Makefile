@@ -142,7 +142,7 @@ deny: ## check the licenses, sources and advisories of all dependencies
 .PHONY: test test-quick test-stalls test-lint test-fio test-ublk test-telemetry test-powerflex test-deploy acceptance errands
 .PHONY: test-attach test-kernel test-offsite test-disaster test-erasure test-kubernetes test-libvirt test-openapi
 .PHONY: test-unprivileged test-containers test-proxmox test-openstack test-migration test-mixed chaos chaos-variants partitions fuzz
-.PHONY: test-links test-racks test-release
+.PHONY: test-links test-outage test-racks test-release
 
 test: setup rocksdb ## run the linters and all tests
 	@scripts/test/test.sh $(ARGS)
@@ -192,6 +192,10 @@ test-disaster: $(BUILD_UNLESS_GIVEN) ## PostgreSQL loses its cluster, and return
 test-erasure: $(BUILD_UNLESS_GIVEN) ## PostgreSQL on a 4+2 pool loses two servers for good, and after healing two more (root)
 	@scripts/build/setup.sh postgres
 	@scripts/labs/test-erasure.py $(ARGS)
+
+test-outage: $(BUILD_UNLESS_GIVEN) ## PostgreSQL commits through an hour without any MDM (root)
+	@scripts/build/setup.sh postgres
+	@scripts/labs/test-outage.py $(ARGS)
 
 # Also takes PFLEX=BINARY; ARGS=--help lists the options.
 test-racks: $(BUILD_UNLESS_GIVEN) ## nine hosts in three racks on two switches get an hour of faults, and every chore (root)

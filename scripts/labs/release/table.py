@@ -88,6 +88,7 @@ LABS = (
     Lab("stalls", ("test-stalls",)),
     Lab("chaos-variants", ("chaos-variants",), DEVICES),
     Lab("racks", ("test-racks",), (*HOSTS, LOOP)),
+    Lab("outage", ("test-outage",), DEVICES),
     Lab("errands", ("errands",), HOSTS),
     Lab("fuzz", ("fuzz",)),
 )

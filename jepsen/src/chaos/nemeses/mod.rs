@@ -47,7 +47,7 @@ pub fn for_raw_disks() -> Vec<NemesisKind> {
 
 /// Returns the nemeses that run only if they are named.
 pub fn optional() -> Vec<NemesisKind> {
-    [&[links::KIND], mixed::KINDS, scenarios::KINDS, acceptance::KINDS].concat()
+    [&[links::KIND, links::outage::KIND], mixed::KINDS, scenarios::KINDS, acceptance::KINDS].concat()
 }
 
 /// A nemesis that a run can select.

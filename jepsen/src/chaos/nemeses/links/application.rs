@@ -30,8 +30,8 @@ struct Progress {
 }
 
 impl Application {
-    pub(super) fn start(cluster: &Cluster, client: Process) -> Result<Self, ClusterError> {
-        let (volume, address) = (format!("links-{client}"), cluster.nbd_address(client.index));
+    pub(super) fn start(cluster: &Cluster, name: &str, client: Process) -> Result<Self, ClusterError> {
+        let (volume, address) = (format!("{name}-{client}"), cluster.nbd_address(client.index));
         cluster.expect(&format!("volume create {volume} --size {CHUNKS}MiB"), &[])?;
         cluster.expect(&format!("volume map {volume} {client}"), &[])?;
         let open = || {

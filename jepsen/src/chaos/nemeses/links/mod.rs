@@ -4,6 +4,7 @@
 //! namespace of its own, and a fault between two machines breaks the links between all their processes.
 
 mod application;
+pub(super) mod outage;
 mod repair;
 mod status;
 
@@ -61,7 +62,7 @@ impl Nemesis for Links {
     fn round(&mut self, round: &mut Round<'_>) -> Result<(), ClusterError> {
         // Not sooner, because a coded run first waits until the whole pool is sealed.
         for client in round.cluster.processes_of(Role::Sdc).into_iter().skip(self.applications.len()) {
-            self.applications.push((client, Application::start(round.cluster, client)?));
+            self.applications.push((client, Application::start(round.cluster, "links", client)?));
         }
         if self.data_shards.is_none() {
             let minimum = steps::pick(round, &["1", "2"]);
