@@ -251,6 +251,8 @@ fn settings_and_name(site: &Site) {
     site.submit_in_row("settings/change", key, &[("value", "30min")], "rebuild.delay_ms is now 1800000.");
     site.check_page("settings");
     site.submit_in_row("settings/reset", key, &[], "rebuild.delay_ms is now 600000.");
+    // A new cluster has set only this one.
+    site.submit_in_row("settings/reset", "grace.length_s", &[], "grace.length_s is now 0.");
     assert!(!site.offers("/settings", "settings/reset"));
 
     site.submit("/cluster", "cluster/rename", &[("name", "berlin")], "The cluster is now named berlin.");
