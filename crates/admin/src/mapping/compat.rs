@@ -28,7 +28,7 @@ impl Admin {
         let now = mdm_read!(self, Cluster.status(ClusterStatusRequest::default()))?.log_time_ms;
         let until = deadline(mark.parse().ok(), now);
         self.set_mark(volume, until.to_string()).await?;
-        // A repeated call must not begin the wait for the grace anew.
+        // A repeated call must not restart the wait for the grace.
         let revoked_by = until.saturating_sub(REVOKED_WITHIN_MS);
         self.await_servers(volume, Duration::from_millis(until.saturating_sub(now)), revoked_by).await;
         self.set_mark(volume, String::new()).await
