@@ -238,7 +238,7 @@ impl Session {
                 Exit::Unreachable,
                 format!("{what}: no MDM leader among {members} answered within {waited}{assurance}"),
             )
-            .remedy("start a majority of the MDMs; `pflex cluster status --stale` shows their last known state")
+            .remedy("start a majority of the MDMs; if any runs, `pflex status --stale` shows its last known state")
             .cause(error),
             MdmError::Unknown { ref last, .. } => {
                 // Distinguish a timeout from an MDM that answered "no quorum".
