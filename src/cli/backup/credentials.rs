@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use pflex_proto::pb::BackupSecrets;
+use serde_json::Value;
 
 pub(super) struct Credentials {
     pub(super) secrets: BackupSecrets,
@@ -12,10 +13,13 @@ pub(super) struct Credentials {
 
 type Entries<'a> = Vec<(&'a str, &'a str)>;
 
-const KEY_ID: [&str; 2] = ["aws_access_key_id", "Access key ID"];
+/// The names in a credentials file, in the CSV of the AWS console, and in the JSON of AWS and of MinIO.
+const KEY_ID: [&str; 4] = ["aws_access_key_id", "Access key ID", "AccessKeyId", "accessKey"];
+const SECRET: [&str; 4] = ["aws_secret_access_key", "Secret access key", "SecretAccessKey", "secretKey"];
 
 pub(super) fn parse(text: &str, profile: Option<&str>) -> Result<Credentials, String> {
-    let mut profiles = profiles(text);
+    let json = serde_json::from_str::<Value>(text.trim_start_matches('\u{feff}')).ok();
+    let mut profiles = json.as_ref().map_or_else(|| profiles(text), |json| json_profiles("default", json));
     profiles.retain(|_, entries| entries.iter().any(|(name, _)| is_one_of(name, &KEY_ID)));
     let entries = match profile {
         Some(name) => profiles.remove(name).ok_or_else(|| format!("it has no access key in a profile {name}"))?,
@@ -38,12 +42,20 @@ pub(super) fn parse(text: &str, profile: Option<&str>) -> Result<Credentials, St
     };
     let secrets = BackupSecrets {
         access_key_id: required(&KEY_ID)?,
-        secret_access_key: required(&["aws_secret_access_key", "Secret access key"])?,
-        session_token: value_of(&["aws_session_token"])?,
+        secret_access_key: required(&SECRET)?,
+        session_token: value_of(&["aws_session_token", "SessionToken"])?,
         encryption_key: Vec::new(),
     };
     let region = Some(value_of(&["region", "aws_region"])?).filter(|region| !region.is_empty());
     Ok(Credentials { secrets, region: region.unwrap_or(value_of(&["aws_default_region"])?) })
+}
+
+/// Each object is a profile, called like its key. The aliases of MinIO's client thus become profiles.
+fn json_profiles<'a>(name: &'a str, json: &'a Value) -> BTreeMap<&'a str, Entries<'a>> {
+    let fields = || json.as_object().into_iter().flatten();
+    let own = fields().filter_map(|(name, value)| Some((name.as_str(), value.as_str()?))).collect();
+    let nested = fields().filter(|(_, value)| value.is_object()).flat_map(|(name, value)| json_profiles(name, value));
+    nested.chain([(name, own)]).filter(|(_, entries): &(_, Entries<'_>)| !entries.is_empty()).collect()
 }
 
 /// Lines outside a section belong to the profile `default`.
@@ -51,7 +63,7 @@ fn profiles(text: &str) -> BTreeMap<&str, Entries<'_>> {
     let (mut profiles, mut current, mut columns) = (BTreeMap::<_, Entries<'_>>::new(), "default", None);
     let lines = text.trim_start_matches('\u{feff}').lines().map(str::trim);
     for line in lines.filter(|line| !line.is_empty() && !line.starts_with(['#', ';'])) {
-        let (entries, cells) = (profiles.entry(current).or_default(), line.split(',').map(bare));
+        let (entries, cells) = (profiles.entry(current).or_default(), line.split([',', ';', '\t']).map(bare));
         if let Some(names) = columns.clone() {
             entries.extend(std::iter::zip(names, cells));
         } else if cells.clone().any(|cell| is_one_of(cell, &KEY_ID)) {
@@ -59,6 +71,8 @@ fn profiles(text: &str) -> BTreeMap<&str, Entries<'_>> {
         } else if let Some((section, _)) = line.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
             current = section.trim_start_matches("profile ").trim();
         } else if let Some((name, value)) = line.trim_start_matches("export ").split_once('=') {
+            // Only a shell ends a statement with a semicolon.
+            let value = if line.starts_with("export ") { value.trim_end_matches(';') } else { value };
             entries.push((name.trim(), bare(value)));
         }
     }
@@ -91,6 +105,9 @@ mod tests {
             ),
             "\u{feff}User name,Access key ID,Secret access key\r\nbackups,ID,se=c#ret\r\n\r\n",
             "export AWS_ACCESS_KEY_ID=ID # backups\nexport AWS_SECRET_ACCESS_KEY=\"se=c#ret\" # new\n",
+            "Access key ID;Secret access key\nID;se=c#ret\n",
+            r#"{"AccessKey": {"UserName": "backups", "AccessKeyId": "ID", "SecretAccessKey": "se=c#ret"}}"#,
+            r#"{"url": "https://minio.example.com", "accessKey": "ID", "secretKey": "se=c#ret", "api": "s3v4"}"#,
         ] {
             let Credentials { secrets, region } = parse(text, None).unwrap();
             assert_eq!([secrets.access_key_id, secrets.secret_access_key, region], ["ID", "se=c#ret", ""]);
