@@ -94,12 +94,12 @@ impl FromStr for JoinTarget {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
+        // Mail programs and narrow terminals break the line, and a quotation puts `>` before each part.
+        let text: String = text.chars().filter(|c| !c.is_whitespace() && *c != '>').collect();
         let (token, mdm) =
             text.split_once('@').ok_or("expected TOKEN@HOST:PORT, as printed by `pflex cluster join-token create`")?;
-        let token = token
-            .trim()
-            .parse()
-            .map_err(|error: pflex_proto::auth::join_token::ParseJoinTokenError| error.to_string())?;
+        let token =
+            token.parse().map_err(|error: pflex_proto::auth::join_token::ParseJoinTokenError| error.to_string())?;
         Ok(Self { token, mdm: parse_members(mdm, "after the token").map_err(|failure| failure.to_string())? })
     }
 }
